@@ -4,15 +4,14 @@
 //! the file (`journal_mode`, `page_size`, `user_version`, `auto_vacuum`, `encoding` …); what is set lives and dies with
 //! the connection. [`enable_wal`] is the one exception, to be called for files that belong to litepost alone.
 
-use std::cell::Cell;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, ffi};
 
-use crate::clock;
 use crate::error::{Doing as _, StoreError, code_and_message};
+use crate::{busy, clock};
 
 /// What the connection may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +67,7 @@ impl Options {
     pub fn open(self, path: impl AsRef<Path>) -> Result<Connection, StoreError> {
         let path = path.as_ref();
         let writable = self.access == Access::ReadWrite;
-        let patience = waiter(self.busy_timeout_ms);
+        let patience = busy::handler(self.busy_timeout_ms);
         self.look_at(path, writable)?;
         let opening = |error: rusqlite::Error| {
             let (code, message) = code_and_message(&error);
@@ -175,48 +174,7 @@ pub(crate) fn plan_once(connection: &Connection) -> Result<(), StoreError> {
 
 /// Sets how long the connection waits for a lock.
 pub(crate) fn set_patience(connection: &mut Connection, busy_timeout_ms: u32) -> rusqlite::Result<()> {
-    connection.busy_handler(Some(waiter(busy_timeout_ms)))
-}
-
-fn waiter(busy_timeout_ms: u32) -> fn(i32) -> bool {
-    let exponent = busy_timeout_ms.max(1).next_power_of_two().trailing_zeros() as usize;
-    WAITERS[exponent.min(WAITERS.len() - 1)]
-}
-
-/// One busy handler per power of two: the handler is a plain function, which every rusqlite accepts, and a plain
-/// function knows of no connection.
-const WAITERS: [fn(i32) -> bool; 20] = [
-    wait::<0>, wait::<1>, wait::<2>, wait::<3>, wait::<4>, wait::<5>, wait::<6>, wait::<7>, wait::<8>, wait::<9>,
-    wait::<10>, wait::<11>, wait::<12>, wait::<13>, wait::<14>, wait::<15>, wait::<16>, wait::<17>, wait::<18>,
-    wait::<19>,
-];
-
-/// The busy handler: yields a few times, then sleeps 40 to 120 µs, for up to `2^EXPONENT` milliseconds.
-///
-/// SQLite's own (1, 2, 5 … 100 ms) gives four writing processes a p99 of 1.1 ms and can starve one for seconds; this
-/// one gave 95 µs.
-fn wait<const EXPONENT: u32>(count: i32) -> bool {
-    const YIELDS: i32 = 4;
-    const SLEEP_US: (u64, u64) = (40, 120);
-    thread_local! {
-        // A wait starts with count 0 and stays on its thread until it ends.
-        static STARTED: Cell<Option<Instant>> = const { Cell::new(None) };
-    }
-    if count < YIELDS {
-        if count == 0 {
-            STARTED.set(Some(clock::mono()));
-        }
-        std::thread::yield_now();
-        return true;
-    }
-    let waited = STARTED.get().map_or(Duration::ZERO, |started| clock::mono() - started);
-    if waited >= Duration::from_millis(1 << EXPONENT) {
-        return false;
-    }
-    // Spread without a random source: the time waited so far is as uneven as any.
-    let spread = u64::from(waited.subsec_nanos()) % (SLEEP_US.1 - SLEEP_US.0);
-    std::thread::sleep(Duration::from_micros(SLEEP_US.0 + spread));
-    true
+    connection.busy_handler(Some(busy::handler(busy_timeout_ms)))
 }
 
 #[cfg(test)]

@@ -19,6 +19,8 @@ pub mod schema;
 #[cfg(feature = "rusqlite")]
 pub mod backup;
 #[cfg(feature = "rusqlite")]
+mod busy;
+#[cfg(feature = "rusqlite")]
 pub mod connection;
 #[cfg(feature = "rusqlite")]
 pub mod dead;

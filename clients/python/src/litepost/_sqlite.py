@@ -13,6 +13,8 @@ import time
 from pathlib import Path
 from urllib.parse import quote
 
+from ._busy import Backoff
+
 __all__ = ["BUSY_TIMEOUT_S", "PACKAGE_VERSION", "connect", "enable_wal", "is_busy", "patiently", "wait"]
 
 PACKAGE_VERSION = "0.1.0"
@@ -24,7 +26,7 @@ BUSY_TIMEOUT_S = 10.0
 # it take milliseconds.
 _AUTOCHECKPOINT_FRAMES = 4_000
 _YIELDS = 4
-_SLEEP_S = 0.000_05
+_BACKOFF = Backoff()
 
 
 def connect(path: Path, *, create: bool, timeout_s: float = BUSY_TIMEOUT_S) -> sqlite3.Connection:
@@ -71,7 +73,12 @@ def wait(started: float | None, attempt: int, timeout_s: float, error: sqlite3.O
         started = now
     elif now - started >= timeout_s:
         raise error
-    time.sleep(0 if attempt < _YIELDS else _SLEEP_S)
+    if attempt < _YIELDS:
+        time.sleep(0)
+    else:
+        pause = _BACKOFF.pause(now - started)
+        time.sleep(pause)
+        _BACKOFF.slept(max(0.0, time.monotonic() - now - pause))
     return started
 
 
