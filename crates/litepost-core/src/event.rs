@@ -103,7 +103,7 @@ impl Event {
         FIXED
             + self.payload.bytes().len()
             + self.headers.as_ref().map_or(0, |h| h.len())
-            + self.key.as_ref().map_or(0, |k| k.len())
+            + self.key.as_ref().map_or(0, |k| k.as_bytes().len())
     }
 }
 

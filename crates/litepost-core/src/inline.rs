@@ -35,6 +35,16 @@ impl InlineStr {
             Repr::Heap(text) => text,
         }
     }
+
+    /// The text's bytes, which need not be looked through.
+    #[must_use]
+    #[inline]
+    pub fn as_bytes(&self) -> &[u8] {
+        match &self.0 {
+            Repr::Inline { len, bytes } => &bytes[..usize::from(*len)],
+            Repr::Heap(text) => text.as_bytes(),
+        }
+    }
 }
 
 impl From<&str> for InlineStr {
@@ -154,6 +164,7 @@ mod tests {
         #[test]
         fn is_the_text_it_was_made_from(a in "\\PC{0,20}|.{30,60}", b in "[ab]{0,3}|[ab]{38,39}", c in "[ab]{0,3}|[ab]{38,39}") {
             prop_assert_eq!(&*InlineStr::from(a.as_str()), a.as_str());
+            prop_assert_eq!(InlineStr::from(a.as_str()).as_bytes().to_vec(), a.as_bytes());
             prop_assert_eq!(&*InlineStr::from(a.clone()), a.as_str());
             prop_assert_eq!(&*InlineStr::from(a.clone().into_boxed_str()), a.as_str());
             let (left, right) = (InlineStr::from(b.as_str()), InlineStr::from(c.clone()));

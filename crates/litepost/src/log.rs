@@ -5,12 +5,13 @@
 //! bad row must not stop the others.
 
 mod decode;
+pub(crate) mod scan;
 
 use std::path::Path;
 use std::sync::Arc;
 
 use litepost_core::{Chunk, EventRef, Seq};
-use rusqlite::{Connection, OptionalExtension as _, Rows};
+use rusqlite::{Connection, OptionalExtension as _};
 
 use crate::connection::{self, Access};
 use crate::durable::Durable;
@@ -18,44 +19,19 @@ use crate::error::{Doing as _, StoreError};
 use crate::failpoint::{self, Point};
 use crate::lanes::former;
 use crate::schema;
-use decode::{Batch, Columns, Decoder};
+use decode::{Decoder, columns};
+use scan::Scanner;
 
 const DOING: &str = "reading the log";
 
-/// The columns in the order the decoder reads them.
-macro_rules! select_events {
-    ($columns:literal, $rest:literal) => {
-        concat!(
-            "SELECT seq, id, topic, key, type, payload, created_at, ",
-            $columns,
-            " FROM main.litepost_outbox ",
-            $rest
-        )
-    };
-}
-macro_rules! select_all {
-    ($rest:literal) => {
-        select_events!("headers, version, source, deliver_after, expires_at, only_for", $rest)
-    };
-}
-
-const READ_AFTER: &str = select_all!("WHERE seq > ?1 ORDER BY seq LIMIT ?2");
-const READ_ONE: &str = select_all!("WHERE seq = ?1");
-/// The columns that every event has, and one that is NULL unless there is more: asking SQLite for a column costs more
-/// than finding that there is none.
-const READ_PLAIN_AFTER: &str = select_events!(
-    "coalesce(headers, version, source, deliver_after, expires_at, only_for)",
-    "WHERE seq > ?1 ORDER BY seq LIMIT ?2"
-);
+const READ_ONE: &str = concat!("SELECT ", columns!(), " FROM main.litepost_outbox WHERE seq = ?1");
 
 /// Reads events. One thread, one connection.
 #[derive(Debug)]
 pub struct LogReader {
     connection: Connection,
     durable: Durable,
-    decoder: Decoder,
-    /// Whether what was read last had none of the columns that most events lack.
-    plain: bool,
+    scanner: Scanner,
     /// The newest event that was read: its position and its id.
     newest: Option<(Seq, Box<str>)>,
     /// The newest event that there was before the last sync: it is durable, and so is all before it.
@@ -73,12 +49,12 @@ impl LogReader {
         schema::require_current(&connection)?;
         // From now on SQLite itself refuses a write through this connection.
         connection.pragma_update(None, "query_only", true).doing(DOING)?;
-        Ok(Self::of(connection))
+        Self::of(connection)
     }
 
-    fn of(connection: Connection) -> Self {
-        let (durable, decoder) = (Durable::default(), Decoder::default());
-        Self { connection, durable, decoder, plain: false, newest: None, synced: None }
+    fn of(connection: Connection) -> Result<Self, StoreError> {
+        let scanner = Scanner::on(&connection)?;
+        Ok(Self { connection, durable: Durable::default(), scanner, newest: None, synced: None })
     }
 
     /// How much of the file this connection keeps in memory, KiB; SQLite's own default is 2,000.
@@ -91,7 +67,7 @@ impl LogReader {
         let connection = connection::open(path, Access::ReadOnly)?;
         connection::plan_once(&connection)?;
         schema::require_current(&connection)?;
-        Ok(Self::of(connection))
+        Self::of(connection)
     }
 
     /// The fencing tokens of a destination's lanes: lane and token.
@@ -151,24 +127,7 @@ impl LogReader {
     /// The events behind `after`: at most `max_events` of them, and no further one once they weigh `max_bytes`. A single
     /// event is returned whatever it weighs. Empty when there is none.
     pub fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<Chunk>, StoreError> {
-        let mut batch = self.decoder.batch(max_events, max_bytes);
-        let mut left = Left { after: after.0, events: max_events, max_bytes };
-        if self.plain {
-            let mut statement = self.connection.prepare_cached(READ_PLAIN_AFTER).doing(DOING)?;
-            let mut rows = statement.query(left.bind()).doing(DOING)?;
-            let end = left.read(&mut rows, &mut batch, Columns::Plain)?;
-            if end == End::More {
-                // The rest by the other statement: this one is not at its end, so both read one snapshot.
-                self.plain = false;
-                let mut statement = self.connection.prepare_cached(READ_AFTER).doing(DOING)?;
-                left.read(&mut statement.query(left.bind()).doing(DOING)?, &mut batch, Columns::All)?;
-            }
-        } else {
-            let mut statement = self.connection.prepare_cached(READ_AFTER).doing(DOING)?;
-            left.read(&mut statement.query(left.bind()).doing(DOING)?, &mut batch, Columns::All)?;
-            self.plain = batch.is_plain();
-        }
-        let chunk = batch.finish();
+        let chunk = self.scanner.read(&self.connection, after, max_events, max_bytes)?;
         // Afterwards: whatever was done to the file before this was read is seen.
         self.recognise()?;
         // The id of one that is no UTF-8 is not as it stands there.
@@ -216,34 +175,17 @@ impl LogReader {
     /// These rows, ascending, in one snapshot. A row that is gone is left out.
     pub fn fetch(&mut self, seqs: &[Seq]) -> Result<Vec<EventRef>, StoreError> {
         let snapshot = self.connection.unchecked_transaction().doing(DOING)?;
-        let mut batch = self.decoder.batch(seqs.len(), usize::MAX);
-        {
-            let mut statement = snapshot.prepare_cached(READ_ONE).doing(DOING)?;
-            let mut wanted = seqs.to_vec();
-            wanted.sort_unstable();
-            wanted.dedup();
-            for seq in wanted {
-                let mut rows = statement.query([seq.0]).doing(DOING)?;
-                if let Some(row) = rows.next().doing(DOING)? {
-                    batch.push(Seq(row.get(0).doing(DOING)?), row, Columns::All).doing(DOING)?;
-                }
-            }
-        }
+        let mut wanted = seqs.to_vec();
+        wanted.sort_unstable();
+        wanted.dedup();
+        let chunk = read_each(&snapshot, &wanted)?;
         snapshot.commit().doing(DOING)?;
-        let chunk = batch.finish();
         Ok((0..chunk.events().len()).filter_map(|at| EventRef::new(&chunk, at)).collect())
     }
 
     /// One event through any connection; `None` when it is not there.
     pub(crate) fn peek(connection: &Connection, seq: Seq) -> Result<Option<EventRef>, StoreError> {
-        let mut decoder = Decoder::default();
-        let mut batch = decoder.batch(1, usize::MAX);
-        let mut statement = connection.prepare_cached(READ_ONE).doing(DOING)?;
-        let mut rows = statement.query([seq.0]).doing(DOING)?;
-        while let Some(row) = rows.next().doing(DOING)? {
-            batch.push(Seq(row.get(0).doing(DOING)?), row, Columns::All).doing(DOING)?;
-        }
-        Ok(EventRef::new(&batch.finish(), 0))
+        Ok(EventRef::new(&read_each(connection, &[seq])?, 0))
     }
 
     /// The newest position; [`Seq::ZERO`] when the log is empty.
@@ -325,46 +267,17 @@ impl LogReader {
     }
 }
 
-/// What of the log is still to be read.
-struct Left {
-    after: i64,
-    events: usize,
-    max_bytes: usize,
-}
-
-/// How a statement ended.
-#[derive(PartialEq)]
-enum End {
-    /// There is nothing more, or enough.
-    Done,
-    /// The next row has more columns than the statement asks for.
-    More,
-}
-
-impl Left {
-    fn bind(&self) -> [i64; 2] {
-        [self.after, i64::try_from(self.events).unwrap_or(i64::MAX)]
-    }
-
-    fn read(&mut self, rows: &mut Rows<'_>, batch: &mut Batch<'_>, columns: Columns) -> Result<End, StoreError> {
-        while let Some(row) = rows.next().doing(DOING)? {
-            let seq: i64 = row.get(0).doing(DOING)?;
-            // A damaged page can answer with rows that were not asked for. Following them would read in circles.
-            if seq <= self.after {
-                return Err(StoreError::Corrupt { doing: DOING, code: rusqlite::ffi::SQLITE_CORRUPT });
-            }
-            if columns == Columns::Plain && decode::has_more(row).doing(DOING)? {
-                return Ok(End::More);
-            }
-            self.after = seq;
-            self.events = self.events.saturating_sub(1);
-            batch.push(Seq(seq), row, columns).doing(DOING)?;
-            if batch.weight() >= self.max_bytes {
-                break;
-            }
+/// Those of these rows that are there.
+fn read_each(connection: &Connection, seqs: &[Seq]) -> Result<Arc<Chunk>, StoreError> {
+    let mut decoder = Decoder::default();
+    let mut statement = connection.prepare_cached(READ_ONE).doing(DOING)?;
+    for seq in seqs {
+        if let Some(row) = statement.query([seq.0]).doing(DOING)?.next().doing(DOING)? {
+            // It has all of the decoder's columns, so none is out of range.
+            decoder.push(*seq, |column| row.get_ref_unwrap(column));
         }
-        Ok(End::Done)
     }
+    Ok(decoder.finish())
 }
 
 /// The newest position; [`Seq::ZERO`] when the log is empty.
@@ -421,9 +334,8 @@ mod tests {
             for events in 1..4 {
                 log.read_after(Seq::ZERO, events, 1_000).expect("a read");
             }
-            let read = log.connection.prepare_cached(READ_AFTER).expect("a statement");
-            let plain = log.connection.prepare_cached(READ_PLAIN_AFTER).expect("a statement");
-            assert_eq!(read.get_status(StatementStatus::RePrepare) + plain.get_status(StatementStatus::RePrepare), 0);
+            let read = log.connection.prepare_cached(scan::SCAN).expect("a statement");
+            assert_eq!((read.get_status(StatementStatus::Run), read.get_status(StatementStatus::RePrepare)), (3, 0));
         }
     }
 }

@@ -16,6 +16,7 @@ use crate::connection::{Access, Options};
 use crate::dead::{self, DeadFilter};
 use crate::lanes::{Acquire, LaneStore, LeaseClaim, Mode, Retention, Start};
 use crate::log::LogReader;
+use crate::log::scan::Scanner;
 use crate::operate::{Operator, RewindTo, Scope, Who};
 use crate::{NewEvent, enqueue, schema, status};
 
@@ -69,10 +70,9 @@ fn all_search(connection: &Connection, statements: &[String], among: &[&str]) {
     for needed in among {
         assert!(statements.iter().any(|sql| sql.contains(needed)), "{needed} did not run: {statements:#?}");
     }
-    for sql in statements {
-        let found = faults(connection, sql);
-        assert!(found.is_empty(), "{sql}\n{}", found.join("\n"));
-    }
+    let found = statements.iter().map(|sql| (sql, faults(connection, sql)));
+    let found: Vec<_> = found.filter(|(_, faults)| !faults.is_empty()).collect();
+    assert!(found.is_empty(), "{found:#?}");
 }
 
 struct Place {
@@ -81,20 +81,35 @@ struct Place {
     app: Connection,
 }
 
-fn place() -> Place {
+/// A file as litepost makes it; and ones whose application has indexes on the log, with statistics of when it was pruned.
+fn places() -> impl Iterator<Item = Place> {
+    let stale = |columns: &str| format!("CREATE INDEX theirs ON litepost_outbox ({columns}); ANALYZE");
+    let indexed = ["topic", "created_at", "key, topic, id"].map(stale);
+    [String::new(), "ANALYZE".into()].into_iter().chain(indexed).map(|sql| place(&sql))
+}
+
+/// Two thousand events, after a relay's housekeeping; `after_the_first` runs while there is one.
+fn place(after_the_first: &str) -> Place {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("app.db");
     let mut app = Options::new(Access::ReadWrite).create(true).open(&path).unwrap();
     schema::migrate(&mut app).unwrap();
+    // The reader's statement can be explained only where its function is known.
+    Scanner::on(&app).unwrap();
+    app.execute_batch("INSERT INTO litepost_outbox (topic, key, payload) VALUES ('orders', 1, '{}')").unwrap();
+    app.execute_batch(after_the_first).unwrap();
     app.execute_batch(
         "INSERT INTO litepost_outbox (topic, key, payload) WITH RECURSIVE n(i) AS \
-         (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 100) SELECT 'orders', i % 7, '{}' FROM n",
+         (SELECT 2 UNION ALL SELECT i + 1 FROM n WHERE i < 2000) SELECT 'orders', i % 7, '{}' FROM n",
     )
     .unwrap();
+    LaneStore::open(&path).unwrap().drop_stale_statistics().unwrap();
+    // EXPLAIN alone does not notice a change of the schema.
+    schema::require_current(&app).unwrap();
     Place { _folder: folder, path, app }
 }
 
-/// 90 of 100 events are settled, one of them as a dead letter.
+/// 90 events are settled, one of them as a dead letter.
 fn deliver(store: &mut LaneStore) {
     let claim = LeaseClaim { owner: "o".into(), holder_json: "{}".into(), lease_ms: 1_000 };
     let Acquire::Granted(lease) = store.acquire(D, 0, &claim, None).unwrap() else { panic!("not granted") };
@@ -132,59 +147,65 @@ fn deliver(store: &mut LaneStore) {
 
 #[test]
 fn what_a_relay_runs_all_the_time_searches() {
-    let place = place();
-    let statements = ran(|| {
-        let mut store = LaneStore::open(&place.path).unwrap();
-        store.register(D, 1, Start::Earliest).unwrap();
-        let mut reader = LogReader::open(&place.path).unwrap();
-        assert_eq!(reader.read_after(Seq(10), 20, 1 << 20).unwrap().events().len(), 20);
-        assert_eq!(reader.fetch(&[Seq(5)]).unwrap().len(), 1);
-        assert_eq!((reader.head().unwrap(), reader.tail().unwrap()), (Seq(100), Some(Seq(1))));
-        reader.tokens(D).unwrap();
-        reader.confirmed(D).unwrap();
-        reader.forgotten_splits(D).unwrap();
-        deliver(&mut store);
-        store.write_receipts(1_000, Millis(2), 1_000).unwrap();
-        let keep = Retention { retain_receipts_ms: Some(1_000), ..Retention::default() };
-        assert!(store.prune(keep, Millis(3), 50).unwrap() > 0);
-        store.checkpoint(Mode::Passive).unwrap();
-    });
-    all_search(
-        &place.app,
-        &statements,
-        &["DELETE FROM main.litepost_outbox", "INTO main.litepost_dead", "INTO main.litepost_receipt", "seq > ?1"],
-    );
+    for place in places() {
+        let statements = ran(|| {
+            let mut store = LaneStore::open(&place.path).unwrap();
+            store.register(D, 1, Start::Earliest).unwrap();
+            let mut reader = LogReader::open(&place.path).unwrap();
+            assert_eq!(reader.read_after(Seq(10), 20, 1 << 20).unwrap().events().len(), 20);
+            assert_eq!(reader.fetch(&[Seq(5)]).unwrap().len(), 1);
+            assert_eq!((reader.head().unwrap(), reader.tail().unwrap()), (Seq(2_000), Some(Seq(1))));
+            reader.tokens(D).unwrap();
+            reader.confirmed(D).unwrap();
+            reader.forgotten_splits(D).unwrap();
+            deliver(&mut store);
+            store.write_receipts(1_000, Millis(2), 1_000).unwrap();
+            let keep = Retention { retain_receipts_ms: Some(1_000), ..Retention::default() };
+            assert!(store.prune(keep, Millis(3), 50).unwrap() > 0);
+            store.checkpoint(Mode::Passive).unwrap();
+        });
+        all_search(
+            &place.app,
+            &statements,
+            &["DELETE FROM main.litepost_outbox", "INTO main.litepost_dead", "INTO main.litepost_receipt", "seq > ?1"],
+        );
+    }
 }
 
 #[test]
 fn an_insert_and_its_guards_search() {
-    let mut place = place();
-    let statements = ran(|| {
-        let tx = place.app.transaction().unwrap();
-        let event = NewEvent::new("orders", "{}").key("k").version(1).dedup_key("d");
-        enqueue(&tx, &event).unwrap();
-        assert_eq!(enqueue(&tx, &NewEvent::new("orders", "{}").key("k").next_version()).unwrap().version(), Some(2));
-        tx.commit().unwrap();
-    });
-    // The plan of an INSERT shows those of its triggers.
-    all_search(&place.app, &statements, &["litepost_outbox", "RETURNING seq, version"]);
+    for mut place in places() {
+        let statements = ran(|| {
+            let tx = place.app.transaction().unwrap();
+            let event = NewEvent::new("orders", "{}").key("k").version(1).dedup_key("d");
+            enqueue(&tx, &event).unwrap();
+            assert_eq!(
+                enqueue(&tx, &NewEvent::new("orders", "{}").key("k").next_version()).unwrap().version(),
+                Some(2)
+            );
+            tx.commit().unwrap();
+        });
+        // The plan of an INSERT shows those of its triggers.
+        all_search(&place.app, &statements, &["litepost_outbox", "RETURNING seq, version"]);
+    }
 }
 
 #[test]
 fn what_an_operator_asks_for_searches() {
-    let place = place();
-    let mut store = LaneStore::open(&place.path).unwrap();
-    store.register(D, 1, Start::Earliest).unwrap();
-    deliver(&mut store);
-    let statements = ran(|| {
-        status::read(&place.path, Millis(5)).unwrap();
-        let mut operator = Operator::open(&place.path, Who::default()).unwrap();
-        operator.pause(D, &Scope::Key("k".into())).unwrap();
-        operator.skip(D, &[Seq(95)]).unwrap();
-        let of_one = DeadFilter { destination: Some(D.into()), ..DeadFilter::default() };
-        assert_eq!(dead::list(operator.connection(), &of_one).unwrap().len(), 1);
-        assert_eq!(operator.replay(&of_one).unwrap().len(), 1);
-        operator.rewind(D, RewindTo::Seq(Seq(91))).unwrap();
-    });
-    all_search(&place.app, &statements, &["INTO main.litepost_outbox", "litepost_dead", "litepost_skip"]);
+    for place in places() {
+        let mut store = LaneStore::open(&place.path).unwrap();
+        store.register(D, 1, Start::Earliest).unwrap();
+        deliver(&mut store);
+        let statements = ran(|| {
+            status::read(&place.path, Millis(5)).unwrap();
+            let mut operator = Operator::open(&place.path, Who::default()).unwrap();
+            operator.pause(D, &Scope::Key("k".into())).unwrap();
+            operator.skip(D, &[Seq(95)]).unwrap();
+            let of_one = DeadFilter { destination: Some(D.into()), ..DeadFilter::default() };
+            assert_eq!(dead::list(operator.connection(), &of_one).unwrap().len(), 1);
+            assert_eq!(operator.replay(&of_one).unwrap().len(), 1);
+            operator.rewind(D, RewindTo::Seq(Seq(91))).unwrap();
+        });
+        all_search(&place.app, &statements, &["INTO main.litepost_outbox", "litepost_dead", "litepost_skip"]);
+    }
 }

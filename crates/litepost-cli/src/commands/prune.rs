@@ -101,6 +101,7 @@ pub(crate) fn run(command: &Prune) -> Result<(), Failure> {
 
 fn one(path: &Path, keep: Retention, vacuum: bool) -> Result<Done, Failure> {
     let mut store = LaneStore::open(path)?;
+    store.drop_stale_statistics()?;
     let now = || Millis(clock::wall_ms());
     if let Some(keep_ms) = keep.retain_receipts_ms {
         while store.write_receipts(keep_ms, now(), RECEIPT_ROWS)? > 0 {}

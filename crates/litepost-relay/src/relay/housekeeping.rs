@@ -102,6 +102,14 @@ impl Housekeeping {
         if !self.is_due() {
             return false;
         }
+        // Above all beside a backlog, which they would have read through for each chunk.
+        match store.drop_stale_statistics() {
+            Ok(true) => {
+                tracing::info!("removed what ANALYZE had noted of litepost's tables when they were nearly empty");
+            }
+            Ok(false) => {}
+            Err(error) => self.complain(&error, "outdated statistics stay, and may slow down delivery"),
+        }
         let now = clock::mono();
         if self.gives_way(store, now) {
             self.rests_until = now.plus(in_ms(REST));
@@ -229,6 +237,23 @@ fn in_ms(time: Duration) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn statistics_that_a_backlog_has_outgrown_go_while_all_else_gives_way_to_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("shop.db");
+        let mut app = rusqlite::Connection::open(&path).unwrap();
+        litepost::schema::migrate(&mut app).unwrap();
+        let insert = "INSERT INTO litepost_outbox (topic, payload) SELECT 't', 'p'";
+        let grow = format!("{insert} FROM litepost_outbox;").repeat(14);
+        app.execute_batch(&format!("{insert}; ANALYZE; {grow}")).unwrap();
+        let mut noted = app.prepare("SELECT 1 FROM sqlite_stat1 WHERE tbl = 'litepost_outbox'").unwrap();
+        assert!(noted.exists([]).unwrap());
+        let mut housekeeping = Housekeeping::new(Retention::default(), 1);
+        housekeeping.settled(1, Seq(1));
+        housekeeping.keep_if_due(&mut LaneStore::open(&path).unwrap());
+        assert!(housekeeping.gives_way_since.is_some() && !noted.exists([]).unwrap());
+    }
 
     #[test]
     fn rounds_give_way_to_a_backlog_for_a_while_and_make_up_for_it_at_the_end() {

@@ -11,11 +11,12 @@ mod prune;
 mod receipts;
 mod register;
 mod settle;
+mod statistics;
 mod sweep;
 pub(crate) mod tally;
 mod vacuum;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -191,6 +192,8 @@ pub struct LaneStore {
     pages_kib: usize,
     /// Whether the WAL is moved by [`LaneStore::checkpoint`] alone.
     moves_wal: bool,
+    /// Tables that some connection may take for tiny, see [`LaneStore::drop_stale_statistics`].
+    analyzed_small: BTreeSet<&'static str>,
 }
 
 impl LaneStore {
@@ -226,6 +229,7 @@ impl LaneStore {
             sweeper: None,
             pages_kib: PAGES_KIB,
             moves_wal: false,
+            analyzed_small: BTreeSet::new(),
         })
     }
 

@@ -55,7 +55,7 @@ pub(crate) fn letter(tx: &Connection, dead_id: i64, buried: i64, purged: i64) ->
 pub(crate) fn again(tx: &Connection, destination: &str, first: i64, last: i64) -> Result<(), StoreError> {
     tx.prepare_cached(
         "INSERT INTO main.litepost_tally (destination, topic, again) \
-         SELECT ?1, topic, count(*) FROM main.litepost_outbox WHERE seq BETWEEN ?2 AND ?3 GROUP BY topic \
+         SELECT ?1, topic, count(*) FROM main.litepost_outbox NOT INDEXED WHERE seq BETWEEN ?2 AND ?3 GROUP BY topic \
          ON CONFLICT (destination, topic) DO UPDATE SET again = again + excluded.again",
     )
     .and_then(|mut s| s.execute(params![destination, first, last]))
@@ -86,7 +86,7 @@ pub(crate) fn set_anew(tx: &Connection, destination: &str) -> Result<(), StoreEr
 /// is none.
 pub(crate) fn topics_up_to(connection: &Connection, last: i64) -> Result<Vec<(Vec<u8>, i64)>, StoreError> {
     connection
-        .prepare_cached("SELECT topic, count(*) FROM main.litepost_outbox WHERE seq <= ?1 GROUP BY topic")
+        .prepare_cached("SELECT topic, count(*) FROM main.litepost_outbox NOT INDEXED WHERE seq <= ?1 GROUP BY topic")
         .and_then(|mut s| {
             s.query_map([last], |row| Ok((row.get_ref(0)?.as_bytes().unwrap_or_default().to_vec(), row.get(1)?)))?
                 .collect()

@@ -4,13 +4,21 @@
 //! the event defective, with the text as near as Unicode can say it.
 
 use std::collections::HashMap;
-use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use litepost_core::{Chunk, Event, Millis, Payload, Seq};
-use rusqlite::Row;
 use rusqlite::types::ValueRef;
+
+/// The columns in the order in which [`Decoder::push`] asks for them.
+macro_rules! columns {
+    () => {
+        "seq, id, topic, key, type, payload, created_at, headers, version, source, deliver_after, expires_at, only_for"
+    };
+}
+pub(super) use columns;
+/// How many they are.
+pub(super) const COLUMNS: i32 = 13;
 
 /// Few distinct texts, often: topics and types.
 #[derive(Debug, Default)]
@@ -55,7 +63,7 @@ impl Interner {
 /// before, and a count that both change for each event goes to and fro between their processors.
 const SHARED_EVENTS_MAX: usize = 256;
 
-/// What is kept from chunk to chunk.
+/// A chunk in the making, and what is kept from one to the next.
 #[derive(Debug, Default)]
 pub(super) struct Decoder {
     topics: Interner,
@@ -63,12 +71,17 @@ pub(super) struct Decoder {
     /// How large the last chunk was: the next is likely as large.
     last_events: usize,
     last_bytes: usize,
+    events: Vec<Event>,
+    /// The payloads, one behind the other, and where each ends.
+    buffer: Vec<u8>,
+    ends: Vec<usize>,
+    weight: usize,
 }
 
 impl Decoder {
     /// Room for as many events as the last chunk had, or twice as many when so many are asked for: chunks grow like that. The
     /// chunk ends with the event that makes it `bytes_max`: room for more would only have to be given back, by a copy.
-    pub(super) fn batch(&mut self, events_max: usize, bytes_max: usize) -> Batch<'_> {
+    pub(super) fn begin(&mut self, events_max: usize, bytes_max: usize) {
         let events = if events_max > self.last_events { (2 * self.last_events).min(events_max) } else { events_max };
         let each = self.last_bytes.div_ceil(self.last_events.max(1));
         let each = each + each / 16;
@@ -77,150 +90,66 @@ impl Decoder {
             self.topics.renew();
             self.kinds.renew();
         }
-        Batch {
-            decoder: self,
-            events: Vec::with_capacity(events),
-            payloads: Vec::with_capacity(events),
-            buffer: BytesMut::with_capacity(bytes),
-            weight: 0,
-            plain: true,
-        }
-    }
-}
-
-/// Which columns a row has.
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Columns {
-    All,
-    /// Those that every event has, and one that says whether there is more.
-    Plain,
-}
-
-/// Whether a row of [`Columns::Plain`] has something in a column that it leaves out.
-pub(super) fn has_more(row: &Row<'_>) -> rusqlite::Result<bool> {
-    Ok(row.get_ref(7)? != ValueRef::Null)
-}
-
-/// What most events have nothing of.
-#[derive(Default)]
-struct Rare {
-    headers: Option<Box<str>>,
-    version: Option<i64>,
-    source: Option<Box<str>>,
-    deliver_after: Option<i64>,
-    expires_at: Option<i64>,
-    only_for: Option<Box<str>>,
-}
-
-impl Rare {
-    fn read(row: &Row<'_>, defects: &mut Defects) -> rusqlite::Result<Self> {
-        Ok(Self {
-            headers: text(row.get_ref(7)?, "headers", defects),
-            version: integer(row.get_ref(8)?),
-            source: text(row.get_ref(9)?, "source", defects),
-            deliver_after: integer(row.get_ref(10)?),
-            expires_at: integer(row.get_ref(11)?),
-            only_for: text(row.get_ref(12)?, "only_for", defects),
-        })
+        (self.events, self.ends) = (Vec::with_capacity(events), Vec::with_capacity(events));
+        (self.buffer, self.weight) = (Vec::with_capacity(bytes), 0);
     }
 
-    fn is_empty(&self) -> bool {
-        self.headers.is_none()
-            && self.version.is_none()
-            && self.source.is_none()
-            && self.deliver_after.is_none()
-            && self.expires_at.is_none()
-            && self.only_for.is_none()
-    }
-}
-
-/// A chunk in the making.
-pub(super) struct Batch<'a> {
-    decoder: &'a mut Decoder,
-    events: Vec<Event>,
-    /// Where each payload lies in the buffer.
-    payloads: Vec<Range<usize>>,
-    buffer: BytesMut,
-    weight: usize,
-    plain: bool,
-}
-
-impl Batch<'_> {
-    /// Whether no event has any of the columns that [`Columns::Plain`] leaves out.
-    pub(super) fn is_plain(&self) -> bool {
-        self.plain
-    }
-
+    /// What the events weigh that were added so far.
     pub(super) fn weight(&self) -> usize {
         self.weight
     }
 
-    /// Adds the event in `row`, whose position is `seq`.
-    pub(super) fn push(&mut self, seq: Seq, row: &Row<'_>, columns: Columns) -> rusqlite::Result<()> {
+    /// Adds the event at `seq`, whose values `column` gives by their numbers.
+    pub(super) fn push<'a>(&mut self, seq: Seq, column: impl Fn(usize) -> ValueRef<'a>) {
         let mut defects = Defects::default();
-        let id = text(row.get_ref(1)?, "id", &mut defects).unwrap_or_default();
-        let topic = interned(&mut self.decoder.topics, row.get_ref(2)?, "topic", &mut defects);
-        let key = text(row.get_ref(3)?, "key", &mut defects);
-        let kind = interned(&mut self.decoder.kinds, row.get_ref(4)?, "type", &mut defects);
         let start = self.buffer.len();
-        let is_text = match row.get_ref(5)? {
-            ValueRef::Text(bytes) => {
-                self.buffer.extend_from_slice(bytes);
-                true
-            }
-            ValueRef::Blob(bytes) => {
-                self.buffer.extend_from_slice(bytes);
-                false
-            }
-            other => {
-                defects.add("payload", &format!("is {}, neither TEXT nor BLOB", other.data_type()));
-                true
-            }
-        };
-        let created_at = Millis(integer(row.get_ref(6)?).unwrap_or(0));
-        let rare = match columns {
-            Columns::All => Rare::read(row, &mut defects)?,
-            Columns::Plain => Rare::default(),
-        };
-        self.plain &= rare.is_empty();
-        // The bytes move into their place when the buffer is complete.
-        let placeholder = Bytes::new();
         let event = Event {
             seq,
-            id,
-            topic,
-            key,
-            kind,
-            payload: if is_text { Payload::Text(placeholder) } else { Payload::Blob(placeholder) },
-            headers: rare.headers,
-            version: rare.version,
-            source: rare.source,
-            created_at,
-            deliver_after: rare.deliver_after.map(Millis),
-            expires_at: rare.expires_at.map(Millis),
-            only_for: rare.only_for,
+            id: text(column(1), "id", &mut defects).unwrap_or_default(),
+            topic: interned(&mut self.topics, column(2), "topic", &mut defects),
+            key: text(column(3), "key", &mut defects),
+            kind: interned(&mut self.kinds, column(4), "type", &mut defects),
+            payload: self.payload(column(5), &mut defects),
+            created_at: Millis(integer(column(6)).unwrap_or(0)),
+            headers: text(column(7), "headers", &mut defects),
+            version: integer(column(8)),
+            source: text(column(9), "source", &mut defects),
+            deliver_after: integer(column(10)).map(Millis),
+            expires_at: integer(column(11)).map(Millis),
+            only_for: text(column(12), "only_for", &mut defects),
             defect: defects.finish(),
         };
-        self.payloads.push(start..self.buffer.len());
+        self.ends.push(self.buffer.len());
         self.weight += event.weight() + (self.buffer.len() - start);
         self.events.push(event);
-        Ok(())
     }
 
-    pub(super) fn finish(mut self) -> Arc<Chunk> {
-        self.decoder.last_events = self.events.len();
-        self.decoder.last_bytes = self.buffer.len();
+    /// An empty payload of the value's type: its bytes move into their place when the buffer is complete.
+    #[inline]
+    fn payload(&mut self, value: ValueRef<'_>, defects: &mut Defects) -> Payload {
+        match value {
+            ValueRef::Text(bytes) | ValueRef::Blob(bytes) => self.buffer.extend_from_slice(bytes),
+            other => defects.add("payload", &format!("is {}, neither TEXT nor BLOB", other.data_type())),
+        }
+        if matches!(value, ValueRef::Blob(_)) { Payload::Blob(Bytes::new()) } else { Payload::Text(Bytes::new()) }
+    }
+
+    /// The events that were added.
+    pub(super) fn finish(&mut self) -> Arc<Chunk> {
+        let (mut events, buffer) = (std::mem::take(&mut self.events), std::mem::take(&mut self.buffer));
+        (self.last_events, self.last_bytes) = (events.len(), buffer.len());
         // A small chunk behind a large one would keep the large one's room for as long as it lives.
-        if self.events.capacity() > 2 * self.events.len() {
-            self.events.shrink_to_fit();
+        if events.capacity() > 2 * events.len() {
+            events.shrink_to_fit();
         }
-        let roomy = self.buffer.capacity() > 2 * self.buffer.len();
-        let buffer = if roomy { Bytes::copy_from_slice(&self.buffer) } else { self.buffer.freeze() };
-        for (event, range) in self.events.iter_mut().zip(self.payloads) {
+        let buffer = if buffer.capacity() > 2 * buffer.len() { Bytes::copy_from_slice(&buffer) } else { buffer.into() };
+        let mut start = 0;
+        for (event, end) in events.iter_mut().zip(std::mem::take(&mut self.ends)) {
             let (Payload::Text(bytes) | Payload::Blob(bytes)) = &mut event.payload;
-            *bytes = buffer.slice(range);
+            *bytes = buffer.slice(start..end);
+            start = end;
         }
-        Chunk::new(self.events)
+        Chunk::new(events)
     }
 }
 
@@ -244,18 +173,17 @@ impl Defects {
     }
 }
 
+#[inline]
 fn text<'a, T: From<&'a str> + From<String>>(value: ValueRef<'a>, column: &str, defects: &mut Defects) -> Option<T> {
-    match value {
-        ValueRef::Text(bytes) => Some(std::str::from_utf8(bytes).map_or_else(
-            |_| {
-                defects.add(column, "is no valid UTF-8");
-                String::from_utf8_lossy(bytes).into_owned().into()
-            },
-            Into::into,
-        )),
-        // The table is STRICT: anything else is NULL.
-        _ => None,
-    }
+    // The table is STRICT: anything else is NULL.
+    let ValueRef::Text(bytes) = value else { return None };
+    Some(std::str::from_utf8(bytes).map_or_else(|_| lossy(bytes, column, defects), Into::into))
+}
+
+#[cold]
+fn lossy<T: From<String>>(bytes: &[u8], column: &str, defects: &mut Defects) -> T {
+    defects.add(column, "is no valid UTF-8");
+    String::from_utf8_lossy(bytes).into_owned().into()
 }
 
 fn interned(interner: &mut Interner, value: ValueRef<'_>, column: &str, defects: &mut Defects) -> Arc<str> {
@@ -288,11 +216,11 @@ mod tests {
              SELECT i, 'id', 't', NULL, '', printf('%.*c', 1000, 'x'), NULL, NULL, NULL, 1, NULL, NULL, NULL FROM n";
         let mut statement = outbox.prepare(sql).unwrap();
         let mut rows = statement.query([events]).unwrap();
-        let mut batch = decoder.batch(1_000, usize::MAX);
+        decoder.begin(1_000, usize::MAX);
         while let Some(row) = rows.next().unwrap() {
-            batch.push(Seq(row.get(0).unwrap()), row, Columns::All).unwrap();
+            decoder.push(Seq(row.get(0).unwrap()), |column| row.get_ref_unwrap(column));
         }
-        batch.finish()
+        decoder.finish()
     }
 
     #[test]
@@ -313,7 +241,10 @@ mod tests {
         let outbox = Connection::open_in_memory().unwrap();
         let mut decoder = Decoder::default();
         chunk(&mut decoder, &outbox, 10);
-        let room = |decoder: &mut Decoder, bytes_max| decoder.batch(1_000, bytes_max).buffer.capacity();
+        let room = |decoder: &mut Decoder, bytes_max| {
+            decoder.begin(1_000, bytes_max);
+            decoder.buffer.capacity()
+        };
         assert!(room(&mut decoder, usize::MAX) >= 20_000, "chunks grow");
         let little = room(&mut decoder, 4_000);
         assert!((5_000..6_000).contains(&little), "{little}: room for 4,000 bytes and the event that goes beyond");

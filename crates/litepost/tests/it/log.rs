@@ -25,6 +25,9 @@ fn chunks_end_at_the_limits_and_nothing_is_left_out() {
         after = last.seq;
     }
     assert_eq!(seen, 1000);
+    for most in [0, 1, 300] {
+        assert_eq!(log.read_after(Seq(5), most, usize::MAX).unwrap().events().len(), most);
+    }
     assert_eq!(
         log.read_after(Seq::ZERO, 300, 1).unwrap().events().len(),
         1,
@@ -32,6 +35,18 @@ fn chunks_end_at_the_limits_and_nothing_is_left_out() {
     );
     let some = log.fetch(&[Seq(7), Seq(5000), Seq(3), Seq(7)]).unwrap();
     assert_eq!(some.iter().map(|event| event.seq).collect::<Vec<_>>(), [Seq(3), Seq(7)]);
+}
+
+#[test]
+fn the_applications_indexes_and_statistics_do_not_change_what_is_read() {
+    for index in ["", "CREATE INDEX theirs ON litepost_outbox (topic)"] {
+        let file = file();
+        let insert = "INSERT INTO litepost_outbox (topic, payload) VALUES";
+        let sql = format!("{index}; {insert} ('d', ''); ANALYZE; {insert} ('c', ''), ('b', ''), ('a', '')");
+        open(&file.path).execute_batch(&sql).unwrap();
+        let chunk = LogReader::open(&file.path).unwrap().read_after(Seq(1), 2, usize::MAX).unwrap();
+        assert_eq!(chunk.events().iter().map(|event| event.seq).collect::<Vec<_>>(), [Seq(2), Seq(3)]);
+    }
 }
 
 #[test]
@@ -182,7 +197,6 @@ proptest! {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
-    /// Rows without the columns that most events lack are read by a statement of their own.
     #[test]
     fn a_column_that_is_set_is_read_wherever_it_stands(
         rows in prop::collection::vec(prop::option::weighted(0.2, 0..7_usize), 1..40),
