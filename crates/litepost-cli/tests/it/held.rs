@@ -1,6 +1,6 @@
 //! Lines that are held behind a dead letter, under the hands of an operator: what holds them, and what lets them flow.
 
-use crate::recovery::{HOLD, applied, configure, run, shop, target, write};
+use crate::recovery::{HOLD, applied, configure, lose, run, shop, target, write};
 
 /// An old letter of the key, long dealt with, holds nothing.
 #[test]
@@ -170,4 +170,24 @@ fn what_a_target_lacks_is_applied_and_what_is_held_behind_it_stays_held() {
     place.good(&["dead", "replay", "--destination", "shop.copy", "--key", "k", "--in-order"]);
     run(&place);
     assert_eq!(applied(&place), "1 2 3");
+}
+
+#[test]
+fn the_books_balance_when_an_event_that_waited_is_accepted_as_lost() {
+    for (lost, rest) in [(2, "1 4 3"), (3, "1 4 2")] {
+        let place = shop("");
+        write(&place, &[("a", 1)]);
+        run(&place);
+        place.good(&["pause", "shop.copy", "--key", "k"]);
+        write(&place, &[("k", 2), ("k", 3), ("b", 4)]);
+        run(&place);
+        lose(&place, lost);
+        place.good(&["skip", "shop.copy", "--hole"]);
+        run(&place);
+        place.good(&["verify"]);
+        place.good(&["resume", "shop.copy", "--key", "k"]);
+        run(&place);
+        assert_eq!(applied(&place), rest);
+        place.good(&["verify"]);
+    }
 }

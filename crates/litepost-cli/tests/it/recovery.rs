@@ -249,21 +249,26 @@ fn a_hole_behind_an_event_that_waits_is_told_and_can_be_accepted() {
     target(&place, "INSERT INTO bad VALUES (2)");
     write(&place, &[("a", 1), ("b", 2), ("c", 3), ("d", 4)]);
     run(&place);
-    let outbox = Connection::open(place.path("shop.db")).unwrap();
-    let guard: String = outbox
-        .query_row("SELECT sql FROM sqlite_schema WHERE name = 'litepost_outbox_delete'", [], |row| row.get(0))
-        .unwrap();
-    outbox
-        .execute_batch(&format!(
-            "DROP TRIGGER litepost_outbox_delete; DELETE FROM litepost_outbox WHERE seq = 3; {guard}"
-        ))
-        .unwrap();
+    lose(&place, 3);
     write(&place, &[("e", 5)]);
     let stopped = place.litepost(&["run", "--until-idle"]);
     assert!(stopped.code != 0 && stopped.stderr.contains("event 3 is missing"), "{stopped:?}");
     assert!(place.good(&["skip", "shop.copy", "--hole"]).contains("events 3 to 3"));
     run(&place);
     assert_eq!(applied(&place), "1 3 4 5");
+}
+
+/// Deletes an event behind the back of the guard.
+pub(crate) fn lose(place: &Place, seq: i64) {
+    let outbox = Connection::open(place.path("shop.db")).unwrap();
+    let guard: String = outbox
+        .query_row("SELECT sql FROM sqlite_schema WHERE name = 'litepost_outbox_delete'", [], |row| row.get(0))
+        .unwrap();
+    outbox
+        .execute_batch(&format!(
+            "DROP TRIGGER litepost_outbox_delete; DELETE FROM litepost_outbox WHERE seq = {seq}; {guard}"
+        ))
+        .unwrap();
 }
 
 fn try_now(place: &Place) {

@@ -37,7 +37,9 @@ impl Pipeline {
         let mut passed = 0;
         let mut seq = first;
         while seq <= last {
-            if !self.accounted(seq) {
+            if self.accounted(seq) {
+                self.vanished += 1;
+            } else {
                 self.account(seq);
                 passed += 1;
             }
@@ -176,10 +178,17 @@ impl Pipeline {
         self.unsaved.require_durable();
     }
 
-    /// The log has been read again: lines in which nothing waits any more can go.
+    /// The log has been read again: what waited and is lost counts as the rest of its hole does, and lines in which nothing waits
+    /// any more can go.
     pub(super) fn finish_rebuild(&mut self, now: Now) {
         self.rebuilt = true;
         for line in self.blocked.lines() {
+            let lost = self.blocked.write_off(&line, self.vanished);
+            if lost > 0 {
+                self.vanished -= lost;
+                self.count(now, |c| c.unrouted += lost);
+                self.save_line(&line, now.mono);
+            }
             self.release_if_empty(&line, now);
         }
     }

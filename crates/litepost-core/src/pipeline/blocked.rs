@@ -134,6 +134,14 @@ impl BlockedLines {
         }
     }
 
+    /// Takes events off the line's row that were not found when the log was read again, `most` at most; how many.
+    pub(super) fn write_off(&mut self, line: &Line, most: i64) -> i64 {
+        let Some(entry) = self.lines.get_mut(line) else { return 0 };
+        let lost = (entry.row.waiting - count(&entry.waiting)).clamp(0, most);
+        entry.row.waiting -= lost;
+        lost
+    }
+
     pub(super) fn remove(&mut self, line: &Line) {
         if let Some(entry) = self.lines.remove(line)
             && let Some(due) = entry.due

@@ -54,6 +54,8 @@ pub struct Pipeline {
     /// The log is read again up to here to learn what waits in the lines found on disk.
     rebuild_until: Seq,
     rebuilt: bool,
+    /// Events of accepted holes that the cursor had passed before: some may have been waiting in those lines.
+    vanished: i64,
     /// Whether the destination's watermark is known, or it keeps none.
     opening: Opening,
     /// What the destination had applied when it was asked.
@@ -129,6 +131,7 @@ impl Pipeline {
             acked_above: state.acked_above,
             rebuild_until,
             rebuilt: blocked.is_empty(),
+            vanished: 0,
             opening: if config.watermark { Opening::NotAsked } else { Opening::Done },
             applied: Applied::default(),
             doubt: Doubt::new(state.doubt_until),

@@ -1,7 +1,7 @@
 //! Receipts against the log: what was delivered must still be what it was.
 //!
 //! Called by verify, within its snapshot. Only ranges that the log still holds whole can be compared; a range that is
-//! partly pruned is left out.
+//! partly pruned is left out, and so is one of which an operator has accepted events as lost since.
 
 use litepost_core::Seq;
 use rusqlite::Transaction;
@@ -65,8 +65,11 @@ pub(super) fn check(
 fn load(snapshot: &Transaction<'_>, oldest: i64) -> Result<Vec<Receipt>, StoreError> {
     let mut statement = snapshot
         .prepare(
-            "SELECT destination, lane, first_seq, last_seq, events, digest FROM main.litepost_receipt \
-             WHERE last_seq >= ?1 ORDER BY destination, lane, first_seq",
+            "SELECT destination, lane, first_seq, last_seq, events, digest FROM main.litepost_receipt r \
+             WHERE last_seq >= ?1 AND NOT EXISTS (SELECT 1 FROM main.litepost_hole h \
+               WHERE h.first_seq <= r.last_seq AND h.last_seq >= r.first_seq AND r.events > \
+                 (SELECT count(*) FROM main.litepost_outbox WHERE seq BETWEEN r.first_seq AND r.last_seq)) \
+             ORDER BY destination, lane, first_seq",
         )
         .doing(DOING)?;
     let rows = statement
