@@ -227,7 +227,7 @@ pub(crate) struct Shown<'a> {
     payload_base64: Option<String>,
     created_at: i64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    headers: Option<&'a RawValue>,
+    headers: Option<Box<RawValue>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -269,7 +269,11 @@ impl<'a> Shown<'a> {
             payload,
             payload_base64,
             created_at: event.created_at.0,
-            headers: event.headers.as_deref().and_then(|text| serde_json::from_str(text).ok()),
+            // JSON allows a line break between tokens only, where a space says the same.
+            headers: event
+                .headers
+                .as_deref()
+                .and_then(|text| RawValue::from_string(text.replace(['\n', '\r'], " ")).ok()),
             version: event.version,
             source: event.source.as_deref(),
             deliver_after: event.deliver_after.map(|time| time.0),

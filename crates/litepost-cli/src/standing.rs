@@ -279,7 +279,7 @@ fn unserved(
     }
     let row = row(rows, &outbox.app, &destination.short, Some(true));
     row.pending += pending;
-    row.oldest_age_ms = row.oldest_age_ms.max(oldest.map(|at| (clock::wall_ms() - at).max(0)));
+    row.oldest_age_ms = row.oldest_age_ms.max(oldest.map(|at| clock::wall_ms().saturating_sub(at).max(0)));
     row.outboxes.push(OutboxRow {
         database: outbox.path.display().to_string(),
         pending,

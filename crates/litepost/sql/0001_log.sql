@@ -314,9 +314,9 @@ BEGIN
       THEN RAISE(ABORT, 'litepost: a version needs a key, starts at 1 and ends at 9223372036854775806')
   END;
   -- A duplicate adds nothing, raises nothing, leaves no gap. Before the version, which a duplicate may have as well.
-  SELECT RAISE(IGNORE) FROM litepost_meta, litepost_outbox
-    WHERE name = 'dedup_window_ms' AND topic = NEW.topic AND dedup_key = NEW.dedup_key AND dedup_key IS NOT NULL
-      AND abs(created_at * 1.0 - NEW.created_at) < CAST(value AS INTEGER);
+  SELECT RAISE(IGNORE) FROM litepost_meta m, litepost_outbox
+    WHERE m.name = 'dedup_window_ms' AND topic = NEW.topic AND dedup_key = NEW.dedup_key AND dedup_key IS NOT NULL
+      AND abs(created_at * 1.0 - NEW.created_at) < CAST(m.value AS INTEGER);
   INSERT INTO litepost_take_version (topic, key, version, only_for)
     VALUES (NEW.topic, NEW.key, NEW.version, NEW.only_for);
 END;

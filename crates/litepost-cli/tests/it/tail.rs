@@ -62,6 +62,19 @@ fn a_line_for_people_and_a_line_for_programs() {
 }
 
 #[test]
+fn headers_of_several_lines_and_a_time_before_all_times_are_shown() {
+    let place = crate::recovery::shop("");
+    let sql = "INSERT INTO litepost_outbox (topic, type, payload, headers, created_at) VALUES ('applied', 'sql', 'p', ?1, ?2)";
+    let app = rusqlite::Connection::open(place.path("shop.db")).unwrap();
+    app.execute(sql, ("{\r\n \"a\": \"b\"\n}", i64::MIN)).unwrap();
+    let printed = place.good(&["tail", "--database", "shop.db", "--json"]);
+    let event: serde_json::Value = serde_json::from_str(printed.lines().next().unwrap()).unwrap();
+    assert_eq!(event["headers"]["a"], "b");
+    let status: serde_json::Value = serde_json::from_str(&place.litepost(&["status", "--json"]).stdout).unwrap();
+    assert_eq!(status["destinations"][0]["oldest_age_ms"], i64::MAX);
+}
+
+#[test]
 fn what_tail_prints_enqueue_reads() {
     let place = shop(20);
     let printed = place.good(&["tail", "--database", "shop.db", "--json", "-n", "all"]);

@@ -250,3 +250,12 @@ fn a_limit_that_is_there_already_is_not_made_again() {
         refused(&app, "INSERT INTO litepost_outbox (topic, payload) VALUES ('t', 'p')").contains("max_pending is 3")
     );
 }
+
+#[test]
+fn columns_that_an_application_adds_do_not_confuse_a_guard() {
+    let file = file();
+    let app = open(&file.path);
+    app.execute_batch("ALTER TABLE litepost_outbox ADD name TEXT; ALTER TABLE litepost_outbox ADD value TEXT").unwrap();
+    let insert = || app.execute("INSERT INTO litepost_outbox (topic, payload, dedup_key) VALUES ('t', 'p', 'd')", []);
+    assert_eq!((insert(), insert()), (Ok(1), Ok(0)));
+}
