@@ -1,6 +1,6 @@
 """What ``_push`` costs beside the bare INSERT of the same row, and beside sqloutbox 0.6, in one run.
 
-Run by people and by the project's bench: ``python benches/push.py``. The three are called in turns, so that whatever
+Run by people and by the project's bench: ``python benches/push.py``. All are called in turns, so that whatever
 else the machine does meets all of them alike. Every figure is a median over the turns; only ratios carry over.
 """
 
@@ -25,6 +25,7 @@ import litepost.compat
 SQL = "INSERT INTO orders (id, customer, amount, note) VALUES (?, ?, ?, ?)"
 ARGS = [42, "c-1017", 99.99, "x" * 180]
 LIMIT = 1.5
+TIMES_SQLOUTBOX = 10
 
 
 def main() -> int:
@@ -39,16 +40,20 @@ def main() -> int:
     for result in results:
         print(
             f"backlog {result['backlog']:>7}: bare INSERT {result['bare_us']:6.1f} us, "
+            f"into two columns {result['two_columns_us']:6.1f} us, "
             f"_push {result['push_us']:6.1f} us ({result['ratio']:.2f}x), "
             f"Outbox.enqueue {result['enqueue_us']:6.1f} us, "
             f"sqloutbox _push {result['sqloutbox_us']:8.1f} us ({result['sqloutbox_ratio']:.0f}x of _push)"
         )
     if options.json:
         for result in results:
-            name = f"Python: _push / bare INSERT, p50, backlog {result['backlog']}"
-            met = result["ratio"] <= LIMIT
             print(json.dumps(result))
-            print(json.dumps({"target": name, "asked": f"at most {LIMIT}", "seen": result["ratio"], "met": met}))
+            for call, seen in ("_push", result["ratio"]), ("Outbox.enqueue", result["enqueue_us"] / result["bare_us"]):
+                name = f"Python: {call} / bare INSERT, p50, backlog {result['backlog']}"
+                print(json.dumps({"target": name, "asked": f"at most {LIMIT}", "seen": seen, "met": seen <= LIMIT}))
+            name, seen = f"Python: sqloutbox / _push, p50, backlog {result['backlog']}", result["sqloutbox_ratio"]
+            asked, met = f"at least {TIMES_SQLOUTBOX}", seen >= TIMES_SQLOUTBOX
+            print(json.dumps({"target": name, "asked": asked, "seen": seen, "met": met}))
         return 0
     return 0 if all(result["ratio"] <= LIMIT for result in results) else 1
 
@@ -58,6 +63,7 @@ def measure(backlog: int, turns: int) -> dict[str, float]:
     with tempfile.TemporaryDirectory() as folder:
         contenders = {
             "bare": bare(Path(folder), backlog),
+            "two_columns": two_columns(Path(folder)),
             "push": push(Path(folder), backlog),
             "enqueue": enqueue(Path(folder), backlog),
             "sqloutbox": peer(Path(folder), backlog),
@@ -114,6 +120,14 @@ def bare(folder: Path, backlog: int) -> Callable[[], object]:
     connection = opened(folder / "bare.db")
     payload = litepost.encode_statement(SQL, ARGS)
     return lambda: connection.execute(INSERT, ("orders", "sql", payload, "Shop"))
+
+
+def two_columns(folder: Path) -> Callable[[], object]:
+    """The floor of any outbox: that payload into a table without defaults and guards."""
+    connection = opened(folder / "floor.db")
+    connection.executescript("PRAGMA journal_mode = WAL; CREATE TABLE floor (seq INTEGER PRIMARY KEY, payload TEXT)")
+    payload = litepost.encode_statement(SQL, ARGS)
+    return lambda: connection.execute("INSERT INTO floor (payload) VALUES (?)", (payload,))
 
 
 def push(folder: Path, backlog: int) -> Callable[[], object]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import enum
 import json
 import sqlite3
+from pathlib import Path
+from typing import Any
 import sys
 import uuid
 from datetime import datetime, timedelta, timezone
@@ -286,3 +288,14 @@ def test_large_and_odd_payloads_come_back_as_they_were(path, tx):
 def test_other_objects_are_no_connection():
     with pytest.raises(TypeError, match=r"conn must be a sqlite3\.Connection, a SQLAlchemy Connection or Session"):
         litepost.enqueue("shop.db", "t", "x")
+
+
+@pytest.mark.parametrize(
+    ("column", "value"),
+    [("headers", {}), ("version", 1), ("dedup_key", "d"), ("source", ""), ("deliver_after", 0), ("expires_at", 0)],
+)
+def test_a_column_that_is_the_only_one_given_is_written(tmp_path: Path, column: str, value: Any) -> None:
+    with litepost.Outbox(tmp_path / "one.db", create=True) as outbox:
+        outbox.enqueue("t", "p", key="k", **{column: value})
+        with outbox.transaction() as connection:
+            assert connection.execute(f"SELECT count({column}) FROM litepost_outbox").fetchone() == (1,)

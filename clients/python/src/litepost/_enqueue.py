@@ -12,7 +12,20 @@ from uuid import UUID
 
 from .connections import Connection, Runner, runner
 from .errors import translate
-from .event import INSERT, INSERT_NEXT, Enqueued, Event, Key, Payload, Row, Time, Version, next_values, statement_event
+from .event import (
+    INSERT_NEXT,
+    Enqueued,
+    Event,
+    Key,
+    Payload,
+    Row,
+    Time,
+    Version,
+    insert,
+    make_row,
+    next_values,
+    statement_event,
+)
 from .statement import Args
 
 __all__ = ["enqueue", "enqueue_many", "enqueue_statement"]
@@ -40,8 +53,8 @@ def enqueue(
     It is delivered once the caller has committed, and not otherwise. ``conn`` is a sqlite3.Connection, a SQLAlchemy
     Connection or Session, or a Django connection. Raises NoTransaction when none is open where that can be known.
     """
-    event = Event(topic, payload, key, type, headers, version, dedup_key, source, deliver_after, expires_at, id)
-    return write(runner(conn), event.row())
+    row = make_row(topic, payload, key, type, headers, version, dedup_key, source, deliver_after, expires_at, id)
+    return write(runner(conn), row)
 
 
 def enqueue_statement(
@@ -91,7 +104,7 @@ def write(run: Runner, row: Row) -> Enqueued:
     try:
         if row[6] == "next":
             return enqueued_next(run.insert_returning(INSERT_NEXT, next_values(row)), row)
-        rows, seq = run.insert(INSERT, row)
+        rows, seq = run.insert(*insert(row))
     except Exception as error:
         ours = translate(error)
         if ours is None:

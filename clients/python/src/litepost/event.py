@@ -39,6 +39,10 @@ INSERT = (
 )
 """The contract's INSERT, in the order of :meth:`Event.row`. ``main.``: a temporary table could shadow the bare name."""
 
+_INSERT_FEW = (
+    "INSERT INTO main.litepost_outbox (id, topic, key, type, payload, source, created_at) VALUES (?, ?, ?, ?, ?, ?, ?)"
+)
+
 INSERT_NEXT = (
     "INSERT INTO main.litepost_outbox (id, topic, key, type, payload, headers, dedup_key, source, created_at, "
     "deliver_after, expires_at, version) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, "
@@ -48,12 +52,22 @@ INSERT_NEXT = (
 """The same where the version is assigned: for :func:`next_values`."""
 
 
+def insert(row: Row) -> tuple[str, tuple[Any, ...]]:
+    """:data:`INSERT` and its values, or a shorter one that says the same: sqlite3 seeks an adapter for each None."""
+    id, topic, key, type, payload, headers, version, dedup_key, source, now, deliver_after, expires_at = row
+    if headers is None and version is None and dedup_key is None and deliver_after is None and expires_at is None:
+        return _INSERT_FEW, (id, topic, key, type, payload, source, now)
+    return INSERT, row
+
+
 def next_values(row: Row) -> tuple[Any, ...]:
     """The values for :data:`INSERT_NEXT`."""
     return (*row[:6], *row[7:], row[1], row[2])
 
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
+# A random digit with the two bits of the UUID's variant set.
+_VARIANT = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
 _INT_MIN, _INT_MAX = -(2**63), 2**63 - 1
 _dumps = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 
@@ -81,7 +95,7 @@ def make_id() -> tuple[str, int]:
     """
     ms = time.time_ns() // 1_000_000
     h = (max(ms, 0).to_bytes(6, "big") + os.urandom(10)).hex()
-    return f"{h[:8]}-{h[8:12]}-7{h[13:16]}-{'89ab'[int(h[16], 16) & 3]}{h[17:20]}-{h[20:]}", ms
+    return f"{h[:8]}-{h[8:12]}-7{h[13:16]}-{_VARIANT[h[16]]}{h[17:20]}-{h[20:]}", ms
 
 
 @dataclass(frozen=True)
@@ -102,21 +116,50 @@ class Event:
 
     def row(self) -> Row:
         """The values for :data:`INSERT`, with an id made now unless the event brings one."""
-        made, now = make_id()
-        return (
-            made if self.id is None else _text(str(self.id) if isinstance(self.id, UUID) else self.id, "id"),
-            _text(self.topic, "topic"),
-            None if self.key is None else _key(self.key),
-            _text(self.type, "type"),
-            _payload(self.payload),
-            None if self.headers is None else _headers(self.headers),
-            None if self.version is None else _version(self.version),
-            None if self.dedup_key is None else _text(self.dedup_key, "dedup_key"),
-            None if self.source is None else _text(self.source, "source"),
-            now,
-            None if self.deliver_after is None else _time(self.deliver_after, "deliver_after"),
-            None if self.expires_at is None else _time(self.expires_at, "expires_at"),
+        return make_row(
+            self.topic,
+            self.payload,
+            self.key,
+            self.type,
+            self.headers,
+            self.version,
+            self.dedup_key,
+            self.source,
+            self.deliver_after,
+            self.expires_at,
+            self.id,
         )
+
+
+def make_row(
+    topic: str,
+    payload: Payload,
+    key: Key | None,
+    type: str,
+    headers: Mapping[str, Any] | None,
+    version: Version | None,
+    dedup_key: str | None,
+    source: str | None,
+    deliver_after: Time | None,
+    expires_at: Time | None,
+    id: str | UUID | None,
+) -> Row:
+    """:meth:`Event.row` without the event: to make a frozen dataclass costs more than all of this."""
+    made, now = make_id()
+    return (
+        made if id is None else _text(str(id) if isinstance(id, UUID) else id, "id"),
+        _text(topic, "topic"),
+        None if key is None else _key(key),
+        _text(type, "type"),
+        _payload(payload),
+        None if headers is None else _headers(headers),
+        None if version is None else _version(version),
+        None if dedup_key is None else _text(dedup_key, "dedup_key"),
+        None if source is None else _text(source, "source"),
+        now,
+        None if deliver_after is None else _time(deliver_after, "deliver_after"),
+        None if expires_at is None else _time(expires_at, "expires_at"),
+    )
 
 
 def statement_event(

@@ -22,7 +22,7 @@ from . import _sqlite, schema
 from ._enqueue import enqueued, write, write_many
 from .connections import runner
 from .errors import LitepostError, WrongProcess, translate
-from .event import INSERT, Enqueued, Event, Key, Payload, Row, Time, Version, statement_event
+from .event import Enqueued, Event, Key, Payload, Row, Time, Version, insert, make_row, statement_event
 from .statement import Args
 
 __all__ = ["Outbox"]
@@ -84,8 +84,8 @@ class Outbox:
     ) -> Enqueued:
         """Writes one event and commits it; it is in the log when this returns."""
         source = self.source if source is None else source
-        event = Event(topic, payload, key, type, headers, version, dedup_key, source, deliver_after, expires_at, id)
-        return self._one(event.row())
+        row = make_row(topic, payload, key, type, headers, version, dedup_key, source, deliver_after, expires_at, id)
+        return self._one(row)
 
     def enqueue_statement(
         self,
@@ -191,7 +191,7 @@ class Outbox:
             # It returns a row, and is done only when that was read: not the single call into SQLite below.
             with self.transaction() as connection:
                 return write(runner(connection), row)
-        rows, seq = self.run(INSERT, row)
+        rows, seq = self.run(*insert(row))
         return enqueued(rows, seq, row)
 
     def run(self, sql: str, values: tuple[Any, ...]) -> tuple[int, int]:
