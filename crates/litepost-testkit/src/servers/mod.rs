@@ -36,7 +36,7 @@ macro_rules! controls {
 
             /// Freezes the server: connections stay open and nothing answers.
             pub fn pause(&self) {
-                self.server.signal("STOP");
+                self.server.freeze();
             }
 
             /// Lets a frozen server go on.
@@ -132,6 +132,24 @@ impl Supervised {
     /// Sends a signal to the server and everything that it has started.
     pub(crate) fn signal(&self, signal: &str) {
         send(signal, &self.tree());
+    }
+
+    /// Freezes the whole tree, and waits for that: a signal is taken by one thread, and the others go on until that one has run.
+    pub(crate) fn freeze(&self) {
+        let runs = |thread: std::fs::DirEntry| {
+            let status = std::fs::read_to_string(thread.path().join("status")).unwrap_or_default();
+            status.contains("State:\tR") || status.contains("State:\tS")
+        };
+        for _ in 0..POLLS_MAX {
+            let tree = self.tree();
+            send("STOP", &tree);
+            let threads = tree.iter().filter_map(|pid| std::fs::read_dir(format!("/proc/{pid}/task")).ok());
+            if !threads.flatten().flatten().any(runs) {
+                return;
+            }
+            sleep(Duration::from_millis(POLL_MS));
+        }
+        panic!("the server did not freeze: {}", self.log());
     }
 
     /// Asks the server to stop with `signal` (its process only) or kills the whole tree, and waits until it is gone.
