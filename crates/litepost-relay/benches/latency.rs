@@ -2,7 +2,7 @@
 //! `cargo bench -p litepost-relay --bench latency [-- --quick]`.
 //!
 //! The producer is a process of its own (this program again, with `--produce`); it takes the time before each COMMIT and
-//! says it afterwards. The relay runs in this process, with its destinations wrapped so that they take the time when
+//! says them at its end. The relay runs in this process, with its destinations wrapped so that they take the time when
 //! they have confirmed. Events come one by one with pauses in between: what is measured is the wait of a single event,
 //! not throughput. Beside it stands the shortest way by hand: one thread that waits for inotify and selects.
 
@@ -219,13 +219,18 @@ fn produce(database: &Path, events: u32) {
     // The relay has to be there first.
     std::thread::sleep(Duration::from_millis(500));
     let body = "x".repeat(PAYLOAD_BYTES);
-    let mut out = std::io::stdout().lock();
+    let mut times = Vec::new();
     for n in 0..events {
         std::thread::sleep(PAUSE.0 + PAUSE.1 * (n % 29));
         let tx = app.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
         enqueue(&tx, &NewEvent::new("orders", body.as_str()).key((n % 100).to_string())).unwrap();
-        let at = now_ns();
+        times.push(now_ns());
         tx.commit().unwrap();
+    }
+    // Only now: each line wakes the thread that reads it, which would take a processor from the one that is being timed.
+    std::thread::sleep(PAUSE.0);
+    let mut out = std::io::stdout().lock();
+    for at in times {
         writeln!(out, "{at}").unwrap();
     }
 }

@@ -29,10 +29,11 @@ use litepost_core::Value;
 use litepost_core::statement::{Args, Statement};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::Relay;
-use litepost_testkit::measure::argument;
+use litepost_testkit::measure::{Rounds, Targets, argument, figure, quick};
 use litepost_testkit::servers::{MariaDb, Postgres};
 use mysql_async::prelude::Queryable as _;
 use rusqlite::Connection;
+use serde_json::json;
 use tempfile::TempDir;
 
 /// Statements in a transaction, unless `--batch N` says otherwise.
@@ -110,7 +111,8 @@ fn batch_size() -> i64 {
 
 fn main() {
     litepost::process::tune();
-    let quick = std::env::args().any(|arg| arg == "--quick") || std::env::var_os("LITEPOST_BENCH_QUICK").is_some();
+    let quick = quick();
+    let mut targets = Targets::default();
     let events = |name: &str| match (quick, name) {
         (true, _) => 5_000,
         (false, "sqlite") => EVENTS.0,
@@ -120,10 +122,7 @@ fn main() {
         let names: Vec<String> = std::env::args().skip(1).filter(|arg| arg.starts_with(char::is_alphabetic)).collect();
         names.is_empty() || names.iter().any(|n| n == name)
     };
-    println!(
-        "{:<10} {:<16} {:>14} {:>14} {:>14} {:>8} {:>8}",
-        "target", "statements", "litepost/s", "by hand/s", "sqloutbox/s", "x hand", "x sqlo."
-    );
+    println!("{:<26} {:>26} {:>26} {:>22}", "statements/s", "litepost", "by hand", "sqloutbox");
     for name in ["sqlite", "postgres", "mysql"].into_iter().filter(|name| wanted(name)) {
         let server = match name {
             "postgres" => Server::Postgres(Postgres::start()),
@@ -131,60 +130,45 @@ fn main() {
             _ => Server::Sqlite,
         };
         for mixed in [false, true] {
-            compare(&server, mixed, events(name), if quick { 1 } else { ROUNDS });
+            compare(&server, mixed, events(name), if quick { 1 } else { ROUNDS }, &mut targets);
         }
         savepoints(&server, events(name), if quick { 1 } else { ROUNDS });
     }
+    targets.print();
 }
 
 /// The loop by hand with and without a savepoint around each statement.
 fn savepoints(server: &Server, events: usize, rounds: usize) {
-    let mut rates: [Vec<f64>; 2] = Default::default();
+    let [mut plain, mut guarded]: [Rounds; 2] = Default::default();
     for _ in 0..rounds {
-        rates[0].push(measure(server, true, events, by_hand));
-        rates[1].push(measure(server, true, events, by_hand_with_savepoints));
+        plain.add(measure(server, true, events, by_hand));
+        guarded.add(measure(server, true, events, by_hand_with_savepoints));
     }
-    let [plain, guarded] = rates.map(|mut rates| {
-        rates.sort_by(f64::total_cmp);
-        rates[rates.len() / 2]
-    });
-    println!(
-        "{:<10} a savepoint around each statement: {guarded:.0}/s instead of {plain:.0}/s, x {:.2}",
-        server.name(),
-        guarded / plain
-    );
-    println!(
-        "{}",
-        serde_json::json!({ "name": format!("{} savepoints", server.name()), "with": guarded, "without": plain })
-    );
+    let name = server.name();
+    println!("{name}, by hand with a savepoint around each statement: x {}", guarded.over(&plain).shown());
+    figure(&json!({ "savepoints": name, "with": guarded.figure(), "without": plain.figure() }));
 }
 
-/// Rounds in turn, so that all meet the same moods of the machine; the median of each.
-fn compare(server: &Server, mixed: bool, events: usize, rounds: usize) {
-    let mut rates: [Vec<f64>; 3] = Default::default();
+/// Rounds in turn, so that all meet the same moods of the machine.
+fn compare(server: &Server, mixed: bool, events: usize, rounds: usize, targets: &mut Targets) {
+    let [mut ours, mut hand, mut peer]: [Rounds; 3] = Default::default();
     for _ in 0..rounds {
-        rates[0].push(measure(server, mixed, events, litepost));
-        rates[1].push(measure(server, mixed, events, by_hand));
-        rates[2].extend(sqloutbox(server, mixed, events.min(PEER_EVENTS)));
+        ours.add(measure(server, mixed, events, litepost));
+        hand.add(measure(server, mixed, events, by_hand));
+        if let Some(rate) = sqloutbox(server, mixed, events.min(PEER_EVENTS)) {
+            peer.add(rate);
+        }
     }
-    let [ours, hand, peer] = rates.map(|mut rates| {
-        rates.sort_by(f64::total_cmp);
-        rates.get(rates.len() / 2).copied()
-    });
-    let (ours, hand) = (ours.unwrap(), hand.unwrap());
-    let shown = |n: Option<f64>, digits: usize| n.map_or_else(|| "-".into(), |n| format!("{n:.digits$}"));
-    let name = if mixed { "INSERT, UPDATE" } else { "INSERT" };
-    println!(
-        "{:<10} {name:<16} {ours:>14.0} {hand:>14.0} {:>14} {:>8.2} {:>8}",
-        server.name(),
-        shown(peer, 0),
-        ours / hand,
-        shown(peer.map(|p| ours / p), 1)
+    let peer = (peer.median() > 0.0).then_some(&peer);
+    let name = format!("{}, {}", server.name(), if mixed { "INSERT and UPDATE" } else { "INSERT" });
+    println!("{name:<26} {:>26} {:>26} {:>22}", ours.shown(), hand.shown(), peer.map_or("-".into(), Rounds::shown));
+    figure(
+        &json!({ "name": name, "litepost": ours.figure(), "by_hand": hand.figure(), "sqloutbox": peer.map(Rounds::figure) }),
     );
-    println!(
-        "{}",
-        serde_json::json!({ "name": format!("{} {name}", server.name()), "litepost": ours, "by_hand": hand, "sqloutbox": peer })
-    );
+    targets.rounds_at_least(format!("{name}: litepost / by hand"), 0.9, &ours.over(&hand));
+    if let Some(peer) = peer {
+        targets.rounds_at_least(format!("{name}: litepost / sqloutbox"), 10.0, &ours.over(peer));
+    }
 }
 
 #[allow(clippy::cast_precision_loss, reason = "far below 2^53")]

@@ -147,8 +147,8 @@ impl Rounds {
     fn at(&self, part: usize, of: usize) -> f64 {
         let mut sorted = self.values.clone();
         sorted.sort_by(f64::total_cmp);
-        // The middle of an even number is the lower one: a value that was measured.
-        sorted.get((sorted.len().saturating_sub(1)) * part / of).copied().unwrap_or_default()
+        // By nearest rank, so always a value that was measured; the quartiles of three rounds are the outer two.
+        sorted.get((sorted.len() * part).div_ceil(of).saturating_sub(1)).copied().unwrap_or_default()
     }
 }
 
@@ -251,5 +251,6 @@ mod tests {
         let ratio = ours.over(&theirs);
         assert_eq!(ratio.shown(), "3.00 (2.00-4.00)");
         assert_eq!(ratio.figure(), json!({ "median": 3.0, "low": 2.0, "high": 4.0, "rounds": 4 }));
+        assert_eq!(Rounds { values: vec![3.0, 1.0, 2.0] }.shown(), "2.00 (1.00-3.00)");
     }
 }

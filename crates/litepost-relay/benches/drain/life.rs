@@ -29,15 +29,19 @@ pub(crate) fn run(targets: &mut Targets) {
 }
 
 /// The same, fewer events, beside every peer. What a peer writes is counted in its own process.
-pub(crate) fn beside_peers() {
+pub(crate) fn beside_peers(targets: &mut Targets) {
     let events = if quick() { 500 } else { 10_000 };
     header();
-    line("litepost", events, litepost(events));
+    let ours = litepost(events);
+    line("litepost", events, ours);
     line(BARE, events, bare(events));
     line("the article's table and claim loop", events, Article::as_written(0).life(events));
     line("the same, its index in the order of its query", events, Article::mended(0).life(events));
     for (name, peer) in peers::LIVES {
-        line(name, events, peers::life(peer, events));
+        let theirs = peers::life(peer, events);
+        line(name, events, theirs);
+        let times = (theirs.0 + theirs.1) / (ours.0 + ours.1);
+        targets.at_least(format!("bytes of an event's life: {name} / litepost"), peers::times_asked(name), times);
     }
 }
 

@@ -194,7 +194,7 @@ fn with_peers(backlog: i64, targets: &mut Targets) {
     ours.print(backlog);
     for line in &lines {
         line.print(backlog);
-        let least = if line.name.starts_with("sqloutbox") { 10.0 } else { 5.0 };
+        let least = peers::times_asked(line.name);
         let times = ours.rate.over(&line.rate);
         targets.rounds_at_least(format!("drain / {}, {backlog}", line.name), least, &times);
     }
