@@ -27,7 +27,7 @@ impl Args {
 }
 
 /// What is counted; parts of the bench `instructions` of litepost-relay.
-const PARTS: [&str; 4] = ["enqueue", "drain", "settle", "dialect"];
+const PARTS: [&str; 5] = ["enqueue", "drain", "poisoned", "settle", "dialect"];
 const BUDGETS: &str = "xtask/instructions.json";
 /// A part runs for both; the difference is what the events between cost.
 const EVENTS: (i64, i64) = (2_000, 6_000);

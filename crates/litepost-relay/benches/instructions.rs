@@ -16,7 +16,7 @@ use litepost::log::LogReader;
 use litepost::{NewEvent, enqueue, schema};
 use litepost_core::pipeline::{Action, Counters, LaneState, Settlement};
 use litepost_core::statement::Statement;
-use litepost_core::{Millis, Now, Outcome, Pipeline, PipelineConfig, Seq, Value};
+use litepost_core::{Millis, Now, Outcome, Pipeline, PipelineConfig, Rejection, Seq, Value};
 use litepost_relay::dialect::{Arguments, Dialect, translate};
 use rusqlite::{TransactionBehavior, params};
 
@@ -34,7 +34,8 @@ fn main() {
         let (folder, events) = (Path::new(&words[at + 2]), words[at + 3].parse().unwrap());
         match words[at + 1].as_str() {
             "enqueue" => enqueue_each(folder, events),
-            "drain" => drain(folder, events),
+            "drain" => assert_eq!(drain(folder, events, |_| Outcome::Delivered), events),
+            "poisoned" => assert_eq!(drain(folder, events, one_key_in_a_hundred_is_rejected), events / 100 * 99),
             "settle" => settle(folder, events),
             "dialect" => dialect(events),
             other => panic!("there is no part {other}"),
@@ -78,13 +79,17 @@ fn enqueue_each(folder: &Path, events: i64) {
     }
 }
 
-/// Reads the log and decides, for a destination that confirms at once; nothing is settled.
-fn drain(folder: &Path, events: i64) {
+fn one_key_in_a_hundred_is_rejected(seq: Seq) -> Outcome {
+    if seq.0 % 100 == 0 { Outcome::Rejected(Rejection::new("400", "poisoned")) } else { Outcome::Delivered }
+}
+
+/// Reads the log and decides, for a destination that answers at once; nothing is settled. Returns how many were delivered.
+fn drain(folder: &Path, events: i64, answer: impl Fn(Seq) -> Outcome) -> i64 {
     let mut log = LogReader::open(folder.join("drain")).unwrap();
     let now = Now { wall: Millis(1), mono: Millis(1) };
     let mut pipeline = Pipeline::new(PipelineConfig::default(), LaneState::default(), now);
     let mut open = Vec::new();
-    while pipeline.totals().total() < events {
+    loop {
         match pipeline.poll(now) {
             Action::Read { after } if after.0 < events => {
                 let left = usize::try_from(events - after.0).unwrap();
@@ -97,9 +102,10 @@ fn drain(folder: &Path, events: i64) {
                     pipeline.settled(id);
                 }
             }
+            Action::Wait { .. } if open.is_empty() => return pipeline.totals().delivered,
             _ => {
                 for delivery in open.drain(..) {
-                    let outcomes = vec![Outcome::Delivered; delivery.events.len()];
+                    let outcomes = delivery.events.iter().map(|event| answer(event.seq)).collect();
                     pipeline.outcomes(delivery.id, outcomes, now, &mut || 0.5);
                 }
             }

@@ -110,6 +110,12 @@ impl Pipeline {
         }
     }
 
+    /// The event's line, unless it is certain to flow: to name a line takes an allocation, and to find it a search.
+    pub(super) fn perhaps_blocked_line(&self, event: &Event) -> Option<Line> {
+        let ordering = self.config.ordering;
+        self.blocked.has_hash(line_hash(event, ordering)).then(|| Line::of(event, ordering))
+    }
+
     /// Lets the event wait when its line is blocked. While lines found on disk are being rebuilt, an event before
     /// the line's first one is settled already.
     fn joins_blocked_line(&mut self, event: &Event, known: bool, now: Now) -> bool {
@@ -117,7 +123,7 @@ impl Pipeline {
         if known && self.decisions.buried.contains(&event.seq) {
             return false;
         }
-        let line = Line::of(event, self.config.ordering);
+        let Some(line) = self.perhaps_blocked_line(event) else { return false };
         match self.blocked.get(&line) {
             Some(entry) if event.seq >= entry.row.first => {}
             _ => return false,

@@ -1,6 +1,6 @@
 //! What the sink answered: the one place where an event's fate is decided.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 
 use super::slots::InFlight;
 use super::types::{BlockedLine, BlockedState, DeadLetter, DeliveryId, DeliveryOrder, OnDead};
@@ -56,7 +56,7 @@ impl Pipeline {
         let mut back = VecDeque::new();
         let mut blocked_some = false;
         // The lines of events that did not go through.
-        let mut failed: Vec<Line> = Vec::new();
+        let mut failed = HashSet::new();
         for (event, outcome) in events.into_iter().zip(outcomes) {
             if outcome != Outcome::Delivered || !failed.is_empty() {
                 let line = Line::of(&event, self.config.ordering);
@@ -70,7 +70,7 @@ impl Pipeline {
                     continue;
                 }
                 if outcome != Outcome::Delivered {
-                    failed.push(line);
+                    failed.insert(line);
                 }
             }
             match outcome {
@@ -107,7 +107,7 @@ impl Pipeline {
 
     /// Takes an event out of its slot when its line has just been blocked.
     pub(super) fn moves_to_blocked_line(&mut self, event: &EventRef, now: Now) -> bool {
-        let line = Line::of(event, self.config.ordering);
+        let Some(line) = self.perhaps_blocked_line(event) else { return false };
         if !self.blocked.wait(&line, event.seq, false, now) {
             return false;
         }
@@ -166,7 +166,7 @@ impl Pipeline {
         now: Now,
         chance: &mut dyn FnMut() -> f64,
     ) {
-        let mut failed: Vec<Line> = Vec::new();
+        let mut failed = HashSet::new();
         for (event, outcome) in events.into_iter().zip(outcomes) {
             self.window = self.window.saturating_sub(event.weight());
             let line = Line::of(&event, self.config.ordering);
@@ -189,8 +189,8 @@ impl Pipeline {
                 Outcome::Delivered | Outcome::Deferred => {}
             }
             self.back_in_line(&line, now);
-            if !delivered && !failed.contains(&line) {
-                failed.push(line);
+            if !delivered {
+                failed.insert(line);
             }
         }
         if !failed.is_empty() {
@@ -199,7 +199,7 @@ impl Pipeline {
     }
 
     /// Takes the later events of failed lines out of the slot: they must not overtake.
-    pub(super) fn recall(&mut self, slot: usize, failed: &[Line], now: Now) {
+    pub(super) fn recall(&mut self, slot: usize, failed: &HashSet<Line>, now: Now) {
         let due = std::mem::take(&mut self.slots[slot].due);
         for event in due {
             let line = Line::of(&event, self.config.ordering);

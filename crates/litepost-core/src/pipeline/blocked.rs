@@ -5,7 +5,8 @@
 //! tried by itself (not while it is on its way, held, or empty). What a line's row says is waiting is never recounted while
 //! the log is being read again for it: it is what the cursor of the same settlement has passed and not settled.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use super::types::{BlockedLine, BlockedState};
 use crate::{Line, LineKind, Millis, Now, Seq};
@@ -43,6 +44,8 @@ impl BlockedEntry {
 #[derive(Debug, Default)]
 pub(super) struct BlockedLines {
     lines: BTreeMap<Line, BlockedEntry>,
+    /// How many of the lines have each [`Line::hash`]. Every event that is read asks whether its line waits, and few do.
+    hashes: HashMap<u64, usize>,
     timetable: BTreeSet<(Millis, Line)>,
     /// Events an operator takes out: due at once when they are next, whatever their line waits for.
     skips: BTreeSet<Seq>,
@@ -52,13 +55,25 @@ impl BlockedLines {
     /// Takes over the rows found on disk. Which events wait is learnt by reading the log again from
     /// [`BlockedLines::first`] on.
     pub(super) fn load(rows: BTreeMap<Line, BlockedLine>, skips: BTreeSet<Seq>, acked: Seq) -> Self {
-        let lines = rows.into_iter().map(|(line, row)| {
+        let mut loaded = Self { skips, ..Self::default() };
+        for (line, row) in rows {
             let (waiting, longest_ms) = (VecDeque::new(), ASKED_FOR_MAX_MS);
             let follows = line.kind != LineKind::Event && row.first.prev() > acked;
             let entry = BlockedEntry { row, waiting, holds: 0, due: None, travelling: 0, follows, longest_ms };
-            (line, entry)
-        });
-        Self { lines: lines.collect(), timetable: BTreeSet::new(), skips }
+            loaded.insert(line, entry);
+        }
+        loaded
+    }
+
+    /// Takes in a line that is not among them.
+    fn insert(&mut self, line: Line, entry: BlockedEntry) {
+        *self.hashes.entry(line.hash()).or_default() += 1;
+        self.lines.insert(line, entry);
+    }
+
+    /// Whether a line with this [`Line::hash`] waits. It may be another one than the caller's.
+    pub(super) fn has_hash(&self, hash: u64) -> bool {
+        self.hashes.contains_key(&hash)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -103,7 +118,7 @@ impl BlockedLines {
     pub(super) fn add(&mut self, line: &Line, row: BlockedLine, waiting: Option<Seq>, now: Now, longest_ms: i64) {
         let waiting = waiting.into_iter().collect();
         let mut entry = BlockedEntry { row, waiting, holds: 0, due: None, travelling: 0, follows: false, longest_ms };
-        if let Some(held) = self.lines.remove(line) {
+        if let Some(held) = self.remove(line) {
             entry.waiting.extend(held.waiting);
             entry.row.waiting += held.row.waiting;
             entry.follows = true;
@@ -112,11 +127,8 @@ impl BlockedLines {
                 // Who resumes a pause finds its lines by the code.
                 (entry.row.error_code, entry.row.error) = (held.row.error_code, held.row.error);
             }
-            if let Some(due) = held.due {
-                self.timetable.remove(&(due, line.clone()));
-            }
         }
-        self.lines.insert(line.clone(), entry);
+        self.insert(line.clone(), entry);
         self.arm(line, now);
     }
 
@@ -142,12 +154,18 @@ impl BlockedLines {
         lost
     }
 
-    pub(super) fn remove(&mut self, line: &Line) {
-        if let Some(entry) = self.lines.remove(line)
-            && let Some(due) = entry.due
-        {
+    pub(super) fn remove(&mut self, line: &Line) -> Option<BlockedEntry> {
+        let entry = self.lines.remove(line)?;
+        if let Entry::Occupied(mut lines) = self.hashes.entry(line.hash()) {
+            *lines.get_mut() -= 1;
+            if *lines.get() == 0 {
+                lines.remove();
+            }
+        }
+        if let Some(due) = entry.due {
             self.timetable.remove(&(due, line.clone()));
         }
+        Some(entry)
     }
 
     /// When the next line is due, everything up to `acked` being settled.
@@ -193,4 +211,35 @@ impl BlockedLines {
 
 fn count(waiting: &VecDeque<Seq>) -> i64 {
     i64::try_from(waiting.len()).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hash_is_known_for_as_long_as_any_line_has_it() {
+        let [key, topic] = [LineKind::Key, LineKind::Topic].map(|kind| Line { kind, name: "orders".into() });
+        assert_eq!(key.hash(), topic.hash());
+        let row = BlockedLine {
+            first: Seq(1),
+            waiting: 1,
+            state: BlockedState::Held,
+            attempts: 0,
+            error_code: None,
+            error: None,
+            blocked_at: Millis(0),
+            next_attempt: Millis(0),
+        };
+        let mut lines = BlockedLines::load([(key.clone(), row.clone())].into(), BTreeSet::new(), Seq::ZERO);
+        for _ in 0..2 {
+            lines.add(&topic, row.clone(), None, Now { wall: Millis(0), mono: Millis(0) }, 0);
+        }
+        for _ in 0..2 {
+            lines.remove(&topic);
+            assert!(lines.has_hash(key.hash()));
+        }
+        lines.remove(&key);
+        assert!(!lines.has_hash(key.hash()));
+    }
 }

@@ -223,7 +223,7 @@ impl Pipeline {
             let paused = self.blocked.get(&line).is_some_and(|entry| entry.row.state == BlockedState::Held);
             self.back_in_line(&line, now);
             if paused {
-                self.recall(slot, &[line], now);
+                self.recall(slot, &[line].into(), now);
             }
         }
     }
