@@ -29,14 +29,15 @@ pub(super) struct Wal {
     /// Frames were left behind: a reader stood in the way.
     left: bool,
     shrink_at: Millis,
-    pinned: bool,
+    /// The last attempt to shrink it failed, with so many frames moved.
+    pinned_at: Option<i64>,
 }
 
 impl Wal {
     pub(super) fn of(database: &Path) -> Self {
         let mut path = database.as_os_str().to_owned();
         path.push("-wal");
-        Self { path: PathBuf::from(path), seen: None, left: false, shrink_at: Millis(0), pinned: false }
+        Self { path: PathBuf::from(path), seen: None, left: false, shrink_at: Millis(0), pinned_at: None }
     }
 
     /// Moves what is worth it. Whether the WAL has changed since the last look, so that the next should come soon.
@@ -79,18 +80,29 @@ impl Wal {
         if after.wal_frames > 0 && after.moved == after.wal_frames { store.begin_wal_anew() } else { Ok(()) }
     }
 
+    /// Whether the reader that stood in the way is where it was: to wait for it again would hold up producers in vain.
+    fn is_still_pinned(&mut self, store: &mut LaneStore) -> bool {
+        let Some(at) = self.pinned_at else { return false };
+        let Ok(result) = store.checkpoint(Mode::Passive) else { return false };
+        self.moved(result);
+        result.moved == at && result.moved < result.wal_frames
+    }
+
     fn shrink(&mut self, store: &mut LaneStore, bytes: u64) {
+        if self.is_still_pinned(store) {
+            return;
+        }
         match store.checkpoint(Mode::Truncate) {
             Ok(result) => {
                 self.moved(result);
-                if result.busy && !self.pinned {
+                if result.busy && self.pinned_at.is_none() {
                     let megabytes = bytes >> 20;
                     tracing::warn!(
                         megabytes,
                         "the -wal cannot shrink: a long transaction in another connection pins it"
                     );
                 }
-                self.pinned = result.busy;
+                self.pinned_at = result.busy.then_some(result.moved);
             }
             Err(error) => tracing::debug!(error = %explain(&error), "checkpoint failed"),
         }
@@ -108,14 +120,39 @@ mod tests {
 
     use super::*;
 
+    fn application(database: &Path) -> rusqlite::Connection {
+        let mut app = Options::new(Access::ReadWrite).create(true).open(database).unwrap();
+        connection::enable_wal(&app).unwrap();
+        schema::migrate(&mut app).unwrap();
+        app.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
+        app
+    }
+
+    #[test]
+    fn a_reader_that_pins_the_wal_is_waited_for_once_and_the_wal_shrinks_when_it_has_gone() {
+        let folder = tempfile::tempdir().unwrap();
+        let database = folder.path().join("shop.db");
+        let (app, reader) = (application(&database), application(&database));
+        let (mut store, mut wal) = (LaneStore::open(&database).unwrap(), Wal::of(&database));
+        let write = || app.execute("INSERT INTO litepost_outbox (topic, payload) VALUES ('t', 'p')", []).unwrap();
+        write();
+        reader.execute_batch("BEGIN").unwrap();
+        reader.query_row("SELECT count(*) FROM litepost_outbox", [], |_| Ok(())).unwrap();
+        write();
+        assert!(!wal.is_still_pinned(&mut store), "it may be a short one");
+        wal.shrink(&mut store, 0);
+        write();
+        assert!(wal.is_still_pinned(&mut store));
+        reader.execute_batch("COMMIT").unwrap();
+        wal.shrink(&mut store, 0);
+        assert_eq!(std::fs::metadata(&wal.path).unwrap().len(), 0);
+    }
+
     #[test]
     fn a_few_frames_stay_where_they_are_and_many_are_moved_and_the_wal_is_begun_anew() {
         let folder = tempfile::tempdir().unwrap();
         let database = folder.path().join("shop.db");
-        let mut app = Options::new(Access::ReadWrite).create(true).open(&database).unwrap();
-        connection::enable_wal(&app).unwrap();
-        schema::migrate(&mut app).unwrap();
-        app.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).unwrap();
+        let app = application(&database);
         let (mut store, mut wal) = (LaneStore::open(&database).unwrap(), Wal::of(&database));
         assert!(!wal.look(&mut store), "nothing was written");
         let write = |times: i64| {

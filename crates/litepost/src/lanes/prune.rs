@@ -34,7 +34,8 @@ pub struct Retention {
 pub enum Mode {
     /// Moves what it can and waits for nobody.
     Passive,
-    /// Waits a moment for readers and shrinks the -wal to nothing.
+    /// Moves what it can like [`Mode::Passive`]; then takes the write lock, waits a moment for readers, moves the rest and
+    /// shrinks the -wal to nothing.
     Truncate,
 }
 
@@ -175,6 +176,9 @@ impl LaneStore {
             }
             self.moves_wal = true;
         }
+        if mode == Mode::Truncate {
+            self.catch_up()?;
+        }
         failpoint::pass(Point::CheckpointBefore, doing)?;
         let (sql, patience) = match mode {
             Mode::Passive => ("PRAGMA main.wal_checkpoint(PASSIVE)", None),
@@ -192,6 +196,21 @@ impl LaneStore {
             // Another connection is checkpointing: the work is being done.
             Err(StoreError::Busy { .. }) => Ok(CheckpointResult::BUSY),
             other => other,
+        }
+    }
+
+    /// Leaves little for a truncating checkpoint, which copies and syncs with the write lock held: over a second for 200 MB.
+    /// Goes on only while each pass halves what is left, since producers may be faster than the disk.
+    fn catch_up(&mut self) -> Result<(), StoreError> {
+        let mut before = i64::MAX;
+        loop {
+            let wal = self.wal()?;
+            let left = wal.wal_frames - wal.moved;
+            if left <= 0 || left > before / 2 {
+                return Ok(());
+            }
+            before = left;
+            self.checkpoint(Mode::Passive)?;
         }
     }
 }
@@ -275,4 +294,38 @@ fn within_bytes(tx: &Transaction<'_>, first: i64, last: i64) -> Result<i64, Stor
         }
     }
     Ok(last)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::{Cell, RefCell};
+
+    use rusqlite::Connection;
+    use rusqlite::trace::{TraceEvent, TraceEventCodes};
+
+    use super::*;
+
+    #[test]
+    fn the_wal_has_been_moved_by_the_time_that_truncating_takes_the_write_lock() {
+        thread_local! {
+            static ONLOOKER: RefCell<Option<LaneStore>> = const { RefCell::new(None) };
+            static SEEN: Cell<Option<CheckpointResult>> = const { Cell::new(None) };
+        }
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("shop.db");
+        let mut app = Connection::open(&path).unwrap();
+        app.pragma_update(None, "journal_mode", "WAL").unwrap();
+        crate::schema::migrate(&mut app).unwrap();
+        let mut store = LaneStore::open(&path).unwrap();
+        ONLOOKER.set(Some(LaneStore::open(&path).unwrap()));
+        let look: fn(TraceEvent<'_>) = |event| {
+            if matches!(event, TraceEvent::Stmt(statement, _) if statement.sql().contains("TRUNCATE")) {
+                SEEN.set(ONLOOKER.take().and_then(|mut onlooker| onlooker.wal().ok()));
+            }
+        };
+        store.connection.trace_v2(TraceEventCodes::SQLITE_TRACE_STMT, Some(look)).unwrap();
+        assert_eq!(store.checkpoint(Mode::Truncate).unwrap().wal_frames, 0);
+        let seen = SEEN.get().unwrap();
+        assert!(seen.wal_frames > 0 && seen.moved == seen.wal_frames, "{seen:?}");
+    }
 }
