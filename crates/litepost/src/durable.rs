@@ -56,6 +56,11 @@ impl Durable {
     }
 }
 
+/// Syncs the database file itself, whatever its journal.
+pub(crate) fn sync_database(connection: &Connection) -> Result<(), StoreError> {
+    sync_handle(connection, ffi::SQLITE_FCNTL_FILE_POINTER)
+}
+
 /// Calls `xSync` of the file that `handle` names.
 fn sync_handle(connection: &Connection, handle: c_int) -> Result<(), StoreError> {
     let failed = |code: c_int| StoreError::from_code(DOING, code, "the file handle could not be synced");

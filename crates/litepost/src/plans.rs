@@ -57,7 +57,16 @@ fn faults(connection: &Connection, sql: &str) -> Vec<String> {
         let step: String = row.get(3).unwrap();
         // SQLite names a table as the statement does.
         let walked = step.strip_prefix("SCAN ").and_then(|rest| rest.trim_start_matches("main.").split(' ').next());
-        let grows = ["litepost_outbox", "litepost_dead", "litepost_receipt", "litepost_version", "r", "n", "d"];
+        let grows = [
+            "litepost_outbox",
+            "litepost_dead",
+            "litepost_receipt",
+            "litepost_version",
+            "litepost_skip",
+            "r",
+            "n",
+            "d",
+        ];
         if walked.is_some_and(|table| grows.contains(&table)) || step.contains("AUTOMATIC") {
             found.push(step);
         }
@@ -159,7 +168,10 @@ fn what_a_relay_runs_all_the_time_searches() {
             reader.confirmed(D).unwrap();
             reader.forgotten_splits(D).unwrap();
             deliver(&mut store);
-            store.write_receipts(1_000, Millis(2), 1_000).unwrap();
+            // Days apart: a receipt, a second one, and the first one's end.
+            for day in 1..=3 {
+                store.write_receipts(1_000, Millis(day * 86_400_000), 50).unwrap();
+            }
             let keep = Retention { retain_receipts_ms: Some(1_000), ..Retention::default() };
             assert!(store.prune(keep, Millis(3), 50).unwrap() > 0);
             store.checkpoint(Mode::Passive).unwrap();
@@ -167,7 +179,13 @@ fn what_a_relay_runs_all_the_time_searches() {
         all_search(
             &place.app,
             &statements,
-            &["DELETE FROM main.litepost_outbox", "INTO main.litepost_dead", "INTO main.litepost_receipt", "seq > ?1"],
+            &[
+                "DELETE FROM main.litepost_outbox",
+                "INTO main.litepost_dead",
+                "INTO main.litepost_receipt",
+                "DELETE FROM main.litepost_receipt",
+                "seq > ?1",
+            ],
         );
     }
 }

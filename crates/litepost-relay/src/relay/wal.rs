@@ -46,13 +46,13 @@ impl Wal {
         let Ok(metadata) = std::fs::metadata(&self.path) else { return false };
         let Ok(changed) = metadata.modified() else { return false };
         let seen = Some((metadata.len(), changed));
-        if metadata.len() == 0 || (self.seen == seen && !self.left) {
+        let large = metadata.len() > BYTES_MAX;
+        if metadata.len() == 0 || (self.seen == seen && !self.left && !large) {
             return false;
         }
         self.seen = seen;
         let now = clock::mono();
-        let shrink = metadata.len() > BYTES_MAX && now >= self.shrink_at;
-        if shrink {
+        if large && now >= self.shrink_at {
             self.shrink_at = now.plus(SHRINK_EVERY_MS);
             self.shrink(store, metadata.len());
         } else {
@@ -69,7 +69,7 @@ impl Wal {
 
     fn try_to_move(&mut self, store: &mut LaneStore) -> Result<(), StoreError> {
         let before = store.wal()?;
-        if before.wal_frames - before.moved < FRAMES_MIN {
+        if before.left() < FRAMES_MIN {
             self.left = false;
             return Ok(());
         }
@@ -93,6 +93,8 @@ impl Wal {
             return;
         }
         match store.checkpoint(Mode::Truncate) {
+            // Another connection is checkpointing, which says nothing of readers.
+            Ok(result) if result.busy && result.wal_frames == 0 => {}
             Ok(result) => {
                 self.moved(result);
                 if result.busy && self.pinned_at.is_none() {
@@ -109,7 +111,7 @@ impl Wal {
     }
 
     fn moved(&mut self, result: CheckpointResult) {
-        self.left = result.wal_frames - result.moved >= FRAMES_MIN;
+        self.left = result.left() >= FRAMES_MIN;
     }
 }
 
@@ -146,6 +148,20 @@ mod tests {
         reader.execute_batch("COMMIT").unwrap();
         wal.shrink(&mut store, 0);
         assert_eq!(std::fs::metadata(&wal.path).unwrap().len(), 0);
+    }
+
+    #[test]
+    fn a_large_wal_is_shrunk_although_nobody_writes_any_more() {
+        let folder = tempfile::tempdir().unwrap();
+        let database = folder.path().join("shop.db");
+        let _app = application(&database);
+        let (mut store, mut wal) = (LaneStore::open(&database).unwrap(), Wal::of(&database));
+        std::fs::File::options().write(true).open(&wal.path).unwrap().set_len(BYTES_MAX + 1).unwrap();
+        for (shrink_at, bytes) in [(Millis(i64::MAX), BYTES_MAX + 1), (Millis(0), 0)] {
+            wal.shrink_at = shrink_at;
+            wal.look(&mut store);
+            assert_eq!(std::fs::metadata(&wal.path).unwrap().len(), bytes);
+        }
     }
 
     #[test]

@@ -13,6 +13,7 @@ use super::pace::ROWS_MAX;
 use super::{LaneStore, sweep, tally};
 use crate::clock;
 use crate::connection::set_patience;
+use crate::durable::sync_database;
 use crate::error::{Doing as _, StoreError};
 use crate::failpoint::{self, Point};
 use crate::log;
@@ -64,6 +65,9 @@ const MAX_BYTES: i64 = 1 << 20;
 
 /// How long a truncating checkpoint waits for readers. It holds the write lock meanwhile, so producers wait with it.
 const TRUNCATE_PATIENCE_MS: u32 = 64;
+/// A reader that keeps more frames than these from being moved is not waited for: they would be copied under the lock. More
+/// than producers write within the patience above, or short readers that overlap would let the WAL grow for ever.
+const PINNED_FRAMES_MAX: i64 = 10_000;
 
 impl LaneStore {
     /// Deletes some of the oldest events that nobody needs, in one transaction: as many as the last ones have shown to
@@ -117,9 +121,12 @@ impl LaneStore {
             return Err(StoreError::BadState { table: "litepost_outbox", column: "seq" });
         }
         // What was to be skipped and turned out to be settled.
-        tx.prepare_cached("DELETE FROM main.litepost_skip WHERE abs(seq) <= ?1")
-            .and_then(|mut s| s.execute([last]))
-            .doing(doing)?;
+        tx.prepare_cached(
+            "DELETE FROM main.litepost_skip WHERE destination IN (SELECT destination FROM main.litepost_cursor) \
+             AND seq BETWEEN -?1 AND ?1",
+        )
+        .and_then(|mut s| s.execute([last]))
+        .doing(doing)?;
         failpoint::pass(Point::PruneBeforeCommit, doing)?;
         tx.commit().doing(doing)?;
         let held = clock::mono().duration_since(locked);
@@ -176,8 +183,10 @@ impl LaneStore {
             }
             self.moves_wal = true;
         }
-        if mode == Mode::Truncate {
-            self.catch_up()?;
+        if mode == Mode::Truncate
+            && let Some(pinned) = self.catch_up()?
+        {
+            return Ok(pinned);
         }
         failpoint::pass(Point::CheckpointBefore, doing)?;
         let (sql, patience) = match mode {
@@ -201,22 +210,34 @@ impl LaneStore {
 
     /// Leaves little for a truncating checkpoint, which copies and syncs with the write lock held: over a second for 200 MB.
     /// Goes on only while each pass halves what is left, since producers may be faster than the disk.
-    fn catch_up(&mut self) -> Result<(), StoreError> {
-        let mut before = i64::MAX;
-        loop {
-            let wal = self.wal()?;
-            let left = wal.wal_frames - wal.moved;
-            if left <= 0 || left > before / 2 {
-                return Ok(());
+    /// Returns where the WAL stands if a reader keeps much of it from being moved.
+    fn catch_up(&mut self) -> Result<Option<CheckpointResult>, StoreError> {
+        let mut before = self.wal()?;
+        while before.left() > 0 {
+            let pass = self.checkpoint(Mode::Passive)?;
+            if pass.left() > PINNED_FRAMES_MAX {
+                return Ok(Some(CheckpointResult { busy: true, ..pass }));
             }
-            before = left;
-            self.checkpoint(Mode::Passive)?;
+            // SQLite does not sync after a pass during which somebody has committed.
+            sync_database(&self.connection)?;
+            let after = self.wal()?;
+            if after.left() > before.left() / 2 {
+                break;
+            }
+            before = after;
         }
+        Ok(None)
     }
 }
 
 impl CheckpointResult {
     const BUSY: Self = Self { wal_frames: 0, moved: 0, busy: true };
+
+    /// Frames that have not been moved.
+    #[must_use]
+    pub const fn left(self) -> i64 {
+        self.wal_frames - self.moved
+    }
 
     fn of(row: &Row<'_>) -> rusqlite::Result<Self> {
         let (busy, frames, moved): (i64, i64, i64) = (row.get(0)?, row.get(1)?, row.get(2)?);
@@ -314,6 +335,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("shop.db");
         let mut app = Connection::open(&path).unwrap();
+        app.pragma_update(None, "page_size", 512).unwrap();
         app.pragma_update(None, "journal_mode", "WAL").unwrap();
         crate::schema::migrate(&mut app).unwrap();
         let mut store = LaneStore::open(&path).unwrap();
@@ -324,6 +346,13 @@ mod tests {
             }
         };
         store.connection.trace_v2(TraceEventCodes::SQLITE_TRACE_STMT, Some(look)).unwrap();
+        let reader = Connection::open(&path).unwrap();
+        reader.execute_batch("BEGIN").unwrap();
+        reader.query_row("SELECT count(*) FROM litepost_outbox", [], |_| Ok(())).unwrap();
+        app.execute_batch("CREATE TABLE large AS SELECT zeroblob(6000000)").unwrap();
+        assert!(store.checkpoint(Mode::Truncate).unwrap().busy);
+        assert_eq!(SEEN.get(), None, "the lock is not taken while a reader keeps much from being moved");
+        drop(reader);
         assert_eq!(store.checkpoint(Mode::Truncate).unwrap().wal_frames, 0);
         let seen = SEEN.get().unwrap();
         assert!(seen.wal_frames > 0 && seen.moved == seen.wal_frames, "{seen:?}");

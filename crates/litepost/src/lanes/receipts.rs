@@ -19,7 +19,7 @@ const RANGE_EVENTS: i64 = 10_000;
 /// A range that was begun this long ago is full, milliseconds: what a receipt says of the time stays useful.
 const RANGE_AGE_MS: i64 = 3_600_000;
 /// Receipts forgotten in one call.
-const FORGET_ROWS: i64 = 200;
+const FORGET_ROWS: usize = 200;
 
 /// A lane that is ahead of its last receipt.
 struct Behind {
@@ -60,25 +60,23 @@ impl LaneStore {
             ranges.push(hashed.range(&snapshot, lane.after + 1, lane.upto)?);
         }
         let before = now_wall.0.saturating_sub(keep_ms);
-        let old = oldest(&snapshot, before)?;
+        let old = expired(&snapshot, before)?;
         let old_of_sqloutbox = retention::has_old(&snapshot, before)?;
         let more = still_behind(&snapshot, &lanes)?;
         snapshot.commit().doing(DOING)?;
-        if lanes.is_empty() && !old && !old_of_sqloutbox {
+        if lanes.is_empty() && old.is_empty() && !old_of_sqloutbox {
             return Ok(0);
         }
         let tx = self.write(DOING)?;
         for (lane, digest) in lanes.iter().zip(ranges) {
             append(&tx, lane, digest, now_wall.0)?;
         }
-        if old {
+        for (destination, lane, first_seq) in &old {
             tx.prepare_cached(
-                "DELETE FROM main.litepost_receipt WHERE (destination, lane, first_seq) IN ( \
-                   SELECT destination, lane, first_seq FROM main.litepost_receipt r WHERE last_at < ?1 AND first_seq < \
-                     (SELECT max(first_seq) FROM main.litepost_receipt n WHERE n.destination = r.destination AND n.lane = r.lane) \
-                   LIMIT ?2)",
+                "DELETE FROM main.litepost_receipt WHERE destination = ?1 AND lane = ?2 AND first_seq = ?3 AND first_seq < \
+                 (SELECT max(first_seq) FROM main.litepost_receipt WHERE destination = ?1 AND lane = ?2)",
             )
-            .and_then(|mut s| s.execute([before, FORGET_ROWS]))
+            .and_then(|mut s| s.execute(params![destination, lane, first_seq]))
             .doing(DOING)?;
         }
         let forgotten = if old_of_sqloutbox { retention::forget(&tx, before)? } else { 0 };
@@ -159,18 +157,30 @@ fn still_behind(connection: &Connection, lanes: &[Behind]) -> Result<usize, Stor
     Ok(more)
 }
 
-/// Whether a receipt is older than `before`; looked for without the write lock.
-fn oldest(connection: &Connection, before: i64) -> Result<bool, StoreError> {
-    // One look per lane: a lane's first receipt is its oldest.
-    connection
+/// The keys of receipts older than `before`, from each lane's first on and never its last. Lanes are found by one seek each, since
+/// a lane of an earlier split has receipts and no cursor.
+fn expired(connection: &Connection, before: i64) -> Result<Vec<(String, i64, i64)>, StoreError> {
+    let mut statement = connection
         .prepare_cached(
-            "SELECT EXISTS (SELECT 1 FROM main.litepost_cursor c WHERE (SELECT count(*) FROM (SELECT last_at FROM \
-             main.litepost_receipt r WHERE r.destination = c.destination AND r.lane = c.lane ORDER BY first_seq LIMIT 2)) = 2 \
-             AND (SELECT last_at FROM main.litepost_receipt r WHERE r.destination = c.destination AND r.lane = c.lane \
-                  ORDER BY first_seq LIMIT 1) < ?1)",
+            "SELECT destination, lane, first_seq, last_at < ?3 AND first_seq < (SELECT max(first_seq) \
+               FROM main.litepost_receipt n WHERE n.destination = r.destination AND n.lane = r.lane) \
+             FROM main.litepost_receipt r WHERE (destination, lane) >= (?1, ?2) ORDER BY destination, lane, first_seq",
         )
-        .and_then(|mut s| s.query_row([before], |row| row.get(0)))
-        .doing(DOING)
+        .doing(DOING)?;
+    let mut found = Vec::new();
+    let mut from = Some((String::new(), 0));
+    while let Some((destination, lane)) = from.take() {
+        let rows = statement.query_map(params![destination, lane, before], |row| row.try_into()).doing(DOING)?;
+        for row in rows.take(FORGET_ROWS - found.len()) {
+            let (destination, lane, first_seq, old): (String, i64, i64, bool) = row.doing(DOING)?;
+            if !old {
+                from = lane.checked_add(1).map(|next| (destination, next));
+                break;
+            }
+            found.push((destination, lane, first_seq));
+        }
+    }
+    Ok(found)
 }
 
 /// Lets the lane's last range grow, or begins a new one.

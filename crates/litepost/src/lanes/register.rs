@@ -12,6 +12,16 @@ use crate::error::{Doing as _, StoreError};
 use crate::failpoint::{self, Point};
 use crate::log::newest;
 
+/// The position before the first event behind `passed` that was written at `time` or later; the newest when there is none.
+fn before_time(connection: &Connection, time: Millis, passed: i64) -> rusqlite::Result<i64> {
+    connection.query_row(
+        "SELECT coalesce((SELECT min(seq) - 1 FROM main.litepost_outbox NOT INDEXED WHERE seq > ?2 AND created_at >= ?1), \
+         (SELECT max(seq) FROM main.litepost_outbox), 0)",
+        [time.0, passed],
+        |row| row.get(0),
+    )
+}
+
 impl LaneStore {
     /// Makes the rows of a destination's lanes. Does nothing when they are there; an error when its events were assigned
     /// to lanes in another way, since then no row's progress could be told.
@@ -28,6 +38,11 @@ impl LaneStore {
         if rows_of(&self.connection, destination, &split)?.len() == lanes as usize {
             return Ok(());
         }
+        // Times have no index. The log is walked without the write lock, and under it only what has come since.
+        let passed = match start {
+            Start::At(time) => before_time(&self.connection, time, 0).doing(doing)?,
+            Start::Earliest | Start::Now => 0,
+        };
         let now = clock::wall();
         let tx = self.write(doing)?;
         let found = rows_of(&tx, destination, &split)?;
@@ -38,14 +53,7 @@ impl LaneStore {
                 .query_row("SELECT coalesce(min(seq), 1) - 1 FROM main.litepost_outbox", [], |row| row.get(0))
                 .doing(doing)?,
             (None, Start::Now) => newest(&tx)?.0,
-            (None, Start::At(time)) => tx
-                .query_row(
-                    "SELECT coalesce((SELECT min(seq) - 1 FROM main.litepost_outbox WHERE created_at >= ?1), \
-                     (SELECT max(seq) FROM main.litepost_outbox), 0)",
-                    [time.0],
-                    |row| row.get(0),
-                )
-                .doing(doing)?,
+            (None, Start::At(time)) => before_time(&tx, time, passed).doing(doing)?,
         };
         {
             let mut insert = tx

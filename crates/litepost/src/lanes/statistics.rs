@@ -2,8 +2,8 @@
 //!
 //! Called by a relay's housekeeping and before pruning by hand. An application's `ANALYZE` or `PRAGMA optimize` finds a pruned
 //! log with one row. From then on SQLite walks the whole table for any range of it, however long it has become, and no hint in a
-//! statement changes that (<https://sqlite.org/lang_analyze.html>). Invariant: statistics of other tables, and ones that still
-//! fit, stay as they are.
+//! statement changes that (<https://sqlite.org/lang_analyze.html>). Invariant: statistics of other tables, and of ones that were
+//! never taken for tiny, stay as they are.
 
 use rusqlite::Connection;
 
@@ -13,8 +13,8 @@ use crate::error::{Doing as _, StoreError};
 const DOING: &str = "removing outdated statistics";
 
 /// The tables that can grow without bound.
-const TABLES: [&str; 5] =
-    ["litepost_outbox", "litepost_receipt", "litepost_dead", "litepost_blocked", "litepost_version"];
+const TABLES: [&str; 6] =
+    ["litepost_outbox", "litepost_receipt", "litepost_dead", "litepost_blocked", "litepost_version", "litepost_skip"];
 /// Statistics of fewer rows than the first mislead, and from the second on that matters.
 const ROWS_FEW: i64 = 500;
 const ROWS_MANY: i64 = 1_000;

@@ -118,3 +118,22 @@ fn old_receipts_of_sqloutbox_are_forgotten_although_no_lane_has_anything_to_writ
     let left: i64 = app.query_row("SELECT count(*) FROM outbox_sync_log", [], |row| row.get(0)).unwrap();
     assert_eq!(left, 0);
 }
+
+#[test]
+fn each_lanes_old_receipts_are_forgotten_a_few_at_a_time_and_its_last_one_stays() {
+    let file = file();
+    let mut store = LaneStore::open(&file.path).unwrap();
+    let app = open(&file.path);
+    app.execute_batch(
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 150), \
+           lanes(destination, lane, since) AS (VALUES ('a', 0, 1000), ('a', 3, 0), ('b', 0, 900)) \
+         INSERT INTO litepost_receipt SELECT destination, lane, i, i, 1, 1, i, '', since + i, since + i FROM n, lanes",
+    )
+    .unwrap();
+    for firsts in ["1,150,52", "1,150,100", "1,150,100"] {
+        store.write_receipts(MONTH_MS, Millis(MONTH_MS + 1_000), 100).unwrap();
+        let sql = "SELECT group_concat(first) FROM \
+                   (SELECT min(first_seq) AS first FROM litepost_receipt GROUP BY destination, lane ORDER BY destination, lane)";
+        assert_eq!(app.query_row(sql, [], |row| row.get::<_, String>(0)).unwrap(), firsts);
+    }
+}
