@@ -22,10 +22,11 @@ const NEVER: &[(&str, &[&str])] = &[
 ];
 /// Packages of the workspace that no user runs.
 const NOT_PRODUCTION: &[&str] = &["litepost-testkit", "xtask", "quickstart", "outbox-to-inbox"];
-/// Packages that must be nowhere: a second TLS provider makes rustls panic, OpenSSL needs the machine's.
-const NOWHERE: &[&str] = &["aws-lc-sys", "aws-lc-rs", "openssl-sys"];
-/// Packages of which there must be exactly one version: two SQLite libraries corrupt one file.
-const ONE_VERSION: &[&str] = &["libsqlite3-sys", "rusqlite", "rustls"];
+/// Packages that must be nowhere: a second TLS provider makes rustls panic.
+const NOWHERE: &[&str] = &["aws-lc-sys", "aws-lc-rs"];
+/// Packages of which there must be exactly one version: two SQLite libraries corrupt one file. Without `openssl-src`,
+/// librdkafka would link the system's OpenSSL.
+const ONE_VERSION: &[&str] = &["libsqlite3-sys", "rusqlite", "rustls", "openssl-src"];
 
 /// Checks every law; prints what is broken.
 pub fn check() -> Result<()> {

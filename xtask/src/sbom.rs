@@ -45,11 +45,13 @@ enum Version {
     Header(&'static str, &'static str),
     /// Behind the `+` of the crate's own.
     Metadata,
+    /// After the `+` of the version of this build dependency, which holds the library's source.
+    SourceCrate(&'static str),
     /// It is no library of its own: the crate's authors keep the code.
     Own,
 }
 
-const LIBRARIES: [Library; 5] = [
+const LIBRARIES: [Library; 6] = [
     Library {
         links: "sqlite3",
         name: "sqlite",
@@ -71,6 +73,13 @@ const LIBRARIES: [Library; 5] = [
         cpe: Some(("facebook", "zstandard")),
         license: "BSD-3-Clause",
         version: Version::Metadata,
+    },
+    Library {
+        links: "openssl",
+        name: "openssl",
+        cpe: Some(("openssl", "openssl")),
+        license: "Apache-2.0",
+        version: Version::SourceCrate("openssl-src"),
     },
     Library { links: "ring_core", name: "ring", cpe: None, license: "", version: Version::Own },
 ];
@@ -107,8 +116,9 @@ pub fn document() -> Result<String> {
     let metadata: Value = serde_json::from_str(&read(&mut cargo(&metadata))?)?;
     let mut bill = Bill::of(&tree)?;
     bill.weigh(&std::fs::read_to_string(root().join("Cargo.lock"))?);
-    for package in metadata["packages"].as_array().context("metadata without packages")? {
-        bill.libraries(package)?;
+    let packages = metadata["packages"].as_array().context("metadata without packages")?;
+    for package in packages {
+        bill.libraries(package, packages)?;
     }
     Ok(serde_json::to_string_pretty(&bill.json()?)? + "\n")
 }
@@ -207,7 +217,7 @@ impl Bill {
     }
 
     /// Adds the C library of a package of the metadata, if it has one and is a part.
-    fn libraries(&mut self, package: &Value) -> Result<()> {
+    fn libraries(&mut self, package: &Value, all: &[Value]) -> Result<()> {
         let text = |key: &str| package[key].as_str().unwrap_or_default();
         let url = format!("pkg:cargo/{}@{}", text("name"), text("version").replace('+', "%2B"));
         let links = text("links");
@@ -223,6 +233,11 @@ impl Bill {
             Version::Own => return Ok(()),
             Version::Metadata => {
                 text("version").rsplit_once('+').map(|(_, behind)| behind).unwrap_or_default().to_owned()
+            }
+            Version::SourceCrate(name) => {
+                let version =
+                    all.iter().find(|other| other["name"] == name).and_then(|other| other["version"].as_str());
+                version.and_then(|version| version.rsplit_once('+')).map(|(_, own)| own).unwrap_or_default().to_owned()
             }
             Version::Header(file, name) => {
                 let folder = Path::new(text("manifest_path")).parent().unwrap_or(Path::new("."));
@@ -318,23 +333,32 @@ mod tests {
         std::fs::write(folder.path().join("sqlite3/sqlite3.h"), header).unwrap();
         let manifest = folder.path().join("Cargo.toml");
         let mut bill = Bill::of(TREE).unwrap();
-        bill.libraries(&linked("libsqlite3-sys", "0.40.0", "sqlite3", &manifest)).unwrap();
+        bill.libraries(&linked("libsqlite3-sys", "0.40.0", "sqlite3", &manifest), &[]).unwrap();
         let sqlite = &bill.parts["pkg:generic/sqlite@3.99.1"];
         assert_eq!(sqlite.cpe.as_deref(), Some("cpe:2.3:a:sqlite:sqlite:3.99.1:*:*:*:*:*:*:*"));
         assert!(bill.needs["pkg:cargo/libsqlite3-sys@0.40.0"].contains("pkg:generic/sqlite@3.99.1"));
-        let refused = bill.libraries(&linked("rusqlite", "0.40.0", "curl", &manifest)).unwrap_err();
+        let refused = bill.libraries(&linked("rusqlite", "0.40.0", "curl", &manifest), &[]).unwrap_err();
         assert!(refused.to_string().contains("links \"curl\""), "{refused}");
         // What is not linked into the program is nobody's business here.
-        bill.libraries(&linked("other", "1.0.0", "curl", &manifest)).unwrap();
+        bill.libraries(&linked("other", "1.0.0", "curl", &manifest), &[]).unwrap();
         std::fs::write(folder.path().join("sqlite3/sqlite3.h"), "").unwrap();
-        bill.libraries(&linked("libsqlite3-sys", "0.40.0", "sqlite3", &manifest)).unwrap_err();
+        bill.libraries(&linked("libsqlite3-sys", "0.40.0", "sqlite3", &manifest), &[]).unwrap_err();
     }
 
     #[test]
     fn the_version_behind_the_plus_is_the_librarys() {
         let mut bill = Bill::of("0|a v1.0.0|MIT\n1|zstd-sys v2.1.3+zstd.1.5.7|MIT\n").unwrap();
-        bill.libraries(&linked("zstd-sys", "2.1.3+zstd.1.5.7", "zstd", Path::new("/none/Cargo.toml"))).unwrap();
+        bill.libraries(&linked("zstd-sys", "2.1.3+zstd.1.5.7", "zstd", Path::new("/none/Cargo.toml")), &[]).unwrap();
         assert!(bill.parts.contains_key("pkg:generic/zstd@1.5.7"), "{:?}", bill.parts.keys());
         assert!(bill.parts.contains_key("pkg:cargo/zstd-sys@2.1.3%2Bzstd.1.5.7"));
+    }
+
+    #[test]
+    fn openssl_has_the_version_of_its_source_crate() {
+        let mut bill = Bill::of("0|a v1.0.0|MIT\n1|openssl-sys v0.9.1|MIT\n").unwrap();
+        let sys = linked("openssl-sys", "0.9.1", "openssl", Path::new("/none/Cargo.toml"));
+        bill.libraries(&sys, &[]).unwrap_err();
+        bill.libraries(&sys, &[json!({ "name": "openssl-src", "version": "300.5.4+3.5.4" })]).unwrap();
+        assert!(bill.parts.contains_key("pkg:generic/openssl@3.5.4"), "{:?}", bill.parts.keys());
     }
 }

@@ -26,13 +26,8 @@ struct Need {
 /// What the Rust tests are compiled with.
 const COMPILERS: &[Need] = &[
     Need { what: "a C++ compiler and make", present: || has("g++") && has("make"), packages: &["g++", "make"] },
-    Need {
-        what: "OpenSSL's headers",
-        present: || Path::new("/usr/include/openssl/ssl.h").is_file(),
-        packages: &["libssl-dev"],
-    },
-    // What finds those headers.
-    Need { what: "pkg-config", present: || has("pkg-config"), packages: &["pkg-config"] },
+    // The vendored OpenSSL is configured by a Perl script.
+    Need { what: "Perl", present: || has("perl"), packages: &["perl"] },
 ];
 
 const NEEDS: &[Need] = &[

@@ -16,12 +16,8 @@ use crate::{blocks, contrib, deb, quickstart, sbom, setup, wheel};
 /// The workspace of adapters to drivers that bring a SQLite of their own.
 pub const ADAPTERS: &str = "adapters/Cargo.toml";
 
-/// What the main workspace is tested with: all features, and a librdkafka with OpenSSL, which no feature of ours asks for. One
-/// build for all tests, since another takes minutes.
-pub const FEATURES: [&str; 3] = ["--all-features", "--features", "rdkafka/ssl"];
-
-/// Tells the tests that they have that OpenSSL: without it they would look at the refusal only, and pass.
-const WITH_OPENSSL: &str = "LITEPOST_TEST_OPENSSL";
+/// What the workspaces are tested with. One build serves all tests, since another takes minutes.
+pub const FEATURES: [&str; 1] = ["--all-features"];
 
 /// Where that workspace is built.
 pub fn adapters_target() -> PathBuf {
@@ -116,19 +112,16 @@ fn browser_tests() -> Result<(bool, String)> {
 
 /// The command that runs Rust tests: nextest where it is to be had, else `cargo test`.
 pub fn rust_tests(nextest: Option<&[PathBuf]>, args: &[&str]) -> Command {
-    // The adapters have no Kafka.
-    let features = if args.contains(&ADAPTERS) { &FEATURES[..1] } else { &FEATURES };
     let Some(folders) = nextest else {
         let mut command = cargo(&["test", "--no-fail-fast", "--lib", "--bins", "--tests"]);
-        command.args(features).args(args).env(WITH_OPENSSL, "1");
+        command.args(FEATURES).args(args);
         return command;
     };
     let mut command = cargo(&["nextest", "run", "--no-fail-fast", "--no-tests=fail"]);
-    command.args(features);
+    command.args(FEATURES);
     // Half of them wait for servers, for leases, for time to pass.
     let threads = 2 * std::thread::available_parallelism().map_or(1, usize::from);
     command.args(["--test-threads", &threads.to_string()]).args(args).env("PATH", path_with(folders));
-    command.env(WITH_OPENSSL, "1");
     command
 }
 
