@@ -32,6 +32,7 @@ const COMPILERS: &[Need] = &[
 
 const NEEDS: &[Need] = &[
     Need { what: "PostgreSQL's server programs", present: postgres, packages: &["postgresql"] },
+    Need { what: "PgBouncer", present: || has("pgbouncer"), packages: &["pgbouncer"] },
     Need {
         what: "MariaDB's server programs",
         present: || ["mariadbd", "mariadb-install-db", "mariadb"].into_iter().all(has),
