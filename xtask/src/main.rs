@@ -1,4 +1,4 @@
-//! The project's own commands: `cargo xtask demo | test | ci | bench | instructions | plots | docs | blocks | book | sim |
+//! The project's own commands: `cargo xtask demo | test | lint | ci | bench | instructions | plots | docs | blocks | book | sim |
 //! crash | fuzz | mutants | load | soak | kafka-users | mysql | wheel | deb | musl | sbom | pythons | setup`.
 //!
 //! Called by people and by `.ci/run`. Invariant: a command that could not do all of its work exits with
@@ -21,6 +21,7 @@ mod fuzz;
 mod instructions;
 mod kafka;
 mod laws;
+mod lint;
 mod load;
 mod musl;
 mod mutants;
@@ -58,6 +59,8 @@ enum Command {
     Demo(demo::Args),
     /// Install what the tests need, then run every test of the project
     Test(test::Args),
+    /// Run rustfmt, clippy, ruff, pyright and the house rules
+    Lint,
     /// Everything that must hold before a change lands: format, lints, tests, docs, house rules, link laws
     Ci(ci::Args),
     /// Measure side by side with the peers; the figures go to target/bench/*.json
@@ -121,6 +124,7 @@ fn main() -> ExitCode {
     let done = match cli.command {
         Command::Demo(args) => demo::run(&args),
         Command::Test(args) => test::run(&args),
+        Command::Lint => lint::run(),
         Command::Ci(args) => ci::run(&args),
         Command::Bench(args) => bench::run(&args),
         Command::Instructions(args) => instructions::run(&args),

@@ -30,6 +30,10 @@ const COMPILERS: &[Need] = &[
     Need { what: "Perl", present: || has("perl"), packages: &["perl"] },
 ];
 
+const NODE: Need =
+    Need { what: "Node.js and npm", present: || has("node") && has("npm"), packages: &["nodejs", "npm"] };
+const PYTHON: Need = Need { what: "Python 3 with venv", present: python, packages: &["python3", "python3-venv"] };
+
 const NEEDS: &[Need] = &[
     Need { what: "PostgreSQL's server programs", present: postgres, packages: &["postgresql"] },
     Need { what: "PgBouncer", present: || has("pgbouncer"), packages: &["pgbouncer"] },
@@ -57,7 +61,7 @@ const NEEDS: &[Need] = &[
     Need { what: "valgrind", present: || has("valgrind"), packages: &["valgrind"] },
     Need { what: "systemd-analyze", present: || has("systemd-analyze"), packages: &["systemd"] },
     Need { what: "the sqlite3 shell", present: || has("sqlite3"), packages: &["sqlite3"] },
-    Need { what: "Node.js and npm", present: || has("node") && has("npm"), packages: &["nodejs", "npm"] },
+    NODE,
     Need { what: "Chromium", present: || has("chromium"), packages: &["chromium", "fonts-dejavu-core"] },
     // better-sqlite3 is compiled on the machine: its ready-made binaries come from outside the registry.
     Need { what: "Node.js's headers", present: || node_headers().is_some(), packages: &["libnode-dev"] },
@@ -80,7 +84,7 @@ const NEEDS: &[Need] = &[
         present: || has("go") && Path::new("/usr/share/gocode/src/github.com/mattn/go-sqlite3").is_dir(),
         packages: &["golang-go", "golang-github-mattn-go-sqlite3-dev"],
     },
-    Need { what: "Python 3 with venv", present: python, packages: &["python3", "python3-venv"] },
+    PYTHON,
     Need { what: "promtool", present: || has("promtool"), packages: &["prometheus"] },
     Need { what: "setpriv", present: || has("setpriv"), packages: &["util-linux"] },
     // For the Debian package: dpkg-shlibdeps names what the program links, strip makes the program small.
@@ -106,6 +110,12 @@ pub fn everything() -> Result<()> {
 /// The part of it without which nothing can be compiled.
 pub fn compilers() -> Result<()> {
     install(COMPILERS)
+}
+
+/// What `lint` needs: the compilers for build scripts, Python for ruff, Node.js for pyright.
+pub fn linters() -> Result<()> {
+    compilers()?;
+    install(&[NODE, PYTHON])
 }
 
 /// What comes from other places than the system's own packages.

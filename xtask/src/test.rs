@@ -16,12 +16,23 @@ use crate::{blocks, contrib, deb, quickstart, sbom, setup, wheel};
 /// The workspace of adapters to drivers that bring a SQLite of their own.
 pub const ADAPTERS: &str = "adapters/Cargo.toml";
 
+/// The manifests of both workspaces.
+pub const MANIFESTS: [&str; 2] = ["Cargo.toml", ADAPTERS];
+
 /// What the workspaces are tested with. One build serves all tests, since another takes minutes.
 pub const FEATURES: [&str; 1] = ["--all-features"];
 
-/// Where that workspace is built.
+/// Where the adapters are built.
 pub fn adapters_target() -> PathBuf {
     target().join("adapters")
+}
+
+/// The adapters build into a directory of their own: they have another lock file, with other versions.
+pub fn own_target<'a>(manifest: &str, command: &'a mut Command) -> &'a mut Command {
+    if manifest == ADAPTERS {
+        command.env("CARGO_TARGET_DIR", adapters_target());
+    }
+    command
 }
 
 /// Options of `cargo xtask test`.

@@ -1,0 +1,59 @@
+//! `cargo xtask lint`: formatters, linters and the type checker, for source and tests alike.
+//!
+//! Called by `.ci/run` and `ci`. Invariant: every step runs even if an earlier one failed. A new language adds its formatter,
+//! linter and type checker here.
+
+use anyhow::Result;
+
+use crate::shell::{cargo, command, run as sh};
+use crate::summary::Summary;
+use crate::test::{ADAPTERS, MANIFESTS, own_target};
+use crate::{laws, setup, tidy};
+
+/// Installs the tools and runs every check.
+pub fn run() -> Result<()> {
+    setup::linters()?;
+    let mut summary = Summary::default();
+    all(&mut summary);
+    summary.close()
+}
+
+/// Every check, as steps of `summary`.
+pub fn all(summary: &mut Summary) {
+    summary.step("rustfmt", rustfmt);
+    summary.step("house rules", tidy::run);
+    summary.step("link laws", laws::check);
+    summary.step("ruff", ruff);
+    summary.step("pyright", pyright);
+    summary.step("clippy", clippy);
+}
+
+fn rustfmt() -> Result<()> {
+    ["Cargo.toml", ADAPTERS, "fuzz/Cargo.toml"]
+        .into_iter()
+        .try_for_each(|manifest| sh(&mut cargo(&["fmt", "--all", "--check", "--manifest-path", manifest])))
+}
+
+fn clippy() -> Result<()> {
+    for manifest in MANIFESTS {
+        let scope = ["clippy", "--manifest-path", manifest, "--workspace", "--all-targets", "--all-features"];
+        sh(own_target(manifest, cargo(&scope).args(["--", "-D", "warnings"])))?;
+    }
+    // The adapters use litepost without its driver, which must leave no unused code.
+    sh(&mut cargo(&["clippy", "--package", "litepost", "--no-default-features", "--lib", "--", "-D", "warnings"]))
+}
+
+/// Every Python file in the repository. The package has its own settings; `ruff.toml` covers the rest.
+fn ruff() -> Result<()> {
+    let ruff = setup::python_client()?.join("ruff");
+    sh(&mut command(&ruff, &["format", "--check", "--no-cache", "."]))?;
+    sh(&mut command(&ruff, &["check", "--no-cache", "."]))
+}
+
+/// The package's source only.
+fn pyright() -> Result<()> {
+    let python = setup::python_client()?.join("python");
+    // Its makers publish it on npm; the package on PyPI is a third party's copy.
+    let mut pyright = command("npx", &["--yes", "pyright@1.1.414", "--project", "clients/python", "--pythonpath"]);
+    sh(pyright.arg(python))
+}
