@@ -141,6 +141,12 @@ async fn split_again_and_again(mut desk: Desk, target: &dyn Target) {
         })
         .await;
         changed += desk.number("SELECT max(generation) FROM litepost_cursor") - before;
+        // In these rounds the relay is known to be delivering when the file gets locked, however slow the machine is.
+        let delivering = round % 4 == 1;
+        if delivering {
+            desk.until("it has caught up", |d| d.number("SELECT min(acked) FROM litepost_cursor") == end - LATER - 1)
+                .await;
+        }
         let from = target.ledger();
         write(&mut desk, end - LATER..end);
         // Every other time it finds the file locked, and cannot save what the ledger knows.
@@ -149,7 +155,7 @@ async fn split_again_and_again(mut desk: Desk, target: &dyn Target) {
             desk.outbox.execute_batch("BEGIN IMMEDIATE").unwrap();
         }
         // Killed when it has gone on by a few batches, or after a while.
-        for _ in 0..target.looks() {
+        for _ in 0..if delivering { 150 } else { target.looks() } {
             if target.ledger() > from + 20 + 9 * (round % 4) {
                 break;
             }

@@ -159,6 +159,10 @@ async fn change_again_and_again(mut desk: Desk, target: &dyn Target) {
         ahead += i64::from(target.ledger() > settled && settled > 0);
         let relay = desk.start();
         desk.until("it is split", |d| d.number("SELECT count(*) FROM litepost_cursor") == lanes).await;
+        // On a slow machine the other rounds may end before the relay has applied anything.
+        if round % 4 == 1 {
+            desk.until("it applies this round's events", |_| target.ledger() > round * EVENTS).await;
+        }
         let from = target.ledger();
         for _ in 0..target.looks() {
             if target.ledger() > from + 15 + 9 * (round % 4) {
