@@ -131,7 +131,8 @@ def test_what_is_not_offered_says_where_it_went(name):
 
 
 def test_names_of_sqloutbox():
-    peer = pytest.importorskip("sqloutbox")
+    import sqloutbox as peer
+
     for name in peer.__all__:
         if name not in ("config", "__version__"):
             try:
@@ -152,7 +153,8 @@ def test_names_of_sqloutbox():
 
 
 def test_pushed_rows_of_both_programs_share_a_file_and_are_counted(tmp_path):
-    peer = pytest.importorskip("sqloutbox")
+    import sqloutbox as peer
+
 
     class Old(peer.SQLMiddleware):
         def __init__(self):
@@ -228,7 +230,6 @@ tables = ["v"]
 @pytest.fixture
 def toml(tmp_path, monkeypatch):
     # Python 3.10 has no TOML reader of its own.
-    pytest.importorskip("tomllib" if sys.version_info >= (3, 11) else "tomli")
     (tmp_path / "writers_of_the_test.py").write_text("class Writer:\n    def __init__(self, **k): self.k = k\n")
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setenv("TEST_URL", "from the environment")
@@ -320,10 +321,7 @@ def test_doppler(toml, monkeypatch):
 
 def test_the_blocks_of_sqloutboxs_readme(toml, tmp_path, monkeypatch):
     """Every Python block of the README that sqloutbox 0.6 ships, run as it stands on litepost."""
-    try:
-        readme = metadata.metadata("sqloutbox").get_payload()
-    except metadata.PackageNotFoundError:
-        pytest.skip("sqloutbox is not installed")
+    readme = metadata.metadata("sqloutbox").get_payload()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(sys.modules, "sqloutbox", sqloutbox)
     blocks = re.findall(r"```python\n(.*?)```", readme, re.S)

@@ -155,7 +155,6 @@ def test_another_database_is_refused():
 
 
 def test_asynchronous_connection_and_session(path):
-    pytest.importorskip("aiosqlite")
     from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
     async def work():
@@ -188,7 +187,8 @@ def test_asynchronous_connection_and_session(path):
 
 
 def test_aiosqlite_itself(path):
-    aiosqlite = pytest.importorskip("aiosqlite")
+    import aiosqlite
+
 
     async def work():
         async with aiosqlite.connect(path) as conn:
@@ -218,7 +218,8 @@ def test_aiosqlite_itself(path):
 
 
 def test_a_refused_event_undoes_nothing_that_others_write_meanwhile(path):
-    aiosqlite = pytest.importorskip("aiosqlite")
+    import aiosqlite
+
 
     async def work():
         async with aiosqlite.connect(path) as conn:

@@ -1,8 +1,9 @@
 //! Files and folders that are not as they should be.
 
 use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
 
-use crate::support::Place;
+use crate::support::{Answer, Place, column};
 
 fn shop() -> Place {
     let place = Place::new();
@@ -36,12 +37,27 @@ fn a_damaged_database_is_told_and_not_made_worse() {
 #[test]
 fn a_full_disk_is_told_and_nothing_is_half_written() {
     let place = shop();
-    let connection = rusqlite::Connection::open(place.path("shop.db")).unwrap();
-    // The limit of pages stands for the disk: it belongs to a connection, so the file itself must be at the limit.
-    drop(connection);
-    if !std::path::Path::new("/dev/full").exists() {
-        return;
-    }
+    let line = format!("{{\"topic\":\"t\",\"payload\":\"{}\"}}\n", "x".repeat(100_000));
+    place.write("events.jsonl", line.repeat(20));
+    let enqueue = ["enqueue", "--database", "shop.db", "--jsonl", "events.jsonl"];
+    place.good(&["enqueue", "--database", "shop.db", "--topic", "t", "--payload", "first"]);
+    // A file size limit stands in for the disk: 512 kB is room for a few of the 20 events, which share a transaction.
+    let mut limited = Command::new("sh");
+    limited.args(["-ec", "trap '' XFSZ; ulimit -f 1000; exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_litepost")]);
+    let answer = Answer::of(limited.args(enqueue).current_dir(place.folder()).output().unwrap());
+    assert_eq!(answer.code, 2, "{answer:#?}");
+    assert!(answer.stderr.contains("input/output error (SQLite code 778)"), "{answer:#?}");
+    let stored = || column(&place.path("shop.db"), "SELECT seq FROM litepost_outbox ORDER BY seq");
+    assert_eq!(stored(), [1]);
+    place.good(&["verify", "--database", "shop.db"]);
+    place.good(&enqueue);
+    assert_eq!(stored(), (1..=21).collect::<Vec<_>>());
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_full_stdout_is_reported() {
+    let place = shop();
     // stdout on a full disk: the answer cannot be written, which is told.
     let full = std::fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
     let output = place.command(&["tail", "--database", "shop.db", "--json"]).stdout(full).output().unwrap();

@@ -4,9 +4,7 @@ use std::os::unix::net::UnixDatagram;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use litepost_testkit::until;
-
-use crate::support::{Place, column};
+use crate::support::{Answer, Place, column};
 
 struct Service {
     child: Child,
@@ -21,7 +19,7 @@ impl Drop for Service {
 }
 
 impl Service {
-    fn start(place: &Place) -> Self {
+    fn start(place: &Place, failpoints: &str) -> Self {
         let path = place.path("notify");
         let socket = UnixDatagram::bind(&path).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
@@ -29,7 +27,8 @@ impl Service {
         let mut run = Command::new("sh");
         run.args(["-c", "WATCHDOG_PID=$$ exec \"$LITEPOST\" run"]).current_dir(place.folder()).env_clear();
         run.env("PATH", "/usr/bin:/bin").env("LITEPOST", env!("CARGO_BIN_EXE_litepost"));
-        run.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "400000").stdout(Stdio::null()).stderr(Stdio::null());
+        run.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "400000").env("LITEPOST_FAILPOINT", failpoints);
+        run.stdout(Stdio::null()).stderr(std::fs::File::create(place.path("relay.log")).unwrap());
         Self { child: run.spawn().unwrap(), socket }
     }
 
@@ -65,7 +64,7 @@ fn ready_signs_of_life_and_the_end_are_told() {
     // A destination that is down is no reason to start the relay anew.
     let place = shop("type = 'http'\nconnection = { url = 'http://127.0.0.1:1', allow_private_addresses = true }");
     place.good(&["enqueue", "--database", "shop.db", "--topic", "t", "--payload", "x"]);
-    let service = Service::start(&place);
+    let service = Service::start(&place, "");
     let (_, ready) = service.told_after_signs();
     assert!(ready.starts_with("READY=1\nSTATUS=delivering"), "{ready}");
     let lanes = column(&place.path("shop.db"), "SELECT count(*) FROM litepost_cursor");
@@ -78,20 +77,18 @@ fn ready_signs_of_life_and_the_end_are_told() {
     assert!(stopping.starts_with("STOPPING=1\n"), "{stopping}");
 }
 
+#[cfg(feature = "failpoints")]
 #[test]
-fn a_process_that_stands_still_gives_no_sign() {
-    let place = shop("type = 'blackhole'");
-    let service = Service::start(&place);
-    assert!(service.told_after_signs().1.starts_with("READY=1"));
-    assert_eq!(service.told().trim(), "WATCHDOG=1");
-    rustix::process::kill_process(pid(&service), rustix::process::Signal::STOP).unwrap();
+fn a_stuck_lane_stops_the_watchdog_while_the_process_runs() {
+    let place = shop("type = 'blackhole'\nlease = '1s'");
+    // Each delay is 300 ms: the lane hangs for ten minutes in its first write, as on a disk that does not answer.
+    let mut service = Service::start(&place, &"acquire.before-commit=delay;".repeat(2_000));
     service.socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
     let mut buffer = [0; 1_024];
-    // What was sent before it stood still may be read yet.
-    until("silence", || service.socket.recv(&mut buffer).is_err());
-    rustix::process::kill_process(pid(&service), rustix::process::Signal::CONT).unwrap();
-    service.socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-    assert_eq!(service.told().trim(), "WATCHDOG=1");
+    litepost_testkit::until("the watchdog is silent about a stuck lane", || {
+        service.socket.recv(&mut buffer).is_err() && crate::daemon::log_of(&place).contains("a lane is stuck")
+    });
+    assert_eq!(service.child.try_wait().unwrap(), None);
 }
 
 fn pid(service: &Service) -> rustix::process::Pid {
@@ -99,7 +96,16 @@ fn pid(service: &Service) -> rustix::process::Pid {
 }
 
 #[test]
-fn without_a_service_manager_nothing_is_told() {
+fn only_a_configured_service_manager_is_notified() {
     let place = shop("type = 'blackhole'");
-    place.good(&["run", "--until-idle"]);
+    let warns = |socket: Option<&str>| {
+        place.good(&["enqueue", "--database", "shop.db", "--topic", "t", "--payload", "x"]);
+        let mut run = place.command(&["run", "--until-idle"]);
+        let answer = Answer::of(run.envs(socket.map(|name| ("NOTIFY_SOCKET", place.path(name)))).output().unwrap());
+        assert_eq!(answer.code, 0, "{answer:#?}");
+        answer.stderr.contains("the service manager cannot be told")
+    };
+    assert!(!warns(None));
+    assert!(warns(Some("missing")));
+    assert_eq!(column(&place.path("shop.db"), "SELECT delivered FROM litepost_cursor"), [2]);
 }

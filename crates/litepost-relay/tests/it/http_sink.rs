@@ -10,6 +10,7 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
+use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::Drained;
 
 use crate::desk::{Desk, only};
@@ -294,33 +295,17 @@ async fn what_is_committed_within_a_flush_interval_leaves_together() {
     relay.stop().await;
 }
 
-/// Beside a producer of more than 500 events a second a relay looks at the log every 20 ms only, unless it is told not to.
-#[tokio::test(flavor = "multi_thread")]
-async fn what_a_busy_producer_commits_leaves_together() {
-    const EVENTS: usize = 500;
-    let deliveries = async |keys: &str| {
-        let server = Server::start([]).await;
-        let mut desk = desk(&server.url(), keys, "batch = \"array\"");
-        let relay = desk.start();
-        let began = tokio::time::Instant::now();
-        for n in 0..EVENTS {
-            desk.event("orders", "1", &n.to_string());
-            // (The runtime's own sleep takes a millisecond at least.)
-            tokio::task::block_in_place(|| std::thread::sleep(Duration::from_micros(300)));
-        }
-        let busy = began.elapsed() < Duration::from_millis(800);
-        desk.until("all are delivered", |desk| desk.number("SELECT sum(delivered) FROM litepost_cursor") == 500).await;
-        relay.stop().await;
-        (server.seen().len(), busy)
+/// The pause itself is tested with an injected clock in `relay/pace.rs`, and its effect on batches by the test above.
+#[test]
+fn the_relay_batches_beside_a_busy_producer_unless_flush_interval_is_zero() {
+    let pause = |keys: &str| {
+        let desk = desk("http://127.0.0.1:1", keys, "");
+        let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
+        let pace = config.relay().sources[0].destinations[0].pace.unwrap();
+        (pace.rest, pace.rest_from)
     };
-    // No producer is fast where others are at work: another try.
-    for _ in 0..5 {
-        let ((resting, busy), (at_once, _)) = (deliveries("").await, deliveries("flush_interval = 0").await);
-        if busy {
-            assert!(resting * 3 < at_once, "{resting} deliveries instead of {at_once}");
-            return;
-        }
-    }
+    assert_eq!(pause(""), (Duration::from_millis(20), 500));
+    assert_eq!(pause("flush_interval = 0").0, Duration::ZERO);
 }
 
 /// The log is read in pieces of so many bytes: what stands behind one is company as well.

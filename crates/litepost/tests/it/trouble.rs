@@ -39,14 +39,8 @@ fn well(mut command: Command) {
     assert!(status.success() && out.contains("1 passed"), "{status}\n{out}\n{err}");
 }
 
-/// In a mount namespace of its own.
+/// In a mount namespace of its own. Where the system forbids that, the tests that need one fail.
 const MOUNTED: [&str; 5] = ["unshare", "--map-root-user", "--mount", "sh", "-ec"];
-
-/// Whether this system lets a process mount something for itself; some containers do not.
-fn can_mount() -> bool {
-    let probe = Command::new(MOUNTED[0]).args(&MOUNTED[1..3]).arg("true").stderr(Stdio::null()).status();
-    probe.is_ok_and(|status| status.success())
-}
 
 fn mounted(script: &str) -> Vec<&str> {
     [&MOUNTED[..], &[script]].concat()
@@ -186,19 +180,14 @@ fn on_a_full_disk_every_waiter_of_a_group_is_told_the_truth() {
     let folder = tempfile::tempdir().unwrap();
     let limited = ["sh", "-ec", "trap '' XFSZ; ulimit -S -f 800; exec \"$0\" \"$@\""];
     well(child(&limited, "exceed the limit", folder.path()));
-    if can_mount() {
-        let folder = tempfile::tempdir().unwrap();
-        let small = mounted("mount -t tmpfs -o size=1200k litepost \"$D\"; exec \"$0\" \"$@\"");
-        well(child(&small, "fill the disk", folder.path()));
-    }
+    let folder = tempfile::tempdir().unwrap();
+    let small = mounted("mount -t tmpfs -o size=1200k litepost \"$D\"; exec \"$0\" \"$@\"");
+    well(child(&small, "fill the disk", folder.path()));
 }
 
 #[test]
 fn what_is_read_only_is_told() {
     // The superuser, whom permissions do not hold, needs a file system that is read-only.
-    if !can_mount() {
-        return;
-    }
     let (wal, other, rollback) = (file(), file(), file_with("PRAGMA journal_mode = DELETE"));
     let file_only = "mount --bind \"$F\" \"$F\"; mount -o remount,ro,bind \"$F\"; exec \"$0\" \"$@\"";
     well(child(&mounted(file_only), "read-only file", &wal.path));
