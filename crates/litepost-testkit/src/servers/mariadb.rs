@@ -8,7 +8,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::{Supervised, is_root, new_folder, on_free_port, run, wait_until};
+use super::{Supervised, is_root, new_folder, on_free_port, run, template, wait_until};
 use crate::tls::Certificate;
 
 /// The database that a new server has for tests.
@@ -100,7 +100,10 @@ impl MariaDb {
         let [data, temporary] =
             [("datadir", folder.join("data")), ("tmpdir", temporary)].map(|(o, f)| format!("--{o}={}", f.display()));
         let programs = Programs::find();
-        run(&as_server(root, &programs.install, &programs.installing(&data, &temporary)));
+        template::copy(&programs.server, "mysql", &folder.join("data"), |data| {
+            let arguments = programs.installing(&format!("--datadir={}", data.display()), &temporary);
+            run(&as_server(root, &programs.install, &arguments));
+        });
         let socket = folder.join("mysqld.sock");
         let mut arguments = server_arguments(&data, &temporary, &socket, port).to_vec();
         arguments.extend_from_slice(&programs.own);

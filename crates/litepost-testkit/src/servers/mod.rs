@@ -57,6 +57,7 @@ mod postgres;
 mod rabbitmq;
 mod redis;
 mod rotel;
+mod template;
 mod turso;
 mod webhooks;
 

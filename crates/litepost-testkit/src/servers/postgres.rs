@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::{Supervised, consumers, is_root, new_folder, on_free_port, run, wait_until};
+use super::{Supervised, is_root, new_folder, on_free_port, run, template, wait_until};
 use crate::tls::Certificate;
 
 /// A running PostgreSQL; it stops when this is dropped or the process ends.
@@ -77,7 +77,11 @@ impl Postgres {
         if root {
             run(&["chown".into(), "postgres".into(), folder.display().to_string()]);
         }
-        run(&["cp".into(), "-a".into(), made_before(bin, root).display().to_string(), data.clone()]);
+        template::copy(&bin.join("postgres").display().to_string(), "postgres", Path::new(&data), |data| {
+            let data = data.display().to_string();
+            let how = ["-A", "trust", "-U", "postgres", "-E", "UTF8", "--locale", "C", "--no-sync", "-D", &data];
+            run(&as_server(root, bin, "initdb", &how));
+        });
         let socket = folder.display().to_string();
         let number = port.to_string();
         let mut arguments = vec!["-D", &data, "-p", &number, "-k", &socket, "-h", "127.0.0.1"];
@@ -110,34 +114,6 @@ impl Postgres {
                     .is_ok_and(|status| status.success())
         })
     }
-}
-
-/// The files of an empty server, made once and kept beside the consumers' Python: to make them takes a second of processor time.
-fn made_before(bin: &Path, root: bool) -> PathBuf {
-    let builds = consumers("python").and_then(|python| python.ancestors().nth(3).map(Path::to_owned));
-    let builds = builds.unwrap_or_else(std::env::temp_dir);
-    // Root's belong to the server's user, and nobody else can read them.
-    let name = format!("{}{}", bin.display().to_string().replace('/', "-"), if root { "-root" } else { "" });
-    let made = builds.join(format!("postgres{name}"));
-    if made.exists() {
-        return made;
-    }
-    // Where its user may write; then beside its place, and into it at once.
-    let folder = new_folder("litepost-initdb-");
-    let data = folder.join("data").display().to_string();
-    if root {
-        run(&["chown".into(), "postgres".into(), folder.display().to_string()]);
-    }
-    let how = ["-A", "trust", "-U", "postgres", "-E", "UTF8", "--locale", "C", "--no-sync", "-D", &data];
-    run(&as_server(root, bin, "initdb", &how));
-    let beside = builds.join(format!("postgres{name}.{}", std::process::id()));
-    run(&["cp".into(), "-a".into(), data, beside.display().to_string()]);
-    if std::fs::rename(&beside, &made).is_err() {
-        // Another test was first.
-        let _ = std::fs::remove_dir_all(&beside);
-    }
-    let _ = std::fs::remove_dir_all(&folder);
-    made
 }
 
 /// The command line that runs a server program, as the user `postgres` when the test is root.
