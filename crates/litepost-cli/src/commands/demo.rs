@@ -247,7 +247,10 @@ impl Guard {
             rustix::process::kill_process(pid, rustix::process::Signal::TERM).map_err(|error| {
                 Failure::unexpected(format!("{} cannot be stopped: {error}", self.what), "report it")
             })?;
-            return self.finish();
+            // A process that is still starting has no handler yet, and nothing in flight.
+            let signal =
+                self.child.wait().ok().and_then(|status| std::os::unix::process::ExitStatusExt::signal(&status));
+            return if signal == Some(rustix::process::Signal::TERM.as_raw()) { Ok(()) } else { self.finish() };
         }
         self.kill();
         Ok(())
