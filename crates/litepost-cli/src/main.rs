@@ -14,6 +14,8 @@ mod hands;
 mod logging;
 mod output;
 mod places;
+#[cfg(test)]
+mod released;
 mod report;
 mod standing;
 mod telemetry;

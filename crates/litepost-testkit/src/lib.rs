@@ -12,6 +12,7 @@ pub mod http;
 pub mod measure;
 mod patience;
 pub mod proxy;
+pub mod release;
 pub mod sasl_front;
 pub mod servers;
 pub mod tls;

@@ -30,6 +30,7 @@ mod migrate;
 mod operate;
 mod readme_configs;
 mod recovery;
+mod release;
 mod reload;
 mod run;
 mod schema;

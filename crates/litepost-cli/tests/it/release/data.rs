@@ -1,0 +1,102 @@
+//! Files written by a release open with the current code, and delivery finishes with nothing lost or repeated.
+
+use litepost_testkit::release::{path, sha256};
+use rusqlite::Connection;
+use serde_json::{Value, json};
+
+use super::{execute, format_1};
+use crate::support::Place;
+
+#[test]
+fn published_migrations_and_fixtures_are_unchanged() {
+    let list = std::fs::read_to_string(path("tests/release/published.sha256")).unwrap();
+    assert!(list.contains("crates/litepost/sql/0001_log.sql"));
+    for (published, file) in list.lines().map(|line| line.split_once("  ").unwrap()) {
+        assert_eq!(sha256(file), published, "{file} is published and must not change; add a migration instead");
+    }
+}
+
+fn text(place: &Place, database: &str, sql: &str) -> String {
+    Connection::open(place.path(database)).unwrap().query_row(sql, [], |row| row.get(0)).unwrap()
+}
+
+/// The values that the SQL target holds for an item, in the order they were applied.
+fn stock(place: &Place, item: &str) -> String {
+    let rows = format!("SELECT n FROM stock WHERE item = '{item}' ORDER BY rowid");
+    text(place, "warehouse.db", &format!("SELECT coalesce(group_concat(n), '') FROM ({rows})"))
+}
+
+/// The file destination's events of a topic, in order.
+fn lines(place: &Place, topic: &str) -> Vec<Value> {
+    let text = std::fs::read_to_string(place.path("events.jsonl")).unwrap();
+    let events = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    events.filter(|event| event["topic"] == topic).collect()
+}
+
+fn ids(place: &Place, topic: &str) -> Vec<Value> {
+    lines(place, topic).iter().map(|event| event["id"].clone()).collect()
+}
+
+/// The exit status is 1 while paused or scheduled events remain.
+fn deliver(place: &Place) {
+    let answer = place.litepost(&["run", "--until-idle"]);
+    assert!(answer.code <= 1 && answer.stderr.contains("shop.stock: "), "{answer:#?}");
+}
+
+fn finish_delivery(place: &Place) {
+    place.good(&["verify"]);
+    execute(place, "warehouse.db", "DELETE FROM closed");
+    deliver(place);
+    // `order-3` and bolt 3 had been delivered after the cursor was last saved.
+    assert_eq!(ids(place, "orders"), ["order-1", "order-2", "order-3", "order-4", "binary"]);
+    assert_eq!([stock(place, "bolt"), stock(place, "blocked"), stock(place, "dead")], ["1,2,3,4", "1,2", ""]);
+    assert_eq!(ids(place, "reminders"), ["due"]);
+    assert_eq!(ids(place, "emails"), [""; 0], "the topic is paused");
+    let orders = lines(place, "orders");
+    let paid = json!({
+        "id": "order-4", "seq": 14, "topic": "orders", "key": "501", "type": "OrderPaid", "version": 4, "source": "till",
+        "payload": { "n": "order-4" }, "headers": { "tenant": "a" },
+    });
+    for (field, value) in paid.as_object().unwrap() {
+        assert_eq!(&orders[3][field], value, "{field}");
+    }
+    assert_eq!(orders[4]["payload_base64"], "AP8=");
+
+    place.good(&["prune", "--now"]);
+    place.good(&["resume", "shop.audit", "--topic", "emails"]);
+    place.good(&["dead", "replay", "--all"]);
+    let version = |n| ["enqueue", "--topic", "orders", "--key", "501", "--payload", "{}", "--aggregate-version", n];
+    assert!(place.bad(1, &version("4")).contains("version"));
+    assert!(place.good(&version("next")).contains("version 5"));
+    deliver(place);
+    assert_eq!(ids(place, "emails"), ["email-1", "email-2"]);
+    assert_eq!([stock(place, "bolt"), stock(place, "blocked"), stock(place, "dead")], ["1,2,3,4", "1,2", "1"]);
+    assert_eq!((ids(place, "orders").len(), ids(place, "reminders").len()), (6, 1));
+    assert!(place.good(&["where", "future"]).contains("2200-01-01"), "the event is still scheduled");
+    assert!(place.good(&["audit"]).contains("maintenance"));
+    place.good(&["verify", "--remote"]);
+}
+
+#[test]
+fn format_1_is_delivered_without_a_migration() {
+    let place = format_1();
+    let schema = || text(&place, "shop.db", "SELECT group_concat(sql) FROM sqlite_schema WHERE name LIKE 'litepost%'");
+    let before = schema();
+    finish_delivery(&place);
+    assert_eq!(schema(), before, "released producers may still be writing to this file");
+}
+
+#[test]
+fn format_1_is_delivered_after_migrate() {
+    let place = format_1();
+    place.good(&["migrate"]);
+    finish_delivery(&place);
+}
+
+#[test]
+fn a_format_1_inbox_keeps_its_claims() {
+    let place = format_1();
+    let claim = |id| place.litepost(&["inbox", "claim", "--url", "sqlite:consumer.db", "--scope", "mail", "--id", id]);
+    let answers = ["order-1", "order-2", "order-3", "order-3"].map(|id| claim(id).stdout);
+    assert_eq!(answers, ["duplicate\n", "duplicate\n", "first\n", "duplicate\n"]);
+}
