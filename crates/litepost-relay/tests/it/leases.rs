@@ -79,8 +79,8 @@ async fn statements_are_applied_exactly_once_whatever_relays_are_dropped() {
     while desk.number("SELECT coalesce(min(acked), 0) FROM litepost_cursor") < ROWS {
         assert!(dropped < 1_000, "no progress");
         let relay = desk.start();
-        // Longer each time, so that the slowest machine gets somewhere.
-        tokio::time::sleep(Duration::from_millis(15 + 7 * (dropped % 5) + dropped)).await;
+        // Quickly longer: on a slow disk the threads of dropped relays would otherwise pile up waiting for the target's lock.
+        tokio::time::sleep(Duration::from_millis(15 + 7 * (dropped % 5) + dropped * dropped)).await;
         relay.kill().await;
         // Whoever comes next need not wait for the pulse: this test is about the ledger.
         desk.outbox.execute_batch("UPDATE litepost_cursor SET owner = NULL").unwrap();
