@@ -1,4 +1,4 @@
-//! The project's own commands: `cargo xtask demo | test | lint | ci | bench | instructions | plots | docs | blocks | book | sim |
+//! The project's own commands: `cargo xtask demo | test | lint | semver | ci | bench | instructions | plots | docs | blocks | book | sim |
 //! crash | fuzz | mutants | load | soak | kafka-users | mysql | wheel | deb | musl | sbom | pythons | setup`.
 //!
 //! Called by people and by `.ci/run`. Invariant: a command that could not do all of its work exits with
@@ -32,6 +32,7 @@ mod pythons;
 mod quickstart;
 mod sandbox;
 mod sbom;
+mod semver;
 mod setup;
 mod shell;
 mod sim;
@@ -61,6 +62,8 @@ enum Command {
     Test(test::Args),
     /// Run rustfmt, clippy, ruff, pyright and the house rules
     Lint,
+    /// Compare the libraries' Rust API with the last release
+    Semver,
     /// Everything that must hold before a change lands: format, lints, tests, docs, house rules, link laws
     Ci(ci::Args),
     /// Measure side by side with the peers; the figures go to target/bench/*.json
@@ -125,6 +128,7 @@ fn main() -> ExitCode {
         Command::Demo(args) => demo::run(&args),
         Command::Test(args) => test::run(&args),
         Command::Lint => lint::run(),
+        Command::Semver => semver::run(),
         Command::Ci(args) => ci::run(&args),
         Command::Bench(args) => bench::run(&args),
         Command::Instructions(args) => instructions::run(&args),
