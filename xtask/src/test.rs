@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 
 use crate::shell::{cargo, command, root, target, tee};
 use crate::summary::Summary;
@@ -40,10 +40,16 @@ pub fn own_target<'a>(manifest: &str, command: &'a mut Command) -> &'a mut Comma
 pub struct Args {
     /// Only tests whose name contains this (Rust tests of the main workspace only)
     filter: Option<String>,
+    /// Only the Rust tests that need no root, no server and no system package; nothing is installed on the system
+    #[arg(long)]
+    quick: bool,
 }
 
 /// Runs everything, or what the filter names.
 pub fn run(args: &Args) -> Result<()> {
+    if args.quick {
+        return quick(args.filter.as_deref());
+    }
     setup::compilers()?;
     compiled_meanwhile(setup::everything)?;
     let nextest = setup::nextest();
@@ -53,6 +59,16 @@ pub fn run(args: &Args) -> Result<()> {
     } else {
         all(&mut summary, nextest.as_deref());
     }
+    summary.close()
+}
+
+/// The tests of the profile `quick` in `.config/nextest.toml`.
+fn quick(filter: Option<&str>) -> Result<()> {
+    let nextest = setup::nextest().context("--quick needs cargo-nextest: cargo install --locked cargo-nextest")?;
+    let mut summary = Summary::default();
+    summary.tests("quick Rust tests", || {
+        tee(rust_tests(Some(&nextest), &["--workspace", "--profile", "quick"]).args(filter))
+    });
     summary.close()
 }
 
