@@ -10,11 +10,11 @@ use rusqlite::fallible_iterator::FallibleIterator as _;
 use rusqlite::types::ValueRef;
 use rusqlite::{ErrorCode, Statement};
 
-use super::Stream;
 use super::wire::{
     Batch, BatchResult, Column, Condition, DescribeResult, Error, Param, Request, Response, Stmt, StmtResult, Text,
     Value,
 };
+use super::{Shared, Stream, rules};
 
 /// Reads with and without padding, writes without, as the specification allows.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -22,12 +22,21 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
     GeneralPurposeConfig::new().with_encode_padding(false).with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// One request; `None` closes the stream.
-pub(crate) fn run(stream: &mut Stream, request: Request, conditions: bool) -> Result<Response, Error> {
+/// The code of an error that sqld answers with HTTP 403 for the whole pipeline.
+pub(crate) const FORBIDDEN: &str = "FORBIDDEN";
+
+/// Ends a batch at once and leaves its transaction open.
+const TOO_LARGE: &str = "RESPONSE_TOO_LARGE";
+
+/// One request.
+pub(crate) fn run(shared: &Shared, stream: &mut Stream, request: Request) -> Result<Response, Error> {
     Ok(match request {
         Request::Close => Response::Close,
-        Request::Execute { stmt } => Response::Execute { result: execute(stream, &stmt)? },
-        Request::Batch { batch } => Response::Batch { result: self::batch(stream, &batch, conditions)? },
+        Request::Execute { stmt } => {
+            let proxied = admit(shared, stream, [&stmt].into_iter())?;
+            Response::Execute { result: step(shared, stream, &stmt, proxied)? }
+        }
+        Request::Batch { batch } => Response::Batch { result: self::batch(shared, stream, &batch)? },
         Request::Sequence(text) => {
             let sql = text_of(stream, &text)?;
             stream.db.execute_batch(&sql).map_err(|e| error(&e))?;
@@ -36,7 +45,13 @@ pub(crate) fn run(stream: &mut Stream, request: Request, conditions: bool) -> Re
         Request::Describe(text) => Response::Describe { result: describe(stream, &text)? },
         Request::StoreSql { sql_id, sql } => {
             if stream.stored.contains_key(&sql_id) {
-                return Err(Error::new("SQL_ID_EXISTS", format!("a text is stored under {sql_id} already")));
+                return Err(Error::new(rules::PROTOCOL, format!("SQL text {sql_id} already exists")));
+            }
+            if stream.stored.len() >= shared.options.stored_max {
+                return Err(Error::new("SQL_STORE_TOO_MANY", "the stream cannot store more SQL texts"));
+            }
+            if sql.len() > rules::STORED_BYTES_MAX {
+                return Err(Error::new("SQL_STORE_TOO_LARGE", "the statement is too large to be stored"));
             }
             stream.stored.insert(sql_id, sql);
             Response::StoreSql
@@ -56,8 +71,8 @@ fn text_of(stream: &Stream, text: &Text) -> Result<String, Error> {
             .stored
             .get(&id)
             .cloned()
-            .ok_or_else(|| Error::new("SQL_NOT_FOUND", format!("no text is stored under {id}"))),
-        _ => Err(Error::new("SQL_INVALID", "exactly one of sql and sql_id must be given")),
+            .ok_or_else(|| Error::new(rules::PROTOCOL, format!("no text is stored under {id}"))),
+        _ => Err(Error::new(rules::PROTOCOL, "exactly one of sql and sql_id must be given")),
     }
 }
 
@@ -72,7 +87,30 @@ fn single<'a>(stream: &'a Stream, sql: &'a str) -> Result<Statement<'a>, Error> 
     Ok(first)
 }
 
-fn execute(stream: &Stream, stmt: &Stmt) -> Result<StmtResult, Error> {
+/// Parses and authorises every statement before any runs. Returns whether a replica sends them to its primary.
+fn admit<'a>(shared: &Shared, stream: &Stream, stmts: impl Iterator<Item = &'a Stmt>) -> Result<bool, Error> {
+    let mut writes = false;
+    for stmt in stmts {
+        let sql = text_of(stream, &stmt.text)?;
+        rules::parse(&sql)?;
+        writes |= rules::writes(&sql);
+    }
+    if writes && shared.options.read_only {
+        return Err(Error::new(FORBIDDEN, "the token does not allow writes"));
+    }
+    Ok(writes && shared.options.replica)
+}
+
+fn step(shared: &Shared, stream: &Stream, stmt: &Stmt, proxied: bool) -> Result<StmtResult, Error> {
+    let injected = rules::writes(&text_of(stream, &stmt.text)?).then(|| shared.write_error()).flatten();
+    let result = match injected {
+        Some((code, message)) => Err(Error::new(&code, message)),
+        None => execute(stream, stmt, shared.options.response_max),
+    };
+    result.map_err(|error| if proxied && error.code != TOO_LARGE { rules::proxied(&error) } else { error })
+}
+
+fn execute(stream: &Stream, stmt: &Stmt, response_max: usize) -> Result<StmtResult, Error> {
     let sql = text_of(stream, &stmt.text)?;
     let mut statement = single(stream, &sql)?;
     bind(&mut statement, stmt)?;
@@ -80,9 +118,15 @@ fn execute(stream: &Stream, stmt: &Stmt) -> Result<StmtResult, Error> {
     let cols = columns(&statement);
     let (width, want) = (cols.len(), stmt.want_rows.unwrap_or(true));
     let readonly = statement.readonly();
-    let mut rows = Vec::new();
+    let (mut rows, mut bytes) = (Vec::new(), 0);
     let mut found = statement.raw_query();
     while let Some(row) = found.next().map_err(|e| error(&e))? {
+        // sqld collects the rows even when they are not wanted.
+        let size = |at: usize| row.get_ref(at).ok().and_then(|value| value.as_bytes().ok()).map_or(8, <[u8]>::len);
+        bytes += (0..width).map(size).sum::<usize>();
+        if bytes > response_max {
+            return Err(Error::new(TOO_LARGE, "Response is too large"));
+        }
         if want {
             let values: rusqlite::Result<Vec<Value>> = (0..width).map(|at| Ok(value(row.get_ref(at)?))).collect();
             rows.push(values.map_err(|e| error(&e))?);
@@ -127,6 +171,9 @@ fn bind(statement: &mut Statement<'_>, stmt: &Stmt) -> Result<(), Error> {
         let found = names.iter().find_map(|name| statement.parameter_index(name).ok().flatten());
         places.push((found.ok_or_else(|| invalid(format!("no parameter {:?}", arg.name)))?, &arg.value));
     }
+    if places.len() < statement.parameter_count() && statement.is_explain() == 0 {
+        return Err(invalid(format!("{} values for {} parameters", places.len(), statement.parameter_count())));
+    }
     for (at, value) in places {
         let bound = match value {
             Value::Null => statement.raw_bind_parameter(at, rusqlite::types::Null),
@@ -146,14 +193,19 @@ fn bind(statement: &mut Statement<'_>, stmt: &Stmt) -> Result<(), Error> {
     Ok(())
 }
 
-fn batch(stream: &Stream, batch: &Batch, conditions: bool) -> Result<BatchResult, Error> {
+fn batch(shared: &Shared, stream: &Stream, batch: &Batch) -> Result<BatchResult, Error> {
+    let proxied = admit(shared, stream, batch.steps.iter().map(|step| &step.stmt))?;
+    if batch.steps.len() > shared.options.steps_max {
+        return Err(Error::new("TRANSACTION_TIMEOUT", "Transaction timed out"));
+    }
     let mut result = BatchResult { step_results: Vec::new(), step_errors: Vec::new() };
     for step in &batch.steps {
         let runs = match &step.condition {
-            Some(condition) if conditions => holds(stream, condition, &result)?,
+            Some(condition) if shared.options.conditions => holds(stream, condition, &result)?,
             _ => true,
         };
-        let (done, failed) = match runs.then(|| execute(stream, &step.stmt)) {
+        let (done, failed) = match runs.then(|| self::step(shared, stream, &step.stmt, proxied)) {
+            Some(Err(error)) if error.code == TOO_LARGE => return Err(error),
             Some(Ok(done)) => (Some(done), None),
             Some(Err(error)) => (None, Some(error)),
             None => (None, None),
@@ -166,7 +218,7 @@ fn batch(stream: &Stream, batch: &Batch, conditions: bool) -> Result<BatchResult
 
 fn holds(stream: &Stream, condition: &Condition, so_far: &BatchResult) -> Result<bool, Error> {
     let known = |step: usize| {
-        let missing = || Error::new("BATCH_COND_BAD_STEP", format!("step {step} is not before this one"));
+        let missing = || Error::new(rules::PROTOCOL, format!("step {step} is not before this one"));
         (step < so_far.step_results.len()).then_some(step).ok_or_else(missing)
     };
     let each = |conds: &[Condition]| conds.iter().map(|c| holds(stream, c, so_far)).collect::<Result<Vec<_>, _>>();

@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
 use super::wire::{Outcome, PipelineAnswer, PipelineBody, Request};
-use super::{HranaFault, Shared, engine};
+use super::{HranaFault, Shared, engine, rules};
 
 /// One of the two ports.
 #[derive(Clone)]
@@ -161,8 +161,14 @@ fn run(shared: &Shared, body: PipelineBody) -> Result<PipelineAnswer, Box<Respon
     let mut results = Vec::with_capacity(body.requests.len());
     for request in body.requests {
         closed |= matches!(request, Request::Close);
-        results.push(match engine::run(&mut stream, request, shared.options.conditions) {
+        results.push(match engine::run(shared, &mut stream, request) {
             Ok(response) => Outcome::Ok { response },
+            Err(error) if error.code == rules::PROTOCOL => {
+                return Err(Box::new((StatusCode::BAD_REQUEST, error.message).into_response()));
+            }
+            Err(error) if error.code == engine::FORBIDDEN => {
+                return Err(Box::new(refuse(StatusCode::FORBIDDEN, &error.code, &error.message)));
+            }
             Err(error) => Outcome::Error { error },
         });
     }

@@ -6,6 +6,7 @@
 
 mod engine;
 mod http;
+mod rules;
 mod wire;
 
 use std::collections::{HashMap, VecDeque};
@@ -22,6 +23,7 @@ use crate::clock;
 
 /// How a server behaves.
 #[derive(Clone, Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "independent switches")]
 pub struct HranaOptions {
     /// Whether version 3 is there.
     pub v3: bool,
@@ -35,6 +37,16 @@ pub struct HranaOptions {
     pub body_max: usize,
     /// Whether conditions of batch steps are looked at. Only a broken server ignores them.
     pub conditions: bool,
+    /// Whether it is a replica, which reports the errors of writes as `PROXY_ERROR`.
+    pub replica: bool,
+    /// Whether the token may only read: a pipeline that writes is answered with 403.
+    pub read_only: bool,
+    /// The most SQL texts that a stream stores.
+    pub stored_max: usize,
+    /// A batch with more steps is rolled back with `TRANSACTION_TIMEOUT`; stands for sqld's limit of 5 seconds.
+    pub steps_max: usize,
+    /// The most bytes of values in one result; more is `RESPONSE_TOO_LARGE`.
+    pub response_max: usize,
 }
 
 impl Default for HranaOptions {
@@ -46,6 +58,11 @@ impl Default for HranaOptions {
             moves_streams: false,
             body_max: 16 << 20,
             conditions: true,
+            replica: false,
+            read_only: false,
+            stored_max: 50,
+            steps_max: usize::MAX,
+            response_max: 10_000_000,
         }
     }
 }
@@ -89,6 +106,9 @@ pub(crate) struct Shared {
     pipelines: AtomicUsize,
     resumed: AtomicUsize,
     moved_to: Mutex<Option<String>>,
+    /// The error that every write gets.
+    write_error: Mutex<Option<(String, String)>>,
+    failed_writes: AtomicUsize,
 }
 
 /// A stream between two requests.
@@ -119,6 +139,8 @@ impl HranaServer {
             pipelines: AtomicUsize::new(0),
             resumed: AtomicUsize::new(0),
             moved_to: Mutex::new(None),
+            write_error: Mutex::new(None),
+            failed_writes: AtomicUsize::new(0),
         });
         let mut server = Self { shared, ports: (0, 0), running: None };
         server.start_again();
@@ -143,6 +165,17 @@ impl HranaServer {
     /// From here on nothing goes wrong.
     pub fn heal(&self) {
         lock(&self.shared.faults).clear();
+        *lock(&self.shared.write_error) = None;
+    }
+
+    /// Until [`HranaServer::heal`], every statement that writes fails with this error.
+    pub fn fail_writes(&self, code: &str, message: &str) {
+        *lock(&self.shared.write_error) = Some((code.to_owned(), message.to_owned()));
+    }
+
+    /// How many statements [`HranaServer::fail_writes`] has failed so far.
+    pub fn failed_writes(&self) -> usize {
+        self.shared.failed_writes.load(Ordering::SeqCst)
     }
 
     /// HTTP requests so far.
@@ -215,6 +248,13 @@ impl Shared {
         let mut faults = lock(&self.faults);
         let at = faults.iter().position(|(text, _)| body.contains(text.as_str()))?;
         faults.remove(at).map(|(_, fault)| fault)
+    }
+
+    /// The code and message that a write fails with.
+    pub(crate) fn write_error(&self) -> Option<(String, String)> {
+        let error = lock(&self.write_error).clone();
+        self.failed_writes.fetch_add(usize::from(error.is_some()), Ordering::SeqCst);
+        error
     }
 
     pub(crate) fn count_request(&self) {

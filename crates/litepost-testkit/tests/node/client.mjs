@@ -50,7 +50,9 @@ assert.equal(await count("SELECT count(*) FROM t WHERE id = 30"), 0);
 await client.executeMultiple("CREATE TABLE u (a); INSERT INTO u VALUES (1); INSERT INTO u VALUES (2);");
 assert.equal(await count("SELECT count(*) FROM u"), 2);
 await assert.rejects(client.execute("SELECT 1; SELECT 2"), (e) => e.code === "SQL_MANY_STATEMENTS");
-await assert.rejects(client.execute("INSRT"), (e) => e.code === "SQL_INPUT_ERROR");
+await assert.rejects(client.execute("INSRT"), (e) => e.code === "SQL_PARSE_ERROR");
+// A batch is parsed before any step runs.
+await assert.rejects(client.batch(["INSERT INTO u VALUES (3)", "INSRT"], "write"), (e) => e.code === "SQL_PARSE_ERROR");
 client.close();
 
 // What the client does not use: version 3, describe, stored texts, the wrong token.
@@ -72,4 +74,9 @@ assert.equal(three.baton, null);
 assert.deepEqual(three.results[1].response.result.params, [{ name: "?1" }, { name: ":n" }]);
 assert.equal(three.results[3].response.is_autocommit, false);
 assert.equal((await post("v2", [{ type: "get_autocommit" }])).status, 400);
+const store = (sql_id, sql = "SELECT 1") => ({ type: "store_sql", sql_id, sql });
+const fifty = Array.from({ length: 50 }, (_, id) => store(id));
+const stored = await (await post("v2", [store(0, "-".repeat(5001)), ...fifty, store(50), { type: "close" }])).json();
+assert.deepEqual(stored.results.flatMap((r) => r.error?.code ?? []), ["SQL_STORE_TOO_LARGE", "SQL_STORE_TOO_MANY"]);
+assert.equal((await post("v2", [{ type: "execute", stmt: { sql_id: 7 } }])).status, 400);
 assert.equal((await post("v2", [], "wrong")).status, 401);
