@@ -25,26 +25,53 @@ pub enum Column {
     At(usize),
 }
 
-/// Reads `INSERT INTO t (…) VALUES (…), …` and `UPDATE t SET c = ?, …`; `index` gives each parameter token's index.
+/// Words between the verb and the table.
+const MODIFIERS: [&str; 6] = ["LOW_PRIORITY", "HIGH_PRIORITY", "DELAYED", "IGNORE", "INTO", "ONLY"];
+
+/// Words that end a list of assignments or of selected values.
+const ENDS: [&str; 9] = ["WHERE", "FROM", "ORDER", "LIMIT", "RETURNING", "ON", "AS", "UNION", "GROUP"];
+
+/// Reads the `VALUES`, `SELECT` list and `SET` clauses of an INSERT, an upsert or an UPDATE; `index` gives each
+/// parameter token's index.
 pub(super) fn find(tokens: &[&Token<'_>], index: &[usize]) -> Option<Assigned> {
     let mut reader = Reader { tokens, at: 0, index, seen: 0 };
-    let verb = reader.next()?;
-    let (written, path, columns) = if verb.is("INSERT") || verb.is("REPLACE") {
-        while !reader.next()?.is("INTO") {}
-        let (written, path) = reader.table()?;
-        (written, path, reader.rows()?)
-    } else if verb.is("UPDATE") {
-        let (written, path) = reader.table()?;
+    if reader.take_word("WITH") {
+        reader.skip_to(&["INSERT", "REPLACE", "UPDATE", "SELECT", "DELETE"])?;
+    }
+    let verb = reader.next().filter(|verb| verb.is("INSERT") || verb.is("REPLACE") || verb.is("UPDATE"))?;
+    if reader.take_word("OR") {
+        reader.next()?;
+    }
+    while MODIFIERS.iter().any(|word| reader.take_word(word)) {}
+    let (written, path) = reader.table()?;
+    if reader.take_word("PARTITION") && reader.take_symbol("(") {
+        reader.list()?;
+    }
+    let mut columns = Vec::new();
+    if verb.is("UPDATE") {
         if !reader.peek()?.is("SET") {
             // An alias, or something that is none.
             reader.take_word("AS");
             reader.name()?;
         }
         reader.take_word("SET").then_some(())?;
-        (written, path, reader.assignments()?)
+        reader.assignments(&mut columns);
     } else {
-        return None;
-    };
+        if reader.take_word("AS") {
+            reader.name()?;
+        }
+        if reader.take_word("SET") {
+            reader.assignments(&mut columns);
+        } else {
+            columns = reader.rows()?;
+        }
+        // ON DUPLICATE KEY UPDATE, and each ON CONFLICT ... DO UPDATE SET.
+        while reader.skip_to(&["UPDATE"]).is_some() {
+            reader.next();
+            reader.take_word("SET");
+            reader.assignments(&mut columns);
+        }
+    }
     (!columns.is_empty()).then_some(Assigned { written, path, columns })
 }
 
@@ -97,53 +124,91 @@ impl<'t, 'a> Reader<'t, 'a> {
         Some((written, path))
     }
 
-    fn rows(&mut self) -> Option<Vec<(usize, Column)>> {
-        let mut names = Vec::new();
-        if self.take_symbol("(") {
-            loop {
-                names.push(self.name()?.1);
-                if self.take_symbol(")") {
-                    break;
-                }
-                self.take_symbol(",").then_some(())?;
-            }
-        }
-        (self.take_word("VALUES") || self.take_word("VALUE")).then_some(())?;
-        let mut columns = Vec::new();
-        while self.take_symbol("(") {
-            let mut place = 0;
-            loop {
-                let (alone, end) = self.item(&[])?;
-                if let Some(index) = alone {
-                    let column = names.get(place).map_or(Column::At(place), |name| Column::Named(name.clone()));
-                    columns.push((index, column));
-                }
-                place += 1;
-                match end {
-                    Some(",") => {}
-                    Some(")") => break,
-                    _ => return None,
-                }
-            }
-            if !self.take_symbol(",") {
-                break;
-            }
-        }
-        Some(columns)
+    /// Moves to the next of `words` that is outside of all parentheses.
+    fn skip_to(&mut self, words: &[&str]) -> Option<()> {
+        while self.item(words)?.1.is_some() {}
+        self.peek().map(|_| ())
     }
 
-    fn assignments(&mut self) -> Option<Vec<(usize, Column)>> {
-        const ENDS: [&str; 5] = ["WHERE", "FROM", "ORDER", "LIMIT", "RETURNING"];
-        let mut columns = Vec::new();
+    /// Reads `a, b)`.
+    fn names(&mut self) -> Option<Vec<String>> {
+        let mut names = Vec::new();
+        while !self.take_symbol(")") {
+            names.push(self.table()?.1.pop()?);
+            self.take_symbol(",");
+        }
+        Some(names)
+    }
+
+    /// Reads `?, 1 + ?)`: for each value, the parameter that is all of it.
+    fn list(&mut self) -> Option<Vec<Option<usize>>> {
+        let mut values = Vec::new();
         loop {
-            let mut target = self.table()?.1;
-            self.take_symbol("=").then_some(())?;
-            let (alone, end) = self.item(&ENDS)?;
-            if let (Some(index), Some(name)) = (alone, target.pop()) {
-                columns.push((index, Column::Named(name)));
+            let (alone, end) = self.item(&[])?;
+            values.push(alone);
+            if end? == ")" {
+                return Some(values);
+            }
+        }
+    }
+
+    /// Reads the values of a SELECT. Behind a `*` their places are unknown.
+    fn selected(&mut self) -> Option<Vec<Option<usize>>> {
+        let mut values = Vec::new();
+        loop {
+            let (alone, mut end) = self.item(&ENDS)?;
+            let last = self.at.checked_sub(1 + usize::from(end.is_some())).and_then(|at| self.tokens.get(at));
+            if last.is_some_and(|token| token.text == "*") {
+                return Some(values);
+            }
+            values.push(alone);
+            if end.is_none() && self.take_word("AS") {
+                end = self.item(&ENDS)?.1;
             }
             if end != Some(",") {
-                return Some(columns);
+                return Some(values);
+            }
+        }
+    }
+
+    fn rows(&mut self) -> Option<Vec<(usize, Column)>> {
+        let names = if self.take_symbol("(") { self.names()? } else { Vec::new() };
+        if self.take_word("OVERRIDING") {
+            // SYSTEM VALUE or USER VALUE
+            self.at += 2;
+        }
+        let mut rows = Vec::new();
+        if self.take_word("SELECT") {
+            self.take_word("DISTINCT");
+            rows.push(self.selected()?);
+        } else if self.take_word("VALUES") || self.take_word("VALUE") {
+            while rows.is_empty() || self.take_symbol(",") {
+                self.take_word("ROW");
+                self.take_symbol("(").then_some(())?;
+                rows.push(self.list()?);
+            }
+        }
+        let column = |place: usize| names.get(place).map_or(Column::At(place), |name| Column::Named(name.clone()));
+        let values = rows.into_iter().flat_map(|row| row.into_iter().enumerate());
+        Some(values.filter_map(|(place, alone)| Some((alone?, column(place)))).collect())
+    }
+
+    /// Reads `a = ?, (b, c) = (?, ?)` into `columns`, as far as it is understood.
+    fn assignments(&mut self, columns: &mut Vec<(usize, Column)>) -> Option<()> {
+        loop {
+            let several = self.take_symbol("(");
+            let names = if several { self.names()? } else { vec![self.table()?.1.pop()?] };
+            self.take_symbol("=").then_some(())?;
+            let is_row = several && {
+                self.take_word("ROW");
+                self.take_symbol("(")
+            };
+            let row = if is_row { Some(self.list()?) } else { None };
+            let (alone, end) = self.item(&ENDS)?;
+            let values = row.unwrap_or_else(|| vec![alone]);
+            columns.extend(values.into_iter().zip(names).filter_map(|(at, name)| Some((at?, Column::Named(name)))));
+            if end != Some(",") {
+                return Some(());
             }
         }
     }
@@ -167,9 +232,8 @@ impl<'t, 'a> Reader<'t, 'a> {
                 }
                 "(" => depth += 1,
                 ")" => depth = depth.saturating_sub(1),
-                _ => {}
+                _ => tokens += 1,
             }
-            tokens += 1;
         }
     }
 }
@@ -207,13 +271,18 @@ mod tests {
         for (sql, values, expected) in [
             ("INSERT INTO stock VALUES (?, ?, abs(?))", 3, "stock 0:#0 1:#1"),
             ("INSERT INTO s.stock (a, b) VALUES (?, ?), (?, 1 + ?)", 4, "s/stock 0:a 1:b 2:a"),
-            ("INSERT INTO stock (a) VALUES (?) ON CONFLICT (a) DO UPDATE SET a = ?", 2, "stock 0:a"),
+            ("INSERT INTO stock (a) VALUES (?) ON CONFLICT (a) DO UPDATE SET a = ?", 2, "stock 0:a 1:a"),
             ("UPDATE stock SET a = ?, b = b + ?, c = ? WHERE d = ?", 4, "stock 0:a 2:c"),
             ("UPDATE stock AS s SET a = (SELECT ?), b = ?", 2, "stock 1:b"),
             ("UPDATE stock SET a = round(?, 2) RETURNING a", 1, "-"),
             ("DELETE FROM stock WHERE a = ?", 1, "-"),
-            ("INSERT INTO stock SELECT ?", 1, "-"),
-            ("WITH w AS (SELECT 1) INSERT INTO stock VALUES (?)", 1, "-"),
+            ("INSERT INTO stock SELECT ?, ? AS b, ? + 1, t.*, ? FROM t", 4, "stock 0:#0 1:#1"),
+            ("WITH w AS (SELECT ?) INSERT INTO stock VALUES ((?))", 2, "stock 1:#0"),
+            ("INSERT IGNORE stock SET a = ?, b = ? ON DUPLICATE KEY UPDATE c = ?", 3, "stock 0:a 1:b 2:c"),
+            ("INSERT INTO stock VALUES ROW(?) AS n ON DUPLICATE KEY UPDATE a = n.a + ?, b = ?", 3, "stock 0:#0 2:b"),
+            ("INSERT INTO stock AS s (a) VALUES (1) ON CONFLICT (a) DO UPDATE SET b = ? WHERE c = ?", 2, "stock 0:b"),
+            ("UPDATE OR IGNORE stock SET (a, b) = (?, ?), c = ?", 3, "stock 0:a 1:b 2:c"),
+            ("UPDATE stock SET a = b IS DISTINCT FROM ?", 1, "-"),
         ] {
             assert_eq!(assigned(sql, values, Dialect::Postgres), expected, "{sql}");
             assert_eq!(assigned(sql, values, mysql), expected, "{sql}");

@@ -24,14 +24,26 @@ pub(super) fn encode(value: &Value, position: usize) -> Result<My, Rejection> {
     })
 }
 
-/// The columns of a table, in their order: name, type, digits behind the point, digits of a second; and whether the
-/// table's engine knows transactions.
+/// Rows with integers as integers and everything else as text.
+pub(super) fn decode(rows: Vec<mysql_async::Row>) -> Vec<Vec<Value>> {
+    let value = |value: My| match value {
+        My::Int(i) => Value::Integer(i),
+        My::UInt(u) => i64::try_from(u).map_or(Value::Null, Value::Integer),
+        My::Bytes(bytes) => Value::Text(String::from_utf8_lossy(&bytes).into_owned()),
+        _ => Value::Null,
+    };
+    rows.into_iter().map(|row| row.unwrap().into_iter().map(value).collect()).collect()
+}
+
+/// The columns of a table, in their order: name, type, digits behind the point, digits of a second, whether the
+/// table's engine knows transactions, and length. Invisible columns come last: an INSERT without column names skips them.
 pub(super) const COLUMNS: &str =
-    "SELECT c.column_name, c.data_type, c.numeric_scale, c.datetime_precision, e.transactions
+    "SELECT c.column_name, c.data_type, c.numeric_scale, c.datetime_precision, e.transactions,
+    c.character_maximum_length
   FROM information_schema.columns c
   LEFT JOIN information_schema.tables t ON t.table_schema = c.table_schema AND t.table_name = c.table_name
   LEFT JOIN information_schema.engines e ON e.engine = t.engine
-  WHERE c.table_schema = coalesce(?, DATABASE()) AND c.table_name = ? ORDER BY c.ordinal_position";
+  WHERE c.table_schema = coalesce(?, DATABASE()) AND c.table_name = ? ORDER BY c.extra LIKE '%INVISIBLE%', c.ordinal_position";
 
 /// Whether a row of [`COLUMNS`] says that a failed batch would stay in the table.
 pub(super) fn cannot_undo(row: &[Value]) -> bool {
@@ -49,12 +61,17 @@ pub(super) fn held(row: &[Value]) -> Held {
         _ => 0,
     };
     let holds = match text(1).to_ascii_lowercase().as_str() {
-        "tinyint" | "smallint" | "mediumint" | "int" | "bigint" | "year" | "bit" => Holds::Whole,
+        "tinyint" | "smallint" | "mediumint" | "int" | "bigint" | "bit" => Holds::Whole,
+        "year" => Holds::Year,
+        "double" | "float" if matches!(row.get(2), Some(Value::Integer(_))) => Holds::Scaled(number(2)),
         "decimal" => Holds::Scaled(number(2)),
         "double" => Holds::Double,
         "float" => Holds::Single,
         "datetime" | "timestamp" => Holds::Seconds(number(3)),
-        "date" | "time" => Holds::Part,
+        "date" => Holds::Date,
+        "time" => Holds::Time(number(3)),
+        "char" | "varchar" => Holds::Characters(usize::try_from(number(5)).unwrap_or(0)),
+        "binary" => Holds::Bytes(usize::try_from(number(5)).unwrap_or(0)),
         _ => Holds::Anything,
     };
     Held { name: text(0), holds }

@@ -30,8 +30,16 @@ pub(crate) enum Holds {
     Single,
     /// Moments with so many digits of a second.
     Seconds(i32),
-    /// A date or a time of day.
-    Part,
+    /// A date.
+    Date,
+    /// A time of day with so many digits of a second.
+    Time(i32),
+    /// A year of four digits.
+    Year,
+    /// Text of at most so many characters, from which MySQL cuts trailing blanks and digits of a float.
+    Characters(usize),
+    /// Exactly so many bytes; MySQL pads fewer with zeros.
+    Bytes(usize),
 }
 
 /// A column of a table.
@@ -117,26 +125,82 @@ impl Holds {
         let exact = |is: bool, text: &dyn std::fmt::Display| {
             if is { Ok(()) } else { Err(format!("holds floats, and would change {text}")) }
         };
-        match (self, value) {
-            (Self::Whole, Value::Real(r)) => digits(&format!("{r:?}"), 0),
-            (Self::Whole, Value::Decimal(t) | Value::Text(t)) => digits(t, 0),
-            (Self::Scaled(kept), Value::Real(r)) => digits(&format!("{r:?}"), kept),
-            (Self::Scaled(kept), Value::Decimal(t) | Value::Text(t)) => digits(t, kept),
-            (Self::Double, Value::Integer(i)) => exact((*i as f64) as i128 == i128::from(*i), i),
-            (Self::Single, Value::Integer(i)) => exact((*i as f32) as i128 == i128::from(*i), i),
-            (Self::Double | Self::Single, Value::Decimal(t)) => {
-                let nearest = t.parse::<f64>().ok().and_then(|float| Number::read(&format!("{float:?}")));
-                exact(Number::read(t).is_none_or(|number| nearest == Some(number)), t)
+        // The database reads every kind of text by the column's type, whatever its tag.
+        let text = match value {
+            Value::Text(t) | Value::Decimal(t) | Value::Timestamp(t) | Value::Uuid(t) | Value::Json(t) => Some(&**t),
+            Value::Blob(bytes) => std::str::from_utf8(bytes).ok(),
+            _ => None,
+        };
+        let part = |t: &dyn std::fmt::Display| Err(format!("would keep a part of {t} only; send that part as text"));
+        match (self, value, text) {
+            (Self::Whole | Self::Year, Value::Real(r), _) if r.fract() != 0.0 => digits(&format!("{r:?}"), 0),
+            (Self::Year, Value::Integer(1..=99), _) => Err("would add a century to a year of two digits".into()),
+            (Self::Year, _, Some(t)) if t.trim().len() <= 2 => Err(format!("would add a century to {t}")),
+            (Self::Whole | Self::Year, _, Some(t)) => digits(t, 0),
+            (Self::Scaled(kept) | Self::Seconds(kept) | Self::Time(kept), Value::Real(r), _) => {
+                digits(&format!("{r:?}"), kept)
             }
-            (Self::Seconds(kept), Value::Timestamp(t) | Value::Text(t)) if second_digits(t) > kept => {
+            (Self::Scaled(kept), _, Some(t)) => digits(t, kept),
+            (Self::Double, Value::Integer(i), _) => exact((*i as f64) as i128 == i128::from(*i), i),
+            (Self::Single, Value::Integer(i), _) => exact((*i as f32) as i128 == i128::from(*i), i),
+            (Self::Double, _, Some(t)) => exact(fits_double(t), &t),
+            (Self::Single, _, Some(t)) => exact(fits::<f32>(t), &t),
+            (Self::Date | Self::Time(_), Value::Timestamp(t), _) if t.parse::<Timestamp>().is_ok() => part(t),
+            (Self::Date, _, Some(t)) if has_time(t) => part(&t),
+            (Self::Date, Value::Integer(i), _) if has_time(&i.to_string()) => part(i),
+            (Self::Date, Value::Real(r), _) if has_time(&r.to_string()) => part(r),
+            (Self::Time(_), _, Some(t)) if has_date(t) => part(&t),
+            (Self::Time(_), Value::Integer(i), _) if has_date(&i.to_string()) => part(i),
+            (Self::Seconds(kept) | Self::Time(kept), _, Some(t)) if second_digits(t) > kept => {
                 Err(format!("would cut {t} to {kept} digits of a second"))
             }
-            (Self::Part, Value::Timestamp(t)) if t.parse::<Timestamp>().is_ok() => {
-                Err(format!("would keep a part of {t} only; send that part as text"))
+            (Self::Characters(most), Value::Real(r), _) if r.to_string().len().min(format!("{r:e}").len()) > most => {
+                Err(format!("would round {r:?} to {most} characters"))
             }
+            (Self::Characters(most), _, Some(t)) if t.ends_with(char::is_whitespace) && t.chars().count() > most => {
+                Err(format!("would cut the text to {most} characters"))
+            }
+            (Self::Bytes(all), Value::Blob(bytes), _) if bytes.len() < all => Err(format!("would pad to {all} bytes")),
+            (Self::Bytes(all), _, Some(t)) if t.len() < all => Err(format!("would pad to {all} bytes")),
             _ => Ok(()),
         }
     }
+}
+
+/// Whether the nearest 64-bit float reads back as the same number. True for text that is no number.
+pub(super) fn fits_double(text: &str) -> bool {
+    fits::<f64>(text)
+}
+
+fn fits<F: std::str::FromStr + std::fmt::Debug>(text: &str) -> bool {
+    // `Number` reads neither an infinite result nor a huge exponent.
+    let nearest = text.trim().parse::<F>().ok().map(|float| Number::read(&format!("{float:?}")));
+    !text.contains(|c: char| c.is_ascii_digit()) || nearest.is_none_or(|n| n.is_some() && n == Number::read(text))
+}
+
+/// The runs of digits in a date or a time. MySQL accepts any punctuation between them, or none.
+fn digit_runs(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_ascii_digit()).filter(|run| !run.is_empty())
+}
+
+/// Whether a date is followed by a time of day other than midnight, or by an offset other than zero.
+fn has_time(text: &str) -> bool {
+    let mut runs = digit_runs(text);
+    let first = runs.next().unwrap_or("");
+    let (rest, date_runs) = match first.len() {
+        // YYYYMMDD[hhmmss] and YYMMDD[hhmmss]
+        8 | 14.. => (&first[8..], 0),
+        6.. => (&first[6..], 0),
+        _ => ("", 2),
+    };
+    runs.skip(date_runs).chain([rest]).any(|run| run.bytes().any(|digit| digit != b'0'))
+}
+
+/// Whether a time of day is preceded by a date.
+fn has_date(text: &str) -> bool {
+    let whole = text.rsplit_once('.').map_or(text, |(whole, _)| whole).trim().trim_start_matches('-');
+    // The longest time is "D hh:mm:ss".
+    whole.contains(['-', '/']) || digit_runs(whole).count() > 4 || digit_runs(whole).any(|run| run.len() > 7)
 }
 
 /// A moment with the precision that every database here can keep, or why not.
@@ -194,6 +258,10 @@ impl Number {
 mod tests {
     use super::*;
 
+    fn texts(texts: &[&str]) -> Vec<Value> {
+        texts.iter().map(|text| Value::Text((*text).into())).collect()
+    }
+
     #[test]
     fn a_number_is_what_it_means() {
         for (text, fraction) in
@@ -226,7 +294,19 @@ mod tests {
                 vec![moment("2026-11-30T04:05:06.789Z"), moment("2026-11-30T04:05:06.700000+02:00")],
                 vec![moment("2026-11-30T04:05:06.7891Z"), Value::Text("2026-11-30 04:05:06.7891".into())],
             ),
-            (Holds::Part, vec![Value::Text("2026-11-30".into())], vec![moment("2026-11-30T04:05:06Z")]),
+            (Holds::Date, vec![Value::Text("2026-11-30".into())], vec![moment("2026-11-30T04:05:06Z")]),
+            (Holds::Double, texts(&["0.1", "-1e300", "NaN", "x1"]), texts(&["9007199254740993", "1e999", "1e-999"])),
+            (Holds::Single, texts(&["0.1", "16777216"]), texts(&["0.1234567891", "16777217"])),
+            (
+                Holds::Date,
+                texts(&["2026-11-30", "20261130", "261130", "2026/11/30 00:00:00.000", "20261130000000"]),
+                texts(&["2026-11-30 04:05", "2026-11-30T00:00:00.5", "20261130040506", "261130040506"]),
+            ),
+            (
+                Holds::Time(1),
+                texts(&["04:05:06.7", "-838:59:59", "1 04:05:06", "040506"]),
+                texts(&["04:05:06.78", "2026-11-30 04:05:06", "20261130040506"]),
+            ),
         ] {
             for value in kept {
                 assert_eq!(holds.check(&value), Ok(()), "{holds:?} {value:?}");
