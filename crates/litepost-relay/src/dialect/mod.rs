@@ -20,7 +20,7 @@ mod translate;
 mod tests;
 
 pub use assigned::{Assigned, Column};
-pub(crate) use grammar::parses;
+pub(crate) use grammar::may_compile_later;
 pub(crate) use inject::{Injected, ORIGIN_COLUMN, SEQ_COLUMN, inject};
 pub use insert::InsertShape;
 pub(crate) use rules::own_table;

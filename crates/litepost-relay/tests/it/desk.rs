@@ -120,6 +120,18 @@ impl Desk {
         Relay::new(config.relay())
     }
 
+    /// The messages of what the only destination's inspection finds broken.
+    pub(crate) async fn broken(&self) -> Vec<String> {
+        let config = Config::load(&self.path("litepost.toml"), Purpose::Deliver).unwrap();
+        let context = crate::lanes::context(0, litepost_core::Lane::ONLY, 0, &[]);
+        let found = config.apps[0].destinations[0].factory.inspect(&context).await.unwrap();
+        found
+            .into_iter()
+            .filter(|f| f.kind == litepost_relay::inspect::FindingKind::Broken)
+            .map(|f| f.message)
+            .collect()
+    }
+
     /// Delivers what is there.
     pub(crate) async fn drain(&self) -> RunReport {
         let drained = self.relay().run_until_idle(future::pending());

@@ -1,10 +1,11 @@
-//! What the errors of a Hrana server mean for delivery: by HTTP status and by code, never by message text.
+//! What the errors of a Hrana server mean for delivery: by HTTP status and by code; behind a replica, by message.
 //!
 //! Called by the client and the session. Invariant: a fault of the server, of a lock or of the network costs no event
 //! an attempt. `SQLITE_ERROR` alone says neither; the session then asks the server whether the statement compiles.
 
 use litepost_core::{Rejection, Unavailable, UnavailableKind};
 
+use super::proxied;
 use super::wire::Error;
 
 /// Whose fault an error is.
@@ -18,10 +19,29 @@ pub(super) enum Blame {
     Unclear(Rejection),
 }
 
+/// The error's code; for a replica's error, the primary's if it can be recovered.
+fn code_of(error: &Error) -> &str {
+    match error.code.as_deref().unwrap_or("") {
+        proxied::CODE => proxied::code(&error.message).unwrap_or(proxied::CODE),
+        code => code,
+    }
+}
+
+/// The rejection of a batch of `events` that exceeds one of the server's limits, so that a smaller one is tried. A
+/// single event is at fault only for its own rows (`RETURNING`), and is tried again, since the server also limits the
+/// total size of all responses.
+pub(super) fn too_much(error: &Error, events: usize) -> Option<Rejection> {
+    match (code_of(error), events) {
+        (code @ ("TRANSACTION_TIMEOUT" | "RESPONSE_TOO_LARGE"), 2..) => Some(Rejection::hold(code, &*error.message)),
+        (code @ "RESPONSE_TOO_LARGE", 1) => Some(Rejection::new(code, &*error.message)),
+        _ => None,
+    }
+}
+
 /// Sorts the error of a statement.
 pub(super) fn sort(error: &Error) -> Blame {
     use UnavailableKind::{Busy, Connect, Denied, Server, Timeout};
-    let code = error.code.as_deref().unwrap_or("");
+    let code = code_of(error);
     let message = error.message.replace(['\n', '\r'], " ");
     let rejected = || Rejection::new(code, message.clone());
     let never = || Blame::Rejected(Rejection::never(code, message.clone()));
@@ -34,7 +54,12 @@ pub(super) fn sort(error: &Error) -> Blame {
         | "ARGS_BOTH_POSITIONAL_AND_NAMED" => return never(),
         "TRANSACTION_TIMEOUT" => return unavailable(Timeout),
         "TRANSACTION_BUSY" => return unavailable(Busy),
-        "BLOCKED" | "AUTH_REJECTED" => return unavailable(Denied),
+        "BLOCKED" => return unavailable(Denied),
+        "RESPONSE_TOO_LARGE" | "SCHEMA_MIGRATION_ERROR" | "INTERNAL" | "INTERNAL_ERROR" | "SERVER_ERROR" => {
+            return unavailable(Server);
+        }
+        _ if code.starts_with("AUTH_") => return unavailable(Denied),
+        _ if code.starts_with("STREAM_") || code.starts_with("SQL_STORE_") => return unavailable(Server),
         _ => {}
     }
     // Extended codes begin with their primary one: SQLITE_CONSTRAINT_UNIQUE, SQLITE_BUSY_SNAPSHOT.
@@ -43,7 +68,7 @@ pub(super) fn sort(error: &Error) -> Blame {
         Some("TOOBIG" | "RANGE" | "AUTH") => never(),
         Some("BUSY" | "LOCKED" | "PROTOCOL" | "SCHEMA" | "ABORT") => unavailable(Busy),
         Some("INTERRUPT") => unavailable(Timeout),
-        Some("CANTOPEN") => unavailable(Connect),
+        Some("CANTOPEN" | "NOTFOUND") => unavailable(Connect),
         Some("PERM" | "READONLY") => unavailable(Denied),
         Some("FULL" | "IOERR" | "CORRUPT" | "NOTADB" | "NOMEM" | "INTERNAL" | "NOLFS" | "MISUSE" | "FORMAT") => {
             unavailable(Server)
@@ -112,6 +137,9 @@ mod tests {
             ("TRANSACTION_TIMEOUT", "Timeout"),
             ("TRANSACTION_BUSY", "Busy"),
             ("BLOCKED", "Denied"),
+            ("SCHEMA_MIGRATION_ERROR", "Server"),
+            ("STREAM_EXPIRED", "Server"),
+            ("PROXY_ERROR", "unclear"),
         ] {
             assert_eq!(class(code), expected, "{code}");
         }

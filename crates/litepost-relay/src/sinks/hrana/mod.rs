@@ -7,6 +7,8 @@
 mod address;
 mod client;
 mod errors;
+mod proxied;
+mod request;
 mod session;
 mod wire;
 
@@ -158,8 +160,19 @@ impl SinkFactory for Factory {
 
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
         Box::pin(async move {
-            sql::inspect(self.session().await?, context, &self.options, self.endpoint.batch_timeout).await
+            let mut session = self.session().await?;
+            let refusal = session.refuses_writes().await;
+            let mut found = sql::inspect(session, context, &self.options, self.endpoint.batch_timeout).await?;
+            found.extend(refusal.map(|why| {
+                let hint = "use a token that may write, and check that the database is not blocked or over its quota";
+                Finding::broken(format!("the server refuses writes: {}", why.message), hint)
+            }));
+            Ok(found)
         })
+    }
+
+    fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+        Box::pin(async move { sql::rename(self.session().await?, from, to, self.endpoint.batch_timeout).await })
     }
 
     fn needs_watermark(&self) -> bool {

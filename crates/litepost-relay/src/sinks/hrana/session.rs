@@ -3,38 +3,58 @@
 //! Made by the factory, driven by `sinks::sql`. Invariants: between two pipelines no transaction is open, so a stream
 //! that expires loses nothing; COMMIT runs only when every statement and the ledger's fence before it have succeeded.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use futures_util::future::BoxFuture;
-use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
+use litepost_core::{Rejection, RetryHint, Unavailable, UnavailableKind, Value};
 
 use super::client::{Client, Refusal, Stream};
 use super::errors::{self, Blame};
-use super::wire::{
-    self, Batch, BatchResult, Condition, Error, Outcome, Request, Response, Step, Stmt, StmtResult, Wire,
-};
-use crate::dialect::{Dialect, parses};
+use super::proxied;
+use super::request::{self, Item, pipeline, returning, unstored};
+use super::wire::{self, BatchResult, Error, Outcome, Request, Response, Stmt, StmtResult};
+use crate::dialect::{Dialect, may_compile_later};
+use crate::sinks::sql::affinity::{self, Affinities};
 use crate::sinks::sql::{Failure, Fault, Session, Work};
 
-/// Texts that a stream stores; with more a new stream is begun.
-const STORED_MAX: usize = 96;
+/// Changes no row, but needs the permission to write.
+const WRITE_NOTHING: &str = "UPDATE litepost_ledger SET token = token WHERE 0";
+/// Finds a trigger that raises the message `?1`.
+const RAISED: &str =
+    "SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND instr(sql, replace(?1, char(39), char(39, 39))) > 0";
 
 pub(super) struct HranaSession {
     client: Client,
     stream: Stream,
+    /// Whether SQL texts are stored on the server. Off once it has refused to store one.
+    stores: bool,
 }
 
-/// A statement of a batch.
-struct Item<'a> {
-    sql: &'a str,
-    args: Vec<Wire>,
-    /// Its text comes again with each batch.
-    returns: bool,
+/// Why a transaction did not commit, by the batch's own items.
+enum Stop {
+    /// This item failed.
+    Item(usize, Rejection),
+    /// No single item is known to be at fault.
+    Other(Failure),
+}
+
+impl From<Unavailable> for Stop {
+    fn from(why: Unavailable) -> Self {
+        Self::Other(Failure::Unavailable(why))
+    }
 }
 
 impl HranaSession {
     pub(super) fn new(client: Client) -> Self {
-        Self { client, stream: Stream::default() }
+        Self { stores: client.is_whole(), client, stream: Stream::default() }
+    }
+
+    /// Why the server would refuse every write, if it would. Changes nothing.
+    pub(super) async fn refuses_writes(&mut self) -> Option<Unavailable> {
+        match self.run(WRITE_NOTHING, &[], false).await {
+            Err(Fault::Unavailable(why)) if why.kind != UnavailableKind::Busy => Some(why),
+            _ => None,
+        }
     }
 
     /// One pipeline on the kept stream. A stream that the server no longer knows had no transaction open, so the same
@@ -82,17 +102,35 @@ impl HranaSession {
     /// Whose fault a failed statement is. Where the code does not say, the server is asked whether the statement
     /// compiles: if it does, it failed at its own values; if not, it is no SQL, or something is missing in the database.
     async fn blame(&mut self, error: &Error, sql: &str) -> Fault {
-        let error = &Error { message: self.client.clean_text(&error.message), code: error.code.clone() };
-        match errors::sort(error) {
+        match errors::sort(&self.clean(error)) {
             Blame::Rejected(r) => Fault::Rejected(r),
             Blame::Unavailable(u) => Fault::Unavailable(u),
-            Blame::Unclear(r) => match self.compiles(sql).await {
-                Err(u) => Fault::Unavailable(u),
-                Ok(true) => Fault::Rejected(r),
-                Ok(false) if parses(sql) => Fault::Rejected(Rejection::hold(r.code, r.message)),
-                Ok(false) => Fault::Rejected(Rejection::never(r.code, r.message)),
-            },
+            Blame::Unclear(r) => self.explain(r, sql).await.map_or_else(Fault::Unavailable, Fault::Rejected),
         }
+    }
+
+    /// Decides what an error without a useful code means for the event.
+    async fn explain(&mut self, rejection: Rejection, sql: &str) -> Result<Rejection, Unavailable> {
+        let retry = if !self.compiles(sql).await? {
+            if may_compile_later(sql, &rejection.message) { RetryHint::Hold } else { RetryHint::Never }
+        } else if rejection.code == proxied::CODE && !self.is_raised(proxied::message(&rejection.message)).await? {
+            // The primary may have a fault of its own.
+            RetryHint::Hold
+        } else {
+            RetryHint::Policy
+        };
+        Ok(Rejection { retry, ..rejection })
+    }
+
+    /// Whether `message` is that of a `RAISE` in a trigger.
+    async fn is_raised(&mut self, message: &str) -> Result<bool, Unavailable> {
+        let sent = self.send(|_| {
+            let args = vec![wire::Wire::Text { value: message.to_owned() }];
+            vec![Request::Execute { stmt: Stmt { args, want_rows: true, ..Stmt::plain(RAISED) } }]
+        });
+        let found = sent.await.map_err(|refusal| refusal.why)?.into_iter().next();
+        let Some(Outcome::Ok { response: Response::Execute { result } }) = found else { return Ok(false) };
+        Ok(!message.is_empty() && !result.rows.is_empty())
     }
 
     async fn compiles(&mut self, sql: &str) -> Result<bool, Unavailable> {
@@ -116,49 +154,82 @@ impl HranaSession {
         }
     }
 
-    /// BEGIN, the items, COMMIT, ROLLBACK: each on the success of the one before.
-    async fn transaction(&mut self, items: &[Item<'_>]) -> Result<BatchResult, Failure> {
-        if self.stream.stored.len() > STORED_MAX {
+    /// BEGIN, the items, COMMIT, ROLLBACK: each on the success of the one before. `events` of the items are events.
+    async fn transaction(&mut self, items: &[Item<'_>], events: usize) -> Result<(), Stop> {
+        let texts = if self.stores { returning(items) } else { Vec::new() };
+        if !request::has_room(&texts, &self.stream.stored) {
             self.end_stream().await;
         }
-        let returning = if self.client.is_whole() { returning(items) } else { Vec::new() };
-        let sent = self.send(|stored| pipeline(items, &returning, stored)).await;
-        let answer = match sent {
-            Ok(answer) => answer,
+        let sent = self.send(|stored| pipeline(items, &texts, stored)).await;
+        let last = match sent {
+            // A server with lower limits has not stored a text, and refuses the batch that refers to it.
+            Err(refusal) if refusal.status == Some(400) && !texts.is_empty() => None,
+            Ok(answer) if answer.iter().rev().skip(1).any(|outcome| matches!(outcome, Outcome::Error { .. })) => None,
             // Fewer statements may fit; one alone that does not never will.
             Err(refusal) if refusal.status == Some(413) => {
-                return Err(Failure::Whole(Rejection::never("413", refusal.why.message)));
+                return Err(Stop::Other(Failure::Whole(Rejection::never("413", refusal.why.message))));
             }
-            Err(refusal) => return Err(Failure::Unavailable(refusal.why)),
+            Err(refusal) => return Err(refusal.why.into()),
+            Ok(mut answer) => answer.pop(),
+        };
+        let Some(last) = last else {
+            self.end_stream().await;
+            self.stores = false;
+            return Box::pin(self.transaction(items, events)).await;
         };
         if self.stream.baton.is_some() {
-            for (sql, id) in unstored(&returning, &self.stream.stored) {
+            for (sql, id) in unstored(&texts, &self.stream.stored) {
                 self.stream.stored.insert(sql.to_owned(), id);
             }
         }
-        let mut result = None;
-        for outcome in answer {
-            match outcome {
-                Outcome::Ok { response: Response::Batch { result: found } } => result = Some(found),
-                Outcome::Ok { .. } => {}
-                Outcome::Error { error } => {
-                    self.end_stream().await;
-                    let why = errors::unavailable(&error);
-                    return Err(Failure::Unavailable(Unavailable {
-                        message: self.client.clean_text(&why.message),
-                        ..why
-                    }));
-                }
-            }
-        }
         let steps = items.len() + 3;
-        match result {
-            Some(result) if result.step_results.len() == steps && result.step_errors.len() == steps => Ok(result),
-            _ => Err(Failure::Unavailable(unfitting())),
+        match last {
+            Outcome::Ok { response: Response::Batch { result } }
+                if result.step_results.len() == steps && result.step_errors.len() == steps =>
+            {
+                self.judge(&result, items, events).await
+            }
+            Outcome::Ok { .. } => Err(unfitting().into()),
+            Outcome::Error { error } => {
+                // The batch may have left its transaction open.
+                self.end_stream().await;
+                Err(self.refused_whole(&error, items, events).await)
+            }
         }
     }
 
-    async fn judge(&mut self, result: &BatchResult, items: &[Item<'_>], steps: usize) -> Result<(), Failure> {
+    /// Explains an error that the server reports for the whole batch.
+    async fn refused_whole(&mut self, error: &Error, items: &[Item<'_>], events: usize) -> Stop {
+        let error = &self.clean(error);
+        if let Some(smaller) = errors::too_much(error, events) {
+            return Stop::Other(Failure::Whole(smaller));
+        }
+        match errors::sort(error) {
+            Blame::Rejected(_) => self.find_unparsed(items).await.unwrap_or_else(|| errors::unavailable(error).into()),
+            _ => errors::unavailable(error).into(),
+        }
+    }
+
+    /// sqld parses every statement before it runs any, and does not say which one it refuses. This has each distinct
+    /// text parsed by itself, in one pipeline.
+    async fn find_unparsed(&mut self, items: &[Item<'_>]) -> Option<Stop> {
+        let mut seen = HashSet::new();
+        let distinct: Vec<usize> = (0..items.len()).filter(|&at| seen.insert(items[at].sql)).collect();
+        let sent = self.send(|_| distinct.iter().map(|&at| request::parse_only(items[at].sql)).collect()).await;
+        sent.ok()?.iter().zip(distinct).find_map(|(outcome, at)| match outcome {
+            Outcome::Error { error } => match errors::sort(&self.clean(error)) {
+                Blame::Rejected(rejection) => Some(Stop::Item(at, rejection)),
+                _ => None,
+            },
+            Outcome::Ok { .. } => None,
+        })
+    }
+
+    fn clean(&self, error: &Error) -> Error {
+        Error { message: self.client.clean_text(&error.message), code: error.code.clone() }
+    }
+
+    async fn judge(&mut self, result: &BatchResult, items: &[Item<'_>], events: usize) -> Result<(), Stop> {
         let failed = |at: usize| result.step_errors.get(at).and_then(Option::as_ref);
         let ran = |at: usize| result.step_results.get(at).is_some_and(Option::is_some);
         let (commit, rollback) = (items.len() + 1, items.len() + 2);
@@ -169,74 +240,33 @@ impl HranaSession {
             // Either the statement has ended the transaction itself, or the connection is in a bad way.
             self.end_stream().await;
         }
-        if let Some(error) = failed(0) {
-            return Err(Failure::Unavailable(errors::unavailable(error)));
+        let Some((at, error)) = (0..=commit).find_map(|at| Some((at, self.clean(failed(at)?)))) else {
+            return Err(unfitting().into());
+        };
+        if at == 0 {
+            return Err(errors::unavailable(&error).into());
         }
-        for (at, item) in items.iter().enumerate() {
-            let Some(error) = failed(at + 1) else { continue };
-            return Err(match self.blame(error, item.sql).await {
-                Fault::Unavailable(u) => Failure::Unavailable(u),
-                Fault::Rejected(r) if at < steps => Failure::Step(at, r),
-                Fault::Rejected(_) => Failure::Guard,
+        if let Some(smaller) = errors::too_much(&error, events) {
+            return Err(Stop::Other(Failure::Whole(smaller)));
+        }
+        if let Some(item) = items.get(at - 1) {
+            return Err(match self.blame(&error, item.sql).await {
+                Fault::Unavailable(u) => u.into(),
+                Fault::Rejected(r) => Stop::Item(at - 1, r),
             });
         }
-        Err(match failed(commit).map(errors::sort) {
+        Err(match errors::sort(&error) {
             // Deferred constraints speak here.
-            Some(Blame::Rejected(r)) => Failure::Whole(r),
-            Some(Blame::Unavailable(u)) => Failure::Unavailable(u),
+            Blame::Rejected(r) => Stop::Other(Failure::Whole(r)),
             // A server without SQLite's codes: as with its statements, the events are taken to be wrong.
-            Some(Blame::Unclear(r)) if !self.client.is_whole() => Failure::Whole(r),
-            Some(Blame::Unclear(r)) => Failure::Unavailable(Unavailable::new(UnavailableKind::Server, r.message)),
-            None => Failure::Unavailable(unfitting()),
+            Blame::Unclear(r) if !self.client.is_whole() => Stop::Other(Failure::Whole(r)),
+            Blame::Unavailable(_) | Blame::Unclear(_) => errors::unavailable(&error).into(),
         })
     }
 }
 
 fn unfitting() -> Unavailable {
     Unavailable::new(UnavailableKind::Server, "the server's answer does not fit the request")
-}
-
-/// The texts that are worth storing, in the order in which they occur first.
-fn returning<'a>(items: &[Item<'a>]) -> Vec<&'a str> {
-    let mut times: HashMap<&str, usize> = HashMap::new();
-    for item in items {
-        *times.entry(item.sql).or_default() += 1 + usize::from(item.returns);
-    }
-    let mut texts = Vec::new();
-    for item in items {
-        if times.remove(item.sql).is_some_and(|n| n > 1) {
-            texts.push(item.sql);
-        }
-    }
-    texts
-}
-
-/// Those of them that the stream has not stored yet, with the numbers that they get.
-fn unstored<'a>(texts: &[&'a str], stored: &HashMap<String, i32>) -> Vec<(&'a str, i32)> {
-    let first = i32::try_from(stored.len()).unwrap_or(0) + 1;
-    texts.iter().copied().filter(|text| !stored.contains_key(*text)).zip(first..).collect()
-}
-
-/// The requests of a transaction.
-fn pipeline<'a>(items: &[Item<'a>], returning: &[&'a str], stored: &HashMap<String, i32>) -> Vec<Request<'a>> {
-    let fresh = unstored(returning, stored);
-    let new: HashMap<&str, i32> = fresh.iter().copied().collect();
-    let mut requests: Vec<Request<'a>> = Vec::with_capacity(fresh.len() + 1);
-    requests.extend(fresh.iter().map(|&(sql, sql_id)| Request::StoreSql { sql_id, sql }));
-    let mut steps = Vec::with_capacity(items.len() + 3);
-    let after = |steps: &Vec<Step<'a>>| Condition::Ok { step: steps.len() - 1 };
-    steps.push(Step { condition: None, stmt: Stmt::plain("BEGIN IMMEDIATE") });
-    for item in items {
-        let sql_id = stored.get(item.sql).or_else(|| new.get(item.sql)).copied();
-        let sql = if sql_id.is_some() { None } else { Some(item.sql) };
-        let stmt = Stmt { sql, sql_id, args: item.args.clone(), want_rows: false };
-        steps.push(Step { condition: Some(after(&steps)), stmt });
-    }
-    steps.push(Step { condition: Some(after(&steps)), stmt: Stmt::plain("COMMIT") });
-    let undone = Condition::And { conds: vec![Condition::Ok { step: 0 }, after(&steps).negated()] };
-    steps.push(Step { condition: Some(undone), stmt: Stmt::plain("ROLLBACK") });
-    requests.push(Request::Batch { batch: Batch { steps } });
-    requests
 }
 
 impl Session for HranaSession {
@@ -254,14 +284,10 @@ impl Session for HranaSession {
             // In one transaction: half a ledger would be taken for a whole one.
             let statements = ddl.split(';').map(str::trim).filter(|sql| !sql.is_empty());
             let items: Vec<Item<'_>> = statements.map(|sql| Item { sql, args: Vec::new(), returns: false }).collect();
-            let done = match self.transaction(&items).await {
-                Ok(result) => self.judge(&result, &items, items.len()).await,
-                Err(failure) => Err(failure),
-            };
-            done.map_err(|failure| match failure {
-                Failure::Step(_, r) | Failure::Whole(r) => Fault::Rejected(r),
-                Failure::Unavailable(u) => Fault::Unavailable(u),
-                Failure::Guard => Fault::Unavailable(unfitting()),
+            self.transaction(&items, 0).await.map_err(|stop| match stop {
+                Stop::Item(_, r) | Stop::Other(Failure::Step(_, r) | Failure::Whole(r)) => Fault::Rejected(r),
+                Stop::Other(Failure::Unavailable(u)) => Fault::Unavailable(u),
+                Stop::Other(Failure::Guard) => Fault::Unavailable(unfitting()),
             })
         })
     }
@@ -280,56 +306,37 @@ impl Session for HranaSession {
     fn apply<'a>(&'a mut self, work: &'a Work<'a>) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
             let mut items = Vec::with_capacity(work.steps.len() + work.guards.len());
+            // For each item before the ledger's: its step, and the step's error if the item is a check of a value.
+            let mut owners: Vec<(usize, Option<Rejection>)> = Vec::with_capacity(work.steps.len());
+            let mut affinities = Affinities::default();
             for (at, step) in work.steps.iter().enumerate() {
-                let args = wire::encode_all(&step.values).map_err(|r| Failure::Step(at, r))?;
-                items.push(Item { sql: &step.text.sql, args, returns: false });
+                let encode = |values: &[Value]| wire::encode_all(values).map_err(|r| Failure::Step(at, r));
+                for check in affinities.checks(step) {
+                    items.push(Item { sql: affinity::CHECK, args: encode(&check.values)?, returns: true });
+                    owners.push((at, Some(check.rejection)));
+                }
+                affinities.note(&step.text.sql);
+                items.push(Item { sql: &step.text.sql, args: encode(&step.values)?, returns: false });
+                owners.push((at, None));
             }
             for guard in work.guards {
                 let args = wire::encode_all(&guard.values).map_err(Failure::Whole)?;
                 items.push(Item { sql: &guard.sql, args, returns: true });
             }
-            let result = self.transaction(&items).await?;
-            self.judge(&result, &items, work.steps.len()).await
+            self.transaction(&items, work.steps.len()).await.map_err(|stop| match stop {
+                Stop::Item(item, error) => match owners.into_iter().nth(item) {
+                    Some((at, None)) => Failure::Step(at, error),
+                    Some((at, Some(verdict))) if affinity::is_verdict(&error.message) => Failure::Step(at, verdict),
+                    // The column's type cannot be read: the value is not written, and the event is not at fault.
+                    Some((at, Some(_))) => Failure::Step(at, Rejection { retry: RetryHint::Hold, ..error }),
+                    None => Failure::Guard,
+                },
+                Stop::Other(failure) => failure,
+            })
         })
     }
 
     fn close(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(self.end_stream())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn item(sql: &str) -> Item<'_> {
-        Item { sql, args: Vec::new(), returns: false }
-    }
-
-    #[test]
-    fn a_text_travels_once_and_then_as_its_number() {
-        let items = [item("a"), item("b"), item("a")];
-        let texts = returning(&items);
-        assert_eq!(texts, ["a"]);
-        let stored: HashMap<String, i32> = [("z".to_owned(), 1)].into();
-        let json = serde_json::to_string(&pipeline(&items, &texts, &stored)).unwrap();
-        assert!(json.starts_with(r#"[{"type":"store_sql","sql_id":2,"sql":"a"},"#), "{json}");
-        assert_eq!(json.matches(r#""sql_id":2,"args""#).count(), 2, "{json}");
-        let stored: HashMap<String, i32> = [("a".to_owned(), 1)].into();
-        let json = serde_json::to_string(&pipeline(&items, &texts, &stored)).unwrap();
-        assert!(!json.contains("store_sql") && json.contains(r#""sql":"b""#), "{json}");
-    }
-
-    #[test]
-    fn commit_depends_on_everything_and_rollback_on_a_begin_that_was_not_committed() {
-        let json = serde_json::to_string(&pipeline(&[item("a")], &[], &HashMap::new())).unwrap();
-        let parsed: serde_json::Value = serde_json::from_str(&json).unwrap();
-        let steps = parsed[0]["batch"]["steps"].as_array().unwrap();
-        let sql: Vec<&str> = steps.iter().map(|s| s["stmt"]["sql"].as_str().unwrap()).collect();
-        assert_eq!(sql, ["BEGIN IMMEDIATE", "a", "COMMIT", "ROLLBACK"]);
-        assert_eq!(steps[1]["condition"]["step"], 0);
-        assert_eq!(steps[2]["condition"]["step"], 1);
-        assert_eq!(steps[3]["condition"]["conds"][0]["step"], 0);
-        assert_eq!(steps[3]["condition"]["conds"][1]["cond"]["step"], 2);
     }
 }

@@ -6,7 +6,7 @@
 use litepost_core::{Rejection, Unavailable, UnavailableKind};
 use rusqlite::ffi;
 
-use crate::dialect::parses;
+use crate::dialect::may_compile_later;
 
 /// Whose fault it is.
 #[derive(Debug)]
@@ -51,13 +51,26 @@ pub(super) fn classify(e: &rusqlite::Error) -> Trouble {
 /// tells), or that something it names is missing in the target.
 pub(super) fn compiling(e: &rusqlite::Error, sql: &str) -> Trouble {
     match code_of(e) {
-        Some(code) if code & 0xff == ffi::SQLITE_ERROR => Trouble::Rejected(if parses(sql) {
-            Rejection::hold(name_of(code), message_of(e))
-        } else {
-            Rejection::never(name_of(code), message_of(e))
-        }),
+        Some(code) if code & 0xff == ffi::SQLITE_ERROR => {
+            Trouble::Rejected(if may_compile_later(sql, &message_of(e)) {
+                Rejection::hold(name_of(code), message_of(e))
+            } else {
+                Rejection::never(name_of(code), message_of(e))
+            })
+        }
         _ => classify(e),
     }
+}
+
+/// Sorts an error from running a statement that was compiled earlier. SQLite compiles it again after DDL, and reports a
+/// table that has gone since then as an error of the run.
+pub(super) fn running(db: &rusqlite::Connection, e: &rusqlite::Error, sql: &str) -> Trouble {
+    if code_of(e).is_some_and(|code| code & 0xff == ffi::SQLITE_ERROR)
+        && let Err(again) = db.prepare(sql)
+    {
+        return compiling(&again, sql);
+    }
+    classify(e)
 }
 
 /// Sorts an error of COMMIT: only a constraint that was deferred until then is an event's.

@@ -2,9 +2,12 @@
 //!
 //! Called by the sink's `inspect` on a thread that may block. Invariant: nothing is written to the file.
 
+use std::path::Path;
+
 use futures_util::FutureExt as _;
 use litepost::connection::open_to_read;
 use litepost_core::{Unavailable, UnavailableKind};
+use rustix::fs::{Access, access};
 
 use super::TargetSettings;
 use super::errors;
@@ -25,6 +28,7 @@ pub(super) fn inspect(settings: &TargetSettings, context: &SinkContext) -> Resul
                 "create it with its tables, or set connection.create = true",
             )];
         }
+        found.extend(unwritable(directory(&settings.path)));
         return Ok(found);
     }
     let fail = |e: rusqlite::Error| {
@@ -37,6 +41,8 @@ pub(super) fn inspect(settings: &TargetSettings, context: &SinkContext) -> Resul
     let looked = sql::findings(&mut Direct(&db), context, &settings.options).now_or_never();
     let unfinished = || Unavailable::new(UnavailableKind::Server, "a query of SQLite's did not end");
     let mut found = looked.unwrap_or_else(|| Err(unfinished()))?;
+    // The journal and the WAL are created in the file's directory.
+    found.extend(unwritable(&settings.path).or_else(|| unwritable(directory(&settings.path))));
     if mode == "off" || mode == "memory" {
         found.push(Finding::weaker(
             format!("{shown} is in journal mode {mode}: a crash may leave half a transaction"),
@@ -44,4 +50,15 @@ pub(super) fn inspect(settings: &TargetSettings, context: &SinkContext) -> Resul
         ));
     }
     Ok(found)
+}
+
+fn directory(file: &Path) -> &Path {
+    file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// The finding for a path that this process cannot write.
+fn unwritable(path: &Path) -> Option<Finding> {
+    let error = access(path, Access::WRITE_OK).err()?;
+    let hint = "create it if it is missing, and give the relay's user the permission to write to it";
+    Some(Finding::broken(format!("{} is not writable: {error}", path.display()), hint))
 }

@@ -11,7 +11,8 @@ use rusqlite::{CachedStatement, Connection};
 
 use super::errors::{self, Trouble};
 use super::guard::Guard;
-use super::{bind, numbers};
+use super::{bind, ledger, numbers};
+use crate::sinks::sql::affinity::{self, Affinities};
 use crate::sinks::sql::{Numbers, Options, Planned, Planner};
 
 /// Statements at hand: most outboxes write a few texts again and again, and looking through so many takes no time.
@@ -26,6 +27,7 @@ pub(super) struct Speaker<'t> {
     numbers: &'t mut Numbers,
     careful: bool,
     at_hand: Vec<(String, CachedStatement<'t>)>,
+    affinities: Affinities,
 }
 
 impl<'t> Speaker<'t> {
@@ -38,7 +40,7 @@ impl<'t> Speaker<'t> {
         numbers: &'t mut Numbers,
         careful: bool,
     ) -> Self {
-        Self { db, guard, options, planner, numbers, careful, at_hand: Vec::new() }
+        Self { db, guard, options, planner, numbers, careful, at_hand: Vec::new(), affinities: Affinities::local() }
     }
 
     /// The table's column or index may be missing: the next event looks again.
@@ -49,6 +51,7 @@ impl<'t> Speaker<'t> {
     /// Executes one event. When it is refused and there are savepoints, it is undone and nothing else.
     pub(super) fn execute(&mut self, event: &EventRef, statement: &Statement) -> Result<(), Trouble> {
         let planned = self.numbered(event, statement)?;
+        self.must_be_exact(statement)?;
         if self.careful {
             self.db.prepare_cached("SAVEPOINT litepost_event")?.execute([])?;
         }
@@ -71,6 +74,28 @@ impl<'t> Speaker<'t> {
         }
         self.db.prepare_cached("RELEASE litepost_event")?.execute([])?;
         executed
+    }
+
+    /// Refuses a value that its column's type affinity would change.
+    fn must_be_exact(&mut self, statement: &Statement) -> Result<(), Trouble> {
+        self.affinities.note(&statement.sql);
+        let at_risk = match &statement.args {
+            Args::Positional(values) => values.iter().any(|value| self.affinities.is_at_risk(value)),
+            Args::Named(values) => values.iter().any(|(_, value)| self.affinities.is_at_risk(value)),
+        };
+        // SQLite itself judges a statement that cannot be planned.
+        let Some(Ok(planned)) = at_risk.then(|| self.planner.plan(statement.clone())) else { return Ok(()) };
+        for check in self.affinities.checks(&planned) {
+            if let Err(e) = ledger::query(self.db, (affinity::CHECK, check.values.to_vec())) {
+                self.affinities.forget();
+                return Err(if affinity::is_verdict(&e.to_string()) {
+                    Trouble::Rejected(check.rejection)
+                } else {
+                    Trouble::Unavailable(errors::unavailable(&e))
+                });
+            }
+        }
+        Ok(())
     }
 
     /// The event's INSERT with its number, when its table carries numbers.
@@ -97,7 +122,7 @@ impl<'t> Speaker<'t> {
         bind::bind(prepared, args)?;
         // RETURNING makes rows; the statement is done when the last one is.
         let mut rows = prepared.raw_query();
-        while rows.next()?.is_some() {}
+        while rows.next().map_err(|e| errors::running(self.db, &e, sql))?.is_some() {}
         Ok(())
     }
 

@@ -1,0 +1,116 @@
+//! Builds the requests of a transaction, within sqld's limits on stored SQL texts.
+//!
+//! Called by the session. Invariant: COMMIT runs only when every step before it has succeeded.
+
+use std::collections::HashMap;
+
+use super::wire::{Batch, Condition, Request, Step, Stmt, Wire};
+
+/// The most SQL texts that sqld stores for one stream.
+const STORED_MAX: usize = 50;
+/// The longest SQL text that sqld stores, in bytes.
+const STORED_BYTES_MAX: usize = 5_000;
+
+/// A statement of a batch.
+pub(super) struct Item<'a> {
+    pub(super) sql: &'a str,
+    pub(super) args: Vec<Wire>,
+    /// Its text comes again with each batch.
+    pub(super) returns: bool,
+}
+
+/// The texts that are worth storing and that one stream can store, in the order in which they occur first.
+pub(super) fn returning<'a>(items: &[Item<'a>]) -> Vec<&'a str> {
+    let mut times: HashMap<&str, usize> = HashMap::new();
+    for item in items.iter().filter(|item| item.sql.len() <= STORED_BYTES_MAX) {
+        *times.entry(item.sql).or_default() += 1 + usize::from(item.returns);
+    }
+    let texts = items.iter().map(|item| item.sql).filter(|sql| times.remove(sql).is_some_and(|n| n > 1));
+    texts.take(STORED_MAX).collect()
+}
+
+/// Whether a stream that has `stored` can store `texts` as well.
+pub(super) fn has_room(texts: &[&str], stored: &HashMap<String, i32>) -> bool {
+    stored.len() + unstored(texts, stored).len() <= STORED_MAX
+}
+
+/// Those of them that the stream has not stored yet, with the numbers that they get.
+pub(super) fn unstored<'a>(texts: &[&'a str], stored: &HashMap<String, i32>) -> Vec<(&'a str, i32)> {
+    let first = i32::try_from(stored.len()).unwrap_or(0) + 1;
+    texts.iter().copied().filter(|text| !stored.contains_key(*text)).zip(first..).collect()
+}
+
+/// A batch in which the server parses `sql` and does not execute it.
+pub(super) fn parse_only(sql: &str) -> Request<'_> {
+    let never = Condition::Ok { step: 0 }.negated();
+    let steps = vec![
+        Step { condition: None, stmt: Stmt::plain("SELECT 1") },
+        Step {
+            condition: Some(Condition::And { conds: vec![Condition::Ok { step: 0 }, never] }),
+            stmt: Stmt::plain(sql),
+        },
+    ];
+    Request::Batch { batch: Batch { steps } }
+}
+
+/// The requests of a transaction.
+pub(super) fn pipeline<'a>(
+    items: &[Item<'a>],
+    returning: &[&'a str],
+    stored: &HashMap<String, i32>,
+) -> Vec<Request<'a>> {
+    let fresh = unstored(returning, stored);
+    let new: HashMap<&str, i32> = fresh.iter().copied().collect();
+    let mut requests: Vec<Request<'a>> = Vec::with_capacity(fresh.len() + 1);
+    requests.extend(fresh.iter().map(|&(sql, sql_id)| Request::StoreSql { sql_id, sql }));
+    let mut steps = Vec::with_capacity(items.len() + 3);
+    let after = |steps: &Vec<Step<'a>>| Condition::Ok { step: steps.len() - 1 };
+    steps.push(Step { condition: None, stmt: Stmt::plain("BEGIN IMMEDIATE") });
+    for item in items {
+        let sql_id = stored.get(item.sql).or_else(|| new.get(item.sql)).copied();
+        let sql = if sql_id.is_some() { None } else { Some(item.sql) };
+        let stmt = Stmt { sql, sql_id, args: item.args.clone(), want_rows: false };
+        steps.push(Step { condition: Some(after(&steps)), stmt });
+    }
+    steps.push(Step { condition: Some(after(&steps)), stmt: Stmt::plain("COMMIT") });
+    let undone = Condition::And { conds: vec![Condition::Ok { step: 0 }, after(&steps).negated()] };
+    steps.push(Step { condition: Some(undone), stmt: Stmt::plain("ROLLBACK") });
+    requests.push(Request::Batch { batch: Batch { steps } });
+    requests
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn item(sql: &str) -> Item<'_> {
+        Item { sql, args: Vec::new(), returns: false }
+    }
+
+    #[test]
+    fn a_text_travels_once_and_then_as_its_number() {
+        let items = [item("a"), item("b"), item("a")];
+        let texts = returning(&items);
+        assert_eq!(texts, ["a"]);
+        let stored: HashMap<String, i32> = [("z".to_owned(), 1)].into();
+        let json = serde_json::to_string(&pipeline(&items, &texts, &stored)).unwrap();
+        assert!(json.starts_with(r#"[{"type":"store_sql","sql_id":2,"sql":"a"},"#), "{json}");
+        assert_eq!(json.matches(r#""sql_id":2,"args""#).count(), 2, "{json}");
+        let stored: HashMap<String, i32> = [("a".to_owned(), 1)].into();
+        let json = serde_json::to_string(&pipeline(&items, &texts, &stored)).unwrap();
+        assert!(!json.contains("store_sql") && json.contains(r#""sql":"b""#), "{json}");
+    }
+
+    #[test]
+    fn commit_depends_on_everything_and_rollback_on_a_begin_that_was_not_committed() {
+        let json = serde_json::to_string(&pipeline(&[item("a")], &[], &HashMap::new())).unwrap();
+        let parsed: serde_json::Value = serde_json::from_str(&json).unwrap();
+        let steps = parsed[0]["batch"]["steps"].as_array().unwrap();
+        let sql: Vec<&str> = steps.iter().map(|s| s["stmt"]["sql"].as_str().unwrap()).collect();
+        assert_eq!(sql, ["BEGIN IMMEDIATE", "a", "COMMIT", "ROLLBACK"]);
+        assert_eq!(steps[1]["condition"]["step"], 0);
+        assert_eq!(steps[2]["condition"]["step"], 1);
+        assert_eq!(steps[3]["condition"]["conds"][0]["step"], 0);
+        assert_eq!(steps[3]["condition"]["conds"][1]["cond"]["step"], 2);
+    }
+}

@@ -1,0 +1,116 @@
+//! The libSQL destination against sqld's rules: whole batches parsed first, limits, and a replica's errors.
+
+use litepost_core::Value;
+use litepost_testkit::hrana::{HranaOptions, HranaServer};
+
+use crate::desk::Desk;
+
+/// An outbox whose events have one attempt, and a server with the table `stock(id, n)`, `n` positive.
+fn start(options: HranaOptions) -> (Desk, HranaServer) {
+    let desk = Desk::new();
+    desk.target().pragma_update(None, "journal_mode", "wal").unwrap();
+    let server = HranaServer::start(&desk.path("copy.db"), options);
+    let config = format!(
+        "[app.shop]\ndatabase = 'shop.db'\n[app.shop.db.copy]\ntype = 'libsql'\ntables = ['stock']\n\
+         retry = {{ first = '5ms', cap = '20ms', max_attempts = 1 }}\nconnection.url = '{}'\n",
+        server.url()
+    );
+    std::fs::write(desk.path("litepost.toml"), config).unwrap();
+    (desk, server)
+}
+
+fn dead(desk: &Desk) -> String {
+    desk.text(
+        "SELECT coalesce(group_concat(seq || ' ' || reason || ' ' || error_code, ', ' ORDER BY seq), '') FROM litepost_dead",
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn statements_that_can_never_run_become_dead_letters_and_the_others_arrive() {
+    let (mut desk, _server) = start(HranaOptions { response_max: 1_000, ..HranaOptions::default() });
+    let hopeless = [
+        "INSERT INTO stock VALUE (9, 1)",
+        "ANALYZE",
+        "INSERT INTO stock VALUES (9, abs(1, 2))",
+        "INSERT INTO stock VALUES (9, 1) RETURNING zeroblob(2000)",
+    ];
+    for (id, sql) in (0..).zip(hopeless) {
+        desk.statement("good", "INSERT INTO stock VALUES (?, 1)", &[id]);
+        desk.statement("bad", sql, &[]);
+    }
+    desk.statement("bad", "INSERT INTO stock VALUES (?, 1)", &[4]);
+    desk.drain_everything().await;
+    assert_eq!(desk.stock(), (0..5).map(|id| (id, 1)).collect::<Vec<_>>());
+    assert_eq!(
+        dead(&desk),
+        "2 permanent SQL_PARSE_ERROR, 4 permanent SQL_PARSE_ERROR, 6 permanent SQL_INPUT_ERROR, \
+         8 max_attempts RESPONSE_TOO_LARGE"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batches_stay_within_the_limits_on_stored_sql_and_transaction_time() {
+    let fewer = HranaOptions { stored_max: 3, ..HranaOptions::default() };
+    let slow = HranaOptions { steps_max: 40, ..HranaOptions::default() };
+    for options in [HranaOptions::default(), fewer, slow] {
+        let (mut desk, _server) = start(options);
+        let long = format!("INSERT INTO stock VALUES (?, 1) /* {} */", "\u{e9}".repeat(2_600));
+        for id in 0..142 {
+            let one_of_seventy = format!("INSERT INTO stock VALUES (?, {})", id / 2);
+            desk.statement("k", if id < 2 { &long } else { &one_of_seventy }, &[id]);
+        }
+        desk.drain_everything().await;
+        assert_eq!(desk.stock(), (0..142).map(|id| (id, (id / 2).max(1))).collect::<Vec<_>>());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn behind_a_replica_only_the_events_own_errors_cost_attempts() {
+    let (mut desk, server) = start(HranaOptions { replica: true, ..HranaOptions::default() });
+    let trigger =
+        "CREATE TRIGGER odd BEFORE INSERT ON stock WHEN NEW.n = 13 BEGIN SELECT RAISE(ABORT, 'it''s 13'); END";
+    desk.target().execute_batch(trigger).unwrap();
+    let relay = desk.start();
+    desk.statement("a", "INSERT INTO stock VALUES (1, -1)", &[]);
+    desk.statement("b", "INSERT INTO stock VALUES (1, 13)", &[]);
+    desk.statement("c", "INSERT INTO later VALUES (1)", &[]);
+    desk.statement("d", "INSERT INTO stock VALUES (0, 1)", &[]);
+    desk.until("the good event has arrived", |d| d.stock().len() == 1).await;
+    for (id, message) in (1..).zip(["Operation was blocked: quota", "database or disk is full", "a new kind of fault"])
+    {
+        let before = server.failed_writes();
+        server.fail_writes("ANY", message);
+        desk.statement("d", "INSERT INTO stock VALUES (?, 1)", &[id]);
+        desk.until("writes have failed", |_| server.failed_writes() >= before + 2).await;
+        server.heal();
+        desk.until("the event has arrived", |d| d.stock().contains(&(id, 1))).await;
+    }
+    desk.target().execute_batch("CREATE TABLE later (id)").unwrap();
+    desk.until("nothing is held", |d| d.number("SELECT count(*) FROM litepost_blocked") == 0).await;
+    relay.stop().await;
+    assert_eq!(dead(&desk), "1 max_attempts SQLITE_CONSTRAINT, 2 max_attempts PROXY_ERROR");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn inspection_finds_a_server_that_refuses_writes() {
+    let (desk, _server) = start(HranaOptions { read_only: true, ..HranaOptions::default() });
+    assert!(matches!(&desk.broken().await[..], [only] if only.contains("403")));
+    let (desk, server) = start(HranaOptions::default());
+    assert_eq!(desk.broken().await, [""; 0]);
+    server.fail_writes("BLOCKED", "Operation was blocked");
+    assert!(matches!(&desk.broken().await[..], [only] if only.contains("BLOCKED")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tursodb_checks_values_against_its_columns() {
+    let server = litepost_testkit::servers::Turso::start();
+    let (mut desk, own) = start(HranaOptions::default());
+    let config = std::fs::read_to_string(desk.path("litepost.toml")).unwrap();
+    std::fs::write(desk.path("litepost.toml"), config.replace(&own.url(), &server.url())).unwrap();
+    desk.values("CREATE TABLE stock (t TEXT, n NUMERIC, r REAL)", vec![]);
+    let long = Value::Decimal("12345678901234567890.5".into());
+    desk.values("INSERT INTO stock (t, r) VALUES (?, ?)", vec![long.clone(), Value::Real(0.1 + 0.2)]);
+    desk.values("INSERT INTO stock (n) VALUES (?)", vec![long]);
+    desk.drain_everything().await;
+    assert_eq!(dead(&desk), "3 max_attempts 22023");
+}
