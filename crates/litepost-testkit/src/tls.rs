@@ -21,11 +21,21 @@ impl Certificate {
     /// When openssl is not installed: a test must not pass without it.
     #[must_use]
     pub fn new() -> Self {
+        Self::for_names("IP:127.0.0.1,DNS:localhost")
+    }
+
+    /// Makes one for other names, written as openssl's `subjectAltName`.
+    ///
+    /// # Panics
+    /// As [`Certificate::new`].
+    #[must_use]
+    pub fn for_names(names: &str) -> Self {
         let made = Self { folder: tempfile::tempdir().expect("a temporary folder") };
         let (cert, key) = (made.cert().display().to_string(), made.key().display().to_string());
         let words = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=litepost \
-                     -addext subjectAltName=IP:127.0.0.1,DNS:localhost -addext basicConstraints=critical,CA:FALSE";
+                     -addext basicConstraints=critical,CA:FALSE";
         let mut command: Vec<String> = words.split_whitespace().map(str::to_owned).collect();
+        command.extend(["-addext".into(), format!("subjectAltName={names}")]);
         command.extend(["-keyout".into(), key, "-out".into(), cert]);
         run(&command);
         made

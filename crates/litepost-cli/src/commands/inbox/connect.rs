@@ -28,7 +28,7 @@ pub(super) fn dialect(url: &str) -> Result<Dialect, Failure> {
     let scheme = url.split_once(':').map_or("", |(scheme, _)| scheme);
     match scheme {
         "postgres" | "postgresql" => Ok(Dialect::Postgres),
-        "mysql" | "mariadb" => Ok(Dialect::MySql),
+        _ if litepost_relay::sinks::MySqlUrl::has_scheme(url) => Ok(Dialect::MySql),
         "sqlite" => Ok(Dialect::Sqlite),
         _ => Err(Failure::user("the URL names no database that an inbox can live in", format!("use {URLS}"))),
     }
@@ -81,10 +81,9 @@ async fn postgres(url: &str) -> Result<Database, Failure> {
 }
 
 async fn mysql(url: &str) -> Result<Database, Failure> {
-    let url = url.strip_prefix("mariadb:").map_or_else(|| url.to_owned(), |rest| format!("mysql:{rest}"));
-    let options = mysql_async::Opts::from_url(&url)
+    let url = litepost_relay::sinks::MySqlUrl::parse(url, Path::new(""))
         .map_err(|error| Failure::user(format!("the URL cannot be read: {error}"), format!("use {URLS}")))?;
-    Ok(Database::MySql(mysql_async::Conn::new(options).await.map_err(|error| refused(&error))?))
+    Ok(Database::MySql(url.connect().await.map_err(|error| refused(&error))?))
 }
 
 fn sqlite(url: &str) -> Result<Database, Failure> {

@@ -11,7 +11,7 @@ use litepost_core::Value;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Value as My};
 
-use super::{errors, types};
+use super::{errors, ignore, types};
 use crate::sinks::sql::{Fault, Named, Planned};
 
 /// Statements of one message.
@@ -41,10 +41,15 @@ impl Compound {
             self.forget(conn).await?;
         }
         for text in wanted {
+            // The warnings of such a statement must be read after each execution.
+            if ignore::is_in(text) {
+                self.named.keep(text, None);
+                continue;
+            }
             let name = self.named.new_name();
             let quoted = My::Bytes(text.as_bytes().to_vec()).as_sql(self.no_backslash_escapes);
             let prepared = conn.query_drop(format!("PREPARE {name} FROM {quoted}")).await;
-            let name = match prepared.map_err(|e| errors::sort(&e)) {
+            let name = match prepared.map_err(|e| errors::of_statement(&e)) {
                 Ok(()) => Some(name),
                 Err(Fault::Rejected(_)) => None,
                 Err(unavailable) => return Err(unavailable),

@@ -17,6 +17,28 @@ pub(super) fn sort(error: &Error) -> Fault {
     }
 }
 
+/// Sorts the error of an event's statement. A database that only this statement names holds its key, not the lane.
+pub(super) fn of_statement(error: &Error) -> Fault {
+    match error {
+        Error::Server(e) if matches!(e.code, 1044 | 1049) => {
+            Fault::Rejected(Rejection::hold(e.code.to_string(), &*e.message))
+        }
+        other => sort(other),
+    }
+}
+
+/// DDL under a running statement (three kinds); too many threads, prepared statements or transactions; TiDB's schema changes and
+/// write conflicts.
+const PASSING: &[u16] = &[1412, 1615, 1243, 1135, 1461, 1637, 8022, 8027, 8028];
+/// The binary log cannot be written, or not in its format; the AUTO_INCREMENT counter cannot be read; a damaged index.
+const BROKEN: &[u16] = &[1598, 1665, 1666, 1467, 1712, 1817];
+/// Missing: a partition (four kinds), an index, a tablespace, a view's table or definer, a function, an engine, a time zone, a
+/// privilege.
+const MISSING_TOO: &[u16] =
+    &[1526, 1591, 1735, 1748, 1176, 1191, 1812, 1814, 1932, 1356, 1449, 1630, 1286, 1298, 1227, 1109];
+/// A limit of one transaction or statement: the binary log's caches, the lock table, the thread's stack, memory, temporary space.
+/// The events before it commit, and it is tried again in a smaller transaction.
+const EXHAUSTED: &[u16] = &[1197, 1705, 1206, 1436, 3170, 3675, 4081, 4082];
 /// Lock wait, deadlock, too many connections (of the server, of the user), record changed since read; a group of MySQLs whose
 /// members wait for each other.
 const BUSY: &[u16] = &[1205, 1213, 1040, 1203, 1226, 1020, 3572, 3781, 3797, 3798];
@@ -37,14 +59,19 @@ const DENIED: &[u16] = &[1044, 1045, 1049, 1129, 1130, 1698, 1820, 1862, 3118, 3
 /// group refuses, be it that the member is not ready or that the transaction is too large for it: whose fault that is, the parts of
 /// the batch show. And the error that has no number of its own, which a function's argument can bring about as well.
 const MISSING: &[u16] = &[1146, 1054, 1305, 1142, 1143, 1370, 3098, 3100, 1105];
-/// Syntax; not preparable.
-const WRONG: &[u16] = &[1064, 1149, 1295];
+/// Syntax; not preparable; too many parameters.
+const WRONG: &[u16] = &[1064, 1149, 1295, 1390];
 
 fn by_number(code: u16, state: &str, message: &str) -> Fault {
     use UnavailableKind::{Busy, Connect, Denied, Server, Timeout};
     let unavailable = |kind| Fault::Unavailable(Unavailable::new(kind, format!("{message} ({code})")));
     let name = code.to_string();
-    for (codes, kind) in [(BUSY, Busy), (GONE, Connect), (LATE, Timeout), (UNABLE, Server), (DENIED, Denied)] {
+    // A trigger's SIGNAL may carry any number.
+    if state.starts_with("45") {
+        return Fault::Rejected(Rejection::new(name, message));
+    }
+    let kinds = [(BUSY, Busy), (GONE, Connect), (LATE, Timeout), (UNABLE, Server), (DENIED, Denied)];
+    for (codes, kind) in kinds.into_iter().chain([(PASSING, Busy), (BROKEN, Server)]) {
         if codes.contains(&code) {
             return unavailable(kind);
         }
@@ -52,7 +79,11 @@ fn by_number(code: u16, state: &str, message: &str) -> Fault {
     match code {
         // Those of the operating system, as they come from temporary files (28: no space).
         1..=999 => unavailable(Server),
-        _ if MISSING.contains(&code) => Fault::Rejected(Rejection::hold(name, message)),
+        // A client library's errors, passed on by a proxy; ProxySQL's own, and those of TiDB's storage.
+        2000..=2999 | 9000..=9099 => unavailable(Connect),
+        _ if [MISSING, MISSING_TOO, EXHAUSTED].iter().any(|codes| codes.contains(&code)) => {
+            Fault::Rejected(Rejection::hold(name, message))
+        }
         _ if WRONG.contains(&code) => Fault::Rejected(Rejection::never(name, message)),
         _ if state.starts_with("08") => unavailable(Connect),
         _ if state.starts_with("40") => unavailable(Busy),
@@ -82,6 +113,10 @@ mod tests {
             (1045, UnavailableKind::Denied),
             (3783, UnavailableKind::Server),
             (4031, UnavailableKind::Connect),
+            (1461, UnavailableKind::Busy),
+            (1615, UnavailableKind::Busy),
+            (2003, UnavailableKind::Connect),
+            (9001, UnavailableKind::Connect),
         ] {
             assert!(matches!(by_number(code, "HY000", "m"), Fault::Unavailable(u) if u.kind == kind), "{code}");
         }
@@ -97,6 +132,9 @@ mod tests {
             (1054, RetryHint::Hold),
             (3100, RetryHint::Hold),
             (1105, RetryHint::Hold),
+            (1526, RetryHint::Hold),
+            (1197, RetryHint::Hold),
+            (1390, RetryHint::Never),
         ] {
             assert!(matches!(by_number(code, "42000", "m"), Fault::Rejected(r) if r.retry == retry), "{code}");
         }

@@ -1,14 +1,18 @@
 //! `mysql`: executes statement events in MySQL or MariaDB, each exactly once.
 //!
-//! The session runs in strict mode and UTC. Equal plain INSERTs of a batch travel as one statement of several rows: rows
+//! Each transaction runs in strict mode and UTC. Equal plain INSERTs of a batch travel as one statement of several rows: rows
 //! of one statement are treated one after the other, triggers included, so no table can tell the difference. Tables
 //! that cannot be rolled back (MyISAM, Aria) are refused with a ledger, since they would apply a failed batch.
 
+mod brackets;
 mod compound;
 mod errors;
-mod patience;
+mod ignore;
+mod look;
 mod session;
+mod tables;
 mod types;
+mod url;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,10 +20,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Unavailable, UnavailableKind, Value};
-use mysql_async::{Opts, OptsBuilder, SslOpts};
 use serde::Deserialize;
 
-use super::hidden::{Hidden, SecretUrl};
+pub use self::url::MySqlUrl;
+use super::hidden::SecretUrl;
 use super::sql::{self, Options};
 use super::{ledger, settings};
 use crate::inspect::Finding;
@@ -39,7 +43,7 @@ pub(super) const TYPE: SinkType = SinkType {
 #[derive(Debug, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// `mysql://user:password@host:port/database`.
+    /// `mysql://user:password@host:port/database`, with options such as `?ssl-mode=REQUIRED`, `ssl-ca` and `charset`.
     url: SecretUrl,
     /// Whether the connection must be encrypted. The certificate is then always checked.
     #[serde(default)]
@@ -64,7 +68,7 @@ fn thirty_seconds() -> u64 {
 }
 
 struct Factory {
-    opts: Hidden<Opts>,
+    url: MySqlUrl,
     connect_timeout: Duration,
     batch_timeout: Duration,
     options: Options,
@@ -74,28 +78,22 @@ struct Factory {
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let connection: Connection = settings::connection(settings)?;
     let options = Options::read(settings)?;
-    let opts = Opts::from_url(connection.url.expose())
-        .map_err(|e| SinkConfigError::new("connection.url", sql::one_line(&e)))?;
-    if opts.db_name().is_none() {
+    let wrong = |message: String| SinkConfigError::new("connection.url", message);
+    let url = MySqlUrl::parse(connection.url.expose(), &settings.base_dir).map_err(wrong)?;
+    if url.opts().db_name().is_none() {
         return Err(SinkConfigError::new(
             "connection.url",
             "names no database: mysql://user:password@host:port/database",
         ));
     }
-    let mut builder = OptsBuilder::from_opts(opts)
-        .tcp_nodelay(true)
-        .prefer_socket(false)
-        .client_found_rows(true)
-        .stmt_cache_size(256_usize);
+    let mut url = url.with_opts(|opts| opts.tcp_nodelay(true).client_found_rows(true).stmt_cache_size(256_usize));
     if let Some(path) = &connection.tls_root_cert {
-        let path = settings::path(settings, path, "connection.tls_root_cert")?;
-        let ssl = SslOpts::default().with_root_certs(vec![path.into()]).with_disable_built_in_roots(true);
-        builder = builder.ssl_opts(ssl);
+        url = url.verified(Some(settings::path(settings, path, "connection.tls_root_cert")?)).map_err(wrong)?;
     } else if connection.tls {
-        builder = builder.ssl_opts(SslOpts::default());
+        url = url.verified(None).map_err(wrong)?;
     }
     Ok(Arc::new(Factory {
-        opts: Hidden::new(builder.into()),
+        url,
         connect_timeout: sql::deadline("connection.connect_timeout_ms", connection.connect_timeout_ms)?,
         batch_timeout: sql::deadline("connection.batch_timeout_ms", connection.batch_timeout_ms)?,
         options,
@@ -105,8 +103,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 
 impl Factory {
     async fn session(&self) -> Result<session::MySqlSession, Unavailable> {
-        crate::sinks::tls::ensure_provider();
-        let connecting = session::MySqlSession::connect(self.opts.expose(), self.batch_timeout);
+        let connecting = session::MySqlSession::connect(&self.url, self.batch_timeout);
         tokio::time::timeout(self.connect_timeout, connecting).await.unwrap_or_else(|_| {
             let message = format!("no connection within {} ms", self.connect_timeout.as_millis());
             Err(Unavailable::new(UnavailableKind::Timeout, message))
@@ -158,7 +155,9 @@ impl SinkFactory for Factory {
         Box::pin(async move {
             let mut session = self.session().await?;
             let unsafe_table = self.refuse_unsafe_tables(&mut session).await;
+            let writes = look::writes(session.conn().map_err(sql::unavailable)?, &self.options).await?;
             let mut found = sql::inspect(session, context, &self.options, self.batch_timeout).await?;
+            found.extend(writes);
             match unsafe_table {
                 Ok(()) => {}
                 Err(why) if why.kind != UnavailableKind::Denied => return Err(why),
@@ -167,6 +166,10 @@ impl SinkFactory for Factory {
             }
             Ok(found)
         })
+    }
+
+    fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+        Box::pin(async move { sql::rename(self.session().await?, from, to, self.batch_timeout).await })
     }
 
     fn needs_watermark(&self) -> bool {

@@ -3,20 +3,20 @@
 //! Called by the engine. Invariant: a failed statement never leaves its transaction open or half committed; a value
 //! that the server could not even receive is the event's fault and not the connection's.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
 use mysql_async::prelude::Queryable as _;
-use mysql_async::{Conn, Opts, Params, Value as My};
+use mysql_async::{Conn, Params, Value as My};
 
+use super::brackets::{Brackets, Server};
 use super::compound::Compound;
-use super::patience::Brackets;
-use super::{errors, types};
-use crate::dialect::{Dialect, MySqlModes};
-use crate::sinks::sql::{Columns, Failure, Fault, Planned, Session, Work};
+use super::tables::{self, Tables};
+use super::{MySqlUrl, errors, ignore, types};
+use crate::dialect::{Assigned, Dialect, MySqlModes};
+use crate::sinks::sql::{Failure, Fault, Planned, Session, Work};
 
 /// Rows of a joined statement, largest first; the driver keeps each prepared.
 const ROWS: [usize; 4] = [128, 32, 8, 2];
@@ -35,47 +35,32 @@ pub(super) struct MySqlSession {
     packet_bytes_max: usize,
     /// Sends many statements at once, where the server can.
     compound: Option<Compound>,
-    columns: Columns,
-    /// Tables, as statements write them, whose engine knows no transactions.
-    without_rollback: HashSet<String>,
-    batches: u32,
+    tables: Tables,
 }
 
-/// Batches after which the columns of tables are asked for again.
-const COLUMNS_BATCHES: u32 = 200;
+/// How often a transaction is begun again because a table's definition is new.
+const DEFINITIONS_MAX: usize = 4;
 /// What a packet holds beside values and text.
 const PACKET_OVERHEAD_BYTES: usize = 1_024;
 
 impl MySqlSession {
-    /// Connects and prepares the session.
-    pub(super) async fn connect(opts: &Opts, batch_timeout: Duration) -> Result<Self, Unavailable> {
+    /// Connects, and changes nothing in the session.
+    pub(super) async fn connect(url: &MySqlUrl, batch_timeout: Duration) -> Result<Self, Unavailable> {
         let refused = |e: &mysql_async::Error| match errors::sort(e) {
             Fault::Unavailable(u) => u,
             Fault::Rejected(r) => Unavailable::new(UnavailableKind::Denied, format!("{} ({})", r.message, r.code)),
         };
-        let mut conn = Conn::new(opts.clone()).await.map_err(|e| refused(&e))?;
-        let seconds = batch_timeout.as_secs().max(1);
-        // Strict, so that a value is stored as it is or refused.
-        let setup = format!(
-            "SET SESSION sql_mode = CONCAT(@@sql_mode, ',STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'), time_zone = '+00:00', \
-             autocommit = 1, innodb_lock_wait_timeout = {seconds}"
-        );
-        conn.query_drop(setup).await.map_err(|e| refused(&e))?;
-        let brackets = Brackets::agree(&mut conn, seconds).await.map_err(|e| refused(&e))?;
-        let found: Option<(String, u64, String)> =
-            conn.query_first("SELECT @@sql_mode, @@max_allowed_packet, version()").await.map_err(|e| refused(&e))?;
-        let (mode, packet, version) = found.unwrap_or_default();
-        let modes = MySqlModes::parse(&mode);
-        let packet_bytes_max = usize::try_from(packet).unwrap_or(usize::MAX).saturating_sub(PACKET_OVERHEAD_BYTES);
+        let mut conn = url.connect().await.map_err(|e| refused(&e))?;
+        let server = Server::ask(&mut conn, batch_timeout.as_secs().max(1)).await.map_err(|e| refused(&e))?;
+        let packet = usize::try_from(server.max_allowed_packet).unwrap_or(usize::MAX);
         Ok(Self {
             conn: Some(conn),
-            brackets,
-            modes,
-            packet_bytes_max,
-            compound: Compound::of(&version, modes.no_backslash_escapes),
-            columns: Columns::default(),
-            without_rollback: HashSet::new(),
-            batches: 0,
+            brackets: server.brackets,
+            modes: server.modes,
+            packet_bytes_max: packet.saturating_sub(PACKET_OVERHEAD_BYTES),
+            // Its statements are prepared by name, and stay in the server's session.
+            compound: Compound::of(&server.version, server.modes.no_backslash_escapes).filter(|_| server.is_direct),
+            tables: Tables::default(),
         })
     }
 
@@ -107,63 +92,13 @@ impl MySqlSession {
         Err(Rejection::new("1153", message))
     }
 
-    /// Learns what the columns of the steps' tables keep. What cannot be told is not judged: the server will.
-    async fn learn(&mut self, steps: &[&Planned]) -> Result<(), Failure> {
-        for assigned in steps.iter().filter_map(|step| step.text.assigned.as_ref()) {
-            if !self.columns.misses(assigned) {
-                continue;
-            }
-            let mut path = assigned.path.iter().rev().map(|part| Value::Text(part.clone()));
-            let table = path.next().unwrap_or(Value::Null);
-            let found = match self.query(types::COLUMNS, &[path.next().unwrap_or(Value::Null), table]).await {
-                Ok(rows) => rows,
-                // The event's own names are bound, so that it is never to blame; and what its columns keep must be known
-                // before a value is written: without a word, the server would change what does not fit.
-                Err(Fault::Rejected(r)) => {
-                    let message = format!("information_schema cannot be read: {} ({})", r.message, r.code);
-                    return Err(Failure::Unavailable(Unavailable::new(UnavailableKind::Server, message)));
-                }
-                Err(Fault::Unavailable(u)) => return Err(Failure::Unavailable(u)),
-            };
-            if found.iter().any(|row| types::cannot_undo(row)) {
-                self.without_rollback.insert(assigned.written.clone());
-            }
-            self.columns.tell(assigned, found.iter().map(|row| types::held(row)).collect());
-        }
-        Ok(())
-    }
-
-    fn forget_tables(&mut self) {
-        self.columns.clear();
-        self.without_rollback.clear();
-    }
-
-    /// With a ledger, no statement may write where a failed batch would stay.
-    fn must_undo(&self, work: &Work<'_>) -> Result<(), Failure> {
-        if work.guards.is_empty() || self.without_rollback.is_empty() {
-            return Ok(());
-        }
-        for (at, step) in work.steps.iter().enumerate() {
-            if let Some(assigned) = step.text.assigned.as_ref().filter(|a| self.without_rollback.contains(&a.written)) {
-                let message = format!(
-                    "the engine of the table {} cannot undo what a failed batch has written, so nothing there is exactly once; \
-                     ALTER TABLE {} ENGINE = InnoDB",
-                    assigned.written, assigned.written
-                );
-                return Err(Failure::Step(at, Rejection::hold("engine", message)));
-            }
-        }
-        Ok(())
-    }
-
     /// Refuses what the server would not take, or would change without a word.
     fn check(&mut self, step: &Planned) -> Result<(), Rejection> {
         self.must_fit(step)?;
-        let Some(assigned) = &step.text.assigned else { return Ok(()) };
-        self.columns.check(&step.text.sql, assigned, &step.values)
+        self.tables.check(step)
     }
 
-    fn conn(&mut self) -> Result<&mut Conn, Fault> {
+    pub(super) fn conn(&mut self) -> Result<&mut Conn, Fault> {
         self.conn.as_mut().ok_or_else(closed)
     }
 
@@ -180,8 +115,9 @@ impl MySqlSession {
         if let Err(error) = self.conn().map_err(whole)?.query_drop(sql).await {
             if Compound::is_not_taken(&error) {
                 self.compound = None;
+                return Err(Failure::Step(at, Rejection::hold("compound", error.to_string())));
             }
-            return Err(of_step(errors::sort(&error), at));
+            return Err(of_step(errors::of_statement(&error), at));
         }
         Ok(Some(count))
     }
@@ -210,6 +146,10 @@ impl MySqlSession {
                 first.text.insert.as_ref().filter(|_| rows > 1).map(|s| s.with_rows(rows, |out, _| out.push('?')));
             let sql = joined.as_deref().unwrap_or(&first.text.sql);
             self.exec(sql, values).await.map_err(|fault| of_step(fault, at))?;
+            let conn = self.conn().map_err(whole)?;
+            if conn.get_warnings() > 0 && ignore::is_in(&first.text.sql) {
+                ignore::must_be_exact(conn, rows > 1).await.map_err(|fault| of_step(fault, at))?;
+            }
             at += rows;
         }
         for guard in work.guards {
@@ -225,33 +165,74 @@ impl MySqlSession {
     async fn exec(&mut self, sql: &str, values: Vec<My>) -> Result<u64, Fault> {
         let params = if values.is_empty() { Params::Empty } else { Params::Positional(values) };
         let conn = self.conn()?;
-        conn.exec_drop(sql, params).await.map_err(|e| errors::sort(&e))?;
+        conn.exec_drop(sql, params).await.map_err(|e| errors::of_statement(&e))?;
         Ok(conn.affected_rows())
     }
 
+    /// One transaction, begun again for as long as a table turns out to have changed.
     async fn transaction(&mut self, work: &Work<'_>, join: bool) -> Result<(), Failure> {
+        let written = tables::written(work.steps);
+        for _ in 0..DEFINITIONS_MAX {
+            self.begin().await.map_err(whole)?;
+            let ran = self.run_checked(work, &written, join).await;
+            if let Ok(false) = ran {
+                self.bracket(|b| &b.rollback).await.map_err(whole)?;
+                self.begin().await.map_err(whole)?;
+                let Some(conn) = &mut self.conn else { return Err(whole(closed())) };
+                let learnt = self.tables.learn(conn, &written).await;
+                self.end(learnt.map_err(Failure::Unavailable), whole).await?;
+                continue;
+            }
+            return self.end(ran.map(drop), whole).await;
+        }
+        Err(Failure::Unavailable(Unavailable::new(UnavailableKind::Busy, "a table's definition keeps changing")))
+    }
+
+    /// Everything between begin and commit; `false` if it must be undone because a table is not as it was known.
+    async fn run_checked(&mut self, work: &Work<'_>, written: &[&Assigned], join: bool) -> Result<bool, Failure> {
+        if !self.are_current(written).await? {
+            return Ok(false);
+        }
+        self.tables.must_undo(work)?;
         if let (true, Some(compound), Some(conn)) = (join, &mut self.compound, &mut self.conn) {
             compound.prepare(conn, work.steps).await.map_err(whole)?;
         }
-        self.bracket(|b| &b.begin).await?;
-        let mut ended = self.run(work, join).await;
-        if ended.is_ok() {
-            ended = self.bracket(|b| &b.commit).await;
-        }
-        match ended {
-            Ok(()) => Ok(()),
-            Err(Failure::Unavailable(u)) => Err(Failure::Unavailable(u)),
-            // After a COMMIT that was refused, too: what stands behind it in the same message was not executed.
-            Err(failure) => {
-                self.bracket(|b| &b.rollback).await?;
-                Err(failure)
-            }
-        }
+        self.run(work, join).await?;
+        self.are_current(written).await
     }
 
-    async fn bracket(&mut self, which: impl Fn(&Brackets) -> &str + Send) -> Result<(), Failure> {
+    async fn are_current(&mut self, written: &[&Assigned]) -> Result<bool, Failure> {
         let Some(conn) = &mut self.conn else { return Err(whole(closed())) };
-        conn.query_drop(which(&self.brackets)).await.map_err(|e| whole(errors::sort(&e)))
+        self.tables.are_current(conn, written).await.map_err(Failure::Unavailable)
+    }
+
+    /// Commits the open transaction if `done` is a success, and rolls it back otherwise, also after a refused COMMIT.
+    async fn end<T: Send, E: Send>(&mut self, done: Result<T, E>, error: fn(Fault) -> E) -> Result<T, E> {
+        let ended = match done {
+            Ok(value) => self.bracket(|b| &b.commit).await.map(|()| value).map_err(error),
+            failed => failed,
+        };
+        if ended.is_err()
+            && let Err(fault) = self.bracket(|b| &b.rollback).await
+        {
+            // The transaction may still be open: the connection must not be used again.
+            self.conn = None;
+            tracing::debug!(?fault, "cannot roll back");
+        }
+        ended
+    }
+
+    async fn bracket(&mut self, which: impl Fn(&Brackets) -> &Vec<String> + Send) -> Result<(), Fault> {
+        let Some(conn) = &mut self.conn else { return Err(closed()) };
+        for message in which(&self.brackets) {
+            conn.query_drop(message.as_str()).await.map_err(|e| errors::sort(&e))?;
+        }
+        Ok(())
+    }
+
+    /// Begins a transaction. No event is at fault if that fails.
+    async fn begin(&mut self) -> Result<(), Fault> {
+        self.bracket(|b| &b.begin).await.map_err(|fault| Fault::Unavailable(crate::sinks::sql::unavailable(fault)))
     }
 }
 
@@ -312,49 +293,33 @@ impl Session for MySqlSession {
     fn query<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<Vec<Vec<Value>>, Fault>> {
         Box::pin(async move {
             let params = Params::Positional(encode_all(values).map_err(Fault::Rejected)?);
-            let rows: Vec<mysql_async::Row> = self.conn()?.exec(sql, params).await.map_err(|e| errors::sort(&e))?;
-            let value = |value: My| match value {
-                My::Int(i) => Value::Integer(i),
-                My::UInt(u) => i64::try_from(u).map_or(Value::Null, Value::Integer),
-                My::Bytes(bytes) => Value::Text(String::from_utf8_lossy(&bytes).into_owned()),
-                _ => Value::Null,
-            };
-            Ok(rows.into_iter().map(|row| row.unwrap().into_iter().map(value).collect()).collect())
+            self.begin().await?;
+            let rows = self.conn()?.exec(sql, params).await.map(types::decode).map_err(|e| errors::sort(&e));
+            self.end(rows, |fault| fault).await
         })
     }
 
     fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<u64, Fault>> {
         Box::pin(async move {
             let values = encode_all(values).map_err(Fault::Rejected)?;
-            self.exec(sql, values).await
+            self.begin().await?;
+            let changed = self.exec(sql, values).await;
+            self.end(changed, |fault| fault).await
         })
     }
 
     fn apply<'a>(&'a mut self, work: &'a Work<'a>) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            self.batches += 1;
-            if self.batches.is_multiple_of(COLUMNS_BATCHES) {
-                self.forget_tables();
-            }
-            self.learn(work.steps).await?;
-            if let Err(failure) = self.must_undo(work) {
-                self.forget_tables();
-                return Err(failure);
-            }
             let answer = match self.transaction(work, true).await {
                 // Which statement it was, or which row of a joined one, is found by sending them one by one.
                 Err(Failure::Step(..)) => self.transaction(work, false).await,
                 answer => answer,
             };
-            if answer.is_err() {
-                // Perhaps a table has changed since: the next attempt asks the server again.
-                self.forget_tables();
-                if let (Some(compound), Some(conn), false) =
-                    (&mut self.compound, &mut self.conn, matches!(answer, Err(Failure::Unavailable(_))))
-                {
-                    // What cannot be told now is told by the next batch.
-                    let _ = compound.forget(conn).await;
-                }
+            if let (Some(compound), Some(conn), Err(Failure::Step(..) | Failure::Whole(_) | Failure::Guard)) =
+                (&mut self.compound, &mut self.conn, &answer)
+            {
+                // What cannot be told now is told by the next batch.
+                let _ = compound.forget(conn).await;
             }
             answer
         })

@@ -1,0 +1,94 @@
+//! Begins and ends transactions, with the session settings that delivery needs.
+//!
+//! Called by the session. A multiplexing proxy may give each transaction another server connection. Invariant: the
+//! settings are made after START TRANSACTION and put back before COMMIT or ROLLBACK, so none is relied on, or left
+//! behind, between two transactions.
+
+use mysql_async::prelude::Queryable as _;
+use mysql_async::{Conn, Error, Row, Value as My};
+
+use crate::dialect::MySqlModes;
+
+/// The messages that begin and end a transaction on one connection.
+#[derive(Debug)]
+pub(super) struct Brackets {
+    pub(super) begin: Vec<String>,
+    pub(super) commit: Vec<String>,
+    pub(super) rollback: Vec<String>,
+}
+
+/// What the server says about a new connection.
+#[derive(Debug)]
+pub(super) struct Server {
+    pub(super) brackets: Brackets,
+    pub(super) modes: MySqlModes,
+    pub(super) version: String,
+    pub(super) max_allowed_packet: u64,
+    /// Whether the handshake came from the connection that executes statements. A multiplexing proxy makes its own.
+    pub(super) is_direct: bool,
+}
+
+impl Server {
+    /// Reads the session's settings and changes none. A transaction may wait, or be silent, for `seconds`.
+    pub(super) async fn ask(conn: &mut Conn, seconds: u64) -> Result<Self, Error> {
+        let facts = "SELECT @@sql_mode, @@max_allowed_packet, version(), connection_id() + 0";
+        let found: Option<(String, u64, String, u64)> = conn.query_first(facts).await?;
+        let (mode, max_allowed_packet, version, id) = found.unwrap_or_default();
+        let is_direct = id == u64::from(conn.id());
+        // Strict, so that a value is stored as it is or refused.
+        let strict = format!("'{mode},STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'").replace("',", "'");
+        let mut settings = vec![("sql_mode", strict), ("time_zone", "'+00:00'".into())];
+        // A relay that has vanished must not hold its locks for hours. MySQL has one timeout for all silence.
+        let timeouts: &[&str] = if version.contains("MariaDB") {
+            &["innodb_lock_wait_timeout", "max_statement_time", "idle_write_transaction_timeout"]
+        } else {
+            &["innodb_lock_wait_timeout", "wait_timeout"]
+        };
+        settings.extend(timeouts.iter().map(|name| (*name, seconds.to_string())));
+        // `init_connect` may override what the handshake asks for.
+        settings.extend(["character_set_client", "character_set_results"].map(|name| (name, "'utf8mb4'".into())));
+        settings.push(("collation_connection", "'utf8mb4_general_ci'".into()));
+        let names: Vec<String> = settings.iter().map(|(name, _)| format!("@@{name}")).collect();
+        let before: Option<Row> = conn.query_first(format!("SELECT {}", names.join(", "))).await?;
+        let (mut set, mut reset) = (Vec::new(), Vec::new());
+        for ((name, ours), theirs) in settings.iter().zip(before.map(Row::unwrap).unwrap_or_default()) {
+            let theirs = literal(&theirs);
+            // Any collation of utf8mb4 will do.
+            if !(ours.starts_with("'utf8mb4") && theirs.starts_with("'utf8mb4")) {
+                set.push(format!("{name} = {ours}"));
+                reset.push(format!("{name} = {theirs}"));
+            }
+        }
+        let [set, reset] = [set, reset].map(|list| format!("SET SESSION {}", list.join(", ")));
+        // Some proxies take no two statements in one message.
+        let joined = is_direct && accepts(conn, "DO 0; DO 0").await?;
+        let messages = |first: &str, second: &str| {
+            if joined { vec![format!("{first}; {second}")] } else { vec![first.to_owned(), second.to_owned()] }
+        };
+        let brackets = Brackets {
+            begin: messages("START TRANSACTION", &set),
+            commit: messages(&reset, "COMMIT"),
+            rollback: messages(&reset, "ROLLBACK"),
+        };
+        Ok(Self { brackets, modes: MySqlModes::parse(&mode), version, max_allowed_packet, is_direct })
+    }
+}
+
+/// A variable's value as SQL. The text protocol returns numbers as text, and a numeric variable accepts no string.
+fn literal(value: &My) -> String {
+    match value {
+        My::Bytes(bytes) if !bytes.is_empty() && bytes.iter().all(|b| b.is_ascii_digit() || *b == b'.') => {
+            String::from_utf8_lossy(bytes).into_owned()
+        }
+        other => other.as_sql(true),
+    }
+}
+
+/// Whether the server executes it; an error is one of the connection.
+async fn accepts(conn: &mut Conn, sql: &str) -> Result<bool, Error> {
+    match conn.query_drop(sql).await {
+        Ok(()) => Ok(true),
+        Err(Error::Server(_)) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
