@@ -4,6 +4,7 @@
 //! write names the fencing token it was granted and checks the rows it changed; a relay whose lease is gone changes
 //! nothing.
 
+mod earlier;
 mod holder;
 mod lease;
 mod pace;
@@ -32,6 +33,7 @@ use crate::schema;
 #[cfg(unix)]
 use crate::sqloutbox::{Bridge, Step};
 
+pub use earlier::{Dependent, may_wait_for_earlier};
 pub use holder::{HolderInfo, holder_is_gone};
 pub(crate) use lease::wishes;
 pub use prune::{CheckpointResult, Mode, Pruned, Retention};
