@@ -66,6 +66,8 @@ pub(crate) enum Command {
     Rewind(commands::rewind::Rewind),
     /// Forget a destination that was taken out of the configuration
     Forget(commands::forget::Forget),
+    /// Move a destination's delivery state to its new name
+    Rename(commands::rename::Rename),
     /// Show who did what to delivery, and why
     Audit(commands::audit::Audit),
     /// Take over the rows that sqloutbox left in its files

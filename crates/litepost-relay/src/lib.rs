@@ -6,6 +6,7 @@ pub mod dialect;
 pub mod inspect;
 pub mod relay;
 pub mod remote;
+pub mod rename;
 mod rng;
 pub mod seal;
 pub mod sink;

@@ -124,6 +124,12 @@ pub trait SinkFactory: Send + Sync {
     fn ledger<'a>(&'a self, _who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
         Box::pin(async { Ok(None) })
     }
+
+    /// Moves the ledger rows of `from`, in all epochs, to the destination name `to`, in one transaction. Does nothing
+    /// if there are none. A destination that answers [`SinkFactory::ledger`] must implement it.
+    fn rename_ledger<'a>(&'a self, _from: &'a LedgerOf, _to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+        Box::pin(async { Ok(()) })
+    }
 }
 
 /// Whose rows of a ledger are asked for.

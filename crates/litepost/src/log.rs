@@ -22,6 +22,15 @@ use crate::schema;
 use decode::{Decoder, columns};
 use scan::Scanner;
 
+/// SQL for the destination that a row of the log is addressed to, after any rename of that destination.
+macro_rules! only_for {
+    () => {
+        "CASE WHEN only_for IS NOT NULL THEN \
+         coalesce((SELECT value FROM main.litepost_meta WHERE name = 'only_for:' || seq), only_for) END"
+    };
+}
+pub(crate) use only_for;
+
 const DOING: &str = "reading the log";
 
 const READ_ONE: &str = concat!("SELECT ", columns!(), " FROM main.litepost_outbox WHERE seq = ?1");

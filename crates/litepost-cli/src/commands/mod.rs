@@ -25,6 +25,7 @@ pub(crate) mod pause;
 pub(crate) mod preflight;
 pub(crate) mod prune;
 pub(crate) mod reload;
+pub(crate) mod rename;
 pub(crate) mod rewind;
 pub(crate) mod run;
 mod run_admin;
@@ -63,6 +64,7 @@ pub(crate) fn run(cli: Cli) -> Result<(), Failure> {
         Command::Reload(command) => reload::run(&command),
         Command::Rewind(command) => rewind::run(&command),
         Command::Forget(command) => forget::run(&command),
+        Command::Rename(command) => rename::run(&command),
         Command::Audit(command) => audit::run(&command),
         Command::Import(command) => import::run(&command),
         Command::Preflight(command) => preflight::run(&command),

@@ -32,6 +32,7 @@ mod readme_configs;
 mod recovery;
 mod release;
 mod reload;
+mod rename;
 mod run;
 mod schema;
 mod secrets;

@@ -3,6 +3,7 @@
 //! Called by `litepost run` and by programs that embed a relay. Invariant: every key that concerns delivery arrives
 //! here; one that cannot be honoured was refused when the configuration was read.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use litepost_core::{PipelineConfig, Split};
@@ -12,12 +13,16 @@ use super::policy::{self, Policy};
 use super::resolve::{Destination, OutboxFile};
 use super::words::Start;
 use crate::relay::{self, DestinationConfig, RelayConfig, SourceConfig};
+use crate::rename::Detector;
+use crate::sink::SinkFactory;
+use crate::sinks::Supervised;
 
 impl Config {
     /// What a relay needs to know to deliver everything this configuration names.
     #[must_use]
     pub fn relay(&self) -> RelayConfig {
-        let sources = self.files().iter().filter(|file| !file.routes.is_empty()).map(source).collect();
+        let sources =
+            self.files().iter().filter(|file| !file.routes.is_empty()).map(|file| source(self, file)).collect();
         RelayConfig { sources }
     }
 }
@@ -26,8 +31,8 @@ impl Config {
 /// for each batch one that takes a million events a second had the writer at work for a third of that time.
 const SAVE_PAUSE_MS: i64 = 5;
 
-fn source(file: &OutboxFile) -> SourceConfig {
-    let destinations = file.routes.iter().map(|(destination, policy)| one(file, destination, policy));
+fn source(config: &Config, file: &OutboxFile) -> SourceConfig {
+    let destinations = file.routes.iter().map(|(destination, policy)| one(config, file, destination, policy));
     SourceConfig {
         path: file.path.clone(),
         may_be_missing: file.table.is_some(),
@@ -40,7 +45,7 @@ fn source(file: &OutboxFile) -> SourceConfig {
     }
 }
 
-fn one(file: &OutboxFile, destination: &Destination, policy: &Policy) -> DestinationConfig {
+fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &Policy) -> DestinationConfig {
     let start = match policy.start {
         Start::Earliest => relay::Start::Earliest,
         Start::Now => relay::Start::Now,
@@ -53,7 +58,7 @@ fn one(file: &OutboxFile, destination: &Destination, policy: &Policy) -> Destina
     let Split { lanes, ordering, priority } = policy.split();
     DestinationConfig {
         name: destination.name.clone(),
-        factory: destination.factory.clone(),
+        factory: factory(config, file, destination),
         pipeline: PipelineConfig {
             ordering,
             priority,
@@ -81,6 +86,14 @@ fn one(file: &OutboxFile, destination: &Destination, policy: &Policy) -> Destina
         rate_limit: policy.rate_limit,
         settings: Some(destination.settings),
     }
+}
+
+fn factory(config: &Config, file: &OutboxFile, destination: &Destination) -> Arc<dyn SinkFactory> {
+    let inner = Arc::clone(&destination.factory);
+    if !destination.kind.statements {
+        return inner;
+    }
+    Arc::new(Supervised { inner, outbox: file.path.clone(), renames: Detector::new(config, file, destination) })
 }
 
 fn pace(pace: policy::Pace) -> relay::Pace {

@@ -45,7 +45,10 @@ mod tls;
 #[cfg(any(feature = "amqp", feature = "aws", feature = "kafka"))]
 mod windows;
 
+#[cfg(feature = "mysql")]
+pub use self::mysql::MySqlUrl;
 pub use self::reference::reference;
+pub(crate) use self::sql::Supervised;
 use crate::dialect::{Dialect, MySqlModes};
 use crate::sink::SinkType;
 

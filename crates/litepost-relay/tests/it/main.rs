@@ -8,8 +8,12 @@ mod conformance;
 mod copies;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
 mod deferred;
+#[cfg(all(feature = "mysql", feature = "postgres"))]
+mod dependent;
 mod desk;
 mod endless;
+#[cfg(all(feature = "mysql", feature = "postgres"))]
+mod exact;
 mod failures;
 mod faults;
 mod hrana;
@@ -28,6 +32,8 @@ mod look;
 mod memory;
 #[cfg(feature = "mysql")]
 mod mysql;
+#[cfg(all(feature = "mysql", feature = "postgres"))]
+mod mysql_deployed;
 mod operate;
 #[cfg(feature = "postgres")]
 mod outbox_seq;
@@ -39,8 +45,11 @@ mod random;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
 mod refused;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
+mod renamed;
+#[cfg(all(feature = "mysql", feature = "postgres"))]
 mod restored;
 mod schedule;
+mod sqld;
 mod sqlite_sink;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
 mod targets;

@@ -13,7 +13,13 @@ use rusqlite::types::ValueRef;
 /// The columns in the order in which [`Decoder::push`] asks for them.
 macro_rules! columns {
     () => {
-        "seq, id, topic, key, type, payload, created_at, headers, version, source, deliver_after, expires_at, only_for"
+        $crate::log::decode::columns!($crate::log::only_for!())
+    };
+    ($only_for:expr) => {
+        concat!(
+            "seq, id, topic, key, type, payload, created_at, headers, version, source, deliver_after, expires_at, ",
+            $only_for
+        )
     };
 }
 pub(super) use columns;

@@ -102,7 +102,11 @@ mod tests {
     /// A table with the log's columns and none of its guards, with rows at these positions.
     fn log(seqs: &str) -> (Connection, Scanner) {
         let connection = Connection::open_in_memory().unwrap();
-        let table = concat!("CREATE TABLE litepost_outbox (", columns!(), ")");
+        let table = concat!(
+            "CREATE TABLE litepost_outbox (",
+            columns!("only_for"),
+            "); CREATE TABLE litepost_meta (name, value)"
+        );
         connection.execute_batch(&format!("{table}; INSERT INTO litepost_outbox (seq) VALUES {seqs}")).unwrap();
         let scanner = Scanner::on(&connection).unwrap();
         (connection, scanner)
@@ -119,7 +123,7 @@ mod tests {
     #[test]
     fn nothing_in_a_file_can_slip_an_event_into_a_read() {
         let (connection, _scanner) = log("(1)");
-        let view = concat!("CREATE VIEW v AS SELECT litepost_take(", columns!(), ") FROM litepost_outbox");
+        let view = concat!("CREATE VIEW v AS SELECT litepost_take(", columns!("only_for"), ") FROM litepost_outbox");
         connection.execute_batch(view).unwrap();
         let refused = connection.prepare("SELECT * FROM v").unwrap_err().to_string();
         assert!(refused.contains("unsafe use of litepost_take"), "{refused}");

@@ -362,7 +362,8 @@ fn put_back(
     let between: Vec<(i64, String)> = tx
         .prepare(&format!(
             "SELECT seq, topic FROM main.litepost_outbox WHERE seq >= ?1 AND seq < ?2 AND {column} = ?3 \
-             AND deliver_after IS NULL AND coalesce(only_for, ?4) = ?4 ORDER BY seq"
+             AND deliver_after IS NULL AND coalesce({}, ?4) = ?4 ORDER BY seq",
+            crate::log::only_for!()
         ))
         .and_then(|mut s| {
             let row = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, row.get(1)?));

@@ -50,7 +50,7 @@ impl Operator {
                 .doing(DOING)?;
             let events = tx
                 .query_row(
-                    "SELECT count(*) FROM main.litepost_outbox WHERE seq > ?2 AND coalesce(only_for, ?1) = ?1",
+                    concat!("SELECT count(*) FROM main.litepost_outbox WHERE seq > ?2 AND coalesce(", crate::log::only_for!(), ", ?1) = ?1"),
                     params![destination, acked],
                     |row| row.get(0),
                 )

@@ -179,14 +179,16 @@ fn candidates(
     up_to: Option<Seq>,
 ) -> Result<Vec<Seq>, StoreError> {
     let mut statement = tx
-        .prepare(
+        .prepare(concat!(
             "SELECT seq FROM main.litepost_outbox WHERE seq > (SELECT min(bound) FROM ( \
                SELECT min(acked) AS bound FROM main.litepost_cursor WHERE destination = ?1 \
                UNION ALL SELECT min(first_seq) - 1 FROM main.litepost_blocked WHERE destination = ?1) \
                WHERE bound IS NOT NULL) \
              AND (?2 <> 'topic' OR topic = ?3) AND (?2 <> 'key' OR key = ?3) AND (?4 IS NULL OR seq <= ?4) \
-             AND (only_for IS NULL OR only_for = ?1) ORDER BY seq",
-        )
+             AND coalesce(",
+            crate::log::only_for!(),
+            ", ?1) = ?1 ORDER BY seq"
+        ))
         .doing(DOING)?;
     let values = params![destination, scope.kind(), scope.name(), up_to.map(|seq| seq.0)];
     let rows = statement.query_map(values, |row| row.get(0)).doing(DOING)?;

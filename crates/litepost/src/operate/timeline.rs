@@ -55,7 +55,11 @@ pub fn journeys(connection: &Connection, seq: Seq, routing: &[Routing]) -> Resul
     let snapshot = connection.unchecked_transaction().doing(DOING)?;
     // Whether it is there, and for whom alone it is.
     let event: Option<Option<String>> = snapshot
-        .query_row("SELECT only_for FROM main.litepost_outbox WHERE seq = ?1", [seq.0], |row| row.get(0))
+        .query_row(
+            concat!("SELECT ", crate::log::only_for!(), " FROM main.litepost_outbox WHERE seq = ?1"),
+            [seq.0],
+            |row| row.get(0),
+        )
         .optional()
         .doing(DOING)?;
     let mut found = Vec::new();

@@ -54,7 +54,12 @@ pub(super) fn look(config: &Config) -> Result<Vec<Looked>, Failure> {
         let mut looks = JoinSet::new();
         for (at, destination) in config.apps.iter().flat_map(|app| &app.destinations).enumerate() {
             let (destination, context) = (destination.clone(), context(destination, &files));
-            looks.spawn(async move { (at, target(&destination, &context).await) });
+            let renamed = litepost_relay::rename::findings(config, &destination);
+            looks.spawn(async move {
+                let (mut looked, renamed) = tokio::join!(target(&destination, &context), renamed);
+                looked.findings.extend(renamed);
+                (at, looked)
+            });
         }
         let mut found = looks.join_all().await;
         found.sort_by_key(|(at, _)| *at);

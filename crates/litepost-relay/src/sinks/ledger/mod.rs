@@ -9,6 +9,7 @@
 //! (`generation`). A lane first makes its own row, then takes the rows of earlier generations from whoever may still hold
 //! them, then reads the others': of two relays of different generations that come at once, one sees the other.
 
+pub(crate) mod rename;
 mod state;
 
 use std::sync::Arc;

@@ -160,6 +160,10 @@ impl SinkFactory for Factory {
         Box::pin(async move { sql::inspect(self.session().await?, context, &self.options, self.batch_timeout).await })
     }
 
+    fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+        Box::pin(async move { sql::rename(self.session().await?, from, to, self.batch_timeout).await })
+    }
+
     fn needs_watermark(&self) -> bool {
         self.options.keeps_ledger()
     }

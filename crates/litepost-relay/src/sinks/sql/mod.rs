@@ -4,6 +4,7 @@
 //! can run a list of statements and ledger writes in one transaction. Invariant: whatever a session is asked to apply
 //! commits whole, together with the ledger, or not at all.
 
+pub(crate) mod affinity;
 mod ahead;
 mod beginning;
 mod engine;
@@ -13,7 +14,9 @@ mod named;
 mod options;
 mod outbox_seq;
 mod plan;
+mod rename;
 mod session;
+mod supervised;
 
 pub(crate) use ahead::{Known, Parsed, read_on};
 pub(crate) use beginning::Beginnings;
@@ -24,7 +27,9 @@ pub(crate) use named::Named;
 pub(crate) use options::{Options, deadline};
 pub(crate) use outbox_seq::{Numbers, Speak};
 pub(crate) use plan::{Planned, Planner};
+pub(crate) use rename::rename;
 pub(crate) use session::{Failure, Fault, Session, Work};
+pub(crate) use supervised::Supervised;
 
 use super::ledger::{self, Guard};
 

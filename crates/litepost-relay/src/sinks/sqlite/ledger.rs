@@ -3,12 +3,17 @@
 //! Called by the target inside the transaction that executes the events. What the statements mean stands in
 //! `sinks/ledger`.
 
-use litepost_core::Value;
-use rusqlite::types::{Value as Sqlite, ValueRef};
-use rusqlite::{Connection, named_params, params_from_iter};
+use std::path::Path;
 
+use litepost_core::{Unavailable, Value};
+use rusqlite::types::{Value as Sqlite, ValueRef};
+use rusqlite::{Connection, TransactionBehavior, named_params, params_from_iter};
+
+use super::errors;
+use super::target::wait_for_lock;
+use crate::dialect::Dialect;
 use crate::sink::{LedgerOf, LedgerRow};
-use crate::sinks::ledger::{Guard, Ledger, Mark, Remembered, integer, text};
+use crate::sinks::ledger::{Guard, Ledger, Mark, Remembered, integer, rename, text};
 
 fn bound(values: &[Value]) -> impl Iterator<Item = Sqlite> + '_ {
     values.iter().map(|value| match value {
@@ -95,4 +100,20 @@ pub(super) fn look(db: &Connection, who: &LedgerOf) -> rusqlite::Result<Vec<Ledg
         }
     }
     Ok(rows)
+}
+
+/// Moves the ledger rows of `from` to the name `to`, in one transaction.
+pub(super) fn rename(path: &Path, from: &LedgerOf, to: &str) -> Result<(), Unavailable> {
+    let writes = rename::writes(from, to, Dialect::Sqlite)?;
+    let run = || {
+        let mut db = Connection::open(path)?;
+        db.busy_handler(Some(wait_for_lock))?;
+        db.pragma_update(None, "synchronous", "FULL")?;
+        let tx = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        if tx.table_exists(None, "litepost_ledger")? {
+            writes.iter().try_for_each(|write| guard(&tx, write).map(drop))?;
+        }
+        tx.commit()
+    };
+    if path.exists() { run().map_err(|e| errors::unavailable(&e)) } else { Ok(()) }
 }

@@ -104,6 +104,11 @@ impl SinkFactory for Factory {
         true
     }
 
+    fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+        let (path, from, to) = (self.settings.path.clone(), from.clone(), to.to_owned());
+        Box::pin(async move { blocking(move || ledger::rename(&path, &from, &to)).await })
+    }
+
     fn remembers(&self) -> bool {
         self.settings.options.keeps_ledger()
     }
@@ -114,6 +119,9 @@ impl SinkFactory for Factory {
                 return Ok(None);
             }
             let (path, who) = (self.settings.path.clone(), who.clone());
+            if self.settings.create && !path.exists() {
+                return Ok(Some(Vec::new()));
+            }
             blocking(move || target::look(&path, &who).map(Some)).await
         })
     }

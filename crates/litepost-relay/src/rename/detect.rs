@@ -1,0 +1,177 @@
+//! Detects that a SQL destination is another one under a new name.
+//!
+//! It is taken to be one when the ledger in its target has no row of its own, and has rows of a destination that the
+//! configuration no longer lists and that has applied events which this one would apply. Invariant: nothing is written.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use litepost::StoreError;
+use litepost::connection::{self, Access};
+use litepost::log::LogReader;
+use litepost::operate::{Delivered, delivered_with_ledger, unfinished_renames};
+use litepost_core::{HeaderFilter, Seq, TopicFilter, Unavailable, UnavailableKind};
+
+use crate::config::{Config, Destination, OutboxFile};
+use crate::inspect::Finding;
+use crate::sink::{LedgerOf, LedgerRow, SinkFactory};
+
+/// The detection for one destination of one outbox file.
+#[derive(Clone)]
+pub(crate) struct Detector {
+    path: PathBuf,
+    name: Arc<str>,
+    factory: Arc<dyn SinkFactory>,
+    topics: TopicFilter,
+    headers: Option<HeaderFilter>,
+    /// The destinations that the configuration lists for the file.
+    configured: Vec<Arc<str>>,
+    /// ` --config PATH`, quoted for a shell; empty for a configuration without a file.
+    config_flag: String,
+}
+
+/// What the outbox file knows.
+struct Known {
+    origin: String,
+    epoch: i64,
+    /// The destination's own lane assignments.
+    splits: Vec<i64>,
+    unfinished: Vec<(String, String)>,
+    candidates: Vec<Delivered>,
+}
+
+/// For each outbox file of `destination`, the rename that would keep a relay from delivering.
+pub fn findings(config: &Config, destination: &Destination) -> impl Future<Output = Vec<Finding>> + use<> {
+    let files = config.files();
+    let files = files.iter().filter(|file| file.routes.iter().any(|(route, _)| route.name == destination.name));
+    let detectors: Vec<Detector> = files.map(|file| Detector::new(config, file, destination)).collect();
+    async move {
+        let mut found = Vec::new();
+        for detector in detectors {
+            // A file or a destination that cannot be read is reported by its own check.
+            if let Ok(Some(finding)) = detector.find().await
+                && !found.contains(&finding)
+            {
+                found.push(finding);
+            }
+        }
+        found
+    }
+}
+
+impl Detector {
+    pub(crate) fn new(config: &Config, file: &OutboxFile, destination: &Destination) -> Self {
+        let path = config.source.path.as_ref().map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
+        Self {
+            path: file.path.clone(),
+            name: Arc::clone(&destination.name),
+            factory: Arc::clone(&destination.factory),
+            topics: file.table.as_ref().map_or_else(|| destination.filter(), |table| TopicFilter::exact([table])),
+            headers: (!destination.headers.is_empty()).then(|| destination.header_filter()),
+            configured: file.routes.iter().map(|(route, _)| Arc::clone(&route.name)).collect(),
+            config_flag: path.map(|path| format!(" --config {}", quoted(&path.to_string_lossy()))).unwrap_or_default(),
+        }
+    }
+
+    /// The reason not to deliver, if there is one.
+    pub(crate) async fn find(&self) -> Result<Option<Finding>, Unavailable> {
+        if !self.factory.remembers() || !self.factory.needs_watermark() {
+            return Ok(None);
+        }
+        let known = self.in_file(Self::known).await?;
+        if let Some((from, to)) = known.unfinished.iter().find(|(from, to)| *self.name == *from || *self.name == *to) {
+            let message = format!("the rename of {from} to {to} is not finished");
+            return Ok(Some(Finding::broken(message, format!("run {}", self.command(from, to)))));
+        }
+        if known.candidates.is_empty() {
+            return Ok(None);
+        }
+        let own = self.rows(&known, &self.name, known.epoch).await?;
+        if own.iter().any(|row| known.splits.contains(&row.generation)) {
+            return Ok(None);
+        }
+        for old in &known.candidates {
+            if self.would_repeat(&known, old).await? {
+                let (from, to) = (&old.destination, &*self.name);
+                let message = format!(
+                    "{to} would apply statements again that {from} has applied to the same database; {from} is no longer \
+                     in the configuration"
+                );
+                let hint = format!(
+                    "if it was renamed, run {}; to apply them again, run `litepost forget {}{}`",
+                    self.command(from, to),
+                    quoted(from),
+                    self.config_flag
+                );
+                return Ok(Some(Finding::broken(message, hint)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether `old` has a ledger in this target, and has applied events that this destination takes.
+    async fn would_repeat(&self, known: &Known, old: &Delivered) -> Result<bool, Unavailable> {
+        // After `litepost adopt` its rows are those of an earlier epoch.
+        for epoch in (1..=known.epoch).rev() {
+            let rows = self.rows(known, &old.destination, epoch).await?;
+            if rows.is_empty() {
+                continue;
+            }
+            if self.headers.is_none() && old.topics.iter().any(|topic| self.topics.matches(topic)) {
+                return Ok(true);
+            }
+            // After a crash the ledger is ahead of the file's counters.
+            let last = rows.iter().filter(|row| !row.hash.is_empty()).map(|row| row.seq);
+            let single = rows.iter().flat_map(|row| row.events.iter().map(|(seq, _)| *seq));
+            let applied: Vec<Seq> = last.chain(single).map(Seq).collect();
+            let events = self.in_file(move |this| LogReader::look(&this.path)?.fetch(&applied)).await?;
+            let wanted = |headers: Option<&str>| self.headers.as_ref().is_none_or(|filter| filter.matches(headers));
+            if events.iter().any(|event| self.topics.matches(&event.topic) && wanted(event.headers.as_deref())) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn rows(&self, known: &Known, destination: &str, epoch: i64) -> Result<Vec<LedgerRow>, Unavailable> {
+        let who = LedgerOf { origin: known.origin.clone(), epoch, destination: destination.to_owned() };
+        Ok(self.factory.ledger(&who).await?.unwrap_or_default())
+    }
+
+    fn known(&self) -> Result<Known, StoreError> {
+        let file = connection::open(&self.path, Access::ReadOnly)?;
+        let mut candidates = delivered_with_ledger(&file)?;
+        candidates.retain(|old| !self.configured.iter().any(|name| **name == old.destination));
+        // Read second: a rename that has removed its candidate is listed here, or is finished.
+        let unfinished = unfinished_renames(&file)?;
+        if candidates.is_empty() {
+            return Ok(Known { origin: String::new(), epoch: 0, splits: Vec::new(), unfinished, candidates });
+        }
+        let log = LogReader::look(&self.path)?;
+        let splits = log.splits_that_count(&self.name)?;
+        Ok(Known { origin: log.origin()?, epoch: log.epoch()?, splits, unfinished, candidates })
+    }
+
+    /// Reads the outbox file on a thread that may block.
+    async fn in_file<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, Unavailable> {
+        let this = self.clone();
+        let read = tokio::task::spawn_blocking(move || read(&this).map_err(|error| error.to_string())).await;
+        let failed = |why| Unavailable::new(UnavailableKind::Server, format!("the outbox cannot be read: {why}"));
+        read.unwrap_or_else(|error| Err(error.to_string())).map_err(failed)
+    }
+
+    fn command(&self, from: &str, to: &str) -> String {
+        format!("`litepost rename {} {}{}`", quoted(from), quoted(to), self.config_flag)
+    }
+}
+
+/// `word` as one argument of a POSIX shell.
+fn quoted(word: &str) -> String {
+    if word.chars().all(|c| c.is_ascii_alphanumeric() || "_-./".contains(c)) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}

@@ -1,0 +1,73 @@
+//! Renames a destination in its outbox file and in its ledger, and detects a rename that was only made in the
+//! configuration.
+//!
+//! Called by `litepost rename` and `litepost check --connect`; the relay runs the detection before it connects to a SQL
+//! destination. Invariant: [`rename`] can be interrupted at any point and run again.
+
+mod detect;
+
+use litepost::StoreError;
+use litepost::log::LogReader;
+use litepost::operate::{Operator, unfinished_renames};
+use litepost_core::Unavailable;
+
+pub(crate) use detect::Detector;
+pub use detect::findings;
+
+use crate::config::{Destination, OutboxFile};
+use crate::sink::LedgerOf;
+
+/// Why a rename was not finished.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RenameError {
+    /// The outbox file refused, or could not be used.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The destination could not be used.
+    #[error("the ledger cannot be moved: {0}")]
+    Ledger(String),
+}
+
+impl From<Unavailable> for RenameError {
+    fn from(why: Unavailable) -> Self {
+        Self::Ledger(why.message)
+    }
+}
+
+/// Moves the state of the destination `from` to `to`, first in the outbox file that `operator` has open, then in the
+/// ledger. With `dry_run`, which `operator` must have as well, nothing is changed.
+pub async fn rename(
+    operator: &mut Operator,
+    outbox: &OutboxFile,
+    from: &str,
+    to: &Destination,
+    dry_run: bool,
+) -> Result<(), RenameError> {
+    let log = LogReader::look(&outbox.path)?;
+    let old = LedgerOf { origin: log.origin()?, epoch: log.epoch()?, destination: from.to_owned() };
+    let new = LedgerOf { destination: to.name.to_string(), ..old.clone() };
+    let splits = log.splits_that_count(&to.name)?;
+    drop(log);
+    let begun = unfinished_renames(operator.connection())?.contains(&(from.to_owned(), new.destination.clone()));
+    if !begun {
+        // Also finds an unreachable destination before anything is changed.
+        let rows = to.factory.ledger(&new).await?.unwrap_or_default();
+        if rows.iter().any(|row| splits.contains(&row.generation) && !(row.hash.is_empty() && row.events.is_empty())) {
+            let message = format!("{} has applied statements under its new name already", to.name);
+            let way_out =
+                "check the target for statements that were applied twice, then run `litepost forget` for the old name";
+            return Err(StoreError::Refused { message, way_out }.into());
+        }
+        operator.begin_rename(from, &to.name)?;
+    }
+    if dry_run {
+        return Ok(());
+    }
+    to.factory.rename_ledger(&old, &to.name).await?;
+    let left = to.factory.ledger(&old).await?;
+    if left.as_ref().is_some_and(|rows| !rows.is_empty()) {
+        return Err(RenameError::Ledger(format!("it still has rows of {from}")));
+    }
+    Ok(operator.finish_rename(from, &to.name, left.is_some())?)
+}

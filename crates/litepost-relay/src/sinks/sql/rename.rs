@@ -1,0 +1,42 @@
+//! Moves a destination's ledger rows to another name, through a session.
+//!
+//! Called by the factories of the SQL servers. Invariant: all rows move in one transaction, or none.
+
+use std::time::Duration;
+
+use litepost_core::{RetryHint, Unavailable, UnavailableKind};
+
+use super::engine::late;
+use super::ledger::rename::{pending, writes};
+use super::session::{Failure, Fault, Session, Work};
+use super::unavailable;
+use crate::sink::LedgerOf;
+
+/// Moves the rows within the deadline, and closes the session.
+pub(crate) async fn rename<S: Session>(
+    mut session: S,
+    from: &LedgerOf,
+    to: &str,
+    deadline: Duration,
+) -> Result<(), Unavailable> {
+    let moved = async {
+        let query = pending(from, session.dialect())?;
+        match session.query(&query.sql, &query.values).await {
+            Ok(rows) if !rows.is_empty() => {}
+            Err(fault) if !matches!(&fault, Fault::Rejected(r) if r.retry == RetryHint::Hold) => {
+                return Err(unavailable(fault));
+            }
+            // No rows, or no ledger yet.
+            _ => return Ok(()),
+        }
+        let guards = writes(from, to, session.dialect())?;
+        session.apply(&Work { steps: &[], guards: &guards }).await.map_err(|failure| match failure {
+            Failure::Unavailable(why) => why,
+            Failure::Step(_, refused) | Failure::Whole(refused) => unavailable(Fault::Rejected(refused)),
+            Failure::Guard => Unavailable::new(UnavailableKind::Denied, "the target refused to change the ledger"),
+        })
+    };
+    let moved = tokio::time::timeout(deadline, moved).await.unwrap_or_else(|_| Err(late(deadline)));
+    session.close().await;
+    moved
+}
