@@ -101,6 +101,7 @@ async fn an_update_leaves_the_numbers_of_rows_alone() {
     let rows = "SELECT group_concat(n || ':' || outbox_seq) FROM (SELECT * FROM stock ORDER BY outbox_seq)";
     assert_eq!(text(&target, rows), "7:1,7:2");
     // A destination that knows nothing of the first one's ledger: everything is sent again.
+    target.execute_batch("DELETE FROM litepost_ledger").unwrap();
     config(&desk, "again", "sqlite", TABLES, "path = \"copy.db\"");
     desk.drain_everything().await;
     assert_eq!(text(&target, rows), "7:1,7:2", "each row is recognised by its number");
