@@ -99,6 +99,13 @@ async fn mysql_changes_no_value_before_or_after_ddl() {
         let expected = expected.map_or_else(|code| (code, ""), |stored| ("", stored));
         assert_eq!((&*code, &*target.rows("SELECT v FROM stock")), expected, "{kind}: {sql} {value:?}");
     }
+    // A parameter that is only compared, in a statement that was first executed for the old type.
+    for (kind, left) in [("int", ""), ("varchar(9)", "7")] {
+        target.sql(&format!("DELETE FROM stock; ALTER TABLE stock MODIFY v {kind}"));
+        target.sql("INSERT INTO stock VALUES (1, '007'), (2, '7')");
+        assert_eq!(send(&mut desk, "DELETE FROM stock WHERE v = ?", &[text("007")]).await, "");
+        assert_eq!(target.rows("SELECT v FROM stock"), left);
+    }
     relay.stop().await;
 }
 

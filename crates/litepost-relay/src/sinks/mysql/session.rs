@@ -3,13 +3,14 @@
 //! Called by the engine. Invariant: a failed statement never leaves its transaction open or half committed; a value
 //! that the server could not even receive is the event's fault and not the connection's.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
 use mysql_async::prelude::Queryable as _;
-use mysql_async::{Conn, Params, Value as My};
+use mysql_async::{Conn, Params, Statement, Value as My};
 
 use super::brackets::{Brackets, Server};
 use super::compound::Compound;
@@ -36,6 +37,8 @@ pub(super) struct MySqlSession {
     /// Sends many statements at once, where the server can.
     compound: Option<Compound>,
     tables: Tables,
+    /// The events' statements that the open transaction has prepared, by id.
+    prepared: HashMap<u32, Statement>,
 }
 
 /// How often a transaction is begun again because a table's definition is new.
@@ -61,6 +64,7 @@ impl MySqlSession {
             // Its statements are prepared by name, and stay in the server's session.
             compound: Compound::of(&server.version, server.modes.no_backslash_escapes).filter(|_| server.is_direct),
             tables: Tables::default(),
+            prepared: HashMap::new(),
         })
     }
 
@@ -145,6 +149,7 @@ impl MySqlSession {
             let joined =
                 first.text.insert.as_ref().filter(|_| rows > 1).map(|s| s.with_rows(rows, |out, _| out.push('?')));
             let sql = joined.as_deref().unwrap_or(&first.text.sql);
+            self.prepare(sql).await.map_err(|fault| of_step(fault, at))?;
             self.exec(sql, values).await.map_err(|fault| of_step(fault, at))?;
             let conn = self.conn().map_err(whole)?;
             if conn.get_warnings() > 0 && ignore::is_in(&first.text.sql) {
@@ -158,6 +163,23 @@ impl MySqlSession {
             if guard.rows.is_some_and(|rows| rows != changed) {
                 return Err(Failure::Guard);
             }
+        }
+        Ok(())
+    }
+
+    /// MySQL fixes the types of parameters when it prepares a statement, and converts values to them before it notices
+    /// DDL: `007` becomes 7 for a column that is text by now. So only a direct MariaDB keeps statements across transactions.
+    async fn prepare(&mut self, sql: &str) -> Result<(), Fault> {
+        if self.compound.is_none() {
+            let statement = self.conn()?.prep(sql).await.map_err(|e| errors::of_statement(&e))?;
+            self.prepared.insert(statement.id(), statement);
+        }
+        Ok(())
+    }
+
+    async fn close_prepared(&mut self) -> Result<(), Fault> {
+        for statement in std::mem::take(&mut self.prepared).into_values() {
+            self.conn()?.close(statement).await.map_err(|e| errors::sort(&e))?;
         }
         Ok(())
     }
@@ -197,7 +219,8 @@ impl MySqlSession {
         if let (true, Some(compound), Some(conn)) = (join, &mut self.compound, &mut self.conn) {
             compound.prepare(conn, work.steps).await.map_err(whole)?;
         }
-        self.run(work, join).await?;
+        let ran = self.run(work, join).await;
+        ran.and(self.close_prepared().await.map_err(whole))?;
         self.are_current(written).await
     }
 
