@@ -43,6 +43,12 @@ pub struct LostLane {
     pub remembered: Option<Seq>,
 }
 
+/// The destination is no longer expected to remember what it has confirmed.
+pub(super) fn expect_nothing(tx: &rusqlite::Connection, destination: &str) -> Result<(), StoreError> {
+    tx.execute("UPDATE main.litepost_cursor SET reached = 0 WHERE destination = ?1", [destination]).doing(DOING)?;
+    forget_confirmed(tx, destination)
+}
+
 impl Operator {
     /// Accepts that a destination which keeps positions itself has lost what it had confirmed: it goes on behind that. Returns up to
     /// where it had.
@@ -60,9 +66,7 @@ impl Operator {
                     "`litepost status` says why a destination waits",
                 ));
             }
-            tx.execute("UPDATE main.litepost_cursor SET reached = 0 WHERE destination = ?1", [destination])
-                .doing(DOING)?;
-            forget_confirmed(tx, destination)?;
+            expect_nothing(tx, destination)?;
             Ok((reached, json!({ "confirmed": reached })))
         })
     }

@@ -83,8 +83,7 @@ impl Operator {
         self.with_lanes("finish-rename", to, |tx| {
             tx.execute("DELETE FROM main.litepost_meta WHERE name = 'renaming:' || ?1", [from]).doing(DOING)?;
             if !ledger_moved {
-                tx.execute("UPDATE main.litepost_cursor SET reached = 0 WHERE destination = ?1", [to]).doing(DOING)?;
-                crate::lanes::forget_confirmed(tx, to)?;
+                super::lost::expect_nothing(tx, to)?;
             }
             Ok(((), json!({ "from": from, "to": to, "ledger_moved": ledger_moved })))
         })

@@ -29,7 +29,7 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Reads the session's settings and changes none. A transaction may wait, or be silent, for `seconds`.
+    /// Reads the connection's settings and changes none. A transaction may wait, or be silent, for `seconds`.
     pub(super) async fn ask(conn: &mut Conn, seconds: u64) -> Result<Self, Error> {
         let facts = "SELECT @@sql_mode, @@max_allowed_packet, version(), connection_id() + 0";
         let found: Option<(String, u64, String, u64)> = conn.query_first(facts).await?;
