@@ -51,6 +51,10 @@ async fn a_rename_applies_nothing_twice_even_if_it_is_interrupted() {
         let mut operator = Operator::open(&file.path, Who::default()).unwrap();
         operator.begin_rename("shop.wh", "store.warehouse").unwrap();
         stops_with(&desk, "is not finished").await;
+        let origin = desk.text("SELECT value FROM litepost_meta WHERE name = 'origin'");
+        let old = litepost_relay::sink::LedgerOf { origin, epoch: 1, destination: "shop.wh".into() };
+        to.factory.rename_ledger(&old, &to.name).await.unwrap();
+        stops_with(&desk, "is not finished").await;
         assert_eq!(target.rows("SELECT n FROM stock"), "1");
         rename(&mut operator, file, "shop.wh", to, false).await.unwrap();
 

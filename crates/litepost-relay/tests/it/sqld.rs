@@ -92,6 +92,21 @@ async fn behind_a_replica_only_the_events_own_errors_cost_attempts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_server_without_room_for_responses_costs_no_attempt() {
+    let (mut desk, server) = start(HranaOptions::default());
+    let relay = desk.start();
+    desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[1]);
+    desk.until("the first has arrived", |d| d.stock().len() == 1).await;
+    server.fail_writes("RESPONSE_TOO_LARGE", "Response is too large");
+    desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[2]);
+    desk.until("a write has failed", |_| server.failed_writes() > 0).await;
+    server.heal();
+    desk.until("the second has arrived", |d| d.stock().len() == 2).await;
+    relay.stop().await;
+    assert_eq!(dead(&desk), "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn inspection_finds_a_server_that_refuses_writes() {
     let (desk, _server) = start(HranaOptions { read_only: true, ..HranaOptions::default() });
     assert!(matches!(&desk.broken().await[..], [only] if only.contains("403")));

@@ -40,6 +40,12 @@ pub(super) fn unstored<'a>(texts: &[&'a str], stored: &HashMap<String, i32>) -> 
     texts.iter().copied().filter(|text| !stored.contains_key(*text)).zip(first..).collect()
 }
 
+/// Whether an event among `items` may return rows.
+pub(super) fn may_return_rows(items: &[Item<'_>]) -> bool {
+    let mut texts = items.iter().filter(|item| !item.returns).map(|item| item.sql.to_ascii_uppercase());
+    texts.any(|sql| sql.contains("RETURNING") || sql.contains("SELECT"))
+}
+
 /// A batch in which the server parses `sql` and does not execute it.
 pub(super) fn parse_only(sql: &str) -> Request<'_> {
     let never = Condition::Ok { step: 0 }.negated();

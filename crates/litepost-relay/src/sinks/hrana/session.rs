@@ -201,7 +201,7 @@ impl HranaSession {
     /// Explains an error that the server reports for the whole batch.
     async fn refused_whole(&mut self, error: &Error, items: &[Item<'_>], events: usize) -> Stop {
         let error = &self.clean(error);
-        if let Some(smaller) = errors::too_much(error, events) {
+        if let Some(smaller) = errors::too_much(error, events, request::may_return_rows(items)) {
             return Stop::Other(Failure::Whole(smaller));
         }
         match errors::sort(error) {
@@ -246,7 +246,7 @@ impl HranaSession {
         if at == 0 {
             return Err(errors::unavailable(&error).into());
         }
-        if let Some(smaller) = errors::too_much(&error, events) {
+        if let Some(smaller) = errors::too_much(&error, events, request::may_return_rows(items)) {
             return Err(Stop::Other(Failure::Whole(smaller)));
         }
         if let Some(item) = items.get(at - 1) {
