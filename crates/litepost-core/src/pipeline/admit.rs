@@ -76,6 +76,7 @@ impl Pipeline {
             if let Some(queued) = &mut self.queued {
                 *queued.entry(line_hash(&event, self.config.ordering)).or_default() += 1;
             }
+            self.suspects.queued(|| line_hash(&event, self.config.ordering));
             let slot = self.slot_of(&event);
             self.slots[slot].queue.push_back(event);
         }

@@ -3,6 +3,7 @@
 use std::collections::{HashSet, VecDeque};
 
 use super::slots::InFlight;
+use super::suspect::Blame;
 use super::types::{BlockedLine, BlockedState, DeadLetter, DeliveryId, DeliveryOrder, OnDead};
 use super::{Phase, Pipeline};
 use crate::{
@@ -29,7 +30,8 @@ impl Pipeline {
         self.last_activity = now.mono;
         let mut outcomes = checked(outcomes, events.len());
         events.iter().zip(&outcomes).for_each(|(event, outcome)| self.doubt.answered(event, outcome));
-        let mut outage = self.blame(slot, order, &events, &mut outcomes);
+        let blame = self.blame(slot, order, &events, &mut outcomes);
+        let mut outage = None;
         match order {
             DeliveryOrder::InOrder => {
                 self.in_order(slot, events, outcomes, &mut outage, now, chance);
@@ -38,6 +40,11 @@ impl Pipeline {
                 self.out_of_order(slot, events, outcomes, &mut outage, now, chance);
             }
         }
+        let outage = match blame {
+            Blame::Destination => outage,
+            Blame::Event => None,
+            Blame::FailedProbe(trouble) => Some(trouble),
+        };
         if outage.as_ref().is_some_and(|trouble| trouble.kind == UnavailableKind::Fenced) {
             self.phase = Phase::LeaseLost;
         }

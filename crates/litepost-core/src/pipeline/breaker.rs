@@ -1,7 +1,7 @@
 //! The breaker of one destination: when it may be tried, and what it looks like from outside.
 //!
-//! Called by the pipeline with every answer of the sink. Invariant: while it is open nothing is delivered; while
-//! it is half open exactly one delivery is in flight.
+//! Called by the pipeline with every answer of the sink. Invariant: unless it is closed, only probes are
+//! delivered, one at a time.
 
 use super::types::{DeliveryId, Health};
 use crate::{BreakerPolicy, Millis, Unavailable};
@@ -39,6 +39,7 @@ impl Breaker {
     pub(super) fn permit(&self, now: Millis) -> Permit {
         match self.health {
             Health::Closed => Permit::All,
+            Health::Open { .. } if self.probe.is_some() => Permit::Never,
             Health::Open { until, .. } if now < until => Permit::NotBefore(until),
             Health::Open { .. } => Permit::Probe,
             // A hole in the log ends reading, not the delivery of what was read before it: see `Pipeline::health`.
@@ -52,6 +53,11 @@ impl Breaker {
             self.health = Health::HalfOpen { error: error.clone() };
             self.probe = Some(id);
         }
+    }
+
+    /// A probe has left before the pause is over. If it fails, the pause goes on unchanged.
+    pub(super) fn probing_early(&mut self, id: DeliveryId) {
+        self.probe = Some(id);
     }
 
     /// The destination was asked for its watermark.
@@ -78,11 +84,14 @@ impl Breaker {
             self.probe = None;
         }
         match (unavailable, &self.health) {
+            (Some(trouble), Health::Open { .. }) if was_probe && trouble.retry_after_ms.is_some() => {
+                self.open(trouble, now, chance);
+            }
             // Several slots run into the same outage: it counts once.
             (Some(_), Health::Open { .. }) => {}
             (Some(_), Health::HalfOpen { .. }) if !was_probe => {}
             (Some(trouble), _) => self.open(trouble, now, chance),
-            (None, Health::HalfOpen { .. }) if was_probe => {
+            (None, Health::HalfOpen { .. } | Health::Open { .. }) if was_probe => {
                 self.failures = 0;
                 self.health = Health::Closed;
             }

@@ -20,6 +20,7 @@ mod blocked;
 mod breaker;
 mod doubt;
 mod plan;
+mod search;
 mod slots;
 mod suspect;
 mod types;
@@ -33,6 +34,7 @@ use blocked::BlockedLines;
 use breaker::Breaker;
 use doubt::Doubt;
 use slots::Slot;
+use suspect::{Suspects, is_aside};
 pub use types::{
     Action, BlockedLine, BlockedState, Counters, DeadLetter, Decisions, Delivery, DeliveryId, DeliveryOrder, Finish,
     Health, LaneState, LeftToOthers, OnDead, PipelineConfig, Settlement, SettlementId, Witness,
@@ -74,10 +76,7 @@ pub struct Pipeline {
     /// When the last save was begun, or the lane taken up.
     saved_at: Millis,
     breaker: Breaker,
-    /// Deliveries that the destination has answered for, at least in part.
-    answers: u64,
-    /// Whether an event was set aside since it alone got no answer.
-    has_blamed: bool,
+    suspects: Suspects,
     /// The slot that the next probe is taken from, if it has any: what the last one held may be all that is wrong.
     probe_from: usize,
     /// A hole in the log: nothing behind it is read until an operator decides.
@@ -120,6 +119,7 @@ impl Pipeline {
     /// Takes up a lane where its durable state says it was left.
     #[must_use]
     pub fn new(config: PipelineConfig, state: LaneState, now: Now) -> Self {
+        let suspects = Suspects::new(state.blocked.values().filter(|row| is_aside(row)).count());
         let blocked = BlockedLines::load(state.blocked, state.decisions.skips.clone(), state.acked);
         // Lines found on disk know only their first event: read the log again from the oldest of them.
         let scanned = blocked.first().map_or(state.acked, |first| first.prev().min(state.acked));
@@ -144,8 +144,7 @@ impl Pipeline {
             saving: None,
             saved_at: now.mono,
             breaker: Breaker::new(config.breaker),
-            answers: 0,
-            has_blamed: false,
+            suspects,
             probe_from: 0,
             hole: None,
             phase: Phase::Running,

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use super::admit::{Fate, fate};
 use super::breaker::Permit;
+use super::search::Mode;
 use super::slots::InFlight;
 use super::suspect::is_aside;
 use super::types::{
     Action, BlockedLine, BlockedState, DeadLetter, Decisions, Delivery, DeliveryId, DeliveryOrder, Finish, SettlementId,
 };
 use super::{Opening, Phase, Pipeline, Saving};
-use crate::{DeadReason, Line, Millis, Now, Seq};
+use crate::{DeadReason, EventRef, Line, Millis, Now, Seq, line_hash};
 
 /// A line that is being released may send at least this many of its events at a time, however many lines are due.
 const RELEASE_AT_ONCE: usize = 64;
@@ -52,7 +53,8 @@ impl Pipeline {
             return Action::Wait { until: self.next_timer(permit) };
         }
         if matches!(permit, Permit::All | Permit::Probe) {
-            if let Some(delivery) = self.next_delivery(permit == Permit::Probe, now) {
+            let mode = if permit == Permit::Probe { Mode::Probe } else { Mode::Normal };
+            if let Some(delivery) = self.next_delivery(mode, now) {
                 return Action::Deliver(delivery);
             }
             if self.doubt.asking {
@@ -66,6 +68,11 @@ impl Pipeline {
             if let Some(seqs) = self.next_fetch(now) {
                 return Action::Fetch { seqs };
             }
+        }
+        if matches!(permit, Permit::NotBefore(_))
+            && let Some(delivery) = self.next_early_probe(now)
+        {
+            return Action::Deliver(delivery);
         }
         if let Some(action) = self.next_read() {
             return action;
@@ -133,7 +140,8 @@ impl Pipeline {
         self.unsaved.events() >= UNSAVED_EVENTS_MAX || self.unsaved.weight() >= UNSAVED_BYTES_MAX
     }
 
-    fn next_delivery(&mut self, probe: bool, now: Now) -> Option<Delivery> {
+    fn next_delivery(&mut self, mode: Mode, now: Now) -> Option<Delivery> {
+        let probe = mode == Mode::Probe;
         let (first, count) = (if probe { self.probe_from } else { 0 }, self.slots.len());
         for slot in (first..count).chain(0..first) {
             if self.slots[slot].in_flight.is_some() {
@@ -146,25 +154,51 @@ impl Pipeline {
             let Some(order) = self.slots[slot].next_order() else {
                 continue;
             };
-            let other = if order == DeliveryOrder::InOrder { self.take_in_its_place(slot, now) } else { None };
-            let events = match other {
-                Some(other) => vec![other],
+            let events = match self.take_sample(slot, order, mode, now) {
+                Some(sample) => vec![sample],
                 None => self.slots[slot].take(order, &self.config, &self.decisions, probe, &self.applied, now),
             };
-            let upcoming = match order {
-                DeliveryOrder::InOrder if self.config.names_upcoming => self.slots[slot].upcoming(&self.config),
-                _ => Arc::default(),
-            };
-            self.next_id += 1;
-            let id = DeliveryId(self.next_id);
-            if probe {
-                self.breaker.probing(id);
-                self.probe_from = (slot + 1) % count;
-            }
-            self.slots[slot].in_flight = Some(InFlight { id, order, events: events.clone() });
-            return Some(Delivery { id, slot, order, events, upcoming });
+            return Some(self.send(slot, order, events, mode));
         }
         None
+    }
+
+    /// A probe of an untried line while the breaker pauses.
+    fn next_early_probe(&mut self, now: Now) -> Option<Delivery> {
+        if self.suspects.early_probes == 0 || !self.suspects.untried || !self.may_deliver() {
+            return None;
+        }
+        for slot in (self.probe_from..self.slots.len()).chain(0..self.probe_from) {
+            for order in [DeliveryOrder::InOrder, DeliveryOrder::OutOfOrder] {
+                if self.slots[slot].in_flight.is_none()
+                    && let Some(sample) = self.take_sample(slot, order, Mode::EarlyProbe, now)
+                {
+                    self.suspects.early_probes -= 1;
+                    return Some(self.send(slot, order, vec![sample], Mode::EarlyProbe));
+                }
+            }
+        }
+        self.suspects.untried = self.slots.iter().any(|slot| slot.in_flight.is_some());
+        None
+    }
+
+    fn send(&mut self, slot: usize, order: DeliveryOrder, events: Vec<EventRef>, mode: Mode) -> Delivery {
+        let upcoming = match order {
+            DeliveryOrder::InOrder if self.config.names_upcoming => self.slots[slot].upcoming(&self.config),
+            _ => Arc::default(),
+        };
+        self.next_id += 1;
+        let id = DeliveryId(self.next_id);
+        match mode {
+            Mode::Normal => {}
+            Mode::Probe => self.breaker.probing(id),
+            Mode::EarlyProbe => self.breaker.probing_early(id),
+        }
+        if mode != Mode::Normal {
+            self.probe_from = (slot + 1) % self.slots.len();
+        }
+        self.slots[slot].in_flight = Some(InFlight { id, order, events: events.clone() });
+        Delivery { id, slot, order, events, upcoming }
     }
 
     /// Settles what is not to be tried at the head of a slot that carries nothing: buries what has expired, was never
@@ -185,6 +219,7 @@ impl Pipeline {
                 break;
             };
             self.leave_queue(&event);
+            self.suspects.forget(line_hash(&event, self.config.ordering));
             match fate {
                 Fate::Buried(letter) => {
                     self.account(event.seq);
@@ -209,6 +244,7 @@ impl Pipeline {
             };
             let line = Line::of(&event, self.config.ordering);
             self.window = self.window.saturating_sub(event.weight());
+            self.suspects.forget(line.hash());
             match fate {
                 Fate::Buried(letter) => self.bury_front(&line, letter, now),
                 Fate::Paused => {

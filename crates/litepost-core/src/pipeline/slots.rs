@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::admit::fate;
 use super::types::{Decisions, DeliveryId, DeliveryOrder, PipelineConfig};
-use crate::{Applied, EventRef, Now, Seq};
+use crate::{Applied, EventRef, Now};
 
 #[derive(Debug, Default)]
 pub(super) struct Slot {
@@ -19,32 +19,9 @@ pub(super) struct Slot {
     pub(super) in_flight: Option<InFlight>,
     /// Whether the last delivery came from blocked lines: the two take turns, so neither starves.
     turn: bool,
-    /// The event that the destination could not be used for last, in order and out of it.
-    failing: [Option<Failing>; 2],
-}
-
-/// An event for which the destination could not be used.
-#[derive(Debug)]
-pub(super) struct Failing {
-    pub(super) seq: Seq,
-    /// How often in a row it was tried alone.
-    pub(super) alone: u32,
-    /// How many deliveries had had an answer when it was tried last.
-    pub(super) answers: u64,
-    /// How many others were tried in its place, in vain.
-    pub(super) others: u32,
-    pub(super) turn: Turn,
-}
-
-/// Which event is tried next after one for which the destination could not be used.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Turn {
-    /// That one.
-    Its,
-    /// Another one in its place, if it was tried often enough.
-    Anothers,
-    /// Another one is under way.
-    UnderWay,
+    /// Most events in a batch after a failure that an event may have caused, in order and out of it. Starts at one and
+    /// doubles with each success, so that a bad event takes few others with it.
+    limit: [Option<usize>; 2],
 }
 
 #[derive(Debug)]
@@ -59,15 +36,31 @@ impl Slot {
         self.queue.is_empty() && self.due.is_empty() && self.in_flight.is_none()
     }
 
-    pub(super) fn failing(&mut self, order: DeliveryOrder) -> &mut Option<Failing> {
-        &mut self.failing[usize::from(order == DeliveryOrder::OutOfOrder)]
+    pub(super) fn events(&self, order: DeliveryOrder) -> &VecDeque<EventRef> {
+        match order {
+            DeliveryOrder::InOrder => &self.queue,
+            DeliveryOrder::OutOfOrder => &self.due,
+        }
     }
 
-    /// The event at the head, or on its way again, that the destination could not be used for last.
-    pub(super) fn fails_at(&self) -> Option<&EventRef> {
-        let under_way = self.in_flight.as_ref().and_then(|flight| flight.events.first());
-        let heads = self.queue.front().into_iter().chain(self.due.front()).chain(under_way);
-        heads.into_iter().find(|event| self.failing.iter().flatten().any(|failing| failing.seq == event.seq))
+    pub(super) fn events_mut(&mut self, order: DeliveryOrder) -> &mut VecDeque<EventRef> {
+        match order {
+            DeliveryOrder::InOrder => &mut self.queue,
+            DeliveryOrder::OutOfOrder => &mut self.due,
+        }
+    }
+
+    /// A delivery has failed: the next one is a single event.
+    pub(super) fn narrow(&mut self, order: DeliveryOrder) {
+        self.limit[index(order)] = Some(1);
+    }
+
+    /// `sent` was answered. One that was taken out of turn says nothing about the head of the slot.
+    pub(super) fn widen(&mut self, order: DeliveryOrder, sent: &[EventRef]) {
+        if sent.first().zip(self.events(order).front()).is_none_or(|(sent, next)| sent.seq < next.seq) {
+            let limit = &mut self.limit[index(order)];
+            *limit = limit.and_then(|limit| limit.checked_mul(2));
+        }
     }
 
     /// Which of the two kinds leaves next.
@@ -85,7 +78,7 @@ impl Slot {
     }
 
     /// Takes the next batch out of the queue, within the limits; a single event that exceeds them travels alone, and so does
-    /// the first one behind a delivery for which the destination could not be used. Ends before an event that is not to be tried: see `Pipeline::settle_untried`.
+    /// a probe. Ends before an event that is not to be tried: see `Pipeline::settle_untried`.
     pub(super) fn take(
         &mut self,
         order: DeliveryOrder,
@@ -95,12 +88,9 @@ impl Slot {
         applied: &Applied,
         now: Now,
     ) -> Vec<EventRef> {
-        let alone = probe || self.failing(order).is_some();
-        let queue = match order {
-            DeliveryOrder::InOrder => &mut self.queue,
-            DeliveryOrder::OutOfOrder => &mut self.due,
-        };
-        let most = if alone { 1 } else { config.batch_events.max(1) };
+        let limit = if probe { 1 } else { self.limit[index(order)].unwrap_or(usize::MAX) };
+        let most = limit.min(config.batch_events.max(1));
+        let queue = self.events_mut(order);
         let mut events = Vec::with_capacity(most.min(queue.len()));
         let mut bytes = 0;
         while events.len() < most {
@@ -125,4 +115,8 @@ impl Slot {
         };
         self.queue.iter().take(config.batch_events.max(1)).take_while(fits).cloned().collect()
     }
+}
+
+fn index(order: DeliveryOrder) -> usize {
+    usize::from(order == DeliveryOrder::OutOfOrder)
 }

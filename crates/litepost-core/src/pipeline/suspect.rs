@@ -1,139 +1,249 @@
-//! Tells an event that its destination cannot answer for from a destination that cannot be used.
+//! Tells an event that its destination fails on from a destination that is down.
 //!
-//! Called by the pipeline with every answer, and for what is tried next. A receiver that fails (500) on one payload, a broker that
-//! lets nobody into one topic: taken for outages, such events would hold up all others for ever. Invariant: an event is set aside, as
-//! one that waits for something outside of it, only after it was tried alone several times while another one got through; it costs
-//! no attempt. In an outage nobody is set aside.
+//! Called by the pipeline with every answer; `search.rs` chooses what is tried next from the state kept here. A receiver
+//! that answers 500 to one payload looks like an outage, and would hold up every other event. Invariants:
+//!
+//! - An event is set aside only when it failed alone, another event was answered, and it failed alone again. That costs
+//!   no attempt. An outage therefore sets aside only events that were suspects before it began.
+//! - Failures that do not open the breaker are paid for by an answer ([`Suspects::credit`]).
+//! - While the breaker is open, each pause allows at most [`EARLY_PROBES`] extra requests, each to an untried line.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 
-use super::admit::fate;
-use super::slots::{Failing, Slot, Turn};
 use super::types::{BlockedLine, BlockedState, DeliveryOrder, Health};
 use super::{EventRef, Pipeline};
-use crate::{Line, Now, Outcome, Rejection, Unavailable, UnavailableKind};
+use crate::{Line, Outcome, Rejection, Seq, Unavailable, UnavailableKind, line_hash};
 
-/// So often an event is tried alone in vain before another one is tried in its place, unless one was to blame before.
-const PATIENCE: u32 = 3;
-/// What stands in the place of the destination's code.
+/// Failures of single events before other lines are tried, unless an event has been to blame before.
+const FAILURES_BEFORE_SEARCH: u32 = 3;
+/// Untried lines that are probed during one pause of the breaker.
+const EARLY_PROBES: u32 = 8;
+/// Failures in a row that are tolerated after an answer, once an event is under suspicion.
+const CREDIT_MIN: usize = 8;
+/// The same, however many lines are known to fail.
+const CREDIT_MAX: usize = 256;
+/// The error code of a line that was set aside.
 const UNANSWERED: &str = "unavailable";
+
+/// What is known about events that made the destination unavailable.
+#[derive(Debug, Default)]
+pub(super) struct Suspects {
+    /// The first events of lines that failed alone, by line hash.
+    lines: HashMap<u64, Suspect>,
+    /// Deliveries that the destination has answered, at least in part.
+    answers: u64,
+    /// Whether a delivery has failed since the last answer in a way that an event can cause.
+    failing: bool,
+    /// Single events that failed since the last answer.
+    pub(super) streak: u32,
+    /// Failures left before the breaker opens.
+    credit: usize,
+    /// Lines that are set aside.
+    blamed: usize,
+    /// Probes left during the breaker's current pause.
+    pub(super) early_probes: u32,
+    /// Whether an untried line may be queued. Saves scanning the queues at every poll.
+    pub(super) untried: bool,
+    /// The event that was delivered last.
+    pub(super) last_delivered: Seq,
+    /// The newest event that was tried out of turn.
+    pub(super) newest_tried: Seq,
+    /// Events tried out of turn so far.
+    pub(super) samples: u32,
+    /// Regular probes that searched so far.
+    pub(super) rounds: u32,
+}
+
+#[derive(Debug)]
+struct Suspect {
+    seq: Seq,
+    /// Answers up to this count belong to deliveries that began before it failed.
+    answers: u64,
+}
+
+/// What an unavailable outcome means for the breaker.
+pub(super) enum Blame {
+    /// The outcomes decide.
+    Destination,
+    /// Probably the event's fault: the breaker stays closed.
+    Event,
+    /// The event is set aside, and as a probe it has failed.
+    FailedProbe(Unavailable),
+}
+
+impl Suspects {
+    /// `blamed` lines were set aside before the pipeline started.
+    pub(super) fn new(blamed: usize) -> Self {
+        Self { blamed, ..Self::default() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.lines.is_empty()
+    }
+
+    /// Whether event `seq` of the line with this hash has failed alone.
+    pub(super) fn contains(&self, hash: u64, seq: Seq) -> bool {
+        self.lines.get(&hash).is_some_and(|suspect| suspect.seq == seq)
+    }
+
+    /// Whether other events than the head of a slot should be tried.
+    pub(super) fn is_searching(&self) -> bool {
+        self.streak >= FAILURES_BEFORE_SEARCH || (self.streak > 0 && (self.credit > 0 || self.blamed > 0))
+    }
+
+    /// An event of the line was queued.
+    pub(super) fn queued(&mut self, hash: impl FnOnce() -> u64) {
+        if self.early_probes > 0 && !self.untried {
+            self.untried = !self.lines.contains_key(&hash());
+        }
+    }
+
+    /// The line's first event left its slot without being sent.
+    pub(super) fn forget(&mut self, hash: u64) {
+        self.lines.remove(&hash);
+    }
+
+    /// Each line known to fail makes it likelier that the next failure is an event's, too. Suspects count only after one
+    /// was confirmed, because an outage leaves many.
+    fn renew_credit(&mut self) {
+        self.credit = match (self.blamed, self.lines.len()) {
+            (0, 0) => 0,
+            (0, _) => CREDIT_MIN,
+            (blamed, suspects) => (CREDIT_MIN + blamed + suspects).min(CREDIT_MAX),
+        };
+    }
+}
 
 /// Whether a line waits because its first event was set aside.
 pub(super) fn is_aside(row: &BlockedLine) -> bool {
     row.state == BlockedState::Backoff && row.error_code.as_deref() == Some(UNANSWERED)
 }
 
-/// Whether the event can be to blame for it. Not in an outage that is certain to be one.
+/// Whether an event can have caused it.
 fn can_be_its_own(trouble: &Unavailable) -> bool {
     !trouble.unsent && !matches!(trouble.kind, UnavailableKind::Throttled | UnavailableKind::Fenced)
 }
 
-impl Pipeline {
-    /// Where one event was to blame the next one may be, too: a topic that the receiver cannot read has many of them.
-    fn patience(&self) -> u32 {
-        if self.has_blamed { 1 } else { PATIENCE }
-    }
+fn is_answer(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Delivered | Outcome::Rejected(_))
+}
 
-    /// Looks for an event that is to blame by itself, and says in `outcomes` that it waits. Returns the outage that it may be all
-    /// the same.
+fn troubles(outcomes: &[Outcome]) -> impl Iterator<Item = &Unavailable> {
+    outcomes.iter().filter_map(|outcome| match outcome {
+        Outcome::Unavailable(trouble) => Some(trouble),
+        _ => None,
+    })
+}
+
+impl Pipeline {
+    /// Decides who is to blame for an unavailable outcome. An event that is set aside becomes a rejection in `outcomes`.
     ///
-    /// Where a destination keeps a ledger nothing is set aside: it may have applied what it has not answered for, and says
-    /// exactly what was wrong otherwise.
+    /// Nothing is set aside where a destination keeps a ledger: it may have applied what it has not answered for, and it
+    /// names the failing statement anyway.
     pub(super) fn blame(
         &mut self,
         slot: usize,
         order: DeliveryOrder,
         events: &[EventRef],
         outcomes: &mut [Outcome],
-    ) -> Option<Unavailable> {
+    ) -> Blame {
         if self.config.watermark {
-            return None;
+            return Blame::Destination;
         }
-        // What is under way elsewhere left before this failed: an answer to it says nothing about now.
-        let under_way =
-            self.slots.iter().enumerate().filter(|(at, other)| *at != slot && other.in_flight.is_some()).count();
-        let answered = |outcome: &Outcome| matches!(outcome, Outcome::Delivered | Outcome::Rejected(_));
-        if outcomes.iter().any(answered) {
-            self.answers += 1;
+        let was_aside = order == DeliveryOrder::OutOfOrder && matches!(events, [event] if self.was_set_aside(event));
+        if outcomes.iter().any(is_answer) {
+            self.suspects.blamed = self.suspects.blamed.saturating_sub(usize::from(was_aside));
+            self.note_answer(events, outcomes);
         }
-        let failed = events.iter().zip(&*outcomes).find_map(|(event, outcome)| match outcome {
-            Outcome::Unavailable(trouble) => Some((event, trouble.clone())),
-            _ => None,
-        });
-        let (answers, patience) = (self.answers, self.patience());
-        let failing = self.slots[slot].failing(order);
-        if let Some(failing) = failing.as_mut().filter(|failing| failing.turn == Turn::UnderWay) {
-            // Another one was tried in its place, which says nothing about it yet.
-            failing.turn = Turn::Its;
-            failing.others += u32::from(failed.is_some());
-            return None;
-        }
-        let Some((event, trouble)) = failed else {
-            *failing = None;
-            return None;
+        let Some(trouble) = troubles(outcomes).next().cloned() else {
+            self.slots[slot].widen(order, events);
+            return Blame::Destination;
         };
-        if !can_be_its_own(&trouble) {
-            return None;
+        if !troubles(outcomes).all(can_be_its_own) {
+            self.suspects.early_probes = 0;
+            self.suspects.credit = 0;
+            return Blame::Destination;
         }
-        let before = failing.take().filter(|failing| failing.seq == event.seq);
-        let alone = before.as_ref().map_or(0, |failing| failing.alone) + u32::from(events.len() == 1);
-        let others_got_through = before.as_ref().is_some_and(|failing| failing.answers < answers);
-        let others = before.as_ref().map_or(0, |failing| failing.others);
-        let line = Line::of(event, self.config.ordering);
-        let known = self.blocked.get(&line).is_some_and(|entry| is_aside(&entry.row));
-        if events.len() > 1 || !(known || (alone > patience && others_got_through)) {
-            let answers = answers + under_way as u64;
-            let failing = Failing { seq: event.seq, alone, answers, others, turn: Turn::Anothers };
-            *self.slots[slot].failing(order) = Some(failing);
-            return None;
+        let closed = *self.breaker.health() == Health::Closed;
+        let asks_for_pause = troubles(outcomes).any(|trouble| trouble.retry_after_ms.is_some());
+        let (set_aside, tolerated) =
+            if was_aside { (true, false) } else { self.note_failure(slot, order, events, closed) };
+        if set_aside {
+            let rejection = Rejection::hold(UNANSWERED, &trouble.message);
+            outcomes[0] = Outcome::Rejected(Rejection { retry_after_ms: trouble.retry_after_ms, ..rejection });
         }
-        let rejection = Rejection::hold(UNANSWERED, &trouble.message);
-        self.has_blamed = true;
-        outcomes[0] = Outcome::Rejected(Rejection { retry_after_ms: trouble.retry_after_ms, ..rejection });
-        (*self.breaker.health() != Health::Closed).then_some(trouble)
+        if closed && (set_aside || (tolerated && !asks_for_pause)) {
+            return Blame::Event;
+        }
+        if asks_for_pause || trouble.kind == UnavailableKind::Timeout {
+            // Requests that hang would fill every pause.
+            self.suspects.early_probes = 0;
+        } else if !matches!(self.breaker.health(), Health::Open { .. }) {
+            let searches = self.suspects.is_searching() || self.suspects.blamed > 0;
+            self.suspects.early_probes = if searches { EARLY_PROBES } else { 0 };
+            self.suspects.untried = true;
+        }
+        if set_aside { Blame::FailedProbe(trouble) } else { Blame::Destination }
     }
 
-    /// Takes another event than the one at the head of the slot, when that one was tried alone in vain: the first of another line.
-    ///
-    /// Its neighbours may be as bad, so the lines are tried all over the queue, by multiples of the golden ratio (Knuth, The Art of
-    /// Computer Programming 3, 6.4: each falls into one of the largest gaps that the ones before have left).
-    pub(super) fn take_in_its_place(&mut self, slot: usize, now: Now) -> Option<EventRef> {
-        const GOLDEN: u32 = 0x9E37_79B9;
-        let (order, ordering, patience) = (DeliveryOrder::InOrder, self.config.ordering, self.patience());
-        let failing = self.slots[slot].failing(order).as_ref()?;
-        if failing.alone < patience || failing.turn != Turn::Anothers {
-            return None;
+    pub(super) fn was_set_aside(&self, event: &EventRef) -> bool {
+        self.blocked.get(&Line::of(event, self.config.ordering)).is_some_and(|entry| is_aside(&entry.row))
+    }
+
+    fn note_answer(&mut self, events: &[EventRef], outcomes: &[Outcome]) {
+        let (suspects, ordering) = (&mut self.suspects, self.config.ordering);
+        let mut pairs = events.iter().zip(outcomes);
+        if let Some((event, _)) = pairs.clone().rfind(|(_, outcome)| **outcome == Outcome::Delivered) {
+            suspects.last_delivered = event.seq;
         }
-        let (seq, tried) = (failing.seq, failing.others);
-        let queue = &self.slots[slot].queue;
-        let head = queue.front().filter(|head| head.seq == seq)?;
-        let mut lines = HashSet::from([Line::of(head, ordering)]);
-        let is_first = |event: &EventRef| lines.insert(Line::of(event, ordering));
-        let mut others: Vec<usize> =
-            queue.iter().map(is_first).enumerate().filter_map(|(at, first)| first.then_some(at)).collect();
-        others.retain(|&at| fate(&queue[at], order, &self.decisions, &self.applied, now).is_none());
-        // Every other time, since it may be a payload or a key that is wrong and not the topic.
-        let of_another_topic = |&at: &usize| queue[at].topic != head.topic;
-        if tried.is_multiple_of(2) && others.iter().any(of_another_topic) {
-            others.retain(of_another_topic);
+        // A suspect that gets an answer failed because of an outage, and so did the others.
+        if !suspects.lines.is_empty()
+            && pairs
+                .any(|(event, outcome)| is_answer(outcome) && suspects.contains(line_hash(event, ordering), event.seq))
+        {
+            suspects.lines = HashMap::new();
         }
-        let at =
-            usize::try_from((u64::from(tried.wrapping_mul(GOLDEN)) * others.len() as u64) >> 32).unwrap_or_default();
-        let other = self.slots[slot].queue.remove(*others.get(at)?);
-        if let Some(failing) = self.slots[slot].failing(order) {
-            failing.turn = Turn::UnderWay;
+        suspects.answers += 1;
+        suspects.failing = false;
+        suspects.streak = 0;
+        suspects.blamed = suspects.blamed.min(self.blocked.len());
+        suspects.renew_credit();
+    }
+
+    /// Returns whether the event is set aside, and whether the failure is tolerated without a pause.
+    fn note_failure(&mut self, slot: usize, order: DeliveryOrder, events: &[EventRef], closed: bool) -> (bool, bool) {
+        self.slots[slot].narrow(order);
+        let in_flight = self.slots.iter().filter(|other| other.in_flight.is_some()).count() as u64;
+        let suspects = &mut self.suspects;
+        let has_credit = closed && suspects.credit > 0;
+        suspects.credit = suspects.credit.saturating_sub(1);
+        suspects.failing = true;
+        let [event] = events else { return (false, has_credit) };
+        suspects.streak = suspects.streak.saturating_add(1);
+        let hash = line_hash(event, self.config.ordering);
+        match suspects.lines.get(&hash).filter(|suspect| suspect.seq == event.seq) {
+            Some(suspect) if has_credit && suspect.answers < suspects.answers => {
+                suspects.lines.remove(&hash);
+                suspects.blamed += 1;
+                (true, true)
+            }
+            // Sending it again proves nothing until another delivery is answered.
+            Some(_) => (false, has_credit && in_flight > 0),
+            None => {
+                suspects.lines.insert(hash, Suspect { seq: event.seq, answers: suspects.answers + in_flight });
+                (false, has_credit)
+            }
         }
-        other
     }
 
     /// Whether it may be an event and not the destination that is out of order: that is found out by trying on.
     #[must_use]
     pub fn suspects_an_event(&self) -> bool {
-        let of_another = |line: &Line| {
-            let is_other = |event: &EventRef| Line::of(event, self.config.ordering) != *line;
-            self.slots.iter().any(|slot| slot.queue.iter().chain(&slot.due).any(is_other))
-        };
-        let failing = self.slots.iter().filter_map(Slot::fails_at);
-        failing.into_iter().any(|event| of_another(&Line::of(event, self.config.ordering)))
+        let mut lines = self
+            .slots
+            .iter()
+            .flat_map(|slot| slot.queue.iter().chain(&slot.due).chain(slot.in_flight.iter().flat_map(|f| &f.events)))
+            .map(|event| line_hash(event, self.config.ordering));
+        self.suspects.failing && lines.next().is_some_and(|first| lines.any(|other| other != first))
     }
 }

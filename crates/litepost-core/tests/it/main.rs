@@ -7,6 +7,7 @@ mod answers;
 mod hint;
 mod kept;
 mod model;
+mod poison;
 mod steps;
 mod time;
 mod wishes;

@@ -78,6 +78,8 @@ pub(super) struct Tenure<'a> {
     wanted: bool,
     shown: &'static str,
     outages: u32,
+    /// The end of the breaker's pause that was counted last.
+    counted_pause: Option<Millis>,
     /// What a destination said that only one process can have.
     elsewhere: Option<String>,
     /// What was told last that a destination lacks.
@@ -118,6 +120,7 @@ impl<'a> Tenure<'a> {
             wanted: false,
             shown: "",
             outages: 0,
+            counted_pause: None,
             elsewhere: None,
             missing: String::new(),
         }
@@ -326,9 +329,12 @@ impl<'a> Tenure<'a> {
         }
     }
 
-    /// Tries in a row that ended with the destination unavailable.
+    /// Pauses of the breaker in a row. Deliveries that fail during one pause count once.
     fn count_outages(&mut self) {
-        self.outages = if matches!(self.pipeline.health(), Health::Open { .. }) { self.outages + 1 } else { 0 };
+        match *self.pipeline.health() {
+            Health::Open { until, .. } => self.outages += u32::from(self.counted_pause.replace(until) != Some(until)),
+            _ => self.outages = 0,
+        }
     }
 
     fn timers(&mut self) -> Result<(), End> {

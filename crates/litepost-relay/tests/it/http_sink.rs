@@ -217,8 +217,8 @@ async fn an_event_that_is_answered_with_500_each_time_holds_up_no_other_key() {
     }
     desk.drain_everything().await;
     let mut bodies: Vec<i64> = server.seen().iter().map(|seen| seen.json()["payload"].as_i64().unwrap()).collect();
-    // In a batch, then alone, then set aside; and again as soon as the server answers another.
-    assert_eq!(bodies[..5], [1, 1, 1, 1, 2], "{bodies:?}");
+    // In a batch, then alone; then the newest key, and the first again as soon as that is answered.
+    assert_eq!(bodies[..5], [1, 1, 1, 1, 4], "{bodies:?}");
     bodies.retain(|n| n % 2 == 1);
     assert_eq!(bodies, [1, 1, 1, 1, 1, 3], "the key's order");
     assert_eq!(dead(&desk), "");
