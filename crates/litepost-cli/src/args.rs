@@ -58,6 +58,8 @@ pub(crate) enum Command {
     Pause(commands::pause::Pause),
     /// Deliver again what was paused, or is held behind a dead letter
     Resume(commands::pause::Resume),
+    /// Retry blocked keys and an unavailable destination now
+    Retry(commands::retry::Retry),
     /// Wait until what is there now is delivered
     Drain(commands::drain::Drain),
     /// Take events out of their line; they become dead letters

@@ -79,6 +79,12 @@ pub(crate) const DEEDS: &[Deed] = &[
         takes: &[&["topic", "key"], LANES],
     },
     Deed {
+        name: "destinations/retry",
+        summary: "Retry blocked keys and an unavailable destination now",
+        needs: &["destination"],
+        takes: &[LANES],
+    },
+    Deed {
         name: "destinations/skip",
         summary: "Take events out of their line; they become dead letters",
         needs: &["destination"],

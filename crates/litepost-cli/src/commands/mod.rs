@@ -26,6 +26,7 @@ pub(crate) mod preflight;
 pub(crate) mod prune;
 pub(crate) mod reload;
 pub(crate) mod rename;
+pub(crate) mod retry;
 pub(crate) mod rewind;
 pub(crate) mod run;
 mod run_admin;
@@ -59,6 +60,7 @@ pub(crate) fn run(cli: Cli) -> Result<(), Failure> {
         Command::Inbox(command) => inbox::run(&command),
         Command::Pause(command) => pause::pause(&command),
         Command::Resume(command) => pause::resume(&command),
+        Command::Retry(command) => retry::run(&command),
         Command::Drain(command) => drain::run(&command),
         Command::Skip(command) => skip::run(&command),
         Command::Reload(command) => reload::run(&command),

@@ -33,6 +33,7 @@ mod recovery;
 mod release;
 mod reload;
 mod rename;
+mod retry;
 mod run;
 mod schema;
 mod secrets;

@@ -18,6 +18,7 @@ fn help_has_examples_and_exit_codes_for_every_command() {
         "inbox",
         "pause",
         "resume",
+        "retry",
         "drain",
         "skip",
         "rewind",

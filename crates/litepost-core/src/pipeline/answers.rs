@@ -2,6 +2,7 @@
 
 use std::collections::{HashSet, VecDeque};
 
+use super::repair::EarlyRetry;
 use super::slots::InFlight;
 use super::suspect::Blame;
 use super::types::{BlockedLine, BlockedState, DeadLetter, DeliveryId, DeliveryOrder, OnDead};
@@ -37,7 +38,11 @@ impl Pipeline {
                 self.in_order(slot, events, outcomes, &mut outage, now, chance);
             }
             DeliveryOrder::OutOfOrder => {
+                let repairs = self.repairs_in(&events, &outcomes);
                 self.out_of_order(slot, events, outcomes, &mut outage, now, chance);
+                for error_code in repairs {
+                    self.repaired(error_code, now);
+                }
             }
         }
         let outage = match blame {
@@ -158,7 +163,10 @@ impl Pipeline {
         let hold = matches!(verdict, Verdict::Again { hold: true, .. });
         self.blocked.add(line, row, waiting, now, longest);
         if hold {
-            self.blocked.update(line, now, longest, |entry| entry.holds = 1);
+            self.blocked.update(line, now, longest, |entry| {
+                entry.holds = 1;
+                entry.early.rejected(rejection.retry, rejection.retry_after_ms, now);
+            });
         }
         self.save_line(line, now.mono);
         self.unsaved.require_durable();
@@ -238,6 +246,7 @@ impl Pipeline {
             entry.row.error = None;
             entry.row.error_code = None;
             entry.holds = 0;
+            entry.early = EarlyRetry::default();
         });
     }
 
@@ -272,6 +281,7 @@ impl Pipeline {
         let mut row = None;
         self.blocked.update(line, now, longest, |entry| {
             entry.row.blocked_at = blocked_at;
+            entry.early.rejected(rejection.retry, rejection.retry_after_ms, now);
             entry.row.error_code = Some(rejection.code);
             entry.row.error = Some(rejection.message);
             entry.row.state = BlockedState::Backoff;

@@ -8,6 +8,7 @@
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
+use super::repair::EarlyRetry;
 use super::types::{BlockedLine, BlockedState};
 use crate::{Line, LineKind, Millis, Now, Seq};
 
@@ -25,6 +26,7 @@ pub(super) struct BlockedEntry {
     pub(super) waiting: VecDeque<Seq>,
     /// Rejections that wait for something outside the event: they lengthen the pause and count as no attempt.
     pub(super) holds: u32,
+    pub(super) early: EarlyRetry,
     due: Option<Millis>,
     /// How many of its events are being read again, due in a slot, or in flight.
     pub(super) travelling: usize,
@@ -59,7 +61,8 @@ impl BlockedLines {
         for (line, row) in rows {
             let (waiting, longest_ms) = (VecDeque::new(), ASKED_FOR_MAX_MS);
             let follows = line.kind != LineKind::Event && row.first.prev() > acked;
-            let entry = BlockedEntry { row, waiting, holds: 0, due: None, travelling: 0, follows, longest_ms };
+            let early = EarlyRetry::default();
+            let entry = BlockedEntry { row, waiting, holds: 0, early, due: None, travelling: 0, follows, longest_ms };
             loaded.insert(line, entry);
         }
         loaded
@@ -97,6 +100,10 @@ impl BlockedLines {
         self.lines.keys().cloned().collect()
     }
 
+    pub(super) fn matching(&self, wanted: impl Fn(&BlockedEntry) -> bool) -> Vec<Line> {
+        self.lines.iter().filter(|(_, entry)| wanted(entry)).map(|(line, _)| line.clone()).collect()
+    }
+
     /// Adds an event to a blocked line; false when the line is not blocked. `known`: its row counts the event already.
     pub(super) fn wait(&mut self, line: &Line, seq: Seq, known: bool, now: Now) -> bool {
         let Some(entry) = self.lines.get_mut(line) else {
@@ -117,7 +124,9 @@ impl BlockedLines {
     /// delivered again), it stands before them, and the line stays held.
     pub(super) fn add(&mut self, line: &Line, row: BlockedLine, waiting: Option<Seq>, now: Now, longest_ms: i64) {
         let waiting = waiting.into_iter().collect();
-        let mut entry = BlockedEntry { row, waiting, holds: 0, due: None, travelling: 0, follows: false, longest_ms };
+        let early = EarlyRetry::default();
+        let mut entry =
+            BlockedEntry { row, waiting, holds: 0, early, due: None, travelling: 0, follows: false, longest_ms };
         if let Some(held) = self.remove(line) {
             entry.waiting.extend(held.waiting);
             entry.row.waiting += held.row.waiting;

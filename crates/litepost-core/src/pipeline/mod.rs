@@ -20,6 +20,7 @@ mod blocked;
 mod breaker;
 mod doubt;
 mod plan;
+mod repair;
 mod search;
 mod slots;
 mod suspect;
@@ -77,6 +78,8 @@ pub struct Pipeline {
     saved_at: Millis,
     breaker: Breaker,
     suspects: Suspects,
+    /// Error codes of held lines that went through, until the driver takes them.
+    repairs: Vec<String>,
     /// The slot that the next probe is taken from, if it has any: what the last one held may be all that is wrong.
     probe_from: usize,
     /// A hole in the log: nothing behind it is read until an operator decides.
@@ -145,6 +148,7 @@ impl Pipeline {
             saved_at: now.mono,
             breaker: Breaker::new(config.breaker),
             suspects,
+            repairs: Vec::new(),
             probe_from: 0,
             hole: None,
             phase: Phase::Running,

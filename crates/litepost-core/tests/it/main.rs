@@ -8,6 +8,7 @@ mod hint;
 mod kept;
 mod model;
 mod poison;
+mod repair;
 mod steps;
 mod time;
 mod wishes;

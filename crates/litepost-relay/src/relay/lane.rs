@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use litepost::lanes::{FormerSplit, Lease, LeaseClaim};
 use litepost_core::{Lane, Pipeline, PipelineConfig, Seq};
+use tokio::sync::{Mutex, broadcast};
 use tokio_util::sync::CancellationToken;
 
 use super::bridge::Takers;
@@ -32,6 +33,24 @@ const AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// After the lane was left to another process that has the destination: time enough for a standby to take it.
 const LEFT_TO_OTHERS: Duration = Duration::from_secs(2);
 
+/// Repairs that a busy lane may fall behind by. One that it misses only leaves its keys to their own timers.
+const REPAIRS_KEPT: usize = 16;
+
+/// What the lanes of one destination share.
+#[derive(Clone)]
+pub(super) struct Shared {
+    pub(super) rate: Option<Arc<Bucket>>,
+    /// A lane, and the code of an error that held one of its keys until now.
+    pub(super) repairs: broadcast::Sender<(u32, String)>,
+}
+
+impl Shared {
+    pub(super) fn new(rate_limit: Option<u32>) -> Self {
+        let rate = rate_limit.map(|per_second| Arc::new(Bucket::new(per_second)));
+        Self { rate, repairs: broadcast::Sender::new(REPAIRS_KEPT) }
+    }
+}
+
 /// Everything one lane needs.
 pub(super) struct LaneTask {
     pub(super) destination: Arc<str>,
@@ -42,7 +61,9 @@ pub(super) struct LaneTask {
     /// Most events in one transaction of the destination.
     pub(super) batch_events: usize,
     pub(super) pace: Option<Pace>,
-    pub(super) rate: Option<Arc<Bucket>>,
+    pub(super) shared: Shared,
+    /// Receives [`Shared::repairs`], also between two leases.
+    pub(super) repairs: Mutex<broadcast::Receiver<(u32, String)>>,
     pub(super) claim: LeaseClaim,
     pub(super) reader: ReaderHandle,
     pub(super) writer: WriterHandle,

@@ -19,11 +19,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::bridge::{Bridging, OldQueue, Takers};
 use super::crew::{Crew, Running, failed_lanes, split_of};
-use super::lane::LaneTask;
+use super::lane::{LaneTask, Shared};
 use super::meter::Meter;
 use super::pace::Pace;
 use super::pulse::Pulse;
-use super::rate::Bucket;
 use super::reader::{OpenLog, Reader, explain};
 use super::report::{Drained, LaneReport};
 use super::share::Share;
@@ -294,10 +293,10 @@ impl Source {
             return;
         }
         for destination in ready {
-            let rate = destination.rate_limit.map(|per_second| Arc::new(Bucket::new(per_second)));
+            let shared = Shared::new(destination.rate_limit);
             let (stop, count) = (self.stop.child_token(), destination.lanes.max(1));
             for index in 0..count {
-                let lane = self.lane(opened, &destination, Lane { index, count }, rate.clone(), stop.clone());
+                let lane = self.lane(opened, &destination, Lane { index, count }, shared.clone(), stop.clone());
                 let id = crew.tasks.spawn(lane.run()).id();
                 crew.destination_of.insert(id, Arc::clone(&destination.name));
             }
@@ -322,7 +321,7 @@ impl Source {
         opened: &Opened,
         destination: &DestinationConfig,
         lane: Lane,
-        rate: Option<Arc<Bucket>>,
+        shared: Shared,
         stop: CancellationToken,
     ) -> LaneTask {
         LaneTask {
@@ -333,7 +332,8 @@ impl Source {
             deadline: destination.deadline,
             batch_events: destination.pipeline.batch_events,
             pace: self.pace_of(destination),
-            rate,
+            repairs: shared.repairs.subscribe().into(),
+            shared,
             claim: LeaseClaim {
                 owner: self.owner.clone(),
                 holder_json: HolderInfo::current().to_json(),

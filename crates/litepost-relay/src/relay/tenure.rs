@@ -182,7 +182,7 @@ impl<'a> Tenure<'a> {
                 let mut context = self.task.context(self.lease, &self.identity, &self.standing, delivery.slot);
                 let (reader, writer, deadline) =
                     (self.task.reader.of(&self.identity), self.task.writer.clone(), self.task.deadline);
-                let rate = self.task.rate.clone();
+                let rate = self.task.shared.rate.clone();
                 let deliver = async move {
                     if let Some(rate) = rate {
                         rate.pass(delivery.events.len()).await;
@@ -212,7 +212,7 @@ impl<'a> Tenure<'a> {
         let wake_at = [until, renew_at, Some(self.ours_until), self.stop_at].into_iter().flatten().min();
         self.task.beat.until(wake_at.unwrap_or_default().max(clock::mono()));
         let timer = tokio::time::sleep_until(clock::timer(wake_at.unwrap_or_default()));
-        let stopping = self.stop_at.is_some();
+        let (stopping, repairs) = (self.stop_at.is_some(), &self.task.repairs);
         tokio::select! {
             biased;
             Some(answer) = self.deliveries.next(), if !self.deliveries.is_empty() => self.answered(answer),
@@ -257,6 +257,11 @@ impl<'a> Tenure<'a> {
                 self.wanted = true;
                 self.begin_stop();
             }
+            repair = async { repairs.lock().await.recv().await } => {
+                if let Some((_, error_code)) = repair.ok().filter(|(lane, _)| *lane != self.task.lane.index) {
+                    self.pipeline.retry_held(&error_code, clock::now());
+                }
+            }
             () = timer => self.timers()?,
         }
         Ok(())
@@ -279,6 +284,10 @@ impl<'a> Tenure<'a> {
         self.tell_what_is_missing(&answer.outcomes);
         let rng = &mut self.rng;
         self.pipeline.outcomes(answer.id, answer.outcomes, clock::now(), &mut || rng.chance());
+        for error_code in self.pipeline.take_repairs() {
+            // Cannot fail: this lane is a receiver, too.
+            let _ = self.task.shared.repairs.send((self.task.lane.index, error_code));
+        }
         self.count_outages();
     }
 

@@ -56,6 +56,9 @@ async fn destination(
                 ({ if pause.kind != "destination" { hidden.push((pause.kind.as_str(), pause.name.as_str())); }
                    deed("destinations/resume", &hidden, &html! {}, &format!("Resume {words}…")) })
             }
+            h2 { "Retry now" }
+            p { "After a repair, retries blocked keys and probes an unavailable destination without waiting for the backoff." }
+            (deed("destinations/retry", &this, &html! {}, "Retry now…"))
             h2 { "Pause" }
             p { "Nothing of it leaves until it is resumed. Give a topic or a key to pause only that." }
             (deed("destinations/pause", &this, &html! { (field("topic", "Topic", "", "text")) (field("key", "Key", "", "text")) }, "Pause…"))

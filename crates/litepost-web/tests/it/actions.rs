@@ -202,6 +202,30 @@ async fn an_event_that_was_not_shown_is_not_skipped() {
     assert_eq!(number(&file, skipped), 1);
 }
 
+#[tokio::test]
+async fn blocked_keys_are_retried_from_the_api_and_from_the_destination_page() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = outbox(folder.path());
+    let block = "INSERT INTO litepost_blocked (destination, lane, line_kind, line, first_seq, waiting, state, attempts, \
+                 blocked_at, next_attempt) VALUES ('shop.hook', 0, 'key', 'k1', 1, 1, 'backoff', 3, 1, 99999999999999)";
+    rusqlite::Connection::open(&file).unwrap().execute_batch(block).unwrap();
+    let base = served(admin(file.clone(), None, 60_000)).await;
+    let (_, answer) = post(&base, "destinations/retry", &json!({ "destination": "shop.hook", "dry_run": true })).await;
+    assert_eq!(answer, json!({ "dry_run": true, "retried": { "keys": 1, "held": 0, "paused": false } }));
+    let due = "SELECT next_attempt < 99999999999999 AND attempts = 3 FROM litepost_blocked";
+    assert_eq!(number(&file, due), 0);
+
+    let (_, page) = get(&format!("{base}/destinations/0/shop.hook")).await;
+    let form = page.split("<form").find(|form| form.contains("/act/destinations/retry")).unwrap();
+    let client = Client::builder().redirect(redirect::Policy::none()).build().unwrap();
+    let send =
+        |body: String| client.post(format!("{base}/act/destinations/retry")).header("origin", &base).body(body).send();
+    let shown = send(hidden_fields(form)).await.unwrap().text().await.unwrap();
+    assert_eq!(send(hidden_fields(&shown)).await.unwrap().status(), StatusCode::SEE_OTHER, "{shown}");
+    assert_eq!(number(&file, due), 1);
+    assert_eq!(number(&file, "SELECT count(*) FROM litepost_audit WHERE action = 'retry'"), 1);
+}
+
 /// What a form sends of itself.
 fn hidden_fields(page: &str) -> String {
     let of_form = |field: &str| {

@@ -1,0 +1,65 @@
+//! `litepost retry`: retries blocked keys and an unavailable destination without waiting for the backoff.
+//!
+//! Invariant: it works with or without a running relay, in every outbox file that knows the destination.
+
+use clap::Args;
+use litepost::operate::Retried;
+
+use crate::args::Where;
+use crate::failure::Failure;
+use crate::hands::{self, Hands, Taking};
+use crate::output::{self, Out, harmless};
+
+const EXAMPLES: &str = "\
+Examples:
+  litepost retry shop.warehouse --reason 'created the missing table'
+  litepost retry shop.webhook --dry-run --json
+
+Scheduled events, pauses and keys held behind a dead letter are not released. An event that is rejected again uses one
+of its attempts.";
+
+/// Retry blocked keys and an unavailable destination now.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Retry {
+    /// The destination, app.name
+    destination: String,
+    #[command(flatten)]
+    place: Where,
+    #[command(flatten)]
+    taking: Taking,
+    #[command(flatten)]
+    hands: Hands,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Makes the blocked keys due.
+pub(crate) fn run(command: &Retry) -> Result<(), Failure> {
+    let mut total = Retried::default();
+    for path in hands::files_of(&command.place, &command.destination)? {
+        let mut operator = command.hands.open_taking(&path, command.taking)?;
+        let retried = operator.retry(&command.destination).map_err(|error| Failure::from(error).about(&path))?;
+        total.keys += retried.keys;
+        total.held += retried.held;
+        total.paused |= retried.paused;
+    }
+    if command.json {
+        return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "retried": total }));
+    }
+    let name = harmless(&command.destination);
+    let mut out = Out::new();
+    let verb = command.hands.would("retrying", "would retry");
+    out.line(format_args!("{verb} {name}; blocked keys that are due now: {}", total.keys))?;
+    if total.held > 0 {
+        out.line(format_args!(
+            "keys that stay held behind a dead letter or by a pause: {}; see `litepost resume`",
+            total.held
+        ))?;
+    }
+    if total.paused {
+        out.line(format_args!("{name} is paused: nothing is sent until `litepost resume {name}`"))?;
+    }
+    out.flush()
+}

@@ -1,0 +1,102 @@
+//! `litepost retry`, with and without a running relay.
+
+use litepost_testkit::http::{HttpServer, Reply};
+use litepost_testkit::until;
+use serde_json::{Value, json};
+
+use crate::daemon::Daemon;
+use crate::recovery::{applied, run, shop, target, write};
+use crate::support::{Place, column};
+
+const SLOW: &str = "retry = { first = '300d', cap = '300d' }";
+
+fn number(place: &Place, sql: &str) -> i64 {
+    column(&place.path("shop.db"), sql)[0]
+}
+
+fn retry(place: &Place, more: &[&str]) -> Value {
+    serde_json::from_str(&place.good(&[&["retry", "shop.copy", "--json"], more].concat())).unwrap()
+}
+
+fn execute(place: &Place, sql: &str) {
+    rusqlite::Connection::open(place.path("shop.db")).unwrap().execute_batch(sql).unwrap();
+}
+
+#[test]
+fn without_a_relay_only_keys_in_backoff_become_due() {
+    let place = shop("retry = { first = '300d', cap = '300d', max_attempts = 2 }\non_dead = 'hold'");
+    target(&place, "INSERT INTO bad VALUES (1), (3)");
+    write(&place, &[("dead", 1), ("dead", 2)]);
+    run(&place);
+    retry(&place, &[]);
+    write(&place, &[("blocked", 3), ("blocked", 4), ("paused", 5)]);
+    execute(
+        &place,
+        r#"INSERT INTO litepost_outbox (topic, type, payload, deliver_after)
+           VALUES ('applied', 'sql', '{"sql":"INSERT INTO applied (n) VALUES (6)","args":[]}', 99999999999999)"#,
+    );
+    place.good(&["pause", "shop.copy", "--key", "paused"]);
+    run(&place);
+    assert_eq!(number(&place, "SELECT count(*) FROM litepost_dead"), 1, "the retry counted as the second attempt");
+    target(&place, "DELETE FROM bad");
+
+    let retried = json!({ "keys": 1, "held": 2, "paused": false });
+    assert_eq!(retry(&place, &["--dry-run"]), json!({ "dry_run": true, "retried": retried }));
+    run(&place);
+    assert_eq!(applied(&place), "");
+    assert_eq!(retry(&place, &["--actor", "ada", "--reason", "fixed"])["retried"], retried);
+    run(&place);
+    assert_eq!(applied(&place), "3 4");
+    let audited = "SELECT count(*) FROM litepost_audit WHERE action = 'retry' AND actor = 'ada' AND reason = 'fixed'";
+    assert_eq!(number(&place, audited), 1);
+    place.good(&["verify"]);
+
+    place.good(&["pause", "shop.copy"]);
+    assert!(place.good(&["retry", "shop.copy"]).contains("shop.copy is paused"));
+    assert!(place.bad(1, &["retry", "shop.typo"]).contains("known are shop.copy"));
+}
+
+#[test]
+fn a_running_relay_retries_at_once() {
+    let place = shop(SLOW);
+    target(&place, "ALTER TABLE applied RENAME TO away");
+    write(&place, &[("a", 1), ("b", 2)]);
+    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    until("both keys are blocked", || number(&place, "SELECT count(*) FROM litepost_blocked") == 2);
+    target(&place, "ALTER TABLE away RENAME TO applied");
+    assert_eq!(place.good(&["retry", "shop.copy"]), "retrying shop.copy; blocked keys that are due now: 2\n");
+    until("both are delivered", || number(&place, "SELECT sum(delivered) FROM litepost_cursor") == 2);
+}
+
+#[test]
+fn a_running_relay_probes_an_unavailable_destination_at_once() {
+    let server = HttpServer::start();
+    server.answer_next([Reply { headers: vec![("retry-after", "3600")], ..Reply::status(503) }]);
+    server.add_path("/hook");
+    let place = Place::new();
+    let config = format!(
+        "[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.copy]\ntype = 'http'\n\
+         connection = {{ url = '{}', allow_private_addresses = true }}\n",
+        server.url("/hook")
+    );
+    place.write("litepost.toml", config);
+    place.good(&["migrate"]);
+    write(&place, &[("a", 1)]);
+    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    until("the breaker is open", || number(&place, "SELECT count(*) FROM litepost_cursor WHERE state = 'open'") == 1);
+    retry(&place, &[]);
+    until("it is delivered", || server.taken().len() == 1);
+}
+
+#[test]
+fn one_held_key_that_goes_through_releases_those_of_every_lane() {
+    let place = shop(&format!("{SLOW}\nlanes = 2"));
+    target(&place, "ALTER TABLE applied RENAME TO away");
+    write(&place, &[("a", 1), ("b", 2), ("c", 3), ("d", 4)]);
+    run(&place);
+    assert_eq!(number(&place, "SELECT count(DISTINCT lane) FROM litepost_blocked"), 2);
+    target(&place, "ALTER TABLE away RENAME TO applied");
+    execute(&place, "UPDATE litepost_blocked SET next_attempt = 0 WHERE line = 'b'");
+    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    until("all are delivered", || number(&place, "SELECT sum(delivered) FROM litepost_cursor") == 4);
+}
