@@ -4,6 +4,7 @@
 //! is given up by this process's own monotonic clock before anyone else can have taken it; on a graceful stop what is
 //! in flight is settled and the lane is given back at once.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -103,7 +104,12 @@ impl LaneTask {
                     return report;
                 }
             };
-            let end = self.hold(&lease, &mut doubt, &mut report).await;
+            // Deliveries catch their own panics. After any other, the lane restarts from what the file says.
+            let held = AssertUnwindSafe(self.hold(&lease, &mut doubt, &mut report)).catch_unwind().await;
+            let end = held.unwrap_or_else(|_| {
+                doubt = true;
+                End::Failed("the lane panicked; this is a bug, see the relay's standard error".to_owned())
+            });
             self.beat.within(lease.lease_ms);
             match end {
                 End::Stopped(drained) => {
@@ -239,7 +245,8 @@ impl LaneTask {
         tracing::info!(destination = %self.destination, lane = self.lane.index, after = acked.0, "delivering");
         let end = tenure.drive().await;
         *doubt = tenure.may_have_delivered(&end);
-        tenure.close().await;
+        // A sink that panics while closing changes nothing about how the lane ended.
+        let _ = AssertUnwindSafe(tenure.close()).catch_unwind().await;
         let totals = tenure.pipeline.totals();
         report.add(totals, tenure.pipeline.blocked_lines());
         end

@@ -1,20 +1,25 @@
 //! One connection of a lane: hands a delivery to its sink, within a deadline, and never loses the answer.
 //!
-//! Called by the lane loop. Invariant: whatever happens (no connection, no answer in time, a sink at fault), every event
+//! Called by the lane loop. Invariant: whatever happens (no connection, no answer in time, a sink that panics), every event
 //! of the delivery gets an outcome; a sink that was cut off in the middle is dropped and never used again.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use litepost::failpoint::{self, Point};
-use litepost_core::pipeline::{Delivery, DeliveryId, LaneState};
-use litepost_core::{Applied, Outcome, Seq, Unavailable, UnavailableKind};
+use litepost_core::pipeline::{Delivery, DeliveryId, DeliveryOrder, LaneState};
+use litepost_core::{Applied, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
 
 use super::reader::ReaderHandle;
 use super::trace;
 use super::writer::WriterHandle;
 use crate::clock;
 use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
+
+/// What is reported of a panic. Its own message may contain a secret.
+const PANICKED: &str = "the destination's driver panicked; this is a bug, see the relay's standard error";
 
 /// A slot's sink, while nothing is under way.
 pub(super) type Connection = Option<Box<dyn Sink>>;
@@ -72,8 +77,10 @@ async fn connect(
     if let Some(sink) = connection {
         return Ok(sink);
     }
-    match tokio::time::timeout(deadline, factory.connect(context)).await {
-        Ok(connected) => connected,
+    let connecting = AssertUnwindSafe(async { factory.connect(context).await }).catch_unwind();
+    match tokio::time::timeout(deadline, connecting).await {
+        Ok(Ok(connected)) => connected,
+        Ok(Err(_)) => Err(Unavailable::new(UnavailableKind::Server, PANICKED)),
         Err(_) => Err(Unavailable::new(UnavailableKind::Timeout, format!("no connection within {deadline:?}"))),
     }
 }
@@ -113,6 +120,7 @@ async fn attempt(
 ) -> Answer {
     let Delivery { id, slot, order, events, upcoming } = delivery;
     let all = |trouble: Unavailable, count: usize| vec![Outcome::Unavailable(trouble); count];
+    let is_new = connection.is_none();
     let mut sink = match connect(connection, factory.as_ref(), &context, deadline).await {
         Ok(sink) => sink,
         Err(trouble) => {
@@ -124,12 +132,22 @@ async fn attempt(
         let trouble = Unavailable::new(UnavailableKind::Connect, Point::DeliverBefore.name());
         return Answer { slot, connection: None, id, outcomes: all(trouble, batch.events.len()), reached: None };
     }
-    let delivered = tokio::time::timeout(deadline, sink.deliver(&batch)).await;
+    let delivering = AssertUnwindSafe(async { sink.deliver(&batch).await }).catch_unwind();
+    let delivered = tokio::time::timeout(deadline, delivering).await;
     if failpoint::hit(Point::DeliverAfter) {
         let trouble = Unavailable::new(UnavailableKind::Timeout, Point::DeliverAfter.name());
         return Answer { slot, connection: None, id, outcomes: all(trouble, batch.events.len()), reached: None };
     }
     if let Ok(outcomes) = delivered {
+        let Ok(outcomes) = outcomes else {
+            drop(sink);
+            let outcomes = if is_new && batch.events.len() == 1 {
+                vec![after_panic(&batch, factory.as_ref(), &context, deadline).await]
+            } else {
+                all(Unavailable::new(UnavailableKind::Server, PANICKED), batch.events.len())
+            };
+            return Answer { slot, connection: None, id, outcomes, reached: None };
+        };
         let failed = outcomes.len() != batch.events.len()
             || outcomes.iter().any(|outcome| matches!(outcome, Outcome::Unavailable(_)));
         let reached = sink.confirmed();
@@ -137,4 +155,26 @@ async fn attempt(
     }
     let trouble = Unavailable::new(UnavailableKind::Timeout, format!("no answer within {deadline:?}"));
     Answer { slot, connection: None, id, outcomes: all(trouble, batch.events.len()), reached: None }
+}
+
+/// The outcome of a single event that made a new connection panic: a rejection, so that it blocks only its own key and
+/// ends as a dead letter.
+///
+/// A ledger is asked first. It may have applied the event before the panic, and would not recognise it when it is
+/// retried out of order.
+async fn after_panic(batch: &Batch, factory: &dyn SinkFactory, context: &SinkContext, deadline: Duration) -> Outcome {
+    if factory.needs_watermark() {
+        let applied = match connect(None, factory, context, deadline).await {
+            Ok(sink) => sink.applied().unwrap_or_default(),
+            Err(trouble) => return Outcome::Unavailable(Unavailable { unsent: false, ..trouble }),
+        };
+        let is_applied = batch.events.iter().all(|event| match batch.order {
+            DeliveryOrder::InOrder => applied.covers(event),
+            DeliveryOrder::OutOfOrder => applied.alone(event.seq),
+        });
+        if is_applied {
+            return Outcome::Delivered;
+        }
+    }
+    Outcome::Rejected(Rejection::new("panic", PANICKED))
 }

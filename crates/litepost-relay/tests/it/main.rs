@@ -37,6 +37,7 @@ mod mysql_deployed;
 mod operate;
 #[cfg(feature = "postgres")]
 mod outbox_seq;
+mod panics;
 mod payloads;
 #[cfg(feature = "postgres")]
 mod postgres;

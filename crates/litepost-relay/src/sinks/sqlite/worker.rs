@@ -78,7 +78,8 @@ impl Worker {
         let sent = self.requests.send(Request { order: batch.order, events: batch.events.clone(), next, answer });
         async move {
             sent.map_err(|_| failed())?;
-            answered.await.unwrap_or_else(|_| Err(failed()))
+            // Only a panic of the thread drops a request. The relay handles it like any panic of a sink.
+            answered.await.unwrap_or_else(|_| std::panic::resume_unwind(Box::new(())))
         }
     }
 }
