@@ -34,6 +34,7 @@ mod release;
 mod reload;
 mod rename;
 mod retry;
+mod rotation;
 mod run;
 mod schema;
 mod secrets;

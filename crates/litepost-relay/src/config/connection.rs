@@ -13,6 +13,7 @@ use super::masked;
 use super::policy;
 use super::problem::{Problem, Span};
 use super::reader::{Entry, nearest, table_of};
+use super::rotation;
 use super::spec::{AppSpec, TargetSpec};
 use super::values::{InjectOutboxSeq, quoted};
 use super::words::Dedupe;
@@ -102,11 +103,12 @@ pub(crate) fn build(
     if target.writer_class.is_some() {
         without_ledger(app, target, problems)?;
     }
-    if without_outbox_seq(kind, &mut settings, app, target, problems)? {
-        return kind.make(&settings).ok().map(|factory| (factory, fingerprint(kind, &settings)));
-    }
+    without_outbox_seq(kind, &mut settings, app, target, problems)?;
     match kind.make(&settings) {
-        Ok(factory) => Some((factory, fingerprint(kind, &settings))),
+        Ok(factory) => {
+            let fingerprint = fingerprint(kind, &settings);
+            Some((rotation::follow(kind, settings, &target.connection, factory), fingerprint))
+        }
         Err(error) => {
             problems.push(refused(&error, target, context.masks));
             None
@@ -125,17 +127,17 @@ fn fingerprint(kind: &SinkType, settings: &SinkSettings) -> u64 {
 }
 
 /// A type that cannot have `outbox_seq` keeps a ledger where sqloutbox's `inject_outbox_seq` asks for the column, which
-/// is told; true when that is so. An explicit `dedupe = "outbox_seq"` is refused.
+/// is told. An explicit `dedupe = "outbox_seq"` is refused.
 fn without_outbox_seq(
     kind: &'static SinkType,
     settings: &mut SinkSettings,
     app: &AppSpec,
     target: &TargetSpec,
     problems: &mut Vec<Problem>,
-) -> Option<bool> {
+) -> Option<()> {
     let column = |options: &toml::Table| options.get("dedupe").and_then(toml::Value::as_str) == Some("outbox_seq");
     if !column(&settings.options) && !settings.tables.values().any(column) {
-        return Some(false);
+        return Some(());
     }
     let mut with_ledger = settings.clone();
     let mut with_column = settings.clone();
@@ -146,7 +148,7 @@ fn without_outbox_seq(
     }
     with_column.options.insert("dedupe".into(), "outbox_seq".into());
     if kind.make(&with_column).is_ok() || kind.make(&with_ledger).is_err() {
-        return Some(false);
+        return Some(());
     }
     let levels = || {
         let tables = target.tables.iter().map(|table| &table.level.delivery);
@@ -180,7 +182,7 @@ fn without_outbox_seq(
         );
     }
     *settings = with_ledger;
-    Some(true)
+    Some(())
 }
 
 /// A `writer_class` takes statements as they are, at least once: what promises more is refused or told.

@@ -20,6 +20,7 @@ mod problem;
 mod reader;
 mod reference;
 mod resolve;
+mod rotation;
 mod schema;
 mod secrets;
 mod spec;

@@ -3,10 +3,13 @@
 //! Made by `load.rs`, walked by the key tables of `keys.rs`. Invariant: reading never stops at a first problem;
 //! what cannot be read is reported once and left out.
 
+use std::sync::Arc;
+
 use toml::de::{DeTable, DeValue};
 
 use super::interpolate::{Resolver, resolve_text};
 use super::problem::{Problem, Span};
+use super::rotation::Reference;
 
 /// A value and where it stands.
 #[derive(Clone, Debug)]
@@ -17,6 +20,8 @@ pub(crate) struct Node {
     pub(crate) value: Value,
     /// Whether the text came out of a `${…}`: then it is never shown, and may stand for a number or a bool.
     pub(crate) resolved: bool,
+    /// How to read the text again, when it came from a file or a command.
+    pub(crate) reference: Option<Arc<Reference>>,
 }
 
 /// A TOML value.
@@ -112,7 +117,7 @@ pub(crate) fn parse(text: &str, resolver: &mut Resolver<'_>, problems: &mut Vec<
     }
     let mut convert = Convert { resolver, problems };
     let entries = convert.table(table.get_ref(), "", false);
-    Node { span: Some(table.span()), value: Value::Table(entries), resolved: false }
+    Node { span: Some(table.span()), value: Value::Table(entries), resolved: false, reference: None }
 }
 
 /// The same tree from values made in code: nothing to resolve, no places.
@@ -131,7 +136,7 @@ pub(crate) fn from_toml(value: &toml::Value) -> Node {
                 .collect(),
         ),
     };
-    Node { span: None, value, resolved: false }
+    Node { span: None, value, resolved: false, reference: None }
 }
 
 struct Convert<'a, 'r> {
@@ -159,12 +164,13 @@ impl Convert<'_, '_> {
     }
 
     fn value(&mut self, value: &DeValue<'_>, span: Span, path: &str, connection: bool) -> Option<Node> {
-        let mut resolved = false;
+        let (mut resolved, mut reference, first_mask) = (false, None, self.resolver.masks.len());
         let value = match value {
             DeValue::String(text) => match resolve_text(text, path, connection, self.resolver) {
-                Ok((text, changed)) => {
+                Ok((value, changed)) => {
                     resolved = changed;
-                    Value::Text(text)
+                    reference = Reference::of(text, path, self.resolver, first_mask);
+                    Value::Text(value)
                 }
                 Err(fault) => {
                     self.problems.push(fault.into_problem(path, span));
@@ -194,7 +200,7 @@ impl Convert<'_, '_> {
             ),
             DeValue::Table(table) => Value::Table(self.table(table, path, connection)),
         };
-        Some(Node { span: Some(span), value, resolved })
+        Some(Node { span: Some(span), value, resolved, reference })
     }
 }
 

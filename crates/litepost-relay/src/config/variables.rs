@@ -10,7 +10,7 @@ use super::doppler;
 use super::problem::ConfigError;
 
 /// The sources of variables, in order of precedence.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Variables {
     given: BTreeMap<String, String>,
     process: bool,

@@ -1,0 +1,265 @@
+//! Reads a destination's secrets again after it has failed, so that a rotated password needs no reload.
+//!
+//! Wraps the factory of every destination whose `connection` refers to a file, a command or a credential. Drivers report
+//! a refused login in many ways, so any unavailability counts; a denial only shortens the wait between two reads.
+//! Invariants: a secret that cannot be read or used leaves the current one in place; no value reaches a message.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures_util::future::BoxFuture;
+use litepost_core::{Applied, Millis, Outcome, Seq, Unavailable, UnavailableKind};
+
+use super::interpolate::{Resolver, resolve_text};
+use super::reader::{Entry, Node, Value, table_of};
+use super::variables::Variables;
+use crate::clock;
+use crate::inspect::Finding;
+use crate::sink::{Batch, LedgerOf, LedgerRow, Sink, SinkContext, SinkFactory, SinkSettings, SinkType};
+
+/// Least time between two reads when the destination denies access.
+const AFTER_DENIAL_MS: i64 = 1_000;
+/// The same after any other failure. A command may be slow, or billed by the call.
+const AFTER_FAILURE_MS: i64 = 30_000;
+
+/// A string as the configuration has it, with what is needed to resolve it again.
+#[derive(Debug)]
+pub(crate) struct Reference {
+    text: String,
+    path: String,
+    variables: Variables,
+}
+
+impl Reference {
+    /// `None` unless resolving `text` has read a file or run a command. It added the masks from `first_mask` on.
+    pub(super) fn of(text: &str, path: &str, resolver: &Resolver<'_>, first_mask: usize) -> Option<Arc<Self>> {
+        let is_external = |shown: &str| {
+            shown.strip_prefix("${").is_some_and(|rest| super::masked::REFERENCES.iter().any(|w| rest.starts_with(w)))
+        };
+        let external = resolver.masks.iter().skip(first_mask).any(|(_, shown)| is_external(shown));
+        external.then(|| Arc::new(Self { text: text.into(), path: path.into(), variables: resolver.variables.clone() }))
+    }
+
+    fn resolve(&self, settings: &SinkSettings) -> Result<String, String> {
+        let (variables, folder) = (&mut self.variables.clone(), &*settings.base_dir);
+        let mut resolver = Resolver { variables, folder, skip_connections: false, masks: Vec::new() };
+        match resolve_text(&self.text, &self.path, true, &mut resolver) {
+            Ok((text, _)) => Ok(text),
+            Err(fault) => Err(fault.into_problem(&self.path, 0..0).message),
+        }
+    }
+}
+
+/// The strings of `entries` that come from files and commands.
+fn references(entries: &mut [Entry]) -> Vec<(&Reference, &mut String)> {
+    fn of_node(node: &mut Node) -> Vec<(&Reference, &mut String)> {
+        match &mut node.value {
+            Value::Text(text) => node.reference.as_deref().map(|reference| (reference, text)).into_iter().collect(),
+            Value::Array(items) => items.iter_mut().flat_map(of_node).collect(),
+            Value::Table(entries) => references(entries),
+            _ => Vec::new(),
+        }
+    }
+    entries.iter_mut().filter_map(|entry| entry.node.as_mut()).flat_map(of_node).collect()
+}
+
+/// `factory`, made again when its secrets have changed; itself when it has none to read.
+pub(super) fn follow(
+    kind: &'static SinkType,
+    settings: SinkSettings,
+    connection: &[Entry],
+    factory: Arc<dyn SinkFactory>,
+) -> Arc<dyn SinkFactory> {
+    let mut entries = connection.to_vec();
+    // An exclusive destination has no login, and a second factory would be locked out by the first.
+    if factory.is_exclusive() || references(&mut entries).is_empty() {
+        return factory;
+    }
+    let state = State { factory, settings, interval_ms: None, read_at: None, reading: false };
+    Arc::new(Rotating(Arc::new(Secrets { kind, entries, state: Mutex::new(state) })))
+}
+
+struct Secrets {
+    kind: &'static SinkType,
+    entries: Vec<Entry>,
+    state: Mutex<State>,
+}
+
+struct State {
+    factory: Arc<dyn SinkFactory>,
+    /// What `factory` was made from.
+    settings: SinkSettings,
+    /// Set by a failure: the secrets are read again this long after `read_at`.
+    interval_ms: Option<i64>,
+    read_at: Option<Millis>,
+    reading: bool,
+}
+
+impl Secrets {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn factory(&self) -> Arc<dyn SinkFactory> {
+        Arc::clone(&self.state().factory)
+    }
+
+    fn failed(&self, kind: UnavailableKind) {
+        let interval = if kind == UnavailableKind::Denied { AFTER_DENIAL_MS } else { AFTER_FAILURE_MS };
+        let mut state = self.state();
+        state.interval_ms = Some(state.interval_ms.map_or(interval, |before| before.min(interval)));
+    }
+
+    /// Whether a read is due. The caller must then call [`Secrets::read`].
+    fn begin_read(&self) -> bool {
+        let mut state = self.state();
+        let is_due = |interval| state.read_at.is_none_or(|at| clock::mono().since(at) >= interval);
+        let begins = !state.reading && state.interval_ms.is_some_and(is_due);
+        if begins {
+            (state.reading, state.interval_ms) = (true, None);
+        }
+        begins
+    }
+
+    /// Blocks while commands run.
+    fn read(&self) {
+        let mut settings = self.state().settings.clone();
+        let made = self.remake(&mut settings);
+        let mut state = self.state();
+        (state.reading, state.read_at) = (false, Some(clock::mono()));
+        let destination = &settings.destination;
+        match made {
+            Ok(None) => {}
+            Ok(Some(factory)) => {
+                tracing::info!(%destination, "a secret has changed; new connections use it");
+                (state.factory, state.settings) = (factory, settings);
+            }
+            Err(error) => tracing::warn!(%destination, %error, "cannot refresh the secrets; keeping the current ones"),
+        }
+    }
+
+    /// A new factory, if the connection has changed.
+    fn remake(&self, settings: &mut SinkSettings) -> Result<Option<Arc<dyn SinkFactory>>, String> {
+        let mut entries = self.entries.clone();
+        for (reference, text) in references(&mut entries) {
+            *text = reference.resolve(settings)?;
+        }
+        let connection = table_of(&entries);
+        if connection == settings.connection {
+            return Ok(None);
+        }
+        settings.connection = connection;
+        // The error's message may quote the value.
+        let invalid = |_| "the new value is not valid; `litepost check` says why".to_owned();
+        let factory = self.kind.make(settings).map_err(invalid)?;
+        let traits = |of: &dyn SinkFactory| (of.needs_watermark(), of.remembers(), of.batches_at_once());
+        if traits(&*factory) != traits(&*self.factory()) {
+            return Err("the new value changes how events are delivered; run `litepost reload`".to_owned());
+        }
+        Ok(Some(factory))
+    }
+}
+
+struct Rotating(Arc<Secrets>);
+
+#[warn(clippy::missing_trait_methods, reason = "a default method would hide the destination's own")]
+impl SinkFactory for Rotating {
+    fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
+        Box::pin(async move {
+            let secrets = Arc::clone(&self.0);
+            if secrets.begin_read() {
+                // A slow command finishes in the background, for a later connection.
+                let reading = tokio::task::spawn_blocking(move || secrets.read());
+                let _ = tokio::time::timeout(context.deadline / 4, reading).await;
+            }
+            let mut call = Call::begin(&self.0);
+            let connected = self.0.factory().connect(context).await;
+            call.failure = connected.as_ref().err().map(|trouble| trouble.kind);
+            Ok(Box::new(Watched { sink: connected?, secrets: Arc::clone(&self.0) }) as Box<dyn Sink>)
+        })
+    }
+
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+        Box::pin(async move { self.0.factory().inspect(context).await })
+    }
+
+    fn needs_watermark(&self) -> bool {
+        self.0.factory().needs_watermark()
+    }
+
+    fn remembers(&self) -> bool {
+        self.0.factory().remembers()
+    }
+
+    fn reads_ahead(&self) -> bool {
+        self.0.factory().reads_ahead()
+    }
+
+    fn is_exclusive(&self) -> bool {
+        self.0.factory().is_exclusive()
+    }
+
+    fn batches_at_once(&self) -> usize {
+        self.0.factory().batches_at_once()
+    }
+
+    fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
+        Box::pin(async move { self.0.factory().ledger(who).await })
+    }
+
+    fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+        Box::pin(async move { self.0.factory().rename_ledger(from, to).await })
+    }
+}
+
+/// Reports the failure of a call to the destination, also of one that is dropped at its deadline.
+struct Call<'a> {
+    secrets: &'a Secrets,
+    failure: Option<UnavailableKind>,
+}
+
+impl<'a> Call<'a> {
+    fn begin(secrets: &'a Secrets) -> Self {
+        Self { secrets, failure: Some(UnavailableKind::Timeout) }
+    }
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        if let Some(kind) = self.failure {
+            self.secrets.failed(kind);
+        }
+    }
+}
+
+/// A connection whose failures are noticed: over HTTP, every request is a login.
+struct Watched {
+    sink: Box<dyn Sink>,
+    secrets: Arc<Secrets>,
+}
+
+#[warn(clippy::missing_trait_methods, reason = "a default method would hide the destination's own")]
+impl Sink for Watched {
+    fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
+        Box::pin(async move {
+            let mut call = Call::begin(&self.secrets);
+            let outcomes = self.sink.deliver(batch).await;
+            call.failure = outcomes.iter().find_map(|outcome| match outcome {
+                Outcome::Unavailable(trouble) => Some(trouble.kind),
+                _ => None,
+            });
+            outcomes
+        })
+    }
+
+    fn applied(&self) -> Option<Applied> {
+        self.sink.applied()
+    }
+
+    fn confirmed(&self) -> Option<Seq> {
+        self.sink.confirmed()
+    }
+
+    fn close(&mut self) -> BoxFuture<'_, ()> {
+        self.sink.close()
+    }
+}
