@@ -3,6 +3,7 @@
 //! Invariant: reads the configuration and, read-only, the outbox files; no writes, and no network without `--connect`.
 
 mod connect;
+mod obstacles;
 
 use std::path::{Path, PathBuf};
 
@@ -30,6 +31,7 @@ Examples:
 /// Check the configuration, offline unless told to connect.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
+#[allow(clippy::struct_excessive_bools, reason = "independent command-line flags")]
 pub(crate) struct Check {
     /// The configuration; litepost.toml or outbox.toml in the working folder unless given
     #[arg(long, short = 'c', value_name = "FILE")]
@@ -37,6 +39,9 @@ pub(crate) struct Check {
     /// Connect to every destination and print what a relay would do; changes nothing
     #[arg(long)]
     connect: bool,
+    /// With --connect: accept a network file system, as `litepost run --any-file-system` does
+    #[arg(long, requires = "connect")]
+    any_file_system: bool,
     /// Warnings are findings too
     #[arg(long)]
     strict: bool,
@@ -93,7 +98,7 @@ pub(crate) fn run(command: &Check) -> Result<(), Failure> {
     };
     let (outboxes, mut problems) = outboxes(&config);
     problems.splice(0..0, config.warnings.iter().cloned());
-    let plan = if command.connect { Some(connect::look(&config)?) } else { None };
+    let plan = if command.connect { Some(connect::look(&config, command.any_file_system)?) } else { None };
     let strict = command.strict;
     let unsound = |place: &Looked| place.has(FindingKind::Broken) || strict && place.has(FindingKind::Weaker);
     let ok = problems.iter().all(|problem| problem.severity == Severity::Warning && !strict)

@@ -8,6 +8,7 @@ mod backup;
 mod bench;
 mod broken_configs;
 mod check_connect;
+mod check_predicts;
 mod crash;
 mod daemon;
 mod decrypt;

@@ -38,7 +38,7 @@ pub use holder::{HolderInfo, holder_is_gone};
 pub(crate) use lease::wishes;
 pub use prune::{CheckpointResult, Mode, Pruned, Retention};
 pub use register::load;
-pub(crate) use register::{MAX_LANES, forget_confirmed, former, split, split_of};
+pub(crate) use register::{MAX_LANES, decisions, forget_confirmed, former, split, split_of};
 pub use settle::Settled;
 pub(crate) use settle::forget_line;
 pub use vacuum::Vacuumed;

@@ -270,7 +270,7 @@ fn cursor(row: &Row<'_>, lane: u32) -> rusqlite::Result<(Seq, String, CursorRow)
 }
 
 /// What an operator has decided; the pause of a whole destination is a matter of its lease.
-fn decisions(connection: &Connection, destination: &str) -> Result<Decisions, StoreError> {
+pub(crate) fn decisions(connection: &Connection, destination: &str) -> Result<Decisions, StoreError> {
     let doing = "loading the operator's decisions";
     let mut decisions = Decisions::default();
     let mut skips =

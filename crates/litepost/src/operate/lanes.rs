@@ -70,7 +70,7 @@ impl Operator {
 
 /// A line is a sequence by the order it was made with; under another one its events would belong to lines whose later
 /// events have gone ahead. Scheduled events stand alone under every order.
-fn no_line_waits(tx: &Connection, destination: &str) -> Result<(), StoreError> {
+pub(super) fn no_line_waits(tx: &Connection, destination: &str) -> Result<(), StoreError> {
     let waits: Option<String> = tx
         .query_row(
             "SELECT line_kind || ' ' || line FROM main.litepost_blocked b WHERE destination = ?1 AND NOT \

@@ -212,7 +212,7 @@ fn mark(tx: &Transaction<'_>, destination: &str, seq: Seq) -> Result<bool, Store
 }
 
 /// What is missing in front of the destination: between its cursor and the oldest event, and between events.
-fn holes(tx: &Transaction<'_>, destination: &str) -> Result<Vec<(Seq, Seq)>, StoreError> {
+pub(super) fn holes(tx: &Transaction<'_>, destination: &str) -> Result<Vec<(Seq, Seq)>, StoreError> {
     let doing = "looking for holes";
     // The relay reads from the oldest event on that waits in a line.
     let acked: i64 = tx

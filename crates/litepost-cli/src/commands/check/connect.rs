@@ -16,6 +16,7 @@ use litepost_relay::sink::{LogPeek, SinkContext};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
+use super::obstacles;
 use crate::clock;
 use crate::failure::Failure;
 use crate::output::{self, Out};
@@ -45,9 +46,19 @@ impl Looked {
 }
 
 /// Looks at everything that the configuration names: the files first, then the destinations side by side.
-pub(super) fn look(config: &Config) -> Result<Vec<Looked>, Failure> {
-    let files = config.files();
-    let mut looked: Vec<Looked> = files.iter().map(source).collect();
+pub(super) fn look(config: &Config, any_file_system: bool) -> Result<Vec<Looked>, Failure> {
+    let files: Arc<[OutboxFile]> = config.files().into();
+    let mut looked: Vec<Looked> = files.iter().map(|file| source(file, any_file_system)).collect();
+    if config.apps.iter().all(|app| app.destinations.is_empty()) {
+        looked.push(Looked {
+            place: config.source.name(),
+            kind: None,
+            reachable: true,
+            acknowledged: None,
+            duplicates: None,
+            findings: vec![Finding::broken("there is no destination", "add [app.NAME.sink.S] or [app.NAME.db.D]")],
+        });
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::unexpected(format!("cannot start: {error}"), "see the message"))?;
     let found = runtime.block_on(async {
@@ -55,8 +66,9 @@ pub(super) fn look(config: &Config) -> Result<Vec<Looked>, Failure> {
         for (at, destination) in config.apps.iter().flat_map(|app| &app.destinations).enumerate() {
             let (destination, context) = (destination.clone(), context(destination, &files));
             let renamed = litepost_relay::rename::findings(config, &destination);
+            let files = Arc::clone(&files);
             looks.spawn(async move {
-                let (mut looked, renamed) = tokio::join!(target(&destination, &context), renamed);
+                let (mut looked, renamed) = tokio::join!(target(&destination, &context, &files), renamed);
                 looked.findings.extend(renamed);
                 (at, looked)
             });
@@ -72,16 +84,20 @@ pub(super) fn look(config: &Config) -> Result<Vec<Looked>, Failure> {
 
 /// Who asks: as the relay would, but with no token and for no position.
 fn context(destination: &Destination, files: &[OutboxFile]) -> SinkContext {
-    let from = files.iter().find(|file| file.routes.iter().any(|(d, _)| d.name == destination.name));
-    let (origin, epoch) = from
-        .and_then(|file| status(&file.path))
-        .map_or_else(|| (Arc::from("check"), 0), |status| (status.origin.into(), status.epoch));
+    let known = files.iter().find_map(|file| {
+        let (_, policy) = file.routes.iter().find(|(routed, _)| routed.name == destination.name)?;
+        let status = status(&file.path)?;
+        let connection = connection::open(&file.path, Access::ReadOnly).ok()?;
+        let generation = obstacles::outlook(&connection, destination, policy).ok()?.generation;
+        Some((status.origin.into(), status.epoch, generation, policy))
+    });
+    let (origin, epoch, generation, policy) = known.unwrap_or_else(|| (Arc::from("check"), 0, 0, &destination.policy));
     SinkContext {
         destination: Arc::clone(&destination.name),
         origin,
         epoch,
-        lane: Lane { index: 0, count: destination.policy.split().lanes },
-        generation: 0,
+        lane: Lane { index: 0, count: policy.split().lanes },
+        generation,
         former: Arc::new([]),
         settled_by_all: 0,
         // A name of its own where connections have one: a broker would end the relay's connection for ours.
@@ -97,11 +113,17 @@ fn context(destination: &Destination, files: &[OutboxFile]) -> SinkContext {
     }
 }
 
-async fn target(destination: &Destination, context: &SinkContext) -> Looked {
+async fn target(destination: &Destination, context: &SinkContext, files: &[OutboxFile]) -> Looked {
     let patience = Duration::from_millis(u64::try_from(destination.policy.timeout_ms).unwrap_or(0));
     let found = tokio::time::timeout(patience, destination.factory.inspect(context)).await;
     let (reachable, findings) = match found {
-        Ok(Ok(findings)) => (true, findings),
+        Ok(Ok(mut findings)) => {
+            // A ledger that cannot be used has been reported already.
+            if findings.iter().all(|finding| finding.kind != FindingKind::Broken) {
+                findings.extend(obstacles::of_ledger(destination, files, patience).await);
+            }
+            (true, findings)
+        }
         Ok(Err(why)) => (false, vec![Finding::broken(output::harmless(&why.message), "")]),
         Err(_) => {
             let message = format!("no answer within {} ms", patience.as_millis());
@@ -122,9 +144,9 @@ fn status(path: &Path) -> Option<FileStatus> {
     litepost::status::read(path, Millis(clock::wall_ms())).ok()
 }
 
-/// What a relay would do to the outbox file. What is wrong with the file itself, the offline check has told.
-fn source(file: &OutboxFile) -> Looked {
-    let mut findings = Vec::new();
+/// What a relay would do to the outbox file, and what would stop it.
+fn source(file: &OutboxFile, any_file_system: bool) -> Looked {
+    let mut findings = obstacles::of_file(file, any_file_system);
     if let Some(status) = status(&file.path) {
         cursors(file, &status, &mut findings);
         if file.policy.max_pending.is_some() && file.policy.max_pending != status.max_pending {
@@ -170,8 +192,9 @@ fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<Finding>) 
             findings.push(Finding::creates(format!("the cursor of {name}, which begins at {from}")));
             continue;
         };
-        if known.lanes.len() != policy.lanes as usize {
-            findings.push(Finding::changes(format!("{name} from {} to {} lanes", known.lanes.len(), policy.lanes)));
+        let lanes = policy.split().lanes;
+        if known.lanes.len() != lanes as usize {
+            findings.push(Finding::changes(format!("{name} from {} to {lanes} lanes", known.lanes.len())));
         }
     }
     for known in &status.destinations {

@@ -365,7 +365,7 @@ pub(crate) fn same_split(who: &SinkContext, others: &[Vec<Value>]) -> Result<(),
 }
 
 /// How far the lanes of earlier splits are. `others` is what [`Ledger::others`] found.
-pub(super) fn former(who: &SinkContext, others: &[Vec<Value>]) -> Result<(Vec<FormerLanes>, Vec<Mark>), Unavailable> {
+pub(crate) fn former(who: &SinkContext, others: &[Vec<Value>]) -> Result<(Vec<FormerLanes>, Vec<Mark>), Unavailable> {
     same_split(who, others)?;
     let rows: Vec<(i64, i64, Mark)> = others
         .iter()

@@ -94,6 +94,9 @@ async fn ledger_of(
             Err(fault) => return Err(unavailable(fault)),
         }
     }
+    let (sql, values) = ledger.others();
+    let others = target.ask(sql, &values).await.map_err(unavailable)?;
+    found.extend(ledger::former(context, &others).err().map(|refusal| Finding::broken(refusal.message, "")));
     Ok(())
 }
 

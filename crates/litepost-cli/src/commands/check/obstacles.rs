@@ -1,0 +1,148 @@
+//! What would keep `litepost run` from delivering an outbox file, apart from a destination's connection.
+//!
+//! Called by `check --connect`. Invariant: nothing is written, and no lock file is created.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use litepost::connection::{self, Access};
+use litepost::incarnation::{self, Marked};
+use litepost::log::LogReader;
+use litepost::operate::{self, Outlook};
+use litepost::schema::{self, SchemaState};
+use litepost::sqloutbox::{self, DrainLock, LOCK_FILE};
+use litepost::{LedgerProblem, Problem, StoreError, lanes};
+use litepost_relay::config::{Destination, OutboxFile, Policy, Start};
+use litepost_relay::inspect::Finding;
+use litepost_relay::remote;
+use rusqlite::Connection;
+
+use crate::failure::Failure;
+use crate::filesystem;
+
+fn broken(error: &StoreError) -> Finding {
+    Finding::broken(error.to_string(), error.hint())
+}
+
+/// What is wrong with the file itself, or with its destinations' state in it.
+pub(super) fn of_file(file: &OutboxFile, any_file_system: bool) -> Vec<Finding> {
+    // A table's file is created by its first event.
+    if file.routes.is_empty() || (file.table.is_some() && !file.path.exists()) {
+        return Vec::new();
+    }
+    let mut findings = Vec::new();
+    if !any_file_system && let Err(Failure::User { message, hint }) = filesystem::refuse_broken(&file.path) {
+        findings.push(Finding::broken(message, hint));
+    }
+    findings.extend(unwritable(&file.path));
+    match stored(file) {
+        Ok(obstacles) => findings.extend(obstacles.iter().map(broken)),
+        Err(error) => findings.push(broken(&error)),
+    }
+    findings
+}
+
+fn stored(file: &OutboxFile) -> Result<Vec<StoreError>, StoreError> {
+    let connection = connection::open(&file.path, Access::ReadOnly)?;
+    if sqloutbox::is_present(&connection)? {
+        let folder = folder_of(&file.path);
+        if folder.join(LOCK_FILE).exists() {
+            DrainLock::shared(folder)?;
+        }
+        // The relay creates its tables beside sqloutbox's.
+        if schema::version(&connection)? == SchemaState::Absent {
+            return Ok(Vec::new());
+        }
+    }
+    schema::require_current(&connection)?;
+    let mut obstacles = Vec::new();
+    if incarnation::marked(&connection, &file.path)? == Marked::Copy {
+        obstacles.push(StoreError::CopiedFile { path: file.path.clone() });
+    }
+    for (destination, policy) in &file.routes {
+        obstacles.extend(outlook(&connection, destination, policy)?.obstacles);
+    }
+    Ok(obstacles)
+}
+
+pub(super) fn outlook(
+    connection: &Connection,
+    destination: &Destination,
+    policy: &Policy,
+) -> Result<Outlook, StoreError> {
+    let start = match policy.start {
+        Start::Earliest => lanes::Start::Earliest,
+        Start::Now => lanes::Start::Now,
+        Start::At(time) => lanes::Start::At(litepost_core::Millis(time)),
+    };
+    operate::outlook(connection, &destination.name, &policy.split(), start)
+}
+
+fn folder_of(path: &Path) -> &Path {
+    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Asks the operating system: opening the database for writing could checkpoint it.
+fn unwritable(database: &Path) -> Option<Finding> {
+    let database = database.canonicalize().ok()?;
+    let [wal, shm] = ["-wal", "-shm"].map(|suffix| {
+        let mut name = database.clone().into_os_string();
+        name.push(suffix);
+        PathBuf::from(name)
+    });
+    let folder = folder_of(&database);
+    // SQLite creates its journal or WAL in the directory.
+    let needed = [&*database, if wal.exists() { &wal } else { folder }, &shm];
+    let denied = needed.into_iter().filter(|path| path.exists()).find_map(|path| {
+        let error = rustix::fs::access(path, rustix::fs::Access::WRITE_OK).err()?;
+        Some(Finding::broken(
+            format!("{} cannot be written, and the relay stores its progress there: {error}", path.display()),
+            "run the relay, and this check, as a user who may write the database and its directory",
+        ))
+    });
+    let is_full = rustix::fs::statvfs(folder).is_ok_and(|disk| disk.f_blocks > 0 && disk.f_bavail == 0);
+    denied.or_else(|| {
+        is_full.then(|| Finding::broken(format!("the disk of {} is full", folder.display()), "free some space"))
+    })
+}
+
+/// Where a destination's ledger disagrees with the files that are delivered to it.
+pub(super) async fn of_ledger(destination: &Destination, files: &[OutboxFile], timeout: Duration) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for file in files {
+        let routes = file.routes.iter().filter(|(routed, _)| routed.name == destination.name).cloned().collect();
+        let file =
+            OutboxFile { routes, path: file.path.clone(), app: file.app.clone(), table: None, policy: file.policy };
+        if file.routes.is_empty() {
+            continue;
+        }
+        let problems = match tokio::time::timeout(timeout, remote::compare(&file)).await {
+            Ok(Ok(problems)) => problems,
+            // Reported for the file, if it matters.
+            Ok(Err(_)) => continue,
+            Err(_) => {
+                let message = format!("the ledger was not read within {} ms", timeout.as_millis());
+                return vec![Finding::broken(message, "check the destination, or raise timeout")];
+            }
+        };
+        for problem in problems {
+            let hint = match problem {
+                // A target that the relay would create has no ledger yet.
+                Problem::Ledger { found: LedgerProblem::Unreachable { .. }, .. }
+                    if !has_confirmed(&file, destination) =>
+                {
+                    continue;
+                }
+                Problem::Ledger { found: LedgerProblem::Unreachable { .. }, .. } => "check the destination",
+                _ => problem.hint(),
+            };
+            findings.push(Finding::broken(format!("{}: {problem}", file.path.display()), hint));
+        }
+    }
+    findings
+}
+
+fn has_confirmed(file: &OutboxFile, destination: &Destination) -> bool {
+    let confirmed = LogReader::look(&file.path).and_then(|log| log.confirmed(&destination.name));
+    confirmed.is_ok_and(|lanes| lanes.iter().any(|(_, _, seq)| seq.0 > 0))
+}
