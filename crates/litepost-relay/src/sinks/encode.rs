@@ -83,10 +83,10 @@ fn push_cloudevent(out: &mut Vec<u8>, event: &Event, origin: &str) {
     out.push(b'}');
 }
 
-/// `source` must not be empty: the producer's own, or the outbox file.
+/// `source` must be a URI reference and not empty: the producer's own, or the outbox file.
 pub(crate) fn cloudevent_source(event: &Event, origin: &str) -> String {
     match event.source.as_deref() {
-        Some(source) if !source.is_empty() => source.to_owned(),
+        Some(source) if !source.is_empty() => super::uri::reference(source),
         _ => format!("urn:litepost:{origin}"),
     }
 }

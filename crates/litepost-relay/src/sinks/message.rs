@@ -136,6 +136,9 @@ pub(crate) struct Message<'a> {
 /// The header that names the content coding of a body.
 pub(crate) const CONTENT_ENCODING: &str = "content-encoding";
 
+/// The most headers that an event may have. Some brokers and clients take time quadratic in their number.
+const HEADERS_MAX: usize = 10_000;
+
 impl Mapping {
     /// The message for this event, or why there can be none.
     pub(crate) fn message<'a>(&self, event: &'a Event) -> Result<Message<'a>, Rejection> {
@@ -194,7 +197,12 @@ impl Mapping {
             headers.push((name.clone().into(), template.render(event)?.into()));
         }
         let given = headers.len();
-        for (name, value) in encode::all_headers(event) {
+        let own = encode::all_headers(event);
+        if own.len() > HEADERS_MAX {
+            let message = format!("the event has {} headers; at most {HEADERS_MAX} are allowed", own.len());
+            return Err(Rejection::never("header", message));
+        }
+        for (name, value) in own {
             let known = headers[..given].iter().any(|(known, _)| known.eq_ignore_ascii_case(&name));
             if known || self.rules.is_taken(&name) || self.speaks_of_another_body(&name) {
                 continue;
@@ -419,6 +427,28 @@ mod tests {
         let event = Event { key: Some("a\nb".into()), ..event("{}") };
         assert!(mapping(Body::Raw).message(&event).unwrap_err().message.contains("litepost-key"));
         assert!(mapping(Body::Json).message(&event).is_ok(), "JSON escapes it");
+    }
+
+    #[test]
+    fn an_event_with_too_many_headers_is_refused() {
+        let with = |count: usize| {
+            let headers: Vec<String> = (0..count).map(|n| format!("\"h{n}\":1")).collect();
+            event(&format!("{{{}}}", headers.join(",")))
+        };
+        assert!(mapping(Body::Raw).message(&with(HEADERS_MAX)).is_ok());
+        let refused = mapping(Body::Json).message(&with(HEADERS_MAX + 1)).unwrap_err();
+        assert_eq!((refused.code.as_str(), refused.retry), ("header", litepost_core::RetryHint::Never));
+    }
+
+    #[test]
+    fn the_cloudevents_source_is_a_uri_reference() {
+        let event = Event { source: Some("billing job 100%".into()), ..event("{}") };
+        let body = mapping(Body::Cloudevents).message(&event).unwrap().body;
+        let body: serde_json::Value = serde_json::from_slice(&body).unwrap();
+        assert_eq!(body["source"], "billing%20job%20100%25");
+        // The binding encodes header values once more, and receivers decode them once.
+        let source = has(&headers(Body::CloudeventsBinary, &event), "ce-source");
+        assert_eq!(source.as_deref(), Some("billing%2520job%2520100%2525"));
     }
 
     #[test]

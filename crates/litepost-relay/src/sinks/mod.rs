@@ -42,6 +42,7 @@ mod stdout;
 #[allow(dead_code, reason = "parts are used by the brokers' sinks only, each behind its feature")]
 mod template;
 mod tls;
+mod uri;
 #[cfg(any(feature = "amqp", feature = "aws", feature = "kafka"))]
 mod windows;
 
