@@ -57,7 +57,8 @@ impl Drop for Receiver {
 
 fn connection(port: u16, secrets: &str) -> String {
     format!(
-        "{{ url = \"http://127.0.0.1:{port}/\", allow_private_addresses = true, parallel = 1, signing_secrets = {secrets} }}"
+        "{{ url = \"http://127.0.0.1:{port}/\", allow_private_addresses = true, parallel = 1, signing_secrets = {secrets}, \
+         compression = {{ algorithm = \"gzip\", above_bytes = 500 }} }}"
     )
 }
 
@@ -66,7 +67,9 @@ fn connection(port: u16, secrets: &str) -> String {
 fn exchange(receiver: &Receiver, desk: &mut Desk) {
     let proxy = Proxy::start(receiver.port);
     for n in 0..EVENTS {
-        let (key, body) = (format!("k{n}"), format!("{{\"total\": {}}}", n * 100));
+        // Every second body is large enough to be compressed.
+        let note = "\u{20ac}".repeat(n % 2 * 500);
+        let (key, body) = (format!("k{n}"), format!("{{\"total\": {}, \"note\": \"{note}\"}}", n * 100));
         desk.write(NewEvent::new("orders", body.as_str()), Some(&key), body.as_bytes());
     }
     desk.configure("webhook", "timeout = \"2s\"", &connection(proxy.port(), "[]"));

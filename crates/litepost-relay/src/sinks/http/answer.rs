@@ -5,8 +5,8 @@
 
 use std::error::Error as _;
 
-use litepost_core::{Outcome, Rejection, Unavailable, UnavailableKind};
-use reqwest::header::RETRY_AFTER;
+use litepost_core::{Outcome, Rejection, RetryHint, Unavailable, UnavailableKind};
+use reqwest::header::{DATE, RETRY_AFTER};
 use reqwest::{Response, StatusCode};
 use secrecy::ExposeSecret as _;
 
@@ -24,6 +24,9 @@ const SHOWN_MAX: usize = 300;
 const RETRY_AFTER_MAX_MS: i64 = 86_400_000;
 /// How long an endpoint that is gone is left alone, at least: an hour.
 const GONE_PAUSE_MS: i64 = 3_600_000;
+/// From this clock difference on, a receiver may refuse `webhook-timestamp`: the Standard Webhooks libraries tolerate five
+/// minutes, and the request takes some time itself.
+const SKEW_MAX_MS: i64 = 290_000;
 
 /// Sorts a response.
 pub(super) async fn outcome(endpoint: &Endpoint, mut response: Response) -> Outcome {
@@ -33,9 +36,21 @@ pub(super) async fn outcome(endpoint: &Endpoint, mut response: Response) -> Outc
         return Outcome::Delivered;
     }
     let retry_after_ms = response.headers().get(RETRY_AFTER).and_then(|v| v.to_str().ok()).and_then(retry_after);
+    let date = response.headers().get(DATE).and_then(|v| v.to_str().ok());
+    let skew_ms = date.and_then(from_now_ms).filter(|ms| ms.abs() >= SKEW_MAX_MS && endpoint.signer.signs());
     let body = read(&mut response, ERROR_BODY_MAX).await;
-    let message = describe(endpoint, status, &body);
-    classify(status, message, retry_after_ms)
+    let mut message = describe(endpoint, status, &body);
+    if let Some(ms) = skew_ms {
+        message =
+            format!("{message} (its clock differs from this machine's by {} s; synchronise them)", ms.abs() / 1_000);
+    }
+    match classify(status, message, retry_after_ms) {
+        // Many receivers answer 400 to a signature whose timestamp is out of range.
+        Outcome::Rejected(rejection) if skew_ms.is_some() && rejection.retry == RetryHint::Policy => {
+            Outcome::Unavailable(Unavailable::new(UnavailableKind::Server, rejection.message))
+        }
+        outcome => outcome,
+    }
 }
 
 fn classify(status: StatusCode, message: String, retry_after_ms: Option<i64>) -> Outcome {
@@ -44,10 +59,11 @@ fn classify(status: StatusCode, message: String, retry_after_ms: Option<i64>) ->
     let code = status.as_str();
     let rejected = |rejection| Outcome::Rejected(Rejection { retry_after_ms, ..rejection });
     match status.as_u16() {
-        429 => unavailable(UnavailableKind::Throttled),
-        408 => unavailable(UnavailableKind::Timeout),
-        425 => unavailable(UnavailableKind::Busy),
-        401 | 403 | 407 => unavailable(UnavailableKind::Denied),
+        // Besides the registered codes, those of common proxies: nginx (494 to 499) and AWS load balancers (460).
+        420 | 429 => unavailable(UnavailableKind::Throttled),
+        408 | 460 | 499 => unavailable(UnavailableKind::Timeout),
+        421 | 425 => unavailable(UnavailableKind::Busy),
+        401 | 403 | 407 | 495..=498 => unavailable(UnavailableKind::Denied),
         // The receiver is gone and has said so. No event is at fault, and asking again soon would be rude.
         410 => Outcome::Unavailable(Unavailable {
             retry_after_ms: Some(retry_after_ms.unwrap_or(0).max(GONE_PAUSE_MS)),
@@ -57,9 +73,12 @@ fn classify(status: StatusCode, message: String, retry_after_ms: Option<i64>) ->
             )
         }),
         // Too large: no later attempt makes it smaller.
-        413 | 431 => rejected(Rejection::never(code, message)),
+        413 | 431 | 494 => rejected(Rejection::never(code, message)),
         // The endpoint is not there, or does not speak our method or media type: nothing of the event's doing.
-        404 | 405 | 406 | 415 => rejected(Rejection::hold(code, message)),
+        // Neither is an unpaid account, a locked resource, a failed dependency or a legal block.
+        402 | 404 | 405 | 406 | 411 | 414 | 415 | 417 | 423 | 424 | 426 | 428 | 451 => {
+            rejected(Rejection::hold(code, message))
+        }
         400..=499 => rejected(Rejection::new(code, message)),
         _ => unavailable(UnavailableKind::Server),
     }
@@ -116,19 +135,22 @@ pub(super) fn failed(endpoint: &Endpoint, e: reqwest::Error) -> Unavailable {
 }
 
 /// `Retry-After` in seconds or as an HTTP date, as milliseconds from now.
-pub(in crate::sinks) fn retry_after(value: &str) -> Option<i64> {
+pub(crate) fn retry_after(value: &str) -> Option<i64> {
     let value = value.trim();
     let ms = match value.parse::<i64>() {
         Ok(seconds) => seconds.saturating_mul(1_000),
-        Err(_) => jiff::fmt::rfc2822::parse(value).ok()?.timestamp().as_millisecond() - clock::wall().0,
+        Err(_) => from_now_ms(value)?,
     };
     Some(ms.clamp(0, RETRY_AFTER_MAX_MS))
 }
 
+/// An HTTP date as milliseconds from now; negative when it is in the past.
+fn from_now_ms(date: &str) -> Option<i64> {
+    Some(jiff::fmt::rfc2822::parse(date).ok()?.timestamp().as_millisecond() - clock::wall().0)
+}
+
 #[cfg(test)]
 mod tests {
-    use litepost_core::RetryHint;
-
     use super::*;
 
     fn kind(status: u16) -> String {
@@ -160,6 +182,14 @@ mod tests {
             (413, "never"),
             (415, "hold"),
             (422, "policy"),
+            (402, "hold"),
+            (414, "hold"),
+            (421, "Busy"),
+            (423, "hold"),
+            (426, "hold"),
+            (494, "never"),
+            (496, "Denied"),
+            (499, "Timeout"),
             (425, "Busy"),
             (429, "Throttled"),
             (500, "Server"),

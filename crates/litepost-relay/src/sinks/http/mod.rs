@@ -7,21 +7,23 @@
 mod addresses;
 mod answer;
 mod deliver;
+mod inspect;
 mod limit;
 mod request;
 mod sign;
 
-pub(super) use answer::retry_after;
+pub(crate) use answer::retry_after;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Unavailable, UnavailableKind};
 use reqwest::header::{HeaderName, HeaderValue};
-use reqwest::{Client, Url};
+use reqwest::{Certificate, Client, ClientBuilder, Url};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::Deserialize;
 
@@ -83,6 +85,9 @@ struct Connection {
     /// Whether addresses of this machine, of private networks and of the link are allowed.
     #[serde(default)]
     allow_private_addresses: bool,
+    /// A PEM file with the certificates to trust instead of the system's, for a receiver with a private certificate authority.
+    #[serde(default)]
+    tls_root_cert: Option<PathBuf>,
     /// Requests in flight at once within a delivery (events of one line never overtake one another).
     #[serde(default = "default_parallel")]
     parallel: usize,
@@ -140,6 +145,7 @@ struct Endpoint {
     batch: Option<BatchForm>,
     compression: Option<Compression>,
     private: bool,
+    tls_root_cert: Option<PathBuf>,
     parallel: usize,
     limits: Limits,
     connect_timeout: Duration,
@@ -240,6 +246,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
             batch: given.batch,
             compression: given.compression,
             private: given.allow_private_addresses,
+            tls_root_cert: settings::file(settings, given.tls_root_cert.as_deref(), "tls_root_cert")?,
             parallel: given.parallel,
             limits,
             connect_timeout: Duration::from_millis(given.connect_timeout_ms),
@@ -258,6 +265,9 @@ fn url(given: &Connection) -> Result<Url, SinkConfigError> {
     }
     if !matches!(url.scheme(), "http" | "https") {
         return Err(error("url", format!("must begin with http:// or https://, not {}:", url.scheme())));
+    }
+    if given.tls_root_cert.is_some() && url.scheme() != "https" {
+        return Err(error("url", "must begin with https:// when tls_root_cert is given"));
     }
     // Names are judged when they are resolved; an address never is.
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
@@ -310,35 +320,8 @@ fn headers(given: &Connection) -> Result<Headers, SinkConfigError> {
 }
 
 impl SinkFactory for Factory {
-    /// Sees whether somebody listens there: a request would be a delivery.
     fn inspect<'a>(&'a self, _: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
-        Box::pin(async move {
-            let endpoint = &self.endpoint;
-            let (Some(host), Some(port)) =
-                (endpoint.url.expose().host_str(), endpoint.url.expose().port_or_known_default())
-            else {
-                return Ok(Vec::new());
-            };
-            let failed = |kind, why: String| Unavailable::new(kind, format!("{}: {why}", endpoint.shown));
-            let host = host.trim_start_matches('[').trim_end_matches(']');
-            let connecting = async {
-                let mut found: Vec<_> = tokio::net::lookup_host((host, port)).await?.collect();
-                if !endpoint.private {
-                    found.retain(|address| addresses::is_public(address.ip()));
-                }
-                if found.is_empty() {
-                    return Err(std::io::Error::other(
-                        "no public address has that name; allow_private_addresses = true allows others",
-                    ));
-                }
-                tokio::net::TcpStream::connect(&*found).await
-            };
-            match tokio::time::timeout(endpoint.connect_timeout, connecting).await {
-                Ok(Ok(_)) => Ok(Vec::new()),
-                Ok(Err(error)) => Err(failed(UnavailableKind::Connect, error.to_string())),
-                Err(_) => Err(failed(UnavailableKind::Timeout, "no connection in time".into())),
-            }
-        })
+        Box::pin(async move { inspect::inspect(&self.endpoint).await.map(|()| Vec::new()) })
     }
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
@@ -346,8 +329,7 @@ impl SinkFactory for Factory {
             let endpoint = &self.endpoint;
             // One request must not take the answers of the others with it: beside others it ends before the delivery does.
             let timeout = endpoint.timeout.min(context.deadline * 3 / 4);
-            let client = client(endpoint)
-                .map_err(|e| Unavailable::new(UnavailableKind::Connect, format!("{}: {e}", endpoint.shown)))?;
+            let client = client(endpoint, |builder| builder)?;
             let mapping = Mapping {
                 body: endpoint.body,
                 origin: Arc::clone(&context.origin),
@@ -371,7 +353,7 @@ impl SinkFactory for Factory {
     }
 }
 
-fn client(endpoint: &Endpoint) -> reqwest::Result<Client> {
+fn client(endpoint: &Endpoint, adjust: impl FnOnce(ClientBuilder) -> ClientBuilder) -> Result<Client, Unavailable> {
     super::tls::ensure_provider();
     let mut client = Client::builder()
         .redirect(reqwest::redirect::Policy::none())
@@ -382,5 +364,18 @@ fn client(endpoint: &Endpoint) -> reqwest::Result<Client> {
         // Behind a proxy the proxy resolves names: nothing could be refused here.
         client = client.no_proxy().dns_resolver(addresses::PublicOnly);
     }
-    client.build()
+    if let Some(path) = &endpoint.tls_root_cert {
+        let roots = root_certificates(path).map_err(|why| {
+            Unavailable::new(UnavailableKind::Connect, format!("tls_root_cert {}: {why}", path.display()))
+        })?;
+        client = client.tls_certs_only(roots);
+    }
+    adjust(client).build().map_err(|e| answer::failed(endpoint, e))
+}
+
+/// Read for each new client, so that a renewed file is used after a failed handshake.
+fn root_certificates(path: &Path) -> Result<Vec<Certificate>, String> {
+    let pem = std::fs::read(path).map_err(|e| format!("cannot be read: {e}"))?;
+    let roots = Certificate::from_pem_bundle(&pem).ok().filter(|roots| !roots.is_empty());
+    roots.ok_or_else(|| "contains no certificate in PEM format".into())
 }

@@ -14,6 +14,11 @@ use super::{BatchForm, Endpoint, Value};
 use crate::clock;
 use crate::sinks::message::{self, Body, HeaderRules, Mapping};
 
+/// The most headers of a request, and their most bytes. Servers allow less by default, and some close the connection
+/// instead of answering 431.
+const HEADERS_MAX: usize = 1_000;
+const HEADER_BYTES_MAX: usize = 1 << 20;
+
 /// What is sent.
 pub(super) struct Parts {
     pub(super) headers: HeaderMap,
@@ -50,7 +55,15 @@ pub(super) static RULES: HeaderRules = HeaderRules {
 /// The request for one event.
 pub(super) fn single(endpoint: &Endpoint, mapping: &Mapping, event: &Event) -> Result<Parts, Rejection> {
     let message = mapping.message(event)?;
-    let mut headers = HeaderMap::with_capacity(message.headers.len() + 8);
+    let count = message.headers.len();
+    let bytes: usize = message.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+    if count > HEADERS_MAX || bytes > HEADER_BYTES_MAX {
+        let message = format!(
+            "the request would have {count} headers of {bytes} bytes; at most {HEADERS_MAX} headers of {HEADER_BYTES_MAX} bytes are sent"
+        );
+        return Err(Rejection::never("header", message));
+    }
+    let mut headers = HeaderMap::with_capacity(count + 8);
     for (name, value) in &message.headers {
         set(&mut headers, name, value)?;
     }
@@ -67,7 +80,7 @@ pub(super) fn single(endpoint: &Endpoint, mapping: &Mapping, event: &Event) -> R
             set(&mut headers, name.as_str(), &template.render(event)?)?;
         }
     }
-    finish(endpoint, headers, &event.id, message.body)
+    finish(endpoint, headers, &event.id, &message.body)
 }
 
 /// The request for these events together. They stand in the body with all that they have; of the headers, only what
@@ -95,7 +108,7 @@ pub(super) fn batch(endpoint: &Endpoint, mapping: &Mapping, events: &[&Event]) -
         [event] => event.id.to_string(),
         _ => batch_id(events),
     };
-    finish(endpoint, headers, &id, body.into())
+    finish(endpoint, headers, &id, &body.into())
 }
 
 /// The same events together have the same id each time they are sent.
@@ -115,10 +128,10 @@ fn batch_id(events: &[&Event]) -> String {
 }
 
 /// Compression, the headers of Standard Webhooks, and those that are configured.
-fn finish(endpoint: &Endpoint, mut headers: HeaderMap, id: &str, body: Bytes) -> Result<Parts, Rejection> {
+fn finish(endpoint: &Endpoint, mut headers: HeaderMap, id: &str, plain: &Bytes) -> Result<Parts, Rejection> {
     let (body, coding) = match endpoint.compression {
-        Some(compression) => compression.compressed(body),
-        None => (body, None),
+        Some(compression) => compression.compressed(plain.clone()),
+        None => (plain.clone(), None),
     };
     if let Some(coding) = coding {
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static(coding));
@@ -131,7 +144,13 @@ fn finish(endpoint: &Endpoint, mut headers: HeaderMap, id: &str, body: Bytes) ->
             let message = format!("the id {id:?} cannot be signed: only printable ASCII without spaces can");
             return Err(Rejection::never("header", message));
         }
-        set(&mut headers, "webhook-signature", &endpoint.signer.sign(id, timestamp, &body))?;
+        let mut signatures = endpoint.signer.sign(id, timestamp, &body);
+        // The official libraries verify text, and many frameworks decompress before the handler runs. A receiver accepts
+        // any one matching signature, so it may verify before or after decompressing.
+        if coding.is_some() {
+            signatures = format!("{signatures} {}", endpoint.signer.sign(id, timestamp, plain));
+        }
+        set(&mut headers, "webhook-signature", &signatures)?;
     }
     for (name, value) in &endpoint.headers {
         if let Value::Secret(value) = value {

@@ -14,12 +14,14 @@ pub(crate) mod aws;
 mod cloudevents;
 pub(crate) mod exec;
 pub(crate) mod http;
+mod http_deployments;
 #[cfg(feature = "kafka")]
 pub(crate) mod kafka;
 #[cfg(feature = "mqtt")]
 pub(crate) mod mqtt;
 #[cfg(feature = "nats")]
 pub(crate) mod nats;
+pub(crate) mod probe;
 #[cfg(feature = "amqp")]
 pub(crate) mod rabbitmq;
 #[cfg(feature = "redis")]
