@@ -4,6 +4,8 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::sync::mpsc;
 
+use litepost_testkit::http::{HttpServer, Reply};
+
 use crate::support::{Answer, Place};
 
 const CONFIG: &str = "[app.shop]\ndatabase = '${DB}'\n[app.shop.sink.s]\ntype = 'stdout'\n";
@@ -107,7 +109,6 @@ fn a_fetch_that_fails_stops_the_start() {
         message(Some(http("401 Unauthorized", "{\"messages\":[\"no\"]}"))),
         format!("{head}it refused the token (401 Unauthorized)\n{hint}")
     );
-    assert_eq!(message(Some(http("500 Oops", ""))), format!("{head}it answered 500 Internal Server Error\n{hint}"));
     assert_eq!(message(Some(http("302 Found", ""))), format!("{head}it answered 302 Found\n{hint}"));
     assert_eq!(message(Some(http("200 OK", ""))), format!("{head}its answer is empty\n{hint}"));
     assert_eq!(message(Some(http("200 OK", "{}"))), format!("{head}its answer holds no secret\n{hint}"));
@@ -115,6 +116,26 @@ fn a_fetch_that_fails_stops_the_start() {
         message(Some(http("200 OK", "{\"DB\":"))),
         format!("{head}its answer is no JSON object (line 1, column 6)\n{hint}")
     );
+}
+
+#[test]
+fn doppler_is_asked_again_after_429_and_5xx() {
+    let place = Place::new();
+    place.write("litepost.toml", CONFIG);
+    let throttled = |seconds| Reply { headers: vec![("retry-after", seconds)], ..Reply::status(429) };
+    let secrets = Reply { body: "{\"DB\":\"d.db\"}".into(), ..Reply::status(200) };
+    for (replies, code, text) in [
+        (vec![throttled("1"), Reply::status(503), secrets], 0, "retrying in 1s"),
+        (vec![Reply::status(500); 5], 1, "it answered 500 Internal Server Error (5 attempts)"),
+        (vec![throttled("3600")], 1, "it answered 429 Too Many Requests; try again in 3600 s"),
+    ] {
+        let (server, count) = (HttpServer::start(), replies.len() as u64);
+        server.answer_next(replies);
+        let url = format!("http://127.0.0.1:{}", server.port());
+        let answer = check_text(&place, &[("DOPPLER_TOKEN", TOKEN), ("DOPPLER_API_HOST", &url)]);
+        assert_eq!((answer.code, server.asked()), (code, count), "{answer:#?}");
+        assert!(answer.stderr.contains(text), "{answer:#?}");
+    }
 }
 
 #[test]

@@ -6,14 +6,22 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use reqwest::header::RETRY_AFTER;
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::problem::ConfigError;
+use crate::sinks::retry_after;
 
 /// Where Doppler answers unless `DOPPLER_API_HOST` says otherwise.
 const HOST: &str = "https://api.doppler.com";
-/// The longest a fetch may take; the service manager tries again.
+/// The longest a request may take; the service manager tries again.
 const SECONDS_MAX: u64 = 15;
+/// How often a request that is answered with 429 or 5xx is sent.
+const ATTEMPTS: u32 = 5;
+/// The pause after the first such answer. It doubles each time.
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+/// The limit for all pauses together. Doppler's rate limits reset every minute.
+const PAUSES_MAX: Duration = Duration::from_secs(65);
 /// No set of secrets is larger.
 const BYTES_MAX: usize = 8 << 20;
 
@@ -72,19 +80,7 @@ async fn ask(request: &Request, host: &str) -> Result<Vec<u8>, String> {
     let mut url = reqwest::Url::parse(&format!("{host}/v3/configs/config/secrets/download"))
         .map_err(|error| format!("DOPPLER_API_HOST is no URL: {error}"))?;
     url.query_pairs_mut().extend_pairs(query);
-    let mut response = client
-        .get(url)
-        .bearer_auth(request.token.expose_secret())
-        .send()
-        .await
-        .map_err(|error| if error.is_timeout() { no_answer() } else { chain(&error.without_url()) })?;
-    let status = response.status();
-    if !status.is_success() {
-        return Err(match status.as_u16() {
-            401 | 403 => format!("it refused the token ({status})"),
-            _ => format!("it answered {status}"),
-        });
-    }
+    let mut response = successful(|| client.get(url.clone()).bearer_auth(request.token.expose_secret())).await?;
     let mut body = Vec::new();
     while let Some(chunk) = response
         .chunk()
@@ -97,6 +93,36 @@ async fn ask(request: &Request, host: &str) -> Result<Vec<u8>, String> {
         }
     }
     Ok(body)
+}
+
+/// Sends the request until it succeeds, retrying when Doppler is throttling or failing.
+async fn successful(request: impl Fn() -> reqwest::RequestBuilder) -> Result<reqwest::Response, String> {
+    let (mut attempt, mut paused) = (1, Duration::ZERO);
+    loop {
+        let sent = request().send().await;
+        let response =
+            sent.map_err(|error| if error.is_timeout() { no_answer() } else { chain(&error.without_url()) })?;
+        let status = response.status();
+        match status.as_u16() {
+            200..=299 => return Ok(response),
+            401 | 403 => return Err(format!("it refused the token ({status})")),
+            429 | 500..=599 if attempt == ATTEMPTS => {
+                return Err(format!("it answered {status} ({ATTEMPTS} attempts)"));
+            }
+            429 | 500..=599 => {}
+            _ => return Err(format!("it answered {status}")),
+        }
+        let asked = response.headers().get(RETRY_AFTER).and_then(|value| retry_after(value.to_str().ok()?));
+        let asked = Duration::from_millis(asked.map_or(0, i64::unsigned_abs));
+        let pause = asked.max(FIRST_PAUSE * 2_u32.pow(attempt - 1));
+        paused += pause;
+        if paused > PAUSES_MAX {
+            return Err(format!("it answered {status}; try again in {} s", pause.as_secs().max(1)));
+        }
+        tracing::warn!("Doppler answered {status}; retrying in {pause:?}");
+        tokio::time::sleep(pause).await;
+        attempt += 1;
+    }
 }
 
 fn no_answer() -> String {

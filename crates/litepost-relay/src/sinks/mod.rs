@@ -48,6 +48,7 @@ mod windows;
 
 #[cfg(feature = "mysql")]
 pub use self::mysql::MySqlUrl;
+pub(crate) use self::http::retry_after;
 pub use self::reference::reference;
 pub(crate) use self::sql::Supervised;
 use crate::dialect::{Dialect, MySqlModes};
