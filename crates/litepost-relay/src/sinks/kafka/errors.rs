@@ -20,17 +20,19 @@ pub(super) enum Class {
 pub(super) fn classify(error: Code) -> Class {
     let (code, text) = (code(error), told(error));
     match error {
-        Code::MessageSizeTooLarge | Code::InvalidMessageSize | Code::InvalidTopic => {
+        Code::MessageSizeTooLarge | Code::MessageBatchTooLarge | Code::InvalidMessageSize | Code::InvalidTopic => {
             Class::Event(Rejection::never(code, text))
         }
         // To be made, or to be allowed, by somebody else; which times a topic takes is one of its settings.
+        // Hosted services report an exhausted quota as a policy violation.
         Code::UnknownTopicOrPartition
         | Code::UnknownTopic
         | Code::UnknownPartition
         | Code::UnknownTopicId
         | Code::TopicAuthorizationFailed
+        | Code::PolicyViolation
         | Code::InvalidTimestamp => Class::Event(Rejection::hold(code, text)),
-        Code::InvalidRecord | Code::PolicyViolation | Code::InvalidMessage => Class::Event(Rejection::new(code, text)),
+        Code::InvalidRecord | Code::InvalidMessage => Class::Event(Rejection::new(code, text)),
         Code::PurgeQueue | Code::PurgeInflight | Code::Fatal | Code::GaplessGuarantee => Class::Unsent,
         _ => Class::Destination(kind(error)),
     }
@@ -41,10 +43,13 @@ pub(super) fn kind(error: Code) -> UnavailableKind {
         Code::Authentication
         | Code::SaslAuthenticationFailed
         | Code::UnsupportedSASLMechanism
+        | Code::IllegalSASLState
+        | Code::DelegationTokenExpired
         | Code::ClusterAuthorizationFailed => UnavailableKind::Denied,
+        Code::ThrottlingQuotaExceeded => UnavailableKind::Throttled,
         Code::MessageTimedOut | Code::OperationTimedOut | Code::RequestTimedOut => UnavailableKind::Timeout,
         Code::QueueFull => UnavailableKind::Busy,
-        Code::BrokerTransportFailure | Code::AllBrokersDown | Code::Resolve => UnavailableKind::Connect,
+        Code::BrokerTransportFailure | Code::AllBrokersDown | Code::Resolve | Code::SSL => UnavailableKind::Connect,
         _ => UnavailableKind::Server,
     }
 }
@@ -85,6 +90,11 @@ mod tests {
             (Code::UnknownTopicOrPartition, format!("{:?}", RetryHint::Hold)),
             (Code::TopicAuthorizationFailed, format!("{:?}", RetryHint::Hold)),
             (Code::InvalidRecord, format!("{:?}", RetryHint::Policy)),
+            (Code::MessageBatchTooLarge, format!("{:?}", RetryHint::Never)),
+            (Code::PolicyViolation, format!("{:?}", RetryHint::Hold)),
+            (Code::InvalidTimestamp, format!("{:?}", RetryHint::Hold)),
+            (Code::ThrottlingQuotaExceeded, "Throttled".into()),
+            (Code::KafkaStorageError, "Server".into()),
             (Code::GaplessGuarantee, "unsent".into()),
             (Code::NotEnoughReplicas, "Server".into()),
             (Code::MessageTimedOut, "Timeout".into()),

@@ -9,6 +9,7 @@ mod deliver;
 mod errors;
 mod look;
 mod producer;
+mod security;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use rdkafka::ClientConfig;
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::Deserialize;
 
+use self::security::Brokers;
 use super::message::{Body, HeaderRules, HeaderTemplates, Mapping};
 use super::settings;
 use super::template::{Otherwise, Rules, Template};
@@ -42,7 +44,7 @@ pub(super) const TYPE: SinkType = SinkType {
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// `host:9092`; several, separated by commas.
+    /// `host:9092`; several, separated by commas. The prefix `SSL://`, `SASL_SSL://` or `kafka+ssl://` selects TLS.
     brokers: String,
     /// The topic, a template: `shop.{topic}`. Characters that Kafka does not allow in topics are refused.
     #[serde(default = "default_topic")]
@@ -77,8 +79,7 @@ struct Connection {
     delivery_timeout_ms: u64,
     /// Further settings of librdkafka, as they are: `{ "security.protocol" = "sasl_ssl", "sasl.mechanism" = "SCRAM-SHA-512" }`.
     /// Those that the order and the confirmation of events rest on are not taken. Their values never appear in a message.
-    /// TLS, SCRAM and OAUTHBEARER need OpenSSL, which the ready-made programs are built without: `cargo build --release -p
-    /// litepost-cli -p litepost-relay --features rdkafka/ssl` in the sources makes one with it. SASL PLAIN needs none.
+    /// TLS trusts the system's certificates (or `SSL_CERT_FILE`) unless `ssl.ca.location` or `ssl.ca.pem` is set.
     #[serde(default)]
     #[schemars(with = "BTreeMap<String, String>")]
     settings: BTreeMap<String, SecretString>,
@@ -193,19 +194,17 @@ struct Factory {
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let given: Connection = settings::connection(settings)?;
     let error = |key: &str, message: String| SinkConfigError::new(format!("connection.{key}"), message);
-    if given.brokers.trim().is_empty() || given.brokers.contains("://") {
-        return Err(error("brokers", "must be host:port, or several separated by commas".into()));
-    }
+    let brokers = security::brokers(&given.brokers).map_err(|why| error("brokers", why.into()))?;
     settings::within([
         ("connect_timeout_ms", given.connect_timeout_ms, Some(600_000)),
         ("delivery_timeout_ms", given.delivery_timeout_ms, Some(600_000)),
     ])?;
     let topic = Template::compile(&given.topic, &TOPIC).map_err(|e| error("topic", e.to_string()))?;
     let headers = HeaderTemplates::compile(&given.headers, &HEADERS)?;
-    let config = config(&given, &settings.destination)?;
+    let config = config(&given, &brokers, &settings.destination)?;
     Ok(Arc::new(Factory {
         settings: Arc::new(Settings {
-            shown: format!("kafka {}", given.brokers),
+            shown: format!("kafka {}", brokers.addresses),
             topic,
             body: given.format,
             headers,
@@ -217,10 +216,9 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     }))
 }
 
-fn config(given: &Connection, destination: &str) -> Result<ClientConfig, SinkConfigError> {
+fn config(given: &Connection, brokers: &Brokers, destination: &str) -> Result<ClientConfig, SinkConfigError> {
     let error = |key: &str, message: &str| SinkConfigError::new(format!("connection.{key}"), message);
     let mut config = ClientConfig::new();
-    let built_in = config.create_native_config().and_then(|native| native.get("builtin.features")).unwrap_or_default();
     for (key, value) in &given.settings {
         let at = format!("settings.{key}");
         if OURS.contains(&key.as_str()) {
@@ -229,23 +227,10 @@ fn config(given: &Connection, destination: &str) -> Result<ClientConfig, SinkCon
                 "is set by litepost: the order or the confirmation of events rests on it, or it has a key of its own",
             ));
         }
-        can_do(key, value.expose_secret(), &built_in).map_err(|why| error(&at, why))?;
         config.set(key, value.expose_secret());
         check(&config).map_err(|why| error(&at, &format!("is refused by librdkafka: {why}")))?;
     }
-    match (&given.user, &given.password) {
-        (Some(user), Some(password)) => {
-            config.set("sasl.username", user).set("sasl.password", password.expose_secret());
-            if !given.settings.contains_key("sasl.mechanism") && !given.settings.contains_key("sasl.mechanisms") {
-                config.set("sasl.mechanism", "PLAIN");
-            }
-            if !given.settings.contains_key("security.protocol") {
-                config.set("security.protocol", "sasl_plaintext");
-            }
-        }
-        (None, None) => {}
-        _ => return Err(error("user", "and password are needed together")),
-    }
+    secure(&mut config, given, brokers.tls).map_err(|(key, why)| error(key, why))?;
     let compression = match given.compression {
         Compression::None => "none",
         Compression::Gzip => "gzip",
@@ -254,7 +239,7 @@ fn config(given: &Connection, destination: &str) -> Result<ClientConfig, SinkCon
         Compression::Zstd => "zstd",
     };
     config
-        .set("bootstrap.servers", &given.brokers)
+        .set("bootstrap.servers", &brokers.addresses)
         .set("acks", "all")
         .set("enable.idempotence", "true")
         .set("enable.gapless.guarantee", "true")
@@ -287,20 +272,35 @@ fn check(config: &ClientConfig) -> Result<(), String> {
     }
 }
 
-/// Whether a librdkafka with these features (as it lists them itself) can do what a setting asks for. OpenSSL is a feature of
-/// rdkafka's own, so that no build of ours asks for it.
-fn can_do(key: &str, value: &str, built_in: &str) -> Result<(), &'static str> {
-    let value = value.to_ascii_lowercase();
-    let needs_openssl = match key {
-        "security.protocol" => value.ends_with("ssl"),
-        "sasl.mechanism" | "sasl.mechanisms" => value.starts_with("scram") || value.starts_with("oauthbearer"),
-        _ => key.starts_with("ssl.") || key == "enable.ssl.certificate.verification",
-    };
-    if needs_openssl && !built_in.split(',').any(|feature| feature == "ssl") {
-        return Err(
-            "needs OpenSSL, which this program's librdkafka was built without; build one: cargo build --release -p litepost-cli -p litepost-relay --features rdkafka/ssl",
-        );
+/// Sets the credentials, the security protocol and the trusted certificates, where `settings` does not.
+fn secure(config: &mut ClientConfig, given: &Connection, tls: bool) -> Result<(), (&'static str, &'static str)> {
+    let is_set = |keys: &[&str]| keys.iter().any(|key| given.settings.contains_key(*key));
+    let has_mechanism = is_set(&["sasl.mechanism", "sasl.mechanisms"]);
+    match (&given.user, &given.password) {
+        (Some(user), Some(password)) => {
+            config.set("sasl.username", user).set("sasl.password", password.expose_secret());
+            if !has_mechanism {
+                config.set("sasl.mechanism", "PLAIN");
+            }
+        }
+        (None, None) => {}
+        _ => return Err(("user", "and password are needed together")),
     }
+    let protocol = match (given.settings.get("security.protocol"), given.user.is_some(), tls) {
+        (Some(protocol), ..) => protocol.expose_secret().to_ascii_lowercase(),
+        (None, true, true) => "sasl_ssl".into(),
+        (None, true, false) => "sasl_plaintext".into(),
+        (None, false, true) => if has_mechanism { "sasl_ssl" } else { "ssl" }.into(),
+        (None, false, false) => "plaintext".into(),
+    };
+    if protocol.ends_with("ssl") {
+        if !is_set(&["ssl.ca.location", "ssl.ca.pem"]) {
+            config.set("ssl.ca.location", security::ca_location(std::env::var_os));
+        }
+    } else if tls {
+        return Err(("brokers", "asks for TLS, but security.protocol in settings does not"));
+    }
+    config.set("security.protocol", protocol);
     Ok(())
 }
 
@@ -360,13 +360,19 @@ mod tests {
     }
 
     #[test]
-    fn what_needs_openssl_says_so() {
-        for (key, value) in
-            [("security.protocol", "SASL_SSL"), ("sasl.mechanism", "SCRAM-SHA-256"), ("ssl.ca.location", "x")]
-        {
-            assert!(can_do(key, value, "gzip,sasl,regex").unwrap_err().contains("--features rdkafka/ssl"), "{key}");
-            assert_eq!(can_do(key, value, "gzip,ssl,sasl"), Ok(()), "{key}");
-        }
-        assert_eq!(can_do("sasl.mechanism", "PLAIN", "gzip"), Ok(()));
+    fn tls_and_scram_are_available_and_trust_the_system_by_default() {
+        let configured = |keys: &str| {
+            let given: Connection = toml::from_str(keys).unwrap();
+            let config = config(&given, &security::brokers(&given.brokers).unwrap(), "app.out").unwrap();
+            (config.get("security.protocol").unwrap().to_owned(), config.get("ssl.ca.location").map(str::to_owned))
+        };
+        let system = Some(security::ca_location(std::env::var_os));
+        let scram = "user = 'u'\npassword = 'p'\nsettings = { 'sasl.mechanism' = 'SCRAM-SHA-512' }";
+        assert_eq!(configured(&format!("brokers = 'SASL_SSL://h:1'\n{scram}")), ("sasl_ssl".into(), system.clone()));
+        assert_eq!(configured(&format!("brokers = 'h:1'\n{scram}")), ("sasl_plaintext".into(), None));
+        assert_eq!(configured("brokers = 'h:1'\nsettings = { 'security.protocol' = 'SSL' }"), ("ssl".into(), system));
+        assert_eq!(configured("brokers = 'SSL://h:1'\nsettings = { 'ssl.ca.pem' = 'x' }"), ("ssl".into(), None));
+        let conflict = built("brokers = 'SSL://h:1'\nsettings = { 'security.protocol' = 'plaintext' }");
+        assert!(conflict.unwrap_err().contains("asks for TLS"));
     }
 }

@@ -14,6 +14,10 @@ use rdkafka::metadata::MetadataTopic;
 use rdkafka::producer::{FutureProducer, Producer as _, PurgeConfig};
 
 use super::{Settings, errors};
+use crate::clock;
+
+/// How often a producer that is connecting checks whether its login was refused.
+const LOGIN_POLL: Duration = Duration::from_millis(500);
 
 /// librdkafka's own events: the last complaint.
 #[derive(Clone, Default)]
@@ -29,7 +33,10 @@ impl ClientContext for Complaints {
         let Some(code) = error.rdkafka_error_code() else { return };
         // That no broker is left is the consequence of what was said before.
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if code != RDKafkaErrorCode::AllBrokersDown || last.is_none() {
+        // A refused login stays the cause when another broker of the list is merely unreachable.
+        let is_denial = |code| errors::kind(code) == UnavailableKind::Denied;
+        let hides_denial = last.as_ref().is_some_and(|(known, _)| is_denial(*known)) && !is_denial(code);
+        if last.is_none() || (code != RDKafkaErrorCode::AllBrokersDown && !hides_denial) {
             *last = Some((code, reason.to_owned()));
         }
     }
@@ -53,9 +60,17 @@ impl Producer {
         })?;
         let producer = Self { settings, inner: Some(inner), complaints, topics: HashSet::new() };
         let timeout = producer.settings.connect_timeout;
-        let answered = producer.blocking(move |inner| inner.client().fetch_cluster_id(timeout).is_some()).await;
-        if answered == Some(true) {
-            return Ok(producer);
+        let until = clock::instant() + timeout;
+        // librdkafka retries a refused login until the timeout, which may be longer than the relay waits.
+        while let Some(left) = until.checked_duration_since(clock::instant()) {
+            let wait = left.min(LOGIN_POLL);
+            if producer.blocking(move |inner| inner.client().fetch_cluster_id(wait).is_some()).await == Some(true) {
+                return Ok(producer);
+            }
+            let trouble = producer.unavailable(UnavailableKind::Timeout, "the login was refused");
+            if trouble.kind == UnavailableKind::Denied {
+                return Err(trouble);
+            }
         }
         Err(producer.unavailable(UnavailableKind::Timeout, &format!("no broker has answered within {timeout:?}")))
     }

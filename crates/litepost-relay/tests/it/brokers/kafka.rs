@@ -2,7 +2,6 @@
 //! confluent-kafka.
 
 use litepost::NewEvent;
-use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::Drained;
 use litepost_testkit::conformance::{
     Desk, Duplicates, Harness, MIB, Received, Target, Traits, WRONG_PASSWORD, consume_with, judge,
@@ -268,16 +267,7 @@ fn batches_are_compressed_as_every_consumer_undoes_it() {
     judge(desk.sent(), &harness.consume(Target::Ready), Duplicates::Never).unwrap();
 }
 
-/// Whether this librdkafka was built with OpenSSL (`--features rdkafka/ssl`): by `cargo xtask test` it is, by a bare cargo not.
-fn has_openssl() -> bool {
-    let native = rdkafka::ClientConfig::new().create_native_config().unwrap();
-    let has = native.get("builtin.features").unwrap().split(',').any(|feature| feature == "ssl");
-    assert!(has || std::env::var_os("LITEPOST_TEST_OPENSSL").is_none(), "built without --features rdkafka/ssl");
-    has
-}
-
-/// The settings reach librdkafka: it speaks TLS, trusts who it is told to trust, and says so when it does not. A build without
-/// OpenSSL says how to make one with it.
+/// The settings reach librdkafka: it speaks TLS, trusts who it is told to trust, and says so when it does not.
 #[test]
 fn over_tls_the_certificate_is_checked() {
     let mut server = Kafka::start();
@@ -294,11 +284,6 @@ fn over_tls_the_certificate_is_checked() {
     };
     let mut desk = Desk::new("kafka", "", &connection(""));
     desk.write_many(50, 4);
-    if !has_openssl() {
-        let error = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).map(drop).unwrap_err().to_string();
-        assert!(error.contains("needs OpenSSL") && error.contains("--features rdkafka/ssl"), "{error}");
-        return;
-    }
     let run = |what: &str| consume_with(SCRIPT, &[&brokers, what, READY, &trusted]);
     run("make");
     let report = desk.drain();
@@ -355,6 +340,7 @@ fn a_user_is_asked_for_the_password() {
     let front = sasl_front::front(server.port(), "relay", "right-s3cret");
     server.advertise(front);
     let door = Door { brokers: &format!("127.0.0.1:{front}"), topic: READY, settings: "", trusted: "" };
+    super::probe::assert_login_is_refused(&Desk::new("kafka", "", &door.connection("relay", WRONG_PASSWORD)));
     door.opens_to_the_right_password_only(&[("relay", WRONG_PASSWORD)]);
 }
 
@@ -370,12 +356,6 @@ fn over_tls_a_user_is_asked_for_the_password_by_scram() {
     );
     let brokers = format!("127.0.0.1:{front}");
     let door = Door { brokers: &brokers, topic: READY, settings: &settings, trusted: &trusted };
-    if !has_openssl() {
-        let desk = Desk::new("kafka", "", &door.connection("relay", "right-s3cret"));
-        let error = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).map(drop).unwrap_err().to_string();
-        assert!(error.contains("needs OpenSSL") && error.contains("--features rdkafka/ssl"), "{error}");
-        return;
-    }
     door.opens_to_the_right_password_only(&[("relay", WRONG_PASSWORD)]);
 }
 
@@ -383,7 +363,6 @@ fn over_tls_a_user_is_asked_for_the_password_by_scram() {
 #[test]
 #[ignore = "compiles a broker that keeps users, several minutes: cargo xtask kafka-users"]
 fn a_broker_with_users_has_the_password_proven_by_scram() {
-    assert!(has_openssl(), "SCRAM needs a librdkafka with OpenSSL: cargo xtask kafka-users");
     let server = Kafka::start_with_user("relay", "right-s3cret");
     for mechanism in ["SCRAM-SHA-256", "SCRAM-SHA-512"] {
         let settings = format!("\"security.protocol\" = \"sasl_plaintext\", \"sasl.mechanism\" = \"{mechanism}\"");

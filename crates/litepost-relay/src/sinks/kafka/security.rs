@@ -1,0 +1,77 @@
+//! Broker addresses with a protocol prefix, and the root certificates that librdkafka trusts.
+//!
+//! Called when the configuration is read. Invariant: an address that asks for TLS is never used without it.
+
+use std::ffi::OsString;
+
+/// The `brokers` setting without protocol prefixes.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Brokers {
+    /// `host:port`, separated by commas.
+    pub(super) addresses: String,
+    /// Whether the prefixes ask for TLS.
+    pub(super) tls: bool,
+}
+
+/// Accepts `SASL_SSL://host:9092` and `kafka+ssl://host:9096`, as hosted services print them.
+pub(super) fn brokers(given: &str) -> Result<Brokers, &'static str> {
+    const WRONG: &str = "must be host:port, or several separated by commas; SSL:// or SASL_SSL:// may precede each";
+    let mut brokers = Brokers { addresses: String::new(), tls: false };
+    let mut plaintext = false;
+    let mut addresses = Vec::new();
+    for broker in given.split(',').map(str::trim).filter(|broker| !broker.is_empty()) {
+        let (prefix, address) = broker.split_once("://").unwrap_or(("", broker));
+        match prefix.to_ascii_lowercase().as_str() {
+            "" => {}
+            "plaintext" | "sasl_plaintext" => plaintext = true,
+            "ssl" | "sasl_ssl" | "kafka+ssl" => brokers.tls = true,
+            _ => return Err(WRONG),
+        }
+        if address.is_empty() || address.contains('@') {
+            return Err(WRONG);
+        }
+        addresses.push(address.trim_end_matches('/'));
+    }
+    if addresses.is_empty() {
+        return Err(WRONG);
+    }
+    if plaintext && brokers.tls {
+        return Err("mixes addresses with and without TLS");
+    }
+    brokers.addresses = addresses.join(",");
+    Ok(brokers)
+}
+
+/// The default of `ssl.ca.location`. The linked OpenSSL does not know where this system keeps its certificates, so
+/// librdkafka is told to search the usual places, unless the environment names a file or directory.
+pub(super) fn ca_location(variable: impl Fn(&'static str) -> Option<OsString>) -> String {
+    let mut named = ["SSL_CERT_FILE", "SSL_CERT_DIR"].into_iter().filter_map(|name| variable(name)?.into_string().ok());
+    named.find(|path| !path.is_empty()).unwrap_or_else(|| "probe".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn protocol_prefixes_select_tls() {
+        for (given, addresses, tls) in [
+            ("a:1, b:2", "a:1,b:2", false),
+            ("PLAINTEXT://a:1", "a:1", false),
+            ("SASL_SSL://a:9092", "a:9092", true),
+            ("kafka+ssl://a:9096,kafka+ssl://b:9096", "a:9096,b:9096", true),
+        ] {
+            assert_eq!(brokers(given), Ok(Brokers { addresses: addresses.into(), tls }));
+        }
+        for wrong in ["", " , ", "https://a", "SSL://a,PLAINTEXT://b", "SSL://user:secret@a"] {
+            assert!(brokers(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn the_environment_overrides_the_system_certificates() {
+        assert_eq!(ca_location(|_| None), "probe");
+        assert_eq!(ca_location(|name| Some(name.into())), "SSL_CERT_FILE");
+        assert_eq!(ca_location(|name| Some(if name == "SSL_CERT_DIR" { "/certs" } else { "" }.into())), "/certs");
+    }
+}
