@@ -184,7 +184,7 @@ fn a_mistake_beside_a_secret_that_stands_in_the_file_shows_the_place_alone() {
         ("nats", "connection = { url = 'nats://u:SECRET@h:1\n"),
         ("kafka", "connection = { brokers = 'h:1', settings = { 'linger.ms' = 'SECRET' } }\n"),
         ("rabbitmq", "connection = { url = 'amqp://u:SECRET@h:1:1' }\n"),
-        ("mqtt", "connection = { url = 'mqtt://u:SECRET@h:1' }\n"),
+        ("mqtt", "connection = { url = 'mqtt://u:SECRET@h:1/topic' }\n"),
         ("turso", "tables = ['stock']\nconnection = { url = 'http://h/?authToken=SECRET', nope = 1 }\n"),
         ("exec", "connection = { command = [], env = { TOKEN = 'SECRET' } }\n"),
         ("stdout", "[admin]\ntoken = 'SECRET'\n"),

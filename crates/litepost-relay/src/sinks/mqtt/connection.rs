@@ -3,9 +3,9 @@
 //! Called by the factory for each connection. Invariant: a connection that breaks stays broken; the client's own
 //! reconnect would send what it had queued behind what a new sink has sent meanwhile.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use litepost_core::{Unavailable, UnavailableKind};
+use litepost_core::{Rejection, Unavailable, UnavailableKind};
 use rumqttc::mqttbytes::v5::{ConnAck, ConnectReturnCode, DisconnectReasonCode, Packet};
 use rumqttc::{
     AsyncClient, ConnectionError, Event, EventLoop, MqttOptions, SessionMode, StateError, TlsConfiguration, Transport,
@@ -17,7 +17,7 @@ use secrecy::ExposeSecret as _;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{NoSubscriber, Settings};
+use super::{NoSubscriber, Settings, Version};
 use crate::inspect::Finding;
 use crate::sink::SinkContext;
 
@@ -27,6 +27,8 @@ pub(super) struct Connected {
     /// The largest packet that the broker takes, bytes.
     pub(super) packet_bytes_max: usize,
     pub(super) trouble: watch::Receiver<Option<Unavailable>>,
+    /// Set before `trouble` when the connection has ended because the broker refuses one of the messages under way.
+    pub(super) refusal: Arc<OnceLock<Rejection>>,
     pub(super) driver: AbortOnDropHandle<()>,
 }
 
@@ -56,22 +58,30 @@ pub(super) async fn connect(settings: &Settings, context: &SinkContext) -> Resul
     let packet_bytes_max = packet_max.unwrap_or(usize::MAX).min(settings.packet_bytes_max);
     let (sender, trouble) = watch::channel(None);
     let tell = Teller(shown(settings));
+    let refusal = Arc::new(OnceLock::new());
+    let refused = Arc::clone(&refusal);
     let driver = tokio::spawn(async move {
         loop {
             if let Err(error) = events.poll().await {
+                if let Some(rejection) = tell.refusal(&error) {
+                    let _ = refused.set(rejection);
+                }
                 sender.send_replace(Some(tell.unavailable(&error)));
                 return;
             }
         }
     });
-    Ok(Connected { client, packet_bytes_max, trouble, driver: AbortOnDropHandle::new(driver) })
+    Ok(Connected { client, packet_bytes_max, trouble, refusal, driver: AbortOnDropHandle::new(driver) })
 }
 
 /// Connects, and says what the broker confirms and what is weaker than the promise. Topics need not be there: an MQTT
 /// broker makes them as they are published to.
 pub(super) async fn look(settings: &Settings, context: &SinkContext) -> Result<Vec<Finding>, Unavailable> {
-    let connected = connect(settings, context).await?;
-    let _ = connected.client.disconnect().await;
+    if settings.version == Version::V3 {
+        let _ = super::v3::open(settings, context).await?.client.disconnect().await;
+    } else {
+        let _ = connect(settings, context).await?.client.disconnect().await;
+    }
     let word = if settings.exactly_once { "PUBCOMP (qos 2)" } else { "PUBACK (qos 1)" };
     let mut found = vec![Finding::found(format!("confirmations by {word}; topics are made by publishing"))];
     match (settings.no_subscriber, settings.exactly_once) {
@@ -164,6 +174,28 @@ fn unavailable(settings: &Settings, error: &ConnectionError) -> Unavailable {
 struct Teller(String);
 
 impl Teller {
+    /// The rejection, when the error says that a message is wrong. It does not say which.
+    fn refusal(&self, error: &ConnectionError) -> Option<Rejection> {
+        const TOO_LARGE: u8 = DisconnectReasonCode::PacketTooLarge as u8;
+        let ConnectionError::MqttState(error) = error else { return None };
+        let (code, what) = match error {
+            // Mosquitto's `message_size_limit` puts this code into a PUBACK or PUBREC, where the specification has no such
+            // code, and the client ends the connection.
+            StateError::Deserialization(rumqttc::mqttbytes::Error::InvalidConnectReturnCode(TOO_LARGE))
+            | StateError::ServerDisconnect { reason_code: DisconnectReasonCode::PacketTooLarge, .. } => {
+                ("0x95", "the message is too large for the broker")
+            }
+            StateError::ServerDisconnect { reason_code: DisconnectReasonCode::TopicNameInvalid, .. } => {
+                ("0x90", "the broker refuses the topic's name")
+            }
+            StateError::ServerDisconnect { reason_code: DisconnectReasonCode::PayloadFormatInvalid, .. } => {
+                ("0x99", "the broker refuses the payload")
+            }
+            _ => return None,
+        };
+        Some(Rejection::never(code, format!("{}: {what} ({code})", self.0)))
+    }
+
     fn unavailable(&self, error: &ConnectionError) -> Unavailable {
         let kind = match error {
             ConnectionError::ConnectionRefused(code)

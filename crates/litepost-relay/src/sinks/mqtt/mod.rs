@@ -4,6 +4,7 @@
 //! the other. The session is clean and own reconnecting is off: the first break ends the sink and the relay makes a new
 //! one. MQTT 5 is the default; 3.1.1 has neither properties nor reasons, so what it cannot carry is refused at start.
 
+mod address;
 mod connection;
 mod publish;
 mod v3;
@@ -15,10 +16,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::Unavailable;
-use reqwest::Url;
 use secrecy::SecretString;
 use serde::Deserialize;
 
+use self::address::Address;
 use super::compress::Compression;
 use super::hidden::SecretUrl;
 use super::lines::Width;
@@ -50,7 +51,8 @@ const PACKET_MAX: usize = 268_435_455 + 5;
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// `mqtt://host:1883`, or `mqtts://host:8883` with TLS.
+    /// `mqtt://host:1883`, or `mqtts://host:8883` with TLS (also `ssl://`, `tls://`, `mqtt+ssl://`). May contain
+    /// `user:password@`.
     url: SecretUrl,
     /// `5`, or `3.1.1` for brokers that have nothing newer: messages then have a topic and a body and nothing beside, so
     /// the format must be `json` or `cloudevents`, or the topic must hold the event's `{id}`.
@@ -231,7 +233,8 @@ struct Factory {
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let given: Connection = settings::connection(settings)?;
     let error = |key: &str, message: &str| SinkConfigError::new(format!("connection.{key}"), message);
-    let (host, port, tls) = server(given.url.expose()).map_err(|message| error("url", message))?;
+    let Address { host, port, tls, user, password } =
+        address::parse(given.url.expose()).map_err(|message| error("url", message))?;
     settings::within([
         ("window", given.window as u64, Some(WINDOW_MAX as u64)),
         ("per_key_in_flight", given.per_key_in_flight as u64, Some(given.window as u64)),
@@ -246,7 +249,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     if !tls && (given.tls_root_cert.is_some() || tls_client.is_some()) {
         return Err(error("url", "must begin with mqtts:// when certificates are given"));
     }
-    let user = match (given.user, given.password) {
+    let user = match (given.user.or(user), given.password.or(password)) {
         (Some(user), password) => Some((user, password.unwrap_or_default())),
         (None, None) => None,
         (None, Some(_)) => return Err(error("user", "is missing beside password")),
@@ -314,25 +317,6 @@ fn fits_3_1_1(
     Ok(())
 }
 
-/// Host, port and whether TLS is meant. Messages never repeat the URL.
-fn server(url: &str) -> Result<(String, u16, bool), &'static str> {
-    const WRONG: &str = "is no URL such as mqtt://host:1883 or mqtts://host:8883";
-    let url = Url::parse(url).map_err(|_| WRONG)?;
-    let (tls, port) = match url.scheme() {
-        "mqtt" => (false, 1_883),
-        "mqtts" => (true, 8_883),
-        _ => return Err(WRONG),
-    };
-    if !url.username().is_empty() || url.password().is_some() {
-        return Err("holds a user; write user and password as keys of their own");
-    }
-    if !matches!(url.path(), "" | "/") || url.query().is_some() {
-        return Err("ends with the port; the topic has a key of its own");
-    }
-    let host = url.host_str().filter(|host| !host.is_empty()).ok_or(WRONG)?;
-    Ok((host.trim_matches(['[', ']']).to_owned(), url.port().unwrap_or(port), tls))
-}
-
 impl SinkFactory for Factory {
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
         Box::pin(connection::look(&self.settings, context))
@@ -352,7 +336,7 @@ impl SinkFactory for Factory {
                 return Ok(Box::new(v3::connect(settings, mapping, context).await?) as Box<dyn Sink>);
             }
             let connected = connection::connect(&settings, context).await?;
-            Ok(Box::new(publish::MqttSink::new(settings, connected, mapping, context.ordering)) as Box<dyn Sink>)
+            Ok(Box::new(publish::MqttSink::new(settings, connected, mapping, context)) as Box<dyn Sink>)
         })
     }
 }
@@ -360,17 +344,6 @@ impl SinkFactory for Factory {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn urls_name_a_host_and_nothing_else() {
-        let ok = |url: &str| server(url).unwrap();
-        assert_eq!(ok("mqtt://h"), ("h".into(), 1_883, false));
-        assert_eq!(ok("mqtts://h/"), ("h".into(), 8_883, true));
-        assert_eq!(ok("mqtt://[::1]:1"), ("::1".into(), 1, false));
-        for wrong in ["http://h", "h:1883", "mqtt://u:secret@h", "mqtt://h/topic", "mqtt://"] {
-            assert!(!server(wrong).unwrap_err().contains("secret"), "{wrong}");
-        }
-    }
 
     #[test]
     fn what_3_1_1_cannot_carry_is_refused_at_start() {

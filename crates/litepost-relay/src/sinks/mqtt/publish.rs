@@ -2,17 +2,18 @@
 //!
 //! Called by the lane loop. Invariant: delivered is what the broker has acknowledged without an error.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost_core::{Event, Ordering, Outcome, Rejection, Unavailable, UnavailableKind};
+use litepost_core::{Event, Line, Outcome, Rejection, Unavailable, UnavailableKind};
 use rumqttc::mqttbytes::v5::{PubAckReason, PubCompReason, PubRecReason, PublishProperties};
 use rumqttc::{PublishNotice, PublishNoticeError, PublishOptions, PublishResult, QoS};
 
-use super::connection::{Connected, shown};
+use super::connection::{self, Connected, shown};
 use super::{NoSubscriber, Settings};
-use crate::sink::{Batch, Sink};
+use crate::sink::{Batch, Sink, SinkContext};
 use crate::sinks::lines::side_by_side;
 use crate::sinks::message::{CONTENT_ENCODING, Mapping};
 
@@ -26,7 +27,7 @@ pub(super) struct MqttSink {
     settings: Arc<Settings>,
     connected: Connected,
     mapping: Mapping,
-    ordering: Ordering,
+    context: SinkContext,
 }
 
 /// What is published for an event.
@@ -37,8 +38,46 @@ struct Outgoing {
 }
 
 impl MqttSink {
-    pub(super) fn new(settings: Arc<Settings>, connected: Connected, mapping: Mapping, ordering: Ordering) -> Self {
-        Self { settings, connected, mapping, ordering }
+    pub(super) fn new(settings: Arc<Settings>, connected: Connected, mapping: Mapping, context: &SinkContext) -> Self {
+        Self { settings, connected, mapping, context: context.clone() }
+    }
+
+    /// Replaces a connection that has ended because of a message: the broker itself is available.
+    async fn reconnect_after_refusal(&mut self) -> Result<(), Unavailable> {
+        if self.connected.refusal.get().is_some() {
+            self.connected = connection::connect(&self.settings, &self.context).await?;
+        }
+        Ok(())
+    }
+
+    /// Publishes the unanswered events of a batch one at a time, so that a refusal identifies its event.
+    async fn isolate(&mut self, batch: &Batch, outcomes: &mut [Outcome]) {
+        let mut failed = HashSet::new();
+        let mut stop = false;
+        for (event, outcome) in batch.events.iter().zip(outcomes) {
+            let line = Line::of(event, self.context.ordering);
+            if matches!(outcome, Outcome::Unavailable(_)) {
+                *outcome = Outcome::Deferred;
+                if !stop && !failed.contains(&line) {
+                    *outcome = self.alone(event).await;
+                    stop = matches!(outcome, Outcome::Unavailable(_)) || batch.is_late();
+                }
+            }
+            if *outcome != Outcome::Delivered {
+                failed.insert(line);
+            }
+        }
+    }
+
+    async fn alone(&mut self, event: &Event) -> Outcome {
+        if let Err(trouble) = self.reconnect_after_refusal().await {
+            return Outcome::Unavailable(trouble);
+        }
+        let outcome = match self.publish(event).await {
+            Ok(notice) => self.acknowledged(notice).await,
+            Err(outcome) => outcome,
+        };
+        self.connected.refusal.get().cloned().map_or(outcome, Outcome::Rejected)
     }
 
     /// Hands one event to the client.
@@ -102,12 +141,19 @@ impl MqttSink {
 impl Sink for MqttSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
+            if let Err(trouble) = self.reconnect_after_refusal().await {
+                return vec![Outcome::Unavailable(trouble.unsent()); batch.events.len()];
+            }
             let this = &*self;
             let begin = |at: usize| async move {
                 let notice = this.publish(&batch.events[at]).await?;
                 Ok(this.acknowledged(notice))
             };
-            side_by_side(batch, this.ordering, this.settings.width, begin).await
+            let mut outcomes = side_by_side(batch, this.context.ordering, this.settings.width, begin).await;
+            if self.connected.refusal.get().is_some() {
+                self.isolate(batch, &mut outcomes).await;
+            }
+            outcomes
         })
     }
 
@@ -150,18 +196,23 @@ fn classify(reason: u8, no_subscriber: NoSubscriber, shown: &str) -> Outcome {
         IDENTIFIER_IN_USE => {
             Outcome::Unavailable(Unavailable::new(UnavailableKind::Busy, text("the packet identifier is in use")))
         }
-        _ => Outcome::Rejected(Rejection::new(code.clone(), text("the broker refuses the message"))),
+        // 0x80 and 0x83 give no reason. Brokers use them for their own failures and for full queues.
+        _ => Outcome::Rejected(Rejection::hold(code.clone(), text("the broker did not accept the message"))),
+    }
+}
+
+/// The bytes that MQTT needs to encode the length `n`.
+pub(super) fn varint(n: usize) -> usize {
+    match n {
+        0..=127 => 1,
+        128..=16_383 => 2,
+        16_384..=2_097_151 => 3,
+        _ => 4,
     }
 }
 
 /// The size of the PUBLISH packet: what the broker compares with its maximum.
 fn packet_bytes(topic: &str, user_properties: &[(String, String)], content_type: &str, body: usize) -> usize {
-    let varint = |n: usize| match n {
-        0..=127 => 1,
-        128..=16_383 => 2,
-        16_384..=2_097_151 => 3,
-        _ => 4,
-    };
     let user: usize = user_properties.iter().map(|(name, value)| 5 + name.len() + value.len()).sum();
     let properties = user + 3 + content_type.len();
     let remaining = 2 + topic.len() + 2 + varint(properties) + properties + body;
@@ -192,8 +243,8 @@ mod tests {
         for (reason, class) in [
             (0, "delivered"),
             (0x10, "delivered"),
-            (0x80, "policy"),
-            (0x83, "policy"),
+            (0x80, "hold"),
+            (0x83, "hold"),
             (0x87, "hold"),
             (0x90, "never"),
             (0x91, "Busy"),

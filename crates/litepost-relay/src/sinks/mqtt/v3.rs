@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use litepost_core::{Event, Ordering, Outcome, Rejection, Unavailable, UnavailableKind};
+use litepost_core::{Event, Outcome, Rejection, Unavailable, UnavailableKind};
 use rumqttc_v4::{
     AsyncClient, ConnectReturnCode, ConnectionError, Event as Incoming, EventLoop, MqttOptions, Packet, PublishNotice,
     PublishOptions, PublishResult, QoS, SessionMode, StateError, TlsConfiguration, Transport,
@@ -16,8 +16,8 @@ use secrecy::ExposeSecret as _;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::connection::{client_id, shown, tls};
-use super::publish::{CAUSE_MAX, GOODBYE_MAX};
+use super::connection::{self, client_id, shown, tls};
+use super::publish::{CAUSE_MAX, GOODBYE_MAX, varint};
 use super::{PACKET_MAX, Settings};
 use crate::sink::{Batch, Sink, SinkContext};
 use crate::sinks::lines::side_by_side;
@@ -26,31 +26,44 @@ use crate::sinks::message::Mapping;
 /// One connection.
 pub(super) struct Mqtt3Sink {
     settings: Arc<Settings>,
-    client: AsyncClient,
-    trouble: watch::Receiver<Option<Unavailable>>,
-    driver: AbortOnDropHandle<()>,
+    link: Link,
     mapping: Mapping,
-    ordering: Ordering,
+    context: SinkContext,
+    /// The connection has ended because of an oversized packet; the broker itself is available.
+    refused: bool,
 }
 
-/// Connects and waits for the broker's CONNACK.
+/// A client, and why its connection ended.
+pub(super) struct Link {
+    pub(super) client: AsyncClient,
+    trouble: watch::Receiver<Option<Unavailable>>,
+    driver: AbortOnDropHandle<()>,
+}
+
+/// Makes a sink with a new connection.
 pub(super) async fn connect(
     settings: Arc<Settings>,
     mapping: Mapping,
     context: &SinkContext,
 ) -> Result<Mqtt3Sink, Unavailable> {
-    let options = options(&settings, context)?;
+    let link = open(&settings, context).await?;
+    Ok(Mqtt3Sink { settings, link, mapping, context: context.clone(), refused: false })
+}
+
+/// Connects and waits for the broker's CONNACK.
+pub(super) async fn open(settings: &Settings, context: &SinkContext) -> Result<Link, Unavailable> {
+    let options = options(settings, context)?;
     let (client, mut events) = AsyncClient::builder(options).capacity(settings.width.window).build();
     match tokio::time::timeout(settings.connect_timeout, greeting(&mut events)).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => return Err(unavailable(&shown(&settings), &error)),
+        Ok(Err(error)) => return Err(unavailable(&shown(settings), &error)),
         Err(_) => {
-            let message = format!("{}: no CONNACK within {:?}", shown(&settings), settings.connect_timeout);
+            let message = format!("{}: no CONNACK within {:?}", shown(settings), settings.connect_timeout);
             return Err(Unavailable::new(UnavailableKind::Timeout, message));
         }
     }
     let (sender, trouble) = watch::channel(None);
-    let shown = shown(&settings);
+    let shown = shown(settings);
     let driver = AbortOnDropHandle::new(tokio::spawn(async move {
         loop {
             if let Err(error) = events.poll().await {
@@ -59,7 +72,7 @@ pub(super) async fn connect(
             }
         }
     }));
-    Ok(Mqtt3Sink { settings, client, trouble, driver, mapping, ordering: context.ordering })
+    Ok(Link { client, trouble, driver })
 }
 
 async fn greeting(events: &mut EventLoop) -> Result<(), ConnectionError> {
@@ -86,20 +99,40 @@ fn options(settings: &Settings, context: &SinkContext) -> Result<MqttOptions, Un
 }
 
 impl Mqtt3Sink {
+    /// The topic and body of an event, when its packet has at most `most` bytes.
+    fn packet(&self, event: &Event, most: usize) -> Result<(String, bytes::Bytes), Rejection> {
+        let topic = self.settings.topic.render(event)?;
+        let (body, _) = self.mapping.body(event);
+        // The topic's length, the topic, the packet identifier and the body follow the fixed header.
+        let remaining = 2 + topic.len() + 2 + body.len();
+        let size = 1 + varint(remaining) + remaining;
+        if size > most {
+            return Err(Rejection::never("0x95", format!("a packet of {size} bytes, {most} are allowed")));
+        }
+        Ok((topic, body))
+    }
+
+    /// After a broken connection, rejects the unanswered events that exceed the broker's packet limit. MQTT 3.1.1 gives no
+    /// reason for closing, but a broker that also speaks MQTT 5 announces its limit there.
+    async fn reject_oversized(&mut self, batch: &Batch, outcomes: &mut [Outcome]) {
+        let Ok(asked) = connection::connect(&self.settings, &self.context).await else { return };
+        let _ = asked.client.disconnect().await;
+        for (event, outcome) in batch.events.iter().zip(outcomes.iter_mut()) {
+            if matches!(outcome, Outcome::Unavailable(_))
+                && let Err(rejection) = self.packet(event, asked.packet_bytes_max)
+            {
+                *outcome = Outcome::Rejected(rejection);
+                self.refused = true;
+            }
+        }
+    }
+
     /// Hands one event to the client.
     async fn publish(&self, event: &Event) -> Result<PublishNotice, Outcome> {
-        let topic = self.settings.topic.render(event).map_err(Outcome::Rejected)?;
-        let (body, _) = self.mapping.body(event);
-        // The fixed header with the longest length there is, the topic's length, the packet identifier.
-        let size = 5 + 2 + topic.len() + 2 + body.len();
-        let most = self.settings.packet_bytes_max;
-        if size > most {
-            let text = format!("a packet of {size} bytes, {most} are allowed");
-            return Err(Outcome::Rejected(Rejection::never("0x95", text)));
-        }
+        let (topic, body) = self.packet(event, self.settings.packet_bytes_max).map_err(Outcome::Rejected)?;
         let qos = if self.settings.exactly_once { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
         let options = PublishOptions::new(qos).retain(self.settings.retain);
-        match self.client.publish_tracked(topic, body, options).await {
+        match self.link.client.publish_tracked(topic, body, options).await {
             Ok(notice) => Ok(notice),
             Err(_) => Err(Outcome::Unavailable(self.broken().await)),
         }
@@ -114,7 +147,7 @@ impl Mqtt3Sink {
 
     /// Why the connection has ended.
     async fn broken(&self) -> Unavailable {
-        let mut trouble = self.trouble.clone();
+        let mut trouble = self.link.trouble.clone();
         let known = tokio::time::timeout(CAUSE_MAX, trouble.wait_for(Option::is_some)).await;
         known.ok().and_then(Result::ok).and_then(|trouble| trouble.clone()).unwrap_or_else(|| {
             Unavailable::new(UnavailableKind::Connect, format!("{}: the connection has ended", shown(&self.settings)))
@@ -125,19 +158,30 @@ impl Mqtt3Sink {
 impl Sink for Mqtt3Sink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
+            if std::mem::take(&mut self.refused) {
+                match open(&self.settings, &self.context).await {
+                    Ok(link) => self.link = link,
+                    Err(trouble) => return vec![Outcome::Unavailable(trouble.unsent()); batch.events.len()],
+                }
+            }
             let this = &*self;
             let begin = |at: usize| async move {
                 let notice = this.publish(&batch.events[at]).await?;
                 Ok(this.acknowledged(notice))
             };
-            side_by_side(batch, this.ordering, this.settings.width, begin).await
+            let mut outcomes = side_by_side(batch, this.context.ordering, this.settings.width, begin).await;
+            let closed = self.link.trouble.borrow().as_ref().is_some_and(|why| why.kind == UnavailableKind::Connect);
+            if closed && !batch.is_late() {
+                self.reject_oversized(batch, &mut outcomes).await;
+            }
+            outcomes
         })
     }
 
     fn close(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let _ = self.client.disconnect().await;
-            let _ = tokio::time::timeout(GOODBYE_MAX, &mut self.driver).await;
+            let _ = self.link.client.disconnect().await;
+            let _ = tokio::time::timeout(GOODBYE_MAX, &mut self.link.driver).await;
         })
     }
 }

@@ -169,6 +169,7 @@ fn over_tls_the_certificate_is_checked() {
     desk.write_many(20, 4);
     assert!(!desk.drain().drained_everything(), "nobody knows this certificate");
     desk.configure("mqtt", "", &format!("{{ {}, tls_root_cert = \"{cert}\" }}", with(WRONG_PASSWORD)));
+    super::probe::assert_login_is_refused(&desk);
     let report = desk.drain();
     let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
     assert!(error.to_lowercase().contains("auth") && !error.contains(WRONG_PASSWORD), "{error}");
@@ -225,5 +226,38 @@ fn a_relay_that_is_held_up_for_longer_than_its_lease_sends_again_and_loses_nothi
         let received = harness.consume(Target::Ready);
         judge(desk.sent(), &received, Duplicates::Allowed).unwrap();
         assert_eq!(received.len() > desk.sent().len(), again, "lease {lease}: {} arrived", received.len());
+    }
+}
+
+/// Mosquitto announces neither `message_size_limit` in MQTT 5 nor `max_packet_size` in MQTT 3.1.1.
+#[test]
+fn a_message_above_a_limit_that_is_not_announced_is_a_dead_letter() {
+    for (limit, keys) in [
+        ("message_size_limit", "qos = 1"),
+        ("message_size_limit", "qos = 2"),
+        ("max_packet_size", "version = \"3.1.1\""),
+    ] {
+        let folder = tempfile::tempdir().unwrap();
+        let file = passwords(folder.path());
+        let server = Mosquitto::start_with(&format!("allow_anonymous false\npassword_file {file}\n{limit} 1000"));
+        script(&server, "subscribe", "ready/#");
+        let url = format!("mqtt://{USER}:{PASSWORD}@127.0.0.1:{}", server.port());
+        let topic = if limit == "max_packet_size" { "ready/{id}/{key}" } else { "ready/{key}" };
+        let mut desk = Desk::new("mqtt", "", &format!("{{ url = \"{url}\", topic = \"{topic}\", {keys} }}"));
+        let body = vec![b'x'; 2_000];
+        let mut large = Vec::new();
+        for key in ["k1", "large", "k2"] {
+            large.push(desk.write(NewEvent::new("orders", &body[..]), Some(key), &body));
+            desk.write_many(8, 4);
+        }
+        for id in &large {
+            desk.unsend(id);
+        }
+        let relay = desk.start();
+        desk.until_settled();
+        relay.stop();
+        let dead = "SELECT count(*) FROM litepost_dead WHERE reason = 'permanent' AND error_code = '0x95'";
+        assert_eq!((desk.number(dead), desk.dead()), (3, 3), "{limit} {keys}");
+        judge(desk.sent(), &script(&server, "consume", "ready/#"), Duplicates::Allowed).unwrap();
     }
 }
