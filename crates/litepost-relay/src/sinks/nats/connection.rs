@@ -32,7 +32,7 @@ pub(super) async fn connect(settings: &Settings) -> Result<Connected, Unavailabl
 }
 
 /// Looks at the stream and makes nothing.
-pub(super) async fn look(settings: &Settings) -> Result<Vec<Finding>, Unavailable> {
+pub(super) async fn look(settings: &Settings, topics: &[String]) -> Result<Vec<Finding>, Unavailable> {
     let connected = client(settings).await?;
     let name = &settings.stream;
     let stream = match connected.context.get_stream(name).await {
@@ -50,12 +50,38 @@ pub(super) async fn look(settings: &Settings) -> Result<Vec<Finding>, Unavailabl
         let message = format!("the stream {name} acknowledges nothing (no_ack): no event would ever be confirmed");
         found.push(Finding::broken(message, "edit the stream: no_ack off"));
     }
+    if config.sealed {
+        found.push(Finding::broken(
+            format!("the stream {name} is sealed: it accepts no messages"),
+            "use another stream",
+        ));
+    }
+    let mut subjects = settings.subject.names(topics);
+    if subjects.is_empty() {
+        subjects.push(wildcard(&settings.subject));
+    }
+    for subject in subjects.iter().filter(|subject| !config.subjects.iter().any(|bound| overlap(subject, bound))) {
+        let message = format!("the stream {name} is not bound to {subject}: its subjects are {:?}", config.subjects);
+        found.push(Finding::broken(message, "add the subject to the stream, or change connection.subject"));
+    }
     if config.storage == StorageType::Memory {
         let message =
             format!("the stream {name} is kept in memory: a restart of its servers loses what they confirmed");
         found.push(Finding::weaker(message, "use a stream with file storage"));
     }
     Ok(found)
+}
+
+/// Whether some subject matches both `ours`, which may contain `*`, and the stream's filter `bound`.
+fn overlap(ours: &str, bound: &str) -> bool {
+    let (mut ours, mut bound) = (ours.split('.'), bound.split('.'));
+    loop {
+        match (ours.next(), bound.next()) {
+            (None, None) | (Some(_), Some(">")) => return true,
+            (Some(a), Some(b)) if a == b || a == "*" || b == "*" => {}
+            _ => return false,
+        }
+    }
 }
 
 async fn client(settings: &Settings) -> Result<Connected, Unavailable> {
@@ -128,12 +154,20 @@ fn complaint(event: &Event, shown: &str) -> Option<Unavailable> {
         Event::ServerError(ServerError::AuthorizationViolation) => {
             (UnavailableKind::Denied, format!("{shown}: authorization violation"))
         }
-        Event::ServerError(ServerError::Other(text)) if text.to_lowercase().contains("permissions violation") => {
+        Event::ServerError(ServerError::Other(text)) if is_denial(text) => {
             (UnavailableKind::Denied, format!("{shown}: {text}"))
         }
         _ => return None,
     };
     Some(Unavailable::new(kind, message))
+}
+
+/// A missing permission, or a login that has expired or was revoked.
+fn is_denial(text: &str) -> bool {
+    let text = text.to_lowercase();
+    ["permissions violation", "authentication expired", "authentication revoked"]
+        .iter()
+        .any(|words| text.contains(words))
 }
 
 fn is_missing(error: &jetstream::context::GetStreamError) -> bool {
@@ -195,6 +229,16 @@ pub(super) async fn close(client: &Client) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn subjects_are_compared_token_by_token() {
+        for (ours, bound) in [("a.b", "a.b"), ("a.b", "a.*"), ("a.b.c", "a.>"), ("*.b", "a.*"), ("a", ">")] {
+            assert!(overlap(ours, bound), "{ours} {bound}");
+        }
+        for (ours, bound) in [("a.b", "a"), ("a", "a.>"), ("a.*", "b.>"), ("a.b.c", "a.*")] {
+            assert!(!overlap(ours, bound), "{ours} {bound}");
+        }
+    }
 
     #[test]
     fn a_template_names_the_subjects_of_its_stream() {

@@ -131,7 +131,14 @@ impl NatsSink {
 }
 
 /// What JetStream says with a status below 500 and that is not about the message.
-const UNABLE: [ErrorCode; 6] = [
+const UNABLE: [ErrorCode; 11] = [
+    ErrorCode::NO_LIMITS,
+    ErrorCode::STREAM_MAX_STREAM_BYTES_EXCEEDED,
+    ErrorCode::STREAM_MOVE_IN_PROGRESS,
+    // An earlier copy of the message is still being replicated.
+    ErrorCode::STREAM_DUPLICATE_MESSAGE_CONFLICT,
+    // The stream is configured as a counter.
+    ErrorCode::MESSAGE_INCR_MISSING,
     ErrorCode::ACCOUNT_RESOURCES_EXCEEDED,
     ErrorCode::STREAM_SEALED,
     ErrorCode::STREAM_TOO_MANY_REQUESTS,
@@ -145,13 +152,19 @@ fn classify(answer: &jetstream::Error, shown: &str) -> Outcome {
     let code = answer.error_code();
     let (word, message) = (code.0.to_string(), answer.to_string());
     match code {
-        ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM => Outcome::Rejected(Rejection::never(word, message)),
+        ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM | ErrorCode::STREAM_HEADER_EXCEEDS_MAXIMUM => {
+            Outcome::Rejected(Rejection::never(word, message))
+        }
+        // The store's own limit has no code of its own. Older servers write "message to large".
+        ErrorCode::STREAM_STORE_FAILED if message.contains("message to") && message.contains("large") => {
+            Outcome::Rejected(Rejection::never(word, message))
+        }
         ErrorCode::STREAM_NOT_FOUND | ErrorCode::STREAM_NOT_MATCH | ErrorCode::STREAM_MISMATCH => {
             Outcome::Rejected(Rejection::hold(word, message))
         }
         // Sealed, full, without a leader, out of resources: nothing of the event's doing. (For the account's share of the
         // storage and for too many requests the status is one of 4xx.)
-        _ if answer.code() >= 500 || UNABLE.contains(&code) => {
+        _ if matches!(answer.code(), 408 | 429 | 500..) || UNABLE.contains(&code) => {
             Outcome::Unavailable(Unavailable::new(UnavailableKind::Server, format!("{shown}: {message} ({word})")))
         }
         _ => Outcome::Rejected(Rejection::new(word, message)),
@@ -177,10 +190,14 @@ mod tests {
             }
         };
         // As nats-server 2.9 answers: the account's storage, a sealed stream, a full one, no leader.
-        for (status, code) in [(400, 10_002), (400, 10_109), (429, 10_167), (503, 10_077), (503, 10_009)] {
+        for (status, code) in
+            [(400, 10_002), (400, 10_109), (429, 10_167), (503, 10_077), (503, 10_009), (409, 10_158), (400, 10_120)]
+        {
             assert_eq!(told(status, code), "Unavailable", "{code}");
         }
-        for (status, code, retry) in [(400, 10_054, "Never"), (404, 10_059, "Hold"), (400, 10_165, "Policy")] {
+        for (status, code, retry) in
+            [(400, 10_054, "Never"), (400, 10_097, "Never"), (404, 10_059, "Hold"), (400, 10_165, "Policy")]
+        {
             assert_eq!(told(status, code), retry, "{code}");
         }
     }

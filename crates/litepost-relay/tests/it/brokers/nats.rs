@@ -230,3 +230,30 @@ fn cloudevents_are_read_by_the_sdk() {
         (server, connection, url)
     });
 }
+
+#[test]
+fn the_check_finds_a_refused_login_and_a_subject_that_the_stream_does_not_take() {
+    let harness = harness();
+    super::probe::assert_login_is_refused(&Desk::new(
+        "nats",
+        "",
+        &harness.connection(harness.port(), Target::WrongCredentials),
+    ));
+    let found = |subject: &str| {
+        let connection =
+            format!("{{ url = \"{}\", stream = \"{READY}\", subject = \"{subject}\" }}", harness.server.url());
+        super::probe::broken(&Desk::new("nats", "", &connection))
+    };
+    assert_eq!(found("ready.{topic}.{key}"), "");
+    assert!(found("shop.{key}").contains("is not bound to shop.*"));
+}
+
+#[test]
+fn headers_above_the_limit_of_jetstream_are_a_dead_letter_at_once() {
+    let harness = harness();
+    let mut desk = Desk::new("nats", "", &harness.connection(harness.port(), Target::Ready));
+    desk.write(NewEvent::new("orders", "1").header("h", "x".repeat(70_000)), Some("a"), b"1");
+    desk.write_many(3, 3);
+    desk.drain_everything();
+    assert_eq!((desk.text("SELECT reason FROM litepost_dead").as_str(), desk.delivered()), ("permanent", 3));
+}
