@@ -1,10 +1,11 @@
 //! Whether the exchange, or the queue behind the default exchange, is there, and what is weaker than the promise.
 //!
-//! Called by `litepost check --connect`. Invariant: everything is declared passively, which makes nothing.
+//! Called by `litepost check --connect`. Invariant: everything is declared passively, which makes nothing, and nothing is
+//! published outside a transaction that is rolled back.
 
-use lapin::options::{ConfirmSelectOptions, ExchangeDeclareOptions, QueueDeclareOptions};
+use lapin::options::{BasicPublishOptions, ConfirmSelectOptions, ExchangeDeclareOptions, QueueDeclareOptions};
 use lapin::types::FieldTable;
-use lapin::{Channel, Connection, ErrorKind, ExchangeKind};
+use lapin::{BasicProperties, Channel, Connection, ErrorKind, ExchangeKind};
 use litepost_core::Unavailable;
 
 use super::{Settings, Unroutable};
@@ -21,7 +22,10 @@ pub(super) async fn look(
     channel.confirm_select(ConfirmSelectOptions::default()).await.map_err(failed)?;
     let mut found = vec![Finding::found("publisher confirms")];
     match &settings.exchange {
-        None => queues(settings, connection, topics, &mut found).await?,
+        None => {
+            queues(settings, connection, topics, &mut found).await?;
+            found.extend(write_refusal(settings, connection, "").await);
+        }
         Some(template) => {
             let names = template.names(topics);
             if names.is_empty() {
@@ -88,10 +92,28 @@ async fn exchange(
             let message = format!("the exchange {name}; which queues are bound to it AMQP does not tell");
             found.push(Finding::found(message));
             close(&channel).await;
+            found.extend(write_refusal(settings, connection, name).await);
         }
         Err(error) => found.push(absent(settings, &error, "exchange", name)?),
     }
     Ok(())
+}
+
+/// Whether the user may publish to the exchange. The broker checks that when it receives a message, and routes the message
+/// only at a commit, which never comes.
+async fn write_refusal(settings: &Settings, connection: &Connection, exchange: &str) -> Option<Finding> {
+    let channel = connection.create_channel().await.ok()?;
+    channel.tx_select().await.ok()?;
+    let (options, properties) = (BasicPublishOptions::default(), BasicProperties::default());
+    let published = channel.basic_publish(exchange.into(), "litepost.check".into(), options, &[], properties).await;
+    let rolled_back = channel.tx_rollback().await;
+    close(&channel).await;
+    let error = published.err().or(rolled_back.err())?;
+    let text = settings.tell(&error);
+    // Topic permissions depend on the routing key, and this one is not an event's.
+    let refused =
+        matches!(error.kind(), ErrorKind::ProtocolError(e) if e.get_id() == 403) && !text.contains("to topic");
+    refused.then(|| Finding::broken(text, "give the user write permission on the exchange"))
 }
 
 async fn close(channel: &Channel) {

@@ -157,8 +157,7 @@ struct Factory {
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let connection: Connection = settings::connection(settings)?;
     let error = |key: &str, message: String| SinkConfigError::new(format!("connection.{key}"), message);
-    // The parser repeats what it does not understand: the URL may hold a password.
-    let uri: AMQPUri = connection.url.expose().parse().map_err(|_| {
+    let uri = uri(connection.url.expose()).ok_or_else(|| {
         error("url", "is no AMQP URL; write amqp://user:password@host:port/vhost (the vhost / is %2f)".into())
     })?;
     let template = |key: &str, text: &str, rules| Template::compile(text, rules).map_err(|e| error(key, e.to_string()));
@@ -192,6 +191,20 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
             tls_client,
         }),
     }))
+}
+
+/// The parser's error is dropped: it repeats the URL, which may contain a password.
+fn uri(url: &str) -> Option<AMQPUri> {
+    let mut uri: AMQPUri = url.parse().ok()?;
+    // A trailing slash means the default virtual host, as in most clients.
+    if uri.vhost.is_empty() {
+        uri.vhost = "/".into();
+    }
+    // The parser replaces an IPv6 address with localhost.
+    if let Some(address) = reqwest::Url::parse(url).ok()?.host_str().and_then(|host| host.strip_prefix('[')) {
+        address.trim_end_matches(']').clone_into(&mut uri.authority.host);
+    }
+    Some(uri)
 }
 
 impl SinkFactory for Factory {
@@ -269,5 +282,23 @@ impl Settings {
         let secret = self.secret.expose_secret();
         let text = if secret.len() >= 4 { text.replace(secret, "***") } else { text };
         format!("{}: {text}", self.shown)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_of_hosted_brokers_are_accepted() {
+        for (url, host, port, vhost) in [
+            ("amqps://u:p@cow.rmq.example/shop", "cow.rmq.example", 5_671, "shop"),
+            ("amqps://u:p@b-1.mq.example:5671", "b-1.mq.example", 5_671, "/"),
+            ("amqp://u:p@10.0.0.7:5672/", "10.0.0.7", 5_672, "/"),
+            ("amqp://u:p@[fd00::7]/%2f", "fd00::7", 5_672, "/"),
+        ] {
+            let uri = uri(url).unwrap();
+            assert_eq!((uri.authority.host.as_str(), uri.authority.port, uri.vhost.as_str()), (host, port, vhost));
+        }
     }
 }

@@ -13,8 +13,8 @@ use litepost_core::{Event, Rejection};
 use super::Settings;
 use crate::sinks::message::Mapping;
 
-/// All headers travel in one frame; a frame has 131,072 bytes unless the broker wants less.
-const HEADERS_BYTES_MAX: usize = 120_000;
+/// All headers travel in one frame. This much of it is reserved for the other properties.
+const PROPERTIES_BYTES: usize = 1_024;
 /// RabbitMQ's sender-selected distribution: these headers name further queues.
 const ROUTING_HEADERS: [&str; 2] = ["CC", "BCC"];
 
@@ -26,8 +26,13 @@ pub(super) struct Outgoing {
     pub(super) body: Bytes,
 }
 
-/// The message for this event.
-pub(super) fn outgoing(settings: &Settings, mapping: &Mapping, event: &Event) -> Result<Outgoing, Rejection> {
+/// The message for this event. `frame_max` is the connection's frame size: the broker closes it at a larger frame.
+pub(super) fn outgoing(
+    settings: &Settings,
+    mapping: &Mapping,
+    frame_max: usize,
+    event: &Event,
+) -> Result<Outgoing, Rejection> {
     let exchange = match &settings.exchange {
         Some(template) => template.render(event)?,
         None => String::new(),
@@ -43,8 +48,9 @@ pub(super) fn outgoing(settings: &Settings, mapping: &Mapping, event: &Event) ->
         size += name.len() + value.len() + 6;
         headers.insert(short("header's name", name.into_owned())?, AMQPValue::LongString(value.into_owned().into()));
     }
-    if size > HEADERS_BYTES_MAX {
-        let message = format!("the headers have {size} bytes, {HEADERS_BYTES_MAX} fit into a frame");
+    let most = frame_max.saturating_sub(PROPERTIES_BYTES);
+    if size > most {
+        let message = format!("the headers have {size} bytes, {most} fit into a frame");
         return Err(Rejection::never("header", message));
     }
     let mut properties = BasicProperties::default()

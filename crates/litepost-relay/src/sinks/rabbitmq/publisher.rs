@@ -108,8 +108,9 @@ impl Publisher {
         lines: &mut Windows,
     ) -> Vec<(usize, Outgoing)> {
         let mut sent = Vec::with_capacity(window.len());
+        let frame_max = self.connection.configuration().frame_max() as usize;
         for &at in window {
-            match outgoing(&self.settings, &self.mapping, &batch.events[at]) {
+            match outgoing(&self.settings, &self.mapping, frame_max, &batch.events[at]) {
                 Ok(message) => match missing.get(message.exchange.as_str()) {
                     Some(rejection) => lines.settle(at, Outcome::Rejected(rejection.clone())),
                     None => sent.push((at, message)),
@@ -194,8 +195,10 @@ impl Publisher {
             403 => Outcome::Unavailable(Unavailable::new(UnavailableKind::Denied, text)),
             404 => Outcome::Rejected(Rejection::hold("404", text)),
             406 if text.contains("message size") => Outcome::Rejected(Rejection::never("406", text)),
-            0 => Outcome::Unavailable(self.settings.unavailable(error)),
-            code => Outcome::Rejected(Rejection::new(code.to_string(), text)),
+            311 => Outcome::Rejected(Rejection::never("311", text)),
+            406 => Outcome::Rejected(Rejection::new("406", text)),
+            // A locked or exhausted resource, a shutdown, an internal error.
+            _ => Outcome::Unavailable(self.settings.unavailable(error)),
         }
     }
 }

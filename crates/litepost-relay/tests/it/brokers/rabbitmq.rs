@@ -227,6 +227,7 @@ fn over_tls_the_certificate_is_checked() {
     let report = desk.drain();
     assert!(!report.drained_everything(), "nobody knows this certificate");
     desk.configure("rabbitmq", "", &with(WRONG_PASSWORD, &format!(", tls_root_cert = \"{cert}\"")));
+    super::probe::assert_login_is_refused(&desk);
     let report = desk.drain();
     let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
     assert!(error.contains("ACCESS_REFUSED") && !error.contains(WRONG_PASSWORD), "{error}");
@@ -243,4 +244,22 @@ fn cloudevents_are_read_by_the_sdk() {
         let url = server.url();
         (server, format!("url = \"{url}\", exchange = \"{READY}\", routing_key = \"x\""), url)
     });
+}
+
+#[test]
+fn the_check_finds_an_exchange_that_refuses_messages_and_a_small_frame_limits_headers() {
+    let server = harness().server;
+    on_channel(&server, "channel.exchange_declare('closed', 'fanout', internal=True)");
+    let found = super::probe::broken(&desk(&server, "", "exchange = \"closed\""));
+    assert!(found.contains("403"), "{found}");
+    on_channel(&server, &format!("channel.queue_bind('{READY}', 'amq.fanout')"));
+    let connection = format!("{{ url = \"{}?frame_max=8192\", exchange = \"amq.fanout\" }}", server.url());
+    let mut desk = Desk::new("rabbitmq", "", &connection);
+    assert_eq!(super::probe::broken(&desk), "");
+    desk.write(NewEvent::new("orders", "1").header("h", "x".repeat(10_000)), Some("a"), b"1");
+    desk.write_many(3, 3);
+    desk.drain_everything();
+    assert_eq!(desk.text("SELECT error_code FROM litepost_dead"), "header");
+    let received = consume(&server, READY);
+    assert_eq!(received.len(), 3, "the check has published nothing");
 }
