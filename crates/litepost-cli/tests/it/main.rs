@@ -20,6 +20,7 @@ mod failpoints;
 mod folder;
 mod generated;
 mod held;
+mod hosted;
 mod hostile;
 mod hostile_config;
 mod inbox;

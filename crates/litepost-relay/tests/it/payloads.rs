@@ -206,3 +206,20 @@ fn wrong_tables_are_told_at_start_without_a_secret() {
         assert!(error.contains(why) && !error.contains("hunter2"), "{connection}: {error}");
     }
 }
+
+#[cfg(feature = "s3")]
+#[test]
+fn the_check_finds_a_store_that_cannot_be_used() {
+    let found = |store: &str| {
+        crate::brokers::probe::broken(&Desk::new("blackhole", "", &format!("{{ claim_check = {{ {store} }} }}")))
+    };
+    assert_eq!(found("folder = \".\""), "");
+    assert!(found("folder = \"absent\"").contains("absent"));
+    let account = crate::brokers::aws::Account::new();
+    let bucket = |keys: &str| format!("s3 = {{ bucket = \"payloads\", {keys} }}");
+    assert!(found(&bucket(&account.keys())).contains("NoSuchBucket"));
+    account.script("bucket", "payloads");
+    assert_eq!(found(&bucket(&account.keys())), "");
+    let wrong = account.keys().replace("secret_access_key = \"", "secret_access_key = \"x");
+    assert!(found(&bucket(&wrong)).contains("SignatureDoesNotMatch"));
+}

@@ -34,6 +34,18 @@ impl AccessKey {
     }
 }
 
+/// Refuses a `profile` beside an access key in the table `table`.
+pub(in crate::sinks) fn one_login(
+    table: &str,
+    key: Option<&AccessKey>,
+    profile: Option<&str>,
+) -> Result<(), SinkConfigError> {
+    if key.is_some() && profile.is_some() {
+        return Err(SinkConfigError::new(format!("{table}.profile"), "cannot be combined with access_key_id"));
+    }
+    Ok(())
+}
+
 /// `endpoint` of the table `table`: the URL of another service that speaks the protocol.
 pub(in crate::sinks) fn endpoint(table: &str, given: Option<&str>) -> Result<Option<Url>, SinkConfigError> {
     let Some(given) = given else { return Ok(None) };

@@ -6,9 +6,12 @@
 
 use std::sync::Arc;
 
+use aws_types::SdkConfig;
 use futures_util::future::{BoxFuture, join_all};
 use litepost_core::{Ordering, Outcome, Unavailable, UnavailableKind};
+use tokio::sync::OnceCell;
 
+use super::credentials::Chain;
 use super::errors::Failure;
 use super::keys::{ENTRIES_MAX, HEADERS, Settings, keeps_order};
 use super::message::Entry;
@@ -31,22 +34,61 @@ pub(super) trait Service: Send + Sync {
 
 /// Makes the connections of a destination: all share one client.
 pub(super) struct Factory {
-    pub(super) settings: Arc<Settings>,
-    pub(super) service: Arc<dyn Service>,
+    settings: Arc<Settings>,
+    make: fn(&SdkConfig) -> Box<dyn Service>,
+    /// Made by the first connection, since that may read the profile files.
+    client: OnceCell<Arc<Client>>,
+}
+
+/// The service, and the source of its credentials unless the configuration has an access key.
+struct Client {
+    service: Box<dyn Service>,
+    chain: Option<Chain>,
+}
+
+impl Factory {
+    pub(super) fn new(settings: Settings, make: fn(&SdkConfig) -> Box<dyn Service>) -> Self {
+        Self { settings: Arc::new(settings), make, client: OnceCell::new() }
+    }
+
+    /// The client, once it has credentials.
+    async fn client(&self) -> Result<&Arc<Client>, Unavailable> {
+        let make = || async {
+            let (sdk, chain) = super::client::sdk(&self.settings).await?;
+            Ok::<_, Unavailable>(Arc::new(Client { service: (self.make)(&sdk), chain }))
+        };
+        let client = self.client.get_or_try_init(make).await?;
+        if let Some(chain) = &client.chain {
+            chain.check(self.settings.shown).await?;
+        }
+        Ok(client)
+    }
 }
 
 impl SinkFactory for Factory {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
-        let sink = BatchSink::new(Arc::clone(&self.settings), Arc::clone(&self.service), context);
-        Box::pin(async move { Ok(Box::new(sink) as Box<dyn Sink>) })
+        Box::pin(async move {
+            let client = Arc::clone(self.client().await?);
+            Ok(Box::new(BatchSink::new(Arc::clone(&self.settings), client, context)) as Box<dyn Sink>)
+        })
     }
 
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
         Box::pin(async move {
             let Settings { what, shown, .. } = *self.settings;
+            let service = &self.client().await?.service;
+            let targets = self.settings.target.names(&context.topics);
+            // Only events name the targets. Asking for a made-up one still checks the endpoint and the login.
+            if targets.is_empty()
+                && let Err(failure) = service.look(&self.settings.target.with_every_value("litepost-check")).await
+                && !failure.is_missing_permission()
+                && let Outcome::Unavailable(trouble) = failure.outcome(shown)
+            {
+                return Err(trouble);
+            }
             let mut all = Vec::new();
-            for target in self.settings.target.names(&context.topics) {
-                match self.service.look(&target).await {
+            for target in targets {
+                match service.look(&target).await {
                     Ok(found) => all.extend(found),
                     Err(failure) => match failure.outcome(shown) {
                         Outcome::Unavailable(trouble) => return Err(trouble),
@@ -79,7 +121,7 @@ pub(super) fn by_place<'a>(count: usize, said: impl Iterator<Item = (&'a str, Re
 /// One connection: what is to be sent, and the client that all share.
 struct BatchSink {
     settings: Arc<Settings>,
-    service: Arc<dyn Service>,
+    client: Arc<Client>,
     mapping: Mapping,
     ordering: Ordering,
     /// The destination's full name.
@@ -95,7 +137,7 @@ struct Request {
 }
 
 impl BatchSink {
-    fn new(settings: Arc<Settings>, service: Arc<dyn Service>, context: &SinkContext) -> Self {
+    fn new(settings: Arc<Settings>, client: Arc<Client>, context: &SinkContext) -> Self {
         let mapping = Mapping {
             body: settings.body,
             origin: Arc::clone(&context.origin),
@@ -104,7 +146,7 @@ impl BatchSink {
             compression: settings.compression,
         };
         let (ordering, destination) = (context.ordering, Arc::clone(&context.destination));
-        Self { settings, service, mapping, ordering, destination }
+        Self { settings, client, mapping, ordering, destination }
     }
 
     async fn all(&self, batch: &Batch) -> Vec<Outcome> {
@@ -120,6 +162,9 @@ impl BatchSink {
                 requests = self.send(requests, &mut lines, &mut outage).await;
             }
             if let Some(trouble) = outage {
+                if let (UnavailableKind::Denied, Some(chain)) = (trouble.kind, &self.client.chain) {
+                    chain.forget().await;
+                }
                 for at in lines.window(usize::MAX) {
                     lines.settle(at, Outcome::Unavailable(Unavailable::clone(&trouble)));
                 }
@@ -168,7 +213,7 @@ impl BatchSink {
         lines: &mut Windows,
         outage: &mut Option<Unavailable>,
     ) -> Vec<Request> {
-        let answers = join_all(requests.iter().map(|r| self.service.send(&r.target, &r.entries))).await;
+        let answers = join_all(requests.iter().map(|r| self.client.service.send(&r.target, &r.entries))).await;
         let mut again = Vec::new();
         for (request, answer) in requests.into_iter().zip(answers) {
             let answers = match answer {

@@ -5,47 +5,47 @@
 //! check's bucket, so that there is one way to give them.
 
 use std::error::Error as StdError;
-use std::fmt;
 
 use aws_credential_types::Credentials;
-use aws_credential_types::provider::{self, ProvideCredentials, error::CredentialsError, future};
 use aws_sdk_sqs::config::http::HttpResponse;
 use aws_sdk_sqs::config::retry::RetryConfig;
 use aws_sdk_sqs::config::timeout::TimeoutConfig;
 use aws_sdk_sqs::config::{BehaviorVersion, IdentityCache, Region, SharedCredentialsProvider};
 use aws_sdk_sqs::error::{ProvideErrorMetadata, SdkError};
-use aws_smithy_http_client::tls::{Provider, rustls_provider::CryptoMode};
 use aws_types::SdkConfig;
-use litepost_core::UnavailableKind;
-use object_store::aws::{AmazonS3Builder, AwsCredentialProvider};
+use litepost_core::{Unavailable, UnavailableKind};
 use secrecy::ExposeSecret as _;
 
 use super::access;
+use super::credentials::{self, Chain};
 use super::errors::Failure;
-use super::keys::Settings;
-use crate::sink::SinkConfigError;
+use super::keys::{NO_REGION, Settings};
 
-/// What both SDKs are made from.
-pub(super) fn sdk(settings: &Settings) -> Result<SdkConfig, SinkConfigError> {
-    crate::sinks::tls::ensure_provider();
-    let http = aws_smithy_http_client::Builder::new().tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https();
+/// What both SDKs are made from, and the provider chain unless the configuration has an access key.
+pub(super) async fn sdk(settings: &Settings) -> Result<(SdkConfig, Option<Chain>), Unavailable> {
+    let region = match &settings.region {
+        Some(region) => region.clone(),
+        None => credentials::profile_region(settings.profile.as_deref()).await.ok_or_else(|| {
+            Unavailable::new(UnavailableKind::Connect, format!("{}: connection.region {NO_REGION}", settings.shown))
+        })?,
+    };
     let timeouts = TimeoutConfig::builder()
         .connect_timeout(settings.connect_timeout)
         .operation_attempt_timeout(settings.timeout)
         .operation_timeout(settings.timeout)
         .build();
-    let credentials = match &settings.access_key {
-        Some(key) => {
-            let token = key.token.as_ref().map(|token| token.expose_secret().to_owned());
-            let known = Credentials::new(&key.id, key.secret.expose_secret(), token, None, "litepost");
-            SharedCredentialsProvider::new(known)
-        }
-        None => SharedCredentialsProvider::new(Surroundings::new(settings)?),
+    let (credentials, chain) = if let Some(key) = &settings.access_key {
+        let token = key.token.as_ref().map(|token| token.expose_secret().to_owned());
+        let known = Credentials::new(&key.id, key.secret.expose_secret(), token, None, "litepost");
+        (SharedCredentialsProvider::new(known), None)
+    } else {
+        let chain = Chain::new(settings.profile.clone(), region.clone());
+        (SharedCredentialsProvider::new(chain.clone()), Some(chain))
     };
     let mut config = SdkConfig::builder()
         .behavior_version(BehaviorVersion::v2026_01_12())
-        .region(Region::new(settings.region.clone()))
-        .http_client(http)
+        .region(Region::new(region))
+        .http_client(credentials::http_client())
         .credentials_provider(credentials)
         // The provider keeps what it has found, and knows when it ends.
         .identity_cache(IdentityCache::no_cache())
@@ -54,39 +54,7 @@ pub(super) fn sdk(settings: &Settings) -> Result<SdkConfig, SinkConfigError> {
     if let Some(endpoint) = &settings.endpoint {
         config = config.endpoint_url(access::address(endpoint));
     }
-    Ok(config.build())
-}
-
-/// What the environment has: variables, a role of the machine or of the container.
-struct Surroundings(AwsCredentialProvider);
-
-impl Surroundings {
-    fn new(settings: &Settings) -> Result<Self, SinkConfigError> {
-        // The store is asked for nothing but its credentials; a bucket must have a name.
-        let store = AmazonS3Builder::from_env().with_bucket_name("none").with_region(&settings.region).build();
-        let store = store.map_err(|e| SinkConfigError::new("connection", e.to_string()))?;
-        Ok(Self(store.credentials().clone()))
-    }
-
-    async fn find(&self) -> provider::Result {
-        let found = self.0.get_credential().await.map_err(CredentialsError::provider_error)?;
-        Ok(Credentials::new(&found.key_id, &found.secret_key, found.token.clone(), None, "environment"))
-    }
-}
-
-impl fmt::Debug for Surroundings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Surroundings")
-    }
-}
-
-impl ProvideCredentials for Surroundings {
-    fn provide_credentials<'a>(&'a self) -> future::ProvideCredentials<'a>
-    where
-        Self: 'a,
-    {
-        future::ProvideCredentials::new(self.find())
-    }
+    Ok((config.build(), chain))
 }
 
 /// Why a request was not answered, or was refused as a whole.
@@ -114,7 +82,7 @@ where
 }
 
 /// An error and what is behind it.
-fn chain(error: &dyn StdError) -> String {
+pub(super) fn chain(error: &dyn StdError) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {

@@ -36,6 +36,16 @@ impl Failure {
         matches!(self.outcome(""), Outcome::Rejected(_))
     }
 
+    /// Whether the login was accepted and only this request is not allowed.
+    pub(super) fn is_missing_permission(&self) -> bool {
+        self.code.contains("AccessDenied") || self.code.contains("AuthorizationError")
+    }
+
+    /// Whether an invalid parameter is the queue or topic itself, such as an ARN of another region.
+    fn is_about_the_target(&self) -> bool {
+        ["TopicArn", "QueueUrl"].iter().any(|name| self.text.contains(name))
+    }
+
     /// What it means for an event that was alone in it.
     pub(super) fn outcome(&self, shown: &str) -> Outcome {
         // `com.amazonaws.sqs#QueueDoesNotExist`, `AWS.SimpleQueueService.NonExistentQueue`: the last word is the code.
@@ -44,6 +54,13 @@ impl Failure {
             if word.is_empty() { format!("{shown}: {}", self.text) } else { format!("{shown}: {word}: {}", self.text) };
         let unavailable = |kind| Outcome::Unavailable(Unavailable::new(kind, text.clone()));
         match word {
+            // SQS also spells these `KMS.DisabledException`, `KMS.NotFoundException` and so on.
+            _ if self.code.contains("KMS.") && !word.contains("Throttl") => unavailable(UnavailableKind::Denied),
+            "InvalidParameterValue" | "InvalidParameter" | "InvalidParameterException"
+                if self.is_about_the_target() =>
+            {
+                Outcome::Rejected(Rejection::hold(word, text))
+            }
             "BatchRequestTooLong"
             | "InvalidMessageContents"
             | "InvalidParameterValue"
@@ -51,22 +68,41 @@ impl Failure {
             | "InvalidParameterException"
             | "ParameterValueInvalid"
             | "InvalidAttributeValue" => Outcome::Rejected(Rejection::never(word, text)),
-            // To be made by somebody else.
+            // The queue or topic is missing, or is not set up for this request.
             "NonExistentQueue"
             | "QueueDoesNotExist"
             | "QueueDeletedRecently"
             | "NotFound"
             | "NotFoundException"
+            | "UnsupportedOperation"
+            | "InvalidAction"
+            | "MissingParameter"
+            | "EndpointDisabled"
+            | "PlatformApplicationDisabled"
             | "InvalidAddress" => Outcome::Rejected(Rejection::hold(word, text)),
             _ if word.contains("Throttl") => unavailable(UnavailableKind::Throttled),
             "TooManyRequestsException" | "SlowDown" | "OverLimit" | "RequestLimitExceeded" => {
                 unavailable(UnavailableKind::Throttled)
             }
+            "RequestExpired" | "RequestTimeTooSkewed" | "RequestInTheFuture" => Outcome::Unavailable(Unavailable::new(
+                UnavailableKind::Denied,
+                format!("{text} (check this machine's clock)"),
+            )),
+            "RequestTimeout" | "RequestTimeoutException" => unavailable(UnavailableKind::Timeout),
+            "InternalError"
+            | "InternalFailure"
+            | "ServiceUnavailable"
+            | "ConcurrentAccess"
+            | "RequestAbortedException" => unavailable(UnavailableKind::Server),
             _ if is_denied(word) => unavailable(UnavailableKind::Denied),
             _ => match self.status {
                 0 | 500.. => unavailable(self.otherwise),
-                401 | 403 => unavailable(UnavailableKind::Denied),
+                401 | 403 | 407 => unavailable(UnavailableKind::Denied),
+                408 => unavailable(UnavailableKind::Timeout),
+                413 => Outcome::Rejected(Rejection::never("413", text)),
                 429 => unavailable(UnavailableKind::Throttled),
+                // Without a code the answer is a proxy's, and says nothing about the event.
+                status if word.is_empty() || status != 400 => unavailable(self.otherwise),
                 _ => Outcome::Rejected(Rejection::new(word, text)),
             },
         }
@@ -87,7 +123,9 @@ fn is_denied(word: &str) -> bool {
                 | "SignatureDoesNotMatch"
                 | "IncompleteSignature"
                 | "UnrecognizedClientException"
+                | "InvalidSignatureException"
                 | "InvalidSecurity"
+                | "InvalidSecurityException"
                 | "InvalidAccessKeyId"
                 | "OptInRequired"
                 | "NotAuthorized"
@@ -118,7 +156,17 @@ mod tests {
             ("NotFound", 404, hint(RetryHint::Hold)),
             ("AWS.SimpleQueueService.BatchRequestTooLong", 400, hint(RetryHint::Never)),
             ("InvalidParameterValue", 400, hint(RetryHint::Never)),
-            ("AWS.SimpleQueueService.UnsupportedOperation", 400, hint(RetryHint::Policy)),
+            ("AWS.SimpleQueueService.UnsupportedOperation", 400, hint(RetryHint::Hold)),
+            ("ValidationError", 400, hint(RetryHint::Policy)),
+            ("", 413, hint(RetryHint::Never)),
+            ("RequestExpired", 400, "Denied".into()),
+            ("InvalidSignatureException", 400, "Denied".into()),
+            ("KMS.DisabledException", 400, "Denied".into()),
+            ("KMS.ThrottlingException", 400, "Throttled".into()),
+            ("RequestTimeout", 400, "Timeout".into()),
+            ("", 408, "Timeout".into()),
+            ("", 404, "Server".into()),
+            ("", 400, "Server".into()),
             ("RequestThrottled", 400, "Throttled".into()),
             ("ThrottlingException", 400, "Throttled".into()),
             ("KmsThrottled", 400, "Throttled".into()),
@@ -134,5 +182,7 @@ mod tests {
         ] {
             assert_eq!(word(code, status), expected, "{code}");
         }
+        let wrong_topic = Failure::entry("InvalidParameter", Some("Invalid parameter: TopicArn"), true).outcome("sns");
+        assert!(matches!(wrong_topic, Outcome::Rejected(why) if why.retry == RetryHint::Hold));
     }
 }

@@ -20,18 +20,23 @@ use crate::sinks::template::{Rules, Template};
 /// Entries of one request, by AWS's own rule.
 pub(super) const ENTRIES_MAX: usize = 10;
 
+/// The error about a missing region.
+pub(super) const NO_REGION: &str =
+    "is needed: neither the name of the queue or topic, nor AWS_REGION, nor a profile gives it";
+
 /// The keys beside the one that names the queue or topic.
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Keys {
-    /// The region. Unless given, that of the queue or topic, as far as its name tells, or `AWS_REGION`.
+    /// The region. Unless given, that of the queue or topic, as far as its name tells, or `AWS_REGION`, or the
+    /// profile's.
     #[serde(default)]
     region: Option<String>,
     /// The URL of another service that speaks the protocol, or of an endpoint in a private network.
     #[serde(default)]
     endpoint: Option<String>,
-    /// The access key's id, beside `secret_access_key`. Without them, what the environment has: `AWS_ACCESS_KEY_ID`, a role
-    /// of the machine or of the container.
+    /// The access key's id, beside `secret_access_key`. Without them and without `profile`, the AWS SDK's default chain:
+    /// `AWS_ACCESS_KEY_ID`, `AWS_PROFILE` or the default profile, web identity, a container or instance role.
     #[serde(default)]
     access_key_id: Option<String>,
     /// The access key's secret.
@@ -42,6 +47,9 @@ struct Keys {
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     session_token: Option<SecretString>,
+    /// A profile of `~/.aws/config` and `~/.aws/credentials`, instead of an access key.
+    #[serde(default)]
+    profile: Option<String>,
     /// What a message's body is. A body that AWS's text cannot carry (bytes, characters that XML does not have) is base64,
     /// and the attribute `litepost-encoding` says so; that of an empty body is `empty`. With
     /// `cloudevents_binary`, CloudEvents' attributes are the message's, named `ce-id`, `ce-source` and so on, their values as
@@ -90,7 +98,9 @@ fn default_timeout_ms() -> u64 {
 pub(super) struct Settings {
     /// The queue or topic.
     pub(super) target: Template,
-    pub(super) region: String,
+    /// `None`: the profile's.
+    pub(super) region: Option<String>,
+    pub(super) profile: Option<String>,
     pub(super) endpoint: Option<Url>,
     pub(super) access_key: Option<AccessKey>,
     pub(super) body: Body,
@@ -167,17 +177,17 @@ pub(super) fn read(settings: &SinkSettings, kind: &Kind) -> Result<Settings, Sin
     let environment = || ["AWS_REGION", "AWS_DEFAULT_REGION"].into_iter().find_map(|name| std::env::var(name).ok());
     let plain = |region: &&str| region.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
     let told = (kind.region)(&target).filter(plain).map(str::to_owned);
-    let Some(region) = keys.region.clone().or(told).or_else(environment).filter(|region| !region.is_empty()) else {
-        return Err(error(
-            "region",
-            "is needed: neither the name of the queue or topic nor AWS_REGION tells it".into(),
-        ));
-    };
+    let region = keys.region.clone().or(told).or_else(environment).filter(|region| !region.is_empty());
     let endpoint = access::endpoint("connection", keys.endpoint.as_deref())?;
     let access_key = AccessKey::read("connection", keys.access_key_id, keys.secret_access_key, keys.session_token)?;
+    access::one_login("connection", access_key.as_ref(), keys.profile.as_deref())?;
+    if region.is_none() && access_key.is_some() {
+        return Err(error("region", NO_REGION.into()));
+    }
     Ok(Settings {
         target: Template::compile(&target, kind.rules).map_err(|e| error(kind.key, e.to_string()))?,
         region,
+        profile: keys.profile,
         endpoint,
         access_key,
         body: keys.format,

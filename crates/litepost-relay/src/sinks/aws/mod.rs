@@ -12,6 +12,8 @@ mod batch;
 #[cfg(feature = "aws")]
 mod client;
 #[cfg(feature = "aws")]
+pub(super) mod credentials;
+#[cfg(feature = "aws")]
 mod errors;
 #[cfg_attr(not(feature = "aws"), allow(dead_code, reason = "read by the client, which the feature brings"))]
 mod keys;

@@ -60,11 +60,8 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 
 #[cfg(feature = "aws")]
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
-    use super::{batch, client};
-
     let settings = keys::read(settings, &KIND)?;
-    let service = Arc::new(live::Queues(aws_sdk_sqs::Client::new(&client::sdk(&settings)?)));
-    Ok(Arc::new(batch::Factory { settings: Arc::new(settings), service }))
+    Ok(Arc::new(super::batch::Factory::new(settings, |sdk| Box::new(live::Queues(aws_sdk_sqs::Client::new(sdk))))))
 }
 
 #[cfg(feature = "aws")]

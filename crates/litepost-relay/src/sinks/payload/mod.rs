@@ -95,7 +95,18 @@ impl SinkFactory for Factory {
     }
 
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
-        self.inner.inspect(context)
+        Box::pin(async move {
+            let mut found = self.inner.inspect(context).await?;
+            if let Some(store) = &self.stages.store
+                && let Err(trouble) = store.inspect().await
+            {
+                found.push(Finding::broken(
+                    trouble.message,
+                    "repair the store: large payloads cannot be delivered without it",
+                ));
+            }
+            Ok(found)
+        })
     }
 
     fn needs_watermark(&self) -> bool {

@@ -278,3 +278,14 @@ fn settings_that_cannot_work_are_told_at_start() {
 fn cloudevents_are_read_by_the_sdk() {
     super::cloudevents::check("sqs", || standard().for_cloudevents());
 }
+
+#[test]
+fn a_refused_login_is_reported_as_denied() {
+    let account = Account::new();
+    let port = account.server().port();
+    // No queue is known before there is an event.
+    let queue = format!("queue_url = \"http://127.0.0.1:{port}/123456789012/{{topic}}\"");
+    let desk = |keys: String| Desk::new("sqs", "", &format!("{{ {queue}, {keys} }}"));
+    assert_eq!(super::probe::broken(&desk(account.keys())), "");
+    super::probe::assert_login_is_refused(&desk(account.keys_at(port, WRONG_PASSWORD)));
+}

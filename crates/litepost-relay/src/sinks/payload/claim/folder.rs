@@ -43,6 +43,16 @@ impl Folder {
         Ok((Self { path, swept: Arc::default() }, url))
     }
 
+    /// An error when the directory is missing or not writable.
+    pub(super) async fn inspect(&self) -> Result<(), Unavailable> {
+        let usable = tokio::fs::read_dir(&self.path)
+            .await
+            .and_then(|_| Ok(rustix::fs::access(&self.path, rustix::fs::Access::WRITE_OK)?));
+        usable.map_err(|e| {
+            Unavailable::new(UnavailableKind::Server, format!("claim check: {}: {e}", self.path.display()))
+        })
+    }
+
     /// Puts a payload in its place.
     pub(super) async fn put(&self, origin: &str, name: &str, payload: Bytes) -> Result<(), Unavailable> {
         let (folder, swept) = (self.path.clone(), Arc::clone(&self.swept));

@@ -92,6 +92,15 @@ impl Store {
         Ok(Self { place, base_url, above_bytes: given.above_bytes })
     }
 
+    /// An error when no payload could be stored. Writes nothing.
+    pub(super) async fn inspect(&self) -> Result<(), Unavailable> {
+        match &self.place {
+            Place::Folder(folder) => folder.inspect().await,
+            #[cfg(feature = "s3")]
+            Place::S3(bucket) => bucket.inspect().await,
+        }
+    }
+
     /// The event with a reference in place of its payload, which is in the store by then; `None` when it is small.
     pub(super) async fn checked(&self, event: &Event, origin: &str) -> Result<Option<Event>, Unavailable> {
         let payload = event.payload.bytes();

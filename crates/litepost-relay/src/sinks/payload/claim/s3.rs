@@ -12,7 +12,7 @@ use litepost_core::{Unavailable, UnavailableKind};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential};
 use object_store::path::Path;
 use object_store::{
-    Attribute, Attributes, ClientOptions, Error as StoreError, ObjectStore as _, PutOptions, RetryConfig,
+    Attribute, Attributes, ClientOptions, Error as StoreError, GetOptions, ObjectStore as _, PutOptions, RetryConfig,
     StaticCredentialProvider,
 };
 use secrecy::{ExposeSecret as _, SecretString};
@@ -21,6 +21,8 @@ use serde::Deserialize;
 use super::error;
 use crate::sink::SinkConfigError;
 use crate::sinks::aws::access::{self, AccessKey};
+#[cfg(feature = "aws")]
+use crate::sinks::aws::credentials::Chain;
 
 /// Where its keys stand.
 const TABLE: &str = "connection.claim_check.s3";
@@ -52,6 +54,10 @@ pub(super) struct S3 {
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     session_token: Option<SecretString>,
+    /// A profile of `~/.aws/config` and `~/.aws/credentials`, instead of an access key. Like `AWS_PROFILE`, it needs a program
+    /// built with the feature `aws`.
+    #[serde(default)]
+    profile: Option<String>,
     /// Milliseconds for one upload.
     #[serde(default = "default_timeout_ms")]
     timeout_ms: u64,
@@ -67,6 +73,9 @@ pub(super) struct Bucket {
     /// Bucket and prefix, for people.
     shown: String,
     prefix: String,
+    /// The source of the credentials, unless the configuration has an access key.
+    #[cfg(feature = "aws")]
+    chain: Option<Chain>,
 }
 
 /// (The client's own text would hold its credentials.)
@@ -102,7 +111,24 @@ impl Bucket {
             builder = builder.with_endpoint(access::address(&endpoint));
         }
         let (id, secret) = (given.access_key_id.clone(), given.secret_access_key.clone());
-        if let Some(key) = AccessKey::read(TABLE, id, secret, given.session_token.clone())? {
+        let key = AccessKey::read(TABLE, id, secret, given.session_token.clone())?;
+        access::one_login(TABLE, key.as_ref(), given.profile.as_deref())?;
+        if given.profile.is_some() && !cfg!(feature = "aws") {
+            return Err(error(
+                "profile",
+                "needs a program built with AWS: cargo build --release -p litepost-cli --features aws",
+            ));
+        }
+        #[cfg(feature = "aws")]
+        let chain = key.is_none().then(|| {
+            let region = builder.get_config_value(&object_store::aws::AmazonS3ConfigKey::Region);
+            Chain::new(given.profile.clone(), region.unwrap_or_else(|| "us-east-1".into()))
+        });
+        #[cfg(feature = "aws")]
+        if let Some(chain) = &chain {
+            builder = builder.with_credentials(Arc::new(chain.clone()));
+        }
+        if let Some(key) = key {
             // As one, so that no token of the environment stands beside a key of the file.
             let token = key.token.as_ref().map(|token| token.expose_secret().to_owned());
             let known = AwsCredential { key_id: key.id, secret_key: key.secret.expose_secret().to_owned(), token };
@@ -113,7 +139,25 @@ impl Bucket {
         let store = builder.with_client_options(options).with_retry(retry).build();
         let store = store.map_err(|e| SinkConfigError::new(TABLE, e.to_string()))?;
         let url = format!("s3://{}/{prefix}", given.bucket).trim_end_matches('/').to_owned();
-        Ok((Self { store, shown: url.clone(), prefix: prefix.to_owned() }, url))
+        let bucket = Self {
+            store,
+            shown: url.clone(),
+            prefix: prefix.to_owned(),
+            #[cfg(feature = "aws")]
+            chain,
+        };
+        Ok((bucket, url))
+    }
+
+    /// Checks the endpoint, the login and the bucket by reading an object that does not exist.
+    pub(super) async fn inspect(&self) -> Result<(), Unavailable> {
+        let place = Path::from(format!("{}/litepost-check", self.prefix));
+        let Err(error) = self.store.get_opts(&place, GetOptions::default()).await else { return Ok(()) };
+        // The relay needs no permission to read.
+        if matches!(element(&error.to_string(), "Code"), Some("NoSuchKey" | "AccessDenied")) {
+            return Ok(());
+        }
+        Err(unavailable(&self.shown, &error))
     }
 
     /// Puts a payload in its place. Its name holds its digest, so what is there already is the same.
@@ -128,15 +172,52 @@ impl Bucket {
         let mut attributes = Attributes::new();
         attributes.insert(Attribute::ContentType, content_type.to_owned().into());
         let options = PutOptions { attributes, ..PutOptions::default() };
-        match self.store.put_opts(&place, payload.into(), options).await {
-            Ok(_) => Ok(()),
-            Err(error) => {
-                let kind = match error {
-                    StoreError::PermissionDenied { .. } | StoreError::Unauthenticated { .. } => UnavailableKind::Denied,
-                    _ => UnavailableKind::Server,
-                };
-                Err(Unavailable::new(kind, format!("claim check: {}: {error}", self.shown)))
-            }
+        let Err(error) = self.store.put_opts(&place, payload.into(), options).await else { return Ok(()) };
+        let trouble = unavailable(&self.shown, &error);
+        #[cfg(feature = "aws")]
+        if let (UnavailableKind::Denied, Some(chain)) = (trouble.kind, &self.chain) {
+            chain.forget().await;
+        }
+        Err(trouble)
+    }
+}
+
+/// The text of an element of S3's XML error response.
+fn element<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    Some(text.split_once(&format!("<{name}>"))?.1.split_once(&format!("</{name}>"))?.0)
+}
+
+/// No error of the bucket is an event's fault.
+fn unavailable(shown: &str, error: &StoreError) -> Unavailable {
+    let text = error.to_string();
+    let code = element(&text, "Code");
+    let kind = match (code, error) {
+        (Some("SlowDown"), _) => UnavailableKind::Throttled,
+        (Some("RequestTimeout"), _) => UnavailableKind::Timeout,
+        (Some("ExpiredToken" | "InvalidToken" | "TokenRefreshRequired"), _)
+        | (_, StoreError::PermissionDenied { .. } | StoreError::Unauthenticated { .. }) => UnavailableKind::Denied,
+        _ => UnavailableKind::Server,
+    };
+    // The rest of the response may repeat the request's session token.
+    let brief = code.map(|code| format!("{code}: {}", element(&text, "Message").unwrap_or_default()));
+    Unavailable::new(kind, format!("claim check: {shown}: {}", brief.as_ref().unwrap_or(&text)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_are_classified_by_code_and_do_not_repeat_the_token() {
+        for (code, kind) in [
+            ("ExpiredToken", UnavailableKind::Denied),
+            ("SlowDown", UnavailableKind::Throttled),
+            ("NoSuchBucket", UnavailableKind::Server),
+        ] {
+            let body =
+                format!("400: <Error><Code>{code}</Code><Message>No.</Message><Token-0>s3cret</Token-0></Error>");
+            let trouble = unavailable("s3://b", &StoreError::Generic { store: "S3", source: body.into() });
+            assert_eq!((trouble.kind, trouble.message), (kind, format!("claim check: s3://b: {code}: No.")));
         }
     }
 }
