@@ -5,7 +5,7 @@
 
 use std::process::{Command, Stdio};
 
-use super::{Supervised, new_folder, on_free_port, wait_until};
+use super::{Supervised, new_folder, on_free_port, run, wait_until};
 use crate::tls::Certificate;
 
 /// A running Redis; it stops when this is dropped or the process ends.
@@ -42,7 +42,35 @@ impl Redis {
         })
     }
 
-    fn start_with(port: impl Fn(u16) -> Vec<String>) -> Self {
+    /// A Sentinel that monitors nothing.
+    ///
+    /// # Panics
+    /// As [`Redis::start`].
+    pub fn start_sentinel() -> Self {
+        on_free_port(|port| {
+            let folder = new_folder("litepost-sentinel-");
+            let file = folder.join("sentinel.conf");
+            let text =
+                format!("bind 127.0.0.1\nport {port}\ndir {}\nrequirepass {}\n", folder.display(), Self::PASSWORD);
+            std::fs::write(&file, text).expect("a writable folder");
+            let command = ["redis-server".into(), file.display().to_string(), "--sentinel".into()];
+            let started = Self { port, server: Supervised::start("TERM", &folder, &command) };
+            started.is_up().then_some(started)
+        })
+    }
+
+    /// Runs one command with redis-cli and returns the reply, one value per line.
+    ///
+    /// # Panics
+    /// When the reply is an error.
+    pub fn cli(&self, words: &[&str]) -> String {
+        let port = self.port.to_string();
+        let fixed = ["redis-cli", "-e", "-h", "127.0.0.1", "-p", &port, "-a", Self::PASSWORD, "--no-auth-warning"];
+        let command: Vec<String> = fixed.iter().chain(words).map(|&word| word.to_owned()).collect();
+        String::from_utf8_lossy(&run(&command).stdout).trim().to_owned()
+    }
+
+    pub(super) fn start_with(port: impl Fn(u16) -> Vec<String>) -> Self {
         let found = Command::new("redis-server").arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status();
         assert!(found.is_ok(), "Redis is not installed: apt install redis-server");
         on_free_port(|number| Self::try_start(number, port(number)))

@@ -17,22 +17,6 @@ local reached = last >= tonumber(ARGV[4])
 -- token, seq and id are always there.
 local exceptions = redis.call('HLEN', state) > 3
 
--- The highest entry of each stream: ids must ascend.
-local tops = {}
-local function top(key)
-  if not tops[key] then
-    tops[key] = {0, 0}
-    local info = redis.pcall('XINFO', 'STREAM', key)
-    for i = 1, info.err and 0 or #info, 2 do
-      if info[i] == 'last-generated-id' then
-        local ms, n = string.match(info[i + 1], '^(%d+)-(%d+)$')
-        tops[key] = {tonumber(ms), tonumber(n)}
-      end
-    end
-  end
-  return tops[key]
-end
-
 local answer, failed, stopped, at = {}, {}, not reached, 7
 while at <= #ARGV do
   local seq, id, line = tonumber(ARGV[at]), ARGV[at + 1], ARGV[at + 2]
@@ -42,33 +26,7 @@ while at <= #ARGV do
   if stopped or failed[line] then
     word = '-'
   elseif not there then
-    local high = top(key)
-    if seq > high[1] then
-      high = {seq, 0}
-    else
-      high = {high[1], high[2] + 1}
-    end
-    local command = {'XADD', key}
-    if ARGV[6] == '1' then
-      command[#command + 1] = 'NOMKSTREAM'
-    end
-    if ARGV[5] ~= '' then
-      command[#command + 1] = 'MAXLEN'
-      command[#command + 1] = '~'
-      command[#command + 1] = ARGV[5]
-    end
-    command[#command + 1] = string.format('%.0f-%.0f', high[1], high[2])
-    for i = at + 5, at + 4 + count do
-      command[#command + 1] = ARGV[i]
-    end
-    local added = redis.pcall(unpack(command))
-    if not added then
-      word = 'none'
-    elseif type(added) == 'table' and added.err then
-      word = added.err
-    else
-      tops[key] = high
-    end
+    word = append(key, seq, at + 5, count)
     if word ~= 'ok' then
       failed[line] = true
       -- What is no fault of the one stream is one of the server.

@@ -29,7 +29,7 @@ use redis::{Cmd, Pipeline, RedisError, Value};
 
 use super::Settings;
 use super::publish::{Entry, RUN_BYTES, RedisSink, runs};
-use super::session::{self, Session};
+use super::session::{self, Claim, Session};
 use crate::sink::Batch;
 use crate::sinks::message::Mapping;
 
@@ -224,7 +224,7 @@ impl RedisSink {
                 break;
             }
             let run: Vec<Ready> = rest.by_ref().take(len).collect();
-            let (ends, reached) = (Ends::of(&run), self.session.reached);
+            let (ends, reached) = (Ends::of(&run), self.session.claim.reached);
             let Some(guard) = &self.direct.guard else { break };
             if !guard.allows(&ends, reached, create_stream) {
                 self.direct.missed();
@@ -240,7 +240,7 @@ impl RedisSink {
                 break;
             }
             self.direct.misses = 0;
-            self.session.reached = last;
+            self.session.claim.reached = last;
             *added += len;
         }
         Ok(())
@@ -252,7 +252,7 @@ impl RedisSink {
         let mut found = Vec::with_capacity(batch.events.len());
         for event in &batch.events {
             // What an earlier split has added is none of this way's.
-            if self.session.former.added(event, DeliveryOrder::InOrder) {
+            if self.session.claim.former.added(event, DeliveryOrder::InOrder) {
                 break;
             }
             while ahead.front().is_some_and(|ready| ready.event.seq < event.seq) {
@@ -271,7 +271,7 @@ impl RedisSink {
     /// `false`: it does not stand, and has added nothing. What is upcoming is made ready meanwhile.
     async fn transaction(&mut self, run: Vec<Ready>, upcoming: &[EventRef]) -> Result<bool, Unavailable> {
         let Some(last) = run.last().map(|ready| ready.event.clone()) else { return Ok(true) };
-        let Session { state, connection, bulk_bytes, .. } = &mut self.session;
+        let Session { claim: Claim { state, .. }, connection, bulk_bytes, .. } = &mut self.session;
         let entries = run.len();
         let mut pipeline = Pipeline::with_capacity(entries + 6);
         let finish = finish(state, &last, &Ends::of(&run));

@@ -3,24 +3,29 @@
 //! One script adds a batch and remembers the position in a hash beside the streams, atomically (or a transaction does, see
 //! direct.rs, to which the server sees as well): what is sent again is recognised there, whatever was lost in between, and a relay with an older fencing token adds nothing. Entries have
 //! the event's position in the log as their id (`SEQ-0`) as long as that ascends; several outbox files in one stream,
-//! and events that were held back, get the next free id behind the highest.
+//! and events that were held back, get the next free id behind the highest. In a cluster this takes two steps: see cluster.rs.
 
+mod cluster;
 mod direct;
+mod inspect;
 mod publish;
 mod session;
+mod topology;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::Unavailable;
-use redis::{Client, ConnectionInfo, IntoConnectionInfo as _, TlsCertificates};
+use redis::{Client, IntoConnectionInfo as _, TlsCertificates};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::Deserialize;
 
+use self::cluster::ClusterSink;
 use self::publish::RedisSink;
+use self::topology::{Connected, Servers};
 use super::compress::Compression;
 use super::hidden::{Hidden, SecretUrl};
 use super::message::{Body, HeaderRules, HeaderTemplates, Mapping};
@@ -46,7 +51,8 @@ pub(super) const TYPE: SinkType = SinkType {
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// `redis://user:password@host:6379/0`, or `rediss://` for TLS.
+    /// `redis://user:password@host:6379/0`, or `rediss://` for TLS. For a Redis Cluster, any node, or several separated by
+    /// commas. Sentinel is not supported.
     url: SecretUrl,
     /// User name, instead of one in the URL.
     #[serde(default)]
@@ -121,7 +127,7 @@ fn default_timeout_ms() -> u64 {
 
 /// The checked settings, shared by all connections of the destination.
 struct Settings {
-    client: Hidden<Client>,
+    servers: Hidden<Servers>,
     /// The server as people may see it: host and port.
     shown: String,
     stream: Template,
@@ -164,29 +170,18 @@ struct Factory {
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let given: Connection = settings::connection(settings)?;
-    let error = |key: &str, message: &str| SinkConfigError::new(format!("connection.{key}"), message);
     settings::within([
         ("connect_timeout_ms", given.connect_timeout_ms, None),
         ("timeout_ms", given.timeout_ms, None),
         ("max_len", given.max_len.unwrap_or(1), None),
     ])?;
-    // The parser's message may repeat the URL, and with it a password.
-    let bad_url = |_| error("url", "is no URL such as redis://host:6379/0 or rediss://host:6380/0");
-    let mut info = given.url.expose().into_connection_info().map_err(bad_url)?;
-    let shown = info.addr().to_string();
-    let mut redis = info.redis_settings().clone();
-    if let Some(user) = &given.user {
-        redis = redis.set_username(user);
-    }
-    if let Some(password) = &given.password {
-        redis = redis.set_password(password.expose_secret());
-    }
-    info = info.set_redis_settings(redis);
-    let root = settings::file(settings, given.tls_root_cert.as_deref(), "tls_root_cert")?;
+    let servers = servers(settings, &given)?;
+    let shown: Vec<String> =
+        servers.clients.iter().map(|client| client.get_connection_info().addr().to_string()).collect();
     Ok(Arc::new(Factory {
         settings: Arc::new(Settings {
-            client: Hidden::new(client(info, root.as_deref()).map_err(|e| SinkConfigError::new("connection", e))?),
-            shown,
+            servers: Hidden::new(servers),
+            shown: shown.join(","),
             stream: Template::compile(&given.stream, &STREAM)
                 .map_err(|e| SinkConfigError::new("connection.stream", e.to_string()))?,
             create_stream: given.create_stream,
@@ -202,12 +197,38 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     }))
 }
 
-fn client(info: ConnectionInfo, root: Option<&Path>) -> Result<Client, String> {
+fn servers(settings: &SinkSettings, given: &Connection) -> Result<Servers, SinkConfigError> {
+    let error = |message: String| SinkConfigError::new("connection", message);
+    if given.url.expose().split_once("://").is_some_and(|(scheme, _)| scheme.contains("sentinel")) {
+        return Err(SinkConfigError::new("connection.url", topology::SENTINEL));
+    }
     super::tls::ensure_provider();
-    let Some(path) = root else { return Client::open(info).map_err(|e| e.to_string()) };
-    let root_cert = std::fs::read(path).map_err(|e| format!("{} cannot be read: {e}", path.display()))?;
-    let certificates = TlsCertificates { client_tls: None, root_cert: Some(root_cert) };
-    Client::build_with_tls(info, certificates).map_err(|e| e.to_string())
+    let root = settings::file(settings, given.tls_root_cert.as_deref(), "tls_root_cert")?;
+    let read =
+        |path: PathBuf| std::fs::read(&path).map_err(|e| error(format!("{} cannot be read: {e}", path.display())));
+    let certificates =
+        root.map(read).transpose()?.map(|pem| TlsCertificates { client_tls: None, root_cert: Some(pem) });
+    let mut clients = Vec::new();
+    for url in topology::urls(given.url.expose()) {
+        // The parser's message may repeat the URL, and with it a password.
+        let info = url.into_connection_info().map_err(|_| {
+            SinkConfigError::new("connection.url", "is no URL such as redis://host:6379/0 or rediss://host:6380/0")
+        })?;
+        let mut redis = info.redis_settings().clone();
+        if let Some(user) = &given.user {
+            redis = redis.set_username(user);
+        }
+        if let Some(password) = &given.password {
+            redis = redis.set_password(password.expose_secret());
+        }
+        let info = info.set_redis_settings(redis);
+        let client = match &certificates {
+            Some(certificates) => Client::build_with_tls(info, certificates.clone()),
+            None => Client::open(info),
+        };
+        clients.push(client.map_err(|e| error(e.to_string()))?);
+    }
+    Ok(Servers { clients, certificates })
 }
 
 impl SinkFactory for Factory {
@@ -220,14 +241,20 @@ impl SinkFactory for Factory {
                 rules: &HEADERS,
                 compression: self.settings.compression,
             };
-            let session = session::open(&self.settings, context).await?;
-            let sink = RedisSink::new(Arc::clone(&self.settings), session, mapping, context);
-            Ok(Box::new(sink) as Box<dyn Sink>)
+            let settings = Arc::clone(&self.settings);
+            let Connected { mut server, cluster } = topology::connect(&settings).await?;
+            let bulk_bytes = session::bulk_bytes(&mut server).await;
+            if let Some(cluster) = cluster {
+                let sink = ClusterSink::open(settings, cluster, bulk_bytes, mapping, context).await?;
+                return Ok(Box::new(sink) as Box<dyn Sink>);
+            }
+            let session = session::open(&settings, context, server, bulk_bytes).await?;
+            Ok(Box::new(RedisSink::new(settings, session, mapping, context)) as Box<dyn Sink>)
         })
     }
 
-    fn inspect<'a>(&'a self, _: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
-        Box::pin(session::look(&self.settings))
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+        Box::pin(inspect::inspect(&self.settings, context))
     }
 
     /// The position remembered by the server is one per lane.
@@ -273,6 +300,9 @@ mod tests {
         ] {
             let refused = refused(&format!("url = 'rediss://127.0.0.1'\n{keys}"));
             assert!(refused.contains(message), "{keys}: {refused}");
+        }
+        for url in ["redis+sentinel://:s3cret@h:26379/primary", "sentinel://h"] {
+            assert!(refused(&format!("url = '{url}'")).starts_with("connection.url: Redis Sentinel is not supported"));
         }
         let bad = refused("url = 'redis//u:s3cret@h'");
         assert!(bad.starts_with("connection.url") && !bad.contains("s3cret"), "{bad}");

@@ -19,7 +19,7 @@ use crate::sink::{Batch, Sink, SinkContext};
 use crate::sinks::message::{CONTENT_ENCODING, Mapping, Message};
 
 /// Events that one run of the script adds: it holds the server up for everybody else.
-const RUN_EVENTS: usize = 250;
+pub(super) const RUN_EVENTS: usize = 250;
 /// Bytes that one run of the script adds.
 pub(super) const RUN_BYTES: usize = 4 << 20;
 /// Fields and values of an entry: what Lua can pass on in one call.
@@ -39,7 +39,7 @@ pub(super) struct Entry<'a> {
     /// Its place in the batch.
     pub(super) at: usize,
     pub(super) stream: String,
-    line: usize,
+    pub(super) line: usize,
     message: Message<'a>,
 }
 
@@ -54,12 +54,11 @@ impl<'a> Entry<'a> {
     ) -> Result<Self, Rejection> {
         let stream = settings.stream.render(event)?;
         let message = mapping.message(event)?;
-        if message.body.len() > bulk_bytes {
-            let len = message.body.len();
-            return Err(Rejection::never(
-                "too_large",
-                format!("the body has {len} bytes, the server takes {bulk_bytes}"),
-            ));
+        let headers = message.headers.iter().map(|(name, value)| name.len().max(value.len()));
+        let len = headers.fold(message.body.len(), usize::max);
+        if len > bulk_bytes {
+            let text = format!("the body or a header has {len} bytes, the server takes {bulk_bytes}");
+            return Err(Rejection::never("too_large", text));
         }
         let entry = Self { at, stream, line, message };
         if entry.words() > FIELDS_MAX {
@@ -134,7 +133,7 @@ impl RedisSink {
             let group: Vec<Vec<&Entry<'_>>> = group.into_iter().filter(|run| !run.is_empty()).collect();
             let answers = self.run(batch, &group, in_order).await?;
             for (entry, word) in group.iter().flatten().zip(&answers) {
-                outcomes[entry.at] = self.outcome(word);
+                outcomes[entry.at] = outcome(&self.settings.shown, word);
                 if outcomes[entry.at] != Outcome::Delivered {
                     failed.push(entry.line);
                 }
@@ -157,7 +156,7 @@ impl RedisSink {
             if refused.contains(&line) {
                 continue;
             }
-            if self.session.former.added(event, batch.order) {
+            if self.session.claim.former.added(event, batch.order) {
                 outcomes[at] = Outcome::Delivered;
                 continue;
             }
@@ -184,7 +183,7 @@ impl RedisSink {
     ) -> Result<Vec<String>, Unavailable> {
         let mut pipeline = Pipeline::with_capacity(runs.len() + 5);
         self.direct.abandon(&mut pipeline);
-        let mut reached = self.session.reached;
+        let mut reached = self.session.claim.reached;
         for run in runs {
             pipeline.add_command(self.command(batch, run, in_order, reached));
             if let Some(last) = run.last() {
@@ -195,7 +194,7 @@ impl RedisSink {
         let streams = runs.iter().flatten().map(|entry| entry.stream.as_str());
         let prepares = in_order && self.direct.prepares(streams);
         if prepares {
-            self.direct.push_tail(&mut pipeline, &self.session.state, self.context.token);
+            self.direct.push_tail(&mut pipeline, &self.session.claim.state, self.context.token);
         }
         let failed = |e: RedisError| session::unavailable(&self.settings.shown, &e);
         let asking = pipeline.ignore_errors().query_async(&mut self.session.connection);
@@ -219,61 +218,76 @@ impl RedisSink {
     }
 
     fn command(&self, batch: &Batch, run: &[&Entry<'_>], in_order: bool, reached: i64) -> Cmd {
-        let mut streams: Vec<&str> = Vec::new();
-        let numbers: Vec<usize> = run
-            .iter()
-            .map(|entry| {
-                let known = streams.iter().position(|stream| *stream == entry.stream);
-                known.unwrap_or_else(|| {
-                    streams.push(&entry.stream);
-                    streams.len() - 1
-                })
-            })
-            .collect();
         let mut command = redis::cmd("EVALSHA");
-        command.arg(&self.session.script).arg(1 + streams.len()).arg(&self.session.state).arg(&streams);
-        command.arg(self.context.token).arg(clock::wall().0).arg(u8::from(in_order)).arg(if in_order {
-            reached
-        } else {
-            0
+        command.arg(&self.session.script);
+        push_script(&mut command, &self.session.claim.state, batch, run, |command| {
+            command.arg(self.context.token).arg(clock::wall().0).arg(u8::from(in_order));
+            command.arg(if in_order { reached } else { 0 });
+            push_limits(command, &self.settings);
         });
-        command.arg(self.settings.max_len.map_or_else(String::new, |most| most.to_string()));
-        command.arg(u8::from(!self.settings.create_stream));
-        for (entry, number) in run.iter().zip(numbers) {
-            let event = &batch.events[entry.at];
-            command.arg(event.seq.0).arg(&*event.id).arg(entry.line).arg(number + 1).arg(entry.words());
-            entry.push(&mut command);
-        }
         command
-    }
-
-    fn outcome(&self, word: &str) -> Outcome {
-        match word {
-            "ok" => Outcome::Delivered,
-            "-" => Outcome::Deferred,
-            "none" => Outcome::Rejected(Rejection::hold(
-                "no_stream",
-                "there is no such stream; create it, or let the relay do so with create_stream = true",
-            )),
-            text if text.contains("WRONGTYPE") => Outcome::Rejected(Rejection::hold("WRONGTYPE", text)),
-            // One of the streams, and not the command.
-            text if text.contains("NOPERM") && text.contains("key") => {
-                Outcome::Rejected(Rejection::hold("NOPERM", text))
-            }
-            text => {
-                let kind = if text.contains("NOPERM") { UnavailableKind::Denied } else { UnavailableKind::Server };
-                Outcome::Unavailable(Unavailable::new(kind, format!("{}: {text}", self.settings.shown)))
-            }
-        }
     }
 
     /// Notes how far the server has confirmed.
     fn advance(&mut self, batch: &Batch, outcomes: &[Outcome]) {
         let delivered = outcomes.iter().take_while(|outcome| **outcome == Outcome::Delivered).count();
         // What an earlier split has added is not in this lane's state.
-        let ours = |event: &&EventRef| !self.session.former.added(event, batch.order);
+        let ours = |event: &&EventRef| !self.session.claim.former.added(event, batch.order);
         let Some(last) = batch.events[..delivered].iter().rev().find(ours).map(|event| event.seq.0) else { return };
-        self.session.reached = self.session.reached.max(last);
+        self.session.claim.reached = self.session.claim.reached.max(last);
+    }
+}
+
+/// Appends the keys of deliver.lua or slot.lua, the arguments that `head` writes, and the events.
+pub(super) fn push_script(
+    command: &mut Cmd,
+    state: &str,
+    batch: &Batch,
+    run: &[&Entry<'_>],
+    head: impl FnOnce(&mut Cmd),
+) {
+    let mut streams: Vec<&str> = Vec::new();
+    let numbers: Vec<usize> = run
+        .iter()
+        .map(|entry| {
+            let known = streams.iter().position(|stream| *stream == entry.stream);
+            known.unwrap_or_else(|| {
+                streams.push(&entry.stream);
+                streams.len() - 1
+            })
+        })
+        .collect();
+    command.arg(1 + streams.len()).arg(state).arg(&streams);
+    head(command);
+    for (entry, number) in run.iter().zip(numbers) {
+        let event = &batch.events[entry.at];
+        command.arg(event.seq.0).arg(&*event.id).arg(entry.line).arg(number + 1).arg(entry.words());
+        entry.push(command);
+    }
+}
+
+/// Appends the two arguments of append.lua.
+pub(super) fn push_limits(command: &mut Cmd, settings: &Settings) {
+    command.arg(settings.max_len.map_or_else(String::new, |most| most.to_string()));
+    command.arg(u8::from(!settings.create_stream));
+}
+
+/// What a script's word for an event means.
+pub(super) fn outcome(shown: &str, word: &str) -> Outcome {
+    match word {
+        "ok" => Outcome::Delivered,
+        "-" => Outcome::Deferred,
+        "none" => Outcome::Rejected(Rejection::hold(
+            "no_stream",
+            "there is no such stream; create it, or let the relay do so with create_stream = true",
+        )),
+        text if text.contains("WRONGTYPE") => Outcome::Rejected(Rejection::hold("WRONGTYPE", text)),
+        // One of the streams, and not the command.
+        text if text.contains("NOPERM") && text.contains("key") => Outcome::Rejected(Rejection::hold("NOPERM", text)),
+        text => {
+            let kind = if text.contains("NOPERM") { UnavailableKind::Denied } else { UnavailableKind::Server };
+            Outcome::Unavailable(Unavailable::new(kind, format!("{shown}: {text}")))
+        }
     }
 }
 
@@ -301,15 +315,10 @@ impl Sink for RedisSink {
     }
 
     fn confirmed(&self) -> Option<Seq> {
-        Some(Seq(self.session.reached))
+        Some(Seq(self.session.claim.reached))
     }
 
     fn applied(&self) -> Option<Applied> {
-        let former = &self.session.former;
-        Some(Applied {
-            in_order: Seq(self.session.reached),
-            one_by_one: self.session.alone.union(&former.alone).copied().collect(),
-            former: former.lanes.clone(),
-        })
+        Some(self.session.claim.applied())
     }
 }

@@ -7,25 +7,24 @@
 use std::collections::{BTreeSet, HashMap};
 
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Event, FormerLanes, Seq, Unavailable, UnavailableKind};
-use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, ErrorKind, Pipeline, RedisError, ServerErrorKind, Value, cmd};
+use litepost_core::{Applied, Event, FormerLanes, Seq, Unavailable, UnavailableKind};
+use redis::aio::{ConnectionLike, MultiplexedConnection};
+use redis::{ErrorKind, Pipeline, RedisError, ServerErrorKind, Value, cmd};
 
 use super::{OnLoss, Settings};
 use crate::clock;
-use crate::inspect::Finding;
 use crate::sink::SinkContext;
 
 /// Beginning of the keys that hold positions.
 pub(super) const STATE: &str = "litepost:";
 /// An event added out of order is forgotten when it is settled and this old: its settlement in the outbox file takes a
 /// moment, and the server cannot tell whether it is through.
-const REMEMBER_MS: i64 = 86_400_000;
+pub(super) const REMEMBER_MS: i64 = 86_400_000;
 /// Largest value that a server takes unless it is configured otherwise, bytes.
 const BULK_BYTES: usize = 512 << 20;
 
 const OPEN: &str = include_str!("open.lua");
-const DELIVER: &str = include_str!("deliver.lua");
+const DELIVER: &str = concat!(include_str!("append.lua"), include_str!("deliver.lua"));
 const FORMER: &str = include_str!("former.lua");
 
 /// What lanes of earlier splits have added.
@@ -43,63 +42,76 @@ impl Former {
     }
 }
 
-/// What a sink works with.
-pub(super) struct Session {
-    pub(super) connection: MultiplexedConnection,
+/// What the server remembers of a claimed lane.
+pub(super) struct Claim {
     /// Key of the lane's state.
     pub(super) state: String,
-    /// Hash of the script that delivers, which the server has loaded.
-    pub(super) script: String,
     /// The last position added in order.
     pub(super) reached: i64,
     /// Added out of order by this lane.
     pub(super) alone: BTreeSet<Seq>,
     /// What lanes of earlier splits have added.
     pub(super) former: Former,
+}
+
+impl Claim {
+    pub(super) fn applied(&self) -> Applied {
+        Applied {
+            in_order: Seq(self.reached),
+            one_by_one: self.alone.union(&self.former.alone).copied().collect(),
+            former: self.former.lanes.clone(),
+        }
+    }
+}
+
+/// What the sink of a single server works with.
+pub(super) struct Session {
+    pub(super) connection: MultiplexedConnection,
+    pub(super) claim: Claim,
+    /// Hash of the script that delivers, which the server has loaded.
+    pub(super) script: String,
     /// Largest value that the server takes, bytes.
     pub(super) bulk_bytes: usize,
 }
 
-async fn connect(settings: &Settings) -> Result<MultiplexedConnection, Unavailable> {
-    let config = AsyncConnectionConfig::new()
-        .set_connection_timeout(Some(settings.connect_timeout))
-        .set_response_timeout(Some(settings.timeout));
-    let connecting = settings.client.expose().get_multiplexed_async_connection_with_config(&config).await;
-    connecting.map_err(|e| unavailable(&settings.shown, &e))
+/// Claims the lane on a single server.
+pub(super) async fn open(
+    settings: &Settings,
+    context: &SinkContext,
+    mut connection: MultiplexedConnection,
+    bulk_bytes: usize,
+) -> Result<Session, Unavailable> {
+    let script = cmd("SCRIPT").arg("LOAD").arg(DELIVER).query_async(&mut connection).await;
+    let script = script.map_err(|e| unavailable(&settings.shown, &e))?;
+    let claim = claim(settings, context, &mut connection).await?;
+    Ok(Session { connection, claim, script, bulk_bytes })
 }
 
-/// Looks at the server's settings and writes nothing.
-pub(super) async fn look(settings: &Settings) -> Result<Vec<Finding>, Unavailable> {
-    let mut connection = connect(settings).await?;
-    cmd("PING").query_async::<String>(&mut connection).await.map_err(|e| unavailable(&settings.shown, &e))?;
-    let mut found = Vec::new();
-    let shown = &settings.shown;
-    if setting(&mut connection, "appendonly").await.as_deref() == Some("no") {
-        let message =
-            format!("{shown} runs with appendonly no: a restart loses what it has confirmed since its last snapshot");
-        found.push(Finding::weaker(message, "set appendonly yes, and appendfsync always for no loss at all"));
-    } else if let Some(when) = setting(&mut connection, "appendfsync").await.filter(|when| when != "always") {
-        let message = format!("{shown} runs with appendfsync {when}: a power cut may undo what it has confirmed last");
-        found.push(Finding::weaker(message, "set appendfsync always, or accept it"));
+/// Fails where [`claim`] would find lost data or a copied outbox, and writes nothing. Returns the key of the lane's state.
+pub(super) async fn compare(
+    settings: &Settings,
+    context: &SinkContext,
+    connection: &mut (impl ConnectionLike + Send),
+) -> Result<String, Unavailable> {
+    let state = state_of(context, context.generation, context.lane.index);
+    let answer = cmd("HMGET").arg(&state).arg("seq").arg("id").query_async(connection).await;
+    let (reached, id): (Option<i64>, Option<String>) = answer.map_err(|e| unavailable(&settings.shown, &e))?;
+    if reached.unwrap_or(0) < context.confirmed && settings.on_loss == OnLoss::Stop {
+        return Err(lost(settings, &state, context.confirmed, reached));
     }
-    if let Some(policy) = setting(&mut connection, "maxmemory-policy").await.filter(|p| p.starts_with("allkeys")) {
-        let message = format!("{shown} runs with maxmemory-policy {policy}: whole streams may be evicted");
-        found.push(Finding::weaker(message, "set maxmemory-policy noeviction"));
+    if let Some((reached, id)) = reached.zip(id).filter(|(_, id)| !id.is_empty()) {
+        is_the_log_s(settings, context, reached, &id).await?;
     }
-    Ok(found)
+    Ok(state)
 }
 
-/// A setting of the server, when it tells.
-async fn setting(connection: &mut MultiplexedConnection, name: &str) -> Option<String> {
-    let answer = cmd("CONFIG").arg("GET").arg(name).query_async::<HashMap<String, String>>(connection).await;
-    answer.ok()?.into_values().next()
-}
-
-/// Connects and claims the lane.
-pub(super) async fn open(settings: &Settings, context: &SinkContext) -> Result<Session, Unavailable> {
+/// Claims the lane.
+pub(super) async fn claim(
+    settings: &Settings,
+    context: &SinkContext,
+    connection: &mut (impl ConnectionLike + Send),
+) -> Result<Claim, Unavailable> {
     let failed = |e: RedisError| unavailable(&settings.shown, &e);
-    let mut connection = connect(settings).await?;
-    let script = cmd("SCRIPT").arg("LOAD").arg(DELIVER).query_async(&mut connection).await.map_err(failed)?;
     let state = state_of(context, context.generation, context.lane.index);
     let answer: Vec<String> = cmd("EVAL")
         .arg(OPEN)
@@ -110,7 +122,7 @@ pub(super) async fn open(settings: &Settings, context: &SinkContext) -> Result<S
         .arg(clock::wall().0)
         .arg(REMEMBER_MS)
         .arg(u8::from(context.confirmed > 0 && settings.on_loss == OnLoss::Stop))
-        .query_async(&mut connection)
+        .query_async(connection)
         .await
         .map_err(failed)?;
     let [word, first, rest @ ..] = &answer[..] else { return Err(strange(settings, &answer)) };
@@ -137,9 +149,8 @@ pub(super) async fn open(settings: &Settings, context: &SinkContext) -> Result<S
         is_the_log_s(settings, context, seq, id).await?;
     }
     let alone = events.keys().copied().map(Seq).collect();
-    let former = former(settings, context, &mut connection).await?;
-    let bulk_bytes = bulk_bytes(&mut connection).await;
-    Ok(Session { connection, state, script, reached, alone, former, bulk_bytes })
+    let former = former(settings, context, connection).await?;
+    Ok(Claim { state, reached, alone, former })
 }
 
 /// Key of a lane's state.
@@ -151,7 +162,7 @@ fn state_of(context: &SinkContext, generation: i64, lane: u32) -> String {
 async fn former(
     settings: &Settings,
     context: &SinkContext,
-    connection: &mut MultiplexedConnection,
+    connection: &mut (impl ConnectionLike + Send),
 ) -> Result<Former, Unavailable> {
     let mut all = Former::default();
     for before in context.former.iter() {
@@ -198,7 +209,7 @@ async fn former(
 async fn go_on_without(
     settings: &Settings,
     context: &SinkContext,
-    connection: &mut MultiplexedConnection,
+    connection: &mut (impl ConnectionLike + Send),
     state: &str,
     (reached, confirmed): (i64, i64),
 ) -> Result<(), Unavailable> {
@@ -250,12 +261,14 @@ async fn is_the_log_s(settings: &Settings, context: &SinkContext, seq: i64, id: 
     ))
 }
 
-/// Servers that do not tell have the default, as a rule.
-async fn bulk_bytes(connection: &mut MultiplexedConnection) -> usize {
-    let mut ask = cmd("CONFIG");
-    ask.arg("GET").arg("proto-max-bulk-len");
-    let answer = ask.query_async::<HashMap<String, usize>>(connection).await;
-    answer.ok().and_then(|found| found.into_values().next()).unwrap_or(BULK_BYTES)
+/// The largest value that the server accepts. Servers that do not allow `CONFIG GET` have the default, as a rule.
+pub(super) async fn bulk_bytes(connection: &mut MultiplexedConnection) -> usize {
+    let mut limits = Vec::new();
+    for name in ["proto-max-bulk-len", "client-query-buffer-limit"] {
+        let answer = cmd("CONFIG").arg("GET").arg(name).query_async::<HashMap<String, usize>>(connection).await;
+        limits.push(answer.ok().and_then(|found| found.into_values().next()).unwrap_or(BULK_BYTES));
+    }
+    limits.into_iter().min().unwrap_or(BULK_BYTES)
 }
 
 /// Behind what was added: waits for the replicas, when that is wanted.
@@ -288,7 +301,7 @@ pub(super) fn fenced(context: &SinkContext, token: &str) -> Unavailable {
     Unavailable::new(UnavailableKind::Fenced, message)
 }
 
-fn strange(settings: &Settings, answer: &[String]) -> Unavailable {
+pub(super) fn strange(settings: &Settings, answer: &[String]) -> Unavailable {
     let message = format!("{}: the lane's state is not as litepost has left it: {answer:.80?}", settings.shown);
     Unavailable::new(UnavailableKind::Server, message)
 }
@@ -303,6 +316,8 @@ pub(super) fn unavailable(shown: &str, error: &RedisError) -> Unavailable {
             ServerErrorKind::BusyLoading
             | ServerErrorKind::ReadOnly
             | ServerErrorKind::MasterDown
+            | ServerErrorKind::ClusterDown
+            | ServerErrorKind::TryAgain
             | ServerErrorKind::NoScript,
         ) => UnavailableKind::Busy,
         _ if matches!(error.code(), Some("NOAUTH" | "WRONGPASS")) => UnavailableKind::Denied,

@@ -27,6 +27,8 @@ pub(crate) mod rabbitmq;
 #[cfg(feature = "redis")]
 pub(crate) mod redis;
 #[cfg(feature = "redis")]
+mod redis_cluster;
+#[cfg(feature = "redis")]
 mod redis_direct;
 #[cfg(feature = "aws")]
 pub(crate) mod sns;

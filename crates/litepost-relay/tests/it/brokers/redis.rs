@@ -219,6 +219,15 @@ fn a_loss_is_noticed_when_the_number_of_lanes_changes_with_it() {
 }
 
 #[test]
+fn a_refused_login_is_reported_as_denied() {
+    let harness = harness();
+    let wrong = harness.connection(harness.port(), Target::WrongCredentials);
+    for connection in [wrong, format!("{{ url = \"redis://127.0.0.1:{}\" }}", harness.port())] {
+        super::probe::assert_login_is_refused(&Desk::new("redis", "", &connection));
+    }
+}
+
+#[test]
 fn an_adopted_file_has_lost_nothing() {
     let harness = harness();
     let mut desk = desk(&harness, "");
