@@ -46,9 +46,9 @@ mod uri;
 #[cfg(any(feature = "amqp", feature = "aws", feature = "kafka"))]
 mod windows;
 
+pub(crate) use self::http::retry_after;
 #[cfg(feature = "mysql")]
 pub use self::mysql::MySqlUrl;
-pub(crate) use self::http::retry_after;
 pub use self::reference::reference;
 pub(crate) use self::sql::Supervised;
 use crate::dialect::{Dialect, MySqlModes};
