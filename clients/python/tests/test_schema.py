@@ -50,6 +50,10 @@ def test_the_bookkeeping_is_the_programs_own():
     names = re.search(r"const OBJECTS: \[&str; \d+\] = \[(.*?)\];", state, re.S)
     assert names
     assert tuple(re.findall(r'"(\w+)"', names[1])) == schema._OBJECTS
+    for number, own in schema._OBJECTS_OF.items():
+        names = re.search(rf"const OBJECTS_{number}: \[&str; \d+\] = \[(.*?)\];", state, re.S)
+        assert names
+        assert tuple(re.findall(r'"(\w+)"', names[1])) == own
     trigger = re.search(r'format!\(\s*"(litepost_outbox_max_pending.*?)"\s*\)', state, re.S)
     assert trigger
     assert re.sub(r"\\\n\s*", "", trigger[1]).replace("{limit}", "7") == schema.max_pending_trigger(7)
@@ -92,10 +96,10 @@ def test_ten_processes_open_a_new_file_at_once(tmp_path):
         ]
         found = sorted(process.communicate(timeout=60)[0].strip() for process in processes)
         assert [process.returncode for process in processes] == [0] * 10
-        assert found == ["1"] * 9 + ["None"]
+        assert found == ["2"] * 9 + ["None"]
         connection = sqlite3.connect(path)
         assert connection.execute("SELECT count(*), max(seq) FROM litepost_outbox").fetchone() == (10, 10)
-        assert connection.execute("SELECT count(*) FROM litepost_schema").fetchone() == (1,)
+        assert connection.execute("SELECT count(*) FROM litepost_schema").fetchone() == (2,)
         connection.close()
 
 
@@ -117,8 +121,8 @@ def test_the_applications_pragmas_and_tables_stay(tmp_path):
 def test_a_connection_can_be_given(tmp_path, isolation):
     connection = sqlite3.connect(tmp_path / "x.db", isolation_level=isolation)
     connection.row_factory = sqlite3.Row
-    assert litepost.migrate(connection) == (None, 1)
-    assert litepost.migrate(connection) == (1, 1)
+    assert litepost.migrate(connection) == (None, 2)
+    assert litepost.migrate(connection) == (2, 2)
     assert not connection.in_transaction
     assert connection.isolation_level == isolation
     connection.close()
@@ -132,7 +136,7 @@ def test_an_open_transaction_is_not_touched(tmp_path):
         litepost.migrate(connection)
     connection.rollback()
     assert connection.execute("SELECT count(*) FROM t").fetchone() == (0,)
-    assert litepost.migrate(connection) == (None, 1)
+    assert litepost.migrate(connection) == (None, 2)
     connection.close()
 
 
@@ -150,10 +154,10 @@ def changed(tmp_path, sql, *, migrated=True):
     ("sql", "migrated", "error", "message"),
     [
         (
-            "INSERT INTO litepost_schema VALUES (2, 0, 'x')",
+            "INSERT INTO litepost_schema VALUES (3, 0, 'x')",
             True,
             litepost.SchemaNewer,
-            "schema version 2, this package knows up to 1",
+            "schema version 3, this package knows up to 2",
         ),
         (
             "CREATE TABLE Litepost_Outbox (x)",
@@ -235,3 +239,29 @@ def test_an_application_that_trusts_no_schema_still_reads_its_own_tables(tmp_pat
     assert application.execute("SELECT count(*) FROM orders").fetchone() == (0,)
     assert application.execute("SELECT count(*) FROM litepost_outbox").fetchone() == (0,)
     application.close()
+
+
+def test_an_application_that_trusts_no_schema_enqueues_and_alters_its_tables(tmp_path):
+    litepost.migrate(tmp_path / "shop.db")
+    application = sqlite3.connect(tmp_path / "shop.db")
+    application.execute("PRAGMA trusted_schema = OFF")
+    insert = "INSERT INTO litepost_outbox (topic, key, payload, headers, version) VALUES ('t', 'k', 'p', ?, ?)"
+    application.execute(insert, ('{"a": 1}', 1))
+    for headers, version in (("[]", 2), ("{a}", 2), ("{}", 1)):
+        with pytest.raises(sqlite3.DatabaseError, match=r"JSON|version already"):
+            application.execute(insert, (headers, version))
+    assert application.execute("SELECT headers FROM litepost_outbox").fetchall() == [('{"a": 1}',)]
+    application.executescript("CREATE TABLE new_orders (id); ALTER TABLE new_orders RENAME TO orders")
+    application.close()
+
+
+def test_only_migrate_upgrades_a_format_1_file(tmp_path):
+    path = changed(tmp_path, litepost.ddl().split("-- Migration 2")[0], migrated=False)
+    before = objects(path)
+    for create in (False, True):
+        with litepost.Outbox(path, create=create) as outbox:
+            outbox.enqueue("t", "p")
+    assert objects(path) == before
+    assert litepost.migrate(path) == (1, 2)
+    litepost.migrate(tmp_path / "new.db")
+    assert objects(path) == objects(tmp_path / "new.db")

@@ -19,6 +19,7 @@ mod released;
 mod report;
 mod standing;
 mod telemetry;
+mod unrouted;
 
 use std::process::ExitCode;
 

@@ -111,13 +111,26 @@ impl Event {
 #[derive(Debug)]
 pub struct Chunk {
     events: Vec<Event>,
+    pruned_upto: Seq,
 }
 
 impl Chunk {
     /// Wraps events that were read in one snapshot, in order.
     #[must_use]
     pub fn new(events: Vec<Event>) -> Arc<Self> {
-        Arc::new(Self { events })
+        Self::with_gaps(events, Seq::ZERO)
+    }
+
+    /// Wraps events from a part of the log that was pruned up to `pruned_upto`, except for the events still needed.
+    #[must_use]
+    pub fn with_gaps(events: Vec<Event>, pruned_upto: Seq) -> Arc<Self> {
+        Arc::new(Self { events, pruned_upto })
+    }
+
+    /// Up to this position, a gap before or between the events is not a loss.
+    #[must_use]
+    pub fn pruned_upto(&self) -> Seq {
+        self.pruned_upto
     }
 
     /// The events, ascending by `seq`.

@@ -143,6 +143,12 @@ impl HeaderFilter {
         Ok(Self { wanted: pairs.into_iter().map(pair).collect::<Result<_, _>>()? })
     }
 
+    /// The names and patterns, as [`HeaderFilter::parse`] reads them.
+    #[must_use]
+    pub fn pairs(&self) -> Vec<(String, String)> {
+        self.wanted.iter().map(|(name, pattern)| (name.to_string(), pattern.to_string())).collect()
+    }
+
     /// Whether the destination takes an event with these headers (a JSON object as text). A value that is no text is
     /// compared as JSON writes it.
     #[must_use]

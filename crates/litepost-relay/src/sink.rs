@@ -203,7 +203,9 @@ pub struct SinkContext {
 
 /// Reads single events of the log; the empty one ([`LogPeek::default`]) knows no log and finds nothing to compare.
 #[derive(Clone, Default)]
-pub struct LogPeek(Option<Arc<PeekFn>>);
+pub struct LogPeek(Option<Arc<PeekFn>>, Option<Arc<HeadFn>>);
+
+type HeadFn = dyn Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync;
 
 type PeekFn = dyn Fn(Seq) -> BoxFuture<'static, Result<Option<EventRef>, String>> + Send + Sync;
 
@@ -212,7 +214,23 @@ impl LogPeek {
     pub fn new(
         read: impl Fn(Seq) -> BoxFuture<'static, Result<Option<EventRef>, String>> + Send + Sync + 'static,
     ) -> Self {
-        Self(Some(Arc::new(read)))
+        Self(Some(Arc::new(read)), None)
+    }
+
+    /// Adds a way to read the newest position.
+    pub(crate) fn with_head(
+        self,
+        head: impl Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync + 'static,
+    ) -> Self {
+        Self(self.0, Some(Arc::new(head)))
+    }
+
+    /// Whether the log is known to continue after `seq`. A missing event there was pruned, even if an older one still waits.
+    pub(crate) async fn continues_after(&self, seq: Seq) -> bool {
+        match &self.1 {
+            Some(head) => head().await.is_ok_and(|head| head > seq),
+            None => false,
+        }
     }
 
     /// Whether there is a log to look at.

@@ -278,10 +278,11 @@ fn pending(file: &Path, destination: &str) -> Result<BTreeSet<Name>, TortureErro
         }
     }
     // What is refused, or has a time of its own, and what is behind it in its line: the cursor has passed it.
-    let mut statement = outbox.prepare(
-        "SELECT o.payload FROM litepost_blocked b JOIN litepost_outbox o ON o.seq = b.first_seq \
+    let mut statement = outbox.prepare(&format!(
+        "SELECT o.payload FROM litepost_blocked b JOIN {} o ON o.seq = b.first_seq \
          OR (o.seq > b.first_seq AND o.key = b.line) WHERE b.destination = ?1",
-    )?;
+        litepost::aside::all_events(&outbox)?
+    ))?;
     let blocked = statement.query_map([destination], |row| row.get::<_, String>(0))?;
     for payload in blocked {
         pending.extend(event_of(&payload?));

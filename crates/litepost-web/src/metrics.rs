@@ -88,6 +88,8 @@ fn describe() {
     describe_gauge!("litepost_lease_token", Unit::Count, "Fencing token of the lane: grows with each takeover");
     describe_gauge!("litepost_lease_held", Unit::Count, "1 when a relay holds the lane");
     describe_gauge!("litepost_log_rows", Unit::Count, "Events in the log, delivered ones that are kept included");
+    describe_gauge!("litepost_unrouted_events", Unit::Count, "Events that no destination takes");
+    describe_gauge!("litepost_set_aside_events", Unit::Count, "Events stored outside the log until they are delivered");
     describe_gauge!("litepost_log_head", Unit::Count, "Position of the newest event");
     describe_gauge!("litepost_wal_bytes", Unit::Bytes, "Size of the -wal file");
     describe_gauge!(
@@ -145,6 +147,9 @@ fn set_file(file: &Looked) {
         set("litepost_disk_free_bytes", unsigned(free));
     }
     let Some(status) = &file.status else { return };
+    let aside = file.set_aside.as_ref();
+    set("litepost_unrouted_events", float(aside.map_or(0, litepost::aside::Summary::unrouted_events)));
+    set("litepost_set_aside_events", float(aside.map_or(0, |aside| aside.events)));
     set("litepost_log_head", float(status.head.0));
     set("litepost_log_rows", float(status.tail.map_or(0, |tail| status.head.0 - tail.0 + 1)));
     for found in &status.destinations {

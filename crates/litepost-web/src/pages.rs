@@ -7,6 +7,7 @@ mod audit;
 mod dead;
 mod destination;
 mod events;
+mod unrouted;
 
 use std::sync::Arc;
 
@@ -129,6 +130,7 @@ async fn overview(State(admin): State<Arc<Admin>>) -> Markup {
                     tbody { @for (index, file) in files.iter().enumerate() { (destinations(index, file)) } }
                 }
             }
+            (unrouted::section(&files))
             h2 { "Outbox files" }
             ul class="files" {
                 @for file in &files {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use litepost::StoreError;
+use litepost::aside::{self, Summary};
 use litepost::connection::{self, Access};
 use litepost::locate::Routing;
 use litepost::status::{self, FileStatus};
@@ -56,6 +57,9 @@ pub(crate) struct Looked {
     pub(crate) status: Option<FileStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) error: Option<String>,
+    /// Events that are set aside or unrouted; absent when there are none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) set_aside: Option<Summary>,
     /// Bytes of the -wal file.
     pub(crate) wal_bytes: u64,
     /// Bytes of the database file.
@@ -119,7 +123,13 @@ fn looked(source: &Source, now: Millis) -> Looked {
     let folder = source.path.parent().filter(|folder| !folder.as_os_str().is_empty());
     let free = rustix::fs::statvfs(folder.unwrap_or_else(|| std::path::Path::new("."))).ok();
     // A file that is not delivered from any more is nobody's trouble.
-    let read = (!source.destinations.is_empty()).then(|| status::read(&source.path, now));
+    let mut set_aside = None;
+    let read = (!source.destinations.is_empty()).then(|| {
+        let connection = connection::open(&source.path, Access::ReadOnly)?;
+        let status = status::read_from(&connection, now)?;
+        set_aside = Some(aside::summary(&connection)?).filter(|found| found.events > 0 || !found.unrouted.is_empty());
+        Ok(status)
+    });
     let (status, error) = match read.unwrap_or_else(|| Err(StoreError::Missing { path: source.path.clone() })) {
         Ok(mut status) => {
             status.destinations.retain(|found| source.destinations.iter().any(|ours| **ours == found.destination));
@@ -133,6 +143,7 @@ fn looked(source: &Source, now: Millis) -> Looked {
         database: source.path.display().to_string(),
         status,
         error,
+        set_aside,
         wal_bytes: bytes(std::path::Path::new(&wal)),
         database_bytes: bytes(&source.path),
         free_bytes: free.map(|free| free.f_bavail.saturating_mul(free.f_frsize)),

@@ -42,5 +42,6 @@ SELECT d.id, d.topic, d.key, d.version, d.type, d.payload, 'failed', d.created_a
   NULL, NULL, NULL, NULL, NULL, d.error
 FROM litepost_dead d
 WHERE d.replayed_at IS NULL AND d.seq < (SELECT coalesce(min(seq), 9223372036854775807) FROM litepost_outbox)
+  AND d.seq NOT IN (SELECT seq FROM event)
   AND d.dead_id = (SELECT max(e.dead_id) FROM litepost_dead e
     WHERE e.destination = d.destination AND e.seq = d.seq AND e.replayed_at IS NULL);

@@ -8,6 +8,7 @@ use litepost_core::{Event, HeaderFilter, LineKind, Millis, Ordering, Seq, TopicF
 use rusqlite::{Connection, OptionalExtension as _, Transaction, params};
 use serde::Serialize;
 
+use crate::aside::all_events;
 use crate::error::{Doing as _, StoreError};
 use crate::lanes;
 use crate::log::{LogReader, bounds};
@@ -36,7 +37,7 @@ pub struct Routing {
 }
 
 impl Routing {
-    fn takes(&self, event: &Event) -> bool {
+    pub(crate) fn takes(&self, event: &Event) -> bool {
         is_for(event, &self.destination, self.statements_only, &self.headers, || self.topics.matches(&event.topic))
     }
 }
@@ -189,12 +190,12 @@ pub fn locate(
         destinations: Vec::new(),
     };
     match seq {
-        Some(seq) => describe(&snapshot, &mut life, "litepost_outbox", seq)?,
+        Some(seq) => describe(&snapshot, &mut life, all_events(&snapshot)?, seq)?,
         None => {
             if let Some(seq) = among_dead(&snapshot, id)? {
                 life.found = Found::AmongDead;
                 life.seq = Some(seq);
-                describe(&snapshot, &mut life, "litepost_dead", seq)?;
+                describe(&snapshot, &mut life, "main.litepost_dead", seq)?;
             }
         }
     }
@@ -237,6 +238,9 @@ fn find(
         progress(to - first + 1, last - first + 1);
         from = to + 1;
     }
+    if let Some(seq) = within(snapshot, 0, first - 1, id)? {
+        return Ok((Some(Seq(seq)), Found::ByScan, read + last - first + 1));
+    }
     let oldest: i64 = snapshot
         .query_row("SELECT created_at FROM main.litepost_outbox WHERE seq = ?1", [first], |row| row.get(0))
         .doing(DOING)?;
@@ -273,8 +277,11 @@ fn bisect(snapshot: &Transaction<'_>, first: i64, last: i64, at: i64, read: &mut
 }
 
 fn within(snapshot: &Transaction<'_>, from: i64, to: i64, id: &str) -> Result<Option<i64>, StoreError> {
+    let events = all_events(snapshot)?;
     snapshot
-        .prepare_cached("SELECT seq FROM main.litepost_outbox WHERE seq BETWEEN ?1 AND ?2 AND id = ?3 LIMIT 1")
+        .prepare_cached(&format!(
+            "SELECT seq FROM {events} WHERE seq BETWEEN ?1 AND ?2 AND id = ?3 ORDER BY seq LIMIT 1"
+        ))
         .and_then(|mut s| s.query_row(params![from, to, id], |row| row.get(0)).optional())
         .doing(DOING)
 }
@@ -292,7 +299,7 @@ fn among_dead(snapshot: &Transaction<'_>, id: &str) -> Result<Option<Seq>, Store
 /// `table` is one of ours.
 fn describe(snapshot: &Transaction<'_>, life: &mut Life, table: &str, seq: Seq) -> Result<(), StoreError> {
     let sql = format!(
-        "SELECT CAST(topic AS TEXT), CAST(key AS TEXT), CAST(type AS TEXT), created_at FROM main.{table} \
+        "SELECT CAST(topic AS TEXT), CAST(key AS TEXT), CAST(type AS TEXT), created_at FROM {table} \
          WHERE seq = ?1 AND id = ?2 LIMIT 1"
     );
     snapshot
@@ -425,7 +432,7 @@ pub(crate) fn settled_or_not(
             (None, _) => false,
         };
         let blocked = state.blocked.iter().find(|(line, waits)| waits.first <= seq && holds(line.kind, &line.name));
-        if let Some((line, waits)) = blocked {
+        if let Some((line, waits)) = blocked.filter(|_| !state.decisions.buried.contains(&seq)) {
             return Ok(State::Blocked {
                 line: line.to_string(),
                 why: waits.state.as_str().into(),

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use litepost_core::{Chunk, EventRef, Seq};
 use rusqlite::{Connection, OptionalExtension as _};
 
+use crate::aside;
 use crate::connection::{self, Access};
 use crate::durable::Durable;
 use crate::error::{Doing as _, StoreError};
@@ -33,7 +34,7 @@ pub(crate) use only_for;
 
 const DOING: &str = "reading the log";
 
-const READ_ONE: &str = concat!("SELECT ", columns!(), " FROM main.litepost_outbox WHERE seq = ?1");
+const READ_ASIDE: &str = concat!("SELECT ", columns!(), " FROM main.litepost_aside WHERE seq > ?1 ORDER BY seq");
 
 /// Reads events. One thread, one connection.
 #[derive(Debug)]
@@ -146,6 +147,37 @@ impl LogReader {
             self.newest = Some((last.seq, Box::from(&*last.id)));
         }
         Ok(chunk)
+    }
+
+    /// As [`LogReader::read_after`], but where pruning has passed `after`, the events that were set aside come first. The
+    /// chunk then has gaps, see [`Chunk::pruned_upto`], and is valid only for a lane that was loaded before it was read.
+    pub fn read_stored_after(
+        &mut self,
+        after: Seq,
+        max_events: usize,
+        max_bytes: usize,
+    ) -> Result<Arc<Chunk>, StoreError> {
+        let chunk = self.read_after(after, max_events, max_bytes)?;
+        let Some(oldest) = chunk.events().first().map(|event| event.seq).filter(|seq| *seq > after.next()) else {
+            return Ok(chunk);
+        };
+        let snapshot = self.connection.unchecked_transaction().doing(DOING)?;
+        let upto = aside::upto(&snapshot)?;
+        if upto <= after {
+            return Ok(chunk);
+        }
+        let (mut decoder, mut read) = (Decoder::default(), 0);
+        let mut statement = snapshot.prepare_cached(READ_ASIDE).doing(DOING)?;
+        let mut rows = statement.query([after.0]).doing(DOING)?;
+        while let Some(row) = rows.next().doing(DOING)? {
+            decoder.push(Seq(row.get(0).doing(DOING)?), |column| row.get_ref_unwrap(column));
+            read += 1;
+            if read >= max_events || decoder.weight() >= max_bytes {
+                break;
+            }
+        }
+        let (events, upto) = if read > 0 { (decoder.finish(), upto) } else { (chunk, upto.min(oldest.prev())) };
+        Ok(Chunk::with_gaps(events.events().to_vec(), upto))
     }
 
     /// What was read so far went to nobody: [`LogReader::recognise`] does not look for it any more.
@@ -279,7 +311,8 @@ impl LogReader {
 /// Those of these rows that are there.
 fn read_each(connection: &Connection, seqs: &[Seq]) -> Result<Arc<Chunk>, StoreError> {
     let mut decoder = Decoder::default();
-    let mut statement = connection.prepare_cached(READ_ONE).doing(DOING)?;
+    let sql = format!("SELECT {} FROM {} WHERE seq = ?1", columns!(), aside::all_events(connection)?);
+    let mut statement = connection.prepare_cached(&sql).doing(DOING)?;
     for seq in seqs {
         if let Some(row) = statement.query([seq.0]).doing(DOING)?.next().doing(DOING)? {
             // It has all of the decoder's columns, so none is out of range.

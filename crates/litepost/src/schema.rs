@@ -8,10 +8,10 @@
 mod state;
 
 #[cfg(feature = "rusqlite")]
-pub use state::{Migrated, SchemaState, max_pending, migrate, require_current, set_max_pending, version};
+pub use state::{Migrated, SchemaState, install, max_pending, migrate, require_current, set_max_pending, version};
 
-/// The schema version this program needs.
-pub const VERSION: u32 = 1;
+/// The schema version that `migrate` produces. Files of older versions can be used without it.
+pub const VERSION: u32 = 2;
 
 /// What keeps the version.
 const VERSION_TABLE: &str = "\
@@ -24,13 +24,19 @@ CREATE TABLE litepost_schema (
 ";
 
 /// The migrations: number and text, ascending without a gap.
-const MIGRATIONS: [(u32, &str); VERSION as usize] = [(1, include_str!("../sql/0001_log.sql"))];
+const MIGRATIONS: [(u32, &str); VERSION as usize] =
+    [(1, include_str!("../sql/0001_log.sql")), (2, include_str!("../sql/0002_aside.sql"))];
 
 /// The whole schema as SQL, for people who run their own migrations. To be run in one transaction on a database that
 /// has no litepost tables.
 pub fn ddl() -> String {
+    ddl_of(VERSION)
+}
+
+/// The schema of one version as SQL.
+pub(crate) fn ddl_of(version: u32) -> String {
     let mut sql = VERSION_TABLE.to_owned();
-    for (number, text) in MIGRATIONS {
+    for (number, text) in MIGRATIONS.into_iter().filter(|(number, _)| *number <= version) {
         sql.push('\n');
         sql.push_str(text);
         sql.push('\n');

@@ -9,6 +9,7 @@ use rusqlite::types::Value;
 use rusqlite::{Connection, Row};
 use serde::Serialize;
 
+use crate::aside::all_events;
 use crate::error::{Doing as _, StoreError};
 
 const DOING: &str = "searching the log";
@@ -87,10 +88,11 @@ pub struct Body {
 /// Walks the log from `search.before` (or its newest end) downwards.
 pub fn search(connection: &Connection, search: &Search) -> Result<Results, StoreError> {
     let mut statement = connection
-        .prepare_cached(
-            "SELECT seq, id, topic, key, type, created_at, length(CAST(payload AS BLOB)) FROM main.litepost_outbox \
+        .prepare_cached(&format!(
+            "SELECT seq, id, topic, key, type, created_at, length(CAST(payload AS BLOB)) FROM {} \
              WHERE seq < ?1 ORDER BY seq DESC LIMIT ?2",
-        )
+            all_events(connection)?
+        ))
         .doing(DOING)?;
     let before = search.before.map_or(i64::MAX, |seq| seq.0);
     let mut rows = statement.query([before, search.rows_max]).doing(DOING)?;
@@ -112,10 +114,11 @@ pub fn search(connection: &Connection, search: &Search) -> Result<Results, Store
 /// One event, whole; `None` when the log does not hold it.
 pub fn body(connection: &Connection, seq: Seq) -> Result<Option<Body>, StoreError> {
     let mut statement = connection
-        .prepare_cached(
+        .prepare_cached(&format!(
             "SELECT seq, id, topic, key, type, created_at, length(CAST(payload AS BLOB)), payload, headers, version, source, \
-             deliver_after, expires_at FROM main.litepost_outbox WHERE seq = ?1",
-        )
+             deliver_after, expires_at FROM {} WHERE seq = ?1",
+            all_events(connection)?
+        ))
         .doing(DOING)?;
     let mut rows = statement.query([seq.0]).doing(DOING)?;
     let Some(row) = rows.next().doing(DOING)? else { return Ok(None) };

@@ -8,6 +8,7 @@ use litepost_core::{Millis, Seq, SeqRanges};
 use rusqlite::{Connection, OptionalExtension as _, params};
 use serde::Serialize;
 
+use crate::aside::all_events;
 use crate::connection::{self, Access};
 use crate::dead;
 use crate::error::{Doing as _, StoreError};
@@ -228,7 +229,10 @@ fn destination(
         // The row itself, or the next one should it be gone.
         Some(seq) => connection
             .query_row(
-                "SELECT created_at FROM main.litepost_outbox WHERE seq >= ?1 ORDER BY seq LIMIT 1",
+                &format!(
+                    "SELECT created_at, seq FROM {} WHERE seq >= ?1 ORDER BY seq LIMIT 1",
+                    all_events(connection)?
+                ),
                 params![seq],
                 |row| row.get(0),
             )

@@ -118,6 +118,7 @@ fn checks(snapshot: &Transaction<'_>, problems: &mut Vec<Problem>) -> Result<Ver
     books::dead_letters(snapshot, problems)?;
     let whole = oldest.zip(newest).filter(|(oldest, newest)| newest - oldest + 1 == events);
     topics::check(snapshot, whole, problems)?;
+    books::unrouted(snapshot, problems)?;
     books::strays(snapshot, problems)?;
     versions::check(snapshot, problems)?;
     books::lines(snapshot, problems)?;
@@ -225,7 +226,7 @@ mod tests {
     fn damage(connection: &Connection, sql: &str) -> Vec<String> {
         connection.execute_batch("DROP TRIGGER litepost_outbox_delete").unwrap();
         connection.execute_batch(sql).unwrap();
-        let trigger = schema::ddl().split("CREATE TRIGGER litepost_outbox_delete").nth(1).map(|rest| {
+        let trigger = schema::ddl().rsplit("CREATE TRIGGER litepost_outbox_delete").next().map(|rest| {
             let end = rest.find("\nEND;").unwrap() + 5;
             format!("CREATE TRIGGER litepost_outbox_delete{}", &rest[..end])
         });

@@ -35,6 +35,16 @@ pub fn create(connection: &mut Connection) -> Result<(), StoreError> {
         Some(_) => tx.execute_batch(&format!("DROP VIEW main.{NAME}")).doing(DOING)?,
         None => {}
     }
-    tx.execute_batch(DDL).doing(DOING)?;
+    // Events that are set aside are still pending. A view may not name the database.
+    let events = crate::aside::all_events(&tx)?.replace("main.", "");
+    tx.execute_batch(&DDL.replace("FROM litepost_outbox o", &format!("FROM {events} o"))).doing(DOING)?;
     tx.commit().doing(DOING)
+}
+
+/// Whether the file has the view that [`create`] makes.
+pub fn exists(connection: &Connection) -> Result<bool, StoreError> {
+    connection
+        .prepare("SELECT 1 FROM main.sqlite_schema WHERE type = 'view' AND name = ?1 AND instr(sql, 'litepost_outbox')")
+        .and_then(|mut s| s.exists([NAME]))
+        .doing(DOING)
 }

@@ -291,7 +291,7 @@ class Outbox:
             if fresh or self._wal:
                 _sqlite.enable_wal(connection, self._busy_timeout)
             if create:
-                schema.migrate(connection, busy_timeout=self._busy_timeout)
+                schema._install(connection, self._busy_timeout)
             else:
                 schema.require_current(connection)
             connection.execute(f"PRAGMA synchronous = {self._synchronous}")

@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from . import _sqlite
-from .errors import ForeignObject, LitepostError, NotMigrated, SchemaDamaged, SchemaNewer, SchemaOlder
+from .errors import ForeignObject, LitepostError, NotMigrated, SchemaDamaged, SchemaNewer
 
 __all__ = ["VERSION", "Migrated", "ddl", "migrate", "require_current", "set_max_pending"]
 
-VERSION = 1
-"""The schema version this package writes to."""
+VERSION = 2
+"""The schema version that ``migrate`` produces. Files of older versions can be used without it."""
 
 _VERSION_TABLE = """\
 -- Which migrations this file has had.
@@ -32,9 +32,9 @@ CREATE TABLE litepost_schema (
 ) STRICT;
 """
 
-_MIGRATIONS = ((1, "0001_log.sql"),)
+_MIGRATIONS = ((1, "0001_log.sql"), (2, "0002_aside.sql"))
 
-# Every object of the current schema but the indexes SQLite makes by itself.
+# The objects of every version, without the indexes SQLite makes by itself.
 _OBJECTS = (
     "litepost_audit",
     "litepost_blocked",
@@ -56,12 +56,25 @@ _OBJECTS = (
     "litepost_schema",
     "litepost_skip",
     "litepost_split",
-    "litepost_take_version",
-    "litepost_take_version_insert",
     "litepost_tally",
     "litepost_version",
     "litepost_wanted",
 )
+
+# The further objects of each version.
+_OBJECTS_OF = {
+    1: ("litepost_take_version", "litepost_take_version_insert"),
+    2: (
+        "litepost_aside",
+        "litepost_aside_delete",
+        "litepost_aside_update",
+        "litepost_blocked_by_line",
+        "litepost_settled",
+        "litepost_unrouted",
+        "litepost_unrouted_by_since",
+        "litepost_unrouted_by_topic",
+    ),
+}
 
 _SQLITE_MIN = (3, 37, 0)
 
@@ -123,14 +136,16 @@ def _state(connection: sqlite3.Connection) -> _State:
     )
     if "litepost_schema" not in found:
         # Only our names count: an application may well have a table `litepost_stamps`.
-        return _State(foreign=next((name for name in _OBJECTS if name in found), None))
+        ours = (*_OBJECTS, *_OBJECTS_OF[1], *_OBJECTS_OF[2])
+        return _State(foreign=next((name for name in ours if name in found), None))
     columns = _rows(connection, "SELECT lower(name) FROM pragma_table_info('litepost_schema', 'main') ORDER BY cid")
     if columns != ["version", "applied_at", "applied_by"]:
         return _State(foreign="litepost_schema")
     (number,) = _rows(connection, "SELECT CAST(max(version) AS INTEGER) FROM main.litepost_schema")
     if number is None or number < 1:
         return _State(foreign="litepost_schema")
-    missing = next((name for name in _OBJECTS if name not in found), None) if number == VERSION else None
+    needed = (*_OBJECTS, *_OBJECTS_OF[number]) if number <= VERSION else ()
+    missing = next((name for name in needed if name not in found), None)
     return _State(version=number, missing=missing)
 
 
@@ -141,15 +156,18 @@ def _require(state: _State) -> None:
         raise NotMigrated("the database has no litepost tables")
     if state.version > VERSION:
         raise SchemaNewer(state.version, VERSION)
-    if state.version < VERSION:
-        raise SchemaOlder(state.version, VERSION)
     if state.missing is not None:
         raise SchemaDamaged(state.missing)
 
 
 def require_current(connection: sqlite3.Connection) -> None:
-    """Raises a SchemaError unless the file has the schema this package writes to."""
+    """Raises a SchemaError unless the file has a complete schema of the current version or an older one."""
     _require(_state(connection))
+
+
+def _install(connection: sqlite3.Connection, timeout_s: float) -> None:
+    """Creates the schema in a file that has none. A file of an older version stays as it is."""
+    _migrate(connection, timeout_s, upgrade=False)
 
 
 def migrate(
@@ -162,8 +180,8 @@ def migrate(
 
     Any number of processes may do so at once, on a new file too: one does it, the others find it done. ``database`` is
     a path, or a sqlite3 connection with no transaction open. ``create`` makes a file that does not exist. A lock is
-    waited for up to ``busy_timeout`` seconds. Nothing but tables, a view, indexes and triggers named ``litepost_...``
-    is added; pragmas of the file stay as they are.
+    waited for up to ``busy_timeout`` seconds. Nothing but tables, indexes and triggers named ``litepost_...``
+    is added; pragmas of the file stay as they are. Programs that know only an older version refuse the file afterwards.
     """
     if isinstance(database, sqlite3.Connection):
         return _migrate(database, busy_timeout)
@@ -174,14 +192,14 @@ def migrate(
         connection.close()
 
 
-def _migrate(connection: sqlite3.Connection, timeout_s: float) -> Migrated:
+def _migrate(connection: sqlite3.Connection, timeout_s: float, *, upgrade: bool = True) -> Migrated:
     if sqlite3.sqlite_version_info < _SQLITE_MIN:
         raise LitepostError(f"SQLite {sqlite3.sqlite_version} is too old; litepost needs 3.37")
     # Most calls find nothing to do, and must not wait for the write lock to say so.
     state = _state(connection)
-    if state.version == VERSION:
+    if state.version is not None and (state.version == VERSION or not upgrade):
         _require(state)
-        return Migrated(VERSION, VERSION)
+        return Migrated(state.version, state.version)
     if connection.in_transaction:
         error = LitepostError("a migration is a transaction of its own, and one is open on this connection")
         error.hint = "commit first, or pass the path of the file (a connection with autocommit=False always has one)"
@@ -189,11 +207,10 @@ def _migrate(connection: sqlite3.Connection, timeout_s: float) -> Migrated:
     _sqlite.patiently(connection, "BEGIN IMMEDIATE", timeout_s)
     try:
         state = _state(connection)
-        if state.version == VERSION:
+        if state.foreign is not None or state.version is not None:
             _require(state)
-            return Migrated(VERSION, VERSION)
-        if state.foreign is not None or (state.version or 0) > VERSION:
-            _require(state)
+        if state.version is not None and (state.version == VERSION or not upgrade):
+            return Migrated(state.version, state.version)
         if state.version is None:
             _run(connection, _VERSION_TABLE)
         for number, name in _MIGRATIONS:

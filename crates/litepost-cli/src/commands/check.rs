@@ -244,10 +244,10 @@ fn look(path: &Path, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> 
         }
     };
     let word = match state {
-        SchemaState::Current(version) => format!("ready, schema version {version}"),
+        SchemaState::Current(version) | SchemaState::Older(version) => format!("ready, schema version {version}"),
         // The relay makes its tables beside sqloutbox's.
         SchemaState::Absent if old => "sqloutbox's".into(),
-        SchemaState::Absent | SchemaState::Older(_) => {
+        SchemaState::Absent => {
             problems.push(
                 Problem::warning(key, format!("{name} has no current litepost tables"))
                     .hint(format!("run `litepost migrate --database {name}`")),

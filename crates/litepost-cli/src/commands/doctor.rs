@@ -264,7 +264,12 @@ fn inside(chart: &mut Chart, path: &Path) -> Result<(), litepost::StoreError> {
         chart.add("schema", Level::Error, error.to_string(), error.hint());
         return Ok(());
     }
-    chart.add("schema", Level::Fine, format!("version {}", schema::VERSION), "");
+    let version =
+        if let schema::SchemaState::Older(older) = schema::version(&connection)? { older } else { schema::VERSION };
+    chart.add("schema", Level::Fine, format!("version {version}"), "");
+    if let Some((found, hint)) = crate::unrouted::describe(&litepost::aside::summary(&connection)?) {
+        chart.add("unrouted", Level::Warning, found, hint);
+    }
     if incarnation::marked(&connection, path)? == Marked::Copy {
         chart.add(
             "identity",

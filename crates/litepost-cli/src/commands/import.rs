@@ -139,7 +139,7 @@ fn one(command: &Import, path: &Path, outboxes: &[OutboxFile]) -> Result<Option<
     }
     done.before = before.namespaces;
     let mut connection = connection::open(path, Access::ReadWrite)?;
-    litepost::schema::migrate(&mut connection)?;
+    litepost::schema::install(&mut connection)?;
     // Dead letters belong to a destination, which the relay may not have seen yet.
     let mut store = LaneStore::open(path)?;
     for (destination, policy) in takers(path, outboxes).flat_map(|outbox| &outbox.routes) {

@@ -146,7 +146,8 @@ fn migrate(path: &Path, create: bool, limit: Option<Limit>, views: bool) -> Resu
     if let Some(Limit(limit)) = limit {
         litepost::schema::set_max_pending(&mut connection, limit)?;
     }
-    if views {
+    // The view of an older format would miss the events that are set aside.
+    if views || (migrated.from != Some(migrated.to) && litepost::views::exists(&connection)?) {
         litepost::views::create(&mut connection)?;
     }
     Ok(Done {

@@ -83,7 +83,7 @@ fn look(path: &Path) -> Row {
         Ok(match schema::version(&connection)? {
             SchemaState::Current(version) => (Verdict::Current, format!("up to date, schema version {version}")),
             SchemaState::Older(version) => {
-                (Verdict::NeedsMigration, format!("needs `litepost migrate`: schema version {version}"))
+                (Verdict::Current, format!("usable, schema version {version}; `litepost migrate` upgrades it"))
             }
             SchemaState::Absent if litepost::sqloutbox::is_newer(&connection)? => {
                 (Verdict::Incompatible, "written by a newer sqloutbox than this program knows".into())

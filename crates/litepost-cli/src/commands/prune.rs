@@ -3,7 +3,8 @@
 //! A running relay prunes by itself. Invariant: only what the guards in the database allow goes, in small transactions, so
 //! that producers need not wait.
 
-use std::path::Path;
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use litepost::lanes::{LaneStore, Mode, Retention};
@@ -15,6 +16,7 @@ use crate::args::Where;
 use crate::clock;
 use crate::failure::Failure;
 use crate::output::{self, Out};
+use crate::places::Place;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -66,6 +68,7 @@ struct Done {
 pub(crate) fn run(command: &Prune) -> Result<(), Failure> {
     let place = command.place.load(Purpose::Look)?;
     let outboxes = place.outboxes();
+    let unrouted = if let Place::Config(config) = &place { config.retain_unrouted() } else { HashMap::new() };
     let mut all = Vec::new();
     for path in place.files() {
         let outbox = outboxes.iter().find(|outbox| outbox.path == path);
@@ -78,7 +81,7 @@ pub(crate) fn run(command: &Prune) -> Result<(), Failure> {
             Some(keep) => keep,
             None => Retention { retain_receipts_ms: Some(RECEIPTS_MS), ..Retention::default() },
         };
-        all.push(one(&path, keep, command.vacuum).map_err(|failure| failure.about(&path))?);
+        all.push(one(&path, keep, &unrouted, command.vacuum).map_err(|failure| failure.about(&path))?);
     }
     if command.json {
         return output::json(&serde_json::json!({ "databases": all }));
@@ -99,13 +102,17 @@ pub(crate) fn run(command: &Prune) -> Result<(), Failure> {
     out.flush()
 }
 
-fn one(path: &Path, keep: Retention, vacuum: bool) -> Result<Done, Failure> {
+fn one(path: &Path, keep: Retention, unrouted: &HashMap<PathBuf, Option<i64>>, vacuum: bool) -> Result<Done, Failure> {
     let mut store = LaneStore::open(path)?;
     store.drop_stale_statistics()?;
     let now = || Millis(clock::wall_ms());
     if let Some(keep_ms) = keep.retain_receipts_ms {
         while store.write_receipts(keep_ms, now(), RECEIPT_ROWS)? > 0 {}
     }
+    if let Some(&keep_ms) = unrouted.get(path) {
+        store.set_retain_unrouted(keep_ms)?;
+    }
+    store.tend_aside(u32::MAX, now())?;
     let mut pruned = 0;
     for round in 1_u32.. {
         let done = store.prune_some(keep, now())?;

@@ -95,6 +95,7 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
     files.set(&relay);
     let listening = runtime.block_on(run_admin::start(&command.admin, &config, &relay, telemetry.meter()))?;
     let mut relay = Relay::new(relay).when_ready(systemd::ready);
+    relay.unrouted_retention().set(config.retain_unrouted());
     runtime.spawn(systemd::watchdog(relay.pulse()));
     #[cfg(unix)]
     runtime.spawn(verify_when_asked(files.clone()));
@@ -102,7 +103,7 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
     if let Some(path) = config.source.path.clone().filter(|_| !command.until_idle) {
         let any_file_system = command.any_file_system;
         let shown = listening.as_ref().map(run_admin::Listening::shown);
-        let asked = again::Asked { path, any_file_system, config, shown };
+        let asked = again::Asked { path, any_file_system, config, shown, unrouted: relay.unrouted_retention() };
         runtime.spawn(again::reload_when_asked(asked, relay.reloader(), files));
     }
     let done = if command.until_idle {

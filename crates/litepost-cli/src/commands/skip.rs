@@ -219,9 +219,12 @@ fn of_namespace(command: &Skip, namespace: &str, seq: i64) -> Result<Vec<(PathBu
         litepost::schema::require_current(&connection).map_err(|error| Failure::from(error).about(&outbox.path))?;
         let found: Option<i64> = connection.query_row(
             // A number that sqloutbox has given is no number of the log's.
-            "SELECT coalesce(min(CASE WHEN json_extract(headers, '$.\"sqloutbox-seq\"') = ?2 THEN seq END), \
+            &format!(
+                "SELECT coalesce(min(CASE WHEN json_extract(headers, '$.\"sqloutbox-seq\"') = ?2 THEN seq END), \
              max(CASE WHEN seq = ?2 AND ?2 > coalesce((SELECT CAST(value AS INTEGER) FROM main.litepost_meta \
-               WHERE name = 'sqloutbox_hwm:' || ?1), 0) THEN seq END)) FROM main.litepost_outbox WHERE topic = ?1",
+               WHERE name = 'sqloutbox_hwm:' || ?1), 0) THEN seq END)) FROM {} WHERE topic = ?1",
+                litepost::aside::all_events(&connection)?
+            ),
             (namespace, seq),
             |row| row.get(0),
         )?;

@@ -10,6 +10,7 @@ use crate::failure::Failure;
 use crate::output::{self, Out};
 use crate::report;
 use crate::standing::{self, OutboxRow, Row, Unserved, next_step};
+use crate::unrouted::{self, SetAside};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -35,14 +36,18 @@ pub(crate) struct Status {
 pub(crate) fn run(command: &Status) -> Result<(), Failure> {
     let place = command.place.load_as_sqloutbox(Purpose::Look)?;
     let (rows, unserved) = (standing::look(&place)?, standing::unserved_files(&place)?);
+    let aside = unrouted::look(&place)?;
     if command.json {
         let mut all = serde_json::json!({ "destinations": rows });
         if !unserved.is_empty() {
             all["unserved"] = serde_json::json!(unserved);
         }
+        if !aside.is_empty() {
+            all["set_aside"] = serde_json::json!(aside);
+        }
         output::json(&all)?;
     } else {
-        tell(&rows, &unserved)?;
+        tell(&rows, &unserved, &aside)?;
     }
     for path in place.unreadable() {
         report::error(&format!("{} cannot be read", path.display()), "see `litepost verify`");
@@ -50,7 +55,7 @@ pub(crate) fn run(command: &Status) -> Result<(), Failure> {
     if place.unreadable().is_empty() { Ok(()) } else { Err(Failure::Finding) }
 }
 
-fn tell(rows: &[Row], unserved: &[Unserved]) -> Result<(), Failure> {
+fn tell(rows: &[Row], unserved: &[Unserved], aside: &[SetAside]) -> Result<(), Failure> {
     let mut out = Out::new();
     if rows.is_empty() {
         out.line("no destination: no relay has served this file yet, or the configuration names none")?;
@@ -59,6 +64,11 @@ fn tell(rows: &[Row], unserved: &[Unserved]) -> Result<(), Failure> {
     }
     for Unserved { database, events } in unserved {
         out.line(format_args!("{database}: {events} events wait for a destination; `litepost run` delivers them"))?;
+    }
+    for SetAside { database, summary } in aside {
+        if let Some((found, hint)) = unrouted::describe(summary) {
+            out.line(format_args!("\n{database}: {found}; {hint}"))?;
+        }
     }
     out.flush()
 }

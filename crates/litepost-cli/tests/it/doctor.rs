@@ -218,7 +218,7 @@ fn a_schema_that_is_not_this_programs_is_named() {
     let sql = |text: &str| Connection::open(place.path("shop.db")).unwrap().execute_batch(text).unwrap();
     sql("INSERT INTO litepost_schema VALUES (7, 0, 'litepost 9.0.0')");
     let newer = "use the litepost that wrote it, or a newer one; there is no way back";
-    finds(&place, &FILE, ["schema", "the litepost tables have schema version 7, this program knows up to 1", newer]);
+    finds(&place, &FILE, ["schema", "the litepost tables have schema version 7, this program knows up to 2", newer]);
     // The Python client says the same of it, and leaves it alone.
     let python = "import sqlite3, sys\nimport litepost\n\
         try:\n    litepost.migrate(sqlite3.connect(sys.argv[1]))\n\
@@ -227,7 +227,7 @@ fn a_schema_that_is_not_this_programs_is_named() {
     let mut command = std::process::Command::new("python3");
     command.args(["-c", python]).arg(place.path("shop.db")).env("PYTHONPATH", client);
     let answer = crate::support::Answer::of(command.output().unwrap());
-    assert!(answer.stdout.contains("version 7") && answer.stdout.contains('1'), "{answer:#?}");
+    assert!(answer.stdout.contains("version 7") && answer.stdout.contains('2'), "{answer:#?}");
 
     sql("DROP TABLE litepost_skip; DELETE FROM litepost_schema WHERE version = 7");
     let hint = "restore it from `litepost schema`, or restore a backup";

@@ -22,7 +22,8 @@ fn a_damaged_database_is_told_and_not_made_worse() {
         .execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")
         .unwrap();
     let mut bytes = std::fs::read(place.path("shop.db")).unwrap();
-    for byte in &mut bytes[60 * 1_024..100 * 1_024] {
+    // The last pages hold events, however large the schema is.
+    for byte in bytes.iter_mut().rev().take(40 * 1_024) {
         *byte = 0xa5;
     }
     std::fs::write(place.path("shop.db"), &bytes).unwrap();

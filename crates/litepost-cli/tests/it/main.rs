@@ -4,6 +4,7 @@
 
 mod admin;
 mod admin_config;
+mod aside;
 mod backup;
 mod bench;
 mod broken_configs;

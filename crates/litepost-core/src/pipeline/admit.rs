@@ -16,7 +16,12 @@ impl Pipeline {
     pub fn chunk(&mut self, chunk: &Arc<Chunk>, now: Now) {
         self.reading = false;
         self.last_activity = now.mono;
+        // Only what this lane has passed can have been pruned.
+        let pruned = chunk.pruned_upto().min(self.acked);
         for (index, event) in chunk.events().iter().enumerate() {
+            if self.scanned < pruned {
+                self.scanned = self.scanned.max(pruned.min(event.seq.prev()));
+            }
             let expected = self.scanned.next();
             if event.seq < expected {
                 continue;

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::path::Path;
 
-use super::keys::{AdminOptions, AppOptions, DeliveryOptions, RetryOptions, SetKey, SinkOptions};
+use super::keys::{AdminOptions, AppOptions, DeliveryOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions};
 use super::load::Config;
 use super::masked;
 use super::problem::ConfigError;
@@ -242,7 +242,7 @@ masked! {
 
 options! {
     AdminBuilder: AdminOptions;
-    AppBuilder: AppOptions, DeliveryOptions;
+    AppBuilder: AppOptions, UnroutedOptions, DeliveryOptions;
     TargetBuilder: SinkOptions, DeliveryOptions;
     TableBuilder: DeliveryOptions;
     RetryBuilder: RetryOptions;

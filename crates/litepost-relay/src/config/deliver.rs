@@ -3,6 +3,8 @@
 //! Called by `litepost run` and by programs that embed a relay. Invariant: every key that concerns delivery arrives
 //! here; one that cannot be honoured was refused when the configuration was read.
 
+use std::collections::HashMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +26,15 @@ impl Config {
         let sources =
             self.files().iter().filter(|file| !file.routes.is_empty()).map(|file| source(self, file)).collect();
         RelayConfig { sources }
+    }
+
+    /// `retain_unrouted` of every outbox file, for [`relay::Relay::unrouted_retention`].
+    #[must_use]
+    pub fn retain_unrouted(&self) -> HashMap<PathBuf, Option<i64>> {
+        self.apps
+            .iter()
+            .flat_map(|app| app.files().into_iter().map(|file| (file.path, app.retain_unrouted_ms)))
+            .collect()
     }
 }
 

@@ -9,7 +9,7 @@ use litepost_core::pipeline::OnDead;
 use super::admin::{Address, Token};
 use super::problem::{Problem, Span};
 use super::reader::{Entry, join};
-use super::values::{Bytes, Count, Factor, Headers, InjectOutboxSeq, Kind, Limit, Time, TimeOrNever, Topics};
+use super::values::{Bytes, Count, Factor, Headers, InjectOutboxSeq, KeepFor, Kind, Limit, Time, TimeOrNever, Topics};
 use super::words::{Dedupe, Start};
 
 /// A value with the place it was given at.
@@ -183,6 +183,17 @@ keys! {
         #[default = "none"]
         #[scope = Own]
         db_dir: String,
+    }
+}
+
+keys! {
+    /// The keys of `[app.NAME]` for events that none of its destinations takes.
+    pub struct UnroutedKeys / UnroutedOptions {
+        /// How long events that no destination takes are kept. A destination that starts to take them within this time
+        /// gets them in order. `"0s"` drops them; `"never"` keeps them without a time limit.
+        #[default = "\"7d\""]
+        #[scope = Own]
+        retain_unrouted: KeepFor,
     }
 }
 

@@ -30,7 +30,7 @@ mod words;
 
 pub use admin::{Address, Admin, Token};
 pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, RetryBuilder, TableBuilder, TargetBuilder};
-pub use keys::{AdminOptions, AppOptions, DeliveryOptions, RetryOptions, SetKey, SinkOptions};
+pub use keys::{AdminOptions, AppOptions, DeliveryOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions};
 pub use load::{Config, FILE_NAMES, Purpose};
 pub use policy::{FilePolicy, Pace, Policy};
 pub use problem::{ConfigError, Problem, Severity, Source, Span, one_line};

@@ -4,7 +4,7 @@
 
 use std::fmt::Write as _;
 
-use super::keys::{AdminKeys, AppKeys, Delivery, KeySpec, RetryKeys, Scope, SinkKeys};
+use super::keys::{AdminKeys, AppKeys, Delivery, KeySpec, RetryKeys, Scope, SinkKeys, UnroutedKeys};
 
 const HEAD: &str = include_str!("reference_head.md");
 
@@ -13,6 +13,7 @@ const HEAD: &str = include_str!("reference_head.md");
 pub fn reference() -> String {
     let mut page = HEAD.to_owned();
     table(&mut page, "Keys of `[app.NAME]`", "", AppKeys::KEYS);
+    table(&mut page, "Unrouted events", "In `[app.NAME]`.", UnroutedKeys::KEYS);
     table(&mut page, "Keys of `[app.NAME.sink.S]`", "Beside `type` and `connection`.", SinkKeys::KEYS);
     let groups = [
         (Scope::Delivery, "Delivery", "How events reach a destination."),

@@ -25,6 +25,8 @@ pub struct App {
     /// Where they go.
     pub destinations: Vec<Destination>,
     pub(crate) level: Level,
+    /// How long unrouted events are kept, in milliseconds; `None` for ever.
+    pub(crate) retain_unrouted_ms: Option<i64>,
 }
 
 /// Where an application keeps its events.
@@ -152,7 +154,12 @@ fn app(
     policy::impossible(&spec.level.delivery, &spec.level.retry, minutes, problems);
     let destinations =
         spec.targets.iter().filter_map(|target| destination(spec, target, minutes, context, problems)).collect();
-    Some(App { name: spec.name.clone(), outbox: outbox?, destinations, level: spec.level.clone() })
+    let retain_unrouted_ms = spec
+        .unrouted
+        .retain_unrouted
+        .as_ref()
+        .map_or(Some(litepost::aside::DEFAULT_RETAIN_UNROUTED_MS), |given| given.value.0);
+    Some(App { name: spec.name.clone(), outbox: outbox?, destinations, level: spec.level.clone(), retain_unrouted_ms })
 }
 
 fn destination(

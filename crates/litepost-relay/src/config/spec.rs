@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use super::keys::{AppKeys, Delivery, Given, KeySpec, RetryKeys, SinkKeys};
+use super::keys::{AppKeys, Delivery, Given, KeySpec, RetryKeys, SinkKeys, UnroutedKeys};
 use super::problem::{FINDINGS_MAX, Problem, Span};
 use super::reader::{Entry, Node, Value, join, nearest};
 use super::values::{self, Kind as _, quoted};
@@ -16,6 +16,7 @@ pub(crate) struct AppSpec {
     pub(crate) path: String,
     pub(crate) span: Option<Span>,
     pub(crate) keys: AppKeys,
+    pub(crate) unrouted: UnroutedKeys,
     pub(crate) level: Level,
     pub(crate) targets: Vec<TargetSpec>,
     /// Some that are not among them were reported.
@@ -131,8 +132,15 @@ fn app(name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -
                 }
             }
             _ => {
-                if !spec.keys.take(entry, &path, problems) && !spec.level.take(entry, &path, problems) {
-                    unknown(entry, &path, &[AppKeys::KEYS, Delivery::KEYS], &["sink", "db", "retry"], problems);
+                let own = spec.keys.take(entry, &path, problems) || spec.unrouted.take(entry, &path, problems);
+                if !own && !spec.level.take(entry, &path, problems) {
+                    unknown(
+                        entry,
+                        &path,
+                        &[AppKeys::KEYS, UnroutedKeys::KEYS, Delivery::KEYS],
+                        &["sink", "db", "retry"],
+                        problems,
+                    );
                 }
             }
         }

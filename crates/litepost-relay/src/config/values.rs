@@ -149,6 +149,25 @@ impl Kind for TimeOrNever {
     }
 }
 
+/// A duration that may be zero, or `"never"`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeepFor(pub Option<i64>);
+
+impl Kind for KeepFor {
+    fn read(node: &Node) -> Result<Self, String> {
+        match &node.value {
+            Value::Text(word) if word == "never" => Ok(Self(None)),
+            _ => Time::<0>::read(node).map(|time| Self(Some(time.0))),
+        }
+    }
+    fn schema() -> serde_json::Value {
+        TimeOrNever::schema()
+    }
+    fn describe() -> String {
+        TimeOrNever::describe()
+    }
+}
+
 #[allow(clippy::cast_possible_truncation, reason = "checked against a limit far below 2^53 first")]
 fn seconds_to_ms(seconds: f64) -> Option<i64> {
     let ms = (seconds * 1_000.0).round();

@@ -77,8 +77,8 @@ impl Takers {
             let events = if left.statement { "statements" } else { "events" };
             tracing::warn!(
                 topic = %left.topic,
-                "no destination takes {events} of this topic: they are passed over, and deleted like those that were delivered; name the \
-                 topic in a destination, or have nobody write it"
+                "no destination takes {events} of this topic: they are kept for `retain_unrouted`, then deleted; add the topic \
+                 to a destination to deliver them"
             );
             known.told.push(left);
         }
@@ -117,12 +117,12 @@ impl OldQueue {
                 let lock = if store.has_sqloutbox()? { Some(DrainLock::shared(folder(path))?) } else { None };
                 (store, lock)
             }
-            Err(error @ (StoreError::NotMigrated | StoreError::SchemaOlder { .. })) => {
+            Err(error @ StoreError::NotMigrated) => {
                 if !is_present(&connection::open(path, Access::ReadOnly)?)? {
                     return Err(error);
                 }
                 let lock = DrainLock::shared(folder(path))?;
-                schema::migrate(&mut connection::open(path, Access::ReadWrite)?)?;
+                schema::install(&mut connection::open(path, Access::ReadWrite)?)?;
                 (LaneStore::open(path)?, Some(lock))
             }
             Err(error) => return Err(error),

@@ -4,6 +4,7 @@
 //! unless pruning has been behind for a while: then the file grows, and would go on growing. A backlog that is being delivered
 //! comes first, for a while.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use litepost::StoreError;
@@ -11,6 +12,7 @@ use litepost::lanes::{LaneStore, Retention};
 use litepost_core::{Millis, Seq};
 use tokio_util::sync::CancellationToken;
 
+use super::UnroutedRetention;
 use super::reader::explain;
 use crate::clock;
 
@@ -41,6 +43,8 @@ const PATIENCE: u32 = 12;
 /// The housekeeping of one file.
 pub(super) struct Housekeeping {
     keep: Retention,
+    /// The configured retention of unrouted events, and the file to look it up for.
+    unrouted: (UnroutedRetention, PathBuf),
     /// Events settled that make a round due before its time.
     cleanup_every: i64,
     /// Events settled since the last round.
@@ -64,6 +68,7 @@ impl Housekeeping {
     pub(super) fn new(keep: Retention, cleanup_every: i64) -> Self {
         Self {
             keep,
+            unrouted: Default::default(),
             cleanup_every,
             settled: 0,
             due_at: Millis(0),
@@ -74,6 +79,11 @@ impl Housekeeping {
             gave_way_ms: 0,
             trouble: String::new(),
         }
+    }
+
+    /// Follows changes of the retention of unrouted events for the file at `path`.
+    pub(super) fn following(self, retention: UnroutedRetention, path: &Path) -> Self {
+        Self { unrouted: (retention, path.to_owned()), ..self }
     }
 
     /// So many events were settled by a lane that has come so far.
@@ -175,12 +185,31 @@ impl Housekeeping {
     /// Receipts first, since only what has one is pruned. True when there was something to do.
     fn round(&mut self, store: &mut LaneStore) -> bool {
         let unwritten = self.write_receipts(store);
+        let more_aside = self.tend_aside(store);
         let (rows, batches) = self.prune(store);
         self.deleted(rows, batches);
         if unwritten == 0 && batches < PRUNE_BATCHES {
             self.caught_up();
         }
-        rows > 0 || unwritten > 0
+        rows > 0 || unwritten > 0 || more_aside
+    }
+
+    /// True when there may be more to do.
+    fn tend_aside(&mut self, store: &mut LaneStore) -> bool {
+        let (retention, path) = &self.unrouted;
+        match retention.apply(path, store).and_then(|()| store.tend_aside(PRUNE_BATCHES, clock::wall())) {
+            Ok(tended) => {
+                if tended.dropped > 0 {
+                    let (database, events) = (path.display(), tended.dropped);
+                    tracing::warn!(%database, events, "deleting unrouted events: `retain_unrouted` has passed");
+                }
+                tended.more
+            }
+            Err(error) => {
+                self.complain(&error, "events that are set aside cannot be maintained");
+                false
+            }
+        }
     }
 
     /// A round has deleted so many events in so many transactions.

@@ -57,6 +57,7 @@ pub(super) struct LaneTask {
     pub(super) destination: Arc<str>,
     pub(super) lane: Lane,
     pub(super) config: PipelineConfig,
+    pub(super) start: super::Start,
     pub(super) factory: Arc<dyn SinkFactory>,
     pub(super) deadline: Duration,
     /// Most events in one transaction of the destination.
@@ -208,9 +209,27 @@ impl LaneTask {
         }
     }
 
+    /// Records the lane's filter in the file, which queues the unrouted events that it takes.
+    async fn set_routing(&self, lease: &Lease) -> Result<(), String> {
+        let routing = litepost::locate::Routing {
+            destination: self.destination.to_string(),
+            topics: self.config.topics.clone(),
+            headers: self.config.headers.clone(),
+            statements_only: self.config.statements_only,
+        };
+        let events = self.writer.set_routing(lease.clone(), routing, self.start).await?;
+        if events > 0 {
+            tracing::info!(destination = %self.destination, lane = self.lane.index, events, "delivering events that were unrouted");
+        }
+        Ok(())
+    }
+
     async fn hold(&self, lease: &Lease, doubt: &mut bool, report: &mut LaneReport) -> End {
         let taken = clock::mono();
         self.beat.within(lease.lease_ms);
+        if let Err(error) = self.set_routing(lease).await {
+            return End::Failed(error);
+        }
         let (mut loaded, row) = match self.writer.load(&self.destination, self.lane.index).await {
             Ok(loaded) => loaded,
             Err(error) => return End::Failed(error),
@@ -253,7 +272,7 @@ impl LaneTask {
     }
 
     pub(super) fn context(&self, lease: &Lease, identity: &Identity, standing: &Standing, slot: usize) -> SinkContext {
-        let reader = self.reader.of(identity);
+        let (reader, heads) = (self.reader.of(identity), self.reader.clone());
         SinkContext {
             destination: Arc::clone(&self.destination),
             origin: Arc::clone(&identity.origin),
@@ -273,6 +292,10 @@ impl LaneTask {
             log: LogPeek::new(move |seq| {
                 let reader = reader.clone();
                 async move { Ok(reader.fetch(vec![seq]).await?.into_iter().next()) }.boxed()
+            })
+            .with_head(move || {
+                let reader = heads.clone();
+                async move { reader.head().await }.boxed()
             }),
         }
     }

@@ -29,6 +29,7 @@ mod slot;
 mod source;
 mod tenure;
 pub mod trace;
+mod unrouted;
 mod wake;
 mod wal;
 mod writer;
@@ -49,6 +50,7 @@ pub use pulse::Pulse;
 use reload::{Fleet, Inbox};
 pub use reload::{Reloaded, Reloader};
 pub use report::{Drained, LaneReport, RunReport};
+pub use unrouted::UnroutedRetention;
 
 use crate::sink::SinkFactory;
 
@@ -112,6 +114,7 @@ pub struct Relay {
     config: RelayConfig,
     reloads: Option<Inbox>,
     pulse: Pulse,
+    unrouted: UnroutedRetention,
     when_ready: Option<WhenReady>,
 }
 
@@ -123,13 +126,26 @@ impl Relay {
     /// makes it faster and smaller, as it does for the command.)
     #[must_use]
     pub fn new(config: RelayConfig) -> Self {
-        Self { config, reloads: None, pulse: Pulse::default(), when_ready: None }
+        Self {
+            config,
+            reloads: None,
+            pulse: Pulse::default(),
+            unrouted: UnroutedRetention::default(),
+            when_ready: None,
+        }
     }
 
     /// Whether its lanes turn, for a watchdog.
     #[must_use]
     pub fn pulse(&self) -> Pulse {
         self.pulse.clone()
+    }
+
+    /// Sets how long each file keeps unrouted events, before or while the relay runs. By default a file keeps the value
+    /// stored in it, or seven days.
+    #[must_use]
+    pub fn unrouted_retention(&self) -> UnroutedRetention {
+        self.unrouted.clone()
     }
 
     /// Calls `ready` when the lanes of every file are under way, or its file turns out to be one that cannot be opened yet.
@@ -159,7 +175,7 @@ impl Relay {
 
     async fn supervise(mut self, shutdown: impl Future<Output = ()> + Send, until_idle: bool) -> RunReport {
         let stop = CancellationToken::new();
-        let mut fleet = Fleet::new(stop.clone(), until_idle, self.reloads.is_some(), self.pulse);
+        let mut fleet = Fleet::new(stop.clone(), until_idle, self.reloads.is_some(), self.pulse, self.unrouted);
         let started = fleet.start(self.config.sources);
         if let Some(ready) = self.when_ready {
             tokio::spawn(async move {

@@ -328,7 +328,7 @@ impl Worker {
     }
 
     fn read_log(&mut self, after: Seq) -> Result<Option<Arc<Chunk>>, ReadError> {
-        let read = self.log.read_after(after, self.chunk_events, self.share.chunk_bytes());
+        let read = self.log.read_stored_after(after, self.chunk_events, self.share.chunk_bytes());
         let chunk = read.map_err(|error| self.explained(&error))?;
         let count = chunk.events().len();
         if count == 0 {
@@ -338,6 +338,10 @@ impl Worker {
             && let Some(last) = chunk.events().last()
         {
             self.sync(last.seq)?;
+        }
+        // Not cached: an operator may put an event back into one of its gaps.
+        if chunk.pruned_upto() > after {
+            return Ok(Some(chunk));
         }
         let full = count >= self.chunk_events;
         if full {

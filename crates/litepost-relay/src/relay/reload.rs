@@ -19,7 +19,7 @@ use super::report::{LaneReport, RunReport};
 use super::share::Shares;
 use super::source::{Order, Source};
 use super::wake::Wakes;
-use super::{DestinationConfig, RelayConfig, SourceConfig};
+use super::{DestinationConfig, RelayConfig, SourceConfig, UnroutedRetention};
 use crate::rng::Rng;
 
 /// A graceful stop takes up to ten seconds, and a start may ask another relay for its lanes.
@@ -128,6 +128,7 @@ pub(super) struct Fleet {
     wakes: Arc<Wakes>,
     shares: Arc<Shares>,
     pulse: Pulse,
+    unrouted: UnroutedRetention,
     tasks: JoinSet<(usize, Vec<LaneReport>)>,
     running: Vec<Running>,
     /// Files that begin when the tasks that still work on them have ended.
@@ -137,7 +138,13 @@ pub(super) struct Fleet {
 }
 
 impl Fleet {
-    pub(super) fn new(stop: CancellationToken, until_idle: bool, reloads: bool, pulse: Pulse) -> Self {
+    pub(super) fn new(
+        stop: CancellationToken,
+        until_idle: bool,
+        reloads: bool,
+        pulse: Pulse,
+        unrouted: UnroutedRetention,
+    ) -> Self {
         Self {
             stop,
             until_idle,
@@ -146,6 +153,7 @@ impl Fleet {
             wakes: Arc::new(Wakes::new()),
             shares: Arc::default(),
             pulse,
+            unrouted,
             tasks: JoinSet::new(),
             running: Vec::new(),
             waiting: Vec::new(),
@@ -179,6 +187,7 @@ impl Fleet {
             wakes: Arc::clone(&self.wakes),
             share: self.shares.one_more(),
             pulse: self.pulse.clone(),
+            unrouted: self.unrouted.clone(),
             stop: stop.clone(),
             until_idle: self.until_idle,
             orders: self.reloads.then_some(receiver),

@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::bridge::{Bridging, OldQueue, Takers};
 use super::crew::{Crew, Running, failed_lanes, split_of};
+use super::housekeeping::Housekeeping;
 use super::lane::{LaneTask, Shared};
 use super::meter::Meter;
 use super::pace::Pace;
@@ -28,7 +29,7 @@ use super::report::{Drained, LaneReport};
 use super::share::Share;
 use super::wake::Wakes;
 use super::writer::Writer;
-use super::{DestinationConfig, SourceConfig};
+use super::{DestinationConfig, SourceConfig, UnroutedRetention};
 
 /// Between two attempts to open a file.
 const OPEN_AGAIN: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
@@ -53,6 +54,7 @@ pub(super) struct Source {
     /// What the file may keep in memory.
     pub(super) share: Share,
     pub(super) pulse: Pulse,
+    pub(super) unrouted: UnroutedRetention,
     pub(super) stop: CancellationToken,
     pub(super) until_idle: bool,
     /// Other destinations, as they come; `None` when none can come.
@@ -109,7 +111,7 @@ impl Source {
     }
 
     async fn open(&self) -> Result<Opened, StoreError> {
-        let config = self.config.clone();
+        let (config, unrouted) = (self.config.clone(), self.unrouted.clone());
         let (wakes, share, stop) = (Arc::clone(&self.wakes), self.share.clone(), self.stop.clone());
         let open = move || {
             let takers = Takers::default();
@@ -117,7 +119,7 @@ impl Source {
             // Side by side: half of what a start takes is two connections that read the schema.
             let (writer, log) = std::thread::scope(|scope| {
                 let log = scope.spawn(|| OpenLog::open(&config, &share));
-                (open_writer(&config, takers.clone(), &share, stop), log.join())
+                (open_writer(&config, takers.clone(), &share, unrouted, stop), log.join())
             });
             // Nothing watches a file that is refused: it is tried again and again.
             let writer = writer?;
@@ -328,6 +330,7 @@ impl Source {
             destination: Arc::clone(&destination.name),
             lane,
             config: pipeline_of(destination, lane, self.config.max_pending),
+            start: destination.start,
             factory: Arc::clone(&destination.factory),
             deadline: destination.deadline,
             batch_events: destination.pipeline.batch_events,
@@ -388,6 +391,7 @@ fn open_writer(
     config: &SourceConfig,
     takers: Takers,
     share: &Share,
+    unrouted: UnroutedRetention,
     stop: CancellationToken,
 ) -> Result<Writer, StoreError> {
     // A queue of sqloutbox: the file belongs to the outbox alone, and gets litepost's tables beside its own.
@@ -398,7 +402,9 @@ fn open_writer(
     store.keep_pages(share.pages_kib())?;
     // A copy must not deliver what its original delivers; a restored file must not deliver twice by accident.
     store.claim_file(&config.path)?;
-    Writer::start(store, &config.path, config.retention, old, config.cleanup_every, stop)
+    unrouted.apply(&config.path, &mut store)?;
+    let house = Housekeeping::new(config.retention, config.cleanup_every).following(unrouted, &config.path);
+    Writer::start(store, &config.path, house, old, stop)
 }
 
 /// Returns when another file has the name.

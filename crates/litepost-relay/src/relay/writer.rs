@@ -11,7 +11,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use litepost::StoreError;
-use litepost::lanes::{Acquire, Beat, CursorRow, LaneStore, Lease, LeaseClaim, Retention, Settled, Split, Start, Wish};
+use litepost::lanes::{Acquire, Beat, CursorRow, LaneStore, Lease, LeaseClaim, Settled, Split, Start, Wish};
+use litepost::locate::Routing;
 use litepost::sqloutbox::Step;
 use litepost_core::pipeline::{LaneState, Settlement};
 use tokio::sync::oneshot;
@@ -39,6 +40,7 @@ enum Message {
     Settle { lease: Lease, settlement: Settlement, reply: Reply<Settled> },
     Register { destination: String, split: Split, start: Start, ledger: bool, reply: Reply<()> },
     Acquire { destination: String, lane: u32, claim: LeaseClaim, observed: Option<Beat>, reply: Reply<Acquire> },
+    Route { lease: Lease, routing: Routing, start: Start, reply: Reply<usize> },
     Load { destination: String, lane: u32, reply: Reply<(LaneState, CursorRow)> },
     Renew { lease: Lease, reply: Reply<bool> },
     Release { lease: Lease, reply: Reply<bool> },
@@ -80,6 +82,11 @@ impl WriterHandle {
     ) -> Result<Acquire, WriteError> {
         let destination = destination.to_owned();
         self.ask(|reply| Message::Acquire { destination, lane, claim, observed, reply }).await
+    }
+
+    /// Records what a lane takes; returns how many unrouted events it has queued.
+    pub(super) async fn set_routing(&self, lease: Lease, routing: Routing, start: Start) -> Result<usize, WriteError> {
+        self.ask(|reply| Message::Route { lease, routing, start, reply }).await
     }
 
     pub(super) async fn load(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), WriteError> {
@@ -139,14 +146,12 @@ impl Writer {
     pub(super) fn start(
         store: LaneStore,
         path: &Path,
-        keep: Retention,
+        house: Housekeeping,
         bridge: OldQueue,
-        cleanup_every: i64,
         give_up: CancellationToken,
     ) -> Result<Self, StoreError> {
         let (messages, inbox) = mpsc::channel();
-        let worker =
-            Worker { store, inbox, bridge, house: Housekeeping::new(keep, cleanup_every), give_up, wal: Wal::of(path) };
+        let worker = Worker { store, inbox, bridge, house, give_up, wal: Wal::of(path) };
         let thread = std::thread::Builder::new().name("litepost-write".into()).spawn(move || worker.run());
         let thread =
             thread.map_err(|error| StoreError::CannotOpen { path: path.to_owned(), reason: error.to_string() })?;
@@ -289,6 +294,9 @@ impl Worker {
             }
             Message::Acquire { destination, lane, claim, observed, reply } => {
                 respond(reply, store.acquire(&destination, lane, &claim, observed.as_ref()));
+            }
+            Message::Route { lease, routing, start, reply } => {
+                respond(reply, store.set_routing(&lease, &routing, start, clock::wall()));
             }
             Message::Load { destination, lane, reply } => respond(reply, store.load(&destination, lane)),
             Message::Renew { lease, reply } => respond(reply, store.renew(&lease)),

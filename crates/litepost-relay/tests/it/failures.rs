@@ -124,7 +124,7 @@ async fn a_hole_in_the_log_stops_the_destination_and_names_what_is_missing() {
         .execute_batch("DROP TRIGGER litepost_outbox_delete; DELETE FROM litepost_outbox WHERE seq = 3")
         .unwrap();
     let trigger = litepost::schema::ddl();
-    let start = trigger.find("CREATE TRIGGER litepost_outbox_delete").unwrap();
+    let start = trigger.rfind("CREATE TRIGGER litepost_outbox_delete").unwrap();
     let end = start + trigger[start..].find("\nEND;").unwrap() + 5;
     desk.outbox.execute_batch(&trigger[start..end]).unwrap();
     let report = desk.drain().await;

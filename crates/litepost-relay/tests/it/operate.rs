@@ -292,7 +292,7 @@ async fn delivery_goes_on_behind_a_hole_that_an_operator_accepts() {
         .unwrap();
     // The guard is back before anybody looks.
     let ddl = litepost::schema::ddl();
-    let from = ddl.find("CREATE TRIGGER litepost_outbox_delete").unwrap();
+    let from = ddl.rfind("CREATE TRIGGER litepost_outbox_delete").unwrap();
     let until = from + ddl[from..].find("\nEND;").unwrap() + 5;
     desk.outbox.execute_batch(&ddl[from..until]).unwrap();
     let relay = desk.start();

@@ -4,6 +4,7 @@
 //! write names the fencing token it was granted and checks the rows it changed; a relay whose lease is gone changes
 //! nothing.
 
+mod aside;
 mod earlier;
 mod holder;
 mod lease;
@@ -33,6 +34,7 @@ use crate::schema;
 #[cfg(unix)]
 use crate::sqloutbox::{Bridge, Step};
 
+pub use aside::Tended;
 pub use earlier::{Dependent, may_wait_for_earlier};
 pub use holder::{HolderInfo, holder_is_gone};
 pub(crate) use lease::wishes;
@@ -40,7 +42,7 @@ pub use prune::{CheckpointResult, Mode, Pruned, Retention};
 pub use register::load;
 pub(crate) use register::{MAX_LANES, decisions, forget_confirmed, former, split, split_of};
 pub use settle::Settled;
-pub(crate) use settle::forget_line;
+pub(crate) use settle::{block, forget_line};
 pub use vacuum::Vacuumed;
 
 /// Where a new destination begins.
@@ -178,6 +180,10 @@ pub struct CursorRow {
 /// What SQLite keeps of a file in memory unless told otherwise, KiB.
 const PAGES_KIB: usize = 2_000;
 
+/// Prepared statements that a connection keeps: all of a settlement and a round of housekeeping, so that none is compiled
+/// under the write lock.
+const STATEMENTS_MAX: usize = 64;
+
 /// The relay's one writer to a file.
 #[derive(Debug)]
 pub struct LaneStore {
@@ -196,6 +202,8 @@ pub struct LaneStore {
     moves_wal: bool,
     /// Tables that some connection may take for tiny, see [`LaneStore::drop_stale_statistics`].
     analyzed_small: BTreeSet<&'static str>,
+    /// Where [`LaneStore::tend_aside`] resumes among the events that are set aside.
+    inspected_upto: i64,
 }
 
 impl LaneStore {
@@ -214,6 +222,7 @@ impl LaneStore {
     pub fn open_with(path: impl AsRef<Path>, busy_timeout_ms: u32) -> Result<Self, StoreError> {
         let connection = connection::Options::new(Access::ReadWrite).busy_timeout_ms(busy_timeout_ms).open(path)?;
         connection::plan_once(&connection)?;
+        connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
         schema::require_current(&connection)?;
         // Under WAL a cursor that is lost in a power cut costs a redelivery, and what must not be lost is synced by
         // `settle`. A rollback journal without full syncs could damage the file.
@@ -232,6 +241,7 @@ impl LaneStore {
             pages_kib: PAGES_KIB,
             moves_wal: false,
             analyzed_small: BTreeSet::new(),
+            inspected_upto: 0,
         })
     }
 

@@ -1,7 +1,7 @@
 //! Housekeeping: deletes what every destination has settled, and moves the WAL into the database.
 //!
 //! Called by the relay between batches. Invariant: events go from the oldest on, only what the guards in the database
-//! allow, never the newest, never one that a deduplication window still needs; one call holds the write lock for at
+//! allow, never the newest, never one that a deduplication window still needs; those still needed are set aside; one call holds the write lock for at
 //! most 500 rows and a megabyte of payload, and for fewer where that takes long.
 
 use std::time::Duration;
@@ -11,6 +11,7 @@ use rusqlite::{OptionalExtension as _, Row, Transaction, TransactionBehavior, pa
 
 use super::pace::ROWS_MAX;
 use super::{LaneStore, sweep, tally};
+use crate::aside::{self, routes, unrouted};
 use crate::clock;
 use crate::connection::set_patience;
 use crate::durable::sync_database;
@@ -87,31 +88,48 @@ impl LaneStore {
     }
 
     fn prune_at_most(&mut self, keep: Retention, now_wall: Millis, limit: u32) -> Result<Pruned, StoreError> {
+        loop {
+            if let Some(pruned) = self.try_prune(keep, now_wall, limit)? {
+                return Ok(pruned);
+            }
+        }
+    }
+
+    /// `None` if another process has pruned the range meanwhile, so that the next one must be looked for.
+    fn try_prune(&mut self, keep: Retention, now_wall: Millis, limit: u32) -> Result<Option<Pruned>, StoreError> {
         let doing = "pruning the log";
         // Rows never change, so they are looked through outside the write lock: once read, they are in memory, too. Most
         // calls find nothing to do, and end here.
         let (connection, version) = self.sweeper()?;
         let snapshot = connection.unchecked_transaction().doing(doing)?;
         let Some((found_first, found_last)) = prunable(&snapshot, keep, now_wall, limit.min(ROWS_MAX))? else {
-            return Ok(Pruned::default());
+            return Ok(Some(Pruned::default()));
         };
         let topics = tally::topics_up_to(&snapshot, found_last)?;
         snapshot.commit().doing(doing)?;
+        let mut checked = unrouted::check(connection, Seq(found_last), now_wall)?;
+        while checked.more && checked.upto.0 < found_last {
+            checked = unrouted::check(connection, Seq(found_last), now_wall)?;
+        }
+        if checked.upto.0 < found_first {
+            return Ok(Some(Pruned::default()));
+        }
         // What the guards allow may have changed meanwhile: a destination was rewound, a line blocked.
         let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing)?;
         let locked = clock::mono();
         // Somebody has just given the log a trigger: the next call looks whose it is.
-        if sweep::schema_version(&tx)? != version {
-            return Ok(Pruned::default());
+        if sweep::schema_version(&tx)? != version || routes::version(&tx)? != checked.version {
+            return Ok(Some(Pruned::default()));
         }
-        let Some((first, bound)) = allowed(&tx, keep)? else { return Ok(Pruned::default()) };
-        let last = found_last.min(bound);
+        let Some((first, bound)) = allowed(&tx, keep)? else { return Ok(Some(Pruned::default())) };
+        let last = aside::keep::limit(&tx, first, found_last.min(bound).min(checked.upto.0))?;
         if last < first {
-            return Ok(Pruned::default());
+            return Ok((first <= found_last).then(Pruned::default));
         }
         // Another program may have pruned meanwhile, too.
         let topics = if (first, last) == (found_first, found_last) { topics } else { tally::topics_up_to(&tx, last)? };
         tally::pruned(&tx, &topics)?;
+        aside::keep::set_aside(&tx, first, last)?;
         let deleted = tx
             .prepare_cached("DELETE FROM main.litepost_outbox WHERE seq <= ?1")
             .and_then(|mut s| s.execute([last]))
@@ -121,17 +139,12 @@ impl LaneStore {
             return Err(StoreError::BadState { table: "litepost_outbox", column: "seq" });
         }
         // What was to be skipped and turned out to be settled.
-        tx.prepare_cached(
-            "DELETE FROM main.litepost_skip WHERE destination IN (SELECT destination FROM main.litepost_cursor) \
-             AND seq BETWEEN -?1 AND ?1",
-        )
-        .and_then(|mut s| s.execute([last]))
-        .doing(doing)?;
+        aside::keep::forget_marks(&tx, first, last)?;
         failpoint::pass(Point::PruneBeforeCommit, doing)?;
         tx.commit().doing(doing)?;
         let held = clock::mono().duration_since(locked);
         failpoint::hit(Point::PruneAfterCommit);
-        Ok(Pruned { rows: u32::try_from(deleted).unwrap_or(u32::MAX), held })
+        Ok(Some(Pruned { rows: u32::try_from(deleted).unwrap_or(u32::MAX), held }))
     }
 
     /// The newest position in the log; [`Seq::ZERO`] when it was never written to.
@@ -245,7 +258,7 @@ impl CheckpointResult {
     }
 }
 
-/// What the guards allow: the oldest event, and the last position that is settled by all, before every blocked event, in a
+/// What the guards allow: the oldest event, and the last position that is passed by all cursors, in a
 /// receipt where those are kept, and not the newest. No cursor: nothing is settled.
 fn allowed(tx: &Transaction<'_>, keep: Retention) -> Result<Option<(i64, i64)>, StoreError> {
     let found: (Option<i64>, Option<i64>) = tx
@@ -253,7 +266,6 @@ fn allowed(tx: &Transaction<'_>, keep: Retention) -> Result<Option<(i64, i64)>, 
             "SELECT (SELECT min(seq) FROM main.litepost_outbox), \
              (SELECT min(bound) FROM ( \
                 SELECT coalesce(min(acked), 0) AS bound FROM main.litepost_cursor \
-                UNION ALL SELECT min(first_seq) - 1 FROM main.litepost_blocked \
                 UNION ALL SELECT max(seq) - max(1, ?1) FROM main.litepost_outbox \
                 UNION ALL SELECT min(coalesce((SELECT last_seq FROM main.litepost_receipt r \
                    WHERE r.destination = c.destination AND r.lane = c.lane ORDER BY first_seq DESC LIMIT 1), \
@@ -272,7 +284,7 @@ fn allowed(tx: &Transaction<'_>, keep: Retention) -> Result<Option<(i64, i64)>, 
 fn prunable(tx: &Transaction<'_>, keep: Retention, now: Millis, limit: u32) -> Result<Option<(i64, i64)>, StoreError> {
     let doing = "pruning the log";
     let Some((first, bound)) = allowed(tx, keep)? else { return Ok(None) };
-    let last = bound.min(first.saturating_add(i64::from(limit)) - 1);
+    let last = aside::keep::limit(tx, first, bound.min(first.saturating_add(i64::from(limit)) - 1))?;
     if limit == 0 || last < first {
         return Ok(None);
     }

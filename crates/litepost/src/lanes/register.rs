@@ -299,6 +299,7 @@ pub(crate) fn decisions(connection: &Connection, destination: &str) -> Result<De
             decisions.replayed.insert(seq);
         }
     }
+    decisions.buried.extend(crate::aside::reroute::settled(connection, destination)?);
     let mut pauses =
         connection.prepare_cached("SELECT kind, name FROM main.litepost_pause WHERE destination = ?1").doing(doing)?;
     let mut rows = pauses.query([destination]).doing(doing)?;

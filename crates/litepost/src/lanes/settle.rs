@@ -6,10 +6,11 @@
 
 use litepost_core::pipeline::{BlockedLine, DeadLetter, Settlement};
 use litepost_core::{DeadReason, Line, Millis, Seq};
-use rusqlite::{OptionalExtension as _, Transaction, params};
+use rusqlite::{Connection, OptionalExtension as _, Transaction, params};
 
 use super::lease::Shown;
 use super::{LaneStore, Lease, tally};
+use crate::aside::all_events;
 use crate::error::{Doing as _, StoreError};
 use crate::failpoint::{self, Point};
 
@@ -96,7 +97,7 @@ fn settle_one(
         return Ok(Settled::LeaseLost);
     }
     for (line, waits) in &settlement.blocked {
-        block(tx, lease, line, waits)?;
+        block(tx, &lease.destination, lease.lane, line, waits)?;
     }
     for line in &settlement.released {
         forget_line(tx, &lease.destination, lease.lane, line)?;
@@ -134,17 +135,17 @@ fn move_cursor(
 ) -> Result<bool, StoreError> {
     let added = &settlement.added;
     let (from, to) = shown.of(lease);
-    let witness = settlement.witness.as_ref();
-    let (seen_at, seen) = (witness.map(|event| event.seq.0), witness.map(|event| &*event.id));
+    let (seen_at, seen) = settlement.witness.as_ref().map(|event| (event.seq.0, &*event.id)).unzip();
+    let events = all_events(tx)?;
     let beat: Option<i64> = tx
-        .prepare_cached(
+        .prepare_cached(&format!(
             "UPDATE main.litepost_cursor SET acked = ?5, acked_above = ?6, delivered = delivered + ?7, dead = dead + ?8, \
              expired = expired + ?9, skipped = skipped + ?10, unrouted = unrouted + ?11, updated_at = ?12, \
              reached = max(reached, ?13), beat = beat + 1 \
              WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner = ?4 AND acked <= ?5 AND beat BETWEEN ?14 AND ?15 \
-             AND (?16 IS NULL OR EXISTS (SELECT 1 FROM main.litepost_outbox WHERE seq = ?16 AND id = ?17)) \
+             AND (?16 IS NULL OR EXISTS (SELECT 1 FROM {events} WHERE seq = ?16 AND id = ?17)) \
              RETURNING beat",
-        )
+        ))
         .and_then(|mut s| {
             let values = params![
                 &*lease.destination,
@@ -175,11 +176,11 @@ fn move_cursor(
     // Either the lease is gone, which happens (with another pulse, or another event where one was delivered: an older copy was
     // written over the file), or the cursor stands further on, which must not.
     let found: Option<i64> = tx
-        .prepare_cached(
+        .prepare_cached(&format!(
             "SELECT acked FROM main.litepost_cursor WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner = ?4 \
              AND beat BETWEEN ?5 AND ?6 \
-             AND (?7 IS NULL OR EXISTS (SELECT 1 FROM main.litepost_outbox WHERE seq = ?7 AND id = ?8))",
-        )
+             AND (?7 IS NULL OR EXISTS (SELECT 1 FROM {events} WHERE seq = ?7 AND id = ?8))",
+        ))
         .and_then(|mut s| {
             let whose = params![&*lease.destination, lease.lane, lease.token, &*lease.owner, from, to, seen_at, seen];
             s.query_row(whose, |row| row.get(0)).optional()
@@ -196,15 +197,21 @@ fn move_cursor(
     }
 }
 
-fn block(tx: &Transaction<'_>, lease: &Lease, line: &Line, waits: &BlockedLine) -> Result<(), StoreError> {
+pub(crate) fn block(
+    tx: &Connection,
+    destination: &str,
+    lane: u32,
+    line: &Line,
+    waits: &BlockedLine,
+) -> Result<(), StoreError> {
     tx.prepare_cached(
         "INSERT OR REPLACE INTO main.litepost_blocked (destination, lane, line_kind, line, first_seq, waiting, state, \
          attempts, error_code, error, blocked_at, next_attempt) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12)",
     )
     .and_then(|mut s| {
         s.execute(params![
-            &*lease.destination,
-            lease.lane,
+            destination,
+            lane,
             line.kind.as_str(),
             &*line.name,
             waits.first.0,
@@ -223,13 +230,14 @@ fn block(tx: &Transaction<'_>, lease: &Lease, line: &Line, waits: &BlockedLine) 
 
 /// Copies the event as it stands in the log. The copy is made inside SQLite, so no byte of it can change on the way.
 fn bury(tx: &Transaction<'_>, lease: &Lease, letter: &DeadLetter, now: Millis) -> Result<(), StoreError> {
+    let events = all_events(tx)?;
     let copied = tx
-        .prepare_cached(
+        .prepare_cached(&format!(
             "INSERT INTO main.litepost_dead (destination, lane, reason, attempts, error_code, error, dead_at, seq, id, topic, \
              key, type, payload, headers, version, dedup_key, source, created_at, deliver_after, expires_at) \
              SELECT ?1, ?2, ?3, ?4, ?5, ?6, ?7, seq, id, topic, key, type, payload, headers, version, dedup_key, source, \
-             created_at, deliver_after, expires_at FROM main.litepost_outbox WHERE seq = ?8",
-        )
+             created_at, deliver_after, expires_at FROM {events} WHERE seq = ?8",
+        ))
         .and_then(|mut s| {
             s.execute(params![
                 &*lease.destination,

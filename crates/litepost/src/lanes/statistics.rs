@@ -13,8 +13,17 @@ use crate::error::{Doing as _, StoreError};
 const DOING: &str = "removing outdated statistics";
 
 /// The tables that can grow without bound.
-const TABLES: [&str; 6] =
-    ["litepost_outbox", "litepost_receipt", "litepost_dead", "litepost_blocked", "litepost_version", "litepost_skip"];
+const TABLES: [&str; 9] = [
+    "litepost_outbox",
+    "litepost_receipt",
+    "litepost_dead",
+    "litepost_blocked",
+    "litepost_version",
+    "litepost_skip",
+    "litepost_aside",
+    "litepost_unrouted",
+    "litepost_settled",
+];
 /// Statistics of fewer rows than the first mislead, and from the second on that matters.
 const ROWS_FEW: i64 = 500;
 const ROWS_MANY: i64 = 1_000;

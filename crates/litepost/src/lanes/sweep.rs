@@ -30,6 +30,7 @@ impl Sweeper {
         let path = store.connection.path().unwrap_or_default();
         let bare = connection::Options::new(Access::ReadWrite).busy_timeout_ms(store.busy_timeout_ms).open(path)?;
         connection::plan_once(&bare)?;
+        bare.set_prepared_statement_cache_capacity(super::STATEMENTS_MAX);
         let synchronous: i64 = store.connection.query_row("PRAGMA synchronous", [], |row| row.get(0)).doing(DOING)?;
         bare.pragma_update(None, "synchronous", synchronous).doing(DOING)?;
         bare.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false).doing(DOING)?;
@@ -85,6 +86,15 @@ impl LaneStore {
         let (version, ours) = sweeper.look()?;
         let sweeper = self.sweeper.insert(sweeper);
         Ok((if ours { &mut sweeper.bare } else { &mut self.connection }, version))
+    }
+
+    /// The connection without triggers, whatever triggers the log has.
+    pub(super) fn without_triggers(&mut self) -> Result<&mut Connection, StoreError> {
+        let sweeper = match self.sweeper.take() {
+            Some(sweeper) => sweeper,
+            None => Sweeper::open(self)?,
+        };
+        Ok(&mut self.sweeper.insert(sweeper).bare)
     }
 }
 

@@ -26,11 +26,12 @@ pub(crate) fn delivered(tx: &Connection, destination: &str, topic: &str, count: 
 
 /// The event at `seq` has become a dead letter.
 pub(crate) fn buried(tx: &Connection, destination: &str, seq: i64) -> Result<(), StoreError> {
-    tx.prepare_cached(
+    tx.prepare_cached(&format!(
         "INSERT INTO main.litepost_tally (destination, topic, buried) \
-         SELECT ?1, topic, 1 FROM main.litepost_outbox WHERE seq = ?2 \
+         SELECT ?1, topic, 1 FROM {} WHERE seq = ?2 \
          ON CONFLICT (destination, topic) DO UPDATE SET buried = buried + 1",
-    )
+        crate::aside::all_events(tx)?
+    ))
     .and_then(|mut s| s.execute(params![destination, seq]))
     .map(|_| ())
     .doing(DOING)

@@ -13,10 +13,12 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::{Operator, refused};
+use crate::aside::{self, all_events, routes};
 use crate::clock;
 use crate::dead::{self, DeadFilter, DeadSummary};
 use crate::error::{Doing as _, StoreError};
 use crate::lanes::{self, tally};
+use crate::log::LogReader;
 
 const DOING: &str = "working on the dead letters";
 
@@ -185,10 +187,11 @@ fn whose(letters: &[DeadSummary]) -> Option<&str> {
 
 /// A letter that goes says no more that its replay stands for it. Until its event leaves the log, should a rewind come to it, a mark says so.
 fn note_replay(tx: &Transaction<'_>, dead_id: i64) -> Result<(), StoreError> {
-    tx.prepare_cached(
+    tx.prepare_cached(&format!(
         "INSERT OR IGNORE INTO main.litepost_skip (destination, seq) SELECT d.destination, -d.seq FROM main.litepost_dead d \
-         WHERE d.dead_id = ?1 AND d.replayed_as > d.seq AND EXISTS (SELECT 1 FROM main.litepost_outbox o WHERE o.seq = d.seq)",
-    )
+         WHERE d.dead_id = ?1 AND d.replayed_as > d.seq AND EXISTS (SELECT 1 FROM {} o WHERE o.seq = d.seq)",
+        all_events(tx)?
+    ))
     .and_then(|mut s| s.execute([dead_id]))
     .map(|_| ())
     .doing(DOING)
@@ -347,6 +350,36 @@ fn uncount(tx: &Transaction<'_>, line: &HeldLine, letter: &DeadSummary) -> Resul
     expect_one(changed, letter.dead_id)
 }
 
+/// The stored events of a held line from `first` up to its first waiting one, as far as the destination takes them.
+fn line_events(
+    tx: &Connection,
+    destination: &str,
+    line: &HeldLine,
+    first: Seq,
+    split: &Split,
+) -> Result<Vec<i64>, StoreError> {
+    let (column, events) = (if line.kind == "key" { "key" } else { "topic" }, all_events(tx)?);
+    let stored: Vec<i64> = tx
+        .prepare(&format!(
+            "SELECT seq FROM {events} WHERE seq >= ?1 AND seq < ?2 AND {column} = ?3 \
+             AND deliver_after IS NULL AND coalesce({}, ?4) = ?4 ORDER BY seq",
+            crate::log::only_for!()
+        ))
+        .and_then(|mut s| {
+            s.query_map(params![first.0, line.first.0, line.name, destination], |row| row.get(0))?.collect()
+        })
+        .doing(DOING)?;
+    let (urgent, route) = (split.priority_lane() == Some(line.lane), routes::open(tx, destination, line.lane)?);
+    let mut found = Vec::new();
+    for seq in stored {
+        let Some(event) = LogReader::peek(tx, Seq(seq))? else { continue };
+        if split.priority.matches(&event.topic) == urgent && route.as_ref().is_none_or(|r| r.routing.takes(&event)) {
+            found.push(seq);
+        }
+    }
+    Ok(found)
+}
+
 /// Puts dead letters back in front of their line, which records nothing but its first unsettled event: everything of
 /// the line from the first letter on must be a letter that goes back, or wait already.
 fn put_back(
@@ -358,25 +391,17 @@ fn put_back(
     let Some(first) = letters.iter().map(|letter| letter.seq).min() else { return Ok(Vec::new()) };
     let destination = &letters[0].destination;
     let way_out = "replay it without --in-order: it then follows what waits. Then `litepost resume` lets the line flow";
-    let column = if line.kind == "key" { "key" } else { "topic" };
-    let between: Vec<(i64, String)> = tx
-        .prepare(&format!(
-            "SELECT seq, topic FROM main.litepost_outbox WHERE seq >= ?1 AND seq < ?2 AND {column} = ?3 \
-             AND deliver_after IS NULL AND coalesce({}, ?4) = ?4 ORDER BY seq",
-            crate::log::only_for!()
-        ))
-        .and_then(|mut s| {
-            let row = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, row.get(1)?));
-            s.query_map(params![first.0, line.first.0, line.name, destination], row)?.collect()
-        })
-        .doing(DOING)?;
-    let urgent = split.priority_lane() == Some(line.lane);
-    let between: Vec<i64> =
-        between.into_iter().filter(|(_, topic)| split.priority.matches(topic) == urgent).map(|(seq, _)| seq).collect();
+    for letter in letters {
+        aside::restore(tx, letter.dead_id)?;
+    }
+    let between = line_events(tx, destination, line, first, split)?;
     for letter in letters {
         if !between.contains(&letter.seq.0) {
             return Err(refused(
-                format!("event {} of dead letter {} is not in the log any more", letter.seq, letter.dead_id),
+                format!(
+                    "event {} of dead letter {} is not in the log any more, or not for this destination",
+                    letter.seq, letter.dead_id
+                ),
                 way_out,
             ));
         }

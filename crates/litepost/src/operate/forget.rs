@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::lanes::forget_applied;
 use super::{Operator, refused};
+use crate::aside;
 use crate::dead;
 use crate::error::{Doing as _, StoreError};
 
@@ -50,14 +51,16 @@ impl Operator {
                 .doing(DOING)?;
             let events = tx
                 .query_row(
-                    concat!("SELECT count(*) FROM main.litepost_outbox WHERE seq > ?2 AND coalesce(", crate::log::only_for!(), ", ?1) = ?1"),
+                    &format!("SELECT count(*) FROM {} WHERE seq > ?2 AND coalesce({}, ?1) = ?1", aside::all_events(tx)?, crate::log::only_for!()),
                     params![destination, acked],
                     |row| row.get(0),
                 )
                 .doing(DOING)?;
             // The destination may remember its lanes, and must not take a later one's events for applied: those begin another split.
             forget_applied(tx, destination)?;
-            for table in ["cursor", "blocked", "tally", "receipt", "skip", "pause", "wanted"] {
+            aside::reroute::close(tx, destination)?;
+            let settled = aside::is_available(tx)?.then_some("settled");
+            for table in ["cursor", "blocked", "tally", "receipt", "skip", "pause", "wanted"].into_iter().chain(settled) {
                 tx.execute(&format!("DELETE FROM main.litepost_{table} WHERE destination = ?1"), [destination])
                     .doing(DOING)?;
             }

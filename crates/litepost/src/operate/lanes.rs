@@ -15,6 +15,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::{Operator, refused};
+use crate::aside::{all_events, reroute};
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
 use crate::lanes::{Split, split_of};
@@ -58,6 +59,7 @@ impl Operator {
                 no_line_waits(tx, destination)?;
             }
             let progress = split(tx, &old, &to, &mut answer.between)?;
+            reroute::close(tx, destination)?;
             move_lines(tx, destination, &old.split, &to)?;
             if old.ledger {
                 remember(tx, destination, &old)?;
@@ -73,9 +75,12 @@ impl Operator {
 pub(super) fn no_line_waits(tx: &Connection, destination: &str) -> Result<(), StoreError> {
     let waits: Option<String> = tx
         .query_row(
-            "SELECT line_kind || ' ' || line FROM main.litepost_blocked b WHERE destination = ?1 AND NOT \
-             (line_kind = 'event' AND EXISTS (SELECT 1 FROM main.litepost_outbox o \
-              WHERE o.seq = b.first_seq AND o.deliver_after IS NOT NULL)) LIMIT 1",
+            &format!(
+                "SELECT line_kind || ' ' || line FROM main.litepost_blocked b WHERE destination = ?1 AND NOT \
+                 (line_kind = 'event' AND EXISTS (SELECT 1 FROM {} o \
+                  WHERE o.seq = b.first_seq AND o.deliver_after IS NOT NULL)) LIMIT 1",
+                all_events(tx)?
+            ),
             [destination],
             |row| row.get(0),
         )
@@ -300,7 +305,7 @@ fn move_lines(tx: &Transaction<'_>, destination: &str, from: &Split, to: &Split)
 }
 
 fn logged(tx: &Connection, seq: Seq) -> Result<Event, StoreError> {
-    tx.prepare_cached("SELECT seq, topic, key, deliver_after FROM main.litepost_outbox WHERE seq = ?1")
+    tx.prepare_cached(&format!("SELECT seq, topic, key, deliver_after FROM {} WHERE seq = ?1", all_events(tx)?))
         .and_then(|mut s| s.query_row([seq.0], event).optional())
         .doing(DOING)?
         .ok_or(StoreError::EventMissing { seq })

@@ -163,6 +163,7 @@ fn passed_over(
         return Ok(PassedOver::default());
     }
     let (mut passed, mut read_again) = (PassedOver::default(), BTreeSet::new());
+    let settled = crate::aside::reroute::settled(tx, destination)?;
     let mut statement = tx.prepare(LINES_BETWEEN).doing(DOING)?;
     let mut rows = statement.query([still.0, mark.top().0]).doing(DOING)?;
     while let Some(row) = rows.next().doing(DOING)? {
@@ -172,7 +173,9 @@ fn passed_over(
         }
         let line = Line::of(&event, split.ordering);
         let waits = match blocked.get(&line) {
-            Some(row) if event.seq >= row.first => !read_again.contains(&line),
+            Some(row) if event.seq >= row.first => {
+                !read_again.contains(&line) && settled.binary_search(&event.seq).is_err()
+            }
             Some(row) => {
                 let held = row.state == BlockedState::Held;
                 if !held && !letters.contains(&event.seq.0) && !former.iter().any(|lanes| lanes.covers(&event)) {

@@ -71,6 +71,7 @@ impl Operator {
                 rows += tx.execute(&moved, [from, to]).doing(DOING)?;
             }
             readdress_replays(tx, from, to)?;
+            crate::aside::routes::rename(tx, from, to)?;
             let mark = "INSERT INTO main.litepost_meta (name, value) VALUES ('renaming:' || ?1, ?2)";
             tx.execute(mark, [from, to]).doing(DOING)?;
             Ok((rows, json!({ "from": from, "to": to, "rows": rows })))

@@ -13,6 +13,7 @@ use serde_json::json;
 
 use super::lanes::{forget_applied, waiting};
 use super::{Operator, refused};
+use crate::aside;
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
 use crate::lanes::{split, tally};
@@ -53,8 +54,8 @@ impl Operator {
             let waits: Option<(String, i64)> = tx
                 .query_row(
                     "SELECT line, first_seq FROM main.litepost_blocked WHERE destination = ?1 AND first_seq < ?2 AND waiting > 0 \
-                     ORDER BY first_seq LIMIT 1",
-                    params![destination, first.0],
+                     AND first_seq > ?3 ORDER BY first_seq LIMIT 1",
+                    params![destination, first.0, aside::upto(tx)?.0],
                     |row| Ok((row.get(0)?, row.get(1)?)),
                 )
                 .optional()
@@ -142,7 +143,7 @@ pub(super) fn go_back(
     if changed != 1 {
         return Err(StoreError::UnknownLane { destination: destination.into(), lane: lane.lane });
     }
-    Ok(())
+    aside::reroute::after_rewind(tx, destination, lane.lane, clock::wall())
 }
 
 /// The event of a dead letter is delivered again, discarded or not, so the letter is done with. Where it was replayed, the replay is: the relay passes
@@ -222,23 +223,25 @@ pub(super) fn lanes(tx: &Connection, destination: &str) -> Result<Vec<LaneMark>,
 
 /// As [`forget_lines`]; but a line that is held behind a dead letter from before `first` goes on being held, empty, so that what is
 /// read again waits in it. The last letter before the line is the one that holds it: with those before it somebody has dealt.
+/// A line that starts among the events set aside stays as well, since those cannot be read again.
 fn hold_lines(tx: &Transaction<'_>, destination: &str, lane: u32, first: Seq) -> Result<i64, StoreError> {
-    let waiting = waiting(tx, destination, lane)?;
+    let (before, aside) = (waiting(tx, destination, lane)?, aside::upto(tx)?.0);
     let strict = split(tx, destination)?.ordering == Ordering::Strict;
     tx.execute(
-        "DELETE FROM main.litepost_blocked AS b WHERE destination = ?1 AND lane = ?2 AND NOT ( \
+        "DELETE FROM main.litepost_blocked AS b WHERE destination = ?1 AND lane = ?2 AND first_seq > ?6 AND NOT ( \
            state = 'held' AND error_code IS NOT ?5 AND coalesce((SELECT max(d.seq) FROM main.litepost_dead d \
              WHERE d.destination = b.destination AND d.seq < b.first_seq AND d.reason NOT IN ('skipped', 'expired') AND b.line = \
                CASE WHEN b.line_kind = 'key' THEN d.key WHEN d.key IS NULL OR ?4 THEN d.topic END), ?3) < ?3)",
-        params![destination, lane, first.0, strict, Decisions::PAUSED],
+        params![destination, lane, first.0, strict, Decisions::PAUSED, aside],
     )
     .doing(DOING)?;
     tx.execute(
-        "UPDATE main.litepost_blocked SET first_seq = min(first_seq, ?3), waiting = 0 WHERE destination = ?1 AND lane = ?2",
-        params![destination, lane, first.0],
+        "UPDATE main.litepost_blocked SET first_seq = min(first_seq, ?3), waiting = 0 WHERE destination = ?1 AND lane = ?2 \
+         AND first_seq > ?4",
+        params![destination, lane, first.0, aside],
     )
     .doing(DOING)?;
-    Ok(waiting)
+    Ok(before - waiting(tx, destination, lane)?)
 }
 
 /// The lines of a lane are read again with everything else. Returns how many events stood in them.

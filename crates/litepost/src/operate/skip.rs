@@ -8,10 +8,11 @@ use rusqlite::{Connection, OptionalExtension as _, Transaction, params};
 use serde_json::json;
 
 use super::{Operator, Scope, refused};
+use crate::aside::{self, all_events};
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
 use crate::lanes::split_of;
-use crate::log::bounds;
+use crate::log::{LogReader, bounds};
 
 const DOING: &str = "skipping events";
 
@@ -93,6 +94,9 @@ fn must_be_in_log(tx: &Connection, seq: Seq) -> Result<(), StoreError> {
     {
         return Ok(());
     }
+    if LogReader::peek(tx, seq)?.is_some() {
+        return Ok(());
+    }
     let holds = match (first, last) {
         (Some(first), Some(last)) => format!("which holds {first} to {last}"),
         _ => "which is empty".to_owned(),
@@ -104,6 +108,8 @@ fn must_be_in_log(tx: &Connection, seq: Seq) -> Result<(), StoreError> {
 pub(super) struct Lanes {
     marks: Vec<LaneMark>,
     split: Split,
+    /// Settled events within blocked lines, ascending.
+    settled: Vec<Seq>,
 }
 
 struct LaneMark {
@@ -127,7 +133,7 @@ pub(super) fn lanes(tx: &Connection, destination: &str) -> Result<Lanes, StoreEr
         )
         .doing(DOING)?;
     let mut rows = statement.query([destination]).doing(DOING)?;
-    let mut lanes = Lanes { marks: Vec::new(), split: 1.into() };
+    let mut lanes = Lanes { marks: Vec::new(), split: 1.into(), settled: aside::reroute::settled(tx, destination)? };
     while let Some(row) = rows.next().doing(DOING)? {
         let above: String = row.get(1).doing(DOING)?;
         let above =
@@ -144,6 +150,9 @@ pub(super) fn is_unsettled(tx: &Connection, destination: &str, lanes: &Lanes, se
     if lanes.is_ahead_of(&event) {
         return Ok(true);
     }
+    if lanes.settled.binary_search(&seq).is_ok() {
+        return Ok(false);
+    }
     let (lane, line) = (lanes.split.lane_of(&event), Line::of(&event, lanes.split.ordering));
     tx.prepare_cached(
         "SELECT EXISTS (SELECT 1 FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?5 AND first_seq <= ?2 \
@@ -156,7 +165,7 @@ pub(super) fn is_unsettled(tx: &Connection, destination: &str, lanes: &Lanes, se
 /// As much of an event as says where it belongs.
 fn event_at(tx: &Connection, seq: Seq) -> Result<Event, StoreError> {
     let found: Option<(String, Option<String>, Option<i64>)> = tx
-        .prepare_cached("SELECT topic, key, deliver_after FROM main.litepost_outbox WHERE seq = ?1")
+        .prepare_cached(&format!("SELECT topic, key, deliver_after FROM {} WHERE seq = ?1", all_events(tx)?))
         .and_then(|mut s| s.query_row([seq.0], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?))).optional())
         .doing(DOING)?;
     let Some((topic, key, later)) = found else { return Err(StoreError::EventMissing { seq }) };
@@ -179,15 +188,15 @@ fn candidates(
     up_to: Option<Seq>,
 ) -> Result<Vec<Seq>, StoreError> {
     let mut statement = tx
-        .prepare(concat!(
-            "SELECT seq FROM main.litepost_outbox WHERE seq > (SELECT min(bound) FROM ( \
+        .prepare(&format!(
+            "SELECT seq FROM {} WHERE seq > (SELECT min(bound) FROM ( \
                SELECT min(acked) AS bound FROM main.litepost_cursor WHERE destination = ?1 \
                UNION ALL SELECT min(first_seq) - 1 FROM main.litepost_blocked WHERE destination = ?1) \
                WHERE bound IS NOT NULL) \
              AND (?2 <> 'topic' OR topic = ?3) AND (?2 <> 'key' OR key = ?3) AND (?4 IS NULL OR seq <= ?4) \
-             AND coalesce(",
-            crate::log::only_for!(),
-            ", ?1) = ?1 ORDER BY seq"
+             AND coalesce({}, ?1) = ?1 ORDER BY seq",
+            all_events(tx)?,
+            crate::log::only_for!()
         ))
         .doing(DOING)?;
     let values = params![destination, scope.kind(), scope.name(), up_to.map(|seq| seq.0)];
@@ -230,6 +239,8 @@ pub(super) fn holes(tx: &Transaction<'_>, destination: &str) -> Result<Vec<(Seq,
              WHERE seq <> before + 1",
         )
         .doing(doing)?;
-    let rows = statement.query_map([acked], |row| Ok((Seq(row.get(0)?), Seq(row.get(1)?)))).doing(doing)?;
+    let rows = statement
+        .query_map([acked.max(aside::upto(tx)?.0)], |row| Ok((Seq(row.get(0)?), Seq(row.get(1)?))))
+        .doing(doing)?;
     rows.collect::<Result<_, _>>().doing(doing)
 }

@@ -56,7 +56,7 @@ pub fn journeys(connection: &Connection, seq: Seq, routing: &[Routing]) -> Resul
     // Whether it is there, and for whom alone it is.
     let event: Option<Option<String>> = snapshot
         .query_row(
-            concat!("SELECT ", crate::log::only_for!(), " FROM main.litepost_outbox WHERE seq = ?1"),
+            &format!("SELECT {} FROM {} WHERE seq = ?1", crate::log::only_for!(), crate::aside::all_events(&snapshot)?),
             [seq.0],
             |row| row.get(0),
         )

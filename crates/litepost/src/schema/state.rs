@@ -13,7 +13,7 @@ pub enum SchemaState {
     Absent,
     /// What this program needs.
     Current(u32),
-    /// A version that [`migrate`] brings up to date.
+    /// A version that can be used as it is, and that [`migrate`] brings up to date.
     Older(u32),
     /// A version from a newer litepost.
     Newer(u32),
@@ -22,7 +22,7 @@ pub enum SchemaState {
         /// Its name.
         object: String,
     },
-    /// The version says current, but this object is gone.
+    /// The version is a known one, but this object of it is gone.
     Damaged {
         /// Its name.
         missing: String,
@@ -38,8 +38,8 @@ pub struct Migrated {
     pub to: u32,
 }
 
-/// Every object of the current schema but the indexes SQLite makes by itself.
-const OBJECTS: [&str; 25] = [
+/// The objects of every version, without the indexes SQLite makes by itself.
+const OBJECTS: [&str; 23] = [
     "litepost_audit",
     "litepost_blocked",
     "litepost_blocked_by_first",
@@ -60,11 +60,24 @@ const OBJECTS: [&str; 25] = [
     "litepost_schema",
     "litepost_skip",
     "litepost_split",
-    "litepost_take_version",
-    "litepost_take_version_insert",
     "litepost_tally",
     "litepost_version",
     "litepost_wanted",
+];
+
+/// The objects that only version 1 has.
+const OBJECTS_1: [&str; 2] = ["litepost_take_version", "litepost_take_version_insert"];
+
+/// The objects that version 2 adds.
+const OBJECTS_2: [&str; 8] = [
+    "litepost_aside",
+    "litepost_aside_delete",
+    "litepost_aside_update",
+    "litepost_blocked_by_line",
+    "litepost_settled",
+    "litepost_unrouted",
+    "litepost_unrouted_by_since",
+    "litepost_unrouted_by_topic",
 ];
 
 /// The schema version of the file.
@@ -78,7 +91,7 @@ pub fn version(connection: &Connection) -> Result<SchemaState, StoreError> {
     let has = |name: &str| found.binary_search_by(|f| f.as_str().cmp(name)).is_ok();
     if !has("litepost_schema") {
         // Only our names count: an application may well have a table `litepost_stamps`.
-        return Ok(match OBJECTS.iter().find(|&&name| has(name)) {
+        return Ok(match OBJECTS.iter().chain(&OBJECTS_1).chain(&OBJECTS_2).find(|&&name| has(name)) {
             Some(&object) => SchemaState::Foreign { object: object.into() },
             None => SchemaState::Absent,
         });
@@ -86,13 +99,12 @@ pub fn version(connection: &Connection) -> Result<SchemaState, StoreError> {
     let Some(number) = recorded_version(connection)? else {
         return Ok(SchemaState::Foreign { object: "litepost_schema".into() });
     };
-    Ok(match number {
-        n if n > VERSION => SchemaState::Newer(n),
-        n if n < VERSION => SchemaState::Older(n),
-        n => match OBJECTS.iter().find(|&&name| !has(name)) {
-            Some(&missing) => SchemaState::Damaged { missing: missing.into() },
-            None => SchemaState::Current(n),
-        },
+    let own: &[&str] = if number == 1 { &OBJECTS_1 } else { &OBJECTS_2 };
+    Ok(match OBJECTS.iter().chain(own).find(|&&name| !has(name)) {
+        _ if number > VERSION => SchemaState::Newer(number),
+        Some(&missing) => SchemaState::Damaged { missing: missing.into() },
+        None if number < VERSION => SchemaState::Older(number),
+        None => SchemaState::Current(number),
     })
 }
 
@@ -112,12 +124,11 @@ fn recorded_version(connection: &Connection) -> Result<Option<u32>, StoreError> 
     Ok(number.and_then(|n| u32::try_from(n).ok()).filter(|&n| n > 0))
 }
 
-/// An error unless the file has the schema this program needs.
+/// An error unless the file has a complete schema that this program can use: the current one, or an older one.
 pub fn require_current(connection: &Connection) -> Result<(), StoreError> {
     match version(connection)? {
-        SchemaState::Current(_) => Ok(()),
+        SchemaState::Current(_) | SchemaState::Older(_) => Ok(()),
         SchemaState::Absent => Err(StoreError::NotMigrated),
-        SchemaState::Older(found) => Err(StoreError::SchemaOlder { found, known: VERSION }),
         SchemaState::Newer(found) => Err(StoreError::SchemaNewer { found, known: VERSION }),
         SchemaState::Foreign { object } => Err(StoreError::ForeignObject { object }),
         SchemaState::Damaged { missing } => Err(StoreError::SchemaDamaged { missing }),
@@ -125,15 +136,34 @@ pub fn require_current(connection: &Connection) -> Result<(), StoreError> {
 }
 
 /// Brings the file up to date. Any number of processes may do so at once: one does it, the others find it done.
+///
+/// Programs that know only an older version refuse the file afterwards. [`install`] never upgrades.
 pub fn migrate(connection: &mut Connection) -> Result<Migrated, StoreError> {
+    run_migrations(connection, true)
+}
+
+/// Creates the schema in a file that has none. A file of an older version stays as it is.
+pub fn install(connection: &mut Connection) -> Result<Migrated, StoreError> {
+    run_migrations(connection, false)
+}
+
+fn run_migrations(connection: &mut Connection, upgrade: bool) -> Result<Migrated, StoreError> {
+    let unchanged = |state: &SchemaState| match *state {
+        SchemaState::Current(number) => Some(Migrated { from: Some(number), to: number }),
+        SchemaState::Older(number) if !upgrade => Some(Migrated { from: Some(number), to: number }),
+        _ => None,
+    };
     // Most calls find nothing to do, and must not wait for the write lock to say so.
-    if let SchemaState::Current(number) = version(connection)? {
-        return Ok(Migrated { from: Some(number), to: number });
+    if let Some(unchanged) = unchanged(&version(connection)?) {
+        return Ok(unchanged);
     }
     let doing = "migrating";
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing)?;
-    let from = match version(&tx)? {
-        SchemaState::Current(number) => return Ok(Migrated { from: Some(number), to: number }),
+    let state = version(&tx)?;
+    if let Some(unchanged) = unchanged(&state) {
+        return Ok(unchanged);
+    }
+    let from = match state {
         SchemaState::Absent => None,
         SchemaState::Older(number) => Some(number),
         _ => {

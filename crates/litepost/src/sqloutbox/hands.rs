@@ -121,7 +121,7 @@ fn finish(
     detail: &serde_json::Value,
     doing: &'static str,
 ) -> Result<(), StoreError> {
-    if matches!(schema::version(&tx)?, SchemaState::Current(_)) {
+    if matches!(schema::version(&tx)?, SchemaState::Current(_) | SchemaState::Older(_)) {
         audit::write(&tx, &deed.who, action, None, detail)?;
     }
     if deed.dry_run { tx.rollback() } else { tx.commit() }.doing(doing)

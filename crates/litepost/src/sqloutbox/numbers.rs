@@ -113,8 +113,10 @@ fn of_sqloutbox(
 fn of_litepost(connection: &Connection, namespace: &str, seq: i64) -> Result<Vec<Sighting>, StoreError> {
     let mut found = rows(
         connection,
-        "SELECT seq, id FROM main.litepost_outbox WHERE topic = ?2 \
-         AND json_extract(headers, '$.\"sqloutbox-seq\"') = ?1 ORDER BY seq",
+        &format!(
+            "SELECT seq, id FROM {} WHERE topic = ?2 AND json_extract(headers, '$.\"sqloutbox-seq\"') = ?1 ORDER BY seq",
+            crate::aside::all_events(connection)?
+        ),
         (namespace, seq),
         |row| Ok(Sighting::Moved { seq: Seq(row.get(0)?), id: row.get(1)? }),
     )?;
@@ -130,7 +132,7 @@ fn of_litepost(connection: &Connection, namespace: &str, seq: i64) -> Result<Vec
 
 fn rows(
     connection: &Connection,
-    sql: &'static str,
+    sql: &str,
     (namespace, seq): (&str, i64),
     read: impl FnMut(&Row<'_>) -> rusqlite::Result<Sighting>,
 ) -> Result<Vec<Sighting>, StoreError> {

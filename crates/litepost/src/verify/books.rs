@@ -9,6 +9,7 @@ use rusqlite::{Transaction, params};
 
 use super::problem::Problem;
 use super::{DOING, LISTED};
+use crate::aside;
 use crate::error::{Doing as _, StoreError};
 
 /// The books of every lane. `waiting` is what stands in the lane's blocked lines, `first` the oldest of it.
@@ -30,7 +31,7 @@ pub(super) fn lanes(
         )
         .doing(DOING)?;
     let mut rows = statement.query([]).doing(DOING)?;
-    let mut lanes = 0;
+    let (mut lanes, aside) = (0, aside::upto(snapshot)?.0);
     while let Some(row) = rows.next().doing(DOING)? {
         lanes += 1;
         let read = |row: &rusqlite::Row<'_>| -> rusqlite::Result<_> {
@@ -64,7 +65,7 @@ pub(super) fn lanes(
                 newest: Seq(newest),
             });
         }
-        let needed = first.unwrap_or(i64::MAX).min(acked.saturating_add(1));
+        let needed = first.map_or(i64::MAX, |first| first.max(aside + 1)).min(acked.saturating_add(1));
         if let Some(oldest) = oldest.filter(|&oldest| oldest > needed) {
             problems.push(Problem::PrunedTooFar {
                 destination: destination.clone(),
@@ -99,6 +100,24 @@ pub(super) fn dead_letters(snapshot: &Transaction<'_>, problems: &mut Vec<Proble
     for row in rows {
         problems.push(row.doing(DOING)?);
     }
+    Ok(())
+}
+
+/// Every event that is recorded as unrouted must be stored.
+pub(super) fn unrouted(snapshot: &Transaction<'_>, problems: &mut Vec<Problem>) -> Result<(), StoreError> {
+    if !aside::is_available(snapshot)? {
+        return Ok(());
+    }
+    let missing: Vec<Problem> = snapshot
+        .prepare(
+            "SELECT seq FROM main.litepost_unrouted u WHERE NOT EXISTS (SELECT 1 FROM main.litepost_aside WHERE seq = u.seq) \
+             AND NOT EXISTS (SELECT 1 FROM main.litepost_outbox WHERE seq = u.seq) ORDER BY seq LIMIT ?1",
+        )
+        .and_then(|mut s| {
+            s.query_map([LISTED], |row| row.get(0).map(|seq| Problem::Hole { first: Seq(seq), last: Seq(seq) }))?.collect()
+        })
+        .doing(DOING)?;
+    problems.extend(missing);
     Ok(())
 }
 
@@ -182,9 +201,10 @@ fn count_lines(
     by_line: &mut HashMap<(String, String), Vec<Queue>>,
 ) -> Result<(), StoreError> {
     let mut statement = snapshot
-        .prepare(
-            "SELECT seq, CAST(topic AS TEXT), CAST(key AS TEXT) FROM main.litepost_outbox WHERE seq >= ?1 ORDER BY seq",
-        )
+        .prepare(&format!(
+            "SELECT seq, CAST(topic AS TEXT), CAST(key AS TEXT) FROM {} WHERE seq >= ?1 ORDER BY seq",
+            aside::all_events(snapshot)?
+        ))
         .doing(DOING)?;
     let mut rows = statement.query(params![first]).doing(DOING)?;
     while let Some(row) = rows.next().doing(DOING)? {

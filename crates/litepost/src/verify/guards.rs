@@ -15,7 +15,8 @@ use crate::schema;
 /// Compares the guards with those of a new file.
 pub(super) fn check(snapshot: &Transaction<'_>, problems: &mut Vec<Problem>) -> Result<(), StoreError> {
     let fresh = Connection::open_in_memory().doing(DOING)?;
-    fresh.execute_batch(&schema::ddl()).doing(DOING)?;
+    let version = if crate::aside::is_available(snapshot)? { schema::VERSION } else { 1 };
+    fresh.execute_batch(&schema::ddl_of(version)).doing(DOING)?;
     let here = texts(snapshot)?;
     let mut wanted: Vec<_> = texts(&fresh)?.into_iter().collect();
     wanted.sort();
@@ -33,7 +34,8 @@ pub(super) fn check(snapshot: &Transaction<'_>, problems: &mut Vec<Problem>) -> 
 fn texts(connection: &Connection) -> Result<HashMap<String, String>, StoreError> {
     let mut statement = connection
         .prepare(
-            "SELECT lower(name), sql FROM main.sqlite_schema WHERE type = 'trigger' AND lower(tbl_name) = 'litepost_outbox' \
+            "SELECT lower(name), sql FROM main.sqlite_schema WHERE type = 'trigger' \
+             AND lower(tbl_name) IN ('litepost_outbox', 'litepost_aside') \
              OR lower(tbl_name) = 'litepost_take_version'",
         )
         .doing(DOING)?;

@@ -28,9 +28,9 @@ fn ten_connections_migrate_a_new_file_at_once() {
     });
     assert_eq!(firsts.iter().filter(|from| from.is_none()).count(), 1, "one does it, the others find it done");
     let own = open(&path);
-    assert_eq!(schema::version(&own).unwrap(), SchemaState::Current(1));
+    assert_eq!(schema::version(&own).unwrap(), SchemaState::Current(2));
     let rows: i64 = own.query_row("SELECT count(*) FROM litepost_schema", [], |row| row.get(0)).unwrap();
-    assert_eq!(rows, 1);
+    assert_eq!(rows, 2);
 }
 
 #[test]
@@ -44,7 +44,33 @@ fn the_ddl_text_makes_the_same_schema() {
     let by_hand = Connection::open_in_memory().unwrap();
     by_hand.execute_batch(&format!("BEGIN; {} COMMIT;", schema::ddl())).unwrap();
     assert_eq!(dump(&migrated), dump(&by_hand));
-    assert_eq!(schema::version(&by_hand).unwrap(), SchemaState::Current(1));
+    assert_eq!(schema::version(&by_hand).unwrap(), SchemaState::Current(2));
+}
+
+#[test]
+fn only_migrate_upgrades_a_format_1_file() {
+    let mut connection = Connection::open_in_memory().unwrap();
+    connection.execute_batch(schema::ddl().split_once("-- Migration 2").unwrap().0).unwrap();
+    assert_eq!(schema::install(&mut connection).unwrap().to, 1);
+    schema::require_current(&connection).unwrap();
+    assert_eq!(schema::migrate(&mut connection).unwrap(), schema::Migrated { from: Some(1), to: 2 });
+    assert!(!connection.prepare("SELECT 1 FROM sqlite_schema WHERE type = 'view'").unwrap().exists([]).unwrap());
+}
+
+#[test]
+fn headers_must_be_strict_json() {
+    let file = file_with("PRAGMA journal_mode = WAL");
+    let app = open(&file.path);
+    let insert = |headers| {
+        app.execute("INSERT OR IGNORE INTO litepost_outbox (topic, payload, headers) VALUES ('t', 'p', ?)", [headers])
+    };
+    for valid in ["{}", " {\n\t\"a b\": [1.0e3, -0, \"\\u00e9\\/é \\n\"], \"a b\": null}\r\n"] {
+        assert_eq!(insert(valid), Ok(1), "{valid}");
+    }
+    for invalid in ["", "{a:1}", "{'a':1}", "{\"a\":1,}", "{\"a\":0x1}", "{/**/}", "{\"a\":\"\t\"}", "{\"a\"}", "{}{}"]
+    {
+        assert!(insert(invalid).is_err(), "{invalid}");
+    }
 }
 
 #[test]
@@ -69,7 +95,7 @@ fn foreign_newer_and_damaged_files_are_refused_and_left_alone() {
     );
     assert_eq!(
         state(&format!("{ours} INSERT INTO litepost_schema VALUES (7, 0, 'later')")),
-        "the litepost tables have schema version 7, this program knows up to 1"
+        "the litepost tables have schema version 7, this program knows up to 2"
     );
     assert_eq!(
         state(&format!("{ours} DROP TRIGGER litepost_outbox_delete")),

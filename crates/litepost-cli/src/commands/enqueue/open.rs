@@ -28,6 +28,6 @@ fn new_file(path: &Path) -> Result<Connection, Failure> {
     }
     let mut connection = connection::Options::new(Access::ReadWrite).create(true).open(path)?;
     connection::enable_wal(&connection)?;
-    litepost::schema::migrate(&mut connection)?;
+    litepost::schema::install(&mut connection)?;
     Ok(connection)
 }

@@ -46,6 +46,7 @@ pub(super) struct Asked {
     pub(super) config: Config,
     /// What the listener shows, when there is one.
     pub(super) shown: Option<Shown>,
+    pub(super) unrouted: litepost_relay::relay::UnroutedRetention,
 }
 
 /// Reads the file again whenever the process gets a SIGHUP.
@@ -107,6 +108,7 @@ impl Asked {
     /// Gives the relay what it works on from now on; `None` when it has ended.
     async fn carry_out(&self, relay: RelayConfig, reloader: &Reloader, files: &Files) -> Option<Reloaded> {
         files.set(&relay);
+        self.unrouted.set(self.config.retain_unrouted());
         if let Some(shown) = &self.shown {
             shown.replace(run_admin::sources(&relay, &self.config), &self.config.masked());
         }

@@ -85,7 +85,7 @@ impl State {
                 Some(event) if hash(&event) == applied => {}
                 Some(_) => return Err(alarm(who, seq, "the log holds another event there")),
                 // What is settled may be pruned.
-                None if seq <= who.acked => {}
+                None if seq <= who.acked || who.log.continues_after(Seq(seq)).await => {}
                 None => return Err(alarm(who, seq, "the log does not reach that far")),
             }
         }

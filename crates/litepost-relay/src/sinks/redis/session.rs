@@ -245,7 +245,7 @@ async fn is_the_log_s(settings: &Settings, context: &SinkContext, seq: i64, id: 
     let found = match context.log.event(Seq(seq)).await {
         Ok(Some(event)) if *event.id == *id => return Ok(()),
         // What is settled may be pruned.
-        Ok(None) if seq <= context.acked => return Ok(()),
+        Ok(None) if seq <= context.acked || context.log.continues_after(Seq(seq)).await => return Ok(()),
         Ok(Some(_)) => "the log holds another event there",
         Ok(None) => "the log does not reach that far",
         Err(e) => return Err(Unavailable::new(UnavailableKind::Server, format!("the log cannot be read: {e}"))),

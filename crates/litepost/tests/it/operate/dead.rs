@@ -177,16 +177,15 @@ fn letters_that_nothing_waits_behind_follow_at_the_end_of_the_log() {
 }
 
 #[test]
-fn letters_with_a_settled_event_between_them_or_that_the_log_lost_are_not_put_back() {
+fn letters_are_put_back_after_pruning_but_not_around_a_settled_event() {
     let desk = held(&[(5, DeadReason::Permanent)], waits(25, 1, BlockedState::Held));
     let between = refused(desk.operator().replay_in_order(D, "k4"));
     assert_eq!(between, "event 15 of the same line stands between the dead letters and is settled already");
     let desk = held(&[(5, DeadReason::Permanent), (15, DeadReason::Permanent)], waits(25, 1, BlockedState::Held));
     desk.lose("seq <= 5");
-    let gone = refused(desk.operator().replay_in_order(D, "k4"));
-    assert_eq!(gone, "event 5 of dead letter 1 is not in the log any more");
-    assert_eq!(desk.texts(ROW), ["25 1 held 1no"]);
-    assert_eq!(desk.number("SELECT count(*) FROM litepost_dead WHERE replayed_at IS NOT NULL"), 0);
+    assert!(desk.operator().replay_in_order(D, "k4").unwrap().put_back);
+    assert_eq!(desk.number("SELECT seq FROM litepost_aside"), 5);
+    assert_eq!(desk.number("SELECT first_seq FROM litepost_blocked"), 5);
 }
 
 #[test]

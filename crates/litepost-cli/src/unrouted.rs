@@ -1,0 +1,64 @@
+//! Reports events that are set aside or that no destination takes.
+//!
+//! Called by `litepost status` and `litepost doctor`. Invariant: opens files read-only.
+
+use std::path::Path;
+
+use litepost::aside::{self, Summary};
+use litepost::connection::{self, Access};
+use litepost::schema::{self, SchemaState};
+use serde::Serialize;
+
+use crate::failure::Failure;
+use crate::places::Place;
+use crate::{clock, output};
+
+/// Topics named in one sentence.
+const TOPICS_MAX: usize = 10;
+
+/// The summary of one file.
+#[derive(Debug, Serialize)]
+pub(crate) struct SetAside {
+    pub(crate) database: String,
+    #[serde(flatten)]
+    pub(crate) summary: Summary,
+}
+
+/// The files of `place` that have events set aside or unrouted.
+pub(crate) fn look(place: &Place) -> Result<Vec<SetAside>, Failure> {
+    let read = |path: &Path| -> Result<Summary, Failure> {
+        let connection = connection::open(path, Access::ReadOnly)?;
+        let absent = schema::version(&connection)? == SchemaState::Absent;
+        Ok(if absent { Summary::default() } else { aside::summary(&connection)? })
+    };
+    let mut found = Vec::new();
+    for path in place.files().into_iter().filter(|path| path.exists()) {
+        let summary = read(&path).map_err(|failure| failure.about(&path))?;
+        if summary.events > 0 || !summary.unrouted.is_empty() {
+            found.push(SetAside { database: path.display().to_string(), summary });
+        }
+    }
+    Ok(found)
+}
+
+/// Describes the unrouted events and what to do about them; `None` if there are none.
+pub(crate) fn describe(summary: &Summary) -> Option<(String, &'static str)> {
+    let named = summary.unrouted.iter().take(TOPICS_MAX);
+    let mut topics: Vec<String> =
+        named.map(|topic| format!("{} ({})", output::harmless(&topic.topic), topic.events)).collect();
+    if summary.unrouted.len() > TOPICS_MAX {
+        topics.push(format!("and {} more", summary.unrouted.len() - TOPICS_MAX));
+    }
+    let kept = match summary.unrouted.iter().filter_map(|topic| topic.expires_at).min() {
+        _ if topics.is_empty() => return None,
+        _ if summary.needs_migration => "they stop pruning in a format 1 file".to_owned(),
+        Some(at) => format!("the first is deleted in {}", output::age(at.0.saturating_sub(clock::wall_ms()).max(0))),
+        None => "they are kept without a time limit".to_owned(),
+    };
+    let hint = if summary.needs_migration {
+        "run `litepost migrate` and add the topics to a destination, or set retain_unrouted = \"0s\" to drop them"
+    } else {
+        "add the topics to a destination to deliver them, or set retain_unrouted = \"0s\" to drop them"
+    };
+    Some((format!("no destination takes {} events: {}; {kept}", summary.unrouted_events(), topics.join(", ")), hint))
+}

@@ -1,0 +1,271 @@
+//! Events that wait long, events that no destination takes, and changes of routing: nothing is lost, repeated or reordered.
+
+use litepost_testkit::until;
+use rusqlite::Connection;
+use serde_json::{Value, json};
+
+use crate::daemon::Daemon;
+use crate::recovery::{applied, run, shop, target};
+use crate::support::{Place, column};
+
+/// A rejected statement waits until the test makes it due.
+const WAITS: &str = "retry = { first = '1h', cap = '1h' }";
+const HOLDS: &str = "retry = { max_attempts = 1 }\non_dead = 'hold'";
+
+/// Configures the default retention and a SQLite destination that takes `tables`.
+fn route(place: &Place, keys: &str, tables: &[&str]) {
+    let text = format!(
+        "[app.shop]\ndatabase = 'shop.db'\n{keys}\n[app.shop.db.copy]\ntype = 'sqlite'\ntables = {tables:?}\n\
+         connection = {{ path = 'copy.db' }}\n"
+    );
+    place.write("litepost.toml", text);
+}
+
+fn routed(keys: &str, tables: &[&str]) -> Place {
+    let place = shop("");
+    route(&place, keys, tables);
+    place
+}
+
+/// As [`routed`], with an outbox of format 1.
+fn routed_format_1(keys: &str, tables: &[&str]) -> Place {
+    let place = routed(keys, tables);
+    std::fs::remove_file(place.path("shop.db")).unwrap();
+    let ddl = litepost::schema::ddl();
+    let (format_1, _) = ddl.split_once("-- Migration 2").unwrap();
+    outbox(&place).execute_batch(&format!("PRAGMA journal_mode = WAL; {format_1}")).unwrap();
+    place
+}
+
+fn outbox(place: &Place) -> Connection {
+    Connection::open(place.path("shop.db")).unwrap()
+}
+
+/// Writes statements that record a number: topic, key, number.
+fn write(place: &Place, events: &[(&str, &str, i64)]) {
+    write_after(place, events, None);
+}
+
+fn write_after(place: &Place, events: &[(&str, &str, i64)], deliver_after: Option<i64>) {
+    let outbox = outbox(place);
+    for (topic, key, n) in events {
+        let payload = json!({ "sql": "INSERT INTO applied (n) VALUES (?)", "args": [n] }).to_string();
+        let insert =
+            "INSERT INTO litepost_outbox (topic, key, type, payload, deliver_after) VALUES (?, ?, 'sql', ?, ?)";
+        outbox.execute(insert, (topic, key, payload, deliver_after)).unwrap();
+    }
+}
+
+fn seqs(place: &Place, table: &str) -> Vec<i64> {
+    column(&place.path("shop.db"), &format!("SELECT seq FROM litepost_{table} ORDER BY seq"))
+}
+
+/// Delivers, prunes, and checks the file and the ledger.
+fn settle(place: &Place) {
+    run(place);
+    place.good(&["prune"]);
+    place.good(&["verify", "--remote"]);
+}
+
+fn repair(place: &Place) {
+    target(place, "DELETE FROM bad");
+    outbox(place).execute("UPDATE litepost_blocked SET next_attempt = 0", []).unwrap();
+}
+
+/// Topic and count of the unrouted events in `status --json`.
+fn unrouted(place: &Place) -> Vec<(String, i64)> {
+    let status: Value = serde_json::from_str(&place.good(&["status", "--json"])).unwrap();
+    let topics = status["set_aside"][0]["unrouted"].as_array().into_iter().flatten();
+    topics.map(|topic| (topic["topic"].as_str().unwrap().into(), topic["events"].as_i64().unwrap())).collect()
+}
+
+#[test]
+fn scheduled_and_blocked_events_do_not_stop_pruning() {
+    let place = routed(WAITS, &["a"]);
+    target(&place, "INSERT INTO bad VALUES (2)");
+    write_after(&place, &[("a", "later", 1)], Some(4_000_000_000_000));
+    write(&place, &[("a", "k", 2), ("a", "j", 3), ("a", "k", 4), ("a", "j", 5), ("a", "j", 6), ("a", "k", 7)]);
+    settle(&place);
+    assert_eq!((seqs(&place, "aside"), seqs(&place, "outbox")), (vec![1, 2, 4], vec![7]));
+    // The ledger's watermark, 6, is pruned and lies after a blocked event.
+    repair(&place);
+    outbox(&place).execute("UPDATE litepost_blocked SET next_attempt = 4000000000000 WHERE first_seq = 1", []).unwrap();
+    settle(&place);
+    assert_eq!((applied(&place), seqs(&place, "aside")), ("3 5 6 2 4 7".into(), vec![1]));
+    let id: String = outbox(&place).query_row("SELECT id FROM litepost_aside", [], |row| row.get(0)).unwrap();
+    assert!(place.good(&["where", &id, "--json"]).contains("scheduled"));
+    place.good(&["skip", "shop.copy", "1"]);
+    settle(&place);
+    assert_eq!((seqs(&place, "aside"), seqs(&place, "dead")), (vec![], vec![1]));
+}
+
+#[test]
+fn a_rewind_keeps_the_events_that_are_set_aside() {
+    let place = routed(&format!("{WAITS}\nretain_rows = 2"), &["a"]);
+    target(&place, "INSERT INTO bad VALUES (1)");
+    write(&place, &[("a", "k", 1), ("a", "j", 2), ("a", "k", 3), ("a", "j", 4)]);
+    settle(&place);
+    place.good(&["rewind", "shop.copy", "--to", "3", "--reapply"]);
+    place.good(&["verify"]);
+    settle(&place);
+    repair(&place);
+    settle(&place);
+    assert_eq!(applied(&place), "2 4 4 1 3");
+}
+
+#[test]
+fn verify_finds_a_lost_event_that_was_set_aside() {
+    let place = routed(WAITS, &["a"]);
+    target(&place, "INSERT INTO bad VALUES (1)");
+    write(&place, &[("a", "k", 1), ("b", "k2", 2), ("a", "j", 3)]);
+    settle(&place);
+    let outbox = outbox(&place);
+    assert!(outbox.execute("DELETE FROM litepost_aside", []).is_err());
+    outbox.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false).unwrap();
+    assert_eq!(outbox.execute("DELETE FROM litepost_aside", []), Ok(2));
+    let found = place.litepost(&["verify"]);
+    let text = format!("{}{}", found.stdout, found.stderr);
+    assert!(found.code == 1 && text.contains("event 2 is missing") && text.contains("key \"k\""), "{found:?}");
+}
+
+#[test]
+fn unrouted_events_arrive_once_and_before_later_events_of_their_key() {
+    for keys in ["", "lanes = 3", "ordering = 'strict'", "retain = '1h'"] {
+        let place = routed(keys, &["a"]);
+        write(&place, &[("b", "k", 1), ("a", "k", 2), ("b", "k", 3), ("a", "k", 4), ("b", "k", 5)]);
+        settle(&place);
+        assert_eq!((applied(&place), unrouted(&place)), ("2 4".into(), vec![("b".into(), 3)]), "{keys}");
+        write(&place, &[("b", "k", 6)]);
+        for tables in [&["a", "b"][..], &["a"], &["a", "b"]] {
+            route(&place, keys, tables);
+            settle(&place);
+            assert_eq!((applied(&place), unrouted(&place)), ("2 4 1 3 5 6".into(), vec![]), "{keys} {tables:?}");
+        }
+    }
+}
+
+#[test]
+fn narrowing_keeps_blocked_events_and_the_counters() {
+    let place = routed(WAITS, &["a", "b"]);
+    target(&place, "INSERT INTO bad VALUES (2)");
+    write(&place, &[("b", "k", 1), ("b", "k", 2), ("a", "k", 3), ("b", "k", 4), ("a", "j", 5)]);
+    settle(&place);
+    route(&place, WAITS, &["a"]);
+    settle(&place);
+    assert_eq!((applied(&place), unrouted(&place)), ("1 5 3".into(), vec![("b".into(), 2)]));
+    repair(&place);
+    route(&place, &format!("{WAITS}\nlanes = 2"), &["a", "b"]);
+    settle(&place);
+    assert_eq!((applied(&place), unrouted(&place)), ("1 5 3 2 4".into(), vec![]));
+}
+
+#[test]
+fn unrouted_events_are_dropped_only_by_their_retention() {
+    for (keys, left) in [("", vec![]), ("retain_unrouted = 'never'", vec![1])] {
+        let place = routed(keys, &["a"]);
+        write(&place, &[("b", "k", 1), ("a", "k", 2)]);
+        settle(&place);
+        assert_eq!(seqs(&place, "aside"), [1]);
+        outbox(&place).execute("UPDATE litepost_unrouted SET since = since - 7 * 86400000", []).unwrap();
+        settle(&place);
+        assert_eq!(seqs(&place, "aside"), left);
+        assert_eq!(place.good(&["audit"]).contains("drop unrouted"), left.is_empty());
+    }
+    let place = routed("retain_unrouted = '0s'", &["a"]);
+    write(&place, &[("b", "k", 1), ("a", "k", 2)]);
+    settle(&place);
+    assert_eq!((seqs(&place, "aside"), seqs(&place, "outbox"), unrouted(&place)), (vec![], vec![2], vec![]));
+}
+
+#[test]
+fn a_running_relay_shows_unrouted_events_and_gives_them_to_every_new_destination() {
+    let place = routed("", &["a"]);
+    write(&place, &[("<b>", "k", 1), ("<b>", "k", 2), ("a", "k", 3)]);
+    let relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    until("they are set aside", || seqs(&place, "aside") == [1, 2]);
+    assert!(
+        relay.get("/metrics").lines().any(|line| line.starts_with("litepost_unrouted_events{") && line.ends_with(" 2"))
+    );
+    assert!(relay.get("/").contains("&lt;b&gt;"));
+    assert!(place.good(&["status"]).contains("no destination takes 2 events: <b> (2); the first is deleted in "));
+    let sink = |name: &str, start: &str| {
+        format!(
+            "[app.shop.sink.{name}]\ntype = 'file'\ntopics = ['<b>']\nstart = '{start}'\nconnection.path = '{name}'\n"
+        )
+    };
+    let before = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+    place.write("litepost.toml", before + &sink("one", "earliest") + &sink("two", "earliest") + &sink("new", "now"));
+    place.good(&["reload"]);
+    let lines = |name: &str| std::fs::read_to_string(place.path(name)).unwrap_or_default().lines().count();
+    until("both get them", || (lines("one"), lines("two")) == (2, 2));
+    assert_eq!((lines("new"), unrouted(&place)), (0, vec![]));
+    place.good(&["verify"]);
+}
+
+/// The second destination passed the events while the first one still took them.
+#[test]
+fn blocked_events_follow_their_topic_to_another_destination() {
+    let place = shop("");
+    let configure = |tables: &[&str], topics: &[&str]| {
+        route(&place, WAITS, tables);
+        let text = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+        let sink = format!("[app.shop.sink.log]\ntype = 'file'\ntopics = {topics:?}\nconnection.path = 'log'\n");
+        place.write("litepost.toml", text + &sink);
+    };
+    target(&place, "INSERT INTO bad VALUES (2)");
+    write(&place, &[("b", "k", 1), ("b", "k", 2), ("b", "k", 3), ("a", "j", 4)]);
+    for (tables, topics) in [(&["a", "b"], &["c"][..]), (&["a", "b"], &["b", "c"])] {
+        configure(tables, topics);
+        settle(&place);
+    }
+    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    configure(&["a"], &["b", "c"]);
+    place.good(&["reload"]);
+    until("the file has the two", || {
+        std::fs::read_to_string(place.path("log")).unwrap_or_default().lines().count() == 2
+    });
+    assert_eq!(applied(&place), "1 4");
+    place.good(&["verify"]);
+}
+
+#[test]
+fn a_held_key_is_replayed_in_order_after_pruning() {
+    for place in [routed(HOLDS, &["a"]), routed_format_1(HOLDS, &["a"])] {
+        target(&place, "INSERT INTO bad VALUES (1)");
+        write(&place, &[("a", "k", 1), ("a", "j", 2), ("b", "k", 0), ("a", "k", 3), ("a", "k", 4), ("a", "j", 5)]);
+        settle(&place);
+        repair(&place);
+        place.good(&["dead", "replay", "--destination", "shop.copy", "--key", "k", "--in-order"]);
+        settle(&place);
+        assert_eq!(applied(&place), "2 5 1 3 4");
+    }
+}
+
+#[test]
+fn a_format_1_file_keeps_unrouted_events_in_the_log_until_it_is_migrated() {
+    let place = routed_format_1("", &["a"]);
+    write(&place, &[("a", "k", 1), ("b", "k", 2), ("a", "k", 3), ("b", "k", 4), ("a", "j", 5)]);
+    settle(&place);
+    assert_eq!((seqs(&place, "outbox"), unrouted(&place)), (vec![2, 3, 4, 5], vec![("b".into(), 2)]));
+    assert!(place.good(&["status"]).contains("litepost migrate"));
+    route(&place, "", &["a", "b"]);
+    settle(&place);
+    place.good(&["preflight"]);
+    assert_eq!(column(&place.path("shop.db"), "SELECT version FROM litepost_schema"), [1]);
+    assert!(place.good(&["migrate"]).contains("from schema version 1 to 2"));
+    settle(&place);
+    assert_eq!((applied(&place), unrouted(&place)), ("1 3 5 2 4".into(), vec![]));
+}
+
+#[test]
+fn a_renamed_destination_keeps_its_routing_history() {
+    let place = routed("retain = '1h'", &["a"]);
+    write(&place, &[("b", "k", 1), ("a", "k", 2)]);
+    settle(&place);
+    route(&place, "retain = '1h'", &["b"]);
+    let text = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+    place.write("litepost.toml", text.replace("db.copy]", "db.renamed]"));
+    place.good(&["rename", "shop.copy", "shop.renamed"]);
+    settle(&place);
+    assert_eq!((applied(&place), unrouted(&place)), ("2 1".into(), vec![]));
+}

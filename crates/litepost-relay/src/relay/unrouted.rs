@@ -1,0 +1,29 @@
+//! How long each outbox file keeps the events that no destination takes.
+//!
+//! Set by whoever owns the configuration, read by each file's housekeeping. Invariant: a file without an entry keeps the
+//! retention that is stored in it.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use litepost::StoreError;
+use litepost::lanes::LaneStore;
+
+/// The retention of unrouted events by file. Clones share their values, so a running relay follows changes.
+#[derive(Clone, Debug, Default)]
+pub struct UnroutedRetention(Arc<Mutex<HashMap<PathBuf, Option<i64>>>>);
+
+impl UnroutedRetention {
+    /// Replaces all values, which are milliseconds: 0 drops unrouted events, `None` keeps them for ever.
+    /// [`crate::config::Config::retain_unrouted`] returns those of a configuration.
+    pub fn set(&self, by_file: HashMap<PathBuf, Option<i64>>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = by_file;
+    }
+
+    /// Stores the value for `path` in that file.
+    pub(super) fn apply(&self, path: &Path, store: &mut LaneStore) -> Result<(), StoreError> {
+        let keep_ms = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(path).copied();
+        keep_ms.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(keep_ms))
+    }
+}

@@ -1,0 +1,368 @@
+//! Applies a change of routing to one lane: recounts its blocked lines, and queues the unrouted events that it takes now.
+//!
+//! An unrouted event is queued by blocking its line at its own position, so it is delivered before the later events of
+//! that line and recorded by a ledger like any other retry. Invariants: only the holder of the lane calls this, while
+//! nothing is in flight; the counters reconcile afterwards; no event is queued for a destination that took it before.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use litepost_core::pipeline::{BlockedLine, BlockedState, LaneState};
+use litepost_core::{Event, Line, Millis, Seq, SeqRanges, Split};
+use rusqlite::{Connection, TransactionBehavior, params};
+
+use super::routes::{self, History, Route, top, up_to};
+use super::{all_events, cover_pruned, each_event, is_available, text, unrouted};
+use crate::error::{Doing as _, StoreError};
+use crate::lanes::{self, Lease, Start};
+use crate::locate::Routing;
+use crate::log::{LogReader, newest};
+
+const DOING: &str = "applying a change of routing";
+
+/// The durable state of a lane.
+struct LaneView<'a> {
+    destination: &'a str,
+    index: u32,
+    split: Split,
+    start_after: Seq,
+    state: LaneState,
+}
+
+/// What a lane's blocked lines contain under some routing.
+#[derive(Default)]
+struct Plan {
+    /// By line: the first event that the routing takes, and how many it takes.
+    lines: BTreeMap<Line, (Seq, i64)>,
+    /// Lines that get unrouted events, with the position and due time of the first.
+    opened: BTreeMap<Line, (Seq, Option<Millis>)>,
+    /// The unrouted events that are queued.
+    queued: Vec<Seq>,
+    /// Settled events that now follow a queued event in its line.
+    settled: Vec<Seq>,
+    /// Events that the cursor has passed and that were in blocked lines before.
+    blocked: Vec<Seq>,
+}
+
+impl<'a> LaneView<'a> {
+    fn load(connection: &Connection, destination: &'a str, index: u32) -> Result<Self, StoreError> {
+        let (state, row) = lanes::load(connection, destination, index)?;
+        Ok(Self {
+            destination,
+            index,
+            split: lanes::split(connection, destination)?,
+            start_after: row.start_after,
+            state,
+        })
+    }
+
+    fn has_passed(&self, seq: Seq) -> bool {
+        seq <= self.state.acked || self.state.acked_above.contains(seq)
+    }
+
+    fn top(&self) -> Seq {
+        top(&self.state.acked_above).max(self.state.acked)
+    }
+
+    /// Everything up to here is settled.
+    fn floor(&self) -> Seq {
+        self.state.blocked.values().map(|line| line.first.prev()).fold(self.state.acked, Seq::min)
+    }
+
+    /// What the cursor has passed, without the events in blocked lines.
+    fn settled(&self, plan: &Plan) -> SeqRanges {
+        let mut passed = up_to(self.state.acked);
+        for &(first, last) in self.state.acked_above.as_slice() {
+            passed.insert_range(first, last);
+        }
+        without(&passed, &plan.blocked)
+    }
+
+    /// Reads the passed events after `after`. `queues` picks the settled ones that are to be delivered after all.
+    fn plan(
+        &self,
+        connection: &Connection,
+        routing: &Routing,
+        after: Seq,
+        queues: impl Fn(&Event) -> bool,
+    ) -> Result<Plan, StoreError> {
+        let (mut plan, decisions) = (Plan::default(), &self.state.decisions);
+        each_event(connection, after, self.top(), |envelope| {
+            let event = envelope.event();
+            let seq = event.seq;
+            if !self.has_passed(seq) || self.split.lane_of(&event) != self.index {
+                return Ok(ControlFlow::Continue(()));
+            }
+            let line = Line::of(&event, self.split.ordering);
+            let takes = routing.takes(&event) && !decisions.replayed.contains(&seq);
+            if self.state.blocked.get(&line).is_some_and(|row| row.first <= seq) && !decisions.buried.contains(&seq) {
+                plan.blocked.push(seq);
+            } else if takes && queues(&event) {
+                plan.queued.push(seq);
+                plan.opened.entry(line.clone()).or_insert((seq, event.deliver_after));
+            } else {
+                plan.settled.extend(plan.opened.contains_key(&line).then_some(seq));
+                return Ok(ControlFlow::Continue(()));
+            }
+            if takes {
+                plan.lines.entry(line).or_insert((seq, 0)).1 += 1;
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(plan)
+    }
+
+    /// The plan that queues nothing.
+    fn recount(&self, connection: &Connection, routing: &Routing) -> Result<Plan, StoreError> {
+        self.plan(connection, routing, self.floor(), |_| false)
+    }
+
+    /// Writes the lines, and moves the difference in waiting events to or from the count of events for others.
+    fn apply(&self, tx: &Connection, plan: &Plan, now: Millis) -> Result<(), StoreError> {
+        let mut added = 0;
+        let new = plan.opened.keys().filter(|line| !self.state.blocked.contains_key(line));
+        for line in self.state.blocked.keys().chain(new) {
+            let old = self.state.blocked.get(line);
+            let row = replanned(old, plan.opened.get(line).copied(), plan.lines.get(line).copied(), now);
+            added += row.waiting - old.map_or(0, |old| old.waiting);
+            if old != Some(&row) {
+                lanes::block(tx, self.destination, self.index, line, &row)?;
+            }
+        }
+        tx.execute(
+            "UPDATE main.litepost_cursor SET unrouted = max(0, unrouted - ?3), adjusted = adjusted + max(0, ?3 - unrouted) \
+             WHERE destination = ?1 AND lane = ?2 AND ?3 <> 0",
+            params![self.destination, self.index, added],
+        )
+        .doing(DOING)?;
+        for &seq in &plan.queued {
+            let marked = tx.prepare_cached("UPDATE main.litepost_unrouted SET taken = 1 WHERE seq = ?1");
+            // Its retention ended after the plan was made. The next attempt plans without it.
+            if marked.and_then(|mut s| s.execute([seq.0])).doing(DOING)? != 1 {
+                return Err(StoreError::EventMissing { seq });
+            }
+            self.unsettle(tx, seq)?;
+        }
+        for seq in &plan.settled {
+            tx.prepare_cached("INSERT OR IGNORE INTO main.litepost_settled (destination, seq) VALUES (?1, ?2)")
+                .and_then(|mut s| s.execute(params![self.destination, seq.0]))
+                .doing(DOING)?;
+        }
+        if plan.queued.is_empty() { Ok(()) } else { cover_pruned(tx) }
+    }
+
+    fn unsettle(&self, tx: &Connection, seq: Seq) -> Result<(), StoreError> {
+        tx.prepare_cached("DELETE FROM main.litepost_settled WHERE destination = ?1 AND seq = ?2")
+            .and_then(|mut s| s.execute(params![self.destination, seq.0]))
+            .map(drop)
+            .doing(DOING)
+    }
+
+    /// Whether a ledger may have applied, before a crash, an event that the plan would put into a blocked line. Events of
+    /// blocked lines are not compared with the ledger's watermark, so it would be applied twice.
+    fn may_repeat(&self, connection: &Connection, plan: &Plan, old: &Routing) -> Result<bool, StoreError> {
+        let ledger = connection
+            .prepare_cached("SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND ledger")
+            .and_then(|mut s| s.exists([self.destination]))
+            .doing(DOING)?;
+        let mut found = false;
+        if ledger && !plan.opened.is_empty() {
+            each_event(connection, self.state.acked, Seq(i64::MAX), |envelope| {
+                let event = envelope.event();
+                found = !self.has_passed(event.seq)
+                    && old.takes(&event)
+                    && plan.opened.contains_key(&Line::of(&event, self.split.ordering));
+                Ok(if found { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            })?;
+        }
+        Ok(found)
+    }
+}
+
+/// `ranges` without `gaps`, which are ascending.
+fn without(ranges: &SeqRanges, gaps: &[Seq]) -> SeqRanges {
+    let mut gaps = gaps.iter().copied().peekable();
+    let mut rest = SeqRanges::default();
+    for &(mut first, last) in ranges.as_slice() {
+        while let Some(gap) = gaps.next_if(|gap| *gap <= last) {
+            if first < gap {
+                rest.insert_range(first, gap.prev());
+            }
+            first = first.max(gap.next());
+        }
+        if first <= last {
+            rest.insert_range(first, last);
+        }
+    }
+    rest
+}
+
+/// The row of a line after a plan. Attempts belong to the first event, so they are reset when another one is first.
+fn replanned(
+    old: Option<&BlockedLine>,
+    opened: Option<(Seq, Option<Millis>)>,
+    taken: Option<(Seq, i64)>,
+    now: Millis,
+) -> BlockedLine {
+    let due = opened.and_then(|(_, due)| due);
+    let first = old.map(|old| old.first).into_iter().chain(opened.map(|(seq, _)| seq)).min().unwrap_or_default();
+    let waiting = taken.map_or(0, |(_, count)| count);
+    match old {
+        Some(old) if old.state != BlockedState::Backoff || taken.is_some_and(|(seq, _)| seq == old.first) => {
+            BlockedLine { first, waiting, ..old.clone() }
+        }
+        _ => BlockedLine {
+            first,
+            waiting,
+            state: if due.is_some() { BlockedState::Scheduled } else { BlockedState::Releasing },
+            attempts: 0,
+            error_code: None,
+            error: None,
+            blocked_at: now,
+            next_attempt: due.unwrap_or(now),
+        },
+    }
+}
+
+/// The recorded unrouted events whose topic the routing matches.
+fn candidates(connection: &Connection, routing: &Routing) -> Result<SeqRanges, StoreError> {
+    let mut found = SeqRanges::default();
+    if !is_available(connection)? {
+        return Ok(found);
+    }
+    let mut statement =
+        connection.prepare("SELECT seq, topic FROM main.litepost_unrouted ORDER BY seq").doing(DOING)?;
+    let mut rows = statement.query([]).doing(DOING)?;
+    while let Some(row) = rows.next().doing(DOING)? {
+        if routing.topics.matches(&text(row, 1).unwrap_or_default()) {
+            found.insert(Seq(row.get(0).doing(DOING)?));
+        }
+    }
+    Ok(found)
+}
+
+/// See [`crate::lanes::LaneStore::set_routing`].
+pub(crate) fn set_routing(
+    connection: &mut Connection,
+    lease: &Lease,
+    routing: &Routing,
+    start: Start,
+    now: Millis,
+) -> Result<usize, StoreError> {
+    let (destination, available) = (&*lease.destination, is_available(connection)?);
+    let open = routes::open(connection, destination, lease.lane)?;
+    if open.as_ref().is_some_and(|open| open.has_filter_of(routing) && !(available && open.recheck_at.is_some())) {
+        return Ok(0);
+    }
+    let lane = LaneView::load(connection, destination, lease.lane)?;
+    while unrouted::check(connection, lane.top(), now)?.more {}
+    // The lease keeps the lane as it is, so events are read without the write lock.
+    let snapshot = connection.unchecked_transaction().doing(DOING)?;
+    let (history, candidates) = (History::load(&snapshot)?, candidates(&snapshot, routing)?);
+    let after = candidates.as_slice().first().map_or(lane.floor(), |range| range.0.prev().min(lane.floor()));
+    let mut plan = lane.plan(&snapshot, routing, after, |event| {
+        let started = match start {
+            Start::Earliest => true,
+            Start::Now => event.seq > lane.start_after,
+            Start::At(time) => event.seq > lane.start_after || event.created_at >= time,
+        };
+        started && candidates.contains(event.seq) && !history.is_taken_by(destination, event)
+    })?;
+    let mut recheck_at = (!available).then_some(Seq::ZERO);
+    let unsure = open.as_ref().filter(|open| lease.taken_over || open.recheck_at > Some(lane.state.acked));
+    if unsure.map_or(Ok(false), |open| lane.may_repeat(&snapshot, &plan, &open.routing))? {
+        (plan, recheck_at) = (lane.recount(&snapshot, routing)?, Some(newest(&snapshot)?));
+    }
+    snapshot.commit().doing(DOING)?;
+
+    let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(DOING)?;
+    let ours = tx
+        .prepare_cached("SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND lane = ?2 AND token = ?3")
+        .and_then(|mut s| s.exists(params![destination, lease.lane, lease.token]))
+        .doing(DOING)?;
+    if !ours {
+        return Ok(0);
+    }
+    lane.apply(&tx, &plan, now)?;
+    let mut routes = closed(&tx, &lane, &plan)?;
+    // The first recorded filter is assumed for everything that the lane settled before.
+    let known = open.is_some() || history.has_closed(destination);
+    let before = without(&if known { lane.settled(&plan) } else { up_to(lane.start_after) }, &plan.queued);
+    let (routing, split) = (routing.clone(), lane.split.clone());
+    routes.push(Route { routing, split, lane: lane.index, before, through: None, recheck_at });
+    routes::save(&tx, destination, lane.index, &routes)?;
+    unrouted::check_again(&tx, lane.floor())?;
+    tx.commit().doing(DOING)?;
+    Ok(plan.queued.len())
+}
+
+/// The lane's routes with the open one ended, without those that apply to no stored event.
+fn closed(tx: &Connection, lane: &LaneView<'_>, plan: &Plan) -> Result<Vec<Route>, StoreError> {
+    let sql = format!("SELECT seq FROM {} ORDER BY seq LIMIT 1", all_events(tx)?);
+    let oldest: i64 = tx.query_row(&format!("SELECT coalesce(({sql}), 0)"), [], |row| row.get(0)).doing(DOING)?;
+    let mut routes = routes::of_lane(tx, lane.destination, lane.index)?;
+    routes.retain(|route| route.through.as_ref().is_none_or(|through| top(through).0 >= oldest));
+    if let Some(route) = routes.last_mut() {
+        route.through.get_or_insert_with(|| lane.settled(plan));
+    }
+    Ok(routes)
+}
+
+/// Ends the open routes of a destination before its lanes are replaced or removed.
+pub(crate) fn close(tx: &Connection, destination: &str) -> Result<(), StoreError> {
+    for index in 0..lanes::split(tx, destination)?.lanes {
+        let Some(open) = routes::open(tx, destination, index)? else { continue };
+        let lane = LaneView::load(tx, destination, index)?;
+        routes::save(tx, destination, index, &closed(tx, &lane, &lane.recount(tx, &open.routing)?)?)?;
+        unrouted::check_again(tx, lane.floor())?;
+    }
+    Ok(())
+}
+
+/// Corrects the lines of a lane whose cursor was moved back: they may start before the events that are read again.
+pub(crate) fn after_rewind(tx: &Connection, destination: &str, index: u32, now: Millis) -> Result<(), StoreError> {
+    if !is_available(tx)? {
+        return Ok(());
+    }
+    let lane = LaneView::load(tx, destination, index)?;
+    for seq in settled(tx, destination)?.into_iter().filter(|seq| !lane.has_passed(*seq)) {
+        if LogReader::peek(tx, seq)?.is_none_or(|event| lane.split.lane_of(&event) == index) {
+            lane.unsettle(tx, seq)?;
+        }
+    }
+    if lane.floor() >= super::upto(tx)? {
+        return Ok(());
+    }
+    let routing = routes::open(tx, destination, index)?.map(|route| route.routing);
+    lane.apply(tx, &lane.recount(tx, &routing.unwrap_or_else(|| routes::everything(destination)))?, now)
+}
+
+/// The events of a destination that are settled although a blocked line may start before them.
+pub(crate) fn settled(connection: &Connection, destination: &str) -> Result<Vec<Seq>, StoreError> {
+    if !is_available(connection)? {
+        return Ok(Vec::new());
+    }
+    connection
+        .prepare_cached("SELECT seq FROM main.litepost_settled WHERE destination = ?1 ORDER BY seq")
+        .and_then(|mut s| s.query_map([destination], |row| row.get(0).map(Seq))?.collect())
+        .doing(DOING)
+}
+
+/// Asks relays to give back and retake the lanes that have unrouted events to queue.
+pub(crate) fn request_handovers(connection: &Connection) -> Result<(), StoreError> {
+    if !is_available(connection)? {
+        return Ok(());
+    }
+    for route in History::load(connection)?.open() {
+        let Some(at) = route.recheck_at else { continue };
+        connection
+            .prepare_cached(
+                "INSERT OR IGNORE INTO main.litepost_wanted (destination, lane, nonce, holder, patience_ms) \
+                 SELECT destination, lane, 'unrouted', '{}', 1 FROM main.litepost_cursor \
+                 WHERE destination = ?1 AND lane = ?2 AND acked >= ?3 AND owner IS NOT NULL",
+            )
+            .and_then(|mut s| s.execute(params![route.routing.destination, route.lane, at.0]))
+            .doing(DOING)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,247 @@
+//! The routing history: which filter each lane applied to which positions.
+//!
+//! Whether an event is unrouted depends on the filter in force when each lane settled it, not on today's configuration.
+//! The history is stored in `litepost_meta`, one row per lane, so both formats have it. Invariant: a lane has at most one
+//! open route, its last, and every change increments `routes_version`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use litepost_core::{Event, HeaderFilter, Ordering, Seq, SeqRanges, Split, TopicFilter};
+use rusqlite::Connection;
+use serde::{Deserialize, Serialize};
+
+use super::{BAD_SETTING, number, set, setting};
+use crate::error::{Doing as _, StoreError};
+use crate::lanes::split_of;
+use crate::locate::Routing;
+
+const DOING: &str = "reading the routing history";
+const VERSION: &str = "routes_version";
+
+/// One filter of one lane, and the positions it applies to.
+#[derive(Clone, Debug)]
+pub(crate) struct Route {
+    pub(crate) routing: Routing,
+    pub(super) split: Split,
+    pub(super) lane: u32,
+    /// What the lane had settled when this filter came into force.
+    pub(super) before: SeqRanges,
+    /// What the lane had settled when it was replaced; `None` while the route is open.
+    pub(super) through: Option<SeqRanges>,
+    /// The lane must check for unrouted events again once its cursor has reached this position.
+    pub(super) recheck_at: Option<Seq>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    topics: String,
+    headers: Vec<(String, String)>,
+    statements_only: bool,
+    lanes: u32,
+    ordering: Ordering,
+    priority: String,
+    before: String,
+    through: Option<String>,
+    recheck_at: Option<i64>,
+}
+
+impl Route {
+    /// Whether the event is in this lane and passes this filter, whatever its position.
+    pub(super) fn accepts(&self, event: &Event) -> bool {
+        self.routing.takes(event) && self.split.lane_of(event) == self.lane
+    }
+
+    /// Whether the lane took the event under this filter, or will.
+    fn took(&self, event: &Event) -> bool {
+        !self.before.contains(event.seq)
+            && self.through.as_ref().is_none_or(|through| through.contains(event.seq))
+            && self.accepts(event)
+    }
+
+    pub(super) fn has_filter_of(&self, other: &Routing) -> bool {
+        let ours = &self.routing;
+        ours.topics.to_text() == other.topics.to_text()
+            && ours.headers == other.headers
+            && ours.statements_only == other.statements_only
+    }
+
+    fn parse(destination: &str, lane: u32, stored: Stored) -> Option<Self> {
+        Some(Self {
+            routing: Routing {
+                destination: destination.to_owned(),
+                topics: TopicFilter::from_text(&stored.topics)?,
+                headers: HeaderFilter::parse(stored.headers).ok()?,
+                statements_only: stored.statements_only,
+            },
+            split: Split {
+                lanes: stored.lanes,
+                ordering: stored.ordering,
+                priority: TopicFilter::from_text(&stored.priority)?,
+            },
+            lane,
+            before: SeqRanges::parse(&stored.before)?,
+            through: match stored.through {
+                Some(text) => Some(SeqRanges::parse(&text)?),
+                None => None,
+            },
+            recheck_at: stored.recheck_at.map(Seq),
+        })
+    }
+
+    fn stored(&self) -> Stored {
+        Stored {
+            topics: self.routing.topics.to_text(),
+            headers: self.routing.headers.pairs(),
+            statements_only: self.routing.statements_only,
+            lanes: self.split.lanes,
+            ordering: self.split.ordering,
+            priority: self.split.priority.to_text(),
+            before: self.before.to_text(usize::MAX),
+            through: self.through.as_ref().map(|through| through.to_text(usize::MAX)),
+            recheck_at: self.recheck_at.map(|seq| seq.0),
+        }
+    }
+}
+
+/// The filter assumed for a lane that has recorded none.
+pub(super) fn everything(destination: &str) -> Routing {
+    let (topics, headers) = (TopicFilter::all(), HeaderFilter::default());
+    Routing { destination: destination.to_owned(), topics, headers, statements_only: false }
+}
+
+/// The positions from 1 to `last`.
+pub(super) fn up_to(last: Seq) -> SeqRanges {
+    let mut ranges = SeqRanges::default();
+    if last > Seq::ZERO {
+        ranges.insert_range(Seq(1), last);
+    }
+    ranges
+}
+
+/// The highest position in the set.
+pub(super) fn top(ranges: &SeqRanges) -> Seq {
+    ranges.as_slice().last().map_or(Seq::ZERO, |range| range.1)
+}
+
+/// Changes whenever the history does.
+pub(crate) fn version(connection: &Connection) -> Result<i64, StoreError> {
+    number(connection, VERSION)
+}
+
+fn name(destination: &str, lane: u32) -> String {
+    format!("routes:{destination}:{lane}")
+}
+
+fn parse(destination: &str, lane: u32, text: &str) -> Result<Vec<Route>, StoreError> {
+    let stored: Vec<Stored> = serde_json::from_str(text).map_err(|_| BAD_SETTING)?;
+    stored.into_iter().map(|route| Route::parse(destination, lane, route).ok_or(BAD_SETTING)).collect()
+}
+
+/// The routes of one lane, oldest first.
+pub(super) fn of_lane(connection: &Connection, destination: &str, lane: u32) -> Result<Vec<Route>, StoreError> {
+    setting(connection, &name(destination, lane))?.map_or(Ok(Vec::new()), |text| parse(destination, lane, &text))
+}
+
+/// The route that a lane applies now, if it has recorded one.
+pub(crate) fn open(connection: &Connection, destination: &str, lane: u32) -> Result<Option<Route>, StoreError> {
+    Ok(of_lane(connection, destination, lane)?.pop().filter(|route| route.through.is_none()))
+}
+
+/// Replaces the routes of one lane.
+pub(super) fn save(tx: &Connection, destination: &str, lane: u32, routes: &[Route]) -> Result<(), StoreError> {
+    let stored: Vec<Stored> = routes.iter().map(Route::stored).collect();
+    set(tx, &name(destination, lane), &serde_json::to_string(&stored).map_err(|_| BAD_SETTING)?)?;
+    set(tx, VERSION, &(version(tx)? + 1))
+}
+
+/// Gives the history of `from` to `to`, replacing any that `to` has.
+pub(crate) fn rename(tx: &Connection, from: &str, to: &str) -> Result<(), StoreError> {
+    const OF: &str = "rtrim(name, '0123456789') = 'routes:' || ?1 || ':'";
+    tx.execute(&format!("DELETE FROM main.litepost_meta WHERE {OF}"), [to]).doing(DOING)?;
+    let moved =
+        format!("UPDATE main.litepost_meta SET name = 'routes:' || ?2 || substr(name, 8 + length(?1)) WHERE {OF}");
+    tx.execute(&moved, [from, to]).doing(DOING)?;
+    super::unrouted::check_again(tx, Seq::ZERO)?;
+    set(tx, VERSION, &(version(tx)? + 1))
+}
+
+/// The routes of all lanes, including those of forgotten destinations.
+pub(super) struct History {
+    recorded: Vec<Route>,
+    /// For lanes without an open route. They count as taking everything that they have not passed.
+    assumed: Vec<Route>,
+}
+
+impl History {
+    pub(super) fn load(connection: &Connection) -> Result<Self, StoreError> {
+        let mut history = Self { recorded: Vec::new(), assumed: Vec::new() };
+        let mut statement = connection
+            .prepare_cached("SELECT name, value FROM main.litepost_meta WHERE name > 'routes:' AND name < 'routes;'")
+            .doing(DOING)?;
+        let mut rows = statement.query([]).doing(DOING)?;
+        while let Some(row) = rows.next().doing(DOING)? {
+            let (name, text): (String, String) = (row.get(0).doing(DOING)?, row.get(1).doing(DOING)?);
+            let (destination, lane) = name["routes:".len()..].rsplit_once(':').ok_or(BAD_SETTING)?;
+            history.recorded.extend(parse(destination, lane.parse().map_err(|_| BAD_SETTING)?, &text)?);
+        }
+        let mut statement = connection
+            .prepare_cached(
+                "SELECT destination, lane, start_after, acked, lanes, ordering, priority FROM main.litepost_cursor",
+            )
+            .doing(DOING)?;
+        let mut rows = statement.query([]).doing(DOING)?;
+        let mut registered = BTreeSet::new();
+        while let Some(row) = rows.next().doing(DOING)? {
+            let (destination, lane): (String, u32) = (row.get(0).doing(DOING)?, row.get(1).doing(DOING)?);
+            registered.insert(destination.clone());
+            if history.open().any(|route| route.lane == lane && route.routing.destination == destination) {
+                continue;
+            }
+            let passed = Seq(row.get(if history.has_closed(&destination) { 3 } else { 2 }).doing(DOING)?);
+            let (routing, split) = (everything(&destination), split_of(row, 4, "litepost_cursor")?);
+            history.assumed.push(Route {
+                routing,
+                split,
+                lane,
+                before: up_to(passed),
+                through: None,
+                recheck_at: None,
+            });
+        }
+        // A destination that is gone takes nothing more, even if its routes were not closed.
+        history.recorded.retain(|route| route.through.is_some() || registered.contains(&route.routing.destination));
+        Ok(history)
+    }
+
+    /// The recorded routes that are in force.
+    pub(super) fn open(&self) -> impl Iterator<Item = &Route> {
+        self.recorded.iter().filter(|route| route.through.is_none())
+    }
+
+    /// Whether the destination has an earlier route, which accounts for what it has settled so far.
+    pub(super) fn has_closed(&self, destination: &str) -> bool {
+        self.recorded.iter().any(|route| route.through.is_some() && route.routing.destination == destination)
+    }
+
+    /// Whether any destination took the event, or will.
+    pub(super) fn is_routed(&self, event: &Event) -> bool {
+        self.recorded.iter().chain(&self.assumed).any(|route| route.took(event))
+    }
+
+    /// Whether this destination took the event.
+    pub(super) fn is_taken_by(&self, destination: &str, event: &Event) -> bool {
+        self.recorded.iter().any(|route| route.routing.destination == destination && route.took(event))
+    }
+
+    /// The position after which some destination takes every event whose topic and type satisfy `takes`, in all lanes and
+    /// whatever its headers; `Seq(i64::MAX)` if there is no such destination.
+    pub(super) fn routed_after(&self, takes: impl Fn(&Routing) -> bool) -> Seq {
+        let mut by_destination: BTreeMap<&str, Seq> = BTreeMap::new();
+        for route in self.open().chain(&self.assumed) {
+            let certain = route.routing.headers.matches(None) && takes(&route.routing);
+            let after = by_destination.entry(&route.routing.destination).or_default();
+            *after = (*after).max(if certain { top(&route.before) } else { Seq(i64::MAX) });
+        }
+        by_destination.into_values().min().unwrap_or(Seq(i64::MAX))
+    }
+}

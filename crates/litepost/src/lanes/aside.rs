@@ -1,0 +1,97 @@
+//! The store's operations on events that are set aside or unrouted; see [`crate::aside`].
+//!
+//! Called by the relay's store thread and by `litepost prune`. Invariant: no step takes the write lock unless a read has
+//! shown that there is something to write.
+
+use litepost_core::{Millis, Seq};
+use rusqlite::TransactionBehavior;
+
+use super::{LaneStore, Lease, Start};
+use crate::aside::{self, keep, reroute, routes, unrouted};
+use crate::error::{Doing as _, StoreError};
+use crate::locate::Routing;
+
+/// Events that are set aside and inspected in one step.
+const INSPECT_MAX: u32 = 500;
+
+/// The result of one [`LaneStore::tend_aside`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Tended {
+    /// Unrouted events whose retention ended before any destination took them.
+    pub dropped: usize,
+    /// Events that were deleted because nothing needs them any more.
+    pub deleted: u32,
+    /// Whether another call may have more to do.
+    pub more: bool,
+}
+
+impl LaneStore {
+    /// Records what a lane that was just acquired takes; call it before [`LaneStore::load`]. If the filter has changed,
+    /// recounts the lane's blocked lines and queues the unrouted events that it takes now. Returns how many were queued.
+    ///
+    /// A lane for which this is never called counts as taking every event.
+    pub fn set_routing(
+        &mut self,
+        lease: &Lease,
+        routing: &Routing,
+        start: Start,
+        now_wall: Millis,
+    ) -> Result<usize, StoreError> {
+        reroute::set_routing(&mut self.connection, lease, routing, start, now_wall)
+    }
+
+    /// Sets how long unrouted events are kept, in milliseconds: 0 drops them, `None` keeps them for ever. Stored in the file.
+    pub fn set_retain_unrouted(&mut self, keep_ms: Option<i64>) -> Result<(), StoreError> {
+        unrouted::set_retention(&self.connection, keep_ms)
+    }
+
+    /// Records new unrouted events, ends the retention of old ones, and deletes events that are set aside and no longer
+    /// needed. Each of the three takes at most `steps` short transactions, and resumes where the last call stopped.
+    pub fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError> {
+        let mut checked = unrouted::check(&mut self.connection, Seq(i64::MAX), now_wall)?;
+        for _ in 1..steps {
+            if !checked.more {
+                break;
+            }
+            checked = unrouted::check(&mut self.connection, Seq(i64::MAX), now_wall)?;
+        }
+        let mut tended = Tended { more: checked.more, ..Tended::default() };
+        if !aside::is_available(&self.connection)? {
+            return Ok(tended);
+        }
+        // Not before the check is complete: a lane would otherwise queue its events in several parts.
+        if !checked.more {
+            reroute::request_handovers(&self.connection)?;
+        }
+        for _ in 0..steps {
+            let (1.., dropped) = unrouted::expire(&mut self.connection, now_wall)? else { break };
+            tended.dropped += dropped;
+            tended.more = true;
+        }
+        for _ in 0..steps {
+            tended.deleted += self.delete_unneeded(checked)?;
+            if self.inspected_upto == 0 {
+                break;
+            }
+        }
+        tended.more |= tended.deleted > 0;
+        Ok(tended)
+    }
+
+    fn delete_unneeded(&mut self, checked: unrouted::Checked) -> Result<u32, StoreError> {
+        let doing = "deleting events that were set aside";
+        let events = keep::inspect(&self.connection, self.inspected_upto + 1, checked.upto.0, INSPECT_MAX)?;
+        self.inspected_upto = events.get(INSPECT_MAX as usize - 1).map_or(0, |&(seq, _)| seq);
+        let mut unneeded = events.iter().filter(|(_, needed)| !needed).map(|&(seq, _)| seq);
+        let Some(first) = unneeded.next() else { return Ok(0) };
+        let last = unneeded.next_back().unwrap_or(first);
+        let tx = self.without_triggers()?.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing)?;
+        if routes::version(&tx)? != checked.version {
+            return Ok(0);
+        }
+        let deleted = keep::delete_unneeded(&tx, first, last)?;
+        tx.commit().doing(doing)?;
+        Ok(deleted)
+    }
+}
