@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::{Supervised, is_root, new_folder, on_free_port, run, template, wait_until};
+use super::{PgBouncer, Supervised, is_root, new_folder, on_free_port, run, template, wait_until};
 use crate::tls::Certificate;
 
 /// A running PostgreSQL; it stops when this is dropped or the process ends.
@@ -14,6 +14,7 @@ use crate::tls::Certificate;
 pub struct Postgres {
     port: u16,
     bin: PathBuf,
+    pooler: Option<PgBouncer>,
     server: Supervised,
 }
 
@@ -46,9 +47,33 @@ impl Postgres {
         Self::start_with(&[])
     }
 
+    /// Starts a server with a busy PgBouncer in front of it. Only [`Postgres::url`] leads through the pooler.
+    ///
+    /// # Panics
+    /// As [`Postgres::start_with`] and [`PgBouncer::start`].
+    pub fn start_pooled() -> Self {
+        let mut server = Self::start();
+        server.pooler = Some(PgBouncer::start_busy(&server));
+        server
+    }
+
+    /// The pooler of [`Postgres::start_pooled`].
+    pub fn pooler(&self) -> Option<&PgBouncer> {
+        self.pooler.as_ref()
+    }
+
     /// A URL of the database `postgres` as the superuser.
     pub fn url(&self) -> String {
+        self.pooler.as_ref().map_or_else(|| self.direct_url(), PgBouncer::url)
+    }
+
+    fn direct_url(&self) -> String {
         format!("postgres://postgres@127.0.0.1:{}/postgres", self.port)
+    }
+
+    /// The path of one of PostgreSQL's programs.
+    pub(super) fn program(&self, name: &str) -> String {
+        self.bin.join(name).display().to_string()
     }
 
     /// Runs SQL through psql and returns its unaligned output.
@@ -63,7 +88,7 @@ impl Postgres {
             "-v".into(),
             "ON_ERROR_STOP=1".into(),
             "-d".into(),
-            self.url(),
+            self.direct_url(),
             "-c".into(),
             sql.into(),
         ]);
@@ -99,7 +124,7 @@ impl Postgres {
             arguments.extend(["-c", setting]);
         }
         let server = Supervised::start("QUIT", &folder, &as_server(root, bin, "postgres", &arguments));
-        let started = Self { port, bin: bin.to_owned(), server };
+        let started = Self { port, bin: bin.to_owned(), pooler: None, server };
         started.is_up().then_some(started)
     }
 
