@@ -150,7 +150,7 @@ impl Stage {
             ("sqlite", Takes::WhatIsGood, rows(&Connection::open(self.target())?)?),
         ];
         if let Some((url, _)) = &self.postgres {
-            let rows = with_postgres(url, async |client| client.query(READ, &[]).await)?;
+            let rows = with_postgres(url, async |client| client.query_typed(READ, &[]).await)?;
             let number = |row: &tokio_postgres::Row, at| row.get::<_, i64>(at).unsigned_abs();
             all.push((
                 "postgres",

@@ -31,6 +31,7 @@ mod logging;
 mod many_hands;
 mod migrate;
 mod operate;
+mod pooler;
 mod readme_configs;
 mod recovery;
 mod release;

@@ -13,6 +13,8 @@ mod grammar;
 mod inject;
 mod insert;
 mod lexer;
+#[cfg(feature = "postgres")]
+mod outline;
 mod rules;
 mod translate;
 
@@ -23,6 +25,8 @@ pub use assigned::{Assigned, Column};
 pub(crate) use grammar::may_compile_later;
 pub(crate) use inject::{Injected, ORIGIN_COLUMN, SEQ_COLUMN, inject};
 pub use insert::InsertShape;
+#[cfg(feature = "postgres")]
+pub(crate) use outline::{Outline, Verb};
 pub(crate) use rules::own_table;
 pub use translate::{Arguments, Translated, translate};
 

@@ -49,6 +49,9 @@ mod windows;
 pub(crate) use self::http::retry_after;
 #[cfg(feature = "mysql")]
 pub use self::mysql::MySqlUrl;
+#[cfg(feature = "postgres")]
+#[doc(hidden)]
+pub use self::postgres::PostgresAddress;
 pub use self::reference::reference;
 pub(crate) use self::sql::Supervised;
 use crate::dialect::{Dialect, MySqlModes};

@@ -41,6 +41,8 @@ mod panics;
 mod payloads;
 #[cfg(feature = "postgres")]
 mod postgres;
+#[cfg(feature = "postgres")]
+mod postgres_deployed;
 mod priority;
 mod random;
 #[cfg(all(feature = "mysql", feature = "postgres"))]

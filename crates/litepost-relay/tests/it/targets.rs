@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use litepost_testkit::hrana::{HranaOptions, HranaServer};
-use litepost_testkit::servers::{MariaDb, Postgres};
+use litepost_testkit::servers::{MariaDb, PgBouncer, Postgres};
 use rusqlite::Connection;
 
 use crate::desk::Desk;
@@ -37,13 +37,20 @@ impl Target {
         Self::Postgres(Postgres::start())
     }
 
+    /// Reached through a PgBouncer that other clients use too.
+    pub(crate) fn pooled_postgres() -> Self {
+        Self::Postgres(Postgres::start_pooled())
+    }
+
     pub(crate) fn mariadb() -> Self {
         Self::MariaDb(MariaDb::start())
     }
 
     /// Each of them, one after the other.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        [Self::sqlite, Self::libsql, Self::postgres, Self::mariadb].into_iter().map(|start| start())
+        [Self::sqlite, Self::libsql, Self::postgres, Self::pooled_postgres, Self::mariadb]
+            .into_iter()
+            .map(|start| start())
     }
 
     pub(crate) fn kind(&self) -> &'static str {
@@ -70,7 +77,7 @@ impl Target {
         match self {
             Self::Sqlite(..) => None,
             Self::Libsql(_, server, _) => server.url().rsplit(':').next()?.parse().ok(),
-            Self::Postgres(server) => Some(server.port()),
+            Self::Postgres(server) => Some(server.pooler().map_or(server.port(), PgBouncer::port)),
             Self::MariaDb(server) => Some(server.port()),
         }
     }

@@ -60,7 +60,7 @@ async fn postgres_finds_the_same_values_as_one_by_one() {
         // The statement itself says by what it is executed.
         let more = "ALTER TABLE stock ADD b bytea, ADD together boolean";
         server.psql(&format!("{TABLE}; {more}"));
-        let blob = "b = ?, together = current_query() LIKE 'SELECT pg_temp.litepost%'";
+        let blob = "b = ?, together = current_query() LIKE 'DO %'";
         deliver("postgres", &server.url(), batch_size, blob).await;
         let rows = server.psql("SELECT (id, x, f, t, d, y, b)::text FROM stock ORDER BY id");
         found.push((server.psql("SELECT count(*) FROM stock WHERE together").trim().to_owned(), rows));
@@ -88,64 +88,39 @@ async fn mariadb_finds_the_same_values_as_one_by_one() {
     assert_eq!(found[0].1, found[1].1);
 }
 
-/// As behind a pooler that gives another connection: the function is gone, the session goes on, and no event is at fault.
+/// What PL/pgSQL would take for something else is executed by itself; the rest in a block.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_has_lost_the_function_gets_the_statements_one_by_one() {
-    let server = Postgres::start();
-    server.psql(
-        "CREATE TABLE stock (id bigint PRIMARY KEY, n bigint, pid int DEFAULT pg_backend_pid(), gone bigint);
-         CREATE FUNCTION lose() RETURNS bigint LANGUAGE plpgsql AS $$ DECLARE f regprocedure; lost bigint := 0; BEGIN
-           FOR f IN SELECT oid FROM pg_proc WHERE proname LIKE 'litepost%' LOOP
-             EXECUTE 'DROP FUNCTION ' || f; lost := lost + 1;
-           END LOOP; RETURN lost; END $$",
-    );
-    let mut desk = desk("postgres", &server.url(), 21);
-    for id in 0..30 {
-        desk.values("INSERT INTO stock (id, n) VALUES (?, 1)", vec![Value::Integer(id)]);
-        desk.values("UPDATE stock SET n = n + ? WHERE id = ?", vec![Value::Integer(1), Value::Integer(id)]);
-        if id == 9 {
-            // The last of the first batch.
-            desk.values("UPDATE stock SET gone = lose() WHERE id = ?", vec![Value::Integer(0)]);
-        }
-    }
-    desk.drain_everything().await;
-    assert_eq!(server.psql("SELECT count(*), sum(n), count(DISTINCT pid), max(gone) FROM stock").trim(), "30|60|1|1");
-    desk.verify();
-}
-
-/// What PL/pgSQL would take for something else, or an array cannot hold, is executed by itself; the rest by the function.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_statement_that_the_function_would_change_goes_by_itself() {
+async fn a_statement_that_a_block_would_change_goes_by_itself() {
     let server = Postgres::start();
     server.psql(
         "CREATE DOMAIN size AS int CHECK (VALUE < 100); CREATE TYPE mood AS ENUM ('it''s \"ok\"', 'bad');
          CREATE TABLE stock (id bigint PRIMARY KEY, k text, seen bigint DEFAULT 0, found boolean DEFAULT true,
-           area box, list int[], s size, m mood, u uuid, j jsonb, c name, \"litepost order\" bigint DEFAULT 7)",
+           area box, list int[], s size, m mood, u uuid, j jsonb, c name, \"litepost at\" bigint DEFAULT 7)",
     );
     let mut desk = desk("postgres", &server.url(), 500);
     let text = |text: &str| Value::Text(text.into());
-    // Each is written four times or more, with what comes before it in the text, and what it changes.
+    // Each is written often enough for a block, with what comes before it in the text, and what it changes.
     let alone = [
         ("a variable", "UPDATE stock SET {} WHERE id = ? AND found", None),
+        ("a collation", "UPDATE stock SET {}, c = ? WHERE id = ?", Some(text("C"))),
+    ];
+    let together = [
         ("a result", "UPDATE stock SET {} WHERE id = ? RETURNING id", None),
         ("a comment", "/* first */ UPDATE stock SET {} WHERE id = ?", None),
         ("a delimiter", "UPDATE stock SET {}, area = ? WHERE id = ?", Some(text("(1,1),(0,0)"))),
         ("a domain", "UPDATE stock SET {}, s = ? WHERE id = ?", Some(Value::Integer(99))),
-        ("a collation", "UPDATE stock SET {}, c = ? WHERE id = ?", Some(text("C"))),
         ("an array", "UPDATE stock SET {}, list = ? WHERE id = ?", Some(text("{1,NULL,3}"))),
-    ];
-    let together = [
         ("an enum", "UPDATE stock SET {}, m = ? WHERE id = ?", Some(text("it's \"ok\""))),
         ("a uuid", "UPDATE stock SET {}, u = ? WHERE id = ?", Some(Value::Blob((0..16).collect()))),
         ("json", "UPDATE stock SET {}, j = ? WHERE id = ?", Some(Value::Json(r#"{"a": "\\ \""}"#.into()))),
         ("a comment behind", "UPDATE stock SET {} WHERE id = ? -- 'behind'", None),
-        ("its own name", "UPDATE stock SET {} WHERE id = ? AND \"litepost order\" = 7", None),
+        ("its own name", "UPDATE stock SET {} WHERE id = ? AND \"litepost at\" = 7", None),
     ];
     let cases = alone.iter().chain(&together);
-    let seen = "seen = seen + (current_query() LIKE 'SELECT pg_temp.litepost%')::int";
+    let seen = "seen = seen + (current_query() LIKE 'DO %')::int";
     for (id, (name, sql, value)) in (0..).zip(cases) {
         desk.values("INSERT INTO stock (id, k) VALUES (?, ?)", vec![Value::Integer(id), text(name)]);
-        for _ in 0..4 {
+        for _ in 0..16 {
             desk.values(&sql.replace("{}", seen), value.iter().cloned().chain([Value::Integer(id)]).collect());
         }
     }
@@ -154,7 +129,7 @@ async fn a_statement_that_the_function_would_change_goes_by_itself() {
         cases.iter().fold(String::new(), |said, (name, ..)| said + name + ": " + seen + "\n")
     };
     let found = server.psql("SELECT k || ': ' || seen FROM stock ORDER BY id");
-    assert_eq!(found.trim(), (said("0", &alone) + &said("4", &together)).trim());
+    assert_eq!(found.trim(), (said("0", &alone) + &said("16", &together)).trim());
     let values = "SELECT max(area::text), max(list::text), max(s), max(m::text), max(u::text), max(j::text) FROM stock";
     let (uuid, json) = ("00010203-0405-0607-0809-0a0b0c0d0e0f", r#"{"a": "\\ \""}"#);
     assert_eq!(server.psql(values).trim(), format!("(1,1),(0,0)|{{1,NULL,3}}|99|it's \"ok\"|{uuid}|{json}"));
@@ -175,7 +150,7 @@ async fn a_null_is_one_whatever_the_server_makes_of_it_in_an_array() {
     assert_eq!(server.psql("SELECT count(*), count(t) FROM stock").trim(), "9|0");
 }
 
-/// Columns have other types from one batch to the next, and the function's parameters with them.
+/// Columns have other types from one batch to the next, and the block's variables with them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_column_that_changes_its_type_is_written_in_the_new_one() {
     let target = Target::Postgres(Postgres::start());
@@ -185,34 +160,29 @@ async fn a_column_that_changes_its_type_is_written_in_the_new_one() {
     );
     let factory = factory(&target, "");
     let mut sink = factory.connect(&context(0, Lane::ONLY, 1, &[])).await.unwrap();
-    let sql = "UPDATE stock SET x = ?, m = ?, together = current_query() LIKE 'SELECT pg_temp.litepost%' WHERE n = ?";
+    let sql = "UPDATE stock SET x = ?, m = ?, together = current_query() LIKE 'DO %' WHERE n = ?";
     let event = |seq: i64| {
         let row = Value::Integer((seq - 1) % 9 + 1);
         let payload = Statement::new(sql, vec![Value::Integer(seq), Value::Text("good".into()), row]).to_payload();
         Event { kind: "sql".into(), ..Event::new(Seq(seq), &format!("id-{seq}"), "stock", &payload) }
     };
-    // A type that is used up to then must not be kept from going, which ends what was prepared with it: so by itself.
     let changes = [
-        ("SELECT 1", 9, "1 2 3 4 5 6 7 8 9"),
-        ("ALTER TABLE stock ALTER x TYPE bigint USING x::bigint", 27, "19 20 21 22 23 24 25 26 27"),
-        ("ALTER TABLE stock ALTER m TYPE text; DROP TYPE mood", 45, "37 38 39 40 41 42 43 44 45"),
+        "SELECT 1",
+        "ALTER TABLE stock ALTER x TYPE bigint USING x::bigint",
+        "ALTER TABLE stock ALTER m TYPE text; DROP TYPE mood",
     ];
     let mut next = 1;
-    for (change, last, found) in changes {
+    for change in changes {
         target.sql(change);
-        // The first statement behind the change is refused: by then the server has said which types it wants.
-        for _ in 0..5 {
-            let chunk = Chunk::new((next..=last.min(next + 8)).map(event).collect());
+        // The first batch finds the new types, and the second is a block again.
+        for _ in 0..2 {
+            let chunk = Chunk::new((next..next + 18).map(event).collect());
             let events: Vec<_> = (0..chunk.events().len()).filter_map(|at| EventRef::new(&chunk, at)).collect();
             let batch = Batch { order: DeliveryOrder::InOrder, events, upcoming: Arc::default(), begin_until: None };
-            let outcomes = sink.deliver(&batch).await;
-            if outcomes.iter().any(|outcome| matches!(outcome, Outcome::Unavailable(_))) {
-                // What was prepared with a type that is gone: a new connection knows nothing of it.
-                sink = factory.connect(&context(0, Lane::ONLY, 1, &[])).await.unwrap();
-            }
-            next += i64::try_from(outcomes.iter().filter(|outcome| **outcome == Outcome::Delivered).count()).unwrap();
+            assert_eq!(sink.deliver(&batch).await, vec![Outcome::Delivered; 18], "{change}");
+            next += 18;
+            assert_eq!(target.rows("SELECT DISTINCT x::bigint - n FROM stock"), (next - 10).to_string());
         }
-        assert_eq!(target.rows("SELECT string_agg(x::text, ' ' ORDER BY n) FROM stock"), found);
         assert_eq!(target.rows("SELECT count(*) FROM stock WHERE together"), "9");
     }
 }

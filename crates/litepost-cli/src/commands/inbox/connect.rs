@@ -6,8 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use litepost_inbox::Dialect;
-use tokio_postgres::config::SslMode;
-use tokio_postgres_rustls::MakeRustlsConnect;
+use litepost_relay::sinks::PostgresAddress;
 
 use crate::failure::Failure;
 
@@ -30,6 +29,10 @@ pub(super) fn dialect(url: &str) -> Result<Dialect, Failure> {
         "postgres" | "postgresql" => Ok(Dialect::Postgres),
         _ if litepost_relay::sinks::MySqlUrl::has_scheme(url) => Ok(Dialect::MySql),
         "sqlite" => Ok(Dialect::Sqlite),
+        // libpq's keyword form.
+        _ if url.split_whitespace().any(|pair| pair.starts_with("host=") || pair.starts_with("hostaddr=")) => {
+            Ok(Dialect::Postgres)
+        }
         _ => Err(Failure::user("the URL names no database that an inbox can live in", format!("use {URLS}"))),
     }
 }
@@ -54,29 +57,9 @@ impl Database {
 }
 
 async fn postgres(url: &str) -> Result<Database, Failure> {
-    let mut config: tokio_postgres::Config = url.parse().map_err(|error: tokio_postgres::Error| {
-        Failure::user(format!("the URL cannot be read: {}", chain(&error)), format!("use {URLS}"))
-    })?;
-    if config.get_application_name().is_none() {
-        config.application_name("litepost inbox");
-    }
-    let tls = match MakeRustlsConnect::with_native_certs() {
-        Ok((tls, _)) => tls,
-        Err(_) if config.get_ssl_mode() != SslMode::Require => MakeRustlsConnect::new(
-            rustls::ClientConfig::builder()
-                .with_root_certificates(rustls::RootCertStore::empty())
-                .with_no_client_auth(),
-        ),
-        Err(_) => {
-            return Err(Failure::unexpected(
-                "the machine's certificates cannot be read",
-                "install the package ca-certificates",
-            ));
-        }
-    };
-    let (client, connection) = config.connect(tls).await.map_err(|error| refused(&error))?;
-    // It ends with the client; what goes wrong is told to whoever waits for an answer.
-    tokio::spawn(connection);
+    let address = PostgresAddress::parse(url, Path::new(""), "litepost inbox")
+        .map_err(|error| Failure::user(format!("the URL cannot be read: {error}"), format!("use {URLS}")))?;
+    let client = address.connect(PATIENCE).await.map_err(|error| refused(&std::io::Error::other(error.message)))?;
     Ok(Database::Postgres(Box::new(client)))
 }
 
@@ -111,7 +94,7 @@ fn refused(error: &(dyn std::error::Error + 'static)) -> Failure {
     let why = chain(error);
     // The words of rustls; its error is deep in those of others.
     let hint = if why.contains("invalid peer certificate") {
-        "name the host as its certificate does; where the way to it is safe, `?sslmode=disable` behind a postgres:// URL leaves TLS out"
+        "name the host as its certificate does; in a postgres:// URL, `sslrootcert=FILE` names a private authority"
     } else {
         "check host, port, user, password and database name, and whether the server is up"
     };

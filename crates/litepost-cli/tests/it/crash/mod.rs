@@ -188,6 +188,11 @@ fn postgres_equals_the_model_whatever_is_killed() {
 }
 
 #[test]
+fn pooled_postgres_equals_the_model_whatever_is_killed() {
+    crash_run("pgbouncer", Place::new(), Target::pooled_postgres());
+}
+
+#[test]
 fn mariadb_equals_the_model_whatever_is_killed() {
     crash_run("mariadb", Place::new(), Target::mariadb());
 }

@@ -32,6 +32,13 @@ impl Target {
         Self::Postgres(server)
     }
 
+    /// Reached through a PgBouncer that other clients use too.
+    pub(crate) fn pooled_postgres() -> Self {
+        let server = Postgres::start_pooled();
+        server.psql(TABLES);
+        Self::Postgres(server)
+    }
+
     pub(crate) fn mariadb() -> Self {
         let server = MariaDb::start();
         server.sql(TABLES);

@@ -1,31 +1,35 @@
 //! `postgres`: executes statement events in PostgreSQL, each exactly once.
 //!
 //! Values are bound with the types that the server infers; what does not fit them without loss is rejected. Statements
-//! of a batch are pipelined; equal plain INSERTs travel as one statement of several rows where the table has nothing
-//! that could tell the difference (`joins.rs`).
+//! of a batch are pipelined. Nothing outlives a transaction, so a pooler in transaction mode needs no setting.
 
+mod address;
+mod block;
+mod connect;
+mod conninfo;
+mod describe;
+mod direct;
 mod errors;
-mod joins;
+mod exact;
+mod inspect;
 mod session;
-mod together;
+mod tls;
 mod transaction;
 mod types;
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Unavailable, UnavailableKind};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use serde::Deserialize;
-use tokio_postgres::config::SslMode;
-use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::hidden::{Hidden, SecretUrl};
+pub use self::address::PostgresAddress;
+use self::session::PostgresSession;
+use super::hidden::SecretUrl;
+use super::settings;
 use super::sql::{self, Options};
-use super::{settings, tls};
 use crate::inspect::Finding;
 use crate::sink::{LedgerOf, LedgerRow, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
@@ -46,10 +50,11 @@ pub(super) const TYPE: SinkType = SinkType {
 #[derive(Debug, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// `postgres://user:password@host:port/database?sslmode=require`, or `host=… user=…` as libpq reads it. With TLS
-    /// the certificate is always checked.
+    /// `postgres://user:password@host:port/database?sslmode=require`, or `host=… user=…` as libpq reads it. The
+    /// server's certificate is verified with `sslmode=verify-ca` or `verify-full`, or when a root certificate is given.
     url: SecretUrl,
-    /// A PEM file with the certificates to trust instead of the machine's.
+    /// A PEM file with the certificates to trust instead of the machine's. Overrides `sslrootcert`. The certificate must
+    /// match the host name, except with `sslmode=verify-ca`.
     #[serde(default)]
     tls_root_cert: Option<PathBuf>,
     /// Longest time to connect, milliseconds.
@@ -69,8 +74,8 @@ fn thirty_seconds() -> u64 {
 }
 
 struct Factory {
-    config: Hidden<tokio_postgres::Config>,
-    tls_root_cert: Option<PathBuf>,
+    address: PostgresAddress,
+    warned: Once,
     connect_timeout: Duration,
     batch_timeout: Duration,
     options: Options,
@@ -79,72 +84,43 @@ struct Factory {
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let connection: Connection = settings::connection(settings)?;
     let options = Options::read_with_outbox_seq(settings)?;
-    // The message of the parser names the option and never its value.
-    let mut config: tokio_postgres::Config = connection
-        .url
-        .expose()
-        .parse()
-        .map_err(|e: tokio_postgres::Error| SinkConfigError::new("connection.url", sql::one_line(&e)))?;
-    if config.get_hosts().is_empty() {
-        return Err(SinkConfigError::new(
-            "connection.url",
-            "names no host: postgres://user:password@host:port/database",
-        ));
-    }
-    if config.get_application_name().is_none() {
-        config.application_name(format!("litepost {}", settings.destination));
-    }
+    let name = format!("litepost {}", settings.destination);
+    let mut address = PostgresAddress::parse(connection.url.expose(), &settings.base_dir, &name)
+        .map_err(|message| SinkConfigError::new("connection.url", message))?;
+    address.tls.configured_root = settings::file(settings, connection.tls_root_cert.as_deref(), "tls_root_cert")?;
     let connect_timeout = sql::deadline("connection.connect_timeout_ms", connection.connect_timeout_ms)?;
     let batch_timeout = sql::deadline("connection.batch_timeout_ms", connection.batch_timeout_ms)?;
-    config.connect_timeout(connect_timeout);
-    let tls_root_cert = match &connection.tls_root_cert {
-        Some(path) => Some(settings::path(settings, path, "connection.tls_root_cert")?),
-        None => None,
-    };
-    Ok(Arc::new(Factory { config: Hidden::new(config), tls_root_cert, connect_timeout, batch_timeout, options }))
+    Ok(Arc::new(Factory { address, warned: Once::new(), connect_timeout, batch_timeout, options }))
 }
+
+const UNTRUSTED: &str = "the connection is encrypted, but the server's certificate is not trusted";
+const TRUST: &str = "set sslmode=verify-full, with sslrootcert if the authority is private";
 
 impl Factory {
-    async fn session(&self) -> Result<session::PostgresSession, Unavailable> {
-        let connecting = session::PostgresSession::connect(self.config.expose(), self.tls()?, self.batch_timeout);
-        tokio::time::timeout(self.connect_timeout, connecting).await.unwrap_or_else(|_| {
-            let message = format!("no connection within {} ms", self.connect_timeout.as_millis());
-            Err(Unavailable::new(UnavailableKind::Timeout, message))
-        })
-    }
-
-    fn tls(&self) -> Result<MakeRustlsConnect, Unavailable> {
-        tls::ensure_provider();
-        let failed = |message: String| Unavailable::new(UnavailableKind::Connect, message);
-        let Some(path) = &self.tls_root_cert else {
-            let roots = tls::machine_roots();
-            // Without certificates TLS fails with a clear error, and a connection without TLS needs none.
-            if roots.is_empty() && self.config.expose().get_ssl_mode() == SslMode::Require {
-                let message =
-                    "the machine's certificates cannot be read; install them, or set connection.tls_root_cert";
-                return Err(failed(message.into()));
-            }
-            return Ok(trusting(roots));
-        };
-        let certificates = CertificateDer::pem_file_iter(path)
-            .and_then(Iterator::collect::<Result<Vec<_>, _>>)
-            .map_err(|e| failed(format!("{} cannot be read: {e}", path.display())))?;
-        let mut roots = rustls::RootCertStore::empty();
-        let (added, _) = roots.add_parsable_certificates(certificates);
-        if added == 0 {
-            return Err(failed(format!("{} holds no certificate", path.display())));
-        }
-        Ok(trusting(Arc::new(roots)))
+    /// With whether the server's certificate was accepted without being trusted.
+    async fn session(&self, read_only: bool) -> Result<(PostgresSession, bool), Unavailable> {
+        let connected = self.address.open(self.connect_timeout).await?;
+        // A pooler accepts the login before it has a server connection, so this may wait.
+        let direct = tokio::time::timeout(self.connect_timeout, direct::is_direct(&connected.client)).await;
+        let direct = direct.map_err(|_| late())?.map_err(|error| errors::refused(&error))?;
+        let begin = transaction::begin(&connected.settings, self.batch_timeout, read_only);
+        Ok((PostgresSession::new(connected.client, begin, direct), connected.untrusted))
     }
 }
 
-fn trusting(roots: Arc<rustls::RootCertStore>) -> MakeRustlsConnect {
-    MakeRustlsConnect::new(rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth())
+fn late() -> Unavailable {
+    Unavailable::new(UnavailableKind::Timeout, "the server accepted the login but did not answer in time")
 }
 
 impl SinkFactory for Factory {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
-        Box::pin(async move { sql::open(self.session().await?, context, &self.options, self.batch_timeout).await })
+        Box::pin(async move {
+            let (session, untrusted) = self.session(false).await?;
+            if untrusted {
+                self.warned.call_once(|| tracing::warn!(destination = %context.destination, "{UNTRUSTED}; {TRUST}"));
+            }
+            sql::open(session, context, &self.options, self.batch_timeout).await
+        })
     }
 
     fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
@@ -152,16 +128,24 @@ impl SinkFactory for Factory {
             if !self.options.keeps_ledger() {
                 return Ok(None);
             }
-            sql::look(self.session().await?, who, self.batch_timeout).await.map(Some)
+            sql::look(self.session(true).await?.0, who, self.batch_timeout).await.map(Some)
         })
     }
 
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
-        Box::pin(async move { sql::inspect(self.session().await?, context, &self.options, self.batch_timeout).await })
+        Box::pin(async move {
+            let (mut session, untrusted) = self.session(true).await?;
+            let obstacles = tokio::time::timeout(self.batch_timeout, inspect::obstacles(&mut session, &self.options));
+            let obstacles = obstacles.await.map_err(|_| late())??;
+            let mut found = sql::inspect(session, context, &self.options, self.batch_timeout).await?;
+            found.extend(obstacles);
+            found.extend(untrusted.then(|| Finding::weaker(UNTRUSTED, TRUST)));
+            Ok(found)
+        })
     }
 
     fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
-        Box::pin(async move { sql::rename(self.session().await?, from, to, self.batch_timeout).await })
+        Box::pin(async move { sql::rename(self.session(false).await?.0, from, to, self.batch_timeout).await })
     }
 
     fn needs_watermark(&self) -> bool {

@@ -1,220 +1,239 @@
-//! One connection to PostgreSQL: prepares, binds, pipelines, commits.
+//! One connection to PostgreSQL or to a pooler in front of it: describes, binds, pipelines, commits.
+//!
+//! Called by the SQL engine. Invariant: every statement runs in an explicit transaction that brings its own settings and leaves
+//! nothing in the session, so consecutive transactions may run on different server connections.
+//!
+//! A batch is normally sent whole, with remembered types that the server checks before the commit. After any rejection, and for
+//! a batch with DDL, it is sent in segments, each described inside the transaction just before it runs.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join3};
 use litepost_core::{Rejection, Unavailable, Value};
-use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Client, Statement};
-use tokio_postgres_rustls::MakeRustlsConnect;
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, Error};
 
-use super::together::Together;
-use super::transaction::{self, Ended, InTurn, Message, Purpose, Synced, whole};
-use super::types::{Encoded, encode};
-use super::{errors, joins, types};
-use crate::dialect::{Dialect, Translated};
-use crate::sinks::sql::{Columns, Failure, Fault, Planned, Session, Work};
+use super::describe::{self, Described};
+use super::transaction::{self, Ended, InTurn, Message, Purpose, whole};
+use super::types::{Encoded, encode, typed};
+use super::{block, errors};
+use crate::dialect::{Dialect, Outline, Verb};
+use crate::rng::Rng;
+use crate::sinks::sql::{Failure, Fault, Planned, Session, Work};
 
-/// Prepared statements kept; then the memory is emptied (the server frees them with it).
-const PREPARED_MAX: usize = 256;
-/// Batches after which a table whose rows may not be joined is asked about again.
-const INDIFFERENT_BATCHES: u32 = 200;
+/// Descriptions kept before all are forgotten.
+const DESCRIBED_MAX: usize = 1_024;
+/// Consecutive batches that succeed only in segments, as on a server without PL/pgSQL, before whole ones are suspended.
+const BLOCK_FAILURES_MAX: u32 = 3;
+/// Batches for which they are suspended.
+const SUSPENDED_BATCHES: u32 = 200;
 
 pub(super) struct PostgresSession {
     client: Arc<Client>,
-    prepared: HashMap<Arc<str>, Statement>,
-    indifferent: HashMap<String, bool>,
-    /// Sends many statements at once, where what we are connected to takes that.
-    together: Together,
-    columns: Columns,
-    batches: u32,
+    begin: String,
+    /// Whether the connection is proven to end at one server process.
+    direct: bool,
+    /// The name of the statement that is prepared to describe a text.
+    name: String,
+    described: HashMap<String, Arc<Described>>,
+    block_failures: u32,
+    suspended: u32,
 }
 
 impl PostgresSession {
-    /// Connects and prepares the session.
-    pub(super) async fn connect(
-        config: &tokio_postgres::Config,
-        tls: MakeRustlsConnect,
-        batch_timeout: Duration,
-    ) -> Result<Self, Unavailable> {
-        let refused = |e: &tokio_postgres::Error| match errors::sort(e) {
-            Fault::Unavailable(u) => u,
-            Fault::Rejected(r) => {
-                Unavailable::new(litepost_core::UnavailableKind::Denied, format!("{} ({})", r.message, r.code))
-            }
+    /// `begin` starts each transaction.
+    pub(super) fn new(client: Client, begin: String, direct: bool) -> Self {
+        let (client, name) = (Arc::new(client), format!("litepost_{}", Rng::new().identity()));
+        Self { client, begin, direct, name, described: HashMap::new(), block_failures: 0, suspended: 0 }
+    }
+
+    /// Runs one request in a transaction of its own, in one round trip.
+    async fn alone<T>(&self, request: impl Future<Output = Result<T, Error>>) -> Result<T, Fault> {
+        let (begun, answer, ended) =
+            join3(self.client.batch_execute(&self.begin), request, self.client.batch_execute("COMMIT")).await;
+        begun.and(answer).and_then(|answer| ended.map(|()| answer)).map_err(|error| errors::sort(&error))
+    }
+
+    /// Begins a transaction that [`Self::end`] ends.
+    async fn start(&self) -> Result<(), Ended> {
+        self.client.batch_execute(&self.begin).await.map_err(|error| whole(&errors::sort(&error)).into())
+    }
+
+    /// Commits after success and rolls back after a rejection. An unavailable session is closed with its transaction open.
+    async fn end<T>(&self, result: Result<T, Ended>) -> Result<T, Ended> {
+        let end = match &result {
+            Ok(_) => "COMMIT",
+            Err(Ended::Failed(Failure::Unavailable(_))) => return result,
+            Err(_) => "ROLLBACK",
         };
-        let (client, connection) = config.connect(tls).await.map_err(|e| refused(&e))?;
-        // Ends when the client is dropped or the connection breaks; the client's own calls report the error.
-        tokio::spawn(async move {
-            let _ = connection.await;
-        });
-        // A commit that a crash of the server may undo is none. A transaction whose relay has vanished must let go. A
-        // temporary table that a function leaves behind must not hide the table that statements mean.
-        let ms = batch_timeout.as_millis();
-        let setup = format!(
-            "SET standard_conforming_strings = on; SET client_min_messages = error; SET TimeZone = 'UTC';
-             SET default_transaction_isolation = 'read committed';
-             SET statement_timeout = {ms}; SET lock_timeout = {ms}; SET idle_in_transaction_session_timeout = {ms};
-             SELECT set_config('search_path', concat_ws(', ', nullif(current_setting('search_path'), ''), 'pg_temp'), false);
-             SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'"
-        );
-        client.batch_execute(&setup).await.map_err(|e| refused(&e))?;
-        Ok(Self {
-            client: Arc::new(client),
-            prepared: HashMap::new(),
-            indifferent: HashMap::new(),
-            together: Together::new(),
-            columns: Columns::default(),
-            batches: 0,
-        })
+        self.client.batch_execute(end).await.map_err(|error| whole(&errors::sort(&error)))?;
+        result
     }
 
-    async fn prepare(&mut self, sql: &str) -> Result<Statement, Fault> {
-        self.prepare_text(sql).await.map(|(_, statement)| statement)
-    }
-
-    /// With the text, which is shared by all that have it.
-    async fn prepare_text(&mut self, sql: &str) -> Result<(Arc<str>, Statement), Fault> {
-        if let Some((text, statement)) = self.prepared.get_key_value(sql) {
-            return Ok((Arc::clone(text), statement.clone()));
+    /// Describes the distinct texts of `steps` in the open transaction, in one round trip. Steps come with their index.
+    async fn describe(&self, mut steps: Vec<(usize, &Planned)>) -> Result<Vec<Described>, Ended> {
+        let mut seen = HashSet::new();
+        steps.retain(|(_, step)| seen.insert(step.text.sql.clone()));
+        let mut requests = Vec::with_capacity(steps.len());
+        for (_, step) in &steps {
+            requests.push(describe::describe(&self.client, &self.name, &step.text.sql, step.values.len()));
         }
-        let statement = self.client.prepare(sql).await.map_err(|e| errors::sort(&e))?;
-        if self.prepared.len() >= PREPARED_MAX {
-            self.prepared.clear();
-        }
-        let text: Arc<str> = sql.into();
-        self.prepared.insert(Arc::clone(&text), statement.clone());
-        Ok((text, statement))
-    }
-
-    /// The ledger's own statement as a message.
-    async fn own(&mut self, sql: &str, values: &[Value], purpose: Purpose) -> Result<Message, Failure> {
-        let (text, statement) = self.prepare_text(sql).await.map_err(|fault| whole(&fault))?;
-        let values = encode_all(values, statement.params()).map_err(Failure::Whole)?;
-        Ok(Message { text, statement, values, purpose })
-    }
-
-    /// Learns what the statement's columns keep. What cannot be told is not judged: the server will.
-    async fn learn(&mut self, text: &Translated) -> Result<(), Failure> {
-        let Some(assigned) = text.assigned.as_ref().filter(|assigned| self.columns.misses(assigned)) else {
-            return Ok(());
+        let answers = transaction::in_order(requests).await;
+        let verdict = |at: usize, fault: Fault| match fault {
+            Fault::Rejected(rejection) => Ended::Failed(Failure::Step(at, rejection)),
+            Fault::Unavailable(unavailable) => Ended::Failed(Failure::Unavailable(unavailable)),
         };
-        let found = match self.query(types::COLUMNS, &[Value::Text(assigned.written.clone())]).await {
-            Ok(rows) => rows,
-            Err(Fault::Rejected(_)) => Vec::new(),
-            Err(Fault::Unavailable(u)) => return Err(Failure::Unavailable(u)),
-        };
-        self.columns.tell(assigned, found.iter().map(|row| types::held(row)).collect());
-        Ok(())
+        steps.iter().zip(answers).map(|((at, _), answer)| answer.map_err(|fault| verdict(*at, fault))).collect()
     }
 
-    fn check(&mut self, step: &Planned) -> Result<(), Rejection> {
-        let Some(assigned) = &step.text.assigned else { return Ok(()) };
-        self.columns.check(&step.text.sql, assigned, &step.values)
+    fn remember(&mut self, described: Vec<Described>) {
+        self.described.extend(described.into_iter().map(|described| (described.sql.clone(), Arc::new(described))));
     }
 
-    async fn may_join(&mut self, text: &Translated) -> Option<usize> {
-        let shape = text.insert.as_ref()?;
-        if let Some(&known) = self.indifferent.get(&shape.table) {
-            return known.then_some(shape.params());
+    fn bind(&self, at: usize, step: &Planned) -> Result<block::Bound, Ended> {
+        let described = self.described.get(&step.text.sql).ok_or(Ended::Retry)?;
+        let values = described.encode(&step.values).map_err(|rejection| Failure::Step(at, rejection))?;
+        Ok((Arc::clone(described), values))
+    }
+
+    /// The first messages of a transaction. The ledger's row is locked before anything else is tried.
+    fn preamble(&self, work: &Work<'_>, reads_sequence: bool) -> Result<Vec<Message>, Failure> {
+        let mut messages = Vec::new();
+        for guard in work.guards {
+            let sql =
+                guard.rows.map_or_else(|| guard.sql.to_string(), |rows| transaction::must_change(&guard.sql, rows));
+            messages.push(Message {
+                sql,
+                values: own(&guard.values).map_err(Failure::Whole)?,
+                purpose: Purpose::Guard,
+            });
         }
-        let answer = joins::indifferent(&self.client, &shape.table).await;
-        self.indifferent.insert(shape.table.clone(), answer);
-        answer.then_some(shape.params())
-    }
-
-    /// The steps as messages, then a check for each table whose rows are joined. With `join`, runs of equal INSERTs are.
-    async fn messages(&mut self, steps: &[&Planned], join: bool) -> Result<Vec<Message>, Failure> {
-        let mut messages = Vec::with_capacity(steps.len());
-        let mut tables: Vec<&str> = Vec::new();
-        let mut at = 0;
-        while let Some(first) = steps.get(at) {
-            let run = steps.iter().skip(at).take_while(|s| Arc::ptr_eq(&s.text, &first.text)).count();
-            self.learn(&first.text).await?;
-            let params = if join && run > 1 { self.may_join(&first.text).await } else { None };
-            let pieces = params.map_or_else(|| vec![1; run], |params| joins::pieces(run, params));
-            if let (Some(_), Some(shape)) = (params, &first.text.insert)
-                && !tables.contains(&shape.table.as_str())
-            {
-                tables.push(&shape.table);
-            }
-            for rows in pieces {
-                let joined = first.text.insert.as_ref().filter(|_| rows > 1).map(|shape| {
-                    shape.with_rows(rows, |out, i| {
-                        // Writing into a String cannot fail.
-                        let _ = std::fmt::Write::write_fmt(out, format_args!("${}", i + 1));
-                    })
-                });
-                let sql = joined.as_deref().unwrap_or(&first.text.sql);
-                let (text, statement) = self.prepare_text(sql).await.map_err(|fault| match fault {
-                    Fault::Rejected(r) => Failure::Step(at, r),
-                    Fault::Unavailable(u) => Failure::Unavailable(u),
-                })?;
-                let mut values = Vec::with_capacity(statement.params().len());
-                for (row, step) in steps.iter().skip(at).take(rows).enumerate() {
-                    self.check(step).map_err(|r| Failure::Step(at + row, r))?;
-                    let types = statement.params().get(row * step.values.len()..).unwrap_or(&[]);
-                    values.extend(encode_all(&step.values, types).map_err(|r| Failure::Step(at + row, r))?);
-                }
-                messages.push(Message { text, statement, values, purpose: Purpose::Steps(at) });
-                at += rows;
-            }
-        }
-        for table in tables {
-            let check = transaction::must_find(joins::INDIFFERENT);
-            messages.push(self.own(&check, &[Value::Text(table.to_owned())], Purpose::Check).await?);
+        if reads_sequence && !self.direct {
+            // Otherwise `lastval()` could return a value that another client of the pool has drawn.
+            messages.push(Message { sql: "DISCARD SEQUENCES".to_owned(), values: Vec::new(), purpose: Purpose::Setup });
         }
         Ok(messages)
     }
 
-    /// What is known of the tables comes to an end: they can be changed at any time.
-    fn look_again_now_and_then(&mut self) {
-        self.batches += 1;
-        if self.batches.is_multiple_of(INDIFFERENT_BATCHES) {
-            self.prepared.clear();
-            self.indifferent.clear();
-            self.columns.clear();
+    /// The whole transaction, ready to be sent without waiting for an answer.
+    async fn whole_batch(&mut self, work: &Work<'_>) -> Result<Vec<Message>, Ended> {
+        if self.described.len() > DESCRIBED_MAX {
+            self.described.clear();
+        }
+        let mut unknown: Vec<(usize, &Planned)> = work.steps.iter().copied().enumerate().collect();
+        unknown.retain(|(_, step)| !self.described.contains_key(&step.text.sql));
+        if unknown.iter().any(|(_, step)| !step.values.is_empty()) {
+            self.start().await?;
+            let described = self.describe(unknown).await;
+            let described = self.end(described).await?;
+            self.remember(described);
+        } else {
+            // Texts without parameters are described without asking the server.
+            let described = self.describe(unknown).await?;
+            self.remember(described);
+        }
+        let bound = work.steps.iter().enumerate().map(|(at, step)| self.bind(at, step));
+        let bound: Vec<block::Bound> = bound.collect::<Result<_, _>>()?;
+        let mut seen = HashSet::new();
+        let texts: Vec<&Described> = bound
+            .iter()
+            .map(|(described, _)| &**described)
+            .filter(|text| seen.insert(std::ptr::from_ref(*text)))
+            .collect();
+        if texts.iter().any(|text| text.outline.verb == Verb::Utility) {
+            return Err(Ended::Retry);
+        }
+        let mut messages = self.preamble(work, texts.iter().any(|text| text.outline.reads_sequence))?;
+        let recheck = describe::recheck(&self.name, texts.into_iter());
+        messages.extend(block::combine(bound));
+        messages.extend(recheck);
+        Ok(messages)
+    }
+
+    /// Sends the batch whole. `None` when it has to be sent in segments.
+    async fn apply_whole(&mut self, work: &Work<'_>) -> Option<Result<(), Failure>> {
+        if self.suspended > 0 {
+            self.suspended -= 1;
+            return None;
+        }
+        let ended = match self.whole_batch(work).await {
+            Ok(messages) => {
+                let ended = transaction::commit(Arc::clone(&self.client), self.begin.clone(), messages).await;
+                self.block_failures = if matches!(ended, Err(Ended::Retry)) { self.block_failures + 1 } else { 0 };
+                ended
+            }
+            Err(ended) => Err(ended),
+        };
+        match ended {
+            Ok(()) => Some(Ok(())),
+            // The rejection may be due to outdated types.
+            Err(Ended::Retry | Ended::Failed(Failure::Step(..))) => None,
+            Err(Ended::Failed(failure)) => Some(Err(failure)),
         }
     }
 
-    /// The whole transaction, ready to be sent. With `join`, as few messages as there can be.
-    async fn ready(&mut self, work: &Work<'_>, join: bool) -> Result<Vec<Message>, Failure> {
-        let mut messages = self.messages(work.steps, join).await?;
-        if join {
-            self.together.prepare(&self.client, &messages).await.map_err(|fault| whole(&fault))?;
-            messages = self.together.combine(messages);
+    /// One transaction in segments. With `singly`, each statement is a segment.
+    async fn apply_segments(&mut self, work: &Work<'_>, singly: bool) -> Result<(), Ended> {
+        let outlines: Vec<Outline> = work.steps.iter().map(|step| Outline::of(&step.text.sql)).collect();
+        let preamble = self.preamble(work, outlines.iter().any(|outline| outline.reads_sequence))?;
+        self.start().await?;
+        let mut result = transaction::run(&self.client, &preamble).await;
+        for segment in segments(work.steps, &outlines, singly) {
+            if result.is_ok() {
+                result = self.run_segment(work.steps, segment).await;
+            }
         }
-        // First of all: whoever claims the lane, or comes next in it, waits for the ledger's row until this is through, and
-        // nothing else is tried where the ledger is not as it was left.
-        let mut whole = Vec::with_capacity(work.guards.len() + messages.len());
-        for guard in work.guards {
-            let sql =
-                guard.rows.map_or_else(|| guard.sql.to_string(), |rows| transaction::must_change(&guard.sql, rows));
-            whole.push(self.own(&sql, &guard.values, Purpose::Guard).await?);
-        }
-        whole.append(&mut messages);
-        Ok(whole)
+        self.end(result).await
     }
 
-    async fn run(&mut self, work: &Work<'_>, join: bool) -> Result<(), Ended> {
-        let messages = self.ready(work, join).await?;
-        let calls = has_calls(&messages);
-        transaction::commit(Arc::clone(&self.client), messages, Synced::Yes).await?;
-        if calls {
-            self.together.told(true);
+    async fn run_segment(&mut self, steps: &[&Planned], segment: Range<usize>) -> Result<(), Ended> {
+        let steps: Vec<(usize, &Planned)> = segment.map(|at| (at, steps[at])).collect();
+        let described = self.describe(steps.clone()).await?;
+        self.remember(described);
+        let mut messages = Vec::with_capacity(steps.len());
+        for (at, step) in &steps {
+            let (described, values) = self.bind(*at, step)?;
+            messages.push(Message::step(*at, &described, values));
         }
-        Ok(())
+        transaction::run(&self.client, &messages).await?;
+        if steps.len() == 1 {
+            return Ok(());
+        }
+        // A trigger or function may have run DDL.
+        let is_same =
+            |now: &Described| self.described.get(&now.sql).is_some_and(|was| was.fingerprint == now.fingerprint);
+        match self.describe(steps).await {
+            Ok(described) if described.iter().all(is_same) => Ok(()),
+            Ok(_) | Err(Ended::Failed(Failure::Step(..))) => Err(Ended::Retry),
+            Err(ended) => Err(ended),
+        }
     }
 }
 
-fn has_calls(messages: &[Message]) -> bool {
-    messages.iter().any(|message| message.purpose == Purpose::Together)
+/// Cuts a batch where DDL is likely: around each utility statement, and around the first use of each query or call.
+fn segments(steps: &[&Planned], outlines: &[Outline], singly: bool) -> Vec<Range<usize>> {
+    let (mut segments, mut seen, mut start) = (Vec::new(), HashSet::new(), 0);
+    for (at, (step, outline)) in steps.iter().zip(outlines).enumerate() {
+        let alone = match outline.verb {
+            Verb::Write => singly,
+            Verb::Query | Verb::Call => seen.insert(&step.text.sql) || singly,
+            Verb::Utility => true,
+        };
+        if alone {
+            segments.extend([start..at, at..at + 1]);
+            start = at + 1;
+        }
+    }
+    segments.push(start..steps.len());
+    segments.retain(|segment| !segment.is_empty());
+    segments
 }
 
-fn encode_all(values: &[Value], types: &[Type]) -> Result<Vec<Encoded>, Rejection> {
-    values.iter().zip(types).enumerate().map(|(at, (value, ty))| encode(value, ty, at + 1)).collect()
+/// Values of the sink's own statements, which are integers and texts.
+fn own(values: &[Value]) -> Result<Vec<Encoded>, Rejection> {
+    values.iter().enumerate().map(|(at, value)| encode(value, &Type::UNKNOWN, at + 1)).collect()
 }
 
 impl Session for PostgresSession {
@@ -223,15 +242,13 @@ impl Session for PostgresSession {
     }
 
     fn create(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), Fault>> {
-        Box::pin(async move { self.client.batch_execute(ddl).await.map_err(|e| errors::sort(&e)) })
+        Box::pin(async move { self.alone(self.client.batch_execute(ddl)).await })
     }
 
     fn query<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<Vec<Vec<Value>>, Fault>> {
         Box::pin(async move {
-            let statement = self.prepare(sql).await?;
-            let encoded = encode_all(values, statement.params()).map_err(Fault::Rejected)?;
-            let params: Vec<&(dyn ToSql + Sync)> = encoded.iter().map(|v| v as _).collect();
-            let rows = self.client.query(&statement, &params).await.map_err(|e| errors::sort(&e))?;
+            let encoded = own(values).map_err(Fault::Rejected)?;
+            let rows = self.alone(self.client.query_typed(sql, &typed(&encoded))).await?;
             let value = |row: &tokio_postgres::Row, at: usize| match row.try_get::<_, Option<i64>>(at) {
                 Ok(number) => number.map_or(Value::Null, Value::Integer),
                 Err(_) => row.try_get::<_, Option<String>>(at).ok().flatten().map_or(Value::Null, Value::Text),
@@ -242,57 +259,50 @@ impl Session for PostgresSession {
 
     fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<u64, Fault>> {
         Box::pin(async move {
-            let statement = self.prepare(sql).await?;
-            let encoded = encode_all(values, statement.params()).map_err(Fault::Rejected)?;
-            let params: Vec<&(dyn ToSql + Sync)> = encoded.iter().map(|v| v as _).collect();
-            self.client.execute(&statement, &params).await.map_err(|e| errors::sort(&e))
+            let encoded = own(values).map_err(Fault::Rejected)?;
+            self.alone(self.client.execute_typed(sql, &typed(&encoded))).await
         })
     }
 
     fn apply<'a>(&'a mut self, work: &'a Work<'a>) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            self.look_again_now_and_then();
-            let ended = match self.run(work, true).await {
-                // Which statement it was, or which row of a joined one, is found by sending them one by one.
-                Err(Ended::Failed(Failure::Step(..))) => self.run(work, false).await,
-                Err(Ended::TogetherFailed) => {
-                    let ended = self.run(work, false).await;
-                    if ended.is_ok() {
-                        self.together.told(false);
-                    }
-                    ended
-                }
-                Err(Ended::TableChanged) => {
-                    self.indifferent.clear();
-                    self.run(work, false).await
-                }
-                ended => ended,
-            };
-            let answer = ended.map_err(|ended| match ended {
-                Ended::Failed(failure) => failure,
-                // Without joined rows nothing is checked, and one by one no function is called.
-                Ended::TableChanged | Ended::TogetherFailed => Failure::Guard,
-            });
-            if matches!(answer, Err(Failure::Step(..) | Failure::Whole(_))) {
-                // Perhaps the table has changed since: the next attempt asks the server again.
-                self.prepared.clear();
-                self.indifferent.clear();
-                self.columns.clear();
+            if let Some(answer) = self.apply_whole(work).await {
+                return answer;
             }
-            answer
+            self.described.clear();
+            let mut ended = self.apply_segments(work, false).await;
+            if matches!(ended, Err(Ended::Retry)) {
+                ended = self.apply_segments(work, true).await;
+            }
+            if ended.is_err() {
+                self.block_failures = 0;
+            } else if self.block_failures >= BLOCK_FAILURES_MAX {
+                (self.block_failures, self.suspended) = (0, SUSPENDED_BATCHES);
+            }
+            ended.map_err(|ended| match ended {
+                Ended::Failed(failure) => failure,
+                // A single statement is never retried.
+                Ended::Retry => Failure::Guard,
+            })
         })
     }
 
     fn apply_in_turn<'a>(&'a mut self, works: &'a [Work<'a>]) -> BoxFuture<'a, Result<usize, Unavailable>> {
         Box::pin(async move {
-            let (mut in_turn, mut calls) = (InTurn::default(), false);
+            if self.suspended > 0 {
+                return Ok(0);
+            }
+            let mut in_turn = InTurn::default();
             for (at, work) in works.iter().enumerate() {
-                self.look_again_now_and_then();
-                // What is wrong with it is found, and answered for, when it is tried by itself.
-                let Ok(messages) = in_turn.during(self.ready(work, true)).await else { break };
-                calls |= has_calls(&messages);
-                let synced = if at + 1 == works.len() { Synced::Yes } else { Synced::ByTheNext };
-                in_turn.send(&self.client, messages, synced).await;
+                let messages = match in_turn.during(self.whole_batch(work)).await {
+                    Ok(messages) => messages,
+                    Err(Ended::Failed(Failure::Unavailable(unavailable))) => return Err(unavailable),
+                    // What is wrong with it is found, and answered for, when it is tried by itself.
+                    Err(_) => break,
+                };
+                // The last commit syncs all before it.
+                let unsynced = if at + 1 == works.len() { "" } else { "; SET LOCAL synchronous_commit = off" };
+                in_turn.send(&self.client, format!("{}{unsynced}", self.begin), messages).await;
             }
             let answers = in_turn.answers().await;
             for answer in &answers {
@@ -300,11 +310,7 @@ impl Session for PostgresSession {
                     return Err(unavailable.clone());
                 }
             }
-            let committed = answers.iter().take_while(|answer| answer.is_ok()).count();
-            if calls && committed == works.len() {
-                self.together.told(true);
-            }
-            Ok(committed)
+            Ok(answers.iter().take_while(|answer| answer.is_ok()).count())
         })
     }
 

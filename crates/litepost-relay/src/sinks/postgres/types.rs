@@ -1,31 +1,24 @@
 //! Bind values in PostgreSQL's types: exact, or rejected with the reason.
 //!
-//! Called before anything of a batch is sent. Text, decimals, UUIDs and JSON travel in text form and are read by the column
+//! Called before anything of a batch is sent. Values other than `bytea` are sent in text form and are read by the parameter
 //! type's own input function, so any type of the server works and what it cannot read is its error. Timestamps that are
 //! stored as such become UTC, since a `timestamp` would drop their offset without a word.
-
-use std::fmt::Write as _;
 
 use bytes::{BufMut as _, BytesMut};
 use jiff::tz::TimeZone;
 use litepost_core::{Rejection, Value};
 use tokio_postgres::types::{Format, IsNull, ToSql, Type};
 
-use crate::sinks::sql::{Held, Holds, moment};
+use crate::sinks::sql::moment;
 
-/// A value as it travels: as text, which the type's own input function reads, or in the type's binary form.
+/// A value as it is sent.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Encoded {
     Null,
     Text(String),
-    Bool(bool),
-    Int2(i16),
-    Int4(i32),
-    Int8(i64),
-    Float4(f32),
-    Float8(f64),
     Bytes(Vec<u8>),
-    Uuid([u8; 16]),
+    /// A `text[]`.
+    Array(Vec<Option<String>>),
 }
 
 impl Encoded {
@@ -34,63 +27,42 @@ impl Encoded {
         match self {
             Self::Text(text) => text.len(),
             Self::Bytes(bytes) => bytes.len(),
-            _ => 8,
+            Self::Null | Self::Array(_) => 0,
         }
     }
 
-    /// Writes it as an element of an array in text form, which the type's input function reads as the same value.
-    pub(super) fn write_element(&self, array: &mut String) {
-        // Writing into a String cannot fail.
-        let _ = match self {
-            Self::Null => array.write_str("NULL"),
-            Self::Bool(value) => write!(array, "{value}"),
-            Self::Int2(value) => write!(array, "{value}"),
-            Self::Int4(value) => write!(array, "{value}"),
-            Self::Int8(value) => write!(array, "{value}"),
-            // The shortest that is read as the same number; `NaN` and `inf` are known, too.
-            Self::Float4(value) => write!(array, "{value:?}"),
-            Self::Float8(value) => write!(array, "{value:?}"),
-            Self::Text(text) => {
-                array.push('"');
-                for character in text.chars() {
-                    if matches!(character, '"' | '\\') {
-                        array.push('\\');
-                    }
-                    array.push(character);
-                }
-                array.write_char('"')
-            }
-            Self::Bytes(bytes) => {
-                array.push_str("\"\\\\x");
-                push_hex(bytes, array);
-                array.write_char('"')
-            }
-            Self::Uuid(bytes) => {
-                push_hex(bytes, array);
-                Ok(())
-            }
-        };
+    /// The text that the type's input function reads as the same scalar value.
+    pub(super) fn into_text(self) -> Option<String> {
+        match self {
+            Self::Null | Self::Array(_) => None,
+            Self::Text(text) => Some(text),
+            Self::Bytes(bytes) => Some(hex("\\x", &bytes)),
+        }
     }
 }
 
-fn push_hex(bytes: &[u8], text: &mut String) {
+/// The values as the driver takes them. The server infers the type of each text and NULL.
+pub(super) fn typed(values: &[Encoded]) -> Vec<(&(dyn ToSql + Sync), Type)> {
+    let ty = |value: &Encoded| match value {
+        Encoded::Null | Encoded::Text(_) => Type::UNKNOWN,
+        Encoded::Bytes(_) => Type::BYTEA,
+        Encoded::Array(_) => Type::TEXT_ARRAY,
+    };
+    values.iter().map(|value| (value as &(dyn ToSql + Sync), ty(value))).collect()
+}
+
+fn hex(prefix: &str, bytes: &[u8]) -> String {
     let digit = |half: u8| char::from_digit(u32::from(half), 16).unwrap_or_default();
-    text.extend(bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]));
+    prefix.chars().chain(bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)])).collect()
 }
 
 impl ToSql for Encoded {
-    fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn std::error::Error + Sync + Send>> {
+    fn to_sql(&self, ty: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn std::error::Error + Sync + Send>> {
         match self {
             Self::Null => return Ok(IsNull::Yes),
             Self::Text(text) => out.put_slice(text.as_bytes()),
-            Self::Bool(value) => out.put_u8(u8::from(*value)),
-            Self::Int2(value) => out.put_i16(*value),
-            Self::Int4(value) => out.put_i32(*value),
-            Self::Int8(value) => out.put_i64(*value),
-            Self::Float4(value) => out.put_f32(*value),
-            Self::Float8(value) => out.put_f64(*value),
             Self::Bytes(bytes) => out.put_slice(bytes),
-            Self::Uuid(bytes) => out.put_slice(bytes),
+            Self::Array(items) => return items.to_sql(ty, out),
         }
         Ok(IsNull::No)
     }
@@ -112,58 +84,29 @@ impl ToSql for Encoded {
     }
 }
 
-/// The columns of the table `$1` (as written in a statement), in their order: name, type, and what it is declared with.
-/// Of a domain it is what that rests on.
-pub(super) const COLUMNS: &str = "SELECT a.attname::text, coalesce(b.typname, t.typname)::text,
-  CASE WHEN b.oid IS NULL THEN a.atttypmod ELSE t.typtypmod END::int8
-  FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid LEFT JOIN pg_type b ON b.oid = t.typbasetype AND t.typtype = 'd'
-  WHERE a.attrelid = to_regclass($1) AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum";
-
-/// What a column keeps, by a row of [`COLUMNS`].
-pub(super) fn held(row: &[Value]) -> Held {
-    let text = |at: usize| match row.get(at) {
-        Some(Value::Text(text)) => text.clone(),
-        _ => String::new(),
-    };
-    let declared = match row.get(2) {
-        Some(Value::Integer(declared)) => i32::try_from(*declared).unwrap_or(-1),
-        _ => -1,
-    };
-    let holds = match text(1).as_str() {
-        // The scale has eleven bits and a sign.
-        "numeric" if declared >= 4 => Holds::Scaled((((declared - 4) & 0x7ff) ^ 0x400) - 0x400),
-        "float8" => Holds::Double,
-        "float4" => Holds::Single,
-        "timestamp" | "timestamptz" if declared >= 0 => Holds::Seconds(declared),
-        _ => Holds::Anything,
-    };
-    Held { name: text(0), holds }
-}
-
 /// The largest whole number up to which every one is a 64-bit float.
 const EXACT: i64 = 1 << 53;
 
 /// `value` as parameter `position` (from 1), which the server wants as `ty`.
 pub(super) fn encode(value: &Value, ty: &Type, position: usize) -> Result<Encoded, Rejection> {
     let wrong = |what: String| Rejection::new("22023", format!("parameter {position}: {what}"));
-    if let tokio_postgres::types::Kind::Domain(base) = ty.kind() {
-        return encode(value, base, position);
-    }
     match value {
         Value::Null => Ok(Encoded::Null),
         Value::Bool(b) => Ok(match *ty {
-            Type::BOOL => Encoded::Bool(*b),
-            Type::INT2 | Type::INT4 | Type::INT8 | Type::NUMERIC | Type::FLOAT4 | Type::FLOAT8 => text(&u8::from(*b)),
+            Type::INT2 | Type::INT4 | Type::INT8 | Type::NUMERIC | Type::FLOAT4 | Type::FLOAT8 | Type::UNKNOWN => {
+                text(&u8::from(*b))
+            }
+            Type::BYTEA => return Err(wrong("a boolean does not fit the type bytea".into())),
             _ => text(&b),
         }),
         Value::Integer(i) => integer(*i, ty).map_err(wrong),
         Value::Real(r) => real(*r, ty).map_err(wrong),
         Value::Blob(bytes) => match *ty {
-            Type::BYTEA => Ok(Encoded::Bytes(bytes.clone())),
-            Type::UUID if let Ok(uuid) = bytes.as_slice().try_into() => Ok(Encoded::Uuid(uuid)),
+            Type::BYTEA | Type::UNKNOWN => Ok(Encoded::Bytes(bytes.clone())),
+            Type::UUID if bytes.len() == 16 => Ok(Encoded::Text(hex("", bytes))),
             _ => Err(wrong(format!("a BLOB does not fit the type {ty}"))),
         },
-        Value::Timestamp(t) if [Type::TIMESTAMP, Type::TIMESTAMPTZ].contains(ty) => {
+        Value::Timestamp(t) if [Type::TIMESTAMP, Type::TIMESTAMPTZ, Type::UNKNOWN].contains(ty) => {
             let at = moment("PostgreSQL", t).map_err(wrong)?;
             let form = if *ty == Type::TIMESTAMP { "%Y-%m-%d %H:%M:%S%.6f" } else { "%Y-%m-%d %H:%M:%S%.6f+00" };
             Ok(Encoded::Text(at.to_zoned(TimeZone::UTC).strftime(form).to_string()))
@@ -189,10 +132,9 @@ pub(super) fn encode(value: &Value, ty: &Type, position: usize) -> Result<Encode
 fn integer(i: i64, ty: &Type) -> Result<Encoded, String> {
     let range = || format!("the integer {i} does not fit the type {ty}");
     match *ty {
-        Type::INT8 => Ok(Encoded::Int8(i)),
-        Type::INT4 => i32::try_from(i).map(Encoded::Int4).map_err(|_| range()),
-        Type::INT2 => i16::try_from(i).map(Encoded::Int2).map_err(|_| range()),
-        Type::BOOL if i == 0 || i == 1 => Ok(Encoded::Bool(i == 1)),
+        Type::INT4 if i32::try_from(i).is_err() => Err(range()),
+        Type::INT2 if i16::try_from(i).is_err() => Err(range()),
+        Type::BOOL if i == 0 || i == 1 => Ok(text(&i)),
         Type::BOOL | Type::BYTEA => Err(range()),
         // As text it may read as a date of its own.
         Type::DATE | Type::TIME | Type::TIMETZ | Type::TIMESTAMP | Type::TIMESTAMPTZ | Type::INTERVAL => {
@@ -209,11 +151,18 @@ fn integer(i: i64, ty: &Type) -> Result<Encoded, String> {
 fn real(r: f64, ty: &Type) -> Result<Encoded, String> {
     let misfit = || format!("the float {r:?} does not fit the type {ty} without loss");
     match *ty {
-        Type::FLOAT8 => Ok(Encoded::Float8(r)),
         Type::FLOAT4 if r.is_finite() && (r as f32).is_infinite() => Err(misfit()),
-        Type::FLOAT4 => Ok(Encoded::Float4(r as f32)),
         Type::INT2 | Type::INT4 | Type::INT8 if r.fract() == 0.0 && r.abs() <= EXACT as f64 => integer(r as i64, ty),
-        Type::INT2 | Type::INT4 | Type::INT8 | Type::BOOL | Type::BYTEA => Err(misfit()),
+        Type::INT2
+        | Type::INT4
+        | Type::INT8
+        | Type::BOOL
+        | Type::BYTEA
+        | Type::DATE
+        | Type::TIME
+        | Type::TIMETZ
+        | Type::TIMESTAMP
+        | Type::TIMESTAMPTZ => Err(misfit()),
         _ if r.is_nan() => Ok(text(&"NaN")),
         _ if r.is_infinite() => Ok(text(&if r > 0.0 { "Infinity" } else { "-Infinity" })),
         _ => Ok(Encoded::Text(format!("{r:?}"))),
@@ -226,16 +175,7 @@ fn text(value: &impl ToString) -> Encoded {
 
 #[cfg(test)]
 mod tests {
-    use tokio_postgres::types::Kind;
-
     use super::*;
-
-    #[test]
-    fn a_value_for_a_domain_is_one_for_what_it_rests_on() {
-        let domain = Type::new("amount".into(), 100_000, Kind::Domain(Type::INT4), "public".into());
-        assert_eq!(encode(&Value::Integer(5), &domain, 1).unwrap(), Encoded::Int4(5));
-        assert!(encode(&Value::Integer(1 << 40), &domain, 1).is_err());
-    }
 
     /// 20261224 reads as a date, and 1798 as a time.
     #[test]

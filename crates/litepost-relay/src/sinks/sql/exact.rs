@@ -221,14 +221,14 @@ fn second_digits(text: &str) -> i32 {
 
 /// A decimal number: the digits that mean something, and the place of the point before (positive: behind) them.
 #[derive(Debug, PartialEq, Eq)]
-struct Number {
+pub(crate) struct Number {
     negative: bool,
-    digits: String,
-    point: i32,
+    pub(crate) digits: String,
+    pub(crate) point: i32,
 }
 
 impl Number {
-    fn read(text: &str) -> Option<Self> {
+    pub(crate) fn read(text: &str) -> Option<Self> {
         let text = text.trim();
         let (mantissa, exponent) = match text.split_once(['e', 'E']) {
             Some((mantissa, exponent)) => (mantissa, exponent.parse::<i32>().ok()?),

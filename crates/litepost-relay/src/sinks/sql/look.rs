@@ -35,10 +35,6 @@ pub(crate) async fn findings(
     options: &Options,
 ) -> Result<Vec<Finding>, Unavailable> {
     let mut found = Vec::new();
-    if target.dialect() == Dialect::Postgres {
-        // Whatever is asked below, the server itself sees to it that nothing changes.
-        target.tell("SET default_transaction_read_only = on", &[]).await.map_err(unavailable)?;
-    }
     if options.keeps_ledger() {
         ledger_of(target, context, options, &mut found).await?;
     } else {

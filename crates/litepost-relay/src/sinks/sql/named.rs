@@ -1,6 +1,6 @@
 //! Texts that a server has prepared under names of ours, so that many can be executed by one message.
 //!
-//! Used by the sessions of PostgreSQL and MariaDB. Invariant: a name holds a number drawn for this connection and is given once:
+//! Used by the session of MariaDB. Invariant: a name holds a number drawn for this connection and is given once:
 //! whatever stands between us and the server, no other session's statement is taken for ours.
 
 use std::collections::HashMap;
@@ -68,11 +68,6 @@ impl Named {
         self.names.get(text)?.as_deref()
     }
 
-    /// Forgets the texts that have a name, and remembers those that the server does not take.
-    pub(crate) fn forget_named(&mut self) {
-        self.names.retain(|_, name| name.is_none());
-    }
-
     /// Forgets every text; returns the names, which the server still knows.
     pub(crate) fn forget(&mut self) -> Vec<String> {
         self.names.drain().filter_map(|(_, name)| name).collect()
@@ -96,11 +91,6 @@ mod tests {
         assert_eq!((named.get("a"), named.get("b"), named.get("c")), (Some(name.as_str()), None, None));
         assert!(named.wanted(["b"; 9].into_iter()).0.is_empty(), "refused once");
         assert_ne!(named.new_name(), name);
-        let mut refused = Named::new();
-        refused.keep("a", Some(name.clone()));
-        refused.keep("b", None);
-        refused.forget_named();
-        assert_eq!(refused.wanted(["a", "b"].repeat(4).into_iter()).0, ["a"]);
         assert_eq!(named.forget(), [name]);
         assert_eq!(named.wanted(["b"; 9].into_iter()), (vec!["b"], false));
     }

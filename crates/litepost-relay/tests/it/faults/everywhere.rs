@@ -24,6 +24,11 @@ async fn postgres_meets_none_of_the_faults() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn postgres_behind_a_pooler_meets_none_of_the_faults() {
+    all(Target::pooled_postgres()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn mariadb_meets_none_of_the_faults() {
     all(Target::mariadb()).await;
 }
