@@ -103,8 +103,8 @@ mod postgres {
             Self { connect, client: None, prepares: false, prepared: None }
         }
 
-        /// The same with the claim prepared once on each connection (see [`Inbox::prepare`]): not behind a pooler that hands
-        /// out transactions.
+        /// The same with the claim prepared once on each connection (see [`Inbox::prepare`]). It has no effect behind
+        /// a pooler.
         #[must_use]
         pub fn prepared(mut self) -> Self {
             self.prepares = true;

@@ -3,6 +3,8 @@
 //! Called through [`crate::Inbox::claim`] and [`crate::Cleaner`]. Invariant: a driver binds and reads;
 //! it decides nothing.
 
+#[cfg(feature = "tokio-postgres")]
+mod direct;
 #[cfg(feature = "mysql")]
 mod mysql;
 #[cfg(feature = "tokio-postgres")]

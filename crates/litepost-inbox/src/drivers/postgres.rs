@@ -35,7 +35,8 @@ fn sql(inbox: &Inbox) -> &Sql {
 #[derive(Clone)]
 pub struct Prepared {
     table: TableName,
-    claim: Statement,
+    /// `None` behind a pooler.
+    claim: Option<Statement>,
     claim_digest: Option<Statement>,
 }
 
@@ -69,10 +70,14 @@ impl Inbox {
     /// Prepares the claim on a connection, once: `inbox.claim(prepared.on(&tx), &scope, &id)`.
     ///
     /// Without it a claim is parsed and planned each time, in the same single round trip, and leaves nothing on the
-    /// connection. Behind a pooler that hands out transactions leave it so. The table is looked at as by [`Inbox::check`].
+    /// connection. That is also what happens behind a pooler: nothing is prepared unless the connection is proven to be direct.
+    /// The table is looked at as by [`Inbox::check`].
     pub async fn prepare(&self, client: &Client) -> Result<Prepared, InboxError> {
         self.judge(Dialect::Postgres, flaw(&client.query_typed(&sql(self).flaw, &[]).await?)?)?;
-        let claim = client.prepare_typed(&sql(self).claim, &[Type::TEXT, Type::TEXT]).await?;
+        if !super::direct::is_direct(client).await? {
+            return Ok(Prepared { table: self.table().clone(), claim: None, claim_digest: None });
+        }
+        let claim = Some(client.prepare_typed(&sql(self).claim, &[Type::TEXT, Type::TEXT]).await?);
         let claim_digest = if self.options().digests {
             let types = [Type::TEXT, Type::TEXT, Type::BYTEA];
             Some(client.prepare_typed(&sql(self).claim_digest, &types).await?)
@@ -112,8 +117,8 @@ impl ClaimDriver for Driver<'_, '_> {
                     &[(&scope, Type::TEXT), (&id, Type::TEXT), (&digest, Type::BYTEA)],
                 )
                 .await?
-        } else if let Some(prepared) = prepared {
-            self.0.execute(&prepared.claim, &[&scope, &id]).await?
+        } else if let Some(claim) = prepared.and_then(|prepared| prepared.claim.as_ref()) {
+            self.0.execute(claim, &[&scope, &id]).await?
         } else {
             self.0.execute_typed(&sql(inbox).claim, &[(&scope, Type::TEXT), (&id, Type::TEXT)]).await?
         };

@@ -5,6 +5,7 @@ mod cleaning;
 mod conflicts;
 mod extras;
 mod operator;
+mod pooler;
 
 use std::sync::OnceLock;
 
