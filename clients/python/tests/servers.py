@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import psycopg
 import pymysql
@@ -73,6 +74,23 @@ def postgres() -> Iterator[str]:
     serve = [*su, bin_ / "postgres", "-D", data, "-p", port, "-h", "127.0.0.1", "-k", home, "-c", "fsync=off"]
     url = f"postgresql://test@127.0.0.1:{port}/postgres"
     with _running(serve, home, lambda: psycopg.connect(url).close()):
+        yield url
+
+
+@contextmanager
+def pgbouncer(server: str) -> Iterator[str]:
+    """The URL of a PgBouncer in transaction mode with one connection to ``server``, which all its clients share."""
+    found = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
+    assert found is not None, "PgBouncer is missing; `cargo xtask setup` installs it"
+    home, su = _folder("pgbouncer", "postgres")
+    port, settings = _free_port(), home / "pgbouncer.ini"
+    settings.write_text(
+        f"[databases]\npostgres = host=127.0.0.1 port={urlsplit(server).port} user=test\n"
+        f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n"
+        "auth_type = any\npool_mode = transaction\ndefault_pool_size = 1\n"
+    )
+    url = f"postgresql://test@127.0.0.1:{port}/postgres"
+    with _running([*su, found, settings], home, lambda: psycopg.connect(url).close()):
         yield url
 
 

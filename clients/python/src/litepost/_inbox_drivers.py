@@ -2,7 +2,7 @@
 
 Used by ``inbox``. Invariants: no library is imported here, each is known by the classes of its objects; a row is a
 tuple whatever the caller's row factory makes of rows; a duplicate key of MySQL's is handed back as the
-error that it is.
+error that it is; no named statement is prepared, since behind a pooler it would stay on a shared server connection.
 """
 
 from __future__ import annotations
@@ -10,6 +10,8 @@ from __future__ import annotations
 import sqlite3
 import sys
 from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from functools import partial
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from .errors import LitepostError, NoTransaction
@@ -186,7 +188,7 @@ def _psycopg(conn: Any) -> Callable[[Statement], Any]:
     def run(statement: Statement) -> Any:
         cursor = conn.cursor(row_factory=sys.modules["psycopg.rows"].tuple_row)
         text, counts = _counted(conn, statement)
-        cursor.execute(_percent(text), statement.values)
+        cursor.execute(_percent(text), statement.values, prepare=False)
         if counts:
             return len(cursor.fetchall())
         return cursor.fetchall() if statement.rows else cursor.rowcount
@@ -204,7 +206,7 @@ def _apsycopg(conn: Any) -> Callable[[Statement], Any]:
     async def run(statement: Statement) -> Any:
         cursor = conn.cursor(row_factory=sys.modules["psycopg.rows"].tuple_row)
         text, counts = _counted(conn, statement)
-        await cursor.execute(_percent(text), statement.values)
+        await cursor.execute(_percent(text), statement.values, prepare=False)
         if counts:
             return len(await cursor.fetchall())
         return await cursor.fetchall() if statement.rows else cursor.rowcount
@@ -238,11 +240,10 @@ def _aiomysql(conn: Any) -> Callable[[Statement], Any]:
 
 def _asyncpg(conn: Any) -> Callable[[Statement], Any]:
     async def run(statement: Statement) -> Any:
-        sql = _numbered(statement.sql)
-        if statement.rows:
-            return await conn.fetch(sql, *statement.values)
+        unnamed = await conn.prepare(_numbered(statement.sql), name="")
+        rows = await unnamed.fetch(*statement.values)
         # "INSERT 0 1"
-        return int(str(await conn.execute(sql, *statement.values)).rpartition(" ")[2])
+        return rows if statement.rows else int(unnamed.get_statusmsg().rpartition(" ")[2])
 
     return run
 
@@ -294,9 +295,24 @@ def _autocommits(connection: Any) -> bool:
         return False
 
 
+@contextmanager
+def _unprepared(connection: Any) -> Generator[None, None, None]:
+    """Keeps psycopg from preparing what SQLAlchemy executes meanwhile: SQLAlchemy cannot pass ``prepare=False`` on."""
+    driver = getattr(connection.connection, "driver_connection", None)
+    if driver is None or _family(driver) != "psycopg":
+        yield
+        return
+    threshold, driver.prepare_threshold = driver.prepare_threshold, None
+    try:
+        yield
+    finally:
+        driver.prepare_threshold = threshold
+
+
 def _result(connection: Any, statement: Statement, sql: str) -> Any:
     try:
-        result = connection.exec_driver_sql(sql, statement.values)
+        with _unprepared(connection):
+            result = connection.exec_driver_sql(sql, statement.values)
     except Exception as error:
         return _marked(statement, error)
     return result.fetchall() if statement.rows else result.rowcount
@@ -328,7 +344,7 @@ def owned(conn: Any) -> Owned:
         )
     if family == "psycopg" and not _is_async_psycopg(conn):
         _none_may_be_open(conn.info.transaction_status != 0)
-        driver, execute = Driver("postgres", _psycopg(conn)), conn.execute
+        driver, execute = Driver("postgres", _psycopg(conn)), partial(conn.execute, prepare=False)
         if conn.autocommit:
             begin = "BEGIN ISOLATION LEVEL READ COMMITTED"
             return Owned(driver, lambda: execute(begin), lambda: execute("COMMIT"), lambda: execute("ROLLBACK"))
