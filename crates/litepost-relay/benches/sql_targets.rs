@@ -5,6 +5,8 @@
 //! the same outbox, prepares each text once, commits a batch with its cursor in one transaction, pipelines where the
 //! driver can. `--batch N` takes other batches than 500. sqloutbox runs when `LITEPOST_BENCH_PYTHON` names a Python that has it.
 //!
+//! `cargo xtask bench sql_targets --only pooled` runs only the comparison of PostgreSQL through PgBouncer with a direct connection.
+//!
 //! At the end, the loop by hand with a savepoint around each statement: what it would cost every batch to find a bad
 //! statement that way. The relay sends a batch without, and what preceded a bad statement once more.
 
@@ -30,7 +32,7 @@ use litepost_core::statement::{Args, Statement};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::Relay;
 use litepost_testkit::measure::{Rounds, Targets, argument, figure, quick};
-use litepost_testkit::servers::{MariaDb, Postgres};
+use litepost_testkit::servers::{MariaDb, PgBouncer, Postgres};
 use mysql_async::prelude::Queryable as _;
 use rusqlite::Connection;
 use serde_json::json;
@@ -134,7 +136,26 @@ fn main() {
         }
         savepoints(&server, events(name), if quick { 1 } else { ROUNDS });
     }
+    if wanted("pooled") {
+        pooled(events("postgres"), if quick { 1 } else { ROUNDS }, &mut targets);
+    }
     targets.print();
+}
+
+/// INSERTs through PgBouncer in transaction mode, and directly into the same server.
+fn pooled(events: usize, rounds: usize, targets: &mut Targets) {
+    let postgres = Postgres::start();
+    let pooler = PgBouncer::start(&postgres);
+    let server = Server::Postgres(postgres);
+    let through_pooler = |server: &Server, folder: &Path| relay(server, folder, &pooler.url());
+    let [mut pooled, mut direct]: [Rounds; 2] = Default::default();
+    for _ in 0..rounds {
+        pooled.add(measure(&server, false, events, through_pooler));
+        direct.add(measure(&server, false, events, litepost));
+    }
+    println!("postgres, INSERT: {} through PgBouncer, {} direct", pooled.shown(), direct.shown());
+    figure(&json!({ "pooler": "pgbouncer", "pooled": pooled.figure(), "direct": direct.figure() }));
+    targets.rounds_at_least("postgres, INSERT: pooled / direct".to_owned(), 0.7, &pooled.over(&direct));
 }
 
 /// The loop by hand with and without a savepoint around each statement.
@@ -176,7 +197,7 @@ fn rate(events: usize, took: Duration) -> f64 {
     events as f64 / took.as_secs_f64()
 }
 
-fn measure(server: &Server, mixed: bool, events: usize, run: fn(&Server, &Path) -> Duration) -> f64 {
+fn measure(server: &Server, mixed: bool, events: usize, run: impl Fn(&Server, &Path) -> Duration) -> f64 {
     let folder = fill(events, mixed);
     server.prepare(folder.path());
     let took = run(server, folder.path());
@@ -219,9 +240,13 @@ fn fill(events: usize, mixed: bool) -> TempDir {
 }
 
 fn litepost(server: &Server, folder: &Path) -> Duration {
+    relay(server, folder, &server.url(folder))
+}
+
+fn relay(server: &Server, folder: &Path, url: &str) -> Duration {
     let place = match server {
         Server::Sqlite => "path = \"target.db\"".to_owned(),
-        _ => format!("url = \"{}\"", server.url(folder)),
+        _ => format!("url = \"{url}\""),
     };
     let config = format!(
         "[app.shop]\ndatabase = \"shop.db\"\nretain = \"never\"\n[app.shop.db.copy]\ntype = \"{}\"\ntables = [\"stock\"]\n\
