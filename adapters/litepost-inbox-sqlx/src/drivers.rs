@@ -26,25 +26,51 @@ macro_rules! database {
 
         struct Claims<'c>(&'c mut $connection);
 
-        async fn flaw(connection: &mut $connection, inbox: &Inbox) -> Result<Option<String>, InboxError> {
-            let query = sqlx::query::<$database>(AssertSqlSafe(inbox.sql($dialect).flaw.as_str()));
-            let row = query.fetch_optional(connection).await.map_err(error)?;
-            row.map(|row| row.try_get(0).map_err(error)).transpose()
+        /// Behind a pooler, PostgreSQL's named statements belong to whichever client used the server connection before.
+        const POOLABLE: bool = matches!($dialect, Dialect::Postgres);
+
+        fn statement(text: &str) -> Asked<'static> {
+            sqlx::query::<$database>(AssertSqlSafe(text)).persistent(!POOLABLE)
+        }
+
+        /// The first row of a query that runs by itself. sqlx parses and executes in two exchanges, which only a transaction
+        /// keeps on one server connection.
+        async fn first_row(
+            connection: &mut $connection,
+            query: Asked<'_>,
+        ) -> Result<Option<<$database as sqlx::Database>::Row>, sqlx::Error> {
+            if !POOLABLE {
+                return query.fetch_optional(connection).await;
+            }
+            let mut tx = connection.begin().await?;
+            let row = query.fetch_optional(&mut *tx).await?;
+            tx.commit().await.map(|()| row)
+        }
+
+        /// The same for a statement: the number of rows that it has changed.
+        async fn changed(connection: &mut $connection, query: Asked<'_>) -> Result<u64, sqlx::Error> {
+            if !POOLABLE {
+                return Ok(query.execute(connection).await?.rows_affected());
+            }
+            let mut tx = connection.begin().await?;
+            let done = query.execute(&mut *tx).await?;
+            tx.commit().await.map(|()| done.rows_affected())
         }
 
         impl ClaimDriver for Claims<'_> {
             const DIALECT: Dialect = $dialect;
 
             async fn flaw(&mut self, inbox: &Inbox) -> Result<Option<String>, InboxError> {
-                flaw(self.0, inbox).await
+                let query = statement(inbox.sql($dialect).flaw.as_str());
+                let row = query.fetch_optional(&mut *self.0).await.map_err(error)?;
+                row.map(|row| row.try_get(0).map_err(error)).transpose()
             }
 
             async fn insert(&mut self, inbox: &Inbox, marker: &Marker<'_>) -> Result<bool, InboxError> {
                 let sql = inbox.sql($dialect);
                 let text = if marker.digest.is_some() { &sql.claim_digest } else { &sql.claim };
-                let mut query = sqlx::query::<$database>(AssertSqlSafe(text.as_str()))
-                    .bind($key(marker.scope.as_str()))
-                    .bind($key(marker.id.as_str()));
+                let mut query =
+                    statement(text.as_str()).bind($key(marker.scope.as_str())).bind($key(marker.id.as_str()));
                 if let Some(digest) = marker.digest {
                     query = query.bind(digest.as_bytes().to_vec());
                 }
@@ -59,15 +85,13 @@ macro_rules! database {
             ) -> Result<Option<Seen>, InboxError> {
                 let sql = inbox.sql($dialect);
                 let text = if protect { &sql.seen_protected } else { &sql.seen };
-                let query = sqlx::query::<$database>(AssertSqlSafe(text.as_str()))
-                    .bind($key(marker.scope.as_str()))
-                    .bind($key(marker.id.as_str()));
+                let query = statement(text.as_str()).bind($key(marker.scope.as_str())).bind($key(marker.id.as_str()));
                 let Some(row) = query.fetch_optional(&mut *self.0).await.map_err(error)? else { return Ok(None) };
                 Ok(Some(Seen { result: row.try_get(0).map_err(error)?, digest: row.try_get(1).map_err(error)? }))
             }
 
             async fn record(&mut self, inbox: &Inbox, marker: &Marker<'_>, result: &[u8]) -> Result<u64, InboxError> {
-                let query = sqlx::query::<$database>(AssertSqlSafe(inbox.sql($dialect).record.as_str()))
+                let query = statement(inbox.sql($dialect).record.as_str())
                     .bind(result.to_vec())
                     .bind($key(marker.scope.as_str()))
                     .bind($key(marker.id.as_str()));
@@ -81,14 +105,14 @@ macro_rules! database {
             scope: Option<&str>,
             bounds: &[Moment],
         ) -> Result<Option<Moment>, InboxError> {
-            let mut query = sqlx::query::<$database>(AssertSqlSafe(text));
+            let mut query = statement(text);
             if let Some(scope) = scope {
                 query = query.bind($key(scope));
             }
             for bound in bounds {
                 query = query.bind(bound.micros());
             }
-            let row = query.fetch_optional(&mut *connection).await.map_err(error)?;
+            let row = first_row(connection, query).await.map_err(error)?;
             row.map(|row| row.try_get(0).map(Moment::from_micros).map_err(error)).transpose()
         }
 
@@ -96,7 +120,8 @@ macro_rules! database {
             const DIALECT: Dialect = $dialect;
 
             async fn flaw(&mut self, inbox: &Inbox) -> Result<Option<String>, InboxError> {
-                flaw(self.0, inbox).await
+                let row = first_row(self.0, statement(inbox.sql($dialect).flaw.as_str())).await.map_err(error)?;
+                row.map(|row| row.try_get(0).map_err(error)).transpose()
             }
 
             async fn now(&mut self, inbox: &Inbox) -> Result<Moment, InboxError> {
@@ -104,9 +129,8 @@ macro_rules! database {
             }
 
             async fn next_scope(&mut self, inbox: &Inbox, after: &str) -> Result<Option<String>, InboxError> {
-                let query =
-                    sqlx::query::<$database>(AssertSqlSafe(inbox.sql($dialect).next_scope.as_str())).bind($key(after));
-                let row = query.fetch_optional(&mut *self.0).await.map_err(error)?;
+                let query = statement(inbox.sql($dialect).next_scope.as_str()).bind($key(after));
+                let row = first_row(self.0, query).await.map_err(error)?;
                 row.map(|row| row.try_get(0).map_err(error)).transpose()
             }
 
@@ -131,8 +155,7 @@ macro_rules! database {
 
             async fn delete(&mut self, inbox: &Inbox, page: Page<'_>) -> Result<Batch, InboxError> {
                 let text = inbox.sql($dialect).doomed.text(page.filter);
-                let mut query =
-                    sqlx::query::<$database>(AssertSqlSafe(text)).bind(page.low.micros()).bind(page.cutoff.micros());
+                let mut query = statement(&text).bind(page.low.micros()).bind(page.cutoff.micros());
                 for scope in page.filter.scopes() {
                     query = query.bind($key(scope));
                 }
@@ -141,22 +164,28 @@ macro_rules! database {
 
             async fn count(&mut self, inbox: &Inbox, before: Moment, filter: Filter<'_>) -> Result<u64, InboxError> {
                 let text = inbox.sql($dialect).count_before.text(filter);
-                let mut query = sqlx::query::<$database>(AssertSqlSafe(text)).bind(before.micros());
+                let mut query = statement(&text).bind(before.micros());
                 for scope in filter.scopes() {
                     query = query.bind($key(scope));
                 }
-                let row = query.fetch_one(&mut *self.0).await.map_err(error)?;
+                let row = first_row(self.0, query)
+                    .await
+                    .and_then(|row| row.ok_or(sqlx::Error::RowNotFound))
+                    .map_err(error)?;
                 Ok(unsigned(row.try_get(0).map_err(error)?))
             }
 
             async fn totals(&mut self, inbox: &Inbox, scope: Option<&str>) -> Result<Totals, InboxError> {
                 let sql = inbox.sql($dialect);
                 let text = if scope.is_some() { &sql.scope_totals } else { &sql.totals };
-                let mut query = sqlx::query::<$database>(AssertSqlSafe(text.as_str()));
+                let mut query = statement(text.as_str());
                 if let Some(scope) = scope {
                     query = query.bind($key(scope));
                 }
-                let row = query.fetch_one(&mut *self.0).await.map_err(error)?;
+                let row = first_row(self.0, query)
+                    .await
+                    .and_then(|row| row.ok_or(sqlx::Error::RowNotFound))
+                    .map_err(error)?;
                 let date = |column: usize| {
                     row.try_get::<Option<i64>, _>(column).map(|date| date.map(Moment::from_micros)).map_err(error)
                 };
@@ -164,17 +193,14 @@ macro_rules! database {
             }
 
             async fn forget(&mut self, inbox: &Inbox, scope: &str, id: &str) -> Result<u64, InboxError> {
-                let query = sqlx::query::<$database>(AssertSqlSafe(inbox.sql($dialect).forget.as_str()))
-                    .bind($key(scope))
-                    .bind($key(id));
-                Ok(query.execute(&mut *self.0).await.map_err(error)?.rows_affected())
+                let query = statement(inbox.sql($dialect).forget.as_str()).bind($key(scope)).bind($key(id));
+                changed(self.0, query).await.map_err(error)
             }
 
             async fn forget_scope(&mut self, inbox: &Inbox, scope: &str, limit: u32) -> Result<u64, InboxError> {
-                let query = sqlx::query::<$database>(AssertSqlSafe(inbox.sql($dialect).forget_scope.as_str()))
-                    .bind($key(scope))
-                    .bind(i64::from(limit));
-                Ok(query.execute(&mut *self.0).await.map_err(error)?.rows_affected())
+                let query =
+                    statement(inbox.sql($dialect).forget_scope.as_str()).bind($key(scope)).bind(i64::from(limit));
+                changed(self.0, query).await.map_err(error)
             }
         }
     };

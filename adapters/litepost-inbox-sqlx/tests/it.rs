@@ -21,7 +21,7 @@ use litepost_inbox_sqlx::{
     MessageId, Scope, claim, claim_or_answer, claim_payload, record,
 };
 use sqlx::mysql::{MySqlPool, MySqlPoolOptions};
-use sqlx::postgres::{PgPool, PgPoolOptions};
+use sqlx::postgres::{PgConnectOptions, PgPool, PgPoolOptions};
 use sqlx::sqlite::{SqliteConnectOptions, SqlitePool, SqlitePoolOptions};
 use sqlx::{AssertSqlSafe, Connection as _, Executor, Pool};
 use tempfile::TempDir;
@@ -151,15 +151,31 @@ macro_rules! cleaning {
     }};
 }
 
+const POSTGRES_MARKERS: &str = "INSERT INTO TABLE (scope, message_id, processed_at)
+    SELECT 'old', n::text, now() - interval '30 days' FROM generate_series(1, 250) n;
+    INSERT INTO TABLE (scope, message_id) SELECT 'new', n::text FROM generate_series(1, 12) n";
+
 #[tokio::test]
 async fn on_postgres() {
     let pool = postgres().await;
     contract(pool.clone(), inbox(&pool, Dialect::Postgres).await).await;
     concurrent(pool.clone(), inbox(&pool, Dialect::Postgres).await, None, 64).await;
-    let fill = "INSERT INTO TABLE (scope, message_id, processed_at)
-                SELECT 'old', n::text, now() - interval '30 days' FROM generate_series(1, 250) n;
-                INSERT INTO TABLE (scope, message_id) SELECT 'new', n::text FROM generate_series(1, 12) n";
-    cleaning!(&pool, inbox(&pool, Dialect::Postgres).await, fill);
+    cleaning!(&pool, inbox(&pool, Dialect::Postgres).await, POSTGRES_MARKERS);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_postgres_behind_a_pooler() {
+    let server = servers::Postgres::start();
+    let pooler = servers::PgBouncer::start_busy(&server);
+    // PgBouncer refuses the startup parameter that sqlx sends by default.
+    let options = pooler.url().parse::<PgConnectOptions>().unwrap().extra_float_digits(None);
+    let pool = PgPoolOptions::new().max_connections(8).connect_with(options).await.unwrap();
+    contract(pool.clone(), inbox(&pool, Dialect::Postgres).await).await;
+    concurrent(pool.clone(), inbox(&pool, Dialect::Postgres).await, None, 16).await;
+    cleaning!(&pool, inbox(&pool, Dialect::Postgres).await, POSTGRES_MARKERS);
+    // sqlx sends a time zone at login, which PgBouncer tracks and sets for each client.
+    let state = pooler.session_state();
+    assert!(state.iter().all(|left| left == "setting TimeZone"), "{state:?}");
 }
 
 #[tokio::test]
