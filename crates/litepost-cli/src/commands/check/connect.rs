@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::connection::{self, Access};
+use litepost::log::LogReader;
 use litepost::schema::SchemaState;
 use litepost::status::FileStatus;
 use litepost_core::{Lane, Millis};
@@ -82,16 +83,19 @@ pub(super) fn look(config: &Config, any_file_system: bool) -> Result<Vec<Looked>
     Ok(looked)
 }
 
-/// Who asks: as the relay would, but with no token and for no position.
+/// Who asks: as the relay would for the first lane, but with no token.
 fn context(destination: &Destination, files: &[OutboxFile]) -> SinkContext {
     let known = files.iter().find_map(|file| {
         let (_, policy) = file.routes.iter().find(|(routed, _)| routed.name == destination.name)?;
         let status = status(&file.path)?;
         let connection = connection::open(&file.path, Access::ReadOnly).ok()?;
         let generation = obstacles::outlook(&connection, destination, policy).ok()?.generation;
-        Some((status.origin.into(), status.epoch, generation, policy))
+        let lanes = LogReader::look(&file.path).ok()?.confirmed(&destination.name).ok()?;
+        let first = lanes.into_iter().find(|&(lane, of, _)| (lane, of) == (0, generation));
+        Some((status.origin.into(), status.epoch, generation, policy, first.map_or(0, |(_, _, seq)| seq.0)))
     });
-    let (origin, epoch, generation, policy) = known.unwrap_or_else(|| (Arc::from("check"), 0, 0, &destination.policy));
+    let (origin, epoch, generation, policy, confirmed) =
+        known.unwrap_or_else(|| (Arc::from("check"), 0, 0, &destination.policy, 0));
     SinkContext {
         destination: Arc::clone(&destination.name),
         origin,
@@ -108,7 +112,7 @@ fn context(destination: &Destination, files: &[OutboxFile]) -> SinkContext {
         batch_events: 500,
         topics: destination.topics.iter().filter(|topic| !topic.contains('*')).cloned().collect(),
         acked: 0,
-        confirmed: 0,
+        confirmed,
         log: LogPeek::default(),
     }
 }
