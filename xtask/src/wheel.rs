@@ -114,7 +114,13 @@ fn used(wheel: &Path) -> Result<()> {
     if listed.lines().any(|line| line.contains(".so ") || line.contains(".pyd ")) {
         return Err(Finding(format!("the wheel holds a native module:\n{listed}")).into());
     }
-    for needed in ["litepost/py.typed", "litepost/host.py", "litepost/inbox.py", "litepost/sql/0001_log.sql"] {
+    for needed in [
+        "litepost/py.typed",
+        "litepost/host.py",
+        "litepost/inbox.py",
+        "litepost/sql/0001_log.sql",
+        "litepost/sql/0002_aside.sql",
+    ] {
         if !listed.contains(needed) {
             return Err(Finding(format!("the wheel lacks {needed}:\n{listed}")).into());
         }
