@@ -42,7 +42,7 @@ pub fn run(args: &Args) -> Result<()> {
 /// with the files; told to, it writes them.
 fn generated() -> Command {
     // With every feature: the pages name every destination that the code has.
-    cargo(&["test", "--quiet", "--package", "litepost-cli", "--all-features", "--test", "it", "generated"])
+    cargo(&["test", "--quiet", "--workspace", "--all-features", "--test", "it", "generated::"])
 }
 
 /// An error when anything generated is out of date.
