@@ -155,7 +155,6 @@ def test_names_of_sqloutbox():
 def test_pushed_rows_of_both_programs_share_a_file_and_are_counted(tmp_path):
     import sqloutbox as peer
 
-
     class Old(peer.SQLMiddleware):
         def __init__(self):
             self._config = peer.OutboxConfig(db_dir=tmp_path)

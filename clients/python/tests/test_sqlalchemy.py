@@ -189,7 +189,6 @@ def test_asynchronous_connection_and_session(path):
 def test_aiosqlite_itself(path):
     import aiosqlite
 
-
     async def work():
         async with aiosqlite.connect(path) as conn:
             with pytest.raises(litepost.NoTransaction, match="aiosqlite"):
@@ -219,7 +218,6 @@ def test_aiosqlite_itself(path):
 
 def test_a_refused_event_undoes_nothing_that_others_write_meanwhile(path):
     import aiosqlite
-
 
     async def work():
         async with aiosqlite.connect(path) as conn:
