@@ -291,7 +291,7 @@ class Outbox:
             if fresh or self._wal:
                 _sqlite.enable_wal(connection, self._busy_timeout)
             if create:
-                schema._install(connection, self._busy_timeout)
+                schema.ensure_installed(connection, self._busy_timeout)
             else:
                 schema.require_current(connection)
             connection.execute(f"PRAGMA synchronous = {self._synchronous}")

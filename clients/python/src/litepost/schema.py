@@ -165,7 +165,7 @@ def require_current(connection: sqlite3.Connection) -> None:
     _require(_state(connection))
 
 
-def _install(connection: sqlite3.Connection, timeout_s: float) -> None:
+def ensure_installed(connection: sqlite3.Connection, timeout_s: float) -> None:
     """Creates the schema in a file that has none. A file of an older version stays as it is."""
     _migrate(connection, timeout_s, upgrade=False)
 
