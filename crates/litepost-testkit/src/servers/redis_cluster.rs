@@ -3,7 +3,7 @@
 //! Called by tests of the Redis destination. Invariant: every node is a [`Redis`] of the test's own, on loopback.
 
 use super::{Redis, free_port};
-use crate::until;
+use crate::patience::until;
 
 /// The first and last hash slot of each node.
 const SLOTS: [(u16, u16); 3] = [(0, 5_460), (5_461, 10_922), (10_923, 16_383)];
