@@ -47,7 +47,7 @@ fn a_program_gets_every_event_once_and_in_order() {
 
 #[test]
 fn a_program_that_breaks_the_protocol_is_unavailable_with_the_exact_reason() {
-    for (answer, why) in [
+    let cases = [
         ("    say('garbage')", "answered batch 1 with \"garbage\""),
         (
             "    say({'batch': n, 'outcomes': [{'ok': True} for e in events[1:]]})",
@@ -61,7 +61,8 @@ fn a_program_that_breaks_the_protocol_is_unavailable_with_the_exact_reason() {
         ("    os.kill(os.getpid(), 9)", "was ended (signal: 9 (SIGKILL)) and gave no answer"),
         ("    time.sleep(60)", "no answer within 2s"),
         ("    say({'batch': n, 'unavailable': 'closed on Sundays'})", "closed on Sundays"),
-    ] {
+    ];
+    let check = |(answer, why): (&str, &str)| {
         let place = program(answer);
         let answer = place.litepost(&["run", "--until-idle"]);
         assert_eq!(answer.code, 1, "{why}: {answer:#?}");
@@ -78,7 +79,13 @@ fn a_program_that_breaks_the_protocol_is_unavailable_with_the_exact_reason() {
         let mut seen: Vec<&str> = seen.lines().collect();
         seen.sort_unstable();
         assert_eq!(seen, ["1", "2", "3", "4", "5"], "{why}");
-    }
+    };
+    // Each case mostly waits for the relay to give up.
+    std::thread::scope(|scope| {
+        for case in cases {
+            scope.spawn(move || check(case));
+        }
+    });
 }
 
 #[test]

@@ -118,7 +118,8 @@ fn a_planted_secret_is_printed_by_no_command_and_kept_in_no_file() {
     for name in &known {
         assert!(all.iter().any(|(kind, _)| kind == name), "{name} is a new type: plant a secret in it");
     }
-    for (kind, keys) in all.iter().filter(|(kind, _)| known.contains(kind) && !names_a_path(kind)) {
+    let cases: Vec<_> = all.iter().filter(|(kind, _)| known.contains(kind) && !names_a_path(kind)).collect();
+    let check = |kind: &str, keys: &str| {
         let place = place_with(kind, keys);
         for arguments in [
             &["check"][..],
@@ -149,7 +150,17 @@ fn a_planted_secret_is_printed_by_no_command_and_kept_in_no_file() {
             let bytes = std::fs::read(file.unwrap().path()).unwrap();
             assert!(!String::from_utf8_lossy(&bytes).contains(SECRET), "{kind}: a file holds it");
         }
-    }
+    };
+    // Most cases wait for timeouts, so four run at a time.
+    std::thread::scope(|scope| {
+        for share in cases.chunks(cases.len().div_ceil(4)) {
+            scope.spawn(move || {
+                for (kind, keys) in share {
+                    check(kind, keys);
+                }
+            });
+        }
+    });
 }
 
 #[test]
