@@ -220,6 +220,10 @@ impl Worker {
         if remembered || self.durable_reads {
             self.log.make_durable()?;
         }
+        // The lane may now have blocked lines that start before pruned events, and would take those for pending ones.
+        if self.foremost > Seq::ZERO {
+            self.forget();
+        }
         self.admit_early();
         let identity = Identity { origin: self.log.origin()?.into(), epoch: self.log.epoch()?, era: self.era };
         Ok((identity, self.log.head()?))

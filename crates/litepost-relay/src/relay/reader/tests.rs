@@ -182,3 +182,23 @@ fn what_was_read_early_of_a_log_that_is_another_one_by_now_is_nobodys() {
     worker.take_up(false).unwrap();
     assert_eq!(ask(&mut worker, 0), (1, 100));
 }
+
+#[test]
+fn a_lane_that_is_taken_again_gets_no_pruned_event_from_memory() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("outbox.db");
+    let mut outbox = Options::new(Access::ReadWrite).create(true).open(&path).unwrap();
+    schema::migrate(&mut outbox).unwrap();
+    outbox.execute("INSERT INTO litepost_outbox (topic, payload) VALUES ('t', 'p'), ('t', 'q')", []).unwrap();
+    let share = Arc::new(Shares::default()).one_more();
+    let (_handle, mut worker) = Reader::prepare(LogReader::open(&path).unwrap(), &path, false, &Wakes::new(), share);
+    let mut take_and_read = || {
+        worker.take_up(false).unwrap();
+        let (reply, mut answer) = oneshot::channel();
+        worker.read(Seq::ZERO, false, reply);
+        answer.try_recv().unwrap().unwrap().events().iter().map(|event| event.seq.0).collect::<Vec<_>>()
+    };
+    assert_eq!(take_and_read(), [1, 2]);
+    outbox.execute_batch("DROP TRIGGER litepost_outbox_delete; DELETE FROM litepost_outbox WHERE seq = 1").unwrap();
+    assert_eq!(take_and_read(), [2]);
+}
