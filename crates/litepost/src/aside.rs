@@ -15,6 +15,7 @@ use litepost_core::{Event, Millis, Seq};
 use rusqlite::{Connection, OptionalExtension as _, Row, ToSql, params};
 use serde::Serialize;
 
+pub use self::reroute::check_routing;
 use crate::error::{Doing as _, StoreError};
 
 const DOING: &str = "reading the events that are set aside";

@@ -249,12 +249,30 @@ fn a_format_1_file_keeps_unrouted_events_in_the_log_until_it_is_migrated() {
     assert_eq!((seqs(&place, "outbox"), unrouted(&place)), (vec![2, 3, 4, 5], vec![("b".into(), 2)]));
     assert!(place.good(&["status"]).contains("litepost migrate"));
     route(&place, "", &["a", "b"]);
-    settle(&place);
+    write(&place, &[("b", "k", 6)]);
+    assert!(place.bad(1, &["run", "--until-idle"]).contains("run `litepost migrate`"));
+    let check = place.litepost(&["check", "--connect"]);
+    assert!(check.code == 1 && check.stdout.contains("cannot deliver them in order"), "{check:#?}");
+    assert_eq!(applied(&place), "1 3 5");
     place.good(&["preflight"]);
     assert_eq!(column(&place.path("shop.db"), "SELECT version FROM litepost_schema"), [1]);
     assert!(place.good(&["migrate"]).contains("from schema version 1 to 2"));
     settle(&place);
-    assert_eq!((applied(&place), unrouted(&place)), ("1 3 5 2 4".into(), vec![]));
+    assert_eq!((applied(&place), unrouted(&place)), ("1 3 5 2 4 6".into(), vec![]));
+}
+
+#[test]
+fn a_format_1_file_takes_a_new_topic_once_its_unrouted_events_are_dropped() {
+    let place = routed_format_1("", &["a"]);
+    write(&place, &[("b", "k", 1), ("a", "k", 2)]);
+    settle(&place);
+    route(&place, "retain_unrouted = '0s'", &["a", "b"]);
+    write(&place, &[("b", "k", 3)]);
+    settle(&place);
+    route(&place, "", &["a", "b", "c"]);
+    write(&place, &[("c", "k", 4)]);
+    settle(&place);
+    assert_eq!(applied(&place), "2 3 4");
 }
 
 #[test]

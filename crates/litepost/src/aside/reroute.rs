@@ -241,6 +241,30 @@ fn candidates(connection: &Connection, routing: &Routing) -> Result<SeqRanges, S
     Ok(found)
 }
 
+/// Fails if the file has format 1 and `routing` newly takes unrouted events. That format cannot queue them, so later events
+/// of their keys would overtake them.
+pub fn check_routing(connection: &Connection, routing: &Routing) -> Result<(), StoreError> {
+    if is_available(connection)? || unrouted::retention(connection)? == Some(0) {
+        return Ok(());
+    }
+    let history = History::load(connection)?;
+    let changed =
+        history.open().filter(|open| open.routing.destination == routing.destination && !open.has_filter_of(routing));
+    for open in changed {
+        let lane = LaneView::load(connection, &routing.destination, open.lane)?;
+        if !lane.plan(connection, routing, lane.start_after, |event| !history.is_routed(event))?.queued.is_empty() {
+            return Err(StoreError::Refused {
+                message: format!(
+                    "{} now takes events that were unrouted, and a format 1 file cannot deliver them in order",
+                    routing.destination
+                ),
+                way_out: "run `litepost migrate`, or set retain_unrouted = \"0s\" to drop them",
+            });
+        }
+    }
+    Ok(())
+}
+
 /// See [`crate::lanes::LaneStore::set_routing`].
 pub(crate) fn set_routing(
     connection: &mut Connection,
@@ -254,6 +278,7 @@ pub(crate) fn set_routing(
     if open.as_ref().is_some_and(|open| open.has_filter_of(routing) && !(available && open.recheck_at.is_some())) {
         return Ok(0);
     }
+    check_routing(connection, routing)?;
     let lane = LaneView::load(connection, destination, lease.lane)?;
     while unrouted::check(connection, lane.top(), now)?.more {}
     // The lease keeps the lane as it is, so events are read without the write lock.

@@ -62,6 +62,10 @@ fn stored(file: &OutboxFile) -> Result<Vec<StoreError>, StoreError> {
     for (destination, policy) in &file.routes {
         obstacles.extend(outlook(&connection, destination, policy)?.obstacles);
     }
+    // With `retain_unrouted = "0s"` in the file, which a relay stores at its start, this finds nothing.
+    for routing in crate::commands::locate::routing(file) {
+        obstacles.extend(litepost::aside::check_routing(&connection, &routing).err());
+    }
     Ok(obstacles)
 }
 
