@@ -83,7 +83,7 @@ impl Columns {
             let Some(value) = values.get(*at) else { continue };
             if let Err(why) = column.holds.check(value) {
                 let message = format!(
-                    "parameter {}: the column {} {why}; where that is meant, let the statement say it, as in round(?, 2)",
+                    "parameter {}: the column {} {why}; where that is meant, let the statement say it, as in round(?, 2) or CAST(? AS date)",
                     at + 1,
                     column.name
                 );
@@ -146,6 +146,9 @@ impl Holds {
             (Self::Double, _, Some(t)) => exact(fits_double(t), &t),
             (Self::Single, _, Some(t)) => exact(fits::<f32>(t), &t),
             (Self::Date | Self::Time(_), Value::Timestamp(t), _) if t.parse::<Timestamp>().is_ok() => part(t),
+            (Self::Date | Self::Seconds(_), _, Some(t)) if is_time_of_day(t) => {
+                Err(format!("would read the time of day {t} as a date"))
+            }
             (Self::Date, _, Some(t)) if has_time(t) => part(&t),
             (Self::Date, Value::Integer(i), _) if has_time(&i.to_string()) => part(i),
             (Self::Date, Value::Real(r), _) if has_time(&r.to_string()) => part(r),
@@ -194,6 +197,11 @@ fn has_time(text: &str) -> bool {
         _ => ("", 2),
     };
     runs.skip(date_runs).chain([rest]).any(|run| run.bytes().any(|digit| digit != b'0'))
+}
+
+/// Whether the text starts like `10:11:12`, which MySQL reads as 2010-11-12.
+fn is_time_of_day(text: &str) -> bool {
+    text.trim().split_once(':').is_some_and(|(hour, _)| hour.len() <= 2)
 }
 
 /// Whether a time of day is preceded by a date.
@@ -300,8 +308,9 @@ mod tests {
             (
                 Holds::Date,
                 texts(&["2026-11-30", "20261130", "261130", "2026/11/30 00:00:00.000", "20261130000000"]),
-                texts(&["2026-11-30 04:05", "2026-11-30T00:00:00.5", "20261130040506", "261130040506"]),
+                texts(&["2026-11-30 04:05", "2026-11-30T00:00:00.5", "20261130040506", "261130040506", "10:11:12"]),
             ),
+            (Holds::Seconds(0), texts(&["2026-11-30 10:11:12", "2026:11:30"]), texts(&["10:11:12", " 9:10:11"])),
             (
                 Holds::Time(1),
                 texts(&["04:05:06.7", "-838:59:59", "1 04:05:06", "040506"]),
