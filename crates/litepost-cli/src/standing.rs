@@ -296,7 +296,8 @@ pub(crate) fn next_step(row: &Row) -> Option<String> {
     let why = row.error.as_deref().map(output::harmless).unwrap_or_default();
     if row.configured == Some(false) {
         return Some(
-            "is not in the configuration, and keeps delivered events from being pruned; `litepost forget` removes it"
+            "is not in the configuration, and keeps delivered events from being pruned; run `litepost rename OLD NEW` if it was \
+             renamed, or `litepost forget NAME` to remove it"
                 .into(),
         );
     }
@@ -322,9 +323,10 @@ pub(crate) fn next_step(row: &Row) -> Option<String> {
             Some(format!("has {} dead letters, more than max_dead; look at them with `litepost dead list`", row.dead))
         }
         "closed" | "new" if row.held_keys > 0 => Some(format!(
-            "{} keys are held behind a dead letter: `litepost dead replay --in-order` sends it again in its place, `litepost \
-             resume` goes on without it",
-            row.held_keys
+            "{} keys are held behind a dead letter: `litepost dead list` shows the keys, `litepost dead replay --in-order \
+             --destination {name} --key KEY` sends it again in its place, `litepost resume {name}` goes on without it",
+            row.held_keys,
+            name = format_args!("{}.{}", row.app, row.name)
         )),
         "closed" | "new" if row.blocked_keys > 0 => {
             let why = row.blocked_error.as_deref().map(|error| format!(": {}", output::harmless(error)));

@@ -207,7 +207,8 @@ fn a_held_key_is_said_to_wait_for_an_operator() {
     statement(&place, "a", 2, 1);
     place.litepost(&["run", "--until-idle"]);
     let status = place.good(&["status"]);
-    assert!(status.contains("1 keys are held behind a dead letter: `litepost dead replay --in-order`"), "{status}");
+    assert!(status.contains("1 keys are held behind a dead letter"), "{status}");
+    assert!(status.contains("`litepost dead replay --in-order --destination shop."), "{status}");
     let replayed = place.good(&["dead", "replay", "1"]);
     assert!(replayed.contains("1 wait: their key is held behind a dead letter"), "{replayed}");
     assert_eq!(json(&place, &["resume", "shop.copy", "--key", "a", "--json"])["lines"], 1);
