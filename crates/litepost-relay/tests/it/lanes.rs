@@ -156,7 +156,8 @@ async fn split_again_and_again(mut desk: Desk, target: &dyn Target) {
         }
         // Killed when it has gone on by a few batches, or after a while.
         for _ in 0..if delivering { 150 } else { target.looks() } {
-            if target.ledger() > from + 20 + 9 * (round % 4) {
+            let saved = desk.number("SELECT min(acked) FROM litepost_cursor");
+            if target.ledger() > if delivering { saved } else { from + 20 + 9 * (round % 4) } {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
