@@ -143,6 +143,7 @@ impl Holds {
             (Self::Scaled(kept), _, Some(t)) => digits(t, kept),
             (Self::Double, Value::Integer(i), _) => exact((*i as f64) as i128 == i128::from(*i), i),
             (Self::Single, Value::Integer(i), _) => exact((*i as f32) as i128 == i128::from(*i), i),
+            (Self::Single, Value::Real(r), _) => exact(fits::<f32>(&format!("{r:?}")), r),
             (Self::Double, _, Some(t)) => exact(fits_double(t), &t),
             (Self::Single, _, Some(t)) => exact(fits::<f32>(t), &t),
             (Self::Date | Self::Time(_), Value::Timestamp(t), _) if t.parse::<Timestamp>().is_ok() => part(t),
@@ -296,7 +297,11 @@ mod tests {
                 vec![Value::Integer(1 << 60), decimal("0.1"), Value::Real(0.1)],
                 vec![Value::Integer((1 << 53) + 1), decimal("12345678901234567890.5")],
             ),
-            (Holds::Single, vec![Value::Integer(1 << 24), Value::Real(0.1)], vec![Value::Integer((1 << 24) + 1)]),
+            (
+                Holds::Single,
+                vec![Value::Integer(1 << 24), Value::Real(0.1)],
+                vec![Value::Integer((1 << 24) + 1), Value::Real(1_234_567.891)],
+            ),
             (
                 Holds::Seconds(3),
                 vec![moment("2026-11-30T04:05:06.789Z"), moment("2026-11-30T04:05:06.700000+02:00")],
