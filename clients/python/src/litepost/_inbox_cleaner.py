@@ -7,6 +7,7 @@ transaction, and committed ones stay whatever happens next. The cutoffs are thos
 
 from __future__ import annotations
 
+import copy
 import json
 from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta, timezone
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from . import _inbox_drivers as drivers
 from ._inbox_drivers import Dialect, InboxError, Statement, Steps
 from ._inbox_sql import FILTER, value_of
+from ._inbox_sqlalchemy import cleaner_connection
 
 if TYPE_CHECKING:
     from .inbox import Inbox
@@ -111,9 +113,15 @@ class InboxCleaner:
     def run(self, conn: Any) -> CleanupResult:
         """Deletes batch by batch until one deletes nothing, each in a transaction of its own.
 
-        ``conn`` is a connection of the cleaner's own with no transaction open: sqlite3, psycopg or PyMySQL.
+        ``conn`` is a connection of the cleaner's own with no transaction open: sqlite3, psycopg, PyMySQL, or a
+        SQLAlchemy Engine, Connection or Session, whose ``schema_translate_map`` applies.
         """
-        owned = drivers.owned(conn)
+        with cleaner_connection(conn) as owned:
+            cleaner = copy.copy(self)
+            cleaner.inbox = self.inbox._translated(owned.driver)  # pyright: ignore[reportPrivateUsage]
+            return cleaner._run(owned)
+
+    def _run(self, owned: drivers.Owned) -> CleanupResult:
         dialect = owned.driver.dialect
         cutoffs = self._looked(owned, self._cutoffs(dialect))
         deleted = self._pass(owned, cutoffs.cutoff, tuple(cutoffs.own), only=False)

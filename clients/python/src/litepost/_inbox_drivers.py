@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sqlite3
 import sys
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Literal, NamedTuple, TypeAlias
@@ -50,6 +50,8 @@ class Driver(NamedTuple):
     dialect: Dialect
     run: Callable[[Statement], Any]
     """Returns the rows or the number of rows; a coroutine for an asynchronous driver."""
+    schemas: Mapping[str | None, str | None] | None = None
+    """SQLAlchemy's ``schema_translate_map``."""
 
 
 class Owned(NamedTuple):
@@ -86,6 +88,10 @@ def _family(conn: object) -> str:
         if known in roots:
             return known
     return ""
+
+
+def is_sqlalchemy(conn: object) -> bool:
+    return _family(conn) == "sqlalchemy"
 
 
 def _numbered(sql: str) -> str:
@@ -250,8 +256,7 @@ def _asyncpg(conn: Any) -> Callable[[Statement], Any]:
 
 def _alchemy(connection: Any, run: Callable[[Statement, str], Any]) -> Driver:
     """SQLAlchemy hands the text to the driver as it is, so it must be in the driver's own placeholders."""
-    level = connection.get_execution_options().get("isolation_level") or connection.default_isolation_level
-    if level == "AUTOCOMMIT" or _autocommits(connection):
+    if is_autocommit(connection):
         raise _none_open()
     names: dict[str, Dialect] = {"postgresql": "postgres", "mysql": "mysql", "mariadb": "mysql", "sqlite": "sqlite"}
     dialect = names.get(connection.dialect.name)
@@ -268,7 +273,13 @@ def _alchemy(connection: Any, run: Callable[[Statement, str], Any]) -> Driver:
     def written(statement: Statement) -> Any:
         return run(statement, write(statement.sql))
 
-    return Driver(dialect, written)
+    return Driver(dialect, written, connection.get_execution_options().get("schema_translate_map"))
+
+
+def is_autocommit(connection: Any) -> bool:
+    """Whether a SQLAlchemy Connection commits each statement by itself."""
+    level = connection.get_execution_options().get("isolation_level") or connection.default_isolation_level
+    return level == "AUTOCOMMIT" or _autocommits(connection)
 
 
 def _autocommits(connection: Any) -> bool:
@@ -320,6 +331,7 @@ def _result(connection: Any, statement: Statement, sql: str) -> Any:
 
 def is_conflict(error: BaseException) -> bool:
     """Whether the server has rolled the transaction back in favour of another: a deadlock, a serialization failure."""
+    error = getattr(error, "orig", None) or error
     if getattr(error, "sqlstate", None) in ("40001", "40P01"):
         return True
     number = next(iter(error.args), None)

@@ -11,6 +11,7 @@ AsyncConnection, AsyncSession). None of them is imported here.
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import re
 import sqlite3
@@ -160,6 +161,8 @@ class Inbox:
         # When the table was found to be in order.
         self.check_every = check_every
         self._sound: dict[Dialect, float] = {}
+        # The same two for each schema that a schema_translate_map has led to.
+        self._by_schema: dict[str, tuple[dict[Dialect, sql.Texts], dict[Dialect, float]]] = {}
 
     def schema(self, dialect: Dialect) -> str:
         """The DDL, for your own migrations. It is safe to run again."""
@@ -191,20 +194,35 @@ class Inbox:
     def record(self, conn: Any, scope: str, message_id: str, result: bytes) -> None:
         """Records what duplicates of this message are answered with, in the transaction that claimed it."""
         driver = drivers.sync(conn)
-        drivers.run(driver, self._record(driver.dialect, scope, message_id, result))
+        drivers.run(driver, self._translated(driver)._record(driver.dialect, scope, message_id, result))
 
     async def arecord(self, conn: Any, scope: str, message_id: str, result: bytes) -> None:
         """As ``record``, for asynchronous connections and sessions."""
         driver = await drivers.asynchronous(conn)
-        await drivers.arun(driver, self._record(driver.dialect, scope, message_id, result))
+        await drivers.arun(driver, self._translated(driver)._record(driver.dialect, scope, message_id, result))
 
     def _answer(self, conn: Any, scope: str, message_id: str, digest: bytes | None, *, wants: bool) -> Answer:
         driver = drivers.sync(conn)
-        return drivers.run(driver, self._claim(driver.dialect, scope, message_id, digest, wants))
+        return drivers.run(driver, self._translated(driver)._claim(driver.dialect, scope, message_id, digest, wants))
 
     async def _aanswer(self, conn: Any, scope: str, message_id: str, digest: bytes | None, *, wants: bool) -> Answer:
         driver = await drivers.asynchronous(conn)
-        return await drivers.arun(driver, self._claim(driver.dialect, scope, message_id, digest, wants))
+        steps = self._translated(driver)._claim(driver.dialect, scope, message_id, digest, wants)
+        return await drivers.arun(driver, steps)
+
+    def _translated(self, driver: drivers.Driver) -> Inbox:
+        """The same inbox in the schema that the connection's ``schema_translate_map`` selects."""
+        own = self._table.schema
+        schema = (driver.schemas or {}).get(own or None, own) or ""
+        if schema == own:
+            return self
+        if re.search(r"[\x00-\x1f\x7f?]", schema):
+            raise InboxError(f"the schema name {schema!r} in schema_translate_map contains '?' or a control character")
+        inbox = copy.copy(self)
+        inbox._table = self._table._replace(schema=schema)
+        inbox.table = f"{schema}.{inbox._table.name}".removeprefix(".")
+        inbox._texts, inbox._sound = self._by_schema.setdefault(schema, ({}, {}))
+        return inbox
 
     def _claim(self, dialect: Dialect, scope: str, message_id: str, digest: bytes | None, wants: bool) -> Steps:
         try:
