@@ -41,7 +41,7 @@ class EnqueueError(LitepostError):
     """An event was not written; nothing of it is in the transaction."""
 
 
-class NoTransaction(EnqueueError):
+class NoTransaction(EnqueueError, RuntimeError):
     """No transaction is open on the connection, so the event would be committed without the rows it tells about."""
 
 
