@@ -318,7 +318,7 @@ keys! {
         /// How long delivered events stay in the log.
         #[default = "\"0s\""]
         #[scope = File]
-        retain: TimeOrNever,
+        retain: KeepFor,
         /// How many delivered events stay in the log, whatever their age.
         #[default = "0"]
         #[scope = File]

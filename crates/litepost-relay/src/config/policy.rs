@@ -10,7 +10,7 @@ use litepost_core::{Ordering, RetryPolicy, Split, TopicFilter};
 use super::keys::{Delivery, Given, RetryKeys};
 use super::problem::Problem;
 use super::spec::Level;
-use super::values::{Count, Factor, InjectOutboxSeq, Limit, Time, TimeOrNever, show_bytes, show_duration};
+use super::values::{Count, Factor, InjectOutboxSeq, KeepFor, Limit, Time, TimeOrNever, show_bytes, show_duration};
 use super::words::{Dedupe, Start};
 
 /// Everything that holds for delivery to one destination.
@@ -176,7 +176,7 @@ impl FilePolicy {
             max_pending: or(keys.max_pending.as_ref(), None, |Limit(n)| n),
             unlimited: or(keys.max_pending.as_ref(), false, |Limit(n)| n.is_none()),
             durable_reads: or(keys.durable_reads.as_ref(), true, |v| v),
-            retain_ms: or(keys.retain.as_ref(), Some(0), |TimeOrNever(ms)| ms),
+            retain_ms: or(keys.retain.as_ref(), Some(0), |KeepFor(ms)| ms),
             retain_rows: or(keys.retain_rows.as_ref(), 0, |Count(n)| n),
             retain_log_days: or(keys.retain_log_days.as_ref(), 30, |Count(n)| n),
             cleanup_every: or(keys.cleanup_every.as_ref(), 10_000, |Count(n)| n),

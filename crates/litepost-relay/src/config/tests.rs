@@ -375,3 +375,11 @@ fn who_makes_the_next_batch_ready_while_one_is_on_its_way_is_told_what_it_will_b
     told.sort_unstable();
     assert_eq!(told, [("shop.audit", false), ("shop.stream", true), ("shop.warehouse", true)]);
 }
+
+#[test]
+fn retain_accepts_its_default() {
+    for (value, expected) in [("'0s'", Some(0)), ("0", Some(0)), ("'1s'", Some(1_000)), ("'never'", None)] {
+        let config = load(&SHOP.replacen("database", &format!("retain = {value}\ndatabase"), 1));
+        assert_eq!(config.files()[0].policy.retain_ms, expected, "{value}");
+    }
+}
