@@ -201,9 +201,24 @@ pub struct SinkContext {
     pub log: LogPeek,
 }
 
+impl SinkContext {
+    /// The name for state that the destination keeps: [`SinkContext::destination`] as it was before any rename.
+    #[must_use]
+    pub fn state_name(&self) -> &Arc<str> {
+        self.log.2.as_ref().unwrap_or(&self.destination)
+    }
+
+    /// Sets [`SinkContext::state_name`] to what [`litepost::operate::state_name`] returned.
+    #[must_use]
+    pub fn with_state_name(mut self, name: Arc<str>) -> Self {
+        self.log.2 = Some(name);
+        self
+    }
+}
+
 /// Reads single events of the log; the empty one ([`LogPeek::default`]) knows no log and finds nothing to compare.
 #[derive(Clone, Default)]
-pub struct LogPeek(Option<Arc<PeekFn>>, Option<Arc<HeadFn>>);
+pub struct LogPeek(Option<Arc<PeekFn>>, Option<Arc<HeadFn>>, Option<Arc<str>>);
 
 type HeadFn = dyn Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync;
 
@@ -214,7 +229,7 @@ impl LogPeek {
     pub fn new(
         read: impl Fn(Seq) -> BoxFuture<'static, Result<Option<EventRef>, String>> + Send + Sync + 'static,
     ) -> Self {
-        Self(Some(Arc::new(read)), None)
+        Self(Some(Arc::new(read)), None, None)
     }
 
     /// Adds a way to read the newest position.
@@ -222,7 +237,7 @@ impl LogPeek {
         self,
         head: impl Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync + 'static,
     ) -> Self {
-        Self(self.0, Some(Arc::new(head)))
+        Self(self.0, Some(Arc::new(head)), self.2)
     }
 
     /// Whether the log is known to continue after `seq`. A missing event there was pruned, even if an older one still waits.

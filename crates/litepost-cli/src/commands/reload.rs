@@ -156,10 +156,14 @@ fn tell(answers: &[Answer], json: bool) -> Result<(), Failure> {
     if all { Ok(()) } else { Err(Failure::Finding) }
 }
 
-/// The relays on this machine that hold a lane.
+/// The relays on this machine that hold a lane, or that held one until its destination was renamed.
 fn holders(files: &[PathBuf]) -> Result<BTreeSet<u32>, Failure> {
     let mut pids = BTreeSet::new();
     for file in files {
+        for rename in deeds(file).iter().filter(|deed| deed.action == "rename") {
+            let relays: Vec<HolderInfo> = serde_json::from_value(rename.detail["relays"].clone()).unwrap_or_default();
+            pids.extend(relays.iter().filter(|relay| relay.runs_here()).map(|relay| relay.pid));
+        }
         let Ok(status) = litepost::status::read(file, Millis(clock::wall_ms())) else { continue };
         let lanes = status.destinations.iter().flat_map(|destination| &destination.lanes);
         let holders = lanes.filter(|lane| lane.owner.is_some()).filter_map(|lane| lane.holder.as_deref());

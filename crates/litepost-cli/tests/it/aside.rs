@@ -13,7 +13,7 @@ const WAITS: &str = "retry = { first = '1h', cap = '1h' }";
 const HOLDS: &str = "retry = { max_attempts = 1 }\non_dead = 'hold'";
 
 /// Configures the default retention and a SQLite destination that takes `tables`.
-fn route(place: &Place, keys: &str, tables: &[&str]) {
+pub(crate) fn route(place: &Place, keys: &str, tables: &[&str]) {
     let text = format!(
         "[app.shop]\ndatabase = 'shop.db'\n{keys}\n[app.shop.db.copy]\ntype = 'sqlite'\ntables = {tables:?}\n\
          connection = {{ path = 'copy.db' }}\n"
@@ -37,12 +37,12 @@ fn routed_format_1(keys: &str, tables: &[&str]) -> Place {
     place
 }
 
-fn outbox(place: &Place) -> Connection {
+pub(crate) fn outbox(place: &Place) -> Connection {
     Connection::open(place.path("shop.db")).unwrap()
 }
 
 /// Writes statements that record a number: topic, key, number.
-fn write(place: &Place, events: &[(&str, &str, i64)]) {
+pub(crate) fn write(place: &Place, events: &[(&str, &str, i64)]) {
     write_after(place, events, None);
 }
 
@@ -61,13 +61,13 @@ fn seqs(place: &Place, table: &str) -> Vec<i64> {
 }
 
 /// Delivers, prunes, and checks the file and the ledger.
-fn settle(place: &Place) {
+pub(crate) fn settle(place: &Place) {
     run(place);
     place.good(&["prune"]);
     place.good(&["verify", "--remote"]);
 }
 
-fn repair(place: &Place) {
+pub(crate) fn repair(place: &Place) {
     target(place, "DELETE FROM bad");
     outbox(place).execute("UPDATE litepost_blocked SET next_attempt = 0", []).unwrap();
 }

@@ -30,6 +30,7 @@ mod load;
 mod logging;
 mod many_hands;
 mod migrate;
+mod moved;
 mod operate;
 mod pooler;
 mod readme_configs;

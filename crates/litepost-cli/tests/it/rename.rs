@@ -67,3 +67,19 @@ fn the_printed_command_moves_everything_and_can_be_repeated() {
     assert!(!good(&["status"]).contains("shop.w"));
     assert_eq!(column(&place.path("shop.db"), "SELECT count(*) FROM litepost_audit WHERE action = 'rename'"), [2]);
 }
+
+#[test]
+fn reload_finds_the_relay_that_lost_its_lanes_to_a_rename() {
+    let place = crate::recovery::shop("");
+    crate::recovery::write(&place, &[("k", 1)]);
+    let _relay = crate::daemon::Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    let delivered = || column(&place.path("shop.db"), "SELECT coalesce(sum(delivered), 0) FROM litepost_cursor")[0];
+    litepost_testkit::until("the first is delivered", || delivered() == 1);
+    let text = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+    place.write("litepost.toml", text.replace("db.copy]", "db.renamed]"));
+    place.good(&["rename", "shop.copy", "shop.renamed"]);
+    assert!(place.good(&["reload"]).contains("started: shop.renamed"));
+    crate::recovery::write(&place, &[("k", 2)]);
+    litepost_testkit::until("the second is delivered", || delivered() == 2);
+    assert_eq!(crate::recovery::applied(&place), "1 2");
+}

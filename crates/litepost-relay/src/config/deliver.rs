@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost_core::{PipelineConfig, Split};
+use litepost::locate::Routing;
+use litepost_core::{PipelineConfig, Split, TopicFilter};
 
 use super::load::Config;
 use super::policy::{self, Policy};
@@ -62,10 +63,7 @@ fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &P
         Start::Now => relay::Start::Now,
         Start::At(time) => relay::Start::At(litepost_core::Millis(time)),
     };
-    let topics = match &file.table {
-        Some(table) => litepost_core::TopicFilter::exact([table]),
-        None => destination.filter(),
-    };
+    let topics = topics(file, destination);
     let Split { lanes, ordering, priority } = policy.split();
     DestinationConfig {
         name: destination.name.clone(),
@@ -99,12 +97,25 @@ fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &P
     }
 }
 
+fn topics(file: &OutboxFile, destination: &Destination) -> TopicFilter {
+    file.table.as_ref().map_or_else(|| destination.filter(), |table| TopicFilter::exact([table]))
+}
+
 fn factory(config: &Config, file: &OutboxFile, destination: &Destination) -> Arc<dyn SinkFactory> {
     let inner = Arc::clone(&destination.factory);
     if !destination.kind.statements {
         return inner;
     }
-    Arc::new(Supervised { inner, outbox: file.path.clone(), renames: Detector::new(config, file, destination) })
+    let others = file.routes.iter().filter(|(other, _)| other.kind.statements && other.name != destination.name);
+    let others = others
+        .map(|(other, _)| Routing {
+            destination: other.name.to_string(),
+            topics: topics(file, other),
+            headers: other.header_filter(),
+            statements_only: true,
+        })
+        .collect();
+    Arc::new(Supervised { inner, outbox: file.path.clone(), renames: Detector::new(config, file, destination), others })
 }
 
 fn pace(pace: policy::Pace) -> relay::Pace {

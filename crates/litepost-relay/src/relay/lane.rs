@@ -82,6 +82,7 @@ pub(super) struct Standing {
     settled: Seq,
     settled_by_all: Seq,
     generation: i64,
+    state_name: Arc<str>,
     former: Arc<[FormerSplit]>,
     /// What the destination is known to remember, if it is one that keeps positions itself.
     pub(super) reached: Seq,
@@ -209,27 +210,18 @@ impl LaneTask {
         }
     }
 
-    /// Records the lane's filter in the file, which queues the unrouted events that it takes.
-    async fn set_routing(&self, lease: &Lease) -> Result<(), String> {
-        let routing = litepost::locate::Routing {
-            destination: self.destination.to_string(),
-            topics: self.config.topics.clone(),
-            headers: self.config.headers.clone(),
-            statements_only: self.config.statements_only,
-        };
-        let events = self.writer.set_routing(lease.clone(), routing, self.start).await?;
-        if events > 0 {
-            tracing::info!(destination = %self.destination, lane = self.lane.index, events, "delivering events that were unrouted");
-        }
-        Ok(())
-    }
-
     async fn hold(&self, lease: &Lease, doubt: &mut bool, report: &mut LaneReport) -> End {
         let taken = clock::mono();
         self.beat.within(lease.lease_ms);
-        if let Err(error) = self.set_routing(lease).await {
+        *doubt |= lease.taken_over;
+        if let Err(error) = self.set_routing(lease, *doubt).await {
             return End::Failed(error);
         }
+        let destination = Arc::clone(&self.destination);
+        let state_name = match self.writer.call(move |store| store.state_name(&destination)).await {
+            Ok(name) => name.into(),
+            Err(error) => return End::Failed(error),
+        };
         let (mut loaded, row) = match self.writer.load(&self.destination, self.lane.index).await {
             Ok(loaded) => loaded,
             Err(error) => return End::Failed(error),
@@ -247,7 +239,7 @@ impl LaneTask {
                  bring the right one back, or go on with `litepost adopt` or `litepost fast-forward`"
             ));
         }
-        if *doubt || lease.taken_over {
+        if *doubt {
             loaded.doubt_until = head;
         }
         let acked = loaded.acked;
@@ -255,6 +247,7 @@ impl LaneTask {
             settled: slot::settled_in(&loaded),
             settled_by_all: row.settled_by_all,
             generation: row.generation,
+            state_name,
             former: row.former,
             reached: row.reached,
             head,
@@ -298,5 +291,6 @@ impl LaneTask {
                 async move { reader.head().await }.boxed()
             }),
         }
+        .with_state_name(Arc::clone(&standing.state_name))
     }
 }

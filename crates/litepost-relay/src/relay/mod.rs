@@ -24,6 +24,7 @@ mod rate;
 mod reader;
 mod reload;
 mod report;
+mod routing;
 mod share;
 mod slot;
 mod source;

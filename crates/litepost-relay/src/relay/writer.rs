@@ -48,6 +48,7 @@ enum Message {
     Share { destination: String, lane: u32, claim: LeaseClaim, reply: Reply<bool> },
     Health { lease: Lease, state: &'static str, error: Option<String> },
     Bridge { reply: Reply<Option<Step>> },
+    Call(Box<dyn FnOnce(&mut LaneStore) + Send>),
     Stop,
 }
 
@@ -87,6 +88,14 @@ impl WriterHandle {
     /// Records what a lane takes; returns how many unrouted events it has queued.
     pub(super) async fn set_routing(&self, lease: Lease, routing: Routing, start: Start) -> Result<usize, WriteError> {
         self.ask(|reply| Message::Route { lease, routing, start, reply }).await
+    }
+
+    /// Runs `call` on the writer's thread.
+    pub(super) async fn call<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&mut LaneStore) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, WriteError> {
+        self.ask(|reply| Message::Call(Box::new(move |store| respond(reply, call(store))))).await
     }
 
     pub(super) async fn load(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), WriteError> {
@@ -311,6 +320,7 @@ impl Worker {
                 }
             }
             Message::Bridge { reply } => respond(reply, self.bridge.step(store)),
+            Message::Call(call) => call(store),
             Message::Stop => {}
         }
     }

@@ -69,5 +69,6 @@ pub async fn rename(
     if left.as_ref().is_some_and(|rows| !rows.is_empty()) {
         return Err(RenameError::Ledger(format!("it still has rows of {from}")));
     }
-    Ok(operator.finish_rename(from, &to.name, left.is_some())?)
+    // Brokers keep their state under the first name; see `litepost::operate::state_name`.
+    Ok(operator.finish_rename(from, &to.name, left.is_some() || !to.kind.statements)?)
 }

@@ -89,3 +89,24 @@ async fn destinations_of_other_tables_or_databases_are_not_taken_for_renames() {
     }
     assert_eq!([&target, &other].map(|target| target.rows("SELECT n FROM stock")), ["11", "1"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_moves_to_a_second_destination_is_not_applied_again() {
+    for target in Target::all() {
+        target.sql("CREATE TABLE stock (n int); INSERT INTO stock VALUES (0)");
+        let mut desk = Desk::new();
+        configure(&desk, &target, "shop.wh", "stock");
+        desk.statement("k", ADD, &[1]);
+        desk.drain_everything().await;
+        desk.statement("k", ADD, &[10]);
+        configure(&desk, &target, "shop.wh", "prices");
+        let (kind, connection) = (target.kind(), target.connection());
+        let second =
+            format!("[app.shop.db.second]\ntype = '{kind}'\ntables = ['stock']\nconnection = {{ {connection} }}\n");
+        let path = desk.path("litepost.toml");
+        std::fs::write(&path, std::fs::read_to_string(&path).unwrap() + &second).unwrap();
+        desk.drain_everything().await;
+        assert_eq!(target.rows("SELECT n FROM stock"), "11", "{kind}");
+        desk.verify();
+    }
+}

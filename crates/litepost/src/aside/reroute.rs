@@ -21,17 +21,17 @@ use crate::log::{LogReader, newest};
 const DOING: &str = "applying a change of routing";
 
 /// The durable state of a lane.
-struct LaneView<'a> {
+pub(super) struct LaneView<'a> {
     destination: &'a str,
-    index: u32,
-    split: Split,
-    start_after: Seq,
-    state: LaneState,
+    pub(super) index: u32,
+    pub(super) split: Split,
+    pub(super) start_after: Seq,
+    pub(super) state: LaneState,
 }
 
 /// What a lane's blocked lines contain under some routing.
 #[derive(Default)]
-struct Plan {
+pub(super) struct Plan {
     /// By line: the first event that the routing takes, and how many it takes.
     lines: BTreeMap<Line, (Seq, i64)>,
     /// Lines that get unrouted events, with the position and due time of the first.
@@ -45,7 +45,7 @@ struct Plan {
 }
 
 impl<'a> LaneView<'a> {
-    fn load(connection: &Connection, destination: &'a str, index: u32) -> Result<Self, StoreError> {
+    pub(super) fn load(connection: &Connection, destination: &'a str, index: u32) -> Result<Self, StoreError> {
         let (state, row) = lanes::load(connection, destination, index)?;
         Ok(Self {
             destination,
@@ -56,21 +56,21 @@ impl<'a> LaneView<'a> {
         })
     }
 
-    fn has_passed(&self, seq: Seq) -> bool {
+    pub(super) fn has_passed(&self, seq: Seq) -> bool {
         seq <= self.state.acked || self.state.acked_above.contains(seq)
     }
 
-    fn top(&self) -> Seq {
+    pub(super) fn top(&self) -> Seq {
         top(&self.state.acked_above).max(self.state.acked)
     }
 
     /// Everything up to here is settled.
-    fn floor(&self) -> Seq {
+    pub(super) fn floor(&self) -> Seq {
         self.state.blocked.values().map(|line| line.first.prev()).fold(self.state.acked, Seq::min)
     }
 
     /// What the cursor has passed, without the events in blocked lines.
-    fn settled(&self, plan: &Plan) -> SeqRanges {
+    pub(super) fn settled(&self, plan: &Plan) -> SeqRanges {
         let mut passed = up_to(self.state.acked);
         for &(first, last) in self.state.acked_above.as_slice() {
             passed.insert_range(first, last);
@@ -113,7 +113,7 @@ impl<'a> LaneView<'a> {
     }
 
     /// The plan that queues nothing.
-    fn recount(&self, connection: &Connection, routing: &Routing) -> Result<Plan, StoreError> {
+    pub(super) fn recount(&self, connection: &Connection, routing: &Routing) -> Result<Plan, StoreError> {
         self.plan(connection, routing, self.floor(), |_| false)
     }
 

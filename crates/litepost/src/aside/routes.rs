@@ -52,7 +52,7 @@ impl Route {
     }
 
     /// Whether the lane took the event under this filter, or will.
-    fn took(&self, event: &Event) -> bool {
+    pub(super) fn took(&self, event: &Event) -> bool {
         !self.before.contains(event.seq)
             && self.through.as_ref().is_none_or(|through| through.contains(event.seq))
             && self.accepts(event)
@@ -211,6 +211,11 @@ impl History {
         // A destination that is gone takes nothing more, even if its routes were not closed.
         history.recorded.retain(|route| route.through.is_some() || registered.contains(&route.routing.destination));
         Ok(history)
+    }
+
+    /// The recorded routes of one destination, each lane's in order.
+    pub(super) fn of(&self, destination: &str) -> impl Iterator<Item = &Route> {
+        self.recorded.iter().filter(move |route| route.routing.destination == destination)
     }
 
     /// The recorded routes that are in force.

@@ -3,11 +3,11 @@
 //! Called by the relay's store thread and by `litepost prune`. Invariant: no step takes the write lock unless a read has
 //! shown that there is something to write.
 
-use litepost_core::{Millis, Seq};
+use litepost_core::{Applied, Millis, Seq};
 use rusqlite::TransactionBehavior;
 
 use super::{LaneStore, Lease, Start};
-use crate::aside::{self, keep, reroute, routes, unrouted};
+use crate::aside::{self, keep, moved, reroute, routes, unrouted};
 use crate::error::{Doing as _, StoreError};
 use crate::locate::Routing;
 
@@ -39,6 +39,29 @@ impl LaneStore {
         now_wall: Millis,
     ) -> Result<usize, StoreError> {
         reroute::set_routing(&mut self.connection, lease, routing, start, now_wall)
+    }
+
+    /// Whether `routing` replaces another filter of a lane that has a ledger. If so, give the ledger's row to
+    /// [`LaneStore::record_applied`] before calling [`LaneStore::set_routing`].
+    pub fn changes_filter(&mut self, lease: &Lease, routing: &Routing) -> Result<bool, StoreError> {
+        moved::changes_filter(&mut self.connection, lease, routing)
+    }
+
+    /// Records what the old filter did between the cursor and the ledger's watermark, where `routing` differs from it.
+    pub fn record_applied(&mut self, lease: &Lease, routing: &Routing, applied: &Applied) -> Result<(), StoreError> {
+        moved::record_applied(&mut self.connection, lease, routing, applied)
+    }
+
+    /// What a ledger knows this file by.
+    pub fn origin_and_epoch(&self) -> Result<(String, i64), StoreError> {
+        let epoch = crate::log::meta(&self.connection, "epoch")?;
+        let epoch = epoch.parse().map_err(|_| StoreError::BadState { table: "litepost_meta", column: "epoch" })?;
+        Ok((crate::log::meta(&self.connection, "origin")?, epoch))
+    }
+
+    /// See [`crate::operate::state_name`].
+    pub fn state_name(&self, destination: &str) -> Result<String, StoreError> {
+        crate::operate::state_name(&self.connection, destination)
     }
 
     /// Sets how long unrouted events are kept, in milliseconds: 0 drops them, `None` keeps them for ever. Stored in the file.

@@ -93,6 +93,7 @@ impl Operator {
                 let former = former_lanes(&row, lost);
                 let passed_over = passed_over(tx, destination, &split, &former, &mark, &state.blocked, still)?;
                 go_back(tx, destination, &mark, still, Some(passed_over))?;
+                crate::aside::moved::lost_after(tx, destination, (&split, lane), still)?;
             }
             let Some((first, from)) = again else {
                 return Err(refused(

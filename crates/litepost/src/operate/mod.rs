@@ -40,7 +40,7 @@ pub use lanes::LanesChanged;
 pub use lost::{Lost, LostLane};
 pub use outlook::{Outlook, outlook};
 pub use pause::{Pause, Progress, Resumed, Scope, head, pauses, progress};
-pub use rename::{Delivered, delivered_with_ledger, unfinished_renames};
+pub use rename::{Delivered, delivered_with_ledger, state_name, unfinished_renames};
 pub use retry::Retried;
 use rewind::forget_lines;
 pub use rewind::{RewindTo, Rewound};

@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::{Operator, refused};
 use crate::error::{Doing as _, StoreError};
+use crate::lanes::HolderInfo;
 
 const DOING: &str = "renaming a destination";
 
@@ -49,12 +50,24 @@ pub fn unfinished_renames(connection: &Connection) -> Result<Vec<(String, String
     rows.collect::<Result<_, _>>().doing(DOING)
 }
 
+/// The name in a destination's Redis keys and deduplication ids. A rename does not change it.
+pub fn state_name(connection: &Connection, destination: &str) -> Result<String, StoreError> {
+    let sql = "SELECT coalesce((SELECT value FROM main.litepost_meta WHERE name = 'state_name:' || ?1), ?1)";
+    connection.query_row(sql, [destination], |row| row.get(0)).doing("reading a destination's first name")
+}
+
 impl Operator {
     /// Moves the cursor, blocked keys, dead letters, receipts and all other state of `from` to `to`, and returns the
     /// number of rows. A relay may have registered `to` already, as long as it has delivered nothing.
     pub fn begin_rename(&mut self, from: &str, to: &str) -> Result<usize, StoreError> {
         // The ledger moves next; a power cut must not undo this step alone.
         self.connection.pragma_update(None, "synchronous", "FULL").doing(DOING)?;
+        // The relays lose their lanes, by which `litepost reload` would find them.
+        let sql = "SELECT json_group_array(DISTINCT holder) FROM main.litepost_cursor WHERE destination = ?1 \
+                   AND holder IS NOT NULL";
+        let relays: String = self.connection.query_row(sql, [from], |row| row.get(0)).doing(DOING)?;
+        let relays: Vec<String> = serde_json::from_str(&relays).unwrap_or_default();
+        let relays: Vec<HolderInfo> = relays.iter().filter_map(|holder| HolderInfo::of(holder)).collect();
         self.with_all_lanes("rename", |tx| {
             must_be_free(tx, from, to)?;
             // A relay that holds a token of either name must find it outdated.
@@ -72,21 +85,25 @@ impl Operator {
             }
             readdress_replays(tx, from, to)?;
             crate::aside::routes::rename(tx, from, to)?;
+            // A later destination with the old name must not share the state.
+            let names = "INSERT OR REPLACE INTO main.litepost_meta (name, value) VALUES ('state_name:' || ?2, ?3), \
+                         ('state_name:' || ?1, ?1 || '~' || lower(hex(randomblob(4))))";
+            tx.execute(names, [from, to, state_name(tx, from)?.as_str()]).doing(DOING)?;
             let mark = "INSERT INTO main.litepost_meta (name, value) VALUES ('renaming:' || ?1, ?2)";
             tx.execute(mark, [from, to]).doing(DOING)?;
-            Ok((rows, json!({ "from": from, "to": to, "rows": rows })))
+            Ok((rows, json!({ "from": from, "to": to, "rows": rows, "relays": relays })))
         })
     }
 
-    /// Ends a rename, so that delivery goes on. Unless `ledger_moved`, the destination knows nothing under its new name,
+    /// Ends a rename, so that delivery goes on. Unless `state_kept`, the destination knows nothing under its new name,
     /// and is no longer expected to remember what it has confirmed.
-    pub fn finish_rename(&mut self, from: &str, to: &str, ledger_moved: bool) -> Result<(), StoreError> {
+    pub fn finish_rename(&mut self, from: &str, to: &str, state_kept: bool) -> Result<(), StoreError> {
         self.with_lanes("finish-rename", to, |tx| {
             tx.execute("DELETE FROM main.litepost_meta WHERE name = 'renaming:' || ?1", [from]).doing(DOING)?;
-            if !ledger_moved {
+            if !state_kept {
                 super::lost::expect_nothing(tx, to)?;
             }
-            Ok(((), json!({ "from": from, "to": to, "ledger_moved": ledger_moved })))
+            Ok(((), json!({ "from": from, "to": to, "state_kept": state_kept })))
         })
     }
 

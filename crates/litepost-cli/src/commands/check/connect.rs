@@ -92,10 +92,18 @@ fn context(destination: &Destination, files: &[OutboxFile]) -> SinkContext {
         let generation = obstacles::outlook(&connection, destination, policy).ok()?.generation;
         let lanes = LogReader::look(&file.path).ok()?.confirmed(&destination.name).ok()?;
         let first = lanes.into_iter().find(|&(lane, of, _)| (lane, of) == (0, generation));
-        Some((status.origin.into(), status.epoch, generation, policy, first.map_or(0, |(_, _, seq)| seq.0)))
+        let name = litepost::operate::state_name(&connection, &destination.name).ok()?;
+        Some((
+            status.origin.into(),
+            status.epoch,
+            generation,
+            policy,
+            first.map_or(0, |(_, _, seq)| seq.0),
+            name.into(),
+        ))
     });
-    let (origin, epoch, generation, policy, confirmed) =
-        known.unwrap_or_else(|| (Arc::from("check"), 0, 0, &destination.policy, 0));
+    let (origin, epoch, generation, policy, confirmed, state_name) =
+        known.unwrap_or_else(|| (Arc::from("check"), 0, 0, &destination.policy, 0, Arc::clone(&destination.name)));
     SinkContext {
         destination: Arc::clone(&destination.name),
         origin,
@@ -115,6 +123,7 @@ fn context(destination: &Destination, files: &[OutboxFile]) -> SinkContext {
         confirmed,
         log: LogPeek::default(),
     }
+    .with_state_name(state_name)
 }
 
 async fn target(destination: &Destination, context: &SinkContext, files: &[OutboxFile]) -> Looked {

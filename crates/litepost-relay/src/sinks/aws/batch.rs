@@ -145,7 +145,7 @@ impl BatchSink {
             rules: &HEADERS,
             compression: settings.compression,
         };
-        let (ordering, destination) = (context.ordering, Arc::clone(&context.destination));
+        let (ordering, destination) = (context.ordering, Arc::clone(context.state_name()));
         Self { settings, client, mapping, ordering, destination }
     }
 

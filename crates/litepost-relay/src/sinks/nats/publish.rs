@@ -32,7 +32,7 @@ pub(super) struct NatsSink {
 impl NatsSink {
     pub(super) fn new(settings: Arc<Settings>, connected: Connected, mapping: Mapping, of: &SinkContext) -> Self {
         let Connected { context, trouble } = connected;
-        Self { settings, context, trouble, mapping, ordering: of.ordering, destination: Arc::clone(&of.destination) }
+        Self { settings, context, trouble, mapping, ordering: of.ordering, destination: Arc::clone(of.state_name()) }
     }
 }
 

@@ -167,7 +167,7 @@ impl ClusterSink {
     /// Runs slot.lua; returns the slot's number of runs and one word per entry.
     async fn run(&self, batch: &Batch, tag: Tag, entries: &[Entry<'_>]) -> Result<(i64, Vec<String>), Unavailable> {
         let SinkContext { destination, origin, epoch, .. } = &self.context;
-        let state = format!("{STATE}{{{tag}}}:{destination}:{origin}:{epoch}");
+        let state = format!("{STATE}{{{tag}}}:{}:{origin}:{epoch}", self.context.state_name());
         let mut expected = self.slots.get(&tag).map_or(0, |slot| slot.runs);
         loop {
             let answer = self.send(&state, self.command(batch, tag, &state, expected, entries)).await?;

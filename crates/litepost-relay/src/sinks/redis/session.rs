@@ -155,7 +155,7 @@ pub(super) async fn claim(
 
 /// Key of a lane's state.
 fn state_of(context: &SinkContext, generation: i64, lane: u32) -> String {
-    format!("{STATE}{}:{}:{}:{generation}:{lane}", context.destination, context.origin, context.epoch)
+    format!("{STATE}{}:{}:{}:{generation}:{lane}", context.state_name(), context.origin, context.epoch)
 }
 
 /// Takes the lanes of earlier splits, so that whoever held them adds nothing more, and learns how far they are.

@@ -10,6 +10,7 @@ mod beginning;
 mod engine;
 mod exact;
 mod look;
+mod moved;
 mod named;
 mod options;
 mod outbox_seq;

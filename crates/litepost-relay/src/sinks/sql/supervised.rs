@@ -1,8 +1,10 @@
-//! The two decisions about a SQL destination that need its outbox file: it does not connect under a new name, and a
-//! foreign key violation costs no attempt while the missing row may still be on its way.
+//! The decisions about a SQL destination that need its outbox file: it does not connect under a new name, it does not
+//! repeat what was applied before a table moved to it, and a foreign key violation costs no attempt while the
+//! missing row may still be on its way.
 //!
 //! Put around every SQL destination's factory by the configuration. Invariant: the file is only read.
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -10,8 +12,10 @@ use futures_util::future::BoxFuture;
 use litepost::StoreError;
 use litepost::connection::{self, Access};
 use litepost::lanes::{Dependent, may_wait_for_earlier};
+use litepost::locate::Routing;
 use litepost_core::{Applied, Line, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind};
 
+use super::moved::Moved;
 use crate::inspect::Finding;
 use crate::rename::Detector;
 use crate::sink::{Batch, LedgerOf, LedgerRow, Sink, SinkContext, SinkFactory};
@@ -21,6 +25,8 @@ pub(crate) struct Supervised {
     pub(crate) inner: Arc<dyn SinkFactory>,
     pub(crate) outbox: PathBuf,
     pub(crate) renames: Detector,
+    /// The filters of the file's other SQL destinations.
+    pub(crate) others: Arc<[Routing]>,
 }
 
 #[warn(clippy::missing_trait_methods, reason = "a default method would hide the destination's own")]
@@ -31,7 +37,9 @@ impl SinkFactory for Supervised {
                 return Err(Unavailable::new(UnavailableKind::Denied, format!("{message}; {hint}")));
             }
             let inner = self.inner.connect(context).await?;
-            Ok(Box::new(SupervisedSink { inner, outbox: self.outbox.clone(), context: context.clone() })
+            let moved =
+                Moved::new(Arc::clone(&self.inner), self.outbox.clone(), Arc::clone(&self.others), context.clone());
+            Ok(Box::new(SupervisedSink { inner, moved, outbox: self.outbox.clone(), context: context.clone() })
                 as Box<dyn Sink>)
         })
     }
@@ -71,15 +79,48 @@ impl SinkFactory for Supervised {
 
 struct SupervisedSink {
     inner: Box<dyn Sink>,
+    moved: Moved,
     outbox: PathBuf,
     context: SinkContext,
+}
+
+impl SupervisedSink {
+    /// Delivers the events that the database does not have from another destination.
+    async fn deliver_new(&mut self, batch: &Batch) -> Vec<Outcome> {
+        let applied = match self.moved.applied(batch).await {
+            Ok(applied) if applied.is_empty() => return self.inner.deliver(batch).await,
+            Ok(applied) => applied,
+            Err(why) => return vec![Outcome::Unavailable(why.unsent()); batch.events.len()],
+        };
+        let new: Vec<usize> = (0..batch.events.len()).filter(|at| applied.binary_search(at).is_err()).collect();
+        let mut outcomes = vec![Outcome::Delivered; batch.events.len()];
+        if new.is_empty() {
+            return outcomes;
+        }
+        let events = new.iter().map(|&at| batch.events[at].clone()).collect();
+        let rest = Batch { order: batch.order, events, upcoming: Arc::new([]), begin_until: batch.begin_until };
+        let mut answers = self.inner.deliver(&rest).await.into_iter();
+        let mut stopped = HashSet::new();
+        for (at, event) in batch.events.iter().enumerate() {
+            let line = Line::of(event, self.context.ordering);
+            if new.binary_search(&at).is_ok() {
+                outcomes[at] = answers.next().unwrap_or(Outcome::Deferred);
+            } else if stopped.contains(&line) {
+                outcomes[at] = Outcome::Deferred;
+            }
+            if !matches!(outcomes[at], Outcome::Delivered) {
+                stopped.insert(line);
+            }
+        }
+        outcomes
+    }
 }
 
 #[warn(clippy::missing_trait_methods, reason = "a default method would hide the destination's own")]
 impl Sink for SupervisedSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
-            let mut outcomes = self.inner.deliver(batch).await;
+            let mut outcomes = self.deliver_new(batch).await;
             let mut violations: Vec<(&mut Rejection, (Seq, Line))> = Vec::new();
             for (outcome, event) in outcomes.iter_mut().zip(&batch.events) {
                 if let Outcome::Rejected(rejection) = outcome

@@ -21,6 +21,8 @@ pub(crate) mod kafka;
 pub(crate) mod mqtt;
 #[cfg(feature = "nats")]
 pub(crate) mod nats;
+#[cfg(all(feature = "nats", feature = "redis", feature = "aws"))]
+mod new_name;
 pub(crate) mod probe;
 #[cfg(feature = "amqp")]
 pub(crate) mod rabbitmq;

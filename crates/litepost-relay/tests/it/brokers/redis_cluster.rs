@@ -187,3 +187,17 @@ fn a_header_above_the_value_limit_is_a_dead_letter() {
     desk.drain_everything();
     assert_eq!((desk.text("SELECT error_code FROM litepost_dead").as_str(), desk.delivered()), ("too_large", 3));
 }
+
+#[test]
+#[cfg(all(feature = "nats", feature = "aws"))]
+fn a_new_name_keeps_the_positions() {
+    let cluster = RedisCluster::start();
+    let mut desk = Desk::new("redis", "", &connection(&cluster, ""));
+    desk.write_many(12, 6);
+    desk.drain_everything();
+    super::new_name::rename_after_a_crash(&desk, "out", "second");
+    desk.write_many(12, 6);
+    desk.drain_everything();
+    each_arrived_once(&cluster, &desk);
+    assert!(cluster.nodes.iter().all(|node| node.cli(&["KEYS", "*shop.second*"]).is_empty()));
+}

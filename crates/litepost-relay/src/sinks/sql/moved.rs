@@ -1,0 +1,147 @@
+//! Finds the events that another SQL destination applied to the same database before their table moved to this one.
+//!
+//! The outbox file says which events the other destination took. Its rows in this destination's ledger table say that the
+//! database is the same. Invariant: the file is read before the ledger, which is therefore behind only in an older copy.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use litepost::StoreError;
+use litepost::aside::{Predecessor, predecessors};
+use litepost::connection::{self, Access};
+use litepost::locate::Routing;
+use litepost::log::LogReader;
+use litepost_core::{Event, Seq, Unavailable, UnavailableKind};
+
+use crate::sink::{Batch, LedgerOf, LedgerRow, SinkContext, SinkFactory};
+
+/// Both destinations start at the same time, so the other one's new filter is expected in a moment.
+const POLL_EVERY: Duration = Duration::from_millis(50);
+const POLLS_MAX: u32 = 200;
+
+/// The check for one connection.
+pub(super) struct Moved {
+    factory: Arc<dyn SinkFactory>,
+    outbox: PathBuf,
+    others: Arc<[Routing]>,
+    context: SinkContext,
+    /// `None` until the file is read.
+    known: Option<Vec<Other>>,
+}
+
+struct Other {
+    predecessor: Predecessor,
+    /// Lane, lane assignment and position that its database has confirmed.
+    confirmed: Vec<(u32, i64, Seq)>,
+    /// Its rows in this database, read when an event needs them.
+    rows: Option<Vec<LedgerRow>>,
+}
+
+impl Moved {
+    pub(super) fn new(
+        factory: Arc<dyn SinkFactory>,
+        outbox: PathBuf,
+        others: Arc<[Routing]>,
+        context: SinkContext,
+    ) -> Self {
+        let known = (others.is_empty() || !factory.remembers()).then(Vec::new);
+        Self { factory, outbox, others, context, known }
+    }
+
+    /// The indexes of the batch's events that must not be applied, ascending.
+    pub(super) async fn applied(&mut self, batch: &Batch) -> Result<Vec<usize>, Unavailable> {
+        let mut polls = 0;
+        loop {
+            let other = match self.check(batch).await? {
+                Ok(applied) => return Ok(applied),
+                Err(other) => other,
+            };
+            (self.known, polls) = (None, polls + 1);
+            if polls == POLLS_MAX || batch.is_late() {
+                let message = format!(
+                    "{other} may still apply the same statements to this database; resume it if it is paused, and \
+                     restart any relay that has not read the current configuration"
+                );
+                return Err(Unavailable::new(UnavailableKind::Denied, message));
+            }
+            tokio::time::sleep(POLL_EVERY).await;
+        }
+    }
+
+    /// As [`Moved::applied`], or the name of a destination that has not given up the events yet.
+    async fn check(&mut self, batch: &Batch) -> Result<Result<Vec<usize>, String>, Unavailable> {
+        if self.known.is_none() {
+            self.known = Some(self.read().await?);
+        }
+        let mut applied = Vec::new();
+        for other in self.known.iter_mut().flatten() {
+            for (at, event) in batch.events.iter().enumerate() {
+                let (lane, undecided) = (other.predecessor.settled_in(event), other.predecessor.may_take(event));
+                if lane.is_none() && !undecided {
+                    continue;
+                }
+                if other.rows.is_none() {
+                    other.rows = Some(rows(&*self.factory, &self.context, other.predecessor.destination()).await?);
+                }
+                if lane.is_some_and(|lane| other.has_applied(event, lane)) {
+                    applied.push(at);
+                } else if undecided && other.rows.as_ref().is_some_and(|rows| !rows.is_empty()) {
+                    return Ok(Err(other.predecessor.destination().to_owned()));
+                }
+            }
+        }
+        applied.sort_unstable();
+        applied.dedup();
+        Ok(Ok(applied))
+    }
+
+    fn read(&self) -> impl Future<Output = Result<Vec<Other>, Unavailable>> + use<> {
+        let (path, others, name) =
+            (self.outbox.clone(), Arc::clone(&self.others), Arc::clone(&self.context.destination));
+        let read = move || -> Result<Vec<Other>, StoreError> {
+            let found = predecessors(&connection::open(&path, Access::ReadOnly)?, &name, &others)?;
+            let other = |predecessor: Predecessor| {
+                let confirmed = LogReader::look(&path)?.confirmed(predecessor.destination())?;
+                Ok(Other { predecessor, confirmed, rows: None })
+            };
+            found.into_iter().map(other).collect()
+        };
+        async move {
+            let read = tokio::task::spawn_blocking(move || read().map_err(|error| error.to_string())).await;
+            let failed = |why| Unavailable::new(UnavailableKind::Server, format!("the outbox cannot be read: {why}"));
+            read.unwrap_or_else(|error| Err(error.to_string())).map_err(failed)
+        }
+    }
+}
+
+impl Other {
+    /// Whether this database has an event that the destination settled in `lane`.
+    fn has_applied(&self, event: &Event, lane: u32) -> bool {
+        let rows = self.rows.as_deref().unwrap_or_default();
+        let has = |&(lane, generation, seq): &(u32, i64, Seq)| {
+            rows.iter().any(|row| (row.lane, row.generation) == (lane, generation) && row.seq >= seq.0)
+        };
+        // A copy of the database has only the events up to its own watermark.
+        let covers = |row: &LedgerRow| {
+            (row.lane == lane && event.seq.0 <= row.seq) || row.events.iter().any(|(seq, _)| *seq == event.seq.0)
+        };
+        !rows.is_empty() && (self.confirmed.iter().all(has) || rows.iter().any(covers))
+    }
+}
+
+/// The ledger rows of `destination` in the newest epoch that has any.
+async fn rows(
+    factory: &dyn SinkFactory,
+    context: &SinkContext,
+    destination: &str,
+) -> Result<Vec<LedgerRow>, Unavailable> {
+    for epoch in (1..=context.epoch).rev() {
+        let who = LedgerOf { origin: context.origin.to_string(), epoch, destination: destination.to_owned() };
+        let rows = factory.ledger(&who).await?.unwrap_or_default();
+        if !rows.is_empty() {
+            return Ok(rows);
+        }
+    }
+    Ok(Vec::new())
+}
