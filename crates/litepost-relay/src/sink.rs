@@ -288,7 +288,7 @@ pub struct SinkType {
     pub build: fn(&SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError>,
 }
 
-/// The configuration of one destination as its sink sees it. Its `Debug` shows no value of `connection`.
+/// The configuration of one destination as its sink sees it. Its `Debug` shows no value of `connection` or `options`.
 #[derive(Clone)]
 pub struct SinkSettings {
     /// The destination's full name, `app.name`.
@@ -308,7 +308,7 @@ impl fmt::Debug for SinkSettings {
         f.debug_struct("SinkSettings")
             .field("destination", &self.destination)
             .field("connection", &self.connection.keys().collect::<Vec<_>>())
-            .field("options", &self.options)
+            .field("options", &self.options.keys().collect::<Vec<_>>())
             .field("tables", &self.tables)
             .finish_non_exhaustive()
     }

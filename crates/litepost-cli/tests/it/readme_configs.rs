@@ -64,10 +64,7 @@ fn every_configuration_of_the_readme_is_taken_as_it_is() {
         let (_, destinations, problems) = checked(many);
         let names: Vec<&str> = destinations.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!(names, ["pulseview.analytics", "autopulse.main"]);
-        assert_eq!(
-            problems,
-            ["app.pulseview.db.analytics.inject_outbox_seq: a writer_class gets its statements unchanged"]
-        );
+        assert!(problems.is_empty(), "{problems:?}");
         // The last two are pieces: an app of their own stands above them.
         let app = "[app.myapp]\ndb_dir = \"data/myapp\"\n";
         let (_, destinations, _) = checked(&format!("{app}{tables}"));

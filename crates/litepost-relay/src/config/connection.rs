@@ -15,8 +15,9 @@ use super::problem::{Problem, Span};
 use super::reader::{Entry, nearest, table_of};
 use super::rotation;
 use super::spec::{AppSpec, TargetSpec};
-use super::values::{InjectOutboxSeq, quoted};
+use super::values::quoted;
 use super::words::Dedupe;
+use super::writer;
 use crate::sink::{SinkConfigError, SinkFactory, SinkSettings, SinkType};
 use crate::sinks;
 
@@ -28,6 +29,8 @@ pub(crate) struct BuildContext<'a> {
     pub(crate) masks: &'a [(String, String)],
     /// Do not look at `connection`: its variables are not resolved.
     pub(crate) skip: bool,
+    /// The variables that a `writer_class` gets beside the relay's own environment.
+    pub(crate) environment: &'a BTreeMap<String, String>,
 }
 
 /// The sink type a target names.
@@ -101,9 +104,10 @@ pub(crate) fn build(
             .collect::<BTreeMap<_, _>>(),
     };
     if target.writer_class.is_some() {
-        without_ledger(app, target, problems)?;
+        writer::complete(&mut settings, app, target, context, problems)?;
+    } else {
+        without_outbox_seq(kind, &mut settings, app, target, problems)?;
     }
-    without_outbox_seq(kind, &mut settings, app, target, problems)?;
     match kind.make(&settings) {
         Ok(factory) => {
             let fingerprint = fingerprint(kind, &settings);
@@ -183,34 +187,6 @@ fn without_outbox_seq(
     }
     *settings = with_ledger;
     Some(())
-}
-
-/// A `writer_class` takes statements as they are, at least once: what promises more is refused or told.
-fn without_ledger(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<Problem>) -> Option<()> {
-    let tables = target.tables.iter().map(|table| &table.level.delivery);
-    let levels: Vec<&Delivery> = tables.chain([&target.level.delivery, &app.level.delivery]).collect();
-    if let Some(given) = levels.iter().find_map(|keys| keys.inject_outbox_seq.as_ref())
-        && given.value != InjectOutboxSeq::All(false)
-    {
-        problems.push(
-            Problem::warning(&given.key, format!("{}: a writer_class gets its statements unchanged", given.key))
-                .at(given.span.clone())
-                .label("no outbox_seq is added")
-                .hint(
-                    "after a crash the last batch may come again; a type that litepost talks to itself (sqlite, postgres \
-                     …) applies every statement exactly once",
-                ),
-        );
-    }
-    let promised = levels.iter().filter_map(|keys| keys.dedupe.as_ref()).find(|given| given.value != Dedupe::None);
-    let Some(given) = promised else { return Some(()) };
-    problems.push(
-        Problem::error(&given.key, format!("{}: a writer_class takes statements at least once", given.key))
-            .at(given.span.clone())
-            .label("only \"none\" here")
-            .hint("name a type that litepost talks to itself, such as \"sqlite\" or \"postgres\""),
-    );
-    None
 }
 
 /// Keys of `connection` that the sink type does not know; true when there are any.

@@ -348,7 +348,7 @@ keys! {
         /// sqloutbox's way to say `dedupe`: true is `outbox_seq`, false sends the SQL as it is (with the ledger beside
         /// it), a list names the tables that carry the column. MySQL has no `outbox_seq`: there a ledger is kept instead,
         /// and a warning says so.
-        #[default = "not given: `dedupe` decides"]
+        #[default = "`dedupe` decides; true for a `writer_class` with `db_dir`"]
         #[scope = Statements]
         inject_outbox_seq: InjectOutboxSeq,
     }

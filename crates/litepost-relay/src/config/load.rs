@@ -102,13 +102,13 @@ impl Config {
         };
         let root = reader::parse(&source.text, &mut resolver, &mut problems);
         let masks = resolver.masks;
-        finish(source, folder, &root, &masks, purpose, problems)
+        finish(source, folder, &root, &masks, &variables, purpose, problems)
     }
 
     /// A configuration built in code.
     pub(crate) fn from_table(table: toml::Table, folder: &Path) -> Result<Self, ConfigError> {
         let root = reader::from_toml(&toml::Value::Table(table));
-        finish(Source::default(), folder.to_path_buf(), &root, &[], Purpose::Deliver, Vec::new())
+        finish(Source::default(), folder.to_path_buf(), &root, &[], &Variables::default(), Purpose::Deliver, Vec::new())
     }
 
     /// Every outbox file, with what is delivered from it.
@@ -138,6 +138,7 @@ fn finish(
     folder: PathBuf,
     root: &Node,
     masks: &[(String, String)],
+    variables: &Variables,
     purpose: Purpose,
     mut problems: Vec<Problem>,
 ) -> Result<Config, ConfigError> {
@@ -162,7 +163,7 @@ fn finish(
                     .hint("add [app.NAME] with database = \"…\", and a [app.NAME.sink.S] below it"),
             );
         }
-        resolve::resolve(specs, &folder, masks, purpose == Purpose::Look, &mut problems)
+        resolve::resolve(specs, &folder, masks, &variables.additions(), purpose == Purpose::Look, &mut problems)
     };
     problems.sort_by_key(|problem| problem.span.as_ref().map_or(usize::MAX, |span| span.start));
     few(&mut problems);

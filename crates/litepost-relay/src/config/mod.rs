@@ -27,6 +27,7 @@ mod spec;
 mod values;
 mod variables;
 mod words;
+mod writer;
 
 pub use admin::{Address, Admin, Token};
 pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, RetryBuilder, TableBuilder, TargetBuilder};

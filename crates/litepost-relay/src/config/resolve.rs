@@ -3,7 +3,7 @@
 //!
 //! Called by `load.rs` after `spec.rs`. Invariant: a [`super::Config`] exists only when no error was found.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -87,6 +87,7 @@ pub(crate) fn resolve(
     mut specs: Vec<AppSpec>,
     folder: &Path,
     masks: &[(String, String)],
+    environment: &BTreeMap<String, String>,
     skip_connections: bool,
     problems: &mut Vec<Problem>,
 ) -> Vec<App> {
@@ -99,7 +100,7 @@ pub(crate) fn resolve(
             }
         }
     }
-    let context = BuildContext { folder, masks, skip: skip_connections };
+    let context = BuildContext { folder, masks, skip: skip_connections, environment };
     let placed = told_of_place(problems);
     let apps: Vec<App> = specs.iter().filter_map(|spec| app(spec, &placed, &context, problems)).collect();
     checks::shared_files(&specs, folder, problems);

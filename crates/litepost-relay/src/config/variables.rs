@@ -95,6 +95,13 @@ impl Variables {
         Ok(self.doppler.as_ref().and_then(|secrets| secrets.get(name)).cloned())
     }
 
+    /// The variables that a child process does not inherit, with the values that `${NAME}` has.
+    pub(crate) fn additions(&self) -> BTreeMap<String, String> {
+        let is_inherited = |name: &str| self.process && std::env::var_os(name).is_some();
+        let loaded = self.doppler.iter().flatten().chain(&self.dotenv).filter(|(name, _)| !is_inherited(name));
+        loaded.chain(&self.given).map(|(name, value)| (name.clone(), value.clone())).collect()
+    }
+
     /// Looks `name` up without Doppler.
     pub(crate) fn get(&self, name: &str) -> Option<String> {
         self.given

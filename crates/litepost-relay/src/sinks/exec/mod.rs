@@ -1,15 +1,17 @@
 //! `exec` and `python`: a program of the user's is the destination, spoken to over its stdin and stdout.
 //!
-//! `exec` starts any command and hands it events; `python` starts litepost's Python host, which hands statements to a
-//! class of the user's (sqloutbox's `writer_class`). Both speak the protocol of docs/exec-protocol.md. Invariant: a
-//! program that says anything but one outcome per event, or nothing in time, has delivered nothing as far as the relay is
-//! concerned: the destination is unavailable, the reason is exact, and the program is started anew.
+//! `exec` starts any command and hands it events; `python` (`writer.rs`) starts litepost's Python host, which hands
+//! statements to a class of the user's. Both speak the protocol of docs/exec-protocol.md. Invariant: a program that says
+//! anything but one outcome per event has delivered nothing as far as the relay is concerned: the destination is
+//! unavailable, the reason is exact, and the program is started anew.
 
 mod process;
+mod shared;
 mod wire;
+mod writer;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -23,6 +25,7 @@ use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSe
 use process::Program;
 #[cfg(any(test, fuzzing))]
 pub use wire::feed;
+pub(super) use writer::PYTHON;
 
 pub(super) const EXEC: SinkType = SinkType {
     name: "exec",
@@ -32,16 +35,6 @@ pub(super) const EXEC: SinkType = SinkType {
     statements: false,
     connection_schema: || schemars::schema_for!(Connection),
     build: build_exec,
-};
-
-pub(super) const PYTHON: SinkType = SinkType {
-    name: "python",
-    summary: "a Python class with write_batch (sqloutbox's writer_class)",
-    acknowledged: "write_batch has returned ok for the statement",
-    duplicates: "a crash of the relay or of the writer sends the last batch again; the writer's statements should bear it",
-    statements: true,
-    connection_schema: || schemars::json_schema!({ "type": "object", "description": "The arguments of the class." }),
-    build: build_python,
 };
 
 /// `[app.N.sink.S.connection]` of an exec destination.
@@ -70,6 +63,7 @@ struct Launch {
     env: BTreeMap<String, SecretString>,
     folder: PathBuf,
     options: Hidden<serde_json::Value>,
+    /// Whether it is the Python host, which outlives the relay to record the results of its last call.
     statements: bool,
 }
 
@@ -90,52 +84,6 @@ fn build_exec(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfi
     let launch =
         Launch { program, arguments: words.collect(), env, folder, options: Hidden::new(options), statements: false };
     Ok(Arc::new(Factory { launch: Arc::new(launch) }))
-}
-
-/// What a `python` destination has beside its connection.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct PythonOptions {
-    writer_class: Option<String>,
-    // A writer's tables are its own business, and it has no ledger: what these two ask for is told where the
-    // configuration is read.
-    #[serde(default, rename = "dedupe")]
-    _dedupe: Option<String>,
-    #[serde(default, rename = "auto_schema")]
-    _auto_schema: Option<bool>,
-}
-
-fn build_python(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
-    let PythonOptions { writer_class, .. } = settings::options(settings)?;
-    let Some(class) = writer_class else {
-        return Err(SinkConfigError::new("writer_class", "is missing: \"package.module:Class\""));
-    };
-    let plain = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || c == '_' || c == '.');
-    if !class.split_once(':').is_some_and(|(module, name)| plain(module) && plain(name)) {
-        return Err(SinkConfigError::new("writer_class", format!("must be \"package.module:Class\", not {class:?}")));
-    }
-    let options = serde_json::to_value(&settings.connection);
-    let options = options.map_err(|error| SinkConfigError::new("connection", error.to_string()))?;
-    let launch = Launch {
-        program: python(),
-        arguments: vec!["-m".into(), "litepost.host".into(), class],
-        env: BTreeMap::new(),
-        // As under sqloutbox: modules beside where the daemon was started are found.
-        folder: std::env::current_dir().unwrap_or_else(|_| settings.base_dir.clone()),
-        options: Hidden::new(serde_json::json!({ "connection": options, "folder": settings.base_dir })),
-        statements: true,
-    };
-    Ok(Arc::new(Factory { launch: Arc::new(launch) }))
-}
-
-/// The interpreter: the one named by `LITEPOST_PYTHON`, the one beside this very program (a virtual environment that
-/// litepost was installed into), or the one in PATH.
-fn python() -> PathBuf {
-    if let Some(named) = std::env::var_os("LITEPOST_PYTHON").filter(|name| !name.is_empty()) {
-        return named.into();
-    }
-    let beside = std::env::current_exe().ok().and_then(|here| Some(here.parent()?.join("python3")));
-    beside.filter(|python| python.exists()).unwrap_or_else(|| Path::new("python3").to_owned())
 }
 
 impl SinkFactory for Factory {

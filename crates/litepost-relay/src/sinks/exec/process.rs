@@ -1,7 +1,7 @@
 //! The program of an exec destination while it runs: its pipes, its end, its words.
 //!
-//! Used by the sink next door. Invariant: the program ends with its [`Program`] (killed if it must be), its stderr goes
-//! to the log line by line, and a line of any length takes a bounded amount of memory.
+//! Used by the sink next door. Invariant: the program ends with its [`Program`] (killed if it must be; the Python host
+//! ends by itself), its stderr goes to the log line by line, and a line of any length takes a bounded amount of memory.
 
 use std::process::{ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -42,7 +42,7 @@ impl Program {
         command
             .args(&launch.arguments)
             .envs(launch.env.iter().map(|(name, value)| (name, value.expose_secret())))
-            .kill_on_drop(true);
+            .kill_on_drop(!launch.statements);
         // The folder of `--config litepost.toml` has no name, and is this one.
         if !launch.folder.as_os_str().is_empty() {
             command.current_dir(&launch.folder);

@@ -51,6 +51,21 @@ pub(super) fn batch(number: u64, events: &[EventRef], origin: &str) -> Vec<u8> {
     line
 }
 
+/// One batch for the Python host, made of the deliveries of several lanes. `parts` has the origin and the length of each.
+pub(super) fn joined(number: u64, parts: &[(&str, &[EventRef])]) -> Vec<u8> {
+    let lengths: Vec<_> = parts.iter().map(|(origin, events)| (origin, events.len())).collect();
+    let mut line = format!("{{\"batch\":{number},\"parts\":{},\"events\":[", serde_json::json!(lengths)).into_bytes();
+    let events = parts.iter().flat_map(|(origin, events)| events.iter().map(move |event| (origin, event)));
+    for (at, (origin, event)) in events.enumerate() {
+        if at > 0 {
+            line.push(b',');
+        }
+        encode::push_event(&mut line, event, Format::Json, origin);
+    }
+    line.extend_from_slice(b"]}\n");
+    line
+}
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Greeting {
@@ -95,6 +110,7 @@ struct Said {
     #[serde(default)]
     deferred: bool,
     rejected: Option<String>,
+    unavailable: Option<String>,
     #[serde(default)]
     code: Option<String>,
     #[serde(default)]
@@ -129,18 +145,30 @@ pub(super) fn outcomes(line: &[u8], number: u64, count: usize) -> Result<Vec<Out
 
 fn outcome(said: Said, at: usize, number: u64) -> Result<Outcome, String> {
     match said {
-        Said { ok: true, deferred: false, rejected: None, .. } => Ok(Outcome::Delivered),
-        Said { ok: false, deferred: true, rejected: None, .. } => Ok(Outcome::Deferred),
-        Said { ok: false, deferred: false, rejected: Some(message), code, permanent, retry_after_ms } => {
-            Ok(Outcome::Rejected(Rejection {
-                code: code.unwrap_or_else(|| "rejected".into()),
-                message,
-                retry: if permanent { RetryHint::Never } else { RetryHint::Policy },
-                retry_after_ms: retry_after_ms.map(i64::from),
-            }))
+        Said { ok: true, deferred: false, rejected: None, unavailable: None, .. } => Ok(Outcome::Delivered),
+        Said { ok: false, deferred: true, rejected: None, unavailable: None, .. } => Ok(Outcome::Deferred),
+        Said { ok: false, deferred: false, rejected: None, unavailable: Some(message), retry_after_ms, .. } => {
+            let mut trouble = Unavailable::new(UnavailableKind::Server, message);
+            trouble.retry_after_ms = retry_after_ms.map(i64::from);
+            Ok(Outcome::Unavailable(trouble))
         }
+        Said {
+            ok: false,
+            deferred: false,
+            rejected: Some(message),
+            unavailable: None,
+            code,
+            permanent,
+            retry_after_ms,
+        } => Ok(Outcome::Rejected(Rejection {
+            code: code.unwrap_or_else(|| "rejected".into()),
+            message,
+            retry: if permanent { RetryHint::Never } else { RetryHint::Policy },
+            retry_after_ms: retry_after_ms.map(i64::from),
+        })),
         Said { .. } => Err(format!(
-            "outcome {} of batch {number} is not exactly one of \"ok\": true, \"rejected\": \"why\", \"deferred\": true",
+            "outcome {} of batch {number} is not exactly one of \"ok\": true, \"rejected\": \"why\", \"deferred\": true, \
+             \"unavailable\": \"why\"",
             at + 1
         )),
     }

@@ -1,0 +1,11 @@
+"""Delivers the relay's batches through a writer object (sqloutbox's ``OutboxWriter``).
+
+Used by ``python -m litepost.host`` and by ``OutboxSyncService``. ``server`` speaks the protocol, ``delivery`` decides
+the outcome of each statement, ``numbers`` gives rows their ``outbox_seq``, ``journal`` remembers both across restarts.
+"""
+
+from __future__ import annotations
+
+from .server import LINE_LIMIT, PROTOCOL, WriterServer
+
+__all__ = ["LINE_LIMIT", "PROTOCOL", "WriterServer"]

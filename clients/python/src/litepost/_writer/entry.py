@@ -1,0 +1,113 @@
+"""One statement event on its way to a writer: its SQL, its bind values and what is known about it."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from base64 import b64decode
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import datetime, timezone
+from decimal import Decimal
+from typing import Any, cast
+from uuid import UUID
+
+from .._inject import Insert
+
+__all__ = ["Entry", "decode_args", "read_statement"]
+
+_FLOATS = {"nan": math.nan, "inf": math.inf, "-inf": -math.inf}
+
+
+@dataclass(slots=True, eq=False)
+class Entry:
+    """An event of the current batch."""
+
+    event: dict[str, Any]
+    origin: str
+    part: int
+    """Which of the relay's deliveries it belongs to. Order matters only within one."""
+    sql: str = ""
+    args: Any = None
+    insert: Insert | None = None
+    """Set if the row is to carry a number."""
+    number: int | None = None
+    done: bool = False
+    doubtful: bool = False
+    """It may have been executed."""
+    inherited: bool = False
+    """sqloutbox may have executed it."""
+    failed: bool = False
+    """It was rejected before, and is sent alone."""
+    raised: int = 0
+    """How often the writer raised for it alone."""
+    collisions: int = 0
+    batch_error: str = ""
+    """The exception that made it doubtful."""
+    failure: dict[str, Any] | None = None
+    """Its outcome, if it is rejected."""
+
+    def statement(self) -> tuple[str, Any]:
+        """What the writer is given."""
+        if self.insert and self.number is not None:
+            return self.insert.numbered(self.args, self.number)
+        return self.sql, self.args.copy()
+
+    def sqloutbox_seq(self) -> int:
+        """The number that sqloutbox gave the row; 0 if it was enqueued by litepost."""
+        headers: object = self.event.get("headers")
+        number = cast("dict[str, Any]", headers).get("sqloutbox-seq") if isinstance(headers, dict) else None
+        return number if type(number) is int and 0 < number < 2**62 else 0
+
+
+def _timestamp(text: str) -> datetime:
+    # Python 3.10 reads fractions of three or six digits only; RFC 3339 has any number of them.
+    text = re.sub(r"\.(\d+)", lambda found: f".{found[1][:6]:0<6}", text.replace("Z", "+00:00"), count=1)
+    return datetime.fromisoformat(text).astimezone(timezone.utc)
+
+
+_TAGS: dict[str, Callable[[Any], Any]] = {
+    "$blob": b64decode,
+    "$float": _FLOATS.__getitem__,
+    "$decimal": Decimal,
+    "$timestamp": _timestamp,
+    "$uuid": UUID,
+    "$json": lambda document: document,
+}
+
+
+def _value(value: Any) -> Any:
+    if isinstance(value, dict):
+        tagged = cast("dict[str, Any]", value)
+        if len(tagged) == 1:
+            ((tag, inner),) = tagged.items()
+            if tag in _TAGS:
+                return _TAGS[tag](inner)
+        raise ValueError(f"{json.dumps(tagged)[:80]} is no bind value")
+    if isinstance(value, list):
+        raise ValueError("an array is no bind value")
+    return value
+
+
+def decode_args(args: Any) -> Any:
+    """The bind values of a statement event as Python objects: a list, or a dict for named ones."""
+    if isinstance(args, dict):
+        return {name: _value(value) for name, value in cast("dict[str, Any]", args).items()}
+    if isinstance(args, list):
+        return [_value(value) for value in cast("list[Any]", args)]
+    raise ValueError("args must be an array or an object")
+
+
+def read_statement(event: dict[str, Any]) -> tuple[str, Any]:
+    """The SQL and the bind values of an event."""
+    if event.get("type") != "sql":
+        raise ValueError(f"the event's type is {event.get('type')!r}; a writer executes statement events (type 'sql')")
+    payload = event.get("payload")
+    if not isinstance(payload, dict):
+        raise ValueError("the payload is no statement: a JSON object with sql and args")
+    fields = cast("dict[str, Any]", payload)
+    sql = fields.get("sql")
+    if not isinstance(sql, str):
+        raise ValueError("the payload of a statement needs sql, a text")
+    return sql, decode_args(fields.get("args", []))

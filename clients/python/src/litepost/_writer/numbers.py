@@ -1,0 +1,237 @@
+"""``outbox_seq`` through a writer: creates the column, numbers the rows, and finds out which of them have arrived.
+
+Invariants: a new number is above every number that the table is known to hold; a row keeps its number while it may
+have been executed; nothing is dropped from the target.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from dataclasses import dataclass
+from typing import Any
+
+from .._inject import Insert, classify, parse_insert
+from .entry import Entry
+from .journal import Journal
+from .target import Result, Target, error_of, logger, summary
+
+__all__ = ["Numbers", "lacks_column"]
+
+_MISSING = re.compile(r"no such|no column|unknown column|does not exist|doesn't exist")
+# Without a way to read the highest number, counting starts at the seconds since 2020. That fits 32 bits until 2088.
+_EPOCH = 1_577_836_800
+_RANGES_KEPT = 16
+_RECHECK_S = 1.0
+_RECHECK_MISSING_S = 30.0
+
+
+def lacks_column(error: str) -> bool:
+    """Whether the table has no ``outbox_seq``."""
+    return "outbox_seq" in summary(error) and bool(_MISSING.search(summary(error)))
+
+
+def _integers(result: Result) -> list[int] | None:
+    """The first column of a result, NULL as 0; ``None`` if the writer returned no rows that can be read."""
+    try:
+        rows: list[Any] = list(result["rows"]) if result.get("ok") else [None]
+        return [int((next(iter(row.values())) if hasattr(row, "values") else row[0]) or 0) for row in rows]
+    except (LookupError, TypeError, ValueError, StopIteration):
+        return None
+
+
+@dataclass
+class _Table:
+    """What the last look at a table found."""
+
+    has_column: bool
+    readable: bool
+    at: float
+
+
+class Numbers:
+    """The numbered tables of one destination."""
+
+    def __init__(self, target: Target, journal: Journal, settings: dict[str, dict[str, Any]]) -> None:
+        self._target, self._journal = target, journal
+        self._auto_schema = {
+            topic: bool(own.get("auto_schema", True))
+            for topic, own in settings.items()
+            if own.get("dedupe") == "outbox_seq"
+        }
+        self._tables: dict[str, _Table] = {}
+        self._warned: set[str] = set()
+
+    def recognise(self, entry: Entry) -> None:
+        """Notes whether the entry is to carry a number."""
+        if entry.event["topic"] in self._auto_schema:
+            entry.insert = parse_insert(entry.sql)
+
+    def forget(self, entry: Entry) -> None:
+        """After a failure, the entry's table is examined again."""
+        if entry.insert:
+            self._tables.pop(entry.insert.name, None)
+
+    def after_outage(self) -> None:
+        """Tables that could not be read are examined again."""
+        self._tables = {name: table for name, table in self._tables.items() if table.readable}
+
+    def can_look_up(self, entry: Entry) -> bool:
+        """Whether the target can be asked if it has the row."""
+        table = self._tables.get(entry.insert.name) if entry.insert and entry.number is not None else None
+        return table is not None and table.readable
+
+    def collided(self, entry: Entry) -> None:
+        """Another row has the entry's number."""
+        if entry.insert and entry.number is not None:
+            counter = self._journal.counter(entry.insert.name)
+            counter.shared = True
+            if not self.can_look_up(entry):
+                counter.high = max(counter.high, entry.number + (1024 << 2 * entry.collisions))
+        entry.number, entry.doubtful, entry.inherited = None, False, False
+        entry.collisions += 1
+
+    async def prepare(self, entries: list[Entry]) -> list[Entry]:
+        """Numbers the entries and marks those that have arrived. Returns the first ones, which can be sent now."""
+        await self._examine(entries)
+        self._assign(entries)
+        found = await self._look_up([entry for entry in entries if entry.doubtful and self.can_look_up(entry)])
+        self._assign(entries)
+        changes_rows = False
+        for at, entry in enumerate(entries):
+            if entry in found:
+                # A statement before it may delete the row again, so it is looked up after that one.
+                if changes_rows:
+                    return entries[:at]
+                entry.done = True
+            elif found:
+                changes_rows = changes_rows or classify(entry.sql) != "insert"
+        return entries
+
+    def _is_stale(self, insert: Insert, now: float) -> bool:
+        table = self._tables.get(insert.name)
+        if table is None:
+            return True
+        if not table.has_column:
+            return now - table.at > _RECHECK_MISSING_S
+        # A conflict clause would hide that somebody else has taken the number meanwhile.
+        hides = insert.has_conflict_clause and now - table.at > _RECHECK_S
+        return table.readable and (hides or self._journal.counter(insert.name).shared)
+
+    async def _examine(self, entries: list[Entry]) -> None:
+        """Adds the column where that is allowed, and reads the highest numbers."""
+        now = time.monotonic()
+        kinds = {(entry.sql, entry.event["topic"]): entry.insert for entry in entries if entry.insert}
+        stale = {insert.name: (insert, topic) for (_, topic), insert in kinds.items() if self._is_stale(insert, now)}
+        for name, (insert, topic) in stale.items():
+            is_listed = topic.lower() in (name, name.rpartition(".")[2])
+            is_known = name in self._tables and self._tables[name].has_column
+            added = not is_known and is_listed and self._auto_schema[topic] and await self._add(insert)
+            (result,) = await self._target.ask(
+                [(f"SELECT MAX(outbox_seq) FROM {insert.table} WHERE outbox_seq != 0", [])]
+            )
+            if result.get("ok"):
+                self._target.answers_queries = True
+            elif self._target.answers_queries:
+                await self._target.rule_out_outage(error_of(result))
+            highest = _integers(result)
+            has_column = bool(result.get("ok")) or not _MISSING.search(summary(error_of(result)))
+            self._tables[name] = _Table(has_column, bool(highest), time.monotonic())
+            if not has_column:
+                self._warn(
+                    f"rows of {name} are sent without outbox_seq, so a crash can repeat them: {error_of(result)}"
+                )
+            elif highest:
+                self._seed(name, highest[0])
+            elif not added and not self._journal.counter(name).high:
+                self._warn(f"cannot read the highest outbox_seq of {name}: write_batch returns no rows for a SELECT")
+                self._seed(name, int(time.time()) - _EPOCH)
+
+    async def _add(self, insert: Insert) -> bool:
+        """Creates sqloutbox's column and index. True if the column is new."""
+        index = re.sub(r"\W", "_", f"idx_{insert.name.rpartition('.')[2]}_outbox_seq")
+        # One call each: in a transaction, "duplicate column" would cancel the index.
+        column = f"ALTER TABLE {insert.table} ADD COLUMN outbox_seq INTEGER NOT NULL DEFAULT 0"
+        (added,) = await self._target.ask([(column, [])])
+        unique = f"CREATE UNIQUE INDEX IF NOT EXISTS {index} ON {insert.table} (outbox_seq) WHERE outbox_seq != 0"
+        (indexed,) = await self._target.ask([(unique, [])])
+        if not indexed.get("ok"):
+            self._warn(f"cannot create the index {index}: {error_of(indexed)}")
+        return bool(added.get("ok"))
+
+    def _warn(self, message: str) -> None:
+        if message not in self._warned and len(self._warned) < 1_000:
+            self._warned.add(message)
+            logger.warning("%s", message)
+
+    def _seed(self, name: str, highest: int) -> None:
+        counter = self._journal.counter(name)
+        if highest > counter.high:
+            # The first range stays: it is the one from before the takeover.
+            del counter.foreign[1:-_RANGES_KEPT]
+            counter.foreign.append([counter.high, highest, time.time_ns() // 1_000_000])
+            counter.high = highest
+
+    def _assign(self, entries: list[Entry]) -> None:
+        for entry in entries:
+            if entry.insert is None:
+                continue
+            if not self._tables[entry.insert.name].has_column:
+                entry.number = None
+            elif entry.number is None:
+                counter, old = self._journal.counter(entry.insert.name), entry.sqloutbox_seq()
+                if (
+                    0 < old <= counter.high
+                    and not entry.collisions
+                    and any(low < old <= high and entry.event["created_at"] <= at for low, high, at in counter.foreign)
+                ):
+                    entry.number, entry.doubtful, entry.inherited = old, True, True
+                else:
+                    entry.number = counter.high = max(counter.high + 1, old)
+                    entry.inherited = False
+
+    async def _look_up(self, entries: list[Entry]) -> set[Entry]:
+        """The entries whose rows are in the target. The others are no longer doubtful, if the target answers."""
+        tables: dict[str, list[Entry]] = {}
+        for entry in entries:
+            if entry.insert:
+                tables.setdefault(entry.insert.table, []).append(entry)
+        found: list[Entry] = []
+        for table, own in tables.items():
+            numbers = ", ".join(str(entry.number) for entry in own)
+            sql = f"SELECT outbox_seq FROM {table} WHERE outbox_seq != 0 AND outbox_seq IN ({numbers})"
+            (result,) = await self._target.ask([(sql, [])])
+            present = _integers(result)
+            # Some writers leave `rows` out when there are none.
+            if present is None and not (result.get("ok") and not result.get("rows")):
+                await self._target.rule_out_outage(error_of(result))
+                continue
+            taken = set(present or ())
+            for entry in own:
+                entry.doubtful = entry.number in taken
+            found += [entry for entry in own if entry.doubtful]
+        return set(found) - await self._strangers(found)
+
+    async def _strangers(self, entries: list[Entry]) -> set[Entry]:
+        """The entries whose number belongs to a row with other values. They lose their number."""
+        queries: dict[Entry, tuple[str, Any]] = {}
+        for entry in entries:
+            insert = entry.insert
+            if not insert or not (entry.inherited or self._journal.counter(insert.name).shared):
+                continue
+            if isinstance(entry.args, dict) or insert.marks != len(entry.args):
+                continue
+            # Other types may be rounded or converted by the target.
+            exact = [(column, entry.args[at]) for column, at in insert.bound if type(entry.args[at]) in (int, str)]
+            if exact:
+                differs = " OR ".join(f"{column} IS NULL OR {column} <> ?" for column, _ in exact)
+                where = f"outbox_seq != 0 AND outbox_seq = {entry.number} AND ({differs})"
+                queries[entry] = (f"SELECT COUNT(*) FROM {insert.table} WHERE {where}", [value for _, value in exact])
+        results = await self._target.ask(list(queries.values()))
+        if failed := next((result for result in results if not result.get("ok")), None):
+            await self._target.rule_out_outage(error_of(failed))
+        strangers = {entry for entry, result in zip(queries, results, strict=True) if any(_integers(result) or ())}
+        for entry in strangers:
+            entry.number, entry.doubtful, entry.inherited = None, False, False
+            entry.collisions += 1
+        return strangers

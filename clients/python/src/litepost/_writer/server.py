@@ -1,0 +1,97 @@
+"""The exec protocol for one writer object, over any asyncio stream.
+
+Invariant: calls of the writer never overlap, also when the relay reconnects while a batch is executing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import sqlite3
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from .delivery import Delivery
+from .entry import Entry
+from .journal import Journal
+from .numbers import Numbers
+from .target import Target
+
+__all__ = ["LINE_LIMIT", "PROTOCOL", "WriterServer", "read_hello"]
+
+PROTOCOL = 1
+"""The version of the exec protocol."""
+
+LINE_LIMIT = 1 << 31
+"""The ``limit`` for the stream that is given to ``WriterServer.serve``. The relay bounds the size of a batch."""
+
+
+def read_hello(line: bytes) -> dict[str, Any]:
+    """The content of the relay's first line. Raises ValueError if it is something else."""
+    try:
+        hello: dict[str, Any] = json.loads(line)["hello"]
+        protocol = hello.get("protocol")
+    except (ValueError, LookupError, TypeError, AttributeError):
+        raise ValueError("this program is started by litepost's relay") from None
+    if protocol != PROTOCOL:
+        raise ValueError(f"litepost.host speaks version {PROTOCOL} of the protocol, not {protocol}")
+    return hello
+
+
+def _read_batch(line: bytes) -> tuple[int, list[Entry]]:
+    try:
+        message = json.loads(line)
+    except ValueError:
+        # Python refuses integers of thousands of digits. As an array, such a value makes its own event malformed.
+        message = json.loads(line, parse_int=lambda digits: int(digits) if len(digits) < 600 else [[]])
+    events: list[dict[str, Any]] = message["events"]
+    entries: list[Entry] = []
+    for part, (origin, count) in enumerate(message.get("parts") or [("", len(events))]):
+        entries += [Entry(event, origin, part) for event in events[len(entries) : len(entries) + count]]
+    return message["batch"], entries
+
+
+class WriterServer:
+    """Serves the relay with a writer, which is awaited in the running event loop."""
+
+    def __init__(self, writer: object) -> None:
+        self._target = Target(writer)
+        self._busy = asyncio.Lock()
+
+    async def idle(self) -> None:
+        """Returns when no batch is executing."""
+        async with self._busy:
+            pass
+
+    async def serve(self, reader: asyncio.StreamReader, stream: asyncio.StreamWriter) -> None:
+        """Serves one connection until it is closed."""
+
+        def send(message: dict[str, Any]) -> None:
+            stream.write(json.dumps(message).encode() + b"\n")
+
+        with contextlib.closing(stream), contextlib.suppress(ConnectionError):
+            try:
+                hello = read_hello(await reader.readline())
+            except ValueError as error:
+                send({"error": str(error)})
+            else:
+                await self.converse(hello, reader.readline, send)
+
+    async def converse(
+        self, hello: dict[str, Any], receive: Callable[[], Awaitable[bytes]], send: Callable[[dict[str, Any]], None]
+    ) -> None:
+        """Answers the hello, and then every batch until the input ends."""
+        options: dict[str, Any] = hello.get("options") or {}
+        with contextlib.closing(Journal(hello.get("destination", ""), options)) as journal:
+            numbers = Numbers(self._target, journal, options.get("tables") or {})
+            send({"ready": {"protocol": PROTOCOL}})
+            while (line := await receive()).endswith(b"\n"):
+                batch, entries = _read_batch(line)
+                try:
+                    async with self._busy, journal.locked():
+                        outcomes = await Delivery(self._target, journal, numbers, entries).run()
+                except (sqlite3.Error, OSError) as error:
+                    send({"batch": batch, "unavailable": f"the writer's journal cannot be used: {error}"})
+                else:
+                    send({"batch": batch, "outcomes": outcomes})

@@ -1,0 +1,193 @@
+"""``writer_class`` under the real relay, and a live move from the real sqloutbox."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sqlite3
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqloutbox
+
+from litepost import compat
+
+INSERT = "INSERT INTO t (v) VALUES (?)"
+WRITER = """
+import asyncio, os, pathlib, sqlite3
+
+class Writer:
+    def __init__(self):
+        with open("started", "a") as started:
+            print(os.getpid(), os.environ.get("REGION"), file=started)
+        self.db = sqlite3.connect("remote.sqlite", isolation_level=None, timeout=30)
+        self.db.execute("PRAGMA synchronous = OFF")
+
+    async def write_batch(self, stmts):
+        results = []
+        for sql, args in stmts:
+            try:
+                results.append({"ok": True, "rows": self.db.execute(sql, args).fetchall()})
+            except sqlite3.Error as error:
+                results.append({"ok": False, "error": str(error)})
+        while stmts[0][0].startswith("INSERT") and os.path.exists("hold"):
+            pathlib.Path("holding").touch()
+            await asyncio.sleep(0.01)
+        return results
+"""
+
+
+def until(condition: Callable[[], Any]) -> None:
+    deadline = time.monotonic() + 90
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+class Site:
+    def __init__(self, folder: Path, program: str) -> None:
+        self.folder, self.program = folder, program
+        self.remote = sqlite3.connect(folder / "remote.sqlite", isolation_level=None, timeout=30)
+        self.remote.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t (v)")
+        self.env = {**os.environ, "LITEPOST_PYTHON": sys.executable}
+        (folder / "w.py").write_text(WRITER)
+
+    def configure(self, keys: str = "", tables: tuple[str, ...] = ("t",)) -> None:
+        (self.folder / "outbox.toml").write_text(
+            "[app.a]\ndb_dir = 'q'\nflush_interval = 0.02\ntable_flush_threshold = 1\nbatch_size = 20\n"
+            f"[app.a.db.r]\nwriter_class = 'w:Writer'\ntables = {list(tables)}\n{keys}\n"
+        )
+
+    def push(self, values: Any, table: str = "t", library: Any = compat) -> None:
+        producer = library.SQLMiddleware()
+        producer._config = library.OutboxConfig(db_dir=self.folder / "q")
+        for value in values:
+            producer._push(table, INSERT, [value])
+
+    def rows(self) -> list[Any]:
+        return [value for (value,) in self.remote.execute("SELECT v FROM t ORDER BY rowid")]
+
+    def writers(self) -> list[list[str]]:
+        return [line.split() for line in (self.folder / "started").read_text().splitlines()]
+
+    def log(self) -> str:
+        return (self.folder / "log").read_text()
+
+    def run(self, *arguments: str) -> None:
+        done = subprocess.run(
+            [self.program, *arguments], cwd=self.folder, env=self.env, capture_output=True, timeout=90
+        )
+        assert done.returncode == 0, done.stderr.decode()
+
+    @contextlib.contextmanager
+    def daemon(self, old: bool = False) -> Iterator[subprocess.Popen[bytes]]:
+        """Is killed at the end of the block."""
+        command = [sys.executable, "-m", "sqloutbox"] if old else [self.program]
+        with (self.folder / "log").open("w") as log:
+            process = subprocess.Popen([*command, "runservice"], cwd=self.folder, env=self.env, stderr=log)
+        try:
+            yield process
+        finally:
+            process.kill()
+            process.wait()
+
+    def hold(self) -> None:
+        """The writer will execute its next INSERTs and then not return."""
+        (self.folder / "holding").unlink(missing_ok=True)
+        (self.folder / "hold").touch()
+
+    def wait_until_held(self) -> None:
+        until((self.folder / "holding").exists)
+
+    def release(self) -> None:
+        (self.folder / "hold").unlink()
+
+
+@pytest.fixture
+def site(tmp_path: Path, program: str) -> Iterator[Site]:
+    made = Site(tmp_path, program)
+    yield made
+    made.remote.close()
+
+
+def test_a_live_move_with_kills_on_both_sides_loses_and_repeats_nothing(site: Site) -> None:
+    site.configure()
+    pushed = 0
+
+    def push(count: int, library: Any) -> None:
+        nonlocal pushed
+        site.push(range(pushed, pushed + count), library=library)
+        pushed += count
+
+    # Every kill falls between the write to the target and its confirmation. Producers change last.
+    steps = [(True, sqloutbox)] * 2 + [(False, sqloutbox)] * 3 + [(False, compat)] * 3
+    for turn, (old, library) in enumerate(steps):
+        push(30, library)
+        with site.daemon(old) as daemon:
+            if not old:
+                until(lambda: len(site.rows()) >= pushed)
+            else:
+                until(lambda: len(site.rows()) >= pushed - 20)
+            site.hold()
+            push(30, library)
+            site.wait_until_held()
+            daemon.kill()
+            daemon.wait()
+            if not old and turn % 2:
+                os.kill(int(site.writers()[-1][0]), signal.SIGKILL)
+        site.release()
+    site.run("run", "--until-idle")
+    assert sorted(site.rows()) == list(range(pushed))
+    assert site.remote.execute("SELECT count(DISTINCT outbox_seq), min(outbox_seq) FROM t").fetchone() == (pushed, 1)
+
+
+def test_a_call_that_outlasts_the_timeout_is_not_repeated(site: Site) -> None:
+    site.configure("inject_outbox_seq = false\ntimeout = '1s'")
+    site.push(range(5))
+    site.hold()
+    with site.daemon():
+        site.wait_until_held()
+        until(lambda: "no answer within" in site.log())
+        site.release()
+        until(lambda: compat.health_all(site.folder / "q")[0].depth == 0)
+    assert (site.rows(), len(site.writers())) == (list(range(5)), 1)
+
+
+def test_the_writer_of_a_killed_relay_records_what_it_has_done(site: Site) -> None:
+    site.configure("inject_outbox_seq = false")
+    site.push(range(5))
+    site.hold()
+    with site.daemon():
+        site.wait_until_held()
+    site.release()
+    site.run("run", "--until-idle")
+    assert site.rows() == list(range(5))
+
+
+def test_one_process_serves_all_tables_and_sees_dotenv(site: Site) -> None:
+    tables = tuple(f"t{n}" for n in range(6))
+    site.configure("inject_outbox_seq = false", tables)
+    (site.folder / ".env").write_text("REGION=north\n")
+    for table in tables:
+        site.push([table], table)
+    site.run("run", "--until-idle")
+    site.env["REGION"] = "south"
+    site.push(["t0"], "t0")
+    site.run("run", "--until-idle")
+    assert sorted(site.rows()) == ["t0", *tables]
+    assert [region for _, region in site.writers()] == ["north", "south"]
+
+
+def test_a_rewind_delivers_again(site: Site) -> None:
+    site.configure("retain = 'never'")
+    site.push([1, 2])
+    site.run("run", "--until-idle")
+    site.run("rewind", "a.r", "--to", "2")
+    site.run("run", "--until-idle")
+    assert site.rows() == [1, 2, 2]

@@ -1,0 +1,51 @@
+//! The settings of a `writer_class` that come from outside its own table: the outbox, the environment, the defaults.
+//!
+//! Called by `connection.rs`. Invariant: afterwards every table says whether its rows carry `outbox_seq`.
+
+use super::connection::BuildContext;
+use super::keys::Delivery;
+use super::problem::Problem;
+use super::spec::{AppSpec, TargetSpec};
+use super::words::Dedupe;
+use crate::sink::SinkSettings;
+
+/// Adds them to `settings`. `None` if the target asks for a ledger, which a writer cannot keep.
+pub(super) fn complete(
+    settings: &mut SinkSettings,
+    app: &AppSpec,
+    target: &TargetSpec,
+    context: &BuildContext<'_>,
+    problems: &mut Vec<Problem>,
+) -> Option<()> {
+    let tables = target.tables.iter().map(|table| &table.level.delivery);
+    let levels: Vec<&Delivery> = tables.chain([&target.level.delivery, &app.level.delivery]).collect();
+    let mut dedupes = levels.iter().filter_map(|keys| keys.dedupe.as_ref());
+    if let Some(given) = dedupes.find(|given| given.value == Dedupe::Ledger) {
+        problems.push(
+            Problem::error(&given.key, format!("{}: a writer_class keeps no ledger", given.key))
+                .at(given.span.clone())
+                .label("only \"outbox_seq\" or \"none\" here")
+                .hint("name a type that litepost talks to itself, such as \"sqlite\" or \"postgres\""),
+        );
+        return None;
+    }
+    // `db_dir` is sqloutbox's layout, and brings its default.
+    let default = if app.keys.db_dir.is_some() { Dedupe::OutboxSeq } else { Dedupe::None };
+    for table in settings.tables.values_mut() {
+        table.entry("dedupe").or_insert_with(|| default.as_str().into());
+    }
+    let options = &mut settings.options;
+    options.retain(|key, _| key == "writer_class");
+    for (key, given) in [("db_dir", &app.keys.db_dir), ("database", &app.keys.database)] {
+        if let Some(given) = given {
+            options.insert(key.into(), context.folder.join(&given.value).to_string_lossy().into_owned().into());
+        }
+    }
+    if let Some(bytes) = levels.iter().filter_map(|keys| keys.max_batch_bytes.as_ref()).map(|given| given.value.0).min()
+    {
+        options.insert("max_batch_bytes".into(), bytes.into());
+    }
+    let environment = context.environment.iter().map(|(name, value)| (name.clone(), value.clone().into()));
+    options.insert("environment".into(), toml::Value::Table(environment.collect()));
+    Some(())
+}

@@ -1,0 +1,194 @@
+//! One program for all tables and lanes of a destination.
+//!
+//! A task owns the program and joins the deliveries that are queued into one batch. Invariant: a delivery that times
+//! out neither ends the program nor interrupts the batch, and the next batch is sent only after this one was answered.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use litepost_core::{EventRef, Outcome, Unavailable, UnavailableKind};
+use tokio::sync::{mpsc, oneshot};
+
+use super::process::Program;
+use super::{Launch, wire};
+use crate::clock;
+use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
+
+/// How long the program may take to answer the hello.
+const START_WITHIN: Duration = Duration::from_secs(120);
+/// After an outage this long the program is restarted: a writer may connect only in its constructor.
+const RESTART_AFTER: Duration = Duration::from_secs(30);
+/// The longest wait for other lanes to join a batch.
+const LINGER_MAX: Duration = Duration::from_millis(50);
+
+type Answer = Result<Vec<Outcome>, Unavailable>;
+
+/// A delivery; without events, a request to start the program.
+struct Job {
+    origin: Arc<str>,
+    events: Vec<EventRef>,
+    reply: oneshot::Sender<Answer>,
+}
+
+/// The factory. The task ends when the factory and all its sinks are dropped.
+pub(super) struct SharedProgram {
+    launch: Arc<Launch>,
+    joined_bytes: usize,
+    jobs: Mutex<Option<mpsc::UnboundedSender<Job>>>,
+}
+
+impl SharedProgram {
+    /// Deliveries are joined up to `joined_bytes`.
+    pub(super) fn new(launch: Launch, joined_bytes: usize) -> Self {
+        Self { launch: Arc::new(launch), joined_bytes, jobs: Mutex::new(None) }
+    }
+
+    /// The task's queue. Starts the task unless it runs.
+    fn jobs(&self, context: &SinkContext) -> mpsc::UnboundedSender<Job> {
+        let mut known = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(jobs) = known.as_ref().filter(|jobs| !jobs.is_closed()) {
+            return jobs.clone();
+        }
+        let (jobs, queue) = mpsc::unbounded_channel();
+        let owner = Owner {
+            launch: Arc::clone(&self.launch),
+            destination: Arc::clone(&context.destination),
+            hello: wire::hello(&self.launch, context),
+            program: None,
+            batch: 0,
+            failing_since: None,
+        };
+        tokio::spawn(owner.run(queue, self.joined_bytes));
+        known.insert(jobs).clone()
+    }
+}
+
+impl SinkFactory for SharedProgram {
+    fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
+        Box::pin(async move {
+            let handle = Handle { jobs: self.jobs(context), origin: Arc::clone(&context.origin) };
+            handle.ask(Vec::new()).await?;
+            Ok(Box::new(handle) as Box<dyn Sink>)
+        })
+    }
+}
+
+/// A lane's access to the program.
+struct Handle {
+    jobs: mpsc::UnboundedSender<Job>,
+    origin: Arc<str>,
+}
+
+impl Handle {
+    async fn ask(&self, events: Vec<EventRef>) -> Answer {
+        let (reply, answer) = oneshot::channel();
+        // A job that cannot be queued is dropped with its `reply`.
+        let _ = self.jobs.send(Job { origin: Arc::clone(&self.origin), events, reply });
+        answer.await.unwrap_or_else(|_| Err(Unavailable::new(UnavailableKind::Connect, "the writer has stopped")))
+    }
+}
+
+impl Sink for Handle {
+    fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
+        Box::pin(async move {
+            let answer = self.ask(batch.events.clone()).await;
+            answer.unwrap_or_else(|trouble| vec![Outcome::Unavailable(trouble); batch.events.len()])
+        })
+    }
+}
+
+/// The state of the task.
+struct Owner {
+    launch: Arc<Launch>,
+    destination: Arc<str>,
+    hello: Vec<u8>,
+    program: Option<Program>,
+    batch: u64,
+    failing_since: Option<Instant>,
+}
+
+impl Owner {
+    async fn run(mut self, mut queue: mpsc::UnboundedReceiver<Job>, joined_bytes: usize) {
+        let mut linger = Duration::ZERO;
+        while let Some(first) = queue.recv().await {
+            // The factory holds one sender, and each lane another. A slow writer is worth a short wait for the others.
+            if queue.sender_strong_count() > 2 && linger >= Duration::from_millis(1) {
+                tokio::time::sleep(linger).await;
+            }
+            let mut jobs = vec![first];
+            jobs.extend(std::iter::from_fn(|| queue.try_recv().ok()));
+            while !jobs.is_empty() {
+                let rest = jobs.split_off(fitting(&jobs, joined_bytes));
+                let began = clock::instant();
+                self.serve(jobs).await;
+                linger = (clock::instant().duration_since(began) / 10).min(LINGER_MAX);
+                jobs = rest;
+            }
+        }
+        self.stop().await;
+    }
+
+    async fn serve(&mut self, mut jobs: Vec<Job>) {
+        jobs.retain(|job| !job.reply.is_closed());
+        if jobs.is_empty() {
+            return;
+        }
+        let mut answer = self.exchange(&jobs).await.map(Vec::into_iter);
+        for job in jobs {
+            let own = answer.as_mut().map(|outcomes| outcomes.take(job.events.len()).collect());
+            // The lane may have timed out. The host answers from its journal when the events come again.
+            let _ = job.reply.send(own.map_err(|trouble| trouble.clone()));
+        }
+        if self.failing_since.is_some_and(|since| clock::instant().duration_since(since) >= RESTART_AFTER) {
+            self.stop().await;
+        }
+    }
+
+    /// The outcomes of all jobs, in order. A program that fails is dropped, which closes its stdin.
+    async fn exchange(&mut self, jobs: &[Job]) -> Answer {
+        let mut program = match self.program.take() {
+            Some(program) => program,
+            None => self.start().await?,
+        };
+        let count = jobs.iter().map(|job| job.events.len()).sum();
+        let mut outcomes = Vec::new();
+        if count > 0 {
+            self.batch += 1;
+            let parts: Vec<_> = jobs.iter().map(|job| (&*job.origin, job.events.as_slice())).collect();
+            let answer = program.ask(&wire::joined(self.batch, &parts)).await?;
+            outcomes = wire::outcomes(&answer, self.batch, count)
+                .map_err(|why| Unavailable::new(UnavailableKind::Server, program.blame(&why)))?;
+            let is_outage = outcomes.iter().all(|outcome| matches!(outcome, Outcome::Unavailable(_)));
+            self.failing_since = is_outage.then(|| self.failing_since.unwrap_or_else(clock::instant));
+        }
+        self.program = Some(program);
+        Ok(outcomes)
+    }
+
+    async fn start(&mut self) -> Result<Program, Unavailable> {
+        (self.batch, self.failing_since) = (0, None);
+        let mut program = Program::start(&self.launch, &self.destination)?;
+        let Ok(greeted) = tokio::time::timeout(START_WITHIN, program.hello(&self.hello)).await else {
+            program.close().await;
+            return Err(Unavailable::new(UnavailableKind::Timeout, program.blame("did not start in time")));
+        };
+        greeted.map(|()| program)
+    }
+
+    async fn stop(&mut self) {
+        if let Some(mut program) = self.program.take() {
+            program.close().await;
+        }
+    }
+}
+
+/// How many of the first jobs fit into `bytes`; at least one.
+fn fitting(jobs: &[Job], bytes: usize) -> usize {
+    let mut total = 0;
+    let fits = |job: &&Job| {
+        total += job.events.iter().map(|event| event.weight()).sum::<usize>();
+        total <= bytes
+    };
+    jobs.iter().take_while(fits).count().max(1)
+}
