@@ -1,0 +1,142 @@
+"""How fast a backlog drains through the same ``writer_class`` under litepost and under sqloutbox 0.6, in one run.
+
+``python benches/writer_drain.py PROGRAM``, where PROGRAM is an optimised build of litepost. Both daemons run in turns
+with each batch size, and the best result of each counts. The time runs from the writer's first INSERT to its last, and
+the memory is the PSS of the daemon and its writer afterwards (Linux). Only ratios carry over to other machines.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import shutil
+import sqlite3
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+SOURCE = Path(__file__).resolve().parent.parent / "src"
+sys.path.insert(0, str(SOURCE))
+
+import sqloutbox  # noqa: E402
+
+import litepost.compat  # noqa: E402
+
+BATCH_SIZES = (500, 5_000)
+# Tables, and the milliseconds that a call of the writer waits, as for a network.
+SHAPES = ((1, 0), (20, 0), (20, 50))
+WRITER = """
+import asyncio, json, os, sqlite3, time
+
+class Writer:
+    def __init__(self, rows, latency_ms):
+        self.left, self.latency, self.began = int(rows), int(latency_ms) / 1000, None
+        self.db = sqlite3.connect("remote.sqlite", isolation_level=None)
+        self.db.execute("PRAGMA synchronous = OFF")
+
+    async def write_batch(self, stmts):
+        inserts = stmts[0][0].startswith("INSERT")
+        if inserts:
+            self.began = self.began or time.perf_counter()
+        await asyncio.sleep(self.latency)
+        results = []
+        self.db.execute("BEGIN")
+        for sql, args in stmts:
+            try:
+                cursor = self.db.execute(sql, args)
+                results.append({"ok": True, "rows": cursor.fetchall(), "rows_affected": cursor.rowcount})
+            except sqlite3.Error as error:
+                results.append({"ok": False, "error": str(error)})
+        self.db.execute("COMMIT")
+        self.left -= inserts * len(stmts)
+        if self.left <= 0:
+            with open("done.tmp", "w") as done:
+                json.dump([time.perf_counter() - self.began, os.getpid()], done)
+            os.rename("done.tmp", "done")
+        return results
+"""
+
+
+def main() -> int:
+    """Measures every shape. Exits with 1 if litepost is slower in one."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("program", type=Path)
+    parser.add_argument("--rows", type=int, default=60_000)
+    parser.add_argument("--turns", type=int, default=3)
+    options = parser.parse_args()
+    daemons = {litepost.compat: [str(options.program.resolve())], sqloutbox: [sys.executable, "-m", "sqloutbox"]}
+    ratios = []
+    for tables, latency_ms in SHAPES:
+        names, each = [f"t{n}" for n in range(tables)], options.rows // tables
+        runs: dict[Any, list[tuple[float, float]]] = {library: [] for library in daemons}
+        with tempfile.TemporaryDirectory() as temporary:
+            for library in daemons:
+                fill(Path(temporary, library.__name__), library, names, each)
+            for batch_size in BATCH_SIZES * options.turns:
+                for library, command in daemons.items():
+                    folder = Path(shutil.copytree(Path(temporary, library.__name__), Path(temporary, "run")))
+                    configure(folder, names, each, batch_size, latency_ms)
+                    runs[library].append(drain(folder, command, names, each))
+                    shutil.rmtree(folder)
+        (ours, our_mb), (theirs, their_mb) = (max(results) for results in runs.values())
+        ratios.append(ours / theirs)
+        print(
+            f"{tables:2} tables, {latency_ms:2} ms a call: litepost {ours:7,.0f} rows/s in {our_mb:3.0f} MB, "
+            f"sqloutbox {theirs:7,.0f} rows/s in {their_mb:3.0f} MB, ratio {ratios[-1]:.2f}",
+            flush=True,
+        )
+    return int(min(ratios) < 1)
+
+
+def fill(folder: Path, library: Any, names: list[str], each: int) -> None:
+    """Makes the target, and the backlog with the library's own producer."""
+    folder.mkdir()
+    (folder / "w.py").write_text(WRITER)
+    producer = library.SQLMiddleware()
+    producer._config = library.OutboxConfig(db_dir=folder / "q")
+    with contextlib.closing(sqlite3.connect(folder / "remote.sqlite")) as remote:
+        remote.execute("PRAGMA journal_mode = WAL")
+        for name in names:
+            remote.execute(f"CREATE TABLE {name} (id, customer, amount, note)")
+            sql = f"INSERT INTO {name} (id, customer, amount, note) VALUES (?, ?, ?, ?)"
+            producer._push_many(name, [(sql, [n, "c-1017", 99.99, "x" * 100]) for n in range(each)])
+
+
+def configure(folder: Path, names: list[str], each: int, batch_size: int, latency_ms: int) -> None:
+    """The same file for both daemons, with no waiting between batches."""
+    (folder / "outbox.toml").write_text(
+        f"[app.a]\ndb_dir = 'q'\nbatch_size = {batch_size}\nflush_interval = 0.001\ntable_flush_threshold = 1\n"
+        f"[app.a.db.r]\nwriter_class = 'w:Writer'\ntables = {names}\n"
+        f"connection = {{ rows = '{each * len(names)}', latency_ms = '{latency_ms}' }}\n"
+    )
+
+
+def drain(folder: Path, command: list[str], names: list[str], each: int) -> tuple[float, float]:
+    """Rows a second, and megabytes."""
+    env = {**os.environ, "LITEPOST_PYTHON": sys.executable, "PYTHONPATH": str(SOURCE)}
+    with (folder / "log").open("w") as log:
+        daemon = subprocess.Popen([*command, "runservice"], cwd=folder, env=env, stdout=log, stderr=log)
+    try:
+        deadline = time.monotonic() + 300
+        while not (folder / "done").exists():
+            if daemon.poll() is not None or time.monotonic() > deadline:
+                raise RuntimeError(f"{command} did not finish:\n{(folder / 'log').read_text()[-2000:]}")
+            time.sleep(0.05)
+        seconds, writer = json.loads((folder / "done").read_text())
+        maps = [Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in {daemon.pid, writer}]
+    finally:
+        daemon.terminate()
+        daemon.wait()
+    with contextlib.closing(sqlite3.connect(folder / "remote.sqlite")) as remote:
+        for name in names:
+            assert remote.execute(f"SELECT count(*), count(DISTINCT id) FROM {name}").fetchone() == (each, each)
+    return each * len(names) / seconds, sum(int(text.split("Pss:")[1].split()[0]) for text in maps) / 1024
+
+
+if __name__ == "__main__":
+    sys.exit(main())
