@@ -1,8 +1,7 @@
 """sqloutbox's ``OutboxConfig`` and ``TargetConfig``.
 
 Made by applications and by ``load_config_toml``. Invariant: a producer uses where the files are, ``max_pending`` and
-``drop_on_error``; everything about delivery is accepted and checked, and is the relay's to act on (its own
-configuration says so, not this object).
+``drop_on_error``; ``OutboxSyncService`` passes the delivery settings on to the relay.
 """
 
 from __future__ import annotations
@@ -51,6 +50,8 @@ class TargetConfig:
             },
             1,
         )
+        for days in (self.retain_log_days, *dict(self.table_retain_overrides).values()):
+            _at_least({"retain_log_days": days}, 0)
 
     def should_inject_seq(self, table: str) -> bool:
         """Whether the table's statements carry ``outbox_seq``."""
@@ -99,6 +100,7 @@ class OutboxConfig:
             1,
         )
         _at_least({"flush_interval": self.flush_interval, "table_max_wait": self.table_max_wait}, 0)
+        _at_least({"retain_log_days": self.retain_log_days}, 0)
 
     def tables_for_target(self, name: str) -> tuple[str, ...]:
         """The tables of a target; none for a name that is not configured."""

@@ -22,7 +22,7 @@ class SqloutboxError(LitepostError):
     """The base of the exceptions below."""
 
 
-class ConfigError(SqloutboxError):
+class ConfigError(SqloutboxError, ValueError):
     """A setting has a value it cannot have."""
 
     def __init__(self, field: str, value: object, reason: str) -> None:
@@ -39,11 +39,11 @@ class QueueFullError(SqloutboxError):
 
 
 class UnsupportedStatementError(SqloutboxError):
-    """Kept for ``except`` clauses. No producer raises it: a statement is not rewritten before it is delivered."""
+    """``inject_outbox_seq`` cannot rewrite the statement."""
 
 
 class ChainIntegrityError(SqloutboxError):
-    """Kept for ``except`` clauses. There is no chain: positions have no gaps, and the relay stops at one."""
+    """Kept for ``except`` clauses. A broken chain is reported by ``verify_chain`` and ``health_all``."""
 
 
 class SchemaVersionError(SqloutboxError):

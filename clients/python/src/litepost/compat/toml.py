@@ -47,17 +47,22 @@ _DOPPLER = "https://api.doppler.com"
 _DOPPLER_TIMEOUT_S = 15
 
 
+class _SecretsError(ConfigError, RuntimeError):
+    """Doppler failed. sqloutbox raises RuntimeError for this."""
+
+
 def load_config_toml(config_path: Path) -> tuple[OutboxConfig, dict[str, Any]]:
     """Parses the file. Returns the configuration, and a writer object for each target.
 
     ``${VAR}`` comes from the environment, then from ``.env`` beside the file, then from Doppler when DOPPLER_TOKEN is
-    set; the environment itself is left as it is. Raises ConfigError (and OSError for a variable that is not set).
+    set. Variables that the environment lacks are added to it, so that writers can read them.
+    Raises ConfigError (and OSError for a variable that is not set).
     """
     path = Path(config_path)
     document = _parse(path)
     apps = _table(document.get("app"), "app")
     if not apps:
-        raise ConfigError("app", None, "at least one [app.NAME] section is needed")
+        raise ConfigError("app", None, "at least one [app.*] section is needed")
     reader = _Reader(path.parent, _variables(path.parent))
     targets: list[TargetConfig] = []
     writers: dict[str, Any] = {}
@@ -125,8 +130,10 @@ class _Reader:
         converted = _is_converted(app)
         if not converted:
             _known(app, _APP, where)
-        if "db_dir" not in app:
+        if not app.get("db_dir"):
             raise ConfigError(f"{where}.db_dir", None, "is required")
+        if not converted and not app.get("db"):
+            raise ConfigError(f"{where}.db", None, f"at least one [{where}.db.*] section is needed")
         settings: dict[str, Any] = {key: app[key] for key in (*_TUNING, "drop_on_error") if key in app}
         if converted:
             # The relay takes times with their unit as well.
@@ -148,6 +155,8 @@ class _Reader:
         default = db.get("inject_outbox_seq", True)
         tables: dict[str, bool] = {}
         retain: list[tuple[str, int]] = []
+        if "type" not in db and not (isinstance(db.get("tables"), list) and db["tables"]):
+            raise ConfigError(f"{where}.tables", db.get("tables"), "must be a list of at least one table")
         for entry in cast("list[Any]", db.get("tables") or []):
             table: dict[str, Any] = {"name": entry} if isinstance(entry, str) else _table(entry, f"{where}.tables")
             if "type" not in db:
@@ -199,8 +208,8 @@ class _Reader:
         return self.variables[name]
 
 
-def _variables(folder: Path) -> dict[str, str]:
-    variables = dict(os.environ)
+def _variables(folder: Path) -> Mapping[str, str]:
+    variables = os.environ
     for name, value in _dotenv(folder / ".env").items():
         variables.setdefault(name, value)
     token = variables.get("DOPPLER_TOKEN")
@@ -216,7 +225,7 @@ def _dotenv(path: Path) -> dict[str, str]:
     found: dict[str, str] = {}
     for line in path.read_text(encoding="utf-8").splitlines():
         name, equals, value = line.strip().removeprefix("export ").partition("=")
-        if not equals or name.startswith("#"):
+        if not equals or not name.strip() or name.startswith("#"):
             continue
         value = value.strip()
         if len(value) > 1 and value[0] == value[-1] and value[0] in "'\"":
@@ -252,6 +261,6 @@ def _doppler(token: str, variables: Mapping[str, str]) -> dict[str, str]:
         return {str(name): str(value) for name, value in cast("dict[str, Any]", document).items()}
     except (OSError, ValueError) as error:
         masked = token[:6] + "..." if len(token) > 12 else "..."
-        raise ConfigError(
+        raise _SecretsError(
             "DOPPLER_TOKEN", masked, f"the secrets cannot be fetched from {host}: {str(error).replace(token, masked)}"
         ) from None
