@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import copy
+import dataclasses
 import http.server
+import importlib
+import inspect
 import json
 import logging
 import os
+import pickle
 import re
 import sqlite3
 import subprocess
@@ -21,7 +26,9 @@ import litepost.compat as sqloutbox
 
 
 @pytest.fixture(autouse=True)
-def fresh():
+def fresh(monkeypatch):
+    # load_config_toml adds variables to the environment.
+    monkeypatch.setattr(os, "environ", dict(os.environ))
     yield
     sqloutbox.clear_registry()
 
@@ -104,41 +111,90 @@ def test_the_outbox_itself(tmp_path):
     outbox = sqloutbox.Outbox(tmp_path / "q.db", "ns", max_pending=None)
     assert outbox.enqueue("X ?", b'[1, NaN, "\\u00eb"]', source="s") == 1
     assert outbox.enqueue_batch([("X", b"[]"), ("Y", "[]")]) == [2, 3]
-    for payload, error in (
-        (b'{"a": 1}', TypeError),
-        (b"\xff", UnicodeDecodeError),
-        (b"[", ValueError),
-        (b"[1e999]", None),
-    ):
-        if error:
-            with pytest.raises(error):
-                outbox.enqueue("X", payload)
     assert log(tmp_path / "q.db")[0] == (1, "ns", '{"sql":"X ?","args":[1,{"$float":"nan"},"ë"]}')
     assert outbox.health().depth == 3
     plain = sqloutbox.Outbox(tmp_path / "p.db", "ns", statements=False)
     plain.enqueue("Created", b'{"a": 1}')
     assert log(tmp_path / "p.db", "topic, type, payload") == [("ns", "Created", '{"a": 1}')]
-    with pytest.raises(AttributeError, match=r"no fetch_unsynced\(\): .* Run `litepost run`"):
-        outbox.fetch_unsynced()
     outbox.close()
     plain.close()
 
 
-@pytest.mark.parametrize("name", ["OutboxSyncService", "OutboxWorker", "inject_outbox_seq", "QueueRow", "verify_all"])
-def test_what_is_not_offered_says_where_it_went(name):
-    with pytest.raises(ImportError, match=rf"litepost\.compat has no {name}: "):
-        getattr(sqloutbox, name)
+@dataclasses.dataclass(frozen=True)
+class Frozen(sqloutbox.SQLMiddleware):
+    _config: sqloutbox.OutboxConfig
+
+
+def test_a_producer_can_be_copied_and_outlives_the_registry(tmp_path):
+    shop = Frozen(sqloutbox.OutboxConfig(tmp_path))
+    shop._push("t", "X ?", [1])
+    held = shop._outbox("t")
+    pickle.loads(pickle.dumps(shop))._push("t", "X ?", [2])
+    copy.deepcopy(shop)._push("t", "X ?", [3])
+    sqloutbox.clear_registry()
+    shop._push("t", "X ?", [4])
+    held.enqueue("X ?", b"[5]")
+    assert shop._outbox("t") is sqloutbox.shared_outbox(tmp_path / "t.db", "t") is not held
+    assert [row.payload for row in held.fetch_unsynced()] == [b"[1]", b"[2]", b"[3]", b"[4]", b"[5]"]
+
+
+def test_lists_and_dicts_are_bind_values(tmp_path):
+    shop = producer(tmp_path)
+    shop._push("t", "X ?, ?, ?", [[1, 2], {"$blob": "x"}, (3,)])
+    shop._push_many("t", [("X :a", {"a": [1]})])
+    assert [json.loads(payload)["args"] for (payload,) in log(tmp_path / "t.db", "payload")] == [
+        [{"$json": [1, 2]}, {"$json": {"$blob": "x"}}, {"$json": [3]}],
+        {"a": {"$json": [1]}},
+    ]
+    with pytest.raises(TypeError):
+        shop._push("t", "X ?", [[object()]])
+
+
+def test_negative_retention_is_refused():
+    for make in (
+        lambda: sqloutbox.OutboxConfig(Path("x"), retain_log_days=-1),
+        lambda: sqloutbox.TargetConfig("a", ("t",), retain_log_days=-1),
+        lambda: sqloutbox.TargetConfig("a", ("t",), table_retain_overrides=(("t", -1),)),
+    ):
+        with pytest.raises(sqloutbox.ConfigError) as caught:
+            make()
+        assert (caught.value.field, caught.value.value) == ("retain_log_days", -1)
+
+
+@pytest.mark.parametrize(
+    "module",
+    ["", ".cli", ".config", ".exceptions", ".middleware", ".sync", "._models", "._outbox", "._registry", "._verify", "._worker"],
+)  # fmt: skip
+def test_every_public_function_and_method_takes_sqloutboxs_parameters(module):
+    theirs, ours = importlib.import_module("sqloutbox" + module), importlib.import_module("litepost.compat" + module)
+    defined = [name for name, item in vars(theirs).items() if getattr(item, "__module__", "") == theirs.__name__]
+    names = [name for name in getattr(theirs, "__all__", defined) if not name.startswith("_")]
+    assert names
+    for name in names:
+        pairs = [(getattr(theirs, name), getattr(ours, name))]
+        if inspect.isclass(pairs[0][0]):
+            members = [key for key in vars(pairs[0][0]) if key == "__init__" or not key.startswith("_")]
+            pairs = [(getattr(pairs[0][0], key), getattr(pairs[0][1], key)) for key in members]
+        for expected, found in (pair for pair in pairs if inspect.isfunction(pair[0])):
+            wanted, given = (
+                [(p.name, p.default) for p in inspect.signature(function).parameters.values()]
+                for function in (expected, found)
+            )
+            assert given[: len(wanted)] == wanted, expected.__qualname__
+
+
+def test_inject_outbox_seq():
+    assert sqloutbox.inject_outbox_seq("INSERT INTO t (a) VALUES (?)", [1], 9) == (
+        "INSERT OR IGNORE INTO t (a, outbox_seq) VALUES (?, ?)",
+        [1, 9],
+    )
+    with pytest.raises(sqloutbox.UnsupportedStatementError):
+        sqloutbox.inject_outbox_seq("INSERT INTO t (a) VALUES (?), (?)", [1, 2], 9)
 
 
 def test_names_of_sqloutbox():
     import sqloutbox as peer
 
-    for name in peer.__all__:
-        if name not in ("config", "__version__"):
-            try:
-                getattr(sqloutbox, name)
-            except ImportError as said:
-                assert f"no {name}: " in str(said)  # noqa: PT017
     for name in ("OutboxConfig", "TargetConfig", "NamespaceHealth"):
         theirs, ours = getattr(peer, name).__dataclass_fields__, getattr(sqloutbox, name).__dataclass_fields__
         assert list(theirs) == [field for field in ours if field != "drop_on_error"]
@@ -152,7 +208,7 @@ def test_names_of_sqloutbox():
     assert pair[0].all_tables() == pair[1].all_tables()
 
 
-def test_pushed_rows_of_both_programs_share_a_file_and_are_counted(tmp_path):
+def test_a_new_producer_does_not_overtake_sqloutboxs_pending_rows(tmp_path):
     import sqloutbox as peer
 
     class Old(peer.SQLMiddleware):
@@ -165,8 +221,9 @@ def test_pushed_rows_of_both_programs_share_a_file_and_are_counted(tmp_path):
     (health,) = sqloutbox.health_all(tmp_path)
     assert health.depth == 3
     connection = sqlite3.connect(tmp_path / "t.db")
-    assert [row[0] for row in connection.execute("SELECT payload FROM outbox_queue ORDER BY seq")] == ["[1]", "[3]"]
-    assert len(log(tmp_path / "t.db")) == 1
+    found = connection.execute("SELECT payload, prev_seq FROM outbox_queue ORDER BY seq").fetchall()
+    assert found == [("[1]", None), ("[2]", 1), ("[3]", 2)]
+    assert peer.verify_outbox(Old()._outbox("t")).ok
     connection.close()
     peer.clear_registry()
 
@@ -274,12 +331,15 @@ def test_variables_and_mistakes_in_toml(toml, tmp_path, monkeypatch):
     (tmp_path / ".env").write_text("# a comment\nexport TEST_URL='no'\nOTHER = \"from .env\" \n")
     toml.write_text(TOML.replace("${TEST_URL}", "${TEST_URL} ${OTHER}"))
     assert sqloutbox.load_config_toml(toml)[1]["a.p"].k == {"url": "from the environment from .env/x"}
+    assert (os.environ["TEST_URL"], os.environ["OTHER"]) == ("from the environment", "from .env")
     for text, error, message in (
         (TOML.replace("${TEST_URL}", "${NOPE}"), OSError, r"\$\{NOPE\} is not set"),
         (TOML.replace("batch_size", "batchsize"), sqloutbox.ConfigError, r"app\.a\.batchsize.*unknown"),
         (TOML.replace('tables = ["v"]', "table = 1"), sqloutbox.ConfigError, "unknown"),
         (TOML.replace("batch_size = 7", "batch_size = 0"), sqloutbox.ConfigError, "at least 1"),
         ("x = 1", sqloutbox.ConfigError, "at least one"),
+        ('[app.a]\ndb_dir = "d"\n', ValueError, r"\[app\.a\.db\.\*\]"),
+        (TOML.replace('tables = ["v"]', "tables = []"), ValueError, "tables"),
         ("[app.a]\n", sqloutbox.ConfigError, "db_dir"),
         ("[", sqloutbox.ConfigError, "no valid TOML"),
         (TOML.replace("writers_of_the_test:W", "nowhere:W"), ImportError, "nowhere"),
@@ -313,6 +373,7 @@ def test_doppler(toml, monkeypatch):
     monkeypatch.setenv("DOPPLER_TOKEN", "dp.st.wrong-token-456")
     with pytest.raises(sqloutbox.ConfigError, match="cannot be fetched") as caught:
         sqloutbox.load_config_toml(toml)
+    assert isinstance(caught.value, RuntimeError)
     assert "wrong-token" not in str(caught.value)
     server.shutdown()
     server.server_close()

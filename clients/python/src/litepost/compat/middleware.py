@@ -19,11 +19,22 @@ __all__ = ["SQLMiddleware"]
 _log = logging.getLogger("litepost.compat")
 
 
+class _Opened:
+    """The outboxes that a producer has opened for one configuration. Copies and pickles start empty."""
+
+    def __init__(self, config: OutboxConfig | None = None) -> None:
+        self.config = config
+        self.outboxes: dict[str, Outbox] = {}
+
+    def __reduce__(self) -> tuple[type[_Opened], tuple[()]]:
+        return _Opened, ()
+
+
 class SQLMiddleware:
     """Writes SQL statements for the relay to deliver: ``self._push(table, sql, args)``."""
 
     _config: OutboxConfig
-    _opened: tuple[OutboxConfig, dict[str, Outbox]] | None = None
+    _opened = _Opened()
 
     @property
     def _source(self) -> str:
@@ -34,20 +45,20 @@ class SQLMiddleware:
         """The shared Outbox of a table's file, which is made when it is missing."""
         config = self._config
         opened = self._opened
-        if opened is None or opened[0] is not config:
-            opened = self._opened = (config, {})
-        found = opened[1].get(table)
-        if found is None:
+        if opened.config is not config:
+            # Not an assignment, which a frozen dataclass would refuse.
+            opened = vars(self)["_opened"] = _Opened(config)
+        found = opened.outboxes.get(table)
+        if found is None or not found._shared:  # pyright: ignore[reportPrivateUsage]
             path = table_path(config.dir_for_table(table), table)
-            found = opened[1][table] = shared_outbox(path, table, max_pending=config.max_pending_for_table(table))
+            limit = config.max_pending_for_table(table)
+            found = opened.outboxes[table] = shared_outbox(path, table, batch_size=config.batch_size, max_pending=limit)
         return found
 
     def _push(self, table: str, sql: str, args: Args | None) -> None:
         """Writes one statement; it is in the file when this returns."""
         try:
-            opened = self._opened
-            outbox = opened[1].get(table) if opened and opened[0] is self._config else None
-            (outbox or self._outbox(table)).push(sql, args, self._source)
+            self._outbox(table).push(sql, args, self._source)
         except Exception as error:
             if not self._config.drop_on_error:
                 raise
@@ -55,6 +66,8 @@ class SQLMiddleware:
 
     def _push_many(self, table: str, stmts: Sequence[tuple[str, Any]]) -> None:
         """Writes statements in one transaction: all or none."""
+        if not stmts:
+            return
         try:
             self._outbox(table).push_many(stmts, self._source)
         except Exception as error:

@@ -1,28 +1,35 @@
-"""sqloutbox's ``Outbox`` on a litepost file, and the registry that shares one per file.
+"""sqloutbox's ``Outbox`` on a litepost file, and the registry that shares one per file and namespace.
 
-Used by ``SQLMiddleware`` and by applications that enqueue by themselves. Invariants: an event is written or an
-exception is raised; what only a consumer does (fetch, mark, delete, replay) is not here, it is the relay's.
+Invariants: an event is written or an exception is raised, and a new event never overtakes one that is pending in
+sqloutbox's queue. For that reason a file that has such a queue keeps using it until the relay has taken it over.
 """
 
 from __future__ import annotations
 
-import json
 import os
 import sqlite3
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
-from ..errors import OutboxFull, SchemaNewer, translate
+from .. import schema
+from ..errors import ArgumentRefused, EventRefused, OutboxFull, SchemaNewer, translate
 from ..outbox import Outbox as _Outbox
-from ..statement import STATEMENT_TYPE, Args, check_text, encode_statement
+from ..statement import STATEMENT_TYPE, Args, check_text
+from . import _log, _queue
+from ._consumer import Consumer
+from ._payload import Event, statement, stored, to_event, to_row
 from .exceptions import QueueFullError, SchemaVersionError
-from .health import NamespaceHealth, of_file
 
 __all__ = ["Outbox", "clear_registry", "shared_outbox", "table_path"]
 
-# The id and the time are made by the column defaults: nobody asks for them here, and that is the fastest form.
-_INSERT = "INSERT INTO main.litepost_outbox (topic, type, payload, source) VALUES (?, ?, ?, ?)"
+# The column defaults make the id and the time, which is the fastest form.
+_INSERT = "INSERT INTO main.litepost_outbox (topic, source, type, payload, headers) VALUES ({}, ?, ?, ?, ?)"
+_INSERT_ALWAYS = _INSERT.format("?")
+# Once a consumer has moved the events to the queue, the topic is NULL and the log refuses the event.
+_INSERT_UNLESS_CONSUMED = _INSERT.format(
+    f"(SELECT ? WHERE NOT EXISTS (SELECT 1 FROM main.litepost_meta WHERE name = '{_log.CONSUMED}'))"
+)
 
 
 def table_path(db_dir: Path, table: str) -> Path:
@@ -35,11 +42,11 @@ def table_path(db_dir: Path, table: str) -> Path:
     return db_dir / f"{table}.db"
 
 
-class Outbox:
-    """The queue of one namespace in one file.
+class Outbox(Consumer):
+    """The events of one namespace in one file.
 
-    ``statements=False`` is for queues of other things than SQL: then ``tag`` becomes the event's type and ``payload``
-    its payload as it is, for destinations that take events.
+    An event whose tag is SQL, or whose payload is a JSON array, is a statement. For any other event, and for all events
+    with ``statements=False``, the tag becomes the event's type.
     """
 
     def __init__(
@@ -58,72 +65,68 @@ class Outbox:
         self.retain_log_days, self.batch_size, self.cleanup_every = retain_log_days, batch_size, cleanup_every
         self.max_pending = max_pending
         self.statements = statements
+        self._shared = False
+        """Whether ``shared_outbox`` returns this object."""
         self.db_path.parent.mkdir(parents=True, exist_ok=True)
         try:
             self._outbox = _Outbox(self.db_path, create=True, wal=True)
         except SchemaNewer as error:
             raise SchemaVersionError(str(self.db_path), error.found, error.known) from error
+        with self._reading() as connection:
+            self._uses_log = not _queue.Queue(connection, namespace).exists
+            (version,) = connection.execute("PRAGMA user_version").fetchone()
+            known = namespace in _log.topics(connection)
+        if not self._uses_log and version > _queue.USER_VERSION_MAX:
+            self.close()
+            raise SchemaVersionError(str(self.db_path), version, _queue.USER_VERSION_MAX)
+        if not known:
+            setting = "INSERT OR IGNORE INTO main.litepost_meta (name, value) VALUES (?, '1')"
+            self._outbox.run(setting, (_log.NAMESPACE + namespace,))
         if max_pending is not None:
             self._outbox.set_max_pending(max_pending)
 
     def push(self, sql: str, args: Args | None, source: str) -> int:
-        """Writes one statement event. Returns its position."""
-        try:
-            return self._outbox.run(_INSERT, (self.namespace, STATEMENT_TYPE, encode_statement(sql, args), source))[1]
-        except OutboxFull as error:
-            raise QueueFullError(self.namespace, error.max_pending) from error
+        """Writes one statement. Returns its number."""
+        return self._write((STATEMENT_TYPE, statement(sql, args), None), source)
 
     def push_many(self, statements: Iterable[tuple[str, Args | None]], source: str) -> list[int]:
-        """Writes statement events in one transaction: all or none."""
-        rows = [(self.namespace, STATEMENT_TYPE, encode_statement(sql, args), source) for sql, args in statements]
-        return self._run_many(rows)
+        """Writes statements in one transaction: all or none."""
+        return self._write_many([Event(STATEMENT_TYPE, statement(sql, args)) for sql, args in statements], source)
 
     def enqueue(self, tag: str, payload: bytes | str, source: str = "") -> int:
-        """Writes one event. ``tag`` is the SQL and ``payload`` the JSON array of its bind values."""
-        return self._run(self._row(tag, payload, source))
+        """Writes one event. Returns its number."""
+        return self._write(self._event(tag, payload), source)
 
     def enqueue_batch(self, items: Sequence[tuple[str, bytes | str]], source: str = "") -> list[int]:
         """Writes events in one transaction: all or none."""
-        return self._run_many([self._row(tag, payload, source) for tag, payload in items])
-
-    def pending_count(self) -> int:
-        """How many events of the file wait for delivery; two lookups, whatever the backlog."""
-        return self._outbox.pending()
-
-    def health(self, max_pending: int | None = None) -> NamespaceHealth:
-        """What the file looks like from the relay."""
-        with self._outbox._exclusive(patient=True) as connection:  # pyright: ignore[reportPrivateUsage]
-            limit = self.max_pending if max_pending is None else max_pending
-            return of_file(connection, self.namespace, limit)
+        return self._write_many([self._event(tag, payload) for tag, payload in items], source)
 
     def close(self) -> None:
         """Closes the file."""
         self._outbox.close()
 
-    def _row(self, tag: str, payload: bytes | str, source: str) -> tuple[str, str, str, str]:
-        text = payload if isinstance(payload, str) else bytes(payload).decode()
-        if not self.statements:
-            return (self.namespace, tag, text, source)
-        args: Any = json.loads(text, parse_constant=float)
-        if not isinstance(args, list):
-            raise TypeError(
-                "the payload of a statement must be a JSON array of bind values; "
-                "for a queue of other things make the Outbox with statements=False"
-            )
-        return (self.namespace, STATEMENT_TYPE, encode_statement(tag, args), source)  # pyright: ignore[reportUnknownArgumentType]
+    def _event(self, tag: str, payload: bytes | str) -> Event:
+        return to_event(tag, payload) if self.statements else Event(tag, stored(payload))
 
-    def _run(self, values: tuple[str, str, str, str]) -> int:
-        try:
-            return self._outbox.run(_INSERT, values)[1]
-        except OutboxFull as error:
-            raise QueueFullError(self.namespace, error.max_pending) from error
+    def _write(self, event: tuple[str, str | bytes, str | None], source: str) -> int:
+        if self._uses_log:
+            try:
+                return self._outbox.run(_INSERT_UNLESS_CONSUMED, (self.namespace, source, *event))[1]
+            except OutboxFull as error:
+                raise QueueFullError(self.namespace, error.max_pending) from error
+            except EventRefused:
+                pass
+        return self._write_many([Event(*event)], source)[0]
 
-    def _run_many(self, rows: list[tuple[str, str, str, str]]) -> list[int]:
-        if not rows:
+    def _write_many(self, events: list[Event], source: str) -> list[int]:
+        if not events:
             return []
         try:
             with self._outbox.transaction() as connection:
-                return [connection.execute(_INSERT, row).lastrowid or 0 for row in rows]
+                return self._append_to_queue(connection, events, source) or [
+                    connection.execute(_INSERT_ALWAYS, (self.namespace, source, *event)).lastrowid or 0
+                    for event in events
+                ]
         except sqlite3.Error as error:
             ours = translate(error)
             if isinstance(ours, OutboxFull):
@@ -132,32 +135,26 @@ class Outbox:
                 raise
             raise ours from error
 
-    def __getattr__(self, name: str) -> NoReturn:
-        if name in _CONSUMER:
-            raise AttributeError(
-                f"litepost's Outbox has no {name}(): rows are immutable, and delivery is the relay's. {_CONSUMER[name]}"
-            )
-        raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+    def _append_to_queue(self, connection: sqlite3.Connection, events: list[Event], source: str) -> list[int]:
+        """Writes the events to sqloutbox's queue and returns their numbers, unless they belong in the log."""
+        queue = _queue.Queue(connection, self.namespace)
+        self._uses_log = not queue.exists or (_log.has_relay(connection) and not queue.count(at_most=1))
+        if self._uses_log:
+            connection.execute("DELETE FROM main.litepost_meta WHERE name = ?", (_log.CONSUMED,))
+            return []
+        rows = [to_row(event) for event in events]
+        if not all(row.exact for row in rows):
+            if _log.is_consumed(connection):
+                raise ArgumentRefused(f"bind values must be JSON values while {self.db_path} is consumed directly")
+            return []
+        limit = schema.max_pending(connection)
+        if limit is not None:
+            pending = queue.count(at_most=limit) + _log.Log(connection, self.namespace).count()
+            if pending + len(rows) > limit:
+                raise QueueFullError(self.namespace, limit)
+        _queue.create(connection)
+        return [queue.append(row.tag, row.payload, source) for row in rows]
 
-
-_RUN = "Run `litepost run`."
-_DEAD = "See `litepost dead`."
-_CONSUMER = {
-    "fetch_unsynced": _RUN,
-    "verify_chain": "Positions have no gaps; the relay checks them as it reads.",
-    "mark_synced": _RUN,
-    "delete_synced": _RUN,
-    "prune_sync_log": _RUN,
-    "peek_head": "See `litepost tail`.",
-    "record_attempt": _RUN,
-    "dead_letter": _DEAD,
-    "replay": _DEAD,
-    "list_dead": _DEAD,
-    "get_dead": _DEAD,
-    "seed_sequence": "The ledger in the destination makes it unnecessary.",
-    "record_hwm": "A position is never used again.",
-    "verify_full": "The relay checks the log as it reads.",
-}
 
 _registry: dict[tuple[str, str], Outbox] = {}
 
@@ -169,6 +166,7 @@ def shared_outbox(db_path: Path, namespace: str, **kwargs: Any) -> Outbox:
     if found is not None:
         return found
     made = Outbox(db_path, namespace, **kwargs)
+    made._shared = True  # pyright: ignore[reportPrivateUsage]
     # Atomic under the interpreter's lock: of two threads that come at once one is served the other's.
     kept = _registry.setdefault(key, made)
     if kept is not made:
@@ -177,6 +175,10 @@ def shared_outbox(db_path: Path, namespace: str, **kwargs: Any) -> Outbox:
 
 
 def clear_registry() -> None:
-    """Closes all shared outboxes (for tests)."""
+    """Forgets all shared outboxes and closes their files. One that is still used opens its file again."""
     while _registry:
-        _registry.popitem()[1].close()
+        outbox = _registry.popitem()[1]
+        outbox._shared = False  # pyright: ignore[reportPrivateUsage]
+        file = outbox._outbox  # pyright: ignore[reportPrivateUsage]
+        with file._lock:  # pyright: ignore[reportPrivateUsage]
+            file._forks()  # pyright: ignore[reportPrivateUsage]

@@ -1,0 +1,85 @@
+"""The writer that sqloutbox ships for Turso and libSQL, on the standard library's HTTP client.
+
+It speaks version 2 of Hrana over HTTP. Invariant: the token is sent only to the configured address.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import re
+import urllib.request
+from base64 import b64decode, b64encode
+from collections.abc import Mapping
+from typing import Any, cast
+
+__all__ = ["TursoWriter"]
+
+_TIMEOUT_S = 30
+
+
+class TursoWriter:
+    """Executes statements on a Turso or libSQL database, one request per batch."""
+
+    def __init__(self, db_url: str, db_token: str) -> None:
+        self._url = re.sub("^libsql:", "https:", db_url).rstrip("/") + "/v2/pipeline"
+        self._token = db_token
+
+    async def write_batch(self, stmts: list[tuple[str, list[Any]]]) -> list[dict[str, Any]]:
+        """Returns one result per statement. Raises if the request as a whole fails."""
+        requests = [{"type": "execute", "stmt": _statement(sql, args)} for sql, args in stmts]
+        if not requests:
+            return []
+        results = await asyncio.to_thread(self._post, [*requests, {"type": "close"}])
+        return [_result(result) for result in results[: len(stmts)]]
+
+    def _post(self, requests: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        if not self._url.startswith(("https://", "http://")):
+            raise ConnectionError("db_url must start with libsql://, https:// or http://")
+        body = json.dumps({"requests": requests}).encode()
+        request = urllib.request.Request(self._url, body, {"Content-Type": "application/json"})  # noqa: S310
+        request.add_unredirected_header("Authorization", f"Bearer {self._token.strip()}")
+        with urllib.request.urlopen(request, timeout=_TIMEOUT_S) as response:  # noqa: S310 - the scheme is checked
+            return json.load(response)["results"]
+
+
+def _statement(sql: str, args: Any) -> dict[str, Any]:
+    if isinstance(args, Mapping):
+        named = cast("Mapping[str, Any]", args)
+        return {"sql": sql, "named_args": [{"name": name, "value": _encode(value)} for name, value in named.items()]}
+    return {"sql": sql, "args": [_encode(value) for value in args]}
+
+
+def _encode(value: Any) -> dict[str, Any]:
+    if value is None:
+        return {"type": "null"}
+    if isinstance(value, int):
+        return {"type": "integer", "value": str(int(value))}
+    if isinstance(value, float):
+        if not math.isfinite(value):
+            raise ValueError(f"Turso's protocol cannot carry the float {value}")
+        return {"type": "float", "value": value}
+    if isinstance(value, bytes):
+        return {"type": "blob", "base64": b64encode(value).decode().rstrip("=")}
+    if not isinstance(value, (list, dict)):
+        return {"type": "text", "value": value.isoformat() if hasattr(value, "isoformat") else str(value)}
+    # sqloutbox's writer passed arguments on unchanged, so its users wrote the protocol's typed values themselves.
+    typed = cast("dict[str, Any]", value) if isinstance(value, dict) else {}
+    if typed.get("type") in ("null", "integer", "float", "text", "blob") and set(typed) <= {"type", "value", "base64"}:
+        return typed
+    return {"type": "text", "value": json.dumps(value)}
+
+
+def _decode(value: dict[str, Any]) -> Any:
+    if value["type"] == "blob":
+        return b64decode(value["base64"] + "==")
+    return int(value["value"]) if value["type"] == "integer" else value.get("value")
+
+
+def _result(result: dict[str, Any]) -> dict[str, Any]:
+    if result["type"] != "ok":
+        return {"ok": False, "rows_affected": 0, "error": result["error"]["message"]}
+    executed = result["response"]["result"]
+    rows = [[_decode(value) for value in row] for row in executed.get("rows", ())]
+    return {"ok": True, "rows_affected": executed.get("affected_row_count", 0), "rows": rows}
