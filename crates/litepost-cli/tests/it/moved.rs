@@ -89,7 +89,7 @@ fn a_reload_moves_a_table_while_events_arrive() {
     });
     let cursor = "SELECT coalesce(min(acked), 0) FROM litepost_cursor WHERE destination = 'shop.second'";
     until("all are settled", || column(&place.path("shop.db"), cursor) == [200]);
-    assert_eq!(numbers(&place, "copy.db"), Vec::from_iter(0..200));
+    assert_eq!(numbers(&place, "copy.db"), (0..200).collect::<Vec<i64>>());
 }
 
 /// Earlier versions recorded no routing history. The counters show whether a topic was taken up to the cursor.
