@@ -15,8 +15,11 @@ mod insert;
 mod lexer;
 #[cfg(feature = "postgres")]
 mod outline;
+mod passed;
 mod rules;
+mod tokens;
 mod translate;
+mod writes;
 
 #[cfg(test)]
 mod tests;
@@ -28,7 +31,9 @@ pub use insert::InsertShape;
 #[cfg(feature = "postgres")]
 pub(crate) use outline::{Outline, Verb};
 pub(crate) use rules::own_table;
+pub(crate) use translate::translate_with_writes;
 pub use translate::{Arguments, Translated, translate};
+pub(crate) use writes::{Store, Table, Writes};
 
 /// A database's way with SQL text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -1,10 +1,11 @@
 //! The outline of a PostgreSQL statement: its kind, and the columns that its parameters are stored in.
 //!
-//! Called by the PostgreSQL sink, on text that `translate` has written. Invariant: a parameter is listed only where it reaches
-//! its column unchanged. The result of any other expression is the statement's responsibility.
+//! Called by the PostgreSQL sink, on text that `translate` has written. Invariant: names are folded as the server folds them.
 
-use super::lexer::{self, Kind, Token};
-use super::{Column, Dialect};
+use super::Dialect;
+use super::lexer::Token;
+use super::tokens::{self, Tokens, is_any, is_name, path, unquoted};
+use super::writes::{Store, Writes};
 
 /// What a statement does, as far as its text shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,17 +18,6 @@ pub(crate) enum Verb {
     Call,
     /// DDL and everything else.
     Utility,
-}
-
-/// A parameter that is stored unchanged.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Store {
-    /// The parameter's index, from 0.
-    pub(crate) parameter: usize,
-    /// An index into [`Outline::tables`]; `None` for an argument of [`Outline::procedure`].
-    pub(crate) table: Option<usize>,
-    /// Names are folded as the server folds them.
-    pub(crate) column: Column,
 }
 
 /// What the sink needs to know about a statement's text.
@@ -46,153 +36,25 @@ pub(crate) struct Outline {
     pub(crate) stores: Vec<Store>,
 }
 
-type Tokens<'t> = &'t [Token<'t>];
-
 const WRITES: [&str; 4] = ["INSERT", "UPDATE", "DELETE", "MERGE"];
 const QUERIES: [&str; 3] = ["SELECT", "VALUES", "TABLE"];
-/// Keywords that end a select list or a list of assignments.
-const LIST_ENDS: [&str; 11] =
-    ["FROM", "WHERE", "RETURNING", "ON", "WHEN", "UNION", "EXCEPT", "INTERSECT", "GROUP", "ORDER", "LIMIT"];
-/// Parentheses and `COALESCE` are followed to this depth.
-const NESTING_MAX: usize = 8;
 
 impl Outline {
     /// Reads `sql`.
     pub(crate) fn of(sql: &str) -> Self {
-        let mut tokens = lexer::lex(sql, Dialect::Postgres).unwrap_or_default();
-        tokens.retain(|token| !token.is_blank());
+        let tokens = tokens::read(sql, Dialect::Postgres);
         let names = |wanted: &str| tokens.iter().any(|token| is_name(token) && folded(token) == wanted);
         let (verb, returns_rows) = verb(&tokens);
-        let mut outline = Self {
+        let writes =
+            if verb == Verb::Utility { Writes::default() } else { Writes::read(&tokens, Dialect::Postgres, folded) };
+        Self {
             verb,
             returns_rows,
             reads_sequence: names("lastval") || names("currval"),
             names_found: names("found"),
-            tables: Vec::new(),
-            procedure: None,
-            stores: Vec::new(),
-        };
-        match verb {
-            Verb::Write | Verb::Query => outline.read_writes(&tokens),
-            Verb::Call => outline.read_call(&tokens[1..]),
-            Verb::Utility => {}
-        }
-        outline
-    }
-
-    /// A `SET`, and the `INSERT` of a `MERGE`, belong to the table that was named last.
-    fn read_writes(&mut self, tokens: Tokens<'_>) {
-        for (at, token) in tokens.iter().enumerate() {
-            let rest = &tokens[at + 1..];
-            let is_clause = at > 0 && is_any(&tokens[at - 1], &["DO", "THEN", "FOR", "KEY"]);
-            if token.is("INSERT") && is_clause {
-                self.read_insert(rest);
-            } else if is_any(token, &["INSERT", "MERGE"]) && rest.first().is_some_and(|next| next.is("INTO")) {
-                let rest = self.read_table(&rest[1..]);
-                if token.is("INSERT") {
-                    self.read_insert(after(rest, "AS", 2));
-                }
-            } else if token.is("UPDATE") && !is_clause && rest.first().is_some_and(is_name) {
-                self.read_table(rest);
-            } else if token.is("SET") {
-                self.read_assignments(rest);
-            }
-        }
-    }
-
-    fn read_table<'t>(&mut self, tokens: Tokens<'t>) -> Tokens<'t> {
-        let (path, rest) = path(after(tokens, "ONLY", 1));
-        // A third part can only name the current database.
-        let parts: Vec<&str> = path.iter().skip(path.len().saturating_sub(2)).map(|part| part.text).collect();
-        if !parts.is_empty() {
-            self.tables.push(parts.join("."));
-        }
-        rest
-    }
-
-    fn read_insert(&mut self, mut tokens: Tokens<'_>) {
-        let mut names = Vec::new();
-        if !tokens.get(1).is_some_and(|next| is_any(next, &["SELECT", "VALUES"]))
-            && let Some((items, rest)) = parenthesised(tokens)
-        {
-            (names, tokens) = (items, rest);
-        }
-        tokens = after(tokens, "OVERRIDING", 3);
-        while tokens.first().is_some_and(|first| first.text == "(") {
-            tokens = &tokens[1..];
-        }
-        let mut rows = Vec::new();
-        if tokens.first().is_some_and(|first| first.is("VALUES")) {
-            while let Some((row, rest)) = parenthesised(&tokens[1..]) {
-                rows.push(row);
-                tokens = rest;
-                if rest.first().is_none_or(|next| next.text != ",") {
-                    break;
-                }
-            }
-        }
-        while tokens.first().is_some_and(|first| first.is("SELECT")) {
-            let (row, rest) = list(after(&tokens[1..], "DISTINCT", 1), &LIST_ENDS);
-            // The position of an item after `*` is unknown.
-            rows.push(row.into_iter().take_while(|item| item.last().is_none_or(|last| last.text != "*")).collect());
-            tokens = after(after(rest, "UNION", 1), "ALL", 1);
-        }
-        for (place, item) in rows.iter().flat_map(|row| row.iter().enumerate()) {
-            let name = names.get(place).and_then(|name| name.first());
-            let column = name.map_or(Column::At(place), |name| Column::Named(folded(name)));
-            self.store(item, &column, 0);
-        }
-    }
-
-    fn read_assignments(&mut self, tokens: Tokens<'_>) {
-        for item in list(tokens, &LIST_ENDS).0 {
-            let Some(equals) = item.iter().position(|token| token.text == "=") else { continue };
-            let (target, value) = (&item[..equals], &item[equals + 1..]);
-            let (targets, values) = match (parenthesised(target), parenthesised(after(value, "ROW", 1))) {
-                (Some((targets, _)), Some((values, _))) => (targets, values),
-                _ => (vec![target], vec![value]),
-            };
-            for (target, value) in targets.into_iter().zip(values) {
-                if let [name] = target {
-                    self.store(value, &Column::Named(folded(name)), 0);
-                }
-            }
-        }
-    }
-
-    fn read_call(&mut self, tokens: Tokens<'_>) {
-        let (path, rest) = path(tokens);
-        self.procedure = path.last().map(folded);
-        for (place, item) in parenthesised(rest).map(|(items, _)| items).unwrap_or_default().into_iter().enumerate() {
-            match item {
-                [name, first, second, value @ ..] if matches!((first.text, second.text), ("=", ">") | (":", "=")) => {
-                    self.store(value, &Column::Named(folded(name)), 0);
-                }
-                _ => self.store(item, &Column::At(place), 0),
-            }
-        }
-    }
-
-    /// Records the parameters that `value` passes on unchanged.
-    fn store(&mut self, value: Tokens<'_>, column: &Column, depth: usize) {
-        let is_alias =
-            |rest: Tokens<'_>| matches!(after(rest, "AS", 1), [] | [Token { kind: Kind::Word | Kind::Name, .. }]);
-        match value {
-            [first, rest @ ..] if first.kind == Kind::Numbered && is_alias(rest) => {
-                let parameter = first.text[1..].parse::<usize>().ok().and_then(|number| number.checked_sub(1));
-                let table = self.tables.len().checked_sub(1);
-                self.stores.extend(parameter.map(|parameter| Store { parameter, table, column: column.clone() }));
-            }
-            _ if depth < NESTING_MAX => {
-                if let Some((items, rest)) = parenthesised(after(value, "COALESCE", 1))
-                    && is_alias(rest)
-                {
-                    for item in items {
-                        self.store(item, column, depth + 1);
-                    }
-                }
-            }
-            _ => {}
+            tables: writes.tables.into_iter().map(|table| table.written).collect(),
+            procedure: if verb == Verb::Call { path(&tokens[1..]).0.last().map(folded) } else { None },
+            stores: writes.stores,
         }
     }
 }
@@ -224,79 +86,27 @@ fn verb(tokens: Tokens<'_>) -> (Verb, bool) {
     }
 }
 
-/// Splits at commas, up to an unmatched `)` or a keyword of `ends`. Returns the items and the remaining tokens.
-fn list<'t>(tokens: Tokens<'t>, ends: &[&str]) -> (Vec<Tokens<'t>>, Tokens<'t>) {
-    let (mut items, mut start, mut depth, mut end) = (Vec::new(), 0, 0_usize, tokens.len());
-    for (at, token) in tokens.iter().enumerate() {
-        // `IS DISTINCT FROM` is an operator.
-        let ends_here = is_any(token, ends) && !(at > 0 && tokens[at - 1].is("DISTINCT"));
-        if depth == 0 && (token.text == ")" || ends_here) {
-            end = at;
-            break;
-        } else if matches!(token.text, "(" | "[") || token.is("CASE") {
-            depth += 1;
-        } else if matches!(token.text, ")" | "]") || token.is("END") {
-            depth = depth.saturating_sub(1);
-        } else if depth == 0 && token.text == "," {
-            items.push(&tokens[start..at]);
-            start = at + 1;
-        }
-    }
-    items.push(&tokens[start..end]);
-    (items, &tokens[end..])
-}
-
-/// The items of a leading `( … )`, and the tokens after it.
-fn parenthesised(tokens: Tokens<'_>) -> Option<(Vec<Tokens<'_>>, Tokens<'_>)> {
-    let (_, inner) = tokens.split_first().filter(|(first, _)| first.text == "(")?;
-    let (items, rest) = list(inner, &[]);
-    Some((items, rest.get(1..)?))
-}
-
-/// The parts of a leading qualified name, and the tokens after it.
-fn path(mut tokens: Tokens<'_>) -> (Vec<Token<'_>>, Tokens<'_>) {
-    let mut parts = Vec::new();
-    while let Some((part, rest)) = tokens.split_first().filter(|(part, _)| is_name(part)) {
-        parts.push(*part);
-        match rest.split_first() {
-            Some((dot, rest)) if dot.text == "." => tokens = rest,
-            _ => return (parts, rest),
-        }
-    }
-    (parts, tokens)
-}
-
-/// Skips `count` tokens if the first is the keyword `word`.
-fn after<'t>(tokens: Tokens<'t>, word: &str, count: usize) -> Tokens<'t> {
-    if tokens.first().is_some_and(|first| first.is(word)) { tokens.get(count..).unwrap_or(&[]) } else { tokens }
-}
-
-fn is_any(token: &Token<'_>, words: &[&str]) -> bool {
-    words.iter().any(|word| token.is(word))
-}
-
-fn is_name(token: &Token<'_>) -> bool {
-    matches!(token.kind, Kind::Word | Kind::Name)
-}
-
 fn folded(name: &Token<'_>) -> String {
-    match name.text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
-        Some(quoted) => quoted.replace("\"\"", "\""),
-        None => name.text.to_ascii_lowercase(),
-    }
+    if name.text.starts_with('"') { unquoted(name) } else { name.text.to_ascii_lowercase() }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::dialect::Column;
 
     fn stores(sql: &str) -> String {
         let outline = Outline::of(sql);
         let shown = outline.stores.iter().map(|store| {
-            let owner = store.table.map_or(outline.procedure.as_ref(), |table| outline.tables.get(table)).unwrap();
+            let owner = store
+                .tables
+                .clone()
+                .next()
+                .map_or(outline.procedure.as_ref(), |table| outline.tables.get(table))
+                .unwrap();
             match &store.column {
-                Column::Named(name) => format!("{}:{owner}.{name}", store.parameter + 1),
-                Column::At(place) => format!("{}:{owner}#{place}", store.parameter + 1),
+                Column::Named(name) => format!("{}:{owner}.{name}", store.value.parameter + 1),
+                Column::At(place) => format!("{}:{owner}#{place}", store.value.parameter + 1),
             }
         });
         shown.collect::<Vec<_>>().join(" ")

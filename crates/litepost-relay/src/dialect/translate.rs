@@ -10,7 +10,8 @@ use std::fmt::Write as _;
 use super::assigned::{self, Assigned};
 use super::insert::{self, InsertShape};
 use super::lexer::{self, Kind, Token};
-use super::{Dialect, DialectError, rules};
+use super::writes::Writes;
+use super::{Dialect, DialectError, rules, tokens};
 
 /// The most parameters a statement can have in any of the databases.
 const PARAMETERS_MAX: usize = 65_535;
@@ -41,6 +42,15 @@ pub struct Translated {
 
 /// Writes `sql` for `dialect`.
 pub fn translate(sql: &str, arguments: &Arguments<'_>, dialect: Dialect) -> Result<Translated, DialectError> {
+    translate_with_writes(sql, arguments, dialect).map(|(translated, _)| translated)
+}
+
+/// Also returns where the parameters of the result are stored.
+pub(crate) fn translate_with_writes(
+    sql: &str,
+    arguments: &Arguments<'_>,
+    dialect: Dialect,
+) -> Result<(Translated, Writes), DialectError> {
     let tokens = lexer::lex(sql, dialect)?;
     let statement = rules::single(&tokens, dialect)?;
     let native_dollar = tokens.iter().any(|t| t.kind == Kind::Numbered && t.text.starts_with('$'));
@@ -63,10 +73,15 @@ pub fn translate(sql: &str, arguments: &Arguments<'_>, dialect: Dialect) -> Resu
     let index: Vec<usize> =
         if repeats { (0..order.len()).collect() } else { marks.iter().flatten().map(|&value| rank(value)).collect() };
     let insert = if all_marks { insert::recognise(&statement, &index, order.len()) } else { None };
-    let assigned = if all_marks { assigned::find(&statement, &index) } else { None };
+    let writes = if order.is_empty() {
+        Writes::default()
+    } else {
+        Writes::read(&tokens::read(&out, dialect), dialect, tokens::unquoted)
+    };
+    let assigned = assigned::summary(&writes);
     let last_id = ["LAST_INSERT_ID", "LAST_INSERT_ROWID", "LASTVAL", "@@IDENTITY", "@@LAST_INSERT_ID"];
     let reads_last_id = statement.iter().any(|t| last_id.iter().any(|name| t.text.eq_ignore_ascii_case(name)));
-    Ok(Translated { sql: out, order, insert, assigned, reads_last_id })
+    Ok((Translated { sql: out, order, insert, assigned, reads_last_id }, writes))
 }
 
 fn is_parameter(kind: Kind) -> bool {

@@ -130,3 +130,112 @@ async fn mysql_notices_ddl_that_comes_while_a_batch_is_open() {
     assert_eq!(target.rows("SELECT n, (SELECT count(*) FROM stock) FROM gate"), "2|0");
     assert_eq!(desk.text("SELECT error_code FROM litepost_dead"), "22023");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mysql_checks_an_update_of_several_tables() {
+    let target = Target::mariadb();
+    target.sql(
+        "CREATE TABLE stock (id int, v decimal(9,3), fine decimal(9,3)); INSERT INTO stock VALUES (1, 0, 0);
+         CREATE TABLE price (id int, v decimal(9,2), coarse decimal(9,2)); INSERT INTO price VALUES (1, 0, 0)",
+    );
+    let mut desk = Desk::new();
+    target.config(&desk, ONCE);
+    let relay = desk.start();
+    let all = "SELECT s.v + s.fine + p.v + p.coarse FROM stock s, price p";
+    // A statement, a column of it that would round, and one that would not.
+    for (sql, rounds, keeps) in [
+        ("UPDATE stock JOIN price ON stock.id = price.id SET # = ?", "price.v", "stock.v"),
+        ("UPDATE stock AS price, `price` stock SET # = ? WHERE stock.id = price.id", "stock.v", "price.v"),
+        ("UPDATE price p LEFT JOIN stock s USING (id) SET # = ?", "coarse", "fine"),
+        ("UPDATE (SELECT 1 AS n) d JOIN (stock s, price p) ON s.id = d.n SET # = coalesce(?, 0)", "p.v", "s.v"),
+    ] {
+        for (column, value, code, sum) in
+            [(rounds, "1.239", "22023", "0.000"), (rounds, "1.23", "", "1.230"), (keeps, "1.239", "", "1.239")]
+        {
+            target.sql("UPDATE stock SET v = 0, fine = 0; UPDATE price SET v = 0, coarse = 0");
+            let sql = sql.replace('#', column);
+            let found = send(&mut desk, &sql, &[text(value)]).await;
+            assert_eq!((&*found, &*target.rows(all)), (code, sum), "{sql} {value}");
+        }
+    }
+    // The first batch after DDL on the second table.
+    let sql = "UPDATE price p JOIN stock s USING (id) SET p.v = ?, s.fine = ?";
+    assert_eq!(send(&mut desk, sql, &[text("1"), text("1.125")]).await, "");
+    target.sql("UPDATE stock SET fine = 0; ALTER TABLE stock MODIFY fine decimal(9,1)");
+    assert_eq!(send(&mut desk, sql, &[text("1"), text("1.125")]).await, "22023");
+    relay.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_chosen_parameter_is_checked_in_sqlite_postgres_and_mysql() {
+    // A float would round it to 2^53.
+    let (odd, even) = (text("9007199254740993"), text("12"));
+    for start in [Target::sqlite, Target::libsql, Target::postgres, Target::mariadb] {
+        let target = start();
+        target.sql("CREATE TABLE stock (id int, v double precision, t varchar(9)); INSERT INTO stock (id) VALUES (1)");
+        let mut desk = Desk::new();
+        target.config(&desk, ONCE);
+        let relay = desk.start();
+        let mut choices = vec![
+            "((?))",
+            "coalesce(?, v)",
+            "coalesce(v, nullif(?, v))",
+            "CASE WHEN id = 1 THEN ? ELSE v END",
+            "CASE id WHEN 2 THEN v ELSE (CASE WHEN id = 1 THEN coalesce(?, v) END) END",
+        ];
+        choices.extend(match target.kind() {
+            "postgres" => vec![],
+            "mysql" => vec!["ifnull(?, v)", "if(id = 1, ?, v)", "(SELECT ?)"],
+            _ => vec!["ifnull(?, v)", "iif(id = 1, ?, v)", "(SELECT ?)"],
+        });
+        for choice in choices {
+            target.sql("UPDATE stock SET v = NULL");
+            let sql = format!("UPDATE stock SET v = {choice}");
+            for (value, expected) in [(&odd, ("22023", "0")), (&even, ("", "1"))] {
+                let code = send(&mut desk, &sql, std::slice::from_ref(value)).await;
+                let stored = target.rows("SELECT count(*) FROM stock WHERE v = 12");
+                assert_eq!((&*code, &*stored), expected, "{}: {sql}", target.kind());
+            }
+        }
+        // A value that is not stored, or that the statement computes with, is not refused.
+        for (choice, values, stored) in [
+            ("coalesce(?, ?, v)", vec![text("3"), odd.clone()], "v = 3"),
+            ("coalesce(?, v) * 0", vec![odd.clone()], "v = 0"),
+            ("CASE WHEN v <> ? THEN 5 END", vec![odd.clone()], "v = 5"),
+            ("nullif(?, 9007199254740993)", vec![Value::Integer((1 << 53) + 1)], "v IS NULL"),
+        ] {
+            let code = send(&mut desk, &format!("UPDATE stock SET v = {choice}"), &values).await;
+            let found = target.rows(&format!("SELECT count(*) FROM stock WHERE {stored}"));
+            assert_eq!((&*code, &*found), ("", "1"), "{}: {choice}", target.kind());
+        }
+        // PostgreSQL and Oracle's MySQL give the parameter the type of the other branch.
+        assert_eq!(send(&mut desk, "UPDATE stock SET t = coalesce(?, 0)", &[text("70")]).await, "");
+        let code = send(&mut desk, "UPDATE stock SET t = coalesce(?, 0)", &[text("007")]).await;
+        let found = (&*code, &*target.rows("SELECT t FROM stock"));
+        assert!([("", "007"), ("22023", "70")].contains(&found), "{}: {found:?}", target.kind());
+        relay.stop().await;
+    }
+}
+
+/// Only Oracle's MySQL has the fault; MariaDB takes a parameter's type from its value.
+#[tokio::test(flavor = "multi_thread")]
+async fn mysql_notices_ddl_between_preparing_and_executing() {
+    let target = Target::mariadb();
+    let Target::MariaDb(server) = &target else { unreachable!() };
+    target.sql("CREATE TABLE stock (v int, n int)");
+    // This lock lets a statement be prepared, but not executed.
+    let mut migration = mysql_async::Conn::from_url(server.url()).await.unwrap();
+    migration.query_drop("LOCK TABLES stock WRITE").await.unwrap();
+    let mut desk = Desk::new();
+    target.config(&desk, ONCE);
+    desk.values("UPDATE stock SET n = n + 1 WHERE v = ?", vec![text("007")]);
+    let relay = desk.start();
+    let waiting =
+        "SELECT count(*) FROM information_schema.processlist WHERE info LIKE 'UPDATE stock%' AND state LIKE 'Waiting%'";
+    desk.until("the statement waits for the lock", |_| target.rows(waiting) == "1").await;
+    let ddl = "ALTER TABLE stock MODIFY v varchar(9); INSERT INTO stock VALUES ('007', 0), ('7', 0); UNLOCK TABLES";
+    migration.query_drop(ddl).await.unwrap();
+    desk.until("it is delivered", |d| d.number("SELECT sum(delivered) FROM litepost_cursor") == 1).await;
+    relay.stop().await;
+    assert_eq!(target.rows("SELECT min(v), sum(n) FROM stock WHERE n > 0"), "007|1");
+}

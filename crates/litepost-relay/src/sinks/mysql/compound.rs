@@ -126,7 +126,7 @@ mod tests {
 
     fn planned(sql: &str, values: Vec<Value>) -> Planned {
         let text = translate(sql, &Arguments::Positional(values.len()), Dialect::MySql(MySqlModes::default()));
-        Planned { text: Arc::new(text.unwrap()), values }
+        Planned { text: Arc::new(text.unwrap()), writes: Arc::default(), values }
     }
 
     #[test]

@@ -9,6 +9,7 @@ mod compound;
 mod errors;
 mod ignore;
 mod look;
+mod prepared;
 mod session;
 mod tables;
 mod types;

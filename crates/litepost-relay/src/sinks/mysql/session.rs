@@ -3,20 +3,20 @@
 //! Called by the engine. Invariant: a failed statement never leaves its transaction open or half committed; a value
 //! that the server could not even receive is the event's fault and not the connection's.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
 use mysql_async::prelude::Queryable as _;
-use mysql_async::{Conn, Params, Statement, Value as My};
+use mysql_async::{Conn, Params, Value as My};
 
 use super::brackets::{Brackets, Server};
 use super::compound::Compound;
+use super::prepared::Prepared;
 use super::tables::{self, Tables};
 use super::{MySqlUrl, errors, ignore, types};
-use crate::dialect::{Assigned, Dialect, MySqlModes};
+use crate::dialect::{Dialect, MySqlModes, Table};
 use crate::sinks::sql::{Failure, Fault, Planned, Session, Work};
 
 /// Rows of a joined statement, largest first; the driver keeps each prepared.
@@ -37,8 +37,7 @@ pub(super) struct MySqlSession {
     /// Sends many statements at once, where the server can.
     compound: Option<Compound>,
     tables: Tables,
-    /// The events' statements that the open transaction has prepared, by id.
-    prepared: HashMap<u32, Statement>,
+    prepared: Prepared,
 }
 
 /// How often a transaction is begun again because a table's definition is new.
@@ -64,7 +63,7 @@ impl MySqlSession {
             // Its statements are prepared by name, and stay in the server's session.
             compound: Compound::of(&server.version, server.modes.no_backslash_escapes).filter(|_| server.is_direct),
             tables: Tables::default(),
-            prepared: HashMap::new(),
+            prepared: Prepared::default(),
         })
     }
 
@@ -149,7 +148,7 @@ impl MySqlSession {
             let joined =
                 first.text.insert.as_ref().filter(|_| rows > 1).map(|s| s.with_rows(rows, |out, _| out.push('?')));
             let sql = joined.as_deref().unwrap_or(&first.text.sql);
-            self.prepare(sql).await.map_err(|fault| of_step(fault, at))?;
+            self.prepare(sql, first).await.map_err(|fault| of_step(fault, at))?;
             self.exec(sql, values).await.map_err(|fault| of_step(fault, at))?;
             let conn = self.conn().map_err(whole)?;
             if conn.get_warnings() > 0 && ignore::is_in(&first.text.sql) {
@@ -167,19 +166,12 @@ impl MySqlSession {
         Ok(())
     }
 
-    /// MySQL fixes the types of parameters when it prepares a statement, and converts values to them before it notices
-    /// DDL: `007` becomes 7 for a column that is text by now. So only a direct MariaDB keeps statements across transactions.
-    async fn prepare(&mut self, sql: &str) -> Result<(), Fault> {
+    /// Only a direct MariaDB keeps statements across transactions.
+    async fn prepare(&mut self, sql: &str, step: &Planned) -> Result<(), Fault> {
+        let Some(conn) = &mut self.conn else { return Err(closed()) };
         if self.compound.is_none() {
-            let statement = self.conn()?.prep(sql).await.map_err(|e| errors::of_statement(&e))?;
-            self.prepared.insert(statement.id(), statement);
-        }
-        Ok(())
-    }
-
-    async fn close_prepared(&mut self) -> Result<(), Fault> {
-        for statement in std::mem::take(&mut self.prepared).into_values() {
-            self.conn()?.close(statement).await.map_err(|e| errors::sort(&e))?;
+            let statement = self.prepared.add(conn, sql, step).await?;
+            self.tables.check_spelling(step, statement.params()).map_err(Fault::Rejected)?;
         }
         Ok(())
     }
@@ -211,7 +203,7 @@ impl MySqlSession {
     }
 
     /// Everything between begin and commit; `false` if it must be undone because a table is not as it was known.
-    async fn run_checked(&mut self, work: &Work<'_>, written: &[&Assigned], join: bool) -> Result<bool, Failure> {
+    async fn run_checked(&mut self, work: &Work<'_>, written: &[&Table], join: bool) -> Result<bool, Failure> {
         if !self.are_current(written).await? {
             return Ok(false);
         }
@@ -220,11 +212,12 @@ impl MySqlSession {
             compound.prepare(conn, work.steps).await.map_err(whole)?;
         }
         let ran = self.run(work, join).await;
-        ran.and(self.close_prepared().await.map_err(whole))?;
-        self.are_current(written).await
+        let Some(conn) = &mut self.conn else { return Err(whole(closed())) };
+        let are_typed = self.prepared.close(conn, ran.is_ok()).await.map_err(whole);
+        Ok(ran.and(are_typed)? && self.are_current(written).await?)
     }
 
-    async fn are_current(&mut self, written: &[&Assigned]) -> Result<bool, Failure> {
+    async fn are_current(&mut self, written: &[&Table]) -> Result<bool, Failure> {
         let Some(conn) = &mut self.conn else { return Err(whole(closed())) };
         self.tables.are_current(conn, written).await.map_err(Failure::Unavailable)
     }

@@ -8,11 +8,11 @@ use std::collections::{HashMap, HashSet};
 
 use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
 use mysql_async::prelude::Queryable as _;
-use mysql_async::{Conn, Row};
+use mysql_async::{Column, Conn, Row};
 
 use super::{errors, types};
-use crate::dialect::Assigned;
-use crate::sinks::sql::{Columns, Failure, Fault, Planned, Work};
+use crate::dialect::Table;
+use crate::sinks::sql::{Columns, Failure, Fault, Planned, Work, must_keep_spelling};
 
 /// The known tables, by their names as statements write them.
 #[derive(Debug, Default)]
@@ -24,11 +24,11 @@ pub(super) struct Tables {
 }
 
 /// The tables that `steps` store parameters in, each once.
-pub(super) fn written<'a>(steps: &[&'a Planned]) -> Vec<&'a Assigned> {
-    let mut tables: Vec<&Assigned> = Vec::new();
-    for assigned in steps.iter().filter_map(|step| step.text.assigned.as_ref()) {
-        if !tables.iter().any(|known| known.written == assigned.written) {
-            tables.push(assigned);
+pub(super) fn written<'a>(steps: &[&'a Planned]) -> Vec<&'a Table> {
+    let mut tables: Vec<&Table> = Vec::new();
+    for table in steps.iter().flat_map(|step| step.writes.targets()) {
+        if !tables.iter().any(|known| known.written == table.written) {
+            tables.push(table);
         }
     }
     tables
@@ -37,7 +37,7 @@ pub(super) fn written<'a>(steps: &[&'a Planned]) -> Vec<&'a Assigned> {
 impl Tables {
     /// Whether the tables are defined as they were when their columns were read. If not, the columns are forgotten.
     /// Called inside a transaction, whose settings decide how the server prints a definition.
-    pub(super) async fn are_current(&mut self, conn: &mut Conn, tables: &[&Assigned]) -> Result<bool, Unavailable> {
+    pub(super) async fn are_current(&mut self, conn: &mut Conn, tables: &[&Table]) -> Result<bool, Unavailable> {
         let mut current = true;
         for table in tables {
             let now = definition(conn, table).await?;
@@ -52,7 +52,7 @@ impl Tables {
 
     /// Reads the columns that are not known. Called after [`Tables::are_current`], in a new transaction: MySQL reads
     /// `information_schema` from the transaction's snapshot.
-    pub(super) async fn learn(&mut self, conn: &mut Conn, tables: &[&Assigned]) -> Result<(), Unavailable> {
+    pub(super) async fn learn(&mut self, conn: &mut Conn, tables: &[&Table]) -> Result<(), Unavailable> {
         for table in tables {
             if !self.columns.misses(table) {
                 continue;
@@ -73,11 +73,12 @@ impl Tables {
             return Ok(());
         }
         for (at, step) in work.steps.iter().enumerate() {
-            if let Some(assigned) = step.text.assigned.as_ref().filter(|a| self.without_rollback.contains(&a.written)) {
+            let mut tables = step.writes.stores.iter().filter_map(|store| self.columns.find(&step.writes, store));
+            if let Some((table, _)) = tables.find(|(table, _)| self.without_rollback.contains(&table.written)) {
                 let message = format!(
                     "the engine of the table {} cannot undo what a failed batch has written, so nothing there is exactly once; \
                      ALTER TABLE {} ENGINE = InnoDB",
-                    assigned.written, assigned.written
+                    table.written, table.written
                 );
                 return Err(Failure::Step(at, Rejection::hold("engine", message)));
             }
@@ -87,13 +88,31 @@ impl Tables {
 
     /// Refuses a value that its column would change.
     pub(super) fn check(&mut self, step: &Planned) -> Result<(), Rejection> {
-        let Some(assigned) = &step.text.assigned else { return Ok(()) };
-        self.columns.check(&step.text.sql, assigned, &step.values)
+        if step.writes.stores.is_empty() {
+            return Ok(());
+        }
+        self.columns.check(&step.text.sql, &step.writes, &step.values)
+    }
+
+    /// Refuses text that MySQL would read as a number, given the types of the prepared `parameters`.
+    pub(super) fn check_spelling(&self, step: &Planned, parameters: &[Column]) -> Result<(), Rejection> {
+        for store in step.writes.stores.iter().filter(|store| store.value.is_indirect) {
+            let at = store.value.parameter;
+            if let Some(Value::Text(text) | Value::Decimal(text) | Value::Json(text)) = step.values.get(at)
+                && parameters.get(at).is_some_and(|parameter| parameter.column_type().is_numeric_type())
+                && let Some((_, column)) = self.columns.find(&step.writes, store)
+                && column.is_text
+                && store.value.is_taken(&step.values)
+            {
+                must_keep_spelling(text, &column.name, at + 1)?;
+            }
+        }
+        Ok(())
     }
 }
 
 /// A text that changes whenever the table's columns or engine do.
-async fn definition(conn: &mut Conn, table: &Assigned) -> Result<String, Unavailable> {
+async fn definition(conn: &mut Conn, table: &Table) -> Result<String, Unavailable> {
     let shown: Result<Option<Row>, _> = conn.query_first(format!("SHOW CREATE TABLE {}", table.written)).await;
     match shown.map_err(|e| errors::of_statement(&e)) {
         // A view has four columns, and its text does not change with the table under it.
@@ -107,7 +126,7 @@ async fn definition(conn: &mut Conn, table: &Assigned) -> Result<String, Unavail
     }
 }
 
-async fn columns(conn: &mut Conn, table: &Assigned) -> Result<Vec<Vec<Value>>, Unavailable> {
+async fn columns(conn: &mut Conn, table: &Table) -> Result<Vec<Vec<Value>>, Unavailable> {
     let mut path = table.path.iter().rev().cloned();
     let (name, schema) = (path.next(), path.next());
     let rows: Result<Vec<Row>, _> = conn.exec(types::COLUMNS, (schema, name)).await;

@@ -74,7 +74,8 @@ pub(super) fn held(row: &[Value]) -> Held {
         "binary" => Holds::Bytes(usize::try_from(number(5)).unwrap_or(0)),
         _ => Holds::Anything,
     };
-    Held { name: text(0), holds }
+    let is_text = ["char", "text"].iter().any(|kind| text(1).to_ascii_lowercase().ends_with(kind));
+    Held { name: text(0), holds, is_text }
 }
 
 fn timestamp(text: &str) -> Result<String, String> {

@@ -15,8 +15,8 @@ use super::exact::Target;
 use super::transaction::{INPUT, Message, Purpose, quoted_array};
 use super::types::{Encoded, encode};
 use super::{errors, exact};
-use crate::dialect::{Column, Outline, Verb};
-use crate::sinks::sql::{Fault, one_line};
+use crate::dialect::{Column, Outline, Store, Verb};
+use crate::sinks::sql::{Fault, must_keep_spelling, one_line};
 
 /// A statement with the types that the server has inferred for it.
 #[derive(Debug)]
@@ -25,6 +25,8 @@ pub(super) struct Described {
     pub(super) outline: Outline,
     /// Changes when DDL changes any of the types below.
     pub(super) fingerprint: String,
+    /// The composite types that the fingerprint covers, by their relations.
+    composites: Vec<u32>,
     pub(super) parameters: Vec<Parameter>,
 }
 
@@ -36,7 +38,7 @@ pub(super) struct Parameter {
     /// The type as PL/pgSQL declares it; `None` when assigning text to it differs from binding that text.
     pub(super) declaration: Option<String>,
     /// The columns that store it unchanged.
-    targets: Vec<Target>,
+    targets: Vec<(Store, Target)>,
 }
 
 impl Described {
@@ -45,8 +47,14 @@ impl Described {
         let one = |(at, (value, parameter)): (usize, (&Value, &Parameter))| {
             let mut encoded = encode(value, &parameter.ty, at + 1)?;
             if let Encoded::Text(text) = &mut encoded {
-                for target in &parameter.targets {
+                for (_, target) in parameter.targets.iter().filter(|(store, _)| store.value.is_taken(values)) {
                     exact::fit(text, target, at + 1)?;
+                    if [Type::INT2, Type::INT4, Type::INT8, Type::NUMERIC, Type::FLOAT4, Type::FLOAT8]
+                        .contains(&parameter.ty)
+                        && [Type::TEXT, Type::VARCHAR, Type::BPCHAR].contains(&target.ty)
+                    {
+                        must_keep_spelling(text, &target.name, at + 1)?;
+                    }
                 }
             }
             Ok(encoded)
@@ -60,64 +68,69 @@ impl Described {
     }
 }
 
-/// The fingerprint of the prepared statement `name`, the columns of `tables`, and the procedures called `procedure`.
-fn fingerprint(name: &str, tables: &str, procedure: &str) -> String {
+/// The fingerprint of the prepared statement `name`, the columns of `tables` and `composites`, and the procedures
+/// called `procedure`.
+fn fingerprint(name: &str, tables: &str, procedure: &str, composites: &str) -> String {
     format!(
         "pg_catalog.concat(
   (SELECT s.parameter_types::oid[] FROM pg_catalog.pg_prepared_statements s WHERE s.name = {name}),
   ARRAY(SELECT ROW(a.attname, a.atttypid, a.atttypmod)::text FROM pg_catalog.pg_attribute a WHERE a.attnum > 0
-    AND a.attrelid = ANY (ARRAY(SELECT pg_catalog.to_regclass(t)::oid FROM pg_catalog.unnest({tables}::text[]) t))
+    AND a.attrelid = ANY (ARRAY(SELECT pg_catalog.to_regclass(t)::oid FROM pg_catalog.unnest({tables}::text[]) t) || {composites}::oid[])
     ORDER BY a.attrelid, a.attnum),
   ARRAY(SELECT p.oid FROM pg_catalog.pg_proc p WHERE p.proname = {procedure}::name ORDER BY 1))"
     )
 }
 
-/// One row for each parameter (owner -1), procedure argument (owner 0) and column (owner: its table, from 1). Domains, arrays and
-/// ranges are followed to the type whose input function reads the values.
+/// One row for each parameter (owner -1), procedure argument (owner 0), column (owner: its table, from 1) and field of the composite
+/// types `$4` (owner: minus its relation). Domains, arrays and ranges are followed to the type whose input function reads the values.
+/// Following fields here too would raise the estimated cost enough to trigger JIT compilation.
 static TYPES: LazyLock<String> = LazyLock::new(|| {
     format!(
-        "WITH RECURSIVE chain (owner, place, name, declared, type, modifier, nested, depth) AS (
-  SELECT -1::int8, u.place, ''::text COLLATE \"C\", u.type, u.type, -1, false, 0
+        "WITH RECURSIVE chain (owner, place, name, declared, type, modifier, around, depth) AS (
+  SELECT -1::int8, u.place, ''::text COLLATE \"C\", u.type, u.type, -1, ''::text, 0
     FROM pg_catalog.pg_prepared_statements s, pg_catalog.unnest(s.parameter_types::oid[]) WITH ORDINALITY u (type, place)
     WHERE s.name = $1
-  UNION ALL SELECT 0, u.place, coalesce(p.proargnames[u.place], ''), u.type, u.type, -1, false, 0
+  UNION ALL SELECT 0, u.place, coalesce(p.proargnames[u.place], ''), u.type, u.type, -1, '', 0
     FROM pg_catalog.pg_proc p, pg_catalog.unnest(coalesce(p.proallargtypes, p.proargtypes::oid[])) WITH ORDINALITY u (type, place)
     WHERE p.proname = $3::name AND p.prokind = 'p'
   UNION ALL SELECT u.owner, row_number() OVER (PARTITION BY u.owner ORDER BY a.attnum), a.attname::text, a.atttypid, a.atttypid,
-      a.atttypmod, false, 0
+      a.atttypmod, '', 0
     FROM pg_catalog.unnest($2::text[]) WITH ORDINALITY u (name, owner)
     JOIN pg_catalog.pg_attribute a ON a.attrelid = pg_catalog.to_regclass(u.name) AND a.attnum > 0 AND NOT a.attisdropped
+  UNION ALL SELECT -a.attrelid::int8, a.attnum, a.attname::text, a.atttypid, a.atttypid, a.atttypmod, '', 0
+    FROM pg_catalog.pg_attribute a WHERE a.attrelid = ANY ($4::oid[]) AND a.attnum > 0 AND NOT a.attisdropped
   UNION ALL SELECT c.owner, c.place, c.name, c.declared, coalesce(r.rngsubtype, nullif(t.typbasetype, 0), t.typelem),
-      greatest(c.modifier, t.typtypmod), c.nested OR t.typtype <> 'd', c.depth + 1
+      greatest(c.modifier, t.typtypmod), c.around || CASE t.typtype WHEN 'd' THEN '' WHEN 'r' THEN 'r' ELSE 'a' END, c.depth + 1
     FROM chain c JOIN pg_catalog.pg_type t ON t.oid = c.type LEFT JOIN pg_catalog.pg_range r ON r.rngtypid = t.oid
     WHERE t.typtype IN ('d', 'r') OR t.typcategory = 'A' AND t.typelem <> 0)
-SELECT c.owner, c.place, c.name, c.type, c.nested, pg_catalog.format_type(c.declared, NULL),
+SELECT c.owner, c.place, c.name, c.type, c.around, pg_catalog.format_type(c.declared, NULL),
   CASE WHEN c.type = 'pg_catalog.money'::regtype THEN pg_catalog.scale(0::money::numeric) ELSE c.modifier END,
   (SELECT pg_catalog.format('%s.%I', d.typnamespace::regnamespace, d.typname) FROM pg_catalog.pg_type d, pg_catalog.pg_type b
     WHERE d.oid = c.declared AND b.oid = c.type AND b.typtype NOT IN ('c', 'p') AND NOT EXISTS (SELECT FROM pg_catalog.pg_cast k
       WHERE k.castsource = 'pg_catalog.text'::regtype AND k.casttarget IN (d.oid, b.oid) AND k.castmethod = 'f')),
-  {}
-FROM (SELECT DISTINCT ON (owner, place, name, declared) * FROM chain ORDER BY owner, place, name, declared, depth DESC) c",
-        fingerprint("$1", "$2", "$3")
+  {}, (SELECT t.typrelid FROM pg_catalog.pg_type t WHERE t.oid = c.type)
+FROM (SELECT DISTINCT ON (owner, place, name, declared) * FROM chain ORDER BY owner, place, name, declared, depth DESC) c
+ORDER BY c.owner, c.place",
+        fingerprint("$1", "$2", "$3", "$4")
     )
 });
 
-/// Reads the name for prepared statements, then four values for each statement, from the input cursor.
+/// Reads the name for prepared statements, then five values for each statement, from the input cursor.
 static RECHECK: LazyLock<String> = LazyLock::new(|| {
     format!(
         "DO $litepost$ DECLARE input refcursor := '{INPUT}'; given text[]; actual text; BEGIN
   FETCH input INTO given; CLOSE input;
-  FOR i IN 2 .. cardinality(given) BY 4 LOOP
+  FOR i IN 2 .. cardinality(given) BY 5 LOOP
     IF given[i] IS NOT NULL THEN EXECUTE 'PREPARE ' || given[1] || ' AS ' || given[i]; END IF;
     actual := {};
     IF given[i] IS NOT NULL THEN EXECUTE 'DEALLOCATE ' || given[1]; END IF;
-    IF actual <> given[i + 3] THEN RAISE 'litepost: column types have changed; the batch is retried'; END IF;
+    IF actual <> given[i + 4] THEN RAISE 'litepost: column types have changed; the batch is retried'; END IF;
   END LOOP;
 EXCEPTION WHEN OTHERS OR query_canceled THEN
   IF EXISTS (SELECT FROM pg_catalog.pg_prepared_statements s WHERE s.name = given[1]) THEN EXECUTE 'DEALLOCATE ' || given[1]; END IF;
   RAISE;
 END $litepost$",
-        fingerprint("given[1]", "given[i + 1]", "given[i + 2]")
+        fingerprint("given[1]", "given[i + 1]", "given[i + 2]", "given[i + 3]")
     )
 });
 
@@ -125,9 +138,13 @@ END $litepost$",
 pub(super) fn recheck<'d>(name: &str, statements: impl Iterator<Item = &'d Described>) -> Vec<Message> {
     let mut given = vec![Some(name.to_owned())];
     for described in statements.filter(|described| described.is_typed()) {
-        let Described { sql, outline, fingerprint, .. } = described;
+        let Described { sql, outline, fingerprint, composites, .. } = described;
         let sql = (outline.verb != Verb::Call).then(|| sql.clone());
-        given.extend([sql, Some(quoted_array(&outline.tables)), outline.procedure.clone(), Some(fingerprint.clone())]);
+        given.extend([sql, Some(quoted_array(&outline.tables)), outline.procedure.clone()]);
+        given.extend([
+            Some(quoted_array(&composites.iter().map(u32::to_string).collect::<Vec<_>>())),
+            Some(fingerprint.clone()),
+        ]);
     }
     if given.len() == 1 { Vec::new() } else { Message::block(RECHECK.clone(), given, Purpose::Block).into() }
 }
@@ -138,24 +155,21 @@ pub(super) fn recheck<'d>(name: &str, statements: impl Iterator<Item = &'d Descr
 /// transaction, so that a pooler discards the server connection too.
 pub(super) async fn describe(client: &Client, name: &str, sql: &str, count: usize) -> Result<Described, Fault> {
     let outline = Outline::of(sql);
-    let mut rows = Vec::new();
-    if count > 0 && outline.verb != Verb::Utility {
-        let prepared = outline.verb != Verb::Call;
-        let run = |sql: String| async move { if prepared { client.execute_typed(&sql, &[]).await } else { Ok(0) } };
-        let tables = quoted_array(&outline.tables);
-        let (prepare, types, deallocate) = join3(
-            run(format!("PREPARE {name} AS {sql}")),
-            client.query_typed(&TYPES, &[(&name, Type::TEXT), (&tables, Type::TEXT), (&outline.procedure, Type::TEXT)]),
-            run(format!("DEALLOCATE {name}")),
-        )
-        .await;
-        prepare.map_err(|error| errors::sort(&error))?;
-        rows = types.map_err(|error| unreadable(&error))?;
-        deallocate.map_err(|error| unreadable(&error))?;
+    let (mut rows, mut found, mut composites) = (Vec::new(), Vec::<Typed>::new(), Vec::new());
+    let mut is_complete = count == 0 || outline.verb == Verb::Utility;
+    // Once more for each level of composite types, so that the last answer is consistent with its fingerprint.
+    while !is_complete {
+        rows = ask(client, name, sql, &outline, &composites).await?;
+        found = rows.iter().map(Typed::read).collect::<Result<_, _>>().map_err(|error| unreadable(&error))?;
+        is_complete = true;
+        for relation in found.iter().filter_map(|row| row.relation) {
+            if !composites.contains(&relation) {
+                composites.push(relation);
+                is_complete = false;
+            }
+        }
     }
     let fingerprint = rows.first().map(|row| row.try_get(8)).transpose().map_err(|error| unreadable(&error))?;
-    let found: Vec<Typed> =
-        rows.iter().map(Typed::read).collect::<Result<_, _>>().map_err(|error| unreadable(&error))?;
     let parameters = (0..count).map(|at| parameter(at, &outline, &found)).collect();
     // A procedure that does not exist yet has no rows, and must be described again once it does.
     let missing = if count > 0 && outline.verb == Verb::Call { "missing" } else { "" };
@@ -163,8 +177,34 @@ pub(super) async fn describe(client: &Client, name: &str, sql: &str, count: usiz
         sql: sql.to_owned(),
         outline,
         fingerprint: fingerprint.unwrap_or_else(|| missing.to_owned()),
+        composites,
         parameters,
     })
+}
+
+/// The rows of [`TYPES`].
+async fn ask(client: &Client, name: &str, sql: &str, outline: &Outline, composites: &[u32]) -> Result<Vec<Row>, Fault> {
+    let prepared = outline.verb != Verb::Call;
+    let run = |sql: String| async move { if prepared { client.execute_typed(&sql, &[]).await } else { Ok(0) } };
+    let tables = quoted_array(&outline.tables);
+    let (prepare, types, deallocate) = join3(
+        run(format!("PREPARE {name} AS {sql}")),
+        client.query_typed(
+            &TYPES,
+            &[
+                (&name, Type::TEXT),
+                (&tables, Type::TEXT),
+                (&outline.procedure, Type::TEXT),
+                (&composites, Type::OID_ARRAY),
+            ],
+        ),
+        run(format!("DEALLOCATE {name}")),
+    )
+    .await;
+    prepare.map_err(|error| errors::sort(&error))?;
+    let rows = types.map_err(|error| unreadable(&error))?;
+    deallocate.map_err(|error| unreadable(&error))?;
+    Ok(rows)
 }
 
 fn unreadable(error: &Error) -> Fault {
@@ -179,8 +219,9 @@ fn unreadable(error: &Error) -> Fault {
 
 /// A row of [`TYPES`].
 struct Typed {
-    /// `None` for a parameter, 0 for a procedure's argument, otherwise the table, from 1.
-    owner: Option<usize>,
+    owner: i64,
+    /// The relation of a composite type.
+    relation: Option<u32>,
     /// From 0.
     place: usize,
     ty: Type,
@@ -189,24 +230,38 @@ struct Typed {
 }
 
 impl Typed {
+    /// Its target, with the fields that `found` has for it. No composite type can contain itself.
+    fn with_fields(&self, found: &[Self]) -> Target {
+        let fields = found.iter().filter(|row| self.relation.is_some_and(|relation| row.owner == -i64::from(relation)));
+        Target { fields: fields.map(|field| field.with_fields(found)).collect(), ..self.target.clone() }
+    }
+
     fn read(row: &Row) -> Result<Self, Error> {
-        let (oid, nested, shown): (u32, bool, String) = (row.try_get(3)?, row.try_get(4)?, row.try_get(5)?);
+        let (oid, around, shown): (u32, String, String) = (row.try_get(3)?, row.try_get(4)?, row.try_get(5)?);
         let other = || Type::new(shown.clone(), 0, Kind::Simple, "public".to_owned());
         let element = Type::from_oid(oid).unwrap_or_else(other);
         Ok(Self {
-            owner: usize::try_from(row.try_get::<_, i64>(0)?).ok(),
+            owner: row.try_get(0)?,
+            relation: row.try_get::<_, Option<u32>>(9)?.filter(|relation| *relation != 0),
             place: usize::try_from(row.try_get::<_, i64>(1)? - 1).unwrap_or(0),
-            ty: if nested { other() } else { element.clone() },
-            target: Target { name: row.try_get(2)?, ty: element, modifier: row.try_get(6)?, nested },
+            ty: if around.is_empty() { element.clone() } else { other() },
+            target: Target {
+                name: row.try_get(2)?,
+                ty: element,
+                modifier: row.try_get(6)?,
+                around,
+                fields: Vec::new(),
+            },
             declaration: row.try_get(7)?,
         })
     }
 }
 
 fn parameter(at: usize, outline: &Outline, found: &[Typed]) -> Parameter {
-    let mut columns = Vec::new();
-    for store in outline.stores.iter().filter(|store| store.parameter == at) {
-        let owned = found.iter().filter(|row| row.owner == Some(store.table.map_or(0, |table| table + 1)));
+    let own = found.iter().find(|row| row.owner == -1 && row.place == at);
+    let (mut ty, mut targets) = (own.map(|row| row.ty.clone()), Vec::new());
+    for store in outline.stores.iter().filter(|store| store.value.parameter == at) {
+        let owned = found.iter().filter(|row| usize::try_from(row.owner) == Ok(store.tables.end));
         let matching: Vec<&Typed> = owned
             .filter(|row| match &store.column {
                 Column::At(place) => row.place == *place,
@@ -214,12 +269,21 @@ fn parameter(at: usize, outline: &Outline, found: &[Typed]) -> Parameter {
             })
             .collect();
         // Overloaded procedures may disagree about an argument.
-        columns.extend(matching.first().copied().filter(|first| matching.iter().all(|row| row.ty == first.ty)));
+        let column = matching.first().filter(|first| matching.iter().all(|row| row.ty == first.ty));
+        let Some(mut target) = column.and_then(|column| column.with_fields(found).field(&store.value.fields)) else {
+            continue;
+        };
+        if ty.is_none() && target.around.is_empty() {
+            ty = Some(target.ty.clone());
+        }
+        // The other branches of a CASE or COALESCE decide the type that reads the value first.
+        if let Some(own) = own.filter(|own| own.target.ty != target.ty) {
+            targets.push((store.clone(), Target { name: target.name.clone(), ..own.target.clone() }));
+            if own.target.ty == Type::TIMESTAMPTZ && target.ty == Type::TIMESTAMP {
+                target.ty = Type::TIMESTAMPTZ;
+            }
+        }
+        targets.push((store.clone(), target));
     }
-    let own = found.iter().find(|row| row.owner.is_none() && row.place == at);
-    Parameter {
-        ty: own.or(columns.first().copied()).map_or(Type::UNKNOWN, |row| row.ty.clone()),
-        declaration: own.and_then(|row| row.declaration.clone()),
-        targets: columns.into_iter().map(|row| row.target.clone()).collect(),
-    }
+    Parameter { ty: ty.unwrap_or(Type::UNKNOWN), declaration: own.and_then(|row| row.declaration.clone()), targets }
 }

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use litepost_core::Rejection;
 use tokio_postgres::types::Type;
 
+use crate::dialect::Column;
 use crate::sinks::sql::Number;
 
 /// Digits of a second that the server keeps at most.
@@ -14,7 +15,7 @@ const SECOND_DIGITS: i32 = 6;
 /// Bytes of a `name`.
 const NAME_BYTES: usize = 63;
 
-/// A column, or an argument of a procedure.
+/// A column, a field of a composite value, or an argument of a procedure.
 #[derive(Clone, Debug)]
 pub(super) struct Target {
     pub(super) name: String,
@@ -22,22 +23,33 @@ pub(super) struct Target {
     pub(super) ty: Type,
     /// The type modifier, or -1. For `money`, the digits after the decimal point.
     pub(super) modifier: i32,
-    /// Whether values are arrays or ranges of `ty`.
-    pub(super) nested: bool,
+    /// What is around `ty`, outermost first: `a` for an array, `r` for a range.
+    pub(super) around: String,
+    /// The fields of a composite `ty`.
+    pub(super) fields: Vec<Target>,
+}
+
+impl Target {
+    /// The field that `path` leads to, also in the elements of an array.
+    pub(super) fn field(&self, path: &[Column]) -> Option<Self> {
+        let Some((first, rest)) = path.split_first() else { return Some(self.clone()) };
+        let field = match first {
+            Column::At(place) => self.fields.get(*place),
+            Column::Named(name) => self.fields.iter().find(|field| field.name == *name),
+        };
+        let field = field?.field(rest)?;
+        Some(Self { name: format!("{}.{}", self.name, field.name), ..field })
+    }
 }
 
 /// Checks parameter `position` (from 1). An RFC 3339 text for a `timestamp` is converted to UTC, like a tagged timestamp.
 pub(super) fn fit(text: &mut String, target: &Target, position: usize) -> Result<(), Rejection> {
-    let checked = if target.nested {
-        elements(text).iter().try_for_each(|element| check(element, target))
-    } else {
-        if target.ty == Type::TIMESTAMP
-            && let Ok(instant) = text.trim().parse::<Timestamp>()
-        {
-            *text = instant.to_string();
-        }
-        check(text, target)
-    };
+    if target.ty == Type::TIMESTAMP
+        && let Ok(instant) = text.trim().parse::<Timestamp>()
+    {
+        *text = instant.to_string();
+    }
+    let checked = check_all(text, &target.around, target);
     checked.map_err(|why| {
         let message = format!(
             "parameter {position}: the column {} would {why}; if that is intended, write it in the statement, as in \
@@ -46,6 +58,22 @@ pub(super) fn fit(text: &mut String, target: &Target, position: usize) -> Result
         );
         Rejection::new("22023", message)
     })
+}
+
+/// Checks a value and everything in it. For an array, the value may also be one element.
+fn check_all(text: &str, around: &str, target: &Target) -> Result<(), String> {
+    let start = text.trim_start();
+    let parts = match around.as_bytes().first() {
+        Some(b'a') if start.starts_with('{') || start.starts_with('[') && start.contains("={") => elements(text),
+        Some(b'a') => return check_all(text, &around[1..], target),
+        Some(_) => members(text),
+        None if target.fields.is_empty() => return check(text, target),
+        None => {
+            let mut fields = members(text).into_iter().zip(&target.fields);
+            return fields.try_for_each(|(text, field)| check_all(&text, &field.around, field));
+        }
+    };
+    parts.iter().try_for_each(|part| check_all(part, &around[1..], target))
 }
 
 fn check(text: &str, target: &Target) -> Result<(), String> {
@@ -177,15 +205,33 @@ fn interval(text: &str, modifier: i32) -> Result<(), String> {
     if amounts.iter().any(is_lost) { Err(format!("drop the smaller fields of {text}")) } else { Ok(()) }
 }
 
-/// The elements of an array or range in text form.
+/// The fields of a composite value, or the bounds of a range, in text form. NULL is empty.
+fn members(text: &str) -> Vec<String> {
+    let (mut members, mut member, mut quoted) = (Vec::new(), String::new(), false);
+    let is_range = text.trim_end().ends_with(']');
+    let mut characters = text.trim().chars().skip(1).peekable();
+    while let Some(character) = characters.next() {
+        match character {
+            '\\' => member.extend(characters.next()),
+            '"' if quoted && characters.peek() == Some(&'"') => member.extend(characters.next()),
+            '"' => quoted = !quoted,
+            ',' | ')' if !quoted => members.push(std::mem::take(&mut member)),
+            ']' if !quoted && is_range => members.push(std::mem::take(&mut member)),
+            _ => member.push(character),
+        }
+    }
+    members
+}
+
+/// The elements of an array in text form.
 fn elements(text: &str) -> Vec<String> {
     let (mut elements, mut element, mut quoted) = (Vec::new(), String::new(), false);
-    let mut characters = text.chars();
+    let mut characters = text.chars().skip_while(|character| *character != '{');
     while let Some(character) = characters.next() {
         match character {
             '\\' => element.extend(characters.next()),
             '"' => quoted = !quoted,
-            '{' | '}' | '[' | ']' | '(' | ')' | ',' if !quoted => elements.push(std::mem::take(&mut element)),
+            '{' | '}' | ',' if !quoted => elements.push(std::mem::take(&mut element)),
             ' ' if !quoted && element.is_empty() => {}
             _ => element.push(character),
         }
@@ -200,7 +246,8 @@ mod tests {
 
     fn fitted(text: &str, ty: Type, modifier: i32) -> Option<String> {
         let mut text = text.to_owned();
-        let target = Target { name: "c".into(), ty, modifier, nested: text.starts_with(['{', '[']) };
+        let around = if text.starts_with('[') { "r" } else { "a" };
+        let target = Target { name: "c".into(), ty, modifier, around: around.into(), fields: Vec::new() };
         fit(&mut text, &target, 1).ok().map(|()| text)
     }
 

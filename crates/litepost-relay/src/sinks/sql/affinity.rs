@@ -10,7 +10,7 @@ use litepost_core::{Rejection, Value};
 
 use super::exact::fits_double;
 use super::plan::Planned;
-use crate::dialect::Column;
+use crate::dialect::{Column, Store};
 
 /// Fails with an integer overflow if column `?2` (or the one at place `?3`) of table `?1` has an affinity listed in
 /// `?4`. The CASE is section 3.1 of SQLite's "Datatypes" page, except that `ANY` converts nothing in a STRICT table.
@@ -68,11 +68,12 @@ impl Affinities {
 
     /// The checks that must pass before `planned` is executed, without those that were returned before.
     pub(crate) fn checks(&mut self, planned: &Planned) -> Vec<Check> {
-        let Some(assigned) = &planned.text.assigned else { return Vec::new() };
         let mut checks = Vec::new();
-        for (at, column) in &assigned.columns {
-            let Some(affinities) = planned.values.get(*at).and_then(|value| self.changed_by(value)) else { continue };
-            let table = assigned.path.last().cloned().unwrap_or_default();
+        for Store { value: passed, tables, column } in &planned.writes.stores {
+            let at = passed.parameter;
+            let Some(affinities) = planned.values.get(at).and_then(|value| self.changed_by(value)) else { continue };
+            let table = planned.writes.tables[tables.clone()].first().and_then(|table| table.path.last());
+            let Some(table) = table.filter(|_| passed.is_taken(&planned.values)).cloned() else { continue };
             let (name, place, shown) = match column {
                 Column::Named(name) => (name.clone(), -1, name.clone()),
                 Column::At(place) => (String::new(), i64::try_from(*place).unwrap_or(-1), (place + 1).to_string()),

@@ -1,6 +1,6 @@
 //! Whether a column keeps a value as it is, for databases that would change it without a word.
 //!
-//! Called by the MySQL and PostgreSQL sessions for parameters that a statement stores as they are (`dialect::Assigned`).
+//! Called by the MySQL and PostgreSQL sessions for parameters that a statement stores as they are (`dialect::Writes`).
 //! Invariant: a value that the column would round or cut is refused with the reason before it is sent. Not judged: `real`
 //! and `float` columns keep fewer digits of every float, which is what they are for.
 
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use litepost_core::{Rejection, Value};
 
-use crate::dialect::{Assigned, Column};
+use crate::dialect::{Column, Store, Table, Writes};
 
 /// Statement texts remembered before the memory is emptied.
 const TEXTS_MAX: usize = 1_024;
@@ -47,13 +47,16 @@ pub(crate) enum Holds {
 pub(crate) struct Held {
     pub(crate) name: String,
     pub(crate) holds: Holds,
+    /// Whether it stores characters, so that the spelling of a number matters.
+    pub(crate) is_text: bool,
 }
 
 /// What is known of tables, and of the parameters of statements.
 #[derive(Debug, Default)]
 pub(crate) struct Columns {
     tables: HashMap<String, Arc<[Held]>>,
-    texts: HashMap<String, Arc<[(usize, Held)]>>,
+    /// For each text, the column of each of its stores.
+    texts: HashMap<String, Arc<[Option<Held>]>>,
 }
 
 impl Columns {
@@ -63,25 +66,40 @@ impl Columns {
         self.texts.clear();
     }
 
-    /// Whether the columns of `assigned` must be told first.
-    pub(crate) fn misses(&self, assigned: &Assigned) -> bool {
-        !self.tables.contains_key(&assigned.written)
+    /// Whether the columns of `table` must be told first.
+    pub(crate) fn misses(&self, table: &Table) -> bool {
+        !self.tables.contains_key(&table.written)
     }
 
     /// Tells the columns of a table, in their order.
-    pub(crate) fn tell(&mut self, assigned: &Assigned, columns: Vec<Held>) {
-        self.tables.insert(assigned.written.clone(), columns.into());
+    pub(crate) fn tell(&mut self, table: &Table, columns: Vec<Held>) {
+        self.tables.insert(table.written.clone(), columns.into());
+    }
+
+    /// The table and the column that `store` means.
+    pub(crate) fn find<'w>(&self, writes: &'w Writes, store: &Store) -> Option<(&'w Table, &Held)> {
+        writes.tables[store.tables.clone()].iter().find_map(|table| {
+            let columns = self.tables.get(&table.written)?;
+            let column = match &store.column {
+                Column::At(place) => columns.get(*place),
+                Column::Named(name) => columns.iter().find(|c| c.name.to_lowercase() == name.to_lowercase()),
+            };
+            Some((table, column?))
+        })
     }
 
     /// Refuses a value that its column would change.
-    pub(crate) fn check(&mut self, sql: &str, assigned: &Assigned, values: &[Value]) -> Result<(), Rejection> {
+    pub(crate) fn check(&mut self, sql: &str, writes: &Writes, values: &[Value]) -> Result<(), Rejection> {
         let judged = match self.texts.get(sql) {
             Some(judged) => Arc::clone(judged),
-            None => self.judged(sql, assigned),
+            None => self.judged(sql, writes),
         };
-        for (at, column) in judged.iter() {
-            let Some(value) = values.get(*at) else { continue };
-            if let Err(why) = column.holds.check(value) {
+        for (store, column) in writes.stores.iter().zip(judged.iter()) {
+            let at = store.value.parameter;
+            let (Some(value), Some(column)) = (values.get(at), column) else { continue };
+            if let Err(why) = column.holds.check(value)
+                && store.value.is_taken(values)
+            {
                 let message = format!(
                     "parameter {}: the column {} {why}; where that is meant, let the statement say it, as in round(?, 2) or CAST(? AS date)",
                     at + 1,
@@ -93,14 +111,10 @@ impl Columns {
         Ok(())
     }
 
-    fn judged(&mut self, sql: &str, assigned: &Assigned) -> Arc<[(usize, Held)]> {
-        let Some(columns) = self.tables.get(&assigned.written) else { return Arc::new([]) };
-        let found = |column: &Column| match column {
-            Column::At(place) => columns.get(*place),
-            Column::Named(name) => columns.iter().find(|c| c.name.to_lowercase() == name.to_lowercase()),
-        };
-        let judged = assigned.columns.iter().filter_map(|(at, column)| Some((*at, found(column)?.clone())));
-        let judged: Arc<[(usize, Held)]> = judged.filter(|(_, column)| column.holds != Holds::Anything).collect();
+    fn judged(&mut self, sql: &str, writes: &Writes) -> Arc<[Option<Held>]> {
+        let columns = writes.stores.iter().map(|store| self.find(writes, store).map(|(_, column)| column));
+        let judged: Arc<[Option<Held>]> =
+            columns.map(|column| column.filter(|c| c.holds != Holds::Anything).cloned()).collect();
         if self.texts.len() >= TEXTS_MAX {
             self.texts.clear();
         }
@@ -169,6 +183,22 @@ impl Holds {
             _ => Ok(()),
         }
     }
+}
+
+/// Refuses text for a text column that would lose its spelling on the way, because parameter `position` (from 1) has a numeric
+/// type: `007` in `COALESCE(?, 0)`.
+pub(crate) fn must_keep_spelling(text: &str, column: &str, position: usize) -> Result<(), Rejection> {
+    let whole = text.strip_prefix('-').unwrap_or(text).split('.').next().unwrap_or("");
+    let is_plain = text.bytes().all(|b| b.is_ascii_digit() || b"-.".contains(&b))
+        && (whole == "0" || whole.starts_with(|c: char| c != '0'));
+    if is_plain || Number::read(text).is_none() {
+        return Ok(());
+    }
+    let message = format!(
+        "parameter {position}: {text:?} would become a number before it is stored in the text column {column}; write the values \
+         next to the parameter as text, as in COALESCE(?, '0')"
+    );
+    Err(Rejection::new("22023", message))
 }
 
 /// Whether the nearest 64-bit float reads back as the same number. True for text that is no number.

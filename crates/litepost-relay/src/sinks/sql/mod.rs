@@ -22,7 +22,7 @@ mod supervised;
 pub(crate) use ahead::{Known, Parsed, read_on};
 pub(crate) use beginning::Beginnings;
 pub(crate) use engine::{look, open, unavailable};
-pub(crate) use exact::{Columns, Held, Holds, Number, moment};
+pub(crate) use exact::{Columns, Held, Holds, Number, moment, must_keep_spelling};
 pub(crate) use look::{findings, inspect};
 pub(crate) use named::Named;
 pub(crate) use options::{Options, deadline};

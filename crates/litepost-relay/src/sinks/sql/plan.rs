@@ -9,7 +9,7 @@ use std::sync::Arc;
 use litepost_core::statement::Args;
 use litepost_core::{Rejection, Statement, Value};
 
-use crate::dialect::{Arguments, Dialect, Injected, Translated, inject, own_table, translate};
+use crate::dialect::{Arguments, Dialect, Injected, Translated, Writes, inject, own_table, translate_with_writes};
 
 /// Texts remembered before the memory is emptied. Programs have tens; a program that writes values into its SQL has
 /// as many as events.
@@ -22,15 +22,19 @@ const TEXT_BYTES_MAX: usize = 16 * 1_024;
 pub(crate) struct Planned {
     /// Its text; the same text is the same `Arc` as long as it is remembered.
     pub(crate) text: Arc<Translated>,
+    /// Where its parameters are stored.
+    pub(crate) writes: Arc<Writes>,
     /// One value per parameter.
     pub(crate) values: Vec<Value>,
 }
+
+type Text = (Arc<Translated>, Arc<Writes>);
 
 /// Plans events for one dialect.
 #[derive(Debug)]
 pub(crate) struct Planner {
     dialect: Dialect,
-    texts: HashMap<String, Arc<Translated>>,
+    texts: HashMap<String, Text>,
     /// Texts that carry a number, by the text without it; with the table, and `None` for what inserts nothing.
     numbered: HashMap<String, (String, Option<Arc<Translated>>)>,
 }
@@ -43,7 +47,7 @@ impl Planner {
     /// The statement in the target's dialect, or why it can never be one.
     pub(crate) fn plan(&mut self, statement: Statement) -> Result<Planned, Rejection> {
         let Statement { sql, args } = statement;
-        let (text, mut values) = match args {
+        let ((text, writes), mut values) = match args {
             Args::Positional(values) => (self.text(&sql, "", &Arguments::Positional(values.len()))?, values),
             Args::Named(named) => {
                 let names: Vec<&str> = named.iter().map(|(name, _)| name.as_str()).collect();
@@ -56,7 +60,7 @@ impl Planner {
         if !text.order.iter().enumerate().all(|(at, &from)| at == from) || text.order.len() != values.len() {
             values = text.order.iter().filter_map(|&from| values.get(from).cloned()).collect();
         }
-        Ok(Planned { text, values })
+        Ok(Planned { text, writes, values })
     }
 
     /// The text of `planned` with two more parameters, origin and number, when it inserts into `table`; `None` when it
@@ -86,7 +90,7 @@ impl Planner {
         Ok(text)
     }
 
-    fn text(&mut self, sql: &str, shape: &str, arguments: &Arguments<'_>) -> Result<Arc<Translated>, Rejection> {
+    fn text(&mut self, sql: &str, shape: &str, arguments: &Arguments<'_>) -> Result<Text, Rejection> {
         let named = matches!(arguments, Arguments::Named(_));
         let long;
         let key = if named {
@@ -96,22 +100,22 @@ impl Planner {
             sql
         };
         if let Some(text) = self.texts.get(key)
-            && (named || matches!(arguments, Arguments::Positional(n) if expected(text) == *n))
+            && (named || matches!(arguments, Arguments::Positional(n) if expected(&text.0) == *n))
         {
-            return Ok(Arc::clone(text));
+            return Ok(text.clone());
         }
         if let Some(own) = own_table(sql, self.dialect) {
             let message = format!("the statement names {own}, which is the relay's own; no event may touch it");
             return Err(Rejection::never("unsupported_stmt", message));
         }
-        let text = translate(sql, arguments, self.dialect)
-            .map(Arc::new)
+        let text = translate_with_writes(sql, arguments, self.dialect)
+            .map(|(text, writes)| (Arc::new(text), Arc::new(writes)))
             .map_err(|e| Rejection::never("unsupported_stmt", e.to_string()))?;
         if key.len() <= TEXT_BYTES_MAX {
             if self.texts.len() >= TEXTS_MAX {
                 self.texts.clear();
             }
-            self.texts.insert(key.to_owned(), Arc::clone(&text));
+            self.texts.insert(key.to_owned(), text.clone());
         }
         Ok(text)
     }

@@ -75,6 +75,60 @@ async fn every_form_of_write_is_checked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn fields_and_elements_are_checked() {
+    let server = Postgres::start();
+    server.psql(
+        "CREATE DOMAIN amount AS numeric(9,2); CREATE TYPE cost AS (note text, net amount);
+         CREATE TYPE item AS (fine numeric(9,3), cost cost, taxes numeric(9,2)[]);
+         CREATE TABLE stock (l item, ls item[], ns numeric(9,2)[])",
+    );
+    let mut writer = Writer::connect(&server.url(), "o").await.unwrap();
+    // A statement, its value with # for the number, and where the number is stored.
+    for (sql, value, place) in [
+        ("UPDATE stock SET l.cost.net = ?", "#", "(l).cost.net"),
+        ("INSERT INTO stock (l.fine, l.cost.net) VALUES (1.239, ?)", "#", "(l).cost.net"),
+        ("UPDATE stock SET (l.fine, l.taxes[2]) = (0, ?)", "#", "(l).taxes[2]"),
+        ("UPDATE stock SET ls[1].cost.net = coalesce(?, 0.0)", "#", "ls[1].cost.net"),
+        ("UPDATE stock SET l.cost = ROW('a', ?)", "#", "(l).cost.net"),
+        ("UPDATE stock SET l.cost = ?", r#"("1.239,"")",#)"#, "(l).cost.net"),
+        ("UPDATE stock SET l = ?", r#"(1.239,"(a,#)",)"#, "(l).cost.net"),
+        ("UPDATE stock SET ls = ?", r#"{NULL,"(1.239,,\"{1,#}\")"}"#, "ls[2].taxes[2]"),
+        ("UPDATE stock SET ns[1] = ?", "#", "ns[1]"),
+        ("INSERT INTO stock (ns[1][2]) VALUES (?)", "#", "ns[1][2]"),
+        ("UPDATE stock SET ns[1:2] = ?", "{1,#}", "ns[2]"),
+        ("UPDATE stock SET ns = ?", "[0:1]={1,#}", "ns[1]"),
+        ("UPDATE stock SET ns = ARRAY[0.0, ?]", "#", "ns[2]"),
+    ] {
+        server.psql("DELETE FROM stock; INSERT INTO stock DEFAULT VALUES");
+        let with = |number: &str| step(sql, [text(&value.replace('#', number))]);
+        let outcomes = writer.send(&[with("1.239")]).await;
+        assert!(is_inexact(&outcomes), "{sql}: {outcomes:?}");
+        // Alone, and in a block.
+        writer.deliver(&[with("1.23")]).await;
+        writer.deliver(&vec![with("1.23"); 16]).await;
+        assert_eq!(server.psql(&format!("SELECT max({place}) FROM stock")), "1.23", "{sql}");
+    }
+    // The first batch after a field is replaced by one that keeps fewer digits.
+    let fine = [step("UPDATE stock SET ls[1].fine = ?", [text("1.239")])];
+    writer.deliver(&fine).await;
+    server.psql("ALTER TYPE item DROP ATTRIBUTE fine, ADD ATTRIBUTE fine numeric(9,1)");
+    assert!(is_inexact(&writer.send(&fine).await));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_parameter_is_checked_against_the_type_of_the_other_branch() {
+    let server = Postgres::start();
+    server.psql("CREATE TABLE stock (at timestamp); INSERT INTO stock DEFAULT VALUES");
+    let mut writer = Writer::connect(&server.url(), "o").await.unwrap();
+    let or_else = |other: &str| {
+        [step(&format!("UPDATE stock SET at = CASE WHEN true THEN ? ELSE {other} END"), [text("2026-03-04 15:00 PST")])]
+    };
+    assert!(is_inexact(&writer.send(&or_else("current_date")).await));
+    writer.deliver(&or_else("now()")).await;
+    assert_eq!(server.psql("SELECT at FROM stock"), "2026-03-04 23:00:00");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn now_in_a_statements_text_is_the_time_of_its_own_transaction() {
     let server = Postgres::start();
     server.psql("CREATE TABLE stock (id int, written timestamptz, actual timestamptz DEFAULT now())");
