@@ -21,6 +21,7 @@ use redis::cluster_async::ClusterConnection;
 use redis::cluster_routing::{Route, SingleNodeRoutingInfo, Slot, SlotAddr};
 use redis::{Cmd, Pipeline, RedisError, cmd};
 
+use super::limit::Limit;
 use super::publish::{self, Entry, RUN_BYTES, RUN_EVENTS};
 use super::session::{self, Claim, REMEMBER_MS, STATE};
 use super::{OnLoss, Settings};
@@ -66,8 +67,7 @@ pub(super) struct ClusterSink {
     settings: Arc<Settings>,
     connection: ClusterConnection,
     claim: Claim,
-    /// The largest value that the servers accept, bytes.
-    bulk_bytes: usize,
+    limit: Limit,
     slots: HashMap<Tag, SlotState>,
     mapping: Mapping,
     context: SinkContext,
@@ -85,7 +85,7 @@ impl ClusterSink {
     pub(super) async fn open(
         settings: Arc<Settings>,
         mut connection: ClusterConnection,
-        bulk_bytes: usize,
+        limit: Limit,
         mapping: Mapping,
         context: &SinkContext,
     ) -> Result<Self, Unavailable> {
@@ -100,12 +100,21 @@ impl ClusterSink {
         };
         let slots =
             fields.map_err(|e| session::unavailable(&settings.shown, &e))?.into_iter().filter_map(slot).collect();
-        Ok(Self { settings, connection, claim, bulk_bytes, slots, mapping, context: context.clone() })
+        Ok(Self { settings, connection, claim, limit, slots, mapping, context: context.clone() })
     }
 
     async fn add(&mut self, batch: &Batch) -> Vec<Outcome> {
         let mut outcomes = vec![Outcome::Deferred; batch.events.len()];
-        let mut pending = self.entries(batch, &mut outcomes);
+        let mut pending = self.entries(batch, self.limit.most, &mut outcomes);
+        let unproven = self.limit.unproven(pending.iter().map(|(_, entry)| entry));
+        match self.limit.refused(&self.settings, unproven).await {
+            Ok(None) => {}
+            Ok(Some(bytes)) => {
+                outcomes.fill(Outcome::Deferred);
+                pending = self.entries(batch, bytes - 1, &mut outcomes);
+            }
+            Err(trouble) => return vec![Outcome::Unavailable(trouble.unsent()); outcomes.len()],
+        }
         let mut used = BTreeSet::new();
         while !pending.is_empty() {
             let runs = next_runs(&mut pending);
@@ -139,7 +148,7 @@ impl ClusterSink {
     }
 
     /// The entries to add, each with its slot. The other events get their outcome here.
-    fn entries<'a>(&self, batch: &'a Batch, outcomes: &mut [Outcome]) -> Vec<(Tag, Entry<'a>)> {
+    fn entries<'a>(&self, batch: &'a Batch, bulk_bytes: usize, outcomes: &mut [Outcome]) -> Vec<(Tag, Entry<'a>)> {
         let mut lines: HashMap<Line, usize> = HashMap::new();
         let mut refused = HashSet::new();
         let mut entries = Vec::with_capacity(batch.events.len());
@@ -153,7 +162,7 @@ impl ClusterSink {
                 outcomes[at] = Outcome::Delivered;
                 continue;
             }
-            match Entry::new(&self.settings, &self.mapping, self.bulk_bytes, event, at, line) {
+            match Entry::new(&self.settings, &self.mapping, bulk_bytes, event, at, line) {
                 Ok(entry) => entries.push((tag_of(&entry.stream), entry)),
                 Err(rejection) => {
                     outcomes[at] = Outcome::Rejected(rejection);

@@ -259,7 +259,7 @@ impl RedisSink {
                 ahead.pop_front();
             }
             let known = if ahead.front().is_some_and(|ready| ready.event.is(event)) { ahead.pop_front() } else { None };
-            let ready = known.or_else(|| Ready::new(&self.settings, &self.mapping, self.session.bulk_bytes, event));
+            let ready = known.or_else(|| Ready::new(&self.settings, &self.mapping, self.session.limit.proven, event));
             match ready {
                 Some(ready) => found.push(ready),
                 None => break,
@@ -271,7 +271,7 @@ impl RedisSink {
     /// `false`: it does not stand, and has added nothing. What is upcoming is made ready meanwhile.
     async fn transaction(&mut self, run: Vec<Ready>, upcoming: &[EventRef]) -> Result<bool, Unavailable> {
         let Some(last) = run.last().map(|ready| ready.event.clone()) else { return Ok(true) };
-        let Session { claim: Claim { state, .. }, connection, bulk_bytes, .. } = &mut self.session;
+        let Session { claim: Claim { state, .. }, connection, limit, .. } = &mut self.session;
         let entries = run.len();
         let mut pipeline = Pipeline::with_capacity(entries + 6);
         let finish = finish(state, &last, &Ends::of(&run));
@@ -296,7 +296,7 @@ impl RedisSink {
                 if at.is_multiple_of(YIELD_EVERY) {
                     tokio::task::yield_now().await;
                 }
-                let Some(ready) = Ready::new(&self.settings, &self.mapping, *bulk_bytes, event) else { break };
+                let Some(ready) = Ready::new(&self.settings, &self.mapping, limit.proven, event) else { break };
                 bytes += ready.bytes;
                 meanwhile.push_back(ready);
                 if bytes > RUN_BYTES {

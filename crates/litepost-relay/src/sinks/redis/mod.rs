@@ -8,6 +8,7 @@
 mod cluster;
 mod direct;
 mod inspect;
+mod limit;
 mod publish;
 mod session;
 mod topology;
@@ -243,12 +244,12 @@ impl SinkFactory for Factory {
             };
             let settings = Arc::clone(&self.settings);
             let Connected { mut server, cluster } = topology::connect(&settings).await?;
-            let bulk_bytes = session::bulk_bytes(&mut server).await;
+            let limit = limit::Limit::ask(&mut server).await;
             if let Some(cluster) = cluster {
-                let sink = ClusterSink::open(settings, cluster, bulk_bytes, mapping, context).await?;
+                let sink = ClusterSink::open(settings, cluster, limit, mapping, context).await?;
                 return Ok(Box::new(sink) as Box<dyn Sink>);
             }
-            let session = session::open(&settings, context, server, bulk_bytes).await?;
+            let session = session::open(&settings, context, server, limit).await?;
             Ok(Box::new(RedisSink::new(settings, session, mapping, context)) as Box<dyn Sink>)
         })
     }

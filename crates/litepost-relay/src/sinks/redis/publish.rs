@@ -40,6 +40,8 @@ pub(super) struct Entry<'a> {
     pub(super) at: usize,
     pub(super) stream: String,
     pub(super) line: usize,
+    /// Bytes of its largest value.
+    pub(super) largest: usize,
     message: Message<'a>,
 }
 
@@ -57,10 +59,10 @@ impl<'a> Entry<'a> {
         let headers = message.headers.iter().map(|(name, value)| name.len().max(value.len()));
         let len = headers.fold(message.body.len(), usize::max);
         if len > bulk_bytes {
-            let text = format!("the body or a header has {len} bytes, the server takes {bulk_bytes}");
+            let text = format!("the body or a header has {len} bytes, the server takes at most {bulk_bytes}");
             return Err(Rejection::never("too_large", text));
         }
-        let entry = Self { at, stream, line, message };
+        let entry = Self { at, stream, line, largest: len, message };
         if entry.words() > FIELDS_MAX {
             let many = entry.message.headers.len();
             return Err(Rejection::never("too_large", format!("{many} headers are too many")));
@@ -104,7 +106,19 @@ impl RedisSink {
             return outcomes;
         }
         outcomes[..directly].fill(Outcome::Delivered);
-        let entries = self.entries(batch, directly, &mut outcomes);
+        let mut entries = self.entries(batch, directly, self.session.limit.most, &mut outcomes);
+        let unproven = self.session.limit.unproven(entries.iter());
+        match self.session.limit.refused(&self.settings, unproven).await {
+            Ok(None) => {}
+            Ok(Some(bytes)) => {
+                outcomes[directly..].fill(Outcome::Deferred);
+                entries = self.entries(batch, directly, bytes - 1, &mut outcomes);
+            }
+            Err(unavailable) => {
+                outcomes[directly..].fill(Outcome::Unavailable(unavailable.unsent()));
+                return outcomes;
+            }
+        }
         if let Err(unavailable) = self.add_entries(batch, &entries, &mut outcomes).await {
             for entry in &entries {
                 if outcomes[entry.at] == Outcome::Deferred {
@@ -144,7 +158,13 @@ impl RedisSink {
 
     /// Every event from this place on that can be an entry. In order, the first that cannot ends the batch: the position
     /// must not pass it.
-    fn entries<'a>(&self, batch: &'a Batch, from: usize, outcomes: &mut [Outcome]) -> Vec<Entry<'a>> {
+    fn entries<'a>(
+        &self,
+        batch: &'a Batch,
+        from: usize,
+        bulk_bytes: usize,
+        outcomes: &mut [Outcome],
+    ) -> Vec<Entry<'a>> {
         let in_order = batch.order == DeliveryOrder::InOrder;
         let mut lines: HashMap<Line, usize> = HashMap::new();
         let mut entries = Vec::with_capacity(batch.events.len() - from);
@@ -160,7 +180,7 @@ impl RedisSink {
                 outcomes[at] = Outcome::Delivered;
                 continue;
             }
-            match Entry::new(&self.settings, &self.mapping, self.session.bulk_bytes, event, at, line) {
+            match Entry::new(&self.settings, &self.mapping, bulk_bytes, event, at, line) {
                 Ok(entry) => entries.push(entry),
                 Err(rejection) => {
                     outcomes[at] = Outcome::Rejected(rejection);

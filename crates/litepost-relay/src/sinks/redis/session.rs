@@ -11,6 +11,7 @@ use litepost_core::{Applied, Event, FormerLanes, Seq, Unavailable, UnavailableKi
 use redis::aio::{ConnectionLike, MultiplexedConnection};
 use redis::{ErrorKind, Pipeline, RedisError, ServerErrorKind, Value, cmd};
 
+use super::limit::Limit;
 use super::{OnLoss, Settings};
 use crate::clock;
 use crate::sink::SinkContext;
@@ -20,8 +21,6 @@ pub(super) const STATE: &str = "litepost:";
 /// An event added out of order is forgotten when it is settled and this old: its settlement in the outbox file takes a
 /// moment, and the server cannot tell whether it is through.
 pub(super) const REMEMBER_MS: i64 = 86_400_000;
-/// Largest value that a server takes unless it is configured otherwise, bytes.
-const BULK_BYTES: usize = 512 << 20;
 
 const OPEN: &str = include_str!("open.lua");
 const DELIVER: &str = concat!(include_str!("append.lua"), include_str!("deliver.lua"));
@@ -70,8 +69,7 @@ pub(super) struct Session {
     pub(super) claim: Claim,
     /// Hash of the script that delivers, which the server has loaded.
     pub(super) script: String,
-    /// Largest value that the server takes, bytes.
-    pub(super) bulk_bytes: usize,
+    pub(super) limit: Limit,
 }
 
 /// Claims the lane on a single server.
@@ -79,12 +77,12 @@ pub(super) async fn open(
     settings: &Settings,
     context: &SinkContext,
     mut connection: MultiplexedConnection,
-    bulk_bytes: usize,
+    limit: Limit,
 ) -> Result<Session, Unavailable> {
     let script = cmd("SCRIPT").arg("LOAD").arg(DELIVER).query_async(&mut connection).await;
     let script = script.map_err(|e| unavailable(&settings.shown, &e))?;
     let claim = claim(settings, context, &mut connection).await?;
-    Ok(Session { connection, claim, script, bulk_bytes })
+    Ok(Session { connection, claim, script, limit })
 }
 
 /// Fails where [`claim`] would find lost data or a copied outbox, and writes nothing. Returns the key of the lane's state.
@@ -259,16 +257,6 @@ async fn is_the_log_s(settings: &Settings, context: &SinkContext, seq: i64, id: 
             settings.shown, context.origin, context.epoch
         ),
     ))
-}
-
-/// The largest value that the server accepts. Servers that do not allow `CONFIG GET` have the default, as a rule.
-pub(super) async fn bulk_bytes(connection: &mut MultiplexedConnection) -> usize {
-    let mut limits = Vec::new();
-    for name in ["proto-max-bulk-len", "client-query-buffer-limit"] {
-        let answer = cmd("CONFIG").arg("GET").arg(name).query_async::<HashMap<String, usize>>(connection).await;
-        limits.push(answer.ok().and_then(|found| found.into_values().next()).unwrap_or(BULK_BYTES));
-    }
-    limits.into_iter().min().unwrap_or(BULK_BYTES)
 }
 
 /// Behind what was added: waits for the replicas, when that is wanted.

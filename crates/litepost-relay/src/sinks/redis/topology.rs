@@ -77,7 +77,7 @@ pub(super) async fn connect(settings: &Settings) -> Result<Connected, Unavailabl
     }
 }
 
-async fn first_reachable(settings: &Settings) -> Result<MultiplexedConnection, Unavailable> {
+pub(super) async fn first_reachable(settings: &Settings) -> Result<MultiplexedConnection, Unavailable> {
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(Some(settings.connect_timeout))
         .set_response_timeout(Some(settings.timeout));

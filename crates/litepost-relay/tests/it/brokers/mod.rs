@@ -32,6 +32,8 @@ pub(crate) mod redis;
 mod redis_cluster;
 #[cfg(feature = "redis")]
 mod redis_direct;
+#[cfg(feature = "redis")]
+mod redis_limits;
 #[cfg(feature = "aws")]
 pub(crate) mod sns;
 #[cfg(feature = "aws")]
