@@ -110,6 +110,7 @@ pub(crate) fn build(
     }
     match kind.make(&settings) {
         Ok(factory) => {
+            problems.extend(unknown_message_limit(kind, &settings, target));
             let fingerprint = fingerprint(kind, &settings);
             Some((rotation::follow(kind, settings, &target.connection, factory), fingerprint))
         }
@@ -118,6 +119,24 @@ pub(crate) fn build(
             None
         }
     }
+}
+
+/// MQTT 3.1.1 cannot report that a message is too large, so only the configuration can prevent its loss.
+fn unknown_message_limit(kind: &SinkType, settings: &SinkSettings, target: &TargetSpec) -> Option<Problem> {
+    let version = settings.connection.get("version").and_then(toml::Value::as_str);
+    if kind.name != "mqtt" || version != Some("3.1.1") || settings.connection.contains_key("packet_bytes_max") {
+        return None;
+    }
+    let key = format!("{}.connection.version", target.path);
+    let message = format!("{key}: with MQTT 3.1.1, events above the broker's size limit can be lost without an error");
+    let problem = Problem::warning(&key, message)
+        .at(place_of(&target.connection, "version"))
+        .label("packet_bytes_max is not set")
+        .hint(
+            "Mosquitto acknowledges and drops a message above its message_size_limit; use version = \"5\", or set \
+             packet_bytes_max to the broker's limit (268435455 if it has none), so that larger events become dead letters",
+        );
+    Some(problem)
 }
 
 /// Kept in memory and shown to nobody: secrets go into it.

@@ -111,8 +111,8 @@ struct Connection {
     /// Milliseconds to connect.
     #[serde(default = "default_connect_ms")]
     connect_timeout_ms: u64,
-    /// The largest packet that the broker takes, bytes: with 3.1.1 it does not tell, and ends the connection at a larger
-    /// one. (With 5 the smaller of the two bounds holds.)
+    /// The largest packet that the broker takes, bytes; a larger event becomes a dead letter. Set it with 3.1.1, where a
+    /// broker may acknowledge a larger message and drop it. With 5 the broker's own limit applies too.
     #[serde(default)]
     packet_bytes_max: Option<usize>,
     /// Seconds without traffic after which the client asks whether the broker is there.

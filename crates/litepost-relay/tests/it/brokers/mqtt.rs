@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use litepost::NewEvent;
+use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::Drained;
 use litepost_testkit::conformance::{
     Desk, Duplicates, Harness, MIB, Received, Target, Traits, WRONG_PASSWORD, consume_with, judge,
@@ -260,4 +261,31 @@ fn a_message_above_a_limit_that_is_not_announced_is_a_dead_letter() {
         assert_eq!((desk.number(dead), desk.dead()), (3, 3), "{limit} {keys}");
         judge(desk.sent(), &script(&server, "consume", "ready/#"), Duplicates::Allowed).unwrap();
     }
+}
+
+/// Over 3.1.1, Mosquitto acknowledges and drops a message above `message_size_limit`.
+#[test]
+fn version_3_1_1_is_warned_about_until_the_limit_is_configured() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = passwords(folder.path());
+    let server =
+        Mosquitto::start_with(&format!("allow_anonymous false\npassword_file {file}\nmessage_size_limit 1000"));
+    script(&server, "subscribe", "ready/#");
+    let url = format!("mqtt://{USER}:{PASSWORD}@127.0.0.1:{}", server.port());
+    let mut desk = Desk::new("mqtt", "", "{}");
+    for (keys, warnings) in
+        [("version = '5'", 0), ("version = '3.1.1'", 1), ("version = '3.1.1', packet_bytes_max = 1000", 0)]
+    {
+        desk.configure("mqtt", "", &format!("{{ url = '{url}', topic = 'ready/{{id}}/{{key}}', {keys} }}"));
+        let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
+        let about_loss = config.warnings.iter().filter(|warning| warning.message.contains("can be lost"));
+        assert_eq!(about_loss.count(), warnings, "{keys}");
+    }
+    let body = vec![b'x'; 1_001];
+    let large = desk.write(NewEvent::new("orders", &body[..]), Some("k1"), &body);
+    desk.write_many(8, 4);
+    desk.unsend(&large);
+    desk.drain();
+    assert_eq!(desk.dead(), 1);
+    judge(desk.sent(), &script(&server, "consume", "ready/#"), Duplicates::Allowed).unwrap();
 }
