@@ -57,6 +57,8 @@ mod sqlite_sink;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
 mod targets;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
+mod timeouts;
+#[cfg(all(feature = "mysql", feature = "postgres"))]
 mod together;
 mod verify;
 mod webhook_docs;

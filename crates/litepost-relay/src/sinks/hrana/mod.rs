@@ -87,6 +87,7 @@ struct Endpoint {
 struct Factory {
     endpoint: Endpoint,
     options: Options,
+    timeouts: sql::Timeouts,
 }
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
@@ -127,6 +128,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
             batch_timeout: sql::deadline("connection.batch_timeout_ms", connection.batch_timeout_ms)?,
         },
         options,
+        timeouts: sql::Timeouts::default(),
     }))
 }
 
@@ -146,7 +148,7 @@ impl Factory {
 impl SinkFactory for Factory {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         let timeout = self.endpoint.batch_timeout;
-        Box::pin(async move { sql::open(self.session().await?, context, &self.options, timeout).await })
+        Box::pin(async move { sql::open(self.session().await?, context, &self.options, timeout, &self.timeouts).await })
     }
 
     fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {

@@ -4,6 +4,8 @@
 //! settings are made after START TRANSACTION and put back before COMMIT or ROLLBACK, so none is relied on, or left
 //! behind, between two transactions.
 
+use std::time::Duration;
+
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Error, Row, Value as My};
 
@@ -15,6 +17,21 @@ pub(super) struct Brackets {
     pub(super) begin: Vec<String>,
     pub(super) commit: Vec<String>,
     pub(super) rollback: Vec<String>,
+    is_mariadb: bool,
+}
+
+impl Brackets {
+    /// The statement that makes lock waits fail well before `limit`, until the transaction ends. `None` if `limit` is too short for
+    /// that: MySQL waits for at least a second, and notices the end up to a second late.
+    pub(super) fn limited(&self, limit: Duration) -> Option<String> {
+        let seconds = u8::from(limit > Duration::from_millis(2_200));
+        let locks = format!("SET SESSION innodb_lock_wait_timeout = {seconds}, lock_wait_timeout = {seconds}");
+        if self.is_mariadb {
+            Some(format!("{locks}, max_statement_time = {:.3}", limit.as_secs_f64() * 1.02 + 0.001))
+        } else {
+            (seconds > 0).then_some(locks)
+        }
+    }
 }
 
 /// What the server says about a new connection.
@@ -39,10 +56,11 @@ impl Server {
         let strict = format!("'{mode},STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'").replace("',", "'");
         let mut settings = vec![("sql_mode", strict), ("time_zone", "'+00:00'".into())];
         // A relay that has vanished must not hold its locks for hours. MySQL has one timeout for all silence.
-        let timeouts: &[&str] = if version.contains("MariaDB") {
-            &["innodb_lock_wait_timeout", "max_statement_time", "idle_write_transaction_timeout"]
+        let is_mariadb = version.contains("MariaDB");
+        let timeouts: &[&str] = if is_mariadb {
+            &["innodb_lock_wait_timeout", "lock_wait_timeout", "max_statement_time", "idle_write_transaction_timeout"]
         } else {
-            &["innodb_lock_wait_timeout", "wait_timeout"]
+            &["innodb_lock_wait_timeout", "lock_wait_timeout", "wait_timeout"]
         };
         settings.extend(timeouts.iter().map(|name| (*name, seconds.to_string())));
         // `init_connect` may override what the handshake asks for.
@@ -69,6 +87,7 @@ impl Server {
             begin: messages("START TRANSACTION", &set),
             commit: messages(&reset, "COMMIT"),
             rollback: messages(&reset, "ROLLBACK"),
+            is_mariadb,
         };
         Ok(Self { brackets, modes: MySqlModes::parse(&mode), version, max_allowed_packet, is_direct })
     }

@@ -8,6 +8,7 @@ mod brackets;
 mod compound;
 mod errors;
 mod ignore;
+mod limit;
 mod look;
 mod prepared;
 mod session;
@@ -73,6 +74,7 @@ struct Factory {
     connect_timeout: Duration,
     batch_timeout: Duration,
     options: Options,
+    timeouts: sql::Timeouts,
     tables: Vec<String>,
 }
 
@@ -98,6 +100,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         connect_timeout: sql::deadline("connection.connect_timeout_ms", connection.connect_timeout_ms)?,
         batch_timeout: sql::deadline("connection.batch_timeout_ms", connection.batch_timeout_ms)?,
         options,
+        timeouts: sql::Timeouts::default(),
         tables: settings.tables.keys().cloned().collect(),
     }))
 }
@@ -139,7 +142,7 @@ impl SinkFactory for Factory {
                     Err(Unavailable::new(UnavailableKind::Timeout, "information_schema did not answer in time"))
                 })?;
             }
-            sql::open(session, context, &self.options, self.batch_timeout).await
+            sql::open(session, context, &self.options, self.batch_timeout, &self.timeouts).await
         })
     }
 

@@ -13,11 +13,12 @@ use mysql_async::{Conn, Params, Value as My};
 
 use super::brackets::{Brackets, Server};
 use super::compound::Compound;
+use super::limit::Limit;
 use super::prepared::Prepared;
 use super::tables::{self, Tables};
 use super::{MySqlUrl, errors, ignore, types};
 use crate::dialect::{Dialect, MySqlModes, Table};
-use crate::sinks::sql::{Failure, Fault, Planned, Session, Work};
+use crate::sinks::sql::{Failure, Fault, Planned, Session, Work, timeouts};
 
 /// Rows of a joined statement, largest first; the driver keeps each prepared.
 const ROWS: [usize; 4] = [128, 32, 8, 2];
@@ -30,6 +31,8 @@ const JOINED_BYTES_MAX: usize = 512 * 1_024;
 
 pub(super) struct MySqlSession {
     conn: Option<Conn>,
+    url: MySqlUrl,
+    is_direct: bool,
     brackets: Brackets,
     modes: MySqlModes,
     /// `max_allowed_packet`: what one statement with its values may take.
@@ -57,6 +60,8 @@ impl MySqlSession {
         let packet = usize::try_from(server.max_allowed_packet).unwrap_or(usize::MAX);
         Ok(Self {
             conn: Some(conn),
+            url: url.clone(),
+            is_direct: server.is_direct,
             brackets: server.brackets,
             modes: server.modes,
             packet_bytes_max: packet.saturating_sub(PACKET_OVERHEAD_BYTES),
@@ -184,11 +189,14 @@ impl MySqlSession {
     }
 
     /// One transaction, begun again for as long as a table turns out to have changed.
-    async fn transaction(&mut self, work: &Work<'_>, join: bool) -> Result<(), Failure> {
+    async fn transaction(&mut self, work: &Work<'_>, join: bool, limit: Option<&Limit>) -> Result<(), Failure> {
         let written = tables::written(work.steps);
         for _ in 0..DEFINITIONS_MAX {
             self.begin().await.map_err(whole)?;
-            let ran = self.run_checked(work, &written, join).await;
+            let ran = match limit {
+                Some(limit) => self.run_limited(work, &written, limit).await,
+                None => self.run_checked(work, &written, join).await,
+            };
             if let Ok(false) = ran {
                 self.bracket(|b| &b.rollback).await.map_err(whole)?;
                 self.begin().await.map_err(whole)?;
@@ -215,6 +223,25 @@ impl MySqlSession {
         let Some(conn) = &mut self.conn else { return Err(whole(closed())) };
         let are_typed = self.prepared.close(conn, ran.is_ok()).await.map_err(whole);
         Ok(ran.and(are_typed)? && self.are_current(written).await?)
+    }
+
+    /// The same under a time limit. What reaches it is undone even if it reports success, as an interrupted `SLEEP()` does.
+    async fn run_limited(&mut self, work: &Work<'_>, written: &[&Table], limit: &Limit) -> Result<bool, Failure> {
+        let Some(settings) = self.brackets.limited(limit.time) else {
+            return self.run_checked(work, written, false).await;
+        };
+        self.conn().map_err(whole)?.query_drop(settings).await.map_err(|e| whole(errors::sort(&e)))?;
+        let stopped = |cause: &str| Err(Failure::Step(0, timeouts::stopped(limit.time, cause)));
+        match limit.enforce(self.run_checked(work, written, false)).await {
+            // 3024 is MySQL's `max_execution_time`, which may be shorter.
+            (Err(Failure::Unavailable(why)), reached)
+                if why.kind == UnavailableKind::Timeout && (reached || why.message.ends_with("(3024)")) =>
+            {
+                stopped(&why.message)
+            }
+            (Ok(_) | Err(Failure::Step(..)), true) => stopped("it was interrupted"),
+            (ran, _) => ran,
+        }
     }
 
     async fn are_current(&mut self, written: &[&Table]) -> Result<bool, Failure> {
@@ -326,9 +353,9 @@ impl Session for MySqlSession {
 
     fn apply<'a>(&'a mut self, work: &'a Work<'a>) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            let answer = match self.transaction(work, true).await {
+            let answer = match self.transaction(work, true, None).await {
                 // Which statement it was, or which row of a joined one, is found by sending them one by one.
-                Err(Failure::Step(..)) => self.transaction(work, false).await,
+                Err(Failure::Step(..)) => self.transaction(work, false, None).await,
                 answer => answer,
             };
             if let (Some(compound), Some(conn), Err(Failure::Step(..) | Failure::Whole(_) | Failure::Guard)) =
@@ -338,6 +365,14 @@ impl Session for MySqlSession {
                 let _ = compound.forget(conn).await;
             }
             answer
+        })
+    }
+
+    fn apply_within<'a>(&'a mut self, work: &'a Work<'a>, limit: Duration) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            let (url, is_direct) = (self.url.clone(), self.is_direct);
+            let limit = Limit::new(self.conn().map_err(whole)?, url, is_direct, limit).await;
+            self.transaction(work, false, Some(&limit)).await
         })
     }
 

@@ -79,6 +79,7 @@ struct Factory {
     connect_timeout: Duration,
     batch_timeout: Duration,
     options: Options,
+    timeouts: sql::Timeouts,
 }
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
@@ -90,7 +91,14 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     address.tls.configured_root = settings::file(settings, connection.tls_root_cert.as_deref(), "tls_root_cert")?;
     let connect_timeout = sql::deadline("connection.connect_timeout_ms", connection.connect_timeout_ms)?;
     let batch_timeout = sql::deadline("connection.batch_timeout_ms", connection.batch_timeout_ms)?;
-    Ok(Arc::new(Factory { address, warned: Once::new(), connect_timeout, batch_timeout, options }))
+    Ok(Arc::new(Factory {
+        address,
+        warned: Once::new(),
+        connect_timeout,
+        batch_timeout,
+        options,
+        timeouts: sql::Timeouts::default(),
+    }))
 }
 
 const UNTRUSTED: &str = "the connection is encrypted, but the server's certificate is not trusted";
@@ -119,7 +127,7 @@ impl SinkFactory for Factory {
             if untrusted {
                 self.warned.call_once(|| tracing::warn!(destination = %context.destination, "{UNTRUSTED}; {TRUST}"));
             }
-            sql::open(session, context, &self.options, self.batch_timeout).await
+            sql::open(session, context, &self.options, self.batch_timeout, &self.timeouts).await
         })
     }
 

@@ -9,9 +9,10 @@
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join3};
-use litepost_core::{Rejection, Unavailable, Value};
+use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error};
 
@@ -19,9 +20,10 @@ use super::describe::{self, Described};
 use super::transaction::{self, Ended, InTurn, Message, Purpose, whole};
 use super::types::{Encoded, encode, typed};
 use super::{block, errors};
+use crate::clock;
 use crate::dialect::{Dialect, Outline, Verb};
 use crate::rng::Rng;
-use crate::sinks::sql::{Failure, Fault, Planned, Session, Work};
+use crate::sinks::sql::{Failure, Fault, Planned, Session, Work, timeouts};
 
 /// Descriptions kept before all are forgotten.
 const DESCRIBED_MAX: usize = 1_024;
@@ -188,6 +190,34 @@ impl PostgresSession {
         self.end(result).await
     }
 
+    /// One transaction of a single statement, which the server stops after `limit`.
+    async fn apply_limited(&mut self, work: &Work<'_>, limit: Duration) -> Result<(), Ended> {
+        let setup = |sql: String| Message { sql, values: Vec::new(), purpose: Purpose::Setup };
+        // Zero would switch a timeout off.
+        let (ms, lock_ms) = (limit.as_millis().max(1), (limit / 4).as_millis().clamp(1, 1_000));
+        let mut preamble = self.preamble(work, true)?;
+        preamble.push(setup(format!("SET LOCAL lock_timeout = {lock_ms}")));
+        preamble.push(setup(format!("SET LOCAL statement_timeout = {ms}")));
+        self.start().await?;
+        let mut result = transaction::run(&self.client, &preamble).await;
+        let began = clock::instant();
+        if result.is_ok() {
+            result = self.run_segment(work.steps, 0..1).await;
+        }
+        if result.is_ok() {
+            // At the commit, deferred triggers would run without a limit.
+            result = transaction::run(&self.client, &[setup("SET CONSTRAINTS ALL IMMEDIATE".to_owned())]).await;
+        }
+        // A cancel request has the same code, and comes earlier.
+        if let Err(Ended::Failed(Failure::Unavailable(why))) = &result
+            && why.kind == UnavailableKind::Timeout
+            && clock::instant().duration_since(began).as_millis() >= ms
+        {
+            result = Err(Failure::Step(0, timeouts::stopped(limit, &why.message)).into());
+        }
+        self.end(result).await
+    }
+
     async fn run_segment(&mut self, steps: &[&Planned], segment: Range<usize>) -> Result<(), Ended> {
         let steps: Vec<(usize, &Planned)> = segment.map(|at| (at, steps[at])).collect();
         let described = self.describe(steps.clone()).await?;
@@ -209,6 +239,15 @@ impl PostgresSession {
             Ok(_) | Err(Ended::Failed(Failure::Step(..))) => Err(Ended::Retry),
             Err(ended) => Err(ended),
         }
+    }
+}
+
+/// Why statements that were sent singly did not commit.
+fn failure(ended: Ended) -> Failure {
+    match ended {
+        Ended::Failed(failure) => failure,
+        // A single statement is never retried.
+        Ended::Retry => Failure::Guard,
     }
 }
 
@@ -279,12 +318,12 @@ impl Session for PostgresSession {
             } else if self.block_failures >= BLOCK_FAILURES_MAX {
                 (self.block_failures, self.suspended) = (0, SUSPENDED_BATCHES);
             }
-            ended.map_err(|ended| match ended {
-                Ended::Failed(failure) => failure,
-                // A single statement is never retried.
-                Ended::Retry => Failure::Guard,
-            })
+            ended.map_err(failure)
         })
+    }
+
+    fn apply_within<'a>(&'a mut self, work: &'a Work<'a>, limit: Duration) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move { self.apply_limited(work, limit).await.map_err(failure) })
     }
 
     fn apply_in_turn<'a>(&'a mut self, works: &'a [Work<'a>]) -> BoxFuture<'a, Result<usize, Unavailable>> {

@@ -5,7 +5,7 @@
 //! when no beginning up to [`GROWN_MAX`] events commits, and none of the halves.
 
 /// Longest beginning that is looked for behind an event that does not commit alone.
-const GROWN_MAX: usize = 32;
+pub(super) const GROWN_MAX: usize = 32;
 
 /// The lengths that have failed.
 #[derive(Debug, Default)]

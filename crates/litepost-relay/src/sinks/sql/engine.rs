@@ -4,7 +4,9 @@
 //! ledger shows as committed (or the target has confirmed, without a ledger); after an unavailability the sink is used
 //! up, since nobody knows whether its last transaction committed, and the next one reads the ledger.
 
+mod answer;
 mod in_turn;
+mod trial;
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -14,13 +16,15 @@ use litepost::failpoint::{self, Point};
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, EventRef, Line, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind, Value};
 
+use self::answer::{Answer, give_up};
 use super::ahead::{Ahead, Parsed};
-use super::beginning::Beginnings;
+use super::beginning::{Beginnings, GROWN_MAX};
 use super::ledger::{self, Ledger, Mark, Remembered, State, integer, text};
 use super::options::Options;
 use super::outbox_seq::Numbers;
 use super::plan::{Planned, Planner};
 use super::session::{Failure, Fault, Session, Work};
+use super::timeouts::{LaneTimeouts, Timeouts};
 use crate::clock;
 use crate::sink::{Batch, LedgerOf, LedgerRow, Sink, SinkContext};
 
@@ -38,6 +42,7 @@ struct SqlSink<S> {
     numbers: Numbers,
     ledger: Option<State>,
     deadline: Duration,
+    timeouts: LaneTimeouts,
     cautious: Option<usize>,
     /// Whether the last full batch took so little time that several may be under way.
     swift: bool,
@@ -50,6 +55,7 @@ pub(crate) async fn open<S: Session + 'static>(
     context: &SinkContext,
     options: &Options,
     deadline: Duration,
+    timeouts: &Timeouts,
 ) -> Result<Box<dyn Sink>, Unavailable> {
     let planner = Planner::new(session.dialect());
     let mut sink = SqlSink {
@@ -61,6 +67,7 @@ pub(crate) async fn open<S: Session + 'static>(
         numbers: Numbers::new(context),
         ledger: None,
         deadline,
+        timeouts: timeouts.of(context),
         cautious: None,
         swift: false,
         used_up: false,
@@ -222,8 +229,7 @@ impl<S: Session> SqlSink<S> {
             return Err(Failure::Unavailable(late(self.deadline)));
         }
         let began = clock::instant();
-        let answer = tokio::time::timeout(self.deadline, self.session.apply(&work)).await;
-        answer.unwrap_or_else(|_| Err(Failure::Unavailable(late(self.deadline))))?;
+        self.apply(&work, events).await?;
         if steps.len() >= self.context.batch_events {
             self.swift = clock::instant().duration_since(began) < in_turn::SWIFT;
         }
@@ -290,7 +296,9 @@ impl<S: Session> SqlSink<S> {
                 Err(u) => return give_up(answer, &u),
             }
         }
-        let most = if self.swift { usize::MAX } else { self.context.batch_events.max(1) };
+        let alone = fresh.first().is_some_and(|&at| self.timeouts.goes_alone(&events[at]));
+        let most = if self.swift && !alone { usize::MAX } else { self.context.batch_events.max(1) };
+        let most = if alone { most.min(GROWN_MAX) } else { most };
         fresh.truncate(self.cautious.unwrap_or(usize::MAX).min(most));
         let mut stop: Option<(usize, Rejection)> = None;
         let mut planned = Vec::with_capacity(fresh.len());
@@ -312,7 +320,7 @@ impl<S: Session> SqlSink<S> {
         };
         fresh.drain(..done).for_each(|at| answer.set(at, Outcome::Delivered));
         let (steps, committing) = (&steps[done..], &committing[done..]);
-        let (len, refused) = match self.beginning(steps, committing).await {
+        let (len, refused) = match self.beginning(steps, committing, alone).await {
             Ok(committed) => committed,
             Err(u) => return give_up(answer, &u),
         };
@@ -332,13 +340,15 @@ impl<S: Session> SqlSink<S> {
     }
 
     /// Commits one batch of these, or as much of its beginning as the target takes: how many that were, and which one was
-    /// refused.
+    /// refused. With `alone` only the first, unless a deferred constraint needs the others.
     async fn beginning(
         &mut self,
         steps: &[&Planned],
         events: &[&EventRef],
+        mut alone: bool,
     ) -> Result<(usize, Option<(usize, Rejection)>), Unavailable> {
-        let mut len = steps.len().min(self.context.batch_events.max(1));
+        let whole = steps.len().min(self.context.batch_events.max(1));
+        let mut len = if alone { whole.min(1) } else { whole };
         let mut refused = None;
         let mut beginnings = Beginnings::default();
         while len > 0 {
@@ -349,6 +359,7 @@ impl<S: Session> SqlSink<S> {
                     refused = Some((len, rejection));
                     beginnings = Beginnings::default();
                 }
+                Err(Failure::Whole(_)) if alone && whole > 1 => (len, alone) = (whole, false),
                 Err(Failure::Whole(rejection)) => match beginnings.after(len) {
                     // What is refused for good (too large) is not healed by more events.
                     Some(other) if len > 1 || rejection.retry != RetryHint::Never => {
@@ -373,11 +384,12 @@ impl<S: Session> SqlSink<S> {
         let events = &events[..events.len().min(self.context.batch_events.max(1))];
         let mut planned: Vec<(usize, Planned)> = Vec::with_capacity(events.len());
         let mut stopped: HashSet<Line> = HashSet::new();
+        let only = self.timeouts.only(events);
         for (at, event) in events.iter().enumerate() {
             match self.applied(event, DeliveryOrder::OutOfOrder) {
                 Ok(true) => answer.set(at, Outcome::Delivered),
                 Err(u) => return give_up(answer, &u),
-                Ok(false) if stopped.contains(&self.line(event)) => {}
+                Ok(false) if only.is_some_and(|only| only != at) || stopped.contains(&self.line(event)) => {}
                 Ok(false) => match self.plan(event, &mut parsed[at]).await {
                     Ok(p) => planned.push((at, p)),
                     Err(Fault::Rejected(rejection)) => {
@@ -419,37 +431,6 @@ impl<S: Session> SqlSink<S> {
 
     fn line(&self, event: &EventRef) -> Line {
         Line::of(event, self.context.ordering)
-    }
-}
-
-/// Answers what is not settled yet with `why`.
-fn give_up(mut answer: Answer, why: &Unavailable) -> Vec<Outcome> {
-    answer.fail(why);
-    answer.finish()
-}
-
-/// One outcome per event; what is not said is deferred.
-struct Answer(Vec<Option<Outcome>>);
-
-impl Answer {
-    fn new(events: usize) -> Self {
-        Self(vec![None; events])
-    }
-
-    fn set(&mut self, at: usize, outcome: Outcome) {
-        if let Some(place) = self.0.get_mut(at) {
-            *place = Some(outcome);
-        }
-    }
-
-    fn fail(&mut self, why: &Unavailable) {
-        for place in self.0.iter_mut().filter(|place| place.is_none()) {
-            *place = Some(Outcome::Unavailable(why.clone()));
-        }
-    }
-
-    fn finish(self) -> Vec<Outcome> {
-        self.0.into_iter().map(|outcome| outcome.unwrap_or(Outcome::Deferred)).collect()
     }
 }
 

@@ -17,16 +17,19 @@ mod worker;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost_core::{Applied, Outcome, Seq, Unavailable, UnavailableKind};
+use litepost_core::pipeline::DeliveryOrder;
+use litepost_core::{Applied, EventRef, Outcome, Seq, Unavailable, UnavailableKind};
 use rusqlite::InterruptHandle;
 use serde::Deserialize;
 
 use self::target::Target;
 use self::worker::Worker;
 use super::settings;
-use super::sql::Options;
+use super::sql::timeouts::{LaneTimeouts, trial_limit, was_stopped};
+use super::sql::{Options, Timeouts};
 use crate::inspect::Finding;
 use crate::sink::{
     Batch, LedgerOf, LedgerRow, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType,
@@ -67,13 +70,17 @@ struct TargetSettings {
 
 struct Factory {
     settings: TargetSettings,
+    timeouts: Timeouts,
 }
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let Connection { path, create, foreign_keys } = settings::connection(settings)?;
     let options = Options::read_with_outbox_seq(settings)?;
     let path = settings::path(settings, &path, "connection.path")?;
-    Ok(Arc::new(Factory { settings: TargetSettings { path, create, foreign_keys, options } }))
+    Ok(Arc::new(Factory {
+        settings: TargetSettings { path, create, foreign_keys, options },
+        timeouts: Timeouts::default(),
+    }))
 }
 
 impl SinkFactory for Factory {
@@ -88,7 +95,9 @@ impl SinkFactory for Factory {
             target.check_against_log().await?;
             let (interrupt, applied, reached) = (target.interrupt_handle(), target.applied(), target.reached());
             let worker = Worker::begin(target)?;
-            Ok(Box::new(SqliteSink { worker, interrupt: Arc::new(interrupt), applied, reached }) as Box<dyn Sink>)
+            let (timeouts, limit) = (self.timeouts.of(&context), trial_limit(context.deadline));
+            Ok(Box::new(SqliteSink { worker, interrupt: Arc::new(interrupt), applied, reached, timeouts, limit })
+                as Box<dyn Sink>)
         })
     }
 
@@ -132,6 +141,30 @@ struct SqliteSink {
     interrupt: Arc<InterruptHandle>,
     applied: Option<Applied>,
     reached: Option<Arc<AtomicI64>>,
+    timeouts: LaneTimeouts,
+    /// How long a statement may run in its trial.
+    limit: Duration,
+}
+
+impl SqliteSink {
+    /// Applies a batch. If the delivery is dropped meanwhile, its events have timed out.
+    async fn apply(&self, batch: &Batch, limit: Option<Duration>) -> Vec<Outcome> {
+        let events: Vec<&EventRef> = batch.events.iter().collect();
+        let watch = self.timeouts.watch(&events);
+        let mut stop = InterruptOnDrop(Some(Arc::clone(&self.interrupt)));
+        let outcomes = self.worker.apply(batch, limit).await;
+        stop.0 = None;
+        match outcomes.as_deref() {
+            Ok([Outcome::Rejected(rejection)]) if was_stopped(rejection) => {
+                watch.cancel();
+                return vec![Outcome::Rejected(self.timeouts.judge(&batch.events[0], rejection.clone()))];
+            }
+            Ok(outcomes) if outcomes.contains(&Outcome::Delivered) => watch.committed(),
+            Ok(_) => watch.answered(),
+            Err(_) => watch.cancel(),
+        }
+        outcomes.unwrap_or_else(|unavailable| vec![Outcome::Unavailable(unavailable); batch.events.len()])
+    }
 }
 
 /// Stops what is being executed ahead: nobody will ask for it.
@@ -163,10 +196,24 @@ impl Sink for SqliteSink {
 
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
-            let mut stop = InterruptOnDrop(Some(Arc::clone(&self.interrupt)));
-            let outcomes = self.worker.apply(batch).await;
-            stop.0 = None;
-            outcomes.unwrap_or_else(|unavailable| vec![Outcome::Unavailable(unavailable); batch.events.len()])
+            let only = match batch.order {
+                DeliveryOrder::InOrder => {
+                    batch.events.first().filter(|event| self.timeouts.goes_alone(event)).map(|_| 0)
+                }
+                DeliveryOrder::OutOfOrder => self.timeouts.only(&batch.events),
+            };
+            let Some(at) = only else { return self.apply(batch, None).await };
+            let event = &batch.events[at];
+            let alone = Batch { events: vec![event.clone()], upcoming: Arc::default(), ..*batch };
+            let limit = self.timeouts.is_suspect(event).then_some(self.limit);
+            let outcome = self.apply(&alone, limit).await.pop().unwrap_or(Outcome::Deferred);
+            if batch.events.len() > 1 && matches!(&outcome, Outcome::Rejected(rejection) if !was_stopped(rejection)) {
+                // A deferred constraint may need the events that follow.
+                return self.apply(batch, None).await;
+            }
+            let mut outcomes = vec![Outcome::Deferred; batch.events.len()];
+            outcomes[at] = outcome;
+            outcomes
         })
     }
 }

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::slice::{from_mut, from_ref};
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use litepost::connection::open_to_read;
@@ -25,7 +26,7 @@ use crate::clock;
 use crate::dialect::Dialect;
 use crate::sink::{LedgerOf, LedgerRow, SinkContext};
 use crate::sinks::ledger::{self, Ledger, Mark, State};
-use crate::sinks::sql::{Beginnings, Numbers, Options, Parsed, Planner};
+use crate::sinks::sql::{Beginnings, Numbers, Options, Parsed, Planner, timeouts};
 
 /// An open target.
 pub(super) struct Target {
@@ -40,6 +41,8 @@ pub(super) struct Target {
     /// Whether each event has a savepoint of its own. They cost every event a part of its time, so only a batch in which
     /// one was refused is run with them, and those behind it until none is.
     careful: bool,
+    /// How long a statement of the current batch may run.
+    pub(super) limit: Option<Duration>,
 }
 
 /// How one run over a batch ended.
@@ -100,6 +103,7 @@ impl Target {
             planner: Planner::new(Dialect::Sqlite),
             ledger: None,
             careful: false,
+            limit: None,
         };
         if settings.options.keeps_ledger() {
             target.prepare_ledger(settings.options.may_create_ledger())?;
@@ -331,7 +335,7 @@ impl Target {
     ) -> Result<Run, Unavailable> {
         let mut outcomes = Vec::with_capacity(events.len());
         let mut stopped: HashSet<Line> = HashSet::new();
-        let Self { db, guard, planner, numbers, ledger, who, options, careful } = self;
+        let Self { db, guard, planner, numbers, ledger, who, options, careful, limit } = self;
         let mut speaker = Speaker::new(db, guard, options, planner, numbers, *careful);
         for (at, (event, parsed)) in events.iter().zip(parsed).enumerate() {
             let in_order = order == DeliveryOrder::InOrder;
@@ -345,11 +349,15 @@ impl Target {
                 outcomes.push(Outcome::Delivered);
                 continue;
             }
-            let executed = match poison.get(&at) {
-                Some(rejection) => Err(Trouble::Rejected(rejection.clone())),
-                None => {
-                    parsed.of(event).map_err(Trouble::Rejected).and_then(|statement| speaker.execute(event, statement))
-                }
+            let mut execute =
+                || parsed.of(event).map_err(Trouble::Rejected).and_then(|statement| speaker.execute(event, statement));
+            let executed = match (poison.get(&at), *limit) {
+                (Some(rejection), _) => Err(Trouble::Rejected(rejection.clone())),
+                (None, None) => execute(),
+                (None, Some(limit)) => match within_limit(db, limit, execute) {
+                    Some(executed) => executed,
+                    None => return Ok(Run::Poisoned(at, timeouts::stopped(limit, "interrupted (SQLITE_INTERRUPT)"))),
+                },
             };
             match executed {
                 Ok(()) => {
@@ -433,6 +441,25 @@ impl Target {
             let _ = self.db.execute_batch("ROLLBACK");
         }
     }
+}
+
+/// Executes a statement; `None` if it was interrupted at `limit`. The transaction holds its lock already, so no wait is counted.
+fn within_limit(
+    db: &Connection,
+    limit: Duration,
+    execute: impl FnOnce() -> Result<(), Trouble>,
+) -> Option<Result<(), Trouble>> {
+    let (interrupt, (done, waiting)) = (db.get_interrupt_handle(), mpsc::channel::<()>());
+    let timer = std::thread::spawn(move || {
+        let is_late = waiting.recv_timeout(limit) == Err(RecvTimeoutError::Timeout);
+        if is_late {
+            interrupt.interrupt();
+        }
+        is_late
+    });
+    let executed = execute();
+    drop(done);
+    (!timer.join().unwrap_or(false)).then_some(executed)
 }
 
 /// Yields a few times, then sleeps shortly: SQLite's own `busy_timeout` sleeps so long that it starves. Gives up

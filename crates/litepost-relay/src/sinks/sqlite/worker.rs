@@ -37,6 +37,7 @@ struct Request {
     order: DeliveryOrder,
     events: Vec<EventRef>,
     next: Option<Next>,
+    limit: Option<Duration>,
     answer: oneshot::Sender<Result<Vec<Outcome>, Unavailable>>,
 }
 
@@ -70,12 +71,17 @@ impl Worker {
         }
     }
 
-    /// Begins to apply a batch, and to read the statements of the next.
-    pub(super) fn apply(&self, batch: &Batch) -> impl Future<Output = Result<Vec<Outcome>, Unavailable>> + use<> {
+    /// Begins to apply a batch, and to read the statements of the next. A statement is stopped after `limit`.
+    pub(super) fn apply(
+        &self,
+        batch: &Batch,
+        limit: Option<Duration>,
+    ) -> impl Future<Output = Result<Vec<Outcome>, Unavailable>> + use<> {
         let failed = || Unavailable::new(UnavailableKind::Server, "the target's thread failed");
         let (answer, answered) = oneshot::channel();
         let next = read_on(batch).map(|reading| Next { events: Arc::clone(&batch.upcoming), reading });
-        let sent = self.requests.send(Request { order: batch.order, events: batch.events.clone(), next, answer });
+        let sent =
+            self.requests.send(Request { order: batch.order, events: batch.events.clone(), next, limit, answer });
         async move {
             sent.map_err(|_| failed())?;
             // Only a panic of the thread drops a request. The relay handles it like any panic of a sink.
@@ -101,8 +107,9 @@ impl Thread {
     fn run(mut self) {
         let mut request = self.requests.recv().ok();
         let mut ahead = None;
-        while let Some(Request { order, events, next, answer }) = request {
+        while let Some(Request { order, events, next, limit, answer }) = request {
             let was_ahead = ahead.take();
+            self.target.limit = limit;
             let outcomes = self.apply(order, &events, was_ahead.as_ref());
             let free_since = clock::instant();
             let good = outcomes.as_ref().is_ok_and(|all| all.iter().all(|outcome| *outcome == Outcome::Delivered));

@@ -8,7 +8,7 @@ use std::slice;
 use std::time::Duration;
 
 use litepost::failpoint::{self, Point};
-use litepost_core::{EventRef, Unavailable};
+use litepost_core::{EventRef, Unavailable, UnavailableKind};
 
 use super::{SqlSink, late, unavailable};
 use crate::clock;
@@ -37,8 +37,15 @@ impl<S: Session> SqlSink<S> {
             return Err(late(self.deadline));
         }
         let began = clock::instant();
+        let watch = self.timeouts.watch(events);
         let applied = tokio::time::timeout(self.deadline, self.session.apply_in_turn(&works)).await;
-        let committed = applied.unwrap_or_else(|_| Err(late(self.deadline)))?;
+        let applied = applied.unwrap_or_else(|_| Err(late(self.deadline)));
+        match &applied {
+            Err(why) if why.kind == UnavailableKind::Timeout => drop(watch),
+            Ok(0) | Err(_) => watch.cancel(),
+            Ok(_) => watch.committed(),
+        }
+        let committed = applied?;
         self.swift = clock::instant().duration_since(began) < SWIFT * u32::try_from(works.len()).unwrap_or(1);
         // An answer that was lost after its effect.
         if failpoint::hit(Point::RemoteAfterApply) {
@@ -55,7 +62,7 @@ impl<S: Session> SqlSink<S> {
     }
 
     /// A commit that changes nothing but the time of the ledger's row: what was committed before is durable with it.
-    async fn make_durable(&mut self) -> Result<(), Unavailable> {
+    pub(super) async fn make_durable(&mut self) -> Result<(), Unavailable> {
         let Some(state) = &self.ledger else { return Ok(()) };
         let guards = [state.ledger.hold(&state.mark)];
         let work = Work { steps: &[], guards: &guards };
