@@ -14,6 +14,9 @@ impl Pipeline {
     /// It must continue where the last one ended. A hole means that events were lost: what is before it is
     /// delivered, and the destination stalls until an operator decides.
     pub fn chunk(&mut self, chunk: &Arc<Chunk>, now: Now) {
+        if self.scouted(chunk) {
+            return;
+        }
         self.reading = false;
         self.last_activity = now.mono;
         // Only what this lane has passed can have been pruned.
@@ -87,7 +90,7 @@ impl Pipeline {
         }
     }
 
-    fn is_ours(&mut self, event: &Event) -> bool {
+    pub(super) fn is_ours(&mut self, event: &Event) -> bool {
         if !self.decisions.replayed.is_empty() && self.decisions.replayed.contains(&event.seq) {
             return false;
         }

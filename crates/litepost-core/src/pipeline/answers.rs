@@ -33,7 +33,14 @@ impl Pipeline {
         events.iter().zip(&outcomes).for_each(|(event, outcome)| self.doubt.answered(event, outcome));
         let blame = self.blame(slot, order, &events, &mut outcomes);
         let mut outage = None;
+        let scouted = self.scout.sent.take_if(|sent| *sent == id).is_some();
         match order {
+            DeliveryOrder::InOrder if scouted => {
+                self.scout_answered(&events[0], &outcomes[0], now);
+                if let Some(Outcome::Unavailable(trouble)) = outcomes.pop() {
+                    outage = Some(trouble);
+                }
+            }
             DeliveryOrder::InOrder => {
                 self.in_order(slot, events, outcomes, &mut outage, now, chance);
             }

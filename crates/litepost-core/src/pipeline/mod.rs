@@ -21,6 +21,7 @@ mod breaker;
 mod doubt;
 mod plan;
 mod repair;
+mod scout;
 mod search;
 mod slots;
 mod suspect;
@@ -34,6 +35,7 @@ use std::sync::Arc;
 use blocked::BlockedLines;
 use breaker::Breaker;
 use doubt::Doubt;
+use scout::Scout;
 use slots::Slot;
 use suspect::{Suspects, is_aside};
 pub use types::{
@@ -78,6 +80,7 @@ pub struct Pipeline {
     saved_at: Millis,
     breaker: Breaker,
     suspects: Suspects,
+    scout: Scout,
     /// Error codes of held lines that went through, until the driver takes them.
     repairs: Vec<String>,
     /// The slot that the next probe is taken from, if it has any: what the last one held may be all that is wrong.
@@ -148,6 +151,7 @@ impl Pipeline {
             saved_at: now.mono,
             breaker: Breaker::new(config.breaker),
             suspects,
+            scout: Scout::default(),
             repairs: Vec::new(),
             probe_from: 0,
             hole: None,

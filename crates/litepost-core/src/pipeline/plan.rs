@@ -54,7 +54,7 @@ impl Pipeline {
         }
         if matches!(permit, Permit::All | Permit::Probe) {
             let mode = if permit == Permit::Probe { Mode::Probe } else { Mode::Normal };
-            if let Some(delivery) = self.next_delivery(mode, now) {
+            if let Some(delivery) = self.next_scout_probe(mode, now).or_else(|| self.next_delivery(mode, now)) {
                 return Action::Deliver(delivery);
             }
             if self.doubt.asking {
@@ -70,11 +70,12 @@ impl Pipeline {
             }
         }
         if matches!(permit, Permit::NotBefore(_))
-            && let Some(delivery) = self.next_early_probe(now)
+            && self.suspects.early_probes > 0
+            && let Some(delivery) = self.next_scout_probe(Mode::EarlyProbe, now).or_else(|| self.next_early_probe(now))
         {
             return Action::Deliver(delivery);
         }
-        if let Some(action) = self.next_read() {
+        if let Some(action) = self.next_read().or_else(|| self.next_scout_read()) {
             return action;
         }
         Action::Wait { until: self.next_timer(permit) }
@@ -83,9 +84,11 @@ impl Pipeline {
     fn next_read(&mut self) -> Option<Action> {
         // With nothing on its way only reading goes on: the ranges found on disk may be many.
         let few_ranges = self.acked_above.as_slice().len() <= self.config.ranges_max || self.quiet();
-        if self.reading || self.hole.is_some() || self.window >= self.config.window_bytes || !few_ranges {
+        let is_busy = self.reading || self.scout.sent.is_some();
+        if is_busy || self.hole.is_some() || self.window >= self.config.window_bytes || !few_ranges {
             return None;
         }
+        self.scout.stop_reading();
         self.reading = true;
         Some(Action::Read { after: self.scanned })
     }
@@ -163,9 +166,22 @@ impl Pipeline {
         None
     }
 
+    /// A probe of a line beyond the window. It takes turns with the others, unless they have no untried line.
+    fn next_scout_probe(&mut self, mode: Mode, now: Now) -> Option<Delivery> {
+        let is_turn = !self.scout.had_turn || (mode == Mode::EarlyProbe && !self.suspects.untried);
+        if mode == Mode::Normal || !is_turn || !self.may_deliver() {
+            return None;
+        }
+        let (slot, event) = self.take_scouted(now)?;
+        let delivery = self.send(slot, DeliveryOrder::InOrder, vec![event], mode);
+        (self.scout.sent, self.scout.had_turn) = (Some(delivery.id), true);
+        self.suspects.early_probes -= u32::from(mode == Mode::EarlyProbe);
+        Some(delivery)
+    }
+
     /// A probe of an untried line while the breaker pauses.
     fn next_early_probe(&mut self, now: Now) -> Option<Delivery> {
-        if self.suspects.early_probes == 0 || !self.suspects.untried || !self.may_deliver() {
+        if !self.suspects.untried || !self.may_deliver() {
             return None;
         }
         for slot in (self.probe_from..self.slots.len()).chain(0..self.probe_from) {
@@ -196,6 +212,7 @@ impl Pipeline {
         }
         if mode != Mode::Normal {
             self.probe_from = (slot + 1) % self.slots.len();
+            self.scout.had_turn = false;
         }
         self.slots[slot].in_flight = Some(InFlight { id, order, events: events.clone() });
         Delivery { id, slot, order, events, upcoming }

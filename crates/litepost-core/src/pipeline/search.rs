@@ -13,7 +13,7 @@ use crate::{Now, line_hash};
 /// Failures in a row during which the neighbours of the last delivered event are tried: healthy events come in runs.
 const NEIGHBOUR_TRIES: u32 = 3;
 /// Multiples of the golden ratio spread samples evenly (Knuth, The Art of Computer Programming 3, 6.4).
-const GOLDEN: u32 = 0x9E37_79B9;
+pub(super) const GOLDEN: u32 = 0x9E37_79B9;
 
 /// Why a delivery may be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -244,6 +244,7 @@ impl Pipeline {
             .iter()
             .flat_map(|slot| slot.queue.iter().chain(&slot.due).chain(slot.in_flight.iter().flat_map(|f| &f.events)))
             .map(|event| line_hash(event, self.config.ordering));
-        self.suspects.failing && lines.next().is_some_and(|first| lines.any(|other| other != first))
+        self.suspects.failing
+            && (self.is_window_full() || lines.next().is_some_and(|first| lines.any(|other| other != first)))
     }
 }

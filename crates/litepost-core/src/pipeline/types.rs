@@ -340,7 +340,7 @@ pub enum Action {
     /// with [`super::Pipeline::opened`]. Asked once, before anything else, of destinations that keep a watermark.
     Open,
     /// Read the log behind `after` and answer with [`super::Pipeline::chunk`] when there is something. Asked
-    /// once; not again until answered.
+    /// once; not again until answered, except that a read far ahead of the lane may be replaced by one from its own position.
     Read {
         /// The last position the pipeline has seen.
         after: Seq,

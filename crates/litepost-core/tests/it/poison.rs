@@ -135,6 +135,43 @@ fn healthy_events_take_seconds_wherever_the_failing_keys_are() {
 }
 
 #[test]
+fn healthy_keys_are_found_behind_more_failing_events_than_the_window_holds() {
+    for (bad_keys, good_keys, concurrency) in [(1, 1, 1), (3, 100, 4), (1_000, 100, 1), (1_000, 2, 4)] {
+        let bad = (0..1_000).map(|n| format!("bad{}", n % bad_keys));
+        let keys = bad.chain((0..100).map(|n| format!("good{}", n % good_keys)));
+        let mut hook = Webhook::new(Vec::new(), Requests::Parallel(8), concurrency);
+        let config = PipelineConfig { concurrency, window_bytes: 20_000, ..PipelineConfig::default() };
+        hook.steps = steps(config, LaneState::default(), keys.zip(1..).map(|(key, seq)| event(seq, &key)).collect());
+        hook.steps.chunk_events = 50;
+        let took = hook.run(10 * MINUTE, 100);
+        let case = format!("{bad_keys} failing keys, {good_keys} healthy: {took} ms, {} requests", hook.requests);
+        for key in 0..good_keys {
+            assert!(hook.received.iter().filter(|seq| *seq % good_keys == key).is_sorted(), "{case}");
+        }
+        hook.received.sort_unstable();
+        assert_eq!(hook.received, (1_001..=1_100).collect::<Vec<_>>(), "{case}");
+        // Each answer pays for a limited number of failing keys, and few healthy keys give few answers.
+        assert!(took < if bad_keys > 100 * good_keys { 5 * MINUTE } else { MINUTE }, "{case}");
+        hook.assert_no_attempt_was_spent();
+    }
+}
+
+#[test]
+fn an_outage_with_a_full_window_sets_nothing_aside_and_queues_no_more() {
+    let mut hook = Webhook::new(Vec::new(), Requests::Parallel(1), 1);
+    let config = PipelineConfig { window_bytes: 20_000, ..PipelineConfig::default() };
+    hook.steps = steps(config, LaneState::default(), log(2_000, |_| false));
+    (hook.steps.chunk_events, hook.outage) = (50, Some(error_500()));
+    let requests = hook.run_for(MINUTE);
+    assert!(requests <= 70, "{requests} requests");
+    assert_eq!((hook.steps.pipeline.read_position(), hook.steps.pipeline.blocked_lines()), (Seq(150), 0));
+    hook.outage = None;
+    hook.run(MINUTE, 2_000);
+    hook.received.sort_unstable();
+    assert_eq!(hook.received, (1..=2_000).collect::<Vec<_>>());
+}
+
+#[test]
 fn scheduled_events_pass_scheduled_ones_that_fail() {
     let mut events = log(130, |n| n < 30);
     for event in &mut events {

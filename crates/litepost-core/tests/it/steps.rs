@@ -16,6 +16,8 @@ pub(crate) struct Steps {
     pub(crate) finished: Option<Finish>,
     /// What it waits for.
     pub(crate) until: Option<Millis>,
+    /// The most events in a chunk.
+    pub(crate) chunk_events: usize,
 }
 
 /// One event per word: its topic and, behind a slash, its key.
@@ -30,7 +32,16 @@ pub(crate) fn log(words: &str) -> Vec<Event> {
 pub(crate) fn steps(config: PipelineConfig, state: LaneState, log: Vec<Event>) -> Steps {
     let now = Now { wall: Millis(1_000_000), mono: Millis(0) };
     let pipeline = Pipeline::new(config, state, now);
-    Steps { log, pipeline, now, settled: Vec::new(), fetched: Vec::new(), finished: None, until: None }
+    Steps {
+        log,
+        pipeline,
+        now,
+        settled: Vec::new(),
+        fetched: Vec::new(),
+        finished: None,
+        until: None,
+        chunk_events: usize::MAX,
+    }
 }
 
 impl Steps {
@@ -40,7 +51,8 @@ impl Steps {
             match self.pipeline.poll(self.now) {
                 Action::Open => self.pipeline.opened(Ok(None), self.now, &mut || 0.5),
                 Action::Read { after } => {
-                    let rest: Vec<Event> = self.log.iter().filter(|event| event.seq > after).cloned().collect();
+                    let rest: Vec<Event> =
+                        self.log.iter().filter(|event| event.seq > after).take(self.chunk_events).cloned().collect();
                     if !rest.is_empty() {
                         self.pipeline.chunk(&Chunk::new(rest), self.now);
                     }

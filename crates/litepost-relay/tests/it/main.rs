@@ -14,6 +14,7 @@ mod desk;
 mod endless;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
 mod exact;
+mod failing_keys;
 mod failures;
 mod faults;
 mod hrana;
