@@ -82,7 +82,7 @@ def deliver(
     """The outcomes of one batch. An item is a value to insert, or a statement with its arguments."""
     folder.mkdir(exist_ok=True)
     with contextlib.closing(sqlite3.connect(folder / "t.db")) as outbox:
-        outbox.execute("CREATE TABLE IF NOT EXISTS litepost_audit (at, action, destination)")
+        outbox.execute("CREATE TABLE IF NOT EXISTS litepost_audit (at, action, destination, detail)")
     events = []
     for seq, item in enumerate(items, first):
         sql, args = item if isinstance(item, tuple) else (INSERT, [item])
@@ -302,3 +302,13 @@ def test_an_outage_rejects_nothing(tmp_path, writer, error, raises, inject):
 def test_a_column_named_like_an_outage_is_no_outage(tmp_path, writer):
     outcomes = deliver(tmp_path, writer, [("INSERT INTO t (v, connection) VALUES (?, ?)", [1, 2])])
     assert kinds(outcomes) == ["rejected"]
+
+
+def test_the_journal_forgets_only_events_that_have_left_the_outbox(tmp_path, writer):
+    with contextlib.closing(sqlite3.connect(tmp_path / "t.db")) as outbox:
+        outbox.executescript(
+            "CREATE TABLE litepost_outbox AS SELECT 50000 AS seq; CREATE TABLE litepost_aside AS SELECT 2 AS seq"
+        )
+    for seq in (1, 2, 50_000, 1, 2, 50_000):
+        assert deliver(tmp_path, writer, [seq], first=seq) == [OK]
+    assert writer.column() == [1, 2, 50_000, 1]

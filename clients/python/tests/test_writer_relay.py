@@ -130,10 +130,7 @@ def test_a_live_move_with_kills_on_both_sides_loses_and_repeats_nothing(site: Si
     for turn, (old, library) in enumerate(steps):
         push(30, library)
         with site.daemon(old) as daemon:
-            if not old:
-                until(lambda: len(site.rows()) >= pushed)
-            else:
-                until(lambda: len(site.rows()) >= pushed - 20)
+            until(lambda: len(site.rows()) >= pushed)
             site.hold()
             push(30, library)
             site.wait_until_held()
@@ -191,3 +188,37 @@ def test_a_rewind_delivers_again(site: Site) -> None:
     site.run("rewind", "a.r", "--to", "2")
     site.run("run", "--until-idle")
     assert site.rows() == [1, 2, 2]
+
+
+def test_tables_that_share_a_call_fail_separately(site: Site) -> None:
+    site.configure("max_attempts = 1", ("t", "absent", "u"))
+    site.remote.execute("CREATE TABLE u (v)")
+    producer = compat.SQLMiddleware()
+    producer._config = compat.OutboxConfig(db_dir=site.folder / "q")
+    for table in ("t", "absent", "u"):
+        producer._push_many(table, [(f"INSERT INTO {table} (v) VALUES (?)", [n]) for n in range(30)])
+    site.run("run", "--until-idle")
+    for table in ("t", "u"):
+        assert site.remote.execute(f"SELECT v, outbox_seq FROM {table}").fetchall() == [(n, n + 1) for n in range(30)]
+    with contextlib.closing(sqlite3.connect(site.folder / "q/absent.db")) as outbox:
+        assert outbox.execute("SELECT count(*), min(error) FROM litepost_dead").fetchone() == (
+            30,
+            "no such table: absent",
+        )
+
+
+def test_confirmations_survive_a_rename(site: Site) -> None:
+    site.configure("retry = { first = '10ms', cap = '10ms', max_attempts = 'never' }")
+    site.remote.execute("CREATE TRIGGER no BEFORE INSERT ON t WHEN new.v = 1 BEGIN SELECT RAISE(ABORT, 'no'); END")
+    site.push([1, 2])
+    with site.daemon() as daemon:
+        until(lambda: site.rows() == [2])
+        daemon.terminate()
+        daemon.wait()
+    config = site.folder / "outbox.toml"
+    config.write_text(config.read_text().replace("db.r]", "db.renamed]"))
+    site.run("rename", "a.r", "a.renamed")
+    site.remote.execute("DROP TRIGGER no")
+    with site.daemon():
+        until(lambda: compat.health_all(site.folder / "q")[0].depth == 0)
+    assert site.rows() == [2, 1]

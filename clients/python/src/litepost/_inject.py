@@ -9,10 +9,10 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import lru_cache
-from typing import Any, Literal, NamedTuple, cast
+from functools import cached_property, lru_cache
+from typing import Any, Literal, NamedTuple
 
-__all__ = ["Insert", "Kind", "Unsupported", "classify", "inject_outbox_seq", "parse_insert"]
+__all__ = ["Insert", "Kind", "Unsupported", "Update", "classify", "inject_outbox_seq", "parse_insert", "parse_update"]
 
 Kind = Literal["insert", "assignment", "delete", "other"]
 """``insert`` changes no existing row; ``assignment`` is an UPDATE that sets columns to constants."""
@@ -73,11 +73,15 @@ def _marks(tokens: list[_Token], before: int) -> int:
     return sum(token.word == "?" and token.start < before for token in tokens)
 
 
+def _bare(name: str) -> str:
+    return re.sub(r"""["`'\[\]]""", "", name).lower()
+
+
 def _verb(tokens: list[_Token]) -> int:
     return _find(tokens, ("INSERT", "REPLACE", "UPDATE", "DELETE", "SELECT", "CREATE", "ALTER", "DROP", "MERGE"))
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Insert:
     """An INSERT of one row with named columns."""
 
@@ -96,11 +100,18 @@ class Insert:
     """The columns whose value is a bare ``?``, with the index of its argument."""
     has_conflict_clause: bool
 
+    @cached_property
+    def marked(self) -> str:
+        """The text with a ``?`` for the number."""
+        return f"{self.head}?{self.tail}"
+
     def numbered(self, args: Any, number: int) -> tuple[str, Any]:
         """The statement with its number: bound if the parameters are ``?``, otherwise as a literal."""
-        if self.marks and self.marks == len(args) and not isinstance(args, dict):
-            return f"{self.head}?{self.tail}", [*args[: self.position], number, *args[self.position :]]
-        return f"{self.head}{number:d}{self.tail}", cast("Any", args).copy()
+        if self.marks and self.marks == len(args) and args.__class__ is list:
+            values: list[Any] = args.copy()
+            values.insert(self.position, number)
+            return self.marked, values
+        return f"{self.head}{number:d}{self.tail}", args.copy()
 
 
 @lru_cache(maxsize=512)
@@ -124,14 +135,14 @@ def parse_insert(sql: str) -> Insert | None:
     if len(columns) != len(values) or not all(len(column) == 1 for column in columns):
         return None
     names = [sql[column[0].start : column[0].end] for column in columns]
-    if any(name.strip("\"`[]'").lower() == "outbox_seq" for name in names):
+    if any(_bare(name) == "outbox_seq" for name in names):
         return None
     table = "".join(sql[token.start : token.end] for token in tokens[into + 1 : _find(tokens, ("AS", "("), into)])
     columns_end, row_end = tokens[closing].start, tokens[end].start
     bound = [(name, value[0]) for name, value in zip(names, values, strict=True) if len(value) == 1]
     return Insert(
         table=table,
-        name=re.sub(r"""["`'\[\]]""", "", table).lower(),
+        name=_bare(table),
         head=f"{sql[:columns_end]}, outbox_seq{sql[columns_end:row_end]}, ",
         tail=sql[row_end:],
         marks=_marks(tokens, len(sql)),
@@ -139,6 +150,33 @@ def parse_insert(sql: str) -> Insert | None:
         bound=tuple((name, _marks(tokens, value.start)) for name, value in bound if value.word == "?"),
         has_conflict_clause=words[verb:into] != ["INSERT"] or _find(rest, ("ON",)) < len(rest),
     )
+
+
+class Update(NamedTuple):
+    """An UPDATE of one table whose parameters are ``?``."""
+
+    table: str
+    name: str
+    columns: frozenset[str]
+    """Those that it sets, without quotes and in lower case."""
+    condition: str
+    position: int
+    """How many ``?`` stand before the condition."""
+
+
+@lru_cache(maxsize=512)
+def parse_update(sql: str) -> Update | None:
+    """``None`` unless ``sql`` is ``UPDATE table SET ... [WHERE ...]``."""
+    tokens = _tokens(sql.strip().rstrip(";"))
+    sql = sql.strip()
+    start = _find(tokens, ("SET",))
+    end = _find(tokens, _AFTER_SET, start)
+    if start == len(tokens) or tokens[0].word != "UPDATE" or (end < len(tokens) and tokens[end].word != "WHERE"):
+        return None
+    table = sql[tokens[1].start : tokens[start - 1].end]
+    columns = frozenset(_bare(item[0].word) for item in _items(tokens[start + 1 : end], 0) if item)
+    condition = sql[tokens[end].end : tokens[-1].end] if end < len(tokens) else "1 = 1"
+    return Update(table, _bare(table), columns, condition, _marks(tokens, tokens[end - 1].end))
 
 
 @lru_cache(maxsize=512)

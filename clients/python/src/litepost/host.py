@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import importlib
 import json
 import os
@@ -50,7 +51,7 @@ class _Pipes:
     def __init__(self) -> None:
         # The protocol gets descriptors of its own; whatever the writer or its libraries print goes to stderr.
         self.out: IO[bytes] = os.fdopen(os.dup(1), "wb")
-        self.source: IO[bytes] = os.fdopen(os.dup(0), "rb")
+        self.source: IO[bytes] = os.fdopen(os.dup(0), "rb", 1 << 16)
         self._null = os.open(os.devnull, os.O_RDWR)
         os.dup2(2, 1)
         os.dup2(self._null, 0)
@@ -108,6 +109,8 @@ def _load(dotted: str, options: dict[str, Any]) -> object:
 async def _serve(pipes: _Pipes, dotted: str, hello: dict[str, Any]) -> int:
     # A service manager sends SIGTERM to all processes of the service.
     signal.signal(signal.SIGTERM, pipes.finish)
+    # A batch makes thousands of objects that all stay alive, and the default would scan them again and again.
+    gc.set_threshold(100_000)
     threading.Thread(target=pipes.watch, daemon=True).start()
     try:
         writer = _load(dotted, hello.get("options") or {})

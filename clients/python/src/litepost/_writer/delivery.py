@@ -11,10 +11,11 @@ from collections import deque
 from itertools import groupby
 from typing import Any
 
-from .._inject import classify
+from .._inject import classify, parse_insert
 from .entry import Entry, read_statement
 from .journal import Journal
 from .numbers import Numbers, lacks_column
+from .takeover import Takeover
 from .target import Outage, Raised, Result, Target, error_of, is_duplicate, is_transient, summary
 
 __all__ = ["Delivery"]
@@ -27,9 +28,11 @@ _OK: dict[str, Any] = {"ok": True}
 class Delivery:
     """One batch."""
 
-    def __init__(self, target: Target, journal: Journal, numbers: Numbers, entries: list[Entry]) -> None:
+    def __init__(
+        self, target: Target, journal: Journal, numbers: Numbers, takeover: Takeover, entries: list[Entry]
+    ) -> None:
         self._target, self._journal, self._numbers = target, journal, numbers
-        self._entries = entries
+        self._takeover, self._entries = takeover, entries
         self._calls: deque[list[Entry]] = deque()
         self._stopped: set[int] = set()
 
@@ -39,6 +42,7 @@ class Delivery:
         self._plan()
         otherwise: dict[str, Any] = {"deferred": True}
         try:
+            await self._takeover.skip_applied(self._entries)
             while self._calls:
                 await self._call(self._calls.popleft())
         except Outage as outage:
@@ -50,6 +54,7 @@ class Delivery:
         """One call for everything, except that a statement that was rejected before ends its call."""
         call: list[Entry] = []
         malformed: set[int] = set()
+        numbered = self._numbers.topics
         for entry in self._entries:
             if entry.done or entry.part in malformed:
                 continue
@@ -59,7 +64,8 @@ class Delivery:
                 entry.failure = {"rejected": str(error), "code": "malformed", "permanent": True}
                 malformed.add(entry.part)
                 continue
-            self._numbers.recognise(entry)
+            if entry.event["topic"] in numbered:
+                entry.insert = parse_insert(entry.sql)
             if entry.failed:
                 self._calls.extend([call, [entry]])
                 call = []
@@ -82,12 +88,17 @@ class Delivery:
             return
         self._journal.record(sent, sending=True)
         try:
-            results = await self._target.write([entry.statement() for entry in sent])
+            results = await self._target.write(_statements(sent))
         except Raised as error:
             await self._isolate(sent, str(error))
             return
         if len(results) < len(sent):
             results = self._complete(sent, results)
+        if all(result.get("ok") for result in results):
+            for entry in sent[: len(results)]:
+                entry.done = True
+            self._journal.record(sent[: len(results)])
+            return
         if len(results) > 1 and not any(result.get("ok") for result in results):
             await self._narrow(sent[: len(results)], [error_of(result) for result in results])
             return
@@ -179,6 +190,16 @@ class Delivery:
             entry.failure["permanent"] = True
         self._stopped.add(entry.part)
         return False
+
+
+def _statements(entries: list[Entry]) -> list[tuple[str, Any]]:
+    """What the writer is given. It may change the arguments, so they are copies."""
+    return [
+        entry.insert.numbered(entry.args, entry.number)
+        if entry.insert and entry.number is not None
+        else (entry.sql, entry.args.copy())
+        for entry in entries
+    ]
 
 
 def _halves(entries: list[Entry]) -> tuple[list[Entry], list[Entry]]:

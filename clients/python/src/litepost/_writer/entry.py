@@ -17,6 +17,7 @@ from .._inject import Insert
 
 __all__ = ["Entry", "decode_args", "read_statement"]
 
+_NESTED = frozenset((dict, list))
 _FLOATS = {"nan": math.nan, "inf": math.inf, "-inf": -math.inf}
 
 
@@ -47,12 +48,6 @@ class Entry:
     """The exception that made it doubtful."""
     failure: dict[str, Any] | None = None
     """Its outcome, if it is rejected."""
-
-    def statement(self) -> tuple[str, Any]:
-        """What the writer is given."""
-        if self.insert and self.number is not None:
-            return self.insert.numbered(self.args, self.number)
-        return self.sql, self.args.copy()
 
     def sqloutbox_seq(self) -> int:
         """The number that sqloutbox gave the row; 0 if it was enqueued by litepost."""
@@ -101,6 +96,14 @@ def decode_args(args: Any) -> Any:
 
 def read_statement(event: dict[str, Any]) -> tuple[str, Any]:
     """The SQL and the bind values of an event."""
+    try:
+        text: object = event["payload"]["sql"]
+        args: list[Any] = event["payload"]["args"]
+        # The usual case, which has nothing to decode.
+        if event["type"] == "sql" and type(text) is str and type(args) is list and _NESTED.isdisjoint(map(type, args)):
+            return text, args
+    except (LookupError, TypeError):
+        pass
     if event.get("type") != "sql":
         raise ValueError(f"the event's type is {event.get('type')!r}; a writer executes statement events (type 'sql')")
     payload = event.get("payload")

@@ -13,8 +13,10 @@ import json
 import sqlite3
 import time
 from collections.abc import AsyncGenerator, Iterable
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
+from hashlib import blake2b
 from itertools import groupby
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -25,13 +27,16 @@ __all__ = ["Counter", "Journal"]
 
 _SCHEMA = """
 PRAGMA journal_mode = WAL;
-CREATE TABLE IF NOT EXISTS statement (
-  origin TEXT NOT NULL, seq INTEGER NOT NULL, id TEXT NOT NULL, number INTEGER, flags INTEGER NOT NULL,
-  at INTEGER NOT NULL, PRIMARY KEY (origin, seq)
-) WITHOUT ROWID;
+-- The state of some events of one outbox, as JSON arrays. Later rows override earlier ones.
+CREATE TABLE IF NOT EXISTS record (
+  origin TEXT NOT NULL, last INTEGER NOT NULL, first INTEGER NOT NULL, digest BLOB NOT NULL, at INTEGER NOT NULL,
+  seqs TEXT NOT NULL, ids TEXT NOT NULL, numbers TEXT NOT NULL, flags TEXT NOT NULL,
+  UNIQUE (origin, last, first, digest)
+);
 CREATE TABLE IF NOT EXISTS counter (name TEXT PRIMARY KEY, state TEXT NOT NULL) WITHOUT ROWID;
 """
 _DONE, _DOUBTFUL, _INHERITED, _FAILED = 1, 2, 4, 8
+_PART = attrgetter("part")
 _PRUNE_EVERY = 5_000
 # Pruned events that are still remembered: a power cut can undo the relay's last transactions.
 _MARGIN = 10_000
@@ -48,6 +53,11 @@ class Counter:
     shared: bool = False
     """Another outbox inserts into the table, too."""
 
+    def taken_up_to(self, entry: Entry) -> int:
+        """If sqloutbox may have applied the entry, the highest number it may have written then; otherwise 0."""
+        old, created_at = entry.sqloutbox_seq(), entry.event.get("created_at", 0)
+        return next((high for low, high, at in self.foreign if low < old <= high and created_at <= at), 0)
+
 
 class Journal:
     """The journal of one destination. Without an outbox in ``options`` it is kept in memory."""
@@ -56,14 +66,15 @@ class Journal:
         self._destination = destination
         self._db_dir: str | None = options.get("db_dir")
         self._database: str | None = options.get("database")
-        self._path: str | None = None
-        if self._db_dir is not None:
-            self._path = str(Path(self._db_dir, f".litepost-writer-{destination}.state"))
-        elif self._database is not None:
-            self._path = f"{self._database}-writer-{destination}.state"
+        self._path = self._path_of(destination)
         self._connection: sqlite3.Connection | None = None
         self._counters: dict[str, Counter] = {}
         self._unpruned: dict[str, int] = {}
+
+    def _path_of(self, destination: str) -> str | None:
+        if self._db_dir is not None:
+            return str(Path(self._db_dir, f".litepost-writer-{destination}.state"))
+        return None if self._database is None else f"{self._database}-writer-{destination}.state"
 
     @property
     def _db(self) -> sqlite3.Connection:
@@ -108,48 +119,76 @@ class Journal:
 
     def recall(self, entries: list[Entry]) -> None:
         """Fills in what is known about the entries."""
-        for _, group in groupby(entries, lambda entry: entry.part):
-            part = {entry.event["seq"]: entry for entry in group}
-            first = next(iter(part.values()))
-            rows = self._db.execute(
-                "SELECT seq, id, number, flags, at FROM statement WHERE origin = ? AND seq BETWEEN ? AND ?",
-                (first.origin, min(part), max(part)),
-            ).fetchall()
-            if (
-                not rows
-                and not self._db.execute("SELECT 1 FROM statement WHERE origin = ?", (first.origin,)).fetchone()
-            ):
+        for _, group in groupby(entries, _PART):
+            part = list(group)
+            seqs, origin = [entry.event["seq"] for entry in part], part[0].origin
+            if not self._knows(origin) and not self._adopt(part[0]):
                 # The first batch of an outbox may be the last one of sqloutbox's daemon.
-                for entry in part.values():
+                for entry in part:
                     entry.inherited = bool(entry.sqloutbox_seq())
-            rewound_at = self._last_rewind(first) if rows else 0
-            for seq, id_, number, flags, at in rows:
+            records = self._db.execute(
+                "SELECT at, seqs, ids, numbers, flags FROM record WHERE origin = ? AND last >= ? AND first <= ? "
+                "ORDER BY +rowid",
+                (origin, min(seqs), max(seqs)),
+            ).fetchall()
+            if records:
+                self._restore(dict(zip(seqs, part, strict=True)), records, self._last_rewind(part[0]))
+            self._prune(part[0], len(part))
+
+    def _knows(self, origin: str) -> bool:
+        return bool(self._db.execute("SELECT 1 FROM record WHERE origin = ? LIMIT 1", (origin,)).fetchall())
+
+    def _adopt(self, entry: Entry) -> bool:
+        """Takes over the records of the entry's outbox from before a rename. True if there are any."""
+        for path in map(self._path_of, self._former_names(entry)):
+            if path is None or path == self._path or not Path(path).exists():
+                continue
+            self._db.execute("ATTACH ? AS former", (path,))
+            try:
+                self._db.execute("PRAGMA synchronous = FULL")
+                with self._db:
+                    copy = (
+                        "INSERT OR REPLACE INTO main.record SELECT * FROM former.record WHERE origin = ? ORDER BY rowid"
+                    )
+                    self._db.execute(copy, (entry.origin,))
+                    self._db.execute("INSERT OR IGNORE INTO main.counter SELECT * FROM former.counter")
+                with self._db:
+                    self._db.execute("DELETE FROM former.record WHERE origin = ?", (entry.origin,))
+            finally:
+                self._db.execute("DETACH former")
+        return self._knows(entry.origin)
+
+    @staticmethod
+    def _restore(part: dict[int, Entry], records: list[Any], rewound_at: int) -> None:
+        for at, *columns in records:
+            for seq, id_, number, flags in zip(*map(json.loads, columns), strict=True):
                 entry = part.get(seq)
-                if entry is None or entry.event["id"] != id_ or (flags & _DONE and at < rewound_at):
+                if entry is None or entry.event["id"] != id_:
                     continue
-                entry.number = number
-                entry.done, entry.doubtful = bool(flags & _DONE), bool(flags & _DOUBTFUL)
-                entry.inherited, entry.failed = bool(flags & _INHERITED), bool(flags & _FAILED)
-            self._prune(first, len(part))
+                entry.number, state = (None, 0) if flags & _DONE and at < rewound_at else (number, flags)
+                entry.done, entry.doubtful = bool(state & _DONE), bool(state & _DOUBTFUL)
+                entry.inherited, entry.failed = bool(state & _INHERITED), bool(state & _FAILED)
 
     def record(self, entries: Iterable[Entry], *, sending: bool = False) -> None:
         """Saves the entries and the counters. With ``sending``, the entries are saved as doubtful."""
         now, extra = time.time_ns() // 1_000_000, _DOUBTFUL * sending
-        rows = [
-            (
-                entry.origin,
-                entry.event["seq"],
-                entry.event["id"],
-                entry.number,
-                entry.done | entry.doubtful << 1 | entry.inherited << 2 | entry.failed << 3 | extra,
-                now,
-            )
-            for entry in entries
-        ]
-        counters = [(name, json.dumps(asdict(counter))) for name, counter in self._counters.items()]
+        records: list[tuple[Any, ...]] = []
+        for _, group in groupby(entries, _PART):
+            part = list(group)
+            seqs, ids = [entry.event["seq"] for entry in part], [entry.event["id"] for entry in part]
+            flags = [
+                _DONE
+                if entry.done
+                else entry.doubtful * _DOUBTFUL + entry.inherited * _INHERITED + entry.failed * _FAILED | extra
+                for entry in part
+            ]
+            columns = [json.dumps(column) for column in (seqs, ids, [entry.number for entry in part], flags)]
+            digest = blake2b(columns[0].encode(), digest_size=16).digest()
+            records.append((part[0].origin, max(seqs), min(seqs), digest, now, *columns))
+        counters = [(name, json.dumps(vars(counter))) for name, counter in self._counters.items()]
         self._db.execute(f"PRAGMA synchronous = {'FULL' if sending else 'NORMAL'}")
         with self._db:
-            self._db.executemany("INSERT OR REPLACE INTO statement VALUES (?, ?, ?, ?, ?, ?)", rows)
+            self._db.executemany("INSERT OR REPLACE INTO record VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", records)
             self._db.executemany("INSERT OR REPLACE INTO counter VALUES (?, ?)", counters)
 
     def _read_outbox(self, entry: Entry, sql: str, values: tuple[Any, ...] = ()) -> list[Any]:
@@ -161,9 +200,18 @@ class Journal:
         with contextlib.closing(sqlite3.connect(uri, uri=True, timeout=30)) as outbox:
             return [row[0] for row in outbox.execute(sql, values) if row[0] is not None]
 
+    def _former_names(self, entry: Entry) -> list[str]:
+        names = [self._destination]
+        sql = "SELECT detail FROM litepost_audit WHERE action = 'finish-rename' ORDER BY rowid DESC"
+        for rename in map(json.loads, self._read_outbox(entry, sql)):
+            if rename["to"] == names[-1]:
+                names.append(rename["from"])
+        return names[1:]
+
     def _last_rewind(self, entry: Entry) -> int:
-        sql = "SELECT max(at) FROM litepost_audit WHERE action = 'rewind' AND destination = ?"
-        return max(self._read_outbox(entry, sql, (self._destination,)), default=0)
+        names = json.dumps([self._destination, *self._former_names(entry)])
+        sql = "SELECT max(at) FROM litepost_audit, json_each(?) WHERE action = 'rewind' AND destination = value"
+        return max(self._read_outbox(entry, sql, (names,)), default=0)
 
     def _prune(self, entry: Entry, count: int) -> None:
         """Now and then, forgets the events that have left the entry's outbox."""
@@ -176,7 +224,8 @@ class Journal:
         aside = self._read_outbox(entry, "SELECT seq FROM litepost_aside") if has_aside else []
         with self._db:
             self._db.execute(
-                "DELETE FROM statement WHERE origin = ? AND seq < ? AND seq NOT IN (SELECT value FROM json_each(?))",
+                "DELETE FROM record WHERE origin = ? AND last < ? "
+                "AND NOT EXISTS (SELECT 1 FROM json_each(?) WHERE value BETWEEN first AND last)",
                 (entry.origin, oldest - _MARGIN, json.dumps(aside)),
             )
 

@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import groupby
+from operator import attrgetter
 from typing import Any
 
-from .._inject import Insert, classify, parse_insert
+from .._inject import Insert, Update, classify
 from .entry import Entry
 from .journal import Journal
-from .target import Result, Target, error_of, logger, summary
+from .target import Result, Target, error_of, integers, logger, summary
 
 __all__ = ["Numbers", "lacks_column"]
 
@@ -31,15 +34,6 @@ def lacks_column(error: str) -> bool:
     return "outbox_seq" in summary(error) and bool(_MISSING.search(summary(error)))
 
 
-def _integers(result: Result) -> list[int] | None:
-    """The first column of a result, NULL as 0; ``None`` if the writer returned no rows that can be read."""
-    try:
-        rows: list[Any] = list(result["rows"]) if result.get("ok") else [None]
-        return [int((next(iter(row.values())) if hasattr(row, "values") else row[0]) or 0) for row in rows]
-    except (LookupError, TypeError, ValueError, StopIteration):
-        return None
-
-
 @dataclass
 class _Table:
     """What the last look at a table found."""
@@ -54,18 +48,15 @@ class Numbers:
 
     def __init__(self, target: Target, journal: Journal, settings: dict[str, dict[str, Any]]) -> None:
         self._target, self._journal = target, journal
-        self._auto_schema = {
+        self.topics = {
             topic: bool(own.get("auto_schema", True))
             for topic, own in settings.items()
             if own.get("dedupe") == "outbox_seq"
         }
+        """The topics whose rows are numbered, with their ``auto_schema``."""
         self._tables: dict[str, _Table] = {}
+        self._added: set[str] = set()
         self._warned: set[str] = set()
-
-    def recognise(self, entry: Entry) -> None:
-        """Notes whether the entry is to carry a number."""
-        if entry.event["topic"] in self._auto_schema:
-            entry.insert = parse_insert(entry.sql)
 
     def forget(self, entry: Entry) -> None:
         """After a failure, the entry's table is examined again."""
@@ -93,9 +84,12 @@ class Numbers:
 
     async def prepare(self, entries: list[Entry]) -> list[Entry]:
         """Numbers the entries and marks those that have arrived. Returns the first ones, which can be sent now."""
-        await self._examine(entries)
+        await self.examine({entry.insert: entry.event["topic"] for entry in entries if entry.insert})
         self._assign(entries)
-        found = await self._look_up([entry for entry in entries if entry.doubtful and self.can_look_up(entry)])
+        doubtful = [entry for entry in entries if entry.doubtful and self.can_look_up(entry)]
+        if not doubtful:
+            return entries
+        found = await self._look_up(doubtful)
         self._assign(entries)
         changes_rows = False
         for at, entry in enumerate(entries):
@@ -108,56 +102,72 @@ class Numbers:
                 changes_rows = changes_rows or classify(entry.sql) != "insert"
         return entries
 
-    def _is_stale(self, insert: Insert, now: float) -> bool:
+    def _is_stale(self, insert: Insert | Update, now: float) -> bool:
         table = self._tables.get(insert.name)
         if table is None:
             return True
         if not table.has_column:
             return now - table.at > _RECHECK_MISSING_S
         # A conflict clause would hide that somebody else has taken the number meanwhile.
-        hides = insert.has_conflict_clause and now - table.at > _RECHECK_S
+        hides = isinstance(insert, Insert) and insert.has_conflict_clause and now - table.at > _RECHECK_S
         return table.readable and (hides or self._journal.counter(insert.name).shared)
 
-    async def _examine(self, entries: list[Entry]) -> None:
-        """Adds the column where that is allowed, and reads the highest numbers."""
+    async def examine(self, topics: Mapping[Insert | Update, str]) -> None:
+        """Adds the column to the statements' tables where that is allowed, and reads their highest numbers."""
         now = time.monotonic()
-        kinds = {(entry.sql, entry.event["topic"]): entry.insert for entry in entries if entry.insert}
-        stale = {insert.name: (insert, topic) for (_, topic), insert in kinds.items() if self._is_stale(insert, now)}
-        for name, (insert, topic) in stale.items():
-            is_listed = topic.lower() in (name, name.rpartition(".")[2])
-            is_known = name in self._tables and self._tables[name].has_column
-            added = not is_known and is_listed and self._auto_schema[topic] and await self._add(insert)
-            (result,) = await self._target.ask(
-                [(f"SELECT MAX(outbox_seq) FROM {insert.table} WHERE outbox_seq != 0", [])]
-            )
-            if result.get("ok"):
-                self._target.answers_queries = True
-            elif self._target.answers_queries:
-                await self._target.rule_out_outage(error_of(result))
-            highest = _integers(result)
-            has_column = bool(result.get("ok")) or not _MISSING.search(summary(error_of(result)))
-            self._tables[name] = _Table(has_column, bool(highest), time.monotonic())
-            if not has_column:
-                self._warn(
-                    f"rows of {name} are sent without outbox_seq, so a crash can repeat them: {error_of(result)}"
-                )
-            elif highest:
-                self._seed(name, highest[0])
-            elif not added and not self._journal.counter(name).high:
-                self._warn(f"cannot read the highest outbox_seq of {name}: write_batch returns no rows for a SELECT")
-                self._seed(name, int(time.time()) - _EPOCH)
+        stale = {sql.name: (sql.table, topic) for sql, topic in topics.items() if self._is_stale(sql, now)}
+        if stale and not await self._examine(stale):
+            for name, table in stale.items():
+                await self._examine({name: table})
 
-    async def _add(self, insert: Insert) -> bool:
-        """Creates sqloutbox's column and index. True if the column is new."""
-        index = re.sub(r"\W", "_", f"idx_{insert.name.rpartition('.')[2]}_outbox_seq")
-        # One call each: in a transaction, "duplicate column" would cancel the index.
-        column = f"ALTER TABLE {insert.table} ADD COLUMN outbox_seq INTEGER NOT NULL DEFAULT 0"
-        (added,) = await self._target.ask([(column, [])])
-        unique = f"CREATE UNIQUE INDEX IF NOT EXISTS {index} ON {insert.table} (outbox_seq) WHERE outbox_seq != 0"
-        (indexed,) = await self._target.ask([(unique, [])])
-        if not indexed.get("ok"):
-            self._warn(f"cannot create the index {index}: {error_of(indexed)}")
-        return bool(added.get("ok"))
+    async def _examine(self, tables: dict[str, tuple[str, str]]) -> bool:
+        """False if there are several tables and one fails: in a transaction, it has cancelled the others."""
+        unknown = {
+            name: table
+            for name, (table, topic) in tables.items()
+            if self.topics[topic]
+            and topic.lower() in (name, name.rpartition(".")[2])
+            and not (name in self._tables and self._tables[name].has_column)
+        }
+        await self._add(unknown)
+        queries = [f"SELECT MAX(outbox_seq) FROM {table} WHERE outbox_seq != 0" for table, _ in tables.values()]
+        results = await self._target.ask([(sql, []) for sql in queries])
+        if len(tables) > 1 and not all(result.get("ok") for result in results):
+            return False
+        for name, result in zip(tables, results, strict=True):
+            await self._note(name, result)
+        return True
+
+    async def _add(self, tables: dict[str, str]) -> None:
+        """Creates sqloutbox's column and index, in two calls: "duplicate column" would cancel a transaction."""
+        columns = [f"ALTER TABLE {table} ADD COLUMN outbox_seq INTEGER NOT NULL DEFAULT 0" for table in tables.values()]
+        results = await self._target.ask([(sql, []) for sql in columns])
+        self._added.update(name for name, result in zip(tables, results, strict=True) if result.get("ok"))
+        names = [re.sub(r"\W", "_", f"idx_{name.rpartition('.')[2]}_outbox_seq") for name in tables]
+        indexes = [
+            f"CREATE UNIQUE INDEX IF NOT EXISTS {index} ON {table} (outbox_seq) WHERE outbox_seq != 0"
+            for index, table in zip(names, tables.values(), strict=True)
+        ]
+        for index, result in zip(names, await self._target.ask([(sql, []) for sql in indexes]), strict=True):
+            if not result.get("ok"):
+                self._warn(f"cannot create the index {index}: {error_of(result)}")
+
+    async def _note(self, name: str, result: Result) -> None:
+        """Takes in the answer to the query for the table's highest number."""
+        if result.get("ok"):
+            self._target.answers_queries = True
+        elif self._target.answers_queries:
+            await self._target.rule_out_outage(error_of(result))
+        highest = integers(result)
+        has_column = bool(result.get("ok")) or not _MISSING.search(summary(error_of(result)))
+        self._tables[name] = _Table(has_column, bool(highest), time.monotonic())
+        if not has_column:
+            self._warn(f"rows of {name} are sent without outbox_seq, so a crash can repeat them: {error_of(result)}")
+        elif highest:
+            self._seed(name, highest[0])
+        elif name not in self._added and not self._journal.counter(name).high:
+            self._warn(f"cannot read the highest outbox_seq of {name}: write_batch returns no rows for a SELECT")
+            self._seed(name, int(time.time()) - _EPOCH)
 
     def _warn(self, message: str) -> None:
         if message not in self._warned and len(self._warned) < 1_000:
@@ -173,21 +183,21 @@ class Numbers:
             counter.high = highest
 
     def _assign(self, entries: list[Entry]) -> None:
-        for entry in entries:
-            if entry.insert is None:
+        for insert, group in groupby(entries, attrgetter("insert")):
+            if insert is None:
                 continue
-            if not self._tables[entry.insert.name].has_column:
-                entry.number = None
-            elif entry.number is None:
-                counter, old = self._journal.counter(entry.insert.name), entry.sqloutbox_seq()
-                if (
-                    0 < old <= counter.high
-                    and not entry.collisions
-                    and any(low < old <= high and entry.event["created_at"] <= at for low, high, at in counter.foreign)
-                ):
-                    entry.number, entry.doubtful, entry.inherited = old, True, True
+            has_column, counter = self._tables[insert.name].has_column, self._journal.counter(insert.name)
+            for entry in group:
+                if not has_column:
+                    entry.number = None
+                elif entry.number is not None:
+                    continue
+                elif "headers" not in entry.event:
+                    entry.number = counter.high = counter.high + 1
+                elif not entry.collisions and counter.taken_up_to(entry):
+                    entry.number, entry.doubtful, entry.inherited = entry.sqloutbox_seq(), True, True
                 else:
-                    entry.number = counter.high = max(counter.high + 1, old)
+                    entry.number = counter.high = max(counter.high + 1, entry.sqloutbox_seq())
                     entry.inherited = False
 
     async def _look_up(self, entries: list[Entry]) -> set[Entry]:
@@ -201,7 +211,7 @@ class Numbers:
             numbers = ", ".join(str(entry.number) for entry in own)
             sql = f"SELECT outbox_seq FROM {table} WHERE outbox_seq != 0 AND outbox_seq IN ({numbers})"
             (result,) = await self._target.ask([(sql, [])])
-            present = _integers(result)
+            present = integers(result)
             # Some writers leave `rows` out when there are none.
             if present is None and not (result.get("ok") and not result.get("rows")):
                 await self._target.rule_out_outage(error_of(result))
@@ -230,7 +240,7 @@ class Numbers:
         results = await self._target.ask(list(queries.values()))
         if failed := next((result for result in results if not result.get("ok")), None):
             await self._target.rule_out_outage(error_of(failed))
-        strangers = {entry for entry, result in zip(queries, results, strict=True) if any(_integers(result) or ())}
+        strangers = {entry for entry, result in zip(queries, results, strict=True) if any(integers(result) or ())}
         for entry in strangers:
             entry.number, entry.doubtful, entry.inherited = None, False, False
             entry.collisions += 1

@@ -16,6 +16,7 @@ from .delivery import Delivery
 from .entry import Entry
 from .journal import Journal
 from .numbers import Numbers
+from .takeover import Takeover
 from .target import Target
 
 __all__ = ["LINE_LIMIT", "PROTOCOL", "WriterServer", "read_hello"]
@@ -85,13 +86,15 @@ class WriterServer:
         options: dict[str, Any] = hello.get("options") or {}
         with contextlib.closing(Journal(hello.get("destination", ""), options)) as journal:
             numbers = Numbers(self._target, journal, options.get("tables") or {})
+            takeover = Takeover(self._target, journal, numbers)
             send({"ready": {"protocol": PROTOCOL}})
             while (line := await receive()).endswith(b"\n"):
                 batch, entries = _read_batch(line)
                 try:
                     async with self._busy, journal.locked():
-                        outcomes = await Delivery(self._target, journal, numbers, entries).run()
+                        outcomes = await Delivery(self._target, journal, numbers, takeover, entries).run()
                 except (sqlite3.Error, OSError) as error:
                     send({"batch": batch, "unavailable": f"the writer's journal cannot be used: {error}"})
                 else:
                     send({"batch": batch, "outcomes": outcomes})
+                del entries, line

@@ -12,7 +12,18 @@ import re
 from difflib import SequenceMatcher
 from typing import Any
 
-__all__ = ["Outage", "Raised", "Result", "Target", "error_of", "is_duplicate", "is_transient", "logger", "summary"]
+__all__ = [
+    "Outage",
+    "Raised",
+    "Result",
+    "Target",
+    "error_of",
+    "integers",
+    "is_duplicate",
+    "is_transient",
+    "logger",
+    "summary",
+]
 
 logger = logging.getLogger("litepost.writer")
 
@@ -43,6 +54,15 @@ class Raised(Exception):
 def error_of(result: Result) -> str:
     """The message of a failed result."""
     return str(result.get("error") or "the writer gave no error").encode(errors="replace").decode()
+
+
+def integers(result: Result) -> list[int] | None:
+    """The first column of a result, NULL as 0; ``None`` if the writer returned no rows that can be read."""
+    try:
+        rows: list[Any] = list(result["rows"]) if result.get("ok") else [None]
+        return [int((next(iter(row.values())) if hasattr(row, "values") else row[0]) or 0) for row in rows]
+    except (LookupError, TypeError, ValueError, StopIteration):
+        return None
 
 
 def summary(error: str) -> str:
@@ -84,7 +104,7 @@ class Target:
             raise Raised(text) from error
         try:
             results: list[Result] = list(answer)
-            confirmed = [bool(result.get("ok")) for result in results]
+            confirmed = [result.get("ok") for result in results]
         except (TypeError, AttributeError) as error:
             raise Outage(f"write_batch must return a list of dicts: {error}") from error
         # Surplus results, such as those of BEGIN and COMMIT, hide which statement a failure belongs to.

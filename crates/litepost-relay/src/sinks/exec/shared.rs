@@ -112,11 +112,10 @@ impl Owner {
     async fn run(mut self, mut queue: mpsc::UnboundedReceiver<Job>, joined_bytes: usize) {
         let mut linger = Duration::ZERO;
         while let Some(first) = queue.recv().await {
-            // The factory holds one sender, and each lane another. A slow writer is worth a short wait for the others.
-            if queue.sender_strong_count() > 2 && linger >= Duration::from_millis(1) {
-                tokio::time::sleep(linger).await;
-            }
             let mut jobs = vec![first];
+            if linger >= Duration::from_millis(1) {
+                let _ = tokio::time::timeout(linger, gather(&mut queue, &mut jobs)).await;
+            }
             jobs.extend(std::iter::from_fn(|| queue.try_recv().ok()));
             while !jobs.is_empty() {
                 let rest = jobs.split_off(fitting(&jobs, joined_bytes));
@@ -180,6 +179,14 @@ impl Owner {
         if let Some(mut program) = self.program.take() {
             program.close().await;
         }
+    }
+}
+
+/// Waits until every lane has a job, which saves calls of a slow writer. Each lane holds a sender, and so does the factory.
+async fn gather(queue: &mut mpsc::UnboundedReceiver<Job>, jobs: &mut Vec<Job>) {
+    while jobs.len() + 1 < queue.sender_strong_count() {
+        let Some(job) = queue.recv().await else { return };
+        jobs.push(job);
     }
 }
 

@@ -26,8 +26,8 @@ pub(in crate::sinks) const PYTHON: SinkType = SinkType {
     build,
 };
 
-/// The default of `max_batch_bytes`.
-const JOINED_BYTES: usize = 4 << 20;
+/// How much of several tables goes into one call, unless `max_batch_bytes` is given.
+const JOINED_BYTES: usize = 16 << 20;
 
 /// What a `python` destination has beside its connection; see `config/writer.rs`.
 #[derive(Deserialize)]
