@@ -14,60 +14,63 @@ const HEAD: &str = "\
 
 <!-- Generated from the registry of destinations: cargo xtask docs -->
 
-A destination is a table `[app.NAME.sink.S]`, which takes events by their topics, or `[app.NAME.db.D]`, which executes
-statement events. Its `type` is one of those below; its `connection` is a table of the keys that the type has. Keys that
-all destinations share (order, retries, batches, lanes) stand in [Configuration](configuration.md).
+A destination is configured in `[app.NAME.sink.S]`, which receives events by topic, or in `[app.NAME.db.D]`, which
+executes statement events. This page lists each `type` and the keys of its `connection` table. For shared settings such
+as ordering, retries, batches and lanes, see [Configuration](configuration.md). Every `sink` type also accepts the
+connection keys `encryption` and `claim_check`; see [Payloads](payloads.md).
 ";
 
 const MESSAGES: &str = "
 ## Messages
 
-Brokers and streams get an event as a message. `format` says what its body is:
+Brokers and streams receive each event as a message. `format` selects the body and headers:
 
-| `format` | body | headers |
+| `format` | Body | Headers |
 |---|---|---|
-| `raw` | the payload, byte for byte | `litepost-topic`, `litepost-key`, `litepost-type`, `litepost-created-at`, `litepost-version`, `litepost-source` |
-| `json` | the columns of the log as a JSON object, as the `file` destination writes them | |
-| `cloudevents` | CloudEvents 1.0, structured, as JSON | |
-| `cloudevents_binary` | the payload, byte for byte | CloudEvents 1.0 attributes, spelt as the transport's binding has them |
+| `raw` | The unchanged payload | `litepost-topic`, `litepost-key`, `litepost-type`, `litepost-created-at`, `litepost-version`, `litepost-source` |
+| `json` | The event's columns as a JSON object | |
+| `cloudevents` | CloudEvents 1.0 structured JSON | |
+| `cloudevents_binary` | The unchanged payload | CloudEvents 1.0 attributes, named as in the transport's binding |
 
-Every message also has `litepost-id` and `litepost-seq`, the event's own headers (`traceparent` among them), and those of
-`headers`. A header's value is text: numbers digit for digit, objects and arrays as their JSON. Names that belong to the
-broker, to litepost or to CloudEvents are left out when an event brings them. A line break or NUL in a value, and a name
-that the transport does not have, make the event a dead letter with the code `header`.
+Messages also carry `litepost-id`, `litepost-seq`, the event's own headers (including `traceparent`) and the configured
+`headers`. MQTT 3.1.1 has no headers. Header values are strings: numbers keep their digits, and objects and arrays
+become JSON. Event headers with names reserved by the broker, litepost or CloudEvents are omitted. An invalid header
+name, or a line break or NUL in a value, dead-letters the event with the code `header`.
 
-`compression = { algorithm = \"zstd\", above_bytes = 1024 }` (or `\"gzip\"`), where a destination has it, compresses bodies above
-that size, and says so in `content-encoding`; what does not become smaller is sent as it is. (Kafka's own compression is one of
-batches, which its consumers undo by themselves.)
+`compression = { algorithm = \"zstd\" }` (or `\"gzip\"`) compresses bodies larger than `above_bytes` (default 1024) and
+sets `content-encoding`. A body that does not shrink, or already has a `content-encoding`, is sent unchanged. Kafka uses
+its own batch compression instead.
 
 ## Templates
 
-Topics, subjects, routing keys, streams and the values of `headers` are templates. They are checked when the
-configuration is read; a mistake is told with its place.
+Topics, subjects, routing keys, streams and the values of `headers` are templates. Their syntax is checked when the
+configuration is loaded.
 
-| written | stands for |
+| Placeholder | Replaced with |
 |---|---|
-| `{topic}` `{key}` `{type}` `{id}` `{seq}` `{source}` `{version}` | the event's column of that name |
-| `{header.NAME}` | the event's header NAME |
-| `{key\\|none}` | the column, or `none` when it is absent or empty |
-| `{{` `}}` | a brace |
+| `{topic}` `{key}` `{type}` `{id}` `{seq}` `{source}` `{version}` | The event's column of that name |
+| `{header.NAME}` | The event's header NAME |
+| `{key\\|none}` | The column, or `none` if it is absent or empty |
+| `{{` `}}` | A literal brace |
 
-An event without the value that a template needs, and one whose value the destination does not allow there, is a dead
-letter with the code `template`. What has a meaning in the destination's names (a dot in a NATS subject, say) is escaped
-in values as `%XX` where the destination says so below.
+If a value is missing, or invalid for the destination, the event is dead-lettered with the code `template`. NATS and
+MQTT escape their special characters in values as `%XX`.
 
 ## Order and redelivery
 
-Events of one line (a key, with the default `ordering`) are handed over one after the other: the next leaves when the
-one before it is confirmed. A consumer that drops the ids it has seen (`litepost-id`, or where the type says) sees every
-line in order, each event once; the [inbox](guarantees.md#the-inbox) does that within the consumer's own transaction.
+By default, events with the same key are delivered in order; standard SQS queues and SNS topics may reorder them. After
+a failure, an event may be sent again. A consumer that discards IDs it has already seen processes each event once. The
+[inbox](inbox.md) does this inside the consumer's own transaction.
 ";
+
+/// Prefix of an alias's summary. The alias's section only links to the type that it names.
+const ALIAS: &str = "alias of ";
 
 /// The text of `docs/sinks.md`.
 #[must_use]
 pub fn reference() -> String {
     let mut page = HEAD.to_owned();
-    page.push_str("\n| type | in | what it is |\n|---|---|---|\n");
+    page.push_str("\n| Type | Table | Description |\n|---|---|---|\n");
     for kind in super::registry() {
         let family = if kind.statements { "db" } else { "sink" };
         push(&mut page, format_args!("| [`{0}`](#{0}) | `{family}` | {1} |\n", kind.name, kind.summary));
@@ -80,25 +83,26 @@ pub fn reference() -> String {
 }
 
 fn one(page: &mut String, kind: &SinkType) {
+    if let Some(other) = kind.summary.strip_prefix(ALIAS) {
+        push(page, format_args!("\n## {}\n\nAlias of [{other}](#{}).\n", kind.name, other.trim_matches('`')));
+        return;
+    }
     push(page, format_args!("\n## {}\n\n{}.\n\n", kind.name, capital(kind.summary)));
-    push(page, format_args!("- **Acknowledged** means: {}\n", sentence(kind.acknowledged)));
+    push(page, format_args!("- **Acknowledged** when {}\n", sentence(kind.acknowledged)));
     push(page, format_args!("- **Duplicates**: {}\n", sentence(kind.duplicates)));
     let schema = (kind.connection_schema)().to_value();
-    if !kind.statements {
-        page.push_str("- **Payloads** can be encrypted, and large ones put into a store: [Payloads](payloads.md).\n");
-    }
     let Some(keys) = schema["properties"].as_object().filter(|keys| !keys.is_empty()) else {
-        page.push_str("\nIts connection has no keys.\n");
+        push(page, format_args!("\n`connection`: {}\n", schema["description"].as_str().unwrap_or("No settings.")));
         return;
     };
     let required: Vec<&str> =
         schema["required"].as_array().map(|list| list.iter().filter_map(|v| v.as_str()).collect()).unwrap_or_default();
-    page.push_str("\n| key of `connection` | default | meaning |\n|---|---|---|\n");
+    page.push_str("\n| Key | Default | Meaning |\n|---|---|---|\n");
     for (key, schema) in keys {
         let default = match &schema["default"] {
-            _ if required.contains(&key.as_str()) => "needed".to_owned(),
-            serde_json::Value::Null => String::new(),
-            serde_json::Value::Object(map) if map.is_empty() => String::new(),
+            _ if required.contains(&key.as_str()) => "required".to_owned(),
+            serde_json::Value::Null => "unset".to_owned(),
+            serde_json::Value::Object(map) if map.is_empty() => "unset".to_owned(),
             value => format!("`{value}`"),
         };
         let text = unwrapped(schema["description"].as_str().unwrap_or_default()).replace('|', "\\|");
