@@ -44,14 +44,14 @@ fn what_a_relay_would_do_is_told_and_nothing_is_changed() {
         at(&answer, "shop.copy"),
         [
             "creates: the ledger: litepost_ledger, litepost_ledger_event",
-            "broken: the target has no table gone: statements for it wait until there is one",
+            "broken: the destination has no table gone: its statements stay pending until it exists",
         ]
     );
     assert_eq!(
         at(&answer, "shop.raw"),
-        ["weaker: dedupe = \"none\": after a crash the last moments are executed again"]
+        ["weaker: dedupe = \"none\": a crash repeats the statements sent since the cursor was last saved"]
     );
-    assert!(at(&answer, "shop.tight")[0].starts_with("broken: the target has no ledger"), "{answer:#}");
+    assert!(at(&answer, "shop.tight")[0].starts_with("broken: the destination has no ledger"), "{answer:#}");
     assert!(
         at(&answer, "shop.numbered")[1].starts_with("changes: the table stock: the columns outbox_seq"),
         "{answer:#}"
@@ -100,7 +100,7 @@ fn what_is_sound_is_no_finding_and_what_is_weaker_is_one_when_strict() {
     config("");
     let answer = plan(&place, 1, &[]);
     assert!(
-        at(&answer, "shop.copy")[0].starts_with("broken: the ledger in the target has another shape"),
+        at(&answer, "shop.copy")[0].starts_with("broken: the destination's ledger does not have the schema"),
         "{answer:#}"
     );
 }
@@ -144,7 +144,7 @@ fn servers_are_asked_and_left_as_they_were() {
     let answer = plan(&place, 1, &[]);
     let copy = at(&answer, "shop.copy");
     assert_eq!(copy[0], "creates: the ledger: litepost_ledger, litepost_ledger_event", "{answer:#}");
-    let gone = |line: &&String| line.starts_with("broken: the target has no table gone");
+    let gone = |line: &&String| line.starts_with("broken: the destination has no table gone");
     assert_eq!(copy.iter().filter(|line| line.starts_with("broken")).count(), 1, "{copy:?}");
     assert!(copy.iter().any(|line| gone(&line)), "{copy:?}");
     assert_eq!(postgres.psql("SELECT count(*) FROM pg_class WHERE relname LIKE 'litepost%'").trim(), "0");

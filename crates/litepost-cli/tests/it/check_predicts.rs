@@ -86,7 +86,7 @@ fn a_ledger_that_disagrees_with_the_file() {
         ("UPDATE litepost_ledger SET last_hash = 'other'", "another event"),
         ("DELETE FROM litepost_ledger", "its ledger remembers 0"),
         ("UPDATE litepost_ledger SET lanes = 4", "written with lanes = 4"),
-        ("INSERT INTO litepost_ledger SELECT * FROM later", "a later split"),
+        ("INSERT INTO litepost_ledger SELECT * FROM later", "a newer lane assignment"),
     ] {
         let place = delivering();
         target(&place, "CREATE TABLE later AS SELECT * FROM litepost_ledger; UPDATE later SET generation = 5");

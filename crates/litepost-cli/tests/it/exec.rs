@@ -48,17 +48,17 @@ fn a_program_gets_every_event_once_and_in_order() {
 #[test]
 fn a_program_that_breaks_the_protocol_is_unavailable_with_the_exact_reason() {
     let cases = [
-        ("    say('garbage')", "answered batch 1 with \"garbage\""),
+        ("    say('garbage')", "replied to batch 1 with \"garbage\""),
         (
             "    say({'batch': n, 'outcomes': [{'ok': True} for e in events[1:]]})",
-            "gave 4 outcomes for the 5 events of batch 1",
+            "returned 4 outcomes for the 5 events of batch 1",
         ),
-        ("    say({'batch': n + 1, 'outcomes': []})", "answered batch 2 instead of batch 1"),
+        ("    say({'batch': n + 1, 'outcomes': []})", "replied to batch 2 instead of batch 1"),
         (
             "    print('no disk', file=sys.stderr, flush=True)\n    sys.exit(3)",
-            "ended with exit code 3 and without an answer; its last words: no disk",
+            "exited with status 3 without replying; last output on stderr: no disk",
         ),
-        ("    os.kill(os.getpid(), 9)", "was ended (signal: 9 (SIGKILL)) and gave no answer"),
+        ("    os.kill(os.getpid(), 9)", "was terminated (signal: 9 (SIGKILL)) without replying"),
         ("    time.sleep(60)", "no answer within 2s"),
         ("    say({'batch': n, 'unavailable': 'closed on Sundays'})", "closed on Sundays"),
     ];

@@ -14,9 +14,9 @@ use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSe
 
 pub(super) const TYPE: SinkType = SinkType {
     name: "blackhole",
-    summary: "confirms every event and keeps none; for measuring",
-    acknowledged: "at once, by nobody",
-    duplicates: "none: nothing is kept",
+    summary: "discards every event, for benchmarks",
+    acknowledged: "the event was discarded",
+    duplicates: "none",
     statements: false,
     connection_schema: || schemars::schema_for!(Connection),
     build,

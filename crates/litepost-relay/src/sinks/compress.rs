@@ -11,13 +11,13 @@ use serde::Deserialize;
 /// Bodies up to this size are sent as they are, unless the configuration says otherwise.
 const ABOVE_BYTES: usize = 1_024;
 
-/// `compression` of a connection.
+/// Compression of message bodies.
 #[derive(Clone, Copy, Debug, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Compression {
-    /// How: `zstd` or `gzip`. Receivers find it in the header `content-encoding`.
+    /// Algorithm: `zstd` or `gzip`. Sent in the `content-encoding` header.
     algorithm: Algorithm,
-    /// Bodies of more bytes than this are compressed. What does not become smaller is sent as it is.
+    /// Compress bodies larger than this many bytes. A body that does not shrink is sent uncompressed.
     #[serde(default = "default_above")]
     above_bytes: usize,
 }
@@ -26,7 +26,7 @@ fn default_above() -> usize {
     ABOVE_BYTES
 }
 
-/// A content coding.
+/// A compression algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 enum Algorithm {

@@ -18,11 +18,11 @@ use serde_json::value::RawValue;
 
 use super::message;
 
-/// What an event looks like on the wire.
+/// Output format of an event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Format {
-    /// The columns of the log as a JSON object.
+    /// The event's columns as a JSON object.
     #[default]
     Json,
     /// CloudEvents 1.0, JSON event format.

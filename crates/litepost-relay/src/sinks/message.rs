@@ -20,18 +20,18 @@ use super::encode::{self, Format};
 use super::template::{Otherwise, Rules, Template};
 use crate::sink::SinkConfigError;
 
-/// What a message's body is.
+/// Message format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Body {
-    /// The payload as it is; topic, key, type and the rest as headers.
+    /// The unchanged payload, with the topic, key and other columns in headers.
     #[default]
     Raw,
-    /// The columns of the log as a JSON object, as the file sink writes them.
+    /// The event's columns as a JSON object.
     Json,
-    /// CloudEvents 1.0, structured: everything in the body, as JSON.
+    /// CloudEvents 1.0 structured mode: attributes and payload in a JSON body.
     Cloudevents,
-    /// CloudEvents 1.0, binary: attributes as headers, the payload as the body.
+    /// CloudEvents 1.0 binary mode: attributes in headers, the payload as the body.
     CloudeventsBinary,
 }
 
@@ -90,10 +90,10 @@ impl HeaderTemplates {
         let compiled = given.iter().map(|(name, text)| {
             let error = |message: String| SinkConfigError::new(format!("connection.headers.{name}"), message);
             if rules.is_taken(name) {
-                return Err(error("belongs to the broker or to litepost; choose another name".into()));
+                return Err(error("is reserved by the broker or by litepost; choose another name".into()));
             }
             if !(rules.name)(name) {
-                return Err(error("is no header name that this destination allows".into()));
+                return Err(error("is not a valid header name for this destination".into()));
             }
             let template = Template::compile(text, &VALUE).map_err(|e| error(e.to_string()))?;
             Ok((name.clone(), template))
@@ -154,10 +154,10 @@ impl Mapping {
         self.push_own(&mut headers, event)?;
         for (name, value) in &headers {
             if value.contains(['\r', '\n', '\0']) {
-                return Err(refuse(name, "holds a line break or NUL"));
+                return Err(refuse(name, "contains a line break or NUL"));
             }
             if !(self.rules.value)(value) {
-                return Err(refuse(name, "has a value that this destination does not carry as it is"));
+                return Err(refuse(name, "has a value that this destination cannot carry unchanged"));
             }
         }
         // What the application has encoded itself stays as it is: two codings would be one too many for most readers.

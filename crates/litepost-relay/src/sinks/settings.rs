@@ -30,7 +30,7 @@ pub(crate) fn unreadable(error: &toml::de::Error, above: &str) -> SinkConfigErro
         [Some(above).filter(|above| !above.is_empty()), below].into_iter().flatten().collect::<Vec<_>>().join(".");
     let message = error.message();
     let missing = message.strip_prefix("missing field `").and_then(|rest| rest.strip_suffix('`'));
-    SinkConfigError::new(key, missing.map_or_else(|| plain(message), |field| format!("needs {field}")))
+    SinkConfigError::new(key, missing.map_or_else(|| plain(message), |field| format!("requires {field}")))
 }
 
 /// What serde says of a wrong type, in the words that the rest of the configuration has.
@@ -40,9 +40,8 @@ fn plain(message: &str) -> String {
         return message.to_owned();
     };
     let expected = match expected {
-        "u8" | "u16" | "u32" | "u64" | "usize" => "a whole number from 0 on",
+        "u8" | "u16" | "u32" | "u64" | "usize" => "a non-negative integer",
         "path string" => "a path",
-        "a string" => "a text",
         "a boolean" => "true or false",
         "a sequence" => "a list",
         "a map" => "a table",
@@ -50,7 +49,7 @@ fn plain(message: &str) -> String {
     };
     let value = |kind: &str| found.strip_prefix(kind)?.strip_prefix(" `")?.strip_suffix('`');
     let found = match (found, found.strip_prefix("string ")) {
-        (_, Some(text)) => format!("the text {text}"),
+        (_, Some(text)) => format!("the string {text}"),
         ("sequence", _) => "a list".to_owned(),
         ("map", _) => "a table".to_owned(),
         _ => match (value("integer").or_else(|| value("floating point")), value("boolean")) {
@@ -65,7 +64,7 @@ fn plain(message: &str) -> String {
 /// `path`, relative to the folder of the configuration file.
 pub(crate) fn path(settings: &SinkSettings, path: &Path, key: &str) -> Result<PathBuf, SinkConfigError> {
     if path.as_os_str().is_empty() {
-        return Err(SinkConfigError::new(key, "must not be empty; name a file"));
+        return Err(SinkConfigError::new(key, "must not be empty; set it to a file path"));
     }
     Ok(settings.base_dir.join(path))
 }
@@ -76,7 +75,7 @@ pub(crate) fn within<'a>(
 ) -> Result<(), SinkConfigError> {
     for (key, value, most) in numbers {
         let message = match most {
-            Some(most) if value == 0 || value > most => format!("must lie between 1 and {most}"),
+            Some(most) if value == 0 || value > most => format!("must be between 1 and {most}"),
             None if value == 0 => "must be at least 1".to_owned(),
             _ => continue,
         };
@@ -104,7 +103,7 @@ pub(crate) fn tls_client(
         (Some(cert), Some(key)) => Ok(Some((cert, key))),
         (None, None) => Ok(None),
         _ => {
-            let message = "needs tls_client_key beside it, and the other way round";
+            let message = "and tls_client_key must be set together";
             Err(SinkConfigError::new("connection.tls_client_cert", message))
         }
     }
@@ -120,10 +119,10 @@ mod tests {
             ("invalid type: integer `5`, expected path string", "expected a path, found the number 5"),
             (
                 "invalid type: string \"many\", expected usize",
-                "expected a whole number from 0 on, found the text \"many\"",
+                "expected a non-negative integer, found the string \"many\"",
             ),
-            ("invalid value: integer `-1`, expected u64", "expected a whole number from 0 on, found the number -1"),
-            ("invalid type: boolean `true`, expected a string", "expected a text, found true"),
+            ("invalid value: integer `-1`, expected u64", "expected a non-negative integer, found the number -1"),
+            ("invalid type: boolean `true`, expected a string", "expected a string, found true"),
             ("invalid type: map, expected a sequence", "expected a list, found a table"),
             ("invalid type: floating point `1.5`, expected a boolean", "expected true or false, found the number 1.5"),
             ("unknown variant `x`, expected `y`", "unknown variant `x`, expected `y`"),

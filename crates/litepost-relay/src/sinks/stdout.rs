@@ -16,9 +16,9 @@ use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSe
 
 pub(super) const TYPE: SinkType = SinkType {
     name: "stdout",
-    summary: "JSON lines on standard output",
-    acknowledged: "the operating system has taken the line into the pipe, terminal or file",
-    duplicates: "a crash sends the last moments again; the reader recognises them by `id`",
+    summary: "writes JSON lines to standard output",
+    acknowledged: "the line was written to the pipe, terminal or file",
+    duplicates: "a crash resends the events sent since the cursor was last saved. Deduplicate by `id`",
     statements: false,
     connection_schema: || schemars::schema_for!(Connection),
     build,
@@ -28,8 +28,9 @@ pub(super) const TYPE: SinkType = SinkType {
 #[derive(Debug, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// `json` (the columns of the log) or `cloudevents` (CloudEvents 1.0 JSON).
+    /// Line format: `json` (the event's columns) or `cloudevents` (CloudEvents 1.0).
     #[serde(default)]
+    #[schemars(extend("default" = "json"))]
     format: Format,
 }
 
@@ -84,7 +85,7 @@ fn write_out(lines: &[u8]) -> io::Result<()> {
 
 fn unavailable(e: &io::Error) -> Unavailable {
     let message = match e.kind() {
-        io::ErrorKind::BrokenPipe => "standard output: the reader of the pipe has gone".to_owned(),
+        io::ErrorKind::BrokenPipe => "standard output: the pipe was closed by its reader".to_owned(),
         _ => format!("standard output: {e}"),
     };
     Unavailable::new(UnavailableKind::Connect, message)

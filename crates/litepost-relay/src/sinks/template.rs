@@ -102,14 +102,14 @@ impl Template {
                     chars.next();
                     plain.push(c);
                 }
-                '}' => return Err(fail(at, "a lone }; write }} for a brace".into())),
+                '}' => return Err(fail(at, "unmatched }; write }} for a literal brace".into())),
                 '{' => {
                     let mut name = String::new();
                     loop {
                         match chars.next() {
                             Some((_, '}')) => break,
                             Some((_, c)) if c != '{' => name.push(c),
-                            _ => return Err(fail(at, "this { is not closed; write {{ for a brace".into())),
+                            _ => return Err(fail(at, "unclosed {; write {{ for a literal brace".into())),
                         }
                     }
                     if !plain.is_empty() {
@@ -126,11 +126,11 @@ impl Template {
         }
         let template = Self { parts, rules };
         let sample = template.sample();
-        (rules.check)(&sample).map_err(|why| fail(0, format!("{sample:?} is no {}: {why}", rules.what)))?;
+        (rules.check)(&sample).map_err(|why| fail(0, format!("{sample:?} is not a valid {}: {why}", rules.what)))?;
         let bytes = template.with_every_value("").len();
         if bytes > rules.bytes_max {
             let (what, most) = (rules.what, rules.bytes_max);
-            return Err(fail(0, format!("the {what} has {bytes} bytes without any value, {most} are allowed")));
+            return Err(fail(0, format!("the {what} has {bytes} bytes before substitution; the limit is {most}")));
         }
         Ok(template)
     }
@@ -146,11 +146,11 @@ impl Template {
         }
         if out.len() > self.rules.bytes_max {
             let (what, len, most) = (self.rules.what, out.len(), self.rules.bytes_max);
-            return Err(Rejection::never("template", format!("the {what} has {len} bytes, {most} are allowed")));
+            return Err(Rejection::never("template", format!("the {what} has {len} bytes; the limit is {most}")));
         }
         match (self.rules.check)(&out) {
             Ok(()) => Ok(out),
-            Err(why) => Err(Rejection::never("template", format!("{out:?} is no {}: {why}", self.rules.what))),
+            Err(why) => Err(Rejection::never("template", format!("{out:?} is not a valid {}: {why}", self.rules.what))),
         }
     }
 
@@ -221,7 +221,7 @@ impl Template {
             let (what, name) = (self.rules.what, field.name());
             return Err(Rejection::never(
                 "template",
-                format!("the {what} needs the event's {name}, which is absent or empty; give a fallback: {{{name}|…}}"),
+                format!("the {what} needs the event's {name}, which is absent or empty; add a fallback: {{{name}|…}}"),
             ));
         };
         for c in value.chars() {
@@ -236,7 +236,7 @@ impl Template {
                 let (what, name) = (self.rules.what, field.name());
                 return Err(Rejection::never(
                     "template",
-                    format!("the event's {name} holds {c:?}, which a {what} must not hold"),
+                    format!("the event's {name} contains {c:?}, which is not allowed in a {what}"),
                 ));
             }
         }
@@ -266,7 +266,7 @@ fn value(inside: &str) -> Result<Part, String> {
         None => (inside, None),
     };
     if fallback.as_deref() == Some("") {
-        return Err(format!("{{{name}|}} has an empty fallback; leave the | out or name one"));
+        return Err(format!("{{{name}|}} has an empty fallback; add a value or remove the |"));
     }
     let field = match name {
         "topic" => Field::Topic,
@@ -278,7 +278,7 @@ fn value(inside: &str) -> Result<Part, String> {
         "version" => Field::Version,
         _ => match name.strip_prefix("header.") {
             Some(header) if !header.is_empty() => Field::Header(header.to_owned()),
-            _ => return Err(format!("there is no {{{name}}}; known: {NAMES}")),
+            _ => return Err(format!("unknown placeholder {{{name}}}; use one of: {NAMES}")),
         },
     };
     Ok(Part::Value { field, fallback })
@@ -290,7 +290,11 @@ fn fallback_fits(part: Part, rules: &Rules) -> Result<Part, String> {
         && rules.otherwise == Otherwise::Reject
         && let Some(c) = text.chars().find(|c| !(rules.plain)(*c))
     {
-        return Err(format!("the fallback of {{{}}} holds {c:?}, which a {} must not hold", field.name(), rules.what));
+        return Err(format!(
+            "the fallback of {{{}}} contains {c:?}, which is not allowed in a {}",
+            field.name(),
+            rules.what
+        ));
     }
     Ok(part)
 }
@@ -340,19 +344,22 @@ mod tests {
     #[test]
     fn a_mistake_is_told_with_its_place() {
         let wrong = |text: &str| rendered(text).unwrap_err();
-        assert_eq!(wrong("é.{kye}"), format!("there is no {{kye}}; known: {NAMES} (character 4 of \"é.{{kye}}\")"));
-        assert!(wrong("ab{key").starts_with("this { is not closed; write {{ for a brace (character 3 of"));
-        assert!(wrong("a}b").starts_with("a lone }; write }} for a brace (character 2 of"));
+        assert_eq!(
+            wrong("é.{kye}"),
+            format!("unknown placeholder {{kye}}; use one of: {NAMES} (character 4 of \"é.{{kye}}\")")
+        );
+        assert!(wrong("ab{key").starts_with("unclosed {; write {{ for a literal brace (character 3 of"));
+        assert!(wrong("a}b").starts_with("unmatched }; write }} for a literal brace (character 2 of"));
         assert!(wrong("{key|}").contains("empty fallback"));
-        assert!(wrong("{header.}").contains("there is no {header.}"));
-        assert!(wrong("a..{key}").contains("is no subject: an empty token"));
+        assert!(wrong("{header.}").contains("unknown placeholder {header.}"));
+        assert!(wrong("a..{key}").contains("is not a valid subject: an empty token"));
         assert!(wrong("").contains("must not be empty"));
-        assert!(wrong(&"long".repeat(11)).contains("44 bytes without any value, 40 are allowed"));
+        assert!(wrong(&"long".repeat(11)).contains("44 bytes before substitution; the limit is 40"));
         let strict = |text: &str| Template::compile(text, &STRICT).map(drop).map_err(|e| e.to_string());
         assert!(
             strict("{key|a b}")
                 .unwrap_err()
-                .starts_with("the fallback of {key} holds ' ', which a topic must not hold")
+                .starts_with("the fallback of {key} contains ' ', which is not allowed in a topic")
         );
         assert_eq!((strict("{key|a-b}"), rendered("{source|a b}").as_deref()), (Ok(()), Ok("a%20b")));
     }
@@ -361,9 +368,9 @@ mod tests {
     fn what_does_not_fit_is_rejected_for_good() {
         assert!(rendered("{source}").unwrap_err().contains("the event's source, which is absent or empty"));
         assert!(rendered("{header.none}").unwrap_err().contains("header.none"));
-        assert!(rendered(&"{id}".repeat(11)).unwrap_err().contains("44 bytes, 40 are allowed"));
+        assert!(rendered(&"{id}".repeat(11)).unwrap_err().contains("44 bytes; the limit is 40"));
         let strict = Template::compile("{key}", &STRICT).unwrap();
-        assert!(strict.render(&event()).unwrap_err().message.contains("the event's key holds '.'"));
+        assert!(strict.render(&event()).unwrap_err().message.contains("the event's key contains '.'"));
     }
 
     proptest! {

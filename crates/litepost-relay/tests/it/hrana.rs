@@ -240,7 +240,7 @@ async fn an_answer_without_an_end_is_cut_off_and_costs_no_event_an_attempt() {
     desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[1]);
     let done = desk.drain().await;
     let Drained::Unavailable { error } = only(&done) else { panic!("{done:?}") };
-    assert!(error.contains("answered with more than 67108864 bytes"), "{error}");
+    assert!(error.contains("sent a response larger than 67108864 bytes"), "{error}");
     assert!(most.load(Ordering::SeqCst) < 96 << 20, "{} bytes were taken", most.load(Ordering::SeqCst));
     assert_eq!(desk.number("SELECT count(*) FROM litepost_dead"), 0);
 }
@@ -336,7 +336,7 @@ async fn values_arrive_without_loss_or_are_rejected_with_the_reason() {
     desk.values("INSERT INTO stock (a) VALUES (?)", vec![Value::Real(f64::INFINITY)]);
     desk.drain().await;
     let dead = desk.text("SELECT reason || ': ' || error FROM litepost_dead");
-    assert!(dead.starts_with("permanent: ") && dead.contains("JSON numbers, which have no inf"), "{dead}");
+    assert!(dead.starts_with("permanent: ") && dead.contains("JSON numbers, which cannot represent inf"), "{dead}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -359,7 +359,8 @@ async fn a_server_that_ignores_conditions_is_told_at_connect() {
     desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[1]);
     let report = desk.drain().await;
     assert!(
-        matches!(only(&report), Drained::Unavailable { error } if error.contains("does not run batches as Hrana says")),
+        matches!(only(&report), Drained::Unavailable { error }
+            if error.contains("does not support conditional Hrana batches")),
         "{report:?}"
     );
     assert_eq!(desk.stock(), []);
@@ -369,10 +370,10 @@ async fn a_server_that_ignores_conditions_is_told_at_connect() {
 fn a_token_in_the_url_is_a_secret_and_a_mistake_is_named() {
     let desk = Desk::new();
     for (url, connection, expected) in [
-        ("libsql://db.turso.io?authToken=abc", ", auth_token = \"abc\"", "given in the url as well"),
+        ("libsql://db.turso.io?authToken=abc", ", auth_token = \"abc\"", "is also set in url"),
         ("ftp://db.turso.io", "", "must begin with libsql://"),
-        ("http://localhost:1", ", tls_root_cert = \"ca.pem\"", "needs https://"),
-        ("https://me:pw@db.turso.io", "", "must not hold a user or password"),
+        ("http://localhost:1", ", tls_root_cert = \"ca.pem\"", "requires https://"),
+        ("https://me:pw@db.turso.io", "", "must not contain a user or password"),
     ] {
         config(&desk, url, "", connection);
         let error = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap_err().to_string();

@@ -172,7 +172,7 @@ async fn a_redirect_is_not_followed() {
     let Drained::Unavailable { error } = only(&report) else { panic!("{report:?}") };
     assert_eq!(
         *error,
-        format!("{} answered 302 Found (redirects are not followed; set the url to where it leads)", server.url())
+        format!("{} answered 302 Found (redirects are not followed; set url to the new address)", server.url())
     );
     assert!(elsewhere.seen().is_empty());
 }

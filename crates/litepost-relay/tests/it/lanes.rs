@@ -331,7 +331,7 @@ async fn only_the_newest_split_commits(desk: Desk, target: &dyn Target) {
     for (lane, token, says) in [
         (Lane::ONLY, 1, "another relay has taken over"),
         // As a file does that was restored from before the split.
-        (Lane::ONLY, 9, "a later split"),
+        (Lane::ONLY, 9, "a newer lane assignment"),
         (Lane { index: 1, count: 9 }, 1, "written with lanes = 1"),
     ] {
         let Err(late) = factory.connect(&context(0, lane, token, &[])).await else { panic!("{says}: it connects") };

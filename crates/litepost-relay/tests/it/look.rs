@@ -51,9 +51,9 @@ fn kafka_says_which_topics_are_there_and_how_well_they_are_kept() {
     consume_with(script, &[&broker.bootstrap()]);
     let brokers = format!("brokers = '{}', topic = 'shop.{{topic}}'", broker.bootstrap());
     let found = look("kafka", &["orders", "refunds"], &brokers);
-    assert!(found[0].starts_with("Found: the topic shop.orders: partitions 3, copies of each 1"), "{found:#?}");
-    assert!(found[1].starts_with("Weaker: the topic shop.orders has one copy"), "{found:#?}");
-    let missing = "Broken: there is no topic shop.refunds: events for it wait until there is one";
+    assert!(found[0].starts_with("Found: the topic shop.orders: partitions 3, replicas 1"), "{found:#?}");
+    assert!(found[1].starts_with("Weaker: the topic shop.orders has one replica"), "{found:#?}");
+    let missing = "Broken: there is no topic shop.refunds: its events stay pending until it exists";
     assert_eq!(found.last().unwrap(), missing, "{found:#?}");
     // Once more: asking for it has not made it.
     let found = look("kafka", &["refunds"], &format!("{brokers}, keyless = 'any'"));
@@ -63,9 +63,9 @@ fn kafka_says_which_topics_are_there_and_how_well_they_are_kept() {
     let found = look("kafka", &["other"], &automatic);
     assert!(found[0].starts_with("Creates: the topic shop.other"), "{found:#?}");
     let found = look("kafka", &["*"], &brokers);
-    assert_eq!(found, ["Found: topics that fit shop.*: shop.orders"]);
+    assert_eq!(found, ["Found: topics matching shop.*: shop.orders"]);
     let found = look("kafka", &["*"], &format!("brokers = '{}', topic = 'x.{{key}}'", broker.bootstrap()));
-    assert!(found[0].starts_with("Broken: no topic there fits x.*"), "{found:#?}");
+    assert!(found[0].starts_with("Broken: no topic matches x.*"), "{found:#?}");
 }
 
 #[test]
@@ -83,24 +83,24 @@ fn rabbitmq_says_which_exchanges_and_queues_are_there() {
             [
                 "Found: publisher confirms",
                 "Found: the queue orders: messages 0, consumers 0",
-                "Broken: there is no queue refunds: events for it wait until there is one",
+                "Broken: there is no queue refunds: its events stay pending until it exists",
             ]
         );
         assert_eq!(
             look("rabbitmq", &["*"], &format!("{url}, exchange = 'absent', unroutable = 'retry'"))[1],
-            "Broken: there is no exchange absent: events for it wait until there is one"
+            "Broken: there is no exchange absent: its events stay pending until it exists"
         );
     }
     let found =
         look("rabbitmq", &["*"], &format!("{url}, exchange = 'shop', persistent = false, per_key_in_flight = 5"));
-    assert!(found[1].starts_with("Found: the exchange shop;"), "{found:#?}");
+    assert!(found[1].starts_with("Found: the exchange shop ("), "{found:#?}");
     assert!(
         found[2].starts_with("Weaker: persistent = false") && found[3].starts_with("Weaker: per_key"),
         "{found:#?}"
     );
     let found = look("rabbitmq", &["refunds"], &format!("{url}, unroutable = 'retry'"));
-    assert_eq!(found[1], "Broken: there is no queue refunds: events for it become dead letters");
-    assert!(look("rabbitmq", &["*"], &url)[1].starts_with("Found: queues by template"));
+    assert_eq!(found[1], "Broken: there is no queue refunds: its events become dead letters");
+    assert!(look("rabbitmq", &["*"], &url)[1].starts_with("Found: queue names depend on the event"));
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn mqtt_says_how_it_confirms_and_what_a_missing_subscriber_means() {
     let broker = Mosquitto::start();
     let url = format!("url = '{}'", broker.url());
     let found = look("mqtt", &["*"], &url);
-    assert_eq!(found[0], "Found: confirmations by PUBACK (qos 1); topics are made by publishing");
+    assert_eq!(found[0], "Found: acknowledged by PUBACK (qos 1); topics need not be created");
     assert!(found[1].starts_with("Weaker: no_subscriber = \"accept\"") && found.len() == 2, "{found:#?}");
     assert_eq!(look("mqtt", &["*"], &format!("{url}, no_subscriber = 'hold'")).len(), 1);
     let found = look("mqtt", &["*"], &format!("{url}, no_subscriber = 'hold', qos = 2, per_key_in_flight = 2"));
@@ -135,17 +135,17 @@ fn aws_says_which_queues_and_topics_are_there() {
         assert!(found[1].starts_with(&missing), "{found:#?}");
     }
     let found = look("sqs", &["orders-all"], &format!("queue_url = '{at}/{{topic}}', {keys}"));
-    let weaker = format!("Weaker: the queue {at}/orders-all is a standard one");
+    let weaker = format!("Weaker: the queue {at}/orders-all is a standard queue");
     assert!(found.len() == 1 && found[0].starts_with(&weaker), "{found:#?}");
 
     let arn = "arn:aws:sns:eu-west-1:123456789012";
     let topics = format!("topic_arn = '{arn}:{{topic}}', {keys}");
     let found = look("sns", &["orders-all", "refunds"], &topics);
-    let weaker = format!("Weaker: the topic {arn}:orders-all is a standard one");
+    let weaker = format!("Weaker: the topic {arn}:orders-all is a standard topic");
     assert!(found.len() == 2 && found[0].starts_with(&weaker), "{found:#?}");
     assert!(found[1].starts_with(&format!("Broken: the topic {arn}:refunds: sns: NotFound")), "{found:#?}");
     account.script("alone", "alone.fifo");
     let found = look("sns", &["alone"], &format!("topic_arn = '{arn}:{{topic}}.fifo', {keys}"));
     assert_eq!(found[0], format!("Found: the topic {arn}:alone.fifo"));
-    assert!(found[1].starts_with(&format!("Weaker: nobody subscribes to the topic {arn}:alone.fifo")), "{found:#?}");
+    assert!(found[1].starts_with(&format!("Weaker: the topic {arn}:alone.fifo has no subscriptions")), "{found:#?}");
 }

@@ -62,7 +62,7 @@ async fn a_ledger_is_believed_only_beside_the_log_that_it_speaks_of() {
         let mut sink = connect(&factory, &context(0, Lane::ONLY, 1, &[])).await.unwrap();
         assert!(sink.deliver(&batch(1..=3)).await.iter().all(|o| *o == Outcome::Delivered));
         assert_eq!(deliver(&mut sink, DeliveryOrder::OutOfOrder, 7, true).await, Outcome::Delivered);
-        let (other, short) = ("the log holds another event there", "the log does not reach that far");
+        let (other, short) = ("the log has a different event at that position", "the log ends before that position");
         let applied = connect(&factory, &context(0, Lane::ONLY, 2, &[])).await.unwrap().applied().unwrap();
         assert_eq!((applied.in_order, applied.one_by_one), (Seq(3), [Seq(7)].into()), "{}", target.kind());
         // Out of order, too: the newest of them is looked for.
@@ -106,7 +106,7 @@ async fn an_event_is_passed_over_only_if_it_is_the_one_that_was_applied() {
         for (order, seq) in [(InOrder, 3), (OutOfOrder, 7)] {
             assert_eq!(deliver(&mut sink, order, seq, true).await, Outcome::Delivered);
             let other = deliver(&mut sink, order, seq, false).await;
-            let told = matches!(&other, Outcome::Unavailable(u) if u.message.contains("another one"));
+            let told = matches!(&other, Outcome::Unavailable(u) if u.message.contains("that position has changed"));
             assert!(told, "{}: {other:?}", target.kind());
             sink = reconnected(2).await;
         }
@@ -151,7 +151,7 @@ async fn a_server_whose_ledger_cannot_be_read_is_not_taken_for_one_without() {
         Err(refused) => refused.message,
     };
     let missing = said("auto_schema = false").await;
-    assert!(missing.contains("the target has no ledger"), "{missing}");
+    assert!(missing.contains("the destination has no ledger"), "{missing}");
     assert_eq!(target.rows("SELECT count(*) FROM sqlite_master"), "1", "nothing was made");
     target.sql(
         "CREATE VIEW litepost_ledger AS SELECT 'o' AS origin, 1 AS epoch, 'shop.copy' AS destination, 0 AS generation, 0 AS lane,
@@ -159,7 +159,7 @@ async fn a_server_whose_ledger_cannot_be_read_is_not_taken_for_one_without() {
     );
     for keys in ["", "auto_schema = false"] {
         let unreadable = said(keys).await;
-        assert!(unreadable.contains("refused the ledger's own statement"), "{keys}: {unreadable}");
+        assert!(unreadable.contains("rejected a ledger statement"), "{keys}: {unreadable}");
     }
     assert!(factory(&target, "").ledger(&who).await.is_err());
     assert_eq!(target.rows("SELECT count(*) FROM sqlite_master"), "2", "nothing was made");

@@ -137,13 +137,13 @@ async fn values_that_do_not_fit_are_refused_with_the_reason() {
     let mut desk = desk(&server, table, "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 1 }");
     let mysql = server.is_mysql();
     let mut refused = vec![
-        ("f", Value::Real(f64::NAN), "22023", "no float NaN"),
-        ("f", Value::Real(f64::INFINITY), "22023", "no float inf"),
+        ("f", Value::Real(f64::NAN), "22023", "cannot store the float NaN"),
+        ("f", Value::Real(f64::INFINITY), "22023", "cannot store the float inf"),
         ("f", Value::Text("yesterday".into()), "1366", if mysql { "Incorrect DOUBLE" } else { "Incorrect double" }),
         ("t", Value::Text("four".into()), "1406", "too long"),
         ("i", Value::Integer(1 << 31), "1264", "Out of range"),
         ("i", Value::Text("12a".into()), "1265", "column 'i'"),
-        ("w", Value::Timestamp("yesterday".into()), "22023", "no RFC 3339 timestamp"),
+        ("w", Value::Timestamp("yesterday".into()), "22023", "not an RFC 3339 timestamp"),
         ("w", Value::Timestamp("2026-11-30T04:05:06.1234567Z".into()), "22023", "to 6 digits of a second"),
         ("j", Value::Text("{bad".into()), if mysql { "3140" } else { "4025" }, "stock.j"),
         ("t", Value::Blob(vec![255]), "1366", "Incorrect string"),

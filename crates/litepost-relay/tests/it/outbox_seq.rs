@@ -442,7 +442,7 @@ async fn without_consent_the_table_of_first_numbers_is_told_and_not_made() {
     desk.drain().await;
     let told = desk.text("SELECT error FROM litepost_blocked");
     let (what, ddl) = told.split_once("; set auto_schema = true, or run: ").unwrap_or_else(|| panic!("{told}"));
-    assert_eq!(what, "the target has no table litepost_outbox_seq");
+    assert_eq!(what, "the destination has no table litepost_outbox_seq");
     assert_eq!(number(&target, "SELECT count(*) FROM sqlite_master WHERE name = 'litepost_outbox_seq'"), 0);
     target.execute_batch(ddl).unwrap();
     let relay = desk.start();

@@ -187,17 +187,17 @@ fn an_encrypted_payload_has_its_media_type() {
 fn wrong_tables_are_told_at_start_without_a_secret() {
     for (connection, why) in [
         ("encryption = { key = \"a\", keys = { a = \"hunter2hunter2\" } }", "32 bytes in base64"),
-        ("encryption = { key = \"b\", keys = {} }", "not among the keys"),
-        ("encryption = { keys = {} }", "connection.encryption: needs key"),
+        ("encryption = { key = \"b\", keys = {} }", "not listed in keys"),
+        ("encryption = { keys = {} }", "connection.encryption: requires key"),
         ("claim_check = { folder = \"\" }", "must not be empty"),
-        ("claim_check = { above_bytes = 1 }", "name a folder"),
-        ("claim_check = { folder = \"a\", s3 = { bucket = \"b\" } }", "two stores"),
+        ("claim_check = { above_bytes = 1 }", "set folder to a directory"),
+        ("claim_check = { folder = \"a\", s3 = { bucket = \"b\" } }", "cannot be combined with folder"),
         ("claim_check = { s3 = { bucket = \"B/c\" } }", "name of a bucket"),
-        ("claim_check = { s3 = { bucket = \"b\", prefix = \"a/../b\" } }", "in levels"),
-        ("claim_check = { s3 = { bucket = \"b\", endpoint = \"ftp://h\" } }", "is no URL"),
-        ("claim_check = { s3 = { bucket = \"b\", secret_access_key = \"hunter2\" } }", "needed together"),
-        ("claim_check = { s3 = { bucket = \"b\", session_token = \"hunter2\" } }", "needed together"),
-        ("claim_check = { s3 = { bucket = \"b\", endpoint = \"https://u:hunter2@h\" } }", "is no URL"),
+        ("claim_check = { s3 = { bucket = \"b\", prefix = \"a/../b\" } }", "'/'-separated segments"),
+        ("claim_check = { s3 = { bucket = \"b\", endpoint = \"ftp://h\" } }", "is not a URL"),
+        ("claim_check = { s3 = { bucket = \"b\", secret_access_key = \"hunter2\" } }", "must be set together"),
+        ("claim_check = { s3 = { bucket = \"b\", session_token = \"hunter2\" } }", "must be set together"),
+        ("claim_check = { s3 = { bucket = \"b\", endpoint = \"https://u:hunter2@h\" } }", "is not a URL"),
         ("claim_check = { folder = \"a\", beyond = 1 }", "unknown field `beyond`"),
     ] {
         let desk = Desk::new("file", "", &format!("{{ path = \"out.jsonl\", {connection} }}"));

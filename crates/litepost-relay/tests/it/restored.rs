@@ -49,13 +49,13 @@ async fn a_target_that_was_restored_from_its_backup_is_noticed_and_gets_what_it_
         desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[5]);
         let lost = |report: &RunReport, remembers: &str| match only(report) {
             Drained::Unavailable { error } => {
-                assert!(error.contains("up to position 4, and its ledger remembers"), "{error}");
+                assert!(error.contains("up to position 4, but its ledger records"), "{error}");
                 assert!(error.contains(remembers), "{error}");
             }
             other => panic!("{}: {other:?}", target.kind()),
         };
-        lost(&desk.drain().await, "remembers position 2. ");
-        lost(&desk.drain().await, "`litepost rewind shop.copy --lost`; ");
+        lost(&desk.drain().await, "records position 2. ");
+        lost(&desk.drain().await, "`litepost rewind shop.copy --lost` to reapply");
         assert_eq!(rows(), "1 2", "{}: nothing goes on", target.kind());
         apply_what_is_lost(&desk).await;
         desk.drain_everything().await;
@@ -64,7 +64,7 @@ async fn a_target_that_was_restored_from_its_backup_is_noticed_and_gets_what_it_
         target.sql("DELETE FROM litepost_ledger");
         desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[6]);
         let report = desk.drain().await;
-        assert!(format!("{report:?}").contains("no position at all"), "{report:?}");
+        assert!(format!("{report:?}").contains("records no position"), "{report:?}");
         assert!(format!("{report:?}").contains("`litepost skip shop.copy --lost`"), "{report:?}");
         let mut operator = operator(&desk.path("shop.db"));
         let accepted = tokio::task::spawn_blocking(move || operator.accept_loss("shop.copy")).await.unwrap().unwrap();

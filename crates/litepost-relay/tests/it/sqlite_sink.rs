@@ -7,7 +7,8 @@ use rusqlite::types::Value as Stored;
 use crate::desk::Desk;
 
 const AT_ONCE: &str = "retry = { first = \"1ms\", cap = \"1ms\", max_attempts = 1 }";
-const GUARDED: &str = "a statement event may not begin or end transactions, attach files, set pragmas, make temporary objects, or touch the ledger";
+const GUARDED: &str = "a statement event may not begin or end transactions, attach files, set pragmas, \
+    create temporary objects, or access the ledger";
 
 /// The only dead letter: its reason, code and message.
 fn dead(desk: &Desk) -> String {
@@ -63,12 +64,12 @@ async fn wrong_sql_is_told_exactly() {
         ("INSERT INTO stock VALUES (4", vec![], "permanent|SQLITE_ERROR|incomplete input"),
         ("INSERT INTO stock VALUES (4, 'a", vec![], "permanent|SQLITE_ERROR|unrecognized token: \"'a\""),
         ("SELECT * FROM stock", vec![], "permanent|read_only|the statement only reads; a statement event must write"),
-        ("", vec![], "permanent|empty|the payload's sql holds no statement"),
-        (" -- nothing", vec![], "permanent|empty|the payload's sql holds no statement"),
+        ("", vec![], "permanent|empty|the payload's sql contains no statement"),
+        (" -- nothing", vec![], "permanent|empty|the payload's sql contains no statement"),
         (
             "INSERT INTO stock VALUES (4, 4); DELETE FROM stock",
             vec![],
-            "permanent|multiple|the payload's sql holds more than one statement; send one event for each",
+            "permanent|multiple|the payload's sql contains more than one statement; send one event for each",
         ),
         (
             "INSERT INTO stock VALUES (?, ?)",
@@ -109,7 +110,8 @@ async fn a_payload_that_is_no_statement_is_told_exactly() {
             // A type of another name would be a business event, which is left to other destinations.
             "",
             "{}",
-            "permanent|undecodable|a SQL destination takes statement events (type \"sql\"), and this event has the type \"\"",
+            "permanent|undecodable|a SQL destination accepts only statement events (type \"sql\"), \
+             but this event has the type \"\"",
         ),
         (
             "sql",

@@ -28,7 +28,7 @@ impl AccessKey {
             (None, None, None) => Ok(None),
             _ => Err(SinkConfigError::new(
                 format!("{table}.access_key_id"),
-                "and secret_access_key are needed together; a session_token may stand beside them",
+                "and secret_access_key must be set together; session_token requires both",
             )),
         }
     }
@@ -53,7 +53,7 @@ pub(in crate::sinks) fn endpoint(table: &str, given: Option<&str>) -> Result<Opt
     match url.filter(|url| url.username().is_empty() && url.password().is_none()) {
         Some(url) => Ok(Some(url)),
         // (Who writes a password into it must not find it in a message.)
-        None => Err(SinkConfigError::new(format!("{table}.endpoint"), "is no URL such as https://host:4566")),
+        None => Err(SinkConfigError::new(format!("{table}.endpoint"), "is not a URL such as https://host:4566")),
     }
 }
 

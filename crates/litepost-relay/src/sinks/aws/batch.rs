@@ -94,7 +94,7 @@ impl SinkFactory for Factory {
                         Outcome::Unavailable(trouble) => return Err(trouble),
                         Outcome::Rejected(why) => all.push(Finding::broken(
                             format!("the {what} {target}: {}", why.message),
-                            "create it: events for it wait until there is one",
+                            "create it; its events stay pending until it exists",
                         )),
                         Outcome::Delivered | Outcome::Deferred => {}
                     },
@@ -108,7 +108,7 @@ impl SinkFactory for Factory {
 /// The answers of a request's `count` entries, from those that the service gave by the entries' places. One that it does not
 /// speak of was not taken.
 pub(super) fn by_place<'a>(count: usize, said: impl Iterator<Item = (&'a str, Result<(), Failure>)>) -> Answers {
-    let silent = || Failure::unanswered(UnavailableKind::Server, "the answer does not speak of this message");
+    let silent = || Failure::unanswered(UnavailableKind::Server, "the response has no result for this message");
     let mut answers: Answers = (0..count).map(|_| Err(silent())).collect();
     for (id, answer) in said {
         if let Some(place) = id.parse::<usize>().ok().and_then(|at| answers.get_mut(at)) {

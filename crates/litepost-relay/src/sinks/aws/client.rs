@@ -67,7 +67,7 @@ where
             code: service.err().code().unwrap_or_default().to_owned(),
             text: match service.err().message() {
                 Some(message) => message.to_owned(),
-                None => format!("answered with status {}", service.raw().status()),
+                None => format!("returned status {}", service.raw().status()),
             },
             status: service.raw().status().as_u16(),
             otherwise: UnavailableKind::Server,

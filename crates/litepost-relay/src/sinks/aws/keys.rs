@@ -22,58 +22,57 @@ pub(super) const ENTRIES_MAX: usize = 10;
 
 /// The error about a missing region.
 pub(super) const NO_REGION: &str =
-    "is needed: neither the name of the queue or topic, nor AWS_REGION, nor a profile gives it";
+    "is required: no region was found in the queue or topic name, AWS_REGION or the AWS profile";
 
-/// The keys beside the one that names the queue or topic.
+/// Settings shared by `sqs` and `sns`.
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Keys {
-    /// The region. Unless given, that of the queue or topic, as far as its name tells, or `AWS_REGION`, or the
-    /// profile's.
+    /// AWS region. If unset, taken from the queue or topic name, then `AWS_REGION`, then the profile.
     #[serde(default)]
     region: Option<String>,
-    /// The URL of another service that speaks the protocol, or of an endpoint in a private network.
+    /// URL of a compatible service or a private endpoint.
     #[serde(default)]
     endpoint: Option<String>,
-    /// The access key's id, beside `secret_access_key`. Without them and without `profile`, the AWS SDK's default chain:
-    /// `AWS_ACCESS_KEY_ID`, `AWS_PROFILE` or the default profile, web identity, a container or instance role.
+    /// Access key ID; requires `secret_access_key`. If this and `profile` are unset, the AWS SDK's default chain
+    /// applies: environment, profile, web identity, container or instance role.
     #[serde(default)]
     access_key_id: Option<String>,
-    /// The access key's secret.
+    /// Secret for `access_key_id`.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     secret_access_key: Option<SecretString>,
-    /// The token of a temporary access key.
+    /// Session token of a temporary access key.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     session_token: Option<SecretString>,
-    /// A profile of `~/.aws/config` and `~/.aws/credentials`, instead of an access key.
+    /// Profile in `~/.aws/config` and `~/.aws/credentials`. Cannot be combined with `access_key_id`.
     #[serde(default)]
     profile: Option<String>,
-    /// What a message's body is. A body that AWS's text cannot carry (bytes, characters that XML does not have) is base64,
-    /// and the attribute `litepost-encoding` says so; that of an empty body is `empty`. With
-    /// `cloudevents_binary`, CloudEvents' attributes are the message's, named `ce-id`, `ce-source` and so on, their values as
-    /// they are: CloudEvents itself has no binding for AWS. Those that a CloudEvent must have come first among the ten.
+    /// Message format: `raw`, `json`, `cloudevents` or `cloudevents_binary` (attributes `ce-id`, `ce-source` and so
+    /// on). Bodies that AWS cannot carry as text are base64-encoded; the attribute `litepost-encoding` is then
+    /// `base64`, or `empty` for an empty body.
     #[serde(default)]
+    #[schemars(extend("default" = "raw"))]
     format: Body,
-    /// Further attributes; their values are templates.
+    /// Additional message attributes. Values are templates.
     #[serde(default)]
     headers: BTreeMap<String, String>,
-    /// Compresses large bodies, for consumers that read the attribute `content-encoding`: `{ algorithm = "zstd" }` (or
-    /// `"gzip"`; `above_bytes` is 1024 unless given). They travel as base64.
+    /// Compresses bodies over `above_bytes` (default 1024), which are then base64-encoded: `{ algorithm = "zstd" }` or
+    /// `"gzip"`. Sets the attribute `content-encoding`.
     #[serde(default)]
     compression: Option<Compression>,
-    /// Requests in flight at once, of ten events each, 1 to 64.
+    /// Maximum concurrent requests, 1 to 64. Each carries up to ten events.
     #[serde(default = "default_parallel")]
     parallel: usize,
-    /// The most bytes of a request, bodies and attributes. A larger event travels alone, and is a dead letter when the
-    /// service does not take it.
+    /// Maximum request size in bytes, including attributes. A larger event is sent alone, and dead-lettered if the
+    /// service rejects it.
     #[serde(default = "default_request_bytes")]
     request_bytes_max: usize,
-    /// Milliseconds to connect.
+    /// Connection timeout in milliseconds.
     #[serde(default = "default_connect_ms")]
     connect_timeout_ms: u64,
-    /// Milliseconds for a request.
+    /// Request timeout in milliseconds.
     #[serde(default = "default_timeout_ms")]
     timeout_ms: u64,
 }
@@ -164,8 +163,8 @@ pub(super) fn read(settings: &SinkSettings, kind: &Kind) -> Result<Settings, Sin
     let mut rest = settings.clone();
     let target = match rest.connection.remove(kind.key) {
         Some(toml::Value::String(text)) => text,
-        Some(other) => return Err(error(kind.key, format!("expected a text, found {}", other.type_str()))),
-        None => return Err(SinkConfigError::new("connection", format!("needs {}", kind.key))),
+        Some(other) => return Err(error(kind.key, format!("expected a string, found {}", other.type_str()))),
+        None => return Err(SinkConfigError::new("connection", format!("requires {}", kind.key))),
     };
     let keys: Keys = settings::connection(&rest)?;
     settings::within([

@@ -26,8 +26,7 @@ pub(super) mod sqs;
 /// else that there is no client.
 #[cfg(any(test, not(feature = "aws")))]
 fn without_a_client(settings: &crate::sink::SinkSettings, kind: &keys::Kind) -> crate::sink::SinkConfigError {
-    let message =
-        "this program was built without AWS; build one with it: cargo build --release -p litepost-cli --features aws";
+    let message = "this build has no AWS support; rebuild with: cargo build --release -p litepost-cli --features aws";
     match keys::read(settings, kind) {
         Ok(_) => crate::sink::SinkConfigError::new("type", message),
         Err(error) => error,
@@ -58,10 +57,10 @@ mod tests {
         let topic = "topic_arn = \"arn:aws:sns:eu-west-1:1:orders.fifo\"";
         for (kind, connection) in [(&sqs::KIND, queue), (&sns::KIND, topic)] {
             let built = said(kind, connection);
-            assert!(built.starts_with("type: this program was built without AWS"), "{built}");
+            assert!(built.starts_with("type: this build has no AWS support"), "{built}");
             assert!(built.ends_with("cargo build --release -p litepost-cli --features aws"), "{built}");
             let wrong = said(kind, &format!("{connection}\nparallel = 65"));
-            assert_eq!(wrong, "connection.parallel: must lie between 1 and 64");
+            assert_eq!(wrong, "connection.parallel: must be between 1 and 64");
         }
     }
 }

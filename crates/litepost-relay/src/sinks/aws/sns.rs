@@ -11,13 +11,11 @@ use crate::sinks::template::{Otherwise, Rules};
 
 pub(in crate::sinks) const TYPE: SinkType = SinkType {
     name: "sns",
-    summary: "publishes to a topic of AWS SNS (in programs built with the feature `aws`)",
-    acknowledged: "the topic has answered for the message itself: SNS keeps it on several servers of the region and delivers it to \
-        whoever subscribes by then. What becomes of it there is the subscription's own matter (its retries, its dead-letter \
-        queue), and a topic without subscriptions keeps nothing",
-    duplicates: "none within five minutes in a topic that keeps order (`.fifo`), which drops what is sent again by the event's id. A \
-        standard topic may deliver anything twice and in any order; the consumer recognises events by the attribute \
-        `litepost-id`",
+    summary: "publishes to an AWS SNS topic (requires the `aws` build feature)",
+    acknowledged: "SNS has accepted the message. Delivery to subscribers follows each subscription's retry policy; a \
+        topic without subscriptions discards it",
+    duplicates: "a `.fifo` topic drops repeated event IDs for five minutes. A standard topic may duplicate and \
+        reorder messages. Deduplicate by the attribute `litepost-id`",
     statements: false,
     connection_schema: || keys::schema(&KIND),
     build,
@@ -25,8 +23,8 @@ pub(in crate::sinks) const TYPE: SinkType = SinkType {
 
 pub(super) static KIND: Kind = Kind {
     key: "topic_arn",
-    description: "The topic's ARN, a template: `arn:aws:sns:eu-west-1:123456789012:{topic}.fifo`. Values may hold letters, digits, \
-        `-` and `_`. A topic whose name ends in `.fifo` keeps the order of each key.",
+    description: "Topic ARN template, such as `arn:aws:sns:eu-west-1:123456789012:{topic}.fifo`. Substituted values \
+        may contain letters, digits, `-` and `_`. A `.fifo` topic preserves order per key.",
     rules: &TOPIC,
     shown: "sns",
     what: "topic",
@@ -108,15 +106,15 @@ mod live {
                     Finding::found(format!("the topic {arn}"))
                 } else {
                     Finding::weaker(
-                        format!("the topic {arn} is a standard one: it keeps no order and may deliver twice"),
-                        "use a topic whose name ends in .fifo, or accept it",
+                        format!("the topic {arn} is a standard topic: it may reorder and duplicate messages"),
+                        "use a topic whose name ends in .fifo if order matters",
                     )
                 }];
                 let subscriptions = answer.attributes().and_then(|known| known.get("SubscriptionsConfirmed"));
                 if subscriptions.is_some_and(|count| count == "0") {
                     found.push(Finding::weaker(
-                        format!("nobody subscribes to the topic {arn}: what is sent to it reaches nobody"),
-                        "subscribe a queue to it before the relay starts",
+                        format!("the topic {arn} has no subscriptions: its messages are discarded"),
+                        "subscribe a queue to it before starting the relay",
                     ));
                 }
                 Ok(found)

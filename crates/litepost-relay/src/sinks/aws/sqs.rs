@@ -11,11 +11,10 @@ use crate::sinks::template::{Otherwise, Rules};
 
 pub(in crate::sinks) const TYPE: SinkType = SinkType {
     name: "sqs",
-    summary: "sends to a queue of AWS SQS (in programs built with the feature `aws`)",
-    acknowledged: "the queue has answered for the message itself: SQS keeps it on several servers of the region",
-    duplicates: "none within five minutes in a queue that keeps order (`.fifo`), which drops what is sent again by the event's id. A \
-        standard queue may deliver anything twice and in any order; the consumer recognises events by the attribute \
-        `litepost-id`",
+    summary: "sends to an AWS SQS queue (requires the `aws` build feature)",
+    acknowledged: "SQS has accepted and stored the message",
+    duplicates: "a `.fifo` queue drops repeated event IDs for five minutes. A standard queue may duplicate and \
+        reorder messages. Deduplicate by the attribute `litepost-id`",
     statements: false,
     connection_schema: || keys::schema(&KIND),
     build,
@@ -23,8 +22,8 @@ pub(in crate::sinks) const TYPE: SinkType = SinkType {
 
 pub(super) static KIND: Kind = Kind {
     key: "queue_url",
-    description: "The queue's URL, a template: `https://sqs.eu-west-1.amazonaws.com/123456789012/{topic}.fifo`. Values may hold \
-        letters, digits, `-` and `_`. A queue whose name ends in `.fifo` keeps the order of each key.",
+    description: "Queue URL template, such as `https://sqs.eu-west-1.amazonaws.com/123456789012/{topic}.fifo`. \
+        Substituted values may contain letters, digits, `-` and `_`. A `.fifo` queue preserves order per key.",
     rules: &QUEUE,
     shown: "sqs",
     what: "queue",
@@ -109,8 +108,8 @@ mod live {
                     Finding::found(format!("the queue {url}"))
                 } else {
                     Finding::weaker(
-                        format!("the queue {url} is a standard one: it keeps no order and may deliver twice"),
-                        "use a queue whose name ends in .fifo, or accept it",
+                        format!("the queue {url} is a standard queue: it may reorder and duplicate messages"),
+                        "use a queue whose name ends in .fifo if order matters",
                     )
                 }])
             })

@@ -29,9 +29,9 @@ pub(super) use writer::PYTHON;
 
 pub(super) const EXEC: SinkType = SinkType {
     name: "exec",
-    summary: "a program of yours, over JSON lines on its stdin and stdout",
-    acknowledged: "the program has answered `ok` for the event",
-    duplicates: "a crash of the relay or of the program sends the last batch again; the program recognises events by `id`",
+    summary: "sends events to your program as JSON lines over stdin and stdout",
+    acknowledged: "the program has replied `ok` for the event",
+    duplicates: "the last batch is resent if the relay or the program crashes. Deduplicate by `id`",
     statements: false,
     connection_schema: || schemars::schema_for!(Connection),
     build: build_exec,
@@ -41,17 +41,17 @@ pub(super) const EXEC: SinkType = SinkType {
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// The program and its arguments; no shell. A program without a path is looked for in PATH, a relative path starts
-    /// at the folder of the configuration.
+    /// Program and arguments, run without a shell. A bare name is looked up in `PATH`; a relative path starts at the
+    /// configuration directory.
     command: Vec<String>,
-    /// Variables that the program gets beside the relay's own.
+    /// Environment variables added to those of the relay.
     #[serde(default)]
     #[schemars(with = "BTreeMap<String, String>")]
     env: BTreeMap<String, SecretString>,
-    /// The folder it runs in; that of the configuration unless given.
+    /// Working directory. If unset, the configuration directory.
     #[serde(default)]
     cwd: Option<PathBuf>,
-    /// Handed to the program in its first line. The place for secrets: a command line can be read by others.
+    /// Table sent to the program in the first line. Put secrets here, because other users can read command lines.
     #[serde(default)]
     options: BTreeMap<String, serde_json::Value>,
 }

@@ -54,7 +54,7 @@ impl Program {
         let mut child = command.spawn().map_err(|error| cannot(error.to_string()))?;
         let (Some(stdin), Some(stdout), Some(stderr)) = (child.stdin.take(), child.stdout.take(), child.stderr.take())
         else {
-            return Err(cannot("it has no pipes".into()));
+            return Err(cannot("its pipes could not be opened".into()));
         };
         let last_words = Arc::new(Mutex::new(String::new()));
         tokio::spawn(log(stderr, Arc::clone(destination), Arc::clone(&last_words)));
@@ -81,8 +81,8 @@ impl Program {
         let (written, read) = tokio::join!(write, limited.read_until(b'\n', &mut answer));
         let what = match (written, read) {
             (_, Ok(_)) if answer.last() == Some(&b'\n') => return Ok(answer),
-            (_, Ok(read)) if read as u64 >= ANSWER_BYTES_MAX => "answered with a line of more than 64 MiB".to_owned(),
-            (_, Err(error)) => format!("its answer cannot be read: {error}"),
+            (_, Ok(read)) if read as u64 >= ANSWER_BYTES_MAX => "replied with a line longer than 64 MiB".to_owned(),
+            (_, Err(error)) => format!("sent a reply that cannot be read: {error}"),
             (_, Ok(_)) => self.end().await,
         };
         Err(Unavailable::new(UnavailableKind::Connect, self.blame(&what)))
@@ -96,8 +96,8 @@ impl Program {
                 tokio::time::sleep(LAST_WORDS_WITHIN).await;
                 ended(status)
             }
-            Ok(Err(error)) => format!("closed its stdout, and its end cannot be told: {error}"),
-            Err(_) => "closed its stdout without an answer".into(),
+            Ok(Err(error)) => format!("closed its stdout, and its exit status is unknown: {error}"),
+            Err(_) => "closed its stdout without replying".into(),
         }
     }
 
@@ -107,7 +107,7 @@ impl Program {
         if words.is_empty() {
             format!("{} {why}", self.name)
         } else {
-            format!("{} {why}; its last words: {words}", self.name)
+            format!("{} {why}; last output on stderr: {words}", self.name)
         }
     }
 
@@ -122,9 +122,9 @@ impl Program {
 
 fn ended(status: ExitStatus) -> String {
     match status.code() {
-        Some(code) => format!("ended with exit code {code} and without an answer"),
+        Some(code) => format!("exited with status {code} without replying"),
         // `signal: 9 (SIGKILL)` and the like.
-        None => format!("was ended ({status}) and gave no answer"),
+        None => format!("was terminated ({status}) without replying"),
     }
 }
 

@@ -81,14 +81,14 @@ struct Ready {
 /// Reads the answer to the first line; the error is the program's own, or what is wrong with its line.
 pub(super) fn ready(line: &[u8]) -> Result<(), String> {
     let greeting: Greeting = serde_json::from_slice(line)
-        .map_err(|error| format!("answered the hello with {}: {}", shown(line), cut(&error.to_string())))?;
+        .map_err(|error| format!("replied to the hello with {}: {}", shown(line), cut(&error.to_string())))?;
     match greeting {
         Greeting { error: Some(error), .. } => Err(format!("cannot start: {error}")),
         Greeting { ready: Some(Ready { protocol: PROTOCOL }), .. } => Ok(()),
         Greeting { ready: Some(Ready { protocol }), .. } => {
-            Err(format!("speaks version {protocol} of the protocol, not {PROTOCOL}"))
+            Err(format!("uses protocol version {protocol}, expected {PROTOCOL}"))
         }
-        Greeting { .. } => Err(format!("answered the hello with {}", shown(line))),
+        Greeting { .. } => Err(format!("replied to the hello with {}", shown(line))),
     }
 }
 
@@ -122,9 +122,9 @@ struct Said {
 /// Reads the answer to batch `number` of `count` events.
 pub(super) fn outcomes(line: &[u8], number: u64, count: usize) -> Result<Vec<Outcome>, String> {
     let answer: Answer = serde_json::from_slice(line)
-        .map_err(|error| format!("answered batch {number} with {}: {}", shown(line), cut(&error.to_string())))?;
+        .map_err(|error| format!("replied to batch {number} with {}: {}", shown(line), cut(&error.to_string())))?;
     if answer.batch != number {
-        return Err(format!("answered batch {} instead of batch {number}", answer.batch));
+        return Err(format!("replied to batch {} instead of batch {number}", answer.batch));
     }
     let said = match answer {
         Answer { unavailable: Some(message), outcomes: None, retry_after_ms, .. } => {
@@ -134,11 +134,11 @@ pub(super) fn outcomes(line: &[u8], number: u64, count: usize) -> Result<Vec<Out
         }
         Answer { outcomes: Some(said), unavailable: None, .. } => said,
         Answer { .. } => {
-            return Err(format!("answered batch {number} with neither outcomes nor unavailable, or with both"));
+            return Err(format!("replied to batch {number} with neither outcomes nor unavailable, or with both"));
         }
     };
     if said.len() != count {
-        return Err(format!("gave {} outcomes for the {count} events of batch {number}", said.len()));
+        return Err(format!("returned {} outcomes for the {count} events of batch {number}", said.len()));
     }
     said.into_iter().enumerate().map(|(at, said)| outcome(said, at, number)).collect()
 }
@@ -219,10 +219,10 @@ mod tests {
         assert_eq!(found[0], Outcome::Delivered);
         assert_eq!(found[1], Outcome::Rejected(Rejection::never("23505", "no")));
         assert_eq!(found[2], Outcome::Deferred);
-        assert_eq!(read(good, 2).unwrap_err(), "gave 3 outcomes for the 2 events of batch 7");
+        assert_eq!(read(good, 2).unwrap_err(), "returned 3 outcomes for the 2 events of batch 7");
         for (line, why) in [
-            (r#"{"batch":6,"outcomes":[]}"#, "answered batch 6 instead of batch 7"),
-            ("Hello!", "answered batch 7 with \"Hello!\""),
+            (r#"{"batch":6,"outcomes":[]}"#, "replied to batch 6 instead of batch 7"),
+            ("Hello!", "replied to batch 7 with \"Hello!\""),
             (r#"{"batch":7}"#, "neither outcomes nor unavailable"),
             (r#"{"batch":7,"outcomes":[{"ok":false}]}"#, "outcome 1 of batch 7 is not exactly one of"),
             (r#"{"batch":7,"outcomes":[{"ok":true,"rejected":"x"}]}"#, "outcome 1 of batch 7 is not exactly one of"),

@@ -18,11 +18,12 @@ use crate::sinks::settings;
 
 pub(in crate::sinks) const PYTHON: SinkType = SinkType {
     name: "python",
-    summary: "a Python class with write_batch (sqloutbox's writer_class)",
-    acknowledged: "write_batch has returned ok for the statement",
-    duplicates: "a call of write_batch that raises or is killed is repeated; INSERTs that carry outbox_seq are recognised",
+    summary: "passes statement events to the Python class named in `writer_class`",
+    acknowledged: "`write_batch` has returned `ok` for the statement",
+    duplicates: "a `write_batch` call that raises or is killed is repeated. INSERTs that carry `outbox_seq` are \
+        deduplicated",
     statements: true,
-    connection_schema: || schemars::json_schema!({ "type": "object", "description": "The arguments of the class." }),
+    connection_schema: || schemars::json_schema!({ "type": "object", "description": "Arguments of the class." }),
     build,
 };
 
@@ -43,7 +44,7 @@ struct Options {
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let Options { writer_class, db_dir, database, max_batch_bytes, environment } = settings::options(settings)?;
     let Some(class) = writer_class else {
-        return Err(SinkConfigError::new("writer_class", "is missing: \"package.module:Class\""));
+        return Err(SinkConfigError::new("writer_class", "is required, in the form \"package.module:Class\""));
     };
     let plain = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || c == '_' || c == '.');
     if !class.split_once(':').is_some_and(|(module, name)| plain(module) && plain(name)) {

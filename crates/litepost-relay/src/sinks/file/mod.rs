@@ -22,9 +22,9 @@ use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSe
 
 pub(super) const TYPE: SinkType = SinkType {
     name: "file",
-    summary: "JSON lines appended to a file",
-    acknowledged: "the lines are in the file and synced to disk (`sync = false`: handed to the operating system)",
-    duplicates: "none while one relay writes the file: what a crash sends again is recognised by `id`",
+    summary: "appends JSON lines to a file",
+    acknowledged: "the lines are synced to disk (with `sync = false`, written to the operating system)",
+    duplicates: "none while only one relay writes the file. Events resent after a crash are detected by `id`",
     statements: false,
     connection_schema: || schemars::schema_for!(Connection),
     build,
@@ -34,12 +34,13 @@ pub(super) const TYPE: SinkType = SinkType {
 #[derive(Debug, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// The file, relative to the configuration. Created with mode 0600: events are nobody else's business.
+    /// File path, relative to the configuration file. Created with mode 0600.
     path: PathBuf,
-    /// `json` (the columns of the log) or `cloudevents` (CloudEvents 1.0 JSON).
+    /// Line format: `json` (the event's columns) or `cloudevents` (CloudEvents 1.0).
     #[serde(default)]
+    #[schemars(extend("default" = "json"))]
     format: Format,
-    /// Whether a batch is synced to disk before it is confirmed.
+    /// Sync each batch to disk before acknowledging it.
     #[serde(default = "yes")]
     sync: bool,
 }
@@ -122,17 +123,18 @@ fn look(path: &Path, sync: bool) -> Vec<Finding> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     if !path.exists() {
         found.push(match folder {
-            Some(folder) if !folder.is_dir() => {
-                Finding::broken(format!("{shown}: there is no folder {}", folder.display()), "create the folder")
-            }
+            Some(folder) if !folder.is_dir() => Finding::broken(
+                format!("{shown}: the directory {} does not exist", folder.display()),
+                "create the directory",
+            ),
             _ => Finding::creates(format!("the file {shown}")),
         });
     } else if let Err(error) = std::fs::OpenOptions::new().append(true).open(path) {
         found.push(Finding::broken(format!("{shown} cannot be written: {error}"), "check its permissions"));
     }
     if !sync {
-        let message = "sync = false: a power cut may undo what was confirmed";
-        found.push(Finding::weaker(message, "leave sync out"));
+        let message = "sync = false: a power cut may lose acknowledged events";
+        found.push(Finding::weaker(message, "set sync = true"));
     }
     found
 }

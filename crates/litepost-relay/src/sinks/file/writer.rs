@@ -60,7 +60,7 @@ impl EventFile {
         let fail = |e: &io::Error| unavailable(path, "cannot be opened", e);
         let fresh = match std::fs::metadata(path) {
             Ok(meta) if !meta.is_file() => {
-                return Err(server(path, "is no regular file; use the stdout sink for pipes and terminals"));
+                return Err(server(path, "is not a regular file; use the stdout destination for pipes and terminals"));
             }
             Ok(_) => false,
             Err(e) if e.kind() == io::ErrorKind::NotFound => true,
@@ -101,14 +101,18 @@ impl EventFile {
         if lines.is_empty() {
             return Ok(());
         }
-        let end = self.file.metadata().map_err(|e| unavailable(&self.path, "cannot be measured", &e))?.len();
+        let end = self.file.metadata().map_err(|e| unavailable(&self.path, "has no readable metadata", &e))?.len();
         let written = self.write(lines);
         if let Err(e) = written {
             // Half a batch, or one that may not be on disk (after a failed sync the page cache lies): take it back.
             let undone = self.file.set_len(end);
             return Err(match undone {
                 Ok(()) => unavailable(&self.path, "cannot be written", &e),
-                Err(again) => unavailable(&self.path, &format!("cannot be written ({e}), nor cut back"), &again),
+                Err(again) => unavailable(
+                    &self.path,
+                    &format!("cannot be written ({e}) or truncated to its previous size"),
+                    &again,
+                ),
             });
         }
         for id in ids {
@@ -143,12 +147,9 @@ fn cut_torn_line(file: &mut File, path: &Path) -> Result<(), Unavailable> {
     let read = file.seek(SeekFrom::Start(whole)).and_then(|_| file.read_exact(&mut start));
     read.map_err(|e| unavailable(path, "cannot be read", &e))?;
     if !LINE_STARTS.iter().any(|ours| ours.starts_with(&start) || start.starts_with(ours)) {
-        return Err(server(
-            path,
-            "does not end with a line break, and its last line is no event; it was left as it is",
-        ));
+        return Err(server(path, "ends with an incomplete line that is not an event; the file was left unchanged"));
     }
-    tracing::warn!(path = %path.display(), bytes = len - whole, "cut a torn line that a crash left at the end of the file");
+    tracing::warn!(path = %path.display(), bytes = len - whole, "removed an incomplete last line left by a crash");
     file.set_len(whole).and_then(|()| file.sync_data()).map_err(|e| unavailable(path, "cannot be repaired", &e))
 }
 
@@ -227,7 +228,7 @@ fn locked(path: &Path, e: &io::Error) -> Unavailable {
     match e.kind() {
         io::ErrorKind::WouldBlock => Unavailable::new(
             UnavailableKind::Fenced,
-            format!("{} is locked: another relay or destination writes it; give each its own file", path.display()),
+            format!("{} is locked by another relay or destination; give each its own file", path.display()),
         ),
         _ => unavailable(path, "cannot be locked", e),
     }
@@ -291,10 +292,14 @@ mod tests {
         let path = dir.path().join("precious");
         std::fs::write(&path, "SQLite format 3\0").unwrap();
         let error = open(&path).err().unwrap();
-        assert!(error.message.contains("its last line is no event; it was left as it is"), "{}", error.message);
+        assert!(
+            error.message.contains("an incomplete line that is not an event; the file was left unchanged"),
+            "{}",
+            error.message
+        );
         assert_eq!(std::fs::read(&path).unwrap(), b"SQLite format 3\0");
         let error = open(dir.path()).err().unwrap();
-        assert!(error.message.contains("is no regular file"), "{}", error.message);
+        assert!(error.message.contains("is not a regular file"), "{}", error.message);
     }
 
     #[test]

@@ -19,7 +19,7 @@ pub(super) struct Address {
 /// Reads the URL of the configuration.
 pub(super) fn parse(text: &str) -> Result<Address, SinkConfigError> {
     let error = |message: String| SinkConfigError::new("connection.url", message);
-    let url = Url::parse(text).map_err(|e| error(format!("is no URL: {e}")))?;
+    let url = Url::parse(text).map_err(|e| error(format!("is not a URL: {e}")))?;
     let (mut token, mut tls) = (None, None);
     for (key, value) in url.query_pairs() {
         match (&*key, &*value) {
@@ -28,41 +28,42 @@ pub(super) fn parse(text: &str) -> Result<Address, SinkConfigError> {
             ("tls", "1") => tls = Some(true),
             ("tls", _) => return Err(error("tls must be 0 or 1".into())),
             (other, _) => {
-                return Err(error(format!("has the unknown query key {other:?}; known are authToken and tls")));
+                return Err(error(format!("has the unknown query parameter {other:?}; use authToken or tls")));
             }
         }
     }
     let scheme = match (url.scheme(), tls) {
         ("libsql", Some(false)) | ("http", None | Some(false)) => "http",
         ("libsql" | "https", None | Some(true)) => "https",
-        ("http", Some(true)) => return Err(error("http:// cannot have tls=1; write https:// or libsql://".into())),
-        ("https", Some(false)) => return Err(error("https:// cannot have tls=0; write http:// or libsql://".into())),
+        ("http", Some(true)) => return Err(error("http:// cannot have tls=1; use https:// or libsql://".into())),
+        ("https", Some(false)) => return Err(error("https:// cannot have tls=0; use http:// or libsql://".into())),
         (other, _) => {
             return Err(error(format!("must begin with libsql://, https:// or http://, not {other}:")));
         }
     };
     if !url.username().is_empty() || url.password().is_some() {
-        return Err(error("must not hold a user or password; set connection.auth_token".into()));
+        return Err(error("must not contain a user or password; set connection.auth_token".into()));
     }
     let host = url.host_str().filter(|host| !host.is_empty());
-    let host = host.ok_or_else(|| error("names no host: libsql://my-db-me.turso.io".into()))?;
+    let host = host.ok_or_else(|| error("has no host; use a URL such as libsql://my-db-me.turso.io".into()))?;
     let port = url.port().map_or_else(String::new, |port| format!(":{port}"));
     let path = url.path().trim_end_matches('/');
     // `libsql:` is no scheme that the URL type lets us replace.
-    let base = Url::parse(&format!("{scheme}://{host}{port}{path}/")).map_err(|e| error(format!("is no URL: {e}")))?;
+    let base =
+        Url::parse(&format!("{scheme}://{host}{port}{path}/")).map_err(|e| error(format!("is not a URL: {e}")))?;
     Ok(Address { base, token })
 }
 
 /// The address for the rest of a stream that the server has sent; an error when following it would be unsafe.
 pub(super) fn follow(from: &Url, to: &str) -> Result<Url, String> {
-    let url = Url::parse(to).map_err(|e| format!("the server sent a base_url that is no URL: {e}"))?;
+    let url = Url::parse(to).map_err(|e| format!("the server sent an invalid base_url: {e}"))?;
     let safe = match url.scheme() {
         "https" => true,
         "http" => from.scheme() == "http",
         _ => false,
     };
     if !safe || url.host_str().is_none() {
-        return Err(format!("the server sent a base_url ({}:) that would give up TLS", url.scheme()));
+        return Err(format!("the server sent a base_url ({}:) that would disable TLS", url.scheme()));
     }
     let mut base = url;
     base.set_query(None);

@@ -94,7 +94,7 @@ impl Client {
             let certificates = reqwest::Certificate::from_pem_bundle(&read)
                 .ok()
                 .filter(|found| !found.is_empty())
-                .ok_or_else(|| unusable(&format!("{} holds no certificate", path.display())))?;
+                .ok_or_else(|| unusable(&format!("{} contains no certificate", path.display())))?;
             builder = builder.tls_certs_only(certificates);
         }
         let http = builder
@@ -183,8 +183,8 @@ impl Client {
         Err(Unavailable::new(
             UnavailableKind::Denied,
             format!(
-                "{} does not run batches as Hrana says (a failed step must stop those that depend on it): statements and \
-                 their ledger row could not commit together, so nothing is delivered there",
+                "{} does not support conditional Hrana batches, so statements cannot commit atomically with their \
+                 ledger row; nothing is delivered",
                 self.shown
             ),
         ))
@@ -201,7 +201,7 @@ impl Client {
         // A baton is good for one request: should the answer be lost, so is the stream.
         let baton = stream.baton.take();
         let body = serde_json::to_vec(&Pipeline { baton: baton.as_deref(), requests })
-            .map_err(|e| Refusal::new(UnavailableKind::Server, format!("the request cannot be written: {e}")))?;
+            .map_err(|e| Refusal::new(UnavailableKind::Server, format!("cannot encode the request: {e}")))?;
         let mut request = self.http.post(url).header(CONTENT_TYPE, "application/json").body(body);
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, token.clone());
@@ -212,7 +212,7 @@ impl Client {
         }
         let body = self.read(response, ANSWER_MAX).await?;
         let strange = |what: String| {
-            Refusal::new(UnavailableKind::Server, format!("{} answered what is no Hrana: {what}", self.shown))
+            Refusal::new(UnavailableKind::Server, format!("{} sent an invalid Hrana response: {what}", self.shown))
         };
         let answer: Answer = serde_json::from_slice(&body).map_err(|e| strange(e.to_string()))?;
         if answer.results.len() != requests.len() {
@@ -237,7 +237,7 @@ impl Client {
         let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(|e| self.failed(e))? {
             if body.len() + chunk.len() > max {
-                let message = format!("{} answered with more than {max} bytes", self.shown);
+                let message = format!("{} sent a response larger than {max} bytes", self.shown);
                 return Err(Refusal::new(UnavailableKind::Server, message));
             }
             body.extend_from_slice(&chunk);
@@ -252,7 +252,7 @@ impl Client {
         let mut message = format!("{} answered {status}", self.shown);
         if status.is_redirection() {
             message.push_str(
-                " (redirects to another server are not followed: it would be told the token; set the url to where it leads)",
+                " (redirects to another server are not followed, to protect the token; set url to the new address)",
             );
         }
         let mut body = Vec::new();

@@ -34,32 +34,33 @@ pub use wire::feed;
 pub(super) const LIBSQL: SinkType = SinkType {
     name: "libsql",
     summary: "executes statement events in libSQL or Turso, over HTTP",
-    acknowledged: "the server has answered that the statement and its ledger row are committed",
-    duplicates: "none: the ledger commits with the statements (`dedupe = \"none\"`: a crash repeats the last moments)",
+    acknowledged: "the server has committed the statement and its ledger row",
+    duplicates: "none, because the ledger commits with the statements. With `dedupe = \"none\"`, a crash can repeat \
+        recent statements",
     statements: true,
     connection_schema: || schemars::schema_for!(Connection),
     build,
 };
 
-pub(super) const TURSO: SinkType = SinkType { name: "turso", summary: "the same as libsql", ..LIBSQL };
+pub(super) const TURSO: SinkType = SinkType { name: "turso", summary: "alias of `libsql`", ..LIBSQL };
 
 /// `[app.N.db.D.connection]` of a libsql destination.
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// `libsql://name-org.turso.io`, `https://…` or `http://…` (a server without TLS; also `libsql://…?tls=0`).
+    /// Database URL: `libsql://name-org.turso.io` or `https://…`; without TLS, `http://…` or `libsql://…?tls=0`.
     url: SecretUrl,
-    /// The token of the database; it never appears in a message.
+    /// Database token. Never logged.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     auth_token: Option<SecretString>,
-    /// A PEM file with the certificates to trust instead of the machine's.
+    /// PEM file of CA certificates to trust instead of the system's.
     #[serde(default)]
     tls_root_cert: Option<PathBuf>,
-    /// Longest time to connect, milliseconds.
+    /// Connection timeout in milliseconds.
     #[serde(default = "ten_seconds")]
     connect_timeout_ms: u64,
-    /// Longest time for one batch, its commit included, milliseconds.
+    /// Timeout for one batch, including its commit, in milliseconds.
     #[serde(default = "thirty_seconds")]
     batch_timeout_ms: u64,
 }
@@ -95,11 +96,11 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     let options = Options::read_with_outbox_seq(settings)?;
     let address = address::parse(connection.url.expose())?;
     if address.token.is_some() && connection.auth_token.is_some() {
-        return Err(SinkConfigError::new("connection.auth_token", "is given in the url as well; keep one of them"));
+        return Err(SinkConfigError::new("connection.auth_token", "is also set in url; remove one of them"));
     }
     let tls_root_cert = match &connection.tls_root_cert {
         Some(_) if address.base.scheme() != "https" => {
-            return Err(SinkConfigError::new("connection.tls_root_cert", "needs https:// or libsql:// with TLS"));
+            return Err(SinkConfigError::new("connection.tls_root_cert", "requires https:// or libsql:// with TLS"));
         }
         Some(path) => Some(settings::path(settings, path, "connection.tls_root_cert")?),
         None => None,
@@ -110,7 +111,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         Some(secret) => {
             // The value is a secret: not repeated here.
             let mut token = HeaderValue::from_str(&format!("Bearer {secret}")).map_err(|_| {
-                SinkConfigError::new("connection.auth_token", "has a line break or another character that no token has")
+                SinkConfigError::new("connection.auth_token", "contains a line break or another invalid character")
             })?;
             token.set_sensitive(true);
             Some(token)
@@ -166,7 +167,8 @@ impl SinkFactory for Factory {
             let refusal = session.refuses_writes().await;
             let mut found = sql::inspect(session, context, &self.options, self.endpoint.batch_timeout).await?;
             found.extend(refusal.map(|why| {
-                let hint = "use a token that may write, and check that the database is not blocked or over its quota";
+                let hint =
+                    "use a token with write access, and check that the database is not blocked or over its quota";
                 Finding::broken(format!("the server refuses writes: {}", why.message), hint)
             }));
             Ok(found)

@@ -266,7 +266,7 @@ impl HranaSession {
 }
 
 fn unfitting() -> Unavailable {
-    Unavailable::new(UnavailableKind::Server, "the server's answer does not fit the request")
+    Unavailable::new(UnavailableKind::Server, "the server's response does not match the request")
 }
 
 impl Session for HranaSession {

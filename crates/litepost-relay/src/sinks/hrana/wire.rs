@@ -157,8 +157,8 @@ pub(super) fn encode(value: &Value, position: usize) -> Result<Wire, Rejection> 
         Value::Integer(i) => Wire::Integer { value: i.to_string() },
         Value::Real(r) if !r.is_finite() => {
             let message = format!(
-                "parameter {position}: Hrana carries floats as JSON numbers, which have no {r:?}; send null, a text, or \
-                 the literal 9e999 in the SQL if infinity is meant"
+                "parameter {position}: Hrana sends floats as JSON numbers, which cannot represent {r:?}; send null or \
+                 a string, or write 9e999 in the SQL for infinity"
             );
             return Err(Rejection::never("bind", message));
         }

@@ -24,7 +24,7 @@ impl fmt::Display for Refused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} resolves to {}, which is no public address; allow_private_addresses = true allows it",
+            "{} resolves to {}, which is not a public address; set allow_private_addresses = true to allow it",
             self.name, self.address
         )
     }

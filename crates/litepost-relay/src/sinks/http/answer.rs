@@ -69,7 +69,7 @@ fn classify(status: StatusCode, message: String, retry_after_ms: Option<i64>) ->
             retry_after_ms: Some(retry_after_ms.unwrap_or(0).max(GONE_PAUSE_MS)),
             ..Unavailable::new(
                 UnavailableKind::Denied,
-                format!("{message} (the endpoint is gone for good: set another url, or remove the destination)"),
+                format!("{message} (the endpoint is permanently gone; change url or remove the destination)"),
             )
         }),
         // Too large: no later attempt makes it smaller.
@@ -87,7 +87,7 @@ fn classify(status: StatusCode, message: String, retry_after_ms: Option<i64>) ->
 fn describe(endpoint: &Endpoint, status: StatusCode, body: &[u8]) -> String {
     let mut message = format!("{} answered {status}", endpoint.shown);
     if status.is_redirection() {
-        message.push_str(" (redirects are not followed; set the url to where it leads)");
+        message.push_str(" (redirects are not followed; set url to the new address)");
     }
     let mut text = String::from_utf8_lossy(body).into_owned();
     for secret in &endpoint.secrets {

@@ -87,8 +87,12 @@ impl HttpSink {
         }
         let (limits, shown) = (&self.endpoint.limits, &self.endpoint.shown);
         let (message, wait) = match late {
-            TooLate::Parallel => (format!("all places of {} are taken (host_parallel)", limits.host), None),
-            TooLate::Rate(wait) => (format!("{} is at its rate (host_per_second)", limits.host), Some(wait)),
+            TooLate::Parallel => {
+                (format!("{} has reached its limit of concurrent requests (host_parallel)", limits.host), None)
+            }
+            TooLate::Rate(wait) => {
+                (format!("{} has reached its rate limit (host_per_second)", limits.host), Some(wait))
+            }
         };
         let retry_after_ms = wait.map(|wait| i64::try_from(wait.as_millis()).unwrap_or(i64::MAX));
         let message = format!("{shown}: {message}");

@@ -40,78 +40,83 @@ use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings,
 
 pub(super) const TYPE: SinkType = SinkType {
     name: "http",
-    summary: "POSTs events to a URL",
-    acknowledged: "the server has answered 2xx",
-    duplicates: "a lost answer or a crash sends again; the receiver recognises events by `id`, which is also the header \
-        `webhook-id` (and Idempotency-Key) of a request that holds one event",
+    summary: "posts events to a URL, optionally signed (Standard Webhooks)",
+    acknowledged: "the server has responded with a 2xx status",
+    duplicates: "events are resent after a lost response or a crash. Deduplicate by `id`; single-event requests also \
+        carry it in the headers `webhook-id` and `Idempotency-Key`",
     statements: false,
     connection_schema: || schemars::schema_for!(Connection),
     build,
 };
 
 /// The word that most people look for.
-pub(super) const WEBHOOK: SinkType =
-    SinkType { name: "webhook", summary: "the same as http: signed webhooks (Standard Webhooks)", ..TYPE };
+pub(super) const WEBHOOK: SinkType = SinkType { name: "webhook", summary: "alias of `http`", ..TYPE };
 
 /// `[app.N.sink.S.connection]` of an http destination.
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// Where to POST. `http` or `https`; `user:password@` is sent as basic authentication.
+    /// `http://` or `https://` URL to post to. `user:password@` is sent as basic authentication.
     url: SecretUrl,
-    /// Headers sent with every request, for example `Authorization`; their values are templates (`{key}`, `{{` for a
-    /// brace). Values without a template are secrets: they never appear in a message.
+    /// Additional request headers, such as `Authorization`. Values are templates. Constant values are treated as
+    /// secrets and never logged.
     #[serde(default)]
     #[schemars(with = "BTreeMap<String, String>")]
     headers: BTreeMap<String, SecretString>,
-    /// Secrets for the signature of Standard Webhooks, each `whsec_` and 24 to 64 bytes in base64. Every request is signed
-    /// with all of them, so that a receiver can exchange the old one for the new one in its own time.
+    /// Standard Webhooks secrets, each `whsec_` followed by 24 to 64 bytes in base64. Requests are signed with all of
+    /// them, which allows rotation.
     #[serde(default)]
     #[schemars(with = "Vec<String>")]
     signing_secrets: Vec<SecretString>,
-    /// What the body is.
+    /// Body format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
     #[serde(default = "default_format")]
+    #[schemars(extend("default" = "json"))]
     format: Body,
-    /// The `Content-Type` of a body that is the payload, a template: `application/xml`, or
-    /// `{header.content-type|application/octet-stream}`. Without it, what the payload is: JSON, text or bytes.
+    /// `Content-Type` template for the formats `raw` and `cloudevents_binary`, such as `application/xml`. If unset,
+    /// detected from the payload: JSON, text or binary.
     #[serde(default)]
     content_type: Option<String>,
-    /// Compresses large bodies, for receivers that read `content-encoding`: `{ algorithm = "zstd" }`.
+    /// Compresses bodies over `above_bytes` (default 1024): `{ algorithm = "zstd" }` or `"gzip"`. Sets the header
+    /// `content-encoding`.
     #[serde(default)]
     compression: Option<Compression>,
-    /// Whether a delivery travels in one request, with one answer for all its events, and how they stand in the body.
+    /// Sends each batch in one request, as `array` or `ndjson`. Requires the format `json` or `cloudevents`. If unset,
+    /// one request per event.
     #[serde(default)]
     batch: Option<BatchForm>,
-    /// Whether addresses of this machine, of private networks and of the link are allowed.
+    /// Allow loopback, private and link-local addresses.
     #[serde(default)]
     allow_private_addresses: bool,
-    /// A PEM file with the certificates to trust instead of the system's, for a receiver with a private certificate authority.
+    /// PEM file of CA certificates to trust instead of the system's.
     #[serde(default)]
     tls_root_cert: Option<PathBuf>,
-    /// Requests in flight at once within a delivery (events of one line never overtake one another).
+    /// Maximum concurrent requests per batch. Order per key is preserved.
     #[serde(default = "default_parallel")]
     parallel: usize,
-    /// Requests in flight at once to this host, over all lanes and all destinations of this process with the same limits.
+    /// Maximum concurrent requests to this host, shared by all destinations in the process that have the same limits.
+    /// If unset, unlimited.
     #[serde(default)]
     host_parallel: Option<usize>,
-    /// Requests per second to this host, counted likewise.
+    /// Maximum requests per second to this host, shared by all destinations in the process that have the same limits.
+    /// If unset, unlimited.
     #[serde(default)]
     host_per_second: Option<u32>,
-    /// Milliseconds to connect.
+    /// Connection timeout in milliseconds.
     #[serde(default = "default_connect_ms")]
     connect_timeout_ms: u64,
-    /// Milliseconds for a whole request, connecting included; beside others at most three quarters of the destination's `timeout`.
+    /// Request timeout in milliseconds, including connecting. In a batch of several requests, capped at three quarters
+    /// of the destination's `timeout`.
     #[serde(default = "default_request_ms")]
     timeout_ms: u64,
 }
 
-/// How the events of a batch stand in one body.
+/// Encoding of a batch in one request body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 enum BatchForm {
     /// One JSON array.
     Array,
-    /// A line of JSON each (`application/x-ndjson`).
+    /// One JSON object per line (`application/x-ndjson`).
     Ndjson,
 }
 
@@ -169,7 +174,7 @@ static VALUE: Rules = Rules {
         if value.contains(|c: char| c.is_control()) {
             Err("control characters are not allowed")
         } else if value.trim_matches([' ', '\t']).len() != value.len() {
-            Err("blanks at the ends do not survive HTTP")
+            Err("leading and trailing whitespace is not allowed")
         } else {
             Ok(())
         }
@@ -215,13 +220,13 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     if given.batch.is_some() && payload {
         return Err(error(
             "batch",
-            "needs format = \"json\" or \"cloudevents\": the others put one event into one request",
+            "requires format = \"json\" or \"cloudevents\"; the other formats send one event per request",
         ));
     }
     if given.content_type.is_some() && !payload {
         return Err(error(
             "content_type",
-            "needs format = \"raw\" or \"cloudevents_binary\"; the others say it themselves",
+            "requires format = \"raw\" or \"cloudevents_binary\"; the other formats have a fixed content type",
         ));
     }
     let content_type = given.content_type.as_deref().map(|text| Template::compile(text, &VALUE)).transpose();
@@ -256,25 +261,24 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 }
 
 fn url(given: &Connection) -> Result<Url, SinkConfigError> {
-    let url = Url::parse(given.url.expose()).map_err(|e| error("url", format!("is no URL: {e}")))?;
+    let url = Url::parse(given.url.expose()).map_err(|e| error("url", format!("is not a URL: {e}")))?;
     if given.url.expose().contains(['{', '}']) {
-        return Err(error(
-            "url",
-            "is no template: every event goes to one address (a brace of its own is written %7B or %7D)",
-        ));
+        return Err(error("url", "cannot be a template; write a literal brace as %7B or %7D"));
     }
     if !matches!(url.scheme(), "http" | "https") {
         return Err(error("url", format!("must begin with http:// or https://, not {}:", url.scheme())));
     }
     if given.tls_root_cert.is_some() && url.scheme() != "https" {
-        return Err(error("url", "must begin with https:// when tls_root_cert is given"));
+        return Err(error("url", "must begin with https:// when tls_root_cert is set"));
     }
     // Names are judged when they are resolved; an address never is.
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     match host.parse::<IpAddr>() {
         Ok(address) if !given.allow_private_addresses && !addresses::is_public(address) => Err(error(
             "url",
-            format!("leads to {address}, which is no public address; allow_private_addresses = true allows it"),
+            format!(
+                "points to {address}, which is not a public address; set allow_private_addresses = true to allow it"
+            ),
         )),
         _ => Ok(url),
     }
@@ -288,15 +292,15 @@ fn headers(given: &Connection) -> Result<Headers, SinkConfigError> {
     for (name, text) in &given.headers {
         let text = text.expose_secret();
         let key = format!("headers.{name}");
-        let parsed = HeaderName::from_bytes(name.as_bytes()).map_err(|_| error(&key, "is no valid header name"))?;
+        let parsed = HeaderName::from_bytes(name.as_bytes()).map_err(|_| error(&key, "is not a valid header name"))?;
         if NOT_CONFIGURED.contains(&parsed.as_str()) {
-            return Err(error(&key, "is set by the request itself; leave it out"));
+            return Err(error(&key, "is set by litepost; remove it"));
         }
         // The value may be a secret: not repeated here.
-        let bad = |_| error(&key, "has a value with a line break or another character that no header may have");
+        let bad = |_| error(&key, "contains a line break or another character that is invalid in a header");
         HeaderValue::from_str(text).map_err(bad)?;
         let template = Template::compile(text, &VALUE).map_err(|_| {
-            error(&key, "is no template: a { stands before one of an event's values, as in {key}; write {{ for a brace")
+            error(&key, "is not a valid template; write a placeholder as in {key}, and {{ for a literal brace")
         })?;
         let value = match template.constant() {
             Some(constant) => {
@@ -307,10 +311,7 @@ fn headers(given: &Connection) -> Result<Headers, SinkConfigError> {
                 Value::Secret(value)
             }
             None if given.batch.is_some() => {
-                return Err(error(
-                    &key,
-                    "holds one event's value; a batch has many. Leave `batch` or the template out",
-                ));
+                return Err(error(&key, "cannot use a template together with `batch`; remove one of them"));
             }
             None => Value::Template(template),
         };

@@ -59,7 +59,8 @@ pub(super) fn single(endpoint: &Endpoint, mapping: &Mapping, event: &Event) -> R
     let bytes: usize = message.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
     if count > HEADERS_MAX || bytes > HEADER_BYTES_MAX {
         let message = format!(
-            "the request would have {count} headers of {bytes} bytes; at most {HEADERS_MAX} headers of {HEADER_BYTES_MAX} bytes are sent"
+            "the request would have {count} headers of {bytes} bytes; the limit is {HEADERS_MAX} headers and \
+             {HEADER_BYTES_MAX} bytes"
         );
         return Err(Rejection::never("header", message));
     }
@@ -141,7 +142,7 @@ fn finish(endpoint: &Endpoint, mut headers: HeaderMap, id: &str, plain: &Bytes) 
     headers.insert("webhook-timestamp", HeaderValue::from(timestamp));
     if endpoint.signer.signs() {
         if !id.bytes().all(|b| b.is_ascii_graphic()) {
-            let message = format!("the id {id:?} cannot be signed: only printable ASCII without spaces can");
+            let message = format!("the id {id:?} cannot be signed: it must be printable ASCII without spaces");
             return Err(Rejection::never("header", message));
         }
         let mut signatures = endpoint.signer.sign(id, timestamp, &body);
@@ -165,7 +166,7 @@ fn set(headers: &mut HeaderMap, name: &str, value: &str) -> Result<(), Rejection
     let refuse = |what: &str| Rejection::never("header", format!("the event's header {name:?} {what}"));
     let parsed = HeaderName::from_bytes(name.as_bytes()).map_err(|_| refuse("has a name that HTTP does not allow"))?;
     if value.trim_matches([' ', '\t']).len() != value.len() {
-        return Err(refuse("begins or ends with a blank, which HTTP does not carry"));
+        return Err(refuse("has leading or trailing whitespace, which HTTP does not preserve"));
     }
     let value =
         HeaderValue::from_bytes(value.as_bytes()).map_err(|_| refuse("has a value that HTTP does not allow"))?;

@@ -32,7 +32,7 @@ impl Signer {
     /// From `whsec_…` secrets. The error says what is wrong with which, and repeats none.
     pub(super) fn new(secrets: &[SecretString]) -> Result<Self, String> {
         if secrets.len() > SECRETS_MAX {
-            return Err(format!("at most {SECRETS_MAX} secrets"));
+            return Err(format!("at most {SECRETS_MAX} secrets are allowed"));
         }
         let keys = secrets.iter().zip(1..).map(|(secret, n)| {
             let text = secret.expose_secret().strip_prefix(PREFIX);
@@ -40,7 +40,10 @@ impl Signer {
             let bytes = BASE64.decode(text).map_err(|_| format!("secret {n} must be base64 after {PREFIX}"))?;
             if !SECRET_BYTES.contains(&bytes.len()) {
                 let (least, most) = (SECRET_BYTES.start(), SECRET_BYTES.end());
-                return Err(format!("secret {n} has {} bytes; the specification wants {least} to {most}", bytes.len()));
+                return Err(format!(
+                    "secret {n} has {} bytes; Standard Webhooks requires {least} to {most}",
+                    bytes.len()
+                ));
             }
             Ok(hmac::Key::new(hmac::HMAC_SHA256, &bytes))
         });

@@ -40,8 +40,8 @@ pub(super) async fn look(settings: &Arc<Settings>, topics: &[String]) -> Result<
     }
     if settings.keyless == Keyless::Any {
         found.push(Finding::weaker(
-            "keyless = \"any\": events without a key go into any partition, in no order",
-            "leave keyless out to keep them in one partition, in their order",
+            "keyless = \"any\": events without a key are spread over partitions and lose their order",
+            "set keyless = \"one_partition\" to preserve their order",
         ));
     }
     Ok(found)
@@ -65,7 +65,7 @@ async fn metadata(settings: &Settings, producer: &Producer) -> Result<Vec<Topic>
             let code = error.rdkafka_error_code().unwrap_or(RDKafkaErrorCode::Fail);
             Err(producer.unavailable(errors::kind(code), &errors::told(code)))
         }
-        None => Err(producer.unavailable(UnavailableKind::Server, "the client has ended")),
+        None => Err(producer.unavailable(UnavailableKind::Server, "the Kafka client has stopped")),
     }
 }
 
@@ -79,22 +79,24 @@ fn by_pattern(settings: &Settings, there: &[Topic], found: &mut Vec<Finding>) {
         .map(|topic| topic.name.as_str())
         .collect();
     if names.is_empty() {
-        let message = format!("no topic there fits {pattern}: events wait until there is one for them");
-        found.push(Finding::broken(
-            message,
-            "create the topics, or name them one by one in topics to have each looked for",
-        ));
+        let message = format!("no topic matches {pattern}: events stay pending until their topic exists");
+        found.push(Finding::broken(message, "create the topics; list exact names in topics to check each one"));
     } else {
-        found.push(Finding::found(format!("topics that fit {pattern}: {}", names.join(", "))));
+        found.push(Finding::found(format!("topics matching {pattern}: {}", names.join(", "))));
     }
 }
 
 fn missing(settings: &Settings, name: &str, found: &mut Vec<Finding>) {
     let automatic = settings.config.get("allow.auto.create.topics") == Some("true");
     found.push(if automatic {
-        Finding::creates(format!("the topic {name}, with the broker's defaults, if the broker makes topics by itself"))
+        Finding::creates(format!(
+            "the topic {name}, with the broker's defaults, if the broker has auto.create.topics.enable set"
+        ))
     } else {
-        Finding::broken(format!("there is no topic {name}: events for it wait until there is one"), "create the topic")
+        Finding::broken(
+            format!("there is no topic {name}: its events stay pending until it exists"),
+            "create the topic",
+        )
     });
 }
 
@@ -102,24 +104,28 @@ async fn one(settings: &Settings, topic: &Topic, found: &mut Vec<Finding>) {
     let name = &topic.name;
     if let Some(error) = topic.error {
         let message = format!("the topic {name} cannot be used: {}", errors::told(error));
-        found.push(Finding::broken(message, "look after the topic or its permissions"));
+        found.push(Finding::broken(message, "check the topic and its permissions"));
         return;
     }
     let in_sync = setting(settings, name, "min.insync.replicas").await;
-    let needed = in_sync.as_deref().map_or_else(String::new, |n| format!(", acks=all needs {n} of them in sync"));
+    let needed = in_sync.as_deref().map_or_else(String::new, |n| format!(", acks=all requires {n} in sync"));
     let (partitions, copies) = (topic.partitions, topic.copies);
-    found.push(Finding::found(format!("the topic {name}: partitions {partitions}, copies of each {copies}{needed}")));
+    found.push(Finding::found(format!("the topic {name}: partitions {partitions}, replicas {copies}{needed}")));
     if copies < 2 {
-        let message = format!("the topic {name} has one copy: the loss of its broker loses what was confirmed");
+        let message = format!("the topic {name} has one replica: losing its broker loses acknowledged events");
         found.push(Finding::weaker(message, "give it a replication factor of 3"));
     } else if in_sync.as_deref() == Some("1") {
-        let message =
-            format!("min.insync.replicas = 1 for the topic {name}: a record may be confirmed while one copy has it");
+        let message = format!(
+            "min.insync.replicas = 1 for the topic {name}: a record may be acknowledged while only one \
+                replica has it"
+        );
         found.push(Finding::weaker(message, "set min.insync.replicas to 2"));
     }
     if setting(settings, name, "unclean.leader.election.enable").await.as_deref() == Some("true") {
-        let message =
-            format!("unclean.leader.election.enable for the topic {name}: a copy that lags may lead and lose the rest");
+        let message = format!(
+            "unclean.leader.election.enable is set for the topic {name}: a lagging replica may become leader \
+                and lose records"
+        );
         found.push(Finding::weaker(message, "set unclean.leader.election.enable to false"));
     }
 }

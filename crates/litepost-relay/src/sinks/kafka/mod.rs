@@ -30,11 +30,11 @@ use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings,
 
 pub(super) const TYPE: SinkType = SinkType {
     name: "kafka",
-    summary: "produces to a topic of Kafka (or a broker that speaks its protocol)",
-    acknowledged: "all in-sync replicas have the record (`acks=all`); with `min.insync.replicas` of 2 or more it survives the \
-        loss of a broker",
-    duplicates: "none while one producer lives (idempotence); a timeout, a crash or a broker that lost its state sends again, \
-        and the consumer recognises events by the header `litepost-id`",
+    summary: "produces to a topic in Kafka or a compatible broker",
+    acknowledged: "all in-sync replicas have the record (`acks=all`). With `min.insync.replicas` of 2 or more, it \
+        survives the loss of a broker",
+    duplicates: "the producer is idempotent, but a timeout, a crash or lost broker state can cause a resend. \
+        Deduplicate by the header `litepost-id`",
     statements: false,
     connection_schema: || schemars::schema_for!(Connection),
     build,
@@ -44,56 +44,61 @@ pub(super) const TYPE: SinkType = SinkType {
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// `host:9092`; several, separated by commas. The prefix `SSL://`, `SASL_SSL://` or `kafka+ssl://` selects TLS.
+    /// Comma-separated `host:port` addresses. The prefix `SSL://`, `SASL_SSL://` or `kafka+ssl://` enables TLS.
     brokers: String,
-    /// The topic, a template: `shop.{topic}`. Characters that Kafka does not allow in topics are refused.
+    /// Topic template, such as `shop.{topic}`: letters, digits, `.`, `_` and `-`. The topic must exist, unless
+    /// `settings` has `"allow.auto.create.topics" = "true"` and the broker creates topics automatically.
     #[serde(default = "default_topic")]
     topic: String,
-    /// What a record's value is.
+    /// Message format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
     #[serde(default)]
+    #[schemars(extend("default" = "raw"))]
     format: Body,
-    /// Further headers; their values are templates.
+    /// Additional headers. Values are templates.
     #[serde(default)]
     headers: BTreeMap<String, String>,
-    /// Where events without a key go.
+    /// Partitioning of events without a key: `one_partition` (partition 0, in order) or `any` (unordered).
     #[serde(default)]
+    #[schemars(extend("default" = "one_partition"))]
     keyless: Keyless,
-    /// SASL user; needs `password`. The mechanism is PLAIN unless `settings` names another.
+    /// SASL user name; requires `password`. The mechanism is PLAIN unless `settings` sets another.
     #[serde(default)]
     user: Option<String>,
-    /// SASL password of `user`.
+    /// SASL password for `user`.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     password: Option<SecretString>,
-    /// Compression of batches, which every consumer undoes by itself: `none`, `gzip`, `snappy`, `lz4` or `zstd`.
+    /// Batch compression, transparent to consumers: `none`, `gzip`, `snappy`, `lz4` or `zstd`.
     #[serde(default)]
+    #[schemars(extend("default" = "none"))]
     compression: Compression,
-    /// The largest record, bytes; what the topic's `max.message.bytes` allows. A larger one is a dead letter.
+    /// Maximum record size in bytes; match the topic's `max.message.bytes`. Larger events are dead-lettered.
     #[serde(default = "default_record_bytes")]
     record_bytes_max: u32,
-    /// Milliseconds to connect.
+    /// Connection timeout in milliseconds.
     #[serde(default = "default_connect_ms")]
     connect_timeout_ms: u64,
-    /// Milliseconds for a batch, librdkafka's own retries included. Keep it below the destination's `timeout`.
+    /// Timeout for one batch in milliseconds, including librdkafka's retries. Keep it below the destination's
+    /// `timeout`.
     #[serde(default = "default_delivery_ms")]
     delivery_timeout_ms: u64,
-    /// Further settings of librdkafka, as they are: `{ "security.protocol" = "sasl_ssl", "sasl.mechanism" = "SCRAM-SHA-512" }`.
-    /// Those that the order and the confirmation of events rest on are not taken. Their values never appear in a message.
-    /// TLS trusts the system's certificates (or `SSL_CERT_FILE`) unless `ssl.ca.location` or `ssl.ca.pem` is set.
+    /// Additional librdkafka settings, such as `{ "sasl.mechanism" = "SCRAM-SHA-512" }`. Settings that affect ordering
+    /// or acknowledgement are rejected. Values are never logged. TLS trusts the system's certificates (or
+    /// `SSL_CERT_FILE`) unless `ssl.ca.location` or `ssl.ca.pem` is set.
     #[serde(default)]
     #[schemars(with = "BTreeMap<String, String>")]
     settings: BTreeMap<String, SecretString>,
 }
 
-/// Where events without a key go. Their order holds within a partition only. Events with a key go to the partition that
-/// Kafka's own clients choose for it (murmur2).
+/// Partitioning of events without a key. Events with a key are partitioned by its murmur2 hash, as in Kafka's Java
+/// client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 enum Keyless {
-    /// All of a topic into partition 0, in their order.
+    /// Partition 0, in order.
     #[default]
     OnePartition,
-    /// Into any, in no order.
+    /// Any partition, unordered.
     Any,
 }
 
@@ -156,11 +161,11 @@ static TOPIC: Rules = Rules {
     otherwise: Otherwise::Reject,
     check: |topic| {
         if matches!(topic, "." | "..") {
-            Err("Kafka has no such topic")
+            Err("Kafka reserves this name")
         } else if topic.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')) {
             Ok(())
         } else {
-            Err("letters, digits, '.', '_' and '-' only")
+            Err("only letters, digits, '.', '_' and '-' are allowed")
         }
     },
 };
@@ -224,7 +229,8 @@ fn config(given: &Connection, brokers: &Brokers, destination: &str) -> Result<Cl
         if OURS.contains(&key.as_str()) {
             return Err(error(
                 &at,
-                "is set by litepost: the order or the confirmation of events rests on it, or it has a key of its own",
+                "is set by litepost, either from a connection key or to guarantee ordering and acknowledgement; \
+                 remove it",
             ));
         }
         config.set(key, value.expose_secret());
@@ -284,7 +290,7 @@ fn secure(config: &mut ClientConfig, given: &Connection, tls: bool) -> Result<()
             }
         }
         (None, None) => {}
-        _ => return Err(("user", "and password are needed together")),
+        _ => return Err(("user", "and password must be set together")),
     }
     let protocol = match (given.settings.get("security.protocol"), given.user.is_some(), tls) {
         (Some(protocol), ..) => protocol.expose_secret().to_ascii_lowercase(),
@@ -298,7 +304,7 @@ fn secure(config: &mut ClientConfig, given: &Connection, tls: bool) -> Result<()
             config.set("ssl.ca.location", security::ca_location(std::env::var_os));
         }
     } else if tls {
-        return Err(("brokers", "asks for TLS, but security.protocol in settings does not"));
+        return Err(("brokers", "requests TLS, but security.protocol in settings does not"));
     }
     config.set("security.protocol", protocol);
     Ok(())
@@ -373,6 +379,6 @@ mod tests {
         assert_eq!(configured("brokers = 'h:1'\nsettings = { 'security.protocol' = 'SSL' }"), ("ssl".into(), system));
         assert_eq!(configured("brokers = 'SSL://h:1'\nsettings = { 'ssl.ca.pem' = 'x' }"), ("ssl".into(), None));
         let conflict = built("brokers = 'SSL://h:1'\nsettings = { 'security.protocol' = 'plaintext' }");
-        assert!(conflict.unwrap_err().contains("asks for TLS"));
+        assert!(conflict.unwrap_err().contains("requests TLS"));
     }
 }

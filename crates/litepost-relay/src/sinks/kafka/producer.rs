@@ -72,7 +72,7 @@ impl Producer {
                 return Err(trouble);
             }
         }
-        Err(producer.unavailable(UnavailableKind::Timeout, &format!("no broker has answered within {timeout:?}")))
+        Err(producer.unavailable(UnavailableKind::Timeout, &format!("no broker responded within {timeout:?}")))
     }
 
     /// The client itself.
@@ -101,7 +101,7 @@ impl Producer {
                 let code = error.rdkafka_error_code().unwrap_or(RDKafkaErrorCode::Fail);
                 return Err(self.unavailable(errors::kind(code), &errors::told(code)));
             }
-            None => return Err(self.unavailable(UnavailableKind::Server, "the client has ended")),
+            None => return Err(self.unavailable(UnavailableKind::Server, "the Kafka client has stopped")),
         };
         match errors::classify(error) {
             errors::Class::Event(rejection) => Ok(Some(Rejection {

@@ -101,7 +101,7 @@ impl Text {
     fn new(sql: &str, values: usize, dialect: Dialect) -> Result<Self, Unavailable> {
         match translate(sql, &Arguments::Positional(values), dialect) {
             Ok(translated) => Ok(Self { sql: translated.sql.into(), order: translated.order.into() }),
-            Err(e) => Err(Unavailable::new(UnavailableKind::Server, format!("the ledger's own statement: {e}"))),
+            Err(e) => Err(Unavailable::new(UnavailableKind::Server, format!("invalid ledger statement: {e}"))),
         }
     }
 
@@ -130,7 +130,7 @@ pub(crate) fn look(who: &LedgerOf, dialect: Dialect) -> Result<[(String, Vec<Val
             vec![Value::Text(who.origin.clone()), Value::Integer(who.epoch), Value::Text(who.destination.clone())];
         match translate(&sql, &Arguments::Positional(3), dialect) {
             Ok(translated) => Ok((translated.sql, values)),
-            Err(e) => Err(Unavailable::new(UnavailableKind::Server, format!("the ledger's own statement: {e}"))),
+            Err(e) => Err(Unavailable::new(UnavailableKind::Server, format!("invalid ledger statement: {e}"))),
         }
     };
     Ok([
@@ -302,10 +302,11 @@ pub(crate) fn alarm(who: &SinkContext, seq: i64, found: &str) -> Unavailable {
     Unavailable::new(
         UnavailableKind::Denied,
         format!(
-            "the target's ledger says that position {seq} of this outbox (origin {}, epoch {}) was applied, but {found}: \
-             the outbox file was restored from a backup or copied. Nothing is applied and nothing skipped. Either bring \
-             the right file back, or go on with this one: `litepost adopt` makes it a new incarnation that is applied from \
-             its cursor on, `litepost fast-forward` takes what it holds for applied",
+            "the destination's ledger records position {seq} of this outbox (origin {}, epoch {}) as applied, but \
+             {found}: the outbox file was restored from a backup or copied. Delivery has stopped. Put the original \
+             file back, run `litepost adopt` to deliver this copy's pending events (duplicates are possible), or \
+             run `litepost fast-forward` to mark them delivered without sending them. Add --in-place if the file \
+             was restored in place",
             who.origin, who.epoch
         ),
     )
@@ -333,14 +334,14 @@ pub(crate) fn nothing_is_lost(
     let Some((remembered, confirmed)) = all.find(|(remembered, confirmed)| remembered.unwrap_or(0) < *confirmed) else {
         return Ok(());
     };
-    let remembers = remembered.map_or("no position at all".into(), |seq| format!("position {seq}"));
+    let remembers = remembered.map_or("no position".into(), |seq| format!("position {seq}"));
     Err(Unavailable::new(
         UnavailableKind::Denied,
         format!(
-            "the target has lost data: it has confirmed events up to position {confirmed}, and its ledger remembers {remembers}. \
-             A restored backup does that, a failover to a replica that was behind, and another database in its place. Bring its \
-             data back; or apply again what it lacks: `litepost rewind {destination} --lost`; or go on without that: `litepost \
-             skip {destination} --lost`",
+            "the destination has lost data: it acknowledged events up to position {confirmed}, but its ledger records \
+             {remembers}. It may have been restored, replaced, or failed over to a lagging replica. Restore its \
+             data, run `litepost rewind {destination} --lost` to reapply the missing events, or run `litepost skip \
+             {destination} --lost` to continue without them",
             destination = who.destination,
         ),
     ))
@@ -354,9 +355,10 @@ pub(crate) fn same_split(who: &SinkContext, others: &[Vec<Value>]) -> Result<(),
         return Err(Unavailable::new(
             UnavailableKind::Denied,
             format!(
-                "the target's ledger was written with lanes = {lanes}, and now lanes = {} without a change that the outbox file \
-                 knows of: were its cursors made anew? Nothing is applied, since events would be skipped or doubled. Set \
-                 lanes = {lanes} again; it can be changed from there",
+                "the destination's ledger was written with lanes = {lanes}, but the relay has lanes = {} and the \
+                 outbox file records no such change; its cursors may have been recreated. Delivery has stopped to \
+                 avoid skipping or duplicating events. Set lanes = {lanes} and start the relay before changing it \
+                 again",
                 who.lane.count
             ),
         ));
@@ -381,10 +383,9 @@ pub(crate) fn former(who: &SinkContext, others: &[Vec<Value>]) -> Result<(Vec<Fo
         return Err(Unavailable::new(
             UnavailableKind::Denied,
             format!(
-                "the target's ledger knows a later split of {} into lanes ({generation}) than this relay ({}): either another \
-                 relay has changed it, and this one is about to find out, or the outbox file was restored from a backup. \
-                 Nothing is applied and nothing skipped. For a restored file the ways on are `litepost adopt` and `litepost \
-                 fast-forward`",
+                "the ledger of {} has a newer lane assignment ({generation}) than this relay ({}). Delivery has \
+                 stopped. If another relay changed the lanes, this relay will pick up the change. If the outbox \
+                 file was restored from a backup, run `litepost adopt` or `litepost fast-forward`",
                 who.destination, who.generation
             ),
         ));
@@ -424,6 +425,9 @@ pub(crate) fn text(value: Option<&Value>) -> String {
 pub(crate) fn fenced(who: &SinkContext, token: i64) -> Unavailable {
     Unavailable::new(
         UnavailableKind::Fenced,
-        format!("another relay has taken over lane {} (its token is {token}, ours {})", who.lane.index, who.token),
+        format!(
+            "another relay has taken over lane {} (its fencing token is {token}, this relay's is {})",
+            who.lane.index, who.token
+        ),
     )
 }

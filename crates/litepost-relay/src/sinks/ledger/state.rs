@@ -83,10 +83,10 @@ impl State {
             let read = who.log.event(Seq(seq)).await;
             match read.map_err(|e| Unavailable::new(UnavailableKind::Server, format!("the log cannot be read: {e}")))? {
                 Some(event) if hash(&event) == applied => {}
-                Some(_) => return Err(alarm(who, seq, "the log holds another event there")),
+                Some(_) => return Err(alarm(who, seq, "the log has a different event at that position")),
                 // What is settled may be pruned.
                 None if seq <= who.acked || who.log.continues_after(Seq(seq)).await => {}
-                None => return Err(alarm(who, seq, "the log does not reach that far")),
+                None => return Err(alarm(who, seq, "the log ends before that position")),
             }
         }
         Ok(())
@@ -107,7 +107,7 @@ impl State {
             None => None,
         };
         match known {
-            Some(applied) if *applied != hash(event) => Err(alarm(who, seq, "the event there now is another one")),
+            Some(applied) if *applied != hash(event) => Err(alarm(who, seq, "the event at that position has changed")),
             Some(_) => Ok(true),
             // Below the watermark everything that is in order was applied: the log was compared at connect.
             None => Ok(in_order && (seq <= self.mark.seq || self.former.iter().any(|lanes| lanes.covers(event)))),

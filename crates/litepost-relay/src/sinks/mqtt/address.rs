@@ -21,7 +21,7 @@ pub(super) struct Address {
 }
 
 pub(super) fn parse(url: &str) -> Result<Address, &'static str> {
-    const WRONG: &str = "is no URL such as mqtt://host:1883 or mqtts://host:8883";
+    const WRONG: &str = "is not a URL such as mqtt://host:1883 or mqtts://host:8883";
     // Without a scheme, only the TLS port says whether the connection is encrypted.
     let implied = if !url.contains("://") && url.ends_with(&format!(":{TLS_PORT}")) { "mqtts://" } else { "" };
     let url = Url::parse(&format!("{implied}{url}")).map_err(|_| WRONG)?;
@@ -32,7 +32,7 @@ pub(super) fn parse(url: &str) -> Result<Address, &'static str> {
         _ => return Err(WRONG),
     };
     if !matches!(url.path(), "" | "/") || url.query().is_some() {
-        return Err("ends with the port; the topic has a key of its own");
+        return Err("must not have a path or query; set the topic in connection.topic");
     }
     let host = url.host_str().filter(|host| !host.is_empty()).ok_or(WRONG)?;
     Ok(Address {

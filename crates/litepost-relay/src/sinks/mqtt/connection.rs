@@ -47,11 +47,11 @@ pub(super) async fn connect(settings: &Settings, context: &SinkContext) -> Resul
     };
     let limits = connack.properties;
     if limits.as_ref().and_then(|p| p.max_qos).is_some_and(|qos| qos < u8::from(settings.exactly_once) + 1) {
-        let message = format!("{}: the broker does not offer this qos; lower it", shown(settings));
+        let message = format!("{}: the broker does not support this qos; lower it", shown(settings));
         return Err(Unavailable::new(UnavailableKind::Server, message));
     }
     if settings.retain && limits.as_ref().and_then(|p| p.retain_available) == Some(0) {
-        let message = format!("{}: the broker keeps no retained messages; set retain = false", shown(settings));
+        let message = format!("{}: the broker does not support retained messages; set retain = false", shown(settings));
         return Err(Unavailable::new(UnavailableKind::Server, message));
     }
     let packet_max = limits.and_then(|p| p.max_packet_size).and_then(|max| usize::try_from(max).ok());
@@ -83,22 +83,27 @@ pub(super) async fn look(settings: &Settings, context: &SinkContext) -> Result<V
         let _ = connect(settings, context).await?.client.disconnect().await;
     }
     let word = if settings.exactly_once { "PUBCOMP (qos 2)" } else { "PUBACK (qos 1)" };
-    let mut found = vec![Finding::found(format!("confirmations by {word}; topics are made by publishing"))];
+    let mut found = vec![Finding::found(format!("acknowledged by {word}; topics need not be created"))];
     match (settings.no_subscriber, settings.exactly_once) {
         (NoSubscriber::Accept, _) => found.push(Finding::weaker(
-            "no_subscriber = \"accept\": an event that nobody subscribes to at that moment counts as delivered",
-            "set no_subscriber = \"hold\" with qos 1, or have every consumer keep a session with the broker",
+            "no_subscriber = \"accept\": an event with no current subscriber counts as delivered",
+            "set no_subscriber = \"hold\" with qos 1, or give every consumer a persistent session",
         )),
         (NoSubscriber::Hold, true) => found.push(Finding::weaker(
-            "no_subscriber = \"hold\" with qos 2: brokers that do not tell of missing subscribers there (Mosquitto) drop the event",
-            "use qos 1: consumers recognise events by litepost-id",
+            "no_subscriber = \"hold\" with qos 2: some brokers, such as Mosquitto, drop the event without reporting \
+             that it has no subscriber",
+            "set qos = 1 and deduplicate by litepost-id",
         )),
         (NoSubscriber::Hold, false) => {}
     }
     if settings.width.depth > 1 {
         found.push(Finding::weaker(
-            format!("per_key_in_flight = {}: behind a message that the broker refuses, later ones of its key may arrive first", settings.width.depth),
-            "leave per_key_in_flight out",
+            format!(
+                "per_key_in_flight = {}: if the broker rejects a message, later messages with the same key may \
+                arrive first",
+                settings.width.depth
+            ),
+            "set per_key_in_flight = 1",
         ));
     }
     Ok(found)
@@ -143,7 +148,7 @@ pub(super) fn tls(settings: &Settings) -> Result<ClientConfig, Unavailable> {
         let mut roots = RootCertStore::empty();
         let (added, _) = roots.add_parsable_certificates(certificates(path)?);
         if added == 0 {
-            return Err(failed(format!("{} holds no certificate", path.display())));
+            return Err(failed(format!("{} contains no certificate", path.display())));
         }
         Arc::new(roots)
     } else {
@@ -186,10 +191,10 @@ impl Teller {
                 ("0x95", "the message is too large for the broker")
             }
             StateError::ServerDisconnect { reason_code: DisconnectReasonCode::TopicNameInvalid, .. } => {
-                ("0x90", "the broker refuses the topic's name")
+                ("0x90", "the broker rejected the topic name")
             }
             StateError::ServerDisconnect { reason_code: DisconnectReasonCode::PayloadFormatInvalid, .. } => {
-                ("0x99", "the broker refuses the payload")
+                ("0x99", "the broker rejected the payload")
             }
             _ => return None,
         };

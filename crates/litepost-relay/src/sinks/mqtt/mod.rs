@@ -31,12 +31,11 @@ use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings,
 
 pub(super) const TYPE: SinkType = SinkType {
     name: "mqtt",
-    summary: "publishes to an MQTT broker (5 or 3.1.1) with QoS 1 or 2",
-    acknowledged: "the broker has answered PUBACK (QoS 1) or completed the exchange with PUBCOMP (QoS 2), without an error. \
-        Whether it then survives a crash of the broker is the broker's persistence: Mosquitto writes at intervals. With \
-        3.1.1 a broker has no word for a refusal: it may acknowledge what it does not let through",
-    duplicates: "a lost answer, a broken connection or a crash sends again, with QoS 2 too (the session is new); the consumer \
-        recognises events by the user property `litepost-id` (3.1.1: by the id in the body or in the topic)",
+    summary: "publishes to an MQTT 5 or 3.1.1 broker with QoS 1 or 2",
+    acknowledged: "the broker has sent PUBACK (QoS 1) or PUBCOMP (QoS 2) without an error. Durability depends on the \
+        broker: Mosquitto saves at intervals. An MQTT 3.1.1 broker may acknowledge a message that it discards",
+    duplicates: "events are resent after a lost acknowledgement, a disconnect or a crash, even with QoS 2. \
+        Deduplicate by the user property `litepost-id` (in 3.1.1, by the ID in the body or topic)",
     statements: false,
     connection_schema: || schemars::schema_for!(Connection),
     build,
@@ -51,76 +50,77 @@ const PACKET_MAX: usize = 268_435_455 + 5;
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// `mqtt://host:1883`, or `mqtts://host:8883` with TLS (also `ssl://`, `tls://`, `mqtt+ssl://`). May contain
-    /// `user:password@`.
+    /// Broker URL: `mqtt://host:1883`, or `mqtts://host:8883` for TLS (also `ssl://`, `tls://`, `mqtt+ssl://`). May
+    /// contain `user:password@`.
     url: SecretUrl,
-    /// `5`, or `3.1.1` for brokers that have nothing newer: messages then have a topic and a body and nothing beside, so
-    /// the format must be `json` or `cloudevents`, or the topic must hold the event's `{id}`.
+    /// Protocol version: `"5"` or `"3.1.1"`. Version 3.1.1 requires the format `json` or `cloudevents`, or `raw` with
+    /// `{id}` in the topic. It does not support `headers`, `compression` or `no_subscriber = "hold"`.
     #[serde(default)]
+    #[schemars(extend("default" = "5"))]
     version: Version,
-    /// The topic, a template: `orders/{key}`. In values `/`, `+`, `#` and `%` are written `%XX`.
+    /// Topic template, such as `orders/{key}`. In substituted values, `/`, `+`, `#` and `%` are escaped as `%XX`.
     #[serde(default = "default_topic")]
     topic: String,
-    /// 1 (at least once) or 2 (exactly once on this connection). With 0 nothing would be confirmed.
+    /// Quality of service: 1 (at least once) or 2 (exactly once per connection).
     #[serde(default = "default_qos")]
     qos: u8,
-    /// Whether the broker keeps the last message of a topic for later subscribers.
+    /// Ask the broker to keep each topic's last message for future subscribers.
     #[serde(default)]
     retain: bool,
-    /// What becomes of an event that the broker has taken but had no subscriber for.
+    /// Handling of events with no subscriber: `accept` marks them delivered; `hold` retries until there is one (with
+    /// Mosquitto, only at QoS 1).
     #[serde(default)]
+    #[schemars(extend("default" = "accept"))]
     no_subscriber: NoSubscriber,
-    /// What a message's body is.
+    /// Message format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
     #[serde(default)]
+    #[schemars(extend("default" = "raw"))]
     format: Body,
-    /// Further user properties; their values are templates.
+    /// Additional user properties. Values are templates.
     #[serde(default)]
     headers: BTreeMap<String, String>,
-    /// Compresses large bodies, for subscribers that read the user property `content-encoding`:
-    /// `{ algorithm = "zstd" }` (or `"gzip"`; `above_bytes` is 1024 unless given). What brings a `content-encoding` of its
-    /// own stays as it is.
+    /// Compresses bodies over `above_bytes` (default 1024): `{ algorithm = "zstd" }` or `"gzip"`. Sets the user
+    /// property `content-encoding`.
     #[serde(default)]
     compression: Option<Compression>,
     /// User name.
     #[serde(default)]
     user: Option<String>,
-    /// Password of `user`.
+    /// Password for `user`.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     password: Option<SecretString>,
-    /// The beginning of the client id; lane and slot follow. By default made of the outbox file's id and the
-    /// destination's name, so that a relay that takes over ends its predecessor's connection.
+    /// Client ID prefix; the lane and slot are appended. If unset, derived from the outbox ID and the destination name.
     #[serde(default)]
     client_id: Option<String>,
-    /// A PEM file with the certificates to trust instead of the machine's.
+    /// PEM file of CA certificates to trust instead of the system's.
     #[serde(default)]
     tls_root_cert: Option<PathBuf>,
-    /// A PEM file with the client's certificate; needs `tls_client_key`.
+    /// PEM file with the client certificate; requires `tls_client_key`.
     #[serde(default)]
     tls_client_cert: Option<PathBuf>,
-    /// A PEM file with the client's key.
+    /// PEM file with the private key for `tls_client_cert`.
     #[serde(default)]
     tls_client_key: Option<PathBuf>,
-    /// Messages that may wait for their acknowledgements at once, 1 to 10,000. The broker's own limit holds too.
+    /// Maximum unacknowledged messages, 1 to 10,000. The broker's limit also applies.
     #[serde(default = "default_window")]
     window: usize,
-    /// Messages of one line (a key, as a rule) among them. With more than 1, a broker that refuses a message and takes the
-    /// next one (a quota) breaks the order of the key.
+    /// Maximum unacknowledged messages per ordering key. Above 1, a rejected message can be overtaken by later ones.
     #[serde(default = "default_per_key")]
     per_key_in_flight: usize,
-    /// Milliseconds to connect.
+    /// Connection timeout in milliseconds.
     #[serde(default = "default_connect_ms")]
     connect_timeout_ms: u64,
-    /// The largest packet that the broker takes, bytes; a larger event becomes a dead letter. Set it with 3.1.1, where a
-    /// broker may acknowledge a larger message and drop it. With 5 the broker's own limit applies too.
+    /// Maximum packet size in bytes; larger events are dead-lettered. Set it with version 3.1.1, where a broker may
+    /// acknowledge and drop oversized messages. With version 5, the broker's limit also applies.
     #[serde(default)]
     packet_bytes_max: Option<usize>,
-    /// Seconds without traffic after which the client asks whether the broker is there.
+    /// Keep-alive interval in seconds.
     #[serde(default = "default_keep_alive")]
     keep_alive_s: u16,
 }
 
-/// The version of the protocol.
+/// MQTT protocol version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
 enum Version {
     /// MQTT 3.1.1.
@@ -132,15 +132,15 @@ enum Version {
     V5,
 }
 
-/// What reason code 0x10, "no matching subscribers", means.
+/// Handling of reason code 0x10, "no matching subscribers".
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 enum NoSubscriber {
-    /// Delivered: publishers and subscribers need not know of one another.
+    /// Mark the event as delivered.
     #[default]
     Accept,
-    /// The event waits until there is a subscriber; its key waits with it. Needs a broker that says so:
-    /// Mosquitto does for QoS 1 and not for QoS 2.
+    /// Retry until there is a subscriber, blocking the event's key. Mosquitto reports missing subscribers only at
+    /// QoS 1.
     Hold,
 }
 
@@ -206,9 +206,9 @@ static TOPIC: Rules = Rules {
     otherwise: Otherwise::Percent,
     check: |topic| {
         if topic.contains(['+', '#']) {
-            Err("wildcards are for subscribers")
+            Err("wildcards are not allowed")
         } else if topic.starts_with('$') {
-            Err("topics that begin with $ belong to the broker")
+            Err("topics that begin with $ are reserved by the broker")
         } else if topic.contains(is_refused) {
             Err("control characters and noncharacters are not allowed")
         } else {
@@ -243,16 +243,16 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         ("keep_alive_s", given.keep_alive_s.into(), None),
     ])?;
     if !matches!(given.qos, 1 | 2) {
-        return Err(error("qos", "must be 1 or 2: with 0 the broker confirms nothing"));
+        return Err(error("qos", "must be 1 or 2; QoS 0 has no acknowledgements"));
     }
     let tls_client = settings::tls_client(settings, given.tls_client_cert.as_deref(), given.tls_client_key.as_deref())?;
     if !tls && (given.tls_root_cert.is_some() || tls_client.is_some()) {
-        return Err(error("url", "must begin with mqtts:// when certificates are given"));
+        return Err(error("url", "must begin with mqtts:// when certificates are set"));
     }
     let user = match (given.user.or(user), given.password.or(password)) {
         (Some(user), password) => Some((user, password.unwrap_or_default())),
         (None, None) => None,
-        (None, Some(_)) => return Err(error("user", "is missing beside password")),
+        (None, Some(_)) => return Err(error("user", "is required when password is set")),
     };
     let tls_root_cert = settings::file(settings, given.tls_root_cert.as_deref(), "tls_root_cert")?;
     let topic = Template::compile(&given.topic, &TOPIC).map_err(|e| error("topic", &e.to_string()))?;
@@ -296,23 +296,26 @@ fn fits_3_1_1(
     let error = |key: &str, message: &str| Err(SinkConfigError::new(format!("connection.{key}"), message));
     match format {
         Body::CloudeventsBinary => {
-            return error("format", "needs properties, which MQTT 3.1.1 does not have; write \"cloudevents\"");
+            return error("format", "requires properties, which MQTT 3.1.1 does not support; use \"cloudevents\"");
         }
         Body::Raw if !topic.holds("id") => {
-            let message = "without properties a raw message says nowhere which event it is, so that nobody could recognise \
-                a second copy: write {id} into the topic, or take format = \"json\" or \"cloudevents\"";
+            let message = "raw messages carry no event id in MQTT 3.1.1, so consumers cannot detect duplicates; add \
+                {id} to the topic, or set format = \"json\" or \"cloudevents\"";
             return error("format", message);
         }
         _ => {}
     }
     if !headers.is_empty() {
-        return error("headers", "need properties, which MQTT 3.1.1 does not have");
+        return error("headers", "require properties, which MQTT 3.1.1 does not support");
     }
     if compressed {
-        return error("compression", "needs properties to tell of it, which MQTT 3.1.1 does not have");
+        return error("compression", "requires properties, which MQTT 3.1.1 does not support");
     }
     if no_subscriber == NoSubscriber::Hold {
-        return error("no_subscriber", "needs version = \"5\": with 3.1.1 brokers do not say that there is none");
+        return error(
+            "no_subscriber",
+            "requires version = \"5\": MQTT 3.1.1 brokers do not report missing subscribers",
+        );
     }
     Ok(())
 }
@@ -361,7 +364,7 @@ mod tests {
             assert_eq!(built(fine), "");
         }
         for (keys, key) in [
-            ("", "connection.format: without properties"),
+            ("", "connection.format: raw messages carry no event id"),
             ("format = 'cloudevents_binary'", "connection.format"),
             ("format = 'json'\nheaders = { a = 'b' }", "connection.headers"),
             ("format = 'json'\ncompression = { algorithm = 'gzip' }", "connection.compression"),

@@ -104,7 +104,7 @@ impl MqttSink {
         let size = packet_bytes(&topic, &user_properties, message.content_type, message.body.len());
         let most = self.connected.packet_bytes_max;
         if size > most {
-            let text = format!("a packet of {size} bytes, {} takes {most}", shown(&self.settings));
+            let text = format!("the packet has {size} bytes; {} accepts at most {most}", shown(&self.settings));
             return Err(Rejection::never("0x95", text));
         }
         let properties = PublishProperties {
@@ -133,7 +133,7 @@ impl MqttSink {
         let mut trouble = self.connected.trouble.clone();
         let known = tokio::time::timeout(CAUSE_MAX, trouble.wait_for(Option::is_some)).await;
         known.ok().and_then(Result::ok).and_then(|trouble| trouble.clone()).unwrap_or_else(|| {
-            Unavailable::new(UnavailableKind::Connect, format!("{}: the connection has ended", shown(&self.settings)))
+            Unavailable::new(UnavailableKind::Connect, format!("{}: the connection was closed", shown(&self.settings)))
         })
     }
 }
@@ -177,7 +177,7 @@ fn classify(reason: u8, no_subscriber: NoSubscriber, shown: &str) -> Outcome {
     let text = |what: &str| format!("{shown}: {what} ({code})");
     match reason {
         NO_MATCHING_SUBSCRIBERS if no_subscriber == NoSubscriber::Hold => {
-            Outcome::Rejected(Rejection::hold(code.clone(), text("nobody subscribes to this topic")))
+            Outcome::Rejected(Rejection::hold(code.clone(), text("the topic has no subscribers")))
         }
         0..=0x7f => Outcome::Delivered,
         // Of this topic, that is: who may not publish at all is told so when connecting.
@@ -185,10 +185,10 @@ fn classify(reason: u8, no_subscriber: NoSubscriber, shown: &str) -> Outcome {
             Outcome::Rejected(Rejection::hold(code.clone(), text("not allowed to publish to this topic")))
         }
         TOPIC_NAME_INVALID => {
-            Outcome::Rejected(Rejection::never(code.clone(), text("the broker refuses the topic's name")))
+            Outcome::Rejected(Rejection::never(code.clone(), text("the broker rejected the topic name")))
         }
         PAYLOAD_FORMAT_INVALID => {
-            Outcome::Rejected(Rejection::never(code.clone(), text("the broker refuses the payload")))
+            Outcome::Rejected(Rejection::never(code.clone(), text("the broker rejected the payload")))
         }
         QUOTA_EXCEEDED => {
             Outcome::Unavailable(Unavailable::new(UnavailableKind::Throttled, text("a quota is exceeded")))

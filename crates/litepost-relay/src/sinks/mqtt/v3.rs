@@ -107,7 +107,7 @@ impl Mqtt3Sink {
         let remaining = 2 + topic.len() + 2 + body.len();
         let size = 1 + varint(remaining) + remaining;
         if size > most {
-            return Err(Rejection::never("0x95", format!("a packet of {size} bytes, {most} are allowed")));
+            return Err(Rejection::never("0x95", format!("the packet has {size} bytes; the limit is {most}")));
         }
         Ok((topic, body))
     }
@@ -150,7 +150,7 @@ impl Mqtt3Sink {
         let mut trouble = self.link.trouble.clone();
         let known = tokio::time::timeout(CAUSE_MAX, trouble.wait_for(Option::is_some)).await;
         known.ok().and_then(Result::ok).and_then(|trouble| trouble.clone()).unwrap_or_else(|| {
-            Unavailable::new(UnavailableKind::Connect, format!("{}: the connection has ended", shown(&self.settings)))
+            Unavailable::new(UnavailableKind::Connect, format!("{}: the connection was closed", shown(&self.settings)))
         })
     }
 }

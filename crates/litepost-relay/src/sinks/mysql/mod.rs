@@ -35,7 +35,8 @@ pub(super) const TYPE: SinkType = SinkType {
     name: "mysql",
     summary: "executes statement events in MySQL or MariaDB (InnoDB tables)",
     acknowledged: "the statement and its ledger row are committed",
-    duplicates: "none: the ledger commits with the statements (`dedupe = \"none\"`: a crash repeats the last moments)",
+    duplicates: "none, because the ledger commits with the statements. With `dedupe = \"none\"`, a crash can repeat \
+        recent statements",
     statements: true,
     connection_schema: || schemars::schema_for!(Connection),
     build,
@@ -45,18 +46,19 @@ pub(super) const TYPE: SinkType = SinkType {
 #[derive(Debug, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// `mysql://user:password@host:port/database`, with options such as `?ssl-mode=REQUIRED`, `ssl-ca` and `charset`.
+    /// Database URL: `mysql://user:password@host:port/database`, with options such as `?ssl-mode=REQUIRED`, `ssl-ca`
+    /// and `charset`.
     url: SecretUrl,
-    /// Whether the connection must be encrypted. The certificate is then always checked.
+    /// Require TLS and verify the server's certificate.
     #[serde(default)]
     tls: bool,
-    /// A PEM file with the certificates to trust instead of the built-in ones; switches `tls` on.
+    /// PEM file of CA certificates to trust instead of the built-in ones. Implies `tls = true`.
     #[serde(default)]
     tls_root_cert: Option<PathBuf>,
-    /// Longest time to connect, milliseconds.
+    /// Connection timeout in milliseconds.
     #[serde(default = "ten_seconds")]
     connect_timeout_ms: u64,
-    /// Longest time for one batch, its commit included, milliseconds.
+    /// Timeout for one batch, including its commit, in milliseconds.
     #[serde(default = "thirty_seconds")]
     batch_timeout_ms: u64,
 }
@@ -86,7 +88,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     if url.opts().db_name().is_none() {
         return Err(SinkConfigError::new(
             "connection.url",
-            "names no database: mysql://user:password@host:port/database",
+            "has no database name; use mysql://user:password@host:port/database",
         ));
     }
     let mut url = url.with_opts(|opts| opts.tcp_nodelay(true).client_found_rows(true).stmt_cache_size(256_usize));
@@ -124,8 +126,9 @@ impl Factory {
             Some((table, engine)) => Err(Unavailable::new(
                 UnavailableKind::Denied,
                 format!(
-                    "the table {table} has the engine {engine}, which cannot undo what a failed batch has written, so \
-                     nothing there is exactly once; ALTER TABLE {table} ENGINE = InnoDB, or set dedupe = \"none\""
+                    "the table {table} uses the engine {engine}, which cannot roll back a failed batch, so statements \
+                     cannot be applied exactly once; run ALTER TABLE {table} ENGINE = InnoDB, or set dedupe = \
+                     \"none\""
                 ),
             )),
         }

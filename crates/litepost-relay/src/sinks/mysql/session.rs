@@ -94,7 +94,7 @@ impl MySqlSession {
             return Ok(());
         }
         let message = format!(
-            "the statement with its values has {bytes} bytes, and the server takes {} (max_allowed_packet)",
+            "the statement and its values have {bytes} bytes; the server accepts at most {} (max_allowed_packet)",
             self.packet_bytes_max
         );
         Err(Rejection::new("1153", message))

@@ -76,8 +76,8 @@ impl Tables {
             let mut tables = step.writes.stores.iter().filter_map(|store| self.columns.find(&step.writes, store));
             if let Some((table, _)) = tables.find(|(table, _)| self.without_rollback.contains(&table.written)) {
                 let message = format!(
-                    "the engine of the table {} cannot undo what a failed batch has written, so nothing there is exactly once; \
-                     ALTER TABLE {} ENGINE = InnoDB",
+                    "the engine of the table {} cannot roll back a failed batch, so statements cannot be applied \
+                     exactly once; run ALTER TABLE {} ENGINE = InnoDB",
                     table.written, table.written
                 );
                 return Err(Failure::Step(at, Rejection::hold("engine", message)));

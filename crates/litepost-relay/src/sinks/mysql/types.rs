@@ -16,7 +16,7 @@ pub(super) fn encode(value: &Value, position: usize) -> Result<My, Rejection> {
         Value::Null => My::NULL,
         Value::Bool(b) => My::Int(i64::from(*b)),
         Value::Integer(i) => My::Int(*i),
-        Value::Real(r) if !r.is_finite() => return Err(wrong(format!("MySQL has no float {r}"))),
+        Value::Real(r) if !r.is_finite() => return Err(wrong(format!("MySQL cannot store the float {r}"))),
         Value::Real(r) => My::Double(*r),
         Value::Blob(bytes) => My::Bytes(bytes.clone()),
         Value::Text(t) | Value::Decimal(t) | Value::Uuid(t) | Value::Json(t) => My::Bytes(t.clone().into_bytes()),
@@ -90,9 +90,9 @@ mod tests {
     #[test]
     fn a_timestamp_becomes_utc_or_is_refused() {
         assert_eq!(timestamp("2026-11-30T06:05:06.789+02:00").unwrap(), "2026-11-30 04:05:06.789000");
-        assert!(timestamp("2026-11-30T04:05:06.1234567Z").unwrap_err().contains("finer"));
-        assert!(timestamp("yesterday").unwrap_err().contains("no RFC 3339 timestamp"));
+        assert!(timestamp("2026-11-30T04:05:06.1234567Z").unwrap_err().contains("more precise"));
+        assert!(timestamp("yesterday").unwrap_err().contains("not an RFC 3339 timestamp"));
         let error = encode(&Value::Real(f64::NAN), 2).unwrap_err();
-        assert_eq!(error.message, "parameter 2: MySQL has no float NaN");
+        assert_eq!(error.message, "parameter 2: MySQL cannot store the float NaN");
     }
 }

@@ -126,7 +126,7 @@ impl MySqlUrl {
     /// Demands a checked certificate, signed by `ca` if given. Only an explicit `VERIFY_CA` leaves the host name out.
     pub(super) fn verified(mut self, ca: Option<PathBuf>) -> Result<Self, String> {
         if self.tls.mode == Some(Mode::Disabled) {
-            return Err("disables TLS, but connection.tls or connection.tls_root_cert asks for it".into());
+            return Err("disables TLS, but connection.tls or connection.tls_root_cert requires it".into());
         }
         self.tls.mode = self.tls.mode.filter(|mode| *mode == Mode::VerifyCa).or(Some(Mode::VerifyIdentity));
         self.tls.ca = ca.or(self.tls.ca);

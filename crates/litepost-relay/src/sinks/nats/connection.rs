@@ -47,8 +47,8 @@ pub(super) async fn look(settings: &Settings, topics: &[String]) -> Result<Vec<F
     let config = &stream.cached_info().config;
     let mut found = Vec::new();
     if config.no_ack {
-        let message = format!("the stream {name} acknowledges nothing (no_ack): no event would ever be confirmed");
-        found.push(Finding::broken(message, "edit the stream: no_ack off"));
+        let message = format!("the stream {name} has no_ack set, so events would never be acknowledged");
+        found.push(Finding::broken(message, "disable no_ack on the stream"));
     }
     if config.sealed {
         found.push(Finding::broken(
@@ -66,7 +66,7 @@ pub(super) async fn look(settings: &Settings, topics: &[String]) -> Result<Vec<F
     }
     if config.storage == StorageType::Memory {
         let message =
-            format!("the stream {name} is kept in memory: a restart of its servers loses what they confirmed");
+            format!("the stream {name} is stored in memory: restarting its servers loses acknowledged events");
         found.push(Finding::weaker(message, "use a stream with file storage"));
     }
     Ok(found)
@@ -182,7 +182,7 @@ async fn see_to_stream(settings: &Settings, context: &jetstream::Context) -> Res
     }
     if !settings.create_stream {
         let message = format!(
-            "{}: there is no stream {:?}; create it, or let the relay do so with create_stream = true",
+            "{}: there is no stream {:?}; create it, or set create_stream = true",
             settings.shown, settings.stream
         );
         return Err(Unavailable::new(UnavailableKind::Server, message));

@@ -31,10 +31,10 @@ use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings,
 pub(super) const TYPE: SinkType = SinkType {
     name: "nats",
     summary: "publishes to a NATS JetStream stream",
-    acknowledged: "the stream has stored the message (with replicas: a majority of them). Against power cuts the server \
-        needs `sync_interval: always`; it syncs every two minutes by default",
-    duplicates: "none within the stream's duplicate window (two minutes by default): the stream drops what is sent again \
-        by `Nats-Msg-Id`, the event's id and the destination's name. Later ones are recognised by the header `litepost-id`",
+    acknowledged: "the stream, or a majority of its replicas, has stored the message. To survive power cuts, set \
+        `sync_interval: always` on the server (default: two minutes)",
+    duplicates: "the stream drops repeats by `Nats-Msg-Id` within its duplicate window (default: two minutes). After \
+        that, deduplicate by the header `litepost-id`",
     statements: false,
     connection_schema: || schemars::schema_for!(Connection),
     build,
@@ -47,67 +47,68 @@ const WINDOW_MAX: usize = 1_000;
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// `nats://user:password@host:4222`, or `tls://`; several, separated by commas, for a cluster.
+    /// Server URL: `nats://user:password@host:4222` or `tls://…`. Separate a cluster's URLs with commas.
     url: SecretUrl,
-    /// The stream that takes the events. An acknowledgement of another one is no delivery.
+    /// Stream name. An acknowledgement from another stream does not count as delivery.
     stream: String,
-    /// The subject, a template: `orders.{key}`. In values, spaces, `.`, `*`, `>` and `%` are written `%XX`.
+    /// Subject template, such as `orders.{key}`. In substituted values, spaces, `.`, `*`, `>` and `%` are escaped as
+    /// `%XX`.
     #[serde(default = "default_subject")]
     subject: String,
-    /// Whether to make the stream, with file storage and the subjects of the template, when it is not there.
+    /// Create a missing stream, with file storage and subjects that match `subject`.
     #[serde(default)]
     create_stream: bool,
-    /// What a message's body is.
+    /// Message format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
     #[serde(default)]
+    #[schemars(extend("default" = "raw"))]
     format: Body,
-    /// Further headers; their values are templates.
+    /// Additional headers. Values are templates.
     #[serde(default)]
     headers: BTreeMap<String, String>,
-    /// Compresses large bodies, for consumers that read the header `content-encoding`: `{ algorithm = "zstd" }` (or `"gzip"`; `above_bytes` is
-    /// 1024 unless given). What brings a `content-encoding` of its own stays as it is.
+    /// Compresses bodies over `above_bytes` (default 1024): `{ algorithm = "zstd" }` or `"gzip"`. Sets the header
+    /// `content-encoding`.
     #[serde(default)]
     compression: Option<Compression>,
-    /// User name; needs `password`.
+    /// User name; requires `password`.
     #[serde(default)]
     user: Option<String>,
-    /// Password of `user`.
+    /// Password for `user`.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     password: Option<SecretString>,
-    /// A token.
+    /// Authentication token.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     token: Option<SecretString>,
-    /// The seed of an nkey (`SU…`).
+    /// NKey seed (`SU…`).
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     nkey_secret: Option<SecretString>,
-    /// A credentials file (JWT and seed), relative to the configuration.
+    /// Credentials file (JWT and seed), relative to the configuration file.
     #[serde(default)]
     credentials: Option<PathBuf>,
-    /// A PEM file with the certificates to trust instead of the machine's.
+    /// PEM file of CA certificates to trust instead of the system's.
     #[serde(default)]
     tls_root_cert: Option<PathBuf>,
-    /// A PEM file with the client's certificate; needs `tls_client_key`.
+    /// PEM file with the client certificate; requires `tls_client_key`.
     #[serde(default)]
     tls_client_cert: Option<PathBuf>,
-    /// A PEM file with the client's key.
+    /// PEM file with the private key for `tls_client_cert`.
     #[serde(default)]
     tls_client_key: Option<PathBuf>,
-    /// Whether to refuse a server without TLS.
+    /// Refuse to connect without TLS.
     #[serde(default)]
     tls_required: bool,
-    /// Messages that may wait for their acknowledgements at once, 1 to 1,000.
+    /// Maximum unacknowledged messages, 1 to 1,000.
     #[serde(default = "default_window")]
     window: usize,
-    /// Messages of one line (a key, as a rule) among them. With more than 1, a stream that refuses a message and takes
-    /// the next one (a changing leader, a full stream) breaks the order of the key.
+    /// Maximum unacknowledged messages per ordering key. Above 1, a rejected message can be overtaken by later ones.
     #[serde(default = "default_per_key")]
     per_key_in_flight: usize,
-    /// Milliseconds to connect.
+    /// Connection timeout in milliseconds.
     #[serde(default = "default_connect_ms")]
     connect_timeout_ms: u64,
-    /// Milliseconds to wait for an acknowledgement.
+    /// Acknowledgement timeout in milliseconds.
     #[serde(default = "default_ack_ms")]
     ack_timeout_ms: u64,
 }
@@ -174,9 +175,9 @@ static SUBJECT: Rules = Rules {
         } else if subject.contains(|c: char| c.is_whitespace() || c.is_control()) {
             Err("spaces and control characters are not allowed")
         } else if subject.split('.').any(|token| matches!(token, "*" | ">")) {
-            Err("wildcards are for consumers")
+            Err("wildcards are not allowed")
         } else if subject.starts_with('$') {
-            Err("subjects that begin with $ belong to the server")
+            Err("subjects that begin with $ are reserved by the server")
         } else {
             Ok(())
         }
@@ -202,7 +203,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     let servers = servers(given.url.expose()).map_err(|message| error("url", message))?;
     let bad_stream = |c: char| c.is_whitespace() || c.is_control() || matches!(c, '.' | '*' | '>' | '/' | '\\');
     if given.stream.is_empty() || given.stream.contains(bad_stream) {
-        return Err(error("stream", "must be a name without spaces, dots, wildcards and slashes".into()));
+        return Err(error("stream", "must be a name without spaces, dots, wildcards or slashes".into()));
     }
     settings::within([
         ("window", given.window as u64, Some(WINDOW_MAX as u64)),
@@ -243,7 +244,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 fn servers(url: &str) -> Result<Vec<async_nats::ServerAddr>, String> {
     let servers: Result<Vec<async_nats::ServerAddr>, _> = url.split(',').map(|one| one.trim().parse()).collect();
     // The parser's message may repeat the URL, and with it a password.
-    servers.map_err(|_| "is no list of URLs such as nats://host:4222, separated by commas".to_owned())
+    servers.map_err(|_| "is not a comma-separated list of URLs such as nats://host:4222".to_owned())
 }
 
 /// The client is told user and password beside the URL, and prints URLs into its log.
@@ -277,7 +278,7 @@ fn credentials(
     match (&given.user, &given.password) {
         (Some(user), Some(password)) => ways.push(Credentials::Password(user.clone(), password.clone())),
         (None, None) => {}
-        _ => return Err(SinkConfigError::new("connection.user", "needs password beside it, and the other way round")),
+        _ => return Err(SinkConfigError::new("connection.user", "and password must be set together")),
     }
     ways.extend(given.token.clone().map(Credentials::Token));
     ways.extend(given.nkey_secret.clone().map(Credentials::Nkey));
@@ -285,7 +286,7 @@ fn credentials(
     if ways.len() > 1 {
         return Err(SinkConfigError::new(
             "connection",
-            "give one of user and password (in the url or beside it), token, nkey_secret, credentials, not several",
+            "set only one of: user and password (as keys or in url), token, nkey_secret, credentials",
         ));
     }
     Ok(ways.pop().unwrap_or(Credentials::None))
@@ -348,19 +349,19 @@ mod tests {
         let base = "url = 'nats://127.0.0.1:4222, tls://b'\nstream = 'S'\n";
         assert_eq!(refused(base), "");
         for (keys, message) in [
-            ("subject = 'a.{key'", "connection.subject: this { is not closed"),
+            ("subject = 'a.{key'", "connection.subject: unclosed {"),
             ("subject = 'a..{key}'", "a token between dots is empty"),
-            ("subject = 'a.*'", "wildcards are for consumers"),
-            ("subject = '$JS.{key}'", "belong to the server"),
-            ("window = 1001", "connection.window: must lie between 1 and 1000"),
-            ("window = 10\nper_key_in_flight = 11", "connection.per_key_in_flight: must lie between 1 and 10"),
+            ("subject = 'a.*'", "wildcards are not allowed"),
+            ("subject = '$JS.{key}'", "reserved by the server"),
+            ("window = 1001", "connection.window: must be between 1 and 1000"),
+            ("window = 10\nper_key_in_flight = 11", "connection.per_key_in_flight: must be between 1 and 10"),
             ("ack_timeout_ms = 0", "connection.ack_timeout_ms: must be at least 1"),
-            ("user = 'u'", "needs password"),
-            ("user = 'u'\npassword = 'p'\ntoken = 't'", "not several"),
-            ("credentials = 'c'\nnkey_secret = 'S'", "not several"),
-            ("tls_client_cert = 'c'", "needs tls_client_key"),
-            ("headers = { a = '{kye}' }", "connection.headers.a: there is no {kye}"),
-            ("headers = { Nats-Msg-Id = 'x' }", "belongs to"),
+            ("user = 'u'", "and password must be set together"),
+            ("user = 'u'\npassword = 'p'\ntoken = 't'", "set only one of"),
+            ("credentials = 'c'\nnkey_secret = 'S'", "set only one of"),
+            ("tls_client_cert = 'c'", "and tls_client_key must be set together"),
+            ("headers = { a = '{kye}' }", "connection.headers.a: unknown placeholder {kye}"),
+            ("headers = { Nats-Msg-Id = 'x' }", "is reserved by"),
         ] {
             let refused = refused(&format!("{base}{keys}"));
             assert!(refused.contains(message), "{keys}: {refused}");

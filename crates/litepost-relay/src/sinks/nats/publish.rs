@@ -52,7 +52,7 @@ impl Sink for NatsSink {
                 // What is under way has no answer; the stream recognises it when it is sent again.
                 Either::Right((broken, _)) => {
                     let broken = broken.ok().and_then(|trouble| trouble.clone()).unwrap_or_else(|| {
-                        let message = format!("{}: the connection has ended", this.settings.shown);
+                        let message = format!("{}: the connection was closed", this.settings.shown);
                         Unavailable::new(UnavailableKind::Connect, message)
                     });
                     vec![Outcome::Unavailable(broken); batch.events.len()]
@@ -83,7 +83,7 @@ impl NatsSink {
         };
         for (name, text) in &message.headers {
             let name: HeaderName =
-                name.parse().map_err(|_| Rejection::never("header", format!("{name:?} is no name")))?;
+                name.parse().map_err(|_| Rejection::never("header", format!("{name:?} is not a valid header name")))?;
             headers.append(name, value(text)?);
         }
         headers.insert("content-type", message.content_type);
@@ -101,7 +101,7 @@ impl NatsSink {
             Ok(ack) if ack.stream == self.settings.stream => Outcome::Delivered,
             Ok(ack) => Outcome::Rejected(Rejection::hold(
                 "other_stream",
-                format!("the stream {:?} has taken it, not {:?}", ack.stream, self.settings.stream),
+                format!("the message was stored in the stream {:?} instead of {:?}", ack.stream, self.settings.stream),
             )),
             Err(e) => self.failed(&e),
         }
@@ -116,7 +116,7 @@ impl NatsSink {
             PublishErrorKind::StreamNotFound => {
                 return Outcome::Rejected(Rejection::hold(
                     "no_stream",
-                    format!("no stream takes this subject; bind it to the stream {:?}", self.settings.stream),
+                    format!("no stream is bound to this subject; add it to the stream {:?}", self.settings.stream),
                 ));
             }
             PublishErrorKind::TimedOut => UnavailableKind::Timeout,

@@ -25,16 +25,16 @@ pub(crate) fn is_sealed(event: &Event) -> bool {
     event.headers.as_deref().is_some_and(|headers| headers.contains(HEADER)) && encode::header(event, HEADER).is_some()
 }
 
-/// `encryption` of a connection.
+/// Payload encryption.
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Encryption {
-    /// Id of the key that encrypts, one of `keys`. It travels with each payload.
+    /// ID of the entry in `keys` to encrypt with. It is sent with each payload.
     key: String,
-    /// Keys by their ids, each 32 bytes in base64 (`openssl rand -base64 32`).
+    /// Keys by ID, each 32 bytes in base64 (`openssl rand -base64 32`).
     #[schemars(with = "BTreeMap<String, String>")]
     keys: BTreeMap<String, SecretString>,
-    /// The topics whose payloads are encrypted, names or patterns; all, when it is left out.
+    /// Names or patterns of the topics to encrypt. If unset, all topics.
     #[serde(default)]
     topics: Option<Vec<String>>,
 }
@@ -58,7 +58,7 @@ impl Sealer {
                 current = Some(key);
             }
         }
-        let missing = || error("key", format!("{:?} is not among the keys", given.key));
+        let missing = || error("key", format!("{:?} is not listed in keys", given.key));
         let topics = match &given.topics {
             Some(patterns) => TopicFilter::parse(patterns).map_err(|e| error("topics", e.to_string()))?,
             None => TopicFilter::all(),
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn wrong_keys_are_told_and_not_repeated() {
-        for (key, value, why) in [("a", "hunter2hunter2", "32 bytes in base64"), ("b", GOOD, "not among the keys")] {
+        for (key, value, why) in [("a", "hunter2hunter2", "32 bytes in base64"), ("b", GOOD, "not listed in keys")] {
             let error = sealer(key, value, None).unwrap_err().to_string();
             assert!(error.contains(why) && !error.contains("hunter2"), "{error}");
         }

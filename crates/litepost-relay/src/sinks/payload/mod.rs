@@ -21,14 +21,14 @@ use crate::clock;
 use crate::inspect::Finding;
 use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
-/// The keys that the connection of every sink for events has.
+/// Connection keys shared by all event destinations.
 #[derive(Default, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Keys {
     /// Encrypts payloads: see [Payloads](payloads.md).
     #[serde(default)]
     encryption: Option<Encryption>,
-    /// Puts payloads that are too large into a store, and a reference into the event: see [Payloads](payloads.md).
+    /// Moves large payloads to a store and sends a reference instead: see [Payloads](payloads.md).
     #[serde(default)]
     claim_check: Option<ClaimCheck>,
 }
@@ -102,7 +102,7 @@ impl SinkFactory for Factory {
             {
                 found.push(Finding::broken(
                     trouble.message,
-                    "repair the store: large payloads cannot be delivered without it",
+                    "fix access to the store; large payloads cannot be delivered without it",
                 ));
             }
             Ok(found)

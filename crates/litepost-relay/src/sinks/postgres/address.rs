@@ -203,7 +203,7 @@ fn servers(unread: &mut Unread) -> Result<Vec<Server>, String> {
         let host = entry(&hosts, at).or(entry(&addresses, at));
         let port = entry(&ports, if ports.len() == 1 { 0 } else { at });
         Ok(Server {
-            host: host.ok_or("names no host: postgres://user:password@host:port/database")?,
+            host: host.ok_or("has no host; use postgres://user:password@host:port/database")?,
             address: entry(&addresses, at).map(|text| text.parse().map_err(|_| invalid("hostaddr"))).transpose()?,
             port: port.map_or(Ok(5432), |text| text.parse().map_err(|_| invalid("port")))?,
         })
@@ -285,7 +285,7 @@ mod tests {
             ("gssencmode=require", "gssencmode"),
             ("sslrootcert=system&sslmode=require", "verify-full"),
             ("port=1,2", "different numbers"),
-            ("host=", "names no host"),
+            ("host=", "has no host"),
         ] {
             let error = parse(&format!("postgres://u:hunter2@h/d?{query}")).unwrap_err();
             assert!(error.contains(named) && !error.contains("hunter2"), "{query}: {error}");

@@ -65,7 +65,7 @@ fn keywords(text: &str) -> Result<Keywords, String> {
         }
         let (value, after) = if let Some(quoted) = after.trim_start().strip_prefix('\'') {
             let (value, after) = word(quoted, |c| c == '\'');
-            (value, after.ok_or("a quoted value does not end")?)
+            (value, after.ok_or("a quoted value has no closing quote")?)
         } else {
             let (value, after) = word(after.trim_start(), char::is_whitespace);
             (value, after.unwrap_or(""))

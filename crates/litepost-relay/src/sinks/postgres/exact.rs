@@ -52,7 +52,7 @@ pub(super) fn fit(text: &mut String, target: &Target, position: usize) -> Result
     let checked = check_all(text, &target.around, target);
     checked.map_err(|why| {
         let message = format!(
-            "parameter {position}: the column {} would {why}; if that is intended, write it in the statement, as in \
+            "parameter {position}: the column {} would {why}; if that is intended, convert it in the statement, as in \
              round(?, 2) or CAST(? AS date)",
             target.name
         );

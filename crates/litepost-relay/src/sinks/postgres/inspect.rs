@@ -28,7 +28,11 @@ const LEDGER_PRIVILEGES: [&str; 2] = ["SELECT, INSERT, UPDATE", "SELECT, INSERT,
 const WRITES: &str = "INSERT, UPDATE, DELETE";
 
 /// Findings that prevent delivery.
-pub(super) async fn obstacles(session: &mut PostgresSession, options: &Options) -> Result<Vec<Finding>, Unavailable> {
+pub(super) async fn obstacles(
+    session: &mut PostgresSession,
+    destination: &str,
+    options: &Options,
+) -> Result<Vec<Finding>, Unavailable> {
     if let Some(why) = text(session, READ_ONLY, &[]).await? {
         let hint = "connect to a writable primary; with several hosts, add target_session_attrs=read-write";
         return Ok(vec![Finding::broken(format!("{why}: nothing can be written"), hint)]);
@@ -47,7 +51,9 @@ pub(super) async fn obstacles(session: &mut PostgresSession, options: &Options) 
         }
     }
     if creates && let Some(why) = text(session, CANNOT_CREATE, &[]).await? {
-        let hint = "grant CREATE on the schema, or have its owner run what `litepost schema --target NAME` prints";
+        let hint = format!(
+            "grant CREATE on the schema, or have its owner run the SQL from `litepost schema --target {destination}`"
+        );
         found.push(Finding::broken(format!("the ledger cannot be created: {why}"), hint));
     }
     for table in options.tables() {

@@ -39,8 +39,9 @@ const BATCHES_AT_ONCE: usize = 4;
 pub(super) const TYPE: SinkType = SinkType {
     name: "postgres",
     summary: "executes statement events in PostgreSQL",
-    acknowledged: "the statement and its ledger row are committed, with synchronous_commit on",
-    duplicates: "none: the ledger commits with the statements (`dedupe = \"none\"`: a crash repeats the last moments)",
+    acknowledged: "the statement and its ledger row are committed with `synchronous_commit` on",
+    duplicates: "none, because the ledger commits with the statements. With `dedupe = \"none\"`, a crash can repeat \
+        recent statements",
     statements: true,
     connection_schema: || schemars::schema_for!(Connection),
     build,
@@ -50,17 +51,18 @@ pub(super) const TYPE: SinkType = SinkType {
 #[derive(Debug, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// `postgres://user:password@host:port/database?sslmode=require`, or `host=… user=…` as libpq reads it. The
-    /// server's certificate is verified with `sslmode=verify-ca` or `verify-full`, or when a root certificate is given.
+    /// Database URL, `postgres://user:password@host:port/database?sslmode=require`, or libpq's `host=… user=…` form.
+    /// The server's certificate is verified with `sslmode=verify-ca` or `verify-full`, or when a root certificate is
+    /// set.
     url: SecretUrl,
-    /// A PEM file with the certificates to trust instead of the machine's. Overrides `sslrootcert`. The certificate must
-    /// match the host name, except with `sslmode=verify-ca`.
+    /// PEM file of CA certificates to trust instead of the system's. Overrides `sslrootcert`. The host name is verified
+    /// unless `sslmode=verify-ca`.
     #[serde(default)]
     tls_root_cert: Option<PathBuf>,
-    /// Longest time to connect, milliseconds.
+    /// Connection timeout in milliseconds.
     #[serde(default = "ten_seconds")]
     connect_timeout_ms: u64,
-    /// Longest time for one batch, its commit included, milliseconds.
+    /// Timeout for one batch, including its commit, in milliseconds.
     #[serde(default = "thirty_seconds")]
     batch_timeout_ms: u64,
 }
@@ -143,8 +145,9 @@ impl SinkFactory for Factory {
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
         Box::pin(async move {
             let (mut session, untrusted) = self.session(true).await?;
-            let obstacles = tokio::time::timeout(self.batch_timeout, inspect::obstacles(&mut session, &self.options));
-            let obstacles = obstacles.await.map_err(|_| late())??;
+            let destination = context.destination.to_string();
+            let obstacles = inspect::obstacles(&mut session, &destination, &self.options);
+            let obstacles = tokio::time::timeout(self.batch_timeout, obstacles).await.map_err(|_| late())??;
             let mut found = sql::inspect(session, context, &self.options, self.batch_timeout).await?;
             found.extend(obstacles);
             found.extend(untrusted.then(|| Finding::weaker(UNTRUSTED, TRUST)));

@@ -85,7 +85,8 @@ impl Tls {
             builder.map_err(|e| e.to_string())?.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = match self.client.as_ref().filter(|_| used) {
             Some((certificate, path)) => {
-                let unusable = || format!("{} holds no usable private key; it must be unencrypted PEM", path.display());
+                let unusable =
+                    || format!("{} contains no usable private key; it must be unencrypted PEM", path.display());
                 let pem = std::fs::read(path).map_err(|error| format!("{} cannot be read: {error}", path.display()))?;
                 let key = PrivateKeyDer::from_pem_slice(&pem).map_err(|_| unusable())?;
                 let key = provider.key_provider.load_private_key(key).map_err(|_| unusable())?;
@@ -106,7 +107,7 @@ impl Tls {
 
 fn read<T: PemObject>(path: &Path) -> Result<Vec<T>, String> {
     match T::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<T>, _>>) {
-        Ok(items) if items.is_empty() => Err(format!("{} holds no certificate", path.display())),
+        Ok(items) if items.is_empty() => Err(format!("{} contains no certificate", path.display())),
         Ok(items) => Ok(items),
         Err(error) => Err(format!("{} cannot be read: {error}", path.display())),
     }

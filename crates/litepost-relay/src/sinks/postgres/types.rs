@@ -112,13 +112,13 @@ pub(super) fn encode(value: &Value, ty: &Type, position: usize) -> Result<Encode
             Ok(Encoded::Text(at.to_zoned(TimeZone::UTC).strftime(form).to_string()))
         }
         Value::Timestamp(t) if [Type::DATE, Type::TIME, Type::TIMETZ].contains(ty) => {
-            Err(wrong(format!("the type {ty} would keep a part of {t} only; send that part as text")))
+            Err(wrong(format!("the type {ty} would store only part of {t}; send that part as text")))
         }
         Value::Text(t) | Value::Decimal(t) | Value::Timestamp(t) | Value::Uuid(t) | Value::Json(t) => {
             if t.contains('\0') {
                 return Err(Rejection::never(
                     "22021",
-                    format!("parameter {position}: PostgreSQL's text cannot hold a NUL character"),
+                    format!("parameter {position}: PostgreSQL text cannot contain a NUL character"),
                 ));
             }
             if *ty == Type::BYTEA {
@@ -138,7 +138,7 @@ fn integer(i: i64, ty: &Type) -> Result<Encoded, String> {
         Type::BOOL | Type::BYTEA => Err(range()),
         // As text it may read as a date of its own.
         Type::DATE | Type::TIME | Type::TIMETZ | Type::TIMESTAMP | Type::TIMESTAMPTZ | Type::INTERVAL => {
-            Err(format!("{}; send {{\"$timestamp\": …}} or a text", range()))
+            Err(format!("{}; send {{\"$timestamp\": …}} or a string", range()))
         }
         Type::FLOAT8 if !(-EXACT..=EXACT).contains(&i) => Err(format!("{} without loss", range())),
         Type::FLOAT4 if !(-(1 << 24)..=1 << 24).contains(&i) => Err(format!("{} without loss", range())),

@@ -29,7 +29,7 @@ pub(super) async fn look(
         Some(template) => {
             let names = template.names(topics);
             if names.is_empty() {
-                found.push(Finding::found("exchanges by template: whether they are there is seen with an event"));
+                found.push(Finding::found("exchange names depend on the event and were not checked"));
             }
             for name in names {
                 exchange(settings, connection, &name, &mut found).await?;
@@ -38,16 +38,16 @@ pub(super) async fn look(
     }
     if !settings.persistent {
         found.push(Finding::weaker(
-            "persistent = false: a restart of the broker loses what it has confirmed",
-            "leave persistent out",
+            "persistent = false: a broker restart loses acknowledged events",
+            "set persistent = true",
         ));
     }
     if settings.per_key_in_flight > 1 {
         let message = format!(
-            "per_key_in_flight = {}: behind a message that a queue refuses, later ones of its key may arrive first",
+            "per_key_in_flight = {}: if a queue rejects a message, later messages with the same key may arrive first",
             settings.per_key_in_flight
         );
-        found.push(Finding::weaker(message, "leave per_key_in_flight out"));
+        found.push(Finding::weaker(message, "set per_key_in_flight = 1"));
     }
     Ok(found)
 }
@@ -61,7 +61,7 @@ async fn queues(
 ) -> Result<(), Unavailable> {
     let names = settings.routing_key.names(topics);
     if names.is_empty() {
-        found.push(Finding::found("queues by template: whether they are there is seen with an event"));
+        found.push(Finding::found("queue names depend on the event and were not checked"));
     }
     for name in names {
         let channel = connection.create_channel().await.map_err(|e| settings.unavailable(&e))?;
@@ -89,7 +89,7 @@ async fn exchange(
     // The broker looks at the name alone.
     match channel.exchange_declare(name.into(), ExchangeKind::Direct, options, FieldTable::default()).await {
         Ok(()) => {
-            let message = format!("the exchange {name}; which queues are bound to it AMQP does not tell");
+            let message = format!("the exchange {name} (AMQP cannot list its bindings)");
             found.push(Finding::found(message));
             close(&channel).await;
             found.extend(write_refusal(settings, connection, name).await);
@@ -129,9 +129,9 @@ fn absent(settings: &Settings, error: &lapin::Error, what: &str, name: &str) -> 
     match code {
         404 => {
             let fate = if what == "queue" && settings.unroutable == Unroutable::Retry {
-                "events for it become dead letters"
+                "its events become dead letters"
             } else {
-                "events for it wait until there is one"
+                "its events stay pending until it exists"
             };
             Ok(Finding::broken(format!("there is no {what} {name}: {fate}"), format!("declare the {what}")))
         }

@@ -30,11 +30,11 @@ use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings,
 
 pub(super) const TYPE: SinkType = SinkType {
     name: "rabbitmq",
-    summary: "publishes events to an exchange of RabbitMQ (AMQP 0-9-1)",
-    acknowledged: "every queue that the event was routed to has confirmed it (durable queues: written to disk; quorum \
-                   queues: by a majority); an event that no queue takes is rejected",
-    duplicates: "a lost confirm, a broken connection or a crash sends again; the consumer recognises events by the \
-                 property `message_id`",
+    summary: "publishes to a RabbitMQ exchange (AMQP 0-9-1)",
+    acknowledged: "every queue that the event was routed to has confirmed it (durable queues: on disk; quorum queues: \
+        on a majority). Unroutable events are never acknowledged",
+    duplicates: "events are resent after a lost confirm, a disconnect or a crash. Deduplicate by the property \
+        `message_id`",
     statements: false,
     connection_schema: || schemars::schema_for!(Connection),
     build,
@@ -44,53 +44,56 @@ pub(super) const TYPE: SinkType = SinkType {
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// `amqp://user:password@host:port/vhost` or `amqps://…`; the virtual host `/` is written `%2f`.
+    /// Broker URL: `amqp://user:password@host:port/vhost` or `amqps://…`. Write the virtual host `/` as `%2f`.
     url: SecretUrl,
-    /// The exchange, a template; empty for the default exchange, whose routing keys are names of queues.
+    /// Exchange name template. Empty selects the default exchange, which routes by queue name.
     #[serde(default)]
     exchange: String,
-    /// The routing key, a template.
+    /// Routing key template.
     #[serde(default = "topic")]
     routing_key: String,
-    /// What the body of a message is.
+    /// Message format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
     #[serde(default)]
+    #[schemars(extend("default" = "raw"))]
     format: Body,
-    /// Further headers; their values are templates.
+    /// Additional headers. Values are templates.
     #[serde(default)]
     headers: BTreeMap<String, String>,
-    /// Compresses large bodies, for consumers that read the property `content_encoding`: `{ algorithm = "zstd" }` (or `"gzip"`; `above_bytes` is
-    /// 1024 unless given). What brings a `content-encoding` of its own stays as it is.
+    /// Compresses bodies over `above_bytes` (default 1024): `{ algorithm = "zstd" }` or `"gzip"`. Sets the property
+    /// `content_encoding`.
     #[serde(default)]
     compression: Option<Compression>,
-    /// What becomes of an event that no queue takes.
+    /// Handling of events that reach no queue: `hold` waits for a binding; `retry` follows the retry policy, then
+    /// dead-letters them.
     #[serde(default)]
+    #[schemars(extend("default" = "hold"))]
     unroutable: Unroutable,
-    /// Whether queues keep the messages over a restart of the broker (delivery mode 2).
+    /// Publish persistent messages (delivery mode 2), which survive a broker restart.
     #[serde(default = "yes")]
     persistent: bool,
-    /// How many events of one key may be unconfirmed at once. With 1 their order holds whatever the broker refuses; with
-    /// more, those sent behind a refused one arrive before it, and then again after it.
+    /// Maximum unacknowledged messages per ordering key. Above 1, later messages can arrive before a rejected one, and
+    /// again after it.
     #[serde(default = "one")]
     per_key_in_flight: usize,
-    /// A PEM file with certificates to trust beside the machine's.
+    /// PEM file of CA certificates to trust in addition to the system's.
     #[serde(default)]
     tls_root_cert: Option<PathBuf>,
-    /// A PEM file with the client's own certificate.
+    /// PEM file with the client certificate; requires `tls_client_key`.
     #[serde(default)]
     tls_client_cert: Option<PathBuf>,
-    /// A PEM file with the key of the client's certificate (PKCS#8).
+    /// PEM file with the PKCS#8 private key for `tls_client_cert`.
     #[serde(default)]
     tls_client_key: Option<PathBuf>,
 }
 
-/// What becomes of an event that no queue takes. It is never called delivered.
+/// Handling of events that reach no queue. They are never marked as delivered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 enum Unroutable {
-    /// It waits for a binding, as long as it takes; its key waits with it.
+    /// Wait indefinitely for a binding, blocking the event's key.
     #[default]
     Hold,
-    /// It is tried again by the retry policy and then becomes a dead letter.
+    /// Follow the retry policy, then dead-letter the event.
     Retry,
 }
 
@@ -158,7 +161,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     let connection: Connection = settings::connection(settings)?;
     let error = |key: &str, message: String| SinkConfigError::new(format!("connection.{key}"), message);
     let uri = uri(connection.url.expose()).ok_or_else(|| {
-        error("url", "is no AMQP URL; write amqp://user:password@host:port/vhost (the vhost / is %2f)".into())
+        error("url", "is not an AMQP URL; use amqp://user:password@host:port/vhost (write the vhost / as %2f)".into())
     })?;
     let template = |key: &str, text: &str, rules| Template::compile(text, rules).map_err(|e| error(key, e.to_string()));
     let exchange = match connection.exchange.as_str() {
@@ -171,7 +174,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     let tls_client =
         settings::tls_client(settings, connection.tls_client_cert.as_deref(), connection.tls_client_key.as_deref())?;
     if uri.scheme != AMQPScheme::AMQPS && (tls_root_cert.is_some() || tls_client.is_some()) {
-        return Err(error("url", "must begin with amqps:// when certificates are given".into()));
+        return Err(error("url", "must begin with amqps:// when certificates are set".into()));
     }
     Ok(Arc::new(Factory {
         settings: Arc::new(Settings {

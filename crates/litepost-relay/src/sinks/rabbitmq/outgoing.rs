@@ -50,7 +50,7 @@ pub(super) fn outgoing(
     }
     let most = frame_max.saturating_sub(PROPERTIES_BYTES);
     if size > most {
-        let message = format!("the headers have {size} bytes, {most} fit into a frame");
+        let message = format!("the headers have {size} bytes; at most {most} fit in a frame");
         return Err(Rejection::never("header", message));
     }
     let mut properties = BasicProperties::default()
@@ -79,5 +79,5 @@ pub(super) fn outgoing(
 fn short(what: &str, text: String) -> Result<ShortString, Rejection> {
     let length = text.len();
     ShortString::try_new(text)
-        .map_err(|_| Rejection::never("too_long", format!("the event's {what} has {length} bytes, AMQP allows 255")))
+        .map_err(|_| Rejection::never("too_long", format!("the event's {what} has {length} bytes; AMQP allows 255")))
 }

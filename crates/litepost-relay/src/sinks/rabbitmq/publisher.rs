@@ -166,7 +166,7 @@ impl Publisher {
     /// `basic.return`: no queue is bound for it (312), or none can take it.
     fn unroutable(&self, message: &Outgoing, (code, text): &Returned) -> Outcome {
         let text = format!(
-            "{}: {text}: no queue takes routing key {:?} of exchange {:?}; bind one",
+            "{}: {text}: no queue is bound to routing key {:?} on exchange {:?}; bind one",
             self.settings.shown,
             message.routing_key.as_str(),
             message.exchange.as_str()
@@ -180,7 +180,8 @@ impl Publisher {
     /// `basic.nack`: a queue is full and refuses, or could not store it. The event is not at fault.
     fn refused(&self, message: &Outgoing) -> Outcome {
         let text = format!(
-            "{}: a queue behind exchange {:?}, routing key {:?} did not take the message (full, or out of order itself)",
+            "{}: a queue bound to exchange {:?} with routing key {:?} rejected the message; it may be full or \
+             unavailable",
             self.settings.shown,
             message.exchange.as_str(),
             message.routing_key.as_str()

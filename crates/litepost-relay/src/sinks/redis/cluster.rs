@@ -186,8 +186,8 @@ impl ClusterSink {
                 }
                 [word, _] if word == "LOST" && expected > 0 => {
                     let message = format!(
-                        "{}: a node of the cluster has lost data: entries that it confirmed for the slot of the stream {} are \
-                         gone ({state}). Restore its data, or set on_loss = \"continue\" to resume without them",
+                        "{}: a cluster node has lost data: acknowledged entries in the slot of the stream {} are \
+                         missing ({state}). Restore its data, or set on_loss = \"continue\" to resume without them",
                         self.settings.shown, entries[0].stream
                     );
                     if self.settings.on_loss == OnLoss::Stop {

@@ -320,7 +320,7 @@ impl RedisSink {
                     Value::Array(answers) => answers.into_iter().find(|answer| !matches!(answer, Value::BulkString(_))),
                     other => Some(other),
                 };
-                let message = format!("{shown}: a transaction was not carried out as a whole: {answer:.200?}");
+                let message = format!("{shown}: a transaction was only partly executed: {answer:.200?}");
                 Err(Unavailable::new(UnavailableKind::Server, message))
             }
         }

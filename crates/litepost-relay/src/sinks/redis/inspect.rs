@@ -52,7 +52,7 @@ async fn keys(
         }
         match cmd("TYPE").arg(&stream).query_async::<String>(connection).await.as_deref() {
             Ok("none") if !settings.create_stream => {
-                let message = format!("there is no stream {stream}: events for it wait until there is one");
+                let message = format!("there is no stream {stream}: its events stay pending until it exists");
                 found.push(Finding::broken(message, "create it, or set connection.create_stream = true"));
             }
             Ok("none" | "stream") | Err(_) => {}
@@ -81,7 +81,7 @@ async fn is_writable(
 async fn replicas(settings: &Settings, server: &mut MultiplexedConnection) -> Option<Finding> {
     let (_, _, connected): (Value, Value, Vec<Value>) = cmd("ROLE").query_async(server).await.ok()?;
     let (have, wanted) = (connected.len(), settings.replicas as usize);
-    let message = format!("{} has {have} replicas, and replicas = {wanted}", settings.shown);
+    let message = format!("{} has {have} replicas, but replicas = {wanted}", settings.shown);
     (have < wanted).then(|| Finding::broken(message, "start the replicas, or lower connection.replicas"))
 }
 
@@ -89,11 +89,12 @@ async fn durability(shown: &str, server: &mut MultiplexedConnection) -> Vec<Find
     let mut found = Vec::new();
     if setting(server, "appendonly").await.as_deref() == Some("no") {
         let message =
-            format!("{shown} runs with appendonly no: a restart loses what it has confirmed since its last snapshot");
-        found.push(Finding::weaker(message, "set appendonly yes, and appendfsync always for no loss at all"));
+            format!("{shown} runs with appendonly no: a restart loses events acknowledged since the last snapshot");
+        found.push(Finding::weaker(message, "set appendonly yes and appendfsync always"));
     } else if let Some(when) = setting(server, "appendfsync").await.filter(|when| when != "always") {
-        let message = format!("{shown} runs with appendfsync {when}: a power cut may undo what it has confirmed last");
-        found.push(Finding::weaker(message, "set appendfsync always, or accept it"));
+        let message =
+            format!("{shown} runs with appendfsync {when}: a power cut may lose recently acknowledged events");
+        found.push(Finding::weaker(message, "set appendfsync always"));
     }
     if let Some(policy) = setting(server, "maxmemory-policy").await.filter(|p| p.starts_with("allkeys")) {
         let message = format!("{shown} runs with maxmemory-policy {policy}: whole streams may be evicted");

@@ -37,12 +37,11 @@ use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings,
 
 pub(super) const TYPE: SinkType = SinkType {
     name: "redis",
-    summary: "adds to Redis streams",
-    acknowledged: "the server has added the entry and remembered its position (with `replicas`: so many replicas too). \
-        Against power cuts the server needs `appendfsync always`",
-    duplicates: "none while the server keeps its data: it remembers the last position and refuses a second copy. After a \
-        failover that lost data the destination stops with an error, also when the relay was restarted meanwhile, since what \
-        was acknowledged is gone (`on_loss`)",
+    summary: "appends to Redis streams",
+    acknowledged: "the server, and `replicas` replicas, have stored the entry and its position. To survive power \
+        cuts, set `appendfsync always` on the server",
+    duplicates: "none while the server keeps its data, because it records the last position. If it loses acknowledged \
+        entries, `on_loss` applies",
     statements: false,
     connection_schema: || schemars::schema_for!(Connection),
     build,
@@ -52,61 +51,63 @@ pub(super) const TYPE: SinkType = SinkType {
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// `redis://user:password@host:6379/0`, or `rediss://` for TLS. For a Redis Cluster, any node, or several separated by
-    /// commas. Sentinel is not supported.
+    /// Server URL: `redis://user:password@host:6379/0`, or `rediss://…` for TLS. For Redis Cluster, one or more nodes
+    /// separated by commas. Sentinel is not supported.
     url: SecretUrl,
-    /// User name, instead of one in the URL.
+    /// User name, as an alternative to one in `url`.
     #[serde(default)]
     user: Option<String>,
-    /// Password, instead of one in the URL.
+    /// Password, as an alternative to one in `url`.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     password: Option<SecretString>,
-    /// The key of the stream, a template: `orders:{type}`.
+    /// Stream key template, such as `orders:{type}`.
     #[serde(default = "default_stream")]
     stream: String,
-    /// Whether a stream that is not there is made.
+    /// Create missing streams.
     #[serde(default = "yes")]
     create_stream: bool,
-    /// About how many entries a stream keeps (`MAXLEN ~`); older ones go. Without it, all.
+    /// Approximate maximum entries per stream (`MAXLEN ~`); older entries are trimmed. If unset, unlimited.
     #[serde(default)]
     max_len: Option<u64>,
-    /// What the field `payload` of an entry is. The other fields are headers.
+    /// Format of the entry's `payload` field: `raw`, `json`, `cloudevents` or `cloudevents_binary`. Headers become the
+    /// other fields.
     #[serde(default)]
+    #[schemars(extend("default" = "raw"))]
     format: Body,
-    /// Further fields; their values are templates.
+    /// Additional entry fields. Values are templates.
     #[serde(default)]
     headers: BTreeMap<String, String>,
-    /// Compresses large bodies, for consumers that read the field `content-encoding`: `{ algorithm = "zstd" }` (or `"gzip"`; `above_bytes` is
-    /// 1024 unless given). What brings a `content-encoding` of its own stays as it is.
+    /// Compresses bodies over `above_bytes` (default 1024): `{ algorithm = "zstd" }` or `"gzip"`. Sets the field
+    /// `content-encoding`.
     #[serde(default)]
     compression: Option<Compression>,
-    /// How many replicas must have a batch before it counts as delivered (`WAIT`).
+    /// Number of replicas that must have a batch before it is acknowledged (`WAIT`).
     #[serde(default)]
     replicas: u32,
-    /// What to do when the server remembers less than it has confirmed.
+    /// Action when the server has lost acknowledged entries: `stop` delivery, or `continue` without them.
     #[serde(default)]
+    #[schemars(extend("default" = "stop"))]
     on_loss: OnLoss,
-    /// A PEM file with the certificates to trust instead of the machine's.
+    /// PEM file of CA certificates to trust instead of the system's.
     #[serde(default)]
     tls_root_cert: Option<PathBuf>,
-    /// Milliseconds to connect.
+    /// Connection timeout in milliseconds.
     #[serde(default = "default_connect_ms")]
     connect_timeout_ms: u64,
-    /// Milliseconds to wait for an answer.
+    /// Response timeout in milliseconds.
     #[serde(default = "default_timeout_ms")]
     timeout_ms: u64,
 }
 
-/// What to do when the server remembers less than it has confirmed: after a failover to a replica that was behind, a
-/// restored snapshot, a flush, or when it is another server.
+/// Action when the server has lost acknowledged entries, for example after a failover, a restore or a flush.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 enum OnLoss {
-    /// Nothing is added until somebody has looked.
+    /// Stop delivery until an operator intervenes.
     #[default]
     Stop,
-    /// Goes on behind what was confirmed, without what is lost, and says so in the log.
+    /// Log a warning and resume after the last acknowledged event.
     Continue,
 }
 
@@ -150,7 +151,11 @@ static STREAM: Rules = Rules {
     plain: |_| true,
     otherwise: Otherwise::Reject,
     check: |stream| {
-        if stream.starts_with(session::STATE) { Err("keys that begin with litepost: hold positions") } else { Ok(()) }
+        if stream.starts_with(session::STATE) {
+            Err("keys that begin with litepost: are reserved for delivery positions")
+        } else {
+            Ok(())
+        }
     },
 };
 
@@ -213,7 +218,7 @@ fn servers(settings: &SinkSettings, given: &Connection) -> Result<Servers, SinkC
     for url in topology::urls(given.url.expose()) {
         // The parser's message may repeat the URL, and with it a password.
         let info = url.into_connection_info().map_err(|_| {
-            SinkConfigError::new("connection.url", "is no URL such as redis://host:6379/0 or rediss://host:6380/0")
+            SinkConfigError::new("connection.url", "is not a URL such as redis://host:6379/0 or rediss://host:6380/0")
         })?;
         let mut redis = info.redis_settings().clone();
         if let Some(user) = &given.user {
@@ -292,8 +297,8 @@ mod tests {
         assert_eq!(refused("url = 'redis://u:s3cret@127.0.0.1:6379/3'\nstream = 'a:{key|none}'"), "");
         assert_eq!(refused("url = 'rediss://127.0.0.1'\nuser = 'u'\npassword = 'p'\nmax_len = 5"), "");
         for (keys, message) in [
-            ("stream = '{kye}'", "connection.stream: there is no {kye}"),
-            ("stream = 'litepost:x'", "hold positions"),
+            ("stream = '{kye}'", "connection.stream: unknown placeholder {kye}"),
+            ("stream = 'litepost:x'", "reserved for delivery positions"),
             ("max_len = 0", "connection.max_len: must be at least 1"),
             ("timeout_ms = 0", "connection.timeout_ms: must be at least 1"),
             ("headers = { payload = 'x' }", "connection.headers.payload"),

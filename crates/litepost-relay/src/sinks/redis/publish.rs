@@ -59,13 +59,13 @@ impl<'a> Entry<'a> {
         let headers = message.headers.iter().map(|(name, value)| name.len().max(value.len()));
         let len = headers.fold(message.body.len(), usize::max);
         if len > bulk_bytes {
-            let text = format!("the body or a header has {len} bytes, the server takes at most {bulk_bytes}");
+            let text = format!("the body or a header has {len} bytes; the server accepts at most {bulk_bytes}");
             return Err(Rejection::never("too_large", text));
         }
         let entry = Self { at, stream, line, largest: len, message };
         if entry.words() > FIELDS_MAX {
             let many = entry.message.headers.len();
-            return Err(Rejection::never("too_large", format!("{many} headers are too many")));
+            return Err(Rejection::never("too_large", format!("too many headers: {many}")));
         }
         Ok(entry)
     }
@@ -299,7 +299,7 @@ pub(super) fn outcome(shown: &str, word: &str) -> Outcome {
         "-" => Outcome::Deferred,
         "none" => Outcome::Rejected(Rejection::hold(
             "no_stream",
-            "there is no such stream; create it, or let the relay do so with create_stream = true",
+            "the stream does not exist; create it, or set create_stream = true",
         )),
         text if text.contains("WRONGTYPE") => Outcome::Rejected(Rejection::hold("WRONGTYPE", text)),
         // One of the streams, and not the command.

@@ -139,7 +139,7 @@ pub(super) async fn claim(
         if settings.on_loss == OnLoss::Stop {
             return Err(trouble);
         }
-        tracing::warn!(destination = %context.destination, "going on without what is lost: {}", trouble.message);
+        tracing::warn!(destination = %context.destination, "resuming without the lost entries: {}", trouble.message);
     }
     let newest = events.iter().max_by_key(|(seq, _)| **seq).map(|(seq, id)| (*seq, *id));
     let known = (!id.is_empty()).then_some((reached, id.as_str()));
@@ -215,7 +215,7 @@ async fn go_on_without(
     if settings.on_loss == OnLoss::Stop {
         return Err(trouble);
     }
-    tracing::warn!(destination = %context.destination, "going on without what is lost: {}", trouble.message);
+    tracing::warn!(destination = %context.destination, "resuming without the lost entries: {}", trouble.message);
     let written = cmd("HSET").arg(state).arg("seq").arg(confirmed).arg("id").arg("").exec_async(connection).await;
     written.map_err(|e| unavailable(&settings.shown, &e))
 }
@@ -223,13 +223,13 @@ async fn go_on_without(
 /// A server that remembers less than it has confirmed has lost events: a failover to a replica that was behind, a
 /// restored snapshot, a flush.
 fn lost(settings: &Settings, state: &str, confirmed: i64, remembered: Option<i64>) -> Unavailable {
-    let remembers = remembered.map_or("no position at all".into(), |reached| format!("position {reached}"));
+    let remembers = remembered.map_or("no position".into(), |reached| format!("position {reached}"));
     Unavailable::new(
         UnavailableKind::Denied,
         format!(
-            "{}: the server has lost data: it has confirmed events up to position {confirmed} and now remembers {remembers} ({state}). \
-             A failover, a restored snapshot or a flush does that, and so does another server in its place. Bring its data \
-             back, or set on_loss = \"continue\" to go on behind what was confirmed",
+            "{}: the server has lost data: it acknowledged events up to position {confirmed}, but now records \
+             {remembers} ({state}). It may have been failed over, restored, flushed or replaced. Restore its data, \
+             or set on_loss = \"continue\" to resume without the lost entries",
             settings.shown
         ),
     )
@@ -244,16 +244,17 @@ async fn is_the_log_s(settings: &Settings, context: &SinkContext, seq: i64, id: 
         Ok(Some(event)) if *event.id == *id => return Ok(()),
         // What is settled may be pruned.
         Ok(None) if seq <= context.acked || context.log.continues_after(Seq(seq)).await => return Ok(()),
-        Ok(Some(_)) => "the log holds another event there",
-        Ok(None) => "the log does not reach that far",
+        Ok(Some(_)) => "the log has a different event at that position",
+        Ok(None) => "the log ends before that position",
         Err(e) => return Err(Unavailable::new(UnavailableKind::Server, format!("the log cannot be read: {e}"))),
     };
     Err(Unavailable::new(
         UnavailableKind::Denied,
         format!(
-            "{}: the server says that position {seq} of this outbox (origin {}, epoch {}) was added, but {found}: the \
-             outbox file was restored from a backup or copied. Nothing is added and nothing skipped. Either bring the right \
-             file back, or adopt this one as a new incarnation (its epoch grows and it is delivered from its cursor on)",
+            "{}: the server records position {seq} of this outbox (origin {}, epoch {}) as added, but {found}: the \
+             outbox file was restored from a backup or copied. Delivery has stopped. Put the original file back, or \
+             run `litepost adopt` to deliver this copy's pending events (duplicates are possible). Add --in-place \
+             if the file was restored in place",
             settings.shown, context.origin, context.epoch
         ),
     ))
@@ -278,19 +279,20 @@ pub(super) fn take_wait(settings: &Settings, replies: &mut Vec<Value>) -> Result
         Some(Value::Int(have)) => have.to_string(),
         other => format!("an unknown number ({other:.80?})"),
     };
-    let message = format!("{shown}: {have} of {replicas} replicas have the batch; it is sent again");
+    let message = format!("{shown}: {have} of {replicas} replicas have the batch; it will be resent");
     Err(Unavailable::new(UnavailableKind::Server, message))
 }
 
 /// Another relay holds the lane.
 pub(super) fn fenced(context: &SinkContext, token: &str) -> Unavailable {
     let (lane, ours) = (context.lane.index, context.token);
-    let message = format!("another relay has taken over lane {lane} (its token is {token}, ours {ours})");
+    let message =
+        format!("another relay has taken over lane {lane} (its fencing token is {token}, this relay's is {ours})");
     Unavailable::new(UnavailableKind::Fenced, message)
 }
 
 pub(super) fn strange(settings: &Settings, answer: &[String]) -> Unavailable {
-    let message = format!("{}: the lane's state is not as litepost has left it: {answer:.80?}", settings.shown);
+    let message = format!("{}: the lane's state was changed outside litepost: {answer:.80?}", settings.shown);
     Unavailable::new(UnavailableKind::Server, message)
 }
 

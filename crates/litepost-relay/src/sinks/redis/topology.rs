@@ -70,7 +70,8 @@ pub(super) async fn connect(settings: &Settings) -> Result<Connected, Unavailabl
         }
         Some(error) => Err(failed(error)),
         None if servers.clients.len() > 1 => {
-            let message = format!("{}: several URLs are for a cluster, and this server is not in one", settings.shown);
+            let message =
+                format!("{}: several URLs are configured, but this server is not in a cluster", settings.shown);
             Err(Unavailable::new(UnavailableKind::Server, message))
         }
         None => Ok(Connected { server, cluster: None }),

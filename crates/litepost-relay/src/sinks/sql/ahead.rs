@@ -22,11 +22,11 @@ fn read(event: &Event) -> Read {
     }
     if &*event.kind != STATEMENT_KIND {
         return Err(undecodable(format!(
-            "a SQL destination takes statement events (type \"sql\"), and this event has the type {:?}",
+            "a SQL destination accepts only statement events (type \"sql\"), but this event has the type {:?}",
             event.kind
         )));
     }
-    let payload = event.payload.as_str().ok_or_else(|| undecodable("the payload is no UTF-8 text".into()))?;
+    let payload = event.payload.as_str().ok_or_else(|| undecodable("the payload is not UTF-8 text".into()))?;
     Statement::parse(payload).map_err(|e| undecodable(e.to_string()))
 }
 

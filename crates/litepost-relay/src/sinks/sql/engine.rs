@@ -131,7 +131,7 @@ pub(crate) fn unavailable(fault: Fault) -> Unavailable {
         Fault::Unavailable(u) => u,
         Fault::Rejected(r) => Unavailable::new(
             UnavailableKind::Denied,
-            format!("the target refused the ledger's own statement: {} ({})", r.message, r.code),
+            format!("the destination rejected a ledger statement: {} ({})", r.message, r.code),
         ),
     }
 }
@@ -187,8 +187,8 @@ impl<S: Session> SqlSink<S> {
                     return Err(Unavailable::new(
                         UnavailableKind::Denied,
                         format!(
-                            "the target has no ledger ({}); set auto_schema = true, or create it with the DDL that \
-                             `litepost schema --target {}` prints",
+                            "the destination has no ledger ({}); set auto_schema = true, or run the SQL from \
+                             `litepost schema --target {}`",
                             r.message, self.context.destination
                         ),
                     ));
@@ -251,11 +251,12 @@ impl<S: Session> SqlSink<S> {
             // A transaction that was given up has committed after all, or a copy of the file is at work: the next
             // connection compares the ledger with the log and tells them apart.
             Ok(Some(_)) => {
-                Unavailable::new(UnavailableKind::Busy, "the ledger has moved since it was read; it is read again")
+                Unavailable::new(UnavailableKind::Busy, "the ledger changed since it was read; it will be read again")
             }
             Ok(None) => Unavailable::new(
                 UnavailableKind::Denied,
-                "the lane's row in litepost_ledger was deleted while the relay was delivering; what was applied is no longer known",
+                "the lane's row in litepost_ledger was deleted during delivery; the relay cannot tell which events \
+                 were applied",
             ),
             Err(unavailable) => unavailable,
         }
@@ -439,7 +440,7 @@ impl<S: Session> Sink for SqlSink<S> {
         Box::pin(async move {
             if self.used_up {
                 let why =
-                    Unavailable::new(UnavailableKind::Connect, "this connection is given up; a new one is needed");
+                    Unavailable::new(UnavailableKind::Connect, "the connection was abandoned and must be reopened");
                 return give_up(Answer::new(batch.events.len()), &why);
             }
             // Dropped in the middle, the session is in an unknown state: only a full answer makes it usable again.

@@ -101,7 +101,8 @@ impl Columns {
                 && store.value.is_taken(values)
             {
                 let message = format!(
-                    "parameter {}: the column {} {why}; where that is meant, let the statement say it, as in round(?, 2) or CAST(? AS date)",
+                    "parameter {}: the column {} {why}; if that is intended, convert it in the statement, as in \
+                     round(?, 2) or CAST(? AS date)",
                     at + 1,
                     column.name
                 );
@@ -132,12 +133,12 @@ impl Holds {
     fn check(self, value: &Value) -> Result<(), String> {
         let digits = |text: &str, kept: i32| match Number::read(text) {
             Some(number) if number.fraction() > kept => {
-                Err(format!("would round {text} to {kept} digits behind the point"))
+                Err(format!("would round {text} to {kept} digits after the decimal point"))
             }
             _ => Ok(()),
         };
         let exact = |is: bool, text: &dyn std::fmt::Display| {
-            if is { Ok(()) } else { Err(format!("holds floats, and would change {text}")) }
+            if is { Ok(()) } else { Err(format!("stores floats and would change {text}")) }
         };
         // The database reads every kind of text by the column's type, whatever its tag.
         let text = match value {
@@ -145,10 +146,10 @@ impl Holds {
             Value::Blob(bytes) => std::str::from_utf8(bytes).ok(),
             _ => None,
         };
-        let part = |t: &dyn std::fmt::Display| Err(format!("would keep a part of {t} only; send that part as text"));
+        let part = |t: &dyn std::fmt::Display| Err(format!("would store only part of {t}; send that part as text"));
         match (self, value, text) {
             (Self::Whole | Self::Year, Value::Real(r), _) if r.fract() != 0.0 => digits(&format!("{r:?}"), 0),
-            (Self::Year, Value::Integer(1..=99), _) => Err("would add a century to a year of two digits".into()),
+            (Self::Year, Value::Integer(1..=99), _) => Err("would add a century to a two-digit year".into()),
             (Self::Year, _, Some(t)) if t.trim().len() <= 2 => Err(format!("would add a century to {t}")),
             (Self::Whole | Self::Year, _, Some(t)) => digits(t, 0),
             (Self::Scaled(kept) | Self::Seconds(kept) | Self::Time(kept), Value::Real(r), _) => {
@@ -244,9 +245,9 @@ fn has_date(text: &str) -> bool {
 
 /// A moment with the precision that every database here can keep, or why not.
 pub(crate) fn moment(database: &str, text: &str) -> Result<Timestamp, String> {
-    let at: Timestamp = text.parse().map_err(|e| format!("{text:?} is no RFC 3339 timestamp: {e}"))?;
+    let at: Timestamp = text.parse().map_err(|e| format!("{text:?} is not an RFC 3339 timestamp: {e}"))?;
     if at.subsec_nanosecond() % 1_000 != 0 {
-        return Err(format!("{database} keeps microseconds, and {text:?} is finer"));
+        return Err(format!("{database} stores microseconds, but {text:?} is more precise"));
     }
     Ok(at)
 }

@@ -39,8 +39,8 @@ pub(crate) async fn findings(
         ledger_of(target, context, options, &mut found).await?;
     } else {
         found.push(Finding::weaker(
-            "dedupe = \"none\": after a crash the last moments are executed again",
-            "leave dedupe out: the ledger applies every statement exactly once",
+            "dedupe = \"none\": a crash repeats the statements sent since the cursor was last saved",
+            "set dedupe = \"ledger\" to apply every statement exactly once",
         ));
     }
     durability(target, &mut found).await?;
@@ -67,9 +67,9 @@ async fn ledger_of(
             Finding::creates(format!("the ledger: {}", missing.join(", ")))
         } else {
             Finding::broken(
-                format!("the target has no ledger ({} missing), and auto_schema = false", missing.join(", ")),
+                format!("the destination has no ledger ({} missing), and auto_schema = false", missing.join(", ")),
                 format!(
-                    "run what `litepost schema --target {}` prints, or set auto_schema = true",
+                    "run the SQL from `litepost schema --target {}`, or set auto_schema = true",
                     context.destination
                 ),
             )
@@ -82,8 +82,11 @@ async fn ledger_of(
             Ok(_) => {}
             Err(Fault::Rejected(r)) => {
                 found.push(Finding::broken(
-                    format!("the ledger in the target has another shape than this version's: {}", r.message),
-                    format!("compare it with what `litepost schema --target {}` prints", context.destination),
+                    format!(
+                        "the destination's ledger does not have the schema that this version expects: {}",
+                        r.message
+                    ),
+                    format!("compare it with the output of `litepost schema --target {}`", context.destination),
                 ));
                 return Ok(());
             }
@@ -102,13 +105,14 @@ async fn durability(target: &mut impl Speak, found: &mut Vec<Finding>) -> Result
         Dialect::Postgres => (
             "SELECT current_setting('fsync')",
             &["off"],
-            "the server runs with fsync = off: a crash of its machine may undo what it has confirmed",
+            "the server runs with fsync = off: a host crash may lose acknowledged statements",
             "set fsync = on in postgresql.conf",
         ),
         Dialect::MySql(_) => (
             "SELECT CAST(@@global.innodb_flush_log_at_trx_commit AS CHAR)",
             &["0", "2"],
-            "the server runs with innodb_flush_log_at_trx_commit other than 1: a crash may undo what it has confirmed",
+            "the server runs with innodb_flush_log_at_trx_commit other than 1: a crash may lose acknowledged \
+             statements",
             "set innodb_flush_log_at_trx_commit = 1",
         ),
         Dialect::Sqlite => return Ok(()),
@@ -131,8 +135,8 @@ async fn table_of(
 ) -> Result<(), Unavailable> {
     if !exists(target, table).await? {
         found.push(Finding::broken(
-            format!("the target has no table {table}: statements for it wait until there is one"),
-            "create it, or take it out of tables",
+            format!("the destination has no table {table}: its statements stay pending until it exists"),
+            "create it, or remove it from tables",
         ));
         return Ok(());
     }
@@ -151,7 +155,7 @@ async fn table_of(
         Finding::changes(what)
     } else {
         Finding::broken(
-            format!("dedupe = \"outbox_seq\" needs in {what}; auto_schema = false"),
+            format!("dedupe = \"outbox_seq\" requires a change to {what}, but auto_schema = false"),
             "add them (docs/outbox-seq.md has the SQL), or set auto_schema = true",
         )
     });

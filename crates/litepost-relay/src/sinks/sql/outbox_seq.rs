@@ -65,7 +65,9 @@ impl Numbers {
         let base = *self.bases.get(table)?;
         Some(match base.checked_add(seq) {
             Some(number) => Ok([Value::Text(self.origin.clone()), Value::Integer(number)]),
-            None => Err(Rejection::never("outbox_seq", format!("{table}: the numbers above {base} are used up"))),
+            None => {
+                Err(Rejection::never("outbox_seq", format!("{table}: the sequence numbers above {base} are exhausted")))
+            }
         })
     }
 
@@ -99,8 +101,8 @@ impl Numbers {
         }
         let drop = format!("DROP INDEX {}", names.dialect.quote(&index).unwrap_or(index));
         Err(hold(format!(
-            "several outboxes insert into {}, but its index on {SEQ_COLUMN} alone (sqloutbox's) lets each number in once, \
-             whoever it is from; the index on {ORIGIN_COLUMN} and {SEQ_COLUMN} replaces it, so run: {drop}",
+            "several outboxes insert into {}, but sqloutbox's unique index on {SEQ_COLUMN} alone makes their numbers \
+             collide; the index on {ORIGIN_COLUMN} and {SEQ_COLUMN} replaces it, so run: {drop}",
             names.table
         )))
     }
@@ -110,13 +112,13 @@ impl Numbers {
         let who = [Value::Text(self.origin.clone()), Value::Text(names.table.clone())];
         let mut rows = match target.ask(&read, &who).await {
             Err(Fault::Rejected(_)) if auto_schema => {
-                let refused = |fault| holding(fault, "the table litepost_outbox_seq cannot be made");
+                let refused = |fault| holding(fault, "cannot create the table litepost_outbox_seq");
                 target.tell(CREATE, &[]).await.map_err(refused)?;
                 Vec::new()
             }
             Err(Fault::Rejected(_)) => {
                 return Err(hold(format!(
-                    "the target has no table litepost_outbox_seq; set auto_schema = true, or run: {CREATE}"
+                    "the destination has no table litepost_outbox_seq; set auto_schema = true, or run: {CREATE}"
                 )));
             }
             answer => answer?,
@@ -125,14 +127,14 @@ impl Numbers {
             target
                 .tell(&seed, &who)
                 .await
-                .map_err(|fault| holding(fault, "the first number cannot be written down"))?;
+                .map_err(|fault| holding(fault, "cannot record the first sequence number"))?;
             rows = target.ask(&read, &who).await?;
         }
         match rows.first().and_then(|row| row.first()) {
             Some(Value::Integer(base)) => Ok(*base),
             _ => Err(Fault::Unavailable(Unavailable::new(
                 UnavailableKind::Busy,
-                format!("the first number of {} was written down and is not there", names.table),
+                format!("the first sequence number of {} was recorded but cannot be found", names.table),
             ))),
         }
     }
@@ -157,7 +159,7 @@ async fn find_columns(target: &mut impl Speak, names: Names) -> Result<(Names, V
             return Ok((folded, found));
         }
     }
-    Err(hold(format!("the table {} does not exist in the target", names.table)))
+    Err(hold(format!("the table {} does not exist in the destination", names.table)))
 }
 
 /// Adds what is missing, with consent.
@@ -189,7 +191,7 @@ async fn complete(
     let index = Value::Text(names.index());
     if auto_schema && target.ask(names.find_index(), std::slice::from_ref(&index)).await?.is_empty() {
         let ddl = names.add_index();
-        target.tell(&ddl, &[]).await.map_err(|fault| holding(fault, "the index on outbox_seq cannot be made"))?;
+        target.tell(&ddl, &[]).await.map_err(|fault| holding(fault, "cannot create the index on outbox_seq"))?;
     }
     Ok(())
 }

@@ -72,8 +72,8 @@ impl Planner {
         }
         let injected = inject(sql, planned.values.len(), table, self.dialect).map_err(|why| {
             let message = format!(
-                "the statement cannot carry outbox_seq: {why}; change it, or set dedupe = \"ledger\" for the table {table}: \
-                 the ledger takes any SQL"
+                "the statement cannot carry outbox_seq: {why}; change it, or set dedupe = \"ledger\" for the table \
+                 {table}, which accepts any SQL"
             );
             Rejection::never("unsupported_stmt", message)
         })?;
@@ -105,7 +105,7 @@ impl Planner {
             return Ok(text.clone());
         }
         if let Some(own) = own_table(sql, self.dialect) {
-            let message = format!("the statement names {own}, which is the relay's own; no event may touch it");
+            let message = format!("the statement refers to {own}, which is reserved for the relay");
             return Err(Rejection::never("unsupported_stmt", message));
         }
         let text = translate_with_writes(sql, arguments, self.dialect)

@@ -33,7 +33,7 @@ pub(crate) async fn rename<S: Session>(
         session.apply(&Work { steps: &[], guards: &guards }).await.map_err(|failure| match failure {
             Failure::Unavailable(why) => why,
             Failure::Step(_, refused) | Failure::Whole(refused) => unavailable(Fault::Rejected(refused)),
-            Failure::Guard => Unavailable::new(UnavailableKind::Denied, "the target refused to change the ledger"),
+            Failure::Guard => Unavailable::new(UnavailableKind::Denied, "the destination refused to change the ledger"),
         })
     };
     let moved = tokio::time::timeout(deadline, moved).await.unwrap_or_else(|_| Err(late(deadline)));

@@ -55,7 +55,9 @@ fn to_sql(value: &Value, position: usize) -> Result<ToSqlOutput<'_>, Trouble> {
         Value::Bool(b) => ValueRef::Integer(i64::from(*b)),
         Value::Integer(i) => ValueRef::Integer(*i),
         Value::Real(r) if r.is_nan() => {
-            return Err(never(format!("argument {position}: SQLite stores NaN as NULL; send null if that is meant")));
+            return Err(never(format!(
+                "argument {position}: SQLite stores NaN as NULL; send null if that is intended"
+            )));
         }
         Value::Real(r) => ValueRef::Real(*r),
         Value::Blob(b) => ValueRef::Blob(b),
@@ -67,7 +69,7 @@ fn to_sql(value: &Value, position: usize) -> Result<ToSqlOutput<'_>, Trouble> {
 }
 
 fn count(placeholders: usize, values: usize) -> Trouble {
-    never(format!("the statement has {placeholders} placeholders, but the payload brings {values} values"))
+    never(format!("the statement has {placeholders} placeholders, but the payload has {values} values"))
 }
 
 fn never(message: String) -> Trouble {

@@ -40,7 +40,8 @@ pub(super) fn classify(e: &rusqlite::Error) -> Trouble {
         ffi::SQLITE_AUTH => Trouble::Rejected(Rejection::never(
             name,
             format!(
-                "{message}: a statement event may not begin or end transactions, attach files, set pragmas, make temporary objects, or touch the ledger"
+                "{message}: a statement event may not begin or end transactions, attach files, set pragmas, create \
+                 temporary objects, or access the ledger"
             ),
         )),
         _ => Trouble::Unavailable(unavailable(e)),

@@ -57,11 +57,14 @@ impl Guard {
                 return Err(never("read_only", "the statement only reads; a statement event must write"));
             }
             Ok(Some(_)) => {}
-            Ok(None) => return Err(never("empty", "the payload's sql holds no statement")),
+            Ok(None) => return Err(never("empty", "the payload's sql contains no statement")),
             Err(e) => return Err(errors::compiling(&e, sql)),
         }
         if !matches!(statements.next(), Ok(None)) {
-            return Err(never("multiple", "the payload's sql holds more than one statement; send one event for each"));
+            return Err(never(
+                "multiple",
+                "the payload's sql contains more than one statement; send one event for each",
+            ));
         }
         if self.checked.len() >= CHECKED_MAX {
             self.checked.clear();

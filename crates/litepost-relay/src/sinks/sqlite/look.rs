@@ -21,7 +21,7 @@ use crate::sinks::sql;
 pub(super) fn inspect(settings: &TargetSettings, context: &SinkContext) -> Result<Vec<Finding>, Unavailable> {
     let shown = settings.path.display();
     if !settings.path.exists() {
-        let mut found = vec![Finding::creates(format!("the file {shown}, which has no tables then"))];
+        let mut found = vec![Finding::creates(format!("the file {shown}, without any of your tables"))];
         if !settings.create {
             found = vec![Finding::broken(
                 format!("{shown} does not exist"),
@@ -39,13 +39,13 @@ pub(super) fn inspect(settings: &TargetSettings, context: &SinkContext) -> Resul
     let mode: String = db.pragma_query_value(None, "journal_mode", |row| row.get(0)).map_err(fail)?;
     // Nothing here waits: the connection answers at once.
     let looked = sql::findings(&mut Direct(&db), context, &settings.options).now_or_never();
-    let unfinished = || Unavailable::new(UnavailableKind::Server, "a query of SQLite's did not end");
+    let unfinished = || Unavailable::new(UnavailableKind::Server, "a SQLite query did not end");
     let mut found = looked.unwrap_or_else(|| Err(unfinished()))?;
     // The journal and the WAL are created in the file's directory.
     found.extend(unwritable(&settings.path).or_else(|| unwritable(directory(&settings.path))));
     if mode == "off" || mode == "memory" {
         found.push(Finding::weaker(
-            format!("{shown} is in journal mode {mode}: a crash may leave half a transaction"),
+            format!("{shown} is in journal mode {mode}: a crash may leave a partial transaction"),
             "run `PRAGMA journal_mode = WAL` once",
         ));
     }
@@ -59,6 +59,6 @@ fn directory(file: &Path) -> &Path {
 /// The finding for a path that this process cannot write.
 fn unwritable(path: &Path) -> Option<Finding> {
     let error = access(path, Access::WRITE_OK).err()?;
-    let hint = "create it if it is missing, and give the relay's user the permission to write to it";
+    let hint = "create it if it is missing, and give the relay's user write permission";
     Some(Finding::broken(format!("{} is not writable: {error}", path.display()), hint))
 }

@@ -38,8 +38,9 @@ use crate::sink::{
 pub(super) const TYPE: SinkType = SinkType {
     name: "sqlite",
     summary: "executes statement events in another SQLite file",
-    acknowledged: "the statement and its ledger row are committed in the target, synced to disk",
-    duplicates: "none: the ledger commits with the statements (`dedupe = \"none\"`: a crash repeats the last moments)",
+    acknowledged: "the statement and its ledger row are committed and synced to disk",
+    duplicates: "none, because the ledger commits with the statements. With `dedupe = \"none\"`, a crash can repeat \
+        recent statements",
     statements: true,
     connection_schema: || schemars::schema_for!(Connection),
     build,
@@ -49,12 +50,12 @@ pub(super) const TYPE: SinkType = SinkType {
 #[derive(Debug, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// The target file, relative to the configuration.
+    /// Database file, relative to the configuration file.
     path: PathBuf,
-    /// Whether a target file that does not exist is created. Off, so that a mistyped path is an error.
+    /// Create the file if it does not exist.
     #[serde(default)]
     create: bool,
-    /// Whether the target's foreign keys are enforced for the statements executed here.
+    /// Enforce foreign keys for the delivered statements.
     #[serde(default)]
     foreign_keys: bool,
 }
@@ -223,6 +224,6 @@ fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Unavailable> + Send + 'static,
 ) -> impl Future<Output = Result<T, Unavailable>> {
     let begun = tokio::task::spawn_blocking(work);
-    let broken = |e| Unavailable::new(UnavailableKind::Server, format!("the target's thread failed: {e}"));
+    let broken = |e| Unavailable::new(UnavailableKind::Server, format!("the destination's thread failed: {e}"));
     async move { begun.await.unwrap_or_else(|e| Err(broken(e))) }
 }

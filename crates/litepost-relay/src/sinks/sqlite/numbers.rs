@@ -75,6 +75,6 @@ pub(super) fn prepare(db: &Connection, numbers: &mut Numbers, table: &str, auto_
         Some(Ok(())) => Ok(()),
         Some(Err(Fault::Rejected(r))) => Err(Trouble::Rejected(r)),
         Some(Err(Fault::Unavailable(u))) => Err(Trouble::Unavailable(u)),
-        None => Err(Trouble::Unavailable(Unavailable::new(UnavailableKind::Server, "a query of SQLite's did not end"))),
+        None => Err(Trouble::Unavailable(Unavailable::new(UnavailableKind::Server, "a SQLite query did not end"))),
     }
 }

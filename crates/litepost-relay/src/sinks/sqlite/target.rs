@@ -404,7 +404,7 @@ impl Target {
             // A copy of the outbox file that delivers beside us, or somebody's hand. Connecting again checks which.
             found => {
                 let seq = found.map_or(0, |mark| mark.seq);
-                let message = format!("the ledger moved from {} to {seq} under another hand", state.mark.seq);
+                let message = format!("another process moved the ledger from {} to {seq}", state.mark.seq);
                 Err(Unavailable::new(UnavailableKind::Busy, message))
             }
         }

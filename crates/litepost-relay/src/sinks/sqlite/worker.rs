@@ -67,7 +67,10 @@ impl Worker {
         let begun = std::thread::Builder::new().name("litepost-sqlite".into()).spawn(move || thread.run());
         match begun {
             Ok(_) => Ok(Self { requests }),
-            Err(e) => Err(Unavailable::new(UnavailableKind::Server, format!("no thread for the target: {e}"))),
+            Err(e) => Err(Unavailable::new(
+                UnavailableKind::Server,
+                format!("cannot start a thread for the destination: {e}"),
+            )),
         }
     }
 
@@ -77,7 +80,7 @@ impl Worker {
         batch: &Batch,
         limit: Option<Duration>,
     ) -> impl Future<Output = Result<Vec<Outcome>, Unavailable>> + use<> {
-        let failed = || Unavailable::new(UnavailableKind::Server, "the target's thread failed");
+        let failed = || Unavailable::new(UnavailableKind::Server, "the destination's thread failed");
         let (answer, answered) = oneshot::channel();
         let next = read_on(batch).map(|reading| Next { events: Arc::clone(&batch.upcoming), reading });
         let sent =

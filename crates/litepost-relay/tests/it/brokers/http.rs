@@ -224,7 +224,7 @@ fn an_endpoint_that_is_gone_is_left_alone_and_told() {
     let relay = desk.start();
     desk.until("it is told", |desk| {
         desk.text("SELECT coalesce(max(state_error), '') FROM litepost_cursor")
-            .contains("the endpoint is gone for good")
+            .contains("the endpoint is permanently gone")
     });
     let asked = server.asked();
     std::thread::sleep(Duration::from_millis(700));
@@ -241,14 +241,14 @@ fn names_that_lead_inside_are_refused_when_they_are_resolved() {
     desk.write_many(3, 2);
     let report = desk.drain();
     let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
-    assert!(error.contains("which is no public address; allow_private_addresses = true allows it"), "{error}");
+    assert!(error.contains("which is not a public address; set allow_private_addresses = true to allow it"), "{error}");
     assert_eq!((server.asked(), desk.dead()), (0, 0));
     // An address is refused before anything runs, in every spelling.
     for host in ["127.0.0.1", "2130706433", "0x7f.1", "[::1]", "[::ffff:10.0.0.1]", "169.254.169.254", "[fd00::1]"] {
         desk.configure("webhook", "", &format!("{{ url = \"http://{host}/\" }}"));
         let error = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).map(drop);
         let error = error.expect_err(host).to_string();
-        assert!(error.contains("is no public address"), "{host}: {error}");
+        assert!(error.contains("is not a public address"), "{host}: {error}");
     }
 }
 
@@ -309,11 +309,11 @@ fn what_http_cannot_carry_is_a_dead_letter_and_its_neighbours_arrive() {
 fn settings_that_cannot_work_are_told_at_start() {
     for (connection, why) in [
         ("signing_secrets = [\"whsec_c2hvcnQ=\"]", "secret 1 has 5 bytes"),
-        ("headers = { Webhook-Id = \"x\" }", "is set by the request itself"),
-        ("headers = { A = \"{nothing}\" }", "is no template"),
-        ("headers = { A = \"{key}\" }, batch = \"array\"", "holds one event's value"),
-        ("format = \"raw\", batch = \"array\"", "one event into one request"),
-        ("content_type = \"text/plain\"", "needs format"),
+        ("headers = { Webhook-Id = \"x\" }", "is set by litepost"),
+        ("headers = { A = \"{nothing}\" }", "is not a valid template"),
+        ("headers = { A = \"{key}\" }, batch = \"array\"", "cannot use a template together with `batch`"),
+        ("format = \"raw\", batch = \"array\"", "one event per request"),
+        ("content_type = \"text/plain\"", "requires format"),
         ("host_per_second = 0", "must be at least 1"),
     ] {
         let desk = Desk::new("webhook", "", &format!("{{ url = \"https://example.com/\", {connection} }}"));

@@ -174,7 +174,7 @@ fn a_loss_is_noticed_by_a_relay_that_starts_after_it_and_as_often_as_it_looks() 
         for _ in 0..2 {
             let report = desk.drain();
             let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
-            assert!(error.contains("up to position 50 and now remembers") && error.contains("on_loss"), "{error}");
+            assert!(error.contains("up to position 50, but now records") && error.contains("on_loss"), "{error}");
             assert_eq!(desk.delivered(), 50);
         }
         let connection = harness.connection(harness.port(), Target::Ready).replace(" }", ", on_loss = \"continue\" }");
@@ -205,7 +205,7 @@ fn a_loss_is_noticed_when_the_number_of_lanes_changes_with_it() {
         for _ in 0..2 {
             let report = desk.drain();
             let Drained::Unavailable { error } = &report.lanes[0].drained else { panic!("{report:?}") };
-            assert!(error.contains("up to position 50 and now remembers"), "{error}");
+            assert!(error.contains("up to position 50, but now records"), "{error}");
             assert_eq!(desk.delivered(), 50);
         }
         desk.configure("redis", "lanes = 2", &connection.replace(" }", ", on_loss = \"continue\" }"));

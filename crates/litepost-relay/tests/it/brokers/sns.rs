@@ -128,11 +128,11 @@ fn a_service_that_asks_to_slow_down_or_denies_costs_no_event_an_attempt() {
 fn settings_that_cannot_work_are_told_at_start() {
     let arn = "topic_arn = \"arn:aws:sns:eu-west-1:1:orders.fifo\"";
     for (connection, why) in [
-        ("region = \"eu-west-1\"", "needs topic_arn"),
+        ("region = \"eu-west-1\"", "requires topic_arn"),
         ("topic_arn = \"orders.fifo\", region = \"x\"", "it must be an ARN"),
         ("topic_arn = \"arn:aws:sqs:eu-west-1:1:orders.fifo\"", "it must be an ARN"),
-        (&format!("{arn}, session_token = \"{WRONG_PASSWORD}\""), "are needed together"),
-        (&format!("{arn}, endpoint = \"https://user:{WRONG_PASSWORD}@host\""), "is no URL such as"),
+        (&format!("{arn}, session_token = \"{WRONG_PASSWORD}\""), "must be set together"),
+        (&format!("{arn}, endpoint = \"https://user:{WRONG_PASSWORD}@host\""), "is not a URL such as"),
     ] {
         let desk = Desk::new("sns", "", &format!("{{ {connection} }}"));
         let error = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).map(drop);

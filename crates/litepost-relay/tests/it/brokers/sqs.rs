@@ -260,12 +260,12 @@ fn a_user_without_the_permission_is_told() {
 fn settings_that_cannot_work_are_told_at_start() {
     let url = "queue_url = \"https://sqs.eu-west-1.amazonaws.com/1/q.fifo\"";
     for (connection, why) in [
-        ("region = \"eu-west-1\"", "needs queue_url"),
+        ("region = \"eu-west-1\"", "requires queue_url"),
         ("queue_url = \"orders.fifo\", region = \"x\"", "it must be a URL"),
-        (&format!("{url}, parallel = 65"), "must lie between 1 and 64"),
-        (&format!("{url}, access_key_id = \"id\""), "are needed together"),
-        (&format!("{url}, endpoint = \"https://user:{WRONG_PASSWORD}@host\""), "is no URL such as"),
-        (&format!("{url}, headers = {{ litepost-id = \"x\" }}"), "belongs to the broker or to litepost"),
+        (&format!("{url}, parallel = 65"), "must be between 1 and 64"),
+        (&format!("{url}, access_key_id = \"id\""), "must be set together"),
+        (&format!("{url}, endpoint = \"https://user:{WRONG_PASSWORD}@host\""), "is not a URL such as"),
+        (&format!("{url}, headers = {{ litepost-id = \"x\" }}"), "is reserved by the broker or by litepost"),
     ] {
         let desk = Desk::new("sqs", "", &format!("{{ {connection} }}"));
         let error = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).map(drop);

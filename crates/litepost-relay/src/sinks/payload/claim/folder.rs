@@ -34,7 +34,7 @@ pub(super) struct Folder {
 impl Folder {
     /// Checks the path, and makes a URL of it when one is asked for.
     pub(super) fn new(path: &Path, url: bool) -> Result<(Self, String), SinkConfigError> {
-        let path = std::path::absolute(path).map_err(|e| error("folder", &format!("is no path: {e}")))?;
+        let path = std::path::absolute(path).map_err(|e| error("folder", &format!("is not a valid path: {e}")))?;
         let url = match file_url(&path) {
             Some(found) => found,
             None if !url => String::new(),

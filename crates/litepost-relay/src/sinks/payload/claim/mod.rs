@@ -23,24 +23,22 @@ const HEADER: &str = "claim-check";
 /// Payloads up to this size stay in their events, unless the configuration says otherwise.
 const ABOVE_BYTES: usize = 256 << 10;
 
-/// `claim_check` of a connection: `folder` or `s3`.
+/// Storage for large payloads. Set either `folder` or `s3`.
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ClaimCheck {
-    /// The folder that payloads are put into, relative to the configuration. It must be there; what becomes of old
-    /// payloads is up to whoever owns it.
+    /// Existing directory for payloads, relative to the configuration file. litepost does not delete old payloads.
     #[serde(default)]
     folder: Option<PathBuf>,
-    /// The bucket that payloads are put into, of S3 or of a store that speaks its protocol.
+    /// S3 or S3-compatible bucket for payloads.
     #[cfg(feature = "s3")]
     #[serde(default)]
     s3: Option<s3::S3>,
-    /// How consumers see the store, when they see it under another name: what stands before the rest of a reference's
-    /// `location`, `https://files.example/payloads` for example. Without it, the folder as a `file://` URL, the bucket as an
-    /// `s3://` URL.
+    /// URL prefix of each reference's `location`, such as `https://files.example/payloads`. If unset, the `file://` or
+    /// `s3://` URL of the store.
     #[serde(default)]
     base_url: Option<String>,
-    /// Payloads of more bytes than this go to the store.
+    /// Store payloads larger than this many bytes.
     #[serde(default = "default_above")]
     above_bytes: usize,
 }
@@ -130,13 +128,13 @@ fn place(given: &ClaimCheck, settings: &SinkSettings) -> Result<(Place, String),
     #[cfg(feature = "s3")]
     if let Some(s3) = &given.s3 {
         if given.folder.is_some() {
-            return Err(error("s3", "and folder are two stores; name one"));
+            return Err(error("s3", "cannot be combined with folder; set only one"));
         }
         let (bucket, url) = s3::Bucket::new(s3)?;
         return Ok((Place::S3(bucket), url));
     }
     let Some(folder) = given.folder.as_deref().filter(|folder| !folder.as_os_str().is_empty()) else {
-        return Err(error("folder", "must not be empty; name a folder, or a bucket in s3"));
+        return Err(error("folder", "must not be empty; set folder to a directory, or s3 to a bucket"));
     };
     let (folder, url) = Folder::new(&settings.base_dir.join(folder), given.base_url.is_none())?;
     Ok((Place::Folder(folder), url))

@@ -27,38 +27,38 @@ use crate::sinks::aws::credentials::Chain;
 /// Where its keys stand.
 const TABLE: &str = "connection.claim_check.s3";
 
-/// `claim_check.s3` of a connection.
+/// S3 storage for large payloads.
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct S3 {
-    /// The bucket's name.
+    /// Bucket name.
     bucket: String,
-    /// What the payloads' names begin with, a folder as it were.
+    /// Prefix of object keys.
     #[serde(default)]
     prefix: String,
-    /// The region; `AWS_REGION` unless given.
+    /// AWS region. If unset, `AWS_REGION`.
     #[serde(default)]
     region: Option<String>,
-    /// The URL of another store that speaks the protocol (MinIO, Ceph, R2).
+    /// URL of an S3-compatible store, such as MinIO, Ceph or R2.
     #[serde(default)]
     endpoint: Option<String>,
-    /// The access key's id, beside `secret_access_key`. Without them, what the environment has: `AWS_ACCESS_KEY_ID`, a role
-    /// of the machine or of the container.
+    /// Access key ID; requires `secret_access_key`. If unset, credentials come from `AWS_ACCESS_KEY_ID` or the instance
+    /// or container role.
     #[serde(default)]
     access_key_id: Option<String>,
-    /// The access key's secret.
+    /// Secret for `access_key_id`.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     secret_access_key: Option<SecretString>,
-    /// The token of a temporary access key.
+    /// Session token of a temporary access key.
     #[serde(default)]
     #[schemars(with = "Option<String>")]
     session_token: Option<SecretString>,
-    /// A profile of `~/.aws/config` and `~/.aws/credentials`, instead of an access key. Like `AWS_PROFILE`, it needs a program
-    /// built with the feature `aws`.
+    /// Profile in `~/.aws/config` and `~/.aws/credentials`, instead of an access key. Like `AWS_PROFILE`, it requires
+    /// the `aws` build feature.
     #[serde(default)]
     profile: Option<String>,
-    /// Milliseconds for one upload.
+    /// Upload timeout in milliseconds.
     #[serde(default = "default_timeout_ms")]
     timeout_ms: u64,
 }
@@ -99,7 +99,7 @@ impl Bucket {
         let prefix = given.prefix.trim_matches('/');
         let level = |level: &str| !matches!(level, "." | "..") && (prefix.is_empty() || !level.is_empty());
         if !prefix.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c)) || !prefix.split('/').all(level) {
-            return Err(error("prefix", "must be letters, digits, '.', '_' and '-', in levels separated by '/'"));
+            return Err(error("prefix", "must be '/'-separated segments of letters, digits, '.', '_' and '-'"));
         }
         let mut builder = AmazonS3Builder::from_env().with_bucket_name(&given.bucket);
         if let Some(region) = &given.region {
@@ -116,7 +116,7 @@ impl Bucket {
         if given.profile.is_some() && !cfg!(feature = "aws") {
             return Err(error(
                 "profile",
-                "needs a program built with AWS: cargo build --release -p litepost-cli --features aws",
+                "requires AWS support; rebuild with: cargo build --release -p litepost-cli --features aws",
             ));
         }
         #[cfg(feature = "aws")]
