@@ -1,15 +1,15 @@
 """How fast a backlog drains through the same ``writer_class`` under litepost and under sqloutbox 0.6, in one run.
 
 ``python benches/writer_drain.py PROGRAM``, where PROGRAM is an optimised build of litepost. Both daemons run in turns
-with each batch size, and the best result of each counts. The time runs from the writer's first INSERT to its last, and
-the memory is the PSS of the daemon and its writer afterwards (Linux). Only ratios carry over to other machines.
+with each batch size, and the best result of each counts. The time runs from the daemon's start until it has confirmed
+the last row and stopped. The memory is the PSS of the daemon and its writer at the last row (Linux), and is also
+measured for 20 tables without a backlog. Only ratios carry over to other machines.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import json
 import os
 import shutil
 import sqlite3
@@ -31,18 +31,16 @@ BATCH_SIZES = (500, 5_000)
 # Tables, and the milliseconds that a call of the writer waits, as for a network.
 SHAPES = ((1, 0), (20, 0), (20, 50))
 WRITER = """
-import asyncio, json, os, sqlite3, time
+import asyncio, os, sqlite3
 
 class Writer:
     def __init__(self, rows, latency_ms):
-        self.left, self.latency, self.began = int(rows), int(latency_ms) / 1000, None
+        self.left, self.latency = int(rows), int(latency_ms) / 1000
         self.db = sqlite3.connect("remote.sqlite", isolation_level=None)
         self.db.execute("PRAGMA synchronous = OFF")
 
     async def write_batch(self, stmts):
         inserts = stmts[0][0].startswith("INSERT")
-        if inserts:
-            self.began = self.began or time.perf_counter()
         await asyncio.sleep(self.latency)
         results = []
         self.db.execute("BEGIN")
@@ -56,7 +54,7 @@ class Writer:
         self.left -= inserts * len(stmts)
         if self.left <= 0:
             with open("done.tmp", "w") as done:
-                json.dump([time.perf_counter() - self.began, os.getpid()], done)
+                print(os.getpid(), file=done)
             os.rename("done.tmp", "done")
         return results
 """
@@ -66,7 +64,7 @@ def main() -> int:
     """Measures every shape. Exits with 1 if litepost is slower in one."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("program", type=Path)
-    parser.add_argument("--rows", type=int, default=60_000)
+    parser.add_argument("--rows", type=int, default=100_000)
     parser.add_argument("--turns", type=int, default=3)
     options = parser.parse_args()
     daemons = {litepost.compat: [str(options.program.resolve())], sqloutbox: [sys.executable, "-m", "sqloutbox"]}
@@ -90,6 +88,13 @@ def main() -> int:
             f"sqloutbox {theirs:7,.0f} rows/s in {their_mb:3.0f} MB, ratio {ratios[-1]:.2f}",
             flush=True,
         )
+    names = [f"t{n}" for n in range(20)]
+    for library, command in daemons.items():
+        with tempfile.TemporaryDirectory() as temporary:
+            folder = Path(temporary, "run")
+            fill(folder, library, names, 1)
+            configure(folder, names, 1, BATCH_SIZES[0], 0)
+            print(f"20 tables without a backlog: {library.__name__} in {drain(folder, command, names, 1)[1]:.0f} MB")
     return int(min(ratios) < 1)
 
 
@@ -119,6 +124,7 @@ def configure(folder: Path, names: list[str], each: int, batch_size: int, latenc
 def drain(folder: Path, command: list[str], names: list[str], each: int) -> tuple[float, float]:
     """Rows a second, and megabytes."""
     env = {**os.environ, "LITEPOST_PYTHON": sys.executable, "PYTHONPATH": str(SOURCE)}
+    began = time.perf_counter()
     with (folder / "log").open("w") as log:
         daemon = subprocess.Popen([*command, "runservice"], cwd=folder, env=env, stdout=log, stderr=log)
     try:
@@ -126,12 +132,13 @@ def drain(folder: Path, command: list[str], names: list[str], each: int) -> tupl
         while not (folder / "done").exists():
             if daemon.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError(f"{command} did not finish:\n{(folder / 'log').read_text()[-2000:]}")
-            time.sleep(0.05)
-        seconds, writer = json.loads((folder / "done").read_text())
+            time.sleep(0.005)
+        writer = int((folder / "done").read_text())
         maps = [Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in {daemon.pid, writer}]
     finally:
         daemon.terminate()
         daemon.wait()
+    seconds = time.perf_counter() - began
     with contextlib.closing(sqlite3.connect(folder / "remote.sqlite")) as remote:
         for name in names:
             assert remote.execute(f"SELECT count(*), count(DISTINCT id) FROM {name}").fetchone() == (each, each)
