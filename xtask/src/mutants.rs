@@ -1,8 +1,8 @@
 //! `cargo xtask mutants`: breaks the code that settles, leases, moves cursors and keeps ledgers, one small change at a
 //! time, and runs the tests that must notice (cargo-mutants).
 //!
-//! Called by people. Invariant: a mutant that no test notices is a finding; those that are known and harmless stand in
-//! docs/proof.md, each with its reason. What is mutated is a copy of the tree, never the tree itself.
+//! Called by people. Invariant: a mutant that no test notices is a finding; the harmless kinds are listed in
+//! docs/proof.md. What is mutated is a copy of the tree, never the tree itself.
 
 use anyhow::Result;
 use clap::ValueEnum;
