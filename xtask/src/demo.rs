@@ -5,8 +5,7 @@
 
 use anyhow::Result;
 
-use crate::quickstart::litepost;
-use crate::shell::{command, run as sh};
+use crate::shell::{cargo, command, run as sh, target};
 
 /// Options of `cargo xtask demo`.
 #[derive(clap::Args)]
@@ -19,9 +18,10 @@ pub struct Args {
     rest: Vec<String>,
 }
 
-/// Builds the binary and runs its demonstration.
+/// Builds a binary without the optional features, none of which the demo uses, and runs its demonstration.
 pub fn run(args: &Args) -> Result<()> {
-    let mut demo = command(litepost()?, &["demo"]);
+    sh(&mut cargo(&["build", "--profile", "demo", "--package", "litepost-cli", "--no-default-features"]))?;
+    let mut demo = command(target().join("demo/litepost"), &["demo"]);
     if let Some(kills) = args.kills {
         demo.arg("--kills").arg(kills.to_string());
     }

@@ -18,6 +18,8 @@ mod places;
 mod released;
 mod report;
 mod standing;
+#[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
+mod static_glibc;
 mod telemetry;
 mod unrouted;
 
@@ -30,6 +32,8 @@ use crate::args::Cli;
 use crate::failure::Failure;
 
 fn main() -> ExitCode {
+    #[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
+    static_glibc::use_builtin_lookups();
     litepost::process::tune();
     #[cfg(feature = "failpoints")]
     litepost_torture::disk::obey();

@@ -1,5 +1,6 @@
 //! One file per command; this one only hands over.
 
+mod absent;
 pub(crate) mod audit;
 pub(crate) mod backup;
 pub(crate) mod bench;
@@ -36,11 +37,17 @@ pub(crate) mod skip;
 pub(crate) mod status;
 pub(crate) mod tail;
 #[cfg(unix)]
+#[cfg(feature = "top")]
 pub(crate) mod top;
 #[cfg(unix)]
+#[cfg(feature = "torture")]
 pub(crate) mod torture;
 pub(crate) mod verify;
 
+#[cfg(not(feature = "top"))]
+pub(crate) use self::absent::top;
+#[cfg(not(feature = "torture"))]
+pub(crate) use self::absent::torture;
 use crate::args::{Cli, Command};
 use crate::failure::Failure;
 

@@ -51,6 +51,9 @@ pub(crate) fn run(command: &Sinks) -> Result<(), Failure> {
         return if command.json { output::json(&serde_json::json!({ "sinks": rows })) } else { list(&rows) };
     };
     let Some(row) = rows.iter().find(|row| row.name == name) else {
+        if let Some(feature) = sinks::missing_feature(name) {
+            return Err(super::absent::missing(&format!("the type {name:?}"), feature));
+        }
         let names: Vec<&str> = rows.iter().map(|row| row.name).collect();
         return Err(Failure::user(format!("there is no type {name:?}"), format!("known types: {}", names.join(", "))));
     };

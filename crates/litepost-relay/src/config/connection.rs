@@ -47,6 +47,14 @@ pub(crate) fn kind(target: &TargetSpec, problems: &mut Vec<Problem>) -> Option<&
         return None;
     };
     let at = |problem: Problem| problem.at(given.span.clone());
+    if let Some(feature) = sinks::missing_feature(&given.value) {
+        let message =
+            format!("{}: this type needs the Cargo feature {feature:?}, which this build does not have", given.key);
+        problems.push(at(Problem::error(&given.key, message)
+            .label("not in this build")
+            .hint(sinks::rebuild_hint(feature))));
+        return None;
+    }
     let Some(kind) = sinks::find(&given.value) else {
         let near = nearest(&given.value, sinks::registry().iter().map(|kind| kind.name));
         problems.push(at(Problem::error(

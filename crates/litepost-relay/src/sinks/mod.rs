@@ -97,6 +97,33 @@ pub fn find(name: &str) -> Option<&'static SinkType> {
     registry().iter().find(|t| t.name == name)
 }
 
+/// The Cargo feature that the sink type `name` needs, if this build does not have it.
+#[doc(hidden)]
+#[must_use]
+pub fn missing_feature(name: &str) -> Option<&str> {
+    let feature = match name {
+        "postgres" | "mysql" | "nats" | "redis" | "mqtt" | "kafka" => name,
+        "rabbitmq" => "amqp",
+        _ => return None,
+    };
+    find(name).is_none().then_some(feature)
+}
+
+/// How to get a build that has `feature`.
+#[doc(hidden)]
+#[must_use]
+pub fn rebuild_hint(feature: &str) -> String {
+    format!("in the source directory, run: cargo install --locked --path crates/litepost-cli --features {feature}")
+}
+
+/// Whether the URL has a scheme of MySQL or MariaDB. Needs no driver.
+#[doc(hidden)]
+#[must_use]
+pub fn is_mysql_url(url: &str) -> bool {
+    let scheme = url.strip_prefix("jdbc:").unwrap_or(url).split([':', '+']).next();
+    matches!(scheme, Some("mysql" | "mysql2" | "mariadb"))
+}
+
 /// The SQL that makes the ledger in a target of the type `name`, and the SQL that drops it; `None` when it has none.
 #[must_use]
 pub fn ledger_ddl(name: &str) -> Option<(&'static str, &'static str)> {

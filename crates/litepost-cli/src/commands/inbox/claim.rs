@@ -118,6 +118,7 @@ async fn claimed(
     traceparent: Option<&str>,
 ) -> Result<Work, Failure> {
     match database {
+        #[cfg(feature = "postgres")]
         Database::Postgres(mut client) => {
             let tx = client.transaction().await.map_err(litepost_inbox::InboxError::from)?;
             let work = act(inbox.claim(&tx, scope, id).await?, &claim.command, traceparent).await?;
@@ -126,6 +127,7 @@ async fn claimed(
             }
             Ok(work)
         }
+        #[cfg(feature = "mysql")]
         Database::MySql(mut conn) => {
             let mut tx = conn
                 .start_transaction(mysql_async::TxOpts::default())

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use litepost_inbox::Dialect;
+#[cfg(feature = "postgres")]
 use litepost_relay::sinks::PostgresAddress;
 
 use crate::failure::Failure;
@@ -17,7 +18,9 @@ const URLS: &str = "postgres://user:password@host/database, mysql://user:passwor
 
 /// A connection to one of the three databases.
 pub(super) enum Database {
+    #[cfg(feature = "postgres")]
     Postgres(Box<tokio_postgres::Client>),
+    #[cfg(feature = "mysql")]
     MySql(mysql_async::Conn),
     Sqlite(rusqlite::Connection),
 }
@@ -27,7 +30,7 @@ pub(super) fn dialect(url: &str) -> Result<Dialect, Failure> {
     let scheme = url.split_once(':').map_or("", |(scheme, _)| scheme);
     match scheme {
         "postgres" | "postgresql" => Ok(Dialect::Postgres),
-        _ if litepost_relay::sinks::MySqlUrl::has_scheme(url) => Ok(Dialect::MySql),
+        _ if litepost_relay::sinks::is_mysql_url(url) => Ok(Dialect::MySql),
         "sqlite" => Ok(Dialect::Sqlite),
         // libpq's keyword form.
         _ if url.split_whitespace().any(|pair| pair.starts_with("host=") || pair.starts_with("hostaddr=")) => {
@@ -42,8 +45,14 @@ impl Database {
     pub(super) async fn open(url: &str) -> Result<Self, Failure> {
         let opening = async {
             match dialect(url)? {
+                #[cfg(feature = "postgres")]
                 Dialect::Postgres => postgres(url).await,
+                #[cfg(not(feature = "postgres"))]
+                Dialect::Postgres => Err(crate::commands::absent::missing("an inbox in PostgreSQL", "postgres")),
+                #[cfg(feature = "mysql")]
                 Dialect::MySql => mysql(url).await,
+                #[cfg(not(feature = "mysql"))]
+                Dialect::MySql => Err(crate::commands::absent::missing("an inbox in MySQL", "mysql")),
                 _ => sqlite(url),
             }
         };
@@ -56,6 +65,7 @@ impl Database {
     }
 }
 
+#[cfg(feature = "postgres")]
 async fn postgres(url: &str) -> Result<Database, Failure> {
     let address = PostgresAddress::parse(url, Path::new(""), "litepost inbox")
         .map_err(|error| Failure::user(format!("the URL cannot be read: {error}"), format!("use {URLS}")))?;
@@ -63,6 +73,7 @@ async fn postgres(url: &str) -> Result<Database, Failure> {
     Ok(Database::Postgres(Box::new(client)))
 }
 
+#[cfg(feature = "mysql")]
 async fn mysql(url: &str) -> Result<Database, Failure> {
     let url = litepost_relay::sinks::MySqlUrl::parse(url, Path::new(""))
         .map_err(|error| Failure::user(format!("the URL cannot be read: {error}"), format!("use {URLS}")))?;

@@ -112,10 +112,12 @@ fn duration(text: &str) -> Result<Duration, String> {
 macro_rules! on {
     ($database:expr, $connection:ident => $work:expr) => {
         match $database {
+            #[cfg(feature = "postgres")]
             Database::Postgres(boxed) => {
                 let $connection = &mut **boxed;
                 $work
             }
+            #[cfg(feature = "mysql")]
             Database::MySql($connection) => $work,
             Database::Sqlite($connection) => $work,
         }

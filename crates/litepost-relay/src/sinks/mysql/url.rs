@@ -111,8 +111,7 @@ impl MySqlUrl {
     /// Whether `url` begins with a scheme of MySQL: `mysql`, `mariadb`, `mysql2`, `mysql+DRIVER`, or one behind `jdbc:`.
     #[must_use]
     pub fn has_scheme(url: &str) -> bool {
-        let scheme = url.strip_prefix("jdbc:").unwrap_or(url).split([':', '+']).next();
-        matches!(scheme, Some("mysql" | "mysql2" | "mariadb"))
+        crate::sinks::is_mysql_url(url)
     }
 
     pub(super) fn opts(&self) -> &Opts {

@@ -34,6 +34,9 @@ pub(super) struct ClaimCheck {
     #[cfg(feature = "s3")]
     #[serde(default)]
     s3: Option<s3::S3>,
+    #[cfg(not(feature = "s3"))]
+    #[schemars(with = "Option<serde_json::Value>")]
+    s3: Option<serde::de::IgnoredAny>,
     /// URL prefix of each reference's `location`, such as `https://files.example/payloads`. If unset, the `file://` or
     /// `s3://` URL of the store.
     #[serde(default)]
@@ -132,6 +135,11 @@ fn place(given: &ClaimCheck, settings: &SinkSettings) -> Result<(Place, String),
         }
         let (bucket, url) = s3::Bucket::new(s3)?;
         return Ok((Place::S3(bucket), url));
+    }
+    #[cfg(not(feature = "s3"))]
+    if given.s3.is_some() {
+        let hint = crate::sinks::rebuild_hint("s3");
+        return Err(error("s3", &format!("needs the Cargo feature \"s3\", which this build does not have; {hint}")));
     }
     let Some(folder) = given.folder.as_deref().filter(|folder| !folder.as_os_str().is_empty()) else {
         return Err(error("folder", "must not be empty; set folder to a directory, or s3 to a bucket"));

@@ -1,0 +1,38 @@
+//! Stand-ins for what this build's Cargo features leave out. Each fails with the name of the missing feature.
+
+use crate::failure::Failure;
+
+/// The error for something that needs `feature`.
+pub(super) fn missing(what: &str, feature: &str) -> Failure {
+    Failure::user(
+        format!("{what} needs the Cargo feature \"{feature}\", which this build does not have"),
+        litepost_relay::sinks::rebuild_hint(feature),
+    )
+}
+
+/// Accepts any arguments, so that the error is about the feature.
+#[cfg(not(all(feature = "top", feature = "torture")))]
+#[derive(Debug, clap::Args)]
+pub(crate) struct AnyArguments {
+    #[arg(hide = true, allow_hyphen_values = true, trailing_var_arg = true)]
+    arguments: Vec<std::ffi::OsString>,
+}
+
+#[cfg(not(feature = "top"))]
+pub(crate) mod top {
+    pub(crate) use super::AnyArguments as Top;
+
+    pub(crate) fn run(_: &Top) -> Result<(), super::Failure> {
+        Err(super::missing("litepost top", "top"))
+    }
+}
+
+#[cfg(not(feature = "torture"))]
+pub(crate) mod torture {
+    pub(crate) use self::run as produce;
+    pub(crate) use super::{AnyArguments as Torture, AnyArguments as TortureProducer};
+
+    pub(crate) fn run(_: &Torture) -> Result<(), super::Failure> {
+        Err(super::missing("litepost torture", "torture"))
+    }
+}
