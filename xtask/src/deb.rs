@@ -126,7 +126,8 @@ fn describe(tree: &Path, version: &str) -> Result<()> {
 
 /// The commands that the help lists.
 fn commands(help: &str) -> Vec<String> {
-    let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    let groups = help.lines().skip_while(|line| !line.ends_with(':'));
+    let listed = groups.take_while(|line| *line != "Options:");
     let named = listed.filter(|line| line.starts_with("  ") && !line.starts_with("   "));
     named.filter_map(|line| line.split_whitespace().next().map(ToOwned::to_owned)).collect()
 }
@@ -315,7 +316,7 @@ mod tests {
 
     #[test]
     fn the_commands_are_those_that_the_help_lists() {
-        let help = "What it is\n\nCommands:\n  run   Deliver\n          (sqloutbox's)\n  top   Watch\n\nOptions:\n  -h  Help\n";
+        let help = "What it is\n\nEveryday:\n  run   Deliver\n          (sqloutbox's)\n\nOther:\n  top   Watch\n\nOptions:\n  -h  Help\n";
         assert_eq!(commands(help), ["run", "top"]);
     }
 }

@@ -19,7 +19,7 @@ Exit codes:
 
 Logging: LOG_LEVEL=error|warn|info|debug|trace, or RUST_LOG for a filter; JSON unless stderr is a terminal.";
 
-/// The post office for SQLite: events in your transaction, delivered in order, nothing lost.
+/// A transactional outbox for SQLite: write events in your transaction, and a relay delivers them in order
 #[derive(Debug, Parser)]
 #[command(name = "litepost", version = version(), after_help = EXIT_CODES, disable_help_subcommand = true)]
 pub(crate) struct Cli {

@@ -11,6 +11,8 @@ mod events;
 mod failure;
 mod filesystem;
 mod hands;
+mod help;
+mod hints;
 mod logging;
 mod output;
 mod places;
@@ -25,8 +27,8 @@ mod unrouted;
 
 use std::process::ExitCode;
 
+use clap::FromArgMatches as _;
 use clap::error::ErrorKind;
-use clap::{CommandFactory as _, Parser as _};
 
 use crate::args::Cli;
 use crate::failure::Failure;
@@ -40,7 +42,8 @@ fn main() -> ExitCode {
     // Two TLS providers in one process make rustls panic, so ours is named before anything opens a connection; another
     // one cannot be there yet.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let cli = match Cli::try_parse() {
+    let parsed = help::command().try_get_matches().inspect(hints::remember);
+    let cli = match parsed.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return usage(&error),
     };
@@ -70,7 +73,7 @@ fn usage(error: &clap::Error) -> ExitCode {
     let command = words.next();
     if command.is_none() && error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
         // Nobody is left to be told when the terminal is gone.
-        let _ = Cli::command().print_help();
+        let _ = help::command().print_help();
         return ExitCode::SUCCESS;
     }
     let _ = error.print();

@@ -29,7 +29,7 @@ pub(crate) fn failure(failure: &Failure) {
 
 /// Shows one error without a place.
 pub(crate) fn error(message: &str, hint: &str) {
-    say(&plain("error", message, Some(hint)));
+    say(&plain("error", message, Some(&crate::hints::complete(hint))));
 }
 
 /// Shows findings of a configuration, each with its line.

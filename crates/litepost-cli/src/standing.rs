@@ -6,7 +6,7 @@ use std::path::Path;
 
 use litepost::connection::{self, Access};
 use litepost::operate::Pause;
-use litepost::status::{self, DestinationStatus, FileStatus};
+use litepost::status::{self, Condition, DestinationStatus, FileStatus};
 use litepost_core::Millis;
 use litepost_relay::config::{Destination, OutboxFile};
 use rusqlite::Connection;
@@ -14,6 +14,7 @@ use serde::Serialize;
 
 use crate::clock;
 use crate::failure::Failure;
+use crate::hints;
 use crate::output;
 use crate::places::Place;
 
@@ -33,6 +34,8 @@ pub(crate) struct Row {
     pub(crate) held_keys: i64,
     pub(crate) scheduled: i64,
     pub(crate) state: String,
+    /// The worst of its outbox files; `None` while none of them exists.
+    pub(crate) condition: Option<Condition>,
     pub(crate) error: Option<String>,
     pub(crate) delivered: i64,
     pub(crate) expired: i64,
@@ -46,6 +49,17 @@ pub(crate) struct Row {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) configured: Option<bool>,
     pub(crate) outboxes: Vec<OutboxRow>,
+}
+
+impl Row {
+    /// The state as shown to people.
+    pub(crate) fn label(&self) -> &'static str {
+        self.condition.map_or("-", Condition::label)
+    }
+
+    fn note(&mut self, condition: Condition) {
+        self.condition = self.condition.max(Some(condition));
+    }
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "serde asks like that")]
@@ -117,7 +131,11 @@ fn open(path: &Path) -> Result<(Connection, FileStatus), Failure> {
 fn bare(path: &Path, rows: &mut Vec<Row>) -> Result<(), Failure> {
     let old = old_queue(path)?;
     for (namespace, waiting) in &old.namespaces {
-        row(rows, "sqloutbox", namespace, None).pending += waiting;
+        let row = row(rows, "sqloutbox", namespace, None);
+        row.pending += waiting;
+        if old.alone {
+            row.note(Condition::NoRelayRunning);
+        }
     }
     if old.alone {
         return Ok(());
@@ -166,6 +184,9 @@ fn configured(outbox: &OutboxFile, rows: &mut Vec<Row>) -> Result<(), Failure> {
         let row = row(rows, &outbox.app, &destination.short, Some(true));
         row.pending += waiting;
         row.in_sqloutbox += waiting;
+        if old.alone {
+            row.note(Condition::NoRelayRunning);
+        }
     }
     if old.alone {
         return Ok(());
@@ -204,6 +225,7 @@ fn row<'a>(rows: &'a mut Vec<Row>, app: &str, name: &str, configured: Option<boo
             held_keys: 0,
             scheduled: 0,
             state: "new".into(),
+            condition: None,
             error: None,
             delivered: 0,
             expired: 0,
@@ -221,6 +243,7 @@ fn row<'a>(rows: &'a mut Vec<Row>, app: &str, name: &str, configured: Option<boo
 fn add(rows: &mut Vec<Row>, path: &Path, file: &FileStatus, found: &DestinationStatus, configured: Option<bool>) {
     let (app, name) = found.destination.split_once('.').unwrap_or(("", &found.destination));
     let row = row(rows, app, name, configured);
+    row.note(found.condition);
     row.pending += found.pending;
     row.oldest_age_ms = row.oldest_age_ms.max(found.oldest_age_ms);
     row.dead += found.dead;
@@ -278,6 +301,7 @@ fn unserved(
         }
     }
     let row = row(rows, &outbox.app, &destination.short, Some(true));
+    row.note(Condition::NoRelayRunning);
     row.pending += pending;
     row.oldest_age_ms = row.oldest_age_ms.max(oldest.map(|at| clock::wall_ms().saturating_sub(at).max(0)));
     row.outboxes.push(OutboxRow {
@@ -293,52 +317,58 @@ fn unserved(
 
 /// The one thing an operator should do next, if any.
 pub(crate) fn next_step(row: &Row) -> Option<String> {
+    advice(row).map(|text| hints::complete(&text))
+}
+
+fn advice(row: &Row) -> Option<String> {
     let why = row.error.as_deref().map(output::harmless).unwrap_or_default();
+    let name =
+        output::harmless(&if row.app.is_empty() { row.name.clone() } else { format!("{}.{}", row.app, row.name) });
     if row.configured == Some(false) {
-        return Some(
-            "is not in the configuration, and keeps delivered events from being pruned; run `litepost rename OLD NEW` if it was \
-             renamed, or `litepost forget NAME` to remove it"
-                .into(),
-        );
+        return Some(format!(
+            "is not in the configuration, and keeps delivered events from being pruned; run \
+             `litepost rename {name} NEW` if it was renamed, or `litepost forget {name}` to remove it"
+        ));
     }
     if let Some(file) = row.outboxes.iter().find(|file| file.copied) {
         return Some(format!(
-            "{} is a copy of the file that was delivered from, and nothing is delivered from it; see `litepost adopt --help`",
+            "{} is a copy of another outbox, so delivery is stopped; see `litepost adopt --help`",
             output::harmless(&file.database)
         ));
     }
     if let Some(pause) = row.paused.first() {
-        let what = match pause.kind.as_str() {
-            "destination" => "is paused".to_owned(),
-            kind => format!("has {kind} {} paused", output::harmless(&pause.name)),
+        let (what, scope) = match (pause.kind.as_str(), output::harmless(&pause.name)) {
+            ("destination", _) => ("is paused".to_owned(), String::new()),
+            (kind, part) => (format!("has {kind} {part} paused"), format!(" --{kind}={}", hints::quoted(&part))),
         };
         let more = if row.paused.len() > 1 { format!(" (and {} more)", row.paused.len() - 1) } else { String::new() };
         let by = output::harmless(&pause.actor);
-        return Some(format!("{what} by {by}{more}; `litepost resume` lets it flow again"));
+        return Some(format!("{what} by {by}{more}; run `litepost resume {name}{scope}` to continue"));
     }
+    let no_relay = row.condition == Some(Condition::NoRelayRunning) && row.pending > 0;
     match row.state.as_str() {
-        "open" | "half_open" => Some(format!("cannot be reached: {why}; events wait and cost no attempt")),
-        "new" if row.pending > 0 => Some("no relay has served it yet; start one with `litepost run`".into()),
+        "open" | "half_open" => Some(format!("cannot be reached: {why}; events remain pending and use no attempts")),
         "closed" | "new" if row.too_many_dead => {
-            Some(format!("has {} dead letters, more than max_dead; look at them with `litepost dead list`", row.dead))
+            Some(format!("has {} dead letters, more than max_dead; run `litepost dead list` to see them", row.dead))
         }
         "closed" | "new" if row.held_keys > 0 => Some(format!(
-            "{} keys are held behind a dead letter: `litepost dead list` shows the keys, `litepost dead replay --in-order \
-             --destination {name} --key KEY` sends it again in its place, `litepost resume {name}` goes on without it",
-            row.held_keys,
-            name = format_args!("{}.{}", row.app, row.name)
+            "{} keys are held behind a dead letter; run `litepost dead list` to see the keys, then \
+             `litepost dead replay --in-order --destination {name} --key KEY` to resend it in order, or \
+             `litepost resume {name}` to continue without it",
+            row.held_keys
         )),
         "closed" | "new" if row.blocked_keys > 0 => {
             let why = row.blocked_error.as_deref().map(|error| format!(": {}", output::harmless(error)));
             Some(format!(
-                "{} keys wait behind an event that was rejected and is tried again{}",
+                "{} keys are blocked by a rejected event that will be retried{}",
                 row.blocked_keys,
                 why.unwrap_or_default()
             ))
         }
-        "closed" | "new" if row.dead > 0 => Some("has dead letters; look at them with `litepost dead list`".into()),
+        "closed" | "new" if no_relay => Some("no relay is running; start one with `litepost run`".into()),
+        "closed" | "new" if row.dead > 0 => Some("has dead letters; run `litepost dead list` to see them".into()),
         "closed" if row.in_sqloutbox > 0 => Some(format!(
-            "{} rows stand in sqloutbox's queue; if they stay there, `litepost verify` says why",
+            "{} rows are still in the sqloutbox queue; if they remain there, run `litepost verify`",
             row.in_sqloutbox
         )),
         "closed" | "new" => None,

@@ -16,6 +16,7 @@ use axum::extract::State;
 use axum::http::{HeaderName, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
+use litepost::status::Condition;
 use maud::{DOCTYPE, Markup, html};
 
 use crate::auth::csrf;
@@ -122,7 +123,7 @@ async fn overview(State(admin): State<Arc<Admin>>) -> Markup {
             div class="scroll" tabindex="0" role="region" aria-label="Destinations" {
                 table id="destinations" {
                     thead { tr {
-                        th scope="col" { "Destination" } th scope="col" { "State" } th scope="col" class="number" { "Waiting" }
+                        th scope="col" { "Destination" } th scope="col" { "State" } th scope="col" class="number" { "Pending" }
                         th scope="col" class="number" { "Oldest" } th scope="col" class="number" { "Blocked keys" }
                         th scope="col" class="number" { "Dead" } th scope="col" class="number" { "Delivered" }
                         th scope="col" { "Rate" }
@@ -169,7 +170,7 @@ fn destinations(index: usize, file: &Looked) -> Markup {
         @for found in file.status.iter().flat_map(|status| &status.destinations) {
             tr data-destination=(found.destination) {
                 th scope="row" { a href={ "/destinations/" (index) "/" (found.destination) } { (found.destination) } }
-                td data-field="state" { (state(&found.state, paused(file, &found.destination))) @if let Some(error) = &found.error { " " small { (error) } } }
+                td data-field="state" { (state(found.condition)) @if let Some(error) = &found.error { " " small { (error) } } }
                 td data-field="pending" class="number" { (found.pending) }
                 td data-field="oldest" class="number" { (found.oldest_age_ms.map_or_else(|| "-".to_owned(), age)) }
                 td data-field="blocked" class="number" { (found.blocked_keys) }
@@ -257,24 +258,13 @@ fn facts(rows: &[(&str, String)]) -> Markup {
     html! { dl { @for (name, value) in rows.iter().filter(|(_, value)| !value.is_empty()) { dt { (name) } dd { (value) } } } }
 }
 
-/// What of a destination is paused: all of it, a part, or nothing.
-fn paused(file: &Looked, destination: &str) -> Option<&'static str> {
-    let mut pauses =
-        file.status.iter().flat_map(|status| &status.pauses).filter(|pause| pause.destination == destination);
-    let first = pauses.next()?;
-    let whole = first.kind == "destination" || pauses.any(|pause| pause.kind == "destination");
-    Some(if whole { "paused" } else { "partly paused" })
-}
-
-fn state(word: &str, paused: Option<&str>) -> Markup {
-    let (class, text) = match word {
-        _ if paused.is_some() => ("warn", paused.unwrap_or_default()),
-        "closed" => ("good", "delivering"),
-        "half_open" => ("warn", "probing"),
-        "open" => ("bad", "unavailable"),
-        _ => ("bad", "stalled"),
+fn state(condition: Condition) -> Markup {
+    let class = match condition {
+        Condition::Delivering => "good",
+        Condition::Retrying | Condition::Paused | Condition::PartlyPaused => "warn",
+        _ => "bad",
     };
-    html! { span class={ "state " (class) } { (text) } }
+    html! { span class={ "state " (class) } { (condition.label()) } }
 }
 
 fn when(ms: i64) -> String {

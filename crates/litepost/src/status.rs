@@ -13,6 +13,7 @@ use crate::connection::{self, Access};
 use crate::dead;
 use crate::error::{Doing as _, StoreError};
 use crate::incarnation::{Marked, marked};
+use crate::lanes::holder_is_gone;
 use crate::log::{bounds, meta};
 use crate::operate::{Pause, pauses};
 use crate::schema;
@@ -56,6 +57,42 @@ pub struct Growth {
     pub wal_bytes: i64,
 }
 
+/// What a destination is doing, as shown to people. When several apply, the greatest is shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Condition {
+    /// A relay is running and nothing is failing.
+    Delivering,
+    /// A topic or a key is paused.
+    PartlyPaused,
+    /// The destination rejected an event, which will be retried.
+    Retrying,
+    /// The relay cannot use the destination.
+    Unavailable,
+    /// No live relay holds a lease.
+    NoRelayRunning,
+    /// An operator paused the destination.
+    Paused,
+    /// Delivery cannot continue without an operator.
+    Stopped,
+}
+
+impl Condition {
+    /// The text that `status`, `top` and the dashboard show.
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Delivering => "delivering",
+            Self::PartlyPaused => "partly paused",
+            Self::Retrying => "retrying",
+            Self::Unavailable => "unavailable",
+            Self::NoRelayRunning => "no relay running",
+            Self::Paused => "paused",
+            Self::Stopped => "stopped",
+        }
+    }
+}
+
 /// The state of one destination, its lanes together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct DestinationStatus {
@@ -81,6 +118,8 @@ pub struct DestinationStatus {
     pub scheduled: i64,
     /// The worst of the lanes: `stalled`, `open`, `half_open`, `closed`.
     pub state: String,
+    /// `state`, pauses, retries and leases, summarised for people.
+    pub condition: Condition,
     /// Why.
     pub error: Option<String>,
     /// Since when, milliseconds since the Unix epoch.
@@ -129,20 +168,30 @@ pub fn read_from(connection: &Connection, now_wall: Millis) -> Result<FileStatus
     let (head, tail) = bounds(&snapshot)?;
     let head = Seq(head.unwrap_or(0));
     let lanes = lanes(&snapshot)?;
+    let pauses = pauses(&snapshot)?;
+    let copied = connection.path().is_some_and(|path| matches!(marked(&snapshot, path), Ok(Marked::Copy)));
     let mut destinations = Vec::new();
     for group in lanes.chunk_by(|a, b| a.destination == b.destination) {
-        destinations.push(destination(&snapshot, group, head, now_wall)?);
+        let mut found = destination(&snapshot, group, head, now_wall)?;
+        for pause in pauses.iter().filter(|pause| pause.destination == found.destination) {
+            let paused = if pause.kind == "destination" { Condition::Paused } else { Condition::PartlyPaused };
+            found.condition = found.condition.max(paused);
+        }
+        if copied {
+            found.condition = Condition::Stopped;
+        }
+        destinations.push(found);
     }
     let epoch = meta(&snapshot, "epoch")?;
     let status = FileStatus {
         origin: meta(&snapshot, "origin")?,
-        copied: connection.path().is_some_and(|path| matches!(marked(&snapshot, path), Ok(Marked::Copy))),
+        copied,
         epoch: epoch.parse().map_err(|_| StoreError::BadState { table: "litepost_meta", column: "value" })?,
         head,
         tail: tail.map(Seq),
         growth: growth(&snapshot, head, tail)?,
         max_pending: schema::max_pending(&snapshot)?,
-        pauses: pauses(&snapshot)?,
+        pauses,
         destinations,
     };
     snapshot.commit().doing(DOING)?;
@@ -171,6 +220,8 @@ struct LaneRow {
     state_error: Option<String>,
     state_since: Option<Millis>,
     counters: [i64; 4],
+    /// When the lease expires unless it is renewed, by its holder's wall clock.
+    lease_until: Millis,
     shown: LaneStatus,
 }
 
@@ -178,7 +229,8 @@ fn lanes(connection: &Connection) -> Result<Vec<LaneRow>, StoreError> {
     let mut statement = connection
         .prepare(
             "SELECT destination, lanes, acked_above, state_error, state_since, delivered, dead, expired, skipped, lane, \
-             acked, owner, holder, token, state, updated_at FROM main.litepost_cursor ORDER BY destination, lane",
+             acked, owner, holder, token, state, updated_at, \
+             max(coalesce(renewed_at, 0), updated_at) + lease_ms FROM main.litepost_cursor ORDER BY destination, lane",
         )
         .doing(DOING)?;
     let mut rows = statement.query([]).doing(DOING)?;
@@ -195,6 +247,7 @@ fn lanes(connection: &Connection) -> Result<Vec<LaneRow>, StoreError> {
                 state_error: row.get(3)?,
                 state_since: row.get::<_, Option<i64>>(4)?.map(Millis),
                 counters: [row.get(5)?, row.get(6)?, row.get(7)?, row.get(8)?],
+                lease_until: Millis(row.get(16)?),
                 shown: LaneStatus {
                     lane: row.get(9)?,
                     acked: Seq(row.get(10)?),
@@ -244,7 +297,9 @@ fn destination(
     let worst = lanes.iter().max_by_key(|lane| badness(&lane.shown.state)).unwrap_or(&lanes[0]);
     let blocked_error = if lines.keys > lines.held { blocked_error(connection, &name)? } else { None };
     let total = |at: usize| lanes.iter().map(|lane| lane.counters[at]).sum();
+    let condition = condition(lanes, &worst.shown.state, blocked_error.is_some(), now);
     Ok(DestinationStatus {
+        condition,
         destination: name,
         pending,
         // What is due only now has not waited since it was written.
@@ -264,6 +319,23 @@ fn destination(
         skipped: total(3),
         lanes: lanes.iter().map(|lane| lane.shown.clone()).collect(),
     })
+}
+
+/// The condition without regard to pauses and copies. A killed relay leaves its name in the lease, so the owner alone
+/// proves nothing.
+fn condition(lanes: &[LaneRow], state: &str, retrying: bool, now: Millis) -> Condition {
+    let served = |lane: &LaneRow| {
+        lane.shown.owner.is_some()
+            && now.0 <= lane.lease_until.0
+            && !lane.shown.holder.as_deref().is_some_and(holder_is_gone)
+    };
+    match state {
+        "closed" | "open" | "half_open" if !lanes.iter().any(served) => Condition::NoRelayRunning,
+        "open" | "half_open" => Condition::Unavailable,
+        "closed" if retrying => Condition::Retrying,
+        "closed" => Condition::Delivering,
+        _ => Condition::Stopped,
+    }
 }
 
 /// The lines of a destination that wait.

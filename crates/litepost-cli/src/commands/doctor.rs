@@ -148,7 +148,7 @@ fn tell(checks: &[Check], json: bool) -> Result<(), Failure> {
         };
         out.line(format_args!("  {mark:<8} {:<14} {}", check.check, harmless(&check.found)))?;
         if !check.hint.is_empty() {
-            out.line(format_args!("  {:<8} {:<14} hint: {}", "", "", check.hint))?;
+            out.line(format_args!("  {:<8} {:<14} hint: {}", "", "", crate::hints::complete(check.hint)))?;
         }
     }
     out.flush()

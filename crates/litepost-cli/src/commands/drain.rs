@@ -64,7 +64,7 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     }
     let waits = !command.hands.dry_run && files.iter().any(|(_, _, progress)| !progress.is_done());
     if waits && let Some(why) = nobody_delivers(&files, &command.destination)? {
-        report::say(&why);
+        report::say(&crate::hints::complete(&why));
     }
     loop {
         for (path, connection, progress) in &mut files {

@@ -59,7 +59,7 @@ pub(crate) fn run(command: &Retry) -> Result<(), Failure> {
         ))?;
     }
     if total.paused {
-        out.line(format_args!("{name} is paused: nothing is sent until `litepost resume {name}`"))?;
+        out.line(crate::hints::complete(&format!("{name} is paused: nothing is sent until `litepost resume {name}`")))?;
     }
     out.flush()
 }

@@ -67,7 +67,7 @@ fn tell(rows: &[Row], unserved: &[Unserved], aside: &[SetAside]) -> Result<(), F
     }
     for SetAside { database, summary } in aside {
         if let Some((found, hint)) = unrouted::describe(summary) {
-            out.line(format_args!("\n{database}: {found}; {hint}"))?;
+            out.line(format_args!("\n{database}: {found}; {}", crate::hints::complete(hint)))?;
         }
     }
     out.flush()
@@ -78,7 +78,7 @@ fn table(rows: &[Row], out: &mut Out) -> Result<(), Failure> {
     for row in rows {
         table.add_row([
             format!("{}.{}", row.app, row.name),
-            row.state.clone(),
+            row.label().to_owned(),
             row.pending.to_string(),
             row.oldest_age_ms.map_or_else(|| "-".into(), output::age),
             row.blocked_keys.to_string(),

@@ -172,7 +172,7 @@ fn tell(rows: &[Row]) -> Result<(), Failure> {
             out.line(format_args!("- {}", harmless(&problem.to_string())))?;
             if problem.hint() != hint {
                 hint = problem.hint();
-                out.line(format_args!("  hint: {hint}"))?;
+                out.line(format_args!("  hint: {}", crate::hints::complete(hint)))?;
             }
         }
     }

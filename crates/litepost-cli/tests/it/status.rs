@@ -188,3 +188,38 @@ fn more_dead_letters_than_max_dead_are_an_alarm_and_nothing_more() {
     assert!(!alarm("2") && !alarm("'never'"));
     assert_eq!(outbox.query_row("SELECT count(*) FROM litepost_dead", [], |row| row.get(0)), Ok(2));
 }
+
+#[test]
+fn the_state_column_says_what_the_destination_is_doing() {
+    let place = shop();
+    serve(&place);
+    let outbox = rusqlite::Connection::open(place.path("shop.db")).unwrap();
+    for (change, label) in [
+        ("UPDATE litepost_cursor SET owner = NULL", "no relay running"),
+        // The relay was killed on another host, and its lease has expired.
+        ("UPDATE litepost_cursor SET owner = 'a', lease_ms = 3600000, renewed_at = 1", "no relay running"),
+        ("UPDATE litepost_cursor SET renewed_at = unixepoch() * 1000", "unavailable"),
+        ("UPDATE litepost_cursor SET state = 'half_open'", "unavailable"),
+        ("UPDATE litepost_cursor SET state = 'closed'", "retrying"),
+        ("DELETE FROM litepost_blocked", "delivering"),
+        ("UPDATE litepost_cursor SET state = 'stalled', owner = NULL", "stopped"),
+    ] {
+        outbox.execute_batch(change).unwrap();
+        let text = place.good(&["status"]);
+        assert!(text.lines().any(|line| line.starts_with("shop.audit ") && line.contains(label)), "{change}: {text}");
+        assert_eq!(json(&place, &["status", "--json"])["destinations"][0]["condition"], label.replace(' ', "_"));
+    }
+}
+
+#[test]
+fn a_suggested_command_runs_as_printed_with_another_configuration() {
+    let place = shop();
+    serve(&place);
+    std::fs::rename(place.path("litepost.toml"), place.path("other.toml")).unwrap();
+    place.good(&["pause", "shop.audit", "--config", "other.toml"]);
+    let text = place.good(&["status", "--config", "other.toml"]);
+    assert!(text.lines().any(|line| line.starts_with("shop.audit ") && line.contains("paused")), "{text}");
+    let suggested = text.split('`').find(|part| part.starts_with("litepost resume")).unwrap();
+    place.good(&suggested.split(' ').skip(1).collect::<Vec<_>>());
+    assert!(!place.good(&["status", "--config", "other.toml"]).contains("paused"));
+}

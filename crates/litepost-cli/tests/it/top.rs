@@ -11,7 +11,7 @@ const CONFIG: &str = "[app.shop]\ndatabase = 'shop.db'\n\
 /// The terminal's other screen is entered, and left.
 const ENTER: &str = "\u{1b}[?1049h";
 const LEAVE: &str = "\u{1b}[?1049l";
-const GREEN: &str = "\u{1b}[38;5;2;";
+const YELLOW: &str = "\u{1b}[38;5;3;";
 const SHOW_CURSOR: &str = "\u{1b}[?25h";
 
 /// A shop whose events are delivered, and that no relay serves any more.
@@ -62,7 +62,7 @@ fn it_watches_pauses_and_resumes_only_after_a_yes_and_leaves_the_terminal_as_it_
     assert!(drawn.starts_with(ENTER) || drawn.contains(ENTER));
     assert!(drawn.ends_with(LEAVE) || drawn.rfind(LEAVE) > drawn.rfind("shop.audit"), "{drawn:?}");
     assert!(drawn.contains(SHOW_CURSOR));
-    assert!(drawn.contains(GREEN), "closed is green on a terminal with colours");
+    assert!(drawn.contains(YELLOW), "a missing relay is yellow on a terminal with colours");
     let deeds =
         column(&place.path("shop.db"), "SELECT count(*) FROM litepost_audit WHERE actor = 'ada' GROUP BY action");
     assert_eq!(deeds, [1, 1], "one pause and one resume: the first was not confirmed");
@@ -76,7 +76,7 @@ fn a_signal_gives_the_terminal_back() {
             drive(&place, &json!([{ "see": "shop.audit" }, { "signal": signal }]), &["--no-color"]);
         assert_eq!((code, restored), (0, true), "signal {signal}: {drawn:?}");
         assert!(drawn.contains(LEAVE), "{drawn:?}");
-        assert!(!drawn.contains(GREEN), "--no-color");
+        assert!(!drawn.contains(YELLOW), "--no-color");
     }
 }
 

@@ -5,7 +5,7 @@
   const table = document.getElementById("destinations");
   if (!table || !window.EventSource) return;
   const POINTS = 60;
-  const words = { closed: ["good", "delivering"], half_open: ["warn", "probing"], open: ["bad", "unavailable"], stalled: ["bad", "stalled"] };
+  const colours = { delivering: "good", retrying: "warn", paused: "warn", partly_paused: "warn" };
   const history = new Map();
 
   const age = (ms) => {
@@ -23,14 +23,8 @@
     if (target && target.textContent !== String(text)) target.textContent = text;
   };
 
-  const pausedOf = (file, destination) => {
-    const pauses = (file.pauses || []).filter((pause) => pause.destination === destination);
-    if (pauses.length === 0) return null;
-    return ["warn", pauses.some((pause) => pause.kind === "destination") ? "paused" : "partly paused"];
-  };
-
-  const showState = (row, found, paused) => {
-    const [kind, word] = paused || words[found.state] || words.stalled;
+  const showState = (row, found) => {
+    const [kind, word] = [colours[found.condition] || "bad", found.condition.replaceAll("_", " ")];
     const cell = row.querySelector('[data-field="state"]');
     const text = word + (found.error || "");
     if (cell.dataset.shown === text) return;
@@ -78,7 +72,7 @@
   source.addEventListener("status", (message) => {
     const status = JSON.parse(message.data);
     const away = status.files.flatMap((file) => file.destinations || []).filter((found) => ["open", "half_open"].includes(found.state));
-    const calm = away.length === 0 ? "Everything moves." : `${away.map((found) => found.destination).join(", ")} cannot be reached; the events wait.`;
+    const calm = away.length === 0 ? "No problems found." : `${away.map((found) => found.destination).join(", ")} unavailable; events remain pending.`;
     const text = status.ready ? calm : status.trouble.join("; ");
     if (health.textContent.trim() !== text) {
       health.textContent = text;
@@ -89,7 +83,7 @@
       for (const found of file.destinations || []) {
         const row = table.querySelector(`tr[data-destination="${CSS.escape(found.destination)}"]`);
         if (!row) continue;
-        showState(row, found, pausedOf(file, found.destination));
+        showState(row, found);
         put(row, "pending", found.pending);
         put(row, "oldest", age(found.oldest_age_ms));
         put(row, "blocked", found.blocked_keys);
@@ -100,7 +94,7 @@
     }
   });
   source.onerror = () => {
-    health.textContent = "The relay does not answer; trying again.";
+    health.textContent = "The relay is not responding. Reconnecting…";
     health.className = "bad";
   };
 })();

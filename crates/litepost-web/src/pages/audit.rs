@@ -46,8 +46,8 @@ async fn audit(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> R
                 div class="scroll" tabindex="0" role="region" aria-label="Audit log" {
                     table {
                         thead { tr {
-                            th scope="col" { "When" } th scope="col" { "Who" } th scope="col" { "What" }
-                            th scope="col" { "Destination" } th scope="col" { "Why" } th scope="col" { "Particulars" }
+                            th scope="col" { "Time" } th scope="col" { "Actor" } th scope="col" { "Action" }
+                            th scope="col" { "Destination" } th scope="col" { "Reason" } th scope="col" { "Details" }
                         } }
                         tbody { @for entry in entries.iter().rev() { tr {
                             td { (when(entry.at.0)) } td { (entry.actor) } th scope="row" { (entry.action) }

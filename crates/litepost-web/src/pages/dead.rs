@@ -132,9 +132,9 @@ fn table(query: &Query, letters: &[DeadSummary]) -> Markup {
             div class="scroll" tabindex="0" role="region" aria-label="Dead letters" {
                 table {
                     thead { tr {
-                        th scope="col" { "Choose" }
+                        th scope="col" { "Select" }
                         th scope="col" class="number" { "Number" } th scope="col" { "Destination" } th scope="col" { "Topic" }
-                        th scope="col" { "Key" } th scope="col" { "Reason" } th scope="col" class="number" { "Tries" } th scope="col" { "Error" }
+                        th scope="col" { "Key" } th scope="col" { "Reason" } th scope="col" class="number" { "Attempts" } th scope="col" { "Error" }
                     } }
                     tbody { @for letter in letters { tr {
                         td { @if !is_done(letter) {

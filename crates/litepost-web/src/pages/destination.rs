@@ -7,7 +7,7 @@ use axum::extract::{Path, State};
 use axum::routing::get;
 use maud::{Markup, html};
 
-use super::{Trouble, age, deed, facts, field, page, paused, state, when};
+use super::{Trouble, age, deed, facts, field, page, state, when};
 use crate::error::Refusal;
 use crate::state::Admin;
 
@@ -26,7 +26,7 @@ async fn destination(
     let found = status.destinations.iter().find(|found| found.destination == name).ok_or_else(missing)?;
     let rows: Vec<(&str, String)> = vec![
         ("Outbox file", looked.database.clone()),
-        ("Waiting", found.pending.to_string()),
+        ("Pending", found.pending.to_string()),
         ("Oldest", found.oldest_age_ms.map(age).unwrap_or_default()),
         ("Blocked keys", found.blocked_keys.to_string()),
         ("Scheduled", found.scheduled.to_string()),
@@ -34,7 +34,7 @@ async fn destination(
         ("Delivered", found.delivered.to_string()),
         ("Skipped", found.skipped.to_string()),
         ("Expired", found.expired.to_string()),
-        ("Trouble", found.error.clone().unwrap_or_default()),
+        ("Error", found.error.clone().unwrap_or_default()),
         ("Since", found.state_since.map(|at| when(at.0)).unwrap_or_default()),
     ];
     let number = file.to_string();
@@ -44,7 +44,7 @@ async fn destination(
         "/",
         &name,
         &html! {
-            p { (state(&found.state, paused(looked, &name))) }
+            p { (state(found.condition)) }
             (facts(&rows))
             p { a href={ "/dead?file=" (file) "&destination=" (name) } { "Its dead letters" } " "
                 a href={ "/audit?file=" (file) "&destination=" (name) } { "What was done to it" } }

@@ -110,7 +110,7 @@ fn timeline(file: usize, journeys: &[Journey]) -> Markup {
         @if journeys.is_empty() { p { "No destination is registered in this file yet." } } @else {
             div class="scroll" tabindex="0" role="region" aria-label="What became of it" {
                 table {
-                    thead { tr { th scope="col" { "Destination" } th scope="col" { "Stands" } th scope="col" { "Timeline" } } }
+                    thead { tr { th scope="col" { "Destination" } th scope="col" { "Status" } th scope="col" { "Timeline" } } }
                     tbody { @for journey in journeys { tr {
                         th scope="row" { a href={ "/destinations/" (file) "/" (journey.destination) } { (journey.destination) } }
                         td { (standing(&journey.standing)) }

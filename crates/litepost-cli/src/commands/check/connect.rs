@@ -254,7 +254,7 @@ pub(super) fn tell(out: &mut Out, looked: &[Looked]) -> Result<(), Failure> {
             };
             out.line(format_args!("  {word}{}", output::harmless(&finding.message)))?;
             if !finding.hint.is_empty() {
-                out.line(format_args!("    hint: {}", finding.hint))?;
+                out.line(format_args!("    hint: {}", crate::hints::complete(&finding.hint)))?;
             }
         }
     }

@@ -3,6 +3,7 @@
 //! Called for every frame. Invariant: nothing is told by colour alone, and nothing that comes from a file can move the
 //! cursor; a small window leaves columns out, never the name and the state.
 
+use litepost::status::Condition;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Margin, Rect};
 use ratatui::style::{Color, Modifier, Style};
@@ -43,12 +44,12 @@ struct Column {
 
 /// Behind the name, in this order.
 const COLUMNS: [Column; 6] = [
-    Column { head: "STATE", width: 9, from: 0 },
-    Column { head: "PENDING", width: 8, from: 38 },
-    Column { head: "LAG", width: 7, from: 50 },
-    Column { head: "DEAD", width: 6, from: 58 },
-    Column { head: "RATE", width: 8, from: 66 },
-    Column { head: "", width: 14, from: 78 },
+    Column { head: "STATE", width: 16, from: 0 },
+    Column { head: "PENDING", width: 8, from: 45 },
+    Column { head: "LAG", width: 7, from: 56 },
+    Column { head: "DEAD", width: 6, from: 63 },
+    Column { head: "RATE", width: 8, from: 72 },
+    Column { head: "", width: 8, from: 80 },
 ];
 
 /// Draws it all.
@@ -121,7 +122,7 @@ fn cell(at: usize, column: &Column, text: String) -> Cell<'static> {
 
 fn value(screen: &Screen, row: &Row, column: usize, width: u16) -> String {
     match column {
-        0 => state(row).to_owned(),
+        0 => row.label().to_owned(),
         1 => row.pending.to_string(),
         2 => row.oldest_age_ms.map_or_else(|| "-".into(), age),
         3 => row.dead.to_string(),
@@ -134,24 +135,18 @@ fn per_second(rate: f64) -> String {
     if rate > 0.0 && rate < 10.0 { format!("{rate:.1}/s") } else { format!("{rate:.0}/s") }
 }
 
-fn paused(row: &Row) -> bool {
-    row.paused.iter().any(|pause| pause.kind == "destination")
-}
-
-fn state(row: &Row) -> &str {
-    if paused(row) { "paused" } else { &row.state }
-}
-
 fn state_style(screen: &Screen, row: &Row) -> Style {
     if !screen.colour {
         return Style::new();
     }
-    match state(row) {
-        "closed" => Style::new().fg(Color::Green),
-        "open" | "half_open" => Style::new().fg(Color::Yellow),
-        "paused" => Style::new().fg(Color::Cyan),
-        "new" => Style::new(),
-        _ => Style::new().fg(Color::Red),
+    match row.condition {
+        Some(Condition::Delivering) => Style::new().fg(Color::Green),
+        Some(Condition::Retrying | Condition::Unavailable | Condition::NoRelayRunning) => {
+            Style::new().fg(Color::Yellow)
+        }
+        Some(Condition::Paused | Condition::PartlyPaused) => Style::new().fg(Color::Cyan),
+        Some(_) => Style::new().fg(Color::Red),
+        None => Style::new(),
     }
 }
 
@@ -229,6 +224,11 @@ pub(super) mod tests {
             held_keys: 0,
             scheduled: 0,
             state: state.into(),
+            condition: Some(match state {
+                "closed" => Condition::Delivering,
+                "open" => Condition::Unavailable,
+                _ => Condition::Stopped,
+            }),
             error: None,
             delivered: 0,
             expired: 0,
@@ -261,6 +261,7 @@ pub(super) mod tests {
             let mut warehouse = row("warehouse", "stalled");
             (warehouse.dead, warehouse.error) = (3, Some("event 7 is missing from the log".into()));
             let mut fresh = row("fresh", "closed");
+            fresh.condition = Some(Condition::Paused);
             fresh.paused = vec![Pause {
                 destination: "shop.fresh".into(),
                 kind: "destination".into(),
