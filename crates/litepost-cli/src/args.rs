@@ -12,10 +12,10 @@ use crate::commands;
 
 const EXIT_CODES: &str = "\
 Exit codes:
-  0  all is fine
-  1  a finding, or something the user can put right
-  2  something unexpected; also a command line that cannot be understood, of
-     the commands that sqloutbox has
+  0  success
+  1  a problem was found, or the input is invalid
+  2  an unexpected error; also a usage error in `inbox` and in
+     the commands shared with sqloutbox
 
 Logging: LOG_LEVEL=error|warn|info|debug|trace, or RUST_LOG for a filter; JSON unless stderr is a terminal.";
 
@@ -31,93 +31,93 @@ pub(crate) struct Cli {
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Make a database ready to hold events
+    /// Create or upgrade the outbox tables
     Migrate(commands::migrate::Migrate),
-    /// Write events
+    /// Add events to an outbox
     Enqueue(Box<commands::enqueue::Enqueue>),
-    /// Deliver
+    /// Run the relay, which delivers events
     Run(commands::run::Run),
-    /// As sqloutbox says it: deliver, and end when another daemon has the folder
+    /// Like `run`, but exit if another relay locked the directory
     Runservice(commands::run::Run),
-    /// Have the running relay read its configuration again
+    /// Make the running relay reload its configuration
     Reload(commands::reload::Reload),
-    /// Show how far delivery is
+    /// Show the delivery status of each destination
     Status(commands::status::Status),
     /// Watch delivery live in the terminal
     #[cfg(unix)]
     Top(commands::top::Top),
     /// Show the events in the log
     Tail(commands::tail::Tail),
-    /// Look at the events that could not be delivered; replay, edit, discard, export them
+    /// List, replay, edit, discard or export dead letters
     Dead(commands::dead::Dead),
-    /// As sqloutbox says it: list, show, replay dead letters by table and number
+    /// List, show or replay dead letters by table and number
     DeadLetter(commands::dead_letter::DeadLetter),
-    /// Make a consumer idempotent: the inbox of a PostgreSQL, MySQL or SQLite database
+    /// Deduplicate messages in a consumer's database
     Inbox(commands::inbox::Inbox),
-    /// Stop delivering to a destination, or a topic or key of it
+    /// Pause delivery to a destination, topic or key
     Pause(commands::pause::Pause),
-    /// Deliver again what was paused, or is held behind a dead letter
+    /// Resume paused delivery, or keys held by a dead letter
     Resume(commands::pause::Resume),
     /// Retry blocked keys and an unavailable destination now
     Retry(commands::retry::Retry),
-    /// Wait until what is there now is delivered
+    /// Wait until all current events are delivered
     Drain(commands::drain::Drain),
-    /// Take events out of their line; they become dead letters
+    /// Move pending events to the dead letters
     Skip(commands::skip::Skip),
-    /// Move a destination's cursor back
+    /// Deliver events again from an earlier position
     Rewind(commands::rewind::Rewind),
-    /// Forget a destination that was taken out of the configuration
+    /// Delete the delivery state of a removed destination
     Forget(commands::forget::Forget),
     /// Move a destination's delivery state to its new name
     Rename(commands::rename::Rename),
-    /// Show who did what to delivery, and why
+    /// Show the audit log of operator commands
     Audit(commands::audit::Audit),
-    /// Take over the rows that sqloutbox left in its files
+    /// Import pending rows from sqloutbox files
     Import(commands::import::Import),
-    /// Check the files' schema before a deployment
+    /// Check schema versions before a deployment
     Preflight(commands::preflight::Preflight),
-    /// Check that nothing is lost, doubled or changed
+    /// Check for lost, duplicated or modified events
     Verify(commands::verify::Verify),
-    /// Show where an event is
+    /// Show the delivery status of one event
     Where(commands::locate::Locate),
     /// Delete delivered events now
     Prune(commands::prune::Prune),
-    /// Go on with a restored or copied file, delivered from its cursors on
+    /// Resume delivery from a restored or copied outbox
     Adopt(commands::incarnation::Adopt),
-    /// Go on with a restored or copied file, taking what it holds for delivered
+    /// Adopt a restored outbox and mark its events as delivered
     FastForward(commands::incarnation::FastForward),
-    /// Copy an outbox file while it is in use
+    /// Back up an outbox database while it is in use
     Backup(commands::backup::Backup),
-    /// Make an outbox file from a backup
+    /// Restore an outbox database from a backup
     Restore(commands::backup::Restore),
-    /// Look for what threatens durability or progress
+    /// Check for risks to durability and delivery
     Doctor(commands::doctor::Doctor),
-    /// Measure this disk, and a destination
+    /// Measure commit and delivery speed on this machine
     Bench(commands::bench::Bench),
-    /// Check the configuration, offline; with --connect also its destinations
+    /// Validate the configuration, and optionally the destinations
     Check(commands::check::Check),
-    /// Open a payload that was encrypted for a destination
+    /// Decrypt an encrypted payload
     Decrypt(commands::decrypt::Decrypt),
-    /// Write a configuration to start from
+    /// Create a starter configuration
     Init(commands::init::Init),
-    /// Run the whole journey on this machine and prove it
+    /// Run an example application and verify its delivery
     Demo(commands::demo::Demo),
-    /// Break an installation on purpose and prove that nothing is lost
+    /// Inject faults and verify that no event is lost
     #[cfg(unix)]
     Torture(commands::torture::Torture),
-    /// Print the SQL that makes the tables
+    /// Print the SQL that creates the tables
     Schema(commands::schema::Schema),
-    /// List the types of destinations
+    /// List the destination types
     Sinks(commands::sinks::Sinks),
     /// Print completions for a shell
     Completions(commands::completions::Completions),
     /// Print the manual page
     Man(commands::man::Man),
-    /// A producer of torture
+    /// Producer process for `torture`
     #[cfg(unix)]
     #[command(hide = true)]
     TortureProducer(commands::torture::TortureProducer),
-    /// The application of the demo
+    /// Application process for `demo`
     #[command(hide = true)]
     DemoApp(commands::demo_app::DemoApp),
 }
@@ -138,13 +138,13 @@ impl Command {
 /// Which outbox files a command is about.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct Where {
-    /// The database that holds the outbox; or a folder: every outbox file in it
+    /// The outbox database, or a directory of outbox files
     #[arg(long, short = 'd', value_name = "FILE", value_parser = PathBufValueParser::new().try_map(path))]
     pub(crate) database: Option<PathBuf>,
-    /// The folder of an app: every outbox file in it
+    /// An app's directory of outbox files
     #[arg(long, value_name = "DIR", conflicts_with = "database")]
     pub(crate) db_dir: Option<PathBuf>,
-    /// The configuration; litepost.toml or outbox.toml in the working folder unless given
+    /// Configuration file [default: litepost.toml or outbox.toml in the working directory]
     #[arg(long, short = 'c', value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
 }
@@ -152,7 +152,7 @@ pub(crate) struct Where {
 /// SQLite takes these names for something else than a file, and not every command asks SQLite.
 fn path(given: PathBuf) -> Result<PathBuf, &'static str> {
     match given.to_str() {
-        Some(":memory:") => Err("an outbox is a file: a database in memory is gone when this command ends"),
+        Some(":memory:") => Err("an outbox must be a file; an in-memory database is lost when the command exits"),
         Some(uri) if uri.starts_with("file:") => Err("give the path of the file, not a URI"),
         _ => Ok(given),
     }

@@ -52,7 +52,7 @@ fn present<'de: 'a, 'a, D: serde::Deserializer<'de>>(deserializer: D) -> Result<
 
 /// A key may be written as a number.
 #[derive(Debug, Deserialize)]
-#[serde(untagged, expecting = "key must be a text or a whole number")]
+#[serde(untagged, expecting = "key must be a string or an integer")]
 enum Key {
     Text(String),
     Number(i64),
@@ -82,7 +82,9 @@ impl FromStr for Version {
         if text == "next" {
             return Ok(Self::Next);
         }
-        text.parse().map(Self::Given).map_err(|_| format!("{text:?} is no version: a number from 1, or next"))
+        text.parse()
+            .map(Self::Given)
+            .map_err(|_| format!("{text:?} is not a version: expected a positive integer or next"))
     }
 }
 
@@ -93,7 +95,7 @@ impl<'de> Deserialize<'de> for Version {
             type Value = Version;
 
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str("a version: a number from 1, or \"next\"")
+                f.write_str("a version: a positive integer or \"next\"")
             }
 
             fn visit_i64<E: serde::de::Error>(self, number: i64) -> Result<Version, E> {
@@ -103,7 +105,7 @@ impl<'de> Deserialize<'de> for Version {
             fn visit_u64<E: serde::de::Error>(self, number: u64) -> Result<Version, E> {
                 i64::try_from(number)
                     .map(Version::Given)
-                    .map_err(|_| E::custom(format!("{number} is too large a version")))
+                    .map_err(|_| E::custom(format!("version {number} is too large")))
             }
 
             fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Version, E> {
@@ -140,7 +142,7 @@ impl Time {
 pub(crate) fn parse_time(text: &str) -> Result<i64, String> {
     text.parse::<jiff::Timestamp>()
         .map(jiff::Timestamp::as_millisecond)
-        .map_err(|_| format!("{text:?} is no time such as 2026-11-30T04:05:06Z"))
+        .map_err(|_| format!("{text:?} is not a time such as 2026-11-30T04:05:06Z"))
 }
 
 /// Reads one line; `topic` stands in for a line that has none.
@@ -158,7 +160,8 @@ pub(crate) fn parse(line: &[u8], topic: Option<&str>) -> Result<NewEvent, String
         (None, None) => return Err("no payload".into()),
         (Some(raw), None) => NewPayload::Text(text_of(raw)?),
         (None, Some(encoded)) => {
-            let bytes = BASE64.decode(encoded).map_err(|error| format!("payload_base64 is no base64: {error}"))?;
+            let bytes =
+                BASE64.decode(encoded).map_err(|error| format!("payload_base64 is not valid base64: {error}"))?;
             NewPayload::from(bytes)
         }
     };
@@ -199,7 +202,7 @@ pub(crate) fn parse(line: &[u8], topic: Option<&str>) -> Result<NewEvent, String
 /// A JSON string is its text; any other document is the document's own text.
 fn text_of(raw: &RawValue) -> Result<String, String> {
     if raw.get().starts_with('"') {
-        serde_json::from_str(raw.get()).map_err(|error| format!("the payload is no text: {error}"))
+        serde_json::from_str(raw.get()).map_err(|error| format!("the payload is not a valid string: {error}"))
     } else {
         Ok(raw.get().to_owned())
     }

@@ -39,7 +39,7 @@ impl Failure {
     pub(crate) const UNEXPECTED: u8 = 2;
 
     /// What to do about a fault of the program itself.
-    pub(crate) const OURS: &str = "this is a fault of litepost itself: report it, with what stands above";
+    pub(crate) const OURS: &str = "this is a bug in litepost; report it with the output above";
 
     /// The user's error.
     pub(crate) fn user(message: impl Into<String>, hint: impl Into<String>) -> Self {

@@ -124,12 +124,12 @@ pub(crate) fn refuse_broken(path: &Path) -> Result<(), Failure> {
 fn refusal(path: &Path, found: &Mounted) -> Failure {
     Failure::user(
         format!(
-            "{} lies on {} (mounted at {}), whose locks SQLite cannot rely on: two processes can damage the file",
+            "{} is on {} (mounted at {}), where SQLite's locks are unreliable: two processes can corrupt the file",
             path.display(),
             found.kind,
             found.at.display()
         ),
-        "move it to a local disk; or, when only this machine ever opens it, insist with --any-file-system",
+        "move it to a local disk or, if only this machine opens it, add --any-file-system",
     )
 }
 

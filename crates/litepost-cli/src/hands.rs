@@ -19,13 +19,13 @@ use crate::output::harmless;
 /// Who acts, and how.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Hands {
-    /// Why, for the audit trail
+    /// Reason to record in the audit log
     #[arg(long, value_name = "TEXT")]
     pub(crate) reason: Option<String>,
-    /// Who acts, for the audit trail; the user's name unless given
+    /// Name to record in the audit log [default: the current user]
     #[arg(long, value_name = "NAME")]
     pub(crate) actor: Option<String>,
-    /// Show what would be done, and do nothing
+    /// Show what would be done, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
 }
@@ -33,10 +33,10 @@ pub(crate) struct Hands {
 /// How lanes are taken from a relay.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Taking {
-    /// Seconds a relay has to hand over its lanes
+    /// Maximum time to wait for a relay to hand over its lanes
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     pub(crate) wait: u64,
-    /// Take lanes that are not handed over in time; what is in flight may reach a broker twice
+    /// Take lanes that are not handed over in time; in-flight events may be delivered twice
     #[arg(long)]
     pub(crate) force: bool,
 }
@@ -127,11 +127,11 @@ pub(crate) fn files_of(place: &Where, destination: &str) -> Result<Vec<PathBuf>,
         names.sort();
         names.dedup();
         let hint = if names.is_empty() {
-            "start the relay once: it registers its destinations".to_owned()
+            "start the relay once to register its destinations".to_owned()
         } else {
-            format!("known are {}; a new one is registered when the relay starts", names.join(", "))
+            format!("use one of {}, or start the relay to register a new destination", names.join(", "))
         };
-        return Err(Failure::user(format!("no outbox file knows a destination {destination}"), hint));
+        return Err(Failure::user(format!("no outbox file has a destination {destination}"), hint));
     }
     Ok(known)
 }
@@ -139,7 +139,9 @@ pub(crate) fn files_of(place: &Where, destination: &str) -> Result<Vec<PathBuf>,
 /// Asks a destination something, and does not wait for what its client still has to tidy.
 pub(crate) fn asking<T>(question: impl Future<Output = T>) -> Result<T, Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::unexpected(format!("cannot start: {error}"), "see the message"))?;
+    let runtime = runtime.map_err(|error| {
+        Failure::unexpected(format!("cannot start the async runtime: {error}"), "restart the relay")
+    })?;
     let answer = runtime.block_on(question);
     runtime.shutdown_background();
     Ok(answer)
@@ -157,12 +159,12 @@ pub(crate) fn time(text: &str) -> Result<Millis, String> {
     }
     age(text)
         .map(|ms| Millis(clock::wall_ms().saturating_sub(ms)))
-        .map_err(|_| "a time is 2026-01-31T12:00:00Z, 2026-01-31, or an age: 90s, 15m, 2h, 7d".to_owned())
+        .map_err(|_| "expected a time (2026-01-31T12:00:00Z, 2026-01-31) or an age (90s, 15m, 2h, 7d)".to_owned())
 }
 
 /// An age such as `90s`, `15m`, `2h`, `7d`, in milliseconds.
 pub(crate) fn age(text: &str) -> Result<i64, String> {
-    const WANTED: &str = "an age is a whole number and a unit: 90s, 15m, 2h, 7d";
+    const WANTED: &str = "expected an age such as 90s, 15m, 2h or 7d";
     let at = text.find(|c: char| !c.is_ascii_digit()).ok_or(WANTED)?;
     let (number, unit) = text.split_at(at);
     let unit = match unit {

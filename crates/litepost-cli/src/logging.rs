@@ -31,9 +31,7 @@ fn filter(default: &str) -> (EnvFilter, Option<String>) {
         let asked = if matches!(text.as_str(), "error" | "warn" | "info") { quiet(&text) } else { text };
         return match EnvFilter::try_new(asked) {
             Ok(filter) => (without_payloads(filter), None),
-            Err(error) => {
-                (EnvFilter::new(default), Some(format!("{name} is not understood ({error}); logging at {default}")))
-            }
+            Err(error) => (EnvFilter::new(default), Some(format!("{name} is invalid ({error}); logging at {default}"))),
         };
     }
     (without_payloads(EnvFilter::new(quiet(default))), None)

@@ -38,7 +38,9 @@ impl Out {
         } else {
             serde_json::to_string(document)
         };
-        let text = text.map_err(|error| Failure::unexpected(format!("the answer is no JSON: {error}"), "report it"))?;
+        let text = text.map_err(|error| {
+            Failure::unexpected(format!("cannot serialize the output: {error}"), "report this as a bug")
+        })?;
         self.line(text)
     }
 

@@ -26,7 +26,7 @@ impl Where {
     pub(crate) fn load_as_sqloutbox(&self, purpose: Purpose) -> Result<Place, Failure> {
         match (&self.config, self.db_dir.as_ref().or(self.database.as_ref())) {
             (Some(config), Some(folder)) if !folder.is_file() => {
-                report::say(&format!("note: {} is not looked at, since --config is given", folder.display()));
+                report::say(&format!("note: {} is ignored because --config is given", folder.display()));
                 Self { config: Some(config.clone()), ..Self::default() }.load(purpose)
             }
             _ => self.load(purpose),
@@ -37,14 +37,14 @@ impl Where {
     pub(crate) fn load(&self, purpose: Purpose) -> Result<Place, Failure> {
         if self.config.is_some() && (self.database.is_some() || self.db_dir.is_some()) {
             return Err(Failure::user(
-                "--config cannot be used with --database or --db-dir: they name two places",
-                "give one of them; with --config, each of its outbox files is meant",
+                "--config cannot be used with --database or --db-dir",
+                "give only one of them; --config selects all of its outbox files",
             ));
         }
         if let Some(folder) = &self.db_dir {
             if !folder.is_dir() {
                 return Err(Failure::user(
-                    format!("{} is not a folder", folder.display()),
+                    format!("{} is not a directory", folder.display()),
                     "give the db_dir of an app, or a file with --database",
                 ));
             }

@@ -122,8 +122,8 @@ mod otlp {
         pub(super) fn start() -> Result<Self, Failure> {
             if let Some(protocol) = said("OTEL_EXPORTER_OTLP_PROTOCOL").filter(|name| name != "http/protobuf") {
                 return Err(Failure::user(
-                    format!("OTEL_EXPORTER_OTLP_PROTOCOL is {protocol}: litepost speaks http/protobuf"),
-                    "name the collector's HTTP port (4318 as a rule), and leave the variable out",
+                    format!("OTEL_EXPORTER_OTLP_PROTOCOL is {protocol}, but litepost supports only http/protobuf"),
+                    "unset the variable and use the collector's HTTP port (usually 4318)",
                 ));
             }
             let wanted = |signal: &str| {
@@ -177,8 +177,8 @@ mod otlp {
 
     fn fault(error: &ExporterBuildError) -> Failure {
         Failure::user(
-            format!("nothing can be sent to the collector of OTEL_EXPORTER_OTLP_ENDPOINT: {error}"),
-            "it is a URL such as http://127.0.0.1:4318",
+            format!("cannot export to OTEL_EXPORTER_OTLP_ENDPOINT: {error}"),
+            "set it to a URL such as http://127.0.0.1:4318",
         )
     }
 }

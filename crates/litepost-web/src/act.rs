@@ -52,7 +52,7 @@ pub(crate) async fn perform(
     };
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => done,
-        Err(error) => Err(Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string(), "report it")),
+        Err(error) => Err(Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string(), "report this as a bug")),
     }
 }
 
@@ -72,7 +72,7 @@ fn run(deed: &Deed, request: &Request, operator: &mut Operator) -> Result<Value,
         "destinations/skip" => json!({ "skipped": skip(request, destination, operator)? }),
         "destinations/accept-holes" => json!({ "holes": operator.accept_holes(destination)? }),
         "destinations/rewind" => json!({ "rewound": operator.rewind(destination, rewind_to(request)?)? }),
-        other => return Err(Refusal::not_found(format!("there is nothing called {other}"))),
+        other => return Err(Refusal::not_found(format!("there is no operation {other}"))),
     })
 }
 
@@ -101,7 +101,7 @@ fn which(request: &Request) -> Result<DeadFilter, Refusal> {
     let filter = filter(request)?;
     let names_nothing = DeadFilter { limit: filter.limit, ..DeadFilter::default() } == filter;
     if names_nothing && !request.all {
-        return Err(bad("which dead letters?", "give ids or what they have in common, or \"all\": true"));
+        return Err(bad("no dead letters were selected", "give ids, a filter, or \"all\": true"));
     }
     Ok(filter)
 }
@@ -121,7 +121,7 @@ fn skip(request: &Request, destination: &str, operator: &mut Operator) -> Result
             let seqs: Vec<Seq> = request.seqs.iter().copied().map(Seq).collect();
             Ok(operator.skip(destination, &seqs)?)
         }
-        (true, Scope::Destination) => Err(bad("which events?", "give seqs, or a topic, or a key")),
+        (true, Scope::Destination) => Err(bad("no events were selected", "give seqs, or a topic, or a key")),
         (true, scope) => Ok(operator.skip_all(destination, &scope, request.up_to.map(Seq))?),
         (false, _) => Err(bad("give seqs, or a topic, or a key", "")),
     }
@@ -132,7 +132,7 @@ fn rewind_to(request: &Request) -> Result<RewindTo, Refusal> {
         (Some(seq), None) => Ok(RewindTo::Seq(Seq(seq))),
         (None, Some(Ok(Some(at)))) => Ok(RewindTo::Time(at)),
         (None, Some(Err(why))) => Err(bad(&why, "")),
-        _ => Err(bad("where to?", "give seq, or time")),
+        _ => Err(bad("no position to rewind to", "give seq, or time")),
     }
 }
 
@@ -144,7 +144,7 @@ fn edit(request: &Request, operator: &mut Operator) -> Result<Value, Refusal> {
         (Some(text), None) => Some(Payload::Text(text.clone())),
         (None, Some(text)) => match BASE64.decode(text) {
             Ok(bytes) => Some(Payload::Blob(bytes)),
-            Err(_) => return Err(bad("payload_base64 is no base64", "")),
+            Err(_) => return Err(bad("payload_base64 is not valid base64", "")),
         },
         (None, None) => None,
     };
@@ -156,7 +156,7 @@ fn edit(request: &Request, operator: &mut Operator) -> Result<Value, Refusal> {
     };
     let payload = payload.filter(|new| *new != letter.payload);
     if payload.is_none() && headers.as_ref().is_none_or(|new| *new == letter.headers) {
-        return Err(bad("nothing was changed", "dead/replay sends it as it is"));
+        return Err(bad("nothing was changed", "use dead/replay to send it unchanged"));
     }
     let mut diff = json!({});
     if let Some(new) = &payload {

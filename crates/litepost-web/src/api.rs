@@ -34,23 +34,23 @@ pub(crate) const ROUTES: &[(&str, &str, &[&str], &[&str])] = &[
     ("/api/status", "Every outbox file with its destinations and lanes", &[], &[]),
     (
         "/api/events",
-        "Events of one file, newest first; `next_before` goes on",
+        "Events of one file, newest first; use `next_before` for the next page",
         &[],
         &["file", "id", "key", "topic", "type", "since", "until", "before", "limit"],
     ),
-    ("/api/events/{file}/{seq}", "One event, whole", &["file", "seq"], &[]),
+    ("/api/events/{file}/{seq}", "One event in full", &["file", "seq"], &[]),
     ("/api/dead", "Dead letters of one file, oldest first", &[], &["file", "destination", "after", "limit"]),
-    ("/api/dead/{file}/{dead_id}", "One dead letter, whole", &["file", "dead_id"], &[]),
-    ("/api/timeline/{file}/{seq}", "What became of an event at every destination", &["file", "seq"], &[]),
+    ("/api/dead/{file}/{dead_id}", "One dead letter in full", &["file", "dead_id"], &[]),
+    ("/api/timeline/{file}/{seq}", "An event's delivery history at every destination", &["file", "seq"], &[]),
     (
         "/api/progress",
-        "How far a destination is on its way to a position, the newest unless given: what `drain` waits for",
+        "A destination's progress toward a position (default: the newest event), as used by `drain`",
         &[],
         &["file", "destination", "until_seq"],
     ),
-    ("/api/audit", "Who did what to delivery, and why, oldest first", &[], &["file", "destination", "limit"]),
+    ("/api/audit", "The audit log, oldest first", &[], &["file", "destination", "limit"]),
     ("/api/config", "The configuration, secrets masked", &[], &[]),
-    ("/api/stream", "The status again and again, as server-sent events", &[], &[]),
+    ("/api/stream", "Status updates as server-sent events", &[], &[]),
     ("/api/openapi.json", "This document", &[], &[]),
 ];
 
@@ -99,7 +99,7 @@ async fn event(
     Placed((file, seq)): Placed<(usize, i64)>,
 ) -> Result<Json<Value>, Refusal> {
     let body = admin.read(file, move |connection| litepost::search::body(connection, Seq(seq))).await?;
-    let body = body.ok_or_else(|| Refusal::not_found(format!("the log does not hold event {seq}")))?;
+    let body = body.ok_or_else(|| Refusal::not_found(format!("event {seq} is not in the log")))?;
     Ok(Json(document(&body)))
 }
 
@@ -196,7 +196,7 @@ async fn act(
         ));
     }
     let body = serde_json::from_slice(&body).map_err(|error| {
-        Refusal::new(StatusCode::BAD_REQUEST, format!("the body is no JSON: {error}"), "see /api/openapi.json")
+        Refusal::new(StatusCode::BAD_REQUEST, format!("the body is not valid JSON: {error}"), "see /api/openapi.json")
     })?;
     let request = deed.read(body)?;
     Ok(Json(crate::act::perform(&admin, deed, request, &actor(&headers)).await?))
@@ -267,7 +267,7 @@ fn described((path, summary, in_path, in_query): &(&str, &str, &[&str], &[&str])
 fn deed_described(deed: &Deed) -> Value {
     let parameter = json!({
         "name": ACTOR, "in": "header", "required": false, "schema": { "type": "string" },
-        "description": "Who acts, unless the body says so",
+        "description": "Name to record in the audit log, unless the body gives one",
     });
     json!({
         "operationId": deed.name.replace(['/', '-'], "_"),

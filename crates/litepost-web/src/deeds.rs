@@ -49,17 +49,22 @@ pub(crate) const DEEDS: &[Deed] = &[
     },
     Deed {
         name: "dead/replay-in-order",
-        summary: "Deliver all dead letters of a key again, before whatever is held behind them",
+        summary: "Replay all dead letters of a key, ahead of the events they block",
         needs: &["destination", "key"],
         takes: &[LANES],
     },
     Deed {
         name: "dead/edit",
-        summary: "Replay one dead letter with another body; the letter keeps the old one",
+        summary: "Replay one dead letter with a new payload or headers; the dead letter keeps the original",
         needs: &["dead_id"],
         takes: &[&["payload", "payload_base64", "headers", "remove_headers"]],
     },
-    Deed { name: "dead/discard", summary: "Mark dead letters as done with; they stay", needs: &[], takes: &[WHICH] },
+    Deed {
+        name: "dead/discard",
+        summary: "Mark dead letters as discarded, without deleting them",
+        needs: &[],
+        takes: &[WHICH],
+    },
     Deed {
         name: "dead/purge",
         summary: "Delete dead letters that were replayed or discarded",
@@ -68,13 +73,13 @@ pub(crate) const DEEDS: &[Deed] = &[
     },
     Deed {
         name: "destinations/pause",
-        summary: "Stop delivering to a destination, or a topic or key of it",
+        summary: "Pause delivery to a destination, topic or key",
         needs: &["destination"],
         takes: &[&["topic", "key"], LANES],
     },
     Deed {
         name: "destinations/resume",
-        summary: "Deliver again what was paused, or is held behind a dead letter",
+        summary: "Resume paused delivery, or keys held by a dead letter",
         needs: &["destination"],
         takes: &[&["topic", "key"], LANES],
     },
@@ -86,7 +91,7 @@ pub(crate) const DEEDS: &[Deed] = &[
     },
     Deed {
         name: "destinations/skip",
-        summary: "Take events out of their line; they become dead letters",
+        summary: "Move pending events to the dead letters",
         needs: &["destination"],
         takes: &[&["seqs", "topic", "key", "up_to"], LANES],
     },
@@ -98,7 +103,7 @@ pub(crate) const DEEDS: &[Deed] = &[
     },
     Deed {
         name: "destinations/rewind",
-        summary: "Deliver again from an event or a time on",
+        summary: "Deliver events again from an earlier position or time",
         needs: &["destination"],
         takes: &[&["seq", "time", "reapply"], LANES],
     },
@@ -106,38 +111,34 @@ pub(crate) const DEEDS: &[Deed] = &[
 
 /// Every field: name, type, what it means.
 pub(crate) const FIELDS: &[(&str, Kind, &str)] = &[
-    ("file", Kind::Number, "Which outbox file, by its place in /api/status; 0 unless given"),
-    ("actor", Kind::Text, "Who acts, for the audit trail; the user of Basic authentication unless given"),
-    ("reason", Kind::Text, "Why, for the audit trail"),
-    ("dry_run", Kind::Flag, "Answer what would be done, and do nothing"),
-    ("ids", Kind::Numbers, "Numbers of dead letters"),
-    ("all", Kind::Flag, "All of them; needed when nothing else says which"),
+    ("file", Kind::Number, "Index of the outbox file in /api/status; default 0"),
+    ("actor", Kind::Text, "Name to record in the audit log; default: the Basic authentication user"),
+    ("reason", Kind::Text, "Reason to record in the audit log"),
+    ("dry_run", Kind::Flag, "Return what would be done, without changing anything"),
+    ("ids", Kind::Numbers, "Dead letter IDs"),
+    ("all", Kind::Flag, "Select all dead letters; required if no ID or filter is given"),
     ("destination", Kind::Text, "Full name, app.name"),
     ("topic", Kind::Text, "Only this topic"),
     ("key", Kind::Text, "Only this key"),
     ("type", Kind::Text, "Only this type"),
-    (
-        "dead_reason",
-        Kind::Text,
-        "Only those dead for this reason: max_attempts, max_age, permanent, expired, malformed, skipped",
-    ),
-    ("error_code", Kind::Text, "Only those with this code from the destination"),
-    ("since", Kind::Text, "Only those dead since this time: RFC 3339, or milliseconds since the Unix epoch"),
-    ("until", Kind::Text, "Only those dead before this time"),
-    ("limit", Kind::Number, "At most so many, in one transaction; 1000 unless given, at most 10000"),
-    ("dead_id", Kind::Number, "Number of the dead letter"),
-    ("payload", Kind::Text, "The new payload as text; left as it is unless given"),
+    ("dead_reason", Kind::Text, "Filter by reason: max_attempts, max_age, permanent, expired, malformed or skipped"),
+    ("error_code", Kind::Text, "Filter by the destination's error code"),
+    ("since", Kind::Text, "Dead-lettered since this time: RFC 3339, or milliseconds since the Unix epoch"),
+    ("until", Kind::Text, "Dead-lettered before this time"),
+    ("limit", Kind::Number, "Maximum number of dead letters, handled in one transaction; default 1000, at most 10000"),
+    ("dead_id", Kind::Number, "Dead letter ID"),
+    ("payload", Kind::Text, "The new payload as text; unchanged by default"),
     ("payload_base64", Kind::Text, "The new payload as bytes"),
-    ("headers", Kind::Object, "The new headers; left as they are unless given"),
+    ("headers", Kind::Object, "The new headers; unchanged by default"),
     ("remove_headers", Kind::Flag, "Send no headers"),
-    ("older_than_ms", Kind::Number, "Only those that died longer ago, milliseconds"),
+    ("older_than_ms", Kind::Number, "Only events dead-lettered more than this many milliseconds ago"),
     ("seqs", Kind::Numbers, "Positions of events"),
-    ("up_to", Kind::Number, "With a topic or a key: no event behind this position"),
+    ("up_to", Kind::Number, "With a topic or key: skip no event after this position"),
     ("seq", Kind::Number, "The first event to be delivered again"),
-    ("time", Kind::Text, "Deliver again what was written since"),
-    ("reapply", Kind::Flag, "Apply again, too, what a SQL target or a Redis stream remembers as applied"),
-    ("wait_ms", Kind::Number, "How long a relay has to hand over its lanes; 10000 unless given, at most 25000"),
-    ("force", Kind::Flag, "Take lanes that are not handed over in time; what is in flight may reach a broker twice"),
+    ("time", Kind::Text, "Deliver again the events written since this time"),
+    ("reapply", Kind::Flag, "Also apply events that a SQL destination or Redis stream has already applied"),
+    ("wait_ms", Kind::Number, "Milliseconds to wait for a relay to hand over its lanes; default 10000, at most 25000"),
+    ("force", Kind::Flag, "Take lanes that are not handed over in time; in-flight events may be delivered twice"),
 ];
 
 impl Deed {
@@ -153,7 +154,7 @@ impl Deed {
     /// Reads a body.
     pub(crate) fn read(&self, body: Value) -> Result<Request, Refusal> {
         let wrong = |message: String| Refusal::new(StatusCode::BAD_REQUEST, message, "see /api/openapi.json");
-        let Value::Object(fields) = &body else { return Err(wrong("the body is no JSON object".into())) };
+        let Value::Object(fields) = &body else { return Err(wrong("the body is not a JSON object".into())) };
         if let Some(unknown) = fields.keys().find(|name| self.fields().all(|known| known != name.as_str())) {
             return Err(wrong(format!("{} takes no field {unknown:?}", self.name)));
         }

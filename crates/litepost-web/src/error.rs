@@ -31,7 +31,7 @@ pub enum WebError {
         source: std::io::Error,
     },
     /// Serving ended.
-    #[error("the listener on {address} ended: {source}")]
+    #[error("the listener on {address} failed: {source}")]
     Serve {
         /// The address.
         address: SocketAddr,
@@ -47,7 +47,7 @@ impl WebError {
         match self {
             Self::Exposed { .. } => "listen on 127.0.0.1, or set LITEPOST_ADMIN_TOKEN",
             Self::Bind { .. } => "choose another port, or stop what uses this one",
-            Self::Serve { .. } => "see the message",
+            Self::Serve { .. } => "restart the relay",
         }
     }
 }

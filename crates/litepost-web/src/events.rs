@@ -72,7 +72,8 @@ pub(crate) fn time(text: &str) -> Result<Option<Millis>, String> {
     }
     // What a browser's field for date and time sends has no zone: UTC, as every time here.
     let zoned = if text.ends_with('Z') || text.contains('+') { text.to_owned() } else { format!("{text}Z") };
-    let at: jiff::Timestamp = zoned.parse().map_err(|_| format!("{text:?} is no time such as 2026-11-30T12:00:00Z"))?;
+    let at: jiff::Timestamp =
+        zoned.parse().map_err(|_| format!("{text:?} is not a time such as 2026-11-30T12:00:00Z"))?;
     Ok(Some(Millis(at.as_millisecond())))
 }
 

@@ -47,10 +47,10 @@ async fn act(
     };
     let given = take(&mut fields, "csrf").unwrap_or_default();
     if !bool::from(given.as_bytes().ct_eq(csrf().as_bytes())) {
-        let hint = "open the page again; the relay may have been restarted meanwhile";
-        return Err(Refusal::new(StatusCode::FORBIDDEN, "this form was not made by this relay", hint).into());
+        let hint = "reload the page; the relay may have restarted";
+        return Err(Refusal::new(StatusCode::FORBIDDEN, "this form was not issued by this relay", hint).into());
     }
-    let deed = Deed::named(&name).ok_or_else(|| Refusal::not_found(format!("there is nothing called {name}")))?;
+    let deed = Deed::named(&name).ok_or_else(|| Refusal::not_found(format!("there is no operation {name}")))?;
     let confirmed = take(&mut fields, "confirmed").is_some();
     if deed.name == "dead/edit" && !confirmed {
         fields = only_what_changed(&admin, fields).await?;
@@ -82,7 +82,8 @@ fn only_what_was_shown(deed: &Deed, mut fields: Fields, answer: &Value) -> Field
 
 /// The fields of a form as the body that the API takes.
 fn body_of(fields: &Fields) -> Result<Value, Refusal> {
-    let wrong = |name: &str, what: &str| Refusal::new(StatusCode::BAD_REQUEST, format!("{name} is no {what}"), "");
+    let wrong =
+        |name: &str, what: &str| Refusal::new(StatusCode::BAD_REQUEST, format!("{name} is not a valid {what}"), "");
     let mut body = Map::new();
     for (name, text) in fields {
         let kind = Kind::of(name).unwrap_or(Kind::Text);
@@ -92,13 +93,13 @@ fn body_of(fields: &Fields) -> Result<Value, Refusal> {
         }
         let value = match kind {
             Kind::Text => Value::from(text.as_str()),
-            Kind::Number => text.trim().parse::<i64>().map_err(|_| wrong(name, "whole number"))?.into(),
+            Kind::Number => text.trim().parse::<i64>().map_err(|_| wrong(name, "integer"))?.into(),
             Kind::Flag => Value::from(text == "true" || text == "on"),
             Kind::Object => serde_json::from_str(text).map_err(|_| wrong(name, "JSON object"))?,
             Kind::Numbers => {
                 let list = body.entry(name.clone()).or_insert_with(|| Value::Array(Vec::new()));
                 for word in text.split([',', ' ']).filter(|word| !word.is_empty()) {
-                    let number: i64 = word.parse().map_err(|_| wrong(name, "list of whole numbers"))?;
+                    let number: i64 = word.parse().map_err(|_| wrong(name, "list of integers"))?;
                     if let Value::Array(list) = list {
                         list.push(number.into());
                     }
@@ -152,7 +153,7 @@ fn preview(deed: &Deed, fields: &Fields, answer: &Value) -> Markup {
     let nothing = affects == Some(0) || answer["paused"] == false;
     page(
         "",
-        "What would be done",
+        "Preview",
         &html! {
             p { (deed.summary) "." }
             @if let Some(count) = affects { p class="state" { (count) @if count == 1 { " event" } @else { " events" } } }
@@ -163,8 +164,8 @@ fn preview(deed: &Deed, fields: &Fields, answer: &Value) -> Markup {
                     input type="hidden" name="csrf" value=(csrf());
                     input type="hidden" name="confirmed" value="yes";
                     @for (name, value) in fields { @if name != "reason" { input type="hidden" name=(name) value=(value); } }
-                    label class="wide" { "Why (for the audit log) " input type="text" name="reason" maxlength="500"; }
-                    button type="submit" class="go" { "Do it" }
+                    label class="wide" { "Reason (for the audit log) " input type="text" name="reason" maxlength="500"; }
+                    button type="submit" class="go" { "Confirm" }
                 }
             }
         },
@@ -176,7 +177,7 @@ fn difference(name: &str, both: &Value) -> Markup {
     let (old, new) = (both["old"].as_str().unwrap_or_default(), both["new"].as_str().unwrap_or_default());
     let broken = name == "payload" && compact(old).is_some() && compact(new).is_none();
     html! {
-        h2 { "Changes of the " (name) }
+        h2 { "Changes to the " (name) }
         @if broken { p role="alert" class="bad" { "The old payload is JSON and the new one is not." } }
         pre class="diff" tabindex="0" { @for change in TextDiff::from_lines(old, new).iter_all_changes() {
             @let line = change.value().trim_end_matches('\n');

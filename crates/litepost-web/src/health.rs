@@ -33,7 +33,7 @@ pub(crate) fn trouble(files: &[Looked], freshness_ms: i64) -> Vec<String> {
         if file.status.as_ref().is_some_and(|status| status.copied) {
             let database = &file.database;
             found.push(format!(
-                "{database}: a copy of the file that was delivered from; nothing is delivered from it (see litepost adopt)"
+                "{database}: a copy of another outbox, so delivery is stopped (see `litepost adopt --help`)"
             ));
         }
         for destination in file.status.iter().flat_map(|status| &status.destinations) {
@@ -45,7 +45,7 @@ pub(crate) fn trouble(files: &[Looked], freshness_ms: i64) -> Vec<String> {
             let allowed = own.unwrap_or(freshness_ms);
             if let Some(age) = destination.oldest_age_ms.filter(|age| *age > allowed) {
                 let (age, allowed) = (age / 1_000, allowed / 1_000);
-                found.push(format!("{name}: the oldest event has waited {age} s, {allowed} s are allowed"));
+                found.push(format!("{name}: the oldest event has waited {age} s; the limit is {allowed} s"));
             }
         }
     }

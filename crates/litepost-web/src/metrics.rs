@@ -69,25 +69,25 @@ impl fmt::Debug for Recorder {
 }
 
 fn describe() {
-    describe_gauge!("litepost_pending_events", Unit::Count, "Events that wait for a destination");
-    describe_gauge!("litepost_oldest_pending_age_seconds", Unit::Seconds, "Age of the oldest of them");
-    describe_gauge!("litepost_blocked_keys", Unit::Count, "Keys that wait behind a failed event");
+    describe_gauge!("litepost_pending_events", Unit::Count, "Events pending for a destination");
+    describe_gauge!("litepost_oldest_pending_age_seconds", Unit::Seconds, "Age of the oldest pending event");
+    describe_gauge!("litepost_blocked_keys", Unit::Count, "Keys blocked by a failed event");
     describe_gauge!(
         "litepost_blocked_age_seconds",
         Unit::Seconds,
-        "How long the first of them has waited behind its failed event"
+        "Longest time that a key has been blocked by a failed event"
     );
-    describe_gauge!("litepost_scheduled_events", Unit::Count, "Events whose deliver_after lies ahead");
+    describe_gauge!("litepost_scheduled_events", Unit::Count, "Events whose deliver_after is in the future");
     describe_gauge!("litepost_dead_letters", Unit::Count, "Dead letters not replayed, by reason");
     describe_counter!(
         "litepost_events_total",
         Unit::Count,
-        "Events settled so far, by what became of them, as the outbox file counts them"
+        "Settled events by outcome, as recorded in the outbox file"
     );
     describe_gauge!("litepost_destination_state", Unit::Count, "1 for the state the destination is in");
     describe_gauge!("litepost_lease_token", Unit::Count, "Fencing token of the lane: grows with each takeover");
     describe_gauge!("litepost_lease_held", Unit::Count, "1 when a relay holds the lane");
-    describe_gauge!("litepost_log_rows", Unit::Count, "Events in the log, delivered ones that are kept included");
+    describe_gauge!("litepost_log_rows", Unit::Count, "Events in the log, including retained delivered events");
     describe_gauge!("litepost_unrouted_events", Unit::Count, "Events that no destination takes");
     describe_gauge!("litepost_set_aside_events", Unit::Count, "Events stored outside the log until they are delivered");
     describe_gauge!("litepost_log_head", Unit::Count, "Position of the newest event");
@@ -95,7 +95,7 @@ fn describe() {
     describe_gauge!(
         "litepost_pinned_readers",
         Unit::Count,
-        "Other processes that read without a pause, so that the WAL is not reset"
+        "Other processes whose long read transactions prevent a WAL reset"
     );
     describe_gauge!("litepost_database_bytes", Unit::Bytes, "Size of the database file");
     describe_gauge!("litepost_disk_free_bytes", Unit::Bytes, "Free space on the file system of the outbox");

@@ -65,7 +65,7 @@ impl From<Refusal> for Trouble {
 impl IntoResponse for Trouble {
     fn into_response(self) -> axum::response::Response {
         let found = self.0.status() != axum::http::StatusCode::NOT_FOUND;
-        let title = if found { "That did not work" } else { "Not found" };
+        let title = if found { "Request failed" } else { "Not found" };
         let body = page(
             "",
             title,
@@ -117,8 +117,8 @@ async fn overview(State(admin): State<Arc<Admin>>) -> Markup {
             @let away = unavailable(&files);
             p id="health" role="status" class=(if !trouble.is_empty() { "bad" } else if away.is_empty() { "good" } else { "warn" }) {
                 @if !trouble.is_empty() { (trouble.join("; ")) }
-                @else if away.is_empty() { "Everything moves." }
-                @else { (away.join(", ")) " cannot be reached; the events wait." }
+                @else if away.is_empty() { "No problems found." }
+                @else { (away.join(", ")) " unavailable; events remain pending." }
             }
             div class="scroll" tabindex="0" role="region" aria-label="Destinations" {
                 table id="destinations" {
@@ -217,7 +217,7 @@ async fn config(State(admin): State<Arc<Admin>>) -> Markup {
         "/config",
         "Configuration",
         &html! {
-            p { "litepost " (admin.version) ". Values of connections are masked." }
+            p { "litepost " (admin.version) ". Connection values are masked." }
             pre tabindex="0" { (&*admin.shown.config()) }
         },
     )

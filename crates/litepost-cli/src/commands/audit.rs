@@ -19,10 +19,10 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Audit {
-    /// Only deeds about this destination, app.name
+    /// Show only operations on this destination
     #[arg(long, value_name = "APP.NAME")]
     destination: Option<String>,
-    /// The newest so many, per outbox file
+    /// Maximum number of recent entries per outbox file
     #[arg(long, short = 'n', value_name = "N", default_value_t = 50)]
     limit: u32,
     #[command(flatten)]
@@ -48,7 +48,7 @@ pub(crate) fn run(command: &Audit) -> Result<(), Failure> {
     }
     let mut out = Out::new();
     if entries.is_empty() {
-        out.line("nobody has done anything yet")?;
+        out.line("the audit log is empty")?;
     }
     for entry in entries {
         let at = jiff::Timestamp::from_millisecond(entry.at.0)

@@ -14,14 +14,16 @@ const BACKUP: &str = "\
 Examples:
   litepost backup --database shop.db backups/shop-2026-11-30.db
 
-The copy is one snapshot, taken beside writers and a relay; nobody has to stop. Go back to it with `litepost restore`.";
+The backup is a consistent snapshot. The application and the relay can keep running. To restore it,
+run `litepost restore BACKUP --database FILE`.";
 
 const RESTORE: &str = "\
 Examples:
   litepost restore backups/shop-2026-11-30.db --database shop.db --reason 'disk failed'
 
-The restored file is a new incarnation (its epoch grows), delivered from the backup's cursors on: what was delivered after the
-backup and is pending in it is delivered again. Where the destinations have it all, `litepost fast-forward --in-place` afterwards.";
+The restored file gets a new epoch, and delivery resumes from the backup's cursors. Events that were
+pending in the backup are delivered again. If the destinations already have them, run `litepost
+fast-forward --in-place` afterwards.";
 
 /// Copy an outbox file while it is in use.
 #[derive(Debug, Args)]
@@ -30,9 +32,9 @@ pub(crate) struct Backup {
     /// The database that holds the outbox
     #[arg(long, short = 'd', value_name = "FILE")]
     database: PathBuf,
-    /// The file to write
+    /// Path of the backup to write
     to: PathBuf,
-    /// Replace it if it is there
+    /// Overwrite an existing file
     #[arg(long)]
     replace: bool,
     /// Print JSON
@@ -44,18 +46,18 @@ pub(crate) struct Backup {
 #[derive(Debug, Args)]
 #[command(after_help = RESTORE)]
 pub(crate) struct Restore {
-    /// The backup
+    /// The backup to restore
     from: PathBuf,
-    /// The database to make
+    /// The database to create
     #[arg(long, short = 'd', value_name = "FILE")]
     database: PathBuf,
-    /// Replace it if it is there; no program may have it open
+    /// Overwrite an existing database; no program may have it open
     #[arg(long)]
     replace: bool,
-    /// Why, for the audit trail
+    /// Reason to record in the audit log
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
-    /// Who acts, for the audit trail; the user's name unless given
+    /// Name to record in the audit log [default: the current user]
     #[arg(long, value_name = "NAME")]
     actor: Option<String>,
     /// Print JSON
@@ -90,7 +92,7 @@ pub(crate) fn restore(command: &Restore) -> Result<(), Failure> {
     let mut out = Out::new();
     let file = shown(&saved.file);
     out.line(format_args!("{file} is epoch {} now, with events up to {}", saved.epoch, saved.head))?;
-    out.line("what was delivered after the backup and is pending in it is delivered again")?;
+    out.line("events that were pending in the backup will be delivered again")?;
     out.flush()
 }
 

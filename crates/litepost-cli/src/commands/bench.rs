@@ -21,29 +21,29 @@ use crate::output::{self, Out};
 
 const EXAMPLES: &str = "\
 Examples:
-  litepost bench --database shop.db                what commits and the relay cost on this disk, in about 15 seconds
+  litepost bench --database shop.db                measure commits and the relay (about 15 seconds)
   litepost bench --database shop.db --sink shop.audit --topic bench
-                                                   the same, and 5,000 events to that destination of litepost.toml
+                                                   also send 5,000 events to that destination
   litepost bench --database shop.db --sink shop.warehouse --topic orders --type sql \\
       --payload '{\"sql\": \"INSERT INTO bench (n) VALUES (1)\"}'
 
-The database is only read. With --sink its destination really gets the events, under --topic and with --payload: name a
-topic or a table that nobody consumes. A destination with a ledger keeps one row of the bench's own outbox in it.";
+The database is only read. With --sink, real events are sent to the destination, so choose a topic
+or table that nothing consumes. A destination with a ledger keeps one ledger row from the benchmark.";
 
 /// Measure this machine and a destination.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Bench {
-    /// The application's database: what is measured lies beside it
+    /// The application's database; the benchmark writes temporary files next to it
     #[arg(long, short = 'd', value_name = "FILE")]
     database: PathBuf,
-    /// The configuration that describes --sink; litepost.toml or outbox.toml in the working folder unless given
+    /// Configuration that defines --sink [default: litepost.toml or outbox.toml in the working directory]
     #[arg(long, short = 'c', value_name = "FILE", requires = "sink")]
     config: Option<PathBuf>,
-    /// Deliver to this destination of the configuration, too: APP.NAME
+    /// Also measure delivery to this configured destination
     #[arg(long, value_name = "APP.NAME", requires = "topic")]
     sink: Option<String>,
-    /// The topic of the events that --sink gets
+    /// Topic of the events sent to --sink
     #[arg(long, requires = "sink")]
     topic: Option<String>,
     /// The body of every event [default: 256 bytes of JSON]
@@ -52,10 +52,10 @@ pub(crate) struct Bench {
     /// The type of every event; `sql` for a database
     #[arg(long = "type", default_value = "Bench")]
     kind: String,
-    /// How many events --sink gets
+    /// Number of events to send to --sink
     #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     events: u32,
-    /// How long each kind of commit is measured
+    /// Time to spend measuring each kind of commit
     #[arg(long, value_name = "MS", default_value_t = 2_000, value_parser = clap::value_parser!(u64).range(10..=600_000))]
     time: u64,
     /// Print JSON
@@ -129,7 +129,7 @@ fn page(report: &Report) -> Result<(), Failure> {
     let mut out = Out::new();
     let Database { path, journal_mode, page_bytes, .. } = &report.database;
     out.line(format_args!("{path}: journal mode {journal_mode}, pages of {page_bytes} bytes"))?;
-    out.line(format_args!("an outbox beside it, events of {} bytes, one commit each:", report.payload_bytes))?;
+    out.line(format_args!("temporary outbox, events of {} bytes, one commit each:", report.payload_bytes))?;
     let ours =
         [("bare INSERT, NORMAL", &report.bare), ("event, NORMAL", &report.normal), ("event, FULL", &report.full)];
     for (name, commits) in ours {
@@ -138,7 +138,7 @@ fn page(report: &Report) -> Result<(), Failure> {
     }
     let grouped = format!("GroupWriter, FULL, {} threads", measure::THREADS);
     out.line(format_args!("  {grouped:<34} {:>41.0}/s", report.grouped_per_s))?;
-    out.line(format_args!("  {:<34} {:>41.0}/s", "relay, nothing behind it", report.drain_per_s))?;
+    out.line(format_args!("  {:<34} {:>41.0}/s", "relay, discarding events", report.drain_per_s))?;
     if let Some(delivered) = &report.destination {
         let Delivered { destination, events, per_s, p50_us, p99_us } = delivered;
         out.line(format_args!("{destination}: {events} events"))?;

@@ -22,18 +22,18 @@ use crate::{clock, places, report};
 
 const EXAMPLES: &str = "\
 Examples:
-  litepost check                        litepost.toml or outbox.toml in the working folder
+  litepost check                        litepost.toml or outbox.toml in the working directory
   litepost check --config prod.toml --json
-  litepost check --connect              ask every destination, too: what a relay would create or change there, what is
+  litepost check --connect              also connect to each destination and report planned changes, what is
                                         missing, what is weaker than the promise; changes nothing
-  litepost check --strict               a warning, and what is weaker than the promise, is a finding too (exit code 1)";
+  litepost check --strict               also exit with status 1 on warnings and weakened guarantees";
 
 /// Check the configuration, offline unless told to connect.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 #[allow(clippy::struct_excessive_bools, reason = "independent command-line flags")]
 pub(crate) struct Check {
-    /// The configuration; litepost.toml or outbox.toml in the working folder unless given
+    /// Configuration file [default: litepost.toml or outbox.toml in the working directory]
     #[arg(long, short = 'c', value_name = "FILE")]
     config: Option<PathBuf>,
     /// Connect to every destination and print what a relay would do; changes nothing
@@ -42,7 +42,7 @@ pub(crate) struct Check {
     /// With --connect: accept a network file system, as `litepost run --any-file-system` does
     #[arg(long, requires = "connect")]
     any_file_system: bool,
-    /// Warnings are findings too
+    /// Treat warnings as errors
     #[arg(long)]
     strict: bool,
     /// Print JSON
@@ -211,10 +211,10 @@ fn too_many_dead(file: &OutboxFile, problems: &mut Vec<Problem>) {
             let family = if destination.kind.statements { "db" } else { "sink" };
             let key = format!("app.{}.{family}.{}", file.app, destination.short);
             let message = format!("{name} has {dead} dead letters in {}, max_dead is {most}", file.path.display());
-            problems.push(
-                Problem::warning(key, message)
-                    .hint(format!("look at them with `litepost dead list`; replay or discard them ({name} goes on)")),
-            );
+            problems.push(Problem::warning(key, message).hint(format!(
+                "run `litepost dead list --destination {name}`, then replay or discard them; delivery \
+                         continues"
+            )));
         }
     }
 }
@@ -225,7 +225,7 @@ fn look(path: &Path, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> 
         if !own_file {
             problems.push(
                 Problem::warning(key, format!("{name} does not exist yet"))
-                    .hint(format!("the application makes it, or `litepost migrate --database {name}`")),
+                    .hint(format!("start the application, or run `litepost migrate --database {name}` to create it")),
             );
         }
         return ("missing".into(), None);
@@ -263,7 +263,7 @@ fn look(path: &Path, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> 
         }
         SchemaState::Foreign { object } => {
             problems.push(
-                Problem::error(key, format!("{name} has an object named {object} that litepost did not make"))
+                Problem::error(key, format!("{name} has an object named {object} that litepost did not create"))
                     .hint("rename that object, or give litepost a database file of its own"),
             );
             "foreign".into()
@@ -271,7 +271,7 @@ fn look(path: &Path, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> 
         SchemaState::Damaged { missing } => {
             problems.push(
                 Problem::error(key, format!("{name}: the litepost schema is incomplete: {missing} is missing"))
-                    .hint("restore it from `litepost schema`, or restore a backup"),
+                    .hint("recreate it with the SQL from `litepost schema`, or restore a backup"),
             );
             "damaged".into()
         }
@@ -279,11 +279,8 @@ fn look(path: &Path, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> 
     };
     if journal_mode != "wal" {
         problems.push(
-            Problem::warning(
-                key,
-                format!("{name} is in journal mode {journal_mode}: a relay that reads holds its writers up"),
-            )
-            .hint("run `PRAGMA journal_mode = WAL` once, if the application agrees"),
+            Problem::warning(key, format!("{name} is in journal mode {journal_mode}: the relay's reads block writers"))
+                .hint("run `PRAGMA journal_mode = WAL` once, if the application supports it"),
         );
     }
     (word, Some(journal_mode))

@@ -47,22 +47,22 @@ enum Action {
     /// List dead letters, oldest first
     #[command(after_help = EXAMPLES)]
     List(List),
-    /// Show one dead letter, whole
+    /// Show one dead letter in full
     #[command(after_help = EXAMPLES)]
     Show(Show),
-    /// Deliver dead letters again, each to the destination that did not get it
+    /// Send dead letters to their destination again
     #[command(after_help = EXAMPLES)]
     Replay(Box<act::Replay>),
-    /// Replay one dead letter with another body
+    /// Replay one dead letter with a new payload or headers
     #[command(after_help = EXAMPLES)]
     Edit(edit::Edit),
-    /// Mark dead letters as done with; they stay
+    /// Mark dead letters as discarded, without deleting them
     #[command(after_help = EXAMPLES)]
     Discard(Box<act::Discard>),
     /// Delete dead letters that were replayed or discarded
     #[command(after_help = EXAMPLES)]
     Purge(Box<act::Purge>),
-    /// Print dead letters as JSON lines, whole
+    /// Print complete dead letters as JSON lines
     #[command(after_help = EXAMPLES)]
     Export(act::Export),
 }
@@ -74,13 +74,13 @@ struct List {
     place: Where,
     #[command(flatten)]
     by: select::By,
-    /// Those that were replayed or discarded as well
+    /// Include replayed and discarded dead letters
     #[arg(long)]
     done_too: bool,
-    /// Only those behind this number, for a list in pages
+    /// List only dead letters after this ID, for paging
     #[arg(long, value_name = "ID", default_value_t = 0)]
     after: i64,
-    /// How many at most, per outbox file
+    /// Maximum number of results per outbox file
     #[arg(long, short = 'n', value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     limit: u32,
     /// Print JSON
@@ -91,7 +91,7 @@ struct List {
 /// Show one dead letter.
 #[derive(Debug, Args)]
 struct Show {
-    /// Its number, from `litepost dead list`
+    /// Dead letter ID, from `litepost dead list`
     dead_id: i64,
     #[command(flatten)]
     place: Where,
@@ -183,7 +183,7 @@ fn show_one(show: &Show) -> Result<(), Failure> {
         [] => {
             return Err(Failure::user(
                 format!("there is no dead letter {}", show.dead_id),
-                "`litepost dead list` shows what there is",
+                "run `litepost dead list` to see the IDs",
             ));
         }
         _ => {

@@ -24,8 +24,8 @@ Examples:
   litepost dead-letter show --config outbox.toml --namespace orders --seq 17
   litepost dead-letter replay --config outbox.toml -n orders -s 17
 
-The numbers are those of sqloutbox, or the log's for events that a litepost producer wrote. `litepost dead` does more: it
-filters, edits, discards, exports, and names letters by numbers of their own.";
+--seq is sqloutbox's row number, or the log position for events written by litepost. To filter,
+edit, discard or export dead letters, see `litepost dead --help`.";
 
 /// sqloutbox's dead-letter command.
 #[derive(Debug, Args)]
@@ -83,7 +83,7 @@ pub(crate) fn run(command: &DeadLetter) -> Result<(), Failure> {
     let (namespace, seq) = named.ok_or_else(|| {
         Failure::user(
             "--namespace and --seq are required for show and replay",
-            "`litepost dead-letter list` shows both",
+            "run `litepost dead-letter list` to see both",
         )
     })?;
     let mut found = letters(&files, Some(namespace))?;
@@ -94,7 +94,7 @@ pub(crate) fn run(command: &DeadLetter) -> Result<(), Failure> {
     if found.is_empty() {
         return Err(Failure::user(
             format!("no dead letter {seq} of {namespace:?}"),
-            "`litepost dead-letter list` shows what there is",
+            "run `litepost dead-letter list` to see the dead letters",
         ));
     }
     match command.action {
@@ -211,7 +211,7 @@ fn show(out: &mut Out, Letter { taken, told, .. }: &Letter) -> Result<(), Failur
     let text = |text: &Option<String>| text.as_deref().map_or_else(|| "None".into(), harmless);
     let place = match taken {
         Some((id, destination)) => format!("dead letter {id} of {}", harmless(destination)),
-        None => "in sqloutbox's table; the relay takes it over when it starts".into(),
+        None => "in sqloutbox's table; the relay imports it when it starts".into(),
     };
     for (name, value) in [
         ("namespace", harmless(&told.namespace)),
@@ -242,7 +242,7 @@ fn replay(command: &DeadLetter, out: &mut Out, letters: &[Letter]) -> Result<(),
             let new = new.ok_or_else(|| {
                 Failure::user(
                     format!("no dead letter {} of {:?}", told.seq, told.namespace),
-                    "`litepost dead-letter list` shows what there is",
+                    "run `litepost dead-letter list` to see the dead letters",
                 )
             })?;
             out.line(format_args!(

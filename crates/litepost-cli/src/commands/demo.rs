@@ -22,7 +22,7 @@ const EXAMPLES: &str = "\
 Examples:
   litepost demo                         2,000 orders
   litepost demo --kills 10              the same with the relay killed by SIGKILL ten times
-  litepost demo --orders 50000 --folder shop-demo   keep everything to look at";
+  litepost demo --orders 50000 --folder shop-demo   keep the files";
 
 /// Run the whole journey on this machine and prove it.
 #[derive(Debug, Args)]
@@ -31,10 +31,10 @@ pub(crate) struct Demo {
     /// How many orders the application attempts
     #[arg(long, value_name = "N", default_value_t = 2_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     orders: u32,
-    /// How many times the relay is killed by SIGKILL on the way
+    /// How many times to kill the relay with SIGKILL
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=1_000))]
     kills: u32,
-    /// Where to work, kept afterwards; a temporary folder that is removed unless given
+    /// Directory to work in and keep [default: a temporary directory]
     #[arg(long, value_name = "FOLDER")]
     folder: Option<PathBuf>,
     /// Print JSON
@@ -118,10 +118,10 @@ fn perform(command: &Demo, stage: &Stage) -> Result<u32, Failure> {
         relay.kill();
         kills += 1;
         relay = Guard::start(&run, &stage.folder, "the relay")?;
-        say(command, format_args!("killed the relay by SIGKILL ({kills} of {}), and started it again", command.kills));
+        say(command, format_args!("killed the relay with SIGKILL ({kills} of {}) and restarted it", command.kills));
     }
     app.finish()?;
-    say(command, format_args!("the application has ended; the relay is stopped by SIGTERM, and the rest drained"));
+    say(command, format_args!("the application finished; stopping the relay and delivering the remaining events"));
     relay.must_live()?;
     relay.stop()?;
     let mut drain = Guard::start(&["run", "--config", "litepost.toml", "--until-idle"], &stage.folder, "the relay")?;
@@ -158,8 +158,8 @@ impl Stage {
         for name in ["shop.db", "warehouse.db", "events.jsonl", "litepost.toml"] {
             if folder.join(name).exists() {
                 return Err(Failure::user(
-                    format!("{} exists already", folder.join(name).display()),
-                    "the demo starts in an empty folder; name another with --folder",
+                    format!("{} already exists", folder.join(name).display()),
+                    "choose an empty directory with --folder",
                 ));
             }
         }
@@ -216,7 +216,7 @@ impl Guard {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
             Ok(Some(status)) => Err(self.ended(status)),
-            Err(error) => Err(Failure::unexpected(format!("{}: {error}", self.what), "report it")),
+            Err(error) => Err(Failure::unexpected(format!("{}: {error}", self.what), "report this as a bug")),
         }
     }
 
@@ -225,12 +225,12 @@ impl Guard {
         match self.child.wait() {
             Ok(status) if status.success() => Ok(()),
             Ok(status) => Err(self.ended(status)),
-            Err(error) => Err(Failure::unexpected(format!("{}: {error}", self.what), "report it")),
+            Err(error) => Err(Failure::unexpected(format!("{}: {error}", self.what), "report this as a bug")),
         }
     }
 
     fn ended(&self, status: std::process::ExitStatus) -> Failure {
-        Failure::unexpected(format!("{} ended with {status}", self.what), "its own message stands above")
+        Failure::unexpected(format!("{} failed with {status}", self.what), "see its error message above")
     }
 
     /// SIGKILL.
@@ -245,7 +245,7 @@ impl Guard {
         #[cfg(unix)]
         if let Some(pid) = i32::try_from(self.child.id()).ok().and_then(rustix::process::Pid::from_raw) {
             rustix::process::kill_process(pid, rustix::process::Signal::TERM).map_err(|error| {
-                Failure::unexpected(format!("{} cannot be stopped: {error}", self.what), "report it")
+                Failure::unexpected(format!("{} cannot be stopped: {error}", self.what), "report this as a bug")
             })?;
             // A process that is still starting has no handler yet, and nothing in flight.
             let signal =
@@ -290,15 +290,15 @@ fn check(folder: &Path, attempted: u32) -> Result<Verdict, Failure> {
     let truth: BTreeSet<&(u32, String, i64)> = committed.iter().collect();
     let copies: BTreeSet<&(u32, String, i64)> = copied.iter().collect();
     violate(&mut violations, "orders are missing in the second database", truth.difference(&copies).count());
-    violate(&mut violations, "rows of the second database are no committed order", copies.difference(&truth).count());
+    violate(&mut violations, "rows in the second database match no committed order", copies.difference(&truth).count());
     let wrong = committed.iter().filter(|(id, ..)| id % ROLLED_BACK_EVERY == 0).count();
     let expected = u64::from(attempted) - u64::from(attempted / ROLLED_BACK_EVERY);
     let missing = expected.saturating_sub(u64::try_from(committed.len()).unwrap_or(u64::MAX));
     violate(&mut violations, "orders were never committed", usize::try_from(missing).unwrap_or(usize::MAX));
-    violate(&mut violations, "orders that were rolled back are there all the same", wrong);
+    violate(&mut violations, "rolled-back orders are in the database", wrong);
 
     let text = std::fs::read_to_string(folder.join("events.jsonl")).map_err(|error| {
-        Failure::unexpected(format!("events.jsonl cannot be read: {error}"), "was anything delivered?")
+        Failure::unexpected(format!("events.jsonl cannot be read: {error}"), "check the relay's messages above")
     })?;
     let delivered = text.lines().count();
     events(&text, &committed, &mut violations);
@@ -337,7 +337,7 @@ fn events(text: &str, committed: &[(u32, String, i64)], violations: &mut Vec<Str
         orders.insert(line.payload.order);
     }
     let truth: BTreeSet<u32> = committed.iter().map(|(id, ..)| *id).collect();
-    violate(violations, "lines of the file are torn", torn);
+    violate(violations, "lines of the file are incomplete", torn);
     violate(violations, "events are in the file twice", twice);
     violate(violations, "events are out of their customer's order", out_of_order);
     violate(violations, "committed orders have no event", truth.difference(&orders).count());

@@ -25,10 +25,10 @@ use crate::places::Place;
 
 const EXAMPLES: &str = "\
 Examples:
-  litepost doctor                          the files of the configuration here
+  litepost doctor                          check the configured outbox files
   litepost doctor --database shop.db --json
 
-Exit codes: 0 nothing was found, 1 something was.";
+Exit codes: 0 no problems, 1 warnings or errors.";
 
 /// Bytes that should be free.
 const FREE_BYTES_MIN: u64 = 1 << 30;
@@ -45,7 +45,7 @@ const CLOCK_MS_MIN: i64 = 1_735_689_600_000;
 pub(crate) struct Doctor {
     #[command(flatten)]
     place: Where,
-    /// Milliseconds a reader is watched before it counts as a long one
+    /// How long a read transaction must last to be reported, in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(100..=60_000))]
     watch: u64,
     /// Print JSON
@@ -94,7 +94,12 @@ pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
     if let Place::Config(config) = &place {
         chart.about = "the configuration".into();
         for warning in &config.warnings {
-            chart.add("configuration", Level::Warning, warning.message.clone(), "`litepost check` shows where");
+            chart.add(
+                "configuration",
+                Level::Warning,
+                warning.message.clone(),
+                "run `litepost check` to see the location",
+            );
         }
     }
     let mut files = place.files();
@@ -112,17 +117,17 @@ pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
             "SQLite",
             Level::Error,
             found,
-            "two SQLite libraries on one file in one process undo each other's locks; let it use one of them",
+            "two SQLite libraries in one process release each other's locks on a file; use only one",
         );
     }
     for (path, held) in readers::long(&there, std::time::Duration::from_millis(command.watch)) {
         chart.about = path.display().to_string();
-        let found = format!("process {} ({}) reads without a pause", held.pid, harmless(&held.name));
+        let found = format!("process {} ({}) holds a long read transaction", held.pid, harmless(&held.name));
         chart.add(
             "readers",
             Level::Warning,
             found,
-            "while a read transaction is open the WAL only grows; end it, or make it short",
+            "end or shorten the read transaction; the WAL grows while it is open",
         );
     }
     let ill = chart.checks.iter().any(|check| check.level != Level::Fine);
@@ -158,7 +163,7 @@ fn clock_of(chart: &mut Chart) {
     let now = clock::wall_ms();
     let shown = jiff::Timestamp::from_millisecond(now).map_or_else(|_| now.to_string(), |at| at.to_string());
     let level = if now < CLOCK_MS_MIN { Level::Error } else { Level::Fine };
-    chart.add("clock", level, shown, "set the clock; deliver_after, expires_at and retention go by it");
+    chart.add("clock", level, shown, "set the clock; deliver_after, expires_at and retention depend on it");
 }
 
 fn examine(chart: &mut Chart, path: &Path) {
@@ -169,12 +174,14 @@ fn examine(chart: &mut Chart, path: &Path) {
             chart.add(
                 "file",
                 Level::Warning,
-                "is not there yet",
-                "`litepost migrate --create --database FILE` makes it",
+                "does not exist yet",
+                "run `litepost migrate --database FILE` to create it",
             );
             return;
         }
-        Err(error) => return chart.add("file", Level::Error, error.to_string(), "check the permissions of its folder"),
+        Err(error) => {
+            return chart.add("file", Level::Error, error.to_string(), "check the permissions of its directory");
+        }
     };
     permissions(chart, path, &metadata);
     wal(chart, path, metadata.len());
@@ -189,10 +196,10 @@ fn file_system(chart: &mut Chart, path: &Path) {
             let (level, hint) = match found.trust() {
                 Trust::Fine => (Level::Fine, ""),
                 Trust::Broken => {
-                    (Level::Error, "locks do not hold there and the file can be damaged; move it to a local disk")
+                    (Level::Error, "move the file to a local disk; locks are unreliable here, which can corrupt it")
                 }
                 Trust::Forgets => {
-                    (Level::Warning, "events are gone with a restart or with the container; use a disk or a volume")
+                    (Level::Warning, "use a disk or a volume; events here are lost on reboot or with the container")
                 }
             };
             chart.add("file system", level, format!("{} at {}", found.kind, found.at.display()), hint);
@@ -213,10 +220,11 @@ fn file_system(chart: &mut Chart, path: &Path) {
 }
 
 fn permissions(chart: &mut Chart, path: &Path, file: &std::fs::Metadata) {
-    let hint = "give the file, its -wal and its -shm to the user of the application and the relay, mode 0600 or 0660";
+    let hint = "make the application's and relay's user the owner of the database, -wal and -shm files, with mode 0600 \
+         or 0660";
     let mode = file.mode() & 0o777;
     if mode & 0o002 != 0 {
-        chart.add("permissions", Level::Warning, format!("mode {mode:04o}: anybody may write events"), hint);
+        chart.add("permissions", Level::Warning, format!("mode {mode:04o}: any user can write events"), hint);
         return;
     }
     for suffix in ["-wal", "-shm"] {
@@ -239,7 +247,7 @@ fn wal(chart: &mut Chart, path: &Path, database_bytes: u64) {
     let bytes = std::fs::metadata(&wal).map_or(0, |found| found.len());
     let level = if bytes > WAL_BYTES_MAX.max(database_bytes / 2) { Level::Warning } else { Level::Fine };
     let found = format!("{} MiB, the database {} MiB", bytes >> 20, database_bytes >> 20);
-    chart.add("WAL", level, found, "no checkpoint gets through: look for long read transactions, and run a relay");
+    chart.add("WAL", level, found, "checkpoints are not completing: end long read transactions, and run a relay");
 }
 
 fn inside(chart: &mut Chart, path: &Path) -> Result<(), litepost::StoreError> {
@@ -257,7 +265,7 @@ fn inside(chart: &mut Chart, path: &Path) -> Result<(), litepost::StoreError> {
     let found = format!("{synchronous} unless a connection sets its own");
     chart.add("synchronous", level, found, "set PRAGMA synchronous = NORMAL or FULL on every connection that enqueues");
     if litepost::sqloutbox::is_present(&connection)? && schema::version(&connection)? == schema::SchemaState::Absent {
-        chart.add("schema", Level::Fine, "a queue of sqloutbox, which the relay takes over", "");
+        chart.add("schema", Level::Fine, "a sqloutbox queue, which the relay will import", "");
         return Ok(());
     }
     if let Err(error) = schema::require_current(&connection) {
@@ -274,13 +282,14 @@ fn inside(chart: &mut Chart, path: &Path) -> Result<(), litepost::StoreError> {
         chart.add(
             "identity",
             Level::Error,
-            "a copy of the file that was delivered from: nothing is delivered from it",
-            "`litepost adopt` delivers it from its cursors on, `litepost fast-forward` takes what it holds for delivered",
+            "a copy of another outbox, so delivery is stopped",
+            "run `litepost adopt` to deliver its pending events (duplicates are possible), or `litepost \
+             fast-forward` to mark them delivered without sending them",
         );
     }
     match versions::skews(&connection) {
         Ok(skews) => skews.into_iter().for_each(|skew| chart.add("versions", Level::Warning, skew.found, skew.hint)),
-        Err(error) => chart.add("database", Level::Error, error.to_string(), "`litepost verify` looks at all of it"),
+        Err(error) => chart.add("database", Level::Error, error.to_string(), "run `litepost verify` for a full check"),
     }
     let newest: Option<i64> = connection
         .query_row("SELECT created_at FROM main.litepost_outbox ORDER BY seq DESC LIMIT 1", [], |row| row.get(0))

@@ -23,7 +23,8 @@ Examples:
   litepost drain shop.webhook --timeout 600 && systemctl stop shop
   litepost drain shop.webhook --then-pause --reason 'moving the endpoint'
 
-A relay must be running. Exit code 1 when the time is up, or when what is left waits for an operator.";
+A relay must be running. Exits with status 1 on timeout, or if the remaining events are paused, held
+or scheduled.";
 
 /// Time between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -32,12 +33,12 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Drain {
-    /// The destination, app.name
+    /// The destination, as APP.NAME
     destination: String,
-    /// Give up after so many seconds
+    /// Maximum time to wait
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     timeout: u64,
-    /// Pause the destination when it is done
+    /// Pause the destination once it is drained
     #[arg(long)]
     then_pause: bool,
     #[command(flatten)]
@@ -100,11 +101,11 @@ fn nobody_delivers(files: &[(PathBuf, Connection, Progress)], destination: &str)
         let about = |error: litepost::StoreError| Failure::from(error).about(path);
         let pauses = operate::pauses(connection).map_err(about)?;
         if pauses.iter().any(|pause| pause.destination == destination && pause.kind == "destination") {
-            return Ok(Some(format!("{name} is paused: it waits until `litepost resume {name}`")));
+            return Ok(Some(format!("{name} is paused; run `litepost resume {name}` to continue")));
         }
         let (_, row) = litepost::lanes::load(connection, destination, 0).map_err(about)?;
         if row.held_by.is_none() {
-            return Ok(Some(format!("no relay delivers to {name} now: it waits for one to start")));
+            return Ok(Some(format!("no relay delivers to {name} now; waiting for one to start")));
         }
     }
     Ok(None)
@@ -127,15 +128,13 @@ fn tell(command: &Drain, files: &[(PathBuf, Connection, Progress)], done: bool, 
     for (_, _, progress) in files {
         let (until, acked) = (progress.until, progress.acked);
         if progress.is_done() && progress.waiting == 0 {
-            out.line(format_args!("{name} is done with everything up to event {until}"))?;
+            out.line(format_args!("{name} has settled all events up to {until}"))?;
         } else if progress.is_done() {
             let waiting = progress.waiting;
-            out.line(format_args!(
-                "{name}: {waiting} events wait for an operator or for their time; `litepost status`"
-            ))?;
+            out.line(format_args!("{name}: {waiting} events are paused, held or scheduled; see `litepost status`"))?;
         } else {
             let retrying = progress.retrying;
-            out.line(format_args!("{name} is at event {acked} of {until}; {retrying} events are tried again"))?;
+            out.line(format_args!("{name} is at event {acked} of {until}; {retrying} events are being retried"))?;
         }
     }
     if paused {

@@ -29,12 +29,12 @@ Examples:
   litepost enqueue --database shop.db --jsonl events.jsonl
   other-program | litepost enqueue --database shop.db --topic orders --jsonl -
 
-A line is a JSON object: topic, key, type, payload (any JSON; a string is stored as its text) or payload_base64,
+Each line is a JSON object: topic, key, type, payload (any JSON; a string is stored as its text) or payload_base64,
 headers, version (a number, or \"next\" to have it assigned), dedup_key, source, id, deliver_after, expires_at
 (milliseconds or RFC 3339).
 
-Lines are committed 1,000 at a time (--batch). A bad line ends the command: the lines before it are written, it and the
-lines behind it are not, and the message says how to go on. --continue-on-error reports each bad line and writes the
+Lines are committed 1,000 at a time (--batch). An invalid line stops the command: the lines before it are written, it and the
+lines after it are not, and the message says how to continue. --continue-on-error reports each bad line and writes the
 rest. --atomic writes all lines or none.";
 
 /// The header that carries a trace on (W3C Trace Context).
@@ -46,16 +46,16 @@ const TRACEPARENT: &str = "traceparent";
 pub(crate) struct Enqueue {
     #[command(flatten)]
     place: Where,
-    /// The app whose outbox is meant, when the configuration has several
+    /// The app to write to, if the configuration has several
     #[arg(long, value_name = "NAME")]
     app: Option<String>,
-    /// What routes the event
+    /// The topic, which determines the destinations
     #[arg(long)]
     topic: Option<String>,
-    /// Ordering key: the aggregate's id
+    /// Ordering key, usually the ID of an entity
     #[arg(long, allow_hyphen_values = true)]
     key: Option<String>,
-    /// What happened, for example OrderCreated
+    /// Event type, such as OrderCreated
     #[arg(long = "type", value_name = "TYPE")]
     kind: Option<String>,
     /// The body, stored as text
@@ -67,16 +67,16 @@ pub(crate) struct Enqueue {
     /// A header; may be given several times
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = header)]
     headers: Vec<(String, String)>,
-    /// Version of the aggregate, from 1, higher than all before; "next" has it assigned. Needs a key
+    /// Aggregate version: at least 1 and above all earlier ones, or "next" to assign it; requires --key
     #[arg(long, value_name = "N|next")]
     aggregate_version: Option<Version>,
-    /// An event of the topic with the same one within a day is not written again
+    /// Skip the event if this topic had the same dedup key within the last day
     #[arg(long, allow_hyphen_values = true)]
     dedup_key: Option<String>,
-    /// Which program or host wrote it
+    /// The program or host that produced the event
     #[arg(long)]
     source: Option<String>,
-    /// The event's id, unique in the world; made unless given
+    /// Globally unique event ID [default: generated]
     #[arg(long, allow_hyphen_values = true)]
     id: Option<String>,
     /// Not delivered before this time (RFC 3339)
@@ -85,7 +85,7 @@ pub(crate) struct Enqueue {
     /// Not delivered after this time (RFC 3339)
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     expires_at: Option<i64>,
-    /// Read events from a file with one JSON object a line, "-" for stdin
+    /// Read events from a JSON Lines file, or "-" for stdin
     #[arg(long, value_name = "FILE", conflicts_with_all = [
         "body", "key", "kind", "headers", "aggregate_version", "dedup_key", "source", "id", "deliver_after", "expires_at",
     ])]
@@ -145,7 +145,7 @@ pub(crate) fn run(command: &Enqueue) -> Result<(), Failure> {
         Enqueued::Written { seq, id, version: Some(version) } => {
             say(format_args!("written: seq {seq}, id {id}, version {version}"))
         }
-        Enqueued::Duplicate => say(format_args!("not written: an event with this dedup_key is there already")),
+        Enqueued::Duplicate => say(format_args!("not written: an event with this dedup_key already exists")),
     }
 }
 
@@ -253,7 +253,7 @@ impl Place {
             Self::Database(path) => Ok(path.clone()),
             Self::Config(config) => outbox_of(config, app, topic),
             Self::Folder(..) => Err(Failure::user(
-                "a folder does not say which file an event belongs to",
+                "cannot choose an outbox file from a directory",
                 "name one with --database FILE, or the app with --config and --app",
             )),
         }
@@ -267,11 +267,11 @@ fn outbox_of(config: &Config, app: Option<&str>, topic: &str) -> Result<PathBuf,
         (None, _) => {
             return Err(Failure::user(
                 "the configuration has several apps",
-                format!("say which outbox is meant with --app NAME: {}", names()),
+                format!("choose one with --app NAME: {}", names()),
             ));
         }
         (Some(name), apps) => apps.iter().find(|app| app.name == name).ok_or_else(|| {
-            Failure::user(format!("the configuration has no app {name:?}"), format!("it has: {}", names()))
+            Failure::user(format!("the configuration has no app {name:?}"), format!("use one of: {}", names()))
         })?,
     };
     match &app.outbox {
@@ -279,8 +279,8 @@ fn outbox_of(config: &Config, app: Option<&str>, topic: &str) -> Result<PathBuf,
         Outbox::Folder(folder) => {
             litepost_relay::config::table_name(topic).map_err(|why| {
                 Failure::user(
-                    format!("{topic:?} is no name of a table: it {why}"),
-                    "in an app with db_dir the topic is the table, and the table is a file",
+                    format!("{topic:?} is not a valid table name: it {why}"),
+                    "use a topic that is a valid table name; with db_dir, each topic has its own file",
                 )
             })?;
             Ok(folder.join(format!("{topic}.db")))

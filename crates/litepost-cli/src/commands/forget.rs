@@ -15,15 +15,15 @@ Examples:
   litepost forget shop.old --dry-run
   litepost forget shop.old --reason 'the audit file is gone'
 
-For a destination that was taken out of the configuration: until it is forgotten the file keeps every event for it, and
-producers with max_pending wait for it. It will not get what it has not got yet. Should it come back it is a new one, and gets
-all that the log still holds, also what it had before, unless `start` says otherwise.";
+Use this after removing a destination from the configuration. Until then its pending events are kept
+and count toward max_pending. Afterwards they are never delivered to it. If you add it again, it is
+a new destination and receives every event still in the log, unless `start` is set.";
 
 /// Forget a destination that was taken out of the configuration.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Forget {
-    /// The destination, app.name
+    /// The destination, as APP.NAME
     destination: String,
     #[command(flatten)]
     place: Where,
@@ -47,8 +47,8 @@ pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
     };
     if let Some(path) = files.iter().find(|path| has_it(path)) {
         return Err(Failure::user(
-            format!("{} still has its place in the configuration", harmless(name)),
-            "take it out and run `litepost reload`; a relay would begin it anew",
+            format!("{} is still in the configuration", harmless(name)),
+            "remove it and run `litepost reload`; otherwise the relay would register it again",
         )
         .about(path));
     }
@@ -63,7 +63,7 @@ pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
     let mut out = Out::new();
     for gone in done {
         out.line(format_args!(
-            "{} {}, which had everything up to event {}; {} events behind that are not for it any more",
+            "{} {}, which had settled events up to {}; {} later events will not be delivered to it",
             command.hands.would("forgot", "would forget"),
             harmless(name),
             gone.acked,

@@ -21,35 +21,35 @@ use crate::places;
 
 const EXAMPLES: &str = "\
 Examples:
-  litepost import --from data/shop --dry-run               what is there
-  litepost import --from data/shop --config litepost.toml  every table that a destination takes, dead letters included
-  litepost import --from data/shop --all-namespaces        whatever is there
+  litepost import --from data/shop --dry-run               show what would be imported
+  litepost import --from data/shop --config litepost.toml  import configured tables and their dead letters
+  litepost import --from data/shop --all-namespaces        import every table
 
-Without --config a file's rows are taken over when their namespace is the file's name, as sqloutbox's daemon has it, and
-dead letters stay where they are, since they belong to a destination. Rows are moved within their file, in batches; the
-relay does the same by itself while it runs. Exit code 1: something is lost or was left behind, and the report says what.";
+Without --config, only rows whose namespace matches the file name are imported, as in sqloutbox, and
+dead letters are not. Rows are moved in batches within the same file. A running relay does this
+automatically. Exits with status 1 if rows are missing or were not imported.";
 
 /// Take over the rows of sqloutbox.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 #[allow(clippy::struct_excessive_bools, reason = "flags of a command line are independent of each other")]
 pub(crate) struct Import {
-    /// The folder with sqloutbox's files, or one file
+    /// A sqloutbox directory or file
     #[arg(long, value_name = "DIR")]
     from: PathBuf,
-    /// The configuration: its destinations say which namespaces are taken, and get the dead letters
+    /// Configuration whose destinations select the namespaces and receive the dead letters
     #[arg(long, short = 'c', value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Take over this namespace, whatever its file is called; may be repeated
+    /// Import this namespace regardless of the file name; repeatable
     #[arg(long, short = 'n', value_name = "NAME")]
     namespace: Vec<String>,
-    /// Take over every namespace
+    /// Import every namespace
     #[arg(long, conflicts_with = "namespace")]
     all_namespaces: bool,
-    /// Go on behind rows that are lost
+    /// Continue after missing rows
     #[arg(long)]
     accept_missing: bool,
-    /// Only say what is there
+    /// Report what would be imported, without changing anything
     #[arg(long)]
     dry_run: bool,
     /// Print JSON
@@ -163,7 +163,7 @@ fn one(command: &Import, path: &Path, outboxes: &[OutboxFile]) -> Result<Option<
         done.receipts += step.receipts;
         done.findings.extend(step.findings);
         if step.full {
-            done.error = Some("the log is at its max_pending; deliver first, then import again".into());
+            done.error = Some("the log has reached max_pending; deliver some events, then import again".into());
         }
         if step.full || !step.more {
             break;
@@ -219,20 +219,20 @@ fn routes(
 fn told(report: &Report) -> Result<(), Failure> {
     let mut out = Out::new();
     if report.files.is_empty() {
-        out.line("no file here has a queue of sqloutbox")?;
+        out.line("no sqloutbox queue was found")?;
     }
     for file in &report.files {
         out.line(harmless(&file.file))?;
         for n in &file.before {
             let name = harmless(&n.namespace);
             out.line(format_args!(
-                "  {name}: {} waiting, {} delivered but not deleted, {} dead, {} receipts",
+                "  {name}: {} pending, {} delivered but not deleted, {} dead, {} receipts",
                 n.pending, n.leftovers, n.dead, n.receipts
             ))?;
         }
         if !report.dry_run {
             out.line(format_args!(
-                "  taken over: {} rows, {} leftovers, {} dead letters, {} receipts",
+                "  imported: {} rows, {} leftovers, {} dead letters, {} receipts",
                 file.moved, file.leftovers, file.dead, file.receipts
             ))?;
         }
@@ -242,13 +242,13 @@ fn told(report: &Report) -> Result<(), Failure> {
         for n in &file.left {
             let name = harmless(&n.namespace);
             out.line(format_args!(
-                "  left: {name}: {} waiting, {} dead{}",
+                "  left: {name}: {} pending, {} dead{}",
                 n.pending,
                 n.dead,
                 if n.pending > 0 {
                     "; see --namespace, --config and --accept-missing"
                 } else {
-                    "; --config says whose they are"
+                    "; give --config to assign them to a destination"
                 }
             ))?;
         }

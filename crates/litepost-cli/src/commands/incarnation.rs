@@ -21,18 +21,19 @@ Examples:
   litepost adopt --database shop.db --dry-run
   litepost adopt --database shop.db --reason 'restored from the backup of Monday'
 
-For a file that is a copy of the one that was delivered from: a restored backup, a clone, a file moved to another disk. It
-becomes a new incarnation (its epoch grows) that is delivered from its cursors on. What a destination got after the copy was
-made, and the file still holds as pending, is delivered again: SQL destinations begin a new ledger, brokers see the same ids.
-Stop the relay of the other file first, unless the two are to live on side by side.";
+Use this for a copy of an outbox: a restored backup, a clone, or a file moved to another disk. The
+file gets a new epoch, and delivery resumes from its cursors. Events that were pending when the copy
+was made are delivered again: SQL destinations start a new ledger, and brokers see the same IDs.
+Stop the original file's relay first, unless both files are meant to stay in use.";
 
 const FAST_FORWARD: &str = "\
 Examples:
   litepost fast-forward --database shop.db --dry-run
   litepost fast-forward --database shop.db --destination shop.webhook --to 1200
 
-As `litepost adopt`, but what the file holds up to its end (or --to) is taken for delivered: for a restored file whose
-destinations have everything already. What waits in blocked keys is taken for delivered, too. Dead letters stay.";
+Like `litepost adopt`, but marks all events (or those up to --to) as delivered without sending them,
+including events of blocked keys. Use it when the destinations already have them. Dead letters are
+kept.";
 
 /// Go on with a restored or copied file, delivered from its cursors on.
 #[derive(Debug, Args)]
@@ -66,7 +67,7 @@ struct How {
     taking: Taking,
     #[command(flatten)]
     hands: Hands,
-    /// Also a file that is no copy as far as can be told: one that was restored in place
+    /// Also accept a file that is not detected as a copy, such as one restored in place
     #[arg(long)]
     in_place: bool,
     /// Print JSON
@@ -119,8 +120,9 @@ fn act(
     let run = || -> Result<Incarnated, Failure> {
         if !how.in_place && matches!(incarnation::marked(operator.connection(), path)?, Marked::Same | Marked::Not) {
             return Err(Failure::user(
-                "this is the file that was delivered from, not a copy of it",
-                "if its content was restored in place (by SQLite's backup interface, or its newest events are gone), say --in-place",
+                "this file is the original outbox, not a copy",
+                "if it was restored in place (by SQLite's backup API, or its newest events are missing), add \
+                 --in-place",
             ));
         }
         Ok(deed(&mut operator)?)
@@ -134,11 +136,11 @@ fn tell(path: &Path, how: &How, what: Incarnated) -> Result<(), Failure> {
         return output::json(&done);
     }
     let mut out = Out::new();
-    let words = if how.hands.dry_run { "would become" } else { "is" };
-    out.line(format_args!("{}: {words} a new incarnation, epoch {}", done.database, done.what.epoch))?;
+    let words = if how.hands.dry_run { "would be" } else { "is" };
+    out.line(format_args!("{}: {words} adopted as epoch {}", done.database, done.what.epoch))?;
     for lane in &done.what.lanes {
         out.line(format_args!(
-            "{} lane {}: from {} to {}, {} events taken for delivered",
+            "{} lane {}: from {} to {}, {} events marked as delivered",
             harmless(&lane.destination),
             lane.lane,
             lane.from,

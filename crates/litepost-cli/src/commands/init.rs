@@ -13,7 +13,7 @@ use crate::output::Out;
 
 const EXAMPLES: &str = "\
 Examples:
-  litepost init                                          asks, and writes litepost.toml here
+  litepost init                                          prompt for settings and write litepost.toml
   litepost init --database shop.db --sink file --to events.jsonl
   litepost init /etc/litepost --database /srv/shop/shop.db --sink http --to https://example.com/hook --systemd";
 
@@ -21,25 +21,25 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, infer_long_args = true, args_override_self = true)]
 pub(crate) struct Init {
-    /// The folder to write to
+    /// The directory to write to
     #[arg(default_value = ".")]
     folder: PathBuf,
     /// The app's name
     #[arg(long, value_name = "NAME")]
     app: Option<String>,
-    /// The application's database, relative to the folder
+    /// The application's database, relative to the output directory
     #[arg(long, value_name = "FILE", conflicts_with = "db_dir")]
     database: Option<String>,
-    /// A folder with one outbox file per table instead, relative to the folder
+    /// Use a directory with one outbox file per table, relative to the output directory
     #[arg(long, value_name = "FOLDER")]
     db_dir: Option<String>,
-    /// Where the events go
+    /// Destination type
     #[arg(long, value_enum)]
     sink: Option<SinkKind>,
     /// The file's path or the URL
     #[arg(long, value_name = "PATH|URL")]
     to: Option<String>,
-    /// Topics to deliver; may be given several times; all unless given
+    /// Topics to deliver; repeatable [default: all]
     #[arg(long, value_name = "PATTERN")]
     topic: Vec<String>,
     /// Write a hardened systemd unit too
@@ -86,7 +86,7 @@ pub(crate) fn run(command: &Init) -> Result<(), Failure> {
         && let Some((name, _)) = files.iter().find(|(name, _)| command.folder.join(name).exists())
     {
         return Err(Failure::user(
-            format!("{} exists already", command.folder.join(name).display()),
+            format!("{} already exists", command.folder.join(name).display()),
             "nothing was written; --force overwrites it",
         ));
     }
@@ -125,12 +125,15 @@ fn answers(command: &Init) -> Result<Answers, Failure> {
     };
     let sink = match command.sink {
         Some(sink) => sink,
-        None => match question(ask, "Where the events go (file, http, stdout)", "file")?.as_str() {
+        None => match question(ask, "Destination type (file, http, stdout)", "file")?.as_str() {
             "file" => SinkKind::File,
             "http" => SinkKind::Http,
             "stdout" => SinkKind::Stdout,
             other => {
-                return Err(Failure::user(format!("{other:?} is none of file, http, stdout"), "see `litepost sinks`"));
+                return Err(Failure::user(
+                    format!("{other:?} is not one of file, http, stdout"),
+                    "see `litepost sinks`",
+                ));
             }
         },
     };
@@ -149,8 +152,9 @@ fn question(ask: bool, text: &str, default: &str) -> Result<String, Failure> {
     if !ask {
         return Ok(default.to_owned());
     }
-    let fault =
-        |error: std::io::Error| Failure::unexpected(format!("the terminal cannot be used: {error}"), "give flags");
+    let fault = |error: std::io::Error| {
+        Failure::unexpected(format!("the terminal cannot be used: {error}"), "give the settings as flags")
+    };
     let mut stderr = std::io::stderr();
     write!(stderr, "{text} [{default}]: ").and_then(|()| stderr.flush()).map_err(fault)?;
     let mut answer = String::new();
@@ -182,7 +186,7 @@ fn configuration(answers: &Answers) -> String {
     let about = if *key == "database" {
         "# The application's own database: it writes its events in the same transaction as its rows."
     } else {
-        "# One outbox file per table, in this folder."
+        "# One outbox file per table, in this directory."
     };
     let connection = if connection.is_empty() {
         String::new()
@@ -190,8 +194,8 @@ fn configuration(answers: &Answers) -> String {
         format!("\n[app.{app}.sink.{name}.connection]\n{connection}\n")
     };
     format!(
-        "# litepost: where the events are, and where they go. `litepost check` tells what is wrong with this file.\n\
-         # Every key is in docs/configuration.md. ${{NAME}} in a text stands for an environment variable.\n\
+        "# litepost: outboxes and their destinations. Run `litepost check` to validate this file.\n\
+         # Every key is in docs/configuration.md. ${{NAME}} in a string is replaced by that environment variable.\n\
          \n\
          # [admin]                        # dashboard, API, /metrics, /live and /ready\n\
          # listen = \"127.0.0.1:8765\"      # another address needs token = \"${{LITEPOST_ADMIN_TOKEN}}\"\n\
@@ -200,14 +204,14 @@ fn configuration(answers: &Answers) -> String {
          {about}\n\
          {key} = {place}                  # relative to this file\n\
          \n\
-         # batch_size = 500               # most events in one delivery\n\
-         # max_attempts = 10              # then an event that is refused becomes a dead letter\n\
+         # batch_size = 500               # maximum events per batch\n\
+         # max_attempts = 10              # attempts before a rejected event becomes a dead letter\n\
          # retain = \"1d\"                  # how long delivered events stay in the log\n\
          \n\
          [app.{app}.sink.{name}]\n\
          type = \"{kind}\"\n\
          topics = [{topics}]              # names, or patterns with *\n\
-         # ordering = \"key\"               # or \"strict\" (one line per topic), or \"none\"\n\
+         # ordering = \"key\"               # or \"strict\" (ordered per topic), or \"none\"\n\
          {connection}",
         place = quoted(place),
         topics = topics.join(", "),
@@ -257,13 +261,13 @@ fn unit(folder: &Path, answers: &Answers) -> Result<String, Failure> {
     let folder = folder.display().to_string().replace('%', "%%");
     Ok(format!(
         "[Unit]\n\
-         Description=litepost delivers the events of an outbox\n\
+         Description=litepost relay\n\
          Documentation=man:litepost(1)\n\
          After=network-online.target\n\
          Wants=network-online.target\n\
          \n\
          [Service]\n\
-         # READY when delivery is under way, and a sign of life as long as no lane is stuck.\n\
+         # Reports READY once delivery starts, and sends heartbeats while no lane is stuck.\n\
          Type=notify\n\
          WatchdogSec=120\n\
          ExecStartPre=/usr/bin/env litepost check --config {config}\n\
@@ -274,13 +278,13 @@ fn unit(folder: &Path, answers: &Answers) -> Result<String, Failure> {
          User=litepost\n\
          Restart=on-failure\n\
          RestartSec=5\n\
-         # SIGTERM settles what is in flight.\n\
+         # On SIGTERM the relay finishes in-flight deliveries.\n\
          TimeoutStopSec=45\n\
          \n\
          NoNewPrivileges=yes\n\
          CapabilityBoundingSet=\n\
          ProtectSystem=strict\n\
-         # The folders of the database, and of every file that events are written to.\n\
+         # The directories of the database and of every file destination.\n\
          ReadWritePaths={writable}\n\
          ProtectHome=read-only\n\
          PrivateTmp=yes\n\

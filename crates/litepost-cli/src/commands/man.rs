@@ -15,7 +15,7 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Man {
-    /// The page of this command
+    /// Print the page for this command
     command: Option<String>,
 }
 
@@ -30,15 +30,15 @@ pub(crate) fn run(command: &Man) -> Result<(), Failure> {
             None => {
                 return Err(Failure::user(
                     format!("there is no command {name:?}"),
-                    "`litepost --help` lists the commands",
+                    "run `litepost --help` to list the commands",
                 ));
             }
         },
     };
     let mut text = Vec::new();
-    clap_mangen::Man::new(page)
-        .render(&mut text)
-        .map_err(|error| Failure::unexpected(format!("the page cannot be made: {error}"), "report it"))?;
+    clap_mangen::Man::new(page).render(&mut text).map_err(|error| {
+        Failure::unexpected(format!("cannot render the manual page: {error}"), "report this as a bug")
+    })?;
     let mut out = Out::new();
     out.bytes(&text)?;
     out.flush()

@@ -17,12 +17,12 @@ use crate::report;
 
 const EXAMPLES: &str = "\
 Examples:
-  litepost migrate --database shop.db           a file that does not exist is made
+  litepost migrate --database shop.db           create the file if needed
   litepost migrate --config litepost.toml       every outbox that the configuration names
   litepost migrate --database shop.db --max-pending 1000000
-  litepost migrate --database shop.db --views   also a view OutboxEvents in the words of the status-column pattern
+  litepost migrate --database shop.db --views   also create the OutboxEvents status view
 
-Exit codes: 0 every file is up to date, 1 one could not be migrated, 2 the configuration or the folder is not as it must be.";
+Exit codes: 0 every file is up to date, 1 one could not be migrated, 2 the configuration or the directory is invalid.";
 
 /// Make a database ready to hold events.
 #[derive(Debug, Args)]
@@ -31,16 +31,16 @@ Exit codes: 0 every file is up to date, 1 one could not be migrated, 2 the confi
 pub(crate) struct Migrate {
     #[command(flatten)]
     place: Where,
-    /// Refuse a file that does not exist instead of making it
+    /// Fail if the file does not exist
     #[arg(long, conflicts_with = "create")]
     no_create: bool,
-    /// Make a file that does not exist (the default, for scripts that want to say so)
+    /// Create the file if it does not exist (the default)
     #[arg(long)]
     create: bool,
-    /// Most undelivered events; beyond it an INSERT fails in the producer's own transaction. "never" lifts the limit
+    /// Maximum number of pending events, above which the producer's INSERT fails; "never" removes the limit
     #[arg(long, value_name = "N|never", value_parser = limit)]
     max_pending: Option<Limit>,
-    /// Also make the view OutboxEvents (pending, published, failed), for monitoring queries
+    /// Also create the OutboxEvents view (pending, published, failed) for monitoring queries
     #[arg(long)]
     views: bool,
     /// Print JSON
@@ -55,7 +55,7 @@ fn limit(text: &str) -> Result<Limit, String> {
     match text.parse::<i64>() {
         _ if text == "never" => Ok(Limit(None)),
         Ok(number) if number >= 1 => Ok(Limit(Some(number))),
-        _ => Err("expected a whole number from 1 on, or \"never\"".into()),
+        _ => Err("expected a positive integer or \"never\"".into()),
     }
 }
 
@@ -74,13 +74,16 @@ pub(crate) fn run(command: &Migrate) -> Result<(), Failure> {
     let place = command.place.load_as_sqloutbox(Purpose::Look).map_err(Failure::of_deployment)?;
     if let (Some(folder), []) = (&command.place.database, place.files().as_slice()) {
         return Err(Failure::user(
-            format!("{} holds no outbox file", folder.display()),
+            format!("{} contains no outbox file", folder.display()),
             "give the db_dir of an app, or a database file",
         ));
     }
     let (mut all, mut failed) = (Vec::new(), false);
     for path in place.unreadable() {
-        report::error(&format!("{} cannot be read", path.display()), "see `litepost preflight`; it was left alone");
+        report::error(
+            &format!("{} cannot be read", path.display()),
+            "run `litepost preflight` for details; the file was not changed",
+        );
         failed = true;
     }
     let outboxes = place.outboxes();
@@ -109,14 +112,14 @@ fn tell(command: &Migrate, all: &[Done]) -> Result<(), Failure> {
     }
     let mut out = Out::new();
     if all.is_empty() {
-        out.line("no outbox file is there yet")?;
+        out.line("there is no outbox file yet")?;
     }
     for done in all {
         let what = match (done.created, done.from) {
-            (true, _) => format!("made, schema version {}", done.to),
+            (true, _) => format!("created, schema version {}", done.to),
             (false, None) => format!("ready, schema version {}", done.to),
-            (false, Some(from)) if from == done.to => format!("was ready, schema version {from}"),
-            (false, Some(from)) => format!("brought from schema version {from} to {}", done.to),
+            (false, Some(from)) if from == done.to => format!("already up to date, schema version {from}"),
+            (false, Some(from)) => format!("upgraded from schema version {from} to {}", done.to),
         };
         let limit = done.max_pending.map_or_else(String::new, |limit| format!(", max_pending {limit}"));
         out.line(format_args!("{}: {what}, journal mode {}{limit}", done.database, done.journal_mode))?;
@@ -129,7 +132,7 @@ fn migrate(path: &Path, create: bool, limit: Option<Limit>, views: bool) -> Resu
     if created && let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
         std::fs::create_dir_all(folder).map_err(|error| {
             Failure::user(
-                format!("the folder {} cannot be made: {error}", folder.display()),
+                format!("cannot create the directory {}: {error}", folder.display()),
                 "check the path and the permissions",
             )
         })?;

@@ -26,7 +26,7 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = PAUSE)]
 pub(crate) struct Pause {
-    /// The destination, app.name
+    /// The destination, as APP.NAME
     destination: String,
     #[command(flatten)]
     of: Of,
@@ -45,7 +45,7 @@ pub(crate) struct Pause {
 #[derive(Debug, Args)]
 #[command(after_help = RESUME)]
 pub(crate) struct Resume {
-    /// The destination, app.name
+    /// The destination, as APP.NAME
     destination: String,
     #[command(flatten)]
     of: Of,
@@ -72,7 +72,7 @@ pub(crate) fn pause(command: &Pause) -> Result<(), Failure> {
     if new {
         out.line(format_args!("{} {what}", command.hands.would("paused", "would pause")))?;
     } else {
-        out.line(format_args!("{what} was paused already"))?;
+        out.line(format_args!("{what} was already paused"))?;
     }
     out.flush()
 }
@@ -103,7 +103,7 @@ pub(crate) fn resume(command: &Resume) -> Result<(), Failure> {
     let mut out = Out::new();
     let what = command.of.words(&command.destination);
     out.line(format_args!(
-        "{} {what}; lines that flow again: {lines}",
+        "{} {what}; keys or topics released: {lines}",
         command.hands.would("resumed", "would resume")
     ))?;
     out.flush()

@@ -20,8 +20,8 @@ Examples:
   litepost preflight --config litepost.toml && systemctl restart litepost
   litepost preflight --db-dir data/shop
 
-Exit codes: 0 every file is up to date, 1 one needs `litepost migrate`, 2 one was written by a newer litepost or cannot be
-read. A file of sqloutbox alone needs nothing: the relay makes its tables beside sqloutbox's.";
+Exit codes: 0 every file is usable, 1 a file needs `litepost migrate`, 2 a file is unreadable or
+from a newer litepost. sqloutbox files need no migration: the relay adds its own tables.";
 
 /// Check the files' schema before a deployment.
 #[derive(Debug, Args)]
@@ -64,7 +64,7 @@ pub(crate) fn run(command: &Preflight) -> Result<(), Failure> {
             out.line(format_args!("{}: {}", harmless(&row.database), harmless(&row.state)))?;
         }
         if rows.is_empty() {
-            out.line("no outbox file is there yet")?;
+            out.line("there is no outbox file yet")?;
         }
         out.flush()?;
     }
@@ -86,10 +86,10 @@ fn look(path: &Path) -> Row {
                 (Verdict::Current, format!("usable, schema version {version}; `litepost migrate` upgrades it"))
             }
             SchemaState::Absent if litepost::sqloutbox::is_newer(&connection)? => {
-                (Verdict::Incompatible, "written by a newer sqloutbox than this program knows".into())
+                (Verdict::Incompatible, "written by an unsupported newer sqloutbox".into())
             }
             SchemaState::Absent if litepost::sqloutbox::is_present(&connection)? => {
-                (Verdict::Current, "sqloutbox's; the relay takes it over".into())
+                (Verdict::Current, "sqloutbox's; the relay will import it".into())
             }
             SchemaState::Absent => (Verdict::NeedsMigration, "needs `litepost migrate`: no litepost tables".into()),
             SchemaState::Newer(version) => {

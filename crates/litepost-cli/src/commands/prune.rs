@@ -20,13 +20,14 @@ use crate::places::Place;
 
 const EXAMPLES: &str = "\
 Examples:
-  litepost prune                                 what `retain` and `retain_rows` no longer keep
-  litepost prune --now                           everything that is settled, whatever they say
+  litepost prune                                 delete events beyond `retain` and `retain_rows`
+  litepost prune --now                           delete all settled events
   litepost prune --database shop.db --now --vacuum
 
-A running relay prunes by itself; this is for the moment when room is needed. --vacuum gives free pages back to the file
-system in small steps. Files that `litepost migrate` has made can do that; for another one run, once and with the
-application stopped: sqlite3 FILE 'PRAGMA auto_vacuum = INCREMENTAL; VACUUM'.";
+A running relay prunes automatically; use this command to free space immediately. --vacuum returns
+free pages to the file system in small steps. It works on files created by `litepost migrate`. For
+other files, stop the application and run once: sqlite3 FILE 'PRAGMA auto_vacuum = INCREMENTAL;
+VACUUM'.";
 
 /// Receipts stay this long when no configuration says otherwise, milliseconds.
 const RECEIPTS_MS: i64 = 30 * 86_400_000;
@@ -41,10 +42,10 @@ const CHECKPOINT_EVERY: u32 = 20;
 pub(crate) struct Prune {
     #[command(flatten)]
     place: Where,
-    /// Whatever `retain` and `retain_rows` say: everything that is settled
+    /// Delete all settled events, ignoring `retain` and `retain_rows`
     #[arg(long)]
     now: bool,
-    /// Give free pages back to the file system
+    /// Return free pages to the file system
     #[arg(long)]
     vacuum: bool,
     /// Print JSON
@@ -90,9 +91,9 @@ pub(crate) fn run(command: &Prune) -> Result<(), Failure> {
     for done in all {
         let pruned = format!("{}: {} events pruned", done.database, done.pruned);
         let room = match (done.can_shrink, done.freed_bytes, done.free_bytes) {
-            (Some(true), Some(freed), _) => format!(", {} given back", output::size(freed)),
+            (Some(true), Some(freed), _) => format!(", {} freed", output::size(freed)),
             (Some(false), _, Some(free)) if free > 0 => format!(
-                "; {} are free in the file, which cannot shrink in steps (see `litepost prune --help`)",
+                "; {} are free in the file, which cannot shrink incrementally (see `litepost prune --help`)",
                 output::size(free)
             ),
             _ => String::new(),

@@ -21,12 +21,12 @@ use crate::{clock, output, places, report};
 
 const EXAMPLES: &str = "\
 Examples:
-  litepost reload                        check litepost.toml here, then have its relay carry it out
+  litepost reload                        validate litepost.toml, then make its relay apply it
   litepost reload --config /etc/litepost.toml --pid 4711
 
-The relay is found by the lanes it holds in the outbox files. A relay on this machine that holds none (a standby) is not
-found: name it with --pid. Destinations whose settings stay the same go on untouched; a file with a mistake changes
-nothing, and the exit code is 1. It is 1, too, when a destination stands still with its new settings.";
+The relay is found through its leases in the outbox files. A standby relay has none, so name it with
+--pid. Unchanged destinations keep running. Exits with status 1 if the configuration is invalid
+(nothing is changed), or if a destination stops with its new settings.";
 
 /// Deeds of the audit trail that are looked at: a reload is among the newest.
 const DEEDS: u32 = 200;
@@ -37,13 +37,13 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Reload {
-    /// The configuration; litepost.toml or outbox.toml in the working folder unless given
+    /// Configuration file [default: litepost.toml or outbox.toml in the working directory]
     #[arg(long, short = 'c', value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The relay's process; found by the lanes it holds unless given
+    /// The relay's process ID [default: found through its leases]
     #[arg(long)]
     pid: Option<u32>,
-    /// How long the relay may take
+    /// Maximum time to wait for the relay
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     timeout: u64,
     /// Print JSON
@@ -92,7 +92,7 @@ pub(crate) fn run(command: &Reload) -> Result<(), Failure> {
                 pids.iter().filter(|pid| !answers.contains_key(pid)).map(u32::to_string).collect();
             return Err(Failure::user(
                 format!("process {} has not confirmed within {} s", missing.join(", "), command.timeout),
-                "see its log; it goes on by itself",
+                "check the relay's log; the reload may still complete",
             ));
         }
         std::thread::sleep(LOOK_EVERY);
@@ -128,19 +128,19 @@ fn tell(answers: &[Answer], json: bool) -> Result<(), Failure> {
         if let Some(error) = detail["error"].as_str() {
             all = false;
             report::error(
-                &format!("relay {pid} has changed nothing: {}", output::harmless(error)),
-                "put it right and run `litepost reload` again",
+                &format!("relay {pid} rejected the configuration: {}", output::harmless(error)),
+                "fix the configuration and run `litepost reload` again",
             );
         } else if !json {
             let mut out = output::Out::new();
-            out.line(format_args!("relay {pid} carries out {}", detail["config"].as_str().unwrap_or_default()))?;
+            out.line(format_args!("relay {pid} reloaded {}", detail["config"].as_str().unwrap_or_default()))?;
             for key in ["started", "stopped", "restarted", "kept"] {
                 if !names(key).is_empty() {
                     out.line(format_args!("  {key}: {}", names(key).join(", ")))?;
                 }
             }
             if detail["settled"] == false {
-                out.line("  not everything has stopped or started yet; it goes on by itself")?;
+                out.line("  some destinations are still stopping or starting")?;
             }
             out.flush()?;
         }
@@ -148,8 +148,8 @@ fn tell(answers: &[Answer], json: bool) -> Result<(), Failure> {
             all = false;
             let of = |key: &str| output::harmless(stalled[key].as_str().unwrap_or_default());
             report::error(
-                &format!("{} stands still: {}", of("destination"), of("error")),
-                "the rest is carried out; `litepost status` shows when it goes on",
+                &format!("{} has stopped: {}", of("destination"), of("error")),
+                "the other changes were applied; run `litepost status` for details",
             );
         }
     }
@@ -172,7 +172,7 @@ fn holders(files: &[PathBuf]) -> Result<BTreeSet<u32>, Failure> {
     if pids.is_empty() {
         return Err(Failure::user(
             "no relay on this machine holds a lane of these outbox files",
-            "start one with `litepost run`; a relay that stands by is named with --pid",
+            "start one with `litepost run`, or name a standby relay with --pid",
         ));
     }
     Ok(pids)
@@ -191,7 +191,7 @@ fn newest(file: &Path) -> i64 {
 fn is_relay(pid: u32) -> Result<u32, Failure> {
     let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     if cfg!(target_os = "linux") && name.trim() != "litepost" {
-        return Err(Failure::user(format!("process {pid} is no litepost"), "see `pgrep -a litepost`"));
+        return Err(Failure::user(format!("process {pid} is not litepost"), "see `pgrep -a litepost`"));
     }
     Ok(pid)
 }
@@ -202,11 +202,11 @@ fn signal(pid: u32) -> Result<(), Failure> {
     let id = i32::try_from(pid).ok().and_then(Pid::from_raw);
     let told = id.map_or(Err(rustix::io::Errno::SRCH), |id| kill_process(id, Signal::HUP));
     told.map_err(|error| {
-        Failure::user(format!("process {pid} cannot be told: {error}"), "run this as the relay's user, on its machine")
+        Failure::user(format!("cannot signal process {pid}: {error}"), "run this as the relay's user, on its machine")
     })
 }
 
 #[cfg(not(unix))]
 fn signal(pid: u32) -> Result<(), Failure> {
-    Err(Failure::user(format!("process {pid} cannot be told: there is no SIGHUP here"), "restart the relay"))
+    Err(Failure::user(format!("cannot signal process {pid}: this platform has no SIGHUP"), "restart the relay"))
 }

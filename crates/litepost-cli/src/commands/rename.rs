@@ -30,7 +30,7 @@ pub(crate) struct Rename {
     old: String,
     /// The new name, as it is in the configuration
     new: String,
-    /// The configuration; litepost.toml or outbox.toml in the working directory unless given
+    /// Configuration file [default: litepost.toml or outbox.toml in the working directory]
     #[arg(long, short = 'c', value_name = "FILE")]
     config: Option<std::path::PathBuf>,
     #[command(flatten)]
@@ -57,7 +57,7 @@ pub(crate) fn run(command: &Rename) -> Result<(), Failure> {
     if let Some((_, from, _)) = routes.iter().find(|(file, from, _)| file.routes.iter().any(|(d, _)| *d.name == **from))
     {
         let message = format!("{} is still in the configuration", harmless(from));
-        return Err(Failure::user(message, "take the old name out of it; a relay would register it again"));
+        return Err(Failure::user(message, "remove the old name; otherwise the relay would register it again"));
     }
     let mut done = Vec::new();
     for (file, from, to) in routes.iter().filter(|(file, ..)| file.path.exists()) {

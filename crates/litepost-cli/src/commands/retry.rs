@@ -22,7 +22,7 @@ of its attempts.";
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Retry {
-    /// The destination, app.name
+    /// The destination, as APP.NAME
     destination: String,
     #[command(flatten)]
     place: Where,
@@ -54,7 +54,7 @@ pub(crate) fn run(command: &Retry) -> Result<(), Failure> {
     out.line(format_args!("{verb} {name}; blocked keys that are due now: {}", total.keys))?;
     if total.held > 0 {
         out.line(format_args!(
-            "keys that stay held behind a dead letter or by a pause: {}; see `litepost resume`",
+            "keys still held by a dead letter or a pause: {}; see `litepost resume --help`",
             total.held
         ))?;
     }

@@ -17,27 +17,28 @@ const EXAMPLES: &str = "\
 Examples:
   litepost rewind shop.webhook --to 4711 --dry-run
   litepost rewind shop.webhook --to 2026-01-31T12:00:00Z --reason 'they lost a day'
-  litepost rewind shop.webhook --to 2h                    what was written in the last two hours
-  litepost rewind shop.copy --to 4711 --reapply           a SQL target applies its statements again
-  litepost rewind shop.copy --lost                        a SQL target was restored, and applies what it lacks
+  litepost rewind shop.webhook --to 2h                    events from the last two hours
+  litepost rewind shop.copy --to 4711 --reapply           apply SQL statements again
+  litepost rewind shop.copy --lost                        resend what a restored SQL destination is missing
 
-Only what is still in the log can be delivered again (see retain and retain_rows). A destination that remembers what it
-was given (a SQL target's ledger, a Redis stream's positions) would pass over it: with --reapply its memory begins anew, and
-what it has applied once is applied a second time. With --lost its ledger is asked how far it is, and nothing is applied twice.";
+Only events still in the log can be delivered again (see retain and retain_rows). SQL destinations
+and Redis streams record what they have applied, and would ignore repeats. --reapply resets that
+record, so events are applied a second time. --lost reads the destination's ledger and applies
+nothing twice.";
 
 /// Move a destination's cursor back.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Rewind {
-    /// The destination, app.name
+    /// The destination, as APP.NAME
     destination: String,
     /// The first event to deliver again: its seq, a time, or an age
     #[arg(long, value_name = "SEQ|TIME", value_parser = target, required_unless_present = "lost")]
     to: Option<RewindTo>,
-    /// Apply again, too, what a SQL target or a Redis stream remembers as applied
+    /// Also apply events that a SQL destination or Redis stream has already applied
     #[arg(long)]
     reapply: bool,
-    /// Apply what a SQL target has lost of what it had confirmed (a restored backup), and nothing else; from --to on, if given
+    /// Apply only the events that a restored SQL destination has lost, starting at --to if given
     #[arg(long, conflicts_with = "reapply")]
     lost: bool,
     #[command(flatten)]
@@ -54,7 +55,7 @@ pub(crate) struct Rewind {
 fn target(text: &str) -> Result<RewindTo, String> {
     match text.parse::<i64>() {
         Ok(seq) if seq > 0 => Ok(RewindTo::Seq(Seq(seq))),
-        Ok(_) => Err("a seq is 1 or more".into()),
+        Ok(_) => Err("a seq must be 1 or more".into()),
         Err(_) => hands::time(text).map(RewindTo::Time),
     }
 }
@@ -64,7 +65,7 @@ pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
     let files = hands::files_of(&command.place, &command.destination)?;
     if files.len() > 1 && matches!(command.to, Some(RewindTo::Seq(_))) {
         return Err(Failure::user(
-            "several outbox files deliver to this destination, and each has numbers of its own",
+            "several outbox files deliver to this destination, and positions are per file",
             "give a time, or name the file with --database FILE",
         ));
     }
@@ -85,7 +86,7 @@ pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
     let mut out = Out::new();
     for rewound in done {
         out.line(format_args!(
-            "{} {} from event {} to before event {}: {} events of the log are looked at again",
+            "{} {} from event {} to before event {}: {} events will be read again",
             command.hands.would("rewound", "would rewind"),
             harmless(&command.destination),
             rewound.from,
@@ -95,7 +96,7 @@ pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
     }
     if command.lost {
         out.line(
-            "not among them: what waited when the backup was made (failed, paused, scheduled) and was applied since",
+            "not included: events that were failed, paused or scheduled at the time of the backup and applied later",
         )?;
     }
     out.flush()
@@ -108,23 +109,23 @@ fn lost(command: &Rewind, path: &Path) -> Result<Lost, Failure> {
     let mut routes = routes.flat_map(|outbox| outbox.routes.iter().map(move |(route, _)| (outbox, route)));
     let Some((outbox, route)) = routes.find(|(_, route)| route.name.to_string() == *destination) else {
         return Err(Failure::user(
-            format!("{} has to be asked, and nothing says where it is", harmless(destination)),
+            format!("the connection settings of {} are unknown", harmless(destination)),
             "name the configuration that delivers to it, with --config FILE",
         ));
     };
-    let by_number = "say from which event on with --to SEQ --reapply; `litepost status` shows what it says";
+    let by_number = "choose the first event with --to SEQ --reapply; `litepost status` shows the details";
     match hands::asking(remote::lost(outbox, route))?.map_err(|error| Failure::from(error).about(path))? {
         Loss::Of(lost) => Ok(lost),
         Loss::NoLedger => {
-            Err(Failure::user(format!("{} keeps no ledger that tells", harmless(destination)), by_number))
+            Err(Failure::user(format!("{} has no ledger to compare with", harmless(destination)), by_number))
         }
         Loss::TooOld => Err(Failure::user(
-            format!("{} was put back to before its lanes were what they are", harmless(destination)),
+            format!("{} was restored from a backup older than its current lane assignment", harmless(destination)),
             by_number,
         )),
         Loss::Unreachable(why) => Err(Failure::unexpected(
-            format!("{} cannot be asked: {}", harmless(destination), harmless(&why)),
-            "`litepost check --connect` tries every destination",
+            format!("cannot query {}: {}", harmless(destination), harmless(&why)),
+            "run `litepost check --connect` to test the destinations",
         )),
     }
 }

@@ -28,29 +28,29 @@ use crate::{places, report};
 
 const EXAMPLES: &str = "\
 Examples:
-  litepost run                             deliver what litepost.toml (or outbox.toml) here says, until stopped
-  litepost reload                          have it read its configuration again (so does SIGHUP)
+  litepost run                             deliver until stopped, using litepost.toml or outbox.toml
+  litepost reload                          reload the configuration (or send SIGHUP)
   litepost run --config litepost.toml --until-idle
-                                           deliver what is there, then exit: for cron
+                                           deliver pending events, then exit (for cron)
   litepost run --admin 127.0.0.1:8765      with a dashboard, /metrics, /live and /ready
 
-With --until-idle the exit code is 0 when everything that was there is delivered or among the dead letters, and 1 when
-something is left: a destination that cannot be reached, a key that waits for its next attempt, a lane that another
-relay holds. What is left stays in the log and is delivered by the next run.";
+With --until-idle, the exit status is 0 if every event was delivered or dead-lettered, and 1 if some
+remain: a destination is unreachable, a key is awaiting a retry, or another relay holds a lane. The
+next run delivers them.";
 
 /// Deliver.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, infer_long_args = true, args_override_self = true)]
 pub(crate) struct Run {
-    /// The configuration; litepost.toml or outbox.toml in the working folder unless given
+    /// Configuration file [default: litepost.toml or outbox.toml in the working directory]
     #[arg(long, short = 'c', value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Deliver what is there, then exit
+    /// Deliver pending events, then exit
     #[arg(long)]
     until_idle: bool,
     #[command(flatten)]
     admin: Admin,
-    /// Deliver also from a network file system, whose locks SQLite cannot rely on; only when no other machine opens the file
+    /// Allow a network file system, where SQLite's locks are unreliable; safe only if no other machine opens the file
     #[arg(long)]
     any_file_system: bool,
     /// With --until-idle: stop after this many seconds at the latest
@@ -90,7 +90,9 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
     }
     let telemetry = Telemetry::start()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::unexpected(format!("cannot start: {error}"), "see the message"))?;
+    let runtime = runtime.map_err(|error| {
+        Failure::unexpected(format!("cannot start the async runtime: {error}"), "restart the relay")
+    })?;
     let files = Files::default();
     files.set(&relay);
     let listening = runtime.block_on(run_admin::start(&command.admin, &config, &relay, telemetry.meter()))?;
@@ -164,7 +166,7 @@ async fn stopped(timeout: Option<Duration>) {
     let first = async {
         signal().await;
         systemd::stopping();
-        tracing::info!("stopping: what is in flight is settled first; once more to stop at once");
+        tracing::info!("stopping after in-flight deliveries; signal again to stop immediately");
         tokio::spawn(async {
             signal().await;
             std::process::exit(i32::from(Failure::USER));
@@ -217,7 +219,7 @@ fn verify(path: &Path) {
         return;
     }
     match connection::open(path, Access::ReadOnly).and_then(|connection| litepost::verify(&connection)) {
-        Ok(found) if found.problems.is_empty() => tracing::info!(%file, events = found.events, "verified: all is well"),
+        Ok(found) if found.problems.is_empty() => tracing::info!(%file, events = found.events, "verified: no problems"),
         Ok(found) => {
             for problem in &found.problems {
                 tracing::error!(%file, "verified: {problem}");
@@ -245,7 +247,7 @@ fn line(lane: &LaneReport) -> String {
     let delivered = format!("{name}: {} delivered, {} dead", lane.delivered, lane.dead);
     match &lane.drained {
         Drained::Everything => delivered,
-        Drained::Blocked { lines } => format!("{delivered}; {lines} keys wait for their next attempt"),
+        Drained::Blocked { lines } => format!("{delivered}; {lines} keys are waiting for a retry"),
         Drained::Unavailable { error } => format!("{delivered}; unavailable: {}", output::harmless(error)),
         Drained::Stalled { expected, found } => format!(
             "{delivered}; stopped: event {expected} is missing from the log (the next one is {found}); see `litepost status`"

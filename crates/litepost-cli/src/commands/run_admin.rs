@@ -24,21 +24,20 @@ const FRESHNESS_MS: i64 = 300_000;
 /// Where operators look.
 #[derive(Debug, Args)]
 pub(crate) struct Admin {
-    /// Serve the dashboard, the API, /metrics, /live and /ready here, 127.0.0.1:8765 for example; admin.listen of the
-    /// configuration unless given
+    /// Serve the dashboard, API, /metrics, /live and /ready at this address, such as 127.0.0.1:8765; overrides
+    /// admin.listen
     #[arg(long = "admin", value_name = "ADDRESS", env = "LITEPOST_ADMIN")]
     address: Option<SocketAddr>,
-    /// A file that holds the token that every request must carry; LITEPOST_ADMIN_TOKEN unless given, then admin.token
+    /// File with the token that requests must carry; overrides LITEPOST_ADMIN_TOKEN and admin.token
     #[arg(long = "admin-token-file", value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// How long an event may wait before /ready says no, where its destination does not say: 30s, 5m, 2h; admin.freshness
-    /// unless given, then 5m
+    /// Age of a pending event at which /ready fails, unless its destination sets one [default: admin.freshness, or 5m]
     #[arg(long, value_name = "TIME", value_parser = milliseconds)]
     freshness: Option<i64>,
 }
 
 fn milliseconds(text: &str) -> Result<i64, String> {
-    parse_duration(text).filter(|ms| *ms > 0).ok_or_else(|| "a duration looks like 30s, 5m or 1h30m".to_owned())
+    parse_duration(text).filter(|ms| *ms > 0).ok_or_else(|| "expected a duration such as 30s, 5m or 1h30m".to_owned())
 }
 
 /// How often what the files say is measured for a collector; it asks in longer steps as a rule.
@@ -74,14 +73,17 @@ pub(crate) async fn start(
 ) -> Result<Option<Listening>, Failure> {
     let address = asked.address.or(config.admin.listen);
     if address.is_none() && asked.token_file.is_some() {
-        return Err(Failure::user("--admin-token-file has nothing to guard", "add --admin ADDRESS, or [admin] listen"));
+        return Err(Failure::user(
+            "--admin-token-file requires an admin listener",
+            "add --admin ADDRESS, or [admin] listen",
+        ));
     }
     if address.is_none() && meter.is_none() {
         return Ok(None);
     }
     let collected = meter.is_some();
     let recorder = Recorder::install(meter)
-        .map_err(|error| Failure::unexpected(format!("metrics cannot be recorded: {error}"), "report it"))?;
+        .map_err(|error| Failure::unexpected(format!("metrics cannot be recorded: {error}"), "report this as a bug"))?;
     let shown = Shown::new(sources(relay, config), &config.masked());
     let mut tasks = vec![tokio::spawn(recorder.clone().upkeep())];
     if collected {
@@ -119,7 +121,7 @@ async fn listen(
     tracing::info!(address = %listener.address(), "the dashboard is at http://{}", listener.address());
     Ok(tokio::spawn(async move {
         if let Err(error) = listener.serve(std::future::pending()).await {
-            tracing::error!(%error, "the dashboard ended; delivery goes on");
+            tracing::error!(%error, "the dashboard failed; delivery continues");
         }
     }))
 }
@@ -158,7 +160,7 @@ fn token(file: Option<&Path>, config: &Config) -> Result<Option<Token>, Failure>
         let given = std::env::var("LITEPOST_ADMIN_TOKEN").ok().filter(|text| !text.is_empty());
         given.or_else(|| config.admin.token.as_ref().map(|token| token.expose().to_owned()))
     };
-    text.map(|text| Token::new(&text).map_err(|why| Failure::user(why, "make one with `openssl rand -hex 32`")))
+    text.map(|text| Token::new(&text).map_err(|why| Failure::user(why, "generate one with `openssl rand -hex 32`")))
         .transpose()
 }
 

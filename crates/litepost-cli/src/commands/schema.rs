@@ -16,8 +16,8 @@ const EXAMPLES: &str = "\
 Examples:
   litepost schema | sqlite3 shop.db        the same as `litepost migrate --database shop.db`
   litepost schema > migrations/0042_litepost.sql
-  litepost schema --target shop.warehouse         the ledger, in the words of that target's database
-  litepost schema --target shop.warehouse --drop  what removes it; litepost itself never drops anything
+  litepost schema --target shop.warehouse         SQL that creates that destination's ledger
+  litepost schema --target shop.warehouse --drop  SQL that drops it; litepost never runs this itself
   litepost schema --config-schema > litepost.schema.json   for editors";
 
 /// Print the SQL that makes the tables.
@@ -27,13 +27,13 @@ pub(crate) struct Schema {
     /// Print the JSON Schema of the configuration instead
     #[arg(long = "config-schema")]
     of_config: bool,
-    /// Print the SQL of the ledger in this SQL target instead; `app.name`, or `name` when only one has it
+    /// Print the ledger SQL for this SQL destination: APP.NAME, or NAME if unique
     #[arg(long, value_name = "NAME", conflicts_with = "of_config")]
     target: Option<String>,
-    /// With --target: print the SQL that drops the ledger; what it knew as applied is then no longer known
+    /// With --target: print the SQL that drops the ledger, and with it the record of applied events
     #[arg(long, requires = "target")]
     drop: bool,
-    /// With --target: the configuration; litepost.toml or outbox.toml in the working folder unless given
+    /// With --target: configuration file [default: litepost.toml or outbox.toml in the working directory]
     #[arg(long, short = 'c', value_name = "FILE", requires = "target")]
     config: Option<PathBuf>,
 }
@@ -46,8 +46,9 @@ pub(crate) fn run(command: &Schema) -> Result<(), Failure> {
         let (create, drop) = ledger(&config, name)?;
         out.line(if command.drop { drop } else { create }.trim_end())?;
     } else if command.of_config {
-        let text = serde_json::to_string_pretty(&config::json_schema())
-            .map_err(|error| Failure::unexpected(format!("the schema is no JSON: {error}"), "report it"))?;
+        let text = serde_json::to_string_pretty(&config::json_schema()).map_err(|error| {
+            Failure::unexpected(format!("cannot serialize the schema: {error}"), "report this as a bug")
+        })?;
         out.line(text)?;
     } else {
         out.line("BEGIN IMMEDIATE;")?;
@@ -71,12 +72,12 @@ fn ledger(config: &Config, name: &str) -> Result<(&'static str, &'static str), F
         [target] => sinks::ledger_ddl(target.kind.name).ok_or_else(|| {
             Failure::user(
                 format!("{} is of type {}, which keeps no ledger", target.name, target.kind.name),
-                format!("SQL targets are: {}", names(&|target| target.kind.statements)),
+                format!("choose a SQL destination: {}", names(&|target| target.kind.statements)),
             )
         }),
         [] => Err(Failure::user(
             format!("the configuration has no destination {name:?}"),
-            format!("SQL targets are: {}", names(&|target| target.kind.statements)),
+            format!("choose a SQL destination: {}", names(&|target| target.kind.statements)),
         )),
         _ => Err(Failure::user(
             format!("several destinations are called {name:?}"),

@@ -17,7 +17,7 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Sinks {
-    /// Tell everything about this type
+    /// Show the details of this type
     name: Option<String>,
     /// Print JSON
     #[arg(long)]
@@ -61,7 +61,7 @@ pub(crate) fn run(command: &Sinks) -> Result<(), Failure> {
 }
 
 fn list(rows: &[Row]) -> Result<(), Failure> {
-    let mut table = output::table(["TYPE", "IN", "WHAT IT IS"]);
+    let mut table = output::table(["TYPE", "IN", "DESCRIPTION"]);
     for row in rows {
         table.add_row([row.name, &format!("[app.NAME.{}.…]", row.family), row.summary]);
     }
@@ -73,19 +73,19 @@ fn list(rows: &[Row]) -> Result<(), Failure> {
 fn one(row: &Row) -> Result<(), Failure> {
     let mut out = Out::new();
     out.line(format_args!("{}: {}", row.name, row.summary))?;
-    out.line(format_args!("  stands in     [app.NAME.{}.…]", row.family))?;
+    out.line(format_args!("  section       [app.NAME.{}.…]", row.family))?;
     out.line(format_args!("  acknowledged  {}", row.acknowledged))?;
     out.line(format_args!("  duplicates    {}", row.duplicates))?;
     let Some(keys) = row.connection["properties"].as_object().filter(|keys| !keys.is_empty()) else {
         out.line("\nIt has no connection keys.")?;
         return out.flush();
     };
-    out.line("\nKeys of its connection:\n")?;
+    out.line("\nConnection keys:\n")?;
     let required: Vec<&str> = row.connection["required"]
         .as_array()
         .map(|list| list.iter().filter_map(|name| name.as_str()).collect())
         .unwrap_or_default();
-    let mut table = output::table(["KEY", "NEEDED", "WHAT IT DOES"]);
+    let mut table = output::table(["KEY", "NEEDED", "DESCRIPTION"]);
     for (key, schema) in keys {
         let text = schema["description"].as_str().unwrap_or_default().replace('\n', " ");
         table.add_row([key.as_str(), if required.contains(&key.as_str()) { "yes" } else { "no" }, &text]);

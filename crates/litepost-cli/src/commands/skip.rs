@@ -21,39 +21,39 @@ const EXAMPLES: &str = "\
 Examples:
   litepost skip shop.webhook 4711 --reason 'the customer is gone'
   litepost skip shop.webhook --key order-501 --dry-run
-  litepost skip shop.webhook --all                       everything it has not got yet
-  litepost skip shop.webhook --topic test --up-to 4711   and what comes behind that is delivered
+  litepost skip shop.webhook --all                       all pending events
+  litepost skip shop.webhook --topic test --up-to 4711   later events are still delivered
   litepost skip shop.webhook --hole --reason 'lost with the disk'
-  litepost skip shop.copy --lost                         its database was restored, and goes on without the rest";
+  litepost skip shop.copy --lost                         continue after a restore without the lost events";
 
 /// Take events out of their line; they become dead letters.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, infer_long_args = true, args_override_self = true)]
 #[allow(clippy::struct_excessive_bools, reason = "flags of a command line, independent of each other")]
 pub(crate) struct Skip {
-    /// The destination, app.name
+    /// The destination, as APP.NAME
     destination: Option<String>,
     /// The events, by their seq
     #[arg(value_name = "SEQ", conflicts_with_all = ["topic", "key", "all", "hole"])]
     seqs: Vec<i64>,
     #[command(flatten)]
     of: Of,
-    /// Everything that is in the log and not settled
+    /// Skip all pending events
     #[arg(long, conflicts_with_all = ["topic", "key", "hole"])]
     all: bool,
-    /// With --topic, --key or --all: no event behind this one
+    /// With --topic, --key or --all: skip no event after this position
     #[arg(long, value_name = "SEQ", conflicts_with_all = ["seqs", "hole", "lost", "namespace"])]
     up_to: Option<i64>,
-    /// Accept that the events missing from the log are lost, and go on behind them
+    /// Accept the loss of events missing from the log, and continue after the gap
     #[arg(long, conflicts_with_all = ["topic", "key"])]
     hole: bool,
-    /// Accept that the destination has lost what it had confirmed (a restored backup), and go on behind it
+    /// Accept that a restored destination has lost confirmed events, and continue without them
     #[arg(long, conflicts_with_all = ["seqs", "topic", "key", "all", "hole"])]
     lost: bool,
-    /// As sqloutbox says it: the table whose event is skipped, for every destination that takes it
+    /// Skip an event of this table for every destination (sqloutbox compatibility)
     #[arg(long, short = 'n', value_name = "TABLE", conflicts_with_all = ["destination", "topic", "key", "all", "hole", "lost"])]
     namespace: Option<String>,
-    /// With --namespace: the event's number, sqloutbox's own or the log's
+    /// With --namespace: sqloutbox's row number, or the log position
     #[arg(long, short = 's', value_name = "SEQ", allow_negative_numbers = true, value_parser = crate::args::number)]
     seq: Option<i64>,
     #[command(flatten)]
@@ -101,10 +101,10 @@ pub(crate) fn run(command: &Skip) -> Result<(), Failure> {
         ))?;
     }
     if !command.hole && skipped.is_empty() {
-        out.line("nothing to skip: no such event waits, or it is marked already")?;
+        out.line("nothing to skip: no such event is pending, or it is already marked")?;
     } else if !command.hole {
         out.line(format_args!(
-            "{} {} events; each that is for the destination becomes a dead letter when it is next in its line",
+            "{} {} events; those routed to the destination become dead letters when their turn comes",
             command.hands.would("skipped", "would skip"),
             skipped.len()
         ))?;
@@ -122,7 +122,7 @@ fn accept_loss(command: &Skip) -> Result<(), Failure> {
         all.push(confirmed);
         if !command.json {
             out.line(format_args!(
-                "{} that {} may lack what it had confirmed up to event {confirmed}",
+                "{} that {} may be missing confirmed events up to {confirmed}",
                 command.hands.would("accepted", "would accept"),
                 harmless(destination)
             ))?;
@@ -141,19 +141,19 @@ fn meant(command: &Skip) -> Result<Vec<(PathBuf, String, Vec<Seq>)>, Failure> {
     }
     if command.destination.is_none() || command.namespace.is_some() || command.seq.is_some() {
         return Err(Failure::user(
-            "a destination is needed; or, as sqloutbox has it, both --namespace and --seq",
-            "`litepost status` shows the destinations",
+            "give a destination, or both --namespace and --seq",
+            "run `litepost status` to list the destinations",
         ));
     }
     let scope = command.of.scope();
     if command.seqs.is_empty() && scope == litepost::operate::Scope::Destination && !command.all && !command.hole {
-        return Err(Failure::user("which events?", "give their seq, or --topic, --key, --all or --hole"));
+        return Err(Failure::user("no events were selected", "give their seq, or --topic, --key, --all or --hole"));
     }
     let destination = command.destination.clone().unwrap_or_default();
     let files = hands::files_of(&command.place, &destination)?;
     if files.len() > 1 && (!command.seqs.is_empty() || command.up_to.is_some()) {
         return Err(Failure::user(
-            "several outbox files deliver to this destination, and each has numbers of its own",
+            "several outbox files deliver to this destination, and positions are per file",
             "name the file with --database FILE",
         ));
     }
@@ -179,8 +179,8 @@ fn at_sqloutbox(command: &Skip) -> Result<bool, Failure> {
         let deed = command.hands.deed();
         if !litepost::sqloutbox::skip_waiting(&mut connection, namespace, seq, &deed).map_err(about)? {
             return Err(Failure::user(
-                format!("row {seq} of {namespace:?} waits in a queue of a sqloutbox that has no dead letters"),
-                "start the relay, or `litepost import --from DIR --config FILE`; then skip it",
+                format!("row {seq} of {namespace:?} is in a sqloutbox queue that has no dead-letter table"),
+                "start the relay or run `litepost import --from DIR --config FILE`, then skip it",
             ));
         }
         if command.json {
@@ -235,7 +235,7 @@ fn of_namespace(command: &Skip, namespace: &str, seq: i64) -> Result<Vec<(PathBu
     if meant.is_empty() {
         return Err(Failure::user(
             format!("no event {seq} of {namespace:?} is in the log"),
-            "`litepost tail` shows what is; it needs a configuration that names the table",
+            "run `litepost tail` to list events, and check that the configuration names the table",
         ));
     }
     Ok(meant)

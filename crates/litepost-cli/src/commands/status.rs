@@ -14,12 +14,16 @@ use crate::unrouted::{self, SetAside};
 
 const EXAMPLES: &str = "\
 Examples:
-  litepost status                          every destination of the configuration here
+  litepost status                          all configured destinations
   litepost status --config litepost.toml --json
-  litepost status --database shop.db       every destination that the file knows
+  litepost status --database shop.db       all destinations registered in the file
 
-A destination's state: new (no relay has served it yet), closed (all is well), open (it cannot be reached and is probed),
-half_open (a probe is under way), stalled (an operator is needed).";
+States: delivering, retrying (a rejected event will be retried), unavailable (the relay cannot use
+the destination), no relay running, paused, partly paused (a topic or key), stopped (needs an
+operator).
+
+In JSON, `condition` holds this value. `state` holds the circuit breaker's: new, closed, open,
+half_open or stalled.";
 
 /// Show how far delivery is.
 #[derive(Debug, Args)]
@@ -58,12 +62,14 @@ pub(crate) fn run(command: &Status) -> Result<(), Failure> {
 fn tell(rows: &[Row], unserved: &[Unserved], aside: &[SetAside]) -> Result<(), Failure> {
     let mut out = Out::new();
     if rows.is_empty() {
-        out.line("no destination: no relay has served this file yet, or the configuration names none")?;
+        out.line("no destinations: no relay has run on this file yet, or the configuration names none")?;
     } else {
         table(rows, &mut out)?;
     }
     for Unserved { database, events } in unserved {
-        out.line(format_args!("{database}: {events} events wait for a destination; `litepost run` delivers them"))?;
+        out.line(format_args!(
+            "{database}: {events} events have no destination yet; configure one and start `litepost run`"
+        ))?;
     }
     for SetAside { database, summary } in aside {
         if let Some((found, hint)) = unrouted::describe(summary) {
@@ -91,7 +97,7 @@ fn table(rows: &[Row], out: &mut Out) -> Result<(), Failure> {
     files.sort_by_key(|file| &file.database);
     files.dedup_by_key(|file| &file.database);
     if !files.is_empty() {
-        let mut table = output::table(["OUTBOX", "EVENTS KEPT", "FILE", "FREE IN IT", "WAL"]);
+        let mut table = output::table(["OUTBOX", "EVENTS KEPT", "FILE", "FREE PAGES", "WAL"]);
         for OutboxRow { database, growth, .. } in files {
             table.add_row([
                 database.clone(),

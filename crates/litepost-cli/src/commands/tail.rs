@@ -26,7 +26,7 @@ Examples:
 pub(crate) struct Tail {
     #[command(flatten)]
     place: Where,
-    /// Go on and show events as they are written
+    /// Keep running and show new events
     #[arg(long, short)]
     follow: bool,
     /// How many events, or "all"
@@ -35,7 +35,7 @@ pub(crate) struct Tail {
     /// Begin at this position instead of at the end
     #[arg(long, value_name = "SEQ")]
     from: Option<i64>,
-    /// Topics to show; "*" stands for any run of characters; may be given several times
+    /// Topics to show, with "*" as a wildcard; repeatable
     #[arg(long, value_name = "PATTERN")]
     topic: Vec<String>,
     /// Only events of this key
@@ -80,10 +80,7 @@ pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
         logs.push(reader);
     }
     if logs.is_empty() {
-        return Err(Failure::user(
-            "there is no outbox file yet",
-            "it is made by the first event, or by `litepost migrate`",
-        ));
+        return Err(Failure::user("there is no outbox file yet", "enqueue an event, or run `litepost migrate`"));
     }
     let mut out = Out::new();
     let mut after = Vec::new();
@@ -194,7 +191,7 @@ fn news(
 fn line(event: &Event, json: bool, out: &mut Out) -> Result<(), Failure> {
     if json {
         let text = serde_json::to_string(&Shown::new(event))
-            .map_err(|error| Failure::unexpected(format!("event {}: {error}", event.seq), "report it"))?;
+            .map_err(|error| Failure::unexpected(format!("event {}: {error}", event.seq), "report this as a bug"))?;
         return out.line(text);
     }
     let time = jiff::Timestamp::from_millisecond(event.created_at.0)
@@ -220,7 +217,7 @@ impl Filter {
             TopicFilter::all()
         } else {
             TopicFilter::parse(&command.topic)
-                .map_err(|error| Failure::user(format!("--topic: {error}"), "a pattern is a name, or has * in it"))?
+                .map_err(|error| Failure::user(format!("--topic: {error}"), "give a topic name, or a pattern with *"))?
         };
         Ok(Self { topics, key: command.key.clone() })
     }

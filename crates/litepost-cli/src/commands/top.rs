@@ -30,9 +30,9 @@ use crate::standing;
 
 const EXAMPLES: &str = "\
 Examples:
-  litepost top                             every destination of the configuration here
+  litepost top                             all configured destinations
   litepost top --config litepost.toml --every 0.5
-  litepost top --database shop.db          every destination that the file knows
+  litepost top --database shop.db          all destinations registered in the file
 
 Keys: up and down select, p pauses the destination, r resumes it (both ask first), ? shows help, q quits.
 Without a terminal: `litepost status`.";
@@ -46,10 +46,10 @@ const TICK: Duration = Duration::from_millis(100);
 pub(crate) struct Top {
     #[command(flatten)]
     place: Where,
-    /// Seconds between two looks
+    /// Refresh interval
     #[arg(long, short = 'n', value_name = "SECONDS", default_value = "1", value_parser = seconds)]
     every: Duration,
-    /// No colours (so does the variable NO_COLOR)
+    /// Disable colours (or set NO_COLOR)
     #[arg(long)]
     no_color: bool,
     #[command(flatten)]
@@ -59,16 +59,20 @@ pub(crate) struct Top {
 }
 
 fn seconds(text: &str) -> Result<Duration, String> {
-    let number: f64 = text.parse().map_err(|_| "a number of seconds, such as 0.5".to_owned())?;
-    if (0.1..=3600.0).contains(&number) { Ok(Duration::from_secs_f64(number)) } else { Err("from 0.1 to 3600".into()) }
+    let number: f64 = text.parse().map_err(|_| "expected a number of seconds, such as 0.5".to_owned())?;
+    if (0.1..=3600.0).contains(&number) {
+        Ok(Duration::from_secs_f64(number))
+    } else {
+        Err("must be 0.1 to 3600".into())
+    }
 }
 
 /// Watches until the user has seen enough.
 pub(crate) fn run(command: &Top) -> Result<(), Failure> {
     if !(io::stdout().is_terminal() && io::stdin().is_terminal()) {
         return Err(Failure::user(
-            "top draws on a terminal, and standard input or output is none",
-            "`litepost status` says the same once, `litepost status --json` for programs",
+            "top requires a terminal for standard input and output",
+            "use `litepost status`, or `litepost status --json` in scripts",
         ));
     }
     let place = command.place.load(Purpose::Look)?;
@@ -145,7 +149,7 @@ impl Hand {
                 if new {
                     format!("{} {name}", hands.would("paused", "would pause"))
                 } else {
-                    format!("{name} was paused already")
+                    format!("{name} was already paused")
                 }
             }
             Deed::Resume(name) => {
@@ -276,5 +280,5 @@ impl Drop for Raw {
 }
 
 fn fault(error: &io::Error) -> Failure {
-    Failure::unexpected(format!("the terminal cannot be used: {error}"), "`litepost status` needs none")
+    Failure::unexpected(format!("the terminal cannot be used: {error}"), "use `litepost status` instead")
 }

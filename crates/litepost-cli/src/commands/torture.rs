@@ -17,39 +17,38 @@ use crate::report;
 
 const EXAMPLES: &str = "\
 Examples:
-  litepost torture                                 a minute, with a seed drawn at random
-  litepost torture --minutes 10 --seed 42          the same kills at the same times again
-  litepost torture --plan plan.json                what an earlier run has printed
-  litepost torture --own-postgres                  a PostgreSQL as well, which is killed and frozen
+  litepost torture                                 run for one minute with a random seed
+  litepost torture --minutes 10 --seed 42          repeat the same faults at the same times
+  litepost torture --plan plan.json                replay the plan from an earlier run
+  litepost torture --own-postgres                  also start, kill and freeze a PostgreSQL server
   litepost torture --postgres postgres://localhost/scratch --json
-  litepost torture --soak --minutes 30             half of what this machine can do, and nothing may grow
+  litepost torture --soak --minutes 30             run at half capacity and check for leaks
 
-Destinations are a file, a SQLite database, a receiver of webhooks in this process, and a PostgreSQL when one is asked for. A plan
-repeats a run that has the same destinations; what it asks for and is not there, the history says.
-
-The folder given with --folder keeps every file. In the PostgreSQL database the table litepost_torture is made anew; of a server
-that is not torture's own only the network is broken.";
+The destinations are a file, a SQLite database, an in-process webhook receiver and, optionally,
+PostgreSQL. Replay a plan with the same destinations; the history lists faults that could not be
+applied. With --postgres, the table litepost_torture is recreated and only network faults are
+injected.";
 
 /// Break an installation on purpose and prove that nothing is lost.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Torture {
-    /// How long, minutes
+    /// Duration in minutes
     #[arg(long, value_name = "N", default_value_t = 1.0, value_parser = minutes)]
     minutes: f64,
-    /// What the faults follow from
+    /// Random seed for the faults
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
     /// Run this plan instead (JSON, as printed)
     #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "minutes"])]
     plan: Option<PathBuf>,
-    /// Processes that write events
+    /// Number of producer processes
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
     producers: u16,
-    /// Measure what this machine can do, then ask for half of it: memory, descriptors and files must not grow
+    /// Run at half the measured capacity, and check that memory, descriptors and files do not grow
     #[arg(long, conflicts_with_all = ["plan", "relays"])]
     soak: bool,
-    /// Relays
+    /// Number of relays
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=16))]
     relays: u16,
     /// Deliver to this PostgreSQL database as well
@@ -58,10 +57,10 @@ pub(crate) struct Torture {
     /// Start a PostgreSQL for this run (initdb and postgres must be installed), deliver to it, and kill and freeze it too
     #[arg(long, conflicts_with = "soak")]
     own_postgres: bool,
-    /// How many runs a failing plan may be shortened with
+    /// Maximum number of runs used to shorten a failing plan
     #[arg(long, value_name = "N", default_value_t = 12)]
     shrink: usize,
-    /// Where to work, kept afterwards; a temporary folder that is removed unless given, or unless it fails
+    /// Directory to work in and keep [default: a temporary directory, kept only on failure]
     #[arg(long, value_name = "FOLDER")]
     folder: Option<PathBuf>,
     /// Print JSON
@@ -98,8 +97,9 @@ struct Answer<'a> {
 
 /// Runs it.
 pub(crate) fn run(command: &Torture) -> Result<(), Failure> {
-    let program = std::env::current_exe()
-        .map_err(|error| Failure::unexpected(format!("this program cannot find itself: {error}"), "report it"))?;
+    let program = std::env::current_exe().map_err(|error| {
+        Failure::unexpected(format!("cannot locate this executable: {error}"), "report this as a bug")
+    })?;
     let folder = command
         .folder
         .clone()
@@ -151,7 +151,7 @@ fn soaked(command: &Torture, setup: &Setup) -> Result<bool, Failure> {
     }
     let Soaked { most_per_second, per_second, left, dead, verdict, .. } = &found;
     let mut out = Out::new();
-    out.line(format_args!("{most_per_second} events/s can be done, {per_second} were asked for"))?;
+    out.line(format_args!("capacity {most_per_second} events/s, tested at {per_second}"))?;
     out.line(format_args!("left when everything was delivered and pruned: {left} bytes, {dead} dead letters"))?;
     summary(&mut out, verdict)?;
     if !verdict.ok {
@@ -189,16 +189,16 @@ fn summary(out: &mut Out, verdict: &Verdict) -> Result<(), Failure> {
     let network = &verdict.network;
     if network != &Troubles::default() {
         out.line(format_args!(
-            "webhooks: {} answers lost, {} late, {} requests doubled, {} refused; {} came again, each with a reason",
+            "webhooks: {} responses lost, {} late, {} requests duplicated, {} refused; {} repeats, all explained",
             network.lost, network.late, network.doubled, network.refused, verdict.repeated
         ))?;
         out.line(format_args!(
-            "postgres: {} answers to a COMMIT lost, killed {} times",
+            "postgres: {} COMMIT responses lost, killed {} times",
             network.commits_lost, network.server_kills
         ))?;
     }
     if verdict.ok {
-        out.line("nothing lost, nothing doubled, every key in order, the books balance")?;
+        out.line("nothing lost, nothing duplicated, every key in order, the counters reconcile")?;
     }
     Ok(())
 }
@@ -213,8 +213,9 @@ fn plan(command: &Torture, setup: &Setup) -> Result<Plan, Failure> {
         let (producers, relays) = (command.producers.into(), command.relays.into());
         return Ok(Plan::new(seed(command), producers, relays, ms(command), setup.postgres.reach()));
     };
-    let wrong =
-        |why: String| Failure::user(format!("the plan {}: {why}", path.display()), "give what a run has printed");
+    let wrong = |why: String| {
+        Failure::user(format!("the plan {}: {why}", path.display()), "use a plan printed by an earlier run")
+    };
     let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
     serde_json::from_str(&text).map_err(|error| wrong(error.to_string()))
 }

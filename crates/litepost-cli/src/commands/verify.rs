@@ -27,10 +27,10 @@ Examples:
   litepost verify --config litepost.toml --json
   litepost verify --config litepost.toml --remote     compare with the ledgers of the SQL destinations, too
 
-Checked are SQLite's own integrity, the guards, holes in the log, the books of every destination (what its cursor has
-passed is delivered, dead, expired, skipped, not for it, or waits), blocked keys, dead letters, and the digests of receipts.
-A whole log is read: on a large file that takes a while, and a file in use stays in use. Of what sqloutbox has left in a file,
-the chain is checked: a row whose predecessor is nowhere tells of a lost event.";
+Checks SQLite integrity, triggers, gaps in the log, each destination's delivery counters, blocked
+keys, dead letters and receipt digests. In sqloutbox tables it checks the row chain for lost events.
+It reads the whole log, which takes a while on a large file; the application and the relay can keep
+running.";
 
 /// Check that nothing is lost, doubled or changed.
 #[derive(Debug, Args)]
@@ -38,7 +38,7 @@ the chain is checked: a row whose predecessor is nowhere tells of a lost event."
 pub(crate) struct Verify {
     #[command(flatten)]
     place: Where,
-    /// Ask the SQL destinations what they have applied, and compare
+    /// Also compare with the ledgers of SQL destinations
     #[arg(long, conflicts_with = "database")]
     remote: bool,
     /// Print JSON
@@ -147,7 +147,7 @@ fn tell(rows: &[Row]) -> Result<(), Failure> {
         let Some(found) = found else { continue };
         if found.copy {
             out.line(format_args!(
-                "{database}: a copy (a backup?): a relay delivers nothing from it, see `litepost adopt --help`"
+                "{database}: a copy or backup, which a relay will not deliver from; see `litepost adopt --help`"
             ))?;
         }
         if found.is_healthy() {
@@ -157,7 +157,7 @@ fn tell(rows: &[Row]) -> Result<(), Failure> {
             };
             let imported = match found.imported_receipts {
                 0 => String::new(),
-                count => format!(", {count} receipts of sqloutbox's"),
+                count => format!(", {count} sqloutbox receipts"),
             };
             out.line(format_args!(
                 "{database}: good: {range}, {} lanes, {} receipts{imported}",
@@ -182,7 +182,7 @@ fn tell(rows: &[Row]) -> Result<(), Failure> {
 fn tell_old(out: &mut Out, database: &str, namespaces: &[NamespaceSurvey]) -> Result<(), Failure> {
     for namespace in namespaces {
         out.line(format_args!(
-            "{database}: sqloutbox's {}: {}: {} waiting, {} dead, {} receipts, {} brought over",
+            "{database}: sqloutbox's {}: {}: {} pending, {} dead, {} receipts, {} imported",
             harmless(&namespace.namespace),
             if is_broken(namespace) { "an event is lost" } else { "good" },
             namespace.pending,

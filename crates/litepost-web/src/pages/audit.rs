@@ -36,13 +36,13 @@ async fn audit(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> R
         "/audit",
         "Audit log",
         &html! {
-            @if query.done { p role="status" class="good" { "Done. It stands first below." } }
+            @if query.done { p role="status" class="good" { "Done. The newest entry is listed first." } }
             form method="get" role="search" aria-label="Filter the audit log" {
                 (files(&admin, query.file))
                 (field("destination", "Destination", &query.destination, "text"))
                 button type="submit" { "Filter" }
             }
-            @if entries.is_empty() { p { "Nobody has done anything yet." } } @else {
+            @if entries.is_empty() { p { "The audit log is empty." } } @else {
                 div class="scroll" tabindex="0" role="region" aria-label="Audit log" {
                     table {
                         thead { tr {

@@ -118,7 +118,7 @@ fn search(admin: &Admin, query: &Query) -> Markup {
             (field("error_code", "Error code", &query.error_code, "text"))
             (field("since", "Dead since (UTC)", &query.since, "datetime-local"))
             (field("until", "Dead before (UTC)", &query.until, "datetime-local"))
-            label class="check" { input type="checkbox" name="done" value="too" checked[query.done == "too"]; " Replayed and discarded too" }
+            label class="check" { input type="checkbox" name="done" value="too" checked[query.done == "too"]; " Include replayed and discarded" }
             button type="submit" { "Filter" }
         }
     }
@@ -138,7 +138,7 @@ fn table(query: &Query, letters: &[DeadSummary]) -> Markup {
                     } }
                     tbody { @for letter in letters { tr {
                         td { @if !is_done(letter) {
-                            input type="checkbox" name="ids" value=(letter.dead_id) aria-label={ "Choose dead letter " (letter.dead_id) };
+                            input type="checkbox" name="ids" value=(letter.dead_id) aria-label={ "Select dead letter " (letter.dead_id) };
                         } }
                         td class="number" { a href={ "/dead/" (query.file) "/" (letter.dead_id) } { (letter.dead_id) } }
                         td { (letter.destination) } td { (letter.topic) } td { (letter.key.as_deref().unwrap_or("-")) }
@@ -149,8 +149,8 @@ fn table(query: &Query, letters: &[DeadSummary]) -> Markup {
                 }
             }
             div class="row" {
-                button type="submit" { "Replay chosen…" }
-                button type="submit" formaction="/act/dead/discard" { "Discard chosen…" }
+                button type="submit" { "Replay selected…" }
+                button type="submit" formaction="/act/dead/discard" { "Discard selected…" }
             }
         }
     }
@@ -166,7 +166,7 @@ fn everything(query: &Query) -> Markup {
     }
     html! {
         h2 { "All that match" }
-        p { "Nothing happens before you have seen what would be done." }
+        p { "You can review the changes before confirming them." }
         div class="row" {
             (deed("dead/replay", &hidden, &html! {}, "Replay all that match…"))
             (deed("dead/discard", &hidden, &html! {}, "Discard all that match…"))
@@ -207,7 +207,7 @@ async fn dead_letter(
         &format!("Dead letter {dead_id}"),
         &html! {
             (facts(&rows))
-            p { a href={ "/events/" (file) "/" (summary.seq) } { "What became of event " (summary.seq) " everywhere" } }
+            p { a href={ "/events/" (file) "/" (summary.seq) } { "Delivery history of event " (summary.seq) " at all destinations" } }
             h2 { "Payload" }
             pre tabindex="0" { (pretty(&letter.payload)) }
             @if !is_done(summary) { (hands(file, &letter)) }
@@ -224,9 +224,9 @@ fn hands(file: usize, letter: &DeadEvent) -> Markup {
         _ => None,
     };
     html! {
-        h2 { "Deal with it" }
+        h2 { "Replay or discard" }
         div class="row" {
-            (deed("dead/replay", &this, &html! {}, "Replay as it is…"))
+            (deed("dead/replay", &this, &html! {}, "Replay unchanged…"))
             (deed("dead/discard", &this, &html! {}, "Discard…"))
         }
         @if let Some(key) = &letter.summary.key {
@@ -234,10 +234,10 @@ fn hands(file: usize, letter: &DeadEvent) -> Markup {
             (deed("dead/replay-in-order", &line, &html! {}, "Replay all of its key in order…"))
         }
         h2 { "Edit and replay" }
-        p { "The dead letter keeps the old body. You see the difference before anything is written." }
+        p { "The dead letter keeps the original payload. You can review the changes before confirming them." }
         (deed("dead/edit", &edited, &html! {
             @if let Some(text) = text { label class="wide" { "Payload " textarea name="payload" rows="12" spellcheck="false" { "\n" (text) } } }
-            @else { p { "The payload is bytes and stays as it is; the API takes other bytes as payload_base64." } }
+            @else { p { "A binary payload cannot be edited here. Use payload_base64 in the API." } }
             label class="wide" { "Headers, a JSON object " textarea name="headers" rows="3" spellcheck="false" { "\n" (letter.headers.as_deref().unwrap_or_default()) } }
         }, "Show the difference…"))
     }

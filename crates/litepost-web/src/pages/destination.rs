@@ -46,12 +46,12 @@ async fn destination(
         &html! {
             p { (state(found.condition)) }
             (facts(&rows))
-            p { a href={ "/dead?file=" (file) "&destination=" (name) } { "Its dead letters" } " "
-                a href={ "/audit?file=" (file) "&destination=" (name) } { "What was done to it" } }
+            p { a href={ "/dead?file=" (file) "&destination=" (name) } { "View dead letters" } " "
+                a href={ "/audit?file=" (file) "&destination=" (name) } { "View audit log" } }
             @if !pauses.is_empty() { h2 { "Paused" } }
             @for pause in &pauses {
                 @let mut hidden = this.to_vec();
-                @let words = if pause.kind == "destination" { "all of it".to_owned() } else { format!("{} {}", pause.kind, pause.name) };
+                @let words = if pause.kind == "destination" { "the destination".to_owned() } else { format!("{} {}", pause.kind, pause.name) };
                 p { (words) ", since " (when(pause.paused_at.0)) " by " (pause.actor) @if let Some(reason) = &pause.reason { ": " (reason) } }
                 ({ if pause.kind != "destination" { hidden.push((pause.kind.as_str(), pause.name.as_str())); }
                    deed("destinations/resume", &hidden, &html! {}, &format!("Resume {words}…")) })
@@ -60,25 +60,26 @@ async fn destination(
             p { "After a repair, retries blocked keys and probes an unavailable destination without waiting for the backoff." }
             (deed("destinations/retry", &this, &html! {}, "Retry now…"))
             h2 { "Pause" }
-            p { "Nothing of it leaves until it is resumed. Give a topic or a key to pause only that." }
+            p { "No events are sent until you resume. Enter a topic or a key to pause only that." }
             (deed("destinations/pause", &this, &html! { (field("topic", "Topic", "", "text")) (field("key", "Key", "", "text")) }, "Pause…"))
-            h2 { "Resume a held line" }
-            p { "Lets a key or topic flow that is held behind a dead letter." }
+            h2 { "Resume a held key or topic" }
+            p { "Releases a key or topic that is held behind a dead letter." }
             (deed("destinations/resume", &this, &html! { (field("topic", "Topic", "", "text")) (field("key", "Key", "", "text")) }, "Resume…"))
             h2 { "Skip" }
-            p { "Takes events out of their line. They become dead letters and can be replayed." }
+            p { "Moves pending events to the dead letters, from where they can be replayed." }
             (deed("destinations/skip", &this, &html! {
                 (field("seqs", "Events (positions)", "", "text")) (field("topic", "or topic", "", "text")) (field("key", "or key", "", "text"))
             }, "Skip…"))
             h2 { "Rewind" }
-            p { "Delivers again, from an event or a time on. A SQL target or a Redis stream remembers what it was given; its memory must then begin anew." }
+            p { "Delivers events again from a position or time. SQL destinations and Redis streams ignore events \
+                 they have already applied, unless you select Reapply." }
             (deed("destinations/rewind", &this, &html! {
                 (field("seq", "From event", "", "number")) (field("time", "or from (UTC)", "", "datetime-local"))
-                (field("reapply", "Its memory begins anew", "true", "checkbox"))
+                (field("reapply", "Reapply", "true", "checkbox"))
             }, "Rewind…"))
             @if found.state == "stalled" {
-                h2 { "Accept holes" }
-                p { "Goes on behind events that are missing from the log. They are lost." }
+                h2 { "Accept gaps" }
+                p { "Continues after events that are missing from the log. Those events are lost." }
                 (deed("destinations/accept-holes", &this, &html! {}, "Accept…"))
             }
         },

@@ -95,10 +95,10 @@ async fn event(State(admin): State<Arc<Admin>>, Path((file, seq)): Path<(usize, 
 /// An event that the log does not hold any more may still be a dead letter.
 fn gone(seq: i64, file: usize, journeys: &[Journey]) -> Result<Markup, Trouble> {
     if journeys.iter().all(|journey| journey.moments.is_empty()) {
-        return Err(Refusal::not_found(format!("the log does not hold event {seq}")).into());
+        return Err(Refusal::not_found(format!("event {seq} is not in the log")).into());
     }
     let body = html! {
-        p { "The log does not hold this event any more: every destination has settled it." }
+        p { "This event was settled by every destination and has been pruned." }
         (timeline(file, journeys))
     };
     Ok(page("/events", &format!("Event {seq}"), &body))
@@ -106,9 +106,9 @@ fn gone(seq: i64, file: usize, journeys: &[Journey]) -> Result<Markup, Trouble> 
 
 fn timeline(file: usize, journeys: &[Journey]) -> Markup {
     html! {
-        h2 { "What became of it" }
+        h2 { "Delivery history" }
         @if journeys.is_empty() { p { "No destination is registered in this file yet." } } @else {
-            div class="scroll" tabindex="0" role="region" aria-label="What became of it" {
+            div class="scroll" tabindex="0" role="region" aria-label="Delivery history" {
                 table {
                     thead { tr { th scope="col" { "Destination" } th scope="col" { "Status" } th scope="col" { "Timeline" } } }
                     tbody { @for journey in journeys { tr {
@@ -133,12 +133,12 @@ fn standing(word: &str) -> Markup {
         "delivered" => ("good", "delivered"),
         "not_for_it" => ("", "not for this destination"),
         "before_start" => ("", "written before this destination began"),
-        "settled" => ("good", "settled: delivered, or not for it"),
-        "waiting" => ("", "waits for its turn"),
-        "backoff" | "releasing" => ("warn", "failed; will be tried again"),
-        "held" => ("bad", "held until an operator resumes its line"),
-        "scheduled" => ("", "waits for its time"),
-        "behind" => ("warn", "waits behind a failed event of its line"),
+        "settled" => ("good", "settled: delivered or not routed here"),
+        "waiting" => ("", "pending"),
+        "backoff" | "releasing" => ("warn", "failed; will be retried"),
+        "held" => ("bad", "held until an operator resumes it"),
+        "scheduled" => ("", "scheduled"),
+        "behind" => ("warn", "blocked by an earlier failed event"),
         "skipping" => ("warn", "will be skipped"),
         "dead" => ("bad", "dead letter"),
         "replayed" => ("good", "dead letter, replayed"),

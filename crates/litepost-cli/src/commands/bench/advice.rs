@@ -26,11 +26,13 @@ pub(super) fn of(report: &Report) -> Vec<String> {
     let (sync, grouped) = (report.full.p50_us / report.normal.p50_us, report.grouped_per_s / report.full.per_s);
     if sync > SYNC_DEAR {
         all.push(format!(
-            "a commit at FULL costs {sync:.0} times one at NORMAL; with NORMAL a power cut can undo the last commits, but \
-             never one that the relay has published"
+            "a commit at FULL takes {sync:.0} times as long as at NORMAL; with NORMAL a power failure can undo \
+             the last commits, but never one that the relay has published"
         ));
         if grouped > 2.0 {
-            all.push(format!("where FULL is needed: {THREADS} threads through one GroupWriter write {grouped:.0} times as many events"));
+            all.push(format!(
+                "if you need FULL, {THREADS} threads sharing one GroupWriter write {grouped:.0} times as many events"
+            ));
         }
     }
     let payload =
@@ -38,28 +40,26 @@ pub(super) fn of(report: &Report) -> Vec<String> {
     let page = f64::from(report.database.page_bytes);
     if payload * PAYLOADS_PER_PAGE > page && payload < page * PAYLOADS_PER_PAGE && page < 16_384.0 {
         all.push(format!(
-            "events of {payload:.0} bytes fill pages of {page:.0} badly: larger pages write less (PRAGMA page_size = {:.0}; VACUUM, \
-             with the application stopped and outside WAL)",
+            "events of {payload:.0} bytes fit poorly in pages of {page:.0} bytes; larger pages reduce writes \
+             (stop the application, leave WAL mode, then run PRAGMA page_size = {:.0}; VACUUM)",
             page * 2.0
         ));
     }
     if report.full.p99_us > report.full.p50_us * TAIL_LONG {
-        all.push(
-            "one commit in a hundred takes far longer than the others: look for another program on the same disk"
-                .into(),
-        );
+        all.push("p99 commit latency is far above the median: check for another program using the same disk".into());
     }
     if let Some(delivered) = &report.destination {
         if delivered.per_s < report.drain_per_s * SLOWER {
             all.push(format!(
-                "{} limits delivery: larger batches or more of its own capacity raise it, where its settings allow also \
-                 concurrency or lanes",
+                "{} limits delivery: increase its batch size or capacity or, if it supports them, its concurrency \
+                 or lanes",
                 delivered.destination
             ));
         }
         if delivered.per_s < report.normal.per_s {
             all.push(format!(
-                "one producer without pause ({:.0}/s) is faster than {} ({:.0}/s): watch the backlog, and set max_pending",
+                "one producer at full speed ({:.0}/s) is faster than {} ({:.0}/s): monitor the backlog and set \
+                 max_pending",
                 report.normal.per_s, delivered.destination, delivered.per_s
             ));
         }

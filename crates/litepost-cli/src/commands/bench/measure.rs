@@ -56,8 +56,8 @@ impl Scratch {
         let parent = database.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let folder = tempfile::Builder::new().prefix(".litepost-bench-").tempdir_in(parent).map_err(|error| {
             Failure::user(
-                format!("nothing can be written beside {}: {error}", database.display()),
-                "run it as a user who may write there",
+                format!("cannot write to the directory of {}: {error}", database.display()),
+                "run the command as a user with write permission there",
             )
         })?;
         Ok(Self { folder, page_bytes, payload, kind })
@@ -128,7 +128,7 @@ impl Scratch {
                     })
                 })
                 .collect();
-            let gone = |_| Failure::unexpected("a thread of the bench has ended", "report it");
+            let gone = |_| Failure::unexpected("a benchmark thread panicked", "report this as a bug");
             running.into_iter().map(|thread| thread.join().map_err(gone)?).collect()
         });
         Ok(rate(written?.into_iter().sum(), began.elapsed()))
@@ -142,7 +142,7 @@ impl Scratch {
         let text =
             "[app.bench]\ndatabase = \"drain.db\"\n[app.bench.sink.none]\ntype = \"blackhole\"\nconnection = {}\n";
         std::fs::write(&toml, text)
-            .map_err(|error| Failure::user(format!("{}: {error}", toml.display()), "make room on the disk"))?;
+            .map_err(|error| Failure::user(format!("{}: {error}", toml.display()), "free some disk space"))?;
         let config = Config::load(&toml, Purpose::Deliver)?;
         let relay = config.relay();
         let began = clock::start();
@@ -169,7 +169,8 @@ impl Scratch {
 
 pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    runtime.map_err(|error| Failure::unexpected(format!("cannot start: {error}"), "see the message"))
+    runtime
+        .map_err(|error| Failure::unexpected(format!("cannot start the async runtime: {error}"), "restart the relay"))
 }
 
 fn for_a_while(time: Duration, mut work: impl FnMut(u32) -> Result<(), Failure>) -> Result<Commits, Failure> {

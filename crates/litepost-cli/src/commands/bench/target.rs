@@ -57,7 +57,10 @@ pub(crate) fn find(config: Option<&Path>, name: &str) -> Result<Target, Failure>
             known.push(destination.name.to_string());
         }
     }
-    Err(Failure::user(format!("the configuration has no destination {name}"), format!("it has: {}", known.join(", "))))
+    Err(Failure::user(
+        format!("the configuration has no destination {name}"),
+        format!("use one of: {}", known.join(", ")),
+    ))
 }
 
 /// When each event was confirmed.
@@ -89,8 +92,8 @@ impl Target {
         let took = began.elapsed();
         if report.delivered() < i64::from(events) {
             return Err(Failure::user(
-                format!("{destination} took {} of {events} events", report.delivered()),
-                "`litepost check --connect` looks at the destination; does the payload fit it (see --payload, --type)?",
+                format!("{destination} accepted {} of {events} events", report.delivered()),
+                "run `litepost check --connect`, and check that the destination accepts --payload and --type",
             ));
         }
         let stop = CancellationToken::new();
@@ -99,7 +102,7 @@ impl Target {
         let single = singles(scratch, &path, topic, &seen);
         stop.cancel();
         let ended = runtime.block_on(running);
-        ended.map_err(|error| Failure::unexpected(format!("the relay has ended: {error}"), "report it"))?;
+        ended.map_err(|error| Failure::unexpected(format!("the relay failed: {error}"), "report this as a bug"))?;
         let Commits { p50_us, p99_us, .. } = Commits::of(single?);
         let per_s = rate(usize::try_from(events).unwrap_or(0), took);
         Ok(Delivered { destination, events: i64::from(events), per_s, p50_us, p99_us })
@@ -136,7 +139,7 @@ fn confirmed(seen: &Seen, seq: Seq, began: Instant) -> Result<Instant, Failure> 
         if began.elapsed() > PATIENCE {
             return Err(Failure::user(
                 format!("an event was not confirmed within {} seconds", PATIENCE.as_secs()),
-                "is the destination still there? `litepost check --connect` looks at it",
+                "run `litepost check --connect` to test the destination",
             ));
         }
         std::thread::sleep(Duration::from_micros(200));

@@ -61,7 +61,9 @@ pub(super) fn look(config: &Config, any_file_system: bool) -> Result<Vec<Looked>
         });
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::unexpected(format!("cannot start: {error}"), "see the message"))?;
+    let runtime = runtime.map_err(|error| {
+        Failure::unexpected(format!("cannot start the async runtime: {error}"), "restart the relay")
+    })?;
     let found = runtime.block_on(async {
         let mut looks = JoinSet::new();
         for (at, destination) in config.apps.iter().flat_map(|app| &app.destinations).enumerate() {
@@ -140,7 +142,7 @@ async fn target(destination: &Destination, context: &SinkContext, files: &[Outbo
         Ok(Err(why)) => (false, vec![Finding::broken(output::harmless(&why.message), "")]),
         Err(_) => {
             let message = format!("no answer within {} ms", patience.as_millis());
-            (false, vec![Finding::broken(message, "look after the destination, or raise timeout")])
+            (false, vec![Finding::broken(message, "check the destination, or raise timeout")])
         }
     };
     Looked {
@@ -176,7 +178,7 @@ fn source(file: &OutboxFile, any_file_system: bool) -> Looked {
         findings.push(Finding::weaker(
             "durable_reads = false: where the application commits with synchronous = NORMAL, a power cut may undo an event \
              that has been delivered",
-            "leave durable_reads out",
+            "remove the durable_reads setting",
         ));
     }
     Looked {
@@ -196,9 +198,9 @@ fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<Finding>) 
         let Some(known) = status.destinations.iter().find(|known| *known.destination == **name) else {
             let from = match policy.start {
                 Start::Now => "the next event".to_owned(),
-                Start::At(_) => "the time that start names".to_owned(),
+                Start::At(_) => "the configured start time".to_owned(),
                 Start::Earliest => match status.tail {
-                    Some(tail) => format!("event {tail}, the oldest there ({} is the newest)", status.head),
+                    Some(tail) => format!("event {tail}, the oldest in the log ({} is the newest)", status.head),
                     None => "the first event".to_owned(),
                 },
             };
@@ -214,10 +216,10 @@ fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<Finding>) 
         if !file.routes.iter().any(|(destination, _)| *destination.name == *known.destination) {
             findings.push(Finding::weaker(
                 format!(
-                    "{} has a cursor here and is not in this configuration: {} events wait for it and are kept",
+                    "{} has a cursor here and is not in this configuration: {} events are kept for it",
                     known.destination, known.pending
                 ),
-                "if no other relay delivers to it, take it out of the file as docs/operations.md says",
+                "if no other relay delivers to it, remove it with `litepost forget DESTINATION`",
             ));
         }
     }

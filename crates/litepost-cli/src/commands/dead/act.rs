@@ -24,10 +24,10 @@ pub(super) struct Replay {
     which: Select,
     #[command(flatten)]
     place: Where,
-    /// All letters of --key at --destination, before whatever waits behind them
+    /// Replay all dead letters of --key at --destination, ahead of the events they block
     #[arg(long, requires = "destination", requires = "key")]
     in_order: bool,
-    /// At most so many per second
+    /// Maximum replay rate: 50, 50/s or 10/m
     #[arg(long, value_name = "N", value_parser = rate)]
     rate: Option<f64>,
     #[command(flatten)]
@@ -60,7 +60,7 @@ pub(super) struct Purge {
     by: By,
     #[command(flatten)]
     place: Where,
-    /// Only those that died longer ago than this: 30d
+    /// Only events dead-lettered longer ago than this, such as 30d
     #[arg(long, value_name = "AGE", value_parser = hands::age)]
     older_than: i64,
     #[command(flatten)]
@@ -77,7 +77,7 @@ pub(super) struct Export {
     by: By,
     #[command(flatten)]
     place: Where,
-    /// Those that were replayed or discarded as well
+    /// Include replayed and discarded dead letters
     #[arg(long)]
     done_too: bool,
 }
@@ -88,11 +88,11 @@ fn rate(text: &str) -> Result<f64, String> {
     let seconds = match per {
         "s" => 1.0,
         "m" | "min" => 60.0,
-        _ => return Err("a rate is 50, 50/s or 10/m".into()),
+        _ => return Err("expected a rate such as 50, 50/s or 10/m".into()),
     };
     match number.parse::<f64>() {
         Ok(number) if number.is_finite() && number > 0.0 => Ok(number / seconds),
-        _ => Err("a rate is a number above 0: 50, 50/s or 10/m".into()),
+        _ => Err("expected a rate above 0, such as 50, 50/s or 10/m".into()),
     }
 }
 
@@ -101,7 +101,7 @@ fn places(place: &Where, ids: bool) -> Result<Vec<PathBuf>, Failure> {
     let files = hands::files(place)?;
     if ids && files.len() > 1 {
         return Err(Failure::user(
-            "the configuration names several outbox files, and each has numbers of its own",
+            "the configuration has several outbox files, and dead letter IDs are per file",
             "name the file with --database FILE",
         ));
     }
@@ -177,13 +177,15 @@ fn tell_replayed(command: &Replay, replayed: &[Replayed], put_back: bool) -> Res
     match replayed.iter().filter(|one| one.waits).count() {
         0 => {}
         waiting => out.line(format_args!(
-            "{waiting} wait: their key is held behind a dead letter. `litepost resume DESTINATION --key KEY` lets it flow; \
-             `litepost dead replay --in-order` would have put the letter back in its place"
+            "{waiting} replayed events are pending because their key is held behind a dead letter; run `litepost \
+             resume DESTINATION --key KEY` to release it (--in-order replays ahead of the held events)"
         ))?,
     }
     match replayed.len() {
         0 => out.line("no dead letter matches")?,
-        n if put_back => out.line(format_args!("{n} back in front of their line, which flows again"))?,
+        n if put_back => {
+            out.line(format_args!("{n} replayed ahead of their key's pending events; the key is no longer held"))?
+        }
         _ => {}
     }
     out.flush()
@@ -202,7 +204,7 @@ pub(super) fn discard(command: &Discard) -> Result<(), Failure> {
     }
     let mut out = Out::new();
     out.line(format_args!(
-        "{} {} dead letters; they stay until `litepost dead purge`",
+        "{} {} dead letters; they are kept until you run `litepost dead purge --older-than AGE`",
         command.hands.would("discarded", "would discard"),
         ids.len()
     ))?;
@@ -247,8 +249,12 @@ pub(super) fn export(command: &Export) -> Result<(), Failure> {
             filter.after = last.dead_id;
             for letter in &letters {
                 if let Some(whole) = dead::show(&connection, letter.dead_id).map_err(about)? {
-                    let line = serde_json::to_string(&document(&whole))
-                        .map_err(|error| Failure::unexpected(format!("the letter is no JSON: {error}"), "report it"))?;
+                    let line = serde_json::to_string(&document(&whole)).map_err(|error| {
+                        Failure::unexpected(
+                            format!("cannot serialize the dead letter: {error}"),
+                            "report this as a bug",
+                        )
+                    })?;
                     out.line(line)?;
                 }
             }

@@ -19,11 +19,11 @@ use crate::output::{self, Out, harmless};
 /// Replay one dead letter with another body.
 #[derive(Debug, Args)]
 pub(super) struct Edit {
-    /// Its number, from `litepost dead list`
+    /// Dead letter ID, from `litepost dead list`
     dead_id: i64,
     #[command(flatten)]
     place: Where,
-    /// The new payload; without this and --headers, $VISUAL or $EDITOR opens with the old one
+    /// The new payload; without this or --headers, the current one opens in $VISUAL or $EDITOR
     #[arg(long, value_name = "TEXT")]
     payload: Option<String>,
     /// The new headers, a JSON object; "none" removes them
@@ -66,7 +66,7 @@ pub(super) fn edit(command: &Edit) -> Result<(), Failure> {
     };
     let payload = payload.filter(|new| bytes || *new != old_payload);
     if payload.is_none() && headers.as_ref().is_none_or(|new| *new == letter.headers) {
-        return Err(Failure::user("nothing was changed", "`litepost dead replay` sends it as it is"));
+        return Err(Failure::user("nothing was changed", "run `litepost dead replay ID` to send it unchanged"));
     }
     let mut diff = Vec::new();
     if let Some(new) = &payload {
@@ -108,7 +108,7 @@ fn find(command: &Edit) -> Result<(PathBuf, DeadEvent), Failure> {
         1 => Ok(found.remove(0)),
         0 => Err(Failure::user(
             format!("there is no dead letter {}", command.dead_id),
-            "`litepost dead list` shows what there is",
+            "run `litepost dead list` to see the IDs",
         )),
         _ => Err(Failure::user(
             format!("several outbox files have a dead letter {}", command.dead_id),
@@ -121,16 +121,16 @@ fn find(command: &Edit) -> Result<(PathBuf, DeadEvent), Failure> {
 fn in_editor(text: &str) -> Result<String, Failure> {
     let of = |name: &str| std::env::var(name).ok().filter(|value| !value.trim().is_empty());
     let Some(editor) = of("VISUAL").or_else(|| of("EDITOR")) else {
-        return Err(Failure::user("no editor is named", "set EDITOR, or give --payload TEXT or --headers JSON"));
+        return Err(Failure::user("no editor is configured", "set EDITOR, or give --payload TEXT or --headers JSON"));
     };
     let trouble = |what: &str, error: std::io::Error| {
-        Failure::user(format!("{what}: {error}"), "check EDITOR and the folder for temporary files")
+        Failure::user(format!("{what}: {error}"), "check EDITOR and the temporary directory")
     };
     // Only the operator may read it: a payload can hold anything.
     let folder = tempfile::Builder::new()
         .prefix("litepost-")
         .tempdir()
-        .map_err(|error| trouble("no folder for the payload", error))?;
+        .map_err(|error| trouble("cannot create a temporary directory", error))?;
     let file = folder.path().join("payload");
     std::fs::write(&file, text).map_err(|error| trouble("the payload cannot be written", error))?;
     let mut words = editor.split_whitespace();
@@ -141,7 +141,7 @@ fn in_editor(text: &str) -> Result<String, Failure> {
         .status()
         .map_err(|error| trouble(&format!("{program} cannot be started"), error))?;
     if !status.success() {
-        return Err(Failure::user(format!("{program} ended with {status}"), "nothing was replayed; try again"));
+        return Err(Failure::user(format!("{program} failed with {status}"), "nothing was replayed; try again"));
     }
     let edited = std::fs::read_to_string(&file).map_err(|error| trouble("the payload cannot be read", error))?;
     // Editors end a file with a newline that the payload did not have.

@@ -10,12 +10,12 @@ use crate::hands;
 /// Dead letters, by number or by what they have in common.
 #[derive(Clone, Debug, Args)]
 pub(super) struct Select {
-    /// Their numbers, from `litepost dead list`
+    /// Dead letter IDs, from `litepost dead list`
     #[arg(value_name = "ID")]
     ids: Vec<i64>,
     #[command(flatten)]
     pub(super) by: By,
-    /// All of them
+    /// Select all dead letters
     #[arg(long)]
     all: bool,
 }
@@ -23,28 +23,28 @@ pub(super) struct Select {
 /// What dead letters have in common.
 #[derive(Clone, Debug, Args)]
 pub(super) struct By {
-    /// Of this destination, app.name
+    /// Filter by destination
     #[arg(long, value_name = "APP.NAME")]
     pub(super) destination: Option<String>,
-    /// Of this topic
+    /// Filter by topic
     #[arg(long, value_name = "TOPIC")]
     topic: Option<String>,
-    /// With this key
+    /// Filter by key
     #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
     pub(super) key: Option<String>,
-    /// Of this type
+    /// Filter by event type
     #[arg(long = "type", value_name = "TYPE")]
     kind: Option<String>,
-    /// For this reason: max_attempts, max_age, permanent, expired, malformed, skipped
+    /// Filter by reason: max_attempts, max_age, permanent, expired, malformed or skipped
     #[arg(long, value_name = "REASON")]
     why: Option<String>,
-    /// With this code from the destination
+    /// Filter by the destination's error code
     #[arg(long, value_name = "CODE")]
     error_code: Option<String>,
-    /// Dead since this time (2026-01-31T12:00:00Z, 2026-01-31, or an age: 2h)
+    /// Dead-lettered since this time (2026-01-31T12:00:00Z, 2026-01-31, or an age such as 2h)
     #[arg(long, value_name = "TIME", value_parser = hands::time)]
     since: Option<Millis>,
-    /// Dead before this time
+    /// Dead-lettered before this time
     #[arg(long, value_name = "TIME", value_parser = hands::time)]
     until: Option<Millis>,
 }
@@ -74,8 +74,9 @@ impl Select {
     pub(super) fn filter(&self) -> Result<DeadFilter, Failure> {
         if self.ids.is_empty() && self.by.is_empty() && !self.all {
             return Err(Failure::user(
-                "which dead letters?",
-                "give their numbers, or --destination, --topic, --key, --type, --why, --error-code, --since, --until; or --all",
+                "no dead letters were selected",
+                "give IDs, a filter (--destination, --topic, --key, --type, --why, --error-code, --since, \
+                 --until) or --all",
             ));
         }
         Ok(DeadFilter { ids: self.ids.clone(), ..self.by.filter() })

@@ -44,18 +44,18 @@ fn relay(holder: &str) -> Option<Skew> {
     let place = format!("process {} on {}", holder.pid, harmless(&holder.host));
     let found = match holder.version.as_deref() {
         Some(OWN) => return None,
-        Some(version) => format!("a relay of litepost {} ({place}) delivers from it, this is {OWN}", harmless(version)),
-        None => format!("a relay that does not tell its version ({place}) delivers from it, this is {OWN}"),
+        Some(version) => format!("the relay ({place}) runs litepost {}, but this program is {OWN}", harmless(version)),
+        None => format!("the relay ({place}) runs an unknown version, but this program is {OWN}"),
     };
-    Some(Skew { found, hint: "one version at a time: restart the relay with the program that is installed now" })
+    Some(Skew { found, hint: "restart the relay so that it runs the installed version" })
 }
 
 /// A newer program has made or migrated the tables: `litepost 0.2.0`, `litepost python 0.2.0`.
 fn made(applied_by: &str) -> Option<Skew> {
     let (_, version) = applied_by.rsplit_once(' ')?;
     (numbers(version)? > numbers(OWN)?).then(|| Skew {
-        found: format!("{} has made or migrated the tables, this is {OWN}", harmless(applied_by)),
-        hint: "the schema is the same, and older programs do not know what newer ones changed beside it: update this one",
+        found: format!("{} created or migrated the tables, but this program is {OWN}", harmless(applied_by)),
+        hint: "upgrade this program; the schema is compatible, but the newer version may behave differently",
     })
 }
 

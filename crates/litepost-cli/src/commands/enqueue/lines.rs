@@ -51,10 +51,10 @@ pub(super) fn run(command: &Enqueue, place: &Place, file: &Path) -> Result<(), F
         let mut text = format!("{} events written", totals.written);
         if totals.duplicates > 0 {
             // Writing into a String cannot fail.
-            let _ = write!(text, ", {} were there already", totals.duplicates);
+            let _ = write!(text, ", {} duplicates skipped", totals.duplicates);
         }
         if totals.bad > 0 {
-            let _ = write!(text, ", {} bad lines left out", totals.bad);
+            let _ = write!(text, ", {} bad lines skipped", totals.bad);
         }
         super::say(format_args!("{text}"))?;
     }
@@ -72,7 +72,7 @@ fn input(file: &Path) -> Result<(Box<dyn BufRead>, Option<u64>), Failure> {
     let opened = File::open(file).map_err(fault)?;
     let size = opened.metadata().map_err(fault)?;
     if size.is_dir() {
-        return Err(Failure::user(format!("{} is a folder", file.display()), "name a file with one event a line"));
+        return Err(Failure::user(format!("{} is a directory", file.display()), "give a file with one event per line"));
     }
     Ok((Box::new(BufReader::with_capacity(BUFFER, opened)), Some(size.len())))
 }
@@ -149,7 +149,7 @@ impl Writer<'_> {
         let Place::Database(path) = self.place else {
             return Err(Failure::user(
                 "--atomic needs one database",
-                "name it with --database FILE; a transaction does not reach over files",
+                "give --database FILE; a transaction cannot span files",
             ));
         };
         let mut connection = open::writer(path, false)?;
@@ -188,14 +188,14 @@ impl Writer<'_> {
         self.totals.lines = number;
         bar.inc(u64::try_from(read).unwrap_or(u64::MAX));
         if u64::try_from(read).unwrap_or(u64::MAX) >= LINE_BYTES_MAX {
-            return Err(bad("longer than any event can be".into(), "the input must have one JSON object a line"));
+            return Err(bad("the line exceeds the maximum event size".into(), "write one JSON object per line"));
         }
         let text = line.trim_ascii();
         if text.is_empty() {
             return Ok(true);
         }
         let event = events::parse(text, self.command.topic.as_deref())
-            .map_err(|why| bad(why, "a line is a JSON object; see `litepost enqueue --help`"))?;
+            .map_err(|why| bad(why, "write one JSON object per line; see `litepost enqueue --help`"))?;
         self.batch.push((number, event));
         Ok(true)
     }
@@ -263,12 +263,12 @@ impl Writer<'_> {
         }
         let before = match number {
             _ if let Some(last) = doubt => {
-                format!("the lines {number} to {last} may be written or not; those before them are")
+                format!("lines {number} to {last} may or may not have been written; earlier lines were written")
             }
             1 => "nothing was written".to_owned(),
-            2 => "the line before it is written; after the repair go on with: tail -n +2".to_owned(),
+            2 => "line 1 was written; fix the input and continue with: tail -n +2".to_owned(),
             _ => format!(
-                "the {} lines before it are written; after the repair go on with: tail -n +{number}",
+                "the first {} lines were written; fix the input and continue with: tail -n +{number}",
                 number - 1
             ),
         };

@@ -23,7 +23,7 @@ pub(super) fn writer(path: &Path, make: bool) -> Result<Connection, Failure> {
 fn new_file(path: &Path) -> Result<Connection, Failure> {
     if let Some(folder) = path.parent() {
         std::fs::create_dir_all(folder).map_err(|error| {
-            Failure::user(format!("the folder {} cannot be made: {error}", folder.display()), "check the permissions")
+            Failure::user(format!("cannot create the directory {}: {error}", folder.display()), "check the permissions")
         })?;
     }
     let mut connection = connection::Options::new(Access::ReadWrite).create(true).open(path)?;

@@ -21,12 +21,14 @@ Examples:
   litepost inbox claim --url sqlite:consumer.db --scope mail.v1 --id 42 -- ./send-mail.sh 42
   if litepost inbox claim --url $DATABASE_URL --scope report.daily --id 2026-11-30; then ./report.sh; fi
 
-Without a command the marker is committed at once: exit 0 for the first claim, 1 for a duplicate, 2 when neither is known.
-With a command the claim is held, the command is run, and only its success is committed: exit 0 when it ended well now
-or was claimed before, 1 when it failed (its marker is rolled back, so it can be tried again). The command's writes
-are not part of the claim's transaction: when this process is killed between the two, the command runs again.
-SIGTERM is passed on to the command, which keeps its claim until it has ended. Another claim of the same message waits
-meanwhile. On SQLite every other writer waits, too, the command itself among them: it cannot write to that database, and
+Without a command, the marker is committed immediately. Exit codes: 0 first claim, 1 duplicate, 2
+error.
+
+With a command, the marker is committed only if the command succeeds. Exit codes: 0 it succeeded or
+the message is a duplicate, 1 it failed and can be retried. The command's writes are not part of the
+claim's transaction, so it runs again if this process is killed before the commit. SIGTERM is
+forwarded to the command, which keeps the claim until it exits. Other claims of the same message
+wait. On SQLite all other writers wait too, so the command must not write to that database and
 should be short.";
 
 /// Claim a message.
@@ -34,13 +36,13 @@ should be short.";
 pub(super) struct Claim {
     #[command(flatten)]
     place: Place,
-    /// The consumer, orders.ship.v1 for example: each scope sees each message once
+    /// Consumer name, such as orders.ship.v1; each scope handles a message once
     #[arg(long, allow_hyphen_values = true)]
     scope: String,
-    /// The message's id, as the broker or the producer gave it
+    /// Message ID from the broker or producer
     #[arg(long, value_name = "ID", allow_hyphen_values = true)]
     id: String,
-    /// The trace that the message belongs to, as its header traceparent says; the variable TRACEPARENT unless given
+    /// The message's traceparent header [default: $TRACEPARENT]
     #[arg(long, value_name = "TRACEPARENT")]
     traceparent: Option<String>,
     /// Print JSON
@@ -101,8 +103,8 @@ pub(super) async fn run(claim: &Claim) -> Result<(), Failure> {
     }
     match work {
         Work::Failed(status) => Err(Failure::user(
-            format!("{} ended with {status}; its claim was rolled back", claim.command[0]),
-            "mend it and run this again",
+            format!("{} failed with {status}; its claim was rolled back", claim.command[0]),
+            "fix the command and try again",
         )),
         Work::Duplicate if claim.command.is_empty() => Err(Failure::Finding),
         Work::Duplicate | Work::Done => Ok(()),
@@ -162,7 +164,7 @@ async fn act(claimed: Claimed, command: &[String], traceparent: Option<&str>) ->
     let mut child = Command::new(program);
     child.args(arguments).stdin(Stdio::inherit()).envs(traceparent.map(|text| ("TRACEPARENT", text)));
     let status = ended(child).await.map_err(|error| {
-        Failure::user(format!("{program} cannot be started: {error}"), "check its name and whether it may be executed")
+        Failure::user(format!("{program} cannot be started: {error}"), "check its name and execute permission")
     })?;
     Ok(if status.success() { Work::Done } else { Work::Failed(status) })
 }

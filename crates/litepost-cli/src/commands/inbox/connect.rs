@@ -36,7 +36,7 @@ pub(super) fn dialect(url: &str) -> Result<Dialect, Failure> {
         _ if url.split_whitespace().any(|pair| pair.starts_with("host=") || pair.starts_with("hostaddr=")) => {
             Ok(Dialect::Postgres)
         }
-        _ => Err(Failure::user("the URL names no database that an inbox can live in", format!("use {URLS}"))),
+        _ => Err(Failure::user("the URL is not a supported database URL", format!("use {URLS}"))),
     }
 }
 
@@ -86,7 +86,7 @@ fn sqlite(url: &str) -> Result<Database, Failure> {
     if !path.is_file() {
         return Err(Failure::user(
             format!("{}: there is no such file", path.display()),
-            "the inbox lives in the consumer's database, which must exist: sqlite:PATH",
+            "give the consumer's existing database as sqlite:PATH",
         ));
     }
     let open = || -> rusqlite::Result<rusqlite::Connection> {
@@ -105,7 +105,7 @@ fn refused(error: &(dyn std::error::Error + 'static)) -> Failure {
     let why = chain(error);
     // The words of rustls; its error is deep in those of others.
     let hint = if why.contains("invalid peer certificate") {
-        "name the host as its certificate does; in a postgres:// URL, `sslrootcert=FILE` names a private authority"
+        "use the host name in the certificate; in a postgres:// URL, `sslrootcert=FILE` selects a private CA"
     } else {
         "check host, port, user, password and database name, and whether the server is up"
     };

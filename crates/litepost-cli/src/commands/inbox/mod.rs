@@ -20,7 +20,7 @@ Examples:
   litepost inbox clean --url $DATABASE_URL --retention 30d --redelivery 14d --dry-run
   litepost inbox forget --url sqlite:consumer.db --scope orders.ship.v1 --id 0197-42
 
-The URL may stand in LITEPOST_INBOX_URL, where the list of processes does not show it.";
+Set LITEPOST_INBOX_URL instead of --url to keep the URL out of the process list.";
 
 /// Make a consumer idempotent, from the shell.
 #[derive(Debug, Args)]
@@ -35,7 +35,7 @@ enum Action {
     /// Print the DDL of the table, for your own migrations
     #[command(after_help = EXAMPLES)]
     Schema(tend::Schema),
-    /// Claim a message; with a command behind --, run it in the claim's transaction
+    /// Claim a message, optionally running a command given after --
     #[command(after_help = claim::EXAMPLES)]
     Claim(claim::Claim),
     /// Show how many markers there are, and how old
@@ -85,7 +85,7 @@ fn wait_for(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failu
         .enable_all()
         .build()
         .map_err(|error| {
-            Failure::unexpected(format!("no runtime could be started: {error}"), "check the limits of this process")
+            Failure::unexpected(format!("cannot start the async runtime: {error}"), "check the limits of this process")
         })?
         .block_on(work)
 }

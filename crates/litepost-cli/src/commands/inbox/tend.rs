@@ -19,19 +19,19 @@ use crate::output::{self, Out, age, harmless};
 /// Print the DDL.
 #[derive(Debug, Args)]
 pub(super) struct Schema {
-    /// For which database
+    /// SQL dialect
     #[arg(long, value_enum, required_unless_present = "url")]
     dialect: Option<Kind>,
-    /// The database whose dialect is wanted; it is not opened
+    /// Infer the dialect from this URL, without connecting
     #[arg(long, value_name = "URL", env = "LITEPOST_INBOX_URL", hide_env_values = true, conflicts_with = "dialect")]
     url: Option<String>,
     /// The table, or schema.table
     #[arg(long, value_name = "NAME", default_value = "inbox")]
     table: String,
-    /// With a column for results, so that a duplicate can answer what the first one answered
+    /// Add a column for results, so that a duplicate can return the first result
     #[arg(long)]
     results: bool,
-    /// With a column for payload digests, so that one id with two contents is noticed
+    /// Add a column for payload digests, to detect an ID reused with different content
     #[arg(long)]
     digests: bool,
 }
@@ -61,16 +61,16 @@ pub(super) struct Clean {
     /// How long a marker is kept: 30d, 12h
     #[arg(long, value_name = "TIME", value_parser = duration)]
     retention: Duration,
-    /// The longest time after which a message can come again: the broker's retention, a dead-letter replay, a backfill
+    /// Longest time after which a message can be redelivered, including replays and backfills
     #[arg(long, value_name = "TIME", value_parser = duration)]
     redelivery: Duration,
-    /// The longest silence of a consumer that is normal; a longer one is downtime, in which its markers do not age
+    /// Longest normal idle time of a consumer; longer gaps count as downtime, during which markers do not age
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "0s")]
     downtime: Duration,
     /// Markers per transaction
     #[arg(long, value_name = "N", default_value_t = 1_000)]
     batch: u32,
-    /// Count, and delete nothing
+    /// Count markers without deleting them
     #[arg(long)]
     dry_run: bool,
     /// Print JSON
@@ -105,7 +105,7 @@ pub(super) struct Forget {
 
 fn duration(text: &str) -> Result<Duration, String> {
     let ms = parse_duration(text).and_then(|ms| u64::try_from(ms).ok());
-    ms.map(Duration::from_millis).ok_or_else(|| "a duration looks like 30d, 12h, 90m or 1h30m".to_owned())
+    ms.map(Duration::from_millis).ok_or_else(|| "expected a duration such as 30d, 12h, 90m or 1h30m".to_owned())
 }
 
 /// Runs the same code on whichever connection is open.
@@ -206,7 +206,10 @@ pub(super) async fn forget(forget: &Forget) -> Result<(), Failure> {
         out.flush()?;
     }
     if forgotten == 0 && id.is_some() {
-        return Err(Failure::user("there is no such marker", "`litepost inbox status` shows the scopes there are"));
+        return Err(Failure::user(
+            "there is no such marker",
+            "run `litepost inbox status --url URL` to list the scopes",
+        ));
     }
     Ok(())
 }

@@ -80,12 +80,12 @@ pub(super) async fn reload_when_asked(mut asked_for: Asked, reloader: Reloader, 
                 concerned.extend(files.get());
                 tracing::info!(
                     config = %path.display(), started = ?reloaded.started, stopped = ?reloaded.stopped,
-                    restarted = ?reloaded.restarted, kept = reloaded.kept.len(), "the configuration was read again"
+                    restarted = ?reloaded.restarted, kept = reloaded.kept.len(), "configuration reloaded"
                 );
                 json!(reloaded)
             }
             Err(error) => {
-                tracing::error!(config = %path.display(), %error, "the configuration has a mistake: nothing was changed");
+                tracing::error!(config = %path.display(), %error, "the configuration is invalid: nothing was changed");
                 json!({ "error": error })
             }
         };
@@ -101,7 +101,7 @@ impl Asked {
     /// A listener that moved would cut off whoever looks at that moment: it keeps what it was started with, and says so.
     fn listener_stays(&self, config: &Config) {
         if config.admin != self.config.admin {
-            tracing::warn!("[admin] has changed: the listener stays as it is until the relay is started again");
+            tracing::warn!("[admin] has changed: restart the relay to apply it");
         }
     }
 
@@ -182,6 +182,6 @@ fn record(file: &Path, detail: &Json) {
     let who = Who { actor: "relay".into(), reason: None };
     let recorded = Operator::open(file, who).and_then(|mut operator| operator.record(RELOAD, detail));
     if let Err(error) = recorded {
-        tracing::warn!(file = %file.display(), %error, "cannot be told of the reload");
+        tracing::warn!(file = %file.display(), %error, "cannot record the reload in the audit log");
     }
 }

@@ -15,12 +15,12 @@ pub(super) fn ready() {
 
 /// Says that what is in flight is being settled.
 pub(super) fn stopping() {
-    say(&[NotifyState::Stopping, NotifyState::Status("settling what is in flight")]);
+    say(&[NotifyState::Stopping, NotifyState::Status("finishing in-flight deliveries")]);
 }
 
 fn say(what: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(false, what) {
-        tracing::warn!(%error, "the service manager cannot be told");
+        tracing::warn!(%error, "cannot notify the service manager");
     }
 }
 
@@ -40,7 +40,7 @@ pub(super) async fn watchdog(pulse: Pulse) {
             say(&[NotifyState::Watchdog]);
         } else if !told {
             told = true;
-            tracing::error!(destinations = ?silent, "a lane is stuck: the watchdog is told nothing until it turns again");
+            tracing::error!(destinations = ?silent, "a lane is stuck: watchdog heartbeats are suspended until it recovers");
         }
     }
 }

@@ -21,18 +21,17 @@ const DETAILS_HEIGHT: u16 = 7;
 
 const HELP: &str = "\
 up, k     the destination above
-down, j   the one below
-p         pause it: nothing of it leaves
+down, j   the destination below
+p         pause it
 r         resume it
 ?         this help
 q, Esc    quit
 
-STATE: new (no relay yet), closed (all is
-well), open (unreachable, is probed),
-half_open (a probe is under way), stalled
-(an operator is needed), paused.
+STATE: delivering, retrying, unavailable,
+no relay running, paused, partly paused,
+stopped (needs an operator).
 RATE: deliveries per second.
-LAG: age of the oldest that waits.
+LAG: age of the oldest pending event.
 ! before a name: see its next step below.";
 
 /// A column: its head, its width, and from which width of the window it is shown.
@@ -89,7 +88,7 @@ fn first_line(screen: &Screen) -> Line<'static> {
 
 fn destinations(frame: &mut Frame<'_>, screen: &Screen, area: Rect) {
     if screen.rows.is_empty() {
-        let text = "no destination: no relay has served this file yet, or the configuration names none";
+        let text = "no destinations: no relay has run on this file yet, or the configuration names none";
         frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), area);
         return;
     }
@@ -187,10 +186,10 @@ fn last_line(screen: &Screen) -> Line<'static> {
         Mode::Confirm(Deed::Resume(name)) => {
             Line::styled(format!("resume {}? y: yes, any other key: no", harmless(name)), loud)
         }
-        Mode::Help => Line::from("any key goes back"),
+        Mode::Help => Line::from("press any key to go back"),
         Mode::Watch => match (&screen.message, &screen.trouble) {
             (Some(message), _) => Line::styled(harmless(message), loud),
-            (None, Some(trouble)) => Line::styled(format!("older figures: {}", harmless(trouble)), loud),
+            (None, Some(trouble)) => Line::styled(format!("refresh failed: {}", harmless(trouble)), loud),
             (None, None) => Line::from("q quit  ? help  p pause  r resume"),
         },
     }
