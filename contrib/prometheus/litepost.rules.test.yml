@@ -49,28 +49,28 @@ tests:
           - exp_labels: { severity: critical, database: shop.db }
             exp_annotations:
               summary: "shop.db cannot be read"
-              action: "Look at the relay's log: permissions, a full disk, a damaged file."
+              action: "Check the relay's log for permission errors, a full disk or a corrupt file."
       - eval_time: 6m
         alertname: LitepostStalled
         exp_alerts:
           - exp_labels: { severity: critical, destination: shop.audit, state: stalled }
             exp_annotations:
-              summary: "shop.audit has stopped: its log has a hole, events are lost"
-              action: "Find out who deleted rows of litepost_outbox, and restore them or skip the hole."
+              summary: "shop.audit has stopped and needs an operator"
+              action: "Run `litepost status` for the cause. If rows were deleted from litepost_outbox, restore them or skip the gap."
       - eval_time: 12m
         alertname: LitepostOldestEventTooOld
         exp_alerts:
           - exp_labels: { severity: warning, destination: shop.audit }
             exp_annotations:
               summary: "shop.audit: an event has waited for 5m 1s"
-              action: "See `litepost status`: is the destination unavailable, or a key blocked?"
+              action: "Run `litepost status` to check for an unavailable destination or a blocked key."
       - eval_time: 17m
         alertname: LitepostDestinationUnavailable
         exp_alerts:
           - exp_labels: { severity: warning, destination: shop.audit, state: open }
             exp_annotations:
               summary: "shop.audit has been unavailable for ten minutes"
-              action: "Look after the destination. No event loses an attempt meanwhile."
+              action: "Check the destination. Pending events use no attempts during an outage."
       - eval_time: 8m
         alertname: LitepostDeadLetters
         exp_alerts:
@@ -81,40 +81,40 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, destination: shop.audit, lane: "0" }
             exp_annotations:
-              summary: "Nobody holds lane 0 of shop.audit, and events wait"
-              action: "Is a relay running with this destination in its configuration?"
+              summary: "No relay holds lane 0 of shop.audit, and events are pending"
+              action: "Check that a relay is running with this destination in its configuration."
       - eval_time: 12m
         alertname: LitepostLeasesChangeHands
         exp_alerts:
           - exp_labels: { severity: warning, destination: shop.audit, lane: "0" }
             exp_annotations:
               summary: "Lane 0 of shop.audit was taken over 7 times in 15 minutes"
-              action: "A relay is being killed, or starved of CPU beyond its lease time."
+              action: "Check whether a relay is crashing, or is starved of CPU for longer than its lease."
       - eval_time: 17m
         alertname: LitepostWalLarge
         exp_alerts:
           - exp_labels: { severity: warning, database: shop.db }
             exp_annotations:
               summary: "The WAL of shop.db has 512MiB"
-              action: "A long read transaction of the application pins it: find and end it."
+              action: "Find and end the long read transaction that prevents checkpoints."
       - eval_time: 12m
         alertname: LitepostDiskNearlyFull
         exp_alerts:
           - exp_labels: { severity: critical, database: shop.db }
             exp_annotations:
-              summary: "512MiB are left beside shop.db"
-              action: "Make room: on a full disk enqueue fails, and the application's transactions with it."
+              summary: "512MiB are free on the disk of shop.db"
+              action: "Free some space. On a full disk, enqueueing and the application's transactions fail."
       - eval_time: 17m
         alertname: LitepostReaderPinsWal
         exp_alerts:
           - exp_labels: { severity: warning, database: shop.db }
             exp_annotations:
-              summary: "1 processes read shop.db without a pause"
-              action: "See `litepost doctor`, which names them: the WAL only grows meanwhile."
+              summary: "1 processes hold long read transactions on shop.db"
+              action: "Run `litepost doctor` to identify them. The WAL grows until they finish."
       - eval_time: 12m
         alertname: LitepostKeyBlockedLong
         exp_alerts:
           - exp_labels: { severity: warning, destination: shop.audit }
             exp_annotations:
               summary: "A key of shop.audit has waited 2h 0m 0s behind a failed event"
-              action: "See `litepost dead list` and the error in `litepost status --json`; put the cause right, or skip the event."
+              action: "See `litepost dead list` and the error in `litepost status --json`; fix the cause or skip the event."

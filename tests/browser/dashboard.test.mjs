@@ -49,8 +49,8 @@ test("an operator edits a dead letter, sees the difference, and it is delivered"
   await inEveryDress(page, "edit");
   assert.equal(place.sql("stock.db", "SELECT count(*) FROM stock WHERE item = 'cups'"), "0");
   await page.getByLabel("Why").fill("the count was negative");
-  await page.getByRole("button", { name: "Do it" }).click();
-  await page.getByText("Done. It stands first below.").waitFor();
+  await page.getByRole("button", { name: "Confirm" }).click();
+  await page.getByText("Done. The newest entry is listed first.").waitFor();
   assert.match(await page.locator("tbody tr").first().innerText(), /the count was negative/);
   await until("the edited event arrives", () => place.sql("stock.db", "SELECT n FROM stock WHERE item = 'cups'") === "12");
   assert.deepEqual(errors, []);
@@ -60,7 +60,7 @@ test("an operator edits a dead letter, sees the difference, and it is delivered"
 test("before all that match are replayed it is shown which they are, and looking at it does nothing", async () => {
   const { context, page, errors } = await opened({}, "/dead");
   await page.getByRole("button", { name: "Replay all that match…" }).click();
-  await page.getByRole("button", { name: "Do it" }).waitFor();
+  await page.getByRole("button", { name: "Confirm" }).waitFor();
   assert.match(await page.locator("main").innerText(), /\d+ events?/);
   await inEveryDress(page, "bulk");
   assert.equal(place.sql("shop.db", "SELECT count(*) FROM litepost_dead WHERE replayed_at IS NOT NULL"), "1");
@@ -75,7 +75,7 @@ test("without a script: all that match are shown first, then discarded", async (
   await page.getByRole("button", { name: "Discard all that match…" }).click();
   await page.getByText("1 event", { exact: true }).waitFor();
   assert.equal(place.sql("shop.db", "SELECT count(*) FROM litepost_dead WHERE discarded_at IS NOT NULL"), "0");
-  await page.getByRole("button", { name: "Do it" }).click();
+  await page.getByRole("button", { name: "Confirm" }).click();
   await page.getByText("Done.").waitFor();
   assert.equal(place.sql("shop.db", "SELECT key FROM litepost_dead WHERE discarded_at IS NOT NULL"), "spoons");
   await context.close();
@@ -88,14 +88,14 @@ test("a destination is paused by the keyboard alone, the overview tells it live,
   assert.equal(await page.evaluate(() => document.activeElement.textContent), "Skip to content");
   await page.getByRole("button", { name: "Pause…" }).focus();
   await page.keyboard.press("Enter");
-  await page.getByRole("button", { name: "Do it" }).focus();
+  await page.getByRole("button", { name: "Confirm" }).focus();
   await page.keyboard.press("Enter");
   await page.getByText("Done.").waitFor();
   const row = watching.page.locator('tr[data-destination="shop.archive"]');
   await row.getByText("paused", { exact: true }).waitFor();
   await page.goto(`${place.base}/destinations/0/shop.archive`);
-  await page.getByRole("button", { name: "Resume all of it…" }).click();
-  await page.getByRole("button", { name: "Do it" }).click();
+  await page.getByRole("button", { name: "Resume the destination…" }).click();
+  await page.getByRole("button", { name: "Confirm" }).click();
   await row.getByText("delivering", { exact: true }).waitFor();
   await watching.context.close();
   await context.close();

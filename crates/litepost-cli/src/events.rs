@@ -353,7 +353,7 @@ mod tests {
         );
         assert_eq!(
             refused(r#"{"topic":"t","payload_base64":"?"}"#),
-            "payload_base64 is no base64: Invalid symbol 63, offset 0."
+            "payload_base64 is not valid base64: Invalid symbol 63, offset 0."
         );
         assert_eq!(refused("{\"topic\":\"t\""), "column 12: EOF while parsing an object");
         assert!(

@@ -256,7 +256,7 @@ mod tests {
     fn a_slip_is_refused() {
         let pause = Deed::named("destinations/pause").unwrap();
         for (body, says) in [
-            (json!([]), "no JSON object"),
+            (json!([]), "not a JSON object"),
             (json!({ "destination": "a.b", "topics": "x" }), "takes no field \"topics\""),
             (json!({ "topic": "x" }), "needs the field \"destination\""),
             (json!({ "destination": 7 }), "invalid type"),

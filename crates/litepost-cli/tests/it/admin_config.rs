@@ -80,7 +80,7 @@ fn what_others_can_reach_needs_a_token_and_check_says_so() {
     let place = shop("token = 'a token that is long enough'");
     assert!(place.litepost(&["check"]).stderr.contains("[admin] has no listen"));
     let stderr = place.bad(1, &["run", "--admin-token-file", "x"]);
-    assert!(stderr.contains("--admin-token-file has nothing to guard"), "{stderr}");
+    assert!(stderr.contains("--admin-token-file requires an admin listener"), "{stderr}");
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn a_reload_keeps_the_listener_and_says_so() {
     until("the relay has its lane", || column(&place.path("shop.db"), token) == [1]);
     write(&place, "listen = '127.0.0.1:0'\ntoken = 'a token that is long enough'", "batch_size = 7");
     place.good(&["reload"]);
-    assert!(log_of(&place).contains("[admin] has changed: the listener stays as it is"), "{}", log_of(&place));
+    assert!(log_of(&place).contains("[admin] has changed: restart the relay to apply it"), "{}", log_of(&place));
     assert!(daemon.get("/api/status").starts_with("HTTP/1.1 200"));
     let warned = |place: &Place| log_of(place).matches("[admin] has changed").count();
     place.good(&["reload"]);

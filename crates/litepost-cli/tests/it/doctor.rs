@@ -55,7 +55,7 @@ fn every_weakness_is_found() {
         assert!(ill.iter().any(|line| line.starts_with(part)), "{part} is not in {ill:?}");
     }
     std::fs::remove_file(place.path("shop.db")).unwrap();
-    assert_eq!(found(&place), (1, vec!["file: is not there yet".to_owned()]));
+    assert_eq!(found(&place), (1, vec!["file: does not exist yet".to_owned()]));
     place.write("shop.db", "no database, only text that is long enough to be one".repeat(50));
     let (code, ill) = found(&place);
     assert!(code == 1 && ill.iter().any(|line| line.starts_with("database: ")), "{ill:?}");
@@ -120,25 +120,21 @@ fn finds(place: &Place, arguments: &[&str], wanted: [&str; 3]) {
 
 const FILE: [&str; 2] = ["--database", "shop.db"];
 const OWNERS: &str =
-    "give the file, its -wal and its -shm to the user of the application and the relay, mode 0600 or 0660";
+    "make the application's and relay's user the owner of the database, -wal and -shm files, with mode 0600 or 0660";
 
 #[test]
 fn each_finding_says_what_is_wrong_and_what_to_do() {
     let place = shop();
     let open = || Connection::open(place.path("shop.db")).unwrap();
     std::fs::set_permissions(place.path("shop.db"), std::fs::Permissions::from_mode(0o646)).unwrap();
-    finds(&place, &FILE, ["permissions", "mode 0646: anybody may write events", OWNERS]);
+    finds(&place, &FILE, ["permissions", "mode 0646: any user can write events", OWNERS]);
     std::fs::set_permissions(place.path("shop.db"), std::fs::Permissions::from_mode(0o600)).unwrap();
 
     let reader = open();
     reader.execute_batch("BEGIN; SELECT count(*) FROM litepost_outbox").unwrap();
     let name = std::fs::read_to_string("/proc/self/comm").unwrap();
-    let pinned = format!("process {} ({}) reads without a pause", std::process::id(), name.trim());
-    finds(
-        &place,
-        &FILE,
-        ["readers", &pinned, "while a read transaction is open the WAL only grows; end it, or make it short"],
-    );
+    let pinned = format!("process {} ({}) holds a long read transaction", std::process::id(), name.trim());
+    finds(&place, &FILE, ["readers", &pinned, "end or shorten the read transaction; the WAL grows while it is open"]);
     drop(reader);
 
     open().execute_batch("PRAGMA journal_mode = DELETE").unwrap();
@@ -153,7 +149,7 @@ fn each_finding_says_what_is_wrong_and_what_to_do() {
     std::fs::File::create(place.path("shop.db-wal")).unwrap().set_len(200 << 20).unwrap();
     let megabytes = std::fs::metadata(place.path("shop.db")).unwrap().len() >> 20;
     let starved = format!("200 MiB, the database {megabytes} MiB");
-    let hint = "no checkpoint gets through: look for long read transactions, and run a relay";
+    let hint = "checkpoints are not completing: end long read transactions, and run a relay";
     finds(&place, &FILE, ["WAL", &starved, hint]);
     std::fs::remove_file(place.path("shop.db-wal")).unwrap();
     assert_eq!(found(&place), (0, Vec::new()), "everything is put right");
@@ -167,14 +163,18 @@ fn each_finding_says_what_is_wrong_and_what_to_do() {
     else {
         panic!("one weakness: {:#?}", findings(&place, &[]))
     };
-    assert_eq!((check.as_str(), hint.as_str()), ("configuration", "`litepost check` shows where"));
+    assert_eq!((check.as_str(), hint.as_str()), ("configuration", "run `litepost check` to see the location"));
     finds(
         &place,
         &[],
-        ["configuration", "app.shop.priority: what every topic has is no priority", "`litepost check` shows where"],
+        [
+            "configuration",
+            "app.shop.priority: what every topic has is no priority",
+            "run `litepost check` to see the location",
+        ],
     );
 
-    let absent = ["file", "is not there yet", "`litepost migrate --create --database FILE` makes it"];
+    let absent = ["file", "does not exist yet", "run `litepost migrate --database FILE` to create it"];
     finds(&place, &["--database", "none.db"], absent);
 }
 
@@ -186,9 +186,8 @@ fn other_versions_on_the_file_are_named() {
 
     // Tables that a newer program has made, the Python client for example, and of the same schema.
     sql("UPDATE litepost_schema SET applied_by = 'litepost python 9.1.0'");
-    let made = format!("litepost python 9.1.0 has made or migrated the tables, this is {own}");
-    let hint =
-        "the schema is the same, and older programs do not know what newer ones changed beside it: update this one";
+    let made = format!("litepost python 9.1.0 created or migrated the tables, but this program is {own}");
+    let hint = "upgrade this program; the schema is compatible, but the newer version may behave differently";
     finds(&place, &FILE, ["versions", &made, hint]);
     sql("UPDATE litepost_schema SET applied_by = 'litepost python 0.0.1'");
     assert_eq!(found(&place).1, Vec::<String>::new(), "an older one is what migrating is for");
@@ -201,12 +200,12 @@ fn other_versions_on_the_file_are_named() {
     assert_eq!(found(&place).1, Vec::<String>::new(), "the same version is what it must be");
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
     let process = format!("process {} on {}", relay.child.id(), host.trim());
-    let hint = "one version at a time: restart the relay with the program that is installed now";
+    let hint = "restart the relay so that it runs the installed version";
     sql("UPDATE litepost_cursor SET holder = json_set(holder, '$.version', '0.0.1')");
-    let old = format!("a relay of litepost 0.0.1 ({process}) delivers from it, this is {own}");
+    let old = format!("the relay ({process}) runs litepost 0.0.1, but this program is {own}");
     finds(&place, &FILE, ["versions", &old, hint]);
     sql("UPDATE litepost_cursor SET holder = json_remove(holder, '$.version')");
-    let silent = format!("a relay that does not tell its version ({process}) delivers from it, this is {own}");
+    let silent = format!("the relay ({process}) runs an unknown version, but this program is {own}");
     finds(&place, &FILE, ["versions", &silent, hint]);
     drop(relay);
     assert_eq!(found(&place).1, Vec::<String>::new(), "one that is gone delivers nothing");
@@ -262,7 +261,7 @@ fn a_small_disk_that_forgets_is_told() {
     };
     let [level, found, hint] = of("file system");
     assert!(level == "warning" && found.starts_with("tmpfs at "), "{found}");
-    assert_eq!(hint, "events are gone with a restart or with the container; use a disk or a volume");
+    assert_eq!(hint, "use a disk or a volume; events here are lost on reboot or with the container");
     let [level, found, hint] = of("free disk");
     assert!(level == "warning" && matches!(found.as_str(), "2 MiB" | "3 MiB"), "{found}");
     assert_eq!(hint, "free some space: on a full disk nothing can be enqueued");

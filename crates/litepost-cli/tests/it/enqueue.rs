@@ -76,7 +76,7 @@ fn a_version_is_assigned_by_option_and_by_line() {
     let taken = one("5");
     assert_eq!(taken.code, 1);
     assert!(taken.stderr.contains("this key has this version already, or a later one"), "{}", taken.stderr);
-    assert!(one("five").stderr.contains("is no version: a number from 1, or next"));
+    assert!(one("five").stderr.contains("is not a version: expected a positive integer or next"));
     let line = br#"{"topic":"t","key":"k","payload":"p","version":"next"}"#;
     let lines = [&line[..], b"\n", &line[..], b"\n"].concat();
     let answer = piped(&place, &["enqueue", "--database", "shop.db", "--jsonl", "-"], &lines);
@@ -140,7 +140,7 @@ fn every_option_reaches_its_column() {
     );
     let again =
         place.good(&["enqueue", "--database", "shop.db", "--topic", "t", "--payload", "x", "--dedup-key", "once"]);
-    assert_eq!(again, "not written: an event with this dedup_key is there already\n");
+    assert_eq!(again, "not written: an event with this dedup_key already exists\n");
 }
 
 #[test]
@@ -209,8 +209,8 @@ fn a_bad_line_ends_the_command_and_says_how_to_go_on() {
     assert_eq!(
         place.bad(1, &["enqueue", "--database", "shop.db", "--jsonl", "in.jsonl"]),
         "error: line 1500: column 9: EOF while parsing a value\n  \
-         hint: a line is a JSON object; see `litepost enqueue --help`\n  \
-         hint: the 1499 lines before it are written; after the repair go on with: tail -n +1500\n"
+         hint: write one JSON object per line; see `litepost enqueue --help`\n  \
+         hint: the first 1499 lines were written; fix the input and continue with: tail -n +1500\n"
     );
     assert_eq!(count(&place), 1_499);
 }
@@ -225,8 +225,7 @@ fn a_line_that_a_guard_refuses_ends_the_command_at_that_very_line() {
         answer.stderr,
         "error: line 2: the topic must be a text that is not empty and has no NUL character\n  \
          hint: give the event a topic such as \"orders\"\n  \
-         hint: the line before it are written; after the repair go on with: tail -n +2\n"
-            .replace("line before it are", "line before it is")
+         hint: line 1 was written; fix the input and continue with: tail -n +2\n"
     );
     assert_eq!(count(&place), 1);
 }
@@ -236,7 +235,7 @@ fn continue_on_error_writes_the_rest_and_exits_1() {
     let place = shop();
     place.write("in.jsonl", flawed());
     let answer = place.litepost(&["enqueue", "--database", "shop.db", "--jsonl", "in.jsonl", "--continue-on-error"]);
-    assert_eq!((answer.code, answer.stdout.as_str()), (1, "1998 events written, 2 bad lines left out\n"));
+    assert_eq!((answer.code, answer.stdout.as_str()), (1, "1998 events written, 2 bad lines skipped\n"));
     assert!(
         answer.stderr.contains("error: line 1500: ") && answer.stderr.contains("error: line 1800: "),
         "{}",
@@ -252,7 +251,7 @@ fn atomic_writes_all_lines_or_none() {
     assert_eq!(
         place.bad(1, &["enqueue", "--database", "shop.db", "--jsonl", "in.jsonl", "--atomic"]),
         "error: line 1500: column 9: EOF while parsing a value; nothing was written\n  \
-         hint: a line is a JSON object; see `litepost enqueue --help`\n"
+         hint: write one JSON object per line; see `litepost enqueue --help`\n"
     );
     assert_eq!(count(&place), 0);
     place.write("good.jsonl", "{\"topic\":\"t\",\"payload\":1}\n".repeat(3));
@@ -302,18 +301,18 @@ fn in_an_app_with_db_dir_the_topic_is_the_file() {
     );
     assert_eq!(
         place.bad(1, &["enqueue", "--topic", "orders", "--payload", "x"]),
-        "error: the configuration has several apps\n  hint: say which outbox is meant with --app NAME: shop, other\n"
+        "error: the configuration has several apps\n  hint: choose one with --app NAME: shop, other\n"
     );
     assert_eq!(
         place.bad(1, &["enqueue", "--app", "shp", "--topic", "orders", "--payload", "x"]),
-        "error: the configuration has no app \"shp\"\n  hint: it has: shop, other\n"
+        "error: the configuration has no app \"shp\"\n  hint: use one of: shop, other\n"
     );
     place.good(&["enqueue", "--app", "shop", "--topic", "orders", "--payload", "x"]);
     assert!(place.path("data/orders.db").exists());
     assert_eq!(
         place.bad(1, &["enqueue", "--app", "shop", "--topic", "../evil", "--payload", "x"]),
-        "error: \"../evil\" is no name of a table: it contains a path separator\n  \
-         hint: in an app with db_dir the topic is the table, and the table is a file\n"
+        "error: \"../evil\" is not a valid table name: it contains a path separator\n  \
+         hint: use a topic that is a valid table name; with db_dir, each topic has its own file\n"
     );
     assert!(!place.path("evil.db").exists());
 }
@@ -326,7 +325,7 @@ fn a_line_whose_topic_is_no_table_is_named_and_what_stands_before_it_is_written(
     let line = |n: u32| format!("{{\"topic\":\"{}\",\"payload\":{n}}}\n", if n == 40 { "a/b" } else { "orders" });
     place.write("in.jsonl", (1..=50).map(line).collect::<String>());
     let said = place.bad(1, &["enqueue", "--jsonl", "in.jsonl"]);
-    assert!(said.contains("line 40: \"a/b\" is no name of a table") && said.contains("tail -n +40"), "{said}");
+    assert!(said.contains("line 40: \"a/b\" is not a valid table name") && said.contains("tail -n +40"), "{said}");
     let outbox = rusqlite::Connection::open(place.path("data/orders.db")).unwrap();
     let events: i64 = outbox.query_row("SELECT count(*) FROM litepost_outbox", [], |row| row.get(0)).unwrap();
     assert_eq!(events, 39);

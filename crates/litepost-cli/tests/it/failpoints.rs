@@ -366,7 +366,7 @@ fn a_commit_that_could_not_be_synced_may_come_back_and_its_producer_is_not_told_
     let mut command = place.command(&["enqueue", "--database", "shop.db", "--jsonl", "events.jsonl", "--batch", "3"]);
     let answer = support::Answer::of(command.env("LITEPOST_DISK", place.path("disk")).output().unwrap());
     assert!(
-        answer.stderr.contains("the lines 1 to 3 may be written or not") && !answer.stderr.contains("tail"),
+        answer.stderr.contains("lines 1 to 3 may or may not have been written") && !answer.stderr.contains("tail"),
         "{answer:#?}"
     );
 }

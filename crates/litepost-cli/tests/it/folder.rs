@@ -124,7 +124,7 @@ fn what_waits_in_a_file_that_nobody_serves_is_counted() {
         enqueue(&place, table);
     }
     let told = place.good(&["status", "--db-dir", "data"]);
-    assert!(told.contains("a.db: 2 events wait for a destination"), "{told}");
+    assert!(told.contains("a.db: 2 events have no destination yet"), "{told}");
     let told: serde_json::Value = serde_json::from_str(&place.good(&["status", "--db-dir", "data", "--json"])).unwrap();
     assert_eq!((&told["unserved"][1]["events"], &told["destinations"]), (&1.into(), &serde_json::json!([])));
 }

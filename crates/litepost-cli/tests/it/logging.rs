@@ -62,7 +62,7 @@ fn a_filter_that_is_none_is_told_and_the_relay_runs() {
     let all = lines(&shop(), &[("LOG_LEVEL", "loud[")]);
     let complaint = all.iter().find(|line| line["level"] == "WARN").unwrap();
     let message = complaint["message"].as_str().unwrap();
-    assert!(message.starts_with("LOG_LEVEL is not understood (") && message.ends_with("logging at info"), "{message}");
+    assert!(message.starts_with("LOG_LEVEL is invalid (") && message.ends_with("logging at info"), "{message}");
     assert!(all.iter().any(|line| line["message"] == "delivering"));
 }
 

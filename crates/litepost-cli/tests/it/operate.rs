@@ -70,7 +70,7 @@ fn dead_letters_from_list_to_purge() {
     let _relay = relay(&place);
     until("all are dead", || number(&place, "shop.db", "SELECT count(*) FROM litepost_dead") == 3);
     let which = place.bad(1, &["dead", "replay"]);
-    assert!(which.starts_with("error: which dead letters?\n  hint: give their numbers"), "{which}");
+    assert!(which.starts_with("error: no dead letters were selected\n  hint: give IDs"), "{which}");
     let dry = json(&place, &["dead", "replay", "--all", "--dry-run", "--json"]);
     assert_eq!((dry["dry_run"].as_bool(), dry["replayed"].as_array().unwrap().len()), (Some(true), 3));
     let payload = r#"{"sql":"INSERT INTO stock VALUES (?, ?)","args":[1,7]}"#;
@@ -101,9 +101,9 @@ fn pause_drain_skip_rewind_and_resume_beside_a_living_relay() {
     let _relay = relay(&place);
     statement(&place, "a", 1, 1);
     until("it flows", || number(&place, "copy.db", "SELECT count(*) FROM stock") == 1);
-    assert_eq!(place.good(&["drain", "shop.copy"]), "shop.copy is done with everything up to event 1\n");
+    assert_eq!(place.good(&["drain", "shop.copy"]), "shop.copy has settled all events up to 1\n");
     assert_eq!(place.good(&["pause", "shop.copy", "--key", "a"]), "paused key a of shop.copy\n");
-    assert_eq!(place.good(&["pause", "shop.copy", "--key", "a"]), "key a of shop.copy was paused already\n");
+    assert_eq!(place.good(&["pause", "shop.copy", "--key", "a"]), "key a of shop.copy was already paused\n");
     let status = place.good(&["status"]);
     assert!(status.contains("shop.copy: has key a paused by"), "{status}");
     statement(&place, "a", 2, 1);
@@ -111,7 +111,7 @@ fn pause_drain_skip_rewind_and_resume_beside_a_living_relay() {
     until("it waits", || number(&place, "shop.db", "SELECT coalesce(sum(waiting), 0) FROM litepost_blocked") == 2);
     let answer = place.litepost(&["drain", "shop.copy", "--timeout", "20"]);
     assert_eq!(answer.code, 1, "{answer:?}");
-    assert!(answer.stdout.contains("2 events wait for an operator"), "{answer:?}");
+    assert!(answer.stdout.contains("2 events are paused, held or scheduled"), "{answer:?}");
     place.good(&["skip", "shop.copy", "2", "--reason", "no"]);
     until("it is settled", || number(&place, "shop.db", "SELECT count(*) FROM litepost_dead") == 1);
     let resumed = json(&place, &["resume", "shop.copy", "--key", "a", "--json"]);
@@ -120,7 +120,7 @@ fn pause_drain_skip_rewind_and_resume_beside_a_living_relay() {
     let refused = place.bad(1, &["rewind", "shop.copy", "--to", "1"]);
     assert!(refused.contains("exactly once") && refused.contains("--reapply"), "{refused}");
     let unknown = place.bad(1, &["pause", "shop.nobody"]);
-    assert!(unknown.contains("no outbox file knows a destination shop.nobody") && unknown.contains("shop.copy"));
+    assert!(unknown.contains("no outbox file has a destination shop.nobody") && unknown.contains("shop.copy"));
     assert!(place.bad(1, &["resume", "shop.copy"]).contains("nothing of the kind is paused"));
     assert_eq!(number(&place, "copy.db", "SELECT count(*) FROM stock WHERE id = 2"), 0);
 }
@@ -174,15 +174,15 @@ fn a_destination_that_was_taken_out_is_forgotten_when_somebody_says_so() {
     statement(&place, "a", 1, -1);
     assert_eq!(place.litepost(&["run", "--until-idle"]).code, 0);
     let refused = place.bad(1, &["forget", "shop.old"]);
-    assert!(refused.contains("still has its place in the configuration"), "{refused}");
+    assert!(refused.contains("is still in the configuration"), "{refused}");
     place.write("litepost.toml", CONFIG);
     statement(&place, "a", 2, 1);
     assert!(place.good(&["status"]).contains("shop.old: is not in the configuration"));
-    let told = "shop.old, which had everything up to event 1; 1 events behind that are not for it any more\n";
+    let told = "shop.old, which had settled events up to 1; 1 later events will not be delivered to it\n";
     assert_eq!(place.good(&["forget", "shop.old", "--dry-run"]), format!("would forget {told}"));
     assert_eq!(place.good(&["forget", "shop.old"]), format!("forgot {told}"));
     assert!(!place.good(&["status"]).contains("shop.old"));
-    assert!(place.bad(1, &["forget", "shop.old"]).contains("no outbox file knows a destination shop.old"));
+    assert!(place.bad(1, &["forget", "shop.old"]).contains("no outbox file has a destination shop.old"));
     assert_eq!(place.litepost(&["run", "--until-idle"]).code, 0);
     // Dead letters are somebody's work.
     place.write("litepost.toml", "[app.shop]\ndatabase = 'shop.db'\n");
@@ -210,7 +210,10 @@ fn a_held_key_is_said_to_wait_for_an_operator() {
     assert!(status.contains("1 keys are held behind a dead letter"), "{status}");
     assert!(status.contains("`litepost dead replay --in-order --destination shop."), "{status}");
     let replayed = place.good(&["dead", "replay", "1"]);
-    assert!(replayed.contains("1 wait: their key is held behind a dead letter"), "{replayed}");
+    assert!(
+        replayed.contains("1 replayed events are pending because their key is held behind a dead letter"),
+        "{replayed}"
+    );
     assert_eq!(json(&place, &["resume", "shop.copy", "--key", "a", "--json"])["lines"], 1);
     assert!(place.bad(1, &["resume", "shop.copy", "--key", "b"]).contains("nothing of the kind is paused"));
     place.litepost(&["run", "--until-idle"]);
@@ -226,8 +229,8 @@ fn a_copied_file_is_told_wherever_somebody_looks() {
     place.good(&["backup", "--database", "shop.db", "copied.db"]);
     place.write("litepost.toml", CONFIG.replace("'shop.db'", "'copied.db'"));
     let status = place.good(&["status"]);
-    assert!(status.contains("copied.db is a copy of the file that was delivered from"), "{status}");
-    assert!(place.litepost(&["doctor"]).stdout.contains("a copy of the file that was delivered from"));
+    assert!(status.contains("copied.db is a copy of another outbox, so delivery is stopped"), "{status}");
+    assert!(place.litepost(&["doctor"]).stdout.contains("a copy of another outbox, so delivery is stopped"));
     let read = litepost::status::read(place.path("copied.db"), litepost_core::Millis(0)).unwrap();
     assert!(read.copied && !litepost::status::read(place.path("shop.db"), litepost_core::Millis(0)).unwrap().copied);
 }
@@ -279,7 +282,10 @@ fn a_target_that_was_put_back_applies_what_it_lacks() {
     let stopped = run();
     assert!(stopped.code != 0 && stopped.stderr.contains("litepost rewind shop.copy --lost"), "{stopped:?}");
     let asked = place.bad(1, &["rewind", "shop.copy", "--lost", "--database", "shop.db"]);
-    assert!(asked.contains("nothing says where it is") && asked.contains("--config"), "{asked}");
+    assert!(
+        asked.contains("the connection settings of shop.copy are unknown") && asked.contains("--config"),
+        "{asked}"
+    );
     let shown = json(&place, &["rewind", "shop.copy", "--lost", "--dry-run", "--json"]);
     assert_eq!((&shown["rewound"][0]["first"], &shown["rewound"][0]["events"]), (&2.into(), &2.into()), "{shown}");
     place.good(&["rewind", "shop.copy", "--lost", "--reason", "restored"]);

@@ -380,7 +380,7 @@ fn a_target_that_remembers_nothing_but_a_forgotten_split_is_not_guessed_at() {
     copy(&place, "backup.db", "copy.db");
     Connection::open(place.path("shop.db")).unwrap().execute("DELETE FROM litepost_split", []).unwrap();
     let refused = place.bad(1, &["rewind", "shop.copy", "--lost"]);
-    assert!(refused.contains("was put back to before its lanes were what they are"), "{refused}");
+    assert!(refused.contains("was restored from a backup older than its current lane assignment"), "{refused}");
     assert!(refused.contains("--to SEQ --reapply"), "{refused}");
 }
 

@@ -160,7 +160,7 @@ fn a_file_with_a_mistake_changes_nothing_and_says_so() {
     let answer = place.command(&["reload"]).env("ONLY_HERE", "other.jsonl").output().unwrap();
     let said = String::from_utf8(answer.stderr).unwrap();
     assert_eq!(answer.status.code(), Some(1), "{said}");
-    assert!(said.contains("has changed nothing") && said.contains("ONLY_HERE"), "{said}");
+    assert!(said.contains("rejected the configuration") && said.contains("ONLY_HERE"), "{said}");
     let log = std::fs::read_to_string(place.path("relay.log")).unwrap();
     assert!(log.contains("nothing was changed") && log.contains("ONLY_HERE"), "{log}");
     assert_eq!((token(&place, "shop.audit"), token(&place, "shop.copy")), before);
@@ -175,7 +175,7 @@ fn only_a_litepost_is_sent_a_signal() {
     let place = shop();
     let pid = std::process::id().to_string();
     let said = place.bad(1, &["reload", "--pid", &pid]);
-    assert!(said.contains("is no litepost"), "{said}");
+    assert!(said.contains("is not litepost"), "{said}");
 }
 
 /// The relay goes on, and this destination cannot: whoever asked must hear of it.
@@ -202,7 +202,7 @@ fn a_destination_that_stands_still_with_its_new_settings_is_told() {
     place.good(&["reload"]);
     with("ordering = 'strict'");
     let said = place.bad(1, &["reload"]);
-    assert!(said.contains("shop.copy stands still: events of shop.copy wait behind a failed or paused one"), "{said}");
+    assert!(said.contains("shop.copy has stopped: events of shop.copy wait behind a failed or paused one"), "{said}");
     with("");
     place.good(&["reload"]);
     drop(relay);

@@ -108,7 +108,7 @@ fn sigusr1_verifies_the_files_and_delivery_goes_on() {
     let output = relay.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(0));
     let log = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(log.contains("verified: all is well"), "{log}");
+    assert!(log.contains("verified: no problems"), "{log}");
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn the_demo_proves_itself_with_the_relay_killed_on_the_way() {
     assert_eq!((verdict["kills"].as_i64(), verdict["rows_delivered"].as_i64()), (Some(3), Some(429)));
     assert!(place.path("stage/events.jsonl").exists());
     let stderr = place.bad(1, &["demo", "--folder", "stage"]);
-    assert!(stderr.contains("exists already"), "{stderr}");
+    assert!(stderr.contains("already exists"), "{stderr}");
 }
 
 /// A topic may carry business events for one destination and statements for another.

@@ -326,7 +326,7 @@ fn the_command_line_of_sqloutbox_works_on_its_files() {
     assert_eq!(waiting(&["status", "--db-dir", "data", "--json"]), orders);
     assert_eq!(waiting(&["status", "-d", "data", "--json"]), orders);
     assert_eq!(waiting(&["status", "-c", "outbox.toml", "--json"]), all);
-    assert!(place.good(&["preflight", "--db-dir", "data"]).contains("the relay takes it over"));
+    assert!(place.good(&["preflight", "--db-dir", "data"]).contains("the relay will import it"));
     assert_eq!(
         number(&place.path("data/orders.db"), "SELECT count(*) FROM sqlite_schema WHERE name LIKE 'litepost%'"),
         0

@@ -152,12 +152,12 @@ fn whatever_is_asked_the_exit_code_is_sqloutboxs() {
     }
     // What is ignored is told, and a file that cannot be read is named beside the others.
     let answer = ours.litepost(&["status", "-c", "outbox.toml", "-d", "nowhere"]);
-    assert!(answer.stderr.contains("nowhere is not looked at, since --config is given"), "{answer:#?}");
+    assert!(answer.stderr.contains("nowhere is ignored because --config is given"), "{answer:#?}");
     let answer = ours.litepost(&["verify", "-d", "mixed"]);
     assert!(answer.stderr.contains("aa.db") && answer.stdout.contains("orders.db"), "{answer:#?}");
     // Of a file of one's own both are refused: nobody can know which one is meant.
     let refused = ours.bad(1, &["verify", "-c", "outbox.toml", "--database", "data/orders.db"]);
-    assert!(refused.contains("two places"), "{refused}");
+    assert!(refused.contains("--config cannot be used with --database or --db-dir"), "{refused}");
     // A migration goes on behind a file that it cannot use, and leaves foreign ones alone.
     let answer = ours.litepost(&["migrate", "--db-dir", "mixed"]);
     assert!(answer.stdout.contains("mixed/orders.db"), "{answer:#?}");

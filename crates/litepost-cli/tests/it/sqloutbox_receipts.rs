@@ -74,7 +74,7 @@ fn every_line_becomes_part_of_one_receipt_whatever_is_killed() {
         let verified = place.good(&["verify", "--config", "litepost.toml", "--json"]);
         let verified: Value = serde_json::from_str(&verified).unwrap();
         assert!(verified["databases"][0]["imported_receipts"].as_i64().unwrap() > 8, "{verified:#}");
-        assert!(place.good(&["verify", "--config", "litepost.toml"]).contains(" receipts of sqloutbox's"));
+        assert!(place.good(&["verify", "--config", "litepost.toml"]).contains(" sqloutbox receipts"));
     }
 }
 
@@ -89,7 +89,10 @@ fn a_receipt_is_shown_verified_and_kept_as_long_as_others() {
     let asked = seq.to_string();
     let ask = ["where", "-c", "litepost.toml", "--namespace", "orders", "--seq", &asked];
     let told = place.good(&ask);
-    assert!(told.contains("delivered by sqloutbox to what is shop.warehouse now; receipt of its rows "), "{told}");
+    assert!(
+        told.contains("delivered by sqloutbox to the destination now named shop.warehouse; receipt of its rows "),
+        "{told}"
+    );
     assert!(told.contains(", imported without a digest"), "{told}");
     let found: Value = serde_json::from_str(&place.good(&[&ask[..], &["--json"]].concat())).unwrap();
     let receipt = &found["sightings"][0]["receipt"];

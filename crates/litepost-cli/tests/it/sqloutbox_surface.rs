@@ -222,7 +222,7 @@ fn a_row_is_found_by_sqloutboxs_number_wherever_it_is() {
     assert_eq!(place_of("4"), ["moved"]);
     assert_eq!(place_of("99"), Vec::<String>::new());
     let told = place.good(&["where", "-c", "outbox.toml", "--namespace", "payments", "--seq", "1"]);
-    let words = "data/payments.db: row 1 of payments: delivered by sqloutbox to what is shop.warehouse now; receipt of its rows 1 \
+    let words = "data/payments.db: row 1 of payments: delivered by sqloutbox to the destination now named shop.warehouse; receipt of its rows 1 \
                  to 1, written between 20";
     assert!(told.contains(words), "{told}");
     place.bad(1, &["where", "-c", "outbox.toml", "--namespace", "payments", "--seq", "99"]);

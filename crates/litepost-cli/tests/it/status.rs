@@ -48,7 +48,7 @@ fn before_any_relay_the_log_itself_is_counted() {
         assert_eq!(rows[0][key], 0, "{key}");
     }
     let text = place.good(&["status"]);
-    assert!(text.contains("shop.audit: no relay has served it yet; start one with `litepost run`"), "{text}");
+    assert!(text.contains("shop.audit: no relay is running; start one with `litepost run`"), "{text}");
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn a_served_destination_a_blocked_key_and_one_that_nobody_configures() {
     let text = place.good(&["status"]);
     assert!(text.lines().take(4).all(|line| line.chars().count() <= 80), "{text}");
     assert!(
-        text.contains("shop.audit: cannot be reached: connection refused; events wait and cost no attempt"),
+        text.contains("shop.audit: cannot be reached: connection refused; events remain pending and use no attempts"),
         "{text}"
     );
     assert!(
@@ -143,7 +143,7 @@ fn dead_letters_are_listed_and_shown_whole() {
     assert!(place.good(&["dead", "show", "1"]).contains("payload      (2 bytes) base64 AP8="));
     assert_eq!(
         place.bad(1, &["dead", "show", "9"]),
-        "error: there is no dead letter 9\n  hint: `litepost dead list` shows what there is\n"
+        "error: there is no dead letter 9\n  hint: run `litepost dead list` to see the IDs\n"
     );
 }
 

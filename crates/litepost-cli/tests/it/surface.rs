@@ -116,7 +116,7 @@ fn completions_and_manual_pages() {
     assert!(place.good(&["man", "enqueue"]).contains("\\-\\-jsonl"));
     assert_eq!(
         place.bad(1, &["man", "nothing"]),
-        "error: there is no command \"nothing\"\n  hint: `litepost --help` lists the commands\n"
+        "error: there is no command \"nothing\"\n  hint: run `litepost --help` to list the commands\n"
     );
 }
 

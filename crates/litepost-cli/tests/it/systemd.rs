@@ -103,7 +103,7 @@ fn only_a_configured_service_manager_is_notified() {
         let mut run = place.command(&["run", "--until-idle"]);
         let answer = Answer::of(run.envs(socket.map(|name| ("NOTIFY_SOCKET", place.path(name)))).output().unwrap());
         assert_eq!(answer.code, 0, "{answer:#?}");
-        answer.stderr.contains("the service manager cannot be told")
+        answer.stderr.contains("cannot notify the service manager")
     };
     assert!(!warns(None));
     assert!(warns(Some("missing")));

@@ -152,6 +152,6 @@ fn a_file_without_an_outbox_is_refused() {
     );
     assert_eq!(
         place.bad(1, &["tail", "--database", "app.db", "--topic", ""]),
-        "error: --topic: a topic pattern must not be empty; use \"*\" for every topic\n  hint: a pattern is a name, or has * in it\n"
+        "error: --topic: a topic pattern must not be empty; use \"*\" for every topic\n  hint: give a topic name, or a pattern with *\n"
     );
 }

@@ -221,7 +221,7 @@ fn a_collector_that_is_away_holds_nothing_up_and_a_bad_one_is_told() {
     let grpc = [away[0], ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc")];
     let answer = place.command(&["run", "--until-idle"]).envs(grpc).output().unwrap();
     let told = String::from_utf8(answer.stderr).unwrap();
-    assert!(answer.status.code() == Some(1) && told.contains("litepost speaks http/protobuf"), "{told}");
+    assert!(answer.status.code() == Some(1) && told.contains("litepost supports only http/protobuf"), "{told}");
     let off = [grpc[0], grpc[1], ("OTEL_SDK_DISABLED", "true")];
     with(&place, &off, &["run", "--until-idle"]);
 }

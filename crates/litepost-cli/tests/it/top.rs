@@ -92,7 +92,7 @@ fn a_panic_gives_the_terminal_back_and_then_tells_whichever_thread_it_was_in() {
         let (screen, told) = drawn.rsplit_once(LEAVE).unwrap_or_else(|| panic!("{part}: never left: {drawn:?}"));
         assert!(screen.contains(ENTER) && !screen.contains(LEAVE), "{part}: left once: {drawn:?}");
         assert!(told.contains(&format!("{part} fails, as the test wants it")), "{part}: {told:?}");
-        assert!(told.contains("hint: this is a fault of litepost itself"), "{part}: {told:?}");
+        assert!(told.contains("hint: this is a bug in litepost"), "{part}: {told:?}");
         assert!(!told.contains("shop.audit"), "{part} was drawn on over the message: {told:?}");
     }
 }
@@ -101,7 +101,7 @@ fn a_panic_gives_the_terminal_back_and_then_tells_whichever_thread_it_was_in() {
 fn without_a_terminal_it_says_what_to_use() {
     let place = shop();
     let told = place.bad(1, &["top"]);
-    assert!(told.contains("top draws on a terminal") && told.contains("`litepost status`"), "{told}");
+    assert!(told.contains("top requires a terminal") && told.contains("`litepost status`"), "{told}");
     // A mistake is told on the terminal that is there, before it is taken.
     place.write("litepost.toml", "[app.shop]\ndatabse = 'shop.db'\n");
     let (drawn, code, restored) = drive(&place, &json!([{ "see": "databse" }]), &[]);

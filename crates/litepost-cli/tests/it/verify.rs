@@ -106,26 +106,26 @@ fn a_file_that_cannot_shrink_in_steps_says_so() {
     app.execute_batch("CREATE TABLE u AS SELECT randomblob(100000) AS x; DROP TABLE u").unwrap();
     drop(app);
     let told = place.good(&["prune", "--database", "app.db", "--now", "--vacuum"]);
-    assert!(told.contains("are free in the file, which cannot shrink in steps"), "{told}");
+    assert!(told.contains("are free in the file, which cannot shrink incrementally"), "{told}");
 }
 
 #[test]
 fn a_copy_is_told_and_goes_on_as_the_operator_says() {
     let place = delivered(2);
-    assert!(place.bad(1, &["adopt", "--dry-run"]).contains("not a copy of it"), "the file itself needs no adoption");
+    assert!(
+        place.bad(1, &["adopt", "--dry-run"]).contains("the original outbox, not a copy"),
+        "the file itself needs no adoption"
+    );
     std::fs::copy(place.path("shop.db"), place.path("backup.db")).unwrap();
     place.good(&["enqueue", "--topic", "orders", "--payload", "{}"]);
     place.good(&["run", "--until-idle"]);
     std::fs::remove_file(place.path("shop.db")).unwrap();
     std::fs::copy(place.path("backup.db"), place.path("shop.db")).unwrap();
     let told = place.good(&["verify"]);
-    assert!(told.starts_with("shop.db: a copy (a backup?)") && told.contains("shop.db: good: 2 events"), "{told}");
+    assert!(told.starts_with("shop.db: a copy or backup") && told.contains("shop.db: good: 2 events"), "{told}");
     let stderr = place.bad(1, &["run", "--until-idle"]);
     assert!(stderr.contains("is a copy of the outbox that was delivered from"), "{stderr}");
-    assert_eq!(
-        place.good(&["adopt", "--dry-run", "--actor", "ann"]),
-        "shop.db: would become a new incarnation, epoch 2\n"
-    );
+    assert_eq!(place.good(&["adopt", "--dry-run", "--actor", "ann"]), "shop.db: would be adopted as epoch 2\n");
     assert_eq!(place.bad(1, &["run", "--until-idle"]), stderr);
     place.good(&["enqueue", "--topic", "orders", "--payload", "{}"]);
     let done = json(&place.good(&["fast-forward", "--actor", "ann", "--reason", "drill", "--json"]));
@@ -155,19 +155,19 @@ fn where_tells_an_events_life() {
     app.execute("INSERT INTO litepost_outbox (id, topic, payload) VALUES ('order-1', 'orders', '{}')", []).unwrap();
     let told = place.good(&["where", "order-1"]);
     assert!(
-        told.contains("found by reading 4 events") && told.contains("shop.audit: pending, 0 events before it"),
+        told.contains("found by scanning 4 events") && told.contains("shop.audit: pending, 0 events before it"),
         "{told}"
     );
     assert_eq!(
         place.bad(1, &["where", "nothing"]),
-        "shop.db: 4 of 4 events read\nerror: no outbox here has an event nothing\n  hint: check the id; `litepost tail` shows the \
-         events in the log\n"
+        "shop.db: 4 of 4 events read\nerror: no outbox here has an event nothing\n  hint: check the id, or run `litepost tail` to \
+         list events\n"
     );
     place.good(&["run", "--until-idle"]);
     place.good(&["prune", "--now"]);
     let answer = place.litepost(&["where", &id]);
     assert_eq!(answer.code, 1);
-    assert!(answer.stdout.contains("is not in the log. Its id tells a time before the oldest event"), "{answer:#?}");
+    assert!(answer.stdout.contains("is not in the log. Its id is older than the oldest kept event"), "{answer:#?}");
 }
 
 #[test]

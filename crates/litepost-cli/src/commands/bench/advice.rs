@@ -111,7 +111,7 @@ mod tests {
             "FULL costs 14 times",
             "write 10 times as many",
             "2000 bytes fill pages of 4096 badly",
-            "another program on the same disk",
+            "another program using the same disk",
             "shop.audit limits delivery",
             "(100000/s) is faster than shop.audit (9000/s)",
         ] {
