@@ -362,7 +362,7 @@ mod tests {
         );
         assert_eq!(
             refused(r#"{"topic":"t","payload":1,"expires_at":"soon"}"#),
-            "expires_at: \"soon\" is no time such as 2026-11-30T04:05:06Z"
+            "expires_at: \"soon\" is not a time such as 2026-11-30T04:05:06Z"
         );
         assert_eq!(parse(b"\xff", None).unwrap_err(), "not UTF-8 (at byte 1)");
         assert_eq!(parse(br#"{"payload":1}"#, Some("t")).unwrap().topic(), "t");

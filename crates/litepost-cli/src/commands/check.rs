@@ -24,8 +24,8 @@ const EXAMPLES: &str = "\
 Examples:
   litepost check                        litepost.toml or outbox.toml in the working directory
   litepost check --config prod.toml --json
-  litepost check --connect              also connect to each destination and report planned changes, missing objects what is
-                                        missing, and weakened guarantees; changes nothing
+  litepost check --connect              also connect to each destination and report planned changes, missing objects
+                                        and weakened guarantees; changes nothing
   litepost check --strict               also exit with status 1 on warnings and weakened guarantees";
 
 /// Check the configuration, offline unless told to connect.

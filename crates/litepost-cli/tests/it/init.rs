@@ -71,7 +71,7 @@ fn nothing_is_overwritten_without_force() {
     place.write("litepost.toml", "mine");
     assert_eq!(
         place.bad(1, &["init", "--systemd"]),
-        "error: ./litepost.toml exists already\n  hint: nothing was written; --force overwrites it\n"
+        "error: ./litepost.toml already exists\n  hint: nothing was written; --force overwrites it\n"
     );
     assert_eq!(std::fs::read_to_string(place.path("litepost.toml")).unwrap(), "mine");
     assert!(!place.path("litepost.service").exists());

@@ -53,7 +53,7 @@ fn without_a_relay_only_keys_in_backoff_become_due() {
 
     place.good(&["pause", "shop.copy"]);
     assert!(place.good(&["retry", "shop.copy"]).contains("shop.copy is paused"));
-    assert!(place.bad(1, &["retry", "shop.typo"]).contains("known are shop.copy"));
+    assert!(place.bad(1, &["retry", "shop.typo"]).contains("use one of shop.copy"));
 }
 
 #[test]

@@ -108,9 +108,9 @@ mod tests {
         let said = of(&report).join("\n");
         for part in [
             "journal mode delete",
-            "FULL costs 14 times",
+            "FULL takes 14 times",
             "write 10 times as many",
-            "2000 bytes fill pages of 4096 badly",
+            "2000 bytes fit poorly in pages of 4096 bytes",
             "another program using the same disk",
             "shop.audit limits delivery",
             "(100000/s) is faster than shop.audit (9000/s)",
