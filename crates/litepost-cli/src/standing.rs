@@ -317,10 +317,6 @@ fn unserved(
 
 /// The one thing an operator should do next, if any.
 pub(crate) fn next_step(row: &Row) -> Option<String> {
-    advice(row).map(|text| hints::complete(&text))
-}
-
-fn advice(row: &Row) -> Option<String> {
     let why = row.error.as_deref().map(output::harmless).unwrap_or_default();
     let name =
         output::harmless(&if row.app.is_empty() { row.name.clone() } else { format!("{}.{}", row.app, row.name) });

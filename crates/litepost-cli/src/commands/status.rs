@@ -111,7 +111,7 @@ fn table(rows: &[Row], out: &mut Out) -> Result<(), Failure> {
     }
     for row in rows {
         if let Some(step) = next_step(row) {
-            out.line(format_args!("\n{}.{}: {step}", row.app, row.name))?;
+            out.line(format_args!("\n{}.{}: {}", row.app, row.name, crate::hints::complete(&step)))?;
         }
     }
     Ok(())

@@ -168,7 +168,9 @@ fn what_is_wrong_with_an_event_is_said() {
         "error: shop.db: a version needs a key, starts at 1 and ends at 9223372036854775806\n  hint: set .key(…) and count versions from 1\n"
     );
     assert!(bad(&["--topic", "t", "--payload", "x", "--header", "novalue"]).contains("expected NAME=VALUE"));
-    assert!(bad(&["--topic", "t", "--payload", "x", "--expires-at", "soon"]).contains("\"soon\" is not a time such as"));
+    assert!(
+        bad(&["--topic", "t", "--payload", "x", "--expires-at", "soon"]).contains("\"soon\" is not a time such as")
+    );
     assert!(bad(&["--topic", "t", "--payload", "x", "--jsonl", "-"]).contains("cannot be used with"));
     assert_eq!(count(&place), 0);
 }

@@ -53,7 +53,7 @@ fn max_pending_is_enforced_in_the_producers_own_insert() {
     assert_eq!(
         place.bad(1, &event),
         "error: shop.db: the outbox is full: max_pending is 2, and at least that many events wait for delivery\n  \
-         hint: slow down or shed load; check `litepost status` for a destination that is down\n"
+         hint: slow down or shed load; check `litepost status --database shop.db` for a destination that is down\n"
     );
     place.good(&["migrate", "--database", "shop.db", "--max-pending", "never"]);
     place.good(&event);

@@ -156,7 +156,7 @@ fn about(screen: &Screen) -> Vec<Line<'static>> {
     let step = next_step(row).unwrap_or_else(|| "nothing to do".into());
     let mut lines = vec![
         Line::styled(harmless(&name(row)), bold),
-        Line::from(format!("next: {step}")),
+        Line::from(format!("next: {}", crate::hints::complete(&step))),
         Line::from(format!(
             "delivered {}, expired {}, skipped {}, blocked keys {}, scheduled {}",
             row.delivered, row.expired, row.skipped, row.blocked_keys, row.scheduled
