@@ -184,7 +184,7 @@ fn tell_replayed(command: &Replay, replayed: &[Replayed], put_back: bool) -> Res
     match replayed.len() {
         0 => out.line("no dead letter matches")?,
         n if put_back => {
-            out.line(format_args!("{n} replayed ahead of their key's pending events; the key is no longer held"))?
+            out.line(format_args!("{n} replayed ahead of their key's pending events; the key is no longer held"))?;
         }
         _ => {}
     }
