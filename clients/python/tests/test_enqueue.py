@@ -206,7 +206,7 @@ def test_an_id_is_a_uuid_version_7_of_its_time(tx):
         ({"headers": {1: "a"}}, TypeError, "the name of a header must be a str, not int"),
         ({"version": 1}, litepost.EventRefused, "a version needs a key, starts at 1"),
         ({"version": 0, "key": "k"}, litepost.EventRefused, "a version needs a key, starts at 1"),
-        ({"version": 2**63, "key": "k"}, OverflowError, "version does not fit 64 bits"),
+        ({"version": 2**63, "key": "k"}, OverflowError, "version does not fit in 64 bits"),
         ({"version": "1", "key": "k"}, TypeError, "version must be an int, not str"),
         ({"id": ""}, litepost.EventRefused, "id must not be NULL or empty"),
         ({"type": None}, TypeError, "type must be a str, not NoneType"),

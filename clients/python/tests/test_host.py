@@ -163,7 +163,7 @@ def test_the_module_is_the_program(tmp_path):
     child = run(str(tmp_path / "nothing"))
     _, err = child.communicate(timeout=30)
     assert child.returncode == 1
-    assert err.startswith("error: the program litepost is not installed")
+    assert err.startswith("error: the litepost executable is not installed")
 
 
 @pytest.mark.parametrize(

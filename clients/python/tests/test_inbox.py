@@ -104,7 +104,7 @@ def test_keys_and_transactions_are_required(url: str) -> None:
             assert INBOX.claim(db, "ä" * 255, "x" * 255)
             with pytest.raises(TypeError):
                 INBOX.claim(db, "s", 7)  # type: ignore[arg-type]
-        with pytest.raises(TypeError, match="no connection that aclaim takes"):
+        with pytest.raises(TypeError, match="not a connection type that aclaim supports"):
             asyncio.run(INBOX.aclaim(db, "s", "1"))
 
 

@@ -148,7 +148,7 @@ def test_in_a_partitioned_table_the_markers_of_other_partitions_stay(postgres: s
 
 
 def test_what_would_be_handled_twice_or_looked_at_for_ever_is_refused() -> None:
-    with pytest.raises(RetentionTooShort, match="every scope not declared"):
+    with pytest.raises(RetentionTooShort, match="the default scope rule"):
         InboxCleaner(INBOX, DAY, redelivery=DAY, downtime=timedelta(seconds=1))
     with pytest.raises(RetentionTooShort, match="markers of mail"):
         InboxCleaner(INBOX, DAY, redelivery=DAY, scopes={"mail": Retention(DAY, 2 * DAY)})

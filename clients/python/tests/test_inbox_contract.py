@@ -377,7 +377,7 @@ def test_a_table_that_takes_two_keys_for_one_is_refused(place: Place) -> None:
     async def play(peer: Peer) -> None:
         for _ in range(2):
             await peer.begin()
-            with pytest.raises(TableRefused, match="does not keep every two keys apart"):
+            with pytest.raises(TableRefused, match="can treat different keys as equal"):
                 await peer.claim("a")
             await peer.rollback()
 
@@ -396,7 +396,7 @@ def test_a_table_that_is_altered_later_is_refused_when_it_is_looked_at_again(pla
         await asyncio.sleep(0.6)
         for _ in range(2):
             await peer.begin()
-            with pytest.raises(TableRefused, match="does not keep every two keys apart"):
+            with pytest.raises(TableRefused, match="can treat different keys as equal"):
                 await peer.claim("b")
             await peer.rollback()
 

@@ -99,7 +99,7 @@ def test_one_id_with_two_payloads_is_an_alarm(conn: Any) -> None:
     assert ALL.claim(conn, "s", "1", digest=ours) is True
     assert ALL.claim(conn, "s", "1", digest=ours) is False
     assert ALL.claim(conn, "s", "1") is False
-    with pytest.raises(PayloadMismatch, match="another payload"):
+    with pytest.raises(PayloadMismatch, match="a different payload"):
         ALL.claim(conn, "s", "1", digest=theirs)
     assert ALL.claim(conn, "s", "undigested") is True
     assert ALL.claim(conn, "s", "undigested", digest=ours) is False

@@ -48,7 +48,7 @@ def test_rows_and_events_commit_together(path):
         with outbox.transaction() as tx:
             tx.execute("INSERT INTO orders (total) VALUES (1)")
             litepost.enqueue(tx, "orders", "x")
-            with pytest.raises(litepost.LitepostError, match="in the middle of a transaction"):
+            with pytest.raises(litepost.LitepostError, match="already has an open transaction"):
                 outbox.enqueue("orders", "y")
         with pytest.raises(ZeroDivisionError), outbox.transaction() as tx:
             tx.execute("INSERT INTO orders (total) VALUES (2)")

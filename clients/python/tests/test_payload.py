@@ -35,14 +35,14 @@ def test_opens_with_the_key_that_is_named(payload: bytes) -> None:
 @pytest.mark.parametrize(
     ("token", "why"),
     [
-        ("", "five parts"),
-        ("a.b.c.d.e", "five parts"),
+        ("", "five-part"),
+        ("a.b.c.d.e", "five-part"),
         ("!..a.b.c", "header"),
         (_token(b"x", alg="none"), "dir and A256GCM"),
-        (_token(b"x", kid="k2"), "not given"),
+        (_token(b"x", kid="k2"), "not provided"),
         (_token(b"x", kid=7), "dir and A256GCM"),
         (_token(b"x", id="e2"), "belongs to the event 'e2'"),
-        (_token(b"x")[:-4] + "AAAA", "does not open it"),
+        (_token(b"x")[:-4] + "AAAA", "cannot decrypt with the key"),
     ],
 )
 def test_refuses_everything_else(token: str, why: str) -> None:

@@ -132,7 +132,7 @@ def test_an_open_transaction_is_not_touched(tmp_path):
     connection = sqlite3.connect(tmp_path / "x.db")
     connection.execute("CREATE TABLE t (x)")
     connection.execute("INSERT INTO t VALUES (1)")
-    with pytest.raises(litepost.LitepostError, match="a migration is a transaction of its own"):
+    with pytest.raises(litepost.LitepostError, match="cannot migrate while a transaction is open"):
         litepost.migrate(connection)
     connection.rollback()
     assert connection.execute("SELECT count(*) FROM t").fetchone() == (0,)
@@ -157,13 +157,13 @@ def changed(tmp_path, sql, *, migrated=True):
             "INSERT INTO litepost_schema VALUES (3, 0, 'x')",
             True,
             litepost.SchemaNewer,
-            "schema version 3, this package knows up to 2",
+            "schema version 3, but this package supports up to 2",
         ),
         (
             "CREATE TABLE Litepost_Outbox (x)",
             False,
             litepost.ForeignObject,
-            "an object named litepost_outbox that litepost did not make",
+            "an object named litepost_outbox that litepost did not create",
         ),
         ("CREATE VIEW litepost_meta AS SELECT 1", False, litepost.ForeignObject, "litepost_meta"),
         ("CREATE TABLE litepost_schema (version)", False, litepost.ForeignObject, "litepost_schema"),

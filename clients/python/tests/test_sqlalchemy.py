@@ -150,7 +150,7 @@ def test_another_database_is_refused():
         exec_driver_sql = None
 
     assert engine is not None
-    with pytest.raises(TypeError, match="litepost's log lives in SQLite; this SQLAlchemy connection is postgresql"):
+    with pytest.raises(TypeError, match="the outbox requires SQLite, but this SQLAlchemy connection is postgresql"):
         litepost.enqueue(Connection(), "t", "x")
 
 

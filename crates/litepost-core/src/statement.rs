@@ -67,7 +67,8 @@ pub enum StatementError {
     Json(#[from] serde_json::Error),
     /// A whole number that does not fit 64 bits: sending it as a float would change it.
     #[error(
-        "argument {position}: the integer {literal} does not fit 64 bits; send it as text or as {{\"$decimal\": \"{literal}\"}}"
+        "argument {position}: the integer {literal} does not fit in 64 bits; send it as a string or as \
+         {{\"$decimal\": \"{literal}\"}}"
     )]
     IntegerRange {
         /// Which argument, from 1.
@@ -76,7 +77,7 @@ pub enum StatementError {
         literal: String,
     },
     /// A number too large for binary64.
-    #[error("argument {position}: the number {literal} does not fit a 64-bit float")]
+    #[error("argument {position}: the number {literal} does not fit in a 64-bit float")]
     RealRange {
         /// Which argument, from 1.
         position: usize,
@@ -242,7 +243,7 @@ fn parse_value(position: usize, raw: &str) -> Result<Value, StatementError> {
         Some(b'{') => parse_tagged(position, raw),
         Some(b'[') => Err(StatementError::Argument {
             position,
-            problem: "an array is no bind value; wrap a document as {\"$json\": …}".into(),
+            problem: "an array cannot be bound; wrap a JSON document as {\"$json\": …}".into(),
         }),
         _ if raw.bytes().all(|b| b.is_ascii_digit() || b == b'-') => {
             raw.parse().map(Value::Integer).map_err(|_| StatementError::IntegerRange { position, literal: raw.into() })
@@ -265,7 +266,9 @@ fn parse_tagged(position: usize, raw: &str) -> Result<Value, StatementError> {
     }
     let text: String = serde_json::from_str(body.get())?;
     match tag.as_str() {
-        "$blob" => BASE64.decode(&text).map(Value::Blob).map_err(|e| problem(format!("$blob is no base64: {e}"))),
+        "$blob" => {
+            BASE64.decode(&text).map(Value::Blob).map_err(|e| problem(format!("$blob is not valid base64: {e}")))
+        }
         "$float" => match text.as_str() {
             "nan" => Ok(Value::Real(f64::NAN)),
             "inf" => Ok(Value::Real(f64::INFINITY)),
@@ -276,12 +279,12 @@ fn parse_tagged(position: usize, raw: &str) -> Result<Value, StatementError> {
             if is_decimal(&text) {
                 Ok(Value::Decimal(text))
             } else {
-                Err(problem(format!("{text:?} is no decimal number")))
+                Err(problem(format!("{text:?} is not a decimal number")))
             }
         }
         "$timestamp" => Ok(Value::Timestamp(text)),
         "$uuid" => Ok(Value::Uuid(text)),
-        _ => Err(problem(format!("{tag:?} is unknown; known are $blob, $float, $decimal, $timestamp, $uuid, $json"))),
+        _ => Err(problem(format!("unknown tag {tag:?}; expected $blob, $float, $decimal, $timestamp, $uuid or $json"))),
     }
 }
 
@@ -384,9 +387,10 @@ mod tests {
         );
         assert_eq!(
             error("[1, 1180591620717411303424]"),
-            "argument 2: the integer 1180591620717411303424 does not fit 64 bits; send it as text or as {\"$decimal\": \"1180591620717411303424\"}"
+            "argument 2: the integer 1180591620717411303424 does not fit in 64 bits; send it as a string or as \
+             {\"$decimal\": \"1180591620717411303424\"}"
         );
-        assert_eq!(error("[1e999]"), "argument 1: the number 1e999 does not fit a 64-bit float");
+        assert_eq!(error("[1e999]"), "argument 1: the number 1e999 does not fit in a 64-bit float");
     }
 
     #[test]
@@ -399,10 +403,10 @@ mod tests {
         assert_eq!(args[0], ("a".into(), Value::Decimal("-12.30".into())));
         assert_eq!(args[1], ("b".into(), Value::Json(r#"{"k":[1, 2]}"#.into())));
         assert_eq!(Statement::parse(&named.to_payload()).unwrap(), named);
-        assert!(error("[[1]]").contains("argument 1: an array is no bind value"));
-        assert!(error(r#"[{"$blob":"?"}]"#).contains("argument 1: $blob is no base64"));
+        assert!(error("[[1]]").contains("argument 1: an array cannot be bound"));
+        assert!(error(r#"[{"$blob":"?"}]"#).contains("argument 1: $blob is not valid base64"));
         assert!(error(r#"[{"$float":"x"}]"#).contains("$float must be"));
-        assert!(error(r#"[{"$decimal":"1e5"}]"#).contains("\"1e5\" is no decimal number"));
+        assert!(error(r#"[{"$decimal":"1e5"}]"#).contains("\"1e5\" is not a decimal number"));
         assert!(error(r#"[{"$date":"x"}]"#).contains("\"$date\" is unknown"));
         assert!(error("[{}]").contains("exactly one"));
         assert!(error(r#"{"a":1,"a":2}"#).contains("\"a\" is given twice"));

@@ -96,7 +96,7 @@ impl Cleaner {
     /// A cleaner that keeps markers for `retention`. `horizon` is that of every scope that is not
     /// declared with [`Cleaner::scope`]; a retention below it is refused.
     pub fn new(inbox: &Inbox, retention: Duration, horizon: Horizon) -> Result<Self, InboxError> {
-        horizon.check("every scope not declared", retention)?;
+        horizon.check("the default scope rule", retention)?;
         let rule = Rule { retention, horizon };
         Ok(Self { inbox: inbox.clone(), rule, scopes: BTreeMap::new(), batch: BATCH, progress: None })
     }

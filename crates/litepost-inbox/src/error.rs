@@ -21,7 +21,7 @@ pub enum IdentError {
         what: &'static str,
     },
     /// More than 255 characters do not fit in the table.
-    #[error("the {what} has {characters} characters, at most 255 fit")]
+    #[error("the {what} has {characters} characters; the maximum is 255")]
     TooLong {
         /// Which of the two it is.
         what: &'static str,
@@ -49,8 +49,8 @@ impl IdentError {
     /// What to do about it.
     pub fn hint(&self) -> &'static str {
         match self {
-            Self::Empty { .. } => "reject the message, or skip the inbox in a branch one can see",
-            Self::TooLong { .. } => "use a digest of the id when producers choose long ones",
+            Self::Empty { .. } => "reject the message, or handle it explicitly without the inbox",
+            Self::TooLong { .. } => "use a digest of the id if producers send long ids",
             Self::Nul { .. } => "encode binary ids as hexadecimal",
         }
     }
@@ -64,7 +64,7 @@ pub enum InboxError {
     #[error(transparent)]
     Ident(#[from] IdentError),
     /// The table's name cannot be used.
-    #[error("the table name {name:?} cannot be used: {reason}")]
+    #[error("invalid table name {name:?}: {reason}")]
     TableName {
         /// The refused name.
         name: String,
@@ -72,10 +72,10 @@ pub enum InboxError {
         reason: &'static str,
     },
     /// A connection that is in no transaction: the marker would commit without the effects.
-    #[error("the connection is in no transaction")]
+    #[error("no transaction is open on this connection")]
     NoTransaction,
     /// One id arrived with two different payloads. Somebody reuses ids: an alarm, not a duplicate.
-    #[error("message {id} of scope {scope} was claimed before with another payload")]
+    #[error("message {id} of scope {scope} was already claimed with a different payload")]
     PayloadMismatch {
         /// The scope of the claim.
         scope: Scope,
@@ -83,7 +83,7 @@ pub enum InboxError {
         id: MessageId,
     },
     /// A table that would take two messages for one, or one for two.
-    #[error("the table {table} is no inbox: {flaw}")]
+    #[error("the table {table} is not a valid inbox: {flaw}")]
     Table {
         /// The table.
         table: String,
@@ -105,7 +105,7 @@ pub enum InboxError {
         id: MessageId,
     },
     /// A marker appeared and vanished each time it was looked at.
-    #[error("the marker of message {id} kept changing under the claim")]
+    #[error("the marker of message {id} changed repeatedly during the claim")]
     Contended {
         /// The id.
         id: MessageId,
@@ -129,13 +129,13 @@ pub enum InboxError {
         value: String,
     },
     /// A URL of no database that an inbox can live in.
-    #[error("no inbox can be opened at this url: {reason}")]
+    #[error("invalid inbox URL: {reason}")]
     Url {
         /// Why; never the URL itself, which may hold a password.
         reason: String,
     },
     /// The database said no.
-    #[error("the database refused{}: {}", code_of(.sqlstate.as_deref(), *.code), words_of(&**.source))]
+    #[error("database error{}: {}", code_of(.sqlstate.as_deref(), *.code), words_of(&**.source))]
     Database {
         /// The five characters of SQLSTATE, where the driver has them.
         sqlstate: Option<String>,
@@ -250,22 +250,22 @@ impl InboxError {
                 "do not acknowledge; dead-letter the message and find the producer that reuses ids"
             }
             Self::Table { .. } => {
-                "nothing was claimed; roll back, and make the table as `litepost inbox schema` prints it"
+                "roll back and create the table as printed by `litepost inbox schema`; nothing was claimed"
             }
             Self::NotEnabled { .. } => {
                 "build the inbox with that option and add its column: see `litepost inbox schema`"
             }
             Self::NotClaimed { .. } => "claim the message in the same transaction first",
-            Self::Contended { .. } => "roll back and run the transaction again",
+            Self::Contended { .. } => "roll back and retry the transaction",
             Self::RetentionTooShort { .. } => {
-                "keep markers as long as the broker, a dead-letter replay or a backfill can bring a message back"
+                "keep markers for as long as the broker, a dead-letter replay or a backfill can redeliver a message"
             }
             Self::OutOfRange { .. } => "choose a value in the documented range",
             Self::Url { .. } => "use postgres://, mysql:// or sqlite:path",
             Self::Database { disconnected: true, .. } => {
-                "connect anew and run the transaction again; the claim tells whether the commit landed"
+                "reconnect and retry the transaction; the claim reports a duplicate if the commit succeeded"
             }
-            Self::Database { .. } if self.is_retryable() => "roll back and run the whole transaction again",
+            Self::Database { .. } if self.is_retryable() => "roll back and retry the whole transaction",
             Self::Database { sqlstate: Some(state), .. } if state == "42P01" || state == "42S02" => {
                 "create the table: see `litepost inbox schema`"
             }
@@ -274,14 +274,14 @@ impl InboxError {
             }
             // No unique index to name in ON CONFLICT.
             Self::Database { sqlstate: Some(state), .. } if state == "42P10" => {
-                "the table lacks its primary key (scope, message_id): see `litepost inbox schema`"
+                "add the primary key (scope, message_id) to the table: see `litepost inbox schema`"
             }
             // The statements are this crate's own: SQLite's plain SQLITE_ERROR for one of them means that it does not
             // fit the database, because the table or a column of an option is not there.
             Self::Database { sqlstate: None, code: Some(SQLITE_ERROR), .. } => {
-                "create the table with the columns of its options: see `litepost inbox schema`"
+                "create the table with the columns that the inbox options require: see `litepost inbox schema`"
             }
-            Self::Database { .. } => "nothing was claimed; roll back and look at the database's message",
+            Self::Database { .. } => "roll back and check the database's error message; nothing was claimed",
         }
     }
 }
@@ -330,7 +330,7 @@ mod tests {
 
     #[test]
     fn says_the_code_once_and_in_lower_case() {
-        assert_eq!(database(Some("40001"), None).to_string(), "the database refused (40001): x");
-        assert_eq!(database(None, Some(5)).to_string(), "the database refused (5): x");
+        assert_eq!(database(Some("40001"), None).to_string(), "database error (40001): x");
+        assert_eq!(database(None, Some(5)).to_string(), "database error (5): x");
     }
 }

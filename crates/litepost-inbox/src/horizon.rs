@@ -57,7 +57,7 @@ impl Horizon {
         let counted = !self.downtime.is_zero();
         if counted && retention.as_micros() / self.downtime.as_micros().max(1) > u128::from(LOOKS_MAX / 4) {
             return Err(InboxError::OutOfRange {
-                what: "the downtime (a 5000th of the retention at least)",
+                what: "the downtime (at least 1/5000 of the retention)",
                 value: format!("{:?}", self.downtime),
             });
         }

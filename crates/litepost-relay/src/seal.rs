@@ -48,19 +48,19 @@ impl Key {
 #[non_exhaustive]
 pub enum SealError {
     /// No key can be made of it.
-    #[error("a key must be 32 bytes in base64, as `openssl rand -base64 32` prints them")]
+    #[error("a key must be 32 bytes in base64; generate one with `openssl rand -base64 32`")]
     BadKey,
     /// It is no JWE in compact form with `dir` and `A256GCM`.
-    #[error("this is no encrypted payload: {0}")]
+    #[error("invalid encrypted payload: {0}")]
     Malformed(&'static str),
     /// It was encrypted with a key that was not given.
-    #[error("it was encrypted with the key {0:?}, which was not given")]
+    #[error("the payload was encrypted with the key {0:?}, which was not provided")]
     UnknownKey(String),
     /// The key is another one, or something was changed.
-    #[error("the key {0:?} does not open it: another key has that name, or it was changed on its way")]
+    #[error("cannot decrypt with the key {0:?}: the key is wrong or the payload was modified")]
     Refused(String),
     /// The operating system gave no randomness.
-    #[error("the operating system gave no random bytes")]
+    #[error("cannot get random bytes from the operating system")]
     NoRandomness,
 }
 
@@ -95,7 +95,7 @@ impl Sealed {
 pub fn seal(key: &Key, header: &Sealed, payload: &[u8]) -> Result<String, SealError> {
     let mut nonce = [0; NONCE_LEN];
     SystemRandom::new().fill(&mut nonce).map_err(|_| SealError::NoRandomness)?;
-    let header = serde_json::to_vec(header).map_err(|_| SealError::Malformed("its header is no JSON"))?;
+    let header = serde_json::to_vec(header).map_err(|_| SealError::Malformed("its header is not valid JSON"))?;
     let mut out = BASE64URL.encode(header);
     let aad = Aad::from(out.clone().into_bytes());
     let mut text = payload.to_vec();
@@ -115,9 +115,9 @@ pub fn seal(key: &Key, header: &Sealed, payload: &[u8]) -> Result<String, SealEr
 pub fn open(keys: &BTreeMap<String, Key>, token: &str) -> Result<(Sealed, Vec<u8>), SealError> {
     let parts: Vec<&str> = token.trim().split('.').collect();
     let &[header64, "", nonce, text, tag] = parts.as_slice() else {
-        return Err(SealError::Malformed("it has not the five parts of a JWE with a direct key"));
+        return Err(SealError::Malformed("expected a five-part JWE with a direct key"));
     };
-    let bytes = |part: &str| BASE64URL.decode(part).map_err(|_| SealError::Malformed("a part is no base64url"));
+    let bytes = |part: &str| BASE64URL.decode(part).map_err(|_| SealError::Malformed("a part is not valid base64url"));
     let header: Sealed = serde_json::from_slice(&bytes(header64)?)
         .map_err(|_| SealError::Malformed("its header lacks alg, enc or kid"))?;
     if (header.alg.as_str(), header.enc.as_str()) != ("dir", "A256GCM") {
@@ -125,10 +125,10 @@ pub fn open(keys: &BTreeMap<String, Key>, token: &str) -> Result<(Sealed, Vec<u8
     }
     let key = keys.get(&header.kid).ok_or_else(|| SealError::UnknownKey(header.kid.clone()))?;
     let nonce = Nonce::try_assume_unique_for_key(&bytes(nonce)?)
-        .map_err(|_| SealError::Malformed("its nonce has not 12 bytes"))?;
+        .map_err(|_| SealError::Malformed("its nonce is not 12 bytes long"))?;
     let (mut text, tag) = (bytes(text)?, bytes(tag)?);
     if tag.len() != TAG_BYTES {
-        return Err(SealError::Malformed("its tag has not 16 bytes"));
+        return Err(SealError::Malformed("its tag is not 16 bytes long"));
     }
     text.extend_from_slice(&tag);
     let plain = key.0.open_in_place(nonce, Aad::from(header64.as_bytes()), &mut text);

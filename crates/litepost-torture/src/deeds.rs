@@ -88,7 +88,7 @@ impl Run<'_> {
         self.furthest_ms = self.furthest_ms.max(ms);
         let set = write_whole(&self.stage.clock(), &ms.to_string());
         if !cfg!(feature = "failpoints") {
-            self.history.push(format!("{} not done: this build has no clock that can be set", self.now()));
+            self.history.push(format!("{} not done: this build cannot simulate clock changes", self.now()));
         } else if let Err(error) = set {
             self.history.push(format!("{} not done: {error}", self.now()));
         }
@@ -157,7 +157,7 @@ impl Run<'_> {
 
     fn fail_disk(&mut self, at: usize, failure: Failure, until: u64) {
         if !cfg!(feature = "failpoints") {
-            self.history.push(format!("{} not done: this build has no disk that can fail", self.now()));
+            self.history.push(format!("{} not done: this build cannot simulate disk failures", self.now()));
             return;
         }
         if at >= self.relay(0) {
@@ -181,7 +181,7 @@ impl Run<'_> {
         };
         match take() {
             Ok(connection) => self.undo.push((until, Undo::Unlock(connection))),
-            Err(error) => self.history.push(format!("{} the lock was not to be had: {error}", self.now())),
+            Err(error) => self.history.push(format!("{} cannot acquire the lock: {error}", self.now())),
         }
     }
 

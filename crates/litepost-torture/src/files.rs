@@ -105,7 +105,9 @@ impl Run<'_> {
         let said = written.and_then(|()| self.operate(&["run", "--config", "clone.toml", "--until-idle"]));
         match said {
             Err(why) if why.contains("is a copy of the outbox") => {}
-            other => self.found.push(Violation::Books { problem: format!("a relay works on a clone: {other:?}") }),
+            other => {
+                self.found.push(Violation::Books { problem: format!("a relay is delivering from a clone: {other:?}") })
+            }
         }
         for end in ["", "-wal", "-shm"] {
             let _ = std::fs::remove_file(format!("{}{end}", clone.display()));
@@ -116,7 +118,7 @@ impl Run<'_> {
     pub(crate) fn adopt(&mut self) {
         let Some(unadopted) = self.unadopted.take() else { return };
         if let Err(error) = self.nothing_left(&unadopted) {
-            self.history.push(format!("{} what it holds could not be seen: {error}", self.now()));
+            self.history.push(format!("{} cannot read the file's events: {error}", self.now()));
         }
         let before = self.now();
         if unadopted.another {
@@ -146,7 +148,7 @@ impl Run<'_> {
         let left =
             receipts.iter().find(|receipt| rows.contains(&receipt.event) && !unadopted.rows.contains(&receipt.event));
         self.found.extend(left.map(|receipt| Violation::Books {
-            problem: format!("{:?} was delivered from a copy that nobody had adopted", receipt.event),
+            problem: format!("{:?} was delivered from a copy that was not adopted", receipt.event),
         }));
         Ok(())
     }
@@ -154,7 +156,7 @@ impl Run<'_> {
     fn adopt_later(&mut self, until: u64, another: bool) {
         match self.stage.rows() {
             Ok(rows) => self.unadopted = Some(Unadopted { rows, another }),
-            Err(error) => self.history.push(format!("{} the rows could not be seen: {error}", self.now())),
+            Err(error) => self.history.push(format!("{} cannot read the rows: {error}", self.now())),
         }
         self.undo.push((until, Undo::Adopt));
     }

@@ -44,19 +44,19 @@ pub enum TortureError {
         error: std::io::Error,
     },
     /// A database of the run.
-    #[error("a database of the run: {0}")]
+    #[error("test database error: {0}")]
     Sqlite(#[from] rusqlite::Error),
     /// The PostgreSQL server that was named.
     #[error("PostgreSQL: {0}")]
     Postgres(#[from] tokio_postgres::Error),
     /// A PostgreSQL of the run's own was asked for.
-    #[error("there are no programs of PostgreSQL (initdb, postgres) in PATH or below /usr/lib/postgresql")]
+    #[error("PostgreSQL programs (initdb, postgres) not found in PATH or under /usr/lib/postgresql")]
     NoPostgres,
     /// The outbox.
     #[error("the outbox: {0}")]
     Store(#[from] litepost::StoreError),
     /// The command that prepares or drains ended badly.
-    #[error("litepost {arguments} ended with {status}: {stderr}")]
+    #[error("litepost {arguments} exited with {status}: {stderr}")]
     Command {
         /// Its arguments.
         arguments: String,
@@ -71,10 +71,10 @@ impl TortureError {
     /// What to do next.
     pub fn hint(&self) -> &'static str {
         match self {
-            Self::Postgres(_) => "check the URL, and that the database may be written to",
-            Self::NoPostgres => "install PostgreSQL, or name a database with --postgres",
-            Self::Io { .. } => "check the space and the limits of this account",
-            _ => "keep the folder with --folder and look at its files",
+            Self::Postgres(_) => "check the URL and that the database is writable",
+            Self::NoPostgres => "install PostgreSQL, or pass a database URL with --postgres",
+            Self::Io { .. } => "check the free disk space and this user's resource limits",
+            _ => "run again with --folder DIR to keep the files, then inspect them",
         }
     }
 

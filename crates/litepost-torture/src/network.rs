@@ -123,7 +123,7 @@ impl Network {
             Deed::RefuseRequests { ms } => (ms, Broken::Refused),
             Deed::KillServer { ms } => (ms, Broken::Killed),
             Deed::FreezeServer { ms } => (ms, Broken::Frozen),
-            _ => return Err("this is none of the network's"),
+            _ => return Err("not a network fault"),
         };
         let by_ms = if let Deed::DelayReplies { by_ms, .. } = deed { *by_ms } else { 0 };
         self.set(broken.1, true, by_ms)?;
@@ -136,7 +136,7 @@ impl Network {
     }
 
     fn set(&mut self, what: Broken, yes: bool, by_ms: u64) -> Result<(), &'static str> {
-        const NO_SERVER: &str = "there is no PostgreSQL of the run's own";
+        const NO_SERVER: &str = "this run did not start its own PostgreSQL server";
         let proxy = || self.proxy.as_ref().ok_or("there is no proxy in front of PostgreSQL");
         match what {
             Broken::Cut(Link::Webhook) => self.receiver.away(yes),

@@ -42,7 +42,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Proxy {
     /// Stands in front of `target`, a host and a port.
     pub(crate) fn start(target: (String, u16)) -> Result<Self, TortureError> {
-        let failed = |error| TortureError::io("a port for the proxy")(error);
+        let failed = |error| TortureError::io("opening a port for the proxy")(error);
         let listener = TcpListener::bind(("127.0.0.1", 0)).map_err(failed)?;
         let port = listener.local_addr().map_err(failed)?.port();
         let state = Arc::new(State {

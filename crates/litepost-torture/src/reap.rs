@@ -36,7 +36,7 @@ impl Process {
             .create(true)
             .append(true)
             .open(folder.join(log))
-            .map_err(TortureError::io("the log of a process"))?;
+            .map_err(TortureError::io("opening a process log"))?;
         let mut command = Command::new("/bin/sh");
         command.args(["-c", START]).arg(program).args(arguments).current_dir(folder).env("LOG_LEVEL", "warn");
         command.env_remove("RUST_LOG").env_remove("LITEPOST_FAILPOINT");
@@ -45,7 +45,7 @@ impl Process {
             command.env("LITEPOST_FAILPOINT", arm);
         }
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
-        Ok(Self { child: child.map_err(TortureError::io("a process cannot be started"))?, disk })
+        Ok(Self { child: child.map_err(TortureError::io("starting a process"))?, disk })
     }
 
     /// Whether it runs; how it ended when it does not.

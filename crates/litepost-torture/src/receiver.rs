@@ -63,7 +63,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Receiver {
     /// Listens; times are counted from `began`.
     pub(crate) fn start(began: Instant) -> Result<Self, TortureError> {
-        let failed = |error| TortureError::io("a port for the receiver of webhooks")(error);
+        let failed = |error| TortureError::io("opening a port for the webhook receiver")(error);
         let listener = TcpListener::bind(("127.0.0.1", 0)).map_err(failed)?;
         let port = listener.local_addr().map_err(failed)?.port();
         let shared = Arc::new(Shared {

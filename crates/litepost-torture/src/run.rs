@@ -112,9 +112,9 @@ pub fn torture(setup: &Setup, plan: &Plan) -> Result<Verdict, TortureError> {
 
 /// A folder for one run.
 pub(crate) fn folder(setup: &Setup) -> Result<PathBuf, TortureError> {
-    std::fs::create_dir_all(&setup.folder).map_err(TortureError::io("the folder"))?;
+    std::fs::create_dir_all(&setup.folder).map_err(TortureError::io("preparing the working directory"))?;
     let folder = tempfile::Builder::new().prefix("run-").tempdir_in(&setup.folder);
-    Ok(folder.map_err(TortureError::io("a folder for the run"))?.keep())
+    Ok(folder.map_err(TortureError::io("creating a temporary directory"))?.keep())
 }
 
 /// How far every destination has come.
@@ -299,7 +299,7 @@ impl<'a> Run<'a> {
             if ended.elapsed() < AGAIN {
                 continue;
             }
-            self.history.push(format!("{now} {} had ended with {status}; started again", role.log));
+            self.history.push(format!("{now} {} exited with {status}; restarted", role.log));
             self.restarts += 1;
             let failpoint = role.failpoint.take();
             let folder = &self.stage.folder;
@@ -335,7 +335,7 @@ impl<'a> Run<'a> {
                 .env("LITEPOST_CLOCK", self.stage.clock())
                 .stdin(Stdio::null())
                 .output()
-                .map_err(TortureError::io("the last drain"))?;
+                .map_err(TortureError::io("running the final drain"))?;
             said = String::from_utf8_lossy(&output.stderr).into_owned();
             match output.status.code() {
                 Some(0) => return Ok(None),

@@ -47,7 +47,7 @@ impl Server {
         let bin = programs().ok_or(TortureError::NoPostgres)?;
         // Not below the run's folder: PostgreSQL refuses to run as root, and the user it runs as must reach it.
         let folder = tempfile::Builder::new().prefix("litepost-torture-pg-").tempdir();
-        let folder = folder.map_err(TortureError::io("a folder for PostgreSQL"))?.keep();
+        let folder = folder.map_err(TortureError::io("creating a directory for PostgreSQL"))?.keep();
         let root = rustix::process::geteuid().is_root();
         if root {
             let folder = folder.display().to_string();
@@ -56,8 +56,8 @@ impl Server {
         let data = folder.join("data").display().to_string();
         let made = ["-A", "trust", "-U", "postgres", "-E", "UTF8", "--locale", "C", "--no-sync", "-D", &data];
         run(&command(root, &bin, "initdb", &made))?;
-        let port =
-            quiet_port().ok_or_else(|| TortureError::io("a port for PostgreSQL")(ErrorKind::AddrInUse.into()))?;
+        let port = quiet_port()
+            .ok_or_else(|| TortureError::io("finding a port for PostgreSQL")(ErrorKind::AddrInUse.into()))?;
         let number = port.to_string();
         let settings = ["-D", &data, "-p", &number, "-h", "127.0.0.1", "-c", "unix_socket_directories="];
         let guard = Command::new("/bin/sh")
@@ -69,7 +69,7 @@ impl Server {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
-            .map_err(TortureError::io("PostgreSQL cannot be started"))?;
+            .map_err(TortureError::io("starting PostgreSQL"))?;
         Ok(Self { guard, folder, port, down: false })
     }
 

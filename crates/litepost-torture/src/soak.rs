@@ -154,7 +154,7 @@ fn grew(samples: &[Sample], filling: u64) -> Vec<Violation> {
     let third = warm.len() / 3;
     let (Some(first), Some(last)) = (warm.get(..third.max(1)), warm.get(warm.len().saturating_sub(third.max(1))..))
     else {
-        return vec![Violation::Books { problem: "nothing was seen of the first relay".to_owned() }];
+        return vec![Violation::Books { problem: "no measurements were collected from the first relay".to_owned() }];
     };
     let compare = |what: &str, of: fn(&Sample) -> u64, percent: u64, more: u64| {
         let (before, after) = (median(first, of), median(last, of));

@@ -57,7 +57,7 @@ impl Stage {
             with_postgres(url, async |client| client.batch_execute(TABLE_POSTGRES).await)?;
         }
         std::fs::write(stage.folder.join("litepost.toml"), stage.config())
-            .map_err(TortureError::io("the configuration"))?;
+            .map_err(TortureError::io("writing the configuration"))?;
         Ok(stage)
     }
 
@@ -171,16 +171,16 @@ fn rows(connection: &Connection) -> Result<Vec<Name>, TortureError> {
 fn lines(path: &Path) -> Result<Vec<Name>, TortureError> {
     let file = match File::open(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        opened => opened.map_err(TortureError::io("the file of events"))?,
+        opened => opened.map_err(TortureError::io("reading the event file"))?,
     };
     let damaged = |line: &str| {
-        TortureError::io("the file of events")(std::io::Error::other(format!("a line that is no event: {line:?}")))
+        TortureError::io("reading the event file")(std::io::Error::other(format!("invalid event line: {line:?}")))
     };
     // A soak leaves more than should be in memory at once.
     let lines = BufReader::new(file).lines();
     lines
         .map(|line| {
-            let line = line.map_err(TortureError::io("the file of events"))?;
+            let line = line.map_err(TortureError::io("reading the event file"))?;
             let event: Json = serde_json::from_str(&line).map_err(|_| damaged(&line))?;
             event.get("payload").and_then(name_in).ok_or_else(|| damaged(&line))
         })

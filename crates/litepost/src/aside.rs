@@ -20,7 +20,7 @@ pub use self::moved::{Predecessor, predecessors};
 pub use self::reroute::check_routing;
 use crate::error::{Doing as _, StoreError};
 
-const DOING: &str = "reading the events that are set aside";
+const DOING: &str = "reading set-aside events";
 
 /// How long unrouted events are kept unless configured otherwise, in milliseconds.
 pub const DEFAULT_RETAIN_UNROUTED_MS: i64 = 7 * 86_400_000;
@@ -146,7 +146,7 @@ fn set(tx: &Connection, name: &str, value: &dyn ToSql) -> Result<(), StoreError>
     tx.prepare_cached("INSERT OR REPLACE INTO main.litepost_meta (name, value) VALUES (?1, CAST(?2 AS TEXT))")
         .and_then(|mut s| s.execute(params![name, value]))
         .map(drop)
-        .doing("recording what is set aside")
+        .doing("recording set-aside events")
 }
 
 /// A stored event without its payload. Columns are decoded on request.

@@ -40,7 +40,7 @@ pub fn backup(from: impl AsRef<Path>, to: impl AsRef<Path>, replace: bool) -> Re
     free_name(to, replace)?;
     if incarnation::mark_of(to).is_some_and(|mark| incarnation::mark_of(from) == Some(mark)) {
         let message = format!("{} is the database itself", to.display());
-        return Err(StoreError::Refused { message, way_out: "give another name" });
+        return Err(StoreError::Refused { message, way_out: "choose a different path" });
     }
     // A former backup that cannot be written, or is none, is replaced all the same: by another file.
     if to.exists()
@@ -111,14 +111,14 @@ pub fn restore(
 fn free_name(to: &Path, replace: bool) -> Result<(), StoreError> {
     if to.exists() && !replace {
         return Err(StoreError::Refused {
-            message: format!("{} is there already", to.display()),
-            way_out: "give another name, or --replace",
+            message: format!("{} already exists", to.display()),
+            way_out: "choose a different path, or pass --replace",
         });
     }
     match to.parent().filter(|folder| !folder.as_os_str().is_empty() && !folder.is_dir()) {
         Some(folder) => Err(StoreError::Refused {
-            message: format!("{} is no folder", folder.display()),
-            way_out: "make it, or give another name",
+            message: format!("{} is not a directory", folder.display()),
+            way_out: "create the directory, or choose a different path",
         }),
         None => Ok(()),
     }
@@ -141,7 +141,7 @@ fn alone(path: &Path) -> Result<Replaced, StoreError> {
     let connection = Connection::open_with_flags(path, flags).doing("opening the file to be replaced")?;
     let taken = connection
         .execute_batch("PRAGMA busy_timeout = 500; PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT")
-        .doing("taking the file to be replaced");
+        .doing("locking the file to be replaced");
     match taken {
         Err(StoreError::Busy { .. }) => {
             return Err(StoreError::Refused {

@@ -162,7 +162,7 @@ pub(crate) fn keep_pages(connection: &Connection, kib: usize) -> Result<(), Stor
 /// Prepares a file that was just made and belongs to litepost alone, before anything stands in it: what pruning frees
 /// can then be given back in small steps.
 pub fn found_file(connection: &Connection) -> Result<(), StoreError> {
-    connection.pragma_update(Some("main"), "auto_vacuum", "INCREMENTAL").doing("making the file")
+    connection.pragma_update(Some("main"), "auto_vacuum", "INCREMENTAL").doing("creating the database")
 }
 
 /// One plan for all values, for a connection that runs nothing but statements of ours. By itself SQLite compiles a statement anew whenever

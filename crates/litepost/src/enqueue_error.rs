@@ -37,13 +37,13 @@ pub enum EnqueueError {
         message: String,
     },
     /// The transaction has ended already: SQLite rolls it back by itself after a full disk or an I/O error.
-    #[error("the transaction is not open any more, so the event would be written without it")]
+    #[error("the transaction is no longer open; the event was not written")]
     NoTransaction,
     /// The database has no outbox.
     #[error("the database has no litepost_outbox table")]
     NotMigrated,
     /// The event is larger than SQLite's limit.
-    #[error("the event is larger than this SQLite accepts (1,000,000,000 bytes unless it was built otherwise)")]
+    #[error("the event exceeds SQLite's size limit (1,000,000,000 bytes by default)")]
     TooBig,
     /// The disk, the quota or `max_page_count` is full.
     #[error("the disk is full; the event was not written")]
@@ -52,13 +52,13 @@ pub enum EnqueueError {
     #[error("the database is locked by another connection; the event was not written")]
     Busy,
     /// The transaction began with a read, and another connection has written since.
-    #[error("the transaction read before another connection wrote, and cannot write any more")]
+    #[error("the transaction cannot write because another connection wrote after its first read")]
     StaleSnapshot,
     /// The database cannot be written to.
     #[error("the database is read-only; the event was not written")]
     ReadOnly,
     /// The journal or the -wal beside the database cannot be opened or made.
-    #[error("SQLite cannot open the database, or a file beside it (code {code}); the event was not written")]
+    #[error("SQLite cannot open the database or one of its auxiliary files (code {code}); the event was not written")]
     CannotOpen {
         /// SQLite's extended result code.
         code: i32,
@@ -71,7 +71,7 @@ pub enum EnqueueError {
     },
     /// The commit could not be synced. SQLite rolls it back; with a WAL it is there all the same when every process that has the file
     /// open ends before anybody writes to it again.
-    #[error("the commit could not be synced (SQLite code {code}); whether the event was written is not known")]
+    #[error("the commit could not be synced (SQLite code {code}); the event may or may not have been written")]
     NotSynced {
         /// SQLite's extended result code.
         code: i32,
@@ -83,7 +83,7 @@ pub enum EnqueueError {
         code: i32,
     },
     /// The group writer has ended, or the thread that carried this event has panicked.
-    #[error("the writer has stopped; whether the event was written is not known")]
+    #[error("the writer has stopped; the event may or may not have been written")]
     WriterStopped,
     /// Anything else that SQLite reports.
     #[error("SQLite refused the event (code {code}): {message}")]
@@ -144,7 +144,8 @@ impl EnqueueError {
         match self {
             Self::Full { .. } => "slow down or shed load; check `litepost status` for a destination that is down",
             Self::DuplicateVersion => {
-                "read the aggregate again, take the next version, and retry the transaction; or have the version assigned"
+                "reload the aggregate and retry the transaction with the next version, or let litepost assign the \
+                 version"
             }
             Self::BadVersion => "set .key(…) and count versions from 1",
             Self::BadTopic => "give the event a topic such as \"orders\"",
@@ -157,16 +158,19 @@ impl EnqueueError {
             Self::DiskFull => "free disk space, then retry the whole business transaction",
             Self::Busy => "keep write transactions short, or raise busy_timeout; then retry the whole transaction",
             Self::StaleSnapshot => "begin write transactions with BEGIN IMMEDIATE; then retry the whole transaction",
-            Self::ReadOnly => "check the permissions of the file and its directory, and how it was opened",
-            Self::CannotOpen { .. } => "check the permissions of the directory, which needs to be writable",
+            Self::ReadOnly => {
+                "check the permissions of the file and its directory, and that the connection is not read-only"
+            }
+            Self::CannotOpen { .. } => "make the database's directory writable",
             Self::Io { .. } => "check the disk and the system log; then retry the whole business transaction",
             Self::Corrupt { .. } => {
-                "run `PRAGMA integrity_check`, restore a backup; see https://sqlite.org/howtocorrupt.html"
+                "run `PRAGMA integrity_check` and restore a backup; see https://sqlite.org/howtocorrupt.html"
             }
             Self::NotSynced { .. } => {
-                "check the disk and the system log; look the event up, by its id if you gave it one, before you send it again"
+                "check the disk and the system log; before retrying, check whether the event exists (by its id, if \
+                 you set one)"
             }
-            Self::WriterStopped => "look the event up by its id before it is sent again",
+            Self::WriterStopped => "look up the event by its id before enqueueing it again",
             Self::Sqlite { .. } => "see https://sqlite.org/rescode.html for the code",
         }
     }

@@ -43,7 +43,7 @@ pub enum StoreError {
         path: PathBuf,
     },
     /// Another daemon drains the folder.
-    #[error("{} is held by {holder}: another daemon drains this folder", path.display())]
+    #[error("{} is held by {holder}: another daemon is delivering from this directory", path.display())]
     DrainHeld {
         /// The lock file.
         path: PathBuf,
@@ -54,7 +54,7 @@ pub enum StoreError {
     #[error("the database has no litepost tables")]
     NotMigrated,
     /// The tables are those of an older litepost.
-    #[error("the litepost tables have schema version {found}, this program needs {known}")]
+    #[error("the litepost tables have schema version {found}, but this program needs {known}")]
     SchemaOlder {
         /// In the file.
         found: u32,
@@ -62,7 +62,7 @@ pub enum StoreError {
         known: u32,
     },
     /// The tables are those of a newer litepost.
-    #[error("the litepost tables have schema version {found}, this program knows up to {known}")]
+    #[error("the litepost tables have schema version {found}, but this program supports up to {known}")]
     SchemaNewer {
         /// In the file.
         found: u32,
@@ -70,7 +70,7 @@ pub enum StoreError {
         known: u32,
     },
     /// The database has an object of the same name that litepost did not make.
-    #[error("the database has an object named {object} that litepost did not make")]
+    #[error("the database has an object named {object} that litepost did not create")]
     ForeignObject {
         /// Its name.
         object: String,
@@ -82,7 +82,7 @@ pub enum StoreError {
         missing: String,
     },
     /// A value in litepost's own tables cannot be read.
-    #[error("{table}.{column} holds a value that litepost did not write")]
+    #[error("{table}.{column} contains a value that litepost did not write")]
     BadState {
         /// The table.
         table: &'static str,
@@ -90,7 +90,7 @@ pub enum StoreError {
         column: &'static str,
     },
     /// A destination is registered with another number of lanes.
-    #[error("destination {destination} has {found} lanes in this file, the configuration says {asked}")]
+    #[error("destination {destination} has {found} lanes in this file, but {asked} in the configuration")]
     LaneCount {
         /// The destination.
         destination: String,
@@ -100,9 +100,7 @@ pub enum StoreError {
         asked: u32,
     },
     /// A destination's events were assigned to lanes by another order.
-    #[error(
-        "destination {destination} is split into lanes by order {found} in this file, the configuration says {asked}"
-    )]
+    #[error("destination {destination} has ordering {found} in this file, but {asked} in the configuration")]
     LaneOrdering {
         /// The destination.
         destination: String,
@@ -112,7 +110,7 @@ pub enum StoreError {
         asked: &'static str,
     },
     /// Other topics of a destination had a lane of their own.
-    #[error("destination {destination} has other priority topics in this file than in the configuration")]
+    #[error("destination {destination} has different priority topics in this file and in the configuration")]
     LanePriority {
         /// The destination.
         destination: String,
@@ -126,13 +124,13 @@ pub enum StoreError {
         lane: u32,
     },
     /// A destination that no relay has registered.
-    #[error("this file knows no destination {destination}")]
+    #[error("destination {destination} is not registered in this file")]
     UnknownDestination {
         /// The destination.
         destination: String,
     },
     /// A relay did not hand over a lane in time.
-    #[error("lane {lane} of {destination} is held by {by}, which does not hand it over")]
+    #[error("lane {lane} of {destination} is held by {by}, which did not release it in time")]
     LaneHeld {
         /// The destination.
         destination: String,
@@ -156,7 +154,7 @@ pub enum StoreError {
         seq: Seq,
     },
     /// A settlement that would move a cursor back.
-    #[error("destination {destination} lane {lane}: the cursor stands at {found} and must not go back to {asked}")]
+    #[error("destination {destination} lane {lane}: the cursor cannot move back from {found} to {asked}")]
     CursorBack {
         /// The destination.
         destination: String,
@@ -169,8 +167,8 @@ pub enum StoreError {
     },
     /// The log is another one than was read before.
     #[error(
-        "event {seq} of the log is not the one that was read before: an older copy was written over the file while it was in \
-         use; what was known of it is forgotten"
+        "event {seq} changed after it was read: the file was overwritten with an older copy while in use, so its \
+         cached state was discarded"
     )]
     Restored {
         /// The newest position that was read before.
@@ -178,8 +176,8 @@ pub enum StoreError {
     },
     /// The file is a copy of the one that was delivered from.
     #[error(
-        "{} is a copy of the outbox that was delivered from: a restored backup, a clone, or a file moved to another disk; \
-         nothing is delivered from it, so that nothing is delivered twice",
+        "{} is a copy of the outbox (a restored backup, a clone, or a file moved to another disk); delivery is \
+         stopped to prevent duplicates",
         path.display()
     )]
     CopiedFile {
@@ -254,58 +252,59 @@ impl StoreError {
     /// What to do about it.
     pub fn hint(&self) -> &'static str {
         match self {
-            Self::Missing { .. } => "check the path; `litepost migrate --create --database FILE` makes a new file",
-            Self::NotAFile { .. } => "give the path of the database file itself",
-            Self::CannotOpen { .. } => {
-                "check the permissions of the file and of its directory, which needs to be writable"
+            Self::Missing { .. } => {
+                "check the path, or create the file with `litepost migrate --create --database FILE`"
             }
+            Self::NotAFile { .. } => "give the path of the database file itself",
+            Self::CannotOpen { .. } => "check the permissions of the file, and make its directory writable",
             Self::NotADatabase { .. } => "check the path; encrypted databases are not supported",
-            Self::DrainHeld { .. } => "stop that process first: two daemons on one folder deliver everything twice",
+            Self::DrainHeld { .. } => {
+                "stop that process first; two daemons on one directory would deliver every event twice"
+            }
             Self::NotMigrated => "run `litepost migrate --database FILE`",
             Self::SchemaOlder { .. } => "stop the other litepost programs and run `litepost migrate --database FILE`",
-            Self::SchemaNewer { .. } => "use the litepost that wrote it, or a newer one; there is no way back",
-            Self::ForeignObject { .. } => "rename that object, or give litepost a database file of its own",
-            Self::SchemaDamaged { .. } => "restore it from `litepost schema`, or restore a backup",
-            Self::BadState { .. } => "restore a backup; litepost's state tables are written by litepost only",
-            Self::LaneCount { .. } => {
-                "a relay that starts changes it; restart those that run with the old configuration, or set `lanes` back"
-            }
+            Self::SchemaNewer { .. } => "upgrade litepost; the file cannot be downgraded",
+            Self::ForeignObject { .. } => "rename that object, or use a separate database file for litepost",
+            Self::SchemaDamaged { .. } => "recreate the object as printed by `litepost schema`, or restore a backup",
+            Self::BadState { .. } => "restore a backup, and do not edit litepost's state tables",
+            Self::LaneCount { .. } => "restart all relays with the new configuration to apply it, or revert `lanes`",
             Self::LaneOrdering { .. } => {
-                "a relay that starts changes it; restart those that run with the old configuration, or set `ordering` back"
+                "restart all relays with the new configuration to apply it, or revert `ordering`"
             }
             Self::LanePriority { .. } => {
-                "a relay that starts changes it; restart those that run with the old configuration, or set `priority` back"
+                "restart all relays with the new configuration to apply it, or revert `priority`"
             }
-            Self::UnknownLane { .. } => "start the relay once with this destination, which registers it",
+            Self::UnknownLane { .. } => "start the relay once to register this destination",
             Self::UnknownDestination { .. } => {
-                "check the name (app.name); a new destination is registered when the relay starts"
+                "check the name (app.name), or start the relay once to register a new destination"
             }
             Self::LaneHeld { .. } => {
-                "give it more time with --wait, stop that relay, or take the lane with --force: what is in flight may then \
-                 reach a broker twice"
+                "allow more time with --wait, stop that relay, or take the lane with --force (in-flight events may be \
+                 duplicated)"
             }
             Self::Refused { way_out, .. } => way_out,
             Self::EventMissing { .. } => {
-                "events were deleted around the guards; `litepost verify` lists what is missing"
+                "run `litepost verify` to list the missing events; they were deleted by bypassing litepost's triggers"
             }
-            Self::CursorBack { .. } => "this is a defect of litepost; nothing was written; please report it",
+            Self::CursorBack { .. } => "report this as a bug; nothing was written",
             Self::Restored { .. } => {
-                "bring the right file back, or go on with this one: `litepost adopt` delivers it from its cursors on, `litepost \
-                 fast-forward` takes what it holds for delivered"
+                "put the original database back, run `litepost adopt` to deliver this copy's pending events \
+                 (duplicates are possible), or run `litepost fast-forward` to mark them delivered without sending \
+                 them"
             }
             Self::CopiedFile { .. } => {
-                "bring the right file back; or go on with this one, with the other's relay stopped: `litepost adopt` makes it \
-                 a new incarnation that is delivered from its cursors on, `litepost fast-forward` takes what it holds for \
-                 delivered"
+                "put the original database back, or stop its relay and use this copy: run `litepost adopt` to deliver \
+                 the pending events (duplicates are possible), or `litepost fast-forward` to mark them delivered \
+                 without sending them"
             }
-            Self::NotThere { .. } => "name a position in that range, or none for the end of the log",
+            Self::NotThere { .. } => "give a position in that range, or omit it to use the end of the log",
             Self::BadSetting { .. } => "correct the setting",
-            Self::Busy { .. } => "another program holds a transaction open for long; end it, and do this again",
-            Self::DiskFull { .. } => "free disk space; nothing is lost, and litepost goes on by itself",
+            Self::Busy { .. } => "end the long-running transaction in the other program, then retry",
+            Self::DiskFull { .. } => "free disk space; no events are lost, and the relay resumes automatically",
             Self::ReadOnly { .. } => "check the permissions of the file and of its directory",
             Self::Io { .. } => "check the disk and the system log",
             Self::Corrupt { .. } => {
-                "run `PRAGMA integrity_check`, restore a backup; see https://sqlite.org/howtocorrupt.html"
+                "run `PRAGMA integrity_check` and restore a backup; see https://sqlite.org/howtocorrupt.html"
             }
             Self::Sqlite { .. } => "see https://sqlite.org/rescode.html for the code",
         }

@@ -188,19 +188,19 @@ mod armed {
     }
 
     fn parse_one(part: &str) -> Result<Armed, String> {
-        let (place, deed) = part.split_once('=').ok_or_else(|| format!("{part:?} is not name[:nth]=deed"))?;
+        let (place, deed) = part.split_once('=').ok_or_else(|| format!("{part:?} is not name[:nth]=action"))?;
         let (name, nth) = match place.split_once(':') {
-            Some((name, nth)) => (name, nth.parse().map_err(|_| format!("{nth:?} is no number"))?),
+            Some((name, nth)) => (name, nth.parse().map_err(|_| format!("{nth:?} is not a number"))?),
             None => (place, 1),
         };
         let point = Point::ALL.iter().find(|point| point.name() == name);
-        let point = *point.ok_or_else(|| format!("there is no point {name:?}"))?;
+        let point = *point.ok_or_else(|| format!("unknown failpoint {name:?}"))?;
         let deed = match deed {
             "abort" => Deed::Abort,
             "error" => Deed::Error,
             "errors" => Deed::Errors,
             "delay" => Deed::Delay,
-            other => return Err(format!("{other:?} is none of abort, error, errors, delay")),
+            other => return Err(format!("unknown action {other:?}; expected abort, error, errors or delay")),
         };
         Ok(Armed { point, nth, deed, seen: AtomicU64::new(0) })
     }

@@ -48,12 +48,13 @@ pub fn claim(connection: &mut Connection, path: impl AsRef<Path>) -> Result<(), 
         Marked::Copy => return Err(StoreError::CopiedFile { path: path.to_owned() }),
         Marked::Not => {}
     }
-    let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing("marking the file")?;
+    let tx =
+        connection.transaction_with_behavior(TransactionBehavior::Immediate).doing("recording the file's identity")?;
     if let Some(mark) = mark_of(path) {
         tx.execute("INSERT OR IGNORE INTO main.litepost_meta (name, value) VALUES ('file_mark', ?1)", [mark])
-            .doing("marking the file")?;
+            .doing("recording the file's identity")?;
     }
-    tx.commit().doing("marking the file")
+    tx.commit().doing("recording the file's identity")
 }
 
 /// What tells a file from others that get its name: inode and time of birth. `None` when there is none, or on a system that does

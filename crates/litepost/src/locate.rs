@@ -15,7 +15,7 @@ use crate::log::{LogReader, bounds};
 use crate::operate::destinations;
 use crate::schema;
 
-const DOING: &str = "looking for an event";
+const DOING: &str = "locating an event";
 
 /// How far the times of neighbours in the log may be out of order, milliseconds: clocks of several producers differ, and a
 /// transaction that writes early can commit late. Tried in turn.

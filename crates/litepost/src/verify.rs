@@ -265,21 +265,24 @@ mod tests {
     fn a_log_that_ends_before_its_cursor_was_restored() {
         let (_folder, connection) = file();
         let found = damage(&connection, "DELETE FROM litepost_outbox WHERE seq > 6");
-        assert_eq!(found, ["shop.audit lane 0 has settled event 9, but the log ends at 6: was the file restored?"]);
+        assert_eq!(
+            found,
+            ["shop.audit lane 0 has settled event 9, but the log ends at 6; the file may have been restored"]
+        );
     }
 
     #[test]
     fn events_pruned_before_they_were_delivered_are_missed() {
         let (_folder, connection) = file();
         let found = damage(&connection, "DELETE FROM litepost_outbox WHERE seq <= 8");
-        assert_eq!(found, ["shop.audit lane 0 still needs event 8, but the oldest one in the log is 9"]);
+        assert_eq!(found, ["shop.audit lane 0 still needs event 8, but the oldest event in the log is 9"]);
     }
 
     #[test]
     fn books_that_do_not_balance_are_named() {
         let (_folder, connection) = file();
         connection.execute_batch("UPDATE litepost_cursor SET delivered = delivered - 1").unwrap();
-        let topics = "shop.audit: its lanes count 6 delivered events, its topics together 7";
+        let topics = "shop.audit: the lane counters total 6 delivered events, but the topic counters total 7";
         let passed = "shop.audit lane 0: the cursor has passed 8 events, 7 are accounted for";
         assert_eq!(problems(&connection), [passed, topics]);
         connection.execute_batch("UPDATE litepost_cursor SET delivered = delivered + 1").unwrap();
@@ -289,7 +292,7 @@ mod tests {
         connection.execute_batch("UPDATE litepost_cursor SET acked_above = '9-5'").unwrap();
         assert_eq!(
             problems(&connection)[0],
-            "litepost_cursor.acked_above of shop.audit lane 0 holds a value that litepost did not write"
+            "litepost_cursor.acked_above of shop.audit lane 0 contains a value that litepost did not write"
         );
     }
 }

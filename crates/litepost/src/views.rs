@@ -8,7 +8,7 @@ use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 use crate::error::{Doing as _, StoreError};
 use crate::schema;
 
-const DOING: &str = "making the views";
+const DOING: &str = "creating the views";
 
 /// The view's name: the table's name in the pattern.
 pub const NAME: &str = "OutboxEvents";

@@ -18,7 +18,7 @@ def main() -> NoReturn:
     """Replaces this process: by the program beside the interpreter, else by the one in the ``PATH``."""
     program = shutil.which("litepost", path=sysconfig.get_path("scripts")) or shutil.which("litepost")
     if program is None:
-        sys.exit("error: the program litepost is not installed\n  hint: install the wheel, which brings it")
+        sys.exit("error: the litepost executable is not installed\n  hint: install a platform wheel")
     os.execv(program, [program, *sys.argv[1:]])  # noqa: S606 (there is no shell in it)
 
 

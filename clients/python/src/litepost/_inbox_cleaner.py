@@ -48,11 +48,11 @@ class Retention(NamedTuple):
             raise ValueError("a duration must not be negative")
         if self.retention < self.redelivery + self.downtime:
             raise RetentionTooShort(
-                f"markers of {whose} are kept for {self.retention}, and a message can come again after "
-                f"{self.redelivery + self.downtime}: it would be handled twice"
+                f"markers of {whose} are kept for {self.retention}, but a message can be redelivered after "
+                f"{self.redelivery + self.downtime} and would be handled twice"
             )
         if self.downtime and self.retention // self.downtime > _LOOKS_MAX // 4:
-            raise ValueError(f"a downtime of {self.downtime} is below a {_LOOKS_MAX // 4}th of the retention")
+            raise ValueError(f"a downtime of {self.downtime} is less than 1/{_LOOKS_MAX // 4} of the retention")
 
 
 class ScopeCutoff(NamedTuple):
@@ -106,7 +106,7 @@ class InboxCleaner:
         if not 1 <= batch_size <= _BATCH_MAX:
             raise ValueError(f"batch_size must be between 1 and {_BATCH_MAX}, not {batch_size}")
         self.rule, self.scopes = Retention(retention, redelivery, downtime), dict(scopes or {})
-        for whose, rule in [("every scope not declared", self.rule), *self.scopes.items()]:
+        for whose, rule in [("the default scope rule", self.rule), *self.scopes.items()]:
             rule._check(whose)  # pyright: ignore[reportPrivateUsage]
         self.inbox, self.batch_size, self.on_batch = inbox, batch_size, on_batch
 

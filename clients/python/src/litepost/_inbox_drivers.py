@@ -106,11 +106,11 @@ def _percent(sql: str) -> str:
 
 def _unknown(conn: object, other: str) -> TypeError:
     kind = type(conn)
-    return TypeError(f"{kind.__module__}.{kind.__qualname__} is no connection that {other} takes")
+    return TypeError(f"{kind.__module__}.{kind.__qualname__} is not a connection type that {other} supports")
 
 
 def _none_open() -> NoTransaction:
-    return NoTransaction("no transaction is open on this connection: a claim belongs to the transaction of its writes")
+    return NoTransaction("no transaction is open on this connection; claim in the handler's transaction")
 
 
 def sync(conn: Any) -> Driver:
@@ -261,7 +261,7 @@ def _alchemy(connection: Any, run: Callable[[Statement, str], Any]) -> Driver:
     names: dict[str, Dialect] = {"postgresql": "postgres", "mysql": "mysql", "mariadb": "mysql", "sqlite": "sqlite"}
     dialect = names.get(connection.dialect.name)
     if dialect is None:
-        raise TypeError(f"no inbox on {connection.dialect.name!r} from Python: PostgreSQL, MySQL and SQLite have one")
+        raise TypeError(f"the inbox does not support {connection.dialect.name!r}; use PostgreSQL, MySQL or SQLite")
     styles: dict[str, Callable[[str], str]] = {
         "qmark": str,
         "numeric_dollar": _numbered,

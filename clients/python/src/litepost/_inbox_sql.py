@@ -18,11 +18,11 @@ _MOMENT: dict[Dialect, str] = {
     "mysql": "CAST(TIMESTAMPADD(MICROSECOND, ?, '1970-01-01 00:00:00') AS DATETIME(6))",
     "sqlite": "((? + 999) / 1000)",
 }
-_NO_KEY = "it has no unique key on exactly (scope, message_id), without which every message is a new one"
-_LOST = "and forgets its markers when the effects are still there"
-_DROPS = "can drop or change a marker on its way in: its message is lost as a duplicate"
-_HIDES = "hides markers from this user by other columns than the key"
-_NOT_EXACT = "which does not keep every two keys apart"
+_NO_KEY = "it has no unique key on exactly (scope, message_id), so duplicates cannot be detected"
+_LOST = "and can lose its markers while the handlers' writes remain"
+_DROPS = "can drop or change a marker on insert, so a new message could be discarded as a duplicate"
+_HIDES = "hides markers from this user based on columns outside the key"
+_NOT_EXACT = "which can treat different keys as equal"
 _KEYS = "('scope', 'message_id')"
 # Where the cleaner puts which scopes it means: no name of a table has a control character.
 FILTER = "\0"

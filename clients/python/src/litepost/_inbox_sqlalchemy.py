@@ -24,7 +24,7 @@ def cleaner_connection(source: Any) -> Generator[Owned, None, None]:
     if hasattr(source, "registry") and callable(source):
         source = source()
     if hasattr(source, "sync_engine") or hasattr(source, "sync_session"):
-        raise TypeError("this is asynchronous; use `await connection.run_sync(cleaner.run)`")
+        raise TypeError("this connection is asynchronous; use `await connection.run_sync(cleaner.run)`")
     _require_no_transaction(source)
     is_session = hasattr(source, "get_bind")
     bind: Any = source.get_bind() if is_session else source

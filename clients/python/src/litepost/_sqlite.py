@@ -32,7 +32,7 @@ _BACKOFF = Backoff()
 def connect(path: Path, *, create: bool, timeout_s: float = BUSY_TIMEOUT_S) -> sqlite3.Connection:
     """Opens a database for reading and writing, in autocommit mode, usable from any thread (one at a time)."""
     if not create and not path.exists():
-        raise FileNotFoundError(f"{path} does not exist; litepost.migrate(path) makes a new file")
+        raise FileNotFoundError(f"{path} does not exist; create it with litepost.migrate(path)")
     if path.exists() and not path.is_file():
         raise IsADirectoryError(f"{path} is not a file")
     absolute = quote(os.path.abspath(path))  # noqa: PTH100 - Path.resolve() would follow the last link

@@ -134,7 +134,7 @@ def _sqlite3(connection: sqlite3.Connection) -> Runner:
 
 def _django(connection: Any) -> Runner:
     if connection.vendor != "sqlite":
-        raise TypeError(f"litepost's log lives in SQLite; this Django connection is {connection.vendor}")
+        raise TypeError(f"the outbox requires SQLite, but this Django connection is {connection.vendor}")
     if not connection.in_atomic_block and connection.get_autocommit():
         error = NoTransaction("no transaction is open on this Django connection")
         error.hint = "write the business rows and enqueue in `with transaction.atomic():`"
@@ -171,15 +171,15 @@ def _session(session: Any) -> Runner:
 def _sqlalchemy(connection: Any) -> Runner:
     dialect = connection.dialect.name
     if dialect != "sqlite":
-        raise TypeError(f"litepost's log lives in SQLite; this SQLAlchemy connection is {dialect}")
+        raise TypeError(f"the outbox requires SQLite, but this SQLAlchemy connection is {dialect}")
     if not connection.in_transaction():
         error = NoTransaction("no transaction is open on this SQLAlchemy Connection")
         error.hint = "use `with connection.begin():` or `with engine.begin() as connection:`"
         raise error
     driver = connection.connection.driver_connection
     if not driver.in_transaction and _commits_each(driver):
-        error = NoTransaction("this SQLAlchemy connection commits every statement by itself (AUTOCOMMIT)")
-        error.hint = "use another isolation level, or BEGIN in an event listener as SQLAlchemy's SQLite page shows"
+        error = NoTransaction("this SQLAlchemy connection is in AUTOCOMMIT mode")
+        error.hint = "use another isolation level, or emit BEGIN in an event listener (see SQLAlchemy's SQLite docs)"
         raise error
 
     def insert(sql: str, row: Sequence[Any]) -> Written:

@@ -60,7 +60,7 @@ class OutboxFull(EnqueueError):
 class DuplicateVersion(EnqueueError):
     """Another transaction has written this version of this key, or a later one."""
 
-    hint = "read the aggregate again, take the next version, and retry the transaction; or use version='next'"
+    hint = "reload the aggregate and retry the transaction with the next version, or use version='next'"
 
 
 class EventRefused(EnqueueError, ValueError):
@@ -91,34 +91,34 @@ class SchemaOlder(SchemaError):
     hint = "stop the other litepost programs and migrate the file"
 
     def __init__(self, found: int, known: int) -> None:
-        super().__init__(f"the litepost tables have schema version {found}, this package needs {known}")
+        super().__init__(f"the litepost tables have schema version {found}, but this package needs {known}")
         self.found, self.known = found, known
 
 
 class SchemaNewer(SchemaError):
     """The tables are those of a newer litepost."""
 
-    hint = "use the litepost that wrote it, or a newer one; there is no way back"
+    hint = "upgrade litepost; the file cannot be downgraded"
 
     def __init__(self, found: int, known: int) -> None:
-        super().__init__(f"the litepost tables have schema version {found}, this package knows up to {known}")
+        super().__init__(f"the litepost tables have schema version {found}, but this package supports up to {known}")
         self.found, self.known = found, known
 
 
 class ForeignObject(SchemaError):
     """The database has an object with one of litepost's names that litepost did not make."""
 
-    hint = "rename that object, or give litepost a database file of its own"
+    hint = "rename that object, or use a separate database file for litepost"
 
     def __init__(self, name: str) -> None:
-        super().__init__(f"the database has an object named {name} that litepost did not make")
+        super().__init__(f"the database has an object named {name} that litepost did not create")
         self.object = name
 
 
 class SchemaDamaged(SchemaError):
     """Part of the schema is gone."""
 
-    hint = "restore it from `litepost schema`, or restore a backup"
+    hint = "recreate the object as printed by `litepost schema`, or restore a backup"
 
     def __init__(self, missing: str) -> None:
         super().__init__(f"the litepost schema is incomplete: {missing} is missing")
@@ -128,7 +128,7 @@ class SchemaDamaged(SchemaError):
 class WrongProcess(LitepostError):
     """A transaction was begun in the parent process; a child cannot go on with it after fork()."""
 
-    hint = "begin a transaction of its own in the child"
+    hint = "begin a new transaction in the child process"
 
 
 _GUARD = "litepost: "

@@ -237,7 +237,7 @@ def _integer(value: Any, what: str) -> int:
     if not isinstance(value, int) or isinstance(value, bool):
         raise TypeError(f"{what} must be an int, not {type(value).__name__}")
     if not _INT_MIN <= value <= _INT_MAX:
-        raise OverflowError(f"{what} does not fit 64 bits")
+        raise OverflowError(f"{what} does not fit in 64 bits")
     return value
 
 

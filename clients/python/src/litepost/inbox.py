@@ -111,21 +111,21 @@ def _key(what: str, value: object) -> str:
     if not isinstance(value, str):
         raise TypeError(f"the {what} must be a str, not {type(value).__name__}")
     if not value:
-        raise KeyRefused(what, "is empty: a message without an id cannot be recognised", "22023")
+        raise KeyRefused(what, "is empty, so duplicates cannot be detected", "22023")
     if "\0" in value:
-        raise KeyRefused(what, "has a NUL character", "22021")
+        raise KeyRefused(what, "contains a NUL character", "22021")
     if len(value) > _KEY_CHARS_MAX:
-        raise KeyRefused(what, f"has {len(value)} characters; {_KEY_CHARS_MAX} are the most", "22001")
+        raise KeyRefused(what, f"has {len(value)} characters; the maximum is {_KEY_CHARS_MAX}", "22001")
     try:
         value.encode()
     except UnicodeEncodeError:
-        raise KeyRefused(what, "is no valid Unicode", "22021") from None
+        raise KeyRefused(what, "is not valid Unicode", "22021") from None
     return value
 
 
 def _digest(digest: bytes | None) -> bytes | None:
     if digest is not None and len(digest) != _DIGEST_BYTES:
-        raise ValueError(f"a digest has {_DIGEST_BYTES} bytes, not {len(digest)}: see digest_of")
+        raise ValueError(f"a digest must be {_DIGEST_BYTES} bytes, not {len(digest)}; use digest_of")
     return digest
 
 
@@ -153,7 +153,7 @@ class Inbox:
         schema, _, name = table.rpartition(".")
         for part in [name, *([schema] if "." in table else [])]:
             if not part or len(part.encode()) > _PART_BYTES_MAX or re.search(r"[\x00-\x1f\x7f.?]", part):
-                raise ValueError(f"{table!r} is no name for an inbox table: parts of 1 to {_PART_BYTES_MAX} bytes")
+                raise ValueError(f"invalid inbox table name {table!r}: each part must be 1 to {_PART_BYTES_MAX} bytes")
         self.table = table
         self.protect_duplicates, self.results, self.digests = protect_duplicates, results, digests
         self._table = sql.Table(schema, name, results, digests)
@@ -242,7 +242,7 @@ class Inbox:
         for (flaw,) in (yield Statement(self.texts(dialect).flaw, (), rows=True)):
             if flaw:
                 raise TableRefused(
-                    f"the table {self.table} is no inbox: {flaw}; roll back, and make it as Inbox.schema has it"
+                    f"the table {self.table} is not a valid inbox: {flaw}; roll back and create it from Inbox.schema"
                 )
             self._sound[dialect] = time.monotonic()
 
@@ -270,9 +270,11 @@ class Inbox:
             for result, stored in rows:
                 # A marker without a digest was made before digests were asked for.
                 if digest is not None and stored is not None and bytes(stored) != digest:
-                    raise PayloadMismatch(f"message {message_id!r} of scope {scope!r} came before with another payload")
+                    raise PayloadMismatch(
+                        f"message {message_id!r} of scope {scope!r} was already claimed with a different payload"
+                    )
                 return Answer(False, None if result is None else bytes(result))
-        raise Contended(f"the marker of message {message_id!r} vanished {_LOOKS_MAX} times; run the transaction again")
+        raise Contended(f"the marker of message {message_id!r} disappeared {_LOOKS_MAX} times; retry the transaction")
 
     def _record(self, dialect: Dialect, scope: str, message_id: str, result: bytes) -> Steps:
         key, texts = self._key(dialect, scope, message_id), self.texts(dialect)

@@ -138,7 +138,7 @@ class Outbox:
             try:
                 yield connection
                 if os.getpid() != pid:
-                    raise WrongProcess("this transaction was begun in the parent process")
+                    raise WrongProcess("this transaction was started in the parent process")
                 _sqlite.patiently(connection, "COMMIT", self._busy_timeout)
             except BaseException:
                 if os.getpid() == pid and connection.in_transaction:
@@ -257,13 +257,13 @@ class Outbox:
             self._forked()
         if self._spoilt:
             raise WrongProcess(
-                f"the outbox {self.path} was in the middle of a transaction when this process was forked; "
-                "fork outside of transactions, or start the child anew (exec, or multiprocessing's spawn)"
+                f"the outbox {self.path} had an open transaction when this process was forked; fork outside "
+                "transactions, or start the child with exec or multiprocessing's spawn"
             )
         if self._inside:
             raise LitepostError(
-                f"the outbox {self.path} is in the middle of a transaction of this thread; "
-                "use the connection of that transaction, and write nothing from signal handlers"
+                f"this thread already has an open transaction on the outbox {self.path}; use that transaction's "
+                "connection, and do not write from signal handlers"
             )
         if self._connection is None:
             self._connection = self._open(create=False)

@@ -54,19 +54,19 @@ def decrypt(token: str | bytes, keys: Mapping[str, str | bytes], *, event_id: st
     text = token if isinstance(token, str) else token.decode("ascii", "replace")
     parts = text.strip().split(".")
     if len(parts) != 5 or parts[1]:
-        raise DecryptError("this is no encrypted payload: it has not the five parts of a JWE with a direct key")
+        raise DecryptError("invalid encrypted payload: expected a five-part JWE with a direct key")
     header = _header(parts[0])
     key_id = header["kid"]
     if key_id not in keys:
-        raise DecryptError(f"it was encrypted with the key {key_id!r}, which was not given")
+        raise DecryptError(f"the payload was encrypted with the key {key_id!r}, which was not provided")
     nonce, ciphertext, tag = (_decode(part) for part in parts[2:])
     if len(nonce) != _NONCE_BYTES or len(tag) != _TAG_BYTES:
-        raise DecryptError("this is no encrypted payload: its nonce or tag has the wrong size")
+        raise DecryptError("invalid encrypted payload: its nonce or tag has the wrong size")
     try:
         payload = AESGCM(_key(keys[key_id])).decrypt(nonce, ciphertext + tag, parts[0].encode())
     except InvalidTag:
         raise DecryptError(
-            f"the key {key_id!r} does not open it: another key has that name, or it was changed on its way"
+            f"cannot decrypt with the key {key_id!r}: the key is wrong or the payload was modified"
         ) from None
     if event_id is not None and header["id"] != event_id:
         raise DecryptError(f"the payload belongs to the event {header['id']!r}, not to {event_id!r}")
@@ -77,12 +77,12 @@ def _header(part: str) -> dict[str, str]:
     try:
         parsed: Any = json.loads(_decode(part))
     except ValueError:
-        raise DecryptError("this is no encrypted payload: its header is no JSON") from None
+        raise DecryptError("invalid encrypted payload: its header is not valid JSON") from None
     if not isinstance(parsed, dict):
-        raise DecryptError("this is no encrypted payload: its header is no object")
+        raise DecryptError("invalid encrypted payload: its header is not a JSON object")
     given = cast("dict[str, Any]", parsed)
     if (given.get("alg"), given.get("enc")) != ("dir", "A256GCM") or not isinstance(given.get("kid"), str):
-        raise DecryptError("this is no encrypted payload: it is not encrypted with dir and A256GCM")
+        raise DecryptError("invalid encrypted payload: it is not encrypted with dir and A256GCM")
     return {name: str(given.get(name, "")) for name in ("kid", "id", "topic", "cty")}
 
 
@@ -90,11 +90,11 @@ def _decode(part: str) -> bytes:
     try:
         return urlsafe_b64decode(part + "=" * (-len(part) % 4))
     except (Base64Error, ValueError):
-        raise DecryptError("this is no encrypted payload: a part is no base64url") from None
+        raise DecryptError("invalid encrypted payload: a part is not valid base64url") from None
 
 
 def _key(key: str | bytes) -> bytes:
     raw = b64decode(key) if isinstance(key, str) else key
     if len(raw) != _KEY_BYTES:
-        raise DecryptError("a key must have 32 bytes")
+        raise DecryptError("a key must be 32 bytes")
     return raw

@@ -201,8 +201,8 @@ def _migrate(connection: sqlite3.Connection, timeout_s: float, *, upgrade: bool 
         _require(state)
         return Migrated(state.version, state.version)
     if connection.in_transaction:
-        error = LitepostError("a migration is a transaction of its own, and one is open on this connection")
-        error.hint = "commit first, or pass the path of the file (a connection with autocommit=False always has one)"
+        error = LitepostError("cannot migrate while a transaction is open on this connection")
+        error.hint = "commit first, or pass the file's path (with autocommit=False, a transaction is always open)"
         raise error
     _sqlite.patiently(connection, "BEGIN IMMEDIATE", timeout_s)
     try:
@@ -250,7 +250,7 @@ def set_max_pending(
     if limit is not None and (isinstance(limit, bool) or limit < 1):
         raise ValueError("max_pending must be at least 1, or None for no limit")
     if connection.in_transaction:
-        raise LitepostError("setting max_pending is a transaction of its own, and one is open on this connection")
+        raise LitepostError("cannot set max_pending while a transaction is open on this connection")
     require_current(connection)
     # A change of the schema makes every producer prepare its statements anew.
     made = _rows(connection, "SELECT sql FROM main.sqlite_schema WHERE name = 'litepost_outbox_max_pending'")

@@ -58,7 +58,7 @@ def _int(value: int) -> str:
     if _INT_MIN <= value <= _INT_MAX:
         return int.__repr__(value)
     raise OverflowError(
-        f"the integer has {value.bit_length()} bits and does not fit 64; pass it as a Decimal, or as text"
+        f"the integer has {value.bit_length()} bits and does not fit in 64; pass it as a Decimal or a str"
     )
 
 
@@ -77,18 +77,18 @@ def _bytes(value: bytes | bytearray | memoryview) -> str:
 
 def _decimal(value: Decimal) -> str:
     if not value.is_finite():
-        raise ValueError(f"a Decimal of {value} has no digits; pass a float for NaN and infinity")
+        raise ValueError(f"the Decimal {value} is not finite; pass a float for NaN and infinity")
     exponent = value.as_tuple().exponent
     if isinstance(exponent, int) and len(value.as_tuple().digits) + abs(exponent) > _DECIMAL_DIGITS_MAX:
-        raise OverflowError(f"a Decimal with more than {_DECIMAL_DIGITS_MAX} digits is more than any database holds")
+        raise OverflowError(f"a Decimal must not have more than {_DECIMAL_DIGITS_MAX} digits")
     return f'{{"$decimal":"{value:f}"}}'
 
 
 def _datetime(value: datetime) -> str:
     if value.utcoffset() is None:
         raise TypeError(
-            "a datetime without a time zone means another moment on every machine; "
-            "give it one (datetime.now(timezone.utc)), or pass value.isoformat() as text"
+            "a datetime without a time zone is ambiguous; add one (datetime.now(timezone.utc)), or pass "
+            "value.isoformat()"
         )
     return f'{{"$timestamp":"{value.astimezone(timezone.utc).replace(tzinfo=None).isoformat()}Z"}}'
 
@@ -132,11 +132,11 @@ def _encoder(value: object) -> Callable[[Any], str]:
             return encoder
     name = type(value).__name__
     if isinstance(value, (date, time)):
-        raise TypeError(f"a {name} is no bind value; pass value.isoformat()")
+        raise TypeError(f"a {name} cannot be bound; pass value.isoformat()")
     if isinstance(value, (list, dict, tuple)):
-        raise TypeError(f"a {name} is no bind value; wrap a document in litepost.Json(...)")
+        raise TypeError(f"a {name} cannot be bound; wrap a JSON document in litepost.Json(...)")
     raise TypeError(
-        f"a {name} is no bind value; known are None, bool, int, float, str, bytes, Decimal, datetime, UUID, Json"
+        f"a {name} cannot be bound; use None, bool, int, float, str, bytes, Decimal, datetime, UUID or Json"
     )
 
 
@@ -152,8 +152,8 @@ def check_text(text: str, what: str) -> None:
         text.encode()
     except UnicodeEncodeError as error:
         raise ValueError(
-            f"{what} has a lone surrogate (U+{ord(text[error.start]):04X} at position {error.start}) and is no valid "
-            "Unicode; pass the bytes instead, or decode them with errors='replace'"
+            f"{what} has a lone surrogate (U+{ord(text[error.start]):04X} at position {error.start}) and is not valid "
+            "Unicode; pass bytes instead, or decode them with errors='replace'"
         ) from None
 
 
@@ -222,7 +222,7 @@ def _slow(head: str, args: Any) -> str:
 def _argument(position: str, value: object) -> str:
     try:
         text = _encode(value)
-        check_text(text, "the text")
+        check_text(text, "the string")
     except (TypeError, ValueError, OverflowError) as error:
         raise ArgumentRefused(f"argument {position}: {error}") from None
     else:

@@ -74,7 +74,7 @@ fn what_others_can_reach_needs_a_token_and_check_says_so() {
     let place = shop("listen = '0.0.0.0:0'");
     for arguments in [&["check"][..], &["run"]] {
         let stderr = place.bad(1, arguments);
-        assert!(stderr.contains("admin.listen: 0.0.0.0:0 can be reached from other machines"), "{stderr}");
+        assert!(stderr.contains("admin.listen: 0.0.0.0:0 is reachable from other machines"), "{stderr}");
         assert!(stderr.contains("[litepost.toml:2:10]") && stderr.contains("hint: add token ="), "{stderr}");
     }
     let place = shop("token = 'a token that is long enough'");
@@ -108,7 +108,7 @@ fn a_value_that_a_variable_did_not_give_is_not_told_as_missing_too() {
         let answer = place.litepost(&["check"]);
         let said = answer.stdout + &answer.stderr;
         assert!(answer.code == 1 && said.contains(named), "{said}");
-        assert!(!said.contains("there is no token") && !said.contains("has no listen"), "{said}");
+        assert!(!said.contains("no token is set") && !said.contains("has no listen"), "{said}");
     }
 }
 

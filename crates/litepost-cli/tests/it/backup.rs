@@ -155,9 +155,9 @@ fn nothing_is_replaced_unasked_or_under_somebody_and_no_epoch_comes_again() {
     enqueue(&place, "1");
     place.good(&["backup", "--database", "shop.db", "kept.db"]);
     let stderr = place.bad(1, &["backup", "--database", "shop.db", "kept.db"]);
-    assert!(stderr.contains("is there already") && stderr.contains("--replace"), "{stderr}");
+    assert!(stderr.contains("already exists") && stderr.contains("--replace"), "{stderr}");
     let stderr = place.bad(1, &["restore", "kept.db", "--database", "shop.db"]);
-    assert!(stderr.contains("is there already"), "{stderr}");
+    assert!(stderr.contains("already exists"), "{stderr}");
     let open = Connection::open(place.path("shop.db")).unwrap();
     open.execute_batch("PRAGMA journal_mode = WAL; SELECT count(*) FROM litepost_outbox").unwrap();
     let stderr = place.bad(1, &["restore", "kept.db", "--database", "shop.db", "--replace"]);
@@ -172,7 +172,7 @@ fn nothing_is_replaced_unasked_or_under_somebody_and_no_epoch_comes_again() {
     assert!(epochs.windows(2).all(|pair| pair[0] < pair[1]), "{epochs:?}");
     place.write("no.db", "this is no backup at all".repeat(100));
     place.bad(1, &["restore", "no.db", "--database", "new.db"]);
-    assert!(place.bad(1, &["backup", "--database", "shop.db", "none/kept.db"]).contains("none is no folder"));
+    assert!(place.bad(1, &["backup", "--database", "shop.db", "none/kept.db"]).contains("none is not a directory"));
     assert!(!place.path("new.db").exists(), "a failed restore left a file");
 }
 

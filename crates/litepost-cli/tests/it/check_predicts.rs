@@ -83,8 +83,8 @@ fn a_log_that_ends_before_its_cursor() {
 fn a_ledger_that_disagrees_with_the_file() {
     for (change, why) in [
         ("UPDATE litepost_ledger SET seq = 9", "has applied event 9"),
-        ("UPDATE litepost_ledger SET last_hash = 'other'", "another event"),
-        ("DELETE FROM litepost_ledger", "its ledger remembers 0"),
+        ("UPDATE litepost_ledger SET last_hash = 'other'", "a different event"),
+        ("DELETE FROM litepost_ledger", "its ledger is at 0"),
         ("UPDATE litepost_ledger SET lanes = 4", "written with lanes = 4"),
         ("INSERT INTO litepost_ledger SELECT * FROM later", "a newer lane assignment"),
     ] {
@@ -107,7 +107,7 @@ fn a_change_of_lanes_is_no_obstacle_and_one_of_ordering_is_while_keys_are_blocke
     run(&place);
     write(&place, &[("e", 5)]);
     configure(&place, "ordering = 'strict'");
-    assert_both_fail(&place, "wait behind a failed or paused one");
+    assert_both_fail(&place, "are blocked by a failed or paused event");
 }
 
 #[test]

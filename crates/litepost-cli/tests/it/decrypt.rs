@@ -24,11 +24,11 @@ fn opens_with_the_key_that_is_named_and_says_what_is_wrong() {
     let header = decrypt(&place, TOKEN, &["--header", "--key", "k1=payload.key"]).stdout;
     assert!(header.contains("\"id\":\"e1\"") && header.contains("\"cty\":\"text/plain\""), "{header}");
     for (token, arguments, why) in [
-        (TOKEN, vec!["--key", "k1=other.key"], "does not open it"),
-        (TOKEN, vec!["--key", "k2=payload.key"], "\"k1\", which was not given"),
+        (TOKEN, vec!["--key", "k1=other.key"], "cannot decrypt with the key"),
+        (TOKEN, vec!["--key", "k2=payload.key"], "\"k1\", which was not provided"),
         (TOKEN, vec!["--key", "k1=payload.key", "--event-id", "e2"], "belongs to the event \"e1\""),
         (TOKEN, vec!["--key", "k1=payload.jwe"], "32 bytes in base64"),
-        ("{}", vec!["--key", "k1=payload.key"], "no encrypted payload"),
+        ("{}", vec!["--key", "k1=payload.key"], "invalid encrypted payload"),
     ] {
         let answer = decrypt(&place, token, &arguments);
         assert!(answer.code == 1 && answer.stdout.is_empty() && answer.stderr.contains(why), "{}", answer.stderr);

@@ -169,7 +169,7 @@ fn each_finding_says_what_is_wrong_and_what_to_do() {
         &[],
         [
             "configuration",
-            "app.shop.priority: what every topic has is no priority",
+            "app.shop.priority: matching every topic gives no topic priority",
             "run `litepost check` to see the location",
         ],
     );
@@ -216,8 +216,12 @@ fn a_schema_that_is_not_this_programs_is_named() {
     let place = shop();
     let sql = |text: &str| Connection::open(place.path("shop.db")).unwrap().execute_batch(text).unwrap();
     sql("INSERT INTO litepost_schema VALUES (7, 0, 'litepost 9.0.0')");
-    let newer = "use the litepost that wrote it, or a newer one; there is no way back";
-    finds(&place, &FILE, ["schema", "the litepost tables have schema version 7, this program knows up to 2", newer]);
+    let newer = "upgrade litepost; the file cannot be downgraded";
+    finds(
+        &place,
+        &FILE,
+        ["schema", "the litepost tables have schema version 7, but this program supports up to 2", newer],
+    );
     // The Python client says the same of it, and leaves it alone.
     let python = "import sqlite3, sys\nimport litepost\n\
         try:\n    litepost.migrate(sqlite3.connect(sys.argv[1]))\n\
@@ -229,7 +233,7 @@ fn a_schema_that_is_not_this_programs_is_named() {
     assert!(answer.stdout.contains("version 7") && answer.stdout.contains('2'), "{answer:#?}");
 
     sql("DROP TABLE litepost_skip; DELETE FROM litepost_schema WHERE version = 7");
-    let hint = "restore it from `litepost schema`, or restore a backup";
+    let hint = "recreate the object as printed by `litepost schema`, or restore a backup";
     let damaged = findings(&place, &FILE);
     assert!(
         damaged.iter().any(|[check, found, told]| check == "schema" && found.contains("litepost_skip") && told == hint)

@@ -352,7 +352,7 @@ fn a_commit_that_could_not_be_synced_may_come_back_and_its_producer_is_not_told_
     place.write("disk", r#"{"refusal":"sync","nth":2,"from_then_on":true}"#);
     let mut command = place.command(&["enqueue", "--database", "shop.db", "--topic", "t", "--payload", "x"]);
     let answer = support::Answer::of(command.env("LITEPOST_DISK", place.path("disk")).output().unwrap());
-    assert!(answer.stderr.contains("whether the event was written is not known"), "{answer:#?}");
+    assert!(answer.stderr.contains("the event may or may not have been written"), "{answer:#?}");
     // Nobody sees it now; whoever finds the file after a crash does.
     for end in ["", "-wal"] {
         std::fs::copy(place.path(&format!("shop.db{end}")), place.path(&format!("crashed.db{end}"))).unwrap();

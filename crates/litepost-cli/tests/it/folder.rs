@@ -137,11 +137,11 @@ fn a_target_may_stand_in_the_folder_unless_a_table_has_its_name() {
     );
     place.good(&["check"]);
     for (config, at) in [
-        (CONFIG.replace("events.jsonl", "data/events.db"), "a file of a db_dir holds events"),
+        (CONFIG.replace("events.jsonl", "data/events.db"), "files in db_dir are outbox files"),
         (
             "[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.s]\ntype = 'file'\nconnection = { path = 'shop.db' }\n"
                 .into(),
-            "events are kept here",
+            "this is an outbox file",
         ),
     ] {
         place.write("litepost.toml", config);

@@ -63,7 +63,7 @@ fn what_an_event_waits_for_is_told_where_one_looks() {
     write(&place, &[("k", 1)]);
     let said = place.litepost(&["run", "--until-idle"]).stderr;
     assert!(
-        said.contains("waits for something that its destination lacks") && said.contains("no such table"),
+        said.contains("requires something that is missing at the destination") && said.contains("no such table"),
         "{said}"
     );
     assert!(place.litepost(&["status"]).stdout.contains("no such table"));

@@ -53,10 +53,10 @@ fn a_dotenv_with_a_mark_and_line_ends_of_windows_is_read() {
 #[test]
 fn values_beyond_every_measure_are_refused_with_their_limits() {
     for (line, says) in [
-        ("batch_size = 99999999999999999999", "does not fit 64 bits"),
-        ("batch_size = -1", "expected a whole number from 1 to 100000, found the number -1"),
-        ("batch_size = 1e9", "expected a whole number"),
-        ("batch_size = 0x7fffffffffffffff", "expected a whole number from 1 to 100000"),
+        ("batch_size = 99999999999999999999", "does not fit in 64 bits"),
+        ("batch_size = -1", "expected an integer from 1 to 100000, found the number -1"),
+        ("batch_size = 1e9", "expected an integer"),
+        ("batch_size = 0x7fffffffffffffff", "expected an integer from 1 to 100000"),
         ("lease = -5", "expected a duration of at least 1s, found the number -5"),
         ("lease = '-5s'", "expected a duration"),
         ("lease = inf", "expected a duration"),
@@ -64,8 +64,8 @@ fn values_beyond_every_measure_are_refused_with_their_limits() {
         ("lease = '99999999999999999999d'", "expected a duration"),
         ("lease = 9223372036854775807", "expected a duration"),
         ("lease = '101w1y'", "expected a duration"),
-        ("max_batch_bytes = '99999999999GiB'", "expected a number of bytes"),
-        ("max_batch_bytes = -1", "expected a number of bytes"),
+        ("max_batch_bytes = '99999999999GiB'", "expected a size from 1 byte"),
+        ("max_batch_bytes = -1", "expected a size from 1 byte"),
         ("retry = { factor = 1e308 }", "expected a number from 1 to 100"),
         ("start = '2026-13-41T99:00:00Z'", "expected \"earliest\", \"now\" or a time"),
     ] {
@@ -109,8 +109,8 @@ fn a_file_with_very_many_of_everything_is_answered() {
     assert!(accepted(&many)["destinations"].as_array().unwrap().len() > 10_000);
     let same = apps(String::new(), &|n| format!("[app.a{n}]\ndatabase='x'\n[app.a{n}.sink.s]\ntype='stdout'\n"));
     let stderr = refused(&same);
-    assert!(stderr.contains("keep their events in the same place"), "{stderr:.400}");
-    let left_out = stderr.lines().find(|line| line.contains("more findings are left out"));
+    assert!(stderr.contains("use the same outbox location"), "{stderr:.400}");
+    let left_out = stderr.lines().find(|line| line.contains("more findings are not shown"));
     assert!(left_out.is_some() && stderr.matches("error: ").count() < 300, "{stderr:.400}");
     let head = "[app.a]\ndb_dir='d'\n[app.a.db.t]\ntype='sqlite'\nconnection={path='x'}\ntables=[".to_owned();
     let tables = apps(head, &|n| format!("'{n}',")) + "]";
@@ -120,7 +120,7 @@ fn a_file_with_very_many_of_everything_is_answered() {
     let unknown = apps(GOOD.to_owned(), &|n| format!("batch_size{n}=1\n"));
     assert!(refused(&unknown).contains("unknown key \"batch_size0\""));
     let nowhere = apps(String::new(), &|n| format!("[app.a{n}]\n"));
-    assert!(refused(&nowhere).contains("does not say where its events are"));
+    assert!(refused(&nowhere).contains("has no outbox location"));
     let mut variables = GOOD.to_owned();
     variables.push_str("topics=[");
     let place = Place::new();
@@ -142,9 +142,9 @@ fn what_is_no_file_to_read_is_told() {
         ("a.toml", "Too many levels of symbolic links"),
         ("folder.toml", "Is a directory"),
         ("absent.toml", "No such file or directory"),
-        ("large.toml", "it is larger than 1 MiB; is it a configuration?"),
-        ("/dev/zero", "it is larger than 1 MiB; is it a configuration?"),
-        ("invalid.toml", "line 2 is not UTF-8; is it a configuration?"),
+        ("large.toml", "the file is larger than 1 MiB, the limit for a configuration"),
+        ("/dev/zero", "the file is larger than 1 MiB, the limit for a configuration"),
+        ("invalid.toml", "line 2 is not valid UTF-8"),
         ("a.toml/x", "Too many levels of symbolic links"),
         ("large.toml/x", "Not a directory"),
     ] {

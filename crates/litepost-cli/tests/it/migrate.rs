@@ -79,7 +79,8 @@ fn what_cannot_be_migrated_is_refused_and_left_as_it_is() {
     let place = Place::new();
     assert_eq!(
         place.bad(1, &["migrate", "--no-create", "--database", "none.db"]),
-        "error: none.db does not exist\n  hint: check the path; `litepost migrate --create --database FILE` makes a new file\n"
+        "error: none.db does not exist\n  hint: check the path, or create the file with `litepost migrate --create \
+         --database FILE`\n"
     );
     assert!(!place.path("none.db").exists());
 
@@ -99,8 +100,8 @@ fn what_cannot_be_migrated_is_refused_and_left_as_it_is() {
     connection.execute_batch("CREATE TABLE litepost_outbox (something_else)").unwrap();
     assert_eq!(
         place.bad(1, &["migrate", "--database", "foreign.db"]),
-        "error: foreign.db: the database has an object named litepost_outbox that litepost did not make\n  \
-         hint: rename that object, or give litepost a database file of its own\n"
+        "error: foreign.db: the database has an object named litepost_outbox that litepost did not create\n  hint: \
+         rename that object, or use a separate database file for litepost\n"
     );
     let tables: i64 = connection.query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0)).unwrap();
     assert_eq!(tables, 1);

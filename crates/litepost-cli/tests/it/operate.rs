@@ -78,7 +78,7 @@ fn dead_letters_from_list_to_purge() {
     assert!(edited.contains("- payload:") && edited.contains("+ payload:"), "{edited}");
     assert!(edited.ends_with("replayed dead letter 1 to shop.copy as event 4\n"), "{edited}");
     until("it is applied", || number(&place, "copy.db", "SELECT coalesce(max(n), 0) FROM stock") == 7);
-    assert!(place.bad(1, &["dead", "replay", "1"]).contains("dead letter 1 was replayed already, as event 4"));
+    assert!(place.bad(1, &["dead", "replay", "1"]).contains("dead letter 1 was already replayed as event 4"));
     let exported = place.good(&["dead", "export", "--key", "k2"]);
     let letter: serde_json::Value = serde_json::from_str(&exported).unwrap();
     assert_eq!((letter["dead_id"].as_i64(), letter["seq"].as_i64()), (Some(2), Some(2)));
@@ -121,7 +121,7 @@ fn pause_drain_skip_rewind_and_resume_beside_a_living_relay() {
     assert!(refused.contains("exactly once") && refused.contains("--reapply"), "{refused}");
     let unknown = place.bad(1, &["pause", "shop.nobody"]);
     assert!(unknown.contains("no outbox file has a destination shop.nobody") && unknown.contains("shop.copy"));
-    assert!(place.bad(1, &["resume", "shop.copy"]).contains("nothing of the kind is paused"));
+    assert!(place.bad(1, &["resume", "shop.copy"]).contains("no matching pause or hold"));
     assert_eq!(number(&place, "copy.db", "SELECT count(*) FROM stock WHERE id = 2"), 0);
 }
 
@@ -135,10 +135,10 @@ fn slips_of_the_hand_are_told_and_do_nothing() {
     statement(&place, "a", 3, 1);
     let none = place.bad(1, &["skip", "shop.copy", "999"]);
     assert!(none.contains("event 999 is not in the log, which holds 1 to 3"), "{none}");
-    assert!(place.bad(1, &["skip", "shop.copy", "1"]).contains("has settled event 1 already"));
+    assert!(place.bad(1, &["skip", "shop.copy", "1"]).contains("has already settled event 1"));
     assert!(place.good(&["skip", "shop.copy", "3"]).starts_with("skipped 1 events"));
     assert!(place.good(&["skip", "shop.copy", "3"]).starts_with("nothing to skip"));
-    assert!(place.bad(1, &["pause", "shop.copy", "--topic", ""]).contains("no topic is empty"));
+    assert!(place.bad(1, &["pause", "shop.copy", "--topic", ""]).contains("the topic must not be empty"));
     let waits = place.litepost(&["drain", "shop.copy", "--timeout", "0"]);
     assert!(waits.stderr.contains("no relay delivers to shop.copy now"), "{waits:?}");
     place.good(&["pause", "shop.copy"]);
@@ -186,7 +186,7 @@ fn a_destination_that_was_taken_out_is_forgotten_when_somebody_says_so() {
     assert_eq!(place.litepost(&["run", "--until-idle"]).code, 0);
     // Dead letters are somebody's work.
     place.write("litepost.toml", "[app.shop]\ndatabase = 'shop.db'\n");
-    assert!(place.bad(1, &["forget", "shop.copy"]).contains("shop.copy has 1 dead letters that nobody has dealt with"));
+    assert!(place.bad(1, &["forget", "shop.copy"]).contains("shop.copy has 1 unresolved dead letters"));
     place.good(&["dead", "discard", "--all"]);
     place.good(&["forget", "shop.copy"]);
     place.good(&["verify"]);
@@ -215,7 +215,7 @@ fn a_held_key_is_said_to_wait_for_an_operator() {
         "{replayed}"
     );
     assert_eq!(json(&place, &["resume", "shop.copy", "--key", "a", "--json"])["lines"], 1);
-    assert!(place.bad(1, &["resume", "shop.copy", "--key", "b"]).contains("nothing of the kind is paused"));
+    assert!(place.bad(1, &["resume", "shop.copy", "--key", "b"]).contains("no matching pause or hold"));
     place.litepost(&["run", "--until-idle"]);
     assert_eq!(number(&place, "copy.db", "SELECT max(id) FROM stock"), 2);
 }
@@ -277,7 +277,7 @@ fn a_target_that_was_put_back_applies_what_it_lacks() {
     statement(&place, "b", 3, 1);
     assert_eq!(run().code, 0);
     let none = place.bad(1, &["rewind", "shop.copy", "--lost"]);
-    assert!(none.contains("shop.copy remembers all that it has confirmed"), "{none}");
+    assert!(none.contains("no data loss was detected at shop.copy"), "{none}");
     std::fs::copy(place.path("yesterday.db"), place.path("copy.db")).unwrap();
     let stopped = run();
     assert!(stopped.code != 0 && stopped.stderr.contains("litepost rewind shop.copy --lost"), "{stopped:?}");

@@ -71,7 +71,7 @@ fn every_configuration_of_the_readme_is_taken_as_it_is() {
         assert_eq!(destinations[0].1, ["events", "metrics", "raw_log", "api_calls"]);
         let (_, destinations, problems) = checked(&format!("{app}{connection}"));
         assert_eq!(destinations.len(), 1);
-        assert_eq!(problems, ["nobody writes to app.myapp.db.primary: its tables are empty"]);
+        assert_eq!(problems, ["app.myapp.db.primary receives no events: its tables list is empty"]);
     }
 }
 

@@ -160,7 +160,7 @@ fn a_letter_goes_back_into_its_own_line_and_none_of_its_topic() {
     run(&place);
     target(&place, "DELETE FROM bad");
     let settled = place.bad(1, &["skip", "shop.copy", "2"]);
-    assert!(settled.contains("has settled event 2 already"), "{settled}");
+    assert!(settled.contains("has already settled event 2"), "{settled}");
     place.good(&["dead", "replay", "--destination", "shop.copy", "--key", "b", "--in-order"]);
     run(&place);
     assert_eq!((applied(&place).as_str(), letters(&place)), ("2 4", 1));
@@ -217,7 +217,7 @@ fn what_a_target_lacks_and_the_log_has_no_more_is_told_and_the_rest_applied_when
     Connection::open(place.path("shop.db")).unwrap().execute("DELETE FROM litepost_outbox WHERE seq = 1", []).unwrap();
     copy(&place, "backup.db", "copy.db");
     let refused = place.bad(1, &["rewind", "shop.copy", "--lost"]);
-    assert!(refused.contains("from 1 on, and the oldest one in the log is 2"), "{refused}");
+    assert!(refused.contains("from 1 onward, but the oldest event in the log is 2"), "{refused}");
     place.good(&["rewind", "shop.copy", "--lost", "--to", "3"]);
     run(&place);
     assert_eq!(applied(&place), "3");

@@ -202,7 +202,12 @@ fn a_destination_that_stands_still_with_its_new_settings_is_told() {
     place.good(&["reload"]);
     with("ordering = 'strict'");
     let said = place.bad(1, &["reload"]);
-    assert!(said.contains("shop.copy has stopped: events of shop.copy wait behind a failed or paused one"), "{said}");
+    assert!(
+        said.contains(
+            "shop.copy has stopped: cannot reassign lanes: events of shop.copy are blocked by a failed or paused event"
+        ),
+        "{said}"
+    );
     with("");
     place.good(&["reload"]);
     drop(relay);

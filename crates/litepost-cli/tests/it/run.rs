@@ -187,7 +187,8 @@ fn a_file_that_cannot_be_delivered_from_is_told_at_once() {
     place.write("litepost.toml", CONFIG);
     assert_eq!(
         place.bad(1, &["run"]),
-        "error: shop.db does not exist\n  hint: check the path; `litepost migrate --create --database FILE` makes a new file\n"
+        "error: shop.db does not exist\n  hint: check the path, or create the file with `litepost migrate --create \
+         --database FILE`\n"
     );
     rusqlite::Connection::open(place.path("shop.db")).unwrap().execute_batch("CREATE TABLE t (x)").unwrap();
     assert_eq!(
@@ -258,7 +259,7 @@ fn what_no_destination_takes_is_told_once() {
     let said = place.litepost(&["run", "--until-idle"]).stderr;
     assert_eq!(delivered(&place), [1, 1]);
     for what in ["events of this topic", "statements of this topic"] {
-        assert_eq!(said.matches(&format!("no destination takes {what}")).count(), 1, "{said}");
+        assert_eq!(said.matches(&format!("no destination matches {what}")).count(), 1, "{said}");
     }
     assert!(said.contains("\"topic\":\"copies\"") && said.contains("\"topic\":\"oders\""), "{said}");
 }

@@ -262,7 +262,7 @@ fn a_row_that_sqloutbox_has_replayed_itself_leaves_a_link_to_nowhere_and_no_loss
             assert_eq!(moved(), 5);
             continue;
         }
-        let told = "unless `sqloutbox dead-letter replay` has put it at the end under a new number";
+        let told = "unless `sqloutbox dead-letter replay` requeued it under a new number";
         assert!(first.code == 1 && first.stdout.contains(told), "{first:#?}");
         assert_eq!(moved(), 0, "the namespace waits");
         place.litepost(&[&import[..], &["--accept-missing"]].concat());

@@ -110,17 +110,17 @@ fn a_receipt_is_shown_verified_and_kept_as_long_as_others() {
         "UPDATE litepost_receipt_imported SET events = events + 1",
         "UPDATE litepost_receipt_imported SET events = events - 1",
     );
-    finds(count, recount, "is not as it was brought over");
+    finds(count, recount, "changed after it was imported");
     let overlap = "INSERT INTO litepost_receipt_imported SELECT last_seq + 1000, last_seq + 1001, namespace, '', 2, 1, 1 \
                    FROM litepost_receipt_imported UNION ALL SELECT last_seq + 1001, last_seq + 1001, namespace, '', 1, 1, 1 \
                    FROM litepost_receipt_imported ORDER BY 1 LIMIT 2";
-    finds(overlap, "DELETE FROM litepost_receipt_imported WHERE last_at = 1", "is not as it was brought over");
+    finds(overlap, "DELETE FROM litepost_receipt_imported WHERE last_at = 1", "changed after it was imported");
     // No destination takes that table, so the row stays where it is.
     let waits = "INSERT INTO litepost_receipt_imported VALUES (9000, 9000, 'others', '', 1, 1, 1);
                  INSERT INTO outbox_queue (seq, created_at, namespace, tag, payload) VALUES (9000, '2026-01-01', 'others', '', '[]')";
     let gone =
         "DELETE FROM litepost_receipt_imported WHERE first_seq = 9000; DELETE FROM outbox_queue WHERE seq = 9000";
-    finds(waits, gone, "row 9000 of \"others\" waits in its queue, and a receipt says that it was delivered");
+    finds(waits, gone, "row 9000 of \"others\" is still queued but has a delivery receipt");
 
     for (days, stays) in [(29, true), (31, false)] {
         let age = format!(

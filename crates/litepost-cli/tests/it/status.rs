@@ -115,7 +115,8 @@ fn a_foreign_database_is_refused_and_left_as_it_is() {
     assert_eq!(std::fs::read(place.path("app.db")).unwrap(), before);
     assert_eq!(
         place.bad(1, &["status", "--database", "none.db"]),
-        "error: none.db does not exist\n  hint: check the path; `litepost migrate --create --database FILE` makes a new file\n"
+        "error: none.db does not exist\n  hint: check the path, or create the file with `litepost migrate --create \
+         --database FILE`\n"
     );
     assert!(!place.path("none.db").exists());
 }

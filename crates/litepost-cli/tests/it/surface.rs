@@ -85,14 +85,15 @@ fn without_a_configuration_the_commands_say_where_they_looked() {
     for (command, code) in [("check", 1), ("status", 1), ("tail", 1), ("run", 1), ("migrate", 2), ("preflight", 2)] {
         assert_eq!(
             place.bad(code, &[command]),
-            "error: no litepost.toml and no outbox.toml in .\n  hint: make one with `litepost init`, or name the file with --config\n",
+            "error: no litepost.toml or outbox.toml in .\n  hint: create one with `litepost init`, or pass its path \
+             with --config\n",
             "{command}"
         );
     }
     assert_eq!(
         place.bad(1, &["check", "--config", "none.toml"]),
-        "error: cannot read none.toml: No such file or directory (os error 2)\n  \
-         hint: check the path and the permissions, or name another file with --config\n"
+        "error: cannot read none.toml: No such file or directory (os error 2)\n  hint: check the path and \
+         permissions, or pass another file with --config\n"
     );
 }
 

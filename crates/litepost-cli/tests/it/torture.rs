@@ -61,7 +61,7 @@ fn a_database_that_is_there_is_reached_through_the_network_that_is_broken() {
     assert_eq!(answer.code, 0, "{told:#}");
     assert!(told["network"]["commits_lost"].as_u64().unwrap() > 0, "{told:#}");
     assert_eq!(told["network"]["server_kills"], 0, "{told:#}");
-    assert!(told["history"].to_string().contains("no PostgreSQL of the run's own"), "{told:#}");
+    assert!(told["history"].to_string().contains("did not start its own PostgreSQL server"), "{told:#}");
 }
 
 /// The logs tell what SQLite was told, and by whom.

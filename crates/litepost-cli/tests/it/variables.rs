@@ -104,17 +104,17 @@ fn a_fetch_that_fails_stops_the_start() {
         answer.stderr.replace(&url, "URL")
     };
     let hint = "  hint: check DOPPLER_TOKEN and the network, or unset DOPPLER_TOKEN to start without Doppler\n";
-    let head = "error: the secrets cannot be fetched from Doppler at URL (token dp.st.pr***): ";
+    let head = "error: cannot fetch secrets from Doppler at URL (token dp.st.pr***): ";
     assert_eq!(
         message(Some(http("401 Unauthorized", "{\"messages\":[\"no\"]}"))),
-        format!("{head}it refused the token (401 Unauthorized)\n{hint}")
+        format!("{head}the token was rejected (401 Unauthorized)\n{hint}")
     );
     assert_eq!(message(Some(http("302 Found", ""))), format!("{head}it answered 302 Found\n{hint}"));
-    assert_eq!(message(Some(http("200 OK", ""))), format!("{head}its answer is empty\n{hint}"));
-    assert_eq!(message(Some(http("200 OK", "{}"))), format!("{head}its answer holds no secret\n{hint}"));
+    assert_eq!(message(Some(http("200 OK", ""))), format!("{head}the response is empty\n{hint}"));
+    assert_eq!(message(Some(http("200 OK", "{}"))), format!("{head}the response contains no secrets\n{hint}"));
     assert_eq!(
         message(Some(http("200 OK", "{\"DB\":"))),
-        format!("{head}its answer is no JSON object (line 1, column 6)\n{hint}")
+        format!("{head}the response is not a JSON object (line 1, column 6)\n{hint}")
     );
 }
 
@@ -143,7 +143,7 @@ fn a_doppler_that_does_not_answer_is_given_up() {
     let (answer, _, url) = with_doppler(None);
     assert_eq!(answer.code, 1);
     assert!(
-        answer.stderr.replace(&url, "URL").contains("at URL (token dp.st.pr***): no answer within 15 s"),
+        answer.stderr.replace(&url, "URL").contains("at URL (token dp.st.pr***): no response within 15 s"),
         "{}",
         answer.stderr
     );

@@ -48,8 +48,11 @@ fn every_finding_has_a_next_step_and_the_exit_code_is_1() {
     let lines: Vec<&str> = answer.stdout.lines().collect();
     assert_eq!(lines[0], "shop.db: 3 findings");
     assert_eq!(lines[1], "- litepost_outbox_update is missing from the schema");
-    assert!(lines[2].starts_with("  hint: nothing protects the log"), "{answer:#?}");
-    assert_eq!(lines[3], "- shop.audit lane 0: events 1 to 3 are not what they were when they were delivered");
+    assert!(
+        lines[2].starts_with("  hint: recreate the object as printed by `litepost schema`; the log is unprotected"),
+        "{answer:#?}"
+    );
+    assert_eq!(lines[3], "- shop.audit lane 0: events 1 to 3 changed after they were delivered");
     let answer = place.litepost(&["verify", "--json"]);
     let found = json(&answer.stdout);
     assert_eq!((answer.code, found["databases"][0]["problems"][0]["kind"].as_str()), (1, Some("schema_missing")));
@@ -71,8 +74,8 @@ fn a_destination_that_knows_more_than_the_file_is_a_finding() {
     assert_eq!(answer.code, 1);
     assert!(
         answer.stdout.contains(
-            "- shop.copy lane 0: the destination has applied event 9, but the log ends at 1: was the file restored?\n  \
-             hint: bring the right file back; or go on with this one: `litepost adopt` "
+            "- shop.copy lane 0: the destination has applied event 9, but the log ends at 1; the file may have been \
+             restored\n  hint: put the original database back, run `litepost adopt` "
         ),
         "{answer:#?}"
     );
@@ -124,7 +127,7 @@ fn a_copy_is_told_and_goes_on_as_the_operator_says() {
     let told = place.good(&["verify"]);
     assert!(told.starts_with("shop.db: a copy or backup") && told.contains("shop.db: good: 2 events"), "{told}");
     let stderr = place.bad(1, &["run", "--until-idle"]);
-    assert!(stderr.contains("is a copy of the outbox that was delivered from"), "{stderr}");
+    assert!(stderr.contains("is a copy of the outbox (a restored backup"), "{stderr}");
     assert_eq!(place.good(&["adopt", "--dry-run", "--actor", "ann"]), "shop.db: would be adopted as epoch 2\n");
     assert_eq!(place.bad(1, &["run", "--until-idle"]), stderr);
     place.good(&["enqueue", "--topic", "orders", "--payload", "{}"]);

@@ -365,9 +365,9 @@ fn obituary(seq: Seq, reason: DeadReason, attempts: u32, row: &BlockedLine) -> D
 /// be asked again for ever.
 fn checked(outcomes: Vec<Outcome>, events: usize) -> Vec<Outcome> {
     let fault = if outcomes.len() != events {
-        format!("the sink answered {} outcomes for {events} events", outcomes.len())
+        format!("the destination returned {} outcomes for {events} events", outcomes.len())
     } else if outcomes.iter().all(|outcome| *outcome == Outcome::Deferred) {
-        "the sink deferred every event without naming a reason".to_owned()
+        "the destination deferred every event without giving a reason".to_owned()
     } else {
         return outcomes;
     };

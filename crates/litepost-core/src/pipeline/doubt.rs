@@ -58,9 +58,9 @@ impl Doubt {
             return letter;
         }
         let error = if self.seqs.remove(&letter.seq) {
-            "it was sent, and expired before an answer came: it may have been delivered"
+            "the event was sent but expired before it was acknowledged; it may have been delivered"
         } else {
-            "it expired after a relay had ended without saying what it had sent: it may have been delivered"
+            "the event expired after a relay exited without saving its progress; it may have been delivered"
         };
         letter.error_code = Some(CODE.to_owned());
         letter.error = Some(error.to_owned());

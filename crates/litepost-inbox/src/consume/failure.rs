@@ -77,10 +77,10 @@ impl SourceError {
 #[non_exhaustive]
 pub enum ConsumeError {
     /// No message can be claimed: the table is missing, say, or a privilege.
-    #[error("no message can be claimed: {0}")]
+    #[error("cannot claim messages: {0}")]
     Claim(#[source] InboxError),
     /// The database lets nobody in.
-    #[error("the database cannot be used: {0}")]
+    #[error("cannot connect to the database: {0}")]
     Connect(#[source] InboxError),
 }
 
@@ -89,7 +89,7 @@ impl ConsumeError {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Claim(error) => error.hint(),
-            Self::Connect(_) => "check the user, the password and the name of the database; no message was lost",
+            Self::Connect(_) => "check the user, password and database name; no message was lost",
         }
     }
 }

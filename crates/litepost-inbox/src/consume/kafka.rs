@@ -88,7 +88,7 @@ impl<C: ConsumerContext + 'static> Kafka<C> {
             tracing::debug!(
                 topic = place.topic,
                 partition = place.partition,
-                "the partition has moved away; not committed"
+                "the partition was reassigned; offset not committed"
             );
             return Ok(());
         }
@@ -189,7 +189,7 @@ impl<C: ConsumerContext + 'static> Source for Kafka<C> {
         self.in_hand = None;
         let paused = self.consumer.pause(&partition(&token));
         self.held.push((Instant::now() + delay, token));
-        paused.map_err(|e| SourceError::new("pausing a partition of Kafka", e))
+        paused.map_err(|e| SourceError::new("pausing a Kafka partition", e))
     }
 
     async fn dead_letter(&mut self, token: Place, message: &Message, reason: &str) -> Result<(), SourceError> {

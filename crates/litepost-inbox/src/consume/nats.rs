@@ -63,7 +63,7 @@ impl Nats {
 impl Nats {
     /// Whether the stream keeps a message that is terminated.
     async fn keeps(&self) -> Result<bool, SourceError> {
-        let doing = "asking NATS what becomes of a dead letter";
+        let doing = "reading the NATS stream's retention policy";
         let name = &self.consumer.cached_info().stream_name;
         let stream = self.context.get_stream(name).await.map_err(|e| SourceError::new(doing, e))?;
         Ok(stream.cached_info().config.retention == RetentionPolicy::Limits)
@@ -120,7 +120,7 @@ impl Source for Nats {
 
     async fn nack(&mut self, token: Delivery, delay: Duration) -> Result<(), SourceError> {
         let delay = Some(delay).filter(|delay| !delay.is_zero());
-        token.ack_with(AckKind::Nak(delay)).await.map_err(|e| SourceError::new("returning to NATS", e))
+        token.ack_with(AckKind::Nak(delay)).await.map_err(|e| SourceError::new("returning a message to NATS", e))
     }
 
     async fn dead_letter(&mut self, token: Delivery, _message: &Message, reason: &str) -> Result<(), SourceError> {
@@ -139,10 +139,10 @@ impl Source for Nats {
             let sent = self.context.publish_with_headers(subject.clone(), headers, token.payload.clone()).await;
             sent.map_err(failed)?.await.map_err(failed)?;
         } else if !self.keeps().await? {
-            let why = "the stream deletes what is terminated; name a subject with dead_letters_to";
+            let why = "the stream deletes terminated messages; set a dead-letter subject with dead_letters_to";
             return Err(SourceError::new("keeping a dead letter in NATS", why));
         }
-        token.double_ack_with(AckKind::Term).await.map_err(|e| SourceError::new("terminating in NATS", e))
+        token.double_ack_with(AckKind::Term).await.map_err(|e| SourceError::new("terminating a message in NATS", e))
     }
 
     async fn close(&mut self) -> Result<(), SourceError> {
@@ -155,7 +155,7 @@ impl Source for Nats {
         // The server has to know first that nobody listens here: what is returned at once comes here again, and then waits for as
         // long as an acknowledgement may take, or comes twice.
         drop(messages);
-        let failed = |e| SourceError::new("returning to NATS", e);
+        let failed = |e| SourceError::new("returning a message to NATS", e);
         self.context.client().flush().await.map_err(failed)?;
         for delivery in received {
             self.nack(delivery, RETURNED_AFTER).await?;

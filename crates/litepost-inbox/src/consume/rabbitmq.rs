@@ -86,7 +86,7 @@ impl RabbitMq {
     ) -> Result<(), SourceError> {
         let failed = match timeout(ANSWER_MAX, verdict).await {
             Ok(Ok(true)) => return Ok(()),
-            Ok(Ok(false)) => SourceError::new(doing, "the channel is gone"),
+            Ok(Ok(false)) => SourceError::new(doing, "the channel is closed"),
             Ok(Err(error)) => SourceError::new(doing, error),
             Err(late) => SourceError::new(doing, late),
         };
@@ -167,11 +167,11 @@ impl Source for RabbitMq {
         // RabbitMQ has no delay of its own: the message waits here, unacknowledged, and holds up those behind it.
         sleep(delay).await;
         let options = BasicNackOptions { requeue: true, ..BasicNackOptions::default() };
-        self.told("returning to RabbitMQ", token.nack(options)).await
+        self.told("requeueing a message in RabbitMQ", token.nack(options)).await
     }
 
     async fn dead_letter(&mut self, token: Delivery, _message: &Message, _reason: &str) -> Result<(), SourceError> {
-        self.told("rejecting in RabbitMQ", token.reject(BasicRejectOptions { requeue: false })).await
+        self.told("rejecting a message in RabbitMQ", token.reject(BasicRejectOptions { requeue: false })).await
     }
 
     async fn close(&mut self) -> Result<(), SourceError> {
@@ -179,8 +179,8 @@ impl Source for RabbitMq {
         // What is unacknowledged when the channel closes is requeued in its place.
         while session.consumer.next().now_or_never().is_some_and(|next| next.is_some()) {}
         let closing = async {
-            session.channel.close(200, "the consumer stops".into()).await?;
-            session.connection.close(200, "the consumer stops".into()).await
+            session.channel.close(200, "consumer shutting down".into()).await?;
+            session.connection.close(200, "consumer shutting down".into()).await
         };
         let closed = timeout(ANSWER_MAX, closing).await;
         closed.map_err(|e| SourceError::new(CLOSING, e))?.map_err(|e| SourceError::new(CLOSING, e))

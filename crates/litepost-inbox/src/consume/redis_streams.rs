@@ -113,7 +113,7 @@ impl RedisStreams {
             }
             Err(_) => {
                 self.connection = None;
-                Err(SourceError::new(doing, "no answer"))
+                Err(SourceError::new(doing, "the request timed out"))
             }
         }
     }
@@ -136,7 +136,7 @@ impl RedisStreams {
         self.connection = Some(connection);
         let mut create = cmd("XGROUP");
         create.arg("CREATE").arg(&self.options.stream).arg(&self.options.group).arg("0").arg("MKSTREAM");
-        let doing = "making the group in Redis";
+        let doing = "creating the consumer group in Redis";
         let connection = self.connection.as_mut().ok_or_else(|| SourceError::new(doing, "not connected"))?;
         match timeout(ANSWER_MAX, create.query_async::<()>(connection)).await {
             Ok(Err(error)) if error.code() == Some("BUSYGROUP") => {}
@@ -174,7 +174,7 @@ impl RedisStreams {
             let mut command = cmd("XAUTOCLAIM");
             command.arg(&self.options.stream).arg(&self.options.group).arg(&self.options.consumer);
             command.arg(millis(self.options.idle)).arg(&start).arg("COUNT").arg(100);
-            let reply: StreamAutoClaimReply = self.ask("taking over idle entries in Redis", &command).await?;
+            let reply: StreamAutoClaimReply = self.ask("claiming idle entries in Redis", &command).await?;
             self.keep(reply.claimed);
             if reply.next_stream_id == "0-0" {
                 return Ok(());
@@ -190,7 +190,7 @@ impl RedisStreams {
         let mut command = cmd("XCLAIM");
         command.arg(&self.options.stream).arg(&self.options.group).arg(&self.options.consumer);
         command.arg(0).arg(&self.delayed[at].1);
-        let reply: StreamClaimReply = self.ask("taking an entry again in Redis", &command).await?;
+        let reply: StreamClaimReply = self.ask("reclaiming an entry in Redis", &command).await?;
         self.delayed.swap_remove(at);
         self.ready.extend(reply.ids.into_iter().map(|entry| (entry, false)));
         Ok(())

@@ -162,14 +162,14 @@ impl<S: Source, D: Database> Consumer<S, D> {
                 }
                 Err(error) => {
                     let pause = self.policy.pause_before(troubles);
-                    tracing::warn!(%error, ?pause, "the broker did not deliver; trying again");
+                    tracing::warn!(%error, ?pause, "cannot receive from the broker; retrying");
                     troubles += 1;
                     tokio::select! { () = &mut stop => break Ok(()), () = sleep(pause) => {} }
                 }
             }
         };
         if let Err(error) = self.source.close().await {
-            tracing::warn!(%error, "the source was not closed in good order; its messages come again");
+            tracing::warn!(%error, "the source did not close cleanly; unacknowledged messages will be redelivered");
         }
         ended.map(|()| self.summary)
     }
@@ -205,7 +205,7 @@ impl<S: Source, D: Database> Consumer<S, D> {
                 self.source.ack(token).await
             }
             Verdict::DeadLetter(reason) => {
-                tracing::warn!(id, reason, channel = message.channel, "the message becomes a dead letter");
+                tracing::warn!(id, reason, channel = message.channel, "dead-lettering the message");
                 let told = self.source.dead_letter(token, message, &reason).await;
                 if told.is_ok() {
                     self.summary.dead_letters += 1;
@@ -226,7 +226,7 @@ impl<S: Source, D: Database> Consumer<S, D> {
             self.forget(id).await;
         }
         if let Err(error) = told {
-            tracing::warn!(id, %error, "the broker was not told about the message; it comes again");
+            tracing::warn!(id, %error, "cannot report the outcome to the broker; the message will be redelivered");
         }
         fatal.map_or(Ok(()), Err)
     }
@@ -260,7 +260,7 @@ impl<S: Source, D: Database> Consumer<S, D> {
                     return self.failed(&id, message, error.to_string(), counted).await;
                 }
                 Err(Trouble::Retry(error)) => {
-                    tracing::debug!(%id, %error, "the transaction is run again");
+                    tracing::debug!(%id, %error, "retrying the transaction");
                     retries += 1;
                     self.policy.pause_before(retries - 1)
                 }
@@ -274,7 +274,7 @@ impl<S: Source, D: Database> Consumer<S, D> {
                     self.database.disconnect();
                     losses += 1;
                     let pause = self.policy.pause_before(losses - 1);
-                    tracing::warn!(%id, %error, ?pause, "the database is out of reach; connecting anew");
+                    tracing::warn!(%id, %error, ?pause, "the database is unreachable; reconnecting");
                     pause
                 }
             };
@@ -296,7 +296,7 @@ impl<S: Source, D: Database> Consumer<S, D> {
     ) -> Verdict {
         if counted.is_none() {
             *counted = self.count(id).await.unwrap_or_else(|_| {
-                tracing::warn!(%id, "the attempt could not be counted in the database");
+                tracing::warn!(%id, "cannot record the attempt in the database");
                 None
             });
         }
@@ -309,7 +309,7 @@ impl<S: Source, D: Database> Consumer<S, D> {
             return Verdict::DeadLetter(reason);
         }
         let delay = self.policy.delay_after(*count);
-        tracing::warn!(%id, attempt = *count, ?delay, reason, "the message failed and comes again");
+        tracing::warn!(%id, attempt = *count, ?delay, reason, "the message failed and will be retried");
         Verdict::Return(delay)
     }
 
@@ -385,7 +385,7 @@ impl<S: Source, D: Database> Consumer<S, D> {
             D::commit(tx).await
         };
         if let Err(error) = forgotten.await {
-            tracing::debug!(%id, %error, "the attempts stay in the table until they expire");
+            tracing::debug!(%id, %error, "cannot delete the attempt records; they remain until they expire");
         }
     }
 
@@ -419,7 +419,7 @@ impl<S: Source, D: Database> Consumer<S, D> {
         if let Err(error) = &claimed
             && does_not_fit(error)
         {
-            let why = format!("its id cannot be claimed: {error}");
+            let why = format!("cannot claim the message id: {error}");
             let _ = D::rollback(tx).await;
             self.others_fit().await?;
             return Err(Trouble::Reject(why));
@@ -431,14 +431,13 @@ impl<S: Source, D: Database> Consumer<S, D> {
         }
         if let Some(number) = given_up {
             let _ = D::rollback(tx).await;
-            return Err(Trouble::Reject(format!("this is delivery {number}, and no attempt came to an end")));
+            return Err(Trouble::Reject(format!("this is delivery {number}, and no earlier attempt finished")));
         }
         let handled = match handler(&mut tx, message).await {
             Ok(()) => match D::stands(&mut tx, &self.inbox, &self.scope, id).await {
                 Ok(true) => return D::commit(tx).await.map(|()| Claim::First).map_err(commit_trouble),
                 Ok(false) => Trouble::Failed(
-                    "the database has rolled back what the handler did, which passed over the error that said so"
-                        .into(),
+                    "the database rolled back the transaction after an error that the handler ignored".into(),
                 ),
                 Err(error) => commit_trouble(error),
             },

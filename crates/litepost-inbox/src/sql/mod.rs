@@ -151,14 +151,14 @@ pub(crate) struct Texts {
 }
 
 /// What a table lacks that has no unique key on exactly the two columns.
-const NO_KEY: &str = "it has no unique key on exactly (scope, message_id), without which every message is a new one";
+const NO_KEY: &str = "it has no unique key on exactly (scope, message_id), so duplicates cannot be detected";
 /// What is wrong with a table that is not there as long as the effects are.
-const LOST: &str = "and forgets its markers when the effects are still there";
+const LOST: &str = "and can lose its markers while the handlers' writes remain";
 /// What is wrong with a trigger that runs before a row is there, and with what hides rows.
-const DROPS: &str = "can drop or change a marker on its way in: its message is lost as a duplicate";
-const HIDES: &str = "hides markers from this user by other columns than the key";
+const DROPS: &str = "can drop or change a marker on insert, so a new message could be discarded as a duplicate";
+const HIDES: &str = "hides markers from this user based on columns outside the key";
 /// What is wrong with a column that takes two keys for one.
-const NOT_EXACT: &str = "which does not keep every two keys apart";
+const NOT_EXACT: &str = "which can treat different keys as equal";
 
 impl Texts {
     pub(crate) fn new(table: &TableName, options: InboxOptions) -> Self {

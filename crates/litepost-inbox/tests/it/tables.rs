@@ -56,7 +56,7 @@ async fn postgres() {
         ("ALTER TABLE inbox ALTER message_id TYPE key, ALTER scope TYPE text", None),
         ("ALTER TABLE inbox DROP CONSTRAINT inbox_pkey; CREATE UNIQUE INDEX ON inbox (message_id, scope)", None),
         ("ALTER TABLE inbox RENAME TO behind; CREATE VIEW inbox AS SELECT * FROM behind", None),
-        ("ALTER TABLE inbox SET UNLOGGED", Some("it is UNLOGGED, and forgets its markers")),
+        ("ALTER TABLE inbox SET UNLOGGED", Some("it is UNLOGGED, and can lose its markers")),
         ("ALTER TABLE inbox DROP CONSTRAINT inbox_pkey", Some("no unique key on exactly (scope, message_id)")),
         (
             "ALTER TABLE inbox DROP CONSTRAINT inbox_pkey; ALTER TABLE inbox ADD UNIQUE (message_id)",
@@ -72,7 +72,10 @@ async fn postgres() {
         ),
         (
             "ALTER TABLE inbox ALTER message_id TYPE varchar(255) COLLATE any_case",
-            Some("its column message_id is character varying(255) COLLATE any_case, which does not keep"),
+            Some(
+                "its column message_id is character varying(255) COLLATE any_case, which can treat different keys as \
+                 equal",
+            ),
         ),
         ("ALTER TABLE inbox ALTER message_id TYPE char(255)", Some("its column message_id is character(255)")),
         ("ALTER TABLE inbox ALTER scope TYPE name", Some("its column scope is name")),
@@ -115,7 +118,10 @@ async fn mariadb() {
         ((binary, Some("no unique key on exactly (scope, message_id)")), "InnoDB"),
         ((&prefix, Some("no unique key")), "InnoDB"),
         ((&dated, Some("no unique key")), "InnoDB"),
-        ((&any_case, Some("varchar(255) COLLATE utf8mb4_general_ci, which does not keep")), "InnoDB"),
+        (
+            (&any_case, Some("varchar(255) COLLATE utf8mb4_general_ci, which can treat different keys as equal")),
+            "InnoDB",
+        ),
         ((&padded, Some("COLLATE utf8mb4_bin")), "InnoDB"),
         ((&short, Some("its column scope is varbinary(255)")), "InnoDB"),
         ((&sound, Some("its engine MEMORY has no transactions")), "MEMORY"),
@@ -148,7 +154,7 @@ fn sqlite() {
             Some("no unique key"),
         ),
         (&any_case, Some("another collation than BINARY")),
-        (&number, Some("its column message_id is INTEGER, which does not keep")),
+        (&number, Some("its column message_id is INTEGER, which can treat different keys as equal")),
         (&decimal, Some("its column message_id is DECIMAL(10)")),
     ];
     for made in all {

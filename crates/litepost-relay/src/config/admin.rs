@@ -52,12 +52,12 @@ pub(crate) fn read(entry: &Entry, problems: &mut Vec<Problem>) -> Admin {
     }
     match &keys.listen {
         Some(Given { value: Address(address), key, span }) if !address.ip().is_loopback() && keys.token.is_none() => {
-            let message = format!("{key}: {address} can be reached from other machines, and there is no token");
-            let hint = "add token = \"${LITEPOST_ADMIN_TOKEN}\" below [admin], or listen on 127.0.0.1";
+            let message = format!("{key}: {address} is reachable from other machines, but no token is set");
+            let hint = "add token = \"${LITEPOST_ADMIN_TOKEN}\" to [admin], or listen on 127.0.0.1";
             problems.push(Problem::error(key, message).at(span.clone()).label("needs a token").hint(hint));
         }
         None => problems.push(
-            Problem::warning(PATH, "[admin] has no listen: nothing is served unless `--admin` names an address")
+            Problem::warning(PATH, "[admin] has no listen address; the admin server starts only if `--admin` is given")
                 .at(entry.key_span.clone())
                 .label("needs listen = \"127.0.0.1:8765\""),
         ),
@@ -112,16 +112,17 @@ impl Kind for Token {
                 Ok(Self(text.clone().into()))
             }
             Value::Text(_) => Err(format!(
-                "expected a token of at least {TOKEN_CHARACTERS_MIN} characters; `openssl rand -hex 32` makes one"
+                "expected a token of at least {TOKEN_CHARACTERS_MIN} characters; generate one with `openssl rand -hex \
+                 32`"
             )),
-            _ => Err("expected a text".into()),
+            _ => Err("expected a string".into()),
         }
     }
     fn schema() -> serde_json::Value {
         json!({"type": "string", "minLength": 1})
     }
     fn describe() -> String {
-        format!("a text of at least {TOKEN_CHARACTERS_MIN} characters")
+        format!("a string of at least {TOKEN_CHARACTERS_MIN} characters")
     }
 }
 
@@ -152,12 +153,12 @@ mod tests {
         assert!(!format!("{admin:?}").contains("hunter2"), "{admin:?}");
         for address in ["0.0.0.0:1", "[::]:1", "192.168.0.1:1"] {
             let refused = built(AdminBuilder::new().listen(address)).unwrap_err();
-            assert!(refused[0].ends_with("can be reached from other machines, and there is no token"), "{refused:?}");
+            assert!(refused[0].ends_with("is reachable from other machines, but no token is set"), "{refused:?}");
         }
         for (admin, message) in [
             (AdminBuilder::new().listen("localhost:1"), "expected an address and a port"),
             (AdminBuilder::new().listen("[::1]:1").token("hunter2"), "expected a token of at least 16 characters"),
-            (AdminBuilder::new().listen("[::1]:1").token(5), "expected a text"),
+            (AdminBuilder::new().listen("[::1]:1").token(5), "expected a string"),
         ] {
             let refused = built(admin).unwrap_err();
             assert!(refused[0].contains(message) && !refused[0].contains("hunter2"), "{refused:?}");

@@ -23,18 +23,18 @@ pub(crate) fn app(spec: &AppSpec, problems: &mut Vec<Problem>) {
             problems.push(
                 Problem::error(
                     &target.path,
-                    format!("{} and {} are both called {}.{}", first.path, target.path, spec.name, target.name),
+                    format!("{} and {} are both named {}.{}", first.path, target.path, spec.name, target.name),
                 )
                 .at(target.span.clone())
                 .label("this one")
                 .also(first.span.clone(), "and this one")
-                .hint("a destination's cursor is kept under its name; rename one of them"),
+                .hint("rename one of them; each destination's cursor is stored under its name"),
             );
         }
     }
     if spec.targets.is_empty() && !spec.broken_targets {
         problems.push(
-            Problem::warning(&spec.path, format!("{} has no destination: its events stay where they are", spec.path))
+            Problem::warning(&spec.path, format!("{} has no destination, so its events are not delivered", spec.path))
                 .at(spec.span.clone())
                 .label("needs a [….sink.S] or a [….db.D]"),
         );
@@ -52,10 +52,10 @@ pub(crate) fn target(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<Prob
         for (name, scope, key, span) in target.level.delivery.given() {
             if scope == Scope::Statements {
                 problems.push(
-                    Problem::error(key, format!("{key}: {name} has no meaning for a sink"))
+                    Problem::error(key, format!("{key}: {name} applies only to SQL destinations"))
                         .at(span)
                         .label("for [app.NAME.db.D] only")
-                        .hint("a sink's consumer recognises a redelivery by the event's id"),
+                        .hint("remove the key, and have the consumer detect duplicates by event id"),
                 );
             }
         }
@@ -70,7 +70,7 @@ pub(crate) fn target(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<Prob
 
 fn nobody(target: &TargetSpec, span: Option<Span>, list: &str, problems: &mut Vec<Problem>) {
     problems.push(
-        Problem::warning(&target.path, format!("nobody writes to {}: its {list} are empty", target.path))
+        Problem::warning(&target.path, format!("{} receives no events: its {list} list is empty", target.path))
             .at(span.or_else(|| target.span.clone()))
             .label("empty"),
     );
@@ -88,7 +88,7 @@ fn tables(target: &TargetSpec, problems: &mut Vec<Problem>) {
         if target.tables.iter().all(|table| table.name != *name) {
             let near = nearest(name, target.tables.iter().map(|table| table.name.as_str()));
             problems.push(
-                Problem::error(key, format!("{key} names {}, which is no table of {}", quoted(name), target.path))
+                Problem::error(key, format!("{key} names {}, which is not a table of {}", quoted(name), target.path))
                     .at(span.clone())
                     .label(near.map_or_else(|| "not in tables".into(), |near| format!("did you mean {near}?"))),
             );
@@ -100,7 +100,8 @@ fn tables(target: &TargetSpec, problems: &mut Vec<Problem>) {
 /// target or table level.
 fn levels_of_a_database(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<Problem>) {
     let mut refuse = |key: &str, span: Option<Span>, what: &str, hint: String| {
-        problems.push(Problem::error(key, format!("{key}: {what}")).at(span).label("not at this level").hint(hint));
+        problems
+            .push(Problem::error(key, format!("{key}: {what}")).at(span).label("not allowed at this level").hint(hint));
     };
     for (name, key, span) in file_keys(&target.level.delivery) {
         // sqloutbox has it at every level of a database; the longest time given holds for the file.
@@ -108,7 +109,7 @@ fn levels_of_a_database(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<P
             refuse(
                 &key,
                 span,
-                "belongs to the outbox file, and all targets of this app share one",
+                "applies to the outbox file, which all destinations of this app share",
                 format!("set {name} in [{}]", app.path),
             );
         }
@@ -119,8 +120,8 @@ fn levels_of_a_database(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<P
                 refuse(
                     key,
                     span,
-                    "all tables of a target share one cursor in an app with database",
-                    format!("set {name} in [{}], or give this table a target of its own", target.path),
+                    "all tables of a destination share one cursor when the app sets `database`",
+                    format!("set {name} in [{}], or move this table to a separate destination", target.path),
                 );
             }
         }
@@ -128,8 +129,8 @@ fn levels_of_a_database(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<P
             refuse(
                 key,
                 span,
-                "all tables of a target share one cursor in an app with database",
-                format!("set retry.{name} in [{}], or give this table a target of its own", target.path),
+                "all tables of a destination share one cursor when the app sets `database`",
+                format!("set retry.{name} in [{}], or move this table to a separate destination", target.path),
             );
         }
     }
@@ -149,19 +150,19 @@ fn one_policy_per_file(spec: &AppSpec, problems: &mut Vec<Problem>) {
             let (other, first) = *seen.entry(&table.name).or_insert((target, index));
             if FilePolicy::of(&effective(other, first)) != FilePolicy::of(&keys) {
                 let place = file_keys(&keys).into_iter().next();
-                let hint =
-                    format!("give both the same max_pending, durable_reads, retain…, or set them in [{}]", spec.path);
+                let hint = format!(
+                    "use the same outbox file settings (such as max_pending and retain) for both, or set them in \
+                         [{}]",
+                    spec.path
+                );
                 problems.push(
                     Problem::error(
                         &table.path,
-                        format!(
-                            "{} and {} want different things of one file, {}.db",
-                            other.path, target.path, table.name
-                        ),
+                        format!("{} and {} have conflicting settings for {}.db", other.path, target.path, table.name),
                     )
                     .at(place.and_then(|(_, _, span)| span).or_else(|| table.span.clone()))
-                    .label("differs here")
-                    .also(other.tables[first].span.clone(), "from what holds for this")
+                    .label("this setting")
+                    .also(other.tables[first].span.clone(), "conflicts with the settings of this table")
                     .hint(hint),
                 );
             }
@@ -187,12 +188,12 @@ pub(crate) fn shared_files(specs: &[AppSpec], folder: &Path, problems: &mut Vec<
                 problems.push(
                     Problem::error(
                         &given.key,
-                        format!("{} and {} keep their events in the same place", first.path, spec.path),
+                        format!("{} and {} use the same outbox location", first.path, spec.path),
                     )
                     .at(given.span.clone())
-                    .label("the same place as")
+                    .label("same location")
                     .also(other.span.clone(), "this")
-                    .hint("make them one app with several destinations"),
+                    .hint("merge them into one app with several destinations"),
                 );
             }
             if is_folder {
@@ -233,8 +234,8 @@ pub(crate) fn targets_apart(specs: &[AppSpec], folder: &Path, problems: &mut Vec
             problems.push(
                 Problem::error(&key, format!("{} writes into an outbox file", target.path))
                     .at(node.span.clone())
-                    .label(if among { "a file of a db_dir holds events" } else { "events are kept here" })
-                    .hint("give the destination a file of its own"),
+                    .label(if among { "files in db_dir are outbox files" } else { "this is an outbox file" })
+                    .hint("choose a different path for the destination"),
             );
         }
     }
@@ -261,16 +262,16 @@ pub(crate) fn unlisted_tables(specs: &[AppSpec], folder: &Path, problems: &mut V
             if !spec.targets.iter().any(|target| takes(target, &name)) {
                 let listed = spec.targets.iter().flat_map(|t| t.tables.iter().map(|t| t.name.as_str()));
                 let hint = nearest(&name, listed).map_or_else(
-                    || "add it to the tables of a target, or move the file away".into(),
-                    |near| format!("the tables have {near}; did you mean that?"),
+                    || "add it to a destination's `tables`, or move the file out of the directory".into(),
+                    |near| format!("`tables` lists {near}; check the spelling"),
                 );
                 problems.push(
                     Problem::warning(
                         &given.key,
-                        format!("the table {} has a file in {} and is in no target", quoted(&name), given.value),
+                        format!("the table {} has a file in {} but no destination", quoted(&name), given.value),
                     )
                     .at(given.span.clone())
-                    .label(format!("holds {name}.db"))
+                    .label(format!("contains {name}.db"))
                     .hint(hint),
                 );
             }

@@ -41,7 +41,7 @@ pub(crate) fn kind(target: &TargetSpec, problems: &mut Vec<Problem>) -> Option<&
                 Problem::error(&target.path, format!("{} has no type", target.path))
                     .at(target.span.clone())
                     .label("needs type = \"…\"")
-                    .hint(format!("known types: {}", names(target.statements).join(", "))),
+                    .hint(format!("set type to one of: {}", names(target.statements).join(", "))),
             );
         }
         return None;
@@ -59,10 +59,10 @@ pub(crate) fn kind(target: &TargetSpec, problems: &mut Vec<Problem>) -> Option<&
         let near = nearest(&given.value, sinks::registry().iter().map(|kind| kind.name));
         problems.push(at(Problem::error(
             &given.key,
-            format!("{}: there is no type {}", given.key, quoted(&given.value)),
+            format!("{}: unknown destination type {}", given.key, quoted(&given.value)),
         )
         .label(near.map_or_else(|| "unknown type".into(), |near| format!("did you mean {near:?}?")))
-        .hint(format!("known types: {}", names(target.statements).join(", ")))));
+        .hint(format!("set type to one of: {}", names(target.statements).join(", ")))));
         return None;
     };
     if kind.statements != target.statements {
@@ -72,7 +72,7 @@ pub(crate) fn kind(target: &TargetSpec, problems: &mut Vec<Problem>) -> Option<&
             ("delivers events", "[app.NAME.sink.S] with topics")
         };
         problems.push(at(Problem::error(&given.key, format!("{}: {:?} {is}", given.key, kind.name))
-            .label("not here")
+            .label("not allowed here")
             .hint(format!("write {form}"))));
         return None;
     }
@@ -190,13 +190,13 @@ fn without_outbox_seq(
         problems.push(
             Problem::error(
                 &given.key,
-                format!("{}: there is no outbox_seq for {:?} destinations", given.key, kind.name),
+                format!("{}: outbox_seq is not supported for {:?} destinations", given.key, kind.name),
             )
             .at(given.span.clone())
-            .label("it has no conflict that could be aimed at one index")
+            .label("this database cannot limit conflict handling to one index")
             .hint(
-                "ON DUPLICATE KEY acts on every unique key of the table and would hide conflicts of the row's own; leave it \
-                 out: the ledger applies every statement exactly once, whatever its SQL",
+                "remove this setting: the ledger already applies every statement exactly once, and ON DUPLICATE KEY \
+                 would hide conflicts on the table's other unique keys",
             ),
         );
         return None;
@@ -205,11 +205,11 @@ fn without_outbox_seq(
         problems.push(
             Problem::warning(
                 &given.key,
-                format!("{}: there is no outbox_seq for {:?} destinations", given.key, kind.name),
+                format!("{}: outbox_seq is not supported for {:?} destinations", given.key, kind.name),
             )
             .at(given.span.clone())
-            .label("a ledger is kept instead")
-            .hint("every statement is applied exactly once all the same; the column is not filled"),
+            .label("a ledger is used instead")
+            .hint("remove this setting; statements are still applied exactly once, but the column is not filled"),
         );
     }
     *settings = with_ledger;
@@ -238,7 +238,7 @@ fn unknown_keys(kind: &SinkType, target: &TargetSpec, problems: &mut Vec<Problem
             .hint(if list.is_empty() {
                 format!("a {:?} destination has no connection keys", kind.name)
             } else {
-                format!("known here: {}", list.join(", "))
+                format!("valid keys: {}", list.join(", "))
             }),
         );
     }
@@ -317,7 +317,7 @@ impl SinkFactory for Unbuilt {
         Box::pin(async {
             Err(litepost_core::Unavailable::new(
                 litepost_core::UnavailableKind::Connect,
-                "the configuration was loaded for reading only",
+                "the configuration was loaded without connection settings",
             ))
         })
     }

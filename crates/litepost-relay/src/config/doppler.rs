@@ -42,7 +42,7 @@ pub(crate) fn fetch(request: &Request) -> Result<BTreeMap<String, String>, Confi
     let host = request.host.as_deref().unwrap_or(HOST).trim_end_matches('/');
     let fault = |what: String| ConfigError::Variables {
         message: format!(
-            "the secrets cannot be fetched from Doppler at {host} (token {}): {what}",
+            "cannot fetch secrets from Doppler at {host} (token {}): {what}",
             masked(request.token.expose_secret())
         ),
         hint: "check DOPPLER_TOKEN and the network, or unset DOPPLER_TOKEN to start without Doppler".into(),
@@ -78,7 +78,7 @@ async fn ask(request: &Request, host: &str) -> Result<Vec<u8>, String> {
     query.extend(request.project.as_deref().map(|project| ("project", project)));
     query.extend(request.config.as_deref().map(|config| ("config", config)));
     let mut url = reqwest::Url::parse(&format!("{host}/v3/configs/config/secrets/download"))
-        .map_err(|error| format!("DOPPLER_API_HOST is no URL: {error}"))?;
+        .map_err(|error| format!("DOPPLER_API_HOST is not a valid URL: {error}"))?;
     url.query_pairs_mut().extend_pairs(query);
     let mut response = successful(|| client.get(url.clone()).bearer_auth(request.token.expose_secret())).await?;
     let mut body = Vec::new();
@@ -89,7 +89,7 @@ async fn ask(request: &Request, host: &str) -> Result<Vec<u8>, String> {
     {
         body.extend_from_slice(&chunk);
         if body.len() > BYTES_MAX {
-            return Err("its answer is larger than 8 MiB".into());
+            return Err("the response is larger than 8 MiB".into());
         }
     }
     Ok(body)
@@ -105,28 +105,28 @@ async fn successful(request: impl Fn() -> reqwest::RequestBuilder) -> Result<req
         let status = response.status();
         match status.as_u16() {
             200..=299 => return Ok(response),
-            401 | 403 => return Err(format!("it refused the token ({status})")),
+            401 | 403 => return Err(format!("the token was rejected ({status})")),
             429 | 500..=599 if attempt == ATTEMPTS => {
-                return Err(format!("it answered {status} ({ATTEMPTS} attempts)"));
+                return Err(format!("the server returned {status} ({ATTEMPTS} attempts)"));
             }
             429 | 500..=599 => {}
-            _ => return Err(format!("it answered {status}")),
+            _ => return Err(format!("the server returned {status}")),
         }
         let asked = response.headers().get(RETRY_AFTER).and_then(|value| retry_after(value.to_str().ok()?));
         let asked = Duration::from_millis(asked.map_or(0, i64::unsigned_abs));
         let pause = asked.max(FIRST_PAUSE * 2_u32.pow(attempt - 1));
         paused += pause;
         if paused > PAUSES_MAX {
-            return Err(format!("it answered {status}; try again in {} s", pause.as_secs().max(1)));
+            return Err(format!("the server returned {status}; try again in {} s", pause.as_secs().max(1)));
         }
-        tracing::warn!("Doppler answered {status}; retrying in {pause:?}");
+        tracing::warn!("Doppler returned {status}; retrying in {pause:?}");
         tokio::time::sleep(pause).await;
         attempt += 1;
     }
 }
 
 fn no_answer() -> String {
-    format!("no answer within {SECONDS_MAX} s")
+    format!("no response within {SECONDS_MAX} s")
 }
 
 fn chain(error: &dyn std::error::Error) -> String {
@@ -143,19 +143,20 @@ fn chain(error: &dyn std::error::Error) -> String {
 /// Reads the answer. The text of a JSON error could repeat a secret, so only its place is told.
 fn read(body: &[u8]) -> Result<BTreeMap<String, String>, String> {
     if body.iter().all(u8::is_ascii_whitespace) {
-        return Err("its answer is empty".into());
+        return Err("the response is empty".into());
     }
-    let answer: BTreeMap<String, serde_json::Value> = serde_json::from_slice(body)
-        .map_err(|error| format!("its answer is no JSON object (line {}, column {})", error.line(), error.column()))?;
+    let answer: BTreeMap<String, serde_json::Value> = serde_json::from_slice(body).map_err(|error| {
+        format!("the response is not a JSON object (line {}, column {})", error.line(), error.column())
+    })?;
     if answer.is_empty() {
-        return Err("its answer holds no secret".into());
+        return Err("the response contains no secrets".into());
     }
     answer
         .into_iter()
         .map(|(name, value)| match value {
             serde_json::Value::String(text) => Ok((name, text)),
             serde_json::Value::Null => Ok((name, String::new())),
-            _ => Err(format!("the secret {name} is no text")),
+            _ => Err(format!("the secret {name} is not a string")),
         })
         .collect()
 }
@@ -179,10 +180,10 @@ mod tests {
 
     #[test]
     fn half_an_answer_is_none() {
-        assert_eq!(read(b" ").unwrap_err(), "its answer is empty");
-        assert_eq!(read(b"{}").unwrap_err(), "its answer holds no secret");
-        assert_eq!(read(br#"{"A": "hunter2"#).unwrap_err(), "its answer is no JSON object (line 1, column 14)");
-        assert_eq!(read(br#"{"A": 5}"#).unwrap_err(), "the secret A is no text");
+        assert_eq!(read(b" ").unwrap_err(), "the response is empty");
+        assert_eq!(read(b"{}").unwrap_err(), "the response contains no secrets");
+        assert_eq!(read(br#"{"A": "hunter2"#).unwrap_err(), "the response is not a JSON object (line 1, column 14)");
+        assert_eq!(read(br#"{"A": 5}"#).unwrap_err(), "the secret A is not a string");
         assert_eq!(read(br#"{"A": "x", "B": null}"#).unwrap()["A"], "x");
     }
 }

@@ -70,11 +70,7 @@ pub(crate) fn resolve_text(
         }
         out.push_str(&rest[..at]);
         let Some(end) = closing(&rest[at..]) else {
-            return Err(Fault::new(
-                "a ${ is never closed",
-                "no } follows",
-                "write ${NAME}, or $${ for the characters themselves",
-            ));
+            return Err(Fault::new("a ${ is never closed", "no } follows", "write ${NAME}, or $${ for a literal ${"));
         };
         out.push_str(&reference(&rest[at + 2..at + end], resolver)?);
         resolved = true;
@@ -109,14 +105,16 @@ pub(super) fn is_secret(path: &str) -> bool {
 fn reference(inner: &str, resolver: &mut Resolver<'_>) -> Result<String, Fault> {
     let show = format!("${{{inner}}}");
     let value = if let Some(file) = inner.strip_prefix("file:") {
-        secrets::from_file(&resolver.folder.join(file.trim()))
-            .map_err(|why| Fault::new(why, "this file", "write one readable file; its last line break is left out"))?
+        secrets::from_file(&resolver.folder.join(file.trim())).map_err(|why| {
+            Fault::new(why, "this file", "give the path of a readable file; its trailing newline is ignored")
+        })?
     } else if let Some(command) = inner.strip_prefix("cmd:") {
-        secrets::from_command(command.trim(), resolver.folder)
-            .map_err(|why| Fault::new(why, "this command", "the command must print the secret and exit 0"))?
+        secrets::from_command(command.trim(), resolver.folder).map_err(|why| {
+            Fault::new(why, "this command", "make the command print the secret and exit with status 0")
+        })?
     } else if let Some(name) = inner.strip_prefix("credential:") {
         secrets::from_credential(name.trim(), resolver.variables.get("CREDENTIALS_DIRECTORY").as_deref())
-            .map_err(|why| Fault::new(why, "this credential", "give it with LoadCredential= in the systemd unit"))?
+            .map_err(|why| Fault::new(why, "this credential", "pass it with LoadCredential= in the systemd unit"))?
     } else {
         return variable(inner, &show, resolver);
     };
@@ -133,13 +131,17 @@ fn variable(inner: &str, show: &str, resolver: &mut Resolver<'_>) -> Result<Stri
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
     if !legal {
         return Err(Fault::new(
-            format!("{show} names no variable"),
-            "not a variable's name",
-            "a name has letters, digits and _; write $${ for the characters themselves",
+            format!("{show} is not a valid variable reference"),
+            "invalid variable name",
+            "use only letters, digits and _ in the name, or write $${ for a literal ${",
         ));
     }
     let found = resolver.variables.lookup(name).map_err(|why| {
-        Fault::new(format!("the variable {name} could not be looked up: {why}"), "this variable", "see above")
+        Fault::new(
+            format!("cannot look up the variable {name}: {why}"),
+            "this variable",
+            "fix the cause above, or set the variable in the environment",
+        )
     })?;
     match (found, default) {
         // As in a shell, `:-` also stands in for an empty value, and may be a reference itself.
@@ -204,8 +206,8 @@ mod tests {
     fn what_cannot_be_resolved_says_which() {
         assert_eq!(resolve("${NONE}").unwrap_err(), "the variable NONE is not set");
         assert_eq!(resolve("${HOST").unwrap_err(), "a ${ is never closed");
-        assert_eq!(resolve("${}").unwrap_err(), "${} names no variable");
-        assert_eq!(resolve("${A-B}").unwrap_err(), "${A-B} names no variable");
+        assert_eq!(resolve("${}").unwrap_err(), "${} is not a valid variable reference");
+        assert_eq!(resolve("${A-B}").unwrap_err(), "${A-B} is not a valid variable reference");
     }
 
     #[test]

@@ -152,18 +152,18 @@ fn read_key<T: Kind>(entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> 
 keys! {
     /// The keys of `[admin]`.
     pub struct AdminKeys / AdminOptions {
-        /// Where `litepost run` serves the dashboard, the API, `/metrics`, `/live` and `/ready`. An address that other
-        /// machines can reach needs `token` beside it. `--admin` goes before it.
-        #[default = "none: nothing is served"]
+        /// Address on which `litepost run` serves the dashboard, the API, `/metrics`, `/live` and `/ready`. An address
+        /// reachable from other machines requires `token`. `--admin` overrides this key.
+        #[default = "none (no admin server)"]
         #[scope = Own]
         listen: Address,
-        /// What every request must carry: 16 characters or more. Also as `"file:PATH"`, `"cmd:COMMAND"` or
-        /// `"credential:NAME"`. `--admin-token-file` and `LITEPOST_ADMIN_TOKEN` go before it.
-        #[default = "none: whoever may use this machine"]
+        /// Token that requests must present. Also accepts `"file:PATH"`, `"cmd:COMMAND"` or `"credential:NAME"`.
+        /// `--admin-token-file` and `LITEPOST_ADMIN_TOKEN` override this key.
+        #[default = "none (any local user has access)"]
         #[scope = Own]
         token: Token,
-        /// How long an event may wait before `/ready` says no, where its destination has no `freshness` of its own. `--freshness`
-        /// goes before it.
+        /// Maximum time an event may be pending before `/ready` fails, for destinations that do not set `freshness`.
+        /// `--freshness` overrides this key.
         #[default = "\"5m\""]
         #[scope = Own]
         freshness: Time<1>,
@@ -173,13 +173,12 @@ keys! {
 keys! {
     /// The keys of `[app.NAME]` itself.
     pub struct AppKeys / AppOptions {
-        /// The SQLite database of the application, which holds the outbox beside the business tables. Relative paths
-        /// start at the folder of the configuration file. Give either this or `db_dir`.
+        /// Path of the application's SQLite database, which contains the outbox. Relative paths start at the
+        /// configuration file's directory. Set either `database` or `db_dir`.
         #[default = "none"]
         #[scope = Own]
         database: String,
-        /// A folder with one outbox file per table, `{db_dir}/{table}.db`, as sqloutbox keeps them. Give either this
-        /// or `database`.
+        /// Directory with one outbox file per table, named `{db_dir}/{table}.db`. Set either `database` or `db_dir`.
         #[default = "none"]
         #[scope = Own]
         db_dir: String,
@@ -189,8 +188,8 @@ keys! {
 keys! {
     /// The keys of `[app.NAME]` for events that none of its destinations takes.
     pub struct UnroutedKeys / UnroutedOptions {
-        /// How long events that no destination takes are kept. A destination that starts to take them within this time
-        /// gets them in order. `"0s"` drops them; `"never"` keeps them without a time limit.
+        /// How long to keep events that match no destination. If a destination starts to match them within this time,
+        /// it receives them in order. `"0s"` drops them; `"never"` keeps them indefinitely.
         #[default = "\"7d\""]
         #[scope = Own]
         retain_unrouted: KeepFor,
@@ -200,14 +199,13 @@ keys! {
 keys! {
     /// The keys of `[app.NAME.sink.S]` that are not shared with other levels.
     pub struct SinkKeys / SinkOptions {
-        /// Which topics the sink takes: exact names, or patterns in which `*` stands for any run of characters.
+        /// Topics to deliver: exact names, or patterns in which `*` matches any characters.
         #[default = "[\"*\"]"]
         #[scope = Own]
         topics: Topics,
-        /// Which headers an event must have to be taken: `headers = { tenant = "a*" }`. Each name must be there and its
-        /// value match the pattern, in which `*` stands for any run of characters; a value that is no text is compared as
-        /// JSON writes it.
-        #[default = "none: whatever the headers"]
+        /// Delivers only events that have all of these headers with matching values. In a pattern, `*` matches any
+        /// characters. Non-string values are compared in their JSON form.
+        #[default = "none (no header filter)"]
         #[scope = Own]
         headers: Headers,
     }
@@ -216,139 +214,139 @@ keys! {
 keys! {
     /// The keys that may stand at table, target and app level; the nearest wins.
     pub struct Delivery / DeliveryOptions {
-        /// What order is kept: `key` (events of one key leave in order, a failed one holds only its key; events
-        /// without a key form one line per topic), `strict` (one line per topic, as sqloutbox), `none`.
+        /// Delivery order. `key`: events with the same key are delivered in order, and a failure blocks only that key;
+        /// events without a key are ordered per topic. `strict`: all events of a topic are delivered in order. `none`:
+        /// no order is guaranteed.
         #[default = "\"key\""]
         #[scope = Delivery]
         ordering: Ordering,
-        /// Into how many lanes the keys are split. A lane is what a relay process leases: more lanes let several
-        /// relays share one outbox, and are the parallelism of SQL targets.
+        /// Number of lanes (partitions) that keys are divided into. Each lane is leased by one relay at a time. More
+        /// lanes let several relays share an outbox and let SQL destinations apply batches in parallel.
         #[default = "1"]
         #[scope = Delivery]
         lanes: Count<1, 256>,
-        /// Topics whose events have a lane of their own, beside `lanes`, so that they wait for nothing but each other: exact
-        /// names, or patterns in which `*` stands for any run of characters. Order is then kept among the events of a key
-        /// that have priority, and among those that have not, but not between the two. It can be changed at any time;
-        /// while events wait behind a failed or paused one, the change is refused.
+        /// Topics delivered in an extra lane, so that other events cannot delay them: exact names, or patterns in which
+        /// `*` matches any characters. A key's priority events are not ordered relative to its other events. A change
+        /// is refused while a failed or paused event blocks others.
         #[default = "none"]
         #[scope = Delivery]
         priority: Topics,
-        /// How many deliveries of a lane may be under way at once. A key is never split over them.
+        /// Maximum number of concurrent deliveries per lane. A key is never split across concurrent deliveries.
         #[default = "1"]
         #[scope = Delivery]
         concurrency: Count<1, 1_024>,
-        /// Most events in one delivery; PostgreSQL is sent up to four such batches in a row, each a transaction.
+        /// Maximum number of events per batch. PostgreSQL receives up to four batches in a row, each in its own
+        /// transaction.
         #[default = "500"]
         #[scope = Delivery]
         batch_size: Count<1, 100_000>,
-        /// Most bytes in one delivery; a larger event travels alone.
+        /// Maximum size of a batch. A larger event is sent alone.
         #[default = "\"4MiB\""]
         #[scope = Delivery]
         max_batch_bytes: Bytes,
-        /// Most bytes that are read from the log and not settled yet, per lane.
+        /// Maximum size, per lane, of the events read from the log but not yet settled. Must be at least
+        /// `max_batch_bytes`.
         #[default = "\"16MiB\""]
         #[scope = Delivery]
         max_in_flight_bytes: Bytes,
-        /// Most events per second that one relay hands to the destination, all its lanes together. Up to a second's worth
-        /// leaves at once after a pause.
-        #[default = "none: as fast as the destination confirms"]
+        /// Maximum number of events per second that one relay sends to the destination, across all lanes. After an idle
+        /// period, a burst of up to this many events is allowed.
+        #[default = "none (unlimited)"]
         #[scope = Delivery]
         rate_limit: Count<1, 1_000_000>,
-        /// How many times a rejected event is tried before it becomes a dead letter; the same as
-        /// `retry.max_attempts`.
+        /// Number of attempts before a rejected event becomes a dead letter. Same as `retry.max_attempts`.
         #[default = "10"]
         #[scope = Delivery]
         max_attempts: Limit,
-        /// sqloutbox's retry clock: the wait grows 2, 4, 8 … minutes up to this many. The same as
-        /// `retry = { first = "2m", factor = 2, cap = "…m" }`. Apps with `db_dir` have 64 unless they say otherwise.
-        #[default = "64 with `db_dir`, otherwise the `retry` table's"]
+        /// Retries after 2, 4, 8 … minutes, up to this many minutes. Shorthand for `retry = { first = "2m", factor = 2,
+        /// cap = "…m" }`.
+        #[default = "64 with `db_dir`; otherwise `retry` applies"]
         #[scope = Delivery]
         backoff_cap_minutes: Count<1, 525_600>,
-        /// What becomes of a key when one of its events is a dead letter: `continue` lets its successors flow, `hold`
-        /// keeps them until an operator decides.
+        /// What happens to a key's later events when one becomes a dead letter: `continue` delivers them; `hold` blocks
+        /// them until an operator releases the key.
         #[default = "\"continue\""]
         #[scope = Delivery]
         on_dead: OnDead,
-        /// How many dead letters of an outbox file are too many: `litepost status` and `litepost check` raise an alarm
-        /// beyond it. Nothing is ever deleted for it, and delivery goes on.
+        /// Number of dead letters in an outbox file above which `litepost status` and `litepost check` raise an alarm.
+        /// Delivery continues and nothing is deleted.
         #[default = "\"never\""]
         #[scope = Delivery]
         max_dead: Limit,
-        /// Where a destination begins that has not been seen before: `earliest`, `now`, or a time.
+        /// Where a new destination starts in the log: at the oldest event (`earliest`), at the next event (`now`), or
+        /// at the first event written at or after a given time.
         #[default = "\"earliest\""]
         #[scope = Delivery]
         start: Start,
-        /// How long a relay that has died keeps its lanes before another takes them over.
+        /// How long an unresponsive relay keeps its lanes before another relay can take them over.
         #[default = "\"15s\""]
         #[scope = Delivery]
         lease: Time<1_000>,
-        /// How long one delivery may take before the destination counts as unavailable.
+        /// Maximum duration of one delivery before the destination is considered unavailable.
         #[default = "\"30s\""]
         #[scope = Delivery]
         timeout: Time<1>,
-        /// How long an event may wait for the destination before `/ready` says no.
-        #[default = "`admin.freshness`, or `--freshness`: \"5m\""]
+        /// Maximum time an event may be pending for this destination before `/ready` fails.
+        #[default = "`--freshness`, then `admin.freshness`, then \"5m\""]
         #[scope = Delivery]
         freshness: Time<1>,
-        /// sqloutbox's pace: the time from one look at a busy outbox to the next. What is committed meanwhile leaves together, and
-        /// producers have the file to themselves; an event that comes after a quiet time leaves at once. `0` delivers every commit at
-        /// once, however many there are. Where `max_pending` is given nothing rests; with `table_max_wait` it is how often the relay
-        /// looks for company.
-        #[default = "every commit is delivered at once; beside more than 500 events a second, every 20 ms"]
+        /// Pause between reads of a busy outbox. A longer pause makes larger batches and reduces contention with
+        /// producers. The first event after an idle period is sent immediately. `0` disables the pause, as does setting
+        /// `max_pending`. With `table_max_wait`, this sets how often the relay checks whether the batch is full.
+        #[default = "no pause; 20 ms above 500 events per second"]
         #[scope = Delivery]
         flush_interval: Time<0>,
-        /// Events of a topic that end the wait of `table_max_wait` early.
-        #[default = "none: deliver at once; 15 when `table_max_wait` is given"]
+        /// Number of pending events in a topic that triggers delivery before `table_max_wait` expires.
+        #[default = "none (no wait); 15 if `table_max_wait` is set"]
         #[scope = Delivery]
         table_flush_threshold: Count<1, 1_000_000_000>,
-        /// The longest an event waits for others to share its delivery.
-        #[default = "none: deliver at once; 6 s when `table_flush_threshold` is given"]
+        /// Maximum time an event waits for a batch to reach `table_flush_threshold` events.
+        #[default = "none (no wait); 6 s if `table_flush_threshold` is set"]
         #[scope = Delivery]
         table_max_wait: Time<0>,
-        /// Most undelivered events in an outbox file. Beyond it an INSERT fails in the producer's own transaction
-        /// with an error that says so.
+        /// Maximum number of undelivered events in an outbox file. At the limit, the producer's INSERT fails with an
+        /// "outbox is full" error.
         #[default = "\"never\""]
         #[scope = File]
         max_pending: Limit,
-        /// Whether what was read is made durable before it is delivered, so that nothing is ever published that a
-        /// power cut could undo.
+        /// Syncs events to disk before delivering them, so that a power failure cannot roll back an event that was
+        /// already sent.
         #[default = "true"]
         #[scope = File]
         durable_reads: bool,
-        /// How long delivered events stay in the log.
+        /// How long delivered events are kept in the log.
         #[default = "\"0s\""]
         #[scope = File]
         retain: KeepFor,
-        /// How many delivered events stay in the log, whatever their age.
+        /// Number of delivered events kept in the log regardless of age.
         #[default = "0"]
         #[scope = File]
         retain_rows: Count<0, { i64::MAX }>,
-        /// How many days receipts of deliveries are kept: which range of events, how many, when, and a digest that
-        /// `litepost verify` compares with the log. 0: none are written.
+        /// Number of days to keep delivery receipts; 0 disables them. A receipt records a range of events, their count,
+        /// the delivery time and a digest that `litepost verify` checks against the log.
         #[default = "30"]
         #[scope = File]
         retain_log_days: Count<0, 36_500>,
-        /// sqloutbox's word for how many cycles lie between two prunings; here delivered events are pruned, in small
-        /// batches, when this many have been settled since the last time, every two seconds while events are settled,
-        /// and every ten seconds otherwise.
+        /// Number of settled events that triggers pruning of delivered events. Pruning also runs every two seconds
+        /// during delivery and every ten seconds when idle.
         #[default = "10000"]
         #[scope = File]
         cleanup_every: Count<1, 1_000_000_000>,
-        /// How a SQL target recognises what it has applied: `ledger` (a row in the same remote transaction; any
-        /// SQL, exactly once), `outbox_seq` (the ledger, and each inserted row carries its event's number: sqloutbox's
-        /// column, see outbox-seq.md), `none` (sent as it is, at least once).
+        /// How a SQL destination avoids applying a statement twice. `ledger`: records progress in the same transaction,
+        /// so any SQL is applied exactly once. `outbox_seq`: also stores the event's sequence number in each inserted
+        /// row (see outbox-seq.md). `none`: sends statements unchanged, at least once.
         #[default = "\"ledger\""]
         #[scope = Statements]
         dedupe: Dedupe,
-        /// Whether the relay may create what a SQL target needs (the ledger table, the `outbox_seq` column). It
-        /// never drops anything.
+        /// Lets the relay create the ledger table and the `outbox_seq` column at a SQL destination. The relay never
+        /// drops anything.
         #[default = "true"]
         #[scope = Statements]
         auto_schema: bool,
-        /// sqloutbox's way to say `dedupe`: true is `outbox_seq`, false sends the SQL as it is (with the ledger beside
-        /// it), a list names the tables that carry the column. MySQL has no `outbox_seq`: there a ledger is kept instead,
-        /// and a warning says so.
-        #[default = "`dedupe` decides; true for a `writer_class` with `db_dir`"]
+        /// sqloutbox-compatible form of `dedupe`. `true` selects `outbox_seq`; `false` sends the SQL unchanged and uses
+        /// the ledger; a list names the tables that have the column. MySQL does not support `outbox_seq`: the relay
+        /// warns and uses only the ledger.
+        #[default = "follows `dedupe`; true for a `writer_class` with `db_dir`"]
         #[scope = Statements]
         inject_outbox_seq: InjectOutboxSeq,
     }
@@ -357,23 +355,25 @@ keys! {
 keys! {
     /// The keys of a `retry` table; each is inherited on its own, the nearest wins.
     pub struct RetryKeys / RetryOptions {
-        /// The longest wait before the second attempt. Waits are drawn evenly between zero and the cap.
+        /// Maximum delay before the second attempt. Each actual delay is random, between zero and that attempt's
+        /// maximum.
         #[default = "\"5s\""]
         #[scope = Delivery]
         first: Time<1>,
-        /// What the wait grows by from attempt to attempt.
+        /// Multiplier applied to the maximum retry delay after each attempt.
         #[default = "2"]
         #[scope = Delivery]
         factor: Factor,
-        /// What the wait never grows beyond.
+        /// Upper limit for the delay between attempts.
         #[default = "\"10m\""]
         #[scope = Delivery]
         cap: Time<1>,
-        /// Attempts before a rejected event becomes a dead letter.
+        /// Number of attempts before a rejected event becomes a dead letter.
         #[default = "10"]
         #[scope = Delivery]
         max_attempts: Limit,
-        /// Time since its first rejection after which an event becomes a dead letter, whatever its attempts.
+        /// Time after its first rejection at which an event becomes a dead letter, regardless of the number of
+        /// attempts.
         #[default = "\"never\""]
         #[scope = Delivery]
         max_age: TimeOrNever,

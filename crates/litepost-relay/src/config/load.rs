@@ -124,12 +124,12 @@ fn read_file(path: &Path) -> Result<String, ConfigError> {
     // A device has no size and no end.
     std::fs::File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes)).map_err(fault)?;
     if bytes.len() as u64 > BYTES_MAX {
-        return Err(fault(std::io::Error::other("it is larger than 1 MiB; is it a configuration?")));
+        return Err(fault(std::io::Error::other("the file is larger than 1 MiB, the limit for a configuration")));
     }
     String::from_utf8(bytes).map_err(|error| {
         let valid = error.utf8_error().valid_up_to();
         let line = error.as_bytes()[..valid].split(|byte| *byte == b'\n').count();
-        fault(std::io::Error::other(format!("line {line} is not UTF-8; is it a configuration?")))
+        fault(std::io::Error::other(format!("line {line} is not valid UTF-8")))
     })
 }
 
@@ -160,7 +160,7 @@ fn finish(
         if specs.is_empty() && problems.is_empty() {
             problems.push(
                 Problem::error("app", "there is no app")
-                    .hint("add [app.NAME] with database = \"…\", and a [app.NAME.sink.S] below it"),
+                    .hint("add [app.NAME] with database = \"…\", and a destination such as [app.NAME.sink.S]"),
             );
         }
         resolve::resolve(specs, &folder, masks, &variables.additions(), purpose == Purpose::Look, &mut problems)
@@ -184,6 +184,6 @@ fn few(problems: &mut Vec<Problem>) {
         problems.truncate(FINDINGS_MAX);
         // A warning when all of them are.
         let severity = problems.first().map_or(Severity::Warning, |first| first.severity);
-        problems.push(Problem { severity, ..Problem::error("", format!("{more} more findings are left out")) });
+        problems.push(Problem { severity, ..Problem::error("", format!("{more} more findings are not shown")) });
     }
 }

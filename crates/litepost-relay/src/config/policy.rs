@@ -228,11 +228,14 @@ pub(crate) fn normalise(level: &mut Level, problems: &mut Vec<Problem>) {
         ];
         if let Some((key, span)) = given.into_iter().flatten().next() {
             problems.push(
-                Problem::error(key, format!("{key} and {} both set the retry clock", minutes.key))
+                Problem::error(key, format!("{key} and {} both set the retry schedule", minutes.key))
                     .at(span.clone())
                     .label("this one")
                     .also(minutes.span.clone(), "and this one")
-                    .hint("keep one of them; backoff_cap_minutes is short for first = \"2m\", factor = 2, cap"),
+                    .hint(
+                        "remove one of them; backoff_cap_minutes is shorthand for first = \"2m\", factor = 2 and a \
+                         cap in minutes",
+                    ),
             );
         } else {
             let at = |value: i64| Given { value: Time(value), key: minutes.key.clone(), span: minutes.span.clone() };
@@ -254,7 +257,7 @@ fn twice(short: &Given<Limit>, long: &Given<Limit>, problems: &mut Vec<Problem>)
             .at(short.span.clone())
             .label("this one")
             .also(long.span.clone(), "and this one")
-            .hint("keep one of them"),
+            .hint("remove one of them"),
     );
 }
 
@@ -268,7 +271,7 @@ fn contradiction(keys: &Delivery, problems: &mut Vec<Problem>) {
                 .at(inject.span.clone())
                 .label("this one")
                 .also(dedupe.span.clone(), "and this one")
-                .hint("keep dedupe and leave inject_outbox_seq out"),
+                .hint("keep dedupe and remove inject_outbox_seq"),
         );
     }
 }
@@ -283,22 +286,22 @@ pub(crate) fn impossible(keys: &Delivery, retry: &RetryKeys, minutes: bool, prob
             Problem::error(
                 key,
                 format!(
-                    "{key}: the first wait ({}) is longer than the cap ({})",
+                    "{key}: the first delay ({}) is longer than the cap ({})",
                     show_duration(policy.retry.first_ms),
                     show_duration(policy.retry.cap_ms)
                 ),
             )
             .at(place.and_then(|given| given.span.clone()))
             .label("this value")
-            .hint("first is the cap of the first wait, cap the cap of all"),
+            .hint("lower retry.first or raise retry.cap"),
         );
     }
     if let Some(given) = keys.priority.as_ref().filter(|given| given.value.0.iter().any(|pattern| pattern == "*")) {
         problems.push(
-            Problem::warning(&given.key, format!("{}: what every topic has is no priority", given.key))
+            Problem::warning(&given.key, format!("{}: matching every topic gives no topic priority", given.key))
                 .at(given.span.clone())
                 .label("every event goes into the same lane")
-                .hint("name the topics that must not wait behind the others"),
+                .hint("list only the topics that must not wait for other events"),
         );
     }
     if policy.max_batch_bytes > policy.max_in_flight_bytes
@@ -308,7 +311,7 @@ pub(crate) fn impossible(keys: &Delivery, retry: &RetryKeys, minutes: bool, prob
             Problem::error(
                 &given.key,
                 format!(
-                    "{}: one delivery ({}) would not fit into what may be in flight ({})",
+                    "{}: the batch size limit ({}) exceeds the in-flight limit ({})",
                     given.key,
                     show_bytes(policy.max_batch_bytes),
                     show_bytes(policy.max_in_flight_bytes)
@@ -316,7 +319,7 @@ pub(crate) fn impossible(keys: &Delivery, retry: &RetryKeys, minutes: bool, prob
             )
             .at(given.span.clone())
             .label("this value")
-            .hint("max_in_flight_bytes must be at least max_batch_bytes"),
+            .hint("set max_in_flight_bytes to at least max_batch_bytes"),
         );
     }
 }

@@ -157,8 +157,8 @@ impl ConfigError {
     #[must_use]
     pub fn hint(&self) -> Option<String> {
         match self {
-            Self::Read { .. } => Some("check the path and the permissions, or name another file with --config".into()),
-            Self::NotFound { .. } => Some("make one with `litepost init`, or name the file with --config".into()),
+            Self::Read { .. } => Some("check the path and permissions, or pass another file with --config".into()),
+            Self::NotFound { .. } => Some("create one with `litepost init`, or pass its path with --config".into()),
             Self::Variables { hint, .. } => Some(hint.clone()),
             Self::Invalid { .. } => None,
         }
@@ -170,7 +170,7 @@ impl fmt::Display for ConfigError {
         match self {
             Self::Read { path, error } => write!(f, "cannot read {}: {error}", path.display()),
             Self::NotFound { folder } => {
-                write!(f, "no litepost.toml and no outbox.toml in {}", folder.display())
+                write!(f, "no litepost.toml or outbox.toml in {}", folder.display())
             }
             Self::Variables { message, .. } => f.write_str(message),
             Self::Invalid { source_file, problems } => {

@@ -102,8 +102,8 @@ pub(crate) fn parse(text: &str, resolver: &mut Resolver<'_>, problems: &mut Vec<
             problems.push(
                 Problem::error("", format!("duplicate key {}", super::values::quoted(key)))
                     .at(span)
-                    .label("given before")
-                    .hint("a key or table may be given once"),
+                    .label("already defined")
+                    .hint("define each key and table only once"),
             );
             continue;
         }
@@ -181,7 +181,7 @@ impl Convert<'_, '_> {
                 if let Ok(number) = i64::from_str_radix(number.as_str(), number.radix()) {
                     Value::Integer(number)
                 } else {
-                    let message = format!("the number at {path:?} does not fit 64 bits");
+                    let message = format!("the number at {path:?} does not fit in 64 bits");
                     self.problems.push(Problem::error(path, message).at(Some(span)).label("too large"));
                     return None;
                 }

@@ -14,22 +14,26 @@ pub fn reference() -> String {
     let mut page = HEAD.to_owned();
     table(&mut page, "Keys of `[app.NAME]`", "", AppKeys::KEYS);
     table(&mut page, "Unrouted events", "In `[app.NAME]`.", UnroutedKeys::KEYS);
-    table(&mut page, "Keys of `[app.NAME.sink.S]`", "Beside `type` and `connection`.", SinkKeys::KEYS);
+    table(&mut page, "Keys of `[app.NAME.sink.S]`", "In addition to `type` and `connection`.", SinkKeys::KEYS);
     let groups = [
-        (Scope::Delivery, "Delivery", "How events reach a destination."),
+        (Scope::Delivery, "Delivery", "These keys control how events are delivered to a destination."),
         (
             Scope::File,
             "The outbox file",
-            "In an app with `database` these stand at app level, since all its targets share one file. In an app \
-             with `db_dir` every table is a file, and targets that name the same table must agree.",
+            "With `database`, set these keys in `[app.NAME]`, because all destinations share one file. With `db_dir`, \
+             each table has its own file, and destinations that list the same table must use the same values.",
         ),
         (
             Scope::Statements,
             "SQL databases",
-            "For `[app.NAME.db.D]` and its tables; may be set once for all at app level.",
+            "These keys apply to `[app.NAME.db.D]` and its tables. Set them in `[app.NAME]` to cover all SQL \
+             destinations.",
         ),
     ];
-    page.push_str("\n## Keys of every level\n\nThey may stand at table, target and app level; the nearest wins.\n");
+    page.push_str(
+        "\n## Keys of every level\n\nSet these keys on a table, a destination or an app. The most specific level \
+         wins.\n",
+    );
     for (scope, title, about) in groups {
         heading(&mut page, "###", title, about);
         rows(&mut page, Delivery::KEYS.iter().filter(|key| key.scope == scope));
@@ -37,19 +41,18 @@ pub fn reference() -> String {
     table(
         &mut page,
         "Keys of `retry`",
-        "A table at any level: `retry = { first = \"1s\", cap = \"1m\" }`. Each key is inherited on its own.",
+        "Set `retry` at any level, for example `retry = { first = \"1s\", cap = \"1m\" }`. Each key is inherited \
+         separately.",
         RetryKeys::KEYS,
     );
     table(
         &mut page,
         "Keys of `[admin]`",
-        "The dashboard, the API and the probes of `litepost run`; see [The dashboard](dashboard.md). A running relay keeps \
-         its listener over a reload.",
+        "These keys configure the [dashboard](dashboard.md), API and health checks of `litepost run`. A reload does \
+         not change the listener.",
         AdminKeys::KEYS,
     );
-    page.push_str(
-        "\n## Types of destinations\n\n[Destinations](sinks.md) has every `type` with the keys of its `connection`.\n",
-    );
+    page.push_str("\n## Destination types\n\n[Destinations](sinks.md) lists each `type` and its `connection` keys.\n");
     page
 }
 
@@ -72,7 +75,7 @@ fn table(page: &mut String, title: &str, about: &str, keys: &[KeySpec]) {
 }
 
 fn rows<'a>(page: &mut String, keys: impl Iterator<Item = &'a KeySpec>) {
-    page.push_str("| key | values | default | what it does |\n|---|---|---|---|\n");
+    page.push_str("| Key | Values | Default | Meaning |\n|---|---|---|---|\n");
     for key in keys {
         let default = key.default;
         let shown = if default.contains(' ') { default.to_owned() } else { format!("`{default}`") };

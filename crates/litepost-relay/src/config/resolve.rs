@@ -135,14 +135,17 @@ fn app(
                     .at(folder.span.clone())
                     .label("this one")
                     .also(database.span.clone(), "and this one")
-                    .hint("keep database when the events are in the application's own file, db_dir for one file per table"),
+                    .hint(
+                        "keep database if the outbox is in the application's database, or db_dir for one file per \
+                         table",
+                    ),
             );
             None
         }
         (None, None) => {
             if !placed.contains(&spec.path) {
                 problems.push(
-                    Problem::error(&spec.path, format!("{} does not say where its events are", spec.path))
+                    Problem::error(&spec.path, format!("{} has no outbox location", spec.path))
                         .at(spec.span.clone())
                         .label("needs database or db_dir")
                         .hint("add database = \"shop.db\", or db_dir = \"data\" for one file per table"),
@@ -197,11 +200,11 @@ fn destination(
         problems.push(
             Problem::error(
                 &given.key,
-                format!("{}: {} targets take one delivery at a time per lane", given.key, kind.name),
+                format!("{}: {} destinations allow only one delivery at a time per lane", given.key, kind.name),
             )
             .at(given.span.clone())
             .label("must be 1")
-            .hint("raise lanes instead: they are the parallelism of SQL targets"),
+            .hint("raise `lanes` instead to deliver to a SQL destination in parallel"),
         );
     }
     let headers = target.keys.headers.as_ref().map_or_else(Vec::new, |given| given.value.0.clone());

@@ -149,7 +149,7 @@ impl Secrets {
         }
         settings.connection = connection;
         // The error's message may quote the value.
-        let invalid = |_| "the new value is not valid; `litepost check` says why".to_owned();
+        let invalid = |_| "the new value is invalid; run `litepost check` for details".to_owned();
         let factory = self.kind.make(settings).map_err(invalid)?;
         let traits = |of: &dyn SinkFactory| (of.needs_watermark(), of.remembers(), of.batches_at_once());
         if traits(&*factory) != traits(&*self.factory()) {

@@ -15,14 +15,14 @@ pub fn json_schema() -> Value {
     let mut schema = json!({
         "$schema": "http://json-schema.org/draft-07/schema#",
         "title": "litepost configuration",
-        "description": "litepost.toml: which outboxes there are, and where their events go.",
+        "description": "litepost.toml: defines the outboxes and their destinations.",
         "type": "object",
         "additionalProperties": false,
         "properties": {
             "admin": object(&[AdminKeys::KEYS], Map::new()),
             "app": {
                 "type": "object",
-                "description": "One application each: [app.NAME].",
+                "description": "One table per application: [app.NAME].",
                 "additionalProperties": { "$ref": "#/definitions/app" },
             },
         },
@@ -121,21 +121,21 @@ fn family(statements: bool) -> Value {
     let kinds: Vec<&SinkType> = sinks::registry().iter().filter(|kind| kind.statements == statements).collect();
     let mut own = retry();
     let names: Vec<&str> = kinds.iter().map(|kind| kind.name).collect();
-    own.insert("type".into(), json!({ "enum": names, "description": "What kind of destination it is." }));
+    own.insert("type".into(), json!({ "enum": names, "description": "The destination type." }));
     own.insert("connection".into(), json!({ "type": "object" }));
     let groups: &[&[KeySpec]] = if statements {
         own.insert(
             "writer_class".into(),
             json!({
                 "type": "string",
-                "description": "sqloutbox's: a Python class as \"package.module:Class\"; implies type = \"python\".",
+                "description": "Python writer class, as \"package.module:Class\". Implies type = \"python\".",
             }),
         );
         own.insert(
             "tables".into(),
             json!({
                 "type": "array",
-                "description": "The tables whose statements go there.",
+                "description": "The tables whose statements are delivered to this destination.",
                 "items": { "anyOf": [{ "type": "string", "minLength": 1 }, { "$ref": "#/definitions/table" }] },
             }),
         );

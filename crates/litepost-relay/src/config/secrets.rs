@@ -18,17 +18,17 @@ pub(crate) fn from_file(path: &Path) -> Result<String, String> {
     let mut bytes = Vec::new();
     std::fs::File::open(path)
         .and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes))
-        .map_err(|error| format!("the secret's file {} cannot be read: {error}", path.display()))?;
-    text(bytes).map_err(|why| format!("the secret's file {} {why}", path.display()))
+        .map_err(|error| format!("cannot read the secret file {}: {error}", path.display()))?;
+    text(bytes).map_err(|why| format!("the secret file {} {why}", path.display()))
 }
 
 /// A credential that systemd gave the service.
 pub(crate) fn from_credential(name: &str, folder: Option<&str>) -> Result<String, String> {
     if name.is_empty() || name.contains(['/', '\\', '\0']) || name == "." || name == ".." {
-        return Err(format!("{name:?} is no name of a credential"));
+        return Err(format!("{name:?} is not a valid credential name"));
     }
     let Some(folder) = folder else {
-        return Err(format!("the credential {name} was asked for, but CREDENTIALS_DIRECTORY is not set"));
+        return Err(format!("cannot read the credential {name}: CREDENTIALS_DIRECTORY is not set"));
     };
     from_file(&Path::new(folder).join(name))
 }
@@ -36,7 +36,7 @@ pub(crate) fn from_credential(name: &str, folder: Option<&str>) -> Result<String
 /// What a command prints, without its last line break.
 pub(crate) fn from_command(command: &str, folder: &Path) -> Result<String, String> {
     if command.is_empty() {
-        return Err("the secret's command is empty".into());
+        return Err("the secret command is empty".into());
     }
     let mut child = Command::new("sh")
         .args(["-c", command])
@@ -46,9 +46,9 @@ pub(crate) fn from_command(command: &str, folder: &Path) -> Result<String, Strin
         .stdout(Stdio::piped())
         .stderr(Stdio::inherit())
         .spawn()
-        .map_err(|error| format!("the secret's command cannot be started: {error}"))?;
+        .map_err(|error| format!("cannot start the secret command: {error}"))?;
     let Some(stdout) = child.stdout.take() else {
-        return Err("the secret's command has no output".into());
+        return Err("cannot capture the output of the secret command".into());
     };
     let (send, receive) = mpsc::channel();
     std::thread::spawn(move || {
@@ -62,21 +62,21 @@ pub(crate) fn from_command(command: &str, folder: &Path) -> Result<String, Strin
         // It may have ended in this moment; either way nothing is waited for.
         let _ = child.kill();
         let _ = child.wait();
-        return Err(format!("the secret's command {command:?} gave no answer within {COMMAND_SECONDS_MAX} s"));
+        return Err(format!("the secret command {command:?} timed out after {COMMAND_SECONDS_MAX} s"));
     };
-    let status = child.wait().map_err(|error| format!("the secret's command cannot be waited for: {error}"))?;
+    let status = child.wait().map_err(|error| format!("cannot wait for the secret command: {error}"))?;
     if !status.success() {
-        return Err(format!("the secret's command {command:?} failed: {status}"));
+        return Err(format!("the secret command {command:?} failed: {status}"));
     }
-    let bytes = read.map_err(|error| format!("the secret's command {command:?} cannot be read: {error}"))?;
-    text(bytes).map_err(|why| format!("what the secret's command {command:?} prints {why}"))
+    let bytes = read.map_err(|error| format!("cannot read the output of the secret command {command:?}: {error}"))?;
+    text(bytes).map_err(|why| format!("the output of the secret command {command:?} {why}"))
 }
 
 fn text(bytes: Vec<u8>) -> Result<String, &'static str> {
     if u64::try_from(bytes.len()).unwrap_or(u64::MAX) > BYTES_MAX {
         return Err("is larger than 1 MiB");
     }
-    let mut text = String::from_utf8(bytes).map_err(|_| "is no UTF-8")?;
+    let mut text = String::from_utf8(bytes).map_err(|_| "is not valid UTF-8")?;
     if text.ends_with('\n') {
         text.pop();
         if text.ends_with('\r') {
@@ -104,8 +104,8 @@ mod tests {
         std::fs::write(&path, "").unwrap();
         assert!(from_file(&path).unwrap_err().ends_with("token is empty"));
         std::fs::write(&path, [0xff, 0xfe]).unwrap();
-        assert!(from_file(&path).unwrap_err().ends_with("token is no UTF-8"));
-        assert!(from_file(folder.path()).unwrap_err().contains("cannot be read"));
+        assert!(from_file(&path).unwrap_err().ends_with("token is not valid UTF-8"));
+        assert!(from_file(folder.path()).unwrap_err().contains("cannot read the secret file"));
         assert!(from_file(Path::new("/dev/zero")).unwrap_err().ends_with("is larger than 1 MiB"));
     }
 
@@ -126,7 +126,7 @@ mod tests {
         std::fs::write(folder.path().join("db"), "pw").unwrap();
         let dir = folder.path().to_str();
         assert_eq!(from_credential("db", dir).unwrap(), "pw");
-        assert_eq!(from_credential("../db", dir).unwrap_err(), "\"../db\" is no name of a credential");
+        assert_eq!(from_credential("../db", dir).unwrap_err(), "\"../db\" is not a valid credential name");
         assert!(from_credential("db", None).unwrap_err().contains("CREDENTIALS_DIRECTORY is not set"));
     }
 }

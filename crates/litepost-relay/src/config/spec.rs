@@ -90,10 +90,10 @@ fn named<'a>(
         let legal = !entry.key.is_empty() && entry.key.chars().all(|c| c.is_alphanumeric() || c == '_' || c == '-');
         if !legal {
             problems.push(
-                Problem::error(&path, format!("{} is no name for {form}", quoted(&entry.key)))
+                Problem::error(&path, format!("{} is not a valid name for {form}", quoted(&entry.key)))
                     .at(entry.key_span.clone())
                     .label("this name")
-                    .hint("a name has letters, digits, _ and -; a destination is called app.name"),
+                    .hint("use only letters, digits, _ and - in the name"),
             );
             continue;
         }
@@ -163,10 +163,10 @@ fn target(statements: bool, name: String, entry: &Entry, path: String, problems:
             }
             "tables" if statements => spec.tables = tables(entry, &path, problems),
             "tables" => {
-                wrong_list(entry, &path, "tables", "a sink takes topics; [app.NAME.db.D] takes tables", problems);
+                wrong_list(entry, &path, "tables", "use topics here; tables belongs in [app.NAME.db.D]", problems);
             }
             "topics" if statements => {
-                wrong_list(entry, &path, "topics", "a database takes tables; [app.NAME.sink.S] takes topics", problems);
+                wrong_list(entry, &path, "topics", "use tables here; topics belongs in [app.NAME.sink.S]", problems);
             }
             "writer_class" if statements => spec.writer_class = text(entry, &path, problems),
             _ => {
@@ -200,11 +200,11 @@ fn implied(spec: &mut TargetSpec, path: &str, problems: &mut Vec<Problem>) {
         None => spec.kind = Some(Given { value: TYPE.to_owned(), key: join(path, "type"), span: class.span.clone() }),
         Some(kind) if kind.value != TYPE => {
             problems.push(
-                Problem::error(&class.key, format!("{path} has a writer_class, and another type than {TYPE:?}"))
+                Problem::error(&class.key, format!("{path} has a writer_class, but its type is not {TYPE:?}"))
                     .at(class.span.clone())
-                    .label("a Python class delivers")
-                    .also(kind.span.clone(), "so does this")
-                    .hint("keep the type and leave writer_class out to have litepost talk to the database itself"),
+                    .label("selects a Python writer")
+                    .also(kind.span.clone(), "conflicts with this type")
+                    .hint("remove writer_class to use the built-in driver, or remove type to use the Python class"),
             );
             // The rest is read as if the type alone stood there.
             spec.writer_class = None;
@@ -215,9 +215,9 @@ fn implied(spec: &mut TargetSpec, path: &str, problems: &mut Vec<Problem>) {
 
 fn wrong_list(entry: &Entry, path: &str, key: &str, hint: &str, problems: &mut Vec<Problem>) {
     problems.push(
-        Problem::error(join(path, key), format!("{key:?} has no meaning in {path}"))
+        Problem::error(join(path, key), format!("{key:?} is not allowed in {path}"))
             .at(entry.key_span.clone())
-            .label("not here")
+            .label("not allowed here")
             .hint(hint),
     );
 }
@@ -256,7 +256,7 @@ fn tables(entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> Vec<TableSp
                 Problem::error(&table.path, format!("the table {} is listed twice in {path}", quoted(&table.name)))
                     .at(table.span.clone())
                     .label("again")
-                    .also(first.span.clone(), "first here"),
+                    .also(first.span.clone(), "first listed here"),
             );
             continue;
         }
@@ -284,7 +284,7 @@ fn table(item: &Node, path: &str, problems: &mut Vec<Problem>) -> Option<TableSp
             problems.push(
                 Problem::error(
                     path,
-                    format!("{path}: expected a table's name or {{ name = … }}, found {}", values::found(item)),
+                    format!("{path}: expected a table name or {{ name = … }}, found {}", values::found(item)),
                 )
                 .at(item.span.clone())
                 .label("this value"),
@@ -300,10 +300,10 @@ fn table(item: &Node, path: &str, problems: &mut Vec<Problem>) -> Option<TableSp
     };
     if let Err(why) = table_name(&name) {
         problems.push(
-            Problem::error(path, format!("{} is no name of a table: it {why}", quoted(&name)))
+            Problem::error(path, format!("{} is not a valid table name: it {why}", quoted(&name)))
                 .at(span)
                 .label("this name")
-                .hint("a table is a file in db_dir; its name is one word that stays there"),
+                .hint("use a name that is also a valid file name; with db_dir, each table is stored in TABLE.db"),
         );
         return None;
     }
@@ -320,7 +320,7 @@ pub fn table_name(name: &str) -> Result<(), &'static str> {
         _ if name.contains('\0') => Err("contains a NUL character"),
         _ if name.starts_with('.') => Err("starts with a dot"),
         _ if name.chars().any(char::is_control) => Err("contains a control character"),
-        _ if name.contains('*') => Err("contains a *, and tables are listed one by one"),
+        _ if name.contains('*') => Err("contains a *, but patterns are not supported"),
         _ if name.len() > BYTES_MAX => Err("is longer than 200 bytes"),
         _ => Ok(()),
     }
@@ -352,11 +352,11 @@ pub(crate) fn unknown(entry: &Entry, path: &str, specs: &[&[KeySpec]], others: &
     let near = if problems.len() < FINDINGS_MAX { nearest(&entry.key, known()) } else { None };
     problem = match near {
         Some(name) => problem.label(format!("did you mean {name}?")),
-        None => problem.label("not a key of litepost"),
+        None => problem.label("unknown key"),
     };
     if known().count() <= 8 {
         let list: Vec<&str> = known().collect();
-        problem = problem.hint(format!("known here: {}", list.join(", ")));
+        problem = problem.hint(format!("valid keys: {}", list.join(", ")));
     }
     problems.push(problem);
 }

@@ -243,8 +243,8 @@ fn an_app_with_db_dir_finds_the_files_its_sinks_take() {
     assert_eq!(
         warnings,
         [
-            "the table \"orders\" has a file in data and is in no target",
-            "the table \"other\" has a file in data and is in no target",
+            "the table \"orders\" has a file in data but no destination",
+            "the table \"other\" has a file in data but no destination",
         ]
     );
 }
@@ -306,7 +306,7 @@ fn code_and_file_mean_the_same() {
 
     let error = ConfigBuilder::new().app(AppBuilder::new("shop").database("x").batch_size(0)).build(".").unwrap_err();
     assert!(
-        error.to_string().contains("app.shop.batch_size: expected a whole number from 1 to 100000, found the number 0"),
+        error.to_string().contains("app.shop.batch_size: expected an integer from 1 to 100000, found the number 0"),
         "{error}"
     );
 }
@@ -325,9 +325,7 @@ fn a_missing_variable_names_file_line_key_and_variable() {
 #[test]
 fn litepost_toml_goes_before_outbox_toml() {
     let folder = tempfile::tempdir().unwrap();
-    assert!(
-        Config::find(folder.path()).unwrap_err().to_string().starts_with("no litepost.toml and no outbox.toml in ")
-    );
+    assert!(Config::find(folder.path()).unwrap_err().to_string().starts_with("no litepost.toml or outbox.toml in "));
     std::fs::write(folder.path().join("outbox.toml"), "").unwrap();
     assert!(Config::find(folder.path()).unwrap().ends_with("outbox.toml"));
     std::fs::write(folder.path().join("litepost.toml"), "").unwrap();

@@ -20,8 +20,8 @@ pub(crate) trait Kind: Sized {
 /// What is there, for a message: never the value of a variable.
 pub(crate) fn found(node: &Node) -> String {
     match &node.value {
-        _ if node.resolved => "what the variable holds".into(),
-        Value::Text(text) => format!("the text {}", quoted(text)),
+        _ if node.resolved => "a value from a variable".into(),
+        Value::Text(text) => format!("the string {}", quoted(text)),
         Value::Integer(number) => format!("the number {number}"),
         Value::Float(number) => format!("the number {number}"),
         Value::Bool(word) => format!("{word}"),
@@ -70,11 +70,7 @@ impl<const MIN: i64, const MAX: i64> Kind for Count<MIN, MAX> {
         json!({"type": "integer", "minimum": MIN, "maximum": MAX})
     }
     fn describe() -> String {
-        if MAX == i64::MAX {
-            format!("a whole number from {MIN} on")
-        } else {
-            format!("a whole number from {MIN} to {MAX}")
-        }
+        if MAX == i64::MAX { format!("an integer, at least {MIN}") } else { format!("an integer from {MIN} to {MAX}") }
     }
 }
 
@@ -94,7 +90,7 @@ impl Kind for Limit {
         json!({"anyOf": [{"type": "integer", "minimum": 1}, {"const": "never"}]})
     }
     fn describe() -> String {
-        "a whole number from 1 on, or \"never\"".into()
+        "a positive integer or \"never\"".into()
     }
 }
 
@@ -239,7 +235,7 @@ impl Kind for Bytes {
         json!({"anyOf": [{"type": "integer", "minimum": 1}, {"type": "string"}]})
     }
     fn describe() -> String {
-        "a number of bytes from 1 to 1 TiB, or text such as \"512KiB\", \"4MiB\"".into()
+        "a size from 1 byte to 1 TiB, such as 4096, \"512KiB\" or \"4MiB\"".into()
     }
 }
 
@@ -312,17 +308,17 @@ impl Kind for bool {
 impl Kind for String {
     fn read(node: &Node) -> Result<Self, String> {
         match &node.value {
-            Value::Text(text) if text.is_empty() => Err("expected a text, found an empty one".into()),
-            Value::Text(text) if text.contains('\0') => Err("expected a text without a NUL character".into()),
+            Value::Text(text) if text.is_empty() => Err("expected a non-empty string".into()),
+            Value::Text(text) if text.contains('\0') => Err("expected a string without a NUL character".into()),
             Value::Text(text) => Ok(text.clone()),
-            _ => expected("a text", node),
+            _ => expected("a string", node),
         }
     }
     fn schema() -> serde_json::Value {
         json!({"type": "string", "minLength": 1})
     }
     fn describe() -> String {
-        "a text".into()
+        "a string".into()
     }
 }
 
@@ -375,7 +371,7 @@ impl Kind for Topics {
         let mut seen = std::collections::HashSet::new();
         for item in items {
             let Value::Text(text) = &item.value else {
-                return expected("every topic to be a text", item);
+                return expected("every topic to be a string", item);
             };
             litepost_core::TopicPattern::parse(text).map_err(|e| e.to_string())?;
             if !seen.insert(text) {
@@ -406,7 +402,7 @@ impl Kind for Headers {
         for entry in entries {
             let Some(node) = &entry.node else { continue };
             let Value::Text(pattern) = &node.value else {
-                return expected("every header's pattern to be a text", node);
+                return expected("every header pattern to be a string", node);
             };
             litepost_core::TopicPattern::parse(pattern).map_err(|_| {
                 format!("the pattern of {} must not be empty; use \"*\" for any value", quoted(&entry.key))

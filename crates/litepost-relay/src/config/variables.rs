@@ -43,7 +43,7 @@ impl Variables {
         let path = folder.join(".env");
         let fault = |what: String| ConfigError::Variables {
             message: format!("{}: {what}", path.display()),
-            hint: "one NAME=value a line; quote values with spaces or #".into(),
+            hint: "write one NAME=value per line, and quote values that contain spaces or #".into(),
         };
         let bytes = match std::fs::read(&path) {
             Ok(bytes) => bytes,
@@ -61,7 +61,7 @@ impl Variables {
                 // The line itself may hold a secret, so only its shape is told.
                 Err(dotenvy::Error::LineParse(line, at)) => {
                     let name = line.split('=').next().unwrap_or_default().trim().to_owned();
-                    return Err(fault(format!("the line of {name:?} is malformed at character {}", at + 1)));
+                    return Err(fault(format!("the line for {name:?} is malformed at character {}", at + 1)));
                 }
                 Err(error) => return Err(fault(format!("cannot be read: {error}"))),
             }
@@ -134,7 +134,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join(".env"), "PASSWORD='hunter22\n").unwrap();
         let error = Variables::of([("A", "b")]).read_dotenv(folder.path()).unwrap_err().to_string();
-        assert!(error.contains("the line of \"PASSWORD\" is malformed"), "{error}");
+        assert!(error.contains("the line for \"PASSWORD\" is malformed"), "{error}");
         assert!(!error.contains("hunter22"), "{error}");
     }
 }

@@ -103,6 +103,6 @@ impl Kind for Start {
         json!({"anyOf": [{"enum": ["earliest", "now"]}, {"type": "string", "format": "date-time"}]})
     }
     fn describe() -> String {
-        "\"earliest\", \"now\" or a time with its offset such as 2026-11-30T04:05:06Z".into()
+        "\"earliest\", \"now\" or a time with a UTC offset, such as 2026-11-30T04:05:06Z".into()
     }
 }

@@ -22,10 +22,10 @@ pub(super) fn complete(
     let mut dedupes = levels.iter().filter_map(|keys| keys.dedupe.as_ref());
     if let Some(given) = dedupes.find(|given| given.value == Dedupe::Ledger) {
         problems.push(
-            Problem::error(&given.key, format!("{}: a writer_class keeps no ledger", given.key))
+            Problem::error(&given.key, format!("{}: a writer_class does not support the ledger", given.key))
                 .at(given.span.clone())
-                .label("only \"outbox_seq\" or \"none\" here")
-                .hint("name a type that litepost talks to itself, such as \"sqlite\" or \"postgres\""),
+                .label("must be \"outbox_seq\" or \"none\"")
+                .hint("change dedupe, or use a built-in type such as \"sqlite\" or \"postgres\""),
         );
         return None;
     }

@@ -33,40 +33,42 @@ pub(crate) fn inject(sql: &str, params: usize, table: &str, dialect: Dialect) ->
     let bump = Bump::new();
     let Some(Stmt::Insert { or_conflict, tbl_name, columns, body, .. }) = statement(&bump, sql) else {
         return match inserts(sql, dialect) {
-            Some(true) => Err("it is an INSERT in a form that SQLite's grammar does not have".into()),
+            Some(true) => Err("the INSERT uses syntax that SQLite's grammar does not support".into()),
             _ => Ok(Injected::Other),
         };
     };
     if tbl_name.name != *table {
-        return Err(format!("it inserts into {}, and the column is {table}'s", tbl_name.name.0));
+        return Err(format!("it inserts into {}, but the column belongs to {table}", tbl_name.name.0));
     }
     match or_conflict {
         None | Some(ResolveType::Abort) => {}
-        Some(_) => return Err("OR and REPLACE would hide other conflicts of the row".into()),
+        Some(_) => return Err("OR and REPLACE would hide other conflicts on the row".into()),
     }
     let InsertBody::Select(select, upsert) = body else {
-        return Err("DEFAULT VALUES has no place for a value".into());
+        return Err("DEFAULT VALUES cannot take an extra value".into());
     };
-    let Some(columns) = columns else { return Err("it names no columns".into()) };
+    let Some(columns) = columns else { return Err("it has no column list".into()) };
     if columns.iter().any(|name| *name == *SEQ_COLUMN || *name == *ORIGIN_COLUMN) {
         return Err(format!("it sets {SEQ_COLUMN} or {ORIGIN_COLUMN} itself"));
     }
     if upsert.is_some() {
-        return Err("it has an ON CONFLICT of its own, and a row that is updated keeps no trace of the event".into());
+        return Err("it has its own ON CONFLICT clause, and an updated row would not record the event".into());
     }
     let values = match &select.body.select {
         OneSelect::Values(rows) if rows.len() == 1 && select.body.compounds.is_none() => rows[0].len(),
-        OneSelect::Values(_) => return Err("its rows would share one number; send an event for each row".into()),
-        OneSelect::Select { .. } => return Err("rows of a SELECT would share one number".into()),
+        OneSelect::Values(_) => {
+            return Err("its rows would share one sequence number; enqueue one event per row".into());
+        }
+        OneSelect::Select { .. } => return Err("the rows of a SELECT would share one sequence number".into()),
     };
     if values != columns.len() {
         return Err(format!("it has {} columns and {values} values", columns.len()));
     }
-    let written = splice(sql, params, dialect).ok_or("its columns and values were not found")?;
+    let written = splice(sql, params, dialect).ok_or("its column and value lists could not be located")?;
     if is_as_meant(&written, table, columns.len()) {
         Ok(Injected::Insert(written))
     } else {
-        Err("it could not be written with two more columns".into())
+        Err("the two extra columns could not be added".into())
     }
 }
 
@@ -216,12 +218,12 @@ mod tests {
         for (sql, reason) in [
             ("INSERT OR IGNORE INTO stock (a) VALUES (1)", "hide other conflicts"),
             ("REPLACE INTO stock (a) VALUES (1)", "hide other conflicts"),
-            ("INSERT INTO stock VALUES (1)", "names no columns"),
-            ("INSERT INTO stock (a) VALUES (1), (2)", "share one number"),
-            ("INSERT INTO stock (a) SELECT a FROM other", "share one number"),
+            ("INSERT INTO stock VALUES (1)", "has no column list"),
+            ("INSERT INTO stock (a) VALUES (1), (2)", "share one sequence number"),
+            ("INSERT INTO stock (a) SELECT a FROM other", "share one sequence number"),
             ("INSERT INTO stock DEFAULT VALUES", "DEFAULT VALUES"),
-            ("INSERT INTO stock (a) VALUES (1) ON CONFLICT (a) DO UPDATE SET b = 1", "ON CONFLICT of its own"),
-            ("INSERT INTO stock (a) VALUES (1) ON CONFLICT DO NOTHING", "ON CONFLICT of its own"),
+            ("INSERT INTO stock (a) VALUES (1) ON CONFLICT (a) DO UPDATE SET b = 1", "its own ON CONFLICT"),
+            ("INSERT INTO stock (a) VALUES (1) ON CONFLICT DO NOTHING", "its own ON CONFLICT"),
             ("INSERT INTO stock (a, OUTBOX_SEQ) VALUES (1, 2)", "sets outbox_seq"),
             ("INSERT INTO other (a) VALUES (1)", "inserts into other"),
             ("INSERT INTO stock (a, b) VALUES (1)", "2 columns and 1 values"),

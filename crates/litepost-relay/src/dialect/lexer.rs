@@ -175,7 +175,7 @@ impl Lexer<'_> {
             return Err(DialectError::Refused {
                 verb: "/*! */".into(),
                 dialect: self.dialect.name(),
-                why: "the server executes it or not by its version; write the statement without it",
+                why: "whether it runs depends on the server version; remove it from the statement",
             });
         }
         if !self.is_postgres() {

@@ -108,13 +108,13 @@ impl Dialect {
 #[non_exhaustive]
 pub enum DialectError {
     /// A NUL character, which no SQL text may have.
-    #[error("the statement has a NUL character; bind the value instead")]
+    #[error("the statement contains a NUL character; bind the value instead")]
     Nul,
     /// An empty identifier.
     #[error("an identifier must not be empty")]
     EmptyName,
     /// A literal, quoted name or comment that does not end.
-    #[error("the {what} that starts at character {at} does not end")]
+    #[error("unterminated {what} at character {at}")]
     Unterminated {
         /// What does not end.
         what: &'static str,
@@ -125,7 +125,7 @@ pub enum DialectError {
     #[error("the statement is empty")]
     Empty,
     /// More than one.
-    #[error("the payload holds more than one statement; enqueue each as an event of its own")]
+    #[error("the payload contains more than one statement; enqueue each as a separate event")]
     Several,
     /// A statement that would leave the batch's transaction or change the session.
     #[error("{verb} cannot be delivered to {dialect}: {why}")]
@@ -139,7 +139,7 @@ pub enum DialectError {
     },
     /// Another number of values than of parameters.
     #[error(
-        "the statement has {expected} bind parameters and the payload {given} values{}",
+        "the statement has {expected} bind parameters, but the payload has {given} values{}",
         if *operator_hint { " (in PostgreSQL, write parameters as $1 when the statement uses the operator ?)" } else { "" }
     )]
     Count {
@@ -157,7 +157,7 @@ pub enum DialectError {
         name: String,
     },
     /// A positional parameter beside named values.
-    #[error("the statement has the positional parameter {text}, but the payload's values have names")]
+    #[error("the statement has the positional parameter {text}, but the payload has named values")]
     Mixed {
         /// As written.
         text: String,

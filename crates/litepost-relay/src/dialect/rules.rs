@@ -6,12 +6,11 @@
 use super::lexer::{self, Kind, Token};
 use super::{Dialect, DialectError};
 
-const TRANSACTION: &str = "it would end the transaction in which the batch and its ledger row commit together";
-const SESSION: &str = "it changes the session or the file and not rows";
-const IMPLICIT: &str = "MySQL commits before and after it, so it cannot be applied exactly once; run it by hand";
-const TEMPORARY: &str =
-    "it would live as long as the relay's connection, and what is written into it would be lost with it";
-const PROTOCOL: &str = "it needs a protocol of its own";
+const TRANSACTION: &str = "it would end the transaction that commits the batch together with its ledger row";
+const SESSION: &str = "it changes the session or the database file instead of rows";
+const IMPLICIT: &str = "it causes an implicit commit in MySQL, so it cannot be applied exactly once; run it manually";
+const TEMPORARY: &str = "a temporary object and its data would be lost when the relay's connection closes";
+const PROTOCOL: &str = "it requires a separate wire protocol";
 
 /// The statement's own tokens: blank ones and trailing semicolons removed. Exactly one statement, and an allowed one.
 pub(super) fn single<'t, 'a>(tokens: &'t [Token<'a>], dialect: Dialect) -> Result<Vec<&'t Token<'a>>, DialectError> {

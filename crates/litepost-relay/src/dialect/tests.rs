@@ -83,7 +83,7 @@ fn named_values_are_bound_by_name_and_never_by_position() {
     );
     assert_eq!(
         named("DELETE FROM t WHERE a = ?", &["a"], Dialect::Sqlite).unwrap_err().to_string(),
-        "the statement has the positional parameter ?, but the payload's values have names"
+        "the statement has the positional parameter ?, but the payload has named values"
     );
 }
 
@@ -138,8 +138,8 @@ fn postgres_keeps_its_question_mark_operators() {
     );
     assert_eq!(
         positional("SELECT * FROM t WHERE j ? 'a' AND id = ?", 1, Dialect::Postgres).unwrap_err().to_string(),
-        "the statement has 2 bind parameters and the payload 1 values \
-         (in PostgreSQL, write parameters as $1 when the statement uses the operator ?)"
+        "the statement has 2 bind parameters, but the payload has 1 values (in PostgreSQL, write parameters as $1 \
+         when the statement uses the operator ?)"
     );
 }
 
@@ -152,27 +152,27 @@ fn a_payload_is_one_statement_that_cannot_leave_its_transaction() {
         }
         assert_eq!(message("DELETE FROM a; DELETE FROM b", dialect), DialectError::Several.to_string());
         assert_eq!(message(" ; -- nothing\n", dialect), "the statement is empty");
-        assert_eq!(message("SELECT 'abc", dialect), "the string that starts at character 8 does not end");
-        assert_eq!(message("SELECT 'ä' /* x", dialect), "the comment that starts at character 12 does not end");
-        assert_eq!(message("SELECT 'a\0b'", dialect), "the statement has a NUL character; bind the value instead");
+        assert_eq!(message("SELECT 'abc", dialect), "unterminated string at character 8");
+        assert_eq!(message("SELECT 'ä' /* x", dialect), "unterminated comment at character 12");
+        assert_eq!(message("SELECT 'a\0b'", dialect), "the statement contains a NUL character; bind the value instead");
         assert_eq!(ok(positional(" DELETE FROM a ; -- end", 0, dialect)).0, " DELETE FROM a  -- end");
     }
-    assert!(message("CREATE TABLE x (a INT)", MYSQL).contains("MySQL commits before and after it"));
-    assert!(message("SELECT 1 /*!50000 , ? */", MYSQL).contains("the server executes it or not by its version"));
+    assert!(message("CREATE TABLE x (a INT)", MYSQL).contains("causes an implicit commit in MySQL"));
+    assert!(message("SELECT 1 /*!50000 , ? */", MYSQL).contains("depends on the server version"));
     assert!(positional("CREATE TABLE x (a INT)", 0, Dialect::Postgres).is_ok());
     for sql in [
         "CREATE TEMP TABLE x (a INT)",
         "create or replace temporary view x AS SELECT 1",
         "CREATE LOCAL TEMP TABLE x ()",
     ] {
-        assert!(message(sql, Dialect::Postgres).contains("as long as the relay's connection"), "{sql}");
-        assert!(message(sql, Dialect::Sqlite).contains("as long as the relay's connection"), "{sql}");
+        assert!(message(sql, Dialect::Postgres).contains("lost when the relay's connection closes"), "{sql}");
+        assert!(message(sql, Dialect::Sqlite).contains("lost when the relay's connection closes"), "{sql}");
     }
     assert!(positional("CREATE INDEX temp ON temporary (a)", 0, Dialect::Postgres).is_ok());
     assert!(message("PRAGMA user_version = 3", Dialect::Sqlite).contains("changes the session"));
     assert_eq!(message("SELECT ?0", Dialect::Sqlite), "the parameter number in ?0 is not between 1 and 65535");
     assert!(message("SELECT ?99999999999999999999", Dialect::Sqlite).contains("not between 1 and 65535"));
-    assert_eq!(message("SELECT ?", MYSQL), "the statement has 1 bind parameters and the payload 0 values");
+    assert_eq!(message("SELECT ?", MYSQL), "the statement has 1 bind parameters, but the payload has 0 values");
 }
 
 #[test]

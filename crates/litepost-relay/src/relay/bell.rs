@@ -228,7 +228,7 @@ pub(super) mod watching {
             if let Err(error) = &watched
                 && !self.missed
             {
-                tracing::warn!(%error, "cannot watch the outbox: commits are noticed twice a second only");
+                tracing::warn!(%error, "cannot watch the outbox; polling for commits twice a second");
             }
             self.missed = watched.is_err();
         }
@@ -259,7 +259,7 @@ pub(super) mod watching {
                     // Another file of the folder; or a signal.
                     Ok((false, true)) | Err(io::Errno::INTR) => {}
                     Err(error) => {
-                        tracing::debug!(%error, "cannot wait for the file system");
+                        tracing::debug!(%error, "cannot wait for file system events");
                         std::thread::sleep(timeout);
                         return Heard::Nothing;
                     }
@@ -290,7 +290,7 @@ pub(super) mod watching {
                     }
                     Err(io::Errno::INTR) => {}
                     Err(error) => {
-                        tracing::debug!(%error, "cannot wait for a ring");
+                        tracing::debug!(%error, "cannot wait for a notification");
                         std::thread::sleep(timeout);
                         return Heard::Nothing;
                     }

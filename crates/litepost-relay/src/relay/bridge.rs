@@ -77,8 +77,8 @@ impl Takers {
             let events = if left.statement { "statements" } else { "events" };
             tracing::warn!(
                 topic = %left.topic,
-                "no destination takes {events} of this topic: they are kept for `retain_unrouted`, then deleted; add the topic \
-                 to a destination to deliver them"
+                "no destination matches {events} of this topic; they are kept for `retain_unrouted`, then deleted; \
+                 add the topic to a destination to deliver them"
             );
             known.told.push(left);
         }
@@ -196,7 +196,7 @@ impl Bridging {
                 Err(error) => {
                     if told != error {
                         let file = self.path.display();
-                        tracing::warn!(%file, %error, "cannot take over sqloutbox's rows; trying again");
+                        tracing::warn!(%file, %error, "cannot import sqloutbox rows; retrying");
                         told = error;
                     }
                     tokio::time::sleep(REST).await;
@@ -222,7 +222,7 @@ impl Bridging {
             Ok((_, moved)) => moved > 0,
             Err(error) => {
                 let file = self.path.display();
-                tracing::error!(%file, %error, "cannot take over sqloutbox's rows");
+                tracing::error!(%file, %error, "cannot import sqloutbox rows");
                 false
             }
         }
@@ -244,9 +244,9 @@ impl Bridging {
                 let Step { moved, leftovers, dead, receipts, .. } = all;
                 let file = self.path.display();
                 if moved >= u64::from(ROWS) || leftovers + dead + receipts > 0 {
-                    tracing::info!(%file, moved, leftovers, dead, receipts, "took over rows from sqloutbox");
+                    tracing::info!(%file, moved, leftovers, dead, receipts, "imported rows from sqloutbox");
                 } else if moved > 0 {
-                    tracing::debug!(%file, moved, "took over rows from sqloutbox");
+                    tracing::debug!(%file, moved, "imported rows from sqloutbox");
                 }
                 return Ok((if step.full { Round::Full } else { Round::Empty }, moved));
             }
@@ -261,7 +261,8 @@ impl Bridging {
             if finding.kind == FindingKind::Missing {
                 tracing::error!(
                     %file,
-                    "{finding}. Its namespace waits; `litepost import --from DIR --accept-missing` goes on behind it"
+                    "{finding}. The namespace is blocked; run `litepost import --from DIR --accept-missing` to resume \
+                     after the gap"
                 );
             } else {
                 tracing::warn!(%file, "{finding}");

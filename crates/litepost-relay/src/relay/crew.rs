@@ -95,7 +95,7 @@ impl Crew {
     pub(super) fn stop_unwanted(&self, wanted: &[DestinationConfig]) {
         for running in &self.running {
             if !wanted.iter().any(|wanted| wanted.is_same(&running.config)) {
-                tracing::info!(destination = %running.config.name, "the configuration has changed: settling and stopping");
+                tracing::info!(destination = %running.config.name, "the configuration changed; finishing deliveries and stopping");
                 running.stop.cancel();
             }
         }
@@ -130,7 +130,7 @@ impl Crew {
         self.splitting.spawn(async move {
             let (name, asked, given_up) = (Arc::clone(&destination.name), split_of(&destination), stop.clone());
             let change = move || {
-                let who = Who { actor: "relay".into(), reason: Some("the configuration says so".into()) };
+                let who = Who { actor: "relay".into(), reason: Some("configuration change".into()) };
                 let operator = Operator::open(&path, who)?.outlast_leases(&name)?;
                 let changed = operator.until(move || given_up.is_cancelled()).change_lanes(&name, asked);
                 if let Err(error) = &changed
@@ -138,13 +138,13 @@ impl Crew {
                 {
                     // For `litepost status` and the dashboard: the log is not all that people look at.
                     let noted = LaneStore::open(&path).and_then(|mut store| store.note_stalled(&name, &explain(error)));
-                    noted.unwrap_or_else(|error| tracing::warn!(%error, "cannot say so in the file"));
+                    noted.unwrap_or_else(|error| tracing::warn!(%error, "cannot record the destination's state"));
                 }
                 changed
             };
             let changed = tokio::task::spawn_blocking(change).await;
             let changed = changed.unwrap_or_else(|error| {
-                Err(StoreError::Refused { message: error.to_string(), way_out: "please report it" })
+                Err(StoreError::Refused { message: error.to_string(), way_out: "report this as a bug" })
             });
             if changed.is_err() {
                 tokio::select! { () = stop.cancelled() => {} () = tokio::time::sleep(SPLIT_AGAIN) => {} }
@@ -170,14 +170,14 @@ impl Crew {
         let error = match changed {
             Ok(changed) if changed.from != changed.to || changed.reordered => {
                 let split = split_of(&destination);
-                tracing::info!(destination = %name, from = changed.from, to = changed.to, ordering = split.ordering.as_str(), priority = split.priority.to_text(), "split into lanes anew");
+                tracing::info!(destination = %name, from = changed.from, to = changed.to, ordering = split.ordering.as_str(), priority = split.priority.to_text(), "reassigned lanes");
                 return;
             }
             Ok(_) => before,
             Err(error) if !last_try && !for_good(&error) => {
                 let error = explain(&error);
                 if self.told != error {
-                    tracing::warn!(destination = %name, %error, "cannot split the destination anew; trying again");
+                    tracing::warn!(destination = %name, %error, "cannot reassign lanes; retrying");
                     self.told = error;
                 }
                 return;

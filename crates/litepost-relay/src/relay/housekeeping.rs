@@ -115,10 +115,10 @@ impl Housekeeping {
         // Above all beside a backlog, which they would have read through for each chunk.
         match store.drop_stale_statistics() {
             Ok(true) => {
-                tracing::info!("removed what ANALYZE had noted of litepost's tables when they were nearly empty");
+                tracing::info!("removed outdated ANALYZE statistics for litepost's tables");
             }
             Ok(false) => {}
-            Err(error) => self.complain(&error, "outdated statistics stay, and may slow down delivery"),
+            Err(error) => self.complain(&error, "cannot remove outdated statistics; delivery may be slower"),
         }
         let now = clock::mono();
         if self.gives_way(store, now) {
@@ -206,7 +206,7 @@ impl Housekeeping {
                 tended.more
             }
             Err(error) => {
-                self.complain(&error, "events that are set aside cannot be maintained");
+                self.complain(&error, "cannot maintain set-aside events");
                 false
             }
         }
@@ -222,7 +222,7 @@ impl Housekeeping {
     fn write_receipts(&mut self, store: &mut LaneStore) -> usize {
         let Some(keep_ms) = self.keep.retain_receipts_ms else { return 0 };
         store.write_receipts(keep_ms, clock::wall(), RECEIPT_ROWS).unwrap_or_else(|error| {
-            self.complain(&error, "receipts cannot be written, and nothing is pruned");
+            self.complain(&error, "cannot write receipts; pruning is suspended");
             0
         })
     }
@@ -239,7 +239,7 @@ impl Housekeeping {
                     std::thread::yield_now();
                 }
                 Err(error) => {
-                    self.complain(&error, "what is delivered cannot be deleted, and the file grows");
+                    self.complain(&error, "cannot prune delivered events; the file will grow");
                     break;
                 }
             }

@@ -120,18 +120,18 @@ impl LaneTask {
                     return report;
                 }
                 End::Wanted => {
-                    tracing::info!(destination = %self.destination, lane = self.lane.index, "an operator asks for the lane, or a relay that has fewer");
+                    tracing::info!(destination = %self.destination, lane = self.lane.index, "handover requested by an operator or a relay with fewer lanes");
                     let _ = self.writer.release(lease).await;
                     continue;
                 }
                 End::LeaseLost => {
-                    tracing::warn!(destination = %self.destination, lane = self.lane.index, "the lease is gone: another relay has taken over");
+                    tracing::warn!(destination = %self.destination, lane = self.lane.index, "lease lost: another relay has taken over");
                     report.takeovers += 1;
                     self.meter.takeover();
                 }
                 End::Elsewhere(error) => {
                     if told != error {
-                        tracing::warn!(destination = %self.destination, lane = self.lane.index, %error, "leaving the lane to whoever has the destination");
+                        tracing::warn!(destination = %self.destination, lane = self.lane.index, %error, "leaving the lane to the relay that serves the destination");
                     }
                     // For `status`, until somebody else delivers.
                     self.writer.health(lease.clone(), "open", Some(error.clone()));
@@ -146,7 +146,7 @@ impl LaneTask {
                     }
                 }
                 End::Failed(error) => {
-                    tracing::error!(destination = %self.destination, lane = self.lane.index, %error, "delivery stopped; trying again");
+                    tracing::error!(destination = %self.destination, lane = self.lane.index, %error, "delivery stopped; retrying");
                     let _ = self.writer.release(lease).await;
                     if self.until_idle {
                         report.drained = Drained::Failed { error };
@@ -178,7 +178,7 @@ impl LaneTask {
                 Ok(Asked::Granted(lease)) => return Ok(lease),
                 Ok(Asked::Held { by, for_at_least, look_after }) => {
                     if !told {
-                        tracing::info!(destination = %self.destination, lane = self.lane.index, holder = %by, "standing by: another relay has the lane");
+                        tracing::info!(destination = %self.destination, lane = self.lane.index, holder = %by, "standing by: another relay holds the lane");
                         told = true;
                     }
                     // A one-shot drain waits for a holder to die, not for a living one to stop.
@@ -199,7 +199,7 @@ impl LaneTask {
                 Ok(Asked::Wanted) => WISH_EVERY,
                 Err(error) if self.until_idle => return Err(Drained::Failed { error }),
                 Err(error) => {
-                    tracing::warn!(destination = %self.destination, %error, "cannot take the lease; trying again");
+                    tracing::warn!(destination = %self.destination, %error, "cannot acquire the lease; retrying");
                     AGAIN_AFTER
                 }
             };
@@ -235,8 +235,8 @@ impl LaneTask {
         if head < loaded.acked {
             let acked = loaded.acked;
             return End::Failed(format!(
-                "the log ends at event {head}, but event {acked} was settled: the file was restored from an older copy; \
-                 bring the right one back, or go on with `litepost adopt` or `litepost fast-forward`"
+                "the log ends at event {head}, but event {acked} was settled: the file was restored from an older \
+                 copy; put the original database back, or run `litepost adopt` or `litepost fast-forward`"
             ));
         }
         if *doubt {

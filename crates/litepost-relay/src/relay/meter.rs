@@ -20,20 +20,20 @@ pub const BUCKETS_SECONDS: [f64; 18] = [
 
 /// Tells a recorder what the names mean. Called once, after it was installed.
 pub fn describe() {
-    describe_counter!("messaging_client_sent_messages_total", Unit::Count, "Events that a destination has confirmed");
-    describe_counter!("litepost_delivery_attempts_total", Unit::Count, "Events handed to a destination, by outcome");
-    describe_counter!("litepost_lease_takeovers_total", Unit::Count, "Leases that another relay has taken away");
+    describe_counter!("messaging_client_sent_messages_total", Unit::Count, "Events acknowledged by a destination");
+    describe_counter!("litepost_delivery_attempts_total", Unit::Count, "Events sent to a destination, by outcome");
+    describe_counter!("litepost_lease_takeovers_total", Unit::Count, "Leases lost to another relay");
     describe_histogram!(
         "messaging_client_operation_duration_seconds",
         Unit::Seconds,
-        "Time of one delivery: a batch handed over until its outcomes are known"
+        "Time from sending a batch until its outcomes are known"
     );
     describe_histogram!(
         "litepost_commit_to_ack_seconds",
         Unit::Seconds,
-        "From the event's created_at to the destination's confirmation"
+        "Time from an event's created_at to its acknowledgement by the destination"
     );
-    describe_histogram!("litepost_fsync_seconds", Unit::Seconds, "Time of one sync of the WAL before a batch leaves");
+    describe_histogram!("litepost_fsync_seconds", Unit::Seconds, "Time to sync the WAL before a batch is sent");
 }
 
 /// A lane's counters.

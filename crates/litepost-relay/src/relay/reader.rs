@@ -46,7 +46,7 @@ const FETCH_BYTES_MAX: usize = 8 << 20;
 const WISHES_EVERY: Duration = Duration::from_millis(250);
 
 /// To whoever knows a log that is there no more.
-const ANOTHER: &str = "an older copy was written over the outbox file; reading it anew";
+const ANOTHER: &str = "the outbox file was overwritten with an older copy; reading it again";
 
 /// Why a read failed, for people.
 pub(super) type ReadError = String;
@@ -423,7 +423,7 @@ impl Worker {
 fn wake_on_time() {
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1_000)) {
-        tracing::debug!(%error, "timers stay as coarse as they are");
+        tracing::debug!(%error, "cannot increase the timer resolution");
     }
 }
 

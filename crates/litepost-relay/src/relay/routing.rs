@@ -25,7 +25,7 @@ impl LaneTask {
         }
         let events = self.writer.set_routing(lease.clone(), routing, self.start).await?;
         if events > 0 {
-            tracing::info!(destination = %self.destination, lane = self.lane.index, events, "delivering events that were unrouted");
+            tracing::info!(destination = %self.destination, lane = self.lane.index, events, "delivering previously unrouted events");
         }
         Ok(())
     }
@@ -46,7 +46,7 @@ impl LaneTask {
             Ok(Err(why)) => {
                 return Err(format!("`tables` has changed, and the ledger cannot be read: {}", why.message));
             }
-            Err(_) => return Err(format!("`tables` has changed, and the ledger gave no answer within {limit:?}")),
+            Err(_) => return Err(format!("`tables` has changed, and reading the ledger timed out after {limit:?}")),
         };
         let Some(row) = rows.iter().find(|row| (row.generation, row.lane) == (cursor.generation, lease.lane)) else {
             return Ok(());

@@ -88,7 +88,7 @@ impl Source {
                         return self.failed(&error);
                     }
                     if told != error {
-                        tracing::error!(database = %self.config.path.display(), %error, "cannot open the outbox; trying again");
+                        tracing::error!(database = %self.config.path.display(), %error, "cannot open the outbox; retrying");
                         told = error;
                     }
                 }
@@ -179,8 +179,9 @@ impl Source {
                     // Not opened: what is left of the old file's -wal would be taken for the new one's.
                     tracing::error!(
                         database = %path.display(),
-                        "another file was put in the place of the outbox while it was in use, and nothing of it is delivered: stop \
-                         whatever has the old one open, this relay too, and start it again; `litepost restore` replaces a file safely"
+                        "the outbox file was replaced while in use, and the new file is not being delivered; restart \
+                         this relay and every other process that has the old file open; use `litepost restore` to \
+                         replace a database safely"
                     );
                     told = true;
                 }
@@ -228,7 +229,8 @@ impl Source {
             };
             for report in crew.reports.iter_mut().filter(late) {
                 let error = format!(
-                    "{rows} rows of {namespace} stand in sqloutbox's queue and cannot be taken over; `litepost verify` says why"
+                    "{rows} rows of {namespace} in sqloutbox's queue cannot be imported; run `litepost verify` for \
+                     details"
                 );
                 report.drained = Drained::Failed { error };
             }
@@ -270,7 +272,8 @@ impl Source {
             if let Err(error) = self.register(opened, destination).await {
                 if !self.is_known(opened, destination).await {
                     if !before.iter().any(|(told, _)| told.name == *name) {
-                        tracing::warn!(destination = %name, %error, "cannot register the destination; trying again before it and what starts with it deliver anything");
+                        tracing::warn!(destination = %name, %error, "cannot register the destination; retrying, and destinations that start with it wait \
+                             until it is registered");
                     }
                     crew.unknown.push((destination.clone(), error));
                     continue;

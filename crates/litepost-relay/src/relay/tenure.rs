@@ -222,7 +222,7 @@ impl<'a> Tenure<'a> {
                     Ok(Settled::Committed) => self.pipeline.settled(id),
                     Ok(Settled::LeaseLost) => self.pipeline.lease_lost(),
                     // Read anew, since written again it would be counted twice.
-                    Ok(Settled::Unsynced) => return Err(End::Failed("what was settled could not be synced".to_owned())),
+                    Ok(Settled::Unsynced) => return Err(End::Failed("cannot sync delivery progress to disk".to_owned())),
                     Err(error) => return Err(End::Failed(error)),
                 }
             }
@@ -296,10 +296,10 @@ impl<'a> Tenure<'a> {
             Ok(Some(applied)) if applied.newest() > head => Err(Unavailable::new(
                 UnavailableKind::Denied,
                 format!(
-                    "the destination has applied event {newest} of this log, which ends at {head}: the outbox file was \
-                     restored from an older copy; nothing is delivered, so that nothing is mistaken for it. Bring the right \
-                     file back, or go on with this one: `litepost adopt` delivers it from its cursors on, `litepost \
-                     fast-forward` takes what it holds for delivered",
+                    "the destination has applied event {newest}, but the log ends at {head}: the outbox file was \
+                     restored from an older copy, so delivery is stopped; put the original database back, run \
+                     `litepost adopt` to deliver this copy's pending events (duplicates are possible), or run \
+                     `litepost fast-forward` to mark them delivered without sending them",
                     newest = applied.newest()
                 ),
             )),
@@ -332,7 +332,7 @@ impl<'a> Tenure<'a> {
             tracing::warn!(
                 destination = %self.task.destination,
                 error = missing,
-                "an event waits for something that its destination lacks, and is tried again until it is there"
+                "an event requires something that is missing at the destination; retrying until it exists"
             );
             missing.clone_into(&mut self.missing);
         }
@@ -352,7 +352,7 @@ impl<'a> Tenure<'a> {
             return Err(End::LeaseLost);
         }
         if self.stop_at.is_some_and(|at| now >= at) {
-            tracing::warn!(destination = %self.task.destination, "what is in flight did not end in time; it is delivered again");
+            tracing::warn!(destination = %self.task.destination, "in-flight deliveries did not finish in time and will be sent again");
             return Err(if self.wanted { End::Wanted } else { End::Stopped(Drained::Stopped) });
         }
         if now >= self.renew_at && self.renewing.is_none() {
@@ -412,7 +412,7 @@ impl<'a> Tenure<'a> {
             Health::Open { error, .. } => ("open", Some(error.clone())),
             Health::HalfOpen { error } => ("half_open", Some(error.clone())),
             Health::Stalled { expected, found } => {
-                ("stalled", Some(format!("event {expected} is missing from the log; the next one there is {found}")))
+                ("stalled", Some(format!("event {expected} is missing from the log; the next event is {found}")))
             }
         };
         if state == self.shown {
@@ -421,11 +421,11 @@ impl<'a> Tenure<'a> {
         let destination = &self.task.destination;
         match (state, &error) {
             ("open", Some(error)) => {
-                tracing::warn!(%destination, %error, "unavailable; trying again");
+                tracing::warn!(%destination, %error, "destination unavailable; retrying");
             }
-            ("stalled", Some(error)) => tracing::error!(%destination, %error, "stopped: events are lost"),
+            ("stalled", Some(error)) => tracing::error!(%destination, %error, "delivery stopped: events are missing"),
             ("closed", _) if self.shown == "half_open" => {
-                tracing::info!(%destination, "available again");
+                tracing::info!(%destination, "destination available again");
             }
             _ => {}
         }

@@ -97,7 +97,7 @@ impl Wakes {
         if let Some(watcher) = watcher.lock().unwrap_or_else(PoisonError::into_inner).as_mut()
             && let Err(error) = watcher.watch(&directory, RecursiveMode::NonRecursive)
         {
-            tracing::warn!(directory = %directory.display(), %error, "cannot watch the directory: commits are noticed every {SAFETY_POLL:?} only");
+            tracing::warn!(directory = %directory.display(), %error, "cannot watch the directory; polling for commits every {SAFETY_POLL:?}");
         }
     }
 }
@@ -128,7 +128,7 @@ fn start(routes: Arc<Mutex<Routes>>) -> Option<RecommendedWatcher> {
     });
     watcher
         .inspect_err(|error| {
-            tracing::warn!(%error, "no file-system notifications: commits are noticed every {SAFETY_POLL:?} only");
+            tracing::warn!(%error, "file system notifications are unavailable; polling for commits every {SAFETY_POLL:?}");
         })
         .ok()
 }

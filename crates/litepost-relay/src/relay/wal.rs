@@ -101,7 +101,7 @@ impl Wal {
                     let megabytes = bytes >> 20;
                     tracing::warn!(
                         megabytes,
-                        "the -wal cannot shrink: a long transaction in another connection pins it"
+                        "the WAL cannot shrink: another connection has a long-running transaction"
                     );
                 }
                 self.pinned_at = result.busy.then_some(result.moved);

@@ -270,7 +270,7 @@ impl Worker {
                 }
                 Err(error) if passes(&error) && !self.give_up.is_cancelled() => {
                     if !told {
-                        tracing::warn!(error = %explain(&error), "cannot save what was delivered; trying again");
+                        tracing::warn!(error = %explain(&error), "cannot save delivery progress; retrying");
                         told = true;
                     }
                     std::thread::sleep(RETRY_EVERY);
@@ -316,7 +316,7 @@ impl Worker {
             }
             Message::Health { lease, state, error } => {
                 if let Err(error) = store.set_health(&lease, state, error.as_deref(), clock::wall()) {
-                    tracing::debug!(error = %explain(&error), "cannot show the destination's state");
+                    tracing::debug!(error = %explain(&error), "cannot record the destination's state");
                 }
             }
             Message::Bridge { reply } => respond(reply, self.bridge.step(store)),

@@ -94,8 +94,8 @@ impl Detector {
             if self.would_repeat(&known, old).await? {
                 let (from, to) = (&old.destination, &*self.name);
                 let message = format!(
-                    "{to} would apply statements again that {from} has applied to the same database; {from} is no longer \
-                     in the configuration"
+                    "{to} would reapply statements that {from} already applied to the same database; {from} is no \
+                     longer in the configuration"
                 );
                 let hint = format!(
                     "if it was renamed, run {}; to apply them again, run `litepost forget {}{}`",

@@ -54,9 +54,9 @@ pub async fn rename(
         // Also finds an unreachable destination before anything is changed.
         let rows = to.factory.ledger(&new).await?.unwrap_or_default();
         if rows.iter().any(|row| splits.contains(&row.generation) && !(row.hash.is_empty() && row.events.is_empty())) {
-            let message = format!("{} has applied statements under its new name already", to.name);
-            let way_out =
-                "check the target for statements that were applied twice, then run `litepost forget` for the old name";
+            let message = format!("{} has already applied statements under its new name", to.name);
+            let way_out = "check the destination for statements that were applied twice, then remove the old name with \
+                 `litepost forget OLD_NAME`";
             return Err(StoreError::Refused { message, way_out }.into());
         }
         operator.begin_rename(from, &to.name)?;
@@ -67,7 +67,7 @@ pub async fn rename(
     to.factory.rename_ledger(&old, &to.name).await?;
     let left = to.factory.ledger(&old).await?;
     if left.as_ref().is_some_and(|rows| !rows.is_empty()) {
-        return Err(RenameError::Ledger(format!("it still has rows of {from}")));
+        return Err(RenameError::Ledger(format!("it still has rows for {from}")));
     }
     // Brokers keep their state under the first name; see `litepost::operate::state_name`.
     Ok(operator.finish_rename(from, &to.name, left.is_some() || !to.kind.statements)?)

@@ -48,7 +48,7 @@ pub(crate) fn fast_forward(path: &Path, dry_run: bool) -> Incarnated {
 #[track_caller]
 pub(crate) fn refused(report: &RunReport) {
     let Drained::Failed { error } = only(report) else { panic!("{report:?}") };
-    assert!(error.contains("is a copy of the outbox that was delivered from"), "{error}");
+    assert!(error.contains("is a copy of the outbox (a restored backup"), "{error}");
     assert!(error.contains("`litepost adopt`") && error.contains("`litepost fast-forward`"), "{error}");
 }
 

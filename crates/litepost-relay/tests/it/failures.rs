@@ -135,7 +135,7 @@ async fn a_hole_in_the_log_stops_the_destination_and_names_what_is_missing() {
     assert_eq!(desk.audit(), ["1", "2"], "what is before the hole is delivered, nothing behind it");
     desk.until("the state says why", |d| {
         d.text("SELECT state || ': ' || state_error FROM litepost_cursor")
-            == "stalled: event 3 is missing from the log; the next one there is 4"
+            == "stalled: event 3 is missing from the log; the next event is 4"
     })
     .await;
 }

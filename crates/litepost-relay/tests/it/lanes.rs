@@ -227,7 +227,7 @@ async fn another_order_splits_anew_and_is_refused_while_a_line_waits() {
     configure(&desk, &target, "lanes = 3\non_dead = 'hold'");
     let report = desk.drain().await;
     let said = format!("{report:?}");
-    assert!(said.contains("wait behind a failed or paused one"), "{said}");
+    assert!(said.contains("are blocked by a failed or paused event"), "{said}");
     let shown = desk.text("SELECT group_concat(DISTINCT state) || ' ' || max(state_error) FROM litepost_cursor");
     assert!(shown.starts_with("stalled events of shop.copy wait behind"), "{shown}");
     assert_eq!(desk.text("SELECT max(ordering) FROM litepost_cursor"), "strict");

@@ -130,7 +130,7 @@ async fn an_edited_replay_reaches_only_the_destination_that_missed_it() {
     assert_eq!(replayed, would);
     desk.until("the replay is applied", |d| d.stock() == [(1, 5)]).await;
     let again = desk.deed(|o| o.replay(&DeadFilter { ids: vec![1], ..DeadFilter::default() })).await.unwrap_err();
-    assert_eq!(again.to_string(), "dead letter 1 was replayed already, as event 2");
+    assert_eq!(again.to_string(), "dead letter 1 was already replayed as event 2");
     desk.until("everybody has passed it", |d| d.number("SELECT min(acked) FROM litepost_cursor") == 2).await;
     relay.stop().await;
     assert_eq!(desk.audit().len(), 1, "the others do not get it again");
@@ -150,7 +150,7 @@ async fn a_letter_of_a_destination_that_is_gone_is_not_replayed_into_nowhere() {
         )
         .unwrap();
     let refused = desk.deed(|o| o.replay(&DeadFilter::default())).await.unwrap_err();
-    assert_eq!(refused.to_string(), "nobody delivers to shop.gone any more, which missed dead letter 1");
+    assert_eq!(refused.to_string(), "destination shop.gone of dead letter 1 is no longer registered");
     assert_eq!(desk.number("SELECT max(seq) FROM litepost_outbox"), 1);
 }
 
@@ -194,7 +194,7 @@ async fn a_skipped_event_leaves_its_line_and_is_a_dead_letter() {
     desk.until("the others are applied", |d| d.stock() == [(3, 1), (4, 1)]).await;
     desk.until("it is settled", |d| d.number("SELECT count(*) FROM litepost_blocked") == 0).await;
     let settled = desk.deed(|o| o.skip("shop.copy", &[Seq(3)])).await.unwrap_err();
-    assert_eq!(settled.to_string(), "shop.copy has settled event 3 already");
+    assert_eq!(settled.to_string(), "shop.copy has already settled event 3");
     relay.stop().await;
     assert_eq!(desk.text("SELECT group_concat(seq || reason, ' ') FROM litepost_dead"), "1skipped 2skipped");
     assert_eq!(desk.number("SELECT count(*) FROM litepost_skip"), 0);

@@ -110,7 +110,7 @@ async fn a_change_is_refused_while_a_line_waits_and_made_when_it_is_through() {
     desk.drain().await;
     gate.configure(&desk, "priority = ['orders']");
     let said = format!("{:?}", desk.drain().await);
-    assert!(said.contains("wait behind a failed or paused one"), "{said}");
+    assert!(said.contains("are blocked by a failed or paused event"), "{said}");
     assert_eq!(desk.number("SELECT count(*) FROM litepost_cursor"), 1);
     crate::operate::operator(&desk.path("shop.db")).resume("shop.hook", &scope).unwrap();
     gate.configure(&desk, "");

@@ -131,7 +131,7 @@ async fn a_payload_that_is_no_statement_is_told_exactly() {
         (
             "sql",
             "{\"sql\": \"DELETE FROM stock WHERE id = ?\", \"args\": [1180591620717411303424]}",
-            "permanent|undecodable|argument 1: the integer 1180591620717411303424 does not fit 64 bits; send it as text or as {\"$decimal\": \"1180591620717411303424\"}",
+            "permanent|undecodable|argument 1: the integer 1180591620717411303424 does not fit in 64 bits; send it as a string or as {\"$decimal\": \"1180591620717411303424\"}",
         ),
         (
             "sql",

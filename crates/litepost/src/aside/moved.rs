@@ -16,7 +16,7 @@ use crate::error::{Doing as _, StoreError};
 use crate::lanes::{self, Lease};
 use crate::locate::Routing;
 
-const DOING: &str = "reading the topics that a destination took before";
+const DOING: &str = "reading a destination's previous topics";
 
 /// A destination with a ledger that took events which its configuration no longer gives it.
 #[derive(Clone, Debug)]

@@ -18,7 +18,7 @@ use crate::lanes::{self, Lease, Start};
 use crate::locate::Routing;
 use crate::log::{LogReader, newest};
 
-const DOING: &str = "applying a change of routing";
+const DOING: &str = "applying a routing change";
 
 /// The durable state of a lane.
 pub(super) struct LaneView<'a> {
@@ -255,7 +255,7 @@ pub fn check_routing(connection: &Connection, routing: &Routing) -> Result<(), S
         if !lane.plan(connection, routing, lane.start_after, |event| !history.is_routed(event))?.queued.is_empty() {
             return Err(StoreError::Refused {
                 message: format!(
-                    "{} now takes events that were unrouted, and a format 1 file cannot deliver them in order",
+                    "{} now matches previously unrouted events, and a format 1 file cannot deliver them in order",
                     routing.destination
                 ),
                 way_out: "run `litepost migrate`, or set retain_unrouted = \"0s\" to drop them",

@@ -61,7 +61,7 @@ impl Inner {
 
 /// The answer to an event that was queued: a future, or something to wait for.
 #[derive(Debug)]
-#[must_use = "the event is committed only when this says so"]
+#[must_use = "check the result to know whether the event was committed"]
 pub struct Pending {
     seats: Arc<Seats>,
     seat: usize,

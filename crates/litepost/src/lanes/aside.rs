@@ -103,7 +103,7 @@ impl LaneStore {
     }
 
     fn delete_unneeded(&mut self, checked: unrouted::Checked) -> Result<u32, StoreError> {
-        let doing = "deleting events that were set aside";
+        let doing = "deleting set-aside events";
         let events = keep::inspect(&self.connection, self.inspected_upto + 1, checked.upto.0, INSPECT_MAX)?;
         self.inspected_upto = events.get(INSPECT_MAX as usize - 1).map_or(0, |&(seq, _)| seq);
         let mut unneeded = events.iter().filter(|(_, needed)| !needed).map(|&(seq, _)| seq);

@@ -8,7 +8,7 @@ use rusqlite::{Connection, params};
 
 use crate::error::{Doing as _, StoreError};
 
-const DOING: &str = "looking for earlier pending events";
+const DOING: &str = "checking for earlier pending events";
 
 /// The rejected event.
 #[derive(Clone, Copy, Debug)]

@@ -124,7 +124,7 @@ impl LaneStore {
     /// have as many, give or take one. The holder settles what is in flight and gives it back; [`LaneStore::acquire`]
     /// takes it then. True when the lane is asked for by us.
     pub fn ask_for_share(&mut self, destination: &str, lane: u32, claim: &LeaseClaim) -> Result<bool, StoreError> {
-        let doing = "asking for a share of the lanes";
+        let doing = "requesting a share of the lanes";
         if let Some(asked) = asked_for(&self.connection, destination, lane, &claim.owner)? {
             return Ok(asked);
         }
@@ -149,7 +149,7 @@ impl LaneStore {
 
     /// Forgets a wish that has outlasted its patience, or whose process is gone. False when it was gone.
     pub fn lapse(&mut self, wish: &Wish) -> Result<bool, StoreError> {
-        let doing = "forgetting an operator's wish";
+        let doing = "clearing an operator's handover request";
         let tx = self.write(doing)?;
         let changed = forget_wish(&tx, &wish.destination, wish.lane, &wish.nonce)?;
         tx.commit().doing(doing)?;
@@ -233,7 +233,7 @@ impl Row {
 fn forget_wish(tx: &Connection, destination: &str, lane: u32, nonce: &str) -> Result<usize, StoreError> {
     tx.prepare_cached("DELETE FROM main.litepost_wanted WHERE destination = ?1 AND lane = ?2 AND nonce = ?3")
         .and_then(|mut s| s.execute(params![destination, lane, nonce]))
-        .doing("forgetting a wish")
+        .doing("clearing a handover request")
 }
 
 /// Who asks for a lane.
@@ -272,7 +272,7 @@ fn refusal(
 
 /// The lanes operators ask for: one, or all there are.
 pub(crate) fn wishes(connection: &Connection, lane: Option<(&str, u32)>) -> Result<Vec<Wish>, StoreError> {
-    let doing = "reading what operators ask for";
+    let doing = "reading operator requests";
     let mut statement = connection
         .prepare_cached(
             "SELECT destination, lane, nonce, holder, patience_ms FROM main.litepost_wanted \
@@ -298,7 +298,7 @@ fn asked_for(connection: &Connection, destination: &str, lane: u32, owner: &str)
     let wishes: Vec<(u32, String)> = connection
         .prepare_cached("SELECT lane, nonce FROM main.litepost_wanted WHERE destination = ?1")
         .and_then(|mut s| s.query_map([destination], |row| Ok((row.get(0)?, row.get(1)?)))?.collect())
-        .doing("reading what is asked for")?;
+        .doing("reading handover requests")?;
     Ok((!wishes.is_empty()).then(|| wishes.iter().any(|(of, nonce)| *of == lane && nonce == owner)))
 }
 
@@ -307,7 +307,7 @@ fn owners(connection: &Connection, destination: &str) -> Result<Vec<Option<Strin
     connection
         .prepare_cached("SELECT owner FROM main.litepost_cursor WHERE destination = ?1 ORDER BY lane")
         .and_then(|mut s| s.query_map([destination], |row| row.get(0))?.collect())
-        .doing("reading who has the lanes")
+        .doing("reading the lease holders")
 }
 
 /// Whether `lane` is the one that the relay with most lanes gives to `me`: its last one, as long as it has two more.

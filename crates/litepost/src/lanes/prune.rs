@@ -156,7 +156,7 @@ impl LaneStore {
     /// older one takes the question for [`Mode::Passive`].
     pub fn wal(&mut self) -> Result<CheckpointResult, StoreError> {
         let asked = self.connection.query_row("PRAGMA main.wal_checkpoint(NOOP)", [], CheckpointResult::of);
-        match asked.doing("looking at the WAL") {
+        match asked.doing("checking the WAL") {
             Err(StoreError::Busy { .. }) => Ok(CheckpointResult::BUSY),
             other => other,
         }
@@ -166,7 +166,7 @@ impl LaneStore {
     /// it holds the write lock: no producer is to pay for what only the relay wanted. Does nothing, and waits for nobody,
     /// when another connection is writing.
     pub fn begin_wal_anew(&mut self) -> Result<(), StoreError> {
-        let doing = "beginning the WAL anew";
+        let doing = "restarting the WAL";
         self.connection.busy_handler(None::<fn(i32) -> bool>).doing(doing)?;
         let begun =
             self.connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing).and_then(|tx| {

@@ -177,7 +177,7 @@ pub(crate) fn former(connection: &Connection, destination: &str) -> Result<Vec<F
 pub(crate) fn forget_confirmed(tx: &Connection, destination: &str) -> Result<(), StoreError> {
     tx.execute("UPDATE main.litepost_split SET reached = '' WHERE destination = ?1 AND reached <> ''", [destination])
         .map(|_| ())
-        .doing("forgetting what a destination has confirmed")
+        .doing("clearing a destination's confirmed position")
 }
 
 /// The lanes a destination has: number and where delivery began.
@@ -200,7 +200,7 @@ fn rows_of(connection: &Connection, destination: &str, asked: &Split) -> Result<
 
 /// The split that the columns `lanes, ordering, priority` of a row of `table` say, the first of them at `at`.
 pub(crate) fn split_of(row: &Row<'_>, at: usize, table: &'static str) -> Result<Split, StoreError> {
-    let doing = "reading how a destination is split into lanes";
+    let doing = "reading the lane assignment";
     let (ordering, priority): (String, String) = (row.get(at + 1).doing(doing)?, row.get(at + 2).doing(doing)?);
     Ok(Split {
         lanes: row.get(at).doing(doing)?,
@@ -211,7 +211,7 @@ pub(crate) fn split_of(row: &Row<'_>, at: usize, table: &'static str) -> Result<
 
 /// How a destination is split into lanes.
 pub(crate) fn split(connection: &Connection, destination: &str) -> Result<Split, StoreError> {
-    let doing = "reading how a destination is split into lanes";
+    let doing = "reading the lane assignment";
     let mut statement = connection
         .prepare_cached("SELECT lanes, ordering, priority FROM main.litepost_cursor WHERE destination = ?1 LIMIT 1")
         .doing(doing)?;
@@ -271,7 +271,7 @@ fn cursor(row: &Row<'_>, lane: u32) -> rusqlite::Result<(Seq, String, CursorRow)
 
 /// What an operator has decided; the pause of a whole destination is a matter of its lease.
 pub(crate) fn decisions(connection: &Connection, destination: &str) -> Result<Decisions, StoreError> {
-    let doing = "loading the operator's decisions";
+    let doing = "loading operator decisions";
     let mut decisions = Decisions::default();
     let mut skips =
         connection.prepare_cached("SELECT seq FROM main.litepost_skip WHERE destination = ?1").doing(doing)?;
@@ -322,7 +322,7 @@ pub(crate) fn decisions(connection: &Connection, destination: &str) -> Result<De
 }
 
 fn blocked(connection: &Connection, destination: &str, lane: u32) -> Result<BTreeMap<Line, BlockedLine>, StoreError> {
-    let doing = "loading blocked lines";
+    let doing = "loading blocked keys";
     let bad = |column| StoreError::BadState { table: "litepost_blocked", column };
     let mut statement = connection
         .prepare_cached(

@@ -8,7 +8,7 @@ use rusqlite::{Connection, params};
 
 use crate::error::{Doing as _, StoreError};
 
-const DOING: &str = "keeping the books by topic";
+const DOING: &str = "updating the per-topic counters";
 
 /// `count` events of `topic` were delivered.
 pub(crate) fn delivered(tx: &Connection, destination: &str, topic: &str, count: i64) -> Result<(), StoreError> {

@@ -7,7 +7,7 @@ use super::LaneStore;
 use crate::connection;
 use crate::error::{Doing as _, StoreError};
 
-const DOING: &str = "giving free pages back";
+const DOING: &str = "releasing free pages";
 
 /// Pages moved in one transaction: half a megabyte at SQLite's usual page size.
 const STEP_PAGES: u32 = 128;

@@ -135,7 +135,7 @@ impl Decoder {
     fn payload(&mut self, value: ValueRef<'_>, defects: &mut Defects) -> Payload {
         match value {
             ValueRef::Text(bytes) | ValueRef::Blob(bytes) => self.buffer.extend_from_slice(bytes),
-            other => defects.add("payload", &format!("is {}, neither TEXT nor BLOB", other.data_type())),
+            other => defects.add("payload", &format!("is {}, not TEXT or BLOB", other.data_type())),
         }
         if matches!(value, ValueRef::Blob(_)) { Payload::Blob(Bytes::new()) } else { Payload::Text(Bytes::new()) }
     }
@@ -188,7 +188,7 @@ fn text<'a, T: From<&'a str> + From<String>>(value: ValueRef<'a>, column: &str, 
 
 #[cold]
 fn lossy<T: From<String>>(bytes: &[u8], column: &str, defects: &mut Defects) -> T {
-    defects.add(column, "is no valid UTF-8");
+    defects.add(column, "is not valid UTF-8");
     String::from_utf8_lossy(bytes).into_owned().into()
 }
 
@@ -199,7 +199,7 @@ fn interned(interner: &mut Interner, value: ValueRef<'_>, column: &str, defects:
     };
     let (shared, valid) = interner.intern(bytes);
     if !valid {
-        defects.add(column, "is no valid UTF-8");
+        defects.add(column, "is not valid UTF-8");
     }
     shared
 }

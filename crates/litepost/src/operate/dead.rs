@@ -20,7 +20,7 @@ use crate::error::{Doing as _, StoreError};
 use crate::lanes::{self, tally};
 use crate::log::LogReader;
 
-const DOING: &str = "working on the dead letters";
+const DOING: &str = "updating dead letters";
 
 /// One dead letter that goes out again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -100,7 +100,7 @@ impl Operator {
             if letters.is_empty() {
                 return Err(refused(
                     format!("{destination} has no dead letter with the key {key}"),
-                    "`litepost dead list` shows what there is",
+                    "run `litepost dead list` to see the dead letters",
                 ));
             }
             let split = lanes::split(tx, destination)?;
@@ -212,12 +212,12 @@ fn open_letters(tx: &Transaction<'_>, filter: &DeadFilter) -> Result<Vec<DeadSum
         let summary = letter.summary;
         if let Some(seq) = summary.replayed_as {
             return Err(refused(
-                format!("dead letter {dead_id} was replayed already, as event {seq}"),
-                "should that have failed too, it is a dead letter of its own",
+                format!("dead letter {dead_id} was already replayed as event {seq}"),
+                "if the replay also failed, find its new dead letter with `litepost dead list`",
             ));
         }
         if summary.discarded_at.is_some() {
-            return Err(refused(format!("dead letter {dead_id} was discarded"), "write a new event instead"));
+            return Err(refused(format!("dead letter {dead_id} was discarded"), "enqueue a new event instead"));
         }
     }
     Ok(letters)
@@ -239,8 +239,8 @@ fn append(tx: &Transaction<'_>, letter: &DeadSummary, body: &NewBody) -> Result<
         .doing(DOING)
         .map_err(|error| match error {
             StoreError::Sqlite { message, .. } if message.contains("litepost: outbox is full") => refused(
-                format!("the outbox is full, and the replay of dead letter {} would be one more that waits", letter.dead_id),
-                "let it drain, skip what is not wanted, or raise max_pending",
+                format!("cannot replay dead letter {}: the outbox is full", letter.dead_id),
+                "wait for the backlog to drain, skip unwanted events, or raise max_pending",
             ),
             other => other,
         })?;
@@ -269,8 +269,8 @@ fn require_known(tx: &Transaction<'_>, letter: &DeadSummary) -> Result<(), Store
         return Ok(());
     }
     Err(refused(
-        format!("nobody delivers to {} any more, which missed dead letter {}", letter.destination, letter.dead_id),
-        "start the relay once with that destination, which registers it; or export the letter and write its event anew",
+        format!("destination {} of dead letter {} is no longer registered", letter.destination, letter.dead_id),
+        "start the relay once to register that destination, or export the dead letter and enqueue its event again",
     ))
 }
 
@@ -390,7 +390,8 @@ fn put_back(
 ) -> Result<Vec<Replayed>, StoreError> {
     let Some(first) = letters.iter().map(|letter| letter.seq).min() else { return Ok(Vec::new()) };
     let destination = &letters[0].destination;
-    let way_out = "replay it without --in-order: it then follows what waits. Then `litepost resume` lets the line flow";
+    let way_out = "replay without --in-order to deliver it after the pending events, then release the key with \
+         `litepost resume DESTINATION --key KEY`";
     for letter in letters {
         aside::restore(tx, letter.dead_id)?;
     }
@@ -399,7 +400,7 @@ fn put_back(
         if !between.contains(&letter.seq.0) {
             return Err(refused(
                 format!(
-                    "event {} of dead letter {} is not in the log any more, or not for this destination",
+                    "event {} of dead letter {} is no longer in the log or no longer routed to this destination",
                     letter.seq, letter.dead_id
                 ),
                 way_out,
@@ -408,7 +409,7 @@ fn put_back(
     }
     if let Some(other) = between.iter().find(|seq| letters.iter().all(|letter| letter.seq.0 != **seq)) {
         return Err(refused(
-            format!("event {other} of the same line stands between the dead letters and is settled already"),
+            format!("event {other} of the same ordering group is between the dead letters and is already settled"),
             way_out,
         ));
     }
@@ -452,5 +453,5 @@ fn expect_one(changed: usize, dead_id: i64) -> Result<(), StoreError> {
 }
 
 fn missing(dead_id: i64) -> StoreError {
-    refused(format!("there is no dead letter {dead_id}"), "`litepost dead list` shows what there is")
+    refused(format!("there is no dead letter {dead_id}"), "run `litepost dead list` to see the dead letters")
 }

@@ -36,8 +36,9 @@ impl Operator {
             let open = dead::open(tx, destination)?;
             if open > 0 {
                 return Err(refused(
-                    format!("{destination} has {open} dead letters that nobody has dealt with"),
-                    "keep them with `litepost dead export`, then `litepost dead discard --all` with that destination",
+                    format!("{destination} has {open} unresolved dead letters"),
+                    "save them with `litepost dead export --destination DESTINATION`, then run `litepost dead discard \
+                     --all --destination DESTINATION`",
                 ));
             }
             let acked: i64 = tx

@@ -18,7 +18,7 @@ use crate::incarnation::{Marked, mark_of, marked};
 use crate::lanes::tally;
 use crate::log::{bounds, meta};
 
-const DOING: &str = "making the file a new incarnation";
+const DOING: &str = "starting a new epoch";
 
 /// What [`Operator::adopt`] or [`Operator::fast_forward`] did, or would do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

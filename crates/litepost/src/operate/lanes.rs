@@ -89,8 +89,8 @@ pub(super) fn no_line_waits(tx: &Connection, destination: &str) -> Result<(), St
     match waits {
         None => Ok(()),
         Some(line) => Err(refused(
-            format!("events of {destination} wait behind a failed or paused one ({line}), in the order there was"),
-            "set `ordering` and `priority` back until they are through (`litepost status` shows them), or skip them",
+            format!("cannot reassign lanes: events of {destination} are blocked by a failed or paused event ({line})"),
+            "revert `ordering` and `priority` until those events are delivered (see `litepost status`), or skip them",
         )),
     }
 }
@@ -363,7 +363,7 @@ pub(super) fn waiting(tx: &Connection, destination: &str, lane: u32) -> Result<i
         "SELECT coalesce(sum(waiting), 0) FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?2",
     )
     .and_then(|mut s| s.query_row(params![destination, lane], |row| row.get(0)))
-    .doing("counting what waits")
+    .doing("counting pending events")
 }
 
 #[cfg(test)]

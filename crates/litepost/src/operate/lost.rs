@@ -19,7 +19,7 @@ use crate::error::{Doing as _, StoreError};
 use crate::lanes::{CursorRow, FormerSplit, Split, forget_confirmed, forget_line, former, load, split, tally};
 use crate::log::bounds;
 
-const DOING: &str = "going on with a destination that has lost data";
+const DOING: &str = "recovering from data loss at a destination";
 
 /// What a destination has lost, by its own memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -62,8 +62,8 @@ impl Operator {
             }
             if reached == Seq::ZERO {
                 return Err(refused(
-                    format!("{destination} has confirmed nothing that it could have lost"),
-                    "`litepost status` says why a destination waits",
+                    format!("{destination} has not confirmed any events, so it cannot have lost any"),
+                    "run `litepost status` to see why the destination is stalled",
                 ));
             }
             expect_nothing(tx, destination)?;
@@ -97,8 +97,8 @@ impl Operator {
             }
             let Some((first, from)) = again else {
                 return Err(refused(
-                    format!("{destination} remembers all that it has confirmed"),
-                    "`litepost status` says why a destination waits",
+                    format!("no data loss was detected at {destination}"),
+                    "run `litepost status` to see why the destination is stalled",
                 ));
             };
             confirmed_is_what_is_left(tx, destination, lost)?;
@@ -123,8 +123,12 @@ fn still_there(row: &CursorRow, lane: u32, lost: &Lost) -> Option<Seq> {
 fn is_in_the_log(tx: &Transaction<'_>, first: Seq) -> Result<(), StoreError> {
     match bounds(tx)? {
         (_, Some(oldest)) if first.0 < oldest => Err(refused(
-            format!("it may lack events from {first} on, and the oldest one in the log is {oldest}"),
-            "bring its data back; or say `--to` with the oldest event as well: what is still in the log is applied",
+            format!(
+                "the destination may be missing events from {first} onward, but the oldest event in the log is \
+                 {oldest}"
+            ),
+            "restore the destination's data, or add `--to SEQ` with the oldest event to apply the events still in the \
+             log",
         )),
         _ => Ok(()),
     }

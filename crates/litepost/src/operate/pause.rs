@@ -96,7 +96,10 @@ impl Operator {
     /// From now on nothing of it leaves. False when it was paused already.
     pub fn pause(&mut self, destination: &str, scope: &Scope) -> Result<bool, StoreError> {
         if matches!(scope, Scope::Topic(name) if name.is_empty()) {
-            return Err(refused("no topic is empty", "give its name, or neither topic nor key for all of it"));
+            return Err(refused(
+                "the topic must not be empty",
+                "give a topic name, or omit --topic and --key to pause the whole destination",
+            ));
         }
         let (actor, reason) = (self.who.actor.clone(), self.who.reason.clone());
         self.with_lanes("pause", destination, |tx| {
@@ -133,8 +136,8 @@ impl Operator {
                 .doing(doing)?;
             if pauses == 0 && lines == 0 {
                 return Err(refused(
-                    format!("nothing of the kind is paused or held at {destination}"),
-                    "`litepost status` shows what is paused; give --topic or --key as it was paused",
+                    format!("no matching pause or hold at {destination}"),
+                    "run `litepost status` to list the pauses, then pass the same --topic or --key",
                 ));
             }
             let answer = Resumed { pauses, lines };
@@ -145,7 +148,7 @@ impl Operator {
 
 /// Everything that is paused.
 pub fn pauses(connection: &Connection) -> Result<Vec<Pause>, StoreError> {
-    let doing = "reading what is paused";
+    let doing = "reading pauses";
     let mut statement = connection
         .prepare_cached(
             "SELECT destination, kind, name, paused_at, actor, reason FROM main.litepost_pause ORDER BY 1, 2, 3",
@@ -173,7 +176,7 @@ pub fn head(connection: &Connection) -> Result<Seq, StoreError> {
 
 /// How far a destination is on its way to `until`.
 pub fn progress(connection: &Connection, destination: &str, until: Seq) -> Result<Progress, StoreError> {
-    let doing = "reading how far a destination is";
+    let doing = "reading a destination's progress";
     let (acked, retrying, waiting): (Option<i64>, i64, i64) = connection
         .prepare_cached(
             "SELECT (SELECT min(acked) FROM main.litepost_cursor WHERE destination = ?1), \

@@ -53,7 +53,7 @@ pub fn unfinished_renames(connection: &Connection) -> Result<Vec<(String, String
 /// The name in a destination's Redis keys and deduplication ids. A rename does not change it.
 pub fn state_name(connection: &Connection, destination: &str) -> Result<String, StoreError> {
     let sql = "SELECT coalesce((SELECT value FROM main.litepost_meta WHERE name = 'state_name:' || ?1), ?1)";
-    connection.query_row(sql, [destination], |row| row.get(0)).doing("reading a destination's first name")
+    connection.query_row(sql, [destination], |row| row.get(0)).doing("reading a destination's original name")
 }
 
 impl Operator {
@@ -122,13 +122,16 @@ fn must_be_free(tx: &Transaction<'_>, from: &str, to: &str) -> Result<(), StoreE
     let involved = |name: &str| name == from || name == to;
     if let Some((old, new)) = unfinished_renames(tx)?.into_iter().find(|(old, new)| involved(old) || involved(new)) {
         let message = format!("the rename of {old} to {new} is not finished");
-        return Err(refused(message, "run `litepost rename` with those two names again"));
+        return Err(refused(message, "run `litepost rename OLD NEW` again with the same names"));
     }
     let used = "SELECT EXISTS (SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND delivered > 0) \
                 OR EXISTS (SELECT 1 FROM main.litepost_dead WHERE destination = ?1)";
     if tx.query_row(used, [to], |row| row.get(0)).doing(DOING)? {
-        let message = format!("{to} has delivered events or has dead letters of its own");
-        return Err(refused(message, "choose an unused name, or keep both and run `litepost forget` for the old one"));
+        let message = format!("{to} already has delivered events or dead letters");
+        return Err(refused(
+            message,
+            "choose an unused name, or keep the new destination and remove the old one with `litepost forget OLD_NAME`",
+        ));
     }
     Ok(())
 }

@@ -62,7 +62,7 @@ impl Operator {
                 .doing(DOING)?;
             if let Some((line, seq)) = waits {
                 return Err(refused(
-                    format!("event {seq} (line {line}) is behind event {first} and still waits"),
+                    format!("event {seq} (ordering group {line}) comes before event {first} and is still pending"),
                     "rewind to that event or an earlier one, or skip it first",
                 ));
             }
@@ -93,10 +93,9 @@ fn must_be_asked_for(tx: &Connection, destination: &str, reapply: bool) -> Resul
     if ledger && !reapply {
         return Err(refused(
             format!(
-                "{destination} applies every event exactly once, and a rewind applies again what it has applied; its \
-                 ledger forgets it then"
+                "{destination} applies each event exactly once; a rewind would reset its ledger and apply events again"
             ),
-            "say `--reapply` when that is what you want; `litepost dead replay` sends dead letters only",
+            "pass `--reapply` to confirm, or use `litepost dead replay ID` to resend only dead letters",
         ));
     }
     Ok(ledger)
@@ -109,8 +108,8 @@ fn nothing_is_open_before(lane: &LaneMark, first: Seq) -> Result<(), StoreError>
         return Ok(());
     }
     Err(refused(
-        format!("lane {} is at event {} itself: that is no way back for it", lane.lane, lane.acked),
-        "rewind to the next event or an earlier one, or wait until that lane is through",
+        format!("lane {} has only reached event {}, which is before the rewind position", lane.lane, lane.acked),
+        "rewind to the next event or an earlier one, or wait for that lane to catch up",
     ))
 }
 
@@ -160,27 +159,27 @@ fn letters_are_on_their_way(tx: &Transaction<'_>, destination: &str, first: Seq)
 
 pub(super) fn first_event(tx: &Connection, to: RewindTo) -> Result<Seq, StoreError> {
     let (Some(newest), Some(oldest)) = bounds(tx)? else {
-        return Err(refused("the log is empty", "there is nothing to deliver again"));
+        return Err(refused(
+            "the log is empty",
+            "set `retain` or `retain_rows` to keep delivered events for future rewinds",
+        ));
     };
     match to {
         RewindTo::Seq(seq) if seq.0 < oldest => Err(refused(
-            format!("event {seq} has been pruned; the oldest one in the log is {oldest}"),
-            "rewind to that one, and keep more with `retain` and `retain_rows`",
+            format!("event {seq} has been pruned; the oldest event in the log is {oldest}"),
+            "rewind to the oldest event; raise `retain` or `retain_rows` to keep more in future",
         )),
         RewindTo::Seq(seq) if seq.0 > newest => {
-            Err(refused(format!("the log ends at event {newest}"), "rewind goes back, to an event of the log"))
+            Err(refused(format!("the log ends at event {newest}"), "choose an event that is in the log"))
         }
         RewindTo::Seq(seq) => Ok(seq),
         RewindTo::Time(at) => {
             let found: Option<i64> = tx
                 .query_row("SELECT min(seq) FROM main.litepost_outbox WHERE created_at >= ?1", [at.0], |row| row.get(0))
                 .doing(DOING)?;
-            found.map(Seq).ok_or_else(|| {
-                refused(
-                    "no event in the log was written at or after that time",
-                    "rewind goes back; give an earlier time",
-                )
-            })
+            found
+                .map(Seq)
+                .ok_or_else(|| refused("no event in the log was written at or after that time", "give an earlier time"))
         }
     }
 }

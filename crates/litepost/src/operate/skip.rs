@@ -30,8 +30,8 @@ impl Operator {
                 must_be_in_log(tx, seq)?;
                 if !is_unsettled(tx, destination, &lanes, seq)? {
                     return Err(refused(
-                        format!("{destination} has settled event {seq} already"),
-                        "`litepost dead list` shows whether it is a dead letter",
+                        format!("{destination} has already settled event {seq}"),
+                        "run `litepost dead list` to check whether it is a dead letter",
                     ));
                 }
                 if mark(tx, destination, seq)? {
@@ -67,8 +67,8 @@ impl Operator {
             let holes = holes(tx, destination)?;
             if holes.is_empty() {
                 return Err(refused(
-                    format!("nothing is missing from the log that {destination} waits for"),
-                    "`litepost status` says why a destination waits",
+                    format!("{destination} is not stalled at a gap in the log"),
+                    "run `litepost status` to see the destination's state",
                 ));
             }
             for (first, last) in &holes {
@@ -78,7 +78,7 @@ impl Operator {
                      ON CONFLICT (first_seq) DO UPDATE SET last_seq = max(last_seq, excluded.last_seq)",
                     params![first.0, last.0, clock::wall().0, actor, reason],
                 )
-                .doing("accepting holes")?;
+                .doing("skipping gaps")?;
             }
             let detail = json!({ "holes": holes });
             Ok((holes, detail))
@@ -98,10 +98,10 @@ fn must_be_in_log(tx: &Connection, seq: Seq) -> Result<(), StoreError> {
         return Ok(());
     }
     let holds = match (first, last) {
-        (Some(first), Some(last)) => format!("which holds {first} to {last}"),
+        (Some(first), Some(last)) => format!("which contains events {first} to {last}"),
         _ => "which is empty".to_owned(),
     };
-    Err(refused(format!("event {seq} is not in the log, {holds}"), "`litepost tail` shows what is there"))
+    Err(refused(format!("event {seq} is not in the log, {holds}"), "run `litepost tail` to see the events in the log"))
 }
 
 /// How far the lanes of a destination are, by their number, and how events are assigned to them.
@@ -204,8 +204,8 @@ fn candidates(
     let seqs: Vec<i64> = rows.collect::<Result<_, _>>().doing(DOING)?;
     if seqs.len() > MOST {
         return Err(refused(
-            format!("{} events would be skipped; at most {MOST} can be at a time", seqs.len()),
-            "narrow it down, or register the destination anew with `start = \"now\"`",
+            format!("{} events would be skipped; the limit is {MOST} at a time", seqs.len()),
+            "select fewer events, or recreate the destination with `start = \"now\"`",
         ));
     }
     Ok(seqs.into_iter().map(Seq).collect())
@@ -222,7 +222,7 @@ fn mark(tx: &Transaction<'_>, destination: &str, seq: Seq) -> Result<bool, Store
 
 /// What is missing in front of the destination: between its cursor and the oldest event, and between events.
 pub(super) fn holes(tx: &Transaction<'_>, destination: &str) -> Result<Vec<(Seq, Seq)>, StoreError> {
-    let doing = "looking for holes";
+    let doing = "checking for gaps";
     // The relay reads from the oldest event on that waits in a line.
     let acked: i64 = tx
         .query_row(

@@ -19,7 +19,7 @@ use crate::clock;
 use crate::error::{Doing as _, StoreError};
 use crate::lanes::holder_is_gone;
 
-const DOING: &str = "taking the lanes of a destination";
+const DOING: &str = "acquiring a destination's lanes";
 
 /// Between two looks at whether the lanes are free.
 const LOOK_EVERY: Duration = Duration::from_millis(5);

@@ -12,7 +12,7 @@ use crate::dead::{DeadFilter, DeadSummary, list};
 use crate::error::{Doing as _, StoreError};
 use crate::locate::{Routing, State, settled_or_not};
 
-const DOING: &str = "reading what became of an event";
+const DOING: &str = "reading an event's delivery history";
 
 /// One thing that happened to an event, or will.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -105,7 +105,10 @@ fn settled(
         _ => (false, None),
     };
     if let (Some(receipt), true) = (receipt, routed) {
-        let detail = format!("by then; the receipt of events {} to {}", receipt.first, receipt.last);
+        let detail = format!(
+            "at or before this time, according to the receipt for events {} to {}",
+            receipt.first, receipt.last
+        );
         moments.push(Moment { at: receipt.to, what: "delivered".into(), detail });
     }
     Ok(if routed { "delivered" } else { "settled" }.to_owned())

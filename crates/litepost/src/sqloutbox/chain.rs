@@ -12,7 +12,7 @@ use super::layout::Layout;
 use super::receipts::{self, Imported};
 use crate::error::{Doing as _, StoreError};
 
-const DOING: &str = "checking sqloutbox's chain";
+const DOING: &str = "checking the sqloutbox chain";
 
 /// Something that is not as sqloutbox writes it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -46,18 +46,18 @@ impl std::fmt::Display for Finding {
         match kind {
             FindingKind::Missing => write!(
                 f,
-                "{namespace:?}: row {seq} names {prev_seq} as its predecessor, which is neither in the queue nor delivered \
-                 nor a dead letter: it is lost, unless `sqloutbox dead-letter replay` has put it at the end under a new number"
+                "{namespace:?}: the predecessor {prev_seq} of row {seq} is not queued, delivered or dead-lettered; it \
+                 is lost, unless `sqloutbox dead-letter replay` requeued it under a new number"
             ),
             FindingKind::Mislinked => write!(
                 f,
-                "{namespace:?}: row {seq} is linked to {prev_seq}, a number that was never given; the row before it is \
-                 there, nothing is missing"
+                "{namespace:?}: row {seq} is linked to {prev_seq}, a number that was never assigned; the previous row \
+                 exists and nothing is missing"
             ),
             FindingKind::Pruned => write!(
                 f,
-                "{namespace:?}: the predecessor {prev_seq} of row {seq} is older than the sync log; it was delivered and \
-                 pruned, or it is lost: the file cannot tell"
+                "{namespace:?}: the predecessor {prev_seq} of row {seq} is older than the sync log; cannot determine \
+                 whether it was delivered and pruned or lost"
             ),
         }
     }

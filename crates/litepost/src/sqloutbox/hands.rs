@@ -28,7 +28,7 @@ pub struct Deed {
 /// Moves a row that waits in the queue to sqloutbox's dead letters. False when no such row waits, or when the file is of a
 /// version that has no dead letters.
 pub fn skip_waiting(connection: &mut Connection, namespace: &str, seq: i64, deed: &Deed) -> Result<bool, StoreError> {
-    let doing = "skipping sqloutbox's row";
+    let doing = "skipping a sqloutbox row";
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing)?;
     if !Layout::read(&tx)?.is_some_and(|layout| layout.dead) {
         return Ok(false);
@@ -72,7 +72,7 @@ pub fn replay_dead(
     seq: i64,
     deed: &Deed,
 ) -> Result<Option<i64>, StoreError> {
-    let doing = "replaying sqloutbox's dead letter";
+    let doing = "replaying a sqloutbox dead letter";
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing)?;
     let Some(layout) = Layout::read(&tx)?.filter(|layout| layout.dead) else { return Ok(None) };
     let (column, value) = if layout.source { ("source, ", "coalesce(source, ''), ") } else { ("", "") };

@@ -7,7 +7,7 @@ use rusqlite::Connection;
 
 use crate::error::{Doing as _, StoreError};
 
-const DOING: &str = "looking for sqloutbox's tables";
+const DOING: &str = "checking for sqloutbox tables";
 
 /// The tables of one file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -56,7 +56,7 @@ impl DrainLock {
 }
 
 fn held(path: PathBuf, file: &File) -> StoreError {
-    let holder = holder(file).unwrap_or_else(|| "a process that the system does not name".into());
+    let holder = holder(file).unwrap_or_else(|| "an unknown process".into());
     StoreError::DrainHeld { path, holder }
 }
 

@@ -43,7 +43,7 @@ pub(crate) use receipts::check as check_receipts;
 use rows::Mover;
 pub use survey::{NamespaceSurvey, Survey, newest_waiting, survey, waiting, waiting_up_to};
 
-const DOING: &str = "taking over sqloutbox's rows";
+const DOING: &str = "importing sqloutbox rows";
 /// A namespace that waits for an operator is looked at again after this time: the file may have been put right by hand.
 const LOOK_AGAIN: Duration = Duration::from_secs(30);
 

@@ -12,7 +12,7 @@ use super::receipts::{self, Imported};
 use crate::error::{Doing as _, StoreError};
 use crate::schema::{self, SchemaState};
 
-const DOING: &str = "looking for sqloutbox's row";
+const DOING: &str = "locating a sqloutbox row";
 
 /// The header that holds the number of a row that has moved.
 pub const SEQ_HEADER: &str = "sqloutbox-seq";

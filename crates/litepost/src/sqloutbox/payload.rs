@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn what_cannot_be_carried_is_refused_where_it_is_delivered() {
-        assert!(args("[1180591620717411303424]").unwrap_err().contains("does not fit 64 bits"));
+        assert!(args("[1180591620717411303424]").unwrap_err().contains("does not fit in 64 bits"));
         assert!(args(r#"["\ud800"]"#).is_err());
         assert!(args("[[NaN]]").is_err());
         for broken in ["", "[", "[1", "[1,", "[1,]", "[1 2]", "[1]]", "x", "[\"a]", "[{]", "[\"\\"] {

@@ -12,7 +12,7 @@ use super::layout::Layout;
 use crate::error::{Doing as _, StoreError};
 use crate::verify::Problem;
 
-const DOING: &str = "bringing sqloutbox's receipts over";
+const DOING: &str = "importing sqloutbox receipts";
 
 /// A range that has this many numbers is full.
 const RANGE_EVENTS: i64 = 10_000;

@@ -10,7 +10,7 @@ use super::layout::Layout;
 use super::receipts;
 use crate::error::{Doing as _, StoreError};
 
-const DOING: &str = "forgetting sqloutbox's receipts";
+const DOING: &str = "pruning sqloutbox receipts";
 /// The oldest receipts that one round looks at.
 const LOOK_ROWS: u32 = 1_000;
 

@@ -10,7 +10,7 @@ use super::layout::Layout;
 use super::receipts;
 use crate::error::{Doing as _, StoreError};
 
-const DOING: &str = "looking at sqloutbox's rows";
+const DOING: &str = "inspecting sqloutbox rows";
 
 /// What is in one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]

@@ -213,66 +213,73 @@ impl fmt::Display for Problem {
             Self::Hole { first, last } => write!(f, "events {first} to {last} are missing from the log"),
             Self::PrunedTooFar { destination, lane, needed, oldest } => write!(
                 f,
-                "{destination} lane {lane} still needs event {needed}, but the oldest one in the log is {oldest}"
+                "{destination} lane {lane} still needs event {needed}, but the oldest event in the log is {oldest}"
             ),
             Self::BehindCursor { destination, lane, acked, newest } => write!(
                 f,
-                "{destination} lane {lane} has settled event {acked}, but the log ends at {newest}: was the file restored?"
+                "{destination} lane {lane} has settled event {acked}, but the log ends at {newest}; the file may have \
+                 been restored"
             ),
             Self::NotConserved { destination, lane, passed, accounted } => write!(
                 f,
-                "{destination} lane {lane}: the cursor has passed {passed} events, {accounted} are accounted for"
+                "{destination} lane {lane}: the cursor has passed {passed} events, but {accounted} are accounted for"
             ),
             Self::DeadLettersDiffer { destination, counted, found } => {
-                write!(f, "{destination}: {counted} dead letters were counted, {found} are there")
+                write!(f, "{destination}: {counted} dead letters were counted, but {found} are stored")
             }
             Self::TopicsDiffer { destination, book, lanes, topics } => {
-                write!(f, "{destination}: its lanes count {lanes} {book}, its topics together {topics}")
+                write!(
+                    f,
+                    "{destination}: the lane counters total {lanes} {book}, but the topic counters total {topics}"
+                )
             }
             Self::TopicLettersDiffer { destination, topic, counted, found } => {
-                write!(f, "{destination}, topic {topic:?}: {counted} dead letters were counted, {found} are there")
+                write!(f, "{destination}, topic {topic:?}: {counted} dead letters were counted, but {found} are stored")
             }
             Self::TopicOverdrawn { destination, topic, settled, appended } => write!(
                 f,
-                "{destination}, topic {topic:?}: {settled} events are delivered or dead letters, {appended} were appended"
+                "{destination}, topic {topic:?}: {settled} events are delivered or dead-lettered, but only {appended} \
+                 were enqueued"
             ),
-            Self::ReceiptDiffers { destination, lane, first, last } => write!(
-                f,
-                "{destination} lane {lane}: events {first} to {last} are not what they were when they were delivered"
-            ),
+            Self::ReceiptDiffers { destination, lane, first, last } => {
+                write!(f, "{destination} lane {lane}: events {first} to {last} changed after they were delivered")
+            }
             Self::ReceiptBeyondLog { destination, lane, last, newest } => write!(
                 f,
-                "{destination} lane {lane} has a receipt for event {last}, but the log ends at {newest}: was the file restored?"
+                "{destination} lane {lane} has a receipt for event {last}, but the log ends at {newest}; the file may \
+                 have been restored"
             ),
             Self::ImportedReceiptDiffers { namespace, first, last } => write!(
                 f,
-                "the receipt of sqloutbox's rows {first} to {last} of {namespace:?} is not as it was brought over"
+                "the receipt for sqloutbox rows {first} to {last} of {namespace:?} changed after it was imported"
             ),
             Self::DeliveredWaits { namespace, seq } => write!(
                 f,
-                "sqloutbox's row {seq} of {namespace:?} waits in its queue, and a receipt says that it was delivered: was the \
-                 file put together from two?"
+                "sqloutbox row {seq} of {namespace:?} is still queued but has a delivery receipt; two files may have \
+                 been merged"
             ),
             Self::LineDiffers { destination, lane, line, waiting, found } => write!(
                 f,
-                "{destination} lane {lane}: {waiting} events are said to wait in {line}, the log holds {found} of it"
+                "{destination} lane {lane}: {waiting} events are recorded as blocked in {line}, but the log contains \
+                 {found}"
             ),
             Self::DeadLetterStray { dead_id, seq } => {
-                write!(f, "dead letter {dead_id} was event {seq}, but another event stands there now")
+                write!(f, "dead letter {dead_id} was event {seq}, but a different event is now at that position")
             }
             Self::VersionTwice { topic, key, version, seq } => write!(
                 f,
-                "event {seq} is version {version} of topic {topic:?}, key {key:?}, which had that version already, or a later one"
+                "event {seq} is version {version} of topic {topic:?}, key {key:?}, which already had that version or \
+                 a later one"
             ),
             Self::VersionForgotten { topic, key, version, seq } => write!(
                 f,
-                "event {seq} is version {version} of topic {topic:?}, key {key:?}; the file does not remember it, so it could be \
-                 taken again"
+                "event {seq} is version {version} of topic {topic:?}, key {key:?}, but that version is not recorded \
+                 and could be reused"
             ),
             Self::SchemaMissing { object } => write!(f, "{object} is missing from the schema"),
-            Self::GuardDiffers { object } => write!(f, "{object} is not the guard that litepost made"),
+            Self::GuardDiffers { object } => write!(f, "{object} differs from the trigger that litepost created"),
             Self::Ledger { destination, lane, found } => write!(f, "{destination} lane {lane}: {found}"),
-            Self::Unreadable { place } => write!(f, "{place} holds a value that litepost did not write"),
+            Self::Unreadable { place } => write!(f, "{place} contains a value that litepost did not write"),
         }
     }
 }
@@ -283,16 +290,17 @@ impl Problem {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Damaged { .. } => {
-                "stop every program that uses the file and restore a backup, or save what can be read with `sqlite3 FILE \
+                "stop every program that uses the file, then restore a backup or salvage the data with `sqlite3 FILE \
                  .recover`; see https://sqlite.org/howtocorrupt.html"
             }
             Self::Hole { .. } | Self::PrunedTooFar { .. } => {
-                "the events were deleted around the guards: find out by whom, and write them again from the business rows; \
-                 the destinations stop before the hole"
+                "find out what bypassed litepost's triggers to delete the events, and enqueue them again from your \
+                 application data; delivery stops at the gap"
             }
             Self::BehindCursor { .. } | Self::ReceiptBeyondLog { .. } => {
-                "bring the right file back; or go on with this one: `litepost adopt` makes it a new incarnation that is \
-                 delivered from its cursors on, `litepost fast-forward` takes what it holds for delivered"
+                "put the original database back, run `litepost adopt` to deliver this copy's pending events \
+                 (duplicates are possible), or run `litepost fast-forward` to mark them delivered without sending \
+                 them"
             }
             Self::NotConserved { .. }
             | Self::DeadLettersDiffer { .. }
@@ -300,30 +308,35 @@ impl Problem {
             | Self::TopicsDiffer { .. }
             | Self::TopicLettersDiffer { .. }
             | Self::TopicOverdrawn { .. } => {
-                "litepost's state tables were changed by hand: restore a backup, or compare the destination with the log"
+                "restore a backup, or compare the destination with the log; litepost's state tables were modified \
+                 externally"
             }
             Self::ImportedReceiptDiffers { .. } => {
-                "litepost's state tables were changed by hand: restore a backup; nothing is delivered by these receipts"
+                "restore a backup; litepost's state tables were modified externally, but these receipts do not affect \
+                 delivery"
             }
             Self::DeliveredWaits { .. } => {
-                "the relay will deliver it, perhaps again: take the row out of outbox_queue if the destination has it"
+                "delete the row from outbox_queue if the destination already has it; otherwise the relay will deliver \
+                 it"
             }
             Self::ReceiptDiffers { .. } => {
-                "events were changed around the guards, or the file is damaged: compare them with the destination, and \
-                 restore a backup"
+                "compare the events with the destination and restore a backup; the triggers were bypassed or the file \
+                 is damaged"
             }
             Self::VersionTwice { .. } => {
-                "the events were written around the guards, or two files were put together: compare them with the aggregate"
+                "compare the events with the aggregate; the triggers were bypassed or two files were merged"
             }
             Self::VersionForgotten { .. } => {
-                "litepost_version was changed by hand: put back what is missing, with the highest version of each key in the log"
+                "restore the missing rows of litepost_version, using the highest version of each key in the log"
             }
-            Self::DeadLetterStray { .. } => "the file was restored or put together from two: compare it with a backup",
+            Self::DeadLetterStray { .. } => {
+                "compare the file with a backup; it may have been restored or merged with another file"
+            }
             Self::SchemaMissing { .. } | Self::GuardDiffers { .. } => {
-                "nothing protects the log as long as it is so: put it back as `litepost schema` prints it"
+                "recreate the object as printed by `litepost schema`; the log is unprotected until then"
             }
             Self::Ledger { found, .. } => found.hint(),
-            Self::Unreadable { .. } => "litepost's state tables are written by litepost only: restore a backup",
+            Self::Unreadable { .. } => "restore a backup, and do not edit litepost's state tables",
         }
     }
 }
@@ -346,7 +359,7 @@ impl fmt::Display for Book {
         f.write_str(match self {
             Self::Delivered => "delivered events",
             Self::DeadLetters => "dead letters",
-            Self::Purged => "purged letters",
+            Self::Purged => "purged dead letters",
         })
     }
 }
@@ -396,26 +409,29 @@ impl fmt::Display for LedgerProblem {
             Self::LogBehind { applied, newest } => {
                 write!(
                     f,
-                    "the destination has applied event {applied}, but the log ends at {newest}: was the file restored?"
+                    "the destination has applied event {applied}, but the log ends at {newest}; the file may have \
+                     been restored"
                 )
             }
             Self::TargetBehind { confirmed, remembered } => {
                 write!(
                     f,
-                    "the destination has confirmed events up to {confirmed}, and its ledger remembers {remembered}: was it \
-                     restored from a backup?"
+                    "the destination confirmed events up to {confirmed}, but its ledger is at {remembered}; it may \
+                     have been restored from a backup"
                 )
             }
             Self::AnotherEvent { seq } => {
                 write!(
                     f,
-                    "the destination has applied another event than the one at {seq}: was the file restored or copied?"
+                    "the destination applied a different event at position {seq}; the file may have been restored or \
+                     copied"
                 )
             }
             Self::NewerLease { remote, here } => {
                 write!(
                     f,
-                    "the destination knows lease {remote}, this file {here}: a copy of the file is at work, or this is one"
+                    "the destination has fencing token {remote}, but this file has {here}; another copy of the file \
+                     has delivered to it"
                 )
             }
         }
@@ -425,18 +441,19 @@ impl fmt::Display for LedgerProblem {
 impl LedgerProblem {
     fn hint(&self) -> &'static str {
         match self {
-            Self::Unreachable { .. } => "check the destination and its connection; without --remote it is not asked",
+            Self::Unreachable { .. } => {
+                "check the destination and its connection settings, or omit --remote to skip this check"
+            }
             Self::LogBehind { .. } | Self::AnotherEvent { .. } => {
-                "bring the right file back; or go on with this one: `litepost adopt` makes it a new incarnation that is \
-                 delivered from its cursors on, `litepost fast-forward` takes what it holds for delivered"
+                "put the original database back, run `litepost adopt` to deliver this copy's pending events \
+                 (duplicates are possible), or run `litepost fast-forward` to mark them delivered without sending \
+                 them"
             }
             Self::TargetBehind { .. } => {
-                "bring its data back; or apply again what it lacks: `litepost rewind DESTINATION --lost`; or go on without that: \
-                 `litepost skip DESTINATION --lost`"
+                "restore the destination's data, run `litepost rewind DESTINATION --lost` to apply the missing events \
+                 again, or run `litepost skip DESTINATION --lost` to continue without them"
             }
-            Self::NewerLease { .. } => {
-                "stop the relay of the other file; if this one is to go on, make it a new incarnation with `litepost adopt`"
-            }
+            Self::NewerLease { .. } => "stop the other copy's relay; to continue with this file, run `litepost adopt`",
         }
     }
 }

@@ -273,7 +273,7 @@ fn registering_is_idempotent_and_another_number_of_lanes_is_refused() {
     assert_eq!(store.load("b", 0).unwrap().0.acked, Seq(4));
     assert_eq!(
         store.register("a", 2, Start::Now).unwrap_err().to_string(),
-        "destination a has 3 lanes in this file, the configuration says 2"
+        "destination a has 3 lanes in this file, but 2 in the configuration"
     );
     assert_eq!(store.load("a", 3).unwrap_err().to_string(), "destination a has no lane 3 in this file");
     assert!(store.register("c", 0, Start::Now).is_err());

@@ -75,7 +75,10 @@ fn a_row_that_is_no_utf8_is_named_and_its_payload_is_exact() {
     let chunk = log.read_after(Seq::ZERO, 10, usize::MAX).unwrap();
     let [fine, bad, blob] = chunk.events() else { panic!() };
     assert_eq!(fine.defect, None);
-    assert_eq!(bad.defect.as_deref(), Some("topic is no valid UTF-8; key is no valid UTF-8; type is no valid UTF-8"));
+    assert_eq!(
+        bad.defect.as_deref(),
+        Some("topic is not valid UTF-8; key is not valid UTF-8; type is not valid UTF-8")
+    );
     assert_eq!(&*bad.topic, "\u{fffd}A");
     assert_eq!(bad.payload, Payload::Text(vec![0, 0xff].into()));
     assert_eq!((blob.defect.clone(), blob.payload.clone()), (None, Payload::Blob(vec![0, 0xff].into())));

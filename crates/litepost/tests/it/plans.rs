@@ -101,6 +101,6 @@ fn a_table_of_that_name_is_left_alone() {
     db.execute_batch("CREATE TABLE outboxevents (x)").unwrap();
     assert_eq!(
         views::create(&mut db).unwrap_err().to_string(),
-        "the database has an object named OutboxEvents that litepost did not make"
+        "the database has an object named OutboxEvents that litepost did not create"
     );
 }

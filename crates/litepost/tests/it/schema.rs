@@ -87,15 +87,15 @@ fn foreign_newer_and_damaged_files_are_refused_and_left_alone() {
     let ours = schema::ddl();
     assert_eq!(
         state("CREATE TABLE LitePost_Outbox (x)"),
-        "the database has an object named litepost_outbox that litepost did not make"
+        "the database has an object named litepost_outbox that litepost did not create"
     );
     assert_eq!(
         state("CREATE TABLE litepost_schema (a, b)"),
-        "the database has an object named litepost_schema that litepost did not make"
+        "the database has an object named litepost_schema that litepost did not create"
     );
     assert_eq!(
         state(&format!("{ours} INSERT INTO litepost_schema VALUES (7, 0, 'later')")),
-        "the litepost tables have schema version 7, this program knows up to 2"
+        "the litepost tables have schema version 7, but this program supports up to 2"
     );
     assert_eq!(
         state(&format!("{ours} DROP TRIGGER litepost_outbox_delete")),

@@ -207,11 +207,11 @@ fn a_key_that_waits_in_two_lanes_is_never_thrown_together() {
         assert_eq!(lines(), [(to.lane_of(&log[0]), 1), (lanes - 1, 2)]);
     }
     let refused = change(&file, &1.into()).unwrap_err().to_string();
-    assert!(refused.contains("wait behind a failed or paused one"), "{refused}");
+    assert!(refused.contains("are blocked by a failed or paused event"), "{refused}");
     let mut relay = LaneStore::open(&file.path).unwrap();
     let other = Split { priority: TopicFilter::parse(["bulk"]).unwrap(), ..two };
     let told = relay.register(D, other, Start::Earliest).unwrap_err().to_string();
-    assert_eq!(told, "destination shop.audit has other priority topics in this file than in the configuration");
+    assert_eq!(told, "destination shop.audit has different priority topics in this file and in the configuration");
 }
 
 /// What a destination had confirmed under a former split it must be asked for, until it has confirmed something since: it still had the

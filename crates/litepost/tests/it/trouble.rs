@@ -67,17 +67,14 @@ fn another_process() {
             let error = Outbox::open(path).unwrap_err();
             let reason = "unable to open database file";
             assert_eq!(error.to_string(), format!("{} cannot be opened: {reason}", path.display()));
-            assert_eq!(
-                error.hint(),
-                "check the permissions of the file and of its directory, which needs to be writable"
-            );
+            assert_eq!(error.hint(), "check the permissions of the file, and make its directory writable");
         }
         "read-only folder, rollback journal" => {
             let mut outbox = Outbox::open(path).unwrap();
             let error = outbox.enqueue(&NewEvent::new("t", "p")).unwrap_err();
             assert_eq!(
                 error.to_string(),
-                "SQLite cannot open the database, or a file beside it (code 14); the event was not written"
+                "SQLite cannot open the database or one of its auxiliary files (code 14); the event was not written"
             );
         }
         other => panic!("{other}?"),
@@ -297,7 +294,7 @@ fn text_that_is_no_utf8_is_delivered_as_a_defect_and_stops_nothing() {
     assert_eq!(behind.payload.as_str(), Some(""));
     assert_eq!(
         odd.defect.as_deref(),
-        Some("topic is no valid UTF-8; key is no valid UTF-8; type is no valid UTF-8; source is no valid UTF-8")
+        Some("topic is not valid UTF-8; key is not valid UTF-8; type is not valid UTF-8; source is not valid UTF-8")
     );
     assert_eq!(odd.payload.bytes()[..], *b"z\xff", "the payload is bytes, whatever they are");
     // An id, too, and as the newest event, by which a reader knows its log again.
@@ -305,7 +302,7 @@ fn text_that_is_no_utf8_is_delivered_as_a_defect_and_stops_nothing() {
         .execute_batch("INSERT INTO litepost_outbox (id, topic, payload) VALUES (CAST(x'61ff' AS TEXT), 't', 'p')")
         .unwrap();
     let last = log.read_after(litepost_core::Seq(3), 10, usize::MAX).unwrap();
-    assert_eq!(last.events()[0].defect.as_deref(), Some("id is no valid UTF-8"));
+    assert_eq!(last.events()[0].defect.as_deref(), Some("id is not valid UTF-8"));
     assert!(log.make_durable_upto(litepost_core::Seq(4)).unwrap());
     assert!(!log.make_durable_upto(litepost_core::Seq(4)).unwrap());
     log.recognise().unwrap();

@@ -95,7 +95,7 @@ fn a_file_in_use_is_healthy() {
 
 #[test]
 fn deleted_rows_are_missed_wherever_they_stood() {
-    let receipt = "shop.audit lane 0: events 1 to 1500 are not what they were when they were delivered";
+    let receipt = "shop.audit lane 0: events 1 to 1500 changed after they were delivered";
     assert_eq!(
         told("DELETE FROM litepost_outbox WHERE seq IN (10, 11)"),
         ["events 10 to 11 are missing from the log", receipt]
@@ -104,22 +104,22 @@ fn deleted_rows_are_missed_wherever_they_stood() {
     assert_eq!(
         told("DELETE FROM litepost_outbox WHERE seq > 1499"),
         [
-            "shop.audit lane 0 has settled event 1500, but the log ends at 1499: was the file restored?",
-            "shop.audit lane 0 has a receipt for event 1500, but the log ends at 1499: was the file restored?",
+            "shop.audit lane 0 has settled event 1500, but the log ends at 1499; the file may have been restored",
+            "shop.audit lane 0 has a receipt for event 1500, but the log ends at 1499; the file may have been restored",
         ]
     );
     assert_eq!(
         told("DELETE FROM litepost_outbox WHERE seq < 1410"),
         [
-            "shop.audit lane 0 still needs event 1404, but the oldest one in the log is 1410",
-            "shop.audit lane 0: 10 events are said to wait in key \"k3\", the log holds 9 of it",
+            "shop.audit lane 0 still needs event 1404, but the oldest event in the log is 1410",
+            "shop.audit lane 0: 10 events are recorded as blocked in key \"k3\", but the log contains 9",
         ]
     );
 }
 
 #[test]
 fn anything_changed_in_what_was_delivered_breaks_its_receipt() {
-    let expected = ["shop.audit lane 0: events 1 to 1500 are not what they were when they were delivered"];
+    let expected = ["shop.audit lane 0: events 1 to 1500 changed after they were delivered"];
     for change in [
         "payload = payload || ' '",
         "payload = CAST(payload AS BLOB)",
@@ -142,8 +142,8 @@ fn a_cursor_that_was_moved_and_counters_that_were_changed_are_named() {
     assert_eq!(
         told("UPDATE litepost_cursor SET acked = 2001, delivered = delivered + 501"),
         [
-            "shop.audit lane 0 has settled event 2001, but the log ends at 2000: was the file restored?",
-            "shop.audit: its lanes count 1990 delivered events, its topics together 1489",
+            "shop.audit lane 0 has settled event 2001, but the log ends at 2000; the file may have been restored",
+            "shop.audit: the lane counters total 1990 delivered events, but the topic counters total 1489",
         ]
     );
     assert_eq!(
@@ -151,7 +151,7 @@ fn a_cursor_that_was_moved_and_counters_that_were_changed_are_named() {
         [
             "shop.audit lane 0: the cursor has passed 1500 events, 1501 are accounted for",
             "shop.audit: 2 dead letters were counted, 1 are there",
-            "shop.audit: its lanes count 2 dead letters, its topics together 1",
+            "shop.audit: the lane counters total 2 dead letters, but the topic counters total 1",
         ]
     );
     assert_eq!(
@@ -163,13 +163,13 @@ fn a_cursor_that_was_moved_and_counters_that_were_changed_are_named() {
     );
     assert_eq!(
         told("UPDATE litepost_dead SET seq = 8"),
-        ["dead letter 1 was event 8, but another event stands there now"]
+        ["dead letter 1 was event 8, but a different event is now at that position"]
     );
     assert_eq!(
         told("UPDATE litepost_blocked SET waiting = 11; UPDATE litepost_cursor SET delivered = delivered - 1"),
         [
-            "shop.audit: its lanes count 1488 delivered events, its topics together 1489",
-            "shop.audit lane 0: 11 events are said to wait in key \"k3\", the log holds 10 of it",
+            "shop.audit: the lane counters total 1488 delivered events, but the topic counters total 1489",
+            "shop.audit lane 0: 11 events are recorded as blocked in key \"k3\", but the log contains 10",
         ]
     );
     assert_eq!(
@@ -180,16 +180,16 @@ fn a_cursor_that_was_moved_and_counters_that_were_changed_are_named() {
 
 #[test]
 fn what_a_topic_adds_up_to_is_kept() {
-    let lanes = "shop.audit: its lanes count";
+    let lanes = "shop.audit: the lane counters total";
     assert_eq!(
         told("UPDATE litepost_tally SET delivered = delivered - 1"),
-        [format!("{lanes} 1489 delivered events, its topics together 1488")]
+        [format!("{lanes} 1489 delivered events, but the topic counters total 1488")]
     );
     assert_eq!(
         told("DELETE FROM litepost_tally"),
         [
-            format!("{lanes} 1489 delivered events, its topics together 0"),
-            format!("{lanes} 1 dead letters, its topics together 0"),
+            format!("{lanes} 1489 delivered events, but the topic counters total 0"),
+            format!("{lanes} 1 dead letters, but the topic counters total 0"),
             "shop.audit, topic \"orders\": 0 dead letters were counted, 1 are there".into(),
         ]
     );
@@ -200,7 +200,7 @@ fn what_a_topic_adds_up_to_is_kept() {
     // From one topic to another: the sums are right, and there were never so many.
     let moved = "UPDATE litepost_tally SET delivered = 1480 WHERE topic = 'orders'; \
                  INSERT INTO litepost_tally (destination, topic, delivered) VALUES ('shop.audit', 'bills', 9)";
-    let never = "shop.audit, topic \"bills\": 9 events are delivered or dead letters, 0 were appended";
+    let never = "shop.audit, topic \"bills\": 9 events are delivered or dead-lettered, but only 0 were enqueued";
     assert_eq!(told(moved), [never]);
     let pruned = format!("{moved}; INSERT INTO litepost_pruned VALUES ('bills', 9)");
     assert_eq!(told(&pruned), [""; 0], "as many as that would have been pruned: the log is not from its beginning");

@@ -107,7 +107,7 @@ impl Worker {
                     changed
                 });
             }
-            Err(error) => tracing::debug!(error = %explain(&error), "cannot look for what operators ask for"),
+            Err(error) => tracing::debug!(error = %explain(&error), "cannot check for operator requests"),
         }
     }
 

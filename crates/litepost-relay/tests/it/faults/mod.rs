@@ -149,7 +149,7 @@ async fn fault_10_a_value_that_no_driver_takes_blocks_nothing_but_itself() {
     desk.statement("d", "INSERT INTO stock VALUES (?, 'fine')", &[1]);
     deliver(&desk, 3).await;
     assert_eq!(rows(&desk, "SELECT group_concat(id || t) FROM stock"), "1fine");
-    assert!(desk.text("SELECT error FROM litepost_dead WHERE seq = 1").contains("does not fit 64 bits"));
+    assert!(desk.text("SELECT error FROM litepost_dead WHERE seq = 1").contains("does not fit in 64 bits"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

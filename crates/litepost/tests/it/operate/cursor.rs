@@ -34,7 +34,7 @@ fn what_is_settled_is_not_skipped_and_what_is_open_is_marked_once() {
     let desk = under_way();
     for settled in [3, 5, 20, 25, 26] {
         let said = refused(desk.operator().skip(D, &[Seq(21), Seq(settled)]));
-        assert_eq!(said, format!("shop.audit has settled event {settled} already"));
+        assert_eq!(said, format!("shop.audit has already settled event {settled}"));
     }
     assert_eq!(desk.number("SELECT count(*) FROM litepost_skip"), 0, "all or nothing");
     assert_eq!(refused(desk.operator().skip(D, &[Seq(31)])), "event 31 is not in the log, which holds 1 to 30");
@@ -62,7 +62,7 @@ fn with_lanes_an_event_is_open_for_its_own_lane_alone() {
     desk.settle(0, &Settlement { acked: Seq(10), added, delivered, ..Settlement::default() });
     let of = |lane| (1..=10).filter(|n| lane_of(*n) == lane).map(Seq).collect::<Vec<_>>();
     assert_eq!(desk.operator().skip_all(D, &Scope::Destination, None).unwrap(), of(1));
-    assert!(refused(desk.operator().skip(D, &of(0)[..1])).contains("has settled event"));
+    assert!(refused(desk.operator().skip(D, &of(0)[..1])).contains("has already settled event"));
 }
 
 fn lane_of(seq: i64) -> u32 {
@@ -75,7 +75,7 @@ fn lane_of(seq: i64) -> u32 {
 #[test]
 fn holes_are_accepted_by_name_and_only_where_they_are() {
     let mut desk = Desk::new(12, 1);
-    assert!(refused(desk.operator().accept_holes(D)).contains("nothing is missing from the log"));
+    assert!(refused(desk.operator().accept_holes(D)).contains("is not stalled at a gap in the log"));
     desk.delivered(2, &[]);
     desk.lose("seq IN (1, 3, 4, 8)");
     let found = desk.operator().accept_holes(D).unwrap();
@@ -94,7 +94,7 @@ fn a_rewind_goes_back_to_an_event_of_the_log_and_the_books_follow() {
     let desk = under_way();
     assert_eq!(refused(desk.operator().rewind(D, RewindTo::Seq(Seq(31)))), "the log ends at event 30");
     let waits = refused(desk.operator().rewind(D, RewindTo::Seq(Seq(5))));
-    assert_eq!(waits, "event 4 (line k3) is behind event 5 and still waits");
+    assert_eq!(waits, "event 4 (ordering group k3) comes before event 5 and is still pending");
     let far = RewindTo::Time(Millis(i64::MAX));
     assert!(refused(desk.operator().rewind(D, far)).contains("no event in the log was written at or after"));
     let back = Rewound { first: Seq(4), from: Seq(26), events: 23, reapplied: false };
@@ -114,7 +114,7 @@ fn a_rewind_goes_back_to_an_event_of_the_log_and_the_books_follow() {
     desk.healthy();
     desk.lose("seq < 3");
     let gone = refused(desk.operator().rewind(D, RewindTo::Seq(Seq(2))));
-    assert_eq!(gone, "event 2 has been pruned; the oldest one in the log is 3");
+    assert_eq!(gone, "event 2 has been pruned; the oldest event in the log is 3");
     assert_eq!(desk.operator().rewind(D, RewindTo::Seq(Seq(3))).unwrap().first, Seq(3));
     assert_eq!(desk.operator().rewind(D, RewindTo::Time(Millis(0))).unwrap().first, Seq(3), "the oldest");
     assert_eq!(refused(Desk::new(0, 1).operator().rewind(D, RewindTo::Seq(Seq(1)))), "the log is empty");
@@ -134,11 +134,11 @@ fn a_ledger_is_applied_again_only_when_asked_for_and_begins_anew() {
     };
     desk.settle(0, &lane(9));
     desk.settle(1, &lane(5));
-    assert!(refused(desk.operator().rewind(D, RewindTo::Seq(Seq(3)))).contains("applies every event exactly once"));
+    assert!(refused(desk.operator().rewind(D, RewindTo::Seq(Seq(3)))).contains("applies each event exactly once"));
     let mut operator = desk.operator().reapply(true);
     assert_eq!(
         refused(operator.rewind(D, RewindTo::Seq(Seq(7)))),
-        "lane 1 is at event 5 itself: that is no way back for it"
+        "lane 1 has only reached event 5, which is before the rewind position"
     );
     let done = operator.rewind(D, RewindTo::Seq(Seq(6))).unwrap();
     assert_eq!(done, Rewound { first: Seq(6), from: Seq(9), events: 4, reapplied: true });
@@ -200,7 +200,7 @@ fn fast_forward_takes_what_is_pending_for_delivered_and_goes_neither_back_nor_be
     desk.store.register("shop.other", 1, litepost::lanes::Start::Earliest).unwrap();
     assert_eq!(
         refused(desk.operator().fast_forward(Some("shop.none"), None)),
-        "this file knows no destination shop.none"
+        "destination shop.none is not registered in this file"
     );
     let to = |desk: &Desk, to| desk.operator().fast_forward(Some(D), Some(Seq(to)));
     assert_eq!(refused(to(&desk, 31)), "the cursor cannot be moved to 31: it must be between 26 and 30");
@@ -330,7 +330,7 @@ fn a_dead_letter_and_its_replay_are_delivered_again_as_one() {
 #[test]
 fn a_loss_is_accepted_for_all_lanes_and_forgotten() {
     let mut desk = Desk::new(10, 2);
-    assert!(refused(desk.operator().accept_loss(D)).contains("has confirmed nothing"));
+    assert!(refused(desk.operator().accept_loss(D)).contains("has not confirmed any events"));
     desk.settle(1, &Settlement { reached: Seq(7), ..Settlement::default() });
     assert_eq!(desk.operator().accept_loss(D).unwrap(), Seq(7));
     assert_eq!(desk.number("SELECT max(reached) FROM litepost_cursor"), 0);

@@ -37,7 +37,7 @@ fn a_replay_is_the_event_again_for_the_one_destination_that_missed_it() {
     let same = "SELECT count(*) FROM litepost_outbox a JOIN litepost_outbox b USING (id, topic, key, type, payload, created_at) \
                 WHERE a.seq <= 20 AND b.seq > 20 AND b.only_for = 'shop.audit'";
     assert_eq!(desk.number(same), 3);
-    assert_eq!(refused(desk.operator().replay(&ids(&[2]))), "dead letter 2 was replayed already, as event 23");
+    assert_eq!(refused(desk.operator().replay(&ids(&[2]))), "dead letter 2 was already replayed as event 23");
     assert_eq!(refused(desk.operator().replay(&ids(&[9]))), "there is no dead letter 9");
     assert_eq!(refused(desk.operator().replay_edited(9, &NewBody::default())), "there is no dead letter 9");
     assert_eq!(desk.operator().replay(&DeadFilter::default()).unwrap(), [], "each once");
@@ -156,7 +156,7 @@ fn a_replay_is_for_a_destination_that_is_known_and_of_its_own_letters_alone() {
     assert_eq!(done.replayed.iter().map(|one| one.seq.0).collect::<Vec<_>>(), [15]);
     desk.app.execute_batch("DELETE FROM litepost_cursor WHERE destination = 'shop.other'").unwrap();
     let nobody = refused(desk.operator().replay(&DeadFilter::default()));
-    assert_eq!(nobody, "nobody delivers to shop.other any more, which missed dead letter 3");
+    assert_eq!(nobody, "destination shop.other of dead letter 3 is no longer registered");
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn letters_that_nothing_waits_behind_follow_at_the_end_of_the_log() {
 fn letters_are_put_back_after_pruning_but_not_around_a_settled_event() {
     let desk = held(&[(5, DeadReason::Permanent)], waits(25, 1, BlockedState::Held));
     let between = refused(desk.operator().replay_in_order(D, "k4"));
-    assert_eq!(between, "event 15 of the same line stands between the dead letters and is settled already");
+    assert_eq!(between, "event 15 of the same ordering group is between the dead letters and is already settled");
     let desk = held(&[(5, DeadReason::Permanent), (15, DeadReason::Permanent)], waits(25, 1, BlockedState::Held));
     desk.lose("seq <= 5");
     assert!(desk.operator().replay_in_order(D, "k4").unwrap().put_back);

@@ -28,7 +28,7 @@ fn a_pause_holds_until_it_is_resumed_as_it_was_paused() {
         assert!(!desk.operator().pause(D, scope).unwrap(), "it was");
     }
     assert!(desk.operator().pause(D, &Scope::Key(String::new())).unwrap(), "a key may be empty");
-    assert_eq!(refused(desk.operator().pause(D, &Scope::Topic(String::new()))), "no topic is empty");
+    assert_eq!(refused(desk.operator().pause(D, &Scope::Topic(String::new()))), "the topic must not be empty");
     let shown: Vec<String> = pauses(&desk.app)
         .unwrap()
         .iter()
@@ -49,7 +49,7 @@ fn a_pause_holds_until_it_is_resumed_as_it_was_paused() {
         assert_eq!(resume(scope), Resumed { pauses: 0, lines: 1 }, "held, and not paused");
     }
     for scope in &scopes {
-        assert!(refused(desk.operator().resume(D, scope)).contains("nothing of the kind is paused or held"));
+        assert!(refused(desk.operator().resume(D, scope)).contains("no matching pause or hold"));
     }
     assert_eq!(pauses(&desk.app).unwrap().len(), 1);
     assert_eq!(desk.audit().len(), 12);
@@ -60,7 +60,10 @@ fn a_drain_is_done_when_everything_has_gone_that_goes_by_itself() {
     let mut desk = Desk::new(30, 1);
     assert_eq!(head(&desk.app).unwrap(), Seq(30));
     assert_eq!(destinations(&desk.app).unwrap(), [D]);
-    assert_eq!(refused(progress(&desk.app, "shop.none", Seq(1))), "this file knows no destination shop.none");
+    assert_eq!(
+        refused(progress(&desk.app, "shop.none", Seq(1))),
+        "destination shop.none is not registered in this file"
+    );
     let line = |kind, name: &str| Line { kind, name: name.into() };
     let settlement = Settlement {
         acked: Seq(20),

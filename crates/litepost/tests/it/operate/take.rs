@@ -98,10 +98,10 @@ fn the_wish_of_another_stays_and_a_dry_run_asks_for_nothing() {
     assert_eq!(desk.texts("SELECT lane || nonce FROM litepost_wanted"), ["0other"]);
     assert_eq!(
         refused(desk.operator().pause("shop.none", &Scope::Destination)),
-        "this file knows no destination shop.none"
+        "destination shop.none is not registered in this file"
     );
     assert_eq!(
         refused(desk.operator().dry_run(true).pause("shop.none", &Scope::Destination)),
-        "this file knows no destination shop.none"
+        "destination shop.none is not registered in this file"
     );
 }
