@@ -227,12 +227,10 @@ impl fmt::Display for Problem {
             Self::DeadLettersDiffer { destination, counted, found } => {
                 write!(f, "{destination}: {counted} dead letters were counted, but {found} are stored")
             }
-            Self::TopicsDiffer { destination, book, lanes, topics } => {
-                write!(
-                    f,
-                    "{destination}: the lane counters total {lanes} {book}, but the topic counters total {topics}"
-                )
-            }
+            Self::TopicsDiffer { destination, book, lanes, topics } => write!(
+                f,
+                "{destination}: the lane counters total {lanes} {book}, but the topic counters total {topics}"
+            ),
             Self::TopicLettersDiffer { destination, topic, counted, found } => {
                 write!(f, "{destination}, topic {topic:?}: {counted} dead letters were counted, but {found} are stored")
             }
@@ -253,11 +251,9 @@ impl fmt::Display for Problem {
                 f,
                 "the receipt for sqloutbox rows {first} to {last} of {namespace:?} changed after it was imported"
             ),
-            Self::DeliveredWaits { namespace, seq } => write!(
-                f,
-                "sqloutbox row {seq} of {namespace:?} is still queued but has a delivery receipt; two files may have \
-                 been merged"
-            ),
+            Self::DeliveredWaits { namespace, seq } => {
+                write!(f, "sqloutbox row {seq} of {namespace:?} is still queued but has a delivery receipt")
+            }
             Self::LineDiffers { destination, lane, line, waiting, found } => write!(
                 f,
                 "{destination} lane {lane}: {waiting} events are recorded as blocked in {line}, but the log contains \
@@ -268,13 +264,11 @@ impl fmt::Display for Problem {
             }
             Self::VersionTwice { topic, key, version, seq } => write!(
                 f,
-                "event {seq} is version {version} of topic {topic:?}, key {key:?}, which already had that version or \
-                 a later one"
+                "event {seq} is version {version} of topic {topic:?}, key {key:?}, which had already reached it"
             ),
             Self::VersionForgotten { topic, key, version, seq } => write!(
                 f,
-                "event {seq} is version {version} of topic {topic:?}, key {key:?}, but that version is not recorded \
-                 and could be reused"
+                "event {seq} is version {version} of topic {topic:?}, key {key:?}, but that version is not recorded"
             ),
             Self::SchemaMissing { object } => write!(f, "{object} is missing from the schema"),
             Self::GuardDiffers { object } => write!(f, "{object} differs from the trigger that litepost created"),
