@@ -6,6 +6,7 @@
 
 pub(crate) mod keep;
 pub(crate) mod moved;
+mod removed;
 pub(crate) mod reroute;
 pub(crate) mod routes;
 pub(crate) mod unrouted;

@@ -169,3 +169,127 @@ fn a_table_added_after_a_crash_loses_nothing() {
     settle(&place);
     assert_eq!(applied(&place), "1 3 2");
 }
+
+#[cfg(feature = "failpoints")]
+fn edit(place: &Place, from: &str, to: &str) {
+    let text = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+    assert!(text.contains(from), "{text}");
+    place.write("litepost.toml", text.replace(from, to));
+}
+
+/// A crash leaves `b` unrouted between two delivered events of `a`; then `b` is added.
+#[cfg(feature = "failpoints")]
+fn add_a_topic_after_a_crash(sink: &str) -> Place {
+    let place = shop("");
+    let text = format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.out]\ntopics = ['a']\n{sink}\n");
+    place.write("litepost.toml", text);
+    for (topic, n) in [("a", "1"), ("b", "2"), ("a", "3")] {
+        place.good(&["enqueue", "--database", "shop.db", "--topic", topic, "--key", "k", "--payload", n]);
+    }
+    crash(&place);
+    edit(&place, "['a']", "['a', 'b']");
+    for _ in 0..2 {
+        place.good(&["run", "--until-idle"]);
+    }
+    place.good(&["verify"]);
+    place
+}
+
+#[test]
+#[cfg(feature = "failpoints")]
+fn redis_gets_a_topic_added_after_a_crash() {
+    let server = litepost_testkit::servers::Redis::start();
+    add_a_topic_after_a_crash(&format!("type = 'redis'\nconnection.url = '{}'", server.url()));
+    assert_eq!([server.cli(&["XLEN", "a"]), server.cli(&["XLEN", "b"])], ["2", "1"]);
+}
+
+#[test]
+#[cfg(feature = "failpoints")]
+fn a_file_gets_a_topic_added_after_a_crash() {
+    let place = add_a_topic_after_a_crash("type = 'file'\nconnection.path = 'out.jsonl'");
+    let lines = std::fs::read_to_string(place.path("out.jsonl")).unwrap();
+    let topic = |line| serde_json::from_str::<serde_json::Value>(line).unwrap()["topic"].clone();
+    assert_eq!(lines.lines().map(topic).collect::<Vec<_>>(), ["a", "a", "b"]);
+}
+
+#[test]
+#[cfg(feature = "failpoints")]
+fn restarts_while_the_ledger_is_unreachable_lose_and_repeat_nothing() {
+    let place = shop("");
+    route(&place, KEYS, &["a"]);
+    write(&place, &[("a", "k", 1), ("b", "k", 2), ("a", "k", 3)]);
+    crash(&place);
+    route(&place, KEYS, &["a", "b"]);
+    std::fs::create_dir(place.path("folder.db")).unwrap();
+    edit(&place, "copy.db", "folder.db");
+    for _ in 0..2 {
+        assert_ne!(place.litepost(&["run", "--until-idle"]).code, 0);
+    }
+    edit(&place, "folder.db", "copy.db");
+    settle(&place);
+    settle(&place);
+    assert_eq!(applied(&place), "1 3 2");
+}
+
+#[test]
+#[cfg(feature = "failpoints")]
+fn lanes_and_tables_change_together_after_a_crash() {
+    for (from, to) in [(1, 3), (3, 2)] {
+        let place = before(&format!("{KEYS}\nlanes = {from}"));
+        let events: Vec<_> = (0..24).map(|n| (["a", "b", "c"][n % 3], format!("k{}", n % 8), n)).collect();
+        for (topic, key, n) in &events {
+            write(&place, &[(*topic, key.as_str(), i64::try_from(*n).unwrap())]);
+        }
+        crash(&place);
+        move_b(&place, &format!("{KEYS}\nlanes = {to}"), "copy.db");
+        edit(&place, r#"["a"]"#, r#"["a", "c"]"#);
+        settle(&place);
+        settle(&place);
+        assert_eq!(numbers(&place, "copy.db"), (0..24).collect::<Vec<i64>>(), "{from} to {to} lanes");
+    }
+}
+
+/// `shop.copy` takes `a` and is paused, while `shop.second` takes `b` into the same database.
+fn lagging() -> Place {
+    let place = shop("");
+    move_b(&place, KEYS, "copy.db");
+    write(&place, &[("a", "k", 1), ("b", "k", 2)]);
+    settle(&place);
+    place.good(&["pause", "shop.copy"]);
+    target(&place, "INSERT INTO bad VALUES (4)");
+    write(&place, &[("b", "k", 3), ("b", "j", 4), ("a", "k", 5), ("b", "k", 6)]);
+    run(&place);
+    assert_eq!(numbers(&place, "copy.db"), [1, 2, 3, 6]);
+    place
+}
+
+/// Gives `b` to `shop.copy`, removes `shop.second`, runs `command`, and expects each statement once.
+fn merge(place: &Place, command: &[&str], last: i64) {
+    target(place, "DELETE FROM bad");
+    write(place, &[("b", "k", last)]);
+    route(place, KEYS, &["a", "b"]);
+    place.good(command);
+    place.good(&["resume", "shop.copy"]);
+    place.good(&["run", "--until-idle"]);
+    assert_eq!(numbers(place, "copy.db"), (1..=last).collect::<Vec<i64>>(), "{command:?}");
+}
+
+#[test]
+fn a_lagging_destination_takes_the_table_of_a_removed_one() {
+    merge(&lagging(), &["verify"], 7);
+    merge(&lagging(), &["forget", "shop.second"], 7);
+
+    let upgraded = lagging();
+    outbox(&upgraded).execute("DELETE FROM litepost_meta WHERE name GLOB 'route*'", []).unwrap();
+    merge(&upgraded, &["verify"], 7);
+}
+
+#[test]
+#[cfg(feature = "failpoints")]
+fn a_lagging_destination_takes_the_table_of_one_removed_after_a_crash() {
+    let place = lagging();
+    write(&place, &[("b", "j", 7), ("b", "k", 8)]);
+    crash(&place);
+    assert_eq!(numbers(&place, "copy.db"), [1, 2, 3, 6, 8]);
+    merge(&place, &["verify"], 9);
+}

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use litepost::lanes::{FormerSplit, Lease, LeaseClaim};
+use litepost_core::pipeline::LaneState;
 use litepost_core::{Lane, Pipeline, PipelineConfig, Seq};
 use tokio::sync::{Mutex, broadcast};
 use tokio_util::sync::CancellationToken;
@@ -131,7 +132,7 @@ impl LaneTask {
                 }
                 End::Elsewhere(error) => {
                     if told != error {
-                        tracing::warn!(destination = %self.destination, lane = self.lane.index, %error, "leaving the lane to the relay that serves the destination");
+                        tracing::warn!(destination = %self.destination, lane = self.lane.index, %error, "leaving the lane to a relay that can use the destination");
                     }
                     // For `status`, until somebody else delivers.
                     self.writer.health(lease.clone(), "open", Some(error.clone()));
@@ -210,39 +211,21 @@ impl LaneTask {
         }
     }
 
-    async fn hold(&self, lease: &Lease, doubt: &mut bool, report: &mut LaneReport) -> End {
-        let taken = clock::mono();
-        self.beat.within(lease.lease_ms);
-        *doubt |= lease.taken_over;
-        if let Err(error) = self.set_routing(lease, *doubt).await {
-            return End::Failed(error);
-        }
+    /// The lane's durable state, synced.
+    pub(super) async fn load(&self, lease: &Lease) -> Result<(LaneState, Identity, Standing), String> {
         let destination = Arc::clone(&self.destination);
-        let state_name = match self.writer.call(move |store| store.state_name(&destination)).await {
-            Ok(name) => name.into(),
-            Err(error) => return End::Failed(error),
-        };
-        let (mut loaded, row) = match self.writer.load(&self.destination, self.lane.index).await {
-            Ok(loaded) => loaded,
-            Err(error) => return End::Failed(error),
-        };
+        let state_name = self.writer.call(move |store| store.state_name(&destination)).await?.into();
+        let (loaded, row) = self.writer.load(&self.destination, lease.lane).await?;
         // What this lane is about to act on, its token included, must not be undone by a power cut: a destination with
         // a ledger remembers the token, and forgets what the file calls settled.
-        let (identity, head) = match self.reader.take_up(slot::asks_what_is_settled(&*self.factory)).await {
-            Ok(known) => known,
-            Err(error) => return End::Failed(error),
-        };
+        let (identity, head) = self.reader.take_up(slot::asks_what_is_settled(&*self.factory)).await?;
         if head < loaded.acked {
             let acked = loaded.acked;
-            return End::Failed(format!(
+            return Err(format!(
                 "the log ends at event {head}, but event {acked} was settled: the file was restored from an older \
                  copy; put the original database back, or run `litepost adopt` or `litepost fast-forward`"
             ));
         }
-        if *doubt {
-            loaded.doubt_until = head;
-        }
-        let acked = loaded.acked;
         let standing = Standing {
             settled: slot::settled_in(&loaded),
             settled_by_all: row.settled_by_all,
@@ -252,6 +235,24 @@ impl LaneTask {
             reached: row.reached,
             head,
         };
+        Ok((loaded, identity, standing))
+    }
+
+    async fn hold(&self, lease: &Lease, doubt: &mut bool, report: &mut LaneReport) -> End {
+        let taken = clock::mono();
+        self.beat.within(lease.lease_ms);
+        *doubt |= lease.taken_over;
+        if let Err(end) = self.set_routing(lease).await {
+            return end;
+        }
+        let (mut loaded, identity, standing) = match self.load(lease).await {
+            Ok(loaded) => loaded,
+            Err(error) => return End::Failed(error),
+        };
+        if *doubt {
+            loaded.doubt_until = standing.head;
+        }
+        let acked = loaded.acked;
         let pipeline = Pipeline::new(self.config.clone(), loaded, clock::now());
         let mut tenure = Tenure::new(self, lease, identity, pipeline, standing, taken);
         tracing::info!(destination = %self.destination, lane = self.lane.index, after = acked.0, "delivering");

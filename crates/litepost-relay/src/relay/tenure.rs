@@ -38,7 +38,7 @@ pub(super) enum End {
     /// An operator asks for the lane: everything is settled.
     Wanted,
     LeaseLost,
-    /// Another process has the destination for itself: it is to have the lane, too.
+    /// Another process has the destination for itself, or this one cannot ask it what it has applied: the lane is left to others.
     Elsewhere(String),
     Failed(String),
 }

@@ -3,13 +3,14 @@
 //! The routing history is the record. Invariant: an event is attributed to a destination only if its cursor, its counters
 //! or its ledger show that it took the event.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use litepost_core::{Applied, Event, Line, Seq, SeqRanges, Split, TopicFilter};
 use rusqlite::{Connection, TransactionBehavior, params};
 
 use super::each_event;
+use super::removed::{self, Unsettled};
 use super::reroute::LaneView;
 use super::routes::{self, History, Route, top, up_to};
 use crate::error::{Doing as _, StoreError};
@@ -28,6 +29,11 @@ pub struct Predecessor {
     unrecorded: TopicFilter,
     /// The successor was told to apply everything up to here again.
     reapplied: Seq,
+    /// What it had not settled when it was removed from the configuration.
+    unsettled: Unsettled,
+    /// If it was forgotten, the successor's filters. Only topics that were added to them count as moved: a destination that
+    /// began with a topic gets all of it.
+    forgotten: Option<Vec<Routing>>,
 }
 
 impl Predecessor {
@@ -51,12 +57,27 @@ impl Predecessor {
         (open || self.unrecorded.matches(&event.topic)) && self.has_moved(event)
     }
 
+    /// For an event that a removed destination took and did not settle, the ledger rows (lane assignment and lane) that may
+    /// show it as applied, and whether their watermark counts for it.
+    #[must_use]
+    pub fn unsettled_in(&self, event: &Event) -> Option<(Vec<(i64, u32)>, bool)> {
+        self.unsettled.rows_of(event).filter(|_| self.has_moved(event))
+    }
+
+    /// Whether the file no longer knows what the destination's database has confirmed.
+    #[must_use]
+    pub fn is_forgotten(&self) -> bool {
+        self.forgotten.is_some()
+    }
+
     fn has_moved(&self, event: &Event) -> bool {
-        event.seq > self.reapplied && event.only_for.is_none() && !self.configured.takes(event)
+        let added = self.forgotten.as_ref().is_none_or(|filters| filters.iter().any(|filter| !filter.takes(event)));
+        added && event.seq > self.reapplied && event.only_for.is_none() && !self.configured.takes(event)
     }
 }
 
-/// Those of `others`, given with their configured filters, that may have applied events which are now for `successor`.
+/// The destinations that may have applied events which are now for `successor`: some of `others`, given with their
+/// configured filters, and those that are no longer configured.
 pub fn predecessors(
     connection: &Connection,
     successor: &str,
@@ -72,8 +93,30 @@ pub fn predecessors(
         routes.retain(|route| !route.has_filter_of(configured));
         if has_ledger(&snapshot, &configured.destination)? && !(routes.is_empty() && topics.is_empty()) {
             let unrecorded = TopicFilter::exact(topics.keys());
-            found.push(Predecessor { configured: configured.clone(), routes, unrecorded, reapplied });
+            let (configured, unsettled) = (configured.clone(), Unsettled::default());
+            found.push(Predecessor { configured, routes, unrecorded, reapplied, unsettled, forgotten: None });
         }
+    }
+    let registered = crate::operate::destinations(&snapshot)?;
+    let mut names: BTreeSet<&str> = history.destinations().chain(registered.iter().map(String::as_str)).collect();
+    names.retain(|name| *name != successor && others.iter().all(|other| other.destination != *name));
+    for name in names {
+        let nothing = TopicFilter::exact(std::iter::empty::<&String>());
+        let configured = Routing { topics: nothing.clone(), statements_only: true, ..routes::everything(name) };
+        let mut routes: Vec<Route> = history.of(name).cloned().collect();
+        let (mut unsettled, mut forgotten) = (Unsettled::default(), None);
+        if has_ledger(&snapshot, name)? {
+            if routes.is_empty() {
+                routes = inferred(&snapshot, &configured)?;
+            }
+            unsettled = removed::end_routes(&snapshot, name, &mut routes)?;
+        } else if registered.iter().any(|known| known == name) {
+            continue;
+        } else {
+            forgotten = Some(history.of(successor).map(|route| route.routing.clone()).collect());
+        }
+        routes.retain(|route| route.routing.statements_only);
+        found.push(Predecessor { configured, routes, unrecorded: nothing, reapplied, unsettled, forgotten });
     }
     Ok(found)
 }
@@ -98,39 +141,84 @@ fn dropped_topics(connection: &Connection, routing: &Routing) -> Result<BTreeMap
     Ok(topics)
 }
 
-/// Writes the history of a destination that an earlier version ran, which recorded none. A topic counts as taken if the
-/// counters account for each of its events that the cursor has passed.
-fn infer_history(connection: &mut Connection, routing: &Routing) -> Result<(), StoreError> {
+/// For a destination that an earlier version ran, which recorded no history: an open route for each lane with the topics that
+/// `routing` no longer takes. A topic counts as taken if the counters account for each of its events that the cursor has passed.
+fn inferred(connection: &Connection, routing: &Routing) -> Result<Vec<Route>, StoreError> {
     let destination = &*routing.destination;
-    let snapshot = connection.unchecked_transaction().doing(DOING)?;
-    let mut topics = dropped_topics(&snapshot, routing)?;
-    if topics.is_empty() || History::load(&snapshot)?.of(destination).next().is_some() {
-        return Ok(());
+    let (mut topics, mut found) = (dropped_topics(connection, routing)?, Vec::new());
+    if topics.is_empty() {
+        return Ok(found);
     }
-    let mut ended = Vec::new();
-    for index in 0..lanes::split(&snapshot, destination)?.lanes {
-        let lane = LaneView::load(&snapshot, destination, index)?;
-        let settled = lane.settled(&lane.recount(&snapshot, routing)?);
-        each_event(&snapshot, lane.start_after, lane.top(), |envelope| {
+    for index in 0..lanes::split(connection, destination)?.lanes {
+        let lane = LaneView::load(connection, destination, index)?;
+        let settled = lane.settled(&lane.recount(connection, routing)?);
+        each_event(connection, lane.start_after, lane.top(), |envelope| {
             if let Some(left) = topics.get_mut(&*envelope.topic()) {
                 *left -= i64::from(settled.contains(envelope.seq()) && lane.split.lane_of(&envelope.event()) == index);
             }
             Ok(ControlFlow::Continue(()))
         })?;
-        let (routing, before, through) = (routing.clone(), up_to(lane.start_after), Some(settled));
-        ended.push(Route { routing, split: lane.split, lane: index, before, through, recheck_at: None });
+        let (routing, before) = (routing.clone(), up_to(lane.start_after));
+        found.push(Route { routing, split: lane.split, lane: index, before, through: None, recheck_at: None });
+    }
+    topics.retain(|_, left| *left >= 0);
+    for route in &mut found {
+        route.routing.topics = TopicFilter::exact(topics.keys());
+    }
+    Ok(found)
+}
+
+/// Writes the [`inferred`] history, unless the destination has one.
+fn infer_history(connection: &mut Connection, routing: &Routing) -> Result<(), StoreError> {
+    let destination = &*routing.destination;
+    let snapshot = connection.unchecked_transaction().doing(DOING)?;
+    if History::load(&snapshot)?.of(destination).next().is_some() {
+        return Ok(());
+    }
+    let mut ended = inferred(&snapshot, routing)?;
+    for route in &mut ended {
+        let lane = LaneView::load(&snapshot, destination, route.lane)?;
+        route.through = Some(lane.settled(&lane.recount(&snapshot, routing)?));
     }
     snapshot.commit().doing(DOING)?;
-    topics.retain(|_, left| *left >= 0);
+    if ended.is_empty() {
+        return Ok(());
+    }
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(DOING)?;
     if History::load(&tx)?.of(destination).next().is_none() {
-        for kept in ended {
-            let mut dropped = kept.clone();
-            dropped.routing.topics = TopicFilter::exact(topics.keys());
+        for dropped in ended {
+            let kept = Route { routing: routing.clone(), ..dropped.clone() };
             routes::save(&tx, destination, kept.lane, &[kept, dropped])?;
         }
     }
     tx.commit().doing(DOING)
+}
+
+/// The filter that all lanes of the destination apply, if they have recorded one. Fails if they differ: new lanes could not
+/// tell under which filter a watermark of the old ones was reached.
+pub(crate) fn in_force(tx: &Connection, destination: &str) -> Result<Option<Route>, StoreError> {
+    let history = History::load(tx)?;
+    let open: Vec<&Route> = history.of(destination).filter(|route| route.through.is_none()).collect();
+    if open.windows(2).any(|pair| !pair[0].has_filter_of(&pair[1].routing)) {
+        return Err(StoreError::Refused {
+            message: format!("not all lanes of {destination} have applied the last change of its tables or topics"),
+            way_out: "make one change at a time: set `lanes`, `ordering` and `priority` back until it has delivered again",
+        });
+    }
+    Ok(open.into_iter().max_by_key(|route| route.recheck_at).cloned())
+}
+
+/// Opens the route that was [`in_force`] for each new lane, so that a change of the filter is a step of its own.
+pub(crate) fn reopen(tx: &Connection, route: &Route) -> Result<(), StoreError> {
+    let destination = &*route.routing.destination;
+    for index in 0..lanes::split(tx, destination)?.lanes {
+        let lane = LaneView::load(tx, destination, index)?;
+        let before = lane.settled(&lane.recount(tx, &route.routing)?);
+        let mut routes = routes::of_lane(tx, destination, index)?;
+        routes.push(Route { split: lane.split, lane: index, before, ..route.clone() });
+        routes::save(tx, destination, index, &routes)?;
+    }
+    Ok(())
 }
 
 /// The route under which the lane last delivered, if its filter is not that of `routing`.
@@ -149,7 +237,8 @@ pub(crate) fn changes_filter(
         return Ok(false);
     }
     infer_history(connection, routing)?;
-    Ok(replaced(connection, &LaneView::load(connection, &lease.destination, lease.lane)?, routing)?.is_some())
+    let lane = LaneView::load(connection, &lease.destination, lease.lane)?;
+    Ok(replaced(connection, &lane, routing)?.is_some() && lane.floor() < crate::log::newest(connection)?)
 }
 
 /// See [`crate::lanes::LaneStore::record_applied`].
@@ -163,7 +252,7 @@ pub(crate) fn record_applied(
     let lane = LaneView::load(&tx, &lease.destination, lease.lane)?;
     let Some(old) = replaced(&tx, &lane, routing)? else { return Ok(()) };
     let (mut unsaved, acked) = (SeqRanges::default(), lane.state.acked);
-    let mut missed = Vec::new();
+    let (mut missed, mut ahead) = (Vec::new(), false);
     let first_alone = applied.one_by_one.range(lane.floor().next()..).next();
     each_event(&tx, first_alone.map_or(acked, |seq| seq.prev().min(acked)), applied.newest(), |envelope| {
         let event = envelope.event();
@@ -174,18 +263,24 @@ pub(crate) fn record_applied(
         if (in_order || applied.alone(event.seq)) && old.accepts(&event) && !routing.takes(&event) {
             unsaved.insert(event.seq);
         }
-        let is_new = !old.routing.takes(&event) && routing.takes(&event) && lane.split.lane_of(&event) == lane.index;
-        missed.extend((in_order && is_new).then_some(event.seq));
+        ahead |= in_order && old.accepts(&event);
+        // An inferred route does not list all topics of the old filter.
+        let is_new = old.through.is_none() && !old.routing.takes(&event) && routing.takes(&event);
+        missed.extend((in_order && is_new && lane.split.lane_of(&event) == lane.index).then_some(event.seq));
         Ok(ControlFlow::Continue(()))
     })?;
     if !missed.is_empty() && !pass(&tx, lease, &lane, &missed)? {
         return Ok(());
     }
-    if !unsaved.is_empty() {
-        let mut routes = routes::of_lane(&tx, &lease.destination, lease.lane)?;
-        routes.insert(0, Route { before: SeqRanges::default(), through: Some(unsaved), recheck_at: None, ..old });
-        routes::save(&tx, &lease.destination, lease.lane, &routes)?;
+    let mut routes = routes::of_lane(&tx, &lease.destination, lease.lane)?;
+    if let Some(open) = routes.last_mut().filter(|route| ahead && route.through.is_none()) {
+        // Unrouted events must not block the lines of applied events before the cursor has passed those.
+        open.recheck_at = open.recheck_at.max(Some(applied.newest()));
     }
+    if !unsaved.is_empty() {
+        routes.insert(0, Route { before: SeqRanges::default(), through: Some(unsaved), recheck_at: None, ..old });
+    }
+    routes::save(&tx, &lease.destination, lease.lane, &routes)?;
     tx.commit().doing(DOING)
 }
 

@@ -218,6 +218,11 @@ impl History {
         self.recorded.iter().filter(move |route| route.routing.destination == destination)
     }
 
+    /// The destination of each recorded route.
+    pub(super) fn destinations(&self) -> impl Iterator<Item = &str> {
+        self.recorded.iter().map(|route| route.routing.destination.as_str())
+    }
+
     /// The recorded routes that are in force.
     pub(super) fn open(&self) -> impl Iterator<Item = &Route> {
         self.recorded.iter().filter(|route| route.through.is_none())

@@ -41,8 +41,8 @@ impl LaneStore {
         reroute::set_routing(&mut self.connection, lease, routing, start, now_wall)
     }
 
-    /// Whether `routing` replaces another filter of a lane that has a ledger. If so, give the ledger's row to
-    /// [`LaneStore::record_applied`] before calling [`LaneStore::set_routing`].
+    /// Whether `routing` replaces another filter of a lane whose destination may have applied more than the file knows.
+    /// If so, give what it remembers to [`LaneStore::record_applied`] before calling [`LaneStore::set_routing`].
     pub fn changes_filter(&mut self, lease: &Lease, routing: &Routing) -> Result<bool, StoreError> {
         moved::changes_filter(&mut self.connection, lease, routing)
     }
@@ -50,13 +50,6 @@ impl LaneStore {
     /// Records what the old filter did between the cursor and the ledger's watermark, where `routing` differs from it.
     pub fn record_applied(&mut self, lease: &Lease, routing: &Routing, applied: &Applied) -> Result<(), StoreError> {
         moved::record_applied(&mut self.connection, lease, routing, applied)
-    }
-
-    /// What a ledger knows this file by.
-    pub fn origin_and_epoch(&self) -> Result<(String, i64), StoreError> {
-        let epoch = crate::log::meta(&self.connection, "epoch")?;
-        let epoch = epoch.parse().map_err(|_| StoreError::BadState { table: "litepost_meta", column: "epoch" })?;
-        Ok((crate::log::meta(&self.connection, "origin")?, epoch))
     }
 
     /// See [`crate::operate::state_name`].

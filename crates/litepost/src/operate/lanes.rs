@@ -15,7 +15,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::{Operator, refused};
-use crate::aside::{all_events, reroute};
+use crate::aside::{all_events, moved, reroute};
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
 use crate::lanes::{Split, split_of};
@@ -59,12 +59,16 @@ impl Operator {
                 no_line_waits(tx, destination)?;
             }
             let progress = split(tx, &old, &to, &mut answer.between)?;
+            let route = if old.ledger { moved::in_force(tx, destination)? } else { None };
             reroute::close(tx, destination)?;
             move_lines(tx, destination, &old.split, &to)?;
             if old.ledger {
                 remember(tx, destination, &old)?;
             }
             write(tx, destination, &old, &to, &progress)?;
+            if let Some(route) = &route {
+                moved::reopen(tx, route)?;
+            }
             Ok((answer, json!(answer)))
         })
     }

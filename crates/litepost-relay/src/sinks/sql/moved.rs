@@ -45,7 +45,7 @@ impl Moved {
         others: Arc<[Routing]>,
         context: SinkContext,
     ) -> Self {
-        let known = (others.is_empty() || !factory.remembers()).then(Vec::new);
+        let known = (!factory.remembers()).then(Vec::new);
         Self { factory, outbox, others, context, known }
     }
 
@@ -60,8 +60,9 @@ impl Moved {
             (self.known, polls) = (None, polls + 1);
             if polls == POLLS_MAX || batch.is_late() {
                 let message = format!(
-                    "{other} may still apply the same statements to this database; resume it if it is paused, and \
-                     restart any relay that has not read the current configuration"
+                    "{other} may still apply the same statements to this database; resume it if it is paused, pause \
+                     it if it was removed from the configuration, and restart any relay that has not read the current \
+                     configuration"
                 );
                 return Err(Unavailable::new(UnavailableKind::Denied, message));
             }
@@ -78,13 +79,16 @@ impl Moved {
         for other in self.known.iter_mut().flatten() {
             for (at, event) in batch.events.iter().enumerate() {
                 let (lane, undecided) = (other.predecessor.settled_in(event), other.predecessor.may_take(event));
-                if lane.is_none() && !undecided {
+                let unsettled = other.predecessor.unsettled_in(event);
+                if lane.is_none() && unsettled.is_none() && !undecided {
                     continue;
                 }
                 if other.rows.is_none() {
                     other.rows = Some(rows(&*self.factory, &self.context, other.predecessor.destination()).await?);
                 }
-                if lane.is_some_and(|lane| other.has_applied(event, lane)) {
+                if lane.is_some_and(|lane| other.has_applied(event, lane))
+                    || unsettled.is_some_and(|(rows, in_order)| other.shows(event, &rows, in_order))
+                {
                     applied.push(at);
                 } else if undecided && other.rows.as_ref().is_some_and(|rows| !rows.is_empty()) {
                     return Ok(Err(other.predecessor.destination().to_owned()));
@@ -126,7 +130,14 @@ impl Other {
         let covers = |row: &LedgerRow| {
             (row.lane == lane && event.seq.0 <= row.seq) || row.events.iter().any(|(seq, _)| *seq == event.seq.0)
         };
-        !rows.is_empty() && (self.confirmed.iter().all(has) || rows.iter().any(covers))
+        let complete = !self.predecessor.is_forgotten() && self.confirmed.iter().all(has);
+        !rows.is_empty() && (complete || rows.iter().any(covers))
+    }
+
+    /// Whether one of the ledger rows `of` shows an event that the destination did not settle.
+    fn shows(&self, event: &Event, of: &[(i64, u32)], in_order: bool) -> bool {
+        let mut rows = self.rows.iter().flatten().filter(|row| of.contains(&(row.generation, row.lane)));
+        rows.any(|row| (in_order && event.seq.0 <= row.seq) || row.events.iter().any(|(seq, _)| *seq == event.seq.0))
     }
 }
 
