@@ -261,12 +261,12 @@ impl Writer<'_> {
             }
             return Ok(());
         }
-        let before = match number {
-            _ if let Some(last) = doubt => {
+        let before = match (doubt, number) {
+            (Some(last), _) => {
                 format!("lines {number} to {last} may or may not have been written; earlier lines were written")
             }
-            1 => "nothing was written".to_owned(),
-            2 => "line 1 was written; fix the input and continue with: tail -n +2".to_owned(),
+            (None, 1) => "nothing was written".to_owned(),
+            (None, 2) => "line 1 was written; fix the input and continue with: tail -n +2".to_owned(),
             _ => format!(
                 "the first {} lines were written; fix the input and continue with: tail -n +{number}",
                 number - 1
