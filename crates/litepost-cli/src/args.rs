@@ -44,7 +44,6 @@ pub(crate) enum Command {
     /// Show the delivery status of each destination
     Status(commands::status::Status),
     /// Watch delivery live in the terminal
-    #[cfg(unix)]
     Top(commands::top::Top),
     /// Show the events in the log
     Tail(commands::tail::Tail),
@@ -103,7 +102,6 @@ pub(crate) enum Command {
     /// Run an example application and verify its delivery
     Demo(commands::demo::Demo),
     /// Inject faults and verify that no event is lost
-    #[cfg(unix)]
     Torture(commands::torture::Torture),
     /// Print the SQL that creates the tables
     Schema(commands::schema::Schema),
@@ -114,7 +112,6 @@ pub(crate) enum Command {
     /// Print the manual page
     Man(commands::man::Man),
     /// Producer process for `torture`
-    #[cfg(unix)]
     #[command(hide = true)]
     TortureProducer(commands::torture::TortureProducer),
     /// Application process for `demo`
@@ -128,7 +125,6 @@ impl Command {
         match self {
             Self::Run(_) | Self::Runservice(_) => "info",
             // The screen is the terminal's, line by line.
-            #[cfg(unix)]
             Self::Top(_) => "off",
             _ => "warn",
         }

@@ -19,8 +19,13 @@ pub(crate) enum Trust {
     Forgets,
 }
 
+/// The type given to a UNC path on Windows.
+pub(crate) const NETWORK_SHARE: &str = "SMB";
 /// Types over the network or through another machine: locks or shared memory do not hold between hosts.
-const BROKEN: [&str; 20] = [
+const BROKEN: [&str; 23] = [
+    NETWORK_SHARE,
+    "afpfs",
+    "webdav",
     "nfs",
     "nfs3",
     "nfs4",
@@ -87,12 +92,13 @@ pub(crate) fn of(path: &Path) -> Option<Mounted> {
     // A file that does not exist yet lies where its folder is.
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let real = path.canonicalize().or_else(|_| folder.canonicalize()).ok()?;
-    find(&std::fs::read_to_string("/proc/self/mountinfo").ok()?, &real)
+    crate::platform::mount_of(&real)
 }
 
 /// The mount of `path` in a text as `/proc/self/mountinfo` has it (proc(5)): the longest that is a parent, and of several at
 /// one place the last.
-fn find(mounts: &str, path: &Path) -> Option<Mounted> {
+#[cfg(any(test, not(any(windows, target_os = "macos"))))]
+pub(crate) fn find(mounts: &str, path: &Path) -> Option<Mounted> {
     let mounted = |line: &str| {
         let (place, kind) = line.split_once(" - ")?;
         let at = PathBuf::from(unescaped(place.split(' ').nth(4)?));
@@ -106,6 +112,7 @@ fn find(mounts: &str, path: &Path) -> Option<Mounted> {
 }
 
 /// `\040` is a space, and so on.
+#[cfg(any(test, not(any(windows, target_os = "macos"))))]
 fn unescaped(text: &str) -> String {
     ["\\040", "\\011", "\\012", "\\134"]
         .iter()

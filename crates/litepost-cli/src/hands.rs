@@ -61,8 +61,7 @@ impl Hands {
     }
 
     fn actor(&self) -> String {
-        let of = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-        self.actor.clone().or_else(|| of("USER")).or_else(|| of("LOGNAME")).unwrap_or_else(|| "unknown".into())
+        self.actor.clone().or_else(crate::platform::user_name).unwrap_or_else(|| "unknown".into())
     }
 
     /// How a sentence about the deed begins.

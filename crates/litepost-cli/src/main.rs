@@ -16,6 +16,7 @@ mod hints;
 mod logging;
 mod output;
 mod places;
+mod platform;
 #[cfg(test)]
 mod released;
 mod report;
@@ -37,7 +38,11 @@ fn main() -> ExitCode {
     #[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
     static_glibc::use_builtin_lookups();
     litepost::process::tune();
-    #[cfg(feature = "failpoints")]
+    platform::run_main(run)
+}
+
+fn run() -> ExitCode {
+    #[cfg(all(feature = "failpoints", target_os = "linux"))]
     litepost_torture::disk::obey();
     // Two TLS providers in one process make rustls panic, so ours is named before anything opens a connection; another
     // one cannot be there yet.

@@ -5,7 +5,7 @@ pub mod collector;
 #[cfg(feature = "conformance")]
 #[allow(clippy::missing_panics_doc, reason = "panicking is how a test suite says no")]
 pub mod conformance;
-#[cfg(all(unix, feature = "disk"))]
+#[cfg(all(target_os = "linux", feature = "disk"))]
 pub mod disk;
 pub mod hrana;
 pub mod http;

@@ -4,7 +4,7 @@
 //! seed kills, freezes and starves them, and breaks the network and the servers behind them. Invariant: what was committed is known only from the producers' own journals
 //! and what was delivered only from the destinations; litepost's tables are asked for nothing but dead letters and its
 //! own books.
-#![cfg(unix)]
+#![cfg(target_os = "linux")]
 
 mod check;
 mod clock;

@@ -9,10 +9,10 @@
 //! the -shm is not opened, since closing it would drop the locks that SQLite holds on it for this process.
 
 use std::collections::BTreeSet;
-use std::fs::Metadata;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use litepost::platform::{FileId, file_id};
 
 /// Looks while watching.
 const LOOKS: u32 = 20;
@@ -31,13 +31,13 @@ pub struct Reader {
 /// The readers that were there at every look within `watch`.
 #[must_use]
 pub fn long(files: &[PathBuf], watch: Duration) -> Vec<(PathBuf, Reader)> {
-    let shms: Vec<(usize, Metadata)> = files
+    let shms: Vec<(usize, FileId)> = files
         .iter()
         .enumerate()
         .filter_map(|(at, path)| {
             let mut shm = path.as_os_str().to_owned();
             shm.push("-shm");
-            Some((at, std::fs::metadata(shm).ok()?))
+            Some((at, file_id(shm.as_ref()).ok()?))
         })
         .collect();
     let (mut always, closed) = first_look(&shms);
@@ -56,7 +56,7 @@ pub fn long(files: &[PathBuf], watch: Duration) -> Vec<(PathBuf, Reader)> {
 }
 
 /// Who reads which file now, and the processes that may not be looked into.
-fn first_look(shms: &[(usize, Metadata)]) -> (BTreeSet<(usize, u32)>, BTreeSet<u32>) {
+fn first_look(shms: &[(usize, FileId)]) -> (BTreeSet<(usize, u32)>, BTreeSet<u32>) {
     let (mut found, mut closed) = (BTreeSet::new(), BTreeSet::new());
     let Ok(processes) = std::fs::read_dir("/proc") else { return (found, closed) };
     for pid in processes.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok()) {
@@ -73,12 +73,12 @@ fn first_look(shms: &[(usize, Metadata)]) -> (BTreeSet<(usize, u32)>, BTreeSet<u
 }
 
 /// The files of which a process holds a reader's lock, as far as it may be looked into.
-fn reads(pid: u32, shms: &[(usize, Metadata)]) -> BTreeSet<usize> {
+fn reads(pid: u32, shms: &[(usize, FileId)]) -> BTreeSet<usize> {
     let process = Path::new("/proc").join(pid.to_string());
     let open = std::fs::read_dir(process.join("fd")).into_iter().flatten().flatten();
     let of = |fd: std::fs::DirEntry| {
-        let opened = std::fs::metadata(fd.path()).ok()?;
-        let (at, _) = shms.iter().find(|(_, shm)| (shm.dev(), shm.ino()) == (opened.dev(), opened.ino()))?;
+        let opened = file_id(&fd.path()).ok()?;
+        let (at, _) = shms.iter().find(|(_, shm)| *shm == opened)?;
         let told = std::fs::read_to_string(process.join("fdinfo").join(fd.file_name())).ok()?;
         told.lines().filter_map(|line| line.strip_prefix("lock:")).find_map(reader).map(|_| *at)
     };
@@ -86,9 +86,9 @@ fn reads(pid: u32, shms: &[(usize, Metadata)]) -> BTreeSet<usize> {
 }
 
 /// Who reads which file by the system's list of locks.
-fn listed(shms: &[(usize, Metadata)]) -> BTreeSet<(usize, u32)> {
+fn listed(shms: &[(usize, FileId)]) -> BTreeSet<(usize, u32)> {
     let text = std::fs::read_to_string("/proc/locks").unwrap_or_default();
-    let file = |inode| shms.iter().find(|(_, shm)| shm.ino() == inode).map(|(at, _)| *at);
+    let file = |inode| shms.iter().find(|(_, shm)| shm.inode == inode).map(|(at, _)| *at);
     text.lines().filter_map(reader).filter_map(|(inode, pid)| Some((file(inode)?, pid))).collect()
 }
 

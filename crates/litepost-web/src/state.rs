@@ -121,7 +121,7 @@ fn looked(source: &Source, now: Millis) -> Looked {
     wal.push("-wal");
     let bytes = |path: &std::path::Path| std::fs::metadata(path).map_or(0, |metadata| metadata.len());
     let folder = source.path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let free = rustix::fs::statvfs(folder.unwrap_or_else(|| std::path::Path::new("."))).ok();
+    let free = litepost::platform::free_bytes(folder.unwrap_or_else(|| std::path::Path::new(".")));
     // A file that is not delivered from any more is nobody's trouble.
     let mut set_aside = None;
     let read = (!source.destinations.is_empty()).then(|| {
@@ -146,7 +146,7 @@ fn looked(source: &Source, now: Millis) -> Looked {
         set_aside,
         wal_bytes: bytes(std::path::Path::new(&wal)),
         database_bytes: bytes(&source.path),
-        free_bytes: free.map(|free| free.f_bavail.saturating_mul(free.f_frsize)),
+        free_bytes: free,
         freshness_ms: Arc::clone(&source.freshness_ms),
     }
 }

@@ -17,7 +17,7 @@ use crate::incarnation;
 use crate::integrity::{self, Check};
 use crate::log::meta;
 use crate::operate::{Incarnated, Operator, Who};
-use crate::schema;
+use crate::{platform, schema};
 
 /// What a backup holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -38,7 +38,7 @@ pub fn backup(from: impl AsRef<Path>, to: impl AsRef<Path>, replace: bool) -> Re
     let source = connection::open(from, Access::ReadOnly)?;
     schema::require_current(&source)?;
     free_name(to, replace)?;
-    if incarnation::mark_of(to).is_some_and(|mark| incarnation::mark_of(from) == Some(mark)) {
+    if platform::file_id(to).is_ok_and(|id| platform::file_id(from).ok() == Some(id)) {
         let message = format!("{} is the database itself", to.display());
         return Err(StoreError::Refused { message, way_out: "choose a different path" });
     }
@@ -94,7 +94,7 @@ pub fn restore(
             write_over(&part, to)?;
         } else {
             if to.exists() {
-                same_owner(to, &part)?;
+                platform::copy_owner(to, &part).map_err(|error| io(&part, &error))?;
                 same_mode(to, &part)?;
             } else {
                 same_mode(backup, &part)?;
@@ -166,6 +166,7 @@ fn write_over(part: &Path, to: &Path) -> Result<(), StoreError> {
         source.execute("UPDATE litepost_meta SET value = ?1 WHERE name = 'file_mark'", [mark]).doing(doing)?;
     }
     let mut target = Connection::open_with_flags(to, flags).doing(doing)?;
+    platform::use_full_sync(&target).doing(doing)?;
     step_all(&source, &mut target, doing)
 }
 
@@ -226,29 +227,8 @@ fn writable(file: &Path) -> Result<(), StoreError> {
     if !permissions.readonly() {
         return Ok(());
     }
-    #[cfg(unix)]
-    {
-        use std::os::unix::fs::PermissionsExt as _;
-        permissions.set_mode(permissions.mode() | 0o200);
-    }
-    #[cfg(not(unix))]
-    permissions.set_readonly(false);
+    platform::make_writable(&mut permissions);
     std::fs::set_permissions(file, permissions).map_err(|error| io(file, &error))
-}
-
-/// Whoever used the file before goes on using it.
-#[cfg(unix)]
-fn same_owner(from: &Path, to: &Path) -> Result<(), StoreError> {
-    use std::os::unix::fs::{MetadataExt as _, chown};
-    let owner =
-        |path: &Path| std::fs::metadata(path).map(|found| (found.uid(), found.gid())).map_err(|error| io(path, &error));
-    let (was, is) = (owner(from)?, owner(to)?);
-    if was == is { Ok(()) } else { chown(to, Some(was.0), Some(was.1)).map_err(|error| io(to, &error)) }
-}
-
-#[cfg(not(unix))]
-fn same_owner(_: &Path, _: &Path) -> Result<(), StoreError> {
-    Ok(())
 }
 
 /// Gives the copy its name once it is on the disk. What a former file of that name has left would be taken for the copy's.
@@ -256,10 +236,10 @@ fn publish(part: &Path, to: &Path) -> Result<(), StoreError> {
     for suffix in ["-wal", "-shm", "-journal"] {
         remove(&beside(to, suffix))?;
     }
-    let synced = std::fs::File::open(part).and_then(|file| file.sync_all());
+    let synced = platform::sync_file(part);
     synced.and_then(|()| std::fs::rename(part, to)).map_err(|error| io(to, &error))?;
     let folder = to.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    std::fs::File::open(folder).and_then(|folder| folder.sync_all()).map_err(|error| io(folder, &error))
+    platform::sync_directory(folder).map_err(|error| io(folder, &error))
 }
 
 /// What the copy holds. Asked through the connection that made it: another one would leave a -wal and a -shm beside it.

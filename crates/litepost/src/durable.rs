@@ -16,6 +16,7 @@ use std::ptr;
 use rusqlite::{Connection, ffi};
 
 use crate::error::{Doing as _, StoreError};
+use crate::platform;
 
 const DOING: &str = "making the log durable";
 
@@ -83,7 +84,8 @@ fn sync_handle(connection: &Connection, handle: c_int) -> Result<(), StoreError>
     let code = unsafe {
         let methods = file.as_ref().and_then(|f| f.pMethods.as_ref());
         match methods.and_then(|m| m.xSync) {
-            Some(sync) => sync(file, ffi::SQLITE_SYNC_NORMAL),
+            // FULL is `F_FULLFSYNC` on macOS, and the same as NORMAL elsewhere.
+            Some(sync) => sync(file, ffi::SQLITE_SYNC_FULL),
             None => ffi::SQLITE_OK,
         }
     };
@@ -100,7 +102,7 @@ fn path_of(connection: &Connection) -> Option<PathBuf> {
 fn sync_journal(connection: &Connection) -> Result<(), StoreError> {
     let Some(mut path) = path_of(connection).map(PathBuf::into_os_string) else { return Ok(()) };
     path.push("-journal");
-    match std::fs::File::open(path).and_then(|journal| journal.sync_all()) {
+    match platform::sync_file(path.as_ref()) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             Err(failed(ffi::SQLITE_IOERR_FSYNC, format!("the journal could not be synced: {error}")))
         }
@@ -112,8 +114,7 @@ fn sync_journal(connection: &Connection) -> Result<(), StoreError> {
 fn sync_directory(connection: &Connection) -> Result<(), StoreError> {
     let Some(path) = path_of(connection) else { return Ok(()) };
     let Some(directory) = path.parent() else { return Ok(()) };
-    std::fs::File::open(directory)
-        .and_then(|d| d.sync_all())
+    platform::sync_directory(directory)
         .map_err(|error| failed(ffi::SQLITE_IOERR_DIR_FSYNC, format!("the directory could not be synced: {error}")))
 }
 

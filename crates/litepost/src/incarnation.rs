@@ -5,7 +5,6 @@
 //! relay marks a file, and nobody else does but an operator, see [`crate::operate::Operator::adopt`].
 
 use std::path::Path;
-use std::time::UNIX_EPOCH;
 
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 use serde::Serialize;
@@ -57,20 +56,8 @@ pub fn claim(connection: &mut Connection, path: impl AsRef<Path>) -> Result<(), 
     tx.commit().doing("recording the file's identity")
 }
 
-/// What tells a file from others that get its name: inode and time of birth. `None` when there is none, or on a system that does
-/// not tell. The device is left out: its number changes when a machine restarts.
-#[cfg(unix)]
+/// A value that distinguishes a file from its copies and survives renames and reboots. `None` when the file is missing or
+/// its file system has no such value.
 pub fn mark_of(path: &Path) -> Option<String> {
-    use std::os::unix::fs::MetadataExt as _;
-    let found = std::fs::metadata(path).ok()?;
-    // An inode's number is used again after a file is deleted; its birth tells the two apart.
-    let born = found.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(0, |at| at.as_nanos());
-    Some(format!("{}:{born}", found.ino()))
-}
-
-/// As on Unix, where it can be told.
-#[cfg(not(unix))]
-pub fn mark_of(_path: &Path) -> Option<String> {
-    let _ = UNIX_EPOCH;
-    None
+    crate::platform::file_mark(path)
 }

@@ -51,10 +51,13 @@ mod outbox;
 #[cfg(all(test, feature = "rusqlite"))]
 mod plans;
 #[cfg(feature = "rusqlite")]
+#[doc(hidden)]
+pub mod platform;
+#[cfg(feature = "rusqlite")]
 pub mod process;
 #[cfg(feature = "rusqlite")]
 pub mod search;
-#[cfg(all(feature = "rusqlite", unix))]
+#[cfg(feature = "rusqlite")]
 pub mod sqloutbox;
 #[cfg(feature = "rusqlite")]
 pub mod status;

@@ -19,6 +19,8 @@ const SIZE_REASON: &str = "//! Size: ";
 const UNSAFE_MODULES: &[&str] = &[
     "crates/litepost/src/durable.rs",
     "crates/litepost/src/fork.rs",
+    "crates/litepost/src/platform/macos.rs",
+    "crates/litepost/src/platform/windows.rs",
     "crates/litepost/src/process.rs",
     "crates/litepost-torture/src/disk/vfs.rs",
 ];

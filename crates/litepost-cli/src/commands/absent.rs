@@ -11,7 +11,7 @@ pub(super) fn missing(what: &str, feature: &str) -> Failure {
 }
 
 /// Accepts any arguments, so that the error is about the feature.
-#[cfg(not(all(feature = "top", feature = "torture")))]
+#[cfg(not(all(feature = "top", feature = "torture", target_os = "linux")))]
 #[derive(Debug, clap::Args)]
 pub(crate) struct AnyArguments {
     #[arg(hide = true, allow_hyphen_values = true, trailing_var_arg = true)]
@@ -27,12 +27,17 @@ pub(crate) mod top {
     }
 }
 
-#[cfg(not(feature = "torture"))]
+#[cfg(not(all(feature = "torture", target_os = "linux")))]
 pub(crate) mod torture {
     pub(crate) use self::run as produce;
     pub(crate) use super::{AnyArguments as Torture, AnyArguments as TortureProducer};
 
     pub(crate) fn run(_: &Torture) -> Result<(), super::Failure> {
+        // Its faults need `prlimit` and `/proc`.
+        if !cfg!(target_os = "linux") {
+            let hint = "run `litepost demo` for a short crash test";
+            return Err(super::Failure::user("litepost torture is only available on Linux", hint));
+        }
         Err(super::missing("litepost torture", "torture"))
     }
 }

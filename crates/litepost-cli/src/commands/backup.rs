@@ -80,9 +80,7 @@ pub(crate) fn backup(command: &Backup) -> Result<(), Failure> {
 
 /// Goes back.
 pub(crate) fn restore(command: &Restore) -> Result<(), Failure> {
-    let of = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let actor =
-        command.actor.clone().or_else(|| of("USER")).or_else(|| of("LOGNAME")).unwrap_or_else(|| "unknown".into());
+    let actor = command.actor.clone().or_else(crate::platform::user_name).unwrap_or_else(|| "unknown".into());
     let who = Who { actor, reason: command.reason.clone() };
     let (saved, lanes) = litepost::backup::restore(&command.from, &command.database, who, command.replace)
         .map_err(|error| Failure::from(error).about(&command.from))?;

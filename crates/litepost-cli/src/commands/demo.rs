@@ -242,18 +242,10 @@ impl Guard {
 
     /// SIGTERM, and a good end.
     fn stop(&mut self) -> Result<(), Failure> {
-        #[cfg(unix)]
-        if let Some(pid) = i32::try_from(self.child.id()).ok().and_then(rustix::process::Pid::from_raw) {
-            rustix::process::kill_process(pid, rustix::process::Signal::TERM).map_err(|error| {
-                Failure::unexpected(format!("{} cannot be stopped: {error}", self.what), "report this as a bug")
-            })?;
-            // A process that is still starting has no handler yet, and nothing in flight.
-            let signal =
-                self.child.wait().ok().and_then(|status| std::os::unix::process::ExitStatusExt::signal(&status));
-            return if signal == Some(rustix::process::Signal::TERM.as_raw()) { Ok(()) } else { self.finish() };
-        }
-        self.kill();
-        Ok(())
+        let status = crate::platform::terminate(&mut self.child).map_err(|error| {
+            Failure::unexpected(format!("{} cannot be stopped: {error}", self.what), "report this as a bug")
+        })?;
+        status.filter(|status| !status.success()).map_or(Ok(()), |status| Err(self.ended(status)))
     }
 }
 

@@ -5,7 +5,6 @@
 mod engines;
 mod versions;
 
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -22,6 +21,7 @@ use crate::failure::Failure;
 use crate::filesystem::{self, Trust};
 use crate::output::{self, Out, harmless};
 use crate::places::Place;
+use crate::platform;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -90,6 +90,10 @@ impl Chart {
 pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
     let mut chart = Chart { about: "this machine".into(), checks: Vec::new() };
     clock_of(&mut chart);
+    if !platform::has_procfs() {
+        let found = "long readers and duplicate SQLite libraries are not checked: that needs Linux's /proc";
+        chart.add("processes", Level::Fine, found, "");
+    }
     let place = command.place.load(Purpose::Look)?;
     if let Place::Config(config) = &place {
         chart.about = "the configuration".into();
@@ -207,8 +211,7 @@ fn file_system(chart: &mut Chart, path: &Path) {
         None => chart.add("file system", Level::Fine, "unknown here", ""),
     }
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    if let Ok(found) = rustix::fs::statvfs(folder) {
-        let free = found.f_bavail.saturating_mul(found.f_frsize);
+    if let Some(free) = litepost::platform::free_bytes(folder) {
         let level = if free < FREE_BYTES_MIN { Level::Warning } else { Level::Fine };
         chart.add(
             "free disk",
@@ -222,7 +225,9 @@ fn file_system(chart: &mut Chart, path: &Path) {
 fn permissions(chart: &mut Chart, path: &Path, file: &std::fs::Metadata) {
     let hint = "make the application's and relay's user the owner of the database, -wal and -shm files, with mode 0600 \
          or 0660";
-    let mode = file.mode() & 0o777;
+    let Some((mode, owner)) = platform::mode_and_owner(file) else {
+        return chart.add("permissions", Level::Fine, "not checked on Windows", "");
+    };
     if mode & 0o002 != 0 {
         chart.add("permissions", Level::Warning, format!("mode {mode:04o}: any user can write events"), hint);
         return;
@@ -230,10 +235,11 @@ fn permissions(chart: &mut Chart, path: &Path, file: &std::fs::Metadata) {
     for suffix in ["-wal", "-shm"] {
         let mut beside = path.as_os_str().to_owned();
         beside.push(suffix);
-        let Ok(found) = std::fs::metadata(&beside) else { continue };
-        if found.uid() != file.uid() {
-            let text =
-                format!("the {suffix} file belongs to user {}, the database to user {}", found.uid(), file.uid());
+        let Some((_, other)) = std::fs::metadata(&beside).ok().as_ref().and_then(platform::mode_and_owner) else {
+            continue;
+        };
+        if other != owner {
+            let text = format!("the {suffix} file belongs to user {other}, the database to user {owner}");
             chart.add("permissions", Level::Warning, text, hint);
             return;
         }

@@ -36,17 +36,15 @@ pub(crate) mod sinks;
 pub(crate) mod skip;
 pub(crate) mod status;
 pub(crate) mod tail;
-#[cfg(unix)]
 #[cfg(feature = "top")]
 pub(crate) mod top;
-#[cfg(unix)]
-#[cfg(feature = "torture")]
+#[cfg(all(feature = "torture", target_os = "linux"))]
 pub(crate) mod torture;
 pub(crate) mod verify;
 
 #[cfg(not(feature = "top"))]
 pub(crate) use self::absent::top;
-#[cfg(not(feature = "torture"))]
+#[cfg(not(all(feature = "torture", target_os = "linux")))]
 pub(crate) use self::absent::torture;
 use crate::args::{Cli, Command};
 use crate::failure::Failure;
@@ -59,7 +57,6 @@ pub(crate) fn run(cli: Cli) -> Result<(), Failure> {
         Command::Run(command) => run::run(&command, run::Others::StandBy),
         Command::Runservice(command) => run::run(&command, run::Others::End),
         Command::Status(command) => status::run(&command),
-        #[cfg(unix)]
         Command::Top(command) => top::run(&command),
         Command::Tail(command) => tail::run(&command),
         Command::Dead(command) => dead::run(&command),
@@ -91,9 +88,7 @@ pub(crate) fn run(cli: Cli) -> Result<(), Failure> {
         Command::Init(command) => init::run(&command),
         Command::Demo(command) => demo::run(&command),
         Command::DemoApp(command) => demo_app::run(&command),
-        #[cfg(unix)]
         Command::Torture(command) => torture::run(&command),
-        #[cfg(unix)]
         Command::TortureProducer(command) => torture::produce(&command),
         Command::Schema(command) => schema::run(&command),
         Command::Sinks(command) => sinks::run(&command),

@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use super::run::RELOAD;
 use crate::failure::Failure;
-use crate::{clock, output, places, report};
+use crate::{clock, output, places, platform, report};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -189,24 +189,14 @@ fn newest(file: &Path) -> i64 {
 
 /// SIGHUP ends a process that does not know it: only a litepost is told.
 fn is_relay(pid: u32) -> Result<u32, Failure> {
-    let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-    if cfg!(target_os = "linux") && name.trim() != "litepost" {
+    if !platform::may_request_reload(pid) {
         return Err(Failure::user(format!("process {pid} is not litepost"), "see `pgrep -a litepost`"));
     }
     Ok(pid)
 }
 
-#[cfg(unix)]
 fn signal(pid: u32) -> Result<(), Failure> {
-    use rustix::process::{Pid, Signal, kill_process};
-    let id = i32::try_from(pid).ok().and_then(Pid::from_raw);
-    let told = id.map_or(Err(rustix::io::Errno::SRCH), |id| kill_process(id, Signal::HUP));
-    told.map_err(|error| {
+    platform::request_reload(pid).map_err(|error| {
         Failure::user(format!("cannot signal process {pid}: {error}"), "run this as the relay's user, on its machine")
     })
-}
-
-#[cfg(not(unix))]
-fn signal(pid: u32) -> Result<(), Failure> {
-    Err(Failure::user(format!("cannot signal process {pid}: this platform has no SIGHUP"), "restart the relay"))
 }

@@ -23,6 +23,7 @@ use super::run_admin::{self, Admin};
 use crate::failure::Failure;
 use crate::filesystem;
 use crate::output;
+use crate::platform::{self, Request, StopSignals};
 use crate::telemetry::Telemetry;
 use crate::{places, report};
 
@@ -99,9 +100,7 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
     let mut relay = Relay::new(relay).when_ready(systemd::ready);
     relay.unrouted_retention().set(config.retain_unrouted());
     runtime.spawn(systemd::watchdog(relay.pulse()));
-    #[cfg(unix)]
     runtime.spawn(verify_when_asked(files.clone()));
-    #[cfg(unix)]
     if let Some(path) = config.source.path.clone().filter(|_| !command.until_idle) {
         let any_file_system = command.any_file_system;
         let shown = listening.as_ref().map(run_admin::Listening::shown);
@@ -180,39 +179,23 @@ async fn stopped(timeout: Option<Duration>) {
     }
 }
 
-#[cfg(unix)]
 async fn signal() {
-    use tokio::signal::unix::{SignalKind, signal};
-    let (Ok(mut terminate), Ok(mut interrupt)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
-    else {
+    match StopSignals::listen() {
+        Ok(mut signals) => signals.recv().await,
         // Without handlers the default action ends the process: leases time out, nothing is lost.
-        return std::future::pending().await;
-    };
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
-    }
-}
-
-#[cfg(not(unix))]
-async fn signal() {
-    if tokio::signal::ctrl_c().await.is_err() {
-        std::future::pending::<()>().await;
+        Err(_) => std::future::pending().await,
     }
 }
 
 /// SIGUSR1 has the files verified, as with sqloutbox's daemon; the answer is in the log, and delivery goes on.
-#[cfg(unix)]
 async fn verify_when_asked(files: Files) {
-    use tokio::signal::unix::{SignalKind, signal};
-    let Ok(mut asked) = signal(SignalKind::user_defined1()) else { return };
+    let Ok(mut asked) = platform::requests(Request::Verify) else { return };
     while asked.recv().await.is_some() {
         let files = files.get();
         let _ = tokio::task::spawn_blocking(move || files.iter().for_each(|file| verify(file))).await;
     }
 }
 
-#[cfg(unix)]
 fn verify(path: &Path) {
     let file = path.display();
     if !path.exists() {

@@ -175,20 +175,14 @@ fn said(failure: &Failure) -> String {
 /// True once a signal asks for the end. (Ctrl-C at the keyboard is a key here.) When this returns, no signal can end the
 /// process with the terminal in its hands any more.
 fn told_to_stop() -> Arc<AtomicBool> {
-    use tokio::signal::unix::{SignalKind, signal};
     let stop = Arc::new(AtomicBool::new(false));
     let (told, (ready, listens)) = (Arc::clone(&stop), channel());
     std::thread::spawn(move || {
         let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return };
         runtime.block_on(async {
-            let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
-            let [Ok(mut interrupt), Ok(mut terminate), Ok(mut hangup)] = kinds.map(signal) else { return };
+            let Ok(mut signals) = crate::platform::StopSignals::listen_with_hangup() else { return };
             drop(ready);
-            tokio::select! {
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
-                _ = hangup.recv() => {}
-            }
+            signals.recv().await;
             told.store(true, Ordering::Relaxed);
         });
     });

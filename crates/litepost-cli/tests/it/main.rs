@@ -33,6 +33,7 @@ mod migrate;
 mod moved;
 mod operate;
 mod pooler;
+mod portable;
 mod readme_configs;
 mod recovery;
 mod release;

@@ -4,7 +4,7 @@
 
 use std::io::Read as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -38,8 +38,7 @@ pub(crate) fn from_command(command: &str, folder: &Path) -> Result<String, Strin
     if command.is_empty() {
         return Err("the secret command is empty".into());
     }
-    let mut child = Command::new("sh")
-        .args(["-c", command])
+    let mut child = crate::platform::shell(command)
         // The empty path stands for the working folder everywhere but here.
         .current_dir(if folder.as_os_str().is_empty() { Path::new(".") } else { folder })
         .stdin(Stdio::null())

@@ -7,9 +7,11 @@
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use crate::platform::{Notifier, Watching};
+
 /// Why a wait ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Heard {
+pub(crate) enum Heard {
     /// Somebody has rung.
     Rung,
     /// The database may have been written to.
@@ -21,8 +23,7 @@ pub(super) enum Heard {
 /// The waiting side.
 pub(super) enum Bell {
     /// Waits on the watch itself.
-    #[cfg(target_os = "linux")]
-    Watching(watching::Watching),
+    Watching(Watching),
     /// Is told by another thread.
     Told(Arc<Told>),
 }
@@ -31,7 +32,6 @@ impl Bell {
     /// Waits, for as long as `timeout` at most.
     pub(super) fn wait(&mut self, timeout: Duration) -> Heard {
         match self {
-            #[cfg(target_os = "linux")]
             Self::Watching(watching) => watching.wait(timeout),
             Self::Told(told) => told.wait(timeout),
         }
@@ -41,7 +41,6 @@ impl Bell {
     /// each, its own relay's included. What is written meanwhile ends the next [`Bell::wait`].
     pub(super) fn wait_for_ring(&mut self, timeout: Duration) -> Heard {
         match self {
-            #[cfg(target_os = "linux")]
             Self::Watching(watching) => watching.wait_for_ring(timeout),
             Self::Told(told) => told.wait_for_ring(timeout),
         }
@@ -50,7 +49,6 @@ impl Bell {
     /// The ringing side.
     pub(super) fn ring(&self) -> Ring {
         match self {
-            #[cfg(target_os = "linux")]
             Self::Watching(watching) => Ring::Event(watching.ring()),
             Self::Told(told) => Ring::Told(Arc::clone(told)),
         }
@@ -60,8 +58,7 @@ impl Bell {
 /// The ringing side. Cheap to clone.
 #[derive(Clone)]
 pub(super) enum Ring {
-    #[cfg(target_os = "linux")]
-    Event(Arc<std::os::fd::OwnedFd>),
+    Event(Notifier),
     Told(Arc<Told>),
 }
 
@@ -69,8 +66,7 @@ impl Ring {
     /// Ends a wait.
     pub(super) fn ring(&self) {
         match self {
-            #[cfg(target_os = "linux")]
-            Self::Event(event) => watching::ring(event),
+            Self::Event(event) => event.notify(),
             Self::Told(told) => told.rung(),
         }
     }
@@ -133,217 +129,6 @@ impl Told {
     }
 }
 
-#[cfg(target_os = "linux")]
-pub(super) mod watching {
-    //! The bell that watches the file system itself (inotify(7), eventfd(2)).
-
-    use std::ffi::OsString;
-    use std::mem::MaybeUninit;
-    use std::os::fd::OwnedFd;
-    use std::os::unix::ffi::OsStrExt as _;
-    use std::path::{Path, PathBuf};
-    use std::sync::Arc;
-    use std::time::{Duration, Instant};
-
-    use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
-    use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
-    use rustix::io;
-
-    use super::Heard;
-    use crate::clock;
-
-    /// A name is 255 bytes at most; enough for some events.
-    const BUFFER: usize = 4_096;
-    /// Whoever waits longer than this for a ring alone has the files watched no more: the system tells of each write in the
-    /// writer's own time, two or more to a commit.
-    const DEAF_AFTER: Duration = Duration::from_millis(5);
-
-    /// A watch of some files of one folder and an event to ring with.
-    pub(in super::super) struct Watching {
-        watch: OwnedFd,
-        event: Arc<OwnedFd>,
-        folder: PathBuf,
-        names: Vec<OsString>,
-        /// The watches of the files; none while nobody listens.
-        files: Vec<i32>,
-        deaf: bool,
-        /// Not every file that is there could be watched.
-        missed: bool,
-    }
-
-    impl Watching {
-        /// Watches for writes to `names` in `folder`. A write to another file there, be it the target's, wakes nobody:
-        /// SQLite writes each page by itself, and each would be a wake-up. A watch does not open a file (closing it
-        /// would drop SQLite's locks).
-        pub(in super::super) fn new(folder: &Path, names: Vec<OsString>) -> io::Result<Self> {
-            let watch = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
-            // Before the files: one that is made in between is heard of.
-            inotify::add_watch(&watch, folder, WatchFlags::CREATE | WatchFlags::MOVED_TO)?;
-            let event = Arc::new(eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)?);
-            let mut watching =
-                Self { watch, event, folder: folder.to_owned(), names, files: Vec::new(), deaf: false, missed: false };
-            watching.watch_all()?;
-            Ok(watching)
-        }
-
-        /// Each of them, whatever becomes of the others.
-        fn watch_all(&mut self) -> io::Result<()> {
-            let mut watched = Ok(());
-            for at in 0..self.names.len() {
-                watched = watched.and(self.watch(at));
-            }
-            watched
-        }
-
-        /// Watches the file that has this name now, if any. Again and again, it is one watch.
-        fn watch(&mut self, name: usize) -> io::Result<()> {
-            match inotify::add_watch(&self.watch, self.folder.join(&self.names[name]), WatchFlags::MODIFY) {
-                Ok(file) if !self.files.contains(&file) => self.files.push(file),
-                Ok(_) | Err(io::Errno::NOENT) => {}
-                Err(error) => return Err(error),
-            }
-            Ok(())
-        }
-
-        fn be_deaf(&mut self) {
-            for file in self.files.drain(..) {
-                // One whose file is gone is gone, too.
-                let _ = inotify::remove_watch(&self.watch, file);
-            }
-            self.deaf = true;
-        }
-
-        /// There may have been a write. What is written from here on is heard.
-        fn listen_anew(&mut self) -> Heard {
-            // What is left of the watches that were; before there are others, so that nothing of theirs is lost.
-            self.ours();
-            self.deaf = false;
-            self.complete();
-            Heard::Written
-        }
-
-        /// The system may have had no watch left.
-        fn complete(&mut self) {
-            let watched = self.watch_all();
-            if let Err(error) = &watched
-                && !self.missed
-            {
-                tracing::warn!(%error, "cannot watch the outbox; polling for commits twice a second");
-            }
-            self.missed = watched.is_err();
-        }
-
-        pub(super) fn ring(&self) -> Arc<OwnedFd> {
-            Arc::clone(&self.event)
-        }
-
-        pub(super) fn wait(&mut self, timeout: Duration) -> Heard {
-            if self.deaf {
-                return self.listen_anew();
-            }
-            let until = clock::instant() + timeout;
-            loop {
-                match self.poll(until) {
-                    Ok((false, false)) => {
-                        if self.missed {
-                            self.complete();
-                        }
-                        return Heard::Nothing;
-                    }
-                    Ok((true, _)) => {
-                        // A counter that is read is zero again.
-                        let _ = io::read(&*self.event, &mut [0_u8; 8]);
-                        return Heard::Rung;
-                    }
-                    Ok((false, true)) if self.ours() => return Heard::Written,
-                    // Another file of the folder; or a signal.
-                    Ok((false, true)) | Err(io::Errno::INTR) => {}
-                    Err(error) => {
-                        tracing::debug!(%error, "cannot wait for file system events");
-                        std::thread::sleep(timeout);
-                        return Heard::Nothing;
-                    }
-                }
-            }
-        }
-
-        pub(super) fn wait_for_ring(&mut self, timeout: Duration) -> Heard {
-            if self.deaf || timeout <= DEAF_AFTER {
-                return self.ring_within(timeout);
-            }
-            if self.ring_within(DEAF_AFTER) == Heard::Rung {
-                return Heard::Rung;
-            }
-            self.be_deaf();
-            self.ring_within(timeout.saturating_sub(DEAF_AFTER))
-        }
-
-        fn ring_within(&self, timeout: Duration) -> Heard {
-            let until = clock::instant() + timeout;
-            loop {
-                let mut fds = [PollFd::new(&*self.event, PollFlags::IN)];
-                match poll(&mut fds, Some(&left(until))) {
-                    Ok(0) => return Heard::Nothing,
-                    Ok(_) => {
-                        let _ = io::read(&*self.event, &mut [0_u8; 8]);
-                        return Heard::Rung;
-                    }
-                    Err(io::Errno::INTR) => {}
-                    Err(error) => {
-                        tracing::debug!(%error, "cannot wait for a notification");
-                        std::thread::sleep(timeout);
-                        return Heard::Nothing;
-                    }
-                }
-            }
-        }
-
-        /// Whether somebody has rung, and whether the watch has something to say.
-        pub(super) fn poll(&self, until: Instant) -> io::Result<(bool, bool)> {
-            let mut fds = [PollFd::new(&*self.event, PollFlags::IN), PollFd::new(&self.watch, PollFlags::IN)];
-            poll(&mut fds, Some(&left(until)))?;
-            Ok((!fds[0].revents().is_empty(), !fds[1].revents().is_empty()))
-        }
-
-        /// Reads what the watch has to say; whether any of it is about our files, or may be.
-        pub(super) fn ours(&mut self) -> bool {
-            let mut buffer = [MaybeUninit::uninit(); BUFFER];
-            let mut told = inotify::Reader::new(&self.watch, &mut buffer);
-            let (mut ours, mut renamed) = (false, Vec::new());
-            while let Ok(event) = told.next() {
-                if event.events().contains(ReadFlags::IGNORED) {
-                    self.files.retain(|file| *file != event.wd());
-                }
-                // Without a name it is about one of our files, the folder itself, or the queue has run over.
-                let Some(name) = event.file_name() else {
-                    ours = true;
-                    continue;
-                };
-                let Some(name) = self.names.iter().position(|one| one.as_bytes() == name.to_bytes()) else { continue };
-                renamed.push(name);
-            }
-            // Another file has the name now. What was written before it is watched is found by looking.
-            for name in renamed {
-                ours = true;
-                if let Err(error) = self.watch(name) {
-                    tracing::debug!(%error, "cannot watch a file");
-                }
-            }
-            ours
-        }
-    }
-
-    fn left(until: Instant) -> Timespec {
-        let left = until.saturating_duration_since(clock::instant());
-        Timespec { tv_sec: i64::try_from(left.as_secs()).unwrap_or(i64::MAX), tv_nsec: left.subsec_nanos().into() }
-    }
-
-    pub(super) fn ring(event: &OwnedFd) {
-        // Fails only when the counter is full: then it rings already.
-        let _ = io::write(event, &1_u64.to_ne_bytes());
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -355,7 +140,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     fn watching(folder: &std::path::Path) -> Bell {
-        Bell::Watching(watching::Watching::new(folder, vec!["shop.db-wal".into()]).unwrap())
+        Bell::Watching(Watching::new(folder, vec!["shop.db-wal".into()]).unwrap())
     }
 
     #[test]

@@ -44,6 +44,7 @@ use litepost::lanes::Retention;
 use litepost_core::PipelineConfig;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use bell::Heard;
 pub use commits::Commits;
 pub use litepost::lanes::Start;
 pub use pace::Pace;

@@ -175,7 +175,7 @@ struct Worker {
 
 impl Worker {
     fn run(mut self) {
-        wake_on_time();
+        crate::platform::wake_on_time();
         loop {
             let message = match self.inbox.try_recv() {
                 Ok(message) => message,
@@ -416,14 +416,6 @@ impl Worker {
             meter::synced(clock::instant().duration_since(began));
         }
         Ok(())
-    }
-}
-
-/// The short pauses of this thread end when they should, and not up to 50 microseconds later.
-fn wake_on_time() {
-    #[cfg(target_os = "linux")]
-    if let Err(error) = rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1_000)) {
-        tracing::debug!(%error, "cannot increase the timer resolution");
     }
 }
 

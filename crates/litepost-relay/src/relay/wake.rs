@@ -10,16 +10,12 @@ use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
-use std::time::Duration;
 
-use notify::{Event, EventKind, RecommendedWatcher, RecursiveMode, Watcher};
+use notify::{Event, EventKind, RecommendedWatcher, RecursiveMode, Watcher, WatcherKind};
 
-#[cfg(target_os = "linux")]
-use super::bell::watching::Watching;
 use super::bell::{Bell, Told};
-
-/// How long a reader sleeps without a hint.
-pub(super) const SAFETY_POLL: Duration = Duration::from_millis(500);
+pub(super) use crate::platform::SAFETY_POLL;
+use crate::platform::Watching;
 
 /// Readers that watch for themselves: a part of the 128 watches that a user has for everything.
 const OWN_WATCHES: usize = 16;
@@ -59,7 +55,6 @@ impl Wakes {
         (bell, alive)
     }
 
-    #[cfg(target_os = "linux")]
     fn own_watch(&self, path: &Path, alive: &Arc<()>) -> Option<Bell> {
         let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
         own.retain(|reader| reader.strong_count() > 0);
@@ -71,11 +66,6 @@ impl Wakes {
         let watching = Watching::new(&directory, names.into()).ok()?;
         own.push(Arc::downgrade(alive));
         Some(Bell::Watching(watching))
-    }
-
-    #[cfg(not(target_os = "linux"))]
-    fn own_watch(&self, _: &Path, _: &Arc<()>) -> Option<Bell> {
-        None
     }
 
     /// Calls `hint` whenever the database at `path` may have been written to. `hint` must be quick.
@@ -121,6 +111,10 @@ impl Routes {
 
 /// Starts the watch for all. Where the system offers none, the safety poll is all there is, and a warning says so.
 fn start(routes: Arc<Mutex<Routes>>) -> Option<RecommendedWatcher> {
+    // kqueue opens the files that it watches. Another crate in the same program can select it on macOS.
+    if RecommendedWatcher::kind() == WatcherKind::Kqueue {
+        return None;
+    }
     let watcher = notify::recommended_watcher(move |event: notify::Result<Event>| {
         if let Ok(event) = event {
             routes.lock().unwrap_or_else(PoisonError::into_inner).route(&event);
@@ -151,6 +145,7 @@ fn with_suffix(name: &OsStr, suffix: &str) -> OsString {
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc;
+    use std::time::Duration;
 
     use super::super::bell::Heard;
     use super::*;

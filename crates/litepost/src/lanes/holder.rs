@@ -7,6 +7,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::platform::{Process, boot_id, host_name, pid_namespace, process};
+
 /// Where a process runs, as precisely as the kernel tells.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HolderInfo {
@@ -18,7 +20,7 @@ pub struct HolderInfo {
     pub boot: Option<String>,
     /// The PID namespace the process id belongs to.
     pub pid_ns: Option<String>,
-    /// When the process started, in the kernel's ticks since boot: tells a process from a later one with its id.
+    /// When the process started, in the system's own unit: tells a process from a later one with its id.
     pub start: Option<u64>,
     /// Which litepost it runs; `None` when it does not say.
     #[serde(default)]
@@ -31,9 +33,9 @@ impl HolderInfo {
     pub fn current() -> Self {
         let pid = std::process::id();
         Self {
-            host: read("/proc/sys/kernel/hostname").unwrap_or_default(),
+            host: host_name().unwrap_or_default(),
             pid,
-            boot: read("/proc/sys/kernel/random/boot_id"),
+            boot: boot_id(),
             pid_ns: pid_namespace(),
             start: match process(pid) {
                 Process::Runs { start } => Some(start),
@@ -53,7 +55,7 @@ impl HolderInfo {
     #[must_use]
     pub fn runs_here(&self) -> bool {
         let here = |theirs: &Option<String>, ours: Option<String>| theirs.is_some() && *theirs == ours;
-        here(&self.boot, read("/proc/sys/kernel/random/boot_id"))
+        here(&self.boot, boot_id())
             && here(&self.pid_ns, pid_namespace())
             && matches!((process(self.pid), self.start), (Process::Runs { start }, Some(theirs)) if start == theirs)
     }
@@ -66,15 +68,14 @@ impl HolderInfo {
     }
 }
 
-/// Whether the process that `holder_json` describes is known to be gone. False when in doubt, and always false where
-/// the kernel is not Linux.
+/// Whether the process that `holder_json` describes is known to be gone. False when in doubt.
 #[must_use]
 pub fn holder_is_gone(holder_json: &str) -> bool {
     let Ok(holder) = serde_json::from_str::<HolderInfo>(holder_json) else {
         return false;
     };
     let here = |theirs: &Option<String>, ours: Option<String>| theirs.is_some() && *theirs == ours;
-    if !here(&holder.boot, read("/proc/sys/kernel/random/boot_id")) || !here(&holder.pid_ns, pid_namespace()) {
+    if !here(&holder.boot, boot_id()) || !here(&holder.pid_ns, pid_namespace()) {
         return false;
     }
     match (process(holder.pid), holder.start) {
@@ -82,48 +83,6 @@ pub fn holder_is_gone(holder_json: &str) -> bool {
         (Process::Runs { start }, Some(theirs)) => start != theirs,
         (Process::Runs { .. }, None) | (Process::Unknown, _) => false,
     }
-}
-
-enum Process {
-    Runs { start: u64 },
-    Gone,
-    Unknown,
-}
-
-#[cfg(target_os = "linux")]
-fn process(pid: u32) -> Process {
-    // Signal 0 and not the absence of /proc/PID: with hidepid other users' processes are not in /proc.
-    let exists =
-        i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw).map(rustix::process::test_kill_process);
-    match exists {
-        Some(Err(rustix::io::Errno::SRCH)) => return Process::Gone,
-        Some(_) => {}
-        None => return Process::Unknown,
-    }
-    let Some(stat) = read(&format!("/proc/{pid}/stat")) else {
-        return Process::Unknown;
-    };
-    // "PID (name) state …": the name may hold blanks and brackets, so count from its end. Field 22 is the start time.
-    let mut fields = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_ascii_whitespace();
-    match (fields.next(), fields.nth(18).and_then(|start| start.parse().ok())) {
-        // A zombie holds nothing any more; it waits for its parent to notice.
-        (Some("Z" | "X"), _) => Process::Gone,
-        (Some(_), Some(start)) => Process::Runs { start },
-        _ => Process::Unknown,
-    }
-}
-
-#[cfg(not(target_os = "linux"))]
-fn process(_pid: u32) -> Process {
-    Process::Unknown
-}
-
-fn pid_namespace() -> Option<String> {
-    std::fs::read_link("/proc/self/ns/pid").ok()?.to_str().map(str::to_owned)
-}
-
-fn read(path: &str) -> Option<String> {
-    std::fs::read_to_string(path).ok().map(|text| text.trim().to_owned())
 }
 
 #[cfg(test)]
@@ -136,7 +95,7 @@ mod tests {
     fn this_process_is_not_gone() {
         assert!(!holder_is_gone(&HolderInfo::current().to_json()));
         let current = HolderInfo::current();
-        assert_eq!(current.runs_here(), cfg!(target_os = "linux"));
+        assert!(current.runs_here());
         assert_eq!(HolderInfo::of(&current.to_json()).as_ref(), Some(&current));
         for elsewhere in [
             HolderInfo { boot: Some("another boot".into()), ..current.clone() },
@@ -148,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg(target_os = "linux")]
+    #[cfg(unix)]
     fn a_killed_process_is_gone_even_before_its_parent_notices() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let mut holder = HolderInfo::current();
@@ -166,7 +125,6 @@ mod tests {
     }
 
     #[test]
-    #[cfg(target_os = "linux")]
     fn another_process_with_the_same_id_is_not_mistaken_for_the_holder() {
         let mut holder = HolderInfo::current();
         holder.start = holder.start.map(|start| start - 1);
@@ -178,7 +136,7 @@ mod tests {
         let mut elsewhere = HolderInfo::current();
         elsewhere.pid = 1 << 30;
         let gone_here = elsewhere.clone();
-        assert_eq!(holder_is_gone(&gone_here.to_json()), cfg!(target_os = "linux"));
+        assert!(holder_is_gone(&gone_here.to_json()));
         elsewhere.boot = Some("another boot".into());
         assert!(!holder_is_gone(&elsewhere.to_json()));
         let mut container = gone_here.clone();

@@ -31,7 +31,6 @@ use crate::connection::{self, Access};
 use crate::durable::Durable;
 use crate::error::{Doing as _, StoreError};
 use crate::schema;
-#[cfg(unix)]
 use crate::sqloutbox::{Bridge, Step};
 
 pub use aside::Tended;
@@ -246,13 +245,11 @@ impl LaneStore {
     }
 
     /// Whether the file has a queue of sqloutbox.
-    #[cfg(unix)]
     pub fn has_sqloutbox(&self) -> Result<bool, StoreError> {
         crate::sqloutbox::is_present(&self.connection)
     }
 
     /// One step of the bridge from sqloutbox, see [`Bridge::step`].
-    #[cfg(unix)]
     pub fn bridge(&mut self, bridge: &mut Bridge, limit: u32) -> Result<Step, StoreError> {
         bridge.step(&mut self.connection, limit)
     }

@@ -4,14 +4,17 @@
 //! that keeps sqloutbox's daemon out, is refused while one runs, and still lets a second relay stand by. The offline
 //! import takes the exclusive one. Invariant: the file is never deleted and never written, since its inode is the lock.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::error::StoreError;
+use crate::platform;
 
 /// The lock's file name.
 pub const LOCK_FILE: &str = ".sqloutbox.lock";
+
+type Lock = fn(&File) -> Result<(), TryLockError>;
 
 /// Held until it is dropped.
 #[derive(Debug)]
@@ -23,34 +26,34 @@ pub struct DrainLock {
 impl DrainLock {
     /// Keeps sqloutbox's daemon and the import out of `folder`; other litepost relays may come in.
     pub fn shared(folder: &Path) -> Result<Self, StoreError> {
-        Self::take(folder, rustix::fs::FlockOperation::NonBlockingLockShared)
+        Self::take(folder, platform::try_lock_shared)
     }
 
     /// Keeps every daemon out of `folder`.
     pub fn exclusive(folder: &Path) -> Result<Self, StoreError> {
-        Self::take(folder, rustix::fs::FlockOperation::NonBlockingLockExclusive)
+        Self::take(folder, platform::try_lock)
     }
 
     /// Lets other litepost relays in, and still none of sqloutbox's daemons. Of several that ask at once one is given it.
     pub fn into_shared(self) -> Result<Self, StoreError> {
-        match rustix::fs::flock(&self.file, rustix::fs::FlockOperation::NonBlockingLockShared) {
-            Ok(()) => Ok(self),
-            Err(rustix::io::Errno::WOULDBLOCK) => Err(held(self.path.clone(), &self.file)),
-            Err(error) => {
-                Err(StoreError::CannotOpen { path: self.path.clone(), reason: io::Error::from(error).to_string() })
-            }
-        }
+        self.apply(platform::downgrade_lock)
     }
 
-    fn take(folder: &Path, how: rustix::fs::FlockOperation) -> Result<Self, StoreError> {
+    fn take(folder: &Path, how: Lock) -> Result<Self, StoreError> {
         let path = folder.join(LOCK_FILE);
         let refused = |error: io::Error| StoreError::CannotOpen { path: path.clone(), reason: error.to_string() };
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
         let file = file.map_err(refused)?;
-        match rustix::fs::flock(&file, how) {
-            Ok(()) => Ok(Self { file, path }),
-            Err(rustix::io::Errno::WOULDBLOCK) => Err(held(path, &file)),
-            Err(error) => Err(refused(error.into())),
+        Self { file, path }.apply(how)
+    }
+
+    fn apply(self, how: Lock) -> Result<Self, StoreError> {
+        match how(&self.file) {
+            Ok(()) => Ok(self),
+            Err(TryLockError::WouldBlock) => Err(held(self.path, &self.file)),
+            Err(TryLockError::Error(error)) => {
+                Err(StoreError::CannotOpen { path: self.path, reason: error.to_string() })
+            }
         }
     }
 }
@@ -62,8 +65,7 @@ fn held(path: PathBuf, file: &File) -> StoreError {
 
 /// Which process holds the lock, as the kernel's list says: `process 4711 (python -m sqloutbox runservice)`.
 fn holder(file: &File) -> Option<String> {
-    use std::os::unix::fs::MetadataExt as _;
-    let inode = file.metadata().ok()?.ino().to_string();
+    let inode = platform::open_file_id(file).ok()?.inode.to_string();
     let locks = std::fs::read_to_string("/proc/locks").ok()?;
     let pid = pid_in(&locks, &inode)?;
     let command = std::fs::read(PathBuf::from("/proc").join(pid.to_string()).join("cmdline")).unwrap_or_default();

@@ -98,13 +98,13 @@ fn unwritable(database: &Path) -> Option<Finding> {
     // SQLite creates its journal or WAL in the directory.
     let needed = [&*database, if wal.exists() { &wal } else { folder }, &shm];
     let denied = needed.into_iter().filter(|path| path.exists()).find_map(|path| {
-        let error = rustix::fs::access(path, rustix::fs::Access::WRITE_OK).err()?;
+        let error = litepost::platform::check_writable(path).err()?;
         Some(Finding::broken(
             format!("{} cannot be written, and the relay stores its progress there: {error}", path.display()),
             "run the relay, and this check, as a user who may write the database and its directory",
         ))
     });
-    let is_full = rustix::fs::statvfs(folder).is_ok_and(|disk| disk.f_blocks > 0 && disk.f_bavail == 0);
+    let is_full = litepost::platform::free_bytes(folder) == Some(0);
     denied.or_else(|| {
         is_full.then(|| Finding::broken(format!("the disk of {} is full", folder.display()), "free some space"))
     })

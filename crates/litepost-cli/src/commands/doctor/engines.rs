@@ -6,9 +6,9 @@
 //! holds an engine, not because of its name.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use litepost::platform::{FileId, file_id};
 use litepost_web::readers::Reader;
 
 /// Texts that stand in every engine, and hardly elsewhere together: the head of a database file, and the schema's table.
@@ -17,8 +17,7 @@ const MARKS: [&[u8]; 2] =
 
 /// Processes that have a file open and hold more than one engine, with the files that bring them.
 pub(super) fn several(files: &[PathBuf]) -> Vec<(PathBuf, Reader, Vec<PathBuf>)> {
-    let known: Vec<(u64, u64)> =
-        files.iter().map(|path| std::fs::metadata(path).map_or((0, 0), |found| (found.dev(), found.ino()))).collect();
+    let known: Vec<Option<FileId>> = files.iter().map(|path| file_id(path).ok()).collect();
     let Ok(processes) = std::fs::read_dir("/proc") else { return Vec::new() };
     let mut seen = BTreeMap::new();
     let mut found = Vec::new();
@@ -36,11 +35,11 @@ pub(super) fn several(files: &[PathBuf]) -> Vec<(PathBuf, Reader, Vec<PathBuf>)>
 }
 
 /// The first of the files that the process has open.
-fn opened(process: &Path, known: &[(u64, u64)]) -> Option<usize> {
+fn opened(process: &Path, known: &[Option<FileId>]) -> Option<usize> {
     let open = std::fs::read_dir(process.join("fd")).into_iter().flatten().flatten();
     let which = |fd: std::fs::DirEntry| {
-        let file = std::fs::metadata(fd.path()).ok()?;
-        known.iter().position(|known| *known == (file.dev(), file.ino()))
+        let file = file_id(&fd.path()).ok()?;
+        known.iter().position(|known| *known == Some(file))
     };
     open.filter_map(which).min()
 }
@@ -60,8 +59,8 @@ fn code(line: &str) -> Option<&str> {
 /// Whether a library (or the program) holds an engine. It is read as the process sees it, in a container of its own too.
 fn engine(process: &Path, path: &Path, seen: &mut BTreeMap<(u64, u64), bool>) -> bool {
     let path = process.join("root").join(path.strip_prefix("/").unwrap_or(path));
-    let Ok(file) = std::fs::metadata(&path) else { return false };
-    *seen.entry((file.dev(), file.ino())).or_insert_with(|| {
+    let Ok(file) = file_id(&path) else { return false };
+    *seen.entry((file.device, file.inode)).or_insert_with(|| {
         let bytes = std::fs::read(&path).unwrap_or_default();
         MARKS.iter().all(|mark| memchr::memmem::find(&bytes, mark).is_some())
     })
@@ -79,6 +78,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn this_program_holds_one() {
         let me = Path::new("/proc/self");
         let exe = std::fs::read_link("/proc/self/exe").unwrap();

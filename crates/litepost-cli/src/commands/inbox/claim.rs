@@ -163,37 +163,9 @@ async fn act(claimed: Claimed, command: &[String], traceparent: Option<&str>) ->
     };
     let mut child = Command::new(program);
     child.args(arguments).stdin(Stdio::inherit()).envs(traceparent.map(|text| ("TRACEPARENT", text)));
-    let status = ended(child).await.map_err(|error| {
+    // If this process exited first, the claim would be released while the command still runs.
+    let status = crate::platform::run_to_end(child).await.map_err(|error| {
         Failure::user(format!("{program} cannot be started: {error}"), "check its name and execute permission")
     })?;
     Ok(if status.success() { Work::Done } else { Work::Failed(status) })
-}
-
-/// Runs the command to its end, whatever this process is told meanwhile: were it to go first, the claim would be free while the command
-/// still runs. What a terminal sends, the command gets by itself.
-#[cfg(unix)]
-async fn ended(mut command: Command) -> std::io::Result<ExitStatus> {
-    use rustix::process::{Pid, Signal, kill_process};
-    use tokio::signal::unix::{SignalKind, signal};
-    let [mut terminate, mut interrupt, mut hangup] =
-        [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?, signal(SignalKind::hangup())?];
-    let mut child = command.spawn()?;
-    loop {
-        tokio::select! {
-            status = child.wait() => return status,
-            _ = terminate.recv() => {
-                if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
-                    // It may just have ended.
-                    let _ = kill_process(pid, Signal::TERM);
-                }
-            }
-            _ = interrupt.recv() => {}
-            _ = hangup.recv() => {}
-        }
-    }
-}
-
-#[cfg(not(unix))]
-async fn ended(mut command: Command) -> std::io::Result<ExitStatus> {
-    command.status().await
 }

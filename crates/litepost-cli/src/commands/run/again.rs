@@ -17,6 +17,7 @@ use super::{names_nobody, ready};
 use crate::commands::run_admin;
 use crate::failure::Failure;
 use crate::filesystem;
+use crate::platform::{self, Request};
 
 /// Between two looks for new files of a `db_dir`.
 const LOOK_FOR_FILES: Duration = Duration::from_secs(1);
@@ -50,10 +51,8 @@ pub(super) struct Asked {
 }
 
 /// Reads the file again whenever the process gets a SIGHUP.
-#[cfg(unix)]
 pub(super) async fn reload_when_asked(mut asked_for: Asked, reloader: Reloader, files: Files) {
-    use tokio::signal::unix::{SignalKind, signal};
-    let Ok(mut asked) = signal(SignalKind::hangup()) else { return };
+    let Ok(mut asked) = platform::requests(Request::Reload) else { return };
     let mut looked = Vec::new();
     loop {
         tokio::select! {

@@ -77,7 +77,11 @@ fn build_exec(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfi
     let Some(program) = words.next().filter(|program| !program.is_empty()) else {
         return Err(SinkConfigError::new("connection.command", "must name a program, such as [\"./deliver.sh\"]"));
     };
-    let program = if program.contains('/') { settings.base_dir.join(program) } else { PathBuf::from(program) };
+    let program = if program.contains(std::path::is_separator) {
+        settings.base_dir.join(program)
+    } else {
+        PathBuf::from(program)
+    };
     let options = serde_json::to_value(options);
     let options = options.map_err(|error| SinkConfigError::new("connection.options", error.to_string()))?;
     let folder = cwd.map_or_else(|| settings.base_dir.clone(), |cwd| settings.base_dir.join(cwd));

@@ -77,6 +77,6 @@ fn python() -> PathBuf {
     if let Some(named) = std::env::var_os("LITEPOST_PYTHON").filter(|name| !name.is_empty()) {
         return named.into();
     }
-    let beside = std::env::current_exe().ok().and_then(|here| Some(here.parent()?.join("python3")));
-    beside.filter(|python| python.exists()).unwrap_or_else(|| Path::new("python3").to_owned())
+    let beside = std::env::current_exe().ok().and_then(|here| Some(here.parent()?.join(crate::platform::PYTHON)));
+    beside.filter(|python| python.exists()).unwrap_or_else(|| Path::new(crate::platform::PYTHON).to_owned())
 }

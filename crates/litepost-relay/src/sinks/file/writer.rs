@@ -4,14 +4,13 @@
 //! in it has either been confirmed or is known here and will not be written again.
 
 use std::collections::{HashSet, VecDeque};
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use litepost::failpoint::{self, Point};
+use litepost::platform::{file_id, open_file_id, sync_directory, try_lock};
 use litepost_core::{Unavailable, UnavailableKind};
-use rustix::fs::{FlockOperation, flock};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
@@ -66,17 +65,15 @@ impl EventFile {
             Err(e) if e.kind() == io::ErrorKind::NotFound => true,
             Err(e) => return Err(fail(&e)),
         };
-        let mut options = OpenOptions::new();
-        options.read(true).append(true).create(true).mode(0o600);
-        let mut file = options.open(path).map_err(|e| fail(&e))?;
-        flock(&file, FlockOperation::NonBlockingLockExclusive).map_err(|e| locked(path, &e.into()))?;
+        let mut file = crate::platform::open_event_file(path).map_err(|e| fail(&e))?;
+        try_lock(&file).map_err(|e| locked(path, &e.into()))?;
         cut_torn_line(&mut file, path)?;
         let recent = Recent::read(&mut file).map_err(|e| unavailable(path, "cannot be read", &e))?;
         if sync {
             // What a killed relay wrote may not be on disk yet, and what is found here counts as delivered.
             let parent = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
             file.sync_data()
-                .and_then(|()| if fresh { File::open(parent)?.sync_all() } else { Ok(()) })
+                .and_then(|()| if fresh { sync_directory(parent) } else { Ok(()) })
                 .map_err(|e| unavailable(path, "cannot be synced", &e))?;
         }
         Ok(Self { path: path.to_owned(), file, sync, recent })
@@ -84,10 +81,7 @@ impl EventFile {
 
     /// Whether `path` still names the open file (and not a renamed or deleted one).
     fn still_at(&self, path: &Path) -> bool {
-        match (std::fs::metadata(path), self.file.metadata()) {
-            (Ok(there), Ok(here)) => there.dev() == here.dev() && there.ino() == here.ino(),
-            _ => false,
-        }
+        matches!((file_id(path), open_file_id(&self.file)), (Ok(there), Ok(here)) if there == here)
     }
 
     /// The digest to remember `id` by, or `None` when the file holds it already.
@@ -101,7 +95,7 @@ impl EventFile {
         if lines.is_empty() {
             return Ok(());
         }
-        let end = self.file.metadata().map_err(|e| unavailable(&self.path, "has no readable metadata", &e))?.len();
+        let end = self.file.seek(SeekFrom::End(0)).map_err(|e| unavailable(&self.path, "has no readable size", &e))?;
         let written = self.write(lines);
         if let Err(e) = written {
             // Half a batch, or one that may not be on disk (after a failed sync the page cache lies): take it back.
@@ -310,7 +304,8 @@ mod tests {
         EventFile::current(&mut slot, &path, true).unwrap().append(line("a").as_bytes(), &[digest("a")]).unwrap();
         let error = open(&path).err().unwrap();
         assert!(error.kind == UnavailableKind::Fenced && error.message.contains("another relay"), "{error:?}");
-        assert_eq!(std::fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
+        #[cfg(unix)]
+        assert_eq!(std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&path).unwrap()) & 0o777, 0o600);
         std::fs::rename(&path, dir.path().join("events.1")).unwrap();
         EventFile::current(&mut slot, &path, true).unwrap().append(line("b").as_bytes(), &[digest("b")]).unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), line("b"));

@@ -109,6 +109,7 @@ pub(super) fn rename(path: &Path, from: &LedgerOf, to: &str) -> Result<(), Unava
         let mut db = Connection::open(path)?;
         db.busy_handler(Some(wait_for_lock))?;
         db.pragma_update(None, "synchronous", "FULL")?;
+        litepost::platform::use_full_sync(&db)?;
         let tx = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
         if tx.table_exists(None, "litepost_ledger")? {
             writes.iter().try_for_each(|write| guard(&tx, write).map(drop))?;

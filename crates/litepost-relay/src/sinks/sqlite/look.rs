@@ -7,7 +7,6 @@ use std::path::Path;
 use futures_util::FutureExt as _;
 use litepost::connection::open_to_read;
 use litepost_core::{Unavailable, UnavailableKind};
-use rustix::fs::{Access, access};
 
 use super::TargetSettings;
 use super::errors;
@@ -58,7 +57,7 @@ fn directory(file: &Path) -> &Path {
 
 /// The finding for a path that this process cannot write.
 fn unwritable(path: &Path) -> Option<Finding> {
-    let error = access(path, Access::WRITE_OK).err()?;
+    let error = litepost::platform::check_writable(path).err()?;
     let hint = "create it if it is missing, and give the relay's user write permission";
     Some(Finding::broken(format!("{} is not writable: {error}", path.display()), hint))
 }

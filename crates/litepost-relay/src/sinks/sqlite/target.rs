@@ -91,6 +91,7 @@ impl Target {
         db.busy_handler(Some(wait_for_lock)).map_err(fail)?;
         // Of this connection only, nothing that stays in the file. Confirmed means on disk.
         db.pragma_update(None, "synchronous", "FULL").map_err(fail)?;
+        litepost::platform::use_full_sync(&db).map_err(fail)?;
         db.pragma_update(None, "foreign_keys", settings.foreign_keys).map_err(fail)?;
         db.set_prepared_statement_cache_capacity(128);
         let guard = Guard::install(&mut db).map_err(fail)?;

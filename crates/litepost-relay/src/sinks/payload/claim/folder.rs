@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use litepost::platform::{check_writable, sync_directory};
 use litepost_core::{Unavailable, UnavailableKind};
 
 use super::error;
@@ -45,9 +46,7 @@ impl Folder {
 
     /// An error when the directory is missing or not writable.
     pub(super) async fn inspect(&self) -> Result<(), Unavailable> {
-        let usable = tokio::fs::read_dir(&self.path)
-            .await
-            .and_then(|_| Ok(rustix::fs::access(&self.path, rustix::fs::Access::WRITE_OK)?));
+        let usable = tokio::fs::read_dir(&self.path).await.and_then(|_| check_writable(&self.path));
         usable.map_err(|e| {
             Unavailable::new(UnavailableKind::Server, format!("claim check: {}: {e}", self.path.display()))
         })
@@ -69,7 +68,7 @@ impl Folder {
 fn write(folder: &Path, origin: &str, name: &str, payload: &[u8], swept: &AtomicBool) -> io::Result<()> {
     let own = folder.join(origin);
     match fs::create_dir(&own) {
-        Ok(()) => File::open(folder)?.sync_all()?,
+        Ok(()) => sync_directory(folder)?,
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
         Err(e) => return Err(e),
     }
@@ -91,7 +90,7 @@ fn write(folder: &Path, origin: &str, name: &str, payload: &[u8], swept: &Atomic
         sweep(&own, &unfinished);
     }
     fs::rename(&unfinished, &place)?;
-    File::open(&own)?.sync_all()
+    sync_directory(&own)
 }
 
 /// Removes what crashes have left unfinished. Ages are counted from a file written just now: the folder's clock may be

@@ -1,0 +1,130 @@
+//! Signals, systemd, permissions and mounts on Linux and macOS.
+
+use std::fs::Metadata;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::Path;
+use std::process::{Child, ExitStatus};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use sd_notify::NotifyState;
+use tokio::signal::unix::{self, SignalKind, signal};
+
+use super::Request;
+use crate::filesystem::Mounted;
+
+/// Runs the program on the main thread.
+pub(crate) fn run_main<T>(main: fn() -> T) -> T {
+    main()
+}
+
+/// Handles SIGTERM and SIGINT from its creation on.
+pub(crate) struct StopSignals {
+    terminate: unix::Signal,
+    interrupt: unix::Signal,
+    hangup: Option<unix::Signal>,
+}
+
+impl StopSignals {
+    pub(crate) fn listen() -> io::Result<Self> {
+        let (terminate, interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        Ok(Self { terminate, interrupt, hangup: None })
+    }
+
+    /// Also handles SIGHUP, for commands that end with their terminal.
+    pub(crate) fn listen_with_hangup() -> io::Result<Self> {
+        Ok(Self { hangup: Some(signal(SignalKind::hangup())?), ..Self::listen()? })
+    }
+
+    /// Waits for the next signal.
+    pub(crate) async fn recv(&mut self) {
+        self.next().await;
+    }
+
+    async fn next(&mut self) -> Signal {
+        tokio::select! {
+            _ = self.terminate.recv() => Signal::TERM,
+            _ = self.interrupt.recv() => Signal::INT,
+            Some(()) = async { self.hangup.as_mut()?.recv().await } => Signal::HUP,
+        }
+    }
+}
+
+/// Runs a command to its end, whatever signals arrive. SIGTERM is forwarded; the terminal sends the others to both processes.
+pub(crate) async fn run_to_end(mut command: tokio::process::Command) -> io::Result<ExitStatus> {
+    let mut signals = StopSignals::listen_with_hangup()?;
+    let mut child = command.spawn()?;
+    loop {
+        tokio::select! {
+            status = child.wait() => return status,
+            received = signals.next() => if let (Signal::TERM, Some(pid)) = (received, child.id()) {
+                // It may just have exited.
+                let _ = send(pid, Signal::TERM);
+            },
+        }
+    }
+}
+
+/// Stops a child and waits for it. `None` when the signal itself ended the child, before it had installed a handler.
+pub(crate) fn terminate(child: &mut Child) -> io::Result<Option<ExitStatus>> {
+    send(child.id(), Signal::TERM)?;
+    Ok(Some(child.wait()?).filter(|status| status.signal() != Some(Signal::TERM.as_raw())))
+}
+
+/// Receives one kind of request: SIGHUP to reload, SIGUSR1 to verify.
+pub(crate) fn requests(kind: Request) -> io::Result<unix::Signal> {
+    signal(match kind {
+        Request::Reload => SignalKind::hangup(),
+        Request::Verify => SignalKind::user_defined1(),
+    })
+}
+
+/// Whether a reload request is safe to send: SIGHUP ends most other programs.
+pub(crate) fn may_request_reload(pid: u32) -> bool {
+    litepost::platform::process_name(pid).is_some_and(|name| name == "litepost")
+}
+
+pub(crate) fn request_reload(pid: u32) -> io::Result<()> {
+    send(pid, Signal::HUP)
+}
+
+fn send(pid: u32, signal: Signal) -> io::Result<()> {
+    let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or(rustix::io::Errno::SRCH)?;
+    Ok(kill_process(pid, signal)?)
+}
+
+/// Sends `KEY=value` lines to systemd, if it started this process.
+pub(crate) fn notify_service_manager(state: &str) -> io::Result<()> {
+    sd_notify::notify(false, &[NotifyState::Custom(state)])
+}
+
+/// The timeout of systemd's watchdog, if it is enabled.
+pub(crate) fn watchdog_timeout() -> Option<Duration> {
+    let mut micros = 0;
+    (sd_notify::watchdog_enabled(false, &mut micros) && micros > 0).then(|| Duration::from_micros(micros))
+}
+
+/// A file's permission bits and its owner's user id.
+#[allow(clippy::unnecessary_wraps, reason = "the signature is the same on every platform")]
+pub(crate) fn mode_and_owner(file: &Metadata) -> Option<(u32, u32)> {
+    Some((file.mode() & 0o777, file.uid()))
+}
+
+/// The file system that holds a canonical path.
+#[cfg(not(target_os = "macos"))]
+pub(crate) fn mount_of(path: &Path) -> Option<Mounted> {
+    crate::filesystem::find(&std::fs::read_to_string("/proc/self/mountinfo").ok()?, path)
+}
+
+/// The file system that holds a canonical path.
+#[cfg(target_os = "macos")]
+pub(crate) fn mount_of(path: &Path) -> Option<Mounted> {
+    let text = |field: &[i8]| {
+        let bytes: Vec<u8> = field.iter().map(|byte| byte.cast_unsigned()).take_while(|&byte| byte != 0).collect();
+        String::from_utf8_lossy(&bytes).into_owned()
+    };
+    let found = rustix::fs::statfs(path).ok()?;
+    Some(Mounted { kind: text(&found.f_fstypename), at: text(&found.f_mntonname).into() })
+}

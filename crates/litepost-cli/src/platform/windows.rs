@@ -1,0 +1,135 @@
+//! Console events, named pipes and network shares on Windows.
+//!
+//! Windows has no SIGHUP or SIGUSR1. A relay accepts requests on local named pipes instead, which only its own user and
+//! administrators may write to.
+
+use std::fs::{Metadata, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::windows::fs::OpenOptionsExt as _;
+use std::path::{Component, Path, Prefix};
+use std::process::{Child, ExitStatus};
+use std::time::Duration;
+
+use tokio::io::AsyncReadExt as _;
+use tokio::net::windows::named_pipe::ServerOptions;
+use tokio::signal::windows::{self, CtrlBreak, CtrlC, CtrlClose, CtrlShutdown};
+use tokio::sync::mpsc;
+
+use super::Request;
+use crate::filesystem::{Mounted, NETWORK_SHARE};
+
+/// Runs the program with the 8 MiB of stack that it has on Linux and macOS. The main thread has 1 MiB here.
+pub(crate) fn run_main<T: Send + 'static>(main: fn() -> T) -> T {
+    match std::thread::Builder::new().stack_size(8 << 20).spawn(main) {
+        Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+        Err(_) => main(),
+    }
+}
+
+/// Handles Ctrl-C, Ctrl-Break, closing the console and shutdown from its creation on.
+pub(crate) struct StopSignals(CtrlC, CtrlBreak, CtrlClose, CtrlShutdown);
+
+impl StopSignals {
+    pub(crate) fn listen() -> io::Result<Self> {
+        Ok(Self(windows::ctrl_c()?, windows::ctrl_break()?, windows::ctrl_close()?, windows::ctrl_shutdown()?))
+    }
+
+    /// The same as `listen`: closing the console always ends the process.
+    pub(crate) fn listen_with_hangup() -> io::Result<Self> {
+        Self::listen()
+    }
+
+    /// Waits for the next event.
+    pub(crate) async fn recv(&mut self) {
+        tokio::select! {
+            _ = self.0.recv() => {}
+            _ = self.1.recv() => {}
+            _ = self.2.recv() => {}
+            _ = self.3.recv() => {}
+        }
+    }
+}
+
+/// Runs a command to its end, whatever console events arrive. The console sends them to both processes.
+pub(crate) async fn run_to_end(mut command: tokio::process::Command) -> io::Result<ExitStatus> {
+    let _handled = StopSignals::listen()?;
+    command.status().await
+}
+
+/// Kills a child and waits for it: a console event cannot be sent to a single process. Its exit status means nothing.
+pub(crate) fn terminate(child: &mut Child) -> io::Result<Option<ExitStatus>> {
+    child.kill()?;
+    child.wait().map(|_| None)
+}
+
+fn pipe_name(kind: Request, pid: u32) -> String {
+    let kind = match kind {
+        Request::Reload => "reload",
+        Request::Verify => "verify",
+    };
+    format!(r"\\.\pipe\litepost-{kind}-{pid}")
+}
+
+/// Receives one kind of request: a client connects to the pipe and writes a byte.
+pub(crate) fn requests(kind: Request) -> io::Result<mpsc::Receiver<()>> {
+    let name = pipe_name(kind, std::process::id());
+    let create = move |first| ServerOptions::new().access_outbound(false).first_pipe_instance(first).create(&name);
+    let mut listening = create(true)?;
+    let (sender, receiver) = mpsc::channel(1);
+    tokio::spawn(async move {
+        loop {
+            let connected = listening.connect().await;
+            // The next instance is created first, so that the name never disappears.
+            let mut client = match create(false) {
+                Ok(next) => std::mem::replace(&mut listening, next),
+                Err(error) => {
+                    tracing::error!(%error, "cannot accept further requests; restart the relay");
+                    return;
+                }
+            };
+            let sender = sender.clone();
+            tokio::spawn(async move {
+                if connected.is_ok() && client.read_u8().await.is_ok() {
+                    // A full channel means that a request is already pending.
+                    let _ = sender.try_send(());
+                }
+            });
+        }
+    });
+    Ok(receiver)
+}
+
+/// Always true: only a relay has the pipe, so no other program can receive the request.
+pub(crate) fn may_request_reload(_pid: u32) -> bool {
+    true
+}
+
+pub(crate) fn request_reload(pid: u32) -> io::Result<()> {
+    // Keeps the pipe's owner from impersonating this user.
+    const SECURITY_ANONYMOUS: u32 = 0;
+    let name = pipe_name(Request::Reload, pid);
+    OpenOptions::new().write(true).security_qos_flags(SECURITY_ANONYMOUS).open(name)?.write_all(b"\n")
+}
+
+/// Windows has no systemd to notify.
+#[allow(clippy::unnecessary_wraps, reason = "the signature is the same on every platform")]
+pub(crate) fn notify_service_manager(_state: &str) -> io::Result<()> {
+    Ok(())
+}
+
+/// Windows has no systemd watchdog.
+pub(crate) fn watchdog_timeout() -> Option<Duration> {
+    None
+}
+
+/// Windows has access control lists instead of permission bits.
+pub(crate) fn mode_and_owner(_file: &Metadata) -> Option<(u32, u32)> {
+    None
+}
+
+/// The network share that holds a canonical path; `None` on a local drive. Canonical paths resolve mapped drives to shares.
+pub(crate) fn mount_of(path: &Path) -> Option<Mounted> {
+    let Component::Prefix(prefix) = path.components().next()? else { return None };
+    let remote = matches!(prefix.kind(), Prefix::UNC(..) | Prefix::VerbatimUNC(..));
+    remote.then(|| Mounted { kind: NETWORK_SHARE.into(), at: prefix.as_os_str().into() })
+}

@@ -1,0 +1,70 @@
+//! Processes and disks on macOS.
+#![allow(unsafe_code, reason = "macOS has no /proc, and the standard library wraps neither sysctl nor libproc")]
+
+use std::ffi::{CStr, c_int};
+use std::mem::MaybeUninit;
+use std::path::Path;
+use std::ptr;
+
+use super::Process;
+use super::unix::process_exists;
+
+pub(crate) fn host_name() -> Option<String> {
+    sysctl(c"kern.hostname")
+}
+
+pub(crate) fn boot_id() -> Option<String> {
+    sysctl(c"kern.bootsessionuuid")
+}
+
+/// macOS has one PID namespace.
+#[allow(clippy::unnecessary_wraps, reason = "the signature is the same on every platform")]
+pub(crate) fn pid_namespace() -> Option<String> {
+    Some("macos".into())
+}
+
+pub(crate) fn process(pid: u32) -> Process {
+    if process_exists(pid) == Some(false) {
+        return Process::Gone;
+    }
+    match process_info(pid) {
+        Some(info) if info.pbi_status == libc::SZOMB => Process::Gone,
+        Some(info) => Process::Runs { start: info.pbi_start_tvsec * 1_000_000 + info.pbi_start_tvusec },
+        None => Process::Unknown,
+    }
+}
+
+/// The name of the program that a process runs.
+pub fn process_name(pid: u32) -> Option<String> {
+    let name = process_info(pid)?.pbi_comm.map(i8::cast_unsigned);
+    Some(CStr::from_bytes_until_nul(&name).ok()?.to_string_lossy().into_owned())
+}
+
+/// The space available to this user; `None` when the file system reports no size.
+pub fn free_bytes(directory: &Path) -> Option<u64> {
+    // `statvfs` counts blocks in 32 bits here.
+    let disk = rustix::fs::statfs(directory).ok().filter(|disk| disk.f_blocks > 0)?;
+    Some(disk.f_bavail.saturating_mul(disk.f_bsize.into()))
+}
+
+/// `None` for a missing process, and for another user's.
+fn process_info(pid: u32) -> Option<libc::proc_bsdinfo> {
+    const INCLUDE_ZOMBIES: u64 = 1;
+    let (pid, size) = (c_int::try_from(pid).ok()?, c_int::try_from(size_of::<libc::proc_bsdinfo>()).ok()?);
+    let mut info = MaybeUninit::<libc::proc_bsdinfo>::zeroed();
+    // SAFETY: the call writes at most `size` bytes to `info`, which holds only integers and so is valid when zeroed.
+    unsafe {
+        let written = libc::proc_pidinfo(pid, libc::PROC_PIDTBSDINFO, INCLUDE_ZOMBIES, info.as_mut_ptr().cast(), size);
+        (written == size).then_some(info.assume_init())
+    }
+}
+
+fn sysctl(name: &CStr) -> Option<String> {
+    let mut value = [0_u8; 257];
+    let mut length = value.len() - 1;
+    // SAFETY: `name` ends with NUL, the call writes at most `length` bytes to `value`, and no new value is passed.
+    let code =
+        unsafe { libc::sysctlbyname(name.as_ptr(), value.as_mut_ptr().cast(), &raw mut length, ptr::null_mut(), 0) };
+    let text = CStr::from_bytes_until_nul(&value).ok()?.to_str().ok()?;
+    (code == 0 && !text.is_empty()).then(|| text.to_owned())
+}

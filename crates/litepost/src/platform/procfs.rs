@@ -1,0 +1,52 @@
+//! Processes and disks on Linux. Without `/proc` the boot is unknown, so no lease holder is ever reported gone.
+
+use std::path::Path;
+
+use super::Process;
+use super::unix::process_exists;
+
+pub(crate) fn host_name() -> Option<String> {
+    read("/proc/sys/kernel/hostname")
+}
+
+pub(crate) fn boot_id() -> Option<String> {
+    read("/proc/sys/kernel/random/boot_id")
+}
+
+pub(crate) fn pid_namespace() -> Option<String> {
+    std::fs::read_link("/proc/self/ns/pid").ok()?.to_str().map(str::to_owned)
+}
+
+pub(crate) fn process(pid: u32) -> Process {
+    match process_exists(pid) {
+        Some(true) => {}
+        Some(false) => return Process::Gone,
+        None => return Process::Unknown,
+    }
+    let Some(stat) = read(&format!("/proc/{pid}/stat")) else {
+        return Process::Unknown;
+    };
+    // "PID (name) state …": the name may hold blanks and brackets, so count from its end. Field 22 is the start time.
+    let mut fields = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_ascii_whitespace();
+    match (fields.next(), fields.nth(18).and_then(|start| start.parse().ok())) {
+        // A zombie has exited and holds nothing.
+        (Some("Z" | "X"), _) => Process::Gone,
+        (Some(_), Some(start)) => Process::Runs { start },
+        _ => Process::Unknown,
+    }
+}
+
+/// The name of the program that a process runs.
+pub fn process_name(pid: u32) -> Option<String> {
+    read(&format!("/proc/{pid}/comm"))
+}
+
+/// The space available to this user; `None` when the file system reports no size.
+pub fn free_bytes(directory: &Path) -> Option<u64> {
+    let disk = rustix::fs::statvfs(directory).ok().filter(|disk| disk.f_blocks > 0)?;
+    Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+fn read(path: &str) -> Option<String> {
+    std::fs::read_to_string(path).ok().map(|text| text.trim().to_owned())
+}

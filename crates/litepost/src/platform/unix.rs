@@ -1,0 +1,75 @@
+//! Files and locks on Linux and macOS. The standard library's syncs use `F_FULLFSYNC` on macOS.
+
+use std::fs::{self, File, Metadata, Permissions, TryLockError};
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+use super::FileId;
+
+/// The identity of the file at `path`, without opening it.
+pub fn file_id(path: &Path) -> io::Result<FileId> {
+    fs::metadata(path).map(|found| id_of(&found))
+}
+
+/// The identity of an open file.
+pub fn open_file_id(file: &File) -> io::Result<FileId> {
+    file.metadata().map(|found| id_of(&found))
+}
+
+fn id_of(metadata: &Metadata) -> FileId {
+    FileId { device: metadata.dev(), inode: metadata.ino() }
+}
+
+/// Inode and creation time, because inode numbers are reused. Device numbers are left out: they can change at a reboot.
+pub(crate) fn file_mark(path: &Path) -> Option<String> {
+    let found = fs::metadata(path).ok()?;
+    let created = found.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(0, |at| at.as_nanos());
+    Some(format!("{}:{created}", found.ino()))
+}
+
+/// Takes an exclusive lock that lasts until the file is closed and does not block readers.
+pub fn try_lock(file: &File) -> Result<(), TryLockError> {
+    file.try_lock()
+}
+
+pub(crate) fn try_lock_shared(file: &File) -> Result<(), TryLockError> {
+    file.try_lock_shared()
+}
+
+/// Turns an exclusive lock into a shared one, as a second `flock` call does.
+pub(crate) fn downgrade_lock(file: &File) -> Result<(), TryLockError> {
+    file.try_lock_shared()
+}
+
+pub(crate) fn sync_file(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+/// Makes the creation, renaming and removal of the directory's files durable.
+pub fn sync_directory(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+/// Fails unless this process may write to the file or directory.
+pub fn check_writable(path: &Path) -> io::Result<()> {
+    Ok(rustix::fs::access(path, rustix::fs::Access::WRITE_OK)?)
+}
+
+/// Lets the owner write.
+pub(crate) fn make_writable(permissions: &mut Permissions) {
+    permissions.set_mode(permissions.mode() | 0o200);
+}
+
+pub(crate) fn copy_owner(from: &Path, to: &Path) -> io::Result<()> {
+    let owner = |path: &Path| fs::metadata(path).map(|found| (found.uid(), found.gid()));
+    let (user, group) = owner(from)?;
+    if owner(to)? == (user, group) { Ok(()) } else { chown(to, Some(user), Some(group)) }
+}
+
+/// Whether a process has this id; `None` for an impossible id. Signal 0 also finds processes that are hidden from this user.
+pub(super) fn process_exists(pid: u32) -> Option<bool> {
+    let pid = rustix::process::Pid::from_raw(i32::try_from(pid).ok()?)?;
+    Some(rustix::process::test_kill_process(pid) != Err(rustix::io::Errno::SRCH))
+}
