@@ -1,5 +1,5 @@
 //! The project's own commands: `cargo xtask demo | test | lint | semver | ci | bench | instructions | plots | docs | blocks | book | sim |
-//! crash | fuzz | mutants | load | soak | kafka-users | mysql | wheel | deb | musl | sbom | pythons | setup`.
+//! crash | cross | fuzz | mutants | load | soak | kafka-users | mysql | wheel | deb | musl | sbom | pythons | setup`.
 //!
 //! Called by people and by `.ci/run`. Invariant: a command that could not do all of its work exits with
 //! something else than 0: 1 for a finding (a failing test, a broken rule), 2 for anything unexpected. Nothing
@@ -14,6 +14,7 @@ mod ci;
 mod clock;
 mod contrib;
 mod crash;
+mod cross;
 mod deb;
 mod demo;
 mod docs;
@@ -86,6 +87,8 @@ enum Command {
     Deb(deb::Args),
     /// Build the program without any library of the machine (musl)
     Musl(musl::Args),
+    /// Type-check the libraries and the CLI for Windows, macOS and ARM Linux
+    Cross(cross::Args),
     /// Write the bill of materials of the program (CycloneDX)
     Sbom(sbom::Args),
     /// The Python package's tests on every Python that it promises
@@ -140,6 +143,7 @@ fn main() -> ExitCode {
         Command::Wheel(args) => wheel::wheel(&args),
         Command::Deb(args) => deb::deb(&args),
         Command::Musl(args) => musl::musl(&args),
+        Command::Cross(args) => cross::cross(&args),
         Command::Sbom(args) => sbom::sbom(&args),
         Command::Pythons(args) => pythons::pythons(&args),
         Command::Crash(args) => crash::run(&args),
