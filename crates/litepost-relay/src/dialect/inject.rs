@@ -2,9 +2,10 @@
 //!
 //! Called by `sinks::sql::plan` for tables that carry the column. SQLite's own grammar decides what a statement is;
 //! tokens only say where to write. Invariants: the result is parsed again and is the INSERT that went in with two more
-//! columns, two more values and one conflict target, our own index; what cannot be that is refused with the reason.
+//! columns, two more values and our own index as its first conflict target. PostgreSQL allows one conflict clause only, so
+//! there a statement's own clause is kept instead.
 
-use sqlite3_parser::ast::{Cmd, InsertBody, OneSelect, ResolveType, Stmt, UpsertDo};
+use sqlite3_parser::ast::{Cmd, InsertBody, OneSelect, Stmt, UpsertDo};
 use sqlite3_parser::lexer::sql::Parser;
 use sqlite3_parser::{Bump, FallibleIterator as _};
 
@@ -24,35 +25,23 @@ const CONFLICT: &str = " ON CONFLICT (outbox_origin, outbox_seq) WHERE outbox_se
 pub(crate) enum Injected {
     /// An INSERT with two more parameters: the origin and the number.
     Insert(String),
-    /// Inserts nothing, so there is no row to carry a number: sent as it is.
+    /// Sent as it is: it inserts nothing into the table, sets the number itself, or is not in SQLite's grammar.
     Other,
 }
 
 /// Writes the number into `sql`, which has `params` parameters in the dialect's form, if it inserts into `table`.
 pub(crate) fn inject(sql: &str, params: usize, table: &str, dialect: Dialect) -> Result<Injected, String> {
     let bump = Bump::new();
-    let Some(Stmt::Insert { or_conflict, tbl_name, columns, body, .. }) = statement(&bump, sql) else {
-        return match inserts(sql, dialect) {
-            Some(true) => Err("the INSERT uses syntax that SQLite's grammar does not support".into()),
-            _ => Ok(Injected::Other),
-        };
-    };
+    let Some(Stmt::Insert { tbl_name, columns, body, .. }) = statement(&bump, sql) else { return Ok(Injected::Other) };
     if tbl_name.name != *table {
-        return Err(format!("it inserts into {}, but the column belongs to {table}", tbl_name.name.0));
-    }
-    match or_conflict {
-        None | Some(ResolveType::Abort) => {}
-        Some(_) => return Err("OR and REPLACE would hide other conflicts on the row".into()),
+        return Ok(Injected::Other);
     }
     let InsertBody::Select(select, upsert) = body else {
         return Err("DEFAULT VALUES cannot take an extra value".into());
     };
     let Some(columns) = columns else { return Err("it has no column list".into()) };
     if columns.iter().any(|name| *name == *SEQ_COLUMN || *name == *ORIGIN_COLUMN) {
-        return Err(format!("it sets {SEQ_COLUMN} or {ORIGIN_COLUMN} itself"));
-    }
-    if upsert.is_some() {
-        return Err("it has its own ON CONFLICT clause, and an updated row would not record the event".into());
+        return Ok(Injected::Other);
     }
     let values = match &select.body.select {
         OneSelect::Values(rows) if rows.len() == 1 && select.body.compounds.is_none() => rows[0].len(),
@@ -64,8 +53,9 @@ pub(crate) fn inject(sql: &str, params: usize, table: &str, dialect: Dialect) ->
     if values != columns.len() {
         return Err(format!("it has {} columns and {values} values", columns.len()));
     }
-    let written = splice(sql, params, dialect).ok_or("its column and value lists could not be located")?;
-    if is_as_meant(&written, table, columns.len()) {
+    let conflict = if upsert.is_some() && dialect == Dialect::Postgres { "" } else { CONFLICT };
+    let written = splice(sql, params, dialect, conflict).ok_or("its columns and values were not found")?;
+    if is_as_meant(&written, table, columns.len(), !conflict.is_empty()) {
         Ok(Injected::Insert(written))
     } else {
         Err("the two extra columns could not be added".into())
@@ -79,22 +69,6 @@ fn statement<'a>(bump: &'a Bump, sql: &'a str) -> Option<Stmt<'a>> {
     matches!(parser.next(), Ok(None)).then_some(statement)
 }
 
-/// Whether text that is not SQLite's inserts: its verb outside of any parentheses.
-fn inserts(sql: &str, dialect: Dialect) -> Option<bool> {
-    let tokens = lexer::lex(sql, dialect).ok()?;
-    let mut depth = 0_i64;
-    for token in tokens.iter().filter(|t| !t.is_blank()) {
-        depth += nesting(token);
-        if depth == 0 && ["INSERT", "REPLACE", "MERGE"].iter().any(|verb| token.is(verb)) {
-            return Some(true);
-        }
-        if depth == 0 && ["UPDATE", "DELETE", "CREATE", "ALTER", "DROP"].iter().any(|verb| token.is(verb)) {
-            return Some(false);
-        }
-    }
-    Some(false)
-}
-
 fn nesting(token: &Token<'_>) -> i64 {
     match (token.kind, token.text) {
         (Kind::Symbol, "(") => 1,
@@ -105,7 +79,7 @@ fn nesting(token: &Token<'_>) -> i64 {
 
 /// Writes the two columns before the `)` of the column list, the two values before that of the row, and the conflict
 /// target behind it.
-fn splice(sql: &str, params: usize, dialect: Dialect) -> Option<String> {
+fn splice(sql: &str, params: usize, dialect: Dialect, conflict: &str) -> Option<String> {
     let tokens = lexer::lex(sql, dialect).ok()?;
     let (mut depth, mut at) = (0_i64, 0);
     let (mut insert, mut columns_end, mut in_row, mut last_close) = (false, None, false, None);
@@ -117,7 +91,7 @@ fn splice(sql: &str, params: usize, dialect: Dialect) -> Option<String> {
         }
         depth += nesting(token);
         match depth {
-            0 if !insert => insert = token.is("INSERT"),
+            0 if !insert => insert = token.is("INSERT") || token.is("REPLACE"),
             0 if in_row => {
                 // The row's own parenthesis.
                 let (columns_end, row_end) = (columns_end?, start);
@@ -133,7 +107,7 @@ fn splice(sql: &str, params: usize, dialect: Dialect) -> Option<String> {
                     push_parameter(&mut out, dialect, index);
                 }
                 out.push(')');
-                out.push_str(CONFLICT);
+                out.push_str(conflict);
                 out.push_str(sql.get(at..)?);
                 return Some(out);
             }
@@ -149,8 +123,8 @@ fn splice(sql: &str, params: usize, dialect: Dialect) -> Option<String> {
     None
 }
 
-/// Whether the result is what was meant: one row with two more columns, and our index as the only conflict target.
-fn is_as_meant(sql: &str, table: &str, columns_before: usize) -> bool {
+/// Whether the result is what was meant: one row with two more columns, and our index first if it is `targeted`.
+fn is_as_meant(sql: &str, table: &str, columns_before: usize, targeted: bool) -> bool {
     let bump = Bump::new();
     let Some(Stmt::Insert { tbl_name, columns: Some(columns), body, .. }) = statement(&bump, sql) else { return false };
     let InsertBody::Select(select, Some(upsert)) = body else { return false };
@@ -161,9 +135,7 @@ fn is_as_meant(sql: &str, table: &str, columns_before: usize) -> bool {
         && columns.iter().rev().take(2).eq([SEQ_COLUMN, ORIGIN_COLUMN].iter())
         && rows.len() == 1
         && rows[0].len() == columns_before + 2
-        && ours
-        && matches!(upsert.do_clause, UpsertDo::Nothing)
-        && upsert.next.is_none()
+        && (!targeted || ours && matches!(upsert.do_clause, UpsertDo::Nothing))
 }
 
 #[cfg(test)]
@@ -216,30 +188,25 @@ mod tests {
     #[test]
     fn what_cannot_carry_a_number_is_refused_with_the_reason() {
         for (sql, reason) in [
-            ("INSERT OR IGNORE INTO stock (a) VALUES (1)", "hide other conflicts"),
-            ("REPLACE INTO stock (a) VALUES (1)", "hide other conflicts"),
-            ("INSERT INTO stock VALUES (1)", "has no column list"),
-            ("INSERT INTO stock (a) VALUES (1), (2)", "share one sequence number"),
-            ("INSERT INTO stock (a) SELECT a FROM other", "share one sequence number"),
+            ("INSERT INTO stock VALUES (1)", "names no columns"),
+            ("INSERT INTO stock (a) VALUES (1), (2)", "share one number"),
+            ("INSERT INTO stock (a) SELECT a FROM other", "share one number"),
             ("INSERT INTO stock DEFAULT VALUES", "DEFAULT VALUES"),
-            ("INSERT INTO stock (a) VALUES (1) ON CONFLICT (a) DO UPDATE SET b = 1", "its own ON CONFLICT"),
-            ("INSERT INTO stock (a) VALUES (1) ON CONFLICT DO NOTHING", "its own ON CONFLICT"),
-            ("INSERT INTO stock (a, OUTBOX_SEQ) VALUES (1, 2)", "sets outbox_seq"),
-            ("INSERT INTO other (a) VALUES (1)", "inserts into other"),
             ("INSERT INTO stock (a, b) VALUES (1)", "2 columns and 1 values"),
         ] {
             let refused = inject(sql, 0, "stock", Dialect::Sqlite);
             assert!(matches!(&refused, Err(why) if why.contains(reason)), "{sql}: {refused:?}");
         }
-        let postgres = inject("INSERT INTO stock (a) VALUES ($1::int)", 1, "stock", Dialect::Postgres);
-        assert!(matches!(&postgres, Err(why) if why.contains("grammar")), "{postgres:?}");
     }
 
     #[test]
-    fn what_inserts_nothing_is_left_alone() {
+    fn statements_without_a_row_to_number_are_unchanged() {
         for sql in [
             "UPDATE stock SET a = 'INSERT INTO stock (a) VALUES (1)' WHERE b IN (1, 2)",
             "DELETE FROM stock",
+            "INSERT INTO other (a) VALUES (1)",
+            "INSERT INTO stock (a, OUTBOX_SEQ) VALUES (1, 2)",
+            "INSERT INTO stock (a) VALUES ($1::int)",
             "CREATE TABLE x (a)",
             "UPDATE stock SET a = a || $1::text FROM other",
         ] {

@@ -250,19 +250,19 @@ async fn sql_in_every_spelling_carries_its_number() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_cannot_be_rewritten_is_a_dead_letter_and_the_ledger_takes_it() {
     let several = "INSERT INTO stock (id) VALUES (1), (2)";
-    let ignoring = "INSERT OR IGNORE INTO stock (id) VALUES (1)";
+    let selecting = "INSERT OR IGNORE INTO stock (id) SELECT 1";
     let mut desk = Desk::new();
     let target = target(&desk, "CREATE TABLE stock (id INTEGER PRIMARY KEY)");
     sqlite(&desk, TABLES);
     desk.statement("a", several, &[]);
-    desk.statement("b", ignoring, &[]);
+    desk.statement("b", selecting, &[]);
     desk.drain().await;
     assert_eq!(desk.number("SELECT count(*) FROM litepost_dead WHERE reason = 'permanent' AND error LIKE '%set dedupe = \"ledger\" for the table stock%'"), 2);
     assert_eq!(number(&target, "SELECT count(*) FROM stock"), 0);
     // The same with the ledger, as this table's own setting.
     sqlite(&desk, "tables = [{ name = \"stock\", dedupe = \"ledger\" }]\ndedupe = \"outbox_seq\"");
     desk.statement("a", several, &[]);
-    desk.statement("b", ignoring, &[]);
+    desk.statement("b", selecting, &[]);
     desk.drain_everything().await;
     assert_eq!(number(&target, "SELECT count(*) FROM stock"), 2);
 }
