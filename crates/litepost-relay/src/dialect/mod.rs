@@ -20,6 +20,7 @@ mod rules;
 mod tokens;
 mod translate;
 mod writes;
+mod written_row;
 
 #[cfg(test)]
 mod tests;
@@ -34,6 +35,7 @@ pub(crate) use rules::own_table;
 pub(crate) use translate::translate_with_writes;
 pub use translate::{Arguments, Translated, translate};
 pub(crate) use writes::{Store, Table, Writes};
+pub(crate) use written_row::written_row;
 
 /// A database's way with SQL text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

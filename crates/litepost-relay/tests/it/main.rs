@@ -56,6 +56,7 @@ mod schedule;
 mod sqld;
 mod sqlite_sink;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
+mod takeover;
 mod targets;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
 mod timeouts;

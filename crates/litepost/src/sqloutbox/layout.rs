@@ -15,6 +15,8 @@ const DOING: &str = "checking for sqloutbox tables";
 pub(super) struct Layout {
     /// Whether rows name their producer (not in the oldest files).
     pub(super) source: bool,
+    /// Whether failed attempts are counted (from 0.5 on).
+    pub(super) attempts: bool,
     /// Whether there is a store of dead letters (from 0.5 on).
     pub(super) dead: bool,
     /// Whether high-water marks are kept (from 0.5 on).
@@ -50,6 +52,7 @@ impl Layout {
         let dead = ["seq", "namespace", "tag", "payload", "source", "attempts", "last_error", "last_error_class"];
         Ok(Some(Self {
             source: has("outbox_queue", &["source"]),
+            attempts: has("outbox_queue", &["attempts"]),
             dead: has("outbox_dead_log", &dead) && has("outbox_dead_log", &["dead_lettered_at", "reason"]),
             hwm: has("outbox_hwm", &["namespace", "hwm"]),
             taken: has("litepost_receipt_imported", &["first_seq", "last_seq", "namespace"]),

@@ -20,6 +20,7 @@ mod receipts;
 pub(crate) mod retention;
 mod rows;
 mod survey;
+mod unconfirmed;
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -42,6 +43,8 @@ pub use receipts::Imported;
 pub(crate) use receipts::check as check_receipts;
 use rows::Mover;
 pub use survey::{NamespaceSurvey, Survey, newest_waiting, survey, waiting, waiting_up_to};
+use unconfirmed::Unconfirmed;
+pub use unconfirmed::{UNCONFIRMED_HEADER, column_key};
 
 const DOING: &str = "importing sqloutbox rows";
 /// A namespace that waits for an operator is looked at again after this time: the file may have been put right by hand.
@@ -85,6 +88,7 @@ pub struct Bridge {
     route: Box<Routes>,
     accept_missing: bool,
     held: HashMap<String, Instant>,
+    unconfirmed: HashMap<String, Unconfirmed>,
 }
 
 impl std::fmt::Debug for Bridge {
@@ -97,7 +101,7 @@ impl Bridge {
     /// Takes over the namespaces for which `route` has an answer; all others stay as they are, since events that no
     /// destination takes would be pruned.
     pub fn new(route: impl Fn(&str) -> Option<Route> + Send + 'static) -> Self {
-        Self { route: Box::new(route), accept_missing: false, held: HashMap::new() }
+        Self { route: Box::new(route), accept_missing: false, held: HashMap::new(), unconfirmed: HashMap::new() }
     }
 
     /// Goes on behind rows that are lost instead of waiting for an operator.
@@ -130,7 +134,12 @@ impl Bridge {
         let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(DOING)?;
         let Some(layout) = Layout::read(&tx)? else { return Ok(Step::default()) };
         let work = self.work(&tx, layout)?;
-        let mut mover = Mover::new(&tx, layout, limit, self.accept_missing);
+        for (namespace, _) in &work {
+            if !self.unconfirmed.contains_key(namespace) {
+                self.unconfirmed.insert(namespace.clone(), Unconfirmed::read(&tx, layout, namespace)?);
+            }
+        }
+        let mut mover = Mover::new(&tx, layout, limit, self.accept_missing, &self.unconfirmed);
         match mover.run(&work) {
             Ok(()) => {}
             Err(StoreError::Sqlite { message, .. }) if message.contains("litepost: outbox is full") => {

@@ -11,6 +11,11 @@ pub(super) fn is_array(payload: &str) -> bool {
     Scanner { text: payload, at: 0 }.elements().is_some()
 }
 
+/// The JSON text of each bind value; none if the payload is not an array.
+pub(super) fn values(payload: &str) -> Vec<&str> {
+    Scanner { text: payload, at: 0 }.elements().unwrap_or_default()
+}
+
 /// The payload of the statement event for `sql` with bind values as `json.dumps` wrote them.
 pub(super) fn statement(sql: &str, payload: &str) -> String {
     let mut out = String::with_capacity(sql.len() + payload.len() + 24);

@@ -3,12 +3,15 @@
 //! Called by [`super::Bridge::step`] inside its transaction. Invariant: every row that is deleted here has been written
 //! elsewhere before, and the number of rows of each statement is checked.
 
+use std::collections::HashMap;
+
 use rusqlite::types::{Value, ValueRef};
 use rusqlite::{Connection, OptionalExtension as _, Row, params};
 
 use super::chain::{Chain, FindingKind};
 use super::layout::Layout;
-use super::{DOING, Route, Step, payload, receipts};
+use super::unconfirmed::{UNCONFIRMED_HEADER, Unconfirmed};
+use super::{DOING, Route, SEQ_HEADER, Step, payload, receipts};
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
 use crate::ids;
@@ -56,13 +59,20 @@ pub(super) struct Mover<'a> {
     layout: Layout,
     limit: u32,
     accept_missing: bool,
+    unconfirmed: &'a HashMap<String, Unconfirmed>,
     step: Step,
     held: Vec<String>,
 }
 
 impl<'a> Mover<'a> {
-    pub(super) fn new(tx: &'a Connection, layout: Layout, limit: u32, accept_missing: bool) -> Self {
-        Self { tx, layout, limit, accept_missing, step: Step::default(), held: Vec::new() }
+    pub(super) fn new(
+        tx: &'a Connection,
+        layout: Layout,
+        limit: u32,
+        accept_missing: bool,
+        unconfirmed: &'a HashMap<String, Unconfirmed>,
+    ) -> Self {
+        Self { tx, layout, limit, accept_missing, unconfirmed, step: Step::default(), held: Vec::new() }
     }
 
     pub(super) fn finish(self) -> (Step, Vec<String>) {
@@ -166,8 +176,15 @@ impl<'a> Mover<'a> {
             Value::Text(text) => Some(text.clone()),
             _ => None,
         };
+        let mut headers = serde_json::json!({ SEQ_HEADER: row.seq });
         let statement = match (as_text(&row.tag), as_text(&row.payload)) {
-            (Some(tag), Some(text)) if statements || payload::is_array(&text) => Some(payload::statement(&tag, &text)),
+            (Some(tag), Some(text)) if statements || payload::is_array(&text) => {
+                let queue = self.unconfirmed.get(&row.namespace);
+                if let Some(header) = queue.and_then(|queue| queue.header(row.seq, &tag, &text)) {
+                    headers[UNCONFIRMED_HEADER] = header;
+                }
+                Some(payload::statement(&tag, &text))
+            }
             _ => None,
         };
         let (kind, body) = match statement {
@@ -176,7 +193,7 @@ impl<'a> Mover<'a> {
             None if statements => (Value::Text(litepost_core::statement::STATEMENT_KIND.into()), row.payload.clone()),
             None => (Value::Text(as_text(&row.tag).unwrap_or_default()), row.payload.clone()),
         };
-        let headers = format!("{{\"sqloutbox-seq\":{}}}", row.seq);
+        let headers = headers.to_string();
         let written = self.tx.prepare_cached(
             "INSERT INTO main.litepost_outbox (topic, type, payload, headers, source, created_at) \
              VALUES (?1, ?2, ?3, ?4, ?5, coalesce(?6, CAST((julianday('now') - 2440587.5) * 86400000.0 + 0.5 AS INTEGER)))",

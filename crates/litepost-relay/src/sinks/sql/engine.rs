@@ -6,6 +6,7 @@
 
 mod answer;
 mod in_turn;
+mod planning;
 mod trial;
 
 use std::collections::HashSet;
@@ -262,24 +263,6 @@ impl<S: Session> SqlSink<S> {
         }
     }
 
-    /// The event's statement. A table whose rows carry numbers is made ready before its first INSERT.
-    async fn plan(&mut self, event: &EventRef, parsed: &mut Parsed) -> Result<Planned, Fault> {
-        let mut planned = parsed.take(event).and_then(|read| self.planner.plan(read)).map_err(Fault::Rejected)?;
-        let table = &*event.topic;
-        let Some(auto_schema) = self.options.outbox_seq(table) else { return Ok(planned) };
-        let Some(text) = self.planner.numbered(&planned, table).map_err(Fault::Rejected)? else { return Ok(planned) };
-        if !self.numbers.is_ready(table) {
-            let preparing = self.numbers.prepare(&mut self.session, table, auto_schema);
-            let prepared = tokio::time::timeout(self.deadline, preparing).await;
-            prepared.unwrap_or_else(|_| Err(Fault::Unavailable(late(self.deadline))))?;
-        }
-        if let Some(values) = self.numbers.values(table, event.seq.0) {
-            planned.values.extend(values.map_err(Fault::Rejected)?);
-            planned.text = text;
-        }
-        Ok(planned)
-    }
-
     /// What is missing may be the column or the index of a table: the next attempt looks again.
     fn look_again(&mut self, event: &EventRef, rejection: &Rejection) {
         if rejection.retry == RetryHint::Hold {
@@ -304,8 +287,9 @@ impl<S: Session> SqlSink<S> {
         let mut stop: Option<(usize, Rejection)> = None;
         let mut planned = Vec::with_capacity(fresh.len());
         for &at in &fresh {
-            match self.plan(&events[at], &mut parsed[at]).await {
-                Ok(p) => planned.push(p),
+            match self.plan(&events[at], &mut parsed[at], planned.iter().any(planning::writes)).await {
+                Ok(Some(p)) => planned.push(p),
+                Ok(None) => break,
                 Err(Fault::Rejected(rejection)) => {
                     stop = Some((at, rejection));
                     break;
@@ -391,14 +375,17 @@ impl<S: Session> SqlSink<S> {
                 Ok(true) => answer.set(at, Outcome::Delivered),
                 Err(u) => return give_up(answer, &u),
                 Ok(false) if only.is_some_and(|only| only != at) || stopped.contains(&self.line(event)) => {}
-                Ok(false) => match self.plan(event, &mut parsed[at]).await {
-                    Ok(p) => planned.push((at, p)),
-                    Err(Fault::Rejected(rejection)) => {
-                        answer.set(at, Outcome::Rejected(rejection));
-                        stopped.insert(self.line(event));
+                Ok(false) => {
+                    match self.plan(event, &mut parsed[at], planned.iter().any(|(_, p)| planning::writes(p))).await {
+                        Ok(Some(p)) => planned.push((at, p)),
+                        Ok(None) => break,
+                        Err(Fault::Rejected(rejection)) => {
+                            answer.set(at, Outcome::Rejected(rejection));
+                            stopped.insert(self.line(event));
+                        }
+                        Err(Fault::Unavailable(u)) => return give_up(answer, &u),
                     }
-                    Err(Fault::Unavailable(u)) => return give_up(answer, &u),
-                },
+                }
             }
         }
         // All at once; when something fails, one after the other, and a line ends with its first failure.

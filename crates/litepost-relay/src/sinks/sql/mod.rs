@@ -18,6 +18,7 @@ mod plan;
 mod rename;
 mod session;
 mod supervised;
+mod takeover;
 pub(crate) mod timeouts;
 
 pub(crate) use ahead::{Known, Parsed, read_on};
@@ -32,6 +33,7 @@ pub(crate) use plan::{Planned, Planner};
 pub(crate) use rename::rename;
 pub(crate) use session::{Failure, Fault, Session, Work};
 pub(crate) use supervised::Supervised;
+pub(crate) use takeover::{Unconfirmed, Verdict};
 pub(crate) use timeouts::Timeouts;
 
 use super::ledger::{self, Guard};

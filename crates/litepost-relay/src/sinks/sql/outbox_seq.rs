@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
 
 use super::session::{Fault, Session};
+use super::takeover::Takeover;
 use crate::dialect::{Arguments, Dialect, ORIGIN_COLUMN, SEQ_COLUMN, translate};
 use crate::sink::SinkContext;
 
@@ -44,11 +45,17 @@ pub(crate) struct Numbers {
     /// Whose numbers they are: the outbox file and its incarnation.
     origin: String,
     bases: HashMap<String, i64>,
+    /// The numbers that sqloutbox has written.
+    pub(crate) takeover: Takeover,
 }
 
 impl Numbers {
     pub(crate) fn new(context: &SinkContext) -> Self {
-        Self { origin: format!("{}:{}", context.origin, context.epoch), bases: HashMap::new() }
+        Self {
+            origin: format!("{}:{}", context.origin, context.epoch),
+            bases: HashMap::new(),
+            takeover: Takeover::default(),
+        }
     }
 
     pub(crate) fn is_ready(&self, table: &str) -> bool {

@@ -49,7 +49,7 @@ pub(super) fn bind(statement: &mut Statement<'_>, args: &Args) -> Result<(), Tro
     Ok(())
 }
 
-fn to_sql(value: &Value, position: usize) -> Result<ToSqlOutput<'_>, Trouble> {
+pub(super) fn to_sql(value: &Value, position: usize) -> Result<ToSqlOutput<'_>, Trouble> {
     let value = match value {
         Value::Null => ValueRef::Null,
         Value::Bool(b) => ValueRef::Integer(i64::from(*b)),

@@ -11,9 +11,10 @@ use litepost_core::{Unavailable, UnavailableKind, Value};
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 
+use super::bind;
 use super::errors::{self, Trouble};
 use crate::dialect::Dialect;
-use crate::sinks::sql::{Fault, Numbers, Speak};
+use crate::sinks::sql::{Fault, Numbers, Planned, Speak, Unconfirmed, Verdict};
 
 /// A connection whose answers are there at once.
 pub(super) struct Direct<'a>(pub(super) &'a Connection);
@@ -23,10 +24,8 @@ impl Direct<'_> {
         let run = || -> rusqlite::Result<Vec<Vec<Value>>> {
             let mut statement = self.0.prepare(sql)?;
             for (at, value) in values.iter().enumerate() {
-                match value {
-                    Value::Integer(i) => statement.raw_bind_parameter(at + 1, i)?,
-                    Value::Text(t) => statement.raw_bind_parameter(at + 1, t)?,
-                    _ => {}
+                if let Ok(value) = bind::to_sql(value, at + 1) {
+                    statement.raw_bind_parameter(at + 1, value)?;
                 }
             }
             let width = statement.column_count();
@@ -69,10 +68,26 @@ pub(super) fn prepare(db: &Connection, numbers: &mut Numbers, table: &str, auto_
     if numbers.is_ready(table) {
         return Ok(());
     }
-    let mut direct = Direct(db);
-    let prepared = numbers.prepare(&mut direct, table, auto_schema).now_or_never();
-    match prepared {
-        Some(Ok(())) => Ok(()),
+    finish(numbers.prepare(&mut Direct(db), table, auto_schema))
+}
+
+/// Whether sqloutbox has already applied the statement.
+pub(super) fn was_applied(
+    db: &Connection,
+    numbers: &mut Numbers,
+    event: &Unconfirmed,
+    planned: &Planned,
+) -> Result<bool, Trouble> {
+    match finish(numbers.takeover.check(&mut Direct(db), event, planned))? {
+        Verdict::Pending => Ok(false),
+        Verdict::Applied => Ok(true),
+        Verdict::Ambiguous(rejection) => Err(Trouble::Rejected(rejection)),
+    }
+}
+
+fn finish<T>(queries: impl Future<Output = Result<T, Fault>>) -> Result<T, Trouble> {
+    match queries.now_or_never() {
+        Some(Ok(result)) => Ok(result),
         Some(Err(Fault::Rejected(r))) => Err(Trouble::Rejected(r)),
         Some(Err(Fault::Unavailable(u))) => Err(Trouble::Unavailable(u)),
         None => Err(Trouble::Unavailable(Unavailable::new(UnavailableKind::Server, "a SQLite query did not end"))),

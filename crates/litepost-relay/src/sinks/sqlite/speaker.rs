@@ -13,7 +13,7 @@ use super::errors::{self, Trouble};
 use super::guard::Guard;
 use super::{bind, ledger, numbers};
 use crate::sinks::sql::affinity::{self, Affinities};
-use crate::sinks::sql::{Numbers, Options, Planned, Planner};
+use crate::sinks::sql::{Numbers, Options, Planned, Planner, Unconfirmed};
 
 /// Statements at hand: most outboxes write a few texts again and again, and looking through so many takes no time.
 const AT_HAND_MAX: usize = 8;
@@ -50,6 +50,12 @@ impl<'t> Speaker<'t> {
 
     /// Executes one event. When it is refused and there are savepoints, it is undone and nothing else.
     pub(super) fn execute(&mut self, event: &EventRef, statement: &Statement) -> Result<(), Trouble> {
+        if let Some(unconfirmed) = Unconfirmed::of(event)
+            && let Ok(planned) = self.planner.plan(statement.clone())
+            && numbers::was_applied(self.db, self.numbers, &unconfirmed, &planned)?
+        {
+            return Ok(());
+        }
         let planned = self.numbered(event, statement)?;
         self.must_be_exact(statement)?;
         if self.careful {

@@ -1,0 +1,180 @@
+//! Finds out whether sqloutbox has already applied a statement that was taken over from its queue.
+//!
+//! Called by the SQL sinks before they execute an event. sqloutbox writes its queue number into the row's `outbox_seq`. The
+//! number alone proves nothing, because another host or an earlier file may have used it too. Invariant: a statement is
+//! skipped only if a row has its number (or that of a later UPDATE of the row) and its values.
+
+use std::collections::HashMap;
+
+use litepost::sqloutbox::{SEQ_HEADER, UNCONFIRMED_HEADER, column_key};
+use litepost_core::{EventRef, Rejection, Value};
+use serde::Deserialize;
+
+use super::ledger::integer;
+use super::outbox_seq::Speak;
+use super::plan::Planned;
+use super::session::Fault;
+use crate::dialect::{Arguments, ORIGIN_COLUMN, SEQ_COLUMN, translate, written_row};
+
+/// The bridge's headers; [`UNCONFIRMED_HEADER`] describes the fields.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Unconfirmed {
+    #[serde(skip)]
+    number: i64,
+    last: i64,
+    active: bool,
+    later: Option<(i64, i64)>,
+    #[serde(default)]
+    changed: Vec<String>,
+}
+
+impl Unconfirmed {
+    /// `None` for an event that sqloutbox cannot have applied, and for a replayed dead letter.
+    pub(crate) fn of(event: &EventRef) -> Option<Self> {
+        let headers = event.headers.as_deref().filter(|text| text.contains(UNCONFIRMED_HEADER))?;
+        let headers: serde_json::Value = serde_json::from_str(headers).ok().filter(|_| event.only_for.is_none())?;
+        let fields = Self::deserialize(headers.get(UNCONFIRMED_HEADER)?).ok()?;
+        Some(Self { number: headers.get(SEQ_HEADER)?.as_i64()?, ..fields })
+    }
+}
+
+/// What the destination shows of a statement.
+#[derive(Debug)]
+pub(crate) enum Verdict {
+    /// It still has to be executed.
+    Pending,
+    /// sqloutbox has applied it.
+    Applied,
+    /// Executing it may duplicate a row, and skipping it may lose one: an operator has to decide.
+    Ambiguous(Rejection),
+}
+
+/// The rows that sqloutbox has written, by table.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Takeover {
+    tables: HashMap<String, OldRows>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct OldRows {
+    /// `FROM … WHERE …`, selecting them.
+    from: String,
+    /// Their highest number; 0 if there are none.
+    highest: i64,
+    /// Whether one of them was recognised as coming from this queue.
+    recognised: bool,
+}
+
+impl Takeover {
+    /// Looks for the row that `planned` writes.
+    pub(crate) async fn check(
+        &mut self,
+        target: &mut impl Speak,
+        event: &Unconfirmed,
+        planned: &Planned,
+    ) -> Result<Verdict, Fault> {
+        let Some(row) = written_row(&planned.text.sql, target.dialect()) else { return Ok(Verdict::Pending) };
+        if !self.tables.contains_key(&row.table) {
+            let old = OldRows::read(target, &row.table).await?;
+            self.tables.insert(row.table.clone(), old);
+        }
+        let number = event.number;
+        let Some(old) = self.tables.get_mut(&row.table).filter(|old| number <= old.highest) else {
+            return Ok(Verdict::Pending);
+        };
+        let stable = row.columns.iter().filter(|(name, _)| !event.changed.contains(&column_key(name)));
+        let mut columns: Vec<(String, Value)> =
+            stable.filter_map(|(name, at)| Some((name.clone(), planned.values.get(*at)?.clone()))).collect();
+        // An inserted NULL may have become a generated key.
+        columns.retain(|(_, value)| row.is_update || !matches!(value, Value::Null));
+        // Numbers above the queue's last one come from another host or an earlier file.
+        let shared = old.highest > event.last;
+        if shared && (!event.active || columns.is_empty()) {
+            return Ok(Verdict::Pending);
+        }
+        // The key of an UPDATE such as `n = n + 1` also matches rows that an earlier file numbered, so it needs more evidence.
+        if row.is_update && !(event.active || old.recognised || old.highest == event.last) {
+            return Ok(Verdict::Pending);
+        }
+        let own = format!("{} AND {SEQ_COLUMN} = {number}", old.from);
+        if holds(target, &own, &columns).await? {
+            old.recognised = true;
+            return Ok(Verdict::Applied);
+        }
+        if let Some((first, last)) = event.later.filter(|_| !shared && (row.is_update || !columns.is_empty())) {
+            let updated = format!("{} AND {SEQ_COLUMN} BETWEEN {first} AND {}", old.from, last.min(old.highest));
+            if holds(target, &updated, &columns).await? {
+                old.recognised = true;
+                return Ok(Verdict::Applied);
+            }
+        }
+        if event.active && !shared && !row.is_update && !row.replaces && holds(target, &own, &[]).await? {
+            let message = format!(
+                "{} has a row with {SEQ_COLUMN} = {number} but other values: either sqloutbox inserted this row and it was \
+                 changed since, or another host used the number; replay this dead letter if the row is missing, otherwise \
+                 discard it",
+                row.table
+            );
+            return Ok(Verdict::Ambiguous(Rejection::never("outbox_seq", message)));
+        }
+        Ok(Verdict::Pending)
+    }
+}
+
+impl OldRows {
+    /// Rows that litepost numbered have an origin. The table may lack that column, or both.
+    async fn read(target: &mut impl Speak, table: &str) -> Result<Self, Fault> {
+        let numbered = format!("FROM {table} WHERE {SEQ_COLUMN} != 0");
+        for from in [format!("{numbered} AND {ORIGIN_COLUMN} = ''"), numbered] {
+            // Adding a large literal makes PostgreSQL return a bigint whatever the column's width.
+            let sql = format!("SELECT max({SEQ_COLUMN}) + 0 * 4294967296 {from}");
+            match target.ask(&sql, &[]).await {
+                Ok(rows) => {
+                    return Ok(Self {
+                        from,
+                        recognised: false,
+                        highest: integer(rows.first().and_then(|row| row.first())),
+                    });
+                }
+                Err(Fault::Rejected(_)) => {}
+                Err(fault) => return Err(fault),
+            }
+        }
+        Ok(Self::default())
+    }
+}
+
+/// Whether one of the rows has these values.
+async fn holds(target: &mut impl Speak, from: &str, columns: &[(String, Value)]) -> Result<bool, Fault> {
+    if let Some(found) = exists(target, from, columns).await? {
+        return Ok(found);
+    }
+    // A type without `=`, such as PostgreSQL's json, is compared as text. A missing column holds nothing.
+    let mut columns = columns.to_vec();
+    for column in &mut columns {
+        if exists(target, from, std::slice::from_ref(column)).await?.is_none() {
+            column.0 = format!("CAST({} AS TEXT)", column.0);
+        }
+    }
+    Ok(exists(target, from, &columns).await? == Some(true))
+}
+
+/// `None` if the destination refuses the comparison.
+async fn exists(target: &mut impl Speak, from: &str, columns: &[(String, Value)]) -> Result<Option<bool>, Fault> {
+    let (mut sql, mut values) = (format!("SELECT {SEQ_COLUMN} {from}"), Vec::new());
+    for (name, value) in columns {
+        if matches!(value, Value::Null) {
+            sql.extend([" AND ", name.as_str(), " IS NULL"]);
+        } else {
+            sql.extend([" AND ", name.as_str(), " = ?"]);
+            values.push(value.clone());
+        }
+    }
+    sql.push_str(" LIMIT 1");
+    let Ok(query) = translate(&sql, &Arguments::Positional(values.len()), target.dialect()) else { return Ok(None) };
+    match target.ask(&query.sql, &values).await {
+        Ok(rows) => Ok(Some(!rows.is_empty())),
+        Err(Fault::Rejected(_)) => Ok(None),
+        Err(fault) => Err(fault),
+    }
+}

@@ -1,0 +1,167 @@
+//! Marks the rows that sqloutbox may have applied without confirming them.
+//!
+//! sqloutbox executes a whole batch, but confirms nothing after a failed row, and nothing at all when it is killed. Every
+//! row in the queue when the bridge starts gets a header with what the queue knows about it; SQL destinations use it to
+//! look the row up by its `outbox_seq`. Invariant: reads only, and rows enqueued later get no header.
+
+use std::collections::{BTreeSet, HashMap};
+
+use rusqlite::{Connection, params};
+use serde_json::{Value, json};
+
+use super::layout::Layout;
+use super::{DOING, payload};
+use crate::error::{Doing as _, StoreError};
+
+/// The header of a row that sqloutbox may have applied. Its value is an object:
+///
+/// - `last`: the highest number in the queue;
+/// - `active`: sqloutbox has delivered from this queue, or tried to;
+/// - `later`: the first and last number of later UPDATEs of the same row, which overwrite its `outbox_seq`;
+/// - `changed`: the columns that later statements assign, as [`column_key`] spells them.
+pub const UNCONFIRMED_HEADER: &str = "sqloutbox-unconfirmed";
+
+/// Rows searched for later UPDATEs. Only one batch can be unconfirmed, and its default size is 500.
+const WINDOW: u32 = 20_000;
+
+/// A column's name without quotes, qualifier or case: the last word of `text`.
+#[must_use]
+pub fn column_key(text: &str) -> String {
+    let mut words = text.rsplit(|c: char| !c.is_alphanumeric() && c != '_');
+    words.find(|word| !word.is_empty()).unwrap_or_default().to_lowercase()
+}
+
+/// One namespace's queue as the bridge first found it.
+#[derive(Default)]
+pub(super) struct Unconfirmed {
+    last: i64,
+    active: bool,
+    /// Rows that failed, with their SQL.
+    failed: Vec<(i64, String)>,
+    /// UPDATEs by all values of their WHERE clause.
+    by_filter: HashMap<String, Updates>,
+    /// UPDATEs by the first value of their WHERE clause; those without one are under the empty string.
+    by_first_value: HashMap<String, Updates>,
+    /// Columns assigned by `ON CONFLICT DO UPDATE`.
+    upserted: BTreeSet<String>,
+}
+
+/// UPDATEs that appear to address the same row.
+#[derive(Default)]
+struct Updates {
+    /// In ascending order.
+    numbers: Vec<i64>,
+    /// Each assigned column, with the last UPDATE that assigns it.
+    columns: HashMap<String, i64>,
+    /// Whether one of them has other SQL than the rows that failed.
+    unlike_failed: bool,
+}
+
+impl Unconfirmed {
+    pub(super) fn read(connection: &Connection, layout: Layout, namespace: &str) -> Result<Self, StoreError> {
+        let (last, delivered): (i64, bool) = connection
+            .query_row(
+                "SELECT coalesce((SELECT max(seq) FROM main.outbox_queue WHERE namespace = ?1), 0), \
+                 EXISTS (SELECT 1 FROM main.litepost_receipt_imported WHERE namespace = ?1) \
+                 OR EXISTS (SELECT 1 FROM main.outbox_sync_log AS l WHERE namespace = ?1 AND NOT EXISTS \
+                 (SELECT 1 FROM main.litepost_meta WHERE name = 'sqloutbox_kept:' || l.seq))",
+                [namespace],
+                |row| Ok((row.get(0)?, row.get(1)?)),
+            )
+            .doing(DOING)?;
+        let mut found = Self { last, ..Self::default() };
+        let failed = if layout.attempts { "coalesce(attempts > 0, 0)" } else { "0" };
+        let mut statement = connection
+            .prepare(&format!(
+                "SELECT seq, tag, payload, {failed} FROM main.outbox_queue WHERE namespace = ?1 AND synced = 0 \
+                 ORDER BY seq LIMIT ?2"
+            ))
+            .doing(DOING)?;
+        let mut rows = statement.query(params![namespace, WINDOW]).doing(DOING)?;
+        while let Some(row) = rows.next().doing(DOING)? {
+            let text = |at: usize| row.get_ref(at).ok().and_then(|value| value.as_str().ok()).unwrap_or_default();
+            let seq = row.get(0).doing(DOING)?;
+            if row.get::<_, bool>(3).doing(DOING)? {
+                found.failed.push((seq, text(1).to_owned()));
+            }
+            found.index(seq, text(1), text(2));
+        }
+        found.active = delivered || !found.failed.is_empty();
+        Ok(found)
+    }
+
+    fn index(&mut self, seq: i64, sql: &str, args: &str) {
+        let Some((set, filter)) = update(sql, args) else {
+            if let Some((_, set)) = sql.to_lowercase().split_once("do update") {
+                self.upserted.extend(assigned(set));
+            }
+            return;
+        };
+        let unlike_failed = !self.has_failed(sql);
+        let first = filter.first().copied().unwrap_or_default().to_owned();
+        for updates in [self.by_filter.entry(filter.join(",")), self.by_first_value.entry(first)] {
+            let updates = updates.or_default();
+            updates.numbers.push(seq);
+            updates.columns.extend(assigned(set).map(|column| (column, seq)));
+            updates.unlike_failed |= unlike_failed;
+        }
+    }
+
+    fn has_failed(&self, sql: &str) -> bool {
+        self.failed.iter().any(|(_, failed)| failed == sql)
+    }
+
+    /// The value of [`UNCONFIRMED_HEADER`] for a row; `None` if it was enqueued after the bridge started.
+    pub(super) fn header(&self, seq: i64, sql: &str, args: &str) -> Option<Value> {
+        if seq > self.last {
+            return None;
+        }
+        let mut header = json!({ "last": self.last, "active": self.active });
+        let mut changed: BTreeSet<&str> = self.upserted.iter().map(String::as_str).collect();
+        let mut later: Option<(i64, i64)> = None;
+        for updates in self.updates_of_the_same_row(seq, sql, args) {
+            let after = &updates.numbers[updates.numbers.partition_point(|&number| number <= seq)..];
+            if let (Some(&first), Some(&last)) = (after.first(), after.last()) {
+                later = Some(later.map_or((first, last), |(from, to)| (from.min(first), to.max(last))));
+            }
+            changed.extend(updates.columns.iter().filter(|(_, last)| **last > seq).map(|(column, _)| column.as_str()));
+        }
+        if let Some(later) = later {
+            header["later"] = json!(later);
+        }
+        if !changed.is_empty() {
+            header["changed"] = json!(changed);
+        }
+        Some(header)
+    }
+
+    /// The UPDATEs whose success shows that this statement was applied before them.
+    fn updates_of_the_same_row(&self, seq: i64, sql: &str, args: &str) -> Vec<&Updates> {
+        if self.by_filter.is_empty() || self.failed.iter().any(|(failed, _)| *failed == seq) {
+            return Vec::new();
+        }
+        if let Some((_, filter)) = update(sql, args) {
+            // SQL that failed once may have failed here too, while another UPDATE of the row succeeded.
+            let updates = self.by_filter.get(&filter.join(","));
+            return updates.filter(|updates| !(updates.unlike_failed && self.has_failed(sql))).into_iter().collect();
+        }
+        let values = payload::values(args).into_iter().chain([""]);
+        values.filter_map(|value| self.by_first_value.get(value)).collect()
+    }
+}
+
+/// An UPDATE's text up to its WHERE clause, and that clause's values. sqloutbox splits it at the same word.
+fn update<'a>(sql: &'a str, args: &'a str) -> Option<(&'a str, Vec<&'a str>)> {
+    if !sql.trim_start().get(..6)?.eq_ignore_ascii_case("update") {
+        return None;
+    }
+    let (set, filter) = sql.split_at(sql.to_ascii_lowercase().find(" where ").unwrap_or(sql.len()));
+    let mut values = payload::values(args);
+    let filter = values.split_off(values.len().saturating_sub(filter.matches('?').count()));
+    Some((set, filter))
+}
+
+/// The columns before each `=`.
+fn assigned(set: &str) -> impl Iterator<Item = String> {
+    set.rsplit('=').skip(1).map(column_key)
+}
