@@ -4,7 +4,7 @@
 //! row in the queue when the bridge starts gets a header with what the queue knows about it; SQL destinations use it to
 //! look the row up by its `outbox_seq`. Invariant: reads only, and rows enqueued later get no header.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use rusqlite::{Connection, params};
 use serde_json::{Value, json};
@@ -18,11 +18,14 @@ use crate::error::{Doing as _, StoreError};
 /// - `last`: the highest number in the queue;
 /// - `active`: sqloutbox has delivered from this queue, or tried to;
 /// - `later`: the first and last number of later UPDATEs of the same row, which overwrite its `outbox_seq`;
+/// - `replaced`: by column, the next `INSERT OR REPLACE` that stores one of this statement's values in it;
 /// - `changed`: the columns that later statements assign, as [`column_key`] spells them.
 pub const UNCONFIRMED_HEADER: &str = "sqloutbox-unconfirmed";
 
 /// Rows searched for later UPDATEs. Only one batch can be unconfirmed, and its default size is 500.
 const WINDOW: u32 = 20_000;
+/// Longer values are not indexed as possible keys.
+const KEY_BYTES_MAX: usize = 512;
 
 /// A column's name without quotes, qualifier or case: the last word of `text`.
 #[must_use]
@@ -44,6 +47,8 @@ pub(super) struct Unconfirmed {
     by_first_value: HashMap<String, Updates>,
     /// Columns assigned by `ON CONFLICT DO UPDATE`.
     upserted: BTreeSet<String>,
+    /// The numbers of `INSERT OR REPLACE` statements, ascending, by value and column.
+    replacements: HashMap<String, HashMap<String, Vec<i64>>>,
 }
 
 /// UPDATEs that appear to address the same row.
@@ -92,8 +97,12 @@ impl Unconfirmed {
 
     fn index(&mut self, seq: i64, sql: &str, args: &str) {
         let Some((set, filter)) = update(sql, args) else {
-            if let Some((_, set)) = sql.to_lowercase().split_once("do update") {
+            let sql = sql.to_lowercase();
+            if let Some((_, set)) = sql.split_once("do update") {
                 self.upserted.extend(assigned(set));
+            }
+            for (column, value) in replacement(&sql, args).unwrap_or_default() {
+                self.replacements.entry(value.to_owned()).or_default().entry(column).or_default().push(seq);
             }
             return;
         };
@@ -132,7 +141,25 @@ impl Unconfirmed {
         if !changed.is_empty() {
             header["changed"] = json!(changed);
         }
+        let replaced = self.next_replacements(seq, sql, args);
+        if !replaced.is_empty() {
+            header["replaced"] = json!(replaced);
+        }
         Some(header)
+    }
+
+    fn next_replacements(&self, seq: i64, sql: &str, args: &str) -> BTreeMap<&str, i64> {
+        let mut next = BTreeMap::new();
+        if self.replacements.is_empty() {
+            return next;
+        }
+        let values = update(sql, args).map_or_else(|| payload::values(args), |(_, filter)| filter);
+        for (column, numbers) in values.into_iter().filter_map(|value| self.replacements.get(value)).flatten() {
+            if let Some(&number) = numbers.get(numbers.partition_point(|&number| number <= seq)) {
+                next.entry(column.as_str()).and_modify(|first: &mut i64| *first = number.min(*first)).or_insert(number);
+            }
+        }
+        next
     }
 
     /// The UPDATEs whose success shows that this statement was applied before them.
@@ -159,6 +186,19 @@ fn update<'a>(sql: &'a str, args: &'a str) -> Option<(&'a str, Vec<&'a str>)> {
     let mut values = payload::values(args);
     let filter = values.split_off(values.len().saturating_sub(filter.matches('?').count()));
     Some((set, filter))
+}
+
+/// The columns and bind values of an `INSERT OR REPLACE`, given in lower case.
+fn replacement<'a>(sql: &str, args: &'a str) -> Option<Vec<(String, &'a str)>> {
+    let (head, rest) = sql.split_once('(')?;
+    head.split_whitespace().take(3).eq(["insert", "or", "replace"]).then_some(())?;
+    let (columns, rest) = rest.split_once(')')?;
+    let expressions = rest.split_once('(')?.1.split([',', ')']);
+    let mut values = payload::values(args).into_iter();
+    // Columns and values stay aligned only up to the first expression that is not a parameter.
+    let bound = columns.split(',').zip(expressions).take_while(|(_, expression)| expression.trim() == "?");
+    let pairs = bound.filter_map(|(column, _)| Some((column_key(column), values.next()?)));
+    Some(pairs.filter(|(_, value)| value.len() <= KEY_BYTES_MAX).collect())
 }
 
 /// The columns before each `=`.

@@ -2,7 +2,8 @@
 //!
 //! Called by the SQL sinks before they execute an event. sqloutbox writes its queue number into the row's `outbox_seq`. The
 //! number alone proves nothing, because another host or an earlier file may have used it too. Invariant: a statement is
-//! skipped only if a row has its number (or that of a later UPDATE of the row) and its values.
+//! skipped only if a row has its number (or that of a later UPDATE of the row) and its values, or if a later
+//! `INSERT OR REPLACE` has superseded it.
 
 use std::collections::HashMap;
 
@@ -10,11 +11,16 @@ use litepost::sqloutbox::{SEQ_HEADER, UNCONFIRMED_HEADER, column_key};
 use litepost_core::{EventRef, Rejection, Value};
 use serde::Deserialize;
 
-use super::ledger::integer;
+use super::ledger::{integer, text};
 use super::outbox_seq::Speak;
 use super::plan::Planned;
 use super::session::Fault;
-use crate::dialect::{Arguments, ORIGIN_COLUMN, SEQ_COLUMN, translate, written_row};
+use crate::dialect::{Arguments, Dialect, ORIGIN_COLUMN, SEQ_COLUMN, translate, written_row};
+
+/// The columns of each unique key of a SQLite table. An expression has no name.
+const UNIQUE_KEYS: &str = "SELECT group_concat(name) FROM pragma_table_info(?1) WHERE pk > 0 UNION ALL \
+    SELECT (SELECT group_concat(coalesce(name, '')) FROM pragma_index_info(l.name)) FROM pragma_index_list(?1) AS l \
+    WHERE l.\"unique\" AND NOT l.partial";
 
 /// The bridge's headers; [`UNCONFIRMED_HEADER`] describes the fields.
 #[derive(Debug, Deserialize)]
@@ -26,6 +32,8 @@ pub(crate) struct Unconfirmed {
     later: Option<(i64, i64)>,
     #[serde(default)]
     changed: Vec<String>,
+    #[serde(default)]
+    replaced: HashMap<String, i64>,
 }
 
 impl Unconfirmed {
@@ -82,9 +90,10 @@ impl Takeover {
         let Some(old) = self.tables.get_mut(&row.table).filter(|old| number <= old.highest) else {
             return Ok(Verdict::Pending);
         };
-        let stable = row.columns.iter().filter(|(name, _)| !event.changed.contains(&column_key(name)));
-        let mut columns: Vec<(String, Value)> =
-            stable.filter_map(|(name, at)| Some((name.clone(), planned.values.get(*at)?.clone()))).collect();
+        let value = |(name, at): &(String, usize)| Some((name.clone(), planned.values.get(*at)?.clone()));
+        let written: Vec<(String, Value)> = row.columns.iter().filter_map(value).collect();
+        let mut columns = written.clone();
+        columns.retain(|(name, _)| !event.changed.contains(&column_key(name)));
         // An inserted NULL may have become a generated key.
         columns.retain(|(_, value)| row.is_update || !matches!(value, Value::Null));
         // Numbers above the queue's last one come from another host or an earlier file.
@@ -108,6 +117,10 @@ impl Takeover {
                 return Ok(Verdict::Applied);
             }
         }
+        if !shared && old.was_replaced(target, event, &row.table, &written).await? {
+            old.recognised = true;
+            return Ok(Verdict::Applied);
+        }
         if event.active && !shared && !row.is_update && !row.replaces && holds(target, &own, &[]).await? {
             let message = format!(
                 "{} has a row with {SEQ_COLUMN} = {number} but other values: either sqloutbox inserted this row and it was \
@@ -122,6 +135,38 @@ impl Takeover {
 }
 
 impl OldRows {
+    /// Whether sqloutbox has since replaced the row that has one of the statement's unique keys.
+    async fn was_replaced(
+        &self,
+        target: &mut impl Speak,
+        event: &Unconfirmed,
+        table: &str,
+        written: &[(String, Value)],
+    ) -> Result<bool, Fault> {
+        if target.dialect() != Dialect::Sqlite || event.replaced.values().all(|&number| number > self.highest) {
+            return Ok(false);
+        }
+        let keys = match target.ask(UNIQUE_KEYS, &[Value::Text(column_key(table))]).await {
+            Err(Fault::Rejected(_)) => return Ok(false),
+            keys => keys?,
+        };
+        for key in keys {
+            let part = |name: &str| {
+                let name = column_key(name);
+                let column = written.iter().find(|(own, value)| column_key(own) == name && *value != Value::Null)?;
+                Some((*event.replaced.get(&name)?, column.clone()))
+            };
+            let parts: Option<(Vec<i64>, Vec<_>)> = text(key.first()).split(',').map(part).collect();
+            let Some((numbers, columns)) = parts else { continue };
+            let first = numbers.into_iter().max().unwrap_or(i64::MAX);
+            let replaced = format!("{} AND {SEQ_COLUMN} BETWEEN {first} AND {}", self.from, self.highest);
+            if holds(target, &replaced, &columns).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Rows that litepost numbered have an origin. The table may lack that column, or both.
     async fn read(target: &mut impl Speak, table: &str) -> Result<Self, Fault> {
         let numbered = format!("FROM {table} WHERE {SEQ_COLUMN} != 0");

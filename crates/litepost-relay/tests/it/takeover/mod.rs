@@ -101,8 +101,10 @@ async fn a_killed_batch_is_not_repeated_when_updates_overwrote_its_numbers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_batch_of_replacements_ends_with_its_last_values() {
-    let events = json!([[REPLACE, [1, 1]], [REPLACE, [1, 2]], [SET, [3, 1]], [REPLACE, [1, 4]], [REPLACE, [2, 1]]]);
+    let events = json!([[INSERT, [1, 1]], [REPLACE, [1, 2]], [SET, [3, 1]], [REPLACE, [1, 4]], [REPLACE, [2, 1]]]);
     check("CREATE TABLE stock (id INTEGER PRIMARY KEY, n INTEGER)", "killed", &events, "", "1|4 2|1").await;
+    let events = json!([[INSERT, [1, 7]], [ADD, [5, 1]], [REPLACE, [1, 8]], [ADD, [1, 1]]]);
+    check("CREATE TABLE stock (id INTEGER UNIQUE, n INTEGER)", "killed", &events, "", "1|9").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
