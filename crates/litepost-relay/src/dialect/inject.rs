@@ -54,7 +54,7 @@ pub(crate) fn inject(sql: &str, params: usize, table: &str, dialect: Dialect) ->
         return Err(format!("it has {} columns and {values} values", columns.len()));
     }
     let conflict = if upsert.is_some() && dialect == Dialect::Postgres { "" } else { CONFLICT };
-    let written = splice(sql, params, dialect, conflict).ok_or("its columns and values were not found")?;
+    let written = splice(sql, params, dialect, conflict).ok_or("its column and value lists could not be located")?;
     if is_as_meant(&written, table, columns.len(), !conflict.is_empty()) {
         Ok(Injected::Insert(written))
     } else {
@@ -188,9 +188,9 @@ mod tests {
     #[test]
     fn what_cannot_carry_a_number_is_refused_with_the_reason() {
         for (sql, reason) in [
-            ("INSERT INTO stock VALUES (1)", "names no columns"),
-            ("INSERT INTO stock (a) VALUES (1), (2)", "share one number"),
-            ("INSERT INTO stock (a) SELECT a FROM other", "share one number"),
+            ("INSERT INTO stock VALUES (1)", "has no column list"),
+            ("INSERT INTO stock (a) VALUES (1), (2)", "share one sequence number"),
+            ("INSERT INTO stock (a) SELECT a FROM other", "share one sequence number"),
             ("INSERT INTO stock DEFAULT VALUES", "DEFAULT VALUES"),
             ("INSERT INTO stock (a, b) VALUES (1)", "2 columns and 1 values"),
         ] {
