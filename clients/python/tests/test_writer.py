@@ -90,6 +90,8 @@ def deliver(
         events.append(
             {**event, "payload": {"sql": sql, "args": args}, "headers": {"sqloutbox-seq": seq} if old else {}}
         )
+    for event, hint in zip(events, table.pop("unconfirmed", ()), strict=False):
+        event["headers"]["sqloutbox-unconfirmed"] = hint
     lines = [b"", json.dumps({"batch": 1, "parts": [["origin", len(events)]], "events": events}).encode() + b"\n"]
     options = {"db_dir": str(folder), "tables": {"t": {"dedupe": "outbox_seq" if inject else "none", **table}}}
     answers: list[Any] = []
@@ -312,3 +314,13 @@ def test_the_journal_forgets_only_events_that_have_left_the_outbox(tmp_path, wri
     for seq in (1, 2, 50_000, 1, 2, 50_000):
         assert deliver(tmp_path, writer, [seq], first=seq) == [OK]
     assert writer.column() == [1, 2, 50_000, 1]
+
+
+def test_a_row_whose_number_sqloutbox_overwrote_is_not_repeated(tmp_path, writer):
+    filled_by_sqloutbox(writer, {})
+    writer.execute("INSERT INTO t (v, k, outbox_seq) VALUES ('a', 11, 3)")
+    add = "UPDATE t SET k = k + ? WHERE v = ?"
+    batch = [("INSERT INTO t (v, k) VALUES (?, ?)", ["a", 0]), (add, [1, "a"]), (add, [10, "a"]), (add, [100, "a"])]
+    hints = [{"active": True, "changed": ["k"], "later": [first, 4]} for first in (2, 3, 4)] + [{"active": True}]
+    assert deliver(tmp_path, writer, batch, old=True, unconfirmed=hints) == [OK] * 4
+    assert writer.column("k") == [111]
