@@ -293,3 +293,18 @@ fn a_lagging_destination_takes_the_table_of_one_removed_after_a_crash() {
     assert_eq!(numbers(&place, "copy.db"), [1, 2, 3, 6, 8]);
     merge(&place, &["verify"], 9);
 }
+
+#[test]
+#[cfg(feature = "failpoints")]
+fn a_table_removed_after_a_crash_and_an_upgrade_repeats_nothing() {
+    let place = before(KEYS);
+    write(&place, &[("b", "k", 1), ("a", "k", 2)]);
+    run(&place);
+    write(&place, &[("a", "k", 3), ("b", "k", 4)]);
+    crash(&place);
+    outbox(&place).execute("DELETE FROM litepost_meta WHERE name GLOB 'route*'", []).unwrap();
+    move_b(&place, KEYS, "copy.db");
+    settle(&place);
+    settle(&place);
+    assert_eq!(applied(&place), "1 2 3 4");
+}

@@ -90,6 +90,16 @@ pub fn predecessors(
     for configured in others {
         let mut routes: Vec<Route> = history.of(&configured.destination).cloned().collect();
         let topics = if routes.is_empty() { dropped_topics(&snapshot, configured)? } else { BTreeMap::new() };
+        // An inferred route stays the last of its lane until the ledger has been read, so it is not final.
+        let last: BTreeMap<u32, Route> = routes.iter().map(|route| (route.lane, route.clone())).collect();
+        for mut route in last.into_values() {
+            if let Some(through) = route.through.take()
+                && has_ledger(&snapshot, &configured.destination)?
+                && route.split == lanes::split(&snapshot, &configured.destination)?
+            {
+                routes.push(Route { before: through, ..route });
+            }
+        }
         routes.retain(|route| !route.has_filter_of(configured));
         if has_ledger(&snapshot, &configured.destination)? && !(routes.is_empty() && topics.is_empty()) {
             let unrecorded = TopicFilter::exact(topics.keys());
