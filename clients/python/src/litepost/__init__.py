@@ -1,4 +1,4 @@
-"""litepost: the post office for SQLite, from Python.
+"""litepost: a transactional outbox for SQLite, from Python.
 
 An event is written in the same SQLite transaction as the business rows it tells about; a separate program, the relay
 ``litepost run``, delivers it. This package is pure Python on the standard library: it writes through the connection the
