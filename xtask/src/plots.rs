@@ -39,16 +39,13 @@ const COLOURS: [RGBColor; 6] = [
 /// Draws those there are figures for; says which there are none for.
 pub fn run() -> Result<()> {
     let mut missing = Vec::new();
-    let [curves, drains, relay, ends] = ["curves", "drain-curve", "relay-curves", "e2e"].map(|bench| {
+    let [curves, relay] = ["curves", "relay-curves"].map(|bench| {
         figures(bench).unwrap_or_else(|error| {
             missing.push(format!("{error:#}"));
             Vec::new()
         })
     });
     let plots = [
-        shape(&curves, "backlog", "performance-backlog.svg", "One event, one commit, by backlog", "events waiting"),
-        shape(&curves, "payload", "performance-payload.svg", "One event, one commit, by size", "bytes of payload"),
-        drain(&drains),
         producers(
             &curves,
             "performance-producers.svg",
@@ -59,10 +56,6 @@ pub fn run() -> Result<()> {
         producers(&curves, "performance-tail.svg", "The same: one commit in a thousand takes", "p999_us", "µs, p99.9"),
         relay_payload(&relay),
         relay_counts(&relay),
-        poisoned(&relay),
-        end_to_end(&ends, "performance-e2e-p50.svg", "Commit to acknowledgement, p50", "p50_ms", "ms"),
-        end_to_end(&ends, "performance-e2e-p99.svg", "Commit to acknowledgement, p99", "p99_ms", "ms"),
-        end_to_end(&ends, "performance-e2e-cpu.svg", "The relay's processor time", "cpu_us_per_event", "µs per event"),
     ];
     for plot in plots {
         if plot.lines.iter().all(|line| line.points.is_empty()) {
@@ -96,28 +89,6 @@ fn line(name: &str, figures: &[Value], x: &str, y: &str, which: impl Fn(&Value) 
     Line { name: name.to_owned(), points: points.filter(|(x, y)| *x > 0.0 && *y > 0.0).collect() }
 }
 
-fn shape(figures: &[Value], axis: &str, file: &'static str, title: &'static str, x: &'static str) -> Plot {
-    let of = |name: &str, y: &str| line(name, figures, "at", y, |figure| figure["curve"] == *axis);
-    let lines = vec![
-        of("bare INSERT, p50", "bare_p50_us"),
-        of("litepost::enqueue, p50", "enqueue_p50_us"),
-        of("bare INSERT, p99", "bare_p99_us"),
-        of("litepost::enqueue, p99", "enqueue_p99_us"),
-    ];
-    Plot { file, title, x, y: "µs", lines }
-}
-
-fn drain(figures: &[Value]) -> Plot {
-    let of = |name: &str| line(name, figures, "backlog", "events_per_s", |figure| figure["contender"] == *name);
-    Plot {
-        file: "performance-drain.svg",
-        title: "Drain into a sink that confirms at once, by backlog",
-        x: "events waiting",
-        y: "events per second",
-        lines: vec![of("litepost, durable reads"), of("litepost, durable_reads = false")],
-    }
-}
-
 fn producers(figures: &[Value], file: &'static str, title: &'static str, y: &'static str, axis: &'static str) -> Plot {
     let mut lines = Vec::new();
     for way in ["litepost, FULL", "busy_timeout, FULL"] {
@@ -149,18 +120,6 @@ fn relay_counts(figures: &[Value]) -> Plot {
     let lines = curves.map(|curve| relay_line(curve, figures, curve, "events_per_s")).into();
     let title = "The same, by the number of topics, keys, files, destinations";
     Plot { file: "performance-relay-counts.svg", title, x: "number", y: "deliveries per second", lines }
-}
-
-fn poisoned(figures: &[Value]) -> Plot {
-    let lines = vec![relay_line("events per second of the healthy keys", figures, "poisoned", "events_per_s")];
-    let title = "The same, where keys are poisoned";
-    Plot { file: "performance-relay-poisoned.svg", title, x: "% of the keys", y: "events per second", lines }
-}
-
-fn end_to_end(figures: &[Value], file: &'static str, title: &'static str, y: &'static str, axis: &'static str) -> Plot {
-    let kinds = ["file", "sqlite", "postgres", "nats", "kafka", "webhook"];
-    let lines = kinds.map(|kind| line(kind, figures, "rate", y, |figure| figure["to"] == *kind)).into();
-    Plot { file, title, x: "events per second", y: axis, lines }
 }
 
 fn draw(plot: &Plot, path: &Path) -> Result<()> {

@@ -52,7 +52,7 @@ pub struct Policy {
 
 /// From one look at a busy outbox to the next where nothing else is said, milliseconds. A producer of 2,000 commits a second had a p99
 /// of 1.13 times that without a relay beside one that rests for 5 ms, 1.10 with 10, 1.04 with 20, and 1.3 to 1.8 beside one that does not
-/// rest (docs/performance-experiments.md).
+/// rest.
 const BUSY_REST_MS: i64 = 20;
 /// Events a second that make an outbox a busy one, for that.
 const BUSY_PER_SECOND: i64 = 500;

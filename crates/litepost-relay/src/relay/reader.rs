@@ -34,7 +34,7 @@ use super::wake::{SAFETY_POLL, Wakes};
 use crate::clock;
 
 /// A chunk starts this small and doubles while reads fill it, so that a quiet log is delivered in small steps. Larger ones than
-/// the second made a backlog slower (docs/performance-experiments.md).
+/// the second made a backlog slower.
 const CHUNK_EVENTS_MIN: usize = 256;
 const CHUNK_EVENTS_MAX: usize = 2_048;
 /// Nor more chunks than this: of an outbox with single events there would be very many, and small pieces that live long
