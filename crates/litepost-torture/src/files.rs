@@ -106,7 +106,7 @@ impl Run<'_> {
         match said {
             Err(why) if why.contains("is a copy of the outbox") => {}
             other => {
-                self.found.push(Violation::Books { problem: format!("a relay is delivering from a clone: {other:?}") })
+                self.found.push(Violation::Books { problem: format!("a relay is delivering from a clone: {other:?}") });
             }
         }
         for end in ["", "-wal", "-shm"] {
