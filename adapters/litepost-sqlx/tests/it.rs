@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use litepost_sqlx::{EnqueueError, Enqueued, NewEvent, enqueue, enqueue_many};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions};
-use sqlx::{AssertSqlSafe, Row as _, SqlitePool};
+use sqlx::{Row as _, SqlitePool};
 use tempfile::TempDir;
 
 struct Shop {
@@ -24,7 +24,9 @@ async fn shop() -> Shop {
         .busy_timeout(Duration::from_millis(100));
     let pool = SqlitePoolOptions::new().max_connections(4).connect_with(options).await.unwrap();
     let mut tx = pool.begin_with("BEGIN IMMEDIATE").await.unwrap();
-    sqlx::raw_sql(AssertSqlSafe(litepost::schema::ddl())).execute(&mut *tx).await.unwrap();
+    // Static, because examples/quickstart/sqlx-0.8 runs these tests too and has no AssertSqlSafe.
+    let ddl: &'static str = litepost::schema::ddl().leak();
+    sqlx::raw_sql(ddl).execute(&mut *tx).await.unwrap();
     sqlx::query("CREATE TABLE orders (id INTEGER PRIMARY KEY, total INTEGER)").execute(&mut *tx).await.unwrap();
     tx.commit().await.unwrap();
     Shop { pool, _folder: folder }

@@ -1,0 +1,73 @@
+//! Writes litepost events in a transaction of the application's own rusqlite, 0.32 or later.
+//!
+//! The crate `litepost` needs rusqlite 0.39 and bundles SQLite. This one accepts older versions and leaves the choice of
+//! SQLite to the application. The statement, its values and the errors come from [`litepost::contract`].
+
+use litepost::contract::{Bind, INSERT, INSERT_NEXT, Row};
+pub use litepost::{EnqueueError, Enqueued, NewEvent, NewPayload};
+use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::{Connection, params_from_iter};
+
+/// Writes one event, which is delivered only if the transaction commits.
+///
+/// Pass a `Transaction`, a `Savepoint`, or a connection on which `BEGIN` was run. Without an open transaction, this
+/// returns [`EnqueueError::NoTransaction`].
+pub fn enqueue(tx: &Connection, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
+    require_transaction(tx)?;
+    insert(tx, Row::new(event)).map_err(convert)
+}
+
+/// Writes all of the events or none: after an error, the transaction is as it was before the call.
+pub fn enqueue_many<'e>(
+    tx: &Connection,
+    events: impl IntoIterator<Item = &'e NewEvent>,
+) -> Result<Vec<Enqueued>, EnqueueError> {
+    require_transaction(tx)?;
+    tx.execute_batch("SAVEPOINT litepost_enqueue_many").map_err(convert)?;
+    let written: Result<Vec<_>, _> = events.into_iter().map(|event| enqueue(tx, event)).collect();
+    if written.is_ok() {
+        tx.execute_batch("RELEASE litepost_enqueue_many").map_err(convert)?;
+    } else if !tx.is_autocommit() {
+        tx.execute_batch("ROLLBACK TO litepost_enqueue_many; RELEASE litepost_enqueue_many").map_err(convert)?;
+    }
+    written
+}
+
+/// SQLite rolls back by itself when the disk is full. Without this check, the event would then be committed alone.
+fn require_transaction(tx: &Connection) -> Result<(), EnqueueError> {
+    if tx.is_autocommit() { Err(EnqueueError::NoTransaction) } else { Ok(()) }
+}
+
+fn insert(tx: &Connection, row: Row<'_>) -> rusqlite::Result<Enqueued> {
+    let binds = row.binds();
+    let values = params_from_iter(binds.iter().map(value));
+    if row.takes_next_version() {
+        let mut statement = tx.prepare_cached(INSERT_NEXT)?;
+        let returned = statement.query_map(values, |row| Ok((row.get(0)?, row.get(1)?)))?;
+        let mut returned: Vec<(i64, i64)> = returned.collect::<Result<_, _>>()?;
+        return Ok(row.enqueued_next(returned.pop()));
+    }
+    let rows = tx.prepare_cached(INSERT)?.execute(values)?;
+    Ok(row.enqueued(rows as u64, tx.last_insert_rowid()))
+}
+
+fn value<'a>(bind: &'a Bind<'_>) -> ToSqlOutput<'a> {
+    ToSqlOutput::Borrowed(match bind {
+        Bind::Null => ValueRef::Null,
+        Bind::Integer(number) => ValueRef::Integer(*number),
+        Bind::Text(text) => ValueRef::Text(text.as_bytes()),
+        Bind::Blob(bytes) => ValueRef::Blob(bytes),
+    })
+}
+
+fn convert(error: rusqlite::Error) -> EnqueueError {
+    match error {
+        rusqlite::Error::SqliteFailure(failure, Some(message)) => {
+            EnqueueError::from_sqlite(failure.extended_code, &message)
+        }
+        other => {
+            let code = other.sqlite_error().map_or(0, |failure| failure.extended_code);
+            EnqueueError::from_sqlite(code, &other.to_string())
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! Writes litepost events in a sqlx 0.8 transaction on SQLite. The API is that of `litepost-sqlx`, which needs sqlx 0.9.
+//!
+//! This is a separate crate because Cargo would resolve a version range to sqlx 0.9, even in an application on 0.8.
+
+mod enqueue;
+
+pub use enqueue::{enqueue, enqueue_many};
+pub use litepost::{EnqueueError, Enqueued, NewEvent, NewPayload};
