@@ -2,17 +2,13 @@
 # The outbox lies on a volume that the application's container shares, on one machine: SQLite's locks and shared memory
 # need a local disk. Give both containers the same user id.
 FROM rust:1-bookworm AS build
-# Debian keeps one version of a package at a time: a pinned one would be gone with the next.
-# hadolint ignore=DL3008
-RUN apt-get update \
-    && apt-get install -y --no-install-recommends cmake pkg-config \
-    && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
 ARG COMMIT
 RUN LITEPOST_COMMIT="${COMMIT}" cargo build --locked --release -p litepost-cli --bin litepost
 
 FROM debian:bookworm-slim
+# Debian keeps one version of a package at a time: a pinned one would be gone with the next.
 # hadolint ignore=DL3008
 RUN apt-get update \
     && apt-get install -y --no-install-recommends ca-certificates \
