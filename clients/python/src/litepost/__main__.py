@@ -18,7 +18,10 @@ def main() -> NoReturn:
     """Replaces this process: by the program beside the interpreter, else by the one in the ``PATH``."""
     program = shutil.which("litepost", path=sysconfig.get_path("scripts")) or shutil.which("litepost")
     if program is None:
-        sys.exit("error: the litepost executable is not installed\n  hint: install a platform wheel")
+        sys.exit(
+            "error: the litepost executable is not installed; the pure-Python package does not include the relay\n"
+            "  hint: install the platform wheel, or put the litepost binary on PATH (docs/how-to/install.md)"
+        )
     os.execv(program, [program, *sys.argv[1:]])  # noqa: S606 (there is no shell in it)
 
 

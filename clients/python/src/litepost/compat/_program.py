@@ -22,7 +22,10 @@ def find() -> str:
         or shutil.which("litepost")
     )
     if program is None:
-        raise SqloutboxError("the litepost program was not found; install the wheel, or set LITEPOST_BIN to its path")
+        raise SqloutboxError(
+            "the litepost program was not found; the pure-Python package does not include the relay. "
+            "Install the platform wheel, put the litepost binary on PATH, or set LITEPOST_BIN to its path"
+        )
     return program
 
 
