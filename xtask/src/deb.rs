@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
+use crate::quickstart::Folder;
 use crate::shell::{cargo, command, read, root, run, target};
-use crate::{Finding, blocks, sandbox, sbom};
+use crate::{Finding, blocks, dist, sandbox, sbom};
 
 /// How often the relay is asked whether it answers, `POLL` apart: a minute.
 const POLLS_MAX: u32 = 600;
@@ -59,14 +60,24 @@ fn build(debug: bool, revision: u32) -> Result<PathBuf> {
         run(&mut cargo(&["build", "--locked", "--release", "--package", "litepost-cli", "--bin", "litepost"]))?;
         (target().join("release/litepost"), target().join("release"))
     };
-    let tree = built.join("deb");
-    let _ = std::fs::remove_dir_all(&tree);
-    fill(&program, &tree)?;
+    package(&program, &built, revision, debug)
+}
+
+/// Packages `program` into the directory `out`, then installs, runs, upgrades and purges the package.
+pub fn release(program: &Path, out: &Path) -> Result<()> {
+    let scratch = Folder::new()?;
+    try_out(&package(program, out, 1, false)?, || package(program, scratch.path(), 2, true))
+}
+
+fn package(program: &Path, built: &Path, revision: u32, fast: bool) -> Result<PathBuf> {
+    let scratch = Folder::new()?;
+    let tree = scratch.path().join("deb");
+    fill(program, &tree)?;
     let version = format!("{}-{revision}", env!("CARGO_PKG_VERSION"));
     describe(&tree, &version)?;
     let package = built.join(format!("litepost_{version}.deb"));
     let mut deb = command("dpkg-deb", &["--root-owner-group"]);
-    if debug {
+    if fast {
         deb.args(["-Zgzip", "-z1"]);
     }
     run(deb.arg("--build").arg(&tree).arg(&package))?;
@@ -116,11 +127,15 @@ fn describe(tree: &Path, version: &str) -> Result<()> {
     let mut libraries = command("dpkg-shlibdeps", &["-O"]);
     libraries.arg("-e").arg(tree.join("usr/bin/litepost")).current_dir(&source);
     let libraries = read(&mut libraries)?;
-    let libraries = libraries.trim().strip_prefix("shlibs:Depends=").context("the program links nothing?")?;
+    // A static binary has none.
+    let libraries = libraries.trim().replace("shlibs:Depends=", ", ");
     let architecture = read(&mut command("dpkg", &["--print-architecture"]))?;
     let control = std::fs::read_to_string(files.join("control"))?;
     let (before, description) = control.split_once("Description:").context("contrib/deb/control has no Description")?;
-    let more = format!("Version: {version}\nArchitecture: {}\nDepends: adduser, {libraries}\n", architecture.trim());
+    let more = format!(
+        "Version: {version}\nArchitecture: {}\nDepends: adduser{libraries}\nRecommends: ca-certificates\n",
+        architecture.trim()
+    );
     Ok(std::fs::write(told.join("control"), format!("{before}{more}Description:{description}"))?)
 }
 
@@ -219,7 +234,9 @@ impl Machine {
             }
         }
         let needs = read(command("dpkg-deb", &["--field"]).arg(package).arg("Depends"))?;
-        if !needs.contains("libc6") || !needs.contains("adduser") {
+        if needs.contains("libc6") == dist::is_static(&self.root.join("usr/bin/litepost"))?
+            || !needs.contains("adduser")
+        {
             return Err(Finding(format!("the package depends on {needs}")).into());
         }
         run(command("bash", &["-n"]).arg(self.root.join("usr/share/bash-completion/completions/litepost")))?;

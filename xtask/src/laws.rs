@@ -61,7 +61,9 @@ pub fn check() -> Result<()> {
             "normal,build,dev",
         ]))?;
         broken.extend(several(&adapters, "libsqlite3-sys").map(|law| format!("adapters: {law}")));
-        if names(&adapters).contains("rusqlite") {
+        let sqlx =
+            tree(&["--manifest-path", ADAPTERS, "--package", "litepost-sqlx", "--package", "litepost-inbox-sqlx"])?;
+        if names(&sqlx).contains("rusqlite") {
             broken.push("adapters: rusqlite is in the graph, beside the driver's own SQLite".into());
         }
     }

@@ -8,7 +8,7 @@ use anyhow::Result;
 use crate::shell::{cargo, command, run as sh};
 use crate::summary::Summary;
 use crate::test::{ADAPTERS, MANIFESTS, own_target};
-use crate::{laws, setup, tidy};
+use crate::{drivers, laws, setup, tidy};
 
 /// Installs the tools and runs every check.
 pub fn run() -> Result<()> {
@@ -31,6 +31,7 @@ pub fn all(summary: &mut Summary) {
 fn rustfmt() -> Result<()> {
     ["Cargo.toml", ADAPTERS, "fuzz/Cargo.toml"]
         .into_iter()
+        .chain(drivers::MANIFESTS)
         .try_for_each(|manifest| sh(&mut cargo(&["fmt", "--all", "--check", "--manifest-path", manifest])))
 }
 

@@ -1,5 +1,5 @@
 //! The project's own commands: `cargo xtask demo | test | lint | semver | ci | bench | instructions | plots | docs | blocks | book | sim |
-//! crash | cross | fuzz | mutants | load | soak | kafka-users | mysql | wheel | deb | musl | sbom | pythons | setup`.
+//! crash | cross | fuzz | mutants | load | soak | kafka-users | mysql | wheel | deb | dist | package | drivers | sbom | pythons | setup`.
 //!
 //! Called by people and by `.ci/run`. Invariant: a command that could not do all of its work exits with
 //! something else than 0: 1 for a finding (a failing test, a broken rule), 2 for anything unexpected. Nothing
@@ -17,16 +17,18 @@ mod crash;
 mod cross;
 mod deb;
 mod demo;
+mod dist;
 mod docs;
+mod drivers;
 mod fuzz;
 mod instructions;
 mod kafka;
 mod laws;
 mod lint;
 mod load;
-mod musl;
 mod mutants;
 mod mysql;
+mod package;
 mod peers;
 mod plots;
 mod pythons;
@@ -85,10 +87,14 @@ enum Command {
     Wheel(wheel::Args),
     /// Build the Debian package, install it, start it by its unit's command line, upgrade it
     Deb(deb::Args),
-    /// Build the program without any library of the machine (musl)
-    Musl(musl::Args),
     /// Type-check the libraries and the CLI for Windows, macOS and ARM Linux
     Cross(cross::Args),
+    /// Build the release archive, the Debian package and both wheels; install and use each
+    Dist(dist::Args),
+    /// Package every published crate and compile it from its package
+    Package,
+    /// Test the applications on rusqlite 0.32 and sqlx 0.8
+    Drivers,
     /// Write the bill of materials of the program (CycloneDX)
     Sbom(sbom::Args),
     /// The Python package's tests on every Python that it promises
@@ -142,8 +148,10 @@ fn main() -> ExitCode {
         Command::Sim(args) => sim::run(&args),
         Command::Wheel(args) => wheel::wheel(&args),
         Command::Deb(args) => deb::deb(&args),
-        Command::Musl(args) => musl::musl(&args),
         Command::Cross(args) => cross::cross(&args),
+        Command::Dist(args) => dist::run(&args),
+        Command::Package => package::run(),
+        Command::Drivers => drivers::run(),
         Command::Sbom(args) => sbom::sbom(&args),
         Command::Pythons(args) => pythons::pythons(&args),
         Command::Crash(args) => crash::run(&args),

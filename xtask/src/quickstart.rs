@@ -54,7 +54,7 @@ pub fn litepost() -> Result<PathBuf> {
 }
 
 /// Runs one quick start in a folder of its own, delivers, and returns the line that came out.
-fn one(litepost: &Path, start: fn() -> Command) -> Result<String> {
+pub fn one(litepost: &Path, start: impl FnOnce() -> Command) -> Result<String> {
     let folder = Folder::new()?;
     std::fs::copy(root().join("examples/quickstart/litepost.toml"), folder.0.join("litepost.toml"))?;
     let here = |args: &[&str]| {

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 
 use crate::shell::{cargo, command, root, target, tee};
 use crate::summary::Summary;
-use crate::{blocks, contrib, deb, quickstart, sbom, setup, wheel};
+use crate::{blocks, contrib, deb, drivers, quickstart, sbom, setup, wheel};
 
 /// The workspace of adapters to drivers that bring a SQLite of their own.
 pub const ADAPTERS: &str = "adapters/Cargo.toml";
@@ -91,7 +91,7 @@ fn compiled_meanwhile(work: impl FnOnce() -> Result<()>) -> Result<()> {
 fn compile_for_later() {
     let mut adapters = rust_tests(None, &["--manifest-path", ADAPTERS, "--workspace", "--no-run"]);
     adapters.env("CARGO_TARGET_DIR", adapters_target());
-    for build in [adapters, quickstart::programs()] {
+    for build in [adapters, quickstart::programs()].into_iter().chain(drivers::builds()) {
         let mut gently = command("nice", &["-n", "19"]);
         gently.arg(build.get_program()).args(build.get_args());
         gently.envs(build.get_envs().filter_map(|(name, value)| Some((name, value?))));
@@ -118,6 +118,7 @@ pub fn all(summary: &mut Summary, nextest: Option<&[PathBuf]>) {
         });
     }
     summary.tests("quick starts", quickstart::test);
+    drivers::test(summary);
     summary.tests("the documentation's blocks", blocks::test);
     summary.tests("the dashboard in Chromium", browser_tests);
     summary.tests("the Debian package, installed, started, upgraded", || Ok(deb::test()));
@@ -126,6 +127,7 @@ pub fn all(summary: &mut Summary, nextest: Option<&[PathBuf]>) {
     if root().join("clients/python").is_dir() {
         summary.tests("Python tests", || tee(&mut python_tests(&[])?));
         summary.tests("the wheel, installed and used", wheel::test);
+        summary.step("the pure-Python wheel, installed and used", wheel::test_pure);
     }
 }
 

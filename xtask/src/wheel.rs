@@ -8,8 +8,9 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
+use crate::quickstart::{self, Folder};
 use crate::shell::{command, read, root, run, target};
-use crate::{Finding, setup};
+use crate::{Finding, blocks, setup};
 
 /// Options of `cargo xtask wheel`.
 #[derive(clap::Args)]
@@ -103,8 +104,44 @@ pub fn wheel(args: &Args) -> Result<()> {
     Ok(())
 }
 
+/// Builds the pure-Python wheel into `out`.
+pub fn build_pure(out: &Path) -> Result<PathBuf> {
+    let mut pip = command(setup::venv("wheel")?.join("pip"), &["wheel", "--quiet", "--no-deps", ".", "--wheel-dir"]);
+    run(pip.arg(out))?;
+    Ok(out.join(concat!("litepost-", env!("CARGO_PKG_VERSION"), "-py3-none-any.whl")))
+}
+
+/// Installs the pure-Python wheel. Alone, it must report the missing relay; with `program`, its event must be delivered.
+pub fn use_pure(wheel: &Path, program: &Path) -> Result<()> {
+    let clean = Folder::new()?;
+    run(command("python3", &["-m", "venv"]).arg(clean.path()))?;
+    run(command(clean.path().join("bin/pip"), &["install", "--quiet", "--no-index"]).arg(wheel))?;
+    let python = || {
+        let mut python = Command::new(clean.path().join("bin/python"));
+        python.current_dir(clean.path()).env_clear().env("PATH", clean.path());
+        python
+    };
+    let missing = python().args(["-m", "litepost", "run"]).output()?;
+    let message = String::from_utf8_lossy(&missing.stderr);
+    if missing.status.code() != Some(1) || !message.contains("does not include the relay") {
+        return Err(Finding(format!("without a relay, the package says: {message}")).into());
+    }
+    // This reads the packaged SQL files.
+    read(python().args(["-c", "import litepost; litepost.migrate('own.db')"]))?;
+    let mut producer = python();
+    producer.arg(root().join("examples/quickstart/shop.py"));
+    println!("delivered: {}", quickstart::one(program, || producer)?);
+    Ok(())
+}
+
+/// The pure-Python wheel, as a step of `cargo xtask test`.
+pub fn test_pure() -> Result<()> {
+    let out = Folder::new()?;
+    use_pure(&build_pure(out.path())?, &blocks::litepost()?)
+}
+
 /// Looks into it, installs it, uses it.
-fn used(wheel: &Path) -> Result<()> {
+pub fn used(wheel: &Path) -> Result<()> {
     let name = wheel.file_name().unwrap_or_default().to_string_lossy().into_owned();
     // Whatever the interpreter; and on Linux for every machine whose C library is not older.
     if !name.contains("-py3-none-") || (cfg!(target_os = "linux") && !name.contains("manylinux")) {

@@ -22,6 +22,7 @@ const UNSAFE_MODULES: &[&str] = &[
     "crates/litepost/src/platform/macos.rs",
     "crates/litepost/src/platform/windows.rs",
     "crates/litepost/src/process.rs",
+    "crates/litepost-cli/src/static_glibc.rs",
     "crates/litepost-torture/src/disk/vfs.rs",
 ];
 
