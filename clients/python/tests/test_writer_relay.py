@@ -222,3 +222,21 @@ def test_confirmations_survive_a_rename(site: Site) -> None:
     with site.daemon():
         until(lambda: compat.health_all(site.folder / "q")[0].depth == 0)
     assert site.rows() == [2, 1]
+
+
+def test_rows_that_sqloutbox_inserted_and_then_updated_are_not_repeated(site: Site) -> None:
+    site.configure()
+    site.remote.execute("ALTER TABLE t ADD COLUMN n DEFAULT 0")
+    producer = sqloutbox.SQLMiddleware()
+    producer._config = sqloutbox.OutboxConfig(db_dir=site.folder / "q")
+    site.push(["first"], library=sqloutbox)
+    with site.daemon(old=True):
+        until(lambda: site.rows() and sqloutbox.health_all(site.folder / "q")[0].depth == 0)
+        site.hold()
+        add = "UPDATE t SET n = n + ? WHERE v = ?"
+        producer._push_many("t", [(INSERT, ["a"]), (add, [1, "a"]), (add, [10, "a"]), (add, [5, "first"])])
+        site.wait_until_held()
+    site.release()
+    producer._push("t", add, [100, "a"])
+    site.run("run", "--until-idle")
+    assert site.remote.execute("SELECT v, n FROM t").fetchall() == [("first", 5), ("a", 111)]
