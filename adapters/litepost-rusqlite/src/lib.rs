@@ -5,8 +5,8 @@
 
 use litepost::contract::{Bind, INSERT, INSERT_NEXT, Row};
 pub use litepost::{EnqueueError, Enqueued, NewEvent, NewPayload};
-use rusqlite::types::{ToSqlOutput, ValueRef};
-use rusqlite::{Connection, params_from_iter};
+use rusqlite::types::Null;
+use rusqlite::{Connection, ToSql, params_from_iter};
 
 /// Writes one event, which is delivered only if the transaction commits.
 ///
@@ -51,23 +51,20 @@ fn insert(tx: &Connection, row: Row<'_>) -> rusqlite::Result<Enqueued> {
     Ok(row.enqueued(rows as u64, tx.last_insert_rowid()))
 }
 
-fn value<'a>(bind: &'a Bind<'_>) -> ToSqlOutput<'a> {
-    ToSqlOutput::Borrowed(match bind {
-        Bind::Null => ValueRef::Null,
-        Bind::Integer(number) => ValueRef::Integer(*number),
-        Bind::Text(text) => ValueRef::Text(text.as_bytes()),
-        Bind::Blob(bytes) => ValueRef::Blob(bytes),
-    })
+fn value<'a>(bind: &'a Bind<'_>) -> &'a dyn ToSql {
+    match bind {
+        Bind::Null => &Null,
+        Bind::Integer(number) => number,
+        Bind::Text(text) => text,
+        Bind::Blob(bytes) => bytes,
+    }
 }
 
+#[allow(clippy::useless_conversion, reason = "the code is a NonZero from rusqlite 0.44 on")]
 fn convert(error: rusqlite::Error) -> EnqueueError {
+    let code = error.sqlite_error().map_or(0, |failure| i32::from(failure.extended_code));
     match error {
-        rusqlite::Error::SqliteFailure(failure, Some(message)) => {
-            EnqueueError::from_sqlite(failure.extended_code, &message)
-        }
-        other => {
-            let code = other.sqlite_error().map_or(0, |failure| failure.extended_code);
-            EnqueueError::from_sqlite(code, &other.to_string())
-        }
+        rusqlite::Error::SqliteFailure(_, Some(message)) => EnqueueError::from_sqlite(code, &message),
+        other => EnqueueError::from_sqlite(code, &other.to_string()),
     }
 }
