@@ -13,11 +13,7 @@ use crate::shell::{cargo, command, read, run as sh, target};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// A packaged manifest has no profiles. Repeating the workspace's lets Cargo reuse its compiled dependencies.
-const PROFILE: [&str; 3] = [
-    "profile.dev.debug='line-tables-only'",
-    "profile.dev.package.'*'.debug=false",
-    "profile.dev.package.libsqlite3-sys.opt-level=2",
-];
+const PROFILE: [&str; 2] = ["profile.dev.debug='line-tables-only'", "profile.dev.package.'*'.debug=false"];
 
 /// Verifies the main workspace, then the adapters against its packages.
 pub fn run() -> Result<()> {
@@ -53,7 +49,7 @@ fn adapters() -> Result<()> {
         read(command("tar", &["--strip-components=1", "-xf"]).arg(archive).current_dir(&directory))?;
         patches.push(format!("patch.crates-io.{name}.path='{}'", directory.display()));
     }
-    let settings: Vec<&str> = patches.iter().map(String::as_str).chain(PROFILE[..2].iter().copied()).collect();
+    let settings: Vec<&str> = patches.iter().map(String::as_str).chain(PROFILE).collect();
     for manifest in ["adapters/Cargo.toml", "adapters/litepost-sqlx08/Cargo.toml"] {
         sh(package(&settings)
             .args(["--workspace", "--all-features", "--manifest-path"])
