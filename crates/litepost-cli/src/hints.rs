@@ -1,4 +1,4 @@
-//! Adds the user's `--config`, `--database` or `--db-dir` to the commands that a hint suggests.
+//! Completes the commands that a hint suggests with the user's destination and `--config`, `--database` or `--db-dir`.
 //!
 //! Invariant: a suggestion is changed only if the result is a valid command line.
 
@@ -18,10 +18,16 @@ const FLAGS: [(&str, &str); 3] = [("config", "--config"), ("database", "--databa
 /// The flag that the user gave, and its value.
 static GIVEN: OnceLock<(&str, String)> = OnceLock::new();
 
-/// Records which of the flags the command line has.
+/// The destination that the command line names.
+static DESTINATION: OnceLock<String> = OnceLock::new();
+
+/// Records the destination and which of the flags the command line has.
 pub(crate) fn remember(matches: &ArgMatches) {
     if let Some((_, inner)) = matches.subcommand() {
         return remember(inner);
+    }
+    if let Ok(Some(name)) = matches.try_get_one::<String>("destination") {
+        DESTINATION.get_or_init(|| name.clone());
     }
     for (id, flag) in FLAGS {
         if let Ok(Some(path)) = matches.try_get_one::<PathBuf>(id) {
@@ -32,7 +38,15 @@ pub(crate) fn remember(matches: &ArgMatches) {
 
 /// Returns `hint` with the recorded flag added to each command in backticks that accepts it.
 pub(crate) fn complete(hint: &str) -> String {
-    GIVEN.get().map_or_else(|| hint.to_owned(), |(flag, value)| with_flag(hint, flag, value))
+    // The libraries' hints cannot name the file. The flag, or the default configuration, selects it.
+    let hint = hint.replace("migrate --database FILE", "migrate").replace("--create --database FILE", "--create");
+    let hint = DESTINATION.get().map_or_else(|| hint.clone(), |name| with_destination(&hint, name));
+    GIVEN.get().map_or_else(|| hint.clone(), |(flag, value)| with_flag(&hint, flag, value))
+}
+
+/// Returns `hint` with `name` in place of the libraries' placeholder for a destination.
+pub(crate) fn with_destination(hint: &str, name: &str) -> String {
+    hint.replace(" DESTINATION", &format!(" {}", quoted(name)))
 }
 
 fn with_flag(hint: &str, flag: &str, value: &str) -> String {

@@ -250,10 +250,10 @@ impl InboxError {
                 "do not acknowledge; dead-letter the message and find the producer that reuses ids"
             }
             Self::Table { .. } => {
-                "roll back and create the table as printed by `litepost inbox schema`; nothing was claimed"
+                "roll back and create the table (see `litepost inbox schema --help`); nothing was claimed"
             }
             Self::NotEnabled { .. } => {
-                "build the inbox with that option and add its column: see `litepost inbox schema`"
+                "build the inbox with that option and add its column: see `litepost inbox schema --help`"
             }
             Self::NotClaimed { .. } => "claim the message in the same transaction first",
             Self::Contended { .. } => "roll back and retry the transaction",
@@ -267,19 +267,19 @@ impl InboxError {
             }
             Self::Database { .. } if self.is_retryable() => "roll back and retry the whole transaction",
             Self::Database { sqlstate: Some(state), .. } if state == "42P01" || state == "42S02" => {
-                "create the table: see `litepost inbox schema`"
+                "create the table: see `litepost inbox schema --help`"
             }
             Self::Database { sqlstate: Some(state), code, .. } if state == "42501" || *code == Some(NO_PRIVILEGE) => {
                 "grant SELECT, INSERT, UPDATE and DELETE on the table to this user"
             }
             // No unique index to name in ON CONFLICT.
             Self::Database { sqlstate: Some(state), .. } if state == "42P10" => {
-                "add the primary key (scope, message_id) to the table: see `litepost inbox schema`"
+                "add the primary key (scope, message_id) to the table: see `litepost inbox schema --help`"
             }
             // The statements are this crate's own: SQLite's plain SQLITE_ERROR for one of them means that it does not
             // fit the database, because the table or a column of an option is not there.
             Self::Database { sqlstate: None, code: Some(SQLITE_ERROR), .. } => {
-                "create the table with the columns that the inbox options require: see `litepost inbox schema`"
+                "create the table with the columns that the inbox options require: see `litepost inbox schema --help`"
             }
             Self::Database { .. } => "roll back and check the database's error message; nothing was claimed",
         }

@@ -167,12 +167,16 @@ fn tell(rows: &[Row]) -> Result<(), Failure> {
         }
         let count = found.problems.len();
         out.line(format_args!("{database}: {count} {}", if count == 1 { "finding" } else { "findings" }))?;
-        let mut hint = "";
+        let mut shown = String::new();
         for problem in &found.problems {
             out.line(format_args!("- {}", harmless(&problem.to_string())))?;
-            if problem.hint() != hint {
-                hint = problem.hint();
-                out.line(format_args!("  hint: {}", crate::hints::complete(hint)))?;
+            let hint = match problem {
+                Problem::Ledger { destination, .. } => crate::hints::with_destination(problem.hint(), destination),
+                _ => problem.hint().to_owned(),
+            };
+            if hint != shown {
+                out.line(format_args!("  hint: {}", harmless(&crate::hints::complete(&hint))))?;
+                shown = hint;
             }
         }
     }

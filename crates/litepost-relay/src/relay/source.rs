@@ -180,8 +180,8 @@ impl Source {
                     tracing::error!(
                         database = %path.display(),
                         "the outbox file was replaced while in use, and the new file is not being delivered; restart \
-                         this relay and every other process that has the old file open; use `litepost restore` to \
-                         replace a database safely"
+                         this relay and every other process that has the old file open; to replace a database \
+                         safely, see `litepost restore --help`"
                     );
                     told = true;
                 }

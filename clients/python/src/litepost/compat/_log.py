@@ -161,7 +161,7 @@ class Log:
     def failure(self) -> tuple[int, int, str, int] | None:
         """Position, attempts, error and time of the failed event with the most attempts."""
         found = self.select(
-            "SELECT first_seq, attempts, coalesce(error, 'held until `litepost resume`'), blocked_at "
+            "SELECT first_seq, attempts, coalesce(error, 'held; see `litepost status`'), blocked_at "
             "FROM litepost_blocked b WHERE (attempts > 0 OR state = 'held') "
             f"AND (line = ?1 OR EXISTS ({self._union('1', self._stored, 'seq = b.first_seq')})) "
             "ORDER BY attempts DESC, first_seq LIMIT 1"

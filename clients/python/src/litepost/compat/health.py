@@ -117,7 +117,7 @@ def _stall_of_log(connection: sqlite3.Connection, log: _log.Log, depth: int) -> 
     if not depth:
         return None
     for (destination,) in log.select("SELECT destination FROM litepost_pause WHERE kind <> 'topic' OR name = ?1"):
-        return _Stall(f"delivery to {destination} is paused; run `litepost resume`")
+        return _Stall(f"delivery to {destination} is paused; run `litepost resume {destination}`")
     if log.unrouted():
         return _Stall("no destination takes some of the events; add one to the relay's configuration")
     return _stall_without_progress(connection, log)

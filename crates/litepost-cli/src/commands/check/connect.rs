@@ -219,7 +219,7 @@ fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<Finding>) 
                     "{} has a cursor here and is not in this configuration: {} events are kept for it",
                     known.destination, known.pending
                 ),
-                "if no other relay delivers to it, remove it with `litepost forget DESTINATION`",
+                format!("if no other relay delivers to it, remove it with `litepost forget {}`", known.destination),
             ));
         }
     }

@@ -19,6 +19,7 @@ use rusqlite::Connection;
 
 use crate::failure::Failure;
 use crate::filesystem;
+use crate::hints::with_destination;
 
 fn broken(error: &StoreError) -> Finding {
     Finding::broken(error.to_string(), error.hint())
@@ -36,13 +37,13 @@ pub(super) fn of_file(file: &OutboxFile, any_file_system: bool) -> Vec<Finding> 
     }
     findings.extend(unwritable(&file.path));
     match stored(file) {
-        Ok(obstacles) => findings.extend(obstacles.iter().map(broken)),
+        Ok(obstacles) => findings.extend(obstacles),
         Err(error) => findings.push(broken(&error)),
     }
     findings
 }
 
-fn stored(file: &OutboxFile) -> Result<Vec<StoreError>, StoreError> {
+fn stored(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
     let connection = connection::open(&file.path, Access::ReadOnly)?;
     if sqloutbox::is_present(&connection)? {
         let folder = folder_of(&file.path);
@@ -57,14 +58,16 @@ fn stored(file: &OutboxFile) -> Result<Vec<StoreError>, StoreError> {
     schema::require_current(&connection)?;
     let mut obstacles = Vec::new();
     if incarnation::marked(&connection, &file.path)? == Marked::Copy {
-        obstacles.push(StoreError::CopiedFile { path: file.path.clone() });
+        obstacles.push(broken(&StoreError::CopiedFile { path: file.path.clone() }));
     }
     for (destination, policy) in &file.routes {
-        obstacles.extend(outlook(&connection, destination, policy)?.obstacles);
+        for error in outlook(&connection, destination, policy)?.obstacles {
+            obstacles.push(Finding::broken(error.to_string(), with_destination(error.hint(), &destination.name)));
+        }
     }
     // With `retain_unrouted = "0s"` in the file, which a relay stores at its start, this finds nothing.
     for routing in crate::commands::locate::routing(file) {
-        obstacles.extend(litepost::aside::check_routing(&connection, &routing).err());
+        obstacles.extend(litepost::aside::check_routing(&connection, &routing).err().as_ref().map(broken));
     }
     Ok(obstacles)
 }
@@ -140,6 +143,7 @@ pub(super) async fn of_ledger(destination: &Destination, files: &[OutboxFile], t
                 Problem::Ledger { found: LedgerProblem::Unreachable { .. }, .. } => "check the destination",
                 _ => problem.hint(),
             };
+            let hint = with_destination(hint, &destination.name);
             findings.push(Finding::broken(format!("{}: {problem}", file.path.display()), hint));
         }
     }
