@@ -19,7 +19,7 @@ _MOMENT: dict[Dialect, str] = {
     "sqlite": "((? + 999) / 1000)",
 }
 _NO_KEY = "it has no unique key on exactly (scope, message_id), so duplicates cannot be detected"
-_LOST = "and can lose its markers while the handlers' writes remain"
+_LOST = "and can lose its markers while the writes of handlers remain"
 _DROPS = "can drop or change a marker on insert, so a new message could be discarded as a duplicate"
 _HIDES = "hides markers from this user based on columns outside the key"
 _NOT_EXACT = "which can treat different keys as equal"

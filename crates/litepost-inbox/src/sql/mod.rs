@@ -153,7 +153,7 @@ pub(crate) struct Texts {
 /// What a table lacks that has no unique key on exactly the two columns.
 const NO_KEY: &str = "it has no unique key on exactly (scope, message_id), so duplicates cannot be detected";
 /// What is wrong with a table that is not there as long as the effects are.
-const LOST: &str = "and can lose its markers while the handlers' writes remain";
+const LOST: &str = "and can lose its markers while the writes of handlers remain";
 /// What is wrong with a trigger that runs before a row is there, and with what hides rows.
 const DROPS: &str = "can drop or change a marker on insert, so a new message could be discarded as a duplicate";
 const HIDES: &str = "hides markers from this user based on columns outside the key";
