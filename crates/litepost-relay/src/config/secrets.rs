@@ -114,7 +114,7 @@ mod tests {
         assert_eq!(from_command("printf 'a b\\n'", here).unwrap(), "a b");
         assert_eq!(
             from_command("echo leaked; exit 3", here).unwrap_err(),
-            "the secret's command \"echo leaked; exit 3\" failed: exit status: 3"
+            "the secret command \"echo leaked; exit 3\" failed: exit status: 3"
         );
         assert!(from_command("true", here).unwrap_err().ends_with("is empty"));
     }
