@@ -339,7 +339,7 @@ mod tests {
         assert_eq!(version("null"), Ok((false, "Null".into())));
         for wrong in ["1.5", r#""7""#, "true", "9223372036854775808"] {
             let error = version(wrong).unwrap_err();
-            assert!(error.contains("a version"), "{wrong}: {error}");
+            assert!(error.contains("version"), "{wrong}: {error}");
         }
     }
 

@@ -407,7 +407,7 @@ mod tests {
         assert!(error(r#"[{"$blob":"?"}]"#).contains("argument 1: $blob is not valid base64"));
         assert!(error(r#"[{"$float":"x"}]"#).contains("$float must be"));
         assert!(error(r#"[{"$decimal":"1e5"}]"#).contains("\"1e5\" is not a decimal number"));
-        assert!(error(r#"[{"$date":"x"}]"#).contains("\"$date\" is unknown"));
+        assert!(error(r#"[{"$date":"x"}]"#).contains("unknown tag \"$date\""));
         assert!(error("[{}]").contains("exactly one"));
         assert!(error(r#"{"a":1,"a":2}"#).contains("\"a\" is given twice"));
         assert!(error(r#"["\ud800"]"#).contains("escape"));

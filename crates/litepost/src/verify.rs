@@ -283,12 +283,12 @@ mod tests {
         let (_folder, connection) = file();
         connection.execute_batch("UPDATE litepost_cursor SET delivered = delivered - 1").unwrap();
         let topics = "shop.audit: the lane counters total 6 delivered events, but the topic counters total 7";
-        let passed = "shop.audit lane 0: the cursor has passed 8 events, 7 are accounted for";
+        let passed = "shop.audit lane 0: the cursor has passed 8 events, but 7 are accounted for";
         assert_eq!(problems(&connection), [passed, topics]);
         connection.execute_batch("UPDATE litepost_cursor SET delivered = delivered + 1").unwrap();
         connection.execute_batch("DELETE FROM litepost_dead").unwrap();
         let letters = ["shop.audit: 1 dead letters", "shop.audit, topic \"orders\": 1 dead letters"];
-        assert_eq!(problems(&connection), letters.map(|whose| format!("{whose} were counted, 0 are there")));
+        assert_eq!(problems(&connection), letters.map(|whose| format!("{whose} were counted, but 0 are stored")));
         connection.execute_batch("UPDATE litepost_cursor SET acked_above = '9-5'").unwrap();
         assert_eq!(
             problems(&connection)[0],

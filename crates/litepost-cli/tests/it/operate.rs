@@ -134,7 +134,7 @@ fn slips_of_the_hand_are_told_and_do_nothing() {
     assert_eq!(answer.code, 0, "{answer:?}");
     statement(&place, "a", 3, 1);
     let none = place.bad(1, &["skip", "shop.copy", "999"]);
-    assert!(none.contains("event 999 is not in the log, which holds 1 to 3"), "{none}");
+    assert!(none.contains("event 999 is not in the log, which contains events 1 to 3"), "{none}");
     assert!(place.bad(1, &["skip", "shop.copy", "1"]).contains("has already settled event 1"));
     assert!(place.good(&["skip", "shop.copy", "3"]).starts_with("skipped 1 events"));
     assert!(place.good(&["skip", "shop.copy", "3"]).starts_with("nothing to skip"));

@@ -35,7 +35,7 @@ fn what_has_no_ledger_is_named() {
     let place = place();
     let answer = place.bad(1, &["schema", "--target", "audit"]);
     assert!(
-        answer.contains("does not support the ledger") && answer.contains("shop.lite, shop.pg, shop.maria"),
+        answer.contains("keeps no ledger") && answer.contains("shop.lite, shop.pg, shop.maria"),
         "{answer}"
     );
     assert!(place.bad(1, &["schema", "--target", "nobody"]).contains("no destination"));

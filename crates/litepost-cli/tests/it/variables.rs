@@ -109,7 +109,7 @@ fn a_fetch_that_fails_stops_the_start() {
         message(Some(http("401 Unauthorized", "{\"messages\":[\"no\"]}"))),
         format!("{head}the token was rejected (401 Unauthorized)\n{hint}")
     );
-    assert_eq!(message(Some(http("302 Found", ""))), format!("{head}it answered 302 Found\n{hint}"));
+    assert_eq!(message(Some(http("302 Found", ""))), format!("{head}the server returned 302 Found\n{hint}"));
     assert_eq!(message(Some(http("200 OK", ""))), format!("{head}the response is empty\n{hint}"));
     assert_eq!(message(Some(http("200 OK", "{}"))), format!("{head}the response contains no secrets\n{hint}"));
     assert_eq!(
@@ -126,8 +126,8 @@ fn doppler_is_asked_again_after_429_and_5xx() {
     let secrets = Reply { body: "{\"DB\":\"d.db\"}".into(), ..Reply::status(200) };
     for (replies, code, text) in [
         (vec![throttled("1"), Reply::status(503), secrets], 0, "retrying in 1s"),
-        (vec![Reply::status(500); 5], 1, "it answered 500 Internal Server Error (5 attempts)"),
-        (vec![throttled("3600")], 1, "it answered 429 Too Many Requests; try again in 3600 s"),
+        (vec![Reply::status(500); 5], 1, "the server returned 500 Internal Server Error (5 attempts)"),
+        (vec![throttled("3600")], 1, "the server returned 429 Too Many Requests; try again in 3600 s"),
     ] {
         let (server, count) = (HttpServer::start(), replies.len() as u64);
         server.answer_next(replies);

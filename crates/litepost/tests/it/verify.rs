@@ -137,7 +137,7 @@ fn anything_changed_in_what_was_delivered_breaks_its_receipt() {
 fn a_cursor_that_was_moved_and_counters_that_were_changed_are_named() {
     assert_eq!(
         told("UPDATE litepost_cursor SET acked = 1600"),
-        ["shop.audit lane 0: the cursor has passed 1600 events, 1500 are accounted for"]
+        ["shop.audit lane 0: the cursor has passed 1600 events, but 1500 are accounted for"]
     );
     assert_eq!(
         told("UPDATE litepost_cursor SET acked = 2001, delivered = delivered + 501"),
@@ -149,16 +149,16 @@ fn a_cursor_that_was_moved_and_counters_that_were_changed_are_named() {
     assert_eq!(
         told("UPDATE litepost_cursor SET skipped = 1"),
         [
-            "shop.audit lane 0: the cursor has passed 1500 events, 1501 are accounted for",
-            "shop.audit: 2 dead letters were counted, 1 are there",
+            "shop.audit lane 0: the cursor has passed 1500 events, but 1501 are accounted for",
+            "shop.audit: 2 dead letters were counted, but 1 are stored",
             "shop.audit: the lane counters total 2 dead letters, but the topic counters total 1",
         ]
     );
     assert_eq!(
         told("DELETE FROM litepost_dead"),
         [
-            "shop.audit: 1 dead letters were counted, 0 are there",
-            "shop.audit, topic \"orders\": 1 dead letters were counted, 0 are there",
+            "shop.audit: 1 dead letters were counted, but 0 are stored",
+            "shop.audit, topic \"orders\": 1 dead letters were counted, but 0 are stored",
         ]
     );
     assert_eq!(
@@ -174,7 +174,7 @@ fn a_cursor_that_was_moved_and_counters_that_were_changed_are_named() {
     );
     assert_eq!(
         told("DELETE FROM litepost_blocked"),
-        ["shop.audit lane 0: the cursor has passed 1500 events, 1490 are accounted for"]
+        ["shop.audit lane 0: the cursor has passed 1500 events, but 1490 are accounted for"]
     );
 }
 
@@ -190,7 +190,7 @@ fn what_a_topic_adds_up_to_is_kept() {
         [
             format!("{lanes} 1489 delivered events, but the topic counters total 0"),
             format!("{lanes} 1 dead letters, but the topic counters total 0"),
-            "shop.audit, topic \"orders\": 0 dead letters were counted, 1 are there".into(),
+            "shop.audit, topic \"orders\": 0 dead letters were counted, but 1 are stored".into(),
         ]
     );
     let letters = |topic: &str, counted: i64, found: i64| {

@@ -177,8 +177,8 @@ fn tell_replayed(command: &Replay, replayed: &[Replayed], put_back: bool) -> Res
     match replayed.iter().filter(|one| one.waits).count() {
         0 => {}
         waiting => out.line(format_args!(
-            "{waiting} replayed events are pending because their key is held behind a dead letter; run `litepost \
-             resume DESTINATION --key KEY` to release it (--in-order replays ahead of the held events)"
+            "{waiting} replayed events are pending because their key is held behind a dead letter; `litepost \
+             status` shows how to release it (--in-order replays ahead of the held events)"
         ))?,
     }
     match replayed.len() {

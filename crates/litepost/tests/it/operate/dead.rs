@@ -173,7 +173,7 @@ fn letters_that_nothing_waits_behind_follow_at_the_end_of_the_log() {
     }
     let desk = held(&[(5, DeadReason::Permanent)], waits(15, 2, BlockedState::Held));
     assert!(refused(desk.operator().replay_in_order(D, "k5")).contains("no dead letter with the key k5"));
-    assert!(refused(desk.operator().replay_in_order("shop.none", "k4")).contains("no destination shop.none"));
+    assert!(refused(desk.operator().replay_in_order("shop.none", "k4")).contains("shop.none is not registered"));
 }
 
 #[test]
