@@ -131,7 +131,7 @@ pub fn predecessors(
     Ok(found)
 }
 
-fn has_ledger(connection: &Connection, destination: &str) -> Result<bool, StoreError> {
+pub(super) fn has_ledger(connection: &Connection, destination: &str) -> Result<bool, StoreError> {
     connection
         .prepare_cached("SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND ledger")
         .and_then(|mut s| s.exists([destination]))

@@ -161,10 +161,7 @@ impl<'a> LaneView<'a> {
     /// Whether a ledger may have applied, before a crash, an event that the plan would put into a blocked line. Events of
     /// blocked lines are not compared with the ledger's watermark, so it would be applied twice.
     fn may_repeat(&self, connection: &Connection, plan: &Plan, old: &Routing) -> Result<bool, StoreError> {
-        let ledger = connection
-            .prepare_cached("SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND ledger")
-            .and_then(|mut s| s.exists([self.destination]))
-            .doing(DOING)?;
+        let ledger = super::moved::has_ledger(connection, self.destination)?;
         let mut found = false;
         if ledger && !plan.opened.is_empty() {
             each_event(connection, self.state.acked, Seq(i64::MAX), |envelope| {
