@@ -48,6 +48,9 @@ pub(crate) struct Row {
     /// Whether the configuration names it; unknown for a bare database.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) configured: Option<bool>,
+    /// A file that has its state although the configuration no longer gives it that file.
+    #[serde(skip)]
+    pub(crate) left_behind: Option<String>,
     pub(crate) outboxes: Vec<OutboxRow>,
 }
 
@@ -233,16 +236,21 @@ fn row<'a>(rows: &'a mut Vec<Row>, app: &str, name: &str, configured: Option<boo
             in_sqloutbox: 0,
             paused: Vec::new(),
             configured,
+            left_behind: None,
             outboxes: Vec::new(),
         });
         rows.len() - 1
     });
+    rows[at].configured = rows[at].configured.max(configured);
     &mut rows[at]
 }
 
 fn add(rows: &mut Vec<Row>, path: &Path, file: &FileStatus, found: &DestinationStatus, configured: Option<bool>) {
     let (app, name) = found.destination.split_once('.').unwrap_or(("", &found.destination));
     let row = row(rows, app, name, configured);
+    if configured == Some(false) {
+        row.left_behind = Some(path.display().to_string());
+    }
     row.note(found.condition);
     row.pending += found.pending;
     row.oldest_age_ms = row.oldest_age_ms.max(found.oldest_age_ms);
@@ -324,6 +332,13 @@ pub(crate) fn next_step(row: &Row) -> Option<String> {
         return Some(format!(
             "is not in the configuration, and keeps delivered events from being pruned; run \
              `litepost rename {name} NEW` if it was renamed, or `litepost forget {name}` to remove it"
+        ));
+    }
+    if let Some(file) = &row.left_behind {
+        return Some(format!(
+            "no longer takes {}, and keeps its events from being pruned; when the table's new destination has caught \
+             up, run `litepost forget {name}`, which leaves its other tables alone",
+            output::harmless(file)
         ));
     }
     if let Some(file) = row.outboxes.iter().find(|file| file.copied) {

@@ -1,6 +1,6 @@
 //! `litepost forget`: takes a destination out of the outbox file that nobody delivers to any more.
 //!
-//! Invariant: a destination of the configuration is not forgotten, since its relay would begin it anew.
+//! Invariant: a destination of the configuration is not forgotten in a file that it takes, since its relay would begin it anew.
 
 use clap::Args;
 use litepost_relay::config::Purpose;
@@ -17,7 +17,10 @@ Examples:
 
 Use this after removing a destination from the configuration. Until then its pending events are kept
 and count toward max_pending. Afterwards they are never delivered to it. If you add it again, it is
-a new destination and receives every event still in the log, unless `start` is set.";
+a new destination and receives every event still in the log, unless `start` is set.
+
+With db_dir, a destination that is still configured is forgotten only in the files of tables that
+have moved to another destination. Wait until that one has caught up.";
 
 /// Forget a destination that was taken out of the configuration.
 #[derive(Debug, Args)]
@@ -45,7 +48,8 @@ pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
         let of_file = outboxes.iter().filter(|outbox| outbox.path == *path);
         of_file.flat_map(|outbox| &outbox.routes).any(|(destination, _)| *destination.name == **name)
     };
-    if let Some(path) = files.iter().find(|path| has_it(path)) {
+    let (taken, files): (Vec<_>, Vec<_>) = files.into_iter().partition(has_it);
+    if let Some(path) = taken.first().filter(|_| files.is_empty()) {
         return Err(Failure::user(
             format!("{} is still in the configuration", harmless(name)),
             "remove it and run `litepost reload`; otherwise the relay would register it again",

@@ -24,7 +24,7 @@ pub(crate) struct Detector {
     factory: Arc<dyn SinkFactory>,
     topics: TopicFilter,
     headers: Option<HeaderFilter>,
-    /// The destinations that the configuration lists for the file.
+    /// The destinations that the configuration lists for the app. One that has left this file gave up its table.
     configured: Vec<Arc<str>>,
     /// ` --config PATH`, quoted for a shell; empty for a configuration without a file.
     config_flag: String,
@@ -62,13 +62,14 @@ pub fn findings(config: &Config, destination: &Destination) -> impl Future<Outpu
 impl Detector {
     pub(crate) fn new(config: &Config, file: &OutboxFile, destination: &Destination) -> Self {
         let path = config.source.path.as_ref().map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
+        let destinations = config.apps.iter().filter(|app| app.name == file.app).flat_map(|app| &app.destinations);
         Self {
             path: file.path.clone(),
             name: Arc::clone(&destination.name),
             factory: Arc::clone(&destination.factory),
             topics: file.table.as_ref().map_or_else(|| destination.filter(), |table| TopicFilter::exact([table])),
             headers: (!destination.headers.is_empty()).then(|| destination.header_filter()),
-            configured: file.routes.iter().map(|(route, _)| Arc::clone(&route.name)).collect(),
+            configured: destinations.map(|other| Arc::clone(&other.name)).collect(),
             config_flag: path.map(|path| format!(" --config {}", quoted(&path.to_string_lossy()))).unwrap_or_default(),
         }
     }

@@ -235,6 +235,7 @@ pub(super) mod tests {
             in_sqloutbox: 0,
             paused: Vec::new(),
             configured: Some(true),
+            left_behind: None,
             outboxes: Vec::new(),
         }
     }
