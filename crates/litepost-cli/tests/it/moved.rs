@@ -308,3 +308,71 @@ fn a_table_removed_after_a_crash_and_an_upgrade_repeats_nothing() {
     settle(&place);
     assert_eq!(applied(&place), "1 2 3 4");
 }
+
+#[test]
+fn a_destination_that_is_ahead_takes_the_backlog_of_a_removed_one() {
+    for (lanes, forget) in [(1, false), (3, false), (1, true)] {
+        let (place, keys) = (shop(""), format!("{KEYS}\nlanes = {lanes}"));
+        move_b(&place, &keys, "copy.db");
+        target(&place, "INSERT INTO bad VALUES (2)");
+        write(&place, &[("b", "k", 1), ("b", "k", 2), ("b", "j", 3)]);
+        run(&place);
+        place.good(&["pause", "shop.second"]);
+        write(&place, &[("b", "k", 4), ("a", "k", 5), ("b", "j", 6)]);
+        run(&place);
+        assert_eq!(numbers(&place, "copy.db"), [1, 3, 5]);
+        target(&place, "DELETE FROM bad");
+        write(&place, &[("b", "k", 7)]);
+        route(&place, &keys, &["a", "b"]);
+        if forget {
+            place.good(&["forget", "shop.second"]);
+        }
+        place.good(&["run", "--until-idle"]);
+        let of_key = column(&place.path("copy.db"), "SELECT n FROM applied WHERE n IN (1, 2, 4, 7) ORDER BY at");
+        assert_eq!(of_key, [1, 2, 4, 7], "{lanes} lanes, forget: {forget}");
+        if !forget {
+            place.good(&["forget", "shop.second"]);
+        }
+        settle(&place);
+        assert_eq!(numbers(&place, "copy.db"), [1, 2, 3, 4, 5, 6, 7], "{lanes} lanes, forget: {forget}");
+        assert_eq!(column(&place.path("shop.db"), "SELECT count(*) FROM litepost_unrouted WHERE NOT taken"), [0]);
+    }
+}
+
+#[test]
+fn a_table_with_its_own_file_moves_to_another_destination() {
+    let place = shop("");
+    let configure = |one: &str, two: &str| {
+        let sqlite = "type = 'sqlite'\nconnection.path = 'copy.db'";
+        let text = format!(
+            "[app.shop]\ndb_dir = 'data'\n[app.shop.db.one]\n{sqlite}\ntables = {one}\n\
+             [app.shop.db.two]\n{sqlite}\ntables = {two}\n"
+        );
+        place.write("litepost.toml", text);
+    };
+    let enqueue = |table: &str, n: i64| {
+        let file = format!("data/{table}.db");
+        let payload = format!(r#"{{"sql":"INSERT INTO applied (n) VALUES (?)","args":[{n}]}}"#);
+        place.good(&["enqueue", "--database", &file, "--topic", table, "--type", "sql", "--payload", &payload]);
+    };
+    configure("['a', 'b']", "['c']");
+    std::fs::create_dir(place.path("data")).unwrap();
+    for file in ["data/a.db", "data/b.db"] {
+        place.good(&["migrate", "--database", file]);
+    }
+    enqueue("a", 1);
+    enqueue("b", 2);
+    place.good(&["run", "--until-idle"]);
+    enqueue("b", 3);
+    configure("['a']", "['b', 'c']");
+    place.good(&["run", "--until-idle"]);
+    assert_eq!(numbers(&place, "copy.db"), [1, 2, 3]);
+
+    assert!(place.good(&["status"]).contains("shop.one: no longer takes"));
+    place.good(&["forget", "shop.one"]);
+    assert!(place.bad(1, &["forget", "shop.one"]).contains("is still in the configuration"));
+    enqueue("a", 4);
+    enqueue("b", 5);
+    place.good(&["run", "--until-idle"]);
+    assert_eq!(numbers(&place, "copy.db"), [1, 2, 3, 4, 5]);
+}

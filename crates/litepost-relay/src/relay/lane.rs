@@ -56,6 +56,8 @@ impl Shared {
 /// Everything one lane needs.
 pub(super) struct LaneTask {
     pub(super) destination: Arc<str>,
+    /// All destinations of the file when the lane was started.
+    pub(super) configured: Vec<String>,
     pub(super) lane: Lane,
     pub(super) config: PipelineConfig,
     pub(super) start: super::Start,

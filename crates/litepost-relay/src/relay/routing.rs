@@ -33,7 +33,9 @@ impl LaneTask {
             let (held, new) = (lease.clone(), routing.clone());
             self.writer.call(move |store| store.record_applied(&held, &new, &applied)).await.map_err(End::Failed)?;
         }
-        let events = self.writer.set_routing(lease.clone(), routing, self.start).await.map_err(End::Failed)?;
+        let configured = self.configured.clone();
+        let events =
+            self.writer.set_routing(lease.clone(), routing, configured, self.start).await.map_err(End::Failed)?;
         if events > 0 {
             tracing::info!(destination = %self.destination, lane = self.lane.index, events, "delivering previously unrouted events");
         }

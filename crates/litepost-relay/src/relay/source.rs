@@ -331,6 +331,7 @@ impl Source {
     ) -> LaneTask {
         LaneTask {
             destination: Arc::clone(&destination.name),
+            configured: self.config.destinations.iter().map(|other| other.name.to_string()).collect(),
             lane,
             config: pipeline_of(destination, lane, self.config.max_pending),
             start: destination.start,

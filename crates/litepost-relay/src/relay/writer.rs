@@ -40,7 +40,7 @@ enum Message {
     Settle { lease: Lease, settlement: Settlement, reply: Reply<Settled> },
     Register { destination: String, split: Split, start: Start, ledger: bool, reply: Reply<()> },
     Acquire { destination: String, lane: u32, claim: LeaseClaim, observed: Option<Beat>, reply: Reply<Acquire> },
-    Route { lease: Lease, routing: Routing, start: Start, reply: Reply<usize> },
+    Route { lease: Lease, routing: Routing, configured: Vec<String>, start: Start, reply: Reply<usize> },
     Load { destination: String, lane: u32, reply: Reply<(LaneState, CursorRow)> },
     Renew { lease: Lease, reply: Reply<bool> },
     Release { lease: Lease, reply: Reply<bool> },
@@ -86,8 +86,14 @@ impl WriterHandle {
     }
 
     /// Records what a lane takes; returns how many unrouted events it has queued.
-    pub(super) async fn set_routing(&self, lease: Lease, routing: Routing, start: Start) -> Result<usize, WriteError> {
-        self.ask(|reply| Message::Route { lease, routing, start, reply }).await
+    pub(super) async fn set_routing(
+        &self,
+        lease: Lease,
+        routing: Routing,
+        configured: Vec<String>,
+        start: Start,
+    ) -> Result<usize, WriteError> {
+        self.ask(|reply| Message::Route { lease, routing, configured, start, reply }).await
     }
 
     /// Runs `call` on the writer's thread.
@@ -304,8 +310,8 @@ impl Worker {
             Message::Acquire { destination, lane, claim, observed, reply } => {
                 respond(reply, store.acquire(&destination, lane, &claim, observed.as_ref()));
             }
-            Message::Route { lease, routing, start, reply } => {
-                respond(reply, store.set_routing(&lease, &routing, start, clock::wall()));
+            Message::Route { lease, routing, configured, start, reply } => {
+                respond(reply, store.set_routing(&lease, &routing, &configured, start, clock::wall()));
             }
             Message::Load { destination, lane, reply } => respond(reply, store.load(&destination, lane)),
             Message::Renew { lease, reply } => respond(reply, store.renew(&lease)),

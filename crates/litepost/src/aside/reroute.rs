@@ -1,4 +1,5 @@
 //! Applies a change of routing to one lane: recounts its blocked lines, and queues the unrouted events that it takes now.
+//! The pending events of a removed destination are queued in the same way.
 //!
 //! An unrouted event is queued by blocking its line at its own position, so it is delivered before the later events of
 //! that line and recorded by a ledger like any other retry. Invariants: only the holder of the lane calls this, while
@@ -11,6 +12,7 @@ use litepost_core::pipeline::{BlockedLine, BlockedState, LaneState};
 use litepost_core::{Event, Line, Millis, Seq, SeqRanges, Split};
 use rusqlite::{Connection, TransactionBehavior, params};
 
+use super::removed::Backlog;
 use super::routes::{self, History, Route, top, up_to};
 use super::{all_events, cover_pruned, each_event, is_available, text, unrouted};
 use crate::error::{Doing as _, StoreError};
@@ -38,6 +40,8 @@ pub(super) struct Plan {
     opened: BTreeMap<Line, (Seq, Option<Millis>)>,
     /// The unrouted events that are queued.
     queued: Vec<Seq>,
+    /// The events that only their retention as unrouted events keeps.
+    expiring: SeqRanges,
     /// Settled events that now follow a queued event in its line.
     settled: Vec<Seq>,
     /// Events that the cursor has passed and that were in blocked lines before.
@@ -138,7 +142,7 @@ impl<'a> LaneView<'a> {
         for &seq in &plan.queued {
             let marked = tx.prepare_cached("UPDATE main.litepost_unrouted SET taken = 1 WHERE seq = ?1");
             // Its retention ended after the plan was made. The next attempt plans without it.
-            if marked.and_then(|mut s| s.execute([seq.0])).doing(DOING)? != 1 {
+            if marked.and_then(|mut s| s.execute([seq.0])).doing(DOING)? != 1 && plan.expiring.contains(seq) {
                 return Err(StoreError::EventMissing { seq });
             }
             self.unsettle(tx, seq)?;
@@ -267,29 +271,46 @@ pub(crate) fn set_routing(
     connection: &mut Connection,
     lease: &Lease,
     routing: &Routing,
+    configured: &[String],
     start: Start,
     now: Millis,
 ) -> Result<usize, StoreError> {
     let (destination, available) = (&*lease.destination, is_available(connection)?);
+    let lane = LaneView::load(connection, destination, lease.lane)?;
+    // First, because it marks the route if `forget` has left events unrouted that this lane takes.
+    while unrouted::check(connection, lane.top(), now)?.more {}
     let open = routes::open(connection, destination, lease.lane)?;
     if open.as_ref().is_some_and(|open| open.has_filter_of(routing) && !(available && open.recheck_at.is_some())) {
         return Ok(0);
     }
     check_routing(connection, routing)?;
-    let lane = LaneView::load(connection, destination, lease.lane)?;
-    while unrouted::check(connection, lane.top(), now)?.more {}
     // The lease keeps the lane as it is, so events are read without the write lock.
     let snapshot = connection.unchecked_transaction().doing(DOING)?;
     let (history, candidates) = (History::load(&snapshot)?, candidates(&snapshot, routing)?);
     let after = candidates.as_slice().first().map_or(lane.floor(), |range| range.0.prev().min(lane.floor()));
+    // Without a recorded route, the history does not show which events the lane has delivered itself.
+    let backlog =
+        if open.is_some() { Backlog::load(&snapshot, &history, routing, configured)? } else { Backlog::default() };
+    let after = backlog.after.map_or(after, |first| first.min(after));
     let mut plan = lane.plan(&snapshot, routing, after, |event| {
         let started = match start {
             Start::Earliest => true,
             Start::Now => event.seq > lane.start_after,
             Start::At(time) => event.seq > lane.start_after || event.created_at >= time,
         };
-        started && candidates.contains(event.seq) && !history.is_taken_by(destination, event)
+        started
+            && (candidates.contains(event.seq) || backlog.contains(event))
+            && !history.is_taken_by(destination, event)
     })?;
+    if !available && !plan.queued.is_empty() {
+        return Err(StoreError::Refused {
+            message: format!(
+                "{destination} takes over pending events, and a format 1 file cannot deliver them in order"
+            ),
+            way_out: "run `litepost migrate`",
+        });
+    }
+    plan.expiring = candidates;
     let mut recheck_at = (!available).then_some(Seq::ZERO);
     let unsure = open.as_ref().filter(|open| lease.taken_over || open.recheck_at > Some(lane.state.acked));
     if unsure.map_or(Ok(false), |open| lane.may_repeat(&snapshot, &plan, &open.routing))? {

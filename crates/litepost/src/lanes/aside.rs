@@ -29,16 +29,18 @@ pub struct Tended {
 impl LaneStore {
     /// Records what a lane that was just acquired takes; call it before [`LaneStore::load`]. If the filter has changed,
     /// recounts the lane's blocked lines and queues the unrouted events that it takes now. Returns how many were queued.
+    /// That includes the pending events of destinations that `configured` does not name.
     ///
     /// A lane for which this is never called counts as taking every event.
     pub fn set_routing(
         &mut self,
         lease: &Lease,
         routing: &Routing,
+        configured: &[String],
         start: Start,
         now_wall: Millis,
     ) -> Result<usize, StoreError> {
-        reroute::set_routing(&mut self.connection, lease, routing, start, now_wall)
+        reroute::set_routing(&mut self.connection, lease, routing, configured, start, now_wall)
     }
 
     /// Whether `routing` replaces another filter of a lane whose destination may have applied more than the file knows.
