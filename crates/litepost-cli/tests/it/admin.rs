@@ -176,7 +176,10 @@ fn an_address_that_cannot_be_had_is_told_before_anything_is_delivered() {
     );
     place.good(&["migrate", "--database", "shop.db"]);
     let stderr = place.bad(1, &["run", "--admin", "0.0.0.0:0"]);
-    assert!(stderr.contains("can be reached from other machines") && stderr.contains("LITEPOST_ADMIN_TOKEN"), "{stderr}");
+    assert!(
+        stderr.contains("can be reached from other machines") && stderr.contains("LITEPOST_ADMIN_TOKEN"),
+        "{stderr}"
+    );
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let stderr = place.bad(1, &["run", "--admin", &taken.local_addr().unwrap().to_string()]);
     assert!(stderr.contains("cannot listen on"), "{stderr}");

@@ -34,9 +34,6 @@ fn each_database_gets_the_ledger_in_its_own_words() {
 fn what_has_no_ledger_is_named() {
     let place = place();
     let answer = place.bad(1, &["schema", "--target", "audit"]);
-    assert!(
-        answer.contains("keeps no ledger") && answer.contains("shop.lite, shop.pg, shop.maria"),
-        "{answer}"
-    );
+    assert!(answer.contains("keeps no ledger") && answer.contains("shop.lite, shop.pg, shop.maria"), "{answer}");
     assert!(place.bad(1, &["schema", "--target", "nobody"]).contains("no destination"));
 }

@@ -37,7 +37,10 @@ fn what_is_settled_is_not_skipped_and_what_is_open_is_marked_once() {
         assert_eq!(said, format!("shop.audit has already settled event {settled}"));
     }
     assert_eq!(desk.number("SELECT count(*) FROM litepost_skip"), 0, "all or nothing");
-    assert_eq!(refused(desk.operator().skip(D, &[Seq(31)])), "event 31 is not in the log, which contains events 1 to 30");
+    assert_eq!(
+        refused(desk.operator().skip(D, &[Seq(31)])),
+        "event 31 is not in the log, which contains events 1 to 30"
+    );
     assert_eq!(refused(desk.operator().skip(D, &[Seq(0)])), "event 0 is not in the log, which contains events 1 to 30");
     let open = seqs(&[4, 14, 21, 24, 27, 30]);
     assert_eq!(desk.operator().skip(D, &open).unwrap(), open);
