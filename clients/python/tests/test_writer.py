@@ -90,7 +90,7 @@ def deliver(
         events.append(
             {**event, "payload": {"sql": sql, "args": args}, "headers": {"sqloutbox-seq": seq} if old else {}}
         )
-    for event, hint in zip(events, table.pop("unconfirmed", ()), strict=False):
+    for event, hint in zip(events, table.pop("unconfirmed", [{"active": True}] * len(events) * old), strict=False):
         event["headers"]["sqloutbox-unconfirmed"] = hint
     lines = [b"", json.dumps({"batch": 1, "parts": [["origin", len(events)]], "events": events}).encode() + b"\n"]
     options = {"db_dir": str(folder), "tables": {"t": {"dedupe": "outbox_seq" if inject else "none", **table}}}
@@ -324,3 +324,21 @@ def test_a_row_whose_number_sqloutbox_overwrote_is_not_repeated(tmp_path, writer
     hints = [{"active": True, "changed": ["k"], "later": [first, 4]} for first in (2, 3, 4)] + [{"active": True}]
     assert deliver(tmp_path, writer, batch, old=True, unconfirmed=hints) == [OK] * 4
     assert writer.column("k") == [111]
+
+
+@pytest.mark.parametrize("returns_rows", [True, False])
+def test_an_equal_row_is_a_dead_letter_if_sqloutbox_may_never_have_run(tmp_path, writer, returns_rows):
+    filled_by_sqloutbox(writer, {1: "a"})
+    writer.returns_rows = returns_rows
+    hints = [{"active": False, "last": 2}] * 2
+    first, _ = deliver(tmp_path, writer, ["a", "b"], old=True, unconfirmed=hints)
+    assert (first["code"], first["permanent"]) == ("outbox_seq", True)
+    assert deliver(tmp_path, writer, ["b"], first=2, old=True, unconfirmed=hints) == [OK]
+    assert writer.column() == ["a", "b"]
+
+
+@pytest.mark.parametrize("hints", [[], [{"active": False, "last": 1}]])
+def test_an_equal_row_is_delivered_if_sqloutbox_cannot_have_sent_it(tmp_path, writer, hints):
+    filled_by_sqloutbox(writer, {1: "a", 2: "a"})
+    assert deliver(tmp_path, writer, ["a"], old=True, unconfirmed=hints) == [OK]
+    assert writer.column("outbox_seq") == [1, 2, 3]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import signal
 import sqlite3
 import subprocess
@@ -240,3 +241,94 @@ def test_rows_that_sqloutbox_inserted_and_then_updated_are_not_repeated(site: Si
     producer._push("t", add, [100, "a"])
     site.run("run", "--until-idle")
     assert site.remote.execute("SELECT v, n FROM t").fetchall() == [("first", 5), ("a", 111)]
+
+
+def drain_with_sqloutbox(site: Site) -> None:
+    with site.daemon(old=True):
+        until(lambda: sqloutbox.health_all(site.folder / "q")[0].depth == 0)
+
+
+def push_and_exit(site: Site, statements: list[tuple[str, list[Any]]]) -> None:
+    """An old producer in a process of its own, because sqloutbox keeps its files open."""
+    script = (
+        "import pathlib, sqloutbox; producer = sqloutbox.SQLMiddleware(); "
+        f"producer._config = sqloutbox.OutboxConfig(db_dir=pathlib.Path('q')); producer._push_many('t', {statements})"
+    )
+    subprocess.run([sys.executable, "-c", script], cwd=site.folder, check=True)
+
+
+def dead_letters(site: Site) -> int:
+    with contextlib.closing(sqlite3.connect(site.folder / "q/t.db")) as outbox:
+        return outbox.execute("SELECT count(*) FROM litepost_dead").fetchone()[0]
+
+
+@pytest.mark.parametrize("lock_remains", [False, True])
+def test_equal_rows_in_a_new_file_are_not_lost(site: Site, lock_remains: bool) -> None:
+    site.configure()
+    push_and_exit(site, [(INSERT, ["click"])] * 3)
+    drain_with_sqloutbox(site)
+    if lock_remains:
+        for file in (site.folder / "q").glob("t.db*"):
+            file.unlink()
+    else:
+        shutil.rmtree(site.folder / "q")
+    push_and_exit(site, [(INSERT, ["click"])] * 3)
+    site.run("run", "--until-idle")
+    assert (len(site.rows()), dead_letters(site)) == (3, 3)
+    site.run("dead", "replay", "--all")
+    site.run("run", "--until-idle")
+    assert site.rows() == ["click"] * 6
+
+
+def test_a_kill_in_the_first_batch_of_sqloutbox_repeats_nothing(site: Site) -> None:
+    site.configure()
+    site.remote.executescript("DROP TABLE t; CREATE TABLE t (v UNIQUE, n DEFAULT 0)")
+    add, assign = "UPDATE t SET n = n + ? WHERE v = ?", "UPDATE t SET n = ? WHERE v = ?"
+    replace = "INSERT OR REPLACE INTO t (v) VALUES (?)"
+    statements: list[tuple[str, list[Any]]] = [(INSERT, ["a"]), (add, [1, "a"]), (add, [10, "a"])]
+    statements += [(INSERT, ["b"]), (add, [1, "b"]), (replace, ["b"])]
+    statements += [(INSERT, ["c"]), (assign, [7, "c"]), (replace, ["c"])]
+    push_and_exit(site, statements)
+    site.hold()
+    with site.daemon(old=True):
+        site.wait_until_held()
+    site.release()
+    site.run("run", "--until-idle")
+    assert site.remote.execute("SELECT v, n FROM t ORDER BY v").fetchall() == [("a", 11), ("b", 0), ("c", 0)]
+    if sys.platform == "linux":
+        assert dead_letters(site) == 0
+
+
+def test_going_back_loses_nothing_if_the_producers_start_first(site: Site) -> None:
+    site.configure()
+    push_and_exit(site, [(INSERT, [0])])
+    site.run("run", "--until-idle")
+    site.push([1, 2, 3])
+    site.run("run", "--until-idle")
+    push_and_exit(site, [(INSERT, [4]), (INSERT, [5])])
+    drain_with_sqloutbox(site)
+    assert site.rows() == list(range(6))
+
+
+def test_the_daemon_continues_where_the_service_of_the_same_toml_stopped(site: Site) -> None:
+    site.configure()
+    site.push([1, 2, 3])
+    script = """
+import asyncio, pathlib
+from litepost.compat import OutboxSyncService, load_config_toml
+
+async def main():
+    service = OutboxSyncService(*load_config_toml(pathlib.Path("outbox.toml")))
+    task = asyncio.create_task(service.run())
+    while service.total_pending() and not task.done():
+        await asyncio.sleep(0.02)
+    service.request_stop()
+    await task
+
+asyncio.run(main())
+"""
+    environment = {**site.env, "LITEPOST_BIN": site.program}
+    subprocess.run([sys.executable, "-c", script], cwd=site.folder, env=environment, check=True, timeout=90)
+    site.push([4])
+    site.run("run", "--until-idle")
+    assert site.rows() == [1, 2, 3, 4]

@@ -48,6 +48,7 @@ class Delivery:
         except Outage as outage:
             self._numbers.after_outage()
             otherwise = {"unavailable": str(outage)}
+        self._takeover.reserve_numbers(self._entries)
         return [_OK if entry.done else entry.failure or otherwise for entry in self._entries]
 
     def _plan(self) -> None:
@@ -77,7 +78,13 @@ class Delivery:
         self._calls.extendleft(reversed(calls))
 
     async def _call(self, entries: list[Entry]) -> None:
-        entries = [entry for entry in entries if not entry.done and entry.part not in self._stopped]
+        waiting: list[Entry] = []
+        for entry in entries:
+            if entry.failure:
+                self._stopped.add(entry.part)
+            if not entry.done and entry.part not in self._stopped:
+                waiting.append(entry)
+        entries = waiting
         ready = await self._numbers.prepare(entries)
         if len(ready) < len(entries):
             self._next(entries[len(ready) :])
@@ -172,6 +179,10 @@ class Delivery:
     def _fail(self, entry: Entry, result: Result) -> bool:
         """Rejects the entry, unless the error is about its number. True if it is to be sent again."""
         error = error_of(result)
+        if _collides(entry, error) and _is_unproven(entry):
+            entry.reject_as_ambiguous()
+            self._stopped.add(entry.part)
+            return False
         if _collides(entry, error) and entry.collisions < _COLLISIONS_MAX:
             self._numbers.collided(entry)
             return True
@@ -210,13 +221,17 @@ def _collides(entry: Entry, error: str) -> bool:
     return entry.number is not None and is_duplicate(error) and "outbox_seq" in summary(error)
 
 
+def _is_unproven(entry: Entry) -> bool:
+    return entry.inherited and entry.history == "unproven"
+
+
 def _note(entry: Entry, result: Result) -> bool:
     """Marks the entry as done if the result confirms it, or shows that an earlier attempt has arrived."""
     if result.get("ok"):
         entry.done = True
     elif is_duplicate(error := error_of(result)):
         if _collides(entry, error):
-            entry.done = entry.doubtful
+            entry.done = entry.doubtful and not _is_unproven(entry)
         else:
             # The conflict that made the whole batch raise is not caused by repeating it.
             entry.done = entry.inherited or (entry.doubtful and error != entry.batch_error)

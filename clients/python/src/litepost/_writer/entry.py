@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from decimal import Decimal
-from typing import Any, cast
+from typing import Any, Literal, cast
 from uuid import UUID
 
 from .._inject import Insert
@@ -39,6 +39,8 @@ class Entry:
     """It may have been executed."""
     inherited: bool = False
     """sqloutbox may have executed it."""
+    history: Literal["fresh", "unproven", "attempted"] = "fresh"
+    """Whether sqloutbox's daemon worked on the queue while the row was in it: no, unknown or yes."""
     failed: bool = False
     """It was rejected before, and is sent alone."""
     raised: int = 0
@@ -48,6 +50,15 @@ class Entry:
     """The exception that made it doubtful."""
     failure: dict[str, Any] | None = None
     """Its outcome, if it is rejected."""
+
+    def reject_as_ambiguous(self) -> None:
+        """Makes it a dead letter: executing it may repeat a statement, and skipping it may lose one."""
+        message = (
+            f"the table has a matching row for outbox_seq = {self.sqloutbox_seq()}: either sqloutbox applied this "
+            "statement in its first batch, or an earlier file used the number; replay this dead letter if the "
+            "statement was not applied, otherwise discard it"
+        )
+        self.failure = {"rejected": message, "code": "outbox_seq", "permanent": True}
 
     def sqloutbox_seq(self) -> int:
         """The number that sqloutbox gave the row; 0 if it was enqueued by litepost."""

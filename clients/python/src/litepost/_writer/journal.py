@@ -55,6 +55,8 @@ class Counter:
 
     def taken_up_to(self, entry: Entry) -> int:
         """If sqloutbox may have applied the entry, the highest number it may have written then; otherwise 0."""
+        if entry.history == "fresh":
+            return 0
         old, created_at = entry.sqloutbox_seq(), entry.event.get("created_at", 0)
         return next((high for low, high, at in self.foreign if low < old <= high and created_at <= at), 0)
 
@@ -191,12 +193,18 @@ class Journal:
             self._db.executemany("INSERT OR REPLACE INTO record VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", records)
             self._db.executemany("INSERT OR REPLACE INTO counter VALUES (?, ?)", counters)
 
+    def outbox_of(self, entry: Entry) -> Path | None:
+        """The file that the entry comes from."""
+        if self._db_dir is not None:
+            return Path(self._db_dir, f"{entry.event['topic']}.db")
+        return None if self._database is None else Path(self._database)
+
     def _read_outbox(self, entry: Entry, sql: str, values: tuple[Any, ...] = ()) -> list[Any]:
         """The first column of a query in the outbox that the entry comes from."""
-        path = self._database if self._db_dir is None else Path(self._db_dir, f"{entry.event['topic']}.db")
+        path = self.outbox_of(entry)
         if path is None:
             return []
-        uri = f"{Path(path).absolute().as_uri()}?mode=ro"
+        uri = f"{path.absolute().as_uri()}?mode=ro"
         with contextlib.closing(sqlite3.connect(uri, uri=True, timeout=30)) as outbox:
             return [row[0] for row in outbox.execute(sql, values) if row[0] is not None]
 

@@ -69,8 +69,11 @@ class Numbers:
 
     def can_look_up(self, entry: Entry) -> bool:
         """Whether the target can be asked if it has the row."""
-        table = self._tables.get(entry.insert.name) if entry.insert and entry.number is not None else None
-        return table is not None and table.readable
+        return entry.insert is not None and entry.number is not None and self.is_readable(entry.insert.name)
+
+    def is_readable(self, name: str) -> bool:
+        """Whether the writer returned the table's highest number."""
+        return name in self._tables and self._tables[name].readable
 
     def collided(self, entry: Entry) -> None:
         """Another row has the entry's number."""
