@@ -229,7 +229,7 @@ async fn another_order_splits_anew_and_is_refused_while_a_line_waits() {
     let said = format!("{report:?}");
     assert!(said.contains("are blocked by a failed or paused event"), "{said}");
     let shown = desk.text("SELECT group_concat(DISTINCT state) || ' ' || max(state_error) FROM litepost_cursor");
-    assert!(shown.starts_with("stalled events of shop.copy wait behind"), "{shown}");
+    assert!(shown.starts_with("stalled cannot reassign lanes: events of shop.copy are blocked"), "{shown}");
     assert_eq!(desk.text("SELECT max(ordering) FROM litepost_cursor"), "strict");
     desk.verify();
 }
