@@ -107,6 +107,11 @@ impl Takeover {
         }
         let own = format!("{} AND {SEQ_COLUMN} = {number}", old.from);
         if holds(target, &own, &columns).await? {
+            // Values that repeat do not identify a row, and nothing else shows that sqloutbox has read this queue.
+            let others = format!("{} AND {SEQ_COLUMN} != {number}", old.from);
+            if !event.active && !row.is_update && holds(target, &others, &columns).await? {
+                return Ok(ambiguous(&row.table, number, "and the same values", "an earlier file used the number"));
+            }
             old.recognised = true;
             return Ok(Verdict::Applied);
         }
@@ -122,16 +127,19 @@ impl Takeover {
             return Ok(Verdict::Applied);
         }
         if event.active && !shared && !row.is_update && !row.replaces && holds(target, &own, &[]).await? {
-            let message = format!(
-                "{} has a row with {SEQ_COLUMN} = {number} but other values: either sqloutbox inserted this row and it was \
-                 changed since, or another host used the number; replay this dead letter if the row is missing, otherwise \
-                 discard it",
-                row.table
-            );
-            return Ok(Verdict::Ambiguous(Rejection::never("outbox_seq", message)));
+            let cause = "another host used the number";
+            return Ok(ambiguous(&row.table, number, "but other values", cause));
         }
         Ok(Verdict::Pending)
     }
+}
+
+fn ambiguous(table: &str, number: i64, values: &str, cause: &str) -> Verdict {
+    let message = format!(
+        "{table} has a row with {SEQ_COLUMN} = {number} {values}: either sqloutbox inserted it for this statement, or \
+         {cause}; replay this dead letter if the row is missing, otherwise discard it"
+    );
+    Verdict::Ambiguous(Rejection::never("outbox_seq", message))
 }
 
 impl OldRows {

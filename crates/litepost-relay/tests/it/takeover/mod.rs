@@ -154,6 +154,15 @@ async fn a_row_with_the_number_and_other_values_becomes_a_dead_letter() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn identical_rows_of_an_earlier_file_make_dead_letters_instead_of_a_loss() {
+    let target = Target::sqlite();
+    target.sql(&format!("{NUMBERED}; INSERT INTO stock VALUES (1, 1, 1), (1, 1, 2)"));
+    let desk = sqloutbox(&target, "never", &json!([[INSERT, [1, 1]], [INSERT, [1, 1]]]));
+    let errors = take_over(&desk, &target, "ledger").await;
+    assert_eq!(errors.matches("and the same values").count(), 2, "{errors}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn conflict_clauses_keep_their_meaning() {
     let events = json!([
         [INSERT, [1, 1]],
