@@ -4,6 +4,7 @@
 //! in the log or set aside, never both; it keeps its position; it is deleted only when no blocked line contains it and its
 //! retention as an unrouted event has ended. A format 1 file has no such table, so there these events stop pruning.
 
+mod backlog;
 pub(crate) mod keep;
 pub(crate) mod moved;
 mod removed;

@@ -376,3 +376,38 @@ fn a_table_with_its_own_file_moves_to_another_destination() {
     place.good(&["run", "--until-idle"]);
     assert_eq!(numbers(&place, "copy.db"), [1, 2, 3, 4, 5]);
 }
+
+#[test]
+fn a_destination_that_is_ahead_takes_a_backlog_that_a_sink_also_received() {
+    // The destination that is paused applies the move last.
+    for last in ["shop.copy", "shop.second"] {
+        let place = shop("");
+        let configure = |copy: &[&str], second: &[&str]| {
+            route(&place, "retain = '0s'", copy);
+            let text = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+            let others = format!(
+                "[app.shop.db.second]\ntype = 'sqlite'\ntables = {second:?}\nconnection.path = 'copy.db'\n\
+                 [app.shop.sink.all]\ntype = 'file'\nconnection.path = 'all.jsonl'\n"
+            );
+            place.write("litepost.toml", text + &others);
+        };
+        configure(&["a"], &["b", "c"]);
+        write(&place, &[("b", "k", 1)]);
+        run(&place);
+        place.good(&["pause", "shop.second"]);
+        write(&place, &[("b", "k", 2), ("a", "k", 3), ("b", "k", 4)]);
+        run(&place);
+        assert_eq!(applied(&place), "1 3");
+
+        configure(&["a", "b"], &["c"]);
+        place.good(&["resume", "shop.second"]);
+        place.good(&["pause", last]);
+        run(&place);
+        place.good(&["prune"]);
+        write(&place, &[("b", "k", 5)]);
+        place.good(&["resume", last]);
+        place.good(&["run", "--until-idle"]);
+        settle(&place);
+        assert_eq!(applied(&place), "1 3 2 4 5", "{last} last");
+    }
+}

@@ -57,7 +57,7 @@ impl Shared {
 pub(super) struct LaneTask {
     pub(super) destination: Arc<str>,
     /// All destinations of the file when the lane was started.
-    pub(super) configured: Vec<String>,
+    pub(super) configured: Vec<litepost::locate::Routing>,
     pub(super) lane: Lane,
     pub(super) config: PipelineConfig,
     pub(super) start: super::Start,

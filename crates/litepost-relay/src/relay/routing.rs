@@ -10,22 +10,27 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use litepost::lanes::Lease;
 use litepost::locate::Routing;
-use litepost_core::Applied;
+use litepost_core::{Applied, PipelineConfig};
 
 use super::lane::LaneTask;
 use super::report::Drained;
 use super::slot;
 use super::tenure::End;
 
+/// The filter of a destination.
+pub(super) fn routing_of(destination: &str, config: &PipelineConfig) -> Routing {
+    Routing {
+        destination: destination.to_owned(),
+        topics: config.topics.clone(),
+        headers: config.headers.clone(),
+        statements_only: config.statements_only,
+    }
+}
+
 impl LaneTask {
     /// Records the lane's filter, which queues the unrouted events that it takes.
     pub(super) async fn set_routing(&self, lease: &Lease) -> Result<(), End> {
-        let routing = Routing {
-            destination: self.destination.to_string(),
-            topics: self.config.topics.clone(),
-            headers: self.config.headers.clone(),
-            statements_only: self.config.statements_only,
-        };
+        let routing = routing_of(&self.destination, &self.config);
         let (held, new) = (lease.clone(), routing.clone());
         if self.writer.call(move |store| store.changes_filter(&held, &new)).await.map_err(End::Failed)?
             && let Some(applied) = self.applied(lease).await?

@@ -26,6 +26,7 @@ use super::pace::Pace;
 use super::pulse::Pulse;
 use super::reader::{OpenLog, Reader, explain};
 use super::report::{Drained, LaneReport};
+use super::routing::routing_of;
 use super::share::Share;
 use super::wake::Wakes;
 use super::writer::Writer;
@@ -331,7 +332,7 @@ impl Source {
     ) -> LaneTask {
         LaneTask {
             destination: Arc::clone(&destination.name),
-            configured: self.config.destinations.iter().map(|other| other.name.to_string()).collect(),
+            configured: self.config.destinations.iter().map(|other| routing_of(&other.name, &other.pipeline)).collect(),
             lane,
             config: pipeline_of(destination, lane, self.config.max_pending),
             start: destination.start,

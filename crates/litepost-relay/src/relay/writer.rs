@@ -40,7 +40,7 @@ enum Message {
     Settle { lease: Lease, settlement: Settlement, reply: Reply<Settled> },
     Register { destination: String, split: Split, start: Start, ledger: bool, reply: Reply<()> },
     Acquire { destination: String, lane: u32, claim: LeaseClaim, observed: Option<Beat>, reply: Reply<Acquire> },
-    Route { lease: Lease, routing: Routing, configured: Vec<String>, start: Start, reply: Reply<usize> },
+    Route { lease: Lease, routing: Routing, configured: Vec<Routing>, start: Start, reply: Reply<usize> },
     Load { destination: String, lane: u32, reply: Reply<(LaneState, CursorRow)> },
     Renew { lease: Lease, reply: Reply<bool> },
     Release { lease: Lease, reply: Reply<bool> },
@@ -90,7 +90,7 @@ impl WriterHandle {
         &self,
         lease: Lease,
         routing: Routing,
-        configured: Vec<String>,
+        configured: Vec<Routing>,
         start: Start,
     ) -> Result<usize, WriteError> {
         self.ask(|reply| Message::Route { lease, routing, configured, start, reply }).await

@@ -6,49 +6,13 @@
 use std::collections::BTreeMap;
 
 use litepost_core::pipeline::BlockedLine;
-use litepost_core::{Event, Line, Seq, SeqRanges, Split};
+use litepost_core::{Event, Line, Split};
 use rusqlite::Connection;
 
 use super::reroute::LaneView;
-use super::routes::{History, Route};
+use super::routes::Route;
 use crate::error::StoreError;
 use crate::lanes::{self, holder_is_gone};
-use crate::locate::Routing;
-
-/// The pending events of destinations that are registered and no longer configured.
-#[derive(Default)]
-pub(super) struct Backlog {
-    /// The open route of each lane, with what the lane has settled.
-    lanes: Vec<(Route, SeqRanges)>,
-    /// The position after which the backlog starts, if there is a removed destination.
-    pub(super) after: Option<Seq>,
-}
-
-impl Backlog {
-    /// Reads the backlog that `successor` may take over: a SQL destination that of SQL destinations, any other the rest.
-    pub(super) fn load(
-        connection: &Connection,
-        history: &History,
-        successor: &Routing,
-        configured: &[String],
-    ) -> Result<Self, StoreError> {
-        let mut backlog = Self::default();
-        for route in history.open() {
-            let old = &route.routing;
-            if old.statements_only != successor.statements_only || configured.contains(&old.destination) {
-                continue;
-            }
-            let lane = LaneView::load(connection, &old.destination, route.lane)?;
-            backlog.after = Some(backlog.after.map_or(lane.floor(), |after| after.min(lane.floor())));
-            backlog.lanes.push((route.clone(), lane.settled(&lane.recount(connection, old)?)));
-        }
-        Ok(backlog)
-    }
-
-    pub(super) fn contains(&self, event: &Event) -> bool {
-        self.lanes.iter().any(|(route, settled)| route.took(event) && !settled.contains(event.seq))
-    }
-}
 
 /// The events that the destination took and did not settle. After a crash, its ledger has some of them.
 #[derive(Clone, Debug, Default)]

@@ -1,5 +1,5 @@
 //! Applies a change of routing to one lane: recounts its blocked lines, and queues the unrouted events that it takes now.
-//! The pending events of a removed destination are queued in the same way.
+//! The pending events of a removed destination or a moved table are queued in the same way.
 //!
 //! An unrouted event is queued by blocking its line at its own position, so it is delivered before the later events of
 //! that line and recorded by a ledger like any other retry. Invariants: only the holder of the lane calls this, while
@@ -12,7 +12,7 @@ use litepost_core::pipeline::{BlockedLine, BlockedState, LaneState};
 use litepost_core::{Event, Line, Millis, Seq, SeqRanges, Split};
 use rusqlite::{Connection, TransactionBehavior, params};
 
-use super::removed::Backlog;
+use super::backlog::{self, Backlog};
 use super::routes::{self, History, Route, top, up_to};
 use super::{all_events, cover_pruned, each_event, is_available, text, unrouted};
 use crate::error::{Doing as _, StoreError};
@@ -271,7 +271,7 @@ pub(crate) fn set_routing(
     connection: &mut Connection,
     lease: &Lease,
     routing: &Routing,
-    configured: &[String],
+    configured: &[Routing],
     start: Start,
     now: Millis,
 ) -> Result<usize, StoreError> {
@@ -299,7 +299,7 @@ pub(crate) fn set_routing(
             Start::At(time) => event.seq > lane.start_after || event.created_at >= time,
         };
         started
-            && (candidates.contains(event.seq) || backlog.contains(event))
+            && (candidates.contains(event.seq) || backlog.contains(&history, event))
             && !history.is_taken_by(destination, event)
     })?;
     if !available && !plan.queued.is_empty() {
@@ -316,16 +316,17 @@ pub(crate) fn set_routing(
     if unsure.map_or(Ok(false), |open| lane.may_repeat(&snapshot, &plan, &open.routing))? {
         (plan, recheck_at) = (lane.recount(&snapshot, routing)?, Some(newest(&snapshot)?));
     }
+    let given_up = match &open {
+        Some(open) if available => backlog::given_up(&snapshot, &history, open, routing, configured)?,
+        _ => Vec::new(),
+    };
     snapshot.commit().doing(DOING)?;
 
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(DOING)?;
-    let ours = tx
-        .prepare_cached("SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND lane = ?2 AND token = ?3")
-        .and_then(|mut s| s.exists(params![destination, lease.lane, lease.token]))
-        .doing(DOING)?;
-    if !ours {
+    if !is_held(&tx, lease)? {
         return Ok(0);
     }
+    backlog::retain(&tx, &given_up, now)?;
     lane.apply(&tx, &plan, now)?;
     let mut routes = closed(&tx, &lane, &plan)?;
     // The first recorded filter is assumed for everything that the lane settled before.
@@ -337,6 +338,12 @@ pub(crate) fn set_routing(
     unrouted::check_again(&tx, lane.floor())?;
     tx.commit().doing(DOING)?;
     Ok(plan.queued.len())
+}
+
+fn is_held(tx: &Connection, lease: &Lease) -> Result<bool, StoreError> {
+    tx.prepare_cached("SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND lane = ?2 AND token = ?3")
+        .and_then(|mut s| s.exists(params![&*lease.destination, lease.lane, lease.token]))
+        .doing(DOING)
 }
 
 /// The lane's routes with the open one ended, without those that apply to no stored event.

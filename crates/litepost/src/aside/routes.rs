@@ -238,6 +238,16 @@ impl History {
         self.recorded.iter().chain(&self.assumed).any(|route| route.took(event))
     }
 
+    /// The recorded and assumed routes that took the event, or will.
+    pub(super) fn takers(&self, event: &Event) -> impl Iterator<Item = &Route> {
+        self.recorded.iter().chain(&self.assumed).filter(move |route| route.took(event))
+    }
+
+    /// The recorded routes of SQL destinations that are no longer in force.
+    pub(super) fn closed_sql(&self) -> impl Iterator<Item = &Route> {
+        self.recorded.iter().filter(|route| route.through.is_some() && route.routing.statements_only)
+    }
+
     /// Whether this destination took the event.
     pub(super) fn is_taken_by(&self, destination: &str, event: &Event) -> bool {
         self.recorded.iter().any(|route| route.routing.destination == destination && route.took(event))

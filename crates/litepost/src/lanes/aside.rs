@@ -29,14 +29,14 @@ pub struct Tended {
 impl LaneStore {
     /// Records what a lane that was just acquired takes; call it before [`LaneStore::load`]. If the filter has changed,
     /// recounts the lane's blocked lines and queues the unrouted events that it takes now. Returns how many were queued.
-    /// That includes the pending events of destinations that `configured` does not name.
+    /// That includes the pending events of destinations that `configured` does not name, and of tables that have moved.
     ///
     /// A lane for which this is never called counts as taking every event.
     pub fn set_routing(
         &mut self,
         lease: &Lease,
         routing: &Routing,
-        configured: &[String],
+        configured: &[Routing],
         start: Start,
         now_wall: Millis,
     ) -> Result<usize, StoreError> {
