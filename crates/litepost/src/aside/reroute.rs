@@ -303,12 +303,9 @@ pub(crate) fn set_routing(
             && !history.is_taken_by(destination, event)
     })?;
     if !available && !plan.queued.is_empty() {
-        return Err(StoreError::Refused {
-            message: format!(
-                "{destination} takes over pending events, and a format 1 file cannot deliver them in order"
-            ),
-            way_out: "run `litepost migrate`",
-        });
+        let message =
+            format!("{destination} takes over pending events, and a format 1 file cannot deliver them in order");
+        return Err(StoreError::Refused { message, way_out: "run `litepost migrate`" });
     }
     plan.expiring = candidates;
     let mut recheck_at = (!available).then_some(Seq::ZERO);
