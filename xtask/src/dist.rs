@@ -80,14 +80,17 @@ fn archive(program: &Path, out: &Path) -> Result<PathBuf> {
     Ok(archive)
 }
 
-/// Runs the binary in a chroot that holds nothing but the archive: first to a file, then to a webhook on `localhost`.
+/// Runs the binary in a chroot that holds only the archive and `/dev`: first to a file, then to a webhook on `localhost`.
 fn use_archive(archive: &Path) -> Result<()> {
     let folder = Folder::new()?;
     let jail = folder.path();
     sh(command("tar", &["--strip-components=1", "-xf"]).arg(archive).current_dir(jail))?;
     sh(command(jail.join("litepost"), &["demo", "--kills", "2"]).current_dir(jail))?;
+    // In a static glibc binary, the getrandom crate reads /dev/urandom.
+    std::fs::create_dir(jail.join("dev"))?;
+    let script = r#"mount --rbind /dev "$0/dev" && exec unshare --wd=/ --root "$0" "$@""#;
     let inside = |args: &[&str]| {
-        let mut chroot = command("timeout", &["120", "unshare", "--map-root-user", "--wd=/", "--root"]);
+        let mut chroot = command("timeout", &["120", "unshare", "--map-root-user", "--mount", "sh", "-c", script]);
         sh(chroot.arg(jail).arg("/litepost").args(args).env_clear().env("PATH", "/usr/bin:/bin"))
     };
     let deliver = |database: &str| {
@@ -100,9 +103,11 @@ fn use_archive(archive: &Path) -> Result<()> {
     ensure!(std::fs::read_to_string(jail.join("events.jsonl"))?.contains("4999"), "the event was not delivered");
 
     // With this file, the lookup fails unless the binary ignores the host's NSS modules.
-    std::fs::create_dir(jail.join("etc"))?;
+    std::fs::create_dir_all(jail.join("etc/ssl/certs"))?;
     std::fs::write(jail.join("etc/nsswitch.conf"), "hosts: absent [UNAVAIL=return] files\n")?;
     std::fs::write(jail.join("etc/hosts"), "127.0.0.1 localhost\n")?;
+    // The HTTP client does not start without CA certificates.
+    std::fs::copy("/etc/ssl/certs/ca-certificates.crt", jail.join("etc/ssl/certs/ca-certificates.crt"))?;
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let config = format!(
         "[app.hooks]\ndatabase = 'hooks.db'\n[app.hooks.sink.partner]\ntype = 'http'\n\
