@@ -82,7 +82,8 @@ async fn an_answer_of_hrana_is_read_up_to_a_bound_and_is_no_answer_beyond_it() {
         desk.statement("a", "INSERT INTO stock VALUES (?, ?)", &[1, 1]);
         let relay = desk.start();
         desk.until("the destination's state says so", |desk| {
-            desk.text("SELECT coalesce(group_concat(state_error), '') FROM litepost_cursor").contains("answered")
+            let error = desk.text("SELECT coalesce(group_concat(state_error), '') FROM litepost_cursor");
+            error.contains(if bound == 0 { "answered 500" } else { "sent a response larger" })
         })
         .await;
         relay.stop().await;

@@ -74,12 +74,12 @@ async fn wrong_sql_is_told_exactly() {
         (
             "INSERT INTO stock VALUES (?, ?)",
             vec![Value::Integer(4)],
-            "permanent|bind|the statement has 2 placeholders, but the payload brings 1 values",
+            "permanent|bind|the statement has 2 placeholders, but the payload has 1 values",
         ),
         (
             "INSERT INTO stock VALUES (4, 4)",
             vec![Value::Integer(4)],
-            "permanent|bind|the statement has 0 placeholders, but the payload brings 1 values",
+            "permanent|bind|the statement has 0 placeholders, but the payload has 1 values",
         ),
         (
             "INSERT INTO stock VALUES (4, ?)",

@@ -161,7 +161,7 @@ async fn without_a_token_other_machines_cannot_reach_it_and_with_one_nobody_else
     let path = outbox(folder.path());
     let everywhere: SocketAddr = "0.0.0.0:0".parse().unwrap();
     let refused = Listener::bind(everywhere, admin(path.clone(), None, 1)).await.err().unwrap();
-    assert!(refused.to_string().contains("is reachable from other machines"), "{refused}");
+    assert!(refused.to_string().contains("can be reached from other machines"), "{refused}");
     let base = served(admin(path, Some(Token::new(TOKEN).unwrap()), 60_000)).await;
     assert_eq!(get(&format!("{base}/live")).await.0, StatusCode::OK, "a probe needs no token");
     for path in ["/", "/metrics", "/ready", "/api/status", "/api/stream", "/nothing"] {
