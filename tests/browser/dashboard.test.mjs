@@ -48,7 +48,7 @@ test("an operator edits a dead letter, sees the difference, and it is delivered"
   assert.match(await page.locator("pre.diff ins").innerText(), /\+ +12/);
   await inEveryDress(page, "edit");
   assert.equal(place.sql("stock.db", "SELECT count(*) FROM stock WHERE item = 'cups'"), "0");
-  await page.getByLabel("Why").fill("the count was negative");
+  await page.getByLabel("Reason (for the audit log)").fill("the count was negative");
   await page.getByRole("button", { name: "Confirm" }).click();
   await page.getByText("Done. The newest entry is listed first.").waitFor();
   assert.match(await page.locator("tbody tr").first().innerText(), /the count was negative/);
@@ -105,7 +105,7 @@ test("the timeline tells what became of an event", async () => {
   const { context, page } = await opened({}, "/events/0/8");
   const row = page.getByRole("row", { name: /shop.stock/ });
   assert.match(await row.innerText(), /dead letter/);
-  assert.match(await page.getByRole("row", { name: /shop.archive/ }).innerText(), /delivered by then; the receipt of events/);
+  assert.match(await page.getByRole("row", { name: /shop.archive/ }).innerText(), /delivered at or before this time, according to the receipt for events/);
   await context.close();
 });
 

@@ -84,7 +84,7 @@ async fn wrong_sql_is_told_exactly() {
         (
             "INSERT INTO stock VALUES (4, ?)",
             vec![Value::Real(f64::NAN)],
-            "permanent|bind|argument 1: SQLite stores NaN as NULL; send null if that is meant",
+            "permanent|bind|argument 1: SQLite stores NaN as NULL; send null if that is intended",
         ),
         (
             "INSERT INTO stock VALUES (1, 5)",

@@ -194,7 +194,7 @@ fn what_a_topic_adds_up_to_is_kept() {
         ]
     );
     let letters = |topic: &str, counted: i64, found: i64| {
-        format!("shop.audit, topic {topic:?}: {counted} dead letters were counted, {found} are there")
+        format!("shop.audit, topic {topic:?}: {counted} dead letters were counted, but {found} are stored")
     };
     assert_eq!(told("UPDATE litepost_dead SET topic = 'bills'"), [letters("bills", 0, 1), letters("orders", 1, 0)]);
     // From one topic to another: the sums are right, and there were never so many.
