@@ -371,7 +371,7 @@ def test_doppler(toml, monkeypatch):
     assert sqloutbox.load_config_toml(toml)[1]["a.p"].k == {"url": "from the environment from doppler/x"}
     assert seen[0][0].startswith("/v3/configs/config/secrets/download?format=json")
     monkeypatch.setenv("DOPPLER_TOKEN", "dp.st.wrong-token-456")
-    with pytest.raises(sqloutbox.ConfigError, match="cannot fetch secrets") as caught:
+    with pytest.raises(sqloutbox.ConfigError, match="the secrets cannot be fetched") as caught:
         sqloutbox.load_config_toml(toml)
     assert isinstance(caught.value, RuntimeError)
     assert "wrong-token" not in str(caught.value)

@@ -152,7 +152,7 @@ def test_what_would_be_handled_twice_or_looked_at_for_ever_is_refused() -> None:
         InboxCleaner(INBOX, DAY, redelivery=DAY, downtime=timedelta(seconds=1))
     with pytest.raises(RetentionTooShort, match="markers of mail"):
         InboxCleaner(INBOX, DAY, redelivery=DAY, scopes={"mail": Retention(DAY, 2 * DAY)})
-    with pytest.raises(ValueError, match="5000th"):
+    with pytest.raises(ValueError, match="1/5000"):
         InboxCleaner(INBOX, 30 * DAY, redelivery=DAY, downtime=timedelta(seconds=1))
     with pytest.raises(ValueError, match="negative"):
         InboxCleaner(INBOX, DAY, redelivery=-DAY)
