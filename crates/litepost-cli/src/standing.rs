@@ -365,7 +365,7 @@ pub(crate) fn next_step(row: &Row) -> Option<String> {
         "closed" | "new" if row.held_keys > 0 => Some(format!(
             "{} keys are held behind a dead letter; run `litepost dead list` to see the keys, then \
              `litepost dead replay --in-order --destination {name} --key KEY` to resend it in order, or \
-             `litepost resume {name}` to continue without it",
+             `litepost resume {name} --key KEY` to continue without it",
             row.held_keys
         )),
         "closed" | "new" if row.blocked_keys > 0 => {

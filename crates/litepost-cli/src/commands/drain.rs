@@ -131,7 +131,8 @@ fn tell(command: &Drain, files: &[(PathBuf, Connection, Progress)], done: bool, 
             out.line(format_args!("{name} has settled all events up to {until}"))?;
         } else if progress.is_done() {
             let waiting = progress.waiting;
-            out.line(format_args!("{name}: {waiting} events are paused, held or scheduled; see `litepost status`"))?;
+            let line = format!("{name}: {waiting} events are paused, held or scheduled; see `litepost status`");
+            out.line(crate::hints::complete(&line))?;
         } else {
             let retrying = progress.retrying;
             out.line(format_args!("{name} is at event {acked} of {until}; {retrying} events are being retried"))?;

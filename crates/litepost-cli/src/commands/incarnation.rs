@@ -136,7 +136,7 @@ fn tell(path: &Path, how: &How, what: Incarnated) -> Result<(), Failure> {
         return output::json(&done);
     }
     let mut out = Out::new();
-    let words = if how.hands.dry_run { "would be" } else { "is" };
+    let words = if how.hands.dry_run { "would be" } else { "was" };
     out.line(format_args!("{}: {words} adopted as epoch {}", done.database, done.what.epoch))?;
     for lane in &done.what.lanes {
         out.line(format_args!(

@@ -94,7 +94,7 @@ pub(crate) fn run(command: &Locate) -> Result<(), Failure> {
         if lives.is_empty() && !command.json {
             return Err(Failure::user(
                 format!("no outbox here has an event {}", harmless(event_id)),
-                "check the id, or run `litepost tail` to list events",
+                "give the event's id, not its position; `litepost tail --json` shows both",
             ));
         }
         return Err(Failure::Finding);
@@ -222,6 +222,9 @@ fn words(state: &State) -> String {
         State::NotForIt => "not for this destination".into(),
         State::BeforeStart => "written before this destination began".into(),
         State::Pending { before_it, error } => format!("pending, {before_it} events before it{}", why(error)),
+        State::Blocked { line, why: state, error, .. } if state == "held" => {
+            format!("blocked (held): {} is held behind a dead letter{}", harmless(line), why(error))
+        }
         State::Blocked { line, why: state, first, attempts, error, next_attempt } => format!(
             "blocked ({state}): {} is waiting for event {first}, which failed {attempts} times, next attempt {}{}",
             harmless(line),

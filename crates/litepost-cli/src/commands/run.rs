@@ -36,8 +36,8 @@ Examples:
   litepost run --admin 127.0.0.1:8765      with a dashboard, /metrics, /live and /ready
 
 With --until-idle, the exit status is 0 if every event was delivered or dead-lettered, and 1 if some
-remain: a destination is unreachable, a key is awaiting a retry, or another relay holds a lane. The
-next run delivers them.";
+remain: a destination is unreachable, a key is blocked or held, or another relay holds a lane. They
+stay pending.";
 
 /// Deliver.
 #[derive(Debug, Args)]
@@ -218,7 +218,7 @@ fn told(done: &RunReport, json: bool) -> Result<(), Failure> {
     } else {
         // Not on stdout, which may belong to a destination of type `stdout`.
         for lane in &done.lanes {
-            report::say(&line(lane));
+            report::say(&crate::hints::complete(&line(lane)));
         }
     }
     if done.drained_everything() { Ok(()) } else { Err(Failure::Finding) }
@@ -230,7 +230,7 @@ fn line(lane: &LaneReport) -> String {
     let delivered = format!("{name}: {} delivered, {} dead", lane.delivered, lane.dead);
     match &lane.drained {
         Drained::Everything => delivered,
-        Drained::Blocked { lines } => format!("{delivered}; {lines} keys are waiting for a retry"),
+        Drained::Blocked { lines } => format!("{delivered}; {lines} keys are blocked or held; see `litepost status`"),
         Drained::Unavailable { error } => format!("{delivered}; unavailable: {}", output::harmless(error)),
         Drained::Stalled { expected, found } => format!(
             "{delivered}; stopped: event {expected} is missing from the log (the next one is {found}); see `litepost status`"

@@ -163,8 +163,8 @@ fn where_tells_an_events_life() {
     );
     assert_eq!(
         place.bad(1, &["where", "nothing"]),
-        "shop.db: 4 of 4 events read\nerror: no outbox here has an event nothing\n  hint: check the id, or run `litepost tail` to \
-         list events\n"
+        "shop.db: 4 of 4 events read\nerror: no outbox here has an event nothing\n  hint: give the event's id, not its position; \
+         `litepost tail --json` shows both\n"
     );
     place.good(&["run", "--until-idle"]);
     place.good(&["prune", "--now"]);
