@@ -109,14 +109,14 @@ fn a_foreign_database_is_refused_and_left_as_it_is() {
     rusqlite::Connection::open(place.path("app.db")).unwrap().execute_batch("CREATE TABLE t (x)").unwrap();
     let before = std::fs::read(place.path("app.db")).unwrap();
     let refused =
-        "error: app.db: the database has no litepost tables\n  hint: run `litepost migrate --database FILE`\n";
+        "error: app.db: the database has no litepost tables\n  hint: run `litepost migrate --database app.db`\n";
     assert_eq!(place.bad(1, &["status", "--database", "app.db"]), refused);
     assert_eq!(place.bad(1, &["dead", "list", "--database", "app.db"]), refused);
     assert_eq!(std::fs::read(place.path("app.db")).unwrap(), before);
     assert_eq!(
         place.bad(1, &["status", "--database", "none.db"]),
         "error: none.db does not exist\n  hint: check the path, or create the file with `litepost migrate --create \
-         --database FILE`\n"
+         --database none.db`\n"
     );
     assert!(!place.path("none.db").exists());
 }

@@ -148,7 +148,7 @@ fn a_file_without_an_outbox_is_refused() {
     rusqlite::Connection::open(place.path("app.db")).unwrap().execute_batch("CREATE TABLE t (x)").unwrap();
     assert_eq!(
         place.bad(1, &["tail", "--database", "app.db"]),
-        "error: app.db: the database has no litepost tables\n  hint: run `litepost migrate --database FILE`\n"
+        "error: app.db: the database has no litepost tables\n  hint: run `litepost migrate --database app.db`\n"
     );
     assert_eq!(
         place.bad(1, &["tail", "--database", "app.db", "--topic", ""]),
