@@ -5,6 +5,7 @@
 //! retention as an unrouted event has ended. A format 1 file has no such table, so there these events stop pruning.
 
 mod backlog;
+mod handover;
 pub(crate) mod keep;
 pub(crate) mod moved;
 mod removed;
@@ -18,6 +19,7 @@ use litepost_core::{Event, Millis, Seq};
 use rusqlite::{Connection, OptionalExtension as _, Row, ToSql, params};
 use serde::Serialize;
 
+pub use self::handover::is_taking_over;
 pub use self::moved::{Predecessor, predecessors};
 pub use self::reroute::check_routing;
 use crate::error::{Doing as _, StoreError};

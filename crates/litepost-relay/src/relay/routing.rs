@@ -31,8 +31,8 @@ impl LaneTask {
     /// Records the lane's filter, which queues the unrouted events that it takes.
     pub(super) async fn set_routing(&self, lease: &Lease) -> Result<(), End> {
         let routing = routing_of(&self.destination, &self.config);
-        let (held, new) = (lease.clone(), routing.clone());
-        if self.writer.call(move |store| store.changes_filter(&held, &new)).await.map_err(End::Failed)?
+        let (held, new, all) = (lease.clone(), routing.clone(), self.configured.clone());
+        if self.writer.call(move |store| store.changes_filter(&held, &new, &all)).await.map_err(End::Failed)?
             && let Some(applied) = self.applied(lease).await?
         {
             let (held, new) = (lease.clone(), routing.clone());

@@ -9,9 +9,11 @@ use std::ops::ControlFlow;
 use litepost_core::{Event, Millis, Seq, SeqRanges};
 use rusqlite::{Connection, params};
 
-use super::each_event;
+use super::handover::lanes_of;
 use super::reroute::LaneView;
 use super::routes::{History, Route};
+use super::unrouted::retention;
+use super::{DEFAULT_RETAIN_UNROUTED_MS, each_event, is_available};
 use crate::error::{Doing as _, StoreError};
 use crate::locate::Routing;
 
@@ -72,42 +74,72 @@ fn gapless_end(ranges: &SeqRanges) -> Seq {
 }
 
 /// The pending events that a lane of a SQL destination gives up by replacing `open` with `routing`, with their topics. Omits
-/// those that become unrouted, and those that every successor already takes.
+/// those that every successor already takes, and those without a successor that become unrouted.
+///
+/// Format 1 cannot retain events, so there it fails if a successor has passed one of them.
 pub(super) fn given_up(
     connection: &Connection,
     history: &History,
     open: &Route,
     routing: &Routing,
     configured: &[Routing],
-) -> Result<Vec<(Seq, String)>, StoreError> {
-    let mut found = Vec::new();
+) -> Result<Vec<GivenUp>, StoreError> {
+    let (mut found, available) = (Vec::new(), is_available(connection)?);
     if !open.routing.statements_only || open.has_filter_of(routing) {
         return Ok(found);
     }
     let lane = LaneView::load(connection, &routing.destination, open.lane)?;
     let settled = lane.settled(&lane.recount(connection, routing)?);
+    let mut successors = Vec::new();
+    for next in configured.iter().filter(|next| next.statements_only) {
+        successors.push((next, lanes_of(connection, &next.destination)?));
+    }
     each_event(connection, lane.floor(), Seq(i64::MAX), |envelope| {
         let event = envelope.event();
-        if open.took(&event) && !settled.contains(event.seq) && !routing.takes(&event) {
-            let takers: Vec<&String> = history.takers(&event).map(|route| &route.routing.destination).collect();
-            let mut successors = configured.iter().filter(|next| next.statements_only && next.takes(&event)).peekable();
-            let handed_over = successors.peek().is_some() && successors.all(|next| takers.contains(&&next.destination));
-            if !handed_over && takers.iter().any(|name| **name != routing.destination) {
-                found.push((event.seq, event.topic.to_string()));
-            }
+        if !open.took(&event) || settled.contains(event.seq) || routing.takes(&event) {
+            return Ok(ControlFlow::Continue(()));
+        }
+        let takers: Vec<&String> = history.takers(&event).map(|route| &route.routing.destination).collect();
+        let takes = successors.iter().filter(|(next, _)| next.takes(&event));
+        let waiting: Vec<_> = takes.clone().filter(|(next, _)| !takers.contains(&&next.destination)).collect();
+        let awaited = waiting.iter().find(|(_, lanes)| lanes.iter().any(|lane| lane.has_skipped(&event)));
+        if let Some((next, _)) = awaited.filter(|_| !available) {
+            return Err(format_1_cannot_hand_over(&next.destination));
+        }
+        let handed_over = waiting.is_empty() && takes.count() > 0;
+        let is_routed = takers.iter().any(|name| **name != routing.destination);
+        if available && !handed_over && (is_routed || awaited.is_some()) {
+            found.push(GivenUp { seq: event.seq, topic: event.topic.to_string(), awaited: awaited.is_some() });
         }
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(found)
 }
 
-/// Retains events like unrouted ones that some destination has taken: they are not pruned, and not reported.
-pub(super) fn retain(tx: &Connection, events: &[(Seq, String)], now: Millis) -> Result<(), StoreError> {
-    for (seq, topic) in events {
+/// A pending event of a table that its destination no longer takes.
+pub(super) struct GivenUp {
+    seq: Seq,
+    topic: String,
+    /// Whether a successor has passed it and is yet to queue it.
+    awaited: bool,
+}
+
+pub(super) fn format_1_cannot_hand_over(successor: &str) -> StoreError {
+    let message = format!("{successor} takes over pending events, and a format 1 file cannot deliver them in order");
+    StoreError::Refused { message, way_out: "run `litepost migrate`" }
+}
+
+/// Retains events like unrouted ones that some destination has taken: they are not pruned, and not reported. A short
+/// `retain_unrouted` is not meant for events that a successor awaits, so those are kept at least for the default time.
+pub(super) fn retain(tx: &Connection, events: &[GivenUp], now: Millis) -> Result<(), StoreError> {
+    let extra = retention(tx)?.map_or(0, |keep_ms| (DEFAULT_RETAIN_UNROUTED_MS - keep_ms).max(0));
+    for event in events {
+        let since = now.0 + if event.awaited { extra } else { 0 };
         tx.prepare_cached(
-            "INSERT OR IGNORE INTO main.litepost_unrouted (seq, topic, since, taken) VALUES (?1, ?2, ?3, 1)",
+            "INSERT INTO main.litepost_unrouted (seq, topic, since, taken) VALUES (?1, ?2, ?3, 1) \
+             ON CONFLICT (seq) DO UPDATE SET since = max(since, ?3)",
         )
-        .and_then(|mut s| s.execute(params![seq.0, topic, now.0]))
+        .and_then(|mut s| s.execute(params![event.seq.0, event.topic, since]))
         .doing("retaining the pending events of a moved table")?;
     }
     Ok(())

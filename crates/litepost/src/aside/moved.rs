@@ -111,8 +111,7 @@ pub fn predecessors(
     let mut names: BTreeSet<&str> = history.destinations().chain(registered.iter().map(String::as_str)).collect();
     names.retain(|name| *name != successor && others.iter().all(|other| other.destination != *name));
     for name in names {
-        let nothing = TopicFilter::exact(std::iter::empty::<&String>());
-        let configured = Routing { topics: nothing.clone(), statements_only: true, ..routes::everything(name) };
+        let configured = routes::nothing(name);
         let mut routes: Vec<Route> = history.of(name).cloned().collect();
         let (mut unsettled, mut forgotten) = (Unsettled::default(), None);
         if has_ledger(&snapshot, name)? {
@@ -126,7 +125,8 @@ pub fn predecessors(
             forgotten = Some(history.of(successor).map(|route| route.routing.clone()).collect());
         }
         routes.retain(|route| route.routing.statements_only);
-        found.push(Predecessor { configured, routes, unrecorded: nothing, reapplied, unsettled, forgotten });
+        let unrecorded = configured.topics.clone();
+        found.push(Predecessor { configured, routes, unrecorded, reapplied, unsettled, forgotten });
     }
     Ok(found)
 }
@@ -139,7 +139,7 @@ pub(super) fn has_ledger(connection: &Connection, destination: &str) -> Result<b
 }
 
 /// The delivered topics that `routing` does not take, each with the number of settled events that are not pruned.
-fn dropped_topics(connection: &Connection, routing: &Routing) -> Result<BTreeMap<String, i64>, StoreError> {
+pub(super) fn dropped_topics(connection: &Connection, routing: &Routing) -> Result<BTreeMap<String, i64>, StoreError> {
     let sql = "SELECT CAST(topic AS TEXT), delivered + buried - again - \
                coalesce((SELECT events FROM main.litepost_pruned p WHERE p.topic = t.topic), 0) \
                FROM main.litepost_tally t WHERE destination = ?1 AND delivered > 0 AND topic <> ''";
@@ -231,10 +231,11 @@ pub(crate) fn reopen(tx: &Connection, route: &Route) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// The route under which the lane last delivered, if its filter is not that of `routing`.
+/// The route under which the lane last delivered, if its filter is not that of `routing` or it has unrouted events to queue.
 fn replaced(connection: &Connection, lane: &LaneView<'_>, routing: &Routing) -> Result<Option<Route>, StoreError> {
     let last = routes::of_lane(connection, &routing.destination, lane.index)?.pop();
-    Ok(last.filter(|route| route.split == lane.split && !route.has_filter_of(routing)))
+    let available = super::is_available(connection)?;
+    Ok(last.filter(|route| route.split == lane.split && route.needs_update(routing, available)))
 }
 
 /// See [`crate::lanes::LaneStore::changes_filter`].
@@ -242,7 +243,9 @@ pub(crate) fn changes_filter(
     connection: &mut Connection,
     lease: &Lease,
     routing: &Routing,
+    configured: &[Routing],
 ) -> Result<bool, StoreError> {
+    super::handover::check_first_run(connection, routing, configured)?;
     if !has_ledger(connection, &lease.destination)? {
         return Ok(false);
     }

@@ -64,6 +64,11 @@ impl<'a> LaneView<'a> {
         seq <= self.state.acked || self.state.acked_above.contains(seq)
     }
 
+    /// Whether the event belongs to this lane, which has passed it since its start.
+    pub(super) fn has_skipped(&self, event: &Event) -> bool {
+        event.seq > self.start_after && self.has_passed(event.seq) && self.split.lane_of(event) == self.index
+    }
+
     pub(super) fn top(&self) -> Seq {
         top(&self.state.acked_above).max(self.state.acked)
     }
@@ -243,8 +248,9 @@ fn candidates(connection: &Connection, routing: &Routing) -> Result<SeqRanges, S
 }
 
 /// Fails if the file has format 1 and `routing` newly takes unrouted events. That format cannot queue them, so later events
-/// of their keys would overtake them.
-pub fn check_routing(connection: &Connection, routing: &Routing) -> Result<(), StoreError> {
+/// of their keys would overtake them. Also fails for a move of a table that the file's history cannot support.
+pub fn check_routing(connection: &Connection, routing: &Routing, configured: &[Routing]) -> Result<(), StoreError> {
+    super::handover::check_first_run(connection, routing, configured)?;
     if is_available(connection)? || unrouted::retention(connection)? == Some(0) {
         return Ok(());
     }
@@ -280,10 +286,10 @@ pub(crate) fn set_routing(
     // First, because it marks the route if `forget` has left events unrouted that this lane takes.
     while unrouted::check(connection, lane.top(), now)?.more {}
     let open = routes::open(connection, destination, lease.lane)?;
-    if open.as_ref().is_some_and(|open| open.has_filter_of(routing) && !(available && open.recheck_at.is_some())) {
+    if open.as_ref().is_some_and(|open| !open.needs_update(routing, available)) {
         return Ok(0);
     }
-    check_routing(connection, routing)?;
+    check_routing(connection, routing, configured)?;
     // The lease keeps the lane as it is, so events are read without the write lock.
     let snapshot = connection.unchecked_transaction().doing(DOING)?;
     let (history, candidates) = (History::load(&snapshot)?, candidates(&snapshot, routing)?);
@@ -303,19 +309,19 @@ pub(crate) fn set_routing(
             && !history.is_taken_by(destination, event)
     })?;
     if !available && !plan.queued.is_empty() {
-        let message =
-            format!("{destination} takes over pending events, and a format 1 file cannot deliver them in order");
-        return Err(StoreError::Refused { message, way_out: "run `litepost migrate`" });
+        return Err(backlog::format_1_cannot_hand_over(destination));
     }
     plan.expiring = candidates;
-    let mut recheck_at = (!available).then_some(Seq::ZERO);
-    let unsure = open.as_ref().filter(|open| lease.taken_over || open.recheck_at > Some(lane.state.acked));
+    // While the ledger is ahead, this also protects events that are found to be unrouted later.
+    let ahead = open.as_ref().and_then(|open| open.recheck_at).filter(|at| *at > lane.state.acked);
+    let mut recheck_at = ahead.or((!available).then_some(Seq::ZERO));
+    let unsure = open.as_ref().filter(|_| lease.taken_over || ahead.is_some());
     if unsure.map_or(Ok(false), |open| lane.may_repeat(&snapshot, &plan, &open.routing))? {
         (plan, recheck_at) = (lane.recount(&snapshot, routing)?, Some(newest(&snapshot)?));
     }
     let given_up = match &open {
-        Some(open) if available => backlog::given_up(&snapshot, &history, open, routing, configured)?,
-        _ => Vec::new(),
+        Some(open) => backlog::given_up(&snapshot, &history, open, routing, configured)?,
+        None => Vec::new(),
     };
     snapshot.commit().doing(DOING)?;
 
@@ -393,6 +399,22 @@ pub(crate) fn settled(connection: &Connection, destination: &str) -> Result<Vec<
         .prepare_cached("SELECT seq FROM main.litepost_settled WHERE destination = ?1 ORDER BY seq")
         .and_then(|mut s| s.query_map([destination], |row| row.get(0).map(Seq))?.collect())
         .doing(DOING)
+}
+
+/// The destinations with a lane that can queue unrouted events as soon as it is taken.
+pub(crate) fn ready_to_queue(connection: &mut Connection, now: Millis) -> Result<Vec<String>, StoreError> {
+    let mut ready = Vec::new();
+    if !is_available(connection)? {
+        return Ok(ready);
+    }
+    while unrouted::check(connection, Seq(i64::MAX), now)?.more {}
+    for route in History::load(connection)?.open() {
+        let (Some(at), destination) = (route.recheck_at, &route.routing.destination) else { continue };
+        if at <= LaneView::load(connection, destination, route.lane)?.state.acked {
+            ready.push(destination.clone());
+        }
+    }
+    Ok(ready)
 }
 
 /// Asks relays to give back and retake the lanes that have unrouted events to queue.

@@ -65,6 +65,11 @@ impl Route {
             && ours.statements_only == other.statements_only
     }
 
+    /// Whether the lane has to apply `routing`, or to queue unrouted events. `can_queue` is false for format 1.
+    pub(super) fn needs_update(&self, routing: &Routing, can_queue: bool) -> bool {
+        !self.has_filter_of(routing) || (can_queue && self.recheck_at.is_some())
+    }
+
     fn parse(destination: &str, lane: u32, stored: Stored) -> Option<Self> {
         Some(Self {
             routing: Routing {
@@ -107,6 +112,12 @@ impl Route {
 pub(super) fn everything(destination: &str) -> Routing {
     let (topics, headers) = (TopicFilter::all(), HeaderFilter::default());
     Routing { destination: destination.to_owned(), topics, headers, statements_only: false }
+}
+
+/// The filter of a SQL destination that is no longer configured.
+pub(super) fn nothing(destination: &str) -> Routing {
+    let topics = TopicFilter::exact(std::iter::empty::<&String>());
+    Routing { topics, statements_only: true, ..everything(destination) }
 }
 
 /// The positions from 1 to `last`.

@@ -146,7 +146,7 @@ pub(crate) fn check(connection: &mut Connection, needed: Seq, now: Millis) -> Re
     for (seq, topic, taken) in &findings.changes {
         tx.prepare_cached(
             "INSERT INTO main.litepost_unrouted (seq, topic, since, taken) VALUES (?1, ?2, ?3, ?4) \
-             ON CONFLICT (seq) DO UPDATE SET taken = ?4, since = iif(?4, since, ?3)",
+             ON CONFLICT (seq) DO UPDATE SET taken = ?4, since = iif(?4, since, max(since, ?3))",
         )
         .and_then(|mut s| s.execute(params![seq.0, topic, now.0, taken]))
         .doing(DOING)?;

@@ -43,10 +43,20 @@ impl LaneStore {
         reroute::set_routing(&mut self.connection, lease, routing, configured, start, now_wall)
     }
 
-    /// Whether `routing` replaces another filter of a lane whose destination may have applied more than the file knows.
+    /// Whether a lane whose destination may have applied more than the file knows gets another filter or unrouted events.
     /// If so, give what it remembers to [`LaneStore::record_applied`] before calling [`LaneStore::set_routing`].
-    pub fn changes_filter(&mut self, lease: &Lease, routing: &Routing) -> Result<bool, StoreError> {
-        moved::changes_filter(&mut self.connection, lease, routing)
+    pub fn changes_filter(
+        &mut self,
+        lease: &Lease,
+        routing: &Routing,
+        configured: &[Routing],
+    ) -> Result<bool, StoreError> {
+        moved::changes_filter(&mut self.connection, lease, routing, configured)
+    }
+
+    /// The destinations for which [`LaneStore::set_routing`] may now queue unrouted events, although their filter is unchanged.
+    pub fn ready_to_queue(&mut self, now_wall: Millis) -> Result<Vec<String>, StoreError> {
+        reroute::ready_to_queue(&mut self.connection, now_wall)
     }
 
     /// Records what the old filter did between the cursor and the ledger's watermark, where `routing` differs from it.

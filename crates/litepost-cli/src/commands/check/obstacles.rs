@@ -66,8 +66,10 @@ fn stored(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
         }
     }
     // With `retain_unrouted = "0s"` in the file, which a relay stores at its start, this finds nothing.
-    for routing in crate::commands::locate::routing(file) {
-        obstacles.extend(litepost::aside::check_routing(&connection, &routing).err().as_ref().map(broken));
+    let configured = crate::commands::locate::routing(file);
+    for routing in &configured {
+        let refusal = litepost::aside::check_routing(&connection, routing, &configured).err().as_ref().map(broken);
+        obstacles.extend(refusal.filter(|refusal| !obstacles.contains(refusal)));
     }
     Ok(obstacles)
 }
