@@ -38,6 +38,8 @@ const OPEN_AGAIN: (Duration, Duration) = (Duration::from_millis(500), Duration::
 const REGISTER_AGAIN: Duration = Duration::from_millis(500);
 /// `run_until_idle` gives it so many.
 const REGISTER_TRIES_WHEN_DRAINING: u32 = 5;
+/// One round queues what a crash has delayed, and one what another destination gave up meanwhile.
+const UNROUTED_ROUNDS_MAX: u32 = 2;
 /// Between two looks whether it is still this file that has the outbox's name.
 const LOOK_AT_NAME: Duration = Duration::from_secs(5);
 
@@ -153,6 +155,7 @@ impl Source {
             let ready = if crew.all_split().await { self.register_missing(opened, &mut crew).await } else { ready };
             self.launch(opened, &mut crew, ready);
             crew.all_ended().await;
+            self.drain_unrouted(opened, &mut crew).await;
             self.drain_old_queue(opened, &bridging, &mut crew).await;
             return self.reports(crew);
         }
@@ -203,6 +206,24 @@ impl Source {
         let order = |name: &str| self.config.destinations.iter().position(|d| *d.name == *name);
         crew.reports.sort_by_key(|report| (order(&report.destination), report.lane));
         crew.reports
+    }
+
+    /// Runs a destination again if it has unrouted events that it could not queue when it started.
+    async fn drain_unrouted(&mut self, opened: &Opened, crew: &mut Crew) {
+        for _ in 0..UNROUTED_ROUNDS_MAX {
+            let writer = opened.writer.handle();
+            let mut names = writer.call(|store| store.ready_to_queue(crate::clock::wall())).await.unwrap_or_default();
+            let failed =
+                |report: &&LaneReport| !matches!(report.drained, Drained::Everything | Drained::Blocked { .. });
+            names.retain(|name| !crew.reports.iter().filter(failed).any(|report| report.destination == *name));
+            if names.is_empty() || self.stop.is_cancelled() {
+                return;
+            }
+            let mut ready = self.register_missing(opened, crew).await;
+            ready.retain(|destination| names.iter().any(|name| **name == *destination.name));
+            self.launch(opened, crew, ready);
+            crew.all_ended().await;
+        }
     }
 
     /// Has what sqloutbox left, and found no room in the log at first, taken over and delivered as well. What cannot be taken over is
