@@ -3,12 +3,17 @@
 //! Invariant: a destination of the configuration is not forgotten in a file that it takes, since its relay would begin it anew.
 
 use clap::Args;
-use litepost_relay::config::Purpose;
+use litepost::aside::is_taking_over;
+use litepost::connection::{self, Access};
+use litepost_core::Seq;
+use litepost_relay::config::{OutboxFile, Purpose};
+use litepost_relay::rename::last_applied;
 
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::hands::{self, Hands, Taking};
 use crate::output::{self, Out, harmless};
+use crate::report;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -20,7 +25,10 @@ and count toward max_pending. Afterwards they are never delivered to it. If you 
 a new destination and receives every event still in the log, unless `start` is set.
 
 With db_dir, a destination that is still configured is forgotten only in the files of tables that
-have moved to another destination. Wait until that one has caught up.";
+have moved to another destination.
+
+The command is refused while another destination on the same database needs this one's state to skip
+statements that are already applied.";
 
 /// Forget a destination that was taken out of the configuration.
 #[derive(Debug, Args)]
@@ -34,6 +42,9 @@ pub(crate) struct Forget {
     taking: Taking,
     #[command(flatten)]
     hands: Hands,
+    /// Forget it even if another destination would then apply its statements again
+    #[arg(long)]
+    reapply: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -56,6 +67,9 @@ pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
         )
         .about(path));
     }
+    for outbox in outboxes.iter().filter(|outbox| !command.reapply && files.contains(&outbox.path)) {
+        check_successors(command, outbox).map_err(|failure| failure.about(&outbox.path))?;
+    }
     let mut done = Vec::new();
     for path in &files {
         let mut operator = command.hands.open_taking(path, command.taking)?;
@@ -75,4 +89,39 @@ pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
         ))?;
     }
     out.flush()
+}
+
+/// Fails if a configured destination would apply statements that the forgotten one has applied to the same database.
+fn check_successors(command: &Forget, outbox: &OutboxFile) -> Result<(), Failure> {
+    let (old, file) = (&command.destination, connection::open(&outbox.path, Access::ReadOnly)?);
+    for successor in super::locate::routing(outbox).iter().filter(|routing| routing.statements_only) {
+        if !is_taking_over(&file, old, successor, Seq(i64::MAX))? {
+            continue;
+        }
+        let (old_name, new) = (harmless(old), &successor.destination);
+        match ledger_position(command, outbox, new) {
+            Ok(Some(last)) if is_taking_over(&file, old, successor, last)? => {
+                return Err(Failure::user(
+                    format!("{new} has not caught up, and would reapply statements of {old_name} to the same database"),
+                    "let the relay deliver first; for a renamed destination see `litepost rename --help`; to apply the \
+                     statements again, add --reapply",
+                ));
+            }
+            Ok(_) => {}
+            Err(_) => report::say(&format!(
+                "warning: the ledger of {new} cannot be read; if it is in the database of {old_name}, statements may be \
+                 applied again"
+            )),
+        }
+    }
+    Ok(())
+}
+
+/// How far the forgotten destination has applied events in the database of `successor`. Only this step reads secrets.
+fn ledger_position(command: &Forget, outbox: &OutboxFile, successor: &str) -> Result<Option<Seq>, Failure> {
+    let files = command.place.load(Purpose::Deliver)?.outboxes();
+    let mut routes = files.iter().filter(|file| file.path == outbox.path).flat_map(|file| &file.routes);
+    let Some((successor, _)) = routes.find(|(destination, _)| *destination.name == *successor) else { return Ok(None) };
+    hands::asking(last_applied(outbox, &command.destination, successor))?
+        .map_err(|error| Failure::user(error.to_string(), "repair the destination"))
 }

@@ -28,7 +28,7 @@ fn routed(keys: &str, tables: &[&str]) -> Place {
 }
 
 /// As [`routed`], with an outbox of format 1.
-fn routed_format_1(keys: &str, tables: &[&str]) -> Place {
+pub(crate) fn routed_format_1(keys: &str, tables: &[&str]) -> Place {
     let place = routed(keys, tables);
     std::fs::remove_file(place.path("shop.db")).unwrap();
     let ddl = litepost::schema::ddl();

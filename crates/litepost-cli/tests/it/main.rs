@@ -20,6 +20,7 @@ mod exec;
 mod failpoints;
 mod folder;
 mod generated;
+mod handover;
 mod held;
 mod hosted;
 mod hostile;

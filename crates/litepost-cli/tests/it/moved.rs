@@ -7,24 +7,24 @@ use crate::daemon::Daemon;
 use crate::recovery::{applied, run, shop, target};
 use crate::support::{Place, column};
 
-const KEYS: &str = "retain = '1h'\nretry = { first = '1h', cap = '1h' }";
+pub(crate) const KEYS: &str = "retain = '1h'\nretry = { first = '1h', cap = '1h' }";
 
 /// `shop.copy` takes the tables `a` and `b`.
-fn before(keys: &str) -> Place {
+pub(crate) fn before(keys: &str) -> Place {
     let place = shop("");
     route(&place, keys, &["a", "b"]);
     place
 }
 
 /// `shop.copy` keeps `a`, and `shop.second` takes `b` into `database`.
-fn move_b(place: &Place, keys: &str, database: &str) {
+pub(crate) fn move_b(place: &Place, keys: &str, database: &str) {
     route(place, keys, &["a"]);
     let text = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
     let second = format!("[app.shop.db.second]\ntype = 'sqlite'\ntables = ['b']\nconnection.path = '{database}'\n");
     place.write("litepost.toml", text + &second);
 }
 
-fn numbers(place: &Place, database: &str) -> Vec<i64> {
+pub(crate) fn numbers(place: &Place, database: &str) -> Vec<i64> {
     column(&place.path(database), "SELECT n FROM applied ORDER BY n")
 }
 
@@ -34,7 +34,7 @@ fn copy(place: &Place, from: &str, to: &str) {
 
 /// Kills a relay after its first batch is committed and before its cursor is saved.
 #[cfg(feature = "failpoints")]
-fn crash(place: &Place) {
+pub(crate) fn crash(place: &Place) {
     let ended =
         place.command(&["run", "--until-idle"]).env("LITEPOST_FAILPOINT", "deliver.after=abort").output().unwrap();
     assert_eq!(ended.status.code(), None, "{ended:?}");
@@ -151,7 +151,6 @@ fn a_table_added_after_a_crash_repeats_nothing() {
     assert_eq!(applied(&place), "2 3");
     route(&place, KEYS, &["a", "b"]);
     settle(&place);
-    settle(&place);
     assert_eq!(applied(&place), "2 3 1");
 }
 
@@ -165,7 +164,6 @@ fn a_table_added_after_a_crash_loses_nothing() {
     crash(&place);
     assert_eq!(applied(&place), "1 3");
     route(&place, KEYS, &["a", "b"]);
-    settle(&place);
     settle(&place);
     assert_eq!(applied(&place), "1 3 2");
 }
@@ -277,7 +275,7 @@ fn merge(place: &Place, command: &[&str], last: i64) {
 #[test]
 fn a_lagging_destination_takes_the_table_of_a_removed_one() {
     merge(&lagging(), &["verify"], 7);
-    merge(&lagging(), &["forget", "shop.second"], 7);
+    merge(&lagging(), &["forget", "shop.second", "--reapply"], 7);
 
     let upgraded = lagging();
     outbox(&upgraded).execute("DELETE FROM litepost_meta WHERE name GLOB 'route*'", []).unwrap();
@@ -325,7 +323,7 @@ fn a_destination_that_is_ahead_takes_the_backlog_of_a_removed_one() {
         write(&place, &[("b", "k", 7)]);
         route(&place, &keys, &["a", "b"]);
         if forget {
-            place.good(&["forget", "shop.second"]);
+            place.good(&["forget", "shop.second", "--reapply"]);
         }
         place.good(&["run", "--until-idle"]);
         let of_key = column(&place.path("copy.db"), "SELECT n FROM applied WHERE n IN (1, 2, 4, 7) ORDER BY at");

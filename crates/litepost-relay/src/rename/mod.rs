@@ -9,7 +9,7 @@ mod detect;
 use litepost::StoreError;
 use litepost::log::LogReader;
 use litepost::operate::{Operator, unfinished_renames};
-use litepost_core::Unavailable;
+use litepost_core::{Seq, Unavailable};
 
 pub(crate) use detect::Detector;
 pub use detect::findings;
@@ -33,6 +33,21 @@ impl From<Unavailable> for RenameError {
     fn from(why: Unavailable) -> Self {
         Self::Ledger(why.message)
     }
+}
+
+/// The last event that the ledger in the database of `successor` shows `old` to have applied; `None` if that database has no
+/// ledger of `old`.
+pub async fn last_applied(outbox: &OutboxFile, old: &str, successor: &Destination) -> Result<Option<Seq>, RenameError> {
+    let log = LogReader::look(&outbox.path)?;
+    let (origin, newest, mut last) = (log.origin()?, log.epoch()?, None);
+    drop(log);
+    for epoch in 1..=newest {
+        let who = LedgerOf { origin: origin.clone(), epoch, destination: old.to_owned() };
+        for row in successor.factory.ledger(&who).await?.unwrap_or_default() {
+            last = last.max(row.events.iter().map(|(seq, _)| *seq).chain([row.seq]).max());
+        }
+    }
+    Ok(last.map(Seq))
 }
 
 /// Moves the state of the destination `from` to `to`, first in the outbox file that `operator` has open, then in the

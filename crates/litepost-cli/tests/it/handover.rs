@@ -1,0 +1,143 @@
+//! Moves of a table that would lose or repeat statements are refused, and succeed once the hint is followed.
+
+use crate::aside::{outbox, route, routed_format_1, settle, write};
+use crate::moved::{KEYS, before, move_b, numbers};
+use crate::recovery::{applied, run, shop};
+use crate::support::Place;
+
+/// Two SQL destinations on one database, and optionally a file that takes every event.
+fn configure(place: &Place, keys: &str, copy: &[&str], second: &[&str], sink: bool) {
+    route(place, keys, copy);
+    let text = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+    let second = format!("[app.shop.db.second]\ntype = 'sqlite'\ntables = {second:?}\nconnection.path = 'copy.db'\n");
+    let sink = if sink { "[app.shop.sink.all]\ntype = 'file'\nconnection.path = 'all.jsonl'\n" } else { "" };
+    place.write("litepost.toml", text + &second + sink);
+}
+
+/// `shop.copy` is past the events 2 and 4 of `b`, which are pending for `shop.second`.
+fn fall_behind(place: &Place, keys: &str, sink: bool) {
+    configure(place, keys, &["a"], &["b", "c"], sink);
+    write(place, &[("b", "k", 1)]);
+    run(place);
+    place.good(&["pause", "shop.second"]);
+    write(place, &[("b", "k", 2), ("a", "k", 3), ("b", "k", 4), ("a", "k", 5)]);
+    run(place);
+    place.good(&["resume", "shop.second"]);
+    assert_eq!(applied(place), "1 3 5");
+}
+
+/// Moves `b` to `shop.copy`. The old destination applies the change first, and the log is pruned before the new one does.
+fn move_while_paused(place: &Place, keys: &str, sink: bool) {
+    configure(place, keys, &["a", "b"], &["c"], sink);
+    place.good(&["pause", "shop.copy"]);
+    run(place);
+    place.good(&["prune"]);
+    place.good(&["resume", "shop.copy"]);
+}
+
+#[test]
+fn a_moved_backlog_is_kept_although_unrouted_events_are_dropped() {
+    for sink in [false, true] {
+        let (place, keys) = (shop(""), "retain_unrouted = '0s'");
+        fall_behind(&place, keys, sink);
+        move_while_paused(&place, keys, sink);
+        settle(&place);
+        assert_eq!(applied(&place), "1 3 5 2 4", "sink: {sink}");
+    }
+}
+
+#[test]
+fn format_1_keeps_a_moved_backlog_until_it_is_migrated() {
+    let place = routed_format_1("", &["a"]);
+    fall_behind(&place, "", true);
+    move_while_paused(&place, "", true);
+    assert!(place.bad(1, &["run", "--until-idle"]).contains("litepost migrate"));
+    place.good(&["migrate"]);
+    settle(&place);
+    assert_eq!(applied(&place), "1 3 5 2 4");
+}
+
+#[test]
+fn a_backlog_does_not_move_in_the_first_run_after_an_upgrade() {
+    let place = shop("");
+    fall_behind(&place, "", true);
+    outbox(&place).execute("DELETE FROM litepost_meta WHERE name GLOB 'route*'", []).unwrap();
+    configure(&place, "", &["a", "b"], &["c"], true);
+    for command in [["check", "--connect"], ["run", "--until-idle"]] {
+        let ended = place.litepost(&command);
+        assert_eq!(ended.code, 1, "{ended:?}");
+        assert!(format!("{ended:?}").contains("once with the previous configuration"), "{ended:?}");
+    }
+    place.good(&["prune"]);
+    configure(&place, "", &["a"], &["b", "c"], true);
+    settle(&place);
+    configure(&place, "", &["a", "b"], &["c"], true);
+    write(&place, &[("b", "k", 6)]);
+    settle(&place);
+    assert_eq!(applied(&place), "1 3 5 2 4 6");
+}
+
+#[test]
+#[cfg(feature = "failpoints")]
+fn forget_waits_until_the_successor_has_caught_up() {
+    let place = shop("");
+    move_b(&place, KEYS, "copy.db");
+    write(&place, &[("a", "k", 1)]);
+    settle(&place);
+    place.good(&["pause", "shop.copy"]);
+    write(&place, &[("b", "k", 2)]);
+    crate::moved::crash(&place);
+    place.good(&["resume", "shop.copy"]);
+    route(&place, KEYS, &["a", "b"]);
+    assert!(place.bad(1, &["forget", "shop.second"]).contains("shop.copy has not caught up"));
+    settle(&place);
+    place.good(&["forget", "shop.second"]);
+    settle(&place);
+    assert_eq!(applied(&place), "1 2");
+}
+
+#[test]
+fn forget_is_refused_only_for_a_successor_on_the_same_database() {
+    for (database, expected) in [("copy.db", vec![1, 1]), ("other.db", vec![1])] {
+        let place = before(KEYS);
+        std::fs::copy(place.path("copy.db"), place.path("other.db")).unwrap();
+        write(&place, &[("b", "k", 1)]);
+        settle(&place);
+        let text = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+        place.write("litepost.toml", text.replace("db.copy", "db.new").replace("copy.db", database));
+        if database == "copy.db" {
+            assert!(place.bad(1, &["forget", "shop.copy"]).contains("--reapply"));
+            place.good(&["forget", "shop.copy", "--reapply"]);
+        } else {
+            place.good(&["forget", "shop.copy"]);
+        }
+        settle(&place);
+        assert_eq!(numbers(&place, database), expected);
+    }
+}
+
+/// The lane applies its new filter before anything has found the event of `b` unrouted, and stops behind the ledger.
+#[test]
+#[cfg(feature = "failpoints")]
+fn an_event_found_unrouted_after_the_filter_changed_repeats_nothing() {
+    let place = shop("");
+    configure(&place, KEYS, &["a"], &["c"], false);
+    run(&place);
+    place.good(&["pause", "shop.second"]);
+    write(&place, &[("b", "k", 1), ("a", "k", 2)]);
+    outbox(&place).execute("DELETE FROM litepost_meta WHERE name GLOB 'routes:shop.second*'", []).unwrap();
+    crate::moved::crash(&place);
+    assert_eq!(applied(&place), "2");
+
+    configure(&place, KEYS, &["a", "b"], &["c"], false);
+    let mut relay = place.command(&["run", "--until-idle"]);
+    assert_eq!(relay.env("LITEPOST_FAILPOINT", "settle.before-commit=abort").output().unwrap().status.code(), None);
+    // As after an error or a handover, which release the lease.
+    outbox(&place).execute("UPDATE litepost_cursor SET owner = NULL, holder = NULL", []).unwrap();
+    place.good(&["pause", "shop.copy"]);
+    place.good(&["resume", "shop.second"]);
+    run(&place);
+    place.good(&["resume", "shop.copy"]);
+    settle(&place);
+    assert_eq!(applied(&place), "2 1");
+}
