@@ -80,7 +80,7 @@ fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &P
             concurrency: policy.concurrency,
             batch_events: policy.batch_size,
             batch_bytes: policy.max_batch_bytes,
-            window_bytes: policy.max_in_flight_bytes,
+            window_bytes: window_bytes(file, destination, policy),
             save_after_events: i64::try_from(policy.batch_size).unwrap_or(i64::MAX),
             save_pause_ms: SAVE_PAUSE_MS,
             // What rests between two looks has more to do.
@@ -95,6 +95,17 @@ fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &P
         rate_limit: policy.rate_limit,
         settings: Some(destination.settings),
     }
+}
+
+/// The files of a `writer_class` share one process, so they also share the read-ahead. Each keeps room for two batches of
+/// small events.
+fn window_bytes(file: &OutboxFile, destination: &Destination, policy: &Policy) -> usize {
+    const EVENT_BYTES: usize = 512;
+    let whole = policy.max_in_flight_bytes;
+    if destination.kind.name != "python" || file.table.is_none() {
+        return whole;
+    }
+    (whole / destination.tables.len().max(1)).max(policy.batch_size.saturating_mul(2 * EVENT_BYTES)).min(whole)
 }
 
 fn topics(file: &OutboxFile, destination: &Destination) -> TopicFilter {

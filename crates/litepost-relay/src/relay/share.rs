@@ -1,13 +1,13 @@
 //! What the readers of a relay may keep in memory, shared among its files.
 //!
-//! Made for each file before it is opened. Invariant: a relay of two hundred files keeps no more of their logs than one
-//! of eight; what lanes hold of events that are not settled is counted elsewhere (`max_in_flight_bytes`).
+//! Made for each file before it is opened. Invariant: a relay of sixty files keeps no more of their logs than one
+//! of two; what lanes hold of events that are not settled is counted elsewhere (`max_in_flight_bytes`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Chunks that all readers together keep for destinations that are a little behind.
-const CACHES_BYTES: usize = 64 << 20;
+const CACHES_BYTES: usize = 16 << 20;
 /// Of these one file has at most, and at least. A chunk is half of it.
 const CACHE_BYTES: (usize, usize) = (256 << 10, 8 << 20);
 /// SQLite's own default for the pages of a connection, and what is enough for one of very many: KiB.

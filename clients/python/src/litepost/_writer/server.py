@@ -90,6 +90,7 @@ class WriterServer:
             send({"ready": {"protocol": PROTOCOL}})
             while (line := await receive()).endswith(b"\n"):
                 batch, entries = _read_batch(line)
+                del line
                 try:
                     async with self._busy, journal.locked():
                         outcomes = await Delivery(self._target, journal, numbers, takeover, entries).run()
@@ -97,4 +98,4 @@ class WriterServer:
                     send({"batch": batch, "unavailable": f"the writer's journal cannot be used: {error}"})
                 else:
                     send({"batch": batch, "outcomes": outcomes})
-                del entries, line
+                del entries
