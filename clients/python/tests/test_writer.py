@@ -6,6 +6,8 @@ import asyncio
 import contextlib
 import json
 import sqlite3
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -318,12 +320,17 @@ def test_the_journal_forgets_only_events_that_have_left_the_outbox(tmp_path, wri
 
 def test_a_row_whose_number_sqloutbox_overwrote_is_not_repeated(tmp_path, writer):
     filled_by_sqloutbox(writer, {})
-    writer.execute("INSERT INTO t (v, k, outbox_seq) VALUES ('a', 11, 3)")
+    writer.execute("INSERT INTO t (v, k, outbox_seq) VALUES ('a', 11, 2)")
     add = "UPDATE t SET k = k + ? WHERE v = ?"
-    batch = [("INSERT INTO t (v, k) VALUES (?, ?)", ["a", 0]), (add, [1, "a"]), (add, [10, "a"]), (add, [100, "a"])]
-    hints = [{"active": True, "changed": ["k"], "later": [first, 4]} for first in (2, 3, 4)] + [{"active": True}]
-    assert deliver(tmp_path, writer, batch, old=True, unconfirmed=hints) == [OK] * 4
+    batch = [("INSERT INTO t (v, k) VALUES (?, ?)", ["a", 0]), (add, [11, "a"]), (add, [100, "a"])]
+    hints = [{"active": True, "changed": ["k"], "later": [2, 3]}] + [{"active": True, "unverifiable": True}] * 2
+    assert deliver(tmp_path, writer, batch, old=True, unconfirmed=hints) == [OK] * 3
     assert writer.column("k") == [111]
+
+
+def test_the_host_needs_no_module_that_windows_lacks():
+    script = "import sys; sys.modules.update(fcntl=None, pwd=None, termios=None); import litepost.host"
+    subprocess.run([sys.executable, "-c", script], check=True)
 
 
 @pytest.mark.parametrize("returns_rows", [True, False])

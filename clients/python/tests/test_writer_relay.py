@@ -20,6 +20,9 @@ import sqloutbox
 from litepost import compat
 
 INSERT = "INSERT INTO t (v) VALUES (?)"
+WRITER_CLASS = "writer_class = 'w:Writer'"
+BUILT_IN = "type = 'sqlite'\ndedupe = 'outbox_seq'\nconnection = { path = 'remote.sqlite' }"
+both_kinds = pytest.mark.parametrize("kind", [WRITER_CLASS, BUILT_IN], ids=["writer_class", "built-in"])
 WRITER = """
 import asyncio, os, pathlib, sqlite3
 
@@ -59,10 +62,10 @@ class Site:
         self.env = {**os.environ, "LITEPOST_PYTHON": sys.executable}
         (folder / "w.py").write_text(WRITER)
 
-    def configure(self, keys: str = "", tables: tuple[str, ...] = ("t",)) -> None:
+    def configure(self, keys: str = "", tables: tuple[str, ...] = ("t",), kind: str = WRITER_CLASS) -> None:
         (self.folder / "outbox.toml").write_text(
             "[app.a]\ndb_dir = 'q'\nflush_interval = 0.02\ntable_flush_threshold = 1\nbatch_size = 20\n"
-            f"[app.a.db.r]\nwriter_class = 'w:Writer'\ntables = {list(tables)}\n{keys}\n"
+            f"[app.a.db.r]\n{kind}\ntables = {list(tables)}\n{keys}\n"
         )
 
     def push(self, values: Any, table: str = "t", library: Any = compat) -> None:
@@ -235,7 +238,7 @@ def test_rows_that_sqloutbox_inserted_and_then_updated_are_not_repeated(site: Si
         until(lambda: site.rows() and sqloutbox.health_all(site.folder / "q")[0].depth == 0)
         site.hold()
         add = "UPDATE t SET n = n + ? WHERE v = ?"
-        producer._push_many("t", [(INSERT, ["a"]), (add, [1, "a"]), (add, [10, "a"]), (add, [5, "first"])])
+        producer._push_many("t", [(INSERT, ["a"]), (add, [11, "a"]), (add, [5, "first"])])
         site.wait_until_held()
     site.release()
     producer._push("t", add, [100, "a"])
@@ -262,51 +265,111 @@ def dead_letters(site: Site) -> int:
         return outbox.execute("SELECT count(*) FROM litepost_dead").fetchone()[0]
 
 
+@both_kinds
 @pytest.mark.parametrize("lock_remains", [False, True])
-def test_equal_rows_in_a_new_file_are_not_lost(site: Site, lock_remains: bool) -> None:
+def test_equal_rows_in_a_new_file_are_not_lost(site: Site, lock_remains: bool, kind: str) -> None:
     site.configure()
-    push_and_exit(site, [(INSERT, ["click"])] * 3)
+    statements = [(INSERT, [value]) for value in "abc"]
+    push_and_exit(site, statements)
     drain_with_sqloutbox(site)
     if lock_remains:
         for file in (site.folder / "q").glob("t.db*"):
             file.unlink()
     else:
         shutil.rmtree(site.folder / "q")
-    push_and_exit(site, [(INSERT, ["click"])] * 3)
+    push_and_exit(site, statements)
+    site.configure(kind=kind)
     site.run("run", "--until-idle")
     assert (len(site.rows()), dead_letters(site)) == (3, 3)
     site.run("dead", "replay", "--all")
     site.run("run", "--until-idle")
-    assert site.rows() == ["click"] * 6
+    assert site.rows() == list("abcabc")
 
 
-def test_a_kill_in_the_first_batch_of_sqloutbox_repeats_nothing(site: Site) -> None:
+def kill_sqloutbox_in(site: Site, statements: list[tuple[str, list[Any]]]) -> None:
+    """Its daemon executes the statements, of which the first is an INSERT, and confirms none."""
     site.configure()
-    site.remote.executescript("DROP TABLE t; CREATE TABLE t (v UNIQUE, n DEFAULT 0)")
-    add, assign = "UPDATE t SET n = n + ? WHERE v = ?", "UPDATE t SET n = ? WHERE v = ?"
-    replace = "INSERT OR REPLACE INTO t (v) VALUES (?)"
-    statements: list[tuple[str, list[Any]]] = [(INSERT, ["a"]), (add, [1, "a"]), (add, [10, "a"])]
-    statements += [(INSERT, ["b"]), (add, [1, "b"]), (replace, ["b"])]
-    statements += [(INSERT, ["c"]), (assign, [7, "c"]), (replace, ["c"])]
     push_and_exit(site, statements)
     site.hold()
     with site.daemon(old=True):
         site.wait_until_held()
     site.release()
+
+
+@both_kinds
+def test_a_kill_in_the_first_batch_of_sqloutbox_repeats_nothing(site: Site, kind: str) -> None:
+    site.remote.executescript("DROP TABLE t; CREATE TABLE t (v UNIQUE, n DEFAULT 0)")
+    add, assign = "UPDATE t SET n = n + ? WHERE v = ?", "UPDATE t SET n = ? WHERE v = ?"
+    replace = "INSERT OR REPLACE INTO t (v) VALUES (?)"
+    statements: list[tuple[str, list[Any]]] = [(INSERT, ["d"]), (assign, [1, "d"]), (assign, [2, "d"])]
+    statements += [(INSERT, ["a"]), (add, [11, "a"])]
+    statements += [(INSERT, ["b"]), (add, [1, "b"]), (replace, ["b"])]
+    statements += [(INSERT, ["c"]), (assign, [7, "c"]), (replace, ["c"])]
+    kill_sqloutbox_in(site, statements)
+    site.configure(kind=kind)
     site.run("run", "--until-idle")
-    assert site.remote.execute("SELECT v, n FROM t ORDER BY v").fetchall() == [("a", 11), ("b", 0), ("c", 0)]
-    if sys.platform == "linux":
-        assert dead_letters(site) == 0
+    rows = site.remote.execute("SELECT v, n FROM t ORDER BY v").fetchall()
+    assert (rows, dead_letters(site)) == ([("a", 11), ("b", 0), ("c", 0), ("d", 2)], 0)
 
 
-def test_going_back_loses_nothing_if_the_producers_start_first(site: Site) -> None:
+@both_kinds
+def test_updates_that_failed_unrecorded_are_delivered_or_dead_letters(site: Site, kind: str) -> None:
+    site.remote.executescript(
+        "DROP TABLE t; CREATE TABLE t (v, n DEFAULT 0, note); "
+        "CREATE TRIGGER no BEFORE UPDATE OF n ON t WHEN new.n > 99 BEGIN SELECT RAISE(ABORT, 'no'); END"
+    )
+    add, assign = "UPDATE t SET n = n + ? WHERE v = ?", "UPDATE t SET n = ? WHERE v = ?"
+    statements: list[tuple[str, list[Any]]] = [(INSERT, ["a"]), (add, [100, "a"]), (add, [1, "a"])]
+    statements += [(INSERT, ["b"]), (assign, [200, "b"]), ("UPDATE t SET note = ? WHERE v = ?", ["x", "b"])]
+    statements += [(INSERT, ["c"]), (add, [3, "c"])]
+    kill_sqloutbox_in(site, statements)
+    site.remote.execute("DROP TRIGGER no")
+    site.configure(kind=kind)
+    site.run("run", "--until-idle")
+    rows = "SELECT v, n FROM t ORDER BY v"
+    assert (site.remote.execute(rows).fetchall(), dead_letters(site)) == ([("a", 1), ("b", 200), ("c", 3)], 1)
+    site.run("dead", "replay", "--all")
+    site.run("run", "--until-idle")
+    assert site.remote.execute(rows).fetchall() == [("a", 101), ("b", 200), ("c", 3)]
+
+
+@both_kinds
+@pytest.mark.parametrize("has_queue", [True, False])
+def test_going_back_loses_nothing_if_the_producers_start_first(site: Site, kind: str, has_queue: bool) -> None:
+    site.configure(kind=kind)
+    site.remote.executescript(
+        "ALTER TABLE t ADD COLUMN outbox_seq INTEGER NOT NULL DEFAULT 0; INSERT INTO t VALUES (0, 2); "
+        "CREATE UNIQUE INDEX idx_t_outbox_seq ON t (outbox_seq) WHERE outbox_seq != 0"
+    )
+    if has_queue:
+        push_and_exit(site, [(INSERT, [1])])
+    else:
+        site.push([1])
+    site.run("run", "--until-idle")
+    site.push([2, 3])
+    site.run("run", "--until-idle")
     site.configure()
-    push_and_exit(site, [(INSERT, [0])])
-    site.run("run", "--until-idle")
-    site.push([1, 2, 3])
-    site.run("run", "--until-idle")
-    push_and_exit(site, [(INSERT, [4]), (INSERT, [5])])
+    push_and_exit(site, [(INSERT, [value]) for value in range(4, 10)])
     drain_with_sqloutbox(site)
+    assert site.rows() == list(range(10))
+
+
+def test_a_built_in_type_refuses_to_repeat_the_batch_of_a_killed_writer(site: Site) -> None:
+    site.configure()
+    site.push(range(5))
+    site.hold()
+    with site.daemon():
+        site.wait_until_held()
+    os.kill(int(site.writers()[-1][0]), signal.SIGKILL)
+    site.release()
+    site.configure(kind=BUILT_IN)
+    with pytest.raises(AssertionError, match="may have applied 5 pending events.*restore writer_class"):
+        site.run("run", "--until-idle")
+    site.configure()
+    site.run("run", "--until-idle")
+    site.configure(kind=BUILT_IN)
+    site.push([5])
+    site.run("run", "--until-idle")
     assert site.rows() == list(range(6))
 
 

@@ -218,7 +218,9 @@ impl SinkContext {
 
 /// Reads single events of the log; the empty one ([`LogPeek::default`]) knows no log and finds nothing to compare.
 #[derive(Clone, Default)]
-pub struct LogPeek(Option<Arc<PeekFn>>, Option<Arc<HeadFn>>, Option<Arc<str>>);
+pub struct LogPeek(Option<Arc<PeekFn>>, Option<Arc<HeadFn>>, Option<Arc<str>>, Option<Arc<BaseFn>>);
+
+type BaseFn = dyn Fn(&str, i64) + Send + Sync;
 
 type HeadFn = dyn Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync;
 
@@ -229,7 +231,7 @@ impl LogPeek {
     pub fn new(
         read: impl Fn(Seq) -> BoxFuture<'static, Result<Option<EventRef>, String>> + Send + Sync + 'static,
     ) -> Self {
-        Self(Some(Arc::new(read)), None, None)
+        Self(Some(Arc::new(read)), None, None, None)
     }
 
     /// Adds a way to read the newest position.
@@ -237,7 +239,20 @@ impl LogPeek {
         self,
         head: impl Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync + 'static,
     ) -> Self {
-        Self(self.0, Some(Arc::new(head)), self.2)
+        Self(self.0, Some(Arc::new(head)), self.2, self.3)
+    }
+
+    /// Adds the receiver of [`LogPeek::record_base`].
+    pub(crate) fn with_bases(self, record: impl Fn(&str, i64) + Send + Sync + 'static) -> Self {
+        Self(self.0, self.1, self.2, Some(Arc::new(record)))
+    }
+
+    /// Reports to the outbox the `outbox_seq` from which the destination numbers a table.
+    #[allow(dead_code, reason = "which types are built is a matter of features")]
+    pub(crate) fn record_base(&self, table: &str, base: i64) {
+        if let Some(record) = &self.3 {
+            record(table, base);
+        }
     }
 
     /// Whether the log is known to continue after `seq`. A missing event there was pruned, even if an older one still waits.

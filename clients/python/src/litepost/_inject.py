@@ -162,6 +162,8 @@ class Update(NamedTuple):
     condition: str
     position: int
     """How many ``?`` stand before the condition."""
+    bound: tuple[tuple[str, int], ...]
+    """The columns that it sets to a bare ``?``, with the index of its argument."""
 
 
 @lru_cache(maxsize=512)
@@ -174,9 +176,12 @@ def parse_update(sql: str) -> Update | None:
     if start == len(tokens) or tokens[0].word != "UPDATE" or (end < len(tokens) and tokens[end].word != "WHERE"):
         return None
     table = sql[tokens[1].start : tokens[start - 1].end]
-    columns = frozenset(_bare(item[0].word) for item in _items(tokens[start + 1 : end], 0) if item)
+    items = _items(tokens[start + 1 : end], 0)
+    columns = frozenset(_bare(item[0].word) for item in items if item)
+    bare = [item for item in items if len(item) == 3 and item[2].word == "?"]
+    bound = tuple((sql[name.start : name.end], _marks(tokens, value.start)) for name, _, value in bare)
     condition = sql[tokens[end].end : tokens[-1].end] if end < len(tokens) else "1 = 1"
-    return Update(table, _bare(table), columns, condition, _marks(tokens, tokens[end - 1].end))
+    return Update(table, _bare(table), columns, condition, _marks(tokens, tokens[end - 1].end), bound)
 
 
 @lru_cache(maxsize=512)

@@ -106,12 +106,15 @@ pub(super) struct OldQueue {
     bridge: Bridge,
     path: PathBuf,
     lock: Option<DrainLock>,
+    in_db_dir: bool,
+    /// Tables with the base of their `outbox_seq`, until the file has recorded them.
+    pub(super) bases: Vec<(String, i64)>,
 }
 
 impl OldQueue {
     /// Opens the store of a file, and looks for a queue. A file that holds one gets litepost's tables; an error while
     /// sqloutbox's own daemon drains the folder.
-    pub(super) fn open(path: &Path, takers: Takers) -> Result<(Self, LaneStore), StoreError> {
+    pub(super) fn open(path: &Path, in_db_dir: bool, takers: Takers) -> Result<(Self, LaneStore), StoreError> {
         let (store, lock) = match LaneStore::open(path) {
             Ok(store) => {
                 let lock = if store.has_sqloutbox()? { Some(DrainLock::shared(folder(path))?) } else { None };
@@ -128,7 +131,16 @@ impl OldQueue {
             Err(error) => return Err(error),
         };
         let bridge = Bridge::new(move |namespace| takers.route(namespace));
-        Ok((Self { bridge, path: path.to_owned(), lock }, store))
+        Ok((Self { bridge, path: path.to_owned(), lock, in_db_dir, bases: Vec::new() }, store))
+    }
+
+    /// Keeps sqloutbox's sequence above the numbers that destinations have written, so that it can take the file back.
+    pub(super) fn reserve_numbers(&mut self, store: &mut LaneStore) -> Result<(), StoreError> {
+        if self.in_db_dir || self.lock.is_some() {
+            store.reserve_outbox_seq(&self.bases, self.in_db_dir)?;
+        }
+        self.bases.clear();
+        Ok(())
     }
 
     /// Moves the next rows; `None` when there is no queue of sqloutbox in the file.

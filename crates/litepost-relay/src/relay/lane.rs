@@ -5,6 +5,7 @@
 //! in flight is settled and the lane is given back at once.
 
 use std::panic::AssertUnwindSafe;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +27,7 @@ use super::report::{Drained, LaneReport};
 use super::slot;
 use super::tenure::{End, Tenure};
 use super::writer::WriterHandle;
+use super::writer_journal;
 use crate::clock;
 use crate::sink::{LogPeek, SinkContext, SinkFactory};
 
@@ -55,6 +57,8 @@ impl Shared {
 
 /// Everything one lane needs.
 pub(super) struct LaneTask {
+    /// The outbox file.
+    pub(super) path: PathBuf,
     pub(super) destination: Arc<str>,
     /// All destinations of the file when the lane was started.
     pub(super) configured: Vec<litepost::locate::Routing>,
@@ -251,6 +255,14 @@ impl LaneTask {
             Ok(loaded) => loaded,
             Err(error) => return End::Failed(error),
         };
+        // The ledger of a built-in SQL destination does not know what a `writer_class` of the same name has sent.
+        if self.config.statements_only && slot::asks_what_is_settled(&*self.factory) {
+            let names = [Arc::clone(&self.destination), Arc::clone(&standing.state_name)];
+            let (path, origin) = (self.path.clone(), Arc::clone(&identity.origin));
+            if let Err(error) = writer_journal::require_settled(path, names, origin, standing.settled_by_all).await {
+                return End::Elsewhere(error);
+            }
+        }
         if *doubt {
             loaded.doubt_until = standing.head;
         }
@@ -268,7 +280,7 @@ impl LaneTask {
     }
 
     pub(super) fn context(&self, lease: &Lease, identity: &Identity, standing: &Standing, slot: usize) -> SinkContext {
-        let (reader, heads) = (self.reader.of(identity), self.reader.clone());
+        let (reader, heads, writer) = (self.reader.of(identity), self.reader.clone(), self.writer.clone());
         SinkContext {
             destination: Arc::clone(&self.destination),
             origin: Arc::clone(&identity.origin),
@@ -289,6 +301,7 @@ impl LaneTask {
                 let reader = reader.clone();
                 async move { Ok(reader.fetch(vec![seq]).await?.into_iter().next()) }.boxed()
             })
+            .with_bases(move |table, base| writer.record_base(table, base))
             .with_head(move || {
                 let reader = heads.clone();
                 async move { reader.head().await }.boxed()

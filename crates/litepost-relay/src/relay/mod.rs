@@ -34,6 +34,7 @@ mod unrouted;
 mod wake;
 mod wal;
 mod writer;
+mod writer_journal;
 
 use std::future::Future;
 use std::path::PathBuf;

@@ -352,6 +352,7 @@ impl Source {
         stop: CancellationToken,
     ) -> LaneTask {
         LaneTask {
+            path: self.config.path.clone(),
             destination: Arc::clone(&destination.name),
             configured: self.config.destinations.iter().map(|other| routing_of(&other.name, &other.pipeline)).collect(),
             lane,
@@ -421,7 +422,7 @@ fn open_writer(
     stop: CancellationToken,
 ) -> Result<Writer, StoreError> {
     // A queue of sqloutbox: the file belongs to the outbox alone, and gets litepost's tables beside its own.
-    let (old, mut store) = OldQueue::open(&config.path, takers)?;
+    let (old, mut store) = OldQueue::open(&config.path, config.may_be_missing, takers)?;
     if config.max_pending.is_some() || config.unlimited {
         store.set_max_pending(config.max_pending)?;
     }

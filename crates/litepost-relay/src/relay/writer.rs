@@ -48,6 +48,7 @@ enum Message {
     Share { destination: String, lane: u32, claim: LeaseClaim, reply: Reply<bool> },
     Health { lease: Lease, state: &'static str, error: Option<String> },
     Bridge { reply: Reply<Option<Step>> },
+    Base { table: String, base: i64 },
     Call(Box<dyn FnOnce(&mut LaneStore) + Send>),
     Stop,
 }
@@ -135,6 +136,11 @@ impl WriterHandle {
     /// Shows the destination's state in the file. Nobody waits for it.
     pub(super) fn health(&self, lease: Lease, state: &'static str, error: Option<String>) {
         let _ = self.messages.send(Message::Health { lease, state, error });
+    }
+
+    /// Reports the `outbox_seq` from which a destination numbers a table. Does not wait.
+    pub(super) fn record_base(&self, table: &str, base: i64) {
+        let _ = self.messages.send(Message::Base { table: table.to_owned(), base });
     }
 
     /// Takes over the next rows that sqloutbox left in the file; `None` when there is no queue of it.
@@ -326,19 +332,31 @@ impl Worker {
                 }
             }
             Message::Bridge { reply } => respond(reply, self.bridge.step(store)),
+            Message::Base { table, base } => {
+                self.bridge.bases.push((table, base));
+                // The next upkeep tries again.
+                let _ = self.bridge.reserve_numbers(store);
+            }
             Message::Call(call) => call(store),
             Message::Stop => {}
         }
     }
 
     fn end(mut self) {
+        if let Err(error) = self.bridge.reserve_numbers(&mut self.store) {
+            tracing::warn!(error = %explain(&error), "run `litepost run --until-idle` before going back to sqloutbox");
+        }
         self.house.last_rounds(&mut self.store, &self.give_up);
     }
 
     /// Keeps house and moves the WAL. True when there was something to do.
     fn upkeep(&mut self) -> bool {
         let more = self.house.keep_if_due(&mut self.store);
-        self.wal.look(&mut self.store) || more
+        let is_busy = self.wal.look(&mut self.store) || more;
+        if !is_busy && let Err(error) = self.bridge.reserve_numbers(&mut self.store) {
+            tracing::debug!(error = %explain(&error), "cannot advance sqloutbox's sequence; retrying");
+        }
+        is_busy
     }
 }
 

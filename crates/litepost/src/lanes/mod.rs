@@ -244,6 +244,15 @@ impl LaneStore {
         })
     }
 
+    /// Records the `outbox_seq` from which destinations number each table in `bases`, and keeps sqloutbox's sequence above all
+    /// numbers so far. Only with `in_db_dir` may the file get one of sqloutbox's tables for that.
+    pub fn reserve_outbox_seq(&mut self, bases: &[(String, i64)], in_db_dir: bool) -> Result<(), StoreError> {
+        for (table, base) in bases {
+            crate::sqloutbox::sequence::record_base(&self.connection, table, *base)?;
+        }
+        crate::sqloutbox::sequence::advance(&mut self.connection, in_db_dir)
+    }
+
     /// Whether the file has a queue of sqloutbox.
     pub fn has_sqloutbox(&self) -> Result<bool, StoreError> {
         crate::sqloutbox::is_present(&self.connection)

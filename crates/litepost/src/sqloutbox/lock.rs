@@ -3,16 +3,21 @@
 //! sqloutbox takes `flock(LOCK_EX)` on `.sqloutbox.lock` of its first app's folder. A litepost relay takes the shared lock:
 //! that keeps sqloutbox's daemon out, is refused while one runs, and still lets a second relay stand by. The offline
 //! import takes the exclusive one. Invariant: the file is never deleted and never written, since its inode is the lock.
+//! Its modification time is the last start of sqloutbox's daemon, which truncates it.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
 
 use crate::error::StoreError;
 use crate::platform;
 
 /// The lock's file name.
 pub const LOCK_FILE: &str = ".sqloutbox.lock";
+
+/// The modification time of a lock file that litepost creates: the year 2000, before any queue.
+const NEVER_STARTED: Duration = Duration::from_secs(946_684_800);
 
 type Lock = fn(&File) -> Result<(), TryLockError>;
 
@@ -42,7 +47,10 @@ impl DrainLock {
     fn take(folder: &Path, how: Lock) -> Result<Self, StoreError> {
         let path = folder.join(LOCK_FILE);
         let refused = |error: io::Error| StoreError::CannotOpen { path: path.clone(), reason: error.to_string() };
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
+        let file = match File::create_new(&path) {
+            Ok(file) => file.set_modified(UNIX_EPOCH + NEVER_STARTED).map(|()| file),
+            Err(_) => OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path),
+        };
         let file = file.map_err(refused)?;
         Self { file, path }.apply(how)
     }
@@ -56,6 +64,13 @@ impl DrainLock {
             }
         }
     }
+}
+
+/// Whether sqloutbox's daemon is known to have started since `database` was created.
+pub(super) fn daemon_has_run(database: &Path) -> bool {
+    let created = database.metadata().and_then(|file| file.created());
+    let started = database.with_file_name(LOCK_FILE).metadata().and_then(|lock| lock.modified());
+    matches!((created, started), (Ok(created), Ok(started)) if UNIX_EPOCH + NEVER_STARTED < created && created <= started)
 }
 
 fn held(path: PathBuf, file: &File) -> StoreError {

@@ -19,6 +19,7 @@ mod payload;
 mod receipts;
 pub(crate) mod retention;
 mod rows;
+pub(crate) mod sequence;
 mod survey;
 mod unconfirmed;
 

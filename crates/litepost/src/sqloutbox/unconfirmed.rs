@@ -5,19 +5,21 @@
 //! look the row up by its `outbox_seq`. Invariant: reads only, and rows enqueued later get no header.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::path::Path;
 
 use rusqlite::{Connection, params};
 use serde_json::{Value, json};
 
 use super::layout::Layout;
-use super::{DOING, payload};
+use super::{DOING, lock, payload};
 use crate::error::{Doing as _, StoreError};
 
 /// The header of a row that sqloutbox may have applied. Its value is an object:
 ///
 /// - `last`: the highest number in the queue;
-/// - `active`: sqloutbox has delivered from this queue, or tried to;
+/// - `active`: sqloutbox's daemon is known to have worked on this queue;
 /// - `later`: the first and last number of later UPDATEs of the same row, which overwrite its `outbox_seq`;
+/// - `unverifiable`: an UPDATE whose effect lasts but shows in no value, because it or a later one is relative (`n = n + ?`);
 /// - `replaced`: by column, the next `INSERT OR REPLACE` that stores one of this statement's values in it;
 /// - `changed`: the columns that later statements assign, as [`column_key`] spells them.
 pub const UNCONFIRMED_HEADER: &str = "sqloutbox-unconfirmed";
@@ -39,12 +41,14 @@ pub fn column_key(text: &str) -> String {
 pub(super) struct Unconfirmed {
     last: i64,
     active: bool,
-    /// Rows that failed, with their SQL.
-    failed: Vec<(i64, String)>,
+    /// Rows whose failure sqloutbox recorded.
+    failed: Vec<i64>,
     /// UPDATEs by all values of their WHERE clause.
     by_filter: HashMap<String, Updates>,
     /// UPDATEs by the first value of their WHERE clause; those without one are under the empty string.
     by_first_value: HashMap<String, Updates>,
+    /// The last relative UPDATE, by column and text of the WHERE clause.
+    relative: HashMap<String, HashMap<String, i64>>,
     /// Columns assigned by `ON CONFLICT DO UPDATE`.
     upserted: BTreeSet<String>,
     /// The numbers of `INSERT OR REPLACE` statements, ascending, by value and column.
@@ -58,16 +62,21 @@ struct Updates {
     numbers: Vec<i64>,
     /// Each assigned column, with the last UPDATE that assigns it.
     columns: HashMap<String, i64>,
-    /// Whether one of them has other SQL than the rows that failed.
-    unlike_failed: bool,
+    /// The last UPDATE that derives a column from its old value.
+    relative: HashMap<String, i64>,
+    /// The last UPDATE that overwrites a column, with the text of its WHERE clause.
+    absolute: HashMap<String, (i64, String)>,
 }
 
 impl Unconfirmed {
     pub(super) fn read(connection: &Connection, layout: Layout, namespace: &str) -> Result<Self, StoreError> {
-        let (last, delivered): (i64, bool) = connection
+        // Only the daemon removes rows or seeds the sequence, so without it the queue is numbered like the log.
+        let (last, advanced): (i64, bool) = connection
             .query_row(
                 "SELECT coalesce((SELECT max(seq) FROM main.outbox_queue WHERE namespace = ?1), 0), \
                  EXISTS (SELECT 1 FROM main.litepost_receipt_imported WHERE namespace = ?1) \
+                 OR coalesce((SELECT min(seq) FROM main.outbox_queue), 0) \
+                 > coalesce((SELECT max(seq) FROM main.litepost_outbox), 0) + 1 \
                  OR EXISTS (SELECT 1 FROM main.outbox_sync_log AS l WHERE namespace = ?1 AND NOT EXISTS \
                  (SELECT 1 FROM main.litepost_meta WHERE name = 'sqloutbox_kept:' || l.seq))",
                 [namespace],
@@ -87,11 +96,12 @@ impl Unconfirmed {
             let text = |at: usize| row.get_ref(at).ok().and_then(|value| value.as_str().ok()).unwrap_or_default();
             let seq = row.get(0).doing(DOING)?;
             if row.get::<_, bool>(3).doing(DOING)? {
-                found.failed.push((seq, text(1).to_owned()));
+                found.failed.push(seq);
             }
             found.index(seq, text(1), text(2));
         }
-        found.active = delivered || !found.failed.is_empty();
+        let has_run = connection.path().is_some_and(|path| lock::daemon_has_run(Path::new(path)));
+        found.active = advanced || has_run || !found.failed.is_empty();
         Ok(found)
     }
 
@@ -106,18 +116,36 @@ impl Unconfirmed {
             }
             return;
         };
-        let unlike_failed = !self.has_failed(sql);
+        let (condition, assignments) = (&sql[set.len()..], assignments(set));
         let first = filter.first().copied().unwrap_or_default().to_owned();
         for updates in [self.by_filter.entry(filter.join(",")), self.by_first_value.entry(first)] {
             let updates = updates.or_default();
             updates.numbers.push(seq);
             updates.columns.extend(assigned(set).map(|column| (column, seq)));
-            updates.unlike_failed |= unlike_failed;
+        }
+        let updates = self.by_filter.entry(filter.join(",")).or_default();
+        for (column, is_relative) in assignments {
+            if is_relative {
+                self.relative.entry(column.clone()).or_default().insert(condition.to_owned(), seq);
+                updates.relative.insert(column, seq);
+            } else {
+                updates.absolute.insert(column, (seq, condition.to_owned()));
+            }
         }
     }
 
-    fn has_failed(&self, sql: &str) -> bool {
-        self.failed.iter().any(|(_, failed)| failed == sql)
+    /// Whether only its own number can show that an UPDATE succeeded, and the row's final values depend on it.
+    fn is_unverifiable(&self, seq: i64, sql: &str, args: &str) -> bool {
+        let Some((set, filter)) = update(sql, args).filter(|_| !self.failed.contains(&seq)) else { return false };
+        let (condition, same_row) = (&sql[set.len()..], self.by_filter.get(&filter.join(",")));
+        assignments(set).iter().any(|(column, is_relative)| {
+            let absolute = same_row.and_then(|updates| updates.absolute.get(column));
+            let is_overwritten = absolute.is_some_and(|(last, text)| *last > seq && text == condition);
+            // A WHERE clause with another text may select the same row.
+            let others = self.relative.get(column).into_iter().flatten().filter(|(text, _)| *text != condition);
+            let mut relative = others.map(|(_, last)| last).chain(same_row.and_then(|own| own.relative.get(column)));
+            !is_overwritten && (*is_relative || relative.any(|last| *last > seq))
+        })
     }
 
     /// The value of [`UNCONFIRMED_HEADER`] for a row; `None` if it was enqueued after the bridge started.
@@ -137,6 +165,9 @@ impl Unconfirmed {
         }
         if let Some(later) = later {
             header["later"] = json!(later);
+        }
+        if self.is_unverifiable(seq, sql, args) {
+            header["unverifiable"] = json!(true);
         }
         if !changed.is_empty() {
             header["changed"] = json!(changed);
@@ -162,15 +193,13 @@ impl Unconfirmed {
         next
     }
 
-    /// The UPDATEs whose success shows that this statement was applied before them.
+    /// The UPDATEs whose success shows that sqloutbox sent this statement before them.
     fn updates_of_the_same_row(&self, seq: i64, sql: &str, args: &str) -> Vec<&Updates> {
-        if self.by_filter.is_empty() || self.failed.iter().any(|(failed, _)| *failed == seq) {
+        if self.by_filter.is_empty() || self.failed.contains(&seq) {
             return Vec::new();
         }
         if let Some((_, filter)) = update(sql, args) {
-            // SQL that failed once may have failed here too, while another UPDATE of the row succeeded.
-            let updates = self.by_filter.get(&filter.join(","));
-            return updates.filter(|updates| !(updates.unlike_failed && self.has_failed(sql))).into_iter().collect();
+            return self.by_filter.get(&filter.join(",")).into_iter().collect();
         }
         let values = payload::values(args).into_iter().chain([""]);
         values.filter_map(|value| self.by_first_value.get(value)).collect()
@@ -201,7 +230,43 @@ fn replacement<'a>(sql: &str, args: &'a str) -> Option<Vec<(String, &'a str)>> {
     Some(pairs.filter(|(_, value)| value.len() <= KEY_BYTES_MAX).collect())
 }
 
+/// The columns that an UPDATE assigns, each with whether its new value reads one of them.
+fn assignments(update: &str) -> Vec<(String, bool)> {
+    // Without string literals, which may contain anything.
+    let text = update.split('\'').step_by(2).collect::<String>().to_lowercase();
+    let mut depth = 0_i32;
+    let items = text.split(|c| {
+        depth += i32::from(c == '(') - i32::from(c == ')');
+        c == ',' && depth == 0
+    });
+    let items: Vec<_> =
+        items.filter_map(|item| item.split_once('=')).map(|(name, value)| (column_key(name), value)).collect();
+    // The name of a function is not a column.
+    let reads = |value: &str| {
+        let words = value.split_inclusive(|c: char| !c.is_alphanumeric() && c != '_');
+        words.filter(|word| !word.ends_with('(')).map(column_key).any(|word| items.iter().any(|(own, _)| *own == word))
+    };
+    items.iter().map(|(column, value)| (column.clone(), reads(value))).collect()
+}
+
 /// The columns before each `=`.
 fn assigned(set: &str) -> impl Iterator<Item = String> {
     set.rsplit('=').skip(1).map(column_key)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_assignment_is_relative_if_it_reads_an_assigned_column() {
+        for (set, expected) in [
+            ("n = ?, note = 'n, m = n'", [false, false]),
+            ("n = coalesce(\"N\", 0) + ?, date = date(?, 'utc')", [true, false]),
+            ("a = b, b = CASE WHEN c = ? THEN a END", [true, true]),
+        ] {
+            let found: Vec<bool> = assignments(&format!("UPDATE t SET {set}")).iter().map(|item| item.1).collect();
+            assert_eq!(found, expected, "{set}");
+        }
+    }
 }

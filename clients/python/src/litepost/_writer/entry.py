@@ -53,10 +53,16 @@ class Entry:
 
     def reject_as_ambiguous(self) -> None:
         """Makes it a dead letter: executing it may repeat a statement, and skipping it may lose one."""
+        finding = (
+            f"the row has the outbox_seq of a statement after this UPDATE ({self.sqloutbox_seq()}), and sqloutbox did "
+            "not record whether the UPDATE succeeded"
+            if self.history == "attempted"
+            else f"the table has a matching row for outbox_seq = {self.sqloutbox_seq()}: either sqloutbox applied this "
+            "statement in its first batch, or an earlier file used the number"
+        )
         message = (
-            f"the table has a matching row for outbox_seq = {self.sqloutbox_seq()}: either sqloutbox applied this "
-            "statement in its first batch, or an earlier file used the number; replay this dead letter if the "
-            "statement was not applied, otherwise discard it"
+            f"{finding}; check the row, and replay this dead letter if the statement was not applied, "
+            "otherwise discard it"
         )
         self.failure = {"rejected": message, "code": "outbox_seq", "permanent": True}
 

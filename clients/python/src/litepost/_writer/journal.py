@@ -1,14 +1,14 @@
 """What a destination's writer was given and has confirmed, in a SQLite file beside the outbox.
 
 Invariants: a row's number is on disk before the row is sent; a confirmation is recorded before the relay hears of it;
-only the holder of the lock calls the writer, so a process left over from a killed relay finishes first.
+only the holder of the lock calls the writer, so a process left over from a killed relay finishes first. The relay reads
+``record`` when a built-in type replaces the writer (``writer_journal.rs``).
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import json
 import sqlite3
 import time
@@ -98,19 +98,17 @@ class Journal:
         if self._path is None:
             yield
             return
-        with Path(f"{self._path}.lock").open("ab") as lock:
+        # SQLite's lock works on every system, and a process that the writer forks does not inherit it.
+        path = f"{self._path}.lock"
+        with contextlib.closing(sqlite3.connect(path, timeout=0, isolation_level=None)) as lock:
             polls = 0
-            while not _try_lock(lock.fileno()):
+            while not _try_lock(lock):
                 polls += 1
                 if polls == 100:
-                    logger.warning("waiting for the writer of another relay, which holds %s", lock.name)
+                    logger.warning("waiting for the writer of another relay, which holds %s", path)
                 await asyncio.sleep(0.01)
             self._counters.clear()
-            try:
-                yield
-            finally:
-                # Closing is not enough if the writer has forked.
-                fcntl.flock(lock, fcntl.LOCK_UN)
+            yield
 
     def counter(self, table: str) -> Counter:
         """The table's counter. Changes are saved with the next call."""
@@ -193,6 +191,11 @@ class Journal:
             self._db.executemany("INSERT OR REPLACE INTO record VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", records)
             self._db.executemany("INSERT OR REPLACE INTO counter VALUES (?, ?)", counters)
 
+    @property
+    def has_db_dir(self) -> bool:
+        """Whether each topic has an outbox file of its own, as under sqloutbox."""
+        return self._db_dir is not None
+
     def outbox_of(self, entry: Entry) -> Path | None:
         """The file that the entry comes from."""
         if self._db_dir is not None:
@@ -238,9 +241,11 @@ class Journal:
             )
 
 
-def _try_lock(descriptor: int) -> bool:
+def _try_lock(lock: sqlite3.Connection) -> bool:
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
+        lock.executescript("PRAGMA journal_mode = MEMORY; BEGIN IMMEDIATE")
+    except sqlite3.OperationalError as error:
+        if "locked" not in str(error):
+            raise
         return False
     return True

@@ -1,8 +1,8 @@
 """Finds statements that sqloutbox has applied and that the number of an INSERT does not show.
 
 sqloutbox writes the number of an UPDATE or ``INSERT OR REPLACE`` into the row, over that of the INSERT. The relay names
-such later statements in the header ``sqloutbox-unconfirmed``. Invariant: a statement is skipped only if its own row
-carries one of these numbers and sqloutbox has worked on this queue. If that is unknown, it becomes a dead letter.
+such later statements in the header ``sqloutbox-unconfirmed``. Invariant: a statement is skipped only if sqloutbox has
+worked on this queue and the row shows that it was applied or superseded. If it may have been, it becomes a dead letter.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from itertools import groupby
 from operator import attrgetter
+from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 from .._inject import Insert, Update, classify, parse_update
@@ -29,6 +30,9 @@ _UNIQUE_KEYS = (
 )
 _EQUALITY = re.compile(r"""\s*([\w."`\[\]]+)\s*=\s*\?\s*""")
 
+# Numbers are reserved for this many batches ahead, because each reservation opens the outbox and writes to it.
+_BATCHES_AHEAD = 16
+
 _Query = tuple[str, Any]
 
 
@@ -45,40 +49,52 @@ class Takeover:
         self._target, self._journal, self._numbers = target, journal, numbers
         self._assigned: set[tuple[str, str]] = set()
         self._keys: dict[str, list[list[str]]] = {}
-        self._ambiguous: set[tuple[str, int]] = set()
+        self._ambiguous: dict[tuple[str, int], dict[str, Any] | None] = {}
+        self._reserved: dict[Path, int] = {}
+        self._unreserved: dict[Path, int] = {}
 
     async def skip_applied(self, entries: list[Entry]) -> None:
         """Marks as done the entries that sqloutbox has applied, and rejects those for which that cannot be decided."""
         candidates = [found for _, part in groupby(entries, attrgetter("part")) for found in self._find(list(part))]
         await self._numbers.examine({statement: entry.event["topic"] for entry, statement, _ in candidates})
-        queries: list[tuple[Entry, _Query]] = []
+        applied = await self._matching([(one.entry, query) for one in candidates for query in await self._queries(one)])
+        doubts = [(one.entry, self._overtaken(one)) for one in candidates if one.entry not in applied]
+        doubtful = await self._matching([(entry, query) for entry, query in doubts if query])
         for candidate in candidates:
-            queries += [(candidate.entry, query) for query in await self._queries(candidate)]
-        results = await self._target.ask([query for _, query in queries])
-        applied: dict[Entry, None] = {}
-        for (entry, _), result in zip(queries, results, strict=True):
-            if not result.get("ok"):
-                await self._target.rule_out_outage(error_of(result))
-            elif any(integers(result) or ()):
-                applied[entry] = None
-        for entry in applied:
-            if entry.history == "attempted":
-                entry.done = True
-            else:
-                self._ambiguous.add((entry.origin, entry.event["seq"]))
+            entry = candidate.entry
+            if entry in doubtful or (entry in applied and entry.history != "attempted"):
                 entry.reject_as_ambiguous()
+                self._ambiguous[entry.origin, entry.event["seq"]] = entry.failure
+            elif not self._is_repeated(candidate, entry in applied):
+                entry.done = entry in applied
         for entry, statement, _ in candidates:
             if entry.history == "unproven" and self._numbers.is_readable(statement.name):
                 entry.history = "fresh"
         if applied:
-            self._journal.record(entry for entry in applied if entry.done)
+            self._journal.record(entry for entry, _, _ in candidates if entry.done)
 
     def reserve_numbers(self, entries: list[Entry]) -> None:
         """Advances sqloutbox's sequence past the entries' numbers, so that it can take the files back."""
         for _, part in groupby(entries, attrgetter("part")):
             numbered = [entry for entry in part if entry.number]
             if numbered and (path := self._journal.outbox_of(numbered[0])):
-                old_queue.advance_sequence(path, max(entry.number or 0 for entry in numbered))
+                last = max(numbered, key=attrgetter("number"))
+                if last.number and last.number > max(last.sqloutbox_seq(), self._reserved.get(path, 0)):
+                    ahead = last.number + _BATCHES_AHEAD * (len(numbered) - 1)
+                    self._unreserved[path] = max(ahead, self._unreserved.get(path, 0))
+        for path, number in list(self._unreserved.items()):
+            if old_queue.advance_sequence(path, number, self._journal.has_db_dir):
+                self._reserved[path] = self._unreserved.pop(path)
+
+    async def _matching(self, queries: list[tuple[Entry, _Query]]) -> set[Entry]:
+        """The entries for which a query counts a row."""
+        found: set[Entry] = set()
+        for (entry, _), result in zip(queries, await self._target.ask([query for _, query in queries]), strict=True):
+            if not result.get("ok"):
+                await self._target.rule_out_outage(error_of(result))
+            elif any(integers(result) or ()):
+                found.add(entry)
+        return found
 
     def _find(self, part: list[Entry]) -> list[_Candidate]:
         """The entries of one outbox that sqloutbox may have applied. Sets their history."""
@@ -89,34 +105,44 @@ class Takeover:
             hint: object = entry.event["headers"].get("sqloutbox-unconfirmed")
             statement = entry.insert or parse_update(entry.sql)
             is_numbered = entry.event["topic"] in self._numbers.topics and type(entry.args) is list
-            if (entry.origin, entry.event["seq"]) in self._ambiguous:
-                entry.reject_as_ambiguous()
+            if failure := self._ambiguous.get((entry.origin, entry.event["seq"])):
+                entry.failure = failure
             elif statement and is_numbered and isinstance(hint, dict):
                 candidates.append(_Candidate(entry, statement, cast("dict[str, Any]", hint)))
         path = self._journal.outbox_of(part[0])
         if not candidates or path is None:
             return []
         seqs = [entry.event["seq"] for entry in part]
-        replayed, has_run = old_queue.replayed(path, min(seqs), max(seqs)), old_queue.daemon_has_run(path)
+        replayed = old_queue.replayed(path, min(seqs), max(seqs))
         candidates = [candidate for candidate in candidates if candidate.entry.event["seq"] not in replayed]
         for entry, _, hint in candidates:
-            # Only the daemon removes rows or seeds the sequence, so without it a queue starts at 1, like the log.
-            has_advanced = entry.sqloutbox_seq() > entry.event["seq"]
-            entry.history = "attempted" if hint.get("active") or has_advanced or has_run else "unproven"
+            entry.history = "attempted" if hint.get("active") else "unproven"
         return candidates
+
+    def _highest(self, candidate: _Candidate) -> int:
+        """The highest number that sqloutbox has written, if the table can show it applied the entry; otherwise 0."""
+        entry, statement, hint = candidate
+        highest = self._journal.counter(statement.name).taken_up_to(entry)
+        # Only an unverifiable UPDATE does harm when it is repeated.
+        is_harmless = isinstance(statement, Update) and not hint.get("unverifiable")
+        if entry.history == "unproven" and (is_harmless or _is_shared(hint, highest)):
+            return 0
+        return highest if self._numbers.is_readable(statement.name) else 0
 
     async def _queries(self, candidate: _Candidate) -> list[_Query]:
         """Queries that count the rows which show that the entry was applied."""
+        if not (highest := self._highest(candidate)):
+            return []
+        by_key = None if _is_shared(candidate.hint, highest) else await self._by_key(candidate, highest)
+        return [query for query in (self._by_number(candidate, highest), by_key) if query]
+
+    def _overtaken(self, candidate: _Candidate) -> _Query | None:
+        """Looks for the row of an unverifiable UPDATE with a later number, which it has even if the UPDATE failed."""
         entry, statement, hint = candidate
-        highest = self._journal.counter(statement.name).taken_up_to(entry)
-        if not highest or not self._numbers.is_readable(statement.name):
-            return []
-        # Numbers above the queue's last one come from another host or an earlier file.
-        is_shared = highest > hint.get("last", highest)
-        if is_shared and entry.history == "unproven":
-            return []
-        queries = [self._by_number(candidate, highest), None if is_shared else await self._by_key(candidate, highest)]
-        return [query for query in queries if query]
+        if isinstance(statement, Insert) or not hint.get("unverifiable") or not (highest := self._highest(candidate)):
+            return None
+        later = hint.get("later") if _is_shared(hint, highest) else (entry.sqloutbox_seq() + 1, highest)
+        return _count(statement, [later] if later else [], highest, *_updated(candidate, statement))
 
     def _by_number(self, candidate: _Candidate, highest: int) -> _Query | None:
         """Looks for the statement's row with its own number or that of a later UPDATE."""
@@ -134,9 +160,9 @@ class Takeover:
             if entry.history == "unproven":
                 ranges.append(own)
             return _count(statement, ranges, highest, *_equal(kept))
-        if self._is_repeated(entry, statement):
-            return None
-        return _count(statement, [*ranges, own], highest, statement.condition, entry.args[statement.position :])
+        if hint.get("unverifiable"):
+            return _count(statement, [own], highest, statement.condition, entry.args[statement.position :])
+        return _count(statement, [*ranges, own], highest, *_updated(candidate, statement))
 
     async def _by_key(self, candidate: _Candidate, highest: int) -> _Query | None:
         """Looks for a row with the statement's unique key that a later ``INSERT OR REPLACE`` has written."""
@@ -161,13 +187,30 @@ class Takeover:
             self._keys[table] = [[_column_key(name) for name in str(key).split(",")] for key in keys if key]
         return self._keys[table]
 
-    def _is_repeated(self, entry: Entry, update: Update) -> bool:
-        """Assignments are harmless to repeat, but then the later changes of their columns must be repeated too."""
-        columns = {(update.name, column) for column in update.columns}
-        if classify(entry.sql) == "assignment" or columns & self._assigned:
+    def _is_repeated(self, candidate: _Candidate, is_applied: bool) -> bool:
+        """After an assignment that is executed now, later assignments of its columns have to be executed again."""
+        entry, statement, hint = candidate
+        if isinstance(statement, Insert) or hint.get("unverifiable") or not self._highest(candidate):
+            return False
+        columns = {(statement.name, column) for column in statement.columns}
+        if not is_applied or (columns & self._assigned and classify(entry.sql) == "assignment"):
             self._assigned |= columns
             return True
         return False
+
+
+def _is_shared(hint: dict[str, Any], highest: int) -> bool:
+    """Numbers above the queue's last one come from another host or an earlier file."""
+    return highest > hint.get("last", highest)
+
+
+def _updated(candidate: _Candidate, update: Update) -> _Query:
+    """Selects the rows of an UPDATE if they have those of its values that no later statement changes."""
+    args, changed = candidate.entry.args, candidate.hint.get("changed", ())
+    kept = [(name, args[at]) for name, at in update.bound if at < len(args) and _column_key(name) not in changed]
+    equal, values = _equal([(name, value) for name, value in kept if value is not None])
+    nulls = "".join(f" AND {name} IS NULL" for name, value in kept if value is None)
+    return f"{equal}{nulls} AND ({update.condition})", [*values, *args[update.position :]]
 
 
 def _column_key(name: str) -> str:

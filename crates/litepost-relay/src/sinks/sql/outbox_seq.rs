@@ -13,7 +13,7 @@ use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
 use super::session::{Fault, Session};
 use super::takeover::Takeover;
 use crate::dialect::{Arguments, Dialect, ORIGIN_COLUMN, SEQ_COLUMN, translate};
-use crate::sink::SinkContext;
+use crate::sink::{LogPeek, SinkContext};
 
 /// What preparing a table needs of a connection. (SQLite's is used on its own thread and need not be [`Send`].)
 pub(crate) trait Speak {
@@ -45,6 +45,7 @@ pub(crate) struct Numbers {
     /// Whose numbers they are: the outbox file and its incarnation.
     origin: String,
     bases: HashMap<String, i64>,
+    log: LogPeek,
     /// The numbers that sqloutbox has written.
     pub(crate) takeover: Takeover,
 }
@@ -54,6 +55,7 @@ impl Numbers {
         Self {
             origin: format!("{}:{}", context.origin, context.epoch),
             bases: HashMap::new(),
+            log: context.log.clone(),
             takeover: Takeover::default(),
         }
     }
@@ -90,6 +92,7 @@ impl Numbers {
         complete(target, &names, columns, auto_schema).await?;
         self.sole_owner(target, &names).await?;
         let base = self.base(target, &names, auto_schema).await?;
+        self.log.record_base(table, base);
         self.bases.insert(table.to_owned(), base);
         Ok(())
     }

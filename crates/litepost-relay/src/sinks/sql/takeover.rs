@@ -2,8 +2,8 @@
 //!
 //! Called by the SQL sinks before they execute an event. sqloutbox writes its queue number into the row's `outbox_seq`. The
 //! number alone proves nothing, because another host or an earlier file may have used it too. Invariant: a statement is
-//! skipped only if a row has its number (or that of a later UPDATE of the row) and its values, or if a later
-//! `INSERT OR REPLACE` has superseded it.
+//! skipped only if sqloutbox has worked on this queue, and a row has its number and its values or a later statement has
+//! superseded it. If the row shows only that it may have been applied, it becomes a dead letter.
 
 use std::collections::HashMap;
 
@@ -30,6 +30,8 @@ pub(crate) struct Unconfirmed {
     last: i64,
     active: bool,
     later: Option<(i64, i64)>,
+    #[serde(default)]
+    unverifiable: bool,
     #[serde(default)]
     changed: Vec<String>,
     #[serde(default)]
@@ -69,8 +71,6 @@ struct OldRows {
     from: String,
     /// Their highest number; 0 if there are none.
     highest: i64,
-    /// Whether one of them was recognised as coming from this queue.
-    recognised: bool,
 }
 
 impl Takeover {
@@ -87,7 +87,7 @@ impl Takeover {
             self.tables.insert(row.table.clone(), old);
         }
         let number = event.number;
-        let Some(old) = self.tables.get_mut(&row.table).filter(|old| number <= old.highest) else {
+        let Some(old) = self.tables.get(&row.table).filter(|old| number <= old.highest) else {
             return Ok(Verdict::Pending);
         };
         let value = |(name, at): &(String, usize)| Some((name.clone(), planned.values.get(*at)?.clone()));
@@ -101,48 +101,63 @@ impl Takeover {
         if shared && (!event.active || columns.is_empty()) {
             return Ok(Verdict::Pending);
         }
-        // The key of an UPDATE such as `n = n + 1` also matches rows that an earlier file numbered, so it needs more evidence.
-        if row.is_update && !(event.active || old.recognised || old.highest == event.last) {
+        // Such an UPDATE is harmless to repeat.
+        if !event.active && row.is_update && !event.unverifiable {
             return Ok(Verdict::Pending);
         }
-        let own = format!("{} AND {SEQ_COLUMN} = {number}", old.from);
-        if holds(target, &own, &columns).await? {
-            // Values that repeat do not identify a row, and nothing else shows that sqloutbox has read this queue.
-            let others = format!("{} AND {SEQ_COLUMN} != {number}", old.from);
-            if !event.active && !row.is_update && holds(target, &others, &columns).await? {
-                return Ok(ambiguous(&row.table, number, "and the same values", "an earlier file used the number"));
+        let table = &row.table;
+        let applied = || {
+            if event.active {
+                return Verdict::Applied;
             }
-            old.recognised = true;
-            return Ok(Verdict::Applied);
+            ambiguous(&format!(
+                "{table} has a matching row for {SEQ_COLUMN} = {number}: either sqloutbox applied this statement in its \
+                 first batch, or an earlier file used the number"
+            ))
+        };
+        let own = old.between(number, number);
+        if holds(target, &own, &columns).await? || (!shared && old.was_replaced(target, event, table, &written).await?)
+        {
+            return Ok(applied());
         }
-        if let Some((first, last)) = event.later.filter(|_| !shared && (row.is_update || !columns.is_empty())) {
-            let updated = format!("{} AND {SEQ_COLUMN} BETWEEN {first} AND {}", old.from, last.min(old.highest));
-            if holds(target, &updated, &columns).await? {
-                old.recognised = true;
-                return Ok(Verdict::Applied);
+        if event.unverifiable {
+            let later = if shared { event.later } else { Some((number + 1, event.last)) };
+            if let Some((first, last)) = later
+                && holds(target, &old.between(first, last), &columns).await?
+            {
+                return Ok(ambiguous(&format!(
+                    "the row in {table} has the {SEQ_COLUMN} of a statement after this UPDATE ({number}), and sqloutbox \
+                     did not record whether the UPDATE succeeded"
+                )));
             }
-        }
-        if !shared && old.was_replaced(target, event, &row.table, &written).await? {
-            old.recognised = true;
-            return Ok(Verdict::Applied);
+        } else if let Some((first, last)) = event.later.filter(|_| !shared && (row.is_update || !columns.is_empty()))
+            && holds(target, &old.between(first, last), &columns).await?
+        {
+            return Ok(applied());
         }
         if event.active && !shared && !row.is_update && !row.replaces && holds(target, &own, &[]).await? {
-            let cause = "another host used the number";
-            return Ok(ambiguous(&row.table, number, "but other values", cause));
+            return Ok(ambiguous(&format!(
+                "{table} has a row with {SEQ_COLUMN} = {number} but other values: either sqloutbox inserted it for this \
+                 statement, or another host used the number"
+            )));
         }
         Ok(Verdict::Pending)
     }
 }
 
-fn ambiguous(table: &str, number: i64, values: &str, cause: &str) -> Verdict {
+fn ambiguous(finding: &str) -> Verdict {
     let message = format!(
-        "{table} has a row with {SEQ_COLUMN} = {number} {values}: either sqloutbox inserted it for this statement, or \
-         {cause}; replay this dead letter if the row is missing, otherwise discard it"
+        "{finding}; check the row, and replay this dead letter if the statement was not applied, otherwise discard it"
     );
     Verdict::Ambiguous(Rejection::never("outbox_seq", message))
 }
 
 impl OldRows {
+    /// `FROM … WHERE …`, selecting those with a number in the range.
+    fn between(&self, first: i64, last: i64) -> String {
+        format!("{} AND {SEQ_COLUMN} BETWEEN {first} AND {}", self.from, last.min(self.highest))
+    }
+
     /// Whether sqloutbox has since replaced the row that has one of the statement's unique keys.
     async fn was_replaced(
         &self,
@@ -167,8 +182,7 @@ impl OldRows {
             let parts: Option<(Vec<i64>, Vec<_>)> = text(key.first()).split(',').map(part).collect();
             let Some((numbers, columns)) = parts else { continue };
             let first = numbers.into_iter().max().unwrap_or(i64::MAX);
-            let replaced = format!("{} AND {SEQ_COLUMN} BETWEEN {first} AND {}", self.from, self.highest);
-            if holds(target, &replaced, &columns).await? {
+            if holds(target, &self.between(first, self.highest), &columns).await? {
                 return Ok(true);
             }
         }
@@ -183,11 +197,7 @@ impl OldRows {
             let sql = format!("SELECT max({SEQ_COLUMN}) + 0 * 4294967296 {from}");
             match target.ask(&sql, &[]).await {
                 Ok(rows) => {
-                    return Ok(Self {
-                        from,
-                        recognised: false,
-                        highest: integer(rows.first().and_then(|row| row.first())),
-                    });
+                    return Ok(Self { from, highest: integer(rows.first().and_then(|row| row.first())) });
                 }
                 Err(Fault::Rejected(_)) => {}
                 Err(fault) => return Err(fault),

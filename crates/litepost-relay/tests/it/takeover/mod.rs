@@ -58,13 +58,23 @@ async fn take_over(desk: &Desk, target: &Target, dedupe: &str) -> String {
 
 /// Runs sqloutbox until `ending`, applies `repair`, takes over, and compares the rows, in every mode.
 async fn check(ddl: &str, ending: &str, events: &Value, repair: &str, expected: &str) {
+    check_dead(ddl, ending, events, repair, (expected, "")).await;
+}
+
+/// Also compares sqloutbox's numbers of the dead letters.
+async fn check_dead(ddl: &str, ending: &str, events: &Value, repair: &str, expected: (&str, &str)) {
     for dedupe in MODES {
         for target in [Target::sqlite(), Target::libsql()] {
             target.sql(ddl);
             let desk = sqloutbox(&target, ending, events);
             target.sql(repair);
             let errors = take_over(&desk, &target, dedupe).await;
-            assert_eq!((target.rows(ROWS).as_str(), errors.as_str()), (expected, ""), "{} {dedupe}", target.kind());
+            let queue = Connection::open(desk.path("data/stock.db")).unwrap();
+            let dead = "SELECT coalesce(group_concat(headers ->> 'sqloutbox-seq', ' '), '') FROM litepost_dead";
+            let dead: String = queue.query_row(dead, [], |row| row.get(0)).unwrap();
+            assert_eq!((&*target.rows(ROWS), &*dead), expected, "{} {dedupe}: {errors}", target.kind());
+            assert_eq!(errors.is_empty(), dead.is_empty(), "{errors}");
+            assert_eq!(errors.matches("otherwise discard it").count(), dead.split_whitespace().count(), "{errors}");
         }
     }
 }
@@ -81,8 +91,8 @@ async fn rows_after_a_failed_head_are_applied_once() {
         [ADD, [1, 4]],
         [ADD, [1, 4]]
     ]);
-    check(&format!("{TABLE}; {REFUSE_NEGATIVE}"), "stopped", &events, "DROP TRIGGER refuse", "1|9 2|5 2|5 3|-1 4|2")
-        .await;
+    let ddl = format!("{TABLE}; {REFUSE_NEGATIVE}");
+    check_dead(&ddl, "stopped", &events, "DROP TRIGGER refuse", ("1|9 2|5 2|5 3|-1 4|2", "7")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -90,13 +100,23 @@ async fn a_killed_batch_is_not_repeated_when_updates_overwrote_its_numbers() {
     let events = json!([
         [INSERT, [1, 0]],
         [INSERT, [2, 0]],
-        [SET, [5, 1]],
         [ADD, [2, 1]],
-        [ADD, [3, 2]],
-        [ADD, [3, 2]],
+        [SET, [5, 1]],
+        [SET, [7, 1]],
+        [ADD, [6, 2]],
         [INSERT, [3, 7]]
     ]);
     check(TABLE, "killed", &events, "", "1|7 2|6 3|7").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_update_that_may_have_failed_unrecorded_becomes_a_dead_letter() {
+    let ddl = "CREATE TABLE stock (id INTEGER, n INTEGER CHECK (n < 100), note TEXT);
+               INSERT INTO stock (id, n) VALUES (1, 0), (2, 0), (3, 0)";
+    let by_note = "UPDATE stock SET note = ? WHERE id > ?";
+    let events =
+        json!([[ADD, [500, 1]], [ADD, [1, 1]], [SET, [500, 2]], [ADD, [2, 2]], [ADD, [3, 3]], [by_note, ["a", 2]]]);
+    check_dead(ddl, "killed", &events, "", ("1|1 2|2 3|3", "1 3 5")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -108,13 +128,13 @@ async fn a_killed_batch_of_replacements_ends_with_its_last_values() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failed_update_is_delivered_although_a_later_one_numbered_its_row() {
+async fn an_update_that_is_known_to_have_failed_is_delivered_although_a_later_one_numbered_its_row() {
     let touch = "UPDATE stock SET note = ? WHERE id = ?";
     let ddl = "CREATE TABLE stock (id INTEGER, n INTEGER, note TEXT); INSERT INTO stock (id, n) VALUES (1, 0), (2, 0), (3, 0);
                CREATE TRIGGER refuse BEFORE UPDATE OF n ON stock BEGIN SELECT RAISE(ABORT, 'no'); END";
     let events =
         json!([[ADD, [1, 1]], [ADD, [2, 2]], [SET, [3, 3]], [touch, ["a", 1]], [touch, ["b", 2]], [touch, ["c", 3]]]);
-    check(ddl, "stopped", &events, "DROP TRIGGER refuse", "1|1 2|2 3|3").await;
+    check_dead(ddl, "stopped", &events, "DROP TRIGGER refuse", ("1|1 2|0 3|3", "2")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -125,7 +145,8 @@ async fn numbers_that_another_file_used_hide_no_row() {
     let same_values = "INSERT INTO stock VALUES (1, 1, 1), (2, 2, 2), (3, 3, 3)";
     check(NUMBERED, "never", &events, same_values, "1|1 1|1 2|2 2|2 3|3").await;
     let additions = json!([[ADD, [1, 1]], [ADD, [1, 1]], [ADD, [1, 1]]]);
-    check(NUMBERED, "never", &additions, "INSERT INTO stock VALUES (1, 10, 2)", "1|13").await;
+    check(NUMBERED, "never", &additions, "INSERT INTO stock VALUES (1, 10, 4)", "1|13").await;
+    check_dead(NUMBERED, "never", &additions, "INSERT INTO stock VALUES (1, 10, 2)", ("1|11", "1 2")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -155,11 +176,9 @@ async fn a_row_with_the_number_and_other_values_becomes_a_dead_letter() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn identical_rows_of_an_earlier_file_make_dead_letters_instead_of_a_loss() {
-    let target = Target::sqlite();
-    target.sql(&format!("{NUMBERED}; INSERT INTO stock VALUES (1, 1, 1), (1, 1, 2)"));
-    let desk = sqloutbox(&target, "never", &json!([[INSERT, [1, 1]], [INSERT, [1, 1]]]));
-    let errors = take_over(&desk, &target, "ledger").await;
-    assert_eq!(errors.matches("and the same values").count(), 2, "{errors}");
+    let events = json!([[INSERT, [1, 1]], [INSERT, [2, 2]], [INSERT, [3, 3]]]);
+    let earlier = "INSERT INTO stock VALUES (1, 1, 1), (2, 2, 2)";
+    check_dead(NUMBERED, "never", &events, earlier, ("1|1 2|2 3|3", "1 2")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -193,6 +212,7 @@ async fn postgres_and_mysql_recognise_applied_rows() {
             ));
             target.sql("INSERT INTO stock VALUES (1, 1, '[1]', 1), (3, 4, '3', 4)");
             let desk = sqloutbox(&target, "never", &events);
+            std::fs::write(desk.path("data/.sqloutbox.lock"), "").unwrap();
             assert_eq!(take_over(&desk, &target, dedupe).await, "");
             assert_eq!(target.rows(ROWS), "1|2 2|2 3|4", "{} {dedupe}", target.kind());
             target.sql("DROP TABLE stock");

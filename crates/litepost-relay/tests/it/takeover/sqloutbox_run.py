@@ -38,6 +38,8 @@ async def main() -> None:
         outbox.enqueue(sql, json.dumps(args).encode())
     if ENDING == "never":
         return
+    # As the daemon does at its start.
+    Path("data/.sqloutbox.lock").write_text("")
     target = sqloutbox.TargetConfig(name="copy", tables=("stock",))
     config = sqloutbox.OutboxConfig(
         db_dir=Path("data"), targets=(target,), flush_interval=0.01, table_flush_threshold=1
