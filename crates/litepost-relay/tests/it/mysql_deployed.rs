@@ -67,7 +67,7 @@ fn read_packet(stream: &mut TcpStream) -> Option<Vec<u8>> {
 
 /// Stands in for a multiplexing proxy: its handshake has a connection id of its own, and before each transaction it runs
 /// `between` on the server connection, as another client would. Returns its port and the queries that it has passed on.
-fn multiplexer(server: u16, between: &'static str) -> (u16, Arc<Mutex<Vec<String>>>) {
+pub(crate) fn multiplexer(server: u16, between: &'static str) -> (u16, Arc<Mutex<Vec<String>>>) {
     let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let (port, seen) = (listener.local_addr().unwrap().port(), Arc::new(Mutex::new(Vec::new())));
     let queries = Arc::clone(&seen);

@@ -1,7 +1,7 @@
 //! The HTTP side: routes, the token, batons, faults.
 
-use std::sync::Arc;
 use std::sync::mpsc::Sender;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::Router;
@@ -10,11 +10,12 @@ use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
+use rusqlite::InterruptHandle;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
 use super::wire::{Outcome, PipelineAnswer, PipelineBody, Request};
-use super::{HranaFault, Shared, engine, rules};
+use super::{HranaFault, Shared, engine, lock, rules};
 
 /// One of the two ports.
 #[derive(Clone)]
@@ -116,6 +117,10 @@ async fn pipeline(port: Port, v3: bool, headers: HeaderMap, body: Bytes) -> Resp
             return response;
         }
         Some(HranaFault::Slow(time)) => tokio::time::sleep(time).await,
+        Some(HranaFault::Delay) => {
+            lock(&shared.delayed).push(body.to_vec());
+            return std::future::pending().await;
+        }
         Some(HranaFault::Redirect(status, to)) => {
             let status = StatusCode::from_u16(status).expect("a status");
             return (status, [(header::LOCATION, to)]).into_response();
@@ -132,7 +137,9 @@ async fn pipeline(port: Port, v3: bool, headers: HeaderMap, body: Bytes) -> Resp
     if body.baton.is_some() && shared.options.moves_streams && !port.second {
         return refuse(StatusCode::BAD_REQUEST, "BATON_INVALID", "the stream goes on at its base_url");
     }
-    let answer = tokio::task::spawn_blocking(move || run(&shared, body)).await;
+    let cancel = Cancel::default();
+    let running = Arc::clone(&cancel.0);
+    let answer = tokio::task::spawn_blocking(move || run(&shared, body, &running)).await;
     match answer {
         Ok(Ok(answer)) if lose => {
             let broken = futures_util::stream::iter([
@@ -150,13 +157,30 @@ async fn pipeline(port: Port, v3: bool, headers: HeaderMap, body: Bytes) -> Resp
     }
 }
 
-fn run(shared: &Shared, body: PipelineBody) -> Result<PipelineAnswer, Box<Response>> {
+/// Interrupts the running statement when its client disconnects, as sqld does.
+#[derive(Default)]
+struct Cancel(Arc<Mutex<Option<InterruptHandle>>>);
+
+impl Drop for Cancel {
+    fn drop(&mut self) {
+        if let Some(running) = lock(&self.0).take() {
+            running.interrupt();
+        }
+    }
+}
+
+pub(super) fn run(
+    shared: &Shared,
+    body: PipelineBody,
+    running: &Mutex<Option<InterruptHandle>>,
+) -> Result<PipelineAnswer, Box<Response>> {
     let refused = |code: &str, message: &str| Box::new(refuse(StatusCode::BAD_REQUEST, code, message));
     let mut stream = match &body.baton {
         Some(baton) => shared.take(baton).ok_or_else(|| refused("BATON_INVALID", "the baton is of no stream"))?,
         None => shared.open().map_err(|e| refused("SQLITE_CANTOPEN", &e.to_string()))?,
     };
     shared.count_pipeline(body.baton.is_some());
+    *lock(running) = Some(stream.db.get_interrupt_handle());
     let mut closed = false;
     let mut results = Vec::with_capacity(body.requests.len());
     for request in body.requests {
@@ -172,6 +196,7 @@ fn run(shared: &Shared, body: PipelineBody) -> Result<PipelineAnswer, Box<Respon
             Err(error) => Outcome::Error { error },
         });
     }
+    *lock(running) = None;
     let baton = (!closed).then(|| shared.put(stream));
     let base_url = baton.is_some().then(|| shared.moved_to()).flatten();
     Ok(PipelineAnswer { baton, base_url, results })

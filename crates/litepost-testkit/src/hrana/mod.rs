@@ -76,6 +76,8 @@ pub enum HranaFault {
     Status(u16, Option<u64>),
     /// It is executed after this time.
     Slow(Duration),
+    /// It gets no answer, and is executed by [`HranaServer::execute_delayed`].
+    Delay,
     /// It is not executed; a redirect with this status to this place is answered.
     Redirect(u16, String),
 }
@@ -101,6 +103,8 @@ pub(crate) struct Shared {
     pub(crate) options: HranaOptions,
     streams: Mutex<HashMap<String, Stream>>,
     faults: Mutex<VecDeque<(String, HranaFault)>>,
+    /// The bodies that met [`HranaFault::Delay`].
+    delayed: Mutex<Vec<Vec<u8>>>,
     batons: AtomicU64,
     requests: AtomicUsize,
     pipelines: AtomicUsize,
@@ -134,6 +138,7 @@ impl HranaServer {
             options,
             streams: Mutex::default(),
             faults: Mutex::default(),
+            delayed: Mutex::default(),
             batons: AtomicU64::new(1),
             requests: AtomicUsize::new(0),
             pipelines: AtomicUsize::new(0),
@@ -155,6 +160,13 @@ impl HranaServer {
     /// The next pipeline whose body contains `text` meets `fault`; the first fault that fits is used up.
     pub fn inject(&self, text: &str, fault: HranaFault) {
         lock(&self.shared.faults).push_back((text.to_owned(), fault));
+    }
+
+    /// Executes the pipelines that met [`HranaFault::Delay`], as if they arrived now. Returns how many found their stream.
+    pub fn execute_delayed(&self) -> usize {
+        let bodies = std::mem::take(&mut *lock(&self.shared.delayed));
+        let bodies = bodies.iter().filter_map(|body| serde_json::from_slice(body).ok());
+        bodies.filter_map(|body| http::run(&self.shared, body, &Mutex::default()).ok()).count()
     }
 
     /// Faults that nothing has met yet.

@@ -10,6 +10,7 @@ mod errors;
 mod proxied;
 mod request;
 mod session;
+mod trial;
 mod wire;
 
 use std::path::PathBuf;

@@ -4,15 +4,16 @@
 //! that expires loses nothing; COMMIT runs only when every statement and the ledger's fence before it have succeeded.
 
 use std::collections::{HashMap, HashSet};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Rejection, RetryHint, Unavailable, UnavailableKind, Value};
 
 use super::client::{Client, Refusal, Stream};
 use super::errors::{self, Blame};
-use super::proxied;
 use super::request::{self, Item, pipeline, returning, unstored};
 use super::wire::{self, BatchResult, Error, Outcome, Request, Response, Stmt, StmtResult};
+use super::{proxied, trial};
 use crate::dialect::{Dialect, may_compile_later};
 use crate::sinks::sql::affinity::{self, Affinities};
 use crate::sinks::sql::{Failure, Fault, Session, Work};
@@ -333,6 +334,16 @@ impl Session for HranaSession {
                 },
                 Stop::Other(failure) => failure,
             })
+        })
+    }
+
+    fn apply_within<'a>(&'a mut self, work: &'a Work<'a>, limit: Duration) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            // Without streams, the write lock cannot be taken before the statement is sent.
+            if let ([step], true) = (work.steps, self.client.is_whole()) {
+                trial::dry_run(&self.client, step, limit).await?;
+            }
+            self.apply(work).await
         })
     }
 

@@ -48,6 +48,7 @@ const REMEMBER_MS: i64 = 86_400_000;
 
 const WHO: &str = "origin = ?1 AND epoch = ?2 AND destination = ?3 AND generation = ?4 AND lane = ?5";
 const WHOSE: &str = "origin = ?1 AND epoch = ?2 AND destination = ?3";
+const TOUCH: &str = "updated_at = updated_at + 1";
 
 const INSERT: &str =
     "INSERT INTO litepost_ledger (origin, epoch, destination, generation, lane, lanes, seq, token, last_hash, updated_at)
@@ -120,6 +121,21 @@ pub(crate) struct Mark {
     pub(crate) seq: i64,
     pub(crate) token: i64,
     pub(crate) last_hash: String,
+    /// Grows with every claim, so that [`Ledger::fence`] fails in a request of an earlier connection that arrives late.
+    pub(crate) updated_at: i64,
+}
+
+impl Mark {
+    /// From the answer to [`Ledger::read`].
+    pub(crate) fn read(row: &[Value]) -> Self {
+        let number = |at: usize| integer(row.get(at));
+        Self { seq: number(0), token: number(1), last_hash: text(row.get(2)), updated_at: number(3) }
+    }
+
+    /// Whether both have the same position, event and token.
+    pub(crate) fn is_at(&self, other: &Self) -> bool {
+        (self.seq, self.token, &self.last_hash) == (other.seq, other.token, &other.last_hash)
+    }
 }
 
 /// The two queries that show what is remembered of an outbox file.
@@ -154,7 +170,7 @@ impl Ledger {
             lanes: i64::from(context.lane.count),
             token: context.token,
             settled_by_all: context.settled_by_all,
-            read: text(&format!("SELECT seq, token, last_hash FROM litepost_ledger WHERE {WHO}"), 5)?,
+            read: text(&format!("SELECT seq, token, last_hash, updated_at FROM litepost_ledger WHERE {WHO}"), 5)?,
             // The lanes of earlier splits commit nothing any more. Waits for what they have under way.
             fence_former: text(
                 &format!("UPDATE litepost_ledger SET token = ?5 WHERE {WHOSE} AND generation < ?4 AND token < ?5"),
@@ -169,7 +185,7 @@ impl Ledger {
             )?,
             insert: text(INSERT, 10)?,
             // Waits for a transaction of ours that was given up and may still commit.
-            claim: text(&format!("UPDATE litepost_ledger SET token = ?6 WHERE {WHO} AND token <= ?6"), 6)?,
+            claim: text(&format!("UPDATE litepost_ledger SET token = ?6, {TOUCH} WHERE {WHO} AND token <= ?6"), 6)?,
             // `seq` always grows here, so a database that counts changed rows counts this one.
             advance: text(
                 &format!(
@@ -178,19 +194,14 @@ impl Ledger {
                 10,
             )?,
             // Locks the row against a relay with a newer token until the commit.
-            hold: text(
-                &format!(
-                    "UPDATE litepost_ledger SET updated_at = updated_at + 1 WHERE {WHO} AND token = ?6 AND seq = ?7"
-                ),
-                7,
-            )?,
+            hold: text(&format!("UPDATE litepost_ledger SET {TOUCH} WHERE {WHO} AND token = ?6 AND seq = ?7"), 7)?,
             // Fails (integer overflow) unless the row is as it was left: for targets that do not count rows.
             fence: text(
                 &format!(
                     "SELECT abs(-9223372036854775807 - (1 - (SELECT count(*) FROM litepost_ledger
-                     WHERE {WHO} AND token = ?6 AND seq = ?7)))"
+                     WHERE {WHO} AND token = ?6 AND seq = ?7 AND updated_at = ?8)))"
                 ),
-                7,
+                8,
             )?,
             read_events: text(&format!("SELECT seq, hash FROM litepost_ledger_event WHERE {WHO}"), 5)?,
             former_events: text(
@@ -273,7 +284,7 @@ impl Ledger {
 
     /// Fails the transaction unless the row is still ours and as we left it.
     pub(crate) fn fence(&self, mark: &Mark) -> Guard {
-        self.fence.guard(&self.with([Value::Integer(self.token), Value::Integer(mark.seq)]), None)
+        self.fence.guard(&self.with([self.token, mark.seq, mark.updated_at].map(Value::Integer)), None)
     }
 
     /// Remembers one event that is applied out of order.
@@ -375,7 +386,7 @@ pub(crate) fn former(who: &SinkContext, others: &[Vec<Value>]) -> Result<(Vec<Fo
             (
                 integer(row.first()),
                 integer(row.get(1)),
-                Mark { seq: integer(row.get(2)), token: 0, last_hash: text(row.get(3)) },
+                Mark { seq: integer(row.get(2)), last_hash: text(row.get(3)), ..Mark::default() },
             )
         })
         .collect();

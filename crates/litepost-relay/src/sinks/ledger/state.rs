@@ -130,7 +130,7 @@ impl State {
     pub(crate) fn advance(&self, from: &Mark, last: &EventRef, at: i64) -> (Guard, Mark) {
         let last_hash = hash(last);
         let guard = self.ledger.advance(from, last.seq.0, &last_hash, at);
-        (guard, Mark { seq: last.seq.0, token: from.token, last_hash })
+        (guard, Mark { seq: last.seq.0, token: from.token, last_hash, updated_at: at })
     }
 
     /// The transaction is committed.
@@ -140,7 +140,10 @@ impl State {
                 self.reached.store(mark.seq, Ordering::Relaxed);
                 self.mark = mark;
             }
-            Change::Events(events) => self.events.extend(events),
+            Change::Events(events) => {
+                self.mark.updated_at += 1;
+                self.events.extend(events);
+            }
         }
     }
 }

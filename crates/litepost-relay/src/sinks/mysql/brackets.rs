@@ -17,7 +17,7 @@ pub(super) struct Brackets {
     pub(super) begin: Vec<String>,
     pub(super) commit: Vec<String>,
     pub(super) rollback: Vec<String>,
-    is_mariadb: bool,
+    pub(super) is_mariadb: bool,
 }
 
 impl Brackets {

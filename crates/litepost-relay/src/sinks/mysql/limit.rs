@@ -1,59 +1,87 @@
 //! Stops a statement that runs longer than a limit.
 //!
-//! Called by the session for a trial. MySQL has no timeout for writes, so a second connection sends
-//! `KILL QUERY`. Invariant: it does so only after it has found the first connection under the same id on its server.
+//! Called by the session for a trial. MySQL has no timeout for writes, so a second connection sends `KILL QUERY`. Invariant: it
+//! does so only after it has found the first connection under the same id on its server. Both are inside a transaction, which
+//! keeps a multiplexing proxy from giving their server connections to other clients.
 
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
+use futures_util::FutureExt as _;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Error};
+use tokio::time::timeout;
 
 use super::MySqlUrl;
 
-/// The time limit of one connection's next transaction.
+/// The time limit of one connection's open transaction.
 pub(super) struct Limit {
-    pub(super) time: Duration,
+    time: Duration,
     url: MySqlUrl,
-    id: u32,
-    /// The server and the client's address. `None` behind a multiplexing proxy, where the id may be another client's by then.
-    identity: Option<String>,
+    /// The server's id of the connection, and a text that names the server and the client's address.
+    thread: Option<(u64, String)>,
+}
+
+/// How statements ended.
+pub(super) enum Ended<T> {
+    InTime(T),
+    /// They reached the limit. Without an answer they are still running, and their connection must not be used again.
+    Late {
+        answer: Option<T>,
+        /// Whether the server showed that they were not waiting for a lock.
+        was_running: bool,
+    },
 }
 
 impl Limit {
-    pub(super) async fn new(conn: &mut Conn, url: MySqlUrl, is_direct: bool, time: Duration) -> Self {
-        let id = conn.id();
-        let identity = if is_direct { identify(conn, id).await.ok().flatten() } else { None };
-        Self { time, url, id, identity }
+    pub(super) async fn new(conn: &mut Conn, url: MySqlUrl, time: Duration) -> Self {
+        Self { time, url, thread: identify(conn, "connection_id()").await.ok().flatten() }
     }
 
-    /// Awaits `statements`, and interrupts them at the limit. Also returns whether they reached it.
-    pub(super) async fn enforce<T>(&self, statements: impl Future<Output = T>) -> (T, bool) {
-        match select(pin!(statements), pin!(tokio::time::sleep(self.time))).await {
-            Either::Left((answer, _)) => (answer, false),
-            Either::Right(((), statements)) => {
-                if let Err(error) = self.kill().await {
-                    tracing::debug!(%error, "cannot stop the statement");
+    /// Awaits `statements`, and interrupts them at the limit.
+    pub(super) async fn enforce<T>(&self, statements: impl Future<Output = T>) -> Ended<T> {
+        let mut statements = pin!(statements);
+        if let Ok(answer) = timeout(self.time, statements.as_mut()).await {
+            return Ended::InTime(answer);
+        }
+        let (mut answer, mut was_running) = (None, false);
+        let kill = async {
+            let Some((id, _)) = &self.thread else { return Ok(()) };
+            let mut conn = self.url.connect().await?;
+            conn.query_drop("START TRANSACTION").await?;
+            if identify(&mut conn, &id.to_string()).await? == self.thread {
+                was_running = is_running(&mut conn, *id).await.unwrap_or(false);
+                answer = statements.as_mut().now_or_never();
+                if answer.is_none() {
+                    // A proxy would take a plain number for the id of one of its own clients.
+                    conn.query_drop(format!("KILL QUERY {id} + 0")).await?;
                 }
-                (statements.await, true)
             }
+            conn.query_drop("ROLLBACK").await?;
+            conn.disconnect().await
+        };
+        if let Err(error) = kill.await {
+            tracing::debug!(%error, "cannot stop the statement");
         }
-    }
-
-    async fn kill(&self) -> Result<(), Error> {
-        if self.identity.is_none() {
-            return Ok(());
+        if answer.is_none() {
+            answer = timeout(self.time / 10, statements).await.ok();
         }
-        let mut conn = self.url.connect().await?;
-        if identify(&mut conn, self.id).await? == self.identity {
-            conn.query_drop(format!("KILL QUERY {}", self.id)).await?;
-        }
-        conn.disconnect().await
+        Ended::Late { answer, was_running }
     }
 }
 
-async fn identify(conn: &mut Conn, id: u32) -> Result<Option<String>, Error> {
-    let columns = "concat_ws(' ', @@hostname, @@port, @@server_id, host)";
+async fn identify(conn: &mut Conn, id: &str) -> Result<Option<(u64, String)>, Error> {
+    let columns = "id, concat_ws(' ', @@hostname, @@port, @@server_id, host)";
     conn.query_first(format!("SELECT {columns} FROM information_schema.processlist WHERE id = {id}")).await
+}
+
+/// False if the thread may be waiting for a lock. Without the PROCESS privilege, only the number of row lock waits is visible.
+async fn is_running(conn: &mut Conn, id: u64) -> Result<bool, Error> {
+    let waits: Option<(String, String)> =
+        conn.query_first("SHOW GLOBAL STATUS LIKE 'Innodb_row_lock_current_waits'").await?;
+    let state: Option<String> = conn
+        .query_first(format!("SELECT coalesce(state, '') FROM information_schema.processlist WHERE id = {id}"))
+        .await?;
+    Ok(waits.is_some_and(|(_, count)| count == "0")
+        && state.is_some_and(|state| !state.starts_with("Waiting") && state != "User lock"))
 }

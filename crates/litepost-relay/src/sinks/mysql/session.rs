@@ -13,7 +13,7 @@ use mysql_async::{Conn, Params, Value as My};
 
 use super::brackets::{Brackets, Server};
 use super::compound::Compound;
-use super::limit::Limit;
+use super::limit::{Ended, Limit};
 use super::prepared::Prepared;
 use super::tables::{self, Tables};
 use super::{MySqlUrl, errors, ignore, types};
@@ -32,7 +32,7 @@ const JOINED_BYTES_MAX: usize = 512 * 1_024;
 pub(super) struct MySqlSession {
     conn: Option<Conn>,
     url: MySqlUrl,
-    is_direct: bool,
+    batch_timeout: Duration,
     brackets: Brackets,
     modes: MySqlModes,
     /// `max_allowed_packet`: what one statement with its values may take.
@@ -61,7 +61,7 @@ impl MySqlSession {
         Ok(Self {
             conn: Some(conn),
             url: url.clone(),
-            is_direct: server.is_direct,
+            batch_timeout,
             brackets: server.brackets,
             modes: server.modes,
             packet_bytes_max: packet.saturating_sub(PACKET_OVERHEAD_BYTES),
@@ -189,7 +189,7 @@ impl MySqlSession {
     }
 
     /// One transaction, begun again for as long as a table turns out to have changed.
-    async fn transaction(&mut self, work: &Work<'_>, join: bool, limit: Option<&Limit>) -> Result<(), Failure> {
+    async fn transaction(&mut self, work: &Work<'_>, join: bool, limit: Option<Duration>) -> Result<(), Failure> {
         let written = tables::written(work.steps);
         for _ in 0..DEFINITIONS_MAX {
             self.begin().await.map_err(whole)?;
@@ -226,21 +226,37 @@ impl MySqlSession {
     }
 
     /// The same under a time limit. What reaches it is undone even if it reports success, as an interrupted `SLEEP()` does.
-    async fn run_limited(&mut self, work: &Work<'_>, written: &[&Table], limit: &Limit) -> Result<bool, Failure> {
-        let Some(settings) = self.brackets.limited(limit.time) else {
-            return self.run_checked(work, written, false).await;
-        };
-        self.conn().map_err(whole)?.query_drop(settings).await.map_err(|e| whole(errors::sort(&e)))?;
-        let stopped = |cause: &str| Err(Failure::Step(0, timeouts::stopped(limit.time, cause)));
-        match limit.enforce(self.run_checked(work, written, false)).await {
+    async fn run_limited(&mut self, work: &Work<'_>, written: &[&Table], time: Duration) -> Result<bool, Failure> {
+        let (url, settings) = (self.url.clone(), self.brackets.limited(time));
+        let conn = self.conn().map_err(whole)?;
+        if let Some(settings) = &settings {
+            conn.query_drop(settings.as_str()).await.map_err(|e| whole(errors::sort(&e)))?;
+        }
+        let limit = Limit::new(conn, url, time).await;
+        let stopped = |cause: &str| Err(Failure::Step(0, timeouts::stopped(time, cause)));
+        let (answer, was_running) = match limit.enforce(self.run_checked(work, written, false)).await {
             // 3024 is MySQL's `max_execution_time`, which may be shorter.
-            (Err(Failure::Unavailable(why)), reached)
-                if why.kind == UnavailableKind::Timeout && (reached || why.message.ends_with("(3024)")) =>
-            {
-                stopped(&why.message)
+            Ended::InTime(Err(Failure::Unavailable(why))) if why.message.ends_with("(3024)") => {
+                return stopped(&why.message);
             }
-            (Ok(_) | Err(Failure::Step(..)), true) => stopped("it was interrupted"),
-            (ran, _) => ran,
+            Ended::InTime(ran) => return ran,
+            Ended::Late { answer, was_running } => (answer, was_running),
+        };
+        if answer.is_none() {
+            // COMMIT was not sent, so the server rolls back when the statement ends.
+            self.conn = None;
+        }
+        match answer {
+            Some(Err(Failure::Unavailable(why))) if why.kind != UnavailableKind::Timeout => {
+                Err(Failure::Unavailable(why))
+            }
+            _ if settings.is_none() && !was_running => {
+                let message = "the statement timed out and may have been waiting for a lock";
+                Err(Failure::Unavailable(Unavailable::new(UnavailableKind::Busy, message)))
+            }
+            Some(Err(Failure::Unavailable(why))) => stopped(&why.message),
+            Some(_) => stopped("it was interrupted"),
+            None => stopped("its connection was closed"),
         }
     }
 
@@ -370,9 +386,12 @@ impl Session for MySqlSession {
 
     fn apply_within<'a>(&'a mut self, work: &'a Work<'a>, limit: Duration) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            let (url, is_direct) = (self.url.clone(), self.is_direct);
-            let limit = Limit::new(self.conn().map_err(whole)?, url, is_direct, limit).await;
-            self.transaction(work, false, Some(&limit)).await
+            let answer = self.transaction(work, false, Some(limit)).await;
+            if self.conn.is_none() && matches!(answer, Err(Failure::Step(..))) {
+                let reopened = Self::connect(&self.url, self.batch_timeout).await;
+                *self = reopened.map_err(Failure::Unavailable)?;
+            }
+            answer
         })
     }
 

@@ -149,19 +149,20 @@ impl<S: Session> SqlSink<S> {
         self.session.execute(sql, &values).await.map_err(unavailable)?;
         let remembered = self.read_mark(&ledger).await?;
         ledger::nothing_is_lost(&self.context, remembered.as_ref(), &others)?;
-        let mark = if let Some(mark) = remembered {
+        let now = clock::wall().0;
+        let mut mark = if let Some(mark) = remembered {
             mark
         } else {
-            let (sql, values) = ledger.insert(self.context.acked, clock::wall().0);
+            let (sql, values) = ledger.insert(self.context.acked, now);
             self.session.execute(sql, &values).await.map_err(unavailable)?;
-            Mark { seq: self.context.acked, token: self.context.token, last_hash: String::new() }
+            Mark { seq: self.context.acked, token: self.context.token, last_hash: String::new(), updated_at: now }
         };
         if mark.token != self.context.token {
             return Err(ledger::fenced(&self.context, mark.token));
         }
         // The lane's own row is there: see the ledger's page for why the others come after it.
         // Claimed once more for the disk: what was just read may be of a transaction of ours that did not wait for it.
-        let now = clock::wall().0;
+        mark.updated_at += 1;
         let writes =
             [ledger.claim(), ledger.fence_former(), ledger.forget(self.context.acked, now), ledger.forget_former(now)];
         for (sql, values) in writes {
@@ -203,11 +204,7 @@ impl<S: Session> SqlSink<S> {
     async fn read_mark(&mut self, ledger: &Ledger) -> Result<Option<Mark>, Unavailable> {
         let (sql, values) = ledger.read();
         let rows = self.session.query(sql, &values).await.map_err(unavailable)?;
-        Ok(rows.first().map(|row| Mark {
-            seq: integer(row.first()),
-            token: integer(row.get(1)),
-            last_hash: text(row.get(2)),
-        }))
+        Ok(rows.first().map(|row| Mark::read(row)))
     }
 
     fn applied(&self, event: &EventRef, order: DeliveryOrder) -> Result<bool, Unavailable> {

@@ -32,11 +32,9 @@ pub(crate) trait Session: Send {
     /// [`Failure::Unavailable`] everything is undone and the session is as before.
     fn apply<'a>(&'a mut self, work: &'a Work<'a>) -> BoxFuture<'a, Result<(), Failure>>;
 
-    /// Does the same with one step, which is stopped after `limit` and then rejected with [`super::timeouts::stopped`]. A lock
-    /// wait must fail well before, as `Busy`. The default is for targets that cannot stop a statement.
-    fn apply_within<'a>(&'a mut self, work: &'a Work<'a>, _limit: Duration) -> BoxFuture<'a, Result<(), Failure>> {
-        self.apply(work)
-    }
+    /// Does the same with one step, which is stopped or abandoned after `limit` and then rejected with
+    /// [`super::timeouts::stopped`]. A lock wait must fail as `Busy` instead.
+    fn apply_within<'a>(&'a mut self, work: &'a Work<'a>, limit: Duration) -> BoxFuture<'a, Result<(), Failure>>;
 
     /// Does the same with several, and need not wait for one to send the next. Each has guards that fail unless the one before
     /// has committed. Returns how many have, from the first one on; what has not is undone, and is to be tried by itself. Unless

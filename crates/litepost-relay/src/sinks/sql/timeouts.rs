@@ -3,7 +3,7 @@
 //! One per destination, kept by its factory, because a timeout ends the connection. The events of a transaction that timed out
 //! are sent one by one. One that times out alone is a suspect, and its next attempt is a trial: the statement is stopped shortly
 //! before the relay would give up, and lock waits fail early with an error of their own. Invariant: an event is rejected only
-//! when its trial was rolled back, so the ledger never holds a rejected event.
+//! when its trial cannot commit, so the ledger never holds a rejected event.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,7 +25,7 @@ pub(crate) fn trial_limit(deadline: Duration) -> Duration {
     deadline * 4 / 5
 }
 
-/// What a session answers for a statement that it stopped at `limit` and rolled back.
+/// What a session answers for a statement that it stopped or abandoned at `limit`, and that cannot commit.
 pub(crate) fn stopped(limit: Duration, cause: &str) -> Rejection {
     Rejection::hold(CODE, format!("the statement was stopped after {} ms: {cause}", limit.as_millis()))
 }

@@ -13,7 +13,7 @@ use super::errors;
 use super::target::wait_for_lock;
 use crate::dialect::Dialect;
 use crate::sink::{LedgerOf, LedgerRow};
-use crate::sinks::ledger::{Guard, Ledger, Mark, Remembered, integer, rename, text};
+use crate::sinks::ledger::{Guard, Ledger, Mark, Remembered, rename};
 
 fn bound(values: &[Value]) -> impl Iterator<Item = Sqlite> + '_ {
     values.iter().map(|value| match value {
@@ -56,11 +56,7 @@ pub(super) fn guard(db: &Connection, guard: &Guard) -> rusqlite::Result<bool> {
 /// The lane's row, if it has one.
 pub(super) fn read(db: &Connection, ledger: &Ledger) -> rusqlite::Result<Option<Mark>> {
     let rows = query(db, ledger.read())?;
-    Ok(rows.first().map(|row| Mark {
-        seq: integer(row.first()),
-        token: integer(row.get(1)),
-        last_hash: text(row.get(2)),
-    }))
+    Ok(rows.first().map(|row| Mark::read(row)))
 }
 
 /// What is remembered beside the lane's row.

@@ -151,7 +151,7 @@ impl Target {
             }
             None => {
                 statements::execute(&self.db, ledger.insert(self.who.acked, now)).map_err(fail)?;
-                Mark { seq: self.who.acked, token: self.who.token, last_hash: String::new() }
+                Mark { seq: self.who.acked, token: self.who.token, ..Mark::default() }
             }
         };
         for write in [ledger.fence_former(), ledger.forget(self.who.acked, now), ledger.forget_former(now)] {
@@ -401,7 +401,7 @@ impl Target {
         let found = statements::read(&self.db, &state.ledger).map_err(|e| errors::unavailable(&e))?;
         match found {
             Some(mark) if mark.token > self.who.token => Err(ledger::fenced(&self.who, mark.token)),
-            Some(mark) if mark == state.mark => Ok(()),
+            Some(mark) if mark.is_at(&state.mark) => Ok(()),
             // A copy of the outbox file that delivers beside us, or somebody's hand. Connecting again checks which.
             found => {
                 let seq = found.map_or(0, |mark| mark.seq);

@@ -1,13 +1,14 @@
 //! Runs a transaction under the deadline, or as the trial of a statement that has timed out before.
 //!
 //! Part of the engine; `timeouts.rs` decides which it is. Invariant: a statement that was stopped is rejected only if the server
-//! then commits a transaction of the relay's own promptly.
+//! then answers a request of the relay's own promptly.
 
 use std::time::Duration;
 
 use litepost_core::{EventRef, Rejection, UnavailableKind};
 
 use super::{SqlSink, late, unavailable};
+use crate::dialect::Dialect;
 use crate::sinks::sql::timeouts::{trial_limit, was_stopped};
 use crate::sinks::sql::{Failure, Session, Work};
 
@@ -44,7 +45,8 @@ impl<S: Session> SqlSink<S> {
     async fn verdict(&mut self, event: &EventRef, rejection: Rejection, limit: Duration) -> Failure {
         let prompt = (limit / 5).min(PROMPT_MAX);
         let check = async {
-            if self.ledger.is_some() {
+            // In libSQL, the abandoned statement may still hold the only write lock.
+            if self.ledger.is_some() && self.session.dialect() != Dialect::Sqlite {
                 self.make_durable().await
             } else {
                 self.session.query("SELECT 1", &[]).await.map(drop).map_err(unavailable)
