@@ -7,12 +7,14 @@
 //! text inside a literal, a quoted name or a comment is never taken for anything else.
 
 mod assigned;
+mod derived;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 mod grammar;
 mod inject;
 mod insert;
 mod lexer;
+mod operands;
 #[cfg(feature = "postgres")]
 mod outline;
 mod passed;
@@ -29,6 +31,7 @@ pub use assigned::{Assigned, Column};
 pub(crate) use grammar::may_compile_later;
 pub(crate) use inject::{Injected, ORIGIN_COLUMN, SEQ_COLUMN, inject};
 pub use insert::InsertShape;
+pub(crate) use operands::{Class, Operand};
 #[cfg(feature = "postgres")]
 pub(crate) use outline::{Outline, Verb};
 pub(crate) use rules::own_table;

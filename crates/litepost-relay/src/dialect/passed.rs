@@ -3,14 +3,16 @@
 //! Called by `writes` for each stored value. Invariant: only constructs that choose among values or group them are followed. The
 //! result of an operator, a cast or any other function is the statement's responsibility.
 
+use std::sync::Arc;
+
 use litepost_core::Value;
 
 use super::lexer::{Kind, Token};
 use super::tokens::{Tokens, after, bracketed, is_any, is_name, rows, starts, unquoted, until};
-use super::{Column, Dialect};
+use super::{Column, Dialect, Operand};
 
 /// Expressions are followed to this depth, and so many earlier arguments of `COALESCE` are remembered.
-const NESTING_MAX: usize = 32;
+pub(super) const NESTING_MAX: usize = 32;
 
 /// A parameter that may be the value of an expression, or a part of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,6 +23,10 @@ pub(crate) struct Passed {
     pub(crate) fields: Vec<Column>,
     /// Whether there is more than parentheses around it.
     pub(crate) is_indirect: bool,
+    /// Whether it is an argument of `GREATEST` or `LEAST`.
+    pub(crate) is_compared: bool,
+    /// The operands of all values that it shares a type with, including itself. Empty if it stands alone.
+    pub(crate) operands: Arc<[Operand]>,
     unless: Vec<Unless>,
 }
 
@@ -57,7 +63,7 @@ impl Passed {
 
 /// Reads the expressions of one statement.
 pub(super) struct Expressions {
-    dialect: Dialect,
+    pub(super) dialect: Dialect,
     /// Where each `?` is in memory: in MySQL, a parameter's index is its rank.
     marks: Vec<usize>,
 }
@@ -68,12 +74,25 @@ impl Expressions {
         Self { dialect, marks: marks.map(|token| token.text.as_ptr().addr()).collect() }
     }
 
-    /// The parameters that `value` passes on.
-    pub(super) fn passed(&self, value: Tokens<'_>) -> Vec<Passed> {
-        self.follow(value, 0)
+    /// The parameters that `values` pass on. Several values are one column of a query, and are converted to one type.
+    pub(super) fn passed(&self, values: &[Tokens<'_>]) -> Vec<Passed> {
+        let mut found: Vec<Passed> = values.iter().flat_map(|value| self.follow(value, 0)).collect();
+        if self.dialect == Dialect::Sqlite || !found.iter().any(|passed| passed.is_indirect || values.len() > 1) {
+            return found;
+        }
+        let mut operands = Vec::new();
+        for value in values {
+            self.operands(value, 0, &mut operands);
+        }
+        let operands: Arc<[Operand]> = operands.into();
+        // The fields of a composite value have types of their own.
+        for passed in found.iter_mut().filter(|passed| passed.fields.is_empty()) {
+            passed.operands = Arc::clone(&operands);
+        }
+        found
     }
 
-    fn parameter(&self, value: Tokens<'_>) -> Option<usize> {
+    pub(super) fn parameter(&self, value: Tokens<'_>) -> Option<usize> {
         match value {
             [Token { kind: Kind::Numbered, text }] => text[1..].parse::<usize>().ok()?.checked_sub(1),
             [Token { kind: Kind::Anonymous, text }] => self.marks.binary_search(&text.as_ptr().addr()).ok(),
@@ -113,6 +132,8 @@ impl Expressions {
 
     fn call(&self, function: &str, arguments: &[Tokens<'_>], depth: usize) -> Vec<Passed> {
         let mut found = Vec::new();
+        let compares = if self.dialect == Dialect::Sqlite { ["MAX", "MIN"] } else { ["GREATEST", "LEAST"] };
+        let compares = compares.contains(&function);
         for (place, argument) in arguments.iter().enumerate() {
             let (mut unless, mut field) = (Vec::new(), None);
             match (function, self.dialect == Dialect::Postgres) {
@@ -125,9 +146,11 @@ impl Expressions {
                 ("IF" | "IIF", false) if place % 2 == 1 || place + 1 == arguments.len() => {}
                 ("NVL2", false) if place > 0 => {}
                 ("ROW", true) => field = Some(Column::At(place)),
+                _ if compares => {}
                 _ => continue,
             }
             for mut passed in self.follow(argument, depth + 1) {
+                passed.is_compared |= compares;
                 passed.unless.extend_from_slice(&unless);
                 passed.fields = field.iter().cloned().chain(passed.fields).collect();
                 found.push(passed);

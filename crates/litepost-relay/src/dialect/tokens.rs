@@ -67,7 +67,15 @@ pub(super) fn bracketed<'t>(tokens: Tokens<'t>, open: &str) -> Option<(Vec<Token
 }
 
 /// The rows of a leading `VALUES` or `SELECT`, and of those that `UNION` adds.
-pub(super) fn rows(mut tokens: Tokens<'_>) -> Vec<Vec<Tokens<'_>>> {
+pub(super) fn rows(tokens: Tokens<'_>) -> Vec<Vec<Tokens<'_>>> {
+    rows_with(tokens, |_, _| None)
+}
+
+/// The same, but `expand` may give the rows of a `SELECT`, from its select list and the tokens after it.
+pub(super) fn rows_with<'t>(
+    mut tokens: Tokens<'t>,
+    expand: impl Fn(&[Tokens<'t>], Tokens<'t>) -> Option<Vec<Vec<Tokens<'t>>>>,
+) -> Vec<Vec<Tokens<'t>>> {
     let mut rows = Vec::new();
     loop {
         tokens = after_all(tokens, &["("]);
@@ -79,9 +87,10 @@ pub(super) fn rows(mut tokens: Tokens<'_>) -> Vec<Vec<Tokens<'_>>> {
             rows.extend(items.into_iter().map_while(|item| Some(bracketed(after(item, "ROW", 1), "(")?.0)));
         } else if starts(tokens, "SELECT") {
             let selected = after_all(&tokens[1..], &["ALL", "DISTINCT"]);
-            let (row, _) = list(after_group(selected, "ON"), &LIST_ENDS);
+            let (row, rest) = list(after_group(selected, "ON"), &LIST_ENDS);
             // The position of an item after `*` is unknown.
-            rows.push(row.into_iter().take_while(|item| item.last().is_none_or(|last| last.text != "*")).collect());
+            let known = row.iter().copied().take_while(|item| item.last().is_none_or(|last| last.text != "*"));
+            rows.extend(expand(&row, rest).unwrap_or_else(|| vec![known.collect()]));
         }
         tokens = after_all(list(tokens, &["UNION"]).1, &[")"]);
         if !starts(tokens, "UNION") {

@@ -11,7 +11,7 @@ use super::tokens::{
     LIST_ENDS, Tokens, after, after_all, after_group, bracketed, is_any, is_name, list, path, rows, starts, unquoted,
     until,
 };
-use super::{Column, Dialect};
+use super::{Column, Dialect, Operand, derived};
 
 /// Words between the verb and the table, in MySQL and SQLite.
 const MODIFIERS: [&str; 5] = ["LOW_PRIORITY", "HIGH_PRIORITY", "DELAYED", "IGNORE", "INTO"];
@@ -32,10 +32,13 @@ const AFTER_TABLE: [&str; 13] = [
     "IGNORE",
 ];
 
+/// So many `FROM` clauses of a statement are searched for tables.
+const FROMS_MAX: usize = 64;
+
 /// What a statement stores.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Writes {
-    /// Includes the tables that a MySQL UPDATE only joins.
+    /// Includes the tables that a MySQL statement only reads, if their columns can decide the type of a stored value.
     pub(crate) tables: Vec<Table>,
     pub(crate) stores: Vec<Store>,
 }
@@ -68,13 +71,22 @@ impl Writes {
             reader.call(path(&tokens[1..]).1);
         } else {
             reader.statement(tokens);
+            if matches!(dialect, Dialect::MySql(_)) && reader.writes.has_column_operands() {
+                reader.read_tables(tokens);
+            }
         }
         reader.writes
     }
 
-    /// The tables that may get a parameter.
+    fn has_column_operands(&self) -> bool {
+        let is_column = |operand: &Operand| matches!(operand, Operand::Column(_));
+        self.stores.iter().any(|store| store.value.operands.iter().any(is_column))
+    }
+
+    /// The tables that may get a parameter, or decide its type.
     pub(crate) fn targets(&self) -> impl Iterator<Item = &Table> {
-        let is_target = |at: &usize| self.stores.iter().any(|store| store.tables.contains(at));
+        let all = self.tables.len() > 1 && self.has_column_operands();
+        let is_target = move |at: &usize| all || self.stores.iter().any(|store| store.tables.contains(at));
         (0..self.tables.len()).filter(is_target).map(|at| &self.tables[at])
     }
 }
@@ -167,6 +179,15 @@ impl Reader {
         }
     }
 
+    /// Reads the tables of every `FROM`.
+    fn read_tables(&mut self, tokens: Tokens<'_>) {
+        for (at, _) in tokens.iter().enumerate().filter(|(_, token)| token.is("FROM")).take(FROMS_MAX) {
+            let ends = ["WHERE", "GROUP", "HAVING", "ORDER", "LIMIT", "UNION", "DUPLICATE", "SET"];
+            let rest = self.table(until(&tokens[at + 1..], |_, token| is_any(token, &ends)).0);
+            self.joined_tables(rest);
+        }
+    }
+
     fn insert(&mut self, mut tokens: Tokens<'_>) {
         let mut targets = Vec::new();
         if !after_all(tokens, &["("]).first().is_some_and(|next| is_any(next, &["SELECT", "VALUES", "WITH"]))
@@ -174,11 +195,18 @@ impl Reader {
         {
             (targets, tokens) = (items, rest);
         }
-        for row in rows(after(tokens, "OVERRIDING", 3)) {
-            for (place, value) in row.into_iter().enumerate() {
+        let source = after(tokens, "OVERRIDING", 3);
+        let rows = derived::rows(source, 0);
+        // The rows of a query are converted to common types; those of a plain VALUES are not.
+        let together = if starts(source, "VALUES") || starts(source, "VALUE") { 1 } else { rows.len().max(1) };
+        for rows in rows.chunks(together) {
+            for place in 0..rows.iter().map(Vec::len).max().unwrap_or(0) {
+                let mut values: Vec<Tokens<'_>> = rows.iter().filter_map(|row| row.get(place).copied()).collect();
+                // An item of the select list is the same for every row of its subquery.
+                values.dedup_by(|a, b| std::ptr::eq(*a, *b));
                 match targets.get(place) {
-                    Some(target) => self.assign(target, value),
-                    None => self.store(self.current.clone(), &Column::At(place), &[], value),
+                    Some(target) => self.assign(target, &values),
+                    None => self.store(self.current.clone(), &Column::At(place), &[], &values),
                 }
             }
         }
@@ -189,7 +217,7 @@ impl Reader {
             let (target, value) = until(item, |_, token| token.text == "=");
             let Some(value) = value.get(1..) else { continue };
             let Some((targets, _)) = bracketed(target, "(") else {
-                self.assign(target, value);
+                self.assign(target, &[value]);
                 continue;
             };
             let mut rows = rows(value);
@@ -197,13 +225,13 @@ impl Reader {
                 rows.extend(bracketed(after(value, "ROW", 1), "(").map(|(values, _)| values));
             }
             for (target, value) in rows.into_iter().flat_map(|row| targets.iter().zip(row)) {
-                self.assign(target, value);
+                self.assign(target, &[value]);
             }
         }
     }
 
     /// PostgreSQL reads `a.b` as a field of the column `a`, the others as a column of the table `a`.
-    fn assign(&mut self, target: Tokens<'_>, value: Tokens<'_>) {
+    fn assign(&mut self, target: Tokens<'_>, values: &[Tokens<'_>]) {
         let (mut names, mut rest) = path(target);
         while let Some((_, after_subscript)) = bracketed(rest, "[") {
             let (more, after_names) = path(after(after_subscript, ".", 1));
@@ -214,10 +242,10 @@ impl Reader {
         if self.dialect == Dialect::Postgres {
             let names: Vec<Column> = names.into_iter().map(Column::Named).collect();
             if let Some((column, fields)) = names.split_first() {
-                self.store(self.current.clone(), column, fields, value);
+                self.store(self.current.clone(), column, fields, values);
             }
         } else if let Some((column, qualifier)) = names.split_last() {
-            self.store(self.qualified(qualifier), &Column::Named(column.clone()), &[], value);
+            self.store(self.qualified(qualifier), &Column::Named(column.clone()), &[], values);
         }
     }
 
@@ -241,15 +269,15 @@ impl Reader {
         {
             match item {
                 [name, first, second, value @ ..] if matches!((first.text, second.text), ("=", ">") | (":", "=")) => {
-                    self.store(0..0, &Column::Named((self.name)(name)), &[], value);
+                    self.store(0..0, &Column::Named((self.name)(name)), &[], &[value]);
                 }
-                _ => self.store(0..0, &Column::At(place), &[], item),
+                _ => self.store(0..0, &Column::At(place), &[], &[item]),
             }
         }
     }
 
-    fn store(&mut self, tables: Range<usize>, column: &Column, fields: &[Column], value: Tokens<'_>) {
-        for mut value in self.expressions.passed(value) {
+    fn store(&mut self, tables: Range<usize>, column: &Column, fields: &[Column], values: &[Tokens<'_>]) {
+        for mut value in self.expressions.passed(values) {
             value.fields = [fields, &value.fields].concat();
             self.writes.stores.push(Store { value, tables: tables.clone(), column: column.clone() });
         }
@@ -302,6 +330,21 @@ mod tests {
             ("coalesce(round(?, 2), -?, ? + 1)", ""),
         ] {
             assert_eq!(stores(&format!("UPDATE t SET v = {value}"), MYSQL), expected, "{value}");
+        }
+    }
+
+    #[test]
+    fn columns_of_a_subquery_are_followed() {
+        for (query, expected) in [
+            ("SELECT * FROM (SELECT ?, ? b) s WHERE NOT EXISTS (SELECT ?)", "1:t#0 2:t#1"),
+            ("SELECT ?, s.* FROM (SELECT * FROM (SELECT ? UNION SELECT ?) r) AS s", "1:t#0 2:t#1 3:t#1"),
+            ("SELECT b, s.a AS c, u.a, a + 1 FROM (SELECT ? a, ? AS b) s, u", "2:t#0 1:t#1"),
+            ("SELECT b FROM (VALUES (?, ?), (?, ?)) v (a, b)", "2:t#0 4:t#0"),
+            ("SELECT a FROM (SELECT b AS a, a AS b FROM (SELECT ? a, ? b) r) s", "2:t#0"),
+            ("SELECT * FROM (SELECT ? a, ? b) s JOIN u USING (b)", ""),
+            ("SELECT u.* FROM (SELECT ?) s, u", ""),
+        ] {
+            assert_eq!(stores(&format!("INSERT INTO t {query}"), MYSQL), expected, "{query}");
         }
     }
 

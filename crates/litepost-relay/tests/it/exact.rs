@@ -217,6 +217,80 @@ async fn a_chosen_parameter_is_checked_in_sqlite_postgres_and_mysql() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_float_next_to_a_parameter_rounds_nothing_in_postgres_and_mysql() {
+    for start in [Target::postgres, Target::mariadb] {
+        let target = start();
+        target.sql(
+            "CREATE TABLE stock (b bigint, d decimal(40,20), t varchar(40), f double precision);
+             CREATE TABLE price (id bigint, p double precision); INSERT INTO price VALUES (0, 0)",
+        );
+        let mut desk = Desk::new();
+        target.config(&desk, ONCE);
+        let relay = desk.start();
+        let zero = if target.kind() == "postgres" { "0.0::float8" } else { "0e0" };
+        // `#` is the column, `@` a float. Whether a statement must accept every value.
+        for (sql, is_exact) in [
+            ("UPDATE stock SET # = coalesce(?, @)", false),
+            ("UPDATE stock SET # = coalesce(?, f)", false),
+            ("UPDATE stock SET # = coalesce(nullif(?, d), f)", false),
+            ("UPDATE stock SET # = greatest(?, @)", false),
+            ("UPDATE stock SET # = greatest(?, 0.5)", false),
+            ("UPDATE stock SET # = CASE WHEN f IS NULL THEN ? ELSE (SELECT max(p) FROM price) END", false),
+            ("INSERT INTO stock (#) SELECT coalesce(?, x.p) FROM price x", false),
+            ("INSERT INTO stock (#) SELECT ? UNION ALL SELECT @ FROM price WHERE id = 1", false),
+            ("INSERT INTO stock (#) SELECT * FROM (SELECT coalesce(?, @) AS v) s", false),
+            ("UPDATE stock SET # = CASE WHEN f > @ THEN d ELSE ? END", true),
+            ("INSERT INTO stock (#) SELECT coalesce(?, x.id + 0.5) FROM price x WHERE p = @", true),
+        ] {
+            for (column, value, stored) in [
+                ("b", Value::Integer(12), "12"),
+                ("b", Value::Integer((1 << 53) + 1), "9007199254740993"),
+                ("b", text("1152921504606847000"), "1152921504606847000"),
+                ("d", Value::Integer(1 << 60), "1152921504606846976.00000000000000000000"),
+                ("d", Value::Integer(1_234_567_890_123_456), "1234567890123456.00000000000000000000"),
+                ("d", Value::Decimal("1.23456789012345678901".into()), "1.23456789012345678901"),
+                ("t", Value::Integer(1_000_000_000_000_000), "1000000000000000"),
+            ] {
+                let row = if sql.starts_with("UPDATE") { "; INSERT INTO stock (b) VALUES (NULL)" } else { "" };
+                target.sql(&format!("DELETE FROM stock{row}"));
+                let sql = sql.replace('#', column).replace('@', zero);
+                let code = send(&mut desk, &sql, std::slice::from_ref(&value)).await;
+                let found = target.rows(&format!("SELECT {column} FROM stock WHERE {column} IS NOT NULL"));
+                let may_refuse = !is_exact && stored != "12";
+                assert!(
+                    (&*code, &*found) == ("", stored) || may_refuse && (&*code, &*found) == ("22023", ""),
+                    "{}: {sql} {value:?}: {code} {found}",
+                    target.kind()
+                );
+            }
+        }
+        relay.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_parameter_in_a_subquery_is_checked_in_sqlite_postgres_and_mysql() {
+    for start in [Target::sqlite, Target::postgres, Target::mariadb] {
+        let target = start();
+        target.sql("CREATE TABLE stock (id int, v double precision)");
+        let mut desk = Desk::new();
+        target.config(&desk, ONCE);
+        let relay = desk.start();
+        // PostgreSQL would read a lone parameter as text.
+        let inner = "SELECT 1 AS id, coalesce(?, 0.5) AS v";
+        for list in ["*", "s.id, v"] {
+            target.sql("DELETE FROM stock");
+            let sql = format!("INSERT INTO stock SELECT {list} FROM ({inner}) s");
+            for (value, expected) in [((1 << 53) + 1, ("22023", "0")), (12, ("", "1"))] {
+                let code = send(&mut desk, &sql, &[Value::Integer(value)]).await;
+                assert_eq!((&*code, &*target.rows("SELECT count(*) FROM stock")), expected, "{}: {sql}", target.kind());
+            }
+        }
+        relay.stop().await;
+    }
+}
+
 /// Only Oracle's MySQL has the fault; MariaDB takes a parameter's type from its value.
 #[tokio::test(flavor = "multi_thread")]
 async fn mysql_notices_ddl_between_preparing_and_executing() {

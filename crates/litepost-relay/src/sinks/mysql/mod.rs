@@ -7,6 +7,7 @@
 mod brackets;
 mod compound;
 mod errors;
+mod floats;
 mod ignore;
 mod limit;
 mod look;

@@ -103,7 +103,7 @@ impl MySqlSession {
     /// Refuses what the server would not take, or would change without a word.
     fn check(&mut self, step: &Planned) -> Result<(), Rejection> {
         self.must_fit(step)?;
-        self.tables.check(step)
+        self.tables.check(step, self.brackets.is_mariadb)
     }
 
     pub(super) fn conn(&mut self) -> Result<&mut Conn, Fault> {

@@ -7,11 +7,12 @@
 use std::collections::{HashMap, HashSet};
 
 use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
+use mysql_async::consts::ColumnType;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Column, Conn, Row};
 
-use super::{errors, types};
-use crate::dialect::Table;
+use super::{errors, floats, types};
+use crate::dialect::{Store, Table};
 use crate::sinks::sql::{Columns, Failure, Fault, Planned, Work, must_keep_spelling};
 
 /// The known tables, by their names as statements write them.
@@ -87,14 +88,15 @@ impl Tables {
     }
 
     /// Refuses a value that its column would change.
-    pub(super) fn check(&mut self, step: &Planned) -> Result<(), Rejection> {
+    pub(super) fn check(&mut self, step: &Planned, is_mariadb: bool) -> Result<(), Rejection> {
         if step.writes.stores.is_empty() {
             return Ok(());
         }
-        self.columns.check(&step.text.sql, &step.writes, &step.values)
+        self.columns.check(&step.text.sql, &step.writes, &step.values)?;
+        floats::check(&self.columns, step, |store| floats::is_converted(&self.columns, step, store, is_mariadb))
     }
 
-    /// Refuses text that MySQL would read as a number, given the types of the prepared `parameters`.
+    /// Refuses text that MySQL would read as a number, or a number that it would read as a float, given the types of the prepared `parameters`.
     pub(super) fn check_spelling(&self, step: &Planned, parameters: &[Column]) -> Result<(), Rejection> {
         for store in step.writes.stores.iter().filter(|store| store.value.is_indirect) {
             let at = store.value.parameter;
@@ -107,7 +109,10 @@ impl Tables {
                 must_keep_spelling(text, &column.name, at + 1)?;
             }
         }
-        Ok(())
+        floats::check(&self.columns, step, |store: &Store| {
+            let ty = parameters.get(store.value.parameter).map(Column::column_type);
+            matches!(ty, Some(ColumnType::MYSQL_TYPE_DOUBLE | ColumnType::MYSQL_TYPE_FLOAT))
+        })
     }
 }
 

@@ -75,7 +75,8 @@ pub(super) fn held(row: &[Value]) -> Held {
         _ => Holds::Anything,
     };
     let is_text = ["char", "text"].iter().any(|kind| text(1).to_ascii_lowercase().ends_with(kind));
-    Held { name: text(0), holds, is_text }
+    let is_float = matches!(&*text(1).to_ascii_lowercase(), "double" | "float");
+    Held { name: text(0), holds, is_text, is_float }
 }
 
 fn timestamp(text: &str) -> Result<String, String> {

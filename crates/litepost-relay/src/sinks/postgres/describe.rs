@@ -15,8 +15,8 @@ use super::exact::Target;
 use super::transaction::{INPUT, Message, Purpose, quoted_array};
 use super::types::{Encoded, encode};
 use super::{errors, exact};
-use crate::dialect::{Column, Outline, Store, Verb};
-use crate::sinks::sql::{Fault, must_keep_spelling, one_line};
+use crate::dialect::{Class, Column, Operand, Outline, Store, Verb};
+use crate::sinks::sql::{Fault, FromFloat, must_keep_spelling, one_line};
 
 /// A statement with the types that the server has inferred for it.
 #[derive(Debug)]
@@ -39,6 +39,8 @@ pub(super) struct Parameter {
     pub(super) declaration: Option<String>,
     /// The columns that store it unchanged.
     targets: Vec<(Store, Target)>,
+    /// The columns that get it as a float, and whether that has 32 bits.
+    floats: Vec<(Store, Target, bool)>,
 }
 
 impl Described {
@@ -55,6 +57,19 @@ impl Described {
                     {
                         must_keep_spelling(text, &target.name, at + 1)?;
                     }
+                }
+                for (_, target, is_single) in parameter.floats.iter().filter(|(store, ..)| store.value.is_taken(values))
+                {
+                    let conversion = match target.ty {
+                        Type::INT2 | Type::INT4 | Type::INT8 => FromFloat::Whole,
+                        Type::NUMERIC => FromFloat::Digits(if *is_single { 6 } else { 15 }),
+                        Type::FLOAT8 if *is_single => FromFloat::Shortest,
+                        Type::TEXT | Type::VARCHAR | Type::BPCHAR if !matches!(value, Value::Real(_)) => {
+                            FromFloat::Text
+                        }
+                        _ => continue,
+                    };
+                    conversion.check(text, *is_single, &target.name, at + 1)?;
                 }
             }
             Ok(encoded)
@@ -259,7 +274,7 @@ impl Typed {
 
 fn parameter(at: usize, outline: &Outline, found: &[Typed]) -> Parameter {
     let own = found.iter().find(|row| row.owner == -1 && row.place == at);
-    let (mut ty, mut targets) = (own.map(|row| row.ty.clone()), Vec::new());
+    let (mut ty, mut targets, mut floats) = (own.map(|row| row.ty.clone()), Vec::new(), Vec::new());
     for store in outline.stores.iter().filter(|store| store.value.parameter == at) {
         let owned = found.iter().filter(|row| usize::try_from(row.owner) == Ok(store.tables.end));
         let matching: Vec<&Typed> = owned
@@ -276,6 +291,9 @@ fn parameter(at: usize, outline: &Outline, found: &[Typed]) -> Parameter {
         if ty.is_none() && target.around.is_empty() {
             ty = Some(target.ty.clone());
         }
+        if let Some(float) = own.and_then(|own| float_type(&own.ty, store, found)) {
+            floats.push((store.clone(), target.clone(), float == Class::Single));
+        }
         // The other branches of a CASE or COALESCE decide the type that reads the value first.
         if let Some(own) = own.filter(|own| own.target.ty != target.ty) {
             targets.push((store.clone(), Target { name: target.name.clone(), ..own.target.clone() }));
@@ -285,5 +303,30 @@ fn parameter(at: usize, outline: &Outline, found: &[Typed]) -> Parameter {
         }
         targets.push((store.clone(), target));
     }
-    Parameter { ty: ty.unwrap_or(Type::UNKNOWN), declaration: own.and_then(|row| row.declaration.clone()), targets }
+    Parameter {
+        ty: ty.unwrap_or(Type::UNKNOWN),
+        declaration: own.and_then(|row| row.declaration.clone()),
+        targets,
+        floats,
+    }
+}
+
+/// The narrowest float that a parameter of the type `own` becomes before it is stored. Another use may have given it that type.
+fn float_type(own: &Type, store: &Store, found: &[Typed]) -> Option<Class> {
+    let class = |ty: &Type| match *ty {
+        Type::FLOAT4 => Some(Class::Single),
+        Type::FLOAT8 => Some(Class::Double),
+        _ => None,
+    };
+    let has = |wanted: Class| {
+        store.value.operands.iter().any(|operand| match operand {
+            Operand::Known(known) => *known == wanted,
+            Operand::Parameter(_) => false,
+            Operand::Column(name) => found
+                .iter()
+                .any(|row| row.owner > 0 && class(&row.ty) == Some(wanted) && row.target.name.to_lowercase() == *name),
+        })
+    };
+    let is_exact = [Type::INT2, Type::INT4, Type::INT8, Type::NUMERIC].contains(own);
+    class(own).or_else(|| [Class::Double, Class::Single].into_iter().find(|float| is_exact && has(*float)))
 }

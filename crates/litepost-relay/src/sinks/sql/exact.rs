@@ -49,6 +49,8 @@ pub(crate) struct Held {
     pub(crate) holds: Holds,
     /// Whether it stores characters, so that the spelling of a number matters.
     pub(crate) is_text: bool,
+    /// Whether it stores floats, with or without a scale.
+    pub(crate) is_float: bool,
 }
 
 /// What is known of tables, and of the parameters of statements.
@@ -86,6 +88,12 @@ impl Columns {
             };
             Some((table, column?))
         })
+    }
+
+    /// The columns called `name`, which is in lower case, in all tables of a statement.
+    pub(crate) fn named<'a>(&'a self, writes: &'a Writes, name: &'a str) -> impl Iterator<Item = &'a Held> {
+        let tables = writes.tables.iter().filter_map(|table| self.tables.get(&table.written));
+        tables.flat_map(|columns| columns.iter()).filter(move |column| column.name.to_lowercase() == name)
     }
 
     /// Refuses a value that its column would change.
