@@ -77,9 +77,11 @@ BEGIN
     WHEN NEW.version IS NOT NULL AND (NEW.key IS NULL OR NEW.version NOT BETWEEN 1 AND 9223372036854775806)
       THEN RAISE(ABORT, 'litepost: a version needs a key, starts at 1 and ends at 9223372036854775806')
   END;
-  SELECT RAISE(IGNORE) FROM litepost_meta m, litepost_outbox
-    WHERE m.name = 'dedup_window_ms' AND topic = NEW.topic AND dedup_key = NEW.dedup_key AND dedup_key IS NOT NULL
-      AND abs(created_at * 1.0 - NEW.created_at) < CAST(m.value AS INTEGER);
+  -- The default window applies when the setting is missing.
+  SELECT RAISE(IGNORE) FROM litepost_outbox
+    WHERE topic = NEW.topic AND dedup_key = NEW.dedup_key AND dedup_key IS NOT NULL
+      AND abs(created_at * 1.0 - NEW.created_at) <
+        coalesce((SELECT CAST(value AS INTEGER) FROM litepost_meta WHERE name = 'dedup_window_ms'), 86400000);
   -- A replay (only_for) repeats a version that was taken before.
   INSERT INTO litepost_version (topic, key, version) SELECT NEW.topic, NEW.key, NEW.version WHERE NEW.version IS NOT NULL
     ON CONFLICT (topic, key) DO UPDATE SET version = CASE
