@@ -19,3 +19,10 @@ pub mod tls;
 pub mod tls_front;
 
 pub use patience::{Patience, until};
+
+/// The SQL that creates an outbox of storage format 1.
+pub const FORMAT_1: &str = concat!(
+    "CREATE TABLE litepost_schema (version INTEGER PRIMARY KEY, applied_at INTEGER NOT NULL, applied_by TEXT NOT NULL) STRICT;",
+    include_str!("../../litepost/sql/0001_log.sql"),
+    "INSERT INTO litepost_schema VALUES (1, 0, 'ddl');"
+);

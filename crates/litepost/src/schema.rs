@@ -6,6 +6,7 @@
 
 #[cfg(feature = "rusqlite")]
 mod state;
+pub(crate) mod text;
 
 #[cfg(feature = "rusqlite")]
 pub use state::{Migrated, SchemaState, install, max_pending, migrate, require_current, set_max_pending, version};
@@ -30,26 +31,33 @@ const MIGRATIONS: [(u32, &str); VERSION as usize] =
 /// The whole schema as SQL, for people who run their own migrations. To be run in one transaction on a database that
 /// has no litepost tables.
 pub fn ddl() -> String {
-    ddl_of(VERSION)
+    statements().join(";\n\n") + ";\n"
 }
 
-/// The schema of one version as SQL.
-pub(crate) fn ddl_of(version: u32) -> String {
-    let mut sql = VERSION_TABLE.to_owned();
-    for (number, text) in MIGRATIONS.into_iter().filter(|(number, _)| *number <= version) {
-        sql.push('\n');
-        sql.push_str(text);
-        sql.push('\n');
-        sql.push_str(&record(number, "ddl"));
-        sql.push('\n');
+/// The statements of [`ddl`], without final semicolons, for drivers that run one statement at a time.
+pub fn statements() -> Vec<String> {
+    let records = (1..=VERSION).map(|number| record(number, "ddl"));
+    definitions(VERSION).into_iter().chain(records).collect()
+}
+
+/// The statements that create one version directly: its migrations, without what a later statement drops.
+pub(crate) fn definitions(version: u32) -> Vec<String> {
+    let mut statements = text::split(VERSION_TABLE);
+    for statement in MIGRATIONS.iter().filter(|(number, _)| *number <= version).flat_map(|(_, sql)| text::split(sql)) {
+        if let Some(dropped) = text::subject(&statement, "DROP") {
+            let attached = format!(" ON {dropped}\n");
+            statements.retain(|kept| text::subject(kept, "CREATE") != Some(dropped) && !kept.contains(&attached));
+        } else {
+            statements.push(statement);
+        }
     }
-    sql
+    statements
 }
 
 /// The statement that records migration `number`. `by` is ours and has no quote in it.
 fn record(number: u32, by: &str) -> String {
     format!(
         "INSERT INTO litepost_schema (version, applied_at, applied_by) VALUES \
-         ({number}, CAST((julianday('now') - 2440587.5) * 86400000.0 + 0.5 AS INTEGER), '{by}');"
+         ({number}, CAST((julianday('now') - 2440587.5) * 86400000.0 + 0.5 AS INTEGER), '{by}')"
     )
 }

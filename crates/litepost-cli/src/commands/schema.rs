@@ -2,12 +2,15 @@
 //!
 //! Invariant: it prints and changes nothing, and needs no secret: a target's `connection` is not looked at.
 
+mod format;
+
 use std::path::PathBuf;
 
 use clap::Args;
 use litepost_relay::config::{self, Config, Purpose};
 use litepost_relay::sinks;
 
+use self::format::Format;
 use crate::failure::Failure;
 use crate::output::Out;
 use crate::places;
@@ -16,6 +19,7 @@ const EXAMPLES: &str = "\
 Examples:
   litepost schema | sqlite3 shop.db        the same as `litepost migrate --database shop.db`
   litepost schema > migrations/0042_litepost.sql
+  litepost schema --format rails > db/migrate/20260101000000_install_litepost.rb
   litepost schema --target shop.warehouse         SQL that creates that destination's ledger
   litepost schema --target shop.warehouse --drop  SQL that drops it; litepost never runs this itself
   litepost schema --config-schema > litepost.schema.json   for editors";
@@ -24,6 +28,9 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Schema {
+    /// Print a migration file for this tool
+    #[arg(long, value_enum, default_value = "sql", conflicts_with_all = ["of_config", "target"])]
+    format: Format,
     /// Print the JSON Schema of the configuration instead
     #[arg(long = "config-schema")]
     of_config: bool,
@@ -51,9 +58,7 @@ pub(crate) fn run(command: &Schema) -> Result<(), Failure> {
         })?;
         out.line(text)?;
     } else {
-        out.line("BEGIN IMMEDIATE;")?;
-        out.line(litepost::schema::ddl().trim_end())?;
-        out.line("COMMIT;")?;
+        out.line(command.format.render().trim_end())?;
     }
     out.flush()
 }

@@ -31,8 +31,7 @@ fn routed(keys: &str, tables: &[&str]) -> Place {
 pub(crate) fn routed_format_1(keys: &str, tables: &[&str]) -> Place {
     let place = routed(keys, tables);
     std::fs::remove_file(place.path("shop.db")).unwrap();
-    let ddl = litepost::schema::ddl();
-    let (format_1, _) = ddl.split_once("-- Migration 2").unwrap();
+    let format_1 = litepost_testkit::FORMAT_1;
     outbox(&place).execute_batch(&format!("PRAGMA journal_mode = WAL; {format_1}")).unwrap();
     place
 }

@@ -2,8 +2,11 @@
 
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 
-use super::{MIGRATIONS, VERSION, VERSION_TABLE, record};
+use super::{MIGRATIONS, VERSION, definitions, record, text};
 use crate::error::{Doing as _, StoreError};
+
+/// How this program signs a migration.
+pub(super) const APPLIED_BY: &str = concat!("litepost ", env!("CARGO_PKG_VERSION"));
 
 /// What a file has.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -171,12 +174,11 @@ fn run_migrations(connection: &mut Connection, upgrade: bool) -> Result<Migrated
             Some(VERSION)
         }
     };
-    if from.is_none() {
-        tx.execute_batch(VERSION_TABLE).doing(doing)?;
-    }
-    for (number, text) in MIGRATIONS.iter().filter(|(number, _)| Some(*number) > from) {
-        tx.execute_batch(text).doing(doing)?;
-        tx.execute_batch(&record(*number, concat!("litepost ", env!("CARGO_PKG_VERSION")))).doing(doing)?;
+    let pending = || MIGRATIONS.iter().filter(|(number, _)| Some(*number) > from);
+    let changes =
+        if from.is_none() { definitions(VERSION) } else { pending().flat_map(|(_, sql)| text::split(sql)).collect() };
+    for statement in changes.into_iter().chain(pending().map(|(number, _)| record(*number, APPLIED_BY))) {
+        tx.execute_batch(&statement).doing(doing)?;
     }
     tx.commit().doing(doing)?;
     Ok(Migrated { from, to: VERSION })

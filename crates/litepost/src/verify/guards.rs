@@ -16,21 +16,23 @@ use crate::schema;
 pub(super) fn check(snapshot: &Transaction<'_>, problems: &mut Vec<Problem>) -> Result<(), StoreError> {
     let fresh = Connection::open_in_memory().doing(DOING)?;
     let version = if crate::aside::is_available(snapshot)? { schema::VERSION } else { 1 };
-    fresh.execute_batch(&schema::ddl_of(version)).doing(DOING)?;
+    fresh.execute_batch(&schema::definitions(version).join(";")).doing(DOING)?;
     let here = texts(snapshot)?;
     let mut wanted: Vec<_> = texts(&fresh)?.into_iter().collect();
     wanted.sort();
     for (name, text) in wanted {
         match here.get(&name) {
             None => problems.push(Problem::SchemaMissing { object: name }),
-            Some(found) if *found != text => problems.push(Problem::GuardDiffers { object: name }),
+            Some(found) if !schema::text::is_equivalent(found, &text) => {
+                problems.push(Problem::GuardDiffers { object: name })
+            }
             Some(_) => {}
         }
     }
     Ok(())
 }
 
-/// What guards the log: name and text, blanks made one.
+/// What guards the log: name and text.
 fn texts(connection: &Connection) -> Result<HashMap<String, String>, StoreError> {
     let mut statement = connection
         .prepare(
@@ -39,11 +41,6 @@ fn texts(connection: &Connection) -> Result<HashMap<String, String>, StoreError>
              OR lower(tbl_name) = 'litepost_take_version'",
         )
         .doing(DOING)?;
-    let rows = statement
-        .query_map([], |row| {
-            let text: String = row.get(1)?;
-            Ok((row.get(0)?, text.split_whitespace().collect::<Vec<_>>().join(" ")))
-        })
-        .doing(DOING)?;
+    let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).doing(DOING)?;
     rows.collect::<Result<_, _>>().doing(DOING)
 }

@@ -50,7 +50,7 @@ fn the_ddl_text_makes_the_same_schema() {
 #[test]
 fn only_migrate_upgrades_a_format_1_file() {
     let mut connection = Connection::open_in_memory().unwrap();
-    connection.execute_batch(schema::ddl().split_once("-- Migration 2").unwrap().0).unwrap();
+    connection.execute_batch(litepost_testkit::FORMAT_1).unwrap();
     assert_eq!(schema::install(&mut connection).unwrap().to, 1);
     schema::require_current(&connection).unwrap();
     assert_eq!(schema::migrate(&mut connection).unwrap(), schema::Migrated { from: Some(1), to: 2 });

@@ -223,7 +223,7 @@ fn a_guard_that_is_gone_or_weakened_is_named() {
 fn a_view_that_hides_versions_from_their_guard_is_named() {
     // Only format 1 has the view.
     let app = Connection::open_in_memory().unwrap();
-    app.execute_batch(litepost::schema::ddl().split_once("-- Migration 2").unwrap().0).unwrap();
+    app.execute_batch(litepost_testkit::FORMAT_1).unwrap();
     let trigger: String = app
         .query_row("SELECT sql FROM sqlite_schema WHERE name = 'litepost_take_version_insert'", [], |row| row.get(0))
         .unwrap();
