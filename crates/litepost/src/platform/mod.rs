@@ -21,8 +21,8 @@ use unix as files;
 #[cfg(windows)]
 use {windows as files, windows as system};
 
-pub use files::{check_writable, file_id, file_mark, open_file_id, sync_directory, try_lock};
-pub(crate) use files::{copy_owner, downgrade_lock, make_writable, sync_file, try_lock_shared};
+pub use files::{check_writable, file_id, open_file_id, sync_directory, try_lock};
+pub(crate) use files::{copy_owner, downgrade_lock, file_mark, make_writable, sync_file, try_lock_shared};
 pub use system::free_bytes;
 #[cfg(unix)]
 pub use system::process_name;

@@ -23,7 +23,7 @@ fn id_of(metadata: &Metadata) -> FileId {
 }
 
 /// Inode and creation time, because inode numbers are reused. Device numbers are left out: they can change at a reboot.
-pub fn file_mark(path: &Path) -> Option<String> {
+pub(crate) fn file_mark(path: &Path) -> Option<String> {
     let found = fs::metadata(path).ok()?;
     let created = found.created().ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(0, |at| at.as_nanos());
     Some(format!("{}:{created}", found.ino()))

@@ -52,7 +52,7 @@ pub fn open_file_id(file: &File) -> io::Result<FileId> {
 
 /// Volume serial number and file id; `None` on FAT, which has no lasting ids. The creation time is left out: a file that
 /// is renamed over another inherits it, and NTFS ids already include a reuse counter.
-pub fn file_mark(path: &Path) -> Option<String> {
+pub(crate) fn file_mark(path: &Path) -> Option<String> {
     let file = handle(path, 0).ok()?;
     let (mut info, size) = (FILE_ID_INFO::default(), u32::try_from(size_of::<FILE_ID_INFO>()).ok()?);
     // SAFETY: the handle is open, and the call writes at most `size` bytes to `info`.

@@ -5,7 +5,6 @@
 //! id among the file's last lines, so as long as one relay writes it, and nobody else does, no event is there twice.
 //! An exclusive `flock` keeps a second relay out. To rotate, rename the file: the next batch starts a new one.
 
-mod rotation;
 mod writer;
 
 use std::path::{Path, PathBuf};
@@ -26,7 +25,7 @@ pub(super) const TYPE: SinkType = SinkType {
     summary: "appends JSON lines to a file",
     acknowledged: "the lines are synced to disk (with `sync = false`, written to the operating system)",
     duplicates: "none while only one relay writes the file. Events resent after a crash are detected by `id`, \
-        also in the last rotated file if it is still uncompressed in the same directory",
+        except those in a file that has been rotated away",
     statements: false,
     connection_schema: || schemars::schema_for!(Connection),
     build,

@@ -14,8 +14,6 @@ use litepost_core::{Unavailable, UnavailableKind};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
-use super::rotation;
-
 /// How many of the newest ids are remembered. More than a pipeline has in its window (16 MiB of events of at least 192 bytes) and
 /// delivered without having saved it (twice 32,768), so everything that a crash can send again is among them.
 const RECENT_IDS_MAX: usize = 262_144;
@@ -70,14 +68,10 @@ impl EventFile {
         let mut file = crate::platform::open_event_file(path).map_err(|e| fail(&e))?;
         try_lock(&file).map_err(|e| locked(path, &e.into()))?;
         cut_torn_line(&mut file, path)?;
-        let parent = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let mut recent = Recent::default();
-        if let Err(error) = recent.read_rotated(&file, path, parent, sync) {
-            tracing::warn!(path = %path.display(), %error, "cannot track rotations; a crash after one may repeat lines");
-        }
-        recent.read(&mut file, TAIL_SCAN_BYTES).map_err(|e| unavailable(path, "cannot be read", &e))?;
+        let recent = Recent::read(&mut file).map_err(|e| unavailable(path, "cannot be read", &e))?;
         if sync {
             // What a killed relay wrote may not be on disk yet, and what is found here counts as delivered.
+            let parent = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
             file.sync_data()
                 .and_then(|()| if fresh { sync_directory(parent) } else { Ok(()) })
                 .map_err(|e| unavailable(path, "cannot be synced", &e))?;
@@ -191,25 +185,16 @@ impl Recent {
         }
     }
 
-    /// Reads as much of the last rotated file as `current` is shorter than [`TAIL_SCAN_BYTES`].
-    fn read_rotated(&mut self, current: &File, path: &Path, directory: &Path, sync: bool) -> io::Result<()> {
-        let Some(mut rotated) = rotation::previous(path, directory, sync)? else { return Ok(()) };
-        // Its lines count as delivered from now on. Windows cannot sync a file that is open for reading.
-        if sync && cfg!(unix) {
-            rotated.sync_data()?;
-        }
-        self.read(&mut rotated, TAIL_SCAN_BYTES.saturating_sub(current.metadata()?.len()))
-    }
-
-    /// Reads the ids in the last `bytes`. A line that is no event (somebody's comment) has none.
-    fn read(&mut self, file: &mut File, bytes: u64) -> io::Result<()> {
+    /// Reads the ids of the last lines. A line that is no event (somebody's comment) has none.
+    fn read(file: &mut File) -> io::Result<Self> {
         #[derive(Deserialize)]
         struct Id<'a> {
             #[serde(borrow)]
             id: std::borrow::Cow<'a, str>,
         }
-        let start = file.metadata()?.len().saturating_sub(bytes);
+        let start = file.metadata()?.len().saturating_sub(TAIL_SCAN_BYTES);
         file.seek(SeekFrom::Start(start))?;
+        let mut recent = Self::default();
         let mut reader = BufReader::with_capacity(1 << 16, file);
         let mut line = Vec::new();
         if start > 0 {
@@ -219,11 +204,11 @@ impl Recent {
         }
         while reader.read_until(b'\n', &mut line)? > 0 {
             if let Ok(Id { id }) = serde_json::from_slice(&line) {
-                self.push(digest(&id));
+                recent.push(digest(&id));
             }
             line.clear();
         }
-        Ok(())
+        Ok(recent)
     }
 }
 
@@ -325,28 +310,6 @@ mod tests {
         EventFile::current(&mut slot, &path, true).unwrap().append(line("b").as_bytes(), &[digest("b")]).unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), line("b"));
         assert_eq!(std::fs::read_to_string(dir.path().join("events.1")).unwrap(), line("a"));
-    }
-
-    #[test]
-    fn ids_in_the_last_rotated_file_are_known_after_a_crash() {
-        for rotates_before_the_crash in [true, false] {
-            let dir = tempfile::tempdir().unwrap();
-            let (path, rotated) = (dir.path().join("events.jsonl"), dir.path().join("monday"));
-            let mut slot = None;
-            EventFile::current(&mut slot, &path, true).unwrap().append(line("a").as_bytes(), &[digest("a")]).unwrap();
-            std::fs::rename(&path, &rotated).unwrap();
-            std::fs::write(dir.path().join("events.jsonl.1"), line("of another destination")).unwrap();
-            if rotates_before_the_crash {
-                assert!(EventFile::current(&mut slot, &path, true).unwrap().unseen("a").is_none());
-            }
-            drop(slot);
-            for _restart in 0..2 {
-                let file = open(&path).unwrap();
-                assert!(file.unseen("a").is_none() && file.unseen("of another destination").is_some());
-            }
-            std::fs::remove_file(rotated).unwrap();
-            assert!(open(&path).unwrap().unseen("a").is_some());
-        }
     }
 
     #[test]
