@@ -6,7 +6,6 @@ event may look like beyond its Python types is decided by the guards in the data
 
 from __future__ import annotations
 
-import json
 import os
 import time
 from collections.abc import Mapping
@@ -15,12 +14,13 @@ from datetime import datetime, timezone
 from typing import Any, Literal, NamedTuple, TypeAlias, cast
 from uuid import UUID
 
+from ._json import dumps
 from .statement import STATEMENT_TYPE, Args, check_text, encode_statement
 
 __all__ = ["Enqueued", "Event", "Key", "Payload", "Time", "Version", "statement_event"]
 
 Payload: TypeAlias = "str | bytes | bytearray | memoryview | dict[str, Any] | list[Any]"
-"""str is stored as TEXT, bytes as BLOB, a dict or a list as its JSON text."""
+"""str is stored as TEXT, bytes as BLOB, a dict or a list as JSON, with Decimal, UUID and times as strings."""
 
 Key: TypeAlias = "str | int | UUID"
 """The ordering key: the id of the aggregate the event is about."""
@@ -69,7 +69,6 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 # A random digit with the two bits of the UUID's variant set.
 _VARIANT = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
 _INT_MIN, _INT_MAX = -(2**63), 2**63 - 1
-_dumps = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 
 
 class Enqueued(NamedTuple):
@@ -217,7 +216,7 @@ def _payload(value: Any) -> str | bytes:
 
 def _document(value: Any, what: str) -> str:
     try:
-        text = _dumps(value)
+        text = dumps(value)
     except (TypeError, ValueError, RecursionError) as error:
         raise type(error)(f"{what}: {error}") from None
     check_text(text, what)
