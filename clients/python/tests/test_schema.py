@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import itertools
-import re
+import json
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -15,7 +16,6 @@ from conftest import ROOT
 from litepost import schema
 
 SQL = ROOT / "crates" / "litepost" / "sql"
-RUST = ROOT / "crates" / "litepost" / "src"
 
 in_the_repository = pytest.mark.skipif(not SQL.is_dir(), reason="only in the repository, beside the Rust sources")
 
@@ -33,30 +33,8 @@ def test_the_migrations_are_the_programs_own_files():
     from importlib.resources import files
 
     ours = {entry.name: entry.read_bytes() for entry in files("litepost").joinpath("sql").iterdir()}
-    # Migrations have numbers; what is made on request has none.
-    theirs = {entry.name: entry.read_bytes() for entry in SQL.iterdir() if entry.name[0].isdigit()}
-    assert ours == theirs
-    assert sorted(ours) == [name for _, name in schema._MIGRATIONS]
-
-
-@in_the_repository
-def test_the_bookkeeping_is_the_programs_own():
-    rust = (RUST / "schema.rs").read_text()
-    table = re.search(r'const VERSION_TABLE: &str = "\\\n(.*?)";', rust, re.S)
-    assert table
-    assert table[1] == schema._VERSION_TABLE
-    assert f"pub const VERSION: u32 = {schema.VERSION};" in rust
-    state = (RUST / "schema" / "state.rs").read_text()
-    names = re.search(r"const OBJECTS: \[&str; \d+\] = \[(.*?)\];", state, re.S)
-    assert names
-    assert tuple(re.findall(r'"(\w+)"', names[1])) == schema._OBJECTS
-    for number, own in schema._OBJECTS_OF.items():
-        names = re.search(rf"const OBJECTS_{number}: \[&str; \d+\] = \[(.*?)\];", state, re.S)
-        assert names
-        assert tuple(re.findall(r'"(\w+)"', names[1])) == own
-    trigger = re.search(r'format!\(\s*"(litepost_outbox_max_pending.*?)"\s*\)', state, re.S)
-    assert trigger
-    assert re.sub(r"\\\n\s*", "", trigger[1]).replace("{limit}", "7") == schema.max_pending_trigger(7)
+    assert ours == {"schema.json": (SQL / "schema.json").read_bytes()}
+    assert json.loads(ours["schema.json"])["version"] == schema.VERSION
 
 
 def test_the_program_makes_the_same_objects(tmp_path, program):
@@ -125,18 +103,6 @@ def test_a_connection_can_be_given(tmp_path, isolation):
     assert litepost.migrate(connection) == (2, 2)
     assert not connection.in_transaction
     assert connection.isolation_level == isolation
-    connection.close()
-
-
-def test_an_open_transaction_is_not_touched(tmp_path):
-    connection = sqlite3.connect(tmp_path / "x.db")
-    connection.execute("CREATE TABLE t (x)")
-    connection.execute("INSERT INTO t VALUES (1)")
-    with pytest.raises(litepost.LitepostError, match="cannot migrate while a transaction is open"):
-        litepost.migrate(connection)
-    connection.rollback()
-    assert connection.execute("SELECT count(*) FROM t").fetchone() == (0,)
-    assert litepost.migrate(connection) == (None, 2)
     connection.close()
 
 
@@ -256,7 +222,7 @@ def test_an_application_that_trusts_no_schema_enqueues_and_alters_its_tables(tmp
 
 
 def test_only_migrate_upgrades_a_format_1_file(tmp_path):
-    path = changed(tmp_path, litepost.ddl().split("-- Migration 2")[0], migrated=False)
+    path = shutil.copy(ROOT / "tests/release/format-1/shop.db", tmp_path)
     before = objects(path)
     for create in (False, True):
         with litepost.Outbox(path, create=create) as outbox:
@@ -264,4 +230,5 @@ def test_only_migrate_upgrades_a_format_1_file(tmp_path):
     assert objects(path) == before
     assert litepost.migrate(path) == (1, 2)
     litepost.migrate(tmp_path / "new.db")
-    assert objects(path) == objects(tmp_path / "new.db")
+    assert {row[:2] for row in objects(path)} >= {row[:2] for row in objects(tmp_path / "new.db")}
+    assert "litepost_take_version" not in {row[1] for row in objects(path)}

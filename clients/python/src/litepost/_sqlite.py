@@ -82,7 +82,9 @@ def wait(started: float | None, attempt: int, timeout_s: float, error: sqlite3.O
     return started
 
 
-def patiently(connection: sqlite3.Connection, sql: str, timeout_s: float = BUSY_TIMEOUT_S) -> sqlite3.Cursor:
+def patiently(
+    connection: sqlite3.Connection | sqlite3.Cursor, sql: str, timeout_s: float = BUSY_TIMEOUT_S
+) -> sqlite3.Cursor:
     """Runs a statement, waiting for locks."""
     # Before the first try: SQLite itself may wait in it.
     started = time.monotonic()

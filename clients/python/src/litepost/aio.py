@@ -10,16 +10,27 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Protocol
 from uuid import UUID
 
+from . import _sqlite, schema
+from ._database import is_asynchronous
 from ._enqueue import write_many
+from ._sqlalchemy import unscoped
 from .connections import NoTransaction, Runner, runner
 from .event import Enqueued, Event, Key, Payload, Row, Time, Version, statement_event
 from .statement import Args
 
-__all__ = ["AsyncConnection", "enqueue", "enqueue_many", "enqueue_statement"]
+__all__ = ["AsyncConnection", "enqueue", "enqueue_many", "enqueue_statement", "migrate"]
 
 
 class _SQLAlchemy(Protocol):
     run_sync: Any
+
+
+class _Scoped(Protocol):
+    registry: Any
+
+
+class _Engine(Protocol):
+    sync_engine: Any
 
 
 class _AioSqlite(Protocol):
@@ -29,8 +40,8 @@ class _AioSqlite(Protocol):
     def in_transaction(self) -> bool: ...
 
 
-AsyncConnection = _SQLAlchemy | _AioSqlite
-"""sqlalchemy.ext.asyncio.AsyncConnection or AsyncSession, or aiosqlite.Connection."""
+AsyncConnection = _SQLAlchemy | _Scoped | _AioSqlite
+"""sqlalchemy.ext.asyncio.AsyncConnection, AsyncSession or async_scoped_session, or aiosqlite.Connection."""
 
 
 async def enqueue(
@@ -90,7 +101,24 @@ async def enqueue_many(conn: AsyncConnection, events: Iterable[Event]) -> list[E
     return await _write(conn, [event.row() for event in events])
 
 
+async def migrate(
+    database: AsyncConnection | _Engine, *, busy_timeout: float = _sqlite.BUSY_TIMEOUT_S
+) -> schema.Migrated:
+    """Brings the litepost tables up to date; see :func:`litepost.migrate`. Also takes an AsyncEngine."""
+    source = unscoped(database)
+    if not is_asynchronous(source):
+        raise TypeError("this is not an asynchronous connection or engine; use litepost.migrate(...)")
+    if hasattr(source, "run_sync"):
+        return await source.run_sync(schema.migrate, busy_timeout=busy_timeout)
+    if hasattr(source, "sync_engine"):
+        from sqlalchemy.util import greenlet_spawn
+
+        return await greenlet_spawn(schema.migrate, source.sync_engine, busy_timeout=busy_timeout)
+    return await source._execute(schema.migrate, source._conn, busy_timeout=busy_timeout)
+
+
 async def _write(conn: Any, rows: list[Row]) -> list[Enqueued]:
+    conn = unscoped(conn)
     if hasattr(conn, "run_sync"):
 
         def work(sync: Any) -> list[Enqueued]:

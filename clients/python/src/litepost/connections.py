@@ -1,7 +1,7 @@
 """The caller's connection, whatever driver it comes from: is a transaction open, and how is a statement run in it.
 
-Used by ``enqueue``. Invariants: nothing here begins, commits or rolls back a transaction of the caller's, and neither
-SQLAlchemy nor Django is imported: a connection is recognised by what it can do.
+Used by ``enqueue``. Invariants: nothing here begins, commits or rolls back a transaction of the caller's, and a
+connection is recognised by what it can do, without importing SQLAlchemy or Django.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import sqlite3
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
+from ._sqlalchemy import commits_each, event_connection, outlast_savepoint, require_sqlite, unscoped
 from .errors import NoTransaction
 
 __all__ = [
@@ -83,13 +84,11 @@ def runner(connection: Any) -> Runner:
         return _sqlite3(connection)
     if hasattr(connection, "in_atomic_block") and hasattr(connection, "vendor"):
         return _django(connection)
+    connection = unscoped(connection)
     if hasattr(connection, "run_sync"):
         raise TypeError("this is an asynchronous connection; use `await litepost.aio.enqueue(...)`")
     if hasattr(connection, "exec_driver_sql"):
         return _sqlalchemy(connection)
-    if hasattr(connection, "registry") and callable(connection):
-        # A scoped_session: the session of this thread.
-        connection = connection()
     if hasattr(connection, "get_bind") and hasattr(connection, "in_transaction"):
         return _session(connection)
     raise TypeError(
@@ -165,22 +164,21 @@ def _session(session: Any) -> Runner:
         error = NoTransaction("no transaction is open on this SQLAlchemy Session")
         error.hint = "add the business rows first, or use `with session.begin():`"
         raise error
-    return _sqlalchemy(session.connection())
+    return _sqlalchemy(event_connection(session))
 
 
 def _sqlalchemy(connection: Any) -> Runner:
-    dialect = connection.dialect.name
-    if dialect != "sqlite":
-        raise TypeError(f"the outbox requires SQLite, but this SQLAlchemy connection is {dialect}")
+    require_sqlite(connection)
     if not connection.in_transaction():
         error = NoTransaction("no transaction is open on this SQLAlchemy Connection")
         error.hint = "use `with connection.begin():` or `with engine.begin() as connection:`"
         raise error
     driver = connection.connection.driver_connection
-    if not driver.in_transaction and _commits_each(driver):
+    if not driver.in_transaction and commits_each(driver):
         error = NoTransaction("this SQLAlchemy connection is in AUTOCOMMIT mode")
         error.hint = "use another isolation level, or emit BEGIN in an event listener (see SQLAlchemy's SQLite docs)"
         raise error
+    outlast_savepoint(connection)
 
     def insert(sql: str, row: Sequence[Any]) -> Written:
         # Without the option SQLAlchemy forgets the number of rows of an INSERT.
@@ -196,10 +194,3 @@ def _sqlalchemy(connection: Any) -> Runner:
 def _first(rows: Sequence[Any]) -> Sequence[Any] | None:
     # All of them were fetched, so that the statement has run to its end.
     return rows[0] if rows else None
-
-
-def _commits_each(driver: Any) -> bool:
-    """Whether a driver (sqlite3's or aiosqlite's connection) that has no transaction open would not begin one."""
-    if getattr(driver, "autocommit", -1) is True:
-        return True
-    return getattr(driver, "isolation_level", "") is None

@@ -118,7 +118,7 @@ class ForeignObject(SchemaError):
 class SchemaDamaged(SchemaError):
     """Part of the schema is gone."""
 
-    hint = "recreate the object as printed by `litepost schema`, or restore a backup"
+    hint = "run `litepost migrate --database FILE`, which repairs the schema and reports what was lost"
 
     def __init__(self, missing: str) -> None:
         super().__init__(f"the litepost schema is incomplete: {missing} is missing")

@@ -14,12 +14,12 @@ import threading
 import weakref
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 from uuid import UUID
 
 from . import _sqlite, schema
 from ._enqueue import enqueued, write, write_many
+from ._location import database_path
 from .connections import runner
 from .errors import LitepostError, WrongProcess, translate
 from .event import Enqueued, Event, Key, Payload, Row, Time, Version, insert, make_row, statement_event
@@ -53,7 +53,7 @@ class Outbox:
         if synchronous.upper() not in ("NORMAL", "FULL", "EXTRA"):
             raise ValueError(f"synchronous must be NORMAL, FULL or EXTRA, not {synchronous!r}")
         # Absolute: a connection may be opened anew, after a fork, when the working folder is another one.
-        self.path = Path(path).absolute()
+        self.path = database_path(path).absolute()
         self.source = source
         self._wal = wal
         self._synchronous = synchronous.upper()

@@ -1,0 +1,186 @@
+"""Finds the connection behind a SQLAlchemy object, and keeps its SQLite transaction open as long as SQLAlchemy's.
+
+Invariant: SQLAlchemy is imported only after the caller has passed one of its objects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import closing, contextmanager
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+from .errors import EnqueueError, LitepostError, NotMigrated
+
+__all__ = ["commits_each", "event_connection", "outlast_savepoint", "pooled", "require_sqlite", "unscoped"]
+
+_CHOOSE = "pass session.connection(bind_arguments={'mapper': Model}) for the model whose database has the outbox"
+
+
+def unscoped(source: Any) -> Any:
+    """The current session of a scoped_session or async_scoped_session. Anything else is returned unchanged."""
+    return source() if callable(source) and hasattr(source, "registry") else source
+
+
+def require_sqlite(bind: Any) -> None:
+    """Raises TypeError for an engine or connection of another database."""
+    if bind.dialect.name != "sqlite":
+        raise TypeError(f"the outbox requires SQLite, but this SQLAlchemy connection is {bind.dialect.name}")
+
+
+def commits_each(driver: Any) -> bool:
+    """Whether a driver (sqlite3's or aiosqlite's connection) that has no transaction open would not begin one."""
+    if getattr(driver, "autocommit", -1) is True:
+        return True
+    return getattr(driver, "isolation_level", "") is None
+
+
+@contextmanager
+def pooled(source: Any) -> Generator[tuple[Any, bool]]:
+    """The pool's connection for a session, connection or engine, and whether the caller has a transaction on it."""
+    if hasattr(source, "get_bind"):
+        bind = _main_bind(source)
+        source = _connection(source, bind) if source.in_transaction() else bind
+    require_sqlite(source)
+    if hasattr(source, "exec_driver_sql"):
+        outlast_savepoint(source)
+        yield source.connection, source.in_transaction()
+        return
+    # Every user of a StaticPool shares one connection. Returning it to the pool would roll back their work.
+    pool: Any = source.pool
+    shared: Any = pool.__dict__.get("connection")
+    if shared is not None and shared.dbapi_connection is not None:
+        yield shared, False
+        return
+    with closing(source.raw_connection()) as connection:
+        yield connection, False
+
+
+def event_connection(session: Any) -> Any:
+    """The session's connection to the database that has both its changes and an outbox."""
+    if _has_one_bind(session):
+        return session.connection()
+    default = _default_bind(session)
+    begun = [c for c in _connections(session) if c.dialect.name == "sqlite" and _driver(c).in_transaction]
+    # Only in sqlite3's default mode does an open transaction prove a write.
+    written = [*_unflushed_binds(session), *(c for c in begun if _begins_on_write(_driver(c)))]
+    for binds in [written] if written else [begun, _binds(session)]:
+        found = [bind for bind in _distinct_sqlite(binds) if _has_outbox(_connection(session, bind))]
+        if default is not None and any(bind.engine is default.engine for bind in found):
+            return _connection(session, default)
+        if len(found) == 1:
+            return _connection(session, found[0])
+        if found:
+            raise _choose(EnqueueError("several databases of this session have an outbox"))
+    if written:
+        raise NotMigrated("no database that this session has changed has litepost tables")
+    raise NotMigrated("no database of this session has litepost tables")
+
+
+def _choose(error: LitepostError) -> LitepostError:
+    error.hint = _CHOOSE
+    return error
+
+
+def _main_bind(session: Any) -> Any:
+    default = _default_bind(session)
+    if default is not None:
+        return default
+    binds = _distinct_sqlite(_binds(session))
+    if len(binds) != 1:
+        raise _choose(LitepostError(f"this session has no default bind, and {len(binds)} SQLite databases"))
+    return binds[0]
+
+
+def _has_one_bind(session: Any) -> bool:
+    router: str = session.get_bind.__module__
+    if router == "flask_sqlalchemy.session":
+        return len(_configured(session)) == 1
+    return router == "sqlalchemy.orm.session" and not _configured(session)
+
+
+def _configured(session: Any) -> list[Any]:
+    # `binds` is public from SQLAlchemy 2.1 on; `_db` is Flask-SQLAlchemy's.
+    binds: Any = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})
+    return [*binds.values(), *getattr(getattr(session, "_db", None), "engines", {}).values()]
+
+
+def _binds(session: Any) -> list[Any]:
+    default = _default_bind(session)
+    return [*_configured(session), *_connections(session), *([] if default is None else [default])]
+
+
+def _default_bind(session: Any) -> Any:
+    from sqlalchemy.exc import UnboundExecutionError
+
+    try:
+        return session.get_bind()
+    except (UnboundExecutionError, AssertionError, AttributeError, TypeError):
+        # The last three come from a get_bind that needs a mapper, such as ShardedSession's.
+        return None
+
+
+def _connections(session: Any) -> list[Any]:
+    transaction = session.get_transaction()
+    return [] if transaction is None else [entry[0] for entry in transaction._connections.values()]
+
+
+def _unflushed_binds(session: Any) -> list[Any]:
+    from sqlalchemy.orm import object_mapper
+
+    changed = [*session.new, *session.dirty, *session.deleted]
+    if session.connection_callable is not None:
+        return [session.connection_callable(object_mapper(instance), instance) for instance in changed]
+    mappers: list[Any] = [object_mapper(instance) for instance in {type(each): each for each in changed}.values()]
+    # The UPDATE makes a session that separates reads from writes choose its writer.
+    return [session.get_bind(mapper, clause=mapper.tables[0].update()) for mapper in mappers]
+
+
+def _distinct_sqlite(binds: list[Any]) -> list[Any]:
+    return list({bind.engine: bind for bind in binds if bind.dialect.name == "sqlite"}.values())
+
+
+def _connection(session: Any, bind: Any) -> Any:
+    return session.connection(bind_arguments={"bind": bind})
+
+
+def _driver(connection: Any) -> Any:
+    return connection.connection.driver_connection
+
+
+def _begins_on_write(driver: Any) -> bool:
+    return not commits_each(driver) and getattr(driver, "autocommit", None) is not False
+
+
+def _has_outbox(connection: Any) -> bool:
+    return bool(connection.exec_driver_sql("SELECT 1 FROM main.sqlite_master WHERE name = 'litepost_outbox'").all())
+
+
+_listening: WeakSet[Any] = WeakSet()
+_outermost: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
+
+
+def outlast_savepoint(connection: Any) -> None:
+    """Prevents the end of the current ``begin_nested()`` block from committing.
+
+    sqlite3 sends BEGIN only before the first write. A savepoint that comes earlier is SQLite's transaction, and
+    releasing it commits. So a second savepoint of the same name is created just before the RELEASE, which then
+    releases only that one. The first ends with the caller's own commit or rollback.
+    """
+    nested = connection.get_nested_transaction()
+    if nested is None or not _begins_on_write(_driver(connection)):
+        return
+    while nested._previous_nested is not None:
+        nested = nested._previous_nested
+    _outermost.setdefault(connection.get_transaction(), nested._savepoint)
+    if connection not in _listening:
+        from sqlalchemy import event
+
+        event.listen(connection, "release_savepoint", _before_release)
+        _listening.add(connection)
+
+
+def _before_release(connection: Any, name: str, _context: object) -> None:
+    transaction = connection.get_transaction()
+    if transaction is not None and _outermost.get(transaction) == name:
+        connection.dialect.do_savepoint(connection, name)
