@@ -1,0 +1,203 @@
+"""Helpers for an application's tests: read events, assert on them, and reset the outbox.
+
+``database`` is anything that ``litepost.migrate`` takes. A connection or session also sees its uncommitted events.
+For the fixtures, put ``pytest_plugins = ["litepost.testing"]`` in ``conftest.py``.
+
+PYTEST_DONT_REWRITE
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from . import _migration
+from ._database import Database, Source, opened
+from ._json import dumps
+from .errors import LitepostError, NotMigrated
+from .event import Event, Key, Payload
+
+__all__ = ["OutboxFixture", "StoredEvent", "assert_enqueued", "events", "reset"]
+
+_KEPT_SETTINGS = "'dedup_window_ms', 'max_pending'"
+# Outboxes that this process has emptied: all their events come from its tests.
+_own_origins: set[str] = set()
+
+
+@dataclass(frozen=True)
+class StoredEvent:
+    """An event in the outbox. Times are milliseconds since the Unix epoch."""
+
+    seq: int
+    id: str
+    topic: str
+    key: str | None
+    type: str
+    payload: Any
+    """A dict or list if the event holds a JSON object or array; otherwise the str or bytes."""
+    headers: dict[str, Any]
+    version: int | None
+    dedup_key: str | None
+    source: str | None
+    created_at: int
+    deliver_after: int | None
+    expires_at: int | None
+
+
+def events(
+    database: Source, topic: str | None = None, *, key: Key | None = None, type: str | None = None
+) -> list[StoredEvent]:
+    """The events that match every given argument, oldest first. Delivered events remain until a relay prunes them."""
+    columns = list(StoredEvent.__dataclass_fields__)
+    with opened(database) as db:
+        sources = ["litepost_outbox", "litepost_aside"] if _version(db) > 1 else ["litepost_outbox"]
+        query = " UNION ".join(f"SELECT {', '.join(columns)} FROM main.{table}" for table in sources)
+        rows = [dict(zip(columns, row, strict=True)) for row in db.run(f"{query} ORDER BY seq")]
+    wanted = {"topic": topic, "key": Event("", "", key).row()[2], "type": type}
+    return [
+        StoredEvent(**{**row, "payload": _decoded(row["payload"]), "headers": json.loads(row["headers"] or "{}")})
+        for row in rows
+        if all(value is None or row[name] == value for name, value in wanted.items())
+    ]
+
+
+def assert_enqueued(
+    database: Source,
+    topic: str | None = None,
+    payload: Payload | None = None,
+    *,
+    key: Key | None = None,
+    type: str | None = None,
+    count: int = 1,
+) -> list[StoredEvent]:
+    """Asserts that exactly ``count`` events match every given argument, and returns them."""
+    __tracebackhide__ = True
+    found = events(database, topic, key=key, type=type)
+    if payload is not None:
+        expected = _decoded(dumps(payload) if isinstance(payload, (dict, list)) else payload)
+        found = [event for event in found if event.payload == expected]
+    if len(found) != count:
+        stored = "".join(f"\n  {_describe(e.topic, e.key, e.type, e.payload)}" for e in events(database))
+        raise AssertionError(
+            f"expected {count} event(s) with {_describe(topic, key, type, payload) or 'any topic'}, "
+            f"found {len(found)}; the outbox holds:{stored or ' nothing'}"
+        )
+    return found
+
+
+def reset(database: Source, *, force: bool = False) -> None:
+    """Deletes all events, versions and delivery state, in the caller's transaction if one is open.
+
+    The outbox gets a new origin, so no destination mistakes new events for delivered ones. Raises while a relay is
+    running. Without ``force``, it also raises if a relay has used the file and undelivered events are left from before
+    this process first reset it: that file may not be a test database.
+    """
+    with opened(database) as db, db.atomic():
+        version = _version(db)
+        _migration.require_no_relay(db)
+        has_destinations = db.run("SELECT 1 FROM main.litepost_cursor LIMIT 1")
+        if (
+            has_destinations
+            and not force
+            and _origin(db) not in _own_origins
+            and _migration.has_undelivered(db, version)
+        ):
+            error = LitepostError("a relay uses this database, and it has undelivered events or dead letters")
+            error.hint = "if this is a test database, call litepost.testing.reset(database, force=True)"
+            raise error
+        _empty(db, version)
+        _own_origins.add(_origin(db))
+
+
+def _empty(db: Database, version: int) -> None:
+    tables = [name for name in _migration.tables(version) if name not in ("litepost_schema", "litepost_meta")]
+    names = ", ".join(f"'{name}'" for name in tables)
+    triggers = f"FROM main.sqlite_master WHERE type = 'trigger' AND lower(tbl_name) IN ({names}) ORDER BY rowid"
+    definitions = db.column(f"SELECT sql {triggers}")
+    for name in db.column(f"SELECT printf('\"%w\"', name) {triggers}"):
+        db.run(f"DROP TRIGGER main.{name}")
+    for table in tables:
+        db.run(f"DELETE FROM main.{table}")
+    db.run(f"DELETE FROM main.litepost_meta WHERE name NOT IN ({_KEPT_SETTINGS})")
+    for statement in _migration.statements():
+        if statement.startswith("INSERT INTO litepost_meta"):
+            db.run(statement.replace("INSERT", "INSERT OR IGNORE", 1))
+    for definition in definitions:
+        db.run(definition)
+
+
+def _origin(db: Database) -> str:
+    return "".join(db.column("SELECT value FROM main.litepost_meta WHERE name = 'origin'"))
+
+
+def _version(db: Database) -> int:
+    version = _migration.installed(db)
+    if version is None:
+        raise NotMigrated("the database has no litepost tables")
+    return version
+
+
+def _decoded(payload: Any) -> Any:
+    if isinstance(payload, str) and payload.lstrip().startswith(("{", "[")):
+        with suppress(ValueError):
+            return json.loads(payload)
+    return payload
+
+
+def _describe(topic: object, key: object, type: object, payload: object) -> str:
+    fields = {"topic": topic, "key": key, "type": type, "payload": payload}
+    return ", ".join(f"{name}={value!r}" for name, value in fields.items() if value is not None)
+
+
+@dataclass(frozen=True)
+class OutboxFixture:
+    """The helpers, bound to one database."""
+
+    database: Any
+
+    def events(self, topic: str | None = None, *, key: Key | None = None, type: str | None = None) -> list[StoredEvent]:
+        """See :func:`events`."""
+        return events(self.database, topic, key=key, type=type)
+
+    def assert_enqueued(
+        self,
+        topic: str | None = None,
+        payload: Payload | None = None,
+        *,
+        key: Key | None = None,
+        type: str | None = None,
+        count: int = 1,
+    ) -> list[StoredEvent]:
+        """See :func:`assert_enqueued`."""
+        __tracebackhide__ = True
+        return assert_enqueued(self.database, topic, payload, key=key, type=type, count=count)
+
+    def reset(self) -> None:
+        """See :func:`reset`."""
+        reset(self.database)
+
+
+if TYPE_CHECKING or "pytest" in sys.modules:
+    import pytest
+
+    @pytest.fixture
+    def litepost_database(request: pytest.FixtureRequest) -> Any:
+        """The database of ``litepost_outbox``: Django's under pytest-django, else a temporary file. Override it."""
+        django_conf = sys.modules.get("django.conf")
+        if request.config.pluginmanager.has_plugin("django") and django_conf and django_conf.settings.configured:
+            from django.db import connection
+
+            request.getfixturevalue("db")
+            return connection
+        return request.getfixturevalue("tmp_path") / "litepost.db"
+
+    @pytest.fixture
+    def litepost_outbox(litepost_database: Any) -> OutboxFixture:
+        """An empty outbox in ``litepost_database``."""
+        with opened(litepost_database, create=True) as db:
+            _migration.migrate(db, upgrade=False)
+        reset(litepost_database)
+        return OutboxFixture(litepost_database)
