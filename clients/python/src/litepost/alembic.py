@@ -1,0 +1,54 @@
+"""Alembic support: filters that hide litepost's tables from autogenerate, and operations for revision scripts."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from alembic import op
+
+from . import _migration
+from ._database import opened
+from ._sqlalchemy import require_sqlite
+
+__all__ = ["include_name", "include_object", "install", "uninstall"]
+
+# Created by the relay in a SQL destination.
+_LEDGER_TABLES = ("litepost_ledger", "litepost_ledger_event")
+
+
+def include_name(name: str | None, type_: str, parent_names: object = None) -> bool:  # noqa: ARG001
+    """False for litepost's tables. Pass it to ``context.configure``, or call it from your own ``include_name``."""
+    return type_ != "table" or name not in (*_migration.tables(), *_LEDGER_TABLES)
+
+
+def include_object(object: Any, name: str | None, type_: str, reflected: bool, compare_to: Any) -> bool:  # noqa: ARG001
+    """The same filter as an ``include_object`` hook. It also keeps an inbox table that no model describes."""
+    if type_ == "table" and name == "litepost_inbox" and reflected and compare_to is None:
+        return False
+    return include_name(name, type_)
+
+
+def install(*, from_version: int | None = None) -> None:
+    """Creates or upgrades the outbox in the revision's transaction. Does nothing if it is up to date.
+
+    Offline mode cannot inspect the database. It prints a new installation, or the upgrade from ``from_version``.
+    """
+    context = op.get_context()
+    require_sqlite(context)
+    if context.as_sql:
+        # Alembic prints no BEGIN for SQLite. A savepoint is atomic with or without one.
+        for statement in ("SAVEPOINT litepost", *_migration.statements(from_version), "RELEASE litepost"):
+            context.impl.static_output(f"{statement};")
+        return
+    with opened(op.get_bind()) as database:
+        _migration.migrate(database)
+
+
+def uninstall() -> None:
+    """Drops the outbox, or raises if it has undelivered events. Offline mode cannot check that, and keeps it."""
+    context = op.get_context()
+    if context.as_sql:
+        context.impl.static_output("-- The litepost tables are kept, because they may hold undelivered events.")
+        return
+    with opened(op.get_bind()) as database:
+        _migration.uninstall(database)
