@@ -155,8 +155,9 @@ pub fn used(wheel: &Path) -> Result<()> {
         "litepost/py.typed",
         "litepost/host.py",
         "litepost/inbox.py",
-        "litepost/sql/0001_log.sql",
-        "litepost/sql/0002_aside.sql",
+        "litepost/sql/schema.json",
+        "litepost/django/migrations/0001_initial.py",
+        "litepost/django/management/commands/litepost.py",
     ] {
         if !listed.contains(needed) {
             return Err(Finding(format!("the wheel lacks {needed}:\n{listed}")).into());

@@ -1,0 +1,56 @@
+"""The Django app: add ``"litepost.django"`` to ``INSTALLED_APPS``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+from uuid import UUID
+
+from django.db import DEFAULT_DB_ALIAS, connections
+
+from .._enqueue import enqueue as _enqueue
+from .._enqueue import enqueue_many as _enqueue_many
+from ..event import Enqueued, Event, Key, Payload, Time, Version
+
+__all__ = ["enqueue", "enqueue_many"]
+
+
+def enqueue(
+    topic: str,
+    payload: Payload,
+    *,
+    using: str | None = None,
+    key: Key | None = None,
+    type: str = "",
+    headers: Mapping[str, Any] | None = None,
+    version: Version | None = None,
+    dedup_key: str | None = None,
+    source: str | None = None,
+    deliver_after: Time | None = None,
+    expires_at: Time | None = None,
+    id: str | UUID | None = None,
+) -> Enqueued:
+    """Writes one event in the open ``transaction.atomic(using=using)`` block; see :func:`litepost.enqueue`."""
+    return _enqueue(
+        _connection(using),
+        topic,
+        payload,
+        key=key,
+        type=type,
+        headers=headers,
+        version=version,
+        dedup_key=dedup_key,
+        source=source,
+        deliver_after=deliver_after,
+        expires_at=expires_at,
+        id=id,
+    )
+
+
+def enqueue_many(events: Iterable[Event], *, using: str | None = None) -> list[Enqueued]:
+    """Writes all events or none; see :func:`litepost.enqueue_many`."""
+    return _enqueue_many(_connection(using), events)
+
+
+def _connection(using: str | None) -> Any:
+    return connections[using or DEFAULT_DB_ALIAS]

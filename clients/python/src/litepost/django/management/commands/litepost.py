@@ -1,0 +1,81 @@
+"""``manage.py litepost ...`` runs the litepost program on a database from the settings.
+
+Invariant: from the command line this process becomes the program, so signals and the exit status are the program's.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.db import DEFAULT_DB_ALIAS, connections
+
+from litepost.__main__ import find_program
+from litepost._location import database_path
+
+__all__ = ["Command"]
+
+
+class Command(BaseCommand):
+    """The ``litepost`` management command."""
+
+    help = "Runs a litepost command, such as `run` or `status`, with LITEPOST_DATABASE set to the database's file."
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        """Everything after the name of the litepost command belongs to that command."""
+        parser.add_argument("--database", default=DEFAULT_DB_ALIAS, choices=tuple(connections), help="database alias")
+        parser.add_argument("command", help="the litepost command; `run` starts the relay")
+        parser.add_argument("arguments", nargs=argparse.REMAINDER, help="its arguments")
+
+    def handle(self, *_: Any, **options: Any) -> None:
+        """Runs the program."""
+        path = _database_file(options["database"])
+        environment = {**os.environ, "LITEPOST_DATABASE": str(path)}
+        # Django has already applied these two, wherever they were given.
+        _applied, arguments = _extract(options["arguments"], ["--settings"], ["--pythonpath"])
+        program = find_program()
+        if options["command"] == "run":
+            _require_configured(program, arguments, environment, path)
+        command = [program, options["command"], *arguments]
+        if os.name == "posix" and getattr(self, "_called_from_command_line", False):
+            connections.close_all()
+            sys.stdout.flush()
+            os.execve(program, command, environment)  # noqa: S606 (no shell)
+        status = subprocess.run(command, env=environment, check=False).returncode  # noqa: S603
+        if status != 0:
+            raise CommandError(f"litepost exited with status {status}", returncode=status)
+
+
+def _database_file(alias: str) -> Path:
+    connection: Any = connections[alias]
+    if connection.vendor != "sqlite":
+        raise CommandError(f"the database {alias!r} is not SQLite; choose another with --database ALIAS")
+    try:
+        return database_path(connection.settings_dict["NAME"]).absolute()
+    except ValueError as error:
+        raise CommandError(f"the relay needs a file, and the database {alias!r} does not name one") from error
+
+
+def _extract(arguments: list[str], *flags: list[str]) -> tuple[argparse.Namespace, list[str]]:
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    for names in flags:
+        parser.add_argument(*names)
+    return parser.parse_known_args(arguments)
+
+
+def _require_configured(program: str, arguments: list[str], environment: dict[str, str], path: Path) -> None:
+    """Refuses to start a relay that would deliver from other files only."""
+    config = _extract(arguments, ["--config", "-c"])[0].config
+    command = [program, "check", "--json", *([f"--config={config}"] if config else [])]
+    report = subprocess.run(command, env=environment, capture_output=True, check=False)  # noqa: S603
+    if report.returncode != 0:
+        # The relay reports an invalid configuration itself.
+        return
+    if path.resolve() not in [Path(outbox["database"]).resolve() for outbox in json.loads(report.stdout)["outboxes"]]:
+        raise CommandError(f'the configuration does not deliver from {path}; set database = "${{LITEPOST_DATABASE}}"')

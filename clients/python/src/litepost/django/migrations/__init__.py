@@ -1,0 +1,1 @@
+"""One migration for each schema version that this app has shipped."""

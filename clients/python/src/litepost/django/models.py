@@ -1,0 +1,1 @@
+"""The outbox has no models. Django sends ``post_migrate`` only for apps that have this module."""
