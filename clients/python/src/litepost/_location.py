@@ -12,9 +12,12 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 __all__ = ["database_path"]
 
-_SQLITE = re.compile(r"sqlite3?(?:\+\w+)?:(?://(?P<host>[^/?]*)/?)?(?P<name>[^?]*)\??(?P<query>.*)", re.I | re.S)
+# Not sqlite3:///, which Rails reads as an absolute path and SQLAlchemy as a relative one.
+_SQLITE = re.compile(
+    r"(?:sqlite(?:\+\w+)?:|sqlite3:(?!//))(?://(?P<host>[^/?]*)/?)?(?P<name>[^?]*)\??(?P<query>.*)", re.I | re.S
+)
 # One slash is enough, because pathlib collapses the two of a URL. One letter is a Windows drive.
-_SCHEME = re.compile(r"([a-z][a-z0-9+_.:-]+):/", re.I)
+_SCHEME = re.compile(r"([a-z][a-z0-9+_.-]+):/|(jdbc|libsql|mysql|postgres|postgresql):", re.I)
 
 
 def database_path(database: str | os.PathLike[str]) -> Path:
@@ -29,7 +32,9 @@ def database_path(database: str | os.PathLike[str]) -> Path:
     elif name.startswith("file:"):
         name = _uri_path(name)
     elif scheme := _SCHEME.match(name):
-        raise ValueError(f"the outbox requires a SQLite file, but this is a {scheme[1].partition(':')[0]} URL")
+        raise ValueError(f"a {scheme[1] or scheme[2]}: URL names no SQLite file; use a path or sqlite:///FILE")
+    elif "://" in name or "password=" in name.lower():
+        raise ValueError("a connection string names no SQLite file; use a path or sqlite:///FILE")
     path = Path(_file(name, ""))
     if "*" in name and not path.exists():
         raise ValueError(f"{name} is a pattern; pass each database file separately")
