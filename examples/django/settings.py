@@ -1,4 +1,4 @@
-"""The settings that an outbox needs."""
+# The settings that an outbox needs.
 
 from pathlib import Path
 

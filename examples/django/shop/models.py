@@ -1,4 +1,4 @@
-"""An order, and the event that announces it."""
+# An order, and the event that announces it.
 
 from decimal import Decimal
 

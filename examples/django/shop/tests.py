@@ -1,4 +1,4 @@
-"""Every test starts with an empty outbox."""
+# Every test starts with an empty outbox.
 
 from decimal import Decimal
 
