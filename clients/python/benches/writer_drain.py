@@ -138,6 +138,9 @@ def drain(folder: Path, command: list[str], names: list[str], each: int) -> tupl
     finally:
         daemon.terminate()
         daemon.wait()
+    # The writer's process closes its journal a moment after the relay has exited.
+    while list(folder.glob("q/.litepost-writer-*-shm")) and time.monotonic() < deadline:
+        time.sleep(0.005)
     seconds = time.perf_counter() - began
     with contextlib.closing(sqlite3.connect(folder / "remote.sqlite")) as remote:
         for name in names:
