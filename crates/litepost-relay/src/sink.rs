@@ -65,6 +65,11 @@ pub trait Sink: Send {
         None
     }
 
+    /// Whether the connection has ended without an outage. Asked before each delivery; the relay then connects again.
+    fn is_closed(&mut self) -> bool {
+        false
+    }
+
     /// Called before the sink is dropped on a graceful stop: flush, say good-bye. The default does nothing.
     fn close(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {})

@@ -120,6 +120,7 @@ async fn attempt(
 ) -> Answer {
     let Delivery { id, slot, order, events, upcoming } = delivery;
     let all = |trouble: Unavailable, count: usize| vec![Outcome::Unavailable(trouble); count];
+    let connection = connection.and_then(|mut sink| (!sink.is_closed()).then_some(sink));
     let is_new = connection.is_none();
     let mut sink = match connect(connection, factory.as_ref(), &context, deadline).await {
         Ok(sink) => sink,

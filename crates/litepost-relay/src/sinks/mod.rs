@@ -66,6 +66,7 @@ pub fn registry() -> &'static [SinkType] {
         http::TYPE,
         http::WEBHOOK,
         exec::EXEC,
+        exec::HANDLER,
         sqlite::TYPE,
         #[cfg(feature = "postgres")]
         postgres::TYPE,

@@ -6,7 +6,8 @@ use litepost_testkit::conformance;
 #[test]
 fn every_sink_of_events_is_in_the_suite() {
     // These have no server that could be killed or away.
-    const OUTSIDE: [&str; 3] = ["stdout", "file", "blackhole"];
+    // The client packages test `handler`.
+    const OUTSIDE: [&str; 4] = ["stdout", "file", "blackhole", "handler"];
     let lines = include_str!("conformance.rs");
     for kind in sinks::registry().iter().filter(|kind| !kind.statements && !OUTSIDE.contains(&kind.name)) {
         let harnesses = if kind.name == "webhook" { "http" } else { kind.name };

@@ -5,6 +5,7 @@
 //! anything but one outcome per event has delivered nothing as far as the relay is concerned: the destination is
 //! unavailable, the reason is exact, and the program is started anew.
 
+mod handler;
 mod process;
 mod shared;
 mod wire;
@@ -22,6 +23,7 @@ use serde::Deserialize;
 use super::hidden::Hidden;
 use super::settings;
 use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+pub(super) use handler::HANDLER;
 use process::Program;
 #[cfg(any(test, fuzzing))]
 pub use wire::feed;

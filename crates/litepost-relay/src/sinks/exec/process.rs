@@ -110,6 +110,11 @@ impl Program {
         }
     }
 
+    /// Whether the process has ended.
+    pub(super) fn has_exited(&mut self) -> bool {
+        !matches!(self.child.try_wait(), Ok(None))
+    }
+
     /// Closes its stdin and waits for it to end by itself; after a while it is killed.
     pub(super) async fn close(&mut self) {
         self.stdin = None;

@@ -73,7 +73,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 
 /// The interpreter: the one named by `LITEPOST_PYTHON`, the one beside this very program (a virtual environment that
 /// litepost was installed into), or the one in PATH.
-fn python() -> PathBuf {
+pub(super) fn python() -> PathBuf {
     if let Some(named) = std::env::var_os("LITEPOST_PYTHON").filter(|name| !name.is_empty()) {
         return named.into();
     }

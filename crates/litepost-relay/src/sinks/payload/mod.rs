@@ -151,6 +151,10 @@ impl Sink for Wrapped {
         self.inner.confirmed()
     }
 
+    fn is_closed(&mut self) -> bool {
+        self.inner.is_closed()
+    }
+
     fn close(&mut self) -> BoxFuture<'_, ()> {
         self.inner.close()
     }

@@ -153,6 +153,10 @@ impl Sink for SupervisedSink {
         self.inner.confirmed()
     }
 
+    fn is_closed(&mut self) -> bool {
+        self.inner.is_closed()
+    }
+
     fn close(&mut self) -> BoxFuture<'_, ()> {
         self.inner.close()
     }

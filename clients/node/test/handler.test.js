@@ -1,0 +1,146 @@
+"use strict";
+// Node.js functions as `handler` destinations of the real relay.
+
+const assert = require("node:assert/strict");
+const { spawnSync } = require("node:child_process");
+const fs = require("node:fs");
+const os = require("node:os");
+const path = require("node:path");
+const { test } = require("node:test");
+
+const BIN = path.resolve(process.env.LITEPOST_BIN ?? path.join(__dirname, "../../../target/debug/litepost"));
+
+const BODY = `
+console.log("imported");
+function handle(event) {
+  fs.appendFileSync("calls", JSON.stringify(event) + "\\n");
+  switch (event.payload) {
+    case "throw": throw new RangeError("no \\ud800 such order");
+    case "null": case null: throw null;
+    case "permanent": throw new Permanent("never");
+    case "down": if (fs.existsSync("down")) throw new Unavailable("the mail server is down"); break;
+    case "once": if (!fs.existsSync("failed")) throw new Error(fs.writeFileSync("failed", "")); break;
+    case "exit": process.exit(3);
+    case "hang": for (;;);
+    case "stray": Promise.reject(new Error("stray")); break;
+    case "print":
+      process.stdout.write("{}");
+      fs.writeSync(1, "raw\\n");
+      child.execSync("echo child", { stdio: ["ignore", "inherit", "inherit"] });
+  }
+}
+async function handleAsync(event) {
+  await new Promise((resolve) => setTimeout(resolve, 1));
+  handle(event);
+}
+`;
+const MODULES = {
+  "work.mjs": `import fs from "node:fs"; import child from "node:child_process";
+    import { Permanent, Unavailable } from "litepost/handler"; ${BODY} export { handle, handleAsync };`,
+  "work.cjs": `const fs = require("node:fs"), child = require("node:child_process");
+    const { Permanent, Unavailable } = require("litepost/handler"); ${BODY}
+    module.exports = Object.freeze({ handle, handleAsync });`,
+};
+
+/** An application with the package installed, and one event for each `[key, payload]`. */
+function site(t, handler, events, keys = "") {
+  const folder = fs.mkdtempSync(path.join(os.tmpdir(), "litepost-handler-"));
+  t.after(() => fs.rmSync(folder, { recursive: true }));
+  const file = (name) => path.join(folder, name);
+  fs.mkdirSync(file("node_modules"));
+  fs.symlinkSync(path.join(__dirname, ".."), file("node_modules/litepost"));
+  for (const [name, source] of Object.entries(MODULES)) fs.writeFileSync(file(name), source);
+  fs.writeFileSync(
+    file("litepost.toml"),
+    `[app.shop]\ndatabase = "shop.db"\n[app.shop.sink.work]\ntype = "handler"\n${keys}
+     retry = { first = "1ms", cap = "1ms", max_attempts = 2 }
+     connection = { node = "${handler}", interpreter = ['${process.execPath}'] }`,
+  );
+  const litepost = (...args) => {
+    const { status, stdout, stderr } = spawnSync(BIN, args, { cwd: folder, encoding: "utf8", timeout: 120_000 });
+    return { status, stdout, output: stdout + stderr };
+  };
+  const sql = (text) => {
+    const { status, stdout, stderr } = spawnSync("sqlite3", [file("shop.db"), text], { encoding: "utf8" });
+    assert.equal(status, 0, stderr);
+    return stdout.split("\n").slice(0, -1);
+  };
+  litepost("migrate", "--database", "shop.db");
+  const rows = events.map(([key, payload]) => `('t', '${key}', ${payload.startsWith("x'") ? payload : `'${payload}'`})`);
+  sql(`PRAGMA journal_mode = WAL; INSERT INTO litepost_outbox (topic, key, payload) VALUES ${rows}`);
+  const received = () => fs.readFileSync(file("calls"), "utf8").trimEnd().split("\n").map(JSON.parse);
+  return {
+    file,
+    litepost,
+    received,
+    calls: () => received().map((event) => event.payload),
+    dead: () => sql("SELECT error_code, reason, attempts FROM litepost_dead ORDER BY seq"),
+    /** Runs the relay until no event waits for a retry. */
+    drain() {
+      let output = litepost("run", "--until-idle").output;
+      for (let run = 0; run < 10 && sql("SELECT 1 FROM litepost_blocked").length; run++) {
+        output += litepost("run", "--until-idle").output;
+      }
+      return output;
+    },
+  };
+}
+
+test("the function gets parsed events", (t) => {
+  const app = site(t, "./work.mjs:handle", [["a", '{"n": 1}'], ["a", "a\u2028b"], ["a", "x'00ff'"]]);
+  app.drain();
+  assert.deepEqual(app.calls(), [{ n: 1 }, "a\u2028b", Buffer.from([0, 255]).toJSON()]);
+  const { id, createdAt, ...rest } = app.received()[0];
+  assert.ok(id && createdAt > 0);
+  const unset = { type: "", headers: {}, version: null, source: null };
+  assert.deepEqual(rest, { seq: 1, topic: "t", key: "a", payload: { n: 1 }, ...unset });
+});
+
+for (const handler of ["./work.mjs:handle", "./work.mjs:handleAsync", "work.cjs:handle", "work.cjs:handleAsync"]) {
+  test(`a failure of ${handler} affects only its key`, (t) => {
+    const events = [["a", "stray"], ["b", "once"], ["b", "after"], ["c", "permanent"], ["d", "print"], ["e", "null"]];
+    const app = site(t, handler, events);
+    const output = app.drain();
+    const only = (...payloads) => app.calls().filter((call) => payloads.includes(call));
+    assert.deepEqual(only("once", "after"), ["once", "once", "after"]);
+    assert.deepEqual(only("stray", "permanent", "print"), ["stray", "permanent", "print"]);
+    assert.deepEqual(app.dead(), ["Permanent|permanent|1", "Error|max_attempts|2"]);
+    for (const printed of ["imported", "raw", "child"]) assert.ok(output.includes(printed), output);
+  });
+}
+
+test("max_attempts holds when the only event throws", (t) => {
+  const app = site(t, "./work.mjs:handle", [["a", "throw"]]);
+  app.drain();
+  assert.deepEqual(app.dead(), ["RangeError|max_attempts|2"]);
+});
+
+test("an exit or a hang rejects only its event", (t) => {
+  const events = [["a", "before"], ["b", "exit"], ["c", "hang"], ["d", "after"]];
+  const app = site(t, "./work.mjs:handle", events, 'timeout = "4s"');
+  app.drain();
+  assert.deepEqual(app.calls().sort(), ["after", "before", "exit", "exit", "hang", "hang"]);
+  assert.deepEqual(app.dead(), ["exited|max_attempts|2", "timeout|max_attempts|2"]);
+});
+
+test("an outage costs no attempt", (t) => {
+  const app = site(t, "./work.mjs:handle", [["a", "down"]]);
+  fs.writeFileSync(app.file("down"), "");
+  for (let run = 0; run < 3; run++) assert.match(app.drain(), /the mail server is down/);
+  fs.rmSync(app.file("down"));
+  assert.match(app.drain(), /1 delivered, 0 dead/);
+});
+
+test("check --connect reports a bad name or a missing package", (t) => {
+  for (const [handler, error] of [
+    ["./absent.js:handle", /Cannot find module/],
+    ["./work.cjs:absent", /exports no function named absent/],
+    ["./work.cjs:handle", /install the litepost package/],
+  ]) {
+    const app = site(t, handler, [["a", "x"]]);
+    if (handler.endsWith("cjs:handle")) fs.unlinkSync(app.file("node_modules/litepost"));
+    const { status, output } = app.litepost("check", "--connect");
+    assert.notEqual(status, 0);
+    assert.match(output, error);
+  }
+});
