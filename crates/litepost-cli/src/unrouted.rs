@@ -58,7 +58,7 @@ pub(crate) fn describe(summary: &Summary) -> Option<(String, &'static str)> {
     let hint = if summary.needs_migration {
         "run `litepost migrate` and add the topics to a destination, or set retain_unrouted = \"0s\" to drop them"
     } else {
-        "add the topics to a destination to deliver them, or set retain_unrouted = \"0s\" to drop them"
+        "add the topics to a destination to deliver them (a SQL destination takes only statements unless it sets events_table), or set retain_unrouted = \"0s\" to drop them"
     };
     Some((format!("no destination takes {} events: {}; {kept}", summary.unrouted_events(), topics.join(", ")), hint))
 }

@@ -165,7 +165,7 @@ fn destinations(config: &Config) -> Vec<DestinationRow> {
         .map(|destination| DestinationRow {
             name: destination.name.to_string(),
             kind: destination.kind.name,
-            takes: if destination.kind.statements {
+            takes: if destination.takes_statements() {
                 destination.tables.iter().map(|table| table.name.clone()).collect()
             } else {
                 destination.topics.clone()

@@ -200,7 +200,7 @@ fn routes(
             outbox.routes.iter().filter(|(destination, _)| destination.header_filter().matches(None)).map(
                 move |(destination, _)| {
                     let topics = own.clone().unwrap_or_else(|| destination.filter());
-                    (destination.name.to_string(), topics, destination.kind.statements)
+                    (destination.name.to_string(), topics, destination.takes_statements())
                 },
             )
         })

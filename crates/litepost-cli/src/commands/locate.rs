@@ -171,7 +171,7 @@ pub(super) fn routing(outbox: &OutboxFile) -> Vec<Routing> {
             None => destination.filter(),
         },
         headers: destination.header_filter(),
-        statements_only: destination.kind.statements,
+        statements_only: destination.takes_statements(),
     };
     outbox.routes.iter().map(one).collect()
 }

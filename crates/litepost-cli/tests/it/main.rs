@@ -15,6 +15,7 @@ mod daemon;
 mod decrypt;
 mod doctor;
 mod enqueue;
+mod events_table;
 mod exec;
 #[cfg(feature = "failpoints")]
 mod failpoints;

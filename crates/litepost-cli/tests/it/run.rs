@@ -260,5 +260,7 @@ fn what_no_destination_takes_is_told_once() {
     for what in ["events of this topic", "statements of this topic"] {
         assert_eq!(said.matches(&format!("no destination matches {what}")).count(), 1, "{said}");
     }
+    assert_eq!(said.matches("takes only statements").count(), 1, "{said}");
+    assert!(said.contains("`events_table`"), "{said}");
     assert!(said.contains("\"topic\":\"copies\"") && said.contains("\"topic\":\"oders\""), "{said}");
 }

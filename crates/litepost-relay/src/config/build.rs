@@ -6,7 +6,9 @@
 use std::fmt;
 use std::path::Path;
 
-use super::keys::{AdminOptions, AppOptions, DeliveryOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions};
+use super::keys::{
+    AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions,
+};
 use super::load::Config;
 use super::masked;
 use super::problem::ConfigError;
@@ -243,7 +245,7 @@ masked! {
 options! {
     AdminBuilder: AdminOptions;
     AppBuilder: AppOptions, UnroutedOptions, DeliveryOptions;
-    TargetBuilder: SinkOptions, DeliveryOptions;
+    TargetBuilder: SinkOptions, EventsTableOptions, DeliveryOptions;
     TableBuilder: DeliveryOptions;
     RetryBuilder: RetryOptions;
 }

@@ -46,11 +46,12 @@ pub(crate) fn app(spec: &AppSpec, problems: &mut Vec<Problem>) {
 
 /// What is wrong with a target beside its connection.
 pub(crate) fn target(app: &AppSpec, target: &TargetSpec, problems: &mut Vec<Problem>) {
-    if target.statements {
+    super::events_table::check(target, problems);
+    if target.takes_statements() {
         tables(target, problems);
     } else {
         for (name, scope, key, span) in target.level.delivery.given() {
-            if scope == Scope::Statements {
+            if scope == Scope::Statements && !target.statements {
                 problems.push(
                     Problem::error(key, format!("{key}: {name} applies only to SQL destinations"))
                         .at(span)
@@ -243,7 +244,7 @@ pub(crate) fn targets_apart(specs: &[AppSpec], folder: &Path, problems: &mut Vec
 
 /// Whether a destination takes the events of a table.
 fn takes(target: &TargetSpec, table: &str) -> bool {
-    if target.statements {
+    if target.takes_statements() {
         return target.tables.iter().any(|known| known.name == table);
     }
     target.keys.topics.as_ref().is_none_or(|topics| {

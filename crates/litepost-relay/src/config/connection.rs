@@ -67,7 +67,7 @@ pub(crate) fn kind(target: &TargetSpec, problems: &mut Vec<Problem>) -> Option<&
     };
     if kind.statements != target.statements {
         let (is, form) = if kind.statements {
-            ("executes SQL statements", "[app.NAME.db.D] with tables")
+            ("executes SQL statements", "[app.NAME.db.D] with tables, or with events_table to store events as rows")
         } else {
             ("delivers events", "[app.NAME.sink.S] with topics")
         };
@@ -111,6 +111,9 @@ pub(crate) fn build(
             .map(|table| (table.name.clone(), table_options(app, target, &table.name, &table.level.delivery)))
             .collect::<BTreeMap<_, _>>(),
     };
+    if kind.name == "handler" {
+        settings.options.insert("environment".into(), context.environment.clone().into());
+    }
     if target.writer_class.is_some() {
         writer::complete(&mut settings, app, target, context, problems)?;
     } else {
@@ -276,6 +279,11 @@ fn options(app: &AppSpec, target: &TargetSpec) -> toml::Table {
         return toml::Table::new();
     }
     let mut words = words(&[&target.level.delivery, &app.level.delivery], None);
+    if let Some(table) = &target.events.events_table {
+        // An app's `dedupe` is meant for its statements.
+        words.remove("dedupe");
+        words.insert("events_table".into(), table.value.clone().into());
+    }
     if let Some(class) = &target.writer_class {
         words.insert("writer_class".into(), class.value.clone().into());
     }

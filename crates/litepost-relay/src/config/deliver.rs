@@ -73,8 +73,8 @@ fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &P
             priority,
             topics,
             headers: destination.header_filter(),
-            statements_only: destination.kind.statements,
-            names_upcoming: destination.kind.statements || destination.factory.reads_ahead(),
+            statements_only: destination.takes_statements(),
+            names_upcoming: destination.takes_statements() || destination.factory.reads_ahead(),
             retry: policy.retry,
             on_dead: policy.on_dead,
             concurrency: policy.concurrency,
@@ -117,7 +117,7 @@ fn factory(config: &Config, file: &OutboxFile, destination: &Destination) -> Arc
     if !destination.kind.statements {
         return inner;
     }
-    let others = file.routes.iter().filter(|(other, _)| other.kind.statements && other.name != destination.name);
+    let others = file.routes.iter().filter(|(other, _)| other.takes_statements() && other.name != destination.name);
     let others = others
         .map(|(other, _)| Routing {
             destination: other.name.to_string(),
@@ -126,6 +126,7 @@ fn factory(config: &Config, file: &OutboxFile, destination: &Destination) -> Arc
             statements_only: true,
         })
         .collect();
+    let others = destination.takes_statements().then_some(others);
     Arc::new(Supervised { inner, outbox: file.path.clone(), renames: Detector::new(config, file, destination), others })
 }
 

@@ -212,6 +212,17 @@ keys! {
 }
 
 keys! {
+    /// The keys of `[app.NAME.db.D]` for storing events.
+    pub struct EventsTableKeys / EventsTableOptions {
+        /// [Stores events as rows](how-to/events-table.md) in this table, instead of executing statements. The
+        /// destination then takes `topics` and `headers` like a sink, and no `tables`.
+        #[default = "none (statements are executed)"]
+        #[scope = Own]
+        events_table: String,
+    }
+}
+
+keys! {
     /// The keys that may stand at table, target and app level; the nearest wins.
     pub struct Delivery / DeliveryOptions {
         /// Delivery order. `key`: events with the same key are delivered in order, and a failure blocks only that key;

@@ -11,6 +11,7 @@ mod checks;
 mod connection;
 mod deliver;
 mod doppler;
+mod events_table;
 mod interpolate;
 pub mod keys;
 mod load;
@@ -31,7 +32,9 @@ mod writer;
 
 pub use admin::{Address, Admin, Token};
 pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, RetryBuilder, TableBuilder, TargetBuilder};
-pub use keys::{AdminOptions, AppOptions, DeliveryOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions};
+pub use keys::{
+    AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions,
+};
 pub use load::{Config, FILE_NAMES, Purpose};
 pub use policy::{FilePolicy, Pace, Policy};
 pub use problem::{ConfigError, Problem, Severity, Source, Span, one_line};

@@ -51,7 +51,7 @@ pub struct Destination {
     pub factory: Arc<dyn SinkFactory>,
     /// A number that differs when what `factory` was made of does.
     pub settings: u64,
-    /// The patterns of `topics`; empty for a database.
+    /// The patterns of `topics`; empty for a database without `events_table`.
     pub topics: Vec<String>,
     /// The names and patterns of `headers`; empty when it takes any.
     pub headers: Vec<(String, String)>,
@@ -213,7 +213,7 @@ fn destination(
 }
 
 fn topics(target: &TargetSpec) -> Vec<String> {
-    if target.statements {
+    if target.takes_statements() {
         return Vec::new();
     }
     target.keys.topics.as_ref().map_or_else(|| vec!["*".to_owned()], |given| given.value.0.clone())
@@ -350,11 +350,18 @@ impl<'a> Lookup<'a> {
 
     fn takes(&self, topic: &str) -> bool {
         // The same as the filter says, without looking at every table.
-        if self.destination.kind.statements { self.tables.contains_key(topic) } else { self.filter.matches(topic) }
+        if self.destination.takes_statements() { self.tables.contains_key(topic) } else { self.filter.matches(topic) }
     }
 }
 
 impl Destination {
+    /// Whether it takes only statement events, by their `tables`. False for a sink, and for a database that stores the
+    /// events of its `topics`.
+    #[must_use]
+    pub fn takes_statements(&self) -> bool {
+        self.kind.statements && self.topics.is_empty()
+    }
+
     /// Whether it takes events of `topic`.
     #[must_use]
     pub fn takes(&self, topic: &str) -> bool {
@@ -364,7 +371,7 @@ impl Destination {
     /// Its topics: exact names for a database, patterns for a sink.
     #[must_use]
     pub fn filter(&self) -> litepost_core::TopicFilter {
-        if self.kind.statements {
+        if self.takes_statements() {
             litepost_core::TopicFilter::exact(self.tables.iter().map(|table| &table.name))
         } else {
             // The patterns were read once already.

@@ -4,7 +4,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::keys::{AdminKeys, AppKeys, Delivery, KeySpec, RetryKeys, SinkKeys, UnroutedKeys};
+use super::keys::{AdminKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, RetryKeys, SinkKeys, UnroutedKeys};
 use super::reference::unwrapped;
 use crate::sink::SinkType;
 use crate::sinks;
@@ -139,13 +139,14 @@ fn family(statements: bool) -> Value {
                 "items": { "anyOf": [{ "type": "string", "minLength": 1 }, { "$ref": "#/definitions/table" }] },
             }),
         );
-        &[Delivery::KEYS]
+        &[EventsTableKeys::KEYS, SinkKeys::KEYS, Delivery::KEYS]
     } else {
         &[SinkKeys::KEYS, Delivery::KEYS]
     };
     let mut target = object(groups, own);
     if statements {
         target["anyOf"] = json!([{ "required": ["type"] }, { "required": ["writer_class"] }]);
+        target["dependencies"] = json!({ "topics": ["events_table"], "headers": ["events_table"] });
     } else {
         target["required"] = json!(["type"]);
     }

@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use super::keys::{AppKeys, Delivery, Given, KeySpec, RetryKeys, SinkKeys, UnroutedKeys};
+use super::keys::{AppKeys, Delivery, EventsTableKeys, Given, KeySpec, RetryKeys, SinkKeys, UnroutedKeys};
 use super::problem::{FINDINGS_MAX, Problem, Span};
 use super::reader::{Entry, Node, Value, join, nearest};
 use super::values::{self, Kind as _, quoted};
@@ -42,6 +42,7 @@ pub(crate) struct TargetSpec {
     /// `writer_class`, of sqloutbox.
     pub(crate) writer_class: Option<Given<String>>,
     pub(crate) keys: SinkKeys,
+    pub(crate) events: EventsTableKeys,
     pub(crate) tables: Vec<TableSpec>,
     pub(crate) connection: Vec<Entry>,
     pub(crate) connection_span: Option<Span>,
@@ -50,6 +51,13 @@ pub(crate) struct TargetSpec {
     pub(crate) level: Level,
     /// Something in it was reported already, so that its absence is no second finding.
     pub(crate) broken: bool,
+}
+
+impl TargetSpec {
+    /// Whether it is routed by `tables`; otherwise by `topics`.
+    pub(crate) fn takes_statements(&self) -> bool {
+        self.statements && self.events.events_table.is_none()
+    }
 }
 
 /// An entry of `tables`.
@@ -153,7 +161,9 @@ fn target(statements: bool, name: String, entry: &Entry, path: String, problems:
     let mut spec = TargetSpec { statements, span: place(entry), name, ..TargetSpec::default() };
     let found_before = problems.len();
     let form = if statements { "[app.NAME.db.D]" } else { "[app.NAME.sink.S]" };
-    for entry in table_entries(entry, &path, form, problems) {
+    let entries = table_entries(entry, &path, form, problems);
+    let has_topics = !statements || entries.iter().any(|entry| entry.key == "events_table");
+    for entry in entries {
         match entry.key.as_str() {
             "type" => spec.kind = text(entry, &path, problems),
             "connection" => {
@@ -165,20 +175,23 @@ fn target(statements: bool, name: String, entry: &Entry, path: String, problems:
             "tables" => {
                 wrong_list(entry, &path, "tables", "use topics here; tables belongs in [app.NAME.db.D]", problems);
             }
-            "topics" if statements => {
-                wrong_list(entry, &path, "topics", "use tables here; topics belongs in [app.NAME.sink.S]", problems);
+            "topics" if !has_topics => {
+                let hint = "use tables to execute statements, or add events_table = \"events\" to store events as rows";
+                wrong_list(entry, &path, "topics", hint, problems);
             }
             "writer_class" if statements => spec.writer_class = text(entry, &path, problems),
             _ => {
-                let taken =
-                    (!statements && spec.keys.take(entry, &path, problems)) || spec.level.take(entry, &path, problems);
+                let taken = (has_topics && spec.keys.take(entry, &path, problems))
+                    || (statements && spec.events.take(entry, &path, problems))
+                    || spec.level.take(entry, &path, problems);
                 if !taken {
-                    let own: &[KeySpec] = if statements { &[] } else { SinkKeys::KEYS };
+                    let own: &[KeySpec] = if statements { EventsTableKeys::KEYS } else { &[] };
+                    let routing = if has_topics { SinkKeys::KEYS } else { &[] };
                     let list = if statements { "tables" } else { "topics" };
                     unknown(
                         entry,
                         &path,
-                        &[own, Delivery::KEYS],
+                        &[own, routing, Delivery::KEYS],
                         &["type", "connection", "retry", list, "writer_class"][..if statements { 5 } else { 4 }],
                         problems,
                     );

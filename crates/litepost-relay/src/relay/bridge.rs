@@ -75,10 +75,18 @@ impl Takers {
                 continue;
             }
             let events = if left.statement { "statements" } else { "events" };
+            let advice = match known.takers.iter().find(|taker| taker.topics.matches(&left.topic)) {
+                Some(taker) => format!(
+                    "{} takes only statements (type \"sql\"); to store other events as rows, add a SQL destination \
+                     with `events_table`",
+                    taker.name
+                ),
+                None => "add the topic to a destination to deliver them".to_owned(),
+            };
             tracing::warn!(
                 topic = %left.topic,
                 "no destination matches {events} of this topic; they are kept for `retain_unrouted`, then deleted; \
-                 add the topic to a destination to deliver them"
+                 {advice}"
             );
             known.told.push(left);
         }

@@ -15,7 +15,8 @@ const HEAD: &str = "\
 <!-- Generated from the registry of destinations: cargo xtask docs -->
 
 A destination is configured in `[app.NAME.sink.S]`, which receives events by topic, or in `[app.NAME.db.D]`, which
-executes statement events. This page lists each `type` and the keys of its `connection` table. For shared settings such
+executes statement events or [stores events as rows](how-to/events-table.md).
+This page lists each `type` and the keys of its `connection` table. For shared settings such
 as ordering, retries, batches and lanes, see [Configuration](configuration.md). Every `sink` type also accepts the
 connection keys `encryption` and `claim_check`; see [Payloads](payloads.md).
 ";

@@ -7,7 +7,7 @@
 #![allow(clippy::print_stdout, reason = "a run prints its seed and its figures")]
 
 mod model;
-mod target;
+pub(crate) mod target;
 
 use std::fs::File;
 use std::process::Stdio;

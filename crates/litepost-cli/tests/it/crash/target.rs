@@ -123,7 +123,16 @@ impl Target {
         self.lines("SELECT concat(k, '|', step) FROM journal ORDER BY k, step")
     }
 
-    fn lines(&self, sql: &str) -> Vec<String> {
+    /// Runs statements.
+    pub(crate) fn execute(&self, sql: &str) {
+        match self {
+            Self::Sqlite(path) | Self::Libsql(path, _) => Connection::open(path).unwrap().execute_batch(sql).unwrap(),
+            Self::Postgres(_) | Self::MariaDb(_) => drop(self.lines(sql)),
+        }
+    }
+
+    /// The rows of a query with one text column.
+    pub(crate) fn lines(&self, sql: &str) -> Vec<String> {
         match self {
             Self::Sqlite(path) | Self::Libsql(path, _) => {
                 let db = Connection::open(path).unwrap();

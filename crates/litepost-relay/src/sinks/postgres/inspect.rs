@@ -73,7 +73,22 @@ pub(super) async fn obstacles(
             found.push(Finding::broken(format!("the user lacks {WRITES} on {table}"), hint));
         }
     }
+    found.extend(events_table(session, options).await?);
     Ok(found)
+}
+
+/// The privilege that storing events lacks, if any.
+async fn events_table(session: &mut PostgresSession, options: &Options) -> Result<Option<Finding>, Unavailable> {
+    let Some(table) = &options.events_table else { return Ok(None) };
+    let quoted = Dialect::Postgres.quote_path(table).unwrap_or_default();
+    let message = match text(session, LACKS, &[&quoted, "INSERT"]).await? {
+        Some(lacks) => (!lacks.is_empty()).then(|| format!("the user lacks INSERT on {table}")),
+        None if options.auto_schema && !table.contains('.') => {
+            text(session, CANNOT_CREATE, &[]).await?.map(|why| format!("{table} cannot be created: {why}"))
+        }
+        None => None,
+    };
+    Ok(message.map(|message| Finding::broken(message, "grant the privilege")))
 }
 
 /// The first value of a query; `None` also when the server rejects a name in it.

@@ -20,6 +20,7 @@ use litepost_core::{Applied, EventRef, Line, Outcome, Rejection, RetryHint, Seq,
 use self::answer::{Answer, give_up};
 use super::ahead::{Ahead, Parsed};
 use super::beginning::{Beginnings, GROWN_MAX};
+use super::events_table::EventsTable;
 use super::ledger::{self, Ledger, Mark, Remembered, State, integer, text};
 use super::options::Options;
 use super::outbox_seq::Numbers;
@@ -41,6 +42,7 @@ struct SqlSink<S> {
     ahead: Ahead,
     options: Options,
     numbers: Numbers,
+    rows: Option<EventsTable>,
     ledger: Option<State>,
     deadline: Duration,
     timeouts: LaneTimeouts,
@@ -60,6 +62,7 @@ pub(crate) async fn open<S: Session + 'static>(
 ) -> Result<Box<dyn Sink>, Unavailable> {
     let planner = Planner::new(session.dialect());
     let mut sink = SqlSink {
+        rows: options.rows(session.dialect(), context)?,
         session,
         context: context.clone(),
         planner,
@@ -79,6 +82,7 @@ pub(crate) async fn open<S: Session + 'static>(
         state.compare_with_log(context).await?;
         sink.ledger = Some(state);
     }
+    sink.prepare_events_table().await?;
     Ok(Box::new(sink))
 }
 
@@ -362,6 +366,10 @@ impl<S: Session> SqlSink<S> {
 
     async fn out_of_order(&mut self, events: &[EventRef], parsed: &mut [Parsed]) -> Vec<Outcome> {
         let mut answer = Answer::new(events.len());
+        // These are retries, perhaps because the table was dropped or altered.
+        if let Err(why) = self.prepare_events_table().await {
+            return give_up(answer, &why);
+        }
         // The others are for the next delivery: a line must not go on behind an event that is not settled.
         let events = &events[..events.len().min(self.context.batch_events.max(1))];
         let mut planned: Vec<(usize, Planned)> = Vec::with_capacity(events.len());

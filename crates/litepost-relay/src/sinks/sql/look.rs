@@ -44,6 +44,9 @@ pub(crate) async fn findings(
         ));
     }
     durability(target, &mut found).await?;
+    if let Some(table) = options.rows(target.dialect(), context)? {
+        found.push(table.inspect(target).await?);
+    }
     for table in options.tables() {
         table_of(target, table, options, &mut found).await?;
     }

@@ -42,11 +42,11 @@ impl Moved {
     pub(super) fn new(
         factory: Arc<dyn SinkFactory>,
         outbox: PathBuf,
-        others: Arc<[Routing]>,
+        others: Option<Arc<[Routing]>>,
         context: SinkContext,
     ) -> Self {
-        let known = (!factory.remembers()).then(Vec::new);
-        Self { factory, outbox, others, context, known }
+        let known = (!factory.remembers() || others.is_none()).then(Vec::new);
+        Self { factory, outbox, others: others.unwrap_or_default(), context, known }
     }
 
     /// The indexes of the batch's events that must not be applied, ascending.

@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use litepost_core::{Unavailable, UnavailableKind};
 use serde::Deserialize;
 
-use crate::sink::{SinkConfigError, SinkSettings};
+use super::EventsTable;
+use crate::dialect::Dialect;
+use crate::sink::{SinkConfigError, SinkContext, SinkSettings};
 use crate::sinks::settings;
 
 /// Keys beside `connection`.
@@ -18,6 +21,9 @@ pub(crate) struct Options {
     /// Whether what is missing in the target (the ledger, the column `outbox_seq`) is created.
     #[serde(default = "yes")]
     pub(crate) auto_schema: bool,
+    /// The table that stores events as rows. If set, no statement event is executed.
+    #[serde(default)]
+    pub(crate) events_table: Option<String>,
     /// What holds for single tables.
     #[serde(skip)]
     tables: BTreeMap<String, TableOptions>,
@@ -97,6 +103,12 @@ impl Options {
     /// The tables that the target names.
     pub(crate) fn tables(&self) -> impl Iterator<Item = &str> {
         self.tables.keys().map(String::as_str)
+    }
+
+    /// The table that stores the events of `context`, if there is one.
+    pub(crate) fn rows(&self, dialect: Dialect, context: &SinkContext) -> Result<Option<EventsTable>, Unavailable> {
+        let table = self.events_table.as_ref().map(|name| EventsTable::new(name, self.auto_schema, dialect, context));
+        table.transpose().map_err(|error| Unavailable::new(UnavailableKind::Denied, format!("events_table: {error}")))
     }
 
     /// Whether the ledger may be created.

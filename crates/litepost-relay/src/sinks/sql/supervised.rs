@@ -25,8 +25,8 @@ pub(crate) struct Supervised {
     pub(crate) inner: Arc<dyn SinkFactory>,
     pub(crate) outbox: PathBuf,
     pub(crate) renames: Detector,
-    /// The filters of the file's other SQL destinations.
-    pub(crate) others: Arc<[Routing]>,
+    /// The filters of the file's other SQL destinations; `None` if this one executes no statements.
+    pub(crate) others: Option<Arc<[Routing]>>,
 }
 
 #[warn(clippy::missing_trait_methods, reason = "a default method would hide the destination's own")]
@@ -37,8 +37,7 @@ impl SinkFactory for Supervised {
                 return Err(Unavailable::new(UnavailableKind::Denied, format!("{message}; {hint}")));
             }
             let inner = self.inner.connect(context).await?;
-            let moved =
-                Moved::new(Arc::clone(&self.inner), self.outbox.clone(), Arc::clone(&self.others), context.clone());
+            let moved = Moved::new(Arc::clone(&self.inner), self.outbox.clone(), self.others.clone(), context.clone());
             Ok(Box::new(SupervisedSink { inner, moved, outbox: self.outbox.clone(), context: context.clone() })
                 as Box<dyn Sink>)
         })

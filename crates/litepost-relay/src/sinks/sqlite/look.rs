@@ -12,6 +12,7 @@ use super::TargetSettings;
 use super::errors;
 use super::numbers::Direct;
 use super::target;
+use crate::dialect::Dialect;
 use crate::inspect::Finding;
 use crate::sink::SinkContext;
 use crate::sinks::sql;
@@ -27,6 +28,7 @@ pub(super) fn inspect(settings: &TargetSettings, context: &SinkContext) -> Resul
                 "create it with its tables, or set connection.create = true",
             )];
         }
+        found.extend(settings.options.rows(Dialect::Sqlite, context)?.map(|table| table.when_missing()));
         found.extend(unwritable(directory(&settings.path)));
         return Ok(found);
     }

@@ -14,7 +14,7 @@ use rusqlite::types::ValueRef;
 use super::bind;
 use super::errors::{self, Trouble};
 use crate::dialect::Dialect;
-use crate::sinks::sql::{Fault, Numbers, Planned, Speak, Unconfirmed, Verdict};
+use crate::sinks::sql::{EventsTable, Fault, Numbers, Planned, Speak, Unconfirmed, Verdict};
 
 /// A connection whose answers are there at once.
 pub(super) struct Direct<'a>(pub(super) &'a Connection);
@@ -69,6 +69,13 @@ pub(super) fn prepare(db: &Connection, numbers: &mut Numbers, table: &str, auto_
         return Ok(());
     }
     finish(numbers.prepare(&mut Direct(db), table, auto_schema))
+}
+
+/// Creates or checks the events table, if there is one.
+pub(super) fn prepare_events_table(db: &Connection, table: Option<&EventsTable>) -> Result<(), Unavailable> {
+    let Some(table) = table else { return Ok(()) };
+    let unfinished = || Err(Unavailable::new(UnavailableKind::Server, "a SQLite query did not end"));
+    table.prepare(&mut Direct(db)).now_or_never().unwrap_or_else(unfinished)
 }
 
 /// Whether sqloutbox has already applied the statement.

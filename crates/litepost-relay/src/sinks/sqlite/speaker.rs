@@ -50,7 +50,8 @@ impl<'t> Speaker<'t> {
 
     /// Executes one event. When it is refused and there are savepoints, it is undone and nothing else.
     pub(super) fn execute(&mut self, event: &EventRef, statement: &Statement) -> Result<(), Trouble> {
-        if let Some(unconfirmed) = Unconfirmed::of(event)
+        if self.options.events_table.is_none()
+            && let Some(unconfirmed) = Unconfirmed::of(event)
             && let Ok(planned) = self.planner.plan(statement.clone())
             && numbers::was_applied(self.db, self.numbers, &unconfirmed, &planned)?
         {

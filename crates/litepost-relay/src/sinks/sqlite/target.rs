@@ -21,12 +21,12 @@ use rusqlite::{Connection, InterruptHandle, OpenFlags};
 use super::errors::{self, Trouble};
 use super::guard::Guard;
 use super::speaker::Speaker;
-use super::{TargetSettings, ledger as statements};
+use super::{TargetSettings, ledger as statements, numbers};
 use crate::clock;
 use crate::dialect::Dialect;
 use crate::sink::{LedgerOf, LedgerRow, SinkContext};
 use crate::sinks::ledger::{self, Ledger, Mark, State};
-use crate::sinks::sql::{Beginnings, Numbers, Options, Parsed, Planner, timeouts};
+use crate::sinks::sql::{Beginnings, EventsTable, Numbers, Options, Parsed, Planner, timeouts};
 
 /// An open target.
 pub(super) struct Target {
@@ -36,6 +36,7 @@ pub(super) struct Target {
     options: Options,
     planner: Planner,
     numbers: Numbers,
+    rows: Option<EventsTable>,
     /// The ledger as we left it: when it has moved, somebody else moved it. `None` without one.
     ledger: Option<State>,
     /// Whether each event has a savepoint of its own. They cost every event a part of its time, so only a batch in which
@@ -99,6 +100,7 @@ impl Target {
             db,
             guard,
             numbers: Numbers::new(&who),
+            rows: settings.options.rows(Dialect::Sqlite, &who)?,
             who,
             options: settings.options.clone(),
             planner: Planner::new(Dialect::Sqlite),
@@ -109,6 +111,7 @@ impl Target {
         if settings.options.keeps_ledger() {
             target.prepare_ledger(settings.options.may_create_ledger())?;
         }
+        numbers::prepare_events_table(&target.db, target.rows.as_ref())?;
         Ok(target)
     }
 
@@ -191,6 +194,10 @@ impl Target {
         events: &[EventRef],
         parsed: &mut [Parsed],
     ) -> Result<Vec<Outcome>, Unavailable> {
+        if order == DeliveryOrder::OutOfOrder {
+            // These are retries, perhaps because the table was dropped or altered.
+            numbers::prepare_events_table(&self.db, self.rows.as_ref())?;
+        }
         let mut poison = BTreeMap::new();
         let (mut len, mut beginnings) = (events.len(), Beginnings::default());
         loop {
@@ -336,7 +343,7 @@ impl Target {
     ) -> Result<Run, Unavailable> {
         let mut outcomes = Vec::with_capacity(events.len());
         let mut stopped: HashSet<Line> = HashSet::new();
-        let Self { db, guard, planner, numbers, ledger, who, options, careful, limit } = self;
+        let Self { db, guard, planner, numbers, rows, ledger, who, options, careful, limit } = self;
         let mut speaker = Speaker::new(db, guard, options, planner, numbers, *careful);
         for (at, (event, parsed)) in events.iter().zip(parsed).enumerate() {
             let in_order = order == DeliveryOrder::InOrder;
@@ -350,8 +357,10 @@ impl Target {
                 outcomes.push(Outcome::Delivered);
                 continue;
             }
-            let mut execute =
-                || parsed.of(event).map_err(Trouble::Rejected).and_then(|statement| speaker.execute(event, statement));
+            let mut execute = || match rows {
+                Some(table) => speaker.execute(event, &table.statement(event).map_err(Trouble::Rejected)?),
+                None => speaker.execute(event, parsed.of(event).map_err(Trouble::Rejected)?),
+            };
             let executed = match (poison.get(&at), *limit) {
                 (Some(rejection), _) => Err(Trouble::Rejected(rejection.clone())),
                 (None, None) => execute(),

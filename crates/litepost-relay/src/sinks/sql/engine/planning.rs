@@ -4,7 +4,7 @@
 //! sqloutbox had already applied.
 
 use litepost_core::statement::Args;
-use litepost_core::{EventRef, Statement};
+use litepost_core::{EventRef, Statement, Unavailable};
 
 use super::{SqlSink, late};
 use crate::sinks::sql::{Fault, Parsed, Planned, Session, Unconfirmed, Verdict};
@@ -18,6 +18,13 @@ pub(super) fn writes(step: &Planned) -> bool {
 }
 
 impl<S: Session> SqlSink<S> {
+    /// Creates or checks the events table, if there is one.
+    pub(super) async fn prepare_events_table(&mut self) -> Result<(), Unavailable> {
+        let Some(table) = &self.rows else { return Ok(()) };
+        let prepared = tokio::time::timeout(self.deadline, table.prepare(&mut self.session)).await;
+        prepared.unwrap_or_else(|_| Err(late(self.deadline)))
+    }
+
     /// The event's statement, or `None` if the writes planned before it have to be committed first. A table whose rows
     /// carry numbers is prepared before its first INSERT.
     pub(super) async fn plan(
@@ -26,6 +33,9 @@ impl<S: Session> SqlSink<S> {
         parsed: &mut Parsed,
         after_writes: bool,
     ) -> Result<Option<Planned>, Fault> {
+        if let Some(table) = &self.rows {
+            return table.statement(event).and_then(|row| self.planner.plan(row)).map(Some).map_err(Fault::Rejected);
+        }
         let mut planned = parsed.take(event).and_then(|read| self.planner.plan(read)).map_err(Fault::Rejected)?;
         if let Some(unconfirmed) = Unconfirmed::of(event) {
             let checking = self.numbers.takeover.check(&mut self.session, &unconfirmed, &planned);

@@ -1,0 +1,73 @@
+//! `events_table`: turns each event into an INSERT, which the SQL destinations apply like any statement.
+//!
+//! Invariant: `payload` receives the exact bytes. `payload_json` is a copy for queries, so its content never rejects an event.
+
+mod json;
+mod schema;
+
+use litepost_core::statement::Args;
+use litepost_core::{Event, Rejection, Statement, Value};
+
+use self::schema::COLUMNS;
+use crate::dialect::{Dialect, DialectError};
+use crate::sink::SinkContext;
+
+/// The table that stores the events of one outbox file.
+#[derive(Clone, Debug)]
+pub(crate) struct EventsTable {
+    dialect: Dialect,
+    name: String,
+    quoted: String,
+    insert: String,
+    origin: String,
+    epoch: i64,
+    auto_schema: bool,
+}
+
+impl EventsTable {
+    /// `name` may be `schema.table`, except in SQLite.
+    pub(super) fn new(
+        name: &str,
+        auto_schema: bool,
+        dialect: Dialect,
+        context: &SinkContext,
+    ) -> Result<Self, DialectError> {
+        let quoted = if dialect == Dialect::Sqlite { dialect.quote(name)? } else { dialect.quote_path(name)? };
+        let columns = COLUMNS.map(|column| column.quoted(dialect)).join(", ");
+        let insert = format!("INSERT INTO {quoted} ({columns}) VALUES ({})", ["?"; COLUMNS.len()].join(", "));
+        let (name, origin) = (name.to_owned(), context.origin.to_string());
+        Ok(Self { dialect, name, quoted, insert, origin, epoch: context.epoch, auto_schema })
+    }
+
+    /// The INSERT of an event, or why it cannot be stored.
+    pub(crate) fn statement(&self, event: &Event) -> Result<Statement, Rejection> {
+        let undecodable = |message: String| Rejection::never("undecodable", message);
+        if let Some(defect) = &event.defect {
+            return Err(undecodable(defect.to_string()));
+        }
+        let time = jiff::Timestamp::from_millisecond(event.created_at.0).map_err(|_| {
+            undecodable(format!("created_at {} is not a time in milliseconds since 1970", event.created_at.0))
+        })?;
+        let text = |text: &str| Value::Text(text.to_owned());
+        let bytes = event.payload.bytes();
+        let json = std::str::from_utf8(bytes).ok().filter(|text| json::is_readable(text, self.dialect));
+        // In the order of `COLUMNS`.
+        let values: [Value; COLUMNS.len()] = [
+            text(&self.origin),
+            Value::Integer(self.epoch),
+            Value::Integer(event.seq.0),
+            text(&event.id),
+            text(&event.topic),
+            event.key.as_deref().map_or(Value::Null, text),
+            text(&event.kind),
+            Value::Blob(bytes.to_vec()),
+            json.map_or(Value::Null, text),
+            event.headers.as_deref().map_or(Value::Null, text),
+            event.version.map_or(Value::Null, Value::Integer),
+            event.source.as_deref().map_or(Value::Null, text),
+            // A fixed number of digits keeps SQLite's text sortable.
+            Value::Timestamp(format!("{time:.3}")),
+        ];
+        Ok(Statement { sql: self.insert.clone(), args: Args::Positional(values.into()) })
+    }
+}
