@@ -15,6 +15,7 @@ const MESSAGE_CHARS_MAX = 2000;
  * @returns {(text: string) => void} writes to the original stdout
  */
 function takeStdout() {
+  /** @type {number} */
   let reply;
   try {
     reply = fs.openSync("/dev/fd/1", "w");
@@ -51,7 +52,7 @@ async function load(name) {
 
 /**
  * @param {Record<string, any>} sent
- * @returns {import("../handler").Event}
+ * @returns {import("../handler.js").Event}
  */
 function toEvent({ payload_base64: bytes, created_at: createdAt, ...fields }) {
   const payload = bytes === undefined ? fields.payload : Buffer.from(bytes, "base64");
@@ -64,7 +65,7 @@ async function* messages() {
   let line = "";
   for await (const chunk of process.stdin.setEncoding("utf8")) {
     const parts = chunk.split("\n");
-    const rest = parts.pop();
+    const rest = parts.pop() ?? "";
     for (const part of parts) {
       yield JSON.parse(line + part);
       line = "";

@@ -66,7 +66,9 @@ function site(t, handler, events, keys = "") {
     return stdout.split("\n").slice(0, -1);
   };
   litepost("migrate", "--database", "shop.db");
-  const rows = events.map(([key, payload]) => `('t', '${key}', ${payload.startsWith("x'") ? payload : `'${payload}'`})`);
+  const rows = events.map(
+    ([key, payload]) => `('t', '${key}', ${payload.startsWith("x'") ? payload : `'${payload}'`})`,
+  );
   sql(`PRAGMA journal_mode = WAL; INSERT INTO litepost_outbox (topic, key, payload) VALUES ${rows}`);
   const received = () => fs.readFileSync(file("calls"), "utf8").trimEnd().split("\n").map(JSON.parse);
   return {
@@ -87,7 +89,11 @@ function site(t, handler, events, keys = "") {
 }
 
 test("the function gets parsed events", (t) => {
-  const app = site(t, "./work.mjs:handle", [["a", '{"n": 1}'], ["a", "a\u2028b"], ["a", "x'00ff'"]]);
+  const app = site(t, "./work.mjs:handle", [
+    ["a", '{"n": 1}'],
+    ["a", "a\u2028b"],
+    ["a", "x'00ff'"],
+  ]);
   app.drain();
   assert.deepEqual(app.calls(), [{ n: 1 }, "a\u2028b", Buffer.from([0, 255]).toJSON()]);
   const { id, createdAt, ...rest } = app.received()[0];
@@ -98,7 +104,14 @@ test("the function gets parsed events", (t) => {
 
 for (const handler of ["./work.mjs:handle", "./work.mjs:handleAsync", "work.cjs:handle", "work.cjs:handleAsync"]) {
   test(`a failure of ${handler} affects only its key`, (t) => {
-    const events = [["a", "stray"], ["b", "once"], ["b", "after"], ["c", "permanent"], ["d", "print"], ["e", "null"]];
+    const events = [
+      ["a", "stray"],
+      ["b", "once"],
+      ["b", "after"],
+      ["c", "permanent"],
+      ["d", "print"],
+      ["e", "null"],
+    ];
     const app = site(t, handler, events);
     const output = app.drain();
     const only = (...payloads) => app.calls().filter((call) => payloads.includes(call));
@@ -116,7 +129,12 @@ test("max_attempts holds when the only event throws", (t) => {
 });
 
 test("an exit or a hang rejects only its event", (t) => {
-  const events = [["a", "before"], ["b", "exit"], ["c", "hang"], ["d", "after"]];
+  const events = [
+    ["a", "before"],
+    ["b", "exit"],
+    ["c", "hang"],
+    ["d", "after"],
+  ];
   const app = site(t, "./work.mjs:handle", events, 'timeout = "4s"');
   app.drain();
   assert.deepEqual(app.calls().sort(), ["after", "before", "exit", "exit", "hang", "hang"]);
