@@ -197,6 +197,10 @@ impl Sink for WatchedSink {
         self.sink.confirmed()
     }
 
+    fn is_closed(&mut self) -> bool {
+        self.sink.is_closed()
+    }
+
     fn close(&mut self) -> BoxFuture<'_, ()> {
         self.sink.close()
     }
