@@ -265,7 +265,7 @@ impl StoreError {
             Self::SchemaOlder { .. } => "stop the other litepost programs and run `litepost migrate --database FILE`",
             Self::SchemaNewer { .. } => "upgrade litepost; the file cannot be downgraded",
             Self::ForeignObject { .. } => "rename that object, or use a separate database file for litepost",
-            Self::SchemaDamaged { .. } => "recreate the object as printed by `litepost schema`, or restore a backup",
+            Self::SchemaDamaged { .. } => "run `litepost migrate --database FILE` to repair it, or restore a backup",
             Self::BadState { .. } => "restore a backup, and do not edit litepost's state tables",
             Self::LaneCount { .. } => "restart all relays with the new configuration to apply it, or revert `lanes`",
             Self::LaneOrdering { .. } => {

@@ -5,9 +5,19 @@
 //! migration is one transaction, so a file has all of it or nothing.
 
 #[cfg(feature = "rusqlite")]
+mod losses;
+#[cfg(feature = "rusqlite")]
+mod objects;
+#[cfg(feature = "rusqlite")]
+mod repair;
+#[cfg(feature = "rusqlite")]
 mod state;
 pub(crate) mod text;
 
+#[cfg(feature = "rusqlite")]
+pub use repair::{Loss, Repair, repair};
+#[cfg(feature = "rusqlite")]
+pub(crate) use state::{MAX_PENDING_TRIGGER, max_pending_trigger};
 #[cfg(feature = "rusqlite")]
 pub use state::{Migrated, SchemaState, install, max_pending, migrate, require_current, set_max_pending, version};
 
@@ -38,6 +48,13 @@ pub fn ddl() -> String {
 pub fn statements() -> Vec<String> {
     let records = (1..=VERSION).map(|number| record(number, "ddl"));
     definitions(VERSION).into_iter().chain(records).collect()
+}
+
+/// The statements that upgrade a file of version `from`. The clients read them from `sql/schema.json`.
+#[doc(hidden)]
+pub fn upgrade_statements(from: u32) -> Vec<String> {
+    let pending = MIGRATIONS.iter().filter(|(number, _)| *number > from);
+    pending.flat_map(|(number, sql)| text::split(sql).into_iter().chain([record(*number, "ddl")])).collect()
 }
 
 /// The statements that create one version directly: its migrations, without what a later statement drops.

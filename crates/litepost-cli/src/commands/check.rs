@@ -271,7 +271,7 @@ fn look(path: &Path, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> 
         SchemaState::Damaged { missing } => {
             problems.push(
                 Problem::error(key, format!("{name}: the litepost schema is incomplete: {missing} is missing"))
-                    .hint("recreate it with the SQL from `litepost schema`, or restore a backup"),
+                    .hint("run `litepost migrate` to repair it, or restore a backup"),
             );
             "damaged".into()
         }

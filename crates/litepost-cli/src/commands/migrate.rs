@@ -6,6 +6,7 @@ use std::path::Path;
 
 use clap::Args;
 use litepost::connection::{self, Access};
+use litepost::schema::Repair;
 use litepost_relay::config::Purpose;
 use serde::Serialize;
 
@@ -21,6 +22,8 @@ Examples:
   litepost migrate --config litepost.toml       every outbox that the configuration names
   litepost migrate --database shop.db --max-pending 1000000
   litepost migrate --database shop.db --views   also create the OutboxEvents status view
+
+It also repairs litepost tables that a schema tool has copied, emptied or dropped, and reports what was lost.
 
 Exit codes: 0 every file is up to date, 1 one could not be migrated, 2 the configuration or the directory is invalid.";
 
@@ -67,6 +70,8 @@ struct Done {
     to: u32,
     journal_mode: String,
     max_pending: Option<i64>,
+    #[serde(skip_serializing_if = "Repair::is_empty")]
+    repair: Repair,
 }
 
 /// Migrates everything that was named; what cannot be is told, and the others are migrated all the same.
@@ -117,12 +122,19 @@ fn tell(command: &Migrate, all: &[Done]) -> Result<(), Failure> {
     for done in all {
         let what = match (done.created, done.from) {
             (true, _) => format!("created, schema version {}", done.to),
+            _ if !done.repair.is_empty() => format!("repaired, schema version {}", done.to),
             (false, None) => format!("ready, schema version {}", done.to),
             (false, Some(from)) if from == done.to => format!("already up to date, schema version {from}"),
             (false, Some(from)) => format!("upgraded from schema version {from} to {}", done.to),
         };
         let limit = done.max_pending.map_or_else(String::new, |limit| format!(", max_pending {limit}"));
         out.line(format_args!("{}: {what}, journal mode {}{limit}", done.database, done.journal_mode))?;
+        if !done.repair.recreated.is_empty() {
+            out.line(format_args!("  recreated: {}", done.repair.recreated.join(", ")))?;
+        }
+        for loss in &done.repair.lost {
+            out.line(format_args!("  lost: {}", loss.message))?;
+        }
     }
     out.flush()
 }
@@ -145,7 +157,7 @@ fn migrate(path: &Path, create: bool, limit: Option<Limit>, views: bool) -> Resu
     } else {
         connection::journal_mode(&connection)?
     };
-    let migrated = litepost::schema::migrate(&mut connection)?;
+    let (migrated, repair) = litepost::schema::repair(&mut connection)?;
     if let Some(Limit(limit)) = limit {
         litepost::schema::set_max_pending(&mut connection, limit)?;
     }
@@ -160,5 +172,6 @@ fn migrate(path: &Path, create: bool, limit: Option<Limit>, views: bool) -> Resu
         to: migrated.to,
         journal_mode,
         max_pending: litepost::schema::max_pending(&connection)?,
+        repair,
     })
 }

@@ -95,6 +95,9 @@ fn look(path: &Path) -> Row {
             SchemaState::Newer(version) => {
                 (Verdict::Incompatible, format!("written by a newer litepost: schema version {version}"))
             }
+            SchemaState::Damaged { missing } => {
+                (Verdict::NeedsMigration, format!("needs `litepost migrate`: {missing} is missing"))
+            }
             state => (Verdict::Incompatible, format!("cannot be used: {state:?}")),
         })
     };

@@ -233,10 +233,12 @@ fn a_schema_that_is_not_this_programs_is_named() {
     assert!(answer.stdout.contains("version 7") && answer.stdout.contains('2'), "{answer:#?}");
 
     sql("DROP TABLE litepost_skip; DELETE FROM litepost_schema WHERE version = 7");
-    let hint = "recreate the object as printed by `litepost schema`, or restore a backup";
+    let hint = "run `litepost migrate";
     let damaged = findings(&place, &FILE);
     assert!(
-        damaged.iter().any(|[check, found, told]| check == "schema" && found.contains("litepost_skip") && told == hint)
+        damaged
+            .iter()
+            .any(|[check, found, told]| check == "schema" && found.contains("litepost_skip") && told.starts_with(hint))
     );
 
     Connection::open(place.path("other.db"))

@@ -41,6 +41,7 @@ mod recovery;
 mod release;
 mod reload;
 mod rename;
+mod repair;
 mod retry;
 mod rotation;
 mod run;

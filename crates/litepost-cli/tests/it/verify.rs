@@ -48,10 +48,7 @@ fn every_finding_has_a_next_step_and_the_exit_code_is_1() {
     let lines: Vec<&str> = answer.stdout.lines().collect();
     assert_eq!(lines[0], "shop.db: 3 findings");
     assert_eq!(lines[1], "- litepost_outbox_update is missing from the schema");
-    assert!(
-        lines[2].starts_with("  hint: recreate the object as printed by `litepost schema`; the log is unprotected"),
-        "{answer:#?}"
-    );
+    assert!(lines[2].starts_with("  hint: run `litepost migrate` to repair it; the log is unprotected"), "{answer:#?}");
     assert_eq!(lines[3], "- shop.audit lane 0: events 1 to 3 changed after they were delivered");
     let answer = place.litepost(&["verify", "--json"]);
     let found = json(&answer.stdout);

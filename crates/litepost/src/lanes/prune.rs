@@ -299,7 +299,8 @@ fn prunable(tx: &Transaction<'_>, keep: Retention, now: Millis, limit: u32) -> R
             "SELECT seq FROM main.litepost_outbox WHERE seq BETWEEN ?1 AND ?2 AND ( \
                 (created_at > ?3 AND created_at <= ?4) \
                 OR (dedup_key IS NOT NULL AND abs(created_at * 1.0 - ?5) < \
-                    (SELECT CAST(value AS INTEGER) FROM main.litepost_meta WHERE name = 'dedup_window_ms'))) \
+                    coalesce((SELECT CAST(value AS INTEGER) FROM main.litepost_meta WHERE name = 'dedup_window_ms'), \
+                    86400000))) \
              ORDER BY seq LIMIT 1",
         )
         .and_then(|mut s| s.query_row(params![first, last, cutoff, future, now.0], |row| row.get(0)).optional())

@@ -46,6 +46,12 @@ impl LaneStore {
         let now = clock::wall();
         let tx = self.write(doing)?;
         let found = rows_of(&tx, destination, &split)?;
+        // Counters without a cursor mean that the cursor was lost. Starting later would skip its pending events.
+        let was_known = tx
+            .prepare_cached("SELECT 1 FROM main.litepost_tally WHERE destination = ?1 LIMIT 1")
+            .and_then(|mut s| s.exists([destination]))
+            .doing(doing)?;
+        let start = if was_known { Start::Earliest } else { start };
         let begin = match (found.iter().map(|&(_, start_after)| start_after).min(), start) {
             // A row of a known destination is gone: from its beginning on, rather than past anything.
             (Some(first), _) => first,
@@ -56,10 +62,14 @@ impl LaneStore {
             (None, Start::At(time)) => before_time(&tx, time, passed).doing(doing)?,
         };
         {
+            // After a repair, tokens start above those that ledgers remember, and surviving dead letters are counted.
             let mut insert = tx
                 .prepare_cached(
                     "INSERT INTO main.litepost_cursor (destination, lane, lanes, start_after, acked, updated_at, ordering, \
-                     priority, ledger, generation) VALUES (?1, ?2, ?3, ?4, ?4, ?5, ?6, ?7, \
+                     priority, token, purged, ledger, generation) VALUES (?1, ?2, ?3, ?4, ?4, ?5, ?6, ?7, \
+                     coalesce((SELECT CAST(value AS INTEGER) FROM main.litepost_meta WHERE name = 'first_token'), 0), \
+                     (SELECT coalesce(sum(purged), 0) FROM main.litepost_tally WHERE destination = ?1 \
+                      AND NOT EXISTS (SELECT 1 FROM main.litepost_cursor WHERE destination = ?1)), \
                      (SELECT coalesce(max(ledger), 0) FROM main.litepost_cursor WHERE destination = ?1), \
                      coalesce((SELECT max(generation) FROM main.litepost_cursor WHERE destination = ?1), \
                      (SELECT max(generation) + 1 FROM main.litepost_split WHERE destination = ?1), 0))",

@@ -2,11 +2,15 @@
 
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 
+use super::objects::{self, Comparison};
 use super::{MIGRATIONS, VERSION, definitions, record, text};
 use crate::error::{Doing as _, StoreError};
 
 /// How this program signs a migration.
 pub(super) const APPLIED_BY: &str = concat!("litepost ", env!("CARGO_PKG_VERSION"));
+
+/// The trigger that [`set_max_pending`] creates.
+pub(crate) const MAX_PENDING_TRIGGER: &str = "litepost_outbox_max_pending";
 
 /// What a file has.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +29,7 @@ pub enum SchemaState {
         /// Its name.
         object: String,
     },
-    /// The version is a known one, but this object of it is gone.
+    /// An object or a required row is gone. [`repair`](super::repair) restores it.
     Damaged {
         /// Its name.
         missing: String,
@@ -69,10 +73,10 @@ const OBJECTS: [&str; 23] = [
 ];
 
 /// The objects that only version 1 has.
-const OBJECTS_1: [&str; 2] = ["litepost_take_version", "litepost_take_version_insert"];
+pub(super) const OBJECTS_1: [&str; 2] = ["litepost_take_version", "litepost_take_version_insert"];
 
 /// The objects that version 2 adds.
-const OBJECTS_2: [&str; 8] = [
+pub(super) const OBJECTS_2: [&str; 8] = [
     "litepost_aside",
     "litepost_aside_delete",
     "litepost_aside_update",
@@ -92,27 +96,54 @@ pub fn version(connection: &Connection) -> Result<SchemaState, StoreError> {
         .doing(doing)?;
     let found: Vec<String> = statement.query_map([], |row| row.get(0)).and_then(Iterator::collect).doing(doing)?;
     let has = |name: &str| found.binary_search_by(|f| f.as_str().cmp(name)).is_ok();
-    if !has("litepost_schema") {
-        // Only our names count: an application may well have a table `litepost_stamps`.
-        return Ok(match OBJECTS.iter().chain(&OBJECTS_1).chain(&OBJECTS_2).find(|&&name| has(name)) {
-            Some(&object) => SchemaState::Foreign { object: object.into() },
-            None => SchemaState::Absent,
-        });
+    // Only our names count: an application may well have a table `litepost_stamps`.
+    if !OBJECTS.iter().chain(&OBJECTS_1).chain(&OBJECTS_2).any(|name| has(name)) {
+        return Ok(SchemaState::Absent);
     }
-    let Some(number) = recorded_version(connection)? else {
-        return Ok(SchemaState::Foreign { object: "litepost_schema".into() });
+    let number = recorded_version(connection)?;
+    let own: &[&str] = if number == Some(1) { &OBJECTS_1 } else { &OBJECTS_2 };
+    let missing = match (number, OBJECTS.iter().chain(own).find(|name| !has(name))) {
+        (Some(number), _) if number > VERSION => return Ok(SchemaState::Newer(number)),
+        (_, Some(&object)) => object.to_owned(),
+        (None, None) => "litepost_schema.version".to_owned(),
+        (Some(number), None) => {
+            // The trigger of format 1 has no default for the deduplication window.
+            let required: &[&str] =
+                if number == 1 { &["origin", "epoch", "dedup_window_ms"] } else { &["origin", "epoch"] };
+            match missing_settings(connection, required)?.first() {
+                Some(setting) => format!("litepost_meta.{setting}"),
+                None if !has(MAX_PENDING_TRIGGER) && stored_limit(connection)?.is_some() => MAX_PENDING_TRIGGER.into(),
+                None if number < VERSION => return Ok(SchemaState::Older(number)),
+                None => return Ok(SchemaState::Current(number)),
+            }
+        }
     };
-    let own: &[&str] = if number == 1 { &OBJECTS_1 } else { &OBJECTS_2 };
-    Ok(match OBJECTS.iter().chain(own).find(|&&name| !has(name)) {
-        _ if number > VERSION => SchemaState::Newer(number),
-        Some(&missing) => SchemaState::Damaged { missing: missing.into() },
-        None if number < VERSION => SchemaState::Older(number),
-        None => SchemaState::Current(number),
-    })
+    for format in 1..=VERSION {
+        if let Some(object) = Comparison::new(connection, format).and_then(|found| found.foreign()).doing(doing)? {
+            return Ok(SchemaState::Foreign { object });
+        }
+    }
+    Ok(SchemaState::Damaged { missing })
 }
 
-/// The highest migration recorded; `None` when the table is not the one we make.
-fn recorded_version(connection: &Connection) -> Result<Option<u32>, StoreError> {
+/// Those of `names` that have no row in `litepost_meta`.
+pub(super) fn missing_settings(
+    connection: &Connection,
+    names: &[&'static str],
+) -> Result<Vec<&'static str>, StoreError> {
+    let doing = "reading the settings";
+    let mut statement = connection.prepare("SELECT 1 FROM main.litepost_meta WHERE name = ?1").doing(doing)?;
+    let mut missing = Vec::new();
+    for &name in names {
+        if !statement.exists([name]).doing(doing)? {
+            missing.push(name);
+        }
+    }
+    Ok(missing)
+}
+
+/// The highest migration recorded; `None` when the table is missing, empty or not the one we make.
+pub(super) fn recorded_version(connection: &Connection) -> Result<Option<u32>, StoreError> {
     let doing = "reading the schema version";
     let mut statement = connection
         .prepare("SELECT lower(name) FROM pragma_table_info('litepost_schema', 'main') ORDER BY cid")
@@ -180,12 +211,31 @@ fn run_migrations(connection: &mut Connection, upgrade: bool) -> Result<Migrated
     for statement in changes.into_iter().chain(pending().map(|(number, _)| record(*number, APPLIED_BY))) {
         tx.execute_batch(&statement).doing(doing)?;
     }
+    if from.is_some() {
+        objects::reformat(&tx).doing(doing)?;
+    }
     tx.commit().doing(doing)?;
     Ok(Migrated { from, to: VERSION })
 }
 
 /// The limit that [`set_max_pending`] set.
 pub fn max_pending(connection: &Connection) -> Result<Option<i64>, StoreError> {
+    stored_limit(connection)?.map_or_else(|| limit_in_trigger(connection), |limit| Ok(Some(limit)))
+}
+
+/// The limit that the trigger enforces, which outlives a lost setting.
+pub(super) fn limit_in_trigger(connection: &Connection) -> Result<Option<i64>, StoreError> {
+    Ok(limit_trigger(connection)?.and_then(|sql| sql.split_once("max_pending is ")?.1.split_once(',')?.0.parse().ok()))
+}
+
+fn limit_trigger(connection: &Connection) -> Result<Option<String>, StoreError> {
+    connection
+        .query_row("SELECT sql FROM main.sqlite_schema WHERE name = ?1", [MAX_PENDING_TRIGGER], |row| row.get(0))
+        .optional()
+        .doing("reading max_pending")
+}
+
+fn stored_limit(connection: &Connection) -> Result<Option<i64>, StoreError> {
     connection
         .query_row("SELECT CAST(value AS INTEGER) FROM main.litepost_meta WHERE name = 'max_pending'", [], |row| {
             row.get(0)
@@ -211,6 +261,12 @@ pub fn set_max_pending(connection: &mut Connection, limit: Option<i64>) -> Resul
     }
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing)?;
     require_current(&tx)?;
+    write_max_pending(&tx, limit)?;
+    tx.commit().doing(doing)
+}
+
+pub(super) fn write_max_pending(tx: &Connection, limit: Option<i64>) -> Result<(), StoreError> {
+    let doing = "setting max_pending";
     tx.execute_batch("DROP TRIGGER IF EXISTS main.litepost_outbox_max_pending").doing(doing)?;
     tx.execute("DELETE FROM main.litepost_meta WHERE name = 'max_pending'", []).doing(doing)?;
     if let Some(limit) = limit {
@@ -218,24 +274,19 @@ pub fn set_max_pending(connection: &mut Connection, limit: Option<i64>) -> Resul
         tx.execute("INSERT INTO main.litepost_meta (name, value) VALUES ('max_pending', ?1)", [limit.to_string()])
             .doing(doing)?;
     }
-    tx.commit().doing(doing)
+    Ok(())
 }
 
 /// Whether the file has this limit already, by the very trigger that this litepost would make.
-fn is_limited_to(connection: &Connection, limit: Option<i64>) -> Result<bool, StoreError> {
-    let doing = "reading max_pending";
-    let made: Option<String> = connection
-        .query_row("SELECT sql FROM main.sqlite_schema WHERE name = 'litepost_outbox_max_pending'", [], |row| {
-            row.get(0)
-        })
-        .optional()
-        .doing(doing)?;
+pub(super) fn is_limited_to(connection: &Connection, limit: Option<i64>) -> Result<bool, StoreError> {
     let wanted = limit.map(|limit| format!("CREATE TRIGGER {}", max_pending_trigger(limit)));
-    Ok(made == wanted && max_pending(connection)? == limit)
+    let made = limit_trigger(connection)?;
+    Ok(text::is_equivalent(&made.unwrap_or_default(), &wanted.unwrap_or_default())
+        && stored_limit(connection)? == limit)
 }
 
 /// The trigger from its name to its END: so SQLite keeps it.
-fn max_pending_trigger(limit: i64) -> String {
+pub(crate) fn max_pending_trigger(limit: i64) -> String {
     format!(
         "litepost_outbox_max_pending BEFORE INSERT ON litepost_outbox \
          WHEN coalesce((SELECT max(seq) FROM litepost_outbox), 0) \

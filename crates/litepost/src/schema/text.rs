@@ -16,7 +16,8 @@ pub(super) fn split(script: &str) -> Vec<String> {
         current = current.trim_start().to_owned();
         if line.ends_with(';') && (line == "END;" || !current.starts_with("CREATE TRIGGER")) {
             current.pop();
-            statements.push(std::mem::take(&mut current));
+            // The empty comment hides the constraint from drizzle-kit, which attaches it to every table of the database.
+            statements.push(std::mem::take(&mut current).replace(" CHECK (", " CHECK/**/("));
         }
     }
     statements

@@ -88,6 +88,8 @@ pub(super) fn dead_letters(snapshot: &Transaction<'_>, problems: &mut Vec<Proble
         .prepare(
             "SELECT destination, sum(counted), sum(found) FROM ( \
                SELECT destination, dead + expired + skipped - purged AS counted, 0 AS found FROM main.litepost_cursor \
+               UNION ALL SELECT destination, buried - purged, 0 FROM main.litepost_tally \
+                 WHERE destination NOT IN (SELECT destination FROM main.litepost_cursor) \
                UNION ALL SELECT destination, 0, 1 FROM main.litepost_dead) \
              GROUP BY destination HAVING sum(counted) <> sum(found) ORDER BY destination",
         )

@@ -15,10 +15,15 @@ use crate::schema;
 /// Compares the guards with those of a new file.
 pub(super) fn check(snapshot: &Transaction<'_>, problems: &mut Vec<Problem>) -> Result<(), StoreError> {
     let fresh = Connection::open_in_memory().doing(DOING)?;
-    let version = if crate::aside::is_available(snapshot)? { schema::VERSION } else { 1 };
-    fresh.execute_batch(&schema::definitions(version).join(";")).doing(DOING)?;
     let here = texts(snapshot)?;
+    let is_current = here.contains_key("litepost_aside_update") || crate::aside::is_available(snapshot)?;
+    let version = if is_current { schema::VERSION } else { 1 };
+    fresh.execute_batch(&schema::definitions(version).join(";")).doing(DOING)?;
     let mut wanted: Vec<_> = texts(&fresh)?.into_iter().collect();
+    if let Some(limit) = schema::max_pending(snapshot)? {
+        let trigger = format!("CREATE TRIGGER {}", schema::max_pending_trigger(limit));
+        wanted.push((schema::MAX_PENDING_TRIGGER.into(), trigger));
+    }
     wanted.sort();
     for (name, text) in wanted {
         match here.get(&name) {

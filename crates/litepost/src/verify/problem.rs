@@ -327,7 +327,7 @@ impl Problem {
                 "compare the file with a backup; it may have been restored or merged with another file"
             }
             Self::SchemaMissing { .. } | Self::GuardDiffers { .. } => {
-                "recreate the object as printed by `litepost schema`; the log is unprotected until then"
+                "run `litepost migrate` to repair it; the log is unprotected until then"
             }
             Self::Ledger { found, .. } => found.hint(),
             Self::Unreadable { .. } => "restore a backup, and do not edit litepost's state tables",

@@ -34,7 +34,8 @@ fn sums(snapshot: &Transaction<'_>, problems: &mut Vec<Problem>) -> Result<(), S
             "SELECT destination, sum(d), sum(b), sum(p), sum(td), sum(tb), sum(tp) FROM ( \
                SELECT destination, delivered AS d, dead + expired + skipped AS b, purged AS p, 0 AS td, 0 AS tb, 0 AS tp \
                  FROM main.litepost_cursor \
-               UNION ALL SELECT destination, 0, 0, 0, delivered, buried, purged FROM main.litepost_tally) \
+               UNION ALL SELECT destination, 0, 0, 0, delivered, buried, \
+                 purged * (destination IN (SELECT destination FROM main.litepost_cursor)) FROM main.litepost_tally) \
              GROUP BY destination ORDER BY destination",
         )
         .doing(DOING)?;

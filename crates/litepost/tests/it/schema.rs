@@ -48,6 +48,148 @@ fn the_ddl_text_makes_the_same_schema() {
 }
 
 #[test]
+fn schema_json_is_current() {
+    let mut file = Connection::open_in_memory().unwrap();
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let quoted = |statements: &[String], margin: &str| {
+        statements.iter().map(|sql| format!("{margin}{}", serde_json::json!(sql))).collect::<Vec<_>>().join(",\n")
+    };
+    let wanted = format!(
+        "{{\n  \"version\": {},\n  \"install\": [\n{}\n  ],\n  \"upgrade\": {{\n    \"1\": [\n{}\n    ]\n  }}\n}}\n",
+        schema::VERSION,
+        quoted(&schema::statements(), "    "),
+        quoted(&schema::upgrade_statements(1), "      ")
+    );
+    for directory in ["crates/litepost/sql", "clients/python/src/litepost/sql", "clients/node"] {
+        let path = root.join(directory).join("schema.json");
+        if std::env::var_os("LITEPOST_UPDATE").is_some() {
+            std::fs::write(&path, &wanted).unwrap();
+        }
+        assert!(std::fs::read_to_string(path).unwrap() == wanted, "{directory}: run with LITEPOST_UPDATE=1");
+    }
+    file.execute_batch(litepost_testkit::FORMAT_1).unwrap();
+    for statement in schema::upgrade_statements(1) {
+        file.execute(&statement, []).unwrap();
+    }
+    assert!(schema::repair(&mut file).unwrap().1.is_empty());
+}
+
+#[test]
+fn an_upgraded_file_equals_a_new_one_and_keeps_its_log_in_place() {
+    let dump = |connection: &Connection| -> Vec<String> {
+        let sql = "SELECT name || ': ' || sql FROM sqlite_schema WHERE sql NOT NULL AND name <> 'litepost_schema' \
+                   UNION ALL SELECT name FROM litepost_meta UNION ALL SELECT '' || version FROM litepost_schema ORDER BY 1";
+        connection.prepare(sql).unwrap().query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
+    };
+    let root = |connection: &Connection| -> i64 {
+        connection
+            .query_row("SELECT rootpage FROM sqlite_schema WHERE name = 'litepost_outbox'", [], |r| r.get(0))
+            .unwrap()
+    };
+    let fresh = open_new();
+    assert!(dump(&fresh).iter().all(|sql| !sql.contains("--") && !sql.contains("VIEW")));
+    for repair in [false, true] {
+        let mut old = Connection::open_in_memory().unwrap();
+        old.execute_batch(litepost_testkit::FORMAT_1).unwrap();
+        let before = root(&old);
+        if repair {
+            assert!(schema::repair(&mut old).unwrap().1.is_empty());
+        } else {
+            schema::migrate(&mut old).unwrap();
+        }
+        assert_eq!((dump(&old), root(&old)), (dump(&fresh), before));
+        old.execute_batch("ALTER TABLE litepost_outbox ADD COLUMN tenant TEXT").unwrap();
+        assert!(schema::repair(&mut old).unwrap().1.is_empty());
+        assert!(litepost::verify(&old).unwrap().is_healthy());
+    }
+}
+
+fn open_new() -> Connection {
+    let mut connection = Connection::open_in_memory().unwrap();
+    schema::migrate(&mut connection).unwrap();
+    connection
+}
+
+#[test]
+fn verify_ignores_formatting_but_not_a_changed_rule() {
+    let is_healthy = |edits: &[(&str, &str)]| {
+        let connection = Connection::open_in_memory().unwrap();
+        connection.execute_batch(&edits.iter().fold(schema::ddl(), |sql, (from, to)| sql.replace(from, to))).unwrap();
+        litepost::verify(&connection).unwrap().is_healthy()
+    };
+    assert!(is_healthy(&[
+        ("\n", " /* it's */\r\n\t-- \"a\n"),
+        ("SELECT", "select"),
+        (" <> ", "<>"),
+        ("NEW.topic", "\"new\".[Topic]"),
+        ("UPDATE ON litepost_outbox", "UPDATE ON `litepost_outbox` FOR EACH ROW"),
+    ]));
+    for edit in
+        [("OLD.seq >", "OLD.seq >="), ("'text'", "'TEXT'"), ("value, ' '", "value, '  '"), ("OR NEW.headers", "-- ")]
+    {
+        assert!(!is_healthy(&[edit]), "{edit:?}");
+    }
+}
+
+#[test]
+fn a_missing_setting_turns_off_no_guarantee() {
+    let insert = "INSERT INTO litepost_outbox (topic, payload, dedup_key) VALUES ('t', 'p', ?)";
+    let mut app = open_new();
+    schema::set_max_pending(&mut app, Some(2)).unwrap();
+    app.execute_batch("DELETE FROM litepost_meta WHERE name IN ('dedup_window_ms', 'max_pending')").unwrap();
+    assert_eq!(["a", "a", "b", "c"].map(|key| app.execute(insert, [key]).ok()), [Some(1), Some(0), Some(1), None]);
+    assert_eq!(schema::max_pending(&app).unwrap(), Some(2));
+    assert_eq!(
+        schema::repair(&mut app).unwrap().1.recreated,
+        ["litepost_meta.dedup_window_ms", "litepost_meta.max_pending"]
+    );
+    for damage in [
+        "DROP TRIGGER litepost_outbox_max_pending",
+        "DELETE FROM litepost_meta WHERE name = 'origin'",
+        "DELETE FROM litepost_meta WHERE name = 'epoch'",
+        "DELETE FROM litepost_schema",
+    ] {
+        app.execute_batch(damage).unwrap();
+        assert!(schema::require_current(&app).unwrap_err().hint().contains("litepost migrate"), "{damage}");
+        assert_eq!(schema::repair(&mut app).unwrap().1.recreated.len(), 1, "{damage}");
+        assert!(app.execute(insert, ["c"]).is_err(), "{damage}");
+    }
+    let old = Connection::open_in_memory().unwrap();
+    old.execute_batch(litepost_testkit::FORMAT_1).unwrap();
+    old.execute_batch("DELETE FROM litepost_meta WHERE name = 'dedup_window_ms'").unwrap();
+    assert!(schema::require_current(&old).is_err());
+}
+
+#[test]
+fn repair_keeps_the_rows_and_additions_of_a_copied_table() {
+    let mut app = Connection::open_in_memory().unwrap();
+    app.execute_batch(&schema::ddl().replace(" STRICT,", "").replace(" STRICT", "")).unwrap();
+    app.execute_batch(
+        "ALTER TABLE litepost_outbox ADD COLUMN tenant TEXT; CREATE INDEX by_tenant ON litepost_outbox (tenant);
+         CREATE TABLE notes (seq REFERENCES litepost_outbox ON DELETE CASCADE);
+         CREATE TRIGGER note AFTER INSERT ON litepost_outbox BEGIN INSERT INTO notes VALUES (NEW.seq); END;
+         INSERT INTO litepost_outbox (topic, payload, tenant) VALUES ('t', x'00', 'a'), ('t', 'text', 'b')",
+    )
+    .unwrap();
+    let (_, repair) = schema::repair(&mut app).unwrap();
+    assert_eq!((repair.recreated.len(), repair.lost), (20, vec![]));
+    app.execute_batch("INSERT INTO litepost_outbox (topic, payload, tenant) VALUES ('t', '007', 'c')").unwrap();
+    let rows = "SELECT group_concat(quote(payload) || tenant ORDER BY seq) FROM litepost_outbox INDEXED BY by_tenant \
+                JOIN notes USING (seq)";
+    assert_eq!(app.query_row(rows, [], |row| row.get::<_, String>(0)).unwrap(), "X'00'a,'text'b,'007'c");
+}
+
+#[test]
+fn repair_refuses_the_applications_own_objects() {
+    let beside = format!("{} DROP TABLE litepost_audit; CREATE TABLE litepost_audit (who, what)", schema::ddl());
+    for sql in ["CREATE TABLE litepost_meta (name, value)", "CREATE VIEW litepost_outbox AS SELECT 1", &beside] {
+        let mut app = Connection::open_in_memory().unwrap();
+        app.execute_batch(sql).unwrap();
+        assert!(matches!(schema::repair(&mut app), Err(StoreError::ForeignObject { .. })), "{sql}");
+    }
+}
+
+#[test]
 fn only_migrate_upgrades_a_format_1_file() {
     let mut connection = Connection::open_in_memory().unwrap();
     connection.execute_batch(litepost_testkit::FORMAT_1).unwrap();

@@ -1,0 +1,174 @@
+//! `litepost migrate` repairs what schema tools do to litepost's tables, and `litepost schema` prints their migrations.
+
+use rusqlite::Connection;
+use serde_json::Value;
+
+use crate::support::{Place, column};
+
+const CONFIG: &str = "[app.shop]\ndatabase = 'shop.db'\nmax_pending = 1000\n\
+    [app.shop.db.copy]\ntype = 'sqlite'\ntables = ['t']\nmax_attempts = 1\nconnection = { path = 'copy.db' }\n";
+
+fn outbox(place: &Place) -> Connection {
+    Connection::open(place.path("shop.db")).unwrap()
+}
+
+/// An event that inserts `n` at the destination, which rejects 0.
+fn enqueue(place: &Place, topic: &str, n: i64, deliver_after: Option<i64>) {
+    let sql = "INSERT INTO litepost_outbox (topic, key, type, payload, version, deliver_after) \
+               VALUES (?1, ?2, 'sql', json_object('sql', 'INSERT INTO t VALUES (' || ?2 || ')'), 1, ?3)";
+    outbox(place).execute(sql, (topic, n, deliver_after)).unwrap();
+}
+
+fn deliver(place: &Place) {
+    // A dead letter makes the status 1.
+    place.litepost(&["run", "--until-idle"]);
+}
+
+/// Delivered events 1 to 3, a dead letter, a scheduled event 50, an unrouted event 60, and the pending event 4.
+fn used(format_1: bool, config: &str) -> Place {
+    let place = Place::new();
+    place.write("litepost.toml", config);
+    Connection::open(place.path("copy.db")).unwrap().execute_batch("CREATE TABLE t (n CHECK (n > 0))").unwrap();
+    if format_1 {
+        outbox(&place).execute_batch(&format!("PRAGMA journal_mode = WAL; {}", litepost_testkit::FORMAT_1)).unwrap();
+    } else {
+        place.good(&["migrate"]);
+    }
+    deliver(&place);
+    enqueue(&place, "t", 1, None);
+    enqueue(&place, "t", 50, Some(i64::MAX / 2));
+    enqueue(&place, "other", 60, None);
+    for n in [0, 2, 3] {
+        enqueue(&place, "t", n, None);
+    }
+    deliver(&place);
+    place.good(&["prune"]);
+    enqueue(&place, "t", 4, None);
+    place
+}
+
+fn repair(place: &Place) -> Value {
+    serde_json::from_str::<Value>(&place.good(&["migrate", "--json"])).unwrap()["databases"][0]["repair"].clone()
+}
+
+fn applied(place: &Place) -> Vec<i64> {
+    column(&place.path("copy.db"), "SELECT n FROM t ORDER BY n")
+}
+
+/// Drops or empties each object with a probability of one in `odds`. Returns the objects' names.
+fn damage(place: &Place, seed: u64, odds: u64) -> Vec<String> {
+    let connection = outbox(place);
+    let objects: Vec<(String, String)> = connection
+        .prepare("SELECT type, name FROM sqlite_schema WHERE name GLOB 'litepost_*' ORDER BY type DESC, name")
+        .unwrap()
+        .query_map([], |row| Ok((row.get(0)?, row.get(1)?)))
+        .unwrap()
+        .map(Result::unwrap)
+        .collect();
+    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let mut damaged = Vec::new();
+    for (kind, name) in objects {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        let sql = match (state >> 33) % (2 * odds) {
+            0 if kind == "table" => format!("DELETE FROM {name}"),
+            0 | 1 => format!("DROP {kind} IF EXISTS {name}"),
+            _ => continue,
+        };
+        // A trigger may refuse the DELETE.
+        if connection.execute_batch(&sql).is_ok() {
+            damaged.push(name);
+        }
+    }
+    damaged
+}
+
+#[test]
+fn random_damage_is_repaired_without_skipping_or_silently_repeating_events() {
+    for seed in 0..36 {
+        let place = used(seed % 4 == 3, CONFIG);
+        let damaged = damage(&place, seed, [2, 4, 8][usize::try_from(seed % 3).unwrap()]);
+        let lost = |table: &str| damaged.iter().any(|name| name == table);
+        let report = repair(&place);
+        let context = format!("seed {seed}: {damaged:?}: {report:#}");
+        let verify = || {
+            let answer = place.litepost(&["verify"]);
+            assert!(answer.stdout.contains("good"), "{context}\n{answer:#?}");
+        };
+        verify();
+        assert_eq!(repair(&place), Value::Null, "{context}");
+        for n in 100..110 {
+            enqueue(&place, "t", n, None);
+        }
+        deliver(&place);
+        verify();
+        let mut applied = applied(&place);
+        let count = applied.len();
+        applied.dedup();
+        assert!(count == applied.len() || context.contains("applied twice"), "{context}");
+        let wanted: Vec<i64> = (1..=3).chain((!lost("litepost_outbox")).then_some(4)).chain(100..110).collect();
+        assert_eq!(applied, wanted, "{context}");
+        if !lost("litepost_outbox") && !lost("litepost_aside") {
+            let stored = "SELECT DISTINCT CAST(key AS INTEGER) AS n FROM (SELECT key FROM litepost_outbox \
+                          UNION SELECT key FROM litepost_aside UNION SELECT key FROM litepost_dead) WHERE n = 50";
+            assert_eq!(column(&place.path("shop.db"), stored), [50], "{context}");
+        }
+    }
+}
+
+#[test]
+fn a_log_that_was_recreated_and_refilled_is_delivered_from_its_first_event() {
+    let place = used(false, &CONFIG.replace("max_pending", "retain = 'never'\nmax_pending"));
+    let connection = outbox(&place);
+    let table: String =
+        connection.query_row("SELECT sql FROM sqlite_schema WHERE name = 'litepost_outbox'", [], |r| r.get(0)).unwrap();
+    connection.execute_batch(&format!("DROP TABLE litepost_outbox; {table}")).unwrap();
+    (100..110).for_each(|n| enqueue(&place, "t", n, None));
+    assert!(place.bad(1, &["run", "--until-idle"]).contains("litepost migrate"));
+    let report = place.good(&["migrate"]);
+    assert!(report.contains("shop.db: repaired") && report.contains("  lost: the log"), "{report}");
+    deliver(&place);
+    assert_eq!(applied(&place), (1..=3).chain(100..110).collect::<Vec<_>>());
+}
+
+#[test]
+fn set_aside_events_survive_a_lost_log() {
+    let place = used(false, CONFIG);
+    outbox(&place).execute_batch("DROP TABLE litepost_outbox").unwrap();
+    repair(&place);
+    deliver(&place);
+    let path = place.path("shop.db");
+    assert_eq!(column(&path, "SELECT waiting FROM litepost_blocked WHERE state = 'scheduled'"), [1]);
+    assert_eq!(column(&path, "SELECT count(*) FROM litepost_unrouted"), [1]);
+}
+
+#[test]
+fn a_lost_cursor_does_not_skip_pending_events_of_a_destination_that_started_now() {
+    let place = used(false, &CONFIG.replace("max_attempts", "start = 'now'\nmax_attempts"));
+    outbox(&place).execute_batch("DELETE FROM litepost_cursor").unwrap();
+    assert_eq!(repair(&place)["lost"][0]["table"], "litepost_cursor");
+    deliver(&place);
+    assert_eq!(applied(&place), [1, 2, 3, 4]);
+}
+
+#[test]
+fn the_sql_formats_run_inside_a_transaction() {
+    for format in ["sql", "json", "drizzle", "prisma", "goose"] {
+        let place = Place::new();
+        let file = place.good(&["schema", "--format", format]);
+        let mut connection = outbox(&place);
+        let tx = connection.transaction().unwrap();
+        let statements: Vec<String> = match format {
+            "json" => serde_json::from_str(&file).unwrap(),
+            "drizzle" => file.split("--> statement-breakpoint").map(Into::into).collect(),
+            _ => {
+                tx.execute_batch(file.split("-- +goose Down").next().unwrap()).unwrap();
+                Vec::new()
+            }
+        };
+        for statement in statements {
+            tx.execute(&statement, []).unwrap();
+        }
+        tx.commit().unwrap();
+        assert!(place.good(&["migrate", "--database", "shop.db"]).contains("already up to date"), "{format}");
+    }
+}
