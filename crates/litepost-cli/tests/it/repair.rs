@@ -123,7 +123,7 @@ fn a_log_that_was_recreated_and_refilled_is_delivered_from_its_first_event() {
         connection.query_row("SELECT sql FROM sqlite_schema WHERE name = 'litepost_outbox'", [], |r| r.get(0)).unwrap();
     connection.execute_batch(&format!("DROP TABLE litepost_outbox; {table}")).unwrap();
     (100..110).for_each(|n| enqueue(&place, "t", n, None));
-    assert!(place.bad(1, &["run", "--until-idle"]).contains("litepost migrate"));
+    assert!(place.bad(2, &["run", "--until-idle"]).contains("litepost migrate"));
     let report = place.good(&["migrate"]);
     assert!(report.contains("shop.db: repaired") && report.contains("  lost: the log"), "{report}");
     deliver(&place);

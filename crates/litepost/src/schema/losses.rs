@@ -125,7 +125,8 @@ const CURSORS: Rule = Rule {
           UPDATE litepost_tally SET delivered = 0, purged = purged - buried, buried = 0;
           DELETE FROM litepost_blocked;
           INSERT OR REPLACE INTO litepost_meta (name, value) VALUES ('first_token', CAST($now / 1000 AS TEXT))",
-    message: "the cursors. Events in the log are delivered again, except those that a destination's ledger records",
+    message: "the cursors. Restart the relay. Events in the log are delivered again, except those that a \
+              destination's ledger records",
 };
 
 const BLOCKED: Rule = Rule {
@@ -139,7 +140,7 @@ const BLOCKED: Rule = Rule {
             adjusted = $settled + start_after - min(acked, max(start_after, $oldest - 1)) WHERE $unsettled > 0;
           $fence",
     message: "the state of {n} waiting events. Their destinations read the log again, so events may be repeated. A \
-              destination with a ledger skips the ones that it had rejected: resend them with `litepost rewind`",
+              destination with a ledger skips the waiting ones: resend them with `litepost rewind`",
 };
 
 /// Set-aside events return to the log, because their old positions will be used again. A new epoch starts new ledgers.
@@ -257,7 +258,7 @@ const RULES: [Rule; 10] = [DEAD_LETTERS, CURSORS, BLOCKED, LOG, ASIDE_UPTO, ASID
 
 /// What a dropped table may have held, reported unless a rule has found more.
 const DROPPED: [(&str, &str); 11] = [
-    ("litepost_blocked", "any state of waiting events. A destination with a ledger skips those that it had rejected"),
+    ("litepost_blocked", "any state of waiting events. A destination with a ledger skips those events"),
     ("litepost_aside", "any events that were set aside"),
     ("litepost_dead", "any dead letters"),
     ("litepost_version", "any versions of keys. Those versions can be used again"),

@@ -151,7 +151,9 @@ impl<'a> Comparison<'a> {
     /// The tables whose stored definition is still formatted as in a migration script.
     pub(super) fn unformatted(&self) -> impl Iterator<Item = &Object> {
         self.wanted.iter().filter(|wanted| {
-            let differs = |found: &Object| (found.sql.contains("--") || found.sql.contains(" CHECK (")) && is_equivalent(&found.sql, &wanted.sql);
+            let differs = |found: &Object| {
+                (found.sql.contains("--") || found.sql.contains(" CHECK (")) && is_equivalent(&found.sql, &wanted.sql)
+            };
             wanted.kind == "table" && self.find(&wanted.name).is_some_and(differs)
         })
     }

@@ -29,7 +29,7 @@ pub(super) fn check(snapshot: &Transaction<'_>, problems: &mut Vec<Problem>) -> 
         match here.get(&name) {
             None => problems.push(Problem::SchemaMissing { object: name }),
             Some(found) if !schema::text::is_equivalent(found, &text) => {
-                problems.push(Problem::GuardDiffers { object: name })
+                problems.push(Problem::GuardDiffers { object: name });
             }
             Some(_) => {}
         }
