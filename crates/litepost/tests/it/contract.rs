@@ -43,7 +43,7 @@ fn sqlite3_shell() {
 
 #[test]
 fn node_better_sqlite3() {
-    let installed = scripts().join("node/node_modules/better-sqlite3");
-    assert!(installed.exists(), "run `npm ci --prefix tests/contract/node` first (`cargo xtask test` does)");
+    let installed = scripts().join("../../node_modules/better-sqlite3");
+    assert!(installed.exists(), "run `cargo xtask setup` first (`cargo xtask test` does)");
     holds("node", "node/contract.js");
 }

@@ -1,0 +1,130 @@
+/** A better-sqlite3 `Database`, or a `DatabaseSync` of node:sqlite (Node.js 22.16 or later). */
+export type SyncDatabase = {
+  exec(sql: string): unknown;
+  prepare(sql: string): unknown;
+} & ({ readonly inTransaction: boolean } | { readonly isTransaction: boolean });
+
+/** A `Client` of `@libsql/client`. */
+export interface LibsqlClient {
+  execute(sql: string): Promise<unknown>;
+  batch(statements: string[], mode: "write"): Promise<unknown>;
+  transaction(mode: "write"): Promise<unknown>;
+}
+
+/** A `Transaction` of `@libsql/client`. */
+export interface LibsqlTransaction {
+  readonly closed: boolean;
+  execute(sql: string): Promise<unknown>;
+  commit(): Promise<void>;
+}
+
+/** Any supported connection. */
+export type Database = SyncDatabase | LibsqlClient | LibsqlTransaction;
+
+/** A plain value with a synchronous driver, a promise with libSQL. */
+export type Result<Db, T> = Db extends SyncDatabase ? T : Promise<T>;
+
+/** A string is stored as TEXT, a `Uint8Array` as a BLOB, and an object or array as JSON text. */
+export type Payload = string | Uint8Array | object;
+
+/** The optional fields of an event. */
+export interface EventOptions {
+  /** The ordering key. `501`, `501n` and `"501"` are the same key; a number must be a safe integer. */
+  key?: string | number | bigint | null;
+  type?: string | null;
+  headers?: Record<string, unknown> | null;
+  /** The version of the key, or `"next"` for one above its latest. */
+  version?: number | bigint | "next" | null;
+  /** A second event with the same topic and `dedupKey` within the deduplication window is not stored. */
+  dedupKey?: string | null;
+  source?: string | null;
+  /** A date, or milliseconds since the Unix epoch. */
+  deliverAfter?: Date | number | null;
+  /** A date, or milliseconds since the Unix epoch. */
+  expiresAt?: Date | number | null;
+  /** Default: a new version 7 UUID. */
+  id?: string | null;
+}
+
+/** The stored event, or a duplicate of an earlier `dedupKey`. `version` is a bigint only above 2^53 - 1. */
+export type Enqueued =
+  | { duplicate: false; seq: number; id: string; version: number | bigint | null }
+  | { duplicate: true; seq: null; id: null; version: null };
+
+/** An INSERT and its bind values. It changes one row, or none for a duplicate. */
+export interface InsertStatement {
+  /** SQL with `?` placeholders. */
+  sql: string;
+  args: (string | number | Uint8Array | null)[];
+  /** `sql` split at its placeholders, for template tags: `tag(strings, ...args)`. */
+  strings: TemplateStringsArray;
+}
+
+/** The schema version before and after `migrate`; `from` is null for a first installation. */
+export interface Migrated {
+  from: number | null;
+  to: number;
+}
+
+export interface ClaimOptions {
+  /** `name` or `schema.name`. Default: `inbox`. */
+  table?: string;
+  /** SHA-256 of the message. The table needs a `digest` column. */
+  digest?: Uint8Array;
+}
+
+export interface InboxSchemaOptions {
+  /** `name` or `schema.name`. Default: `inbox`. */
+  table?: string;
+  /** Adds the `digest` column. */
+  digests?: boolean;
+}
+
+export type ErrorCode =
+  | "NoTransaction"
+  | "OutboxFull"
+  | "DuplicateVersion"
+  | "EventRefused"
+  | "NotMigrated"
+  | "SchemaNewer"
+  | "SchemaDamaged"
+  | "ForeignObject"
+  | "KeyRefused"
+  | "TableRefused"
+  | "PayloadMismatch"
+  | "ResetRefused";
+
+/** Invalid arguments throw `TypeError` instead, and errors such as a lock timeout remain the driver's own. */
+export class LitepostError extends Error {
+  constructor(code: ErrorCode, message: string, hint: string, options?: { cause?: unknown });
+  readonly code: ErrorCode;
+  readonly hint: string;
+}
+
+/** The names of litepost's tables, for schema tools that must ignore them. */
+export const tables: string[];
+
+/** Installs or upgrades litepost's tables, inside your transaction if one is open. Processes may call it concurrently. */
+export function migrate<Db extends Database>(db: Db): Result<Db, Migrated>;
+
+/** Writes an event in the open transaction. It is delivered only if you commit. */
+export function enqueue<Db extends SyncDatabase | LibsqlTransaction>(
+  db: Db,
+  topic: string,
+  payload: Payload,
+  options?: EventOptions,
+): Result<Db, Enqueued>;
+
+/** Validates an event and returns its INSERT, which you must run once in your ORM's transaction. */
+export function insertStatement(topic: string, payload: Payload, options?: EventOptions): InsertStatement;
+
+/** Returns true if this transaction must handle the message, false if it was handled before. Roll back after an error. */
+export function claim<Db extends SyncDatabase | LibsqlTransaction>(
+  db: Db,
+  scope: string,
+  messageId: string,
+  options?: ClaimOptions,
+): Result<Db, boolean>;
+
+/** The SQL script that creates the inbox table. It is safe to run again. */
+export function inboxSchema(options?: InboxSchemaOptions): string;

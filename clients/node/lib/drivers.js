@@ -1,0 +1,146 @@
+// Runs one implementation on synchronous and asynchronous drivers: an operation is a generator that yields requests.
+// No driver is imported here, and the caller's transaction is never committed or rolled back.
+"use strict";
+
+const { LitepostError, translate } = require("./errors.js");
+
+/** @typedef {Record<string, any>} Row */
+/** @typedef {{ sql: string, args: unknown[] } | { atomic: string[] }} Request One query, or statements for all or none. */
+/**
+ * @template T
+ * @typedef {Generator<Request, T, Row[]>} Steps
+ */
+
+/**
+ * Returns the result of `steps`, or a promise of it for libSQL.
+ * @template T
+ * @param {any} db
+ * @param {Steps<T>} steps
+ * @returns {T | Promise<T>}
+ */
+function run(db, steps) {
+  if (isLibsql(db)) return runAsync(db, steps);
+  if (typeof db?.prepare !== "function" || typeof (db.inTransaction ?? db.isTransaction) !== "boolean") {
+    throw new TypeError(
+      "expected a connection of better-sqlite3, @libsql/client or node:sqlite (Node.js 22.16 or later); " +
+        "with an ORM, pass its driver connection or use insertStatement",
+    );
+  }
+  return runSync(db, steps);
+}
+
+/**
+ * @param {any} db
+ * @returns {boolean}
+ */
+function isLibsql(db) {
+  return typeof db?.executeMultiple === "function";
+}
+
+/**
+ * @param {any} db
+ * @returns {boolean}
+ */
+function inTransaction(db) {
+  return isLibsql(db) ? typeof db.commit === "function" && !db.closed : (db.inTransaction ?? db.isTransaction);
+}
+
+/**
+ * @param {unknown} db
+ * @param {string} operation
+ * @returns {void}
+ */
+function requireTransaction(db, operation) {
+  if (inTransaction(db)) return;
+  const hint = isLibsql(db)
+    ? 'pass the result of client.transaction("write"), before you commit it'
+    : "call it inside db.transaction(...).immediate(), or after BEGIN IMMEDIATE, with no await in between";
+  throw new LitepostError("NoTransaction", `${operation} needs an open transaction`, hint);
+}
+
+/**
+ * @template T
+ * @param {any} db
+ * @param {Steps<T>} steps
+ * @returns {T}
+ */
+function runSync(db, steps) {
+  let step = steps.next();
+  while (!step.done) {
+    const request = step.value;
+    let rows;
+    try {
+      rows = "atomic" in request ? atomicSync(db, request.atomic) : db.prepare(request.sql).all(...request.args);
+    } catch (error) {
+      step = steps.throw(translate(error));
+      continue;
+    }
+    step = steps.next(rows);
+  }
+  return step.value;
+}
+
+/**
+ * @template T
+ * @param {any} db
+ * @param {Steps<T>} steps
+ * @returns {Promise<T>}
+ */
+async function runAsync(db, steps) {
+  let step = steps.next();
+  while (!step.done) {
+    const request = step.value;
+    let rows;
+    try {
+      rows = "atomic" in request ? await atomicAsync(db, request.atomic) : (await db.execute(request)).rows;
+    } catch (error) {
+      step = steps.throw(translate(error));
+      continue;
+    }
+    step = steps.next(rows);
+  }
+  return step.value;
+}
+
+/**
+ * @param {any} db
+ * @param {string[]} statements
+ * @returns {void}
+ */
+function atomicSync(db, statements) {
+  const nested = inTransaction(db);
+  db.exec(nested ? "SAVEPOINT litepost" : "BEGIN IMMEDIATE");
+  try {
+    for (const statement of statements) db.exec(statement);
+    db.exec(nested ? "RELEASE litepost" : "COMMIT");
+  } catch (error) {
+    // After a full disk, SQLite may have rolled back already.
+    if (inTransaction(db)) db.exec(nested ? "ROLLBACK TO litepost; RELEASE litepost" : "ROLLBACK");
+    throw error;
+  }
+}
+
+/**
+ * @param {any} db
+ * @param {string[]} statements
+ * @returns {Promise<void>}
+ */
+async function atomicAsync(db, statements) {
+  if (!inTransaction(db)) {
+    await db.batch(statements, "write");
+    return;
+  }
+  await db.execute("SAVEPOINT litepost");
+  try {
+    for (const statement of statements) await db.execute(statement);
+    await db.execute("RELEASE litepost");
+  } catch (error) {
+    if (inTransaction(db)) {
+      await db.execute("ROLLBACK TO litepost");
+      await db.execute("RELEASE litepost");
+    }
+    throw error;
+  }
+}
+
+module.exports = { requireTransaction, run };

@@ -1,0 +1,79 @@
+// Builds the INSERT of an event and runs it in the caller's transaction.
+// Types are checked here; every other rule is enforced by the triggers in the database.
+"use strict";
+
+const { requireTransaction, run } = require("./drivers.js");
+const values = require("./values.js");
+
+/** @typedef {import("../index.js").EventOptions} EventOptions */
+/** @typedef {import("../index.js").Enqueued} Enqueued */
+
+/** @type {Record<string, [column: string, convert: (value: unknown, what: string) => string | number]>} */
+const OPTIONS = {
+  key: ["key", (value, what) => (typeof value === "string" ? values.text : values.digits)(value, what)],
+  type: ["type", values.text],
+  headers: ["headers", values.headers],
+  version: ["version", (value, what) => (value === "next" ? value : values.digits(value, what))],
+  dedupKey: ["dedup_key", values.text],
+  source: ["source", values.text],
+  deliverAfter: ["deliver_after", values.time],
+  expiresAt: ["expires_at", values.time],
+  id: ["id", values.text],
+};
+
+const NEXT_VERSION = "(SELECT coalesce(max(version), 0) + 1 FROM main.litepost_version WHERE topic = ? AND key = ?)";
+
+// As text, so that the result does not depend on the connection's integer mode.
+const RETURNING = " RETURNING CAST(seq AS TEXT) AS seq, id, CAST(version AS TEXT) AS version";
+
+/**
+ * @param {string} topic
+ * @param {import("../index.js").Payload} payload
+ * @param {EventOptions} [options]
+ * @returns {import("../index.js").InsertStatement}
+ */
+function insertStatement(topic, payload, options = {}) {
+  values.checkOptions(options, Object.keys(OPTIONS));
+  /** @type {Record<string, string | number | Uint8Array>} */
+  const row = { topic: values.text(topic, "topic"), payload: values.payload(payload) };
+  for (const [name, [column, convert]] of Object.entries(OPTIONS)) {
+    const value = options[/** @type {keyof EventOptions} */ (name)];
+    if (value !== undefined && value !== null) row[column] = convert(value, name);
+  }
+  /** @type {import("../index.js").InsertStatement["args"]} */
+  const args = [];
+  const expressions = Object.entries(row).map(([column, value]) => {
+    if (column === "version" && value === "next") {
+      args.push(topic, row.key ?? null);
+      return NEXT_VERSION;
+    }
+    args.push(value);
+    // node:sqlite binds an empty buffer as NULL.
+    if (value instanceof Uint8Array) return "coalesce(?, x'')";
+    return column === "version" ? "CAST(? AS INTEGER)" : "?";
+  });
+  // Without `main.`, a temporary table could shadow the log.
+  const sql = `INSERT INTO main.litepost_outbox (${Object.keys(row).join(", ")}) VALUES (${expressions.join(", ")})`;
+  return { sql, args, strings: Object.assign(sql.split("?"), { raw: sql.split("?") }) };
+}
+
+/**
+ * @param {unknown} db
+ * @param {string} topic
+ * @param {import("../index.js").Payload} payload
+ * @param {EventOptions} [options]
+ * @returns {Enqueued | Promise<Enqueued>}
+ */
+function enqueue(db, topic, payload, options) {
+  /** @returns {import("./drivers.js").Steps<Enqueued>} */
+  function* steps() {
+    const { sql, args } = insertStatement(topic, payload, options);
+    requireTransaction(db, "enqueue");
+    const [row] = yield { sql: sql + RETURNING, args };
+    if (row === undefined) return { duplicate: true, seq: null, id: null, version: null };
+    return { duplicate: false, seq: Number(row.seq), id: row.id, version: values.integer(row.version) };
+  }
+  return run(db, steps());
+}
+
+module.exports = { enqueue, insertStatement };

@@ -1,0 +1,105 @@
+// Installs and upgrades the tables from schema.json, all or nothing. Only `litepost migrate` repairs a damaged schema.
+"use strict";
+
+const { run } = require("./drivers.js");
+const { LitepostError } = require("./errors.js");
+
+/** @type {{ version: number, install: string[], upgrade: Record<string, string[]> }} */
+const schema = require("../schema.json");
+
+/** @typedef {import("../index.js").Migrated} Migrated */
+
+/**
+ * The names of the objects that `statements` create.
+ * @param {string[]} statements
+ * @returns {string[]}
+ */
+function created(statements) {
+  return statements.flatMap((statement) => /^CREATE \w+ (\w+)/.exec(statement)?.[1] ?? []);
+}
+
+/**
+ * The statements that bring `version` up to date.
+ * @param {number | null} version
+ * @returns {string[]}
+ */
+function pending(version) {
+  if (version === null) return schema.install;
+  return Object.entries(schema.upgrade).flatMap(([from, statements]) => (Number(from) >= version ? statements : []));
+}
+
+/**
+ * @param {string} problem
+ * @returns {Error}
+ */
+function damaged(problem) {
+  const hint = "run `litepost migrate --database FILE` to repair it";
+  return new LitepostError("SchemaDamaged", `the litepost schema is incomplete: ${problem}`, hint);
+}
+
+/**
+ * Returns the version of a complete schema, or null if there is none.
+ * @returns {import("./drivers.js").Steps<number | null>}
+ */
+function* installedVersion() {
+  const names = { sql: "SELECT lower(name) AS name FROM main.sqlite_master", args: [] };
+  const all = created(schema.install);
+  const found = (yield names).map((row) => row.name).filter((name) => all.includes(name));
+  if (found.length === 0) return null;
+  if (!found.includes("litepost_schema")) {
+    const hint = "run `litepost migrate --database FILE` to repair litepost's tables, or rename an object of your own";
+    throw new LitepostError("ForeignObject", `the database has ${found[0]} but no litepost_schema table`, hint);
+  }
+  const columns = yield {
+    sql: "SELECT lower(name) AS name FROM pragma_table_info('litepost_schema', 'main')",
+    args: [],
+  };
+  if (columns.map((row) => row.name).join() !== "version,applied_at,applied_by") {
+    const hint = "rename that object, or use a separate database file for litepost";
+    throw new LitepostError("ForeignObject", "litepost did not create the object named litepost_schema", hint);
+  }
+  const [latest] = yield { sql: "SELECT max(version) AS version FROM main.litepost_schema", args: [] };
+  const version = Number(latest.version);
+  if (!(version >= 1)) throw damaged("litepost_schema is empty");
+  if (version > schema.version) {
+    const message = `the litepost tables have schema version ${version}, but this package supports up to ${schema.version}`;
+    throw new LitepostError("SchemaNewer", message, "upgrade the litepost package");
+  }
+  // Listed again, because another process may have upgraded the schema before the version was read.
+  const present = [...(yield names).map((row) => row.name), ...created(pending(version))];
+  const missing = all.find((name) => !present.includes(name));
+  if (missing !== undefined) throw damaged(`${missing} is missing`);
+  const settings = (yield { sql: "SELECT name FROM main.litepost_meta", args: [] }).map((row) => row.name);
+  const lost = ["origin", "epoch", "incarnation", "dedup_window_ms"].find((name) => !settings.includes(name));
+  if (lost !== undefined) throw damaged(`the setting ${lost} is missing`);
+  return version;
+}
+
+/** @returns {import("./drivers.js").Steps<Migrated>} */
+function* steps() {
+  const to = schema.version;
+  const from = yield* installedVersion();
+  // An up-to-date database needs no write lock.
+  if (from === to) return { from, to };
+  try {
+    yield { atomic: pending(from) };
+  } catch (error) {
+    // The statements fail if another process ran them first.
+    if ((yield* installedVersion()) === to) return { from: to, to };
+    if (/^(\w+: )*no such (trigger|view)/.test(Object(error).message)) throw damaged(Object(error).message);
+    throw error;
+  }
+  return { from, to };
+}
+
+/**
+ * @param {unknown} db
+ * @returns {Migrated | Promise<Migrated>}
+ */
+function migrate(db) {
+  return run(db, steps());
+}
+
+const tables = created(schema.install.filter((statement) => statement.startsWith("CREATE TABLE ")));
+
+module.exports = { migrate, tables };

@@ -1,0 +1,89 @@
+// Reads and deletes events in an application's tests. A reset leaves every trigger in place.
+"use strict";
+
+const { run } = require("./drivers.js");
+const { LitepostError } = require("./errors.js");
+const { checkOptions, integer, text } = require("./values.js");
+
+/** @typedef {import("../testing.js").StoredEvent} StoredEvent */
+
+/**
+ * @param {unknown} payload
+ * @returns {unknown}
+ */
+function parsed(payload) {
+  try {
+    return typeof payload === "string" ? JSON.parse(payload) : undefined;
+  } catch {
+    return undefined;
+  }
+}
+
+/**
+ * @param {import("./drivers.js").Row} row
+ * @returns {StoredEvent}
+ */
+function storedEvent(row) {
+  return {
+    seq: Number(row.seq),
+    id: row.id,
+    topic: row.topic,
+    key: row.key,
+    type: row.type,
+    payload: typeof row.payload === "string" ? row.payload : Buffer.from(row.payload),
+    json: parsed(row.payload),
+    headers: JSON.parse(row.headers),
+    version: integer(row.version),
+    dedupKey: row.dedup_key,
+    source: row.source,
+    createdAt: new Date(Number(row.created_at)),
+    deliverAfter: row.deliver_after === null ? null : new Date(Number(row.deliver_after)),
+    expiresAt: row.expires_at === null ? null : new Date(Number(row.expires_at)),
+  };
+}
+
+/**
+ * @param {unknown} db
+ * @param {{ topic?: string }} [filter]
+ * @returns {StoredEvent[] | Promise<StoredEvent[]>}
+ */
+function readEvents(db, filter = {}) {
+  /** @returns {import("./drivers.js").Steps<StoredEvent[]>} */
+  function* steps() {
+    checkOptions(filter, ["topic"]);
+    const rows = yield {
+      sql: `SELECT seq, id, topic, key, type, payload, headers, CAST(version AS TEXT) AS version, dedup_key, source,
+        created_at, deliver_after, expires_at FROM main.litepost_outbox WHERE topic = coalesce(?, topic) ORDER BY seq`,
+      args: [filter.topic === undefined ? null : text(filter.topic, "topic")],
+    };
+    return rows.map(storedEvent);
+  }
+  return run(db, steps());
+}
+
+/**
+ * @param {unknown} db
+ * @returns {void | Promise<void>}
+ */
+function reset(db) {
+  /** @returns {import("./drivers.js").Steps<void>} */
+  function* steps() {
+    // Positions restart at 1, so a destination that remembers the old ones would skip new events.
+    if ((yield { sql: "SELECT 1 FROM main.litepost_cursor LIMIT 1", args: [] }).length > 0) {
+      const hint = "reset only test databases; give each test that runs a relay a new database";
+      throw new LitepostError("ResetRefused", "a relay has used this database", hint);
+    }
+    const guards = yield { sql: "SELECT sql FROM main.sqlite_master WHERE name = 'litepost_outbox_delete'", args: [] };
+    yield {
+      atomic: [
+        "DROP TRIGGER IF EXISTS main.litepost_outbox_delete",
+        "DELETE FROM main.litepost_outbox",
+        "DELETE FROM main.litepost_version",
+        ...guards.map((guard) => guard.sql),
+      ],
+    };
+  }
+  return run(db, steps());
+}
+
+module.exports = { readEvents, reset };

@@ -1,0 +1,135 @@
+// Converts JavaScript values to column values. A value is stored exactly, or refused with a TypeError.
+"use strict";
+
+const { types } = require("node:util");
+
+/**
+ * The built-in kind of a value, such as "Object", "Map" or "Undefined".
+ * @param {unknown} value
+ * @returns {string}
+ */
+function kind(value) {
+  return Object.prototype.toString.call(value).slice(8, -1);
+}
+
+/**
+ * Refuses unknown names, because a misspelled option would otherwise have no effect.
+ * @param {object} options
+ * @param {string[]} known
+ * @returns {void}
+ */
+function checkOptions(options, known) {
+  if (kind(options) !== "Object") throw new TypeError(`options must be an object, not ${kind(options)}`);
+  const unknown = Object.keys(options).find((name) => !known.includes(name));
+  if (unknown !== undefined) throw new TypeError(`unknown option ${unknown}; the options are ${known.join(", ")}`);
+}
+
+/**
+ * @param {unknown} value
+ * @param {string} what
+ * @returns {string}
+ */
+function text(value, what) {
+  if (typeof value !== "string") throw new TypeError(`${what} must be a string, not ${kind(value)}`);
+  if (!value.isWellFormed()) throw new TypeError(`${what} has a lone surrogate and is not valid Unicode`);
+  return value;
+}
+
+/**
+ * Returns decimal digits. Drivers bind a number as a float, which a TEXT column would store as "501.0".
+ * @param {unknown} value
+ * @param {string} what
+ * @returns {string}
+ */
+function digits(value, what) {
+  if (typeof value === "bigint" || Number.isSafeInteger(value)) return String(value);
+  const found = typeof value === "number" ? "a fractional or unsafe number" : kind(value);
+  throw new TypeError(`${what} must be a safe integer or a bigint, not ${found}`);
+}
+
+/**
+ * The inverse of `digits`.
+ * @param {string | null} value
+ * @returns {number | bigint | null}
+ */
+function integer(value) {
+  if (value === null) return null;
+  return Number.isSafeInteger(Number(value)) ? Number(value) : BigInt(value);
+}
+
+/**
+ * @param {unknown} value
+ * @param {string} what
+ * @returns {number}
+ */
+function time(value, what) {
+  const ms = types.isDate(value) ? value.getTime() : value;
+  if (typeof ms === "number" && Number.isSafeInteger(ms)) return ms;
+  throw new TypeError(`${what} must be a valid Date, or integer milliseconds since the Unix epoch`);
+}
+
+/**
+ * Describes a value that JSON would drop or change; returns undefined for any other.
+ * @param {unknown} value The value after `toJSON`.
+ * @param {unknown} original
+ * @returns {string | undefined}
+ */
+function loss(value, original) {
+  if (types.isDate(original) && Number.isNaN(original.getTime())) return "an invalid Date";
+  switch (typeof value) {
+    case "undefined":
+      return "undefined; use null or leave the property out";
+    case "number":
+      return Number.isFinite(value) ? undefined : "NaN or infinite";
+    case "bigint":
+      return Number.isSafeInteger(Number(value)) ? undefined : "a bigint that JSON.parse would round; use a string";
+    case "string":
+      return value.isWellFormed() ? undefined : "a string with a lone surrogate";
+    default:
+      if (["Object", "Array", "Boolean", "Null"].includes(kind(value))) return undefined;
+      return `of type ${kind(value)}, which JSON cannot represent`;
+  }
+}
+
+/**
+ * @param {unknown} document
+ * @param {string} what
+ * @returns {string}
+ */
+function json(document, what) {
+  /** @type {(this: Record<string, unknown>, name: string, value: unknown) => unknown} */
+  const replacer = function (name, value) {
+    const problem = loss(value, this[name]);
+    if (problem !== undefined) {
+      // Names that are not identifiers may be user data.
+      const place = /^[A-Za-z_]\w{0,39}$/.test(name) ? `the property ${name}` : "a value";
+      throw new TypeError(`${what}: ${place} is ${problem}`);
+    }
+    text(name, `${what}: a property name`);
+    return typeof value === "bigint" ? Number(value) : value;
+  };
+  return JSON.stringify(document, replacer);
+}
+
+/**
+ * @param {unknown} value
+ * @returns {string | Uint8Array}
+ */
+function payload(value) {
+  if (typeof value === "string") return text(value, "payload");
+  // A copy: the caller may reuse its buffer before the statement runs.
+  if (types.isUint8Array(value)) return Buffer.from(value);
+  if (["Object", "Array"].includes(kind(value))) return json(value, "payload");
+  throw new TypeError(`payload must be a string, a Uint8Array, or an object or array for JSON, not ${kind(value)}`);
+}
+
+/**
+ * @param {unknown} value
+ * @returns {string}
+ */
+function headers(value) {
+  if (kind(value) !== "Object") throw new TypeError(`headers must be an object, not ${kind(value)}`);
+  return json(value, "headers");
+}
+
+module.exports = { checkOptions, digits, headers, integer, payload, text, time };

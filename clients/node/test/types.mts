@@ -1,0 +1,30 @@
+// Compiled, never run: the declarations accept the real drivers' types and reject misuse.
+import type { DatabaseSync } from "node:sqlite";
+import type { Client, Transaction } from "@libsql/client";
+import type { Database } from "better-sqlite3";
+import { claim, type Enqueued, enqueue, insertStatement, LitepostError, type Migrated, migrate } from "litepost";
+import { readEvents, reset } from "litepost/testing";
+
+declare const better: Database;
+declare const builtin: DatabaseSync;
+declare const client: Client;
+declare const tx: Transaction;
+
+migrate(better) satisfies Migrated;
+migrate(client) satisfies Promise<Migrated>;
+enqueue(better, "t", { id: 1 }, { key: 1n, version: "next" }) satisfies Enqueued;
+enqueue(builtin, "t", Buffer.from("x"), { deliverAfter: new Date() }) satisfies Enqueued;
+enqueue(tx, "t", "x") satisfies Promise<Enqueued>;
+claim(builtin, "s", "1") satisfies boolean;
+claim(tx, "s", "1") satisfies Promise<boolean>;
+readEvents(better)[0].key satisfies string | null;
+reset(client) satisfies Promise<void>;
+client.batch([insertStatement("t", "x")], "write");
+new LitepostError("OutboxFull", "", "").code satisfies string;
+
+// @ts-expect-error A client is not a transaction.
+enqueue(client, "t", "x");
+// @ts-expect-error The option is dedupKey.
+enqueue(better, "t", "x", { dedup_key: "d" });
+// @ts-expect-error A number is not a payload.
+enqueue(better, "t", 1);
