@@ -1,0 +1,9 @@
+import { defineConfig } from "drizzle-kit";
+
+export default defineConfig({
+  dialect: "sqlite",
+  schema: "./src/schema.ts",
+  dbCredentials: { url: "shop.db" },
+  // Without this, `drizzle-kit push` drops litepost's tables.
+  tablesFilter: ["!litepost_*"],
+});

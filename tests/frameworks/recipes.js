@@ -1,0 +1,67 @@
+// Runs the code blocks of the manual's recipes, so that the tests cannot drift from the pages.
+
+const assert = require("node:assert/strict");
+const fs = require("node:fs");
+const path = require("node:path");
+const { insertStatement } = require("litepost");
+const { readEvents, reset } = require("litepost/testing");
+const { DRIVERS, ROOT, project } = require("../../clients/node/test/support.js");
+
+/** The block of a how-to page whose fence names `name`. */
+function block(page, name) {
+  const text = fs.readFileSync(path.join(ROOT, `docs/how-to/${page}.md`), "utf8");
+  const found = [...text.matchAll(/^```\w+ (\S+)\n(.*?)^```$/gms)].find((match) => match[1] === name);
+  assert.ok(found, `${page}.md has no block named ${name}`);
+  return found[2];
+}
+
+/** Runs a JavaScript block of the Node.js page with the given variables. */
+function snippet(name, variables) {
+  const AsyncFunction = (async () => {}).constructor;
+  const scope = { insertStatement, ...variables };
+  return new AsyncFunction(...Object.keys(scope), block("node", name))(...Object.values(scope));
+}
+
+/** A project that can use the workspace's packages and run shell blocks. */
+function application(t) {
+  const app = project(t);
+  app.link();
+  app.env.npm_config_offline = "true";
+  return { ...app, shell: (commands) => app.run("bash", "-euo", "pipefail", "-c", commands) };
+}
+
+/**
+ * Checks an ORM's transactions on the migrated, unused shop.db.
+ * `transaction(work)` calls `work` with a function that runs an `insertStatement` in the ORM's transaction.
+ */
+async function checkTransactions(app, transaction) {
+  const { db } = DRIVERS["better-sqlite3"](app.file("shop.db"));
+  const add = (...event) => transaction((run) => run(insertStatement(...event)));
+  const failing = transaction(async (run) => {
+    await run(insertStatement("t", "rolled back"));
+    throw new Error("the card was refused");
+  });
+  await assert.rejects(failing, /card/);
+  const text = "2030-01-02T03:04:05.000Z";
+  const deliverAfter = new Date(text);
+  await add("t", text, { key: 501, version: "next", dedupKey: "d", deliverAfter });
+  await add("t", "duplicate", { dedupKey: "d" });
+  await add("t", Buffer.from([0, 255]), { key: 501n, version: 2n ** 60n + 1n });
+  await assert.rejects(add("t", "x", { key: "501", version: 1 }));
+  assert.deepEqual(
+    readEvents(db).map((event) => [event.key, event.payload, event.version, event.deliverAfter]),
+    [
+      ["501", text, 1, deliverAfter],
+      ["501", Buffer.from([0, 255]), 2n ** 60n + 1n, null],
+    ],
+  );
+  reset(db);
+  db.close();
+}
+
+/** Delivers, and returns the keys of all delivered events in ascending order. */
+async function deliveredKeys(app) {
+  return (await app.deliver()).map((event) => event.key).sort();
+}
+
+module.exports = { DRIVERS, ROOT, application, block, checkTransactions, deliveredKeys, snippet };
