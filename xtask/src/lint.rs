@@ -8,7 +8,7 @@ use anyhow::Result;
 use crate::shell::{cargo, command, run as sh};
 use crate::summary::Summary;
 use crate::test::{ADAPTERS, MANIFESTS, own_target};
-use crate::{drivers, laws, setup, tidy};
+use crate::{drivers, laws, node, setup, tidy};
 
 /// Installs the tools and runs every check.
 pub fn run() -> Result<()> {
@@ -25,6 +25,8 @@ pub fn all(summary: &mut Summary) {
     summary.step("link laws", laws::check);
     summary.step("ruff", ruff);
     summary.step("pyright", pyright);
+    summary.step("biome", node::biome);
+    summary.step("tsc", node::tsc);
     summary.step("clippy", clippy);
 }
 

@@ -28,6 +28,7 @@ mod lint;
 mod load;
 mod mutants;
 mod mysql;
+mod node;
 mod package;
 mod peers;
 mod plots;
@@ -95,6 +96,8 @@ enum Command {
     Package,
     /// Test the applications on rusqlite 0.32 and sqlx 0.8
     Drivers,
+    /// Test the Node package, and the recipes for Drizzle, Knex, Prisma and Rails
+    Node,
     /// Write the bill of materials of the program (CycloneDX)
     Sbom(sbom::Args),
     /// The Python package's tests on every Python that it promises
@@ -152,6 +155,7 @@ fn main() -> ExitCode {
         Command::Dist(args) => dist::run(&args),
         Command::Package => package::run(),
         Command::Drivers => drivers::run(),
+        Command::Node => node::run(),
         Command::Sbom(args) => sbom::sbom(&args),
         Command::Pythons(args) => pythons::pythons(&args),
         Command::Crash(args) => crash::run(&args),

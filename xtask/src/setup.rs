@@ -72,6 +72,11 @@ const NEEDS: &[Need] = &[
         packages: &["ruby", "ruby-sqlite3", "ruby-activerecord"],
     },
     Need {
+        what: "Rails' commands",
+        present: || read(&mut command("ruby", &["-e", "require %(rails)"])).is_ok(),
+        packages: &["ruby-railties"],
+    },
+    Need {
         what: "PHP with Laravel's database package",
         present: || {
             let code = "require 'Illuminate/Database/autoload.php'; exit(extension_loaded('pdo_sqlite') ? 0 : 1);";
@@ -112,7 +117,7 @@ pub fn compilers() -> Result<()> {
     install(COMPILERS)
 }
 
-/// What `lint` needs: the compilers for build scripts, Python for ruff, Node.js for pyright.
+/// What `lint` needs: the compilers for build scripts, Python for ruff, Node.js for pyright, Biome and tsc.
 pub fn linters() -> Result<()> {
     compilers()?;
     install(&[NODE, PYTHON])
@@ -121,6 +126,7 @@ pub fn linters() -> Result<()> {
 /// What comes from other places than the system's own packages.
 fn packages() -> Result<()> {
     node_packages()?;
+    crate::node::with_sqlite()?;
     venv("consumers")?;
     venv("binaries")?;
     litestream()?;
@@ -240,26 +246,34 @@ impl Drop for NoServers {
     }
 }
 
-/// `npm ci` beside every package-lock.json of the repository, unless that very lock file is installed already.
+/// The packages of every package-lock.json of the repository, and the one native module among them.
 fn node_packages() -> Result<()> {
     for lock in files()?.into_iter().filter(|name| name.ends_with("package-lock.json")) {
-        let lock = root().join(lock);
-        let Some(folder) = lock.parent() else { continue };
-        let stamp = folder.join("node_modules/.installed-from");
-        let wanted = std::fs::read_to_string(&lock)?;
-        if std::fs::read_to_string(&stamp).is_ok_and(|installed| installed == wanted) {
-            continue;
-        }
-        let mut npm = command("npm", &["ci", "--no-audit", "--no-fund"]);
-        // Its C is compiled here, SQLite among it: with optimisation that takes minutes, and nothing here is measured.
-        npm.current_dir(folder).env("CFLAGS", "-O0").env("CXXFLAGS", "-O0");
-        if let Some(headers) = node_headers() {
-            npm.env("npm_config_nodedir", headers);
-        }
-        run(&mut npm)?;
-        std::fs::write(stamp, wanted)?;
+        npm_ci(&root().join(lock))?;
     }
-    Ok(())
+    if read(&mut command("node", &["-e", "new (require('better-sqlite3'))(':memory:')"])).is_ok() {
+        return Ok(());
+    }
+    let mut npm = command("npm", &["rebuild", "better-sqlite3"]);
+    // Its C is compiled here, SQLite among it: with optimisation that takes minutes, and nothing here is measured.
+    npm.env("CFLAGS", "-O0").env("CXXFLAGS", "-O0").env("npm_config_build_from_source", "true");
+    if let Some(headers) = node_headers() {
+        npm.env("npm_config_nodedir", headers);
+    }
+    run(&mut npm)
+}
+
+/// `npm ci` beside `lock`, unless that very lock file is installed already. Install scripts do not run, because Prisma's
+/// download programs from outside the registry.
+pub fn npm_ci(lock: &Path) -> Result<()> {
+    let folder = lock.parent().context("a lock file in no directory")?;
+    let stamp = folder.join("node_modules/.installed-from");
+    let wanted = std::fs::read_to_string(lock)?;
+    if std::fs::read_to_string(&stamp).is_ok_and(|installed| installed == wanted) {
+        return Ok(());
+    }
+    run(command("npm", &["ci", "--ignore-scripts", "--no-audit", "--no-fund"]).current_dir(folder))?;
+    Ok(std::fs::write(stamp, wanted)?)
 }
 
 /// The Python environment `target/venv-NAME`, made from `xtask/requirements/NAME.txt`. Returns its `bin` folder.

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 
 use crate::shell::{cargo, command, root, target, tee};
 use crate::summary::Summary;
-use crate::{blocks, contrib, deb, drivers, quickstart, sbom, setup, wheel};
+use crate::{blocks, contrib, deb, drivers, node, quickstart, sbom, setup, wheel};
 
 /// The workspace of adapters to drivers that bring a SQLite of their own.
 pub const ADAPTERS: &str = "adapters/Cargo.toml";
@@ -119,6 +119,7 @@ pub fn all(summary: &mut Summary, nextest: Option<&[PathBuf]>) {
     }
     summary.tests("quick starts", quickstart::test);
     drivers::test(summary);
+    node::test(summary);
     summary.tests("the documentation's blocks", blocks::test);
     summary.tests("the dashboard in Chromium", browser_tests);
     summary.tests("the Debian package, installed, started, upgraded", || Ok(deb::test()));

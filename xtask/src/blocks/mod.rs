@@ -371,7 +371,7 @@ fn json(text: &str) -> Result<()> {
 fn run_by(test: &str) -> Result<String> {
     let (path, name) = test.split_once("::").with_context(|| format!("{test} names no test"))?;
     let text = std::fs::read_to_string(root().join(path)).with_context(|| format!("{path} does not exist"))?;
-    let there = ["fn ", "def "].iter().any(|word| text.contains(&format!("{word}{name}(")));
+    let there = ["fn ", "def ", "function "].iter().any(|word| text.contains(&format!("{word}{name}(")));
     if !there {
         bail!("{path} has no test named {name}");
     }

@@ -211,7 +211,7 @@ fn environment(programs: &[PathBuf], folder: &Path) -> Result<BTreeMap<String, S
     let texts = [
         ("PATH", path.to_string_lossy().into_owned()),
         ("PYTHONPATH", std::env::join_paths(python)?.to_string_lossy().into_owned()),
-        ("NODE_PATH", root().join("tests/contract/node/node_modules").display().to_string()),
+        ("NODE_PATH", root().join("node_modules").display().to_string()),
         ("HOME", folder.display().to_string()),
         // Debian's Go packages, and the SQLite of the machine instead of one that takes a minute to compile.
         ("GOPATH", "/usr/share/gocode".into()),

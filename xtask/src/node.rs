@@ -1,0 +1,68 @@
+//! `cargo xtask node`: the Node package and the framework recipes, with the real drivers and tools.
+//!
+//! Called by `test`, `lint` and `setup`. Invariant: a missing driver or Node.js version fails the run; nothing is skipped.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result};
+
+use crate::shell::{command, files, read, root, run as sh, tee};
+use crate::summary::Summary;
+use crate::{blocks, setup};
+
+/// The tests that run once per driver.
+const DRIVER_TESTS: [&str; 3] =
+    ["clients/node/test/inbox.test.js", "clients/node/test/migrate.test.js", "clients/node/test/outbox.test.js"];
+
+/// Installs what is missing and runs the tests.
+pub fn run() -> Result<()> {
+    setup::everything()?;
+    let mut summary = Summary::default();
+    test(&mut summary);
+    summary.close()
+}
+
+/// The tests, as steps of `summary`.
+pub fn test(summary: &mut Summary) {
+    summary.tests("the Node package and framework recipes", || {
+        let mut tests = files()?;
+        let folders = ["clients/node/test/", "tests/frameworks/"];
+        tests.retain(|name| name.ends_with(".test.js") && folders.iter().any(|folder| name.starts_with(folder)));
+        tee(runner(Path::new("node"))?.args(tests))
+    });
+    summary.tests("the Node package on node:sqlite", || {
+        tee(runner(&with_sqlite()?)?.args(DRIVER_TESTS).env("LITEPOST_TEST_DRIVERS", "node:sqlite"))
+    });
+}
+
+fn runner(node: &Path) -> Result<Command> {
+    let mut runner = command(node, &["--test", "--test-reporter=tap", "--test-concurrency=2"]);
+    runner.env("LITEPOST_BIN", blocks::litepost()?);
+    Ok(runner)
+}
+
+/// A Node.js whose `node:sqlite` is recent enough: the machine's, or conda-forge's.
+pub fn with_sqlite() -> Result<PathBuf> {
+    let probe = "assert.equal(new (require('node:sqlite').DatabaseSync)(':memory:').isTransaction, false)";
+    if read(&mut command("node", &["-e", probe])).is_ok() {
+        return Ok("node".into());
+    }
+    setup::conda_file("nodejs", "22", "bin/node")
+        .context("the node:sqlite tests need Node.js 22.16 or later; install it, or install micromamba")
+}
+
+/// Formatting and lints of the files that `biome.json` lists.
+pub fn biome() -> Result<()> {
+    tool("biome", &["ci", "--error-on-warnings"])
+}
+
+/// Types of the files that `tsconfig.json` lists.
+pub fn tsc() -> Result<()> {
+    tool("tsc", &["--project", "tsconfig.json"])
+}
+
+fn tool(name: &str, args: &[&str]) -> Result<()> {
+    setup::npm_ci(&root().join("package-lock.json"))?;
+    sh(&mut command(root().join("node_modules/.bin").join(name), args))
+}
