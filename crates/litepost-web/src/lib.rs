@@ -18,6 +18,7 @@ mod pages;
 pub mod readers;
 mod shown;
 mod state;
+mod totals;
 
 use std::future::Future;
 use std::net::SocketAddr;

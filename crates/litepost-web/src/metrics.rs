@@ -3,6 +3,7 @@
 //! Invariant: what the outbox file knows (waiting, oldest, dead letters, leases) is read there at each scrape, so it is
 //! true whichever relay delivers; what only this process knows (durations, attempts) comes from its recorder.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,13 +21,12 @@ use crate::meters::Both;
 use crate::readers;
 use crate::shown::Shown;
 use crate::state::{self, Admin, Looked};
+use crate::totals::{STATES, Total};
 
 /// How often what was counted is added up, so that memory stays small between scrapes.
 const UPKEEP_EVERY: Duration = Duration::from_secs(5);
 /// How long a reader must stay to count: longer than a query takes, shorter than a scrape may.
 const READERS_WATCHED: Duration = Duration::from_millis(200);
-/// States of a destination, as in `litepost status`.
-const STATES: [&str; 4] = ["closed", "half_open", "open", "stalled"];
 /// Reasons that are shown although there is none: a gauge that appears with its first dead letter raises no alarm.
 const REASONS: [&str; 3] = ["max_attempts", "permanent", "expired"];
 
@@ -105,18 +105,26 @@ fn describe() {
 /// Looks into the outbox files and sets what they say.
 pub async fn measure(shown: &Shown) {
     let pinned = pinned(shown).await;
+    let (mut totals, mut dead) = (BTreeMap::<String, Total>::new(), BTreeMap::new());
     for (index, file) in state::look(shown).await.into_iter().enumerate() {
         set_file(&file);
         let readers = pinned.iter().filter(|path| path.display().to_string() == file.database).count();
         gauge!("litepost_pinned_readers", "database" => file.database.clone()).set(count(readers));
-        for destination in file.status.iter().flat_map(|status| &status.destinations) {
+        for found in file.status.iter().flat_map(|status| &status.destinations) {
+            totals.entry(found.destination.clone()).or_default().add(found);
             for reason in REASONS {
-                dead_letters(&destination.destination, reason, 0);
+                dead.entry((found.destination.clone(), reason.to_owned())).or_insert(0);
             }
         }
-        for dead in state::read(shown, index, litepost::dead::by_reason).await.unwrap_or_default() {
-            dead_letters(&dead.destination, &dead.reason, dead.count);
+        for found in state::read(shown, index, litepost::dead::by_reason).await.unwrap_or_default() {
+            *dead.entry((found.destination, found.reason)).or_insert(0) += found.count;
         }
+    }
+    for (destination, total) in &totals {
+        set_destination(destination, total);
+    }
+    for ((destination, reason), count) in dead {
+        dead_letters(&destination, &reason, count);
     }
 }
 
@@ -152,34 +160,27 @@ fn set_file(file: &Looked) {
     set("litepost_set_aside_events", float(aside.map_or(0, |aside| aside.events)));
     set("litepost_log_head", float(status.head.0));
     set("litepost_log_rows", float(status.tail.map_or(0, |tail| status.head.0 - tail.0 + 1)));
-    for found in &status.destinations {
-        let name = found.destination.clone();
-        let set = |metric: &'static str, value: f64| gauge!(metric, "destination" => name.clone()).set(value);
-        set("litepost_pending_events", float(found.pending));
-        set("litepost_oldest_pending_age_seconds", float(found.oldest_age_ms.unwrap_or(0)) / 1_000.0);
-        set("litepost_blocked_keys", float(found.blocked_keys));
-        set("litepost_blocked_age_seconds", float(found.blocked_age_ms.unwrap_or(0)) / 1_000.0);
-        set("litepost_scheduled_events", float(found.scheduled));
-        for state in STATES {
-            let is = f64::from(u8::from(found.state == state));
-            gauge!("litepost_destination_state", "destination" => name.clone(), "state" => state).set(is);
-        }
-        for (outcome, count) in [
-            ("delivered", found.delivered),
-            ("dead", found.dead_total),
-            ("expired", found.expired),
-            ("skipped", found.skipped),
-        ] {
-            counter!("litepost_events_total", "destination" => name.clone(), "outcome" => outcome)
-                .absolute(u64::try_from(count).unwrap_or(0));
-        }
-        for lane in &found.lanes {
-            let number = lane.lane.to_string();
-            gauge!("litepost_lease_token", "destination" => name.clone(), "lane" => number.clone())
-                .set(float(lane.token));
-            let held = f64::from(u8::from(lane.owner.is_some()));
-            gauge!("litepost_lease_held", "destination" => name.clone(), "lane" => number).set(held);
-        }
+}
+
+fn set_destination(name: &str, total: &Total) {
+    let set = |metric: &'static str, value: f64| gauge!(metric, "destination" => name.to_owned()).set(value);
+    set("litepost_pending_events", float(total.pending));
+    set("litepost_oldest_pending_age_seconds", float(total.oldest_age_ms) / 1_000.0);
+    set("litepost_blocked_keys", float(total.blocked_keys));
+    set("litepost_blocked_age_seconds", float(total.blocked_age_ms) / 1_000.0);
+    set("litepost_scheduled_events", float(total.scheduled));
+    for (index, state) in STATES.into_iter().enumerate() {
+        let is = f64::from(u8::from(index == total.state));
+        gauge!("litepost_destination_state", "destination" => name.to_owned(), "state" => state).set(is);
+    }
+    for (outcome, count) in ["delivered", "dead", "expired", "skipped"].into_iter().zip(total.outcomes) {
+        counter!("litepost_events_total", "destination" => name.to_owned(), "outcome" => outcome)
+            .absolute(u64::try_from(count).unwrap_or(0));
+    }
+    for (lane, (token, held)) in &total.lanes {
+        gauge!("litepost_lease_token", "destination" => name.to_owned(), "lane" => lane.to_string()).set(float(*token));
+        let held = f64::from(u8::from(*held));
+        gauge!("litepost_lease_held", "destination" => name.to_owned(), "lane" => lane.to_string()).set(held);
     }
 }
 

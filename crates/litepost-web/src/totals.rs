@@ -1,0 +1,45 @@
+//! The metrics of each destination, added up over its outbox files.
+
+use std::collections::BTreeMap;
+
+use litepost::status::{Condition, DestinationStatus};
+
+/// A destination in all its files.
+#[derive(Default)]
+pub(crate) struct Total {
+    pub(crate) pending: i64,
+    pub(crate) oldest_age_ms: i64,
+    pub(crate) blocked_keys: i64,
+    pub(crate) blocked_age_ms: i64,
+    pub(crate) scheduled: i64,
+    /// The worst state, as an index into [`STATES`].
+    pub(crate) state: usize,
+    /// Delivered, dead, expired and skipped events.
+    pub(crate) outcomes: [i64; 4],
+    /// For each lane, its highest token, and whether a relay serves it in every file.
+    pub(crate) lanes: BTreeMap<u32, (i64, bool)>,
+}
+
+/// From best to worst.
+pub(crate) const STATES: [&str; 4] = ["closed", "half_open", "open", "stalled"];
+
+impl Total {
+    pub(crate) fn add(&mut self, found: &DestinationStatus) {
+        self.pending += found.pending;
+        self.oldest_age_ms = self.oldest_age_ms.max(found.oldest_age_ms.unwrap_or(0));
+        self.blocked_keys += found.blocked_keys;
+        self.blocked_age_ms = self.blocked_age_ms.max(found.blocked_age_ms.unwrap_or(0));
+        self.scheduled += found.scheduled;
+        self.state = self.state.max(STATES.iter().position(|state| *state == found.state).unwrap_or(0));
+        let outcomes = [found.delivered, found.dead_total, found.expired, found.skipped];
+        for (total, count) in self.outcomes.iter_mut().zip(outcomes) {
+            *total += count;
+        }
+        for lane in &found.lanes {
+            let is_watched = lane.holder.is_some() && found.condition < Condition::NoRelayRunning;
+            let (token, held) = self.lanes.entry(lane.lane).or_insert((0, true));
+            *token = lane.token.max(*token);
+            *held &= lane.owner.is_some() || is_watched;
+        }
+    }
+}
