@@ -127,7 +127,7 @@ pub fn open_to_read(path: &Path, patience: fn(i32) -> bool) -> rusqlite::Result<
 
 fn connect(path: &Path, flags: OpenFlags, patience: fn(i32) -> bool) -> rusqlite::Result<Connection> {
     // NOMUTEX: a connection stays on one thread at a time by its type. No URI: a file name is a file name.
-    let mut connection = Connection::open_with_flags(path, flags | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
+    let mut connection = crate::ownership::open(path, flags | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
     connection.busy_handler(Some(patience))?;
     crate::platform::use_full_sync(&connection)?;
     #[cfg(test)]

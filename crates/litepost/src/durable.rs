@@ -62,6 +62,21 @@ pub(crate) fn sync_database(connection: &Connection) -> Result<(), StoreError> {
     sync_handle(connection, ffi::SQLITE_FCNTL_FILE_POINTER)
 }
 
+/// Whether the database's header says WAL. Unlike a query, this creates no -wal and no -shm.
+pub(crate) fn header_says_wal(connection: &Connection) -> bool {
+    const READ_VERSION_OFFSET: i64 = 19;
+    let (mut file, mut version) = (ptr::null_mut::<ffi::sqlite3_file>(), 0_u8);
+    // SAFETY: as in `sync_handle`. `xRead` writes one byte to `version`, which is zero if the file is shorter.
+    unsafe {
+        let out = ptr::from_mut(&mut file).cast::<c_void>();
+        ffi::sqlite3_file_control(connection.handle(), c"main".as_ptr(), ffi::SQLITE_FCNTL_FILE_POINTER, out);
+        if let Some(read) = file.as_ref().and_then(|f| f.pMethods.as_ref()).and_then(|m| m.xRead) {
+            read(file, ptr::from_mut(&mut version).cast::<c_void>(), 1, READ_VERSION_OFFSET);
+        }
+    }
+    version == 2
+}
+
 /// Calls `xSync` of the file that `handle` names.
 fn sync_handle(connection: &Connection, handle: c_int) -> Result<(), StoreError> {
     let failed = |code: c_int| StoreError::from_code(DOING, code, "the file handle could not be synced");

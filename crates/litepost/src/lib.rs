@@ -48,6 +48,9 @@ pub mod log;
 pub mod operate;
 #[cfg(feature = "rusqlite")]
 mod outbox;
+#[cfg(feature = "rusqlite")]
+#[doc(hidden)]
+pub mod ownership;
 #[cfg(all(test, feature = "rusqlite"))]
 mod plans;
 #[cfg(feature = "rusqlite")]

@@ -142,7 +142,7 @@ fn tell(command: &Migrate, all: &[Done]) -> Result<(), Failure> {
 fn migrate(path: &Path, create: bool, limit: Option<Limit>, views: bool) -> Result<Done, Failure> {
     let created = create && !path.exists();
     if created && let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
-        std::fs::create_dir_all(folder).map_err(|error| {
+        litepost::ownership::create_directories(folder).map_err(|error| {
             Failure::user(
                 format!("cannot create the directory {}: {error}", folder.display()),
                 "check the path and the permissions",

@@ -21,8 +21,11 @@ use unix as files;
 #[cfg(windows)]
 use {windows as files, windows as system};
 
-pub use files::{check_writable, file_id, open_file_id, sync_directory, try_lock};
-pub(crate) use files::{copy_owner, downgrade_lock, file_mark, make_writable, sync_file, try_lock_shared};
+pub use files::{check_writable, file_id, is_deleted, open_file_id, pin, sync_directory, try_lock};
+pub(crate) use files::{
+    copy_group, copy_owner, downgrade_lock, file_mark, inherit_owner, make_writable, shared_access, sync_file,
+    try_lock_shared,
+};
 pub use system::free_bytes;
 #[cfg(unix)]
 pub use system::process_name;
@@ -35,6 +38,13 @@ pub struct FileId {
     pub device: u64,
     /// The inode number or file index.
     pub inode: u64,
+}
+
+/// How a database is shared between this user and others.
+pub(crate) struct SharedAccess {
+    pub(crate) owner: u32,
+    /// Whether the owner can write a file that this user creates with the database's mode and group.
+    pub(crate) owner_can_write: bool,
 }
 
 /// The state of a process id.

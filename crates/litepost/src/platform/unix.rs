@@ -2,11 +2,13 @@
 
 use std::fs::{self, File, Metadata, Permissions, TryLockError};
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, lchown};
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use super::FileId;
+use rustix::process::{getegid, geteuid, getgroups};
+
+use super::{FileId, SharedAccess};
 
 /// The identity of the file at `path`, without opening it.
 pub fn file_id(path: &Path) -> io::Result<FileId> {
@@ -66,6 +68,53 @@ pub(crate) fn copy_owner(from: &Path, to: &Path) -> io::Result<()> {
     let owner = |path: &Path| fs::metadata(path).map(|found| (found.uid(), found.gid()));
     let (user, group) = owner(from)?;
     if owner(to)? == (user, group) { Ok(()) } else { chown(to, Some(user), Some(group)) }
+}
+
+/// `None` if files that SQLite creates beside the database need no attention.
+pub(crate) fn shared_access(database: &Path) -> Option<SharedAccess> {
+    let found = fs::metadata(database).ok().filter(|_| !geteuid().is_root())?;
+    let (is_owner, group_writes) = (found.uid() == geteuid().as_raw(), found.mode() & 0o020 != 0);
+    let is_primary_group = found.gid() == getegid().as_raw();
+    if found.mode() & 0o002 != 0 || (is_owner && (is_primary_group || !group_writes)) {
+        return None;
+    }
+    let is_member = is_primary_group || getgroups().is_ok_and(|all| all.iter().any(|id| id.as_raw() == found.gid()));
+    Some(SharedAccess { owner: found.uid(), owner_can_write: is_owner || (group_writes && is_member) })
+}
+
+/// Gives `to` the group of `from`, if this user may.
+pub(crate) fn copy_group(from: &Path, to: &Path) {
+    let _ = fs::metadata(from).and_then(|found| lchown(to, None, Some(found.gid())));
+}
+
+/// Gives a file or directory that root has just created to the owner of its directory.
+pub(crate) fn inherit_owner(path: &Path) {
+    let directory = path.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    if let Ok(above) = fs::metadata(directory)
+        && geteuid().is_root()
+        && above.uid() != 0
+    {
+        let _ = lchown(path, Some(above.uid()), Some(above.gid()));
+    }
+}
+
+/// A handle for [`is_deleted`]. Only Linux has one that can be closed without releasing SQLite's locks.
+pub fn pin(path: &Path) -> Option<File> {
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::fs::{Mode, OFlags, open};
+        open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok().map(File::from)
+    }
+    #[cfg(not(target_os = "linux"))]
+    {
+        let _ = path;
+        None
+    }
+}
+
+/// Whether the file has no name any more.
+pub fn is_deleted(file: &File) -> bool {
+    file.metadata().is_ok_and(|found| found.nlink() == 0)
 }
 
 /// Whether a process has this id; `None` for an impossible id. Signal 0 also finds processes that are hidden from this user.

@@ -176,3 +176,22 @@ pub(crate) fn process(pid: u32) -> Process {
         Process::Gone
     }
 }
+
+/// New files inherit their directory's permissions on Windows.
+pub(crate) fn shared_access(_: &Path) -> Option<super::SharedAccess> {
+    None
+}
+
+pub(crate) fn copy_group(_: &Path, _: &Path) {}
+
+pub(crate) fn inherit_owner(_: &Path) {}
+
+/// An open database cannot be deleted on Windows.
+pub fn pin(_: &Path) -> Option<std::fs::File> {
+    None
+}
+
+/// See [`pin`].
+pub fn is_deleted(_: &std::fs::File) -> bool {
+    false
+}

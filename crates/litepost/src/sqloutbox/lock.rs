@@ -48,7 +48,10 @@ impl DrainLock {
         let path = folder.join(LOCK_FILE);
         let refused = |error: io::Error| StoreError::CannotOpen { path: path.clone(), reason: error.to_string() };
         let file = match File::create_new(&path) {
-            Ok(file) => file.set_modified(UNIX_EPOCH + NEVER_STARTED).map(|()| file),
+            Ok(file) => {
+                platform::inherit_owner(&path);
+                file.set_modified(UNIX_EPOCH + NEVER_STARTED).map(|()| file)
+            }
             Err(_) => OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path),
         };
         let file = file.map_err(refused)?;

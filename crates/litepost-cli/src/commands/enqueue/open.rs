@@ -22,7 +22,7 @@ pub(super) fn writer(path: &Path, make: bool) -> Result<Connection, Failure> {
 
 fn new_file(path: &Path) -> Result<Connection, Failure> {
     if let Some(folder) = path.parent() {
-        std::fs::create_dir_all(folder).map_err(|error| {
+        litepost::ownership::create_directories(folder).map_err(|error| {
             Failure::user(format!("cannot create the directory {}: {error}", folder.display()), "check the permissions")
         })?;
     }

@@ -88,7 +88,7 @@ impl Target {
                 "the file does not exist; create it with its tables, or set connection.create = true",
             ));
         }
-        let mut db = Connection::open_with_flags(&settings.path, flags).map_err(fail)?;
+        let mut db = litepost::ownership::open(&settings.path, flags).map_err(fail)?;
         db.busy_handler(Some(wait_for_lock)).map_err(fail)?;
         // Of this connection only, nothing that stays in the file. Confirmed means on disk.
         db.pragma_update(None, "synchronous", "FULL").map_err(fail)?;

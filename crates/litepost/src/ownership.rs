@@ -1,0 +1,58 @@
+//! Keeps a process of another user from creating files that the application cannot write.
+//!
+//! SQLite creates the -wal and -shm as the user who opens the database, even to read it, and with the database's mode. Only
+//! root's are given to the database's owner. Shared with litepost's other crates; not a stable API.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rusqlite::{Connection, OpenFlags, ffi};
+
+use crate::{durable, platform};
+
+/// Opens a database. Fails, before anything is created, if using it would lock its owner out.
+pub fn open(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
+    let is_new = flags.contains(OpenFlags::SQLITE_OPEN_CREATE) && !path.exists();
+    let connection = Connection::open_with_flags(path, flags)?;
+    if is_new {
+        platform::inherit_owner(path);
+    }
+    let Some(access) = platform::shared_access(path) else { return Ok(connection) };
+    if !durable::header_says_wal(&connection) {
+        return Ok(connection);
+    }
+    let files = wal_files(path);
+    if !access.owner_can_write && !files.iter().all(|file| file.exists()) {
+        let message = format!(
+            "it belongs to user {}, who could not write the -wal and -shm files that this user would create; run \
+             litepost as that user, or make the database writable by a group that both belong to",
+            access.owner
+        );
+        return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CANTOPEN), Some(message)));
+    }
+    // The first read creates them. If it fails, the caller's own read reports why.
+    let _ = connection.query_row("PRAGMA main.schema_version", [], |_| Ok(()));
+    for file in &files {
+        platform::copy_group(path, file);
+    }
+    Ok(connection)
+}
+
+/// The -wal and the -shm of a database. They are beside the file that a symbolic link leads to.
+#[must_use]
+pub fn wal_files(database: &Path) -> [PathBuf; 2] {
+    let real = database.canonicalize().unwrap_or_else(|_| database.to_owned());
+    ["-wal", "-shm"].map(|suffix| {
+        let mut name = real.clone().into_os_string();
+        name.push(suffix);
+        name.into()
+    })
+}
+
+/// Creates a directory and its parents. Those that root creates belong to the owner of the directory above.
+pub fn create_directories(path: &Path) -> io::Result<()> {
+    let missing: Vec<&Path> = path.ancestors().take_while(|above| !above.exists()).collect();
+    std::fs::create_dir_all(path)?;
+    missing.into_iter().rev().for_each(platform::inherit_owner);
+    Ok(())
+}
