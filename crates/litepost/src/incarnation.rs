@@ -8,6 +8,7 @@ use std::path::Path;
 
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 use serde::Serialize;
+use sha2::{Digest as _, Sha256};
 
 use crate::error::{Doing as _, StoreError};
 
@@ -41,7 +42,10 @@ pub fn marked(connection: &Connection, path: impl AsRef<Path>) -> Result<Marked,
 
 /// Marks a file that has no mark yet; an error when it is a copy. For a relay that is about to deliver.
 pub fn claim(connection: &mut Connection, path: impl AsRef<Path>) -> Result<(), StoreError> {
-    let path = path.as_ref();
+    claim_as(connection, path.as_ref(), None)
+}
+
+pub(crate) fn claim_as(connection: &mut Connection, path: &Path, tenant: Option<&str>) -> Result<(), StoreError> {
     match marked(connection, path)? {
         Marked::Same | Marked::Unknown => return Ok(()),
         Marked::Copy => return Err(StoreError::CopiedFile { path: path.to_owned() }),
@@ -49,6 +53,16 @@ pub fn claim(connection: &mut Connection, path: impl AsRef<Path>) -> Result<(), 
     }
     let tx =
         connection.transaction_with_behavior(TransactionBehavior::Immediate).doing("recording the file's identity")?;
+    // Derived and not random, so that ledgers still recognise a tenant restored from a backup older than its first claim.
+    if let Some(tenant) = tenant
+        && marked(&tx, path)? == Marked::Not
+    {
+        let digest = Sha256::digest(format!("{}/{tenant}", crate::log::meta(&tx, "origin")?));
+        let origin = digest.iter().take(16).fold(0_u128, |all, byte| all << 8 | u128::from(*byte));
+        let sql = "UPDATE main.litepost_meta SET value = ?1 \
+                   WHERE name = 'origin' AND NOT EXISTS (SELECT 1 FROM main.litepost_cursor)";
+        tx.execute(sql, [format!("{origin:032x}")]).doing("recording the file's identity")?;
+    }
     if let Some(mark) = mark_of(path) {
         tx.execute("INSERT OR IGNORE INTO main.litepost_meta (name, value) VALUES ('file_mark', ?1)", [mark])
             .doing("recording the file's identity")?;

@@ -46,6 +46,7 @@ pub struct LogReader {
     newest: Option<(Seq, Box<str>)>,
     /// The newest event that there was before the last sync: it is durable, and so is all before it.
     synced: Option<(Seq, Vec<u8>)>,
+    default_source: Option<Box<str>>,
 }
 
 impl LogReader {
@@ -64,12 +65,26 @@ impl LogReader {
 
     fn of(connection: Connection) -> Result<Self, StoreError> {
         let scanner = Scanner::on(&connection)?;
-        Ok(Self { connection, durable: Durable::default(), scanner, newest: None, synced: None })
+        Ok(Self { connection, durable: Durable::default(), scanner, newest: None, synced: None, default_source: None })
     }
 
     /// How much of the file this connection keeps in memory, KiB; SQLite's own default is 2,000.
     pub fn keep_pages(&self, kib: usize) -> Result<(), StoreError> {
         connection::keep_pages(&self.connection, kib)
+    }
+
+    /// Sets the `source` with which events are read that have none.
+    pub fn set_default_source(&mut self, source: Option<&str>) {
+        self.default_source = source.map(Box::from);
+    }
+
+    fn with_source(&self, chunk: Arc<Chunk>) -> Arc<Chunk> {
+        let Some(source) = &self.default_source else { return chunk };
+        let mut events = chunk.events().to_vec();
+        for event in events.iter_mut().filter(|event| event.source.as_deref().is_none_or(str::is_empty)) {
+            event.source = Some(source.clone());
+        }
+        Chunk::with_gaps(events, chunk.pruned_upto())
     }
 
     /// Opens the log for looking only: SQLite itself refuses every write.
@@ -146,7 +161,7 @@ impl LogReader {
         {
             self.newest = Some((last.seq, Box::from(&*last.id)));
         }
-        Ok(chunk)
+        Ok(self.with_source(chunk))
     }
 
     /// As [`LogReader::read_after`], but where pruning has passed `after`, the events that were set aside come first. The
@@ -177,7 +192,7 @@ impl LogReader {
             }
         }
         let (events, upto) = if read > 0 { (decoder.finish(), upto) } else { (chunk, upto.min(oldest.prev())) };
-        Ok(Chunk::with_gaps(events.events().to_vec(), upto))
+        Ok(self.with_source(Chunk::with_gaps(events.events().to_vec(), upto)))
     }
 
     /// What was read so far went to nobody: [`LogReader::recognise`] does not look for it any more.
@@ -219,7 +234,7 @@ impl LogReader {
         let mut wanted = seqs.to_vec();
         wanted.sort_unstable();
         wanted.dedup();
-        let chunk = read_each(&snapshot, &wanted)?;
+        let chunk = self.with_source(read_each(&snapshot, &wanted)?);
         snapshot.commit().doing(DOING)?;
         Ok((0..chunk.events().len()).filter_map(|at| EventRef::new(&chunk, at)).collect())
     }

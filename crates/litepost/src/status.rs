@@ -297,7 +297,7 @@ fn destination(
     let worst = lanes.iter().max_by_key(|lane| badness(&lane.shown.state)).unwrap_or(&lanes[0]);
     let blocked_error = if lines.keys > lines.held { blocked_error(connection, &name)? } else { None };
     let total = |at: usize| lanes.iter().map(|lane| lane.counters[at]).sum();
-    let condition = condition(lanes, &worst.shown.state, blocked_error.is_some(), now);
+    let condition = condition(lanes, &worst.shown.state, blocked_error.is_some(), unread == 0, now);
     Ok(DestinationStatus {
         condition,
         destination: name,
@@ -323,11 +323,12 @@ fn destination(
 
 /// The condition without regard to pauses and copies. A killed relay leaves its name in the lease, so the owner alone
 /// proves nothing.
-fn condition(lanes: &[LaneRow], state: &str, retrying: bool, now: Millis) -> Condition {
-    let served = |lane: &LaneRow| {
-        lane.shown.owner.is_some()
-            && now.0 <= lane.lease_until.0
-            && !lane.shown.holder.as_deref().is_some_and(holder_is_gone)
+fn condition(lanes: &[LaneRow], state: &str, retrying: bool, caught_up: bool, now: Millis) -> Condition {
+    let served = |lane: &LaneRow| match (&lane.shown.owner, lane.shown.holder.as_deref()) {
+        (Some(_), holder) => now.0 <= lane.lease_until.0 && !holder.is_some_and(holder_is_gone),
+        // A relay with many files has closed this one, and watches it.
+        (None, Some(holder)) if caught_up => !holder_is_gone(holder),
+        (None, holder) => holder.and_then(crate::lanes::HolderInfo::of).is_some_and(|holder| holder.runs_here()),
     };
     match state {
         "closed" | "open" | "half_open" if !lanes.iter().any(served) => Condition::NoRelayRunning,

@@ -158,47 +158,55 @@ impl LaneStore {
 
     /// Shows a pulse. False when the lease is gone.
     pub fn renew(&mut self, lease: &Lease) -> Result<bool, StoreError> {
-        let shown = self.shown.of(lease);
-        self.on_lease(
+        Ok(self.renew_all(&[lease])? == [true])
+    }
+
+    /// Renews several leases in one transaction. False for each one that is gone.
+    pub fn renew_all(&mut self, leases: &[&Lease]) -> Result<Vec<bool>, StoreError> {
+        let leases: Vec<_> = leases.iter().map(|lease| (*lease, self.shown.of(lease))).collect();
+        self.on_leases(
             [Point::RenewBeforeCommit, Point::RenewAfterCommit],
             "renewing a lease",
             "UPDATE main.litepost_cursor SET beat = beat + 1, renewed_at = ?5 \
              WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner = ?4 AND beat BETWEEN ?6 AND ?7 RETURNING beat",
-            lease,
-            shown,
+            &leases,
         )
     }
 
     /// Gives the lane back, so that another process need not wait. False when the lease was gone.
     pub fn release(&mut self, lease: &Lease) -> Result<bool, StoreError> {
         // Whatever pulse it has: what is ours by its token is nobody's afterwards.
-        self.on_lease(
+        self.on_leases(
             [Point::ReleaseBeforeCommit, Point::ReleaseAfterCommit],
             "releasing a lease",
             "UPDATE main.litepost_cursor SET owner = NULL, holder = NULL, beat = beat + 1, renewed_at = ?5 \
              WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner = ?4 AND beat BETWEEN ?6 AND ?7 RETURNING beat",
-            lease,
-            (i64::MIN, i64::MAX),
-        )
+            &[(lease, (i64::MIN, i64::MAX))],
+        ).map(|released| released == [true])
     }
 
-    fn on_lease(
+    fn on_leases(
         &mut self,
         [before, after]: [Point; 2],
         doing: &'static str,
         sql: &str,
-        lease: &Lease,
-        shown: (i64, i64),
-    ) -> Result<bool, StoreError> {
+        leases: &[(&Lease, (i64, i64))],
+    ) -> Result<Vec<bool>, StoreError> {
         let now = clock::wall();
         let mut after_this = self.shown.clone();
         // A transaction of its own that begins IMMEDIATE: a bare UPDATE would read first and could fail for it.
         let tx = self.write(doing)?;
-        let whose = params![&*lease.destination, lease.lane, lease.token, &*lease.owner, now.0, shown.0, shown.1];
-        let beat: Option<i64> =
-            tx.prepare_cached(sql).and_then(|mut s| s.query_row(whose, |row| row.get(0)).optional()).doing(doing)?;
-        if let Some(beat) = beat {
-            after_this.set(lease, beat);
+        let mut found = Vec::with_capacity(leases.len());
+        for (lease, shown) in leases {
+            let whose = params![&*lease.destination, lease.lane, lease.token, &*lease.owner, now.0, shown.0, shown.1];
+            let beat: Option<i64> = tx
+                .prepare_cached(sql)
+                .and_then(|mut s| s.query_row(whose, |row| row.get(0)).optional())
+                .doing(doing)?;
+            if let Some(beat) = beat {
+                after_this.set(lease, beat);
+            }
+            found.push(beat.is_some());
         }
         failpoint::pass(before, doing)?;
         if let Err(error) = tx.commit().doing(doing) {
@@ -207,7 +215,7 @@ impl LaneStore {
         }
         self.shown = after_this;
         failpoint::hit(after);
-        Ok(beat.is_some())
+        Ok(found)
     }
 }
 

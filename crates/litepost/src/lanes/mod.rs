@@ -5,6 +5,7 @@
 //! nothing.
 
 mod aside;
+mod demand;
 mod earlier;
 mod holder;
 mod lease;
@@ -34,6 +35,7 @@ use crate::schema;
 use crate::sqloutbox::{Bridge, Step};
 
 pub use aside::Tended;
+pub use demand::Demand;
 pub use earlier::{Dependent, may_wait_for_earlier};
 pub use holder::{HolderInfo, holder_is_gone};
 pub(crate) use lease::wishes;
@@ -266,6 +268,12 @@ impl LaneStore {
     /// Marks the file as the one that is delivered from; an error when it is a copy, see [`crate::incarnation`].
     pub fn claim_file(&mut self, path: impl AsRef<Path>) -> Result<(), StoreError> {
         crate::incarnation::claim(&mut self.connection, path)
+    }
+
+    /// As [`LaneStore::claim_file`], for a file that may be a copy of a template: the first claim derives its own origin from
+    /// the template's and `tenant`.
+    pub fn claim_tenant_file(&mut self, path: &Path, tenant: &str) -> Result<(), StoreError> {
+        crate::incarnation::claim_as(&mut self.connection, path, Some(tenant))
     }
 
     /// Limits what may wait for delivery, see [`schema::set_max_pending`].

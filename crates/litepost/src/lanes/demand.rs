@@ -1,0 +1,81 @@
+//! Whether a file has work for a relay, so that one with many files can keep the others closed.
+//!
+//! Invariant: asking takes no write lock.
+
+use litepost_core::{Millis, Seq};
+use rusqlite::params;
+
+use super::LaneStore;
+use crate::error::{Doing as _, StoreError};
+use crate::log;
+
+/// What the lanes of some destinations have to do. Paused and stalled lanes have nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Demand {
+    /// A lane has work, or a destination is not registered yet. That includes another relay's lane: it may have died.
+    pub ready: bool,
+    /// A lane has work, but its destination is unavailable.
+    pub obstructed: bool,
+    /// When the next retry or scheduled event is due, if that is in the future.
+    pub due: Option<Millis>,
+    /// The lanes' counters added up: it changes when an event is settled.
+    pub progress: i64,
+}
+
+impl LaneStore {
+    /// What the relay named `owner` has to do for `destinations`.
+    pub fn demand(&self, destinations: &[String], owner: &str, now_wall: Millis) -> Result<Demand, StoreError> {
+        let doing = "checking for pending events";
+        let head = self.head()?;
+        let mut lanes = self
+            .connection
+            .prepare_cached(
+                "SELECT acked, acked + delivered + dead, state = 'closed' OR coalesce(owner, ?2) <> ?2, \
+                 state = 'stalled' OR EXISTS (SELECT 1 FROM main.litepost_pause \
+                     WHERE destination = ?1 AND kind = 'destination'), \
+                 (SELECT min(iif(b.state = 'releasing', 0, next_attempt)) FROM main.litepost_blocked AS b \
+                     WHERE b.destination = ?1 AND b.lane = c.lane AND b.state <> 'held') \
+                 FROM main.litepost_cursor AS c WHERE destination = ?1",
+            )
+            .doing(doing)?;
+        let mut demand = Demand::default();
+        for destination in destinations {
+            let rows: Vec<(i64, i64, bool, bool, Option<i64>)> = lanes
+                .query_map(params![destination, owner], |row| row.try_into())
+                .and_then(Iterator::collect)
+                .doing(doing)?;
+            demand.ready |= rows.is_empty();
+            for (acked, progress, usable, stopped, due) in rows {
+                demand.progress = demand.progress.wrapping_add(progress);
+                if stopped {
+                    continue;
+                }
+                let due = due.map(Millis);
+                if Seq(acked) != head || due.is_some_and(|due| due <= now_wall) {
+                    demand.ready |= usable;
+                    demand.obstructed |= !usable;
+                } else {
+                    demand.due = demand.due.into_iter().chain(due).min();
+                }
+            }
+        }
+        Ok(demand)
+    }
+
+    /// Records which process watches the free lanes of `destinations` while it has the file closed, for `status` and `reload`.
+    pub fn note_watcher(&mut self, destinations: &[String], holder_json: &str) -> Result<(), StoreError> {
+        let doing = "recording the relay that watches the file";
+        let tx = self.write(doing)?;
+        for destination in destinations {
+            let sql = "UPDATE main.litepost_cursor SET holder = ?2 WHERE destination = ?1 AND owner IS NULL";
+            tx.execute(sql, [destination.as_str(), holder_json]).doing(doing)?;
+        }
+        tx.commit().doing(doing)
+    }
+
+    /// The outbox's random id. It changes when the tables are dropped and created again.
+    pub fn origin(&self) -> Result<String, StoreError> {
+        log::meta(&self.connection, "origin")
+    }
+}
