@@ -5,10 +5,10 @@
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-use clap::builder::{PathBufValueParser, TypedValueParser as _};
 use clap::{Args, Parser, Subcommand};
 
 use crate::commands;
+use crate::places::DatabaseName;
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -135,23 +135,14 @@ impl Command {
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct Where {
     /// The outbox database, or a directory of outbox files
-    #[arg(long, short = 'd', value_name = "FILE", value_parser = PathBufValueParser::new().try_map(path))]
+    #[arg(long, short = 'd', value_name = "FILE", value_parser = DatabaseName)]
     pub(crate) database: Option<PathBuf>,
     /// An app's directory of outbox files
-    #[arg(long, value_name = "DIR", conflicts_with = "database")]
+    #[arg(long, value_name = "DIR", conflicts_with = "database", value_parser = DatabaseName)]
     pub(crate) db_dir: Option<PathBuf>,
     /// Configuration file [default: litepost.toml or outbox.toml in the working directory]
     #[arg(long, short = 'c', value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-}
-
-/// SQLite takes these names for something else than a file, and not every command asks SQLite.
-fn path(given: PathBuf) -> Result<PathBuf, &'static str> {
-    match given.to_str() {
-        Some(":memory:") => Err("an outbox must be a file; an in-memory database is lost when the command exits"),
-        Some(uri) if uri.starts_with("file:") => Err("give the path of the file, not a URI"),
-        _ => Ok(given),
-    }
 }
 
 /// A number as Python's `int` reads it, for sqloutbox's flags: one that no row can have is none of the parser's business.

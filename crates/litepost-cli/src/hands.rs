@@ -103,7 +103,7 @@ impl Of {
 
 /// The outbox files that a command is about and that are there.
 pub(crate) fn files(place: &Where) -> Result<Vec<PathBuf>, Failure> {
-    let files = place.load(Purpose::Look)?.files();
+    let files = place.load_usable(Purpose::Look)?.files();
     let several = files.len() > 1;
     Ok(files.into_iter().filter(|path| !several || path.exists()).collect())
 }

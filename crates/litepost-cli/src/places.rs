@@ -2,13 +2,47 @@
 //!
 //! Used by every command that takes `--database` or `--config`.
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
-use litepost_relay::config::{Config, OutboxFile, Purpose};
+use clap::builder::{PathBufValueParser, TypedValueParser};
+use litepost::StoreError;
+use litepost_relay::config::{Config, OutboxFile, Purpose, database_path, is_pattern};
 
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::report;
+
+/// Parses a path or a SQLite URL. Unlike clap's own errors, its errors do not repeat the value, which may hold a password.
+#[derive(Clone)]
+pub(crate) struct DatabaseName;
+
+impl TypedValueParser for DatabaseName {
+    type Value = PathBuf;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        arg: Option<&clap::Arg>,
+        value: &OsStr,
+    ) -> Result<PathBuf, clap::Error> {
+        let invalid = |why: String| {
+            let flag = arg.map(ToString::to_string).unwrap_or_default();
+            clap::Error::raw(clap::error::ErrorKind::ValueValidation, format!("invalid value for '{flag}': {why}\n"))
+        };
+        let path = match value.to_str().filter(|name| !name.is_empty()) {
+            Some(name) => database_path(name).map_err(invalid)?.into(),
+            None => PathBufValueParser::new().parse_ref(command, arg, value)?,
+        };
+        if is_pattern(&path) {
+            let name = path.display();
+            return Err(invalid(format!(
+                "{name} is a pattern; name one file, or set it as `database` in a configuration"
+            )));
+        }
+        Ok(path)
+    }
+}
 
 /// What was named.
 pub(crate) enum Place {
@@ -31,6 +65,13 @@ impl Where {
             }
             _ => self.load(purpose),
         }
+    }
+
+    /// As [`Where::load`], without the files that [`Place::skip_unusable`] leaves out.
+    pub(crate) fn load_usable(&self, purpose: Purpose) -> Result<Place, Failure> {
+        let mut place = self.load(purpose)?;
+        place.skip_unusable();
+        Ok(place)
     }
 
     /// Loads what was named; without arguments the configuration in the working folder.
@@ -91,6 +132,24 @@ pub(crate) fn config(named: Option<&Path>, purpose: Purpose) -> Result<Config, F
 }
 
 impl Place {
+    /// Leaves out, with a warning, the files of a pattern that have no outbox or cannot be read. True if one cannot be read.
+    pub(crate) fn skip_unusable(&mut self) -> bool {
+        let Self::Config(config) = self else { return false };
+        let mut unreadable = false;
+        for app in config.apps.iter_mut().filter(|app| app.is_pattern()) {
+            for path in app.candidates() {
+                let opened = litepost::connection::open(&path, litepost::connection::Access::ReadOnly);
+                let Err(error) = opened.and_then(|file| litepost::schema::require_current(&file)) else { continue };
+                if !error.is_transient() {
+                    unreadable |= !matches!(error, StoreError::NotMigrated | StoreError::Missing { .. });
+                    report::say(&format!("warning: skipping {}: {error}", path.display()));
+                    app.skip_file(path);
+                }
+            }
+        }
+        unreadable
+    }
+
     /// The outbox files.
     pub(crate) fn files(&self) -> Vec<PathBuf> {
         match self {

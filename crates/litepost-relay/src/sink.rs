@@ -110,6 +110,12 @@ pub trait SinkFactory: Send + Sync {
         false
     }
 
+    /// The name of the outbox file, if a `database` pattern has matched it. Set by the configuration, not by destinations.
+    #[doc(hidden)]
+    fn tenant(&self) -> Option<&str> {
+        None
+    }
+
     /// Whether a single process can have the destination. Another one is told so with [`UnavailableKind::Fenced`], and leaves its
     /// lanes to the one that has it.
     ///

@@ -30,9 +30,10 @@ fast-forward --in-place` afterwards.";
 #[command(after_help = BACKUP)]
 pub(crate) struct Backup {
     /// The database that holds the outbox
-    #[arg(long, short = 'd', value_name = "FILE")]
+    #[arg(long, short = 'd', value_name = "FILE", value_parser = crate::places::DatabaseName)]
     database: PathBuf,
     /// Path of the backup to write
+    #[arg(value_parser = crate::places::DatabaseName)]
     to: PathBuf,
     /// Overwrite an existing file
     #[arg(long)]
@@ -47,9 +48,10 @@ pub(crate) struct Backup {
 #[command(after_help = RESTORE)]
 pub(crate) struct Restore {
     /// The backup to restore
+    #[arg(value_parser = crate::places::DatabaseName)]
     from: PathBuf,
     /// The database to create
-    #[arg(long, short = 'd', value_name = "FILE")]
+    #[arg(long, short = 'd', value_name = "FILE", value_parser = crate::places::DatabaseName)]
     database: PathBuf,
     /// Overwrite an existing database; no program may have it open
     #[arg(long)]

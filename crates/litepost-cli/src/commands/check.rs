@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use litepost::connection::{self, Access};
+use litepost::incarnation::{self, Marked};
 use litepost::schema::SchemaState;
 use litepost_core::Millis;
 use litepost_relay::config::{Config, ConfigError, OutboxFile, Problem, Purpose, Severity, Source};
@@ -193,6 +194,10 @@ fn outboxes(config: &Config) -> (Vec<OutboxRow>, Vec<Problem>) {
             OutboxRow { app: file.app, database: file.path.display().to_string(), state, journal_mode }
         })
         .collect();
+    for app in config.apps.iter().filter(|app| app.is_pattern() && app.candidates().is_empty()) {
+        let key = format!("app.{}.database", app.name);
+        problems.push(Problem::warning(&key, format!("{key} matches no file yet")).hint("check the pattern"));
+    }
     (rows, problems)
 }
 
@@ -244,6 +249,11 @@ fn look(path: &Path, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> 
         }
     };
     let word = match state {
+        SchemaState::Current(_) | SchemaState::Older(_) if is_copy(path) => {
+            let error = litepost::StoreError::CopiedFile { path: path.to_owned() };
+            problems.push(Problem::error(key, error.to_string()).hint(error.hint()));
+            "copied".into()
+        }
         SchemaState::Current(version) | SchemaState::Older(version) => format!("ready, schema version {version}"),
         // The relay makes its tables beside sqloutbox's.
         SchemaState::Absent if old => "sqloutbox's".into(),
@@ -277,13 +287,21 @@ fn look(path: &Path, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> 
         }
         _ => "unknown".into(),
     };
-    if journal_mode != "wal" {
-        problems.push(
-            Problem::warning(key, format!("{name} is in journal mode {journal_mode}: the relay's reads block writers"))
-                .hint("run `PRAGMA journal_mode = WAL` once, if the application supports it"),
-        );
-    }
+    problems.extend(without_wal(path, key, &journal_mode));
     (word, Some(journal_mode))
+}
+
+fn is_copy(path: &Path) -> bool {
+    let marked = connection::open(path, Access::ReadOnly).and_then(|file| incarnation::marked(&file, path));
+    matches!(marked, Ok(Marked::Copy))
+}
+
+fn without_wal(path: &Path, key: &str, journal_mode: &str) -> Option<Problem> {
+    let name = path.display();
+    (journal_mode != "wal").then(|| {
+        Problem::warning(key, format!("{name} is in journal mode {journal_mode}: the relay's reads block writers"))
+            .hint("run `PRAGMA journal_mode = WAL` once, if the application supports it")
+    })
 }
 
 fn tell(config: &Config, outboxes: &[OutboxRow], problems: &[Problem], plan: Option<&[Looked]>) -> Result<(), Failure> {

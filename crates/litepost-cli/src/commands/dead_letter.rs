@@ -106,7 +106,7 @@ pub(crate) fn run(command: &DeadLetter) -> Result<(), Failure> {
 
 /// The outbox files that are there: one of a db_dir is made by its first event.
 fn files(place: &Where) -> Result<Vec<PathBuf>, Failure> {
-    let mut files = place.load(Purpose::Look)?.files();
+    let mut files = place.load_usable(Purpose::Look)?.files();
     files.retain(|path| path.exists());
     Ok(files)
 }

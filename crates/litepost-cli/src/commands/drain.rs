@@ -8,7 +8,6 @@ use std::time::Duration;
 use clap::Args;
 use litepost::connection::{self, Access};
 use litepost::operate::{self, Progress, Scope};
-use rusqlite::Connection;
 
 use crate::args::Where;
 use crate::clock;
@@ -55,34 +54,36 @@ pub(crate) struct Drain {
 /// Waits.
 pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     let began = clock::start();
-    let mut files: Vec<(PathBuf, Connection, Progress)> = Vec::new();
+    let mut files: Vec<(PathBuf, Progress)> = Vec::new();
     for path in hands::files_of(&command.place, &command.destination)? {
         let about = |error: litepost::StoreError| Failure::from(error).about(&path);
         let connection = connection::open(&path, Access::ReadOnly).map_err(about)?;
         let head = operate::head(&connection).map_err(about)?;
         let progress = operate::progress(&connection, &command.destination, head).map_err(about)?;
-        files.push((path, connection, progress));
+        files.push((path, progress));
     }
-    let waits = !command.hands.dry_run && files.iter().any(|(_, _, progress)| !progress.is_done());
+    let waits = !command.hands.dry_run && files.iter().any(|(_, progress)| !progress.is_done());
     if waits && let Some(why) = nobody_delivers(&files, &command.destination)? {
         report::say(&crate::hints::complete(&why));
     }
     loop {
-        for (path, connection, progress) in &mut files {
-            *progress = operate::progress(connection, &command.destination, progress.until)
+        // Opened for each poll: a pattern may match more files than a process can have open.
+        for (path, progress) in files.iter_mut().filter(|(_, progress)| !progress.is_done()) {
+            *progress = connection::open(&*path, Access::ReadOnly)
+                .and_then(|file| operate::progress(&file, &command.destination, progress.until))
                 .map_err(|error| Failure::from(error).about(path))?;
         }
         let late = began.elapsed() >= Duration::from_secs(command.timeout);
-        if late || command.hands.dry_run || files.iter().all(|(_, _, progress)| progress.is_done()) {
+        if late || command.hands.dry_run || files.iter().all(|(_, progress)| progress.is_done()) {
             break;
         }
         std::thread::sleep(LOOK_EVERY);
     }
-    let done = files.iter().all(|(_, _, progress)| progress.is_done());
-    let waiting: i64 = files.iter().map(|(_, _, progress)| progress.waiting).sum();
+    let done = files.iter().all(|(_, progress)| progress.is_done());
+    let waiting: i64 = files.iter().map(|(_, progress)| progress.waiting).sum();
     let pauses = command.then_pause && done;
     if pauses {
-        for (path, _, _) in &files {
+        for (path, _) in &files {
             command
                 .hands
                 .open_taking(path, command.taking)?
@@ -95,10 +96,11 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
 }
 
 /// Why it may take for ever.
-fn nobody_delivers(files: &[(PathBuf, Connection, Progress)], destination: &str) -> Result<Option<String>, Failure> {
+fn nobody_delivers(files: &[(PathBuf, Progress)], destination: &str) -> Result<Option<String>, Failure> {
     let name = harmless(destination);
-    for (path, connection, _) in files {
+    for (path, _) in files.iter().filter(|(_, progress)| !progress.is_done()) {
         let about = |error: litepost::StoreError| Failure::from(error).about(path);
+        let connection = &connection::open(path, Access::ReadOnly).map_err(about)?;
         let pauses = operate::pauses(connection).map_err(about)?;
         if pauses.iter().any(|pause| pause.destination == destination && pause.kind == "destination") {
             return Ok(Some(format!("{name} is paused; run `litepost resume {name}` to continue")));
@@ -111,11 +113,11 @@ fn nobody_delivers(files: &[(PathBuf, Connection, Progress)], destination: &str)
     Ok(None)
 }
 
-fn tell(command: &Drain, files: &[(PathBuf, Connection, Progress)], done: bool, paused: bool) -> Result<(), Failure> {
+fn tell(command: &Drain, files: &[(PathBuf, Progress)], done: bool, paused: bool) -> Result<(), Failure> {
     if command.json {
         let progress: Vec<_> = files
             .iter()
-            .map(|(path, _, progress)| {
+            .map(|(path, progress)| {
                 let mut document = serde_json::json!(progress);
                 document["database"] = path.display().to_string().into();
                 document
@@ -125,7 +127,7 @@ fn tell(command: &Drain, files: &[(PathBuf, Connection, Progress)], done: bool, 
     }
     let name = harmless(&command.destination);
     let mut out = Out::new();
-    for (_, _, progress) in files {
+    for (_, progress) in files {
         let (until, acked) = (progress.until, progress.acked);
         if progress.is_done() && progress.waiting == 0 {
             out.line(format_args!("{name} has settled all events up to {until}"))?;

@@ -275,6 +275,10 @@ fn outbox_of(config: &Config, app: Option<&str>, topic: &str) -> Result<PathBuf,
         })?,
     };
     match &app.outbox {
+        Outbox::Database(path) if app.is_pattern() => Err(Failure::user(
+            format!("cannot choose an outbox file from the pattern {}", path.display()),
+            "name one with --database FILE",
+        )),
         Outbox::Database(path) => Ok(path.clone()),
         Outbox::Folder(folder) => {
             litepost_relay::config::table_name(topic).map_err(|why| {

@@ -54,7 +54,7 @@ pub(crate) struct Forget {
 pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
     let name = &command.destination;
     let files = hands::files_of(&command.place, name)?;
-    let outboxes = command.place.load(Purpose::Look)?.outboxes();
+    let outboxes = command.place.load_usable(Purpose::Look)?.outboxes();
     let has_it = |path: &std::path::PathBuf| {
         let of_file = outboxes.iter().filter(|outbox| outbox.path == *path);
         of_file.flat_map(|outbox| &outbox.routes).any(|(destination, _)| *destination.name == **name)
@@ -119,7 +119,7 @@ fn check_successors(command: &Forget, outbox: &OutboxFile) -> Result<(), Failure
 
 /// How far the forgotten destination has applied events in the database of `successor`. Only this step reads secrets.
 fn ledger_position(command: &Forget, outbox: &OutboxFile, successor: &str) -> Result<Option<Seq>, Failure> {
-    let files = command.place.load(Purpose::Deliver)?.outboxes();
+    let files = command.place.load_usable(Purpose::Deliver)?.outboxes();
     let mut routes = files.iter().filter(|file| file.path == outbox.path).flat_map(|file| &file.routes);
     let Some((successor, _)) = routes.find(|(destination, _)| *destination.name == *successor) else { return Ok(None) };
     hands::asking(last_applied(outbox, &command.destination, successor))?

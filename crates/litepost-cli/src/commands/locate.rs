@@ -50,7 +50,7 @@ pub(crate) fn run(command: &Locate) -> Result<(), Failure> {
         return of_sqloutbox(command, namespace, seq);
     }
     let event_id = command.event_id.as_deref().unwrap_or_default();
-    let place = command.place.load(Purpose::Look)?;
+    let place = command.place.load_usable(Purpose::Look)?;
     let outboxes = place.outboxes();
     let (mut lives, mut pruned) = (Vec::new(), false);
     for path in place.files() {
@@ -105,7 +105,7 @@ pub(crate) fn run(command: &Locate) -> Result<(), Failure> {
 /// sqloutbox's row, wherever it is: its own tables are asked, too, and its sync log says what it has delivered itself.
 fn of_sqloutbox(command: &Locate, namespace: &str, seq: i64) -> Result<(), Failure> {
     let mut found: Vec<(String, Sighting)> = Vec::new();
-    for path in command.place.load(Purpose::Look)?.files().into_iter().filter(|path| path.exists()) {
+    for path in command.place.load_usable(Purpose::Look)?.files().into_iter().filter(|path| path.exists()) {
         let connection = connection::open(&path, Access::ReadOnly)?;
         let seen = sightings(&connection, namespace, seq).map_err(|error| Failure::from(error).about(&path))?;
         found.extend(seen.into_iter().map(|sighting| (path.display().to_string(), sighting)));

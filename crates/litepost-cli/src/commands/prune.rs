@@ -67,7 +67,7 @@ struct Done {
 
 /// Prunes every file that was named.
 pub(crate) fn run(command: &Prune) -> Result<(), Failure> {
-    let place = command.place.load(Purpose::Look)?;
+    let place = command.place.load_usable(Purpose::Look)?;
     let outboxes = place.outboxes();
     let unrouted = if let Place::Config(config) = &place { config.retain_unrouted() } else { HashMap::new() };
     let mut all = Vec::new();

@@ -166,7 +166,7 @@ fn holders(files: &[PathBuf]) -> Result<BTreeSet<u32>, Failure> {
         }
         let Ok(status) = litepost::status::read(file, Millis(clock::wall_ms())) else { continue };
         let lanes = status.destinations.iter().flat_map(|destination| &destination.lanes);
-        let holders = lanes.filter(|lane| lane.owner.is_some()).filter_map(|lane| lane.holder.as_deref());
+        let holders = lanes.filter_map(|lane| lane.holder.as_deref());
         pids.extend(holders.filter_map(HolderInfo::of).filter(HolderInfo::runs_here).map(|holder| holder.pid));
     }
     if pids.is_empty() {

@@ -104,7 +104,7 @@ pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
 
 /// What the destination says that it has lost of the events of the outbox file at `path`.
 fn lost(command: &Rewind, path: &Path) -> Result<Lost, Failure> {
-    let (destination, outboxes) = (&command.destination, command.place.load(Purpose::Deliver)?.outboxes());
+    let (destination, outboxes) = (&command.destination, command.place.load_usable(Purpose::Deliver)?.outboxes());
     let routes = outboxes.iter().filter(|outbox| outbox.path == path);
     let mut routes = routes.flat_map(|outbox| outbox.routes.iter().map(move |(route, _)| (outbox, route)));
     let Some((outbox, route)) = routes.find(|(_, route)| route.name.to_string() == *destination) else {

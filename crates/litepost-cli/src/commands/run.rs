@@ -11,10 +11,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use litepost::StoreError;
 use litepost::connection::{self, Access};
 use litepost::schema::SchemaState;
 use litepost::sqloutbox::DrainLock;
-use litepost_relay::config::{Config, Purpose};
+use litepost_relay::config::{Config, Outbox, Purpose};
 use litepost_relay::relay::{Drained, LaneReport, Relay, RelayConfig, RunReport};
 
 use self::again::Files;
@@ -83,12 +84,7 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
         ));
     }
     let _alone = if others == Others::End { alone(&relay)? } else { Vec::new() };
-    for source in &relay.sources {
-        if !command.any_file_system {
-            filesystem::refuse_broken(&source.path)?;
-        }
-        ready(&source.path, source.may_be_missing)?;
-    }
+    check_files(&config, &relay, command.any_file_system, |_| !command.until_idle)?;
     let telemetry = Telemetry::start()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| {
@@ -137,8 +133,35 @@ fn alone(relay: &RelayConfig) -> Result<Vec<DrainLock>, Failure> {
     found.map(|folder| held(folder).map_err(Failure::from)).collect()
 }
 
+/// Checks the files before a relay gets them. It reports the faults of a pattern's files itself, and waits for a file for
+/// which `waits` is true.
+fn check_files(
+    config: &Config,
+    relay: &RelayConfig,
+    any_file_system: bool,
+    waits: impl Fn(&Path) -> bool,
+) -> Result<(), Failure> {
+    let single = |path: &Path| {
+        config
+            .apps
+            .iter()
+            .any(|app| !app.is_pattern() && matches!(&app.outbox, Outbox::Database(named) if named == path))
+    };
+    let mut directories = BTreeSet::new();
+    for source in &relay.sources {
+        let is_named = source.may_be_missing || single(&source.path);
+        if !any_file_system && (is_named || directories.insert(source.path.parent())) {
+            filesystem::refuse_broken(&source.path)?;
+        }
+        if is_named {
+            ready(&source.path, source.may_be_missing, waits(&source.path))?;
+        }
+    }
+    Ok(())
+}
+
 /// A file that cannot be delivered from is told at once, and not in a log that nobody reads.
-fn ready(path: &Path, may_be_missing: bool) -> Result<(), Failure> {
+fn ready(path: &Path, may_be_missing: bool, waits: bool) -> Result<(), Failure> {
     if may_be_missing && !path.exists() {
         return Ok(());
     }
@@ -154,6 +177,7 @@ fn ready(path: &Path, may_be_missing: bool) -> Result<(), Failure> {
         litepost::schema::require_current(&found)
     });
     match looked {
+        Err(StoreError::Missing { .. } | StoreError::NotMigrated) if waits => Ok(()),
         // A lock or a full disk passes; the relay tries again by itself.
         Err(error) if !error.is_transient() => Err(Failure::from(error).about(path)),
         _ => Ok(()),

@@ -3,6 +3,7 @@
 //! Called before delivery starts, so that an address that cannot be had is told at once. Invariants: a flag goes before
 //! `[admin]` of the configuration; a listener that ends later is logged and stops no delivery.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -128,9 +129,9 @@ async fn listen(
 
 /// The outbox files of a configuration, as they are shown.
 pub(crate) fn sources(relay: &RelayConfig, config: &Config) -> Vec<Source> {
-    let files = config.files();
+    let files: HashMap<_, _> = config.files().into_iter().map(|file| (file.path, file.routes)).collect();
     let source = |source: &SourceConfig| {
-        let routes = files.iter().filter(|file| file.path == source.path).flat_map(|file| &file.routes);
+        let routes = files.get(&source.path).into_iter().flatten();
         let own = routes.filter_map(|(to, policy)| Some((Arc::from(&*to.name), policy.freshness_ms?)));
         Source {
             path: source.path.clone(),

@@ -164,7 +164,7 @@ fn meant(command: &Skip) -> Result<Vec<(PathBuf, String, Vec<Seq>)>, Failure> {
 /// A row that the relay has not taken over is skipped where it is; false when there is none.
 fn at_sqloutbox(command: &Skip) -> Result<bool, Failure> {
     let (Some(namespace), Some(seq)) = (&command.namespace, command.seq) else { return Ok(false) };
-    for outbox in command.place.load(Purpose::Look)?.outboxes() {
+    for outbox in command.place.load_usable(Purpose::Look)?.outboxes() {
         if !outbox.path.exists() || outbox.table.as_deref().is_some_and(|table| table != namespace) {
             continue;
         }
@@ -202,7 +202,7 @@ fn at_sqloutbox(command: &Skip) -> Result<bool, Failure> {
 
 /// sqloutbox names a table and a number; its rows carry that number in a header.
 fn of_namespace(command: &Skip, namespace: &str, seq: i64) -> Result<Vec<(PathBuf, String, Vec<Seq>)>, Failure> {
-    let outboxes = command.place.load(Purpose::Look)?.outboxes();
+    let outboxes = command.place.load_usable(Purpose::Look)?.outboxes();
     let mut meant = Vec::new();
     for outbox in outboxes.iter().filter(|outbox| outbox.table.as_deref().is_none_or(|table| table == namespace)) {
         let takers = outbox.routes.iter().filter(|(destination, _)| destination.takes(namespace));

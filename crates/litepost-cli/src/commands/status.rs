@@ -38,7 +38,8 @@ pub(crate) struct Status {
 
 /// Shows it.
 pub(crate) fn run(command: &Status) -> Result<(), Failure> {
-    let place = command.place.load_as_sqloutbox(Purpose::Look)?;
+    let mut place = command.place.load_as_sqloutbox(Purpose::Look)?;
+    let skipped = place.skip_unusable();
     let (rows, unserved) = (standing::look(&place)?, standing::unserved_files(&place)?);
     let aside = unrouted::look(&place)?;
     if command.json {
@@ -56,7 +57,7 @@ pub(crate) fn run(command: &Status) -> Result<(), Failure> {
     for path in place.unreadable() {
         report::error(&format!("{} cannot be read", path.display()), "see `litepost verify`");
     }
-    if place.unreadable().is_empty() { Ok(()) } else { Err(Failure::Finding) }
+    if place.unreadable().is_empty() && !skipped { Ok(()) } else { Err(Failure::Finding) }
 }
 
 fn tell(rows: &[Row], unserved: &[Unserved], aside: &[SetAside]) -> Result<(), Failure> {

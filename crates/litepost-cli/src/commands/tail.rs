@@ -63,8 +63,9 @@ const CHUNK_BYTES: usize = 4 << 20;
 
 /// Shows them.
 pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
-    let place = command.place.load(Purpose::Look)?;
+    let place = command.place.load_usable(Purpose::Look)?;
     let files = place.files();
+    crate::platform::raise_descriptor_limit();
     let filter = Filter::new(command)?;
     // Before the first look: what is written after it is heard of.
     let commits = command.follow.then(|| Commits::watch(&files));

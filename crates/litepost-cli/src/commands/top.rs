@@ -75,7 +75,7 @@ pub(crate) fn run(command: &Top) -> Result<(), Failure> {
             "use `litepost status`, or `litepost status --json` in scripts",
         ));
     }
-    let place = command.place.load(Purpose::Look)?;
+    let place = command.place.load_usable(Purpose::Look)?;
     // A mistake is told before the screen is taken.
     let rows = standing::look(&place)?;
     let quiet = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());

@@ -15,6 +15,13 @@ use tokio::signal::unix::{self, SignalKind, signal};
 use super::Request;
 use crate::filesystem::Mounted;
 
+/// Allows as many open files as the system does.
+pub(crate) fn raise_descriptor_limit() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+}
+
 /// Runs the program on the main thread.
 pub(crate) fn run_main<T>(main: fn() -> T) -> T {
     main()

@@ -133,3 +133,6 @@ pub(crate) fn mount_of(path: &Path) -> Option<Mounted> {
     let remote = matches!(prefix.kind(), Prefix::UNC(..) | Prefix::VerbatimUNC(..));
     remote.then(|| Mounted { kind: NETWORK_SHARE.into(), at: prefix.as_os_str().into() })
 }
+
+/// Windows has no such limit.
+pub(crate) fn raise_descriptor_limit() {}

@@ -129,13 +129,13 @@ fn a_letter_is_exported_whole() {
 #[test]
 fn a_database_is_a_file_to_every_command() {
     let place = shop("");
-    for name in [":memory:", "file:shop.db"] {
+    for name in [":memory:", "file:shop.db?mode=memory"] {
         for command in ["migrate", "status", "tail"] {
             let answer = place.litepost(&[command, "--database", name]);
             assert!(answer.code != 0 && answer.stderr.contains("file"), "{answer:?}");
         }
     }
-    assert!(!place.path("file:shop.db").exists());
+    assert!(!place.path("file:shop.db?mode=memory").exists());
 }
 
 /// In strict order the topic is the line, whatever the keys are.

@@ -13,6 +13,7 @@ mod check_predicts;
 mod crash;
 mod daemon;
 mod decrypt;
+mod deployment;
 mod doctor;
 mod enqueue;
 mod events_table;

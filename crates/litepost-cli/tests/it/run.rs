@@ -186,12 +186,12 @@ fn a_file_that_cannot_be_delivered_from_is_told_at_once() {
     let place = Place::new();
     place.write("litepost.toml", CONFIG);
     assert_eq!(
-        place.bad(1, &["run"]),
+        place.bad(1, &["run", "--until-idle"]),
         "error: shop.db does not exist\n  hint: check the path, or create the file with `litepost migrate --create`\n"
     );
     rusqlite::Connection::open(place.path("shop.db")).unwrap().execute_batch("CREATE TABLE t (x)").unwrap();
     assert_eq!(
-        place.bad(1, &["run"]),
+        place.bad(1, &["run", "--until-idle"]),
         "error: shop.db: the database has no litepost tables\n  hint: run `litepost migrate`\n"
     );
 }

@@ -8,6 +8,8 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use super::keys::{Given, Scope};
+use super::location::database_path;
+use super::pattern::Pattern;
 use super::policy::FilePolicy;
 use super::problem::{Problem, Span};
 use super::reader::{Value, nearest};
@@ -207,6 +209,35 @@ pub(crate) fn shared_files(specs: &[AppSpec], folder: &Path, problems: &mut Vec<
     }
 }
 
+fn patterns<'a>(specs: &'a [AppSpec], folder: &'a Path) -> impl Iterator<Item = (&'a AppSpec, Pattern)> {
+    specs.iter().filter_map(|spec| Some((spec, Pattern::new(folder, Path::new(&spec.keys.database.as_ref()?.value))?)))
+}
+
+/// A pattern must not match another app's files.
+pub(crate) fn patterns_apart(specs: &[AppSpec], folder: &Path, problems: &mut Vec<Problem>) {
+    for (spec, pattern) in patterns(specs, folder) {
+        for other in specs.iter().filter(|other| other.path != spec.path) {
+            let (given, path) = match (&other.keys.database, &other.keys.db_dir) {
+                (Some(given), _) => (given, PathBuf::from(&given.value)),
+                (None, Some(given)) => (given, Path::new(&given.value).join("*.db")),
+                (None, None) => continue,
+            };
+            let files = Pattern::new(folder, &path).map(|theirs| theirs.files()).unwrap_or_default();
+            if files.iter().chain([&folder.join(path)]).any(|file| pattern.covers(file)) {
+                problems.push(
+                    Problem::error(
+                        &given.key,
+                        format!("the pattern of {} matches a file of {}", spec.path, other.path),
+                    )
+                    .at(given.span.clone())
+                    .label("also matched by that pattern")
+                    .hint("narrow the pattern, or move the files to another directory"),
+                );
+            }
+        }
+    }
+}
+
 /// A destination that is an outbox itself would be written over, or have its statements run beside the log.
 pub(crate) fn targets_apart(specs: &[AppSpec], folder: &Path, problems: &mut Vec<Problem>) {
     let place = |given: &Option<Given<String>>| given.as_ref().map(|given| real(&folder.join(&given.value)));
@@ -222,6 +253,7 @@ pub(crate) fn targets_apart(specs: &[AppSpec], folder: &Path, problems: &mut Vec
             continue;
         };
         let Value::Text(text) = &node.value else { continue };
+        let Ok(text) = database_path(text) else { continue };
         let path = real(&folder.join(text));
         // Another database may stand in the folder, as long as no table of the app has its name.
         let name = path.file_stem().map(|name| name.to_string_lossy()).unwrap_or_default();
@@ -230,7 +262,7 @@ pub(crate) fn targets_apart(specs: &[AppSpec], folder: &Path, problems: &mut Vec
                 .iter()
                 .filter(|(folder, _)| path.parent() == Some(folder))
                 .any(|(_, spec)| spec.targets.iter().any(|target| takes(target, &name)));
-        if among || outboxes.contains(&path) {
+        if among || outboxes.contains(&path) || patterns(specs, folder).any(|(_, pattern)| pattern.covers(&path)) {
             let key = format!("{}.connection.path", target.path);
             problems.push(
                 Problem::error(&key, format!("{} writes into an outbox file", target.path))

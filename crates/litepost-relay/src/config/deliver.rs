@@ -14,6 +14,7 @@ use litepost_core::{PipelineConfig, Split, TopicFilter};
 use super::load::Config;
 use super::policy::{self, Policy};
 use super::resolve::{Destination, OutboxFile};
+use super::tenant::ForTenant;
 use super::words::Start;
 use crate::relay::{self, DestinationConfig, RelayConfig, SourceConfig};
 use crate::rename::Detector;
@@ -24,8 +25,10 @@ impl Config {
     /// What a relay needs to know to deliver everything this configuration names.
     #[must_use]
     pub fn relay(&self) -> RelayConfig {
-        let sources =
-            self.files().iter().filter(|file| !file.routes.is_empty()).map(|file| source(self, file)).collect();
+        let (mut files, mut seen) = (self.files(), std::collections::HashSet::new());
+        // A new file may match the patterns of two apps.
+        files.retain(|file| !file.routes.is_empty() && seen.insert(file.path.clone()));
+        let sources = files.iter().map(|file| source(self, file)).collect();
         RelayConfig { sources }
     }
 
@@ -67,7 +70,7 @@ fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &P
     let Split { lanes, ordering, priority } = policy.split();
     DestinationConfig {
         name: destination.name.clone(),
-        factory: factory(config, file, destination),
+        factory: for_tenant(config, file, factory(config, file, destination)),
         pipeline: PipelineConfig {
             ordering,
             priority,
@@ -110,6 +113,13 @@ fn window_bytes(file: &OutboxFile, destination: &Destination, policy: &Policy) -
 
 fn topics(file: &OutboxFile, destination: &Destination) -> TopicFilter {
     file.table.as_ref().map_or_else(|| destination.filter(), |table| TopicFilter::exact([table]))
+}
+
+fn for_tenant(config: &Config, file: &OutboxFile, inner: Arc<dyn SinkFactory>) -> Arc<dyn SinkFactory> {
+    match config.apps.iter().find(|app| app.name == file.app).and_then(|app| app.pattern.as_ref()) {
+        Some(pattern) => Arc::new(ForTenant { inner, name: pattern.name_of(&file.path) }),
+        None => inner,
+    }
 }
 
 fn factory(config: &Config, file: &OutboxFile, destination: &Destination) -> Arc<dyn SinkFactory> {

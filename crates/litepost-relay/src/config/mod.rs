@@ -15,7 +15,9 @@ mod events_table;
 mod interpolate;
 pub mod keys;
 mod load;
+mod location;
 mod masked;
+mod pattern;
 mod policy;
 mod problem;
 mod reader;
@@ -25,6 +27,7 @@ mod rotation;
 mod schema;
 mod secrets;
 mod spec;
+mod tenant;
 mod values;
 mod variables;
 mod words;
@@ -36,6 +39,9 @@ pub use keys::{
     AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions,
 };
 pub use load::{Config, FILE_NAMES, Purpose};
+pub use location::database_path;
+pub(crate) use pattern::Pattern;
+pub use pattern::is_pattern;
 pub use policy::{FilePolicy, Pace, Policy};
 pub use problem::{ConfigError, Problem, Severity, Source, Span, one_line};
 pub use reference::reference;

@@ -10,6 +10,8 @@ use std::sync::Arc;
 use super::checks;
 use super::connection::{self, BuildContext};
 use super::keys::{Delivery, RetryKeys, Scope};
+use super::location::database_path;
+use super::pattern::Pattern;
 use super::policy::{self, FilePolicy, Policy};
 use super::problem::Problem;
 use super::spec::{AppSpec, Level, TargetSpec};
@@ -25,6 +27,8 @@ pub struct App {
     /// Where they go.
     pub destinations: Vec<Destination>,
     pub(crate) level: Level,
+    /// Set if `database` has wildcards.
+    pub(crate) pattern: Option<Pattern>,
     /// How long unrouted events are kept, in milliseconds; `None` for ever.
     pub(crate) retain_unrouted_ms: Option<i64>,
 }
@@ -32,7 +36,7 @@ pub struct App {
 /// Where an application keeps its events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outbox {
-    /// In its own database.
+    /// In its own database, or in each database that a pattern matches; see [`App::is_pattern`].
     Database(PathBuf),
     /// In one file per table in this folder.
     Folder(PathBuf),
@@ -92,6 +96,16 @@ pub(crate) fn resolve(
     problems: &mut Vec<Problem>,
 ) -> Vec<App> {
     for spec in &mut specs {
+        for given in [&mut spec.keys.database, &mut spec.keys.db_dir].into_iter().flatten() {
+            match database_path(&given.value) {
+                Ok(path) => given.value = path,
+                // Without a span: the quoted line could show a password.
+                Err(why) => {
+                    problems.push(Problem::error(&given.key, format!("{}: {why}", given.key)));
+                    given.value.clone_from(&given.key);
+                }
+            }
+        }
         policy::normalise(&mut spec.level, problems);
         for target in &mut spec.targets {
             policy::normalise(&mut target.level, problems);
@@ -104,6 +118,7 @@ pub(crate) fn resolve(
     let placed = told_of_place(problems);
     let apps: Vec<App> = specs.iter().filter_map(|spec| app(spec, &placed, &context, problems)).collect();
     checks::shared_files(&specs, folder, problems);
+    checks::patterns_apart(&specs, folder, problems);
     checks::targets_apart(&specs, folder, problems);
     checks::unlisted_tables(&specs, folder, problems);
     apps
@@ -163,7 +178,15 @@ fn app(
         .retain_unrouted
         .as_ref()
         .map_or(Some(litepost::aside::DEFAULT_RETAIN_UNROUTED_MS), |given| given.value.0);
-    Some(App { name: spec.name.clone(), outbox: outbox?, destinations, level: spec.level.clone(), retain_unrouted_ms })
+    let pattern = spec.keys.database.as_ref().and_then(|given| Pattern::new(context.folder, Path::new(&given.value)));
+    Some(App {
+        name: spec.name.clone(),
+        pattern,
+        outbox: outbox?,
+        destinations,
+        level: spec.level.clone(),
+        retain_unrouted_ms,
+    })
 }
 
 fn destination(
@@ -245,17 +268,33 @@ impl App {
     #[must_use]
     pub fn files(&self) -> Vec<OutboxFile> {
         match &self.outbox {
-            Outbox::Database(path) => vec![OutboxFile {
-                app: self.name.clone(),
-                path: path.clone(),
-                table: None,
-                policy: self.database_policy(),
-                routes: self.destinations.iter().map(|d| (d.clone(), d.policy.clone())).collect(),
-            }],
+            Outbox::Database(path) => {
+                let file = |path| OutboxFile {
+                    app: self.name.clone(),
+                    path,
+                    table: None,
+                    policy: self.database_policy(),
+                    routes: self.destinations.iter().map(|d| (d.clone(), d.policy.clone())).collect(),
+                };
+                self.pattern.as_ref().map_or_else(|| vec![path.clone()], Pattern::files).into_iter().map(file).collect()
+            }
             Outbox::Folder(folder) => {
                 let lookup: Vec<Lookup<'_>> = self.destinations.iter().map(Lookup::new).collect();
                 self.tables(folder).into_iter().map(|table| self.table_file(folder, table, &lookup)).collect()
             }
+        }
+    }
+
+    /// Whether `database` is a pattern, so that its files come and go.
+    #[must_use]
+    pub fn is_pattern(&self) -> bool {
+        self.pattern.is_some()
+    }
+
+    /// Leaves a file that the pattern matches out of [`App::files`].
+    pub fn skip_file(&mut self, path: PathBuf) {
+        if let Some(pattern) = &mut self.pattern {
+            pattern.skipped.insert(path);
         }
     }
 
@@ -303,12 +342,12 @@ impl App {
         found
     }
 
-    /// Files that may hold events of the app, by their names alone: those of a `db_dir` that a pattern takes. A table's file is made
-    /// by its first event, which may come while a relay runs.
+    /// Files that may hold events of the app, by their names alone: those that `database` matches as a pattern, and those of a
+    /// `db_dir` that a topic pattern takes. Such a file may come while a relay runs.
     #[must_use]
     pub fn candidates(&self) -> Vec<PathBuf> {
         match &self.outbox {
-            Outbox::Database(_) => Vec::new(),
+            Outbox::Database(_) => self.pattern.as_ref().map(Pattern::files).unwrap_or_default(),
             Outbox::Folder(folder) => {
                 self.matching(folder).into_iter().map(|name| folder.join(format!("{name}.db"))).collect()
             }

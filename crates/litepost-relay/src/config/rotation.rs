@@ -163,6 +163,10 @@ struct Rotating(Arc<Secrets>);
 
 #[warn(clippy::missing_trait_methods, reason = "a default method would hide the destination's own")]
 impl SinkFactory for Rotating {
+    fn tenant(&self) -> Option<&str> {
+        None
+    }
+
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let secrets = Arc::clone(&self.0);

@@ -41,7 +41,7 @@ impl Watching {
     pub(crate) fn new(folder: &Path, names: Vec<OsString>) -> io::Result<Self> {
         let watch = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
         // Before the files: one that is made in between is heard of.
-        inotify::add_watch(&watch, folder, WatchFlags::CREATE | WatchFlags::MOVED_TO)?;
+        inotify::add_watch(&watch, folder, WatchFlags::CREATE | WatchFlags::MOVE | WatchFlags::DELETE)?;
         let event = Arc::new(eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)?);
         let mut watching =
             Self { watch, event, folder: folder.to_owned(), names, files: Vec::new(), deaf: false, missed: false };

@@ -92,6 +92,10 @@ impl Takers {
         }
     }
 
+    pub(super) fn names(&self) -> Vec<String> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).takers.iter().map(|taker| taker.name.clone()).collect()
+    }
+
     /// Who takes the events of a namespace.
     pub(super) fn of(&self, namespace: &str) -> Vec<String> {
         self.route(namespace).map(|route| route.dead_to).unwrap_or_default()
@@ -184,18 +188,19 @@ pub(super) struct Bridging {
     path: PathBuf,
     wakes: Arc<Wakes>,
     written: Arc<Notify>,
+    watching: Arc<()>,
 }
 
 impl Bridging {
     /// Watches nothing yet.
     pub(super) fn new(writer: WriterHandle, path: &Path, wakes: Arc<Wakes>) -> Self {
-        Self { writer, path: path.to_owned(), wakes, written: Arc::default() }
+        Self { writer, path: path.to_owned(), wakes, written: Arc::default(), watching: Arc::default() }
     }
 
     /// Begins to watch the file: most have no queue of sqloutbox, and cost nothing here.
     fn watch(&self) {
         let hint = Arc::clone(&self.written);
-        self.wakes.watch(&self.path, move || hint.notify_one());
+        self.wakes.watch_while(&self.path, &self.watching, move || hint.notify_one());
     }
 
     /// Takes over until told to stop.

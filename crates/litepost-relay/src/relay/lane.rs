@@ -59,6 +59,7 @@ impl Shared {
 pub(super) struct LaneTask {
     /// The outbox file.
     pub(super) path: PathBuf,
+    pub(super) file: Arc<super::replaced::OpenFile>,
     pub(super) destination: Arc<str>,
     /// All destinations of the file when the lane was started.
     pub(super) configured: Vec<litepost::locate::Routing>,
@@ -121,6 +122,8 @@ impl LaneTask {
             });
             self.beat.within(lease.lease_ms);
             match end {
+                // The file was replaced, so its reader and writer have ended.
+                End::Failed(_) if self.file.is_replaced() => return report,
                 End::Stopped(drained) => {
                     let _ = self.writer.release(lease).await;
                     report.drained = drained;

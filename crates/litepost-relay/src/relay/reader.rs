@@ -29,6 +29,7 @@ pub(super) use self::look::{LOOK_AGAIN, LOOK_ON, LOOK_ON_AFTER};
 use super::ahead::ReadAhead;
 use super::bell::{Bell, Heard};
 use super::meter;
+use super::replaced::OpenFile;
 use super::share::Share;
 use super::wake::{SAFETY_POLL, Wakes};
 use crate::clock;
@@ -65,9 +66,11 @@ impl Reader {
         durable_reads: bool,
         wakes: &Wakes,
         share: Share,
+        file: Arc<OpenFile>,
     ) -> Result<Self, StoreError> {
         let (handle, mut worker) = Self::prepare(opened.log, path, durable_reads, wakes, share);
         worker.early = opened.early;
+        worker.file = Some(file);
         let thread = std::thread::Builder::new().name("litepost-read".into()).spawn(move || worker.run());
         let thread =
             thread.map_err(|error| StoreError::CannotOpen { path: path.to_owned(), reason: error.to_string() })?;
@@ -109,6 +112,7 @@ impl Reader {
             era: 0,
             early: Early::default(),
             admitted: false,
+            file: None,
         };
         (handle, worker)
     }
@@ -171,12 +175,13 @@ struct Worker {
     early: Early,
     /// Whether that may be handed out.
     admitted: bool,
+    file: Option<Arc<OpenFile>>,
 }
 
 impl Worker {
     fn run(mut self) {
         crate::platform::wake_on_time();
-        loop {
+        while !self.is_replaced() {
             let message = match self.inbox.try_recv() {
                 Ok(message) => message,
                 Err(TryRecvError::Disconnected) => return,
@@ -216,6 +221,10 @@ impl Worker {
         }
     }
 
+    fn is_replaced(&self) -> bool {
+        self.file.as_ref().is_some_and(|file| file.is_replaced())
+    }
+
     fn take_up(&mut self, remembered: bool) -> Result<(Identity, Seq), StoreError> {
         if remembered || self.durable_reads {
             self.log.make_durable()?;
@@ -247,7 +256,9 @@ impl Worker {
         }
         let pause = self.look.map_or(SAFETY_POLL, |(at, _)| at.saturating_duration_since(clock::instant()));
         let heard = self.bell.wait(pause);
-        self.heard(heard);
+        if !self.is_replaced() {
+            self.heard(heard);
+        }
     }
 
     fn heard(&mut self, heard: Heard) {

@@ -3,7 +3,8 @@
 //! Called by the relay's own loop; asked for through a [`Reloader`]. Invariants: two tasks never work on one file; a
 //! destination stops by settling what is in flight, exactly as at the relay's own end.
 
-use std::path::PathBuf;
+use std::collections::{HashMap, HashSet};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::pulse::Pulse;
 use super::report::{LaneReport, RunReport};
 use super::share::Shares;
-use super::source::{Order, Source};
+use super::source::{Order, Source, Turns};
 use super::wake::Wakes;
 use super::{DestinationConfig, RelayConfig, SourceConfig, UnroutedRetention};
 use crate::rng::Rng;
@@ -90,6 +91,11 @@ impl SourceConfig {
         }
     }
 
+    /// The file's name among those of its pattern.
+    pub(super) fn tenant(&self) -> Option<&str> {
+        self.destinations.first()?.factory.tenant()
+    }
+
     /// Whether the file itself is treated the same way, whatever its destinations.
     fn is_same_file(&self, other: &Self) -> bool {
         let all = |s: &Self| {
@@ -98,7 +104,7 @@ impl SourceConfig {
                 (&s.path, s.may_be_missing, s.durable_reads, s.max_pending, s.unlimited, s.retention, s.cleanup_every)
             )
         };
-        all(self) == all(other)
+        self.tenant() == other.tenant() && all(self) == all(other)
     }
 }
 
@@ -127,6 +133,7 @@ pub(super) struct Fleet {
     owner: String,
     wakes: Arc<Wakes>,
     shares: Arc<Shares>,
+    turns: Arc<Turns>,
     pulse: Pulse,
     unrouted: UnroutedRetention,
     tasks: JoinSet<(usize, Vec<LaneReport>)>,
@@ -152,6 +159,7 @@ impl Fleet {
             owner: Rng::new().identity(),
             wakes: Arc::new(Wakes::new()),
             shares: Arc::default(),
+            turns: Arc::new(Turns::new()),
             pulse,
             unrouted,
             tasks: JoinSet::new(),
@@ -164,6 +172,7 @@ impl Fleet {
 
     /// Starts all; the future ends when they are under way.
     pub(super) fn start(&mut self, sources: Vec<SourceConfig>) -> impl Future<Output = ()> + Send + 'static {
+        self.turns.count(&sources);
         let mut started = Vec::with_capacity(sources.len());
         for source in sources {
             let (sender, receiver) = oneshot::channel();
@@ -188,6 +197,8 @@ impl Fleet {
             share: self.shares.one_more(),
             pulse: self.pulse.clone(),
             unrouted: self.unrouted.clone(),
+            turns: Arc::clone(&self.turns),
+            end: stop.clone(),
             stop: stop.clone(),
             until_idle: self.until_idle,
             orders: self.reloads.then_some(receiver),
@@ -214,7 +225,10 @@ impl Fleet {
             }
             None => {}
         }
-        let busy: Vec<PathBuf> = self.running.iter().map(|running| running.config.path.clone()).collect();
+        if self.waiting.is_empty() {
+            return;
+        }
+        let busy: HashSet<PathBuf> = self.running.iter().map(|running| running.config.path.clone()).collect();
         for (config, done) in std::mem::take(&mut self.waiting) {
             if self.stop.is_cancelled() {
                 continue;
@@ -240,8 +254,10 @@ impl Fleet {
         };
         // What waited for its turn waits in vain: the new configuration decides.
         self.waiting.clear();
+        self.turns.count(&config.sources);
+        let wanted = by_path(config.sources.iter());
         for running in &mut self.running {
-            let kept = config.sources.iter().find(|source| source.is_same_file(&running.config));
+            let kept = wanted.get(&*running.config.path).copied().filter(|source| source.is_same_file(&running.config));
             match (kept, &running.orders) {
                 (Some(source), Some(orders)) if !running.stop.is_cancelled() => {
                     running.config = source.clone();
@@ -253,11 +269,12 @@ impl Fleet {
                 }
             }
         }
+        let stopping: HashMap<PathBuf, bool> =
+            self.running.iter().map(|running| (running.config.path.clone(), running.stop.is_cancelled())).collect();
         for source in config.sources {
-            let at_work = |running: &Running| running.config.path == source.path;
-            match self.running.iter().find(|running| at_work(running)) {
-                Some(running) if !running.stop.is_cancelled() => {}
-                Some(_) => self.waiting.push((source, wait())),
+            match stopping.get(&source.path) {
+                Some(false) => {}
+                Some(true) => self.waiting.push((source, wait())),
                 None => self.spawn(source, vec![wait()]),
             }
         }
@@ -272,10 +289,11 @@ impl Fleet {
     fn compare(&self, config: &RelayConfig) -> Reloaded {
         let mut reloaded = Reloaded::default();
         let before = || self.running.iter().filter(|running| !running.stop.is_cancelled()).map(|r| &r.config);
+        let (old, new) = (by_path(before()), by_path(config.sources.iter()));
         for source in before() {
             for destination in &source.destinations {
                 let name = destination.name.to_string();
-                let after = config.sources.iter().find(|after| after.path == source.path);
+                let after = new.get(&*source.path);
                 let found = after.and_then(|after| after.destinations.iter().find(|d| d.name == destination.name));
                 match found {
                     None => reloaded.stopped.push(name),
@@ -287,7 +305,7 @@ impl Fleet {
             }
         }
         for source in &config.sources {
-            let known = before().find(|known| known.path == source.path);
+            let known = old.get(&*source.path);
             let is_new =
                 |d: &&DestinationConfig| !known.is_some_and(|k| k.destinations.iter().any(|o| o.name == d.name));
             reloaded.started.extend(source.destinations.iter().filter(is_new).map(|d| d.name.to_string()));
@@ -299,4 +317,8 @@ impl Fleet {
         self.reports.sort_by_key(|(id, _)| *id);
         RunReport { lanes: self.reports.into_iter().flat_map(|(_, lanes)| lanes).collect() }
     }
+}
+
+fn by_path<'a>(sources: impl Iterator<Item = &'a SourceConfig>) -> HashMap<&'a Path, &'a SourceConfig> {
+    sources.map(|source| (&*source.path, source)).collect()
 }

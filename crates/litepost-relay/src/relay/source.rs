@@ -4,27 +4,28 @@
 //! (what is in flight is settled, its lanes are given back) before it begins anew; one whose settings stay is not
 //! touched.
 
-use std::path::Path;
-use std::pin::pin;
+mod closed;
+mod session;
+mod turns;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost::StoreError;
 use litepost::connection::{self, Access};
-use litepost::incarnation::mark_of;
-use litepost::lanes::{HolderInfo, LeaseClaim};
+use litepost::lanes::{HolderInfo, LeaseClaim, Start};
 use litepost_core::{Lane, PipelineConfig};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::bridge::{Bridging, OldQueue, Takers};
+pub(super) use self::turns::Turns;
+use super::bridge::{Bridging, Takers};
 use super::crew::{Crew, Running, failed_lanes, split_of};
-use super::housekeeping::Housekeeping;
 use super::lane::{LaneTask, Shared};
 use super::meter::Meter;
 use super::pace::Pace;
 use super::pulse::Pulse;
-use super::reader::{OpenLog, Reader, explain};
+use super::reader::Reader;
+use super::replaced::OpenFile;
 use super::report::{Drained, LaneReport};
 use super::routing::routing_of;
 use super::share::Share;
@@ -32,16 +33,14 @@ use super::wake::Wakes;
 use super::writer::Writer;
 use super::{DestinationConfig, SourceConfig, UnroutedRetention};
 
-/// Between two attempts to open a file.
-const OPEN_AGAIN: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 /// Between two attempts to register a destination that the file does not know.
 const REGISTER_AGAIN: Duration = Duration::from_millis(500);
 /// `run_until_idle` gives it so many.
 const REGISTER_TRIES_WHEN_DRAINING: u32 = 5;
 /// One round queues what a crash has delayed, and one what another destination gave up meanwhile.
 const UNROUTED_ROUNDS_MAX: u32 = 2;
-/// Between two looks whether it is still this file that has the outbox's name.
-const LOOK_AT_NAME: Duration = Duration::from_secs(5);
+/// The longest wait to fill a batch while other files need a turn.
+const LINGER_MAX: Duration = Duration::from_secs(5);
 
 /// Other destinations for a file. `done` is sent, or dropped, when they are under way and the others have stopped.
 pub(super) struct Order {
@@ -58,6 +57,10 @@ pub(super) struct Source {
     pub(super) share: Share,
     pub(super) pulse: Pulse,
     pub(super) unrouted: UnroutedRetention,
+    pub(super) turns: Arc<Turns>,
+    /// Ends the task.
+    pub(super) end: CancellationToken,
+    /// Closes the file; a child of `end`.
     pub(super) stop: CancellationToken,
     pub(super) until_idle: bool,
     /// Other destinations, as they come; `None` when none can come.
@@ -71,75 +74,48 @@ struct Opened {
     reader: Reader,
     writer: Writer,
     takers: Takers,
+    file: Arc<OpenFile>,
 }
 
 impl Source {
-    pub(super) async fn run(mut self) -> Vec<LaneReport> {
-        let mut pause = OPEN_AGAIN.0;
-        let (mut told, mut was_missing) = (String::new(), false);
-        let opened = loop {
-            if self.stop.is_cancelled() {
-                return Vec::new();
-            }
-            match self.open().await {
-                Ok(opened) => break opened,
-                Err(StoreError::Missing { .. }) if self.config.may_be_missing && self.until_idle => return Vec::new(),
-                Err(StoreError::Missing { .. }) if self.config.may_be_missing => was_missing = true,
-                Err(error) => {
-                    let error = explain(&error);
-                    if self.until_idle {
-                        return self.failed(&error);
-                    }
-                    if told != error {
-                        tracing::error!(database = %self.config.path.display(), %error, "cannot open the outbox; retrying");
-                        told = error;
-                    }
-                }
-            }
-            // Whoever waits is not kept waiting for a file that cannot be opened.
-            self.waiting.clear();
-            tokio::select! {
-                () = self.stop.cancelled() => {}
-                order = next(&mut self.orders) => self.take(order),
-                () = tokio::time::sleep(pause) => pause = (pause * 2).min(OPEN_AGAIN.1),
-            }
-        };
-        if was_missing {
-            self.config.begins_now();
-        }
-        let reports = self.deliver(&opened).await;
-        // That waits for its threads, and housekeeping may take a while.
-        let _ = tokio::task::spawn_blocking(move || drop(opened)).await;
-        reports
+    /// Whether the file is closed while it is idle.
+    fn takes_turns(&self) -> bool {
+        !self.config.may_be_missing && self.turns.is_limited()
     }
 
-    async fn open(&self) -> Result<Opened, StoreError> {
-        let (config, unrouted) = (self.config.clone(), self.unrouted.clone());
-        let (wakes, share, stop) = (Arc::clone(&self.wakes), self.share.clone(), self.stop.clone());
-        let open = move || {
-            let takers = Takers::default();
-            takers.set(&config.destinations);
-            // Side by side: half of what a start takes is two connections that read the schema.
-            let (writer, log) = std::thread::scope(|scope| {
-                let log = scope.spawn(|| OpenLog::open(&config, &share));
-                (open_writer(&config, takers.clone(), &share, unrouted, stop), log.join())
-            });
-            // Nothing watches a file that is refused: it is tried again and again.
-            let writer = writer?;
-            // A file of sqloutbox may have got litepost's tables only now.
-            let log = if let Ok(Ok(log)) = log { log } else { OpenLog::open(&config, &share)? };
-            let reader = Reader::start(log, &config.path, config.durable_reads, &wakes, share)?;
-            Ok(Opened { reader, writer, takers })
-        };
-        match tokio::task::spawn_blocking(open).await {
-            Ok(opened) => opened,
-            Err(error) => Err(StoreError::CannotOpen { path: self.config.path.clone(), reason: error.to_string() }),
+    fn names(&self) -> Vec<String> {
+        self.config.destinations.iter().map(|destination| destination.name.to_string()).collect()
+    }
+
+    /// `start = "now"` must not skip what is written while the file waits for its turn.
+    fn fix_start(&mut self) {
+        if self.takes_turns() {
+            for destination in self.config.destinations.iter_mut().filter(|d| d.start == Start::Now) {
+                destination.start = Start::At(crate::clock::wall());
+            }
         }
     }
 
-    fn take(&mut self, order: Order) {
+    fn take(&mut self, mut order: Order) {
+        // A destination that is not registered yet keeps the start that it was given.
+        for destination in order.destinations.iter_mut().filter(|destination| destination.start == Start::Now) {
+            let known = self.config.destinations.iter().find(|known| known.name == destination.name);
+            destination.start = known.map_or(Start::Now, |known| known.start);
+        }
         self.config.destinations = order.destinations;
+        self.fix_start();
         self.waiting.push(order.done);
+    }
+
+    /// True if the destinations have changed. Otherwise the order is answered at once.
+    fn take_while_closed(&mut self, order: Order) -> bool {
+        let (old, new) = (&self.config.destinations, &order.destinations);
+        let changed = old.len() != new.len() || old.iter().zip(new).any(|(old, new)| !old.is_same(new));
+        self.take(order);
+        if !changed {
+            self.waiting.pop();
+        }
+        changed
     }
 
     async fn deliver(&mut self, opened: &Opened) -> Vec<LaneReport> {
@@ -162,8 +138,6 @@ impl Source {
         let stop = self.stop.clone();
         let bridging = tokio::spawn(async move { bridging.run(stop).await });
         self.launch(opened, &mut crew, ready);
-        let (path, mut told) = (self.config.path.clone(), false);
-        let mut replaced = pin!(replaced(&path));
         loop {
             if crew.running.is_empty() && ((self.orders.is_none() && !crew.is_splitting()) || self.stop.is_cancelled())
             {
@@ -179,16 +153,6 @@ impl Source {
                 }
                 () = tokio::time::sleep(REGISTER_AGAIN), if !crew.unknown.is_empty() => {}
                 () = self.stop.cancelled(), if crew.running.is_empty() => break,
-                () = &mut replaced, if !told => {
-                    // Not opened: what is left of the old file's -wal would be taken for the new one's.
-                    tracing::error!(
-                        database = %path.display(),
-                        "the outbox file was replaced while in use, and the new file is not being delivered; restart \
-                         this relay and every other process that has the old file open; to replace a database \
-                         safely, see `litepost restore --help`"
-                    );
-                    told = true;
-                }
             }
             if !self.stop.is_cancelled() {
                 let ready = self.register_missing(opened, &mut crew).await;
@@ -353,6 +317,7 @@ impl Source {
     ) -> LaneTask {
         LaneTask {
             path: self.config.path.clone(),
+            file: Arc::clone(&opened.file),
             destination: Arc::clone(&destination.name),
             configured: self.config.destinations.iter().map(|other| routing_of(&other.name, &other.pipeline)).collect(),
             lane,
@@ -381,7 +346,10 @@ impl Source {
 
     /// Whoever drains and stops waits for nobody. Nor does a producer wait for a relay that rests, where only so many may wait.
     fn pace_of(&self, destination: &DestinationConfig) -> Option<Pace> {
-        let pace = destination.pace.filter(|_| !self.until_idle)?;
+        let mut pace = destination.pace.filter(|_| !self.until_idle)?;
+        if self.takes_turns() {
+            pace.max_wait = pace.max_wait.min(LINGER_MAX);
+        }
         Some(if self.config.max_pending.is_some() { Pace { rest: Duration::ZERO, ..pace } } else { pace })
     }
 
@@ -412,34 +380,6 @@ fn pipeline_of(destination: &DestinationConfig, lane: Lane, max_pending: Option<
         pipeline.save_pause_ms = 0;
     }
     pipeline
-}
-
-fn open_writer(
-    config: &SourceConfig,
-    takers: Takers,
-    share: &Share,
-    unrouted: UnroutedRetention,
-    stop: CancellationToken,
-) -> Result<Writer, StoreError> {
-    // A queue of sqloutbox: the file belongs to the outbox alone, and gets litepost's tables beside its own.
-    let (old, mut store) = OldQueue::open(&config.path, config.may_be_missing, takers)?;
-    if config.max_pending.is_some() || config.unlimited {
-        store.set_max_pending(config.max_pending)?;
-    }
-    store.keep_pages(share.pages_kib())?;
-    // A copy must not deliver what its original delivers; a restored file must not deliver twice by accident.
-    store.claim_file(&config.path)?;
-    unrouted.apply(&config.path, &mut store)?;
-    let house = Housekeeping::new(config.retention, config.cleanup_every).following(unrouted, &config.path);
-    Writer::start(store, &config.path, house, old, stop)
-}
-
-/// Returns when another file has the name.
-async fn replaced(path: &Path) {
-    let ours = mark_of(path);
-    while ours.is_none() || mark_of(path).is_none_or(|found| Some(found) == ours) {
-        tokio::time::sleep(LOOK_AT_NAME).await;
-    }
 }
 
 /// The next order; for ever when none can come.

@@ -68,15 +68,16 @@ pub(super) struct Tenure<'a> {
     underway: HashMap<DeliveryId, Underway>,
     /// The last event of the delivery that was answered last, since the last settlement.
     witness: Option<Witness>,
-    renewing: Option<BoxFuture<'static, Result<bool, WriteError>>>,
+    renewing: Option<BoxFuture<'static, Result<Option<Millis>, WriteError>>>,
     renew_at: Millis,
-    renew_asked: Millis,
     /// The lease is certainly ours until then, by our own clock.
     ours_until: Millis,
     stop_at: Option<Millis>,
     /// The stop is for an operator who asks for the lane.
     wanted: bool,
     shown: &'static str,
+    /// The error that the file shows.
+    stored_error: Option<String>,
     outages: u32,
     /// The end of the breaker's pause that was counted last.
     counted_pause: Option<Millis>,
@@ -114,11 +115,11 @@ impl<'a> Tenure<'a> {
             witness: None,
             renewing: None,
             renew_at: taken.plus(lease.lease_ms / 3),
-            renew_asked: taken,
             ours_until: taken.plus(lease.lease_ms),
             stop_at: None,
             wanted: false,
             shown: "",
+            stored_error: None,
             outages: 0,
             counted_pause: None,
             elsewhere: None,
@@ -244,8 +245,11 @@ impl<'a> Tenure<'a> {
             renewed = pending(&mut self.renewing) => {
                 self.renewing = None;
                 match renewed {
-                    Ok(true) => self.ours_until = self.renew_asked.plus(self.lease.lease_ms),
-                    Ok(false) => self.pipeline.lease_lost(),
+                    Ok(Some(at)) => {
+                        self.ours_until = at.plus(self.lease.lease_ms);
+                        self.renew_at = at.plus(self.lease.lease_ms / 3);
+                    }
+                    Ok(None) => self.pipeline.lease_lost(),
                     Err(error) => tracing::warn!(destination = %self.task.destination, %error, "cannot renew the lease"),
                 }
             }
@@ -357,7 +361,6 @@ impl<'a> Tenure<'a> {
         }
         if now >= self.renew_at && self.renewing.is_none() {
             self.renew_at = now.plus(self.lease.lease_ms / 3);
-            self.renew_asked = now;
             let (writer, lease) = (self.task.writer.clone(), self.lease.clone());
             self.renewing = Some(async move { writer.renew(lease).await }.boxed());
         }
@@ -429,7 +432,11 @@ impl<'a> Tenure<'a> {
             }
             _ => {}
         }
-        self.task.writer.health(self.lease.clone(), state, error);
+        // Probing an unavailable destination is not worth two writes each time.
+        if error.is_none() || error != self.stored_error {
+            self.stored_error.clone_from(&error);
+            self.task.writer.health(self.lease.clone(), state, error);
+        }
         self.shown = state;
     }
 

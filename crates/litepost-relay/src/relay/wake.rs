@@ -20,12 +20,15 @@ use crate::platform::Watching;
 /// Readers that watch for themselves: a part of the 128 watches that a user has for everything.
 const OWN_WATCHES: usize = 16;
 
-type Hint = Box<dyn Fn() + Send>;
+/// A callback, for as long as its owner lives.
+type Hint = (Weak<()>, Box<dyn Fn() + Send>);
 
 #[derive(Default)]
 struct Routes {
     /// By directory, then by file name: the database, its -wal and its -journal.
     directories: HashMap<PathBuf, HashMap<OsString, Vec<Hint>>>,
+    /// The identity of each watched directory: one that is created again needs a new watch.
+    marks: HashMap<PathBuf, Option<String>>,
 }
 
 /// The watches of one process.
@@ -35,12 +38,13 @@ pub(super) struct Wakes {
     watcher: OnceLock<Mutex<Option<RecommendedWatcher>>>,
     /// One for each reader that watches for itself, as long as it lives.
     own: Mutex<Vec<Weak<()>>>,
+    alive: Arc<()>,
 }
 
 impl Wakes {
     /// No watch yet.
     pub(super) fn new() -> Self {
-        Self { routes: Arc::default(), watcher: OnceLock::new(), own: Mutex::default() }
+        Self { routes: Arc::default(), watcher: OnceLock::new(), own: Mutex::default(), alive: Arc::default() }
     }
 
     /// The bell of a reader of the database at `path`, and what it has to keep as long.
@@ -51,7 +55,7 @@ impl Wakes {
         }
         let told = Arc::<Told>::default();
         let bell = Bell::Told(Arc::clone(&told));
-        self.watch(path, move || told.written());
+        self.watch_while(path, &alive, move || told.written());
         (bell, alive)
     }
 
@@ -70,13 +74,21 @@ impl Wakes {
 
     /// Calls `hint` whenever the database at `path` may have been written to. `hint` must be quick.
     pub(super) fn watch(&self, path: &Path, hint: impl Fn() + Send + Clone + 'static) {
+        self.watch_while(path, &self.alive, hint);
+    }
+
+    /// As [`Wakes::watch`], until `owner` is dropped.
+    pub(super) fn watch_while(&self, path: &Path, owner: &Arc<()>, hint: impl Fn() + Send + Clone + 'static) {
         let Some((directory, names)) = place(path) else { return };
+        let mark = litepost::incarnation::mark_of(&directory);
         let known = {
             let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
-            let known = routes.directories.contains_key(&directory);
+            let known = routes.marks.insert(directory.clone(), mark.clone()) == Some(mark);
             let files = routes.directories.entry(directory.clone()).or_default();
             for name in names {
-                files.entry(name).or_default().push(Box::new(hint.clone()));
+                let hints = files.entry(name).or_default();
+                hints.retain(|(owner, _)| owner.strong_count() > 0);
+                hints.push((Arc::downgrade(owner), Box::new(hint.clone())));
             }
             known
         };
@@ -101,7 +113,7 @@ impl Routes {
         for path in &event.paths {
             let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else { continue };
             if let Some(hints) = self.directories.get(directory).and_then(|files| files.get(name)) {
-                for hint in hints {
+                for (_, hint) in hints.iter().filter(|(owner, _)| owner.strong_count() > 0) {
                     hint();
                 }
             }

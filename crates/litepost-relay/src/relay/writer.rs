@@ -6,6 +6,7 @@
 //! failing one: it is tried again, and said so, until it is written or the relay is told to stop.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -14,13 +15,16 @@ use litepost::StoreError;
 use litepost::lanes::{Acquire, Beat, CursorRow, LaneStore, Lease, LeaseClaim, Settled, Split, Start, Wish};
 use litepost::locate::Routing;
 use litepost::sqloutbox::Step;
+use litepost_core::Millis;
 use litepost_core::pipeline::{LaneState, Settlement};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use super::bridge::OldQueue;
+use super::heartbeat::Heartbeats;
 use super::housekeeping::Housekeeping;
 use super::reader::explain;
+use super::replaced::OpenFile;
 use super::wal::Wal;
 use crate::clock;
 
@@ -42,7 +46,7 @@ enum Message {
     Acquire { destination: String, lane: u32, claim: LeaseClaim, observed: Option<Beat>, reply: Reply<Acquire> },
     Route { lease: Lease, routing: Routing, configured: Vec<Routing>, start: Start, reply: Reply<usize> },
     Load { destination: String, lane: u32, reply: Reply<(LaneState, CursorRow)> },
-    Renew { lease: Lease, reply: Reply<bool> },
+    Renew { lease: Lease, reply: Reply<Option<Millis>> },
     Release { lease: Lease, reply: Reply<bool> },
     Lapse { wish: Wish, reply: Reply<bool> },
     Share { destination: String, lane: u32, claim: LeaseClaim, reply: Reply<bool> },
@@ -110,7 +114,8 @@ impl WriterHandle {
         self.ask(|reply| Message::Load { destination, lane, reply }).await
     }
 
-    pub(super) async fn renew(&self, lease: Lease) -> Result<bool, WriteError> {
+    /// The time from which the lease runs again; `None` if it is lost.
+    pub(super) async fn renew(&self, lease: Lease) -> Result<Option<Millis>, WriteError> {
         self.ask(|reply| Message::Renew { lease, reply }).await
     }
 
@@ -170,9 +175,19 @@ impl Writer {
         house: Housekeeping,
         bridge: OldQueue,
         give_up: CancellationToken,
+        file: Arc<OpenFile>,
     ) -> Result<Self, StoreError> {
         let (messages, inbox) = mpsc::channel();
-        let worker = Worker { store, inbox, bridge, house, give_up, wal: Wal::of(path) };
+        let worker = Worker {
+            store,
+            inbox,
+            bridge,
+            house,
+            give_up,
+            wal: Wal::of(path),
+            file,
+            heartbeats: Heartbeats::default(),
+        };
         let thread = std::thread::Builder::new().name("litepost-write".into()).spawn(move || worker.run());
         let thread =
             thread.map_err(|error| StoreError::CannotOpen { path: path.to_owned(), reason: error.to_string() })?;
@@ -206,6 +221,8 @@ struct Worker {
     house: Housekeeping,
     give_up: CancellationToken,
     wal: Wal,
+    file: Arc<OpenFile>,
+    heartbeats: Heartbeats,
 }
 
 impl Worker {
@@ -220,7 +237,11 @@ impl Worker {
                 upkeep_at = clock::mono().plus(i64::try_from(pause.as_millis()).unwrap_or(1_000));
             }
             let wait = u64::try_from(upkeep_at.since(clock::mono())).unwrap_or(0);
-            match self.inbox.recv_timeout(Duration::from_millis(wait)) {
+            let message = self.inbox.recv_timeout(Duration::from_millis(wait));
+            if self.file.is_replaced() {
+                return;
+            }
+            match message {
                 Ok(Message::Stop) | Err(RecvTimeoutError::Disconnected) => {
                     return self.end();
                 }
@@ -280,7 +301,7 @@ impl Worker {
                     }
                     return;
                 }
-                Err(error) if passes(&error) && !self.give_up.is_cancelled() => {
+                Err(error) if passes(&error) && !self.give_up.is_cancelled() && !self.file.is_replaced() => {
                     if !told {
                         tracing::warn!(error = %explain(&error), "cannot save delivery progress; retrying");
                         told = true;
@@ -314,14 +335,21 @@ impl Worker {
                 respond(reply, registered.and_then(|()| store.note_ledger(&destination, ledger)));
             }
             Message::Acquire { destination, lane, claim, observed, reply } => {
-                respond(reply, store.acquire(&destination, lane, &claim, observed.as_ref()));
+                let acquired = store.acquire(&destination, lane, &claim, observed.as_ref());
+                if let Ok(Acquire::Granted(lease)) = &acquired {
+                    self.heartbeats.add(lease);
+                }
+                respond(reply, acquired);
             }
             Message::Route { lease, routing, configured, start, reply } => {
                 respond(reply, store.set_routing(&lease, &routing, &configured, start, clock::wall()));
             }
             Message::Load { destination, lane, reply } => respond(reply, store.load(&destination, lane)),
-            Message::Renew { lease, reply } => respond(reply, store.renew(&lease)),
-            Message::Release { lease, reply } => respond(reply, store.release(&lease)),
+            Message::Renew { lease, reply } => respond(reply, self.heartbeats.renew(store, &lease)),
+            Message::Release { lease, reply } => {
+                self.heartbeats.remove(&lease);
+                respond(reply, store.release(&lease));
+            }
             Message::Lapse { wish, reply } => respond(reply, store.lapse(&wish)),
             Message::Share { destination, lane, claim, reply } => {
                 respond(reply, store.ask_for_share(&destination, lane, &claim));

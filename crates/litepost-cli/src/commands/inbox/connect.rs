@@ -31,7 +31,7 @@ pub(super) fn dialect(url: &str) -> Result<Dialect, Failure> {
     match scheme {
         "postgres" | "postgresql" => Ok(Dialect::Postgres),
         _ if litepost_relay::sinks::is_mysql_url(url) => Ok(Dialect::MySql),
-        "sqlite" => Ok(Dialect::Sqlite),
+        _ if scheme == "file" || scheme.split('+').next() == Some("sqlite") => Ok(Dialect::Sqlite),
         // libpq's keyword form.
         _ if url.split_whitespace().any(|pair| pair.starts_with("host=") || pair.starts_with("hostaddr=")) => {
             Ok(Dialect::Postgres)
@@ -82,7 +82,13 @@ async fn mysql(url: &str) -> Result<Database, Failure> {
 
 fn sqlite(url: &str) -> Result<Database, Failure> {
     let path = url.strip_prefix("sqlite://").or_else(|| url.strip_prefix("sqlite:")).unwrap_or(url);
-    let path = Path::new(path);
+    // This command has always read `sqlite:///srv/shop.db` as an absolute path, so an existing file there wins.
+    let path = if Path::new(path).is_file() {
+        path.to_owned()
+    } else {
+        litepost_relay::config::database_path(url).map_err(|why| Failure::user(why, format!("use {URLS}")))?
+    };
+    let path = Path::new(&path);
     if !path.is_file() {
         return Err(Failure::user(
             format!("{}: there is no such file", path.display()),
@@ -90,7 +96,7 @@ fn sqlite(url: &str) -> Result<Database, Failure> {
         ));
     }
     let open = || -> rusqlite::Result<rusqlite::Connection> {
-        let connection = rusqlite::Connection::open_with_flags(
+        let connection = litepost::ownership::open(
             path,
             rusqlite::OpenFlags::SQLITE_OPEN_READ_WRITE | rusqlite::OpenFlags::SQLITE_OPEN_NO_MUTEX,
         )?;

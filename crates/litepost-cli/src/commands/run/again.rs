@@ -1,8 +1,10 @@
-//! SIGHUP: the configuration is read again and carried out, or refused as a whole. And new files of a `db_dir`, which need no signal.
+//! SIGHUP: the configuration is read again and carried out, or refused as a whole. New files of a `db_dir` or a pattern
+//! need no signal.
 //!
 //! Runs beside the relay. Invariant: what has become of it stands in the log and in the audit trail of every outbox
 //! file concerned, whether it was carried out or not; a file with a mistake changes nothing.
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
@@ -13,10 +15,9 @@ use litepost_relay::relay::{RelayConfig, Reloaded, Reloader, SourceConfig};
 use litepost_web::Shown;
 use serde_json::{Value as Json, json};
 
-use super::{names_nobody, ready};
+use super::{check_files, names_nobody};
 use crate::commands::run_admin;
 use crate::failure::Failure;
-use crate::filesystem;
 use crate::platform::{self, Request};
 
 /// Between two looks for new files of a `db_dir`.
@@ -53,12 +54,13 @@ pub(super) struct Asked {
 /// Reads the file again whenever the process gets a SIGHUP.
 pub(super) async fn reload_when_asked(mut asked_for: Asked, reloader: Reloader, files: Files) {
     let Ok(mut asked) = platform::requests(Request::Reload) else { return };
-    let mut looked = Vec::new();
+    let (mut looked, mut matched) = (Vec::new(), Vec::new());
     loop {
         tokio::select! {
             asked = asked.recv() => if asked.is_none() { return },
             () = tokio::time::sleep(LOOK_FOR_FILES) => {
-                if asked_for.has_newcomers(&files, &mut looked)
+                let changed = asked_for.matches_changed(&mut matched);
+                if (asked_for.has_newcomers(&files, &mut looked) || changed)
                     && asked_for.take_newcomers(&reloader, &files).await.is_none()
                 {
                     return;
@@ -67,8 +69,8 @@ pub(super) async fn reload_when_asked(mut asked_for: Asked, reloader: Reloader, 
             }
         }
         let (path, any_file_system) = (asked_for.path.clone(), asked_for.any_file_system);
-        let loading = path.clone();
-        let loaded = tokio::task::spawn_blocking(move || load(&loading, any_file_system)).await;
+        let (loading, known) = (path.clone(), files.get());
+        let loaded = tokio::task::spawn_blocking(move || load(&loading, any_file_system, &known)).await;
         let loaded = loaded.unwrap_or_else(|error| Err(error.to_string()));
         let mut concerned = files.get();
         let mut detail = match loaded {
@@ -114,11 +116,18 @@ impl Asked {
         reloader.reload(relay).await
     }
 
+    /// Whether the patterns match other files than at the last call.
+    fn matches_changed(&self, matched: &mut Vec<PathBuf>) -> bool {
+        let found: Vec<_> = self.config.apps.iter().filter(|app| app.is_pattern()).flat_map(App::candidates).collect();
+        std::mem::replace(matched, found) != *matched
+    }
+
     /// Whether there are other files than before that the relay does not know, or they have been written to: whether they hold an
     /// outbox is looked up only then.
     fn has_newcomers(&self, files: &Files, looked: &mut Vec<(PathBuf, [Option<SystemTime>; 2])>) -> bool {
-        let known = files.get();
-        let candidates = self.config.apps.iter().flat_map(App::candidates).filter(|path| !known.contains(path));
+        let known = std::cell::LazyCell::new(|| files.get());
+        let folders = self.config.apps.iter().filter(|app| !app.is_pattern());
+        let candidates = folders.flat_map(App::candidates).filter(|path| !known.contains(path));
         let written = |path: &Path| std::fs::metadata(path).and_then(|found| found.modified()).ok();
         // Tables that were made stand in the -wal at first.
         let both = |path: PathBuf| {
@@ -131,25 +140,27 @@ impl Asked {
         changed && !looked.is_empty()
     }
 
-    /// Has the relay deliver from files that came to a `db_dir`; `None` when it has ended.
+    /// Has the relay deliver from new files, and drop those that are gone; `None` when it has ended.
     async fn take_newcomers(&self, reloader: &Reloader, files: &Files) -> Option<()> {
-        let known = files.get();
+        let known: HashSet<PathBuf> = files.get().into_iter().collect();
         let mut relay = self.config.relay();
         relay.sources.iter_mut().filter(|source| !known.contains(&source.path)).for_each(SourceConfig::begins_now);
         let new: Vec<&Path> =
-            relay.sources.iter().map(|source| &*source.path).filter(|path| !known.iter().any(|k| k == path)).collect();
-        if new.is_empty() {
+            relay.sources.iter().map(|source| &*source.path).filter(|path| !known.contains(*path)).collect();
+        if new.is_empty() && relay.sources.len() == known.len() {
             return Some(());
         }
         let found = new.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", ");
         self.carry_out(relay, reloader, files).await?;
-        tracing::info!(files = found, "delivering from new outbox files");
+        if !found.is_empty() {
+            tracing::info!(files = found, "delivering from new outbox files");
+        }
         Some(())
     }
 }
 
 /// The configuration, or everything that is wrong with it.
-fn load(path: &Path, any_file_system: bool) -> Result<(RelayConfig, Config), String> {
+fn load(path: &Path, any_file_system: bool, known: &[PathBuf]) -> Result<(RelayConfig, Config), String> {
     let config = Config::load(path, Purpose::Deliver).map_err(|error| match &error {
         ConfigError::Invalid { source_file, problems } => {
             let errors = problems.iter().filter(|problem| problem.severity == Severity::Error);
@@ -164,13 +175,12 @@ fn load(path: &Path, any_file_system: bool) -> Result<(RelayConfig, Config), Str
     if names_nobody(&config) {
         return Err("it names no destination".to_owned());
     }
-    for source in &relay.sources {
-        let sound = if any_file_system { Ok(()) } else { filesystem::refuse_broken(&source.path) };
-        sound.and_then(|()| ready(&source.path, source.may_be_missing)).map_err(|failure| match failure {
-            Failure::User { message, .. } | Failure::Unexpected { message, .. } => message,
-            _ => format!("{} cannot be used", source.path.display()),
-        })?;
-    }
+    // A new path that leads nowhere is more likely a mistake than a database to wait for.
+    let waits = |path: &Path| known.iter().any(|known| known == path);
+    check_files(&config, &relay, any_file_system, waits).map_err(|failure| match failure {
+        Failure::User { message, .. } | Failure::Unexpected { message, .. } => message,
+        _ => "an outbox file cannot be used".to_owned(),
+    })?;
     Ok((relay, config))
 }
 

@@ -43,6 +43,7 @@ impl OpenLog {
     pub(in crate::relay) fn open(config: &SourceConfig, share: &Share) -> Result<Self, StoreError> {
         let mut log = LogReader::open(&config.path)?;
         log.keep_pages(PAGES_KIB)?;
+        log.set_default_source(config.tenant());
         let mut early = behind(&log, config).map(Early::behind).unwrap_or_default();
         early.read(&mut log, share);
         Ok(Self { log, early })

@@ -31,6 +31,10 @@ pub(crate) struct Supervised {
 
 #[warn(clippy::missing_trait_methods, reason = "a default method would hide the destination's own")]
 impl SinkFactory for Supervised {
+    fn tenant(&self) -> Option<&str> {
+        None
+    }
+
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             if let Some(Finding { message, hint, .. }) = self.renames.find().await? {

@@ -30,6 +30,7 @@ use self::worker::Worker;
 use super::settings;
 use super::sql::timeouts::{LaneTimeouts, trial_limit, was_stopped};
 use super::sql::{Options, Timeouts};
+use crate::config::{Pattern, database_path};
 use crate::inspect::Finding;
 use crate::sink::{
     Batch, LedgerOf, LedgerRow, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType,
@@ -50,7 +51,7 @@ pub(super) const TYPE: SinkType = SinkType {
 #[derive(Debug, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Connection {
-    /// Database file, relative to the configuration file.
+    /// Database file, relative to the configuration file, or a `sqlite:///` or `file:` URL.
     path: PathBuf,
     /// Create the file if it does not exist.
     #[serde(default)]
@@ -77,6 +78,11 @@ struct Factory {
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let Connection { path, create, foreign_keys } = settings::connection(settings)?;
     let options = Options::read_with_outbox_seq(settings)?;
+    let invalid = |why: String| SinkConfigError::new("connection.path", format!("is invalid: {why}"));
+    let path = PathBuf::from(database_path(&path.to_string_lossy()).map_err(invalid)?);
+    if Pattern::new(&settings.base_dir, &path).is_some() {
+        return Err(invalid("it is a pattern, but a destination is a single file".into()));
+    }
     let path = settings::path(settings, &path, "connection.path")?;
     Ok(Arc::new(Factory {
         settings: TargetSettings { path, create, foreign_keys, options },

@@ -1,0 +1,129 @@
+//! Notices that an open database was deleted or replaced, and keeps its -wal and -shm from the new file.
+//!
+//! SQLite finds a journal by name, so a connection to the old file could write to the new file's journal. The reader and the
+//! writer therefore ask before they use theirs. Closing is safe: SQLite neither checkpoints nor deletes for a file that has
+//! moved. Invariant: only a -wal and -shm that belong to the old file are touched.
+
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::SystemTime;
+
+use litepost::ownership::wal_files;
+use litepost::platform::{self, FileId, file_id};
+use tokio_util::sync::CancellationToken;
+
+/// The identity, size and modification time of a file that has content.
+pub(super) type Stamp = Option<(FileId, u64, SystemTime)>;
+
+pub(super) fn stamp(path: &Path) -> Stamp {
+    let found = path.metadata().ok().filter(|found| found.len() > 0)?;
+    Some((file_id(path).ok()?, found.len(), found.modified().ok()?))
+}
+
+/// The database that a relay has open.
+pub(super) struct OpenFile {
+    /// Without symbolic links.
+    path: PathBuf,
+    id: Option<FileId>,
+    /// Tells a deleted file from a renamed one, where the system can.
+    pinned: Option<File>,
+    wal_files: [PathBuf; 2],
+    wal_ids: OnceLock<[FileId; 2]>,
+    /// Held while the old files are removed.
+    handled: Mutex<bool>,
+    /// Cancelled when the file is found to be replaced.
+    session: CancellationToken,
+}
+
+impl OpenFile {
+    /// To be called before the database is opened.
+    pub(super) fn new(path: &Path, session: CancellationToken) -> Self {
+        let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let (id, pinned, wal_files) = (file_id(&path).ok(), platform::pin(&path), wal_files(&path));
+        Self { path, id, pinned, wal_files, wal_ids: OnceLock::new(), handled: Mutex::default(), session }
+    }
+
+    /// Whether `name`, which may be a symbolic link, no longer leads to this file.
+    pub(super) fn has_lost(&self, name: &Path) -> bool {
+        match file_id(name) {
+            Ok(id) => Some(id) != self.id,
+            Err(error) => error.kind() == ErrorKind::NotFound,
+        }
+    }
+
+    /// Notes which -wal and -shm are this file's. To be called while it is open.
+    pub(super) fn note_wal(&self) {
+        if self.wal_ids.get().is_none()
+            && let [Ok(wal), Ok(shm)] = self.wal_files.each_ref().map(|file| file_id(file))
+            && !self.has_lost(&self.path)
+        {
+            let _ = self.wal_ids.set([wal, shm]);
+        }
+    }
+
+    /// Whether the connections must not be used any more. To be called while they are open.
+    pub(super) fn is_replaced(&self) -> bool {
+        if !self.has_lost(&self.path) {
+            return false;
+        }
+        let mut handled = self.handled.lock().unwrap_or_else(PoisonError::into_inner);
+        // A file that was only renamed may come back, or its -wal may follow it.
+        if !*handled && (self.path.exists() || self.is_deleted()) {
+            *handled = true;
+            self.clear_wal();
+        }
+        self.session.cancel();
+        true
+    }
+
+    fn is_deleted(&self) -> bool {
+        self.pinned.as_ref().is_some_and(platform::is_deleted)
+    }
+
+    fn clear_wal(&self) {
+        let (Some([wal_id, shm_id]), [wal, shm]) = (self.wal_ids.get(), &self.wal_files) else { return };
+        let found = file_id(wal).ok();
+        // With another -wal, the new file is in use, and so is whichever -shm is there.
+        if found.is_some_and(|id| id != *wal_id) {
+            return;
+        }
+        if file_id(shm).is_ok_and(|id| id == *shm_id) {
+            let _ = std::fs::remove_file(shm);
+        }
+        if found.is_none() {
+            return;
+        }
+        // If the old database still exists under another name, its newest commits may be in here.
+        let mut kept = self.path.clone().into_os_string();
+        kept.push(".replaced-wal");
+        let cleared = if self.is_deleted() { std::fs::remove_file(wal) } else { std::fs::rename(wal, &kept) };
+        match cleared {
+            Ok(()) if !self.is_deleted() => {
+                tracing::warn!(file = %Path::new(&kept).display(), "kept the -wal of the replaced database");
+            }
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                tracing::error!(file = %wal.display(), %error, "cannot remove the -wal of the replaced database");
+            }
+            _ => {}
+        }
+    }
+
+    /// The old file's -wal, if it still has its name now that the connections are closed.
+    pub(super) fn leftover(&self) -> Stamp {
+        let ours = self.wal_ids.get().filter(|_| self.has_lost(&self.path))?[0];
+        stamp(&self.wal_files[0]).filter(|(id, ..)| *id == ours)
+    }
+
+    /// Removes the [`OpenFile::leftover`] if another file has taken the name, unless it has been written to since.
+    pub(super) fn clear_leftover(&self, leftover: Stamp) {
+        if self.path.exists()
+            && self.has_lost(&self.path)
+            && leftover.is_some()
+            && stamp(&self.wal_files[0]) == leftover
+        {
+            self.clear_wal();
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Waiting while a file is closed: for it to appear, for its turn, or for something to deliver.
+//!
+//! Invariant: a closed file is not written to and holds no descriptor. A change is noticed from its metadata.
+
+use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use litepost::lanes::{Demand, LaneStore};
+use litepost::ownership::wal_files;
+use litepost_core::Millis;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+
+use super::{Source, next};
+use crate::clock;
+use crate::relay::replaced::{Stamp, stamp};
+
+/// Between two checks of the metadata, without and with notifications.
+const POLL_MS: i64 = 250;
+const WATCHED_POLL_MS: i64 = 5_000;
+/// A notification comes with a transaction's first write, and its commit a moment later.
+const COMMIT_DELAY: Duration = Duration::from_millis(20);
+/// A commit can become visible well after it changed the metadata, so the file is read again after growing pauses.
+const RECHECK_MS: i64 = 1_000;
+const RECHECK_MS_MAX: i64 = 3_600_000;
+/// Before a file whose destination is unavailable is opened again.
+const OBSTRUCTED_MS: i64 = 10_000;
+/// An idle file is opened this often for pruning.
+const HOUSEKEEPING_MS: i64 = 6 * 3_600_000;
+
+/// Limits the descriptors and threads used for reading closed files.
+static READING: Semaphore = Semaphore::const_new(8);
+
+/// The metadata of a database and of its -wal.
+pub(super) type Stamps = [Stamp; 2];
+
+pub(super) fn stamps(path: &Path) -> Stamps {
+    [stamp(path), stamp(&wal_files(path)[0])]
+}
+
+/// Why waiting ended.
+#[derive(PartialEq, Eq)]
+pub(super) enum Woken {
+    Changed,
+    Due,
+    /// The relay stops, or the file has other destinations.
+    Interrupted,
+}
+
+impl Source {
+    /// Waits until the file may be opened; `None` if it needs no turn, or the relay stops.
+    pub(super) async fn wait_for_turn(&mut self) -> Option<OwnedSemaphorePermit> {
+        if self.config.may_be_missing {
+            return None;
+        }
+        let mut turn = pin!(Arc::clone(&self.turns).take());
+        loop {
+            tokio::select! {
+                permit = &mut turn => return permit,
+                () = self.end.cancelled() => return None,
+                order = next(&mut self.orders) => {
+                    self.take_while_closed(order);
+                }
+            }
+        }
+    }
+
+    /// Waits until the file differs from `seen`, at most until `until` on the monotonic clock.
+    pub(super) async fn wait_for_change(&mut self, seen: &Stamps, until: Millis) -> Woken {
+        let (written, watched) = (Arc::new(Notify::new()), self.takes_turns());
+        let watching = Arc::new(());
+        if watched {
+            let written = Arc::clone(&written);
+            self.wakes.watch_while(&self.config.path, &watching, move || written.notify_one());
+            if stamps(&self.config.path) != *seen {
+                tokio::time::sleep(COMMIT_DELAY).await;
+                return Woken::Changed;
+            }
+        }
+        let wal = wal_files(&self.config.path)[0].clone();
+        let every = if watched { WATCHED_POLL_MS } else { POLL_MS };
+        loop {
+            // All files check at the same moments, which wakes the process once.
+            let poll_at = Millis((clock::mono().0 / every + 1) * every);
+            tokio::select! {
+                () = self.end.cancelled() => return Woken::Interrupted,
+                order = next(&mut self.orders) => if self.take_while_closed(order) { return Woken::Interrupted },
+                () = written.notified() => tokio::time::sleep(COMMIT_DELAY).await,
+                () = tokio::time::sleep_until(clock::timer(poll_at.min(until))) => {}
+            }
+            if [stamp(&self.config.path), stamp(&wal)] != *seen {
+                return Woken::Changed;
+            }
+            if clock::mono() >= until {
+                return Woken::Due;
+            }
+        }
+    }
+
+    /// Waits until the file has something to deliver, or cannot be read.
+    pub(super) async fn wait_for_demand(&mut self) {
+        let closed = clock::mono();
+        let mut recheck_ms = RECHECK_MS;
+        while self.takes_turns() {
+            let seen = stamps(&self.config.path);
+            let Some(demand) = self.read_demand(&seen).await.filter(|demand| !demand.ready) else { return };
+            let now = clock::mono();
+            let open_at = closed.plus(if demand.obstructed { OBSTRUCTED_MS } else { HOUSEKEEPING_MS });
+            if now >= open_at {
+                return;
+            }
+            let due_ms = demand.due.map_or(recheck_ms, |due| due.since(clock::wall()).clamp(1, recheck_ms));
+            recheck_ms = match self.wait_for_change(&seen, open_at.min(now.plus(due_ms))).await {
+                Woken::Interrupted => return,
+                Woken::Changed => RECHECK_MS,
+                // Without a -wal, a read waits for a commit in progress.
+                Woken::Due if seen[1].is_none() => RECHECK_MS_MAX,
+                Woken::Due => (recheck_ms * 8).min(RECHECK_MS_MAX),
+            };
+        }
+    }
+
+    async fn read_demand(&self, seen: &Stamps) -> Option<Demand> {
+        seen[0]?;
+        let _reading = READING.acquire().await.ok()?;
+        let (path, names, owner) = (self.config.path.clone(), self.names(), self.owner.clone());
+        let read = move || {
+            let store = LaneStore::open(path).ok()?;
+            let mut demand = store.demand(&names, &owner, clock::wall()).ok()?;
+            // Only an open file imports sqloutbox's rows.
+            demand.obstructed |= store.has_sqloutbox().ok()?;
+            Some(demand)
+        };
+        tokio::task::spawn_blocking(read).await.ok()?
+    }
+}

@@ -1,0 +1,233 @@
+//! Opens a file, delivers from it until it is idle or replaced, closes it, and begins again.
+//!
+//! Invariants: the relay never creates a database, and closes a replaced file before it opens the new one.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use litepost::StoreError;
+use litepost::lanes::HolderInfo;
+use tokio_util::sync::CancellationToken;
+
+use super::closed::{Stamps, stamps};
+use super::turns::{Turn, Turns};
+use super::{Opened, Source};
+use crate::clock;
+use crate::relay::bridge::{OldQueue, Takers};
+use crate::relay::housekeeping::Housekeeping;
+use crate::relay::reader::{OpenLog, Reader, explain};
+use crate::relay::replaced::{OpenFile, Stamp};
+use crate::relay::report::LaneReport;
+use crate::relay::share::Share;
+use crate::relay::writer::{Writer, WriterHandle};
+use crate::relay::{SourceConfig, UnroutedRetention};
+
+/// Between two attempts to open a file that has not changed: at first, at most, and at most among many files.
+const OPEN_AGAIN_MS: (i64, i64, i64) = (500, 10_000, 300_000);
+/// Before the next attempt, however often the file changes.
+const FAILED_PAUSE: Duration = Duration::from_millis(200);
+/// Between two checks of an open file: normally, and while files take turns.
+const CHECK_EVERY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(25));
+
+impl Source {
+    pub(in crate::relay) async fn run(mut self) -> Vec<LaneReport> {
+        let (mut reports, mut previous) = (Vec::<LaneReport>::new(), None::<(Arc<OpenFile>, Stamp)>);
+        let (mut pause_ms, mut told) = (OPEN_AGAIN_MS.0, String::new());
+        self.fix_start();
+        loop {
+            let turn = self.wait_for_turn().await;
+            if self.end.is_cancelled() {
+                return reports;
+            }
+            if let Some((file, leftover)) = &previous {
+                file.clear_leftover(*leftover);
+            }
+            self.stop = self.end.child_token();
+            let seen = stamps(&self.config.path);
+            match self.open(&seen).await {
+                Ok(opened) => {
+                    (pause_ms, told) = (OPEN_AGAIN_MS.0, String::new());
+                    let file = Arc::clone(&opened.file);
+                    let replaced = self.session(opened, &mut reports).await;
+                    drop(turn);
+                    if self.until_idle || self.end.is_cancelled() || !self.stop.is_cancelled() {
+                        return reports;
+                    }
+                    previous = file.leftover().map(|leftover| (file, Some(leftover)));
+                    if replaced {
+                        let database = self.config.path.display();
+                        tracing::warn!(%database, "the database was deleted or replaced; opening it again");
+                        self.config.begins_now();
+                    } else {
+                        self.wait_for_demand().await;
+                    }
+                }
+                Err(StoreError::Missing { .. }) if self.config.may_be_missing && self.until_idle => return reports,
+                Err(error) if self.until_idle => return self.failed(&self.about(&error)),
+                Err(error) => {
+                    drop(turn);
+                    self.report_unopened(&error, &mut told);
+                    // Nobody is kept waiting for a file that cannot be opened.
+                    self.waiting.clear();
+                    tokio::time::sleep(FAILED_PAUSE).await;
+                    self.wait_for_change(&seen, clock::mono().plus(pause_ms)).await;
+                    pause_ms = (pause_ms * 2).min(if self.takes_turns() { OPEN_AGAIN_MS.2 } else { OPEN_AGAIN_MS.1 });
+                }
+            }
+        }
+    }
+
+    fn about(&self, error: &StoreError) -> String {
+        let (name, error) = (self.config.path.display().to_string(), explain(error));
+        if error.contains(&name) { error } else { format!("{name}: {error}") }
+    }
+
+    /// Logs each reason once.
+    fn report_unopened(&mut self, error: &StoreError, told: &mut String) {
+        const WAITING: &str = "waiting for the database and its litepost tables to be created";
+        let is_awaited = matches!(error, StoreError::Missing { .. } | StoreError::NotMigrated);
+        if is_awaited {
+            self.config.begins_now();
+        }
+        let reason = if is_awaited { WAITING.to_owned() } else { explain(error) };
+        if *told == reason || (self.config.may_be_missing && matches!(error, StoreError::Missing { .. })) {
+            return;
+        }
+        let database = self.config.path.display();
+        if is_awaited {
+            tracing::warn!(%database, error = explain(error), "{WAITING}");
+        } else {
+            tracing::error!(%database, error = reason, "cannot open the outbox; retrying");
+        }
+        *told = reason;
+    }
+
+    /// Delivers, then closes the file. True if it was replaced.
+    async fn session(&mut self, opened: Opened, reports: &mut Vec<LaneReport>) -> bool {
+        let monitor = Monitor {
+            path: self.config.path.clone(),
+            file: Arc::clone(&opened.file),
+            writer: opened.writer.handle(),
+            takers: opened.takers.clone(),
+            owner: self.owner.clone(),
+            turns: (!self.config.may_be_missing).then(|| Arc::clone(&self.turns)),
+            session: self.stop.clone(),
+        };
+        let monitor = (!self.until_idle).then(|| tokio::spawn(monitor.run()));
+        for report in self.deliver(&opened).await {
+            let same = |known: &&mut LaneReport| known.destination == report.destination && known.lane == report.lane;
+            match reports.iter_mut().find(same) {
+                Some(known) => known.goes_on(report),
+                None => reports.push(report),
+            }
+        }
+        let mut replaced = false;
+        if let Some(monitor) = monitor {
+            monitor.abort();
+            replaced = monitor.await.unwrap_or(false) || opened.file.has_lost(&self.config.path);
+            if !replaced && !self.end.is_cancelled() && self.takes_turns() {
+                let (names, holder) = (self.names(), HolderInfo::current().to_json());
+                let _ = opened.writer.handle().call(move |store| store.note_watcher(&names, &holder)).await;
+            }
+        }
+        // That waits for its threads, and housekeeping may take a while.
+        let _ = tokio::task::spawn_blocking(move || drop(opened)).await;
+        self.waiting.clear();
+        replaced
+    }
+
+    async fn open(&self, seen: &Stamps) -> Result<Opened, StoreError> {
+        // SQLite deletes the -wal of an empty file, which its creator may be about to use.
+        if seen[0].is_none() && self.config.path.is_file() {
+            return Err(StoreError::NotMigrated);
+        }
+        let (config, unrouted) = (self.config.clone(), self.unrouted.clone());
+        let (wakes, share, end) = (Arc::clone(&self.wakes), self.share.clone(), self.end.clone());
+        let session = self.stop.clone();
+        let open = move || {
+            let file = Arc::new(OpenFile::new(&config.path, session));
+            let takers = Takers::default();
+            takers.set(&config.destinations);
+            // Side by side: half of what a start takes is two connections that read the schema.
+            let (writer, log) = std::thread::scope(|scope| {
+                let log = scope.spawn(|| OpenLog::open(&config, &share));
+                (open_writer(&config, takers.clone(), &share, unrouted, end, Arc::clone(&file)), log.join())
+            });
+            // Nothing watches a file that is refused: it is tried again and again.
+            let writer = writer?;
+            // A file of sqloutbox may have got litepost's tables only now.
+            let log = if let Ok(Ok(log)) = log { log } else { OpenLog::open(&config, &share)? };
+            let reader = Reader::start(log, &config.path, config.durable_reads, &wakes, share, Arc::clone(&file))?;
+            Ok(Opened { reader, writer, takers, file })
+        };
+        match tokio::task::spawn_blocking(open).await {
+            Ok(opened) => opened,
+            Err(error) => Err(StoreError::CannotOpen { path: self.config.path.clone(), reason: error.to_string() }),
+        }
+    }
+}
+
+fn open_writer(
+    config: &SourceConfig,
+    takers: Takers,
+    share: &Share,
+    unrouted: UnroutedRetention,
+    stop: CancellationToken,
+    file: Arc<OpenFile>,
+) -> Result<Writer, StoreError> {
+    // A queue of sqloutbox: the file belongs to the outbox alone, and gets litepost's tables beside its own.
+    let (old, mut store) = OldQueue::open(&config.path, config.may_be_missing, takers)?;
+    file.note_wal();
+    if config.max_pending.is_some() || config.unlimited {
+        store.set_max_pending(config.max_pending)?;
+    }
+    store.keep_pages(share.pages_kib())?;
+    // A copy must not deliver what its original delivers; a restored file must not deliver twice by accident.
+    match config.tenant() {
+        Some(tenant) => store.claim_tenant_file(&config.path, tenant)?,
+        None => store.claim_file(&config.path)?,
+    }
+    unrouted.apply(&config.path, &mut store)?;
+    let house = Housekeeping::new(config.retention, config.cleanup_every).following(unrouted, &config.path);
+    Writer::start(store, &config.path, house, old, stop, file)
+}
+
+/// Ends a session when the file is replaced, or its turn is over.
+struct Monitor {
+    path: PathBuf,
+    file: Arc<OpenFile>,
+    writer: WriterHandle,
+    takers: Takers,
+    owner: String,
+    turns: Option<Arc<Turns>>,
+    session: CancellationToken,
+}
+
+impl Monitor {
+    /// True if the file, or the outbox in it, was replaced.
+    async fn run(self) -> bool {
+        let origin = async || self.writer.call(|store| store.origin()).await.ok();
+        let mut first = origin().await;
+        let mut turn = Turn::new(clock::mono());
+        let replaced = loop {
+            let turns = self.turns.as_ref().filter(|turns| turns.is_limited());
+            tokio::time::sleep(if turns.is_some() { CHECK_EVERY.1 } else { CHECK_EVERY.0 }).await;
+            self.file.note_wal();
+            if self.file.has_lost(&self.path)
+                || origin().await.is_some_and(|now| *first.get_or_insert_with(|| now.clone()) != now)
+            {
+                break true;
+            }
+            let Some(turns) = turns else { continue };
+            let (names, owner) = (self.takers.names(), self.owner.clone());
+            let demand = self.writer.call(move |store| store.demand(&names, &owner, clock::wall())).await;
+            // A file that cannot be read must not keep its turn.
+            if turn.is_over(demand.unwrap_or_default(), turns.is_contended(), clock::mono()) {
+                break false;
+            }
+        };
+        self.session.cancel();
+        replaced
+    }
+}
