@@ -20,6 +20,17 @@ model Order {
 `;
 }
 
+// The adapter runs only single statements in the shadow database, so `migrate dev` fails on any longer migration.
+const WHOLE_SCRIPTS = `
+const connect = PrismaBetterSQLite3.prototype.connectToShadowDb;
+PrismaBetterSQLite3.prototype.connectToShadowDb = async function () {
+  const shadow = await connect.call(this);
+  const execute = shadow.executeRaw.bind(shadow);
+  shadow.executeRaw = (query) => (query.args.length ? execute(query) : shadow.executeScript(query.sql).then(() => 0));
+  return shadow;
+};
+`;
+
 async function lifeCycle(t) {
   const app = application(t);
   // No update check and no engine download: the native engines are never used.
@@ -27,10 +38,10 @@ async function lifeCycle(t) {
   app.env.PRISMA_SCHEMA_ENGINE_BINARY = "/bin/false";
   app.env.PRISMA_QUERY_ENGINE_LIBRARY = "/bin/false";
   app.write("package.json", '{ "private": true }');
-  app.write("prisma.config.ts", block("node", "prisma.config.ts"));
+  app.write("prisma.config.ts", block("node", "prisma.config.ts") + WHOLE_SCRIPTS);
   app.write("prisma/schema.prisma", schema("Int"));
   await app.shell(block("node", "prisma"));
-  await app.run("prisma", "db", "push");
+  await app.run("prisma", "migrate", "dev", "--name", "orders");
 
   const { PrismaClient } = require(app.file("client"));
   const prisma = new PrismaClient({ adapter: new PrismaBetterSQLite3({ url: app.file("shop.db") }) });
