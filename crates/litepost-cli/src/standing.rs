@@ -304,7 +304,7 @@ fn unserved(
         let name = topic.get_ref(0)?.as_bytes().map(String::from_utf8_lossy).unwrap_or_default();
         if filter.matches(&name) {
             pending += topic.get::<_, i64>(1)?;
-            let written: i64 = topic.get(2)?;
+            let written = litepost::contract::millis(topic.get(2)?).0;
             oldest = Some(oldest.map_or(written, |oldest| oldest.min(written)));
         }
     }

@@ -69,7 +69,7 @@ BEGIN
       THEN RAISE(ABORT, 'litepost: type must not be NULL; leave it out for the empty type')
     WHEN NEW.created_at IS NULL
       THEN RAISE(ABORT, 'litepost: created_at must not be NULL; leave it out for the current time')
-    WHEN NEW.headers IS NOT NULL AND CASE WHEN trim(NEW.headers, char(32, 9, 10, 13)) GLOB '{*}'
+    WHEN NEW.headers <> '' AND CASE WHEN trim(NEW.headers, char(32, 9, 10, 13)) GLOB '{*}'
       THEN (SELECT value <> NEW.headers AND replace(value, ' ', '') <>
               replace(replace(replace(replace(NEW.headers, ' ', ''), char(9), ''), char(10), ''), char(13), '')
             FROM json_tree(NEW.headers) LIMIT 1) ELSE 1 END
@@ -77,16 +77,23 @@ BEGIN
     WHEN NEW.version IS NOT NULL AND (NEW.key IS NULL OR NEW.version NOT BETWEEN 1 AND 9223372036854775806)
       THEN RAISE(ABORT, 'litepost: a version needs a key, starts at 1 and ends at 9223372036854775806')
   END;
-  -- The default window applies when the setting is missing.
+  -- The default window applies when the setting is missing. Times may be Unix seconds, microseconds or nanoseconds.
   SELECT RAISE(IGNORE) FROM litepost_outbox
-    WHERE topic = NEW.topic AND dedup_key = NEW.dedup_key AND dedup_key IS NOT NULL
-      AND abs(created_at * 1.0 - NEW.created_at) <
+    WHERE NEW.dedup_key <> '' AND topic = NEW.topic AND dedup_key = NEW.dedup_key AND dedup_key IS NOT NULL
+      AND abs(CASE WHEN created_at BETWEEN 1000000000 AND 99999999999 THEN created_at * 1000.0
+          WHEN created_at BETWEEN 1200000000000000 AND 3999999999999999 THEN created_at / 1000
+          WHEN created_at BETWEEN 1200000000000000000 AND 3999999999999999999 THEN created_at / 1000000
+          ELSE created_at * 1.0 END
+        - CASE WHEN NEW.created_at BETWEEN 1000000000 AND 99999999999 THEN NEW.created_at * 1000.0
+          WHEN NEW.created_at BETWEEN 1200000000000000 AND 3999999999999999 THEN NEW.created_at / 1000
+          WHEN NEW.created_at BETWEEN 1200000000000000000 AND 3999999999999999999 THEN NEW.created_at / 1000000
+          ELSE NEW.created_at * 1.0 END) <
         coalesce((SELECT CAST(value AS INTEGER) FROM litepost_meta WHERE name = 'dedup_window_ms'), 86400000);
   -- A replay (only_for) repeats a version that was taken before.
   INSERT INTO litepost_version (topic, key, version) SELECT NEW.topic, NEW.key, NEW.version WHERE NEW.version IS NOT NULL
     ON CONFLICT (topic, key) DO UPDATE SET version = CASE
       WHEN excluded.version > version THEN excluded.version
-      WHEN NEW.only_for IS NOT NULL THEN version
+      WHEN NEW.only_for <> '' THEN version
       ELSE RAISE(ABORT, 'litepost: this key has this version already, or a later one; read the aggregate again and retry')
     END;
 END;

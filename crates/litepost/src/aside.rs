@@ -171,7 +171,7 @@ impl Envelope<'_> {
 
     /// Everything that routing and ordering depend on, and the creation time.
     fn event(&self) -> Event {
-        let time = |at: usize| self.0.get_ref_unwrap(at).as_i64().ok().map(Millis);
+        let time = |at: usize| self.0.get_ref_unwrap(at).as_i64().ok().map(crate::contract::millis);
         let mut event = Event::new(self.seq(), "", &self.topic(), "");
         event.key = text(self.0, 2).as_deref().map(Into::into);
         event.kind = self.kind().into();
@@ -196,9 +196,11 @@ fn each_event(
     mut visit: impl FnMut(&Envelope<'_>) -> Result<ControlFlow<()>, StoreError>,
 ) -> Result<(), StoreError> {
     let sql = format!(
-        "SELECT seq, topic, key, type, headers, {}, deliver_after, created_at FROM {} \
+        "SELECT seq, topic, {}, type, nullif(headers, ''), {}, {}, created_at FROM {} \
          WHERE seq > ?1 AND seq <= ?2 ORDER BY seq",
+        crate::stored::key!(),
         crate::log::only_for!(),
+        crate::stored::deliver_after!(),
         all_events(connection)?
     );
     let mut statement = connection.prepare_cached(&sql).doing(DOING)?;

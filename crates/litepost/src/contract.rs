@@ -30,6 +30,19 @@ pub const INSERT_NEXT: &str = "INSERT INTO main.litepost_outbox \
 pub(crate) const INSERT_FEW: &str =
     "INSERT INTO main.litepost_outbox (id, topic, key, type, payload, created_at) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
 
+/// A stored time in milliseconds. Values that can only be Unix seconds, microseconds or nanoseconds are converted.
+///
+/// As milliseconds, they would be before March 1973 or after the year 39,000. Common stand-ins for "never", such as
+/// `i64::MAX`, are outside these ranges.
+pub const fn millis(stored: i64) -> Millis {
+    Millis(match stored {
+        1_000_000_000..100_000_000_000 => stored * 1_000,
+        1_200_000_000_000_000..4_000_000_000_000_000 => stored / 1_000,
+        1_200_000_000_000_000_000..4_000_000_000_000_000_000 => stored / 1_000_000,
+        _ => stored,
+    })
+}
+
 /// One bind value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Bind<'a> {
@@ -137,7 +150,8 @@ impl<'a> Row<'a> {
             Bind::payload(&event.payload),
             headers.map_or(Bind::Null, |json| Bind::Text(Cow::Owned(json))),
             Bind::optional_integer(self.given_version()),
-            Bind::optional_text(event.dedup_key.as_ref()),
+            // The trigger of format 1 would treat an empty key as a value.
+            Bind::optional_text(event.dedup_key.as_ref().filter(|key| !key.is_empty())),
             Bind::optional_text(event.source.as_ref()),
             Bind::Integer(self.created_at.0),
             Bind::optional_integer(event.deliver_after),

@@ -220,10 +220,10 @@ pub fn show(connection: &Connection, dead_id: i64) -> Result<Option<DeadEvent>, 
                         headers: text(row, 16)?,
                         version: row.get(17)?,
                         source: text(row, 18)?,
-                        created_at: Millis(row.get(19)?),
+                        created_at: crate::contract::millis(row.get(19)?),
                         dedup_key: text(row, 20)?,
-                        deliver_after: row.get::<_, Option<i64>>(21)?.map(Millis),
-                        expires_at: row.get::<_, Option<i64>>(22)?.map(Millis),
+                        deliver_after: crate::stored::optional_time(row.get(21)?),
+                        expires_at: crate::stored::optional_time(row.get(22)?),
                     })
                 })
                 .optional()

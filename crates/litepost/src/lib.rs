@@ -64,6 +64,8 @@ pub mod search;
 pub mod sqloutbox;
 #[cfg(feature = "rusqlite")]
 pub mod status;
+#[cfg(feature = "rusqlite")]
+mod stored;
 
 pub use contract::Enqueued;
 pub use enqueue_error::EnqueueError;

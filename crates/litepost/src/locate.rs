@@ -9,6 +9,7 @@ use rusqlite::{Connection, OptionalExtension as _, Transaction, params};
 use serde::Serialize;
 
 use crate::aside::all_events;
+use crate::contract::millis;
 use crate::error::{Doing as _, StoreError};
 use crate::lanes;
 use crate::log::{LogReader, bounds};
@@ -244,7 +245,7 @@ fn find(
     let oldest: i64 = snapshot
         .query_row("SELECT created_at FROM main.litepost_outbox WHERE seq = ?1", [first], |row| row.get(0))
         .doing(DOING)?;
-    let pruned = written.is_some_and(|written| written < oldest) && first > 1;
+    let pruned = written.is_some_and(|written| written < millis(oldest).0) && first > 1;
     let found = if pruned { Found::PrunedOrNever } else { Found::Nowhere };
     Ok((None, found, read + last - first + 1))
 }
@@ -267,7 +268,7 @@ fn bisect(snapshot: &Transaction<'_>, first: i64, last: i64, at: i64, read: &mut
         let middle = low + (high - low) / 2;
         *read += 1;
         let written: i64 = statement.query_row([middle, last], |row| row.get(0)).doing(DOING)?;
-        if written < at {
+        if millis(written).0 < at {
             low = middle + 1;
         } else {
             high = middle;
@@ -307,7 +308,7 @@ fn describe(snapshot: &Transaction<'_>, life: &mut Life, table: &str, seq: Seq) 
             life.topic = row.get(0)?;
             life.key = row.get(1)?;
             life.kind = row.get(2)?;
-            life.created_at = Some(Millis(row.get(3)?));
+            life.created_at = Some(millis(row.get(3)?));
             Ok(())
         })
         .doing(DOING)

@@ -26,7 +26,7 @@ use scan::Scanner;
 /// SQL for the destination that a row of the log is addressed to, after any rename of that destination.
 macro_rules! only_for {
     () => {
-        "CASE WHEN only_for IS NOT NULL THEN \
+        "CASE WHEN only_for <> '' THEN \
          coalesce((SELECT value FROM main.litepost_meta WHERE name = 'only_for:' || seq), only_for) END"
     };
 }

@@ -89,7 +89,7 @@ pub struct Body {
 pub fn search(connection: &Connection, search: &Search) -> Result<Results, StoreError> {
     let mut statement = connection
         .prepare_cached(&format!(
-            "SELECT seq, id, topic, key, type, created_at, length(CAST(payload AS BLOB)) FROM {} \
+            "SELECT seq, id, topic, nullif(key, ''), type, created_at, length(CAST(payload AS BLOB)) FROM {} \
              WHERE seq < ?1 ORDER BY seq DESC LIMIT ?2",
             all_events(connection)?
         ))
@@ -115,8 +115,8 @@ pub fn search(connection: &Connection, search: &Search) -> Result<Results, Store
 pub fn body(connection: &Connection, seq: Seq) -> Result<Option<Body>, StoreError> {
     let mut statement = connection
         .prepare_cached(&format!(
-            "SELECT seq, id, topic, key, type, created_at, length(CAST(payload AS BLOB)), payload, headers, version, source, \
-             deliver_after, expires_at FROM {} WHERE seq = ?1",
+            "SELECT seq, id, topic, nullif(key, ''), type, created_at, length(CAST(payload AS BLOB)), payload, \
+             nullif(headers, ''), version, nullif(source, ''), deliver_after, expires_at FROM {} WHERE seq = ?1",
             all_events(connection)?
         ))
         .doing(DOING)?;
@@ -129,8 +129,8 @@ pub fn body(connection: &Connection, seq: Seq) -> Result<Option<Body>, StoreErro
             headers: row.get(8)?,
             version: row.get(9)?,
             source: row.get(10)?,
-            deliver_after: row.get::<_, Option<i64>>(11)?.map(Millis),
-            expires_at: row.get::<_, Option<i64>>(12)?.map(Millis),
+            deliver_after: crate::stored::optional_time(row.get(11)?),
+            expires_at: crate::stored::optional_time(row.get(12)?),
         })
     };
     Ok(Some(read().doing(DOING)?))
@@ -158,7 +158,7 @@ fn found(row: &Row<'_>) -> rusqlite::Result<Found> {
         topic: text(2)?,
         key: row.get_ref(3)?.as_bytes_or_null()?.map(|bytes| String::from_utf8_lossy(bytes).into_owned()),
         kind: text(4)?,
-        created_at: Millis(row.get(5)?),
+        created_at: crate::contract::millis(row.get(5)?),
         payload_bytes: row.get(6)?,
     })
 }

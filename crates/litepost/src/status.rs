@@ -287,7 +287,7 @@ fn destination(
                     all_events(connection)?
                 ),
                 params![seq],
-                |row| row.get(0),
+                |row| Ok(crate::contract::millis(row.get(0)?).0),
             )
             .optional()
             .doing(DOING)?,

@@ -37,7 +37,14 @@ pub fn create(connection: &mut Connection) -> Result<(), StoreError> {
     }
     // Events that are set aside are still pending. A view may not name the database.
     let events = crate::aside::all_events(&tx)?.replace("main.", "");
-    tx.execute_batch(&DDL.replace("FROM litepost_outbox o", &format!("FROM {events} o"))).doing(DOING)?;
+    let read = concat!(
+        "SELECT seq, id, topic, nullif(key, '') AS key, version, type, payload, ",
+        crate::stored::millis!("created_at"),
+        " AS created_at, nullif(max(",
+        crate::stored::millis!("deliver_after"),
+        ", 0), 0) AS deliver_after"
+    );
+    tx.execute_batch(&DDL.replace("FROM litepost_outbox o", &format!("FROM ({read} FROM {events}) o"))).doing(DOING)?;
     tx.commit().doing(DOING)
 }
 

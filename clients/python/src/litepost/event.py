@@ -153,7 +153,7 @@ def make_row(
         _payload(payload),
         None if headers is None else _headers(headers),
         None if version is None else _version(version),
-        None if dedup_key is None else _text(dedup_key, "dedup_key"),
+        None if dedup_key is None else _text(dedup_key, "dedup_key") or None,
         None if source is None else _text(source, "source"),
         now,
         None if deliver_after is None else _time(deliver_after, "deliver_after"),

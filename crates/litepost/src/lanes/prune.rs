@@ -295,14 +295,16 @@ fn prunable(tx: &Transaction<'_>, keep: Retention, now: Millis, limit: u32) -> R
     let cutoff = keep.retain_ms.map_or(i64::MAX, |ms| now.0.saturating_sub(ms));
     let future = keep.retain_ms.map_or(i64::MAX, |ms| now.0.saturating_add(ms));
     let kept: Option<i64> = tx
-        .prepare_cached(
-            "SELECT seq FROM main.litepost_outbox WHERE seq BETWEEN ?1 AND ?2 AND ( \
+        .prepare_cached(concat!(
+            "SELECT seq FROM (SELECT seq, dedup_key, ",
+            crate::stored::millis!("created_at"),
+            " AS created_at FROM main.litepost_outbox) WHERE seq BETWEEN ?1 AND ?2 AND ( \
                 (created_at > ?3 AND created_at <= ?4) \
-                OR (dedup_key IS NOT NULL AND abs(created_at * 1.0 - ?5) < \
+                OR (dedup_key <> '' AND abs(created_at * 1.0 - ?5) < \
                     coalesce((SELECT CAST(value AS INTEGER) FROM main.litepost_meta WHERE name = 'dedup_window_ms'), \
                     86400000))) \
-             ORDER BY seq LIMIT 1",
-        )
+             ORDER BY seq LIMIT 1"
+        ))
         .and_then(|mut s| s.query_row(params![first, last, cutoff, future, now.0], |row| row.get(0)).optional())
         .doing(doing)?;
     let last = kept.map_or(last, |kept| last.min(kept - 1));

@@ -15,8 +15,11 @@ use crate::log::newest;
 /// The position before the first event behind `passed` that was written at `time` or later; the newest when there is none.
 fn before_time(connection: &Connection, time: Millis, passed: i64) -> rusqlite::Result<i64> {
     connection.query_row(
-        "SELECT coalesce((SELECT min(seq) - 1 FROM main.litepost_outbox NOT INDEXED WHERE seq > ?2 AND created_at >= ?1), \
-         (SELECT max(seq) FROM main.litepost_outbox), 0)",
+        concat!(
+            "SELECT coalesce((SELECT min(seq) - 1 FROM main.litepost_outbox NOT INDEXED WHERE seq > ?2 AND ",
+            crate::stored::millis!("created_at"),
+            " >= ?1), (SELECT max(seq) FROM main.litepost_outbox), 0)"
+        ),
         [time.0, passed],
         |row| row.get(0),
     )
@@ -34,6 +37,7 @@ impl LaneStore {
         }
         // From now on a lane of a destination that was split in another way is refused.
         self.registered.insert(destination.into(), split.clone());
+        self.fix_literal_upto(doing)?;
         // Most starts find everything in place, and must not wait for the write lock to say so.
         if rows_of(&self.connection, destination, &split)?.len() == lanes as usize {
             return Ok(());
@@ -84,6 +88,17 @@ impl LaneStore {
         tx.commit().doing(doing)?;
         failpoint::hit(Point::RegisterAfterCommit);
         Ok(())
+    }
+
+    /// Stores the position after which empty values mean absent, once per file.
+    fn fix_literal_upto(&mut self, doing: &'static str) -> Result<(), StoreError> {
+        let find = "SELECT 1 FROM main.litepost_meta WHERE name = 'literal_upto'";
+        if self.connection.prepare_cached(find).and_then(|mut statement| statement.exists([])).doing(doing)? {
+            return Ok(());
+        }
+        let tx = self.write(doing)?;
+        tx.execute(crate::stored::FIX_LITERAL_UPTO, []).doing(doing)?;
+        tx.commit().doing(doing)
     }
 
     /// Notes whether a destination keeps a ledger of what it has applied: an operator must know before its cursor moves.

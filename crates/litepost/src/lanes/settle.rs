@@ -235,8 +235,10 @@ fn bury(tx: &Transaction<'_>, lease: &Lease, letter: &DeadLetter, now: Millis) -
         .prepare_cached(&format!(
             "INSERT INTO main.litepost_dead (destination, lane, reason, attempts, error_code, error, dead_at, seq, id, topic, \
              key, type, payload, headers, version, dedup_key, source, created_at, deliver_after, expires_at) \
-             SELECT ?1, ?2, ?3, ?4, ?5, ?6, ?7, seq, id, topic, key, type, payload, headers, version, dedup_key, source, \
-             created_at, deliver_after, expires_at FROM {events} WHERE seq = ?8",
+             SELECT ?1, ?2, ?3, ?4, ?5, ?6, ?7, seq, id, topic, {}, type, payload, nullif(headers, ''), version, \
+             nullif(dedup_key, ''), nullif(source, ''), created_at, {}, expires_at FROM {events} WHERE seq = ?8",
+            crate::stored::key!(),
+            crate::stored::deliver_after!()
         ))
         .and_then(|mut s| {
             s.execute(params![

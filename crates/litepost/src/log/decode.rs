@@ -7,17 +7,31 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use litepost_core::{Chunk, Event, Millis, Payload, Seq};
+use litepost_core::{Chunk, Event, Payload, Seq};
 use rusqlite::types::ValueRef;
+
+use crate::contract::millis;
+use crate::stored::optional_time;
 
 /// The columns in the order in which [`Decoder::push`] asks for them.
 macro_rules! columns {
     () => {
-        $crate::log::decode::columns!($crate::log::only_for!())
+        $crate::log::decode::columns!(
+            $crate::stored::key!(),
+            $crate::stored::deliver_after!(),
+            $crate::log::only_for!()
+        )
     };
     ($only_for:expr) => {
+        $crate::log::decode::columns!("key", "deliver_after", $only_for)
+    };
+    ($key:expr, $deliver_after:expr, $only_for:expr) => {
         concat!(
-            "seq, id, topic, key, type, payload, created_at, headers, version, source, deliver_after, expires_at, ",
+            "seq, id, topic, ",
+            $key,
+            ", type, payload, created_at, headers, version, source, ",
+            $deliver_after,
+            ", expires_at, ",
             $only_for
         )
     };
@@ -116,12 +130,12 @@ impl Decoder {
             key: text(column(3), "key", &mut defects),
             kind: interned(&mut self.kinds, column(4), "type", &mut defects),
             payload: self.payload(column(5), &mut defects),
-            created_at: Millis(integer(column(6)).unwrap_or(0)),
-            headers: text(column(7), "headers", &mut defects),
+            created_at: millis(integer(column(6)).unwrap_or(0)),
+            headers: text(non_empty(column(7)), "headers", &mut defects),
             version: integer(column(8)),
-            source: text(column(9), "source", &mut defects),
-            deliver_after: integer(column(10)).map(Millis),
-            expires_at: integer(column(11)).map(Millis),
+            source: text(non_empty(column(9)), "source", &mut defects),
+            deliver_after: integer(column(10)).map(millis),
+            expires_at: optional_time(integer(column(11))),
             only_for: text(column(12), "only_for", &mut defects),
             defect: defects.finish(),
         };
@@ -202,6 +216,11 @@ fn interned(interner: &mut Interner, value: ValueRef<'_>, column: &str, defects:
         defects.add(column, "is not valid UTF-8");
     }
     shared
+}
+
+#[inline]
+fn non_empty(value: ValueRef<'_>) -> ValueRef<'_> {
+    if matches!(value, ValueRef::Text([])) { ValueRef::Null } else { value }
 }
 
 fn integer(value: ValueRef<'_>) -> Option<i64> {

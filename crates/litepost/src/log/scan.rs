@@ -105,7 +105,8 @@ mod tests {
         let table = concat!(
             "CREATE TABLE litepost_outbox (",
             columns!("only_for"),
-            "); CREATE TABLE litepost_meta (name, value)"
+            "); CREATE TABLE litepost_meta (name, value); CREATE TABLE litepost_cursor (acked, acked_above); \
+             CREATE TABLE litepost_blocked (first_seq)"
         );
         connection.execute_batch(&format!("{table}; INSERT INTO litepost_outbox (seq) VALUES {seqs}")).unwrap();
         let scanner = Scanner::on(&connection).unwrap();

@@ -362,7 +362,8 @@ fn line_events(
     let stored: Vec<i64> = tx
         .prepare(&format!(
             "SELECT seq FROM {events} WHERE seq >= ?1 AND seq < ?2 AND {column} = ?3 \
-             AND deliver_after IS NULL AND coalesce({}, ?4) = ?4 ORDER BY seq",
+             AND {} IS NULL AND coalesce({}, ?4) = ?4 ORDER BY seq",
+            crate::stored::deliver_after!(),
             crate::log::only_for!()
         ))
         .and_then(|mut s| {

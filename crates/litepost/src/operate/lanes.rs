@@ -24,8 +24,13 @@ use crate::log::newest;
 const DOING: &str = "changing the number of lanes";
 
 /// What says where events belong: those behind one position, up to another. For [`event`].
-pub(super) const LINES_BETWEEN: &str =
-    "SELECT seq, topic, key, deliver_after FROM main.litepost_outbox WHERE seq > ?1 AND seq <= ?2 ORDER BY seq";
+pub(super) const LINES_BETWEEN: &str = concat!(
+    "SELECT seq, topic, ",
+    crate::stored::key!(),
+    ", ",
+    crate::stored::deliver_after!(),
+    " FROM main.litepost_outbox WHERE seq > ?1 AND seq <= ?2 ORDER BY seq"
+);
 
 /// What a change came to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -82,8 +87,9 @@ pub(super) fn no_line_waits(tx: &Connection, destination: &str) -> Result<(), St
             &format!(
                 "SELECT line_kind || ' ' || line FROM main.litepost_blocked b WHERE destination = ?1 AND NOT \
                  (line_kind = 'event' AND EXISTS (SELECT 1 FROM {} o \
-                  WHERE o.seq = b.first_seq AND o.deliver_after IS NOT NULL)) LIMIT 1",
-                all_events(tx)?
+                  WHERE o.seq = b.first_seq AND {} IS NOT NULL)) LIMIT 1",
+                all_events(tx)?,
+                crate::stored::deliver_after!()
             ),
             [destination],
             |row| row.get(0),
@@ -268,7 +274,7 @@ pub(super) fn event(row: &rusqlite::Row<'_>) -> rusqlite::Result<Event> {
     };
     let mut event = Event::new(Seq(row.get(0)?), "", &text(1)?.unwrap_or_default(), "");
     event.key = text(2)?.map(Into::into);
-    event.deliver_after = row.get::<_, Option<i64>>(3)?.map(litepost_core::Millis);
+    event.deliver_after = row.get::<_, Option<i64>>(3)?.map(crate::contract::millis);
     Ok(event)
 }
 
@@ -309,10 +315,15 @@ fn move_lines(tx: &Transaction<'_>, destination: &str, from: &Split, to: &Split)
 }
 
 fn logged(tx: &Connection, seq: Seq) -> Result<Event, StoreError> {
-    tx.prepare_cached(&format!("SELECT seq, topic, key, deliver_after FROM {} WHERE seq = ?1", all_events(tx)?))
-        .and_then(|mut s| s.query_row([seq.0], event).optional())
-        .doing(DOING)?
-        .ok_or(StoreError::EventMissing { seq })
+    tx.prepare_cached(&format!(
+        "SELECT seq, topic, {}, {} FROM {} WHERE seq = ?1",
+        crate::stored::key!(),
+        crate::stored::deliver_after!(),
+        all_events(tx)?
+    ))
+    .and_then(|mut s| s.query_row([seq.0], event).optional())
+    .doing(DOING)?
+    .ok_or(StoreError::EventMissing { seq })
 }
 
 fn write(

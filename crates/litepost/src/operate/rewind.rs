@@ -175,7 +175,15 @@ pub(super) fn first_event(tx: &Connection, to: RewindTo) -> Result<Seq, StoreErr
         RewindTo::Seq(seq) => Ok(seq),
         RewindTo::Time(at) => {
             let found: Option<i64> = tx
-                .query_row("SELECT min(seq) FROM main.litepost_outbox WHERE created_at >= ?1", [at.0], |row| row.get(0))
+                .query_row(
+                    concat!(
+                        "SELECT min(seq) FROM main.litepost_outbox WHERE ",
+                        crate::stored::millis!("created_at"),
+                        " >= ?1"
+                    ),
+                    [at.0],
+                    |row| row.get(0),
+                )
                 .doing(DOING)?;
             found
                 .map(Seq)

@@ -3,7 +3,7 @@
 //! Invariant: a skip only marks; the event is settled by the relay when it is next in its line, with a copy among the
 //! dead letters, so order holds and nothing is lost from sight.
 
-use litepost_core::{Event, Line, Millis, Seq, SeqRanges, Split};
+use litepost_core::{Event, Line, Seq, SeqRanges, Split};
 use rusqlite::{Connection, OptionalExtension as _, Transaction, params};
 use serde_json::json;
 
@@ -165,13 +165,18 @@ pub(super) fn is_unsettled(tx: &Connection, destination: &str, lanes: &Lanes, se
 /// As much of an event as says where it belongs.
 fn event_at(tx: &Connection, seq: Seq) -> Result<Event, StoreError> {
     let found: Option<(String, Option<String>, Option<i64>)> = tx
-        .prepare_cached(&format!("SELECT topic, key, deliver_after FROM {} WHERE seq = ?1", all_events(tx)?))
+        .prepare_cached(&format!(
+            "SELECT topic, {}, {} FROM {} WHERE seq = ?1",
+            crate::stored::key!(),
+            crate::stored::deliver_after!(),
+            all_events(tx)?
+        ))
         .and_then(|mut s| s.query_row([seq.0], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?))).optional())
         .doing(DOING)?;
     let Some((topic, key, later)) = found else { return Err(StoreError::EventMissing { seq }) };
     let mut event = Event::new(seq, "", &topic, "");
     event.key = key.as_deref().map(Into::into);
-    event.deliver_after = later.map(Millis);
+    event.deliver_after = later.map(crate::contract::millis);
     Ok(event)
 }
 

@@ -114,7 +114,7 @@ fn of_litepost(connection: &Connection, namespace: &str, seq: i64) -> Result<Vec
     let mut found = rows(
         connection,
         &format!(
-            "SELECT seq, id FROM {} WHERE topic = ?2 AND json_extract(headers, '$.\"sqloutbox-seq\"') = ?1 ORDER BY seq",
+            "SELECT seq, id FROM {} WHERE topic = ?2 AND json_extract(nullif(headers, ''), '$.\"sqloutbox-seq\"') = ?1 ORDER BY seq",
             crate::aside::all_events(connection)?
         ),
         (namespace, seq),
@@ -123,7 +123,7 @@ fn of_litepost(connection: &Connection, namespace: &str, seq: i64) -> Result<Vec
     found.extend(rows(
         connection,
         "SELECT dead_id, destination, coalesce(replayed_at, discarded_at) IS NOT NULL FROM main.litepost_dead \
-         WHERE topic = ?2 AND json_extract(headers, '$.\"sqloutbox-seq\"') = ?1 ORDER BY dead_id",
+         WHERE topic = ?2 AND json_extract(nullif(headers, ''), '$.\"sqloutbox-seq\"') = ?1 ORDER BY dead_id",
         (namespace, seq),
         |row| Ok(Sighting::Dead { dead_id: row.get(0)?, destination: row.get(1)?, done: row.get(2)? }),
     )?);

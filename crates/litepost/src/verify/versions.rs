@@ -12,12 +12,12 @@ use crate::error::{Doing as _, StoreError};
 /// An event whose version is not above the one before it of its key.
 const NOT_ABOVE: &str = "SELECT topic, key, version, seq FROM ( \
        SELECT topic, key, version, seq, lag(version) OVER (PARTITION BY topic, key ORDER BY seq) AS before \
-       FROM main.litepost_outbox WHERE version IS NOT NULL AND only_for IS NULL) \
+       FROM main.litepost_outbox WHERE version IS NOT NULL AND coalesce(only_for, '') = '') \
      WHERE before >= version ORDER BY seq LIMIT ?1";
 
 /// An event whose version could be taken again.
 const FORGOTTEN: &str = "SELECT topic, key, version, seq FROM main.litepost_outbox o \
-     WHERE version IS NOT NULL AND only_for IS NULL AND NOT EXISTS (SELECT 1 FROM main.litepost_version v \
+     WHERE version IS NOT NULL AND coalesce(only_for, '') = '' AND NOT EXISTS (SELECT 1 FROM main.litepost_version v \
        WHERE v.topic = o.topic AND v.key = o.key AND v.version >= o.version) \
      ORDER BY seq LIMIT ?1";
 

@@ -206,8 +206,8 @@ proptest! {
         max_events in 1..12_usize,
     ) {
         const SET: [(&str, &str); 7] = [
-            ("headers", "'{\"a\":1}'"), ("version", "7"), ("source", "CAST(x'41ff' AS TEXT)"), ("deliver_after", "0"),
-            ("expires_at", "9"), ("only_for", "'shop.audit'"), ("source", "''"),
+            ("headers", "'{\"a\":1}'"), ("version", "7"), ("source", "CAST(x'41ff' AS TEXT)"), ("deliver_after", "1"),
+            ("expires_at", "9"), ("only_for", "'shop.audit'"), ("source", "'s'"),
         ];
         let file = file();
         let app = open(&file.path);
@@ -230,7 +230,7 @@ proptest! {
             let set = [
                 event.headers.is_some(), event.version.is_some(), event.source.as_deref() == Some("A\u{fffd}"),
                 event.deliver_after.is_some(), event.expires_at.is_some(), event.only_for.is_some(),
-                event.source.as_deref() == Some(""),
+                event.source.as_deref() == Some("s"),
             ];
             prop_assert_eq!(set.iter().position(|set| *set), *row, "{:?}", event);
             prop_assert_eq!(set.iter().filter(|set| **set).count(), row.iter().count());

@@ -26,11 +26,11 @@ MARKED = "mark_synced"
 """The audit reason of events that the relay skips because the application has delivered them."""
 
 _REASONS = {"skipped": "manual_skip", "malformed": "undecodable", "permanent": "unsupported_stmt"}
-_OLD_NUMBER = "json_extract(headers, '$.\"sqloutbox-seq\"')"
+_OLD_NUMBER = "json_extract(nullif(headers, ''), '$.\"sqloutbox-seq\"')"
 # Events keep the number they had in the queue. A replay is a new event.
-_NUMBER = f"coalesce(iif(only_for IS NULL, {_OLD_NUMBER}, NULL), seq)"
+_NUMBER = f"coalesce(iif(coalesce(only_for, '') = '', {_OLD_NUMBER}, NULL), seq)"
 _NEEDED_BY_C = (
-    "coalesce(e.only_for, c.destination) = c.destination "
+    "coalesce(nullif(e.only_for, ''), c.destination) = c.destination "
     "AND NOT EXISTS (SELECT 1 FROM litepost_skip s WHERE s.destination = c.destination AND s.seq = e.seq) "
     "AND (e.seq > c.acked OR EXISTS (SELECT 1 FROM litepost_blocked b WHERE b.destination = c.destination "
     "AND b.lane = c.lane AND b.first_seq <= e.seq AND (b.first_seq = e.seq OR b.line IN (e.topic, e.key))))"
@@ -46,6 +46,15 @@ _BACKLOG = (
 )
 _OLDEST = "SELECT min(seq) FROM litepost_outbox"
 _LENGTH = f"SELECT (SELECT max(seq) FROM litepost_outbox) - ({_OLDEST}) + 1"
+
+
+def millis(column: str) -> str:
+    """SQL for a time column in milliseconds. Like the relay, it converts Unix seconds, microseconds and nanoseconds."""
+    return (
+        f"CASE WHEN {column} BETWEEN 1e9 AND 1e11 - 1 THEN {column} * 1000 "
+        f"WHEN {column} >= 1.2e15 AND {column} < 4e15 THEN {column} / 1000 "
+        f"WHEN {column} >= 1.2e18 AND {column} < 4e18 THEN {column} / 1000000 ELSE {column} END"
+    )
 
 
 class Letter(NamedTuple):
@@ -88,7 +97,8 @@ def move_to_queue(connection: Connection) -> None:
     connection.execute("INSERT OR IGNORE INTO litepost_meta (name, value) VALUES (?, '1')", (CONSUMED,))
     queues: dict[str, _queue.Queue] = {}
     events = connection.execute(
-        "SELECT seq, topic, source, created_at, coalesce(key, version, dedup_key, deliver_after, expires_at), "
+        f"SELECT seq, topic, source, {millis('created_at')}, "
+        "coalesce(key, version, dedup_key, deliver_after, expires_at), "
         "type, payload, headers FROM litepost_outbox ORDER BY seq"
     )
     for seq, topic, source, created_at, option, kind, payload, headers in events:

@@ -125,7 +125,7 @@ def _stall_of_log(connection: sqlite3.Connection, log: _log.Log, depth: int) -> 
 
 def _stall_without_progress(connection: sqlite3.Connection, log: _log.Log) -> _Stall | None:
     """Detects the stalls that leave no error in the file, such as a stopped relay or a hung writer."""
-    oldest = log.oldest("max(created_at, coalesce(deliver_after, 0))", 1)
+    oldest = log.oldest(f"max({_log.millis('created_at')}, coalesce({_log.millis('deliver_after')}, 0))", 1)
     if not oldest:
         return None
     slowest = connection.execute(
