@@ -47,7 +47,7 @@ fn a_dotenv_with_a_mark_and_line_ends_of_windows_is_read() {
     std::fs::remove_file(place.path(".env")).unwrap();
     std::fs::create_dir(place.path(".env")).unwrap();
     let stderr = place.bad(1, &["check"]);
-    assert!(stderr.contains(".env: cannot be read"), "{stderr}");
+    assert!(stderr.contains("the variable DB is not set"), "{stderr}");
 }
 
 #[test]

@@ -11,6 +11,7 @@ mod checks;
 mod connection;
 mod deliver;
 mod doppler;
+mod dotenv;
 mod events_table;
 mod interpolate;
 pub mod keys;

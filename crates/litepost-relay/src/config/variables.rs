@@ -6,15 +6,15 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::doppler;
 use super::problem::ConfigError;
+use super::{doppler, dotenv};
 
 /// The sources of variables, in order of precedence.
 #[derive(Clone, Default)]
 pub struct Variables {
     given: BTreeMap<String, String>,
     process: bool,
-    dotenv: BTreeMap<String, String>,
+    dotenv: dotenv::Entries,
     doppler: Option<BTreeMap<String, String>>,
 }
 
@@ -41,32 +41,31 @@ impl Variables {
     /// Reads `.env` in `folder`, when there is one. What the environment has already keeps its value.
     pub(crate) fn read_dotenv(&mut self, folder: &Path) -> Result<(), ConfigError> {
         let path = folder.join(".env");
-        let fault = |what: String| ConfigError::Variables {
-            message: format!("{}: {what}", path.display()),
-            hint: "write one NAME=value per line, and quote values that contain spaces or #".into(),
-        };
-        let bytes = match std::fs::read(&path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-            Err(error) => return Err(fault(format!("cannot be read: {error}"))),
-        };
-        // A byte order mark is no part of the first name.
-        let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
-        for entry in dotenvy::from_read_iter(text) {
-            match entry {
-                Ok((name, value)) => {
-                    // The first line wins, as with setdefault().
-                    self.dotenv.entry(name).or_insert(value);
-                }
-                // The line itself may hold a secret, so only its shape is told.
-                Err(dotenvy::Error::LineParse(line, at)) => {
-                    let name = line.split('=').next().unwrap_or_default().trim().to_owned();
-                    return Err(fault(format!("the line for {name:?} is malformed at character {}", at + 1)));
-                }
-                Err(error) => return Err(fault(format!("cannot be read: {error}"))),
+        match std::fs::read(&path) {
+            Ok(bytes) => self.dotenv = dotenv::parse(&bytes, |name| self.get(name)),
+            // A directory of this name is usually a Python virtual environment.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound || path.is_dir() => {}
+            Err(error) => {
+                return Err(ConfigError::Variables {
+                    message: format!("{}: cannot be read: {error}", path.display()),
+                    hint: "check the file's permissions".into(),
+                });
             }
         }
         Ok(())
+    }
+
+    /// Like [`Variables::get`], but fails if the variable's line in `.env` is malformed.
+    fn require_valid(&self, name: &str) -> Result<Option<String>, ConfigError> {
+        match (self.get(name), self.dotenv.get(name)) {
+            (None, Some(Err(line))) => Err(ConfigError::Variables {
+                message: format!(
+                    "line {line} of .env, which sets {name}, is malformed: check its quotes, its references and that it is UTF-8"
+                ),
+                hint: "put the whole value in one pair of quotes".into(),
+            }),
+            (value, _) => Ok(value),
+        }
     }
 
     /// Fetches from Doppler when `DOPPLER_TOKEN` is set and that has not happened yet.
@@ -74,12 +73,12 @@ impl Variables {
         if self.doppler.is_some() {
             return Ok(());
         }
-        self.doppler = Some(match self.get("DOPPLER_TOKEN") {
+        self.doppler = Some(match self.require_valid("DOPPLER_TOKEN")? {
             Some(token) if !token.is_empty() => doppler::fetch(&doppler::Request {
                 token: token.into(),
-                host: self.get("DOPPLER_API_HOST"),
-                project: self.get("DOPPLER_PROJECT"),
-                config: self.get("DOPPLER_CONFIG"),
+                host: self.require_valid("DOPPLER_API_HOST")?,
+                project: self.require_valid("DOPPLER_PROJECT")?,
+                config: self.require_valid("DOPPLER_CONFIG")?,
             })?,
             _ => BTreeMap::new(),
         });
@@ -88,7 +87,7 @@ impl Variables {
 
     /// Looks `name` up everywhere; Doppler is asked only now when it was not before.
     pub(crate) fn lookup(&mut self, name: &str) -> Result<Option<String>, ConfigError> {
-        if let Some(value) = self.get(name) {
+        if let Some(value) = self.require_valid(name)? {
             return Ok(Some(value));
         }
         self.read_doppler()?;
@@ -98,7 +97,8 @@ impl Variables {
     /// The variables that a child process does not inherit, with the values that `${NAME}` has.
     pub(crate) fn additions(&self) -> BTreeMap<String, String> {
         let is_inherited = |name: &str| self.process && std::env::var_os(name).is_some();
-        let loaded = self.doppler.iter().flatten().chain(&self.dotenv).filter(|(name, _)| !is_inherited(name));
+        let dotenv = self.dotenv.iter().filter_map(|(name, value)| Some((name, value.as_ref().ok()?)));
+        let loaded = self.doppler.iter().flatten().chain(dotenv).filter(|(name, _)| !is_inherited(name));
         loaded.chain(&self.given).map(|(name, value)| (name.clone(), value.clone())).collect()
     }
 
@@ -108,7 +108,7 @@ impl Variables {
             .get(name)
             .cloned()
             .or_else(|| self.process.then(|| std::env::var(name).ok()).flatten())
-            .or_else(|| self.dotenv.get(name).cloned())
+            .or_else(|| self.dotenv.get(name)?.clone().ok())
     }
 }
 
@@ -123,18 +123,20 @@ mod tests {
         let mut variables = Variables::of([("A", "environment")]);
         variables.read_dotenv(folder.path()).unwrap();
         assert_eq!(variables.lookup("A").unwrap().as_deref(), Some("environment"));
-        assert_eq!(variables.lookup("B").unwrap().as_deref(), Some("from file"));
+        assert_eq!(variables.lookup("B").unwrap().as_deref(), Some("later"));
         assert_eq!(variables.lookup("C").unwrap().as_deref(), Some("x y"));
         assert_eq!(variables.lookup("D").unwrap(), None);
         assert!(std::env::var("B").is_err(), "the process's environment was changed");
     }
 
     #[test]
-    fn a_broken_dotenv_stops_without_showing_the_value() {
+    fn a_malformed_line_fails_on_use_without_showing_the_value() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join(".env"), "PASSWORD='hunter22\n").unwrap();
-        let error = Variables::of([("A", "b")]).read_dotenv(folder.path()).unwrap_err().to_string();
-        assert!(error.contains("the line for \"PASSWORD\" is malformed"), "{error}");
+        let mut variables = Variables::of([("A", "b")]);
+        variables.read_dotenv(folder.path()).unwrap();
+        let error = variables.lookup("PASSWORD").unwrap_err().to_string();
+        assert!(error.contains("line 1 of .env, which sets PASSWORD, is malformed"), "{error}");
         assert!(!error.contains("hunter22"), "{error}");
     }
 }

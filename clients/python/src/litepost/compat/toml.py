@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, cast
 from urllib.parse import urlencode
 
+from . import _dotenv
 from .config import OutboxConfig, TargetConfig
 from .exceptions import ConfigError
 
@@ -210,30 +211,13 @@ class _Reader:
 
 def _variables(folder: Path) -> Mapping[str, str]:
     variables = os.environ
-    for name, value in _dotenv(folder / ".env").items():
+    for name, value in _dotenv.read(folder / ".env", variables).items():
         variables.setdefault(name, value)
     token = variables.get("DOPPLER_TOKEN")
     if token:
         for name, value in _doppler(token, variables).items():
             variables.setdefault(name, value)
     return variables
-
-
-def _dotenv(path: Path) -> dict[str, str]:
-    if not path.is_file():
-        return {}
-    found: dict[str, str] = {}
-    for line in path.read_text(encoding="utf-8").splitlines():
-        name, equals, value = line.strip().removeprefix("export ").partition("=")
-        if not equals or not name.strip() or name.startswith("#"):
-            continue
-        value = value.strip()
-        if len(value) > 1 and value[0] == value[-1] and value[0] in "'\"":
-            value = value[1:-1]
-        else:
-            value = re.split(r"\s#", value, maxsplit=1)[0].rstrip()
-        found[name.strip()] = value
-    return found
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
