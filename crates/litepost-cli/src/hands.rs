@@ -7,12 +7,10 @@ use std::time::Duration;
 
 use clap::Args;
 use litepost::connection::{self, Access};
-use litepost::operate::{Operator, Scope, Who};
-use litepost_core::Millis;
+use litepost::operate::{Operator, Scope, Selector, Who};
 use litepost_relay::config::Purpose;
 
 use crate::args::Where;
-use crate::clock;
 use crate::failure::Failure;
 use crate::output::harmless;
 
@@ -34,8 +32,8 @@ pub(crate) struct Hands {
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Taking {
     /// Maximum time to wait for a relay to hand over its lanes
-    #[arg(long, value_name = "SECONDS", default_value_t = 10)]
-    pub(crate) wait: u64,
+    #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = crate::flags::seconds)]
+    pub(crate) wait: Duration,
     /// Take lanes that are not handed over in time; in-flight events may be delivered twice
     #[arg(long)]
     pub(crate) force: bool,
@@ -51,7 +49,7 @@ impl Hands {
 
     /// As [`Hands::open`], for deeds that take lanes.
     pub(crate) fn open_taking(&self, path: &Path, taking: Taking) -> Result<Operator, Failure> {
-        Ok(self.open(path)?.patience(Duration::from_secs(taking.wait)).force(taking.force))
+        Ok(self.open(path)?.patience(taking.wait).force(taking.force))
     }
 
     /// For deeds on what sqloutbox still holds.
@@ -91,6 +89,14 @@ impl Of {
         }
     }
 
+    /// Checks the topic or key against the stored events.
+    pub(crate) fn check(&self, place: &Where) -> Result<(), Failure> {
+        match self.scope() {
+            Scope::Destination => Ok(()),
+            scope => check(place, Selector::Events(&scope)),
+        }
+    }
+
     /// As words for people.
     pub(crate) fn words(&self, destination: &str) -> String {
         match self.scope() {
@@ -106,6 +112,21 @@ pub(crate) fn files(place: &Where) -> Result<Vec<PathBuf>, Failure> {
     let files = place.load_usable(Purpose::Look)?.files();
     let several = files.len() > 1;
     Ok(files.into_iter().filter(|path| !several || path.exists()).collect())
+}
+
+/// Refuses a selector that cannot match, and warns about names that are unknown.
+pub(crate) fn check(place: &Where, selector: Selector<'_>) -> Result<(), Failure> {
+    match selector.check(&files(place)?) {
+        Ok(warnings) => {
+            for warning in warnings {
+                crate::report::say(&format!("warning: {warning}"));
+            }
+        }
+        Err(error @ litepost::StoreError::Refused { .. }) => return Err(error.into()),
+        // The command itself reports a file that cannot be read.
+        Err(_) => {}
+    }
+    Ok(())
 }
 
 /// The outbox files that know a destination; it is an error when none does.
@@ -144,49 +165,4 @@ pub(crate) fn asking<T>(question: impl Future<Output = T>) -> Result<T, Failure>
     let answer = runtime.block_on(question);
     runtime.shutdown_background();
     Ok(answer)
-}
-
-/// A point in time: RFC 3339, a date, or an age such as `90s`, `15m`, `2h`, `7d`.
-pub(crate) fn time(text: &str) -> Result<Millis, String> {
-    if let Ok(at) = text.parse::<jiff::Timestamp>() {
-        return Ok(Millis(at.as_millisecond()));
-    }
-    if let Ok(day) = text.parse::<jiff::civil::Date>()
-        && let Ok(at) = day.to_zoned(jiff::tz::TimeZone::UTC)
-    {
-        return Ok(Millis(at.timestamp().as_millisecond()));
-    }
-    age(text)
-        .map(|ms| Millis(clock::wall_ms().saturating_sub(ms)))
-        .map_err(|_| "expected a time (2026-01-31T12:00:00Z, 2026-01-31) or an age (90s, 15m, 2h, 7d)".to_owned())
-}
-
-/// An age such as `90s`, `15m`, `2h`, `7d`, in milliseconds.
-pub(crate) fn age(text: &str) -> Result<i64, String> {
-    const WANTED: &str = "expected an age such as 90s, 15m, 2h or 7d";
-    let at = text.find(|c: char| !c.is_ascii_digit()).ok_or(WANTED)?;
-    let (number, unit) = text.split_at(at);
-    let unit = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" | "min" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return Err(WANTED.into()),
-    };
-    number.parse::<i64>().ok().and_then(|number| number.checked_mul(unit)).ok_or_else(|| WANTED.into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn times_and_ages() {
-        assert_eq!(time("1970-01-02"), Ok(Millis(86_400_000)));
-        assert_eq!(time("1970-01-01T00:00:01Z"), Ok(Millis(1_000)));
-        assert!(time("2h").unwrap().0 < clock::wall_ms() - 7_100_000);
-        assert!(time("yesterday").is_err() && age("h").is_err() && age("5").is_err() && age("5y").is_err());
-        assert_eq!(age("7d"), Ok(604_800_000));
-    }
 }

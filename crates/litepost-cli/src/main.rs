@@ -10,6 +10,7 @@ mod commands;
 mod events;
 mod failure;
 mod filesystem;
+mod flags;
 mod hands;
 mod help;
 mod hints;
@@ -23,6 +24,7 @@ mod report;
 mod standing;
 #[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
 mod static_glibc;
+mod stop;
 mod telemetry;
 mod unrouted;
 

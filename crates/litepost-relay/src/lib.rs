@@ -9,6 +9,7 @@ mod clock;
 pub mod config;
 pub mod dialect;
 pub mod inspect;
+pub mod parse;
 mod platform;
 pub mod relay;
 pub mod remote;

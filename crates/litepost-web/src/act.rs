@@ -46,7 +46,11 @@ pub(crate) async fn perform(
         let operator = Operator::open(&path, Who { actor, reason })?;
         let operator = operator.patience(wait).force(request.force).dry_run(request.dry_run);
         let mut operator = operator.reapply(request.reapply);
+        let warnings = check_selection(deed, &request, &[path])?;
         let mut answer = run(deed, &request, &mut operator)?;
+        if !warnings.is_empty() {
+            answer["warnings"] = warnings.into();
+        }
         answer["dry_run"] = request.dry_run.into();
         Ok(answer)
     };
@@ -54,6 +58,16 @@ pub(crate) async fn perform(
         Ok(done) => done,
         Err(error) => Err(Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string(), "report this as a bug")),
     }
+}
+
+/// Refuses a selector that cannot match, and returns warnings about names that are unknown.
+fn check_selection(deed: &Deed, request: &Request, files: &[std::path::PathBuf]) -> Result<Vec<String>, Refusal> {
+    use litepost::operate::Selector;
+    Ok(match deed.name {
+        "destinations/pause" | "destinations/skip" => Selector::Events(&scope(request)?).check(files)?,
+        name if name.starts_with("dead/") => Selector::Dead(&filter(request)?).check(files)?,
+        _ => Vec::new(),
+    })
 }
 
 fn run(deed: &Deed, request: &Request, operator: &mut Operator) -> Result<Value, Refusal> {

@@ -67,14 +67,9 @@ pub(crate) fn time(text: &str) -> Result<Option<Millis>, String> {
     if text.is_empty() {
         return Ok(None);
     }
-    if let Ok(ms) = text.parse::<i64>() {
-        return Ok(Some(Millis(ms)));
-    }
-    // What a browser's field for date and time sends has no zone: UTC, as every time here.
-    let zoned = if text.ends_with('Z') || text.contains('+') { text.to_owned() } else { format!("{text}Z") };
-    let at: jiff::Timestamp =
-        zoned.parse().map_err(|_| format!("{text:?} is not a time such as 2026-11-30T12:00:00Z"))?;
-    Ok(Some(Millis(at.as_millisecond())))
+    let time = litepost_relay::parse::time_or_age(text, crate::state::wall());
+    // In the API, every other integer is milliseconds, such as `since=0`.
+    time.or_else(|why| text.parse().map(Millis).map_err(|_| why)).map(Some)
 }
 
 /// An event with its body.
@@ -198,6 +193,8 @@ mod tests {
         assert_eq!(time("1700000000000").unwrap(), Some(Millis(1_700_000_000_000)));
         assert_eq!(time("2026-11-30T12:00:00Z").unwrap(), time("2026-11-30T12:00").unwrap());
         assert_eq!(time("2026-11-30T13:00:00+01:00").unwrap(), time("2026-11-30T12:00:00Z").unwrap());
+        assert_eq!(time("2026-11-30T07:00:00-05:00").unwrap(), time("2026-11-30 12:00").unwrap());
+        assert_eq!(time("0").unwrap(), Some(Millis(0)));
         assert!(time("yesterday").is_err());
     }
 

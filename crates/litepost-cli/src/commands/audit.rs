@@ -34,6 +34,9 @@ pub(crate) struct Audit {
 
 /// Shows it.
 pub(crate) fn run(command: &Audit) -> Result<(), Failure> {
+    if let Some(destination) = &command.destination {
+        hands::check(&command.place, operate::Selector::Audit(destination))?;
+    }
     let mut entries: Vec<AuditEntry> = Vec::new();
     for path in hands::files(&command.place)? {
         let about = |error: litepost::StoreError| Failure::from(error).about(&path);

@@ -56,8 +56,8 @@ pub(crate) struct Bench {
     #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     events: u32,
     /// Time to spend measuring each kind of commit
-    #[arg(long, value_name = "MS", default_value_t = 2_000, value_parser = clap::value_parser!(u64).range(10..=600_000))]
-    time: u64,
+    #[arg(long, value_name = "MS", default_value = "2000", value_parser = |text: &str| crate::flags::within(text, 1, 10, 600_000))]
+    time: std::time::Duration,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -94,7 +94,7 @@ pub(crate) fn run(command: &Bench) -> Result<(), Failure> {
     let database = look(&command.database)?;
     let payload = command.payload.clone().unwrap_or_else(|| format!("{{\"bench\":\"{}\"}}", "x".repeat(244)));
     let scratch = Scratch::beside(&command.database, database.page_bytes, payload, command.kind.clone())?;
-    let time = std::time::Duration::from_millis(command.time);
+    let time = command.time;
     let mut report = Report {
         payload_bytes: scratch.payload.len(),
         bare: scratch.bare(time)?,

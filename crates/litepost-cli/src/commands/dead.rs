@@ -123,6 +123,7 @@ fn open(path: &Path) -> Result<Connection, Failure> {
 }
 
 fn list_all(list: &List) -> Result<(), Failure> {
+    list.by.check(&list.place)?;
     let files = files(&list.place)?;
     let several = files.len() > 1;
     let mut found: Vec<(PathBuf, DeadSummary)> = Vec::new();

@@ -46,8 +46,8 @@ pub(crate) struct Doctor {
     #[command(flatten)]
     place: Where,
     /// How long a read transaction must last to be reported, in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(100..=60_000))]
-    watch: u64,
+    #[arg(long, value_name = "MS", default_value = "1000", value_parser = |text: &str| crate::flags::within(text, 1, 100, 60_000))]
+    watch: std::time::Duration,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -124,7 +124,7 @@ pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
             "two SQLite libraries in one process release each other's locks on a file; use only one",
         );
     }
-    for (path, held) in readers::long(&there, std::time::Duration::from_millis(command.watch)) {
+    for (path, held) in readers::long(&there, command.watch) {
         chart.about = path.display().to_string();
         let found = format!("process {} ({}) holds a long read transaction", held.pid, harmless(&held.name));
         chart.add(
@@ -300,7 +300,7 @@ fn inside(chart: &mut Chart, path: &Path) -> Result<(), litepost::StoreError> {
     let newest: Option<i64> = connection
         .query_row("SELECT created_at FROM main.litepost_outbox ORDER BY seq DESC LIMIT 1", [], |row| row.get(0))
         .ok();
-    let ahead = newest.map_or(0, |at| at.saturating_sub(clock::wall_ms()));
+    let ahead = newest.map_or(0, |at| litepost::contract::millis(at).0.saturating_sub(clock::wall_ms()));
     if ahead > SKEW_MS_MAX {
         let found = format!("the newest event was written {} s in the future", ahead / 1_000);
         chart.add(

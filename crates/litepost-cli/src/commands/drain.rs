@@ -35,8 +35,8 @@ pub(crate) struct Drain {
     /// The destination, as APP.NAME
     destination: String,
     /// Maximum time to wait
-    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
-    timeout: u64,
+    #[arg(long, value_name = "SECONDS", default_value = "300", value_parser = crate::flags::seconds)]
+    timeout: Duration,
     /// Pause the destination once it is drained
     #[arg(long)]
     then_pause: bool,
@@ -73,7 +73,7 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
                 .and_then(|file| operate::progress(&file, &command.destination, progress.until))
                 .map_err(|error| Failure::from(error).about(path))?;
         }
-        let late = began.elapsed() >= Duration::from_secs(command.timeout);
+        let late = began.elapsed() >= command.timeout;
         if late || command.hands.dry_run || files.iter().all(|(_, progress)| progress.is_done()) {
             break;
         }

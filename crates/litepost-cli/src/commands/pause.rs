@@ -63,6 +63,7 @@ pub(crate) struct Resume {
 /// Pauses.
 pub(crate) fn pause(command: &Pause) -> Result<(), Failure> {
     let (place, scope) = (&command.place, command.of.scope());
+    command.of.check(place)?;
     let new = pause_everywhere(place, &command.destination, &scope, &command.hands, command.taking)?;
     if command.json {
         return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "paused": true, "new": new }));

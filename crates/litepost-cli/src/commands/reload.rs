@@ -44,8 +44,8 @@ pub(crate) struct Reload {
     #[arg(long)]
     pid: Option<u32>,
     /// Maximum time to wait for the relay
-    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
-    timeout: u64,
+    #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = crate::flags::seconds)]
+    timeout: Duration,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -73,8 +73,7 @@ pub(crate) fn run(command: &Reload) -> Result<(), Failure> {
     for &pid in &pids {
         signal(pid)?;
     }
-    let deadline =
-        clock::wall_ms().saturating_add(i64::try_from(command.timeout).unwrap_or(i64::MAX).saturating_mul(1_000));
+    let deadline = clock::wall_ms().saturating_add(i64::try_from(command.timeout.as_millis()).unwrap_or(i64::MAX));
     let mut answers = BTreeMap::new();
     while answers.len() < pids.len() {
         for (file, &seen) in &before {
@@ -91,7 +90,7 @@ pub(crate) fn run(command: &Reload) -> Result<(), Failure> {
             let missing: Vec<String> =
                 pids.iter().filter(|pid| !answers.contains_key(pid)).map(u32::to_string).collect();
             return Err(Failure::user(
-                format!("process {} has not confirmed within {} s", missing.join(", "), command.timeout),
+                format!("process {} has not confirmed within {} s", missing.join(", "), command.timeout.as_secs_f64()),
                 "check the relay's log; the reload may still complete",
             ));
         }

@@ -56,7 +56,7 @@ fn target(text: &str) -> Result<RewindTo, String> {
     match text.parse::<i64>() {
         Ok(seq) if seq > 0 => Ok(RewindTo::Seq(Seq(seq))),
         Ok(_) => Err("a seq must be 1 or more".into()),
-        Err(_) => hands::time(text).map(RewindTo::Time),
+        Err(_) => crate::flags::past(text).map(RewindTo::Time),
     }
 }
 

@@ -56,8 +56,8 @@ pub(crate) struct Run {
     #[arg(long)]
     any_file_system: bool,
     /// With --until-idle: stop after this many seconds at the latest
-    #[arg(long, value_name = "SECONDS", requires = "until_idle")]
-    timeout: Option<u64>,
+    #[arg(long, value_name = "SECONDS", requires = "until_idle", value_parser = crate::flags::seconds)]
+    timeout: Option<Duration>,
     /// With --until-idle: print the result as JSON
     #[arg(long, requires = "until_idle")]
     json: bool,
@@ -104,7 +104,7 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
         runtime.spawn(again::reload_when_asked(asked, relay.reloader(), files));
     }
     let done = if command.until_idle {
-        let timeout = command.timeout.map(Duration::from_secs);
+        let timeout = command.timeout;
         runtime.block_on(relay.run_until_idle(stopped(timeout)))
     } else {
         runtime.block_on(relay.run(stopped(None)))

@@ -72,6 +72,7 @@ pub(crate) fn run(command: &Skip) -> Result<(), Failure> {
     if command.lost {
         return accept_loss(command);
     }
+    command.of.check(&command.place)?;
     let (mut skipped, mut holes) = (Vec::new(), Vec::new());
     if at_sqloutbox(command)? {
         return Ok(());
@@ -220,7 +221,7 @@ fn of_namespace(command: &Skip, namespace: &str, seq: i64) -> Result<Vec<(PathBu
         let found: Option<i64> = connection.query_row(
             // A number that sqloutbox has given is no number of the log's.
             &format!(
-                "SELECT coalesce(min(CASE WHEN json_extract(headers, '$.\"sqloutbox-seq\"') = ?2 THEN seq END), \
+                "SELECT coalesce(min(CASE WHEN json_extract(nullif(headers, ''), '$.\"sqloutbox-seq\"') = ?2 THEN seq END), \
              max(CASE WHEN seq = ?2 AND ?2 > coalesce((SELECT CAST(value AS INTEGER) FROM main.litepost_meta \
                WHERE name = 'sqloutbox_hwm:' || ?1), 0) THEN seq END)) FROM {} WHERE topic = ?1",
                 litepost::aside::all_events(&connection)?

@@ -67,6 +67,9 @@ pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
     let files = place.files();
     crate::platform::raise_descriptor_limit();
     let filter = Filter::new(command)?;
+    for pattern in &command.topic {
+        crate::hands::check(&command.place, litepost::operate::Selector::Pattern(pattern))?;
+    }
     // Before the first look: what is written after it is heard of.
     let commits = command.follow.then(|| Commits::watch(&files));
     let mut logs = Vec::new();

@@ -9,9 +9,9 @@ mod screen;
 mod view;
 
 use std::io::{self, IsTerminal as _};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use clap::Args;
@@ -59,12 +59,7 @@ pub(crate) struct Top {
 }
 
 fn seconds(text: &str) -> Result<Duration, String> {
-    let number: f64 = text.parse().map_err(|_| "expected a number of seconds, such as 0.5".to_owned())?;
-    if (0.1..=3600.0).contains(&number) {
-        Ok(Duration::from_secs_f64(number))
-    } else {
-        Err("must be 0.1 to 3600".into())
-    }
+    crate::flags::within(text, 1_000, 100, 3_600_000)
 }
 
 /// Watches until the user has seen enough.
@@ -86,7 +81,7 @@ pub(crate) fn run(command: &Top) -> Result<(), Failure> {
     let (inputs, inbox) = channel();
     let (deeds, todo) = channel();
     let (again, nudges) = channel();
-    let stop = told_to_stop();
+    let stop = crate::stop::flag(crate::platform::StopSignals::listen_with_hangup);
     let mut terminal = Raw::take()?;
     let (every, from_looks) = (command.every, inputs.clone());
     std::thread::spawn(move || watch(&place, every, began, &nudges, &from_looks));
@@ -170,25 +165,6 @@ fn said(failure: &Failure) -> String {
         Failure::Config(error) | Failure::Deployment(error) => error.to_string(),
         Failure::Finding | Failure::BrokenPipe => String::new(),
     }
-}
-
-/// True once a signal asks for the end. (Ctrl-C at the keyboard is a key here.) When this returns, no signal can end the
-/// process with the terminal in its hands any more.
-fn told_to_stop() -> Arc<AtomicBool> {
-    let stop = Arc::new(AtomicBool::new(false));
-    let (told, (ready, listens)) = (Arc::clone(&stop), channel());
-    std::thread::spawn(move || {
-        let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return };
-        runtime.block_on(async {
-            let Ok(mut signals) = crate::platform::StopSignals::listen_with_hangup() else { return };
-            drop(ready);
-            signals.recv().await;
-            told.store(true, Ordering::Relaxed);
-        });
-    });
-    // Nothing is ever sent: the sender is gone when the handlers stand, or cannot be had.
-    let _: Result<(), _> = listens.recv();
-    stop
 }
 
 /// What a panic in another thread than the screen's has told.

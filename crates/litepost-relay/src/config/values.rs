@@ -6,6 +6,7 @@
 use serde_json::json;
 
 use super::reader::{Node, Value};
+use crate::parse;
 
 /// A kind of value.
 pub(crate) trait Kind: Sized {
@@ -105,7 +106,7 @@ impl<const MIN_MS: i64> Kind for Time<MIN_MS> {
     fn read(node: &Node) -> Result<Self, String> {
         let ms = match &node.value {
             Value::Integer(seconds) => seconds.checked_mul(1_000),
-            Value::Float(seconds) => seconds_to_ms(*seconds),
+            Value::Float(seconds) => parse::rounded(*seconds * 1_000.0),
             Value::Text(text) => parse_duration(text),
             _ => None,
         };
@@ -164,45 +165,9 @@ impl Kind for KeepFor {
     }
 }
 
-#[allow(clippy::cast_possible_truncation, reason = "checked against a limit far below 2^53 first")]
-fn seconds_to_ms(seconds: f64) -> Option<i64> {
-    let ms = (seconds * 1_000.0).round();
-    (ms.is_finite() && ms.abs() < 9e15).then_some(ms as i64)
-}
-
 /// Reads `"1h30m"`, `"250ms"`, `"1.5s"`, `"2"` (seconds) as milliseconds; `None` when it is none of these.
 pub fn parse_duration(text: &str) -> Option<i64> {
-    let mut rest = text.trim();
-    if let Ok(seconds) = rest.parse::<f64>() {
-        return seconds_to_ms(seconds);
-    }
-    let mut total = 0i64;
-    let mut last_unit = i64::MAX;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let number: f64 = rest[..digits].parse().ok()?;
-        rest = rest[digits..].trim_start();
-        let letters = rest.find(|c: char| !c.is_alphabetic()).unwrap_or(rest.len());
-        let unit = match &rest[..letters] {
-            "ms" => 1,
-            "s" | "sec" => 1_000,
-            "m" | "min" => 60_000,
-            "h" => 3_600_000,
-            "d" => 86_400_000,
-            "w" => 604_800_000,
-            _ => return None,
-        };
-        // Descending units only: "5m1h" is more likely a slip than a sum.
-        if unit >= last_unit {
-            return None;
-        }
-        last_unit = unit;
-        #[allow(clippy::cast_precision_loss, reason = "units are small")]
-        let part = seconds_to_ms(number * unit as f64 / 1_000.0)?;
-        total = total.checked_add(part)?;
-        rest = rest[letters..].trim_start();
-    }
-    (last_unit != i64::MAX).then_some(total)
+    parse::duration(text, Some(1_000))
 }
 
 /// The shortest text for a duration.
@@ -223,7 +188,7 @@ impl Kind for Bytes {
         const MOST: i64 = 1 << 40;
         let bytes = match &node.value {
             Value::Integer(bytes) => Some(*bytes),
-            Value::Text(text) => parse_bytes(text),
+            Value::Text(text) => parse::size(text),
             _ => None,
         };
         match bytes {
@@ -246,23 +211,6 @@ pub(crate) fn show_bytes(bytes: usize) -> String {
         .iter()
         .find(|(unit, _)| bytes != 0 && bytes.is_multiple_of(*unit))
         .map_or_else(|| format!("{bytes} bytes"), |(unit, word)| format!("{} {word}", bytes / unit))
-}
-
-fn parse_bytes(text: &str) -> Option<i64> {
-    let text = text.trim();
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let number: i64 = text[..digits].parse().ok()?;
-    let unit = match text[digits..].trim().to_ascii_lowercase().as_str() {
-        "" | "b" => 1,
-        "k" | "kb" => 1_000,
-        "kib" => 1 << 10,
-        "m" | "mb" => 1_000_000,
-        "mib" => 1 << 20,
-        "g" | "gb" => 1_000_000_000,
-        "gib" => 1 << 30,
-        _ => return None,
-    };
-    number.checked_mul(unit)
 }
 
 /// A factor of at least 1.
@@ -449,9 +397,9 @@ mod tests {
     #[test]
     fn bytes_in_every_spelling() {
         assert_eq!(
-            ["512", "4MiB", "64 kb", "1GiB"].map(parse_bytes),
+            ["512", "4MiB", "64 kb", "1GiB"].map(parse::size),
             [Some(512), Some(4 << 20), Some(64_000), Some(1 << 30)]
         );
-        assert_eq!(["", "MiB", "4.5MiB", "99999999999GiB", "-1"].map(parse_bytes), [None; 5]);
+        assert_eq!(["", "MiB", "4,5MiB", "99999999999GiB", "-1"].map(parse::size), [None; 5]);
     }
 }

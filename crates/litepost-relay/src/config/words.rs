@@ -95,14 +95,12 @@ impl Kind for Start {
             Value::Text(text) | Value::Datetime(text) => text,
             _ => return expected(&Self::describe(), node),
         };
-        text.parse::<jiff::Timestamp>()
-            .map(|time| Self::At(time.as_millisecond()))
-            .or_else(|_| expected(&Self::describe(), node))
+        crate::parse::time(text).map(|time| Self::At(time.0)).or_else(|_| expected(&Self::describe(), node))
     }
     fn schema() -> serde_json::Value {
         json!({"anyOf": [{"enum": ["earliest", "now"]}, {"type": "string", "format": "date-time"}]})
     }
     fn describe() -> String {
-        "\"earliest\", \"now\" or a time with a UTC offset, such as 2026-11-30T04:05:06Z".into()
+        "\"earliest\", \"now\" or a time such as 2026-11-30T04:05:06Z".into()
     }
 }

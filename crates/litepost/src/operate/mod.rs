@@ -15,6 +15,7 @@ mod pause;
 mod rename;
 mod retry;
 mod rewind;
+mod selector;
 mod skip;
 mod take;
 mod timeline;
@@ -44,6 +45,7 @@ pub use rename::{Delivered, delivered_with_ledger, state_name, unfinished_rename
 pub use retry::Retried;
 use rewind::forget_lines;
 pub use rewind::{RewindTo, Rewound};
+pub use selector::Selector;
 pub use timeline::{Journey, Moment, journeys};
 
 /// How long a relay is given to hand over its lanes, unless said otherwise.

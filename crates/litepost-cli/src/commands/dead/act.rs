@@ -61,7 +61,7 @@ pub(super) struct Purge {
     #[command(flatten)]
     place: Where,
     /// Only events dead-lettered longer ago than this, such as 30d
-    #[arg(long, value_name = "AGE", value_parser = hands::age)]
+    #[arg(long, value_name = "AGE", value_parser = crate::flags::age)]
     older_than: i64,
     #[command(flatten)]
     hands: Hands,
@@ -109,6 +109,7 @@ fn places(place: &Where, ids: bool) -> Result<Vec<PathBuf>, Failure> {
 }
 
 pub(super) fn replay(command: &Replay) -> Result<(), Failure> {
+    command.which.by.check(&command.place)?;
     let filter = command.which.filter()?;
     let mut replayed = Vec::new();
     let mut put_back = false;
@@ -192,6 +193,7 @@ fn tell_replayed(command: &Replay, replayed: &[Replayed], put_back: bool) -> Res
 }
 
 pub(super) fn discard(command: &Discard) -> Result<(), Failure> {
+    command.which.by.check(&command.place)?;
     let filter = DeadFilter { limit: u32::MAX, ..command.which.filter()? };
     let mut ids = Vec::new();
     for path in places(&command.place, command.which.names_ids())? {
@@ -212,6 +214,7 @@ pub(super) fn discard(command: &Discard) -> Result<(), Failure> {
 }
 
 pub(super) fn purge(command: &Purge) -> Result<(), Failure> {
+    command.by.check(&command.place)?;
     let filter = DeadFilter { limit: AT_ONCE, ..command.by.filter() };
     let mut purged = 0;
     for path in hands::files(&command.place)? {
@@ -236,6 +239,7 @@ pub(super) fn purge(command: &Purge) -> Result<(), Failure> {
 }
 
 pub(super) fn export(command: &Export) -> Result<(), Failure> {
+    command.by.check(&command.place)?;
     const PAGE: u32 = 500;
     let mut out = Out::new();
     for path in hands::files(&command.place)? {

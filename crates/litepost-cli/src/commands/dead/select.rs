@@ -4,8 +4,9 @@ use clap::Args;
 use litepost::dead::DeadFilter;
 use litepost_core::Millis;
 
+use crate::args::Where;
 use crate::failure::Failure;
-use crate::hands;
+use crate::{flags, hands};
 
 /// Dead letters, by number or by what they have in common.
 #[derive(Clone, Debug, Args)]
@@ -41,11 +42,11 @@ pub(super) struct By {
     /// Filter by the destination's error code
     #[arg(long, value_name = "CODE")]
     error_code: Option<String>,
-    /// Dead-lettered since this time (2026-01-31T12:00:00Z, 2026-01-31, or an age such as 2h)
-    #[arg(long, value_name = "TIME", value_parser = hands::time)]
+    /// Dead-lettered since this time (2026-01-31, "2026-01-31 12:00", or an age such as 2h); UTC unless it has an offset
+    #[arg(long, value_name = "TIME", value_parser = flags::past)]
     since: Option<Millis>,
     /// Dead-lettered before this time
-    #[arg(long, value_name = "TIME", value_parser = hands::time)]
+    #[arg(long, value_name = "TIME", value_parser = flags::past)]
     until: Option<Millis>,
 }
 
@@ -62,6 +63,11 @@ impl By {
             dead_until: self.until,
             ..DeadFilter::default()
         }
+    }
+
+    /// Checks the filter against the stored dead letters.
+    pub(super) fn check(&self, place: &Where) -> Result<(), Failure> {
+        if self.is_empty() { Ok(()) } else { hands::check(place, litepost::operate::Selector::Dead(&self.filter())) }
     }
 
     fn is_empty(&self) -> bool {

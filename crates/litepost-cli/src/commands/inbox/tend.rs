@@ -9,7 +9,6 @@ use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
 use litepost_inbox::driver::CleanDriver;
 use litepost_inbox::{CleanPlan, Cleaner, CleanupResult, Dialect, Horizon, Inbox, InboxOptions, MessageId, Scope};
-use litepost_relay::config::parse_duration;
 
 use super::Place;
 use super::connect::{self, Database};
@@ -59,13 +58,13 @@ pub(super) struct Clean {
     #[command(flatten)]
     place: Place,
     /// How long a marker is kept: 30d, 12h
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = crate::flags::seconds)]
     retention: Duration,
     /// Longest time after which a message can be redelivered, including replays and backfills
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = crate::flags::seconds)]
     redelivery: Duration,
     /// Longest normal idle time of a consumer; longer gaps count as downtime, during which markers do not age
-    #[arg(long, value_name = "TIME", value_parser = duration, default_value = "0s")]
+    #[arg(long, value_name = "TIME", value_parser = crate::flags::seconds, default_value = "0s")]
     downtime: Duration,
     /// Markers per transaction
     #[arg(long, value_name = "N", default_value_t = 1_000)]
@@ -101,11 +100,6 @@ pub(super) struct Forget {
     /// Print JSON
     #[arg(long)]
     json: bool,
-}
-
-fn duration(text: &str) -> Result<Duration, String> {
-    let ms = parse_duration(text).and_then(|ms| u64::try_from(ms).ok());
-    ms.map(Duration::from_millis).ok_or_else(|| "expected a duration such as 30d, 12h, 90m or 1h30m".to_owned())
 }
 
 /// Runs the same code on whichever connection is open.
