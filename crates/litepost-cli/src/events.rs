@@ -8,8 +8,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use litepost::{NewEvent, NewPayload};
 use litepost_core::Event;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+
+mod cloud;
 
 /// One line of input.
 #[derive(Debug, Deserialize)]
@@ -24,8 +27,11 @@ pub(crate) struct Line<'a> {
     payload: Option<&'a RawValue>,
     #[serde(default)]
     payload_base64: Option<String>,
+    /// The payload is a JSON string whose quotes belong to it.
     #[serde(default)]
-    headers: Option<serde_json::Map<String, serde_json::Value>>,
+    payload_quoted: bool,
+    #[serde(default)]
+    headers: Option<Headers>,
     #[serde(default)]
     version: Option<Version>,
     #[serde(default)]
@@ -42,7 +48,38 @@ pub(crate) struct Line<'a> {
     #[serde(default, rename = "seq")]
     _seq: Option<i64>,
     #[serde(default, rename = "created_at")]
-    _created_at: Option<i64>,
+    _created_at: Option<IgnoredAny>,
+    #[serde(default, rename = "defect")]
+    _defect: Option<IgnoredAny>,
+}
+
+/// The fields that `dead export` adds to an event.
+const DEAD_FIELDS: [&str; 9] = [
+    "destination",
+    "reason",
+    "attempts",
+    "error_code",
+    "error",
+    "dead_at",
+    "replayed_at",
+    "replayed_as",
+    "discarded_at",
+];
+
+/// Converts a line of `dead export` to an event's line; `None` for any other line.
+fn without_dead_fields(text: &str) -> Option<String> {
+    let mut fields: std::collections::BTreeMap<String, &RawValue> = serde_json::from_str(text).ok()?;
+    fields.remove("dead_id")?;
+    fields.retain(|name, _| !DEAD_FIELDS.contains(&name.as_str()));
+    serde_json::to_string(&fields).ok()
+}
+
+/// An object, or an empty string for none.
+#[derive(Debug, Deserialize)]
+#[serde(untagged, expecting = "headers must be a JSON object")]
+enum Headers {
+    Object(serde_json::Map<String, serde_json::Value>),
+    Text(String),
 }
 
 /// `"payload": null` is the document null, and not a missing payload.
@@ -121,45 +158,54 @@ impl<'de> Deserialize<'de> for Version {
     }
 }
 
-/// A time is milliseconds since the Unix epoch or RFC 3339.
+/// A Unix time as the log stores it, or text.
 #[derive(Debug, Deserialize)]
 #[serde(untagged, expecting = "a time must be milliseconds since 1970 or RFC 3339")]
 enum Time {
-    Millis(i64),
+    Stored(i64),
     Text(String),
 }
 
 impl Time {
-    fn millis(self, name: &str) -> Result<i64, String> {
-        match self {
-            Self::Millis(ms) => Ok(ms),
-            Self::Text(text) => parse_time(&text).map_err(|why| format!("{name}: {why}")),
+    fn stored(time: Option<Self>, name: &str) -> Result<Option<i64>, String> {
+        match time {
+            Some(Self::Stored(time)) => Ok(Some(time)),
+            Some(Self::Text(text)) if !text.is_empty() => {
+                litepost_relay::parse::time(&text).map(|at| Some(at.0)).map_err(|why| format!("{name}: {why}"))
+            }
+            _ => Ok(None),
         }
     }
 }
 
-/// Reads RFC 3339 with an offset.
-pub(crate) fn parse_time(text: &str) -> Result<i64, String> {
-    text.parse::<jiff::Timestamp>()
-        .map(jiff::Timestamp::as_millisecond)
-        .map_err(|_| format!("{text:?} is not a time such as 2026-11-30T04:05:06Z"))
-}
-
 /// Reads one line; `topic` stands in for a line that has none.
 pub(crate) fn parse(line: &[u8], topic: Option<&str>) -> Result<NewEvent, String> {
+    if matches!(line, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{', 0, ..] | [0, b'{', ..]) {
+        return Err("the input is UTF-16; save it as UTF-8".into());
+    }
     let text = std::str::from_utf8(line).map_err(|error| format!("not UTF-8 (at byte {})", error.valid_up_to() + 1))?;
     // A list would be taken for the fields in their order.
     if !text.starts_with('{') {
         return Err("not a JSON object".into());
     }
-    let line: Line<'_> = serde_json::from_str(text).map_err(|error| json_fault(&error))?;
+    match serde_json::from_str(text) {
+        Ok(line) => to_event(line, topic),
+        Err(error) => {
+            let text = without_dead_fields(text).or_else(|| cloud::convert(text)).ok_or_else(|| json_fault(&error))?;
+            to_event(serde_json::from_str(&text).map_err(|error| json_fault(&error))?, topic)
+        }
+    }
+}
+
+fn to_event(line: Line<'_>, topic: Option<&str>) -> Result<NewEvent, String> {
     let topic =
         line.topic.or_else(|| topic.map(str::to_owned)).ok_or("no topic; add one, or give --topic for all lines")?;
     let payload = match (line.payload, line.payload_base64) {
-        (Some(_), Some(_)) => return Err("both payload and payload_base64; keep one".into()),
+        (Some(raw), Some(_)) if raw.get() != "null" => return Err("both payload and payload_base64; keep one".into()),
         (None, None) => return Err("no payload".into()),
+        (Some(raw), None) if line.payload_quoted => NewPayload::Text(raw.get().to_owned()),
         (Some(raw), None) => NewPayload::Text(text_of(raw)?),
-        (None, Some(encoded)) => {
+        (_, Some(encoded)) => {
             let bytes =
                 BASE64.decode(encoded).map_err(|error| format!("payload_base64 is not valid base64: {error}"))?;
             NewPayload::from(bytes)
@@ -175,8 +221,10 @@ pub(crate) fn parse(line: &[u8], topic: Option<&str>) -> Result<NewEvent, String
     if let Some(kind) = line.kind {
         event = event.kind(kind);
     }
-    if let Some(headers) = line.headers {
-        event = event.headers(headers);
+    match line.headers {
+        Some(Headers::Object(headers)) => event = event.headers(headers),
+        Some(Headers::Text(text)) if !text.is_empty() => return Err("headers must be a JSON object".into()),
+        _ => {}
     }
     if let Some(version) = line.version {
         event = version.of(event);
@@ -190,11 +238,11 @@ pub(crate) fn parse(line: &[u8], topic: Option<&str>) -> Result<NewEvent, String
     if let Some(id) = line.id {
         event = event.id(id);
     }
-    if let Some(time) = line.deliver_after {
-        event = event.deliver_after(time.millis("deliver_after")?);
+    if let Some(time) = Time::stored(line.deliver_after, "deliver_after")? {
+        event = event.deliver_after(time);
     }
-    if let Some(time) = line.expires_at {
-        event = event.expires_at(time.millis("expires_at")?);
+    if let Some(time) = Time::stored(line.expires_at, "expires_at")? {
+        event = event.expires_at(time);
     }
     Ok(event)
 }
@@ -228,6 +276,8 @@ pub(crate) struct Shown<'a> {
     payload: Payload<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     payload_base64: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    payload_quoted: bool,
     created_at: i64,
     #[serde(skip_serializing_if = "Option::is_none")]
     headers: Option<Box<RawValue>>,
@@ -269,6 +319,7 @@ impl<'a> Shown<'a> {
             topic: &event.topic,
             key: event.key.as_deref(),
             kind: &event.kind,
+            payload_quoted: matches!(payload, Payload::Json(raw) if raw.get().starts_with('"')),
             payload,
             payload_base64,
             created_at: event.created_at.0,

@@ -8,18 +8,20 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use litepost::failpoint::{self, Point};
 use litepost::{EnqueueError, Enqueued, NewEvent, NewPayload};
+use litepost_core::Millis;
 use litepost_relay::config::{Config, Outbox, Purpose};
 use opentelemetry::KeyValue;
 use opentelemetry::trace::SpanKind;
 use rusqlite::{Connection, Transaction, TransactionBehavior};
 
 use crate::args::Where;
-use crate::events::{Version, parse_time};
+use crate::events::Version;
 use crate::failure::Failure;
 use crate::output::{self, Out};
 use crate::places::Place;
 use crate::telemetry::Telemetry;
 
+mod input;
 mod lines;
 mod open;
 
@@ -31,11 +33,12 @@ Examples:
 
 Each line is a JSON object: topic, key, type, payload (any JSON; a string is stored as its text) or payload_base64,
 headers, version (a number, or \"next\" to have it assigned), dedup_key, source, id, deliver_after, expires_at
-(milliseconds or RFC 3339).
+(Unix time or RFC 3339). The output of `tail --json`, `dead export` and the file destination is accepted too.
 
 Lines are committed 1,000 at a time (--batch). An invalid line stops the command: the lines before it are written, it and the
 lines after it are not, and the message says how to continue. --continue-on-error reports each bad line and writes the
-rest. --atomic writes all lines or none.";
+rest. --atomic writes all lines or none. Without it, lines from a pipe are also committed when the input pauses, and
+SIGTERM and SIGINT commit the complete lines received so far.";
 
 /// The header that carries a trace on (W3C Trace Context).
 const TRACEPARENT: &str = "traceparent";
@@ -79,12 +82,12 @@ pub(crate) struct Enqueue {
     /// Globally unique event ID [default: generated]
     #[arg(long, allow_hyphen_values = true)]
     id: Option<String>,
-    /// Not delivered before this time (RFC 3339)
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    deliver_after: Option<i64>,
-    /// Not delivered after this time (RFC 3339)
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
-    expires_at: Option<i64>,
+    /// Not delivered before this time; UTC unless it has an offset
+    #[arg(long, value_name = "TIME", value_parser = litepost_relay::parse::time)]
+    deliver_after: Option<Millis>,
+    /// Not delivered after this time; UTC unless it has an offset
+    #[arg(long, value_name = "TIME", value_parser = litepost_relay::parse::time)]
+    expires_at: Option<Millis>,
     /// Read events from a JSON Lines file, or "-" for stdin
     #[arg(long, value_name = "FILE", conflicts_with_all = [
         "body", "key", "kind", "headers", "aggregate_version", "dedup_key", "source", "id", "deliver_after", "expires_at",
@@ -93,6 +96,9 @@ pub(crate) struct Enqueue {
     /// Lines per transaction
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     batch: u32,
+    /// Maximum length of a line
+    #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = crate::flags::size)]
+    max_line_bytes: usize,
     /// Report bad lines and write the rest
     #[arg(long, requires = "jsonl", conflicts_with = "atomic")]
     continue_on_error: bool,
@@ -216,10 +222,10 @@ impl Enqueue {
             event = version.of(event);
         }
         if let Some(at) = self.deliver_after {
-            event = event.deliver_after(at);
+            event = event.deliver_after(at.0);
         }
         if let Some(at) = self.expires_at {
-            event = event.expires_at(at);
+            event = event.expires_at(at.0);
         }
         Ok(event)
     }

@@ -29,6 +29,7 @@ mod hostile;
 mod hostile_config;
 mod inbox;
 mod init;
+mod input;
 mod load;
 mod logging;
 mod many_hands;

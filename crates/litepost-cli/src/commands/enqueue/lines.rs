@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::File;
-use std::io::{BufRead, BufReader, IsTerminal as _, Read};
+use std::io::{IsTerminal as _, Read};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use litepost::{EnqueueError, Enqueued, NewEvent};
 use rusqlite::{Connection, TransactionBehavior};
 
+use super::input::{Input, Next};
 use super::{Enqueue, open};
 use crate::events;
 use crate::failure::Failure;
@@ -17,8 +19,6 @@ use crate::output;
 use crate::places::Place;
 use crate::report;
 
-/// A longer line is a file of another kind: it could not be stored in any case.
-const LINE_BYTES_MAX: u64 = 1_100_000_000;
 /// Bad lines that are reported one by one; beyond, only counted.
 const REPORTS_MAX: u64 = 100;
 
@@ -37,7 +37,10 @@ struct Totals {
 
 /// Writes every line of `file`.
 pub(super) fn run(command: &Enqueue, place: &Place, file: &Path) -> Result<(), Failure> {
-    let (input, size) = input(file)?;
+    let (source, size) = input(file)?;
+    // With --atomic a signal ends the process, which rolls the transaction back.
+    let stop = if command.atomic { Arc::default() } else { crate::stop::flag(crate::platform::StopSignals::listen) };
+    let input = Input::new(source, size.is_none(), command.max_line_bytes, stop);
     let bar = progress(size);
     let mut writer =
         Writer { command, place, connections: BTreeMap::new(), totals: Totals::default(), batch: Vec::new() };
@@ -61,10 +64,9 @@ pub(super) fn run(command: &Enqueue, place: &Place, file: &Path) -> Result<(), F
     if totals.bad > 0 { Err(Failure::Finding) } else { Ok(()) }
 }
 
-fn input(file: &Path) -> Result<(Box<dyn BufRead>, Option<u64>), Failure> {
-    const BUFFER: usize = 1 << 18;
+fn input(file: &Path) -> Result<(Box<dyn Read + Send>, Option<u64>), Failure> {
     if file == Path::new("-") {
-        return Ok((Box::new(BufReader::with_capacity(BUFFER, std::io::stdin())), None));
+        return Ok((Box::new(std::io::stdin()), None));
     }
     let fault = |error: std::io::Error| {
         Failure::user(format!("{} cannot be read: {error}", file.display()), "check the path; \"-\" reads stdin")
@@ -74,7 +76,7 @@ fn input(file: &Path) -> Result<(Box<dyn BufRead>, Option<u64>), Failure> {
     if size.is_dir() {
         return Err(Failure::user(format!("{} is a directory", file.display()), "give a file with one event per line"));
     }
-    Ok((Box::new(BufReader::with_capacity(BUFFER, opened)), Some(size.len())))
+    Ok((Box::new(opened), size.is_file().then_some(size.len())))
 }
 
 fn progress(size: Option<u64>) -> ProgressBar {
@@ -101,6 +103,15 @@ struct Writer<'a> {
     batch: Numbered,
 }
 
+/// The result of reading from the input; see [`Next`].
+#[derive(PartialEq)]
+enum Step {
+    Line,
+    Quiet,
+    Stopped,
+    End,
+}
+
 /// What is wrong with one line.
 struct BadLine {
     number: u64,
@@ -120,14 +131,21 @@ impl BadLine {
 
 impl Writer<'_> {
     /// Batch by batch; a bad line ends it unless it was told to go on.
-    fn batches(&mut self, mut input: Box<dyn BufRead>, bar: &ProgressBar) -> Result<(), Failure> {
-        let mut line = Vec::new();
+    fn batches(&mut self, mut input: Input, bar: &ProgressBar) -> Result<(), Failure> {
         let most = usize::try_from(self.command.batch).unwrap_or(usize::MAX);
         loop {
-            let more = self.next(&mut input, &mut line, bar);
-            match more {
-                Ok(true) => {}
-                Ok(false) => break,
+            match self.next(&mut input, bar) {
+                Ok(Step::Line) => {}
+                Ok(Step::Quiet) => self.flush()?,
+                Ok(Step::End) => break,
+                Ok(Step::Stopped) => {
+                    self.flush()?;
+                    let Totals { lines, written, .. } = self.totals;
+                    return Err(Failure::user(
+                        format!("stopped by a signal after line {lines}; {written} events written"),
+                        format!("continue with: tail -n +{}", lines + 1),
+                    ));
+                }
                 Err(bad) => {
                     self.flush()?;
                     self.bad(bad)?;
@@ -142,7 +160,7 @@ impl Writer<'_> {
     }
 
     /// Everything in one transaction.
-    fn atomic(&mut self, mut input: Box<dyn BufRead>, bar: &ProgressBar) -> Result<(), Failure> {
+    fn atomic(&mut self, mut input: Input, bar: &ProgressBar) -> Result<(), Failure> {
         let nothing = |bad: &BadLine| {
             (bad.exit)(format!("line {}: {}; nothing was written", bad.number, bad.why), bad.hint.clone())
         };
@@ -154,8 +172,7 @@ impl Writer<'_> {
         };
         let mut connection = open::writer(path, false)?;
         let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        let mut line = Vec::new();
-        while self.next(&mut input, &mut line, bar).map_err(|bad| nothing(&bad))? {
+        while self.next(&mut input, bar).map_err(|bad| nothing(&bad))? != Step::End {
             for (number, event) in self.batch.drain(..) {
                 match litepost::enqueue(&tx, &event) {
                     Ok(Enqueued::Written { .. }) => self.totals.written += 1,
@@ -167,9 +184,8 @@ impl Writer<'_> {
         Ok(super::commit(tx)?)
     }
 
-    /// Reads one line into the batch; false at the end of the input.
-    fn next(&mut self, input: &mut dyn BufRead, line: &mut Vec<u8>, bar: &ProgressBar) -> Result<bool, BadLine> {
-        line.clear();
+    /// Reads one line into the batch, if there is one.
+    fn next(&mut self, input: &mut Input, bar: &ProgressBar) -> Result<Step, BadLine> {
         let number = self.totals.lines + 1;
         let bad = |why: String, hint: &str| BadLine {
             number,
@@ -178,26 +194,31 @@ impl Writer<'_> {
             exit: |m, h| Failure::user(m, h),
             doubt: None,
         };
-        let read = input.take(LINE_BYTES_MAX).read_until(b'\n', line).map_err(|error| BadLine {
+        let read = input.read().map_err(|error| BadLine {
             exit: |m, h| Failure::unexpected(m, h),
             ..bad(format!("the input cannot be read: {error}"), "check the file and the disk")
         })?;
-        if read == 0 {
-            return Ok(false);
-        }
+        let line = match read {
+            Next::Line(line) => line,
+            Next::Quiet => return Ok(Step::Quiet),
+            Next::Stopped => return Ok(Step::Stopped),
+            Next::End => return Ok(Step::End),
+            Next::TooLong => {
+                self.totals.lines = number;
+                let why = format!("the line is longer than the limit of {} bytes", self.command.max_line_bytes);
+                return Err(bad(why, "write one JSON object per line, or raise --max-line-bytes"));
+            }
+        };
         self.totals.lines = number;
-        bar.inc(u64::try_from(read).unwrap_or(u64::MAX));
-        if u64::try_from(read).unwrap_or(u64::MAX) >= LINE_BYTES_MAX {
-            return Err(bad("the line exceeds the maximum event size".into(), "write one JSON object per line"));
-        }
-        let text = line.trim_ascii();
+        bar.inc(line.len() as u64 + 1);
+        let text = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line).trim_ascii();
         if text.is_empty() {
-            return Ok(true);
+            return Ok(Step::Line);
         }
         let event = events::parse(text, self.command.topic.as_deref())
             .map_err(|why| bad(why, "write one JSON object per line; see `litepost enqueue --help`"))?;
         self.batch.push((number, event));
-        Ok(true)
+        Ok(Step::Line)
     }
 
     /// Commits the batch, one transaction per outbox file. What a guard refuses is reported by its line.
