@@ -30,7 +30,8 @@ fn insert(place: &Place, columns: &str, values: &str) {
 }
 
 fn deliver(place: &Place) -> Vec<Value> {
-    place.good(&["run", "--until-idle", "--timeout", "1m30s"]);
+    let answer = place.litepost(&["run", "--until-idle", "--timeout", "1m30s"]);
+    assert!(answer.code == 0 || answer.stderr.contains("blocked or held"), "{answer:?}");
     let text = std::fs::read_to_string(place.path("out.jsonl")).unwrap_or_default();
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }

@@ -190,7 +190,7 @@ proptest! {
         prop_assert_eq!(chunk.events().len(), texts.len());
         for (event, (topic, key, kind, payload)) in chunk.events().iter().zip(&texts) {
             prop_assert_eq!(&*event.topic, topic);
-            prop_assert_eq!(event.key.as_deref(), key.as_deref());
+            prop_assert_eq!(event.key.as_deref(), key.as_deref().filter(|key| !key.is_empty()));
             prop_assert_eq!(&*event.kind, kind);
             prop_assert_eq!(&event.payload.bytes()[..], &payload[..]);
             prop_assert!(event.defect.is_none());

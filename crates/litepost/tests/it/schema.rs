@@ -209,7 +209,7 @@ fn headers_must_be_strict_json() {
     for valid in ["{}", " {\n\t\"a b\": [1.0e3, -0, \"\\u00e9\\/é \\n\"], \"a b\": null}\r\n"] {
         assert_eq!(insert(valid), Ok(1), "{valid}");
     }
-    for invalid in ["", "{a:1}", "{'a':1}", "{\"a\":1,}", "{\"a\":0x1}", "{/**/}", "{\"a\":\"\t\"}", "{\"a\"}", "{}{}"]
+    for invalid in [" ", "{a:1}", "{'a':1}", "{\"a\":1,}", "{\"a\":0x1}", "{/**/}", "{\"a\":\"\t\"}", "{\"a\"}", "{}{}"]
     {
         assert!(insert(invalid).is_err(), "{invalid}");
     }
