@@ -188,6 +188,16 @@ fn text<'a>(row: &'a Row<'_>, at: usize) -> Option<std::borrow::Cow<'a, str>> {
     row.get_ref_unwrap(at).as_bytes().ok().map(String::from_utf8_lossy)
 }
 
+/// The stored event at `seq`, without its id and payload.
+pub(crate) fn envelope(connection: &Connection, seq: Seq) -> Result<Option<Event>, StoreError> {
+    let mut found = None;
+    each_event(connection, Seq(seq.0.saturating_sub(1)), seq, |envelope| {
+        found = Some(envelope.event());
+        Ok(ControlFlow::Break(()))
+    })?;
+    Ok(found)
+}
+
 /// Visits the stored events after `after` and up to `last` in order, until `visit` breaks.
 fn each_event(
     connection: &Connection,

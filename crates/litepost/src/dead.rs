@@ -204,8 +204,25 @@ pub fn by_reason(connection: &Connection) -> Result<Vec<DeadCount>, StoreError> 
         .doing(DOING)
 }
 
+/// One dead letter without its body.
+pub(crate) fn summary_of(connection: &Connection, dead_id: i64) -> Result<Option<DeadSummary>, StoreError> {
+    connection
+        .prepare_cached(select_summaries!(" FROM main.litepost_dead WHERE dead_id = ?1"))
+        .and_then(|mut statement| statement.query_row([dead_id], summary).optional())
+        .doing(DOING)
+}
+
 /// One dead letter, whole; `None` when there is no such.
 pub fn show(connection: &Connection, dead_id: i64) -> Result<Option<DeadEvent>, StoreError> {
+    Ok(show_start(connection, dead_id, usize::MAX)?.map(|(letter, _)| letter))
+}
+
+/// Like [`show`], with at most the first `bytes_max` bytes of the payload. Also returns the payload's full size.
+pub fn show_start(
+    connection: &Connection,
+    dead_id: i64,
+    bytes_max: usize,
+) -> Result<Option<(DeadEvent, usize)>, StoreError> {
     connection
         .prepare_cached(select_summaries!(
             ", payload, headers, version, source, created_at, dedup_key, deliver_after, expires_at \
@@ -214,9 +231,9 @@ pub fn show(connection: &Connection, dead_id: i64) -> Result<Option<DeadEvent>, 
         .and_then(|mut statement| {
             statement
                 .query_row([dead_id], |row| {
-                    Ok(DeadEvent {
+                    let letter = DeadEvent {
                         summary: summary(row)?,
-                        payload: body(row, 15)?,
+                        payload: payload_start(row, 15, bytes_max)?,
                         headers: text(row, 16)?,
                         version: row.get(17)?,
                         source: text(row, 18)?,
@@ -224,7 +241,8 @@ pub fn show(connection: &Connection, dead_id: i64) -> Result<Option<DeadEvent>, 
                         dedup_key: text(row, 20)?,
                         deliver_after: crate::stored::optional_time(row.get(21)?),
                         expires_at: crate::stored::optional_time(row.get(22)?),
-                    })
+                    };
+                    Ok((letter, row.get_ref(15)?.as_bytes().map_or(0, <[u8]>::len)))
                 })
                 .optional()
         })
@@ -236,12 +254,18 @@ fn text(row: &Row<'_>, at: usize) -> rusqlite::Result<Option<String>> {
     Ok(row.get_ref(at)?.as_bytes_or_null()?.map(|bytes| String::from_utf8_lossy(bytes).into_owned()))
 }
 
-/// The body: bytes where it is said to be text and is none.
-fn body(row: &Row<'_>, at: usize) -> rusqlite::Result<Value> {
-    match row.get_ref(at)? {
-        ValueRef::Text(bytes) if std::str::from_utf8(bytes).is_err() => Ok(Value::Blob(bytes.to_vec())),
-        _ => row.get(at),
-    }
+/// At most the first `bytes_max` bytes of a payload. Text ends at a character boundary; invalid text becomes a blob.
+pub(crate) fn payload_start(row: &Row<'_>, at: usize, bytes_max: usize) -> rusqlite::Result<Value> {
+    let value = row.get_ref(at)?;
+    let (ValueRef::Text(all) | ValueRef::Blob(all)) = value else { return row.get(at) };
+    let start = &all[..all.len().min(bytes_max)];
+    Ok(match (value, std::str::from_utf8(start)) {
+        (ValueRef::Text(_), Ok(text)) => Value::Text(text.to_owned()),
+        (ValueRef::Text(_), Err(error)) if error.error_len().is_none() && start.len() < all.len() => {
+            Value::Text(String::from_utf8_lossy(&start[..error.valid_up_to()]).into_owned())
+        }
+        _ => Value::Blob(start.to_vec()),
+    })
 }
 
 fn summary(row: &Row<'_>) -> rusqlite::Result<DeadSummary> {

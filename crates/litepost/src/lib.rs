@@ -21,6 +21,8 @@ pub mod aside;
 #[cfg(feature = "rusqlite")]
 pub mod backup;
 #[cfg(feature = "rusqlite")]
+pub mod browse;
+#[cfg(feature = "rusqlite")]
 mod busy;
 #[cfg(feature = "rusqlite")]
 pub mod connection;

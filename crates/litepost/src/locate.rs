@@ -399,7 +399,7 @@ fn dead(snapshot: &Transaction<'_>, destination: &str, id: &str, seq: Seq) -> Re
 }
 
 /// How an event stands that is no dead letter.
-pub(crate) fn settled_or_not(
+fn settled_or_not(
     snapshot: &Connection,
     destination: &str,
     seq: Seq,
@@ -452,7 +452,12 @@ pub(crate) fn settled_or_not(
     Ok(State::Delivered { routed: rules.is_some() && event.is_some(), receipt })
 }
 
-fn receipt_of(snapshot: &Connection, destination: &str, lane: u32, seq: Seq) -> Result<Option<Receipt>, StoreError> {
+pub(crate) fn receipt_of(
+    snapshot: &Connection,
+    destination: &str,
+    lane: u32,
+    seq: Seq,
+) -> Result<Option<Receipt>, StoreError> {
     snapshot
         .prepare_cached(
             "SELECT first_seq, last_seq, first_at, last_at FROM main.litepost_receipt \

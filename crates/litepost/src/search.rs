@@ -89,7 +89,7 @@ pub struct Body {
 pub fn search(connection: &Connection, search: &Search) -> Result<Results, StoreError> {
     let mut statement = connection
         .prepare_cached(&format!(
-            "SELECT seq, id, topic, nullif(key, ''), type, created_at, length(CAST(payload AS BLOB)) FROM {} \
+            "SELECT seq, id, topic, nullif(key, ''), type, created_at, octet_length(payload) FROM {} \
              WHERE seq < ?1 ORDER BY seq DESC LIMIT ?2",
             all_events(connection)?
         ))
@@ -113,9 +113,14 @@ pub fn search(connection: &Connection, search: &Search) -> Result<Results, Store
 
 /// One event, whole; `None` when the log does not hold it.
 pub fn body(connection: &Connection, seq: Seq) -> Result<Option<Body>, StoreError> {
+    body_start(connection, seq, usize::MAX)
+}
+
+/// Like [`body`], with at most the first `bytes_max` bytes of the payload.
+pub fn body_start(connection: &Connection, seq: Seq, bytes_max: usize) -> Result<Option<Body>, StoreError> {
     let mut statement = connection
         .prepare_cached(&format!(
-            "SELECT seq, id, topic, nullif(key, ''), type, created_at, length(CAST(payload AS BLOB)), payload, \
+            "SELECT seq, id, topic, nullif(key, ''), type, created_at, octet_length(payload), payload, \
              nullif(headers, ''), version, nullif(source, ''), deliver_after, expires_at FROM {} WHERE seq = ?1",
             all_events(connection)?
         ))
@@ -125,7 +130,7 @@ pub fn body(connection: &Connection, seq: Seq) -> Result<Option<Body>, StoreErro
     let read = || -> rusqlite::Result<Body> {
         Ok(Body {
             event: found(row)?,
-            payload: row.get(7)?,
+            payload: crate::dead::payload_start(row, 7, bytes_max)?,
             headers: row.get(8)?,
             version: row.get(9)?,
             source: row.get(10)?,

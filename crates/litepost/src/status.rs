@@ -198,6 +198,25 @@ pub fn read_from(connection: &Connection, now_wall: Millis) -> Result<FileStatus
     Ok(status)
 }
 
+/// Each destination's name and [`DestinationStatus::pending`]. Cheaper than [`read_from`]: it reads no dead letters.
+pub fn pending(connection: &Connection) -> Result<Vec<(String, i64)>, StoreError> {
+    let snapshot = connection.unchecked_transaction().doing(DOING)?;
+    let head = Seq(bounds(&snapshot)?.0.unwrap_or(0));
+    let lanes = lanes(&snapshot)?;
+    let count = |group: &[LaneRow]| {
+        let name = &group[0].destination;
+        Ok((name.clone(), unread(group, head) + blocked(&snapshot, name)?.waiting))
+    };
+    lanes.chunk_by(|a, b| a.destination == b.destination).map(count).collect()
+}
+
+/// The events that a destination's lanes have not read yet.
+fn unread(lanes: &[LaneRow], head: Seq) -> i64 {
+    let unread: i64 = lanes.iter().map(|lane| (head.0 - lane.shown.acked.0 - lane.above.count()).max(0)).sum();
+    let shares = lanes[0].lanes.max(1);
+    unread / shares + i64::from(unread % shares > 0)
+}
+
 fn growth(connection: &Connection, head: Seq, tail: Option<i64>) -> Result<Growth, StoreError> {
     let pragma = |name| connection.pragma_query_value(Some("main"), name, |row| row.get::<_, i64>(0)).doing(DOING);
     let page = pragma("page_size")?;
@@ -273,9 +292,7 @@ fn destination(
     let name = lanes[0].destination.clone();
     let lines = blocked(connection, &name)?;
     let dead = dead::open(connection, &name)?;
-    let unread: i64 = lanes.iter().map(|lane| (head.0 - lane.shown.acked.0 - lane.above.count()).max(0)).sum();
-    let shares = lanes[0].lanes.max(1);
-    let pending = unread / shares + i64::from(unread % shares > 0) + lines.waiting;
+    let pending = unread(lanes, head) + lines.waiting;
     let ahead = lanes.iter().filter(|lane| lane.shown.acked < head).map(|lane| lane.shown.acked.0 + 1).min();
     let oldest = [lines.first, ahead].into_iter().flatten().min().filter(|_| pending > 0);
     let written: Option<i64> = match oldest {

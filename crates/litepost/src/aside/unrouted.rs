@@ -40,7 +40,7 @@ pub(crate) struct Checked {
 }
 
 /// How long unrouted events are kept, in milliseconds; `None` for ever.
-pub(super) fn retention(connection: &Connection) -> Result<Option<i64>, StoreError> {
+pub(crate) fn retention(connection: &Connection) -> Result<Option<i64>, StoreError> {
     match setting(connection, RETENTION)?.as_deref() {
         None => Ok(Some(DEFAULT_RETAIN_UNROUTED_MS)),
         Some("never") => Ok(None),

@@ -180,11 +180,6 @@ fn event_at(tx: &Connection, seq: Seq) -> Result<Event, StoreError> {
     Ok(event)
 }
 
-/// The line that the event at `seq` stands in when it waits, unless it waits alone.
-pub(super) fn line_at(tx: &Connection, lanes: &Lanes, seq: Seq) -> Result<Line, StoreError> {
-    Ok(Line::of(&event_at(tx, seq)?, lanes.split.ordering))
-}
-
 /// What may be unsettled of a topic or key.
 fn candidates(
     tx: &Transaction<'_>,

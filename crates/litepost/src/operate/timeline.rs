@@ -3,14 +3,15 @@
 //! Read-only, one snapshot. Invariant: nothing is told that is not known. The file does not know what a destination takes:
 //! without its rules, an event that was delivered and one that was not for it are both "settled".
 
-use litepost_core::{Line, Millis, Seq};
+use litepost_core::{Event, Line, Millis, Seq};
 use rusqlite::{Connection, OptionalExtension as _, params};
 use serde::Serialize;
 
-use super::skip::{is_unsettled, lanes, line_at};
-use crate::dead::{DeadFilter, DeadSummary, list};
+use super::skip::{is_unsettled, lanes};
+use crate::dead::{DeadSummary, summary_of};
 use crate::error::{Doing as _, StoreError};
-use crate::locate::{Routing, State, settled_or_not};
+use crate::lanes::split;
+use crate::locate::{Routing, receipt_of};
 
 const DOING: &str = "reading an event's delivery history";
 
@@ -53,34 +54,29 @@ struct Blocked {
 /// `routing` says what destinations take, as far as it is known.
 pub fn journeys(connection: &Connection, seq: Seq, routing: &[Routing]) -> Result<Vec<Journey>, StoreError> {
     let snapshot = connection.unchecked_transaction().doing(DOING)?;
-    // Whether it is there, and for whom alone it is.
-    let event: Option<Option<String>> = snapshot
-        .query_row(
-            &format!("SELECT {} FROM {} WHERE seq = ?1", crate::log::only_for!(), crate::aside::all_events(&snapshot)?),
-            [seq.0],
-            |row| row.get(0),
-        )
-        .optional()
-        .doing(DOING)?;
+    let event = crate::aside::envelope(&snapshot, seq)?;
     let mut found = Vec::new();
     for destination in super::destinations(&snapshot)? {
         let letters = letters(&snapshot, &destination, seq)?;
         let mut moments: Vec<Moment> = letters.iter().flat_map(of_letter).collect();
+        let rules = routing.iter().find(|rules| rules.destination == destination);
         let standing = match (&event, letters.last()) {
-            (Some(Some(only)), _) if *only != destination => "elsewhere".to_owned(),
+            (Some(event), _) if event.only_for.as_deref().is_some_and(|only| only != destination) => {
+                "elsewhere".to_owned()
+            }
             (_, Some(letter)) if letter.replayed_at.is_some() && letter.replayed_as != Some(seq) => {
                 "replayed".to_owned()
             }
             (_, Some(letter)) if letter.discarded_at.is_some() => "discarded".to_owned(),
             (_, Some(letter)) if letter.replayed_at.is_none() => "dead".to_owned(),
-            (Some(_), _) => alive(&snapshot, &destination, seq, &mut moments)?,
+            (Some(event), _) => alive(&snapshot, &destination, event, &mut moments)?,
             (None, _) => "settled".to_owned(),
         };
-        let standing = if standing == "settled" {
-            let rules = routing.iter().find(|rules| rules.destination == destination);
-            settled(&snapshot, &destination, seq, event.is_some(), rules, &mut moments)?
-        } else {
-            standing
+        let taken = rules.zip(event.as_ref()).map(|(rules, event)| rules.takes(event));
+        let standing = match standing.as_str() {
+            "settled" | "waiting" | "behind" if taken == Some(false) => "not_for_it".to_owned(),
+            "settled" => settled(&snapshot, &destination, seq, event.as_ref(), taken.is_some(), &mut moments)?,
+            _ => standing,
         };
         moments.sort_by_key(|moment| moment.at);
         found.push(Journey { destination, standing, moments });
@@ -94,16 +90,25 @@ fn settled(
     connection: &Connection,
     destination: &str,
     seq: Seq,
-    in_log: bool,
-    rules: Option<&Routing>,
+    event: Option<&Event>,
+    routed: bool,
     moments: &mut Vec<Moment>,
 ) -> Result<String, StoreError> {
-    let (routed, receipt) = match settled_or_not(connection, destination, seq, in_log, rules)? {
-        State::NotForIt => return Ok("not_for_it".to_owned()),
-        State::BeforeStart => return Ok("before_start".to_owned()),
-        State::Delivered { routed, receipt } => (routed, receipt),
-        _ => (false, None),
-    };
+    let split = split(connection, destination)?;
+    let (mut receipt, mut before_start) = (None, false);
+    // A pruned event may have been in any lane.
+    for lane in (0..split.lanes).filter(|lane| event.is_none_or(|event| split.lane_of(event) == *lane)) {
+        receipt = receipt.or(receipt_of(connection, destination, lane, seq)?);
+        before_start |= connection
+            .prepare_cached(
+                "SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND lane = ?2 AND start_after >= ?3",
+            )
+            .and_then(|mut s| s.exists(params![destination, lane, seq.0]))
+            .doing(DOING)?;
+    }
+    if before_start && receipt.is_none() {
+        return Ok("before_start".to_owned());
+    }
     if let (Some(receipt), true) = (receipt, routed) {
         let detail = format!(
             "at or before this time, according to the receipt for events {} to {}",
@@ -119,17 +124,17 @@ fn letters(connection: &Connection, destination: &str, seq: Seq) -> Result<Vec<D
         .prepare_cached("SELECT dead_id FROM main.litepost_dead WHERE destination = ?1 AND seq = ?2 ORDER BY dead_id")
         .and_then(|mut s| s.query_map(params![destination, seq.0], |row| row.get(0))?.collect())
         .doing(DOING)?;
-    // A filter without numbers would mean all of them.
-    if ids.is_empty() { Ok(Vec::new()) } else { list(connection, &DeadFilter { ids, ..DeadFilter::default() }) }
+    ids.into_iter().filter_map(|dead_id| summary_of(connection, dead_id).transpose()).collect()
 }
 
 /// How an event that is in the log and no dead letter stands.
 fn alive(
     connection: &Connection,
     destination: &str,
-    seq: Seq,
+    event: &Event,
     moments: &mut Vec<Moment>,
 ) -> Result<String, StoreError> {
+    let seq = event.seq;
     let lanes = lanes(connection, destination)?;
     if !is_unsettled(connection, destination, &lanes, seq)? {
         return Ok("settled".to_owned());
@@ -144,7 +149,7 @@ fn alive(
     if skipping {
         return Ok("skipping".to_owned());
     }
-    let Some(line) = blocked(connection, destination, seq, &line_at(connection, &lanes, seq)?)? else {
+    let Some(line) = blocked(connection, destination, event)? else {
         return Ok("waiting".to_owned());
     };
     if line.first < seq.0 {
@@ -152,7 +157,7 @@ fn alive(
     }
     let error = line.error.unwrap_or_default();
     if line.state != "scheduled" {
-        let detail = format!("{} attempts; {error}", line.attempts);
+        let detail = format!("{}; {error}", attempts(line.attempts));
         moments.push(Moment { at: Millis(line.since), what: "blocked".into(), detail });
     }
     if line.state != "held" {
@@ -161,14 +166,16 @@ fn alive(
     Ok(line.state)
 }
 
-fn blocked(connection: &Connection, destination: &str, seq: Seq, line: &Line) -> Result<Option<Blocked>, StoreError> {
+fn blocked(connection: &Connection, destination: &str, event: &Event) -> Result<Option<Blocked>, StoreError> {
+    let split = split(connection, destination)?;
+    let line = Line::of(event, split.ordering);
     connection
         .query_row(
             "SELECT first_seq, state, attempts, error, blocked_at, next_attempt FROM main.litepost_blocked \
-             WHERE destination = ?1 AND first_seq <= ?2 \
+             WHERE destination = ?1 AND lane = ?5 AND first_seq <= ?2 \
              AND ((line_kind = ?3 AND line = ?4) OR (line_kind = 'event' AND line = CAST(?2 AS TEXT))) \
-             ORDER BY first_seq DESC LIMIT 1",
-            params![destination, seq.0, line.kind.as_str(), &*line.name],
+             ORDER BY +first_seq DESC LIMIT 1",
+            params![destination, event.seq.0, line.kind.as_str(), &*line.name, split.lane_of(event)],
             |row| {
                 Ok(Blocked {
                     first: row.get(0)?,
@@ -184,10 +191,14 @@ fn blocked(connection: &Connection, destination: &str, seq: Seq, line: &Line) ->
         .doing(DOING)
 }
 
+fn attempts(count: i64) -> String {
+    if count == 1 { "1 attempt".to_owned() } else { format!("{count} attempts") }
+}
+
 fn of_letter(letter: &DeadSummary) -> Vec<Moment> {
     let number = letter.dead_id;
     let error = letter.error.as_deref().or(letter.error_code.as_deref()).unwrap_or_default();
-    let detail = format!("dead letter {number}: {} after {} attempts; {error}", letter.reason, letter.attempts);
+    let detail = format!("dead letter {number}: {} after {}; {error}", letter.reason, attempts(letter.attempts));
     let mut moments = vec![Moment { at: letter.dead_at, what: "dead".into(), detail }];
     if let (Some(at), Some(replay)) = (letter.replayed_at, letter.replayed_as) {
         moments.push(Moment { at, what: "replayed".into(), detail: format!("dead letter {number} as event {replay}") });

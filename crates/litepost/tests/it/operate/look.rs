@@ -138,7 +138,7 @@ fn where_an_event_is_follows_from_the_file_and_nothing_else() {
     assert_eq!((elsewhere.destination.as_str(), elsewhere.standing.as_str()), ("shop.new", "elsewhere"));
     assert_eq!(journeys(&desk.app, Seq(1), &[]).unwrap()[1].standing, "before_start");
     let moments = &journeys(&desk.app, Seq(2), &[]).unwrap()[0].moments;
-    assert_eq!((moments[0].at.0, moments[0].detail.as_str(), moments[1].at.0), (5, "1 attempts; no", 7));
+    assert_eq!((moments[0].at.0, moments[0].detail.as_str(), moments[1].at.0), (5, "1 attempt; no", 7));
     let told = &journeys(&desk.app, Seq(6), &[]).unwrap()[0].moments;
     assert_eq!(told[0].detail, "dead letter 2: permanent after 3 attempts; no");
     assert_eq!(told[1].detail, "dead letter 2 as event 31");
