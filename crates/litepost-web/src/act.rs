@@ -9,6 +9,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use litepost::browse::DeadSelection;
 use litepost::dead::{self, DeadFilter};
 use litepost::operate::{NewBody, Operator, RewindTo, Scope, Who};
 use litepost_core::Seq;
@@ -22,7 +23,7 @@ use crate::state::Admin;
 
 /// Dead letters of one transaction unless asked otherwise; the file is locked for some milliseconds.
 const LIMIT: u32 = 1_000;
-const LIMIT_MAX: u32 = 10_000;
+pub(crate) const LIMIT_MAX: u32 = 10_000;
 /// A relay is given less time than an answer may take.
 const WAIT_MS: u64 = 10_000;
 const WAIT_MS_MAX: u64 = 25_000;
@@ -73,16 +74,24 @@ fn check_selection(deed: &Deed, request: &Request, files: &[std::path::PathBuf])
 fn run(deed: &Deed, request: &Request, operator: &mut Operator) -> Result<Value, Refusal> {
     let destination = request.destination.as_deref().unwrap_or_default();
     Ok(match deed.name {
-        "dead/replay" => json!({ "replayed": operator.replay(&which(request)?)? }),
+        "dead/replay" => {
+            let replayed = selected(request, operator)?.map(|filter| operator.replay(&filter)).transpose()?;
+            json!({ "replayed": replayed.unwrap_or_default() })
+        }
         "dead/replay-in-order" => {
             json!(operator.replay_in_order(destination, request.key.as_deref().unwrap_or_default())?)
         }
         "dead/edit" => edit(request, operator)?,
-        "dead/discard" => json!({ "discarded": operator.discard(&which(request)?)? }),
+        "dead/discard" => {
+            let discarded = selected(request, operator)?.map(|filter| operator.discard(&filter)).transpose()?;
+            json!({ "discarded": discarded.unwrap_or_default() })
+        }
         "dead/purge" => json!({ "purged": operator.purge(&filter(request)?, request.older_than_ms)? }),
         "destinations/pause" => json!({ "paused": operator.pause(destination, &scope(request)?)? }),
         "destinations/resume" => json!({ "resumed": operator.resume(destination, &scope(request)?)? }),
-        "destinations/retry" => json!({ "retried": operator.retry(destination)? }),
+        "destinations/retry" => {
+            json!({ "retried": operator.retry_only(destination, request.key.as_deref(), request.seq.map(Seq))? })
+        }
         "destinations/skip" => json!({ "skipped": skip(request, destination, operator)? }),
         "destinations/accept-holes" => json!({ "holes": operator.accept_holes(destination)? }),
         "destinations/rewind" => json!({ "rewound": operator.rewind(destination, rewind_to(request)?)? }),
@@ -118,6 +127,17 @@ fn which(request: &Request) -> Result<DeadFilter, Refusal> {
         return Err(bad("no dead letters were selected", "give ids, a filter, or \"all\": true"));
     }
     Ok(filter)
+}
+
+/// The filter for the request's dead letters. `None` if it names an empty group, because no ids would select everything.
+fn selected(request: &Request, operator: &Operator) -> Result<Option<DeadFilter>, Refusal> {
+    if request.same_error_as.is_none() {
+        return which(request).map(Some);
+    }
+    let filter = DeadFilter { done: Some(false), ..filter(request)? };
+    let selection = DeadSelection { filter, same_error_as: request.same_error_as };
+    let ids = selection.oldest_ids(operator.connection())?;
+    Ok((!ids.is_empty()).then(|| DeadFilter { ids, ..selection.filter }))
 }
 
 fn scope(request: &Request) -> Result<Scope, Refusal> {

@@ -1,4 +1,4 @@
-//! The API: JSON for what the dashboard shows, and the stream that keeps it current.
+//! The API: JSON for what the dashboard shows, and a stream of status updates.
 //!
 //! Invariant: every route stands in [`ROUTES`], or in [`DEEDS`], from which the OpenAPI document is made; a test asks each.
 
@@ -41,6 +41,26 @@ pub(crate) const ROUTES: &[(&str, &str, &[&str], &[&str])] = &[
     ("/api/events/{file}/{seq}", "One event in full", &["file", "seq"], &[]),
     ("/api/dead", "Dead letters of one file, oldest first", &[], &["file", "destination", "after", "limit"]),
     ("/api/dead/{file}/{dead_id}", "One dead letter in full", &["file", "dead_id"], &[]),
+    ("/api/dead/groups", "Unresolved dead letters grouped by error, newest first", &[], &["file", "destination"]),
+    (
+        "/api/blocked",
+        "The first event of each blocked key, in log order; pass `next_cursor` as `cursor` for the next page",
+        &[],
+        &["file", "destination", "cursor", "limit"],
+    ),
+    (
+        "/api/scheduled",
+        "Scheduled events, earliest first; pass `next_cursor` as `cursor` for the next page",
+        &[],
+        &["file", "destination", "cursor", "limit"],
+    ),
+    (
+        "/api/unrouted",
+        "Events that no destination takes; pass `next_after` as `after` for the next page",
+        &[],
+        &["file", "topic", "after", "limit"],
+    ),
+    ("/api/history", "Throughput, backlog and latency of the last hour, oldest first", &[], &["destination"]),
     ("/api/timeline/{file}/{seq}", "An event's delivery history at every destination", &["file", "seq"], &[]),
     (
         "/api/progress",

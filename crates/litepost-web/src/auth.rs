@@ -5,10 +5,10 @@
 
 use std::collections::HashSet;
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, LazyLock};
 
-use axum::extract::{Request, State};
+use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -17,6 +17,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use subtle::ConstantTimeEq as _;
 
 use crate::error::Refusal;
+use crate::limits::{FailedLogins, LOGIN_WINDOW};
 
 /// The shortest token that is accepted.
 const TOKEN_CHARACTERS_MIN: usize = 16;
@@ -53,46 +54,56 @@ impl fmt::Debug for Token {
 
 /// What is compared.
 pub(crate) struct Guard {
-    /// `Host` headers that mean this listener; `None`: any, since a token is asked for and names are unknown.
-    hosts: Option<HashSet<String>>,
+    /// `Host` headers that mean this listener; checked only without a token. A token replaces the check: a proxy or a
+    /// tunnel has its own name, and a browser sends no saved token to a rebound one.
+    hosts: HashSet<String>,
     token: Option<Token>,
+    failed: FailedLogins,
 }
 
 impl Guard {
-    pub(crate) fn new(address: SocketAddr, token: Option<Token>) -> Self {
+    pub(crate) fn new(address: SocketAddr, token: Option<Token>, failed_logins_max: u32) -> Self {
         let port = address.port();
         let names = ["127.0.0.1", "localhost", "[::1]"].map(|name| format!("{name}:{port}"));
-        let hosts = address.ip().is_loopback().then(|| names.into_iter().chain([address.to_string()]).collect());
-        Self { hosts, token }
+        let hosts = names.into_iter().chain([address.to_string()]).collect();
+        Self { hosts, token, failed: FailedLogins::new(failed_logins_max) }
     }
 
-    fn refuses(&self, headers: &HeaderMap, uri_host: Option<&str>) -> Option<Refusal> {
+    fn refuses(&self, client: IpAddr, headers: &HeaderMap, uri_host: Option<&str>) -> Option<Refusal> {
         let host = uri_host.or_else(|| text(headers.get(header::HOST))).unwrap_or_default().to_ascii_lowercase();
-        if self.hosts.as_ref().is_some_and(|known| !known.contains(&host)) {
+        if self.token.is_none() && !self.hosts.contains(&host) {
             return Some(Refusal::new(
                 StatusCode::FORBIDDEN,
                 "the Host header names another machine",
-                "use http://127.0.0.1 or http://localhost with the listener's port",
+                "use http://127.0.0.1 or http://localhost with the listener's port, or set a token to use a proxy or a tunnel",
             ));
         }
-        // A browser sends Origin with every request that can change something, and with those of other sites.
-        if let Some(origin) = headers.get(header::ORIGIN) {
-            let own = text(Some(origin))
-                .and_then(|origin| origin.split_once("://"))
-                .is_some_and(|(_, name)| name.eq_ignore_ascii_case(&host));
-            if !own {
-                return Some(Refusal::new(StatusCode::FORBIDDEN, "the request comes from another site", ""));
-            }
+        if !self.is_same_origin(headers, &host) {
+            let hint = "a proxy must pass on the browser's Host, or send it as X-Forwarded-Host";
+            return Some(Refusal::new(StatusCode::FORBIDDEN, "the request comes from another site", hint));
         }
-        let token = self.token.as_ref()?;
-        if given(headers).is_some_and(|given| token.is(&given)) {
+        let (token, given) = (self.token.as_ref()?, given(headers));
+        if given.as_ref().is_some_and(|given| token.is(given)) {
             return None;
         }
-        Some(Refusal::new(
-            StatusCode::UNAUTHORIZED,
-            "the token is missing or wrong",
-            "send Authorization: Bearer TOKEN",
-        ))
+        let limited = given.and_then(|_| self.failed.record(client, tokio::time::Instant::now()));
+        // Only after a 401 does a browser ask again, so an operator who mistyped must get one.
+        let navigating = text(headers.get("sec-fetch-mode")) == Some("navigate");
+        limited.filter(|_| !navigating).or_else(|| {
+            let hint = "send Authorization: Bearer TOKEN";
+            Some(Refusal::new(StatusCode::UNAUTHORIZED, "the token is missing or wrong", hint))
+        })
+    }
+
+    /// A browser sends Origin with every request that can change something, and with those of other sites.
+    fn is_same_origin(&self, headers: &HeaderMap, host: &str) -> bool {
+        let Some(origin) = headers.get(header::ORIGIN) else { return true };
+        let Some((_, name)) = text(Some(origin)).and_then(|origin| origin.split_once("://")) else { return false };
+        // A proxy may replace Host. Another site's page can set neither of these headers.
+        let forwarded = text(headers.get("x-forwarded-host")).and_then(|hosts| hosts.split(',').next());
+        let proxied = text(headers.get("sec-fetch-site")) == Some("same-origin")
+            || forwarded.is_some_and(|forwarded| name.eq_ignore_ascii_case(forwarded.trim()));
+        name.eq_ignore_ascii_case(host) || (proxied && self.token.is_some())
     }
 }
 
@@ -136,14 +147,22 @@ fn given(headers: &HeaderMap) -> Option<Vec<u8>> {
 }
 
 /// Lets a request through or refuses it, and puts the headers on that keep a page from being framed or guessed.
-pub(crate) async fn check(State(guard): State<Arc<Guard>>, request: Request, next: Next) -> Response {
+pub(crate) async fn check(
+    State(guard): State<Arc<Guard>>,
+    ConnectInfo(client): ConnectInfo<SocketAddr>,
+    request: Request,
+    next: Next,
+) -> Response {
     let host = request.uri().authority().map(|authority| authority.as_str().to_owned());
-    let mut response = match guard.refuses(request.headers(), host.as_deref()) {
+    let mut response = match guard.refuses(client.ip(), request.headers(), host.as_deref()) {
         None => next.run(request).await,
         Some(refusal) => {
-            let unauthorized = refusal.status() == StatusCode::UNAUTHORIZED;
             let mut response = refusal.into_response();
-            if unauthorized {
+            if response.status() == StatusCode::TOO_MANY_REQUESTS {
+                response.headers_mut().insert(header::RETRY_AFTER, LOGIN_WINDOW.as_secs().into());
+                response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+            }
+            if response.status() == StatusCode::UNAUTHORIZED {
                 let realm = HeaderValue::from_static("Basic realm=\"litepost\", charset=\"UTF-8\"");
                 response.headers_mut().insert(header::WWW_AUTHENTICATE, realm);
             }
@@ -170,11 +189,11 @@ mod tests {
         for (name, value) in headers {
             map.insert(header::HeaderName::from_bytes(name.as_bytes()).unwrap(), value.parse().unwrap());
         }
-        guard.refuses(&map, None).map(|refusal| refusal.status())
+        guard.refuses([127, 0, 0, 1].into(), &map, None).map(|refusal| refusal.status())
     }
 
     fn loopback() -> Guard {
-        Guard::new("127.0.0.1:8765".parse().unwrap(), None)
+        Guard::new("127.0.0.1:8765".parse().unwrap(), None, 10)
     }
 
     #[test]
@@ -196,7 +215,7 @@ mod tests {
 
     #[test]
     fn a_token_is_asked_for_in_both_shapes() {
-        let guard = Guard::new("0.0.0.0:8765".parse().unwrap(), Some(Token::new("0123456789abcdef").unwrap()));
+        let guard = Guard::new("0.0.0.0:8765".parse().unwrap(), Some(Token::new("0123456789abcdef").unwrap()), 10);
         let basic = format!("Basic {}", BASE64.encode("operator:0123456789abcdef"));
         for good in ["Bearer 0123456789abcdef", "bearer 0123456789abcdef", &basic] {
             assert_eq!(asked(&guard, &[("host", "relay.example"), ("authorization", good)]), None, "{good}");

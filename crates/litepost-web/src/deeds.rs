@@ -33,8 +33,20 @@ pub(crate) struct Deed {
 }
 
 /// Which dead letters.
-const WHICH: &[&str] =
-    &["ids", "all", "destination", "topic", "key", "type", "dead_reason", "error_code", "since", "until", "limit"];
+const WHICH: &[&str] = &[
+    "ids",
+    "all",
+    "destination",
+    "topic",
+    "key",
+    "type",
+    "dead_reason",
+    "error_code",
+    "same_error_as",
+    "since",
+    "until",
+    "limit",
+];
 /// How lanes are taken from a relay.
 const LANES: &[&str] = &["wait_ms", "force"];
 /// What every deed takes.
@@ -87,7 +99,7 @@ pub(crate) const DEEDS: &[Deed] = &[
         name: "destinations/retry",
         summary: "Retry blocked keys and an unavailable destination now",
         needs: &["destination"],
-        takes: &[LANES],
+        takes: &[&["key", "seq"], LANES],
     },
     Deed {
         name: "destinations/skip",
@@ -123,6 +135,7 @@ pub(crate) const FIELDS: &[(&str, Kind, &str)] = &[
     ("type", Kind::Text, "Only this type"),
     ("dead_reason", Kind::Text, "Filter by reason: max_attempts, max_age, permanent, expired, malformed or skipped"),
     ("error_code", Kind::Text, "Filter by the destination's error code"),
+    ("same_error_as", Kind::Number, "Only the group of this dead letter ID; see /api/dead/groups"),
     ("since", Kind::Text, "Dead-lettered since this time: RFC 3339, or milliseconds since the Unix epoch"),
     ("until", Kind::Text, "Dead-lettered before this time"),
     ("limit", Kind::Number, "Maximum number of dead letters, handled in one transaction; default 1000, at most 10000"),
@@ -134,7 +147,7 @@ pub(crate) const FIELDS: &[(&str, Kind, &str)] = &[
     ("older_than_ms", Kind::Number, "Only events dead-lettered more than this many milliseconds ago"),
     ("seqs", Kind::Numbers, "Positions of events"),
     ("up_to", Kind::Number, "With a topic or key: skip no event after this position"),
-    ("seq", Kind::Number, "The first event to be delivered again"),
+    ("seq", Kind::Number, "Rewind: the first event to be delivered again. Retry: only the key that this event blocks"),
     ("time", Kind::Text, "Deliver again the events written since this time"),
     ("reapply", Kind::Flag, "Also apply events that a SQL destination or Redis stream has already applied"),
     ("wait_ms", Kind::Number, "Milliseconds to wait for a relay to hand over its lanes; default 10000, at most 25000"),
@@ -209,6 +222,7 @@ pub(crate) struct Request {
     pub(crate) kind: Option<String>,
     pub(crate) dead_reason: Option<String>,
     pub(crate) error_code: Option<String>,
+    pub(crate) same_error_as: Option<i64>,
     pub(crate) since: Option<String>,
     pub(crate) until: Option<String>,
     pub(crate) limit: Option<u32>,

@@ -19,6 +19,8 @@ const LIMIT_MAX: usize = 1_000;
 const LIMIT: usize = 100;
 /// Rows that one search walks over.
 const ROWS_MAX: i64 = 200_000;
+/// Deeper JSON is not indented further, because the text would grow with the square of its depth.
+const INDENT_LEVELS_MAX: usize = 12;
 
 /// The query of a search. Empty texts are as if they were not there: forms send them.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -130,7 +132,7 @@ fn indent(text: &str) -> Option<String> {
     let (mut depth, mut in_text, mut escaped, mut before) = (0_usize, false, false, ' ');
     let line = |out: &mut String, depth: usize| {
         out.push('\n');
-        out.extend(std::iter::repeat_n("  ", depth));
+        out.extend(std::iter::repeat_n("  ", depth.min(INDENT_LEVELS_MAX)));
     };
     for c in compact.chars() {
         if in_text {

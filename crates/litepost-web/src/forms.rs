@@ -18,10 +18,12 @@ use serde_json::{Map, Value};
 use similar::{ChangeTag, TextDiff};
 use subtle::ConstantTimeEq as _;
 
+use crate::act::LIMIT_MAX;
 use crate::auth::{actor, csrf};
 use crate::deeds::{Deed, Kind};
 use crate::error::Refusal;
 use crate::events::{compact, pretty};
+use crate::pages::parts::{clip, count, link};
 use crate::pages::{Trouble, page};
 use crate::state::Admin;
 
@@ -52,6 +54,8 @@ async fn act(
     }
     let deed = Deed::named(&name).ok_or_else(|| Refusal::not_found(format!("there is no operation {name}")))?;
     let confirmed = take(&mut fields, "confirmed").is_some();
+    // The list of blocked keys to return to, named by its destination filter.
+    let back = take(&mut fields, "back");
     if deed.name == "dead/edit" && !confirmed {
         fields = only_what_changed(&admin, fields).await?;
     }
@@ -60,7 +64,9 @@ async fn act(
     let file = request.file;
     let answer = crate::act::perform(&admin, deed, request, &actor(&headers)).await?;
     if confirmed {
-        return Ok(Redirect::to(&format!("/audit?file={file}&done=true")).into_response());
+        let path = if back.is_some() { "/blocked" } else { "/audit" };
+        let target = link(path, file, &[("destination", &back.unwrap_or_default()), ("done", "true")]);
+        return Ok(Redirect::to(&target).into_response());
     }
     Ok(preview(deed, &only_what_was_shown(deed, fields, &answer), &answer).into_response())
 }
@@ -70,7 +76,7 @@ fn only_what_was_shown(deed: &Deed, mut fields: Fields, answer: &Value) -> Field
     let shown = answer["replayed"].as_array().or(answer["discarded"].as_array());
     if let Some(shown) = shown.filter(|_| deed.fields().any(|known| known == "ids")) {
         let ids: Vec<String> = shown.iter().map(|letter| letter["dead_id"].to_string()).collect();
-        fields.retain(|(name, _)| name != "ids" && name != "all");
+        fields.retain(|(name, _)| name != "ids" && name != "all" && name != "same_error_as");
         fields.push(("ids".into(), ids.join(" ")));
     }
     if let Some(last) = answer["skipped"].as_array().and_then(|shown| shown.last()) {
@@ -156,9 +162,12 @@ fn preview(deed: &Deed, fields: &Fields, answer: &Value) -> Markup {
         "Preview",
         &html! {
             p { (deed.summary) "." }
-            @if let Some(count) = affects { p class="state" { (count) @if count == 1 { " event" } @else { " events" } } }
+            @if let Some(events) = affects { h2 { (count(i64::try_from(events).unwrap_or(i64::MAX), "event")) } }
+            @if affects == Some(LIMIT_MAX as usize) && deed.fields().any(|field| field == "limit") {
+                p class="notice warn" { "This is the most that one action covers. Repeat it for any that remain." }
+            }
             @if let Some(diff) = answer["diff"].as_object() { @for (name, both) in diff { (difference(name, both)) } }
-            (told(answer))
+            @if affects.is_none() { (told(answer)) }
             @if nothing { p role="status" { "There is nothing to do." } } @else {
                 form method="post" action={ "/act/" (deed.name) } {
                     input type="hidden" name="csrf" value=(csrf());
@@ -167,6 +176,7 @@ fn preview(deed: &Deed, fields: &Fields, answer: &Value) -> Markup {
                     label class="wide" { "Reason (for the audit log) " input type="text" name="reason" maxlength="500"; }
                     button type="submit" class="go" { "Confirm" }
                 }
+                @if affects.is_some() { (told(answer)) }
             }
         },
     )
@@ -223,9 +233,9 @@ fn listed(name: &str, rows: &[Value]) -> Markup {
 
 fn plain(value: &Value) -> String {
     match value {
-        Value::String(text) => text.clone(),
+        Value::String(text) => clip(text).into_owned(),
         Value::Null => "-".to_owned(),
         Value::Bool(yes) => if *yes { "yes" } else { "no" }.to_owned(),
-        other => other.to_string(),
+        other => clip(&other.to_string()).into_owned(),
     }
 }

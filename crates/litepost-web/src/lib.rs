@@ -1,17 +1,22 @@
 //! The operator's HTTP side: `/metrics`, `/live`, `/ready`, the API and the dashboard.
 //!
-//! Started by `litepost run --admin ADDRESS`. Invariants: without a token it listens on loopback only; a request whose
-//! Host or Origin is not this listener's own is refused, so that no web page can reach it through a browser (DNS
-//! rebinding, cross-site requests); nothing here shows a secret; reading opens the outbox files read-only.
+//! Started by `litepost run --admin ADDRESS`. Invariants: without a token it listens on loopback only and refuses any Host
+//! but its own (DNS rebinding); a request from another site's page is always refused; nothing here shows a secret; reading
+//! opens the outbox files read-only.
 
 mod act;
 mod api;
 mod auth;
 mod deeds;
+mod deliveries;
 mod error;
 mod events;
 mod forms;
 mod health;
+mod history;
+mod limits;
+mod links;
+mod lists;
 mod meters;
 mod metrics;
 mod pages;
@@ -25,9 +30,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
+use axum::extract::DefaultBodyLimit;
+use axum::middleware::{from_fn, from_fn_with_state};
 use axum::routing::get;
-use tower_http::limit::RequestBodyLimitLayer;
+use axum::{Extension, Router};
 use tower_http::timeout::TimeoutLayer;
 
 pub use auth::Token;
@@ -36,8 +42,6 @@ pub use metrics::{Recorder, measure};
 pub use shown::Shown;
 pub use state::{Admin, Source};
 
-/// No request of an operator is larger.
-const BODY_BYTES_MAX: usize = 1 << 20;
 /// No answer takes longer, streams aside.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
@@ -46,6 +50,8 @@ pub struct Listener {
     socket: tokio::net::TcpListener,
     address: SocketAddr,
     admin: Arc<Admin>,
+    request_bytes_max: usize,
+    failed_logins_max: u32,
 }
 
 impl Listener {
@@ -57,7 +63,22 @@ impl Listener {
         let socket = tokio::net::TcpListener::bind(address).await;
         let socket = socket.map_err(|source| WebError::Bind { address, source })?;
         let address = socket.local_addr().map_err(|source| WebError::Bind { address, source })?;
-        Ok(Self { socket, address, admin: Arc::new(admin) })
+        let (request_bytes_max, failed_logins_max) = (limits::REQUEST_BYTES_MAX, limits::FAILED_LOGINS_MAX);
+        Ok(Self { socket, address, admin: Arc::new(admin), request_bytes_max, failed_logins_max })
+    }
+
+    /// Sets the largest request body, in bytes. The default is 1 MiB.
+    #[must_use]
+    pub fn max_request_bytes(mut self, bytes: usize) -> Self {
+        self.request_bytes_max = bytes;
+        self
+    }
+
+    /// Sets how many wrong tokens an address may send in a minute before they get status 429. The default is 10.
+    #[must_use]
+    pub fn max_failed_logins(mut self, count: u32) -> Self {
+        self.failed_logins_max = count;
+        self
     }
 
     /// Where it listens; the port is known also when 0 was asked for.
@@ -69,27 +90,34 @@ impl Listener {
     /// Serves until `shutdown` completes. Streams are cut then.
     pub async fn serve(self, shutdown: impl Future<Output = ()> + Send + 'static) -> Result<(), WebError> {
         let address = self.address;
-        let guard = Arc::new(auth::Guard::new(address, self.admin.token.clone()));
-        axum::serve(self.socket, router(self.admin, guard))
-            .with_graceful_shutdown(shutdown)
-            .await
-            .map_err(|source| WebError::Serve { address, source })
+        let guard = auth::Guard::new(address, self.admin.token.clone(), self.failed_logins_max);
+        let history = Arc::new(history::History::default());
+        let sampling = history::sample(Arc::clone(&self.admin), Arc::clone(&history));
+        let router = router(self.admin, Arc::new(guard), self.request_bytes_max).layer(Extension(history));
+        let serving = axum::serve(self.socket, router.into_make_service_with_connect_info::<SocketAddr>());
+        tokio::select! {
+            ended = serving.with_graceful_shutdown(shutdown) => ended.map_err(|source| WebError::Serve { address, source }),
+            never = sampling => match never {},
+        }
     }
 }
 
-fn router(admin: Arc<Admin>, guard: Arc<auth::Guard>) -> Router {
+fn router(admin: Arc<Admin>, guard: Arc<auth::Guard>, request_bytes_max: usize) -> Router {
     let bounded = Router::new()
         .route("/metrics", get(metrics::show))
         .route("/ready", get(health::ready))
         .merge(api::routes())
+        .merge(lists::routes())
         .merge(pages::routes())
         .merge(forms::routes())
+        .layer(from_fn(links::make_relative))
+        .layer(from_fn_with_state(request_bytes_max, limits::limit_body))
+        .layer(DefaultBodyLimit::disable())
         .layer(TimeoutLayer::with_status_code(axum::http::StatusCode::GATEWAY_TIMEOUT, ANSWER_WITHIN));
     bounded
         .merge(api::streams())
-        .layer(axum::middleware::from_fn_with_state(guard, auth::check))
+        .layer(from_fn_with_state(guard, auth::check))
         // Probes carry no token and learn nothing but that the process answers.
         .route("/live", get(health::live))
-        .layer(RequestBodyLimitLayer::new(BODY_BYTES_MAX))
         .with_state(admin)
 }

@@ -17,6 +17,7 @@ use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use opentelemetry::metrics::Meter;
 
+use crate::deliveries::Deliveries;
 use crate::meters::Both;
 use crate::readers;
 use crate::shown::Shown;
@@ -32,7 +33,7 @@ const REASONS: [&str; 3] = ["max_attempts", "permanent", "expired"];
 
 /// The process's recorder of metrics.
 #[derive(Clone)]
-pub struct Recorder(PrometheusHandle);
+pub struct Recorder(PrometheusHandle, Deliveries);
 
 impl Recorder {
     /// Installs the recorder of this process. There can be one. With `beside` that meter gets the same figures.
@@ -41,6 +42,8 @@ impl Recorder {
             .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &meter::BUCKETS_SECONDS);
         let recorder = builder.map(PrometheusBuilder::build_recorder).map_err(|error| error.to_string())?;
         let handle = recorder.handle();
+        let deliveries = Deliveries::default();
+        let recorder = deliveries.around(recorder);
         match beside {
             None => metrics::set_global_recorder(recorder).map_err(|error| error.to_string())?,
             Some(meter) => {
@@ -49,7 +52,11 @@ impl Recorder {
         }
         meter::describe();
         describe();
-        Ok(Self(handle))
+        Ok(Self(handle, deliveries))
+    }
+
+    pub(crate) fn deliveries(&self) -> &Deliveries {
+        &self.1
     }
 
     /// Adds up what was counted, for as long as it is polled.

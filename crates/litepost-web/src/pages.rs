@@ -1,13 +1,20 @@
-//! The dashboard: pages made on the server, with a script that keeps the overview current.
+//! The dashboard: pages made on the server, with a script that keeps their live parts current.
 //!
 //! Invariant: every page works without the script and without any request to elsewhere; what comes from events is text,
 //! escaped by maud, never markup.
 
+mod attention;
 mod audit;
+mod charts;
 mod dead;
+mod dead_letter;
 mod destination;
 mod events;
+mod overview;
+pub(crate) mod parts;
+mod payload;
 mod unrouted;
+mod waiting;
 
 use std::sync::Arc;
 
@@ -16,21 +23,25 @@ use axum::extract::State;
 use axum::http::{HeaderName, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
-use litepost::status::Condition;
 use maud::{DOCTYPE, Markup, html};
 
 use crate::auth::csrf;
 use crate::error::Refusal;
-use crate::state::{Admin, Looked, wall};
+use crate::state::{Admin, wall};
 
 const STYLE: &str = include_str!("assets/style.css");
 const SCRIPT: &str = include_str!("assets/app.js");
+/// Characters of an error, of headers or of another value on a detail page.
+const FACT_CHARACTERS_MAX: usize = 8_000;
 
 /// The pages in the order of the navigation.
-const PAGES: [(&str, &str); 6] = [
+const PAGES: [(&str, &str); 9] = [
     ("/", "Overview"),
-    ("/events", "Events"),
+    ("/blocked", "Blocked"),
     ("/dead", "Dead letters"),
+    ("/scheduled", "Scheduled"),
+    ("/unrouted", "Unrouted"),
+    ("/events", "Events"),
     ("/leases", "Leases"),
     ("/audit", "Audit log"),
     ("/config", "Configuration"),
@@ -38,7 +49,11 @@ const PAGES: [(&str, &str); 6] = [
 
 pub(crate) fn routes() -> Router<Arc<Admin>> {
     Router::new()
-        .route("/", get(overview))
+        .route("/", get(overview::overview))
+        .route("/unrouted", get(unrouted::unrouted))
+        .merge(waiting::routes())
+        .merge(payload::routes())
+        .merge(dead_letter::routes())
         .merge(events::routes())
         .merge(dead::routes())
         .merge(destination::routes())
@@ -49,8 +64,8 @@ pub(crate) fn routes() -> Router<Arc<Admin>> {
         .route("/assets/app.js", get(|| async { asset("text/javascript; charset=utf-8", SCRIPT) }))
 }
 
-fn asset(kind: &'static str, text: &'static str) -> ([(HeaderName, &'static str); 2], &'static str) {
-    ([(header::CONTENT_TYPE, kind), (header::CACHE_CONTROL, "max-age=3600")], text)
+fn asset(kind: &'static str, text: &'static str) -> ([(HeaderName, &'static str); 1], &'static str) {
+    ([(header::CONTENT_TYPE, kind)], text)
 }
 
 /// A page that could not be made, as a page.
@@ -70,7 +85,7 @@ impl IntoResponse for Trouble {
             "",
             title,
             &html! {
-                p role="alert" class="bad" { (self.0.text()) }
+                p role="alert" class="notice bad" { (self.0.text()) }
                 @if !self.0.hint().is_empty() { p { (self.0.hint()) } }
             },
         );
@@ -100,60 +115,11 @@ pub(crate) fn page(path: &str, title: &str, body: &Markup) -> Markup {
                         }
                     }
                 }
-                main id="main" { h1 { (title) } (body) }
+                main id="main" { h1 { (title) } div id="offline" role="alert" {} (body) }
                 script src="/assets/app.js" defer {}
             }
         }
     }
-}
-
-async fn overview(State(admin): State<Arc<Admin>>) -> Markup {
-    let files = admin.look().await;
-    let trouble = crate::health::trouble(&files, admin.freshness_ms);
-    page(
-        "/",
-        "Overview",
-        &html! {
-            @let away = unavailable(&files);
-            p id="health" role="status" class=(if !trouble.is_empty() { "bad" } else if away.is_empty() { "good" } else { "warn" }) {
-                @if !trouble.is_empty() { (trouble.join("; ")) }
-                @else if away.is_empty() { "No problems found." }
-                @else { (away.join(", ")) " unavailable; events remain pending." }
-            }
-            div class="scroll" tabindex="0" role="region" aria-label="Destinations" {
-                table id="destinations" {
-                    thead { tr {
-                        th scope="col" { "Destination" } th scope="col" { "State" } th scope="col" class="number" { "Pending" }
-                        th scope="col" class="number" { "Oldest" } th scope="col" class="number" { "Blocked keys" }
-                        th scope="col" class="number" { "Dead" } th scope="col" class="number" { "Delivered" }
-                        th scope="col" { "Rate" }
-                    } }
-                    tbody { @for (index, file) in files.iter().enumerate() { (destinations(index, file)) } }
-                }
-            }
-            (unrouted::section(&files))
-            h2 { "Outbox files" }
-            ul class="files" {
-                @for file in &files {
-                    li {
-                        code { (file.database) } ": "
-                        @if let Some(error) = &file.error { span class="bad" { (error) } }
-                        @else if let Some(status) = &file.status { "log up to event " (status.head) ", " }
-                        (size(file.database_bytes)) " and " (size(file.wal_bytes)) " of WAL"
-                        @if let Some(free) = file.free_bytes { ", " (size(free)) " free" }
-                    }
-                }
-            }
-        },
-    )
-}
-
-/// The destinations that cannot be reached.
-fn unavailable(files: &[Looked]) -> Vec<&str> {
-    let all = files.iter().filter_map(|file| file.status.as_ref()).flat_map(|status| &status.destinations);
-    all.filter(|found| matches!(found.state.as_str(), "open" | "half_open"))
-        .map(|found| found.destination.as_str())
-        .collect()
 }
 
 /// Where a lane's holder runs, for people: what it says of itself is JSON.
@@ -162,23 +128,6 @@ fn holder(text: &str) -> String {
     match (found["host"].as_str(), found["pid"].as_u64()) {
         (Some(host), Some(pid)) => format!("process {pid} on {host}"),
         _ => text.to_owned(),
-    }
-}
-
-fn destinations(index: usize, file: &Looked) -> Markup {
-    html! {
-        @for found in file.status.iter().flat_map(|status| &status.destinations) {
-            tr data-destination=(found.destination) {
-                th scope="row" { a href={ "/destinations/" (index) "/" (found.destination) } { (found.destination) } }
-                td data-field="state" { (state(found.condition)) @if let Some(error) = &found.error { " " small { (error) } } }
-                td data-field="pending" class="number" { (found.pending) }
-                td data-field="oldest" class="number" { (found.oldest_age_ms.map_or_else(|| "-".to_owned(), age)) }
-                td data-field="blocked" class="number" { (found.blocked_keys) }
-                td data-field="dead" class="number" { a href={ "/dead?file=" (index) "&destination=" (found.destination) } { (found.dead) } }
-                td data-field="delivered" class="number" { (found.delivered) }
-                td data-field="rate" { "-" }
-            }
-        }
     }
 }
 
@@ -237,6 +186,22 @@ fn files(admin: &Admin, chosen: usize) -> Markup {
     }
 }
 
+/// A choice among the destinations of one file.
+fn destinations(admin: &Admin, file: usize, chosen: &str) -> Markup {
+    let sources = admin.shown.sources();
+    let mut names: Vec<&str> =
+        sources.get(file).iter().flat_map(|source| &source.destinations).map(|name| &**name).collect();
+    if !chosen.is_empty() && !names.contains(&chosen) {
+        names.push(chosen);
+    }
+    html! {
+        label { "Destination " select name="destination" {
+            option value="" { "all" }
+            @for name in names { option value=(name) selected[name == chosen] { (name) } }
+        } }
+    }
+}
+
 /// A form that asks for a deed: it leads to a page that shows what would be done.
 fn deed(name: &str, hidden: &[(&str, &str)], fields: &Markup, button: &str) -> Markup {
     html! {
@@ -255,16 +220,7 @@ fn field(name: &str, label: &str, value: &str, kind: &str) -> Markup {
 }
 
 fn facts(rows: &[(&str, String)]) -> Markup {
-    html! { dl { @for (name, value) in rows.iter().filter(|(_, value)| !value.is_empty()) { dt { (name) } dd { (value) } } } }
-}
-
-fn state(condition: Condition) -> Markup {
-    let class = match condition {
-        Condition::Delivering => "good",
-        Condition::Retrying | Condition::Paused | Condition::PartlyPaused => "warn",
-        _ => "bad",
-    };
-    html! { span class={ "state " (class) } { (condition.label()) } }
+    html! { dl { @for (name, value) in rows.iter().filter(|(_, value)| !value.is_empty()) { dt { (name) } dd { (parts::clip_to(value, FACT_CHARACTERS_MAX)) } } } }
 }
 
 fn when(ms: i64) -> String {

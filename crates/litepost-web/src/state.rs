@@ -76,6 +76,12 @@ impl Admin {
         look(&self.shown).await
     }
 
+    /// The status of the file at `index`, if there is one.
+    pub(crate) async fn file_status(&self, index: usize) -> Option<Looked> {
+        let source = self.shown.sources().get(index)?.clone();
+        tokio::task::spawn_blocking(move || looked(&source, wall())).await.ok()
+    }
+
     /// Runs `work` on a read-only connection of the file at `index`.
     pub(crate) async fn read<T: Send + 'static>(
         &self,

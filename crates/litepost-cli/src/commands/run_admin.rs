@@ -118,7 +118,13 @@ async fn listen(
         version: env!("CARGO_PKG_VERSION").to_owned(),
         recorder,
     };
-    let listener = Listener::bind(address, admin).await?;
+    let mut listener = Listener::bind(address, admin).await?;
+    if let Some(bytes) = config.admin.max_request_bytes {
+        listener = listener.max_request_bytes(bytes);
+    }
+    if let Some(count) = config.admin.max_failed_logins {
+        listener = listener.max_failed_logins(count);
+    }
     tracing::info!(address = %listener.address(), "the dashboard is at http://{}", listener.address());
     Ok(tokio::spawn(async move {
         if let Err(error) = listener.serve(std::future::pending()).await {

@@ -23,6 +23,14 @@ fn write(place: &Place, admin: &str, keys: &str) {
 }
 
 #[test]
+fn the_file_limits_failed_logins() {
+    let place = shop("listen = '127.0.0.1:0'\ntoken = '${ADMIN}'\nmax_failed_logins = 1");
+    let stranger = Daemon::start(&place, &[], &[("ADMIN", TOKEN)], Some("wrong"));
+    assert!(stranger.get("/api/status").starts_with("HTTP/1.1 401"));
+    assert!(stranger.get("/api/status").starts_with("HTTP/1.1 429"));
+}
+
+#[test]
 fn the_file_says_where_to_listen_and_who_may_ask() {
     let place = shop("listen = '127.0.0.1:0'\ntoken = '${ADMIN}'");
     let with = Daemon::start(&place, &[], &[("ADMIN", TOKEN)], Some(TOKEN));

@@ -26,6 +26,10 @@ pub struct Admin {
     pub token: Option<Token>,
     /// How long an event may wait before `/ready` says no, milliseconds.
     pub freshness_ms: Option<i64>,
+    /// The largest request body.
+    pub max_request_bytes: Option<usize>,
+    /// Wrong tokens that one address may send per minute.
+    pub max_failed_logins: Option<u32>,
 }
 
 /// Reads the table; what is wrong goes to `problems`.
@@ -45,6 +49,8 @@ pub(crate) fn read(entry: &Entry, problems: &mut Vec<Problem>) -> Admin {
         listen: keys.listen.as_ref().map(|given| given.value.0),
         token: keys.token.as_ref().map(|given| given.value.clone()),
         freshness_ms: keys.freshness.as_ref().map(|given| given.value.0),
+        max_request_bytes: keys.max_request_bytes.as_ref().map(|given| given.value.0.try_into().unwrap_or(usize::MAX)),
+        max_failed_logins: keys.max_failed_logins.as_ref().map(|given| given.value.0.try_into().unwrap_or(u32::MAX)),
     };
     if unreadable || problems.len() > before {
         // What cannot be used was reported where it stands.

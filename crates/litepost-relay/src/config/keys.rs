@@ -167,6 +167,15 @@ keys! {
         #[default = "\"5m\""]
         #[scope = Own]
         freshness: Time<1>,
+        /// Maximum size of a request body. A larger request gets status 413.
+        #[default = "\"1MiB\""]
+        #[scope = Own]
+        max_request_bytes: Bytes,
+        /// Wrong tokens that one address may send per minute. Further ones get status 429, and the relay logs a
+        /// warning. The right token is always accepted.
+        #[default = "10"]
+        #[scope = Own]
+        max_failed_logins: Count<1, 1_000_000>,
     }
 }
 

@@ -1,100 +1,41 @@
-// Keeps the overview current by server-sent events. Without it the page is as true as when it was loaded.
+// Keeps the parts of a page that are marked data-live current, by fetching the page again.
 "use strict";
 
 (() => {
-  const table = document.getElementById("destinations");
-  if (!table || !window.EventSource) return;
-  const POINTS = 60;
-  const colours = { delivering: "good", retrying: "warn", paused: "warn", partly_paused: "warn" };
-  const history = new Map();
+  const INTERVAL_MS = 2000;
+  const parts = [...document.querySelectorAll("[data-live]")];
+  const offline = document.getElementById("offline");
+  if (parts.length === 0) return;
 
-  const age = (ms) => {
-    if (ms === null || ms === undefined) return "-";
-    if (ms < 1000) return `${Math.max(ms, 0)} ms`;
-    if (ms < 120000) return `${Math.floor(ms / 1000)} s`;
-    if (ms < 7200000) return `${Math.floor(ms / 60000)} min`;
-    if (ms < 172800000) return `${Math.floor(ms / 3600000)} h`;
-    return `${Math.floor(ms / 86400000)} d`;
+  let pressed = false;
+  document.addEventListener("pointerdown", () => (pressed = true));
+  for (const end of ["pointerup", "pointercancel", "contextmenu"]) document.addEventListener(end, () => (pressed = false));
+
+  // Replacing a part would lose a click, the keyboard focus or selected text.
+  const inUse = (part) => {
+    const selection = getSelection();
+    return pressed || part.querySelector(":focus-visible") || (!selection.isCollapsed && selection.containsNode(part, true));
   };
 
-  const put = (row, field, text) => {
-    const cell = row.querySelector(`[data-field="${field}"]`);
-    const target = cell && (cell.querySelector("a") || cell);
-    if (target && target.textContent !== String(text)) target.textContent = text;
-  };
-
-  const showState = (row, found) => {
-    const [kind, word] = [colours[found.condition] || "bad", found.condition.replaceAll("_", " ")];
-    const cell = row.querySelector('[data-field="state"]');
-    const text = word + (found.error || "");
-    if (cell.dataset.shown === text) return;
-    cell.dataset.shown = text;
-    const state = document.createElement("span");
-    state.className = `state ${kind}`;
-    state.textContent = word;
-    cell.replaceChildren(state);
-    if (found.error) {
-      const why = document.createElement("small");
-      why.textContent = found.error;
-      cell.append(" ", why);
+  async function refresh() {
+    // Not location.href: fetch refuses an address that contains credentials.
+    const response = await fetch(location.origin + location.pathname + location.search);
+    if (!response.ok) throw new Error(`status ${response.status}`);
+    const page = new DOMParser().parseFromString(await response.text(), "text/html");
+    for (const part of parts) {
+      const fresh = page.getElementById(part.id);
+      if (fresh && fresh.innerHTML !== part.innerHTML && !inUse(part)) part.replaceChildren(...fresh.childNodes);
     }
-  };
+  }
 
-  const sparkline = (rates) => {
-    const space = "http://www.w3.org/2000/svg";
-    const svg = document.createElementNS(space, "svg");
-    svg.setAttribute("class", "rate");
-    svg.setAttribute("width", "90");
-    svg.setAttribute("height", "20");
-    svg.setAttribute("aria-hidden", "true");
-    const most = Math.max(1, ...rates);
-    const line = document.createElementNS(space, "polyline");
-    line.setAttribute("points", rates.map((rate, at) => `${(at * 90) / (POINTS - 1)},${19 - (rate * 18) / most}`).join(" "));
-    svg.append(line);
-    return svg;
-  };
-
-  const showRate = (row, found, now) => {
-    const known = history.get(found.destination) || { rates: [] };
-    if (known.at !== undefined && now > known.at) {
-      known.rates.push(Math.max(0, ((found.delivered - known.delivered) * 1000) / (now - known.at)));
-      known.rates = known.rates.slice(-POINTS);
-      const cell = row.querySelector('[data-field="rate"]');
-      cell.replaceChildren(sparkline(known.rates), `${Math.round(known.rates[known.rates.length - 1])}/s`);
+  async function loop() {
+    const began = performance.now();
+    if (!document.hidden) {
+      const problem = await refresh().then(() => "", () => "The relay is not responding, so this page may be out of date.");
+      if (offline.textContent !== problem) offline.textContent = problem;
     }
-    known.at = now;
-    known.delivered = found.delivered;
-    history.set(found.destination, known);
-  };
-
-  const health = document.getElementById("health");
-  const source = new EventSource("/api/stream");
-  source.addEventListener("status", (message) => {
-    const status = JSON.parse(message.data);
-    const away = status.files.flatMap((file) => file.destinations || []).filter((found) => ["open", "half_open"].includes(found.state));
-    const calm = away.length === 0 ? "No problems found." : `${away.map((found) => found.destination).join(", ")} unavailable; events remain pending.`;
-    const text = status.ready ? calm : status.trouble.join("; ");
-    if (health.textContent.trim() !== text) {
-      health.textContent = text;
-      health.className = !status.ready ? "bad" : away.length === 0 ? "good" : "warn";
-    }
-    const now = performance.now();
-    for (const file of status.files) {
-      for (const found of file.destinations || []) {
-        const row = table.querySelector(`tr[data-destination="${CSS.escape(found.destination)}"]`);
-        if (!row) continue;
-        showState(row, found);
-        put(row, "pending", found.pending);
-        put(row, "oldest", age(found.oldest_age_ms));
-        put(row, "blocked", found.blocked_keys);
-        put(row, "dead", found.dead);
-        put(row, "delivered", found.delivered);
-        showRate(row, found, now);
-      }
-    }
-  });
-  source.onerror = () => {
-    health.textContent = "The relay is not responding. Reconnecting…";
-    health.className = "bad";
-  };
+    // A page that is slow to produce is fetched less often.
+    setTimeout(loop, Math.max(INTERVAL_MS, 10 * Math.min(performance.now() - began, 3000)));
+  }
+  setTimeout(loop, INTERVAL_MS);
 })();

@@ -9,6 +9,7 @@ use litepost::operate;
 use maud::{Markup, html};
 use serde::Deserialize;
 
+use super::parts::clip;
 use super::{Trouble, field, files, page, when};
 use crate::state::Admin;
 
@@ -36,7 +37,7 @@ async fn audit(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> R
         "/audit",
         "Audit log",
         &html! {
-            @if query.done { p role="status" class="good" { "Done. The newest entry is listed first." } }
+            @if query.done { p role="status" class="notice good" { "Done. The newest entry is listed first." } }
             form method="get" role="search" aria-label="Filter the audit log" {
                 (files(&admin, query.file))
                 (field("destination", "Destination", &query.destination, "text"))
@@ -52,7 +53,7 @@ async fn audit(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> R
                         tbody { @for entry in entries.iter().rev() { tr {
                             td { (when(entry.at.0)) } td { (entry.actor) } th scope="row" { (entry.action) }
                             td { (entry.destination.as_deref().unwrap_or("-")) } td { (entry.reason.as_deref().unwrap_or("-")) }
-                            td class="wide" { code { (entry.detail.to_string()) } }
+                            td class="wide" { code { (clip(&entry.detail.to_string())) } }
                         } } }
                     }
                 }

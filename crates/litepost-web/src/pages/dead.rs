@@ -1,29 +1,45 @@
-//! Dead letters: filter, inspect, choose some, edit one.
+//! Dead letters: grouped by error, then listed newest first.
+//!
+//! Invariant: a bulk action carries the page's filter, so it covers the dead letters that the page counts.
 
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{Path, Query as Asked, State};
+use axum::extract::{Query as Asked, State};
 use axum::http::StatusCode;
 use axum::routing::get;
-use litepost::dead::{DeadEvent, DeadFilter, DeadSummary};
+use litepost::browse::{DeadGroup, DeadGroups, DeadSelection};
+use litepost::dead::{DeadFilter, DeadSummary};
 use maud::{Markup, html};
-use rusqlite::types::Value;
 use serde::Deserialize;
 
-use super::{Trouble, deed, facts, field, files, page, when};
+use super::dead_letter::is_done;
+use super::parts::{Table, badge, count, link, number, optional, pager, relative};
+use super::{Trouble, deed, destinations, field, files, page};
+use crate::act::LIMIT_MAX;
 use crate::auth::csrf;
 use crate::error::Refusal;
-use crate::events::{pretty, time};
+use crate::events::time;
 use crate::state::Admin;
 
 /// Letters of one page.
-const PAGE: u32 = 100;
+const PAGE: u32 = 50;
+/// Groups that are shown.
+const GROUPS_MAX: usize = 20;
 /// See [`litepost_core::DeadReason`].
 const REASONS: [&str; 6] = ["max_attempts", "max_age", "permanent", "expired", "malformed", "skipped"];
 
+const GROUPS: Table<5> = Table(
+    "Dead letters by error",
+    [("Error", "wide"), ("Destination", ""), ("Count", "number"), ("Newest", ""), ("Actions", "actions")],
+);
+const LETTERS: Table<6> = Table(
+    "Dead letters",
+    [("Number", ""), ("Destination", ""), ("Key", "text"), ("Error", "wide"), ("Attempts", "number"), ("When", "")],
+);
+
 pub(super) fn routes() -> Router<Arc<Admin>> {
-    Router::new().route("/dead", get(dead)).route("/dead/{file}/{dead_id}", get(dead_letter))
+    Router::new().route("/dead", get(dead))
 }
 
 /// The names are those of the deeds' fields.
@@ -41,7 +57,11 @@ struct Query {
     since: String,
     until: String,
     done: String,
-    after: i64,
+    same_error_as: Option<i64>,
+    before: Option<i64>,
+    /// Accepted for old links; the list now starts at the newest dead letter.
+    #[serde(rename = "after")]
+    _after: i64,
 }
 
 impl Query {
@@ -60,6 +80,14 @@ impl Query {
         all.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name, value.as_str())).collect()
     }
 
+    /// The link to a page of this list.
+    fn link(&self, same_error_as: Option<i64>, before: Option<i64>) -> String {
+        let [group, before] = [same_error_as, before].map(|id| id.map(|id| id.to_string()).unwrap_or_default());
+        let mut fields = self.fields();
+        fields.extend([("done", self.done.as_str()), ("same_error_as", group.as_str()), ("before", before.as_str())]);
+        link("/dead", self.file, &fields)
+    }
+
     fn filter(&self) -> Result<DeadFilter, Refusal> {
         let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let at = |text: &str| time(text).map_err(|why| Refusal::new(StatusCode::BAD_REQUEST, why, ""));
@@ -73,7 +101,6 @@ impl Query {
             dead_since: at(&self.since)?,
             dead_until: at(&self.until)?,
             done: if self.done == "too" { None } else { Some(false) },
-            after: self.after,
             limit: PAGE,
             ..DeadFilter::default()
         })
@@ -81,34 +108,63 @@ impl Query {
 }
 
 async fn dead(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Result<Markup, Trouble> {
-    let filter = query.filter()?;
-    let letters = admin.read(query.file, move |connection| litepost::dead::list(connection, &filter)).await?;
-    Ok(page(
-        "/dead",
-        "Dead letters",
-        &html! {
+    let selection = DeadSelection { filter: query.filter()?, same_error_as: query.same_error_as };
+    let before = query.before.unwrap_or(i64::MAX);
+    let read = move |connection: &rusqlite::Connection| {
+        Ok((selection.groups(connection)?, selection.newest(connection, before)?))
+    };
+    let (found, letters) = admin.read(query.file, read).await?;
+    let last = letters.last().filter(|_| letters.len() == PAGE as usize && found.total > i64::from(PAGE));
+    let next = last.map(|last| query.link(query.same_error_as, Some(last.dead_id)));
+    let body = html! {
+        div class="toolbar" {
+            h2 { (count(found.total, "dead letter")) @if query.same_error_as.is_some() { " with this error" } }
+            @if query.same_error_as.is_some() { a class="button" href=(query.link(None, None)) { "Show all errors" } }
+            @if found.total > 0 { (bulk(&query, query.same_error_as, " all that match…")) }
+        }
+        details open[query.fields().iter().any(|(name, _)| *name != "destination") || query.done == "too"] {
+            summary {
+                "Filters"
+                @if !query.destination.is_empty() { ": " (query.destination) }
+                @else if admin.shown.sources().len() > 1 { ": one outbox file" }
+            }
             (search(&admin, &query))
-            @if letters.is_empty() { p { "No dead letter matches." } } @else {
-                (table(&query, &letters))
-                (everything(&query))
-            }
-            @if let Some(last) = letters.last().filter(|_| letters.len() == PAGE as usize) {
-                form method="get" {
-                    @for (name, value) in query.fields() { input type="hidden" name=(name) value=(value); }
-                    input type="hidden" name="file" value=(query.file);
-                    input type="hidden" name="done" value=(query.done);
-                    button name="after" value=(last.dead_id) { "Newer" }
-                }
-            }
-        },
-    ))
+        }
+        @if found.total > 0 && query.before.is_none() { (groups(&query, &found)) }
+        @if letters.is_empty() { p { "No dead letter matches." } } @else { (table(&query, &letters)) }
+        (pager(query.before.map(|_| query.link(query.same_error_as, None)), next))
+    };
+    Ok(page("/dead", "Dead letters", &body))
+}
+
+fn groups(query: &Query, found: &DeadGroups) -> Markup {
+    let partial = found.grouped < found.total;
+    let cells = |group: &DeadGroup| {
+        let error = optional(group.error.as_deref().or(group.error_code.as_deref()).or(Some(&group.reason)));
+        GROUPS.cells([
+            html! {
+                a href=(query.link(Some(group.dead_id), None)) { (error) }
+                small { (group.reason) @if group.error_code.is_some() { ", " (optional(group.error_code.as_deref())) } }
+            },
+            html! { (group.destination) },
+            html! { strong { (number(group.count)) @if partial { "+" } } },
+            relative(group.newest_at.0),
+            bulk(query, Some(group.dead_id), " group…"),
+        ])
+    };
+    html! {
+        h2 { "By error" }
+        (GROUPS.render(&html! { @for group in found.groups.iter().take(GROUPS_MAX) { tr { (cells(group)) } } }))
+        @if partial { p class="lead" { "Groups are counted among the newest " (count(found.grouped, "dead letter")) "." } }
+        @if found.groups.len() > GROUPS_MAX { p class="lead" { "Only the " (GROUPS_MAX) " newest errors are shown. Filter to see others." } }
+    }
 }
 
 fn search(admin: &Admin, query: &Query) -> Markup {
     html! {
         form method="get" role="search" aria-label="Filter dead letters" {
             (files(admin, query.file))
-            (field("destination", "Destination", &query.destination, "text"))
+            (destinations(admin, query.file, &query.destination))
             (field("topic", "Topic", &query.topic, "text")) (field("key", "Key", &query.key, "text"))
             (field("type", "Type", &query.kind, "text"))
             label { "Reason " select name="dead_reason" {
@@ -125,120 +181,49 @@ fn search(admin: &Admin, query: &Query) -> Markup {
 }
 
 fn table(query: &Query, letters: &[DeadSummary]) -> Markup {
+    let cells = |letter: &DeadSummary| {
+        let id = letter.dead_id;
+        LETTERS.cells([
+            html! {
+                @if !is_done(letter) { input type="checkbox" name="ids" value=(id) aria-label={ "Select dead letter " (id) }; " " }
+                a href={ "/dead/" (query.file) "/" (id) } { (id) }
+                @if letter.replayed_at.is_some() { " " (badge("good", "replayed")) }
+                @if letter.discarded_at.is_some() { " " (badge("", "discarded")) }
+            },
+            html! { (letter.destination) },
+            html! { (optional(letter.key.as_deref())) small { (optional(Some(&letter.topic))) } },
+            optional(letter.error.as_deref().or(letter.error_code.as_deref()).or(Some(&letter.reason))),
+            html! { (number(letter.attempts)) },
+            relative(letter.dead_at.0),
+        ])
+    };
     html! {
         form method="post" action="/act/dead/replay" class="list" {
             input type="hidden" name="csrf" value=(csrf());
             input type="hidden" name="file" value=(query.file);
-            div class="scroll" tabindex="0" role="region" aria-label="Dead letters" {
-                table {
-                    thead { tr {
-                        th scope="col" { "Select" }
-                        th scope="col" class="number" { "Number" } th scope="col" { "Destination" } th scope="col" { "Topic" }
-                        th scope="col" { "Key" } th scope="col" { "Reason" } th scope="col" class="number" { "Attempts" } th scope="col" { "Error" }
-                    } }
-                    tbody { @for letter in letters { tr {
-                        td { @if !is_done(letter) {
-                            input type="checkbox" name="ids" value=(letter.dead_id) aria-label={ "Select dead letter " (letter.dead_id) };
-                        } }
-                        td class="number" { a href={ "/dead/" (query.file) "/" (letter.dead_id) } { (letter.dead_id) } }
-                        td { (letter.destination) } td { (letter.topic) } td { (letter.key.as_deref().unwrap_or("-")) }
-                        td { (letter.reason) @if letter.replayed_at.is_some() { " (replayed)" } @if letter.discarded_at.is_some() { " (discarded)" } }
-                        td class="number" { (letter.attempts) }
-                        td class="wide" { (letter.error.as_deref().or(letter.error_code.as_deref()).unwrap_or("-")) }
-                    } } }
-                }
-            }
-            div class="row" {
+            div class="toolbar" {
+                h2 { "Newest first" }
                 button type="submit" { "Replay selected…" }
                 button type="submit" formaction="/act/dead/discard" { "Discard selected…" }
             }
+            (LETTERS.render(&html! { @for letter in letters { tr { (cells(letter)) } } }))
         }
     }
 }
 
-/// The deeds on all that match, beyond this page as well.
-fn everything(query: &Query) -> Markup {
-    let file = query.file.to_string();
+/// The forms that replay or discard everything that matches, on all pages. `label` follows the verb on their buttons.
+fn bulk(query: &Query, same_error_as: Option<i64>, label: &str) -> Markup {
+    let (file, limit) = (query.file.to_string(), LIMIT_MAX.to_string());
+    let group = same_error_as.map(|id| id.to_string()).unwrap_or_default();
     let mut hidden = query.fields();
-    hidden.push(("file", &file));
-    if hidden.len() == 1 {
-        hidden.push(("all", "true"));
-    }
+    hidden.extend([
+        ("file", file.as_str()),
+        ("limit", limit.as_str()),
+        ("same_error_as", group.as_str()),
+        ("all", "true"),
+    ]);
     html! {
-        h2 { "All that match" }
-        p { "You can review the changes before confirming them." }
-        div class="row" {
-            (deed("dead/replay", &hidden, &html! {}, "Replay all that match…"))
-            (deed("dead/discard", &hidden, &html! {}, "Discard all that match…"))
-        }
-    }
-}
-
-fn is_done(letter: &DeadSummary) -> bool {
-    letter.replayed_at.is_some() || letter.discarded_at.is_some()
-}
-
-async fn dead_letter(
-    State(admin): State<Arc<Admin>>,
-    Path((file, dead_id)): Path<(usize, i64)>,
-) -> Result<Markup, Trouble> {
-    let letter = admin.read(file, move |connection| litepost::dead::show(connection, dead_id)).await?;
-    let letter = letter.ok_or_else(|| Refusal::not_found(format!("there is no dead letter {dead_id}")))?;
-    let summary = &letter.summary;
-    let rows: Vec<(&str, String)> = vec![
-        ("Destination", summary.destination.clone()),
-        ("Reason", summary.reason.clone()),
-        ("Attempts", summary.attempts.to_string()),
-        ("Error", summary.error.clone().unwrap_or_default()),
-        ("Error code", summary.error_code.clone().unwrap_or_default()),
-        ("Dead since", when(summary.dead_at.0)),
-        ("Replayed", summary.replayed_at.map(|at| when(at.0)).unwrap_or_default()),
-        ("Replayed as event", summary.replayed_as.map(|seq| seq.to_string()).unwrap_or_default()),
-        ("Discarded", summary.discarded_at.map(|at| when(at.0)).unwrap_or_default()),
-        ("Event", format!("{} (seq {})", summary.id, summary.seq)),
-        ("Topic", summary.topic.clone()),
-        ("Key", summary.key.clone().unwrap_or_default()),
-        ("Type", summary.kind.clone()),
-        ("Written", when(letter.created_at.0)),
-        ("Headers", letter.headers.clone().unwrap_or_default()),
-    ];
-    Ok(page(
-        "/dead",
-        &format!("Dead letter {dead_id}"),
-        &html! {
-            (facts(&rows))
-            p { a href={ "/events/" (file) "/" (summary.seq) } { "Delivery history of event " (summary.seq) " at all destinations" } }
-            h2 { "Payload" }
-            pre tabindex="0" { (pretty(&letter.payload)) }
-            @if !is_done(summary) { (hands(file, &letter)) }
-        },
-    ))
-}
-
-fn hands(file: usize, letter: &DeadEvent) -> Markup {
-    let (file, number) = (file.to_string(), letter.summary.dead_id.to_string());
-    let this = [("file", file.as_str()), ("ids", number.as_str())];
-    let edited = [("file", file.as_str()), ("dead_id", number.as_str())];
-    let text = match &letter.payload {
-        Value::Text(_) => Some(pretty(&letter.payload)),
-        _ => None,
-    };
-    html! {
-        h2 { "Replay or discard" }
-        div class="row" {
-            (deed("dead/replay", &this, &html! {}, "Replay unchanged…"))
-            (deed("dead/discard", &this, &html! {}, "Discard…"))
-        }
-        @if let Some(key) = &letter.summary.key {
-            @let line = [("file", file.as_str()), ("destination", letter.summary.destination.as_str()), ("key", key.as_str())];
-            (deed("dead/replay-in-order", &line, &html! {}, "Replay all of its key in order…"))
-        }
-        h2 { "Edit and replay" }
-        p { "The dead letter keeps the original payload. You can review the changes before confirming them." }
-        (deed("dead/edit", &edited, &html! {
-            @if let Some(text) = text { label class="wide" { "Payload " textarea name="payload" rows="12" spellcheck="false" { "\n" (text) } } }
-            @else { p { "A binary payload cannot be edited here. Use payload_base64 in the API." } }
-            label class="wide" { "Headers, a JSON object " textarea name="headers" rows="3" spellcheck="false" { "\n" (letter.headers.as_deref().unwrap_or_default()) } }
-        }, "Show the difference…"))
+        (deed("dead/replay", &hidden, &html! {}, &format!("Replay{label}")))
+        (deed("dead/discard", &hidden, &html! {}, &format!("Discard{label}")))
     }
 }

@@ -2,14 +2,25 @@
 
 use std::sync::Arc;
 
-use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::get;
+use axum::{Extension, Router};
+use litepost::browse::Wait;
+use litepost::operate::Pause;
+use litepost::status::DestinationStatus;
 use maud::{Markup, html};
 
-use super::{Trouble, age, deed, facts, field, page, state, when};
+use super::charts::charts;
+use super::parts::{badge, clip, destination_link, link, number, relative, state};
+use super::waiting::blocked_table;
+use super::{Trouble, age, attention, deed, facts, field, page, when};
 use crate::error::Refusal;
+use crate::history::History;
+use crate::lists::WaitingQuery;
 use crate::state::Admin;
+
+/// Blocked keys shown here; the rest have their own page.
+const BLOCKED_MAX: u32 = 5;
 
 pub(super) fn routes() -> Router<Arc<Admin>> {
     Router::new().route("/destinations/{file}/{name}", get(destination))
@@ -17,71 +28,118 @@ pub(super) fn routes() -> Router<Arc<Admin>> {
 
 async fn destination(
     State(admin): State<Arc<Admin>>,
+    Extension(history): Extension<Arc<History>>,
     Path((file, name)): Path<(usize, String)>,
 ) -> Result<Markup, Trouble> {
-    let looked = admin.look().await;
     let missing = || Refusal::not_found(format!("there is no destination {name} in outbox file {file}"));
-    let looked = looked.get(file).ok_or_else(missing)?;
+    let looked = admin.file_status(file).await.ok_or_else(missing)?;
     let status = looked.status.as_ref().ok_or_else(missing)?;
     let found = status.destinations.iter().find(|found| found.destination == name).ok_or_else(missing)?;
+    let query = WaitingQuery { file, destination: name.clone(), limit: Some(BLOCKED_MAX), ..WaitingQuery::default() };
+    let blocked = query.read(&admin, Wait::Blocked).await?;
     let rows: Vec<(&str, String)> = vec![
         ("Outbox file", looked.database.clone()),
-        ("Pending", found.pending.to_string()),
-        ("Oldest", found.oldest_age_ms.map(age).unwrap_or_default()),
-        ("Blocked keys", found.blocked_keys.to_string()),
-        ("Scheduled", found.scheduled.to_string()),
-        ("Dead letters", found.dead.to_string()),
-        ("Delivered", found.delivered.to_string()),
-        ("Skipped", found.skipped.to_string()),
-        ("Expired", found.expired.to_string()),
+        ("Skipped", number(found.skipped)),
+        ("Expired", number(found.expired)),
         ("Error", found.error.clone().unwrap_or_default()),
-        ("Since", found.state_since.map(|at| when(at.0)).unwrap_or_default()),
+        ("State since", found.state_since.map(|at| when(at.0)).unwrap_or_default()),
     ];
-    let number = file.to_string();
-    let this = [("file", number.as_str()), ("destination", name.as_str())];
-    let pauses: Vec<_> = status.pauses.iter().filter(|pause| pause.destination == name).collect();
-    Ok(page(
-        "/",
-        &name,
-        &html! {
-            p { (state(found.condition)) }
-            (facts(&rows))
-            p { a href={ "/dead?file=" (file) "&destination=" (name) } { "View dead letters" } " "
-                a href={ "/audit?file=" (file) "&destination=" (name) } { "View audit log" } }
-            @if !pauses.is_empty() { h2 { "Paused" } }
-            @for pause in &pauses {
-                @let mut hidden = this.to_vec();
-                @let words = if pause.kind == "destination" { "the destination".to_owned() } else { format!("{} {}", pause.kind, pause.name) };
-                p { (words) ", since " (when(pause.paused_at.0)) " by " (pause.actor) @if let Some(reason) = &pause.reason { ": " (reason) } }
-                ({ if pause.kind != "destination" { hidden.push((pause.kind.as_str(), pause.name.as_str())); }
-                   deed("destinations/resume", &hidden, &html! {}, &format!("Resume {words}…")) })
+    let index = file.to_string();
+    let this = [("file", index.as_str()), ("destination", name.as_str())];
+    let (class, label) = state(found);
+    let problems = attention::of_destination(file, &looked, found, admin.freshness_ms);
+    let body = html! {
+        div id="state" data-live {
+            div class="toolbar" { p { (badge(class, label)) } (deed("destinations/retry", &this, &html! {}, "Retry now…")) }
+            (attention::list(problems, &destination_link(file, &name)))
+            @for pause in status.pauses.iter().filter(|pause| pause.destination == name) { (paused(&this, pause)) }
+            (totals(file, found))
+        }
+        div id="blocked" data-live {
+            @if !blocked.rows.is_empty() { h2 { "Oldest blocked keys" } (blocked_table(&query, &blocked.rows)) }
+        }
+        h2 { "Last hour" }
+        div id="charts" data-live { (charts(&history.points(Some(&name)))) }
+        h2 { "Actions" }
+        (actions(&this, found))
+        div class="toolbar" { h2 { "Details" } a class="button" href=(link("/audit", file, &this[1..])) { "View audit log" } }
+        (facts(&rows))
+    };
+    Ok(page("/", &name, &body))
+}
+
+fn totals(file: usize, found: &DestinationStatus) -> Markup {
+    let lists = [
+        ("Blocked keys", "/blocked", found.blocked_keys),
+        ("Scheduled", "/scheduled", found.scheduled),
+        ("Dead letters", "/dead", found.dead),
+    ];
+    html! {
+        dl class="totals" {
+            div { dt { "Pending" } dd { (number(found.pending)) } }
+            div { dt { "Oldest" } dd { (found.oldest_age_ms.map_or_else(|| "-".to_owned(), age)) } }
+            @for (name, path, value) in lists {
+                div { dt { (name) } dd { a href=(link(path, file, &[("destination", &found.destination)])) { (number(value)) } } }
             }
-            h2 { "Retry now" }
-            p { "After a repair, retries blocked keys and probes an unavailable destination without waiting for the backoff." }
-            (deed("destinations/retry", &this, &html! {}, "Retry now…"))
-            h2 { "Pause" }
-            p { "No events are sent until you resume. Enter a topic or a key to pause only that." }
-            (deed("destinations/pause", &this, &html! { (field("topic", "Topic", "", "text")) (field("key", "Key", "", "text")) }, "Pause…"))
-            h2 { "Resume a held key or topic" }
-            p { "Releases a key or topic that is held behind a dead letter." }
-            (deed("destinations/resume", &this, &html! { (field("topic", "Topic", "", "text")) (field("key", "Key", "", "text")) }, "Resume…"))
-            h2 { "Skip" }
-            p { "Moves pending events to the dead letters, from where they can be replayed." }
-            (deed("destinations/skip", &this, &html! {
-                (field("seqs", "Events (positions)", "", "text")) (field("topic", "or topic", "", "text")) (field("key", "or key", "", "text"))
-            }, "Skip…"))
-            h2 { "Rewind" }
-            p { "Delivers events again from a position or time. SQL destinations and Redis streams ignore events \
-                 they have already applied, unless you select Reapply." }
-            (deed("destinations/rewind", &this, &html! {
-                (field("seq", "From event", "", "number")) (field("time", "or from (UTC)", "", "datetime-local"))
-                (field("reapply", "Reapply", "true", "checkbox"))
-            }, "Rewind…"))
-            @if found.state == "stalled" {
-                h2 { "Accept gaps" }
+            div { dt { "Delivered" } dd { (number(found.delivered)) } }
+        }
+    }
+}
+
+fn paused(this: &[(&str, &str)], pause: &Pause) -> Markup {
+    let mut hidden = this.to_vec();
+    let words = if pause.kind == "destination" {
+        "the destination".to_owned()
+    } else {
+        hidden.push((pause.kind.as_str(), pause.name.as_str()));
+        format!("{} {}", pause.kind, clip(&pause.name))
+    };
+    html! {
+        div class="notice warn" {
+            div {
+                strong { (clip(&pause.actor)) " paused " (words) " " (relative(pause.paused_at.0)) }
+                @if let Some(reason) = &pause.reason { small { (clip(reason)) } }
+            }
+            (deed("destinations/resume", &hidden, &html! {}, &format!("Resume {words}…")))
+        }
+    }
+}
+
+fn actions(this: &[(&str, &str)], found: &DestinationStatus) -> Markup {
+    let scope = html! { (field("topic", "Topic", "", "text")) (field("key", "Key", "", "text")) };
+    html! {
+        div class="panels" {
+            @if found.state == "stalled" { section {
+                h3 { "Accept gaps" }
                 p { "Continues after events that are missing from the log. Those events are lost." }
-                (deed("destinations/accept-holes", &this, &html! {}, "Accept…"))
+                (deed("destinations/accept-holes", this, &html! {}, "Accept…"))
+            } }
+            section {
+                h3 { "Pause" }
+                p { "No events are sent until you resume. Enter a topic or a key to pause only that." }
+                (deed("destinations/pause", this, &scope, "Pause…"))
             }
-        },
-    ))
+            section {
+                h3 { "Resume a held key or topic" }
+                p { "Releases a key or topic that is held behind a dead letter." }
+                (deed("destinations/resume", this, &scope, "Resume…"))
+            }
+            section {
+                h3 { "Skip" }
+                p { "Moves pending events to the dead letters, from where they can be replayed." }
+                (deed("destinations/skip", this, &html! {
+                    (field("seqs", "Events (positions)", "", "text")) (field("topic", "or topic", "", "text")) (field("key", "or key", "", "text"))
+                }, "Skip…"))
+            }
+            section {
+                h3 { "Rewind" }
+                p { "Delivers events again from a position or time. SQL destinations and Redis streams ignore events \
+                     they have already applied, unless you select Reapply." }
+                (deed("destinations/rewind", this, &html! {
+                    (field("seq", "From event", "", "number")) (field("time", "or from (UTC)", "", "datetime-local"))
+                    label class="check" { input type="checkbox" name="reapply" value="true"; " Reapply" }
+                }, "Rewind…"))
+            }
+        }
+    }
 }

@@ -6,64 +6,119 @@ use axum::Router;
 use axum::extract::{Path, Query as Asked, State};
 use axum::routing::get;
 use litepost::operate::{self, Journey};
+use litepost::search::Found;
 use litepost_core::Seq;
 use maud::{Markup, html};
 
-use super::{Trouble, facts, field, files, page, when};
+use super::parts::{Table, badge, clip, destination_link, event_link, link, optional, pager, relative};
+use super::payload::{self, SHOWN_BYTES_MAX};
+use super::{Trouble, facts, field, files, page, size, when};
 use crate::error::Refusal;
-use crate::events::{Query, pretty};
+use crate::events::Query;
 use crate::state::Admin;
+
+/// Events on one page unless the query gives a limit.
+const PAGE: usize = 50;
+
+const EVENTS: Table<7> = Table(
+    "Events",
+    [
+        ("Event", ""),
+        ("Delivery", ""),
+        ("Topic", "text"),
+        ("Key", "text"),
+        ("Type", "text"),
+        ("Written", ""),
+        ("Size", "number"),
+    ],
+);
 
 pub(super) fn routes() -> Router<Arc<Admin>> {
     Router::new().route("/events", get(events)).route("/events/{file}/{seq}", get(event))
 }
 
-async fn events(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Result<Markup, Trouble> {
-    let search = query.search()?;
-    let file = query.file;
-    let results = admin.read(file, move |connection| litepost::search::search(connection, &search)).await?;
-    Ok(page(
-        "/events",
-        "Events",
-        &html! {
-            form method="get" role="search" aria-label="Find events" {
-                (files(&admin, file))
-                (field("id", "Id", &query.id, "text")) (field("key", "Key", &query.key, "text"))
-                (field("topic", "Topic", &query.topic, "text")) (field("type", "Type", &query.kind, "text"))
-                (field("since", "Since (UTC)", &query.since, "datetime-local")) (field("until", "Until (UTC)", &query.until, "datetime-local"))
-                button type="submit" { "Find" }
-            }
-            @if results.events.is_empty() { p { "No event matches." } } @else {
-                div class="scroll" tabindex="0" role="region" aria-label="Events" {
-                    table {
-                        thead { tr {
-                            th scope="col" class="number" { "Seq" } th scope="col" { "Written" } th scope="col" { "Topic" }
-                            th scope="col" { "Key" } th scope="col" { "Type" } th scope="col" class="number" { "Bytes" }
-                        } }
-                        tbody { @for event in &results.events { tr {
-                            td class="number" { a href={ "/events/" (file) "/" (event.seq) } { (event.seq) } }
-                            td { (when(event.created_at.0)) } td { (event.topic) }
-                            td { (event.key.as_deref().unwrap_or("-")) } td { (event.kind) } td class="number" { (event.payload_bytes) }
-                        } } }
-                    }
-                }
-            }
-            @if let Some(before) = results.next_before {
-                form method="get" {
-                    @for (name, value) in [("id", &query.id), ("key", &query.key), ("topic", &query.topic), ("type", &query.kind),
-                        ("since", &query.since), ("until", &query.until)] {
-                        @if !value.is_empty() { input type="hidden" name=(name) value=(value); }
-                    }
-                    input type="hidden" name="file" value=(file);
-                    button name="before" value=(before) { "Older" }
-                }
-            }
-        },
-    ))
+async fn events(State(admin): State<Arc<Admin>>, Asked(mut query): Asked<Query>) -> Result<Markup, Trouble> {
+    query.limit.get_or_insert(PAGE);
+    let (search, file) = (query.search()?, query.file);
+    let routing = admin.shown.sources().get(file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
+    let read = move |connection: &rusqlite::Connection| {
+        let results = litepost::search::search(connection, &search)?;
+        let delivery = |event: &Found| operate::journeys(connection, event.seq, &routing).map(|found| delivery(&found));
+        Ok((results.events.iter().map(delivery).collect::<Result<Vec<_>, _>>()?, results))
+    };
+    let (deliveries, results) = admin.read(file, read).await?;
+    let cells = |event: &Found, delivery: Markup| {
+        EVENTS.cells([
+            event_link(file, event.seq),
+            delivery,
+            optional(Some(&event.topic)),
+            optional(event.key.as_deref()),
+            optional(Some(&event.kind)),
+            relative(event.created_at.0),
+            html! { (size(event.payload_bytes.unsigned_abs())) },
+        ])
+    };
+    let at = |before: &str| {
+        let Query { id, key, topic, kind, since, until, .. } = &query;
+        let filters: [(&str, &str); 7] = [
+            ("id", id),
+            ("key", key),
+            ("topic", topic),
+            ("type", kind),
+            ("since", since),
+            ("until", until),
+            ("before", before),
+        ];
+        link("/events", file, &filters)
+    };
+    let body = html! {
+        form method="get" role="search" aria-label="Find events" {
+            (files(&admin, file))
+            (field("id", "Id", &query.id, "text")) (field("key", "Key", &query.key, "text"))
+            (field("topic", "Topic", &query.topic, "text")) (field("type", "Type", &query.kind, "text"))
+            (field("since", "Since (UTC)", &query.since, "datetime-local")) (field("until", "Until (UTC)", &query.until, "datetime-local"))
+            button type="submit" { "Find" }
+        }
+        @if results.events.is_empty() { p { "No event matches." } } @else {
+            (EVENTS.render(&html! { @for (event, delivery) in results.events.iter().zip(deliveries) { tr { (cells(event, delivery)) } } }))
+        }
+        (pager(query.before.map(|_| at("")), results.next_before.map(|before| at(&before.to_string()))))
+    };
+    Ok(page("/events", "Events", &body))
+}
+
+/// One badge for each state that the event has at some destination, with the destinations as a tooltip.
+fn delivery(journeys: &[Journey]) -> Markup {
+    let mut states: Vec<((&str, &str), Vec<&str>)> = Vec::new();
+    for journey in journeys {
+        let state = match journey.standing.as_str() {
+            "not_for_it" | "elsewhere" => continue,
+            "before_start" => ("", "before start"),
+            "settled" => ("", "settled"),
+            "backoff" | "releasing" => ("warn", "retrying"),
+            "behind" => ("warn", "blocked"),
+            "held" => ("bad", "held"),
+            other => standing(other),
+        };
+        match states.iter_mut().find(|(known, _)| *known == state) {
+            Some((_, names)) => names.push(&journey.destination),
+            None => states.push((state, vec![journey.destination.as_str()])),
+        }
+    }
+    html! {
+        @if states.is_empty() { (badge("warn", "unrouted")) }
+        @for ((class, text), names) in &states {
+            span class={ "state " (class) } title=(clip(&names.join(", "))) {
+                (text) @if names.len() > 1 { " ×" (names.len()) }
+            } " "
+        }
+    }
 }
 
 async fn event(State(admin): State<Arc<Admin>>, Path((file, seq)): Path<(usize, i64)>) -> Result<Markup, Trouble> {
-    let body = admin.read(file, move |connection| litepost::search::body(connection, Seq(seq))).await?;
+    let read =
+        move |connection: &rusqlite::Connection| litepost::search::body_start(connection, Seq(seq), SHOWN_BYTES_MAX);
+    let body = admin.read(file, read).await?;
     let routing = admin.shown.sources().get(file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
     let journeys = admin.read(file, move |connection| operate::journeys(connection, Seq(seq), &routing)).await?;
     let Some(body) = body else { return gone(seq, file, &journeys) };
@@ -86,8 +141,7 @@ async fn event(State(admin): State<Arc<Admin>>, Path((file, seq)): Path<(usize, 
         &html! {
             (facts(&rows))
             (timeline(file, &journeys))
-            h2 { "Payload" }
-            pre tabindex="0" { (pretty(&body.payload)) }
+            (payload::section(&format!("/events/{file}/{seq}"), &body.payload, event.payload_bytes.unsigned_abs()))
         },
     ))
 }
@@ -109,15 +163,16 @@ fn timeline(file: usize, journeys: &[Journey]) -> Markup {
         h2 { "Delivery history" }
         @if journeys.is_empty() { p { "No destination is registered in this file yet." } } @else {
             div class="scroll" tabindex="0" role="region" aria-label="Delivery history" {
-                table {
+                table class="cards" {
                     thead { tr { th scope="col" { "Destination" } th scope="col" { "Status" } th scope="col" { "Timeline" } } }
                     tbody { @for journey in journeys { tr {
-                        th scope="row" { a href={ "/destinations/" (file) "/" (journey.destination) } { (journey.destination) } }
-                        td { (standing(&journey.standing)) }
-                        td {
+                        th scope="row" { a href=(destination_link(file, &journey.destination)) { (journey.destination) } }
+                        @let (class, text) = standing(&journey.standing);
+                        td { (badge(class, text)) }
+                        td class="wide" {
                             @if journey.moments.is_empty() { "-" } @else {
                                 ol class="timeline" { @for moment in &journey.moments {
-                                    li { time { (when(moment.at.0)) } " " strong { (moment.what.replace('_', " ")) } " " (moment.detail) }
+                                    li { time { (when(moment.at.0)) } " " strong { (moment.what.replace('_', " ")) } " " (clip(&moment.detail)) }
                                 } }
                             }
                         }
@@ -128,8 +183,9 @@ fn timeline(file: usize, journeys: &[Journey]) -> Markup {
     }
 }
 
-fn standing(word: &str) -> Markup {
-    let (class, text) = match word {
+/// The CSS class and the text of a state.
+fn standing(word: &str) -> (&'static str, &str) {
+    match word {
         "delivered" => ("good", "delivered"),
         "not_for_it" => ("", "not for this destination"),
         "before_start" => ("", "written before this destination began"),
@@ -145,6 +201,5 @@ fn standing(word: &str) -> Markup {
         "discarded" => ("", "dead letter, discarded"),
         "elsewhere" => ("", "a replay for another destination"),
         other => ("", other),
-    };
-    html! { span class={ "state " (class) } { (text) } }
+    }
 }

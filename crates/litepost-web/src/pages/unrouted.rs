@@ -1,35 +1,65 @@
-//! The overview's table of events that no destination takes.
+//! The page of events that no destination takes.
 //!
-//! Invariant: it is absent when there are none; topics are escaped like all text from events.
+//! Invariant: topics are escaped like all text from events.
 
+use std::sync::Arc;
+
+use axum::extract::{Query, State};
+use litepost::aside::{self, UnroutedTopic};
+use litepost::browse::Unrouted;
+use litepost_core::Millis;
 use maud::{Markup, html};
 
-use super::age;
-use crate::state::{Looked, wall};
+use super::parts::{Table, clip, count, event_link, link, number, optional, pager, relative};
+use super::{Trouble, field, files, page};
+use crate::lists::UnroutedQuery;
+use crate::state::Admin;
 
-pub(super) fn section(files: &[Looked]) -> Markup {
-    let summaries = || files.iter().filter_map(|file| Some((file, file.set_aside.as_ref()?)));
-    let now = wall();
-    html! {
-        @if summaries().any(|(_, summary)| !summary.unrouted.is_empty()) {
-            h2 { "Unrouted events" }
-            p class="warn" { "No destination takes these events. Add their topics to a destination to deliver them." }
-            div class="scroll" tabindex="0" role="region" aria-label="Unrouted events" {
-                table id="unrouted" {
-                    thead { tr {
-                        th scope="col" { "Topic" } th scope="col" { "Outbox" } th scope="col" class="number" { "Events" }
-                        th scope="col" { "First deleted" }
-                    } }
-                    tbody { @for (file, summary) in summaries() { @for topic in &summary.unrouted { tr {
-                        th scope="row" { (topic.topic) } td { code { (file.database) } } td class="number" { (topic.events) }
-                        td {
-                            @if summary.needs_migration { "never; they stop pruning until " code { "litepost migrate" } " is run" }
-                            @else if let Some(at) = topic.expires_at { "in " (age(at.since(now).max(0))) }
-                            @else { "never" }
-                        }
-                    } } } }
-                }
-            }
+/// Topics that are summarised; the largest come first.
+const TOPICS_MAX: usize = 20;
+
+const TOPICS: Table<3> =
+    Table("Unrouted topics", [("Topic", "text"), ("Events", "number"), ("First deleted", "number")]);
+const EVENTS: Table<5> =
+    Table("Unrouted events", [("Event", ""), ("Topic", "text"), ("Key", "text"), ("Found", ""), ("Deleted", "")]);
+
+pub(super) async fn unrouted(
+    State(admin): State<Arc<Admin>>,
+    Query(query): Query<UnroutedQuery>,
+) -> Result<Markup, Trouble> {
+    let (file, found) = (query.file, query.read(&admin).await?);
+    let mut summary = admin.read(file, aside::summary).await?;
+    summary.unrouted.sort_by_key(|topic| -topic.events);
+    let deleted = |at: Option<Millis>| at.map_or_else(|| html! { "never" }, |at| relative(at.0));
+    let topic = |row: &UnroutedTopic| {
+        let name = clip(&row.topic);
+        let name = html! { a href=(link("/unrouted", file, &[("topic", &name)])) { (name) } };
+        TOPICS.cells([name, html! { (number(row.events)) }, deleted(row.expires_at)])
+    };
+    let event = |row: &Unrouted| {
+        let (topic, key) = (optional(Some(&row.topic)), optional(row.key.as_deref()));
+        EVENTS.cells([event_link(file, row.seq), topic, key, relative(row.since.0), deleted(row.expires_at)])
+    };
+    let at = |after: &str| link("/unrouted", file, &[("topic", &query.topic), ("after", after)]);
+    let body = html! {
+        p class="lead" {
+            "No destination takes these events. To deliver them, add their topic to a destination's "
+            code { "topics" } " or " code { "tables" } " and run " code { "litepost reload" } "."
         }
-    }
+        form method="get" role="search" aria-label="Filter the list" {
+            (files(&admin, file)) (field("topic", "Topic", &query.topic, "text")) button type="submit" { "Filter" }
+        }
+        @if !summary.unrouted.is_empty() {
+            h2 { "Largest topics" }
+            (TOPICS.render(&html! { @for row in summary.unrouted.iter().take(TOPICS_MAX) { tr { (topic(row)) } } }))
+        }
+        @if summary.needs_migration && !summary.unrouted.is_empty() {
+            p class="notice warn" { span { "These events stop pruning and cannot be listed until you run " code { "litepost migrate" } "." } }
+        } @else {
+            h2 { (count(found.total, "unrouted event")) }
+        }
+        @if !found.rows.is_empty() { (EVENTS.render(&html! { @for row in &found.rows { tr { (event(row)) } } })) }
+        (pager((query.after > 0).then(|| at("")), found.next.map(|next| at(&next.to_string()))))
+    };
+    Ok(page("/unrouted", "Unrouted events", &body))
 }

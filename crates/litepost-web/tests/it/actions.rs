@@ -7,14 +7,14 @@ use serde_json::{Value, json};
 
 use super::{admin, get, outbox, served};
 
-async fn post(base: &str, deed: &str, body: &Value) -> (StatusCode, Value) {
+pub(super) async fn post(base: &str, deed: &str, body: &Value) -> (StatusCode, Value) {
     let client = Client::new();
     let answer = client.post(format!("{base}/api/{deed}")).header("x-litepost-actor", "ada").json(body).send().await;
     let answer = answer.unwrap();
     (answer.status(), answer.json().await.unwrap())
 }
 
-fn number(file: &Path, sql: &str) -> i64 {
+pub(super) fn number(file: &Path, sql: &str) -> i64 {
     rusqlite::Connection::open(file).unwrap().query_row(sql, [], |row| row.get(0)).unwrap()
 }
 
@@ -153,7 +153,7 @@ async fn a_form_shows_what_would_be_done_and_does_it_when_confirmed() {
     let done = send("payload=%7B%22a%22%3A1%7D&confirmed=yes&reason=typo").await.unwrap();
     assert_eq!(
         (done.status(), done.headers()["location"].to_str().unwrap()),
-        (StatusCode::SEE_OTHER, "/audit?file=0&done=true")
+        (StatusCode::SEE_OTHER, "../../audit?file=0&done=true")
     );
     assert_eq!(number(&file, "SELECT payload = '{\"a\":1}' FROM litepost_outbox WHERE seq = 3"), 1);
     let (_, page) = get(&format!("{base}/audit?file=0&done=true")).await;

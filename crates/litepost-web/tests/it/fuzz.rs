@@ -13,6 +13,7 @@ fn target() -> impl Strategy<Value = String> {
         4 => prop::sample::select(vec![
             "api", "act", "events", "dead", "status", "audit", "timeline", "progress", "replay", "skip", "pause", "resume",
             "rewind", "discard", "purge", "drain", "edit", "destinations", "shop.hook", "config", "metrics", "ready",
+            "blocked", "scheduled", "unrouted", "groups", "history", "payload",
             "leases", "assets", "0", "1", "-1", "99999999999999999999", "..", "%2e%2e", "%00", "%ff", "%", "%2F", "'", "\"",
             "orders", "k1", "*", "openapi.json",
         ]).prop_map(str::to_owned),
@@ -27,6 +28,8 @@ fn target() -> impl Strategy<Value = String> {
         "limit",
         "after",
         "before",
+        "cursor",
+        "same_error_as",
         "destination",
         "state",
         "q",

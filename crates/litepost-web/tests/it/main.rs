@@ -2,10 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should stop there")]
 
+mod access;
 mod actions;
 mod beside;
 mod contrib;
 mod fuzz;
+mod incident;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -88,6 +90,9 @@ async fn every_page_is_there_and_no_payload_is_markup() {
     let base = served(admin(outbox(folder.path()), None, 60_000)).await;
     let pages = [
         "/",
+        "/blocked",
+        "/scheduled",
+        "/unrouted",
         "/events",
         "/events/0/1",
         "/dead",
@@ -104,6 +109,7 @@ async fn every_page_is_there_and_no_payload_is_markup() {
         let text = answer.text().await.unwrap();
         assert!(text.contains("<main id=\"main\">") && !text.contains("<script>alert"), "{page}: {text}");
         assert!(!text.contains("http://") && !text.contains("https://"), "{page} asks elsewhere: {text}");
+        assert!(!text.contains("=\"/"), "{page} has a link that leaves a proxy's path prefix: {text}");
     }
     assert!(get(&format!("{base}/events/0/1")).await.1.contains("&lt;script&gt;"));
     assert!(get(&format!("{base}/")).await.1.contains("data-destination=\"shop.hook\""));
@@ -173,7 +179,7 @@ async fn without_a_token_other_machines_cannot_reach_it_and_with_one_nobody_else
         assert_ne!(answer.status(), StatusCode::UNAUTHORIZED, "{path}");
         let foreign = client.get(format!("{base}{path}")).bearer_auth(TOKEN).header("origin", "http://evil.example");
         assert_eq!(foreign.send().await.unwrap().status(), StatusCode::FORBIDDEN, "{path}");
-        let rebound = client.get(format!("{base}{path}")).bearer_auth(TOKEN).header("host", "evil.example");
-        assert_eq!(rebound.send().await.unwrap().status(), StatusCode::FORBIDDEN, "{path}");
+        let rebound = client.get(format!("{base}{path}")).header("host", "evil.example");
+        assert_eq!(rebound.send().await.unwrap().status(), StatusCode::UNAUTHORIZED, "{path}");
     }
 }

@@ -1,0 +1,93 @@
+//! Running totals of this process's deliveries and their latency, for the charts.
+//!
+//! Wraps the metrics recorder. Invariant: the wrapped recorder receives every value unchanged.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use metrics::{Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+
+/// The relay records one value per delivered event here.
+const LATENCY: &str = "litepost_commit_to_ack_seconds";
+
+/// The totals by destination, shared by its clones.
+#[derive(Clone, Default)]
+pub(crate) struct Deliveries(Arc<Mutex<HashMap<String, Arc<Totals>>>>);
+
+#[derive(Default)]
+struct Totals {
+    events: AtomicU64,
+    latency_ms: AtomicU64,
+}
+
+impl Deliveries {
+    /// The events delivered to `destination` since the last call, and the sum of their latencies in milliseconds.
+    pub(crate) fn take(&self, destination: &str) -> (u64, u64) {
+        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.get(destination).map_or((0, 0), |totals| {
+            (totals.events.swap(0, Ordering::Relaxed), totals.latency_ms.swap(0, Ordering::Relaxed))
+        })
+    }
+
+    /// A recorder that feeds both these totals and `inner`.
+    pub(crate) fn around<R>(&self, inner: R) -> Counting<R> {
+        Counting { inner, deliveries: self.clone() }
+    }
+}
+
+pub(crate) struct Counting<R> {
+    inner: R,
+    deliveries: Deliveries,
+}
+
+impl<R: Recorder> Recorder for Counting<R> {
+    fn describe_counter(&self, key: KeyName, unit: Option<Unit>, description: SharedString) {
+        self.inner.describe_counter(key, unit, description);
+    }
+
+    fn describe_gauge(&self, key: KeyName, unit: Option<Unit>, description: SharedString) {
+        self.inner.describe_gauge(key, unit, description);
+    }
+
+    fn describe_histogram(&self, key: KeyName, unit: Option<Unit>, description: SharedString) {
+        self.inner.describe_histogram(key, unit, description);
+    }
+
+    fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
+        self.inner.register_counter(key, metadata)
+    }
+
+    fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
+        self.inner.register_gauge(key, metadata)
+    }
+
+    fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> Histogram {
+        let inner = self.inner.register_histogram(key, metadata);
+        let Some(destination) = key.labels().find(|label| key.name() == LATENCY && label.key() == "destination") else {
+            return inner;
+        };
+        let mut all = self.deliveries.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let totals = Arc::clone(all.entry(destination.value().to_owned()).or_default());
+        Histogram::from_arc(Arc::new(Latency { inner, totals }))
+    }
+}
+
+struct Latency {
+    inner: Histogram,
+    totals: Arc<Totals>,
+}
+
+impl HistogramFn for Latency {
+    fn record(&self, seconds: f64) {
+        self.record_many(seconds, 1);
+    }
+
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "whole, positive milliseconds")]
+    fn record_many(&self, seconds: f64, count: usize) {
+        self.inner.record_many(seconds, count);
+        let ms = (seconds * 1_000.0).round() as u64;
+        self.totals.events.fetch_add(count as u64, Ordering::Relaxed);
+        self.totals.latency_ms.fetch_add(ms.saturating_mul(count as u64), Ordering::Relaxed);
+    }
+}

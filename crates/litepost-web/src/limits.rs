@@ -1,0 +1,108 @@
+//! The listener's limits: the size of a request, and failed logins.
+//!
+//! Invariants: an oversized body is refused before it is stored; the right token is accepted whatever failed before, because
+//! behind a proxy all clients share one address.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use axum::body::{Body, HttpBody as _};
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::middleware::Next;
+use axum::response::Response;
+use futures_util::StreamExt as _;
+use tokio::time::Instant;
+
+use crate::error::Refusal;
+
+/// The default of `admin.max_request_bytes`.
+pub(crate) const REQUEST_BYTES_MAX: usize = 1 << 20;
+/// The default of `admin.max_failed_logins`.
+pub(crate) const FAILED_LOGINS_MAX: u32 = 10;
+/// Failed logins are counted for this long, then forgotten.
+pub(crate) const LOGIN_WINDOW: Duration = Duration::from_secs(60);
+/// Further addresses count as over the limit until the window ends.
+const ADDRESSES_MAX: usize = 10_000;
+
+/// Reads the request's body, unless it exceeds `bytes_max`.
+pub(crate) async fn limit_body(
+    State(bytes_max): State<usize>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Refusal> {
+    let too_large = || {
+        let message = format!("the request body is larger than {bytes_max} bytes");
+        Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, message, "send less, or raise admin.max_request_bytes")
+    };
+    let (parts, body) = request.into_parts();
+    if body.size_hint().lower() > bytes_max as u64 {
+        return Err(too_large());
+    }
+    let (mut chunks, mut bytes) = (body.into_data_stream(), Vec::new());
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk
+            .map_err(|_| Refusal::new(StatusCode::BAD_REQUEST, "the request body is incomplete", "send it again"))?;
+        if bytes.len() + chunk.len() > bytes_max {
+            return Err(too_large());
+        }
+        bytes.extend_from_slice(&chunk);
+    }
+    Ok(next.run(Request::from_parts(parts, Body::from(bytes))).await)
+}
+
+/// The wrong tokens that each address sent in the current window.
+pub(crate) struct FailedLogins {
+    allowed: u32,
+    window: Mutex<(Instant, HashMap<IpAddr, u32>)>,
+}
+
+impl FailedLogins {
+    pub(crate) fn new(allowed: u32) -> Self {
+        Self { allowed, window: Mutex::new((Instant::now(), HashMap::new())) }
+    }
+
+    /// Counts one failure. Returns the refusal for an address that is over the limit.
+    pub(crate) fn record(&self, address: IpAddr, now: Instant) -> Option<Refusal> {
+        let mut window = self.window.lock().unwrap_or_else(PoisonError::into_inner);
+        let (start, counts) = &mut *window;
+        if counts.is_empty() || now.duration_since(*start) >= LOGIN_WINDOW {
+            *start = now;
+            counts.clear();
+        }
+        if counts.len() < ADDRESSES_MAX || counts.contains_key(&address) {
+            let count = counts.entry(address).or_default();
+            *count = count.saturating_add(1);
+            if *count <= self.allowed {
+                return None;
+            }
+            if *count - 1 == self.allowed {
+                tracing::warn!(client = %address, "too many failed logins to the admin listener");
+            }
+        }
+        Some(Refusal::new(
+            StatusCode::TOO_MANY_REQUESTS,
+            format!(
+                "too many failed logins from this address; admin.max_failed_logins allows {} a minute",
+                self.allowed
+            ),
+            "send the right token, which is still accepted",
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failures_are_counted_per_address_and_forgotten_after_a_minute() {
+        let (logins, now) = (FailedLogins::new(2), Instant::now());
+        let (one, other) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
+        assert_eq!([(); 3].map(|()| logins.record(one, now).is_some()), [false, false, true]);
+        assert!(logins.record(other, now).is_none());
+        assert!(logins.record(one, now + LOGIN_WINDOW).is_none());
+    }
+}

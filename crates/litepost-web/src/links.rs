@@ -1,0 +1,30 @@
+//! Makes the links of pages and redirects relative, so that a proxy can serve the dashboard under any path prefix.
+//!
+//! Invariant: only markup is rewritten. maud escapes every quote in text and in attribute values, so `="/` after an
+//! attribute's name occurs nowhere else.
+
+use axum::body::{Body, to_bytes};
+use axum::extract::Request;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
+
+pub(crate) async fn make_relative(request: Request, next: Next) -> Response {
+    let depth = request.uri().path().matches('/').count().saturating_sub(1);
+    let root = if depth == 0 { "./".to_owned() } else { "../".repeat(depth) };
+    let (mut parts, body) = next.run(request).await.into_parts();
+    let target = parts.headers.get(header::LOCATION).and_then(|target| target.to_str().ok()?.strip_prefix('/'));
+    if let Some(relative) = target.and_then(|target| HeaderValue::try_from(format!("{root}{target}")).ok()) {
+        parts.headers.insert(header::LOCATION, relative);
+    }
+    if !parts.headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"text/html")) {
+        return Response::from_parts(parts, body);
+    }
+    let Ok(page) = to_bytes(body, usize::MAX).await else { return StatusCode::INTERNAL_SERVER_ERROR.into_response() };
+    let page = String::from_utf8_lossy(&page)
+        .replace("href=\"/", &format!("href=\"{root}"))
+        .replace("src=\"/", &format!("src=\"{root}"))
+        .replace("action=\"/", &format!("action=\"{root}"));
+    parts.headers.remove(header::CONTENT_LENGTH);
+    Response::from_parts(parts, Body::from(page))
+}

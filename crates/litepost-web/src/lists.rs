@@ -1,0 +1,124 @@
+//! The lists of blocked, scheduled and unrouted events: their queries, shared with the pages, and their JSON routes.
+//!
+//! Invariant: no response holds more than [`LIMIT_MAX`] rows.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::routing::get;
+use axum::{Extension, Json, Router};
+use litepost::browse::{self, DeadSelection, Page, Position, Unrouted, Wait, Waiting};
+use litepost::dead::DeadFilter;
+use litepost_core::Seq;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::error::{Asked, Refusal};
+use crate::history::{History, INTERVAL_S};
+use crate::state::Admin;
+
+const LIMIT: u32 = 50;
+const LIMIT_MAX: u32 = 1_000;
+
+pub(crate) fn routes() -> Router<Arc<Admin>> {
+    Router::new()
+        .route("/api/blocked", get(|admin, query| waiting(Wait::Blocked, admin, query)))
+        .route("/api/scheduled", get(|admin, query| waiting(Wait::Scheduled, admin, query)))
+        .route("/api/unrouted", get(unrouted))
+        .route("/api/dead/groups", get(dead_groups))
+        .route("/api/history", get(history))
+}
+
+/// An empty form field is absent.
+pub(crate) fn given(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct WaitingQuery {
+    pub(crate) file: usize,
+    pub(crate) destination: String,
+    pub(crate) cursor: String,
+    pub(crate) limit: Option<u32>,
+    /// Set by the redirect after "Retry now".
+    pub(crate) done: bool,
+}
+
+impl WaitingQuery {
+    pub(crate) async fn read(&self, admin: &Admin, wait: Wait) -> Result<Page<Waiting, Position>, Refusal> {
+        let after = if self.cursor.is_empty() { Some(Position::default()) } else { Position::parse(&self.cursor) };
+        let after = after.ok_or_else(|| {
+            Refusal::new(StatusCode::BAD_REQUEST, "the cursor is not valid", "pass next_cursor of the previous page")
+        })?;
+        let (destination, limit) = (given(&self.destination), self.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX));
+        admin
+            .read(self.file, move |connection| {
+                if let Some(name) = &destination
+                    && !litepost::operate::destinations(connection)?.contains(name)
+                {
+                    return Err(litepost::StoreError::UnknownDestination { destination: name.as_str().into() });
+                }
+                browse::waiting(connection, wait, destination.as_deref(), &after, limit)
+            })
+            .await
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct UnroutedQuery {
+    pub(crate) file: usize,
+    pub(crate) topic: String,
+    pub(crate) after: i64,
+    pub(crate) limit: Option<u32>,
+}
+
+impl UnroutedQuery {
+    pub(crate) async fn read(&self, admin: &Admin) -> Result<Page<Unrouted, Seq>, Refusal> {
+        let (topic, after) = (given(&self.topic), Seq(self.after));
+        let limit = self.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
+        admin.read(self.file, move |connection| browse::unrouted(connection, topic.as_deref(), after, limit)).await
+    }
+}
+
+async fn waiting(
+    wait: Wait,
+    State(admin): State<Arc<Admin>>,
+    Asked(query): Asked<WaitingQuery>,
+) -> Result<Json<Value>, Refusal> {
+    let page = query.read(&admin, wait).await?;
+    Ok(Json(json!({ "events": page.rows, "total": page.total, "next_cursor": page.next.map(|at| at.to_string()) })))
+}
+
+async fn unrouted(State(admin): State<Arc<Admin>>, Asked(query): Asked<UnroutedQuery>) -> Result<Json<Value>, Refusal> {
+    let page = query.read(&admin).await?;
+    Ok(Json(json!({ "events": page.rows, "total": page.total, "next_after": page.next })))
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct GroupsQuery {
+    file: usize,
+    destination: String,
+}
+
+async fn dead_groups(
+    State(admin): State<Arc<Admin>>,
+    Asked(query): Asked<GroupsQuery>,
+) -> Result<Json<Value>, Refusal> {
+    let filter = DeadFilter { destination: given(&query.destination), done: Some(false), ..DeadFilter::default() };
+    let selection = DeadSelection { filter, same_error_as: None };
+    Ok(Json(json!(admin.read(query.file, move |connection| selection.groups(connection)).await?)))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct HistoryQuery {
+    destination: Option<String>,
+}
+
+async fn history(Extension(history): Extension<Arc<History>>, Asked(query): Asked<HistoryQuery>) -> Json<Value> {
+    Json(json!({ "interval_seconds": INTERVAL_S, "points": history.points(query.destination.as_deref()) }))
+}

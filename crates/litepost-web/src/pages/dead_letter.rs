@@ -1,0 +1,94 @@
+//! One dead letter: inspect, replay, edit or discard it.
+//!
+//! Invariant: a truncated payload is never offered for editing, because saving it would drop the rest.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Path, State};
+use axum::routing::get;
+use litepost::dead::{DeadEvent, DeadSummary};
+use maud::{Markup, html};
+use rusqlite::types::Value;
+
+use super::payload::{self, SHOWN_BYTES_MAX};
+use super::{Trouble, deed, facts, page, when};
+use crate::error::Refusal;
+use crate::events::pretty;
+use crate::state::Admin;
+
+pub(super) fn routes() -> Router<Arc<Admin>> {
+    Router::new().route("/dead/{file}/{dead_id}", get(dead_letter))
+}
+
+pub(super) fn is_done(letter: &DeadSummary) -> bool {
+    letter.replayed_at.is_some() || letter.discarded_at.is_some()
+}
+
+async fn dead_letter(
+    State(admin): State<Arc<Admin>>,
+    Path((file, dead_id)): Path<(usize, i64)>,
+) -> Result<Markup, Trouble> {
+    let letter =
+        admin.read(file, move |connection| litepost::dead::show_start(connection, dead_id, SHOWN_BYTES_MAX)).await?;
+    let (letter, bytes) = letter.ok_or_else(|| Refusal::not_found(format!("there is no dead letter {dead_id}")))?;
+    let summary = &letter.summary;
+    let rows: Vec<(&str, String)> = vec![
+        ("Destination", summary.destination.clone()),
+        ("Reason", summary.reason.clone()),
+        ("Attempts", summary.attempts.to_string()),
+        ("Error", summary.error.clone().unwrap_or_default()),
+        ("Error code", summary.error_code.clone().unwrap_or_default()),
+        ("Dead since", when(summary.dead_at.0)),
+        ("Replayed", summary.replayed_at.map(|at| when(at.0)).unwrap_or_default()),
+        ("Replayed as event", summary.replayed_as.map(|seq| seq.to_string()).unwrap_or_default()),
+        ("Discarded", summary.discarded_at.map(|at| when(at.0)).unwrap_or_default()),
+        ("Event", format!("{} (seq {})", summary.id, summary.seq)),
+        ("Topic", summary.topic.clone()),
+        ("Key", summary.key.clone().unwrap_or_default()),
+        ("Type", summary.kind.clone()),
+        ("Written", when(letter.created_at.0)),
+        ("Headers", letter.headers.clone().unwrap_or_default()),
+    ];
+    Ok(page(
+        "/dead",
+        &format!("Dead letter {dead_id}"),
+        &html! {
+            (facts(&rows))
+            p { a href={ "/events/" (file) "/" (summary.seq) } { "Delivery history of event " (summary.seq) " at all destinations" } }
+            (payload::section(&format!("/dead/{file}/{dead_id}"), &letter.payload, bytes as u64))
+            @if !is_done(summary) { (hands(file, &letter, bytes)) }
+        },
+    ))
+}
+
+fn hands(file: usize, letter: &DeadEvent, bytes: usize) -> Markup {
+    let (file, number) = (file.to_string(), letter.summary.dead_id.to_string());
+    let this = [("file", file.as_str()), ("ids", number.as_str())];
+    let edited = [("file", file.as_str()), ("dead_id", number.as_str())];
+    let text = match &letter.payload {
+        Value::Text(_) if bytes <= SHOWN_BYTES_MAX => Some(pretty(&letter.payload)),
+        _ => None,
+    };
+    let headers = letter.headers.as_deref().unwrap_or_default();
+    html! {
+        h2 { "Replay or discard" }
+        div class="row" {
+            (deed("dead/replay", &this, &html! {}, "Replay unchanged…"))
+            (deed("dead/discard", &this, &html! {}, "Discard…"))
+            @if let Some(key) = &letter.summary.key {
+                @let line = [("file", file.as_str()), ("destination", letter.summary.destination.as_str()), ("key", key.as_str())];
+                (deed("dead/replay-in-order", &line, &html! {}, "Replay all of its key in order…"))
+            }
+        }
+        h2 { "Edit and replay" }
+        p { "The dead letter keeps the original payload. You can review the changes before confirming them." }
+        (deed("dead/edit", &edited, &html! {
+            @if let Some(text) = text { label class="wide" { "Payload " textarea name="payload" rows="12" spellcheck="false" { "\n" (text) } } }
+            @else { p { "A binary or truncated payload cannot be edited here. Use " code { "litepost dead edit" } " or the API." } }
+            @if headers.len() <= SHOWN_BYTES_MAX {
+                label class="wide" { "Headers, a JSON object " textarea name="headers" rows="3" spellcheck="false" { "\n" (headers) } }
+            }
+        }, "Show the difference…"))
+    }
+}

@@ -1,0 +1,109 @@
+//! The overview: what needs attention, the last hour, and every destination.
+//!
+//! Invariant: destinations with a problem are listed before healthy ones, so paging hides none behind them.
+
+use std::sync::Arc;
+
+use axum::Extension;
+use axum::extract::{Query, State};
+use litepost::status::DestinationStatus;
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use super::charts::{charts, rate};
+use super::parts::{Table, badge, destination_link, link, number, pager, state};
+use super::{age, attention, page, size};
+use crate::history::History;
+use crate::state::{Admin, Looked};
+
+/// Destinations, and outbox files, on one page.
+const PAGE: usize = 100;
+
+const DESTINATIONS: Table<9> = Table(
+    "Destinations",
+    [
+        ("Destination", ""),
+        ("State", ""),
+        ("Pending", "number"),
+        ("Oldest", "number"),
+        ("Blocked keys", "number"),
+        ("Scheduled", "number"),
+        ("Dead letters", "number"),
+        ("Delivered", "number"),
+        ("Rate", "number"),
+    ],
+);
+const FILES: Table<5> = Table(
+    "Outbox files",
+    [("File", "text"), ("Newest event", "number"), ("Size", "number"), ("WAL", "number"), ("Free space", "number")],
+);
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Paging {
+    skip: usize,
+}
+
+pub(super) async fn overview(
+    State(admin): State<Arc<Admin>>,
+    Extension(history): Extension<Arc<History>>,
+    Query(Paging { skip }): Query<Paging>,
+) -> Markup {
+    let files = admin.look().await;
+    let (mut problems, mut destinations) = (Vec::new(), Vec::new());
+    for (index, file) in files.iter().enumerate() {
+        problems.extend(attention::of_file(index, file, admin.freshness_ms));
+        destinations.extend(file.status.iter().flat_map(|status| &status.destinations).map(|found| (index, found)));
+    }
+    destinations.sort_by_key(|(_, found)| ["bad", "warn", "good"].iter().position(|class| *class == state(found).0));
+    let end = skip.saturating_add(PAGE);
+    let next = (end < destinations.len().max(files.len())).then(|| format!("/?skip={end}"));
+    let body = html! {
+        div id="attention" data-live {
+            @if problems.is_empty() { p class="notice good" { strong { "No problems found." } } }
+            @else { h2 { "Needs attention" } (attention::list(problems, "/")) }
+        }
+        h2 { "Last hour" }
+        div id="charts" data-live { (charts(&history.points(None))) }
+        h2 { "Destinations" }
+        div id="destinations" data-live { (DESTINATIONS.render(&html! {
+            @for (index, found) in destinations.iter().skip(skip).take(PAGE) { (destination(*index, found, &history)) }
+        })) }
+        h2 { "Outbox files" }
+        div id="files" data-live { (FILES.render(&html! { @for file in files.iter().skip(skip).take(PAGE) { (outbox(file)) } })) }
+        (pager((skip > 0).then(|| "/".to_owned()), next))
+    };
+    page("/", "Overview", &body)
+}
+
+fn destination(file: usize, found: &DestinationStatus, history: &History) -> Markup {
+    let name = found.destination.as_str();
+    let (class, label) = state(found);
+    let listed = |path, value: i64| {
+        html! { @if value == 0 { "0" } @else { a href=(link(path, file, &[("destination", name)])) { (number(value)) } } }
+    };
+    let latest = history.points(Some(name)).last().map(|point| rate(point.delivered_per_second));
+    let cells = [
+        html! { a href=(destination_link(file, name)) { (name) } },
+        badge(class, label),
+        html! { (number(found.pending)) },
+        html! { (found.oldest_age_ms.map_or_else(|| "-".to_owned(), age)) },
+        listed("/blocked", found.blocked_keys),
+        listed("/scheduled", found.scheduled),
+        listed("/dead", found.dead),
+        html! { (number(found.delivered)) },
+        html! { (latest.as_deref().unwrap_or("-")) },
+    ];
+    html! { tr data-destination=(name) { (DESTINATIONS.cells(cells)) } }
+}
+
+fn outbox(file: &Looked) -> Markup {
+    let cells = [
+        html! { code { (file.database) } },
+        html! { (file.status.as_ref().map_or_else(|| "-".to_owned(), |status| number(status.head.0))) },
+        html! { (size(file.database_bytes)) },
+        html! { (size(file.wal_bytes)) },
+        html! { (file.free_bytes.map_or_else(|| "-".to_owned(), size)) },
+    ];
+    html! { tr { (FILES.cells(cells)) } }
+}

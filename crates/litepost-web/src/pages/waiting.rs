@@ -1,0 +1,135 @@
+//! The pages of blocked keys and scheduled events.
+//!
+//! Invariant: forms name a blocked key by its first event's position, so they work for any key and any ordering.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Query, State};
+use axum::routing::get;
+use litepost::browse::{Page, Position, Wait, Waiting};
+use maud::{Markup, html};
+
+use super::parts::{Table, badge, clip, count, destination_link, event_link, link, number, optional, pager, relative};
+use super::{Trouble, deed, destinations, files, page, when};
+use crate::lists::WaitingQuery;
+use crate::state::Admin;
+
+const BLOCKED: Table<7> = Table(
+    "Blocked keys",
+    [
+        ("Key", "text"),
+        ("Destination", ""),
+        ("Error", "wide"),
+        ("Attempts", "number"),
+        ("Waiting", "number"),
+        ("Next attempt", ""),
+        ("Actions", "actions"),
+    ],
+);
+const SCHEDULED: Table<5> =
+    Table("Scheduled events", [("Event", ""), ("Destination", ""), ("Topic", "text"), ("Key", "text"), ("Due", "")]);
+
+pub(super) fn routes() -> Router<Arc<Admin>> {
+    Router::new().route("/blocked", get(blocked)).route("/scheduled", get(scheduled))
+}
+
+async fn blocked(State(admin): State<Arc<Admin>>, Query(query): Query<WaitingQuery>) -> Result<Markup, Trouble> {
+    let found = query.read(&admin, Wait::Blocked).await?;
+    let file = query.file.to_string();
+    let mut retriable: Vec<&str> =
+        found.rows.iter().filter(|row| row.state == "backoff").map(|row| row.destination.as_str()).collect();
+    retriable.sort_unstable();
+    retriable.dedup();
+    let body = html! {
+        @if query.done { p role="status" class="notice good" { "Retry requested. A key leaves this list once it is delivered." } }
+        p class="lead" { "A rejected event blocks the later events of its key. Fix the cause, then retry." }
+        (filter(&admin, &query))
+        div id="list" data-live {
+            div class="toolbar" {
+                h2 { (count(found.total, "blocked key")) }
+                @for name in retriable {
+                    @let fields = [("file", file.as_str()), ("destination", name), ("confirmed", "yes"), ("back", query.destination.as_str())];
+                    (deed("destinations/retry", &fields, &html! {}, &format!("Retry all of {name} now")))
+                }
+            }
+            (blocked_table(&query, &found.rows))
+            (pages("/blocked", &query, &found))
+        }
+    };
+    Ok(page("/blocked", "Blocked keys", &body))
+}
+
+pub(super) fn blocked_table(query: &WaitingQuery, rows: &[Waiting]) -> Markup {
+    let cells = |row: &Waiting| {
+        let name = match (row.blocks.as_str(), &row.key) {
+            ("topic", _) | (_, None) => format!("topic {}", clip(&row.topic)),
+            (_, Some(key)) => clip(key).into_owned(),
+        };
+        BLOCKED.cells([
+            html! { (name) small { "event " (event_link(query.file, row.seq)) ", " (relative(row.since.0)) } },
+            html! { a href=(destination_link(query.file, &row.destination)) { (row.destination) } },
+            optional(row.error.as_deref().or(row.error_code.as_deref())),
+            html! { (number(row.attempts)) },
+            html! { (count(row.events, "event")) },
+            row.next_attempt.map_or_else(|| badge("warn", &row.state), |at| relative(at.0)),
+            actions(query, row),
+        ])
+    };
+    html! { @if !rows.is_empty() { (BLOCKED.render(&html! { @for row in rows { tr { (cells(row)) } } })) } }
+}
+
+fn actions(query: &WaitingQuery, row: &Waiting) -> Markup {
+    let (file, seq) = (query.file.to_string(), row.seq.to_string());
+    let (file, destination) = (("file", file.as_str()), ("destination", row.destination.as_str()));
+    let retry = [file, destination, ("seq", seq.as_str()), ("confirmed", "yes"), ("back", query.destination.as_str())];
+    // A shortened key would select nothing.
+    let key = row.key.as_deref().filter(|key| row.blocks == "key" && clip(key) == *key).unwrap_or_default();
+    html! {
+        @match row.state.as_str() {
+            "backoff" => {
+                (deed("destinations/retry", &retry, &html! {}, "Retry now"))
+                (deed("destinations/skip", &[file, destination, ("seqs", seq.as_str())], &html! {}, "Skip…"))
+            }
+            "held" => { a class="button" href=(link("/dead", query.file, &[destination, ("key", key)])) { "View dead letters" } }
+            "paused" => { a class="button" href=(destination_link(query.file, &row.destination)) { "View pauses" } }
+            _ => { "being sent" }
+        }
+    }
+}
+
+async fn scheduled(State(admin): State<Arc<Admin>>, Query(query): Query<WaitingQuery>) -> Result<Markup, Trouble> {
+    let found = query.read(&admin, Wait::Scheduled).await?;
+    let cells = |row: &Waiting| {
+        SCHEDULED.cells([
+            event_link(query.file, row.seq),
+            html! { a href=(destination_link(query.file, &row.destination)) { (row.destination) } },
+            optional(Some(&row.topic)),
+            optional(row.key.as_deref()),
+            html! { @if let Some(at) = row.next_attempt { (relative(at.0)) small { (when(at.0)) } } },
+        ])
+    };
+    let body = html! {
+        p class="lead" { "These events are sent at their " code { "deliver_after" } " time. Each is listed once per destination." }
+        (filter(&admin, &query))
+        h2 { (count(found.total, "scheduled event")) }
+        @if !found.rows.is_empty() { (SCHEDULED.render(&html! { @for row in &found.rows { tr { (cells(row)) } } })) }
+        (pages("/scheduled", &query, &found))
+    };
+    Ok(page("/scheduled", "Scheduled events", &body))
+}
+
+fn filter(admin: &Admin, query: &WaitingQuery) -> Markup {
+    html! {
+        form method="get" role="search" aria-label="Filter the list" {
+            (files(admin, query.file))
+            (destinations(admin, query.file, &query.destination))
+            button type="submit" { "Filter" }
+        }
+    }
+}
+
+fn pages(path: &str, query: &WaitingQuery, found: &Page<Waiting, Position>) -> Markup {
+    let at = |cursor: &str| link(path, query.file, &[("destination", &query.destination), ("cursor", cursor)]);
+    pager((!query.cursor.is_empty()).then(|| at("")), found.next.as_ref().map(|next| at(&next.to_string())))
+}
