@@ -4,15 +4,15 @@ import { mkdirSync, readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { join } from "node:path";
 import { after, before, test } from "node:test";
-import { chromium } from "playwright-core";
-import { shop, until } from "./shop.mjs";
+import { launch, shop, until } from "./shop.mjs";
 
 const AXE = readFileSync(createRequire(import.meta.url).resolve("axe-core/axe.min.js"), "utf8");
-const FLAGS = ["--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"];
+const STYLE = join(import.meta.dirname, "../../crates/litepost-web/src/assets/style.css");
 // Written when LITEPOST_SCREENSHOTS names a folder: docs/images has them.
 const PICTURES = process.env.LITEPOST_SCREENSHOTS;
 const PAGES = {
   overview: "/", destination: "/destinations/0/shop.stock", events: "/events", event: "/events/0/8",
+  blocked: "/blocked", scheduled: "/scheduled", unrouted: "/unrouted", billing: "/destinations/0/shop.billing",
   dead: "/dead", "dead-letter": "/dead/0/1", leases: "/leases", audit: "/audit", config: "/config",
 };
 
@@ -20,7 +20,7 @@ let place;
 let browser;
 before(async () => {
   place = await shop();
-  browser = await chromium.launch({ executablePath: process.env.LITEPOST_CHROMIUM ?? "/usr/bin/chromium", args: FLAGS });
+  browser = await launch();
 });
 after(async () => {
   await browser?.close();
@@ -35,9 +35,25 @@ async function opened(options, path) {
   const errors = [];
   page.on("console", (message) => message.type() === "error" && errors.push(message.text()));
   page.on("pageerror", (error) => errors.push(String(error)));
+  // Pictures use the style sheet in the source tree, so that editing it needs no build.
+  if (PICTURES) await page.route("**/assets/style.css", (route) => route.fulfill({ path: STYLE }));
   await page.goto(place.base + path);
   return { context, page, elsewhere, errors };
 }
+
+test("the documentation's screenshots", { skip: !PICTURES }, async () => {
+  await traffic();
+  mkdirSync(PICTURES, { recursive: true });
+  const [wide, phone] = [{ width: 1100, height: 480 }, { width: 390, height: 844 }];
+  for (const [name, path, colorScheme, viewport] of [
+    ["overview", "/", "light", wide], ["blocked", "/blocked", "light", wide],
+    ["dead", "/dead", "dark", wide], ["phone", "/blocked", "light", phone],
+  ]) {
+    const { context, page } = await opened({ colorScheme, viewport }, path);
+    await page.screenshot({ path: join(PICTURES, `dashboard-${name}.png`), fullPage: viewport === wide });
+    await context.close();
+  }
+});
 
 test("an operator edits a dead letter, sees the difference, and it is delivered", async () => {
   const { context, page, errors } = await opened({}, "/dead");
@@ -70,6 +86,7 @@ test("before all that match are replayed it is shown which they are, and looking
 
 test("without a script: all that match are shown first, then discarded", async () => {
   const { context, page } = await opened({ javaScriptEnabled: false }, "/dead");
+  await page.getByText("Filters").click();
   await page.getByLabel("Key").fill("spoons");
   await page.getByRole("button", { name: "Filter" }).click();
   await page.getByRole("button", { name: "Discard all that match…" }).click();
@@ -115,12 +132,9 @@ for (const colorScheme of ["light", "dark"]) {
       const found = [];
       for (const [name, path] of Object.entries(PAGES)) {
         const { context, page, elsewhere, errors } = await opened({ colorScheme, viewport: { width, height } }, path);
-        if (name === "overview") await page.locator("svg.rate").first().waitFor();
         found.push(...(await barriers(page, name)));
         if (elsewhere.length > 0) found.push(`${name} asked ${elsewhere}`);
         if (errors.length > 0) found.push(`${name}: ${errors}`);
-        if (PICTURES && name === "overview") await traffic();
-        if (PICTURES) await picture(page, name, colorScheme, width);
         await context.close();
       }
       assert.deepEqual(found, []);
@@ -146,7 +160,6 @@ async function inEveryDress(page, name) {
       await page.emulateMedia({ colorScheme });
       await page.setViewportSize({ width, height });
       found.push(...(await barriers(page, `${name}, ${colorScheme}, ${width}`)));
-      if (PICTURES) await picture(page, name, colorScheme, width);
     }
   }
   await page.emulateMedia({ colorScheme: "light" });
@@ -154,21 +167,11 @@ async function inEveryDress(page, name) {
   assert.deepEqual(found, []);
 }
 
-/** Something for the overview to draw. */
+/** A minute and a half of events for the charts to draw. */
 async function traffic() {
-  const visit = (n) =>
-    place.litepost("enqueue", "--database", "shop.db", "--topic", "visits", "--key", `page-${n}`, "--type", "PageSeen", "--payload", `{"page": ${n}}`);
-  for (const count of [2, 5, 9, 4, 7, 3]) {
-    for (let n = 0; n < count; n += 1) visit(n);
+  for (let second = 0; second < 90; second += 1) {
+    const count = Math.round(120 + 70 * Math.sin(second / 9) + second);
+    place.sql("shop.db", `INSERT INTO litepost_outbox (topic, key, payload) SELECT 'visits', 'page-' || value, '{}' FROM generate_series(1, ${count})`);
     await new Promise((done) => setTimeout(done, 1000));
   }
-}
-
-/** On a phone, and of long lists, what the screen shows; elsewhere the whole page. */
-async function picture(page, name, colorScheme, width) {
-  const phone = width < 500;
-  if (phone && colorScheme === "dark") return;
-  mkdirSync(PICTURES, { recursive: true });
-  const kind = `${colorScheme === "dark" ? "-dark" : ""}${phone ? "-phone" : ""}`;
-  await page.screenshot({ path: join(PICTURES, `dashboard-${name}${kind}.png`), fullPage: !phone && name !== "events" });
 }
