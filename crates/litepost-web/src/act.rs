@@ -137,7 +137,7 @@ fn selected(request: &Request, operator: &Operator) -> Result<Option<DeadFilter>
     let filter = DeadFilter { done: Some(false), ..filter(request)? };
     let selection = DeadSelection { filter, same_error_as: request.same_error_as };
     let ids = selection.oldest_ids(operator.connection())?;
-    Ok((!ids.is_empty()).then(|| DeadFilter { ids, ..selection.filter }))
+    Ok((!ids.is_empty()).then_some(DeadFilter { ids, ..selection.filter }))
 }
 
 fn scope(request: &Request) -> Result<Scope, Refusal> {
