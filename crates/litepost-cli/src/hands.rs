@@ -44,7 +44,7 @@ impl Hands {
     pub(crate) fn open(&self, path: &Path) -> Result<Operator, Failure> {
         let who = Who { actor: self.actor(), reason: self.reason.clone() };
         let operator = Operator::open(path, who).map_err(|error| Failure::from(error).about(path))?;
-        Ok(operator.dry_run(self.dry_run))
+        Ok(operator.dry_run(self.dry_run).on_progress(crate::listing::progress()))
     }
 
     /// As [`Hands::open`], for deeds that take lanes.

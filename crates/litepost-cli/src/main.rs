@@ -14,6 +14,7 @@ mod flags;
 mod hands;
 mod help;
 mod hints;
+mod listing;
 mod logging;
 mod output;
 mod places;

@@ -138,7 +138,7 @@ pub(crate) const FIELDS: &[(&str, Kind, &str)] = &[
     ("same_error_as", Kind::Number, "Only the group of this dead letter ID; see /api/dead/groups"),
     ("since", Kind::Text, "Dead-lettered since this time: RFC 3339, or milliseconds since the Unix epoch"),
     ("until", Kind::Text, "Dead-lettered before this time"),
-    ("limit", Kind::Number, "Maximum number of dead letters, handled in one transaction; default 1000, at most 10000"),
+    ("limit", Kind::Number, "Maximum number of dead letters; default 1000, at most 10000"),
     ("dead_id", Kind::Number, "Dead letter ID"),
     ("payload", Kind::Text, "The new payload as text; unchanged by default"),
     ("payload_base64", Kind::Text, "The new payload as bytes"),

@@ -249,6 +249,17 @@ pub fn show_start(
         .doing(DOING)
 }
 
+/// One dead letter without its body, and the size of its payload in bytes.
+pub(crate) fn summary_and_size(
+    connection: &Connection,
+    dead_id: i64,
+) -> Result<Option<(DeadSummary, i64)>, StoreError> {
+    connection
+        .prepare_cached(select_summaries!(", octet_length(payload) FROM main.litepost_dead WHERE dead_id = ?1"))
+        .and_then(|mut s| s.query_row([dead_id], |row| Ok((summary(row)?, row.get(15)?))).optional())
+        .doing(DOING)
+}
+
 /// Text that is no UTF-8 is what many an event is dead for: it is shown as near as Unicode can say it.
 fn text(row: &Row<'_>, at: usize) -> rusqlite::Result<Option<String>> {
     Ok(row.get_ref(at)?.as_bytes_or_null()?.map(|bytes| String::from_utf8_lossy(bytes).into_owned()))

@@ -15,6 +15,7 @@ use litepost_relay::config::Purpose;
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::hands::{self, Hands, Of, Taking};
+use crate::listing::JsonList;
 use crate::output::{self, Out, harmless};
 
 const EXAMPLES: &str = "\
@@ -73,7 +74,11 @@ pub(crate) fn run(command: &Skip) -> Result<(), Failure> {
         return accept_loss(command);
     }
     command.of.check(&command.place)?;
-    let (mut skipped, mut holes) = (Vec::new(), Vec::new());
+    let (mut list, mut skipped, mut holes) = (JsonList::new("skipped"), 0, Vec::new());
+    let mut add = |seqs: Vec<Seq>| {
+        skipped += seqs.len();
+        list.extend(seqs.iter().filter(|_| command.json).map(|seq| seq.0.into()));
+    };
     if at_sqloutbox(command)? {
         return Ok(());
     }
@@ -84,15 +89,13 @@ pub(crate) fn run(command: &Skip) -> Result<(), Failure> {
             holes.extend(operator.accept_holes(&destination).map_err(about)?);
         } else if seqs.is_empty() {
             let up_to = command.up_to.map(Seq);
-            skipped.extend(operator.skip_all(&destination, &command.of.scope(), up_to).map_err(about)?);
+            operator.skip_each(&destination, &command.of.scope(), up_to, &mut add).map_err(about)?;
         } else {
-            skipped.extend(operator.skip(&destination, &seqs).map_err(about)?);
+            add(operator.skip(&destination, &seqs).map_err(about)?);
         }
     }
     if command.json {
-        return output::json(
-            &serde_json::json!({ "dry_run": command.hands.dry_run, "skipped": skipped, "holes": holes }),
-        );
+        return list.finish(serde_json::json!({ "dry_run": command.hands.dry_run, "holes": holes }));
     }
     let mut out = Out::new();
     for (first, last) in holes {
@@ -101,13 +104,13 @@ pub(crate) fn run(command: &Skip) -> Result<(), Failure> {
             command.hands.would("accepted", "would accept")
         ))?;
     }
-    if !command.hole && skipped.is_empty() {
+    if !command.hole && skipped == 0 {
         out.line("nothing to skip: no such event is pending, or it is already marked")?;
     } else if !command.hole {
         out.line(format_args!(
             "{} {} events; those routed to the destination become dead letters when their turn comes",
             command.hands.would("skipped", "would skip"),
-            skipped.len()
+            skipped
         ))?;
     }
     out.flush()

@@ -8,6 +8,7 @@ mod aside;
 mod backup;
 mod bench;
 mod broken_configs;
+mod bulk;
 mod check_connect;
 mod check_predicts;
 mod crash;

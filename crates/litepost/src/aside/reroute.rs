@@ -377,8 +377,21 @@ pub(crate) fn after_rewind(tx: &Connection, destination: &str, index: u32, now: 
     if !is_available(tx)? {
         return Ok(());
     }
+    // Loading a lane reads every dead letter after its cursor, and most rewinds have nothing to correct.
+    let settled = settled(tx, destination)?;
+    let reaches_aside: bool = tx
+        .query_row(
+            "SELECT EXISTS (SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND lane = ?2 AND acked < ?3) \
+             OR EXISTS (SELECT 1 FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?2 AND first_seq <= ?3)",
+            params![destination, index, super::upto(tx)?.0],
+            |row| row.get(0),
+        )
+        .doing(DOING)?;
+    if settled.is_empty() && !reaches_aside {
+        return Ok(());
+    }
     let lane = LaneView::load(tx, destination, index)?;
-    for seq in settled(tx, destination)?.into_iter().filter(|seq| !lane.has_passed(*seq)) {
+    for seq in settled.into_iter().filter(|seq| !lane.has_passed(*seq)) {
         if LogReader::peek(tx, seq)?.is_none_or(|event| lane.split.lane_of(&event) == index) {
             lane.unsettle(tx, seq)?;
         }

@@ -4,7 +4,7 @@
 //! it: order with the key's later events, crash safety and a target's ledger follow by themselves. Invariants: a dead
 //! letter and what became of it change in one transaction; no letter is deleted but by purging, which is counted.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use litepost_core::{Event, Line, LineKind, Ordering, Seq, Split};
 use rusqlite::types::Value;
@@ -18,7 +18,7 @@ use crate::clock;
 use crate::dead::{self, DeadFilter, DeadSummary};
 use crate::error::{Doing as _, StoreError};
 use crate::lanes::{self, tally};
-use crate::log::LogReader;
+use crate::log::{LogReader, bounds};
 
 const DOING: &str = "updating dead letters";
 
@@ -60,29 +60,16 @@ pub struct NewBody {
 }
 
 impl Operator {
-    /// Replays the letters that `filter` names and that are still open, at most `filter.limit`, in the order of the log.
-    pub fn replay(&mut self, filter: &DeadFilter) -> Result<Vec<Replayed>, StoreError> {
-        let destination = filter.destination.clone();
-        self.transact("replay", destination.as_deref(), |tx| {
-            let letters = open_letters(tx, filter)?;
-            let mut replayed = Vec::with_capacity(letters.len());
-            for letter in &letters {
-                replayed.push(append(tx, letter, &NewBody::default())?);
-            }
-            let detail = json!({ "letters": replayed, "destination": whose(&letters) });
-            Ok((replayed, detail))
-        })
-    }
-
     /// Replays one letter with another body. The letter keeps the old one.
     pub fn replay_edited(&mut self, dead_id: i64, body: &NewBody) -> Result<Replayed, StoreError> {
         let filter = DeadFilter { ids: vec![dead_id], ..DeadFilter::default() };
+        let mut appender = Appender::new(&self.connection, self.dry_run)?;
         self.transact("edit", None, |tx| {
             let letters = open_letters(tx, &filter)?;
             let [letter] = letters.as_slice() else {
                 return Err(missing(dead_id));
             };
-            let replayed = append(tx, letter, body)?;
+            let replayed = appender.append(tx, letter, body)?;
             let detail = json!({
                 "destination": letter.destination, "letter": replayed, "payload": body.payload.is_some(), "headers": body.headers.is_some(),
             });
@@ -95,6 +82,7 @@ impl Operator {
     pub fn replay_in_order(&mut self, destination: &str, key: &str) -> Result<InOrder, StoreError> {
         let filter =
             DeadFilter { destination: Some(destination.into()), key: Some(key.into()), ..DeadFilter::default() };
+        let (mut appender, dry_run) = (Appender::new(&self.connection, self.dry_run)?, self.dry_run);
         self.with_lanes("replay in order", destination, |tx| {
             let letters = open_letters(tx, &filter)?;
             if letters.is_empty() {
@@ -111,12 +99,12 @@ impl Operator {
             for letters in [others, urgent].iter().filter(|letters| !letters.is_empty()) {
                 match held_line(tx, destination, key, letters, &split)? {
                     Some(line) if letters.iter().all(|letter| letter.seq < line.first) => {
-                        answer.replayed.extend(put_back(tx, &line, letters, &split)?);
+                        answer.replayed.extend(put_back(tx, &line, letters, &split, dry_run)?);
                         answer.put_back = true;
                     }
                     _ => {
                         for letter in letters {
-                            answer.replayed.push(append(tx, letter, &NewBody::default())?);
+                            answer.replayed.push(appender.append(tx, letter, &NewBody::default())?);
                         }
                     }
                 }
@@ -125,85 +113,16 @@ impl Operator {
             Ok((answer, detail))
         })
     }
-
-    /// Marks the letters that `filter` names as done with. They stay.
-    pub fn discard(&mut self, filter: &DeadFilter) -> Result<Vec<DeadSummary>, StoreError> {
-        let destination = filter.destination.clone();
-        self.transact("discard", destination.as_deref(), |tx| {
-            let letters = open_letters(tx, filter)?;
-            let now = clock::wall();
-            for letter in &letters {
-                let changed = tx
-                    .prepare_cached(
-                        "UPDATE main.litepost_dead SET discarded_at = ?2 WHERE dead_id = ?1 AND discarded_at IS NULL",
-                    )
-                    .and_then(|mut s| s.execute(params![letter.dead_id, now.0]))
-                    .doing(DOING)?;
-                expect_one(changed, letter.dead_id)?;
-            }
-            let ids: Vec<i64> = letters.iter().map(|letter| letter.dead_id).collect();
-            let detail = json!({ "dead_ids": ids, "destination": whose(&letters) });
-            Ok((letters, detail))
-        })
-    }
-
-    /// Deletes letters that are done with (replayed or discarded) and older than `older_than_ms`, at most
-    /// `filter.limit`; returns how many.
-    pub fn purge(&mut self, filter: &DeadFilter, older_than_ms: i64) -> Result<usize, StoreError> {
-        let filter = DeadFilter {
-            done: Some(true),
-            dead_until: Some(litepost_core::Millis(clock::wall().0.saturating_sub(older_than_ms.max(0)))),
-            ..filter.clone()
-        };
-        let destination = filter.destination.clone();
-        self.transact("purge", destination.as_deref(), |tx| {
-            let letters = dead::list(tx, &filter)?;
-            let mut purged: BTreeMap<&str, i64> = BTreeMap::new();
-            for letter in &letters {
-                tally::letter(tx, letter.dead_id, 0, 1)?;
-                note_replay(tx, letter.dead_id)?;
-                let changed = tx
-                    .prepare_cached("DELETE FROM main.litepost_dead WHERE dead_id = ?1")
-                    .and_then(|mut s| s.execute([letter.dead_id]))
-                    .doing(DOING)?;
-                expect_one(changed, letter.dead_id)?;
-                *purged.entry(&letter.destination).or_default() += 1;
-            }
-            for (destination, count) in purged {
-                count_off(tx, destination, count)?;
-            }
-            let ids: Vec<i64> = letters.iter().map(|letter| letter.dead_id).collect();
-            let detail = json!({ "dead_ids": ids, "older_than_ms": older_than_ms, "destination": whose(&letters) });
-            Ok((letters.len(), detail))
-        })
-    }
-}
-
-/// The destination of all these letters, when it is one.
-fn whose(letters: &[DeadSummary]) -> Option<&str> {
-    let first = &letters.first()?.destination;
-    letters.iter().all(|letter| letter.destination == *first).then_some(first)
-}
-
-/// A letter that goes says no more that its replay stands for it. Until its event leaves the log, should a rewind come to it, a mark says so.
-fn note_replay(tx: &Transaction<'_>, dead_id: i64) -> Result<(), StoreError> {
-    tx.prepare_cached(&format!(
-        "INSERT OR IGNORE INTO main.litepost_skip (destination, seq) SELECT d.destination, -d.seq FROM main.litepost_dead d \
-         WHERE d.dead_id = ?1 AND d.replayed_as > d.seq AND EXISTS (SELECT 1 FROM {} o WHERE o.seq = d.seq)",
-        all_events(tx)?
-    ))
-    .and_then(|mut s| s.execute([dead_id]))
-    .map(|_| ())
-    .doing(DOING)
 }
 
 /// What `filter` names among the letters nobody has dealt with, in the order of the log. A letter that was named by its
 /// number must be there.
-fn open_letters(tx: &Transaction<'_>, filter: &DeadFilter) -> Result<Vec<DeadSummary>, StoreError> {
+pub(super) fn open_letters(tx: &Transaction<'_>, filter: &DeadFilter) -> Result<Vec<DeadSummary>, StoreError> {
     let filter = DeadFilter { done: Some(false), in_log_order: true, ..filter.clone() };
     let letters = dead::list(tx, &filter)?;
+    let found: BTreeSet<i64> = letters.iter().map(|letter| letter.dead_id).collect();
     for &dead_id in &filter.ids {
-        if letters.iter().any(|letter| letter.dead_id == dead_id) {
+        if found.contains(&dead_id) {
             continue;
         }
         let Some(letter) = dead::show(tx, dead_id)? else {
@@ -223,9 +142,68 @@ fn open_letters(tx: &Transaction<'_>, filter: &DeadFilter) -> Result<Vec<DeadSum
     Ok(letters)
 }
 
-/// Writes the replay at the end of the log and says so on the letter.
-fn append(tx: &Transaction<'_>, letter: &DeadSummary, body: &NewBody) -> Result<Replayed, StoreError> {
-    require_known(tx, letter)?;
+/// Appends replays to the log, or predicts their positions.
+pub(super) enum Appender {
+    Write,
+    Predict {
+        /// The position of the last event, predicted ones included.
+        newest: i64,
+        /// The last position that `max_pending` allows.
+        allowed: i64,
+    },
+}
+
+impl Appender {
+    pub(super) fn new(connection: &Connection, dry_run: bool) -> Result<Self, StoreError> {
+        if !dry_run {
+            return Ok(Self::Write);
+        }
+        let sql = "SELECT coalesce(min(acked), 0) FROM main.litepost_cursor";
+        let acked: i64 = connection.query_row(sql, [], |row| row.get(0)).doing(DOING)?;
+        let allowed = crate::schema::max_pending(connection)?.map_or(i64::MAX, |limit| acked.saturating_add(limit));
+        Ok(Self::Predict { newest: bounds(connection)?.0.unwrap_or(0), allowed })
+    }
+
+    pub(super) fn append(
+        &mut self,
+        tx: &Transaction<'_>,
+        letter: &DeadSummary,
+        body: &NewBody,
+    ) -> Result<Replayed, StoreError> {
+        let split = split_of_letter(tx, letter)?;
+        let seq = match self {
+            Self::Write => insert_replay(tx, letter, body)?,
+            Self::Predict { newest, allowed } if *newest >= *allowed => return Err(full(letter)),
+            Self::Predict { newest, .. } => {
+                *newest += 1;
+                *newest
+            }
+        };
+        let mut event = Event::new(Seq(seq), "", &letter.topic, "");
+        event.key = letter.key.as_deref().map(Into::into);
+        let line = Line::of(&event, split.ordering);
+        let waits = tx
+            .prepare_cached(
+                "SELECT 1 FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?2 AND line_kind = ?3 \
+                 AND line = ?4 AND state = 'held'",
+            )
+            .and_then(|mut s| {
+                s.exists(params![letter.destination, split.lane_of(&event), line.kind.as_str(), &*line.name])
+            })
+            .doing(DOING)?;
+        Ok(Replayed { waits, ..replayed(letter, Seq(seq)) })
+    }
+}
+
+fn full(letter: &DeadSummary) -> StoreError {
+    refused(
+        format!("cannot replay dead letter {}: the outbox is full", letter.dead_id),
+        "wait for the backlog to drain, skip unwanted events, or raise max_pending",
+    )
+}
+
+/// Writes the replay at the end of the log and says so on the letter. Returns its position.
+fn insert_replay(tx: &Transaction<'_>, letter: &DeadSummary, body: &NewBody) -> Result<i64, StoreError> {
     let new_headers = body.headers.clone();
     let written = tx
         .prepare_cached(
@@ -238,40 +216,24 @@ fn append(tx: &Transaction<'_>, letter: &DeadSummary, body: &NewBody) -> Result<
         })
         .doing(DOING)
         .map_err(|error| match error {
-            StoreError::Sqlite { message, .. } if message.contains("litepost: outbox is full") => refused(
-                format!("cannot replay dead letter {}: the outbox is full", letter.dead_id),
-                "wait for the backlog to drain, skip unwanted events, or raise max_pending",
-            ),
+            StoreError::Sqlite { message, .. } if message.contains("litepost: outbox is full") => full(letter),
             other => other,
         })?;
     expect_one(written, letter.dead_id)?;
     let seq = tx.last_insert_rowid();
     mark_replayed(tx, letter.dead_id, seq)?;
-    let mut event = Event::new(Seq(seq), "", &letter.topic, "");
-    event.key = letter.key.as_deref().map(Into::into);
-    let line = Line::of(&event, lanes::split(tx, &letter.destination)?.ordering);
-    let waits = tx
-        .prepare_cached(
-            "SELECT 1 FROM main.litepost_blocked WHERE destination = ?1 AND state = 'held' AND line_kind = ?2 AND line = ?3",
-        )
-        .and_then(|mut s| s.exists(params![letter.destination, line.kind.as_str(), &*line.name]))
-        .doing(DOING)?;
-    Ok(Replayed { waits, ..replayed(letter, Seq(seq)) })
+    Ok(seq)
 }
 
 /// A replay is for one destination only: nobody else would take it, and nobody would miss it.
-fn require_known(tx: &Transaction<'_>, letter: &DeadSummary) -> Result<(), StoreError> {
-    let known = tx
-        .prepare_cached("SELECT 1 FROM main.litepost_cursor WHERE destination = ?1")
-        .and_then(|mut s| s.exists([&letter.destination]))
-        .doing(DOING)?;
-    if known {
-        return Ok(());
-    }
-    Err(refused(
-        format!("destination {} of dead letter {} is no longer registered", letter.destination, letter.dead_id),
-        "start the relay once to register that destination, or export the dead letter and enqueue its event again",
-    ))
+fn split_of_letter(tx: &Transaction<'_>, letter: &DeadSummary) -> Result<Split, StoreError> {
+    lanes::split(tx, &letter.destination).map_err(|error| match error {
+        StoreError::UnknownDestination { .. } => refused(
+            format!("destination {} of dead letter {} is no longer registered", letter.destination, letter.dead_id),
+            "start the relay once to register that destination, or export the dead letter and enqueue its event again",
+        ),
+        other => other,
+    })
 }
 
 fn replayed(letter: &DeadSummary, as_seq: Seq) -> Replayed {
@@ -388,15 +350,21 @@ fn put_back(
     line: &HeldLine,
     letters: &[DeadSummary],
     split: &Split,
+    dry_run: bool,
 ) -> Result<Vec<Replayed>, StoreError> {
     let Some(first) = letters.iter().map(|letter| letter.seq).min() else { return Ok(Vec::new()) };
     let destination = &letters[0].destination;
     let way_out = "replay without --in-order to deliver it after the pending events, then release the key with \
          `litepost resume DESTINATION --key KEY`";
-    for letter in letters {
-        aside::restore(tx, letter.dead_id)?;
+    let mut between = BTreeSet::new();
+    if !dry_run {
+        letters.iter().try_for_each(|letter| aside::restore(tx, letter.dead_id))?;
+    } else if aside::is_available(tx)? {
+        // These would be restored.
+        let oldest = bounds(tx)?.1.unwrap_or(0);
+        between.extend(letters.iter().map(|letter| letter.seq.0).filter(|seq| *seq < oldest));
     }
-    let between = line_events(tx, destination, line, first, split)?;
+    between.extend(line_events(tx, destination, line, first, split)?);
     for letter in letters {
         if !between.contains(&letter.seq.0) {
             return Err(refused(
@@ -408,11 +376,18 @@ fn put_back(
             ));
         }
     }
-    if let Some(other) = between.iter().find(|seq| letters.iter().all(|letter| letter.seq.0 != **seq)) {
+    for letter in letters {
+        between.remove(&letter.seq.0);
+    }
+    if let Some(other) = between.first() {
         return Err(refused(
             format!("event {other} of the same ordering group is between the dead letters and is already settled"),
             way_out,
         ));
+    }
+    let answer = letters.iter().map(|letter| replayed(letter, letter.seq)).collect();
+    if dry_run {
+        return Ok(answer);
     }
     for letter in letters {
         uncount(tx, line, letter)?;
@@ -434,22 +409,10 @@ fn put_back(
         )
         .doing(DOING)?;
     expect_one(changed, letters[0].dead_id)?;
-    Ok(letters.iter().map(|letter| replayed(letter, letter.seq)).collect())
+    Ok(answer)
 }
 
-/// Letters that are gone are counted, so that the books still balance. On the lowest lane: letters belong to the
-/// destination, whatever its lanes were when they died.
-fn count_off(tx: &Transaction<'_>, destination: &str, count: i64) -> Result<(), StoreError> {
-    tx.prepare_cached(
-        "UPDATE main.litepost_cursor SET purged = purged + ?2 WHERE destination = ?1 \
-         AND lane = (SELECT min(lane) FROM main.litepost_cursor WHERE destination = ?1)",
-    )
-    .and_then(|mut s| s.execute(params![destination, count]))
-    .doing(DOING)?;
-    Ok(())
-}
-
-fn expect_one(changed: usize, dead_id: i64) -> Result<(), StoreError> {
+pub(super) fn expect_one(changed: usize, dead_id: i64) -> Result<(), StoreError> {
     if changed == 1 { Ok(()) } else { Err(missing(dead_id)) }
 }
 

@@ -48,9 +48,10 @@ impl Operator {
     /// Makes the file a new incarnation that is delivered from its cursors on. What a destination has from the time between
     /// the backup and the loss, and the file still holds as pending, is delivered again.
     pub fn adopt(&mut self) -> Result<Incarnated, StoreError> {
+        let dry_run = self.dry_run;
         self.incarnate("adopt", |tx, head| {
             let lanes = lanes(tx)?;
-            lanes.iter().filter(|lane| lane.furthest() > head).map(|lane| move_to(tx, lane, head)).collect()
+            lanes.iter().filter(|lane| lane.furthest() > head).map(|lane| move_to(tx, lane, head, dry_run)).collect()
         })
     }
 
@@ -58,6 +59,7 @@ impl Operator {
     /// `destination` or all of them. Nothing up to there is delivered again; what waits in blocked lines counts as
     /// delivered, too.
     pub fn fast_forward(&mut self, destination: Option<&str>, to: Option<Seq>) -> Result<Incarnated, StoreError> {
+        let dry_run = self.dry_run;
         self.incarnate("fast-forward", |tx, head| {
             let all = lanes(tx)?;
             let (chosen, others): (Vec<_>, Vec<_>) =
@@ -71,7 +73,12 @@ impl Operator {
                 return Err(StoreError::NotThere { asked: Seq(to), first: Seq(furthest), last: Seq(head) });
             }
             let beyond = others.iter().filter(|lane| lane.furthest() > head).map(|lane| (lane, head));
-            chosen.iter().map(|lane| (lane, to)).chain(beyond).map(|(lane, to)| move_to(tx, lane, to)).collect()
+            chosen
+                .iter()
+                .map(|lane| (lane, to))
+                .chain(beyond)
+                .map(|(lane, to)| move_to(tx, lane, to, dry_run))
+                .collect()
         })
     }
 
@@ -81,12 +88,16 @@ impl Operator {
         deed: impl Fn(&Transaction<'_>, i64) -> Result<Vec<Moved>, StoreError>,
     ) -> Result<Incarnated, StoreError> {
         let path = PathBuf::from(self.connection.path().unwrap_or_default());
+        let dry_run = self.dry_run;
         let whole = |tx: &Transaction<'_>| {
             let mark = mark_of(&path);
             let head = bounds(tx)?.0.unwrap_or(0);
-            let done = Incarnated { lanes: deed(tx, head)?, epoch: next_epoch(tx, head, mark)? };
-            let moved: BTreeSet<&str> = done.lanes.iter().map(|lane| lane.destination.as_str()).collect();
-            moved.into_iter().try_for_each(|destination| tally::set_anew(tx, destination))?;
+            let done = Incarnated { lanes: deed(tx, head)?, epoch: next_epoch(tx)? };
+            if !dry_run {
+                begin_epoch(tx, done.epoch, head, mark)?;
+                let moved: BTreeSet<&str> = done.lanes.iter().map(|lane| lane.destination.as_str()).collect();
+                moved.into_iter().try_for_each(|destination| tally::set_anew(tx, destination))?;
+            }
             let detail = json!({ "epoch": done.epoch, "head": head, "lanes": done.lanes });
             Ok::<(Incarnated, Json), StoreError>((done, detail))
         };
@@ -97,11 +108,13 @@ impl Operator {
     }
 }
 
-/// Lets the next epoch begin; returns its number.
-fn next_epoch(tx: &Transaction<'_>, head: i64, mark: Option<String>) -> Result<i64, StoreError> {
+fn next_epoch(tx: &Transaction<'_>) -> Result<i64, StoreError> {
     let epoch: i64 =
         meta(tx, "epoch")?.parse().map_err(|_| StoreError::BadState { table: "litepost_meta", column: "epoch" })?;
-    let epoch = epoch + 1;
+    Ok(epoch + 1)
+}
+
+fn begin_epoch(tx: &Transaction<'_>, epoch: i64, head: i64, mark: Option<String>) -> Result<(), StoreError> {
     let set = "INSERT INTO main.litepost_meta (name, value) VALUES (?1, ?2) \
                ON CONFLICT (name) DO UPDATE SET value = excluded.value";
     tx.execute(set, params!["epoch", epoch.to_string()]).doing(DOING)?;
@@ -118,7 +131,7 @@ fn next_epoch(tx: &Transaction<'_>, head: i64, mark: Option<String>) -> Result<i
     tx.execute("DELETE FROM main.litepost_split", []).doing(DOING)?;
     // What the log does not hold, no receipt can vouch for.
     tx.execute("DELETE FROM main.litepost_receipt WHERE last_seq > ?1", [head]).doing(DOING)?;
-    Ok(epoch)
+    Ok(())
 }
 
 /// A lane as far as its cursor is concerned.
@@ -160,31 +173,31 @@ fn lanes(tx: &Transaction<'_>) -> Result<Vec<Row>, StoreError> {
 
 /// Sets a lane's cursor to `to`, with nothing above it and nothing blocked, and lets the books follow: what is settled by
 /// this counts as delivered.
-fn move_to(tx: &Transaction<'_>, lane: &Row, to: i64) -> Result<Moved, StoreError> {
-    let delivered = |tx: &Transaction<'_>| -> Result<i64, StoreError> {
-        tx.query_row(
-            "SELECT delivered FROM main.litepost_cursor WHERE destination = ?1 AND lane = ?2",
-            params![lane.destination, lane.lane],
-            |row| row.get(0),
+fn move_to(tx: &Transaction<'_>, lane: &Row, to: i64, dry_run: bool) -> Result<Moved, StoreError> {
+    let (before, remainder): (i64, i64) = tx
+        .query_row(
+            "SELECT delivered, ?3 - min(start_after, ?3) + adjusted - dead - expired - skipped - unrouted \
+             FROM main.litepost_cursor WHERE destination = ?1 AND lane = ?2",
+            params![lane.destination, lane.lane, to],
+            |row| Ok((row.get(0)?, row.get(1)?)),
         )
-        .doing(DOING)
-    };
-    let before = delivered(tx)?;
-    forget_lines(tx, &lane.destination, lane.lane)?;
-    tx.execute(
-        "UPDATE main.litepost_cursor SET acked = ?3, acked_above = '', updated_at = ?4, \
-           delivered = max(0, ?3 - min(start_after, ?3) + adjusted - dead - expired - skipped - unrouted), \
-           unrouted = unrouted + min(0, ?3 - min(start_after, ?3) + adjusted - dead - expired - skipped - unrouted), \
-           start_after = min(start_after, ?3), state = 'closed', state_error = NULL \
-         WHERE destination = ?1 AND lane = ?2",
-        params![lane.destination, lane.lane, to, clock::wall().0],
-    )
-    .doing(DOING)?;
+        .doing(DOING)?;
+    if !dry_run {
+        forget_lines(tx, &lane.destination, lane.lane)?;
+        tx.execute(
+            "UPDATE main.litepost_cursor SET acked = ?3, acked_above = '', updated_at = ?4, \
+               delivered = max(0, ?5), unrouted = unrouted + min(0, ?5), \
+               start_after = min(start_after, ?3), state = 'closed', state_error = NULL \
+             WHERE destination = ?1 AND lane = ?2",
+            params![lane.destination, lane.lane, to, clock::wall().0, remainder],
+        )
+        .doing(DOING)?;
+    }
     Ok(Moved {
         destination: lane.destination.clone(),
         lane: lane.lane,
         from: Seq(lane.acked),
         to: Seq(to),
-        taken_for_delivered: (delivered(tx)? - before).max(0),
+        taken_for_delivered: (remainder.max(0) - before).max(0),
     })
 }

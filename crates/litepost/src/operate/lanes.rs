@@ -52,6 +52,7 @@ impl Operator {
         if to.lanes == 0 || to.lanes > crate::lanes::MAX_LANES {
             return Err(StoreError::BadSetting { setting: "lanes", rule: "between 1 and 1024" });
         }
+        let dry_run = self.dry_run;
         self.with_lanes("change lanes", destination, |tx| {
             let old = read(tx, destination)?;
             let from = u32::try_from(old.lanes.len()).unwrap_or(u32::MAX);
@@ -64,6 +65,9 @@ impl Operator {
                 no_line_waits(tx, destination)?;
             }
             let progress = split(tx, &old, &to, &mut answer.between)?;
+            if dry_run {
+                return Ok((answer, json!(answer)));
+            }
             let route = if old.ledger { moved::in_force(tx, destination)? } else { None };
             reroute::close(tx, destination)?;
             move_lines(tx, destination, &old.split, &to)?;

@@ -13,10 +13,11 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::lanes::{LINES_BETWEEN, event};
+use super::recount::TopicCounts;
 use super::rewind::{LaneMark, PassedOver, first_event, go_back};
 use super::{Operator, RewindTo, Rewound, refused};
 use crate::error::{Doing as _, StoreError};
-use crate::lanes::{CursorRow, FormerSplit, Split, forget_confirmed, forget_line, former, load, split, tally};
+use crate::lanes::{CursorRow, FormerSplit, Split, forget_confirmed, forget_line, former, load, split};
 use crate::log::bounds;
 
 const DOING: &str = "recovering from data loss at a destination";
@@ -53,6 +54,7 @@ impl Operator {
     /// Accepts that a destination which keeps positions itself has lost what it had confirmed: it goes on behind that. Returns up to
     /// where it had.
     pub fn accept_loss(&mut self, destination: &str) -> Result<Seq, StoreError> {
+        let dry_run = self.dry_run;
         self.with_lanes("accept loss", destination, |tx| {
             let mut reached = Seq::ZERO;
             for lane in 0..split(tx, destination)?.lanes {
@@ -66,7 +68,9 @@ impl Operator {
                     "run `litepost status` to see why the destination is stalled",
                 ));
             }
-            expect_nothing(tx, destination)?;
+            if !dry_run {
+                expect_nothing(tx, destination)?;
+            }
             Ok((reached, json!({ "confirmed": reached })))
         })
     }
@@ -78,35 +82,57 @@ impl Operator {
         lost: &Lost,
         from: Option<RewindTo>,
     ) -> Result<Rewound, StoreError> {
+        let preview = self.preview(DOING, |tx| reapply(tx, destination, lost, from, None));
+        if self.dry_run {
+            return preview;
+        }
+        let counts = self.count_topics(preview.ok())?;
         self.with_lanes("rewind", destination, |tx| {
-            let least = from.map(|from| first_event(tx, from)).transpose()?.map(Seq::prev);
-            let split = split(tx, destination)?;
-            let mut again: Option<(Seq, Seq)> = None;
-            for lane in 0..split.lanes {
-                let (state, row) = load(tx, destination, lane)?;
-                let Some(still) = still_there(&row, lane, lost) else { continue };
-                let still = still.max(least.unwrap_or_default());
-                is_in_the_log(tx, still.next())?;
-                let mark = LaneMark { lane, acked: state.acked, above: state.acked_above };
-                let (first, last) = again.unwrap_or((Seq(i64::MAX), Seq::ZERO));
-                again = Some((first.min(still.next()), last.max(mark.top())));
-                let former = former_lanes(&row, lost);
-                let passed_over = passed_over(tx, destination, &split, &former, &mark, &state.blocked, still)?;
-                go_back(tx, destination, &mark, still, Some(passed_over))?;
-                crate::aside::moved::lost_after(tx, destination, (&split, lane), still)?;
-            }
-            let Some((first, from)) = again else {
-                return Err(refused(
-                    format!("no data loss was detected at {destination}"),
-                    "run `litepost status` to see why the destination is stalled",
-                ));
-            };
-            confirmed_is_what_is_left(tx, destination, lost)?;
-            tally::again(tx, destination, first.0, from.0)?;
-            let answer = Rewound { first, from, events: (from.0 - first.0 + 1).max(0), reapplied: false };
-            Ok((answer, json!({ "first": first, "from": from, "lost": lost })))
+            let answer = reapply(tx, destination, lost, from, Some(&counts))?;
+            Ok((answer, json!({ "first": answer.first, "from": answer.from, "lost": lost })))
         })
     }
+}
+
+/// Moves the lanes back to what the destination still has. Without `counts`, it only reads.
+fn reapply(
+    tx: &Transaction<'_>,
+    destination: &str,
+    lost: &Lost,
+    from: Option<RewindTo>,
+    counts: Option<&TopicCounts>,
+) -> Result<Rewound, StoreError> {
+    let least = from.map(|from| first_event(tx, from, 0)).transpose()?.map(Seq::prev);
+    let split = split(tx, destination)?;
+    let mut again: Option<(Seq, Seq)> = None;
+    for lane in 0..split.lanes {
+        let (state, row) = load(tx, destination, lane)?;
+        let Some(still) = still_there(&row, lane, lost) else { continue };
+        let still = still.max(least.unwrap_or_default());
+        is_in_the_log(tx, still.next())?;
+        let mark = LaneMark { lane, acked: state.acked, above: state.acked_above };
+        let (first, last) = again.unwrap_or((Seq(i64::MAX), Seq::ZERO));
+        again = Some((first.min(still.next()), last.max(mark.top())));
+        if counts.is_none() {
+            continue;
+        }
+        let former = former_lanes(&row, lost);
+        let passed_over = passed_over(tx, destination, &split, &former, &mark, &state.blocked, still)?;
+        go_back(tx, destination, &mark, still, Some(passed_over))?;
+        crate::aside::moved::lost_after(tx, destination, (&split, lane), still)?;
+    }
+    let Some((first, from)) = again else {
+        return Err(refused(
+            format!("no data loss was detected at {destination}"),
+            "run `litepost status` to see why the destination is stalled",
+        ));
+    };
+    let answer = Rewound { first, from, events: (from.0 - first.0 + 1).max(0), reapplied: false };
+    if let Some(counts) = counts {
+        confirmed_is_what_is_left(tx, destination, lost)?;
+        counts.record(tx, destination, &answer)?;
+    }
+    Ok(answer)
 }
 
 /// Up to where everything of a lane is still there; `None` when it has lost nothing. What lanes of earlier splits have lost may belong

@@ -1,10 +1,12 @@
 //! The operator's hands: what a person may do to delivery, for the command line, the HTTP interface and programs.
 //!
-//! Called by whoever acts for an operator; synchronous. Invariants: a deed is one transaction, its row in
-//! `litepost_audit` included; a dry run does the very same and rolls back; the state of a lane changes only while
+//! Called by whoever acts for an operator; synchronous. Invariants: every transaction leaves the file consistent and
+//! includes its row in `litepost_audit`; long operations run in chunks; a dry run only reads; the state of a lane changes only while
 //! nobody delivers from it, under a fencing token of its own.
 
 pub(crate) mod audit;
+mod bulk;
+mod chunks;
 mod dead;
 mod forget;
 mod incarnate;
@@ -12,6 +14,7 @@ mod lanes;
 mod lost;
 mod outlook;
 mod pause;
+mod recount;
 mod rename;
 mod retry;
 mod rewind;
@@ -73,6 +76,7 @@ pub struct Operator {
     holder_json: String,
     patience: Duration,
     given_up: Option<GivenUp>,
+    reporter: Option<chunks::Reporter>,
     force: bool,
     dry_run: bool,
     reapply: bool,
@@ -92,6 +96,7 @@ impl Operator {
     pub fn open(path: impl AsRef<Path>, who: Who) -> Result<Self, StoreError> {
         let connection = connection::open(path, Access::ReadWrite)?;
         schema::require_current(&connection)?;
+        connection.set_prepared_statement_cache_capacity(64);
         Ok(Self {
             connection,
             who,
@@ -99,6 +104,7 @@ impl Operator {
             holder_json: HolderInfo::current().to_json(),
             patience: DEFAULT_PATIENCE,
             given_up: None,
+            reporter: None,
             force: false,
             dry_run: false,
             reapply: false,
@@ -140,7 +146,7 @@ impl Operator {
         self
     }
 
-    /// Whether everything is done and rolled back: the answer is what would have been done.
+    /// Whether operations only read, without the write lock, and return what they would have done.
     #[must_use]
     pub fn dry_run(mut self, dry_run: bool) -> Self {
         self.dry_run = dry_run;
@@ -167,14 +173,29 @@ impl Operator {
         destination: Option<&str>,
         deed: impl FnOnce(&Transaction<'_>) -> Result<(T, Json), StoreError>,
     ) -> Result<T, StoreError> {
+        if self.dry_run {
+            return self.preview(action, deed).map(|(answer, _)| answer);
+        }
         let tx = self.connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(action)?;
         let (answer, mut detail) = deed(&tx)?;
         // Letters that were named by their numbers say themselves whose they are.
         let found = detail.as_object_mut().and_then(|detail| detail.remove("destination"));
         let destination = destination.or_else(|| found.as_ref()?.as_str());
         audit::write(&tx, &self.who, action, destination, &detail)?;
-        finish(tx, self.dry_run, action)?;
+        finish(tx, action)?;
         Ok(answer)
+    }
+
+    /// Runs `read` in one snapshot, in which SQLite refuses every write.
+    fn preview<T>(
+        &self,
+        action: &'static str,
+        read: impl FnOnce(&Transaction<'_>) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        self.connection.pragma_update(None, "query_only", true).doing(action)?;
+        let answer = self.connection.unchecked_transaction().doing(action).and_then(|snapshot| read(&snapshot));
+        self.connection.pragma_update(None, "query_only", false).doing(action)?;
+        answer
     }
 }
 
@@ -187,11 +208,20 @@ pub fn destinations(connection: &Connection) -> Result<Vec<String>, StoreError> 
     names.collect::<Result<_, _>>().doing(doing)
 }
 
-fn finish(tx: Transaction<'_>, dry_run: bool, action: &'static str) -> Result<(), StoreError> {
+fn finish(tx: Transaction<'_>, action: &'static str) -> Result<(), StoreError> {
     failpoint::pass(Point::OperateBeforeCommit, action)?;
-    if dry_run { tx.rollback() } else { tx.commit() }.doing(action)?;
+    tx.commit().doing(action)?;
     failpoint::hit(Point::OperateAfterCommit);
     Ok(())
+}
+
+/// Counts `rows`, which is a table and a WHERE clause.
+fn count(tx: &Connection, rows: &str, values: impl rusqlite::Params) -> Result<usize, StoreError> {
+    let found: i64 = tx
+        .prepare_cached(&format!("SELECT count(*) FROM {rows}"))
+        .and_then(|mut s| s.query_row(values, |row| row.get(0)))
+        .doing("counting the affected rows")?;
+    Ok(usize::try_from(found).unwrap_or(usize::MAX))
 }
 
 /// What cannot be done, and the way out.

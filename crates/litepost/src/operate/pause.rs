@@ -8,10 +8,14 @@ use rusqlite::{Connection, params};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{Operator, refused};
+use super::chunks::PAUSED_BY;
+use super::{Operator, count, refused};
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
 use crate::log::newest;
+
+/// The pause of a destination, kind and name.
+const PAUSE: &str = "main.litepost_pause WHERE destination = ?1 AND kind = ?2 AND name = ?3";
 
 /// What of a destination is meant.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,38 +106,42 @@ impl Operator {
             ));
         }
         let (actor, reason) = (self.who.actor.clone(), self.who.reason.clone());
+        let dry_run = self.dry_run;
         self.with_lanes("pause", destination, |tx| {
-            let added = tx
-                .execute(
-                    "INSERT OR IGNORE INTO main.litepost_pause (destination, kind, name, paused_at, actor, reason) \
+            // This pause replaces that of an unfinished command, which would end with the command.
+            let existing = format!("{PAUSE} AND actor <> ?4");
+            let new = count(tx, &existing, [destination, scope.kind(), scope.name(), PAUSED_BY])? == 0;
+            if new && !dry_run {
+                tx.execute(
+                    "INSERT OR REPLACE INTO main.litepost_pause (destination, kind, name, paused_at, actor, reason) \
                      VALUES (?1, ?2, ?3, ?4, ?5, ?6)",
                     params![destination, scope.kind(), scope.name(), clock::wall().0, actor, reason],
                 )
                 .doing("pausing")?;
-            Ok((added == 1, json!({ "scope": scope.kind(), "name": scope.name(), "new": added == 1 })))
+            }
+            Ok((new, json!({ "scope": scope.kind(), "name": scope.name(), "new": new })))
         })
     }
 
     /// Ends a pause. Where a topic or key is not paused it lets flow what a dead letter holds (`on_dead = "hold"`).
     pub fn resume(&mut self, destination: &str, scope: &Scope) -> Result<Resumed, StoreError> {
-        let doing = "resuming";
+        let (doing, dry_run) = ("resuming", self.dry_run);
+        let (kind, name) = (scope.kind(), scope.name());
         self.with_lanes("resume", destination, |tx| {
-            let pauses = tx
-                .execute(
-                    "DELETE FROM main.litepost_pause WHERE destination = ?1 AND kind = ?2 AND name = ?3",
-                    [destination, scope.kind(), scope.name()],
-                )
-                .doing(doing)?;
+            let pauses = count(tx, PAUSE, [destination, kind, name])?;
             // A line may be paused for its topic and for its key: what still is comes to a stop again by itself.
-            let lines = tx
-                .execute(
-                    "UPDATE main.litepost_blocked SET state = 'releasing', next_attempt = ?4, \
-                       error_code = nullif(error_code, 'paused') \
-                     WHERE destination = ?1 AND state = 'held' AND ((?5 AND ?2 <> 'destination' AND error_code = 'paused') \
-                       OR (NOT ?5 AND line_kind = ?2 AND line = ?3))",
-                    params![destination, scope.kind(), scope.name(), clock::wall().0, pauses > 0],
-                )
-                .doing(doing)?;
+            let held = "destination = ?1 AND state = 'held' AND ((?4 AND ?2 <> 'destination' AND error_code = 'paused') \
+                 OR (NOT ?4 AND line_kind = ?2 AND line = ?3))";
+            let lines = if dry_run {
+                count(tx, &format!("main.litepost_blocked WHERE {held}"), params![destination, kind, name, pauses > 0])?
+            } else {
+                tx.execute(&format!("DELETE FROM {PAUSE}"), [destination, kind, name]).doing(doing)?;
+                let release = format!(
+                    "UPDATE main.litepost_blocked SET state = 'releasing', next_attempt = ?5, \
+                     error_code = nullif(error_code, 'paused') WHERE {held}"
+                );
+                tx.execute(&release, params![destination, kind, name, pauses > 0, clock::wall().0]).doing(doing)?
+            };
             if pauses == 0 && lines == 0 {
                 return Err(refused(
                     format!("no matching pause or hold at {destination}"),

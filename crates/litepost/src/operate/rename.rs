@@ -7,7 +7,7 @@
 use rusqlite::{Connection, Transaction};
 use serde_json::json;
 
-use super::{Operator, refused};
+use super::{Operator, count, refused};
 use crate::error::{Doing as _, StoreError};
 use crate::lanes::HolderInfo;
 
@@ -68,8 +68,13 @@ impl Operator {
         let relays: String = self.connection.query_row(sql, [from], |row| row.get(0)).doing(DOING)?;
         let relays: Vec<String> = serde_json::from_str(&relays).unwrap_or_default();
         let relays: Vec<HolderInfo> = relays.iter().filter_map(|holder| HolderInfo::of(holder)).collect();
+        let dry_run = self.dry_run;
         self.with_all_lanes("rename", |tx| {
             must_be_free(tx, from, to)?;
+            if dry_run {
+                let rows = |table: &String| count(tx, &format!("{table} WHERE destination = ?1"), [from]);
+                return Ok((tables_with(tx, "destination")?.iter().map(rows).sum::<Result<usize, _>>()?, json!({})));
+            }
             // A relay that holds a token of either name must find it outdated.
             let token = "UPDATE main.litepost_cursor SET token = 1 + \
                          (SELECT max(token) FROM main.litepost_cursor WHERE destination IN (?1, ?2)) WHERE destination = ?1";
@@ -98,7 +103,11 @@ impl Operator {
     /// Ends a rename, so that delivery goes on. Unless `state_kept`, the destination knows nothing under its new name,
     /// and is no longer expected to remember what it has confirmed.
     pub fn finish_rename(&mut self, from: &str, to: &str, state_kept: bool) -> Result<(), StoreError> {
+        let dry_run = self.dry_run;
         self.with_lanes("finish-rename", to, |tx| {
+            if dry_run {
+                return Ok(((), json!({})));
+            }
             tx.execute("DELETE FROM main.litepost_meta WHERE name = 'renaming:' || ?1", [from]).doing(DOING)?;
             if !state_kept {
                 super::lost::expect_nothing(tx, to)?;

@@ -8,7 +8,7 @@ use rusqlite::params;
 use serde::Serialize;
 use serde_json::json;
 
-use super::{Operator, refused};
+use super::{Operator, count, refused};
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
 
@@ -42,24 +42,18 @@ impl Operator {
         const SELECTED: &str =
             "destination = ?1 AND (?2 IS NULL OR (line_kind = 'key' AND line = ?2)) AND (?3 IS NULL OR first_seq = ?3)";
         let seq = seq.map(|seq| seq.0);
-        let doing = "retrying blocked keys";
+        let dry_run = self.dry_run;
         self.with_lanes("retry", destination, |tx| {
-            let keys = tx
-                .execute(
-                    &format!(
-                        "UPDATE main.litepost_blocked SET next_attempt = min(next_attempt, ?4) \
-                         WHERE {SELECTED} AND state = 'backoff'"
-                    ),
-                    params![destination, key, seq, clock::wall().0],
-                )
-                .doing(doing)?;
-            let held: u32 = tx
-                .query_row(
-                    &format!("SELECT count(*) FROM main.litepost_blocked WHERE {SELECTED} AND state = 'held'"),
-                    params![destination, key, seq],
-                    |row| row.get(0),
-                )
-                .doing(doing)?;
+            let rows = format!("main.litepost_blocked WHERE {SELECTED} AND state = ?4");
+            let in_state = |state| count(tx, &rows, params![destination, key, seq, state]);
+            let (keys, held) = (in_state("backoff")?, in_state("held")?);
+            if !dry_run {
+                let sql = format!(
+                    "UPDATE main.litepost_blocked SET next_attempt = min(next_attempt, ?4) \
+                     WHERE {SELECTED} AND state = 'backoff'"
+                );
+                tx.execute(&sql, params![destination, key, seq, clock::wall().0]).doing("retrying blocked keys")?;
+            }
             let mut detail = json!({ "keys": keys });
             if key.is_some() || seq.is_some() {
                 if keys == 0 && held == 0 {
@@ -71,7 +65,7 @@ impl Operator {
                 (detail["key"], detail["seq"]) = (json!(key), json!(seq));
             }
             let paused = super::pauses(tx)?.iter().any(|p| p.destination == destination && p.kind == "destination");
-            Ok((Retried { keys, held: held as usize, paused }, detail))
+            Ok((Retried { keys, held, paused }, detail))
         })
     }
 }

@@ -9,14 +9,16 @@ use litepost_core::pipeline::Decisions;
 use litepost_core::{Millis, Ordering, Seq, SeqRanges};
 use rusqlite::{Connection, OptionalExtension as _, Transaction, params};
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value as Json, json};
 
+use super::chunks::{Chunk, pause_while};
 use super::lanes::{forget_applied, waiting};
+use super::recount::TopicCounts;
 use super::{Operator, refused};
 use crate::aside;
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
-use crate::lanes::{split, tally};
+use crate::lanes::split;
 use crate::log::bounds;
 
 const DOING: &str = "rewinding";
@@ -44,14 +46,49 @@ pub struct Rewound {
 }
 
 impl Operator {
-    /// Moves a destination's cursors back.
+    /// Moves a destination's cursors back in one transaction, then resolves the dead letters of that range in chunks.
+    /// The destination is paused until the last chunk, also after an interruption.
     pub fn rewind(&mut self, destination: &str, to: RewindTo) -> Result<Rewound, StoreError> {
         let reapply = self.reapply;
-        self.with_lanes("rewind", destination, |tx| {
-            let ledger = must_be_asked_for(tx, destination, reapply)?;
-            let first = first_event(tx, to)?;
-            let last_settled = first.prev();
-            let waits: Option<(String, i64)> = tx
+        split(&self.connection, destination)?;
+        let preview = self.preview(DOING, |tx| plan(tx, destination, to, reapply, 0));
+        if self.dry_run {
+            return preview;
+        }
+        // A refusal may no longer apply once the relay has saved its progress.
+        let counts = self.count_topics(preview.ok())?;
+        let (answer, mut next, mut chunk) = self.with_lanes("rewind", destination, |tx| {
+            let mut chunk = Chunk::start();
+            let answer = plan(tx, destination, to, reapply, counts.first)?;
+            let next = resolve_letters(tx, destination, answer.first, &mut chunk)?;
+            move_back(tx, destination, &answer, &counts)?;
+            Ok(((answer, next, chunk), json!(answer)))
+        })?;
+        while let Some(first) = next {
+            self.report(first.0 - answer.first.0, answer.events);
+            self.pause_after(&chunk);
+            (next, chunk) = self.with_lanes("rewind", destination, |tx| {
+                let mut chunk = Chunk::start();
+                Ok(((resolve_letters(tx, destination, first, &mut chunk)?, chunk), Json::Null))
+            })?;
+        }
+        self.report(answer.events, answer.events);
+        Ok(answer)
+    }
+}
+
+/// Checks a rewind and returns its range. A time is searched for from position `search_from` on.
+fn plan(
+    tx: &Connection,
+    destination: &str,
+    to: RewindTo,
+    reapply: bool,
+    search_from: i64,
+) -> Result<Rewound, StoreError> {
+    let ledger = must_be_asked_for(tx, destination, reapply)?;
+    let first = first_event(tx, to, search_from)?;
+    let last_settled = first.prev();
+    let waits: Option<(String, i64)> = tx
                 .query_row(
                     "SELECT line, first_seq FROM main.litepost_blocked WHERE destination = ?1 AND first_seq < ?2 AND waiting > 0 \
                      AND first_seq > ?3 ORDER BY first_seq LIMIT 1",
@@ -60,27 +97,28 @@ impl Operator {
                 )
                 .optional()
                 .doing(DOING)?;
-            if let Some((line, seq)) = waits {
-                return Err(refused(
-                    format!("event {seq} (ordering group {line}) comes before event {first} and is still pending"),
-                    "rewind to that event or an earlier one, or skip it first",
-                ));
-            }
-            letters_are_on_their_way(tx, destination, first)?;
-            let mut from = last_settled;
-            for lane in lanes(tx, destination)? {
-                if ledger {
-                    nothing_is_open_before(&lane, first)?;
-                }
-                from = from.max(lane.top());
-                go_back(tx, destination, &lane, last_settled, None)?;
-            }
-            forget_applied(tx, destination)?;
-            tally::again(tx, destination, first.0, from.0)?;
-            let answer = Rewound { first, from, events: (from.0 - last_settled.0).max(0), reapplied: ledger };
-            Ok((answer, json!(answer)))
-        })
+    if let Some((line, seq)) = waits {
+        return Err(refused(
+            format!("event {seq} (ordering group {line}) comes before event {first} and is still pending"),
+            "rewind to that event or an earlier one, or skip it first",
+        ));
     }
+    let mut from = last_settled;
+    for lane in lanes(tx, destination)? {
+        if ledger {
+            nothing_is_open_before(&lane, first)?;
+        }
+        from = from.max(lane.top());
+    }
+    Ok(Rewound { first, from, events: (from.0 - last_settled.0).max(0), reapplied: ledger })
+}
+
+fn move_back(tx: &Transaction<'_>, destination: &str, range: &Rewound, counts: &TopicCounts) -> Result<(), StoreError> {
+    for lane in lanes(tx, destination)? {
+        go_back(tx, destination, &lane, range.first.prev(), None)?;
+    }
+    forget_applied(tx, destination)?;
+    counts.record(tx, destination, range)
 }
 
 /// A target with a ledger is not rewound by the way: it would apply twice what it has applied once.
@@ -147,17 +185,38 @@ pub(super) fn go_back(
 
 /// The event of a dead letter is delivered again, discarded or not, so the letter is done with. Where it was replayed, the replay is: the relay passes
 /// over what it stands for ([`litepost_core::pipeline::Decisions::replayed`]).
-fn letters_are_on_their_way(tx: &Transaction<'_>, destination: &str, first: Seq) -> Result<(), StoreError> {
-    tx.execute(
-        "UPDATE main.litepost_dead SET replayed_at = ?3, replayed_as = seq, discarded_at = NULL \
-         WHERE destination = ?1 AND seq >= ?2 AND replayed_at IS NULL",
-        params![destination, first.0, clock::wall().0],
-    )
-    .doing(DOING)?;
-    Ok(())
+/// Works from `first` on until the chunk is full, and returns where to continue.
+fn resolve_letters(
+    tx: &Connection,
+    destination: &str,
+    first: Seq,
+    chunk: &mut Chunk,
+) -> Result<Option<Seq>, StoreError> {
+    const STEP: u16 = 25;
+    let mut next = Some(first.0);
+    while let Some(first) = next {
+        next = tx
+            .prepare_cached(
+                "SELECT seq FROM main.litepost_dead WHERE destination = ?1 AND seq > ?2 ORDER BY seq LIMIT 1 OFFSET ?3",
+            )
+            .and_then(|mut s| s.query_row(params![destination, first, STEP], |row| row.get(0)).optional())
+            .doing(DOING)?;
+        tx.prepare_cached(
+            "UPDATE main.litepost_dead SET replayed_at = ?4, replayed_as = seq, discarded_at = NULL \
+             WHERE destination = ?1 AND seq >= ?2 AND seq < ?3 AND replayed_at IS NULL",
+        )
+        .and_then(|mut s| s.execute(params![destination, first, next.unwrap_or(i64::MAX), clock::wall().0]))
+        .doing(DOING)?;
+        chunk.add(STEP.into(), 0);
+        if chunk.is_full() {
+            break;
+        }
+    }
+    pause_while(tx, destination, "rewind", next.is_some())?;
+    Ok(next.map(Seq))
 }
 
-pub(super) fn first_event(tx: &Connection, to: RewindTo) -> Result<Seq, StoreError> {
+pub(super) fn first_event(tx: &Connection, to: RewindTo, search_from: i64) -> Result<Seq, StoreError> {
     let (Some(newest), Some(oldest)) = bounds(tx)? else {
         return Err(refused(
             "the log is empty",
@@ -179,9 +238,9 @@ pub(super) fn first_event(tx: &Connection, to: RewindTo) -> Result<Seq, StoreErr
                     concat!(
                         "SELECT min(seq) FROM main.litepost_outbox WHERE ",
                         crate::stored::millis!("created_at"),
-                        " >= ?1"
+                        " >= ?1 AND seq >= ?2"
                     ),
-                    [at.0],
+                    [at.0, search_from],
                     |row| row.get(0),
                 )
                 .doing(DOING)?;

@@ -3,29 +3,33 @@
 //! Invariant: a skip only marks; the event is settled by the relay when it is next in its line, with a copy among the
 //! dead letters, so order holds and nothing is lost from sight.
 
+use std::collections::{BTreeSet, VecDeque};
+
 use litepost_core::{Event, Line, Seq, SeqRanges, Split};
 use rusqlite::{Connection, OptionalExtension as _, Transaction, params};
-use serde_json::json;
+use serde_json::{Value as Json, json};
 
-use super::{Operator, Scope, refused};
+use super::chunks::{Chunk, pause_while};
+use super::{Operator, Scope, count, refused};
 use crate::aside::{self, all_events};
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
 use crate::lanes::split_of;
-use crate::log::{LogReader, bounds};
+use crate::log::{LogReader, bounds, newest};
 
 const DOING: &str = "skipping events";
 
-/// Most events in one deed.
-const MOST: usize = 100_000;
+/// Candidates per read.
+const PAGE: u16 = 5_000;
 
 impl Operator {
     /// Marks events to be skipped by a destination, and returns those that were not yet. One that is settled already is an
     /// error.
     pub fn skip(&mut self, destination: &str, seqs: &[Seq]) -> Result<Vec<Seq>, StoreError> {
+        let dry_run = self.dry_run;
         self.with_lanes("skip", destination, |tx| {
             let lanes = lanes(tx, destination)?;
-            let mut marked = Vec::new();
+            let (mut marked, mut seen) = (Vec::new(), BTreeSet::new());
             for &seq in seqs {
                 must_be_in_log(tx, seq)?;
                 if !is_unsettled(tx, destination, &lanes, seq)? {
@@ -34,7 +38,7 @@ impl Operator {
                         "run `litepost dead list` to check whether it is a dead letter",
                     ));
                 }
-                if mark(tx, destination, seq)? {
+                if seen.insert(seq) && mark(tx, destination, seq, dry_run)? {
                     marked.push(seq);
                 }
             }
@@ -46,23 +50,67 @@ impl Operator {
     /// Marks everything of a topic or a key (or all) that a destination has not settled yet, and that is in the log now: up to the event
     /// at `up_to`, when there is one.
     pub fn skip_all(&mut self, destination: &str, scope: &Scope, up_to: Option<Seq>) -> Result<Vec<Seq>, StoreError> {
-        self.with_lanes("skip", destination, |tx| {
-            let lanes = lanes(tx, destination)?;
-            let mut skipped = Vec::new();
-            for seq in candidates(tx, destination, scope, up_to)? {
-                if is_unsettled(tx, destination, &lanes, seq)? && mark(tx, destination, seq)? {
-                    skipped.push(seq);
-                }
+        let mut all = Vec::new();
+        self.skip_each(destination, scope, up_to, |chunk| all.extend(chunk))?;
+        Ok(all)
+    }
+
+    /// As [`Operator::skip_all`], in constant memory: `each` receives every chunk once it is committed. The destination is
+    /// paused until the last chunk, also after an interruption.
+    pub fn skip_each(
+        &mut self,
+        destination: &str,
+        scope: &Scope,
+        up_to: Option<Seq>,
+        mut each: impl FnMut(Vec<Seq>),
+    ) -> Result<(), StoreError> {
+        let (dry_run, start) = (self.dry_run, settled_up_to(&self.connection, destination)?);
+        let last = newest(&self.connection)?.min(up_to.unwrap_or(Seq(i64::MAX)));
+        let (mut read_up_to, mut queue, mut is_first) = (start, VecDeque::new(), true);
+        loop {
+            if queue.len() < usize::from(PAGE) && read_up_to < last {
+                let page = candidates(&self.connection, destination, scope, read_up_to, last)?;
+                read_up_to = page.get(usize::from(PAGE) - 1).copied().unwrap_or(last);
+                queue.extend(page);
             }
-            let detail = json!({ "scope": scope.kind(), "name": scope.name(), "seqs": skipped });
-            Ok((skipped, detail))
-        })
+            let (skipped, chunk) = self.with_lanes("skip", destination, |tx| {
+                let (mut chunk, lanes, mut skipped) = (Chunk::start(), lanes(tx, destination)?, Vec::new());
+                while !chunk.is_full()
+                    && let Some(seq) = queue.pop_front()
+                {
+                    chunk.add(1, 0);
+                    let is_pending = match is_unsettled(tx, destination, &lanes, seq) {
+                        // Delivered and pruned since it was read.
+                        Err(StoreError::EventMissing { .. }) => false,
+                        other => other?,
+                    };
+                    if is_pending && mark(tx, destination, seq, dry_run)? {
+                        skipped.push(seq);
+                    }
+                }
+                if !dry_run {
+                    pause_while(tx, destination, "skip", !queue.is_empty() || read_up_to < last)?;
+                }
+                let detail = json!({ "scope": scope.kind(), "name": scope.name(), "seqs": skipped });
+                let detail = if is_first || !skipped.is_empty() { detail } else { Json::Null };
+                Ok(((skipped, chunk), detail))
+            })?;
+            each(skipped);
+            let done_up_to = queue.front().map_or(read_up_to, |seq| seq.prev());
+            self.report(done_up_to.0 - start.0, last.0.saturating_sub(start.0));
+            if done_up_to >= last {
+                return Ok(());
+            }
+            is_first = false;
+            self.pause_after(&chunk);
+        }
     }
 
     /// Accepts that the events missing from the log are lost, so that the destination goes on behind them. Returns the
     /// ranges, inclusive.
     pub fn accept_holes(&mut self, destination: &str) -> Result<Vec<(Seq, Seq)>, StoreError> {
         let (actor, reason) = (self.who.actor.clone(), self.who.reason.clone());
+        let dry_run = self.dry_run;
         self.with_lanes("accept holes", destination, |tx| {
             let holes = holes(tx, destination)?;
             if holes.is_empty() {
@@ -71,7 +119,7 @@ impl Operator {
                     "run `litepost status` to see the destination's state",
                 ));
             }
-            for (first, last) in &holes {
+            for (first, last) in holes.iter().filter(|_| !dry_run) {
                 tx.execute(
                     "INSERT INTO main.litepost_hole (first_seq, last_seq, accepted_at, actor, reason) \
                      VALUES (?1, ?2, ?3, ?4, ?5) \
@@ -180,39 +228,42 @@ fn event_at(tx: &Connection, seq: Seq) -> Result<Event, StoreError> {
     Ok(event)
 }
 
-/// What may be unsettled of a topic or key.
+/// The position up to which a destination has settled every event.
+pub(super) fn settled_up_to(tx: &Connection, destination: &str) -> Result<Seq, StoreError> {
+    tx.query_row(
+        "SELECT coalesce(min(bound), 0) FROM (SELECT min(acked) AS bound FROM main.litepost_cursor WHERE destination = ?1 \
+         UNION ALL SELECT min(first_seq) - 1 FROM main.litepost_blocked WHERE destination = ?1) WHERE bound IS NOT NULL",
+        [destination],
+        |row| row.get(0).map(Seq),
+    )
+    .doing("reading a destination's position")
+}
+
+/// The next page of events of a topic or key, after `after` and up to `last`.
 fn candidates(
-    tx: &Transaction<'_>,
+    tx: &Connection,
     destination: &str,
     scope: &Scope,
-    up_to: Option<Seq>,
+    after: Seq,
+    last: Seq,
 ) -> Result<Vec<Seq>, StoreError> {
-    let mut statement = tx
-        .prepare(&format!(
-            "SELECT seq FROM {} WHERE seq > (SELECT min(bound) FROM ( \
-               SELECT min(acked) AS bound FROM main.litepost_cursor WHERE destination = ?1 \
-               UNION ALL SELECT min(first_seq) - 1 FROM main.litepost_blocked WHERE destination = ?1) \
-               WHERE bound IS NOT NULL) \
-             AND (?2 <> 'topic' OR topic = ?3) AND (?2 <> 'key' OR key = ?3) AND (?4 IS NULL OR seq <= ?4) \
-             AND coalesce({}, ?1) = ?1 ORDER BY seq",
-            all_events(tx)?,
-            crate::log::only_for!()
-        ))
-        .doing(DOING)?;
-    let values = params![destination, scope.kind(), scope.name(), up_to.map(|seq| seq.0)];
-    let rows = statement.query_map(values, |row| row.get(0)).doing(DOING)?;
-    let seqs: Vec<i64> = rows.collect::<Result<_, _>>().doing(DOING)?;
-    if seqs.len() > MOST {
-        return Err(refused(
-            format!("{} events would be skipped; the limit is {MOST} at a time", seqs.len()),
-            "select fewer events, or recreate the destination with `start = \"now\"`",
-        ));
-    }
-    Ok(seqs.into_iter().map(Seq).collect())
+    let sql = format!(
+        "SELECT seq FROM {} WHERE seq > ?4 AND seq <= ?5 AND (?2 <> 'topic' OR topic = ?3) AND (?2 <> 'key' OR key = ?3) \
+         AND coalesce({}, ?1) = ?1 ORDER BY seq LIMIT {PAGE}",
+        all_events(tx)?,
+        crate::log::only_for!()
+    );
+    let values = params![destination, scope.kind(), scope.name(), after.0, last.0];
+    tx.prepare_cached(&sql).and_then(|mut s| s.query_map(values, |row| row.get(0).map(Seq))?.collect()).doing(DOING)
 }
 
 /// Whether it was not marked yet.
-fn mark(tx: &Transaction<'_>, destination: &str, seq: Seq) -> Result<bool, StoreError> {
+fn mark(tx: &Transaction<'_>, destination: &str, seq: Seq, dry_run: bool) -> Result<bool, StoreError> {
+    if dry_run {
+        return Ok(
+            count(tx, "main.litepost_skip WHERE destination = ?1 AND seq = ?2", params![destination, seq.0])? == 0
+        );
+    }
     let added = tx
         .prepare_cached("INSERT OR IGNORE INTO main.litepost_skip (destination, seq) VALUES (?1, ?2)")
         .and_then(|mut s| s.execute(params![destination, seq.0]))
@@ -224,14 +275,7 @@ fn mark(tx: &Transaction<'_>, destination: &str, seq: Seq) -> Result<bool, Store
 pub(super) fn holes(tx: &Transaction<'_>, destination: &str) -> Result<Vec<(Seq, Seq)>, StoreError> {
     let doing = "checking for gaps";
     // The relay reads from the oldest event on that waits in a line.
-    let acked: i64 = tx
-        .query_row(
-            "SELECT coalesce(min(bound), 0) FROM (SELECT min(acked) AS bound FROM main.litepost_cursor WHERE destination = ?1 \
-             UNION ALL SELECT min(first_seq) - 1 FROM main.litepost_blocked WHERE destination = ?1) WHERE bound IS NOT NULL",
-            [destination],
-            |row| row.get(0),
-        )
-        .doing(doing)?;
+    let acked = settled_up_to(tx, destination)?.0;
     let mut statement = tx
         .prepare(
             "SELECT before + 1, seq - 1 FROM \

@@ -56,7 +56,7 @@ impl Pulses {
 
 impl Operator {
     /// One deed on the state of a destination's lanes, while nobody delivers from any of them. A dry run takes no
-    /// lane: it tells what would be done to the state as it is.
+    /// lane: it tells what would be done to the state as it is. A null detail writes no audit entry.
     pub(super) fn with_lanes<T>(
         &mut self,
         action: &'static str,
@@ -157,9 +157,11 @@ impl Operator {
         {
             detail.insert("taken_by_force".into(), held.into());
         }
-        audit::write(&tx, &self.who, action, destination, &detail)?;
+        if !detail.is_null() {
+            audit::write(&tx, &self.who, action, destination, &detail)?;
+        }
         forget_wish(&tx, destination, &self.nonce)?;
-        finish(tx, false, action)?;
+        finish(tx, action)?;
         Ok(Some(answer))
     }
 

@@ -29,9 +29,13 @@ pub struct Deed {
 /// version that has no dead letters.
 pub fn skip_waiting(connection: &mut Connection, namespace: &str, seq: i64, deed: &Deed) -> Result<bool, StoreError> {
     let doing = "skipping a sqloutbox row";
-    let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing)?;
+    let tx = begin(connection, deed, doing)?;
     if !Layout::read(&tx)?.is_some_and(|layout| layout.dead) {
         return Ok(false);
+    }
+    if deed.dry_run {
+        let sql = "SELECT 1 FROM main.outbox_queue WHERE namespace = ?1 AND seq = ?2 AND synced = 0";
+        return tx.prepare(sql).and_then(|mut s| s.exists(params![namespace, seq])).doing(doing);
     }
     let copied = tx
         .execute(
@@ -73,8 +77,14 @@ pub fn replay_dead(
     deed: &Deed,
 ) -> Result<Option<i64>, StoreError> {
     let doing = "replaying a sqloutbox dead letter";
-    let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing)?;
+    let tx = begin(connection, deed, doing)?;
     let Some(layout) = Layout::read(&tx)?.filter(|layout| layout.dead) else { return Ok(None) };
+    if deed.dry_run {
+        let sql = "SELECT 1 + max((SELECT coalesce(max(seq), 0) FROM main.outbox_queue), \
+                   (SELECT coalesce(max(seq), 0) FROM main.sqlite_sequence WHERE name = 'outbox_queue')) \
+                   FROM main.outbox_dead_log WHERE namespace = ?1 AND seq = ?2";
+        return tx.query_row(sql, params![namespace, seq], |row| row.get(0)).optional().doing(doing);
+    }
     let (column, value) = if layout.source { ("source, ", "coalesce(source, ''), ") } else { ("", "") };
     let new = tx
         .query_row(
@@ -114,6 +124,11 @@ pub fn replay_dead(
     Ok(Some(new))
 }
 
+fn begin<'a>(connection: &'a mut Connection, deed: &Deed, doing: &'static str) -> Result<Transaction<'a>, StoreError> {
+    let behavior = if deed.dry_run { TransactionBehavior::Deferred } else { TransactionBehavior::Immediate };
+    connection.transaction_with_behavior(behavior).doing(doing)
+}
+
 fn finish(
     tx: Transaction<'_>,
     deed: &Deed,
@@ -124,5 +139,5 @@ fn finish(
     if matches!(schema::version(&tx)?, SchemaState::Current(_) | SchemaState::Older(_)) {
         audit::write(&tx, &deed.who, action, None, detail)?;
     }
-    if deed.dry_run { tx.rollback() } else { tx.commit() }.doing(doing)
+    tx.commit().doing(doing)
 }

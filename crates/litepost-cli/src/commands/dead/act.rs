@@ -6,16 +6,15 @@ use std::time::Duration;
 use clap::Args;
 use litepost::dead::{self, DeadFilter};
 use litepost::operate::Replayed;
+use serde_json::json;
 
 use super::select::{By, Select};
 use super::{document, open};
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::hands::{self, Hands, Taking};
+use crate::listing::JsonList;
 use crate::output::{self, Out};
-
-/// Letters in one transaction when there is no rate: a lock held for some milliseconds.
-const AT_ONCE: u32 = 200;
 
 /// Deliver dead letters again, each to the destination that did not get it.
 #[derive(Debug, Args)]
@@ -108,11 +107,41 @@ fn places(place: &Where, ids: bool) -> Result<Vec<PathBuf>, Failure> {
     Ok(files)
 }
 
+/// What a replay has done so far.
+struct Replays {
+    list: JsonList,
+    count: usize,
+    waiting: usize,
+    put_back: bool,
+    printed: Result<(), Failure>,
+}
+
+impl Replays {
+    fn add(&mut self, command: &Replay, replayed: &[Replayed]) {
+        self.count += replayed.len();
+        self.waiting += replayed.iter().filter(|one| one.waits).count();
+        if command.json {
+            self.list.extend(replayed.iter().map(|one| json!(one)));
+        } else if self.printed.is_ok() {
+            self.printed = print_replayed(command, replayed);
+        }
+    }
+}
+
 pub(super) fn replay(command: &Replay) -> Result<(), Failure> {
     command.which.by.check(&command.place)?;
+    let mut replays =
+        Replays { list: JsonList::new("replayed"), count: 0, waiting: 0, put_back: false, printed: Ok(()) };
+    let outcome = replay_in_files(command, &mut replays);
+    if outcome.is_err() && replays.count == 0 {
+        return outcome;
+    }
+    outcome.and(summarize(command, replays))
+}
+
+fn replay_in_files(command: &Replay, replays: &mut Replays) -> Result<(), Failure> {
     let filter = command.which.filter()?;
-    let mut replayed = Vec::new();
-    let mut put_back = false;
+    let interval = command.rate.map(|rate| Duration::try_from_secs_f64(1.0 / rate).unwrap_or(Duration::MAX));
     for path in places(&command.place, command.which.names_ids())? {
         let mut operator = command.hands.open_taking(&path, command.taking)?;
         let about = |error: litepost::StoreError| Failure::from(error).about(&path);
@@ -120,49 +149,16 @@ pub(super) fn replay(command: &Replay) -> Result<(), Failure> {
             let (destination, key) = (command.which.by.destination.as_deref(), command.which.by.key.as_deref());
             let done =
                 operator.replay_in_order(destination.unwrap_or_default(), key.unwrap_or_default()).map_err(about)?;
-            put_back |= done.put_back;
-            replayed.extend(done.replayed);
-            continue;
-        }
-        let (limit, pause) = match command.rate {
-            Some(rate) if !command.hands.dry_run => (1, Duration::from_secs_f64(1.0 / rate)),
-            _ => (AT_ONCE, Duration::ZERO),
-        };
-        if command.which.names_ids() || command.hands.dry_run {
-            let whole = DeadFilter { limit: u32::MAX, ..filter.clone() };
-            replayed.extend(operator.replay(&whole).map_err(about)?);
-            continue;
-        }
-        // Letters that die again while this runs are not its business, or it might never end.
-        let until = filter.dead_until.unwrap_or(litepost_core::Millis(crate::clock::wall_ms().saturating_add(1)));
-        let part = DeadFilter { limit, dead_until: Some(until), ..filter.clone() };
-        loop {
-            let some = match operator.replay(&part) {
-                Ok(some) => some,
-                Err(error) => {
-                    if !replayed.is_empty() {
-                        tell_replayed(command, &replayed, put_back)?;
-                    }
-                    return Err(about(error));
-                }
-            };
-            let last = some.len() < limit as usize;
-            replayed.extend(some);
-            if last {
-                break;
-            }
-            std::thread::sleep(pause);
+            replays.put_back |= done.put_back;
+            replays.add(command, &done.replayed);
+        } else {
+            operator.replay_each(&filter, interval, |chunk| replays.add(command, &chunk)).map_err(about)?;
         }
     }
-    tell_replayed(command, &replayed, put_back)
+    Ok(())
 }
 
-fn tell_replayed(command: &Replay, replayed: &[Replayed], put_back: bool) -> Result<(), Failure> {
-    if command.json {
-        return output::json(&serde_json::json!({
-            "dry_run": command.hands.dry_run, "replayed": replayed, "put_back": put_back
-        }));
-    }
+fn print_replayed(command: &Replay, replayed: &[Replayed]) -> Result<(), Failure> {
     let mut out = Out::new();
     for one in replayed {
         out.line(format_args!(
@@ -175,16 +171,25 @@ fn tell_replayed(command: &Replay, replayed: &[Replayed], put_back: bool) -> Res
             one.replayed_as
         ))?;
     }
-    match replayed.iter().filter(|one| one.waits).count() {
+    out.flush()
+}
+
+fn summarize(command: &Replay, replays: Replays) -> Result<(), Failure> {
+    if command.json {
+        return replays.list.finish(json!({ "dry_run": command.hands.dry_run, "put_back": replays.put_back }));
+    }
+    replays.printed?;
+    let mut out = Out::new();
+    match replays.waiting {
         0 => {}
         waiting => out.line(format_args!(
             "{waiting} replayed events are pending because their key is held behind a dead letter; `litepost \
              status` shows how to release it (--in-order replays ahead of the held events)"
         ))?,
     }
-    match replayed.len() {
+    match replays.count {
         0 => out.line("no dead letter matches")?,
-        n if put_back => {
+        n if replays.put_back => {
             out.line(format_args!("{n} replayed ahead of their key's pending events; the key is no longer held"))?;
         }
         _ => {}
@@ -195,43 +200,37 @@ fn tell_replayed(command: &Replay, replayed: &[Replayed], put_back: bool) -> Res
 pub(super) fn discard(command: &Discard) -> Result<(), Failure> {
     command.which.by.check(&command.place)?;
     let filter = DeadFilter { limit: u32::MAX, ..command.which.filter()? };
-    let mut ids = Vec::new();
+    let (mut ids, mut count) = (JsonList::new("discarded"), 0);
     for path in places(&command.place, command.which.names_ids())? {
         let mut operator = command.hands.open(&path)?;
-        let letters = operator.discard(&filter).map_err(|error| Failure::from(error).about(&path))?;
-        ids.extend(letters.into_iter().map(|letter| letter.dead_id));
+        let discarded = operator.discard_each(&filter, |chunk| {
+            count += chunk.len();
+            ids.extend(chunk.iter().filter(|_| command.json).map(|letter| letter.dead_id.into()));
+        });
+        discarded.map_err(|error| Failure::from(error).about(&path))?;
     }
     if command.json {
-        return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "discarded": ids }));
+        return ids.finish(json!({ "dry_run": command.hands.dry_run }));
     }
     let mut out = Out::new();
     out.line(format_args!(
         "{} {} dead letters; they are kept until you run `litepost dead purge --older-than AGE`",
         command.hands.would("discarded", "would discard"),
-        ids.len()
+        count
     ))?;
     out.flush()
 }
 
 pub(super) fn purge(command: &Purge) -> Result<(), Failure> {
     command.by.check(&command.place)?;
-    let filter = DeadFilter { limit: AT_ONCE, ..command.by.filter() };
+    let filter = command.by.filter();
     let mut purged = 0;
     for path in hands::files(&command.place)? {
         let mut operator = command.hands.open(&path)?;
-        let filter =
-            if command.hands.dry_run { DeadFilter { limit: u32::MAX, ..filter.clone() } } else { filter.clone() };
-        loop {
-            let some =
-                operator.purge(&filter, command.older_than).map_err(|error| Failure::from(error).about(&path))?;
-            purged += some;
-            if command.hands.dry_run || some < AT_ONCE as usize {
-                break;
-            }
-        }
+        purged += operator.purge(&filter, command.older_than).map_err(|error| Failure::from(error).about(&path))?;
     }
     if command.json {
-        return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "purged": purged }));
+        return output::json(&json!({ "dry_run": command.hands.dry_run, "purged": purged }));
     }
     let mut out = Out::new();
     out.line(format_args!("{} {purged} dead letters", command.hands.would("purged", "would purge")))?;
