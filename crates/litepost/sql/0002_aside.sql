@@ -55,6 +55,7 @@ WHEN NEW.seq <> -1
   OR (NEW.topic > '') IS NOT TRUE OR instr(NEW.topic, CAST(x'00' AS TEXT)) > 0
   OR (NEW.payload >= '') IS NOT TRUE OR (NEW.id > '') IS NOT TRUE OR NEW.type IS NULL OR NEW.created_at IS NULL
   OR NEW.headers IS NOT NULL OR NEW.version IS NOT NULL OR NEW.dedup_key IS NOT NULL
+  OR length(CAST(NEW.payload AS BLOB)) > 1024
 BEGIN
   SELECT CASE
     WHEN NEW.seq <> -1
@@ -63,6 +64,16 @@ BEGIN
       THEN RAISE(ABORT, 'litepost: topic must be a text that is not empty and has no NUL character')
     WHEN NEW.payload IS NULL OR typeof(NEW.payload) NOT IN ('text', 'blob')
       THEN RAISE(ABORT, 'litepost: payload must be TEXT or BLOB; serialise the value before the INSERT')
+    -- Replays and rows taken over from sqloutbox were accepted before, so the size limits do not apply to them.
+    WHEN coalesce(NEW.only_for, '') = ''
+        AND length(CAST(NEW.payload AS BLOB)) > 1024 AND length(CAST(NEW.payload AS BLOB)) >
+        coalesce((SELECT CAST(value AS INTEGER) FROM litepost_meta WHERE name = 'max_payload_bytes'), 67108864)
+        AND coalesce(instr(NEW.headers, '"sqloutbox-seq"'), 0) = 0
+      THEN RAISE(ABORT, 'litepost: payload is larger than max_payload_bytes (default 64 MiB); send a reference to it, or raise the limit')
+    WHEN coalesce(NEW.only_for, '') = ''
+        AND length(CAST(NEW.headers AS BLOB)) > 1024 AND length(CAST(NEW.headers AS BLOB)) >
+        coalesce((SELECT CAST(value AS INTEGER) FROM litepost_meta WHERE name = 'max_header_bytes'), 1048576)
+      THEN RAISE(ABORT, 'litepost: headers are larger than max_header_bytes (default 1 MiB); move the data to the payload, or raise the limit')
     WHEN NEW.id IS NULL OR NEW.id = ''
       THEN RAISE(ABORT, 'litepost: id must not be NULL or empty; leave it out to have one made')
     WHEN NEW.type IS NULL

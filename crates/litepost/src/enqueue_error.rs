@@ -15,6 +15,14 @@ pub enum EnqueueError {
         /// The limit that is set.
         max_pending: i64,
     },
+    /// `max_pending_bytes` is reached.
+    #[error(
+        "the outbox is full: max_pending_bytes is {max_pending_bytes}, and at least that many bytes wait for delivery"
+    )]
+    FullOfBytes {
+        /// The limit that is set.
+        max_pending_bytes: i64,
+    },
     /// Another transaction has written this version of this key, or a later one.
     #[error("this key has this version already, or a later one")]
     DuplicateVersion,
@@ -120,9 +128,15 @@ impl EnqueueError {
 
     fn from_guard(guard: &str) -> Self {
         let starts = |prefix: &str| guard.starts_with(prefix);
-        if let Some(rest) = guard.strip_prefix("outbox is full: max_pending is ") {
-            let digits = rest.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
-            return Self::Full { max_pending: digits.parse().unwrap_or(0) };
+        let number_after = |prefix: &str| {
+            let digits = guard.strip_prefix(prefix)?.split(|c: char| !c.is_ascii_digit()).next()?;
+            Some(digits.parse().unwrap_or(0))
+        };
+        if let Some(max_pending) = number_after("outbox is full: max_pending is ") {
+            return Self::Full { max_pending };
+        }
+        if let Some(max_pending_bytes) = number_after("outbox is full: max_pending_bytes is ") {
+            return Self::FullOfBytes { max_pending_bytes };
         }
         if starts("this key has this version already") {
             Self::DuplicateVersion
@@ -142,7 +156,9 @@ impl EnqueueError {
     /// What to do about it.
     pub fn hint(&self) -> &'static str {
         match self {
-            Self::Full { .. } => "slow down or shed load; check `litepost status` for a destination that is down",
+            Self::Full { .. } | Self::FullOfBytes { .. } => {
+                "slow down or shed load; check `litepost status` for a destination that is down"
+            }
             Self::DuplicateVersion => {
                 "reload the aggregate and retry the transaction with the next version, or let litepost assign the \
                  version"
@@ -177,7 +193,7 @@ impl EnqueueError {
 
     /// Whether the same transaction may succeed in a moment, unchanged.
     pub fn is_transient(&self) -> bool {
-        matches!(self, Self::Busy | Self::StaleSnapshot | Self::Full { .. } | Self::DiskFull)
+        matches!(self, Self::Busy | Self::StaleSnapshot | Self::Full { .. } | Self::FullOfBytes { .. } | Self::DiskFull)
     }
 }
 

@@ -43,6 +43,8 @@ mod integrity;
 #[cfg(feature = "rusqlite")]
 pub mod lanes;
 #[cfg(feature = "rusqlite")]
+pub mod limits;
+#[cfg(feature = "rusqlite")]
 pub mod locate;
 #[cfg(feature = "rusqlite")]
 pub mod log;

@@ -3,7 +3,7 @@
 //! Invariant: every line is written, or named with its reason and the exit code is not 0. Without `--atomic` the lines
 //! before a bad one are committed and the ones behind it are not read, so that the input can be continued there.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 use litepost::failpoint::{self, Point};
@@ -24,6 +24,7 @@ use crate::telemetry::Telemetry;
 mod input;
 mod lines;
 mod open;
+mod payload;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -123,7 +124,7 @@ pub(crate) fn run(command: &Enqueue) -> Result<(), Failure> {
     if let Some(file) = &command.jsonl {
         return lines::run(command, &place, file);
     }
-    let mut event = command.event()?;
+    let mut event = command.event(&place)?;
     let telemetry = Telemetry::start()?;
     let given = command.headers.iter().find(|(name, _)| name == TRACEPARENT).map(|(_, value)| value.as_str());
     let attributes = [
@@ -187,14 +188,14 @@ fn commit(tx: Transaction<'_>) -> Result<(), EnqueueError> {
 }
 
 impl Enqueue {
-    fn event(&self) -> Result<NewEvent, Failure> {
+    fn event(&self, place: &Place) -> Result<NewEvent, Failure> {
         let topic = self
             .topic
             .clone()
             .ok_or_else(|| Failure::user("no topic", "give --topic NAME, or --jsonl FILE for events from a file"))?;
         let payload = match (&self.payload, &self.payload_file) {
             (Some(text), _) => NewPayload::Text(text.clone()),
-            (None, Some(file)) => read_payload(file)?,
+            (None, Some(file)) => payload::read(file, &place.outbox_for(self.app.as_deref(), &topic)?)?,
             (None, None) => {
                 return Err(Failure::user(
                     "no payload",
@@ -229,22 +230,6 @@ impl Enqueue {
         }
         Ok(event)
     }
-}
-
-fn read_payload(file: &Path) -> Result<NewPayload, Failure> {
-    let read = if file == Path::new("-") {
-        let mut bytes = Vec::new();
-        std::io::Read::read_to_end(&mut std::io::stdin().lock(), &mut bytes).map(|_| bytes)
-    } else {
-        std::fs::read(file)
-    };
-    let bytes = read.map_err(|error| {
-        Failure::user(format!("the payload's file {} cannot be read: {error}", file.display()), "check the path")
-    })?;
-    Ok(match String::from_utf8(bytes) {
-        Ok(text) => NewPayload::Text(text),
-        Err(error) => NewPayload::from(error.into_bytes()),
-    })
 }
 
 impl Place {

@@ -92,12 +92,19 @@ pub(crate) fn run(command: &Migrate) -> Result<(), Failure> {
         failed = true;
     }
     let outboxes = place.outboxes();
+    let byte_limits = if let Place::Config(config) = &place { config.byte_limits() } else { Vec::new() };
     for path in place.files() {
         let policy = outboxes.iter().find(|outbox| outbox.path == path).map(|outbox| outbox.policy);
         // A configuration without the key leaves the limit of the file as it is.
         let configured = policy.filter(|policy| policy.max_pending.is_some() || policy.unlimited);
         let limit = command.max_pending.or(configured.map(|policy| Limit(policy.max_pending)));
-        match migrate(&path, !command.no_create, limit, command.views).map_err(|failure| failure.about(&path)) {
+        let migrated = migrate(&path, !command.no_create, limit, command.views).and_then(|done| {
+            for (_, limit, bytes) in byte_limits.iter().filter(|limit| limit.0 == path) {
+                litepost::limits::set(&mut connection::open(&path, Access::ReadWrite)?, *limit, *bytes)?;
+            }
+            Ok(done)
+        });
+        match migrated.map_err(|failure| failure.about(&path)) {
             Ok(done) => all.push(done),
             Err(failure) if matches!(place, Place::Database(_)) => return Err(failure),
             // The other files are none of this one's business.

@@ -95,6 +95,7 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
     let listening = runtime.block_on(run_admin::start(&command.admin, &config, &relay, telemetry.meter()))?;
     let mut relay = Relay::new(relay).when_ready(systemd::ready);
     relay.unrouted_retention().set(config.retain_unrouted());
+    relay.unrouted_retention().set_byte_limits(config.byte_limits());
     runtime.spawn(systemd::watchdog(relay.pulse()));
     runtime.spawn(verify_when_asked(files.clone()));
     if let Some(path) = config.source.path.clone().filter(|_| !command.until_idle) {

@@ -31,6 +31,7 @@ mod hostile_config;
 mod inbox;
 mod init;
 mod input;
+mod limits;
 mod load;
 mod logging;
 mod many_hands;

@@ -7,7 +7,7 @@ use std::fmt;
 use std::path::Path;
 
 use super::keys::{
-    AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions,
+    AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, LimitOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions,
 };
 use super::load::Config;
 use super::masked;
@@ -244,7 +244,7 @@ masked! {
 
 options! {
     AdminBuilder: AdminOptions;
-    AppBuilder: AppOptions, UnroutedOptions, DeliveryOptions;
+    AppBuilder: AppOptions, UnroutedOptions, LimitOptions, DeliveryOptions;
     TargetBuilder: SinkOptions, EventsTableOptions, DeliveryOptions;
     TableBuilder: DeliveryOptions;
     RetryBuilder: RetryOptions;

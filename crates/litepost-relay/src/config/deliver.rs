@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use litepost::limits::ByteLimit;
 use litepost::locate::Routing;
 use litepost_core::{PipelineConfig, Split, TopicFilter};
 
@@ -39,6 +40,23 @@ impl Config {
             .iter()
             .flat_map(|app| app.files().into_iter().map(|file| (file.path, app.retain_unrouted_ms)))
             .collect()
+    }
+
+    /// The size limits that this configuration sets, with their outbox files. `None` removes a limit.
+    #[must_use]
+    pub fn byte_limits(&self) -> Vec<(PathBuf, ByteLimit, Option<i64>)> {
+        let mut all = Vec::new();
+        for app in &self.apps {
+            for (limit, given) in [
+                (ByteLimit::Payload, &app.limits.max_payload_bytes),
+                (ByteLimit::Headers, &app.limits.max_header_bytes),
+                (ByteLimit::Pending, &app.limits.max_pending_bytes),
+            ] {
+                let Some(given) = given else { continue };
+                all.extend(app.files().into_iter().map(|file| (file.path, limit, given.value.0)));
+            }
+        }
+        all
     }
 }
 

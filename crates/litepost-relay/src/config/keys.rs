@@ -9,7 +9,9 @@ use litepost_core::pipeline::OnDead;
 use super::admin::{Address, Token};
 use super::problem::{Problem, Span};
 use super::reader::{Entry, join};
-use super::values::{Bytes, Count, Factor, Headers, InjectOutboxSeq, KeepFor, Kind, Limit, Time, TimeOrNever, Topics};
+use super::values::{
+    Bytes, BytesOrNever, Count, Factor, Headers, InjectOutboxSeq, KeepFor, Kind, Limit, Time, TimeOrNever, Topics,
+};
 use super::words::{Dedupe, Start};
 
 /// A value with the place it was given at.
@@ -202,6 +204,25 @@ keys! {
         #[default = "\"7d\""]
         #[scope = Own]
         retain_unrouted: KeepFor,
+    }
+}
+
+keys! {
+    /// The size limits of `[app.NAME]`, which are stored in each of its outbox files.
+    pub struct LimitKeys / LimitOptions {
+        /// Maximum size of an event's payload. A larger one fails the producer's INSERT.
+        #[default = "\"64MiB\""]
+        #[scope = Own]
+        max_payload_bytes: BytesOrNever,
+        /// Maximum size of an event's headers, as JSON. Larger ones fail the producer's INSERT.
+        #[default = "\"1MiB\""]
+        #[scope = Own]
+        max_header_bytes: BytesOrNever,
+        /// Maximum size of the payloads and headers of all pending events in an outbox file. At the limit, the
+        /// producer's INSERT fails.
+        #[default = "\"never\""]
+        #[scope = Own]
+        max_pending_bytes: BytesOrNever,
     }
 }
 

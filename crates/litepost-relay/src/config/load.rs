@@ -11,12 +11,15 @@ use super::problem::{ConfigError, FINDINGS_MAX, Problem, Severity, Source, folde
 use super::reader::{self, Node};
 use super::resolve::{self, App, OutboxFile};
 use super::spec;
+use super::values::{Bytes, Kind as _, show_bytes};
 use super::variables::Variables;
 
 /// The names that are looked for, in this order.
 pub const FILE_NAMES: [&str; 2] = ["litepost.toml", "outbox.toml"];
-/// No configuration is larger; a path to a log or a database is a slip.
-const BYTES_MAX: u64 = 1 << 20;
+/// The default size limit. A larger file is usually a log or a database, named by mistake.
+const BYTES_MAX: i64 = 1 << 20;
+/// The variable that changes the size limit.
+const BYTES_MAX_VARIABLE: &str = "LITEPOST_MAX_CONFIG_BYTES";
 
 /// A configuration without errors.
 #[derive(Clone, Debug)]
@@ -86,7 +89,7 @@ impl Config {
 
     /// As [`Config::load`], with other variables.
     pub fn load_with(path: &Path, mut variables: Variables, purpose: Purpose) -> Result<Self, ConfigError> {
-        let text = read_file(path)?;
+        let text = read_file(path, &variables)?;
         let folder = folder_of(path);
         variables.read_dotenv(&folder)?;
         if purpose == Purpose::Deliver {
@@ -118,13 +121,20 @@ impl Config {
     }
 }
 
-fn read_file(path: &Path) -> Result<String, ConfigError> {
+fn read_file(path: &Path, variables: &Variables) -> Result<String, ConfigError> {
     let fault = |error: std::io::Error| ConfigError::Read { path: path.to_path_buf(), error };
-    let mut bytes = Vec::new();
+    let limit = match variables.get(BYTES_MAX_VARIABLE).filter(|text| !text.is_empty()) {
+        Some(text) => Bytes::read(&reader::from_toml(&toml::Value::String(text)))
+            .map_err(|_| fault(std::io::Error::other(format!("{BYTES_MAX_VARIABLE} must be {}", Bytes::describe()))))?,
+        None => Bytes(BYTES_MAX),
+    };
+    let (limit, mut bytes) = (limit.0.unsigned_abs(), Vec::new());
     // A device has no size and no end.
-    std::fs::File::open(path).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes)).map_err(fault)?;
-    if bytes.len() as u64 > BYTES_MAX {
-        return Err(fault(std::io::Error::other("the file is larger than 1 MiB, the limit for a configuration")));
+    std::fs::File::open(path).and_then(|file| file.take(limit + 1).read_to_end(&mut bytes)).map_err(fault)?;
+    if bytes.len() as u64 > limit {
+        let limit = show_bytes(bytes.len() - 1);
+        let message = format!("the file is larger than {limit}, the limit for a configuration ({BYTES_MAX_VARIABLE})");
+        return Err(fault(std::io::Error::other(message)));
     }
     String::from_utf8(bytes).map_err(|error| {
         let valid = error.utf8_error().valid_up_to();

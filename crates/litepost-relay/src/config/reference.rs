@@ -4,7 +4,7 @@
 
 use std::fmt::Write as _;
 
-use super::keys::{AdminKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, RetryKeys, Scope, SinkKeys, UnroutedKeys};
+use super::keys::{AdminKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, RetryKeys, Scope, SinkKeys, UnroutedKeys};
 
 const HEAD: &str = include_str!("reference_head.md");
 
@@ -14,6 +14,7 @@ pub fn reference() -> String {
     let mut page = HEAD.to_owned();
     table(&mut page, "Keys of `[app.NAME]`", "", AppKeys::KEYS);
     table(&mut page, "Unrouted events", "In `[app.NAME]`.", UnroutedKeys::KEYS);
+    table(&mut page, "Size limits", "In `[app.NAME]`. See [Limits](limits.md).", LimitKeys::KEYS);
     table(&mut page, "Keys of `[app.NAME.sink.S]`", "In addition to `type` and `connection`.", SinkKeys::KEYS);
     table(&mut page, "Storing events in a SQL database", "In `[app.NAME.db.D]`.", EventsTableKeys::KEYS);
     let groups = [

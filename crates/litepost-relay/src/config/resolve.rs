@@ -31,6 +31,7 @@ pub struct App {
     pub(crate) pattern: Option<Pattern>,
     /// How long unrouted events are kept, in milliseconds; `None` for ever.
     pub(crate) retain_unrouted_ms: Option<i64>,
+    pub(crate) limits: super::keys::LimitKeys,
 }
 
 /// Where an application keeps its events.
@@ -186,6 +187,7 @@ fn app(
         destinations,
         level: spec.level.clone(),
         retain_unrouted_ms,
+        limits: spec.limits.clone(),
     })
 }
 

@@ -4,7 +4,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::keys::{AdminKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, RetryKeys, SinkKeys, UnroutedKeys};
+use super::keys::{AdminKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, RetryKeys, SinkKeys, UnroutedKeys};
 use super::reference::unwrapped;
 use crate::sink::SinkType;
 use crate::sinks;
@@ -111,7 +111,7 @@ fn app() -> Value {
     let mut own = retry();
     own.insert("sink".into(), family(false));
     own.insert("db".into(), family(true));
-    let mut app = object(&[AppKeys::KEYS, UnroutedKeys::KEYS, Delivery::KEYS], own);
+    let mut app = object(&[AppKeys::KEYS, UnroutedKeys::KEYS, LimitKeys::KEYS, Delivery::KEYS], own);
     app["oneOf"] = json!([{ "required": ["database"] }, { "required": ["db_dir"] }]);
     app
 }

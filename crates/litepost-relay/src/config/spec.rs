@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use super::keys::{AppKeys, Delivery, EventsTableKeys, Given, KeySpec, RetryKeys, SinkKeys, UnroutedKeys};
+use super::keys::{AppKeys, Delivery, EventsTableKeys, Given, KeySpec, LimitKeys, RetryKeys, SinkKeys, UnroutedKeys};
 use super::problem::{FINDINGS_MAX, Problem, Span};
 use super::reader::{Entry, Node, Value, join, nearest};
 use super::values::{self, Kind as _, quoted};
@@ -17,6 +17,7 @@ pub(crate) struct AppSpec {
     pub(crate) span: Option<Span>,
     pub(crate) keys: AppKeys,
     pub(crate) unrouted: UnroutedKeys,
+    pub(crate) limits: LimitKeys,
     pub(crate) level: Level,
     pub(crate) targets: Vec<TargetSpec>,
     /// Some that are not among them were reported.
@@ -140,12 +141,14 @@ fn app(name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -
                 }
             }
             _ => {
-                let own = spec.keys.take(entry, &path, problems) || spec.unrouted.take(entry, &path, problems);
+                let own = spec.keys.take(entry, &path, problems)
+                    || spec.unrouted.take(entry, &path, problems)
+                    || spec.limits.take(entry, &path, problems);
                 if !own && !spec.level.take(entry, &path, problems) {
                     unknown(
                         entry,
                         &path,
-                        &[AppKeys::KEYS, UnroutedKeys::KEYS, Delivery::KEYS],
+                        &[AppKeys::KEYS, UnroutedKeys::KEYS, LimitKeys::KEYS, Delivery::KEYS],
                         &["sink", "db", "retry"],
                         problems,
                     );

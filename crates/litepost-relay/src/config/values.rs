@@ -204,6 +204,26 @@ impl Kind for Bytes {
     }
 }
 
+/// A size limit of an outbox file, or `"never"`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BytesOrNever(pub Option<i64>);
+
+impl Kind for BytesOrNever {
+    fn read(node: &Node) -> Result<Self, String> {
+        match (&node.value, Bytes::read(node)) {
+            (Value::Text(text), _) if text == "never" => Ok(Self(None)),
+            (_, Ok(Bytes(bytes))) if bytes >= litepost::limits::BYTES_MIN => Ok(Self(Some(bytes))),
+            _ => expected(&Self::describe(), node),
+        }
+    }
+    fn schema() -> serde_json::Value {
+        json!({"anyOf": [{"type": "integer", "minimum": litepost::limits::BYTES_MIN}, {"type": "string"}]})
+    }
+    fn describe() -> String {
+        "a size from 1 KiB to 1 TiB, such as \"4MiB\", or \"never\"".into()
+    }
+}
+
 /// The shortest text for a number of bytes.
 pub(crate) fn show_bytes(bytes: usize) -> String {
     const UNITS: [(usize, &str); 3] = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];

@@ -1,4 +1,4 @@
-//! How long each outbox file keeps the events that no destination takes.
+//! How long each outbox file keeps the events that no destination takes, and its size limits.
 //!
 //! Set by whoever owns the configuration, read by each file's housekeeping. Invariant: a file without an entry keeps the
 //! retention that is stored in it.
@@ -9,10 +9,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use litepost::StoreError;
 use litepost::lanes::LaneStore;
+use litepost::limits::ByteLimit;
 
 /// The retention of unrouted events by file. Clones share their values, so a running relay follows changes.
 #[derive(Clone, Debug, Default)]
-pub struct UnroutedRetention(Arc<Mutex<HashMap<PathBuf, Option<i64>>>>);
+pub struct UnroutedRetention(Arc<Mutex<HashMap<PathBuf, Option<i64>>>>, Arc<Mutex<ByteLimits>>);
+
+type ByteLimits = Vec<(PathBuf, ByteLimit, Option<i64>)>;
 
 impl UnroutedRetention {
     /// Replaces all values, which are milliseconds: 0 drops unrouted events, `None` keeps them for ever.
@@ -21,8 +24,23 @@ impl UnroutedRetention {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = by_file;
     }
 
+    /// Replaces the size limits, which are stored in the files together with the retention.
+    /// [`crate::config::Config::byte_limits`] returns those of a configuration.
+    pub fn set_byte_limits(&self, limits: Vec<(PathBuf, ByteLimit, Option<i64>)>) {
+        *self.1.lock().unwrap_or_else(PoisonError::into_inner) = limits;
+    }
+
     /// Stores the value for `path` in that file.
     pub(super) fn apply(&self, path: &Path, store: &mut LaneStore) -> Result<(), StoreError> {
+        let limits: ByteLimits = self
+            .1
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .iter()
+            .filter(|limit| limit.0 == path)
+            .cloned()
+            .collect();
+        limits.into_iter().try_for_each(|(_, limit, bytes)| store.set_byte_limit(limit, bytes))?;
         let keep_ms = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(path).copied();
         keep_ms.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(keep_ms))
     }

@@ -281,6 +281,11 @@ impl LaneStore {
         schema::set_max_pending(&mut self.connection, limit)
     }
 
+    /// Sets a size limit of the file, see [`crate::limits::set`].
+    pub fn set_byte_limit(&mut self, limit: crate::limits::ByteLimit, bytes: Option<i64>) -> Result<(), StoreError> {
+        crate::limits::set(&mut self.connection, limit, bytes)
+    }
+
     /// A write transaction: IMMEDIATE, so that it waits for the lock at its beginning and cannot fail for it later.
     fn write(&mut self, doing: &'static str) -> Result<rusqlite::Transaction<'_>, StoreError> {
         self.connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing)

@@ -58,7 +58,7 @@ impl Sweeper {
             .query_row(
                 "SELECT 1 FROM main.sqlite_schema WHERE type = 'trigger' AND lower(tbl_name) = 'litepost_outbox' \
                  AND lower(name) NOT IN ('litepost_outbox_insert', 'litepost_outbox_update', 'litepost_outbox_delete', \
-                   'litepost_outbox_max_pending') LIMIT 1",
+                   'litepost_outbox_max_pending', 'litepost_outbox_max_pending_bytes') LIMIT 1",
                 [],
                 |row| row.get(0),
             )

@@ -110,6 +110,7 @@ impl Asked {
     async fn carry_out(&self, relay: RelayConfig, reloader: &Reloader, files: &Files) -> Option<Reloaded> {
         files.set(&relay);
         self.unrouted.set(self.config.retain_unrouted());
+        self.unrouted.set_byte_limits(self.config.byte_limits());
         if let Some(shown) = &self.shown {
             shown.replace(run_admin::sources(&relay, &self.config), &self.config.masked());
         }

@@ -1,0 +1,59 @@
+//! Size limits that are stored in an outbox file and enforced by its triggers, for every producer.
+//!
+//! Invariants: a limit applies to new events only; setting the value that a file already has writes nothing.
+
+mod pending;
+
+use rusqlite::{Connection, OptionalExtension as _};
+
+use crate::error::{Doing as _, StoreError};
+
+const DOING: &str = "setting a size limit";
+
+/// The payload limit of a file that sets none. The insert trigger has the same number.
+pub const DEFAULT_MAX_PAYLOAD_BYTES: i64 = 64 << 20;
+
+/// The lowest limit. The insert trigger does not look up the limit for smaller payloads.
+pub const BYTES_MIN: i64 = 1024;
+
+/// A limit in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ByteLimit {
+    /// `max_payload_bytes`: the payload of one event. Needs format 2.
+    Payload,
+    /// `max_header_bytes`: the headers of one event. Needs format 2.
+    Headers,
+    /// `max_pending_bytes`: the payloads and headers of all pending events.
+    Pending,
+}
+
+/// Sets a limit of the file; `None` removes it.
+pub fn set(connection: &mut Connection, limit: ByteLimit, bytes: Option<i64>) -> Result<(), StoreError> {
+    if bytes.is_some_and(|bytes| bytes < BYTES_MIN) {
+        return Err(StoreError::BadSetting { setting: "a size limit", rule: "at least 1024 bytes" });
+    }
+    let name = match limit {
+        ByteLimit::Payload => "max_payload_bytes",
+        ByteLimit::Headers => "max_header_bytes",
+        ByteLimit::Pending => return pending::set(connection, bytes),
+    };
+    let bytes = bytes.unwrap_or(i64::MAX);
+    if stored(connection, name)? != Some(bytes) {
+        let sql = "INSERT OR REPLACE INTO main.litepost_meta (value, name) VALUES (?1, ?2)";
+        connection.execute(sql, (bytes.to_string(), name)).doing(DOING)?;
+    }
+    Ok(())
+}
+
+/// The size of the largest payload that the file accepts.
+pub fn max_payload_bytes(connection: &Connection) -> Result<i64, StoreError> {
+    Ok(stored(connection, "max_payload_bytes")?.unwrap_or(DEFAULT_MAX_PAYLOAD_BYTES))
+}
+
+fn stored(connection: &Connection, name: &str) -> Result<Option<i64>, StoreError> {
+    connection
+        .prepare_cached("SELECT CAST(value AS INTEGER) AS bytes FROM main.litepost_meta WHERE name = ?1")
+        .and_then(|mut s| s.query_row([name], |row| row.get(0)).optional())
+        .doing("reading a size limit")
+}
