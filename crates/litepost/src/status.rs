@@ -314,7 +314,7 @@ fn destination(
     let worst = lanes.iter().max_by_key(|lane| badness(&lane.shown.state)).unwrap_or(&lanes[0]);
     let blocked_error = if lines.keys > lines.held { blocked_error(connection, &name)? } else { None };
     let total = |at: usize| lanes.iter().map(|lane| lane.counters[at]).sum();
-    let condition = condition(lanes, &worst.shown.state, blocked_error.is_some(), unread == 0, now);
+    let condition = condition(lanes, &worst.shown.state, blocked_error.is_some(), unread(lanes, head) == 0, now);
     Ok(DestinationStatus {
         condition,
         destination: name,

@@ -7,7 +7,8 @@ use std::fmt;
 use std::path::Path;
 
 use super::keys::{
-    AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, LimitOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions,
+    AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, LimitOptions, RetryOptions, SetKey, SinkOptions,
+    UnroutedOptions,
 };
 use super::load::Config;
 use super::masked;

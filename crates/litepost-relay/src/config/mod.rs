@@ -37,7 +37,8 @@ mod writer;
 pub use admin::{Address, Admin, Token};
 pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, RetryBuilder, TableBuilder, TargetBuilder};
 pub use keys::{
-    AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, LimitOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions,
+    AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, LimitOptions, RetryOptions, SetKey, SinkOptions,
+    UnroutedOptions,
 };
 pub use load::{Config, FILE_NAMES, Purpose};
 pub use location::database_path;

@@ -4,7 +4,9 @@
 
 use std::fmt::Write as _;
 
-use super::keys::{AdminKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, RetryKeys, Scope, SinkKeys, UnroutedKeys};
+use super::keys::{
+    AdminKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, RetryKeys, Scope, SinkKeys, UnroutedKeys,
+};
 
 const HEAD: &str = include_str!("reference_head.md");
 

@@ -4,7 +4,9 @@
 
 use serde_json::{Map, Value, json};
 
-use super::keys::{AdminKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, RetryKeys, SinkKeys, UnroutedKeys};
+use super::keys::{
+    AdminKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, RetryKeys, SinkKeys, UnroutedKeys,
+};
 use super::reference::unwrapped;
 use crate::sink::SinkType;
 use crate::sinks;

@@ -238,8 +238,8 @@ pub(super) fn purge(command: &Purge) -> Result<(), Failure> {
 }
 
 pub(super) fn export(command: &Export) -> Result<(), Failure> {
-    command.by.check(&command.place)?;
     const PAGE: u32 = 500;
+    command.by.check(&command.place)?;
     let mut out = Out::new();
     for path in hands::files(&command.place)? {
         let connection = open(&path)?;
