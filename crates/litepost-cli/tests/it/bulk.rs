@@ -53,8 +53,8 @@ fn a_dry_run_takes_no_write_lock_and_predicts_the_result() {
         "skip shop.audit --all",
         "rewind shop.audit --to 1400",
         "dead purge --older-than 0s --key k4",
-        "adopt",
-        "fast-forward",
+        "adopt --in-place",
+        "fast-forward --in-place",
         "forget shop.audit",
     ] {
         producer.execute_batch("BEGIN IMMEDIATE").unwrap();
