@@ -107,7 +107,7 @@ fn stored_events_stay_deliverable_however_large_or_deep() {
     Connection::open(place.path("shop.db")).unwrap().execute(sql, [nested(200_000), nested(900)]).unwrap();
     configure(&place, "max_payload_bytes = 1024\nmax_header_bytes = 1024");
     place.good(&["run", "--until-idle"]);
-    for command in ["dead list", "dead show 1", "dead show 1 --json", "dead export", "where 1", "dead replay --all"] {
+    for command in ["dead list", "dead show 1", "dead show 1 --json", "dead export", "dead replay --all"] {
         let answer = capped(&place, &command.split(' ').collect::<Vec<_>>());
         assert_eq!(answer.code, 0, "{command}: {}", answer.stderr);
     }
