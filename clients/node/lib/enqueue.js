@@ -40,6 +40,8 @@ function insertStatement(topic, payload, options = {}) {
     const value = options[/** @type {keyof EventOptions} */ (name)];
     if (value !== undefined && value !== null) row[column] = convert(value, name);
   }
+  // A format 1 file would drop the second event with an empty key as a duplicate.
+  if (row.dedup_key === "") delete row.dedup_key;
   /** @type {import("../index.js").InsertStatement["args"]} */
   const args = [];
   const expressions = Object.entries(row).map(([column, value]) => {

@@ -2,7 +2,7 @@
 
 const assert = require("node:assert/strict");
 const { test } = require("node:test");
-const { LitepostError, enqueue, migrate } = require("litepost");
+const { LitepostError, enqueue, insertStatement, migrate } = require("litepost");
 const { readEvents, reset } = require("litepost/testing");
 const { drivers, open } = require("./support.js");
 
@@ -143,3 +143,7 @@ for (const driver of drivers) {
     assert.equal((await readEvents(app.db)).length, 1);
   });
 }
+
+test("an empty dedupKey is absent", () => {
+  assert.deepEqual(insertStatement("t", "x", { dedupKey: "" }), insertStatement("t", "x"));
+});
