@@ -87,7 +87,7 @@ fn what_is_wrong_is_told_and_no_password_with_it() {
     let clean = ["inbox", "clean", "--url", &url, "--redelivery", "14d", "--retention"];
     let stderr = place.bad(1, &[&clean[..], &["1d"]].concat());
     assert!(stderr.contains("is below the redelivery horizon"), "{stderr}");
-    assert!(place.bad(2, &[&clean[..], &["1x"]].concat()).contains("30d, 12h"));
+    assert!(place.bad(2, &[&clean[..], &["1x"]].concat()).contains("expected a duration"));
     for url in
         ["oracle://app:hunter2@db/x", "postgres://app:hunter2@127.0.0.1:1/x", "mysql://app:hunter2@127.0.0.1:1/x"]
     {

@@ -34,6 +34,7 @@ pub(crate) fn destinations(servers: &Servers) -> Vec<(&'static str, String)> {
             )),
         ),
         ("exec", sink("{ command = ['./fails'], env = { TOKEN = '${PASS}' }, options = { token = '${PASS}' } }")),
+        ("handler", sink("{ python = 'absent:send', env = { TOKEN = '${PASS}' } }")),
         ("sqlite", db("{ path = 'missing/${PASS}.db' }")),
         ("postgres", db(&format!("{{ url = 'postgres://user:${{PASS}}@127.0.0.1:{postgres}/postgres' }}"))),
         ("postgres", db("{ url = 'postgres://user:${PASS}@127.0.0.1:1/postgres' }")),
