@@ -131,6 +131,22 @@ fn a_log_that_was_recreated_and_refilled_is_delivered_from_its_first_event() {
 }
 
 #[test]
+fn the_relay_stops_for_a_log_that_was_emptied_and_refilled() {
+    let place = used(false, CONFIG);
+    let connection = outbox(&place);
+    connection.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false).unwrap();
+    connection.execute("DELETE FROM litepost_outbox", []).unwrap();
+    (100..110).for_each(|n| enqueue(&place, "t", n, None));
+    for command in [&["run", "--until-idle"][..], &["prune"]] {
+        let ended = place.litepost(command);
+        assert!(ended.code != 0 && format!("{ended:?}").contains("litepost migrate"), "{ended:?}");
+    }
+    assert!(place.good(&["migrate"]).contains("  lost: the log"));
+    deliver(&place);
+    assert_eq!(applied(&place), (1..=3).chain(100..110).collect::<Vec<_>>());
+}
+
+#[test]
 fn set_aside_events_survive_a_lost_log() {
     let place = used(false, CONFIG);
     outbox(&place).execute_batch("DROP TABLE litepost_outbox").unwrap();

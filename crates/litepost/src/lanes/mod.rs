@@ -225,6 +225,7 @@ impl LaneStore {
         connection::plan_once(&connection)?;
         connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
         schema::require_current(&connection)?;
+        prune::require_continuous(&connection)?;
         // Under WAL a cursor that is lost in a power cut costs a redelivery, and what must not be lost is synced by
         // `settle`. A rollback journal without full syncs could damage the file.
         let wal = connection::journal_mode(&connection)? == "wal";

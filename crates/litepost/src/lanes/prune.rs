@@ -19,6 +19,15 @@ use crate::error::{Doing as _, StoreError};
 use crate::failpoint::{self, Point};
 use crate::log;
 
+/// Fails if positions have started again at 1, because a tool emptied the log. The cursors would pass over the new events.
+pub(super) fn require_continuous(connection: &rusqlite::Connection) -> Result<(), StoreError> {
+    let sql = "SELECT 1 FROM main.litepost_outbox, main.litepost_pruned WHERE seq = 1 AND events > 0";
+    if connection.prepare_cached(sql).and_then(|mut s| s.exists([])).doing("checking the log")? {
+        return Err(StoreError::SchemaDamaged { missing: "the earlier content of litepost_outbox".into() });
+    }
+    Ok(())
+}
+
 /// What is kept although every destination has settled it. An event stays while either says so.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
@@ -105,6 +114,7 @@ impl LaneStore {
         let Some((found_first, found_last)) = prunable(&snapshot, keep, now_wall, limit.min(ROWS_MAX))? else {
             return Ok(Some(Pruned::default()));
         };
+        require_continuous(&snapshot)?;
         let topics = tally::topics_up_to(&snapshot, found_last)?;
         snapshot.commit().doing(doing)?;
         let mut checked = unrouted::check(connection, Seq(found_last), now_wall)?;
