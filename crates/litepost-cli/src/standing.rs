@@ -347,6 +347,10 @@ pub(crate) fn next_step(row: &Row) -> Option<String> {
             output::harmless(&file.database)
         ));
     }
+    if let Some(pause) = row.paused.iter().find(|pause| pause.is_unfinished_command()) {
+        let advice = output::harmless(pause.reason.as_deref().unwrap_or_default());
+        return Some(format!("is paused by an unfinished command; {advice}"));
+    }
     if let Some(pause) = row.paused.first() {
         let (what, scope) = match (pause.kind.as_str(), output::harmless(&pause.name)) {
             ("destination", _) => ("is paused".to_owned(), String::new()),

@@ -99,6 +99,11 @@ mod interrupted {
         }
         let holds_delivery = !command.starts_with("dead");
         assert_eq!(number(place, "count(*) FROM litepost_pause"), i64::from(holds_delivery), "{command}");
+        if holds_delivery {
+            let advice = format!("if `{}` was interrupted, run it again", words(command)[0]);
+            assert!(place.litepost(&["status"]).stdout.contains(&advice), "{command}");
+            assert!(place.bad(1, &["resume", "shop.audit"]).contains("unfinished command"), "{command}");
+        }
         file.execute_batch("DROP TRIGGER slow").unwrap();
         place.good(&words(command));
         assert_eq!((number(place, done), number(place, "count(*) FROM litepost_pause")), (LETTERS, 0), "{command}");

@@ -128,6 +128,13 @@ impl Operator {
         let (doing, dry_run) = ("resuming", self.dry_run);
         let (kind, name) = (scope.kind(), scope.name());
         self.with_lanes("resume", destination, |tx| {
+            let unfinished = |pause: &Pause| pause.is_unfinished_command() && pause.destination == destination;
+            if let Some(pause) = pauses(tx)?.into_iter().find(unfinished).filter(|pause| pause.kind == kind) {
+                return Err(refused(
+                    format!("{destination} is paused by an unfinished command; {}", pause.reason.unwrap_or_default()),
+                    "to keep its partial result instead, pause the destination yourself and then resume it",
+                ));
+            }
             let pauses = count(tx, PAUSE, [destination, kind, name])?;
             // A line may be paused for its topic and for its key: what still is comes to a stop again by itself.
             let held = "destination = ?1 AND state = 'held' AND ((?4 AND ?2 <> 'destination' AND error_code = 'paused') \
