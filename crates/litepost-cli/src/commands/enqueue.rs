@@ -38,7 +38,8 @@ headers, version (a number, or \"next\" to have it assigned), dedup_key, source,
 
 Lines are committed 1,000 at a time (--batch). An invalid line stops the command: the lines before it are written, it and the
 lines after it are not, and the message says how to continue. --continue-on-error reports each bad line and writes the
-rest. --atomic writes all lines or none. Without it, lines from a pipe are also committed when the input pauses, and
+rest. --atomic writes all lines or none, and holds the database's write lock until the input ends, so give it a file
+rather than a slow pipe. Without it, lines from a pipe are also committed when the input pauses, and
 SIGTERM and SIGINT commit the complete lines received so far.";
 
 /// The header that carries a trace on (W3C Trace Context).
