@@ -187,11 +187,11 @@ pub(crate) fn copy_group(_: &Path, _: &Path) {}
 pub(crate) fn inherit_owner(_: &Path) {}
 
 /// An open database cannot be deleted on Windows.
-pub fn pin(_: &Path) -> Option<std::fs::File> {
+pub fn pin(_: &Path) -> Option<File> {
     None
 }
 
 /// See [`pin`].
-pub fn is_deleted(_: &std::fs::File) -> bool {
+pub fn is_deleted(_: &File) -> bool {
     false
 }
