@@ -99,7 +99,7 @@ impl Detector {
                      longer in the configuration"
                 );
                 let hint = format!(
-                    "if it was renamed, run {}; to apply them again, run `litepost forget {} --reapply{}`",
+                    "if it was renamed, run {}; to apply them again, run `litepost forget --reapply {}{}`",
                     self.command(from, to),
                     quoted(from),
                     self.config_flag
