@@ -96,7 +96,8 @@ impl Desk {
         let tx = self.outbox.transaction().expect("a transaction");
         enqueue(&tx, &event).expect("the event is taken");
         tx.commit().expect("a commit");
-        self.sent.push(Sent { id: id.clone(), key: key.map(str::to_owned), body: body.to_vec() });
+        // An empty key means no key.
+        self.sent.push(Sent { id: id.clone(), key: key.filter(|key| !key.is_empty()).map(str::to_owned), body: body.to_vec() });
         id
     }
 

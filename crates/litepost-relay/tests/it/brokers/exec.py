@@ -65,7 +65,7 @@ def deliver(client, options, line: str):
             outcomes.append({"rejected": f"{len(payload)} bytes are too many", "code": "too_large", "permanent": True})
         else:
             fields = {"litepost-id": json.loads(event["id"]), "payload": payload}
-            if "key" in event:
+            if event.get("key", "null") != "null":
                 fields["litepost-key"] = json.loads(event["key"])
             pipeline.xadd(options["stream"], fields)
             outcomes.append({"ok": True})

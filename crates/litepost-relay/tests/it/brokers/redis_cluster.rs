@@ -182,6 +182,7 @@ fn a_header_above_the_value_limit_is_a_dead_letter() {
     let server = Redis::start();
     server.cli(&["CONFIG", "SET", "client-query-buffer-limit", "1mb"]);
     let mut desk = Desk::new("redis", "", &format!("{{ url = \"{}\" }}", server.url()));
+    desk.outbox().execute("INSERT INTO litepost_meta VALUES ('max_header_bytes', '4000000')", []).unwrap();
     desk.write(NewEvent::new("orders", "1").header("h", "x".repeat(3 << 19)), Some("a"), b"1");
     desk.write_many(3, 3);
     desk.drain_everything();
