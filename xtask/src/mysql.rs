@@ -16,7 +16,8 @@ use crate::{crash, setup};
 /// What names the folder of MySQL's programs; the test kit starts them when it is set.
 const VARIABLE: &str = "LITEPOST_TEST_MYSQL_BIN";
 /// Every test that starts the server has one of these in its name.
-const WORDS: [&str; 7] = ["restored::", "mysql", "mariadb", "ledgers::", "secret", "dependent::", "renamed::"];
+const WORDS: [&str; 8] =
+    ["events_table::", "restored::", "mysql", "mariadb", "ledgers::", "secret", "dependent::", "renamed::"];
 
 /// Options of `cargo xtask mysql`.
 #[derive(clap::Args)]

@@ -97,7 +97,11 @@ impl Desk {
         enqueue(&tx, &event).expect("the event is taken");
         tx.commit().expect("a commit");
         // An empty key means no key.
-        self.sent.push(Sent { id: id.clone(), key: key.filter(|key| !key.is_empty()).map(str::to_owned), body: body.to_vec() });
+        self.sent.push(Sent {
+            id: id.clone(),
+            key: key.filter(|key| !key.is_empty()).map(str::to_owned),
+            body: body.to_vec(),
+        });
         id
     }
 
