@@ -16,6 +16,7 @@ from typing import NamedTuple
 CPU_FACTOR_MAX = 1.2  # 12 times the CPU for 10 times the size
 GROWTH_MAX_MIB = 16
 HOLD_P99_MAX_MS = 50
+PORTION = 100_000  # Expired events that one run of the relay turns into dead letters
 
 CONFIG = """
 [app.shop]
@@ -84,9 +85,10 @@ def measure_all(binary: str, size: int) -> dict[str, Measurement]:
             directory = Path(name)
             (directory / "litepost.toml").write_text(CONFIG)
             subprocess.run([binary, "migrate"], cwd=directory, check=True, capture_output=True)
-            with closing(sqlite3.connect(directory / "shop.db", isolation_level=None)) as database:
-                database.execute(FILL, [size])
-            subprocess.run([binary, "run", "--until-idle"], cwd=directory, check=True, capture_output=True)
+            for written in range(0, size, PORTION):
+                with closing(sqlite3.connect(directory / "shop.db", isolation_level=None)) as database:
+                    database.execute(FILL, [min(PORTION, size - written)])
+                subprocess.run([binary, "run", "--until-idle"], cwd=directory, check=True, capture_output=True)
             for command in commands:
                 results[command] = measure(binary, command, directory)
     return results
