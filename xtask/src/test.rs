@@ -91,7 +91,8 @@ fn compiled_meanwhile(work: impl FnOnce() -> Result<()>) -> Result<()> {
 fn compile_for_later() {
     let mut adapters = rust_tests(None, &["--manifest-path", ADAPTERS, "--workspace", "--no-run"]);
     adapters.env("CARGO_TARGET_DIR", adapters_target());
-    for build in [adapters, quickstart::programs()].into_iter().chain(drivers::builds()) {
+    // Not the CLI: its default build would replace the binary that the running tests start.
+    for build in [adapters].into_iter().chain(drivers::builds()) {
         let mut gently = command("nice", &["-n", "19"]);
         gently.arg(build.get_program()).args(build.get_args());
         gently.envs(build.get_envs().filter_map(|(name, value)| Some((name, value?))));
