@@ -14,6 +14,7 @@ use crate::test::ADAPTERS;
 /// Packages that a crate must never link, directly or through others.
 const NEVER: &[(&str, &[&str])] = &[
     ("litepost-core", &["tokio", "rusqlite", "libsqlite3-sys", "litepost", "litepost-relay", "reqwest"]),
+    ("litepost-store", &["tokio", "rusqlite", "libsqlite3-sys", "tokio-postgres", "litepost"]),
     ("litepost", &["tokio", "litepost-relay", "reqwest"]),
     ("litepost-inbox", &["litepost", "litepost-core", "litepost-relay"]),
     ("litepost-relay", &["litepost-cli", "litepost-web", "axum"]),

@@ -71,7 +71,7 @@ impl Options {
         self.look_at(path, writable)?;
         let opening = |error: rusqlite::Error| {
             let (code, message) = code_and_message(&error);
-            StoreError::from_open(path, code, &message)
+            crate::error::from_open(path, code, &message)
         };
         let connected = match (writable, self.create) {
             (true, true) => connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE, patience),

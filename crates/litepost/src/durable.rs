@@ -79,7 +79,7 @@ pub(crate) fn header_says_wal(connection: &Connection) -> bool {
 
 /// Calls `xSync` of the file that `handle` names.
 fn sync_handle(connection: &Connection, handle: c_int) -> Result<(), StoreError> {
-    let failed = |code: c_int| StoreError::from_code(DOING, code, "the file handle could not be synced");
+    let failed = |code: c_int| crate::error::from_code(DOING, code, "the file handle could not be synced");
     let mut file: *mut ffi::sqlite3_file = ptr::null_mut();
     // SAFETY: the handle is valid while `connection` is borrowed, which also keeps other threads out (Connection is not
     // Sync). Both operations write one `sqlite3_file *` through the pointer and keep nothing.

@@ -7,10 +7,9 @@
 mod clock;
 pub mod contract;
 mod enqueue_error;
+#[cfg(feature = "rusqlite")]
 mod error;
 mod event;
-#[doc(hidden)]
-pub mod failpoint;
 mod fault;
 mod fork;
 pub mod ids;
@@ -69,12 +68,16 @@ pub mod sqloutbox;
 #[cfg(feature = "rusqlite")]
 pub mod status;
 #[cfg(feature = "rusqlite")]
+mod store;
+#[cfg(feature = "rusqlite")]
 mod stored;
 
 pub use contract::Enqueued;
 pub use enqueue_error::EnqueueError;
-pub use error::StoreError;
 pub use event::{NewEvent, NewPayload};
+pub use litepost_store::StoreError;
+#[doc(hidden)]
+pub use litepost_store::failpoint;
 
 #[cfg(feature = "rusqlite")]
 pub use enqueue::{InTransaction, enqueue, enqueue_many};
@@ -82,6 +85,8 @@ pub use enqueue::{InTransaction, enqueue, enqueue_many};
 pub use group::{GroupWriter, Pending};
 #[cfg(feature = "rusqlite")]
 pub use outbox::{Durability, Outbox};
+#[cfg(feature = "rusqlite")]
+pub use store::SqliteStore;
 #[cfg(feature = "rusqlite")]
 mod verify;
 #[cfg(feature = "rusqlite")]

@@ -4,7 +4,8 @@
 //! INSERT holds its time, and the times in the log follow its positions nearly, so a few looks find it. Where they do not,
 //! the whole log is read, and the answer says so.
 
-use litepost_core::{Event, HeaderFilter, LineKind, Millis, Ordering, Seq, TopicFilter, is_for};
+use litepost_core::{LineKind, Millis, Ordering, Seq};
+pub use litepost_store::lanes::Routing;
 use rusqlite::{Connection, OptionalExtension as _, Transaction, params};
 use serde::Serialize;
 
@@ -23,25 +24,6 @@ const DOING: &str = "locating an event";
 const SLACKS_MS: [i64; 2] = [2_000, 120_000];
 /// Rows read between two words about the progress of a scan.
 const SCAN_ROWS: i64 = 50_000;
-
-/// What a destination takes: known from the configuration.
-#[derive(Clone, Debug)]
-pub struct Routing {
-    /// Its full name, `app.name`.
-    pub destination: String,
-    /// Its topics.
-    pub topics: TopicFilter,
-    /// And with which headers.
-    pub headers: HeaderFilter,
-    /// Whether it executes statements, and leaves business events to others.
-    pub statements_only: bool,
-}
-
-impl Routing {
-    pub(crate) fn takes(&self, event: &Event) -> bool {
-        is_for(event, &self.destination, self.statements_only, &self.headers, || self.topics.matches(&event.topic))
-    }
-}
 
 /// How the event was found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -19,10 +19,11 @@ const SIZE_REASON: &str = "//! Size: ";
 const UNSAFE_MODULES: &[&str] = &[
     "crates/litepost/src/durable.rs",
     "crates/litepost/src/fork.rs",
-    "crates/litepost/src/platform/macos.rs",
     "crates/litepost/src/platform/windows.rs",
     "crates/litepost/src/process.rs",
     "crates/litepost-cli/src/static_glibc.rs",
+    "crates/litepost-store/src/platform/macos.rs",
+    "crates/litepost-store/src/platform/windows.rs",
     "crates/litepost-torture/src/disk/vfs.rs",
 ];
 

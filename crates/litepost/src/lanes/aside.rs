@@ -6,25 +6,13 @@
 use litepost_core::{Applied, Millis, Seq};
 use rusqlite::TransactionBehavior;
 
-use super::{LaneStore, Lease, Start};
+use super::{LaneStore, Lease, Start, Tended};
 use crate::aside::{self, keep, moved, reroute, routes, unrouted};
 use crate::error::{Doing as _, StoreError};
 use crate::locate::Routing;
 
 /// Events that are set aside and inspected in one step.
 const INSPECT_MAX: u32 = 500;
-
-/// The result of one [`LaneStore::tend_aside`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Tended {
-    /// Unrouted events whose retention ended before any destination took them.
-    pub dropped: usize,
-    /// Events that were deleted because nothing needs them any more.
-    pub deleted: u32,
-    /// Whether another call may have more to do.
-    pub more: bool,
-}
 
 impl LaneStore {
     /// Records what a lane that was just acquired takes; call it before [`LaneStore::load`]. If the filter has changed,

@@ -5,23 +5,9 @@
 use litepost_core::{Millis, Seq};
 use rusqlite::params;
 
-use super::LaneStore;
+use super::{Demand, LaneStore};
 use crate::error::{Doing as _, StoreError};
 use crate::log;
-
-/// What the lanes of some destinations have to do. Paused and stalled lanes have nothing.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Demand {
-    /// A lane has work, or a destination is not registered yet. That includes another relay's lane: it may have died.
-    pub ready: bool,
-    /// A lane has work, but its destination is unavailable.
-    pub obstructed: bool,
-    /// When the next retry or scheduled event is due, if that is in the future.
-    pub due: Option<Millis>,
-    /// The lanes' counters added up: it changes when an event is settled.
-    pub progress: i64,
-}
 
 impl LaneStore {
     /// What the relay named `owner` has to do for `destinations`.

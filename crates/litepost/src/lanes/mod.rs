@@ -5,9 +5,9 @@
 //! nothing.
 
 mod aside;
+mod delivery;
 mod demand;
 mod earlier;
-mod holder;
 mod lease;
 mod pace;
 mod prune;
@@ -21,11 +21,12 @@ mod vacuum;
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
-use std::sync::Arc;
 
 pub use litepost_core::Split;
-use litepost_core::pipeline::Counters;
-use litepost_core::{Lane, Millis, Seq};
+pub use litepost_store::lanes::{
+    Acquire, Beat, CursorRow, Demand, FormerSplit, HolderInfo, Lease, LeaseClaim, Pruned, Retention, Settled, Start,
+    Tended, Wish, holder_is_gone,
+};
 use rusqlite::{Connection, TransactionBehavior};
 
 use crate::connection::{self, Access};
@@ -34,149 +35,13 @@ use crate::error::{Doing as _, StoreError};
 use crate::schema;
 use crate::sqloutbox::{Bridge, Step};
 
-pub use aside::Tended;
-pub use demand::Demand;
 pub use earlier::{Dependent, may_wait_for_earlier};
-pub use holder::{HolderInfo, holder_is_gone};
 pub(crate) use lease::wishes;
-pub use prune::{CheckpointResult, Mode, Pruned, Retention};
+pub use prune::{CheckpointResult, Mode};
 pub use register::load;
 pub(crate) use register::{MAX_LANES, decisions, forget_confirmed, former, split, split_of};
-pub use settle::Settled;
 pub(crate) use settle::{block, forget_line};
 pub use vacuum::Vacuumed;
-
-/// Where a new destination begins.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Start {
-    /// With the oldest event that is still in the log.
-    Earliest,
-    /// With the next event that is written.
-    Now,
-    /// With the first event written at or after this time, by its `created_at`.
-    At(Millis),
-}
-
-/// A split that a ledger may still have to be asked about.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FormerSplit {
-    /// Its number.
-    pub generation: i64,
-    /// How events were assigned.
-    pub split: Split,
-    /// Whether what was applied under it stays applied; false after a rewind.
-    pub counts: bool,
-    /// What the destination had confirmed of each lane when it ended; empty when an operator has accepted that it is gone.
-    pub reached: Vec<Seq>,
-}
-
-/// Who asks for a lease.
-#[derive(Clone, Debug)]
-pub struct LeaseClaim {
-    /// Random identity of the process, see [`crate::ids::random_identity`].
-    pub owner: String,
-    /// Where the process runs: [`HolderInfo::to_json`].
-    pub holder_json: String,
-    /// How long an observer must have seen no beat before it may take over, milliseconds.
-    pub lease_ms: i64,
-}
-
-/// The pulse of a lease as an observer sees it: any change means that the holder lives.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Beat {
-    /// Fencing token.
-    pub token: i64,
-    /// Grows with each renewal.
-    pub beat: i64,
-    /// The holder's lease time, milliseconds.
-    pub lease_ms: i64,
-    /// The holder's identity.
-    pub owner: String,
-    /// Where the holder runs, as it says.
-    pub holder: Option<String>,
-}
-
-impl Beat {
-    /// Whether `self` and `other` are the same pulse: nothing has happened in between.
-    #[must_use]
-    pub fn is_same(&self, other: &Self) -> bool {
-        self.token == other.token && self.beat == other.beat
-    }
-}
-
-/// The answer to [`LaneStore::acquire`].
-#[derive(Clone, Debug)]
-pub enum Acquire {
-    /// The lane is ours, under a token that is higher than any before.
-    Granted(Lease),
-    /// Another process has it. Watch it for its `lease_ms` on the monotonic clock and ask again with what was seen.
-    HeldBy(Beat),
-    /// An operator, or another relay, asks for it. Watch the wish for its `patience_ms` on the monotonic clock; see [`LaneStore::lapse`].
-    WantedBy(Wish),
-    /// An operator has paused the destination.
-    Paused,
-}
-
-/// An operator asks for a lane, or a relay that has fewer than others.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wish {
-    /// The destination.
-    pub destination: Arc<str>,
-    /// The lane.
-    pub lane: u32,
-    /// Names this wish: whose it is.
-    pub nonce: String,
-    /// Where the process runs that asks: JSON.
-    pub holder: String,
-    /// How long it lasts, milliseconds of an observer's clock.
-    pub patience_ms: i64,
-}
-
-/// A lane that was granted.
-#[derive(Clone, Debug)]
-pub struct Lease {
-    /// The destination.
-    pub destination: Arc<str>,
-    /// The lane.
-    pub lane: u32,
-    /// Fencing token.
-    pub token: i64,
-    /// Identity it was granted to.
-    pub owner: Arc<str>,
-    /// Lease time, milliseconds: renew three times as often.
-    pub lease_ms: i64,
-    /// Whether it was taken from a holder that had not given it back, and may have delivered what it could not settle.
-    pub taken_over: bool,
-}
-
-/// One row of `litepost_cursor` beside what [`litepost_core::pipeline::LaneState`] holds.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CursorRow {
-    /// The lane.
-    pub lane: Lane,
-    /// Which split into lanes this is.
-    pub generation: i64,
-    /// The splits before it, when the destination keeps a ledger.
-    pub former: Arc<[FormerSplit]>,
-    /// Up to here no lane of the destination has anything left to do.
-    pub settled_by_all: Seq,
-    /// Delivery began behind this position.
-    pub start_after: Seq,
-    /// What became of the events so far.
-    pub counters: Counters,
-    /// The highest position that the destination has confirmed in order.
-    pub reached: Seq,
-    /// Who has the lane, if anybody.
-    pub held_by: Option<Beat>,
-    /// `closed`, `open`, `half_open`, `stalled`.
-    pub state: String,
-    /// Why.
-    pub state_error: Option<String>,
-    /// Since when.
-    pub state_since: Option<Millis>,
-    /// When the row was last settled.
-    pub updated_at: Millis,
-}
 
 /// What SQLite keeps of a file in memory unless told otherwise, KiB.
 const PAGES_KIB: usize = 2_000;

@@ -4,13 +4,11 @@
 //! allow, never the newest, never one that a deduplication window still needs; those still needed are set aside; one call holds the write lock for at
 //! most 500 rows and a megabyte of payload, and for fewer where that takes long.
 
-use std::time::Duration;
-
 use litepost_core::{Millis, Seq};
 use rusqlite::{OptionalExtension as _, Row, Transaction, TransactionBehavior, params};
 
 use super::pace::ROWS_MAX;
-use super::{LaneStore, sweep, tally};
+use super::{LaneStore, Pruned, Retention, sweep, tally};
 use crate::aside::{self, routes, unrouted};
 use crate::clock;
 use crate::connection::set_patience;
@@ -26,18 +24,6 @@ pub(super) fn require_continuous(connection: &rusqlite::Connection) -> Result<()
         return Err(StoreError::SchemaDamaged { missing: "the earlier content of litepost_outbox".into() });
     }
     Ok(())
-}
-
-/// What is kept although every destination has settled it. An event stays while either says so.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Retention {
-    /// Events younger than this, milliseconds by their `created_at`; `None`: none for their age.
-    pub retain_ms: Option<i64>,
-    /// The newest so many; `None`: none for their number (the very newest stays always).
-    pub retain_rows: Option<i64>,
-    /// How long receipts are kept, milliseconds; then no event is pruned that is in none, see
-    /// [`LaneStore::write_receipts`]. `None`: receipts are not waited for.
-    pub retain_receipts_ms: Option<i64>,
 }
 
 /// How a checkpoint is made.
@@ -59,15 +45,6 @@ pub struct CheckpointResult {
     pub moved: i64,
     /// Whether somebody stood in the way.
     pub busy: bool,
-}
-
-/// What one transaction of pruning came to.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pruned {
-    /// Events that are gone; none when there was nothing to do.
-    pub rows: u32,
-    /// How long the write lock was held.
-    pub held: Duration,
 }
 
 /// Most bytes of payload in one transaction, since the pages of a large one are freed one by one; a larger event goes alone.

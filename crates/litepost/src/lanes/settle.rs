@@ -9,24 +9,12 @@ use litepost_core::{DeadReason, Line, Millis, Seq};
 use rusqlite::{Connection, OptionalExtension as _, Transaction, params};
 
 use super::lease::Shown;
-use super::{LaneStore, Lease, tally};
+use super::{LaneStore, Lease, Settled, tally};
 use crate::aside::all_events;
 use crate::error::{Doing as _, StoreError};
 use crate::failpoint::{self, Point};
 
 const DOING: &str = "settling";
-
-/// What became of one item.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Settled {
-    /// It is written.
-    Committed,
-    /// Another process has the lane: nothing of it is written.
-    LeaseLost,
-    /// It is written, but syncing it failed: whether it survives a power cut is not known. Written again it would be
-    /// counted twice; read the lane anew instead.
-    Unsynced,
-}
 
 /// All ranges above a cursor are saved: the counters beside them count what they hold. The pipeline bounds their
 /// number.

@@ -1,35 +1,25 @@
-//! Operating system calls for files, locks and processes, with one implementation per platform.
+//! Operating system calls for files and locks, with one implementation per platform.
 //!
 //! Shared with litepost's other crates; not a stable API. Invariant: only `sync_file` opens a file's contents, and it is
 //! never given a database in use, its -wal or its -shm.
 
-#[cfg(target_os = "macos")]
-mod macos;
-#[cfg(all(unix, not(target_os = "macos")))]
-mod procfs;
 #[cfg(unix)]
 mod unix;
 #[cfg(windows)]
 mod windows;
 
-#[cfg(target_os = "macos")]
-use macos as system;
-#[cfg(all(unix, not(target_os = "macos")))]
-use procfs as system;
 #[cfg(unix)]
 use unix as files;
 #[cfg(windows)]
-use {windows as files, windows as system};
+use windows as files;
 
-pub use files::{check_writable, file_id, is_deleted, open_file_id, pin, sync_directory, try_lock};
+pub use files::{check_writable, file_id, free_bytes, is_deleted, open_file_id, pin, sync_directory, try_lock};
 pub(crate) use files::{
     copy_group, copy_owner, downgrade_lock, file_mark, inherit_owner, make_writable, shared_access, sync_file,
     try_lock_shared,
 };
-pub use system::free_bytes;
 #[cfg(unix)]
-pub use system::process_name;
-pub(crate) use system::{boot_id, host_name, pid_namespace, process};
+pub use litepost_store::platform::process_name;
 
 /// Identifies a file among those that exist now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,16 +35,6 @@ pub(crate) struct SharedAccess {
     pub(crate) owner: u32,
     /// Whether the owner can write a file that this user creates with the database's mode and group.
     pub(crate) owner_can_write: bool,
-}
-
-/// The state of a process id.
-pub(crate) enum Process {
-    /// `start` distinguishes the process from a later one with the same id. Its unit depends on the platform.
-    Runs {
-        start: u64,
-    },
-    Gone,
-    Unknown,
 }
 
 /// Makes the connection's syncs flush the drive's cache. Only macOS needs this: its plain `fsync` does not.

@@ -117,8 +117,17 @@ pub fn is_deleted(file: &File) -> bool {
     file.metadata().is_ok_and(|found| found.nlink() == 0)
 }
 
-/// Whether a process has this id; `None` for an impossible id. Signal 0 also finds processes that are hidden from this user.
-pub(super) fn process_exists(pid: u32) -> Option<bool> {
-    let pid = rustix::process::Pid::from_raw(i32::try_from(pid).ok()?)?;
-    Some(rustix::process::test_kill_process(pid) != Err(rustix::io::Errno::SRCH))
+/// The space available to this user; `None` when the file system reports no size.
+#[cfg(not(target_os = "macos"))]
+pub fn free_bytes(directory: &Path) -> Option<u64> {
+    let disk = rustix::fs::statvfs(directory).ok().filter(|disk| disk.f_blocks > 0)?;
+    Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+/// The space available to this user; `None` when the file system reports no size.
+#[cfg(target_os = "macos")]
+pub fn free_bytes(directory: &Path) -> Option<u64> {
+    // `statvfs` counts blocks in 32 bits here.
+    let disk = rustix::fs::statfs(directory).ok().filter(|disk| disk.f_blocks > 0)?;
+    Some(disk.f_bavail.saturating_mul(disk.f_bsize.into()))
 }

@@ -1,31 +1,25 @@
-//! Files, locks, processes and disks on Windows.
+//! Files, locks and disks on Windows.
 //!
 //! A file's identity is read through a handle without access to its contents, as `std::fs::metadata` does. Windows locks
 //! belong to the handle that took them, so closing this one leaves SQLite's locks in place.
-#![allow(unsafe_code, reason = "the standard library has no file ids, byte-range locks, process times or disk space")]
+#![allow(unsafe_code, reason = "the standard library has no file ids, byte-range locks or disk space")]
 
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::io;
 use std::os::windows::ffi::OsStrExt as _;
 use std::os::windows::fs::OpenOptionsExt as _;
-use std::os::windows::io::{AsRawHandle as _, FromRawHandle as _, OwnedHandle};
+use std::os::windows::io::AsRawHandle as _;
 use std::path::Path;
 use std::ptr;
 
-use winapi_util::sysinfo::{ComputerNameKind, get_computer_name};
-use windows_sys::Win32::Foundation::{
-    ERROR_INVALID_FUNCTION, ERROR_INVALID_PARAMETER, ERROR_LOCK_VIOLATION, FILETIME, STILL_ACTIVE,
-};
+use windows_sys::Win32::Foundation::{ERROR_INVALID_FUNCTION, ERROR_LOCK_VIOLATION};
 use windows_sys::Win32::Storage::FileSystem::{
     FILE_ADD_FILE, FILE_FLAG_BACKUP_SEMANTICS, FILE_ID_INFO, FileIdInfo, GetDiskFreeSpaceExW,
     GetFileInformationByHandleEx, LOCKFILE_EXCLUSIVE_LOCK, LOCKFILE_FAIL_IMMEDIATELY, LockFileEx, UnlockFile,
 };
 use windows_sys::Win32::System::IO::OVERLAPPED;
-use windows_sys::Win32::System::Threading::{
-    GetExitCodeProcess, GetProcessTimes, OpenProcess, PROCESS_QUERY_LIMITED_INFORMATION,
-};
 
-use super::{FileId, Process};
+use super::FileId;
 
 /// The upper half of the locked byte's offset. Windows locks block reads, so the byte lies beyond any file's end.
 const LOCK_OFFSET_HIGH: u32 = 0x7fff_ffff;
@@ -134,47 +128,6 @@ pub fn free_bytes(directory: &Path) -> Option<u64> {
     // SAFETY: `name` ends with NUL, `free` is writable, and the other two results are optional.
     let done = unsafe { GetDiskFreeSpaceExW(name.as_ptr(), &raw mut free, ptr::null_mut(), ptr::null_mut()) };
     (done != 0).then_some(free)
-}
-
-pub(crate) fn host_name() -> Option<String> {
-    get_computer_name(ComputerNameKind::PhysicalDnsHostname).ok()?.into_string().ok()
-}
-
-/// Start times are absolute on Windows and so differ between boots. Only the machine has to be identified.
-pub(crate) fn boot_id() -> Option<String> {
-    host_name()
-}
-
-/// A Windows container has its own host name, which `boot_id` covers.
-#[allow(clippy::unnecessary_wraps, reason = "the signature is the same on every platform")]
-pub(crate) fn pid_namespace() -> Option<String> {
-    Some("windows".into())
-}
-
-pub(crate) fn process(pid: u32) -> Process {
-    // SAFETY: the arguments are integers.
-    let raw = unsafe { OpenProcess(PROCESS_QUERY_LIMITED_INFORMATION, 0, pid) };
-    if raw.is_null() {
-        // Any other error, such as denied access, may come from a live process.
-        return if is(&io::Error::last_os_error(), ERROR_INVALID_PARAMETER) { Process::Gone } else { Process::Unknown };
-    }
-    // SAFETY: the handle was just opened and has no other owner.
-    let _closed_on_return = unsafe { OwnedHandle::from_raw_handle(raw) };
-    let mut code = 0;
-    let [mut created, mut exited, mut kernel, mut user] = [FILETIME::default(); 4];
-    // SAFETY: the handle is open, and each pointer is to a local of the expected type.
-    let known = unsafe {
-        GetExitCodeProcess(raw, &raw mut code) != 0
-            && GetProcessTimes(raw, &raw mut created, &raw mut exited, &raw mut kernel, &raw mut user) != 0
-    };
-    if !known {
-        Process::Unknown
-    } else if code == STILL_ACTIVE.cast_unsigned() {
-        Process::Runs { start: (u64::from(created.dwHighDateTime) << 32) | u64::from(created.dwLowDateTime) }
-    } else {
-        // It has exited, and an open handle keeps its id reserved.
-        Process::Gone
-    }
 }
 
 /// New files inherit their directory's permissions on Windows.

@@ -113,10 +113,9 @@ pub const fn clock_ms() -> i64 {
 pub use armed::clock_ms;
 
 /// Fails with an I/O error when armed so.
-#[cfg(feature = "rusqlite")]
-pub(crate) fn pass(point: Point, doing: &'static str) -> Result<(), crate::StoreError> {
+pub fn pass(point: Point, doing: &'static str) -> Result<(), crate::StoreError> {
     // SQLITE_IOERR, which a full or failing disk gives, and which may pass.
-    if hit(point) { Err(crate::StoreError::from_code(doing, 10, point.name())) } else { Ok(()) }
+    if hit(point) { Err(crate::StoreError::Io { doing, code: 10 }) } else { Ok(()) }
 }
 
 #[cfg(feature = "failpoints")]

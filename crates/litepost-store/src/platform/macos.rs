@@ -1,13 +1,11 @@
-//! Processes and disks on macOS.
+//! Processes on macOS.
 #![allow(unsafe_code, reason = "macOS has no /proc, and the standard library wraps neither sysctl nor libproc")]
 
 use std::ffi::{CStr, c_int};
 use std::mem::MaybeUninit;
-use std::path::Path;
 use std::ptr;
 
-use super::Process;
-use super::unix::process_exists;
+use super::{Process, process_exists};
 
 pub(crate) fn host_name() -> Option<String> {
     sysctl(c"kern.hostname")
@@ -38,13 +36,6 @@ pub(crate) fn process(pid: u32) -> Process {
 pub fn process_name(pid: u32) -> Option<String> {
     let name = process_info(pid)?.pbi_comm.map(i8::cast_unsigned);
     Some(CStr::from_bytes_until_nul(&name).ok()?.to_string_lossy().into_owned())
-}
-
-/// The space available to this user; `None` when the file system reports no size.
-pub fn free_bytes(directory: &Path) -> Option<u64> {
-    // `statvfs` counts blocks in 32 bits here.
-    let disk = rustix::fs::statfs(directory).ok().filter(|disk| disk.f_blocks > 0)?;
-    Some(disk.f_bavail.saturating_mul(disk.f_bsize.into()))
 }
 
 /// `None` for a missing process, and for another user's.

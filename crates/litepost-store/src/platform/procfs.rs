@@ -1,9 +1,6 @@
-//! Processes and disks on Linux. Without `/proc` the boot is unknown, so no lease holder is ever reported gone.
+//! Processes on Linux. Without `/proc` the boot is unknown, so no lease holder is ever reported gone.
 
-use std::path::Path;
-
-use super::Process;
-use super::unix::process_exists;
+use super::{Process, process_exists};
 
 pub(crate) fn host_name() -> Option<String> {
     read("/proc/sys/kernel/hostname")
@@ -39,12 +36,6 @@ pub(crate) fn process(pid: u32) -> Process {
 /// The name of the program that a process runs.
 pub fn process_name(pid: u32) -> Option<String> {
     read(&format!("/proc/{pid}/comm"))
-}
-
-/// The space available to this user; `None` when the file system reports no size.
-pub fn free_bytes(directory: &Path) -> Option<u64> {
-    let disk = rustix::fs::statvfs(directory).ok().filter(|disk| disk.f_blocks > 0)?;
-    Some(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
 fn read(path: &str) -> Option<String> {

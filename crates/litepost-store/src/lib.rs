@@ -1,0 +1,20 @@
+//! The interface between litepost and the database that holds an outbox: types, traits and the operator rules over them.
+//!
+//! This crate uses no database driver. Applications use `litepost`, which re-exports the stable types. The traits and their
+//! row types are outside semantic versioning: any release may change them.
+
+#[doc(hidden)]
+pub mod clock;
+mod delivery;
+mod error;
+#[doc(hidden)]
+pub mod failpoint;
+mod holder;
+pub mod lanes;
+#[doc(hidden)]
+pub mod platform;
+mod store;
+
+pub use delivery::{LaneWrite, LogRead};
+pub use error::StoreError;
+pub use store::Store;

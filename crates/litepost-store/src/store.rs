@@ -1,0 +1,17 @@
+//! The entry point of a store.
+
+use std::fmt::Debug;
+
+use crate::{LaneWrite, LogRead, StoreError};
+
+/// One outbox. It holds no connection; each handle that it opens has its own.
+pub trait Store: Debug + Send + Sync {
+    /// Names the outbox in messages. Never contains a secret.
+    fn id(&self) -> String;
+
+    /// Opens the log for reading.
+    fn log(&self) -> Result<Box<dyn LogRead>, StoreError>;
+
+    /// Opens the delivery state for writing.
+    fn lanes(&self) -> Result<Box<dyn LaneWrite>, StoreError>;
+}

@@ -1,0 +1,41 @@
+//! The SQLite implementation of [`Store`].
+
+use std::path::{Path, PathBuf};
+
+use litepost_store::{LaneWrite, LogRead, Store, StoreError};
+
+use crate::lanes::LaneStore;
+use crate::log::LogReader;
+
+/// The outbox in a SQLite database.
+#[derive(Clone, Debug)]
+pub struct SqliteStore {
+    path: PathBuf,
+}
+
+impl SqliteStore {
+    /// Names the database; nothing is opened yet.
+    pub fn new(path: impl Into<PathBuf>) -> Self {
+        Self { path: path.into() }
+    }
+
+    /// The database file.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl Store for SqliteStore {
+    fn id(&self) -> String {
+        self.path.display().to_string()
+    }
+
+    fn log(&self) -> Result<Box<dyn LogRead>, StoreError> {
+        Ok(Box::new(LogReader::open(&self.path)?))
+    }
+
+    fn lanes(&self) -> Result<Box<dyn LaneWrite>, StoreError> {
+        Ok(Box::new(LaneStore::open(&self.path)?))
+    }
+}
