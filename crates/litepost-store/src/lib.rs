@@ -11,6 +11,7 @@ mod error;
 pub mod failpoint;
 mod holder;
 pub mod lanes;
+pub mod operations;
 #[doc(hidden)]
 pub mod platform;
 mod store;

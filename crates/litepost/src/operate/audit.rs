@@ -4,31 +4,11 @@
 
 use litepost_core::Millis;
 use rusqlite::{Connection, Transaction, params};
-use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::{Operator, Who};
+use super::{AuditEntry, Operator, Who};
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
-
-/// One deed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct AuditEntry {
-    /// What names it.
-    pub audit_id: i64,
-    /// When, milliseconds since the Unix epoch.
-    pub at: Millis,
-    /// Who.
-    pub actor: String,
-    /// What.
-    pub action: String,
-    /// To which destination, when it was about one.
-    pub destination: Option<String>,
-    /// Why, in the operator's words.
-    pub reason: Option<String>,
-    /// The particulars.
-    pub detail: Json,
-}
 
 pub(crate) fn write(
     tx: &Transaction<'_>,

@@ -77,14 +77,6 @@ impl Operator {
 /// The actor of the pauses that [`pause_while`] creates.
 pub(super) const PAUSED_BY: &str = "litepost (unfinished command)";
 
-impl super::Pause {
-    /// Whether a command set this pause and has not finished. The reason names the command.
-    #[must_use]
-    pub fn is_unfinished_command(&self) -> bool {
-        self.actor == PAUSED_BY
-    }
-}
-
 /// Keeps a destination paused while `command` is `unfinished`, so that no relay delivers from a half-changed state, even
 /// after a crash. An operator's own pause is left alone.
 pub(super) fn pause_while(

@@ -36,35 +36,27 @@ use crate::ids::random_identity;
 use crate::lanes::HolderInfo;
 use crate::schema;
 
-pub use audit::{AuditEntry, audit_trail};
+pub use audit::audit_trail;
 pub use dead::{InOrder, NewBody, Replayed};
 pub use forget::Forgotten;
 pub use incarnate::{Incarnated, Moved};
 pub use lanes::LanesChanged;
+pub use litepost_store::operations::{AuditEntry, Journey, Moment, Pause, Progress, Scope, Who};
 pub use lost::{Lost, LostLane};
 pub use outlook::{Outlook, outlook};
-pub use pause::{Pause, Progress, Resumed, Scope, head, pauses, progress};
+pub use pause::{Resumed, head, pauses, progress};
 pub use rename::{Delivered, delivered_with_ledger, state_name, unfinished_renames};
 pub use retry::Retried;
 use rewind::forget_lines;
 pub use rewind::{RewindTo, Rewound};
 pub use selector::Selector;
-pub use timeline::{Journey, Moment, journeys};
+pub use timeline::journeys;
 
 /// How long a relay is given to hand over its lanes, unless said otherwise.
 pub const DEFAULT_PATIENCE: Duration = Duration::from_secs(10);
 
 /// A pulse is looked at now and then.
 const BEYOND_LEASE: Duration = Duration::from_secs(2);
-
-/// Who acts, and why: both stand in the audit trail.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Who {
-    /// A person or a program.
-    pub actor: String,
-    /// Why, in the operator's words.
-    pub reason: Option<String>,
-}
 
 /// An operator at one outbox file.
 #[derive(Debug)]

@@ -9,62 +9,13 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::chunks::PAUSED_BY;
-use super::{Operator, count, refused};
+use super::{Operator, Pause, Progress, Scope, count, refused};
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
 use crate::log::newest;
 
 /// The pause of a destination, kind and name.
 const PAUSE: &str = "main.litepost_pause WHERE destination = ?1 AND kind = ?2 AND name = ?3";
-
-/// What of a destination is meant.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Scope {
-    /// All of it.
-    Destination,
-    /// One topic.
-    Topic(String),
-    /// One key.
-    Key(String),
-}
-
-impl Scope {
-    /// The word stored in the database.
-    #[must_use]
-    pub fn kind(&self) -> &'static str {
-        match self {
-            Self::Destination => "destination",
-            Self::Topic(_) => "topic",
-            Self::Key(_) => "key",
-        }
-    }
-
-    /// The topic or key; empty for a destination.
-    #[must_use]
-    pub fn name(&self) -> &str {
-        match self {
-            Self::Destination => "",
-            Self::Topic(name) | Self::Key(name) => name,
-        }
-    }
-}
-
-/// Something that waits until it is resumed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Pause {
-    /// The destination.
-    pub destination: String,
-    /// `destination`, `topic` or `key`.
-    pub kind: String,
-    /// The topic or key; empty for a destination.
-    pub name: String,
-    /// Since when, milliseconds since the Unix epoch.
-    pub paused_at: Millis,
-    /// Who did it.
-    pub actor: String,
-    /// Why.
-    pub reason: Option<String>,
-}
 
 /// What [`Operator::resume`] did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -73,27 +24,6 @@ pub struct Resumed {
     pub pauses: usize,
     /// Lines that flow again.
     pub lines: usize,
-}
-
-/// How far a destination is on its way to a position.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Progress {
-    /// The position.
-    pub until: Seq,
-    /// Everything up to here has been looked at, by all lanes.
-    pub acked: Seq,
-    /// Events up to the position that wait for another attempt.
-    pub retrying: i64,
-    /// Events up to the position, or behind it in the same lines, that wait for an operator or for their time.
-    pub waiting: i64,
-}
-
-impl Progress {
-    /// Whether everything that goes by itself has gone.
-    #[must_use]
-    pub fn is_done(&self) -> bool {
-        self.acked >= self.until && self.retrying == 0
-    }
 }
 
 impl Operator {

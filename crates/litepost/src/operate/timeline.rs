@@ -5,38 +5,15 @@
 
 use litepost_core::{Event, Line, Millis, Seq};
 use rusqlite::{Connection, OptionalExtension as _, params};
-use serde::Serialize;
 
 use super::skip::{is_unsettled, lanes};
+use super::{Journey, Moment};
 use crate::dead::{DeadSummary, summary_of};
 use crate::error::{Doing as _, StoreError};
 use crate::lanes::split;
 use crate::locate::{Routing, receipt_of};
 
 const DOING: &str = "reading an event's delivery history";
-
-/// One thing that happened to an event, or will.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Moment {
-    /// When, milliseconds since the Unix epoch.
-    pub at: Millis,
-    /// What: `delivered`, `blocked`, `next_attempt`, `dead`, `replayed`, `discarded`.
-    pub what: String,
-    /// More of it, for people.
-    pub detail: String,
-}
-
-/// An event and one destination.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Journey {
-    /// The destination's full name.
-    pub destination: String,
-    /// `delivered`, `not_for_it`, `settled` (one of the two), `before_start`, `waiting`, `backoff`, `held`, `scheduled`, `releasing`, `behind` (another
-    /// event of its line comes first), `skipping`, `dead`, `replayed`, `discarded`, `elsewhere` (a replay for another).
-    pub standing: String,
-    /// In the order of time.
-    pub moments: Vec<Moment>,
-}
 
 /// A row of `litepost_blocked`.
 struct Blocked {
