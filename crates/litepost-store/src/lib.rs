@@ -5,6 +5,7 @@
 
 #[doc(hidden)]
 pub mod clock;
+pub mod dead;
 mod delivery;
 mod error;
 #[doc(hidden)]
@@ -15,7 +16,9 @@ pub mod operations;
 #[doc(hidden)]
 pub mod platform;
 mod store;
+mod value;
 
 pub use delivery::{LaneWrite, LogRead};
 pub use error::StoreError;
 pub use store::Store;
+pub use value::Value;

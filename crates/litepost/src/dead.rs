@@ -1,123 +1,16 @@
 //! Looks at the dead letters. Read-only.
 
 use litepost_core::{Millis, Seq};
+pub use litepost_store::dead::{DeadCount, DeadFilter, DeadSummary};
 use rusqlite::types::{Value, ValueRef};
 use rusqlite::{Connection, OptionalExtension as _, Row, params};
-use serde::Serialize;
 
 use crate::error::{Doing as _, StoreError};
 
 const DOING: &str = "reading the dead letters";
 
-/// A dead letter without its body.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct DeadSummary {
-    /// What names it.
-    pub dead_id: i64,
-    /// The destination that did not get it.
-    pub destination: String,
-    /// Why, see [`litepost_core::DeadReason`].
-    pub reason: String,
-    /// Failed attempts.
-    pub attempts: i64,
-    /// The destination's code.
-    pub error_code: Option<String>,
-    /// The destination's message.
-    pub error: Option<String>,
-    /// Since when, milliseconds since the Unix epoch.
-    pub dead_at: Millis,
-    /// When it was replayed, if it was.
-    pub replayed_at: Option<Millis>,
-    /// Where its replay stands in the log; the same position when it was put back into its line.
-    pub replayed_as: Option<Seq>,
-    /// When an operator marked it as done with, if so.
-    pub discarded_at: Option<Millis>,
-    /// Its position in the log.
-    pub seq: Seq,
-    /// The event's id.
-    pub id: String,
-    /// The event's topic.
-    pub topic: String,
-    /// The event's key.
-    pub key: Option<String>,
-    /// The event's type.
-    #[serde(rename = "type")]
-    pub kind: String,
-}
-
-/// A dead letter, whole.
-#[derive(Clone, Debug, PartialEq)]
-pub struct DeadEvent {
-    /// All but the body.
-    pub summary: DeadSummary,
-    /// The body as it stood in the log: text or bytes.
-    pub payload: Value,
-    /// A JSON object as text.
-    pub headers: Option<String>,
-    /// The aggregate's version.
-    pub version: Option<i64>,
-    /// Which program wrote it.
-    pub source: Option<String>,
-    /// When it was written, milliseconds since the Unix epoch.
-    pub created_at: Millis,
-    /// By what an event that is written twice is known.
-    pub dedup_key: Option<String>,
-    /// Not to be delivered before, milliseconds since the Unix epoch.
-    pub deliver_after: Option<Millis>,
-    /// Not to be delivered from then on, milliseconds since the Unix epoch.
-    pub expires_at: Option<Millis>,
-}
-
-/// Which dead letters are meant: all that hold to everything given.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DeadFilter {
-    /// These numbers; empty for any.
-    pub ids: Vec<i64>,
-    /// Of this destination.
-    pub destination: Option<String>,
-    /// Of this topic.
-    pub topic: Option<String>,
-    /// With this key.
-    pub key: Option<String>,
-    /// Of this type.
-    pub kind: Option<String>,
-    /// For this reason, see [`litepost_core::DeadReason`].
-    pub reason: Option<String>,
-    /// With this code from the destination.
-    pub error_code: Option<String>,
-    /// Dead since this time, inclusive.
-    pub dead_since: Option<Millis>,
-    /// Dead before this time.
-    pub dead_until: Option<Millis>,
-    /// Whether they have been replayed or discarded; `None` for both.
-    pub done: Option<bool>,
-    /// Only numbers above this one, for a list in pages.
-    pub after: i64,
-    /// At most so many.
-    pub limit: u32,
-    /// In the order of the log instead of their numbers.
-    pub in_log_order: bool,
-}
-
-impl Default for DeadFilter {
-    fn default() -> Self {
-        Self {
-            ids: Vec::new(),
-            destination: None,
-            topic: None,
-            key: None,
-            kind: None,
-            reason: None,
-            error_code: None,
-            dead_since: None,
-            dead_until: None,
-            done: None,
-            after: 0,
-            limit: u32::MAX,
-            in_log_order: false,
-        }
-    }
-}
+/// A dead letter with its body.
+pub type DeadEvent = litepost_store::dead::DeadEvent<Value>;
 
 /// The columns of a summary, as [`summary`] reads them.
 macro_rules! select_summaries {
@@ -177,17 +70,6 @@ pub(crate) fn open(connection: &Connection, destination: &str) -> Result<i64, St
         )
         .and_then(|mut s| s.query_row([destination], |row| row.get(0)))
         .doing(DOING)
-}
-
-/// Dead letters that were not replayed, counted.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct DeadCount {
-    /// The destination's full name.
-    pub destination: String,
-    /// Why they are dead.
-    pub reason: String,
-    /// How many.
-    pub count: i64,
 }
 
 /// Counts the dead letters that were not replayed, by destination and reason.

@@ -71,6 +71,8 @@ pub mod status;
 mod store;
 #[cfg(feature = "rusqlite")]
 mod stored;
+#[cfg(feature = "rusqlite")]
+mod value;
 
 pub use contract::Enqueued;
 pub use enqueue_error::EnqueueError;

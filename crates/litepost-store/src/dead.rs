@@ -1,0 +1,137 @@
+//! Dead letters: their types, and filters that select them.
+
+use litepost_core::{Millis, Seq};
+use serde::Serialize;
+
+use crate::Value;
+
+/// A dead letter without its body.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct DeadSummary {
+    /// The dead letter's id.
+    pub dead_id: i64,
+    /// The destination that did not receive the event.
+    pub destination: String,
+    /// See [`litepost_core::DeadReason`].
+    pub reason: String,
+    /// Failed attempts.
+    pub attempts: i64,
+    /// The destination's error code.
+    pub error_code: Option<String>,
+    /// The destination's message.
+    pub error: Option<String>,
+    /// When the event was dead-lettered.
+    pub dead_at: Millis,
+    /// When it was replayed.
+    pub replayed_at: Option<Millis>,
+    /// The position of its replay; equal to `seq` if it was replayed in order.
+    pub replayed_as: Option<Seq>,
+    /// When an operator discarded it.
+    pub discarded_at: Option<Millis>,
+    /// The event's position in the log.
+    pub seq: Seq,
+    /// The event's id.
+    pub id: String,
+    /// The event's topic.
+    pub topic: String,
+    /// The event's key.
+    pub key: Option<String>,
+    /// The event's type.
+    #[serde(rename = "type")]
+    pub kind: String,
+}
+
+/// A dead letter with its body. `P` is the type of the payload.
+#[derive(Clone, Debug, PartialEq)]
+pub struct DeadEvent<P = Value> {
+    /// Everything but the body.
+    pub summary: DeadSummary,
+    /// The payload as it was stored in the log.
+    pub payload: P,
+    /// A JSON object as text.
+    pub headers: Option<String>,
+    /// The aggregate's version.
+    pub version: Option<i64>,
+    /// The program that wrote the event.
+    pub source: Option<String>,
+    /// When the event was written.
+    pub created_at: Millis,
+    /// The deduplication key.
+    pub dedup_key: Option<String>,
+    /// The earliest time of delivery.
+    pub deliver_after: Option<Millis>,
+    /// The time from which the event is no longer delivered.
+    pub expires_at: Option<Millis>,
+}
+
+impl<P> DeadEvent<P> {
+    /// Converts the payload.
+    pub fn map_payload<Q>(self, convert: impl FnOnce(P) -> Q) -> DeadEvent<Q> {
+        let Self { summary, payload, headers, version, source, created_at, dedup_key, deliver_after, expires_at } =
+            self;
+        let payload = convert(payload);
+        DeadEvent { summary, payload, headers, version, source, created_at, dedup_key, deliver_after, expires_at }
+    }
+}
+
+/// Selects the dead letters that meet every given condition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeadFilter {
+    /// These ids; empty for any.
+    pub ids: Vec<i64>,
+    /// Of this destination.
+    pub destination: Option<String>,
+    /// Of this topic.
+    pub topic: Option<String>,
+    /// With this key.
+    pub key: Option<String>,
+    /// Of this type.
+    pub kind: Option<String>,
+    /// With this reason, see [`litepost_core::DeadReason`].
+    pub reason: Option<String>,
+    /// With this error code from the destination.
+    pub error_code: Option<String>,
+    /// Dead-lettered at or after this time.
+    pub dead_since: Option<Millis>,
+    /// Dead-lettered before this time.
+    pub dead_until: Option<Millis>,
+    /// Whether they were replayed or discarded; `None` for both.
+    pub done: Option<bool>,
+    /// Only ids above this one, for paging.
+    pub after: i64,
+    /// The maximum number.
+    pub limit: u32,
+    /// Sort by position in the log instead of by id.
+    pub in_log_order: bool,
+}
+
+impl Default for DeadFilter {
+    fn default() -> Self {
+        Self {
+            ids: Vec::new(),
+            destination: None,
+            topic: None,
+            key: None,
+            kind: None,
+            reason: None,
+            error_code: None,
+            dead_since: None,
+            dead_until: None,
+            done: None,
+            after: 0,
+            limit: u32::MAX,
+            in_log_order: false,
+        }
+    }
+}
+
+/// The number of dead letters of one destination and reason that were not replayed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct DeadCount {
+    /// The destination's full name.
+    pub destination: String,
+    /// See [`litepost_core::DeadReason`].
+    pub reason: String,
+    /// The number of dead letters.
+    pub count: i64,
+}
