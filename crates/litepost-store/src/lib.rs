@@ -3,22 +3,32 @@
 //! This crate uses no database driver. Applications use `litepost`, which re-exports the stable types. The traits and their
 //! row types are outside semantic versioning: any release may change them.
 
+pub mod aside;
+pub mod browse;
 #[doc(hidden)]
 pub mod clock;
 pub mod dead;
 mod delivery;
+pub mod digest;
 mod error;
 #[doc(hidden)]
 pub mod failpoint;
 mod holder;
 pub mod lanes;
+pub mod ledger;
+pub mod locate;
 pub mod operations;
 #[doc(hidden)]
 pub mod platform;
+pub mod search;
+pub mod snapshot;
+pub mod status;
 mod store;
 mod value;
+pub mod verify;
 
 pub use delivery::{LaneWrite, LogRead};
 pub use error::StoreError;
+pub use snapshot::{Reader, Snapshot};
 pub use store::Store;
 pub use value::Value;

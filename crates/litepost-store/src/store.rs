@@ -2,12 +2,15 @@
 
 use std::fmt::Debug;
 
-use crate::{LaneWrite, LogRead, StoreError};
+use crate::{LaneWrite, LogRead, Reader, StoreError};
 
 /// One outbox. It holds no connection; each handle that it opens has its own.
 pub trait Store: Debug + Send + Sync {
     /// Names the outbox in messages. Never contains a secret.
     fn id(&self) -> String;
+
+    /// Opens a read-only connection for status, searches and verification.
+    fn reader(&self) -> Result<Box<dyn Reader>, StoreError>;
 
     /// Opens the log for reading.
     fn log(&self) -> Result<Box<dyn LogRead>, StoreError>;

@@ -15,14 +15,15 @@ pub(crate) mod unrouted;
 
 use std::ops::ControlFlow;
 
-use litepost_core::{Event, Millis, Seq};
+use litepost_core::{Event, Seq};
+pub use litepost_store::aside::{Summary, UnroutedTopic};
 use rusqlite::{Connection, OptionalExtension as _, Row, ToSql, params};
-use serde::Serialize;
 
 pub use self::handover::is_taking_over;
 pub use self::moved::{Predecessor, predecessors};
 pub use self::reroute::check_routing;
 use crate::error::{Doing as _, StoreError};
+use crate::snapshot::SqliteSnapshot;
 
 const DOING: &str = "reading set-aside events";
 
@@ -40,46 +41,9 @@ macro_rules! event_columns {
 }
 pub(crate) use event_columns;
 
-/// What a file keeps outside normal delivery.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub struct Summary {
-    /// Events stored outside the log, for any reason.
-    pub events: i64,
-    /// Events that no destination takes, by topic. They may still be in the log.
-    pub unrouted: Vec<UnroutedTopic>,
-    /// Whether the file has format 1. Unrouted events then stop pruning and do not expire, and their count is a lower bound.
-    pub needs_migration: bool,
-}
-
-/// The unrouted events of one topic.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
-pub struct UnroutedTopic {
-    /// The topic.
-    pub topic: String,
-    /// The number of events.
-    pub events: i64,
-    /// When the first of them is deleted, in milliseconds since the Unix epoch; `None` for never.
-    pub expires_at: Option<Millis>,
-}
-
-impl Summary {
-    /// The number of events that no destination takes.
-    #[must_use]
-    pub fn unrouted_events(&self) -> i64 {
-        self.unrouted.iter().map(|topic| topic.events).sum()
-    }
-}
-
 /// Reads the summary in one snapshot.
 pub fn summary(connection: &Connection) -> Result<Summary, StoreError> {
-    let snapshot = connection.unchecked_transaction().doing(DOING)?;
-    if !is_available(&snapshot)? {
-        return Ok(Summary { events: 0, unrouted: unrouted::count_in_log(&snapshot)?, needs_migration: true });
-    }
-    let events = snapshot.query_row("SELECT count(*) FROM main.litepost_aside", [], |row| row.get(0)).doing(DOING)?;
-    Ok(Summary { events, unrouted: unrouted::count_recorded(&snapshot)?, needs_migration: false })
+    litepost_store::aside::summary(&SqliteSnapshot::begin(connection)?)
 }
 
 /// A table expression with the log's columns that holds every stored event, whether in the log or set aside.

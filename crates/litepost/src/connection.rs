@@ -140,6 +140,16 @@ pub fn journal_mode(connection: &Connection) -> Result<String, StoreError> {
     connection.query_row("PRAGMA main.journal_mode", [], |row| row.get(0)).doing("reading the journal mode")
 }
 
+/// The page size of the file, in bytes.
+pub fn page_bytes(connection: &Connection) -> Result<i64, StoreError> {
+    connection.query_row("PRAGMA main.page_size", [], |row| row.get(0)).doing("reading the page size")
+}
+
+/// The connection's `synchronous` level, from 0 (off) to 3 (extra).
+pub fn synchronous(connection: &Connection) -> Result<i64, StoreError> {
+    connection.query_row("PRAGMA main.synchronous", [], |row| row.get(0)).doing("reading the synchronous level")
+}
+
 /// Switches the file to WAL, for good. Only for files that belong to litepost alone: an application decides about its
 /// own. Returns the journal mode the file has now.
 pub fn enable_wal(connection: &Connection) -> Result<String, StoreError> {

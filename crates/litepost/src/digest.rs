@@ -4,6 +4,7 @@
 //! its type and length, so that no two rows hash alike. The digest of a range is the sum of its rows' hashes: a range can
 //! grow row by row, and several destinations share the hashing of a row. It finds damage; it is no signature.
 
+pub(crate) use litepost_store::digest::RangeDigest;
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 use sha2::{Digest as _, Sha256};
@@ -19,37 +20,6 @@ const OTHERS_BEFORE: usize = 4;
 const OTHERS_COUNT: usize = 7;
 /// What is shorter is gathered before it is hashed: each piece by itself costs more than to copy it.
 const GATHERED_BYTES: usize = 4_096;
-
-/// The digest of some rows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct RangeDigest {
-    sum: u128,
-    /// How many rows.
-    pub(crate) events: i64,
-}
-
-impl RangeDigest {
-    /// Takes one more row in.
-    pub(crate) fn add(&mut self, row: u128) {
-        self.sum = self.sum.wrapping_add(row);
-        self.events += 1;
-    }
-
-    /// Both together.
-    pub(crate) fn plus(self, other: Self) -> Self {
-        Self { sum: self.sum.wrapping_add(other.sum), events: self.events + other.events }
-    }
-
-    /// Reads what [`RangeDigest::to_text`] wrote.
-    pub(crate) fn parse(text: &str, events: i64) -> Option<Self> {
-        (text.len() == 32).then(|| u128::from_str_radix(text, 16).ok()).flatten().map(|sum| Self { sum, events })
-    }
-
-    /// 32 hexadecimal digits.
-    pub(crate) fn to_text(self) -> String {
-        format!("{:032x}", self.sum)
-    }
-}
 
 /// Calls `each` with the position and hash of every row from `first` to `last`.
 pub(crate) fn rows(

@@ -64,6 +64,8 @@ pub mod process;
 #[cfg(feature = "rusqlite")]
 pub mod search;
 #[cfg(feature = "rusqlite")]
+mod snapshot;
+#[cfg(feature = "rusqlite")]
 pub mod sqloutbox;
 #[cfg(feature = "rusqlite")]
 pub mod status;

@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use litepost_core::{Chunk, EventRef, Seq};
+use litepost_store::ledger::LaneHistory;
 use rusqlite::{Connection, OptionalExtension as _};
 
 use crate::aside;
@@ -18,8 +19,8 @@ use crate::connection::{self, Access};
 use crate::durable::Durable;
 use crate::error::{Doing as _, StoreError};
 use crate::failpoint::{self, Point};
-use crate::lanes::former;
 use crate::schema;
+use crate::snapshot::SqliteSnapshot;
 use decode::{Decoder, columns};
 use scan::Scanner;
 
@@ -97,51 +98,26 @@ impl LogReader {
 
     /// The fencing tokens of a destination's lanes: lane and token.
     pub fn tokens(&self, destination: &str) -> Result<Vec<(u32, i64, i64)>, StoreError> {
-        let mut statement = self
-            .connection
-            .prepare_cached(
-                "SELECT lane, token, generation FROM main.litepost_cursor WHERE destination = ?1 ORDER BY lane",
-            )
-            .doing(DOING)?;
-        let rows =
-            statement.query_map([destination], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?))).doing(DOING)?;
-        rows.collect::<Result<_, _>>().doing(DOING)
+        Ok(self.lane_history(destination)?.tokens())
     }
 
     /// Splits into lanes of which nothing counts any more: whoever delivered under them is long gone.
     pub fn forgotten_splits(&self, destination: &str) -> Result<Vec<i64>, StoreError> {
-        let mut statement = self
-            .connection
-            .prepare_cached("SELECT generation FROM main.litepost_split WHERE destination = ?1 AND counts = 0")
-            .doing(DOING)?;
-        let rows = statement.query_map([destination], |row| row.get(0)).doing(DOING)?;
-        rows.collect::<Result<_, _>>().doing(DOING)
+        Ok(self.lane_history(destination)?.forgotten_splits())
     }
 
     /// What each lane's destination has confirmed to remember, of earlier splits too: lane, split, position.
     pub fn confirmed(&self, destination: &str) -> Result<Vec<(u32, i64, Seq)>, StoreError> {
-        let mut statement = self
-            .connection
-            .prepare_cached(
-                "SELECT lane, generation, reached FROM main.litepost_cursor WHERE destination = ?1 AND reached > 0",
-            )
-            .doing(DOING)?;
-        let rows =
-            statement.query_map([destination], |row| Ok((row.get(0)?, row.get(1)?, Seq(row.get(2)?)))).doing(DOING)?;
-        let mut confirmed: Vec<(u32, i64, Seq)> = rows.collect::<Result<_, _>>().doing(DOING)?;
-        for before in former(&self.connection, destination)?.into_iter().filter(|before| before.counts) {
-            let lanes = (0..).zip(before.reached).filter(|(_, reached)| *reached > Seq::ZERO);
-            confirmed.extend(lanes.map(|(lane, reached)| (lane, before.generation, reached)));
-        }
-        Ok(confirmed)
+        Ok(self.lane_history(destination)?.confirmed())
     }
 
     /// The splits into lanes whose rows in a ledger count, the present one among them.
     pub fn splits_that_count(&self, destination: &str) -> Result<Vec<i64>, StoreError> {
-        let mut splits: Vec<i64> = self.tokens(destination)?.into_iter().map(|(_, _, generation)| generation).collect();
-        let before = former(&self.connection, destination)?;
-        splits.extend(before.iter().filter(|before| before.counts).map(|before| before.generation));
-        Ok(splits)
+        Ok(self.lane_history(destination)?.splits_that_count())
+    }
+
+    fn lane_history(&self, destination: &str) -> Result<LaneHistory, StoreError> {
+        LaneHistory::read(&SqliteSnapshot::begin(&self.connection)?, destination)
     }
 
     /// Up to where every lane of a destination has settled everything; `None` for one that the file does not know.

@@ -2,10 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use litepost_store::{LaneWrite, LogRead, Store, StoreError};
+use litepost_store::{LaneWrite, LogRead, Reader, Store, StoreError};
 
 use crate::lanes::LaneStore;
 use crate::log::LogReader;
+use crate::snapshot::SqliteReader;
 
 /// The outbox in a SQLite database.
 #[derive(Clone, Debug)]
@@ -29,6 +30,10 @@ impl SqliteStore {
 impl Store for SqliteStore {
     fn id(&self) -> String {
         self.path.display().to_string()
+    }
+
+    fn reader(&self) -> Result<Box<dyn Reader>, StoreError> {
+        Ok(Box::new(SqliteReader::open(&self.path)?))
     }
 
     fn log(&self) -> Result<Box<dyn LogRead>, StoreError> {

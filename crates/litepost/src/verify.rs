@@ -1,191 +1,35 @@
-//! Whether a file keeps the promises: an offline, read-only check that also runs on a live file.
-//!
-//! Called by the operator's commands. Everything is read in one snapshot, so a healthy file never fails, however busy
-//! it is; nothing is written. Checked are SQLite's own integrity, the contiguity of the log (a gap is proof of loss),
-//! and conservation: for every lane, what its cursor has passed is delivered, dead, expired, skipped, not for it, or
-//! waiting in a blocked line. No more and no less. The same by destination and topic, as far as the file knows. Receipts are compared with the log, versions with what is
-//! remembered of them, and the guards with those of a new file.
-
-mod books;
-mod guards;
-mod problem;
-mod receipts;
-mod topics;
-mod versions;
+//! Checks that a SQLite outbox is consistent. Read-only, and safe while the file is in use.
 
 use std::path::Path;
 
-use litepost_core::Seq;
-use rusqlite::{Connection, Transaction};
-use serde::Serialize;
+pub use litepost_store::verify::{Book, LedgerProblem, Problem, Verified};
+use rusqlite::Connection;
 
-use crate::connection::{self, Access};
-use crate::error::{Doing as _, StoreError};
-use crate::incarnation::{self, Marked};
-use crate::integrity::{self, Check};
-use crate::schema::{self, SchemaState};
-use crate::sqloutbox;
+use crate::SqliteStore;
+use crate::error::StoreError;
+use crate::snapshot::SqliteSnapshot;
 
-pub use problem::{Book, LedgerProblem, Problem};
-
-const DOING: &str = "verifying the file";
-
-/// At most this many problems of one kind are listed; one is enough to fail.
-const LISTED: i64 = 100;
-
-/// What was found.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Verified {
-    /// The oldest event that has not been pruned.
-    pub oldest: Option<Seq>,
-    /// The newest event.
-    pub newest: Option<Seq>,
-    /// Events in the log.
-    pub events: i64,
-    /// Lanes whose books were checked.
-    pub lanes: usize,
-    /// Receipts whose events are still in the log and were compared with it.
-    pub receipts: usize,
-    /// Receipts of sqloutbox's that were brought over.
-    pub imported_receipts: usize,
-    /// Whether the file is a copy of the one that was delivered from, a backup for example: a relay delivers nothing from
-    /// it. Told by [`verify_file`]; nothing is wrong with a copy.
-    pub copy: bool,
-    /// What is wrong; empty when all is well.
-    pub problems: Vec<Problem>,
-}
-
-/// Checks the file at `path`, which may be in use; it is only read. (What a crash left unfinished in a
-/// file without a WAL is rolled back by SQLite first.)
+/// Checks the file at `path`. Outside WAL mode, SQLite first rolls back a transaction that a crash left unfinished.
 ///
-/// A file that SQLite calls damaged is a finding, not an error.
+/// A damaged file is a finding, not an error.
 pub fn verify_file(path: impl AsRef<Path>) -> Result<Verified, StoreError> {
-    let damaged = |error| match error {
-        StoreError::Corrupt { .. } => Ok(Verified::damaged(vec![Problem::Damaged { report: error.to_string() }])),
-        other => Err(other),
-    };
-    let path = path.as_ref();
-    match connection::open(path, Access::ReadOnly) {
-        Ok(connection) => {
-            let copy = incarnation::marked(&connection, path).is_ok_and(|marked| marked == Marked::Copy);
-            Ok(Verified { copy, ..verify(&connection).or_else(damaged)? })
-        }
-        Err(error) => damaged(error),
-    }
+    litepost_store::verify::verify(&SqliteStore::new(path.as_ref()))
 }
 
-/// Checks the file behind `connection`, which may be read-only.
+/// Checks the file behind `connection`, which may be read-only. Does not set [`Verified::copy`].
 pub fn verify(connection: &Connection) -> Result<Verified, StoreError> {
-    let snapshot = connection.unchecked_transaction().doing(DOING)?;
-    let mut missing = Vec::new();
-    match schema::version(&snapshot)? {
-        // What is missing is found below, by name.
-        SchemaState::Damaged { missing: object } => missing.push(Problem::SchemaMissing { object }),
-        _ => schema::require_current(&snapshot)?,
-    }
-    let mut problems = integrity(&snapshot)?;
-    let sound = problems.is_empty();
-    let checked = checks(&snapshot, &mut problems);
-    for problem in missing {
-        if !problems.contains(&problem) {
-            problems.push(problem);
-        }
-    }
-    match checked {
-        Ok(found) => Ok(Verified { problems, ..found }),
-        // Where SQLite finds damage, or a table is gone, the other checks may not come to their end.
-        Err(_) if !problems.is_empty() => Ok(Verified::damaged(problems)),
-        Err(error @ StoreError::Corrupt { .. }) if sound => {
-            Ok(Verified::damaged(vec![Problem::Damaged { report: error.to_string() }]))
-        }
-        Err(error) => Err(error),
-    }
-}
-
-fn checks(snapshot: &Transaction<'_>, problems: &mut Vec<Problem>) -> Result<Verified, StoreError> {
-    guards::check(snapshot, problems)?;
-    let (oldest, newest, events): (Option<i64>, Option<i64>, i64) = snapshot
-        .query_row("SELECT min(seq), max(seq), count(*) FROM main.litepost_outbox", [], |row| {
-            Ok((row.get(0)?, row.get(1)?, row.get(2)?))
-        })
-        .doing(DOING)?;
-    if let (Some(oldest), Some(newest)) = (oldest, newest)
-        && newest - oldest + 1 != events
-    {
-        problems.extend(holes(snapshot)?);
-    }
-    let lanes = books::lanes(snapshot, oldest, newest, problems)?;
-    books::dead_letters(snapshot, problems)?;
-    let whole = oldest.zip(newest).filter(|(oldest, newest)| newest - oldest + 1 == events);
-    topics::check(snapshot, whole, problems)?;
-    books::unrouted(snapshot, problems)?;
-    books::strays(snapshot, problems)?;
-    versions::check(snapshot, problems)?;
-    books::lines(snapshot, problems)?;
-    let imported_receipts = sqloutbox::check_receipts(snapshot, problems)?;
-    let receipts = receipts::check(snapshot, oldest.unwrap_or(1), newest.unwrap_or(0), problems)?;
-    Ok(Verified {
-        oldest: oldest.map(Seq),
-        newest: newest.map(Seq),
-        events,
-        lanes,
-        receipts,
-        imported_receipts,
-        copy: false,
-        problems: Vec::new(),
-    })
-}
-
-impl Verified {
-    /// Whether nothing is wrong.
-    #[must_use]
-    pub fn is_healthy(&self) -> bool {
-        self.problems.is_empty()
-    }
-
-    fn damaged(problems: Vec<Problem>) -> Self {
-        Self {
-            oldest: None,
-            newest: None,
-            events: 0,
-            lanes: 0,
-            receipts: 0,
-            imported_receipts: 0,
-            copy: false,
-            problems,
-        }
-    }
-}
-
-fn integrity(snapshot: &Transaction<'_>) -> Result<Vec<Problem>, StoreError> {
-    let reports = integrity::reports(snapshot, Check::Whole, DOING)?;
-    Ok(reports.into_iter().map(|report| Problem::Damaged { report }).collect())
-}
-
-fn holes(snapshot: &Transaction<'_>) -> Result<Vec<Problem>, StoreError> {
-    let mut statement = snapshot
-        .prepare(
-            "SELECT before + 1, seq - 1 FROM \
-             (SELECT seq, lag(seq) OVER (ORDER BY seq) AS before FROM main.litepost_outbox) \
-             WHERE seq <> before + 1 AND NOT EXISTS (SELECT 1 FROM main.litepost_hole h \
-               WHERE h.first_seq <= before + 1 AND h.last_seq >= seq - 1) LIMIT ?1",
-        )
-        .doing(DOING)?;
-    let rows = statement
-        .query_map([LISTED], |row| Ok(Problem::Hole { first: Seq(row.get(0)?), last: Seq(row.get(1)?) }))
-        .doing(DOING)?;
-    rows.collect::<Result<_, _>>().doing(DOING)
+    litepost_store::verify::verify_snapshot(&SqliteSnapshot::begin(connection)?)
 }
 
 #[cfg(test)]
 mod tests {
     use litepost_core::pipeline::{Counters, DeadLetter, Settlement};
-    use litepost_core::{DeadReason, Millis, SeqRanges};
+    use litepost_core::{DeadReason, Millis, Seq, SeqRanges};
 
     use super::*;
     use crate::connection::{self, Access, Options};
     use crate::lanes::{Acquire, HolderInfo, LaneStore, LeaseClaim, Start};
-    use crate::{NewEvent, enqueue};
+    use crate::{NewEvent, enqueue, schema};
 
     /// Ten events, of which a destination has delivered seven and buried one.
     fn file() -> (tempfile::TempDir, Connection) {

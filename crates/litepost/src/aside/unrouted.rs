@@ -8,14 +8,12 @@ use std::ops::ControlFlow;
 
 use litepost_core::statement::STATEMENT_KIND;
 use litepost_core::{Millis, Seq, TopicFilter};
+use litepost_store::snapshot::TopicCount;
 use rusqlite::{Connection, TransactionBehavior, params};
 use serde_json::json;
 
 use super::routes::{self, History};
-use super::{
-    BAD_SETTING, DEFAULT_RETAIN_UNROUTED_MS, Envelope, UnroutedTopic, each_event, is_available, number, set, setting,
-    text,
-};
+use super::{BAD_SETTING, DEFAULT_RETAIN_UNROUTED_MS, Envelope, each_event, is_available, number, set, setting};
 use crate::error::{Doing as _, StoreError};
 use crate::operate::{Who, audit};
 
@@ -236,23 +234,8 @@ pub(crate) fn expire(connection: &mut Connection, now: Millis) -> Result<(usize,
     Ok((ended.len(), dropped.values().sum()))
 }
 
-pub(super) fn count_recorded(snapshot: &Connection) -> Result<Vec<UnroutedTopic>, StoreError> {
-    let keep_ms = retention(snapshot)?;
-    let topic = |row: &rusqlite::Row<'_>| {
-        let since: i64 = row.get(2)?;
-        let expires_at = keep_ms.map(|ms| Millis(since.saturating_add(ms)));
-        Ok(UnroutedTopic { topic: text(row, 0).unwrap_or_default().into_owned(), events: row.get(1)?, expires_at })
-    };
-    snapshot
-        .prepare_cached(
-            "SELECT topic, count(*), min(since) FROM main.litepost_unrouted WHERE taken = 0 GROUP BY topic ORDER BY topic",
-        )
-        .and_then(|mut s| s.query_map([], topic)?.collect())
-        .doing(DOING)
-}
-
 /// Counts from where the check has stopped, in a file that cannot record unrouted events.
-pub(super) fn count_in_log(snapshot: &Connection) -> Result<Vec<UnroutedTopic>, StoreError> {
+pub(crate) fn count_in_log(snapshot: &Connection) -> Result<Vec<TopicCount>, StoreError> {
     let mut classifier = Classifier::new(snapshot)?;
     let from = Seq(number(snapshot, ROUTED_UPTO)?).max(classifier.start_after);
     if retention(snapshot)? == Some(0) || classifier.routes_everything(from) {
@@ -266,5 +249,5 @@ pub(super) fn count_in_log(snapshot: &Connection) -> Result<Vec<UnroutedTopic>, 
         read += 1;
         Ok(if read < COUNT_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;
-    Ok(topics.into_iter().map(|(topic, events)| UnroutedTopic { topic, events, expires_at: None }).collect())
+    Ok(topics.into_iter().map(|(topic, events)| TopicCount { topic, events, since: None }).collect())
 }

@@ -39,7 +39,7 @@ pub use chain::{Finding, FindingKind};
 pub use hands::{Deed, replay_dead, skip_waiting};
 use layout::Layout;
 pub use lock::{DrainLock, LOCK_FILE};
-pub use numbers::{OldDead, REASON_HEADER, SEQ_HEADER, Sighting, dead_log, sightings};
+pub use numbers::{OldDead, REASON_HEADER, SEQ_HEADER, Sighting, dead_log, position_of, sightings};
 pub use receipts::Imported;
 pub(crate) use receipts::check as check_receipts;
 use rows::Mover;

@@ -19,6 +19,19 @@ pub const SEQ_HEADER: &str = "sqloutbox-seq";
 /// The header that holds sqloutbox's reason, in a dead letter that has moved.
 pub const REASON_HEADER: &str = "sqloutbox-reason";
 
+/// The position of the stored event of `namespace` that sqloutbox numbered `number`. A number above all of sqloutbox's is taken
+/// as a position.
+pub fn position_of(connection: &Connection, namespace: &str, number: i64) -> Result<Option<Seq>, StoreError> {
+    let sql = format!(
+        "SELECT coalesce(min(CASE WHEN json_extract(nullif(headers, ''), '$.\"{SEQ_HEADER}\"') = ?2 THEN seq END), \
+         max(CASE WHEN seq = ?2 AND ?2 > coalesce((SELECT CAST(value AS INTEGER) FROM main.litepost_meta \
+           WHERE name = 'sqloutbox_hwm:' || ?1), 0) THEN seq END)) FROM {} WHERE topic = ?1",
+        crate::aside::all_events(connection)?
+    );
+    let found: Option<i64> = connection.query_row(&sql, params![namespace, number], |row| row.get(0)).doing(DOING)?;
+    Ok(found.map(Seq))
+}
+
 /// Where the row of a namespace with a certain number is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case", tag = "place")]

@@ -1,19 +1,15 @@
-//! The schema itself: without its guards the log is a table like any other.
-//!
-//! Called by verify, within its snapshot. Guards, and the view that one of them stands behind, are compared by their text with
-//! those a new file gets.
+//! Compares the triggers that protect the log, and the view that one of them uses, with those of a new file.
 
 use std::collections::HashMap;
 
-use rusqlite::{Connection, Transaction};
+use litepost_store::verify::Problem;
+use rusqlite::Connection;
 
-use super::DOING;
-use super::problem::Problem;
+use super::inspect::DOING;
 use crate::error::{Doing as _, StoreError};
 use crate::schema;
 
-/// Compares the guards with those of a new file.
-pub(super) fn check(snapshot: &Transaction<'_>, problems: &mut Vec<Problem>) -> Result<(), StoreError> {
+pub(super) fn check(snapshot: &Connection, problems: &mut Vec<Problem>) -> Result<(), StoreError> {
     let fresh = Connection::open_in_memory().doing(DOING)?;
     let here = texts(snapshot)?;
     let is_current = here.contains_key("litepost_aside_update") || crate::aside::is_available(snapshot)?;
@@ -37,7 +33,7 @@ pub(super) fn check(snapshot: &Transaction<'_>, problems: &mut Vec<Problem>) -> 
     Ok(())
 }
 
-/// What guards the log: name and text.
+/// The definitions by name.
 fn texts(connection: &Connection) -> Result<HashMap<String, String>, StoreError> {
     let mut statement = connection
         .prepare(

@@ -1,6 +1,4 @@
-//! What verify finds, in words, and what to do about each.
-//!
-//! Invariant: every finding has a next step that exists.
+//! The problems that verification reports, each with a message and a hint.
 
 use std::fmt;
 
@@ -14,7 +12,7 @@ use serde::Serialize;
 pub enum Problem {
     /// SQLite's integrity check reports damage.
     Damaged {
-        /// SQLite's words.
+        /// SQLite's message.
         report: String,
     },
     /// Events are missing from the middle of the log.
@@ -35,13 +33,13 @@ pub enum Problem {
         /// The oldest event there is.
         oldest: Seq,
     },
-    /// The cursor stands beyond the end of the log: the file was restored, or its newest events are gone.
+    /// The cursor is past the end of the log: the outbox was restored, or its newest events are gone.
     BehindCursor {
         /// The destination.
         destination: String,
         /// The lane.
         lane: u32,
-        /// Where the cursor stands.
+        /// The cursor.
         acked: Seq,
         /// Where the log ends.
         newest: Seq,
@@ -66,11 +64,11 @@ pub enum Problem {
         /// In `litepost_dead`.
         found: i64,
     },
-    /// The topics of a destination together do not have what its lanes have.
+    /// A destination's topic counters do not add up to its lane counters.
     TopicsDiffer {
         /// The destination.
         destination: String,
-        /// In which book.
+        /// Which counter.
         book: Book,
         /// By the lanes.
         lanes: i64,
@@ -83,7 +81,7 @@ pub enum Problem {
         destination: String,
         /// The topic.
         topic: String,
-        /// By the books.
+        /// By the counters.
         counted: i64,
         /// In `litepost_dead`.
         found: i64,
@@ -96,10 +94,10 @@ pub enum Problem {
         topic: String,
         /// Delivered and dead letters.
         settled: i64,
-        /// Appended, and looked at again after a rewind.
+        /// Enqueued, plus those read again after a rewind.
         appended: i64,
     },
-    /// What a receipt says the log held is not what it holds.
+    /// Events differ from what their receipt recorded.
     ReceiptDiffers {
         /// The destination.
         destination: String,
@@ -110,7 +108,7 @@ pub enum Problem {
         /// The last one.
         last: Seq,
     },
-    /// A receipt speaks of events that the log never had.
+    /// A receipt covers positions after the end of the log.
     ReceiptBeyondLog {
         /// The destination.
         destination: String,
@@ -121,7 +119,7 @@ pub enum Problem {
         /// Where the log ends.
         newest: Seq,
     },
-    /// A receipt of sqloutbox's that was brought over does not hold what it says, or holds what another one does.
+    /// A receipt imported from sqloutbox is inconsistent or overlaps another.
     ImportedReceiptDiffers {
         /// The namespace.
         namespace: String,
@@ -130,27 +128,27 @@ pub enum Problem {
         /// The last one.
         last: Seq,
     },
-    /// A row waits in sqloutbox's queue for which a receipt says that sqloutbox has delivered it.
+    /// A row in sqloutbox's queue already has a delivery receipt.
     DeliveredWaits {
         /// The namespace.
         namespace: String,
         /// sqloutbox's number.
         seq: Seq,
     },
-    /// More events are said to wait in a blocked line than the log holds of it.
+    /// More events are recorded as blocked than are stored.
     LineDiffers {
         /// The destination.
         destination: String,
         /// The lane.
         lane: u32,
-        /// The line.
+        /// The blocked key, topic or event.
         line: String,
         /// By `litepost_blocked`.
         waiting: i64,
         /// In the log.
         found: i64,
     },
-    /// A dead letter names a position at which another event stands.
+    /// A dead letter's position holds another event.
     DeadLetterStray {
         /// The dead letter.
         dead_id: i64,
@@ -179,12 +177,12 @@ pub enum Problem {
         /// The event that has it.
         seq: Seq,
     },
-    /// A guard, an index or a table of the schema is gone.
+    /// A trigger, index or table is missing.
     SchemaMissing {
         /// Its name.
         object: String,
     },
-    /// A guard of the log is not the one that litepost made.
+    /// A trigger differs from the one that litepost created.
     GuardDiffers {
         /// Its name.
         object: String,
@@ -382,7 +380,7 @@ pub enum LedgerProblem {
         /// The ledger's position; zero when it has none.
         remembered: Seq,
     },
-    /// Another event stands where the destination applied one.
+    /// The destination applied a different event at this position.
     AnotherEvent {
         /// The position.
         seq: Seq,

@@ -5,14 +5,11 @@
 use std::fmt;
 
 use litepost_core::{Millis, Seq};
-use rusqlite::{Connection, Row, params};
 use serde::Serialize;
 
-use super::text;
-use crate::aside;
-use crate::error::{Doing as _, StoreError};
-
-const DOING: &str = "listing undelivered events";
+use crate::aside::expiry;
+use crate::snapshot::{BlockedKey, UnroutedEvent};
+use crate::{Snapshot, StoreError};
 
 /// Some rows of a list.
 #[derive(Clone, Debug)]
@@ -35,12 +32,15 @@ pub enum Wait {
     Scheduled,
 }
 
-/// A place in the list that [`waiting`] returns. The default is its start.
+/// A place in the list that [`waiting`] returns, which is sorted by these fields. The default is its start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Position {
-    due: i64,
-    seq: i64,
-    destination: String,
+    /// The time of the next attempt for scheduled events; 0 for blocked keys.
+    pub due: i64,
+    /// The position of the first waiting event.
+    pub seq: i64,
+    /// The destination's full name.
+    pub destination: String,
 }
 
 impl Default for Position {
@@ -113,91 +113,59 @@ pub struct Unrouted {
 
 /// Lists at most `limit` blocked keys or scheduled events after `after`, of one destination or of all.
 pub fn waiting(
-    connection: &Connection,
+    snapshot: &dyn Snapshot,
     wait: Wait,
     destination: Option<&str>,
     after: &Position,
     limit: u32,
 ) -> Result<Page<Waiting, Position>, StoreError> {
-    const MATCHING: &str =
-        "FROM main.litepost_blocked WHERE (state = 'scheduled') = ?1 AND (?2 IS NULL OR destination = ?2)";
-    // One sequential pass that keeps the first rows is faster than an index that leads through the other kind's rows.
-    const ORDER: &str = "iif(?1, next_attempt, 0), first_seq, destination";
-    let snapshot = connection.unchecked_transaction().doing(DOING)?;
-    let scheduled = wait == Wait::Scheduled;
-    let total = snapshot
-        .query_row(&format!("SELECT count(*) {MATCHING}"), params![scheduled, destination], |row| row.get(0))
-        .doing(DOING)?;
-    let sql = format!(
-        "SELECT destination, first_seq, line_kind, waiting, iif(state = 'held' AND error_code IS 'paused', 'paused', state), \
-         attempts, error_code, error, blocked_at, iif(state = 'held', NULL, next_attempt) \
-         {MATCHING} AND ({ORDER}) > (?3, ?4, ?5) ORDER BY {ORDER} LIMIT ?6 + 1"
-    );
-    let values = params![scheduled, destination, after.due, after.seq, after.destination, limit];
-    let mut rows: Vec<Waiting> =
-        snapshot.prepare(&sql).and_then(|mut s| s.query_map(values, waiting_row)?.collect()).doing(DOING)?;
-    let next = end_page(&mut rows, limit).map(|last| Position {
-        due: last.next_attempt.filter(|_| scheduled).map_or(0, |at| at.0),
-        seq: last.seq.0,
+    let total = snapshot.count_blocked(wait, destination)?;
+    // Finding no rows would take a second pass over those of the other kind.
+    let mut keys =
+        if total == 0 { Vec::new() } else { snapshot.blocked_after(wait, destination, after, i64::from(limit) + 1)? };
+    let next = end_page(&mut keys, limit).map(|last| Position {
+        due: if wait == Wait::Scheduled { last.next_attempt.0 } else { 0 },
+        seq: last.first.0,
         destination: last.destination.clone(),
     });
-    for row in &mut rows {
-        if let Some(event) = aside::envelope(&snapshot, row.seq)? {
-            (row.topic, row.key) = (event.topic.to_string(), event.key.as_deref().map(str::to_owned));
-        }
-    }
+    let rows = keys.into_iter().map(|key| describe(snapshot, key)).collect::<Result<_, _>>()?;
     Ok(Page { rows, total, next })
 }
 
-fn waiting_row(row: &Row<'_>) -> rusqlite::Result<Waiting> {
+fn describe(snapshot: &dyn Snapshot, key: BlockedKey) -> Result<Waiting, StoreError> {
+    let event = snapshot.envelope(key.first)?;
+    let held = key.state == "held";
     Ok(Waiting {
-        destination: row.get(0)?,
-        seq: Seq(row.get(1)?),
-        topic: String::new(),
-        key: None,
-        blocks: row.get(2)?,
-        events: row.get(3)?,
-        state: row.get(4)?,
-        attempts: row.get(5)?,
-        error_code: text(row, 6)?,
-        error: text(row, 7)?,
-        since: Millis(row.get(8)?),
-        next_attempt: row.get::<_, Option<i64>>(9)?.map(Millis),
+        destination: key.destination,
+        seq: key.first,
+        topic: event.as_ref().map(|event| event.topic.to_string()).unwrap_or_default(),
+        key: event.and_then(|event| event.key.as_deref().map(str::to_owned)),
+        blocks: key.kind,
+        events: key.events,
+        state: if held && key.error_code.as_deref() == Some("paused") { "paused".into() } else { key.state },
+        attempts: key.attempts,
+        error_code: key.error_code,
+        error: key.error,
+        since: key.blocked_at,
+        next_attempt: (!held).then_some(key.next_attempt),
     })
 }
 
-/// Lists at most `limit` unrouted events after `after` in log order, of one topic or of all. A format 1 file does not
+/// Lists at most `limit` unrouted events after `after` in log order, of one topic or of all. A format 1 outbox does not
 /// record them, so its list is empty.
 pub fn unrouted(
-    connection: &Connection,
+    snapshot: &dyn Snapshot,
     topic: Option<&str>,
     after: Seq,
     limit: u32,
 ) -> Result<Page<Unrouted, Seq>, StoreError> {
-    const MATCHING: &str = "FROM main.litepost_unrouted WHERE taken = 0 AND (?1 IS NULL OR topic = ?1)";
-    let snapshot = connection.unchecked_transaction().doing(DOING)?;
-    if !aside::is_available(&snapshot)? {
-        return Ok(Page { rows: Vec::new(), total: 0, next: None });
-    }
-    let keep_ms = aside::unrouted::retention(&snapshot)?;
-    let total = snapshot.query_row(&format!("SELECT count(*) {MATCHING}"), [topic], |row| row.get(0)).doing(DOING)?;
-    let read = |row: &Row<'_>| {
-        let since: i64 = row.get(2)?;
-        Ok(Unrouted {
-            seq: Seq(row.get(0)?),
-            topic: text(row, 1)?.unwrap_or_default(),
-            key: None,
-            since: Millis(since),
-            expires_at: keep_ms.map(|ms| Millis(since.saturating_add(ms))),
-        })
-    };
-    let mut rows: Vec<Unrouted> = snapshot
-        .prepare(&format!("SELECT seq, topic, since {MATCHING} AND seq > ?2 ORDER BY seq LIMIT ?3 + 1"))
-        .and_then(|mut s| s.query_map(params![topic, after.0, limit], read)?.collect())
-        .doing(DOING)?;
-    let next = end_page(&mut rows, limit).map(|last| last.seq);
-    for row in &mut rows {
-        row.key = aside::envelope(&snapshot, row.seq)?.and_then(|event| event.key.as_deref().map(str::to_owned));
+    let (total, keep_ms) = (snapshot.count_unrouted(topic)?, snapshot.unrouted_retention()?);
+    let mut events = snapshot.unrouted_after(topic, after, i64::from(limit) + 1)?;
+    let next = end_page(&mut events, limit).map(|last| last.seq);
+    let mut rows = Vec::new();
+    for UnroutedEvent { seq, topic, since } in events {
+        let key = snapshot.envelope(seq)?.and_then(|event| event.key.as_deref().map(str::to_owned));
+        rows.push(Unrouted { seq, topic, key, since, expires_at: expiry(since, keep_ms) });
     }
     Ok(Page { rows, total, next })
 }

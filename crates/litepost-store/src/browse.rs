@@ -1,0 +1,9 @@
+//! Pages of the events that are not being delivered: blocked, scheduled, unrouted and dead-lettered.
+//!
+//! Invariants: no payload is loaded; memory does not grow with the size of a table.
+
+mod dead;
+mod waiting;
+
+pub use dead::{DeadGroup, DeadGroups, DeadSelection};
+pub use waiting::{Page, Position, Unrouted, Wait, Waiting, unrouted, waiting};

@@ -1,0 +1,273 @@
+//! Finds an event by its id and reports its state at each destination, for `litepost where`.
+
+mod find;
+
+use litepost_core::{Event, Line, LineKind, Millis, Ordering, Seq};
+use serde::Serialize;
+
+use crate::dead::DeadSummary;
+use crate::lanes::Routing;
+use crate::snapshot::event_from;
+use crate::{Snapshot, StoreError};
+
+/// How the event was found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Found {
+    /// By the time in its id.
+    ByTime,
+    /// By scanning the log.
+    ByScan,
+    /// Only among the dead letters; the event was pruned from the log.
+    AmongDead,
+    /// Not found, and its id is older than the log. If it was ever here, it was settled and pruned.
+    PrunedOrNever,
+    /// Not found.
+    Nowhere,
+}
+
+/// An event and its state at each destination.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Life {
+    /// Its id.
+    pub id: String,
+    /// How it was found.
+    pub found: Found,
+    /// The number of rows read to find it.
+    pub rows_read: i64,
+    /// Its position.
+    pub seq: Option<Seq>,
+    /// Its topic.
+    pub topic: Option<String>,
+    /// Its key.
+    pub key: Option<String>,
+    /// Its type.
+    #[serde(rename = "type")]
+    pub kind: Option<String>,
+    /// When it was written, milliseconds since the Unix epoch.
+    pub created_at: Option<Millis>,
+    /// Its state at each destination.
+    pub destinations: Vec<Fate>,
+}
+
+/// The state of an event at one destination.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Fate {
+    /// The destination.
+    pub destination: String,
+    /// The state.
+    #[serde(flatten)]
+    pub state: State,
+}
+
+/// The delivery state of an event.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(tag = "state", rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum State {
+    /// The destination does not take it.
+    NotForIt,
+    /// The destination started after it (`start`).
+    BeforeStart,
+    /// The cursor has not reached it.
+    Pending {
+        /// Positions between the cursor and the event.
+        before_it: i64,
+        /// Why the destination is not delivering, if it is not.
+        error: Option<String>,
+    },
+    /// Its key or topic is blocked.
+    Blocked {
+        /// The key, topic or event that is blocked.
+        line: String,
+        /// `backoff`, `releasing`, `scheduled`, `held`.
+        why: String,
+        /// The event that is tried first.
+        first: Seq,
+        /// Failed attempts of that event.
+        attempts: u32,
+        /// The destination's message.
+        error: Option<String>,
+        /// When that event is tried next, in milliseconds since the Unix epoch.
+        next_attempt: Millis,
+    },
+    /// The destination confirmed it. Unless `routed` is true, it may also have been for another destination.
+    Delivered {
+        /// Whether it is certain that the event was for this destination.
+        routed: bool,
+        /// The receipt that covers its position.
+        receipt: Option<Receipt>,
+    },
+    /// It is a dead letter.
+    Dead {
+        /// The dead letter's id.
+        dead_id: i64,
+        /// Why, see [`litepost_core::DeadReason`].
+        reason: String,
+        /// Failed attempts.
+        attempts: i64,
+        /// The destination's message.
+        error: Option<String>,
+        /// When it was dead-lettered, in milliseconds since the Unix epoch.
+        dead_at: Millis,
+        /// When it was replayed, if it was.
+        replayed_at: Option<Millis>,
+        /// The position of the replay.
+        replayed_as: Option<Seq>,
+        /// The state of the replay.
+        replay: Option<Box<State>>,
+        /// When an operator discarded it.
+        discarded_at: Option<Millis>,
+    },
+}
+
+/// When the range that holds the event was delivered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct Receipt {
+    /// The range's first position.
+    pub first: Seq,
+    /// The range's last position.
+    pub last: Seq,
+    /// When the first of the range was recorded, in milliseconds since the Unix epoch.
+    pub from: Millis,
+    /// When the last of the range was recorded.
+    pub to: Millis,
+}
+
+/// Finds the event `id`. During a scan, `progress` receives the number of rows read and their total.
+pub fn locate(
+    snapshot: &dyn Snapshot,
+    id: &str,
+    routing: &[Routing],
+    mut progress: impl FnMut(i64, i64),
+) -> Result<Life, StoreError> {
+    let (seq, found, rows_read) = find::find(snapshot, id, &mut progress)?;
+    let mut life = Life {
+        id: id.to_owned(),
+        found,
+        rows_read,
+        seq,
+        topic: None,
+        key: None,
+        kind: None,
+        created_at: None,
+        destinations: Vec::new(),
+    };
+    if let Some(seq) = seq {
+        let event = event_from(snapshot, seq)?.ok_or(StoreError::EventMissing { seq })?;
+        (life.topic, life.key, life.kind) = (Some(event.topic), event.key, Some(event.kind));
+        life.created_at = Some(event.created_at);
+        life.destinations = fates(snapshot, id, seq, true, routing)?;
+    } else if let Some(dead_id) = snapshot.newest_dead_of(id)?
+        && let Some((letter, _)) = snapshot.dead_letter(dead_id, 0)?
+    {
+        let DeadSummary { seq, topic, key, kind, .. } = letter.summary;
+        (life.topic, life.key, life.kind) = (Some(topic), key, Some(kind));
+        (life.found, life.seq, life.created_at) = (Found::AmongDead, Some(seq), Some(letter.created_at));
+        life.destinations = fates(snapshot, id, seq, false, routing)?;
+    }
+    Ok(life)
+}
+
+/// The event's state at every destination that is registered or configured.
+fn fates(
+    snapshot: &dyn Snapshot,
+    id: &str,
+    seq: Seq,
+    stored: bool,
+    routing: &[Routing],
+) -> Result<Vec<Fate>, StoreError> {
+    let mut registered: Vec<String> = snapshot.cursors()?.into_iter().map(|cursor| cursor.destination).collect();
+    registered.dedup();
+    let mut fates = Vec::new();
+    for destination in registered {
+        let rules = routing.iter().find(|rules| rules.destination == destination);
+        let state = state_at(snapshot, &destination, id, seq, stored, rules)?;
+        fates.push(Fate { destination, state });
+    }
+    for rules in routing {
+        if fates.iter().all(|fate| fate.destination != rules.destination) {
+            let state = State::Pending { before_it: seq.0 - 1, error: Some("no relay has served it yet".into()) };
+            fates.push(Fate { destination: rules.destination.clone(), state });
+        }
+    }
+    Ok(fates)
+}
+
+/// The state at one destination, including that of a replay.
+fn state_at(
+    snapshot: &dyn Snapshot,
+    destination: &str,
+    id: &str,
+    seq: Seq,
+    stored: bool,
+    rules: Option<&Routing>,
+) -> Result<State, StoreError> {
+    let newest = snapshot.dead_letters_at(destination, seq)?.into_iter().rfind(|letter| letter.id == id);
+    // After a replay in order, it is an ordinary event again.
+    let Some(letter) = newest.filter(|letter| letter.replayed_as != Some(seq)) else {
+        return lane_state(snapshot, destination, seq, stored, rules);
+    };
+    let DeadSummary { dead_id, reason, attempts, error, dead_at, replayed_at, replayed_as, discarded_at, .. } = letter;
+    // Any other replay is a later event with the same id, and may be pruned.
+    let replay = match replayed_as.filter(|&replay| replay > seq) {
+        Some(replay) => Some(Box::new(state_at(snapshot, destination, id, replay, true, rules)?)),
+        None => None,
+    };
+    Ok(State::Dead { dead_id, reason, attempts, error, dead_at, replayed_at, replayed_as, replay, discarded_at })
+}
+
+/// The state of an event that is not a dead letter.
+fn lane_state(
+    snapshot: &dyn Snapshot,
+    destination: &str,
+    seq: Seq,
+    stored: bool,
+    rules: Option<&Routing>,
+) -> Result<State, StoreError> {
+    let event = if stored { snapshot.event(seq)? } else { None };
+    let event = event.as_deref();
+    let split = snapshot.split(destination)?;
+    if rules.zip(event).is_some_and(|(rules, event)| !rules.takes(event)) {
+        return Ok(State::NotForIt);
+    }
+    let (mut receipt, mut before_start) = (None, false);
+    // A pruned event may have been in any lane.
+    for lane in (0..split.lanes).filter(|lane| event.is_none_or(|event| split.lane_of(event) == *lane)) {
+        let (state, row) = snapshot.load(destination, lane)?;
+        if seq > state.acked && !state.acked_above.contains(seq) {
+            return Ok(State::Pending { before_it: seq.0 - state.acked.0 - 1, error: row.state_error });
+        }
+        let blocked =
+            state.blocked.iter().find(|(line, waits)| waits.first <= seq && contains(line, seq, event, split.ordering));
+        if let Some((line, waits)) = blocked.filter(|_| !state.decisions.buried.contains(&seq)) {
+            return Ok(State::Blocked {
+                line: line.to_string(),
+                why: waits.state.as_str().into(),
+                first: waits.first,
+                attempts: waits.attempts,
+                error: waits.error.clone(),
+                next_attempt: waits.next_attempt,
+            });
+        }
+        receipt = receipt.or(snapshot.receipt(destination, lane, seq)?);
+        before_start |= seq <= row.start_after;
+    }
+    if before_start && receipt.is_none() {
+        return Ok(State::BeforeStart);
+    }
+    Ok(State::Delivered { routed: rules.is_some() && event.is_some(), receipt })
+}
+
+/// Whether the event at `seq` belongs to an ordering group.
+fn contains(line: &Line, seq: Seq, event: Option<&Event>, ordering: Ordering) -> bool {
+    let name = &*line.name;
+    match (line.kind, event.filter(|event| event.deliver_after.is_none())) {
+        (LineKind::Event, _) => name == seq.0.to_string(),
+        (LineKind::Key, Some(event)) => event.key.as_deref() == Some(name),
+        (LineKind::Topic, Some(event)) => {
+            *event.topic == *name && (ordering == Ordering::Strict || event.key.is_none())
+        }
+        (_, None) => false,
+    }
+}

@@ -1,0 +1,140 @@
+//! Finds events by id, key, topic, type or time.
+//!
+//! The log has no index except its position, because every enqueue would pay for one. A search therefore reads from the newest
+//! event backwards, stops after a given number of rows, and reports where to continue.
+
+use std::ops::ControlFlow;
+
+use litepost_core::{Millis, Seq, TopicFilter};
+use serde::Serialize;
+
+use crate::snapshot::Direction;
+use crate::{Snapshot, StoreError, Value};
+
+/// The conditions of a search; all that are given must match.
+#[derive(Clone, Debug, Default)]
+pub struct Search {
+    /// The event's id.
+    pub id: Option<String>,
+    /// Its key.
+    pub key: Option<String>,
+    /// Its topic: a name or a pattern.
+    pub topics: Option<TopicFilter>,
+    /// Its type.
+    pub kind: Option<String>,
+    /// Written at or after this time.
+    pub since: Option<Millis>,
+    /// Written before this time.
+    pub until: Option<Millis>,
+    /// Before this position, to continue a search.
+    pub before: Option<Seq>,
+    /// The maximum number of results.
+    pub limit: usize,
+    /// The maximum number of rows to read.
+    pub rows_max: i64,
+}
+
+/// An event without its body.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Found {
+    /// Its position.
+    pub seq: Seq,
+    /// Its id.
+    pub id: String,
+    /// Its topic.
+    pub topic: String,
+    /// Its key.
+    pub key: Option<String>,
+    /// Its type.
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// When it was written, in milliseconds since the Unix epoch.
+    pub created_at: Millis,
+    /// The size of its payload.
+    pub payload_bytes: i64,
+}
+
+/// The result of a search.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Results {
+    /// The matching events, newest first.
+    pub events: Vec<Found>,
+    /// The `before` that continues the search; `None` if it reached the oldest event.
+    pub next_before: Option<Seq>,
+}
+
+/// An event with its body. `P` is the type of the payload.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Body<P = Value> {
+    /// Everything but the body.
+    pub event: Found,
+    /// The payload as it is stored.
+    pub payload: P,
+    /// A JSON object as text.
+    pub headers: Option<String>,
+    /// The aggregate's version.
+    pub version: Option<i64>,
+    /// The program that wrote the event.
+    pub source: Option<String>,
+    /// The earliest time of delivery.
+    pub deliver_after: Option<Millis>,
+    /// The time from which the event is no longer delivered.
+    pub expires_at: Option<Millis>,
+}
+
+impl<P> Body<P> {
+    /// Converts the payload.
+    pub fn map_payload<Q>(self, convert: impl FnOnce(P) -> Q) -> Body<Q> {
+        let Self { event, payload, headers, version, source, deliver_after, expires_at } = self;
+        Body { event, payload: convert(payload), headers, version, source, deliver_after, expires_at }
+    }
+}
+
+/// Reads the stored events backwards from `search.before`, or from the newest one.
+pub fn search(snapshot: &dyn Snapshot, search: &Search) -> Result<Results, StoreError> {
+    let mut results = Results { events: Vec::new(), next_before: None };
+    if search.rows_max == 0 {
+        return Ok(results);
+    }
+    let last = Seq(search.before.map_or(i64::MAX, |before| before.0.saturating_sub(1)));
+    let mut read = 0;
+    snapshot.each_event(Seq::ZERO..=last, Direction::Descending, &mut |mut event| {
+        read += 1;
+        event.key.take_if(|key| key.is_empty());
+        let (seq, matches) = (event.seq, search.matches(&event));
+        if matches {
+            results.events.push(event);
+        }
+        if read == search.rows_max || (matches && results.events.len() >= search.limit) {
+            results.next_before = Some(seq);
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(())
+    })?;
+    Ok(results)
+}
+
+/// The event at `seq`, with at most the first `bytes_max` bytes of its payload; `None` if it is not stored.
+pub fn body(snapshot: &dyn Snapshot, seq: Seq, bytes_max: usize) -> Result<Option<Body>, StoreError> {
+    let Some(mut body) = snapshot.event_body(seq, bytes_max)? else { return Ok(None) };
+    for text in [&mut body.event.key, &mut body.headers, &mut body.source] {
+        text.take_if(|text| text.is_empty());
+    }
+    Ok(Some(body))
+}
+
+impl Search {
+    /// Finds the newest `count` events.
+    pub fn newest(count: usize) -> Self {
+        Self { limit: count, rows_max: i64::MAX, ..Self::default() }
+    }
+
+    fn matches(&self, event: &Found) -> bool {
+        self.id.as_ref().is_none_or(|id| *id == event.id)
+            && self.key.as_ref().is_none_or(|key| Some(key) == event.key.as_ref())
+            && self.topics.as_ref().is_none_or(|topics| topics.matches(&event.topic))
+            && self.kind.as_ref().is_none_or(|kind| *kind == event.kind)
+            && self.since.is_none_or(|since| event.created_at >= since)
+            && self.until.is_none_or(|until| event.created_at < until)
+    }
+}

@@ -1,0 +1,180 @@
+//! Consistent, typed reads of an outbox.
+//!
+//! Invariants: nothing is written; all reads of one snapshot see the same committed state; text that is not valid UTF-8 is
+//! returned with replacement characters, so that one bad row cannot hide the others.
+
+mod inspect;
+mod rows;
+
+use std::fmt::Debug;
+use std::ops::{ControlFlow, RangeInclusive};
+
+use litepost_core::pipeline::LaneState;
+use litepost_core::{Event, EventRef, Seq, Split};
+
+pub use self::inspect::{Inspect, StoredReceipt, Tally, VersionedEvent};
+pub use self::rows::{BlockedKey, BlockedTotals, Cursor, DeadError, Direction, Identity, TopicCount, UnroutedEvent};
+use crate::StoreError;
+use crate::browse::{Position, Wait};
+use crate::dead::{DeadCount, DeadEvent, DeadFilter, DeadSummary};
+use crate::lanes::{CursorRow, FormerSplit};
+use crate::locate::Receipt;
+use crate::operations::Pause;
+use crate::search::{Body, Found};
+use crate::status::Growth;
+
+/// Receives rows one at a time until it breaks. It must not use the snapshot.
+pub type Visitor<'a, Row> = &'a mut dyn FnMut(Row) -> ControlFlow<()>;
+
+/// A read-only connection to an outbox. It can be kept and reused, for one snapshot at a time.
+pub trait Reader: Debug + Send {
+    /// Begins a read transaction, which ends when the snapshot is dropped. Fails unless the schema is complete and supported.
+    fn snapshot(&mut self) -> Result<Box<dyn Snapshot + '_>, StoreError>;
+
+    /// Begins a read transaction for verification, whatever the state of the schema.
+    fn inspect(&mut self) -> Result<Box<dyn Inspect + '_>, StoreError>;
+}
+
+/// One consistent view of an outbox.
+pub trait Snapshot: EventRead + CursorRead + DeadRead + AsideRead {
+    /// Which outbox this is.
+    fn identity(&self) -> Result<Identity, StoreError>;
+
+    /// Whether this is a copy of the outbox that was delivered from; false if that cannot be determined.
+    fn is_copy(&self) -> bool;
+
+    /// The sizes on disk. `log_rows` is left at 0.
+    fn disk_usage(&self) -> Result<Growth, StoreError>;
+
+    /// The limit on pending events, if one is set.
+    fn max_pending(&self) -> Result<Option<i64>, StoreError>;
+
+    /// The programs that created or migrated the schema, such as `litepost 0.1.0`; distinct and sorted.
+    fn schema_authors(&self) -> Result<Vec<String>, StoreError>;
+}
+
+/// Reads events. "Stored" events are those in the log and those that were set aside.
+pub trait EventRead {
+    /// The oldest and newest positions in the log; `None` if it is empty.
+    fn bounds(&self) -> Result<Option<(Seq, Seq)>, StoreError>;
+
+    /// Visits the stored events in `range` without loading their payloads. An empty key is returned as it is stored.
+    fn each_event(
+        &self,
+        range: RangeInclusive<Seq>,
+        direction: Direction,
+        visit: Visitor<'_, Found>,
+    ) -> Result<(), StoreError>;
+
+    /// The first position in `range` whose stored event has this id.
+    fn position_of(&self, id: &str, range: RangeInclusive<Seq>) -> Result<Option<Seq>, StoreError>;
+
+    /// A stored event as a relay reads it.
+    fn event(&self, seq: Seq) -> Result<Option<EventRef>, StoreError>;
+
+    /// A stored event without its id and payload.
+    fn envelope(&self, seq: Seq) -> Result<Option<Event>, StoreError>;
+
+    /// A stored event with at most the first `bytes_max` bytes of its payload. An empty key is returned as it is stored.
+    fn event_body(&self, seq: Seq, bytes_max: usize) -> Result<Option<Body>, StoreError>;
+
+    /// Counts the log's events up to `last` by topic, with the earliest creation time of each topic.
+    fn log_topics(&self, last: Seq) -> Result<Vec<TopicCount>, StoreError>;
+}
+
+/// Reads the delivery state.
+pub trait CursorRead {
+    /// Every lane, sorted by destination and lane.
+    fn cursors(&self) -> Result<Vec<Cursor>, StoreError>;
+
+    /// The saved state of a lane, as [`crate::LaneWrite::load`] returns it.
+    fn load(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError>;
+
+    /// The destination's lane assignment; [`StoreError::UnknownDestination`] if it is not registered.
+    fn split(&self, destination: &str) -> Result<Split, StoreError>;
+
+    /// The destination's earlier lane assignments, oldest first.
+    fn former_splits(&self, destination: &str) -> Result<Vec<FormerSplit>, StoreError>;
+
+    /// Every pause, sorted by destination, kind and name.
+    fn pauses(&self) -> Result<Vec<Pause>, StoreError>;
+
+    /// The lane's receipt that covers `seq`.
+    fn receipt(&self, destination: &str, lane: u32, seq: Seq) -> Result<Option<Receipt>, StoreError>;
+
+    /// Adds up the destination's blocked keys.
+    fn blocked_totals(&self, destination: &str) -> Result<BlockedTotals, StoreError>;
+
+    /// The error message of the key that has been in state `backoff` longest, among those that have one.
+    fn oldest_retry_error(&self, destination: &str) -> Result<Option<String>, StoreError>;
+
+    /// Counts the blocked keys of one kind, of one destination or of all.
+    fn count_blocked(&self, wait: Wait, destination: Option<&str>) -> Result<i64, StoreError>;
+
+    /// The first `limit` of those keys after `after`, in the order of [`Position`].
+    fn blocked_after(
+        &self,
+        wait: Wait,
+        destination: Option<&str>,
+        after: &Position,
+        limit: i64,
+    ) -> Result<Vec<BlockedKey>, StoreError>;
+}
+
+/// Reads dead letters.
+pub trait DeadRead {
+    /// The dead letters that `filter` selects.
+    fn dead_letters(&self, filter: &DeadFilter) -> Result<Vec<DeadSummary>, StoreError>;
+
+    /// Counts the dead letters that `filter` selects, ignoring its `limit`.
+    fn count_dead(&self, filter: &DeadFilter) -> Result<i64, StoreError>;
+
+    /// Visits the errors of the selected dead letters whose ids are below `before`, by id. Ignores `limit` and `in_log_order`.
+    fn each_dead_error(
+        &self,
+        filter: &DeadFilter,
+        before: i64,
+        direction: Direction,
+        visit: &mut dyn FnMut(&DeadError<'_>) -> ControlFlow<()>,
+    ) -> Result<(), StoreError>;
+
+    /// A dead letter with at most the first `bytes_max` bytes of its payload, and the payload's full size.
+    fn dead_letter(&self, dead_id: i64, bytes_max: usize) -> Result<Option<(DeadEvent, usize)>, StoreError>;
+
+    /// The destination's dead letters of the event at `seq`, oldest first.
+    fn dead_letters_at(&self, destination: &str, seq: Seq) -> Result<Vec<DeadSummary>, StoreError>;
+
+    /// The id of the newest dead letter of the event with this id.
+    fn newest_dead_of(&self, event_id: &str) -> Result<Option<i64>, StoreError>;
+
+    /// Counts the dead letters that were not replayed, sorted by destination and reason.
+    fn dead_by_reason(&self) -> Result<Vec<DeadCount>, StoreError>;
+}
+
+/// Reads what is kept outside normal delivery. "Unrouted" events are those that no destination has taken.
+pub trait AsideRead {
+    /// The number of events stored outside the log; `None` if the outbox's format cannot set events aside.
+    fn count_aside(&self) -> Result<Option<i64>, StoreError>;
+
+    /// How long unrouted events are kept, in milliseconds; `None` for ever.
+    fn unrouted_retention(&self) -> Result<Option<i64>, StoreError>;
+
+    /// Counts the unrouted events by topic, sorted, with the time at which the first of each topic was recorded.
+    fn unrouted_topics(&self) -> Result<Vec<TopicCount>, StoreError>;
+
+    /// Counts the events that are recorded as unrouted, of one topic or of all.
+    fn count_unrouted(&self, topic: Option<&str>) -> Result<i64, StoreError>;
+
+    /// The first `limit` of those events after `after`.
+    fn unrouted_after(&self, topic: Option<&str>, after: Seq, limit: i64) -> Result<Vec<UnroutedEvent>, StoreError>;
+}
+
+/// The first stored event at or after `seq`, without its body.
+pub(crate) fn event_from(snapshot: &dyn Snapshot, seq: Seq) -> Result<Option<Found>, StoreError> {
+    let mut first = None;
+    snapshot.each_event(seq..=Seq(i64::MAX), Direction::Ascending, &mut |event| {
+        first = Some(event);
+        ControlFlow::Break(())
+    })?;
+    Ok(first)
+}

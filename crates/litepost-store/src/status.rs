@@ -1,0 +1,282 @@
+//! The delivery status of an outbox, for `litepost status`, health checks and the dashboard.
+
+use litepost_core::pipeline::Counters;
+use litepost_core::{Millis, Seq, SeqRanges, TopicFilter};
+use serde::Serialize;
+
+use crate::dead::DeadFilter;
+use crate::lanes::{HolderInfo, holder_is_gone};
+use crate::operations::Pause;
+use crate::snapshot::{Cursor, Identity, event_from};
+use crate::{Snapshot, StoreError};
+
+/// The status of one outbox.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct FileStatus {
+    /// The random id of the outbox.
+    pub origin: String,
+    /// Grows when a copy is adopted.
+    pub epoch: i64,
+    /// Whether it is a copy of the outbox that was delivered from. Delivery is then stopped until an operator decides.
+    pub copied: bool,
+    /// The newest position; 0 when the log is empty.
+    pub head: Seq,
+    /// The oldest position that is not pruned.
+    pub tail: Option<Seq>,
+    /// Its size.
+    pub growth: Growth,
+    /// The limit on pending events, if one is set.
+    pub max_pending: Option<i64>,
+    /// What an operator has paused.
+    pub pauses: Vec<Pause>,
+    /// The destinations, by name.
+    pub destinations: Vec<DestinationStatus>,
+}
+
+/// The size of an outbox.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Growth {
+    /// Events in the log, delivered ones that are not pruned yet included.
+    pub log_rows: i64,
+    /// The size of the database, including the application's tables.
+    pub file_bytes: i64,
+    /// The part of it that is reused before the database grows.
+    pub free_bytes: i64,
+    /// The size of the write-ahead log.
+    pub wal_bytes: i64,
+}
+
+/// What a destination is doing, as shown to people. When several apply, the greatest is shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Condition {
+    /// A relay is running and nothing is failing.
+    Delivering,
+    /// A topic or a key is paused.
+    PartlyPaused,
+    /// The destination rejected an event, which will be retried.
+    Retrying,
+    /// The relay cannot use the destination.
+    Unavailable,
+    /// No live relay holds a lease.
+    NoRelayRunning,
+    /// An operator paused the destination.
+    Paused,
+    /// Delivery cannot continue without an operator.
+    Stopped,
+}
+
+impl Condition {
+    /// The text that `status`, `top` and the dashboard show.
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Delivering => "delivering",
+            Self::PartlyPaused => "partly paused",
+            Self::Retrying => "retrying",
+            Self::Unavailable => "unavailable",
+            Self::NoRelayRunning => "no relay running",
+            Self::Paused => "paused",
+            Self::Stopped => "stopped",
+        }
+    }
+}
+
+/// The state of one destination, its lanes together.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct DestinationStatus {
+    /// Full name, `app.name`.
+    pub destination: String,
+    /// Events that are unread or blocked. With several lanes the unread part is an estimate, which is 0 only if all are read.
+    pub pending: i64,
+    /// How long the oldest pending event has waited. A scheduled event, and those after it, wait from its `deliver_after`.
+    pub oldest_age_ms: Option<i64>,
+    /// How long the oldest blocked key has waited.
+    pub blocked_age_ms: Option<i64>,
+    /// Dead letters that were neither replayed nor discarded.
+    pub dead: i64,
+    /// Keys that are blocked, other than by a schedule.
+    pub blocked_keys: i64,
+    /// The error of the event that has waited longest for a retry.
+    pub blocked_error: Option<String>,
+    /// Keys that wait for an operator after a dead letter (`on_dead = "hold"`).
+    pub held_keys: i64,
+    /// Events whose `deliver_after` is in the future.
+    pub scheduled: i64,
+    /// The worst of the lanes: `stalled`, `open`, `half_open`, `closed`.
+    pub state: String,
+    /// `state`, pauses, retries and leases, summarised for people.
+    pub condition: Condition,
+    /// The reason for `state`.
+    pub error: Option<String>,
+    /// When `state` began, in milliseconds since the Unix epoch.
+    pub state_since: Option<Millis>,
+    /// Events confirmed by the destination so far.
+    pub delivered: i64,
+    /// Events that became dead letters so far, expired ones left out.
+    pub dead_total: i64,
+    /// Events that expired so far.
+    pub expired: i64,
+    /// Events that an operator skipped so far.
+    pub skipped: i64,
+    /// The lanes.
+    pub lanes: Vec<LaneStatus>,
+}
+
+/// The state of one lane.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct LaneStatus {
+    /// Its number.
+    pub lane: u32,
+    /// Its cursor.
+    pub acked: Seq,
+    /// The identity of the lease's holder.
+    pub owner: Option<String>,
+    /// Where the holder runs.
+    pub holder: Option<String>,
+    /// Fencing token.
+    pub token: i64,
+    /// Its state.
+    pub state: String,
+    /// When the row was last settled, milliseconds since the Unix epoch.
+    pub updated_at: Millis,
+}
+
+/// Reads the status.
+pub fn read(snapshot: &dyn Snapshot, now_wall: Millis) -> Result<FileStatus, StoreError> {
+    let (tail, head) = snapshot.bounds()?.unzip();
+    let head = head.unwrap_or(Seq::ZERO);
+    let (cursors, pauses, copied) = (readable_cursors(snapshot)?, snapshot.pauses()?, snapshot.is_copy());
+    let mut destinations = Vec::new();
+    for lanes in cursors.chunk_by(|a, b| a.destination == b.destination) {
+        let mut found = destination(snapshot, lanes, head, now_wall)?;
+        for pause in pauses.iter().filter(|pause| pause.destination == found.destination) {
+            let paused = if pause.kind == "destination" { Condition::Paused } else { Condition::PartlyPaused };
+            found.condition = found.condition.max(paused);
+        }
+        if copied {
+            found.condition = Condition::Stopped;
+        }
+        destinations.push(found);
+    }
+    let Identity { origin, epoch } = snapshot.identity()?;
+    // The log has no gaps, and counting would read all of it.
+    let growth = Growth { log_rows: tail.map_or(0, |tail| head.0 - tail.0 + 1), ..snapshot.disk_usage()? };
+    let max_pending = snapshot.max_pending()?;
+    Ok(FileStatus { origin, epoch, copied, head, tail, growth, max_pending, pauses, destinations })
+}
+
+/// Each destination's name and [`DestinationStatus::pending`]. Cheaper than [`read`]: it reads no dead letters.
+pub fn pending(snapshot: &dyn Snapshot) -> Result<Vec<(String, i64)>, StoreError> {
+    let head = snapshot.bounds()?.map_or(Seq::ZERO, |(_, newest)| newest);
+    let count = |lanes: &[Cursor]| {
+        let name = &lanes[0].destination;
+        Ok((name.clone(), unread(lanes, head) + snapshot.blocked_totals(name)?.events))
+    };
+    readable_cursors(snapshot)?.chunk_by(|a, b| a.destination == b.destination).map(count).collect()
+}
+
+/// The backlog of a destination that is not registered yet: the number of events of `topics` in the log, and when the oldest was
+/// written. Reads the whole log.
+pub fn unserved(snapshot: &dyn Snapshot, topics: &TopicFilter) -> Result<(i64, Option<Millis>), StoreError> {
+    let mut found = snapshot.log_topics(Seq(i64::MAX))?;
+    found.retain(|count| topics.matches(&count.topic));
+    Ok((found.iter().map(|count| count.events).sum(), found.iter().filter_map(|count| count.since).min()))
+}
+
+fn readable_cursors(snapshot: &dyn Snapshot) -> Result<Vec<Cursor>, StoreError> {
+    let cursors = snapshot.cursors()?;
+    if cursors.iter().any(|cursor| cursor.acked_above.is_none()) {
+        return Err(StoreError::BadState { table: "litepost_cursor", column: "acked_above" });
+    }
+    Ok(cursors)
+}
+
+/// The events that a destination's lanes have not read yet. Each lane reads the whole log and takes its share.
+fn unread(lanes: &[Cursor], head: Seq) -> i64 {
+    let of_lane = |lane: &Cursor| head.0 - lane.acked.0 - lane.acked_above.as_ref().map_or(0, SeqRanges::count);
+    let unread: i64 = lanes.iter().map(|lane| of_lane(lane).max(0)).sum();
+    let shares = i64::from(lanes[0].lanes.max(1));
+    unread / shares + i64::from(unread % shares > 0)
+}
+
+fn destination(
+    snapshot: &dyn Snapshot,
+    lanes: &[Cursor],
+    head: Seq,
+    now: Millis,
+) -> Result<DestinationStatus, StoreError> {
+    let name = &lanes[0].destination;
+    let blocked = snapshot.blocked_totals(name)?;
+    let open = DeadFilter { destination: Some(name.clone()), done: Some(false), ..DeadFilter::default() };
+    let unread = unread(lanes, head);
+    let pending = unread + blocked.events;
+    let first_unread = lanes.iter().filter(|lane| lane.acked < head).map(|lane| lane.acked.next()).min();
+    let written = match [blocked.first, first_unread].into_iter().flatten().min().filter(|_| pending > 0) {
+        Some(oldest) => event_from(snapshot, oldest)?.map(|event| event.created_at),
+        None => None,
+    };
+    let age = |since: Option<Millis>| since.map(|at| now.since(at).max(0));
+    let worst = lanes.iter().max_by_key(|lane| severity(&lane.state)).unwrap_or(&lanes[0]);
+    let blocked_error = if blocked.keys > blocked.held { snapshot.oldest_retry_error(name)? } else { None };
+    let total = |count: fn(&Counters) -> i64| lanes.iter().map(|lane| count(&lane.counters)).sum();
+    Ok(DestinationStatus {
+        destination: name.clone(),
+        condition: condition(lanes, &worst.state, blocked_error.is_some(), unread == 0, now),
+        pending,
+        // A scheduled event waits from when it is due, not from when it was written.
+        oldest_age_ms: age(written).max(age(blocked.due.filter(|due| *due <= now))),
+        blocked_age_ms: age(blocked.since),
+        dead: snapshot.count_dead(&open)?,
+        blocked_keys: blocked.keys,
+        blocked_error,
+        held_keys: blocked.held,
+        scheduled: blocked.scheduled,
+        state: worst.state.clone(),
+        error: worst.state_error.clone(),
+        state_since: worst.state_since,
+        delivered: total(|counters| counters.delivered),
+        dead_total: total(|counters| counters.dead),
+        expired: total(|counters| counters.expired),
+        skipped: total(|counters| counters.skipped),
+        lanes: lanes.iter().cloned().map(lane_status).collect(),
+    })
+}
+
+fn lane_status(cursor: Cursor) -> LaneStatus {
+    let Cursor { lane, acked, owner, holder, token, state, updated_at, .. } = cursor;
+    LaneStatus { lane, acked, owner, holder, token, state, updated_at }
+}
+
+/// The condition without regard to pauses and copies.
+fn condition(lanes: &[Cursor], state: &str, retrying: bool, caught_up: bool, now: Millis) -> Condition {
+    match state {
+        "closed" | "open" | "half_open" if !lanes.iter().any(|lane| is_served(lane, caught_up, now)) => {
+            Condition::NoRelayRunning
+        }
+        "open" | "half_open" => Condition::Unavailable,
+        "closed" if retrying => Condition::Retrying,
+        "closed" => Condition::Delivering,
+        _ => Condition::Stopped,
+    }
+}
+
+/// A killed relay leaves its name in the lease, so the owner alone proves nothing.
+fn is_served(lane: &Cursor, caught_up: bool, now: Millis) -> bool {
+    let expires = lane.renewed_at.unwrap_or_default().max(lane.updated_at).0.saturating_add(lane.lease_ms);
+    match (&lane.owner, lane.holder.as_deref()) {
+        (Some(_), holder) => now.0 <= expires && !holder.is_some_and(holder_is_gone),
+        // A relay with many outboxes has closed this one, and watches it.
+        (None, Some(holder)) if caught_up => !holder_is_gone(holder),
+        (None, holder) => holder.and_then(HolderInfo::of).is_some_and(|holder| holder.runs_here()),
+    }
+}
+
+fn severity(state: &str) -> u8 {
+    match state {
+        "closed" => 0,
+        "half_open" => 1,
+        "open" => 2,
+        _ => 3,
+    }
+}

@@ -1,0 +1,150 @@
+//! Implements the read traits of `litepost-store` for SQLite. Only SQL and decoding are here; the rules are in that crate.
+
+mod aside;
+mod cursors;
+mod dead;
+mod events;
+mod inspect;
+mod payload;
+mod triggers;
+
+use std::path::Path;
+
+use litepost_core::Millis;
+use litepost_store::snapshot::{Direction, Identity, Inspect};
+use litepost_store::status::Growth;
+use litepost_store::{Reader, Snapshot};
+use rusqlite::{Connection, DropBehavior, OptionalExtension as _, Params, Row, Transaction};
+
+use crate::connection::{self, Access};
+use crate::error::{Doing as _, StoreError};
+use crate::incarnation::{Marked, marked};
+use crate::log::meta;
+use crate::schema;
+
+const DOING: &str = "reading the status";
+
+/// A read-only connection.
+#[derive(Debug)]
+pub(crate) struct SqliteReader(Connection);
+
+impl SqliteReader {
+    pub(crate) fn open(path: &Path) -> Result<Self, StoreError> {
+        connection::open(path, Access::ReadOnly).map(Self)
+    }
+}
+
+impl Reader for SqliteReader {
+    fn snapshot(&mut self) -> Result<Box<dyn Snapshot + '_>, StoreError> {
+        Ok(Box::new(SqliteSnapshot::begin_checked(&self.0)?))
+    }
+
+    fn inspect(&mut self) -> Result<Box<dyn Inspect + '_>, StoreError> {
+        Ok(Box::new(SqliteSnapshot::begin(&self.0)?))
+    }
+}
+
+/// Reads within one transaction.
+pub(crate) struct SqliteSnapshot<'a> {
+    connection: &'a Connection,
+    /// `None` if the transaction is the caller's.
+    _transaction: Option<Transaction<'a>>,
+}
+
+impl<'a> SqliteSnapshot<'a> {
+    /// Begins a read transaction, unless the connection is already in a transaction.
+    pub(crate) fn begin(connection: &'a Connection) -> Result<Self, StoreError> {
+        let mut transaction = None;
+        if connection.is_autocommit() {
+            let begun = connection.unchecked_transaction().doing("starting a read")?;
+            // A rollback would call the application's rollback hook.
+            transaction.insert(begun).set_drop_behavior(DropBehavior::Commit);
+        }
+        Ok(Self { connection, _transaction: transaction })
+    }
+
+    /// As [`Self::begin`], and fails unless the schema is complete and supported.
+    pub(crate) fn begin_checked(connection: &'a Connection) -> Result<Self, StoreError> {
+        let snapshot = Self::begin(connection)?;
+        schema::require_current(connection)?;
+        Ok(snapshot)
+    }
+
+    fn rows<T>(
+        &self,
+        doing: &'static str,
+        sql: &str,
+        params: impl Params,
+        read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
+    ) -> Result<Vec<T>, StoreError> {
+        self.connection.prepare_cached(sql).and_then(|mut s| s.query_map(params, read)?.collect()).doing(doing)
+    }
+
+    fn row<T>(
+        &self,
+        doing: &'static str,
+        sql: &str,
+        params: impl Params,
+        read: impl FnOnce(&Row<'_>) -> rusqlite::Result<T>,
+    ) -> Result<Option<T>, StoreError> {
+        self.connection.prepare_cached(sql).and_then(|mut s| s.query_row(params, read).optional()).doing(doing)
+    }
+
+    fn number(&self, doing: &'static str, sql: &str, params: impl Params) -> Result<i64, StoreError> {
+        self.connection.prepare_cached(sql).and_then(|mut s| s.query_row(params, |row| row.get(0))).doing(doing)
+    }
+}
+
+impl Snapshot for SqliteSnapshot<'_> {
+    fn identity(&self) -> Result<Identity, StoreError> {
+        let epoch = meta(self.connection, "epoch")?.parse();
+        let epoch = epoch.map_err(|_| StoreError::BadState { table: "litepost_meta", column: "value" })?;
+        Ok(Identity { origin: meta(self.connection, "origin")?, epoch })
+    }
+
+    fn is_copy(&self) -> bool {
+        self.connection.path().is_some_and(|path| matches!(marked(self.connection, path), Ok(Marked::Copy)))
+    }
+
+    fn disk_usage(&self) -> Result<Growth, StoreError> {
+        let page = connection::page_bytes(self.connection)?;
+        // Opening and closing the WAL would drop this process's locks; reading its metadata does not.
+        let wal = self.connection.path().and_then(|path| std::fs::metadata(format!("{path}-wal")).ok());
+        Ok(Growth {
+            log_rows: 0,
+            file_bytes: self.number(DOING, "PRAGMA main.page_count", [])?.saturating_mul(page),
+            free_bytes: self.number(DOING, "PRAGMA main.freelist_count", [])?.saturating_mul(page),
+            wal_bytes: wal.map_or(0, |wal| i64::try_from(wal.len()).unwrap_or(i64::MAX)),
+        })
+    }
+
+    fn max_pending(&self) -> Result<Option<i64>, StoreError> {
+        schema::max_pending(self.connection)
+    }
+
+    fn schema_authors(&self) -> Result<Vec<String>, StoreError> {
+        let sql = "SELECT DISTINCT applied_by FROM main.litepost_schema WHERE applied_by IS NOT NULL ORDER BY 1";
+        self.rows(DOING, sql, [], |row| text(row, 0))
+    }
+}
+
+/// A text column, with invalid UTF-8 replaced.
+fn optional_text(row: &Row<'_>, at: usize) -> rusqlite::Result<Option<String>> {
+    Ok(row.get_ref(at)?.as_bytes_or_null()?.map(|bytes| String::from_utf8_lossy(bytes).into_owned()))
+}
+
+fn text(row: &Row<'_>, at: usize) -> rusqlite::Result<String> {
+    optional_text(row, at).map(Option::unwrap_or_default)
+}
+
+/// A time that litepost wrote, so it is in milliseconds.
+fn optional_millis(row: &Row<'_>, at: usize) -> rusqlite::Result<Option<Millis>> {
+    Ok(row.get::<_, Option<i64>>(at)?.map(Millis))
+}
+
+fn order(direction: Direction) -> &'static str {
+    match direction {
+        Direction::Ascending => "ASC",
+        Direction::Descending => "DESC",
+    }
+}

@@ -1,0 +1,55 @@
+//! Reads `litepost_aside` and `litepost_unrouted`. A format 1 file has neither table.
+
+use litepost_core::{Millis, Seq};
+use litepost_store::snapshot::{AsideRead, TopicCount, UnroutedEvent};
+use rusqlite::params;
+
+use super::{SqliteSnapshot, optional_millis, text};
+use crate::aside::{is_available, unrouted};
+use crate::error::StoreError;
+
+const DOING: &str = "reading set-aside events";
+
+impl AsideRead for SqliteSnapshot<'_> {
+    fn count_aside(&self) -> Result<Option<i64>, StoreError> {
+        let count = || self.number(DOING, "SELECT count(*) FROM main.litepost_aside", []);
+        is_available(self.connection)?.then(count).transpose()
+    }
+
+    fn unrouted_retention(&self) -> Result<Option<i64>, StoreError> {
+        unrouted::retention(self.connection)
+    }
+
+    fn unrouted_topics(&self) -> Result<Vec<TopicCount>, StoreError> {
+        if !is_available(self.connection)? {
+            return unrouted::count_in_log(self.connection);
+        }
+        let sql = "SELECT topic, count(*), min(since) FROM main.litepost_unrouted WHERE taken = 0 GROUP BY topic ORDER BY topic";
+        self.rows(DOING, sql, [], |row| {
+            Ok(TopicCount { topic: text(row, 0)?, events: row.get(1)?, since: optional_millis(row, 2)? })
+        })
+    }
+
+    fn count_unrouted(&self, topic: Option<&str>) -> Result<i64, StoreError> {
+        if !is_available(self.connection)? {
+            return Ok(0);
+        }
+        self.number(DOING, &format!("SELECT count(*) {}", matching(topic)), [topic])
+    }
+
+    fn unrouted_after(&self, topic: Option<&str>, after: Seq, limit: i64) -> Result<Vec<UnroutedEvent>, StoreError> {
+        if !is_available(self.connection)? {
+            return Ok(Vec::new());
+        }
+        let sql = format!("SELECT seq, topic, since {} AND seq > ?2 ORDER BY seq LIMIT ?3", matching(topic));
+        self.rows(DOING, &sql, params![topic, after.0, limit], |row| {
+            Ok(UnroutedEvent { seq: Seq(row.get(0)?), topic: text(row, 1)?, since: Millis(row.get(2)?) })
+        })
+    }
+}
+
+/// The unrouted events, with the topic as `?1`. An `OR` would keep SQLite from using the index by topic.
+fn matching(topic: Option<&str>) -> String {
+    let condition = if topic.is_some() { "topic = ?1" } else { "?1 IS NULL" };
+    format!("FROM main.litepost_unrouted WHERE taken = 0 AND {condition}")
+}

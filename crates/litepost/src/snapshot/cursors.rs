@@ -1,0 +1,159 @@
+//! Reads cursors, blocked keys and receipts.
+
+use litepost_core::pipeline::{Counters, LaneState};
+use litepost_core::{Millis, Seq, SeqRanges, Split};
+use litepost_store::browse::{Position, Wait};
+use litepost_store::lanes::{CursorRow, FormerSplit};
+use litepost_store::locate::Receipt;
+use litepost_store::operations::Pause;
+use litepost_store::snapshot::{BlockedKey, BlockedTotals, Cursor, CursorRead};
+use rusqlite::{Row, params};
+
+use super::{DOING, SqliteSnapshot, optional_millis, optional_text, text};
+use crate::error::{Doing as _, StoreError};
+use crate::lanes;
+
+const LISTING: &str = "listing undelivered events";
+
+/// The start of a query whose rows [`blocked_key`] reads.
+pub(super) const BLOCKED_KEYS: &str = "SELECT destination, lane, line_kind, line, first_seq, waiting, state, attempts, \
+    error_code, error, blocked_at, next_attempt FROM main.litepost_blocked";
+
+impl CursorRead for SqliteSnapshot<'_> {
+    fn cursors(&self) -> Result<Vec<Cursor>, StoreError> {
+        let sql = "SELECT destination, lane, lanes, generation, start_after, acked, acked_above, reached, delivered, dead, \
+            expired, skipped, unrouted, adjusted, purged, owner, holder, token, lease_ms, renewed_at, updated_at, state, \
+            state_error, state_since FROM main.litepost_cursor ORDER BY destination, lane";
+        self.rows(DOING, sql, [], cursor)
+    }
+
+    fn load(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
+        lanes::load(self.connection, destination, lane)
+    }
+
+    fn split(&self, destination: &str) -> Result<Split, StoreError> {
+        lanes::split(self.connection, destination)
+    }
+
+    fn former_splits(&self, destination: &str) -> Result<Vec<FormerSplit>, StoreError> {
+        lanes::former(self.connection, destination)
+    }
+
+    fn pauses(&self) -> Result<Vec<Pause>, StoreError> {
+        crate::operate::pauses(self.connection)
+    }
+
+    fn receipt(&self, destination: &str, lane: u32, seq: Seq) -> Result<Option<Receipt>, StoreError> {
+        let sql = "SELECT first_seq, last_seq, first_at, last_at FROM main.litepost_receipt \
+            WHERE destination = ?1 AND lane = ?2 AND first_seq <= ?3 ORDER BY first_seq DESC LIMIT 1";
+        let nearest = self.row("reading a receipt", sql, params![destination, lane, seq.0], |row| {
+            let (first, last) = (Seq(row.get(0)?), Seq(row.get(1)?));
+            Ok(Receipt { first, last, from: Millis(row.get(2)?), to: Millis(row.get(3)?) })
+        })?;
+        Ok(nearest.filter(|receipt| receipt.last >= seq))
+    }
+
+    fn blocked_totals(&self, destination: &str) -> Result<BlockedTotals, StoreError> {
+        let sql = "SELECT coalesce(sum(waiting), 0), coalesce(sum(state <> 'scheduled'), 0), \
+            min(iif(state <> 'scheduled', first_seq, NULL)), min(iif(state <> 'scheduled', blocked_at, NULL)), \
+            coalesce(sum(state = 'held' AND error_code IS NOT 'paused'), 0), \
+            coalesce(sum(state = 'scheduled'), 0), min(iif(state = 'scheduled', next_attempt, NULL)) \
+            FROM main.litepost_blocked WHERE destination = ?1";
+        let read = |row: &Row<'_>| {
+            Ok(BlockedTotals {
+                events: row.get(0)?,
+                keys: row.get(1)?,
+                first: row.get::<_, Option<i64>>(2)?.map(Seq),
+                since: optional_millis(row, 3)?,
+                held: row.get(4)?,
+                scheduled: row.get(5)?,
+                due: optional_millis(row, 6)?,
+            })
+        };
+        self.connection.prepare_cached(sql).and_then(|mut s| s.query_row([destination], read)).doing(DOING)
+    }
+
+    fn oldest_retry_error(&self, destination: &str) -> Result<Option<String>, StoreError> {
+        let sql = "SELECT error FROM main.litepost_blocked WHERE destination = ?1 AND state = 'backoff' \
+            AND error IS NOT NULL ORDER BY blocked_at LIMIT 1";
+        self.row(DOING, sql, [destination], |row| text(row, 0))
+    }
+
+    fn count_blocked(&self, wait: Wait, destination: Option<&str>) -> Result<i64, StoreError> {
+        let sql = format!("SELECT count(*) FROM main.litepost_blocked WHERE {}", matching(wait, destination));
+        self.number(LISTING, &sql, [destination])
+    }
+
+    fn blocked_after(
+        &self,
+        wait: Wait,
+        destination: Option<&str>,
+        after: &Position,
+        limit: i64,
+    ) -> Result<Vec<BlockedKey>, StoreError> {
+        // One sequential pass that keeps the first rows is faster than an index that leads through the other kind's rows.
+        let (due, order) = match wait {
+            Wait::Blocked => ("0", "+first_seq, destination"),
+            Wait::Scheduled => ("next_attempt", "next_attempt, first_seq, destination"),
+        };
+        let sql = format!(
+            "{BLOCKED_KEYS} WHERE {} AND ({due}, +first_seq, destination) > (?2, ?3, ?4) ORDER BY {order} LIMIT ?5",
+            matching(wait, destination)
+        );
+        self.rows(LISTING, &sql, params![destination, after.due, after.seq, after.destination, limit], blocked_key)
+    }
+}
+
+/// The condition on `litepost_blocked`, with the destination as `?1`. An `OR` would keep SQLite from using the primary key.
+fn matching(wait: Wait, destination: Option<&str>) -> String {
+    let state = if wait == Wait::Scheduled { "state = 'scheduled'" } else { "state <> 'scheduled'" };
+    format!("{state} AND {}", if destination.is_some() { "destination = ?1" } else { "?1 IS NULL" })
+}
+
+pub(super) fn blocked_key(row: &Row<'_>) -> rusqlite::Result<BlockedKey> {
+    Ok(BlockedKey {
+        destination: text(row, 0)?,
+        lane: row.get(1)?,
+        kind: text(row, 2)?,
+        name: text(row, 3)?,
+        first: Seq(row.get(4)?),
+        events: row.get(5)?,
+        state: text(row, 6)?,
+        attempts: row.get(7)?,
+        error_code: optional_text(row, 8)?,
+        error: optional_text(row, 9)?,
+        blocked_at: Millis(row.get(10)?),
+        next_attempt: Millis(row.get(11)?),
+    })
+}
+
+fn cursor(row: &Row<'_>) -> rusqlite::Result<Cursor> {
+    Ok(Cursor {
+        destination: text(row, 0)?,
+        lane: row.get(1)?,
+        lanes: row.get(2)?,
+        generation: row.get(3)?,
+        start_after: Seq(row.get(4)?),
+        acked: Seq(row.get(5)?),
+        acked_above: SeqRanges::parse(&text(row, 6)?),
+        reached: Seq(row.get(7)?),
+        counters: Counters {
+            delivered: row.get(8)?,
+            dead: row.get(9)?,
+            expired: row.get(10)?,
+            skipped: row.get(11)?,
+            unrouted: row.get(12)?,
+        },
+        adjusted: row.get(13)?,
+        purged: row.get(14)?,
+        owner: optional_text(row, 15)?,
+        holder: optional_text(row, 16)?,
+        token: row.get(17)?,
+        lease_ms: row.get(18)?,
+        renewed_at: optional_millis(row, 19)?,
+        updated_at: Millis(row.get(20)?),
+        state: text(row, 21)?,
+        state_error: optional_text(row, 22)?,
+        state_since: optional_millis(row, 23)?,
+    })
+}

@@ -1,0 +1,103 @@
+//! Reads events from the log and from `litepost_aside`.
+
+use std::ops::RangeInclusive;
+
+use litepost_core::{Event, EventRef, Seq};
+use litepost_store::Value;
+use litepost_store::search::{Body, Found};
+use litepost_store::snapshot::{Direction, EventRead, TopicCount, Visitor};
+use rusqlite::{Row, params};
+
+use super::{SqliteSnapshot, optional_text, order, text};
+use crate::aside::{self, all_events};
+use crate::contract::millis;
+use crate::error::{Doing as _, StoreError};
+use crate::log::{self, LogReader};
+use crate::stored::optional_time;
+
+const DOING: &str = "searching the log";
+
+/// The columns that [`found`] reads.
+const FOUND: &str = "seq, id, topic, key, type, created_at, octet_length(payload)";
+
+impl EventRead for SqliteSnapshot<'_> {
+    fn bounds(&self) -> Result<Option<(Seq, Seq)>, StoreError> {
+        let (newest, oldest) = log::bounds(self.connection)?;
+        Ok(oldest.map(Seq).zip(newest.map(Seq)))
+    }
+
+    fn each_event(
+        &self,
+        range: RangeInclusive<Seq>,
+        direction: Direction,
+        visit: Visitor<'_, Found>,
+    ) -> Result<(), StoreError> {
+        let (events, order) = (all_events(self.connection)?, order(direction));
+        let sql = format!("SELECT {FOUND} FROM {events} WHERE seq BETWEEN ?1 AND ?2 ORDER BY seq {order}");
+        let mut statement = self.connection.prepare_cached(&sql).doing(DOING)?;
+        for event in statement.query_map([range.start().0, range.end().0], found).doing(DOING)? {
+            if visit(event.doing(DOING)?).is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn position_of(&self, id: &str, range: RangeInclusive<Seq>) -> Result<Option<Seq>, StoreError> {
+        let events = all_events(self.connection)?;
+        let sql = format!("SELECT seq FROM {events} WHERE seq BETWEEN ?1 AND ?2 AND id = ?3 ORDER BY seq LIMIT 1");
+        self.row(DOING, &sql, params![range.start().0, range.end().0, id], |row| row.get(0).map(Seq))
+    }
+
+    fn event(&self, seq: Seq) -> Result<Option<EventRef>, StoreError> {
+        LogReader::peek(self.connection, seq)
+    }
+
+    fn envelope(&self, seq: Seq) -> Result<Option<Event>, StoreError> {
+        aside::envelope(self.connection, seq)
+    }
+
+    fn event_body(&self, seq: Seq, bytes_max: usize) -> Result<Option<Body>, StoreError> {
+        let set_aside = aside::is_available(self.connection)?.then_some("litepost_aside");
+        for table in std::iter::once("litepost_outbox").chain(set_aside) {
+            let sql = format!(
+                "SELECT {FOUND}, headers, version, source, deliver_after, expires_at FROM main.{table} WHERE seq = ?1"
+            );
+            if let Some(body) = self.row(DOING, &sql, [seq.0], body_without_payload)? {
+                return Ok(Some(Body { payload: self.payload(table, seq.0, bytes_max)?.0, ..body }));
+            }
+        }
+        Ok(None)
+    }
+
+    fn log_topics(&self, last: Seq) -> Result<Vec<TopicCount>, StoreError> {
+        let sql = "SELECT topic, count(*), min(created_at) FROM main.litepost_outbox WHERE seq <= ?1 GROUP BY topic";
+        self.rows(DOING, sql, [last.0], |row| {
+            Ok(TopicCount { topic: text(row, 0)?, events: row.get(1)?, since: Some(millis(row.get(2)?)) })
+        })
+    }
+}
+
+fn found(row: &Row<'_>) -> rusqlite::Result<Found> {
+    Ok(Found {
+        seq: Seq(row.get(0)?),
+        id: text(row, 1)?,
+        topic: text(row, 2)?,
+        key: optional_text(row, 3)?,
+        kind: text(row, 4)?,
+        created_at: millis(row.get(5)?),
+        payload_bytes: row.get(6)?,
+    })
+}
+
+fn body_without_payload(row: &Row<'_>) -> rusqlite::Result<Body> {
+    Ok(Body {
+        event: found(row)?,
+        payload: Value::Null,
+        headers: optional_text(row, 7)?,
+        version: row.get(8)?,
+        source: optional_text(row, 9)?,
+        deliver_after: optional_time(row.get(10)?),
+        expires_at: optional_time(row.get(11)?),
+    })
+}

@@ -1,0 +1,146 @@
+//! The queries of verification, and the checks that only SQLite has.
+
+use std::ops::RangeInclusive;
+
+use litepost_core::Seq;
+use litepost_store::digest::RangeDigest;
+use litepost_store::snapshot::{BlockedKey, Inspect, StoredReceipt, Tally, TopicCount, VersionedEvent};
+use litepost_store::verify::Problem;
+use rusqlite::Row;
+
+use super::cursors::{BLOCKED_KEYS, blocked_key};
+use super::{SqliteSnapshot, text, triggers};
+use crate::error::{Doing as _, StoreError};
+use crate::integrity::{self, Check};
+use crate::schema::{self, SchemaState};
+use crate::{aside, digest, sqloutbox};
+
+pub(super) const DOING: &str = "verifying the file";
+
+impl Inspect for SqliteSnapshot<'_> {
+    fn missing_object(&self) -> Result<Option<String>, StoreError> {
+        match schema::version(self.connection)? {
+            SchemaState::Damaged { missing } => Ok(Some(missing)),
+            _ => schema::require_current(self.connection).map(|()| None),
+        }
+    }
+
+    fn check_storage(&self, problems: &mut Vec<Problem>) -> Result<(), StoreError> {
+        let reports = integrity::reports(self.connection, Check::Whole, DOING)?;
+        problems.extend(reports.into_iter().map(|report| Problem::Damaged { report }));
+        triggers::check(self.connection, problems)
+    }
+
+    fn check_imported_receipts(&self, problems: &mut Vec<Problem>) -> Result<usize, StoreError> {
+        sqloutbox::check_receipts(self.connection, problems)
+    }
+
+    fn count_log(&self) -> Result<i64, StoreError> {
+        self.number(DOING, "SELECT count(*) FROM main.litepost_outbox", [])
+    }
+
+    fn unaccepted_gaps(&self, limit: i64) -> Result<Vec<(Seq, Seq)>, StoreError> {
+        let sql = "SELECT before + 1, seq - 1 FROM \
+            (SELECT seq, lag(seq) OVER (ORDER BY seq) AS before FROM main.litepost_outbox) \
+            WHERE seq <> before + 1 AND NOT EXISTS (SELECT 1 FROM main.litepost_hole h \
+              WHERE h.first_seq <= before + 1 AND h.last_seq >= seq - 1) LIMIT ?1";
+        self.rows(DOING, sql, [limit], |row| Ok((Seq(row.get(0)?), Seq(row.get(1)?))))
+    }
+
+    fn aside_upto(&self) -> Result<Seq, StoreError> {
+        aside::upto(self.connection)
+    }
+
+    fn each_blocked(&self, visit: &mut dyn FnMut(BlockedKey)) -> Result<(), StoreError> {
+        let mut statement = self.connection.prepare(BLOCKED_KEYS).doing(DOING)?;
+        statement
+            .query_map([], blocked_key)
+            .and_then(|mut keys| keys.try_for_each(|key| key.map(&mut *visit)))
+            .doing(DOING)
+    }
+
+    fn tallies(&self) -> Result<Vec<Tally>, StoreError> {
+        let sql = "SELECT destination, topic, delivered, buried, purged, again FROM main.litepost_tally";
+        self.rows(DOING, sql, [], |row| {
+            Ok(Tally {
+                destination: text(row, 0)?,
+                topic: text(row, 1)?,
+                delivered: row.get(2)?,
+                dead: row.get(3)?,
+                purged: row.get(4)?,
+                rewound: row.get(5)?,
+            })
+        })
+    }
+
+    fn pruned_topics(&self) -> Result<Vec<TopicCount>, StoreError> {
+        self.rows(DOING, "SELECT topic, events FROM main.litepost_pruned", [], topic_count)
+    }
+
+    fn dead_topics(&self) -> Result<Vec<(String, TopicCount)>, StoreError> {
+        let sql = "SELECT topic, count(*), destination FROM main.litepost_dead GROUP BY destination, topic";
+        self.rows(DOING, sql, [], |row| Ok((text(row, 2)?, topic_count(row)?)))
+    }
+
+    fn missing_unrouted(&self, limit: i64) -> Result<Vec<Seq>, StoreError> {
+        if !aside::is_available(self.connection)? {
+            return Ok(Vec::new());
+        }
+        let sql = "SELECT seq FROM main.litepost_unrouted u WHERE NOT EXISTS (SELECT 1 FROM main.litepost_aside WHERE seq = u.seq) \
+            AND NOT EXISTS (SELECT 1 FROM main.litepost_outbox WHERE seq = u.seq) ORDER BY seq LIMIT ?1";
+        self.rows(DOING, sql, [limit], |row| row.get(0).map(Seq))
+    }
+
+    fn stray_dead_letters(&self, limit: i64) -> Result<Vec<(i64, Seq)>, StoreError> {
+        let sql = "SELECT d.dead_id, d.seq FROM main.litepost_dead d CROSS JOIN main.litepost_outbox o ON o.seq = d.seq \
+            WHERE o.id <> d.id ORDER BY d.dead_id LIMIT ?1";
+        self.rows(DOING, sql, [limit], |row| Ok((row.get(0)?, Seq(row.get(1)?))))
+    }
+
+    fn repeated_versions(&self, limit: i64) -> Result<Vec<VersionedEvent>, StoreError> {
+        let sql = "SELECT topic, key, version, seq FROM ( \
+              SELECT topic, key, version, seq, lag(version) OVER (PARTITION BY topic, key ORDER BY seq) AS before \
+              FROM main.litepost_outbox WHERE version IS NOT NULL AND coalesce(only_for, '') = '') \
+            WHERE before >= version ORDER BY seq LIMIT ?1";
+        self.rows(DOING, sql, [limit], versioned_event)
+    }
+
+    fn unrecorded_versions(&self, limit: i64) -> Result<Vec<VersionedEvent>, StoreError> {
+        let sql = "SELECT topic, key, version, seq FROM main.litepost_outbox o \
+            WHERE version IS NOT NULL AND coalesce(only_for, '') = '' AND NOT EXISTS (SELECT 1 FROM main.litepost_version v \
+              WHERE v.topic = o.topic AND v.key = o.key AND v.version >= o.version) \
+            ORDER BY seq LIMIT ?1";
+        self.rows(DOING, sql, [limit], versioned_event)
+    }
+
+    fn receipts_from(&self, from: Seq) -> Result<Vec<StoredReceipt>, StoreError> {
+        let sql = "SELECT destination, lane, first_seq, last_seq, events, digest FROM main.litepost_receipt r \
+            WHERE last_seq >= ?1 AND NOT EXISTS (SELECT 1 FROM main.litepost_hole h \
+              WHERE h.first_seq <= r.last_seq AND h.last_seq >= r.first_seq AND r.events > \
+                (SELECT count(*) FROM main.litepost_outbox WHERE seq BETWEEN r.first_seq AND r.last_seq)) \
+            ORDER BY destination, lane, first_seq";
+        self.rows(DOING, sql, [from.0], |row| {
+            Ok(StoredReceipt {
+                destination: text(row, 0)?,
+                lane: row.get(1)?,
+                first: Seq(row.get(2)?),
+                last: Seq(row.get(3)?),
+                digest: RangeDigest::parse(&text(row, 5)?, row.get(4)?),
+            })
+        })
+    }
+
+    fn each_hash(&self, range: RangeInclusive<Seq>, visit: &mut dyn FnMut(Seq, u128)) -> Result<(), StoreError> {
+        digest::rows(self.connection, range.start().0, range.end().0, |seq, hash| visit(Seq(seq), hash)).doing(DOING)
+    }
+}
+
+fn topic_count(row: &Row<'_>) -> rusqlite::Result<TopicCount> {
+    Ok(TopicCount { topic: text(row, 0)?, events: row.get(1)?, since: None })
+}
+
+fn versioned_event(row: &Row<'_>) -> rusqlite::Result<VersionedEvent> {
+    // A damaged value may not be text; the event is reported anyway.
+    let (topic, key) = (text(row, 0).unwrap_or_default(), text(row, 1).unwrap_or_default());
+    Ok(VersionedEvent { topic, key, version: row.get(2)?, seq: Seq(row.get(3)?) })
+}
