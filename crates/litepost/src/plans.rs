@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 
 use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, DeadLetter, Settlement};
 use litepost_core::{DeadReason, Line, LineKind, Millis, Seq};
+use litepost_store::browse::Wait;
+use litepost_store::snapshot::{AsideRead as _, CursorRead as _, DeadRead as _};
 use rusqlite::Connection;
 use rusqlite::trace::{TraceEvent, TraceEventCodes};
 
@@ -18,6 +20,7 @@ use crate::lanes::{Acquire, LaneStore, LeaseClaim, Mode, Retention, Start};
 use crate::log::LogReader;
 use crate::log::scan::Scanner;
 use crate::operate::{Operator, RewindTo, Scope, Who};
+use crate::snapshot::SqliteSnapshot;
 use crate::{NewEvent, enqueue, schema, status};
 
 const D: &str = "shop.audit";
@@ -225,5 +228,24 @@ fn what_an_operator_asks_for_searches() {
             operator.rewind(D, RewindTo::Seq(Seq(91))).unwrap();
         });
         all_search(&place.app, &statements, &["INTO main.litepost_outbox", "litepost_dead", "litepost_skip"]);
+    }
+}
+
+#[test]
+fn list_filters_use_an_index() {
+    let place = place("");
+    let snapshot = SqliteSnapshot::begin(&place.app).unwrap();
+    let plan = |read: &dyn Fn()| -> String {
+        let sql = format!("EXPLAIN QUERY PLAN {}", ran(read).iter().find(|sql| sql.contains('?')).unwrap());
+        place.app.prepare(&sql).unwrap().raw_query().next().unwrap().unwrap().get(3).unwrap()
+    };
+    let by_id = DeadFilter { ids: vec![7], destination: Some(D.into()), ..DeadFilter::default() };
+    let plans = [
+        plan(&|| assert_eq!(snapshot.dead_letters(&by_id).unwrap(), [])),
+        plan(&|| assert_eq!(snapshot.count_blocked(Wait::Blocked, Some(D)).unwrap(), 0)),
+        plan(&|| assert_eq!(snapshot.count_unrouted(Some("orders")).unwrap(), 0)),
+    ];
+    for (plan, search) in plans.iter().zip(["(rowid=?)", "(destination=?)", "(topic=?)"]) {
+        assert!(plan.ends_with(search), "{plan}");
     }
 }

@@ -14,6 +14,7 @@ mod lanes;
 mod locate;
 mod log;
 mod operate;
+mod payloads;
 mod plans;
 mod receipts;
 mod schema;
