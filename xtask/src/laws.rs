@@ -16,6 +16,8 @@ const NEVER: &[(&str, &[&str])] = &[
     ("litepost-core", &["tokio", "rusqlite", "libsqlite3-sys", "litepost", "litepost-relay", "reqwest"]),
     ("litepost-store", &["tokio", "rusqlite", "libsqlite3-sys", "tokio-postgres", "litepost"]),
     ("litepost", &["tokio", "litepost-relay", "reqwest"]),
+    ("litepost-engine", &["rusqlite", "tokio-postgres", "reqwest", "litepost", "litepost-sinks"]),
+    ("litepost-sinks", &["litepost-relay"]),
     ("litepost-inbox", &["litepost", "litepost-core", "litepost-relay"]),
     ("litepost-relay", &["litepost-cli", "litepost-web", "axum"]),
     ("litepost-web", &["litepost-cli"]),

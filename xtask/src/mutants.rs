@@ -87,10 +87,10 @@ const PARTS: &[Part] = &[
         package: Package::LitepostRelay,
         name: "litepost-relay",
         files: &[
-            "crates/litepost-relay/src/sinks/ledger/*.rs",
-            "crates/litepost-relay/src/sinks/sql/engine.rs",
-            "crates/litepost-relay/src/sinks/sql/outbox_seq.rs",
-            "crates/litepost-relay/src/sinks/sqlite/ledger.rs",
+            "crates/litepost-sinks/src/ledger/*.rs",
+            "crates/litepost-sinks/src/sql/engine.rs",
+            "crates/litepost-sinks/src/sql/outbox_seq.rs",
+            "crates/litepost-sinks/src/sqlite/ledger.rs",
         ],
         tests: &[
             "--lib",

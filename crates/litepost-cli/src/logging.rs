@@ -28,13 +28,28 @@ fn filter(default: &str) -> (EnvFilter, Option<String>) {
     for name in ["RUST_LOG", "LOG_LEVEL"] {
         let Some(text) = std::env::var(name).ok().filter(|text| !text.is_empty()) else { continue };
         let text = text.to_lowercase();
-        let asked = if matches!(text.as_str(), "error" | "warn" | "info") { quiet(&text) } else { text };
+        let asked =
+            if matches!(text.as_str(), "error" | "warn" | "info") { quiet(&text) } else { with_moved_targets(&text) };
         return match EnvFilter::try_new(asked) {
             Ok(filter) => (without_payloads(filter), None),
             Err(error) => (EnvFilter::new(default), Some(format!("{name} is invalid ({error}); logging at {default}"))),
         };
     }
     (without_payloads(EnvFilter::new(quiet(default))), None)
+}
+
+/// Directives for `litepost_relay` also apply to the crates that hold its delivery loop and its destinations.
+fn with_moved_targets(directives: &str) -> String {
+    const MOVED: [(&str, &str); 4] = [
+        ("litepost_relay::relay", "litepost_engine"),
+        ("litepost_relay::sinks", "litepost_sinks"),
+        ("litepost_relay", "litepost_engine"),
+        ("litepost_relay", "litepost_sinks"),
+    ];
+    let moved =
+        |directive: &str| MOVED.map(|(old, new)| Some(format!("{new}{},", directive.trim().strip_prefix(old)?)));
+    // First, so that a directive that names the new target wins.
+    directives.split(',').flat_map(moved).flatten().collect::<String>() + directives
 }
 
 /// The log of the libraries below is of interest to nobody at this level.

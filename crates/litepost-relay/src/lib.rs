@@ -1,20 +1,28 @@
-//! Delivers a litepost outbox: reads the log, plans with `litepost_core`, hands batches to sinks, settles.
+//! Delivers a litepost outbox: reads the configuration and connects the store, the delivery loop and the destinations.
 
-#![cfg_attr(
-    not(all(feature = "postgres", feature = "mysql", feature = "kafka", feature = "mqtt", feature = "nats")),
-    allow(dead_code, unused_imports, reason = "shared helpers of the destinations that this build leaves out")
-)]
-
-mod clock;
 pub mod config;
-pub mod dialect;
-pub mod inspect;
 pub mod parse;
 mod platform;
 pub mod relay;
 pub mod remote;
 pub mod rename;
-mod rng;
-pub mod seal;
-pub mod sink;
-pub mod sinks;
+mod supervised;
+
+use litepost_engine::clock;
+pub use litepost_engine::inspect;
+pub use litepost_sinks::{dialect, seal, sink};
+
+pub mod sinks {
+    //! The built-in destinations.
+
+    #[cfg(feature = "mysql")]
+    pub use litepost_sinks::MySqlUrl;
+    #[cfg(feature = "postgres")]
+    #[doc(hidden)]
+    pub use litepost_sinks::PostgresAddress;
+    #[cfg(fuzzing)]
+    pub use litepost_sinks::fuzzing;
+    pub use litepost_sinks::{find, ledger_ddl, reference, registry};
+    #[doc(hidden)]
+    pub use litepost_sinks::{is_mysql_url, missing_feature, rebuild_hint};
+}

@@ -11,7 +11,7 @@ use litepost_core::Seq;
 
 use crate::config::{Destination, OutboxFile};
 use crate::sink::{LedgerOf, LedgerRow};
-use crate::sinks::recognise;
+use litepost_sinks::recognise;
 
 /// What does not fit together between `outbox` and the ledgers of its destinations.
 pub async fn compare(outbox: &OutboxFile) -> Result<Vec<Problem>, StoreError> {

@@ -13,6 +13,8 @@ mod event;
 mod fault;
 mod fork;
 pub mod ids;
+#[doc(hidden)]
+pub mod location;
 pub mod schema;
 
 #[cfg(feature = "rusqlite")]

@@ -8,14 +8,14 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use super::keys::{Given, Scope};
-use super::location::database_path;
-use super::pattern::Pattern;
 use super::policy::FilePolicy;
 use super::problem::{Problem, Span};
 use super::reader::{Value, nearest};
 use super::resolve::file_keys;
 use super::spec::{AppSpec, TargetSpec};
 use super::values::{InjectOutboxSeq, quoted};
+use litepost::location::database_path;
+use litepost::location::{Pattern, real};
 
 /// What is wrong with an app beside its targets.
 pub(crate) fn app(spec: &AppSpec, problems: &mut Vec<Problem>) {
@@ -324,17 +324,4 @@ pub(crate) fn files_in(folder: &Path) -> Vec<String> {
         .collect();
     names.sort();
     names
-}
-
-/// A path without links, `.` and `..`, as far as it exists.
-pub(crate) fn real(path: &Path) -> PathBuf {
-    let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf());
-    if let Ok(real) = absolute.canonicalize() {
-        return real;
-    }
-    match (absolute.parent(), absolute.file_name()) {
-        (Some(parent), Some(name)) => real(parent).join(name),
-        (Some(parent), None) => real(parent).parent().map_or_else(|| absolute.clone(), Path::to_path_buf),
-        _ => absolute,
-    }
 }

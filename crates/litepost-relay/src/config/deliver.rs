@@ -20,7 +20,7 @@ use super::words::Start;
 use crate::relay::{self, DestinationConfig, RelayConfig, SourceConfig};
 use crate::rename::Detector;
 use crate::sink::SinkFactory;
-use crate::sinks::Supervised;
+use crate::supervised::Supervised;
 
 impl Config {
     /// What a relay needs to know to deliver everything this configuration names.

@@ -10,7 +10,7 @@ use reqwest::header::RETRY_AFTER;
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::problem::ConfigError;
-use crate::sinks::retry_after;
+use litepost_sinks::retry_after;
 
 /// Where Doppler answers unless `DOPPLER_API_HOST` says otherwise.
 const HOST: &str = "https://api.doppler.com";

@@ -16,9 +16,7 @@ mod events_table;
 mod interpolate;
 pub mod keys;
 mod load;
-mod location;
 mod masked;
-mod pattern;
 mod policy;
 mod problem;
 mod reader;
@@ -40,14 +38,11 @@ pub use keys::{
     AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, LimitOptions, RetryOptions, SetKey, SinkOptions,
     UnroutedOptions,
 };
+pub use litepost::location::{database_path, is_pattern};
 pub use load::{Config, FILE_NAMES, Purpose};
-pub use location::database_path;
-pub(crate) use pattern::Pattern;
-pub use pattern::is_pattern;
 pub use policy::{FilePolicy, Pace, Policy};
 pub use problem::{ConfigError, Problem, Severity, Source, Span, one_line};
 pub use reference::reference;
-pub(crate) use reference::unwrapped;
 pub use resolve::{App, Destination, Outbox, OutboxFile, Table};
 pub use schema::json_schema;
 pub use spec::table_name;

@@ -50,13 +50,6 @@ pub struct Policy {
     pub rate_limit: Option<u32>,
 }
 
-/// From one look at a busy outbox to the next where nothing else is said, milliseconds. A producer of 2,000 commits a second had a p99
-/// of 1.13 times that without a relay beside one that rests for 5 ms, 1.10 with 10, 1.04 with 20, and 1.3 to 1.8 beside one that does not
-/// rest.
-const BUSY_REST_MS: i64 = 20;
-/// Events a second that make an outbox a busy one, for that.
-const BUSY_PER_SECOND: i64 = 500;
-
 /// sqloutbox's pace: events wait for others to share their delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pace {
@@ -136,13 +129,7 @@ impl Policy {
 fn pace(keys: &Delivery) -> Pace {
     let (interval, threshold, wait) = (&keys.flush_interval, &keys.table_flush_threshold, &keys.table_max_wait);
     if interval.is_none() && threshold.is_none() && wait.is_none() {
-        return Pace {
-            rest_ms: BUSY_REST_MS,
-            rest_from: BUSY_PER_SECOND,
-            interval_ms: 0,
-            threshold: 1,
-            max_wait_ms: 0,
-        };
+        return Pace { rest_ms: 0, rest_from: 0, interval_ms: 0, threshold: 1, max_wait_ms: 0 };
     }
     // sqloutbox's own defaults complete what is given. An interval alone has no event wait for
     // company: it has the relay rest between two looks.

@@ -7,6 +7,7 @@ use std::fmt::Write as _;
 use super::keys::{
     AdminKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, RetryKeys, Scope, SinkKeys, UnroutedKeys,
 };
+use litepost_sinks::unwrapped;
 
 const HEAD: &str = include_str!("reference_head.md");
 
@@ -58,11 +59,6 @@ pub fn reference() -> String {
     );
     page.push_str("\n## Destination types\n\n[Destinations](sinks.md) lists each `type` and its `connection` keys.\n");
     page
-}
-
-/// A doc comment as one paragraph.
-pub(crate) fn unwrapped(doc: &str) -> String {
-    doc.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 fn heading(page: &mut String, level: &str, title: &str, about: &str) {

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use super::checks;
 use super::connection::{self, BuildContext};
 use super::keys::{Delivery, RetryKeys, Scope};
-use super::location::database_path;
-use super::pattern::Pattern;
 use super::policy::{self, FilePolicy, Policy};
 use super::problem::Problem;
 use super::spec::{AppSpec, Level, TargetSpec};
 use crate::sink::{SinkFactory, SinkType};
+use litepost::location::Pattern;
+use litepost::location::database_path;
 
 /// An application: where its events are, and where they go.
 #[derive(Clone)]

@@ -7,9 +7,9 @@ use serde_json::{Map, Value, json};
 use super::keys::{
     AdminKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, RetryKeys, SinkKeys, UnroutedKeys,
 };
-use super::reference::unwrapped;
 use crate::sink::SinkType;
 use crate::sinks;
+use litepost_sinks::unwrapped;
 
 /// The schema, for editors that complete and check the file.
 #[must_use]

@@ -4,21 +4,19 @@
 //! nothing is moved without sqloutbox's lock on the folder, and nothing for which no destination has a use.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::connection::{self, Access};
 use litepost::lanes::LaneStore;
 use litepost::sqloutbox::{Bridge, DrainLock, FindingKind, Route, Step, is_present};
 use litepost::{StoreError, schema};
-use litepost_core::TopicFilter;
-use litepost_core::pipeline::LeftToOthers;
+use litepost_engine::{Coverage, IDLE_POLL, WriterHandle};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::DestinationConfig;
-use super::wake::{SAFETY_POLL, Wakes};
-use super::writer::WriterHandle;
+use super::notifier::Notifier;
+use super::sqlite::SqliteLanes;
 use crate::clock;
 
 /// Rows per transaction: a few milliseconds of the write lock, and then a producer gets its turn.
@@ -30,88 +28,6 @@ const REST: Duration = Duration::from_millis(200);
 const LOOK_FOR_QUEUE: Duration = Duration::from_secs(2);
 /// Old producers commit row by row: a moment later there are several, at no cost to anybody's latency.
 const GATHER: Duration = Duration::from_millis(2);
-
-/// The destinations of a file and what they take; changes when the configuration is read again.
-#[derive(Clone, Default)]
-pub(super) struct Takers(Arc<Mutex<Known>>);
-
-#[derive(Default)]
-struct Known {
-    takers: Vec<Taker>,
-    /// What no destination takes, as far as somebody was told.
-    told: Vec<LeftToOthers>,
-}
-
-struct Taker {
-    name: String,
-    topics: TopicFilter,
-    /// Whether it executes statements.
-    statements: bool,
-    /// Whether it asks for headers.
-    asks: bool,
-}
-
-impl Takers {
-    pub(super) fn set(&self, destinations: &[DestinationConfig]) {
-        let takers = destinations.iter().map(|d| Taker {
-            name: d.name.to_string(),
-            topics: d.pipeline.topics.clone(),
-            statements: d.pipeline.statements_only,
-            asks: !d.pipeline.headers.matches(None),
-        });
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Known { takers: takers.collect(), told: Vec::new() };
-    }
-
-    /// Says which of the events that a destination has left to others nobody takes: each kind once.
-    pub(super) fn tell_of_the_unwanted(&self, left: Vec<LeftToOthers>) {
-        const TOLD_MAX: usize = 100;
-        if left.is_empty() {
-            return;
-        }
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        for left in left {
-            let takes = |taker: &Taker| (left.statement || !taker.statements) && taker.topics.matches(&left.topic);
-            if known.takers.iter().any(takes) || known.told.len() >= TOLD_MAX || known.told.contains(&left) {
-                continue;
-            }
-            let events = if left.statement { "statements" } else { "events" };
-            let advice = match known.takers.iter().find(|taker| taker.topics.matches(&left.topic)) {
-                Some(taker) => format!(
-                    "{} takes only statements (type \"sql\"); to store other events as rows, add a SQL destination \
-                     with `events_table`",
-                    taker.name
-                ),
-                None => "add the topic to a destination to deliver them".to_owned(),
-            };
-            tracing::warn!(
-                topic = %left.topic,
-                "no destination matches {events} of this topic; they are kept for `retain_unrouted`, then deleted; \
-                 {advice}"
-            );
-            known.told.push(left);
-        }
-    }
-
-    pub(super) fn names(&self) -> Vec<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).takers.iter().map(|taker| taker.name.clone()).collect()
-    }
-
-    /// Who takes the events of a namespace.
-    pub(super) fn of(&self, namespace: &str) -> Vec<String> {
-        self.route(namespace).map(|route| route.dead_to).unwrap_or_default()
-    }
-
-    /// Where the rows of a namespace go, when anybody takes them.
-    fn route(&self, namespace: &str) -> Option<Route> {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Rows of sqloutbox have no headers that anybody could ask for.
-        let takers: Vec<&Taker> =
-            known.takers.iter().filter(|taker| !taker.asks && taker.topics.matches(namespace)).collect();
-        let statements = takers.iter().any(|taker| taker.statements);
-        let dead_to: Vec<String> = takers.into_iter().map(|taker| taker.name.clone()).collect();
-        (!dead_to.is_empty()).then_some(Route { dead_to, statements })
-    }
-}
 
 /// sqloutbox's queue in one file, as far as the writer is concerned.
 pub(super) struct OldQueue {
@@ -126,7 +42,7 @@ pub(super) struct OldQueue {
 impl OldQueue {
     /// Opens the store of a file, and looks for a queue. A file that holds one gets litepost's tables; an error while
     /// sqloutbox's own daemon drains the folder.
-    pub(super) fn open(path: &Path, in_db_dir: bool, takers: Takers) -> Result<(Self, LaneStore), StoreError> {
+    pub(super) fn open(path: &Path, in_db_dir: bool, coverage: Coverage) -> Result<(Self, LaneStore), StoreError> {
         let (store, lock) = match LaneStore::open(path) {
             Ok(store) => {
                 let lock = if store.has_sqloutbox()? { Some(DrainLock::shared(folder(path))?) } else { None };
@@ -142,7 +58,10 @@ impl OldQueue {
             }
             Err(error) => return Err(error),
         };
-        let bridge = Bridge::new(move |namespace| takers.route(namespace));
+        let bridge = Bridge::new(move |namespace| {
+            let (dead_to, statements) = coverage.of(namespace);
+            (!dead_to.is_empty()).then_some(Route { dead_to, statements })
+        });
         Ok((Self { bridge, path: path.to_owned(), lock, in_db_dir, bases: Vec::new() }, store))
     }
 
@@ -186,27 +105,20 @@ enum Round {
 pub(super) struct Bridging {
     writer: WriterHandle,
     path: PathBuf,
-    wakes: Arc<Wakes>,
+    notifier: Arc<Notifier>,
     written: Arc<Notify>,
-    watching: Arc<()>,
 }
 
 impl Bridging {
     /// Watches nothing yet.
-    pub(super) fn new(writer: WriterHandle, path: &Path, wakes: Arc<Wakes>) -> Self {
-        Self { writer, path: path.to_owned(), wakes, written: Arc::default(), watching: Arc::default() }
-    }
-
-    /// Begins to watch the file: most have no queue of sqloutbox, and cost nothing here.
-    fn watch(&self) {
-        let hint = Arc::clone(&self.written);
-        self.wakes.watch_while(&self.path, &self.watching, move || hint.notify_one());
+    pub(super) fn new(writer: WriterHandle, path: &Path, notifier: Arc<Notifier>) -> Self {
+        Self { writer, path: path.to_owned(), notifier, written: Arc::default() }
     }
 
     /// Takes over until told to stop.
     pub(super) async fn run(self, stop: CancellationToken) {
         let mut told = String::new();
-        let mut watched = false;
+        let mut subscription = None;
         while !stop.is_cancelled() {
             let mut queue = true;
             match self.round().await {
@@ -227,12 +139,14 @@ impl Bridging {
                     tokio::time::sleep(REST).await;
                 }
             }
-            if queue && !std::mem::replace(&mut watched, queue) {
-                self.watch();
+            // Most files have no queue of sqloutbox, and are not watched here.
+            if queue && subscription.is_none() {
+                let written = Arc::clone(&self.written);
+                subscription = Some(self.notifier.watch(&self.path, Arc::new(move || written.notify_one())));
                 // What was written before is not told.
                 continue;
             }
-            let pause = if queue { SAFETY_POLL } else { LOOK_FOR_QUEUE };
+            let pause = if queue { IDLE_POLL } else { LOOK_FOR_QUEUE };
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = self.written.notified(), if queue => tokio::time::sleep(GATHER).await,
@@ -258,7 +172,9 @@ impl Bridging {
         let mut all = Step::default();
         loop {
             let began = clock::instant();
-            let Some(step) = self.writer.bridge().await? else { return Ok((Round::NoQueue, all.moved)) };
+            let Some(step) = self.writer.call_as(SqliteLanes::import).await? else {
+                return Ok((Round::NoQueue, all.moved));
+            };
             let held = began.elapsed();
             self.tell(&step);
             all.moved += step.moved;

@@ -4,61 +4,50 @@
 //! hint comes.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
-use super::bell::{Bell, Heard, Told};
-use super::reader::{LOOK_AGAIN, LOOK_ON, LOOK_ON_AFTER};
-use super::wake::{SAFETY_POLL, Wakes};
-use crate::clock;
+use litepost_engine::{Recheck, Subscription};
+
+use super::notifier::Notifier;
 
 /// Waits for commits of other connections to some outbox files.
 pub struct Commits {
-    bell: Bell,
-    /// Where in [`LOOK_AGAIN`] the next call goes on.
-    looks_on: Option<usize>,
-    /// Ends with the watch.
-    _wakes: Wakes,
-    _alive: Option<Arc<()>>,
+    /// The lock only keeps the type `Sync`.
+    hints: std::sync::Mutex<(mpsc::Receiver<()>, Vec<Subscription>)>,
+    /// Keeps the channel open when nothing is watched.
+    _sender: mpsc::SyncSender<()>,
+    recheck: Recheck,
 }
 
 impl Commits {
     /// Watches the folders of these databases. Where the system offers no watch, every wait lasts half a second.
     #[must_use]
     pub fn watch(databases: &[PathBuf]) -> Self {
-        let wakes = Wakes::new();
-        if let [only] = databases {
-            let (bell, alive) = wakes.bell(only);
-            return Self { bell, looks_on: None, _wakes: wakes, _alive: Some(alive) };
-        }
-        let told = Arc::<Told>::default();
-        for database in databases {
-            let told = Arc::clone(&told);
-            wakes.watch(database, move || told.written());
-        }
-        Self { bell: Bell::Told(told), looks_on: None, _wakes: wakes, _alive: None }
+        let (notifier, (sender, hints)) = (Arc::<Notifier>::default(), mpsc::sync_channel(1));
+        let subscribe = |database: &PathBuf| {
+            let sender = sender.clone();
+            notifier.watch(database, Arc::new(move || sender.try_send(()).unwrap_or_default()))
+        };
+        let subscriptions = databases.iter().map(subscribe).collect();
+        Self { hints: (hints, subscriptions).into(), _sender: sender, recheck: Recheck::IDLE }
     }
 
     /// Waits for a write, half a second at most, and then calls `look`: again, after a moment, as long as it finds
     /// nothing, since a write to the -wal is heard of before its commit can be seen. Whether it has found something. The next call
     /// looks on, since what was heard of may have been the commit behind that.
     pub fn wait<E>(&mut self, mut look: impl FnMut() -> Result<bool, E>) -> Result<bool, E> {
-        let (pause, next) = match self.looks_on.take() {
-            Some(nth) => (LOOK_AGAIN[nth], nth + 1),
-            None => (SAFETY_POLL, LOOK_AGAIN.len()),
-        };
-        let mut again = if self.bell.wait(pause) == Heard::Written { 0 } else { next };
-        let until = clock::instant() + LOOK_ON;
+        let (hints, _) = self.hints.get_mut().unwrap_or_else(std::sync::PoisonError::into_inner);
         loop {
+            if hints.recv_timeout(self.recheck.pause()).is_ok() {
+                self.recheck = Recheck::SOON;
+            }
             if look()? {
-                self.looks_on = Some(again.max(LOOK_ON_AFTER)).filter(|nth| *nth < LOOK_AGAIN.len());
+                self.recheck = Recheck::LATER;
                 return Ok(true);
             }
-            if again == 0 && clock::instant() < until {
-                std::hint::spin_loop();
-                continue;
+            if self.recheck.is_idle() {
+                return Ok(false);
             }
-            let Some(pause) = LOOK_AGAIN.get(again) else { return Ok(false) };
-            again = if self.bell.wait(*pause) == Heard::Written { 0 } else { again + 1 };
         }
     }
 }

@@ -9,19 +9,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future;
-use litepost::lanes::Start;
+use litepost_engine::rng::Rng;
+use litepost_engine::{DestinationConfig, LaneReport, Order, Orders, Pulse, RunReport, Shares};
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::pulse::Pulse;
-use super::report::{LaneReport, RunReport};
-use super::share::Shares;
-use super::source::{Order, Source, Turns};
-use super::wake::Wakes;
-use super::{DestinationConfig, RelayConfig, SourceConfig, UnroutedRetention};
-use crate::rng::Rng;
+use super::config::{RelayConfig, SourceConfig};
+use super::notifier::Notifier;
+use super::source::{Source, Turns};
+use super::unrouted::UnroutedRetention;
 
 /// A graceful stop takes up to ten seconds, and a start may ask another relay for its lanes.
 const SETTLED_WITHIN: Duration = Duration::from_secs(30);
@@ -72,42 +70,6 @@ pub(super) async fn next(inbox: &mut Option<Inbox>) -> Option<Request> {
     }
 }
 
-impl DestinationConfig {
-    /// Whether the two deliver the same way. `start` only matters where a destination is new.
-    pub(super) fn is_same(&self, other: &Self) -> bool {
-        let same_factory =
-            Arc::ptr_eq(&self.factory, &other.factory) || (self.settings.is_some() && self.settings == other.settings);
-        let rest =
-            |d: &Self| format!("{:?}", (&d.name, &d.pipeline, d.lanes, d.deadline, d.lease_ms, d.pace, d.rate_limit));
-        same_factory && rest(self) == rest(other)
-    }
-}
-
-impl SourceConfig {
-    /// For a file that came while the relay was running: "from now on" is meant of the moment when that was started.
-    pub fn begins_now(&mut self) {
-        for destination in self.destinations.iter_mut().filter(|destination| destination.start == Start::Now) {
-            destination.start = Start::Earliest;
-        }
-    }
-
-    /// The file's name among those of its pattern.
-    pub(super) fn tenant(&self) -> Option<&str> {
-        self.destinations.first()?.factory.tenant()
-    }
-
-    /// Whether the file itself is treated the same way, whatever its destinations.
-    fn is_same_file(&self, other: &Self) -> bool {
-        let all = |s: &Self| {
-            format!(
-                "{:?}",
-                (&s.path, s.may_be_missing, s.durable_reads, s.max_pending, s.unlimited, s.retention, s.cleanup_every)
-            )
-        };
-        self.tenant() == other.tenant() && all(self) == all(other)
-    }
-}
-
 /// A file that is worked on.
 struct Running {
     id: usize,
@@ -131,7 +93,7 @@ pub(super) struct Fleet {
     until_idle: bool,
     reloads: bool,
     owner: String,
-    wakes: Arc<Wakes>,
+    notifier: Arc<Notifier>,
     shares: Arc<Shares>,
     turns: Arc<Turns>,
     pulse: Pulse,
@@ -157,7 +119,7 @@ impl Fleet {
             until_idle,
             reloads,
             owner: Rng::new().identity(),
-            wakes: Arc::new(Wakes::new()),
+            notifier: Arc::default(),
             shares: Arc::default(),
             turns: Arc::new(Turns::new()),
             pulse,
@@ -193,7 +155,7 @@ impl Fleet {
         let source = Source {
             config: config.clone(),
             owner: self.owner.clone(),
-            wakes: Arc::clone(&self.wakes),
+            notifier: Arc::clone(&self.notifier),
             share: self.shares.one_more(),
             pulse: self.pulse.clone(),
             unrouted: self.unrouted.clone(),
@@ -201,8 +163,11 @@ impl Fleet {
             end: stop.clone(),
             stop: stop.clone(),
             until_idle: self.until_idle,
-            orders: self.reloads.then_some(receiver),
-            waiting,
+            orders: Orders {
+                inbox: self.reloads.then_some(receiver),
+                waiting,
+                intermittent: self.turns.limited_for(&config),
+            },
         };
         self.tasks.spawn(async move { (id, source.run().await) });
         self.running.push(Running { id, config, stop, orders: self.reloads.then_some(sender), ended: Vec::new() });

@@ -11,8 +11,8 @@ use litepost::StoreError;
 use litepost::lanes::{CheckpointResult, LaneStore, Mode};
 use litepost_core::Millis;
 
-use super::reader::explain;
 use crate::clock;
+use litepost_engine::explain;
 
 /// Frames that are worth it: fewer than the thousand at which a connection with SQLite's own settings does it inside its
 /// commit, however fast it writes between two looks.

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::error::Error;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use litepost::connection::{self, Access};
@@ -15,30 +15,22 @@ use litepost_core::Seq;
 const DONE_OR_DOUBTFUL: i64 = 1 | 2;
 
 /// Fails, with instructions, if a writer under one of the destination's `names` may have applied events after `settled`.
-pub(super) async fn require_settled(
-    outbox: PathBuf,
-    names: [Arc<str>; 2],
-    origin: Arc<str>,
-    settled: Seq,
-) -> Result<(), String> {
-    let check = move || {
-        let file = outbox.file_name().unwrap_or_default().display();
-        let files = names.iter().flat_map(|name| [format!(".litepost-writer-{name}"), format!("{file}-writer-{name}")]);
-        for journal in files.map(|file| outbox.with_file_name(file + ".state")).filter(|journal| journal.exists()) {
-            let problem = match unsettled(&journal, &outbox, &names, &origin, settled) {
-                Ok(0) => continue,
-                Ok(count) => format!("may have applied {count} pending events, which this type would repeat"),
-                Err(error) => format!("left a journal that cannot be read ({error})"),
-            };
-            return Err(format!(
-                "the destination's former writer_class {problem}; restore writer_class, run \
+pub(super) fn require_settled(outbox: &Path, names: &[Arc<str>; 2], origin: &str, settled: Seq) -> Result<(), String> {
+    let file = outbox.file_name().unwrap_or_default().display();
+    let files = names.iter().flat_map(|name| [format!(".litepost-writer-{name}"), format!("{file}-writer-{name}")]);
+    for journal in files.map(|file| outbox.with_file_name(file + ".state")).filter(|journal| journal.exists()) {
+        let problem = match unsettled(&journal, outbox, names, origin, settled) {
+            Ok(0) => continue,
+            Ok(count) => format!("may have applied {count} pending events, which this type would repeat"),
+            Err(error) => format!("left a journal that cannot be read ({error})"),
+        };
+        return Err(format!(
+            "the destination's former writer_class {problem}; restore writer_class, run \
                  `litepost run --until-idle`, then change the type; to accept duplicates instead, delete {}",
-                journal.display()
-            ));
-        }
-        Ok(())
-    };
-    tokio::task::spawn_blocking(check).await.map_err(|error| error.to_string())?
+            journal.display()
+        ));
+    }
+    Ok(())
 }
 
 /// Counts those events. A rewind asks for duplicates, so records from before it are ignored.

@@ -7,7 +7,9 @@ use std::path::Path;
 fn names(text: &str) -> BTreeSet<String> {
     text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         .filter(|word| word.starts_with("litepost_") || word.starts_with("messaging_client_"))
-        .filter(|word| !["litepost_", "litepost_core", "litepost_relay", "litepost_outbox"].contains(word))
+        .filter(|word| {
+            !["litepost_", "litepost_core", "litepost_relay", "litepost_store", "litepost_outbox"].contains(word)
+        })
         .map(|word| word.trim_end_matches("_bucket").trim_end_matches("_count").to_owned())
         .collect()
 }
@@ -18,7 +20,7 @@ fn rules_and_dashboard_name_only_what_is_documented() {
     let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap();
     let documented = names(&read("docs/monitoring.md"));
     assert!(documented.len() > 15, "{documented:?}");
-    let source = read("crates/litepost-web/src/metrics.rs") + &read("crates/litepost-relay/src/relay/meter.rs");
+    let source = read("crates/litepost-web/src/metrics.rs") + &read("crates/litepost-engine/src/meter.rs");
     let recorded = names(&source);
     assert!(documented.is_subset(&recorded), "documented and not recorded: {:?}", documented.difference(&recorded));
     assert!(recorded.is_subset(&documented), "recorded and not documented: {:?}", recorded.difference(&documented));

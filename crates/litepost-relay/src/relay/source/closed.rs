@@ -12,7 +12,7 @@ use litepost::ownership::wal_files;
 use litepost_core::Millis;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-use super::{Source, next};
+use super::Source;
 use crate::clock;
 use crate::relay::replaced::{Stamp, stamp};
 
@@ -59,7 +59,7 @@ impl Source {
             tokio::select! {
                 permit = &mut turn => return permit,
                 () = self.end.cancelled() => return None,
-                order = next(&mut self.orders) => {
+                order = self.orders.next() => {
                     self.take_while_closed(order);
                 }
             }
@@ -69,14 +69,12 @@ impl Source {
     /// Waits until the file differs from `seen`, at most until `until` on the monotonic clock.
     pub(super) async fn wait_for_change(&mut self, seen: &Stamps, until: Millis) -> Woken {
         let (written, watched) = (Arc::new(Notify::new()), self.takes_turns());
-        let watching = Arc::new(());
-        if watched {
-            let written = Arc::clone(&written);
-            self.wakes.watch_while(&self.config.path, &watching, move || written.notify_one());
-            if stamps(&self.config.path) != *seen {
-                tokio::time::sleep(COMMIT_DELAY).await;
-                return Woken::Changed;
-            }
+        let hint = Arc::clone(&written);
+        let _subscription =
+            watched.then(|| self.notifier.watch(&self.config.path, Arc::new(move || hint.notify_one())));
+        if watched && stamps(&self.config.path) != *seen {
+            tokio::time::sleep(COMMIT_DELAY).await;
+            return Woken::Changed;
         }
         let wal = wal_files(&self.config.path)[0].clone();
         let every = if watched { WATCHED_POLL_MS } else { POLL_MS };
@@ -85,7 +83,7 @@ impl Source {
             let poll_at = Millis((clock::mono().0 / every + 1) * every);
             tokio::select! {
                 () = self.end.cancelled() => return Woken::Interrupted,
-                order = next(&mut self.orders) => if self.take_while_closed(order) { return Woken::Interrupted },
+                order = self.orders.next() => if self.take_while_closed(order) { return Woken::Interrupted },
                 () = written.notified() => tokio::time::sleep(COMMIT_DELAY).await,
                 () = tokio::time::sleep_until(clock::timer(poll_at.min(until))) => {}
             }

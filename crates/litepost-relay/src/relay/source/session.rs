@@ -8,20 +8,15 @@ use std::time::Duration;
 
 use litepost::StoreError;
 use litepost::lanes::HolderInfo;
+use litepost_engine::{Coverage, LaneReport, WriterHandle, explain};
 use tokio_util::sync::CancellationToken;
 
+use super::Source;
 use super::closed::{Stamps, stamps};
 use super::turns::{Turn, Turns};
-use super::{Opened, Source};
 use crate::clock;
-use crate::relay::bridge::{OldQueue, Takers};
-use crate::relay::housekeeping::Housekeeping;
-use crate::relay::reader::{OpenLog, Reader, explain};
 use crate::relay::replaced::{OpenFile, Stamp};
-use crate::relay::report::LaneReport;
-use crate::relay::share::Share;
-use crate::relay::writer::{Writer, WriterHandle};
-use crate::relay::{SourceConfig, UnroutedRetention};
+use crate::relay::sqlite::{self, Opened, SqliteLanes};
 
 /// Between two attempts to open a file that has not changed: at first, at most, and at most among many files.
 const OPEN_AGAIN_MS: (i64, i64, i64) = (500, 10_000, 300_000);
@@ -34,7 +29,7 @@ impl Source {
     pub(in crate::relay) async fn run(mut self) -> Vec<LaneReport> {
         let (mut reports, mut previous) = (Vec::<LaneReport>::new(), None::<(Arc<OpenFile>, Stamp)>);
         let (mut pause_ms, mut told) = (OPEN_AGAIN_MS.0, String::new());
-        self.fix_start();
+        self.orders.fix_start(&mut self.config.destinations);
         loop {
             let turn = self.wait_for_turn().await;
             if self.end.is_cancelled() {
@@ -69,7 +64,7 @@ impl Source {
                     drop(turn);
                     self.report_unopened(&error, &mut told);
                     // Nobody is kept waiting for a file that cannot be opened.
-                    self.waiting.clear();
+                    self.orders.waiting.clear();
                     tokio::time::sleep(FAILED_PAUSE).await;
                     self.wait_for_change(&seen, clock::mono().plus(pause_ms)).await;
                     pause_ms = (pause_ms * 2).min(if self.takes_turns() { OPEN_AGAIN_MS.2 } else { OPEN_AGAIN_MS.1 });
@@ -108,14 +103,14 @@ impl Source {
         let monitor = Monitor {
             path: self.config.path.clone(),
             file: Arc::clone(&opened.file),
-            writer: opened.writer.handle(),
-            takers: opened.takers.clone(),
+            writer: opened.outbox.writer.handle(),
+            coverage: opened.outbox.coverage.clone(),
             owner: self.owner.clone(),
             turns: (!self.config.may_be_missing).then(|| Arc::clone(&self.turns)),
             session: self.stop.clone(),
         };
         let monitor = (!self.until_idle).then(|| tokio::spawn(monitor.run()));
-        for report in self.deliver(&opened).await {
+        for report in self.deliver(&opened.outbox).await {
             let same = |known: &&mut LaneReport| known.destination == report.destination && known.lane == report.lane;
             match reports.iter_mut().find(same) {
                 Some(known) => known.goes_on(report),
@@ -128,12 +123,17 @@ impl Source {
             replaced = monitor.await.unwrap_or(false) || opened.file.has_lost(&self.config.path);
             if !replaced && !self.end.is_cancelled() && self.takes_turns() {
                 let (names, holder) = (self.names(), HolderInfo::current().to_json());
-                let _ = opened.writer.handle().call(move |store| store.note_watcher(&names, &holder)).await;
+                let _ = opened
+                    .outbox
+                    .writer
+                    .handle()
+                    .call_as(move |lanes: &mut SqliteLanes| lanes.store.note_watcher(&names, &holder))
+                    .await;
             }
         }
         // That waits for its threads, and housekeeping may take a while.
         let _ = tokio::task::spawn_blocking(move || drop(opened)).await;
-        self.waiting.clear();
+        self.orders.waiting.clear();
         replaced
     }
 
@@ -143,24 +143,9 @@ impl Source {
             return Err(StoreError::NotMigrated);
         }
         let (config, unrouted) = (self.config.clone(), self.unrouted.clone());
-        let (wakes, share, end) = (Arc::clone(&self.wakes), self.share.clone(), self.end.clone());
+        let (notifier, share, end) = (Arc::clone(&self.notifier), self.share.clone(), self.end.clone());
         let session = self.stop.clone();
-        let open = move || {
-            let file = Arc::new(OpenFile::new(&config.path, session));
-            let takers = Takers::default();
-            takers.set(&config.destinations);
-            // Side by side: half of what a start takes is two connections that read the schema.
-            let (writer, log) = std::thread::scope(|scope| {
-                let log = scope.spawn(|| OpenLog::open(&config, &share));
-                (open_writer(&config, takers.clone(), &share, unrouted, end, Arc::clone(&file)), log.join())
-            });
-            // Nothing watches a file that is refused: it is tried again and again.
-            let writer = writer?;
-            // A file of sqloutbox may have got litepost's tables only now.
-            let log = if let Ok(Ok(log)) = log { log } else { OpenLog::open(&config, &share)? };
-            let reader = Reader::start(log, &config.path, config.durable_reads, &wakes, share, Arc::clone(&file))?;
-            Ok(Opened { reader, writer, takers, file })
-        };
+        let open = move || sqlite::open(&config, notifier, share, unrouted, end, session);
         match tokio::task::spawn_blocking(open).await {
             Ok(opened) => opened,
             Err(error) => Err(StoreError::CannotOpen { path: self.config.path.clone(), reason: error.to_string() }),
@@ -168,37 +153,12 @@ impl Source {
     }
 }
 
-fn open_writer(
-    config: &SourceConfig,
-    takers: Takers,
-    share: &Share,
-    unrouted: UnroutedRetention,
-    stop: CancellationToken,
-    file: Arc<OpenFile>,
-) -> Result<Writer, StoreError> {
-    // A queue of sqloutbox: the file belongs to the outbox alone, and gets litepost's tables beside its own.
-    let (old, mut store) = OldQueue::open(&config.path, config.may_be_missing, takers)?;
-    file.note_wal();
-    if config.max_pending.is_some() || config.unlimited {
-        store.set_max_pending(config.max_pending)?;
-    }
-    store.keep_pages(share.pages_kib())?;
-    // A copy must not deliver what its original delivers; a restored file must not deliver twice by accident.
-    match config.tenant() {
-        Some(tenant) => store.claim_tenant_file(&config.path, tenant)?,
-        None => store.claim_file(&config.path)?,
-    }
-    unrouted.apply(&config.path, &mut store)?;
-    let house = Housekeeping::new(config.retention, config.cleanup_every).following(unrouted, &config.path);
-    Writer::start(store, &config.path, house, old, stop, file)
-}
-
 /// Ends a session when the file is replaced, or its turn is over.
 struct Monitor {
     path: PathBuf,
     file: Arc<OpenFile>,
     writer: WriterHandle,
-    takers: Takers,
+    coverage: Coverage,
     owner: String,
     turns: Option<Arc<Turns>>,
     session: CancellationToken,
@@ -207,7 +167,7 @@ struct Monitor {
 impl Monitor {
     /// True if the file, or the outbox in it, was replaced.
     async fn run(self) -> bool {
-        let origin = async || self.writer.call(|store| store.origin()).await.ok();
+        let origin = async || self.writer.call_as(|lanes: &mut SqliteLanes| lanes.store.origin()).await.ok();
         let mut first = origin().await;
         let mut turn = Turn::new(clock::mono());
         let replaced = loop {
@@ -220,8 +180,11 @@ impl Monitor {
                 break true;
             }
             let Some(turns) = turns else { continue };
-            let (names, owner) = (self.takers.names(), self.owner.clone());
-            let demand = self.writer.call(move |store| store.demand(&names, &owner, clock::wall())).await;
+            let (names, owner) = (self.coverage.names(), self.owner.clone());
+            let demand = self
+                .writer
+                .call_as(move |lanes: &mut SqliteLanes| lanes.store.demand(&names, &owner, clock::wall()))
+                .await;
             // A file that cannot be read must not keep its turn.
             if turn.is_over(demand.unwrap_or_default(), turns.is_contended(), clock::mono()) {
                 break false;

@@ -10,7 +10,7 @@ use litepost::lanes::Demand;
 use litepost_core::Millis;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::relay::SourceConfig;
+use crate::relay::config::SourceConfig;
 
 const OPEN_FILES_MAX: usize = 16;
 /// An idle file stays open this long, unless another one waits.
@@ -26,7 +26,7 @@ const TURN_MS_MAX: i64 = 60_000;
 pub(in crate::relay) struct Turns {
     open: Arc<Semaphore>,
     waiting: AtomicUsize,
-    limited: AtomicBool,
+    limited: Arc<AtomicBool>,
 }
 
 struct Waiting<'a>(&'a AtomicUsize);
@@ -40,13 +40,18 @@ impl Drop for Waiting<'_> {
 impl Turns {
     pub(in crate::relay) fn new() -> Self {
         let open = Arc::new(Semaphore::new(OPEN_FILES_MAX));
-        Self { open, waiting: AtomicUsize::new(0), limited: AtomicBool::new(false) }
+        Self { open, waiting: AtomicUsize::new(0), limited: Arc::default() }
     }
 
     /// The files of a `db_dir` stay open: they hold sqloutbox's lock, and share their `writer_class` process.
     pub(in crate::relay) fn count(&self, sources: &[SourceConfig]) {
         let databases = sources.iter().filter(|source| !source.may_be_missing).count();
         self.limited.store(databases > OPEN_FILES_MAX, Ordering::Relaxed);
+    }
+
+    /// Set while `source` has to take turns.
+    pub(in crate::relay) fn limited_for(&self, source: &SourceConfig) -> Arc<AtomicBool> {
+        if source.may_be_missing { Arc::default() } else { Arc::clone(&self.limited) }
     }
 
     /// Whether there are more files than may be open.

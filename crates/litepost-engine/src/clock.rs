@@ -1,0 +1,9 @@
+//! The store's clocks, and timers on them.
+
+use litepost_core::Millis;
+pub use litepost_store::clock::{instant, mono, now, wall};
+
+/// When [`mono`] reaches `at`.
+pub fn timer(at: Millis) -> tokio::time::Instant {
+    litepost_store::clock::instant_of(at).into()
+}

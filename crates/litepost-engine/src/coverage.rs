@@ -1,0 +1,83 @@
+//! Which topics the destinations of an outbox take.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use litepost_core::TopicFilter;
+use litepost_core::pipeline::LeftToOthers;
+
+use crate::destination::DestinationConfig;
+
+/// The destinations of a file and what they take; changes when the configuration is read again.
+#[derive(Clone, Default)]
+pub struct Coverage(Arc<Mutex<Known>>);
+
+#[derive(Default)]
+struct Known {
+    takers: Vec<Taker>,
+    /// What no destination takes, as far as somebody was told.
+    told: Vec<LeftToOthers>,
+}
+
+struct Taker {
+    name: String,
+    topics: TopicFilter,
+    /// Whether it executes statements.
+    statements: bool,
+    /// Whether it asks for headers.
+    asks: bool,
+}
+
+impl Coverage {
+    /// Replaces the destinations.
+    pub fn set(&self, destinations: &[DestinationConfig]) {
+        let takers = destinations.iter().map(|d| Taker {
+            name: d.name.to_string(),
+            topics: d.pipeline.topics.clone(),
+            statements: d.pipeline.statements_only,
+            asks: !d.pipeline.headers.matches(None),
+        });
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Known { takers: takers.collect(), told: Vec::new() };
+    }
+
+    /// Warns once about each topic that a lane passed over and no destination takes.
+    pub(crate) fn warn_of_unrouted(&self, left: Vec<LeftToOthers>) {
+        const TOLD_MAX: usize = 100;
+        if left.is_empty() {
+            return;
+        }
+        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        for left in left {
+            let takes = |taker: &Taker| (left.statement || !taker.statements) && taker.topics.matches(&left.topic);
+            if known.takers.iter().any(takes) || known.told.len() >= TOLD_MAX || known.told.contains(&left) {
+                continue;
+            }
+            let events = if left.statement { "statements" } else { "events" };
+            let advice = match known.takers.iter().find(|taker| taker.topics.matches(&left.topic)) {
+                Some(taker) => format!(
+                    "{} takes only statements (type \"sql\"); to store other events as rows, add a SQL destination \
+                     with `events_table`",
+                    taker.name
+                ),
+                None => "add the topic to a destination to deliver them".to_owned(),
+            };
+            tracing::warn!(
+                topic = %left.topic,
+                "no destination matches {events} of this topic; they are kept for `retain_unrouted`, then deleted; \
+                 {advice}"
+            );
+            known.told.push(left);
+        }
+    }
+
+    /// The names of all destinations.
+    pub fn names(&self) -> Vec<String> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).takers.iter().map(|taker| taker.name.clone()).collect()
+    }
+
+    /// The destinations that take an event of `topic` without headers, and whether one of them executes statements.
+    pub fn of(&self, topic: &str) -> (Vec<String>, bool) {
+        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let takers = || known.takers.iter().filter(|taker| !taker.asks && taker.topics.matches(topic));
+        (takers().map(|taker| taker.name.clone()).collect(), takers().any(|taker| taker.statements))
+    }
+}

@@ -1,0 +1,80 @@
+//! The settings of one destination, and what its lanes derive from them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use litepost_core::{Lane, PipelineConfig, Split};
+use litepost_store::lanes::Start;
+
+use crate::pace::Pace;
+use crate::sink::SinkFactory;
+
+/// One destination of one file.
+#[derive(Clone)]
+pub struct DestinationConfig {
+    /// Full name, `app.name`.
+    pub name: Arc<str>,
+    /// Makes its connections.
+    pub factory: Arc<dyn SinkFactory>,
+    /// How delivery is planned. `lane` and `watermark` are filled in by the relay.
+    pub pipeline: PipelineConfig,
+    /// How many lanes, that of the pipeline's priority topics included.
+    pub lanes: u32,
+    /// Where it begins when it is new.
+    pub start: Start,
+    /// How long one delivery may take.
+    pub deadline: Duration,
+    /// How long a dead relay keeps its lanes, milliseconds.
+    pub lease_ms: i64,
+    /// Waiting for company, when asked for.
+    pub pace: Option<Pace>,
+    /// Most events per second this relay hands to the destination, all its lanes together; `None` for no limit.
+    pub rate_limit: Option<u32>,
+    /// A number that differs when what `factory` was made of does; `None` when that is not known. By it a relay whose
+    /// configuration is read again knows which destinations may go on untouched.
+    pub settings: Option<u64>,
+}
+
+impl DestinationConfig {
+    /// Whether the two deliver the same way. `start` only matters where a destination is new.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_same(&self, other: &Self) -> bool {
+        let same_factory =
+            Arc::ptr_eq(&self.factory, &other.factory) || (self.settings.is_some() && self.settings == other.settings);
+        let rest =
+            |d: &Self| format!("{:?}", (&d.name, &d.pipeline, d.lanes, d.deadline, d.lease_ms, d.pace, d.rate_limit));
+        same_factory && rest(self) == rest(other)
+    }
+}
+
+/// How the configuration wants a destination split.
+pub(crate) fn split_of(destination: &DestinationConfig) -> Split {
+    let (ordering, priority) = (destination.pipeline.ordering, destination.pipeline.priority.clone());
+    Split { lanes: destination.lanes.max(1), ordering, priority }
+}
+
+/// How a lane delivers: what the configuration says, within what the destination and the file allow.
+#[must_use]
+pub fn pipeline_of(destination: &DestinationConfig, lane: Lane, max_pending: Option<i64>) -> PipelineConfig {
+    let (configured, watermark) = (&destination.pipeline, destination.factory.needs_watermark());
+    // Where a second has its limit, or only so many may wait, deliveries stay as small as they are asked to be.
+    let limited = destination.rate_limit.is_some() || max_pending.is_some();
+    let batches = if limited { 1 } else { destination.factory.batches_at_once() };
+    // No delivery carries more than a second may: it would wait for longer than anybody expects.
+    let a_second = destination.rate_limit.map_or(usize::MAX, |rate| usize::try_from(rate.max(1)).unwrap_or(usize::MAX));
+    let mut pipeline = PipelineConfig {
+        destination: Arc::clone(&destination.name),
+        lane,
+        watermark,
+        batch_events: configured.batch_events.saturating_mul(batches).min(a_second),
+        concurrency: if watermark { 1 } else { configured.concurrency },
+        ..configured.clone()
+    };
+    // Events that are delivered and not saved count as waiting: they are to be a small part of what may wait.
+    if let Some(most) = max_pending {
+        pipeline.save_after_events = pipeline.save_after_events.min((most / 8).max(1));
+        pipeline.save_pause_ms = 0;
+    }
+    pipeline
+}

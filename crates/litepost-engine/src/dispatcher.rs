@@ -1,0 +1,274 @@
+//! Keeps the lanes of one open outbox running, and changes them on request.
+//!
+//! Invariant: a destination whose settings change settles what is in flight and releases its lanes before it starts again; one
+//! whose settings stay is not touched.
+
+mod tasks;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use litepost_core::Lane;
+use litepost_store::LaneWrite;
+use litepost_store::lanes::{HolderInfo, LeaseClaim};
+use tokio_util::sync::CancellationToken;
+
+pub use self::tasks::failed_lanes;
+use self::tasks::{Running, Tasks};
+use crate::clock;
+use crate::destination::{DestinationConfig, pipeline_of, split_of};
+use crate::lane::{LaneTask, Shared, routing_of};
+use crate::meter::Meter;
+use crate::orders::{Order, Orders};
+use crate::outbox::OpenOutbox;
+use crate::pace::Pace;
+use crate::pulse::Pulse;
+use crate::report::{Drained, LaneReport};
+use crate::writer::WriterHandle;
+
+/// Between two attempts to register a destination that the file does not know.
+const REGISTER_AGAIN: Duration = Duration::from_millis(500);
+/// `run_until_idle` gives it so many.
+const REGISTER_TRIES_WHEN_DRAINING: u32 = 5;
+/// One round queues what a crash has delayed, and one what another destination gave up meanwhile.
+const UNROUTED_ROUNDS_MAX: u32 = 2;
+/// The longest wait to fill a batch while other files need a turn.
+const LINGER_MAX: Duration = Duration::from_secs(5);
+
+/// What holds for all lanes of an outbox.
+pub struct Settings {
+    /// The relay's random identity.
+    pub owner: String,
+    /// For the watchdog.
+    pub pulse: Pulse,
+    /// Stops all lanes gracefully.
+    pub stop: CancellationToken,
+    /// Whether lanes end when they have nothing to deliver.
+    pub until_idle: bool,
+    /// The outbox's limit on pending events.
+    pub max_pending: Option<i64>,
+}
+
+/// Runs the lanes of one outbox.
+pub struct Dispatcher<'a> {
+    open: &'a OpenOutbox,
+    destinations: &'a mut Vec<DestinationConfig>,
+    orders: &'a mut Orders,
+    settings: Settings,
+    tasks: Tasks,
+    /// Registered and not started yet.
+    ready: Vec<DestinationConfig>,
+}
+
+impl<'a> Dispatcher<'a> {
+    /// Registers every destination before any starts; otherwise events could be pruned that an unregistered one needs. The error
+    /// says why it gave up.
+    pub async fn register(
+        open: &'a OpenOutbox,
+        destinations: &'a mut Vec<DestinationConfig>,
+        orders: &'a mut Orders,
+        settings: Settings,
+    ) -> Result<Self, String> {
+        let mut this = Self { open, destinations, orders, settings, tasks: Tasks::default(), ready: Vec::new() };
+        let mut tries = 0;
+        loop {
+            this.ready = this.register_missing().await;
+            let Some((_, error)) = this.tasks.unknown.first() else { return Ok(this) };
+            tries += 1;
+            if this.is_stopping() || (this.settings.until_idle && tries >= REGISTER_TRIES_WHEN_DRAINING) {
+                return Err(error.clone());
+            }
+            tokio::select! {
+                () = this.settings.stop.cancelled() => return Err(error.clone()),
+                order = this.orders.next() => this.apply(order),
+                () = tokio::time::sleep(REGISTER_AGAIN) => {}
+            }
+        }
+    }
+
+    /// Delivers, and follows orders, until all lanes have ended.
+    pub async fn run(&mut self) {
+        let ready = std::mem::take(&mut self.ready);
+        self.launch(ready);
+        loop {
+            let can_start = self.orders.inbox.is_some() || self.tasks.is_changing();
+            let (idle, stopping) = (self.tasks.running.is_empty(), self.is_stopping());
+            if idle && (!can_start || stopping) {
+                return;
+            }
+            let unregistered = !self.tasks.unknown.is_empty();
+            tokio::select! {
+                () = self.tasks.changed() => {}
+                order = self.orders.next(), if !stopping => {
+                    self.apply(order);
+                    self.tasks.stop_unwanted(self.destinations);
+                }
+                () = tokio::time::sleep(REGISTER_AGAIN), if unregistered => {}
+                () = self.settings.stop.cancelled(), if idle => return,
+            }
+            if !self.is_stopping() {
+                let ready = self.register_missing().await;
+                self.launch(ready);
+            }
+        }
+    }
+
+    /// Delivers what is pending. Needs [`Settings::until_idle`].
+    pub async fn drain(&mut self) {
+        if self.tasks.finish_changes().await {
+            self.ready = self.register_missing().await;
+        }
+        let ready = std::mem::take(&mut self.ready);
+        self.launch(ready);
+        self.tasks.all_ended().await;
+        // A destination runs again if it has unrouted events that it could not queue when it started.
+        for _ in 0..UNROUTED_ROUNDS_MAX {
+            let writer = self.open.writer.handle();
+            let mut names = writer.call(|lanes| lanes.ready_to_queue(clock::wall())).await.unwrap_or_default();
+            let failed =
+                |report: &&LaneReport| !matches!(report.drained, Drained::Everything | Drained::Blocked { .. });
+            names.retain(|name| !self.tasks.reports.iter().filter(failed).any(|report| report.destination == *name));
+            if names.is_empty() || self.is_stopping() {
+                return;
+            }
+            self.drain_again(|name| names.iter().any(|wanted| wanted == name)).await;
+        }
+    }
+
+    /// After [`Dispatcher::drain`], runs the `wanted` destinations once more.
+    pub async fn drain_again(&mut self, wanted: impl Fn(&str) -> bool + Send) {
+        let mut ready = self.register_missing().await;
+        ready.retain(|destination| wanted(&destination.name));
+        self.launch(ready);
+        self.tasks.all_ended().await;
+    }
+
+    /// The reports of the lanes that have ended.
+    pub fn reports(&mut self) -> &mut [LaneReport] {
+        &mut self.tasks.reports
+    }
+
+    /// All reports, in the order of the configuration.
+    #[must_use]
+    pub fn finish(self) -> Vec<LaneReport> {
+        let mut reports = self.tasks.reports;
+        reports.extend(self.tasks.unknown.iter().flat_map(|(destination, error)| failed_lanes(destination, error)));
+        let order = |name: &str| self.destinations.iter().position(|destination| *destination.name == *name);
+        reports.sort_by_key(|report| (order(&report.destination), report.lane));
+        reports
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.settings.stop.is_cancelled()
+    }
+
+    fn apply(&mut self, order: Order) {
+        self.orders.apply(order, self.destinations);
+        self.tasks.failed.clear();
+        self.open.coverage.set(self.destinations);
+    }
+
+    /// Whether the file has the destination's first lane.
+    async fn is_known(writer: &WriterHandle, destination: &DestinationConfig) -> bool {
+        writer.load(&destination.name, 0).await.is_ok()
+    }
+
+    /// Starts the lanes of `ready`, unless the file does not know all destinations yet. Whoever waits is told when
+    /// everything runs as it should.
+    fn launch(&mut self, ready: Vec<DestinationConfig>) {
+        if !self.tasks.unknown.is_empty() {
+            return;
+        }
+        for destination in ready {
+            let shared = Shared::new(destination.rate_limit);
+            let (stop, count) = (self.settings.stop.child_token(), destination.lanes.max(1));
+            for index in 0..count {
+                let lane = self.lane(&destination, Lane { index, count }, shared.clone(), stop.clone());
+                let id = self.tasks.lanes.spawn(lane.run()).id();
+                self.tasks.destination_of.insert(id, Arc::clone(&destination.name));
+            }
+            self.tasks.running.push(Running { config: destination, stop, lanes: count });
+        }
+        if self.tasks.is_steady() {
+            for done in self.orders.waiting.drain(..) {
+                // Nobody may be left who waits for the answer.
+                let _ = done.send(());
+            }
+        }
+    }
+
+    /// Registers the destinations that are wanted and do not run.
+    async fn register_missing(&mut self) -> Vec<DestinationConfig> {
+        let (mut ready, writer) = (Vec::new(), self.open.writer.handle());
+        let before = std::mem::take(&mut self.tasks.unknown);
+        for destination in &*self.destinations {
+            let name = &destination.name;
+            if !self.tasks.misses(name) {
+                continue;
+            }
+            if let Err(error) = Self::register_one(&writer, destination).await {
+                if !Self::is_known(&writer, destination).await {
+                    if !before.iter().any(|(told, _)| told.name == *name) {
+                        tracing::warn!(destination = %name, %error, "cannot register the destination; retrying, and destinations that start with it wait \
+                             until it is registered");
+                    }
+                    self.tasks.unknown.push((destination.clone(), error));
+                    continue;
+                }
+                self.tasks.change_lanes(&self.open.outbox, destination, error, &self.settings.stop);
+                continue;
+            }
+            ready.push(destination.clone());
+        }
+        ready
+    }
+
+    /// Makes the destination's lanes, unless the file has it split in another way.
+    async fn register_one(writer: &WriterHandle, destination: &DestinationConfig) -> Result<(), String> {
+        let ledger = destination.factory.remembers();
+        let (name, split, start) = (Arc::clone(&destination.name), split_of(destination), destination.start);
+        let register = move |lanes: &mut dyn LaneWrite| {
+            lanes.register(&name, split, start)?;
+            lanes.note_ledger(&name, ledger)
+        };
+        writer.call(register).await
+    }
+
+    fn lane(&self, destination: &DestinationConfig, lane: Lane, shared: Shared, stop: CancellationToken) -> LaneTask {
+        LaneTask {
+            outbox: Arc::clone(&self.open.outbox),
+            destination: Arc::clone(&destination.name),
+            configured: self.destinations.iter().map(|other| routing_of(&other.name, &other.pipeline)).collect(),
+            lane,
+            config: pipeline_of(destination, lane, self.settings.max_pending),
+            start: destination.start,
+            factory: Arc::clone(&destination.factory),
+            deadline: destination.deadline,
+            batch_events: destination.pipeline.batch_events,
+            pace: self.pace_of(destination),
+            repairs: shared.repairs.subscribe().into(),
+            shared,
+            claim: LeaseClaim {
+                owner: self.settings.owner.clone(),
+                holder_json: HolderInfo::current().to_json(),
+                lease_ms: destination.lease_ms,
+            },
+            reader: self.open.reader.handle(),
+            writer: self.open.writer.handle(),
+            coverage: self.open.coverage.clone(),
+            stop,
+            until_idle: self.settings.until_idle,
+            meter: Meter::new(&destination.name, lane),
+            beat: self.settings.pulse.lane(&destination.name),
+        }
+    }
+
+    /// A drain does not wait to fill batches. With `max_pending`, a resting relay would block producers.
+    fn pace_of(&self, destination: &DestinationConfig) -> Option<Pace> {
+        let mut pace = destination.pace.filter(|_| !self.settings.until_idle)?;
+        if self.orders.is_intermittent() {
+            pace.max_wait = pace.max_wait.min(LINGER_MAX);
+        }
+        Some(if self.settings.max_pending.is_some() { Pace { rest: Duration::ZERO, ..pace } } else { pace })
+    }
+}

@@ -1,0 +1,58 @@
+//! Renews all leases of a file in one transaction.
+//!
+//! Kept by the writer. The first lane that asks renews the others too, and they then ask on the same schedule. Invariant: the
+//! lease of a lane that has stopped asking is left to expire.
+
+use litepost_core::Millis;
+use litepost_store::LaneWrite;
+use litepost_store::StoreError;
+use litepost_store::lanes::Lease;
+
+use crate::clock;
+
+struct Held {
+    lease: Lease,
+    /// When the lane last asked.
+    asked: Millis,
+    /// Just before the last renewal was written.
+    renewed: Option<Millis>,
+}
+
+/// The leases that this relay holds in one file.
+#[derive(Default)]
+pub(crate) struct Heartbeats(Vec<Held>);
+
+impl Heartbeats {
+    pub(crate) fn add(&mut self, lease: &Lease) {
+        self.remove(lease);
+        self.0.push(Held { lease: lease.clone(), asked: clock::mono(), renewed: None });
+    }
+
+    pub(crate) fn remove(&mut self, lease: &Lease) {
+        self.0.retain(|held| held.lease.destination != lease.destination || held.lease.lane != lease.lane);
+    }
+
+    /// The time from which the lease runs again; `None` if it is lost.
+    pub(crate) fn renew(&mut self, store: &mut dyn LaneWrite, lease: &Lease) -> Result<Option<Millis>, StoreError> {
+        let now = clock::mono();
+        let is_it = |other: &Lease| {
+            (&other.destination, other.lane, other.token) == (&lease.destination, lease.lane, lease.token)
+        };
+        let Some(held) = self.0.iter_mut().find(|held| is_it(&held.lease)) else { return Ok(None) };
+        held.asked = now;
+        if held.renewed.is_some_and(|at| now.since(at) < lease.lease_ms / 4) {
+            return Ok(held.renewed);
+        }
+        let is_alive = |held: &Held| now.since(held.asked) <= held.lease.lease_ms / 2;
+        let leases: Vec<&Lease> = self.0.iter().filter(|held| is_alive(held)).map(|held| &held.lease).collect();
+        let mut kept = store.renew_all(&leases)?.into_iter();
+        self.0.retain_mut(|held| {
+            if !is_alive(held) {
+                return true;
+            }
+            held.renewed = Some(now);
+            kept.next() == Some(true)
+        });
+        Ok(self.0.iter().any(|held| is_it(&held.lease)).then_some(now))
+    }
+}

@@ -1,0 +1,291 @@
+//! Writes receipts of what was delivered, and deletes what nobody needs any more.
+//!
+//! Done by the writer between settlements, in rounds. Invariants: producers have the file to themselves for most of the time,
+//! unless pruning has been behind for a while: then the file grows, and would go on growing. A backlog that is being delivered
+//! comes first, for a while.
+
+use std::time::Duration;
+
+use litepost_core::{Millis, Seq};
+use litepost_store::LaneWrite;
+use litepost_store::StoreError;
+use litepost_store::lanes::Retention;
+use tokio_util::sync::CancellationToken;
+
+use crate::clock;
+use crate::explain;
+use crate::outbox::LaneConnection;
+
+/// Transactions of pruning in one round.
+const PRUNE_BATCHES: u32 = 20;
+/// Events that go into a lane's receipts at a time: as many as a round may prune.
+const RECEIPT_ROWS: u32 = 500 * PRUNE_BATCHES;
+/// Receipts are written and events pruned at least this often, however few were settled.
+const EVERY_MS: i64 = 2_000;
+/// The same while nothing is settled and the last round found nothing to do: events grow old without it, too.
+const IDLE_EVERY_MS: i64 = 10_000;
+/// What is left to do when the relay stops may take this long.
+const LAST_ROUNDS_MS: i64 = 300;
+/// Lanes that have at least this many events before them are at work on a backlog. What waits for its destination is late
+/// already, and a receipt costs a quarter of what a delivery to a fast one does, so rounds give way to it.
+const BACKLOG_EVENTS: i64 = 10_000;
+/// But for no longer than this: what is delivered takes room in the file until it is pruned.
+const GIVES_WAY_MS: i64 = 10_000;
+/// Between two rounds, as a rule.
+const REST: Duration = Duration::from_millis(100);
+/// While pruning is behind.
+const REST_BEHIND: Duration = Duration::from_millis(20);
+/// A round that ends with more to do has deleted this many events at least when pruning is behind.
+const ROWS_BEHIND: u32 = RECEIPT_ROWS / 4;
+/// So many such rounds in a row are no burst any more: about two seconds.
+const PATIENCE: u32 = 12;
+
+/// The housekeeping of one file.
+pub struct Housekeeping {
+    keep: Retention,
+    /// Names the outbox in messages.
+    database: String,
+    /// Events settled that make a round due before its time.
+    cleanup_every: i64,
+    /// Events settled since the last round.
+    settled: i64,
+    due_at: Millis,
+    /// Rounds follow one another no faster.
+    rests_until: Millis,
+    /// Rounds in a row after which pruning was behind.
+    behind: u32,
+    /// How far the foremost lane has come that has settled something since this was looked at.
+    foremost: Option<Seq>,
+    /// Since when rounds have given way to a backlog.
+    gives_way_since: Option<Millis>,
+    /// For how long they have, and not made up for it.
+    gave_way_ms: i64,
+    /// What kept rounds from being done last.
+    trouble: String,
+}
+
+impl Housekeeping {
+    /// A round is due early once `cleanup_every` events are settled.
+    #[must_use]
+    pub fn new(database: String, keep: Retention, cleanup_every: i64) -> Self {
+        Self {
+            keep,
+            database,
+            cleanup_every,
+            settled: 0,
+            due_at: Millis(0),
+            rests_until: Millis(0),
+            behind: 0,
+            foremost: None,
+            gives_way_since: None,
+            gave_way_ms: 0,
+            trouble: String::new(),
+        }
+    }
+
+    /// So many events were settled by a lane that has come so far.
+    pub(crate) fn settled(&mut self, events: i64, acked: Seq) {
+        self.settled += events;
+        self.foremost = self.foremost.max(Some(acked));
+        self.due_at = self.due_at.min(clock::mono().plus(EVERY_MS));
+    }
+
+    /// Whether a round is due and the last one long enough ago.
+    pub(crate) fn may_begin(&self) -> bool {
+        self.is_due() && clock::mono() >= self.rests_until
+    }
+
+    fn is_due(&self) -> bool {
+        self.settled >= self.cleanup_every || clock::mono() >= self.due_at
+    }
+
+    /// How long to leave the file to others behind a round.
+    pub(crate) fn rest(&self) -> Duration {
+        if self.behind < PATIENCE { REST } else { REST_BEHIND }
+    }
+
+    /// A round, if one is due. True when there was something to do.
+    pub(crate) fn keep_if_due(&mut self, connection: &mut dyn LaneConnection) -> bool {
+        if !self.is_due() {
+            return false;
+        }
+        if let Err(error) = connection.before_housekeeping() {
+            self.complain(&error, "cannot maintain the outbox");
+        }
+        let store = connection.lanes();
+        let now = clock::mono();
+        if self.gives_way(store, now) {
+            self.rests_until = now.plus(in_ms(REST));
+            return true;
+        }
+        let settled = std::mem::take(&mut self.settled);
+        let more = self.round(store);
+        self.rests_until = clock::mono().plus(in_ms(self.rest()));
+        self.due_at = match (more, settled) {
+            (true, _) => now,
+            (false, 0) => now.plus(IDLE_EVERY_MS),
+            (false, _) => now.plus(EVERY_MS),
+        };
+        more
+    }
+
+    /// A relay that runs now and then and drains must not leave its housekeeping to the next for ever. When it was told to stop
+    /// somebody waits for its end.
+    pub(crate) fn last_rounds(&mut self, store: &mut dyn LaneWrite, stop: &CancellationToken) {
+        let begun = clock::mono();
+        while self.round(store) {
+            let taken = clock::mono().since(begun);
+            if taken >= self.last_rounds_ms(stop.is_cancelled()) {
+                return;
+            }
+            if taken >= LAST_ROUNDS_MS {
+                std::thread::sleep(REST_BEHIND);
+            }
+        }
+    }
+
+    fn last_rounds_ms(&self, in_haste: bool) -> i64 {
+        // The time that was given to a backlog is taken now.
+        LAST_ROUNDS_MS + if in_haste { 0 } else { self.gave_way_ms }
+    }
+
+    /// Whether lanes come first that are at work on a backlog.
+    fn gives_way(&mut self, store: &dyn LaneWrite, now: Millis) -> bool {
+        let waiting = self.foremost.take().map_or(0, |acked| {
+            // Where even this cannot be read, the round will say so.
+            store.head().map_or(0, |head| head.0 - acked.0)
+        });
+        self.gives_way_to(waiting, now)
+    }
+
+    fn gives_way_to(&mut self, waiting: i64, now: Millis) -> bool {
+        if waiting < BACKLOG_EVENTS {
+            return false;
+        }
+        let so_far = now.since(*self.gives_way_since.get_or_insert(now));
+        if so_far >= GIVES_WAY_MS {
+            return false;
+        }
+        self.gave_way_ms = so_far + in_ms(REST);
+        true
+    }
+
+    /// The next backlog is given way to again only when nothing is left of what the last one has put off.
+    fn caught_up(&mut self) {
+        (self.gives_way_since, self.gave_way_ms) = (None, 0);
+    }
+
+    /// Receipts first, since only what has one is pruned. True when there was something to do.
+    fn round(&mut self, store: &mut dyn LaneWrite) -> bool {
+        let unwritten = self.write_receipts(store);
+        let more_aside = self.tend_aside(store);
+        let (rows, batches) = self.prune(store);
+        self.deleted(rows, batches);
+        if unwritten == 0 && batches < PRUNE_BATCHES {
+            self.caught_up();
+        }
+        rows > 0 || unwritten > 0 || more_aside
+    }
+
+    /// True when there may be more to do.
+    fn tend_aside(&mut self, store: &mut dyn LaneWrite) -> bool {
+        match store.tend_aside(PRUNE_BATCHES, clock::wall()) {
+            Ok(tended) => {
+                if tended.dropped > 0 {
+                    let (database, events) = (&self.database, tended.dropped);
+                    tracing::warn!(%database, events, "deleting unrouted events: `retain_unrouted` has passed");
+                }
+                tended.more
+            }
+            Err(error) => {
+                self.complain(&error, "cannot maintain set-aside events");
+                false
+            }
+        }
+    }
+
+    /// A round has deleted so many events in so many transactions.
+    fn deleted(&mut self, rows: u32, batches: u32) {
+        // Where a commit is slow few rows go in each: shorter rests would leave producers no time.
+        self.behind = if batches == PRUNE_BATCHES && rows >= ROWS_BEHIND { self.behind.saturating_add(1) } else { 0 };
+    }
+
+    /// Returns how many lanes have more to be written of.
+    fn write_receipts(&mut self, store: &mut dyn LaneWrite) -> usize {
+        let Some(keep_ms) = self.keep.retain_receipts_ms else { return 0 };
+        store.write_receipts(keep_ms, clock::wall(), RECEIPT_ROWS).unwrap_or_else(|error| {
+            self.complain(&error, "cannot write receipts; pruning is suspended");
+            0
+        })
+    }
+
+    /// Deletes what may go; returns how many events that were, and in how many transactions.
+    fn prune(&mut self, store: &mut dyn LaneWrite) -> (u32, u32) {
+        let (mut rows, mut batches) = (0, 0);
+        while batches < PRUNE_BATCHES {
+            match store.prune_some(self.keep, clock::wall()) {
+                Ok(pruned) if pruned.rows == 0 => break,
+                Ok(pruned) => {
+                    (rows, batches) = (rows + pruned.rows, batches + 1);
+                    // Producers are waiting for the lock: let one in.
+                    std::thread::yield_now();
+                }
+                Err(error) => {
+                    self.complain(&error, "cannot prune delivered events; the file will grow");
+                    break;
+                }
+            }
+        }
+        (rows, batches)
+    }
+
+    /// What does not pass by itself needs an operator, who is told once.
+    fn complain(&mut self, error: &StoreError, what: &str) {
+        let text = explain(error);
+        if error.is_transient() || self.trouble == text {
+            tracing::debug!(error = text, "{what}");
+        } else {
+            tracing::warn!(error = text, "{what}");
+            self.trouble = text;
+        }
+    }
+}
+
+fn in_ms(time: Duration) -> i64 {
+    i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rounds_give_way_to_a_backlog_for_a_while_and_make_up_for_it_at_the_end() {
+        let mut housekeeping = Housekeeping::new(String::new(), Retention::default(), 500);
+        let way = |h: &mut Housekeeping, waiting, at| h.gives_way_to(waiting, Millis(at));
+        let house = &mut housekeeping;
+        assert!(!way(house, BACKLOG_EVENTS - 1, 0), "that is how a busy outbox looks");
+        assert_eq!([1, GIVES_WAY_MS, GIVES_WAY_MS + 1].map(|at| way(house, BACKLOG_EVENTS, at)), [true, true, false]);
+        assert!(
+            !way(house, 0, GIVES_WAY_MS + 2) && !way(house, BACKLOG_EVENTS, GIVES_WAY_MS + 3),
+            "much is left to do"
+        );
+        assert_eq!([true, false].map(|in_haste| house.last_rounds_ms(in_haste)), [300, 300 + GIVES_WAY_MS - 1 + 100]);
+        house.caught_up();
+        assert!(way(house, BACKLOG_EVENTS, GIVES_WAY_MS + 4), "another one");
+        assert_eq!([true, false].map(|in_haste| house.last_rounds_ms(in_haste)), [300, 400]);
+    }
+
+    #[test]
+    fn rests_become_short_only_when_pruning_is_behind_for_long_and_long_again_when_it_has_caught_up() {
+        let mut housekeeping = Housekeeping::new(String::new(), Retention::default(), 500);
+        let mut rests = |rounds: u32, rows, batches| {
+            (0..rounds).for_each(|_| housekeeping.deleted(rows, batches));
+            housekeeping.rest()
+        };
+        assert_eq!(rests(PATIENCE - 1, RECEIPT_ROWS, PRUNE_BATCHES), REST);
+        assert_eq!(rests(1, ROWS_BEHIND, PRUNE_BATCHES), REST_BEHIND);
+        assert_eq!(rests(1, RECEIPT_ROWS - 500, PRUNE_BATCHES - 1), REST, "nothing was left");
+        assert_eq!(rests(PATIENCE, ROWS_BEHIND - 1, PRUNE_BATCHES), REST, "the disk is slow");
+    }
+}

@@ -1,0 +1,318 @@
+//! One lane of one destination: takes its lease, drives its pipeline, carries out what the pipeline asks for.
+//!
+//! One tokio task per lane, made by the relay. Invariants: nothing is delivered or written outside a lease; the lease
+//! is given up by this process's own monotonic clock before anyone else can have taken it; on a graceful stop what is
+//! in flight is settled and the lane is given back at once.
+
+mod lease_session;
+mod routing;
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use litepost_core::pipeline::LaneState;
+use litepost_core::{Lane, Pipeline, PipelineConfig, Seq};
+use litepost_store::lanes::{FormerSplit, Lease, LeaseClaim, Routing, Start};
+use tokio::sync::{Mutex, broadcast};
+use tokio_util::sync::CancellationToken;
+
+use self::lease_session::{End, LeaseSession};
+pub(crate) use self::routing::routing_of;
+use crate::clock;
+use crate::coverage::Coverage;
+use crate::lease::{Asked, LOOK_EVERY, WISH_EVERY, Watch};
+use crate::meter::Meter;
+use crate::outbox::Outbox;
+use crate::pace::Pace;
+use crate::pulse::Beat;
+use crate::rate::RateLimit;
+use crate::reader::{Identity, ReaderHandle};
+use crate::report::{Drained, LaneReport};
+use crate::sink::{LogPeek, SinkContext, SinkFactory};
+use crate::slot;
+use crate::writer::WriterHandle;
+
+/// After an error of the file itself, before the lane is taken up again.
+const AGAIN_AFTER: Duration = Duration::from_secs(1);
+
+/// After the lane was left to another process that has the destination: time enough for a standby to take it.
+const LEFT_TO_OTHERS: Duration = Duration::from_secs(2);
+
+/// Repairs that a busy lane may fall behind by. One that it misses only leaves its keys to their own timers.
+const REPAIRS_KEPT: usize = 16;
+
+/// What the lanes of one destination share.
+#[derive(Clone)]
+pub(crate) struct Shared {
+    pub(crate) rate: Option<Arc<RateLimit>>,
+    /// A lane, and the code of an error that held one of its keys until now.
+    pub(crate) repairs: broadcast::Sender<(u32, String)>,
+}
+
+impl Shared {
+    pub(crate) fn new(rate_limit: Option<u32>) -> Self {
+        let rate = rate_limit.map(|per_second| Arc::new(RateLimit::new(per_second)));
+        Self { rate, repairs: broadcast::Sender::new(REPAIRS_KEPT) }
+    }
+}
+
+/// Everything one lane needs.
+pub(crate) struct LaneTask {
+    pub(crate) outbox: Arc<dyn Outbox>,
+    pub(crate) destination: Arc<str>,
+    /// All destinations of the file when the lane was started.
+    pub(crate) configured: Vec<Routing>,
+    pub(crate) lane: Lane,
+    pub(crate) config: PipelineConfig,
+    pub(crate) start: Start,
+    pub(crate) factory: Arc<dyn SinkFactory>,
+    pub(crate) deadline: Duration,
+    /// Most events in one transaction of the destination.
+    pub(crate) batch_events: usize,
+    pub(crate) pace: Option<Pace>,
+    pub(crate) shared: Shared,
+    /// Receives [`Shared::repairs`], also between two leases.
+    pub(crate) repairs: Mutex<broadcast::Receiver<(u32, String)>>,
+    pub(crate) claim: LeaseClaim,
+    pub(crate) reader: ReaderHandle,
+    pub(crate) writer: WriterHandle,
+    pub(crate) coverage: Coverage,
+    pub(crate) stop: CancellationToken,
+    pub(crate) until_idle: bool,
+    pub(crate) meter: Meter,
+    pub(crate) beat: Beat,
+}
+
+/// What the file said of a lane when it was taken.
+pub(crate) struct Standing {
+    /// Settled for certain.
+    settled: Seq,
+    settled_by_all: Seq,
+    generation: i64,
+    state_name: Arc<str>,
+    former: Arc<[FormerSplit]>,
+    /// What the destination is known to remember, if it is one that keeps positions itself.
+    pub(crate) reached: Seq,
+    /// The newest event that is known of. There may be others by now.
+    pub(crate) head: Seq,
+}
+
+impl LaneTask {
+    /// Runs until told to stop; with `until_idle`, until everything that is there is delivered.
+    pub(crate) async fn run(self) -> LaneReport {
+        let mut report = LaneReport::new(&self.destination, self.lane.index);
+        let mut watch = Watch::default();
+        // Whether something may have been delivered and not settled when the lane was given up.
+        let mut doubt = false;
+        let mut told = String::new();
+        loop {
+            let lease = match self.take_lease(&mut watch).await {
+                Ok(lease) => lease,
+                Err(end) => {
+                    report.drained = end;
+                    return report;
+                }
+            };
+            // Deliveries catch their own panics. After any other, the lane restarts from what the file says.
+            let held = AssertUnwindSafe(self.hold(&lease, &mut doubt, &mut report)).catch_unwind().await;
+            let end = held.unwrap_or_else(|_| {
+                doubt = true;
+                End::Failed("the lane panicked; this is a bug, see the relay's standard error".to_owned())
+            });
+            self.beat.within(lease.lease_ms);
+            match end {
+                // The file was replaced, so its reader and writer have ended.
+                End::Failed(_) if self.outbox.is_replaced() => return report,
+                End::Stopped(drained) => {
+                    let _ = self.writer.release(lease).await;
+                    report.drained = drained;
+                    return report;
+                }
+                End::Wanted => {
+                    tracing::info!(destination = %self.destination, lane = self.lane.index, "handover requested by an operator or a relay with fewer lanes");
+                    let _ = self.writer.release(lease).await;
+                    continue;
+                }
+                End::LeaseLost => {
+                    tracing::warn!(destination = %self.destination, lane = self.lane.index, "lease lost: another relay has taken over");
+                    report.takeovers += 1;
+                    self.meter.takeover();
+                }
+                End::Elsewhere(error) => {
+                    if told != error {
+                        tracing::warn!(destination = %self.destination, lane = self.lane.index, %error, "leaving the lane to a relay that can use the destination");
+                    }
+                    // For `status`, until somebody else delivers.
+                    self.writer.health(lease.clone(), "open", Some(error.clone()));
+                    let _ = self.writer.release(lease).await;
+                    if self.until_idle {
+                        report.drained = Drained::Unavailable { error };
+                        return report;
+                    }
+                    told = error;
+                    if self.pause(LEFT_TO_OTHERS).await {
+                        return report;
+                    }
+                }
+                End::Failed(error) => {
+                    tracing::error!(destination = %self.destination, lane = self.lane.index, %error, "delivery stopped; retrying");
+                    let _ = self.writer.release(lease).await;
+                    if self.until_idle {
+                        report.drained = Drained::Failed { error };
+                        return report;
+                    }
+                }
+            }
+            if self.pause(AGAIN_AFTER).await {
+                return report;
+            }
+        }
+    }
+
+    /// Waits; true when told to stop.
+    async fn pause(&self, time: Duration) -> bool {
+        tokio::select! {
+            () = self.stop.cancelled() => true,
+            () = tokio::time::sleep(time) => false,
+        }
+    }
+
+    async fn take_lease(&self, watch: &mut Watch) -> Result<Lease, Drained> {
+        let mut told = false;
+        loop {
+            self.beat.within(self.claim.lease_ms);
+            let share = !self.until_idle && !self.factory.is_exclusive();
+            let asked = watch.ask(&self.writer, &self.destination, self.lane.index, &self.claim, share).await;
+            let pause = match asked {
+                Ok(Asked::Granted(lease)) => return Ok(lease),
+                Ok(Asked::Held { by, for_at_least, look_after }) => {
+                    if !told {
+                        tracing::info!(destination = %self.destination, lane = self.lane.index, holder = %by, "standing by: another relay holds the lane");
+                        told = true;
+                    }
+                    // A one-shot drain waits for a holder to die, not for a living one to stop.
+                    let patience = Duration::from_millis(u64::try_from(self.claim.lease_ms).unwrap_or(0));
+                    if self.until_idle && for_at_least < patience && watch.watched_for() > patience * 2 {
+                        return Err(Drained::HeldElsewhere { by });
+                    }
+                    look_after
+                }
+                Ok(Asked::Paused) if self.until_idle => return Err(Drained::Paused),
+                Ok(Asked::Paused) => {
+                    if !told {
+                        tracing::info!(destination = %self.destination, lane = self.lane.index, "paused by an operator");
+                        told = true;
+                    }
+                    LOOK_EVERY
+                }
+                Ok(Asked::Wanted) => WISH_EVERY,
+                Err(error) if self.until_idle => return Err(Drained::Failed { error }),
+                Err(error) => {
+                    tracing::warn!(destination = %self.destination, %error, "cannot acquire the lease; retrying");
+                    AGAIN_AFTER
+                }
+            };
+            self.beat.within(i64::try_from(pause.as_millis()).unwrap_or(i64::MAX));
+            if self.pause(pause).await {
+                return Err(Drained::Stopped);
+            }
+        }
+    }
+
+    /// The lane's durable state, synced.
+    pub(crate) async fn load(&self, lease: &Lease) -> Result<(LaneState, Identity, Standing), String> {
+        let destination = Arc::clone(&self.destination);
+        let state_name = self.writer.call(move |store| store.state_name(&destination)).await?.into();
+        let (loaded, row) = self.writer.load(&self.destination, lease.lane).await?;
+        // What this lane is about to act on, its token included, must not be undone by a power cut: a destination with
+        // a ledger remembers the token, and forgets what the file calls settled.
+        let (identity, head) = self.reader.take_up(slot::asks_what_is_settled(&*self.factory)).await?;
+        if head < loaded.acked {
+            let acked = loaded.acked;
+            return Err(format!(
+                "the log ends at event {head}, but event {acked} was settled: the file was restored from an older \
+                 copy; put the original database back, or run `litepost adopt` or `litepost fast-forward`"
+            ));
+        }
+        let standing = Standing {
+            settled: slot::settled_in(&loaded),
+            settled_by_all: row.settled_by_all,
+            generation: row.generation,
+            state_name,
+            former: row.former,
+            reached: row.reached,
+            head,
+        };
+        Ok((loaded, identity, standing))
+    }
+
+    async fn hold(&self, lease: &Lease, doubt: &mut bool, report: &mut LaneReport) -> End {
+        let taken = clock::mono();
+        self.beat.within(lease.lease_ms);
+        *doubt |= lease.taken_over;
+        if let Err(end) = self.set_routing(lease).await {
+            return end;
+        }
+        let (mut loaded, identity, standing) = match self.load(lease).await {
+            Ok(loaded) => loaded,
+            Err(error) => return End::Failed(error),
+        };
+        // The ledger of a built-in SQL destination does not know what a `writer_class` of the same name has sent.
+        if self.config.statements_only && slot::asks_what_is_settled(&*self.factory) {
+            let names = [Arc::clone(&self.destination), Arc::clone(&standing.state_name)];
+            let (outbox, origin, settled) =
+                (Arc::clone(&self.outbox), Arc::clone(&identity.origin), standing.settled_by_all);
+            let checked = tokio::task::spawn_blocking(move || outbox.require_settled(&names, &origin, settled)).await;
+            if let Err(error) = checked.unwrap_or_else(|error| Err(error.to_string())) {
+                return End::Elsewhere(error);
+            }
+        }
+        if *doubt {
+            loaded.doubt_until = standing.head;
+        }
+        let acked = loaded.acked;
+        let pipeline = Pipeline::new(self.config.clone(), loaded, clock::now());
+        let mut session = LeaseSession::new(self, lease, identity, pipeline, standing, taken);
+        tracing::info!(destination = %self.destination, lane = self.lane.index, after = acked.0, "delivering");
+        let end = session.drive().await;
+        *doubt = session.may_have_delivered(&end);
+        // A sink that panics while closing changes nothing about how the lane ended.
+        let _ = AssertUnwindSafe(session.close()).catch_unwind().await;
+        let totals = session.pipeline.totals();
+        report.add(totals, session.pipeline.blocked_lines());
+        end
+    }
+
+    pub(crate) fn context(&self, lease: &Lease, identity: &Identity, standing: &Standing, slot: usize) -> SinkContext {
+        let (reader, heads, writer) = (self.reader.of(identity), self.reader.clone(), self.writer.clone());
+        SinkContext {
+            destination: Arc::clone(&self.destination),
+            origin: Arc::clone(&identity.origin),
+            epoch: identity.epoch,
+            lane: self.lane,
+            generation: standing.generation,
+            former: Arc::clone(&standing.former),
+            settled_by_all: standing.settled_by_all.0,
+            slot,
+            ordering: self.config.ordering,
+            token: lease.token,
+            deadline: self.deadline,
+            batch_events: self.batch_events,
+            topics: Vec::new(),
+            acked: standing.settled.0,
+            confirmed: standing.reached.0,
+            log: LogPeek::new(move |seq| {
+                let reader = reader.clone();
+                async move { Ok(reader.fetch(vec![seq]).await?.into_iter().next()) }.boxed()
+            })
+            .with_bases(move |table, base| writer.record_base(table, base))
+            .with_head(move || {
+                let reader = heads.clone();
+                async move { reader.head().await }.boxed()
+            }),
+        }
+        .with_state_name(Arc::clone(&standing.state_name))
+    }
+}

@@ -1,0 +1,56 @@
+//! The delivery loop: reads an outbox, plans with `litepost-core`, hands batches to sinks and saves the progress.
+//!
+//! ```text
+//! commit -> reader (one per outbox) -> lane (pipeline) -> slot -> sink
+//!                                       |
+//!                                       +-> writer (one per outbox): settle, renew, prune
+//! ```
+//!
+//! It knows no database driver and no destination. Programs use `litepost-relay`, which re-exports the stable parts; the rest is
+//! outside semantic versioning.
+
+pub mod clock;
+mod coverage;
+mod destination;
+mod dispatcher;
+mod heartbeat;
+mod housekeeping;
+pub mod inspect;
+mod lane;
+mod lease;
+pub mod meter;
+mod orders;
+mod outbox;
+mod pace;
+mod pulse;
+mod rate;
+mod reader;
+mod report;
+pub mod rng;
+mod share;
+pub mod sink;
+mod slot;
+pub mod trace;
+mod writer;
+
+pub use coverage::Coverage;
+pub use destination::{DestinationConfig, pipeline_of};
+pub use dispatcher::{Dispatcher, Settings, failed_lanes};
+pub use housekeeping::Housekeeping;
+pub use orders::{Order, Orders};
+pub use outbox::{Hint, LaneConnection, OpenOutbox, Outbox, Subscription};
+pub use pace::Pace;
+pub use pulse::Pulse;
+pub use reader::{IDLE_POLL, Reader, Recheck};
+pub use report::{Drained, LaneReport, RunReport};
+pub use share::{Share, Shares};
+pub use writer::{Writer, WriterHandle};
+
+/// An error and its hint, as one line.
+#[must_use]
+pub fn explain(error: &litepost_store::StoreError) -> String {
+    match error.hint() {
+        "" => error.to_string(),
+        hint => format!("{error} ({hint})"),
+    }
+}

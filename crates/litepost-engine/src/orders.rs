@@ -1,0 +1,69 @@
+//! Changes to the destinations of one outbox while the relay runs.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use litepost_store::lanes::Start;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::clock;
+use crate::destination::DestinationConfig;
+
+/// A new set of destinations.
+pub struct Order {
+    /// All destinations of the outbox.
+    pub destinations: Vec<DestinationConfig>,
+    /// Sent, or dropped, when they run and the others have stopped.
+    pub done: oneshot::Sender<()>,
+}
+
+/// The orders of one outbox, and their senders who await an answer.
+pub struct Orders {
+    /// `None` if none can come.
+    pub inbox: Option<mpsc::UnboundedReceiver<Order>>,
+    /// Answered when the lanes run.
+    pub waiting: Vec<oneshot::Sender<()>>,
+    /// Set while the outbox is closed whenever it is idle, to make room for others.
+    pub intermittent: Arc<AtomicBool>,
+}
+
+impl Orders {
+    /// The next order; pending for ever when none can come.
+    pub async fn next(&mut self) -> Order {
+        let order = match &mut self.inbox {
+            Some(inbox) => inbox.recv().await,
+            None => None,
+        };
+        match order {
+            Some(order) => order,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// See [`Orders::intermittent`].
+    #[must_use]
+    pub fn is_intermittent(&self) -> bool {
+        self.intermittent.load(Ordering::Relaxed)
+    }
+
+    /// Keeps `start = "now"` from skipping what is written while the outbox waits for its turn.
+    pub fn fix_start(&self, destinations: &mut [DestinationConfig]) {
+        if self.is_intermittent() {
+            for destination in destinations.iter_mut().filter(|destination| destination.start == Start::Now) {
+                destination.start = Start::At(clock::wall());
+            }
+        }
+    }
+
+    /// Replaces `destinations` with those of `order`.
+    pub fn apply(&mut self, mut order: Order, destinations: &mut Vec<DestinationConfig>) {
+        // A destination that is not registered yet keeps the start that it was given.
+        for destination in order.destinations.iter_mut().filter(|destination| destination.start == Start::Now) {
+            let known = destinations.iter().find(|known| known.name == destination.name);
+            destination.start = known.map_or(Start::Now, |known| known.start);
+        }
+        *destinations = order.destinations;
+        self.fix_start(destinations);
+        self.waiting.push(order.done);
+    }
+}

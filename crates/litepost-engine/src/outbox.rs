@@ -1,0 +1,72 @@
+//! What the delivery loop needs of an open outbox beyond the store's traits.
+
+use std::any::Any;
+use std::sync::Arc;
+
+use litepost_core::Seq;
+use litepost_store::{LaneWrite, Store, StoreError};
+
+use crate::coverage::Coverage;
+use crate::reader::Reader;
+use crate::writer::Writer;
+
+/// Called when the outbox may have been written to. It must return quickly.
+pub type Hint = Arc<dyn Fn() + Send + Sync>;
+
+/// Hints arrive until this is dropped.
+pub type Subscription = Box<dyn Send>;
+
+/// An outbox while a relay has it open.
+pub trait Outbox: Send + Sync {
+    /// Opens further connections.
+    fn store(&self) -> &dyn Store;
+
+    /// Subscribes to writes. A hint may come shortly before its commit is visible, or not at all.
+    fn watch(&self, hint: Hint) -> Subscription;
+
+    /// Whether the open connections lead to a database that was deleted or replaced, and must not be used again.
+    fn is_replaced(&self) -> bool;
+
+    /// Fails, with instructions, if a destination with one of these names may have applied events after `settled` without
+    /// recording them in its ledger. May block.
+    fn require_settled(&self, names: &[Arc<str>; 2], origin: &str, settled: Seq) -> Result<(), String>;
+
+    /// Gives a registered destination another split, once its holders have released it or are known to be dead. Returns the
+    /// old and new number of lanes if anything changed. May block.
+    fn change_lanes(
+        &self,
+        destination: &str,
+        split: litepost_core::Split,
+        given_up: Box<dyn Fn() -> bool + Send>,
+    ) -> Result<Option<(u32, u32)>, StoreError>;
+}
+
+/// The relay's writing connection, with the maintenance that its kind of database needs.
+pub trait LaneConnection: Any + Send {
+    /// The delivery state.
+    fn lanes(&mut self) -> &mut dyn LaneWrite;
+
+    /// Called whenever receipts and pruning are due.
+    fn before_housekeeping(&mut self) -> Result<(), StoreError>;
+
+    /// Called between settlements; `busy` if pruning has more to do. True if it should be called again soon.
+    fn maintain(&mut self, busy: bool) -> bool;
+
+    /// Records the `outbox_seq` from which a destination numbers a table.
+    fn record_base(&mut self, table: String, base: i64);
+
+    /// Called once before the last rounds of pruning.
+    fn closing(&mut self);
+}
+
+/// An outbox with its two threads. Dropping it waits for them.
+pub struct OpenOutbox {
+    /// Reads the log for all lanes.
+    pub reader: Reader,
+    /// Writes for all lanes.
+    pub writer: Writer,
+    /// Which destination takes which topics.
+    pub coverage: Coverage,
+    /// The outbox itself.
+    pub outbox: Arc<dyn Outbox>,
+}

@@ -1,0 +1,459 @@
+//! Reads the log of one file for all its lanes: once, in memory from then on.
+//!
+//! One thread per outbox file owns the [`LogRead`]; lanes ask through a [`ReaderHandle`]. Invariant: what is handed
+//! out has been made durable before (unless `durable_reads` is off): nothing leaves this machine that a power cut could
+//! undo.
+
+mod ahead;
+mod handle;
+mod schedule;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use litepost_core::{Chunk, EventRef, Seq};
+use litepost_store::lanes::Wish;
+use litepost_store::{LogRead, StoreError};
+use tokio::sync::{oneshot, watch};
+
+use self::ahead::ReadAhead;
+use self::handle::Message;
+pub(crate) use self::handle::{Identity, ReadError, ReaderHandle};
+use self::schedule::Schedule;
+pub use self::schedule::{IDLE_POLL, Recheck};
+use crate::outbox::{Outbox, Subscription};
+use crate::share::Share;
+use crate::{clock, explain, meter};
+
+/// A chunk starts this small and doubles while reads fill it, so that a quiet log is delivered in small steps. Larger ones than
+/// the second made a backlog slower.
+const CHUNK_EVENTS_MIN: usize = 256;
+const CHUNK_EVENTS_MAX: usize = 2_048;
+/// Nor more chunks than this: of an outbox with single events there would be very many, and small pieces that live long
+/// scatter what an allocator could give back. Whoever is further behind reads them at once from the file.
+const CACHE_CHUNKS_MAX: usize = 32;
+/// A single fetch returns no more than this; the pipeline asks again for the rest.
+const FETCH_BYTES_MAX: usize = 8 << 20;
+/// While no lane has come to the end of the log, operators' wishes are looked for this often, and not at each commit.
+const WISHES_EVERY: Duration = Duration::from_millis(250);
+
+/// To whoever knows a log that is there no more.
+const ANOTHER: &str = "the outbox file was overwritten with an older copy; reading it again";
+
+/// The thread, and the way to end it.
+pub struct Reader {
+    handle: ReaderHandle,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Reader {
+    /// Starts the thread. With `durable_reads`, events are synced before they are handed out.
+    pub fn start(
+        log: Box<dyn LogRead>,
+        outbox: Arc<dyn Outbox>,
+        durable_reads: bool,
+        share: Share,
+    ) -> std::io::Result<Self> {
+        let (handle, worker) = Self::prepare(log, outbox, durable_reads, share);
+        let thread = std::thread::Builder::new().name("litepost-read".into()).spawn(move || worker.run())?;
+        Ok(Self { handle, thread: Some(thread) })
+    }
+
+    fn prepare(
+        log: Box<dyn LogRead>,
+        outbox: Arc<dyn Outbox>,
+        durable_reads: bool,
+        share: Share,
+    ) -> (ReaderHandle, Worker) {
+        let (messages, inbox) = mpsc::channel();
+        let (wishes, seen) = watch::channel(Vec::new());
+        let handle = ReaderHandle { messages: messages.clone(), wishes: seen, era: 0 };
+        let worker = Worker {
+            log,
+            inbox,
+            outbox,
+            hints: messages,
+            hinted: Arc::default(),
+            subscription: None,
+            durable_reads,
+            share,
+            parked: Vec::new(),
+            cache: VecDeque::new(),
+            cache_bytes: 0,
+            shared: false,
+            foremost: Seq::ZERO,
+            chunk_events: CHUNK_EVENTS_MIN,
+            full: Seq::ZERO,
+            ahead: ReadAhead::default(),
+            version: None,
+            wishes,
+            wishes_version: None,
+            wishes_at: clock::instant() + WISHES_EVERY,
+            schedule: Schedule::new(clock::instant()),
+            end: None,
+            era: 0,
+        };
+        (handle, worker)
+    }
+
+    pub(crate) fn handle(&self) -> ReaderHandle {
+        self.handle.clone()
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        let _ = self.handle.messages.send(Message::Stop);
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+struct Parked {
+    after: Seq,
+    reply: oneshot::Sender<Result<Arc<Chunk>, ReadError>>,
+}
+
+struct Worker {
+    log: Box<dyn LogRead>,
+    inbox: Receiver<Message>,
+    outbox: Arc<dyn Outbox>,
+    /// Carries [`Message::Written`] to `inbox`; `hinted` is set while one is queued.
+    hints: mpsc::Sender<Message>,
+    hinted: Arc<AtomicBool>,
+    subscription: Option<Subscription>,
+    durable_reads: bool,
+    share: Share,
+    parked: Vec<Parked>,
+    /// Recent chunks, for destinations that are a little behind the first one.
+    cache: VecDeque<(Arc<Chunk>, usize)>,
+    cache_bytes: usize,
+    /// Whether somebody has asked for what another one had been given. While nobody does, only the newest chunk is kept, and
+    /// the memory of those before it is used again.
+    shared: bool,
+    /// How far the foremost has been given the log.
+    foremost: Seq,
+    chunk_events: usize,
+    /// Where the last chunk ended that was as large as it might be: behind it there is likely more.
+    full: Seq,
+    ahead: ReadAhead,
+    /// [`LogRead::data_version`] at the last check. No parked lane has unread events that were committed before it.
+    version: Option<i64>,
+    wishes: watch::Sender<Vec<Wish>>,
+    /// The same when the operators' wishes were last looked at.
+    wishes_version: Option<i64>,
+    /// When they are looked at next, whatever the lanes are at.
+    wishes_at: Instant,
+    schedule: Schedule,
+    /// Where the log ended at the last read, unless that read stopped at a limit.
+    end: Option<Seq>,
+    /// See [`Identity::era`].
+    era: u64,
+}
+
+impl Worker {
+    fn run(mut self) {
+        while self.step() {}
+    }
+
+    /// Answers one request, or does what is due when none comes. False when the thread is to end.
+    fn step(&mut self) -> bool {
+        let message = self.next_message();
+        if self.outbox.is_replaced() {
+            return false;
+        }
+        match message {
+            Ok(Message::Stop) | Err(RecvTimeoutError::Disconnected) => return false,
+            Ok(Message::Read { era, reply, .. }) if era != self.era => drop(reply.send(Err(ANOTHER.to_owned()))),
+            Ok(Message::Read { after, fresh, reply, .. }) => self.read(after, fresh, reply),
+            Ok(Message::Fetch { seqs, era, reply }) => {
+                let fetched = self.fetch(&seqs);
+                let _ = reply.send(if era == self.era { fetched } else { Err(ANOTHER.to_owned()) });
+            }
+            Ok(Message::Head { reply }) => drop(reply.send(self.log.head().map_err(|error| explain(&error)))),
+            Ok(Message::Sync { reply }) => drop(reply.send(self.log.make_durable().map_err(|error| explain(&error)))),
+            Ok(Message::TakeUp { remembered, reply }) => {
+                // Requests seen before are out of date for a lane that was just taken.
+                self.check_wishes(self.log.data_version().ok());
+                let _ = reply.send(self.take_up(remembered).map_err(|error| explain(&error)));
+            }
+            Ok(Message::Written) => {
+                self.hinted.store(false, Ordering::SeqCst);
+                self.schedule.hinted(clock::instant());
+            }
+            Err(RecvTimeoutError::Timeout) => {
+                if let Some(after) = self.ahead.take() {
+                    self.read_ahead(after);
+                }
+            }
+        }
+        let now = clock::instant();
+        if !self.parked.is_empty() && now >= self.schedule.next_check() {
+            self.check();
+        } else if self.parked.is_empty() && now >= self.wishes_at {
+            self.check_wishes(self.log.data_version().ok());
+        }
+        true
+    }
+
+    fn next_message(&mut self) -> Result<Message, RecvTimeoutError> {
+        let now = clock::instant();
+        let until = if self.parked.is_empty() { self.wishes_at } else { self.schedule.next_check() };
+        let wait = if self.ahead.is_wanted() { Duration::ZERO } else { until.saturating_duration_since(now) };
+        self.inbox.recv_timeout(wait)
+    }
+
+    /// Checks for a commit, and answers the lanes that wait for one.
+    fn check(&mut self) {
+        // Before the check, so that a commit in between is not missed.
+        self.subscribe(!self.schedule.is_polling(clock::instant()));
+        let (began, version) = (clock::instant(), self.log.data_version().ok());
+        if version.is_some() && version == self.version {
+            if self.schedule.found_nothing(began) {
+                self.forget();
+            }
+        } else {
+            (self.version, self.end) = (version, None);
+            let era = self.era;
+            // Where several lanes wait at the same place, the first one's read serves all.
+            for Parked { after, reply } in std::mem::take(&mut self.parked) {
+                if era != self.era {
+                    let _ = reply.send(Err(ANOTHER.to_owned()));
+                } else if !reply.is_closed() {
+                    self.answer(after, false, reply);
+                }
+            }
+            self.schedule.found_commit(began, clock::instant());
+        }
+        self.check_wishes(version);
+    }
+
+    /// A subscription makes every write slower, so it is dropped while the reader has no use for hints.
+    fn subscribe(&mut self, wanted: bool) {
+        if !wanted {
+            self.subscription = None;
+        } else if self.subscription.is_none() {
+            let (hints, hinted) = (self.hints.clone(), Arc::clone(&self.hinted));
+            self.subscription = Some(self.outbox.watch(Arc::new(move || {
+                if !hinted.swap(true, Ordering::SeqCst) {
+                    let _ = hints.send(Message::Written);
+                }
+            })));
+            // A commit may be in progress whose writes came before the subscription.
+            self.schedule.hinted(clock::instant());
+        }
+    }
+
+    /// Publishes the operators' requests for lanes. `version` was read first, so a later commit is noticed next time.
+    fn check_wishes(&mut self, version: Option<i64>) {
+        self.wishes_at = clock::instant() + WISHES_EVERY;
+        if version.is_some() && version == self.wishes_version {
+            return;
+        }
+        match self.log.wishes() {
+            Ok(wishes) => {
+                self.wishes_version = version;
+                self.wishes.send_if_modified(|known| std::mem::replace(known, wishes) != *known);
+            }
+            Err(error) => tracing::debug!(error = %explain(&error), "cannot check for operator requests"),
+        }
+    }
+
+    fn read(&mut self, after: Seq, fresh: bool, reply: oneshot::Sender<Result<Arc<Chunk>, ReadError>>) {
+        self.shared |= after < self.foremost;
+        if !fresh && self.end == Some(after) {
+            // The lane has caught up: it waits for the next check, which reads for all such lanes at once.
+            self.park(Parked { after, reply });
+        } else {
+            self.answer(after, fresh, reply);
+        }
+    }
+
+    fn park(&mut self, request: Parked) {
+        if self.subscription.is_none() {
+            self.schedule.hinted(clock::instant());
+        }
+        self.parked.push(request);
+    }
+
+    /// Hands out the events after `after`, or parks the request if there are none.
+    fn answer(&mut self, after: Seq, fresh: bool, reply: oneshot::Sender<Result<Arc<Chunk>, ReadError>>) {
+        if !fresh && let Some(chunk) = self.cached(after) {
+            self.ahead.asked(after);
+            match self.log.recognise().map_err(|error| self.explained(&error)) {
+                Ok(()) => self.hand_out(chunk, reply),
+                Err(error) => drop(reply.send(Err(error))),
+            }
+            return;
+        }
+        match self.read_log(after) {
+            Ok(Some(chunk)) => self.hand_out(chunk, reply),
+            Ok(None) => self.park(Parked { after, reply }),
+            Err(error) => drop(reply.send(Err(error))),
+        }
+    }
+
+    fn take_up(&mut self, remembered: bool) -> Result<(Identity, Seq), StoreError> {
+        if remembered || self.durable_reads {
+            self.log.make_durable()?;
+        }
+        // The lane may now have blocked lines that start before pruned events, and would take those for pending ones.
+        if self.foremost > Seq::ZERO {
+            self.forget();
+        }
+        // The log may have been restored in place.
+        self.end = None;
+        let identity = Identity { origin: self.log.origin()?.into(), epoch: self.log.epoch()?, era: self.era };
+        Ok((identity, self.log.head()?))
+    }
+
+    /// Nobody has asked for a while: what was kept for those a little behind is in the file as well.
+    fn forget(&mut self) {
+        self.cache = VecDeque::new();
+        self.cache_bytes = 0;
+        self.shared = false;
+    }
+
+    fn hand_out(&mut self, chunk: Arc<Chunk>, reply: oneshot::Sender<Result<Arc<Chunk>, ReadError>>) {
+        let last = chunk.events().last().map_or(Seq::ZERO, |event| event.seq);
+        let _ = reply.send(Ok(chunk));
+        self.foremost = self.foremost.max(last);
+        if last == self.full {
+            self.ahead.handed_out(last);
+        }
+    }
+
+    /// Nobody asks, and what was handed out last is being worked on: reads, and makes durable, what will be asked for.
+    fn read_ahead(&mut self, after: Seq) {
+        if self.cached(after).is_some() {
+            return;
+        }
+        if !self.shared {
+            // Now, while it is being delivered: whoever lets go of it last has its events to drop, and here they would wait for that.
+            (self.cache, self.cache_bytes) = (VecDeque::new(), 0);
+        }
+        match self.read_log(after) {
+            Ok(Some(_)) => self.ahead.has_read(after),
+            Ok(None) => {}
+            // Met again, and answered for, when somebody asks.
+            Err(error) => tracing::debug!(%error, "cannot read ahead"),
+        }
+    }
+
+    /// A chunk in memory that goes on behind `after`; it may begin earlier.
+    fn cached(&self, after: Seq) -> Option<Arc<Chunk>> {
+        let wanted = after.next();
+        let holds = |chunk: &Chunk| match (chunk.events().first(), chunk.events().last()) {
+            (Some(first), Some(last)) => first.seq <= wanted && wanted <= last.seq,
+            _ => false,
+        };
+        self.cache.iter().rev().find(|(chunk, _)| holds(chunk)).map(|(chunk, _)| Arc::clone(chunk))
+    }
+
+    fn read_log(&mut self, after: Seq) -> Result<Option<Arc<Chunk>>, ReadError> {
+        self.end = None;
+        let read = self.log.read_stored_after(after, self.chunk_events, self.share.chunk_bytes());
+        let chunk = read.map_err(|error| self.explained(&error))?;
+        let count = chunk.events().len();
+        if count == 0 {
+            return Ok(None);
+        }
+        if self.durable_reads
+            && let Some(last) = chunk.events().last()
+        {
+            self.sync(last.seq)?;
+        }
+        // Not cached: an operator may put an event back into one of its gaps.
+        if chunk.pruned_upto() > after {
+            return Ok(Some(chunk));
+        }
+        let full = count >= self.chunk_events;
+        let last = chunk.events().last().map_or(Seq::ZERO, |event| event.seq);
+        if full {
+            self.full = last;
+            if self.parked.is_empty() {
+                self.subscription = None;
+            }
+        } else if weight(&chunk) < self.share.chunk_bytes() / 2 || self.log.head().is_ok_and(|head| head == last) {
+            // Not where the chunk has ended at its size in bytes.
+            self.end = Some(last);
+        }
+        self.chunk_events =
+            if full { (self.chunk_events * 2).min(CHUNK_EVENTS_MAX) } else { CHUNK_EVENTS_MIN.max(count) };
+        self.remember(&chunk);
+        Ok(Some(chunk))
+    }
+
+    fn remember(&mut self, chunk: &Arc<Chunk>) {
+        let bytes = weight(chunk);
+        self.cache.push_back((Arc::clone(chunk), bytes));
+        self.cache_bytes += bytes;
+        // The newest stays, however large: other destinations are about to ask for it.
+        let most = if self.shared { (self.share.cache_bytes(), CACHE_CHUNKS_MAX) } else { (0, 1) };
+        while (self.cache_bytes > most.0 || self.cache.len() > most.1) && self.cache.len() > 1 {
+            if let Some((_, bytes)) = self.cache.pop_front() {
+                self.cache_bytes -= bytes;
+            }
+        }
+    }
+
+    fn fetch(&mut self, seqs: &[Seq]) -> Result<Vec<EventRef>, ReadError> {
+        let mut found = Vec::with_capacity(seqs.len());
+        let mut bytes = 0;
+        for &seq in seqs {
+            let mut row = self.log.fetch(&[seq]).map_err(|error| explain(&error))?;
+            bytes += row.iter().map(|event| event.weight()).sum::<usize>();
+            if row.is_empty() {
+                break;
+            }
+            found.append(&mut row);
+            if bytes >= FETCH_BYTES_MAX {
+                break;
+            }
+        }
+        self.log.recognise().map_err(|error| self.explained(&error))?;
+        if self.durable_reads
+            && let Some(last) = found.iter().map(|event| event.seq).max()
+        {
+            self.sync(last)?;
+        }
+        Ok(found)
+    }
+
+    /// The error for whoever asked. When the log is another one, all that is known of the former is forgotten, and so are
+    /// those who wait at a place in it: each lane begins anew with what the file says.
+    fn explained(&mut self, error: &StoreError) -> ReadError {
+        if matches!(error, StoreError::Restored { .. }) {
+            self.era += 1;
+            self.forget();
+            (self.full, self.foremost) = (Seq::ZERO, Seq::ZERO);
+            self.ahead = ReadAhead::default();
+            (self.version, self.end) = (None, None);
+            for parked in std::mem::take(&mut self.parked) {
+                let _ = parked.reply.send(Err(ANOTHER.to_owned()));
+            }
+        }
+        explain(error)
+    }
+
+    /// Makes what was read up to `last` durable.
+    fn sync(&mut self, last: Seq) -> Result<(), ReadError> {
+        let began = clock::instant();
+        if self.log.make_durable_upto(last).map_err(|error| explain(&error))? {
+            meter::synced(clock::instant().duration_since(began));
+        }
+        Ok(())
+    }
+}
+
+fn weight(chunk: &Chunk) -> usize {
+    chunk.events().iter().map(litepost_core::Event::weight).sum()
+}
+
+#[cfg(test)]
+mod tests;

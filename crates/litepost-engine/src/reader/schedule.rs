@@ -1,0 +1,138 @@
+//! When the reader checks for commits: the adaptive batching delay.
+//!
+//! After a check that found a commit, the reader waits a multiple of the time that reading and syncing took. Events committed
+//! meanwhile share one sync and one delivery, so the reader is busy for a bounded share of the time on any disk. An event after
+//! a quiet period waits for nothing.
+
+use std::time::{Duration, Instant};
+
+/// The longest time between two checks. macOS and Windows may not report writes to a file that stays open.
+pub const IDLE_POLL: Duration = Duration::from_millis(if cfg!(target_os = "linux") { 500 } else { 100 });
+
+/// The delay as a multiple of the time that a read took, and its bounds.
+const DELAY_FACTOR: u32 = 3;
+const DELAY_MIN: Duration = Duration::from_millis(1);
+const DELAY_MAX: Duration = Duration::from_millis(10);
+/// After this many commits in a row that each came within [`BUSY_GAP`] of the delay's end, polling replaces hints.
+const BUSY_COMMITS: u32 = 8;
+const BUSY_GAP: Duration = Duration::from_millis(4);
+/// Polling ends after this long without a commit.
+const QUIET_AFTER: Duration = Duration::from_millis(20);
+
+/// The growing pauses between checks after a hint, which can precede its commit by as long as a sync takes.
+#[derive(Clone, Copy, Debug)]
+pub struct Recheck(Duration);
+
+impl Recheck {
+    /// Directly after a hint.
+    pub const SOON: Self = Self(Duration::from_micros(40));
+    /// After a commit was found: the hint may have been about the next one.
+    pub const LATER: Self = Self(Duration::from_micros(320));
+    /// No commit is expected.
+    pub const IDLE: Self = Self(IDLE_POLL);
+
+    /// The next pause.
+    pub fn pause(&mut self) -> Duration {
+        let doubled = self.0 * 2;
+        std::mem::replace(&mut self.0, if doubled > Duration::from_millis(90) { IDLE_POLL } else { doubled })
+    }
+
+    /// Whether the pauses have reached [`IDLE_POLL`].
+    #[must_use]
+    pub fn is_idle(self) -> bool {
+        self.0 == IDLE_POLL
+    }
+}
+
+pub(super) struct Schedule {
+    next_check: Instant,
+    /// The end of the batching delay.
+    delayed_until: Instant,
+    recheck: Recheck,
+    busy_commits: u32,
+}
+
+impl Schedule {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { next_check: now, delayed_until: now, recheck: Recheck::IDLE, busy_commits: 0 }
+    }
+
+    pub(super) fn next_check(&self) -> Instant {
+        self.next_check
+    }
+
+    /// Whether commits are so frequent that hints are of no use.
+    pub(super) fn is_polling(&self, now: Instant) -> bool {
+        self.busy_commits >= BUSY_COMMITS && now < self.delayed_until + QUIET_AFTER
+    }
+
+    pub(super) fn hinted(&mut self, now: Instant) {
+        self.next_check = self.delayed_until.max(now);
+        self.recheck = Recheck::SOON;
+    }
+
+    /// A check that ran from `began` to `now` found a commit.
+    pub(super) fn found_commit(&mut self, began: Instant, now: Instant) {
+        let is_close = began < self.delayed_until + BUSY_GAP || self.is_polling(began);
+        self.busy_commits = if is_close { self.busy_commits.saturating_add(1) } else { 0 };
+        self.delayed_until = now + ((now - began) * DELAY_FACTOR).clamp(DELAY_MIN, DELAY_MAX);
+        self.next_check = self.delayed_until;
+        self.recheck = Recheck::LATER;
+    }
+
+    /// True if the outbox is idle.
+    pub(super) fn found_nothing(&mut self, now: Instant) -> bool {
+        let was_idle = self.recheck.is_idle();
+        self.next_check = now + if self.is_polling(now) { DELAY_MIN } else { self.recheck.pause() };
+        was_idle
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock;
+
+    const fn us(micros: u64) -> Duration {
+        Duration::from_micros(micros)
+    }
+
+    #[test]
+    fn the_delay_follows_the_cost_of_a_read_and_no_hint_shortens_it() {
+        for (took, delay) in [(50, 1_000), (800, 2_400), (60_000, 10_000)] {
+            let start = clock::instant();
+            let (mut schedule, read) = (Schedule::new(start), start + us(took));
+            schedule.found_commit(start, read);
+            schedule.hinted(read);
+            assert_eq!(schedule.next_check(), read + us(delay));
+            let later = read + us(20_000);
+            schedule.hinted(later);
+            assert_eq!(schedule.next_check(), later, "after a quiet period");
+        }
+    }
+
+    #[test]
+    fn frequent_commits_are_polled_for_until_they_stop() {
+        let polls_after = |gap| {
+            let mut now = clock::instant();
+            let mut schedule = Schedule::new(now);
+            for _ in 0..BUSY_COMMITS {
+                now += gap;
+                schedule.found_commit(now, now);
+            }
+            [now, now + DELAY_MIN + QUIET_AFTER].map(|at| schedule.is_polling(at))
+        };
+        assert_eq!(polls_after(us(2_000)), [true, false]);
+        assert_eq!(polls_after(us(20_000)), [false, false]);
+    }
+
+    #[test]
+    fn checks_after_a_hint_thin_out_to_the_idle_poll() {
+        let now = clock::instant();
+        let mut schedule = Schedule::new(now);
+        schedule.hinted(now);
+        let pause = || (!schedule.found_nothing(now)).then(|| schedule.next_check() - now);
+        assert_eq!(std::iter::from_fn(pause).collect::<Vec<_>>(), (0..12).map(|n| us(40 << n)).collect::<Vec<_>>());
+        assert_eq!(schedule.next_check(), now + IDLE_POLL);
+    }
+}

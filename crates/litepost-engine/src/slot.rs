@@ -1,0 +1,181 @@
+//! One connection of a lane: hands a delivery to its sink, within a deadline, and never loses the answer.
+//!
+//! Called by the lane loop. Invariant: whatever happens (no connection, no answer in time, a sink that panics), every event
+//! of the delivery gets an outcome; a sink that was cut off in the middle is dropped and never used again.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use litepost_core::pipeline::{Delivery, DeliveryId, DeliveryOrder, LaneState};
+use litepost_core::{Applied, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
+use litepost_store::failpoint::{self, Point};
+
+use crate::clock;
+use crate::reader::ReaderHandle;
+use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
+use crate::trace;
+use crate::writer::WriterHandle;
+
+/// What is reported of a panic. Its own message may contain a secret.
+const PANICKED: &str = "the destination's driver panicked; this is a bug, see the relay's standard error";
+
+/// A slot's sink, while nothing is under way.
+pub(crate) type Connection = Option<Box<dyn Sink>>;
+
+/// What came of a delivery, and the sink if it can be used again.
+pub(crate) struct Answer {
+    pub(crate) slot: usize,
+    pub(crate) connection: Connection,
+    pub(crate) id: DeliveryId,
+    pub(crate) outcomes: Vec<Outcome>,
+    /// How far the destination remembers to have come, if it is one that keeps positions itself.
+    pub(crate) reached: Option<Seq>,
+}
+
+/// What came of asking for what is applied.
+pub(crate) struct Opened {
+    pub(crate) connection: Connection,
+    pub(crate) applied: Result<Option<Applied>, Unavailable>,
+    /// As of an [`Answer`].
+    pub(crate) reached: Option<Seq>,
+}
+
+/// Up to where everything is settled for certain. Behind a blocked line nothing is: what was applied there must stay
+/// remembered.
+pub(crate) fn settled_in(state: &LaneState) -> Seq {
+    let first_blocked = state.blocked.values().map(|line| line.first.prev()).min();
+    first_blocked.map_or(state.acked, |first| first.min(state.acked))
+}
+
+/// Whether a destination compares what it has with what is settled: others need not wait until that is on the disk.
+pub(crate) fn asks_what_is_settled(factory: &dyn SinkFactory) -> bool {
+    factory.needs_watermark() || factory.remembers()
+}
+
+/// Brings `acked` of a new connection's context to what the file says now, synced. A destination compares its ledger
+/// with the log, which has been pruned since the session began: what is settled need not be there any more. When the
+/// file cannot be read, what was known before stays true.
+pub(crate) async fn look_up_settled(context: &mut SinkContext, writer: &WriterHandle, reader: &ReaderHandle) {
+    if let Ok((state, row)) = writer.load(&context.destination, context.lane.index).await
+        && reader.sync().await.is_ok()
+    {
+        context.acked = context.acked.max(settled_in(&state).0);
+        context.settled_by_all = context.settled_by_all.max(row.settled_by_all.0);
+        context.confirmed = context.confirmed.max(row.reached.0);
+    }
+}
+
+/// Connects, unless connected.
+async fn connect(
+    connection: Connection,
+    factory: &dyn SinkFactory,
+    context: &SinkContext,
+    deadline: Duration,
+) -> Result<Box<dyn Sink>, Unavailable> {
+    if let Some(sink) = connection {
+        return Ok(sink);
+    }
+    let connecting = AssertUnwindSafe(async { factory.connect(context).await }).catch_unwind();
+    match tokio::time::timeout(deadline, connecting).await {
+        Ok(Ok(connected)) => connected,
+        Ok(Err(_)) => Err(Unavailable::new(UnavailableKind::Server, PANICKED)),
+        Err(_) => Err(Unavailable::new(UnavailableKind::Timeout, format!("no connection within {deadline:?}"))),
+    }
+}
+
+/// Connects and asks how far the destination is.
+pub(crate) async fn open(factory: Arc<dyn SinkFactory>, context: SinkContext, deadline: Duration) -> Opened {
+    match connect(None, factory.as_ref(), &context, deadline).await {
+        Ok(sink) => Opened { applied: Ok(sink.applied()), reached: sink.confirmed(), connection: Some(sink) },
+        Err(mut trouble) => {
+            trouble.shorten();
+            Opened { applied: Err(trouble), reached: None, connection: None }
+        }
+    }
+}
+
+/// Delivers.
+pub(crate) async fn deliver(
+    connection: Connection,
+    factory: Arc<dyn SinkFactory>,
+    context: SinkContext,
+    delivery: Delivery,
+    deadline: Duration,
+) -> Answer {
+    let spans = trace::leaves(&context.destination, &delivery.events);
+    let mut answer = attempt(connection, factory, context, delivery, deadline).await;
+    answer.outcomes.iter_mut().for_each(Outcome::shorten);
+    spans.end(&answer.outcomes);
+    answer
+}
+
+async fn attempt(
+    connection: Connection,
+    factory: Arc<dyn SinkFactory>,
+    context: SinkContext,
+    delivery: Delivery,
+    deadline: Duration,
+) -> Answer {
+    let Delivery { id, slot, order, events, upcoming } = delivery;
+    let all = |trouble: Unavailable, count: usize| vec![Outcome::Unavailable(trouble); count];
+    let connection = connection.and_then(|mut sink| (!sink.is_closed()).then_some(sink));
+    let is_new = connection.is_none();
+    let mut sink = match connect(connection, factory.as_ref(), &context, deadline).await {
+        Ok(sink) => sink,
+        Err(trouble) => {
+            return Answer { slot, connection: None, id, outcomes: all(trouble.unsent(), events.len()), reached: None };
+        }
+    };
+    let batch = Batch { order, events, upcoming, begin_until: Some(clock::instant() + deadline / 2) };
+    if failpoint::hit(Point::DeliverBefore) {
+        let trouble = Unavailable::new(UnavailableKind::Connect, Point::DeliverBefore.name());
+        return Answer { slot, connection: None, id, outcomes: all(trouble, batch.events.len()), reached: None };
+    }
+    let delivering = AssertUnwindSafe(async { sink.deliver(&batch).await }).catch_unwind();
+    let delivered = tokio::time::timeout(deadline, delivering).await;
+    if failpoint::hit(Point::DeliverAfter) {
+        let trouble = Unavailable::new(UnavailableKind::Timeout, Point::DeliverAfter.name());
+        return Answer { slot, connection: None, id, outcomes: all(trouble, batch.events.len()), reached: None };
+    }
+    if let Ok(outcomes) = delivered {
+        let Ok(outcomes) = outcomes else {
+            drop(sink);
+            let outcomes = if is_new && batch.events.len() == 1 {
+                vec![after_panic(&batch, factory.as_ref(), &context, deadline).await]
+            } else {
+                all(Unavailable::new(UnavailableKind::Server, PANICKED), batch.events.len())
+            };
+            return Answer { slot, connection: None, id, outcomes, reached: None };
+        };
+        let failed = outcomes.len() != batch.events.len()
+            || outcomes.iter().any(|outcome| matches!(outcome, Outcome::Unavailable(_)));
+        let reached = sink.confirmed();
+        return Answer { slot, connection: (!failed).then_some(sink), id, outcomes, reached };
+    }
+    let trouble = Unavailable::new(UnavailableKind::Timeout, format!("no answer within {deadline:?}"));
+    Answer { slot, connection: None, id, outcomes: all(trouble, batch.events.len()), reached: None }
+}
+
+/// The outcome of a single event that made a new connection panic: a rejection, so that it blocks only its own key and
+/// ends as a dead letter.
+///
+/// A ledger is asked first. It may have applied the event before the panic, and would not recognise it when it is
+/// retried out of order.
+async fn after_panic(batch: &Batch, factory: &dyn SinkFactory, context: &SinkContext, deadline: Duration) -> Outcome {
+    if factory.needs_watermark() {
+        let applied = match connect(None, factory, context, deadline).await {
+            Ok(sink) => sink.applied().unwrap_or_default(),
+            Err(trouble) => return Outcome::Unavailable(Unavailable { unsent: false, ..trouble }),
+        };
+        let is_applied = batch.events.iter().all(|event| match batch.order {
+            DeliveryOrder::InOrder => applied.covers(event),
+            DeliveryOrder::OutOfOrder => applied.alone(event.seq),
+        });
+        if is_applied {
+            return Outcome::Delivered;
+        }
+    }
+    Outcome::Rejected(Rejection::new("panic", PANICKED))
+}

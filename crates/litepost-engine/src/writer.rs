@@ -1,0 +1,305 @@
+//! Writes what the lanes of one outbox decide, and prunes it in between.
+//!
+//! One thread per outbox owns the relay's writing connection. Settlements that arrive together are committed together.
+//! Invariant: a settlement is never dropped; after a temporary error it is retried until it is written or the relay stops.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use litepost_core::Millis;
+use litepost_core::pipeline::{LaneState, Settlement};
+use litepost_store::lanes::{Acquire, Beat, CursorRow, Lease, LeaseClaim, Settled};
+use litepost_store::{LaneWrite, StoreError};
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+
+use crate::heartbeat::Heartbeats;
+use crate::housekeeping::Housekeeping;
+use crate::outbox::{LaneConnection, Outbox};
+use crate::{clock, explain};
+
+/// How soon maintenance follows a start or a settlement.
+const MAINTAIN_AFTER_MS: i64 = 100;
+/// How often an idle outbox is maintained.
+const IDLE_EVERY: Duration = Duration::from_secs(1);
+/// Between two attempts to write a settlement.
+const RETRY_EVERY: Duration = Duration::from_millis(200);
+
+/// Why a request failed, as a message.
+pub(crate) type WriteError = String;
+
+type Reply<T> = oneshot::Sender<Result<T, WriteError>>;
+
+enum Message {
+    Settle(Box<Pending>),
+    Call(Box<dyn FnOnce(&mut Worker) + Send>),
+    Stop,
+}
+
+struct Pending {
+    lease: Lease,
+    settlement: Settlement,
+    reply: Reply<Settled>,
+}
+
+/// Sends requests to the writer. Cheap to clone.
+#[derive(Clone)]
+pub struct WriterHandle {
+    messages: mpsc::Sender<Message>,
+}
+
+impl WriterHandle {
+    /// Runs `call` on the writer's thread, with its connection as the type that it was started with.
+    pub async fn call_as<C: LaneConnection, T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&mut C) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, WriteError> {
+        self.run(|worker| {
+            let connection: &mut dyn Any = &mut *worker.connection;
+            call(
+                connection
+                    .downcast_mut()
+                    .ok_or(StoreError::BadSetting { setting: "the store", rule: "of one kind" })?,
+            )
+        })
+        .await
+    }
+
+    /// Runs `call` on the writer's thread.
+    pub(crate) async fn call<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&mut dyn LaneWrite) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, WriteError> {
+        self.run(|worker| call(worker.connection.lanes())).await
+    }
+
+    pub(crate) async fn settle(&self, lease: Lease, settlement: Settlement) -> Result<Settled, WriteError> {
+        self.ask(|reply| Message::Settle(Box::new(Pending { lease, settlement, reply }))).await
+    }
+
+    pub(crate) async fn acquire(
+        &self,
+        destination: &str,
+        lane: u32,
+        claim: LeaseClaim,
+        observed: Option<Beat>,
+    ) -> Result<Acquire, WriteError> {
+        let destination = destination.to_owned();
+        self.run(move |worker| {
+            let acquired = worker.connection.lanes().acquire(&destination, lane, &claim, observed.as_ref())?;
+            if let Acquire::Granted(lease) = &acquired {
+                worker.heartbeats.add(lease);
+            }
+            Ok(acquired)
+        })
+        .await
+    }
+
+    pub(crate) async fn load(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), WriteError> {
+        let destination = destination.to_owned();
+        self.call(move |lanes| lanes.load(&destination, lane)).await
+    }
+
+    /// The time from which the lease runs again; `None` if it is lost.
+    pub(crate) async fn renew(&self, lease: Lease) -> Result<Option<Millis>, WriteError> {
+        self.run(move |worker| worker.heartbeats.renew(worker.connection.lanes(), &lease)).await
+    }
+
+    pub(crate) async fn release(&self, lease: Lease) -> Result<bool, WriteError> {
+        self.run(move |worker| {
+            worker.heartbeats.remove(&lease);
+            worker.connection.lanes().release(&lease)
+        })
+        .await
+    }
+
+    /// Records the destination's state. Does not wait.
+    pub(crate) fn health(&self, lease: Lease, state: &'static str, error: Option<String>) {
+        self.send(move |worker| {
+            if let Err(error) = worker.connection.lanes().set_health(&lease, state, error.as_deref(), clock::wall()) {
+                tracing::debug!(error = %explain(&error), "cannot record the destination's state");
+            }
+        });
+    }
+
+    /// Reports the `outbox_seq` from which a destination numbers a table. Does not wait.
+    pub(crate) fn record_base(&self, table: &str, base: i64) {
+        let table = table.to_owned();
+        self.send(move |worker| worker.connection.record_base(table, base));
+    }
+
+    fn send(&self, call: impl FnOnce(&mut Worker) + Send + 'static) {
+        let _ = self.messages.send(Message::Call(Box::new(call)));
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&mut Worker) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, WriteError> {
+        self.ask(|reply| {
+            Message::Call(Box::new(move |worker| drop(reply.send(call(worker).map_err(|error| explain(&error))))))
+        })
+        .await
+    }
+
+    async fn ask<T>(&self, message: impl FnOnce(Reply<T>) -> Message) -> Result<T, WriteError> {
+        let (reply, answer) = oneshot::channel();
+        let gone = || "the writer has stopped".to_owned();
+        self.messages.send(message(reply)).map_err(|_| gone())?;
+        answer.await.map_err(|_| gone())?
+    }
+}
+
+/// The writer's thread. Dropping it waits for the last rounds of pruning.
+pub struct Writer {
+    handle: WriterHandle,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Writer {
+    /// Starts the thread. Once `give_up` is cancelled, settlements that cannot be written are not retried.
+    pub fn start(
+        connection: Box<dyn LaneConnection>,
+        outbox: Arc<dyn Outbox>,
+        house: Housekeeping,
+        give_up: CancellationToken,
+    ) -> std::io::Result<Self> {
+        let (messages, inbox) = mpsc::channel();
+        let worker = Worker { connection, inbox, house, give_up, outbox, heartbeats: Heartbeats::default() };
+        let thread = std::thread::Builder::new().name("litepost-write".into()).spawn(move || worker.run())?;
+        Ok(Self { handle: WriterHandle { messages }, thread: Some(thread) })
+    }
+
+    /// A way to send it requests.
+    #[must_use]
+    pub fn handle(&self) -> WriterHandle {
+        self.handle.clone()
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        let _ = self.handle.messages.send(Message::Stop);
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+struct Worker {
+    connection: Box<dyn LaneConnection>,
+    inbox: Receiver<Message>,
+    house: Housekeeping,
+    give_up: CancellationToken,
+    outbox: Arc<dyn Outbox>,
+    heartbeats: Heartbeats,
+}
+
+impl Worker {
+    fn run(mut self) {
+        let mut maintain_at = clock::mono().plus(MAINTAIN_AFTER_MS);
+        loop {
+            if clock::mono() >= maintain_at {
+                let busy = self.house.keep_if_due(&mut *self.connection);
+                let pause = if self.connection.maintain(busy) || busy { self.house.rest() } else { IDLE_EVERY };
+                maintain_at = clock::mono().plus(i64::try_from(pause.as_millis()).unwrap_or(1_000));
+            }
+            let wait = u64::try_from(maintain_at.since(clock::mono())).unwrap_or(0);
+            let message = self.inbox.recv_timeout(Duration::from_millis(wait));
+            if self.outbox.is_replaced() {
+                return;
+            }
+            match message {
+                Ok(Message::Stop) | Err(RecvTimeoutError::Disconnected) => break,
+                Ok(Message::Settle(pending)) => {
+                    maintain_at = maintain_at.min(clock::mono().plus(MAINTAIN_AFTER_MS));
+                    if self.settle(*pending) {
+                        break;
+                    }
+                    // Pruning directly after a settlement delays a producer once and not twice.
+                    if self.house.may_begin() {
+                        maintain_at = clock::mono();
+                    }
+                }
+                Ok(Message::Call(call)) => call(&mut self),
+                Err(RecvTimeoutError::Timeout) => {}
+            }
+        }
+        self.connection.closing();
+        self.house.last_rounds(self.connection.lanes(), &self.give_up);
+    }
+
+    /// Commits this settlement and all that are waiting behind it. True when told to stop.
+    fn settle(&mut self, first: Pending) -> bool {
+        let mut batch = vec![first];
+        let mut next = None;
+        while let Ok(message) = self.inbox.try_recv() {
+            match message {
+                Message::Settle(pending) => batch.push(*pending),
+                other => {
+                    next = Some(other);
+                    break;
+                }
+            }
+        }
+        self.commit(batch);
+        match next {
+            Some(Message::Stop) => true,
+            Some(Message::Call(call)) => {
+                call(self);
+                false
+            }
+            Some(Message::Settle(_)) | None => false,
+        }
+    }
+
+    fn commit(&mut self, batch: Vec<Pending>) {
+        let mut told = false;
+        loop {
+            let items: Vec<_> = batch.iter().map(|p| (&p.lease, &p.settlement)).collect();
+            match self.connection.lanes().settle(&items, clock::wall()) {
+                Ok(outcomes) => {
+                    for pending in &batch {
+                        self.house.settled(pending.settlement.added.total(), pending.settlement.acked);
+                    }
+                    for (pending, outcome) in batch.into_iter().zip(outcomes) {
+                        let _ = pending.reply.send(Ok(outcome));
+                    }
+                    return;
+                }
+                Err(error) if passes(&error) && !self.give_up.is_cancelled() && !self.outbox.is_replaced() => {
+                    if !told {
+                        tracing::warn!(error = %explain(&error), "cannot save delivery progress; retrying");
+                        told = true;
+                    }
+                    std::thread::sleep(RETRY_EVERY);
+                }
+                // One item cannot be written: it must not hold up the others.
+                Err(_) if batch.len() > 1 => {
+                    for pending in batch {
+                        self.commit(vec![pending]);
+                    }
+                    return;
+                }
+                Err(error) => {
+                    let why = explain(&error);
+                    for pending in batch {
+                        let _ = pending.reply.send(Err(why.clone()));
+                    }
+                    return;
+                }
+            }
+        }
+    }
+}
+
+/// Whether the error may go away by itself, or when an operator makes room.
+fn passes(error: &StoreError) -> bool {
+    matches!(
+        error,
+        StoreError::Busy { .. } | StoreError::DiskFull { .. } | StoreError::ReadOnly { .. } | StoreError::Io { .. }
+    )
+}

@@ -1,0 +1,60 @@
+//! What a relay delivers.
+
+use std::path::PathBuf;
+
+use litepost::lanes::{Retention, Start};
+use litepost_engine::DestinationConfig;
+
+/// What a relay delivers.
+#[derive(Clone, Default)]
+pub struct RelayConfig {
+    /// The outbox files.
+    pub sources: Vec<SourceConfig>,
+}
+
+/// One outbox file and where its events go.
+#[derive(Clone)]
+pub struct SourceConfig {
+    /// The database.
+    pub path: PathBuf,
+    /// Whether the file may be missing for the time being: nothing has been written yet.
+    pub may_be_missing: bool,
+    /// Whether what was read is made durable before it is delivered. Switching it off lets a power cut undo an event
+    /// that has been published.
+    pub durable_reads: bool,
+    /// Most undelivered events; the guard is put into the file when the relay opens it. `None` leaves the file as it is.
+    pub max_pending: Option<i64>,
+    /// Whether a limit that the file has is taken away.
+    pub unlimited: bool,
+    /// What is kept although it is delivered.
+    pub retention: Retention,
+    /// Events settled after which a round of pruning is due before its time.
+    pub cleanup_every: i64,
+    /// Where its events go.
+    pub destinations: Vec<DestinationConfig>,
+}
+
+impl SourceConfig {
+    /// For a file that came while the relay was running: "from now on" is meant of the moment when that was started.
+    pub fn begins_now(&mut self) {
+        for destination in self.destinations.iter_mut().filter(|destination| destination.start == Start::Now) {
+            destination.start = Start::Earliest;
+        }
+    }
+
+    /// The file's name among those of its pattern.
+    pub(super) fn tenant(&self) -> Option<&str> {
+        self.destinations.first()?.factory.tenant()
+    }
+
+    /// Whether the file itself is treated the same way, whatever its destinations.
+    pub(super) fn is_same_file(&self, other: &Self) -> bool {
+        let all = |s: &Self| {
+            format!(
+                "{:?}",
+                (&s.path, s.may_be_missing, s.durable_reads, s.max_pending, s.unlimited, s.retention, s.cleanup_every)
+            )
+        };
+        self.tenant() == other.tenant() && all(self) == all(other)
+    }
+}

@@ -1,0 +1,184 @@
+//! The decisions about a SQL destination that need its outbox file: it does not connect under a new name, it does not
+//! repeat what was applied before a table moved to it, and a foreign key violation costs no attempt while the
+//! missing row may still be on its way.
+//!
+//! Put around every SQL destination's factory by the configuration. Invariant: the file is only read.
+
+mod moved;
+
+use std::collections::HashSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use litepost::StoreError;
+use litepost::connection::{self, Access};
+use litepost::lanes::{Dependent, may_wait_for_earlier};
+use litepost::locate::Routing;
+use litepost_core::{Applied, Line, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind};
+
+use self::moved::Moved;
+use crate::inspect::Finding;
+use crate::rename::Detector;
+use crate::sink::{Batch, LedgerOf, LedgerRow, Sink, SinkContext, SinkFactory};
+
+/// A SQL destination's factory, for one outbox file.
+pub(crate) struct Supervised {
+    pub(crate) inner: Arc<dyn SinkFactory>,
+    pub(crate) outbox: PathBuf,
+    pub(crate) renames: Detector,
+    /// The filters of the file's other SQL destinations; `None` if this one executes no statements.
+    pub(crate) others: Option<Arc<[Routing]>>,
+}
+
+#[warn(clippy::missing_trait_methods, reason = "a default method would hide the destination's own")]
+impl SinkFactory for Supervised {
+    fn tenant(&self) -> Option<&str> {
+        None
+    }
+
+    fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
+        Box::pin(async move {
+            if let Some(Finding { message, hint, .. }) = self.renames.find().await? {
+                return Err(Unavailable::new(UnavailableKind::Denied, format!("{message}; {hint}")));
+            }
+            let inner = self.inner.connect(context).await?;
+            let moved = Moved::new(Arc::clone(&self.inner), self.outbox.clone(), self.others.clone(), context.clone());
+            Ok(Box::new(SupervisedSink { inner, moved, outbox: self.outbox.clone(), context: context.clone() })
+                as Box<dyn Sink>)
+        })
+    }
+
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+        self.inner.inspect(context)
+    }
+
+    fn needs_watermark(&self) -> bool {
+        self.inner.needs_watermark()
+    }
+
+    fn remembers(&self) -> bool {
+        self.inner.remembers()
+    }
+
+    fn reads_ahead(&self) -> bool {
+        self.inner.reads_ahead()
+    }
+
+    fn is_exclusive(&self) -> bool {
+        self.inner.is_exclusive()
+    }
+
+    fn batches_at_once(&self) -> usize {
+        self.inner.batches_at_once()
+    }
+
+    fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
+        self.inner.ledger(who)
+    }
+
+    fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+        self.inner.rename_ledger(from, to)
+    }
+}
+
+struct SupervisedSink {
+    inner: Box<dyn Sink>,
+    moved: Moved,
+    outbox: PathBuf,
+    context: SinkContext,
+}
+
+impl SupervisedSink {
+    /// Delivers the events that the database does not have from another destination.
+    async fn deliver_new(&mut self, batch: &Batch) -> Vec<Outcome> {
+        let applied = match self.moved.applied(batch).await {
+            Ok(applied) if applied.is_empty() => return self.inner.deliver(batch).await,
+            Ok(applied) => applied,
+            Err(why) => return vec![Outcome::Unavailable(why.unsent()); batch.events.len()],
+        };
+        let new: Vec<usize> = (0..batch.events.len()).filter(|at| applied.binary_search(at).is_err()).collect();
+        let mut outcomes = vec![Outcome::Delivered; batch.events.len()];
+        if new.is_empty() {
+            return outcomes;
+        }
+        let events = new.iter().map(|&at| batch.events[at].clone()).collect();
+        let rest = Batch { order: batch.order, events, upcoming: Arc::new([]), begin_until: batch.begin_until };
+        let mut answers = self.inner.deliver(&rest).await.into_iter();
+        let mut stopped = HashSet::new();
+        for (at, event) in batch.events.iter().enumerate() {
+            let line = Line::of(event, self.context.ordering);
+            if new.binary_search(&at).is_ok() {
+                outcomes[at] = answers.next().unwrap_or(Outcome::Deferred);
+            } else if stopped.contains(&line) {
+                outcomes[at] = Outcome::Deferred;
+            }
+            if !matches!(outcomes[at], Outcome::Delivered) {
+                stopped.insert(line);
+            }
+        }
+        outcomes
+    }
+}
+
+#[warn(clippy::missing_trait_methods, reason = "a default method would hide the destination's own")]
+impl Sink for SupervisedSink {
+    fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
+        Box::pin(async move {
+            let mut outcomes = self.deliver_new(batch).await;
+            let mut violations: Vec<(&mut Rejection, (Seq, Line))> = Vec::new();
+            for (outcome, event) in outcomes.iter_mut().zip(&batch.events) {
+                if let Outcome::Rejected(rejection) = outcome
+                    && rejection.retry == RetryHint::Policy
+                    && violates_foreign_key(&rejection.code, &rejection.message)
+                {
+                    violations.push((rejection, (event.seq, Line::of(event, self.context.ordering))));
+                }
+            }
+            if !violations.is_empty() {
+                let events: Vec<(Seq, Line)> = violations.iter().map(|(_, event)| event.clone()).collect();
+                let (outbox, context) = (self.outbox.clone(), self.context.clone());
+                let asked = tokio::task::spawn_blocking(move || dependents(&outbox, &context, &events)).await;
+                // If the file cannot be read, no attempt is counted.
+                let waits = asked.ok().and_then(Result::ok).unwrap_or_else(|| vec![true; violations.len()]);
+                for ((rejection, _), _) in violations.into_iter().zip(waits).filter(|(_, waits)| *waits) {
+                    rejection.retry = RetryHint::Hold;
+                    rejection.message.push_str(" (not counted while an earlier event is blocked or pending)");
+                }
+            }
+            outcomes
+        })
+    }
+
+    fn applied(&self) -> Option<Applied> {
+        self.inner.applied()
+    }
+
+    fn confirmed(&self) -> Option<Seq> {
+        self.inner.confirmed()
+    }
+
+    fn is_closed(&mut self) -> bool {
+        self.inner.is_closed()
+    }
+
+    fn close(&mut self) -> BoxFuture<'_, ()> {
+        self.inner.close()
+    }
+}
+
+/// For each event, whether it may depend on an earlier one that is not delivered yet.
+fn dependents(outbox: &Path, context: &SinkContext, events: &[(Seq, Line)]) -> Result<Vec<bool>, StoreError> {
+    let file = connection::open(outbox, Access::ReadOnly)?;
+    let (destination, lane) = (&*context.destination, context.lane.index);
+    let waits = |(seq, line): &(Seq, Line)| {
+        may_wait_for_earlier(&file, &Dependent { destination, lane, seq: *seq, line }, violates_foreign_key)
+    };
+    events.iter().map(waits).collect()
+}
+
+/// By PostgreSQL's SQLSTATE, MySQL's error number, or SQLite's message: sqld has no extended result codes.
+fn violates_foreign_key(code: &str, message: &str) -> bool {
+    matches!(code, "23503" | "23001" | "1216" | "1217" | "1451" | "1452")
+        || message.to_ascii_lowercase().contains("foreign key constraint failed")
+}

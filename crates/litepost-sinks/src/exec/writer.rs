@@ -1,0 +1,82 @@
+//! `python`: the destination behind sqloutbox's `writer_class`.
+//!
+//! Turns the settings into the command and the options of `python -m litepost.host`, which numbers the rows and reads
+//! the writer's results. Invariant: secrets travel in the environment and on stdin, never on the command line.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use secrecy::SecretString;
+use serde::Deserialize;
+
+use super::Launch;
+use super::shared::SharedProgram;
+use crate::hidden::Hidden;
+use crate::settings;
+use crate::sink::{SinkConfigError, SinkFactory, SinkSettings, SinkType};
+
+pub(crate) const PYTHON: SinkType = SinkType {
+    name: "python",
+    summary: "passes statement events to the Python class named in `writer_class`",
+    acknowledged: "`write_batch` has returned `ok` for the statement",
+    duplicates: "a `write_batch` call that raises or is killed is repeated. INSERTs that carry `outbox_seq` are \
+        deduplicated",
+    statements: true,
+    connection_schema: || schemars::json_schema!({ "type": "object", "description": "Arguments of the class." }),
+    build,
+};
+
+/// How much of several tables goes into one call, unless `max_batch_bytes` is given.
+const JOINED_BYTES: usize = 16 << 20;
+
+/// What a `python` destination has beside its connection; see `config/writer.rs`.
+#[derive(Deserialize)]
+struct Options {
+    writer_class: Option<String>,
+    db_dir: Option<PathBuf>,
+    database: Option<PathBuf>,
+    max_batch_bytes: Option<usize>,
+    #[serde(default)]
+    environment: BTreeMap<String, SecretString>,
+}
+
+fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
+    let Options { writer_class, db_dir, database, max_batch_bytes, environment } = settings::options(settings)?;
+    let Some(class) = writer_class else {
+        return Err(SinkConfigError::new("writer_class", "is required, in the form \"package.module:Class\""));
+    };
+    let plain = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || c == '_' || c == '.');
+    if !class.split_once(':').is_some_and(|(module, name)| plain(module) && plain(name)) {
+        return Err(SinkConfigError::new("writer_class", format!("must be \"package.module:Class\", not {class:?}")));
+    }
+    let connection = serde_json::to_value(&settings.connection);
+    let connection = connection.map_err(|error| SinkConfigError::new("connection", error.to_string()))?;
+    let options = serde_json::json!({
+        "connection": connection,
+        "folder": settings.base_dir.to_string_lossy(),
+        "tables": settings.tables,
+        "db_dir": db_dir,
+        "database": database,
+    });
+    let launch = Launch {
+        program: python(),
+        arguments: vec!["-m".into(), "litepost.host".into(), class],
+        env: environment,
+        // As under sqloutbox: modules beside where the daemon was started are found.
+        folder: std::env::current_dir().unwrap_or_else(|_| settings.base_dir.clone()),
+        options: Hidden::new(options),
+        statements: true,
+    };
+    Ok(Arc::new(SharedProgram::new(launch, max_batch_bytes.unwrap_or(JOINED_BYTES))))
+}
+
+/// The interpreter: the one named by `LITEPOST_PYTHON`, the one beside this very program (a virtual environment that
+/// litepost was installed into), or the one in PATH.
+pub(super) fn python() -> PathBuf {
+    if let Some(named) = std::env::var_os("LITEPOST_PYTHON").filter(|name| !name.is_empty()) {
+        return named.into();
+    }
+    let beside = std::env::current_exe().ok().and_then(|here| Some(here.parent()?.join(crate::platform::PYTHON)));
+    beside.filter(|python| python.exists()).unwrap_or_else(|| Path::new(crate::platform::PYTHON).to_owned())
+}

@@ -1,0 +1,382 @@
+//! `http` and `webhook`: POSTs events to a URL, one a request or a batch in one body.
+//!
+//! Events of one line go one after the other; different lines side by side, up to `parallel`. Redirects are not
+//! followed, names that lead inside the own networks are refused, response bodies are read up to a bound, and what is
+//! configured as a header or a secret never appears in a message.
+
+mod addresses;
+mod answer;
+mod deliver;
+mod inspect;
+mod limit;
+mod request;
+mod sign;
+
+pub use answer::retry_after;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use litepost_core::{Unavailable, UnavailableKind};
+use reqwest::header::{HeaderName, HeaderValue};
+use reqwest::{Certificate, Client, ClientBuilder, Url};
+use secrecy::{ExposeSecret as _, SecretString};
+use serde::Deserialize;
+
+use self::deliver::HttpSink;
+use self::limit::{Limiter, Limits};
+use self::sign::Signer;
+use super::compress::Compression;
+use super::hidden::{Hidden, SecretUrl, hidden_parts, without_secrets};
+use super::message::{Body, HeaderTemplates, Mapping};
+use super::settings;
+use super::template::{Otherwise, Rules, Template};
+use crate::inspect::Finding;
+use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+
+pub(super) const TYPE: SinkType = SinkType {
+    name: "http",
+    summary: "posts events to a URL, optionally signed (Standard Webhooks)",
+    acknowledged: "the server has responded with a 2xx status",
+    duplicates: "events are resent after a lost response or a crash. Deduplicate by `id`; single-event requests also \
+        carry it in the headers `webhook-id` and `Idempotency-Key`",
+    statements: false,
+    connection_schema: || schemars::schema_for!(Connection),
+    build,
+};
+
+/// The word that most people look for.
+pub(super) const WEBHOOK: SinkType = SinkType { name: "webhook", summary: "alias of `http`", ..TYPE };
+
+/// `[app.N.sink.S.connection]` of an http destination.
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Connection {
+    /// `http://` or `https://` URL to post to. `user:password@` is sent as basic authentication.
+    url: SecretUrl,
+    /// Additional request headers, such as `Authorization`. Values are templates. Constant values are treated as
+    /// secrets and never logged.
+    #[serde(default)]
+    #[schemars(with = "BTreeMap<String, String>")]
+    headers: BTreeMap<String, SecretString>,
+    /// Standard Webhooks secrets, each `whsec_` followed by 24 to 64 bytes in base64. Requests are signed with all of
+    /// them, which allows rotation.
+    #[serde(default)]
+    #[schemars(with = "Vec<String>")]
+    signing_secrets: Vec<SecretString>,
+    /// Body format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
+    #[serde(default = "default_format")]
+    #[schemars(extend("default" = "json"))]
+    format: Body,
+    /// `Content-Type` template for the formats `raw` and `cloudevents_binary`, such as `application/xml`. If unset,
+    /// detected from the payload: JSON, text or binary.
+    #[serde(default)]
+    content_type: Option<String>,
+    /// Compresses bodies over `above_bytes` (default 1024): `{ algorithm = "zstd" }` or `"gzip"`. Sets the header
+    /// `content-encoding`.
+    #[serde(default)]
+    compression: Option<Compression>,
+    /// Sends each batch in one request, as `array` or `ndjson`. Requires the format `json` or `cloudevents`. If unset,
+    /// one request per event.
+    #[serde(default)]
+    batch: Option<BatchForm>,
+    /// Allow loopback, private and link-local addresses.
+    #[serde(default)]
+    allow_private_addresses: bool,
+    /// PEM file of CA certificates to trust instead of the system's.
+    #[serde(default)]
+    tls_root_cert: Option<PathBuf>,
+    /// Maximum concurrent requests per batch. Order per key is preserved.
+    #[serde(default = "default_parallel")]
+    parallel: usize,
+    /// Maximum concurrent requests to this host, shared by all destinations in the process that have the same limits.
+    /// If unset, unlimited.
+    #[serde(default)]
+    host_parallel: Option<usize>,
+    /// Maximum requests per second to this host, shared by all destinations in the process that have the same limits.
+    /// If unset, unlimited.
+    #[serde(default)]
+    host_per_second: Option<u32>,
+    /// Connection timeout in milliseconds.
+    #[serde(default = "default_connect_ms")]
+    connect_timeout_ms: u64,
+    /// Request timeout in milliseconds, including connecting. In a batch of several requests, capped at three quarters
+    /// of the destination's `timeout`.
+    #[serde(default = "default_request_ms")]
+    timeout_ms: u64,
+}
+
+/// Encoding of a batch in one request body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "snake_case")]
+enum BatchForm {
+    /// One JSON array.
+    Array,
+    /// One JSON object per line (`application/x-ndjson`).
+    Ndjson,
+}
+
+fn default_format() -> Body {
+    Body::Json
+}
+
+fn default_parallel() -> usize {
+    8
+}
+
+fn default_connect_ms() -> u64 {
+    3_000
+}
+
+fn default_request_ms() -> u64 {
+    10_000
+}
+
+/// The checked settings, shared by all connections of the destination.
+struct Endpoint {
+    url: Hidden<Url>,
+    /// The URL as people may see it.
+    shown: String,
+    headers: Vec<(HeaderName, Value)>,
+    signer: Signer,
+    /// Configured values that must never appear in a message.
+    secrets: Vec<SecretString>,
+    body: Body,
+    content_type: Option<Template>,
+    batch: Option<BatchForm>,
+    compression: Option<Compression>,
+    private: bool,
+    tls_root_cert: Option<PathBuf>,
+    parallel: usize,
+    limits: Limits,
+    connect_timeout: Duration,
+    timeout: Duration,
+}
+
+/// The value of a configured header.
+#[derive(Debug)]
+enum Value {
+    Secret(HeaderValue),
+    Template(Template),
+}
+
+/// A header's value: what HTTP carries unchanged.
+static VALUE: Rules = Rules {
+    what: "header value",
+    bytes_max: 16 << 10,
+    plain: |c| !c.is_control(),
+    otherwise: Otherwise::Reject,
+    check: |value| {
+        if value.contains(|c: char| c.is_control()) {
+            Err("control characters are not allowed")
+        } else if value.trim_matches([' ', '\t']).len() != value.len() {
+            Err("leading and trailing whitespace is not allowed")
+        } else {
+            Ok(())
+        }
+    },
+};
+
+/// Headers that the configuration cannot set: they belong to the connection or to the signature.
+const NOT_CONFIGURED: [&str; 12] = [
+    "host",
+    "content-length",
+    "content-encoding",
+    "content-type",
+    "transfer-encoding",
+    "connection",
+    "te",
+    "trailer",
+    "upgrade",
+    "webhook-id",
+    "webhook-timestamp",
+    "webhook-signature",
+];
+
+struct Factory {
+    endpoint: Arc<Endpoint>,
+    limiter: Arc<Limiter>,
+}
+
+fn error(key: &str, message: impl Into<String>) -> SinkConfigError {
+    SinkConfigError::new(format!("connection.{key}"), message)
+}
+
+fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
+    let given: Connection = settings::connection(settings)?;
+    let url = url(&given)?;
+    settings::within([
+        ("parallel", given.parallel as u64, None),
+        ("host_parallel", given.host_parallel.unwrap_or(1) as u64, None),
+        ("host_per_second", given.host_per_second.unwrap_or(1).into(), None),
+        ("timeout_ms", given.timeout_ms, None),
+        ("connect_timeout_ms", given.connect_timeout_ms, None),
+    ])?;
+    let payload = matches!(given.format, Body::Raw | Body::CloudeventsBinary);
+    if given.batch.is_some() && payload {
+        return Err(error(
+            "batch",
+            "requires format = \"json\" or \"cloudevents\"; the other formats send one event per request",
+        ));
+    }
+    if given.content_type.is_some() && !payload {
+        return Err(error(
+            "content_type",
+            "requires format = \"raw\" or \"cloudevents_binary\"; the other formats have a fixed content type",
+        ));
+    }
+    let content_type = given.content_type.as_deref().map(|text| Template::compile(text, &VALUE)).transpose();
+    let content_type = content_type.map_err(|e| error("content_type", e.to_string()))?;
+    let (headers, shown) = headers(&given)?;
+    let mut secrets = hidden_parts(&url);
+    secrets.extend(shown);
+    secrets.extend(given.signing_secrets.iter().map(|s| s.expose_secret().to_owned()));
+    secrets.retain(|s| s.len() >= 4);
+    let host = format!("{}:{}", url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default());
+    let limits = Limits { host, parallel: given.host_parallel, per_second: given.host_per_second };
+    Ok(Arc::new(Factory {
+        limiter: Limiter::of(&limits),
+        endpoint: Arc::new(Endpoint {
+            shown: without_secrets(&url),
+            url: Hidden::new(url),
+            headers,
+            signer: Signer::new(&given.signing_secrets).map_err(|why| error("signing_secrets", why))?,
+            secrets: secrets.into_iter().map(Into::into).collect(),
+            body: given.format,
+            content_type,
+            batch: given.batch,
+            compression: given.compression,
+            private: given.allow_private_addresses,
+            tls_root_cert: settings::file(settings, given.tls_root_cert.as_deref(), "tls_root_cert")?,
+            parallel: given.parallel,
+            limits,
+            connect_timeout: Duration::from_millis(given.connect_timeout_ms),
+            timeout: Duration::from_millis(given.timeout_ms),
+        }),
+    }))
+}
+
+fn url(given: &Connection) -> Result<Url, SinkConfigError> {
+    let url = Url::parse(given.url.expose()).map_err(|e| error("url", format!("is not a URL: {e}")))?;
+    if given.url.expose().contains(['{', '}']) {
+        return Err(error("url", "cannot be a template; write a literal brace as %7B or %7D"));
+    }
+    if !matches!(url.scheme(), "http" | "https") {
+        return Err(error("url", format!("must begin with http:// or https://, not {}:", url.scheme())));
+    }
+    if given.tls_root_cert.is_some() && url.scheme() != "https" {
+        return Err(error("url", "must begin with https:// when tls_root_cert is set"));
+    }
+    // Names are judged when they are resolved; an address never is.
+    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    match host.parse::<IpAddr>() {
+        Ok(address) if !given.allow_private_addresses && !addresses::is_public(address) => Err(error(
+            "url",
+            format!(
+                "points to {address}, which is not a public address; set allow_private_addresses = true to allow it"
+            ),
+        )),
+        _ => Ok(url),
+    }
+}
+
+/// The configured headers, and what of them must never be shown.
+type Headers = (Vec<(HeaderName, Value)>, Vec<String>);
+
+fn headers(given: &Connection) -> Result<Headers, SinkConfigError> {
+    let (mut headers, mut secrets) = (Vec::new(), Vec::new());
+    for (name, text) in &given.headers {
+        let text = text.expose_secret();
+        let key = format!("headers.{name}");
+        let parsed = HeaderName::from_bytes(name.as_bytes()).map_err(|_| error(&key, "is not a valid header name"))?;
+        if NOT_CONFIGURED.contains(&parsed.as_str()) {
+            return Err(error(&key, "is set by litepost; remove it"));
+        }
+        // The value may be a secret: not repeated here.
+        let bad = |_| error(&key, "contains a line break or another character that is invalid in a header");
+        HeaderValue::from_str(text).map_err(bad)?;
+        let template = Template::compile(text, &VALUE).map_err(|_| {
+            error(&key, "is not a valid template; write a placeholder as in {key}, and {{ for a literal brace")
+        })?;
+        let value = match template.constant() {
+            Some(constant) => {
+                secrets.extend(constant.split_whitespace().next_back().map(str::to_owned));
+                secrets.push(constant.to_owned());
+                let mut value = HeaderValue::from_str(constant).map_err(bad)?;
+                value.set_sensitive(true);
+                Value::Secret(value)
+            }
+            None if given.batch.is_some() => {
+                return Err(error(&key, "cannot use a template together with `batch`; remove one of them"));
+            }
+            None => Value::Template(template),
+        };
+        headers.push((parsed, value));
+    }
+    Ok((headers, secrets))
+}
+
+impl SinkFactory for Factory {
+    fn inspect<'a>(&'a self, _: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+        Box::pin(async move { inspect::inspect(&self.endpoint).await.map(|()| Vec::new()) })
+    }
+
+    fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
+        Box::pin(async move {
+            let endpoint = &self.endpoint;
+            // One request must not take the answers of the others with it: beside others it ends before the delivery does.
+            let timeout = endpoint.timeout.min(context.deadline * 3 / 4);
+            let client = client(endpoint, |builder| builder)?;
+            let mapping = Mapping {
+                body: endpoint.body,
+                origin: Arc::clone(&context.origin),
+                headers: HeaderTemplates::default(),
+                rules: &request::RULES,
+                // A request's body is compressed when it is whole.
+                compression: None,
+            };
+            let limited = endpoint.limits.parallel.is_some() || endpoint.limits.per_second.is_some();
+            Ok(Box::new(HttpSink {
+                endpoint: Arc::clone(endpoint),
+                limiter: limited.then(|| Arc::clone(&self.limiter)),
+                client,
+                mapping,
+                ordering: context.ordering,
+                // The last request that is begun may take its whole time and still be answered within the deadline.
+                timeout,
+                patience: context.deadline.saturating_sub(timeout),
+            }) as Box<dyn Sink>)
+        })
+    }
+}
+
+fn client(endpoint: &Endpoint, adjust: impl FnOnce(ClientBuilder) -> ClientBuilder) -> Result<Client, Unavailable> {
+    super::tls::ensure_provider();
+    let mut client = Client::builder()
+        .redirect(reqwest::redirect::Policy::none())
+        .connect_timeout(endpoint.connect_timeout)
+        .timeout(endpoint.timeout)
+        .user_agent(concat!("litepost/", env!("CARGO_PKG_VERSION")));
+    if !endpoint.private {
+        // Behind a proxy the proxy resolves names: nothing could be refused here.
+        client = client.no_proxy().dns_resolver(addresses::PublicOnly);
+    }
+    if let Some(path) = &endpoint.tls_root_cert {
+        let roots = root_certificates(path).map_err(|why| {
+            Unavailable::new(UnavailableKind::Connect, format!("tls_root_cert {}: {why}", path.display()))
+        })?;
+        client = client.tls_certs_only(roots);
+    }
+    adjust(client).build().map_err(|e| answer::failed(endpoint, e))
+}
+
+/// Read for each new client, so that a renewed file is used after a failed handshake.
+fn root_certificates(path: &Path) -> Result<Vec<Certificate>, String> {
+    let pem = std::fs::read(path).map_err(|e| format!("cannot be read: {e}"))?;
+    let roots = Certificate::from_pem_bundle(&pem).ok().filter(|roots| !roots.is_empty());
+    roots.ok_or_else(|| "contains no certificate in PEM format".into())
+}

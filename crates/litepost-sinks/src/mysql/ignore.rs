@@ -1,0 +1,35 @@
+//! Finds the values that `INSERT IGNORE` and `UPDATE IGNORE` have changed.
+//!
+//! Called by the session. IGNORE turns the errors of strict mode into warnings and stores a cut or clamped value.
+//! Invariant: rows that IGNORE skips (duplicates) are accepted; a changed value is the event's error.
+
+use litepost_core::Rejection;
+use mysql_async::Conn;
+use mysql_async::prelude::Queryable as _;
+
+use super::errors;
+use crate::sql::Fault;
+
+/// NULL in a NOT NULL column, out of range, truncated, incorrect value (three kinds), too long.
+const CHANGED: [u16; 7] = [1048, 1264, 1265, 1292, 1366, 1367, 1406];
+
+/// Whether a statement may have the modifier IGNORE.
+pub(super) fn is_in(sql: &str) -> bool {
+    sql.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').any(|word| word.eq_ignore_ascii_case("IGNORE"))
+}
+
+/// Reads the warnings of the statement that was just executed. `joined`: it was made of several events.
+pub(super) async fn must_be_exact(conn: &mut Conn, joined: bool) -> Result<(), Fault> {
+    let count = usize::from(conn.get_warnings());
+    let warnings: Vec<(String, u16, Vec<u8>)> = conn.query("SHOW WARNINGS").await.map_err(|e| errors::sort(&e))?;
+    if let Some((_, code, message)) = warnings.iter().find(|(level, code, _)| level != "Note" && CHANGED.contains(code))
+    {
+        let message = format!("{}; IGNORE would store a changed value", String::from_utf8_lossy(message));
+        return Err(Fault::Rejected(Rejection::new(code.to_string(), message)));
+    }
+    // The server lists only `max_error_count` of them. The caller sends the events again, one by one.
+    if joined && warnings.len() < count {
+        return Err(Fault::Rejected(Rejection::hold("warnings", "the server did not list all warnings")));
+    }
+    Ok(())
+}

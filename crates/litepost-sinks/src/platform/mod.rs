@@ -1,0 +1,31 @@
+//! What destinations do differently on each operating system.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::path::Path;
+
+/// The usual name of Python 3.
+pub(crate) const PYTHON: &str = if cfg!(windows) { "python.exe" } else { "python3" };
+
+/// Keeps the terminal's Ctrl-C from reaching the child.
+pub(crate) fn own_process_group(command: &mut tokio::process::Command) {
+    #[cfg(unix)]
+    command.process_group(0);
+    #[cfg(windows)]
+    {
+        const CREATE_NEW_PROCESS_GROUP: u32 = 0x200;
+        command.creation_flags(CREATE_NEW_PROCESS_GROUP);
+    }
+}
+
+/// Opens or creates a file to read, append to and truncate. The caller must seek to the end before it writes.
+pub(crate) fn open_event_file(path: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.read(true).create(true);
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(options.append(true), 0o600);
+    // A handle in append mode cannot truncate.
+    #[cfg(windows)]
+    options.write(true).truncate(false);
+    options.open(path)
+}

@@ -1,0 +1,117 @@
+//! From the name of a SQLite database, which may be a URL, to its path.
+//!
+//! Invariant: no URL becomes a file name, and a message repeats only a URL's scheme, because the rest may hold a password.
+
+mod pattern;
+
+pub use pattern::{Pattern, is_pattern, real};
+
+const FORMS: &str = "use a file path, sqlite:///relative.db or sqlite:////absolute.db";
+const IN_MEMORY: &str = "an in-memory database (:memory:) cannot be shared between processes; use a file";
+
+/// The path that `name` stands for: itself, or that of a `sqlite:`, `sqlite+driver:` or `file:` URL.
+///
+/// ```
+/// use litepost_relay::config::database_path;
+///
+/// assert_eq!(database_path("sqlite:///shop.db").as_deref(), Ok("shop.db"));
+/// assert!(database_path("postgres://localhost/shop").is_err());
+/// ```
+pub fn database_path(name: &str) -> Result<String, String> {
+    if name == ":memory:" {
+        return Err(IN_MEMORY.into());
+    }
+    let is_scheme =
+        |text: &str| text.len() > 1 && text.chars().all(|c| c.is_ascii_alphanumeric() || "+-_.".contains(c));
+    let (scheme, rest) = name.trim().split_once(':').filter(|(scheme, _)| is_scheme(scheme)).unwrap_or_default();
+    let scheme = scheme.to_ascii_lowercase();
+    match scheme.split('+').next().unwrap_or_default() {
+        "sqlite" | "file" => url_path(&scheme, rest),
+        // Rails reads three slashes as an absolute path, and SQLAlchemy as a relative one.
+        "sqlite3" if !rest.starts_with("//") => url_path(&scheme, rest),
+        known @ ("jdbc" | "libsql" | "mysql" | "postgres" | "postgresql") => Err(unsupported(known)),
+        _ if rest.starts_with("//") => Err(unsupported(&scheme)),
+        _ if name.contains("://") || name.to_ascii_lowercase().contains("password=") => {
+            Err(format!("a connection string does not name a SQLite file; {FORMS}"))
+        }
+        _ => Ok(name.to_owned()),
+    }
+}
+
+fn unsupported(scheme: &str) -> String {
+    format!("a {scheme}: URL does not name a SQLite file; {FORMS}")
+}
+
+fn url_path(scheme: &str, rest: &str) -> Result<String, String> {
+    let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let path = match rest.strip_prefix("//") {
+        None => Some(rest),
+        Some("" | ":memory:") => Some(""),
+        Some(rest) if scheme == "file" => {
+            Some(rest.strip_prefix("localhost").unwrap_or(rest)).filter(|path| path.starts_with('/'))
+        }
+        Some(rest) => rest.strip_prefix('/'),
+    };
+    let path = path.ok_or_else(|| format!("a {scheme}: URL cannot have a host or a user; {FORMS}"))?;
+    if path.is_empty() || query.split('&').any(|option| matches!(option, "mode=memory" | "vfs=memdb")) {
+        return Err(IN_MEMORY.into());
+    }
+    let path = decode(path).ok_or_else(|| format!("the {scheme}: URL has an invalid percent escape"))?;
+    // On Windows, a slash comes before the drive letter.
+    let drive = path.strip_prefix('/').filter(|rest| cfg!(windows) && rest.get(1..2) == Some(":"));
+    // SQLAlchemy allows `sqlite:///file:shop.db?uri=true`.
+    database_path(drive.unwrap_or(&path))
+}
+
+fn decode(text: &str) -> Option<String> {
+    let mut parts = text.split('%');
+    let mut bytes = parts.next()?.as_bytes().to_vec();
+    for part in parts {
+        let digits = part.get(..2).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()));
+        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
+        bytes.push(byte.unwrap_or(b'%'));
+        bytes.extend(&part.as_bytes()[if byte.is_some() { 2 } else { 0 }..]);
+    }
+    String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sqlite_urls_become_paths() {
+        for (name, path) in [
+            ("shop.db", "shop.db"),
+            ("12:30 100%.db", "12:30 100%.db"),
+            ("sqlite:///data/shop.db", "data/shop.db"),
+            ("sqlite:////srv/my%20shop.db?timeout=5", "/srv/my shop.db"),
+            ("sqlite+aiosqlite:///./shop.db", "./shop.db"),
+            ("sqlite:///file:shop.db?uri=true", "shop.db"),
+            ("sqlite3:db/shop.sqlite3", "db/shop.sqlite3"),
+            ("file:./dev.db?connection_limit=1", "./dev.db"),
+            ("file://localhost/srv/shop.db", "/srv/shop.db"),
+        ] {
+            assert_eq!(database_path(name).as_deref(), Ok(path), "{name}");
+        }
+    }
+
+    #[test]
+    fn other_names_are_refused_without_their_password() {
+        for name in [
+            ":memory:",
+            "sqlite://",
+            "sqlite:///:memory:",
+            "file::memory:?cache=shared",
+            "file:shop?mode=memory",
+            "sqlite+pysqlcipher://:hunter2@/shop.db",
+            "postgresql+psycopg://app:hunter2@db/shop",
+            "redis://:hunter2@db",
+            "jdbc:sqlite:shop.db",
+            "host=db password=hunter2",
+            "file:a%00b",
+        ] {
+            assert!(!database_path(name).unwrap_err().contains("hunter2"), "{name}");
+        }
+    }
+}
