@@ -77,7 +77,8 @@ const PARTS: &[Part] = &[
         name: "litepost",
         files: &[
             "crates/litepost/src/lanes/*.rs",
-            "crates/litepost/src/operate/*.rs",
+            "crates/litepost-store/src/operations/*.rs",
+            "crates/litepost/src/admin/*.rs",
             "crates/litepost/src/incarnation.rs",
         ],
         tests: &["--lib", "--test", "it"],

@@ -116,7 +116,8 @@ pub(crate) fn files(place: &Where) -> Result<Vec<PathBuf>, Failure> {
 
 /// Refuses a selector that cannot match, and warns about names that are unknown.
 pub(crate) fn check(place: &Where, selector: Selector<'_>) -> Result<(), Failure> {
-    match selector.check(&files(place)?) {
+    let stores: Vec<_> = files(place)?.into_iter().map(litepost::SqliteStore::new).collect();
+    match selector.check(&stores.iter().map(|store| store as _).collect::<Vec<_>>()) {
         Ok(warnings) => {
             for warning in warnings {
                 crate::report::say(&format!("warning: {warning}"));

@@ -3,6 +3,7 @@
 //! This crate uses no database driver. Applications use `litepost`, which re-exports the stable types. The traits and their
 //! row types are outside semantic versioning: any release may change them.
 
+pub mod admin;
 pub mod aside;
 pub mod browse;
 #[doc(hidden)]

@@ -15,6 +15,7 @@ use litepost_core::{Event, EventRef, Seq, Split};
 pub use self::inspect::{Inspect, StoredReceipt, Tally, VersionedEvent};
 pub use self::rows::{BlockedKey, BlockedTotals, Cursor, DeadError, Direction, Identity, TopicCount, UnroutedEvent};
 use crate::StoreError;
+use crate::admin::StateRead;
 use crate::browse::{Position, Wait};
 use crate::dead::{DeadCount, DeadEvent, DeadFilter, DeadSummary};
 use crate::lanes::{CursorRow, FormerSplit};
@@ -36,7 +37,7 @@ pub trait Reader: Debug + Send {
 }
 
 /// One consistent view of an outbox.
-pub trait Snapshot: EventRead + CursorRead + DeadRead + AsideRead {
+pub trait Snapshot: EventRead + CursorRead + DeadRead + AsideRead + StateRead {
     /// Which outbox this is.
     fn identity(&self) -> Result<Identity, StoreError>;
 

@@ -2,6 +2,7 @@
 
 use std::fmt::Debug;
 
+use crate::admin::Admin;
 use crate::{LaneWrite, LogRead, Reader, StoreError};
 
 /// One outbox. It holds no connection; each handle that it opens has its own.
@@ -11,6 +12,9 @@ pub trait Store: Debug + Send + Sync {
 
     /// Opens a read-only connection for status, searches and verification.
     fn reader(&self) -> Result<Box<dyn Reader>, StoreError>;
+
+    /// Opens a connection for [`crate::operations::Operator`]. Fails unless the schema is complete and supported.
+    fn admin(&self) -> Result<Box<dyn Admin>, StoreError>;
 
     /// Opens the log for reading.
     fn log(&self) -> Result<Box<dyn LogRead>, StoreError>;

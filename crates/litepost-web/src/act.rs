@@ -64,9 +64,11 @@ pub(crate) async fn perform(
 /// Refuses a selector that cannot match, and returns warnings about names that are unknown.
 fn check_selection(deed: &Deed, request: &Request, files: &[std::path::PathBuf]) -> Result<Vec<String>, Refusal> {
     use litepost::operate::Selector;
+    let stores: Vec<_> = files.iter().map(litepost::SqliteStore::new).collect();
+    let stores: Vec<_> = stores.iter().map(|store| store as _).collect();
     Ok(match deed.name {
-        "destinations/pause" | "destinations/skip" => Selector::Events(&scope(request)?).check(files)?,
-        name if name.starts_with("dead/") => Selector::Dead(&filter(request)?).check(files)?,
+        "destinations/pause" | "destinations/skip" => Selector::Events(&scope(request)?).check(&stores)?,
+        name if name.starts_with("dead/") => Selector::Dead(&filter(request)?).check(&stores)?,
         _ => Vec::new(),
     })
 }

@@ -162,6 +162,19 @@ pub(crate) fn envelope(connection: &Connection, seq: Seq) -> Result<Option<Event
     Ok(found)
 }
 
+/// Visits a range of stored events in order, without their ids and payloads.
+pub(crate) fn each_envelope(
+    connection: &Connection,
+    after: Seq,
+    last: Seq,
+    visit: &mut dyn FnMut(Event),
+) -> Result<(), StoreError> {
+    each_event(connection, after, last, |envelope| {
+        visit(envelope.event());
+        Ok(ControlFlow::Continue(()))
+    })
+}
+
 /// Visits the stored events after `after` and up to `last` in order, until `visit` breaks.
 fn each_event(
     connection: &Connection,

@@ -36,23 +36,3 @@ pub fn show_start(
     let found = SqliteSnapshot::begin(connection)?.dead_letter(dead_id, bytes_max)?;
     Ok(found.map(|(letter, size)| (letter.map_payload(to_sqlite), size)))
 }
-
-/// Counts a destination's dead letters that were neither replayed nor discarded.
-pub(crate) fn open(connection: &Connection, destination: &str) -> Result<i64, StoreError> {
-    let filter = DeadFilter { destination: Some(destination.into()), done: Some(false), ..DeadFilter::default() };
-    SqliteSnapshot::begin(connection)?.count_dead(&filter)
-}
-
-/// One dead letter without its body.
-pub(crate) fn summary_of(connection: &Connection, dead_id: i64) -> Result<Option<DeadSummary>, StoreError> {
-    Ok(list(connection, &DeadFilter { ids: vec![dead_id], ..DeadFilter::default() })?.pop())
-}
-
-/// One dead letter without its body, and the size of its payload in bytes.
-pub(crate) fn summary_and_size(
-    connection: &Connection,
-    dead_id: i64,
-) -> Result<Option<(DeadSummary, i64)>, StoreError> {
-    let found = show_start(connection, dead_id, 0)?;
-    Ok(found.map(|(letter, size)| (letter.summary, i64::try_from(size).unwrap_or(i64::MAX))))
-}

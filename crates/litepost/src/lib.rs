@@ -18,6 +18,8 @@ pub mod location;
 pub mod schema;
 
 #[cfg(feature = "rusqlite")]
+mod admin;
+#[cfg(feature = "rusqlite")]
 pub mod aside;
 #[cfg(feature = "rusqlite")]
 pub mod backup;

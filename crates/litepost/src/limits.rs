@@ -6,6 +6,7 @@ mod pending;
 
 use rusqlite::{Connection, OptionalExtension as _};
 
+pub(crate) use self::pending::free_bytes;
 use crate::error::{Doing as _, StoreError};
 
 const DOING: &str = "setting a size limit";

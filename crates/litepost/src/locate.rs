@@ -1,9 +1,7 @@
 //! Finds an event in a SQLite outbox by its id, and reports its state at each destination. Read-only.
 
-use litepost_core::Seq;
 pub use litepost_store::lanes::Routing;
 pub use litepost_store::locate::{Fate, Found, Life, Receipt, State};
-use litepost_store::snapshot::CursorRead as _;
 use rusqlite::Connection;
 
 use crate::error::StoreError;
@@ -17,13 +15,4 @@ pub fn locate(
     progress: impl FnMut(i64, i64),
 ) -> Result<Life, StoreError> {
     litepost_store::locate::locate(&SqliteSnapshot::begin_checked(connection)?, id, routing, progress)
-}
-
-pub(crate) fn receipt_of(
-    tx: &Connection,
-    destination: &str,
-    lane: u32,
-    seq: Seq,
-) -> Result<Option<Receipt>, StoreError> {
-    SqliteSnapshot::begin(tx)?.receipt(destination, lane, seq)
 }

@@ -6,6 +6,7 @@ mod dead;
 mod events;
 mod inspect;
 mod payload;
+mod state;
 mod triggers;
 
 use std::path::Path;
@@ -16,6 +17,7 @@ use litepost_store::status::Growth;
 use litepost_store::{Reader, Snapshot};
 use rusqlite::{Connection, DropBehavior, OptionalExtension as _, Params, Row, Transaction};
 
+pub(crate) use self::state::key_conditions;
 use crate::connection::{self, Access};
 use crate::error::{Doing as _, StoreError};
 use crate::incarnation::{Marked, marked};
@@ -44,11 +46,10 @@ impl Reader for SqliteReader {
     }
 }
 
-/// Reads within one transaction.
-pub(crate) struct SqliteSnapshot<'a> {
-    connection: &'a Connection,
-    /// `None` if the transaction is the caller's.
-    _transaction: Option<Transaction<'a>>,
+/// Reads within one transaction. By default that is a read transaction, or `None` if it is the caller's.
+pub(crate) struct SqliteSnapshot<'a, Tx = Option<Transaction<'a>>> {
+    pub(crate) connection: &'a Connection,
+    pub(crate) transaction: Tx,
 }
 
 impl<'a> SqliteSnapshot<'a> {
@@ -60,7 +61,7 @@ impl<'a> SqliteSnapshot<'a> {
             // A rollback would call the application's rollback hook.
             transaction.insert(begun).set_drop_behavior(DropBehavior::Commit);
         }
-        Ok(Self { connection, _transaction: transaction })
+        Ok(Self { connection, transaction })
     }
 
     /// As [`Self::begin`], and fails unless the schema is complete and supported.
@@ -69,7 +70,9 @@ impl<'a> SqliteSnapshot<'a> {
         schema::require_current(connection)?;
         Ok(snapshot)
     }
+}
 
+impl<Tx> SqliteSnapshot<'_, Tx> {
     fn rows<T>(
         &self,
         doing: &'static str,
@@ -80,7 +83,7 @@ impl<'a> SqliteSnapshot<'a> {
         self.connection.prepare_cached(sql).and_then(|mut s| s.query_map(params, read)?.collect()).doing(doing)
     }
 
-    fn row<T>(
+    pub(crate) fn row<T>(
         &self,
         doing: &'static str,
         sql: &str,
@@ -95,7 +98,7 @@ impl<'a> SqliteSnapshot<'a> {
     }
 }
 
-impl Snapshot for SqliteSnapshot<'_> {
+impl<Tx> Snapshot for SqliteSnapshot<'_, Tx> {
     fn identity(&self) -> Result<Identity, StoreError> {
         let epoch = meta(self.connection, "epoch")?.parse();
         let epoch = epoch.map_err(|_| StoreError::BadState { table: "litepost_meta", column: "value" })?;

@@ -2,8 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use litepost_store::admin::Admin;
 use litepost_store::{LaneWrite, LogRead, Reader, Store, StoreError};
 
+use crate::admin::SqliteAdmin;
 use crate::lanes::LaneStore;
 use crate::log::LogReader;
 use crate::snapshot::SqliteReader;
@@ -34,6 +36,10 @@ impl Store for SqliteStore {
 
     fn reader(&self) -> Result<Box<dyn Reader>, StoreError> {
         Ok(Box::new(SqliteReader::open(&self.path)?))
+    }
+
+    fn admin(&self) -> Result<Box<dyn Admin>, StoreError> {
+        Ok(Box::new(SqliteAdmin::open(&self.path)?))
     }
 
     fn log(&self) -> Result<Box<dyn LogRead>, StoreError> {

@@ -1,5 +1,50 @@
-//! What an operator may do to delivery.
+//! What an operator may do to delivery, written once for every store.
+//!
+//! Invariants: every transaction leaves the outbox consistent and includes its audit entry; long operations run in chunks; a dry
+//! run only reads; the state of a lane changes only while nobody delivers from it, under a new fencing token.
 
+mod bulk;
+mod chunks;
+mod cursors;
+mod epoch;
+mod forget;
+mod gaps;
+mod in_order;
+mod lanes;
+mod lost;
+mod operator;
+mod outlook;
+mod pause;
+mod recount;
+mod rename;
+mod replay;
+mod retry;
+mod rewind;
+mod selector;
+mod skip;
+mod take;
+mod timeline;
 mod types;
 
+pub use cursors::{destinations, head, progress};
+pub use epoch::{Incarnated, Moved};
+pub use forget::Forgotten;
+pub use in_order::InOrder;
+pub use lanes::{LanesChanged, MAX_LANES};
+pub use lost::{Lost, LostLane};
+pub use operator::{DEFAULT_PATIENCE, Operator};
+pub use outlook::{Outlook, outlook};
+pub use pause::Resumed;
+pub use rename::{Delivered, delivered_with_ledger};
+pub use replay::{NewBody, Replayed};
+pub use retry::Retried;
+pub use rewind::{RewindTo, Rewound};
+pub use selector::Selector;
+pub use timeline::journeys;
 pub use types::{AuditEntry, Journey, Moment, Pause, Progress, Scope, Who};
+
+use crate::StoreError;
+
+fn refused(message: impl Into<String>, way_out: &'static str) -> StoreError {
+    StoreError::Refused { message: message.into(), way_out }
+}

@@ -28,9 +28,6 @@ pub trait Inspect: Snapshot {
     /// The first and last positions of the gaps in the log that no operator has accepted.
     fn unaccepted_gaps(&self, limit: i64) -> Result<Vec<(Seq, Seq)>, StoreError>;
 
-    /// Up to this position, every event that is still needed is set aside.
-    fn aside_upto(&self) -> Result<Seq, StoreError>;
-
     /// Visits every blocked key.
     fn each_blocked(&self, visit: &mut dyn FnMut(BlockedKey)) -> Result<(), StoreError>;
 

@@ -40,6 +40,8 @@ pub struct Cursor {
     pub acked_above: Option<SeqRanges>,
     /// The highest position that the destination has confirmed in order.
     pub reached: Seq,
+    /// Whether the destination keeps a ledger.
+    pub ledger: bool,
     /// The outcomes so far.
     pub counters: Counters,
     /// What rewinds and lane changes have added to the number of events passed.
@@ -52,6 +54,8 @@ pub struct Cursor {
     pub holder: Option<String>,
     /// The fencing token.
     pub token: i64,
+    /// Grows with each renewal of the lease.
+    pub beat: i64,
     /// The lease time in milliseconds.
     pub lease_ms: i64,
     /// When the lease was last renewed, by its holder's clock.

@@ -14,8 +14,9 @@ use serde_json::json;
 
 use super::routes::{self, History};
 use super::{BAD_SETTING, DEFAULT_RETAIN_UNROUTED_MS, Envelope, each_event, is_available, number, set, setting};
+use crate::admin::audit;
 use crate::error::{Doing as _, StoreError};
-use crate::operate::{Who, audit};
+use crate::operate::Who;
 
 const DOING: &str = "checking for unrouted events";
 const ROUTED_UPTO: &str = "routed_upto";

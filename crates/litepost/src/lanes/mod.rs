@@ -39,8 +39,8 @@ pub use earlier::{Dependent, may_wait_for_earlier};
 pub(crate) use lease::wishes;
 pub use prune::{CheckpointResult, Mode};
 pub use register::load;
-pub(crate) use register::{MAX_LANES, decisions, forget_confirmed, former, split, split_of};
-pub(crate) use settle::{block, forget_line};
+pub(crate) use register::{decisions, former, split, split_of};
+pub(crate) use settle::block;
 pub use vacuum::Vacuumed;
 
 /// What SQLite keeps of a file in memory unless told otherwise, KiB.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, Decisions, LaneState};
 use litepost_core::{Lane, Line, LineKind, Millis, Ordering, Seq, SeqRanges, TopicFilter};
+use litepost_store::operations::MAX_LANES;
 use rusqlite::{Connection, OptionalExtension as _, Row, params};
 
 use super::{Beat, CursorRow, FormerSplit, LaneStore, Split, Start};
@@ -170,9 +171,6 @@ pub fn load(connection: &Connection, destination: &str, lane: u32) -> Result<(La
     Ok((LaneState { acked, acked_above, blocked, decisions, ..LaneState::default() }, row))
 }
 
-/// More lanes than any machine has use for; a typo, not a plan.
-pub(crate) const MAX_LANES: u32 = 1_024;
-
 /// The splits that were there before, oldest first.
 pub(crate) fn former(connection: &Connection, destination: &str) -> Result<Vec<FormerSplit>, StoreError> {
     let doing = "loading a lane";
@@ -199,7 +197,7 @@ pub(crate) fn former(connection: &Connection, destination: &str) -> Result<Vec<F
 }
 
 /// What a destination had confirmed under earlier splits is not asked for any more.
-pub(crate) fn forget_confirmed(tx: &Connection, destination: &str) -> Result<(), StoreError> {
+fn forget_confirmed(tx: &Connection, destination: &str) -> Result<(), StoreError> {
     tx.execute("UPDATE main.litepost_split SET reached = '' WHERE destination = ?1 AND reached <> ''", [destination])
         .map(|_| ())
         .doing("clearing a destination's confirmed position")

@@ -104,7 +104,7 @@ fn settle_one(
 }
 
 /// A line waits no more.
-pub(crate) fn forget_line(tx: &Transaction<'_>, destination: &str, lane: u32, line: &Line) -> Result<(), StoreError> {
+fn forget_line(tx: &Transaction<'_>, destination: &str, lane: u32, line: &Line) -> Result<(), StoreError> {
     tx.prepare_cached(
         "DELETE FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?2 AND line_kind = ?3 AND line = ?4",
     )

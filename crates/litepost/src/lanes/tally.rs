@@ -52,18 +52,6 @@ pub(crate) fn letter(tx: &Connection, dead_id: i64, buried: i64, purged: i64) ->
     .doing(DOING)
 }
 
-/// Everything from `first` to `last` is looked at again by a destination.
-pub(crate) fn again(tx: &Connection, destination: &str, first: i64, last: i64) -> Result<(), StoreError> {
-    tx.prepare_cached(
-        "INSERT INTO main.litepost_tally (destination, topic, again) \
-         SELECT ?1, topic, count(*) FROM main.litepost_outbox NOT INDEXED WHERE seq BETWEEN ?2 AND ?3 GROUP BY topic \
-         ON CONFLICT (destination, topic) DO UPDATE SET again = again + excluded.again",
-    )
-    .and_then(|mut s| s.execute(params![destination, first, last]))
-    .map(|_| ())
-    .doing(DOING)
-}
-
 /// The cursors were set by an operator: what they count now and the topics do not is nobody's topic, and what was delivered
 /// before may come again.
 pub(crate) fn set_anew(tx: &Connection, destination: &str) -> Result<(), StoreError> {

@@ -86,22 +86,37 @@ fn delete_totals(connection: &Connection) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// The trigger from its name to its END. It runs after the INSERT, so that a duplicate is neither counted nor refused.
-fn trigger(limit: i64) -> String {
-    let last_up_to = |column: &str, seq: &str| {
-        format!(
-            "(SELECT {column} FROM litepost_meta WHERE name > 'bytes:' AND name <= printf('bytes:%020d', {seq}) \
-             ORDER BY name DESC LIMIT 1)"
-        )
-    };
-    let newest = format!("coalesce({}, 0)", last_up_to("value", "NEW.seq - 1"));
+/// The limit minus the pending bytes, as the trigger computes them; `None` without a limit.
+pub(crate) fn free_bytes(connection: &Connection) -> Result<Option<i64>, StoreError> {
+    let limit = |sql: String| sql.split_once("max_pending_bytes is ")?.1.split_once(',')?.0.parse::<i64>().ok();
+    let Some(limit) = existing(connection)?.and_then(limit) else { return Ok(None) };
+    let sql = format!("SELECT ?2 - ({})", pending_up_to("?1"));
+    connection.query_row(&sql, [newest(connection)?.0, limit], |row| row.get(0)).doing("reading a size limit")
+}
+
+/// SQL for a column of the last total at or before `seq`.
+fn last_up_to(column: &str, seq: &str) -> String {
+    format!(
+        "(SELECT {column} FROM litepost_meta WHERE name > 'bytes:' AND name <= printf('bytes:%020d', {seq}) \
+         ORDER BY name DESC LIMIT 1)"
+    )
+}
+
+/// SQL for the pending bytes up to `seq`.
+fn pending_up_to(seq: &str) -> String {
     // After a rewind, the total at the cursor may be gone.
     let oldest = "(SELECT value FROM litepost_meta WHERE name > 'bytes:' AND name < 'bytes;' ORDER BY name LIMIT 1)";
-    let (settled, settled_name) = (last_up_to("value", SETTLED), last_up_to("name", SETTLED));
+    format!("coalesce({}, 0) - coalesce({}, {oldest}, 0)", last_up_to("value", seq), last_up_to("value", SETTLED))
+}
+
+/// The trigger from its name to its END. It runs after the INSERT, so that a duplicate is neither counted nor refused.
+fn trigger(limit: i64) -> String {
+    let newest = format!("coalesce({}, 0)", last_up_to("value", "NEW.seq - 1"));
+    let (pending, settled_name) = (pending_up_to("NEW.seq - 1"), last_up_to("name", SETTLED));
     format!(
         "{TRIGGER} AFTER INSERT ON litepost_outbox BEGIN \
          SELECT RAISE(ABORT, 'litepost: outbox is full: max_pending_bytes is {limit}, \
-         and at least that many bytes wait for delivery') WHERE {newest} - coalesce({settled}, {oldest}, 0) >= {limit}; \
+         and at least that many bytes wait for delivery') WHERE {pending} >= {limit}; \
          INSERT INTO litepost_meta (name, value) VALUES (printf('bytes:%020d', NEW.seq), \
          CAST({newest} + length(CAST(NEW.payload AS BLOB)) + coalesce(length(CAST(NEW.headers AS BLOB)), 0) AS TEXT)) \
          ON CONFLICT (name) DO UPDATE SET value = excluded.value; \

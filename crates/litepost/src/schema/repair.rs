@@ -10,8 +10,9 @@ use super::losses::{self, Damage};
 use super::objects::{self, Comparison};
 use super::state::{self, APPLIED_BY, MAX_PENDING_TRIGGER, Migrated, SchemaState};
 use super::{VERSION, definitions, record};
+use crate::admin::audit;
 use crate::error::{Doing as _, StoreError};
-use crate::operate::{Who, audit};
+use crate::operate::Who;
 
 pub(super) const DOING: &str = "repairing the schema";
 

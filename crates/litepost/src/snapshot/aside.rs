@@ -10,7 +10,7 @@ use crate::error::StoreError;
 
 const DOING: &str = "reading set-aside events";
 
-impl AsideRead for SqliteSnapshot<'_> {
+impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
     fn count_aside(&self) -> Result<Option<i64>, StoreError> {
         let count = || self.number(DOING, "SELECT count(*) FROM main.litepost_aside", []);
         is_available(self.connection)?.then(count).transpose()

@@ -19,11 +19,11 @@ const LISTING: &str = "listing undelivered events";
 pub(super) const BLOCKED_KEYS: &str = "SELECT destination, lane, line_kind, line, first_seq, waiting, state, attempts, \
     error_code, error, blocked_at, next_attempt FROM main.litepost_blocked";
 
-impl CursorRead for SqliteSnapshot<'_> {
+impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
     fn cursors(&self) -> Result<Vec<Cursor>, StoreError> {
         let sql = "SELECT destination, lane, lanes, generation, start_after, acked, acked_above, reached, delivered, dead, \
             expired, skipped, unrouted, adjusted, purged, owner, holder, token, lease_ms, renewed_at, updated_at, state, \
-            state_error, state_since FROM main.litepost_cursor ORDER BY destination, lane";
+            state_error, state_since, beat, ledger FROM main.litepost_cursor ORDER BY destination, lane";
         self.rows(DOING, sql, [], cursor)
     }
 
@@ -40,7 +40,11 @@ impl CursorRead for SqliteSnapshot<'_> {
     }
 
     fn pauses(&self) -> Result<Vec<Pause>, StoreError> {
-        crate::operate::pauses(self.connection)
+        let sql = "SELECT destination, kind, name, paused_at, actor, reason FROM main.litepost_pause ORDER BY 1, 2, 3";
+        self.rows("reading pauses", sql, [], |row| {
+            let (destination, kind, name, paused_at, actor, reason) = row.try_into()?;
+            Ok(Pause { destination, kind, name, paused_at: Millis(paused_at), actor, reason })
+        })
     }
 
     fn receipt(&self, destination: &str, lane: u32, seq: Seq) -> Result<Option<Receipt>, StoreError> {
@@ -155,5 +159,7 @@ fn cursor(row: &Row<'_>) -> rusqlite::Result<Cursor> {
         state: text(row, 21)?,
         state_error: optional_text(row, 22)?,
         state_since: optional_millis(row, 23)?,
+        beat: row.get(24)?,
+        ledger: row.get(25)?,
     })
 }

@@ -17,10 +17,10 @@ use crate::stored::optional_time;
 const DOING: &str = "reading the dead letters";
 
 /// The columns that [`summary`] reads.
-const SUMMARY: &str = "dead_id, destination, reason, attempts, error_code, error, dead_at, replayed_at, replayed_as, \
+pub(super) const SUMMARY: &str = "dead_id, destination, reason, attempts, error_code, error, dead_at, replayed_at, replayed_as, \
     discarded_at, seq, id, topic, key, type";
 
-impl DeadRead for SqliteSnapshot<'_> {
+impl<Tx> DeadRead for SqliteSnapshot<'_, Tx> {
     fn dead_letters(&self, filter: &DeadFilter) -> Result<Vec<DeadSummary>, StoreError> {
         let (conditions, mut values) = conditions(filter, !filter.in_log_order);
         let order = if filter.in_log_order { "seq, dead_id" } else { "dead_id" };
@@ -128,7 +128,7 @@ fn error<'a>(row: &'a Row<'_>) -> rusqlite::Result<DeadError<'a>> {
     })
 }
 
-fn summary(row: &Row<'_>) -> rusqlite::Result<DeadSummary> {
+pub(super) fn summary(row: &Row<'_>) -> rusqlite::Result<DeadSummary> {
     Ok(DeadSummary {
         dead_id: row.get(0)?,
         destination: row.get(1)?,

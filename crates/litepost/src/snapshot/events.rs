@@ -20,7 +20,7 @@ const DOING: &str = "searching the log";
 /// The columns that [`found`] reads.
 const FOUND: &str = "seq, id, topic, key, type, created_at, octet_length(payload)";
 
-impl EventRead for SqliteSnapshot<'_> {
+impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
     fn bounds(&self) -> Result<Option<(Seq, Seq)>, StoreError> {
         let (newest, oldest) = log::bounds(self.connection)?;
         Ok(oldest.map(Seq).zip(newest.map(Seq)))

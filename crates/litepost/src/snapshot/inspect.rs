@@ -47,10 +47,6 @@ impl Inspect for SqliteSnapshot<'_> {
         self.rows(DOING, sql, [limit], |row| Ok((Seq(row.get(0)?), Seq(row.get(1)?))))
     }
 
-    fn aside_upto(&self) -> Result<Seq, StoreError> {
-        aside::upto(self.connection)
-    }
-
     fn each_blocked(&self, visit: &mut dyn FnMut(BlockedKey)) -> Result<(), StoreError> {
         let mut statement = self.connection.prepare(BLOCKED_KEYS).doing(DOING)?;
         statement

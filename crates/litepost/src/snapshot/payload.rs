@@ -8,7 +8,7 @@ use crate::error::{Doing as _, StoreError};
 
 const DOING: &str = "reading a payload";
 
-impl SqliteSnapshot<'_> {
+impl<Tx> SqliteSnapshot<'_, Tx> {
     /// At most the first `bytes_max` bytes of the payload in an existing row, and its full size. `table` is one of ours.
     pub(super) fn payload(&self, table: &str, rowid: i64, bytes_max: usize) -> Result<(Value, usize), StoreError> {
         if let Some(start) = self.payload_start(table, rowid, bytes_max)? {

@@ -9,8 +9,9 @@ use serde_json::json;
 
 use super::layout::Layout;
 use super::rows::{DELETE_LETTER, DELETE_WAITING};
+use crate::admin::audit;
 use crate::error::{Doing as _, StoreError};
-use crate::operate::{Who, audit};
+use crate::operate::Who;
 use crate::schema::{self, SchemaState};
 
 /// As sqloutbox writes times.

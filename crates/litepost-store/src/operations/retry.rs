@@ -3,14 +3,15 @@
 //! Invariant: only the backoff of rejected events is cut short. Scheduled events, pauses and keys held behind a dead
 //! letter stay as they are, and so does every count of attempts.
 
-use litepost_core::Seq;
-use rusqlite::params;
+use litepost_core::pipeline::BlockedState;
+use litepost_core::{LineKind, Seq};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{Operator, count, refused};
-use crate::clock;
-use crate::error::{Doing as _, StoreError};
+use super::pause::find_pause;
+use super::{Operator, Scope, refused};
+use crate::admin::KeyFilter;
+use crate::{StoreError, clock};
 
 /// What [`Operator::retry`] did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -39,21 +40,14 @@ impl Operator {
         key: Option<&str>,
         seq: Option<Seq>,
     ) -> Result<Retried, StoreError> {
-        const SELECTED: &str =
-            "destination = ?1 AND (?2 IS NULL OR (line_kind = 'key' AND line = ?2)) AND (?3 IS NULL OR first_seq = ?3)";
-        let seq = seq.map(|seq| seq.0);
-        let dry_run = self.dry_run;
+        let line = key.map(|key| (LineKind::Key.as_str(), key));
+        let after = seq.map(|seq| Seq(seq.0.saturating_sub(1)));
+        let selected = KeyFilter { line, after, last: seq, ..KeyFilter::of(destination) };
         self.with_lanes("retry", destination, |tx| {
-            let rows = format!("main.litepost_blocked WHERE {SELECTED} AND state = ?4");
-            let in_state = |state| count(tx, &rows, params![destination, key, seq, state]);
-            let (keys, held) = (in_state("backoff")?, in_state("held")?);
-            if !dry_run {
-                let sql = format!(
-                    "UPDATE main.litepost_blocked SET next_attempt = min(next_attempt, ?4) \
-                     WHERE {SELECTED} AND state = 'backoff'"
-                );
-                tx.execute(&sql, params![destination, key, seq, clock::wall().0]).doing("retrying blocked keys")?;
-            }
+            let failed = selected.in_state(BlockedState::Backoff);
+            let (keys, held) =
+                (tx.key_totals(&failed)?.keys, tx.key_totals(&selected.in_state(BlockedState::Held))?.keys);
+            tx.write(|tx| tx.expedite_keys(&failed, clock::wall()))?;
             let mut detail = json!({ "keys": keys });
             if key.is_some() || seq.is_some() {
                 if keys == 0 && held == 0 {
@@ -64,7 +58,7 @@ impl Operator {
                 }
                 (detail["key"], detail["seq"]) = (json!(key), json!(seq));
             }
-            let paused = super::pauses(tx)?.iter().any(|p| p.destination == destination && p.kind == "destination");
+            let paused = find_pause(&*tx, destination, &Scope::Destination)?.is_some();
             Ok((Retried { keys, held, paused }, detail))
         })
     }

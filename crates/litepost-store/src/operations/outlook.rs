@@ -1,14 +1,16 @@
-//! What in an outbox file would keep a relay from delivering to one destination.
+//! Predicts what would keep a relay from delivering to a destination.
 //!
-//! Called by `litepost check --connect`. Invariant: it only reads, in one snapshot, and asks what the relay asks when it
-//! takes a lane.
+//! Invariant: it checks what the relay checks when it acquires a lane.
 
-use rusqlite::Connection;
+use litepost_core::Split;
 
-use super::{pauses, refused};
-use crate::error::{Doing as _, StoreError};
-use crate::lanes::{self, Split, Start};
-use crate::log::newest;
+use super::gaps::reads_after;
+use super::lanes::require_unblocked;
+use super::pause::find_pause;
+use super::{Scope, head, refused};
+use crate::StoreError;
+use crate::lanes::Start;
+use crate::snapshot::Snapshot;
 
 /// What a relay would find for a destination.
 #[derive(Debug)]
@@ -21,19 +23,18 @@ pub struct Outlook {
 }
 
 /// Predicts what happens to a destination that is configured with `split` and `start`.
-pub fn outlook(connection: &Connection, destination: &str, split: &Split, start: Start) -> Result<Outlook, StoreError> {
-    let snapshot = connection.unchecked_transaction().doing("checking a destination")?;
+pub fn outlook(snapshot: &dyn Snapshot, destination: &str, split: &Split, start: Start) -> Result<Outlook, StoreError> {
     let mut obstacles = Vec::new();
-    let known = match lanes::split(&snapshot, destination) {
+    let known = match snapshot.split(destination) {
         Err(StoreError::UnknownDestination { .. }) => None,
         found => Some(found?),
     };
-    let mut generation = lanes::former(&snapshot, destination)?.last().map_or(0, |former| former.generation + 1);
+    let mut generation = snapshot.former_splits(destination)?.last().map_or(0, |former| former.generation + 1);
     if let Some(known) = &known {
-        let head = newest(&snapshot)?;
+        let head = head(snapshot)?;
         let mut acked = head;
         for lane in 0..known.lanes {
-            let (state, row) = match lanes::load(&snapshot, destination, lane) {
+            let (state, row) = match snapshot.load(destination, lane) {
                 // The relay creates it again.
                 Err(StoreError::UnknownLane { .. }) => continue,
                 loaded => loaded?,
@@ -48,12 +49,12 @@ pub fn outlook(connection: &Connection, destination: &str, split: &Split, start:
             ));
         }
         if known.ordering != split.ordering || known.priority != split.priority {
-            obstacles.extend(super::lanes::no_line_waits(&snapshot, destination).err());
+            obstacles.extend(require_unblocked(snapshot, destination).err());
         }
     }
     if known.is_some() || matches!(start, Start::Earliest) {
-        let decisions = lanes::decisions(&snapshot, destination)?;
-        let mut gaps = super::skip::holes(&snapshot, destination)?;
+        let decisions = snapshot.decisions(destination)?;
+        let mut gaps = snapshot.gaps(reads_after(snapshot, destination)?)?;
         // A new destination starts after the events that were pruned.
         gaps.retain(|&(first, last)| (known.is_some() || first.0 > 1) && !decisions.accepts(first, last));
         obstacles.extend(gaps.first().map(|(first, last)| {
@@ -63,7 +64,7 @@ pub fn outlook(connection: &Connection, destination: &str, split: &Split, start:
             )
         }));
     }
-    if pauses(&snapshot)?.iter().any(|pause| pause.destination == destination && pause.kind == "destination") {
+    if find_pause(snapshot, destination, &Scope::Destination)?.is_some() {
         obstacles.push(refused(format!("{destination} is paused"), "run `litepost resume DESTINATION`"));
     }
     Ok(Outlook { obstacles, generation })

@@ -1,0 +1,182 @@
+//! What the operator rules need of a store. The rules themselves are in [`crate::operations`].
+//!
+//! Invariant: an [`AdminTx`] excludes settlement, lease grants, registration, pruning and other admin transactions until it ends.
+
+mod read;
+
+use std::any::Any;
+use std::fmt::Debug;
+
+use litepost_core::{Millis, Seq, Split};
+use serde_json::Value as Json;
+
+pub use self::read::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
+use crate::StoreError;
+use crate::dead::DeadFilter;
+use crate::lanes::FormerSplit;
+use crate::operations::{NewBody, Pause, Scope, Who};
+use crate::snapshot::{Cursor, Snapshot};
+
+/// The ids and positions of selected dead letters.
+pub type Selection = Box<dyn Iterator<Item = Result<(i64, Seq), StoreError>>>;
+
+/// The order in which a commit takes effect. Either way it survives a power failure once [`AdminTx::commit`] has returned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Commit {
+    /// It is synced before other connections see it.
+    DurableFirst,
+    /// The store may release its locks before it syncs, so that producers do not wait for the disk.
+    VisibleFirst,
+}
+
+/// An operator's connection. It has one snapshot or transaction at a time.
+pub trait Admin: Any + Debug + Send {
+    /// Begins a read transaction, which blocks no writer.
+    fn snapshot(&self) -> Result<Box<dyn Snapshot + '_>, StoreError>;
+
+    /// Begins a write transaction, which is rolled back when dropped. `doing` names it in errors.
+    fn begin(&self, doing: &'static str, commit: Commit) -> Result<Box<dyn AdminTx + '_>, StoreError>;
+
+    /// Lists the dead letters that `filter` selects now, and counts them. Takes linear time, constant memory and no lock.
+    fn select_dead(&self, filter: &DeadFilter) -> Result<(Selection, i64), StoreError>;
+
+    /// 32 hexadecimal digits that no other call returns. The last eight are random.
+    fn random_id(&self) -> String;
+}
+
+/// A write transaction. Its reads see its writes.
+pub trait AdminTx: Snapshot + LeaseAdmin + CursorAdmin + DeadAdmin + DecisionAdmin + IdentityAdmin {
+    /// Adds an entry to the audit trail.
+    fn audit(&self, who: &Who, action: &str, destination: Option<&str>, detail: &Json) -> Result<(), StoreError>;
+
+    /// Commits.
+    fn commit(self: Box<Self>) -> Result<(), StoreError>;
+}
+
+/// Takes lanes from relays. A `destination` of `None` means all.
+pub trait LeaseAdmin {
+    /// Requests each lane that is not requested yet, see [`crate::lanes::Wish`].
+    fn request_lanes(
+        &self,
+        destination: Option<&str>,
+        nonce: &str,
+        holder: &str,
+        patience_ms: i64,
+    ) -> Result<(), StoreError>;
+
+    /// Deletes the requests with this nonce.
+    fn withdraw_requests(&self, destination: Option<&str>, nonce: &str) -> Result<(), StoreError>;
+
+    /// Ends the leases, and raises each lane's token and beat by one.
+    fn fence(&self, destination: Option<&str>) -> Result<(), StoreError>;
+}
+
+/// Changes cursors, blocked keys and what depends on them.
+pub trait CursorAdmin {
+    /// Updates a lane, except for its lease, `lanes`, `ledger` and `state_since`. Fails if it does not exist.
+    fn save_cursor(&self, cursor: &Cursor) -> Result<(), StoreError>;
+
+    /// Replaces the destination's lanes, which start free and healthy, and its blocked keys. The routes of the old lanes are
+    /// closed; with a ledger, the filter in force is opened for the new ones.
+    fn replace_lanes(
+        &self,
+        destination: &str,
+        split: &Split,
+        cursors: &[Cursor],
+        keys: &[Blocked],
+    ) -> Result<(), StoreError>;
+
+    /// Inserts or replaces a blocked key.
+    fn save_key(&self, destination: &str, key: &Blocked) -> Result<(), StoreError>;
+
+    /// Deletes blocked keys.
+    fn delete_keys(&self, filter: &KeyFilter<'_>) -> Result<(), StoreError>;
+
+    /// Sets keys to `releasing`, due `now`, and removes the error code `paused`.
+    fn release_keys(&self, filter: &KeyFilter<'_>, now: Millis) -> Result<(), StoreError>;
+
+    /// Makes keys due `now` at the latest.
+    fn expedite_keys(&self, filter: &KeyFilter<'_>, now: Millis) -> Result<(), StoreError>;
+
+    /// Inserts a former lane assignment that ends now, or updates its `counts` and `reached`.
+    fn save_split(&self, destination: &str, former: &FormerSplit) -> Result<(), StoreError>;
+
+    /// Deletes the former lane assignments that ended before `before`, when the log had no event after `settled`.
+    fn delete_splits(&self, destination: &str, before: Millis, settled: Seq) -> Result<(), StoreError>;
+
+    /// Adds to the number of events of `topic` that the destination reads again.
+    fn add_rewound(&self, destination: &str, topic: &[u8], events: i64) -> Result<(), StoreError>;
+
+    /// Makes the per-topic counters agree with the cursors, and allows every event counted so far to be read again.
+    fn rebase_tallies(&self, destination: &str) -> Result<(), StoreError>;
+
+    /// Ends the destination's open routes, so that what it has settled stays accounted for.
+    fn close_routes(&self, destination: &str) -> Result<(), StoreError>;
+
+    /// Corrects the blocked keys that start among set-aside events, after the lane's cursor has moved back.
+    fn reroute_after_rewind(&self, destination: &str, lane: u32, now: Millis) -> Result<(), StoreError>;
+
+    /// Removes the positions after `last` from the closed routes that cover this lane.
+    fn truncate_routes(&self, destination: &str, split: &Split, lane: u32, last: Seq) -> Result<(), StoreError>;
+}
+
+/// Changes dead letters.
+pub trait DeadAdmin {
+    /// Appends the dead letter's event to the log, for its destination only, and marks it as replayed. Returns the new
+    /// position; `None` if a limit on pending events refuses it.
+    fn append_replay(&self, dead_id: i64, body: &NewBody, now: Millis) -> Result<Option<Seq>, StoreError>;
+
+    /// Marks the dead letter as replayed at its own position, and lowers its topic's counts of dead and purged letters. Its
+    /// event is set aside again if it was pruned and the store can do that.
+    fn reinstate(&self, dead_id: i64, now: Millis) -> Result<(), StoreError>;
+
+    /// Marks the destination's dead letters from `first` on as replayed at their own positions and not discarded, unless they
+    /// are replayed already. Stops after about `limit` of them, and returns where to continue.
+    fn resolve_from(&self, destination: &str, first: Seq, limit: u16, now: Millis) -> Result<Option<Seq>, StoreError>;
+
+    /// Marks a dead letter as discarded.
+    fn discard(&self, dead_id: i64, now: Millis) -> Result<(), StoreError>;
+
+    /// Deletes a dead letter and counts it as purged, for its topic and in the destination's lowest lane.
+    fn purge(&self, destination: &str, dead_id: i64) -> Result<(), StoreError>;
+}
+
+/// Records what a relay loads as [`litepost_core::pipeline::Decisions`].
+pub trait DecisionAdmin {
+    /// Inserts or replaces a pause.
+    fn save_pause(&self, pause: &Pause) -> Result<(), StoreError>;
+
+    /// Deletes a pause.
+    fn delete_pause(&self, destination: &str, scope: &Scope) -> Result<(), StoreError>;
+
+    /// Marks an event to be skipped. False if it was marked already.
+    fn mark_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError>;
+
+    /// Marks an event as replaced by a replay, if it is still stored.
+    fn mark_replaced(&self, destination: &str, seq: Seq) -> Result<(), StoreError>;
+
+    /// Deletes up to `limit` marks of both kinds, and returns their number.
+    fn delete_marks(&self, destination: &str, limit: u32) -> Result<usize, StoreError>;
+
+    /// Accepts a gap in the log, or extends the accepted gap that starts at `first`.
+    fn accept_gap(&self, first: Seq, last: Seq, who: &Who, now: Millis) -> Result<(), StoreError>;
+}
+
+/// Changes the names of destinations and the identity of the outbox.
+pub trait IdentityAdmin {
+    /// Moves all state of `from` to `to`, including pending replays, with tokens above those of both. Of the state of `to`, only
+    /// pauses and imported receipts stay. Returns the number of rows moved.
+    fn move_destination(&self, from: &str, to: &str) -> Result<usize, StoreError>;
+
+    /// Sets [`StateRead::state_name`].
+    fn set_state_name(&self, destination: &str, name: &str) -> Result<(), StoreError>;
+
+    /// Adds an entry to [`StateRead::unfinished_renames`], or removes it if `to` is `None`.
+    fn set_renaming(&self, from: &str, to: Option<&str>) -> Result<(), StoreError>;
+
+    /// Deletes the destination's cursors, blocked keys, counters, receipts, pauses and lane requests.
+    fn delete_destination(&self, destination: &str) -> Result<(), StoreError>;
+
+    /// Starts a new incarnation, which is no copy. Deletes all former lane assignments, and the receipts that end after `head`.
+    fn begin_epoch(&self, epoch: i64, head: Seq) -> Result<(), StoreError>;
+}

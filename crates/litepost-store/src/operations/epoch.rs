@@ -1,0 +1,118 @@
+//! Continues with an outbox that was restored or copied: adopt and fast-forward.
+//!
+//! Invariant: both raise every fencing token, so that earlier holders stop. A running relay hands over its lanes first; nobody
+//! delivers from a copy, so nobody is waited for there.
+
+use std::collections::BTreeSet;
+
+use litepost_core::{Seq, SeqRanges};
+use serde::Serialize;
+use serde_json::json;
+
+use super::operator::Tx;
+use super::{Operator, cursors};
+use crate::admin::{Commit, KeyFilter};
+use crate::snapshot::Cursor;
+use crate::{StoreError, clock};
+
+/// What [`Operator::adopt`] or [`Operator::fast_forward`] did, or would do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Incarnated {
+    /// The new epoch.
+    pub epoch: i64,
+    /// The lanes whose cursors were set.
+    pub lanes: Vec<Moved>,
+}
+
+/// One lane before and after.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Moved {
+    /// The destination.
+    pub destination: String,
+    /// The lane.
+    pub lane: u32,
+    /// The old cursor.
+    pub from: Seq,
+    /// The new cursor; delivery continues after it.
+    pub to: Seq,
+    /// Events that were pending and now count as delivered.
+    pub taken_for_delivered: i64,
+}
+
+impl Operator {
+    /// Starts a new epoch that is delivered from the saved cursors on. Events that were delivered after the backup are delivered
+    /// again.
+    pub fn adopt(&mut self) -> Result<Incarnated, StoreError> {
+        self.start_epoch("adopt", |lanes, head| Ok(beyond(lanes, head).collect()))
+    }
+
+    /// Starts a new epoch, and counts the events up to `to` (or all) as delivered, including blocked ones, for `destination` or
+    /// for all destinations.
+    pub fn fast_forward(&mut self, destination: Option<&str>, to: Option<Seq>) -> Result<Incarnated, StoreError> {
+        self.start_epoch("fast-forward", |lanes, head| {
+            let (chosen, others): (Vec<_>, Vec<_>) =
+                lanes.into_iter().partition(|lane| destination.is_none_or(|name| lane.destination == name));
+            if let (Some(name), true) = (destination, chosen.is_empty()) {
+                return Err(StoreError::UnknownDestination { destination: name.to_owned() });
+            }
+            let to = to.unwrap_or(head);
+            let furthest = chosen.iter().map(Cursor::furthest).max().unwrap_or_default().min(head);
+            if to > head || to < furthest {
+                return Err(StoreError::NotThere { asked: to, first: furthest, last: head });
+            }
+            Ok(chosen.into_iter().map(|lane| (lane, to)).chain(beyond(others, head)).collect())
+        })
+    }
+
+    /// `targets` receives all lanes and the newest position, and returns the lanes to move.
+    fn start_epoch(
+        &self,
+        action: &'static str,
+        targets: impl Fn(Vec<Cursor>, Seq) -> Result<Vec<(Cursor, Seq)>, StoreError>,
+    ) -> Result<Incarnated, StoreError> {
+        let operation = |tx: Tx<'_>| {
+            let head = cursors::head(&*tx)?;
+            let lanes =
+                targets(cursors::readable(&*tx, None)?, head)?.into_iter().map(|(lane, to)| move_to(tx, lane, to));
+            let done = Incarnated { lanes: lanes.collect::<Result<_, _>>()?, epoch: tx.identity()?.epoch + 1 };
+            tx.write(|tx| {
+                tx.begin_epoch(done.epoch, head)?;
+                tx.fence(None)?;
+                // Destinations have confirmed nothing of the new epoch.
+                tx.cursors()?
+                    .into_iter()
+                    .try_for_each(|lane| tx.save_cursor(&Cursor { reached: Seq::ZERO, ..lane }))?;
+                let moved: BTreeSet<&str> = done.lanes.iter().map(|lane| lane.destination.as_str()).collect();
+                moved.into_iter().try_for_each(|destination| tx.rebase_tallies(destination))
+            })?;
+            let detail = json!({ "epoch": done.epoch, "head": head, "lanes": done.lanes });
+            Ok((done, detail))
+        };
+        if self.read(|state| Ok(state.is_copy()))? {
+            return self.transact(action, None, Commit::DurableFirst, operation);
+        }
+        self.with_lanes_of(action, None, operation)
+    }
+}
+
+/// The lanes that have passed the end of the log, and must move back to it.
+fn beyond(lanes: Vec<Cursor>, head: Seq) -> impl Iterator<Item = (Cursor, Seq)> {
+    lanes.into_iter().filter(move |lane| lane.furthest() > head).map(move |lane| (lane, head))
+}
+
+/// Sets a lane's cursor to `to`, with nothing settled after it and nothing blocked. What this settles counts as delivered.
+fn move_to(tx: Tx<'_>, mut lane: Cursor, to: Seq) -> Result<Moved, StoreError> {
+    let (from, before) = (lane.acked, lane.counters.delivered);
+    lane.start_after = lane.start_after.min(to);
+    let remainder = to.0 - lane.start_after.0 + lane.adjusted - (lane.counters.total() - before);
+    lane.counters.delivered = remainder.max(0);
+    lane.counters.unrouted += remainder.min(0);
+    (lane.acked, lane.acked_above, lane.updated_at) = (to, Some(SeqRanges::default()), clock::wall());
+    (lane.state, lane.state_error) = ("closed".into(), None);
+    tx.write(|tx| {
+        tx.delete_keys(&KeyFilter::of(&lane.destination).in_lane(lane.lane))?;
+        tx.save_cursor(&lane)
+    })?;
+    let taken_for_delivered = (lane.counters.delivered - before).max(0);
+    Ok(Moved { destination: lane.destination, lane: lane.lane, from, to, taken_for_delivered })
+}

@@ -1,0 +1,125 @@
+//! Removes a destination that is no longer used, so that its cursor stops holding the log.
+//!
+//! Invariants: an unresolved dead letter is never deleted; only the number of the last lane assignment remains, so that a later
+//! destination with the same name inherits nothing.
+
+use std::ops::ControlFlow;
+
+use litepost_core::Seq;
+use serde::Serialize;
+use serde_json::{Value as Json, json};
+
+use super::chunks::{Chunk, ROWS_MIN, pause_while};
+use super::cursors::settled_up_to;
+use super::lanes::forget_applied;
+use super::{Operator, refused};
+use crate::StoreError;
+use crate::admin::AdminTx;
+use crate::dead::DeadFilter;
+use crate::snapshot::Snapshot;
+
+/// What a forgotten destination left behind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct Forgotten {
+    /// Up to where it had settled everything.
+    pub acked: Seq,
+    /// Later events, which it will never receive.
+    pub events: i64,
+    /// Its resolved dead letters.
+    pub letters: usize,
+}
+
+impl Operator {
+    /// Removes all state of a destination. A relay that still has it in its configuration registers it again. Dead letters are
+    /// deleted in chunks; the destination is paused until the last one, also after an interruption.
+    pub fn forget(&mut self, destination: &str) -> Result<Forgotten, StoreError> {
+        let mut answer = self.read(|state| survey(state, destination))?;
+        let (total, mut done) = (i64::try_from(answer.letters).unwrap_or(i64::MAX), 0);
+        loop {
+            let unfinished = self.with_lanes("forget", destination, |tx| {
+                let Some(tx) = tx.writer() else { return Ok((None, Json::Null)) };
+                let mut chunk = Chunk::start();
+                // A relay may have settled more events before it handed over its lanes.
+                let acked = settled_up_to(tx, destination)?;
+                answer.events += tx.count_events(destination, acked, answer.acked)?;
+                answer.events -= tx.count_events(destination, answer.acked, acked)?;
+                answer.acked = acked;
+                // First, because it needs the dead letters. It does nothing in later chunks.
+                tx.close_routes(destination)?;
+                if !delete_letters(tx, destination, &mut chunk, &mut done)?
+                    || !delete_marks(tx, destination, &mut chunk)?
+                {
+                    pause_while(tx, destination, "forget", true)?;
+                    return Ok((Some(chunk), Json::Null));
+                }
+                // The ledger must not claim a later destination's events as applied.
+                forget_applied(tx, destination)?;
+                tx.delete_destination(destination)?;
+                Ok((None, json!(answer)))
+            })?;
+            self.report(if unfinished.is_some() { done } else { total }, total);
+            let Some(chunk) = unfinished else { return Ok(answer) };
+            self.pause_after(&chunk);
+        }
+    }
+}
+
+fn survey(state: &dyn Snapshot, destination: &str) -> Result<Forgotten, StoreError> {
+    state.split(destination)?;
+    require_resolved(state, destination)?;
+    let acked = settled_up_to(state, destination)?;
+    let events = state.count_events(destination, acked, Seq(i64::MAX))?;
+    let letters = state.count_dead(&DeadFilter { destination: Some(destination.into()), ..DeadFilter::default() })?;
+    Ok(Forgotten { acked, events, letters: usize::try_from(letters).unwrap_or(usize::MAX) })
+}
+
+fn require_resolved(state: &dyn Snapshot, destination: &str) -> Result<(), StoreError> {
+    match state.count_dead(&DeadFilter {
+        destination: Some(destination.into()),
+        done: Some(false),
+        ..DeadFilter::default()
+    })? {
+        0 => Ok(()),
+        open => Err(refused(
+            format!("{destination} has {open} unresolved dead letters"),
+            "save them with `litepost dead export --destination DESTINATION`, then run `litepost dead discard \
+             --all --destination DESTINATION`",
+        )),
+    }
+}
+
+/// Purges dead letters until the chunk is full. True when none is left.
+fn delete_letters(tx: &dyn AdminTx, destination: &str, chunk: &mut Chunk, done: &mut i64) -> Result<bool, StoreError> {
+    loop {
+        let mut letters = Vec::new();
+        tx.each_dead_before(destination, Seq(i64::MAX), &mut |letter| {
+            letters.push(letter);
+            if letters.len() < ROWS_MIN { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        if letters.is_empty() {
+            return Ok(true);
+        }
+        for letter in letters {
+            if letter.replayed_at.or(letter.discarded_at).is_none() {
+                require_resolved(tx, destination)?;
+            }
+            if chunk.is_full() {
+                return Ok(false);
+            }
+            chunk.add(1, tx.dead_summary(letter.dead_id)?.map_or(0, |(_, bytes)| bytes));
+            tx.purge(destination, letter.dead_id)?;
+            *done += 1;
+        }
+    }
+}
+
+/// Deletes skip marks until the chunk is full. True when none is left.
+fn delete_marks(tx: &dyn AdminTx, destination: &str, chunk: &mut Chunk) -> Result<bool, StoreError> {
+    loop {
+        let deleted = tx.delete_marks(destination, 500)?;
+        chunk.add(deleted, 0);
+        if deleted == 0 || chunk.is_full() {
+            return Ok(deleted == 0);
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! The operator's options and transactions.
+
+use std::fmt;
+use std::ops::Deref;
+use std::time::Duration;
+
+use serde_json::Value as Json;
+
+use super::{Who, cursors};
+use crate::admin::{Admin, AdminTx, Commit};
+use crate::failpoint::{self, Point};
+use crate::snapshot::Snapshot;
+use crate::{Store, StoreError};
+
+/// How long a relay is given to hand over its lanes by default.
+pub const DEFAULT_PATIENCE: Duration = Duration::from_secs(10);
+
+/// Allows for the polling of a heartbeat.
+const BEYOND_LEASE: Duration = Duration::from_secs(2);
+
+/// Performs operations on one outbox.
+pub struct Operator {
+    pub(super) admin: Box<dyn Admin>,
+    pub(super) who: Who,
+    /// Identifies this operator's requests for lanes.
+    pub(super) nonce: String,
+    pub(super) patience: Duration,
+    pub(super) is_cancelled: Box<dyn Fn() -> bool + Send>,
+    pub(super) reporter: Box<dyn Fn(i64, i64) + Send>,
+    pub(super) force: bool,
+    pub(super) dry_run: bool,
+    pub(super) reapply: bool,
+}
+
+impl fmt::Debug for Operator {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Operator").field("admin", &self.admin).field("who", &self.who).finish_non_exhaustive()
+    }
+}
+
+/// The transaction of an operation. A dry run gets a snapshot, so it cannot write.
+#[derive(Clone, Copy)]
+pub(super) enum Tx<'a> {
+    DryRun(&'a dyn Snapshot),
+    Write(&'a dyn AdminTx),
+}
+
+impl<'a> Tx<'a> {
+    pub(super) fn writer(self) -> Option<&'a dyn AdminTx> {
+        match self {
+            Self::DryRun(_) => None,
+            Self::Write(tx) => Some(tx),
+        }
+    }
+
+    /// Runs `write`, except in a dry run.
+    pub(super) fn write(self, write: impl FnOnce(&dyn AdminTx) -> Result<(), StoreError>) -> Result<(), StoreError> {
+        self.writer().map_or(Ok(()), write)
+    }
+}
+
+impl<'a> Deref for Tx<'a> {
+    type Target = dyn Snapshot + 'a;
+
+    fn deref(&self) -> &Self::Target {
+        match *self {
+            Self::DryRun(snapshot) => snapshot,
+            Self::Write(tx) => tx,
+        }
+    }
+}
+
+impl Operator {
+    /// Connects to an outbox, which must be migrated.
+    pub fn open(store: &dyn Store, who: Who) -> Result<Self, StoreError> {
+        let admin = store.admin()?;
+        Ok(Self {
+            nonce: admin.random_id(),
+            admin,
+            who,
+            patience: DEFAULT_PATIENCE,
+            is_cancelled: Box::new(|| false),
+            reporter: Box::new(|_, _| ()),
+            force: false,
+            dry_run: false,
+            reapply: false,
+        })
+    }
+
+    /// How long a relay is given to hand over its lanes.
+    #[must_use]
+    pub fn patience(mut self, patience: Duration) -> Self {
+        self.patience = patience;
+        self
+    }
+
+    /// Waits at least long enough to know that the holder of the destination's lanes is dead.
+    pub fn outlast_leases(mut self, destination: &str) -> Result<Self, StoreError> {
+        let lanes = self.read(|state| cursors::of(state, Some(destination)))?;
+        let longest = lanes.iter().map(|lane| lane.lease_ms).max().unwrap_or(0);
+        self.patience = self.patience.max(Duration::from_millis(u64::try_from(longest).unwrap_or(0)) + BEYOND_LEASE);
+        Ok(self)
+    }
+
+    /// Stops waiting for lanes as soon as `is_cancelled` returns true.
+    #[must_use]
+    pub fn until(mut self, is_cancelled: impl Fn() -> bool + Send + 'static) -> Self {
+        self.is_cancelled = Box::new(is_cancelled);
+        self
+    }
+
+    /// Calls `report` with the work done and the total during long operations. Both are equal when a step has ended.
+    #[must_use]
+    pub fn on_progress(mut self, report: impl Fn(i64, i64) + Send + 'static) -> Self {
+        self.reporter = Box::new(report);
+        self
+    }
+
+    /// Whether lanes that are not handed over in time are taken anyway. Events in flight may then reach a broker twice; a
+    /// destination with a ledger refuses them.
+    #[must_use]
+    pub fn force(mut self, force: bool) -> Self {
+        self.force = force;
+        self
+    }
+
+    /// Whether operations only read, without the write lock, and return what they would have done.
+    #[must_use]
+    pub fn dry_run(mut self, dry_run: bool) -> Self {
+        self.dry_run = dry_run;
+        self
+    }
+
+    /// Whether a rewind may make a destination with a ledger apply events again.
+    #[must_use]
+    pub fn reapply(mut self, reapply: bool) -> Self {
+        self.reapply = reapply;
+        self
+    }
+
+    /// The operator's connection.
+    pub fn admin(&self) -> &dyn Admin {
+        &*self.admin
+    }
+
+    /// Runs `read` in one snapshot.
+    pub fn read<T>(&self, read: impl FnOnce(&dyn Snapshot) -> Result<T, StoreError>) -> Result<T, StoreError> {
+        read(&*self.admin.snapshot()?)
+    }
+
+    /// Adds something that was done elsewhere to the audit trail, such as a reload of the configuration.
+    pub fn record(&mut self, action: &'static str, detail: &Json) -> Result<(), StoreError> {
+        self.transact(action, None, Commit::DurableFirst, |_| Ok(((), detail.clone())))
+    }
+
+    /// Runs an operation that changes no lane. It returns its result and the detail for the audit trail.
+    pub(super) fn transact<T>(
+        &self,
+        action: &'static str,
+        destination: Option<&str>,
+        order: Commit,
+        operation: impl FnOnce(Tx<'_>) -> Result<(T, Json), StoreError>,
+    ) -> Result<T, StoreError> {
+        if self.dry_run {
+            return self.read(|state| operation(Tx::DryRun(state))).map(|(answer, _)| answer);
+        }
+        let tx = self.admin.begin(action, order)?;
+        let (answer, mut detail) = operation(Tx::Write(&*tx))?;
+        // The destination of dead letters that were selected by id is only known now.
+        let found = detail.as_object_mut().and_then(|detail| detail.remove("destination"));
+        tx.audit(&self.who, action, destination.or_else(|| found.as_ref()?.as_str()), &detail)?;
+        commit(tx, action)?;
+        Ok(answer)
+    }
+}
+
+pub(super) fn commit(tx: Box<dyn AdminTx + '_>, action: &'static str) -> Result<(), StoreError> {
+    failpoint::pass(Point::OperateBeforeCommit, action)?;
+    tx.commit()?;
+    failpoint::hit(Point::OperateAfterCommit);
+    Ok(())
+}

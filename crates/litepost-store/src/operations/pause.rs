@@ -1,0 +1,87 @@
+//! Pauses and resumes destinations, topics and keys.
+//!
+//! No relay can acquire a lane of a paused destination; a paused topic or key is blocked as if behind a failed event.
+//! Invariant: a pause lasts until an operator resumes it, across restarts.
+
+use litepost_core::pipeline::{BlockedState, Decisions};
+use serde::Serialize;
+use serde_json::json;
+
+use super::{Operator, Pause, Scope, refused};
+use crate::admin::KeyFilter;
+use crate::snapshot::Snapshot;
+use crate::{StoreError, clock};
+
+/// What [`Operator::resume`] did.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct Resumed {
+    /// Pauses that ended.
+    pub pauses: usize,
+    /// Blocked keys that were released.
+    pub lines: usize,
+}
+
+impl Operator {
+    /// Stops delivery of a destination, topic or key. False if it was paused already.
+    pub fn pause(&mut self, destination: &str, scope: &Scope) -> Result<bool, StoreError> {
+        if matches!(scope, Scope::Topic(name) if name.is_empty()) {
+            return Err(refused(
+                "the topic must not be empty",
+                "give a topic name, or omit --topic and --key to pause the whole destination",
+            ));
+        }
+        self.with_lanes("pause", destination, |tx| {
+            // This pause replaces that of an unfinished command, which would end with the command.
+            let new = find_pause(&*tx, destination, scope)?.is_none_or(|pause| pause.is_unfinished_command());
+            if let Some(tx) = tx.writer().filter(|_| new) {
+                tx.save_pause(&Pause {
+                    destination: destination.into(),
+                    kind: scope.kind().into(),
+                    name: scope.name().into(),
+                    paused_at: clock::wall(),
+                    actor: self.who.actor.clone(),
+                    reason: self.who.reason.clone(),
+                })?;
+            }
+            Ok((new, json!({ "scope": scope.kind(), "name": scope.name(), "new": new })))
+        })
+    }
+
+    /// Ends a pause. A topic or key that is not paused is released from behind its dead letter (`on_dead = "hold"`).
+    pub fn resume(&mut self, destination: &str, scope: &Scope) -> Result<Resumed, StoreError> {
+        self.with_lanes("resume", destination, |tx| {
+            let pause = find_pause(&*tx, destination, scope)?;
+            if let Some(pause) = pause.clone().filter(Pause::is_unfinished_command) {
+                return Err(refused(
+                    format!("{destination} is paused by an unfinished command; {}", pause.reason.unwrap_or_default()),
+                    "to keep its partial result instead, pause the destination yourself and then resume it",
+                ));
+            }
+            let held = KeyFilter::of(destination).in_state(BlockedState::Held);
+            let keys = match (scope, &pause) {
+                (Scope::Destination, _) => None,
+                // A key may be paused for its topic and for itself. The relay blocks again what is still paused.
+                (_, Some(_)) => Some(KeyFilter { error_code: Some(Decisions::PAUSED), ..held }),
+                (_, None) => Some(KeyFilter { line: Some((scope.kind(), scope.name())), ..held }),
+            };
+            let lines = keys.map(|keys| tx.key_totals(&keys)).transpose()?.map_or(0, |totals| totals.keys);
+            if pause.is_none() && lines == 0 {
+                return Err(refused(
+                    format!("no matching pause or hold at {destination}"),
+                    "run `litepost status` to list the pauses, then pass the same --topic or --key",
+                ));
+            }
+            tx.write(|tx| {
+                tx.delete_pause(destination, scope)?;
+                keys.map_or(Ok(()), |keys| tx.release_keys(&keys, clock::wall()))
+            })?;
+            let answer = Resumed { pauses: pause.is_some().into(), lines };
+            Ok((answer, json!({ "scope": scope.kind(), "name": scope.name(), "lines": lines })))
+        })
+    }
+}
+
+pub(super) fn find_pause(state: &dyn Snapshot, destination: &str, scope: &Scope) -> Result<Option<Pause>, StoreError> {
+    let wanted = (destination, scope.kind(), scope.name());
+    Ok(state.pauses()?.into_iter().find(|pause| (&*pause.destination, &*pause.kind, &*pause.name) == wanted))
+}

@@ -1,0 +1,99 @@
+//! Gives a destination's delivery state to another name.
+//!
+//! `litepost rename` moves the destination's ledger between [`Operator::begin_rename`] and [`Operator::finish_rename`].
+//! Invariants: all state moves in one synced transaction; until the rename is finished the outbox lists it, and relays deliver no
+//! statements under either name; the log is not changed.
+
+use std::collections::BTreeSet;
+
+use serde_json::json;
+
+use super::lost::clear_confirmed;
+use super::{Operator, cursors, refused};
+use crate::StoreError;
+use crate::dead::DeadFilter;
+use crate::lanes::HolderInfo;
+use crate::snapshot::Snapshot;
+
+const FINISH: &str = "finish-rename";
+
+/// What is known of a destination that a new name may have replaced.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Delivered {
+    /// The destination.
+    pub destination: String,
+    /// The topics of which it has delivered events.
+    pub topics: Vec<String>,
+}
+
+/// The destinations that keep a ledger, with the topics that they have delivered.
+pub fn delivered_with_ledger(state: &dyn Snapshot) -> Result<Vec<Delivered>, StoreError> {
+    let names: BTreeSet<String> =
+        state.cursors()?.into_iter().filter(|lane| lane.ledger).map(|lane| lane.destination).collect();
+    names
+        .into_iter()
+        .map(|destination| Ok(Delivered { topics: state.delivered_topics(&destination)?, destination }))
+        .collect()
+}
+
+impl Operator {
+    /// Moves the cursor, blocked keys, dead letters, receipts and all other state of `from` to `to`, and returns the
+    /// number of rows. A relay may have registered `to` already, as long as it has delivered nothing.
+    pub fn begin_rename(&mut self, from: &str, to: &str) -> Result<usize, StoreError> {
+        // The relays lose their lanes, by which `litepost reload` would find them.
+        let lanes = self.read(|state| cursors::of(state, Some(from)))?;
+        let holders: BTreeSet<&str> = lanes.iter().filter_map(|lane| lane.holder.as_deref()).collect();
+        let relays: Vec<HolderInfo> = holders.into_iter().filter_map(HolderInfo::of).collect();
+        self.with_lanes_of("rename", None, |tx| {
+            require_free(&*tx, from, to)?;
+            let Some(tx) = tx.writer() else { return Ok((tx.count_state(from)?, json!({}))) };
+            let rows = tx.move_destination(from, to)?;
+            tx.set_state_name(to, &tx.state_name(from)?)?;
+            // A later destination with the old name must not share the state.
+            tx.set_state_name(from, &format!("{from}~{}", &self.admin.random_id()[24..]))?;
+            tx.set_renaming(from, Some(to))?;
+            Ok((rows, json!({ "from": from, "to": to, "rows": rows, "relays": relays })))
+        })
+    }
+
+    /// Ends a rename, so that delivery continues. Unless `state_kept`, the destination knows nothing under its new name,
+    /// and is no longer expected to have what it has confirmed.
+    pub fn finish_rename(&mut self, from: &str, to: &str, state_kept: bool) -> Result<(), StoreError> {
+        self.with_lanes(FINISH, to, |tx| {
+            tx.write(|tx| {
+                tx.set_renaming(from, None)?;
+                if state_kept { Ok(()) } else { clear_confirmed(tx, to) }
+            })?;
+            Ok(((), json!({ "from": from, "to": to, "state_kept": state_kept })))
+        })
+    }
+
+    /// Whether the audit trail lists this rename.
+    pub fn has_renamed(&self, from: &str, to: &str) -> Result<bool, StoreError> {
+        let renames = self.read(|state| state.audit_entries(Some(to), Some(FINISH), u32::MAX))?;
+        Ok(renames.iter().any(|entry| entry.detail["from"] == from))
+    }
+}
+
+fn require_free(state: &dyn Snapshot, from: &str, to: &str) -> Result<(), StoreError> {
+    if from == to || cursors::of(state, Some(from))?.is_empty() {
+        return Err(StoreError::UnknownDestination { destination: from.into() });
+    }
+    let involved = |name: &str| name == from || name == to;
+    if let Some((old, new)) = state.unfinished_renames()?.into_iter().find(|(old, new)| involved(old) || involved(new))
+    {
+        let message = format!("the rename of {old} to {new} is not finished");
+        return Err(refused(message, "run `litepost rename OLD NEW` again with the same names"));
+    }
+    let letter = DeadFilter { destination: Some(to.into()), limit: 1, ..DeadFilter::default() };
+    if cursors::of(state, Some(to))?.iter().any(|lane| lane.counters.delivered > 0)
+        || !state.dead_letters(&letter)?.is_empty()
+    {
+        return Err(refused(
+            format!("{to} already has delivered events or dead letters"),
+            "choose an unused name, or keep the new destination and remove the old one with `litepost forget OLD_NAME`",
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,150 @@
+//! Replays a dead letter as a new event at the end of the log.
+//!
+//! The new event has the id, body and key of the old one and is addressed to the one destination that missed it. Ordering, crash
+//! safety and ledgers therefore need no special case. Invariant: the event and the dead letter change in one transaction.
+
+use litepost_core::pipeline::BlockedState;
+use litepost_core::{Event, Line, Seq};
+use serde::Serialize;
+use serde_json::json;
+
+use super::cursors::head;
+use super::operator::Tx;
+use super::{Operator, refused};
+use crate::admin::{Commit, KeyFilter};
+use crate::dead::DeadSummary;
+use crate::snapshot::Snapshot;
+use crate::{StoreError, Value, clock};
+
+/// A dead letter that is delivered again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Replayed {
+    /// The dead letter's id.
+    pub dead_id: i64,
+    /// Its destination.
+    pub destination: String,
+    /// The event's id, which it keeps.
+    pub id: String,
+    /// Its old position in the log.
+    pub seq: Seq,
+    /// Its new position; the old one if it was put back into its ordering group.
+    pub replayed_as: Seq,
+    /// Whether its key is held behind a dead letter (`on_dead = "hold"`), so that it waits until an operator resumes it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub waits: bool,
+}
+
+impl Replayed {
+    pub(super) fn new(letter: &DeadSummary, replayed_as: Seq) -> Self {
+        let (destination, id) = (letter.destination.clone(), letter.id.clone());
+        Self { dead_id: letter.dead_id, destination, id, seq: letter.seq, replayed_as, waits: false }
+    }
+}
+
+/// What an edited replay changes.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct NewBody {
+    /// Text or bytes; `None` keeps the payload.
+    pub payload: Option<Value>,
+    /// A JSON object as text; `Some(None)` removes the headers, `None` keeps them.
+    pub headers: Option<Option<String>>,
+}
+
+impl Operator {
+    /// Replays one dead letter with another body. The dead letter keeps the old one.
+    pub fn replay_edited(&mut self, dead_id: i64, body: &NewBody) -> Result<Replayed, StoreError> {
+        self.transact("edit", None, Commit::DurableFirst, |tx| {
+            let (letter, bytes) = unresolved(&*tx, dead_id)?;
+            let replayed = Appender::default().append(tx, &letter, bytes, body)?;
+            let detail = json!({
+                "destination": letter.destination, "letter": replayed, "payload": body.payload.is_some(), "headers": body.headers.is_some(),
+            });
+            Ok((replayed, detail))
+        })
+    }
+}
+
+/// A dead letter and its size. Fails unless it exists and is neither replayed nor discarded.
+pub(super) fn unresolved(state: &dyn Snapshot, dead_id: i64) -> Result<(DeadSummary, i64), StoreError> {
+    let Some((letter, bytes)) = state.dead_summary(dead_id)? else { return Err(missing(dead_id)) };
+    if let Some(seq) = letter.replayed_as {
+        return Err(refused(
+            format!("dead letter {dead_id} was already replayed as event {seq}"),
+            "if the replay also failed, find its new dead letter with `litepost dead list`",
+        ));
+    }
+    if letter.discarded_at.is_some() {
+        return Err(refused(format!("dead letter {dead_id} was discarded"), "enqueue a new event instead"));
+    }
+    Ok((letter, bytes))
+}
+
+pub(super) fn missing(dead_id: i64) -> StoreError {
+    refused(format!("there is no dead letter {dead_id}"), "run `litepost dead list` to see the dead letters")
+}
+
+/// Appends replays to the log. In a dry run, it predicts their positions.
+#[derive(Default)]
+pub(super) struct Appender(Option<Prediction>);
+
+/// The log as it would be after the replays so far.
+struct Prediction {
+    newest: Seq,
+    /// The last position that `max_pending` allows.
+    allowed: Seq,
+    free_bytes: i64,
+}
+
+impl Appender {
+    /// `bytes` is the size of the payload and headers.
+    pub(super) fn append(
+        &mut self,
+        tx: Tx<'_>,
+        letter: &DeadSummary,
+        bytes: i64,
+        body: &NewBody,
+    ) -> Result<Replayed, StoreError> {
+        // Nobody would deliver or miss a replay for an unknown destination.
+        let split = tx.split(&letter.destination).map_err(|error| match error {
+            StoreError::UnknownDestination { .. } => refused(
+                format!("destination {} of dead letter {} is no longer registered", letter.destination, letter.dead_id),
+                "start the relay once to register that destination, or export the dead letter and enqueue its event again",
+            ),
+            other => other,
+        })?;
+        let seq = match tx.writer() {
+            Some(tx) => tx.append_replay(letter.dead_id, body, clock::wall())?,
+            None => self.predict(&*tx, bytes)?,
+        };
+        let Some(seq) = seq else {
+            return Err(refused(
+                format!("cannot replay dead letter {}: the outbox is full", letter.dead_id),
+                "wait for the backlog to drain, skip unwanted events, or raise max_pending",
+            ));
+        };
+        let mut event = Event::new(seq, "", &letter.topic, "");
+        event.key = letter.key.as_deref().map(Into::into);
+        let line = Line::of(&event, split.ordering);
+        let key = KeyFilter::of(&letter.destination).in_lane(split.lane_of(&event)).in_line(&line);
+        let waits = tx.key_totals(&key.in_state(BlockedState::Held))?.keys > 0;
+        Ok(Replayed { waits, ..Replayed::new(letter, seq) })
+    }
+
+    fn predict(&mut self, state: &dyn Snapshot, bytes: i64) -> Result<Option<Seq>, StoreError> {
+        let log = if let Some(log) = &mut self.0 {
+            log
+        } else {
+            let acked = state.cursors()?.iter().map(|lane| lane.acked.0).min().unwrap_or(0);
+            self.0.insert(Prediction {
+                newest: head(state)?,
+                allowed: Seq(state.max_pending()?.map_or(i64::MAX, |limit| acked.saturating_add(limit))),
+                free_bytes: state.free_bytes()?.unwrap_or(i64::MAX),
+            })
+        };
+        if log.newest >= log.allowed || log.free_bytes <= 0 {
+            return Ok(None);
+        }
+        (log.newest, log.free_bytes) = (log.newest.next(), log.free_bytes - bytes);
+        Ok(Some(log.newest))
+    }
+}

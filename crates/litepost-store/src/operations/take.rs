@@ -1,0 +1,156 @@
+//! Takes the lanes of one destination, or of all, from the relays that deliver from them.
+//!
+//! ```text
+//!   a request per lane -> the relay settles what is in flight, releases the lane and stands by
+//!   -> one transaction: token + 1, the operation, requests deleted -> the relay acquires the lane again
+//! ```
+//!
+//! Invariants: the operator holds a lane only during that transaction, so a crash leaves at most a request, which lapses; the
+//! previous holder finds its token outdated at its next write.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use serde_json::Value as Json;
+
+use super::operator::{Tx, commit};
+use super::{Operator, cursors};
+use crate::admin::Commit;
+use crate::lanes::{HolderInfo, holder_is_gone};
+use crate::snapshot::Cursor;
+use crate::{StoreError, clock};
+
+const DOING: &str = "acquiring a destination's lanes";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The token and beat of each lane, and since when they are unchanged.
+#[derive(Default)]
+struct Heartbeats(BTreeMap<(String, u32), (i64, i64, Instant)>);
+
+impl Heartbeats {
+    /// Whether nobody delivers from the lane: it has no holder, the holder is gone, or its heartbeat stopped for a lease time.
+    fn is_free(&mut self, lane: &Cursor, now: Instant) -> bool {
+        if lane.owner.is_none() || lane.holder.as_deref().is_some_and(holder_is_gone) {
+            return true;
+        }
+        let seen = self.0.entry((lane.destination.clone(), lane.lane)).or_insert((lane.token, lane.beat, now));
+        if (seen.0, seen.1) != (lane.token, lane.beat) {
+            *seen = (lane.token, lane.beat, now);
+        }
+        now.duration_since(seen.2).as_millis() >= u128::try_from(lane.lease_ms.max(1)).unwrap_or(u128::MAX)
+    }
+}
+
+impl Operator {
+    /// Runs `operation` while nobody delivers to the destination. A dry run takes no lane. A null detail writes no audit entry.
+    pub(super) fn with_lanes<T>(
+        &self,
+        action: &'static str,
+        destination: &str,
+        operation: impl FnMut(Tx<'_>) -> Result<(T, Json), StoreError>,
+    ) -> Result<T, StoreError> {
+        if self.read(|state| cursors::of(state, Some(destination)))?.is_empty() {
+            return Err(StoreError::UnknownDestination { destination: destination.into() });
+        }
+        self.with_lanes_of(action, Some(destination), operation)
+    }
+
+    /// As [`Operator::with_lanes`]; `None` takes the lanes of all destinations, of which there may be none.
+    pub(super) fn with_lanes_of<T>(
+        &self,
+        action: &'static str,
+        destination: Option<&str>,
+        mut operation: impl FnMut(Tx<'_>) -> Result<(T, Json), StoreError>,
+    ) -> Result<T, StoreError> {
+        if self.dry_run {
+            return self.transact(action, destination, Commit::DurableFirst, operation);
+        }
+        let outcome = self.wait_and_run(action, destination, &mut operation);
+        if outcome.is_err() {
+            // If this fails too, the request lapses.
+            let _ = self.withdraw(destination);
+        }
+        outcome
+    }
+
+    fn wait_and_run<T>(
+        &self,
+        action: &'static str,
+        destination: Option<&str>,
+        operation: &mut impl FnMut(Tx<'_>) -> Result<(T, Json), StoreError>,
+    ) -> Result<T, StoreError> {
+        let (began, mut heartbeats) = (clock::instant(), Heartbeats::default());
+        loop {
+            let late = (self.is_cancelled)() || clock::instant().duration_since(began) >= self.patience;
+            let lanes = self.read(|state| cursors::of(state, destination))?;
+            let now = clock::instant();
+            match lanes.iter().find(|lane| !heartbeats.is_free(lane, now)) {
+                Some(lane) if late && !self.force => {
+                    return Err(StoreError::LaneHeld {
+                        destination: lane.destination.clone(),
+                        lane: lane.lane,
+                        by: lane.holder.clone().or_else(|| lane.owner.clone()).unwrap_or_default(),
+                    });
+                }
+                Some(_) if !late => self.request(destination, lanes.len())?,
+                _ => {
+                    if let Some(answer) = self.try_run(action, destination, late, &mut heartbeats, operation)? {
+                        return Ok(answer);
+                    }
+                }
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Returns `None` if a relay has acquired a lane in the meantime.
+    fn try_run<T>(
+        &self,
+        action: &'static str,
+        destination: Option<&str>,
+        late: bool,
+        heartbeats: &mut Heartbeats,
+        operation: &mut impl FnMut(Tx<'_>) -> Result<(T, Json), StoreError>,
+    ) -> Result<Option<T>, StoreError> {
+        let tx = self.admin.begin(DOING, Commit::DurableFirst)?;
+        let now = clock::instant();
+        let held = cursors::of(&*tx, destination)?.iter().filter(|lane| !heartbeats.is_free(lane, now)).count();
+        if held > 0 && !(late && self.force) {
+            return Ok(None);
+        }
+        tx.fence(destination)?;
+        let (answer, mut detail) = operation(Tx::Write(&*tx))?;
+        if held > 0
+            && let Json::Object(detail) = &mut detail
+        {
+            detail.insert("taken_by_force".into(), held.into());
+        }
+        if !detail.is_null() {
+            tx.audit(&self.who, action, destination, &detail)?;
+        }
+        tx.withdraw_requests(destination, &self.nonce)?;
+        commit(tx, action)?;
+        Ok(Some(answer))
+    }
+
+    /// Requests the lanes, unless this operator or another one already has.
+    fn request(&self, destination: Option<&str>, lanes: usize) -> Result<(), StoreError> {
+        let mut open = self.read(|state| state.lane_requests())?;
+        open.retain(|request| destination.is_none_or(|name| *request.destination == *name));
+        if open.len() >= lanes {
+            return Ok(());
+        }
+        let patience_ms = i64::try_from(self.patience.as_millis()).unwrap_or(i64::MAX);
+        let holder = HolderInfo::current().to_json();
+        let tx = self.admin.begin(DOING, Commit::DurableFirst)?;
+        tx.request_lanes(destination, &self.nonce, &holder, patience_ms)?;
+        tx.commit()
+    }
+
+    fn withdraw(&self, destination: Option<&str>) -> Result<(), StoreError> {
+        let tx = self.admin.begin(DOING, Commit::DurableFirst)?;
+        tx.withdraw_requests(destination, &self.nonce)?;
+        tx.commit()
+    }
+}

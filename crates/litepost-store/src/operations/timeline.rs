@@ -1,0 +1,124 @@
+//! The state and history of one event at each destination.
+//!
+//! Invariant: nothing is guessed. Without a destination's routing, a delivered event and one that was not meant for it are both
+//! "settled".
+
+use litepost_core::pipeline::BlockedState;
+use litepost_core::{Event, Seq};
+
+use super::cursors::{self, Pending};
+use super::{Journey, Moment};
+use crate::StoreError;
+use crate::dead::DeadSummary;
+use crate::lanes::Routing;
+use crate::snapshot::Snapshot;
+
+/// Describes the event at `seq` for every registered destination. A pruned event is settled wherever it is not a dead letter.
+/// `routing` says what the destinations take, as far as that is known.
+pub fn journeys(state: &dyn Snapshot, seq: Seq, routing: &[Routing]) -> Result<Vec<Journey>, StoreError> {
+    let event = state.envelope(seq)?;
+    let mut found = Vec::new();
+    for destination in cursors::destinations(state)? {
+        let letters = state.dead_letters_at(&destination, seq)?;
+        let mut moments: Vec<Moment> = letters.iter().flat_map(of_letter).collect();
+        let rules = routing.iter().find(|rules| rules.destination == destination);
+        let standing = match (&event, letters.last()) {
+            (Some(event), _) if event.only_for.as_deref().is_some_and(|only| only != destination) => {
+                "elsewhere".to_owned()
+            }
+            (_, Some(letter)) if letter.replayed_at.is_some() && letter.replayed_as != Some(seq) => {
+                "replayed".to_owned()
+            }
+            (_, Some(letter)) if letter.discarded_at.is_some() => "discarded".to_owned(),
+            (_, Some(letter)) if letter.replayed_at.is_none() => "dead".to_owned(),
+            (Some(event), _) => live_state(state, &destination, event, &mut moments)?,
+            (None, _) => "settled".to_owned(),
+        };
+        let taken = rules.zip(event.as_ref()).map(|(rules, event)| rules.takes(event));
+        let standing = match standing.as_str() {
+            "settled" | "waiting" | "behind" if taken == Some(false) => "not_for_it".to_owned(),
+            "settled" => settled(state, &destination, seq, event.as_ref(), taken.is_some(), &mut moments)?,
+            _ => standing,
+        };
+        moments.sort_by_key(|moment| moment.at);
+        found.push(Journey { destination, standing, moments });
+    }
+    Ok(found)
+}
+
+/// Refines "settled", and adds the time from the receipt.
+fn settled(
+    state: &dyn Snapshot,
+    destination: &str,
+    seq: Seq,
+    event: Option<&Event>,
+    routed: bool,
+    moments: &mut Vec<Moment>,
+) -> Result<String, StoreError> {
+    let split = state.split(destination)?;
+    let (mut receipt, mut before_start) = (None, false);
+    // A pruned event may have been in any lane.
+    for lane in cursors::of(state, Some(destination))? {
+        if event.is_none_or(|event| split.lane_of(event) == lane.lane) {
+            receipt = receipt.or(state.receipt(destination, lane.lane, seq)?);
+            before_start |= lane.start_after >= seq;
+        }
+    }
+    if before_start && receipt.is_none() {
+        return Ok("before_start".to_owned());
+    }
+    if let (Some(receipt), true) = (receipt, routed) {
+        let detail = format!(
+            "at or before this time, according to the receipt for events {} to {}",
+            receipt.first, receipt.last
+        );
+        moments.push(Moment { at: receipt.to, what: "delivered".into(), detail });
+    }
+    Ok(if routed { "delivered" } else { "settled" }.to_owned())
+}
+
+/// The state of a stored event that is not a dead letter.
+fn live_state(
+    state: &dyn Snapshot,
+    destination: &str,
+    event: &Event,
+    moments: &mut Vec<Moment>,
+) -> Result<String, StoreError> {
+    let pending = Pending::read(state, destination)?;
+    if !pending.contains(state, event)? {
+        return Ok("settled".to_owned());
+    }
+    if state.is_skipped(destination, event.seq)? {
+        return Ok("skipping".to_owned());
+    }
+    let Some(key) = pending.blocked_key(state, event)?.map(|key| key.row) else { return Ok("waiting".to_owned()) };
+    if key.first < event.seq {
+        return Ok("behind".to_owned());
+    }
+    if key.state != BlockedState::Scheduled {
+        let detail = format!("{}; {}", attempts(key.attempts.into()), key.error.unwrap_or_default());
+        moments.push(Moment { at: key.blocked_at, what: "blocked".into(), detail });
+    }
+    if key.state != BlockedState::Held {
+        moments.push(Moment { at: key.next_attempt, what: "next_attempt".into(), detail: String::new() });
+    }
+    Ok(key.state.as_str().to_owned())
+}
+
+fn attempts(count: i64) -> String {
+    if count == 1 { "1 attempt".to_owned() } else { format!("{count} attempts") }
+}
+
+fn of_letter(letter: &DeadSummary) -> Vec<Moment> {
+    let number = letter.dead_id;
+    let error = letter.error.as_deref().or(letter.error_code.as_deref()).unwrap_or_default();
+    let detail = format!("dead letter {number}: {} after {}; {error}", letter.reason, attempts(letter.attempts));
+    let mut moments = vec![Moment { at: letter.dead_at, what: "dead".into(), detail }];
+    if let (Some(at), Some(replay)) = (letter.replayed_at, letter.replayed_as) {
+        moments.push(Moment { at, what: "replayed".into(), detail: format!("dead letter {number} as event {replay}") });
+    }
+    if let Some(at) = letter.discarded_at {
+        moments.push(Moment { at, what: "discarded".into(), detail: format!("dead letter {number}") });
+    }
+    moments
+}

@@ -1,0 +1,120 @@
+//! Implements the admin traits of `litepost-store` for SQLite. Only SQL is here; the rules are in that crate.
+//!
+//! Invariant: `BEGIN IMMEDIATE` excludes every other writer.
+
+pub(crate) mod audit;
+mod cursors;
+mod dead;
+mod decisions;
+mod identity;
+mod selection;
+
+use std::path::Path;
+
+use litepost_store::Snapshot;
+use litepost_store::admin::{Admin, AdminTx, Commit, LeaseAdmin, Selection};
+use litepost_store::dead::DeadFilter;
+use litepost_store::operations::Who;
+use rusqlite::{Connection, Params, Transaction, TransactionBehavior, params};
+use serde_json::Value as Json;
+
+use crate::connection::{self, Access};
+use crate::durable::Durable;
+use crate::error::{Doing as _, StoreError};
+use crate::schema;
+use crate::snapshot::SqliteSnapshot;
+
+const TAKING: &str = "acquiring a destination's lanes";
+
+/// An operator's connection.
+#[derive(Debug)]
+pub(crate) struct SqliteAdmin(pub(crate) Connection);
+
+impl SqliteAdmin {
+    pub(crate) fn open(path: &Path) -> Result<Self, StoreError> {
+        let connection = connection::open(path, Access::ReadWrite)?;
+        schema::require_current(&connection)?;
+        connection.set_prepared_statement_cache_capacity(64);
+        Ok(Self(connection))
+    }
+}
+
+impl Admin for SqliteAdmin {
+    fn snapshot(&self) -> Result<Box<dyn Snapshot + '_>, StoreError> {
+        Ok(Box::new(SqliteSnapshot::begin(&self.0)?))
+    }
+
+    fn begin(&self, doing: &'static str, commit: Commit) -> Result<Box<dyn AdminTx + '_>, StoreError> {
+        // A rollback journal without full syncs could damage the file.
+        let sync_after = commit == Commit::VisibleFirst && connection::journal_mode(&self.0)? == "wal";
+        self.0.pragma_update(None, "synchronous", if sync_after { "NORMAL" } else { "FULL" }).doing(doing)?;
+        let transaction = Transaction::new_unchecked(&self.0, TransactionBehavior::Immediate).doing(doing)?;
+        Ok(Box::new(SqliteTx { connection: &self.0, transaction: Write { transaction, doing, sync_after } }))
+    }
+
+    fn select_dead(&self, filter: &DeadFilter) -> Result<(Selection, i64), StoreError> {
+        selection::select(&self.0, filter)
+    }
+
+    fn random_id(&self) -> String {
+        crate::ids::random_identity()
+    }
+}
+
+/// An open write transaction.
+pub(crate) struct Write<'a> {
+    transaction: Transaction<'a>,
+    doing: &'static str,
+    sync_after: bool,
+}
+
+/// A snapshot that can write.
+type SqliteTx<'a> = SqliteSnapshot<'a, Write<'a>>;
+
+impl SqliteTx<'_> {
+    /// Returns the number of rows changed.
+    fn execute(&self, doing: &'static str, sql: &str, params: impl Params) -> Result<usize, StoreError> {
+        self.connection.prepare_cached(sql).and_then(|mut s| s.execute(params)).doing(doing)
+    }
+
+    fn run(&self, doing: &'static str, sql: &str, params: impl Params) -> Result<(), StoreError> {
+        self.execute(doing, sql, params).map(drop)
+    }
+}
+
+impl AdminTx for SqliteTx<'_> {
+    fn audit(&self, who: &Who, action: &str, destination: Option<&str>, detail: &Json) -> Result<(), StoreError> {
+        audit::write(self.connection, who, action, destination, detail)
+    }
+
+    fn commit(self: Box<Self>) -> Result<(), StoreError> {
+        let Write { transaction, doing, sync_after } = self.transaction;
+        transaction.commit().doing(doing)?;
+        if sync_after { Durable::default().sync(self.connection) } else { Ok(()) }
+    }
+}
+
+impl LeaseAdmin for SqliteTx<'_> {
+    fn request_lanes(
+        &self,
+        destination: Option<&str>,
+        nonce: &str,
+        holder: &str,
+        patience_ms: i64,
+    ) -> Result<(), StoreError> {
+        let sql = "INSERT OR IGNORE INTO main.litepost_wanted (destination, lane, nonce, holder, patience_ms) \
+            SELECT destination, lane, ?2, ?3, ?4 FROM main.litepost_cursor WHERE ?1 IS NULL OR destination = ?1";
+        self.run(TAKING, sql, params![destination, nonce, holder, patience_ms])
+    }
+
+    fn withdraw_requests(&self, destination: Option<&str>, nonce: &str) -> Result<(), StoreError> {
+        let sql = "DELETE FROM main.litepost_wanted WHERE (?1 IS NULL OR destination = ?1) AND nonce = ?2";
+        self.run(TAKING, sql, params![destination, nonce])
+    }
+
+    fn fence(&self, destination: Option<&str>) -> Result<(), StoreError> {
+        let sql = "UPDATE main.litepost_cursor SET owner = NULL, holder = NULL, token = token + 1, beat = beat + 1 \
+            WHERE ?1 IS NULL OR destination = ?1";
+        self.run(TAKING, sql, [destination])
+    }
+}

@@ -1,0 +1,54 @@
+//! Writes pauses, skip marks and accepted gaps.
+
+use litepost_core::{Millis, Seq};
+use litepost_store::admin::DecisionAdmin;
+use litepost_store::operations::{Pause, Scope, Who};
+use rusqlite::params;
+
+use super::SqliteTx;
+use crate::aside::all_events;
+use crate::error::StoreError;
+
+const MARKING: &str = "skipping events";
+
+impl DecisionAdmin for SqliteTx<'_> {
+    fn save_pause(&self, pause: &Pause) -> Result<(), StoreError> {
+        let sql = "INSERT OR REPLACE INTO main.litepost_pause (destination, kind, name, paused_at, actor, reason) \
+            VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
+        self.run(
+            "pausing",
+            sql,
+            params![pause.destination, pause.kind, pause.name, pause.paused_at.0, pause.actor, pause.reason],
+        )
+    }
+
+    fn delete_pause(&self, destination: &str, scope: &Scope) -> Result<(), StoreError> {
+        let sql = "DELETE FROM main.litepost_pause WHERE destination = ?1 AND kind = ?2 AND name = ?3";
+        self.run("resuming", sql, [destination, scope.kind(), scope.name()])
+    }
+
+    fn mark_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError> {
+        let sql = "INSERT OR IGNORE INTO main.litepost_skip (destination, seq) VALUES (?1, ?2)";
+        Ok(self.execute(MARKING, sql, params![destination, seq.0])? == 1)
+    }
+
+    fn mark_replaced(&self, destination: &str, seq: Seq) -> Result<(), StoreError> {
+        let sql = format!(
+            "INSERT OR IGNORE INTO main.litepost_skip (destination, seq) SELECT ?1, -?2 WHERE EXISTS (SELECT 1 FROM {} WHERE seq = ?2)",
+            all_events(self.connection)?
+        );
+        self.run(MARKING, &sql, params![destination, seq.0])
+    }
+
+    fn delete_marks(&self, destination: &str, limit: u32) -> Result<usize, StoreError> {
+        let sql = "DELETE FROM main.litepost_skip WHERE destination = ?1 AND seq IN \
+            (SELECT seq FROM main.litepost_skip WHERE destination = ?1 LIMIT ?2)";
+        self.execute("deleting skip marks", sql, params![destination, limit])
+    }
+
+    fn accept_gap(&self, first: Seq, last: Seq, who: &Who, now: Millis) -> Result<(), StoreError> {
+        let sql = "INSERT INTO main.litepost_hole (first_seq, last_seq, accepted_at, actor, reason) VALUES (?1, ?2, ?3, ?4, ?5) \
+            ON CONFLICT (first_seq) DO UPDATE SET last_seq = max(last_seq, excluded.last_seq)";
+        self.run("skipping gaps", sql, params![first.0, last.0, now.0, who.actor, who.reason])
+    }
+}

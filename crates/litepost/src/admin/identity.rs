@@ -1,0 +1,83 @@
+//! Renames and deletes destinations, and starts epochs.
+
+use std::path::Path;
+
+use litepost_core::Seq;
+use litepost_store::admin::IdentityAdmin;
+
+use super::SqliteTx;
+use crate::aside;
+use crate::error::StoreError;
+use crate::incarnation::mark_of;
+
+const RENAMING: &str = "renaming a destination";
+const NEW_EPOCH: &str = "starting a new epoch";
+
+impl SqliteTx<'_> {
+    fn set_meta(&self, doing: &'static str, name: &str, value: &str) -> Result<(), StoreError> {
+        let sql = "INSERT INTO main.litepost_meta (name, value) VALUES (?1, ?2) ON CONFLICT (name) DO UPDATE SET value = excluded.value";
+        self.run(doing, sql, [name, value])
+    }
+}
+
+impl IdentityAdmin for SqliteTx<'_> {
+    fn move_destination(&self, from: &str, to: &str) -> Result<usize, StoreError> {
+        let token = "UPDATE main.litepost_cursor SET token = 1 + \
+            (SELECT max(token) FROM main.litepost_cursor WHERE destination IN (?1, ?2)) WHERE destination = ?1";
+        self.run(RENAMING, token, [from, to])?;
+        let mut rows = 0;
+        for table in self.tables_with("destination")? {
+            if !["main.\"litepost_pause\"", "main.\"litepost_receipt_imported\""].contains(&&*table) {
+                self.run(RENAMING, &format!("DELETE FROM {table} WHERE destination = ?1"), [to])?;
+            }
+            let moved = format!("UPDATE OR REPLACE {table} SET destination = ?2 WHERE destination = ?1");
+            rows += self.execute(RENAMING, &moved, [from, to])?;
+        }
+        // A replay names its destination in its row of the log, which is immutable. Readers look the new name up by position.
+        for table in self.tables_with("only_for")? {
+            let sql = format!(
+                "INSERT OR REPLACE INTO main.litepost_meta (name, value) SELECT 'only_for:' || seq, ?2 FROM {table} WHERE {} = ?1",
+                crate::log::only_for!()
+            );
+            self.run(RENAMING, &sql, [from, to])?;
+        }
+        aside::routes::rename(self.connection, from, to)?;
+        Ok(rows)
+    }
+
+    fn set_state_name(&self, destination: &str, name: &str) -> Result<(), StoreError> {
+        self.set_meta(RENAMING, &format!("state_name:{destination}"), name)
+    }
+
+    fn set_renaming(&self, from: &str, to: Option<&str>) -> Result<(), StoreError> {
+        match to {
+            Some(to) => self.set_meta(RENAMING, &format!("renaming:{from}"), to),
+            None => self.run(RENAMING, "DELETE FROM main.litepost_meta WHERE name = 'renaming:' || ?1", [from]),
+        }
+    }
+
+    fn delete_destination(&self, destination: &str) -> Result<(), StoreError> {
+        let settled = aside::is_available(self.connection)?.then_some("settled");
+        ["cursor", "blocked", "tally", "receipt", "pause", "wanted"].into_iter().chain(settled).try_for_each(|table| {
+            self.run(
+                "forgetting a destination",
+                &format!("DELETE FROM main.litepost_{table} WHERE destination = ?1"),
+                [destination],
+            )
+        })
+    }
+
+    fn begin_epoch(&self, epoch: i64, head: Seq) -> Result<(), StoreError> {
+        self.set_meta(NEW_EPOCH, "epoch", &epoch.to_string())?;
+        self.run(
+            NEW_EPOCH,
+            "UPDATE main.litepost_meta SET value = lower(hex(randomblob(8))) WHERE name = 'incarnation'",
+            [],
+        )?;
+        if let Some(mark) = self.connection.path().and_then(|path| mark_of(Path::new(path))) {
+            self.set_meta(NEW_EPOCH, "file_mark", &mark)?;
+        }
+        self.run(NEW_EPOCH, "DELETE FROM main.litepost_split", [])?;
+        self.run(NEW_EPOCH, "DELETE FROM main.litepost_receipt WHERE last_seq > ?1", [head.0])
+    }
+}

@@ -1,0 +1,274 @@
+//! The reads of the operator rules.
+
+use std::ops::ControlFlow;
+
+use litepost_core::pipeline::{BlockedLine, BlockedState, Decisions};
+use litepost_core::{Event, Line, LineKind, Millis, Seq};
+use litepost_store::admin::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
+use litepost_store::dead::DeadSummary;
+use litepost_store::lanes::{Routing, Wish};
+use litepost_store::operations::{AuditEntry, Scope};
+use litepost_store::snapshot::BlockedKey;
+use rusqlite::types::Value as Bound;
+use rusqlite::{Params, Row, params, params_from_iter};
+use serde_json::Value as Json;
+
+use super::cursors::{BLOCKED_KEYS, blocked_key};
+use super::dead::{SUMMARY, summary};
+use super::{SqliteSnapshot, text};
+use crate::aside::{self, all_events};
+use crate::error::{Doing as _, StoreError};
+use crate::lanes;
+use crate::log::only_for;
+
+const EVENTS: &str = "reading the log";
+const STATE: &str = "reading the delivery state";
+const DEAD: &str = "reading the dead letters";
+
+impl<Tx> SqliteSnapshot<'_, Tx> {
+    /// The quoted names of litepost's tables that have `column`. The audit trail keeps the names of its time, and a ledger in this
+    /// file belongs to the outboxes that deliver into it, so both are left out.
+    pub(crate) fn tables_with(&self, column: &str) -> Result<Vec<String>, StoreError> {
+        let sql = "SELECT printf('main.\"%w\"', name) FROM main.sqlite_master t WHERE type = 'table' AND name GLOB 'litepost_*' \
+            AND name <> 'litepost_audit' AND name NOT GLOB 'litepost_ledger*' \
+            AND EXISTS (SELECT 1 FROM pragma_table_info(t.name) c WHERE c.name = ?1)";
+        self.rows(STATE, sql, [column], |row| row.get(0))
+    }
+
+    fn each_row(
+        &self,
+        doing: &'static str,
+        sql: &str,
+        params: impl Params,
+        mut visit: impl FnMut(&Row<'_>) -> rusqlite::Result<ControlFlow<()>>,
+    ) -> Result<(), StoreError> {
+        let mut statement = self.connection.prepare_cached(sql).doing(doing)?;
+        let mut rows = statement.query(params).doing(doing)?;
+        while let Some(row) = rows.next().doing(doing)? {
+            if visit(row).doing(doing)?.is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// The FROM and WHERE of the stored events for destination `?1`, after `?2` and up to `?3`.
+    fn addressed(&self) -> Result<String, StoreError> {
+        Ok(format!(
+            "FROM {} WHERE seq > ?2 AND seq <= ?3 AND coalesce({}, ?1) = ?1",
+            all_events(self.connection)?,
+            only_for!()
+        ))
+    }
+}
+
+impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
+    fn each_envelope(&self, after: Seq, last: Seq, visit: &mut dyn FnMut(Event)) -> Result<(), StoreError> {
+        aside::each_envelope(self.connection, after, last, visit)
+    }
+
+    fn positions(
+        &self,
+        destination: &str,
+        scope: &Scope,
+        after: Seq,
+        last: Seq,
+        limit: u32,
+    ) -> Result<Vec<Seq>, StoreError> {
+        let sql = format!(
+            "SELECT seq {} AND (?4 <> 'topic' OR topic = ?5) AND (?4 <> 'key' OR key = ?5) ORDER BY seq LIMIT ?6",
+            self.addressed()?
+        );
+        self.rows(EVENTS, &sql, params![destination, after.0, last.0, scope.kind(), scope.name(), limit], |row| {
+            row.get(0).map(Seq)
+        })
+    }
+
+    fn count_events(&self, destination: &str, after: Seq, last: Seq) -> Result<i64, StoreError> {
+        self.number(EVENTS, &format!("SELECT count(*) {}", self.addressed()?), params![destination, after.0, last.0])
+    }
+
+    fn count_topics(&self, after: Seq, last: Seq) -> Result<Vec<(Vec<u8>, i64)>, StoreError> {
+        let sql =
+            "SELECT topic, count(*) FROM main.litepost_outbox NOT INDEXED WHERE seq > ?1 AND seq <= ?2 GROUP BY topic";
+        self.rows(EVENTS, sql, [after.0, last.0], |row| {
+            Ok((row.get_ref(0)?.as_bytes().unwrap_or_default().to_vec(), row.get(1)?))
+        })
+    }
+
+    fn first_since(&self, time: Millis, from: Seq) -> Result<Option<Seq>, StoreError> {
+        let sql = concat!(
+            "SELECT seq FROM main.litepost_outbox NOT INDEXED WHERE seq >= ?2 AND ",
+            crate::stored::millis!("created_at"),
+            " >= ?1 ORDER BY seq LIMIT 1"
+        );
+        self.row(EVENTS, sql, [time.0, from.0], |row| row.get(0).map(Seq))
+    }
+
+    fn gaps(&self, after: Seq) -> Result<Vec<(Seq, Seq)>, StoreError> {
+        let sql = "SELECT before + 1, seq - 1 FROM \
+            (SELECT seq, lag(seq, 1, ?1) OVER (ORDER BY seq) AS before FROM main.litepost_outbox WHERE seq > ?1) \
+            WHERE seq <> before + 1";
+        self.rows("checking for gaps", sql, [after.0], |row| Ok((Seq(row.get(0)?), Seq(row.get(1)?))))
+    }
+
+    fn aside_upto(&self) -> Result<Seq, StoreError> {
+        aside::upto(self.connection)
+    }
+
+    fn can_set_aside(&self) -> Result<bool, StoreError> {
+        aside::is_available(self.connection)
+    }
+
+    fn free_bytes(&self) -> Result<Option<i64>, StoreError> {
+        crate::limits::free_bytes(self.connection)
+    }
+
+    fn keys(&self, filter: &KeyFilter<'_>, limit: u32) -> Result<Vec<Blocked>, StoreError> {
+        let (conditions, values) = key_conditions(filter);
+        let sql = format!("{BLOCKED_KEYS} WHERE {conditions} ORDER BY +first_seq LIMIT {limit}");
+        self.rows(STATE, &sql, params_from_iter(values), blocked_key)?.into_iter().map(parse_key).collect()
+    }
+
+    fn key_totals(&self, filter: &KeyFilter<'_>) -> Result<KeyTotals, StoreError> {
+        let (conditions, values) = key_conditions(filter);
+        let sql = format!(
+            "SELECT count(*), coalesce(sum(waiting), 0), min(first_seq) FROM main.litepost_blocked WHERE {conditions}"
+        );
+        let totals = self.row(STATE, &sql, params_from_iter(values), |row| <(u32, i64, Option<i64>)>::try_from(row))?;
+        let (keys, events, first) = totals.unwrap_or_default();
+        Ok(KeyTotals { keys: keys as usize, events, first: first.map(Seq) })
+    }
+
+    fn settled_in_keys(&self, destination: &str) -> Result<Vec<Seq>, StoreError> {
+        aside::reroute::settled(self.connection, destination)
+    }
+
+    fn routing(&self, destination: &str, lane: u32) -> Result<Option<Routing>, StoreError> {
+        Ok(aside::routes::open(self.connection, destination, lane)?.map(|route| route.routing))
+    }
+
+    fn decisions(&self, destination: &str) -> Result<Decisions, StoreError> {
+        lanes::decisions(self.connection, destination)
+    }
+
+    fn is_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError> {
+        let sql = "SELECT count(*) FROM main.litepost_skip WHERE destination = ?1 AND seq = ?2";
+        Ok(self.number(STATE, sql, params![destination, seq.0])? > 0)
+    }
+
+    fn lane_requests(&self) -> Result<Vec<Wish>, StoreError> {
+        lanes::wishes(self.connection, None)
+    }
+
+    fn dead_summary(&self, dead_id: i64) -> Result<Option<(DeadSummary, i64)>, StoreError> {
+        let sql = format!(
+            "SELECT {SUMMARY}, octet_length(payload) + coalesce(octet_length(headers), 0) FROM main.litepost_dead WHERE dead_id = ?1"
+        );
+        self.row(DEAD, &sql, [dead_id], |row| Ok((summary(row)?, row.get(15)?)))
+    }
+
+    fn each_dead_before(
+        &self,
+        destination: &str,
+        before: Seq,
+        visit: &mut dyn FnMut(DeadSummary) -> ControlFlow<()>,
+    ) -> Result<(), StoreError> {
+        let sql =
+            format!("SELECT {SUMMARY} FROM main.litepost_dead WHERE destination = ?1 AND seq < ?2 ORDER BY seq DESC");
+        self.each_row(DEAD, &sql, params![destination, before.0], |row| summary(row).map(&mut *visit))
+    }
+
+    fn delivered_topics(&self, destination: &str) -> Result<Vec<String>, StoreError> {
+        let sql = "SELECT topic FROM main.litepost_tally WHERE destination = ?1 AND delivered > 0";
+        self.rows(STATE, sql, [destination], |row| text(row, 0))
+    }
+
+    fn audit_entries(
+        &self,
+        destination: Option<&str>,
+        action: Option<&str>,
+        limit: u32,
+    ) -> Result<Vec<AuditEntry>, StoreError> {
+        let sql = "SELECT * FROM (SELECT audit_id, at, actor, action, destination, reason, detail FROM main.litepost_audit \
+            WHERE (?1 IS NULL OR destination = ?1) AND (?2 IS NULL OR action = ?2) ORDER BY audit_id DESC LIMIT ?3) ORDER BY audit_id";
+        self.rows("reading the audit trail", sql, params![destination, action, limit], |row| {
+            let (audit_id, at, actor, action, destination, reason, detail): (_, _, _, _, _, _, String) =
+                row.try_into()?;
+            let detail = serde_json::from_str(&detail).unwrap_or(Json::String(detail));
+            Ok(AuditEntry { audit_id, at: Millis(at), actor, action, destination, reason, detail })
+        })
+    }
+
+    fn unfinished_renames(&self) -> Result<Vec<(String, String)>, StoreError> {
+        let sql = "SELECT substr(name, 10), value FROM main.litepost_meta WHERE name GLOB 'renaming:*'";
+        self.rows(STATE, sql, [], |row| row.try_into())
+    }
+
+    fn state_name(&self, destination: &str) -> Result<String, StoreError> {
+        let sql = "SELECT value FROM main.litepost_meta WHERE name = 'state_name:' || ?1";
+        let name = self.row("reading a destination's original name", sql, [destination], |row| row.get(0))?;
+        Ok(name.unwrap_or_else(|| destination.to_owned()))
+    }
+
+    fn count_state(&self, destination: &str) -> Result<usize, StoreError> {
+        let count =
+            |table| self.number(STATE, &format!("SELECT count(*) FROM {table} WHERE destination = ?1"), [destination]);
+        let rows = self.tables_with("destination")?.into_iter().map(count).sum::<Result<i64, _>>()?;
+        Ok(usize::try_from(rows).unwrap_or(usize::MAX))
+    }
+
+    fn each_value(&self, field: Field, visit: &mut dyn FnMut(&str) -> ControlFlow<()>) -> Result<(), StoreError> {
+        let (dead, events) = ("main.litepost_dead", all_events(self.connection)?);
+        let (column, tables) = match field {
+            Field::Destination => ("destination", vec!["main.litepost_cursor", "main.litepost_audit", dead]),
+            Field::Topic => ("topic", vec!["main.litepost_pruned", events]),
+            Field::Key => ("key", vec![events]),
+            Field::DeadTopic => ("topic", vec![dead]),
+            Field::DeadKey => ("key", vec![dead]),
+            Field::DeadType => ("type", vec![dead]),
+            Field::DeadErrorCode => ("error_code", vec![dead]),
+        };
+        let queries: Vec<String> = tables.iter().map(|table| format!("SELECT {column} FROM {table}")).collect();
+        self.each_row("checking the selection", &queries.join(" UNION ALL "), [], |row| {
+            Ok(row
+                .get_ref(0)?
+                .as_bytes()
+                .map_or(ControlFlow::Continue(()), |bytes| visit(&String::from_utf8_lossy(bytes))))
+        })
+    }
+}
+
+/// The conditions that `filter` sets, and their values. `+first_seq` keeps SQLite on the primary key.
+pub(crate) fn key_conditions(filter: &KeyFilter<'_>) -> (String, Vec<Bound>) {
+    let text = |value: Option<&str>| value.map(|value| Bound::Text(value.to_owned()));
+    let all = [
+        ("destination = ?", text(Some(filter.destination))),
+        ("lane = ?", filter.lane.map(Bound::from)),
+        ("line_kind = ?", text(filter.line.map(|line| line.0))),
+        ("line = ?", text(filter.line.map(|line| line.1))),
+        ("state = ?", text(filter.state.map(BlockedState::as_str))),
+        ("error_code = ?", text(filter.error_code)),
+        ("+first_seq > ?", filter.after.map(|seq| seq.0.into())),
+        ("+first_seq <= ?", filter.last.map(|seq| seq.0.into())),
+        ("waiting > ?", filter.has_events.then_some(Bound::Integer(0))),
+    ];
+    let (set, values): (Vec<_>, _) = all.into_iter().filter_map(|(sql, value)| Some((sql, value?))).unzip();
+    (set.join(" AND "), values)
+}
+
+fn parse_key(key: BlockedKey) -> Result<Blocked, StoreError> {
+    let bad = |column| StoreError::BadState { table: "litepost_blocked", column };
+    let row = BlockedLine {
+        first: key.first,
+        waiting: key.events,
+        state: BlockedState::parse(&key.state).ok_or_else(|| bad("state"))?,
+        attempts: key.attempts.try_into().map_err(|_| bad("attempts"))?,
+        error_code: key.error_code,
+        error: key.error,
+        blocked_at: key.blocked_at,
+        next_attempt: key.next_attempt,
+    };
+    let kind = LineKind::parse(&key.kind).ok_or_else(|| bad("line_kind"))?;
+    Ok(Blocked { lane: key.lane, line: Line { kind, name: key.name.into() }, row })
+}
