@@ -14,6 +14,7 @@ use crate::horizon::{Horizon, cutoff_of};
 use crate::ident::Scope;
 use crate::inbox::Inbox;
 use crate::moment::Moment;
+use crate::sql::Dialect;
 
 /// Markers per transaction, unless the caller says otherwise.
 const BATCH: u32 = 1_000;
@@ -180,6 +181,10 @@ impl Cleaner {
                 }
             };
             if batch.deleted == 0 {
+                // InnoDB may lock more markers than a batch deletes, so two cleaners can each pass over the other's.
+                if matches!(D::DIALECT, Dialect::MySql) && std::mem::replace(&mut low, Moment::MIN) != Moment::MIN {
+                    continue;
+                }
                 return Ok(deleted);
             }
             deleted += batch.deleted;
@@ -268,13 +273,14 @@ impl fmt::Debug for Cleaner {
 mod tests {
     use super::*;
     use crate::driver::{Batch, Totals};
-    use crate::sql::Dialect;
 
     /// A database that answers each batch with so many deadlocks first.
     struct Deadlocks {
         each: u32,
         left: u32,
         batches: u64,
+        /// The oldest markers, which are locked until the others are deleted.
+        locked: u64,
     }
 
     fn deadlock() -> InboxError {
@@ -304,9 +310,12 @@ mod tests {
             Ok(None)
         }
 
-        async fn delete(&mut self, _: &Inbox, _: Page<'_>) -> Result<Batch, InboxError> {
-            let deleted = self.answer()?;
-            Ok(Batch { deleted, latest: None })
+        async fn delete(&mut self, _: &Inbox, page: Page<'_>) -> Result<Batch, InboxError> {
+            let mut deleted = self.answer()?;
+            if deleted == 0 && page.low == Moment::MIN {
+                deleted = std::mem::take(&mut self.locked);
+            }
+            Ok(Batch { deleted, latest: Some(Moment::from_micros(1)) })
         }
 
         async fn count(&mut self, _: &Inbox, _: Moment, _: Filter<'_>) -> Result<u64, InboxError> {
@@ -328,7 +337,7 @@ mod tests {
 
     impl Deadlocks {
         fn new(each: u32) -> Self {
-            Self { each, left: each, batches: 3 }
+            Self { each, left: each, batches: 3, locked: 0 }
         }
 
         fn answer(&mut self) -> Result<u64, InboxError> {
@@ -357,6 +366,14 @@ mod tests {
         assert_eq!(cleaner.run(&mut never).await.unwrap_err().sqlstate(), Some("40001"));
         let mut never = Deadlocks::new(CONFLICTS_MAX + 1);
         assert_eq!(inbox.forget_scope(&mut never, &scope).await.unwrap_err().sqlstate(), Some("40001"));
+    }
+
+    #[tokio::test]
+    async fn markers_that_were_locked_when_the_run_passed_them_are_deleted_at_its_end() {
+        let inbox = Inbox::new("inbox").unwrap();
+        let horizon = Horizon::new(Duration::from_secs(60), Duration::ZERO);
+        let mut cleaner = Cleaner::new(&inbox, Duration::from_secs(3_600), horizon).unwrap();
+        assert_eq!(cleaner.run(&mut Deadlocks { locked: 7, ..Deadlocks::new(0) }).await.unwrap().deleted, 37);
     }
 
     #[test]

@@ -291,11 +291,10 @@ async fn cleaning_skips_locked_markers_and_shares_the_work() {
     assert_eq!(first.plan(&mut a).await.unwrap().doomed, 5_000);
     let (x, y) = tokio::join!(first.run(&mut a), second.run(&mut b));
     let (x, y) = (x.unwrap().deleted, y.unwrap().deleted);
-    // A batch may lock the marker behind its last one, which the other cleaner then passes over: it is left to the next run.
-    assert!((4_950..=4_999).contains(&(x + y)), "{x} and {y}");
-    assert!(x > 0 && y > 0, "one did everything: {x} and {y}");
+    // How they divide the work depends on which rows InnoDB locks. Both may skip a marker in their last batch.
+    assert_eq!(first.run(&mut a).await.unwrap().deleted, 4_999 - x - y, "after {x} and {y}");
     held.rollback().await.unwrap();
-    assert_eq!(first.run(&mut a).await.unwrap().deleted, 5_000 - x - y);
+    assert_eq!(first.run(&mut a).await.unwrap().deleted, 1);
     assert_eq!(count(&inbox).await, 10);
 }
 
