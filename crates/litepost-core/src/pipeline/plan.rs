@@ -19,6 +19,9 @@ const RELEASE_AT_ONCE: usize = 64;
 /// Delivered and not on its way to the disk: at most so many events, and so many bytes. As much again may be on its way.
 const UNSAVED_EVENTS_MAX: i64 = 32_768;
 const UNSAVED_BYTES_MAX: usize = 8 << 20;
+/// Reading stops at this many unsaved dead letters. Events can expire much faster than they are saved, and one settlement holds
+/// the write lock for all of its letters.
+const UNSAVED_DEAD_MAX: usize = 2_000;
 
 impl Pipeline {
     /// The next thing to do. Call until it answers [`Action::Wait`] or [`Action::Finished`].
@@ -84,7 +87,7 @@ impl Pipeline {
     fn next_read(&mut self) -> Option<Action> {
         // With nothing on its way only reading goes on: the ranges found on disk may be many.
         let few_ranges = self.acked_above.as_slice().len() <= self.config.ranges_max || self.quiet();
-        let is_busy = self.reading || self.scout.sent.is_some();
+        let is_busy = self.reading || self.scout.sent.is_some() || self.unsaved.dead() >= UNSAVED_DEAD_MAX;
         if is_busy || self.hole.is_some() || self.window >= self.config.window_bytes || !few_ranges {
             return None;
         }

@@ -50,6 +50,10 @@ impl Unsaved {
         self.touch(now);
     }
 
+    pub(super) fn dead(&self) -> usize {
+        self.dead.len()
+    }
+
     pub(super) fn weight(&self) -> usize {
         self.weight
     }

@@ -334,6 +334,26 @@ fn what_expires_before_it_could_leave_is_a_dead_letter_and_never_tried() {
     assert_eq!((early.dead.len(), early.delivered), (0, 1), "in time");
 }
 
+#[test]
+fn expired_events_are_read_no_faster_than_their_dead_letters_are_saved() {
+    let Bench { mut pipeline, now, .. } = Bench::new(PipelineConfig::default(), Vec::new());
+    let expired = |seq| Event { expires_at: Some(Millis(1)), ..Event::new(Seq(seq), "id", "orders", "{}") };
+    let (mut saving, mut sizes) = (None, Vec::new());
+    while sizes.len() < 3 {
+        match pipeline.poll(now) {
+            Action::Read { after } if after.0 < 50_000 => {
+                pipeline.chunk(&Chunk::new((1..=1_000).map(|n| expired(after.0 + n)).collect()), now);
+            }
+            Action::Settle(settlement) => {
+                sizes.push(settlement.dead.len());
+                saving = settlement.id;
+            }
+            _ => pipeline.settled(saving.take().unwrap()),
+        }
+    }
+    assert_eq!(sizes, [1_000, 2_000, 2_000]);
+}
+
 /// Applied out of order, then the relay died before it had settled it; meanwhile its time has passed. And the other way
 /// round: a mark that is further on says nothing about an event that was not applied.
 #[test]
