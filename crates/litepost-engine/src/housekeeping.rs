@@ -1,8 +1,7 @@
-//! Writes receipts of what was delivered, and deletes what nobody needs any more.
+//! Writes receipts of what was delivered, and deletes what nothing needs any more.
 //!
-//! Done by the writer between settlements, in rounds. Invariants: producers have the file to themselves for most of the time,
-//! unless pruning has been behind for a while: then the file grows, and would go on growing. A backlog that is being delivered
-//! comes first, for a while.
+//! The writer does this between settlements, in rounds. Invariants: while other programs write, they have the outbox to
+//! themselves for most of the time, unless pruning has been behind for a while; delivering a backlog comes first, for a while.
 
 use std::time::Duration;
 
@@ -35,6 +34,10 @@ const GIVES_WAY_MS: i64 = 10_000;
 const REST: Duration = Duration::from_millis(100);
 /// While pruning is behind.
 const REST_BEHIND: Duration = Duration::from_millis(20);
+/// While pruning is behind and no other program writes: only the lanes' requests need a turn.
+const REST_ALONE: Duration = Duration::from_millis(2);
+/// How long another program counts as writing after its last commit was seen.
+const SHARED_FOR_MS: i64 = 10_000;
 /// A round that ends with more to do has deleted this many events at least when pruning is behind.
 const ROWS_BEHIND: u32 = RECEIPT_ROWS / 4;
 /// So many such rounds in a row are no burst any more: about two seconds.
@@ -60,14 +63,18 @@ pub struct Housekeeping {
     gives_way_since: Option<Millis>,
     /// For how long they have, and not made up for it.
     gave_way_ms: i64,
+    /// Until when other programs count as writing.
+    shared_until: Millis,
+    /// Whether the last rounds go on until everything is pruned.
+    until_idle: bool,
     /// What kept rounds from being done last.
     trouble: String,
 }
 
 impl Housekeeping {
-    /// A round is due early once `cleanup_every` events are settled.
+    /// A round is due early once `cleanup_every` events are settled. With `until_idle`, the relay prunes all it can before it ends.
     #[must_use]
-    pub fn new(database: String, keep: Retention, cleanup_every: i64) -> Self {
+    pub fn new(database: String, keep: Retention, cleanup_every: i64, until_idle: bool) -> Self {
         Self {
             keep,
             database,
@@ -79,6 +86,8 @@ impl Housekeeping {
             foremost: None,
             gives_way_since: None,
             gave_way_ms: 0,
+            shared_until: Millis(0),
+            until_idle,
             trouble: String::new(),
         }
     }
@@ -101,7 +110,15 @@ impl Housekeeping {
 
     /// How long to leave the file to others behind a round.
     pub(crate) fn rest(&self) -> Duration {
-        if self.behind < PATIENCE { REST } else { REST_BEHIND }
+        match self.behind {
+            1.. if self.is_alone() => REST_ALONE,
+            PATIENCE.. => REST_BEHIND,
+            _ => REST,
+        }
+    }
+
+    fn is_alone(&self) -> bool {
+        clock::mono() >= self.shared_until
     }
 
     /// A round, if one is due. True when there was something to do.
@@ -115,7 +132,7 @@ impl Housekeeping {
         let store = connection.lanes();
         let now = clock::mono();
         if self.gives_way(store, now) {
-            self.rests_until = now.plus(in_ms(REST));
+            (self.rests_until, self.behind) = (now.plus(in_ms(REST)), 0);
             return true;
         }
         let settled = std::mem::take(&mut self.settled);
@@ -138,15 +155,19 @@ impl Housekeeping {
             if taken >= self.last_rounds_ms(stop.is_cancelled()) {
                 return;
             }
-            if taken >= LAST_ROUNDS_MS {
+            if taken >= LAST_ROUNDS_MS && !self.is_alone() {
                 std::thread::sleep(REST_BEHIND);
             }
         }
     }
 
     fn last_rounds_ms(&self, in_haste: bool) -> i64 {
-        // The time that was given to a backlog is taken now.
-        LAST_ROUNDS_MS + if in_haste { 0 } else { self.gave_way_ms }
+        match (in_haste, self.until_idle) {
+            (true, _) => LAST_ROUNDS_MS,
+            (false, true) => i64::MAX,
+            // The time that was given to a backlog is taken now.
+            (false, false) => LAST_ROUNDS_MS + self.gave_way_ms,
+        }
     }
 
     /// Whether lanes come first that are at work on a backlog.
@@ -179,7 +200,11 @@ impl Housekeeping {
     fn round(&mut self, store: &mut dyn LaneWrite) -> bool {
         let unwritten = self.write_receipts(store);
         let more_aside = self.tend_aside(store);
+        let before = store.data_version().ok();
         let (rows, batches) = self.prune(store);
+        if store.data_version().ok() != before {
+            self.shared_until = clock::mono().plus(SHARED_FOR_MS);
+        }
         self.deleted(rows, batches);
         if unwritten == 0 && batches < PRUNE_BATCHES {
             self.caught_up();
@@ -261,7 +286,7 @@ mod tests {
 
     #[test]
     fn rounds_give_way_to_a_backlog_for_a_while_and_make_up_for_it_at_the_end() {
-        let mut housekeeping = Housekeeping::new(String::new(), Retention::default(), 500);
+        let mut housekeeping = Housekeeping::new(String::new(), Retention::default(), 500, false);
         let way = |h: &mut Housekeeping, waiting, at| h.gives_way_to(waiting, Millis(at));
         let house = &mut housekeeping;
         assert!(!way(house, BACKLOG_EVENTS - 1, 0), "that is how a busy outbox looks");
@@ -278,7 +303,8 @@ mod tests {
 
     #[test]
     fn rests_become_short_only_when_pruning_is_behind_for_long_and_long_again_when_it_has_caught_up() {
-        let mut housekeeping = Housekeeping::new(String::new(), Retention::default(), 500);
+        let mut housekeeping = Housekeeping::new(String::new(), Retention::default(), 500, false);
+        housekeeping.shared_until = Millis(i64::MAX);
         let mut rests = |rounds: u32, rows, batches| {
             (0..rounds).for_each(|_| housekeeping.deleted(rows, batches));
             housekeeping.rest()
@@ -287,5 +313,13 @@ mod tests {
         assert_eq!(rests(1, ROWS_BEHIND, PRUNE_BATCHES), REST_BEHIND);
         assert_eq!(rests(1, RECEIPT_ROWS - 500, PRUNE_BATCHES - 1), REST, "nothing was left");
         assert_eq!(rests(PATIENCE, ROWS_BEHIND - 1, PRUNE_BATCHES), REST, "the disk is slow");
+    }
+
+    #[test]
+    fn pruning_that_is_behind_does_not_rest_for_programs_that_do_not_write() {
+        let mut housekeeping = Housekeeping::new(String::new(), Retention::default(), 500, false);
+        assert_eq!(housekeeping.rest(), REST);
+        housekeeping.deleted(RECEIPT_ROWS, PRUNE_BATCHES);
+        assert_eq!(housekeeping.rest(), REST_ALONE);
     }
 }

@@ -125,6 +125,9 @@ pub trait LaneWrite: Send {
     /// Takes up to `steps` steps of classifying, expiring and deleting events that are set aside.
     fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError>;
 
+    /// A number that changes when another program commits, and not by [`LaneWrite::prune_some`].
+    fn data_version(&mut self) -> Result<i64, StoreError>;
+
     /// Deletes some of the oldest events that nothing needs, without delaying producers for long.
     fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError>;
 }

@@ -43,6 +43,7 @@ pub(super) fn open(
     unrouted: UnroutedRetention,
     stop: CancellationToken,
     session: CancellationToken,
+    until_idle: bool,
 ) -> Result<Opened, StoreError> {
     let path = &config.path;
     let file = Arc::new(OpenFile::new(path, session));
@@ -67,7 +68,7 @@ pub(super) fn open(
     let outbox: Arc<dyn Outbox> =
         Arc::new(SqliteOutbox { store: SqliteStore::new(path), file: Arc::clone(&file), notifier });
     let lanes = SqliteLanes { store, queue, wal: Wal::of(path), unrouted, path: path.clone() };
-    let house = Housekeeping::new(outbox.store().id(), config.retention, config.cleanup_every);
+    let house = Housekeeping::new(outbox.store().id(), config.retention, config.cleanup_every, until_idle);
     let no_thread = |error: std::io::Error| StoreError::CannotOpen { path: path.clone(), reason: error.to_string() };
     let writer = Writer::start(Box::new(lanes), Arc::clone(&outbox), house, stop).map_err(no_thread)?;
     let reader = Reader::start(Box::new(log), Arc::clone(&outbox), config.durable_reads, share).map_err(no_thread)?;

@@ -8,6 +8,7 @@ use litepost_store::lanes::Routing;
 use litepost_store::{LaneWrite, LogRead, StoreError};
 
 use super::{Acquire, Beat, CursorRow, LaneStore, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
+use crate::error::Doing as _;
 use crate::log::LogReader;
 
 impl LogRead for LogReader {
@@ -146,6 +147,10 @@ impl LaneWrite for LaneStore {
 
     fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError> {
         Self::tend_aside(self, steps, now_wall)
+    }
+
+    fn data_version(&mut self) -> Result<i64, StoreError> {
+        self.sweeper()?.0.pragma_query_value(None, "data_version", |row| row.get(0)).doing("checking for commits")
     }
 
     fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError> {

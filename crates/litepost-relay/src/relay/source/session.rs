@@ -144,8 +144,8 @@ impl Source {
         }
         let (config, unrouted) = (self.config.clone(), self.unrouted.clone());
         let (notifier, share, end) = (Arc::clone(&self.notifier), self.share.clone(), self.end.clone());
-        let session = self.stop.clone();
-        let open = move || sqlite::open(&config, notifier, share, unrouted, end, session);
+        let (session, until_idle) = (self.stop.clone(), self.until_idle);
+        let open = move || sqlite::open(&config, notifier, share, unrouted, end, session, until_idle);
         match tokio::task::spawn_blocking(open).await {
             Ok(opened) => opened,
             Err(error) => Err(StoreError::CannotOpen { path: self.config.path.clone(), reason: error.to_string() }),
