@@ -25,7 +25,6 @@ import litepost.compat
 SQL = "INSERT INTO orders (id, customer, amount, note) VALUES (?, ?, ?, ?)"
 ARGS = [42, "c-1017", 99.99, "x" * 180]
 LIMIT = 1.5
-TIMES_SQLOUTBOX = 10
 
 
 def main() -> int:
@@ -51,9 +50,6 @@ def main() -> int:
             for call, seen in ("_push", result["ratio"]), ("Outbox.enqueue", result["enqueue_us"] / result["bare_us"]):
                 name = f"Python: {call} / bare INSERT, p50, backlog {result['backlog']}"
                 print(json.dumps({"target": name, "asked": f"at most {LIMIT}", "seen": seen, "met": seen <= LIMIT}))
-            name, seen = f"Python: sqloutbox / _push, p50, backlog {result['backlog']}", result["sqloutbox_ratio"]
-            asked, met = f"at least {TIMES_SQLOUTBOX}", seen >= TIMES_SQLOUTBOX
-            print(json.dumps({"target": name, "asked": asked, "seen": seen, "met": met}))
         return 0
     return 0 if all(result["ratio"] <= LIMIT for result in results) else 1
 

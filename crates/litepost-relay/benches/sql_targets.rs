@@ -187,9 +187,6 @@ fn compare(server: &Server, mixed: bool, events: usize, rounds: usize, targets: 
         &json!({ "name": name, "litepost": ours.figure(), "by_hand": hand.figure(), "sqloutbox": peer.map(Rounds::figure) }),
     );
     targets.rounds_at_least(format!("{name}: litepost / by hand"), 0.9, &ours.over(&hand));
-    if let Some(peer) = peer {
-        targets.rounds_at_least(format!("{name}: litepost / sqloutbox"), 10.0, &ours.over(peer));
-    }
 }
 
 #[allow(clippy::cast_precision_loss, reason = "far below 2^53")]

@@ -59,7 +59,7 @@ pub(crate) fn run(targets: &mut Targets) {
         poisoned(Shape { events: if quick() { 40_000 } else { 500_000 }, ..base }, targets);
     }
     if named("life") {
-        life::beside_peers(targets);
+        life::beside_peers();
     }
 }
 

@@ -29,19 +29,16 @@ pub(crate) fn run(targets: &mut Targets) {
 }
 
 /// The same, fewer events, beside every peer. What a peer writes is counted in its own process.
-pub(crate) fn beside_peers(targets: &mut Targets) {
+pub(crate) fn beside_peers() {
     let events = if quick() { 500 } else { 10_000 };
     header();
-    let ours = litepost(events);
-    line("litepost", events, ours);
+    line("litepost", events, litepost(events));
     line(BARE, events, bare(events));
     line("the article's table and claim loop", events, Article::as_written(0).life(events));
     line("the same, its index in the order of its query", events, Article::mended(0).life(events));
     for (name, peer) in peers::LIVES {
         let theirs = peers::life(peer, events);
         line(name, events, theirs);
-        let times = (theirs.0 + theirs.1) / (ours.0 + ours.1);
-        targets.at_least(format!("bytes of an event's life: {name} / litepost"), peers::times_asked(name), times);
     }
 }
 

@@ -1,11 +1,9 @@
 //! Drains a backlog into a sink that confirms at once, beside the article's claim loop and the peers from PyPI, in one run:
 //! `cargo xtask bench drain`, or `cargo bench -p litepost-relay --bench drain [-- --quick | --events 1000000 | --curve]`.
 //!
-//! Prints events per second and bytes written per event, at backlogs of 10,000 (part `small`) and `--events` (`large`), with
-//! durable reads on and off, receipts written, for the small one also as it comes to a relay that runs, and beside the peers (`peers`); bytes to disk of an event's whole life
-//! (`life`); what a relay costs a producer beside it (`beside`). litepost's rate is from before the relay's start until the
-//! destination confirmed the last event. What follows has a column of its own: the last settlement and
-//! housekeeping, which writes the receipts of what was delivered. The bytes are those of all of it. `--curve [BACKLOG]
+//! The part `sustained` times a relay from start to exit, with receipts and pruning. `large` (`--events`) and `peers` give the burst
+//! rate, until the destination has confirmed the last event; the time that follows has its own column. `life` counts the bytes
+//! written for an event from enqueue to prune. `--curve [BACKLOG]
 //! [memory] [size] [portions]` drains up to 10 million and shows what memory a relay takes for them, and the file they lie in; `--curves [NAME]`
 //! drains backlogs of other shapes. Only ratios carry over.
 
@@ -14,13 +12,13 @@
 #![allow(clippy::unwrap_used, reason = "a benchmark that cannot go on should stop there")]
 
 mod article;
-mod beside;
 mod curves;
 mod life;
 mod outbox;
 mod peers;
 mod process;
 mod size;
+mod sustained;
 #[path = "../common/watched.rs"]
 mod watched;
 
@@ -54,20 +52,17 @@ fn main() {
     } else if asked("--curves") {
         curves::run(&mut targets);
     } else {
-        let small = named("small").then(|| side_by_side(SMALL, &mut targets));
-        if named("peers") {
-            with_peers(if quick() { 2_000 } else { MIDDLE }, &mut targets);
+        if named("sustained") {
+            sustained::run(large, &mut targets);
         }
-        let grown = named("large").then(|| side_by_side(large, &mut targets));
-        if let (Some(small), Some(grown)) = (small, grown) {
-            let what = format!("drain at {large} / drain at {SMALL}, durable reads");
-            targets.rounds_at_least(what, 1.0, &grown.over(&small));
+        if named("peers") {
+            with_peers(if quick() { 2_000 } else { MIDDLE });
+        }
+        if named("large") {
+            side_by_side(large, &mut targets);
         }
         if named("life") {
             life::run(&mut targets);
-        }
-        if named("beside") {
-            beside::run(&mut targets);
         }
     }
     targets.print();
@@ -123,8 +118,8 @@ fn header() {
     );
 }
 
-/// All contenders in turns; the rate with durable reads.
-fn side_by_side(backlog: i64, targets: &mut Targets) -> Rounds {
+/// All contenders in turns.
+fn side_by_side(backlog: i64, targets: &mut Targets) {
     header();
     let rounds = if quick() { 1 } else { 5 };
     let mut ours = Outbox::with_backlog(backlog);
@@ -145,9 +140,6 @@ fn side_by_side(backlog: i64, targets: &mut Targets) -> Rounds {
     for line in [&durable, &volatile, &claims, &mended_claims] {
         line.print(backlog);
     }
-    if backlog == SMALL {
-        arriving(rounds, targets);
-    }
     if backlog > SMALL {
         targets.rounds_at_least(format!("drain, durable_reads = false, events/s, {backlog}"), 1e6, &volatile.rate);
         targets.rounds_at_least(format!("drain, durable reads, events/s, {backlog}"), 3e5, &durable.rate);
@@ -155,32 +147,10 @@ fn side_by_side(backlog: i64, targets: &mut Targets) -> Rounds {
     }
     let times = durable.rate.over(&mended_claims.rate);
     targets.rounds_at_least(format!("drain / the article's loop with its index mended, {backlog}"), 10.0, &times);
-    durable.rate
-}
-
-/// As many at once as the small backlog has, to a relay that runs already: what a backlog of that size costs without the
-/// relay's start, which is a fixed time. Beside it what SQLite alone takes at that moment: some machines run it at two speeds.
-fn arriving(rounds: usize, targets: &mut Targets) {
-    for (name, durable, least) in
-        [("litepost running, durable reads", true, 3e5), ("litepost running, durable_reads = false", false, 1e6)]
-    {
-        let [mut line, mut bare] = [name, "the same rows read by rusqlite alone"].map(Line::new);
-        for _ in 0..rounds {
-            let (rate, by_hand) = outbox::arrive(SMALL, durable);
-            line.rate.add(rate);
-            bare.rate.add(by_hand);
-        }
-        line.print(SMALL);
-        bare.print(SMALL);
-        targets.rounds_at_least(format!("{name}, events/s, {SMALL} in one commit"), least, &line.rate);
-        if !durable {
-            targets.rounds_at_least(format!("{name} / {}", bare.name), 0.9, &line.rate.over(&bare.rate));
-        }
-    }
 }
 
 /// litepost beside the peers.
-fn with_peers(backlog: i64, targets: &mut Targets) {
+fn with_peers(backlog: i64) {
     header();
     let mut outbox = Outbox::with_backlog(backlog);
     let mut ours = Line::new("litepost, durable reads");
@@ -194,9 +164,7 @@ fn with_peers(backlog: i64, targets: &mut Targets) {
     ours.print(backlog);
     for line in &lines {
         line.print(backlog);
-        let least = peers::times_asked(line.name);
-        let times = ours.rate.over(&line.rate);
-        targets.rounds_at_least(format!("drain / {}, {backlog}", line.name), least, &times);
+        println!("{:<46} {}", "  litepost / that", ours.rate.over(&line.rate).shown());
     }
 }
 

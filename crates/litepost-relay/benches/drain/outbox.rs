@@ -4,9 +4,8 @@
 
 use std::future;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use litepost::connection::{self, Access, Options};
 use litepost::schema;
@@ -14,7 +13,6 @@ use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::Relay;
 use litepost_testkit::measure::{seed, written_bytes};
 use rusqlite::{Connection, params};
-use tokio::sync::Notify;
 
 use crate::{PAYLOAD_BYTES, per, watched};
 
@@ -142,53 +140,6 @@ pub(crate) fn drain(config: &Path, events: i64) -> Drained {
         bytes: per(events, bytes),
         stop_ms: stopped.saturating_sub(last).as_secs_f64() * 1e3,
     }
-}
-
-/// Gives a relay that runs already so many events in one transaction: events per second, from the commit's return until the
-/// last was confirmed; and how many rows a loop of nothing but rusqlite reads of them in a second, right afterwards.
-pub(crate) fn arrive(events: i64, durable: bool) -> (f64, f64) {
-    let mut outbox = Outbox::empty();
-    let config = outbox.configure(durable, true);
-    let mut config = Config::load(&config, Purpose::Deliver).unwrap().relay();
-    let (ready, done) = (Arc::new(Notify::new()), Arc::new((AtomicI64::new(events), Notify::new())));
-    let seen = Arc::clone(&done);
-    watched::watch(&mut config, move |confirmed| {
-        let confirmed = i64::try_from(confirmed.len()).unwrap();
-        if seen.0.fetch_sub(confirmed, Ordering::Relaxed) == confirmed {
-            seen.1.notify_one();
-        }
-    });
-    let app = connection::open(outbox.database(), Access::ReadWrite).unwrap();
-    app.pragma_update(None, "synchronous", "NORMAL").unwrap();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    let started = Arc::clone(&ready);
-    let stop = Arc::new(Notify::new());
-    let told = Arc::clone(&stop);
-    let relay = Relay::new(config).when_ready(move || started.notify_one());
-    let relay = runtime.spawn(relay.run(async move { told.notified().await }));
-    runtime.block_on(ready.notified());
-    // Connected, and asleep.
-    std::thread::sleep(Duration::from_millis(100));
-    write(&app, 1, events);
-    let start = Instant::now();
-    runtime.block_on(done.1.notified());
-    let took = start.elapsed();
-    stop.notify_one();
-    assert_eq!(runtime.block_on(relay).unwrap().delivered(), events);
-    (1.0 / per(events, took.as_secs_f64()), 1.0 / per(events, read_by_hand(&app, events).as_secs_f64()))
-}
-
-/// What it takes to read the log into values of one's own, in one go.
-fn read_by_hand(connection: &Connection, events: i64) -> Duration {
-    type Read = (i64, String, String, Option<String>, String, String, i64);
-    let start = Instant::now();
-    let mut select =
-        connection.prepare("SELECT seq, id, topic, key, type, payload, created_at FROM litepost_outbox").unwrap();
-    let row = |row: &rusqlite::Row<'_>| -> rusqlite::Result<Read> { row.try_into() };
-    let read: Vec<Read> = select.query_map([], row).unwrap().map(Result::unwrap).collect();
-    let took = start.elapsed();
-    assert_eq!(i64::try_from(read.len()).unwrap(), events);
-    took
 }
 
 pub(crate) fn truncate(connection: &Connection) {

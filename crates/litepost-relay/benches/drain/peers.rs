@@ -57,8 +57,3 @@ fn told(script: &str, peer: &str, events: i64, more: &[String]) -> Value {
     assert!(output.status.success(), "{peer}: {}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
 }
-
-/// How many times better than the peer of this name litepost aims to be.
-pub(crate) fn times_asked(name: &str) -> f64 {
-    if name.starts_with("sqloutbox") { 10.0 } else { 5.0 }
-}

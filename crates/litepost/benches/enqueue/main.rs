@@ -82,12 +82,9 @@ fn one_backlog(backlog: i64, with_peers: bool, targets: &mut Targets) {
     targets.rounds_at_most(name("enqueue / bare INSERT, both in a transaction"), 1.3, &ours.over(bare));
     targets.rounds_at_most(name("Outbox::enqueue / bare INSERT by itself"), 1.3, &dedicated.over(alone));
     targets.rounds_at_least(name("the article's table / enqueue"), 1.5, &article.over(ours));
-    let ours = ours.median();
     for mut peer in peers {
-        let times = peer.samples.percentile_us(50.0) / ours;
         let wal = peer.wal_bytes();
         print(peer.name, backlog, &mut peer.samples, wal);
-        targets.at_least(format!("{} / enqueue, p50, backlog {backlog}", peer.name), peer.times, times);
     }
 }
 

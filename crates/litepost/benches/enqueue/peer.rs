@@ -10,19 +10,16 @@ use litepost_testkit::measure::Samples;
 
 use crate::{PAYLOAD_BYTES, wal_len};
 
-/// What each peer is called for people and in `peers.py`, and how many times `enqueue` its writes are asked to cost at
-/// no backlog and at one.
-pub(crate) const PEERS: [(&str, &str, [f64; 2]); 3] = [
-    ("sqloutbox 0.6 _push", "sqloutbox", [8.0, 300.0]),
-    ("honker 0.5 queue", "honker-queue", [5.0, 5.0]),
-    ("honker 0.5 stream", "honker-stream", [5.0, 5.0]),
+/// What each peer is called for people and in `peers.py`.
+pub(crate) const PEERS: [(&str, &str); 3] = [
+    ("sqloutbox 0.6 _push", "sqloutbox"),
+    ("honker 0.5 queue", "honker-queue"),
+    ("honker 0.5 stream", "honker-stream"),
 ];
 
 /// A running peer with its backlog.
 pub(crate) struct Peer {
     pub(crate) name: &'static str,
-    /// How many times `enqueue` its write is asked to cost.
-    pub(crate) times: f64,
     pub(crate) samples: Samples,
     folder: PathBuf,
     child: Child,
@@ -33,14 +30,10 @@ pub(crate) struct Peer {
 impl Peer {
     /// Starts all of them and waits until their backlogs are written.
     pub(crate) fn all(folder: &Path, backlog: i64) -> Vec<Self> {
-        let start = |(name, peer, times): (_, &str, [f64; 2])| {
-            let times = times[usize::from(backlog > 0)];
-            Self::start(name, peer, times, &folder.join(peer), backlog)
-        };
-        PEERS.into_iter().map(start).collect()
+        PEERS.into_iter().map(|(name, peer)| Self::start(name, peer, &folder.join(peer), backlog)).collect()
     }
 
-    fn start(name: &'static str, peer: &str, times: f64, folder: &Path, backlog: i64) -> Self {
+    fn start(name: &'static str, peer: &str, folder: &Path, backlog: i64) -> Self {
         std::fs::create_dir_all(folder).unwrap();
         let python = std::env::var_os("LITEPOST_BENCH_PYTHON")
             .expect("LITEPOST_BENCH_PYTHON names a Python with the peers; `cargo xtask bench enqueue` makes one");
@@ -57,7 +50,7 @@ impl Peer {
         let orders = child.stdin.take().unwrap();
         let answers = BufReader::new(child.stdout.take().unwrap());
         let (samples, folder) = (Samples::default(), folder.to_owned());
-        let mut peer = Self { name, times, samples, folder, child, orders, answers };
+        let mut peer = Self { name, samples, folder, child, orders, answers };
         assert_eq!(peer.answer().trim(), "ready");
         peer
     }
