@@ -125,6 +125,10 @@ pub fn run(args: &Args) -> Result<()> {
         let folder = target().join("mutants").join(part.name);
         std::fs::create_dir_all(&folder)?;
         let mut mutants = command(&tool, &["mutants", "--package", part.name, "--jobs", "1", "--no-shuffle"]);
+        if part.package == Package::Litepost {
+            // The operator rules are tested through the SQLite store.
+            mutants.args(["--package", "litepost-store", "--test-package", "litepost"]);
+        }
         let given: Vec<&str> = args.file.iter().map(String::as_str).collect();
         for file in if given.is_empty() { part.files } else { &given } {
             mutants.args(["--file", file]);

@@ -53,7 +53,7 @@ struct LaneLoss {
 }
 
 /// What is not read again although it follows the position that a lane moves back to.
-#[derive(Clone, Default)]
+#[derive(Default)]
 struct PassedOver {
     events: SeqRanges,
     /// The blocked keys that are read again instead.
@@ -86,20 +86,21 @@ impl Operator {
         lost: &Lost,
         from: Option<RewindTo>,
     ) -> Result<Rewound, StoreError> {
-        let preview = self.read(|state| plan(state, destination, lost, from, Seq::ZERO));
         if self.dry_run {
-            return preview.map(|(answer, _)| answer);
+            return self.read(|state| plan(state, destination, lost, from, Seq::ZERO)).map(|(answer, _)| answer);
         }
-        // A refusal may no longer apply once the relay has saved its progress.
-        let (counts, mut scanned) = (self.count_topics(preview.ok().map(|plan| plan.0))?, BTreeMap::new());
-        let (letters, search_from) = self.read(|state| {
-            let Ok((_, lanes)) = plan(state, destination, lost, from, Seq::ZERO) else { return Ok(Default::default()) };
-            let letters = undelivered_letters(state, destination, &lanes)?;
+        let (mut scanned, mut letters, mut search_from) = (BTreeMap::new(), BTreeSet::new(), Seq::ZERO);
+        let preview = self.read(|state| {
+            // A refusal may no longer apply once the relay has saved its progress.
+            let Ok((preview, lanes)) = plan(state, destination, lost, from, Seq::ZERO) else { return Ok(None) };
+            letters = undelivered_letters(state, destination, &lanes)?;
             for loss in lanes {
                 scanned.insert(loss.lane, (passed_over(state, destination, lost, &loss, &letters)?, loss));
             }
-            Ok((letters, from.map_or(Ok(Seq::ZERO), |from| first_event(state, from, Seq::ZERO))?))
+            search_from = from.map_or(Ok(Seq::ZERO), |from| first_event(state, from, Seq::ZERO))?;
+            Ok(Some(preview))
         })?;
+        let counts = self.count_topics(preview)?;
         self.with_lanes("rewind", destination, |tx| {
             let (answer, lanes) = plan(&*tx, destination, lost, from, search_from)?;
             let current = undelivered_letters(&*tx, destination, &lanes)?;
