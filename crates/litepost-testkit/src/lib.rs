@@ -15,6 +15,9 @@ pub mod proxy;
 pub mod release;
 pub mod sasl_front;
 pub mod servers;
+#[cfg(feature = "store")]
+#[allow(clippy::missing_panics_doc, clippy::unwrap_used, reason = "a case fails by panicking")]
+pub mod store_conformance;
 pub mod tls;
 pub mod tls_front;
 

@@ -50,18 +50,6 @@ fn the_applications_indexes_and_statistics_do_not_change_what_is_read() {
 }
 
 #[test]
-fn another_connections_commit_changes_the_data_version() {
-    let file = file();
-    let log = LogReader::open(&file.path).unwrap();
-    let before = log.data_version().unwrap();
-    assert_eq!(log.data_version().unwrap(), before);
-    fill(&file.path, 1);
-    assert_ne!(log.data_version().unwrap(), before);
-    assert_eq!(log.origin().unwrap().len(), 32);
-    assert_eq!(log.epoch().unwrap(), 1);
-}
-
-#[test]
 fn a_row_that_is_no_utf8_is_named_and_its_payload_is_exact() {
     let file = file();
     fill(&file.path, 1);

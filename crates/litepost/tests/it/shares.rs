@@ -1,6 +1,6 @@
 //! What relays ask each other for, and what registering a destination leaves alone.
 
-use litepost::lanes::{Acquire, Beat, LaneStore, Lease, LeaseClaim, Start, Wish};
+use litepost::lanes::{Acquire, Beat, LaneStore, Lease, LeaseClaim, Start};
 use litepost_core::Seq;
 use litepost_core::pipeline::Settlement;
 
@@ -17,55 +17,6 @@ fn granted(answer: Acquire) -> Lease {
         Acquire::Granted(lease) => lease,
         other => panic!("not granted: {other:?}"),
     }
-}
-
-#[test]
-fn a_relay_with_fewer_lanes_asks_for_one_at_a_time_until_all_have_as_many() {
-    let file = file();
-    let mut store = LaneStore::open(&file.path).unwrap();
-    store.register(D, 4, Start::Earliest).unwrap();
-    store.register("shop.other", 4, Start::Earliest).unwrap();
-    let mut leases: Vec<Lease> =
-        (0..4).map(|lane| granted(store.acquire(D, lane, &claim("a"), None).unwrap())).collect();
-    let ask = |store: &mut LaneStore, owner: &str, lane| store.ask_for_share(D, lane, &claim(owner)).unwrap();
-    assert!(!ask(&mut store, "a", 3), "nobody else has any");
-    assert!(!ask(&mut store, "b", 0) && !ask(&mut store, "b", 2), "the last one is given away first");
-    assert_eq!(wishes(&file.path), []);
-    assert!(ask(&mut store, "b", 3) && ask(&mut store, "b", 3), "asked for, and still");
-    assert!(!ask(&mut store, "b", 2) && !ask(&mut store, "c", 3) && !ask(&mut store, "c", 2), "one at a time");
-    assert_eq!(wishes(&file.path), [(3, "b".to_owned())]);
-    // Of another destination nobody has a lane: there is nothing to ask for.
-    assert!(!store.ask_for_share("shop.other", 3, &claim("b")).unwrap());
-    assert!(store.renew(&leases[3]).unwrap(), "a wish takes nothing");
-    assert!(store.release(&leases.pop().unwrap()).unwrap());
-    let wish = match store.acquire(D, 3, &claim("c"), None).unwrap() {
-        Acquire::WantedBy(wish) => wish,
-        other => panic!("{other:?}"),
-    };
-    let expected =
-        Wish { destination: D.into(), lane: 3, nonce: "b".into(), holder: "{\"host\":\"b\"}".into(), patience_ms: 70 };
-    assert_eq!(wish, expected);
-    granted(store.acquire(D, 3, &claim("b"), None).unwrap());
-    assert_eq!(wishes(&file.path), []);
-    assert!(!store.lapse(&wish).unwrap(), "it is gone");
-    // Three and one: one more goes. Two and two: none.
-    assert!(!ask(&mut store, "b", 1) && ask(&mut store, "b", 2));
-    assert!(!store.lapse(&wish).unwrap(), "another's wish stays");
-    assert!(store.release(&leases.pop().unwrap()).unwrap());
-    granted(store.acquire(D, 2, &claim("b"), None).unwrap());
-    assert!((0..4).all(|lane| !ask(&mut store, "b", lane) && !ask(&mut store, "a", lane)));
-    // A third has none yet.
-    assert!(ask(&mut store, "c", 3) || ask(&mut store, "c", 1));
-    let (lane, nonce) = wishes(&file.path).remove(0);
-    assert_eq!(nonce, "c");
-    let wish = Wish { lane, nonce, ..wish };
-    assert!(store.lapse(&wish).unwrap() && !store.lapse(&wish).unwrap(), "once");
-}
-
-fn wishes(path: &std::path::Path) -> Vec<(u32, String)> {
-    let app = open(path);
-    let mut rows = app.prepare("SELECT lane, nonce FROM litepost_wanted ORDER BY lane").unwrap();
-    rows.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).unwrap().map(Result::unwrap).collect()
 }
 
 #[test]
