@@ -3,6 +3,8 @@
 //! Called by people; it is not part of CI, because the first run compiles the tool and the release. Each workspace is documented
 //! once, with its own lock file: left to itself, the tool would build every dependency again for each crate.
 
+mod merge;
+
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -27,6 +29,10 @@ const LIBRARIES: [&str; 8] = [
     "litepost_sqlx",
     "litepost_inbox_sqlx",
 ];
+
+/// The crates that released items have moved to, by the library that re-exports them.
+const MOVED: [(&str, &[&str]); 2] =
+    [("litepost", &["litepost_store"]), ("litepost_relay", &["litepost_engine", "litepost_sinks"])];
 
 /// JSON output is unstable. `RUSTC_BOOTSTRAP` is set for rustdoc alone, since setting it for cargo rebuilds the dependencies.
 const RUSTDOC: &str = "#!/bin/sh\nRUSTC_BOOTSTRAP=1 exec rustdoc \"$@\"\n";
@@ -58,10 +64,22 @@ pub fn run() -> Result<()> {
             .arg("--baseline-rustdoc")
             .arg(json(&released_targets))
             .arg("--current-rustdoc")
-            .arg(json(&current_targets));
+            .arg(with_moved_items(library, &json(&current_targets))?);
         summary.step(library, || sh(&mut check));
     }
     summary.close()
+}
+
+/// The JSON of `library`, including what it re-exports from the crates in [`MOVED`].
+fn with_moved_items(library: &str, json: &Path) -> Result<PathBuf> {
+    let Some((_, others)) = MOVED.iter().find(|(name, _)| *name == library) else { return Ok(json.to_owned()) };
+    let mut crates = Vec::new();
+    for name in [library].iter().chain(*others) {
+        crates.push(serde_json::from_slice(&std::fs::read(json.with_file_name(format!("{name}.json")))?)?);
+    }
+    let merged = json.with_extension("merged.json");
+    std::fs::write(&merged, merge::merge(&crates)?.to_string())?;
+    Ok(merged)
 }
 
 /// Writes rustdoc's JSON for both workspaces of a checkout, each into its target directory.
