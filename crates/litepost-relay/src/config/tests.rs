@@ -67,7 +67,7 @@ fn the_fixed_example_with_every_default() {
         lease_ms: 15_000,
         timeout_ms: 30_000,
         freshness_ms: None,
-        pace: Pace { rest_ms: 20, rest_from: 500, interval_ms: 0, threshold: 1, max_wait_ms: 0 },
+        pace: Pace { rest_ms: 0, rest_from: 0, interval_ms: 0, threshold: 1, max_wait_ms: 0 },
         rate_limit: None,
     };
     assert_eq!(audit.policy, policy);

@@ -295,17 +295,17 @@ async fn what_is_committed_within_a_flush_interval_leaves_together() {
     relay.stop().await;
 }
 
-/// The pause itself is tested with an injected clock in `relay/pace.rs`, and its effect on batches by the test above.
+/// The pause itself is tested with an injected clock in the engine's `pace.rs`, and its effect on batches by the test above.
 #[test]
-fn the_relay_batches_beside_a_busy_producer_unless_flush_interval_is_zero() {
+fn only_flush_interval_adds_a_fixed_pause() {
     let pause = |keys: &str| {
         let desk = desk("http://127.0.0.1:1", keys, "");
         let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
         let pace = config.relay().sources[0].destinations[0].pace.unwrap();
         (pace.rest, pace.rest_from)
     };
-    assert_eq!(pause(""), (Duration::from_millis(20), 500));
-    assert_eq!(pause("flush_interval = 0").0, Duration::ZERO);
+    assert_eq!(pause(""), (Duration::ZERO, 0));
+    assert_eq!(pause("flush_interval = '20ms'"), (Duration::from_millis(20), 0));
 }
 
 /// The log is read in pieces of so many bytes: what stands behind one is company as well.
