@@ -11,7 +11,6 @@ mod enqueue_error;
 mod error;
 mod event;
 mod fault;
-mod fork;
 pub mod ids;
 #[doc(hidden)]
 pub mod location;

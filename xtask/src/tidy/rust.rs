@@ -18,7 +18,6 @@ const SIZE_REASON: &str = "//! Size: ";
 /// The modules that may contain `unsafe`. Each says at its top why it must.
 const UNSAFE_MODULES: &[&str] = &[
     "crates/litepost/src/durable.rs",
-    "crates/litepost/src/fork.rs",
     "crates/litepost/src/platform/windows.rs",
     "crates/litepost/src/process.rs",
     "crates/litepost-cli/src/static_glibc.rs",
