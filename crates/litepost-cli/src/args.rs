@@ -1,135 +1,11 @@
-//! The command line: from these types follow the parser, `--help`, the completions and the man page.
-//!
-//! Parsed by `main`. Each command's own arguments stand in its file.
+//! Argument types and value parsers that several commands share.
 
+use std::ffi::OsStr;
 use std::path::PathBuf;
-use std::sync::LazyLock;
 
-use clap::{Args, Parser, Subcommand};
-
-use crate::commands;
-use crate::places::DatabaseName;
-
-const EXIT_CODES: &str = "\
-Exit codes:
-  0  success
-  1  a problem was found, or the input is invalid
-  2  an unexpected error; also a usage error in `inbox` and in
-     the commands shared with sqloutbox
-
-Logging: LOG_LEVEL=error|warn|info|debug|trace, or RUST_LOG for a filter; JSON unless stderr is a terminal.";
-
-/// A transactional outbox for SQLite: write events in your transaction, and a relay delivers them in order
-#[derive(Debug, Parser)]
-#[command(name = "litepost", version = version(), after_help = EXIT_CODES, disable_help_subcommand = true)]
-pub(crate) struct Cli {
-    /// What to do.
-    #[command(subcommand)]
-    pub(crate) command: Command,
-}
-
-/// The commands.
-#[derive(Debug, Subcommand)]
-pub(crate) enum Command {
-    /// Create or upgrade the outbox tables
-    Migrate(commands::migrate::Migrate),
-    /// Add events to an outbox
-    Enqueue(Box<commands::enqueue::Enqueue>),
-    /// Run the relay, which delivers events
-    Run(commands::run::Run),
-    /// Like `run`, but exit if another relay locked the directory
-    Runservice(commands::run::Run),
-    /// Make the running relay reload its configuration
-    Reload(commands::reload::Reload),
-    /// Show the delivery status of each destination
-    Status(commands::status::Status),
-    /// Watch delivery live in the terminal
-    Top(commands::top::Top),
-    /// Show the events in the log
-    Tail(commands::tail::Tail),
-    /// List, replay, edit, discard or export dead letters
-    Dead(commands::dead::Dead),
-    /// List, show or replay dead letters by table and number
-    DeadLetter(commands::dead_letter::DeadLetter),
-    /// Deduplicate messages in a consumer's database
-    Inbox(commands::inbox::Inbox),
-    /// Pause delivery to a destination, topic or key
-    Pause(commands::pause::Pause),
-    /// Resume paused delivery, or keys held by a dead letter
-    Resume(commands::pause::Resume),
-    /// Retry blocked keys and an unavailable destination now
-    Retry(commands::retry::Retry),
-    /// Wait until all current events are delivered
-    Drain(commands::drain::Drain),
-    /// Move pending events to the dead letters
-    Skip(commands::skip::Skip),
-    /// Deliver events again from an earlier position
-    Rewind(commands::rewind::Rewind),
-    /// Delete the delivery state of a removed destination
-    Forget(commands::forget::Forget),
-    /// Move a destination's delivery state to its new name
-    Rename(commands::rename::Rename),
-    /// Show the audit log of operator commands
-    Audit(commands::audit::Audit),
-    /// Import pending rows from sqloutbox files
-    Import(commands::import::Import),
-    /// Check schema versions before a deployment
-    Preflight(commands::preflight::Preflight),
-    /// Check for lost, duplicated or modified events
-    Verify(commands::verify::Verify),
-    /// Show the delivery status of one event
-    Where(commands::locate::Locate),
-    /// Delete delivered events now
-    Prune(commands::prune::Prune),
-    /// Resume delivery from a restored or copied outbox
-    Adopt(commands::incarnation::Adopt),
-    /// Adopt a restored outbox and mark its events as delivered
-    FastForward(commands::incarnation::FastForward),
-    /// Back up an outbox database while it is in use
-    Backup(commands::backup::Backup),
-    /// Restore an outbox database from a backup
-    Restore(commands::backup::Restore),
-    /// Check for risks to durability and delivery
-    Doctor(commands::doctor::Doctor),
-    /// Measure commit and delivery speed on this machine
-    Bench(commands::bench::Bench),
-    /// Validate the configuration, and optionally the destinations
-    Check(commands::check::Check),
-    /// Decrypt an encrypted payload
-    Decrypt(commands::decrypt::Decrypt),
-    /// Create a starter configuration
-    Init(commands::init::Init),
-    /// Run an example application and verify its delivery
-    Demo(commands::demo::Demo),
-    /// Inject faults and verify that no event is lost
-    Torture(commands::torture::Torture),
-    /// Print the SQL that creates the tables
-    Schema(commands::schema::Schema),
-    /// List the destination types
-    Sinks(commands::sinks::Sinks),
-    /// Print completions for a shell
-    Completions(commands::completions::Completions),
-    /// Print the manual page
-    Man(commands::man::Man),
-    /// Producer process for `torture`
-    #[command(hide = true)]
-    TortureProducer(commands::torture::TortureProducer),
-    /// Application process for `demo`
-    #[command(hide = true)]
-    DemoApp(commands::demo_app::DemoApp),
-}
-
-impl Command {
-    /// What is logged unless the environment says otherwise: a relay tells what it does, other commands what fails.
-    pub(crate) const fn log_level(&self) -> &'static str {
-        match self {
-            Self::Run(_) | Self::Runservice(_) => "info",
-            // The screen is the terminal's, line by line.
-            Self::Top(_) => "off",
-            _ => "warn",
-        }
-    }
-}
+use clap::Args;
+use clap::builder::{PathBufValueParser, TypedValueParser};
+use litepost_relay::config::{database_path, is_pattern};
 
 /// Which outbox files a command is about.
 #[derive(Clone, Debug, Default, Args)]
@@ -156,11 +32,33 @@ pub(crate) fn number(text: &str) -> Result<i64, String> {
     }
 }
 
-fn version() -> &'static str {
-    static TEXT: LazyLock<String> =
-        LazyLock::new(|| match option_env!("LITEPOST_COMMIT").filter(|commit| !commit.is_empty()) {
-            Some(commit) => format!("{} ({commit}, SQLite {})", env!("CARGO_PKG_VERSION"), rusqlite::version()),
-            None => format!("{} (SQLite {})", env!("CARGO_PKG_VERSION"), rusqlite::version()),
-        });
-    &TEXT
+/// Parses a path or a SQLite URL. Unlike clap's own errors, its errors do not repeat the value, which may hold a password.
+#[derive(Clone)]
+pub(crate) struct DatabaseName;
+
+impl TypedValueParser for DatabaseName {
+    type Value = PathBuf;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        arg: Option<&clap::Arg>,
+        value: &OsStr,
+    ) -> Result<PathBuf, clap::Error> {
+        let invalid = |why: String| {
+            let flag = arg.map(ToString::to_string).unwrap_or_default();
+            clap::Error::raw(clap::error::ErrorKind::ValueValidation, format!("invalid value for '{flag}': {why}\n"))
+        };
+        let path = match value.to_str().filter(|name| !name.is_empty()) {
+            Some(name) => database_path(name).map_err(invalid)?.into(),
+            None => PathBufValueParser::new().parse_ref(command, arg, value)?,
+        };
+        if is_pattern(&path) {
+            let name = path.display();
+            return Err(invalid(format!(
+                "{name} is a pattern; name one file, or set it as `database` in a configuration"
+            )));
+        }
+        Ok(path)
+    }
 }

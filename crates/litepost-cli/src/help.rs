@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 use clap::{Command, CommandFactory as _};
 
-use crate::args::Cli;
+use crate::cli::Cli;
 
 /// Headings and their commands, in the order shown. A command that this platform lacks is left out.
 const GROUPS: &[(&str, &[&str])] = &[

@@ -8,30 +8,31 @@ mod tests;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-use clap::{ArgMatches, Parser as _};
+use clap::{ArgMatches, Command};
 
-use crate::args::Cli;
+/// Builds the parser that validates suggestions.
+type Parser = fn() -> Command;
 
 /// The arguments that select outbox files: clap's id, and the flag.
 const FLAGS: [(&str, &str); 3] = [("config", "--config"), ("database", "--database"), ("db_dir", "--db-dir")];
 
-/// The flag that the user gave, and its value.
-static GIVEN: OnceLock<(&str, String)> = OnceLock::new();
+/// The flag that the user gave, its value, and the parser.
+static GIVEN: OnceLock<(&str, String, Parser)> = OnceLock::new();
 
 /// The destination that the command line names.
 static DESTINATION: OnceLock<String> = OnceLock::new();
 
 /// Records the destination and which of the flags the command line has.
-pub(crate) fn remember(matches: &ArgMatches) {
+pub(crate) fn remember(matches: &ArgMatches, parser: Parser) {
     if let Some((_, inner)) = matches.subcommand() {
-        return remember(inner);
+        return remember(inner, parser);
     }
     if let Ok(Some(name)) = matches.try_get_one::<String>("destination") {
         DESTINATION.get_or_init(|| name.clone());
     }
     for (id, flag) in FLAGS {
         if let Ok(Some(path)) = matches.try_get_one::<PathBuf>(id) {
-            GIVEN.get_or_init(|| (flag, path.display().to_string()));
+            GIVEN.get_or_init(|| (flag, path.display().to_string(), parser));
         }
     }
 }
@@ -41,7 +42,7 @@ pub(crate) fn complete(hint: &str) -> String {
     // The libraries' hints cannot name the file. The flag, or the default configuration, selects it.
     let hint = hint.replace("migrate --database FILE", "migrate").replace("--create --database FILE", "--create");
     let hint = DESTINATION.get().map_or_else(|| hint.clone(), |name| with_destination(&hint, name));
-    GIVEN.get().map_or_else(|| hint.clone(), |(flag, value)| with_flag(&hint, flag, value))
+    GIVEN.get().map_or_else(|| hint.clone(), |(flag, value, parser)| with_flag(&hint, flag, value, *parser))
 }
 
 /// Returns `hint` with `name` in place of the libraries' placeholder for a destination.
@@ -49,13 +50,13 @@ pub(crate) fn with_destination(hint: &str, name: &str) -> String {
     hint.replace(" DESTINATION", &format!(" {}", quoted(name)))
 }
 
-fn with_flag(hint: &str, flag: &str, value: &str) -> String {
+fn with_flag(hint: &str, flag: &str, value: &str, parser: Parser) -> String {
     let accepts = |text: &str| {
         let words: Vec<&str> = text.split(' ').collect();
         // The flags of `init` describe the file to write.
         matches!(words[..], ["litepost", command, ..] if command != "init")
             && !FLAGS.iter().any(|(_, known)| words.contains(known))
-            && Cli::try_parse_from(words.iter().chain([&flag, &value])).is_ok()
+            && parser().try_get_matches_from(words.iter().chain([&flag, &value])).is_ok()
     };
     let part = |text: &str| if accepts(text) { format!("{text} {flag} {}", quoted(value)) } else { text.to_owned() };
     hint.split('`').map(part).collect::<Vec<_>>().join("`")

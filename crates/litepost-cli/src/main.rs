@@ -5,6 +5,7 @@
 //! understood is the user's error, but of sqloutbox's commands, where it is 2, as their scripts know it.)
 
 mod args;
+mod cli;
 mod clock;
 mod commands;
 mod events;
@@ -34,7 +35,7 @@ use std::process::ExitCode;
 use clap::FromArgMatches as _;
 use clap::error::ErrorKind;
 
-use crate::args::Cli;
+use crate::cli::Cli;
 use crate::failure::Failure;
 
 fn main() -> ExitCode {
@@ -50,14 +51,14 @@ fn run() -> ExitCode {
     // Two TLS providers in one process make rustls panic, so ours is named before anything opens a connection; another
     // one cannot be there yet.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let parsed = help::command().try_get_matches().inspect(hints::remember);
+    let parsed = help::command().try_get_matches().inspect(|matches| hints::remember(matches, help::command));
     let cli = match parsed.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return usage(&error),
     };
     logging::start(cli.command.log_level());
     // What was open is not used again after a panic: the process ends, with the exit code of whatever is unexpected.
-    match std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| commands::run(cli))) {
+    match std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| cli::run(cli))) {
         Ok(Ok(())) => ExitCode::SUCCESS,
         Ok(Err(failure)) => {
             report::failure(&failure);

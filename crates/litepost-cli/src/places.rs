@@ -2,47 +2,14 @@
 //!
 //! Used by every command that takes `--database` or `--config`.
 
-use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
-use clap::builder::{PathBufValueParser, TypedValueParser};
 use litepost::StoreError;
-use litepost_relay::config::{Config, OutboxFile, Purpose, database_path, is_pattern};
+use litepost_relay::config::{Config, OutboxFile, Purpose};
 
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::report;
-
-/// Parses a path or a SQLite URL. Unlike clap's own errors, its errors do not repeat the value, which may hold a password.
-#[derive(Clone)]
-pub(crate) struct DatabaseName;
-
-impl TypedValueParser for DatabaseName {
-    type Value = PathBuf;
-
-    fn parse_ref(
-        &self,
-        command: &clap::Command,
-        arg: Option<&clap::Arg>,
-        value: &OsStr,
-    ) -> Result<PathBuf, clap::Error> {
-        let invalid = |why: String| {
-            let flag = arg.map(ToString::to_string).unwrap_or_default();
-            clap::Error::raw(clap::error::ErrorKind::ValueValidation, format!("invalid value for '{flag}': {why}\n"))
-        };
-        let path = match value.to_str().filter(|name| !name.is_empty()) {
-            Some(name) => database_path(name).map_err(invalid)?.into(),
-            None => PathBufValueParser::new().parse_ref(command, arg, value)?,
-        };
-        if is_pattern(&path) {
-            let name = path.display();
-            return Err(invalid(format!(
-                "{name} is a pattern; name one file, or set it as `database` in a configuration"
-            )));
-        }
-        Ok(path)
-    }
-}
 
 /// What was named.
 pub(crate) enum Place {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use clap::{Arg, Command, CommandFactory as _};
 
-use crate::args::Cli;
+use crate::cli::Cli;
 
 /// Every way to spell an argument. A positional one is known by its position.
 fn spellings(argument: &Arg) -> Vec<String> {

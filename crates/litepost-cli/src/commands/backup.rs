@@ -30,10 +30,10 @@ fast-forward --in-place` afterwards.";
 #[command(after_help = BACKUP)]
 pub(crate) struct Backup {
     /// The database that holds the outbox
-    #[arg(long, short = 'd', value_name = "FILE", value_parser = crate::places::DatabaseName)]
+    #[arg(long, short = 'd', value_name = "FILE", value_parser = crate::args::DatabaseName)]
     database: PathBuf,
     /// Path of the backup to write
-    #[arg(value_parser = crate::places::DatabaseName)]
+    #[arg(value_parser = crate::args::DatabaseName)]
     to: PathBuf,
     /// Overwrite an existing file
     #[arg(long)]
@@ -48,10 +48,10 @@ pub(crate) struct Backup {
 #[command(after_help = RESTORE)]
 pub(crate) struct Restore {
     /// The backup to restore
-    #[arg(value_parser = crate::places::DatabaseName)]
+    #[arg(value_parser = crate::args::DatabaseName)]
     from: PathBuf,
     /// The database to create
-    #[arg(long, short = 'd', value_name = "FILE", value_parser = crate::places::DatabaseName)]
+    #[arg(long, short = 'd', value_name = "FILE", value_parser = crate::args::DatabaseName)]
     database: PathBuf,
     /// Overwrite an existing database; no program may have it open
     #[arg(long)]

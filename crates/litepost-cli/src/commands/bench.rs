@@ -35,7 +35,7 @@ or table that nothing consumes. A destination with a ledger keeps one ledger row
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Bench {
     /// The application's database; the benchmark writes temporary files next to it
-    #[arg(long, short = 'd', value_name = "FILE", value_parser = crate::places::DatabaseName)]
+    #[arg(long, short = 'd', value_name = "FILE", value_parser = crate::args::DatabaseName)]
     database: PathBuf,
     /// Configuration that defines --sink [default: litepost.toml or outbox.toml in the working directory]
     #[arg(long, short = 'c', value_name = "FILE", requires = "sink")]

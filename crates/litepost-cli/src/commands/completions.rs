@@ -1,9 +1,8 @@
 //! `litepost completions`: what a shell needs to complete the command line.
 
-use clap::{Args, CommandFactory as _};
+use clap::Args;
 use clap_complete::Shell;
 
-use crate::args::Cli;
 use crate::failure::Failure;
 use crate::output::Out;
 
@@ -21,9 +20,9 @@ pub(crate) struct Completions {
 }
 
 /// Prints them.
-pub(crate) fn run(command: &Completions) -> Result<(), Failure> {
+pub(crate) fn run(command: &Completions, mut root: clap::Command) -> Result<(), Failure> {
     let mut text = Vec::new();
-    clap_complete::generate(command.shell, &mut Cli::command(), "litepost", &mut text);
+    clap_complete::generate(command.shell, &mut root, "litepost", &mut text);
     let mut out = Out::new();
     out.bytes(&text)?;
     out.flush()

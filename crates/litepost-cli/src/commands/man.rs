@@ -1,8 +1,7 @@
 //! `litepost man`: the manual page, from the same types as `--help`.
 
-use clap::{Args, CommandFactory as _};
+use clap::Args;
 
-use crate::args::Cli;
 use crate::failure::Failure;
 use crate::output::Out;
 
@@ -20,8 +19,7 @@ pub(crate) struct Man {
 }
 
 /// Prints it.
-pub(crate) fn run(command: &Man) -> Result<(), Failure> {
-    let mut root = Cli::command();
+pub(crate) fn run(command: &Man, mut root: clap::Command) -> Result<(), Failure> {
     root.build();
     let page = match &command.command {
         None => root,

@@ -6,7 +6,7 @@ use clap::error::ErrorKind;
 use clap::{Command, CommandFactory as _, Parser as _};
 
 use super::with_flag;
-use crate::args::Cli;
+use crate::cli::Cli;
 
 /// Rust and Python sources under `directory`, without test modules.
 fn sources(directory: &Path) -> Vec<PathBuf> {
@@ -99,12 +99,12 @@ fn wrong_suggestions_are_detected() {
 #[test]
 fn the_flag_is_added_only_where_it_is_accepted() {
     assert_eq!(
-        with_flag("run `litepost dead list`, then `litepost run`", "--database", "it's.db"),
+        with_flag("run `litepost dead list`, then `litepost run`", "--database", "it's.db", Cli::command),
         r"run `litepost dead list --database 'it'\''s.db'`, then `litepost run`"
     );
-    assert_eq!(with_flag("`litepost run`", "--config", "a.toml"), "`litepost run --config a.toml`");
+    assert_eq!(with_flag("`litepost run`", "--config", "a.toml", Cli::command), "`litepost run --config a.toml`");
     let unchanged = "`litepost init` `litepost adopt --help` `litepost migrate --database b.db` `litepost sinks` `ls`";
-    assert_eq!(with_flag(unchanged, "--database", "a.db"), unchanged);
+    assert_eq!(with_flag(unchanged, "--database", "a.db", Cli::command), unchanged);
 }
 
 #[test]
