@@ -299,3 +299,12 @@ def test_a_column_that_is_the_only_one_given_is_written(tmp_path: Path, column: 
         outbox.enqueue("t", "p", key="k", **{column: value})
         with outbox.transaction() as connection:
             assert connection.execute(f"SELECT count({column}) FROM litepost_outbox").fetchone() == (1,)
+
+
+def test_an_empty_dedup_key_does_not_pass_a_full_outbox(tx):
+    tx.rollback()
+    litepost.set_max_pending(tx, 1)
+    insert = "INSERT INTO litepost_outbox (topic, payload, dedup_key) VALUES ('t', 'p', '')"
+    tx.execute(insert)
+    with pytest.raises(sqlite3.IntegrityError, match="max_pending is 1"):
+        tx.execute(insert)

@@ -17,7 +17,7 @@ pub(crate) mod text;
 #[cfg(feature = "rusqlite")]
 pub use repair::{Loss, Repair, repair};
 #[cfg(feature = "rusqlite")]
-pub(crate) use state::{MAX_PENDING_TRIGGER, max_pending_trigger};
+pub(crate) use state::{MAX_PENDING_TRIGGER, has_format_1_trigger, max_pending_trigger};
 #[cfg(feature = "rusqlite")]
 pub use state::{Migrated, SchemaState, install, max_pending, migrate, require_current, set_max_pending, version};
 

@@ -82,7 +82,7 @@ def set_max_pending(
     require_current(connection)
     # A change of the schema makes every producer prepare its statements anew.
     made = _rows(connection, "SELECT sql FROM main.sqlite_schema WHERE name = 'litepost_outbox_max_pending'")
-    wanted = [] if limit is None else ["CREATE TRIGGER " + max_pending_trigger(limit)]
+    wanted = [] if limit is None else ["CREATE TRIGGER " + _trigger_for(connection, limit)]
     if made == wanted and max_pending(connection) == limit:
         return
     _sqlite.patiently(connection, "BEGIN IMMEDIATE", busy_timeout)
@@ -91,7 +91,7 @@ def set_max_pending(
         connection.execute("DROP TRIGGER IF EXISTS main.litepost_outbox_max_pending")
         connection.execute("DELETE FROM main.litepost_meta WHERE name = 'max_pending'")
         if limit is not None:
-            connection.execute("CREATE TRIGGER main." + max_pending_trigger(limit))
+            connection.execute("CREATE TRIGGER main." + _trigger_for(connection, limit))
             connection.execute(
                 "INSERT INTO main.litepost_meta (name, value) VALUES ('max_pending', ?)", (str(int(limit)),)
             )
@@ -107,8 +107,21 @@ def max_pending(connection: sqlite3.Connection) -> int | None:
     return found[0] if found else None
 
 
+def _trigger_for(connection: sqlite3.Connection, limit: int) -> str:
+    """The trigger for the file's format, word for word the one that the litepost program makes."""
+    if _rows(connection, "SELECT max(version) FROM main.litepost_schema") == [1]:
+        return max_pending_trigger(limit)
+    return (
+        "litepost_outbox_max_pending AFTER INSERT ON litepost_outbox WHEN NEW.seq "
+        "- coalesce((SELECT min(acked) FROM litepost_cursor), (SELECT min(seq) - 1 FROM litepost_outbox)) "
+        f"> {int(limit)} "
+        f"BEGIN SELECT RAISE(ABORT, 'litepost: outbox is full: max_pending is {int(limit)}, "
+        "and at least that many events wait for delivery'); END"
+    )
+
+
 def max_pending_trigger(limit: int) -> str:
-    """The trigger from its name to its END, word for word the one that the litepost program makes."""
+    """The trigger of format 1, from its name to its END."""
     return (
         "litepost_outbox_max_pending BEFORE INSERT ON litepost_outbox "
         "WHEN coalesce((SELECT max(seq) FROM litepost_outbox), 0) "

@@ -189,3 +189,28 @@ fn a_line_above_the_limit_is_refused_and_others_are_kept() {
     place.bad(1, &[&command[..], &["--continue-on-error"]].concat());
     assert_eq!(stored(&place), 3);
 }
+
+fn format_1_shop() -> Place {
+    let place = Place::new();
+    place.write("litepost.toml", CONFIG);
+    sql(&place, &format!("PRAGMA journal_mode = WAL; {}", litepost_testkit::FORMAT_1));
+    place
+}
+
+#[test]
+fn the_max_pending_trigger_of_format_1_is_accepted_and_upgraded() {
+    let place = format_1_shop();
+    let mut connection = Connection::open(place.path("shop.db")).unwrap();
+    litepost::schema::set_max_pending(&mut connection, Some(5)).unwrap();
+    let query = "SELECT sql FROM sqlite_schema WHERE name = 'litepost_outbox_max_pending'";
+    let trigger = || connection.query_row(query, [], |row| row.get::<_, String>(0)).unwrap();
+    let released = trigger();
+    assert!(released.contains("BEFORE INSERT"), "{released}");
+    place.good(&["migrate"]);
+    let current = trigger();
+    assert!(current.contains("AFTER INSERT"), "{current}");
+    sql(&place, &format!("DROP TRIGGER litepost_outbox_max_pending; {released}"));
+    place.good(&["verify"]);
+    assert_eq!(place.good(&["migrate"]), "shop.db: ready, schema version 2, journal mode wal, max_pending 5\n");
+    assert_eq!(trigger(), current);
+}

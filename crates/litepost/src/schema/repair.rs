@@ -112,9 +112,10 @@ fn run(connection: &mut Connection) -> Result<(Migrated, Repair), StoreError> {
     triggers.iter().try_for_each(|trigger| tx.execute_batch(trigger)).doing(DOING)?;
     let limit = state::max_pending(&tx)?;
     if !state::is_limited_to(&tx, limit)? {
+        let is_upgrade = state::has_format_1_trigger(&tx)?;
         state::write_max_pending(&tx, limit)?;
         let name = if limit_in_trigger == limit { "litepost_meta.max_pending" } else { MAX_PENDING_TRIGGER };
-        repair.recreated.push(name.into());
+        repair.recreated.extend((!is_upgrade).then(|| name.into()));
     }
     if !repair.is_empty() {
         audit::write(&tx, &Who { actor: APPLIED_BY.into(), reason: None }, "repair", None, &json!(repair))?;

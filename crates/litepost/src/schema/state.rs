@@ -212,6 +212,9 @@ fn run_migrations(connection: &mut Connection, upgrade: bool) -> Result<Migrated
         tx.execute_batch(&statement).doing(doing)?;
     }
     if from.is_some() {
+        if let Some(limit) = stored_limit(&tx)? {
+            write_max_pending(&tx, Some(limit))?;
+        }
         objects::reformat(&tx).doing(doing)?;
     }
     tx.commit().doing(doing)?;
@@ -270,7 +273,7 @@ pub(super) fn write_max_pending(tx: &Connection, limit: Option<i64>) -> Result<(
     tx.execute_batch("DROP TRIGGER IF EXISTS main.litepost_outbox_max_pending").doing(doing)?;
     tx.execute("DELETE FROM main.litepost_meta WHERE name = 'max_pending'", []).doing(doing)?;
     if let Some(limit) = limit {
-        tx.execute_batch(&format!("CREATE TRIGGER main.{}", max_pending_trigger(limit))).doing(doing)?;
+        tx.execute_batch(&format!("CREATE TRIGGER main.{}", max_pending_trigger(tx, limit)?)).doing(doing)?;
         tx.execute("INSERT INTO main.litepost_meta (name, value) VALUES ('max_pending', ?1)", [limit.to_string()])
             .doing(doing)?;
     }
@@ -279,14 +282,36 @@ pub(super) fn write_max_pending(tx: &Connection, limit: Option<i64>) -> Result<(
 
 /// Whether the file has this limit already, by the very trigger that this litepost would make.
 pub(super) fn is_limited_to(connection: &Connection, limit: Option<i64>) -> Result<bool, StoreError> {
-    let wanted = limit.map(|limit| format!("CREATE TRIGGER {}", max_pending_trigger(limit)));
+    let wanted = limit.map(|limit| max_pending_trigger(connection, limit)).transpose()?;
+    let wanted = wanted.map(|trigger| format!("CREATE TRIGGER {trigger}"));
     let made = limit_trigger(connection)?;
     Ok(text::is_equivalent(&made.unwrap_or_default(), &wanted.unwrap_or_default())
         && stored_limit(connection)? == limit)
 }
 
-/// The trigger from its name to its END: so SQLite keeps it.
-pub(crate) fn max_pending_trigger(limit: i64) -> String {
+/// Whether the file has the trigger of format 1 for its stored limit. A client library's upgrade leaves that in place.
+pub(crate) fn has_format_1_trigger(connection: &Connection) -> Result<bool, StoreError> {
+    let (Some(limit), Some(found)) = (stored_limit(connection)?, limit_trigger(connection)?) else { return Ok(false) };
+    Ok(text::is_equivalent(&found, &format!("CREATE TRIGGER {}", format_1_trigger(limit))))
+}
+
+/// The trigger for the file's format, from its name to its END.
+pub(crate) fn max_pending_trigger(connection: &Connection, limit: i64) -> Result<String, StoreError> {
+    if recorded_version(connection)? == Some(1) {
+        return Ok(format_1_trigger(limit));
+    }
+    // A duplicate never reaches an AFTER trigger, so the rules of deduplication need no second copy here.
+    Ok(format!(
+        "litepost_outbox_max_pending AFTER INSERT ON litepost_outbox \
+         WHEN NEW.seq \
+            - coalesce((SELECT min(acked) FROM litepost_cursor), (SELECT min(seq) - 1 FROM litepost_outbox)) > {limit} \
+         BEGIN SELECT RAISE(ABORT, 'litepost: outbox is full: max_pending is {limit}, \
+         and at least that many events wait for delivery'); END"
+    ))
+}
+
+/// Must not change: released programs compare a format 1 file with this text.
+fn format_1_trigger(limit: i64) -> String {
     format!(
         "litepost_outbox_max_pending BEFORE INSERT ON litepost_outbox \
          WHEN coalesce((SELECT max(seq) FROM litepost_outbox), 0) \

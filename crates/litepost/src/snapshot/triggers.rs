@@ -16,8 +16,10 @@ pub(super) fn check(snapshot: &Connection, problems: &mut Vec<Problem>) -> Resul
     let version = if is_current { schema::VERSION } else { 1 };
     fresh.execute_batch(&schema::definitions(version).join(";")).doing(DOING)?;
     let mut wanted: Vec<_> = texts(&fresh)?.into_iter().collect();
-    if let Some(limit) = schema::max_pending(snapshot)? {
-        let trigger = format!("CREATE TRIGGER {}", schema::max_pending_trigger(limit));
+    if let Some(limit) = schema::max_pending(snapshot)?
+        && !schema::has_format_1_trigger(snapshot)?
+    {
+        let trigger = format!("CREATE TRIGGER {}", schema::max_pending_trigger(snapshot, limit)?);
         wanted.push((schema::MAX_PENDING_TRIGGER.into(), trigger));
     }
     wanted.sort();

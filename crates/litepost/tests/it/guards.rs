@@ -259,3 +259,27 @@ fn columns_that_an_application_adds_do_not_confuse_a_guard() {
     let insert = || app.execute("INSERT INTO litepost_outbox (topic, payload, dedup_key) VALUES ('t', 'p', 'd')", []);
     assert_eq!((insert(), insert()), (Ok(1), Ok(0)));
 }
+
+#[test]
+fn only_a_real_duplicate_passes_a_full_outbox() {
+    let file = file();
+    let mut app = open(&file.path);
+    litepost::schema::set_max_pending(&mut app, Some(3)).unwrap();
+    let insert =
+        |values| format!("INSERT INTO litepost_outbox (topic, payload, dedup_key, created_at) VALUES {values}");
+    app.execute(&insert("('t', 'p', '', 1700000000), ('t', 'p', '', 1700000000), ('t', 'p', 'd', 1700000000)"), [])
+        .unwrap();
+    let full = "litepost: outbox is full: max_pending is 3, and at least that many events wait for delivery";
+    assert_eq!(refused(&app, &insert("('t', 'p', '', 1700000000)")), full);
+    assert_eq!(refused(&app, &insert("('t', 'p', 'd', 1700200000)")), full, "two days later, in seconds");
+    assert_eq!(app.execute(&insert("('t', 'p', 'd', 1700000001000)"), []), Ok(0), "a second later, in milliseconds");
+}
+
+#[test]
+fn an_empty_key_has_no_version_except_in_a_replay() {
+    let file = file();
+    let app = open(&file.path);
+    let insert = "INSERT INTO litepost_outbox (topic, payload, key, version, only_for) VALUES ('t', 'p', '', 1, NULL)";
+    assert_eq!(refused(&app, insert), NO_VERSION);
+    assert_eq!(app.execute(&insert.replace("NULL", "'a.b'"), []), Ok(1));
+}
