@@ -232,3 +232,16 @@ def test_only_migrate_upgrades_a_format_1_file(tmp_path):
     litepost.migrate(tmp_path / "new.db")
     assert {row[:2] for row in objects(path)} >= {row[:2] for row in objects(tmp_path / "new.db")}
     assert "litepost_take_version" not in {row[1] for row in objects(path)}
+
+
+def test_the_byte_limit_raises_outbox_full(tmp_path, program):
+    sink = "[app.a.sink.out]\ntype = 'stdout'\n"
+    (tmp_path / "litepost.toml").write_text("[app.a]\ndatabase = 'a.db'\nmax_pending_bytes = 1024\n" + sink)
+    subprocess.run([program, "migrate"], cwd=tmp_path, check=True, capture_output=True)
+    connection = sqlite3.connect(tmp_path / "a.db")
+    connection.execute("BEGIN")
+    litepost.enqueue(connection, "t", "x" * 1024)
+    with pytest.raises(litepost.OutboxFull, match="max_pending_bytes is 1024, and at least that many bytes") as caught:
+        litepost.enqueue(connection, "t", "x")
+    assert (caught.value.setting, caught.value.max_pending) == ("max_pending_bytes", 1024)
+    connection.close()

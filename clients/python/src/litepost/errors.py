@@ -46,15 +46,17 @@ class NoTransaction(EnqueueError, RuntimeError):
 
 
 class OutboxFull(EnqueueError):
-    """``max_pending`` is reached."""
+    """``max_pending`` or ``max_pending_bytes`` is reached. ``setting`` says which; ``max_pending`` is its value."""
 
     hint = "slow down or shed load; check `litepost status` for a destination that is down"
 
-    def __init__(self, max_pending: int) -> None:
+    def __init__(self, max_pending: int, setting: str = "max_pending") -> None:
+        unit = "bytes" if setting == "max_pending_bytes" else "events"
         super().__init__(
-            f"the outbox is full: max_pending is {max_pending}, and at least that many events wait for delivery"
+            f"the outbox is full: {setting} is {max_pending}, and at least that many {unit} wait for delivery"
         )
         self.max_pending = max_pending
+        self.setting = setting
 
 
 class DuplicateVersion(EnqueueError):
@@ -132,7 +134,7 @@ class WrongProcess(LitepostError):
 
 
 _GUARD = "litepost: "
-_FULL = re.compile(r"outbox is full: max_pending is (\d+)")
+_FULL = re.compile(r"outbox is full: (max_pending(?:_bytes)?) is (\d+)")
 
 
 def translate(error: BaseException) -> LitepostError | None:
@@ -145,7 +147,7 @@ def translate(error: BaseException) -> LitepostError | None:
     if message.startswith(_GUARD):
         guard = message[len(_GUARD) :]
         if full := _FULL.match(guard):
-            return OutboxFull(int(full[1]))
+            return OutboxFull(int(full[2]), full[1])
         if guard.startswith("this key has this version already"):
             return DuplicateVersion("this key has this version already, or a later one")
         return EventRefused(guard)
