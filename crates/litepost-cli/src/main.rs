@@ -17,6 +17,7 @@ mod help;
 mod hints;
 mod listing;
 mod logging;
+mod outdated;
 mod output;
 mod places;
 mod platform;

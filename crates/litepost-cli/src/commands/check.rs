@@ -19,7 +19,7 @@ use serde::Serialize;
 use self::connect::Looked;
 use crate::failure::Failure;
 use crate::output::{self, Out};
-use crate::{clock, places, report};
+use crate::{clock, outdated, places, report};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -99,11 +99,17 @@ pub(crate) fn run(command: &Check) -> Result<(), Failure> {
     };
     let (outboxes, mut problems) = outboxes(&config);
     problems.splice(0..0, config.warnings.iter().cloned());
+    problems.extend(foreign_wildcards(&config));
     let plan = if command.connect { Some(connect::look(&config, command.any_file_system)?) } else { None };
     let strict = command.strict;
     let unsound = |place: &Looked| place.has(FindingKind::Broken) || strict && place.has(FindingKind::Weaker);
     let ok = problems.iter().all(|problem| problem.severity == Severity::Warning && !strict)
         && !plan.iter().flatten().any(unsound);
+    // After the verdict: a rolling upgrade has to run on format 1, also with --strict.
+    for file in config.files().iter().filter(|file| outdated::is_format_1(&file.path)) {
+        let message = format!("{}: {}", file.path.display(), outdated::RISK);
+        problems.push(Problem::warning(format!("app.{}", file.app), message).hint(outdated::FIX));
+    }
     if command.json {
         output::json(&Answer {
             config: config.source.name(),
@@ -118,6 +124,25 @@ pub(crate) fn run(command: &Check) -> Result<(), Failure> {
         tell(&config, &outboxes, &problems, plan.as_deref())?;
     }
     if ok { Ok(()) } else { Err(Failure::Finding) }
+}
+
+/// Warns of the wildcards of MQTT, AMQP and NATS in `topics`, where they are ordinary characters.
+fn foreign_wildcards(config: &Config) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for app in &config.apps {
+        for destination in &app.destinations {
+            let family = if destination.kind.statements { "db" } else { "sink" };
+            let key = format!("app.{}.{family}.{}.topics", app.name, destination.short);
+            for topic in &destination.topics {
+                if let Some(wildcard) = topic.split(['.', '/']).find(|part| ["#", "+", ">"].contains(part)) {
+                    let message = format!("{wildcard:?} in {topic:?} is not a wildcard and matches only itself");
+                    let hint = format!("use \"*\", which matches any characters: {:?}", topic.replace(wildcard, "*"));
+                    problems.push(Problem::warning(&key, message).hint(hint));
+                }
+            }
+        }
+    }
+    problems
 }
 
 fn invalid(error: &ConfigError) -> Result<(), Failure> {

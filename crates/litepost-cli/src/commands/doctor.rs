@@ -280,7 +280,12 @@ fn inside(chart: &mut Chart, path: &Path) -> Result<(), litepost::StoreError> {
     }
     let version =
         if let schema::SchemaState::Older(older) = schema::version(&connection)? { older } else { schema::VERSION };
-    chart.add("schema", Level::Fine, format!("version {version}"), "");
+    // Not a warning, which would fail the command throughout a rolling upgrade.
+    let notice = match version {
+        1 => format!("; {}; {}", crate::outdated::RISK, crate::hints::complete(crate::outdated::FIX)),
+        _ => String::new(),
+    };
+    chart.add("schema", Level::Fine, format!("version {version}{notice}"), "");
     if let Some((found, hint)) = crate::unrouted::describe(&litepost::aside::summary(&connection)?) {
         chart.add("unrouted", Level::Warning, found, hint);
     }

@@ -26,7 +26,7 @@ use crate::filesystem;
 use crate::output;
 use crate::platform::{self, Request, StopSignals};
 use crate::telemetry::Telemetry;
-use crate::{places, report};
+use crate::{outdated, places, report};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -85,6 +85,7 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
     }
     let _alone = if others == Others::End { alone(&relay)? } else { Vec::new() };
     check_files(&config, &relay, command.any_file_system, |_| !command.until_idle)?;
+    warn_of_format_1(&relay);
     let telemetry = Telemetry::start()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| {
@@ -159,6 +160,14 @@ fn check_files(
         }
     }
     Ok(())
+}
+
+/// Warns once. Only the first files are opened, so that thousands of them do not delay the start.
+fn warn_of_format_1(relay: &RelayConfig) {
+    const FILES_MAX: usize = 100;
+    if let Some(source) = relay.sources.iter().take(FILES_MAX).find(|source| outdated::is_format_1(&source.path)) {
+        tracing::warn!(file = %source.path.display(), hint = %crate::hints::complete(outdated::FIX), "{}", outdated::RISK);
+    }
 }
 
 /// A file that cannot be delivered from is told at once, and not in a log that nobody reads.

@@ -214,3 +214,27 @@ fn the_max_pending_trigger_of_format_1_is_accepted_and_upgraded() {
     assert_eq!(place.good(&["migrate"]), "shop.db: ready, schema version 2, journal mode wal, max_pending 5\n");
     assert_eq!(trigger(), current);
 }
+
+#[test]
+fn format_1_is_reported_until_it_is_migrated() {
+    let place = format_1_shop();
+    let notices = || {
+        [&["check", "--strict"][..], &["doctor"], &["run", "--until-idle"]].map(|command| {
+            let Answer { stdout, stderr, .. } = place.litepost(command);
+            ["empty dedup_key", "`litepost migrate`"].iter().all(|part| stdout.contains(part) || stderr.contains(part))
+        })
+    };
+    assert_eq!(notices(), [true; 3]);
+    place.good(&["check", "--strict"]);
+    place.good(&["migrate"]);
+    assert_eq!(notices(), [false; 3]);
+}
+
+#[test]
+fn check_warns_of_other_systems_wildcards() {
+    let place = shop();
+    place.write("litepost.toml", format!("{CONFIG}topics = ['a.#', 'b/+/c', 'd.>', 'c#', 'e.*']\n"));
+    let answer: Value = serde_json::from_str(&place.good(&["check", "--json"])).unwrap();
+    let hints: Vec<_> = answer["problems"].as_array().unwrap().iter().map(|found| found["hint"].clone()).collect();
+    assert_eq!(hints, ["a.*", "b/*/c", "d.*"].map(|to| format!("use \"*\", which matches any characters: {to:?}")));
+}
