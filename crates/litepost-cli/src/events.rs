@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 mod cloud;
+pub(crate) mod headers;
 
 /// One line of input.
 #[derive(Debug, Deserialize)]
@@ -30,8 +31,11 @@ pub(crate) struct Line<'a> {
     /// The payload is a JSON string whose quotes belong to it.
     #[serde(default)]
     payload_quoted: bool,
+    /// The exact text of a payload that `payload` shows without its surrounding white space.
     #[serde(default)]
-    headers: Option<Headers>,
+    payload_text: Option<String>,
+    #[serde(borrow, default)]
+    headers: Option<&'a RawValue>,
     #[serde(default)]
     version: Option<Version>,
     #[serde(default)]
@@ -72,14 +76,6 @@ fn without_dead_fields(text: &str) -> Option<String> {
     fields.remove("dead_id")?;
     fields.retain(|name, _| !DEAD_FIELDS.contains(&name.as_str()));
     serde_json::to_string(&fields).ok()
-}
-
-/// An object, or an empty string for none.
-#[derive(Debug, Deserialize)]
-#[serde(untagged, expecting = "headers must be a JSON object")]
-enum Headers {
-    Object(serde_json::Map<String, serde_json::Value>),
-    Text(String),
 }
 
 /// `"payload": null` is the document null, and not a missing payload.
@@ -179,7 +175,7 @@ impl Time {
 }
 
 /// Reads one line; `topic` stands in for a line that has none.
-pub(crate) fn parse(line: &[u8], topic: Option<&str>) -> Result<NewEvent, String> {
+pub(crate) fn parse(line: &[u8], topic: Option<&str>, nesting_max: u16) -> Result<NewEvent, String> {
     if matches!(line, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{', 0, ..] | [0, b'{', ..]) {
         return Err("the input is UTF-16; save it as UTF-8".into());
     }
@@ -189,20 +185,23 @@ pub(crate) fn parse(line: &[u8], topic: Option<&str>) -> Result<NewEvent, String
         return Err("not a JSON object".into());
     }
     match serde_json::from_str(text) {
-        Ok(line) => to_event(line, topic),
+        Ok(line) => to_event(line, topic, nesting_max),
         Err(error) => {
             let text = without_dead_fields(text).or_else(|| cloud::convert(text)).ok_or_else(|| json_fault(&error))?;
-            to_event(serde_json::from_str(&text).map_err(|error| json_fault(&error))?, topic)
+            to_event(serde_json::from_str(&text).map_err(|error| json_fault(&error))?, topic, nesting_max)
         }
     }
 }
 
-fn to_event(line: Line<'_>, topic: Option<&str>) -> Result<NewEvent, String> {
+fn to_event(line: Line<'_>, topic: Option<&str>, nesting_max: u16) -> Result<NewEvent, String> {
     let topic =
         line.topic.or_else(|| topic.map(str::to_owned)).ok_or("no topic; add one, or give --topic for all lines")?;
+    // Ignored if `payload` was edited since.
+    let exact = line.payload_text.filter(|text| line.payload.is_some_and(|raw| raw.get() == text.trim_ascii()));
     let payload = match (line.payload, line.payload_base64) {
         (Some(raw), Some(_)) if raw.get() != "null" => return Err("both payload and payload_base64; keep one".into()),
         (None, None) => return Err("no payload".into()),
+        (Some(_), None) if exact.is_some() => NewPayload::Text(exact.unwrap_or_default()),
         (Some(raw), None) if line.payload_quoted => NewPayload::Text(raw.get().to_owned()),
         (Some(raw), None) => NewPayload::Text(text_of(raw)?),
         (_, Some(encoded)) => {
@@ -221,10 +220,8 @@ fn to_event(line: Line<'_>, topic: Option<&str>) -> Result<NewEvent, String> {
     if let Some(kind) = line.kind {
         event = event.kind(kind);
     }
-    match line.headers {
-        Some(Headers::Object(headers)) => event = event.headers(headers),
-        Some(Headers::Text(text)) if !text.is_empty() => return Err("headers must be a JSON object".into()),
-        _ => {}
+    if let Some(raw) = line.headers.filter(|raw| raw.get() != "\"\"") {
+        event = event.headers(headers::parse(raw, nesting_max)?);
     }
     if let Some(version) = line.version {
         event = version.of(event);
@@ -278,11 +275,15 @@ pub(crate) struct Shown<'a> {
     payload_base64: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     payload_quoted: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    payload_text: Option<&'a str>,
     created_at: i64,
     #[serde(skip_serializing_if = "Option::is_none")]
     headers: Option<Box<RawValue>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dedup_key: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     source: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -304,7 +305,7 @@ enum Payload<'a> {
 
 impl<'a> Shown<'a> {
     /// The event as it is printed.
-    pub(crate) fn new(event: &'a Event) -> Self {
+    pub(crate) fn new(event: &'a Event, dedup_key: Option<&'a str>) -> Self {
         let (payload, payload_base64) = match event.payload.as_str() {
             // A document may hold line breaks, and a line is one event.
             Some(text) => match serde_json::from_str::<&RawValue>(text) {
@@ -320,6 +321,10 @@ impl<'a> Shown<'a> {
             key: event.key.as_deref(),
             kind: &event.kind,
             payload_quoted: matches!(payload, Payload::Json(raw) if raw.get().starts_with('"')),
+            payload_text: event
+                .payload
+                .as_str()
+                .filter(|text| matches!(payload, Payload::Json(raw) if raw.get() != *text)),
             payload,
             payload_base64,
             created_at: event.created_at.0,
@@ -329,6 +334,7 @@ impl<'a> Shown<'a> {
                 .as_deref()
                 .and_then(|text| RawValue::from_string(text.replace(['\n', '\r'], " ")).ok()),
             version: event.version,
+            dedup_key,
             source: event.source.as_deref(),
             deliver_after: event.deliver_after.map(|time| time.0),
             expires_at: event.expires_at.map(|time| time.0),
@@ -358,11 +364,11 @@ mod tests {
     use super::*;
 
     fn payload(line: &str) -> String {
-        format!("{:?}", Row::new(&parse(line.as_bytes(), None).unwrap()).binds()[4])
+        format!("{:?}", Row::new(&parse(line.as_bytes(), None, 128).unwrap()).binds()[4])
     }
 
     fn refused(line: &str) -> String {
-        parse(line.as_bytes(), None).unwrap_err()
+        parse(line.as_bytes(), None, 128).unwrap_err()
     }
 
     #[test]
@@ -380,7 +386,8 @@ mod tests {
     #[test]
     fn a_version_is_given_or_the_next() {
         let version = |json: &str| {
-            let event = parse(format!(r#"{{"topic":"t","key":"k","payload":1,"version":{json}}}"#).as_bytes(), None)?;
+            let event =
+                parse(format!(r#"{{"topic":"t","key":"k","payload":1,"version":{json}}}"#).as_bytes(), None, 128)?;
             let row = Row::new(&event);
             Ok::<_, String>((row.takes_next_version(), format!("{:?}", row.binds()[6])))
         };
@@ -415,19 +422,19 @@ mod tests {
             refused(r#"{"topic":"t","payload":1,"expires_at":"soon"}"#),
             "expires_at: \"soon\" is not a time such as 2026-11-30T04:05:06Z"
         );
-        assert_eq!(parse(b"\xff", None).unwrap_err(), "not UTF-8 (at byte 1)");
-        assert_eq!(parse(br#"{"payload":1}"#, Some("t")).unwrap().topic(), "t");
+        assert_eq!(parse(b"\xff", None, 128).unwrap_err(), "not UTF-8 (at byte 1)");
+        assert_eq!(parse(br#"{"payload":1}"#, Some("t"), 128).unwrap().topic(), "t");
     }
 
     #[test]
     fn what_is_shown_can_be_read_again() {
         let mut event = Event::new(Seq(3), "id", "orders", "{\"a\": 1.0}");
         event.key = Some("501".into());
-        let line = serde_json::to_string(&Shown::new(&event)).unwrap();
+        let line = serde_json::to_string(&Shown::new(&event, None)).unwrap();
         assert_eq!(
             line,
             r#"{"id":"id","seq":3,"topic":"orders","key":"501","type":"","payload":{"a": 1.0},"created_at":0}"#
         );
-        assert!(parse(line.as_bytes(), None).is_ok());
+        assert!(parse(line.as_bytes(), None, 128).is_ok());
     }
 }

@@ -23,3 +23,13 @@ pub(crate) fn flag(listen: fn() -> std::io::Result<StopSignals>) -> Arc<AtomicBo
     let _: Result<(), _> = listens.recv();
     stop
 }
+
+/// A flag that the handler of SIGTERM and SIGINT sets itself, so it is set before any effect of the signal can be seen.
+pub(crate) fn immediate_flag() -> Arc<AtomicBool> {
+    let stop = Arc::new(AtomicBool::new(false));
+    for signal in [signal_hook::consts::SIGTERM, signal_hook::consts::SIGINT] {
+        // Without a handler the signal ends the process, which is also safe.
+        let _ = signal_hook::flag::register(signal, Arc::clone(&stop));
+    }
+    stop
+}

@@ -37,6 +37,17 @@ pub(crate) fn push_event(out: &mut Vec<u8>, event: &Event, format: Format, origi
     }
 }
 
+/// Appends one line that `enqueue --jsonl` can read back: a payload that is a JSON string is marked to keep its quotes.
+pub(crate) fn push_line(out: &mut Vec<u8>, event: &Event, format: Format, origin: &str) {
+    push_event(out, event, format, origin);
+    let is_quoted = event.payload.bytes().trim_ascii_start().starts_with(b"\"");
+    if format == Format::Json && is_quoted && event.payload.as_str().is_some_and(is_json) {
+        out.pop();
+        out.extend_from_slice(b",\"payload_quoted\":true}");
+    }
+    out.push(b'\n');
+}
+
 fn push_json(out: &mut Vec<u8>, event: &Event) {
     out.extend_from_slice(b"{\"id\":");
     push_string(out, &event.id);

@@ -60,8 +60,7 @@ impl Sink for Stdout {
         Box::pin(async move {
             let mut lines = Vec::with_capacity(batch.events.len() * 256);
             for event in &batch.events {
-                encode::push_event(&mut lines, event, self.format, &self.origin);
-                lines.push(b'\n');
+                encode::push_line(&mut lines, event, self.format, &self.origin);
             }
             // A slow reader blocks the write, so it must not block the lanes of other destinations.
             let written = tokio::task::spawn_blocking(move || write_out(&lines)).await;

@@ -220,6 +220,15 @@ impl LogReader {
         Ok(EventRef::new(&read_each(connection, &[seq])?, 0))
     }
 
+    /// The `dedup_key` of the event at `seq`, which delivery does not read.
+    pub fn dedup_key(&self, seq: Seq) -> Result<Option<String>, StoreError> {
+        let text = |row: &rusqlite::Row<'_>| Ok(String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?).into_owned());
+        self.connection
+            .prepare_cached("SELECT dedup_key FROM main.litepost_outbox WHERE seq = ?1 AND dedup_key <> ''")
+            .and_then(|mut statement| statement.query_row([seq.0], text).optional())
+            .doing(DOING)
+    }
+
     /// The newest position; [`Seq::ZERO`] when the log is empty.
     pub fn head(&self) -> Result<Seq, StoreError> {
         Ok(self.position("SELECT max(seq) FROM main.litepost_outbox")?.unwrap_or(Seq::ZERO))

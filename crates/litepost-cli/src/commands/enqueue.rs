@@ -38,8 +38,8 @@ headers, version (a number, or \"next\" to have it assigned), dedup_key, source,
 
 Lines are committed 1,000 at a time (--batch). An invalid line stops the command: the lines before it are written, it and the
 lines after it are not, and the message says how to continue. --continue-on-error reports each bad line and writes the
-rest. --atomic writes all lines or none, and holds the database's write lock until the input ends, so give it a file
-rather than a slow pipe. Without it, lines from a pipe are also committed when the input pauses, and
+rest. --atomic writes all lines or none, and stores a pipe's input in a temporary file beside the database until it
+ends. Without it, lines from a pipe are also committed when the input pauses, and
 SIGTERM and SIGINT commit the complete lines received so far.";
 
 /// The header that carries a trace on (W3C Trace Context).
@@ -101,6 +101,9 @@ pub(crate) struct Enqueue {
     /// Maximum length of a line
     #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = crate::flags::size)]
     max_line_bytes: usize,
+    /// Maximum nesting of a line's headers, at most 1000
+    #[arg(long, value_name = "LEVELS", default_value_t = 128, value_parser = clap::value_parser!(u16).range(1..=crate::events::headers::NESTING_MAX))]
+    max_nesting: u16,
     /// Report bad lines and write the rest
     #[arg(long, requires = "jsonl", conflicts_with = "atomic")]
     continue_on_error: bool,

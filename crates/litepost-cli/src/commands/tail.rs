@@ -160,7 +160,7 @@ fn show(
         for event in chunk.events() {
             after = event.seq;
             if filter.passes(event) {
-                line(event, json, out)?;
+                line(reader, event, json, out)?;
                 left -= 1;
             }
             // What stands behind it has not been shown.
@@ -192,9 +192,9 @@ fn news(
     Ok(any)
 }
 
-fn line(event: &Event, json: bool, out: &mut Out) -> Result<(), Failure> {
+fn line(reader: &LogReader, event: &Event, json: bool, out: &mut Out) -> Result<(), Failure> {
     if json {
-        let text = serde_json::to_string(&Shown::new(event))
+        let text = serde_json::to_string(&Shown::new(event, reader.dedup_key(event.seq)?.as_deref()))
             .map_err(|error| Failure::unexpected(format!("event {}: {error}", event.seq), "report this as a bug"))?;
         return out.line(text);
     }

@@ -9,6 +9,10 @@ pub(super) fn convert(text: &str) -> Option<String> {
     let mut attributes: BTreeMap<String, &RawValue> = serde_json::from_str(text).ok()?;
     attributes.remove("specversion")?;
     let (mut line, mut headers) = (BTreeMap::new(), BTreeMap::new());
+    if attributes.get("datacontenttype").is_some_and(|kind| kind.get() == r#""application/json""#) {
+        // Such data is the document itself, so the quotes of a string belong to it.
+        line.insert("payload_quoted".to_owned(), to_raw_value(&true).ok()?);
+    }
     for (name, value) in attributes {
         match name.as_str() {
             "seq" | "time" | "datacontenttype" => None,

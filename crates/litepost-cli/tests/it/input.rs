@@ -238,3 +238,66 @@ fn check_warns_of_other_systems_wildcards() {
     let hints: Vec<_> = answer["problems"].as_array().unwrap().iter().map(|found| found["hint"].clone()).collect();
     assert_eq!(hints, ["a.*", "b/*/c", "d.*"].map(|to| format!("use \"*\", which matches any characters: {to:?}")));
 }
+
+fn texts(place: &Place, sql: &str) -> Vec<String> {
+    let connection = Connection::open(place.path("shop.db")).unwrap();
+    let mut statement = connection.prepare(sql).unwrap();
+    statement.query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
+}
+
+#[test]
+fn quotes_white_space_and_dedup_keys_are_read_back() {
+    let place = shop();
+    let rows = r#"('t', '"a"', 'd'), ('t', 'a', NULL), ('t', '"b', NULL), ('t', ' 12 ', NULL)"#;
+    sql(&place, &format!("INSERT INTO litepost_outbox (topic, payload, dedup_key) VALUES {rows}"));
+    place.write("tail.jsonl", place.good(&["tail", "--json"]));
+    deliver(&place);
+    let delivered = ["\"a\"", "a", "\"b", "12"];
+    for (name, expected) in
+        [("tail.jsonl", ["\"a\"d", "a", "\"b", " 12 "]), ("out.jsonl", delivered), ("cloud.jsonl", delivered)]
+    {
+        let other = shop();
+        other.good(&["enqueue", "--jsonl", place.path(name).to_str().unwrap()]);
+        let query = "SELECT payload || coalesce(dedup_key, '') FROM litepost_outbox ORDER BY seq";
+        assert_eq!(texts(&other, query), expected, "{name}");
+    }
+}
+
+#[test]
+fn an_atomic_pipe_holds_no_lock_and_a_signal_enqueues_nothing() {
+    for is_stopped in [false, true] {
+        let place = shop();
+        let mut command = place.command(&["enqueue", "-d", "shop.db", "--topic", "t", "--jsonl", "-", "--atomic"]);
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut stdin = child.stdin.take().unwrap();
+        // More than the pipe and the read-ahead hold, so lines have been processed when this returns.
+        stdin.write_all(format!("{{\"payload\": \"{}\"}}\n", "x".repeat(10_000)).repeat(300).as_bytes()).unwrap();
+        insert(&place, "id", "'application'");
+        if is_stopped {
+            kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
+        } else {
+            drop(stdin);
+        }
+        let answer = Answer::of(child.wait_with_output().unwrap());
+        let expected = if is_stopped { (1, true, 1) } else { (0, false, 301) };
+        assert_eq!(
+            (answer.code, answer.stderr.contains("nothing was enqueued"), stored(&place)),
+            expected,
+            "{answer:?}"
+        );
+    }
+}
+
+#[test]
+fn the_nesting_limit_of_headers_can_be_raised() {
+    let place = shop();
+    let nested = |depth: usize| format!(r#"{{"a":{}"[\"["{}}}"#, "[".repeat(depth - 1), "]".repeat(depth - 1));
+    for (depth, limit, code) in
+        [(128, "128", 0), (129, "128", 1), (1_000, "1000", 0), (200_000, "1000", 1), (2, "1001", 1)]
+    {
+        place.write("in.jsonl", format!(r#"{{"topic":"t","payload":1,"headers":{}}}"#, nested(depth)));
+        let error = place.bad(code, &["enqueue", "--jsonl", "in.jsonl", "--max-nesting", limit]);
+        assert_eq!(error.contains("--max-nesting"), code == 1, "{error}");
+    }
+    assert_eq!(texts(&place, "SELECT headers FROM litepost_outbox ORDER BY seq"), [nested(128), nested(1_000)]);
+}

@@ -193,8 +193,7 @@ fn append(
     let mut fresh = Vec::with_capacity(events.len());
     for event in events {
         if let Some(id) = file.unseen(&event.id) {
-            encode::push_event(&mut lines, event, format, origin);
-            lines.push(b'\n');
+            encode::push_line(&mut lines, event, format, origin);
             fresh.push(id);
         }
     }

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::File;
-use std::io::{IsTerminal as _, Read};
+use std::io::{BufWriter, IsTerminal as _, Read, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use litepost::{EnqueueError, Enqueued, NewEvent};
@@ -21,6 +22,7 @@ use crate::report;
 
 /// Bad lines that are reported one by one; beyond, only counted.
 const REPORTS_MAX: u64 = 100;
+const SPOOL_HINT: &str = "check the free space and permissions of the database's directory";
 
 /// Events with the numbers of their lines.
 type Numbered = Vec<(u64, NewEvent)>;
@@ -38,13 +40,23 @@ struct Totals {
 /// Writes every line of `file`.
 pub(super) fn run(command: &Enqueue, place: &Place, file: &Path) -> Result<(), Failure> {
     let (source, size) = input(file)?;
-    // With --atomic a signal ends the process, which rolls the transaction back.
-    let stop = if command.atomic { Arc::default() } else { crate::stop::flag(crate::platform::StopSignals::listen) };
-    let input = Input::new(source, size.is_none(), command.max_line_bytes, stop);
+    let stop = if command.atomic {
+        crate::stop::immediate_flag()
+    } else {
+        crate::stop::flag(crate::platform::StopSignals::listen)
+    };
+    let input = Input::new(source, size.is_none(), command.max_line_bytes, Arc::clone(&stop));
     let bar = progress(size);
-    let mut writer =
-        Writer { command, place, connections: BTreeMap::new(), totals: Totals::default(), batch: Vec::new() };
-    let outcome = if command.atomic { writer.atomic(input, &bar) } else { writer.batches(input, &bar) };
+    let mut writer = Writer {
+        command,
+        place,
+        connections: BTreeMap::new(),
+        totals: Totals::default(),
+        batch: Vec::new(),
+        spool: None,
+    };
+    let outcome =
+        if command.atomic { writer.atomic(input, size.is_none(), &stop, &bar) } else { writer.batches(input, &bar) };
     bar.finish_and_clear();
     outcome?;
     let totals = &writer.totals;
@@ -101,6 +113,8 @@ struct Writer<'a> {
     totals: Totals,
     /// Events of the open batch with their line numbers.
     batch: Numbered,
+    /// Receives a copy of each line that is read.
+    spool: Option<BufWriter<File>>,
 }
 
 /// The result of reading from the input; see [`Next`].
@@ -123,6 +137,10 @@ struct BadLine {
 }
 
 impl BadLine {
+    fn nothing_written(self) -> Failure {
+        (self.exit)(format!("line {}: {}; nothing was written", self.number, self.why), self.hint)
+    }
+
     /// Whether the line is at fault, and not the disk or a lock.
     fn is_users(&self) -> bool {
         matches!((self.exit)(String::new(), String::new()), Failure::User { .. })
@@ -159,11 +177,8 @@ impl Writer<'_> {
         self.flush()
     }
 
-    /// Everything in one transaction.
-    fn atomic(&mut self, mut input: Input, bar: &ProgressBar) -> Result<(), Failure> {
-        let nothing = |bad: &BadLine| {
-            (bad.exit)(format!("line {}: {}; nothing was written", bad.number, bad.why), bad.hint.clone())
-        };
+    /// Everything in one transaction. A pipe is read to its end first, so that it cannot hold the write lock.
+    fn atomic(&mut self, mut input: Input, is_pipe: bool, stop: &AtomicBool, bar: &ProgressBar) -> Result<(), Failure> {
         let Place::Database(path) = self.place else {
             return Err(Failure::user(
                 "--atomic needs one database",
@@ -171,17 +186,56 @@ impl Writer<'_> {
             ));
         };
         let mut connection = open::writer(path, false)?;
+        if is_pipe {
+            input = self.spooled(input, path, stop, bar)?;
+        }
         let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        while self.next(&mut input, bar).map_err(|bad| nothing(&bad))? != Step::End {
+        while self.next_or_abort(&mut input, stop, bar)? {
             for (number, event) in self.batch.drain(..) {
                 match litepost::enqueue(&tx, &event) {
                     Ok(Enqueued::Written { .. }) => self.totals.written += 1,
                     Ok(Enqueued::Duplicate) => self.totals.duplicates += 1,
-                    Err(error) => return Err(nothing(&refused(number, &error))),
+                    Err(error) => return Err(refused(number, &error).nothing_written()),
                 }
             }
         }
         Ok(super::commit(tx)?)
+    }
+
+    /// Validates the input and copies it to an unnamed file beside the database, because `/tmp` may be in memory.
+    fn spooled(
+        &mut self,
+        mut input: Input,
+        database: &Path,
+        stop: &AtomicBool,
+        bar: &ProgressBar,
+    ) -> Result<Input, Failure> {
+        let fault = |error: std::io::Error| {
+            Failure::unexpected(format!("cannot write a temporary file: {error}; nothing was written"), SPOOL_HINT)
+        };
+        let directory = database.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let mut file = tempfile::tempfile_in(directory).map_err(fault)?;
+        self.spool = Some(BufWriter::new(file.try_clone().map_err(fault)?));
+        while self.next_or_abort(&mut input, stop, bar)? {
+            self.batch.clear();
+        }
+        self.spool.take().map_or(Ok(()), |mut spool| spool.flush()).and_then(|()| file.rewind()).map_err(fault)?;
+        self.totals.lines = 0;
+        bar.reset();
+        Ok(Input::new(Box::new(file), false, self.command.max_line_bytes, Arc::default()))
+    }
+
+    /// Reads on for `--atomic`; false at the end of the input.
+    fn next_or_abort(&mut self, input: &mut Input, stop: &AtomicBool, bar: &ProgressBar) -> Result<bool, Failure> {
+        let step = self.next(input, bar);
+        // Also at the end of the input: the same signal may have ended the program that wrote it.
+        if stop.load(Ordering::SeqCst) {
+            return Err(Failure::user(
+                "stopped by a signal; nothing was enqueued",
+                "run it again with the whole input",
+            ));
+        }
+        Ok(step.map_err(BadLine::nothing_written)? != Step::End)
     }
 
     /// Reads one line into the batch, if there is one.
@@ -211,11 +265,17 @@ impl Writer<'_> {
         };
         self.totals.lines = number;
         bar.inc(line.len() as u64 + 1);
+        if let Some(spool) = &mut self.spool {
+            spool.write_all(line).and_then(|()| spool.write_all(b"\n")).map_err(|error| BadLine {
+                exit: |m, h| Failure::unexpected(m, h),
+                ..bad(format!("cannot write a temporary file: {error}"), SPOOL_HINT)
+            })?;
+        }
         let text = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line).trim_ascii();
         if text.is_empty() {
             return Ok(Step::Line);
         }
-        let event = events::parse(text, self.command.topic.as_deref())
+        let event = events::parse(text, self.command.topic.as_deref(), self.command.max_nesting)
             .map_err(|why| bad(why, "write one JSON object per line; see `litepost enqueue --help`"))?;
         self.batch.push((number, event));
         Ok(Step::Line)
