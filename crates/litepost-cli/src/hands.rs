@@ -116,11 +116,15 @@ pub(crate) fn files(place: &Where) -> Result<Vec<PathBuf>, Failure> {
 
 /// Refuses a selector that cannot match, and warns about names that are unknown.
 pub(crate) fn check(place: &Where, selector: Selector<'_>) -> Result<(), Failure> {
+    let effect = match selector {
+        Selector::Events(_) => "the command continues, but no current event is affected",
+        _ => "this filter matches nothing now",
+    };
     let stores: Vec<_> = files(place)?.into_iter().map(litepost::SqliteStore::new).collect();
     match selector.check(&stores.iter().map(|store| store as _).collect::<Vec<_>>()) {
         Ok(warnings) => {
             for warning in warnings {
-                crate::report::say(&format!("warning: {warning}"));
+                crate::report::say(&format!("warning: {warning}\n  hint: check the spelling; {effect}"));
             }
         }
         Err(error @ litepost::StoreError::Refused { .. }) => return Err(error.into()),

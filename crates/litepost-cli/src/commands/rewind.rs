@@ -1,9 +1,10 @@
 //! `litepost rewind`: delivers again from an event or a time on.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
-use litepost::operate::{Lost, RewindTo, Rewound};
+use litepost::connection::{self, Access};
+use litepost::operate::{self, Lost, RewindTo, Rewound};
 use litepost_core::Seq;
 use litepost_relay::config::Purpose;
 use litepost_relay::remote::{self, Loss};
@@ -60,10 +61,29 @@ fn target(text: &str) -> Result<RewindTo, String> {
     }
 }
 
+/// Reads a number as a Unix time only if it is over ten times the newest position, so no position, even a slightly
+/// wrong one, is taken for a time.
+fn resolve_number(to: RewindTo, files: &[PathBuf]) -> Result<RewindTo, Failure> {
+    let RewindTo::Seq(Seq(number)) = to else { return Ok(to) };
+    let Ok(time) = litepost_relay::parse::time(&number.to_string()) else { return Ok(to) };
+    // Eight digits would be read as a date.
+    if number < 1_000_000_000 {
+        return Ok(to);
+    }
+    for path in files {
+        let head = connection::open(path, Access::ReadOnly).and_then(|file| operate::head(&file));
+        if head.map_err(|error| Failure::from(error).about(path))?.0 >= number / 10 {
+            return Ok(to);
+        }
+    }
+    Ok(RewindTo::Time(time))
+}
+
 /// Rewinds.
 pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
     let files = hands::files_of(&command.place, &command.destination)?;
-    if files.len() > 1 && matches!(command.to, Some(RewindTo::Seq(_))) {
+    let to = command.to.map(|to| resolve_number(to, &files)).transpose()?;
+    if files.len() > 1 && matches!(to, Some(RewindTo::Seq(_))) {
         return Err(Failure::user(
             "several outbox files deliver to this destination, and positions are per file",
             "give a time, or name the file with --database FILE",
@@ -73,7 +93,7 @@ pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
     for path in files {
         let lost = if command.lost { Some(lost(command, &path)?) } else { None };
         let mut operator = command.hands.open_taking(&path, command.taking)?.reapply(command.reapply);
-        let rewound = match (&lost, command.to) {
+        let rewound = match (&lost, to) {
             (Some(lost), from) => operator.reapply_lost(&command.destination, lost, from),
             (None, Some(to)) => operator.rewind(&command.destination, to),
             (None, None) => continue,

@@ -64,7 +64,11 @@ fn selectors_refuse_patterns_and_report_unknown_names() {
     }
     assert!(place.bad(1, &["dead", "list", "--why", "expird"]).contains("max_attempts, max_age"));
     assert!(place.bad(0, &["dead", "list", "--destination", "out"]).contains("\"shop.cloud\", \"shop.out\""));
-    assert!(place.bad(0, &["pause", "shop.out", "--topic", "later"]).contains("no stored event has the topic"));
+    assert_eq!(
+        place.bad(0, &["pause", "shop.out", "--topic", "later"]),
+        "warning: no stored event has the topic \"later\"; known values: \"orders\"\n  \
+         hint: check the spelling; the command continues, but no current event is affected\n"
+    );
     sql(&place, "INSERT INTO litepost_outbox (topic, payload) VALUES ('later', '{}')");
     assert!(deliver(&place).is_empty());
 }
@@ -300,4 +304,26 @@ fn the_nesting_limit_of_headers_can_be_raised() {
         assert_eq!(error.contains("--max-nesting"), code == 1, "{error}");
     }
     assert_eq!(texts(&place, "SELECT headers FROM litepost_outbox ORDER BY seq"), [nested(128), nested(1_000)]);
+}
+
+#[test]
+fn rewind_reads_a_unix_time_unless_it_could_be_a_position() {
+    let place = shop();
+    for created_at in ["1700000000", "1700000100", "1700000200"] {
+        insert(&place, "created_at", created_at);
+    }
+    deliver(&place);
+    let rewind = |to: &str| place.litepost(&["rewind", "shop.out", "--to", to, "--dry-run"]);
+    let expected = "would rewind shop.out from event 3 to before event 3: 1 event will be read again\n";
+    for to in ["3", "1700000150", "1700000150000"] {
+        assert_eq!(rewind(to).stdout, expected, "{to}");
+    }
+    assert_eq!(rewind("20231114").code, 1);
+    sql(
+        &place,
+        "DROP TRIGGER litepost_outbox_insert; CREATE TRIGGER litepost_outbox_insert BEFORE INSERT ON litepost_outbox BEGIN SELECT 1; END",
+    );
+    insert(&place, "seq", "1000000000");
+    let answer = rewind("1700000150");
+    assert!(answer.code == 1 && answer.stderr.contains("1700000150"), "{answer:?}");
 }
