@@ -100,6 +100,17 @@ pub(crate) fn harmless(text: &str) -> String {
     })
 }
 
+/// `1 event`, `2 events`.
+pub(crate) fn count(number: impl std::fmt::Display, noun: &str) -> String {
+    agreeing(number, noun, &format!("{noun}s"))
+}
+
+/// A number and the words that agree with it: `1 key is`, `2 keys are`.
+pub(crate) fn agreeing(number: impl std::fmt::Display, one: &str, many: &str) -> String {
+    let number = number.to_string();
+    format!("{number} {}", if number == "1" { one } else { many })
+}
+
 /// An age for people: `350 ms`, `12 s`, `3 min`, `5 h`, `2 d`.
 pub(crate) fn age(ms: i64) -> String {
     match ms {

@@ -363,28 +363,29 @@ pub(crate) fn next_step(row: &Row) -> Option<String> {
     let no_relay = row.condition == Some(Condition::NoRelayRunning) && row.pending > 0;
     match row.state.as_str() {
         "open" | "half_open" => Some(format!("cannot be reached: {why}; events remain pending and use no attempts")),
-        "closed" | "new" if row.too_many_dead => {
-            Some(format!("has {} dead letters, more than max_dead; run `litepost dead list` to see them", row.dead))
-        }
+        "closed" | "new" if row.too_many_dead => Some(format!(
+            "has {}, more than max_dead; run `litepost dead list` to see them",
+            output::count(row.dead, "dead letter")
+        )),
         "closed" | "new" if row.held_keys > 0 => Some(format!(
-            "{} keys are held behind a dead letter; run `litepost dead list` to see the keys, then \
+            "{} held behind a dead letter; run `litepost dead list` to see the keys, then \
              `litepost dead replay --in-order --destination {name} --key KEY` to resend it in order, or \
              `litepost resume {name} --key KEY` to continue without it",
-            row.held_keys
+            output::agreeing(row.held_keys, "key is", "keys are")
         )),
         "closed" | "new" if row.blocked_keys > 0 => {
             let why = row.blocked_error.as_deref().map(|error| format!(": {}", output::harmless(error)));
             Some(format!(
-                "{} keys are blocked by a rejected event that will be retried{}",
-                row.blocked_keys,
+                "{} blocked by a rejected event that will be retried{}",
+                output::agreeing(row.blocked_keys, "key is", "keys are"),
                 why.unwrap_or_default()
             ))
         }
         "closed" | "new" if no_relay => Some("no relay is running; start one with `litepost run`".into()),
         "closed" | "new" if row.dead > 0 => Some("has dead letters; run `litepost dead list` to see them".into()),
         "closed" if row.in_sqloutbox > 0 => Some(format!(
-            "{} rows are still in the sqloutbox queue; if they remain there, run `litepost verify`",
-            row.in_sqloutbox
+            "{} still in the sqloutbox queue; if they remain there, run `litepost verify`",
+            output::agreeing(row.in_sqloutbox, "row is", "rows are")
         )),
         "closed" | "new" => None,
         _ => Some(format!("has stopped: {why}")),

@@ -60,5 +60,12 @@ pub(crate) fn describe(summary: &Summary) -> Option<(String, &'static str)> {
     } else {
         "add the topics to a destination to deliver them (a SQL destination takes only statements unless it sets events_table), or set retain_unrouted = \"0s\" to drop them"
     };
-    Some((format!("no destination takes {} events: {}; {kept}", summary.unrouted_events(), topics.join(", ")), hint))
+    Some((
+        format!(
+            "no destination takes {}: {}; {kept}",
+            output::count(summary.unrouted_events(), "event"),
+            topics.join(", ")
+        ),
+        hint,
+    ))
 }

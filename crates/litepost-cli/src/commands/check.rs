@@ -240,7 +240,11 @@ fn too_many_dead(file: &OutboxFile, problems: &mut Vec<Problem>) {
             let name = &destination.name;
             let family = if destination.kind.statements { "db" } else { "sink" };
             let key = format!("app.{}.{family}.{}", file.app, destination.short);
-            let message = format!("{name} has {dead} dead letters in {}, max_dead is {most}", file.path.display());
+            let message = format!(
+                "{name} has {} in {}, max_dead is {most}",
+                output::count(dead, "dead letter"),
+                file.path.display()
+            );
             problems.push(Problem::warning(key, message).hint(format!(
                 "run `litepost dead list --destination {name}`, then replay or discard them; delivery \
                          continues"

@@ -132,12 +132,12 @@ fn tell(command: &Drain, files: &[(PathBuf, Progress)], done: bool, paused: bool
         if progress.is_done() && progress.waiting == 0 {
             out.line(format_args!("{name} has settled all events up to {until}"))?;
         } else if progress.is_done() {
-            let waiting = progress.waiting;
-            let line = format!("{name}: {waiting} events are paused, held or scheduled; see `litepost status`");
+            let waiting = output::agreeing(progress.waiting, "event is", "events are");
+            let line = format!("{name}: {waiting} paused, held or scheduled; see `litepost status`");
             out.line(crate::hints::complete(&line))?;
         } else {
-            let retrying = progress.retrying;
-            out.line(format_args!("{name} is at event {acked} of {until}; {retrying} events are being retried"))?;
+            let retrying = output::agreeing(progress.retrying, "event is", "events are");
+            out.line(format_args!("{name} is at event {acked} of {until}; {retrying} being retried"))?;
         }
     }
     if paused {

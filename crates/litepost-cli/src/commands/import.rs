@@ -232,8 +232,11 @@ fn told(report: &Report) -> Result<(), Failure> {
         }
         if !report.dry_run {
             out.line(format_args!(
-                "  imported: {} rows, {} leftovers, {} dead letters, {} receipts",
-                file.moved, file.leftovers, file.dead, file.receipts
+                "  imported: {}, {}, {}, {}",
+                output::count(file.moved, "row"),
+                output::count(file.leftovers, "leftover"),
+                output::count(file.dead, "dead letter"),
+                output::count(file.receipts, "receipt")
             ))?;
         }
         for finding in &file.findings {

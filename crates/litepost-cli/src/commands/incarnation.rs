@@ -140,12 +140,12 @@ fn tell(path: &Path, how: &How, what: Incarnated) -> Result<(), Failure> {
     out.line(format_args!("{}: {words} adopted as epoch {}", done.database, done.what.epoch))?;
     for lane in &done.what.lanes {
         out.line(format_args!(
-            "{} lane {}: from {} to {}, {} events marked as delivered",
+            "{} lane {}: from {} to {}, {} marked as delivered",
             harmless(&lane.destination),
             lane.lane,
             lane.from,
             lane.to,
-            lane.taken_for_delivered
+            output::count(lane.taken_for_delivered, "event")
         ))?;
     }
     out.flush()

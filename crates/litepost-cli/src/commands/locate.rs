@@ -204,7 +204,10 @@ fn tell(database: &str, life: &Life) -> Result<(), Failure> {
     }
     match life.found {
         Found::ByScan => {
-            out.line(format_args!("  found by scanning {} events: the id has no usable timestamp", life.rows_read))?;
+            out.line(format_args!(
+                "  found by scanning {}: the id has no usable timestamp",
+                output::count(life.rows_read, "event")
+            ))?;
         }
         Found::AmongDead => out.line("  pruned from the log; it is kept as a dead letter")?,
         _ => {}
@@ -221,7 +224,9 @@ fn words(state: &State) -> String {
     match state {
         State::NotForIt => "not for this destination".into(),
         State::BeforeStart => "written before this destination began".into(),
-        State::Pending { before_it, error } => format!("pending, {before_it} events before it{}", why(error)),
+        State::Pending { before_it, error } => {
+            format!("pending, {} before it{}", output::count(before_it, "event"), why(error))
+        }
         State::Blocked { line, why: state, error, .. } if state == "held" => {
             format!("blocked (held): {} is held behind a dead letter{}", harmless(line), why(error))
         }
@@ -250,8 +255,9 @@ fn words(state: &State) -> String {
             let became = replay.as_deref().map(|state| format!(": {}", words(state))).unwrap_or_default();
             let discarded = discarded_at.map(|at| format!("; discarded {}", time(at.0))).unwrap_or_default();
             format!(
-                "dead letter {dead_id} ({reason}) since {}, {attempts} attempts{}{replayed}{number}{became}{discarded}",
+                "dead letter {dead_id} ({reason}) since {}, {}{}{replayed}{number}{became}{discarded}",
                 time(dead_at.0),
+                output::count(attempts, "attempt"),
                 why(error)
             )
         }

@@ -89,7 +89,7 @@ pub(crate) fn run(command: &Prune) -> Result<(), Failure> {
     }
     let mut out = Out::new();
     for done in all {
-        let pruned = format!("{}: {} events pruned", done.database, done.pruned);
+        let pruned = format!("{}: {} pruned", done.database, output::count(done.pruned, "event"));
         let room = match (done.can_shrink, done.freed_bytes, done.free_bytes) {
             (Some(true), Some(freed), _) => format!(", {} freed", output::size(freed)),
             (Some(false), _, Some(free)) if free > 0 => format!(

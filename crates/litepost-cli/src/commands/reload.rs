@@ -121,9 +121,7 @@ fn tell(answers: &[Answer], json: bool) -> Result<(), Failure> {
     }
     let mut all = true;
     for Answer { pid, detail } in answers {
-        let names = |key: &str| -> Vec<&str> {
-            detail[key].as_array().into_iter().flatten().filter_map(serde_json::Value::as_str).collect()
-        };
+        let names = |key: &str| distinct(&detail[key]);
         if let Some(error) = detail["error"].as_str() {
             all = false;
             report::error(
@@ -153,6 +151,18 @@ fn tell(answers: &[Answer], json: bool) -> Result<(), Failure> {
         }
     }
     if all { Ok(()) } else { Err(Failure::Finding) }
+}
+
+/// The names in a list, each once: the relay names a destination for every outbox file.
+fn distinct(names: &serde_json::Value) -> Vec<&str> {
+    let mut seen = BTreeSet::new();
+    names
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(serde_json::Value::as_str)
+        .filter(|name| seen.insert(*name))
+        .collect()
 }
 
 /// The relays on this machine that hold a lane, or that held one until its destination was renamed.
@@ -198,4 +208,12 @@ fn signal(pid: u32) -> Result<(), Failure> {
     platform::request_reload(pid).map_err(|error| {
         Failure::user(format!("cannot signal process {pid}: {error}"), "run this as the relay's user, on its machine")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_destination_of_several_files_is_named_once() {
+        assert_eq!(super::distinct(&serde_json::json!(["a.y", "a.x", "a.y"])), ["a.y", "a.x"]);
+    }
 }

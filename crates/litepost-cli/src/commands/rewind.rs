@@ -106,12 +106,12 @@ pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
     let mut out = Out::new();
     for rewound in done {
         out.line(format_args!(
-            "{} {} from event {} to before event {}: {} events will be read again",
+            "{} {} from event {} to before event {}: {} will be read again",
             command.hands.would("rewound", "would rewind"),
             harmless(&command.destination),
             rewound.from,
             rewound.first,
-            rewound.events
+            output::count(rewound.events, "event")
         ))?;
     }
     if command.lost {

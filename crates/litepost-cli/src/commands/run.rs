@@ -264,7 +264,10 @@ fn line(lane: &LaneReport) -> String {
     let delivered = format!("{name}: {} delivered, {} dead", lane.delivered, lane.dead);
     match &lane.drained {
         Drained::Everything => delivered,
-        Drained::Blocked { lines } => format!("{delivered}; {lines} keys are blocked or held; see `litepost status`"),
+        Drained::Blocked { lines } => format!(
+            "{delivered}; {} blocked or held; see `litepost status`",
+            output::agreeing(lines, "key is", "keys are")
+        ),
         Drained::Unavailable { error } => format!("{delivered}; unavailable: {}", output::harmless(error)),
         Drained::Stalled { expected, found } => format!(
             "{delivered}; stopped: event {expected} is missing from the log (the next one is {found}); see `litepost status`"

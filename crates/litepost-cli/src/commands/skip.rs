@@ -108,9 +108,9 @@ pub(crate) fn run(command: &Skip) -> Result<(), Failure> {
         out.line("nothing to skip: no such event is pending, or it is already marked")?;
     } else if !command.hole {
         out.line(format_args!(
-            "{} {} events; those routed to the destination become dead letters when their turn comes",
+            "{} {}; those routed to the destination become dead letters when their turn comes",
             command.hands.would("skipped", "would skip"),
-            skipped
+            output::count(skipped, "event")
         ))?;
     }
     out.flush()

@@ -69,7 +69,8 @@ fn tell(rows: &[Row], unserved: &[Unserved], aside: &[SetAside]) -> Result<(), F
     }
     for Unserved { database, events } in unserved {
         out.line(format_args!(
-            "{database}: {events} events have no destination yet; configure one and start `litepost run`"
+            "{database}: {} no destination yet; configure one and start `litepost run`",
+            output::agreeing(events, "event has", "events have")
         ))?;
     }
     for SetAside { database, summary } in aside {

@@ -152,16 +152,19 @@ fn tell(rows: &[Row]) -> Result<(), Failure> {
         }
         if found.is_healthy() {
             let range = match (found.oldest, found.newest) {
-                (Some(oldest), Some(newest)) => format!("{} events ({oldest} to {newest})", found.events),
+                (Some(oldest), Some(newest)) => {
+                    format!("{} ({oldest} to {newest})", output::count(found.events, "event"))
+                }
                 _ => "no events".into(),
             };
             let imported = match found.imported_receipts {
                 0 => String::new(),
-                count => format!(", {count} sqloutbox receipts"),
+                count => format!(", {}", output::count(count, "sqloutbox receipt")),
             };
             out.line(format_args!(
-                "{database}: good: {range}, {} lanes, {} receipts{imported}",
-                found.lanes, found.receipts
+                "{database}: good: {range}, {}, {}{imported}",
+                output::count(found.lanes, "lane"),
+                output::count(found.receipts, "receipt")
             ))?;
             continue;
         }

@@ -286,7 +286,7 @@ fn a_payload_with_nul_and_of_16_megabytes_passes() {
     let place = shop();
     let huge = format!("{{\"topic\":\"t\",\"payload\":\"{}\\u0000end\"}}\n", "x".repeat(16 << 20));
     let answer = piped(&place, &["enqueue", "--database", "shop.db", "--jsonl", "-"], huge.as_bytes());
-    assert_eq!((answer.code, answer.stdout.as_str()), (0, "1 events written\n"), "{}", answer.stderr);
+    assert_eq!((answer.code, answer.stdout.as_str()), (0, "1 event written\n"), "{}", answer.stderr);
     let connection = rusqlite::Connection::open(place.path("shop.db")).unwrap();
     let bytes: i64 = connection
         .query_row("SELECT length(CAST(payload AS BLOB)) FROM litepost_outbox", [], |row| row.get(0))

@@ -136,7 +136,7 @@ fn slips_of_the_hand_are_told_and_do_nothing() {
     let none = place.bad(1, &["skip", "shop.copy", "999"]);
     assert!(none.contains("event 999 is not in the log, which contains events 1 to 3"), "{none}");
     assert!(place.bad(1, &["skip", "shop.copy", "1"]).contains("has already settled event 1"));
-    assert!(place.good(&["skip", "shop.copy", "3"]).starts_with("skipped 1 events"));
+    assert!(place.good(&["skip", "shop.copy", "3"]).starts_with("skipped 1 event;"));
     assert!(place.good(&["skip", "shop.copy", "3"]).starts_with("nothing to skip"));
     assert!(place.bad(1, &["pause", "shop.copy", "--topic", ""]).contains("the topic must not be empty"));
     let waits = place.litepost(&["drain", "shop.copy", "--timeout", "0"]);
@@ -207,7 +207,7 @@ fn a_held_key_is_said_to_wait_for_an_operator() {
     statement(&place, "a", 2, 1);
     place.litepost(&["run", "--until-idle"]);
     let status = place.good(&["status"]);
-    assert!(status.contains("1 keys are held behind a dead letter"), "{status}");
+    assert!(status.contains("1 key is held behind a dead letter"), "{status}");
     assert!(status.contains("`litepost dead replay --in-order --destination shop."), "{status}");
     let replayed = place.good(&["dead", "replay", "1"]);
     assert!(

@@ -88,7 +88,7 @@ fn pruning_now_leaves_the_newest_and_gives_the_room_back() {
     assert_eq!((done["pruned"].as_i64(), done["can_shrink"].as_bool()), (Some(2_999), Some(true)));
     let left = std::fs::metadata(place.path("shop.db")).unwrap().len();
     assert!(left * 2 < whole, "{whole} bytes before, {left} after");
-    assert!(place.good(&["verify"]).starts_with("shop.db: good: 1 events (3000 to 3000)"));
+    assert!(place.good(&["verify"]).starts_with("shop.db: good: 1 event (3000 to 3000)"));
     let status = json(&place.good(&["status", "--json"]));
     let outbox = &status["destinations"][0]["outboxes"][0];
     assert_eq!((outbox["log_rows"].as_i64(), outbox["file_bytes"].as_i64()), (Some(1), i64::try_from(left).ok()));

@@ -216,8 +216,9 @@ fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<Finding>) 
         if !file.routes.iter().any(|(destination, _)| *destination.name == *known.destination) {
             findings.push(Finding::weaker(
                 format!(
-                    "{} has a cursor here and is not in this configuration: {} events are kept for it",
-                    known.destination, known.pending
+                    "{} has a cursor here and is not in this configuration: {} kept for it",
+                    known.destination,
+                    output::agreeing(known.pending, "event is", "events are")
                 ),
                 format!("if no other relay delivers to it, remove it with `litepost forget {}`", known.destination),
             ));

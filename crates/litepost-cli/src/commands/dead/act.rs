@@ -214,9 +214,9 @@ pub(super) fn discard(command: &Discard) -> Result<(), Failure> {
     }
     let mut out = Out::new();
     out.line(format_args!(
-        "{} {} dead letters; they are kept until you run `litepost dead purge --older-than AGE`",
+        "{} {}; they are kept until you run `litepost dead purge --older-than AGE`",
         command.hands.would("discarded", "would discard"),
-        count
+        output::count(count, "dead letter")
     ))?;
     out.flush()
 }
@@ -233,7 +233,11 @@ pub(super) fn purge(command: &Purge) -> Result<(), Failure> {
         return output::json(&json!({ "dry_run": command.hands.dry_run, "purged": purged }));
     }
     let mut out = Out::new();
-    out.line(format_args!("{} {purged} dead letters", command.hands.would("purged", "would purge")))?;
+    out.line(format_args!(
+        "{} {}",
+        command.hands.would("purged", "would purge"),
+        output::count(purged, "dead letter")
+    ))?;
     out.flush()
 }
 

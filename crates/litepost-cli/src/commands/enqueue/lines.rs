@@ -63,13 +63,13 @@ pub(super) fn run(command: &Enqueue, place: &Place, file: &Path) -> Result<(), F
     if command.json {
         output::json(totals)?;
     } else {
-        let mut text = format!("{} events written", totals.written);
+        let mut text = format!("{} written", output::count(totals.written, "event"));
         if totals.duplicates > 0 {
             // Writing into a String cannot fail.
-            let _ = write!(text, ", {} duplicates skipped", totals.duplicates);
+            let _ = write!(text, ", {} skipped", output::count(totals.duplicates, "duplicate"));
         }
         if totals.bad > 0 {
-            let _ = write!(text, ", {} bad lines skipped", totals.bad);
+            let _ = write!(text, ", {} skipped", output::count(totals.bad, "bad line"));
         }
         super::say(format_args!("{text}"))?;
     }
@@ -160,7 +160,7 @@ impl Writer<'_> {
                     self.flush()?;
                     let Totals { lines, written, .. } = self.totals;
                     return Err(Failure::user(
-                        format!("stopped by a signal after line {lines}; {written} events written"),
+                        format!("stopped by a signal after line {lines}; {} written", output::count(written, "event")),
                         format!("continue with: tail -n +{}", lines + 1),
                     ));
                 }
@@ -171,7 +171,7 @@ impl Writer<'_> {
             }
             if self.batch.len() >= most {
                 self.flush()?;
-                bar.set_message(format!("{} events", self.totals.written));
+                bar.set_message(output::count(self.totals.written, "event"));
             }
         }
         self.flush()

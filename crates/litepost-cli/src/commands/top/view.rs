@@ -167,9 +167,9 @@ fn about(screen: &Screen) -> Vec<Line<'static>> {
         let lanes =
             if file.lanes.is_empty() { String::new() } else { format!(", {held} of {} lanes held", file.lanes.len()) };
         lines.push(Line::from(format!(
-            "{}: {} events kept, {}, WAL {}{lanes}",
+            "{}: {} kept, {}, WAL {}{lanes}",
             harmless(&file.database),
-            file.growth.log_rows,
+            crate::output::count(file.growth.log_rows, "event"),
             size(file.growth.file_bytes),
             size(file.growth.wal_bytes)
         )));
