@@ -48,10 +48,7 @@ pub(crate) async fn perform(
         let operator = operator.patience(wait).force(request.force).dry_run(request.dry_run);
         let mut operator = operator.reapply(request.reapply);
         let warnings = check_selection(deed, &request, &[path])?;
-        let mut answer = run(deed, &request, &mut operator)?;
-        if !warnings.is_empty() {
-            answer["warnings"] = warnings.into();
-        }
+        let mut answer = crate::selectors::with_warnings(run(deed, &request, &mut operator)?, warnings);
         answer["dry_run"] = request.dry_run.into();
         Ok(answer)
     };

@@ -24,6 +24,7 @@ use crate::auth::{ACTOR, actor};
 use crate::deeds::{DEEDS, Deed};
 use crate::error::{Asked, Placed, Refusal};
 use crate::events::{Query, dead_document, document};
+use crate::selectors::{Filter, with_warnings};
 use crate::state::Admin;
 
 /// Between two looks of a stream.
@@ -111,7 +112,8 @@ pub(crate) async fn status_document(admin: &Arc<Admin>) -> Value {
 async fn events(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Result<Json<Value>, Refusal> {
     let search = query.search()?;
     let results = admin.read(query.file, move |connection| litepost::search::search(connection, &search)).await?;
-    Ok(Json(json!(results)))
+    let warnings = query.warnings(&admin, &results).await;
+    Ok(Json(with_warnings(json!(results), warnings)))
 }
 
 async fn event(
@@ -135,12 +137,15 @@ struct DeadQuery {
 }
 
 async fn dead(State(admin): State<Arc<Admin>>, Asked(query): Asked<DeadQuery>) -> Result<Json<Value>, Refusal> {
+    let filter = Filter::Destination(query.destination.clone().unwrap_or_default());
     let list = move |connection: &rusqlite::Connection| {
         let limit = query.limit.unwrap_or(100).clamp(1, 1_000);
         let filter = DeadFilter { destination: query.destination, after: query.after, limit, ..DeadFilter::default() };
         litepost::dead::list(connection, &filter)
     };
-    Ok(Json(json!({ "dead": admin.read(query.file, list).await? })))
+    let dead = admin.read(query.file, list).await?;
+    let warnings = filter.warnings(&admin, query.file, dead.len()).await;
+    Ok(Json(with_warnings(json!({ "dead": dead }), warnings)))
 }
 
 async fn dead_letter(
@@ -195,9 +200,12 @@ struct AuditQuery {
 
 async fn audit(State(admin): State<Arc<Admin>>, Asked(query): Asked<AuditQuery>) -> Result<Json<Value>, Refusal> {
     let limit = query.limit.unwrap_or(100).clamp(1, 1_000);
+    let filter = Filter::Destination(query.destination.clone().unwrap_or_default());
     let look =
         move |connection: &rusqlite::Connection| operate::audit_trail(connection, query.destination.as_deref(), limit);
-    Ok(Json(json!({ "audit": admin.read(query.file, look).await? })))
+    let audit = admin.read(query.file, look).await?;
+    let warnings = filter.warnings(&admin, query.file, audit.len()).await;
+    Ok(Json(with_warnings(json!({ "audit": audit }), warnings)))
 }
 
 /// A deed. The type of its content is asked for, since a form of another site cannot send it.

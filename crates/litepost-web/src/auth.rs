@@ -82,7 +82,7 @@ impl Guard {
             let hint = "a proxy must pass on the browser's Host, or send it as X-Forwarded-Host";
             return Some(Refusal::new(StatusCode::FORBIDDEN, "the request comes from another site", hint));
         }
-        let (token, given) = (self.token.as_ref()?, given(headers));
+        let (token, given) = (self.token.as_ref()?, credentials(headers).map(|(_, token)| token));
         if given.as_ref().is_some_and(|given| token.is(given)) {
             return None;
         }
@@ -124,26 +124,21 @@ pub(crate) const ACTOR: &str = "x-litepost-actor";
 /// Who acts, for the audit trail: what the header says, or the user of Basic authentication, or "admin".
 pub(crate) fn actor(headers: &HeaderMap) -> String {
     let named = text(headers.get(ACTOR)).map(str::to_owned);
-    let user = || {
-        let (scheme, rest) = text(headers.get(header::AUTHORIZATION))?.split_once(' ')?;
-        let pair = scheme.eq_ignore_ascii_case("basic").then(|| BASE64.decode(rest.trim()).ok())??;
-        Some(String::from_utf8_lossy(&pair).split_once(':')?.0.to_owned())
-    };
-    named.or_else(user).filter(|name| !name.is_empty()).unwrap_or_else(|| "admin".to_owned())
+    named
+        .or_else(|| credentials(headers).map(|(user, _)| user))
+        .filter(|name| !name.is_empty())
+        .unwrap_or_else(|| "admin".to_owned())
 }
 
-/// The token that came with the request.
-fn given(headers: &HeaderMap) -> Option<Vec<u8>> {
+/// The user, which is empty for Bearer, and the token. Some clients send the user as Latin-1, so it is read lossily.
+fn credentials(headers: &HeaderMap) -> Option<(String, Vec<u8>)> {
     let (scheme, rest) = text(headers.get(header::AUTHORIZATION))?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {
-        return Some(rest.trim().as_bytes().to_vec());
+        return Some((String::new(), rest.trim().into()));
     }
-    if !scheme.eq_ignore_ascii_case("basic") {
-        return None;
-    }
-    let pair = BASE64.decode(rest.trim()).ok()?;
+    let pair = BASE64.decode(rest.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
     let colon = pair.iter().position(|byte| *byte == b':')?;
-    Some(pair[colon + 1..].to_vec())
+    Some((String::from_utf8_lossy(&pair[..colon]).into_owned(), pair[colon + 1..].to_vec()))
 }
 
 /// Lets a request through or refuses it, and puts the headers on that keep a page from being framed or guessed.

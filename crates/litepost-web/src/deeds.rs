@@ -14,6 +14,7 @@ use crate::error::Refusal;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Text,
+    Time,
     Number,
     Numbers,
     Flag,
@@ -136,8 +137,8 @@ pub(crate) const FIELDS: &[(&str, Kind, &str)] = &[
     ("dead_reason", Kind::Text, "Filter by reason: max_attempts, max_age, permanent, expired, malformed or skipped"),
     ("error_code", Kind::Text, "Filter by the destination's error code"),
     ("same_error_as", Kind::Number, "Only the group of this dead letter ID; see /api/dead/groups"),
-    ("since", Kind::Text, "Dead-lettered since this time: RFC 3339, or milliseconds since the Unix epoch"),
-    ("until", Kind::Text, "Dead-lettered before this time"),
+    ("since", Kind::Time, "Dead-lettered since this time: RFC 3339, an age such as 2h, or a Unix time"),
+    ("until", Kind::Time, "Dead-lettered before this time"),
     ("limit", Kind::Number, "Maximum number of dead letters; default 1000, at most 10000"),
     ("dead_id", Kind::Number, "Dead letter ID"),
     ("payload", Kind::Text, "The new payload as text; unchanged by default"),
@@ -148,7 +149,7 @@ pub(crate) const FIELDS: &[(&str, Kind, &str)] = &[
     ("seqs", Kind::Numbers, "Positions of events"),
     ("up_to", Kind::Number, "With a topic or key: skip no event after this position"),
     ("seq", Kind::Number, "Rewind: the first event to be delivered again. Retry: only the key that this event blocks"),
-    ("time", Kind::Text, "Deliver again the events written since this time"),
+    ("time", Kind::Time, "Deliver again the events written since this time"),
     ("reapply", Kind::Flag, "Also apply events that a SQL destination or Redis stream has already applied"),
     ("wait_ms", Kind::Number, "Milliseconds to wait for a relay to hand over its lanes; default 10000, at most 25000"),
     ("force", Kind::Flag, "Take lanes that are not handed over in time; in-flight events may be delivered twice"),
@@ -196,6 +197,7 @@ impl Kind {
     fn schema(self, help: &str) -> Value {
         match self {
             Self::Text => json!({ "type": "string", "description": help }),
+            Self::Time => json!({ "type": ["string", "integer"], "description": help }),
             Self::Number => json!({ "type": "integer", "description": help }),
             Self::Numbers => json!({ "type": "array", "items": { "type": "integer" }, "description": help }),
             Self::Flag => json!({ "type": "boolean", "description": help }),
@@ -223,7 +225,9 @@ pub(crate) struct Request {
     pub(crate) dead_reason: Option<String>,
     pub(crate) error_code: Option<String>,
     pub(crate) same_error_as: Option<i64>,
+    #[serde(deserialize_with = "time_text")]
     pub(crate) since: Option<String>,
+    #[serde(deserialize_with = "time_text")]
     pub(crate) until: Option<String>,
     pub(crate) limit: Option<u32>,
     pub(crate) dead_id: i64,
@@ -235,10 +239,19 @@ pub(crate) struct Request {
     pub(crate) seqs: Vec<i64>,
     pub(crate) up_to: Option<i64>,
     pub(crate) seq: Option<i64>,
+    #[serde(deserialize_with = "time_text")]
     pub(crate) time: Option<String>,
     pub(crate) reapply: bool,
     pub(crate) wait_ms: Option<u64>,
     pub(crate) force: bool,
+}
+
+/// Reads a time that is a string or a number as text for the shared parser.
+fn time_text<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    match Value::deserialize(deserializer)? {
+        Value::Number(number) => Ok(Some(number.to_string())),
+        other => serde_json::from_value(other).map_err(serde::de::Error::custom),
+    }
 }
 
 #[cfg(test)]
@@ -254,7 +267,7 @@ mod tests {
             for field in deed.fields() {
                 let value = match Kind::of(field).unwrap() {
                     Kind::Text => json!("x"),
-                    Kind::Number => json!(1),
+                    Kind::Number | Kind::Time => json!(1),
                     Kind::Numbers => json!([1]),
                     Kind::Flag => json!(true),
                     Kind::Object => json!({}),

@@ -6,12 +6,14 @@
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use litepost::search::{Body, Search};
+use litepost::search::{Body, Results, Search};
 use litepost_core::{Millis, Seq, TopicFilter};
 use rusqlite::types::Value;
 use serde::Deserialize;
 
 use crate::error::Refusal;
+use crate::selectors::Filter;
+use crate::state::Admin;
 
 /// Events of one answer.
 const LIMIT_MAX: usize = 1_000;
@@ -46,6 +48,12 @@ pub(crate) struct Query {
 }
 
 impl Query {
+    /// A search that stopped at its row limit is not checked, because that would scan the whole log.
+    pub(crate) async fn warnings(&self, admin: &Admin, results: &Results) -> Vec<String> {
+        let filter = Filter::Events { pattern: self.topic.clone(), key: self.key.clone() };
+        filter.warnings(admin, self.file, results.events.len() + usize::from(results.next_before.is_some())).await
+    }
+
     pub(crate) fn search(&self) -> Result<Search, Refusal> {
         let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let wrong = |what: &str, why: String| Refusal::new(StatusCode::BAD_REQUEST, format!("{what}: {why}"), "");

@@ -23,7 +23,7 @@ use crate::auth::{actor, csrf};
 use crate::deeds::{Deed, Kind};
 use crate::error::Refusal;
 use crate::events::{compact, pretty};
-use crate::pages::parts::{clip, count, link};
+use crate::pages::parts::{clip, count, link, notices};
 use crate::pages::{Trouble, page};
 use crate::state::Admin;
 
@@ -98,7 +98,7 @@ fn body_of(fields: &Fields) -> Result<Value, Refusal> {
             continue;
         }
         let value = match kind {
-            Kind::Text => Value::from(text.as_str()),
+            Kind::Text | Kind::Time => Value::from(text.as_str()),
             Kind::Number => text.trim().parse::<i64>().map_err(|_| wrong(name, "integer"))?.into(),
             Kind::Flag => Value::from(text == "true" || text == "on"),
             Kind::Object => serde_json::from_str(text).map_err(|_| wrong(name, "JSON object"))?,
@@ -156,12 +156,14 @@ fn changed_payload(letter: &DeadEvent, text: &str) -> Option<String> {
 
 fn preview(deed: &Deed, fields: &Fields, answer: &Value) -> Markup {
     let affects = ["replayed", "discarded", "skipped"].iter().find_map(|name| answer[*name].as_array()).map(Vec::len);
+    let warnings: Vec<String> = serde_json::from_value(answer["warnings"].clone()).unwrap_or_default();
     let nothing = affects == Some(0) || answer["paused"] == false;
     page(
         "",
         "Preview",
         &html! {
             p { (deed.summary) "." }
+            (notices(&warnings))
             @if let Some(events) = affects { h2 { (count(i64::try_from(events).unwrap_or(i64::MAX), "event")) } }
             @if affects == Some(LIMIT_MAX as usize) && deed.fields().any(|field| field == "limit") {
                 p class="notice warn" { "This is the most that one action covers. Repeat it for any that remain." }
@@ -204,7 +206,7 @@ fn difference(name: &str, both: &Value) -> Markup {
 fn told(answer: &Value) -> Markup {
     let Some(answer) = answer.as_object() else { return html! {} };
     html! {
-        @for (name, value) in answer.iter().filter(|(name, _)| !matches!(name.as_str(), "dry_run" | "diff")) {
+        @for (name, value) in answer.iter().filter(|(name, _)| !matches!(name.as_str(), "dry_run" | "diff" | "warnings")) {
             @match value {
                 Value::Array(rows) if rows.iter().all(Value::is_object) => (listed(name, rows)),
                 Value::Object(fields) => dl { @for (name, value) in fields { dt { (name.replace('_', " ")) } dd { (plain(value)) } } },

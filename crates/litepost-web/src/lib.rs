@@ -21,6 +21,7 @@ mod meters;
 mod metrics;
 mod pages;
 pub mod readers;
+mod selectors;
 mod shown;
 mod state;
 mod totals;
@@ -112,7 +113,7 @@ fn router(admin: Arc<Admin>, guard: Arc<auth::Guard>, request_bytes_max: usize) 
         .merge(forms::routes())
         .layer(from_fn(links::make_relative))
         .layer(from_fn_with_state(request_bytes_max, limits::limit_body))
-        .layer(DefaultBodyLimit::disable())
+        .layer(DefaultBodyLimit::max(request_bytes_max))
         .layer(TimeoutLayer::with_status_code(axum::http::StatusCode::GATEWAY_TIMEOUT, ANSWER_WITHIN));
     bounded
         .merge(api::streams())

@@ -8,12 +8,11 @@ use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use axum::body::{Body, HttpBody as _};
-use axum::extract::{Request, State};
+use axum::body::{Body, Bytes, HttpBody as _};
+use axum::extract::{FromRequest as _, Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::Response;
-use futures_util::StreamExt as _;
 use tokio::time::Instant;
 
 use crate::error::Refusal;
@@ -27,7 +26,7 @@ pub(crate) const LOGIN_WINDOW: Duration = Duration::from_secs(60);
 /// Further addresses count as over the limit until the window ends.
 const ADDRESSES_MAX: usize = 10_000;
 
-/// Reads the request's body, unless it exceeds `bytes_max`.
+/// Reads the request's body within the router's `DefaultBodyLimit`, which is `bytes_max`.
 pub(crate) async fn limit_body(
     State(bytes_max): State<usize>,
     request: Request,
@@ -37,20 +36,15 @@ pub(crate) async fn limit_body(
         let message = format!("the request body is larger than {bytes_max} bytes");
         Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, message, "send less, or raise admin.max_request_bytes")
     };
-    let (parts, body) = request.into_parts();
-    if body.size_hint().lower() > bytes_max as u64 {
+    if request.body().size_hint().lower() > bytes_max as u64 {
         return Err(too_large());
     }
-    let (mut chunks, mut bytes) = (body.into_data_stream(), Vec::new());
-    while let Some(chunk) = chunks.next().await {
-        let chunk = chunk
-            .map_err(|_| Refusal::new(StatusCode::BAD_REQUEST, "the request body is incomplete", "send it again"))?;
-        if bytes.len() + chunk.len() > bytes_max {
-            return Err(too_large());
-        }
-        bytes.extend_from_slice(&chunk);
+    let (parts, body) = request.into_parts();
+    match Bytes::from_request(Request::from_parts(parts.clone(), body), &()).await {
+        Ok(bytes) => Ok(next.run(Request::from_parts(parts, Body::from(bytes))).await),
+        Err(error) if error.status() == StatusCode::PAYLOAD_TOO_LARGE => Err(too_large()),
+        Err(_) => Err(Refusal::new(StatusCode::BAD_REQUEST, "the request body is incomplete", "send it again")),
     }
-    Ok(next.run(Request::from_parts(parts, Body::from(bytes))).await)
 }
 
 /// The wrong tokens that each address sent in the current window.

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use crate::error::{Asked, Refusal};
 use crate::history::{History, INTERVAL_S};
+use crate::selectors::{Filter, with_warnings};
 use crate::state::Admin;
 
 const LIMIT: u32 = 50;
@@ -52,6 +53,9 @@ impl WaitingQuery {
         let after = after.ok_or_else(|| {
             Refusal::new(StatusCode::BAD_REQUEST, "the cursor is not valid", "pass next_cursor of the previous page")
         })?;
+        if let Some(unknown) = Filter::Destination(self.destination.clone()).warnings(admin, self.file, 0).await.pop() {
+            return Err(Refusal::not_found(unknown));
+        }
         let (destination, limit) = (given(&self.destination), self.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX));
         admin
             .read(self.file, move |connection| {
@@ -94,7 +98,8 @@ async fn waiting(
 
 async fn unrouted(State(admin): State<Arc<Admin>>, Asked(query): Asked<UnroutedQuery>) -> Result<Json<Value>, Refusal> {
     let page = query.read(&admin).await?;
-    Ok(Json(json!({ "events": page.rows, "total": page.total, "next_after": page.next })))
+    let warnings = Filter::Topic(query.topic).warnings(&admin, query.file, page.rows.len()).await;
+    Ok(Json(with_warnings(json!({ "events": page.rows, "total": page.total, "next_after": page.next }), warnings)))
 }
 
 #[derive(Default, Deserialize)]
@@ -110,7 +115,9 @@ async fn dead_groups(
 ) -> Result<Json<Value>, Refusal> {
     let filter = DeadFilter { destination: given(&query.destination), done: Some(false), ..DeadFilter::default() };
     let selection = DeadSelection { filter, same_error_as: None };
-    Ok(Json(json!(admin.read(query.file, move |connection| selection.groups(connection)).await?)))
+    let found = admin.read(query.file, move |connection| selection.groups(connection)).await?;
+    let warnings = Filter::Destination(query.destination).warnings(&admin, query.file, found.groups.len()).await;
+    Ok(Json(with_warnings(json!(found), warnings)))
 }
 
 #[derive(Deserialize)]

@@ -9,8 +9,9 @@ use litepost::operate;
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use super::parts::clip;
+use super::parts::{clip, notices};
 use super::{Trouble, field, files, page, when};
+use crate::selectors::Filter;
 use crate::state::Admin;
 
 /// Deeds of the page.
@@ -33,6 +34,7 @@ async fn audit(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> R
     let destination = (!query.destination.is_empty()).then(|| query.destination.clone());
     let look = move |connection: &rusqlite::Connection| operate::audit_trail(connection, destination.as_deref(), PAGE);
     let entries = admin.read(query.file, look).await?;
+    let warnings = Filter::Destination(query.destination.clone()).warnings(&admin, query.file, entries.len()).await;
     Ok(page(
         "/audit",
         "Audit log",
@@ -43,6 +45,7 @@ async fn audit(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> R
                 (field("destination", "Destination", &query.destination, "text"))
                 button type="submit" { "Filter" }
             }
+            (notices(&warnings))
             @if entries.is_empty() { p { "The audit log is empty." } } @else {
                 div class="scroll" tabindex="0" role="region" aria-label="Audit log" {
                     table {

@@ -14,12 +14,13 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::dead_letter::is_done;
-use super::parts::{Table, badge, count, link, number, optional, pager, relative};
+use super::parts::{Table, badge, count, link, notices, number, optional, pager, relative};
 use super::{Trouble, deed, destinations, field, files, page};
 use crate::act::LIMIT_MAX;
 use crate::auth::csrf;
 use crate::error::Refusal;
 use crate::events::time;
+use crate::selectors::Filter;
 use crate::state::Admin;
 
 /// Letters of one page.
@@ -114,6 +115,7 @@ async fn dead(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Re
         Ok((selection.groups(connection)?, selection.newest(connection, before)?))
     };
     let (found, letters) = admin.read(query.file, read).await?;
+    let warnings = Filter::Dead(Box::new(query.filter()?)).warnings(&admin, query.file, letters.len()).await;
     let last = letters.last().filter(|_| letters.len() == PAGE as usize && found.total > i64::from(PAGE));
     let next = last.map(|last| query.link(query.same_error_as, Some(last.dead_id)));
     let body = html! {
@@ -130,6 +132,7 @@ async fn dead(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Re
             }
             (search(&admin, &query))
         }
+        (notices(&warnings))
         @if found.total > 0 && query.before.is_none() { (groups(&query, &found)) }
         @if letters.is_empty() { p { "No dead letter matches." } } @else { (table(&query, &letters)) }
         (pager(query.before.map(|_| query.link(query.same_error_as, None)), next))

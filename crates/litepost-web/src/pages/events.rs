@@ -10,7 +10,7 @@ use litepost::search::Found;
 use litepost_core::Seq;
 use maud::{Markup, html};
 
-use super::parts::{Table, badge, clip, destination_link, event_link, link, optional, pager, relative};
+use super::parts::{Table, badge, clip, destination_link, event_link, link, notices, optional, pager, relative};
 use super::payload::{self, SHOWN_BYTES_MAX};
 use super::{Trouble, facts, field, files, page, size, when};
 use crate::error::Refusal;
@@ -47,6 +47,7 @@ async fn events(State(admin): State<Arc<Admin>>, Asked(mut query): Asked<Query>)
         Ok((results.events.iter().map(delivery).collect::<Result<Vec<_>, _>>()?, results))
     };
     let (deliveries, results) = admin.read(file, read).await?;
+    let warnings = query.warnings(&admin, &results).await;
     let cells = |event: &Found, delivery: Markup| {
         EVENTS.cells([
             event_link(file, event.seq),
@@ -79,6 +80,7 @@ async fn events(State(admin): State<Arc<Admin>>, Asked(mut query): Asked<Query>)
             (field("since", "Since (UTC)", &query.since, "datetime-local")) (field("until", "Until (UTC)", &query.until, "datetime-local"))
             button type="submit" { "Find" }
         }
+        (notices(&warnings))
         @if results.events.is_empty() { p { "No event matches." } } @else {
             (EVENTS.render(&html! { @for (event, delivery) in results.events.iter().zip(deliveries) { tr { (cells(event, delivery)) } } }))
         }

@@ -12,6 +12,8 @@ use crate::state::wall;
 
 /// Characters of a key, topic or error that a list shows.
 const CELL_CHARACTERS_MAX: usize = 300;
+/// Characters of a warning, which may list known values.
+const WARNING_CHARACTERS_MAX: usize = 2_000;
 
 /// A table with an accessible name and columns of (heading, CSS class). On a phone each row becomes a card.
 pub(super) struct Table<const N: usize>(pub(super) &'static str, pub(super) [(&'static str, &'static str); N]);
@@ -66,6 +68,11 @@ pub(super) fn pager(first: Option<String>, next: Option<String>) -> Markup {
             }
         }
     }
+}
+
+/// One notice for each warning.
+pub(crate) fn notices<'a>(warnings: impl IntoIterator<Item = &'a String>) -> Markup {
+    html! { @for warning in warnings { p role="status" class="notice warn" { (clip_to(warning, WARNING_CHARACTERS_MAX)) } } }
 }
 
 pub(super) fn badge(class: &str, text: &str) -> Markup {

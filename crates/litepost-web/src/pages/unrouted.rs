@@ -10,9 +10,10 @@ use litepost::browse::Unrouted;
 use litepost_core::Millis;
 use maud::{Markup, html};
 
-use super::parts::{Table, clip, count, event_link, link, number, optional, pager, relative};
+use super::parts::{Table, clip, count, event_link, link, notices, number, optional, pager, relative};
 use super::{Trouble, field, files, page};
 use crate::lists::UnroutedQuery;
+use crate::selectors::Filter;
 use crate::state::Admin;
 
 /// Topics that are summarised; the largest come first.
@@ -29,6 +30,7 @@ pub(super) async fn unrouted(
 ) -> Result<Markup, Trouble> {
     let (file, found) = (query.file, query.read(&admin).await?);
     let mut summary = admin.read(file, aside::summary).await?;
+    let warnings = Filter::Topic(query.topic.clone()).warnings(&admin, file, found.rows.len()).await;
     summary.unrouted.sort_by_key(|topic| -topic.events);
     let deleted = |at: Option<Millis>| at.map_or_else(|| html! { "never" }, |at| relative(at.0));
     let topic = |row: &UnroutedTopic| {
@@ -44,11 +46,13 @@ pub(super) async fn unrouted(
     let body = html! {
         p class="lead" {
             "No destination takes these events. To deliver them, add their topic to a destination's "
-            code { "topics" } " or " code { "tables" } " and run " code { "litepost reload" } "."
+            code { "topics" } " or " code { "tables" } " and run " code { "litepost reload" } ". "
+            "Otherwise they are deleted after " code { "retain_unrouted" } "; set it to " code { "\"0s\"" } " to drop them."
         }
         form method="get" role="search" aria-label="Filter the list" {
             (files(&admin, file)) (field("topic", "Topic", &query.topic, "text")) button type="submit" { "Filter" }
         }
+        (notices(&warnings))
         @if !summary.unrouted.is_empty() {
             h2 { "Largest topics" }
             (TOPICS.render(&html! { @for row in summary.unrouted.iter().take(TOPICS_MAX) { tr { (topic(row)) } } }))

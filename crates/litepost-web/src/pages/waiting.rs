@@ -27,8 +27,10 @@ const BLOCKED: Table<7> = Table(
         ("Actions", "actions"),
     ],
 );
-const SCHEDULED: Table<5> =
-    Table("Scheduled events", [("Event", ""), ("Destination", ""), ("Topic", "text"), ("Key", "text"), ("Due", "")]);
+const SCHEDULED: Table<6> = Table(
+    "Scheduled events",
+    [("Event", ""), ("Destination", ""), ("Topic", "text"), ("Key", "text"), ("Due", ""), ("Actions", "actions")],
+);
 
 pub(super) fn routes() -> Router<Arc<Admin>> {
     Router::new().route("/blocked", get(blocked)).route("/scheduled", get(scheduled))
@@ -89,13 +91,18 @@ fn actions(query: &WaitingQuery, row: &Waiting) -> Markup {
         @match row.state.as_str() {
             "backoff" => {
                 (deed("destinations/retry", &retry, &html! {}, "Retry now"))
-                (deed("destinations/skip", &[file, destination, ("seqs", seq.as_str())], &html! {}, "Skip…"))
+                (skip_form(query.file, row))
             }
             "held" => { a class="button" href=(link("/dead", query.file, &[destination, ("key", key)])) { "View dead letters" } }
             "paused" => { a class="button" href=(destination_link(query.file, &row.destination)) { "View pauses" } }
             _ => { "being sent" }
         }
     }
+}
+
+fn skip_form(file: usize, row: &Waiting) -> Markup {
+    let (file, seq) = (file.to_string(), row.seq.to_string());
+    deed("destinations/skip", &[("file", &file), ("destination", &row.destination), ("seqs", &seq)], &html! {}, "Skip…")
 }
 
 async fn scheduled(State(admin): State<Arc<Admin>>, Query(query): Query<WaitingQuery>) -> Result<Markup, Trouble> {
@@ -107,10 +114,15 @@ async fn scheduled(State(admin): State<Arc<Admin>>, Query(query): Query<WaitingQ
             optional(Some(&row.topic)),
             optional(row.key.as_deref()),
             html! { @if let Some(at) = row.next_attempt { (relative(at.0)) small { (when(at.0)) } } },
+            skip_form(query.file, row),
         ])
     };
     let body = html! {
-        p class="lead" { "These events are sent at their " code { "deliver_after" } " time. Each is listed once per destination." }
+        p class="lead" {
+            "These events are sent at their " code { "deliver_after" } " time, and are listed once per destination. "
+            "Skipping one makes it a dead letter. To send one earlier, skip it and enqueue it again. "
+            "Events that wait for a retry are under " a href=(link("/blocked", query.file, &[])) { "Blocked" } "."
+        }
         (filter(&admin, &query))
         h2 { (count(found.total, "scheduled event")) }
         @if !found.rows.is_empty() { (SCHEDULED.render(&html! { @for row in &found.rows { tr { (cells(row)) } } })) }

@@ -149,3 +149,51 @@ async fn a_large_payload_is_truncated_and_downloaded_whole() {
         assert!(download.text().await.unwrap() == payload, "{path}");
     }
 }
+
+#[tokio::test]
+async fn a_filter_with_an_unknown_name_lists_the_known_ones() {
+    let folder = tempfile::tempdir().unwrap();
+    let base = served(admin(outbox(folder.path()), None, 60_000)).await;
+    let topic = r#"no stored event has the topic "x"; known values: "orders""#;
+    let destination = r#"no outbox file has the destination "x"; known values: "shop.hook""#;
+    for (list, warning) in [
+        ("events?topic=x", topic),
+        ("events?key=x", r#"no stored event has the key "x"; known values: "k1", "k2""#),
+        ("unrouted?topic=x", topic),
+        ("dead?destination=x", destination),
+        ("audit?destination=x", destination),
+    ] {
+        assert_eq!(document(&format!("{base}/api/{list}")).await["warnings"], json!([warning]), "{list}");
+        let (status, page) = get(&format!("{base}/{list}")).await;
+        assert!(status == StatusCode::OK && page.contains(&warning.replace('"', "&quot;")), "{page}");
+    }
+    assert_eq!(document(&format!("{base}/api/blocked?destination=x")).await["error"], destination);
+    assert_eq!(document(&format!("{base}/api/audit?destination=shop.hook")).await, json!({ "audit": [] }));
+}
+
+#[tokio::test]
+async fn a_time_in_a_body_may_be_a_number() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = outbox(folder.path());
+    fill(&file, 1, "UPDATE litepost_dead SET dead_at = 1700000000000");
+    let base = served(admin(file, None, 60_000)).await;
+    for (since, expected) in
+        [(1_699_999_999_i64, json!([1])), (1_700_000_001, json!([])), (1_700_000_000_001, json!([]))]
+    {
+        let (_, answer) = post(&base, "dead/discard", &json!({ "since": since, "dry_run": true })).await;
+        assert_eq!(column(&answer["discarded"], "dead_id"), expected, "{since}");
+    }
+}
+
+#[tokio::test]
+async fn a_scheduled_event_can_be_skipped() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = outbox(folder.path());
+    stuck(&file);
+    let base = served(admin(file, None, 60_000)).await;
+    let (_, page) = get(&format!("{base}/scheduled")).await;
+    assert_eq!(page.matches("act/destinations/skip").count(), 2);
+    assert!(page.contains(r#"name="seqs" value="6""#), "{page}");
+    let (_, answer) = post(&base, "destinations/skip", &json!({ "destination": "shop.hook", "seqs": [6] })).await;
+    assert_eq!(answer["skipped"], json!([6]), "{answer}");
+}

@@ -1,0 +1,55 @@
+//! Explains an empty list: which names in its filter are unknown, and which values are known.
+//!
+//! Invariant: these are only warnings. A list that matches nothing is still a successful response.
+
+use litepost::dead::DeadFilter;
+use litepost::operate::{Scope, Selector};
+use litepost::{SqliteStore, StoreError};
+use serde_json::Value;
+
+use crate::state::Admin;
+
+/// What a list was filtered by. Empty texts are absent.
+pub(crate) enum Filter {
+    Events { pattern: String, key: String },
+    Topic(String),
+    Destination(String),
+    Dead(Box<DeadFilter>),
+}
+
+impl Filter {
+    /// The warnings for a list of `rows` rows. Only an empty list is checked, because the check may scan a table.
+    pub(crate) async fn warnings(self, admin: &Admin, file: usize, rows: usize) -> Vec<String> {
+        let Some(path) = admin.shown.sources().get(file).filter(|_| rows == 0).map(|source| source.path.clone()) else {
+            return Vec::new();
+        };
+        tokio::task::spawn_blocking(move || self.check(&SqliteStore::new(path))).await.unwrap_or_default()
+    }
+
+    fn check(&self, store: &SqliteStore) -> Vec<String> {
+        let check = |selector: Selector<'_>| match selector.check(&[store]) {
+            Ok(warnings) => warnings,
+            Err(error @ StoreError::Refused { .. }) => vec![error.to_string()],
+            // Reading the list reports a file that cannot be read.
+            Err(_) => Vec::new(),
+        };
+        let given = |name: &str, selector: Selector<'_>| if name.is_empty() { Vec::new() } else { check(selector) };
+        match self {
+            Self::Events { pattern, key } => {
+                [given(pattern, Selector::Pattern(pattern)), given(key, Selector::Events(&Scope::Key(key.clone())))]
+                    .concat()
+            }
+            Self::Topic(topic) => given(topic, Selector::Events(&Scope::Topic(topic.clone()))),
+            Self::Destination(name) => given(name, Selector::Audit(name)),
+            Self::Dead(filter) => check(Selector::Dead(filter)),
+        }
+    }
+}
+
+/// Adds the field `warnings` to a response, if there are any.
+pub(crate) fn with_warnings(mut response: Value, warnings: Vec<String>) -> Value {
+    if !warnings.is_empty() {
+        response["warnings"] = warnings.into();
+    }
+    response
+}
