@@ -215,7 +215,10 @@ fn the_max_pending_trigger_of_format_1_is_accepted_and_upgraded() {
     assert!(current.contains("AFTER INSERT"), "{current}");
     sql(&place, &format!("DROP TRIGGER litepost_outbox_max_pending; {released}"));
     place.good(&["verify"]);
-    assert_eq!(place.good(&["migrate"]), "shop.db: ready, schema version 2, journal mode wal, max_pending 5\n");
+    assert_eq!(
+        place.good(&["migrate"]),
+        "shop.db: already up to date, schema version 2, journal mode wal, max_pending 5\n"
+    );
     assert_eq!(trigger(), current);
 }
 
@@ -325,5 +328,5 @@ fn rewind_reads_a_unix_time_unless_it_could_be_a_position() {
     );
     insert(&place, "seq", "1000000000");
     let answer = rewind("1700000150");
-    assert!(answer.code == 1 && answer.stderr.contains("1700000150"), "{answer:?}");
+    assert!(answer.code == 1 && answer.stderr.contains("the log ends at event 1000000000"), "{answer:?}");
 }
