@@ -64,7 +64,11 @@ fn selectors_refuse_patterns_and_report_unknown_names() {
     }
     assert!(place.bad(1, &["dead", "list", "--why", "expird"]).contains("max_attempts, max_age"));
     assert!(place.bad(0, &["dead", "list", "--destination", "out"]).contains("\"shop.cloud\", \"shop.out\""));
-    assert!(place.bad(0, &["pause", "shop.out", "--topic", "later"]).contains("no stored event has the topic"));
+    assert_eq!(
+        place.bad(0, &["pause", "shop.out", "--topic", "later"]),
+        "warning: no stored event has the topic \"later\"; known values: \"orders\"\n  \
+         hint: check the spelling; the command continues, but no current event is affected\n"
+    );
     sql(&place, "INSERT INTO litepost_outbox (topic, payload) VALUES ('later', '{}')");
     assert!(deliver(&place).is_empty());
 }
@@ -188,4 +192,141 @@ fn a_line_above_the_limit_is_refused_and_others_are_kept() {
     assert_eq!(stored(&place), 1);
     place.bad(1, &[&command[..], &["--continue-on-error"]].concat());
     assert_eq!(stored(&place), 3);
+}
+
+fn format_1_shop() -> Place {
+    let place = Place::new();
+    place.write("litepost.toml", CONFIG);
+    sql(&place, &format!("PRAGMA journal_mode = WAL; {}", litepost_testkit::FORMAT_1));
+    place
+}
+
+#[test]
+fn the_max_pending_trigger_of_format_1_is_accepted_and_upgraded() {
+    let place = format_1_shop();
+    let mut connection = Connection::open(place.path("shop.db")).unwrap();
+    litepost::schema::set_max_pending(&mut connection, Some(5)).unwrap();
+    let query = "SELECT sql FROM sqlite_schema WHERE name = 'litepost_outbox_max_pending'";
+    let trigger = || connection.query_row(query, [], |row| row.get::<_, String>(0)).unwrap();
+    let released = trigger();
+    assert!(released.contains("BEFORE INSERT"), "{released}");
+    place.good(&["migrate"]);
+    let current = trigger();
+    assert!(current.contains("AFTER INSERT"), "{current}");
+    sql(&place, &format!("DROP TRIGGER litepost_outbox_max_pending; {released}"));
+    place.good(&["verify"]);
+    assert_eq!(
+        place.good(&["migrate"]),
+        "shop.db: already up to date, schema version 2, journal mode wal, max_pending 5\n"
+    );
+    assert_eq!(trigger(), current);
+}
+
+#[test]
+fn format_1_is_reported_until_it_is_migrated() {
+    let place = format_1_shop();
+    let notices = || {
+        [&["check", "--strict"][..], &["doctor"], &["run", "--until-idle"]].map(|command| {
+            let Answer { stdout, stderr, .. } = place.litepost(command);
+            ["empty dedup_key", "`litepost migrate`"].iter().all(|part| stdout.contains(part) || stderr.contains(part))
+        })
+    };
+    assert_eq!(notices(), [true; 3]);
+    place.good(&["check", "--strict"]);
+    place.good(&["migrate"]);
+    assert_eq!(notices(), [false; 3]);
+}
+
+#[test]
+fn check_warns_of_other_systems_wildcards() {
+    let place = shop();
+    place.write("litepost.toml", format!("{CONFIG}topics = ['a.#', 'b/+/c', 'd.>', 'c#', 'e.*']\n"));
+    let answer: Value = serde_json::from_str(&place.good(&["check", "--json"])).unwrap();
+    let hints: Vec<_> = answer["problems"].as_array().unwrap().iter().map(|found| found["hint"].clone()).collect();
+    assert_eq!(hints, ["a.*", "b/*/c", "d.*"].map(|to| format!("use \"*\", which matches any characters: {to:?}")));
+}
+
+fn texts(place: &Place, sql: &str) -> Vec<String> {
+    let connection = Connection::open(place.path("shop.db")).unwrap();
+    let mut statement = connection.prepare(sql).unwrap();
+    statement.query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
+}
+
+#[test]
+fn quotes_white_space_and_dedup_keys_are_read_back() {
+    let place = shop();
+    let rows = r#"('t', '"a"', 'd'), ('t', 'a', NULL), ('t', '"b', NULL), ('t', ' 12 ', NULL)"#;
+    sql(&place, &format!("INSERT INTO litepost_outbox (topic, payload, dedup_key) VALUES {rows}"));
+    place.write("tail.jsonl", place.good(&["tail", "--json"]));
+    deliver(&place);
+    let delivered = ["\"a\"", "a", "\"b", "12"];
+    for (name, expected) in
+        [("tail.jsonl", ["\"a\"d", "a", "\"b", " 12 "]), ("out.jsonl", delivered), ("cloud.jsonl", delivered)]
+    {
+        let other = shop();
+        other.good(&["enqueue", "--jsonl", place.path(name).to_str().unwrap()]);
+        let query = "SELECT payload || coalesce(dedup_key, '') FROM litepost_outbox ORDER BY seq";
+        assert_eq!(texts(&other, query), expected, "{name}");
+    }
+}
+
+#[test]
+fn an_atomic_pipe_holds_no_lock_and_a_signal_enqueues_nothing() {
+    for is_stopped in [false, true] {
+        let place = shop();
+        let mut command = place.command(&["enqueue", "-d", "shop.db", "--topic", "t", "--jsonl", "-", "--atomic"]);
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut stdin = child.stdin.take().unwrap();
+        // More than the pipe and the read-ahead hold, so lines have been processed when this returns.
+        stdin.write_all(format!("{{\"payload\": \"{}\"}}\n", "x".repeat(10_000)).repeat(300).as_bytes()).unwrap();
+        insert(&place, "id", "'application'");
+        if is_stopped {
+            kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
+        } else {
+            drop(stdin);
+        }
+        let answer = Answer::of(child.wait_with_output().unwrap());
+        let expected = if is_stopped { (1, true, 1) } else { (0, false, 301) };
+        assert_eq!(
+            (answer.code, answer.stderr.contains("nothing was enqueued"), stored(&place)),
+            expected,
+            "{answer:?}"
+        );
+    }
+}
+
+#[test]
+fn the_nesting_limit_of_headers_can_be_raised() {
+    let place = shop();
+    let nested = |depth: usize| format!(r#"{{"a":{}"[\"["{}}}"#, "[".repeat(depth - 1), "]".repeat(depth - 1));
+    for (depth, limit, code) in
+        [(128, "128", 0), (129, "128", 1), (1_000, "1000", 0), (200_000, "1000", 1), (2, "1001", 1)]
+    {
+        place.write("in.jsonl", format!(r#"{{"topic":"t","payload":1,"headers":{}}}"#, nested(depth)));
+        let error = place.bad(code, &["enqueue", "--jsonl", "in.jsonl", "--max-nesting", limit]);
+        assert_eq!(error.contains("--max-nesting"), code == 1, "{error}");
+    }
+    assert_eq!(texts(&place, "SELECT headers FROM litepost_outbox ORDER BY seq"), [nested(128), nested(1_000)]);
+}
+
+#[test]
+fn rewind_reads_a_unix_time_unless_it_could_be_a_position() {
+    let place = shop();
+    for created_at in ["1700000000", "1700000100", "1700000200"] {
+        insert(&place, "created_at", created_at);
+    }
+    deliver(&place);
+    let rewind = |to: &str| place.litepost(&["rewind", "shop.out", "--to", to, "--dry-run"]);
+    let expected = "would rewind shop.out from event 3 to before event 3: 1 event will be read again\n";
+    for to in ["3", "1700000150", "1700000150000"] {
+        assert_eq!(rewind(to).stdout, expected, "{to}");
+    }
+    assert_eq!(rewind("20231114").code, 1);
+    sql(
+        &place,
+        "DROP TRIGGER litepost_outbox_insert; CREATE TRIGGER litepost_outbox_insert BEFORE INSERT ON litepost_outbox BEGIN SELECT 1; END",
+    );
+    insert(&place, "seq", "1000000000");
+    let answer = rewind("1700000150");
+    assert!(answer.code == 1 && answer.stderr.contains("the log ends at event 1000000000"), "{answer:?}");
 }
