@@ -10,6 +10,7 @@ mod fixture;
 mod handover;
 mod leases;
 mod log;
+mod reads;
 mod reports;
 mod settlement;
 
@@ -36,6 +37,8 @@ pub type Create = fn() -> Box<dyn Harness>;
 /// An event to enqueue.
 #[derive(Clone, Debug)]
 pub struct Input {
+    /// Its id; `None` for a generated one.
+    pub id: Option<String>,
     /// Its topic.
     pub topic: String,
     /// Its key.
@@ -50,7 +53,14 @@ pub struct Input {
 
 impl Input {
     fn new(topic: &str, key: &str, payload: &str) -> Self {
-        Self { topic: topic.into(), key: key.into(), payload: payload.into(), dedup_key: None, created_at: None }
+        Self {
+            id: None,
+            topic: topic.into(),
+            key: key.into(),
+            payload: payload.into(),
+            dedup_key: None,
+            created_at: None,
+        }
     }
 }
 
@@ -115,6 +125,19 @@ macro_rules! store_conformance {
             log::pruning_keeps_pending_and_retained_events_and_the_newest,
             log::blocked_events_stay_readable_after_pruning,
             log::pruning_does_not_end_a_deduplication_window,
+            reads::status_counts_events_in_every_state,
+            reads::a_snapshot_ignores_later_commits,
+            reads::locate_reports_every_state,
+            reads::locate_scans_for_ids_without_a_time,
+            reads::locate_finds_a_pruned_event_among_the_dead_letters,
+            reads::verify_passes_before_and_after_pruning,
+            reads::verify_reports_counters_that_do_not_reconcile,
+            reads::search_pages_backwards,
+            reads::a_truncated_payload_ends_at_a_character,
+            reads::blocked_and_scheduled_events_are_paged,
+            reads::dead_letters_are_filtered_and_grouped,
+            reads::unrouted_events_are_counted_and_paged,
+            reads::verify_reports_lost_events,
             reports::a_pause_lasts_until_the_same_scope_is_resumed,
             reports::progress_separates_retries_from_held_and_scheduled_events,
             reports::a_journey_follows_from_the_stored_state,

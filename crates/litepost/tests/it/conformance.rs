@@ -21,11 +21,11 @@ impl Harness for Sqlite {
     fn enqueue(&self, events: &[Input]) {
         let mut app = open(&self.file.path);
         let tx = app.transaction().unwrap();
-        let sql =
-            "INSERT INTO litepost_outbox (topic, key, payload, dedup_key, created_at) VALUES (?1, ?2, ?3, ?4, ?5)";
+        let sql = "INSERT INTO litepost_outbox (topic, key, payload, dedup_key, created_at, id) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
         for event in events {
             let created_at = event.created_at.unwrap_or(litepost_store::clock::wall().0);
-            let values = params![event.topic, event.key, event.payload, event.dedup_key, created_at];
+            let id = event.id.clone().unwrap_or_else(litepost::ids::random_identity);
+            let values = params![event.topic, event.key, event.payload, event.dedup_key, created_at, id];
             tx.prepare_cached(sql).unwrap().execute(values).unwrap();
         }
         tx.commit().unwrap();

@@ -12,7 +12,6 @@ mod group;
 mod guards;
 mod housekeeping;
 mod lanes;
-mod locate;
 mod log;
 mod operate;
 mod payloads;
