@@ -85,8 +85,7 @@ BEGIN
               replace(replace(replace(replace(NEW.headers, ' ', ''), char(9), ''), char(10), ''), char(13), '')
             FROM json_tree(NEW.headers) LIMIT 1) ELSE 1 END
       THEN RAISE(ABORT, 'litepost: headers must be a JSON object')
-    -- An empty key is absent. Format 1 accepted it with a version, so replays may have one.
-    WHEN NEW.version IS NOT NULL AND (NEW.key IS NULL OR NEW.key = '' AND coalesce(NEW.only_for, '') = '' OR NEW.version NOT BETWEEN 1 AND 9223372036854775806)
+    WHEN NEW.version IS NOT NULL AND (NEW.key IS NULL OR NEW.version NOT BETWEEN 1 AND 9223372036854775806)
       THEN RAISE(ABORT, 'litepost: a version needs a key, starts at 1 and ends at 9223372036854775806')
   END;
   -- The default window applies when the setting is missing. Times may be Unix seconds, microseconds or nanoseconds.

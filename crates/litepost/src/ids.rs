@@ -29,5 +29,4 @@ mod tests {
         assert_eq!(id.get_timestamp().unwrap().to_unix(), (1_700_000_000, 123_000_000));
         assert_ne!(event_id(Millis(0)), event_id(Millis(0)));
     }
-
 }

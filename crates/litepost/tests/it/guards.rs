@@ -274,12 +274,3 @@ fn only_a_real_duplicate_passes_a_full_outbox() {
     assert_eq!(refused(&app, &insert("('t', 'p', 'd', 1700200000)")), full, "two days later, in seconds");
     assert_eq!(app.execute(&insert("('t', 'p', 'd', 1700000001000)"), []), Ok(0), "a second later, in milliseconds");
 }
-
-#[test]
-fn an_empty_key_has_no_version_except_in_a_replay() {
-    let file = file();
-    let app = open(&file.path);
-    let insert = "INSERT INTO litepost_outbox (topic, payload, key, version, only_for) VALUES ('t', 'p', '', 1, NULL)";
-    assert_eq!(refused(&app, insert), NO_VERSION);
-    assert_eq!(app.execute(&insert.replace("NULL", "'a.b'"), []), Ok(1));
-}

@@ -190,7 +190,7 @@ fn numbers_that_are_no_versions_are_refused_by_name() {
     for version in [i64::MIN, -1, 0, i64::MAX] {
         assert_eq!(write(&mut app, &given("a", version)), Err(EnqueueError::BadVersion), "{version}");
     }
-    for event in [NewEvent::new("t", "p").version(1), NewEvent::new("t", "p").next_version(), next("")] {
+    for event in [NewEvent::new("t", "p").version(1), NewEvent::new("t", "p").next_version()] {
         assert_eq!(write(&mut app, &event), Err(EnqueueError::BadVersion), "no key");
     }
     write(&mut app, &given("a", i64::MAX - 1)).unwrap();
@@ -206,11 +206,11 @@ fn numbers_that_are_no_versions_are_refused_by_name() {
     }
     let key = "k".repeat(1 << 20);
     assert_eq!(
-        (assigned(&mut app, &next(&key)), assigned(&mut app, &next(" ")), assigned(&mut app, &next("\0"))),
+        (assigned(&mut app, &next(&key)), assigned(&mut app, &next("")), assigned(&mut app, &next("\0"))),
         (1, 1, 1)
     );
     assert_eq!(
-        (assigned(&mut app, &next(&key)), assigned(&mut app, &next(" ")), assigned(&mut app, &next("\0"))),
+        (assigned(&mut app, &next(&key)), assigned(&mut app, &next("")), assigned(&mut app, &next("\0"))),
         (2, 2, 2)
     );
     assert!(verify_file(&file.path).unwrap().is_healthy());
