@@ -4,8 +4,10 @@
 //! allow, never the newest, never one that a deduplication window still needs; those still needed are set aside; one call holds the write lock for at
 //! most 500 rows and a megabyte of payload, and for fewer where that takes long.
 
+use std::collections::BTreeMap;
+
 use litepost_core::{Millis, Seq};
-use rusqlite::{OptionalExtension as _, Row, Transaction, TransactionBehavior, params};
+use rusqlite::{Row, Transaction, TransactionBehavior, params};
 
 use super::pace::ROWS_MAX;
 use super::{LaneStore, Pruned, Retention, sweep, tally};
@@ -88,11 +90,11 @@ impl LaneStore {
         // calls find nothing to do, and end here.
         let (connection, version) = self.sweeper()?;
         let snapshot = connection.unchecked_transaction().doing(doing)?;
-        let Some((found_first, found_last)) = prunable(&snapshot, keep, now_wall, limit.min(ROWS_MAX))? else {
+        let found = prunable(&snapshot, keep, now_wall, limit.min(ROWS_MAX))?;
+        let Some(Prunable { first: found_first, last: found_last, topics }) = found else {
             return Ok(Some(Pruned::default()));
         };
         require_continuous(&snapshot)?;
-        let topics = tally::topics_up_to(&snapshot, found_last)?;
         snapshot.commit().doing(doing)?;
         let mut checked = unrouted::check(connection, Seq(found_last), now_wall)?;
         while checked.more && checked.upto.0 < found_last {
@@ -267,56 +269,54 @@ fn allowed(tx: &Transaction<'_>, keep: Retention) -> Result<Option<(i64, i64)>, 
     Ok(found.0.zip(found.1))
 }
 
-/// The next range to delete; `None` when there is none.
-fn prunable(tx: &Transaction<'_>, keep: Retention, now: Millis, limit: u32) -> Result<Option<(i64, i64)>, StoreError> {
-    let doing = "pruning the log";
-    let Some((first, bound)) = allowed(tx, keep)? else { return Ok(None) };
-    let last = aside::keep::limit(tx, first, bound.min(first.saturating_add(i64::from(limit)) - 1))?;
-    if limit == 0 || last < first {
-        return Ok(None);
-    }
-    // First, since whatever comes after a payload in its row is read through all pages of the payload.
-    let last = within_bytes(tx, first, last)?;
-    // The first event that is kept ends the range, since the log must have no holes. An event from the future was
-    // written by a clock that is wrong; it is kept no longer than the others.
-    let cutoff = keep.retain_ms.map_or(i64::MAX, |ms| now.0.saturating_sub(ms));
-    let future = keep.retain_ms.map_or(i64::MAX, |ms| now.0.saturating_add(ms));
-    let kept: Option<i64> = tx
-        .prepare_cached(concat!(
-            "SELECT seq FROM (SELECT seq, dedup_key, ",
-            crate::stored::millis!("created_at"),
-            " AS created_at FROM main.litepost_outbox) WHERE seq BETWEEN ?1 AND ?2 AND ( \
-                (created_at > ?3 AND created_at <= ?4) \
-                OR (dedup_key <> '' AND abs(created_at * 1.0 - ?5) < \
-                    coalesce((SELECT CAST(value AS INTEGER) FROM main.litepost_meta WHERE name = 'dedup_window_ms'), \
-                    86400000))) \
-             ORDER BY seq LIMIT 1"
-        ))
-        .and_then(|mut s| s.query_row(params![first, last, cutoff, future, now.0], |row| row.get(0)).optional())
-        .doing(doing)?;
-    let last = kept.map_or(last, |kept| last.min(kept - 1));
-    Ok((last >= first).then_some((first, last)))
+/// The oldest events that nobody needs.
+struct Prunable {
+    first: i64,
+    last: i64,
+    /// Their number by topic.
+    topics: Vec<(Vec<u8>, i64)>,
 }
 
-/// The last position of `first..=last` up to which the payloads weigh no more than a transaction may free.
-fn within_bytes(tx: &Transaction<'_>, first: i64, last: i64) -> Result<i64, StoreError> {
-    let doing = "pruning the log";
-    // octet_length() reads the row's header and no payload.
-    let mut statement = tx
-        .prepare_cached(
-            "SELECT seq, octet_length(payload) FROM main.litepost_outbox WHERE seq BETWEEN ?1 AND ?2 ORDER BY seq",
-        )
-        .doing(doing)?;
-    let mut rows = statement.query([first, last]).doing(doing)?;
-    let mut bytes = 0_i64;
-    while let Some(row) = rows.next().doing(doing)? {
-        let seq: i64 = row.get(0).doing(doing)?;
-        bytes = bytes.saturating_add(row.get(1).doing(doing)?);
-        if bytes > MAX_BYTES {
-            return Ok((seq - 1).max(first));
+/// Each event's topic, size, and whether retention or deduplication keeps it. An event from the future was written by a clock
+/// that is wrong; it is kept no longer than the others. `octet_length` reads only the row's header, whereas the columns after a
+/// payload are read through all of its pages, so those are left out for a large event that cannot join the range.
+const CANDIDATES: &str = concat!(
+    "SELECT seq, topic, bytes, CASE WHEN bytes > ?6 AND seq > ?1 THEN 1 \
+       WHEN ?3 < ?4 AND created_at > ?3 AND created_at <= ?4 THEN 1 \
+       WHEN dedup_key <> '' THEN abs(created_at * 1.0 - ?5) < coalesce( \
+         (SELECT CAST(value AS INTEGER) FROM main.litepost_meta WHERE name = 'dedup_window_ms'), 86400000) END \
+     FROM (SELECT seq, topic, octet_length(payload) AS bytes, dedup_key, ",
+    crate::stored::millis!("created_at"),
+    " AS created_at FROM main.litepost_outbox) WHERE seq BETWEEN ?1 AND ?2 ORDER BY seq"
+);
+
+/// At most `limit` events and [`MAX_BYTES`] of payload. The first event that is kept ends the range, since the log has no holes.
+fn prunable(tx: &Transaction<'_>, keep: Retention, now: Millis, limit: u32) -> Result<Option<Prunable>, StoreError> {
+    let Some((first, bound)) = allowed(tx, keep)? else { return Ok(None) };
+    let mut last = aside::keep::limit(tx, first, bound.min(first.saturating_add(i64::from(limit)) - 1))?;
+    let cutoff = keep.retain_ms.map_or(i64::MAX, |ms| now.0.saturating_sub(ms));
+    let future = keep.retain_ms.map_or(i64::MAX, |ms| now.0.saturating_add(ms));
+    let (mut topics, mut bytes) = (BTreeMap::<Vec<u8>, i64>::new(), 0_i64);
+    let mut scan = || -> rusqlite::Result<()> {
+        let mut statement = tx.prepare_cached(CANDIDATES)?;
+        let mut rows = statement.query([first, last, cutoff, future, now.0, MAX_BYTES])?;
+        while let Some(row) = rows.next()? {
+            let seq: i64 = row.get(0)?;
+            bytes = bytes.saturating_add(row.get(2)?);
+            if row.get::<_, Option<bool>>(3)? == Some(true) || (bytes > MAX_BYTES && seq > first) {
+                last = seq - 1;
+                break;
+            }
+            let topic = row.get_ref(1)?.as_bytes()?;
+            match topics.get_mut(topic) {
+                Some(events) => *events += 1,
+                None => drop(topics.insert(topic.to_vec(), 1)),
+            }
         }
-    }
-    Ok(last)
+        Ok(())
+    };
+    scan().doing("pruning the log")?;
+    Ok((last >= first).then(|| Prunable { first, last, topics: topics.into_iter().collect() }))
 }
 
 #[cfg(test)]
