@@ -1,11 +1,11 @@
 //! Writes receipts of what was delivered, and deletes what nothing needs any more.
 //!
 //! The writer does this between settlements, in rounds. Invariants: while other programs write, they have the outbox to
-//! themselves for most of the time, unless pruning has been behind for a while; delivering a backlog comes first, for a while.
+//! themselves for most of the time, unless pruning has been behind for a while.
 
 use std::time::Duration;
 
-use litepost_core::{Millis, Seq};
+use litepost_core::Millis;
 use litepost_store::LaneWrite;
 use litepost_store::StoreError;
 use litepost_store::lanes::Retention;
@@ -25,11 +25,6 @@ const EVERY_MS: i64 = 2_000;
 const IDLE_EVERY_MS: i64 = 10_000;
 /// What is left to do when the relay stops may take this long.
 const LAST_ROUNDS_MS: i64 = 300;
-/// Lanes that have at least this many events before them are at work on a backlog. What waits for its destination is late
-/// already, and a receipt costs a quarter of what a delivery to a fast one does, so rounds give way to it.
-const BACKLOG_EVENTS: i64 = 10_000;
-/// But for no longer than this: what is delivered takes room in the file until it is pruned.
-const GIVES_WAY_MS: i64 = 10_000;
 /// Between two rounds, as a rule.
 const REST: Duration = Duration::from_millis(100);
 /// While pruning is behind.
@@ -57,12 +52,6 @@ pub struct Housekeeping {
     rests_until: Millis,
     /// Rounds in a row after which pruning was behind.
     behind: u32,
-    /// How far the foremost lane has come that has settled something since this was looked at.
-    foremost: Option<Seq>,
-    /// Since when rounds have given way to a backlog.
-    gives_way_since: Option<Millis>,
-    /// For how long they have, and not made up for it.
-    gave_way_ms: i64,
     /// Until when other programs count as writing.
     shared_until: Millis,
     /// Whether the last rounds go on until everything is pruned.
@@ -83,19 +72,15 @@ impl Housekeeping {
             due_at: Millis(0),
             rests_until: Millis(0),
             behind: 0,
-            foremost: None,
-            gives_way_since: None,
-            gave_way_ms: 0,
             shared_until: Millis(0),
             until_idle,
             trouble: String::new(),
         }
     }
 
-    /// So many events were settled by a lane that has come so far.
-    pub(crate) fn settled(&mut self, events: i64, acked: Seq) {
+    /// A lane has settled so many events.
+    pub(crate) fn settled(&mut self, events: i64) {
         self.settled += events;
-        self.foremost = self.foremost.max(Some(acked));
         self.due_at = self.due_at.min(clock::mono().plus(EVERY_MS));
     }
 
@@ -131,10 +116,6 @@ impl Housekeeping {
         }
         let store = connection.lanes();
         let now = clock::mono();
-        if self.gives_way(store, now) {
-            (self.rests_until, self.behind) = (now.plus(in_ms(REST)), 0);
-            return true;
-        }
         let settled = std::mem::take(&mut self.settled);
         let more = self.round(store);
         self.rests_until = clock::mono().plus(in_ms(self.rest()));
@@ -151,49 +132,16 @@ impl Housekeeping {
     pub(crate) fn last_rounds(&mut self, store: &mut dyn LaneWrite, stop: &CancellationToken) {
         let begun = clock::mono();
         while self.round(store) {
-            let taken = clock::mono().since(begun);
-            if taken >= self.last_rounds_ms(stop.is_cancelled()) {
+            if clock::mono().since(begun) < LAST_ROUNDS_MS {
+                continue;
+            }
+            if stop.is_cancelled() || !self.until_idle {
                 return;
             }
-            if taken >= LAST_ROUNDS_MS && !self.is_alone() {
+            if !self.is_alone() {
                 std::thread::sleep(REST_BEHIND);
             }
         }
-    }
-
-    fn last_rounds_ms(&self, in_haste: bool) -> i64 {
-        match (in_haste, self.until_idle) {
-            (true, _) => LAST_ROUNDS_MS,
-            (false, true) => i64::MAX,
-            // The time that was given to a backlog is taken now.
-            (false, false) => LAST_ROUNDS_MS + self.gave_way_ms,
-        }
-    }
-
-    /// Whether lanes come first that are at work on a backlog.
-    fn gives_way(&mut self, store: &dyn LaneWrite, now: Millis) -> bool {
-        let waiting = self.foremost.take().map_or(0, |acked| {
-            // Where even this cannot be read, the round will say so.
-            store.head().map_or(0, |head| head.0 - acked.0)
-        });
-        self.gives_way_to(waiting, now)
-    }
-
-    fn gives_way_to(&mut self, waiting: i64, now: Millis) -> bool {
-        if waiting < BACKLOG_EVENTS {
-            return false;
-        }
-        let so_far = now.since(*self.gives_way_since.get_or_insert(now));
-        if so_far >= GIVES_WAY_MS {
-            return false;
-        }
-        self.gave_way_ms = so_far + in_ms(REST);
-        true
-    }
-
-    /// The next backlog is given way to again only when nothing is left of what the last one has put off.
-    fn caught_up(&mut self) {
-        (self.gives_way_since, self.gave_way_ms) = (None, 0);
     }
 
     /// Receipts first, since only what has one is pruned. True when there was something to do.
@@ -206,9 +154,6 @@ impl Housekeeping {
             self.shared_until = clock::mono().plus(SHARED_FOR_MS);
         }
         self.deleted(rows, batches);
-        if unwritten == 0 && batches < PRUNE_BATCHES {
-            self.caught_up();
-        }
         rows > 0 || unwritten > 0 || more_aside
     }
 
@@ -283,23 +228,6 @@ fn in_ms(time: Duration) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn rounds_give_way_to_a_backlog_for_a_while_and_make_up_for_it_at_the_end() {
-        let mut housekeeping = Housekeeping::new(String::new(), Retention::default(), 500, false);
-        let way = |h: &mut Housekeeping, waiting, at| h.gives_way_to(waiting, Millis(at));
-        let house = &mut housekeeping;
-        assert!(!way(house, BACKLOG_EVENTS - 1, 0), "that is how a busy outbox looks");
-        assert_eq!([1, GIVES_WAY_MS, GIVES_WAY_MS + 1].map(|at| way(house, BACKLOG_EVENTS, at)), [true, true, false]);
-        assert!(
-            !way(house, 0, GIVES_WAY_MS + 2) && !way(house, BACKLOG_EVENTS, GIVES_WAY_MS + 3),
-            "much is left to do"
-        );
-        assert_eq!([true, false].map(|in_haste| house.last_rounds_ms(in_haste)), [300, 300 + GIVES_WAY_MS - 1 + 100]);
-        house.caught_up();
-        assert!(way(house, BACKLOG_EVENTS, GIVES_WAY_MS + 4), "another one");
-        assert_eq!([true, false].map(|in_haste| house.last_rounds_ms(in_haste)), [300, 400]);
-    }
 
     #[test]
     fn rests_become_short_only_when_pruning_is_behind_for_long_and_long_again_when_it_has_caught_up() {

@@ -263,7 +263,7 @@ impl Worker {
             match self.connection.lanes().settle(&items, clock::wall()) {
                 Ok(outcomes) => {
                     for pending in &batch {
-                        self.house.settled(pending.settlement.added.total(), pending.settlement.acked);
+                        self.house.settled(pending.settlement.added.total());
                     }
                     for (pending, outcome) in batch.into_iter().zip(outcomes) {
                         let _ = pending.reply.send(Ok(outcome));

@@ -116,9 +116,6 @@ pub trait LaneWrite: Send {
         now_wall: Millis,
     ) -> Result<bool, StoreError>;
 
-    /// The newest position; [`Seq::ZERO`] if the log was never written to.
-    fn head(&self) -> Result<Seq, StoreError>;
-
     /// Adds up to `limit` settled events to each lane's receipts. Returns how many lanes have more.
     fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError>;
 

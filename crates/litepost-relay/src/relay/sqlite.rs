@@ -133,7 +133,6 @@ impl LaneConnection for SqliteLanes {
     }
 
     fn before_housekeeping(&mut self) -> Result<(), StoreError> {
-        // Also beside a backlog: with such statistics, every read would scan all of it.
         let dropped = self.store.drop_stale_statistics();
         self.unrouted.apply(&self.path, &mut self.store)?;
         if dropped? {

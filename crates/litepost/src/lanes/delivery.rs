@@ -137,10 +137,6 @@ impl LaneWrite for LaneStore {
         Self::set_health(self, lease, state, error, now_wall)
     }
 
-    fn head(&self) -> Result<Seq, StoreError> {
-        Self::head(self)
-    }
-
     fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError> {
         Self::write_receipts(self, keep_ms, now_wall, limit)
     }
