@@ -3,7 +3,7 @@
 use litepost_core::{Millis, Seq};
 use serde::Serialize;
 
-use crate::Value;
+use crate::{Snapshot, StoreError, Value};
 
 /// A dead letter without its body.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -134,4 +134,9 @@ pub struct DeadCount {
     pub reason: String,
     /// The number of dead letters.
     pub count: i64,
+}
+
+/// One dead letter with its whole body; `None` if there is none with this id.
+pub fn show(snapshot: &dyn Snapshot, dead_id: i64) -> Result<Option<DeadEvent>, StoreError> {
+    Ok(snapshot.dead_letter(dead_id, usize::MAX)?.map(|(letter, _)| letter))
 }

@@ -44,6 +44,9 @@ pub trait Snapshot: EventRead + CursorRead + DeadRead + AsideRead + StateRead {
     /// Whether this is a copy of the outbox that was delivered from; false if that cannot be determined.
     fn is_copy(&self) -> bool;
 
+    /// Whether this is certainly not such a copy.
+    fn is_original(&self) -> Result<bool, StoreError>;
+
     /// The sizes on disk. `log_rows` is left at 0.
     fn disk_usage(&self) -> Result<Growth, StoreError>;
 

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 use crate::admin::Admin;
-use crate::{LaneWrite, LogRead, Reader, StoreError};
+use crate::{LaneWrite, LogRead, Reader, Snapshot, StoreError};
 
 /// One outbox. It holds no connection; each handle that it opens has its own.
 pub trait Store: Debug + Send + Sync {
@@ -21,4 +21,11 @@ pub trait Store: Debug + Send + Sync {
 
     /// Opens the delivery state for writing.
     fn lanes(&self) -> Result<Box<dyn LaneWrite>, StoreError>;
+}
+
+impl dyn Store + '_ {
+    /// Connects, and runs `read` in one snapshot.
+    pub fn read<T>(&self, read: impl FnOnce(&dyn Snapshot) -> Result<T, StoreError>) -> Result<T, StoreError> {
+        read(&*self.reader()?.snapshot()?)
+    }
 }

@@ -109,6 +109,11 @@ impl<Tx> Snapshot for SqliteSnapshot<'_, Tx> {
         self.connection.path().is_some_and(|path| matches!(marked(self.connection, path), Ok(Marked::Copy)))
     }
 
+    fn is_original(&self) -> Result<bool, StoreError> {
+        let Some(path) = self.connection.path() else { return Ok(true) };
+        Ok(matches!(marked(self.connection, path)?, Marked::Same | Marked::Not))
+    }
+
     fn disk_usage(&self) -> Result<Growth, StoreError> {
         let page = connection::page_bytes(self.connection)?;
         // Opening and closing the WAL would drop this process's locks; reading its metadata does not.

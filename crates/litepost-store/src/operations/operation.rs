@@ -1,0 +1,178 @@
+//! The operations that the command line and the HTTP API offer, with their outcomes and errors.
+
+use std::time::Duration;
+
+use litepost_core::Seq;
+
+use super::{
+    Forgotten, InOrder, Incarnated, Lost, NewBody, Replayed, Resumed, Retried, RewindTo, Rewound, Scope, Selector,
+};
+use crate::dead::{DeadFilter, DeadSummary};
+use crate::{StoreError, Value};
+
+/// One request of an operator, for [`super::Operator::run`]. Any release may add variants and fields.
+#[derive(Clone, Debug)]
+#[allow(missing_docs, reason = "the fields are the arguments of the `Operator` method of the same name")]
+pub enum Operation {
+    /// Appends dead letters to the log again, `interval` apart if given.
+    Replay { letters: DeadLetters, interval: Option<Duration> },
+    /// Replays a key's dead letters ahead of the events that they block.
+    ReplayInOrder { destination: String, key: String },
+    /// Replays one dead letter with another body.
+    Edit { dead_id: i64, body: NewBody },
+    /// Marks dead letters as resolved.
+    Discard { letters: DeadLetters },
+    /// Deletes resolved dead letters.
+    Purge { filter: DeadFilter, older_than_ms: i64 },
+    /// Stops delivery.
+    Pause { destination: String, scope: Scope },
+    /// Ends a pause or a hold.
+    Resume { destination: String, scope: Scope },
+    /// Makes blocked keys due now.
+    Retry { destination: String, key: Option<String>, seq: Option<Seq> },
+    /// Skips the events at `seqs`, or the pending ones in `scope`. The whole destination requires `all`.
+    Skip { destination: String, seqs: Vec<Seq>, scope: Scope, up_to: Option<Seq>, all: bool },
+    /// Continues after the gaps in the log.
+    AcceptHoles { destination: String },
+    /// Continues without the events that a restored destination has lost.
+    AcceptLoss { destination: String },
+    /// Delivers events again.
+    Rewind { destination: String, to: RewindTo, reapply: bool },
+    /// Delivers again what the destination's ledger lacks.
+    ReapplyLost { destination: String, lost: Lost, from: Option<RewindTo> },
+    /// Removes a destination's state. The caller checks that the configuration no longer needs it.
+    Forget { destination: String },
+    /// Continues with a copy of an outbox. `in_place` also accepts an outbox that is not detected as a copy.
+    Adopt { in_place: bool },
+    /// As `Adopt`, and counts pending events as delivered.
+    FastForward { destination: Option<String>, to: Option<Seq>, in_place: bool },
+}
+
+/// The dead letters of a replay or discard.
+#[derive(Clone, Debug)]
+pub struct DeadLetters {
+    /// The conditions.
+    pub filter: DeadFilter,
+    /// Only those with the same error as this dead letter.
+    pub same_error_as: Option<i64>,
+    /// Allows a selection without conditions.
+    pub all: bool,
+}
+
+/// What an operation did, or would do. `Replayed`, `Discarded` and `Skipped` come once for each chunk.
+#[derive(Clone, Debug)]
+pub enum Outcome {
+    /// Dead letters that were appended to the log.
+    Replayed(Vec<Replayed>),
+    /// A key's dead letters.
+    ReplayedInOrder(InOrder),
+    /// An edited replay.
+    Edited(Box<Edited>),
+    /// Dead letters that were discarded.
+    Discarded(Vec<DeadSummary>),
+    /// The number of dead letters that were deleted.
+    Purged(usize),
+    /// False if the pause existed already.
+    Paused(bool),
+    /// What was released.
+    Resumed(Resumed),
+    /// What is due now.
+    Retried(Retried),
+    /// Events that were not marked before.
+    Skipped(Vec<Seq>),
+    /// The gaps, inclusive.
+    HolesAccepted(Vec<(Seq, Seq)>),
+    /// The highest position that the destination had confirmed.
+    LossAccepted(Seq),
+    /// The range that is read again.
+    Rewound(Rewound),
+    /// What the destination left behind.
+    Forgotten(Forgotten),
+    /// The new epoch of `Adopt` and `FastForward`.
+    Adopted(Incarnated),
+}
+
+/// An edited replay and what it changed.
+#[derive(Clone, Debug)]
+pub struct Edited {
+    /// The replay.
+    pub replayed: Replayed,
+    /// The old and the new payload, if they differ.
+    pub payload: Option<(Value, Value)>,
+    /// The old and the new headers, if new ones were given.
+    pub headers: Option<(Option<String>, Option<String>)>,
+}
+
+/// Why an operation failed. Callers add the hints, which name their own flags or fields.
+#[derive(Debug, thiserror::Error)]
+pub enum OperationError {
+    /// There is no condition, and `all` is not set.
+    #[error("no dead letters were selected")]
+    NoDeadLetters,
+    /// There is no position, topic or key, and `all` is not set.
+    #[error("no events were selected")]
+    NoEvents,
+    /// Positions were combined with a topic, a key or `all`.
+    #[error("give seqs, or a topic, or a key")]
+    ConflictingSelection,
+    /// The dead letter to edit does not exist.
+    #[error("there is no dead letter {0}")]
+    UnknownDeadLetter(i64),
+    /// The new headers are not a JSON object.
+    #[error("headers must be a JSON object")]
+    InvalidHeaders,
+    /// The new body equals the old one.
+    #[error("nothing was changed")]
+    Unchanged,
+    /// The outbox is not a copy, and `in_place` is not set.
+    #[error("this file is the original outbox, not a copy")]
+    NotACopy,
+    /// The store failed or refused.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+impl Operation {
+    /// The checks that need no outbox. An empty selection never means everything.
+    pub fn validate(&self) -> Result<(), OperationError> {
+        match self {
+            Self::Replay { letters, .. } | Self::Discard { letters } => {
+                let DeadLetters { filter, same_error_as, all } = letters;
+                let is_selected = *all || same_error_as.is_some() || !filter.ids.is_empty() || has_conditions(filter);
+                is_selected.then_some(()).ok_or(OperationError::NoDeadLetters)
+            }
+            Self::Skip { seqs, scope, all, .. } => match (seqs.is_empty(), *all || *scope != Scope::Destination) {
+                (true, false) => Err(OperationError::NoEvents),
+                (false, true) => Err(OperationError::ConflictingSelection),
+                _ => Ok(()),
+            },
+            Self::Edit { body: NewBody { headers: Some(Some(text)), .. }, .. } => match serde_json::from_str(text) {
+                Ok(serde_json::Value::Object(_)) => Ok(()),
+                _ => Err(OperationError::InvalidHeaders),
+            },
+            _ => Ok(()),
+        }
+    }
+
+    /// Calls `check` with the names that the operation selects by, if there are any. See [`Selector::check`].
+    pub fn with_selector<T>(&self, check: impl FnOnce(Selector<'_>) -> T) -> Option<T> {
+        match self {
+            Self::Replay { letters: DeadLetters { filter, .. }, .. }
+            | Self::Discard { letters: DeadLetters { filter, .. } }
+            | Self::Purge { filter, .. } => has_conditions(filter).then(|| check(Selector::Dead(filter))),
+            Self::ReplayInOrder { destination, key } => {
+                let (destination, key) = (Some(destination.clone()), Some(key.clone()));
+                Some(check(Selector::Dead(&DeadFilter { destination, key, ..DeadFilter::default() })))
+            }
+            Self::Pause { scope, .. } | Self::Skip { scope, .. } => {
+                (*scope != Scope::Destination).then(|| check(Selector::Events(scope)))
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Whether anything but the ids and the limit is set.
+fn has_conditions(filter: &DeadFilter) -> bool {
+    *filter != DeadFilter { ids: filter.ids.clone(), limit: filter.limit, ..DeadFilter::default() }
+}

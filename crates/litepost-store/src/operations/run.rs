@@ -1,0 +1,94 @@
+//! Runs an [`Operation`]: the one entry point of the command line and the HTTP API.
+
+use super::{DeadLetters, Edited, NewBody, Operation, OperationError, Operator, Outcome};
+use crate::StoreError;
+use crate::browse::DeadSelection;
+use crate::dead::{self, DeadFilter};
+
+impl Operator {
+    /// Validates and runs `operation`. `each` receives its outcome, or one for each chunk as soon as that is committed; after a
+    /// success it has been called at least once.
+    pub fn run(&mut self, operation: &Operation, mut each: impl FnMut(Outcome)) -> Result<(), OperationError> {
+        operation.validate()?;
+        let outcome = match operation {
+            Operation::Replay { letters, interval } => match self.select(letters)? {
+                Some(filter) => {
+                    return Ok(self.replay_each(&filter, *interval, |chunk| each(Outcome::Replayed(chunk)))?);
+                }
+                None => Outcome::Replayed(Vec::new()),
+            },
+            Operation::ReplayInOrder { destination, key } => {
+                Outcome::ReplayedInOrder(self.replay_in_order(destination, key)?)
+            }
+            Operation::Edit { dead_id, body } => Outcome::Edited(Box::new(self.edit(*dead_id, body)?)),
+            Operation::Discard { letters } => match self.select(letters)? {
+                Some(filter) => return Ok(self.discard_each(&filter, |chunk| each(Outcome::Discarded(chunk)))?),
+                None => Outcome::Discarded(Vec::new()),
+            },
+            Operation::Purge { filter, older_than_ms } => Outcome::Purged(self.purge(filter, *older_than_ms)?),
+            Operation::Pause { destination, scope } => Outcome::Paused(self.pause(destination, scope)?),
+            Operation::Resume { destination, scope } => Outcome::Resumed(self.resume(destination, scope)?),
+            Operation::Retry { destination, key, seq } => {
+                Outcome::Retried(self.retry_only(destination, key.as_deref(), *seq)?)
+            }
+            Operation::Skip { destination, seqs, scope, up_to, .. } if seqs.is_empty() => {
+                return Ok(self.skip_each(destination, scope, *up_to, |chunk| each(Outcome::Skipped(chunk)))?);
+            }
+            Operation::Skip { destination, seqs, .. } => Outcome::Skipped(self.skip(destination, seqs)?),
+            Operation::AcceptHoles { destination } => Outcome::HolesAccepted(self.accept_holes(destination)?),
+            Operation::AcceptLoss { destination } => Outcome::LossAccepted(self.accept_loss(destination)?),
+            Operation::Rewind { destination, to, reapply } => {
+                let before = std::mem::replace(&mut self.reapply, *reapply);
+                let rewound = self.rewind(destination, *to);
+                self.reapply = before;
+                Outcome::Rewound(rewound?)
+            }
+            Operation::ReapplyLost { destination, lost, from } => {
+                Outcome::Rewound(self.reapply_lost(destination, lost, *from)?)
+            }
+            Operation::Forget { destination } => Outcome::Forgotten(self.forget(destination)?),
+            Operation::Adopt { in_place } => {
+                self.require_copy(*in_place)?;
+                Outcome::Adopted(self.adopt()?)
+            }
+            Operation::FastForward { destination, to, in_place } => {
+                self.require_copy(*in_place)?;
+                Outcome::Adopted(self.fast_forward(destination.as_deref(), *to)?)
+            }
+        };
+        each(outcome);
+        Ok(())
+    }
+
+    /// `None` for an empty group, because a filter without ids would select everything.
+    fn select(&self, letters: &DeadLetters) -> Result<Option<DeadFilter>, StoreError> {
+        if letters.same_error_as.is_none() {
+            return Ok(Some(letters.filter.clone()));
+        }
+        let filter = DeadFilter { done: Some(false), ..letters.filter.clone() };
+        let selection = DeadSelection { filter, same_error_as: letters.same_error_as };
+        let ids = self.read(|state| selection.oldest_ids(state))?;
+        Ok((!ids.is_empty()).then_some(DeadFilter { ids, ..selection.filter }))
+    }
+
+    fn edit(&mut self, dead_id: i64, body: &NewBody) -> Result<Edited, OperationError> {
+        let old = self.read(|state| dead::show(state, dead_id))?.ok_or(OperationError::UnknownDeadLetter(dead_id))?;
+        let payload = body.payload.clone().filter(|new| *new != old.payload);
+        if payload.is_none() && body.headers.as_ref().is_none_or(|new| *new == old.headers) {
+            return Err(OperationError::Unchanged);
+        }
+        let body = NewBody { payload, headers: body.headers.clone() };
+        Ok(Edited {
+            replayed: self.replay_edited(dead_id, &body)?,
+            payload: Some(old.payload).zip(body.payload),
+            headers: Some(old.headers).zip(body.headers),
+        })
+    }
+
+    fn require_copy(&self, in_place: bool) -> Result<(), OperationError> {
+        if !in_place && self.admin.snapshot()?.is_original()? {
+            return Err(OperationError::NotACopy);
+        }
+        Ok(())
+    }
+}
