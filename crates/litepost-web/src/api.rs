@@ -1,6 +1,6 @@
 //! The API: JSON for what the dashboard shows, and a stream of status updates.
 //!
-//! Invariant: every route stands in [`ROUTES`], or in [`DEEDS`], from which the OpenAPI document is made; a test asks each.
+//! Invariant: every route stands in [`ROUTES`], or in [`OPERATION_ROUTES`], from which the OpenAPI document is made; a test asks each.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -14,16 +14,16 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use futures_util::Stream;
 use futures_util::stream;
-use litepost::dead::DeadFilter;
-use litepost::operate;
 use litepost_core::Seq;
+use litepost_store::dead::DeadFilter;
+use litepost_store::{Snapshot, operations};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::auth::{ACTOR, actor};
-use crate::deeds::{DEEDS, Deed};
 use crate::error::{Asked, Placed, Refusal};
 use crate::events::{Query, dead_document, document};
+use crate::operations::{OPERATION_ROUTES, OperationRoute};
 use crate::selectors::{Filter, with_warnings};
 use crate::state::Admin;
 
@@ -77,9 +77,9 @@ pub(crate) const ROUTES: &[(&str, &str, &[&str], &[&str])] = &[
 
 pub(crate) fn routes() -> Router<Arc<Admin>> {
     let mut router = Router::new();
-    for deed in DEEDS {
-        let act = move |state, headers, body| act(deed, state, headers, body);
-        router = router.route(&format!("/api/{}", deed.name), post(act));
+    for route in OPERATION_ROUTES {
+        let act = move |state, headers, body| act(route, state, headers, body);
+        router = router.route(&format!("/api/{}", route.name), post(act));
     }
     router
         .route("/api/timeline/{file}/{seq}", get(timeline))
@@ -111,7 +111,7 @@ pub(crate) async fn status_document(admin: &Arc<Admin>) -> Value {
 
 async fn events(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Result<Json<Value>, Refusal> {
     let search = query.search()?;
-    let results = admin.read(query.file, move |connection| litepost::search::search(connection, &search)).await?;
+    let results = admin.read(query.file, move |snapshot| litepost_store::search::search(snapshot, &search)).await?;
     let warnings = query.warnings(&admin, &results).await;
     Ok(Json(with_warnings(json!(results), warnings)))
 }
@@ -120,7 +120,7 @@ async fn event(
     State(admin): State<Arc<Admin>>,
     Placed((file, seq)): Placed<(usize, i64)>,
 ) -> Result<Json<Value>, Refusal> {
-    let body = admin.read(file, move |connection| litepost::search::body(connection, Seq(seq))).await?;
+    let body = admin.read(file, move |snapshot| litepost_store::search::body(snapshot, Seq(seq), usize::MAX)).await?;
     let body = body.ok_or_else(|| Refusal::not_found(format!("event {seq} is not in the log")))?;
     Ok(Json(document(&body)))
 }
@@ -138,10 +138,10 @@ struct DeadQuery {
 
 async fn dead(State(admin): State<Arc<Admin>>, Asked(query): Asked<DeadQuery>) -> Result<Json<Value>, Refusal> {
     let filter = Filter::Destination(query.destination.clone().unwrap_or_default());
-    let list = move |connection: &rusqlite::Connection| {
+    let list = move |snapshot: &dyn Snapshot| {
         let limit = query.limit.unwrap_or(100).clamp(1, 1_000);
         let filter = DeadFilter { destination: query.destination, after: query.after, limit, ..DeadFilter::default() };
-        litepost::dead::list(connection, &filter)
+        snapshot.dead_letters(&filter)
     };
     let dead = admin.read(query.file, list).await?;
     let warnings = filter.warnings(&admin, query.file, dead.len()).await;
@@ -152,7 +152,7 @@ async fn dead_letter(
     State(admin): State<Arc<Admin>>,
     Placed((file, dead_id)): Placed<(usize, i64)>,
 ) -> Result<Json<Value>, Refusal> {
-    let letter = admin.read(file, move |connection| litepost::dead::show(connection, dead_id)).await?;
+    let letter = admin.read(file, move |snapshot| litepost_store::dead::show(snapshot, dead_id)).await?;
     let letter = letter.ok_or_else(|| Refusal::not_found(format!("there is no dead letter {dead_id}")))?;
     Ok(Json(dead_document(&letter)))
 }
@@ -162,9 +162,9 @@ async fn timeline(
     Placed((file, seq)): Placed<(usize, i64)>,
 ) -> Result<Json<Value>, Refusal> {
     let routing = admin.shown.sources().get(file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
-    let look = move |connection: &rusqlite::Connection| {
-        let was_written = (1..=operate::head(connection)?.0).contains(&seq);
-        was_written.then(|| operate::journeys(connection, Seq(seq), &routing)).transpose()
+    let look = move |snapshot: &dyn Snapshot| {
+        let was_written = (1..=operations::head(snapshot)?.0).contains(&seq);
+        was_written.then(|| operations::journeys(snapshot, Seq(seq), &routing)).transpose()
     };
     let found = admin.read(file, look).await?;
     let found = found.ok_or_else(|| Refusal::not_found(format!("no event {seq} was written")))?;
@@ -181,9 +181,9 @@ struct ProgressQuery {
 }
 
 async fn progress(State(admin): State<Arc<Admin>>, Asked(query): Asked<ProgressQuery>) -> Result<Json<Value>, Refusal> {
-    let look = move |connection: &rusqlite::Connection| {
-        let until = query.until_seq.map_or_else(|| operate::head(connection), |seq| Ok(Seq(seq)))?;
-        let found = operate::progress(connection, &query.destination, until)?;
+    let look = move |snapshot: &dyn Snapshot| {
+        let until = query.until_seq.map_or_else(|| operations::head(snapshot), |seq| Ok(Seq(seq)))?;
+        let found = operations::progress(snapshot, &query.destination, until)?;
         Ok(json!({ "progress": found, "done": found.is_done() }))
     };
     Ok(Json(admin.read(query.file, look).await?))
@@ -201,16 +201,15 @@ struct AuditQuery {
 async fn audit(State(admin): State<Arc<Admin>>, Asked(query): Asked<AuditQuery>) -> Result<Json<Value>, Refusal> {
     let limit = query.limit.unwrap_or(100).clamp(1, 1_000);
     let filter = Filter::Destination(query.destination.clone().unwrap_or_default());
-    let look =
-        move |connection: &rusqlite::Connection| operate::audit_trail(connection, query.destination.as_deref(), limit);
+    let look = move |snapshot: &dyn Snapshot| snapshot.audit_entries(query.destination.as_deref(), None, limit);
     let audit = admin.read(query.file, look).await?;
     let warnings = filter.warnings(&admin, query.file, audit.len()).await;
     Ok(Json(with_warnings(json!({ "audit": audit }), warnings)))
 }
 
-/// A deed. The type of its content is asked for, since a form of another site cannot send it.
+/// Runs an operation. The JSON content type is required because a form on another site cannot send it.
 async fn act(
-    deed: &'static Deed,
+    route: &'static OperationRoute,
     State(admin): State<Arc<Admin>>,
     headers: HeaderMap,
     body: Bytes,
@@ -226,8 +225,8 @@ async fn act(
     let body = serde_json::from_slice(&body).map_err(|error| {
         Refusal::new(StatusCode::BAD_REQUEST, format!("the body is not valid JSON: {error}"), "see /api/openapi.json")
     })?;
-    let request = deed.read(body)?;
-    Ok(Json(crate::act::perform(&admin, deed, request, &actor(&headers)).await?))
+    let request = route.read(body)?;
+    Ok(Json(crate::act::perform(&admin, route, request, &actor(&headers)).await?))
 }
 
 async fn config(State(admin): State<Arc<Admin>>) -> Json<Value> {
@@ -247,7 +246,9 @@ async fn stream(State(admin): State<Arc<Admin>>) -> Sse<impl Stream<Item = Resul
 
 async fn openapi() -> Json<Value> {
     let asked = ROUTES.iter().map(|route| (route.0.to_owned(), json!({ "get": described(route) })));
-    let done = DEEDS.iter().map(|deed| (format!("/api/{}", deed.name), json!({ "post": deed_described(deed) })));
+    let done = OPERATION_ROUTES
+        .iter()
+        .map(|route| (format!("/api/{}", route.name), json!({ "post": describe_operation(route) })));
     let paths: serde_json::Map<String, Value> = asked.chain(done).collect();
     Json(json!({
         "openapi": "3.1.0",
@@ -292,16 +293,16 @@ fn described((path, summary, in_path, in_query): &(&str, &str, &[&str], &[&str])
 }
 
 /// A POST.
-fn deed_described(deed: &Deed) -> Value {
+fn describe_operation(route: &OperationRoute) -> Value {
     let parameter = json!({
         "name": ACTOR, "in": "header", "required": false, "schema": { "type": "string" },
         "description": "Name to record in the audit log, unless the body gives one",
     });
     json!({
-        "operationId": deed.name.replace(['/', '-'], "_"),
-        "summary": deed.summary,
+        "operationId": route.name.replace(['/', '-'], "_"),
+        "summary": route.summary,
         "parameters": [parameter],
-        "requestBody": { "required": true, "content": { "application/json": { "schema": deed.schema() } } },
+        "requestBody": { "required": true, "content": { "application/json": { "schema": route.schema() } } },
         "responses": answers("What was done, or would be (`dry_run`)", "application/json"),
     })
 }

@@ -9,7 +9,8 @@ use axum::extract::{FromRequestParts, Path, Query};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
-use litepost::StoreError;
+use litepost_store::StoreError;
+use litepost_store::operations::OperationError;
 use serde::de::DeserializeOwned;
 
 /// Why there is no listener.
@@ -89,7 +90,7 @@ impl From<StoreError> for Refusal {
             | StoreError::UnknownLane { .. }
             | StoreError::EventMissing { .. }
             | StoreError::Missing { .. } => StatusCode::NOT_FOUND,
-            // The file is not in the state that the deed needs, and an operator can change that.
+            // The file is not in the state that the operation needs, and an operator can change that.
             StoreError::Refused { .. }
             | StoreError::LaneHeld { .. }
             | StoreError::LaneCount { .. }
@@ -104,6 +105,22 @@ impl From<StoreError> for Refusal {
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
         Self::new(status, error.to_string(), error.hint())
+    }
+}
+
+impl From<OperationError> for Refusal {
+    fn from(error: OperationError) -> Self {
+        let message = error.to_string();
+        let (status, hint) = match error {
+            OperationError::Store(error) => return error.into(),
+            OperationError::NoDeadLetters => (StatusCode::BAD_REQUEST, "give ids, a filter, or \"all\": true"),
+            OperationError::NoEvents => (StatusCode::BAD_REQUEST, "give seqs, a topic, a key, or \"all\": true"),
+            OperationError::ConflictingSelection | OperationError::InvalidHeaders => (StatusCode::BAD_REQUEST, ""),
+            OperationError::Unchanged => (StatusCode::BAD_REQUEST, "use dead/replay to send it unchanged"),
+            OperationError::UnknownDeadLetter(_) => (StatusCode::NOT_FOUND, ""),
+            OperationError::NotACopy => (StatusCode::CONFLICT, "if it was restored in place, add \"in_place\": true"),
+        };
+        Self::new(status, message, hint)
     }
 }
 

@@ -6,9 +6,9 @@
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use litepost::search::{Body, Results, Search};
 use litepost_core::{Millis, Seq, TopicFilter};
-use rusqlite::types::Value;
+use litepost_store::Value;
+use litepost_store::search::{Body, Results, Search};
 use serde::Deserialize;
 
 use crate::error::Refusal;
@@ -95,7 +95,7 @@ pub(crate) fn document(body: &Body) -> serde_json::Value {
 }
 
 /// A dead letter with its body.
-pub(crate) fn dead_document(letter: &litepost::dead::DeadEvent) -> serde_json::Value {
+pub(crate) fn dead_document(letter: &litepost_store::dead::DeadEvent) -> serde_json::Value {
     let mut document = serde_json::json!(letter.summary);
     set_payload(&mut document, &letter.payload);
     document["headers"] = headers(letter.headers.as_deref());

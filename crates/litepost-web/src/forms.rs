@@ -1,7 +1,7 @@
-//! The dashboard's forms: what a deed would do is shown first, and done when that is confirmed.
+//! The dashboard's forms: what an operation would do is shown first, and done when that is confirmed.
 //!
 //! Works without a script. Invariants: a form that this process did not make is refused (CSRF); the first answer is a
-//! dry run of the very deed.
+//! dry run of the same operation.
 
 use std::sync::Arc;
 
@@ -11,18 +11,17 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::post;
-use litepost::dead::DeadEvent;
+use litepost_store::Value as Payload;
+use litepost_store::dead::DeadEvent;
 use maud::{Markup, html};
-use rusqlite::types::Value as Payload;
 use serde_json::{Map, Value};
 use similar::{ChangeTag, TextDiff};
 use subtle::ConstantTimeEq as _;
 
-use crate::act::LIMIT_MAX;
 use crate::auth::{actor, csrf};
-use crate::deeds::{Deed, Kind};
 use crate::error::Refusal;
 use crate::events::{compact, pretty};
+use crate::operations::{Kind, LIMIT_MAX, OperationRoute};
 use crate::pages::parts::{clip, count, link, notices};
 use crate::pages::{Trouble, page};
 use crate::state::Admin;
@@ -31,7 +30,7 @@ use crate::state::Admin;
 const SHOWN: usize = 100;
 
 pub(crate) fn routes() -> Router<Arc<Admin>> {
-    Router::new().route("/act/{*deed}", post(act))
+    Router::new().route("/act/{*operation}", post(act))
 }
 
 type Fields = Vec<(String, String)>;
@@ -52,29 +51,30 @@ async fn act(
         let hint = "reload the page; the relay may have restarted";
         return Err(Refusal::new(StatusCode::FORBIDDEN, "this form was not issued by this relay", hint).into());
     }
-    let deed = Deed::named(&name).ok_or_else(|| Refusal::not_found(format!("there is no operation {name}")))?;
+    let route =
+        OperationRoute::named(&name).ok_or_else(|| Refusal::not_found(format!("there is no operation {name}")))?;
     let confirmed = take(&mut fields, "confirmed").is_some();
     // The list of blocked keys to return to, named by its destination filter.
     let back = take(&mut fields, "back");
-    if deed.name == "dead/edit" && !confirmed {
+    if route.name == "dead/edit" && !confirmed {
         fields = only_what_changed(&admin, fields).await?;
     }
-    let mut request = deed.read(body_of(&fields)?)?;
+    let mut request = route.read(body_of(&fields)?)?;
     request.dry_run = !confirmed;
     let file = request.file;
-    let answer = crate::act::perform(&admin, deed, request, &actor(&headers)).await?;
+    let answer = crate::act::perform(&admin, route, request, &actor(&headers)).await?;
     if confirmed {
         let path = if back.is_some() { "/blocked" } else { "/audit" };
         let target = link(path, file, &[("destination", &back.unwrap_or_default()), ("done", "true")]);
         return Ok(Redirect::to(&target).into_response());
     }
-    Ok(preview(deed, &only_what_was_shown(deed, fields, &answer), &answer).into_response())
+    Ok(preview(route, &only_what_was_shown(route, fields, &answer), &answer).into_response())
 }
 
 /// What is confirmed is what was shown: a letter that dies between the two is not meant, nor is an event that is written.
-fn only_what_was_shown(deed: &Deed, mut fields: Fields, answer: &Value) -> Fields {
+fn only_what_was_shown(route: &OperationRoute, mut fields: Fields, answer: &Value) -> Fields {
     let shown = answer["replayed"].as_array().or(answer["discarded"].as_array());
-    if let Some(shown) = shown.filter(|_| deed.fields().any(|known| known == "ids")) {
+    if let Some(shown) = shown.filter(|_| route.fields().any(|known| known == "ids")) {
         let ids: Vec<String> = shown.iter().map(|letter| letter["dead_id"].to_string()).collect();
         fields.retain(|(name, _)| name != "ids" && name != "all" && name != "same_error_as");
         fields.push(("ids".into(), ids.join(" ")));
@@ -123,7 +123,7 @@ async fn only_what_changed(admin: &Arc<Admin>, fields: Fields) -> Result<Fields,
     let of = |name: &str| fields.iter().find(|(found, _)| found == name).map(|(_, text)| text.as_str());
     let number = |name: &str| of(name).and_then(|text| text.parse::<i64>().ok()).unwrap_or_default();
     let (file, dead_id) = (usize::try_from(number("file")).unwrap_or_default(), number("dead_id"));
-    let letter = admin.read(file, move |connection| litepost::dead::show(connection, dead_id)).await?;
+    let letter = admin.read(file, move |snapshot| litepost_store::dead::show(snapshot, dead_id)).await?;
     let letter = letter.ok_or_else(|| Refusal::not_found(format!("there is no dead letter {dead_id}")))?;
     let mut left = Fields::new();
     for (name, text) in fields {
@@ -154,7 +154,7 @@ fn changed_payload(letter: &DeadEvent, text: &str) -> Option<String> {
     }
 }
 
-fn preview(deed: &Deed, fields: &Fields, answer: &Value) -> Markup {
+fn preview(route: &OperationRoute, fields: &Fields, answer: &Value) -> Markup {
     let affects = ["replayed", "discarded", "skipped"].iter().find_map(|name| answer[*name].as_array()).map(Vec::len);
     let warnings: Vec<String> = serde_json::from_value(answer["warnings"].clone()).unwrap_or_default();
     let nothing = affects == Some(0) || answer["paused"] == false;
@@ -162,16 +162,16 @@ fn preview(deed: &Deed, fields: &Fields, answer: &Value) -> Markup {
         "",
         "Preview",
         &html! {
-            p { (deed.summary) "." }
+            p { (route.summary) "." }
             (notices(&warnings))
             @if let Some(events) = affects { h2 { (count(i64::try_from(events).unwrap_or(i64::MAX), "event")) } }
-            @if affects == Some(LIMIT_MAX as usize) && deed.fields().any(|field| field == "limit") {
+            @if affects == Some(LIMIT_MAX as usize) && route.fields().any(|field| field == "limit") {
                 p class="notice warn" { "This is the most that one action covers. Repeat it for any that remain." }
             }
             @if let Some(diff) = answer["diff"].as_object() { @for (name, both) in diff { (difference(name, both)) } }
             @if affects.is_none() { (told(answer)) }
             @if nothing { p role="status" { "There is nothing to do." } } @else {
-                form method="post" action={ "/act/" (deed.name) } {
+                form method="post" action={ "/act/" (route.name) } {
                     input type="hidden" name="csrf" value=(csrf());
                     input type="hidden" name="confirmed" value="yes";
                     @for (name, value) in fields { @if name != "reason" { input type="hidden" name=(name) value=(value); } }

@@ -7,7 +7,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use litepost::connection::{self, Access};
+use litepost_store::status;
 use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -102,9 +102,8 @@ impl Backlogs {
                 break;
             }
             let (at, began) = (self.next % sources.len(), Instant::now());
-            let connection = connection::open(&sources[at].path, Access::ReadOnly);
             // The overview reports files that cannot be read.
-            if let Ok(found) = connection.and_then(|connection| litepost::status::pending(&connection)) {
+            if let Ok(found) = sources[at].store().read(status::pending) {
                 self.files[at] = found;
             }
             self.next = at + 1;

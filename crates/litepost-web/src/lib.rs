@@ -7,7 +7,6 @@
 mod act;
 mod api;
 mod auth;
-mod deeds;
 mod deliveries;
 mod error;
 mod events;
@@ -19,6 +18,7 @@ mod links;
 mod lists;
 mod meters;
 mod metrics;
+mod operations;
 mod pages;
 pub mod readers;
 mod selectors;

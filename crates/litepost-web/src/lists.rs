@@ -8,9 +8,9 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::get;
 use axum::{Extension, Json, Router};
-use litepost::browse::{self, DeadSelection, Page, Position, Unrouted, Wait, Waiting};
-use litepost::dead::DeadFilter;
 use litepost_core::Seq;
+use litepost_store::browse::{self, DeadSelection, Page, Position, Unrouted, Wait, Waiting};
+use litepost_store::dead::DeadFilter;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -58,13 +58,13 @@ impl WaitingQuery {
         }
         let (destination, limit) = (given(&self.destination), self.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX));
         admin
-            .read(self.file, move |connection| {
+            .read(self.file, move |snapshot| {
                 if let Some(name) = &destination
-                    && !litepost::operate::destinations(connection)?.contains(name)
+                    && !litepost_store::operations::destinations(snapshot)?.contains(name)
                 {
-                    return Err(litepost::StoreError::UnknownDestination { destination: name.as_str().into() });
+                    return Err(litepost_store::StoreError::UnknownDestination { destination: name.as_str().into() });
                 }
-                browse::waiting(connection, wait, destination.as_deref(), &after, limit)
+                browse::waiting(snapshot, wait, destination.as_deref(), &after, limit)
             })
             .await
     }
@@ -83,7 +83,7 @@ impl UnroutedQuery {
     pub(crate) async fn read(&self, admin: &Admin) -> Result<Page<Unrouted, Seq>, Refusal> {
         let (topic, after) = (given(&self.topic), Seq(self.after));
         let limit = self.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX);
-        admin.read(self.file, move |connection| browse::unrouted(connection, topic.as_deref(), after, limit)).await
+        admin.read(self.file, move |snapshot| browse::unrouted(snapshot, topic.as_deref(), after, limit)).await
     }
 }
 
@@ -115,7 +115,7 @@ async fn dead_groups(
 ) -> Result<Json<Value>, Refusal> {
     let filter = DeadFilter { destination: given(&query.destination), done: Some(false), ..DeadFilter::default() };
     let selection = DeadSelection { filter, same_error_as: None };
-    let found = admin.read(query.file, move |connection| selection.groups(connection)).await?;
+    let found = admin.read(query.file, move |snapshot| selection.groups(snapshot)).await?;
     let warnings = Filter::Destination(query.destination).warnings(&admin, query.file, found.groups.len()).await;
     Ok(Json(with_warnings(json!(found), warnings)))
 }

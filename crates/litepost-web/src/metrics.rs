@@ -123,7 +123,8 @@ pub async fn measure(shown: &Shown) {
                 dead.entry((found.destination.clone(), reason.to_owned())).or_insert(0);
             }
         }
-        for found in state::read(shown, index, litepost::dead::by_reason).await.unwrap_or_default() {
+        let count_dead = |snapshot: &dyn litepost_store::Snapshot| snapshot.dead_by_reason();
+        for found in state::read(shown, index, count_dead).await.unwrap_or_default() {
             *dead.entry((found.destination, found.reason)).or_insert(0) += found.count;
         }
     }
@@ -163,7 +164,7 @@ fn set_file(file: &Looked) {
     }
     let Some(status) = &file.status else { return };
     let aside = file.set_aside.as_ref();
-    set("litepost_unrouted_events", float(aside.map_or(0, litepost::aside::Summary::unrouted_events)));
+    set("litepost_unrouted_events", float(aside.map_or(0, litepost_store::aside::Summary::unrouted_events)));
     set("litepost_set_aside_events", float(aside.map_or(0, |aside| aside.events)));
     set("litepost_log_head", float(status.head.0));
     set("litepost_log_rows", float(status.tail.map_or(0, |tail| status.head.0 - tail.0 + 1)));

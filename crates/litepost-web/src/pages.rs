@@ -202,8 +202,8 @@ fn destinations(admin: &Admin, file: usize, chosen: &str) -> Markup {
     }
 }
 
-/// A form that asks for a deed: it leads to a page that shows what would be done.
-fn deed(name: &str, hidden: &[(&str, &str)], fields: &Markup, button: &str) -> Markup {
+/// A form that requests an operation: it leads to a page that shows what would be done.
+fn operation_form(name: &str, hidden: &[(&str, &str)], fields: &Markup, button: &str) -> Markup {
     html! {
         form method="post" action={ "/act/" (name) } {
             input type="hidden" name="csrf" value=(csrf());

@@ -2,12 +2,12 @@
 //!
 //! Invariant: these are only warnings. A list that matches nothing is still a successful response.
 
-use litepost::dead::DeadFilter;
-use litepost::operate::{Scope, Selector};
-use litepost::{SqliteStore, StoreError};
+use litepost_store::dead::DeadFilter;
+use litepost_store::operations::{Scope, Selector};
+use litepost_store::{Store, StoreError};
 use serde_json::Value;
 
-use crate::state::Admin;
+use crate::state::{Admin, Source};
 
 /// What a list was filtered by. Empty texts are absent.
 pub(crate) enum Filter {
@@ -20,13 +20,13 @@ pub(crate) enum Filter {
 impl Filter {
     /// The warnings for a list of `rows` rows. Only an empty list is checked, because the check may scan a table.
     pub(crate) async fn warnings(self, admin: &Admin, file: usize, rows: usize) -> Vec<String> {
-        let Some(path) = admin.shown.sources().get(file).filter(|_| rows == 0).map(|source| source.path.clone()) else {
+        let Some(store) = admin.shown.sources().get(file).filter(|_| rows == 0).map(Source::store) else {
             return Vec::new();
         };
-        tokio::task::spawn_blocking(move || self.check(&SqliteStore::new(path))).await.unwrap_or_default()
+        tokio::task::spawn_blocking(move || self.check(&*store)).await.unwrap_or_default()
     }
 
-    fn check(&self, store: &SqliteStore) -> Vec<String> {
+    fn check(&self, store: &dyn Store) -> Vec<String> {
         let check = |selector: Selector<'_>| match selector.check(&[store]) {
             Ok(warnings) => warnings,
             Err(error @ StoreError::Refused { .. }) => vec![error.to_string()],

@@ -7,13 +7,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use axum::http::StatusCode;
-use litepost::StoreError;
-use litepost::aside::{self, Summary};
-use litepost::connection::{self, Access};
-use litepost::locate::Routing;
-use litepost::status::{self, FileStatus};
 use litepost_core::Millis;
-use rusqlite::Connection;
+use litepost_store::aside::{self, Summary};
+use litepost_store::lanes::Routing;
+use litepost_store::status::{self, FileStatus};
+use litepost_store::{Snapshot, Store, StoreError};
 use serde::Serialize;
 
 use crate::auth::Token;
@@ -32,6 +30,13 @@ pub struct Source {
     pub routing: Arc<[Routing]>,
     /// How long an event may wait for those destinations that say so themselves, milliseconds.
     pub freshness_ms: Arc<[(Arc<str>, i64)]>,
+}
+
+impl Source {
+    /// The only place in this crate that chooses a store.
+    pub(crate) fn store(&self) -> Box<dyn Store> {
+        Box::new(litepost::SqliteStore::new(&self.path))
+    }
 }
 
 /// What the listener serves.
@@ -82,11 +87,11 @@ impl Admin {
         tokio::task::spawn_blocking(move || looked(&source, wall())).await.ok()
     }
 
-    /// Runs `work` on a read-only connection of the file at `index`.
+    /// Runs `work` in one snapshot of the file at `index`.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
         index: usize,
-        work: impl FnOnce(&Connection) -> Result<T, StoreError> + Send + 'static,
+        work: impl FnOnce(&dyn Snapshot) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, Refusal> {
         read(&self.shown, index, work).await
     }
@@ -104,19 +109,14 @@ pub(crate) async fn look(shown: &Shown) -> Vec<Looked> {
 pub(crate) async fn read<T: Send + 'static>(
     shown: &Shown,
     index: usize,
-    work: impl FnOnce(&Connection) -> Result<T, StoreError> + Send + 'static,
+    work: impl FnOnce(&dyn Snapshot) -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, Refusal> {
     let sources = shown.sources();
     let Some(source) = sources.get(index) else {
         return Err(Refusal::not_found(format!("there is no outbox file {index}")));
     };
-    let path = source.path.clone();
-    let work = move || {
-        let connection = connection::open(&path, Access::ReadOnly)?;
-        litepost::schema::require_current(&connection)?;
-        work(&connection)
-    };
-    match tokio::task::spawn_blocking(work).await {
+    let store = source.store();
+    match tokio::task::spawn_blocking(move || store.read(work)).await {
         Ok(done) => Ok(done?),
         Err(error) => Err(Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string(), "report this as a bug")),
     }
@@ -131,10 +131,11 @@ fn looked(source: &Source, now: Millis) -> Looked {
     // A file that is not delivered from any more is nobody's trouble.
     let mut set_aside = None;
     let read = (!source.destinations.is_empty()).then(|| {
-        let connection = connection::open(&source.path, Access::ReadOnly)?;
-        let status = status::read_from(&connection, now)?;
-        set_aside = Some(aside::summary(&connection)?).filter(|found| found.events > 0 || !found.unrouted.is_empty());
-        Ok(status)
+        source.store().read(|snapshot| {
+            let status = status::read(snapshot, now)?;
+            set_aside = Some(aside::summary(snapshot)?).filter(|found| found.events > 0 || !found.unrouted.is_empty());
+            Ok(status)
+        })
     });
     let (status, error) = match read.unwrap_or_else(|| Err(StoreError::Missing { path: source.path.clone() })) {
         Ok(mut status) => {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use litepost::status::{Condition, DestinationStatus};
+use litepost_store::status::{Condition, DestinationStatus};
 
 /// A destination in all its files.
 #[derive(Default)]

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the list is empty only if `/ready` succeeds and nothing is blocked, dead-lettered, paused or unrouted.
 
-use litepost::status::{Condition, DestinationStatus};
+use litepost_store::status::{Condition, DestinationStatus};
 use maud::{Markup, html};
 
 use super::age;

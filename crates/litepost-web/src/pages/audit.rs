@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{Query as Asked, State};
 use axum::routing::get;
-use litepost::operate;
+use litepost_store::Snapshot;
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -14,7 +14,7 @@ use super::{Trouble, field, files, page, when};
 use crate::selectors::Filter;
 use crate::state::Admin;
 
-/// Deeds of the page.
+/// Entries on the page.
 const PAGE: u32 = 200;
 
 pub(super) fn routes() -> Router<Arc<Admin>> {
@@ -26,13 +26,13 @@ pub(super) fn routes() -> Router<Arc<Admin>> {
 struct Query {
     file: usize,
     destination: String,
-    /// Set where a deed's form leads to.
+    /// Set by the redirect after an operation.
     done: bool,
 }
 
 async fn audit(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Result<Markup, Trouble> {
     let destination = (!query.destination.is_empty()).then(|| query.destination.clone());
-    let look = move |connection: &rusqlite::Connection| operate::audit_trail(connection, destination.as_deref(), PAGE);
+    let look = move |snapshot: &dyn Snapshot| snapshot.audit_entries(destination.as_deref(), None, PAGE);
     let entries = admin.read(query.file, look).await?;
     let warnings = Filter::Destination(query.destination.clone()).warnings(&admin, query.file, entries.len()).await;
     Ok(page(

@@ -8,18 +8,19 @@ use axum::Router;
 use axum::extract::{Query as Asked, State};
 use axum::http::StatusCode;
 use axum::routing::get;
-use litepost::browse::{DeadGroup, DeadGroups, DeadSelection};
-use litepost::dead::{DeadFilter, DeadSummary};
+use litepost_store::Snapshot;
+use litepost_store::browse::{DeadGroup, DeadGroups, DeadSelection};
+use litepost_store::dead::{DeadFilter, DeadSummary};
 use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::dead_letter::is_done;
 use super::parts::{Table, badge, count, link, notices, number, optional, pager, relative};
-use super::{Trouble, deed, destinations, field, files, page};
-use crate::act::LIMIT_MAX;
+use super::{Trouble, destinations, field, files, operation_form, page};
 use crate::auth::csrf;
 use crate::error::Refusal;
 use crate::events::time;
+use crate::operations::LIMIT_MAX;
 use crate::selectors::Filter;
 use crate::state::Admin;
 
@@ -43,7 +44,7 @@ pub(super) fn routes() -> Router<Arc<Admin>> {
     Router::new().route("/dead", get(dead))
 }
 
-/// The names are those of the deeds' fields.
+/// The names are those of the operations' fields.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Query {
@@ -111,9 +112,7 @@ impl Query {
 async fn dead(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Result<Markup, Trouble> {
     let selection = DeadSelection { filter: query.filter()?, same_error_as: query.same_error_as };
     let before = query.before.unwrap_or(i64::MAX);
-    let read = move |connection: &rusqlite::Connection| {
-        Ok((selection.groups(connection)?, selection.newest(connection, before)?))
-    };
+    let read = move |snapshot: &dyn Snapshot| Ok((selection.groups(snapshot)?, selection.newest(snapshot, before)?));
     let (found, letters) = admin.read(query.file, read).await?;
     let warnings = Filter::Dead(Box::new(query.filter()?)).warnings(&admin, query.file, letters.len()).await;
     let last = letters.last().filter(|_| letters.len() == PAGE as usize && found.total > i64::from(PAGE));
@@ -226,7 +225,7 @@ fn bulk(query: &Query, same_error_as: Option<i64>, label: &str) -> Markup {
         ("all", "true"),
     ]);
     html! {
-        (deed("dead/replay", &hidden, &html! {}, &format!("Replay{label}")))
-        (deed("dead/discard", &hidden, &html! {}, &format!("Discard{label}")))
+        (operation_form("dead/replay", &hidden, &html! {}, &format!("Replay{label}")))
+        (operation_form("dead/discard", &hidden, &html! {}, &format!("Discard{label}")))
     }
 }

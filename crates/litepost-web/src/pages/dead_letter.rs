@@ -7,12 +7,12 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::get;
-use litepost::dead::{DeadEvent, DeadSummary};
+use litepost_store::Value;
+use litepost_store::dead::{DeadEvent, DeadSummary};
 use maud::{Markup, html};
-use rusqlite::types::Value;
 
 use super::payload::{self, SHOWN_BYTES_MAX};
-use super::{Trouble, deed, facts, page, when};
+use super::{Trouble, facts, operation_form, page, when};
 use crate::error::Refusal;
 use crate::events::pretty;
 use crate::state::Admin;
@@ -29,8 +29,7 @@ async fn dead_letter(
     State(admin): State<Arc<Admin>>,
     Path((file, dead_id)): Path<(usize, i64)>,
 ) -> Result<Markup, Trouble> {
-    let letter =
-        admin.read(file, move |connection| litepost::dead::show_start(connection, dead_id, SHOWN_BYTES_MAX)).await?;
+    let letter = admin.read(file, move |snapshot| snapshot.dead_letter(dead_id, SHOWN_BYTES_MAX)).await?;
     let (letter, bytes) = letter.ok_or_else(|| Refusal::not_found(format!("there is no dead letter {dead_id}")))?;
     let summary = &letter.summary;
     let rows: Vec<(&str, String)> = vec![
@@ -74,16 +73,16 @@ fn hands(file: usize, letter: &DeadEvent, bytes: usize) -> Markup {
     html! {
         h2 { "Replay or discard" }
         div class="row" {
-            (deed("dead/replay", &this, &html! {}, "Replay unchanged…"))
-            (deed("dead/discard", &this, &html! {}, "Discard…"))
+            (operation_form("dead/replay", &this, &html! {}, "Replay unchanged…"))
+            (operation_form("dead/discard", &this, &html! {}, "Discard…"))
             @if let Some(key) = &letter.summary.key {
                 @let line = [("file", file.as_str()), ("destination", letter.summary.destination.as_str()), ("key", key.as_str())];
-                (deed("dead/replay-in-order", &line, &html! {}, "Replay all of its key in order…"))
+                (operation_form("dead/replay-in-order", &line, &html! {}, "Replay all of its key in order…"))
             }
         }
         h2 { "Edit and replay" }
         p { "The dead letter keeps the original payload. You can review the changes before confirming them." }
-        (deed("dead/edit", &edited, &html! {
+        (operation_form("dead/edit", &edited, &html! {
             @if let Some(text) = text { label class="wide" { "Payload " textarea name="payload" rows="12" spellcheck="false" { "\n" (text) } } }
             @else { p { "A binary or truncated payload cannot be edited here. Use " code { "litepost dead edit" } " or the API." } }
             @if headers.len() <= SHOWN_BYTES_MAX {

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use axum::extract::{Path, State};
 use axum::routing::get;
 use axum::{Extension, Router};
-use litepost::browse::Wait;
-use litepost::operate::Pause;
-use litepost::status::DestinationStatus;
+use litepost_store::browse::Wait;
+use litepost_store::operations::Pause;
+use litepost_store::status::DestinationStatus;
 use maud::{Markup, html};
 
 use super::charts::charts;
 use super::parts::{badge, clip, destination_link, link, number, relative, state};
 use super::waiting::blocked_table;
-use super::{Trouble, age, attention, deed, facts, field, page, when};
+use super::{Trouble, age, attention, facts, field, operation_form, page, when};
 use crate::error::Refusal;
 use crate::history::History;
 use crate::lists::WaitingQuery;
@@ -50,7 +50,7 @@ async fn destination(
     let problems = attention::of_destination(file, &looked, found, admin.freshness_ms);
     let body = html! {
         div id="state" data-live {
-            div class="toolbar" { p { (badge(class, label)) } (deed("destinations/retry", &this, &html! {}, "Retry now…")) }
+            div class="toolbar" { p { (badge(class, label)) } (operation_form("destinations/retry", &this, &html! {}, "Retry now…")) }
             (attention::list(problems, &destination_link(file, &name)))
             @for pause in status.pauses.iter().filter(|pause| pause.destination == name) { (paused(&this, pause)) }
             (totals(file, found))
@@ -100,7 +100,7 @@ fn paused(this: &[(&str, &str)], pause: &Pause) -> Markup {
                 strong { (clip(&pause.actor)) " paused " (words) " " (relative(pause.paused_at.0)) }
                 @if let Some(reason) = &pause.reason { small { (clip(reason)) } }
             }
-            (deed("destinations/resume", &hidden, &html! {}, &format!("Resume {words}…")))
+            (operation_form("destinations/resume", &hidden, &html! {}, &format!("Resume {words}…")))
         }
     }
 }
@@ -112,22 +112,22 @@ fn actions(this: &[(&str, &str)], found: &DestinationStatus) -> Markup {
             @if found.state == "stalled" { section {
                 h3 { "Accept gaps" }
                 p { "Continues after events that are missing from the log. Those events are lost." }
-                (deed("destinations/accept-holes", this, &html! {}, "Accept…"))
+                (operation_form("destinations/accept-holes", this, &html! {}, "Accept…"))
             } }
             section {
                 h3 { "Pause" }
                 p { "No events are sent until you resume. Enter a topic or a key to pause only that." }
-                (deed("destinations/pause", this, &scope, "Pause…"))
+                (operation_form("destinations/pause", this, &scope, "Pause…"))
             }
             section {
                 h3 { "Resume a held key or topic" }
                 p { "Releases a key or topic that is held behind a dead letter." }
-                (deed("destinations/resume", this, &scope, "Resume…"))
+                (operation_form("destinations/resume", this, &scope, "Resume…"))
             }
             section {
                 h3 { "Skip" }
                 p { "Moves pending events to the dead letters, from where they can be replayed." }
-                (deed("destinations/skip", this, &html! {
+                (operation_form("destinations/skip", this, &html! {
                     (field("seqs", "Events (positions)", "", "text")) (field("topic", "or topic", "", "text")) (field("key", "or key", "", "text"))
                 }, "Skip…"))
             }
@@ -135,7 +135,7 @@ fn actions(this: &[(&str, &str)], found: &DestinationStatus) -> Markup {
                 h3 { "Rewind" }
                 p { "Delivers events again from a position or time. SQL destinations and Redis streams ignore events \
                      they have already applied, unless you select Reapply." }
-                (deed("destinations/rewind", this, &html! {
+                (operation_form("destinations/rewind", this, &html! {
                     (field("seq", "From event", "", "number")) (field("time", "or from (UTC)", "", "datetime-local"))
                     label class="check" { input type="checkbox" name="reapply" value="true"; " Reapply" }
                 }, "Rewind…"))

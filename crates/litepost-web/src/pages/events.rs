@@ -5,9 +5,10 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{Path, Query as Asked, State};
 use axum::routing::get;
-use litepost::operate::{self, Journey};
-use litepost::search::Found;
 use litepost_core::Seq;
+use litepost_store::Snapshot;
+use litepost_store::operations::{self, Journey};
+use litepost_store::search::Found;
 use maud::{Markup, html};
 
 use super::parts::{Table, badge, clip, destination_link, event_link, link, notices, optional, pager, relative};
@@ -41,9 +42,10 @@ async fn events(State(admin): State<Arc<Admin>>, Asked(mut query): Asked<Query>)
     query.limit.get_or_insert(PAGE);
     let (search, file) = (query.search()?, query.file);
     let routing = admin.shown.sources().get(file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
-    let read = move |connection: &rusqlite::Connection| {
-        let results = litepost::search::search(connection, &search)?;
-        let delivery = |event: &Found| operate::journeys(connection, event.seq, &routing).map(|found| delivery(&found));
+    let read = move |snapshot: &dyn Snapshot| {
+        let results = litepost_store::search::search(snapshot, &search)?;
+        let delivery =
+            |event: &Found| operations::journeys(snapshot, event.seq, &routing).map(|found| delivery(&found));
         Ok((results.events.iter().map(delivery).collect::<Result<Vec<_>, _>>()?, results))
     };
     let (deliveries, results) = admin.read(file, read).await?;
@@ -118,11 +120,10 @@ fn delivery(journeys: &[Journey]) -> Markup {
 }
 
 async fn event(State(admin): State<Arc<Admin>>, Path((file, seq)): Path<(usize, i64)>) -> Result<Markup, Trouble> {
-    let read =
-        move |connection: &rusqlite::Connection| litepost::search::body_start(connection, Seq(seq), SHOWN_BYTES_MAX);
+    let read = move |snapshot: &dyn Snapshot| litepost_store::search::body(snapshot, Seq(seq), SHOWN_BYTES_MAX);
     let body = admin.read(file, read).await?;
     let routing = admin.shown.sources().get(file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
-    let journeys = admin.read(file, move |connection| operate::journeys(connection, Seq(seq), &routing)).await?;
+    let journeys = admin.read(file, move |snapshot| operations::journeys(snapshot, Seq(seq), &routing)).await?;
     let Some(body) = body else { return gone(seq, file, &journeys) };
     let event = &body.event;
     let rows: Vec<(&str, String)> = vec![

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::Extension;
 use axum::extract::{Query, State};
-use litepost::status::DestinationStatus;
+use litepost_store::status::DestinationStatus;
 use maud::{Markup, html};
 use serde::Deserialize;
 

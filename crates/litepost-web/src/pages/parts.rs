@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 
-use litepost::status::{Condition, DestinationStatus};
+use litepost_store::status::{Condition, DestinationStatus};
 use maud::{Markup, html};
 
 use super::{age, when};

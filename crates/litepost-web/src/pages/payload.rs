@@ -10,8 +10,8 @@ use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use litepost_core::Seq;
+use litepost_store::Value;
 use maud::{Markup, html};
-use rusqlite::types::Value;
 
 use super::{Trouble, size};
 use crate::error::Refusal;
@@ -41,7 +41,7 @@ pub(super) fn section(path: &str, start: &Value, bytes: u64) -> Markup {
 }
 
 async fn of_event(State(admin): State<Arc<Admin>>, Path((file, seq)): Path<(usize, i64)>) -> Result<Response, Trouble> {
-    let body = admin.read(file, move |connection| litepost::search::body(connection, Seq(seq))).await?;
+    let body = admin.read(file, move |snapshot| litepost_store::search::body(snapshot, Seq(seq), usize::MAX)).await?;
     let body = body.ok_or_else(|| Refusal::not_found(format!("event {seq} is not in the log")))?;
     Ok(download(&format!("event-{seq}"), body.payload))
 }
@@ -50,7 +50,7 @@ async fn of_dead_letter(
     State(admin): State<Arc<Admin>>,
     Path((file, dead_id)): Path<(usize, i64)>,
 ) -> Result<Response, Trouble> {
-    let letter = admin.read(file, move |connection| litepost::dead::show(connection, dead_id)).await?;
+    let letter = admin.read(file, move |snapshot| litepost_store::dead::show(snapshot, dead_id)).await?;
     let letter = letter.ok_or_else(|| Refusal::not_found(format!("there is no dead letter {dead_id}")))?;
     Ok(download(&format!("dead-letter-{dead_id}"), letter.payload))
 }

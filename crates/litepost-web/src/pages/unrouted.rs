@@ -5,9 +5,9 @@
 use std::sync::Arc;
 
 use axum::extract::{Query, State};
-use litepost::aside::{self, UnroutedTopic};
-use litepost::browse::Unrouted;
 use litepost_core::Millis;
+use litepost_store::aside::{self, UnroutedTopic};
+use litepost_store::browse::Unrouted;
 use maud::{Markup, html};
 
 use super::parts::{Table, clip, count, event_link, link, notices, number, optional, pager, relative};

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{Query, State};
 use axum::routing::get;
-use litepost::browse::{Page, Position, Wait, Waiting};
+use litepost_store::browse::{Page, Position, Wait, Waiting};
 use maud::{Markup, html};
 
 use super::parts::{Table, badge, clip, count, destination_link, event_link, link, number, optional, pager, relative};
-use super::{Trouble, deed, destinations, files, page, when};
+use super::{Trouble, destinations, files, operation_form, page, when};
 use crate::lists::WaitingQuery;
 use crate::state::Admin;
 
@@ -52,7 +52,7 @@ async fn blocked(State(admin): State<Arc<Admin>>, Query(query): Query<WaitingQue
                 h2 { (count(found.total, "blocked key")) }
                 @for name in retriable {
                     @let fields = [("file", file.as_str()), ("destination", name), ("confirmed", "yes"), ("back", query.destination.as_str())];
-                    (deed("destinations/retry", &fields, &html! {}, &format!("Retry all of {name} now")))
+                    (operation_form("destinations/retry", &fields, &html! {}, &format!("Retry all of {name} now")))
                 }
             }
             (blocked_table(&query, &found.rows))
@@ -90,7 +90,7 @@ fn actions(query: &WaitingQuery, row: &Waiting) -> Markup {
     html! {
         @match row.state.as_str() {
             "backoff" => {
-                (deed("destinations/retry", &retry, &html! {}, "Retry now"))
+                (operation_form("destinations/retry", &retry, &html! {}, "Retry now"))
                 (skip_form(query.file, row))
             }
             "held" => { a class="button" href=(link("/dead", query.file, &[destination, ("key", key)])) { "View dead letters" } }
@@ -102,7 +102,12 @@ fn actions(query: &WaitingQuery, row: &Waiting) -> Markup {
 
 fn skip_form(file: usize, row: &Waiting) -> Markup {
     let (file, seq) = (file.to_string(), row.seq.to_string());
-    deed("destinations/skip", &[("file", &file), ("destination", &row.destination), ("seqs", &seq)], &html! {}, "Skip…")
+    operation_form(
+        "destinations/skip",
+        &[("file", &file), ("destination", &row.destination), ("seqs", &seq)],
+        &html! {},
+        "Skip…",
+    )
 }
 
 async fn scheduled(State(admin): State<Arc<Admin>>, Query(query): Query<WaitingQuery>) -> Result<Markup, Trouble> {

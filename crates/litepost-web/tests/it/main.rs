@@ -8,6 +8,7 @@ mod beside;
 mod contrib;
 mod fuzz;
 mod incident;
+mod recovery;
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -1,13 +1,15 @@
-//! What an operator may do over HTTP: one table, from which the routes, the checks of a body and the OpenAPI document
-//! follow.
+//! The routes of the operations: one table, from which routing, the checks of a body and the OpenAPI document follow.
 //!
-//! Used by the API and by the dashboard's forms. Invariant: a body with a field that the deed does not take is refused,
-//! so that a slip of the pen never widens what is done.
+//! Invariant: a body with a field that its route does not take is refused, so that a typo never widens an operation.
+
+mod request;
 
 use axum::http::StatusCode;
-use serde::Deserialize;
+use litepost_core::Seq;
+use litepost_store::operations::Operation;
 use serde_json::{Value, json};
 
+pub(crate) use self::request::{LIMIT_MAX, Request};
 use crate::error::Refusal;
 
 /// The type of a field.
@@ -21,9 +23,9 @@ pub(crate) enum Kind {
     Object,
 }
 
-/// One thing that can be done.
+/// The route of one operation.
 #[derive(Debug)]
-pub(crate) struct Deed {
+pub(crate) struct OperationRoute {
     /// Its path below `/api/`.
     pub(crate) name: &'static str,
     pub(crate) summary: &'static str,
@@ -31,6 +33,8 @@ pub(crate) struct Deed {
     pub(crate) needs: &'static [&'static str],
     /// Fields that may be there, beside those that all take.
     pub(crate) takes: &'static [&'static [&'static str]],
+    /// Builds the operation from a body that [`OperationRoute::read`] has accepted.
+    pub(crate) parse: fn(&Request) -> Result<Operation, Refusal>,
 }
 
 /// Which dead letters.
@@ -50,75 +54,127 @@ const WHICH: &[&str] = &[
 ];
 /// How lanes are taken from a relay.
 const LANES: &[&str] = &["wait_ms", "force"];
-/// What every deed takes.
+/// What every route takes.
 const COMMON: &[&str] = &["file", "actor", "reason", "dry_run"];
 
-pub(crate) const DEEDS: &[Deed] = &[
-    Deed {
+pub(crate) const OPERATION_ROUTES: &[OperationRoute] = &[
+    OperationRoute {
         name: "dead/replay",
         summary: "Deliver dead letters again, each to its destination",
         needs: &[],
         takes: &[WHICH],
+        parse: |body| Ok(Operation::Replay { letters: body.letters()?, interval: None }),
     },
-    Deed {
+    OperationRoute {
         name: "dead/replay-in-order",
         summary: "Replay all dead letters of a key, ahead of the events they block",
         needs: &["destination", "key"],
         takes: &[LANES],
+        parse: |body| {
+            Ok(Operation::ReplayInOrder { destination: body.destination(), key: body.key.clone().unwrap_or_default() })
+        },
     },
-    Deed {
+    OperationRoute {
         name: "dead/edit",
         summary: "Replay one dead letter with a new payload or headers; the dead letter keeps the original",
         needs: &["dead_id"],
         takes: &[&["payload", "payload_base64", "headers", "remove_headers"]],
+        parse: |body| Ok(Operation::Edit { dead_id: body.dead_id, body: body.new_body()? }),
     },
-    Deed {
+    OperationRoute {
         name: "dead/discard",
         summary: "Mark dead letters as discarded, without deleting them",
         needs: &[],
         takes: &[WHICH],
+        parse: |body| Ok(Operation::Discard { letters: body.letters()? }),
     },
-    Deed {
+    OperationRoute {
         name: "dead/purge",
         summary: "Delete dead letters that were replayed or discarded",
         needs: &["older_than_ms"],
         takes: &[&["destination", "topic", "key", "type", "dead_reason", "error_code", "limit"]],
+        parse: |body| Ok(Operation::Purge { filter: body.filter()?, older_than_ms: body.older_than_ms }),
     },
-    Deed {
+    OperationRoute {
         name: "destinations/pause",
         summary: "Pause delivery to a destination, topic or key",
         needs: &["destination"],
         takes: &[&["topic", "key"], LANES],
+        parse: |body| Ok(Operation::Pause { destination: body.destination(), scope: body.scope()? }),
     },
-    Deed {
+    OperationRoute {
         name: "destinations/resume",
         summary: "Resume paused delivery, or keys held by a dead letter",
         needs: &["destination"],
         takes: &[&["topic", "key"], LANES],
+        parse: |body| Ok(Operation::Resume { destination: body.destination(), scope: body.scope()? }),
     },
-    Deed {
+    OperationRoute {
         name: "destinations/retry",
         summary: "Retry blocked keys and an unavailable destination now",
         needs: &["destination"],
         takes: &[&["key", "seq"], LANES],
+        parse: |body| {
+            Ok(Operation::Retry { destination: body.destination(), key: body.key.clone(), seq: body.seq.map(Seq) })
+        },
     },
-    Deed {
+    OperationRoute {
         name: "destinations/skip",
         summary: "Move pending events to the dead letters",
         needs: &["destination"],
-        takes: &[&["seqs", "topic", "key", "up_to"], LANES],
+        takes: &[&["seqs", "topic", "key", "all", "up_to"], LANES],
+        parse: |body| {
+            Ok(Operation::Skip {
+                destination: body.destination(),
+                seqs: body.seqs.iter().copied().map(Seq).collect(),
+                scope: body.scope()?,
+                up_to: body.up_to.map(Seq),
+                all: body.all,
+            })
+        },
     },
-    Deed {
+    OperationRoute {
         name: "destinations/accept-holes",
         summary: "Accept that events missing from the log are lost",
         needs: &["destination"],
         takes: &[LANES],
+        parse: |body| Ok(Operation::AcceptHoles { destination: body.destination() }),
     },
-    Deed {
+    OperationRoute {
         name: "destinations/rewind",
         summary: "Deliver events again from an earlier position or time",
         needs: &["destination"],
         takes: &[&["seq", "time", "reapply"], LANES],
+        parse: |body| {
+            Ok(Operation::Rewind { destination: body.destination(), to: body.rewind_to()?, reapply: body.reapply })
+        },
+    },
+    OperationRoute {
+        name: "destinations/accept-loss",
+        summary: "Continue without the confirmed events that a restored destination has lost",
+        needs: &["destination"],
+        takes: &[LANES],
+        parse: |body| Ok(Operation::AcceptLoss { destination: body.destination() }),
+    },
+    OperationRoute {
+        name: "outbox/adopt",
+        summary: "Deliver the pending events of a restored or copied outbox; duplicates are possible",
+        needs: &[],
+        takes: &[&["in_place"], LANES],
+        parse: |body| Ok(Operation::Adopt { in_place: body.in_place }),
+    },
+    OperationRoute {
+        name: "outbox/fast-forward",
+        summary: "Mark the pending events of a restored or copied outbox as delivered, without sending them",
+        needs: &[],
+        takes: &[&["destination", "up_to", "in_place"], LANES],
+        parse: |body| {
+            Ok(Operation::FastForward {
+                destination: body.destination.clone(),
+                to: body.up_to.map(Seq),
+                in_place: body.in_place,
+            })
+        },
     },
 ];
 
@@ -129,7 +185,7 @@ pub(crate) const FIELDS: &[(&str, Kind, &str)] = &[
     ("reason", Kind::Text, "Reason to record in the audit log"),
     ("dry_run", Kind::Flag, "Return what would be done, without changing anything"),
     ("ids", Kind::Numbers, "Dead letter IDs"),
-    ("all", Kind::Flag, "Select all dead letters; required if no ID or filter is given"),
+    ("all", Kind::Flag, "Select all dead letters or pending events; required if nothing else is selected"),
     ("destination", Kind::Text, "Full name, app.name"),
     ("topic", Kind::Text, "Only this topic"),
     ("key", Kind::Text, "Only this key"),
@@ -147,17 +203,18 @@ pub(crate) const FIELDS: &[(&str, Kind, &str)] = &[
     ("remove_headers", Kind::Flag, "Send no headers"),
     ("older_than_ms", Kind::Number, "Only events dead-lettered more than this many milliseconds ago"),
     ("seqs", Kind::Numbers, "Positions of events"),
-    ("up_to", Kind::Number, "With a topic or key: skip no event after this position"),
+    ("up_to", Kind::Number, "With a topic, a key or all: skip no event after this position. Fast-forward: stop here"),
     ("seq", Kind::Number, "Rewind: the first event to be delivered again. Retry: only the key that this event blocks"),
     ("time", Kind::Time, "Deliver again the events written since this time"),
     ("reapply", Kind::Flag, "Also apply events that a SQL destination or Redis stream has already applied"),
+    ("in_place", Kind::Flag, "Also accept an outbox that is not detected as a copy, such as one restored in place"),
     ("wait_ms", Kind::Number, "Milliseconds to wait for a relay to hand over its lanes; default 10000, at most 25000"),
     ("force", Kind::Flag, "Take lanes that are not handed over in time; in-flight events may be delivered twice"),
 ];
 
-impl Deed {
+impl OperationRoute {
     pub(crate) fn named(name: &str) -> Option<&'static Self> {
-        DEEDS.iter().find(|deed| deed.name == name)
+        OPERATION_ROUTES.iter().find(|route| route.name == name)
     }
 
     /// The fields a body may have.
@@ -206,54 +263,6 @@ impl Kind {
     }
 }
 
-/// What a body says. Which of the fields may be there is the deed's business.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[allow(clippy::struct_excessive_bools, reason = "the flags are fields of a JSON body, independent of each other")]
-#[serde(default, deny_unknown_fields)]
-pub(crate) struct Request {
-    pub(crate) file: usize,
-    pub(crate) actor: Option<String>,
-    pub(crate) reason: Option<String>,
-    pub(crate) dry_run: bool,
-    pub(crate) ids: Vec<i64>,
-    pub(crate) all: bool,
-    pub(crate) destination: Option<String>,
-    pub(crate) topic: Option<String>,
-    pub(crate) key: Option<String>,
-    #[serde(rename = "type")]
-    pub(crate) kind: Option<String>,
-    pub(crate) dead_reason: Option<String>,
-    pub(crate) error_code: Option<String>,
-    pub(crate) same_error_as: Option<i64>,
-    #[serde(deserialize_with = "time_text")]
-    pub(crate) since: Option<String>,
-    #[serde(deserialize_with = "time_text")]
-    pub(crate) until: Option<String>,
-    pub(crate) limit: Option<u32>,
-    pub(crate) dead_id: i64,
-    pub(crate) payload: Option<String>,
-    pub(crate) payload_base64: Option<String>,
-    pub(crate) headers: Option<Value>,
-    pub(crate) remove_headers: bool,
-    pub(crate) older_than_ms: i64,
-    pub(crate) seqs: Vec<i64>,
-    pub(crate) up_to: Option<i64>,
-    pub(crate) seq: Option<i64>,
-    #[serde(deserialize_with = "time_text")]
-    pub(crate) time: Option<String>,
-    pub(crate) reapply: bool,
-    pub(crate) wait_ms: Option<u64>,
-    pub(crate) force: bool,
-}
-
-/// Reads a time that is a string or a number as text for the shared parser.
-fn time_text<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
-    match Value::deserialize(deserializer)? {
-        Value::Number(number) => Ok(Some(number.to_string())),
-        other => serde_json::from_value(other).map_err(serde::de::Error::custom),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
@@ -262,9 +271,9 @@ mod tests {
 
     #[test]
     fn every_field_of_the_table_is_one_that_is_read_and_told() {
-        for deed in DEEDS {
+        for route in OPERATION_ROUTES {
             let mut body = serde_json::Map::new();
-            for field in deed.fields() {
+            for field in route.fields() {
                 let value = match Kind::of(field).unwrap() {
                     Kind::Text => json!("x"),
                     Kind::Number | Kind::Time => json!(1),
@@ -274,14 +283,59 @@ mod tests {
                 };
                 body.insert(field.to_owned(), value);
             }
-            deed.read(Value::Object(body)).unwrap();
-            assert_eq!(deed.schema()["properties"].as_object().unwrap().len(), deed.fields().count(), "{}", deed.name);
+            route.read(Value::Object(body)).unwrap();
+            assert_eq!(
+                route.schema()["properties"].as_object().unwrap().len(),
+                route.fields().count(),
+                "{}",
+                route.name
+            );
+        }
+    }
+
+    /// Lists each variant with its route and a test for it. The `match` does not compile while a variant is missing.
+    macro_rules! variants {
+        ($($variant:ident => $route:expr,)*) => {{
+            let _ = |operation: Operation| match operation { $(Operation::$variant { .. } => (),)* };
+            let all: Vec<(Option<&str>, fn(&Operation) -> bool)> =
+                vec![$(($route, |operation| matches!(operation, Operation::$variant { .. })),)*];
+            all
+        }};
+    }
+
+    #[test]
+    #[allow(clippy::type_complexity, reason = "a table")]
+    fn every_operation_has_a_route() {
+        let variants = variants! {
+            Replay => Some("dead/replay"),
+            ReplayInOrder => Some("dead/replay-in-order"),
+            Edit => Some("dead/edit"),
+            Discard => Some("dead/discard"),
+            Purge => Some("dead/purge"),
+            Pause => Some("destinations/pause"),
+            Resume => Some("destinations/resume"),
+            Retry => Some("destinations/retry"),
+            Skip => Some("destinations/skip"),
+            AcceptHoles => Some("destinations/accept-holes"),
+            AcceptLoss => Some("destinations/accept-loss"),
+            Rewind => Some("destinations/rewind"),
+            Adopt => Some("outbox/adopt"),
+            FastForward => Some("outbox/fast-forward"),
+            // These need the configuration and a destination's ledger, which the listener does not have.
+            ReapplyLost => None,
+            Forget => None,
+        };
+        let offered: Vec<_> = variants.into_iter().filter_map(|(name, is_variant)| Some((name?, is_variant))).collect();
+        assert_eq!(offered.len(), OPERATION_ROUTES.len());
+        for (name, is_variant) in offered {
+            let parse = OperationRoute::named(name).unwrap().parse;
+            assert!(is_variant(&parse(&Request { seq: Some(1), ..Request::default() }).unwrap()), "{name}");
         }
     }
 
     #[test]
-    fn a_slip_is_refused() {
-        let pause = Deed::named("destinations/pause").unwrap();
+    fn invalid_bodies_are_refused() {
+        let pause = OperationRoute::named("destinations/pause").unwrap();
         for (body, says) in [
             (json!([]), "not a JSON object"),
             (json!({ "destination": "a.b", "topics": "x" }), "takes no field \"topics\""),

@@ -1,0 +1,134 @@
+//! The body of a POST request, and its conversion to the arguments of an operation.
+
+use axum::http::StatusCode;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use litepost_core::Seq;
+use litepost_store::Value as Payload;
+use litepost_store::dead::DeadFilter;
+use litepost_store::operations::{DeadLetters, NewBody, RewindTo, Scope};
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::error::Refusal;
+use crate::events::time;
+
+/// The default number of dead letters in one request.
+const LIMIT: u32 = 1_000;
+pub(crate) const LIMIT_MAX: u32 = 10_000;
+
+/// The body of a request. Each route accepts only some of the fields.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[allow(clippy::struct_excessive_bools, reason = "the flags are fields of a JSON body, independent of each other")]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Request {
+    pub(crate) file: usize,
+    pub(crate) actor: Option<String>,
+    pub(crate) reason: Option<String>,
+    pub(crate) dry_run: bool,
+    pub(crate) ids: Vec<i64>,
+    pub(crate) all: bool,
+    pub(crate) destination: Option<String>,
+    pub(crate) topic: Option<String>,
+    pub(crate) key: Option<String>,
+    #[serde(rename = "type")]
+    pub(crate) kind: Option<String>,
+    pub(crate) dead_reason: Option<String>,
+    pub(crate) error_code: Option<String>,
+    pub(crate) same_error_as: Option<i64>,
+    #[serde(deserialize_with = "time_text")]
+    pub(crate) since: Option<String>,
+    #[serde(deserialize_with = "time_text")]
+    pub(crate) until: Option<String>,
+    pub(crate) limit: Option<u32>,
+    pub(crate) dead_id: i64,
+    pub(crate) payload: Option<String>,
+    pub(crate) payload_base64: Option<String>,
+    pub(crate) headers: Option<Value>,
+    pub(crate) remove_headers: bool,
+    pub(crate) older_than_ms: i64,
+    pub(crate) seqs: Vec<i64>,
+    pub(crate) up_to: Option<i64>,
+    pub(crate) seq: Option<i64>,
+    #[serde(deserialize_with = "time_text")]
+    pub(crate) time: Option<String>,
+    pub(crate) reapply: bool,
+    pub(crate) wait_ms: Option<u64>,
+    pub(crate) force: bool,
+    pub(crate) in_place: bool,
+}
+
+/// Reads a time that is a string or a number as text for the shared parser.
+fn time_text<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    match Value::deserialize(deserializer)? {
+        Value::Number(number) => Ok(Some(number.to_string())),
+        other => serde_json::from_value(other).map_err(serde::de::Error::custom),
+    }
+}
+
+impl Request {
+    /// For routes that require the field.
+    pub(super) fn destination(&self) -> String {
+        self.destination.clone().unwrap_or_default()
+    }
+
+    pub(super) fn filter(&self) -> Result<DeadFilter, Refusal> {
+        let at = |text: &Option<String>| time(text.as_deref().unwrap_or_default()).map_err(|why| bad(&why, ""));
+        Ok(DeadFilter {
+            ids: self.ids.clone(),
+            destination: self.destination.clone(),
+            topic: self.topic.clone(),
+            key: self.key.clone(),
+            kind: self.kind.clone(),
+            reason: self.dead_reason.clone(),
+            error_code: self.error_code.clone(),
+            dead_since: at(&self.since)?,
+            dead_until: at(&self.until)?,
+            limit: self.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX),
+            ..DeadFilter::default()
+        })
+    }
+
+    pub(super) fn letters(&self) -> Result<DeadLetters, Refusal> {
+        Ok(DeadLetters { filter: self.filter()?, same_error_as: self.same_error_as, all: self.all })
+    }
+
+    pub(super) fn scope(&self) -> Result<Scope, Refusal> {
+        match (&self.topic, &self.key) {
+            (None, None) => Ok(Scope::Destination),
+            (Some(topic), None) => Ok(Scope::Topic(topic.clone())),
+            (None, Some(key)) => Ok(Scope::Key(key.clone())),
+            (Some(_), Some(_)) => Err(bad("give a topic or a key, not both", "")),
+        }
+    }
+
+    pub(super) fn rewind_to(&self) -> Result<RewindTo, Refusal> {
+        match (self.seq, self.time.as_deref().map(time)) {
+            (Some(seq), None) => Ok(RewindTo::Seq(Seq(seq))),
+            (None, Some(Ok(Some(at)))) => Ok(RewindTo::Time(at)),
+            (None, Some(Err(why))) => Err(bad(&why, "")),
+            _ => Err(bad("no position to rewind to", "give seq, or time")),
+        }
+    }
+
+    pub(super) fn new_body(&self) -> Result<NewBody, Refusal> {
+        let payload = match (&self.payload, &self.payload_base64) {
+            (Some(_), Some(_)) => return Err(bad("give payload or payload_base64, not both", "")),
+            (Some(text), None) => Some(Payload::Text(text.clone())),
+            (None, Some(text)) => {
+                Some(Payload::Blob(BASE64.decode(text).map_err(|_| bad("payload_base64 is not valid base64", ""))?))
+            }
+            (None, None) => None,
+        };
+        let headers = match (&self.headers, self.remove_headers) {
+            (Some(_), true) => return Err(bad("give headers or remove_headers, not both", "")),
+            (Some(headers), false) => Some(Some(headers.to_string())),
+            (None, remove) => remove.then_some(None),
+        };
+        Ok(NewBody { payload, headers })
+    }
+}
+
+fn bad(message: &str, hint: &str) -> Refusal {
+    Refusal::new(StatusCode::BAD_REQUEST, message, hint)
+}
