@@ -4,6 +4,7 @@
 
 use litepost::{EnqueueError, StoreError};
 use litepost_relay::config::ConfigError;
+use litepost_store::operations::OperationError;
 
 /// Why a command did not do what was asked.
 #[derive(Debug)]
@@ -109,6 +110,32 @@ impl From<StoreError> for Failure {
             | StoreError::ReadOnly { .. } => Self::User { message, hint },
             _ => Self::Unexpected { message, hint },
         }
+    }
+}
+
+impl From<OperationError> for Failure {
+    fn from(error: OperationError) -> Self {
+        let message = error.to_string();
+        let hint = match error {
+            OperationError::Store(error) => return error.into(),
+            OperationError::InvalidHeaders => {
+                return Self::user(format!("--{message}"), "for example --headers '{\"tenant\": \"7\"}'");
+            }
+            OperationError::NoDeadLetters => {
+                "give IDs, a filter (--destination, --topic, --key, --type, --why, --error-code, --since, \
+                 --until) or --all"
+            }
+            OperationError::NoEvents | OperationError::ConflictingSelection => {
+                "give their seq, or --topic, --key, --all or --hole"
+            }
+            OperationError::UnknownDeadLetter(_) => "run `litepost dead list` to see the IDs",
+            OperationError::Unchanged => "run `litepost dead replay ID` to send it unchanged",
+            OperationError::NotACopy => {
+                "if it was restored in place (by SQLite's backup API, or its newest events are missing), add \
+                 --in-place"
+            }
+        };
+        Self::user(message, hint)
     }
 }
 

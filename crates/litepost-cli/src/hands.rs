@@ -1,18 +1,19 @@
 //! What every command has in common that changes delivery: who acts and why, patience, force, dry run.
 //!
-//! Used by the operator's commands. Invariant: the library does the deeds; nothing here writes to a file.
+//! Used by the operator's commands. Invariant: the library runs the operations; nothing here writes to a file.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use litepost::connection::{self, Access};
-use litepost::operate::{Operator, Scope, Selector, Who};
 use litepost_relay::config::Purpose;
+use litepost_store::StoreError;
+use litepost_store::operations::{self, Operation, OperationError, Operator, Outcome, Scope, Selector, Who};
 
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::output::harmless;
+use crate::store;
 
 /// Who acts, and how.
 #[derive(Clone, Debug, Args)]
@@ -39,17 +40,54 @@ pub(crate) struct Taking {
     pub(crate) force: bool,
 }
 
+impl Taking {
+    /// For operations that take no lanes.
+    pub(crate) const NONE: Self = Self { wait: operations::DEFAULT_PATIENCE, force: false };
+}
+
+/// Names the outbox in errors that depend on which one it is.
+fn failure(error: OperationError, path: &Path) -> Failure {
+    let names_outbox = matches!(error, OperationError::Store(_) | OperationError::NotACopy);
+    if names_outbox { Failure::from(error).about(path) } else { error.into() }
+}
+
 impl Hands {
-    /// Opens one outbox file.
-    pub(crate) fn open(&self, path: &Path) -> Result<Operator, Failure> {
+    /// Connects to one outbox.
+    pub(crate) fn open(&self, path: &Path, taking: Taking) -> Result<Operator, Failure> {
         let who = Who { actor: self.actor(), reason: self.reason.clone() };
-        let operator = Operator::open(path, who).map_err(|error| Failure::from(error).about(path))?;
-        Ok(operator.dry_run(self.dry_run).on_progress(crate::listing::progress()))
+        let operator = Operator::open(&*store::open(path), who).map_err(|error| Failure::from(error).about(path))?;
+        let operator = operator.dry_run(self.dry_run).on_progress(crate::listing::progress());
+        Ok(operator.patience(taking.wait).force(taking.force))
     }
 
-    /// As [`Hands::open`], for deeds that take lanes.
-    pub(crate) fn open_taking(&self, path: &Path, taking: Taking) -> Result<Operator, Failure> {
-        Ok(self.open(path)?.patience(taking.wait).force(taking.force))
+    /// Runs `operation` on one outbox; see [`Operator::run`] for `each`.
+    pub(crate) fn run(
+        &self,
+        path: &Path,
+        taking: Taking,
+        operation: &Operation,
+        each: impl FnMut(Outcome),
+    ) -> Result<(), Failure> {
+        self.open(path, taking)?.run(operation, each).map_err(|error| failure(error, path))
+    }
+
+    /// Runs `operation` on each outbox. A refusal is an error only if all of them refuse.
+    pub(crate) fn run_where_possible(
+        &self,
+        paths: &[PathBuf],
+        taking: Taking,
+        operation: &Operation,
+        mut each: impl FnMut(Outcome),
+    ) -> Result<(), Failure> {
+        let (mut refusal, mut done) = (None, false);
+        for path in paths {
+            match self.open(path, taking)?.run(operation, &mut each) {
+                Ok(()) => done = true,
+                Err(OperationError::Store(error @ StoreError::Refused { .. })) => refusal = Some(error),
+                Err(error) => return Err(failure(error, path)),
+            }
+        }
+        refusal.filter(|_| !done).map_or(Ok(()), |error| Err(error.into()))
     }
 
     /// For deeds on what sqloutbox still holds.
@@ -89,14 +127,6 @@ impl Of {
         }
     }
 
-    /// Checks the topic or key against the stored events.
-    pub(crate) fn check(&self, place: &Where) -> Result<(), Failure> {
-        match self.scope() {
-            Scope::Destination => Ok(()),
-            scope => check(place, Selector::Events(&scope)),
-        }
-    }
-
     /// As words for people.
     pub(crate) fn words(&self, destination: &str) -> String {
         match self.scope() {
@@ -120,18 +150,23 @@ pub(crate) fn check(place: &Where, selector: Selector<'_>) -> Result<(), Failure
         Selector::Events(_) => "the command continues, but no current event is affected",
         _ => "this filter matches nothing now",
     };
-    let stores: Vec<_> = files(place)?.into_iter().map(litepost::SqliteStore::new).collect();
-    match selector.check(&stores.iter().map(|store| store as _).collect::<Vec<_>>()) {
+    let stores: Vec<_> = files(place)?.iter().map(|path| store::open(path)).collect();
+    match selector.check(&stores.iter().map(AsRef::as_ref).collect::<Vec<_>>()) {
         Ok(warnings) => {
             for warning in warnings {
                 crate::report::say(&format!("warning: {warning}\n  hint: check the spelling; {effect}"));
             }
         }
-        Err(error @ litepost::StoreError::Refused { .. }) => return Err(error.into()),
+        Err(error @ StoreError::Refused { .. }) => return Err(error.into()),
         // The command itself reports a file that cannot be read.
         Err(_) => {}
     }
     Ok(())
+}
+
+/// Applies [`check`] to what `operation` selects.
+pub(crate) fn check_operation(place: &Where, operation: &Operation) -> Result<(), Failure> {
+    operation.with_selector(|selector| check(place, selector)).unwrap_or(Ok(()))
 }
 
 /// The outbox files that know a destination; it is an error when none does.
@@ -139,10 +174,7 @@ pub(crate) fn files_of(place: &Where, destination: &str) -> Result<Vec<PathBuf>,
     let mut known = Vec::new();
     let mut names = Vec::new();
     for path in files(place)? {
-        let about = |failure: Failure| failure.about(&path);
-        let connection = connection::open(&path, Access::ReadOnly).map_err(|error| about(error.into()))?;
-        litepost::schema::require_current(&connection).map_err(|error| about(error.into()))?;
-        let mut found = litepost::operate::destinations(&connection).map_err(|error| about(error.into()))?;
+        let mut found = store::read(&path, operations::destinations)?;
         if found.iter().any(|name| name == destination) {
             known.push(path);
         }

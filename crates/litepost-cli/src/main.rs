@@ -28,6 +28,7 @@ mod standing;
 #[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
 mod static_glibc;
 mod stop;
+mod store;
 mod telemetry;
 mod unrouted;
 

@@ -105,8 +105,7 @@ impl Place {
         let mut unreadable = false;
         for app in config.apps.iter_mut().filter(|app| app.is_pattern()) {
             for path in app.candidates() {
-                let opened = litepost::connection::open(&path, litepost::connection::Access::ReadOnly);
-                let Err(error) = opened.and_then(|file| litepost::schema::require_current(&file)) else { continue };
+                let Err(error) = crate::store::open(&path).read(|_| Ok(())) else { continue };
                 if !error.is_transient() {
                     unreadable |= !matches!(error, StoreError::NotMigrated | StoreError::Missing { .. });
                     report::say(&format!("warning: skipping {}: {error}", path.display()));

@@ -5,11 +5,9 @@
 use std::path::Path;
 
 use litepost::connection::{self, Access};
-use litepost::operate::Pause;
-use litepost::status::{self, Condition, DestinationStatus, FileStatus};
-use litepost_core::Millis;
 use litepost_relay::config::{Destination, OutboxFile};
-use rusqlite::Connection;
+use litepost_store::operations::Pause;
+use litepost_store::status::{self, Condition, DestinationStatus, FileStatus};
 use serde::Serialize;
 
 use crate::clock;
@@ -17,6 +15,7 @@ use crate::failure::Failure;
 use crate::hints;
 use crate::output;
 use crate::places::Place;
+use crate::store;
 
 /// One destination, all its outbox files together.
 #[derive(Debug, Serialize)]
@@ -85,7 +84,7 @@ pub(crate) fn unserved_files(place: &Place) -> Result<Vec<Unserved>, Failure> {
         if old_queue(&path)?.alone {
             continue;
         }
-        let (_, status) = open(&path)?;
+        let status = store::status(&path)?;
         if status.destinations.is_empty() && status.growth.log_rows > 0 {
             found.push(Unserved { database: path.display().to_string(), events: status.growth.log_rows });
         }
@@ -122,15 +121,6 @@ pub(crate) fn look(place: &Place) -> Result<Vec<Row>, Failure> {
     Ok(rows)
 }
 
-fn open(path: &Path) -> Result<(Connection, FileStatus), Failure> {
-    let read = || -> Result<_, Failure> {
-        let connection = connection::open(path, Access::ReadOnly)?;
-        let status = status::read_from(&connection, Millis(clock::wall_ms()))?;
-        Ok((connection, status))
-    };
-    read().map_err(|failure| failure.about(path))
-}
-
 fn bare(path: &Path, rows: &mut Vec<Row>) -> Result<(), Failure> {
     let old = old_queue(path)?;
     for (namespace, waiting) in &old.namespaces {
@@ -143,7 +133,7 @@ fn bare(path: &Path, rows: &mut Vec<Row>) -> Result<(), Failure> {
     if old.alone {
         return Ok(());
     }
-    let (_, status) = open(path)?;
+    let status = store::status(path)?;
     for found in &status.destinations {
         add(rows, path, &status, found, None);
     }
@@ -194,7 +184,7 @@ fn configured(outbox: &OutboxFile, rows: &mut Vec<Row>) -> Result<(), Failure> {
     if old.alone {
         return Ok(());
     }
-    let (connection, status) = open(&outbox.path)?;
+    let status = store::status(&outbox.path)?;
     for (destination, policy) in &outbox.routes {
         match status.destinations.iter().find(|found| *found.destination == *destination.name) {
             Some(found) => {
@@ -202,7 +192,7 @@ fn configured(outbox: &OutboxFile, rows: &mut Vec<Row>) -> Result<(), Failure> {
                 row(rows, &outbox.app, &destination.short, Some(true)).too_many_dead |=
                     policy.max_dead.is_some_and(|most| found.dead > most);
             }
-            None => unserved(rows, outbox, &connection, &status, destination)?,
+            None => unserved(rows, outbox, &status, destination)?,
         }
     }
     for found in &status.destinations {
@@ -291,27 +281,14 @@ fn badness(state: &str) -> u8 {
 fn unserved(
     rows: &mut Vec<Row>,
     outbox: &OutboxFile,
-    connection: &Connection,
     file: &FileStatus,
     destination: &Destination,
 ) -> Result<(), Failure> {
-    let filter = destination.filter();
-    let mut statement = connection
-        .prepare("SELECT CAST(topic AS TEXT), count(*), min(created_at) FROM main.litepost_outbox GROUP BY topic")?;
-    let mut found = statement.query([])?;
-    let (mut pending, mut oldest) = (0, None::<i64>);
-    while let Some(topic) = found.next()? {
-        let name = topic.get_ref(0)?.as_bytes().map(String::from_utf8_lossy).unwrap_or_default();
-        if filter.matches(&name) {
-            pending += topic.get::<_, i64>(1)?;
-            let written = litepost::contract::millis(topic.get(2)?).0;
-            oldest = Some(oldest.map_or(written, |oldest| oldest.min(written)));
-        }
-    }
+    let (pending, oldest) = store::read(&outbox.path, |snapshot| status::unserved(snapshot, &destination.filter()))?;
     let row = row(rows, &outbox.app, &destination.short, Some(true));
     row.note(Condition::NoRelayRunning);
     row.pending += pending;
-    row.oldest_age_ms = row.oldest_age_ms.max(oldest.map(|at| clock::wall_ms().saturating_sub(at).max(0)));
+    row.oldest_age_ms = row.oldest_age_ms.max(oldest.map(|at| clock::wall_ms().saturating_sub(at.0).max(0)));
     row.outboxes.push(OutboxRow {
         database: outbox.path.display().to_string(),
         pending,

@@ -2,16 +2,13 @@
 //!
 //! Called by `litepost status` and `litepost doctor`. Invariant: opens files read-only.
 
-use std::path::Path;
-
-use litepost::aside::{self, Summary};
-use litepost::connection::{self, Access};
-use litepost::schema::{self, SchemaState};
+use litepost_store::StoreError;
+use litepost_store::aside::{self, Summary};
 use serde::Serialize;
 
 use crate::failure::Failure;
 use crate::places::Place;
-use crate::{clock, output};
+use crate::{clock, output, store};
 
 /// Topics named in one sentence.
 const TOPICS_MAX: usize = 10;
@@ -26,14 +23,12 @@ pub(crate) struct SetAside {
 
 /// The files of `place` that have events set aside or unrouted.
 pub(crate) fn look(place: &Place) -> Result<Vec<SetAside>, Failure> {
-    let read = |path: &Path| -> Result<Summary, Failure> {
-        let connection = connection::open(path, Access::ReadOnly)?;
-        let absent = schema::version(&connection)? == SchemaState::Absent;
-        Ok(if absent { Summary::default() } else { aside::summary(&connection)? })
-    };
     let mut found = Vec::new();
     for path in place.files().into_iter().filter(|path| path.exists()) {
-        let summary = read(&path).map_err(|failure| failure.about(&path))?;
+        let summary = match store::open(&path).read(aside::summary) {
+            Err(StoreError::NotMigrated) => continue,
+            read => read.map_err(|error| Failure::from(error).about(&path))?,
+        };
         if summary.events > 0 || !summary.unrouted.is_empty() {
             found.push(SetAside { database: path.display().to_string(), summary });
         }

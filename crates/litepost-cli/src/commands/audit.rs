@@ -1,13 +1,12 @@
 //! `litepost audit`: who did what to delivery, when and why. Read-only.
 
 use clap::Args;
-use litepost::connection::{self, Access};
-use litepost::operate::{self, AuditEntry};
+use litepost_store::operations::{AuditEntry, Selector};
 
 use crate::args::Where;
 use crate::failure::Failure;
-use crate::hands;
 use crate::output::{self, Out, harmless};
+use crate::{hands, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -35,15 +34,12 @@ pub(crate) struct Audit {
 /// Shows it.
 pub(crate) fn run(command: &Audit) -> Result<(), Failure> {
     if let Some(destination) = &command.destination {
-        hands::check(&command.place, operate::Selector::Audit(destination))?;
+        hands::check(&command.place, Selector::Audit(destination))?;
     }
     let mut entries: Vec<AuditEntry> = Vec::new();
     for path in hands::files(&command.place)? {
-        let about = |error: litepost::StoreError| Failure::from(error).about(&path);
-        let connection = connection::open(&path, Access::ReadOnly).map_err(about)?;
-        litepost::schema::require_current(&connection).map_err(about)?;
-        let found = operate::audit_trail(&connection, command.destination.as_deref(), command.limit).map_err(about)?;
-        entries.extend(found);
+        let destination = command.destination.as_deref();
+        entries.extend(store::read(&path, |snapshot| snapshot.audit_entries(destination, None, command.limit))?);
     }
     entries.sort_by_key(|entry| entry.at);
     if command.json {

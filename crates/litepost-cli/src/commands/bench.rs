@@ -12,12 +12,14 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use litepost::connection::{self, Access};
+use litepost_store::search::{Search, search};
 use serde::Serialize;
 
 use self::measure::{Commits, Scratch};
 use self::target::Delivered;
 use crate::failure::Failure;
 use crate::output::{self, Out};
+use crate::store;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -116,12 +118,16 @@ pub(crate) fn run(command: &Bench) -> Result<(), Failure> {
 /// Journal mode, page size, and what an event weighs there.
 fn look(path: &Path) -> Result<Database, Failure> {
     let connection = connection::open(path, Access::ReadOnly)?;
-    let page_bytes = connection.query_row("PRAGMA main.page_size", [], |row| row.get(0))?;
-    let journal_mode = connection.query_row("PRAGMA main.journal_mode", [], |row| row.get(0))?;
+    let page_bytes = u32::try_from(connection::page_bytes(&connection)?).unwrap_or(u32::MAX);
+    let journal_mode = connection::journal_mode(&connection)?;
     // A database without an outbox is measured as well.
-    let newest = "SELECT avg(octet_length(payload)) FROM \
-         (SELECT payload FROM main.litepost_outbox ORDER BY seq DESC LIMIT 1000)";
-    let payload_bytes = connection.query_row(newest, [], |row| row.get(0)).unwrap_or(None);
+    let newest = store::read(path, |snapshot| search(snapshot, &Search::newest(1_000)));
+    #[allow(clippy::cast_precision_loss, reason = "an average")]
+    let payload_bytes = newest
+        .ok()
+        .map(|found| found.events)
+        .filter(|events| !events.is_empty())
+        .map(|events| events.iter().map(|event| event.payload_bytes).sum::<i64>() as f64 / events.len() as f64);
     Ok(Database { path: path.display().to_string(), journal_mode, page_bytes, payload_bytes })
 }
 

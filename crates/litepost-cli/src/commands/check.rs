@@ -9,9 +9,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use litepost::connection::{self, Access};
-use litepost::incarnation::{self, Marked};
 use litepost::schema::SchemaState;
-use litepost_core::Millis;
 use litepost_relay::config::{Config, ConfigError, OutboxFile, Problem, Purpose, Severity, Source};
 use litepost_relay::inspect::FindingKind;
 use serde::Serialize;
@@ -19,7 +17,7 @@ use serde::Serialize;
 use self::connect::Looked;
 use crate::failure::Failure;
 use crate::output::{self, Out};
-use crate::{clock, outdated, places, report};
+use crate::{outdated, places, report, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -231,7 +229,7 @@ fn too_many_dead(file: &OutboxFile, problems: &mut Vec<Problem>) {
     if file.routes.iter().all(|(_, policy)| policy.max_dead.is_none()) {
         return;
     }
-    let Ok(status) = litepost::status::read(&file.path, Millis(clock::wall_ms())) else { return };
+    let Ok(status) = store::status(&file.path) else { return };
     for (destination, policy) in &file.routes {
         let found = status.destinations.iter().find(|found| *found.destination == *destination.name);
         if let (Some(most), Some(dead)) = (policy.max_dead, found.map(|found| found.dead))
@@ -321,8 +319,7 @@ fn look(path: &Path, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> 
 }
 
 fn is_copy(path: &Path) -> bool {
-    let marked = connection::open(path, Access::ReadOnly).and_then(|file| incarnation::marked(&file, path));
-    matches!(marked, Ok(Marked::Copy))
+    store::read(path, |snapshot| Ok(snapshot.is_copy())).unwrap_or(false)
 }
 
 fn without_wal(path: &Path, key: &str, journal_mode: &str) -> Option<Problem> {

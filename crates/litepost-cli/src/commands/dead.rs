@@ -6,20 +6,20 @@ mod act;
 mod edit;
 mod select;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::{Args, Subcommand};
-use litepost::connection::{self, Access};
-use litepost::dead::{self, DeadEvent, DeadFilter, DeadSummary};
-use rusqlite::Connection;
-use rusqlite::types::Value;
+use litepost_store::Value;
+use litepost_store::dead::{self, DeadEvent, DeadFilter, DeadSummary};
+use litepost_store::operations::OperationError;
 
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::hands::files;
 use crate::output::{self, Out, harmless};
+use crate::store;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -113,15 +113,6 @@ pub(crate) fn run(command: &Dead) -> Result<(), Failure> {
     }
 }
 
-fn open(path: &Path) -> Result<Connection, Failure> {
-    let connect = || -> Result<Connection, Failure> {
-        let connection = connection::open(path, Access::ReadOnly)?;
-        litepost::schema::require_current(&connection)?;
-        Ok(connection)
-    };
-    connect().map_err(|failure| failure.about(path))
-}
-
 fn list_all(list: &List) -> Result<(), Failure> {
     list.by.check(&list.place)?;
     let files = files(&list.place)?;
@@ -134,7 +125,7 @@ fn list_all(list: &List) -> Result<(), Failure> {
             limit: list.limit,
             ..list.by.filter()
         };
-        let letters = dead::list(&open(&path)?, &filter).map_err(|error| Failure::from(error).about(&path))?;
+        let letters = store::read(&path, |snapshot| snapshot.dead_letters(&filter))?;
         found.extend(letters.into_iter().map(|letter| (path.clone(), letter)));
     }
     if list.json {
@@ -173,28 +164,24 @@ fn list_all(list: &List) -> Result<(), Failure> {
 }
 
 fn show_one(show: &Show) -> Result<(), Failure> {
-    let files = files(&show.place)?;
+    let (_, letter) = find(&show.place, show.dead_id)?;
+    if show.json { output::json(&document(&letter)) } else { tell(&letter) }
+}
+
+/// The dead letter with this id, and the one outbox that has it.
+fn find(place: &Where, dead_id: i64) -> Result<(PathBuf, DeadEvent), Failure> {
     let mut found = Vec::new();
-    for path in &files {
-        let letter = dead::show(&open(path)?, show.dead_id).map_err(|error| Failure::from(error).about(path))?;
-        found.extend(letter);
+    for path in files(place)? {
+        let letter = store::read(&path, |snapshot| dead::show(snapshot, dead_id))?;
+        found.extend(letter.map(|letter| (path, letter)));
     }
-    let letter = match found.as_slice() {
-        [letter] => letter,
-        [] => {
-            return Err(Failure::user(
-                format!("there is no dead letter {}", show.dead_id),
-                "run `litepost dead list` to see the IDs",
-            ));
-        }
-        _ => {
-            return Err(Failure::user(
-                format!("several outbox files have a dead letter {}", show.dead_id),
-                "name the file with --database FILE",
-            ));
-        }
-    };
-    if show.json { output::json(&document(letter)) } else { tell(letter) }
+    if found.len() > 1 {
+        return Err(Failure::user(
+            format!("several outbox files have a dead letter {dead_id}"),
+            "name the file with --database FILE",
+        ));
+    }
+    Ok(found.pop().ok_or(OperationError::UnknownDeadLetter(dead_id))?)
 }
 
 fn document(letter: &DeadEvent) -> serde_json::Value {

@@ -8,15 +8,17 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use litepost::connection::{self, Access};
-use litepost::dead::{self, DeadEvent, DeadFilter};
 use litepost::sqloutbox::{self, OldDead};
 use litepost_relay::config::Purpose;
-use rusqlite::types::Value;
+use litepost_store::Value;
+use litepost_store::dead::{self, DeadEvent, DeadFilter};
+use litepost_store::operations::{DeadLetters, Operation, Outcome};
 
 use crate::args::Where;
 use crate::failure::Failure;
-use crate::hands::Hands;
+use crate::hands::{Hands, Taking};
 use crate::output::{Out, harmless};
+use crate::store;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -128,16 +130,17 @@ fn of_file(path: &Path, namespace: Option<&str>, found: &mut Vec<Letter>) -> Res
     if litepost::schema::version(&connection)? == litepost::schema::SchemaState::Absent {
         return Ok(());
     }
-    litepost::schema::require_current(&connection)?;
     let filter = DeadFilter { topic: namespace.map(str::to_owned), done: Some(false), ..DeadFilter::default() };
-    for summary in dead::list(&connection, &filter)? {
-        if let Some(letter) = dead::show(&connection, summary.dead_id)? {
-            let taken = Some((summary.dead_id, summary.destination));
-            let (numbered, told) = as_sqloutbox_tells(letter);
-            found.push(Letter { path: path.to_path_buf(), taken, numbered, told });
+    store::open(path).read(|snapshot| {
+        for summary in snapshot.dead_letters(&filter)? {
+            if let Some(letter) = dead::show(snapshot, summary.dead_id)? {
+                let taken = Some((summary.dead_id, summary.destination));
+                let (numbered, told) = as_sqloutbox_tells(letter);
+                found.push(Letter { path: path.to_path_buf(), taken, numbered, told });
+            }
         }
-    }
-    Ok(())
+        Ok(())
+    })
 }
 
 /// And whether its number is sqloutbox's.
@@ -253,9 +256,15 @@ fn replay(command: &DeadLetter, out: &mut Out, letters: &[Letter]) -> Result<(),
             ))?;
             continue;
         };
-        let mut operator = command.hands.open(path)?;
         let filter = DeadFilter { ids: vec![*id], ..DeadFilter::default() };
-        for done in operator.replay(&filter).map_err(|error| Failure::from(error).about(path))? {
+        let letters = DeadLetters { filter, same_error_as: None, all: false };
+        let mut replayed = Vec::new();
+        command.hands.run(path, Taking::NONE, &Operation::Replay { letters, interval: None }, |outcome| {
+            if let Outcome::Replayed(chunk) = outcome {
+                replayed.extend(chunk);
+            }
+        })?;
+        for done in replayed {
             out.line(format_args!(
                 "{} namespace='{}' seq={} → new seq={} to {}",
                 command.hands.would("replayed", "would replay"),

@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use litepost::connection::{self, Access};
-use litepost::incarnation::{self, Marked};
 use litepost::schema;
 use litepost_relay::config::Purpose;
+use litepost_store::search::{Search, search};
+use litepost_store::{Snapshot, aside};
 use litepost_web::readers;
 use serde::Serialize;
 
@@ -21,7 +22,7 @@ use crate::failure::Failure;
 use crate::filesystem::{self, Trust};
 use crate::output::{self, Out, harmless};
 use crate::places::Place;
-use crate::platform;
+use crate::{platform, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -266,7 +267,7 @@ fn inside(chart: &mut Chart, path: &Path) -> Result<(), litepost::StoreError> {
     };
     chart.add("journal mode", level, mode, hint);
     // What an application sets on its own connections cannot be seen from here.
-    let synchronous: i64 = connection.query_row("PRAGMA main.synchronous", [], |row| row.get(0)).unwrap_or(-1);
+    let synchronous = connection::synchronous(&connection).unwrap_or(-1);
     let level = if synchronous >= 1 { Level::Fine } else { Level::Warning };
     let found = format!("{synchronous} unless a connection sets its own");
     chart.add("synchronous", level, found, "set PRAGMA synchronous = NORMAL or FULL on every connection that enqueues");
@@ -286,10 +287,15 @@ fn inside(chart: &mut Chart, path: &Path) -> Result<(), litepost::StoreError> {
         _ => String::new(),
     };
     chart.add("schema", Level::Fine, format!("version {version}{notice}"), "");
-    if let Some((found, hint)) = crate::unrouted::describe(&litepost::aside::summary(&connection)?) {
+    store::open(path).read(|snapshot| delivery(chart, snapshot))
+}
+
+/// The checks that apply to every store.
+fn delivery(chart: &mut Chart, snapshot: &dyn Snapshot) -> Result<(), litepost::StoreError> {
+    if let Some((found, hint)) = crate::unrouted::describe(&aside::summary(snapshot)?) {
         chart.add("unrouted", Level::Warning, found, hint);
     }
-    if incarnation::marked(&connection, path)? == Marked::Copy {
+    if snapshot.is_copy() {
         chart.add(
             "identity",
             Level::Error,
@@ -298,14 +304,12 @@ fn inside(chart: &mut Chart, path: &Path) -> Result<(), litepost::StoreError> {
              fast-forward` to mark them delivered without sending them",
         );
     }
-    match versions::skews(&connection) {
+    match versions::skews(snapshot) {
         Ok(skews) => skews.into_iter().for_each(|skew| chart.add("versions", Level::Warning, skew.found, skew.hint)),
         Err(error) => chart.add("database", Level::Error, error.to_string(), "run `litepost verify` for a full check"),
     }
-    let newest: Option<i64> = connection
-        .query_row("SELECT created_at FROM main.litepost_outbox ORDER BY seq DESC LIMIT 1", [], |row| row.get(0))
-        .ok();
-    let ahead = newest.map_or(0, |at| litepost::contract::millis(at).0.saturating_sub(clock::wall_ms()));
+    let newest = search(snapshot, &Search::newest(1)).ok().and_then(|mut found| found.events.pop());
+    let ahead = newest.map_or(0, |event| event.created_at.0.saturating_sub(clock::wall_ms()));
     if ahead > SKEW_MS_MAX {
         let found = format!("the newest event was written {} s in the future", ahead / 1_000);
         chart.add(

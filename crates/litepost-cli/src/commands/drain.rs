@@ -6,15 +6,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use litepost::connection::{self, Access};
-use litepost::operate::{self, Progress, Scope};
+use litepost_store::operations::{self, Operation, Progress, Scope};
 
 use crate::args::Where;
 use crate::clock;
 use crate::failure::Failure;
 use crate::hands::{self, Hands, Taking};
 use crate::output::{self, Out, harmless};
-use crate::report;
+use crate::{report, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -56,10 +55,9 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     let began = clock::start();
     let mut files: Vec<(PathBuf, Progress)> = Vec::new();
     for path in hands::files_of(&command.place, &command.destination)? {
-        let about = |error: litepost::StoreError| Failure::from(error).about(&path);
-        let connection = connection::open(&path, Access::ReadOnly).map_err(about)?;
-        let head = operate::head(&connection).map_err(about)?;
-        let progress = operate::progress(&connection, &command.destination, head).map_err(about)?;
+        let progress = store::read(&path, |snapshot| {
+            operations::progress(snapshot, &command.destination, operations::head(snapshot)?)
+        })?;
         files.push((path, progress));
     }
     let waits = !command.hands.dry_run && files.iter().any(|(_, progress)| !progress.is_done());
@@ -69,9 +67,8 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     loop {
         // Opened for each poll: a pattern may match more files than a process can have open.
         for (path, progress) in files.iter_mut().filter(|(_, progress)| !progress.is_done()) {
-            *progress = connection::open(&*path, Access::ReadOnly)
-                .and_then(|file| operate::progress(&file, &command.destination, progress.until))
-                .map_err(|error| Failure::from(error).about(path))?;
+            *progress =
+                store::read(path, |snapshot| operations::progress(snapshot, &command.destination, progress.until))?;
         }
         let late = began.elapsed() >= command.timeout;
         if late || command.hands.dry_run || files.iter().all(|(_, progress)| progress.is_done()) {
@@ -83,13 +80,8 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     let waiting: i64 = files.iter().map(|(_, progress)| progress.waiting).sum();
     let pauses = command.then_pause && done;
     if pauses {
-        for (path, _) in &files {
-            command
-                .hands
-                .open_taking(path, command.taking)?
-                .pause(&command.destination, &Scope::Destination)
-                .map_err(|error| Failure::from(error).about(path))?;
-        }
+        let pause = Operation::Pause { destination: command.destination.clone(), scope: Scope::Destination };
+        files.iter().try_for_each(|(path, _)| command.hands.run(path, command.taking, &pause, drop))?;
     }
     tell(command, &files, done, pauses)?;
     if done && waiting == 0 { Ok(()) } else { Err(Failure::Finding) }
@@ -99,13 +91,11 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
 fn nobody_delivers(files: &[(PathBuf, Progress)], destination: &str) -> Result<Option<String>, Failure> {
     let name = harmless(destination);
     for (path, _) in files.iter().filter(|(_, progress)| !progress.is_done()) {
-        let about = |error: litepost::StoreError| Failure::from(error).about(path);
-        let connection = &connection::open(path, Access::ReadOnly).map_err(about)?;
-        let pauses = operate::pauses(connection).map_err(about)?;
+        let (pauses, (_, row)) =
+            store::read(path, |snapshot| Ok((snapshot.pauses()?, snapshot.load(destination, 0)?)))?;
         if pauses.iter().any(|pause| pause.destination == destination && pause.kind == "destination") {
             return Ok(Some(format!("{name} is paused; run `litepost resume {name}` to continue")));
         }
-        let (_, row) = litepost::lanes::load(connection, destination, 0).map_err(about)?;
         if row.held_by.is_none() {
             return Ok(Some(format!("no relay delivers to {name} now; waiting for one to start")));
         }

@@ -8,6 +8,7 @@ use litepost::connection::{self, Access};
 use litepost_core::Seq;
 use litepost_relay::config::{OutboxFile, Purpose};
 use litepost_relay::rename::last_applied;
+use litepost_store::operations::{Operation, Outcome};
 
 use crate::args::Where;
 use crate::failure::Failure;
@@ -72,8 +73,11 @@ pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
     }
     let mut done = Vec::new();
     for path in &files {
-        let mut operator = command.hands.open_taking(path, command.taking)?;
-        done.push(operator.forget(name).map_err(|error| Failure::from(error).about(path))?);
+        command.hands.run(path, command.taking, &Operation::Forget { destination: name.clone() }, |outcome| {
+            if let Outcome::Forgotten(forgotten) = outcome {
+                done.push(forgotten);
+            }
+        })?;
     }
     if command.json {
         return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "forgotten": done }));

@@ -5,10 +5,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use litepost::incarnation::{self, Marked};
-use litepost::operate::{Incarnated, Operator};
 use litepost_core::Seq;
 use litepost_relay::config::Purpose;
+use litepost_store::operations::{Incarnated, Operation, Outcome};
 use serde::Serialize;
 
 use crate::args::Where;
@@ -85,18 +84,13 @@ struct Done {
 
 /// Adopts.
 pub(crate) fn adopt(command: &Adopt) -> Result<(), Failure> {
-    let path = only(&command.place)?;
-    let what = act(&path, &command.how, Operator::adopt)?;
-    tell(&path, &command.how, what)
+    run(&command.place, &command.how, &Operation::Adopt { in_place: command.how.in_place })
 }
 
 /// Fast-forwards.
 pub(crate) fn fast_forward(command: &FastForward) -> Result<(), Failure> {
-    let path = only(&command.place)?;
-    let what = act(&path, &command.how, |operator| {
-        operator.fast_forward(command.destination.as_deref(), command.to.map(Seq))
-    })?;
-    tell(&path, &command.how, what)
+    let (destination, to) = (command.destination.clone(), command.to.map(Seq));
+    run(&command.place, &command.how, &Operation::FastForward { destination, to, in_place: command.how.in_place })
 }
 
 /// One file at a time: which one was restored is for the operator to say.
@@ -111,23 +105,15 @@ fn only(place: &Where) -> Result<PathBuf, Failure> {
     }
 }
 
-fn act(
-    path: &Path,
-    how: &How,
-    deed: impl FnOnce(&mut Operator) -> Result<Incarnated, litepost::StoreError>,
-) -> Result<Incarnated, Failure> {
-    let mut operator = how.hands.open_taking(path, how.taking)?;
-    let run = || -> Result<Incarnated, Failure> {
-        if !how.in_place && matches!(incarnation::marked(operator.connection(), path)?, Marked::Same | Marked::Not) {
-            return Err(Failure::user(
-                "this file is the original outbox, not a copy",
-                "if it was restored in place (by SQLite's backup API, or its newest events are missing), add \
-                 --in-place",
-            ));
+fn run(place: &Where, how: &How, operation: &Operation) -> Result<(), Failure> {
+    let path = only(place)?;
+    let mut printed = Ok(());
+    how.hands.run(&path, how.taking, operation, |outcome| {
+        if let Outcome::Adopted(what) = outcome {
+            printed = tell(&path, how, what);
         }
-        Ok(deed(&mut operator)?)
-    };
-    run().map_err(|failure| failure.about(path))
+    })?;
+    printed
 }
 
 fn tell(path: &Path, how: &How, what: Incarnated) -> Result<(), Failure> {

@@ -4,15 +4,16 @@
 
 use clap::Args;
 use litepost::connection::{self, Access};
-use litepost::locate::{self, Found, Life, Routing, State};
 use litepost::sqloutbox::{Sighting, sightings};
 use litepost_core::TopicFilter;
 use litepost_relay::config::{OutboxFile, Purpose};
+use litepost_store::lanes::Routing;
+use litepost_store::locate::{self, Found, Life, State};
 
 use crate::args::Where as Files;
 use crate::failure::Failure;
 use crate::output::{self, Out, harmless};
-use crate::report;
+use crate::{report, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -59,13 +60,8 @@ pub(crate) fn run(command: &Locate) -> Result<(), Failure> {
             continue;
         }
         let routing = outbox.map(routing).unwrap_or_default();
-        let look = || -> Result<Life, Failure> {
-            let db = connection::open(&path, Access::ReadOnly)?;
-            Ok(locate::locate(&db, event_id, &routing, |read, of| {
-                report::say(&format!("{}: {read} of {of} events read", path.display()));
-            })?)
-        };
-        let life = look().map_err(|failure| failure.about(&path))?;
+        let progress = |read, of| report::say(&format!("{}: {read} of {of} events read", path.display()));
+        let life = store::read(&path, |snapshot| locate::locate(snapshot, event_id, &routing, progress))?;
         pruned |= life.found == Found::PrunedOrNever;
         if life.seq.is_some() || life.found == Found::PrunedOrNever {
             lives.push((path, life));

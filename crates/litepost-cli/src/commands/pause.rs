@@ -3,7 +3,7 @@
 //! Invariant: when `pause` has answered, nothing of what it names leaves until `resume`, whatever restarts in between.
 
 use clap::Args;
-use litepost::operate::Scope;
+use litepost_store::operations::{Operation, Outcome, Scope};
 
 use crate::args::Where;
 use crate::failure::Failure;
@@ -63,7 +63,6 @@ pub(crate) struct Resume {
 /// Pauses.
 pub(crate) fn pause(command: &Pause) -> Result<(), Failure> {
     let (place, scope) = (&command.place, command.of.scope());
-    command.of.check(place)?;
     let new = pause_everywhere(place, &command.destination, &scope, &command.hands, command.taking)?;
     if command.json {
         return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "paused": true, "new": new }));
@@ -86,10 +85,11 @@ pub(crate) fn pause_everywhere(
     hands: &Hands,
     taking: Taking,
 ) -> Result<bool, Failure> {
+    let operation = Operation::Pause { destination: destination.into(), scope: scope.clone() };
+    hands::check_operation(place, &operation)?;
     let mut new = false;
     for path in hands::files_of(place, destination)? {
-        let mut operator = hands.open_taking(&path, taking)?;
-        new |= operator.pause(destination, scope).map_err(|error| Failure::from(error).about(&path))?;
+        hands.run(&path, taking, &operation, |outcome| new |= matches!(outcome, Outcome::Paused(true)))?;
     }
     Ok(new)
 }
@@ -118,21 +118,12 @@ pub(crate) fn resume_everywhere(
     hands: &Hands,
     taking: Taking,
 ) -> Result<usize, Failure> {
-    let (mut lines, mut refused, mut done) = (0, None, false);
-    for path in hands::files_of(place, destination)? {
-        let mut operator = hands.open_taking(&path, taking)?;
-        match operator.resume(destination, scope) {
-            Ok(resumed) => {
-                lines += resumed.lines;
-                done = true;
-            }
-            // With several files it need not be paused in each.
-            Err(error @ litepost::StoreError::Refused { .. }) => refused = Some(error),
-            Err(error) => return Err(Failure::from(error).about(&path)),
+    let operation = Operation::Resume { destination: destination.into(), scope: scope.clone() };
+    let mut lines = 0;
+    hands.run_where_possible(&hands::files_of(place, destination)?, taking, &operation, |outcome| {
+        if let Outcome::Resumed(resumed) = outcome {
+            lines += resumed.lines;
         }
-    }
-    match refused {
-        Some(error) if !done => Err(error.into()),
-        _ => Ok(lines),
-    }
+    })?;
+    Ok(lines)
 }

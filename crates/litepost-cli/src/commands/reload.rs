@@ -8,16 +8,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use litepost::connection::{self, Access};
 use litepost::lanes::HolderInfo;
-use litepost::operate::{AuditEntry, audit_trail};
-use litepost_core::Millis;
 use litepost_relay::config::Purpose;
+use litepost_store::operations::AuditEntry;
 use serde::Serialize;
 
 use super::run::RELOAD;
 use crate::failure::Failure;
-use crate::{clock, output, places, platform, report};
+use crate::{clock, output, places, platform, report, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -109,7 +107,7 @@ pub(crate) fn run(command: &Reload) -> Result<(), Failure> {
 fn stalled(files: &[PathBuf], detail: &serde_json::Value) -> Vec<serde_json::Value> {
     let began = ["started", "restarted"].into_iter().filter_map(|key| detail[key].as_array()).flatten();
     let began: BTreeSet<&str> = began.filter_map(serde_json::Value::as_str).collect();
-    let looked = files.iter().filter_map(|file| litepost::status::read(file, Millis(clock::wall_ms())).ok());
+    let looked = files.iter().filter_map(|file| store::status(file).ok());
     let stand = looked.flat_map(|status| status.destinations);
     let stand = stand.filter(|found| found.state == "stalled" && began.contains(found.destination.as_str()));
     stand.map(|found| serde_json::json!({ "destination": found.destination, "error": found.error })).collect()
@@ -173,7 +171,7 @@ fn holders(files: &[PathBuf]) -> Result<BTreeSet<u32>, Failure> {
             let relays: Vec<HolderInfo> = serde_json::from_value(rename.detail["relays"].clone()).unwrap_or_default();
             pids.extend(relays.iter().filter(|relay| relay.runs_here()).map(|relay| relay.pid));
         }
-        let Ok(status) = litepost::status::read(file, Millis(clock::wall_ms())) else { continue };
+        let Ok(status) = store::status(file) else { continue };
         let lanes = status.destinations.iter().flat_map(|destination| &destination.lanes);
         let holders = lanes.filter_map(|lane| lane.holder.as_deref());
         pids.extend(holders.filter_map(HolderInfo::of).filter(HolderInfo::runs_here).map(|holder| holder.pid));
@@ -189,7 +187,7 @@ fn holders(files: &[PathBuf]) -> Result<BTreeSet<u32>, Failure> {
 
 fn deeds(file: &Path) -> Vec<AuditEntry> {
     // A file that is locked or being made is looked at again.
-    connection::open(file, Access::ReadOnly).and_then(|found| audit_trail(&found, None, DEEDS)).unwrap_or_default()
+    store::read(file, |snapshot| snapshot.audit_entries(None, None, DEEDS)).unwrap_or_default()
 }
 
 fn newest(file: &Path) -> i64 {

@@ -3,9 +3,9 @@
 //! Invariant: only files are changed whose configuration lists the new name and no longer the old one.
 
 use clap::Args;
-use litepost::operate::{Operator, destinations, unfinished_renames};
 use litepost_relay::config::{Destination, OutboxFile, Purpose};
 use litepost_relay::rename::{RenameError, rename};
+use litepost_store::operations::{Operator, destinations};
 use serde_json::json;
 
 use crate::failure::Failure;
@@ -92,7 +92,7 @@ fn old_name(command: &Rename, to: &Destination) -> Option<String> {
 
 /// Whether the file was changed; `None` if it has never known `from`.
 fn in_file(command: &Rename, file: &OutboxFile, from: &str, to: &Destination) -> Result<Option<bool>, Failure> {
-    let mut operator = command.hands.open_taking(&file.path, command.taking)?;
+    let mut operator = command.hands.open(&file.path, command.taking)?;
     if !knows(&operator, from)? {
         return Ok(operator.has_renamed(from, &to.name)?.then_some(false));
     }
@@ -108,7 +108,7 @@ fn in_file(command: &Rename, file: &OutboxFile, from: &str, to: &Destination) ->
 }
 
 fn knows(operator: &Operator, name: &str) -> Result<bool, Failure> {
-    let file = operator.connection();
-    Ok(destinations(file)?.iter().any(|known| known == name)
-        || unfinished_renames(file)?.iter().any(|(old, _)| old == name))
+    let (registered, unfinished) =
+        operator.read(|snapshot| Ok((destinations(snapshot)?, snapshot.unfinished_renames()?)))?;
+    Ok(registered.iter().any(|known| known == name) || unfinished.iter().any(|(old, _)| old == name))
 }

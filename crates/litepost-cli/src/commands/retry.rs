@@ -3,7 +3,8 @@
 //! Invariant: it works with or without a running relay, in every outbox file that knows the destination.
 
 use clap::Args;
-use litepost::operate::Retried;
+use litepost_core::Seq;
+use litepost_store::operations::{Operation, Outcome, Retried};
 
 use crate::args::Where;
 use crate::failure::Failure;
@@ -24,6 +25,12 @@ of its attempts.";
 pub(crate) struct Retry {
     /// The destination, as APP.NAME
     destination: String,
+    /// Only this key
+    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
+    key: Option<String>,
+    /// Only the key that this event blocks
+    #[arg(long, value_name = "SEQ")]
+    seq: Option<i64>,
     #[command(flatten)]
     place: Where,
     #[command(flatten)]
@@ -37,13 +44,27 @@ pub(crate) struct Retry {
 
 /// Makes the blocked keys due.
 pub(crate) fn run(command: &Retry) -> Result<(), Failure> {
+    let files = hands::files_of(&command.place, &command.destination)?;
+    if files.len() > 1 && command.seq.is_some() {
+        return Err(Failure::user(
+            "several outbox files deliver to this destination, and positions are per file",
+            "name the file with --database FILE",
+        ));
+    }
+    let (destination, key, seq) = (command.destination.clone(), command.key.clone(), command.seq.map(Seq));
+    let operation = Operation::Retry { destination, key, seq };
     let mut total = Retried::default();
-    for path in hands::files_of(&command.place, &command.destination)? {
-        let mut operator = command.hands.open_taking(&path, command.taking)?;
-        let retried = operator.retry(&command.destination).map_err(|error| Failure::from(error).about(&path))?;
-        total.keys += retried.keys;
-        total.held += retried.held;
-        total.paused |= retried.paused;
+    let mut add = |outcome| {
+        if let Outcome::Retried(retried) = outcome {
+            total.keys += retried.keys;
+            total.held += retried.held;
+            total.paused |= retried.paused;
+        }
+    };
+    if command.key.is_some() {
+        command.hands.run_where_possible(&files, command.taking, &operation, add)?;
+    } else {
+        files.iter().try_for_each(|path| command.hands.run(path, command.taking, &operation, &mut add))?;
     }
     if command.json {
         return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "retried": total }));

@@ -3,16 +3,16 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use litepost::connection::{self, Access};
-use litepost::operate::{self, Lost, RewindTo, Rewound};
 use litepost_core::Seq;
 use litepost_relay::config::Purpose;
 use litepost_relay::remote::{self, Loss};
+use litepost_store::operations::{self, Lost, Operation, Outcome, RewindTo, Rewound};
 
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::hands::{self, Hands, Taking};
 use crate::output::{self, Out, harmless};
+use crate::store;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -71,8 +71,7 @@ fn resolve_number(to: RewindTo, files: &[PathBuf]) -> Result<RewindTo, Failure> 
         return Ok(to);
     }
     for path in files {
-        let head = connection::open(path, Access::ReadOnly).and_then(|file| operate::head(&file));
-        if head.map_err(|error| Failure::from(error).about(path))?.0 >= number / 10 {
+        if store::read(path, operations::head)?.0 >= number / 10 {
             return Ok(to);
         }
     }
@@ -91,14 +90,16 @@ pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
     }
     let mut done: Vec<Rewound> = Vec::new();
     for path in files {
-        let lost = if command.lost { Some(lost(command, &path)?) } else { None };
-        let mut operator = command.hands.open_taking(&path, command.taking)?.reapply(command.reapply);
-        let rewound = match (&lost, to) {
-            (Some(lost), from) => operator.reapply_lost(&command.destination, lost, from),
-            (None, Some(to)) => operator.rewind(&command.destination, to),
-            (None, None) => continue,
+        let destination = command.destination.clone();
+        let operation = match to {
+            Some(to) if !command.lost => Operation::Rewind { destination, to, reapply: command.reapply },
+            from => Operation::ReapplyLost { destination, lost: lost(command, &path)?, from },
         };
-        done.push(rewound.map_err(|error| Failure::from(error).about(&path))?);
+        command.hands.run(&path, command.taking, &operation, |outcome| {
+            if let Outcome::Rewound(rewound) = outcome {
+                done.push(rewound);
+            }
+        })?;
     }
     if command.json {
         return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "rewound": done }));

@@ -235,7 +235,8 @@ fn verify(path: &Path) {
     if !path.exists() {
         return;
     }
-    match connection::open(path, Access::ReadOnly).and_then(|connection| litepost::verify(&connection)) {
+    let reader = crate::store::open(path).reader();
+    match reader.and_then(|mut reader| litepost_store::verify::verify_snapshot(&*reader.inspect()?)) {
         Ok(found) if found.problems.is_empty() => tracing::info!(%file, events = found.events, "verified: no problems"),
         Ok(found) => {
             for problem in &found.problems {

@@ -11,6 +11,7 @@ use litepost::schema::SchemaState;
 use litepost::sqloutbox::Sighting;
 use litepost_core::Seq;
 use litepost_relay::config::Purpose;
+use litepost_store::operations::{Operation, Outcome};
 
 use crate::args::Where;
 use crate::failure::Failure;
@@ -73,26 +74,22 @@ pub(crate) fn run(command: &Skip) -> Result<(), Failure> {
     if command.lost {
         return accept_loss(command);
     }
-    command.of.check(&command.place)?;
-    let (mut list, mut skipped, mut holes) = (JsonList::new("skipped"), 0, Vec::new());
-    let mut add = |seqs: Vec<Seq>| {
-        skipped += seqs.len();
-        list.extend(seqs.iter().filter(|_| command.json).map(|seq| seq.0.into()));
-    };
+    let seqs = command.seqs.iter().copied().map(Seq).collect();
+    let named = operation(command, command.destination.clone().unwrap_or_default(), seqs);
+    hands::check_operation(&command.place, &named)?;
     if at_sqloutbox(command)? {
         return Ok(());
     }
-    for (path, destination, seqs) in meant(command)? {
-        let mut operator = command.hands.open_taking(&path, command.taking)?;
-        let about = |error: litepost::StoreError| Failure::from(error).about(&path);
-        if command.hole {
-            holes.extend(operator.accept_holes(&destination).map_err(about)?);
-        } else if seqs.is_empty() {
-            let up_to = command.up_to.map(Seq);
-            operator.skip_each(&destination, &command.of.scope(), up_to, &mut add).map_err(about)?;
-        } else {
-            add(operator.skip(&destination, &seqs).map_err(about)?);
-        }
+    let (mut list, mut skipped, mut holes) = (JsonList::new("skipped"), 0, Vec::new());
+    for (path, operation) in meant(command, &named)? {
+        command.hands.run(&path, command.taking, &operation, |outcome| match outcome {
+            Outcome::Skipped(seqs) => {
+                skipped += seqs.len();
+                list.extend(seqs.iter().filter(|_| command.json).map(|seq| seq.0.into()));
+            }
+            Outcome::HolesAccepted(accepted) => holes.extend(accepted),
+            _ => {}
+        })?;
     }
     if command.json {
         return list.finish(serde_json::json!({ "dry_run": command.hands.dry_run, "holes": holes }));
@@ -116,15 +113,25 @@ pub(crate) fn run(command: &Skip) -> Result<(), Failure> {
     out.flush()
 }
 
+fn operation(command: &Skip, destination: String, seqs: Vec<Seq>) -> Operation {
+    if command.hole {
+        return Operation::AcceptHoles { destination };
+    }
+    Operation::Skip { destination, seqs, scope: command.of.scope(), up_to: command.up_to.map(Seq), all: command.all }
+}
+
 fn accept_loss(command: &Skip) -> Result<(), Failure> {
     let destination = command.destination.as_deref().unwrap_or_default();
+    let operation = Operation::AcceptLoss { destination: destination.into() };
     let mut out = Out::new();
     let mut all = Vec::new();
     for path in hands::files_of(&command.place, destination)? {
-        let mut operator = command.hands.open_taking(&path, command.taking)?;
-        let confirmed = operator.accept_loss(destination).map_err(|error| Failure::from(error).about(&path))?;
-        all.push(confirmed);
-        if !command.json {
+        command.hands.run(&path, command.taking, &operation, |outcome| {
+            if let Outcome::LossAccepted(confirmed) = outcome {
+                all.push(confirmed);
+            }
+        })?;
+        if let Some(confirmed) = all.last().filter(|_| !command.json) {
             out.line(format_args!(
                 "{} that {} may be missing confirmed events up to {confirmed}",
                 command.hands.would("accepted", "would accept"),
@@ -138,8 +145,8 @@ fn accept_loss(command: &Skip) -> Result<(), Failure> {
     out.flush()
 }
 
-/// The files, the destinations and the events that were named.
-fn meant(command: &Skip) -> Result<Vec<(PathBuf, String, Vec<Seq>)>, Failure> {
+/// The operation for each file; `named` is the one that the arguments give.
+fn meant(command: &Skip, named: &Operation) -> Result<Vec<(PathBuf, Operation)>, Failure> {
     if let (Some(namespace), Some(seq)) = (&command.namespace, command.seq) {
         return of_namespace(command, namespace, seq);
     }
@@ -149,20 +156,15 @@ fn meant(command: &Skip) -> Result<Vec<(PathBuf, String, Vec<Seq>)>, Failure> {
             "run `litepost status` to list the destinations",
         ));
     }
-    let scope = command.of.scope();
-    if command.seqs.is_empty() && scope == litepost::operate::Scope::Destination && !command.all && !command.hole {
-        return Err(Failure::user("no events were selected", "give their seq, or --topic, --key, --all or --hole"));
-    }
-    let destination = command.destination.clone().unwrap_or_default();
-    let files = hands::files_of(&command.place, &destination)?;
+    named.validate()?;
+    let files = hands::files_of(&command.place, command.destination.as_deref().unwrap_or_default())?;
     if files.len() > 1 && (!command.seqs.is_empty() || command.up_to.is_some()) {
         return Err(Failure::user(
             "several outbox files deliver to this destination, and positions are per file",
             "name the file with --database FILE",
         ));
     }
-    let seqs: Vec<Seq> = command.seqs.iter().map(|&seq| Seq(seq)).collect();
-    Ok(files.into_iter().map(|path| (path, destination.clone(), seqs.clone())).collect())
+    Ok(files.into_iter().map(|path| (path, named.clone())).collect())
 }
 
 /// A row that the relay has not taken over is skipped where it is; false when there is none.
@@ -205,7 +207,7 @@ fn at_sqloutbox(command: &Skip) -> Result<bool, Failure> {
 }
 
 /// sqloutbox names a table and a number; its rows carry that number in a header.
-fn of_namespace(command: &Skip, namespace: &str, seq: i64) -> Result<Vec<(PathBuf, String, Vec<Seq>)>, Failure> {
+fn of_namespace(command: &Skip, namespace: &str, seq: i64) -> Result<Vec<(PathBuf, Operation)>, Failure> {
     let outboxes = command.place.load_usable(Purpose::Look)?.outboxes();
     let mut meant = Vec::new();
     for outbox in outboxes.iter().filter(|outbox| outbox.table.as_deref().is_none_or(|table| table == namespace)) {
@@ -221,19 +223,8 @@ fn of_namespace(command: &Skip, namespace: &str, seq: i64) -> Result<Vec<(PathBu
             continue;
         }
         litepost::schema::require_current(&connection).map_err(|error| Failure::from(error).about(&outbox.path))?;
-        let found: Option<i64> = connection.query_row(
-            // A number that sqloutbox has given is no number of the log's.
-            &format!(
-                "SELECT coalesce(min(CASE WHEN json_extract(nullif(headers, ''), '$.\"sqloutbox-seq\"') = ?2 THEN seq END), \
-             max(CASE WHEN seq = ?2 AND ?2 > coalesce((SELECT CAST(value AS INTEGER) FROM main.litepost_meta \
-               WHERE name = 'sqloutbox_hwm:' || ?1), 0) THEN seq END)) FROM {} WHERE topic = ?1",
-                litepost::aside::all_events(&connection)?
-            ),
-            (namespace, seq),
-            |row| row.get(0),
-        )?;
-        if let Some(found) = found {
-            meant.extend(names.into_iter().map(|name| (outbox.path.clone(), name, vec![Seq(found)])));
+        if let Some(found) = litepost::sqloutbox::position_of(&connection, namespace, seq)? {
+            meant.extend(names.into_iter().map(|name| (outbox.path.clone(), operation(command, name, vec![found]))));
         }
     }
     if meant.is_empty() {

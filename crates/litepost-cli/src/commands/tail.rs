@@ -68,7 +68,7 @@ pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
     crate::platform::raise_descriptor_limit();
     let filter = Filter::new(command)?;
     for pattern in &command.topic {
-        crate::hands::check(&command.place, litepost::operate::Selector::Pattern(pattern))?;
+        crate::hands::check(&command.place, litepost_store::operations::Selector::Pattern(pattern))?;
     }
     // Before the first look: what is written after it is heard of.
     let commits = command.follow.then(|| Commits::watch(&files));

@@ -15,8 +15,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 use clap::Args;
-use litepost::operate::Scope;
 use litepost_relay::config::Purpose;
+use litepost_store::operations::Scope;
 use ratatui::crossterm::event::{self, Event, KeyEventKind};
 
 use self::screen::{Deed, Effect, Input, Screen};

@@ -12,6 +12,7 @@ use litepost::sqloutbox::{FindingKind, NamespaceSurvey, survey};
 use litepost::{Problem, Verified};
 use litepost_relay::config::Purpose;
 use litepost_relay::remote;
+use litepost_store::verify::verify;
 use serde::Serialize;
 
 use crate::args::Where;
@@ -19,7 +20,7 @@ use crate::failure::Failure;
 use crate::hands;
 use crate::output::{self, Out, harmless};
 use crate::places::Place;
-use crate::report;
+use crate::{report, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -89,7 +90,7 @@ pub(crate) fn run(command: &Verify) -> Result<(), Failure> {
 fn look(command: &Verify, place: &Place, path: &Path) -> Result<Row, Failure> {
     let about = |error: litepost::StoreError| Failure::from(error).about(path);
     let (old, alone) = old(path).map_err(about)?;
-    let mut found = if alone { None } else { Some(litepost::verify_file(path).map_err(about)?) };
+    let mut found = if alone { None } else { Some(verify(&*store::open(path)).map_err(about)?) };
     if let Some(found) = &mut found
         // A file that cannot be read to its end has nothing to compare.
         && command.remote
@@ -104,7 +105,7 @@ fn look(command: &Verify, place: &Place, path: &Path) -> Result<Row, Failure> {
 
 /// What sqloutbox has left in a file, and whether litepost has nothing in it yet.
 fn old(path: &Path) -> Result<(Vec<NamespaceSurvey>, bool), litepost::StoreError> {
-    // Damage is what `verify_file` tells, and how.
+    // Damage is what `verify` tells, and how.
     let Ok(connection) = connection::open(path, Access::ReadOnly) else { return Ok((Vec::new(), false)) };
     let read = || -> Result<_, litepost::StoreError> {
         let found = survey(&connection)?;

@@ -293,3 +293,22 @@ fn a_target_that_was_put_back_applies_what_it_lacks() {
     assert_eq!(number(&place, "copy.db", "SELECT count(*) * 10 + count(DISTINCT id) FROM stock"), 33);
     place.good(&["verify", "--remote"]);
 }
+
+#[test]
+fn dead_letters_are_selected_by_error_and_edited_as_bytes() {
+    let place = shop();
+    for id in 1..=3 {
+        statement(&place, &format!("k{id}"), id, -1);
+    }
+    place.litepost(&["run", "--until-idle"]);
+    let other_error = "UPDATE litepost_dead SET error = 'another error' WHERE dead_id = 2";
+    assert_eq!(rusqlite::Connection::open(place.path("shop.db")).unwrap().execute(other_error, []), Ok(1));
+    let discarded = json(&place, &["dead", "discard", "--same-error-as", "1", "--json"]);
+    assert_eq!(discarded["discarded"].as_array().unwrap().len(), 2);
+    assert_eq!(place.good(&["dead", "replay", "--same-error-as", "1"]), "no dead letter matches\n");
+    assert!(place.bad(1, &["dead", "edit", "2", "--payload-base64", "?"]).contains("not valid base64"));
+    assert!(place.bad(1, &["dead", "edit", "2", "--headers", "[]"]).contains("--headers must be a JSON object"));
+    let edited = place.good(&["dead", "edit", "2", "--payload-base64", "/wA="]);
+    assert!(edited.ends_with("+ payload: (2 bytes)\nreplayed dead letter 2 to shop.copy as event 4\n"), "{edited}");
+    assert_eq!(number(&place, "shop.db", "SELECT payload = x'ff00' FROM litepost_outbox WHERE seq = 4"), 1);
+}

@@ -100,3 +100,26 @@ fn one_held_key_that_goes_through_releases_those_of_every_lane() {
     let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
     until("all are delivered", || number(&place, "SELECT sum(delivered) FROM litepost_cursor") == 4);
 }
+
+#[test]
+fn one_key_is_selected_by_name_or_by_its_first_event() {
+    let place = shop(SLOW);
+    litepost::lanes::LaneStore::open(place.path("shop.db"))
+        .unwrap()
+        .register("shop.copy", 1, litepost::lanes::Start::Earliest)
+        .unwrap();
+    write(&place, &[("a", 1), ("b", 2), ("c", 3)]);
+    execute(
+        &place,
+        "INSERT INTO litepost_blocked (destination, lane, line_kind, line, first_seq, waiting, state, attempts, blocked_at, next_attempt)
+         SELECT 'shop.copy', 0, 'key', key, seq, 1, 'backoff', 1, 1, 99999999999999 FROM litepost_outbox",
+    );
+    let refusal = place.bad(1, &["retry", "shop.copy", "--key", "d"]);
+    assert!(refusal.contains("the selected key is not waiting for a retry"), "{refusal}");
+    let due = "SELECT first_seq FROM litepost_blocked WHERE next_attempt < 99999999999999 ORDER BY 1";
+    for (selection, expected) in [(["--key", "a"], vec![1_i64]), (["--seq", "3"], vec![1, 3])] {
+        assert_eq!(retry(&place, &selection)["retried"]["keys"], 1);
+        let found: Vec<i64> = column(&place.path("shop.db"), due);
+        assert_eq!(found, expected);
+    }
+}

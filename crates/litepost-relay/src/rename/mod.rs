@@ -8,8 +8,8 @@ mod detect;
 
 use litepost::StoreError;
 use litepost::log::LogReader;
-use litepost::operate::{Operator, unfinished_renames};
 use litepost_core::{Seq, Unavailable};
+use litepost_store::operations::Operator;
 
 pub(crate) use detect::Detector;
 pub use detect::findings;
@@ -64,7 +64,8 @@ pub async fn rename(
     let new = LedgerOf { destination: to.name.to_string(), ..old.clone() };
     let splits = log.splits_that_count(&to.name)?;
     drop(log);
-    let begun = unfinished_renames(operator.connection())?.contains(&(from.to_owned(), new.destination.clone()));
+    let begun =
+        operator.admin().snapshot()?.unfinished_renames()?.contains(&(from.to_owned(), new.destination.clone()));
     if !begun {
         // Also finds an unreachable destination before anything is changed.
         let rows = to.factory.ledger(&new).await?.unwrap_or_default();

@@ -10,7 +10,7 @@ use litepost::connection::{self, Access};
 use litepost::log::LogReader;
 use litepost::schema::SchemaState;
 use litepost::status::FileStatus;
-use litepost_core::{Lane, Millis};
+use litepost_core::Lane;
 use litepost_relay::config::{Config, Destination, OutboxFile, Start};
 use litepost_relay::inspect::{Finding, FindingKind};
 use litepost_relay::sink::{LogPeek, SinkContext};
@@ -18,9 +18,9 @@ use serde::Serialize;
 use tokio::task::JoinSet;
 
 use super::obstacles;
-use crate::clock;
 use crate::failure::Failure;
 use crate::output::{self, Out};
+use crate::store;
 
 /// What was found at one place.
 #[derive(Serialize)]
@@ -90,11 +90,10 @@ fn context(destination: &Destination, files: &[OutboxFile]) -> SinkContext {
     let known = files.iter().find_map(|file| {
         let (_, policy) = file.routes.iter().find(|(routed, _)| routed.name == destination.name)?;
         let status = status(&file.path)?;
-        let connection = connection::open(&file.path, Access::ReadOnly).ok()?;
-        let generation = obstacles::outlook(&connection, destination, policy).ok()?.generation;
+        let generation = obstacles::outlook(&file.path, destination, policy).ok()?.generation;
         let lanes = LogReader::look(&file.path).ok()?.confirmed(&destination.name).ok()?;
         let first = lanes.into_iter().find(|&(lane, of, _)| (lane, of) == (0, generation));
-        let name = litepost::operate::state_name(&connection, &destination.name).ok()?;
+        let name = store::read(&file.path, |snapshot| snapshot.state_name(&destination.name)).ok()?;
         Some((
             status.origin.into(),
             status.epoch,
@@ -156,7 +155,7 @@ async fn target(destination: &Destination, context: &SinkContext, files: &[Outbo
 }
 
 fn status(path: &Path) -> Option<FileStatus> {
-    litepost::status::read(path, Millis(clock::wall_ms())).ok()
+    store::status(path).ok()
 }
 
 /// What a relay would do to the outbox file, and what would stop it.

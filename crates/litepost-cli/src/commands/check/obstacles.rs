@@ -6,20 +6,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use litepost::connection::{self, Access};
-use litepost::incarnation::{self, Marked};
 use litepost::log::LogReader;
-use litepost::operate::{self, Outlook};
 use litepost::schema::{self, SchemaState};
 use litepost::sqloutbox::{self, DrainLock, LOCK_FILE};
 use litepost::{LedgerProblem, Problem, StoreError, lanes};
 use litepost_relay::config::{Destination, OutboxFile, Policy, Start};
 use litepost_relay::inspect::Finding;
 use litepost_relay::remote;
-use rusqlite::Connection;
+use litepost_store::operations::{self, Outlook};
 
 use crate::failure::Failure;
-use crate::filesystem;
 use crate::hints::with_destination;
+use crate::{filesystem, store};
 
 fn broken(error: &StoreError) -> Finding {
     Finding::broken(error.to_string(), error.hint())
@@ -55,13 +53,12 @@ fn stored(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
             return Ok(Vec::new());
         }
     }
-    schema::require_current(&connection)?;
     let mut obstacles = Vec::new();
-    if incarnation::marked(&connection, &file.path)? == Marked::Copy {
+    if store::open(&file.path).read(|snapshot| Ok(snapshot.is_copy()))? {
         obstacles.push(broken(&StoreError::CopiedFile { path: file.path.clone() }));
     }
     for (destination, policy) in &file.routes {
-        for error in outlook(&connection, destination, policy)?.obstacles {
+        for error in outlook(&file.path, destination, policy)?.obstacles {
             obstacles.push(Finding::broken(error.to_string(), with_destination(error.hint(), &destination.name)));
         }
     }
@@ -74,17 +71,13 @@ fn stored(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
     Ok(obstacles)
 }
 
-pub(super) fn outlook(
-    connection: &Connection,
-    destination: &Destination,
-    policy: &Policy,
-) -> Result<Outlook, StoreError> {
+pub(super) fn outlook(path: &Path, destination: &Destination, policy: &Policy) -> Result<Outlook, StoreError> {
     let start = match policy.start {
         Start::Earliest => lanes::Start::Earliest,
         Start::Now => lanes::Start::Now,
         Start::At(time) => lanes::Start::At(litepost_core::Millis(time)),
     };
-    operate::outlook(connection, &destination.name, &policy.split(), start)
+    store::open(path).read(|snapshot| operations::outlook(snapshot, &destination.name, &policy.split(), start))
 }
 
 fn folder_of(path: &Path) -> &Path {

@@ -4,17 +4,19 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use litepost::dead::{self, DeadFilter};
-use litepost::operate::Replayed;
+use litepost_store::dead::{DeadEvent, DeadFilter};
+use litepost_store::operations::{Operation, Outcome, Replayed};
+use litepost_store::{Reader, StoreError};
 use serde_json::json;
 
+use super::document;
 use super::select::{By, Select};
-use super::{document, open};
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::hands::{self, Hands, Taking};
 use crate::listing::JsonList;
 use crate::output::{self, Out};
+use crate::store;
 
 /// Deliver dead letters again, each to the destination that did not get it.
 #[derive(Debug, Args)]
@@ -24,7 +26,7 @@ pub(super) struct Replay {
     #[command(flatten)]
     place: Where,
     /// Replay all dead letters of --key at --destination, ahead of the events they block
-    #[arg(long, requires = "destination", requires = "key")]
+    #[arg(long, requires = "destination", requires = "key", conflicts_with = "same_error_as")]
     in_order: bool,
     /// Maximum replay rate: 50, 50/s or 10/m
     #[arg(long, value_name = "N", value_parser = rate)]
@@ -129,7 +131,6 @@ impl Replays {
 }
 
 pub(super) fn replay(command: &Replay) -> Result<(), Failure> {
-    command.which.by.check(&command.place)?;
     let mut replays =
         Replays { list: JsonList::new("replayed"), count: 0, waiting: 0, put_back: false, printed: Ok(()) };
     let outcome = replay_in_files(command, &mut replays);
@@ -140,20 +141,26 @@ pub(super) fn replay(command: &Replay) -> Result<(), Failure> {
 }
 
 fn replay_in_files(command: &Replay, replays: &mut Replays) -> Result<(), Failure> {
-    let filter = command.which.filter()?;
-    let interval = command.rate.map(|rate| Duration::try_from_secs_f64(1.0 / rate).unwrap_or(Duration::MAX));
-    for path in places(&command.place, command.which.names_ids())? {
-        let mut operator = command.hands.open_taking(&path, command.taking)?;
-        let about = |error: litepost::StoreError| Failure::from(error).about(&path);
-        if command.in_order {
-            let (destination, key) = (command.which.by.destination.as_deref(), command.which.by.key.as_deref());
-            let done =
-                operator.replay_in_order(destination.unwrap_or_default(), key.unwrap_or_default()).map_err(about)?;
-            replays.put_back |= done.put_back;
-            replays.add(command, &done.replayed);
-        } else {
-            operator.replay_each(&filter, interval, |chunk| replays.add(command, &chunk)).map_err(about)?;
+    let operation = match (command.in_order, &command.which.by.destination, &command.which.by.key) {
+        (true, Some(destination), Some(key)) => {
+            Operation::ReplayInOrder { destination: destination.clone(), key: key.clone() }
         }
+        _ => Operation::Replay {
+            letters: command.which.letters(),
+            interval: command.rate.map(|rate| Duration::try_from_secs_f64(1.0 / rate).unwrap_or(Duration::MAX)),
+        },
+    };
+    operation.validate()?;
+    hands::check_operation(&command.place, &operation)?;
+    for path in places(&command.place, command.which.names_ids())? {
+        command.hands.run(&path, command.taking, &operation, |outcome| match outcome {
+            Outcome::Replayed(chunk) => replays.add(command, &chunk),
+            Outcome::ReplayedInOrder(done) => {
+                replays.put_back |= done.put_back;
+                replays.add(command, &done.replayed);
+            }
+            _ => {}
+        })?;
     }
     Ok(())
 }
@@ -198,16 +205,17 @@ fn summarize(command: &Replay, replays: Replays) -> Result<(), Failure> {
 }
 
 pub(super) fn discard(command: &Discard) -> Result<(), Failure> {
-    command.which.by.check(&command.place)?;
-    let filter = DeadFilter { limit: u32::MAX, ..command.which.filter()? };
+    let operation = Operation::Discard { letters: command.which.letters() };
+    operation.validate()?;
+    hands::check_operation(&command.place, &operation)?;
     let (mut ids, mut count) = (JsonList::new("discarded"), 0);
     for path in places(&command.place, command.which.names_ids())? {
-        let mut operator = command.hands.open(&path)?;
-        let discarded = operator.discard_each(&filter, |chunk| {
-            count += chunk.len();
-            ids.extend(chunk.iter().filter(|_| command.json).map(|letter| letter.dead_id.into()));
-        });
-        discarded.map_err(|error| Failure::from(error).about(&path))?;
+        command.hands.run(&path, Taking::NONE, &operation, |outcome| {
+            if let Outcome::Discarded(chunk) = outcome {
+                count += chunk.len();
+                ids.extend(chunk.iter().filter(|_| command.json).map(|letter| letter.dead_id.into()));
+            }
+        })?;
     }
     if command.json {
         return ids.finish(json!({ "dry_run": command.hands.dry_run }));
@@ -222,12 +230,15 @@ pub(super) fn discard(command: &Discard) -> Result<(), Failure> {
 }
 
 pub(super) fn purge(command: &Purge) -> Result<(), Failure> {
-    command.by.check(&command.place)?;
-    let filter = command.by.filter();
+    let operation = Operation::Purge { filter: command.by.filter(), older_than_ms: command.older_than };
+    hands::check_operation(&command.place, &operation)?;
     let mut purged = 0;
     for path in hands::files(&command.place)? {
-        let mut operator = command.hands.open(&path)?;
-        purged += operator.purge(&filter, command.older_than).map_err(|error| Failure::from(error).about(&path))?;
+        command.hands.run(&path, Taking::NONE, &operation, |outcome| {
+            if let Outcome::Purged(count) = outcome {
+                purged += count;
+            }
+        })?;
     }
     if command.json {
         return output::json(&json!({ "dry_run": command.hands.dry_run, "purged": purged }));
@@ -242,32 +253,38 @@ pub(super) fn purge(command: &Purge) -> Result<(), Failure> {
 }
 
 pub(super) fn export(command: &Export) -> Result<(), Failure> {
-    const PAGE: u32 = 500;
+    const PAGE: u32 = 100;
     command.by.check(&command.place)?;
     let mut out = Out::new();
     for path in hands::files(&command.place)? {
-        let connection = open(&path)?;
-        let about = |error: litepost::StoreError| Failure::from(error).about(&path);
+        let about = |error: StoreError| Failure::from(error).about(&path);
+        let mut reader = store::open(&path).reader().map_err(about)?;
         let mut filter =
             DeadFilter { done: if command.done_too { None } else { Some(false) }, limit: PAGE, ..command.by.filter() };
         loop {
-            let letters = dead::list(&connection, &filter).map_err(about)?;
+            let letters = export_page(&mut *reader, &filter).map_err(about)?;
             let Some(last) = letters.last() else { break };
-            filter.after = last.dead_id;
-            for letter in &letters {
-                if let Some(whole) = dead::show(&connection, letter.dead_id).map_err(about)? {
-                    let line = serde_json::to_string(&document(&whole)).map_err(|error| {
-                        Failure::unexpected(
-                            format!("cannot serialize the dead letter: {error}"),
-                            "report this as a bug",
-                        )
-                    })?;
-                    out.line(line)?;
-                }
-            }
+            filter.after = last.summary.dead_id;
+            letters.iter().try_for_each(|letter| out.line(document(letter)))?;
         }
     }
     out.flush()
+}
+
+/// Reads a page before it is printed, so that a slow pipe holds no snapshot open.
+fn export_page(reader: &mut dyn Reader, filter: &DeadFilter) -> Result<Vec<DeadEvent>, StoreError> {
+    const PAGE_BYTES: usize = 1 << 20;
+    let snapshot = reader.snapshot()?;
+    let (mut letters, mut bytes) = (Vec::new(), 0);
+    for summary in snapshot.dead_letters(filter)? {
+        let Some((letter, size)) = snapshot.dead_letter(summary.dead_id, usize::MAX)? else { continue };
+        letters.push(letter);
+        bytes += size;
+        if bytes >= PAGE_BYTES {
+            break;
+        }
+    }
+    Ok(letters)
 }
 
 #[cfg(test)]

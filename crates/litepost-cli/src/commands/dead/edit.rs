@@ -2,18 +2,18 @@
 //!
 //! Invariant: the letter keeps the body it died with; what changed is shown before anything is written.
 
-use std::path::PathBuf;
 use std::process::Command;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::Args;
-use litepost::dead::{self, DeadEvent};
-use litepost::operate::NewBody;
-use rusqlite::types::Value;
+use litepost_store::Value;
+use litepost_store::operations::{Edited, NewBody, Operation, Outcome};
 
-use super::open;
+use super::find;
 use crate::args::Where;
 use crate::failure::Failure;
-use crate::hands::{self, Hands};
+use crate::hands::{Hands, Taking};
 use crate::output::{self, Out, harmless};
 
 /// Replay one dead letter with another body.
@@ -26,6 +26,9 @@ pub(super) struct Edit {
     /// The new payload; without this or --headers, the current one opens in $VISUAL or $EDITOR
     #[arg(long, value_name = "TEXT")]
     payload: Option<String>,
+    /// The new payload as bytes
+    #[arg(long, value_name = "BASE64", conflicts_with = "payload")]
+    payload_base64: Option<String>,
     /// The new headers, a JSON object; "none" removes them
     #[arg(long, value_name = "JSON")]
     headers: Option<String>,
@@ -37,48 +40,55 @@ pub(super) struct Edit {
 }
 
 pub(super) fn edit(command: &Edit) -> Result<(), Failure> {
-    let (path, letter) = find(command)?;
-    let (old_payload, bytes) = match &letter.payload {
-        Value::Text(text) => (text.clone(), false),
-        Value::Blob(_) => ("(bytes)".to_owned(), true),
-        _ => (String::new(), false),
+    let (path, letter) = find(&command.place, command.dead_id)?;
+    let body = NewBody {
+        payload: new_payload(command, &letter.payload)?,
+        headers: command.headers.clone().map(|text| (text != "none").then_some(text)),
     };
-    let payload = match (&command.payload, &command.headers) {
-        (Some(payload), _) => Some(payload.clone()),
-        (None, Some(_)) => None,
-        (None, None) if bytes => {
-            return Err(Failure::user("the payload is binary and cannot be edited as text", "give --payload TEXT"));
+    let mut printed = Ok(());
+    command.hands.run(&path, Taking::NONE, &Operation::Edit { dead_id: command.dead_id, body }, |outcome| {
+        if let Outcome::Edited(edited) = outcome {
+            printed = print(command, *edited);
         }
-        (None, None) => Some(in_editor(&old_payload)?),
-    };
-    let headers = match command.headers.as_deref() {
-        None => None,
-        Some("none") => Some(None),
-        Some(text) => match serde_json::from_str(text) {
-            Ok(serde_json::Value::Object(_)) => Some(Some(text.to_owned())),
-            _ => {
-                return Err(Failure::user(
-                    "--headers must be a JSON object",
-                    "for example --headers '{\"tenant\": \"7\"}'",
-                ));
-            }
+    })?;
+    printed
+}
+
+fn new_payload(command: &Edit, old: &Value) -> Result<Option<Value>, Failure> {
+    match (&command.payload, &command.payload_base64) {
+        (Some(text), _) => Ok(Some(Value::Text(text.clone()))),
+        (None, Some(encoded)) => match BASE64.decode(encoded) {
+            Ok(bytes) => Ok(Some(Value::Blob(bytes))),
+            Err(_) => Err(Failure::user("--payload-base64 is not valid base64", "use the standard alphabet, padded")),
         },
-    };
-    let payload = payload.filter(|new| bytes || *new != old_payload);
-    if payload.is_none() && headers.as_ref().is_none_or(|new| *new == letter.headers) {
-        return Err(Failure::user("nothing was changed", "run `litepost dead replay ID` to send it unchanged"));
+        (None, None) if command.headers.is_some() => Ok(None),
+        (None, None) if matches!(old, Value::Blob(_)) => {
+            Err(Failure::user("the payload is binary and cannot be edited as text", "give --payload TEXT"))
+        }
+        (None, None) => Ok(Some(Value::Text(in_editor(as_text(old))?))),
     }
+}
+
+fn as_text(payload: &Value) -> &str {
+    match payload {
+        Value::Text(text) => text,
+        Value::Blob(_) => "(bytes)",
+        _ => "",
+    }
+}
+
+fn print(command: &Edit, Edited { replayed, payload, headers }: Edited) -> Result<(), Failure> {
     let mut diff = Vec::new();
-    if let Some(new) = &payload {
-        difference(&mut diff, "payload", &old_payload, new);
+    match payload {
+        Some((old, Value::Blob(new))) => {
+            difference(&mut diff, "payload", as_text(&old), &format!("({} bytes)", new.len()));
+        }
+        Some((old, new)) => difference(&mut diff, "payload", as_text(&old), as_text(&new)),
+        None => {}
     }
-    if let Some(new) = &headers {
-        let none = String::new();
-        difference(&mut diff, "headers", letter.headers.as_ref().unwrap_or(&none), new.as_ref().unwrap_or(&none));
+    if let Some((old, new)) = headers {
+        difference(&mut diff, "headers", &old.unwrap_or_default(), &new.unwrap_or_default());
     }
-    let body = NewBody { payload: payload.map(Value::Text), headers };
-    let mut operator = command.hands.open(&path)?;
-    let replayed = operator.replay_edited(command.dead_id, &body).map_err(|error| Failure::from(error).about(&path))?;
     if command.json {
         return output::json(&serde_json::json!({
             "dry_run": command.hands.dry_run, "replayed": replayed, "diff": diff
@@ -96,25 +106,6 @@ pub(super) fn edit(command: &Edit) -> Result<(), Failure> {
         replayed.replayed_as
     ))?;
     out.flush()
-}
-
-fn find(command: &Edit) -> Result<(PathBuf, DeadEvent), Failure> {
-    let mut found = Vec::new();
-    for path in hands::files(&command.place)? {
-        let letter = dead::show(&open(&path)?, command.dead_id).map_err(|error| Failure::from(error).about(&path))?;
-        found.extend(letter.map(|letter| (path, letter)));
-    }
-    match found.len() {
-        1 => Ok(found.remove(0)),
-        0 => Err(Failure::user(
-            format!("there is no dead letter {}", command.dead_id),
-            "run `litepost dead list` to see the IDs",
-        )),
-        _ => Err(Failure::user(
-            format!("several outbox files have a dead letter {}", command.dead_id),
-            "name the file with --database FILE",
-        )),
-    }
 }
 
 /// The operator's editor on a file of its own, which is removed afterwards.

@@ -1,8 +1,9 @@
 //! Which dead letters a command is about.
 
 use clap::Args;
-use litepost::dead::DeadFilter;
 use litepost_core::Millis;
+use litepost_store::dead::DeadFilter;
+use litepost_store::operations::{DeadLetters, Selector};
 
 use crate::args::Where;
 use crate::failure::Failure;
@@ -16,6 +17,9 @@ pub(super) struct Select {
     ids: Vec<i64>,
     #[command(flatten)]
     pub(super) by: By,
+    /// Select only dead letters with the same error as this one
+    #[arg(long, value_name = "ID")]
+    same_error_as: Option<i64>,
     /// Select all dead letters
     #[arg(long)]
     all: bool,
@@ -67,7 +71,7 @@ impl By {
 
     /// Checks the filter against the stored dead letters.
     pub(super) fn check(&self, place: &Where) -> Result<(), Failure> {
-        if self.is_empty() { Ok(()) } else { hands::check(place, litepost::operate::Selector::Dead(&self.filter())) }
+        if self.is_empty() { Ok(()) } else { hands::check(place, Selector::Dead(&self.filter())) }
     }
 
     fn is_empty(&self) -> bool {
@@ -76,19 +80,12 @@ impl By {
 }
 
 impl Select {
-    /// The filter; naming nothing is an error, so that nothing happens to all by a slip.
-    pub(super) fn filter(&self) -> Result<DeadFilter, Failure> {
-        if self.ids.is_empty() && self.by.is_empty() && !self.all {
-            return Err(Failure::user(
-                "no dead letters were selected",
-                "give IDs, a filter (--destination, --topic, --key, --type, --why, --error-code, --since, \
-                 --until) or --all",
-            ));
-        }
-        Ok(DeadFilter { ids: self.ids.clone(), ..self.by.filter() })
+    pub(super) fn letters(&self) -> DeadLetters {
+        let filter = DeadFilter { ids: self.ids.clone(), ..self.by.filter() };
+        DeadLetters { filter, same_error_as: self.same_error_as, all: self.all }
     }
 
     pub(super) fn names_ids(&self) -> bool {
-        !self.ids.is_empty()
+        !self.ids.is_empty() || self.same_error_as.is_some()
     }
 }

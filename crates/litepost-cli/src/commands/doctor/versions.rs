@@ -3,8 +3,10 @@
 //! Called for each file whose schema is this program's. Invariant: reads only what programs have said of themselves in the
 //! file: relays where they hold a lane, and who made or migrated the tables. A process that has neither done is not known.
 
-use litepost::lanes::{HolderInfo, holder_is_gone};
-use rusqlite::Connection;
+use std::collections::BTreeSet;
+
+use litepost_store::lanes::{HolderInfo, holder_is_gone};
+use litepost_store::{Snapshot, StoreError};
 
 use crate::output::harmless;
 
@@ -18,10 +20,10 @@ pub(super) struct Skew {
 const OWN: &str = env!("CARGO_PKG_VERSION");
 
 /// All that is found.
-pub(super) fn skews(connection: &Connection) -> rusqlite::Result<Vec<Skew>> {
-    let holders =
-        texts(connection, "SELECT DISTINCT holder FROM main.litepost_cursor WHERE owner IS NOT NULL ORDER BY 1")?;
-    let makers = texts(connection, "SELECT DISTINCT applied_by FROM main.litepost_schema ORDER BY 1")?;
+pub(super) fn skews(snapshot: &dyn Snapshot) -> Result<Vec<Skew>, StoreError> {
+    let held = snapshot.cursors()?.into_iter().filter(|lane| lane.owner.is_some());
+    let holders: BTreeSet<String> = held.filter_map(|lane| lane.holder).collect();
+    let makers = snapshot.schema_authors()?;
     let mut relays: Vec<Skew> = Vec::new();
     for skew in holders.iter().filter(|holder| !holder_is_gone(holder)).filter_map(|holder| relay(holder)) {
         // A relay that holds many lanes is one.
@@ -30,12 +32,6 @@ pub(super) fn skews(connection: &Connection) -> rusqlite::Result<Vec<Skew>> {
         }
     }
     Ok(relays.into_iter().chain(makers.iter().filter_map(|maker| made(maker))).collect())
-}
-
-fn texts(connection: &Connection, sql: &str) -> rusqlite::Result<Vec<String>> {
-    let found: Vec<Option<String>> =
-        connection.prepare(sql)?.query_map([], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
-    Ok(found.into_iter().flatten().collect())
 }
 
 /// A relay of another version that has a lane.

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use litepost::operate::{Operator, Who};
 use litepost_relay::config::{App, Config, ConfigError, Purpose, Severity, one_line};
 use litepost_relay::relay::{RelayConfig, Reloaded, Reloader, SourceConfig};
+use litepost_store::operations::{Operator, Who};
 use litepost_web::Shown;
 use serde_json::{Value as Json, json};
 
@@ -190,7 +190,8 @@ fn record(file: &Path, detail: &Json) {
         return;
     }
     let who = Who { actor: "relay".into(), reason: None };
-    let recorded = Operator::open(file, who).and_then(|mut operator| operator.record(RELOAD, detail));
+    let recorded =
+        Operator::open(&*crate::store::open(file), who).and_then(|mut operator| operator.record(RELOAD, detail));
     if let Err(error) = recorded {
         tracing::warn!(file = %file.display(), %error, "cannot record the reload in the audit log");
     }
