@@ -16,14 +16,12 @@ pub(crate) mod unrouted;
 use std::ops::ControlFlow;
 
 use litepost_core::{Event, Seq};
-pub use litepost_store::aside::{Summary, UnroutedTopic};
 use rusqlite::{Connection, OptionalExtension as _, Row, ToSql, params};
 
 pub use self::handover::is_taking_over;
 pub use self::moved::{Predecessor, predecessors};
 pub use self::reroute::check_routing;
 use crate::error::{Doing as _, StoreError};
-use crate::snapshot::SqliteSnapshot;
 
 const DOING: &str = "reading set-aside events";
 
@@ -40,11 +38,6 @@ macro_rules! event_columns {
     };
 }
 pub(crate) use event_columns;
-
-/// Reads the summary in one snapshot.
-pub fn summary(connection: &Connection) -> Result<Summary, StoreError> {
-    litepost_store::aside::summary(&SqliteSnapshot::begin(connection)?)
-}
 
 /// A table expression with the log's columns that holds every stored event, whether in the log or set aside.
 pub fn all_events(connection: &Connection) -> Result<&'static str, StoreError> {

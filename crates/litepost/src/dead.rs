@@ -24,15 +24,6 @@ pub fn by_reason(connection: &Connection) -> Result<Vec<DeadCount>, StoreError> 
 
 /// One dead letter with its body; `None` if there is none with this id.
 pub fn show(connection: &Connection, dead_id: i64) -> Result<Option<DeadEvent>, StoreError> {
-    Ok(show_start(connection, dead_id, usize::MAX)?.map(|(letter, _)| letter))
-}
-
-/// Like [`show`], with at most the first `bytes_max` bytes of the payload. Also returns the payload's full size.
-pub fn show_start(
-    connection: &Connection,
-    dead_id: i64,
-    bytes_max: usize,
-) -> Result<Option<(DeadEvent, usize)>, StoreError> {
-    let found = SqliteSnapshot::begin(connection)?.dead_letter(dead_id, bytes_max)?;
-    Ok(found.map(|(letter, size)| (letter.map_payload(to_sqlite), size)))
+    let found = litepost_store::dead::show(&SqliteSnapshot::begin(connection)?, dead_id)?;
+    Ok(found.map(|letter| letter.map_payload(to_sqlite)))
 }

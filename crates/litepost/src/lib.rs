@@ -23,8 +23,6 @@ pub mod aside;
 #[cfg(feature = "rusqlite")]
 pub mod backup;
 #[cfg(feature = "rusqlite")]
-pub mod browse;
-#[cfg(feature = "rusqlite")]
 mod busy;
 #[cfg(feature = "rusqlite")]
 pub mod connection;

@@ -19,11 +19,6 @@ pub fn search(connection: &Connection, search: &Search) -> Result<Results, Store
 
 /// The event at `seq`; `None` if it is not stored.
 pub fn body(connection: &Connection, seq: Seq) -> Result<Option<Body>, StoreError> {
-    body_start(connection, seq, usize::MAX)
-}
-
-/// Like [`body`], with at most the first `bytes_max` bytes of the payload.
-pub fn body_start(connection: &Connection, seq: Seq, bytes_max: usize) -> Result<Option<Body>, StoreError> {
-    let found = litepost_store::search::body(&SqliteSnapshot::begin(connection)?, seq, bytes_max)?;
+    let found = litepost_store::search::body(&SqliteSnapshot::begin(connection)?, seq, usize::MAX)?;
     Ok(found.map(|body| body.map_payload(to_sqlite)))
 }

@@ -20,8 +20,3 @@ pub fn read(path: impl AsRef<Path>, now_wall: Millis) -> Result<FileStatus, Stor
 pub fn read_from(connection: &Connection, now_wall: Millis) -> Result<FileStatus, StoreError> {
     status::read(&SqliteSnapshot::begin_checked(connection)?, now_wall)
 }
-
-/// Each destination's name and [`DestinationStatus::pending`]. Cheaper than [`read_from`]: it reads no dead letters.
-pub fn pending(connection: &Connection) -> Result<Vec<(String, i64)>, StoreError> {
-    status::pending(&SqliteSnapshot::begin(connection)?)
-}

@@ -4,19 +4,18 @@
 
 mod operator;
 
-use litepost_core::{Seq, Split};
+use litepost_core::Seq;
 use litepost_store::admin::StateRead as _;
 use litepost_store::operations;
 pub use litepost_store::operations::{
     AuditEntry, DEFAULT_PATIENCE, Delivered, Forgotten, InOrder, Incarnated, Journey, LanesChanged, Lost, LostLane,
-    Moment, Moved, Outlook, Pause, Progress, Replayed, Resumed, Retried, RewindTo, Rewound, Scope, Selector, Who,
+    Moment, Moved, Pause, Progress, Replayed, Resumed, RewindTo, Rewound, Scope, Who,
 };
 use litepost_store::snapshot::CursorRead as _;
 use rusqlite::Connection;
 
 pub use self::operator::{NewBody, Operator};
 use crate::error::StoreError;
-use crate::lanes::Start;
 use crate::locate::Routing;
 use crate::snapshot::SqliteSnapshot;
 
@@ -52,11 +51,6 @@ pub fn audit_trail(
 /// The state and history of the event at `seq` at every destination. `routing` says what they take, as far as that is known.
 pub fn journeys(connection: &Connection, seq: Seq, routing: &[Routing]) -> Result<Vec<Journey>, StoreError> {
     operations::journeys(&SqliteSnapshot::begin(connection)?, seq, routing)
-}
-
-/// Predicts what happens to a destination that is configured with `split` and `start`.
-pub fn outlook(connection: &Connection, destination: &str, split: &Split, start: Start) -> Result<Outlook, StoreError> {
-    operations::outlook(&SqliteSnapshot::begin(connection)?, destination, split, start)
 }
 
 /// The destinations that keep a ledger, with the topics that they have delivered.

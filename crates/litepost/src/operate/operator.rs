@@ -10,9 +10,7 @@ use rusqlite::Connection;
 use rusqlite::types::Value;
 use serde_json::Value as Json;
 
-use super::{
-    Forgotten, InOrder, Incarnated, LanesChanged, Lost, Replayed, Resumed, Retried, RewindTo, Rewound, Scope, Who,
-};
+use super::{Forgotten, InOrder, Incarnated, LanesChanged, Lost, Replayed, Resumed, RewindTo, Rewound, Scope, Who};
 use crate::admin::SqliteAdmin;
 use crate::dead::{DeadFilter, DeadSummary};
 use crate::value::from_sqlite;
@@ -63,12 +61,6 @@ impl Operator {
         Self(self.0.until(is_cancelled))
     }
 
-    /// Calls `report` with the work done and the total during long operations.
-    #[must_use]
-    pub fn on_progress(self, report: impl Fn(i64, i64) + Send + 'static) -> Self {
-        Self(self.0.on_progress(report))
-    }
-
     /// Whether lanes that are not handed over in time are taken anyway.
     #[must_use]
     pub fn force(self, force: bool) -> Self {
@@ -102,21 +94,6 @@ impl Operator {
         self.0.resume(destination, scope)
     }
 
-    /// Makes the destination's blocked keys due now.
-    pub fn retry(&mut self, destination: &str) -> Result<Retried, StoreError> {
-        self.0.retry(destination)
-    }
-
-    /// Like [`Operator::retry`], but only for `key`, or for the key that the event at `seq` blocks.
-    pub fn retry_only(
-        &mut self,
-        destination: &str,
-        key: Option<&str>,
-        seq: Option<Seq>,
-    ) -> Result<Retried, StoreError> {
-        self.0.retry_only(destination, key, seq)
-    }
-
     /// Marks events to be skipped by a destination, and returns those that were not marked yet.
     pub fn skip(&mut self, destination: &str, seqs: &[Seq]) -> Result<Vec<Seq>, StoreError> {
         self.0.skip(destination, seqs)
@@ -125,17 +102,6 @@ impl Operator {
     /// Marks the pending events in `scope` that are stored now, up to `up_to` if given.
     pub fn skip_all(&mut self, destination: &str, scope: &Scope, up_to: Option<Seq>) -> Result<Vec<Seq>, StoreError> {
         self.0.skip_all(destination, scope, up_to)
-    }
-
-    /// As [`Operator::skip_all`], in constant memory: `each` receives every chunk once it is committed.
-    pub fn skip_each(
-        &mut self,
-        destination: &str,
-        scope: &Scope,
-        up_to: Option<Seq>,
-        each: impl FnMut(Vec<Seq>),
-    ) -> Result<(), StoreError> {
-        self.0.skip_each(destination, scope, up_to, each)
     }
 
     /// Accepts that the events missing from the log are lost, so that delivery continues.
@@ -148,24 +114,9 @@ impl Operator {
         self.0.replay(filter)
     }
 
-    /// As [`Operator::replay`], in constant memory: `each` receives every chunk once it is committed.
-    pub fn replay_each(
-        &mut self,
-        filter: &DeadFilter,
-        interval: Option<Duration>,
-        each: impl FnMut(Vec<Replayed>),
-    ) -> Result<(), StoreError> {
-        self.0.replay_each(filter, interval, each)
-    }
-
     /// Marks the selected dead letters as resolved, and keeps them.
     pub fn discard(&mut self, filter: &DeadFilter) -> Result<Vec<DeadSummary>, StoreError> {
         self.0.discard(filter)
-    }
-
-    /// As [`Operator::discard`], in constant memory: `each` receives every chunk once it is committed.
-    pub fn discard_each(&mut self, filter: &DeadFilter, each: impl FnMut(Vec<DeadSummary>)) -> Result<(), StoreError> {
-        self.0.discard_each(filter, each)
     }
 
     /// Deletes dead letters that are replayed or discarded and older than `older_than_ms`, at most `filter.limit`; returns how
@@ -220,22 +171,6 @@ impl Operator {
     /// for all destinations.
     pub fn fast_forward(&mut self, destination: Option<&str>, to: Option<Seq>) -> Result<Incarnated, StoreError> {
         self.0.fast_forward(destination, to)
-    }
-
-    /// Moves the cursor, blocked keys, dead letters, receipts and all other state of `from` to `to`, and returns the number of
-    /// rows.
-    pub fn begin_rename(&mut self, from: &str, to: &str) -> Result<usize, StoreError> {
-        self.0.begin_rename(from, to)
-    }
-
-    /// Ends a rename, so that delivery continues.
-    pub fn finish_rename(&mut self, from: &str, to: &str, state_kept: bool) -> Result<(), StoreError> {
-        self.0.finish_rename(from, to, state_kept)
-    }
-
-    /// Whether the audit trail lists this rename.
-    pub fn has_renamed(&self, from: &str, to: &str) -> Result<bool, StoreError> {
-        self.0.has_renamed(from, to)
     }
 
     /// Removes all state of a destination.

@@ -46,3 +46,48 @@ fn cut(start: Vec<u8>, size: usize, is_text: bool) -> (Value, usize) {
     let is_cut = start.len() < size;
     (if is_text { Value::from_text(start, is_cut) } else { Value::Blob(start) }, size)
 }
+
+#[cfg(test)]
+mod tests {
+    use litepost_core::Seq;
+    use litepost_store::snapshot::DeadRead as _;
+    use litepost_store::{Value, search};
+    use rusqlite::Connection;
+    use rusqlite::limits::Limit;
+
+    use crate::snapshot::SqliteSnapshot;
+
+    /// Event 1 and dead letter 1 are 10,000 times `é`; event 2 is 20,000 zero bytes.
+    fn large_payloads(pragmas: &str) -> (tempfile::TempDir, Connection) {
+        let folder = tempfile::tempdir().unwrap();
+        let mut db = Connection::open(folder.path().join("shop.db")).unwrap();
+        db.execute_batch(pragmas).unwrap();
+        crate::schema::migrate(&mut db).unwrap();
+        db.execute_batch(
+            "INSERT INTO litepost_outbox (topic, payload) VALUES ('t', replace(hex(zeroblob(5000)), '0', 'é')), ('t', zeroblob(20000));
+             INSERT INTO litepost_dead (destination, lane, reason, attempts, dead_at, seq, id, topic, type, payload, created_at)
+               SELECT 'a.x', 0, 'permanent', 1, 1, seq, id, topic, type, payload, 0 FROM litepost_outbox WHERE seq = 1",
+        )
+        .unwrap();
+        (folder, db)
+    }
+
+    #[test]
+    fn the_start_is_read_without_loading_the_payload() {
+        let (_folder, db) = large_payloads("");
+        let snapshot = SqliteSnapshot::begin_checked(&db).unwrap();
+        db.set_limit(Limit::SQLITE_LIMIT_LENGTH, 10_000).unwrap();
+        assert!(search::body(&snapshot, Seq(1), usize::MAX).is_err(), "the limit must prevent loading it");
+        let start = |seq| search::body(&snapshot, Seq(seq), 5).unwrap().unwrap().payload;
+        assert_eq!([start(1), start(2)], [Value::Text("éé".into()), Value::Blob(vec![0; 5])]);
+        let (letter, size) = snapshot.dead_letter(1, 5).unwrap().unwrap();
+        assert_eq!((letter.payload, size), (Value::Text("éé".into()), 20_000));
+    }
+
+    #[test]
+    fn the_start_of_utf16_text_is_returned_as_utf8() {
+        let (_folder, db) = large_payloads("PRAGMA encoding = 'UTF-16le'");
+        let start = search::body(&SqliteSnapshot::begin(&db).unwrap(), Seq(1), 5).unwrap().unwrap();
+        assert_eq!(start.payload, Value::Text("éé".into()));
+    }
+}
