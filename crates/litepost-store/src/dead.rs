@@ -41,13 +41,13 @@ pub struct DeadSummary {
     pub kind: String,
 }
 
-/// A dead letter with its body. `P` is the type of the payload.
+/// A dead letter with its body.
 #[derive(Clone, Debug, PartialEq)]
-pub struct DeadEvent<P = Value> {
+pub struct DeadEvent {
     /// Everything but the body.
     pub summary: DeadSummary,
     /// The payload as it was stored in the log.
-    pub payload: P,
+    pub payload: Value,
     /// A JSON object as text.
     pub headers: Option<String>,
     /// The aggregate's version.
@@ -62,16 +62,6 @@ pub struct DeadEvent<P = Value> {
     pub deliver_after: Option<Millis>,
     /// The time from which the event is no longer delivered.
     pub expires_at: Option<Millis>,
-}
-
-impl<P> DeadEvent<P> {
-    /// Converts the payload.
-    pub fn map_payload<Q>(self, convert: impl FnOnce(P) -> Q) -> DeadEvent<Q> {
-        let Self { summary, payload, headers, version, source, created_at, dedup_key, deliver_after, expires_at } =
-            self;
-        let payload = convert(payload);
-        DeadEvent { summary, payload, headers, version, source, created_at, dedup_key, deliver_after, expires_at }
-    }
 }
 
 /// Selects the dead letters that meet every given condition.

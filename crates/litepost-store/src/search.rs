@@ -63,13 +63,13 @@ pub struct Results {
     pub next_before: Option<Seq>,
 }
 
-/// An event with its body. `P` is the type of the payload.
+/// An event with its body.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Body<P = Value> {
+pub struct Body {
     /// Everything but the body.
     pub event: Found,
     /// The payload as it is stored.
-    pub payload: P,
+    pub payload: Value,
     /// A JSON object as text.
     pub headers: Option<String>,
     /// The aggregate's version.
@@ -80,14 +80,6 @@ pub struct Body<P = Value> {
     pub deliver_after: Option<Millis>,
     /// The time from which the event is no longer delivered.
     pub expires_at: Option<Millis>,
-}
-
-impl<P> Body<P> {
-    /// Converts the payload.
-    pub fn map_payload<Q>(self, convert: impl FnOnce(P) -> Q) -> Body<Q> {
-        let Self { event, payload, headers, version, source, deliver_after, expires_at } = self;
-        Body { event, payload: convert(payload), headers, version, source, deliver_after, expires_at }
-    }
 }
 
 /// Reads the stored events backwards from `search.before`, or from the newest one.

@@ -1,5 +1,6 @@
 //! Reads the dead letters of a SQLite outbox.
 
+use litepost_core::Millis;
 pub use litepost_store::dead::{DeadCount, DeadFilter, DeadSummary};
 use litepost_store::snapshot::DeadRead as _;
 use rusqlite::Connection;
@@ -10,7 +11,54 @@ use crate::snapshot::SqliteSnapshot;
 use crate::value::to_sqlite;
 
 /// A dead letter with its body.
-pub type DeadEvent = litepost_store::dead::DeadEvent<Value>;
+#[derive(Clone, Debug, PartialEq)]
+pub struct DeadEvent {
+    /// Everything but the body.
+    pub summary: DeadSummary,
+    /// The payload as it was stored in the log.
+    pub payload: Value,
+    /// A JSON object as text.
+    pub headers: Option<String>,
+    /// The aggregate's version.
+    pub version: Option<i64>,
+    /// The program that wrote the event.
+    pub source: Option<String>,
+    /// When the event was written.
+    pub created_at: Millis,
+    /// The deduplication key.
+    pub dedup_key: Option<String>,
+    /// The earliest time of delivery.
+    pub deliver_after: Option<Millis>,
+    /// The time from which the event is no longer delivered.
+    pub expires_at: Option<Millis>,
+}
+
+impl DeadEvent {
+    fn of(stored: litepost_store::dead::DeadEvent) -> Self {
+        let litepost_store::dead::DeadEvent {
+            summary,
+            payload,
+            headers,
+            version,
+            source,
+            created_at,
+            dedup_key,
+            deliver_after,
+            expires_at,
+        } = stored;
+        Self {
+            summary,
+            payload: to_sqlite(payload),
+            headers,
+            version,
+            source,
+            created_at,
+            dedup_key,
+            deliver_after,
+            expires_at,
+        }
+    }
+}
 
 /// The dead letters that `filter` selects.
 pub fn list(connection: &Connection, filter: &DeadFilter) -> Result<Vec<DeadSummary>, StoreError> {
@@ -25,5 +73,5 @@ pub fn by_reason(connection: &Connection) -> Result<Vec<DeadCount>, StoreError> 
 /// One dead letter with its body; `None` if there is none with this id.
 pub fn show(connection: &Connection, dead_id: i64) -> Result<Option<DeadEvent>, StoreError> {
     let found = litepost_store::dead::show(&SqliteSnapshot::begin(connection)?, dead_id)?;
-    Ok(found.map(|letter| letter.map_payload(to_sqlite)))
+    Ok(found.map(|letter| DeadEvent::of(letter)))
 }

@@ -1,6 +1,6 @@
 //! Finds events in a SQLite outbox by id, key, topic, type or time. Read-only.
 
-use litepost_core::Seq;
+use litepost_core::{Millis, Seq};
 pub use litepost_store::search::{Found, Results, Search};
 use rusqlite::Connection;
 use rusqlite::types::Value;
@@ -10,7 +10,31 @@ use crate::snapshot::SqliteSnapshot;
 use crate::value::to_sqlite;
 
 /// An event with its body.
-pub type Body = litepost_store::search::Body<Value>;
+#[derive(Clone, Debug, PartialEq)]
+pub struct Body {
+    /// Everything but the body.
+    pub event: Found,
+    /// The payload as it is stored.
+    pub payload: Value,
+    /// A JSON object as text.
+    pub headers: Option<String>,
+    /// The aggregate's version.
+    pub version: Option<i64>,
+    /// The program that wrote the event.
+    pub source: Option<String>,
+    /// The earliest time of delivery.
+    pub deliver_after: Option<Millis>,
+    /// The time from which the event is no longer delivered.
+    pub expires_at: Option<Millis>,
+}
+
+impl Body {
+    fn of(stored: litepost_store::search::Body) -> Self {
+        let litepost_store::search::Body { event, payload, headers, version, source, deliver_after, expires_at } =
+            stored;
+        Self { event, payload: to_sqlite(payload), headers, version, source, deliver_after, expires_at }
+    }
+}
 
 /// Reads the stored events backwards from `search.before`, or from the newest one.
 pub fn search(connection: &Connection, search: &Search) -> Result<Results, StoreError> {
@@ -20,5 +44,5 @@ pub fn search(connection: &Connection, search: &Search) -> Result<Results, Store
 /// The event at `seq`; `None` if it is not stored.
 pub fn body(connection: &Connection, seq: Seq) -> Result<Option<Body>, StoreError> {
     let found = litepost_store::search::body(&SqliteSnapshot::begin(connection)?, seq, usize::MAX)?;
-    Ok(found.map(|body| body.map_payload(to_sqlite)))
+    Ok(found.map(Body::of))
 }
