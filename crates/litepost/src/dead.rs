@@ -73,5 +73,5 @@ pub fn by_reason(connection: &Connection) -> Result<Vec<DeadCount>, StoreError> 
 /// One dead letter with its body; `None` if there is none with this id.
 pub fn show(connection: &Connection, dead_id: i64) -> Result<Option<DeadEvent>, StoreError> {
     let found = litepost_store::dead::show(&SqliteSnapshot::begin(connection)?, dead_id)?;
-    Ok(found.map(|letter| DeadEvent::of(letter)))
+    Ok(found.map(DeadEvent::of))
 }
