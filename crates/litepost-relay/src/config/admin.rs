@@ -4,17 +4,11 @@
 
 use std::net::SocketAddr;
 
-use secrecy::{ExposeSecret as _, SecretString};
-use serde_json::json;
-
+use super::admin_values::{Address, Token};
 use super::keys::{AdminKeys, Given};
 use super::problem::Problem;
-use super::reader::{Entry, Node, Value};
+use super::reader::Entry;
 use super::spec;
-use super::values::{Kind, expected};
-
-/// A shorter token could be guessed.
-const TOKEN_CHARACTERS_MIN: usize = 16;
 
 /// What `[admin]` says.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -70,66 +64,6 @@ pub(crate) fn read(entry: &Entry, problems: &mut Vec<Problem>) -> Admin {
         Some(_) => {}
     }
     admin
-}
-
-/// An address and a port.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Address(pub SocketAddr);
-
-impl Kind for Address {
-    fn read(node: &Node) -> Result<Self, String> {
-        match &node.value {
-            Value::Text(text) => text.parse().map(Self).or_else(|_| expected(&Self::describe(), node)),
-            _ => expected(&Self::describe(), node),
-        }
-    }
-    fn schema() -> serde_json::Value {
-        json!({"type": "string", "minLength": 1})
-    }
-    fn describe() -> String {
-        "an address and a port, such as \"127.0.0.1:8765\" or \"[::1]:8765\"".into()
-    }
-}
-
-/// The token of `[admin]`.
-#[derive(Clone, Debug)]
-pub struct Token(SecretString);
-
-impl Token {
-    /// The token, for who compares it.
-    #[must_use]
-    pub fn expose(&self) -> &str {
-        self.0.expose_secret()
-    }
-}
-
-/// Whether a reload has another one; not for judging what a client sends.
-impl PartialEq for Token {
-    fn eq(&self, other: &Self) -> bool {
-        self.expose() == other.expose()
-    }
-}
-
-impl Kind for Token {
-    fn read(node: &Node) -> Result<Self, String> {
-        // Whatever stands there may be a secret: no message repeats it.
-        match &node.value {
-            Value::Text(text) if text.chars().count() >= TOKEN_CHARACTERS_MIN && !text.contains(char::is_control) => {
-                Ok(Self(text.clone().into()))
-            }
-            Value::Text(_) => Err(format!(
-                "expected a token of at least {TOKEN_CHARACTERS_MIN} characters; generate one with `openssl rand -hex \
-                 32`"
-            )),
-            _ => Err("expected a string".into()),
-        }
-    }
-    fn schema() -> serde_json::Value {
-        json!({"type": "string", "minLength": 1})
-    }
-    fn describe() -> String {
-        format!("a string of at least {TOKEN_CHARACTERS_MIN} characters")
-    }
 }
 
 #[cfg(test)]

@@ -7,13 +7,12 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-use super::keys::{Given, Scope};
+use super::keys::{Delivery, Given, Scope};
 use super::policy::FilePolicy;
-use super::problem::{Problem, Span};
+use super::problem::{Problem, Span, quoted};
 use super::reader::{Value, nearest};
-use super::resolve::file_keys;
 use super::spec::{AppSpec, TargetSpec};
-use super::values::{InjectOutboxSeq, quoted};
+use super::values::InjectOutboxSeq;
 use litepost::location::database_path;
 use litepost::location::{Pattern, real};
 
@@ -324,4 +323,13 @@ pub(crate) fn files_in(folder: &Path) -> Vec<String> {
         .collect();
     names.sort();
     names
+}
+
+/// The keys of a level that belong to the outbox file.
+fn file_keys(keys: &Delivery) -> Vec<(&'static str, String, Option<Span>)> {
+    keys.given()
+        .into_iter()
+        .filter(|(_, scope, ..)| *scope == Scope::File)
+        .map(|(name, _, key, span)| (name, key.to_owned(), span))
+        .collect()
 }

@@ -4,34 +4,21 @@
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::path::Path;
 use std::sync::Arc;
 
+use super::build_context::BuildContext;
 use super::interpolate::mask;
 use super::keys::Delivery;
 use super::masked;
 use super::policy;
-use super::problem::{Problem, Span};
+use super::problem::{Problem, Span, quoted};
 use super::reader::{Entry, nearest, table_of};
 use super::rotation;
 use super::spec::{AppSpec, TargetSpec};
-use super::values::quoted;
 use super::words::Dedupe;
 use super::writer;
 use crate::sink::{SinkConfigError, SinkFactory, SinkSettings, SinkType};
 use crate::sinks;
-
-/// What building a destination needs beside its own keys.
-pub(crate) struct BuildContext<'a> {
-    /// Folder of the configuration file.
-    pub(crate) folder: &'a Path,
-    /// What must not stand in a message.
-    pub(crate) masks: &'a [(String, String)],
-    /// Do not look at `connection`: its variables are not resolved.
-    pub(crate) skip: bool,
-    /// The variables that a `writer_class` gets beside the relay's own environment.
-    pub(crate) environment: &'a BTreeMap<String, String>,
-}
 
 /// The sink type a target names.
 pub(crate) fn kind(target: &TargetSpec, problems: &mut Vec<Problem>) -> Option<&'static SinkType> {

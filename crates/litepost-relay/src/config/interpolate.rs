@@ -3,9 +3,8 @@
 //! Called by the reader for every string of the file. Invariant: a value that was resolved is remembered, so that no
 //! message ever shows it.
 
-use super::masked::REFERENCES;
 use super::problem::{Problem, Span};
-use super::secrets;
+use super::secrets::{self, REFERENCES, is_secret};
 use super::variables::Variables;
 
 /// What resolving needs, and what it has resolved so far.
@@ -93,12 +92,6 @@ fn closing(text: &str) -> Option<usize> {
         *c == '}' && open == 0
     });
     matching.map(|(at, _)| at).or_else(|| text.find('}'))
-}
-
-/// Whether the last key of `path` names a secret.
-pub(super) fn is_secret(path: &str) -> bool {
-    let last = path.rsplit('.').next().unwrap_or(path).to_lowercase();
-    ["token", "password", "passphrase", "secret"].iter().any(|word| last.contains(word))
 }
 
 /// Resolves what stands between the braces.

@@ -6,7 +6,7 @@
 use litepost_core::Ordering;
 use litepost_core::pipeline::OnDead;
 
-use super::admin::{Address, Token};
+use super::admin_values::{Address, Token};
 use super::problem::{Problem, Span};
 use super::reader::{Entry, join};
 use super::values::{

@@ -10,9 +10,9 @@ use super::interpolate::{Resolver, mask};
 use super::problem::{ConfigError, FINDINGS_MAX, Problem, Severity, Source, folder_of};
 use super::reader::{self, Node};
 use super::resolve::{self, App, OutboxFile};
-use super::spec;
 use super::values::{Bytes, Kind as _, show_bytes};
 use super::variables::Variables;
+use super::{masked, spec};
 
 /// The names that are looked for, in this order.
 pub const FILE_NAMES: [&str; 2] = ["litepost.toml", "outbox.toml"];
@@ -118,6 +118,14 @@ impl Config {
     #[must_use]
     pub fn files(&self) -> Vec<OutboxFile> {
         self.apps.iter().flat_map(App::files).collect()
+    }
+
+    /// The configuration with connections masked, as TOML.
+    #[must_use]
+    pub fn masked(&self) -> String {
+        // The text has been parsed before. Comments are dropped, because they may contain secrets too.
+        let Ok(table) = self.source.text.parse::<toml::Table>() else { return String::new() };
+        toml::to_string_pretty(&masked::table(&table)).unwrap_or_default()
     }
 }
 

@@ -7,28 +7,15 @@
 use toml::de::{DeTable, DeValue};
 use toml::{Table, Value};
 
-use super::interpolate::is_secret;
-use super::load::Config;
 use super::problem::{Source, Span};
 use super::reader::{self, Entry};
+use super::secrets::{REFERENCES, is_secret};
 
 const HIDDEN: &str = "***";
 /// Tables of a connection in which any text may be a secret.
 const SECRET_TABLES: [&str; 5] = ["headers", "env", "options", "settings", "keys"];
 /// Keys in them whose texts are words of a list, and would only be missing in what is said about them.
 const WORDS: [&str; 3] = ["security.protocol", "sasl.mechanism", "sasl.mechanisms"];
-/// Texts that say where a secret is, and are none.
-pub(super) const REFERENCES: [&str; 3] = ["file:", "cmd:", "credential:"];
-
-impl Config {
-    /// The configuration with connections masked, as TOML.
-    #[must_use]
-    pub fn masked(&self) -> String {
-        // The text was read as TOML before; comments are not kept, they may hold a secret as well.
-        let Ok(table) = self.source.text.parse::<Table>() else { return String::new() };
-        toml::to_string_pretty(&self::table(&table)).unwrap_or_default()
-    }
-}
 
 /// A table without texts of connections and without the token of `[admin]`.
 pub(super) fn table(table: &Table) -> Table {
@@ -192,7 +179,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::config::Purpose;
+    use crate::config::{Config, Purpose};
 
     const TEXT: &str = r#"
 # the password is hunter2

@@ -6,7 +6,9 @@
 //! One rule of inheritance: a key may stand at table, target or app level, and the nearest wins.
 
 mod admin;
+mod admin_values;
 mod build;
+mod build_context;
 mod checks;
 mod connection;
 mod deliver;
@@ -24,6 +26,7 @@ mod reference;
 mod resolve;
 mod rotation;
 mod schema;
+mod secret_source;
 mod secrets;
 mod spec;
 mod tenant;
@@ -32,7 +35,8 @@ mod variables;
 mod words;
 mod writer;
 
-pub use admin::{Address, Admin, Token};
+pub use admin::Admin;
+pub use admin_values::{Address, Token};
 pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, RetryBuilder, TableBuilder, TargetBuilder};
 pub use keys::{
     AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, LimitOptions, RetryOptions, SetKey, SinkOptions,

@@ -10,6 +10,16 @@ use std::path::{Path, PathBuf};
 /// Nobody reads more findings than this.
 pub(crate) const FINDINGS_MAX: usize = 200;
 
+/// `text` in quotes for a message, shortened if it is long.
+pub(crate) fn quoted(text: &str) -> String {
+    const LONGEST: usize = 60;
+    if text.chars().count() <= LONGEST {
+        return format!("{text:?}");
+    }
+    let head: String = text.chars().take(LONGEST).collect();
+    format!("{head:?}… ({} bytes)", text.len())
+}
+
 /// A place in the file, in bytes.
 pub type Span = Range<usize>;
 

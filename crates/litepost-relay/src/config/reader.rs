@@ -8,8 +8,8 @@ use std::sync::Arc;
 use toml::de::{DeTable, DeValue};
 
 use super::interpolate::{Resolver, resolve_text};
-use super::problem::{Problem, Span};
-use super::rotation::Reference;
+use super::problem::{Problem, Span, quoted};
+use super::secret_source::Reference;
 
 /// A value and where it stands.
 #[derive(Clone, Debug)]
@@ -100,7 +100,7 @@ pub(crate) fn parse(text: &str, resolver: &mut Resolver<'_>, problems: &mut Vec<
             last_duplicate = Some(at);
             let key = span.clone().and_then(|span| text.get(span)).unwrap_or_default();
             problems.push(
-                Problem::error("", format!("duplicate key {}", super::values::quoted(key)))
+                Problem::error("", format!("duplicate key {}", quoted(key)))
                     .at(span)
                     .label("already defined")
                     .hint("define each key and table only once"),
@@ -207,7 +207,7 @@ impl Convert<'_, '_> {
 /// `app.shop` and `sink` make `app.shop.sink`; a key that is no bare word is quoted.
 pub(crate) fn join(path: &str, key: &str) -> String {
     let bare = !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-');
-    let key = if bare { key.to_owned() } else { super::values::quoted(key) };
+    let key = if bare { key.to_owned() } else { quoted(key) };
     if path.is_empty() { key } else { format!("{path}.{key}") }
 }
 

@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::build_context::BuildContext;
 use super::checks;
-use super::connection::{self, BuildContext};
-use super::keys::{Delivery, RetryKeys, Scope};
+use super::connection;
+use super::keys::{Delivery, RetryKeys};
 use super::policy::{self, FilePolicy, Policy};
 use super::problem::Problem;
 use super::spec::{AppSpec, Level, TargetSpec};
@@ -429,13 +430,4 @@ impl Destination {
         litepost_core::HeaderFilter::parse(self.headers.iter().map(|(name, pattern)| (name, pattern)))
             .unwrap_or_default()
     }
-}
-
-/// The keys of a level that belong to the outbox file.
-pub(crate) fn file_keys(keys: &Delivery) -> Vec<(&'static str, String, Option<super::problem::Span>)> {
-    keys.given()
-        .into_iter()
-        .filter(|(_, scope, ..)| *scope == Scope::File)
-        .map(|(name, _, key, span)| (name, key.to_owned(), span))
-        .collect()
 }

@@ -9,9 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures_util::future::BoxFuture;
 use litepost_core::{Applied, Millis, Outcome, Seq, Unavailable, UnavailableKind};
 
-use super::interpolate::{Resolver, resolve_text};
 use super::reader::{Entry, Node, Value, table_of};
-use super::variables::Variables;
+use super::secret_source::Reference;
 use crate::clock;
 use crate::inspect::Finding;
 use crate::sink::{Batch, LedgerOf, LedgerRow, Sink, SinkContext, SinkFactory, SinkSettings, SinkType};
@@ -20,34 +19,6 @@ use crate::sink::{Batch, LedgerOf, LedgerRow, Sink, SinkContext, SinkFactory, Si
 const AFTER_DENIAL_MS: i64 = 1_000;
 /// The same after any other failure. A command may be slow, or billed by the call.
 const AFTER_FAILURE_MS: i64 = 30_000;
-
-/// A string as the configuration has it, with what is needed to resolve it again.
-#[derive(Debug)]
-pub(crate) struct Reference {
-    text: String,
-    path: String,
-    variables: Variables,
-}
-
-impl Reference {
-    /// `None` unless resolving `text` has read a file or run a command. It added the masks from `first_mask` on.
-    pub(super) fn of(text: &str, path: &str, resolver: &Resolver<'_>, first_mask: usize) -> Option<Arc<Self>> {
-        let is_external = |shown: &str| {
-            shown.strip_prefix("${").is_some_and(|rest| super::masked::REFERENCES.iter().any(|w| rest.starts_with(w)))
-        };
-        let external = resolver.masks.iter().skip(first_mask).any(|(_, shown)| is_external(shown));
-        external.then(|| Arc::new(Self { text: text.into(), path: path.into(), variables: resolver.variables.clone() }))
-    }
-
-    fn resolve(&self, settings: &SinkSettings) -> Result<String, String> {
-        let (variables, folder) = (&mut self.variables.clone(), &*settings.base_dir);
-        let mut resolver = Resolver { variables, folder, skip_connections: false, masks: Vec::new() };
-        match resolve_text(&self.text, &self.path, true, &mut resolver) {
-            Ok((text, _)) => Ok(text),
-            Err(fault) => Err(fault.into_problem(&self.path, 0..0).message),
-        }
-    }
-}
 
 /// The strings of `entries` that come from files and commands.
 fn references(entries: &mut [Entry]) -> Vec<(&Reference, &mut String)> {
@@ -141,7 +112,7 @@ impl Secrets {
     fn remake(&self, settings: &mut SinkSettings) -> Result<Option<Arc<dyn SinkFactory>>, String> {
         let mut entries = self.entries.clone();
         for (reference, text) in references(&mut entries) {
-            *text = reference.resolve(settings)?;
+            *text = reference.resolve(&settings.base_dir)?;
         }
         let connection = table_of(&entries);
         if connection == settings.connection {

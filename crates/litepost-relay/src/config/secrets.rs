@@ -8,6 +8,9 @@ use std::process::Stdio;
 use std::sync::mpsc;
 use std::time::Duration;
 
+/// Prefixes of strings that name the source of a secret instead of containing it.
+pub(super) const REFERENCES: [&str; 3] = ["file:", "cmd:", "credential:"];
+
 /// No secret is larger; a path to a log or a device is a slip.
 const BYTES_MAX: u64 = 1 << 20;
 /// A password manager that asks a person something never answers a service.
@@ -86,6 +89,12 @@ fn text(bytes: Vec<u8>) -> Result<String, &'static str> {
         return Err("is empty");
     }
     Ok(text)
+}
+
+/// Whether the last key of `path` names a secret.
+pub(super) fn is_secret(path: &str) -> bool {
+    let last = path.rsplit('.').next().unwrap_or(path).to_lowercase();
+    ["token", "password", "passphrase", "secret"].iter().any(|word| last.contains(word))
 }
 
 #[cfg(test)]

@@ -5,9 +5,9 @@
 use std::collections::HashMap;
 
 use super::keys::{AppKeys, Delivery, EventsTableKeys, Given, KeySpec, LimitKeys, RetryKeys, SinkKeys, UnroutedKeys};
-use super::problem::{FINDINGS_MAX, Problem, Span};
+use super::problem::{FINDINGS_MAX, Problem, Span, quoted};
 use super::reader::{Entry, Node, Value, join, nearest};
-use super::values::{self, Kind as _, quoted};
+use super::values::{self, Kind as _};
 
 /// `[app.NAME]`.
 #[derive(Clone, Debug, Default)]

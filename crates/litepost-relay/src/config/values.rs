@@ -5,6 +5,7 @@
 
 use serde_json::json;
 
+use super::problem::quoted;
 use super::reader::{Node, Value};
 use crate::parse;
 
@@ -30,16 +31,6 @@ pub(crate) fn found(node: &Node) -> String {
         Value::Array(_) => "a list".into(),
         Value::Table(_) => "a table".into(),
     }
-}
-
-/// Text in quotes, shortened: a message is no place for a megabyte.
-pub(crate) fn quoted(text: &str) -> String {
-    const LONGEST: usize = 60;
-    if text.chars().count() <= LONGEST {
-        return format!("{text:?}");
-    }
-    let head: String = text.chars().take(LONGEST).collect();
-    format!("{head:?}… ({} bytes)", text.len())
 }
 
 /// The answer for a value of the wrong kind.

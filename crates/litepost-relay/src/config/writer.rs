@@ -2,7 +2,7 @@
 //!
 //! Called by `connection.rs`. Invariant: afterwards every table says whether its rows carry `outbox_seq`.
 
-use super::connection::BuildContext;
+use super::build_context::BuildContext;
 use super::keys::Delivery;
 use super::problem::Problem;
 use super::spec::{AppSpec, TargetSpec};

@@ -1,0 +1,16 @@
+//! The inputs for building a destination, apart from its own keys.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+/// The context of the configuration in which a destination is built.
+pub(crate) struct BuildContext<'a> {
+    /// Directory of the configuration file.
+    pub(crate) folder: &'a Path,
+    /// Values that must not appear in messages, with their replacements.
+    pub(crate) masks: &'a [(String, String)],
+    /// Ignore `connection`: its variables are not resolved.
+    pub(crate) skip: bool,
+    /// The variables that a `writer_class` gets in addition to the relay's own environment.
+    pub(crate) environment: &'a BTreeMap<String, String>,
+}

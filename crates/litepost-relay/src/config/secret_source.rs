@@ -1,0 +1,36 @@
+//! A configuration string whose value came from a file, a command or a credential, and can be resolved again.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::interpolate::{Resolver, resolve_text};
+use super::secrets::REFERENCES;
+use super::variables::Variables;
+
+/// The unresolved string, with what is needed to resolve it.
+#[derive(Debug)]
+pub(crate) struct Reference {
+    text: String,
+    path: String,
+    variables: Variables,
+}
+
+impl Reference {
+    /// `None` unless resolving `text` has read a file or run a command. It added the masks from `first_mask` on.
+    pub(super) fn of(text: &str, path: &str, resolver: &Resolver<'_>, first_mask: usize) -> Option<Arc<Self>> {
+        let is_external =
+            |shown: &str| shown.strip_prefix("${").is_some_and(|rest| REFERENCES.iter().any(|w| rest.starts_with(w)));
+        let external = resolver.masks.iter().skip(first_mask).any(|(_, shown)| is_external(shown));
+        external.then(|| Arc::new(Self { text: text.into(), path: path.into(), variables: resolver.variables.clone() }))
+    }
+
+    /// The current value. Paths are relative to `folder`.
+    pub(super) fn resolve(&self, folder: &Path) -> Result<String, String> {
+        let variables = &mut self.variables.clone();
+        let mut resolver = Resolver { variables, folder, skip_connections: false, masks: Vec::new() };
+        match resolve_text(&self.text, &self.path, true, &mut resolver) {
+            Ok((text, _)) => Ok(text),
+            Err(fault) => Err(fault.into_problem(&self.path, 0..0).message),
+        }
+    }
+}
