@@ -7,6 +7,7 @@ pub mod relay;
 pub mod remote;
 pub mod rename;
 mod supervised;
+mod wiring;
 
 use litepost_engine::clock;
 pub use litepost_engine::inspect;

@@ -3,6 +3,8 @@
 //! Called by `litepost run` and by programs that embed a relay. Invariant: every key that concerns delivery arrives
 //! here; one that cannot be honoured was refused when the configuration was read.
 
+mod tenant;
+
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,11 +14,8 @@ use litepost::limits::ByteLimit;
 use litepost::locate::Routing;
 use litepost_core::{PipelineConfig, Split, TopicFilter};
 
-use super::load::Config;
-use super::policy::{self, Policy};
-use super::resolve::{Destination, OutboxFile};
-use super::tenant::ForTenant;
-use super::words::Start;
+use self::tenant::ForTenant;
+use crate::config::{self, Config, Destination, OutboxFile, Policy, Start};
 use crate::relay::{self, DestinationConfig, RelayConfig, SourceConfig};
 use crate::rename::Detector;
 use crate::sink::SinkFactory;
@@ -158,7 +157,7 @@ fn factory(config: &Config, file: &OutboxFile, destination: &Destination) -> Arc
     Arc::new(Supervised { inner, outbox: file.path.clone(), renames: Detector::new(config, file, destination), others })
 }
 
-fn pace(pace: policy::Pace) -> relay::Pace {
+fn pace(pace: config::Pace) -> relay::Pace {
     relay::Pace {
         rest: milliseconds(pace.rest_ms),
         rest_from: pace.rest_from,
