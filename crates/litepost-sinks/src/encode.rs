@@ -16,7 +16,7 @@ use litepost_core::{Event, Millis, header_text};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::message;
+use super::media_type::{is_json, media_type};
 
 /// Output format of an event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
@@ -87,7 +87,7 @@ fn push_cloudevent(out: &mut Vec<u8>, event: &Event, origin: &str) {
     }
     if event.payload.as_str().is_some() {
         // (Structured CloudEvents are UTF-8 as JSON is: a charset would say nothing.)
-        let media_type = message::media_type(event);
+        let media_type = media_type(event);
         push_field(out, "datacontenttype", media_type.split(';').next().unwrap_or(media_type));
     }
     push_payload(out, event, "data", "data_base64");
@@ -170,11 +170,6 @@ fn parsed_headers(event: &Event) -> BTreeMap<String, &RawValue> {
 /// RFC 3339 in UTC; `None` beyond the years that have such a form.
 pub(crate) fn rfc3339(at: Millis) -> Option<String> {
     jiff::Timestamp::from_millisecond(at.0).ok().map(|t| t.to_string())
-}
-
-/// Whether `text` is one JSON value.
-pub(crate) fn is_json(text: &str) -> bool {
-    serde_json::from_str::<&RawValue>(text).is_ok()
 }
 
 fn push_payload(out: &mut Vec<u8>, event: &Event, name: &str, base64_name: &str) {

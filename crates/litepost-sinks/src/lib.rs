@@ -24,6 +24,7 @@ mod http;
 mod kafka;
 mod ledger;
 mod lines;
+mod media_type;
 #[allow(dead_code, reason = "parts are used by the brokers' sinks only, each behind its feature")]
 mod message;
 #[cfg(feature = "mqtt")]

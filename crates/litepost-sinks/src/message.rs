@@ -17,6 +17,7 @@ use serde::Deserialize;
 
 use super::compress::Compression;
 use super::encode::{self, Format};
+use super::media_type::media_type;
 use super::template::{Otherwise, Rules, Template};
 use crate::sink::SinkConfigError;
 
@@ -263,15 +264,6 @@ fn push_columns<'a>(headers: &mut Vec<Header<'a>>, event: &'a Event) {
     }
     if let Some(source) = &event.source {
         headers.push(("litepost-source".into(), Cow::Borrowed(source)));
-    }
-}
-
-pub(crate) fn media_type(event: &Event) -> &'static str {
-    match event.payload.as_str() {
-        Some(text) if encode::is_json(text) => "application/json",
-        Some(_) if super::payload::is_sealed(event) => super::payload::SEALED_TYPE,
-        Some(_) => "text/plain; charset=utf-8",
-        None => "application/octet-stream",
     }
 }
 

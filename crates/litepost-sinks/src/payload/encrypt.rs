@@ -8,22 +8,10 @@ use litepost_core::{Event, Payload, TopicFilter, Unavailable, UnavailableKind};
 use secrecy::SecretString;
 use serde::Deserialize;
 
-use super::with_header;
+use super::header::with_header;
+use crate::media_type::{ENCRYPTION_HEADER, media_type};
 use crate::seal::{self, Key, Sealed};
 use crate::sink::SinkConfigError;
-use crate::{encode, message};
-
-/// The header that names the key.
-const HEADER: &str = "payload-encryption";
-
-/// The media type of an encrypted payload: a JWE in compact form (RFC 7515, 9.2.1).
-pub(crate) const SEALED_TYPE: &str = "application/jose";
-
-/// Whether the event's payload is an encrypted one.
-pub(crate) fn is_sealed(event: &Event) -> bool {
-    // Headers are parsed only where the name occurs at all.
-    event.headers.as_deref().is_some_and(|headers| headers.contains(HEADER)) && encode::header(event, HEADER).is_some()
-}
 
 /// Payload encryption.
 #[derive(Deserialize, schemars::JsonSchema)]
@@ -71,10 +59,10 @@ impl Sealer {
         if !self.topics.matches(&event.topic) {
             return Ok(None);
         }
-        let header = Sealed::new(&self.id, message::media_type(event), &event.id, &event.topic);
+        let header = Sealed::new(&self.id, media_type(event), &event.id, &event.topic);
         let token = seal::seal(&self.key, &header, event.payload.bytes())
             .map_err(|e| Unavailable::new(UnavailableKind::Server, format!("encryption: {e}")))?;
-        let headers = with_header(event, HEADER, &self.id);
+        let headers = with_header(event, ENCRYPTION_HEADER, &self.id);
         Ok(Some(Event { payload: Payload::Text(token.into()), headers, ..event.clone() }))
     }
 }

@@ -5,6 +5,7 @@
 
 mod claim;
 mod encrypt;
+mod header;
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -15,7 +16,6 @@ use serde::Deserialize;
 
 use self::claim::{ClaimCheck, Store};
 use self::encrypt::{Encryption, Sealer};
-pub(crate) use self::encrypt::{SEALED_TYPE, is_sealed};
 use super::settings;
 use crate::clock;
 use crate::inspect::Finding;
@@ -191,28 +191,5 @@ impl Stages {
             event = Cow::Owned(reference);
         }
         Ok(event)
-    }
-}
-
-/// The event's headers with one more, in place of one of that name. Headers that are no JSON object stay as they are.
-fn with_header(event: &Event, name: &str, value: &str) -> Option<Box<str>> {
-    let Some(mut all) = litepost_core::headers(event.headers.as_deref().unwrap_or("{}")) else {
-        return event.headers.clone();
-    };
-    let Ok(value) = serde_json::value::to_raw_value(value) else { return event.headers.clone() };
-    all.insert(name.to_owned(), &value);
-    serde_json::to_string(&all).ok().map(Into::into).or_else(|| event.headers.clone())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_header_is_added_whatever_the_others_are_called() {
-        let mut event = Event::new(Seq(1), "", "t", "");
-        event.headers = Some("{\"gr\\u00f6\\u00dfe\": \"eu\", \"n\": 1e400}".into());
-        let all = with_header(&event, "payload-encryption", "jose").unwrap();
-        assert_eq!(&*all, "{\"gr\u{f6}\u{df}e\":\"eu\",\"n\":1e400,\"payload-encryption\":\"jose\"}");
     }
 }

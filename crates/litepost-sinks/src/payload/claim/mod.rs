@@ -14,8 +14,8 @@ use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 
 use self::folder::Folder;
-use super::with_header;
-use crate::message;
+use super::header::with_header;
+use crate::media_type::media_type;
 use crate::sink::{SinkConfigError, SinkSettings};
 
 /// The header that says where the payload is.
@@ -109,7 +109,7 @@ impl Store {
             return Ok(None);
         }
         let digest = hex(&Sha256::digest(payload));
-        let content_type = message::media_type(event);
+        let content_type = media_type(event);
         // An encrypted payload differs with every attempt; each attempt refers to its own.
         let name = format!("{}-{}", event.seq, &digest[..32]);
         match &self.place {
