@@ -5,9 +5,12 @@
 //! wait for, and who gives up takes no place in the queue with it.
 
 use std::collections::HashMap;
+use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
+use governor::clock::Clock as _;
+use governor::{DefaultDirectRateLimiter, Quota};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::clock;
@@ -27,8 +30,7 @@ pub(super) struct Limits {
 #[derive(Debug)]
 pub(super) struct Limiter {
     places: Option<Arc<Semaphore>>,
-    gap: Option<Duration>,
-    next: Mutex<Instant>,
+    rate: Option<Rate>,
 }
 
 /// The right to one request; given back when it is dropped.
@@ -58,8 +60,7 @@ impl Limiter {
         }
         let limiter = Arc::new(Self {
             places: limits.parallel.map(|most| Arc::new(Semaphore::new(most))),
-            gap: limits.per_second.map(|n| Duration::from_secs(1) / n.max(1)),
-            next: Mutex::new(clock::instant()),
+            rate: limits.per_second.map(Rate::new),
         });
         all.insert(limits.clone(), Arc::downgrade(&limiter));
         limiter
@@ -75,23 +76,44 @@ impl Limiter {
             }
             None => None,
         };
-        if let Some(gap) = self.gap {
-            let at = self.reserve(gap, until)?;
-            tokio::time::sleep_until(at.into()).await;
+        if let Some(rate) = &self.rate {
+            rate.pass(until).await?;
         }
         Ok(Pass { _place: place })
     }
+}
 
-    /// Takes the next moment at which a request may begin, unless it lies behind `until`.
-    fn reserve(&self, gap: Duration, until: Instant) -> Result<Instant, TooLate> {
-        let now = clock::instant();
-        let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
-        let at = (*next).max(now);
-        if at > until {
-            return Err(TooLate::Rate(at - now));
+/// Timers fire late. A request may begin this much early to make up for it, or high rates could not be reached.
+const TIMER_SLACK_NANOS: u32 = 2_000_000;
+
+/// Spaces requests evenly. The quota counts nanoseconds, so that its burst can be less than a second request.
+#[derive(Debug)]
+struct Rate {
+    /// The lock serves requests in order of arrival.
+    limiter: tokio::sync::Mutex<DefaultDirectRateLimiter>,
+    gap_nanos: NonZeroU32,
+}
+
+impl Rate {
+    fn new(per_second: u32) -> Self {
+        const SECOND_NANOS: NonZeroU32 = NonZeroU32::new(1_000_000_000).unwrap();
+        let gap_nanos = NonZeroU32::new(SECOND_NANOS.get() / per_second.max(1)).unwrap_or(NonZeroU32::MIN);
+        let quota = Quota::per_second(SECOND_NANOS).allow_burst(gap_nanos.saturating_add(TIMER_SLACK_NANOS));
+        Self { limiter: DefaultDirectRateLimiter::direct(quota).into(), gap_nanos }
+    }
+
+    /// Waits until a request may begin, unless that is after `until`.
+    async fn pass(&self, until: Instant) -> Result<(), TooLate> {
+        let limiter = tokio::time::timeout_at(until.into(), self.limiter.lock()).await;
+        let limiter = limiter.map_err(|_| TooLate::Rate(Duration::from_nanos(self.gap_nanos.get().into())))?;
+        while let Ok(Err(refusal)) = limiter.check_n(self.gap_nanos) {
+            let wait = refusal.wait_time_from(limiter.clock().now());
+            if clock::instant() + wait > until {
+                return Err(TooLate::Rate(wait));
+            }
+            tokio::time::sleep(wait).await;
         }
-        *next = at + gap;
-        Ok(at)
+        Ok(())
     }
 }
 
@@ -116,19 +138,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_rate_is_kept_and_who_comes_too_late_takes_no_turn() {
+    async fn requests_are_spaced_from_the_first_one() {
         let limiter = Limiter::of(&limits("c:1", None, Some(20)));
         let start = clock::instant();
-        let far = start + Duration::from_secs(5);
         for _ in 0..4 {
-            limiter.pass(far).await.unwrap();
+            limiter.pass(start + Duration::from_secs(600)).await.unwrap();
         }
-        assert!(start.elapsed() >= Duration::from_millis(150), "{:?}", start.elapsed());
-        for _ in 0..50 {
-            assert!(matches!(limiter.pass(clock::instant()).await, Err(TooLate::Rate(_))));
+        assert!(start.elapsed() >= Duration::from_millis(148), "{:?}", start.elapsed());
+    }
+
+    #[tokio::test]
+    async fn a_refused_request_does_not_delay_later_ones() {
+        let limiter = Limiter::of(&limits("d:1", None, Some(1)));
+        let mut waits = Vec::new();
+        while waits.len() < 50 {
+            if let Err(TooLate::Rate(wait)) = limiter.pass(clock::instant()).await {
+                waits.push(wait);
+            }
         }
-        assert!(start.elapsed() < Duration::from_secs(2));
-        limiter.pass(far).await.unwrap();
-        assert!(start.elapsed() < Duration::from_secs(2), "the refused ones took no turns");
+        assert!(waits.iter().all(|wait| *wait <= Duration::from_secs(1)), "{waits:?}");
     }
 }
