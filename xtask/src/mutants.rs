@@ -44,13 +44,15 @@ enum Package {
     /// Leases, settlements, cursors and what an operator does to them
     Litepost,
     /// The ledgers of SQL destinations
-    LitepostRelay,
+    LitepostSinks,
 }
 
 /// What is mutated in a package, and what must notice.
 struct Part {
     package: Package,
     name: &'static str,
+    /// The packages whose tests are run.
+    tested_by: &'static [&'static str],
     files: &'static [&'static str],
     /// Arguments of `cargo test`: the quickest tests that are about these files.
     tests: &'static [&'static str],
@@ -62,6 +64,7 @@ const PARTS: &[Part] = &[
     Part {
         package: Package::LitepostCore,
         name: "litepost-core",
+        tested_by: &["litepost-core"],
         files: &[
             "crates/litepost-core/src/pipeline/*.rs",
             "crates/litepost-core/src/applied.rs",
@@ -75,6 +78,7 @@ const PARTS: &[Part] = &[
     Part {
         package: Package::Litepost,
         name: "litepost",
+        tested_by: &["litepost"],
         files: &[
             "crates/litepost/src/lanes/*.rs",
             "crates/litepost-store/src/operations/*.rs",
@@ -85,8 +89,9 @@ const PARTS: &[Part] = &[
         seconds: 240,
     },
     Part {
-        package: Package::LitepostRelay,
-        name: "litepost-relay",
+        package: Package::LitepostSinks,
+        name: "litepost-sinks",
+        tested_by: &["litepost-sinks", "litepost-relay"],
         files: &[
             "crates/litepost-sinks/src/ledger/*.rs",
             "crates/litepost-sinks/src/sql/engine.rs",
@@ -127,8 +132,9 @@ pub fn run(args: &Args) -> Result<()> {
         let mut mutants = command(&tool, &["mutants", "--package", part.name, "--jobs", "1", "--no-shuffle"]);
         if part.package == Package::Litepost {
             // The operator rules are tested through the SQLite store.
-            mutants.args(["--package", "litepost-store", "--test-package", "litepost"]);
+            mutants.args(["--package", "litepost-store"]);
         }
+        mutants.args(part.tested_by.iter().flat_map(|package| ["--test-package", package]));
         let given: Vec<&str> = args.file.iter().map(String::as_str).collect();
         for file in if given.is_empty() { part.files } else { &given } {
             mutants.args(["--file", file]);
