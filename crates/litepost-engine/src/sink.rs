@@ -81,11 +81,20 @@ pub trait SinkFactory: Send + Sync {
     /// Connects. An error here opens the breaker; no event is at fault.
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>>;
 
+    /// The factory that this one wraps. The defaults of the other methods, except `tenant`, forward to it.
+    #[doc(hidden)]
+    fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
+        None
+    }
+
     /// Looks at the destination and changes nothing there: what a relay would create or change, what is missing, what is
     /// weaker than the promise. An error when it cannot be reached. The default connects and says good-bye, which is
     /// right for destinations where connecting leaves nothing behind.
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
         Box::pin(async move {
+            if let Some(inner) = self.wrapped_factory() {
+                return inner.inspect(context).await;
+            }
             self.connect(context).await?.close().await;
             Ok(Vec::new())
         })
@@ -94,19 +103,19 @@ pub trait SinkFactory: Send + Sync {
     /// Whether the destination keeps a watermark per lane and so needs its batches one after the other
     /// (`concurrency = 1`; lanes are its parallelism).
     fn needs_watermark(&self) -> bool {
-        false
+        self.wrapped_factory().is_some_and(|inner| inner.needs_watermark())
     }
 
     /// Whether the destination remembers what it was given, and so passes over what it has: a ledger in a database,
     /// positions beside a stream.
     fn remembers(&self) -> bool {
-        false
+        self.wrapped_factory().is_some_and(|inner| inner.remembers())
     }
 
     /// Whether it makes the next batch ready while it waits for the answer to one, from [`Batch::upcoming`]. Those that execute
     /// statements do anyway.
     fn reads_ahead(&self) -> bool {
-        false
+        self.wrapped_factory().is_some_and(|inner| inner.reads_ahead())
     }
 
     /// The name of the outbox file, if a `database` pattern has matched it. Set by the configuration, not by destinations.
@@ -120,25 +129,31 @@ pub trait SinkFactory: Send + Sync {
     ///
     /// [`UnavailableKind::Fenced`]: litepost_core::UnavailableKind::Fenced
     fn is_exclusive(&self) -> bool {
-        false
+        self.wrapped_factory().is_some_and(|inner| inner.is_exclusive())
     }
 
     /// How many batches the destination can be given in one delivery, because it need not wait for the answer to one to send
     /// the next.
     fn batches_at_once(&self) -> usize {
-        1
+        self.wrapped_factory().map_or(1, |inner| inner.batches_at_once())
     }
 
     /// What the destination's ledger remembers of an outbox file, without changing anything: one row per lane, none
     /// when it remembers nothing. `Ok(None)`: it keeps no ledger.
-    fn ledger<'a>(&'a self, _who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
-        Box::pin(async { Ok(None) })
+    fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
+        Box::pin(async move {
+            let Some(inner) = self.wrapped_factory() else { return Ok(None) };
+            inner.ledger(who).await
+        })
     }
 
     /// Moves the ledger rows of `from`, in all epochs, to the destination name `to`, in one transaction. Does nothing
     /// if there are none. A destination that answers [`SinkFactory::ledger`] must implement it.
-    fn rename_ledger<'a>(&'a self, _from: &'a LedgerOf, _to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
-        Box::pin(async { Ok(()) })
+    fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+        Box::pin(async move {
+            let Some(inner) = self.wrapped_factory() else { return Ok(()) };
+            inner.rename_ledger(from, to).await
+        })
     }
 }
 

@@ -12,8 +12,7 @@ use litepost_core::{Applied, Millis, Outcome, Seq, Unavailable, UnavailableKind}
 use super::reader::{Entry, Node, Value, table_of};
 use super::secret_source::Reference;
 use crate::clock;
-use crate::inspect::Finding;
-use crate::sink::{Batch, LedgerOf, LedgerRow, Sink, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{Batch, Sink, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 /// Least time between two reads when the destination denies access.
 const AFTER_DENIAL_MS: i64 = 1_000;
@@ -132,10 +131,9 @@ impl Secrets {
 
 struct Rotating(Arc<Secrets>);
 
-#[warn(clippy::missing_trait_methods, reason = "a default method would hide the destination's own")]
 impl SinkFactory for Rotating {
-    fn tenant(&self) -> Option<&str> {
-        None
+    fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
+        Some(self.0.factory())
     }
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
@@ -151,38 +149,6 @@ impl SinkFactory for Rotating {
             call.failure = connected.as_ref().err().map(|trouble| trouble.kind);
             Ok(Box::new(Watched { sink: connected?, secrets: Arc::clone(&self.0) }) as Box<dyn Sink>)
         })
-    }
-
-    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
-        Box::pin(async move { self.0.factory().inspect(context).await })
-    }
-
-    fn needs_watermark(&self) -> bool {
-        self.0.factory().needs_watermark()
-    }
-
-    fn remembers(&self) -> bool {
-        self.0.factory().remembers()
-    }
-
-    fn reads_ahead(&self) -> bool {
-        self.0.factory().reads_ahead()
-    }
-
-    fn is_exclusive(&self) -> bool {
-        self.0.factory().is_exclusive()
-    }
-
-    fn batches_at_once(&self) -> usize {
-        self.0.factory().batches_at_once()
-    }
-
-    fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
-        Box::pin(async move { self.0.factory().ledger(who).await })
-    }
-
-    fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
-        Box::pin(async move { self.0.factory().rename_ledger(from, to).await })
     }
 }
 
@@ -212,7 +178,6 @@ struct Watched {
     secrets: Arc<Secrets>,
 }
 
-#[warn(clippy::missing_trait_methods, reason = "a default method would hide the destination's own")]
 impl Sink for Watched {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {

@@ -20,7 +20,7 @@ use litepost_core::{Applied, Line, Outcome, Rejection, RetryHint, Seq, Unavailab
 use self::moved::Moved;
 use crate::inspect::Finding;
 use crate::rename::Detector;
-use crate::sink::{Batch, LedgerOf, LedgerRow, Sink, SinkContext, SinkFactory};
+use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
 
 /// A SQL destination's factory, for one outbox file.
 pub(crate) struct Supervised {
@@ -31,10 +31,9 @@ pub(crate) struct Supervised {
     pub(crate) others: Option<Arc<[Routing]>>,
 }
 
-#[warn(clippy::missing_trait_methods, reason = "a default method would hide the destination's own")]
 impl SinkFactory for Supervised {
-    fn tenant(&self) -> Option<&str> {
-        None
+    fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
+        Some(Arc::clone(&self.inner))
     }
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
@@ -47,38 +46,6 @@ impl SinkFactory for Supervised {
             Ok(Box::new(SupervisedSink { inner, moved, outbox: self.outbox.clone(), context: context.clone() })
                 as Box<dyn Sink>)
         })
-    }
-
-    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
-        self.inner.inspect(context)
-    }
-
-    fn needs_watermark(&self) -> bool {
-        self.inner.needs_watermark()
-    }
-
-    fn remembers(&self) -> bool {
-        self.inner.remembers()
-    }
-
-    fn reads_ahead(&self) -> bool {
-        self.inner.reads_ahead()
-    }
-
-    fn is_exclusive(&self) -> bool {
-        self.inner.is_exclusive()
-    }
-
-    fn batches_at_once(&self) -> usize {
-        self.inner.batches_at_once()
-    }
-
-    fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
-        self.inner.ledger(who)
-    }
-
-    fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
-        self.inner.rename_ledger(from, to)
     }
 }
 
@@ -121,7 +88,6 @@ impl SupervisedSink {
     }
 }
 
-#[warn(clippy::missing_trait_methods, reason = "a default method would hide the destination's own")]
 impl Sink for SupervisedSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {

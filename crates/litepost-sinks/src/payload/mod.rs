@@ -86,6 +86,10 @@ struct Factory {
 }
 
 impl SinkFactory for Factory {
+    fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
+        Some(Arc::clone(&self.inner))
+    }
+
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let inner = self.inner.connect(context).await?;
@@ -107,22 +111,6 @@ impl SinkFactory for Factory {
             }
             Ok(found)
         })
-    }
-
-    fn needs_watermark(&self) -> bool {
-        self.inner.needs_watermark()
-    }
-
-    fn remembers(&self) -> bool {
-        self.inner.remembers()
-    }
-
-    fn is_exclusive(&self) -> bool {
-        self.inner.is_exclusive()
-    }
-
-    fn batches_at_once(&self) -> usize {
-        self.inner.batches_at_once()
     }
 }
 
