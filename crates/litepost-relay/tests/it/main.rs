@@ -4,6 +4,8 @@
 
 mod announced;
 mod brokers;
+#[cfg(all(feature = "mysql", feature = "postgres"))]
+mod combine_statements;
 mod conformance;
 mod copies;
 #[cfg(all(feature = "mysql", feature = "postgres"))]

@@ -62,6 +62,14 @@ struct Connection {
     /// Timeout for one batch, including its commit, in milliseconds.
     #[serde(default = "thirty_seconds")]
     batch_timeout_ms: u64,
+    /// Merge identical INSERTs and, on MariaDB, send other statements as one compound statement. If false, each is sent
+    /// separately with bound parameters.
+    #[serde(default = "yes")]
+    combine_statements: bool,
+}
+
+fn yes() -> bool {
+    true
 }
 
 fn ten_seconds() -> u64 {
@@ -76,6 +84,7 @@ struct Factory {
     url: MySqlUrl,
     connect_timeout: Duration,
     batch_timeout: Duration,
+    combines: bool,
     options: Options,
     timeouts: sql::Timeouts,
     tables: Vec<String>,
@@ -102,6 +111,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         url,
         connect_timeout: sql::deadline("connection.connect_timeout_ms", connection.connect_timeout_ms)?,
         batch_timeout: sql::deadline("connection.batch_timeout_ms", connection.batch_timeout_ms)?,
+        combines: connection.combine_statements,
         options,
         timeouts: sql::Timeouts::default(),
         tables: settings.tables.keys().cloned().collect(),
@@ -110,7 +120,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 
 impl Factory {
     async fn session(&self) -> Result<session::MySqlSession, Unavailable> {
-        let connecting = session::MySqlSession::connect(&self.url, self.batch_timeout);
+        let connecting = session::MySqlSession::connect(&self.url, self.batch_timeout, self.combines);
         tokio::time::timeout(self.connect_timeout, connecting).await.unwrap_or_else(|_| {
             let message = format!("no connection within {} ms", self.connect_timeout.as_millis());
             Err(Unavailable::new(UnavailableKind::Timeout, message))

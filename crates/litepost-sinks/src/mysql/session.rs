@@ -37,6 +37,8 @@ pub(super) struct MySqlSession {
     modes: MySqlModes,
     /// `max_allowed_packet`: what one statement with its values may take.
     packet_bytes_max: usize,
+    /// `combine_statements`.
+    combines: bool,
     /// Sends many statements at once, where the server can.
     compound: Option<Compound>,
     tables: Tables,
@@ -50,7 +52,7 @@ const PACKET_OVERHEAD_BYTES: usize = 1_024;
 
 impl MySqlSession {
     /// Connects, and changes nothing in the session.
-    pub(super) async fn connect(url: &MySqlUrl, batch_timeout: Duration) -> Result<Self, Unavailable> {
+    pub(super) async fn connect(url: &MySqlUrl, batch_timeout: Duration, combines: bool) -> Result<Self, Unavailable> {
         let refused = |e: &mysql_async::Error| match errors::sort(e) {
             Fault::Unavailable(u) => u,
             Fault::Rejected(r) => Unavailable::new(UnavailableKind::Denied, format!("{} ({})", r.message, r.code)),
@@ -65,6 +67,7 @@ impl MySqlSession {
             brackets: server.brackets,
             modes: server.modes,
             packet_bytes_max: packet.saturating_sub(PACKET_OVERHEAD_BYTES),
+            combines,
             // Its statements are prepared by name, and stay in the server's session.
             compound: Compound::of(&server.version, server.modes.no_backslash_escapes).filter(|_| server.is_direct),
             tables: Tables::default(),
@@ -369,9 +372,9 @@ impl Session for MySqlSession {
 
     fn apply<'a>(&'a mut self, work: &'a Work<'a>) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            let answer = match self.transaction(work, true, None).await {
+            let answer = match self.transaction(work, self.combines, None).await {
                 // Which statement it was, or which row of a joined one, is found by sending them one by one.
-                Err(Failure::Step(..)) => self.transaction(work, false, None).await,
+                Err(Failure::Step(..)) if self.combines => self.transaction(work, false, None).await,
                 answer => answer,
             };
             if let (Some(compound), Some(conn), Err(Failure::Step(..) | Failure::Whole(_) | Failure::Guard)) =
@@ -388,7 +391,7 @@ impl Session for MySqlSession {
         Box::pin(async move {
             let answer = self.transaction(work, false, Some(limit)).await;
             if self.conn.is_none() && matches!(answer, Err(Failure::Step(..))) {
-                let reopened = Self::connect(&self.url, self.batch_timeout).await;
+                let reopened = Self::connect(&self.url, self.batch_timeout, self.combines).await;
                 *self = reopened.map_err(Failure::Unavailable)?;
             }
             answer

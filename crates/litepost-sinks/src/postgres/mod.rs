@@ -65,6 +65,13 @@ struct Connection {
     /// Timeout for one batch, including its commit, in milliseconds.
     #[serde(default = "thirty_seconds")]
     batch_timeout_ms: u64,
+    /// Run consecutive small statements in one `DO` block. If false, each is sent separately with bound parameters.
+    #[serde(default = "yes")]
+    combine_statements: bool,
+}
+
+fn yes() -> bool {
+    true
 }
 
 fn ten_seconds() -> u64 {
@@ -80,6 +87,7 @@ struct Factory {
     warned: Once,
     connect_timeout: Duration,
     batch_timeout: Duration,
+    combines: bool,
     options: Options,
     timeouts: sql::Timeouts,
 }
@@ -98,6 +106,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         warned: Once::new(),
         connect_timeout,
         batch_timeout,
+        combines: connection.combine_statements,
         options,
         timeouts: sql::Timeouts::default(),
     }))
@@ -114,7 +123,7 @@ impl Factory {
         let direct = tokio::time::timeout(self.connect_timeout, direct::is_direct(&connected.client)).await;
         let direct = direct.map_err(|_| late())?.map_err(|error| errors::refused(&error))?;
         let begin = transaction::begin(&connected.settings, self.batch_timeout, read_only);
-        Ok((PostgresSession::new(connected.client, begin, direct), connected.untrusted))
+        Ok((PostgresSession::new(connected.client, begin, direct, self.combines), connected.untrusted))
     }
 }
 

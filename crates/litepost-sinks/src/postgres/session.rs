@@ -37,6 +37,8 @@ pub(super) struct PostgresSession {
     begin: String,
     /// Whether the connection is proven to end at one server process.
     direct: bool,
+    /// `combine_statements`.
+    combines: bool,
     /// The name of the statement that is prepared to describe a text.
     name: String,
     described: HashMap<String, Arc<Described>>,
@@ -46,9 +48,9 @@ pub(super) struct PostgresSession {
 
 impl PostgresSession {
     /// `begin` starts each transaction.
-    pub(super) fn new(client: Client, begin: String, direct: bool) -> Self {
+    pub(super) fn new(client: Client, begin: String, direct: bool, combines: bool) -> Self {
         let (client, name) = (Arc::new(client), format!("litepost_{}", Rng::new().identity()));
-        Self { client, begin, direct, name, described: HashMap::new(), block_failures: 0, suspended: 0 }
+        Self { client, begin, direct, combines, name, described: HashMap::new(), block_failures: 0, suspended: 0 }
     }
 
     /// Runs one request in a transaction of its own, in one round trip.
@@ -149,7 +151,12 @@ impl PostgresSession {
         }
         let mut messages = self.preamble(work, texts.iter().any(|text| text.outline.reads_sequence))?;
         let recheck = describe::recheck(&self.name, texts.into_iter());
-        messages.extend(block::combine(bound));
+        if self.combines {
+            messages.extend(block::combine(bound));
+        } else {
+            let steps = bound.into_iter().enumerate();
+            messages.extend(steps.map(|(at, (described, values))| Message::step(at, &described, values)));
+        }
         messages.extend(recheck);
         Ok(messages)
     }
