@@ -23,8 +23,8 @@ pub struct Batch {
     pub order: DeliveryOrder,
     /// The events; ascending by `seq` within each line, never empty.
     pub events: Vec<EventRef>,
-    /// What comes next in all likelihood, for a destination that executes statements, or that asks for it
-    /// ([`SinkFactory::reads_ahead`]): it has time while it waits for an answer. Empty for others. A hint: it may come otherwise, or never.
+    /// The events that probably come next, if the destination asks for them ([`SinkFactory::reads_ahead`]); otherwise empty.
+    /// Only a hint: the next batch may differ, or never come.
     pub upcoming: Arc<[EventRef]>,
     /// Behind this time nothing more should be begun: what has no answer when the delivery's time is up takes the answers that are
     /// there with it. What was not begun is [`Outcome::Deferred`].
@@ -112,8 +112,7 @@ pub trait SinkFactory: Send + Sync {
         self.wrapped_factory().is_some_and(|inner| inner.remembers())
     }
 
-    /// Whether it makes the next batch ready while it waits for the answer to one, from [`Batch::upcoming`]. Those that execute
-    /// statements do anyway.
+    /// Whether it makes the next batch ready while it waits for the answer to one, from [`Batch::upcoming`].
     fn reads_ahead(&self) -> bool {
         self.wrapped_factory().is_some_and(|inner| inner.reads_ahead())
     }

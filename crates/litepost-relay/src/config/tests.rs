@@ -371,7 +371,7 @@ fn who_makes_the_next_batch_ready_while_one_is_on_its_way_is_told_what_it_will_b
     let mut told: Vec<_> =
         config.sources[0].destinations.iter().map(|d| (&*d.name, d.pipeline.names_upcoming)).collect();
     told.sort_unstable();
-    assert_eq!(told, [("shop.audit", false), ("shop.stream", true), ("shop.warehouse", true)]);
+    assert_eq!(told, [("shop.audit", false), ("shop.stream", true), ("shop.warehouse", false)]);
 }
 
 #[test]

@@ -94,7 +94,7 @@ fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &P
             topics,
             headers: destination.header_filter(),
             statements_only: destination.takes_statements(),
-            names_upcoming: destination.takes_statements() || destination.factory.reads_ahead(),
+            names_upcoming: destination.factory.reads_ahead(),
             retry: policy.retry,
             on_dead: policy.on_dead,
             concurrency: policy.concurrency,

@@ -9,7 +9,6 @@ use litepost_relay::config::{Config, Purpose};
 use litepost_relay::sink::{Batch, LogPeek, Sink, SinkContext};
 use litepost_testkit::conformance::consume_with;
 use litepost_testkit::servers::Redis;
-use rusqlite::Connection;
 
 use crate::desk::Desk;
 
@@ -82,24 +81,6 @@ async fn deliver(sink: &mut dyn Sink) {
 
 fn expected() -> Vec<i64> {
     (1..=TURNS * EVENTS).collect()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn sqlite_applies_what_comes_and_not_what_was_announced() {
-    let desk = Desk::new();
-    let file = Connection::open(desk.path("copy.db")).unwrap();
-    let schema = "CREATE TABLE stock (at INTEGER PRIMARY KEY AUTOINCREMENT, n INTEGER UNIQUE CHECK (n > 0))";
-    file.execute_batch(&format!("PRAGMA journal_mode = wal; {schema}")).unwrap();
-    let destination =
-        "[app.shop.db.copy]\ntype = \"sqlite\"\ntables = [\"stock\"]\nconnection = { path = \"copy.db\" }";
-    let mut sink = connect(&desk, destination).await;
-    deliver(&mut *sink).await;
-    // The last announcement was followed by nothing: nothing of it stays, and nobody is kept out.
-    file.busy_timeout(Duration::from_secs(5)).unwrap();
-    file.execute_batch("BEGIN IMMEDIATE; COMMIT").unwrap();
-    let mut rows = file.prepare("SELECT n FROM stock ORDER BY at").unwrap();
-    let rows: Vec<i64> = rows.query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect();
-    assert_eq!(rows, expected());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -18,7 +18,6 @@ use litepost_core::{Applied, EventRef, Line, Outcome, Rejection, RetryHint, Seq,
 use litepost_store::failpoint::{self, Point};
 
 use self::answer::{Answer, give_up};
-use super::ahead::{Ahead, Parsed};
 use super::beginning::{Beginnings, GROWN_MAX};
 use super::events_table::EventsTable;
 use super::ledger::{self, Ledger, Mark, Remembered, State, integer, text};
@@ -39,7 +38,6 @@ struct SqlSink<S> {
     session: S,
     context: SinkContext,
     planner: Planner,
-    ahead: Ahead,
     options: Options,
     numbers: Numbers,
     rows: Option<EventsTable>,
@@ -66,7 +64,6 @@ pub(crate) async fn open<S: Session + 'static>(
         session,
         context: context.clone(),
         planner,
-        ahead: Ahead::default(),
         options: options.clone(),
         numbers: Numbers::new(context),
         ledger: None,
@@ -271,7 +268,7 @@ impl<S: Session> SqlSink<S> {
         }
     }
 
-    async fn in_order(&mut self, events: &[EventRef], parsed: &mut [Parsed]) -> Vec<Outcome> {
+    async fn in_order(&mut self, events: &[EventRef]) -> Vec<Outcome> {
         let mut answer = Answer::new(events.len());
         let mut fresh = Vec::new();
         for (at, event) in events.iter().enumerate() {
@@ -288,7 +285,7 @@ impl<S: Session> SqlSink<S> {
         let mut stop: Option<(usize, Rejection)> = None;
         let mut planned = Vec::with_capacity(fresh.len());
         for &at in &fresh {
-            match self.plan(&events[at], &mut parsed[at], planned.iter().any(planning::writes)).await {
+            match self.plan(&events[at], planned.iter().any(planning::writes)).await {
                 Ok(Some(p)) => planned.push(p),
                 Ok(None) => break,
                 Err(Fault::Rejected(rejection)) => {
@@ -364,7 +361,7 @@ impl<S: Session> SqlSink<S> {
         Ok((len, refused))
     }
 
-    async fn out_of_order(&mut self, events: &[EventRef], parsed: &mut [Parsed]) -> Vec<Outcome> {
+    async fn out_of_order(&mut self, events: &[EventRef]) -> Vec<Outcome> {
         let mut answer = Answer::new(events.len());
         // These are retries, perhaps because the table was dropped or altered.
         if let Err(why) = self.prepare_events_table().await {
@@ -380,17 +377,15 @@ impl<S: Session> SqlSink<S> {
                 Ok(true) => answer.set(at, Outcome::Delivered),
                 Err(u) => return give_up(answer, &u),
                 Ok(false) if only.is_some_and(|only| only != at) || stopped.contains(&self.line(event)) => {}
-                Ok(false) => {
-                    match self.plan(event, &mut parsed[at], planned.iter().any(|(_, p)| planning::writes(p))).await {
-                        Ok(Some(p)) => planned.push((at, p)),
-                        Ok(None) => break,
-                        Err(Fault::Rejected(rejection)) => {
-                            answer.set(at, Outcome::Rejected(rejection));
-                            stopped.insert(self.line(event));
-                        }
-                        Err(Fault::Unavailable(u)) => return give_up(answer, &u),
+                Ok(false) => match self.plan(event, planned.iter().any(|(_, p)| planning::writes(p))).await {
+                    Ok(Some(p)) => planned.push((at, p)),
+                    Ok(None) => break,
+                    Err(Fault::Rejected(rejection)) => {
+                        answer.set(at, Outcome::Rejected(rejection));
+                        stopped.insert(self.line(event));
                     }
-                }
+                    Err(Fault::Unavailable(u)) => return give_up(answer, &u),
+                },
             }
         }
         // All at once; when something fails, one after the other, and a line ends with its first failure.
@@ -437,11 +432,9 @@ impl<S: Session> Sink for SqlSink<S> {
             }
             // Dropped in the middle, the session is in an unknown state: only a full answer makes it usable again.
             self.used_up = true;
-            let mut parsed = self.ahead.parsed(batch).await;
-            self.ahead.read_on(batch);
             let outcomes = match batch.order {
-                DeliveryOrder::InOrder => self.in_order(&batch.events, &mut parsed).await,
-                DeliveryOrder::OutOfOrder => self.out_of_order(&batch.events, &mut parsed).await,
+                DeliveryOrder::InOrder => self.in_order(&batch.events).await,
+                DeliveryOrder::OutOfOrder => self.out_of_order(&batch.events).await,
             };
             self.used_up = outcomes.iter().any(|o| matches!(o, Outcome::Unavailable(_)));
             outcomes

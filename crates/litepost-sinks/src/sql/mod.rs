@@ -5,7 +5,6 @@
 //! commits whole, together with the ledger, or not at all.
 
 pub(crate) mod affinity;
-mod ahead;
 mod beginning;
 mod engine;
 mod events_table;
@@ -18,10 +17,10 @@ mod outbox_seq;
 mod plan;
 mod rename;
 mod session;
+mod statement;
 mod takeover;
 pub(crate) mod timeouts;
 
-pub(crate) use ahead::{Known, Parsed, read_on};
 pub(crate) use beginning::Beginnings;
 pub(crate) use engine::{look, open, unavailable};
 pub(crate) use events_table::EventsTable;
@@ -34,6 +33,7 @@ pub(crate) use outbox_seq::{Numbers, Speak};
 pub(crate) use plan::{Planned, Planner};
 pub(crate) use rename::rename;
 pub(crate) use session::{Failure, Fault, Session, Work};
+pub(crate) use statement::statement_of;
 pub(crate) use takeover::{Unconfirmed, Verdict};
 pub(crate) use timeouts::Timeouts;
 

@@ -174,13 +174,6 @@ impl SqliteSink {
     }
 }
 
-/// Stops what is being executed ahead: nobody will ask for it.
-impl Drop for SqliteSink {
-    fn drop(&mut self) {
-        self.interrupt.interrupt();
-    }
-}
-
 /// Stops the statement under way when the delivery is dropped at its deadline.
 struct InterruptOnDrop(Option<Arc<InterruptHandle>>);
 

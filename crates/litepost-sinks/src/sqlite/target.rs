@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::Path;
-use std::slice::{from_mut, from_ref};
+use std::slice::from_ref;
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -26,7 +26,7 @@ use crate::clock;
 use crate::dialect::Dialect;
 use crate::ledger::{self, Ledger, Mark, State};
 use crate::sink::{LedgerOf, LedgerRow, SinkContext};
-use crate::sql::{Beginnings, EventsTable, Numbers, Options, Parsed, Planner, timeouts};
+use crate::sql::{Beginnings, EventsTable, Numbers, Options, Planner, statement_of, timeouts};
 
 /// An open target.
 pub(super) struct Target {
@@ -187,13 +187,8 @@ impl Target {
         self.db.get_interrupt_handle()
     }
 
-    /// Applies a batch; `parsed` has a place for the statement of each event.
-    pub(super) fn apply(
-        &mut self,
-        order: DeliveryOrder,
-        events: &[EventRef],
-        parsed: &mut [Parsed],
-    ) -> Result<Vec<Outcome>, Unavailable> {
+    /// Applies a batch.
+    pub(super) fn apply(&mut self, order: DeliveryOrder, events: &[EventRef]) -> Result<Vec<Outcome>, Unavailable> {
         if order == DeliveryOrder::OutOfOrder {
             // These are retries, perhaps because the table was dropped or altered.
             numbers::prepare_events_table(&self.db, self.rows.as_ref())?;
@@ -201,7 +196,7 @@ impl Target {
         let mut poison = BTreeMap::new();
         let (mut len, mut beginnings) = (events.len(), Beginnings::default());
         loop {
-            match self.run(order, &events[..len], parsed, &poison)? {
+            match self.run(order, &events[..len], &poison)? {
                 Run::Done(mut outcomes) => {
                     self.careful = outcomes.iter().any(|outcome| matches!(outcome, Outcome::Rejected(_)));
                     outcomes.resize(events.len(), Outcome::Deferred);
@@ -212,7 +207,7 @@ impl Target {
                     poison.insert(at, rejection);
                 }
                 Run::Refused(rejection) if events.len() == 1 => return Ok(vec![Outcome::Rejected(rejection)]),
-                Run::Refused(_) if order == DeliveryOrder::OutOfOrder => return self.one_by_one(order, events, parsed),
+                Run::Refused(_) if order == DeliveryOrder::OutOfOrder => return self.one_by_one(order, events),
                 Run::Refused(rejection) => {
                     if let Some(other) = beginnings.after(len) {
                         len = other;
@@ -226,21 +221,16 @@ impl Target {
     }
 
     /// Each in a transaction of its own; a line ends with its first failure.
-    fn one_by_one(
-        &mut self,
-        order: DeliveryOrder,
-        events: &[EventRef],
-        parsed: &mut [Parsed],
-    ) -> Result<Vec<Outcome>, Unavailable> {
+    fn one_by_one(&mut self, order: DeliveryOrder, events: &[EventRef]) -> Result<Vec<Outcome>, Unavailable> {
         let mut stopped: HashSet<Line> = HashSet::new();
         let mut outcomes = Vec::with_capacity(events.len());
-        for (event, parsed) in events.iter().zip(parsed) {
+        for event in events {
             let line = Line::of(event, self.who.ordering);
             if stopped.contains(&line) {
                 outcomes.push(Outcome::Deferred);
                 continue;
             }
-            let outcome = self.apply(order, from_ref(event), from_mut(parsed))?.pop().unwrap_or(Outcome::Deferred);
+            let outcome = self.apply(order, from_ref(event))?.pop().unwrap_or(Outcome::Deferred);
             if outcome != Outcome::Delivered {
                 stopped.insert(line);
             }
@@ -249,54 +239,14 @@ impl Target {
         Ok(outcomes)
     }
 
-    /// Executes the batch that is likely to come next, in a transaction that stays open: `true` when all of it stands there.
-    /// Nothing is written for good before [`Target::commit_ahead`].
-    pub(super) fn begin_ahead(&mut self, events: &[EventRef], parsed: &mut [Parsed]) -> bool {
-        // Without a ledger nothing would be found moved at the commit; numbers may add to a table.
-        let plain = |event: &EventRef| self.options.outbox_seq(&event.topic).is_none();
-        if self.ledger.is_none() || self.careful || !events.iter().all(plain) || !self.begin_if_free() {
-            return false;
-        }
-        let mut applied = Vec::with_capacity(events.len());
-        let executed = self
-            .must_be_as_left()
-            .and_then(|()| self.execute_all(DeliveryOrder::InOrder, events, parsed, &BTreeMap::new(), &mut applied));
-        let stands = matches!(executed, Ok(Run::Done(_))) && applied.len() == events.len();
-        if !stands {
-            self.undo();
-        }
-        stands
-    }
-
-    /// Commits what was executed ahead, for the batch that has come: the same events in order. `None`: all is undone, and
-    /// the batch is to be applied as any other.
-    pub(super) fn commit_ahead(&mut self, events: &[EventRef]) -> Result<Option<Vec<Outcome>>, Unavailable> {
-        let applied: Vec<&EventRef> = events.iter().collect();
-        let written = self.write_ledger(DeliveryOrder::InOrder, &applied);
-        let committed = written.map_err(Trouble::Unavailable).and_then(|change| self.commit().map(|()| change));
-        self.undo();
-        match committed {
-            Ok(change) => {
-                if let (Some(state), Some(change)) = (&mut self.ledger, change) {
-                    state.committed(change);
-                }
-                Ok(Some(vec![Outcome::Delivered; events.len()]))
-            }
-            // A deferred constraint: which of them it was, the batch finds out.
-            Err(Trouble::Rejected(_)) => Ok(None),
-            Err(Trouble::Unavailable(unavailable)) => Err(unavailable),
-        }
-    }
-
     fn run(
         &mut self,
         order: DeliveryOrder,
         events: &[EventRef],
-        parsed: &mut [Parsed],
         poison: &BTreeMap<usize, Rejection>,
     ) -> Result<Run, Unavailable> {
         self.begin().map_err(|e| errors::unavailable(&e))?;
-        let within = self.within(order, events, parsed, poison);
+        let within = self.within(order, events, poison);
         let ended = match within {
             Ok((Run::Done(outcomes), change)) => match self.commit() {
                 Ok(()) => {
@@ -322,12 +272,11 @@ impl Target {
         &mut self,
         order: DeliveryOrder,
         events: &[EventRef],
-        parsed: &mut [Parsed],
         poison: &BTreeMap<usize, Rejection>,
     ) -> Result<(Run, Option<ledger::Change>), Unavailable> {
         self.must_be_as_left()?;
         let mut applied: Vec<&EventRef> = Vec::with_capacity(events.len());
-        let run = self.execute_all(order, events, parsed, poison, &mut applied)?;
+        let run = self.execute_all(order, events, poison, &mut applied)?;
         let change = if matches!(run, Run::Done(_)) { self.write_ledger(order, &applied)? } else { None };
         Ok((run, change))
     }
@@ -337,7 +286,6 @@ impl Target {
         &mut self,
         order: DeliveryOrder,
         events: &'e [EventRef],
-        parsed: &mut [Parsed],
         poison: &BTreeMap<usize, Rejection>,
         applied: &mut Vec<&'e EventRef>,
     ) -> Result<Run, Unavailable> {
@@ -345,7 +293,7 @@ impl Target {
         let mut stopped: HashSet<Line> = HashSet::new();
         let Self { db, guard, planner, numbers, rows, ledger, who, options, careful, limit } = self;
         let mut speaker = Speaker::new(db, guard, options, planner, numbers, *careful);
-        for (at, (event, parsed)) in events.iter().zip(parsed).enumerate() {
+        for (at, event) in events.iter().enumerate() {
             let in_order = order == DeliveryOrder::InOrder;
             if !stopped.is_empty() && (in_order || stopped.contains(&Line::of(event, who.ordering))) {
                 outcomes.push(Outcome::Deferred);
@@ -359,7 +307,7 @@ impl Target {
             }
             let mut execute = || match rows {
                 Some(table) => speaker.execute(event, &table.statement(event).map_err(Trouble::Rejected)?),
-                None => speaker.execute(event, parsed.of(event).map_err(Trouble::Rejected)?),
+                None => speaker.execute(event, &statement_of(event).map_err(Trouble::Rejected)?),
             };
             let executed = match (poison.get(&at), *limit) {
                 (Some(rejection), _) => Err(Trouble::Rejected(rejection.clone())),
@@ -425,12 +373,6 @@ impl Target {
         Ok(())
     }
 
-    /// Takes the lock only if nobody has it.
-    fn begin_if_free(&mut self) -> bool {
-        let begun = self.db.busy_handler(None::<fn(i32) -> bool>).and_then(|()| self.begin());
-        self.db.busy_handler(Some(wait_for_lock)).is_ok() && begun.is_ok()
-    }
-
     /// A constraint that is deferred speaks here; anything else is the destination's.
     fn commit(&self) -> Result<(), Trouble> {
         let failed = |point: Point| Trouble::Unavailable(Unavailable::new(UnavailableKind::Busy, point.name()));
@@ -445,7 +387,7 @@ impl Target {
     }
 
     /// Rolls back what is open.
-    pub(super) fn undo(&self) {
+    fn undo(&self) {
         if !self.db.is_autocommit() {
             // Fails only when SQLite has rolled back by itself.
             let _ = self.db.execute_batch("ROLLBACK");

@@ -7,7 +7,7 @@ use litepost_core::statement::Args;
 use litepost_core::{EventRef, Statement, Unavailable};
 
 use super::{SqlSink, late};
-use crate::sql::{Fault, Parsed, Planned, Session, Unconfirmed, Verdict};
+use crate::sql::{Fault, Planned, Session, Unconfirmed, Verdict, statement_of};
 
 /// The step of an event that is already applied.
 const NOTHING: &str = "SELECT 1";
@@ -27,16 +27,11 @@ impl<S: Session> SqlSink<S> {
 
     /// The event's statement, or `None` if the writes planned before it have to be committed first. A table whose rows
     /// carry numbers is prepared before its first INSERT.
-    pub(super) async fn plan(
-        &mut self,
-        event: &EventRef,
-        parsed: &mut Parsed,
-        after_writes: bool,
-    ) -> Result<Option<Planned>, Fault> {
+    pub(super) async fn plan(&mut self, event: &EventRef, after_writes: bool) -> Result<Option<Planned>, Fault> {
         if let Some(table) = &self.rows {
             return table.statement(event).and_then(|row| self.planner.plan(row)).map(Some).map_err(Fault::Rejected);
         }
-        let mut planned = parsed.take(event).and_then(|read| self.planner.plan(read)).map_err(Fault::Rejected)?;
+        let mut planned = statement_of(event).and_then(|read| self.planner.plan(read)).map_err(Fault::Rejected)?;
         if let Some(unconfirmed) = Unconfirmed::of(event) {
             let checking = self.numbers.takeover.check(&mut self.session, &unconfirmed, &planned);
             let checked = tokio::time::timeout(self.deadline, checking).await;
