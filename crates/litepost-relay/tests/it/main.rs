@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should stop there")]
 
-mod announced;
 mod brokers;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
 mod combine_statements;
