@@ -17,6 +17,8 @@ pub(super) struct Brackets {
     pub(super) begin: Vec<String>,
     pub(super) commit: Vec<String>,
     pub(super) rollback: Vec<String>,
+    /// Turns `EMPTY_STRING_IS_NULL` off until the transaction ends; `None` if it is off already.
+    pub(super) allow_empty_strings: Option<String>,
     pub(super) is_mariadb: bool,
 }
 
@@ -54,6 +56,9 @@ impl Server {
         let is_direct = id == u64::from(conn.id());
         // Strict, so that a value is stored as it is or refused.
         let strict = format!("'{mode},STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'").replace("',", "'");
+        let allow_empty_strings = mode
+            .contains("EMPTY_STRING_IS_NULL")
+            .then(|| format!("SET SESSION sql_mode = {}", strict.replace("EMPTY_STRING_IS_NULL,", "")));
         let mut settings = vec![("sql_mode", strict), ("time_zone", "'+00:00'".into())];
         // A relay that has vanished must not hold its locks for hours. MySQL has one timeout for all silence.
         let is_mariadb = version.contains("MariaDB");
@@ -87,6 +92,7 @@ impl Server {
             begin: messages("START TRANSACTION", &set),
             commit: messages(&reset, "COMMIT"),
             rollback: messages(&reset, "ROLLBACK"),
+            allow_empty_strings,
             is_mariadb,
         };
         Ok(Self { brackets, modes: MySqlModes::parse(&mode), version, max_allowed_packet, is_direct })

@@ -365,7 +365,14 @@ impl Session for MySqlSession {
         Box::pin(async move {
             let values = encode_all(values).map_err(Fault::Rejected)?;
             self.begin().await?;
-            let changed = self.exec(sql, values).await;
+            let changed = async {
+                // A new lane's ledger row has an empty hash.
+                if let Some(setting) = self.brackets.allow_empty_strings.clone() {
+                    self.conn()?.query_drop(setting).await.map_err(|e| errors::sort(&e))?;
+                }
+                self.exec(sql, values).await
+            };
+            let changed = changed.await;
             self.end(changed, |fault| fault).await
         })
     }
