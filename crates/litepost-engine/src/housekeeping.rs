@@ -129,15 +129,16 @@ impl Housekeeping {
 
     /// A relay that runs now and then and drains must not leave its housekeeping to the next for ever. When it was told to stop
     /// somebody waits for its end.
-    pub(crate) fn last_rounds(&mut self, store: &mut dyn LaneWrite, stop: &CancellationToken) {
+    pub(crate) fn last_rounds(&mut self, connection: &mut dyn LaneConnection, stop: &CancellationToken) {
         let begun = clock::mono();
-        while self.round(store) {
+        while self.round(connection.lanes()) {
             if clock::mono().since(begun) < LAST_ROUNDS_MS {
                 continue;
             }
             if stop.is_cancelled() || !self.until_idle {
                 return;
             }
+            connection.maintain(true);
             if !self.is_alone() {
                 std::thread::sleep(REST_BEHIND);
             }

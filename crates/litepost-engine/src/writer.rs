@@ -229,7 +229,7 @@ impl Worker {
             }
         }
         self.connection.closing();
-        self.house.last_rounds(self.connection.lanes(), &self.give_up);
+        self.house.last_rounds(&mut *self.connection, &self.give_up);
     }
 
     /// Commits this settlement and all that are waiting behind it. True when told to stop.
