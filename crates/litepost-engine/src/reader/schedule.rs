@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 pub const IDLE_POLL: Duration = Duration::from_millis(if cfg!(target_os = "linux") { 500 } else { 100 });
 
 /// The delay as a multiple of the time that a read took, and its bounds.
-const DELAY_FACTOR: u32 = 3;
-const DELAY_MIN: Duration = Duration::from_millis(1);
+const DELAY_FACTOR: u32 = 6;
+const DELAY_MIN: Duration = Duration::from_micros(1_500);
 const DELAY_MAX: Duration = Duration::from_millis(10);
 /// After this many commits in a row that each came within [`BUSY_GAP`] of the delay's end, polling replaces hints.
 const BUSY_COMMITS: u32 = 8;
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn the_delay_follows_the_cost_of_a_read_and_no_hint_shortens_it() {
-        for (took, delay) in [(50, 1_000), (800, 2_400), (60_000, 10_000)] {
+        for (took, delay) in [(50, 1_500), (800, 4_800), (60_000, 10_000)] {
             let start = clock::instant();
             let (mut schedule, read) = (Schedule::new(start), start + us(took));
             schedule.found_commit(start, read);

@@ -334,7 +334,7 @@ keys! {
         /// Pause between reads of a busy outbox. A longer pause makes larger batches and reduces contention with
         /// producers. The first event after an idle period is sent immediately. `0` disables the pause, as does setting
         /// `max_pending`. With `table_max_wait`, this sets how often the relay checks whether the batch is full.
-        #[default = "none beyond the relay's own 1 to 10 ms"]
+        #[default = "none beyond the relay's own delay of at most 10 ms"]
         #[scope = Delivery]
         flush_interval: Time<0>,
         /// Number of pending events in a topic that triggers delivery before `table_max_wait` expires.
