@@ -70,7 +70,7 @@ fn render(outcome: Outcome) -> Value {
         Outcome::Retried(done) => json!({ "retried": done }),
         Outcome::Skipped(seqs) => json!({ "skipped": seqs }),
         Outcome::HolesAccepted(holes) => json!({ "holes": holes }),
-        Outcome::LossAccepted(confirmed) => json!({ "lost": confirmed }),
+        Outcome::LossAccepted(confirmed) => json!({ "confirmed_up_to": confirmed }),
         Outcome::Rewound(done) => json!({ "rewound": done }),
         Outcome::Forgotten(done) => json!({ "forgotten": done }),
         Outcome::Adopted(done) => json!(done),

@@ -68,7 +68,7 @@ async fn the_loss_of_confirmed_events_is_accepted() {
     assert_eq!(post(&base, "destinations/accept-loss", &body).await.0, StatusCode::CONFLICT);
     execute(&file, "UPDATE litepost_cursor SET acked = 2, reached = 2");
     let response = preview_and_run(&file, &base, "destinations/accept-loss", body).await;
-    assert_eq!(response, json!({ "dry_run": false, "lost": 2 }));
+    assert_eq!(response, json!({ "dry_run": false, "confirmed_up_to": 2 }));
     assert_eq!(number(&file, "SELECT reached FROM litepost_cursor"), 0);
 }
 
