@@ -210,10 +210,7 @@ fn a_held_key_is_said_to_wait_for_an_operator() {
     assert!(status.contains("1 key is held behind a dead letter"), "{status}");
     assert!(status.contains("`litepost dead replay --in-order --destination shop."), "{status}");
     let replayed = place.good(&["dead", "replay", "1"]);
-    assert!(
-        replayed.contains("1 replayed events are pending because their key is held behind a dead letter"),
-        "{replayed}"
-    );
+    assert!(replayed.contains("1 replayed event will wait behind a held key"), "{replayed}");
     assert_eq!(json(&place, &["resume", "shop.copy", "--key", "a", "--json"])["lines"], 1);
     assert!(place.bad(1, &["resume", "shop.copy", "--key", "b"]).contains("no matching pause or hold"));
     place.litepost(&["run", "--until-idle"]);

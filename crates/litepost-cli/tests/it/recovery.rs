@@ -175,7 +175,7 @@ fn whoever_replays_into_a_topic_that_is_held_is_told_that_it_waits() {
     write(&place, &[("k", 1), ("j", 2)]);
     run(&place);
     let told = place.good(&["dead", "replay", "1"]);
-    assert!(told.contains("1 replayed events are pending"), "{told}");
+    assert!(told.contains("1 replayed event will wait behind a held key"), "{told}");
     place.good(&["dead", "purge", "--older-than", "0s"]);
     assert_eq!(applied(&place), "");
 }

@@ -190,14 +190,20 @@ fn summarize(command: &Replay, replays: Replays) -> Result<(), Failure> {
     match replays.waiting {
         0 => {}
         waiting => out.line(format_args!(
-            "{waiting} replayed events are pending because their key is held behind a dead letter; `litepost \
-             status` shows how to release it (--in-order replays ahead of the held events)"
+            "{} {} behind a held key; `litepost status` shows how to release it (only \
+             --in-order replays ahead of the held events)",
+            output::count(waiting, "replayed event"),
+            command.hands.would("will wait", "would wait"),
         ))?,
     }
     match replays.count {
         0 => out.line("no dead letter matches")?,
         n if replays.put_back => {
-            out.line(format_args!("{n} replayed ahead of their key's pending events; the key is no longer held"))?;
+            let (replayed, held) = (
+                command.hands.would("replayed", "would be replayed"),
+                command.hands.would("is no longer", "would no longer be"),
+            );
+            out.line(format_args!("{n} {replayed} ahead of their key's pending events; the key {held} held"))?;
         }
         _ => {}
     }

@@ -105,6 +105,9 @@ fn print(command: &Edit, Edited { replayed, payload, headers }: Edited) -> Resul
         harmless(&replayed.destination),
         replayed.replayed_as
     ))?;
+    if replayed.waits {
+        out.line("its key is held: it follows the held events once you resume the key")?;
+    }
     out.flush()
 }
 
