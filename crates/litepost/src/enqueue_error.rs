@@ -15,14 +15,6 @@ pub enum EnqueueError {
         /// The limit that is set.
         max_pending: i64,
     },
-    /// `max_pending_bytes` is reached.
-    #[error(
-        "the outbox is full: max_pending_bytes is {max_pending_bytes}, and at least that many bytes wait for delivery"
-    )]
-    FullOfBytes {
-        /// The limit that is set.
-        max_pending_bytes: i64,
-    },
     /// Another transaction has written this version of this key, or a later one.
     #[error("this key has this version already, or a later one")]
     DuplicateVersion,
@@ -100,6 +92,14 @@ pub enum EnqueueError {
         code: i32,
         /// SQLite's message.
         message: String,
+    },
+    /// `max_pending_bytes` is reached.
+    #[error(
+        "the outbox is full: max_pending_bytes is {max_pending_bytes}, and at least that many bytes wait for delivery"
+    )]
+    FullOfBytes {
+        /// The limit that is set.
+        max_pending_bytes: i64,
     },
 }
 

@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 
 use super::admin_values::{Address, Token};
-use super::keys::{AdminKeys, Given};
+use super::keys::{AdminKeys, AdminLimitKeys, Given};
 use super::problem::Problem;
 use super::reader::Entry;
 use super::spec;
@@ -29,22 +29,25 @@ pub struct Admin {
 /// Reads the table; what is wrong goes to `problems`.
 pub(crate) fn read(entry: &Entry, problems: &mut Vec<Problem>) -> Admin {
     const PATH: &str = "admin";
-    let mut keys = AdminKeys::default();
+    let (mut keys, mut limits) = (AdminKeys::default(), AdminLimitKeys::default());
     let before = problems.len();
     // A value that a variable or a secret did not give was reported when the file was read.
     let mut unreadable = false;
     for entry in spec::table_entries(entry, PATH, "[admin]", problems) {
         unreadable |= entry.node.is_none();
-        if !keys.take(entry, PATH, problems) {
-            spec::unknown(entry, PATH, &[AdminKeys::KEYS], &[], problems);
+        if !keys.take(entry, PATH, problems) && !limits.take(entry, PATH, problems) {
+            spec::unknown(entry, PATH, &[AdminKeys::KEYS, AdminLimitKeys::KEYS], &[], problems);
         }
     }
     let admin = Admin {
         listen: keys.listen.as_ref().map(|given| given.value.0),
         token: keys.token.as_ref().map(|given| given.value.clone()),
         freshness_ms: keys.freshness.as_ref().map(|given| given.value.0),
-        max_request_bytes: keys.max_request_bytes.as_ref().map(|given| given.value.0.try_into().unwrap_or(usize::MAX)),
-        max_failed_logins: keys.max_failed_logins.as_ref().map(|given| given.value.0.try_into().unwrap_or(u32::MAX)),
+        max_request_bytes: limits
+            .max_request_bytes
+            .as_ref()
+            .map(|given| given.value.0.try_into().unwrap_or(usize::MAX)),
+        max_failed_logins: limits.max_failed_logins.as_ref().map(|given| given.value.0.try_into().unwrap_or(u32::MAX)),
     };
     if unreadable || problems.len() > before {
         // What cannot be used was reported where it stands.

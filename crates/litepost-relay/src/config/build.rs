@@ -7,8 +7,8 @@ use std::fmt;
 use std::path::Path;
 
 use super::keys::{
-    AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, LimitOptions, RetryOptions, SetKey, SinkOptions,
-    UnroutedOptions,
+    AdminLimitOptions, AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, LimitOptions, RetryOptions,
+    SetKey, SinkOptions, UnroutedOptions,
 };
 use super::load::Config;
 use super::masked;
@@ -244,7 +244,7 @@ masked! {
 }
 
 options! {
-    AdminBuilder: AdminOptions;
+    AdminBuilder: AdminOptions, AdminLimitOptions;
     AppBuilder: AppOptions, UnroutedOptions, LimitOptions, DeliveryOptions;
     TargetBuilder: SinkOptions, EventsTableOptions, DeliveryOptions;
     TableBuilder: DeliveryOptions;

@@ -169,6 +169,12 @@ keys! {
         #[default = "\"5m\""]
         #[scope = Own]
         freshness: Time<1>,
+    }
+}
+
+keys! {
+    /// The limits in `[admin]`.
+    pub struct AdminLimitKeys / AdminLimitOptions {
         /// Maximum size of a request body. A larger request gets status 413.
         #[default = "\"1MiB\""]
         #[scope = Own]

@@ -37,8 +37,8 @@ pub use admin::Admin;
 pub use admin_values::{Address, Token};
 pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, RetryBuilder, TableBuilder, TargetBuilder};
 pub use keys::{
-    AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, LimitOptions, RetryOptions, SetKey, SinkOptions,
-    UnroutedOptions,
+    AdminLimitOptions, AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, LimitOptions, RetryOptions,
+    SetKey, SinkOptions, UnroutedOptions,
 };
 pub use litepost::location::{database_path, is_pattern};
 pub use load::{Config, FILE_NAMES, Purpose};

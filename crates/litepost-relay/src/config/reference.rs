@@ -5,7 +5,8 @@
 use std::fmt::Write as _;
 
 use super::keys::{
-    AdminKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, RetryKeys, Scope, SinkKeys, UnroutedKeys,
+    AdminKeys, AdminLimitKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, RetryKeys, Scope, SinkKeys,
+    UnroutedKeys,
 };
 use litepost_sinks::unwrapped;
 
@@ -50,13 +51,14 @@ pub fn reference() -> String {
          separately.",
         RetryKeys::KEYS,
     );
-    table(
+    heading(
         &mut page,
+        "##",
         "Keys of `[admin]`",
         "These keys configure the [dashboard](dashboard.md), API and health checks of `litepost run`. A reload does \
          not change the listener.",
-        AdminKeys::KEYS,
     );
+    rows(&mut page, AdminKeys::KEYS.iter().chain(AdminLimitKeys::KEYS));
     page.push_str("\n## Destination types\n\n[Destinations](sinks.md) lists each `type` and its `connection` keys.\n");
     page
 }

@@ -5,7 +5,8 @@
 use serde_json::{Map, Value, json};
 
 use super::keys::{
-    AdminKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, RetryKeys, SinkKeys, UnroutedKeys,
+    AdminKeys, AdminLimitKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, RetryKeys, SinkKeys,
+    UnroutedKeys,
 };
 use crate::sink::SinkType;
 use crate::sinks;
@@ -21,7 +22,7 @@ pub fn json_schema() -> Value {
         "type": "object",
         "additionalProperties": false,
         "properties": {
-            "admin": object(&[AdminKeys::KEYS], Map::new()),
+            "admin": object(&[AdminKeys::KEYS, AdminLimitKeys::KEYS], Map::new()),
             "app": {
                 "type": "object",
                 "description": "One table per application: [app.NAME].",

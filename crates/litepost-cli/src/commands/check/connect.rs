@@ -9,11 +9,11 @@ use std::time::Duration;
 use litepost::connection::{self, Access};
 use litepost::log::LogReader;
 use litepost::schema::SchemaState;
-use litepost::status::FileStatus;
 use litepost_core::Lane;
 use litepost_relay::config::{Config, Destination, OutboxFile, Start};
 use litepost_relay::inspect::{Finding, FindingKind};
 use litepost_relay::sink::{LogPeek, SinkContext};
+use litepost_store::status::FileStatus;
 use serde::Serialize;
 use tokio::task::JoinSet;
 

@@ -3,7 +3,7 @@
 //! Called for every frame. Invariant: nothing is told by colour alone, and nothing that comes from a file can move the
 //! cursor; a small window leaves columns out, never the name and the state.
 
-use litepost::status::Condition;
+use litepost_store::status::Condition;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Margin, Rect};
 use ratatui::style::{Color, Modifier, Style};
@@ -200,8 +200,8 @@ pub(super) mod tests {
     use std::time::Duration;
 
     use litepost::operate::Pause;
-    use litepost::status::Growth;
     use litepost_core::Millis;
+    use litepost_store::status::Growth;
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
 
