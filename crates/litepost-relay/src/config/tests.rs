@@ -365,6 +365,16 @@ fn no_debug_and_no_panic_shows_a_secret() {
 }
 
 #[test]
+fn who_makes_the_next_batch_ready_while_one_is_on_its_way_is_told_what_it_will_be() {
+    let stream = "[app.shop.sink.stream]\ntype = \"redis\"\ntopics = [\"orders\"]\nconnection = { url = \"redis://127.0.0.1\" }\n";
+    let config = load(&format!("{SHOP}{stream}")).relay();
+    let mut told: Vec<_> =
+        config.sources[0].destinations.iter().map(|d| (&*d.name, d.pipeline.names_upcoming)).collect();
+    told.sort_unstable();
+    assert_eq!(told, [("shop.audit", false), ("shop.stream", true), ("shop.warehouse", false)]);
+}
+
+#[test]
 fn retain_accepts_its_default() {
     for (value, expected) in [("'0s'", Some(0)), ("0", Some(0)), ("'1s'", Some(1_000)), ("'never'", None)] {
         let config = load(&SHOP.replacen("database", &format!("retain = {value}\ndatabase"), 1));

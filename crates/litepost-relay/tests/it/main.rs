@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should stop there")]
 
+mod announced;
 mod brokers;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
 mod combine_statements;

@@ -26,7 +26,7 @@ const REFUSALS: usize = 3;
 /// What one connection knows about the limit, in bytes.
 pub(super) struct Limit {
     /// Values up to this size are taken.
-    proven: usize,
+    pub(super) proven: usize,
     /// Larger values are not.
     pub(super) most: usize,
 }

@@ -1,6 +1,7 @@
 //! Adding a batch, and what the server's answers mean.
 //!
-//! Called by the lane loop. Invariant: delivered is what a script has added, or had added before.
+//! Called by the lane loop. Invariant: delivered is what a script has added, or had added before, or a transaction that has
+//! stood as a whole (see direct.rs).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, EventRef, Line, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
 use redis::{Cmd, Pipeline, RedisError, Value};
 
+use super::direct::Direct;
 use super::session::{self, Session};
 use super::{PAYLOAD, Settings};
 use crate::clock;
@@ -25,10 +27,11 @@ const FIELDS_MAX: usize = 4_000;
 
 /// One connection.
 pub(super) struct RedisSink {
-    settings: Arc<Settings>,
-    session: Session,
-    mapping: Mapping,
-    context: SinkContext,
+    pub(super) settings: Arc<Settings>,
+    pub(super) session: Session,
+    pub(super) direct: Direct,
+    pub(super) mapping: Mapping,
+    pub(super) context: SinkContext,
 }
 
 /// An event made ready: where it goes, and what it is there.
@@ -68,7 +71,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Fields and values: those of the headers, of the media type, of the coding and of the body.
-    fn words(&self) -> usize {
+    pub(super) fn words(&self) -> usize {
         2 * (self.message.headers.len() + usize::from(self.message.content_encoding.is_some())) + 4
     }
 
@@ -77,7 +80,7 @@ impl<'a> Entry<'a> {
         headers + self.message.body.len()
     }
 
-    fn push(&self, command: &mut Cmd) {
+    pub(super) fn push(&self, command: &mut Cmd) {
         for (name, value) in &self.message.headers {
             command.arg(name.as_bytes()).arg(value.as_bytes());
         }
@@ -90,22 +93,29 @@ impl<'a> Entry<'a> {
 
 impl RedisSink {
     pub(super) fn new(settings: Arc<Settings>, session: Session, mapping: Mapping, context: &SinkContext) -> Self {
-        Self { settings, session, mapping, context: context.clone() }
+        Self { settings, session, direct: Direct::default(), mapping, context: context.clone() }
     }
 
     async fn add(&mut self, batch: &Batch) -> Vec<Outcome> {
         let mut outcomes = vec![Outcome::Deferred; batch.events.len()];
         let in_order = batch.order == DeliveryOrder::InOrder;
-        let mut entries = self.entries(batch, self.session.limit.most, &mut outcomes);
+        let mut directly = 0;
+        if in_order && let Err(unavailable) = self.add_directly(batch, &mut directly).await {
+            outcomes[..directly].fill(Outcome::Delivered);
+            outcomes[directly..].fill(Outcome::Unavailable(unavailable));
+            return outcomes;
+        }
+        outcomes[..directly].fill(Outcome::Delivered);
+        let mut entries = self.entries(batch, directly, self.session.limit.most, &mut outcomes);
         let unproven = self.session.limit.unproven(entries.iter());
         match self.session.limit.refused(&self.settings, unproven).await {
             Ok(None) => {}
             Ok(Some(bytes)) => {
-                outcomes.fill(Outcome::Deferred);
-                entries = self.entries(batch, bytes - 1, &mut outcomes);
+                outcomes[directly..].fill(Outcome::Deferred);
+                entries = self.entries(batch, directly, bytes - 1, &mut outcomes);
             }
             Err(unavailable) => {
-                outcomes.fill(Outcome::Unavailable(unavailable.unsent()));
+                outcomes[directly..].fill(Outcome::Unavailable(unavailable.unsent()));
                 return outcomes;
             }
         }
@@ -131,7 +141,7 @@ impl RedisSink {
         // Out of order, a run must know which lines have failed in the one before it.
         let together = if in_order { usize::MAX } else { 1 };
         let mut failed: Vec<usize> = Vec::new();
-        for group in runs(entries).chunks(together) {
+        for group in runs(entries, RUN_EVENTS, Entry::bytes).chunks(together) {
             let group: Vec<Vec<&Entry<'_>>> =
                 group.iter().map(|run| run.iter().filter(|entry| !failed.contains(&entry.line)).collect()).collect();
             let group: Vec<Vec<&Entry<'_>>> = group.into_iter().filter(|run| !run.is_empty()).collect();
@@ -146,14 +156,20 @@ impl RedisSink {
         Ok(())
     }
 
-    /// Every event that can be an entry. In order, the first that cannot ends the batch: the position
+    /// Every event from this place on that can be an entry. In order, the first that cannot ends the batch: the position
     /// must not pass it.
-    fn entries<'a>(&self, batch: &'a Batch, bulk_bytes: usize, outcomes: &mut [Outcome]) -> Vec<Entry<'a>> {
+    fn entries<'a>(
+        &self,
+        batch: &'a Batch,
+        from: usize,
+        bulk_bytes: usize,
+        outcomes: &mut [Outcome],
+    ) -> Vec<Entry<'a>> {
         let in_order = batch.order == DeliveryOrder::InOrder;
         let mut lines: HashMap<Line, usize> = HashMap::new();
-        let mut entries = Vec::with_capacity(batch.events.len());
+        let mut entries = Vec::with_capacity(batch.events.len() - from);
         let mut refused: Vec<usize> = Vec::new();
-        for (at, event) in batch.events.iter().enumerate() {
+        for (at, event) in batch.events.iter().enumerate().skip(from) {
             let next = lines.len();
             // In order, the first failure ends the batch, whatever its line.
             let line = if in_order { 0 } else { *lines.entry(Line::of(event, self.context.ordering)).or_insert(next) };
@@ -185,7 +201,8 @@ impl RedisSink {
         runs: &[Vec<&Entry<'_>>],
         in_order: bool,
     ) -> Result<Vec<String>, Unavailable> {
-        let mut pipeline = Pipeline::with_capacity(runs.len() + 1);
+        let mut pipeline = Pipeline::with_capacity(runs.len() + 5);
+        self.direct.abandon(&mut pipeline);
         let mut reached = self.session.claim.reached;
         for run in runs {
             pipeline.add_command(self.command(batch, run, in_order, reached));
@@ -194,9 +211,17 @@ impl RedisSink {
             }
         }
         session::push_wait(&self.settings, &mut pipeline);
+        let streams = runs.iter().flatten().map(|entry| entry.stream.as_str());
+        let prepares = in_order && self.direct.prepares(streams);
+        if prepares {
+            self.direct.push_tail(&mut pipeline, &self.session.claim.state, self.context.token);
+        }
         let failed = |e: RedisError| session::unavailable(&self.settings.shown, &e);
         let asking = pipeline.ignore_errors().query_async(&mut self.session.connection);
         let mut replies: Vec<Value> = asking.await.map_err(failed)?;
+        if prepares {
+            self.direct.take_tail(&mut replies);
+        }
         let waited = session::take_wait(&self.settings, &mut replies);
         let mut words = Vec::with_capacity(batch.events.len());
         for reply in replies {
@@ -286,13 +311,13 @@ pub(super) fn outcome(shown: &str, word: &str) -> Outcome {
     }
 }
 
-/// Cuts a batch into pieces that the server works off without holding others up for long.
-fn runs<'a, 'e>(entries: &'a [Entry<'e>]) -> Vec<&'a [Entry<'e>]> {
+/// Cuts a batch into pieces that the server works off without holding others up for long: of so many events at most.
+pub(super) fn runs<T>(entries: &[T], events_max: usize, bytes_of: impl Fn(&T) -> usize) -> Vec<&[T]> {
     let mut runs = Vec::new();
     let (mut from, mut bytes) = (0, 0);
     for (at, entry) in entries.iter().enumerate() {
-        let size = entry.bytes();
-        if at > from && (at - from >= RUN_EVENTS || bytes + size > RUN_BYTES) {
+        let size = bytes_of(entry);
+        if at > from && (at - from >= events_max || bytes + size > RUN_BYTES) {
             runs.push(&entries[from..at]);
             (from, bytes) = (at, 0);
         }

@@ -31,7 +31,7 @@ pub(crate) mod redis;
 #[cfg(feature = "redis")]
 mod redis_cluster;
 #[cfg(feature = "redis")]
-mod redis_interference;
+mod redis_direct;
 #[cfg(feature = "redis")]
 mod redis_limits;
 #[cfg(feature = "aws")]
