@@ -145,7 +145,7 @@ fn stored(text: &str, mode: &str) -> String {
 }
 
 /// Checks that literals store what bound parameters store, in these SQL modes and all character sets.
-async fn compare_with_bound_parameters(modes: [&str; 2]) {
+async fn compare_with_bound_parameters_on_mariadb(modes: [&str; 2]) {
     let server = MariaDb::start();
     if server.is_mysql() {
         // It gets no literals.
@@ -182,21 +182,25 @@ async fn compare_with_bound_parameters(modes: [&str; 2]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn literals_are_exact_with_and_without_backslash_escapes() {
-    compare_with_bound_parameters(["", "NO_BACKSLASH_ESCAPES"]).await;
+async fn compound_literals_are_exact_with_and_without_backslash_escapes() {
+    compare_with_bound_parameters_on_mariadb(["", "NO_BACKSLASH_ESCAPES"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn literals_are_exact_with_ansi_quotes() {
-    compare_with_bound_parameters(["ANSI_QUOTES", "ANSI,NO_BACKSLASH_ESCAPES"]).await;
+async fn compound_literals_are_exact_with_ansi_quotes() {
+    compare_with_bound_parameters_on_mariadb(["ANSI_QUOTES", "ANSI,NO_BACKSLASH_ESCAPES"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn literals_are_exact_in_compatibility_modes() {
-    compare_with_bound_parameters(["MSSQL", "ORACLE"]).await;
+async fn compound_literals_are_exact_in_compatibility_modes() {
+    compare_with_bound_parameters_on_mariadb(["MSSQL", "ORACLE"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn literals_are_exact_where_empty_strings_are_null() {
-    compare_with_bound_parameters(["EMPTY_STRING_IS_NULL", "ORACLE,EMPTY_STRING_IS_NULL,NO_BACKSLASH_ESCAPES"]).await;
+async fn compound_literals_are_exact_where_empty_strings_are_null() {
+    compare_with_bound_parameters_on_mariadb([
+        "EMPTY_STRING_IS_NULL",
+        "ORACLE,EMPTY_STRING_IS_NULL,NO_BACKSLASH_ESCAPES",
+    ])
+    .await;
 }
