@@ -12,7 +12,7 @@ const IN_MEMORY: &str = "an in-memory database (:memory:) cannot be shared betwe
 /// The path that `name` stands for: itself, or that of a `sqlite:`, `sqlite+driver:` or `file:` URL.
 ///
 /// ```
-/// use litepost_relay::config::database_path;
+/// use litepost::location::database_path;
 ///
 /// assert_eq!(database_path("sqlite:///shop.db").as_deref(), Ok("shop.db"));
 /// assert!(database_path("postgres://localhost/shop").is_err());
