@@ -202,3 +202,16 @@ def test_a_batch_that_loses_a_deadlock_is_run_again_and_not_for_ever(
     batches[:] = [psycopg.OperationalError("gone"), [1]]
     with pytest.raises(psycopg.OperationalError):
         cleaner._pass(owned, 9, (), only=False)  # pyright: ignore[reportPrivateUsage]
+
+
+def test_on_mysql_a_marker_that_was_locked_when_the_run_passed_it_is_deleted_at_its_end(
+    request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    place = Place("mysql", request, tmp_path)
+    for hours in (300, 200, 100):
+        place.marker("orders", hours)
+    login = {"host": "127.0.0.1", "port": place.conn.port, "user": "test", "password": "test", "database": "test"}
+    with closing(place.conn), closing(pymysql.connect(**login)) as holder:
+        holder.cursor().execute("SELECT 1 FROM cleaned WHERE scope = 'orders' AND message_id = '300' FOR UPDATE")
+        cleaner = InboxCleaner(INBOX, DAY, redelivery=timedelta(hours=1), on_batch=lambda _: holder.rollback())
+        assert cleaner.run(place.conn).deleted_count == 3

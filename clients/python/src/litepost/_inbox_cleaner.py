@@ -140,11 +140,16 @@ class InboxCleaner:
         that one left in the index.
         """
         low = deleted = 0
-        while dates := self._one_batch(owned, low, cutoff, scopes, only=only):
-            deleted, low = deleted + len(dates), max(dates)
-            if self.on_batch is not None:
-                self.on_batch(len(dates))
-        return deleted
+        while True:
+            if dates := self._one_batch(owned, low, cutoff, scopes, only=only):
+                deleted, low = deleted + len(dates), max(dates)
+                if self.on_batch is not None:
+                    self.on_batch(len(dates))
+            elif low and owned.driver.dialect == "mysql":
+                # InnoDB may lock more markers than a batch deletes, so two cleaners can each pass over the other's.
+                low = 0
+            else:
+                return deleted
 
     def _one_batch(
         self, owned: drivers.Owned, low: int, cutoff: int, scopes: tuple[str, ...], *, only: bool
