@@ -26,7 +26,7 @@ pub struct DestinationConfig {
     pub deadline: Duration,
     /// How long a dead relay keeps its lanes, milliseconds.
     pub lease_ms: i64,
-    /// Waiting for company, when asked for.
+    /// The configured waits that fill a batch, if any.
     pub pace: Option<Pace>,
     /// Most events per second this relay hands to the destination, all its lanes together; `None` for no limit.
     pub rate_limit: Option<u32>,

@@ -173,8 +173,8 @@ impl<'a> Dispatcher<'a> {
         writer.load(&destination.name, 0).await.is_ok()
     }
 
-    /// Starts the lanes of `ready`, unless the file does not know all destinations yet. Whoever waits is told when
-    /// everything runs as it should.
+    /// Starts the lanes of `ready`, unless the file does not know all destinations yet. Answers the pending orders once
+    /// no lane is starting or stopping.
     fn launch(&mut self, ready: Vec<DestinationConfig>) {
         if !self.tasks.unknown.is_empty() {
             return;

@@ -148,7 +148,7 @@ pub enum Settled {
     /// Another process has the lane: nothing of it is written.
     LeaseLost,
     /// It is written, but syncing it failed: whether it survives a power cut is not known. Written again it would be
-    /// counted twice; read the lane anew instead.
+    /// counted twice; load the lane again instead.
     Unsynced,
 }
 

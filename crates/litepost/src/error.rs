@@ -21,7 +21,7 @@ pub(crate) fn from_code(doing: &'static str, code: i32, message: &str) -> StoreE
     }
 }
 
-/// As `from_code`, for the moment of opening, when the path says more than the deed.
+/// As `from_code`, for errors on opening, which name the path.
 pub(crate) fn from_open(path: &Path, code: i32, message: &str) -> StoreError {
     match Fault::of(code, message) {
         Fault::NotADatabase => StoreError::NotADatabase { path: path.to_owned() },

@@ -154,7 +154,7 @@ fn adopt_moves_only_what_is_beyond_the_log_and_makes_the_file_another_one() {
         taken_for_delivered: taken,
     };
     assert_eq!((done.epoch, done.lanes), (2, vec![moved(40, 30, 0)]));
-    assert!(!desk.store.renew(&lease).unwrap(), "whoever delivered before stops");
+    assert!(!desk.store.renew(&lease).unwrap(), "the earlier holder has lost its lease");
     assert_ne!(desk.texts("SELECT value FROM litepost_meta WHERE name = 'incarnation'"), was);
     assert_eq!(
         desk.texts("SELECT acked || ' ' || reached FROM litepost_cursor ORDER BY destination"),
