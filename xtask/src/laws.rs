@@ -18,6 +18,8 @@ const NEVER: &[(&str, &[&str])] = &[
     ("litepost", &["tokio", "litepost-relay", "reqwest"]),
     ("litepost-engine", &["rusqlite", "tokio-postgres", "reqwest", "litepost", "litepost-sinks"]),
     ("litepost-sinks", &["litepost-relay"]),
+    ("litepost-postgres", &["rusqlite", "libsqlite3-sys", "litepost-engine", "litepost-sinks", "reqwest"]),
+    ("litepost-replicate", &["litepost-relay"]),
     ("litepost-inbox", &["litepost", "litepost-core", "litepost-relay"]),
     ("litepost-relay", &["litepost-cli", "litepost-web", "axum"]),
     ("litepost-web", &["litepost-cli"]),

@@ -241,6 +241,22 @@ pub enum StoreError {
         /// SQLite's message.
         message: String,
     },
+    /// The database server cannot be reached, or cannot do this now.
+    #[error("{doing}: {reason}")]
+    Unavailable {
+        /// What was being done.
+        doing: &'static str,
+        /// What the driver or the server said.
+        reason: String,
+    },
+    /// Anything else that the database server reports.
+    #[error("{doing}: {message}")]
+    Server {
+        /// What was being done.
+        doing: &'static str,
+        /// The server's message.
+        message: String,
+    },
 }
 
 impl StoreError {
@@ -302,11 +318,13 @@ impl StoreError {
                 "run `PRAGMA integrity_check` and restore a backup; see https://sqlite.org/howtocorrupt.html"
             }
             Self::Sqlite { .. } => "see https://sqlite.org/rescode.html for the code",
+            Self::Unavailable { .. } => "check the database URL, and that the server is running and accepts writes",
+            Self::Server { .. } => "check the role's privileges and the server's log",
         }
     }
 
     /// Whether the same call may succeed in a moment.
     pub fn is_transient(&self) -> bool {
-        matches!(self, Self::Busy { .. } | Self::DiskFull { .. } | Self::Io { .. })
+        matches!(self, Self::Busy { .. } | Self::DiskFull { .. } | Self::Io { .. } | Self::Unavailable { .. })
     }
 }

@@ -1,0 +1,58 @@
+//! What can stop replication.
+//!
+//! Invariant: no variant carries a secret, or a column value other than a primary key.
+
+use litepost_core::Unavailable;
+use litepost_store::StoreError;
+
+/// Why replication cannot continue. See [`Error::hint`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The outbox cannot be read or written.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// SQLite failed on the source's tables.
+    #[error("cannot use the source database: {0}")]
+    Source(#[from] rusqlite::Error),
+    /// A temporary file cannot be written or read.
+    #[error("cannot use a temporary file: {0}")]
+    Spool(#[from] std::io::Error),
+    /// The target cannot be reached, or has failed.
+    #[error("{}", .0.message)]
+    Target(Unavailable),
+    /// A value has no exact representation in its target column.
+    #[error("table {table}, key {key}, column {column}: {reason}")]
+    Unfit {
+        /// The table.
+        table: String,
+        /// The primary key, as SQL literals.
+        key: String,
+        /// The column.
+        column: String,
+        /// Why the value does not fit.
+        reason: String,
+    },
+    /// Continuing would be wrong or destructive.
+    #[error("{message}")]
+    Refused {
+        /// What is wrong.
+        message: String,
+        /// What to do about it.
+        hint: String,
+    },
+}
+
+impl Error {
+    /// What to do about it; empty if there is nothing to add.
+    #[must_use]
+    pub fn hint(&self) -> &str {
+        match self {
+            Self::Store(error) => error.hint(),
+            Self::Source(_) | Self::Target(_) => "",
+            Self::Spool(_) => "free some space in the temporary directory, or set TMPDIR",
+            Self::Unfit { .. } => "correct the row, or choose another type for the column; replication then resumes",
+            Self::Refused { hint, .. } => hint,
+        }
+    }
+}

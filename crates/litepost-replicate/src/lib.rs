@@ -1,0 +1,10 @@
+//! Replicates SQLite tables to another SQL database, and captures row changes as events.
+//!
+//! Programs use the `litepost replicate` command or `litepost-relay`. This crate is outside semantic versioning.
+
+mod error;
+mod options;
+pub mod table;
+
+pub use error::Error;
+pub use options::Options;

@@ -1,0 +1,18 @@
+//! What a user chooses about one replica.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Which tables and columns are replicated, and how. Names are compared without regard to ASCII case, as in SQLite.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Options {
+    /// The tables to replicate; `None` for all, including those created later.
+    pub tables: Option<Vec<String>>,
+    /// Columns to leave out, as `table.column`.
+    pub exclude: BTreeSet<String>,
+    /// Target types that replace the type map's, by `table.column`.
+    pub types: BTreeMap<String, String>,
+    /// Whether rows may be replaced in target tables that litepost did not create.
+    pub overwrite: bool,
+    /// Whether target tables and columns are dropped when the source drops them.
+    pub drop_removed: bool,
+}

@@ -1,0 +1,117 @@
+//! The description of a source table, and its values.
+
+use serde::{Deserialize, Serialize};
+
+/// A value exactly as SQLite stores it.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Value {
+    /// NULL.
+    Null,
+    /// INTEGER.
+    Integer(i64),
+    /// REAL.
+    Real(f64),
+    /// TEXT, which need not be valid UTF-8.
+    Text(Vec<u8>),
+    /// BLOB.
+    Blob(Vec<u8>),
+}
+
+/// One value for each of [`Table::columns`].
+pub type Row = Vec<Value>;
+
+/// One value for each column of [`Table::key`].
+pub type Key = Vec<Value>;
+
+/// A table that has a primary key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Table {
+    /// Its name.
+    pub name: String,
+    /// Its columns in order, including generated ones.
+    pub columns: Vec<Column>,
+    /// The primary key, as indexes into `columns`.
+    pub key: Vec<usize>,
+    /// The collation of each key column in the primary key's index.
+    pub key_collations: Vec<String>,
+    /// Whether the key is an alias of the rowid, so that SQLite assigns it.
+    pub key_is_rowid: bool,
+    /// Whether the table is `WITHOUT ROWID`.
+    pub without_rowid: bool,
+    /// Its indexes and UNIQUE constraints, except the primary key.
+    pub indexes: Vec<Index>,
+    /// Its foreign keys.
+    pub foreign_keys: Vec<ForeignKey>,
+    /// The expressions of its CHECK constraints, in SQLite's dialect.
+    pub checks: Vec<String>,
+}
+
+/// A column.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Column {
+    /// Its name.
+    pub name: String,
+    /// Its declared type; may be empty.
+    pub declared: String,
+    /// The target type that the user chose for it.
+    pub target_type: Option<String>,
+    /// Whether it is `NOT NULL`.
+    pub not_null: bool,
+    /// Its default expression, in SQLite's dialect.
+    pub default: Option<String>,
+    /// Its collation, unless that is `BINARY`.
+    pub collation: Option<String>,
+    /// The expression of a generated column, in SQLite's dialect.
+    pub generated: Option<String>,
+}
+
+/// An index or UNIQUE constraint.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Index {
+    /// Its name; `sqlite_autoindex_…` for a constraint.
+    pub name: String,
+    /// Whether it is unique.
+    pub unique: bool,
+    /// What it is sorted by.
+    pub parts: Vec<IndexPart>,
+    /// The condition of a partial index, in SQLite's dialect.
+    pub predicate: Option<String>,
+}
+
+/// One column or expression of an index.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IndexPart {
+    /// The column's name; `None` for an expression.
+    pub column: Option<String>,
+    /// The quoted column name or the expression, in SQLite's dialect.
+    pub expression: String,
+    /// The collation in force, such as `BINARY`.
+    pub collation: String,
+    /// Whether it is sorted in descending order.
+    pub descending: bool,
+}
+
+/// A foreign key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForeignKey {
+    /// The referring columns.
+    pub columns: Vec<String>,
+    /// The referenced table.
+    pub parent: String,
+    /// The referenced columns.
+    pub parent_columns: Vec<String>,
+    /// The action on update, such as `NO ACTION`.
+    pub on_update: String,
+    /// The action on delete.
+    pub on_delete: String,
+    /// Whether it is checked at commit.
+    pub deferred: bool,
+}
+
+impl Table {
+    /// The primary key of `row`.
+    #[must_use]
+    pub fn key_of(&self, row: &[Value]) -> Key {
+        self.key.iter().map(|column| row[*column].clone()).collect()
+    }
+}
