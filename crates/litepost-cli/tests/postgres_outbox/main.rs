@@ -1,0 +1,3 @@
+//! An outbox in PostgreSQL, through the real binary.
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]

@@ -1,0 +1,3 @@
+//! Replication and change capture, on real databases.
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
