@@ -2,6 +2,7 @@
 //!
 //! Programs use the `litepost replicate` command or `litepost-relay`. This crate is outside semantic versioning.
 
+pub mod catalog;
 mod error;
 mod options;
 pub mod table;

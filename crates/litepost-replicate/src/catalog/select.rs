@@ -1,0 +1,109 @@
+//! Applies a user's choice of tables, columns and types to a catalog.
+
+use super::{Catalog, columns_used};
+use crate::table::{Column, Table};
+use crate::{Error, Options};
+
+/// The chosen tables, without their excluded columns and with their target types.
+///
+/// Indexes, checks and foreign keys that use something left out are removed, and a generated column that does so
+/// becomes an ordinary one. A removed unique index still evicts rows, so probes need the table of the whole catalog.
+///
+/// A name that matches nothing is an error.
+pub fn select(catalog: &Catalog, options: &Options) -> Result<Catalog, Error> {
+    for name in options.tables.iter().flatten() {
+        if catalog.table(name).is_none()
+            && !catalog.skipped.iter().any(|skipped| skipped.name.eq_ignore_ascii_case(name))
+        {
+            return Err(Error::Refused {
+                message: format!("the source has no table {name:?}"),
+                hint: format!("its tables are: {}", list(catalog.tables.iter().map(|table| &table.name))),
+            });
+        }
+    }
+    for path in options.exclude.iter().chain(options.types.keys()) {
+        if !catalog.tables.iter().any(|table| table.columns.iter().any(|column| names(path, &table.name, column))) {
+            let hint = match catalog.tables.iter().find(|table| column_part(path, &table.name).is_some()) {
+                Some(table) => format!(
+                    "the columns of {} are: {}",
+                    table.name,
+                    list(table.columns.iter().map(|column| &column.name))
+                ),
+                None => "write it as table.column, for a table that has a primary key".to_owned(),
+            };
+            return Err(Error::Refused { message: format!("the source has no column {path:?}"), hint });
+        }
+    }
+    select_existing(catalog, options)
+}
+
+/// Like [`select`], but ignores names that match nothing, as happens during and after a migration.
+pub fn select_existing(catalog: &Catalog, options: &Options) -> Result<Catalog, Error> {
+    let is_chosen = |name: &str| {
+        options.tables.as_ref().is_none_or(|names| names.iter().any(|chosen| chosen.eq_ignore_ascii_case(name)))
+    };
+    let chosen = catalog.tables.iter().filter(|table| is_chosen(&table.name));
+    let mut tables = chosen.map(|table| narrow(table, options)).collect::<Result<Vec<_>, _>>()?;
+    for child in 0..tables.len() {
+        let mut keys = std::mem::take(&mut tables[child].foreign_keys);
+        keys.retain(|key| {
+            key.columns.len() == key.parent_columns.len()
+                && has_columns(&tables[child], &key.columns)
+                && tables.iter().any(|parent| parent.name == key.parent && has_columns(parent, &key.parent_columns))
+        });
+        tables[child].foreign_keys = keys;
+    }
+    Ok(Catalog {
+        tables,
+        skipped: catalog.skipped.iter().filter(|skipped| is_chosen(&skipped.name)).cloned().collect(),
+    })
+}
+
+fn narrow(whole: &Table, options: &Options) -> Result<Table, Error> {
+    let is_excluded = |column: &Column| options.exclude.iter().any(|path| names(path, &whole.name, column));
+    let excluded: Vec<bool> = whole.columns.iter().map(is_excluded).collect();
+    if let Some(column) = whole.key.iter().find(|column| excluded[**column]) {
+        return Err(Error::Refused {
+            message: format!(
+                "cannot exclude {}.{}: it is part of the primary key",
+                whole.name, whole.columns[*column].name
+            ),
+            hint: "keep the column, or leave out the whole table".to_owned(),
+        });
+    }
+    let is_broken = |expression: &str| columns_used(whole, expression).into_iter().any(|column| excluded[column]);
+    let mut table = whole.clone();
+    table.columns.retain(|column| !is_excluded(column));
+    for column in &mut table.columns {
+        let chosen = options.types.iter().find(|(path, _)| names(path, &whole.name, column));
+        column.target_type = chosen.map(|(_, target_type)| target_type.clone());
+        column.generated.take_if(|expression| is_broken(expression));
+    }
+    for column in &mut table.key {
+        *column = excluded[..*column].iter().filter(|excluded| !**excluded).count();
+    }
+    table.indexes.retain(|index| {
+        !index.parts.iter().map(|part| &part.expression).chain(&index.predicate).any(|text| is_broken(text))
+    });
+    table.checks.retain(|check| !is_broken(check));
+    Ok(table)
+}
+
+/// Whether `path` is `table.column`. Either name may contain dots.
+fn names(path: &str, table: &str, column: &Column) -> bool {
+    column_part(path, table).is_some_and(|name| name.eq_ignore_ascii_case(&column.name))
+}
+
+fn column_part<'a>(path: &'a str, table: &str) -> Option<&'a str> {
+    let (start, rest) = path.split_at_checked(table.len())?;
+    rest.strip_prefix('.').filter(|_| start.eq_ignore_ascii_case(table))
+}
+
+fn has_columns(table: &Table, names: &[String]) -> bool {
+    names.iter().all(|name| table.columns.iter().any(|column| column.name == *name))
+}
+
+fn list<'a>(names: impl Iterator<Item = &'a String>) -> String {
+    let names: Vec<&str> = names.map(String::as_str).collect();
+    if names.is_empty() { "(none)".to_owned() } else { names.join(", ") }
+}
