@@ -131,6 +131,13 @@ pub trait SinkFactory: Send + Sync {
         self.wrapped_factory().is_some_and(|inner| inner.is_exclusive())
     }
 
+    /// Whether a delivery may take any length of time and can be abandoned at any moment, like the copy of a table. The sink
+    /// then limits its own waits: the relay sets no deadline, and waits only briefly for it when it stops.
+    #[doc(hidden)]
+    fn is_long_running(&self) -> bool {
+        self.wrapped_factory().is_some_and(|inner| inner.is_long_running())
+    }
+
     /// How many batches the destination can be given in one delivery, because it need not wait for the answer to one to send
     /// the next.
     fn batches_at_once(&self) -> usize {

@@ -134,7 +134,8 @@ async fn attempt(
         return Answer { slot, connection: None, id, outcomes: all(trouble, batch.events.len()), reached: None };
     }
     let delivering = AssertUnwindSafe(async { sink.deliver(&batch).await }).catch_unwind();
-    let delivered = tokio::time::timeout(deadline, delivering).await;
+    let delivered =
+        if factory.is_long_running() { Ok(delivering.await) } else { tokio::time::timeout(deadline, delivering).await };
     if failpoint::hit(Point::DeliverAfter) {
         let trouble = Unavailable::new(UnavailableKind::Timeout, Point::DeliverAfter.name());
         return Answer { slot, connection: None, id, outcomes: all(trouble, batch.events.len()), reached: None };

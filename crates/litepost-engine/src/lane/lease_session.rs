@@ -30,6 +30,8 @@ const TRIES_WHEN_DRAINING: u32 = 3;
 const TRIES_FOR_OTHERS: u32 = 6;
 /// How long a graceful stop waits for what is in flight.
 const STOP_WITHIN_MS: i64 = 10_000;
+/// The same for a long-running delivery, which resumes later.
+const ABANDON_WITHIN_MS: i64 = 1_000;
 
 /// How one session of a lane ended.
 pub(crate) enum End {
@@ -368,7 +370,8 @@ impl<'a> LeaseSession<'a> {
     }
 
     fn begin_stop(&mut self) {
-        self.stop_at = Some(clock::mono().plus(STOP_WITHIN_MS));
+        let abandons = self.task.factory.is_long_running() && !self.underway.is_empty();
+        self.stop_at = Some(clock::mono().plus(if abandons { ABANDON_WITHIN_MS } else { STOP_WITHIN_MS }));
         self.pipeline.shutdown();
     }
 
