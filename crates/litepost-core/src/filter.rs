@@ -6,6 +6,15 @@ use std::fmt;
 use crate::statement::STATEMENT_KIND;
 use crate::{Event, header_text};
 
+/// The start of the topics that litepost uses for its own events, such as those of replication.
+pub const INTERNAL_TOPIC_PREFIX: &str = "$litepost.";
+
+/// Whether `topic` is one of litepost's own. Such events need no destination, so they are never unrouted.
+#[must_use]
+pub fn is_internal_topic(topic: &str) -> bool {
+    topic.starts_with(INTERNAL_TOPIC_PREFIX)
+}
+
 /// One pattern of a `topics = [...]` list.
 ///
 /// `*` stands for any run of characters, the empty one included; everything else stands for itself. So
@@ -73,7 +82,7 @@ pub struct TopicFilter {
 }
 
 impl TopicFilter {
-    /// Takes every topic.
+    /// Takes every topic, except internal ones.
     #[must_use]
     pub fn all() -> Self {
         Self { patterns: vec![TopicPattern { text: "*".into(), parts: vec!["".into(), "".into()] }] }
@@ -121,10 +130,12 @@ impl TopicFilter {
         Self::parse(patterns).ok()
     }
 
-    /// Whether the destination takes events of `topic`.
+    /// Whether the destination takes events of `topic`. An internal topic is matched only by a pattern that starts with
+    /// [`INTERNAL_TOPIC_PREFIX`].
     #[must_use]
     pub fn matches(&self, topic: &str) -> bool {
-        self.patterns.iter().any(|p| p.matches(topic))
+        let internal = is_internal_topic(topic);
+        self.patterns.iter().any(|p| (!internal || is_internal_topic(&p.text)) && p.matches(topic))
     }
 }
 
@@ -228,6 +239,13 @@ mod tests {
         let filter = TopicFilter::exact(["a*b"]);
         assert!(filter.matches("a*b") && !filter.matches("axb"));
         assert!(TopicFilter::all().matches("anything") && !TopicFilter::default().matches("anything"));
+    }
+
+    #[test]
+    fn an_internal_topic_is_taken_only_by_name() {
+        let takes = |pattern: &str| TopicFilter::parse([pattern]).unwrap().matches("$litepost.rows");
+        assert_eq!(["*", "*.rows", "$*", "$litepost*"].map(takes), [false; 4]);
+        assert_eq!(["$litepost.*", "$litepost.rows"].map(takes), [true; 2]);
     }
 
     #[test]

@@ -19,7 +19,10 @@ mod units;
 
 pub use applied::{Applied, FormerLanes};
 pub use event::{Chunk, Event, EventRef, Payload};
-pub use filter::{HeaderFilter, TopicFilter, TopicPattern, TopicPatternError, is_for, is_statement};
+pub use filter::{
+    HeaderFilter, INTERNAL_TOPIC_PREFIX, TopicFilter, TopicPattern, TopicPatternError, is_for, is_internal_topic,
+    is_statement,
+};
 pub use headers::{header_text, headers};
 pub use inline::InlineStr;
 pub use lanes::{Lane, Line, LineKind, Ordering, Split, line_hash};

@@ -26,8 +26,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
 const WRITE_IDLE_TIMEOUT: &str = "5s";
 
 /// Runs the connections' tasks. Callers may be inside another runtime, which could not do that while they block it.
-static RUNTIME: LazyLock<std::io::Result<Runtime>> =
-    LazyLock::new(|| Builder::new_multi_thread().worker_threads(1).thread_name("litepost-postgres").enable_all().build());
+static RUNTIME: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
+    Builder::new_multi_thread().worker_threads(1).thread_name("litepost-postgres").enable_all().build()
+});
 
 /// A statement parameter, which knows its PostgreSQL type.
 pub(crate) trait Param: Sync {

@@ -114,7 +114,7 @@ def _trigger_for(connection: sqlite3.Connection, limit: int) -> str:
     return (
         "litepost_outbox_max_pending AFTER INSERT ON litepost_outbox WHEN NEW.seq "
         "- coalesce((SELECT min(acked) FROM litepost_cursor), (SELECT min(seq) - 1 FROM litepost_outbox)) "
-        f"> {int(limit)} "
+        f"> {int(limit)} AND NEW.topic NOT GLOB '$litepost.*' "
         f"BEGIN SELECT RAISE(ABORT, 'litepost: outbox is full: max_pending is {int(limit)}, "
         "and at least that many events wait for delivery'); END"
     )

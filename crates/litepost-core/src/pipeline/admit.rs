@@ -5,7 +5,8 @@ use std::sync::Arc;
 use super::types::{BlockedLine, BlockedState, DeadLetter, Decisions, DeliveryOrder, Health, LeftToOthers};
 use super::{Opening, Pipeline};
 use crate::{
-    Applied, Chunk, DeadReason, Event, EventRef, Line, LineKind, Millis, Now, Seq, is_for, is_statement, line_hash,
+    Applied, Chunk, DeadReason, Event, EventRef, Line, LineKind, Millis, Now, Seq, is_for, is_internal_topic,
+    is_statement, line_hash,
 };
 
 impl Pipeline {
@@ -112,6 +113,9 @@ impl Pipeline {
 
     fn leave_to_others(&mut self, event: &Event) {
         const KINDS_MAX: usize = 16;
+        if is_internal_topic(&event.topic) {
+            return;
+        }
         let statement = is_statement(event);
         let same = |left: &LeftToOthers| left.statement == statement && left.topic == event.topic;
         if event.only_for.is_none() && self.left.len() < KINDS_MAX && !self.left.iter().rev().any(same) {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
 
 use litepost_core::statement::STATEMENT_KIND;
-use litepost_core::{Millis, Seq, TopicFilter};
+use litepost_core::{Millis, Seq, TopicFilter, is_internal_topic};
 use litepost_store::snapshot::TopicCount;
 use rusqlite::{Connection, TransactionBehavior, params};
 use serde_json::json;
@@ -89,6 +89,9 @@ impl<'a> Classifier<'a> {
 
     fn is_routed(&mut self, envelope: &Envelope<'_>) -> Result<bool, StoreError> {
         let (topic, kind) = (envelope.topic(), envelope.kind());
+        if is_internal_topic(&topic) {
+            return Ok(true);
+        }
         if !self.routed_after.contains_key(&*topic) {
             let after = |statement: bool| {
                 let history = &self.history;

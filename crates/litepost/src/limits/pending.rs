@@ -116,7 +116,7 @@ fn trigger(limit: i64) -> String {
     format!(
         "{TRIGGER} AFTER INSERT ON litepost_outbox BEGIN \
          SELECT RAISE(ABORT, 'litepost: outbox is full: max_pending_bytes is {limit}, \
-         and at least that many bytes wait for delivery') WHERE {pending} >= {limit}; \
+         and at least that many bytes wait for delivery') WHERE {pending} >= {limit} AND NEW.topic NOT GLOB '$litepost.*'; \
          INSERT INTO litepost_meta (name, value) VALUES (printf('bytes:%020d', NEW.seq), \
          CAST({newest} + length(CAST(NEW.payload AS BLOB)) + coalesce(length(CAST(NEW.headers AS BLOB)), 0) AS TEXT)) \
          ON CONFLICT (name) DO UPDATE SET value = excluded.value; \

@@ -301,10 +301,12 @@ pub(crate) fn max_pending_trigger(connection: &Connection, limit: i64) -> Result
         return Ok(format_1_trigger(limit));
     }
     // A duplicate never reaches an AFTER trigger, so the rules of deduplication need no second copy here.
+    // Internal events are not refused: they accompany writes to replicated tables, which know nothing of the limit.
     Ok(format!(
         "litepost_outbox_max_pending AFTER INSERT ON litepost_outbox \
          WHEN NEW.seq \
             - coalesce((SELECT min(acked) FROM litepost_cursor), (SELECT min(seq) - 1 FROM litepost_outbox)) > {limit} \
+         AND NEW.topic NOT GLOB '$litepost.*' \
          BEGIN SELECT RAISE(ABORT, 'litepost: outbox is full: max_pending is {limit}, \
          and at least that many events wait for delivery'); END"
     ))
