@@ -111,6 +111,13 @@ impl TopicFilter {
         self.patterns.is_empty()
     }
 
+    /// Whether it takes litepost's internal events and no others, as a replica does.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_internal(&self) -> bool {
+        !self.is_empty() && self.patterns.iter().all(|pattern| is_internal_topic(&pattern.text))
+    }
+
     /// Its patterns as a text that [`TopicFilter::from_text`] reads; empty when it has none.
     #[must_use]
     pub fn to_text(&self) -> String {

@@ -18,6 +18,12 @@ struct Known {
     told: Vec<LeftToOthers>,
 }
 
+impl Known {
+    fn has_only_replicas(&self) -> bool {
+        !self.takers.is_empty() && self.takers.iter().all(|taker| taker.topics.is_internal())
+    }
+}
+
 struct Taker {
     name: String,
     topics: TopicFilter,
@@ -46,6 +52,10 @@ impl Coverage {
             return;
         }
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // Replicas may be served by another relay than the destinations for events.
+        if known.has_only_replicas() {
+            return;
+        }
         for left in left {
             let takes = |taker: &Taker| (left.statement || !taker.statements) && taker.topics.matches(&left.topic);
             if known.takers.iter().any(takes) || known.told.len() >= TOLD_MAX || known.told.contains(&left) {
@@ -67,6 +77,12 @@ impl Coverage {
             );
             known.told.push(left);
         }
+    }
+
+    /// Whether all destinations are replicas.
+    #[must_use]
+    pub fn has_only_replicas(&self) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).has_only_replicas()
     }
 
     /// The names of all destinations.

@@ -114,10 +114,9 @@ impl Housekeeping {
         if let Err(error) = connection.before_housekeeping() {
             self.complain(&error, "cannot maintain the outbox");
         }
-        let store = connection.lanes();
         let now = clock::mono();
         let settled = std::mem::take(&mut self.settled);
-        let more = self.round(store);
+        let more = self.round(connection);
         self.rests_until = clock::mono().plus(in_ms(self.rest()));
         self.due_at = match (more, settled) {
             (true, _) => now,
@@ -131,7 +130,7 @@ impl Housekeeping {
     /// somebody waits for its end.
     pub(crate) fn last_rounds(&mut self, connection: &mut dyn LaneConnection, stop: &CancellationToken) {
         let begun = clock::mono();
-        while self.round(connection.lanes()) {
+        while self.round(connection) {
             if clock::mono().since(begun) < LAST_ROUNDS_MS {
                 continue;
             }
@@ -146,7 +145,11 @@ impl Housekeeping {
     }
 
     /// Receipts first, since only what has one is pruned. True when there was something to do.
-    fn round(&mut self, store: &mut dyn LaneWrite) -> bool {
+    fn round(&mut self, connection: &mut dyn LaneConnection) -> bool {
+        if connection.leaves_housekeeping() {
+            return false;
+        }
+        let store = connection.lanes();
         let unwritten = self.write_receipts(store);
         let more_aside = self.tend_aside(store);
         let before = store.data_version().ok();

@@ -49,6 +49,11 @@ pub trait LaneConnection: Any + Send {
     /// Called whenever receipts and pruning are due.
     fn before_housekeeping(&mut self) -> Result<(), StoreError>;
 
+    /// Whether receipts and pruning are left to another relay, whose retention settings this one does not know.
+    fn leaves_housekeeping(&mut self) -> bool {
+        false
+    }
+
     /// Called between settlements; `busy` if pruning has more to do. True if it should be called again soon.
     fn maintain(&mut self, busy: bool) -> bool;
 

@@ -9,6 +9,7 @@ mod handover;
 pub(crate) mod keep;
 pub(crate) mod moved;
 mod removed;
+pub(crate) mod replicas;
 pub(crate) mod reroute;
 pub(crate) mod routes;
 pub(crate) mod unrouted;

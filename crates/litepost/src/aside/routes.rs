@@ -239,6 +239,11 @@ impl History {
         self.recorded.iter().filter(|route| route.through.is_none())
     }
 
+    /// The filters that are in force, recorded or assumed.
+    pub(super) fn in_force(&self) -> impl Iterator<Item = &Routing> {
+        self.open().chain(&self.assumed).map(|route| &route.routing)
+    }
+
     /// Whether the destination has an earlier route, which accounts for what it has settled so far.
     pub(super) fn has_closed(&self, destination: &str) -> bool {
         self.recorded.iter().any(|route| route.through.is_some() && route.routing.destination == destination)

@@ -7,7 +7,7 @@ use litepost_core::{Applied, Millis, Seq};
 use rusqlite::TransactionBehavior;
 
 use super::{LaneStore, Lease, Start, Tended};
-use crate::aside::{self, keep, moved, reroute, routes, unrouted};
+use crate::aside::{self, keep, moved, replicas, reroute, routes, unrouted};
 use crate::error::{Doing as _, StoreError};
 use crate::locate::Routing;
 
@@ -62,6 +62,12 @@ impl LaneStore {
         unrouted::set_retention(&self.connection, keep_ms)
     }
 
+    /// Whether a destination other than a replica is registered.
+    #[doc(hidden)]
+    pub fn has_event_destination(&self) -> Result<bool, StoreError> {
+        replicas::has_event_destination(&self.connection)
+    }
+
     /// Records new unrouted events, ends the retention of old ones, and deletes events that are set aside and no longer
     /// needed. Each of the three takes at most `steps` short transactions, and resumes where the last call stopped.
     pub fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError> {
@@ -80,7 +86,8 @@ impl LaneStore {
         if !checked.more {
             reroute::request_handovers(&self.connection)?;
         }
-        for _ in 0..steps {
+        let expiry_steps = if replicas::update_retention(&mut self.connection, now_wall)? { 0 } else { steps };
+        for _ in 0..expiry_steps {
             let (1.., dropped) = unrouted::expire(&mut self.connection, now_wall)? else { break };
             tended.dropped += dropped;
             tended.more = true;

@@ -17,6 +17,9 @@ impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
     }
 
     fn unrouted_retention(&self) -> Result<Option<i64>, StoreError> {
+        if crate::aside::replicas::is_retention_suspended(self.connection)? {
+            return Ok(None);
+        }
         unrouted::retention(self.connection)
     }
 
