@@ -5,6 +5,8 @@
 //! simulator drives the same code with thousands of seeds.
 
 mod applied;
+#[doc(hidden)]
+pub mod change;
 mod event;
 mod filter;
 mod headers;

@@ -1,13 +1,13 @@
 //! Turns rows into events, fast: payloads share one buffer per chunk, topics and types are interned.
 //!
-//! Used by the log reader. Invariant: payload bytes are those in the row, always; text that is no UTF-8 elsewhere makes
-//! the event defective, with the text as near as Unicode can say it.
+//! Used by the log reader. Invariant: payload bytes are those in the row, except that a captured row change is rendered
+//! as JSON; text that is no UTF-8 elsewhere makes the event defective, with the text as near as Unicode can say it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use litepost_core::{Chunk, Event, Payload, Seq};
+use litepost_core::{Chunk, Event, Payload, Seq, change};
 use rusqlite::types::ValueRef;
 
 use crate::contract::millis;
@@ -147,6 +147,13 @@ impl Decoder {
     /// An empty payload of the value's type: its bytes move into their place when the buffer is complete.
     #[inline]
     fn payload(&mut self, value: ValueRef<'_>, defects: &mut Defects) -> Payload {
+        if let ValueRef::Blob(stored) = value
+            && change::is_change(stored)
+            && let Some(json) = change::render(stored)
+        {
+            self.buffer.extend_from_slice(json.as_bytes());
+            return Payload::Text(Bytes::new());
+        }
         match value {
             ValueRef::Text(bytes) | ValueRef::Blob(bytes) => self.buffer.extend_from_slice(bytes),
             other => defects.add("payload", &format!("is {}, not TEXT or BLOB", other.data_type())),

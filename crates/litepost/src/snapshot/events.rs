@@ -64,7 +64,9 @@ impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
                 "SELECT {FOUND}, headers, version, source, deliver_after, expires_at FROM main.{table} WHERE seq = ?1"
             );
             if let Some(body) = self.row(DOING, &sql, [seq.0], body_without_payload)? {
-                return Ok(Some(Body { payload: self.payload(table, seq.0, bytes_max)?.0, ..body }));
+                let (payload, size) = self.payload(table, seq.0, bytes_max)?;
+                let event = Found { payload_bytes: i64::try_from(size).unwrap_or(i64::MAX), ..body.event };
+                return Ok(Some(Body { event, payload, ..body }));
             }
         }
         Ok(None)

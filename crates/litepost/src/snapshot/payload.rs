@@ -1,5 +1,6 @@
-//! Reads a payload, or only its start.
+//! Reads a payload, or only its start. A captured row change is read as the JSON that destinations receive.
 
+use litepost_core::change;
 use litepost_store::Value;
 use rusqlite::types::ValueRef;
 
@@ -17,6 +18,8 @@ impl<Tx> SqliteSnapshot<'_, Tx> {
         let sql = format!("SELECT payload FROM main.{table} WHERE rowid = ?1");
         let whole = self.row(DOING, &sql, [rowid], |row| {
             let value = row.get_ref(0)?;
+            let rendered = value.as_blob().ok().and_then(change::render);
+            let value = rendered.as_deref().map_or(value, ValueRef::from);
             let (ValueRef::Text(all) | ValueRef::Blob(all)) = value else {
                 return Ok((crate::value::from_sqlite(row.get(0)?), 0));
             };
@@ -36,6 +39,10 @@ impl<Tx> SqliteSnapshot<'_, Tx> {
         let Some(is_text) = self.row(DOING, &sql, [rowid, limit], |row| row.get(0))? else { return Ok(None) };
         // SQLite refuses some tables, such as one to which the application added a generated column.
         let Ok(blob) = self.connection.blob_open("main", table, "payload", rowid, true) else { return Ok(None) };
+        let mut magic = [0; change::MAGIC_BYTES_MAX];
+        if blob.read_at_exact(&mut magic, 0).is_ok() && change::is_change(&magic) {
+            return Ok(None);
+        }
         let mut start = vec![0; bytes_max];
         blob.read_at_exact(&mut start, 0).doing(DOING)?;
         Ok(Some(cut(start, blob.len(), is_text)))
