@@ -6,10 +6,12 @@
 use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::future::Future;
+use std::ops::ControlFlow;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use litepost_core::{Millis, Seq};
 use litepost_store::StoreError;
 use tokio::runtime::{Builder, Runtime};
 use tokio_postgres::error::SqlState;
@@ -116,6 +118,32 @@ impl Db {
         self.first(doing, sql, params)?.map_or(Ok(None), |row| row.column(0))
     }
 
+    /// Visits the rows of a query until `visit` breaks, with a bounded number in memory. Needs a transaction.
+    pub(crate) fn each(
+        &self,
+        doing: &'static str,
+        sql: &str,
+        params: Params<'_>,
+        mut visit: impl FnMut(&Row) -> Result<ControlFlow<()>, StoreError>,
+    ) -> Result<(), StoreError> {
+        self.execute(doing, &format!("DECLARE litepost_rows NO SCROLL CURSOR FOR {sql}"), params)?;
+        // Many callers want only the first rows.
+        let mut page = 16;
+        'pages: loop {
+            let rows = self.query(doing, &format!("FETCH {page} FROM litepost_rows"), &[])?;
+            for row in &rows {
+                if visit(row)?.is_break() {
+                    break 'pages;
+                }
+            }
+            if rows.len() < page {
+                break;
+            }
+            page = (page * 8).min(4096);
+        }
+        self.batch(doing, "CLOSE litepost_rows")
+    }
+
     /// Runs a statement, and returns the number of rows that it changed.
     pub(crate) fn execute(&self, doing: &'static str, sql: &str, params: Params<'_>) -> Result<u64, StoreError> {
         let (client, params) = (self.client(doing)?, typed(params));
@@ -215,6 +243,27 @@ impl Drop for Tx<'_> {
 /// Reads columns without panicking on an unexpected type.
 pub(crate) trait Columns {
     fn column<'a, T: FromSql<'a>>(&'a self, index: usize) -> Result<T, StoreError>;
+
+    fn seq(&self, index: usize) -> Result<Seq, StoreError> {
+        self.column(index).map(Seq)
+    }
+
+    fn optional_seq(&self, index: usize) -> Result<Option<Seq>, StoreError> {
+        Ok(self.column::<Option<i64>>(index)?.map(Seq))
+    }
+
+    fn millis(&self, index: usize) -> Result<Millis, StoreError> {
+        self.column(index).map(Millis)
+    }
+
+    fn optional_millis(&self, index: usize) -> Result<Option<Millis>, StoreError> {
+        Ok(self.column::<Option<i64>>(index)?.map(Millis))
+    }
+
+    fn lane(&self, index: usize) -> Result<u32, StoreError> {
+        let lane: i64 = self.column(index)?;
+        lane.try_into().map_err(|_| StoreError::BadState { table: "litepost_cursor", column: "lane" })
+    }
 }
 
 impl Columns for Row {
