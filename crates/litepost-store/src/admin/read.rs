@@ -3,12 +3,13 @@
 use std::ops::ControlFlow;
 
 use litepost_core::pipeline::{BlockedLine, BlockedState, Decisions};
-use litepost_core::{Event, Line, Millis, Seq};
+use litepost_core::{Event, Line, LineKind, Millis, Seq};
 
 use crate::StoreError;
 use crate::dead::DeadSummary;
 use crate::lanes::{Routing, Wish};
 use crate::operations::{AuditEntry, Scope};
+use crate::snapshot::BlockedKey;
 
 /// Part of every [`crate::snapshot::Snapshot`]. Ranges exclude `after` and include `last`.
 pub trait StateRead {
@@ -111,6 +112,26 @@ pub struct Blocked {
     pub line: Line,
     /// Its state.
     pub row: BlockedLine,
+}
+
+impl TryFrom<BlockedKey> for Blocked {
+    type Error = StoreError;
+
+    fn try_from(key: BlockedKey) -> Result<Self, StoreError> {
+        let bad = |column| StoreError::BadState { table: "litepost_blocked", column };
+        let row = BlockedLine {
+            first: key.first,
+            waiting: key.events,
+            state: BlockedState::parse(&key.state).ok_or_else(|| bad("state"))?,
+            attempts: key.attempts.try_into().map_err(|_| bad("attempts"))?,
+            error_code: key.error_code,
+            error: key.error,
+            blocked_at: key.blocked_at,
+            next_attempt: key.next_attempt,
+        };
+        let kind = LineKind::parse(&key.kind).ok_or_else(|| bad("line_kind"))?;
+        Ok(Self { lane: key.lane, line: Line { kind, name: key.name.into() }, row })
+    }
 }
 
 /// Selects the blocked keys of a destination that match every field that is set.

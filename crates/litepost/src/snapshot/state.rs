@@ -2,13 +2,12 @@
 
 use std::ops::ControlFlow;
 
-use litepost_core::pipeline::{BlockedLine, BlockedState, Decisions};
-use litepost_core::{Event, Line, LineKind, Millis, Seq};
+use litepost_core::pipeline::{BlockedState, Decisions};
+use litepost_core::{Event, Millis, Seq};
 use litepost_store::admin::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
 use litepost_store::dead::DeadSummary;
 use litepost_store::lanes::{Routing, Wish};
 use litepost_store::operations::{AuditEntry, Scope};
-use litepost_store::snapshot::BlockedKey;
 use rusqlite::types::Value as Bound;
 use rusqlite::{Params, Row, params, params_from_iter};
 use serde_json::Value as Json;
@@ -127,7 +126,7 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
     fn keys(&self, filter: &KeyFilter<'_>, limit: u32) -> Result<Vec<Blocked>, StoreError> {
         let (conditions, values) = key_conditions(filter);
         let sql = format!("{BLOCKED_KEYS} WHERE {conditions} ORDER BY +first_seq LIMIT {limit}");
-        self.rows(STATE, &sql, params_from_iter(values), blocked_key)?.into_iter().map(parse_key).collect()
+        self.rows(STATE, &sql, params_from_iter(values), blocked_key)?.into_iter().map(Blocked::try_from).collect()
     }
 
     fn key_totals(&self, filter: &KeyFilter<'_>) -> Result<KeyTotals, StoreError> {
@@ -255,20 +254,4 @@ pub(crate) fn key_conditions(filter: &KeyFilter<'_>) -> (String, Vec<Bound>) {
     ];
     let (set, values): (Vec<_>, _) = all.into_iter().filter_map(|(sql, value)| Some((sql, value?))).unzip();
     (set.join(" AND "), values)
-}
-
-fn parse_key(key: BlockedKey) -> Result<Blocked, StoreError> {
-    let bad = |column| StoreError::BadState { table: "litepost_blocked", column };
-    let row = BlockedLine {
-        first: key.first,
-        waiting: key.events,
-        state: BlockedState::parse(&key.state).ok_or_else(|| bad("state"))?,
-        attempts: key.attempts.try_into().map_err(|_| bad("attempts"))?,
-        error_code: key.error_code,
-        error: key.error,
-        blocked_at: key.blocked_at,
-        next_attempt: key.next_attempt,
-    };
-    let kind = LineKind::parse(&key.kind).ok_or_else(|| bad("line_kind"))?;
-    Ok(Blocked { lane: key.lane, line: Line { kind, name: key.name.into() }, row })
 }
