@@ -298,8 +298,5 @@ impl Worker {
 
 /// Whether the error may go away by itself, or when an operator makes room.
 fn passes(error: &StoreError) -> bool {
-    matches!(
-        error,
-        StoreError::Busy { .. } | StoreError::DiskFull { .. } | StoreError::ReadOnly { .. } | StoreError::Io { .. }
-    )
+    error.is_transient() || matches!(error, StoreError::ReadOnly { .. })
 }

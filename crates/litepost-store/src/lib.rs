@@ -11,6 +11,7 @@ pub mod clock;
 pub mod dead;
 mod delivery;
 pub mod digest;
+pub mod earlier;
 mod error;
 #[doc(hidden)]
 pub mod failpoint;

@@ -84,6 +84,11 @@ pub trait EventRead {
 
     /// Counts the log's events up to `last` by topic, with the earliest creation time of each topic.
     fn log_topics(&self, last: Seq) -> Result<Vec<TopicCount>, StoreError>;
+
+    /// The same for committed events that have no position yet. There are none in a store whose producers write the log itself.
+    fn intake_topics(&self) -> Result<Vec<TopicCount>, StoreError> {
+        Ok(Vec::new())
+    }
 }
 
 /// Reads the delivery state.

@@ -7,7 +7,7 @@ use serde::Serialize;
 use crate::dead::DeadFilter;
 use crate::lanes::{HolderInfo, holder_is_gone};
 use crate::operations::Pause;
-use crate::snapshot::{Cursor, Identity, event_from};
+use crate::snapshot::{Cursor, Identity, TopicCount, event_from};
 use crate::{Snapshot, StoreError};
 
 /// The status of one outbox.
@@ -147,9 +147,9 @@ pub fn read(snapshot: &dyn Snapshot, now_wall: Millis) -> Result<FileStatus, Sto
     let (tail, head) = snapshot.bounds()?.unzip();
     let head = head.unwrap_or(Seq::ZERO);
     let (cursors, pauses, copied) = (readable_cursors(snapshot)?, snapshot.pauses()?, snapshot.is_copy());
-    let mut destinations = Vec::new();
+    let (mut destinations, intake) = (Vec::new(), total(&snapshot.intake_topics()?));
     for lanes in cursors.chunk_by(|a, b| a.destination == b.destination) {
-        let mut found = destination(snapshot, lanes, head, now_wall)?;
+        let mut found = destination(snapshot, lanes, head, intake, now_wall)?;
         for pause in pauses.iter().filter(|pause| pause.destination == found.destination) {
             let paused = if pause.kind == "destination" { Condition::Paused } else { Condition::PartlyPaused };
             found.condition = found.condition.max(paused);
@@ -161,7 +161,7 @@ pub fn read(snapshot: &dyn Snapshot, now_wall: Millis) -> Result<FileStatus, Sto
     }
     let Identity { origin, epoch } = snapshot.identity()?;
     // The log has no gaps, and counting would read all of it.
-    let growth = Growth { log_rows: tail.map_or(0, |tail| head.0 - tail.0 + 1), ..snapshot.disk_usage()? };
+    let growth = Growth { log_rows: tail.map_or(0, |tail| head.0 - tail.0 + 1) + intake.0, ..snapshot.disk_usage()? };
     let max_pending = snapshot.max_pending()?;
     Ok(FileStatus { origin, epoch, copied, head, tail, growth, max_pending, pauses, destinations })
 }
@@ -169,9 +169,10 @@ pub fn read(snapshot: &dyn Snapshot, now_wall: Millis) -> Result<FileStatus, Sto
 /// Each destination's name and [`DestinationStatus::pending`]. Cheaper than [`read`]: it reads no dead letters.
 pub fn pending(snapshot: &dyn Snapshot) -> Result<Vec<(String, i64)>, StoreError> {
     let head = snapshot.bounds()?.map_or(Seq::ZERO, |(_, newest)| newest);
+    let (intake, _) = total(&snapshot.intake_topics()?);
     let count = |lanes: &[Cursor]| {
         let name = &lanes[0].destination;
-        Ok((name.clone(), unread(lanes, head) + snapshot.blocked_totals(name)?.events))
+        Ok((name.clone(), unread(lanes, head) + intake + snapshot.blocked_totals(name)?.events))
     };
     readable_cursors(snapshot)?.chunk_by(|a, b| a.destination == b.destination).map(count).collect()
 }
@@ -180,8 +181,14 @@ pub fn pending(snapshot: &dyn Snapshot) -> Result<Vec<(String, i64)>, StoreError
 /// written. Reads the whole log.
 pub fn unserved(snapshot: &dyn Snapshot, topics: &TopicFilter) -> Result<(i64, Option<Millis>), StoreError> {
     let mut found = snapshot.log_topics(Seq(i64::MAX))?;
+    found.extend(snapshot.intake_topics()?);
     found.retain(|count| topics.matches(&count.topic));
-    Ok((found.iter().map(|count| count.events).sum(), found.iter().filter_map(|count| count.since).min()))
+    Ok(total(&found))
+}
+
+/// The number of events, and when the oldest was written.
+fn total(topics: &[TopicCount]) -> (i64, Option<Millis>) {
+    (topics.iter().map(|count| count.events).sum(), topics.iter().filter_map(|count| count.since).min())
 }
 
 fn readable_cursors(snapshot: &dyn Snapshot) -> Result<Vec<Cursor>, StoreError> {
@@ -204,12 +211,13 @@ fn destination(
     snapshot: &dyn Snapshot,
     lanes: &[Cursor],
     head: Seq,
+    (intake, intake_since): (i64, Option<Millis>),
     now: Millis,
 ) -> Result<DestinationStatus, StoreError> {
     let name = &lanes[0].destination;
     let blocked = snapshot.blocked_totals(name)?;
     let open = DeadFilter { destination: Some(name.clone()), done: Some(false), ..DeadFilter::default() };
-    let unread = unread(lanes, head);
+    let unread = unread(lanes, head) + intake;
     let pending = unread + blocked.events;
     let first_unread = lanes.iter().filter(|lane| lane.acked < head).map(|lane| lane.acked.next()).min();
     let written = match [blocked.first, first_unread].into_iter().flatten().min().filter(|_| pending > 0) {
@@ -219,13 +227,13 @@ fn destination(
     let age = |since: Option<Millis>| since.map(|at| now.since(at).max(0));
     let worst = lanes.iter().max_by_key(|lane| severity(&lane.state)).unwrap_or(&lanes[0]);
     let blocked_error = if blocked.keys > blocked.held { snapshot.oldest_retry_error(name)? } else { None };
-    let total = |count: fn(&Counters) -> i64| lanes.iter().map(|lane| count(&lane.counters)).sum();
+    let sum = |count: fn(&Counters) -> i64| lanes.iter().map(|lane| count(&lane.counters)).sum();
     Ok(DestinationStatus {
         destination: name.clone(),
         condition: condition(lanes, &worst.state, blocked_error.is_some(), unread == 0, now),
         pending,
         // A scheduled event waits from when it is due, not from when it was written.
-        oldest_age_ms: age(written).max(age(blocked.due.filter(|due| *due <= now))),
+        oldest_age_ms: age(written.or(intake_since)).max(age(blocked.due.filter(|due| *due <= now))),
         blocked_age_ms: age(blocked.since),
         dead: snapshot.count_dead(&open)?,
         blocked_keys: blocked.keys,
@@ -235,10 +243,10 @@ fn destination(
         state: worst.state.clone(),
         error: worst.state_error.clone(),
         state_since: worst.state_since,
-        delivered: total(|counters| counters.delivered),
-        dead_total: total(|counters| counters.dead),
-        expired: total(|counters| counters.expired),
-        skipped: total(|counters| counters.skipped),
+        delivered: sum(|counters| counters.delivered),
+        dead_total: sum(|counters| counters.dead),
+        expired: sum(|counters| counters.expired),
+        skipped: sum(|counters| counters.skipped),
         lanes: lanes.iter().cloned().map(lane_status).collect(),
     })
 }

@@ -91,6 +91,12 @@ impl Options {
 
     /// Says plainly what SQLite reports as "unable to open database file".
     fn look_at(self, path: &Path, writable: bool) -> Result<(), StoreError> {
+        if crate::location::is_postgres(path) {
+            return Err(StoreError::Refused {
+                message: "this needs a SQLite database, and does not work with an outbox in PostgreSQL".into(),
+                way_out: "see \"SQLite only\" in docs/postgres.md for alternatives",
+            });
+        }
         match std::fs::metadata(path) {
             Ok(found) if found.is_file() => Ok(()),
             Ok(_) => Err(StoreError::NotAFile { path: path.to_owned() }),

@@ -9,6 +9,13 @@ pub use pattern::{Pattern, is_pattern, real};
 const FORMS: &str = "use a file path, sqlite:///relative.db or sqlite:////absolute.db";
 const IN_MEMORY: &str = "an in-memory database (:memory:) cannot be shared between processes; use a file";
 
+/// Whether `name` stands for an outbox in PostgreSQL. Such a name comes from a relay's configuration, and is not a path.
+#[doc(hidden)]
+#[must_use]
+pub fn is_postgres(name: &std::path::Path) -> bool {
+    name.as_os_str().as_encoded_bytes().starts_with(b"postgres://")
+}
+
 /// The path that `name` stands for: itself, or that of a `sqlite:`, `sqlite+driver:` or `file:` URL.
 ///
 /// ```

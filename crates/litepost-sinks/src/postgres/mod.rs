@@ -12,6 +12,7 @@ mod direct;
 mod errors;
 mod exact;
 mod inspect;
+mod outbox;
 mod session;
 mod tls;
 mod transaction;
