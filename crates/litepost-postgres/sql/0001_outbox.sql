@@ -1,4 +1,4 @@
--- Migration 1: the tables, for PostgreSQL 13 or later. Run it and 0001_rules.sql in one transaction.
+-- Migration 1: the tables, for PostgreSQL 13 or later. Run the files of a migration in name order, in one transaction.
 --
 -- Objects are created in the first schema of search_path. Times are milliseconds since the Unix epoch.
 

@@ -156,6 +156,17 @@ impl Db {
         self.wait(doing, client.batch_execute(sql))
     }
 
+    /// Runs one statement at `READ COMMITTED`, whatever the default is, and returns its first row as text. Outside a
+    /// transaction, the server commits without waiting for this client, so a frozen client keeps no lock.
+    pub(crate) fn call(&self, doing: &'static str, sql: &str) -> Result<Vec<Option<String>>, StoreError> {
+        let (client, sql) = (self.client(doing)?, format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {sql}"));
+        let row = self.wait(doing, client.simple_query(&sql))?.into_iter().find_map(|message| match message {
+            tokio_postgres::SimpleQueryMessage::Row(row) => Some(row),
+            _ => None,
+        });
+        Ok(row.map_or_else(Vec::new, |row| (0..row.len()).map(|index| row.get(index).map(str::to_owned)).collect()))
+    }
+
     /// Begins a read-only transaction with one snapshot.
     pub(crate) fn read(&self, doing: &'static str) -> Result<Tx<'_>, StoreError> {
         self.begin(doing, "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
@@ -272,7 +283,7 @@ impl Columns for Row {
     }
 }
 
-fn typed(params: Params<'_>) -> Vec<(&(dyn ToSql + Sync), Type)> {
+pub(crate) fn typed(params: Params<'_>) -> Vec<(&(dyn ToSql + Sync), Type)> {
     params.iter().map(|param| param.typed()).collect()
 }
 

@@ -3,13 +3,33 @@
 //! Producers insert into an intake table. A sequencer moves committed rows into a gapless log, which relays read.
 
 mod admin;
+pub mod contract;
 mod db;
+mod enqueue;
+mod health;
+mod identity;
 mod lanes;
+mod limits;
 mod log;
+pub mod schema;
+mod sequencer;
 mod snapshot;
 mod store;
+mod upkeep;
 
 #[doc(hidden)]
 pub use db::Connect;
 #[doc(hidden)]
 pub use store::PostgresStore;
+
+pub use contract::Enqueued;
+#[doc(hidden)]
+pub use enqueue::refusal;
+pub use enqueue::{enqueue, enqueue_many};
+#[doc(hidden)]
+pub use health::{Finding, Health, OldTransaction};
+pub use limits::Limit;
+pub use litepost::{EnqueueError, NewEvent, NewPayload};
+pub use schema::{Migrated, SchemaState};
+#[doc(hidden)]
+pub use sequencer::Sequencer;

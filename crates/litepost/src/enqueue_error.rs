@@ -101,6 +101,14 @@ pub enum EnqueueError {
         /// The limit that is set.
         max_pending_bytes: i64,
     },
+    /// Anything else that PostgreSQL or its driver reports.
+    #[error("PostgreSQL refused the event (SQLSTATE {code}): {message}")]
+    Postgres {
+        /// The SQLSTATE; `08006` if the connection failed.
+        code: String,
+        /// The primary message.
+        message: String,
+    },
 }
 
 impl EnqueueError {
@@ -188,11 +196,16 @@ impl EnqueueError {
             }
             Self::WriterStopped => "look up the event by its id before enqueueing it again",
             Self::Sqlite { .. } => "see https://sqlite.org/rescode.html for the code",
+            Self::Postgres { .. } if self.is_transient() => "roll back and retry the whole business transaction",
+            Self::Postgres { .. } => "roll back, then check the event and the role's privileges on litepost_outbox",
         }
     }
 
     /// Whether the same transaction may succeed in a moment, unchanged.
     pub fn is_transient(&self) -> bool {
+        if let Self::Postgres { code, .. } = self {
+            return ["08", "40", "53", "55P03", "57P"].iter().any(|class| code.starts_with(class));
+        }
         matches!(self, Self::Busy | Self::StaleSnapshot | Self::Full { .. } | Self::FullOfBytes { .. } | Self::DiskFull)
     }
 }

@@ -1,3 +1,12 @@
 //! The PostgreSQL store, on real servers.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+
+mod failover;
+mod guards;
+mod partitions;
+mod producer;
+mod schema;
+mod sequencer;
+mod session;
+mod support;

@@ -1,0 +1,100 @@
+//! The producer's statement, its values and its errors, free of any driver.
+//!
+//! Every Rust adapter runs this one statement, so all of them write the same row and report the same errors.
+
+use litepost::contract::Bind;
+use litepost::{EnqueueError, NewEvent};
+
+/// Takes the fields of [`Row`] in order, and returns one row for [`Enqueued::from_row`].
+pub const ENQUEUE: &str = "SELECT event_id, event_version FROM litepost_enqueue($1::text, $2::bytea, $3::boolean, \
+    $4::text, $5::text, $6::text, $7::bigint, $8::boolean, $9::text, $10::text, $11::bigint, $12::bigint, $13::text)";
+
+/// The values of [`ENQUEUE`]. The server supplies `created_at`, so that the clocks of producers need not agree.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the fields are the columns of litepost_outbox")]
+pub struct Row {
+    pub topic: String,
+    pub payload: Vec<u8>,
+    pub is_binary: bool,
+    pub key: Option<String>,
+    pub kind: String,
+    pub headers: Option<String>,
+    pub version: Option<i64>,
+    pub next_version: bool,
+    pub dedup_key: Option<String>,
+    pub source: Option<String>,
+    pub deliver_after: Option<i64>,
+    pub expires_at: Option<i64>,
+    pub id: String,
+}
+
+impl Row {
+    /// Gives `event` an id unless it has one.
+    pub fn new(event: &NewEvent) -> Self {
+        let row = litepost::contract::Row::new(event);
+        let [id, topic, key, kind, payload, headers, version, dedup_key, source, _, deliver_after, expires_at] =
+            row.binds();
+        let text = |bind: Bind<'_>| if let Bind::Text(text) = bind { Some(text.into_owned()) } else { None };
+        let integer = |bind: Bind<'_>| if let Bind::Integer(number) = bind { Some(number) } else { None };
+        let (payload, is_binary) = match payload {
+            Bind::Blob(bytes) => (bytes.to_vec(), true),
+            other => (text(other).unwrap_or_default().into_bytes(), false),
+        };
+        Self {
+            topic: text(topic).unwrap_or_default(),
+            payload,
+            is_binary,
+            key: text(key),
+            kind: text(kind).unwrap_or_default(),
+            headers: text(headers),
+            version: integer(version),
+            next_version: row.takes_next_version(),
+            dedup_key: text(dedup_key),
+            source: text(source),
+            deliver_after: integer(deliver_after),
+            expires_at: integer(expires_at),
+            id: text(id).unwrap_or_default(),
+        }
+    }
+}
+
+/// What became of an event that was accepted. It gets its position only after the commit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Enqueued {
+    /// It is delivered once the transaction has committed.
+    Written {
+        /// Its id.
+        id: String,
+        /// Its version, given or assigned, if it has one.
+        version: Option<i64>,
+    },
+    /// An event of the topic with the same `dedup_key` was written within the window; nothing was added.
+    Duplicate,
+}
+
+impl Enqueued {
+    /// Reads the two columns that [`ENQUEUE`] returns.
+    pub fn from_row(id: Option<String>, version: Option<i64>) -> Self {
+        id.map_or(Self::Duplicate, |id| Self::Written { id, version })
+    }
+
+    /// The version, if an event was written that has one.
+    pub fn version(&self) -> Option<i64> {
+        match self {
+            Self::Written { version, .. } => *version,
+            Self::Duplicate => None,
+        }
+    }
+}
+
+/// Makes the error from the server's SQLSTATE and primary message. Use `08006` for a failed connection.
+pub fn explain(sqlstate: &str, message: &str) -> EnqueueError {
+    match sqlstate {
+        // The guards have the same messages in both databases.
+        _ if message.starts_with("litepost: ") => EnqueueError::from_sqlite(0, message),
+        "42883" | "42P01" if message.contains("litepost_") => EnqueueError::NotMigrated,
+        "25P02" => EnqueueError::NoTransaction,
+        _ => EnqueueError::Postgres { code: sqlstate.to_owned(), message: message.to_owned() },
+    }
+}

@@ -1,0 +1,84 @@
+//! Writes events in the caller's tokio-postgres transaction.
+//!
+//! Invariant: no statement is prepared by name, so a pooler in transaction mode works.
+
+use litepost::{EnqueueError, NewEvent};
+use tokio_postgres::Transaction;
+
+use crate::contract::{ENQUEUE, Enqueued, Row, explain};
+use crate::db::{Param, typed};
+
+/// Writes one event in the transaction. It is delivered once the transaction has committed, and not otherwise.
+///
+/// Lock or update the aggregate's row first, so that its events keep their order. After an error, PostgreSQL has aborted the
+/// transaction, and a commit rolls it back; use [`enqueue_many`] to continue after a refusal.
+///
+/// ```no_run
+/// # async fn order(client: &mut tokio_postgres::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// use litepost_postgres::{NewEvent, enqueue};
+///
+/// let tx = client.transaction().await?;
+/// tx.execute("INSERT INTO orders (id, total) VALUES (501, 4999)", &[]).await?;
+/// enqueue(&tx, &NewEvent::new("orders", r#"{"total":4999}"#).key("501").kind("OrderCreated")).await?;
+/// tx.commit().await?;
+/// # Ok(()) }
+/// ```
+pub async fn enqueue(tx: &Transaction<'_>, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
+    let row = Row::new(event);
+    let values = values(&row);
+    let values = typed(&values);
+    outcome(&tx.query_typed(ENQUEUE, &values).await.map_err(|error| refusal(&error))?)
+}
+
+/// Writes events in the transaction, all or none: after a refusal, the transaction is as it was before the call.
+pub async fn enqueue_many<'a>(
+    tx: &Transaction<'_>,
+    events: impl IntoIterator<Item = &'a NewEvent>,
+) -> Result<Vec<Enqueued>, EnqueueError> {
+    tx.batch_execute("SAVEPOINT litepost_events").await.map_err(|error| refusal(&error))?;
+    let mut written = Vec::new();
+    for event in events {
+        match enqueue(tx, event).await {
+            Ok(enqueued) => written.push(enqueued),
+            Err(error) => {
+                // If this fails too, the connection is lost, which the first error says.
+                let _ = tx.batch_execute("ROLLBACK TO litepost_events; RELEASE litepost_events").await;
+                return Err(error);
+            }
+        }
+    }
+    tx.batch_execute("RELEASE litepost_events").await.map_err(|error| refusal(&error))?;
+    Ok(written)
+}
+
+fn values(row: &Row) -> [&dyn Param; 13] {
+    [
+        &row.topic,
+        &row.payload,
+        &row.is_binary,
+        &row.key,
+        &row.kind,
+        &row.headers,
+        &row.version,
+        &row.next_version,
+        &row.dedup_key,
+        &row.source,
+        &row.deliver_after,
+        &row.expires_at,
+        &row.id,
+    ]
+}
+
+fn outcome(rows: &[tokio_postgres::Row]) -> Result<Enqueued, EnqueueError> {
+    let row = rows.first().ok_or(EnqueueError::NotMigrated)?;
+    let read = || Ok(Enqueued::from_row(row.try_get(0)?, row.try_get(1)?));
+    read().map_err(|error: tokio_postgres::Error| refusal(&error))
+}
+
+/// Converts a driver error. It uses only the primary message, because the detail may quote the event.
+pub fn refusal(error: &tokio_postgres::Error) -> EnqueueError {
+    match error.as_db_error() {
+        Some(error) => explain(error.code().code(), error.message()),
+        None => explain("08006", &error.to_string()),
+    }
+}

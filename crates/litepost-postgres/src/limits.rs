@@ -1,0 +1,91 @@
+//! Limits that are stored in the outbox and enforced by its guard, for every producer.
+//!
+//! Invariant: setting a limit takes no lock that a producer holds or waits for.
+
+use litepost_store::StoreError;
+
+use crate::PostgresStore;
+use crate::db::Db;
+
+const SETTING: &str = "setting a limit";
+const READING: &str = "reading a limit";
+
+/// The guard does not look up a limit for smaller values.
+const BYTES_MIN: i64 = 1024;
+
+/// A limit on new events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Limit {
+    /// `max_pending`: the number of pending events.
+    Pending,
+    /// `max_pending_bytes`: the payloads and headers of all pending events.
+    PendingBytes,
+    /// `max_payload_bytes`: the payload of one event; 64 MiB until it is set.
+    Payload,
+    /// `max_header_bytes`: the headers of one event; 1 MiB until it is set.
+    Headers,
+}
+
+impl Limit {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Pending => "max_pending",
+            Self::PendingBytes => "max_pending_bytes",
+            Self::Payload => "max_payload_bytes",
+            Self::Headers => "max_header_bytes",
+        }
+    }
+
+    /// The guard has the same numbers.
+    fn initial(self) -> Option<i64> {
+        match self {
+            Self::Pending | Self::PendingBytes => None,
+            Self::Payload => Some(64 << 20),
+            Self::Headers => Some(1 << 20),
+        }
+    }
+}
+
+impl PostgresStore {
+    /// Sets a limit; `None` removes it.
+    pub fn set_limit(&self, limit: Limit, value: Option<i64>) -> Result<(), StoreError> {
+        let (least, rule) =
+            if limit == Limit::Pending { (1, "at least 1") } else { (BYTES_MIN, "at least 1024 bytes") };
+        if value.is_some_and(|value| value < least) {
+            return Err(StoreError::BadSetting { setting: limit.name(), rule });
+        }
+        let db = self.migrated_db()?;
+        if get(&db, limit)? == value {
+            return Ok(());
+        }
+        let tx = db.write(SETTING)?;
+        match value.or(limit.initial().map(|_| i64::MAX)) {
+            Some(value) => {
+                let sql = "INSERT INTO litepost_meta (name, value) VALUES ($1, $2::text) \
+                           ON CONFLICT (name) DO UPDATE SET value = excluded.value";
+                tx.execute(SETTING, sql, &[&limit.name(), &value])?
+            }
+            None => tx.execute(SETTING, "DELETE FROM litepost_meta m WHERE m.name = $1", &[&limit.name()])?,
+        };
+        tx.commit()?;
+        // Until the commit, a producer could still be granted credit under the previous limit.
+        db.batch(SETTING, "SELECT setval('litepost_credit', 0)")
+    }
+
+    /// The limit in force; `None` if there is none.
+    pub fn limit(&self, limit: Limit) -> Result<Option<i64>, StoreError> {
+        get(&self.migrated_db()?, limit)
+    }
+}
+
+pub(crate) fn get(db: &Db, limit: Limit) -> Result<Option<i64>, StoreError> {
+    let value = db.value(READING, "SELECT litepost_setting($1, $2)", &[&limit.name(), &limit.initial()])?;
+    Ok(value.filter(|value| *value != i64::MAX))
+}
+
+/// `max_pending_bytes` minus the pending bytes; `None` without that limit.
+pub(crate) fn free_bytes(db: &Db) -> Result<Option<i64>, StoreError> {
+    let Some(limit) = get(db, Limit::PendingBytes)? else { return Ok(None) };
+    db.value(READING, "SELECT $1 - bytes FROM litepost_pending()", &[&limit])
+}

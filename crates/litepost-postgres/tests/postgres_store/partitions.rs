@@ -1,0 +1,69 @@
+//! Growth, and what is reported about it.
+
+use litepost_core::Seq;
+use litepost_store::Store as _;
+
+use crate::session::{INSERT, Session};
+use crate::support::Outbox;
+
+const PARTITIONS: &str = "SELECT array_agg(first_seq ORDER BY first_seq) FROM litepost_partitions()";
+
+#[test]
+fn pruned_partitions_are_dropped_without_waiting_for_anyone() {
+    let outbox = Outbox::start();
+    let [db, reader, producer] = [(); 3].map(|()| Session::open(&outbox.server.url()));
+    db.run("INSERT INTO litepost_meta VALUES ('partition_events', '10'), ('max_pending_bytes', '1000000')");
+    // The lock that pg_dump takes.
+    reader.run("BEGIN; LOCK litepost_log_data, litepost_head, litepost_outbox IN ACCESS SHARE MODE");
+    producer.run("BEGIN");
+    producer.enqueue("open");
+    for _ in 0..7 {
+        db.run(&format!("{INSERT} SELECT 't', repeat('x', 100) FROM generate_series(1, 5)"));
+        outbox.sequence();
+    }
+    db.run(
+        "INSERT INTO litepost_aside SELECT * FROM litepost_log WHERE seq IN (4, 12); \
+            INSERT INTO litepost_meta VALUES ('aside_upto', '25'); UPDATE litepost_head SET pruned = 25",
+    );
+    outbox.store.reclaim().unwrap();
+    assert_eq!(db.run(PARTITIONS), "{1,11,21,31}");
+    assert!(outbox.store.health().unwrap().log_bloat_bytes > 0);
+    reader.run("COMMIT");
+    outbox.store.reclaim().unwrap();
+    assert_eq!(db.run(PARTITIONS), "{21,31}");
+    assert_eq!(db.run("SELECT * FROM litepost_pending()"), "10|1000");
+
+    let mut log = outbox.store.log().unwrap();
+    let mut read = |after| {
+        let chunk = log.read_stored_after(Seq(after), 3, usize::MAX).unwrap();
+        (chunk.events().iter().map(|event| event.seq.0).collect::<Vec<_>>(), chunk.pruned_upto().0)
+    };
+    assert_eq!([0, 12, 25].map(&mut read), [(vec![4, 12], 25), (vec![26, 27, 28], 25), (vec![26, 27, 28], 0)]);
+    let fetched = log.fetch(&[30, 22, 12].map(Seq)).unwrap();
+    assert_eq!(fetched.iter().map(|event| event.seq.0).collect::<Vec<_>>(), [12, 30]);
+
+    // Large events in a partition that is far from full.
+    assert_eq!(db.run("SELECT min(seq) FROM litepost_log_data"), "21");
+    db.run("INSERT INTO litepost_meta VALUES ('reclaim_bytes', '499')");
+    outbox.store.reclaim().unwrap();
+    assert_eq!(db.run("SELECT min(seq) FROM litepost_log_data"), "26");
+
+    let problems = || -> Vec<_> {
+        outbox
+            .store
+            .health()
+            .unwrap()
+            .findings()
+            .iter()
+            .filter(|found| found.problem)
+            .map(|found| found.check)
+            .collect()
+    };
+    producer.run("ROLLBACK");
+    assert_eq!(problems(), ["fsync"]);
+    db.run(
+        "DROP TABLE litepost_log_21_30; ALTER TABLE litepost_outbox ALTER arrival SET CACHE 20; \
+            INSERT INTO litepost_outbox (topic, payload, created_at) VALUES ('t', 'old', 1)",
+    );
+    assert_eq!(problems(), ["sequencer", "partitions", "identity_cache", "fsync"]);
+}
