@@ -75,7 +75,9 @@ pub fn holder_is_gone(holder_json: &str) -> bool {
         return false;
     };
     let here = |theirs: &Option<String>, ours: Option<String>| theirs.is_some() && *theirs == ours;
-    if !here(&holder.boot, boot_id()) || !here(&holder.pid_ns, pid_namespace()) {
+    // Virtual machines that were cloned while running share their boot id and namespace numbers.
+    let same_host = holder.host == host_name().unwrap_or_default();
+    if !same_host || !here(&holder.boot, boot_id()) || !here(&holder.pid_ns, pid_namespace()) {
         return false;
     }
     match (process(holder.pid), holder.start) {
@@ -142,6 +144,7 @@ mod tests {
         let mut container = gone_here.clone();
         container.pid_ns = Some("pid:[1]".into());
         assert!(!holder_is_gone(&container.to_json()));
+        assert!(!holder_is_gone(&HolderInfo { host: "a clone".into(), ..gone_here.clone() }.to_json()));
         let mut silent = gone_here;
         silent.boot = None;
         assert!(!holder_is_gone(&silent.to_json()));

@@ -17,11 +17,14 @@ mod error;
 pub mod failpoint;
 mod holder;
 pub mod lanes;
+pub mod lease;
 pub mod ledger;
 pub mod locate;
 pub mod operations;
 #[doc(hidden)]
 pub mod platform;
+pub mod receipts;
+pub mod routing;
 pub mod search;
 pub mod snapshot;
 pub mod status;

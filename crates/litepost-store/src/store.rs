@@ -21,6 +21,9 @@ pub trait Store: Debug + Send + Sync {
 
     /// Opens the delivery state for writing.
     fn lanes(&self) -> Result<Box<dyn LaneWrite>, StoreError>;
+
+    /// Connects for the checks in [`crate::routing`] that write nothing.
+    fn route_state(&self) -> Result<Box<dyn crate::routing::RouteState>, StoreError>;
 }
 
 impl dyn Store + '_ {

@@ -3,9 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use litepost_store::admin::Admin;
+use litepost_store::routing::RouteState;
 use litepost_store::{LaneWrite, LogRead, Reader, Store, StoreError};
 
 use crate::admin::SqliteAdmin;
+use crate::aside::Routes;
+use crate::connection::{self, Access};
 use crate::lanes::LaneStore;
 use crate::log::LogReader;
 use crate::snapshot::SqliteReader;
@@ -48,5 +51,9 @@ impl Store for SqliteStore {
 
     fn lanes(&self) -> Result<Box<dyn LaneWrite>, StoreError> {
         Ok(Box::new(LaneStore::open(&self.path)?))
+    }
+
+    fn route_state(&self) -> Result<Box<dyn RouteState>, StoreError> {
+        Ok(Box::new(Routes(connection::open(&self.path, Access::ReadOnly)?)))
     }
 }

@@ -3,12 +3,13 @@
 use litepost_core::{Millis, Seq, Split};
 use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter};
 use litepost_store::lanes::FormerSplit;
+use litepost_store::routing;
 use litepost_store::snapshot::Cursor;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{params, params_from_iter};
 
 use super::SqliteTx;
-use crate::aside::{moved, reroute};
+use crate::aside::Routes;
 use crate::clock;
 use crate::error::StoreError;
 use crate::lanes::{self, tally};
@@ -65,7 +66,7 @@ impl CursorAdmin for SqliteTx<'_> {
         keys: &[Blocked],
     ) -> Result<(), StoreError> {
         let has_ledger = cursors.iter().any(|cursor| cursor.ledger);
-        let route = if has_ledger { moved::in_force(self.connection, destination)? } else { None };
+        let route = if has_ledger { routing::in_force(&Routes(self.connection), destination)? } else { None };
         self.close_routes(destination)?;
         self.delete_keys(&KeyFilter::of(destination))?;
         keys.iter().try_for_each(|key| self.save_key(destination, key))?;
@@ -81,7 +82,7 @@ impl CursorAdmin for SqliteTx<'_> {
             )?;
             self.save_cursor(cursor)?;
         }
-        route.map_or(Ok(()), |route| moved::reopen(self.connection, &route))
+        route.map_or(Ok(()), |route| routing::reopen(&Routes(self.connection), &route))
     }
 
     fn save_key(&self, destination: &str, key: &Blocked) -> Result<(), StoreError> {
@@ -135,14 +136,14 @@ impl CursorAdmin for SqliteTx<'_> {
     }
 
     fn close_routes(&self, destination: &str) -> Result<(), StoreError> {
-        reroute::close(self.connection, destination)
+        routing::close(&Routes(self.connection), destination)
     }
 
     fn reroute_after_rewind(&self, destination: &str, lane: u32, now: Millis) -> Result<(), StoreError> {
-        reroute::after_rewind(self.connection, destination, lane, now)
+        routing::after_rewind(&Routes(self.connection), destination, lane, now)
     }
 
     fn truncate_routes(&self, destination: &str, split: &Split, lane: u32, last: Seq) -> Result<(), StoreError> {
-        moved::lost_after(self.connection, destination, (split, lane), last)
+        routing::lost_after(&Routes(self.connection), destination, (split, lane), last)
     }
 }

@@ -41,7 +41,7 @@ impl IdentityAdmin for SqliteTx<'_> {
             );
             self.run(RENAMING, &sql, [from, to])?;
         }
-        aside::routes::rename(self.connection, from, to)?;
+        aside::rename_routes(self.connection, from, to)?;
         Ok(rows)
     }
 

@@ -5,9 +5,10 @@
 
 use std::collections::HashMap;
 
+use litepost_store::routing::{ASIDE_UPTO, RouteState as _};
 use rusqlite::{Connection, params};
 
-use super::{ASIDE_UPTO, event_columns, is_available, set, text, upto};
+use super::{Routes, event_columns, is_available, text, upto};
 use crate::error::{Doing as _, StoreError};
 
 const DOING: &str = "setting events aside";
@@ -77,7 +78,7 @@ pub(crate) fn set_aside(tx: &Connection, first: i64, last: i64) -> Result<(), St
             copy.execute([seq]).doing(DOING)?;
         }
     }
-    set(tx, ASIDE_UPTO, &last)
+    Routes(tx).save_setting(ASIDE_UPTO, &last.to_string())
 }
 
 /// For at most `most` events of `first..=last` that are set aside: the position, and whether the event is still needed.

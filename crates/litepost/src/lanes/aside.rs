@@ -3,11 +3,12 @@
 //! Called by the relay's store thread and by `litepost prune`. Invariant: no step takes the write lock unless a read has
 //! shown that there is something to write.
 
-use litepost_core::{Applied, Millis, Seq};
+use litepost_core::{Applied, Millis};
+use litepost_store::routing::{self, Checked};
 use rusqlite::TransactionBehavior;
 
 use super::{LaneStore, Lease, Start, Tended};
-use crate::aside::{self, keep, moved, replicas, reroute, routes, unrouted};
+use crate::aside::{self, Routes, keep};
 use crate::error::{Doing as _, StoreError};
 use crate::locate::Routing;
 
@@ -28,7 +29,7 @@ impl LaneStore {
         start: Start,
         now_wall: Millis,
     ) -> Result<usize, StoreError> {
-        reroute::set_routing(&mut self.connection, lease, routing, configured, start, now_wall)
+        routing::set_routing(&Routes(&self.connection), lease, routing, configured, start, now_wall)
     }
 
     /// Whether a lane whose destination may have applied more than the file knows gets another filter or unrouted events.
@@ -39,17 +40,17 @@ impl LaneStore {
         routing: &Routing,
         configured: &[Routing],
     ) -> Result<bool, StoreError> {
-        moved::changes_filter(&mut self.connection, lease, routing, configured)
+        routing::changes_filter(&Routes(&self.connection), lease, routing, configured)
     }
 
     /// The destinations for which [`LaneStore::set_routing`] may now queue unrouted events, although their filter is unchanged.
     pub fn ready_to_queue(&mut self, now_wall: Millis) -> Result<Vec<String>, StoreError> {
-        reroute::ready_to_queue(&mut self.connection, now_wall)
+        routing::ready_to_queue(&Routes(&self.connection), now_wall)
     }
 
     /// Records what the old filter did between the cursor and the ledger's watermark, where `routing` differs from it.
     pub fn record_applied(&mut self, lease: &Lease, routing: &Routing, applied: &Applied) -> Result<(), StoreError> {
-        moved::record_applied(&mut self.connection, lease, routing, applied)
+        routing::record_applied(&Routes(&self.connection), lease, routing, applied)
     }
 
     /// See [`crate::operate::state_name`].
@@ -59,38 +60,21 @@ impl LaneStore {
 
     /// Sets how long unrouted events are kept, in milliseconds: 0 drops them, `None` keeps them for ever. Stored in the file.
     pub fn set_retain_unrouted(&mut self, keep_ms: Option<i64>) -> Result<(), StoreError> {
-        unrouted::set_retention(&self.connection, keep_ms)
+        routing::set_retention(&Routes(&self.connection), keep_ms)
     }
 
     /// Whether a destination other than a replica is registered.
     #[doc(hidden)]
     pub fn has_event_destination(&self) -> Result<bool, StoreError> {
-        replicas::has_event_destination(&self.connection)
+        routing::has_event_destination(&Routes(&self.connection))
     }
 
     /// Records new unrouted events, ends the retention of old ones, and deletes events that are set aside and no longer
     /// needed. Each of the three takes at most `steps` short transactions, and resumes where the last call stopped.
     pub fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError> {
-        let mut checked = unrouted::check(&mut self.connection, Seq(i64::MAX), now_wall)?;
-        for _ in 1..steps {
-            if !checked.more {
-                break;
-            }
-            checked = unrouted::check(&mut self.connection, Seq(i64::MAX), now_wall)?;
-        }
-        let mut tended = Tended { more: checked.more, ..Tended::default() };
+        let (mut tended, checked) = routing::tend(&Routes(&self.connection), steps, now_wall)?;
         if !aside::is_available(&self.connection)? {
             return Ok(tended);
-        }
-        // Not before the check is complete: a lane would otherwise queue its events in several parts.
-        if !checked.more {
-            reroute::request_handovers(&self.connection)?;
-        }
-        let expiry_steps = if replicas::update_retention(&mut self.connection, now_wall)? { 0 } else { steps };
-        for _ in 0..expiry_steps {
-            let (1.., dropped) = unrouted::expire(&mut self.connection, now_wall)? else { break };
-            tended.dropped += dropped;
-            tended.more = true;
         }
         for _ in 0..steps {
             tended.deleted += self.delete_unneeded(checked)?;
@@ -102,7 +86,7 @@ impl LaneStore {
         Ok(tended)
     }
 
-    fn delete_unneeded(&mut self, checked: unrouted::Checked) -> Result<u32, StoreError> {
+    fn delete_unneeded(&mut self, checked: Checked) -> Result<u32, StoreError> {
         let doing = "deleting set-aside events";
         let events = keep::inspect(&self.connection, self.inspected_upto + 1, checked.upto.0, INSPECT_MAX)?;
         self.inspected_upto = events.get(INSPECT_MAX as usize - 1).map_or(0, |&(seq, _)| seq);
@@ -110,7 +94,7 @@ impl LaneStore {
         let Some(first) = unneeded.next() else { return Ok(0) };
         let last = unneeded.next_back().unwrap_or(first);
         let tx = self.without_triggers()?.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing)?;
-        if routes::version(&tx)? != checked.version {
+        if routing::routes_version(&Routes(&*tx))? != checked.version {
             return Ok(0);
         }
         let deleted = keep::delete_unneeded(&tx, first, last)?;

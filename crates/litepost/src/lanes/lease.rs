@@ -16,55 +16,17 @@
 //! that is set changes nothing. A holder that was only slow finds its token gone at its next write and stops; until
 //! then two processes may believe they hold the lane, and the token decides.
 
-use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+pub(super) use litepost_store::lease::Shown;
+use litepost_store::lease::{Asks, LeaseRow, is_due};
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior, params};
 
-use super::register::{must_be, split_of};
-use super::{Acquire, Beat, LaneStore, Lease, LeaseClaim, Split, Wish};
+use super::register::split_of;
+use super::{Acquire, Beat, LaneStore, Lease, LeaseClaim, Wish};
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
 use crate::failpoint::{self, Point};
-
-/// What this process has written last of the pulses of its lanes: the token, and the beat. Two beats when a commit failed and
-/// may have been made all the same.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Shown(HashMap<(Arc<str>, u32), (i64, i64, i64)>);
-
-impl Shown {
-    /// The beats that the row of a lease may have.
-    pub(super) fn of(&self, lease: &Lease) -> (i64, i64) {
-        match self.0.get(&(Arc::clone(&lease.destination), lease.lane)) {
-            Some(&(token, from, to)) if token == lease.token => (from, to),
-            // Granted through another connection.
-            _ => (i64::MIN, i64::MAX),
-        }
-    }
-
-    /// The row has that beat.
-    pub(super) fn set(&mut self, lease: &Lease, beat: i64) {
-        self.0.insert((Arc::clone(&lease.destination), lease.lane), (lease.token, beat, beat));
-    }
-
-    /// The row has the beat that it had, or the one of `others`, which could not be committed for certain.
-    pub(super) fn doubt(&mut self, others: Self) {
-        for (lane, (token, _, to)) in others.0 {
-            let from = self.0.get(&lane).filter(|known| known.0 == token).map_or(i64::MIN, |known| known.1);
-            self.0.insert(lane, (token, from, to));
-        }
-    }
-}
-
-/// The row of a lane as far as leases are concerned. `owner` is `None` when it is free.
-struct Row {
-    owner: Option<String>,
-    holder: Option<String>,
-    token: i64,
-    beat: i64,
-    lease_ms: i64,
-    split: Split,
-}
 
 impl LaneStore {
     /// Asks for a lane. Granted when it is free, or when its row still shows exactly the pulse `observed`, which the
@@ -219,36 +181,11 @@ impl LaneStore {
     }
 }
 
-impl Row {
-    /// Nobody's, ours (we gave it up and could not say so: the file was locked), or of a holder that is dead.
-    fn is_free_for(&self, asks: &Asks<'_>) -> bool {
-        self.owner.as_deref().is_none_or(|owner| owner == asks.owner)
-            || asks.observed.is_some_and(|seen| seen.token == self.token && seen.beat == self.beat)
-    }
-
-    fn into_beat(self) -> Beat {
-        Beat {
-            token: self.token,
-            beat: self.beat,
-            lease_ms: self.lease_ms,
-            owner: self.owner.unwrap_or_default(),
-            holder: self.holder,
-        }
-    }
-}
-
 /// Forgets a wish; returns how many there were, one or none.
 fn forget_wish(tx: &Connection, destination: &str, lane: u32, nonce: &str) -> Result<usize, StoreError> {
     tx.prepare_cached("DELETE FROM main.litepost_wanted WHERE destination = ?1 AND lane = ?2 AND nonce = ?3")
         .and_then(|mut s| s.execute(params![destination, lane, nonce]))
         .doing("clearing a handover request")
-}
-
-/// Who asks for a lane.
-struct Asks<'a> {
-    owner: &'a str,
-    known: Option<&'a Split>,
-    observed: Option<&'a Beat>,
 }
 
 /// Why a lane cannot be had now; `None` when it can.
@@ -259,23 +196,14 @@ fn refusal(
     asks: &Asks<'_>,
 ) -> Result<Option<Acquire>, StoreError> {
     let row = read(connection, destination, lane)?;
-    // Another relay has split the destination anew: with our number we would deliver what is not ours.
-    if let Some(asked) = asks.known {
-        must_be(destination, &row.split, asked)?;
-    }
-    if !row.is_free_for(asks) {
-        return Ok(Some(Acquire::HeldBy(row.into_beat())));
-    }
-    if let Some(wish) = wishes(connection, Some((destination, lane)))?.pop().filter(|wish| wish.nonce != asks.owner) {
-        return Ok(Some(Acquire::WantedBy(wish)));
-    }
+    let wish = wishes(connection, Some((destination, lane)))?.pop();
     let paused: bool = connection
         .prepare_cached(
             "SELECT EXISTS (SELECT 1 FROM main.litepost_pause WHERE destination = ?1 AND kind = 'destination')",
         )
         .and_then(|mut s| s.query_row([destination], |row| row.get(0)))
         .doing("reading a lease")?;
-    Ok(paused.then_some(Acquire::Paused))
+    asks.refusal(destination, &row, wish, paused)
 }
 
 /// The lanes operators ask for: one, or all there are.
@@ -318,21 +246,7 @@ fn owners(connection: &Connection, destination: &str) -> Result<Vec<Option<Strin
         .doing("reading the lease holders")
 }
 
-/// Whether `lane` is the one that the relay with most lanes gives to `me`: its last one, as long as it has two more.
-fn is_due(owners: &[Option<String>], me: &str, lane: u32) -> bool {
-    let mut held: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
-    for (at, owner) in owners.iter().enumerate() {
-        if let Some(owner) = owner.as_deref() {
-            let (count, last) = held.entry(owner).or_default();
-            (*count, *last) = (*count + 1, at);
-        }
-    }
-    let mine = held.remove(me).map_or(0, |(count, _)| count);
-    let richest = held.values().max_by_key(|(count, _)| *count);
-    richest.is_some_and(|&(count, last)| count >= mine + 2 && u32::try_from(last) == Ok(lane))
-}
-
-fn read(connection: &Connection, destination: &str, lane: u32) -> Result<Row, StoreError> {
+fn read(connection: &Connection, destination: &str, lane: u32) -> Result<LeaseRow, StoreError> {
     let doing = "reading a lease";
     let mut statement = connection
         .prepare_cached(
@@ -344,7 +258,7 @@ fn read(connection: &Connection, destination: &str, lane: u32) -> Result<Row, St
     let Some(row) = rows.next().doing(doing)? else {
         return Err(StoreError::UnknownLane { destination: destination.into(), lane });
     };
-    Ok(Row {
+    Ok(LeaseRow {
         owner: row.get(0).doing(doing)?,
         holder: row.get(1).doing(doing)?,
         token: row.get(2).doing(doing)?,

@@ -7,11 +7,12 @@
 use std::collections::BTreeMap;
 
 use litepost_core::{Millis, Seq};
+use litepost_store::routing;
 use rusqlite::{Row, Transaction, TransactionBehavior, params};
 
 use super::pace::ROWS_MAX;
 use super::{LaneStore, Pruned, Retention, sweep, tally};
-use crate::aside::{self, routes, unrouted};
+use crate::aside::{self, Routes};
 use crate::clock;
 use crate::connection::set_patience;
 use crate::durable::sync_database;
@@ -96,10 +97,7 @@ impl LaneStore {
         };
         require_continuous(&snapshot)?;
         snapshot.commit().doing(doing)?;
-        let mut checked = unrouted::check(connection, Seq(found_last), now_wall)?;
-        while checked.more && checked.upto.0 < found_last {
-            checked = unrouted::check(connection, Seq(found_last), now_wall)?;
-        }
+        let checked = routing::check_upto(&Routes(&*connection), Seq(found_last), now_wall)?;
         if checked.upto.0 < found_first {
             return Ok(Some(Pruned::default()));
         }
@@ -107,7 +105,7 @@ impl LaneStore {
         let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing)?;
         let locked = clock::mono();
         // Somebody has just given the log a trigger: the next call looks whose it is.
-        if sweep::schema_version(&tx)? != version || routes::version(&tx)? != checked.version {
+        if sweep::schema_version(&tx)? != version || routing::routes_version(&Routes(&*tx))? != checked.version {
             return Ok(Some(Pruned::default()));
         }
         let Some((first, bound)) = allowed(&tx, keep)? else { return Ok(Some(Pruned::default())) };

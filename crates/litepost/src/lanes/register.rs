@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, Decisions, LaneState};
 use litepost_core::{Lane, Line, LineKind, Millis, Ordering, Seq, SeqRanges, TopicFilter};
-use litepost_store::operations::MAX_LANES;
+use litepost_store::lease::{check_lanes, must_be};
+use litepost_store::routing::RouteState as _;
 use rusqlite::{Connection, OptionalExtension as _, Row, params};
 
 use super::{Beat, CursorRow, FormerSplit, LaneStore, Split, Start};
@@ -33,9 +34,7 @@ impl LaneStore {
         let doing = "registering a destination";
         let split = split.into();
         let lanes = split.lanes;
-        if lanes == 0 || lanes > MAX_LANES {
-            return Err(StoreError::BadSetting { setting: "lanes", rule: "between 1 and 1024" });
-        }
+        check_lanes(&split)?;
         // From now on a lane of a destination that was split in another way is refused.
         self.registered.insert(destination.into(), split.clone());
         self.fix_literal_upto(doing)?;
@@ -245,22 +244,6 @@ pub(crate) fn split(connection: &Connection, destination: &str) -> Result<Split,
     }
 }
 
-/// An error unless the destination is split as we think.
-pub(super) fn must_be(destination: &str, found: &Split, asked: &Split) -> Result<(), StoreError> {
-    let destination = || destination.to_owned();
-    if found.lanes != asked.lanes {
-        return Err(StoreError::LaneCount { destination: destination(), found: found.lanes, asked: asked.lanes });
-    }
-    if found.ordering != asked.ordering {
-        let (found, asked) = (found.ordering.as_str(), asked.ordering.as_str());
-        return Err(StoreError::LaneOrdering { destination: destination(), found, asked });
-    }
-    if found.priority != asked.priority {
-        return Err(StoreError::LanePriority { destination: destination() });
-    }
-    Ok(())
-}
-
 fn cursor(row: &Row<'_>, lane: u32) -> rusqlite::Result<(Seq, String, CursorRow)> {
     let owner: Option<String> = row.get(9)?;
     let held_by = match owner {
@@ -322,7 +305,7 @@ pub(crate) fn decisions(connection: &Connection, destination: &str) -> Result<De
             decisions.replayed.insert(seq);
         }
     }
-    decisions.buried.extend(crate::aside::reroute::settled(connection, destination)?);
+    decisions.buried.extend(crate::aside::Routes(connection).settled_in_lines(destination)?);
     let mut pauses =
         connection.prepare_cached("SELECT kind, name FROM main.litepost_pause WHERE destination = ?1").doing(doing)?;
     let mut rows = pauses.query([destination]).doing(doing)?;

@@ -1,11 +1,12 @@
 //! Reads `litepost_aside` and `litepost_unrouted`. A format 1 file has neither table.
 
 use litepost_core::{Millis, Seq};
+use litepost_store::routing;
 use litepost_store::snapshot::{AsideRead, TopicCount, UnroutedEvent};
 use rusqlite::params;
 
 use super::{SqliteSnapshot, optional_millis, text};
-use crate::aside::{is_available, unrouted};
+use crate::aside::{Routes, is_available};
 use crate::error::StoreError;
 
 const DOING: &str = "reading set-aside events";
@@ -17,15 +18,12 @@ impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
     }
 
     fn unrouted_retention(&self) -> Result<Option<i64>, StoreError> {
-        if crate::aside::replicas::is_retention_suspended(self.connection)? {
-            return Ok(None);
-        }
-        unrouted::retention(self.connection)
+        routing::effective_retention(&Routes(self.connection))
     }
 
     fn unrouted_topics(&self) -> Result<Vec<TopicCount>, StoreError> {
         if !is_available(self.connection)? {
-            return unrouted::count_in_log(self.connection);
+            return routing::count_in_log(&Routes(self.connection));
         }
         let sql = "SELECT topic, count(*), min(since) FROM main.litepost_unrouted WHERE taken = 0 GROUP BY topic ORDER BY topic";
         self.rows(DOING, sql, [], |row| {

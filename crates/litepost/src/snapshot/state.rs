@@ -8,6 +8,7 @@ use litepost_store::admin::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
 use litepost_store::dead::DeadSummary;
 use litepost_store::lanes::{Routing, Wish};
 use litepost_store::operations::{AuditEntry, Scope};
+use litepost_store::routing::{self, RouteState as _};
 use rusqlite::types::Value as Bound;
 use rusqlite::{Params, Row, params, params_from_iter};
 use serde_json::Value as Json;
@@ -15,7 +16,7 @@ use serde_json::Value as Json;
 use super::cursors::{BLOCKED_KEYS, blocked_key};
 use super::dead::{SUMMARY, summary};
 use super::{SqliteSnapshot, text};
-use crate::aside::{self, all_events};
+use crate::aside::{self, Routes, all_events};
 use crate::error::{Doing as _, StoreError};
 use crate::lanes;
 use crate::log::only_for;
@@ -63,7 +64,7 @@ impl<Tx> SqliteSnapshot<'_, Tx> {
 
 impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
     fn each_envelope(&self, after: Seq, last: Seq, visit: &mut dyn FnMut(Event)) -> Result<(), StoreError> {
-        aside::each_envelope(self.connection, after, last, visit)
+        routing::each_envelope(&Routes(self.connection), after, last, visit)
     }
 
     fn positions(
@@ -140,11 +141,11 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
     }
 
     fn settled_in_keys(&self, destination: &str) -> Result<Vec<Seq>, StoreError> {
-        aside::reroute::settled(self.connection, destination)
+        Routes(self.connection).settled_in_lines(destination)
     }
 
     fn routing(&self, destination: &str, lane: u32) -> Result<Option<Routing>, StoreError> {
-        Ok(aside::routes::open(self.connection, destination, lane)?.map(|route| route.routing))
+        routing::filter(&Routes(self.connection), destination, lane)
     }
 
     fn decisions(&self, destination: &str) -> Result<Decisions, StoreError> {

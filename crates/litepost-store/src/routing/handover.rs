@@ -4,27 +4,24 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use litepost_core::{Event, Seq};
-use rusqlite::Connection;
 
 use super::moved::dropped_topics;
 use super::reroute::LaneView;
 use super::routes::{self, History};
-use super::{each_event, is_available};
-use crate::error::{Doing as _, StoreError};
-use crate::lanes;
-use crate::locate::Routing;
-use crate::operate::destinations;
+use super::{RouteState, destinations, each_event};
+use crate::StoreError;
+use crate::lanes::Routing;
 
 const DOING: &str = "checking a moved table";
 
 /// Whether any stored event in `after..=last` satisfies `wanted`.
 fn any_event(
-    connection: &Connection,
+    store: &dyn RouteState,
     (after, last): (Seq, Seq),
     wanted: impl Fn(&Event) -> bool,
 ) -> Result<bool, StoreError> {
     let mut found = false;
-    each_event(connection, after, last, |envelope| {
+    each_event(store, after, last, |envelope| {
         found = wanted(&envelope.event());
         Ok(if found { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
@@ -32,28 +29,26 @@ fn any_event(
 }
 
 /// The lanes of a destination; none if it is not registered.
-pub(super) fn lanes_of<'a>(connection: &Connection, destination: &'a str) -> Result<Vec<LaneView<'a>>, StoreError> {
-    if !destinations(connection)?.iter().any(|known| known == destination) {
+pub(super) fn lanes_of<'a>(store: &dyn RouteState, destination: &'a str) -> Result<Vec<LaneView<'a>>, StoreError> {
+    if !destinations(store)?.iter().any(|known| known == destination) {
         return Ok(Vec::new());
     }
-    (0..lanes::split(connection, destination)?.lanes)
-        .map(|index| LaneView::load(connection, destination, index))
-        .collect()
+    (0..store.lane_split(destination)?.lanes).map(|index| LaneView::load(store, destination, index)).collect()
 }
 
 /// Whether `successor` has yet to settle an event up to `last` that `old` took. Until it has, it needs the state of `old` to
 /// skip the statements that are already applied.
-pub fn is_taking_over(connection: &Connection, old: &str, successor: &Routing, last: Seq) -> Result<bool, StoreError> {
-    let snapshot = connection.unchecked_transaction().doing(DOING)?;
-    let (history, available) = (History::load(&snapshot)?, is_available(&snapshot)?);
+pub fn is_taking_over(store: &dyn RouteState, old: &str, successor: &Routing, last: Seq) -> Result<bool, StoreError> {
+    let _snapshot = store.begin_read(DOING)?;
+    let (history, available) = (History::load(store)?, store.can_set_aside()?);
     let mut settled = Vec::new();
-    for lane in lanes_of(&snapshot, &successor.destination)? {
-        let open = routes::open(&snapshot, &successor.destination, lane.index)?;
+    for lane in lanes_of(store, &successor.destination)? {
+        let open = routes::open(store, &successor.destination, lane.index)?;
         if open.is_some_and(|open| !open.needs_update(successor, available)) {
-            settled.push((lane.settled(&lane.recount(&snapshot, successor)?), lane));
+            settled.push((lane.settled(&lane.recount(store, successor)?), lane));
         }
     }
-    any_event(&snapshot, (Seq::ZERO, last), |event| {
+    any_event(store, (Seq::ZERO, last), |event| {
         successor.takes(event)
             && history.takers(event).any(|route| route.routing.destination == old)
             && !settled.iter().any(|(seqs, lane)| lane.split.lane_of(event) == lane.index && seqs.contains(event.seq))
@@ -63,23 +58,23 @@ pub fn is_taking_over(connection: &Connection, old: &str, successor: &Routing, l
 /// Fails if `routing` is part of a move that loses pending events because an earlier version, which recorded no routing
 /// history, last ran the old destination. The counters show that it delivered a topic, and that its successor did not.
 pub(super) fn check_first_run(
-    connection: &Connection,
+    store: &dyn RouteState,
     routing: &Routing,
     configured: &[Routing],
 ) -> Result<(), StoreError> {
     if !routing.statements_only {
         return Ok(());
     }
-    let history = History::load(connection)?;
-    for old in destinations(connection)?.iter().filter(|old| history.of(old).next().is_none()) {
+    let history = History::load(store)?;
+    for old in destinations(store)?.iter().filter(|old| history.of(old).next().is_none()) {
         let kept = configured.iter().find(|kept| kept.destination == *old).cloned();
-        let dropped = dropped_topics(connection, &kept.unwrap_or_else(|| routes::nothing(old)))?;
+        let dropped = dropped_topics(store, &kept.unwrap_or_else(|| routes::nothing(old)))?;
         let involved = |next: &&Routing| routing.destination == *old || routing.destination == next.destination;
         for next in configured.iter().filter(|next| next.statements_only && next.destination != *old).filter(involved) {
-            let delivered = dropped_topics(connection, &routes::nothing(&next.destination))?;
+            let delivered = dropped_topics(store, &routes::nothing(&next.destination))?;
             let mut moved = dropped.clone();
             moved.retain(|topic, _| next.topics.matches(topic) && !delivered.contains_key(topic));
-            if !moved.is_empty() && has_passed_backlog(connection, old, next, &moved)? {
+            if !moved.is_empty() && has_passed_backlog(store, old, next, &moved)? {
                 let message = format!(
                     "{} takes over pending events of {old}, which has not run since litepost was upgraded",
                     next.destination
@@ -94,15 +89,15 @@ pub(super) fn check_first_run(
 
 /// Whether the cursor of `successor` has passed an event of `topics` that is pending for `old`.
 fn has_passed_backlog(
-    connection: &Connection,
+    store: &dyn RouteState,
     old: &str,
     successor: &Routing,
     topics: &BTreeMap<String, i64>,
 ) -> Result<bool, StoreError> {
-    let ahead = lanes_of(connection, &successor.destination)?;
+    let ahead = lanes_of(store, &successor.destination)?;
     let last = ahead.iter().map(LaneView::top).max().unwrap_or_default();
-    for lane in lanes_of(connection, old)? {
-        let settled = lane.settled(&lane.recount(connection, &routes::everything(old))?);
+    for lane in lanes_of(store, old)? {
+        let settled = lane.settled(&lane.recount(store, &routes::everything(old))?);
         let is_lost = |event: &Event| {
             topics.contains_key(&*event.topic)
                 && lane.split.lane_of(event) == lane.index
@@ -110,7 +105,7 @@ fn has_passed_backlog(
                 && successor.takes(event)
                 && ahead.iter().any(|next| next.has_skipped(event))
         };
-        if any_event(connection, (lane.floor(), last), is_lost)? {
+        if any_event(store, (lane.floor(), last), is_lost)? {
             return Ok(true);
         }
     }

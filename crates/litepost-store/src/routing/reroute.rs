@@ -10,15 +10,12 @@ use std::ops::ControlFlow;
 
 use litepost_core::pipeline::{BlockedLine, BlockedState, LaneState};
 use litepost_core::{Event, Line, Millis, Seq, SeqRanges, Split};
-use rusqlite::{Connection, TransactionBehavior, params};
 
 use super::backlog::{self, Backlog};
 use super::routes::{self, History, Route, top, up_to};
-use super::{all_events, cover_pruned, each_event, is_available, text, unrouted};
-use crate::error::{Doing as _, StoreError};
-use crate::lanes::{self, Lease, Start};
-use crate::locate::Routing;
-use crate::log::{LogReader, newest};
+use super::{RouteState, aside_upto, cover_pruned, each_event, envelope, unrouted};
+use crate::StoreError;
+use crate::lanes::{Lease, Routing, Start};
 
 const DOING: &str = "applying a routing change";
 
@@ -49,15 +46,9 @@ pub(super) struct Plan {
 }
 
 impl<'a> LaneView<'a> {
-    pub(super) fn load(connection: &Connection, destination: &'a str, index: u32) -> Result<Self, StoreError> {
-        let (state, row) = lanes::load(connection, destination, index)?;
-        Ok(Self {
-            destination,
-            index,
-            split: lanes::split(connection, destination)?,
-            start_after: row.start_after,
-            state,
-        })
+    pub(super) fn load(store: &dyn RouteState, destination: &'a str, index: u32) -> Result<Self, StoreError> {
+        let (state, row) = store.load_lane(destination, index)?;
+        Ok(Self { destination, index, split: store.lane_split(destination)?, start_after: row.start_after, state })
     }
 
     pub(super) fn has_passed(&self, seq: Seq) -> bool {
@@ -90,13 +81,13 @@ impl<'a> LaneView<'a> {
     /// Reads the passed events after `after`. `queues` picks the settled ones that are to be delivered after all.
     fn plan(
         &self,
-        connection: &Connection,
+        store: &dyn RouteState,
         routing: &Routing,
         after: Seq,
         queues: impl Fn(&Event) -> bool,
     ) -> Result<Plan, StoreError> {
         let (mut plan, decisions) = (Plan::default(), &self.state.decisions);
-        each_event(connection, after, self.top(), |envelope| {
+        each_event(store, after, self.top(), |envelope| {
             let event = envelope.event();
             let seq = event.seq;
             if !self.has_passed(seq) || self.split.lane_of(&event) != self.index {
@@ -122,58 +113,40 @@ impl<'a> LaneView<'a> {
     }
 
     /// The plan that queues nothing.
-    pub(super) fn recount(&self, connection: &Connection, routing: &Routing) -> Result<Plan, StoreError> {
-        self.plan(connection, routing, self.floor(), |_| false)
+    pub(super) fn recount(&self, store: &dyn RouteState, routing: &Routing) -> Result<Plan, StoreError> {
+        self.plan(store, routing, self.floor(), |_| false)
     }
 
     /// Writes the lines, and moves the difference in waiting events to or from the count of events for others.
-    fn apply(&self, tx: &Connection, plan: &Plan, now: Millis) -> Result<(), StoreError> {
-        let mut added = 0;
+    fn apply(&self, store: &dyn RouteState, plan: &Plan, now: Millis) -> Result<(), StoreError> {
+        let (mut added, mut changed) = (0, Vec::new());
         let new = plan.opened.keys().filter(|line| !self.state.blocked.contains_key(line));
         for line in self.state.blocked.keys().chain(new) {
             let old = self.state.blocked.get(line);
             let row = replanned(old, plan.opened.get(line).copied(), plan.lines.get(line).copied(), now);
             added += row.waiting - old.map_or(0, |old| old.waiting);
             if old != Some(&row) {
-                lanes::block(tx, self.destination, self.index, line, &row)?;
+                changed.push((line.clone(), row));
             }
         }
-        tx.execute(
-            "UPDATE main.litepost_cursor SET unrouted = max(0, unrouted - ?3), adjusted = adjusted + max(0, ?3 - unrouted) \
-             WHERE destination = ?1 AND lane = ?2 AND ?3 <> 0",
-            params![self.destination, self.index, added],
-        )
-        .doing(DOING)?;
-        for &seq in &plan.queued {
-            let marked = tx.prepare_cached("UPDATE main.litepost_unrouted SET taken = 1 WHERE seq = ?1");
-            // Its retention ended after the plan was made. The next attempt plans without it.
-            if marked.and_then(|mut s| s.execute([seq.0])).doing(DOING)? != 1 && plan.expiring.contains(seq) {
-                return Err(StoreError::EventMissing { seq });
-            }
-            self.unsettle(tx, seq)?;
+        store.save_lines(self.destination, self.index, &changed)?;
+        store.add_waiting(self.destination, self.index, added)?;
+        // Its retention ended after the plan was made. The next attempt plans without it.
+        if let Some(seq) = store.mark_taken(&plan.queued)?.into_iter().find(|seq| plan.expiring.contains(*seq)) {
+            return Err(StoreError::EventMissing { seq });
         }
-        for seq in &plan.settled {
-            tx.prepare_cached("INSERT OR IGNORE INTO main.litepost_settled (destination, seq) VALUES (?1, ?2)")
-                .and_then(|mut s| s.execute(params![self.destination, seq.0]))
-                .doing(DOING)?;
-        }
-        if plan.queued.is_empty() { Ok(()) } else { cover_pruned(tx) }
-    }
-
-    fn unsettle(&self, tx: &Connection, seq: Seq) -> Result<(), StoreError> {
-        tx.prepare_cached("DELETE FROM main.litepost_settled WHERE destination = ?1 AND seq = ?2")
-            .and_then(|mut s| s.execute(params![self.destination, seq.0]))
-            .map(drop)
-            .doing(DOING)
+        store.unmark_settled(self.destination, &plan.queued)?;
+        store.mark_settled(self.destination, &plan.settled)?;
+        if plan.queued.is_empty() { Ok(()) } else { cover_pruned(store) }
     }
 
     /// Whether a ledger may have applied, before a crash, an event that the plan would put into a blocked line. Events of
     /// blocked lines are not compared with the ledger's watermark, so it would be applied twice.
-    fn may_repeat(&self, connection: &Connection, plan: &Plan, old: &Routing) -> Result<bool, StoreError> {
-        let ledger = super::moved::has_ledger(connection, self.destination)?;
+    fn may_repeat(&self, store: &dyn RouteState, plan: &Plan, old: &Routing) -> Result<bool, StoreError> {
+        let ledger = store.has_ledger(self.destination)?;
         let mut found = false;
         if ledger && !plan.opened.is_empty() {
-            each_event(connection, self.state.acked, Seq(i64::MAX), |envelope| {
+            each_event(store, self.state.acked, Seq(i64::MAX), |envelope| {
                 let event = envelope.event();
                 found = !self.has_passed(event.seq)
                     && old.takes(&event)
@@ -231,35 +204,32 @@ fn replanned(
 }
 
 /// The recorded unrouted events whose topic the routing matches.
-fn candidates(connection: &Connection, routing: &Routing) -> Result<SeqRanges, StoreError> {
+fn candidates(store: &dyn RouteState, routing: &Routing) -> Result<SeqRanges, StoreError> {
     let mut found = SeqRanges::default();
-    if !is_available(connection)? {
+    if !store.can_set_aside()? {
         return Ok(found);
     }
-    let mut statement =
-        connection.prepare("SELECT seq, topic FROM main.litepost_unrouted ORDER BY seq").doing(DOING)?;
-    let mut rows = statement.query([]).doing(DOING)?;
-    while let Some(row) = rows.next().doing(DOING)? {
-        if routing.topics.matches(&text(row, 1).unwrap_or_default()) {
-            found.insert(Seq(row.get(0).doing(DOING)?));
+    store.each_unrouted(Seq::ZERO, i64::MAX, &mut |seq, topic, _| {
+        if routing.topics.matches(topic) {
+            found.insert(seq);
         }
-    }
+    })?;
     Ok(found)
 }
 
 /// Fails if the file has format 1 and `routing` newly takes unrouted events. That format cannot queue them, so later events
 /// of their keys would overtake them. Also fails for a move of a table that the file's history cannot support.
-pub fn check_routing(connection: &Connection, routing: &Routing, configured: &[Routing]) -> Result<(), StoreError> {
-    super::handover::check_first_run(connection, routing, configured)?;
-    if is_available(connection)? || unrouted::retention(connection)? == Some(0) {
+pub fn check_routing(store: &dyn RouteState, routing: &Routing, configured: &[Routing]) -> Result<(), StoreError> {
+    super::handover::check_first_run(store, routing, configured)?;
+    if store.can_set_aside()? || unrouted::retention(store)? == Some(0) {
         return Ok(());
     }
-    let history = History::load(connection)?;
+    let history = History::load(store)?;
     let changed =
         history.open().filter(|open| open.routing.destination == routing.destination && !open.has_filter_of(routing));
     for open in changed {
-        let lane = LaneView::load(connection, &routing.destination, open.lane)?;
-        if !lane.plan(connection, routing, lane.start_after, |event| !history.is_routed(event))?.queued.is_empty() {
+        let lane = LaneView::load(store, &routing.destination, open.lane)?;
+        if !lane.plan(store, routing, lane.start_after, |event| !history.is_routed(event))?.queued.is_empty() {
             return Err(StoreError::Refused {
                 message: format!(
                     "{} now matches previously unrouted events, and a format 1 file cannot deliver them in order",
@@ -272,33 +242,33 @@ pub fn check_routing(connection: &Connection, routing: &Routing, configured: &[R
     Ok(())
 }
 
-/// See [`crate::lanes::LaneStore::set_routing`].
-pub(crate) fn set_routing(
-    connection: &mut Connection,
+/// See [`crate::LaneWrite::set_routing`].
+pub fn set_routing(
+    store: &dyn RouteState,
     lease: &Lease,
     routing: &Routing,
     configured: &[Routing],
     start: Start,
     now: Millis,
 ) -> Result<usize, StoreError> {
-    let (destination, available) = (&*lease.destination, is_available(connection)?);
-    let lane = LaneView::load(connection, destination, lease.lane)?;
+    let (destination, available) = (&*lease.destination, store.can_set_aside()?);
+    let lane = LaneView::load(store, destination, lease.lane)?;
     // First, because it marks the route if `forget` has left events unrouted that this lane takes.
-    while unrouted::check(connection, lane.top(), now)?.more {}
-    let open = routes::open(connection, destination, lease.lane)?;
+    while unrouted::check(store, lane.top(), now)?.more {}
+    let open = routes::open(store, destination, lease.lane)?;
     if open.as_ref().is_some_and(|open| !open.needs_update(routing, available)) {
         return Ok(0);
     }
-    check_routing(connection, routing, configured)?;
+    check_routing(store, routing, configured)?;
     // The lease keeps the lane as it is, so events are read without the write lock.
-    let snapshot = connection.unchecked_transaction().doing(DOING)?;
-    let (history, candidates) = (History::load(&snapshot)?, candidates(&snapshot, routing)?);
+    let snapshot = store.begin_read(DOING)?;
+    let (history, candidates) = (History::load(store)?, candidates(store, routing)?);
     let after = candidates.as_slice().first().map_or(lane.floor(), |range| range.0.prev().min(lane.floor()));
     // Without a recorded route, the history does not show which events the lane has delivered itself.
     let backlog =
-        if open.is_some() { Backlog::load(&snapshot, &history, routing, configured)? } else { Backlog::default() };
+        if open.is_some() { Backlog::load(store, &history, routing, configured)? } else { Backlog::default() };
     let after = backlog.after.map_or(after, |first| first.min(after));
-    let mut plan = lane.plan(&snapshot, routing, after, |event| {
+    let mut plan = lane.plan(store, routing, after, |event| {
         let started = match start {
             Start::Earliest => true,
             Start::Now => event.seq > lane.start_after,
@@ -316,45 +286,42 @@ pub(crate) fn set_routing(
     let ahead = open.as_ref().and_then(|open| open.recheck_at).filter(|at| *at > lane.state.acked);
     let mut recheck_at = ahead.or((!available).then_some(Seq::ZERO));
     let unsure = open.as_ref().filter(|_| lease.taken_over || ahead.is_some());
-    if unsure.map_or(Ok(false), |open| lane.may_repeat(&snapshot, &plan, &open.routing))? {
-        (plan, recheck_at) = (lane.recount(&snapshot, routing)?, Some(newest(&snapshot)?));
+    if unsure.map_or(Ok(false), |open| lane.may_repeat(store, &plan, &open.routing))? {
+        (plan, recheck_at) = (lane.recount(store, routing)?, Some(store.newest_position()?));
     }
     let given_up = match &open {
-        Some(open) => backlog::given_up(&snapshot, &history, open, routing, configured)?,
+        Some(open) => backlog::given_up(store, &history, open, routing, configured)?,
         None => Vec::new(),
     };
-    snapshot.commit().doing(DOING)?;
+    snapshot.commit()?;
 
-    let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(DOING)?;
-    if !is_held(&tx, lease)? {
+    let tx = store.begin_write(DOING)?;
+    if !store.is_held(lease)? {
         return Ok(0);
     }
-    backlog::retain(&tx, &given_up, now)?;
-    lane.apply(&tx, &plan, now)?;
-    let mut routes = closed(&tx, &lane, &plan)?;
+    backlog::retain(store, &given_up, now)?;
+    lane.apply(store, &plan, now)?;
+    let mut routes = closed(store, &lane, &plan)?;
     // The first recorded filter is assumed for everything that the lane settled before.
     let known = open.is_some() || history.has_closed(destination);
     let before = without(&if known { lane.settled(&plan) } else { up_to(lane.start_after) }, &plan.queued);
     let (routing, split) = (routing.clone(), lane.split.clone());
     routes.push(Route { routing, split, lane: lane.index, before, through: None, recheck_at });
-    routes::save(&tx, destination, lane.index, &routes)?;
-    unrouted::check_again(&tx, lane.floor())?;
-    tx.commit().doing(DOING)?;
+    routes::save(store, destination, lane.index, &routes)?;
+    unrouted::check_again(store, lane.floor())?;
+    tx.commit()?;
     Ok(plan.queued.len())
 }
 
-fn is_held(tx: &Connection, lease: &Lease) -> Result<bool, StoreError> {
-    tx.prepare_cached("SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND lane = ?2 AND token = ?3")
-        .and_then(|mut s| s.exists(params![&*lease.destination, lease.lane, lease.token]))
-        .doing(DOING)
-}
-
 /// The lane's routes with the open one ended, without those that apply to no stored event.
-fn closed(tx: &Connection, lane: &LaneView<'_>, plan: &Plan) -> Result<Vec<Route>, StoreError> {
-    let sql = format!("SELECT seq FROM {} ORDER BY seq LIMIT 1", all_events(tx)?);
-    let oldest: i64 = tx.query_row(&format!("SELECT coalesce(({sql}), 0)"), [], |row| row.get(0)).doing(DOING)?;
-    let mut routes = routes::of_lane(tx, lane.destination, lane.index)?;
-    routes.retain(|route| route.through.as_ref().is_none_or(|through| top(through).0 >= oldest));
+fn closed(store: &dyn RouteState, lane: &LaneView<'_>, plan: &Plan) -> Result<Vec<Route>, StoreError> {
+    let mut oldest = Seq::ZERO;
+    each_event(store, Seq::ZERO, Seq(i64::MAX), |envelope| {
+        oldest = envelope.seq();
+        Ok(ControlFlow::Break(()))
+    })?;
+    let mut routes = routes::of_lane(store, lane.destination, lane.index)?;
+    routes.retain(|route| route.through.as_ref().is_none_or(|through| top(through) >= oldest));
     if let Some(route) = routes.last_mut() {
         route.through.get_or_insert_with(|| lane.settled(plan));
     }
@@ -362,68 +329,50 @@ fn closed(tx: &Connection, lane: &LaneView<'_>, plan: &Plan) -> Result<Vec<Route
 }
 
 /// Ends the open routes of a destination before its lanes are replaced or removed.
-pub(crate) fn close(tx: &Connection, destination: &str) -> Result<(), StoreError> {
-    for index in 0..lanes::split(tx, destination)?.lanes {
-        let Some(open) = routes::open(tx, destination, index)? else { continue };
-        let lane = LaneView::load(tx, destination, index)?;
-        routes::save(tx, destination, index, &closed(tx, &lane, &lane.recount(tx, &open.routing)?)?)?;
-        unrouted::check_again(tx, lane.floor())?;
+pub fn close(store: &dyn RouteState, destination: &str) -> Result<(), StoreError> {
+    for index in 0..store.lane_split(destination)?.lanes {
+        let Some(open) = routes::open(store, destination, index)? else { continue };
+        let lane = LaneView::load(store, destination, index)?;
+        routes::save(store, destination, index, &closed(store, &lane, &lane.recount(store, &open.routing)?)?)?;
+        unrouted::check_again(store, lane.floor())?;
     }
     Ok(())
 }
 
 /// Corrects the lines of a lane whose cursor was moved back: they may start before the events that are read again.
-pub(crate) fn after_rewind(tx: &Connection, destination: &str, index: u32, now: Millis) -> Result<(), StoreError> {
-    if !is_available(tx)? {
+pub fn after_rewind(store: &dyn RouteState, destination: &str, index: u32, now: Millis) -> Result<(), StoreError> {
+    if !store.can_set_aside()? {
         return Ok(());
     }
     // Loading a lane reads every dead letter after its cursor, and most rewinds have nothing to correct.
-    let settled = settled(tx, destination)?;
-    let reaches_aside: bool = tx
-        .query_row(
-            "SELECT EXISTS (SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND lane = ?2 AND acked < ?3) \
-             OR EXISTS (SELECT 1 FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?2 AND first_seq <= ?3)",
-            params![destination, index, super::upto(tx)?.0],
-            |row| row.get(0),
-        )
-        .doing(DOING)?;
+    let settled = store.settled_in_lines(destination)?;
+    let reaches_aside = store.reaches_back_to(destination, index, aside_upto(store)?)?;
     if settled.is_empty() && !reaches_aside {
         return Ok(());
     }
-    let lane = LaneView::load(tx, destination, index)?;
+    let lane = LaneView::load(store, destination, index)?;
     for seq in settled.into_iter().filter(|seq| !lane.has_passed(*seq)) {
-        if LogReader::peek(tx, seq)?.is_none_or(|event| lane.split.lane_of(&event) == index) {
-            lane.unsettle(tx, seq)?;
+        if envelope(store, seq)?.is_none_or(|event| lane.split.lane_of(&event) == index) {
+            store.unmark_settled(destination, &[seq])?;
         }
     }
-    if lane.floor() >= super::upto(tx)? {
+    if lane.floor() >= aside_upto(store)? {
         return Ok(());
     }
-    let routing = routes::open(tx, destination, index)?.map(|route| route.routing);
-    lane.apply(tx, &lane.recount(tx, &routing.unwrap_or_else(|| routes::everything(destination)))?, now)
-}
-
-/// The events of a destination that are settled although a blocked line may start before them.
-pub(crate) fn settled(connection: &Connection, destination: &str) -> Result<Vec<Seq>, StoreError> {
-    if !is_available(connection)? {
-        return Ok(Vec::new());
-    }
-    connection
-        .prepare_cached("SELECT seq FROM main.litepost_settled WHERE destination = ?1 ORDER BY seq")
-        .and_then(|mut s| s.query_map([destination], |row| row.get(0).map(Seq))?.collect())
-        .doing(DOING)
+    let routing = routes::open(store, destination, index)?.map(|route| route.routing);
+    lane.apply(store, &lane.recount(store, &routing.unwrap_or_else(|| routes::everything(destination)))?, now)
 }
 
 /// The destinations with a lane that can queue unrouted events as soon as it is taken.
-pub(crate) fn ready_to_queue(connection: &mut Connection, now: Millis) -> Result<Vec<String>, StoreError> {
+pub fn ready_to_queue(store: &dyn RouteState, now: Millis) -> Result<Vec<String>, StoreError> {
     let mut ready = Vec::new();
-    if !is_available(connection)? {
+    if !store.can_set_aside()? {
         return Ok(ready);
     }
-    while unrouted::check(connection, Seq(i64::MAX), now)?.more {}
-    for route in History::load(connection)?.open() {
+    while unrouted::check(store, Seq(i64::MAX), now)?.more {}
+    for route in History::load(store)?.open() {
         let (Some(at), destination) = (route.recheck_at, &route.routing.destination) else { continue };
-        if at <= LaneView::load(connection, destination, route.lane)?.state.acked {
+        if at <= LaneView::load(store, destination, route.lane)?.state.acked {
             ready.push(destination.clone());
         }
     }
@@ -431,20 +380,13 @@ pub(crate) fn ready_to_queue(connection: &mut Connection, now: Millis) -> Result
 }
 
 /// Asks relays to give back and retake the lanes that have unrouted events to queue.
-pub(crate) fn request_handovers(connection: &Connection) -> Result<(), StoreError> {
-    if !is_available(connection)? {
+pub(super) fn request_handovers(store: &dyn RouteState) -> Result<(), StoreError> {
+    if !store.can_set_aside()? {
         return Ok(());
     }
-    for route in History::load(connection)?.open() {
+    for route in History::load(store)?.open() {
         let Some(at) = route.recheck_at else { continue };
-        connection
-            .prepare_cached(
-                "INSERT OR IGNORE INTO main.litepost_wanted (destination, lane, nonce, holder, patience_ms) \
-                 SELECT destination, lane, 'unrouted', '{}', 1 FROM main.litepost_cursor \
-                 WHERE destination = ?1 AND lane = ?2 AND acked >= ?3 AND owner IS NOT NULL",
-            )
-            .and_then(|mut s| s.execute(params![route.routing.destination, route.lane, at.0]))
-            .doing(DOING)?;
+        store.request_handover(&route.routing.destination, route.lane, at)?;
     }
     Ok(())
 }

@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 
 use litepost_core::pipeline::BlockedLine;
 use litepost_core::{Event, Line, Split};
-use rusqlite::Connection;
 
+use super::RouteState;
 use super::reroute::LaneView;
 use super::routes::Route;
-use crate::error::StoreError;
-use crate::lanes::{self, holder_is_gone};
+use crate::StoreError;
+use crate::lanes::holder_is_gone;
 
 /// The events that the destination took and did not settle. After a crash, its ledger has some of them.
 #[derive(Clone, Debug, Default)]
@@ -36,18 +36,18 @@ impl Unsettled {
 
 /// Ends the open ones of `routes` at what their lanes have settled, and returns the rest.
 pub(super) fn end_routes(
-    connection: &Connection,
+    store: &dyn RouteState,
     destination: &str,
     routes: &mut [Route],
 ) -> Result<Unsettled, StoreError> {
     let mut unsettled = Unsettled::default();
     for route in routes.iter_mut().filter(|route| route.through.is_none() && route.routing.statements_only) {
-        let (_, row) = lanes::load(connection, destination, route.lane)?;
+        let (_, row) = store.load_lane(destination, route.lane)?;
         if row.held_by.as_ref().is_some_and(|beat| !beat.holder.as_deref().is_some_and(holder_is_gone)) {
             continue;
         }
-        let lane = LaneView::load(connection, destination, route.lane)?;
-        let settled = lane.settled(&lane.recount(connection, &route.routing)?);
+        let lane = LaneView::load(store, destination, route.lane)?;
+        let settled = lane.settled(&lane.recount(store, &route.routing)?);
         let former = row.former.iter().filter(|former| former.counts);
         unsettled.splits = former.map(|former| (former.generation, former.split.clone())).collect();
         unsettled.splits.push((row.generation, lane.split));

@@ -7,15 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use litepost_core::{Applied, Event, Line, Seq, SeqRanges, Split, TopicFilter};
-use rusqlite::{Connection, TransactionBehavior, params};
 
-use super::each_event;
 use super::removed::{self, Unsettled};
 use super::reroute::LaneView;
 use super::routes::{self, History, Route, top, up_to};
-use crate::error::{Doing as _, StoreError};
-use crate::lanes::{self, Lease};
-use crate::locate::Routing;
+use super::{RouteState, destinations, each_event};
+use crate::StoreError;
+use crate::lanes::{Lease, Routing};
 
 const DOING: &str = "reading a destination's previous topics";
 
@@ -79,46 +77,45 @@ impl Predecessor {
 /// The destinations that may have applied events which are now for `successor`: some of `others`, given with their
 /// configured filters, and those that are no longer configured.
 pub fn predecessors(
-    connection: &Connection,
+    store: &dyn RouteState,
     successor: &str,
     others: &[Routing],
 ) -> Result<Vec<Predecessor>, StoreError> {
-    let snapshot = connection.unchecked_transaction().doing(DOING)?;
-    let sql = "SELECT coalesce(max(newest), 0) FROM main.litepost_split WHERE destination = ?1 AND counts = 0";
-    let reapplied = Seq(snapshot.query_row(sql, [successor], |row| row.get(0)).doing(DOING)?);
-    let (history, mut found) = (History::load(&snapshot)?, Vec::new());
+    let _snapshot = store.begin_read(DOING)?;
+    let reapplied = store.reapplied_upto(successor)?;
+    let (history, mut found) = (History::load(store)?, Vec::new());
     for configured in others {
         let mut routes: Vec<Route> = history.of(&configured.destination).cloned().collect();
-        let topics = if routes.is_empty() { dropped_topics(&snapshot, configured)? } else { BTreeMap::new() };
+        let topics = if routes.is_empty() { dropped_topics(store, configured)? } else { BTreeMap::new() };
         // An inferred route stays the last of its lane until the ledger has been read, so it is not final.
         let last: BTreeMap<u32, Route> = routes.iter().map(|route| (route.lane, route.clone())).collect();
         for mut route in last.into_values() {
             if let Some(through) = route.through.take()
-                && has_ledger(&snapshot, &configured.destination)?
-                && route.split == lanes::split(&snapshot, &configured.destination)?
+                && store.has_ledger(&configured.destination)?
+                && route.split == store.lane_split(&configured.destination)?
             {
                 routes.push(Route { before: through, ..route });
             }
         }
         routes.retain(|route| !route.has_filter_of(configured));
-        if has_ledger(&snapshot, &configured.destination)? && !(routes.is_empty() && topics.is_empty()) {
+        if store.has_ledger(&configured.destination)? && !(routes.is_empty() && topics.is_empty()) {
             let unrecorded = TopicFilter::exact(topics.keys());
             let (configured, unsettled) = (configured.clone(), Unsettled::default());
             found.push(Predecessor { configured, routes, unrecorded, reapplied, unsettled, forgotten: None });
         }
     }
-    let registered = crate::operate::destinations(&snapshot)?;
+    let registered = destinations(store)?;
     let mut names: BTreeSet<&str> = history.destinations().chain(registered.iter().map(String::as_str)).collect();
     names.retain(|name| *name != successor && others.iter().all(|other| other.destination != *name));
     for name in names {
         let configured = routes::nothing(name);
         let mut routes: Vec<Route> = history.of(name).cloned().collect();
         let (mut unsettled, mut forgotten) = (Unsettled::default(), None);
-        if has_ledger(&snapshot, name)? {
+        if store.has_ledger(name)? {
             if routes.is_empty() {
-                routes = inferred(&snapshot, &configured)?;
+                routes = inferred(store, &configured)?;
             }
-            unsettled = removed::end_routes(&snapshot, name, &mut routes)?;
+            unsettled = removed::end_routes(store, name, &mut routes)?;
         } else if registered.iter().any(|known| known == name) {
             continue;
         } else {
@@ -131,38 +128,25 @@ pub fn predecessors(
     Ok(found)
 }
 
-pub(super) fn has_ledger(connection: &Connection, destination: &str) -> Result<bool, StoreError> {
-    connection
-        .prepare_cached("SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND ledger")
-        .and_then(|mut s| s.exists([destination]))
-        .doing(DOING)
-}
-
 /// The delivered topics that `routing` does not take, each with the number of settled events that are not pruned.
-pub(super) fn dropped_topics(connection: &Connection, routing: &Routing) -> Result<BTreeMap<String, i64>, StoreError> {
-    let sql = "SELECT CAST(topic AS TEXT), delivered + buried - again - \
-               coalesce((SELECT events FROM main.litepost_pruned p WHERE p.topic = t.topic), 0) \
-               FROM main.litepost_tally t WHERE destination = ?1 AND delivered > 0 AND topic <> ''";
-    let mut statement = connection.prepare_cached(sql).doing(DOING)?;
-    let row = |row: &rusqlite::Row<'_>| Ok((super::text(row, 0).unwrap_or_default().into_owned(), row.get(1)?));
-    let rows = statement.query_map([&routing.destination], row).doing(DOING)?;
-    let mut topics = rows.collect::<Result<BTreeMap<String, i64>, _>>().doing(DOING)?;
+pub(super) fn dropped_topics(store: &dyn RouteState, routing: &Routing) -> Result<BTreeMap<String, i64>, StoreError> {
+    let mut topics = store.unpruned_by_topic(&routing.destination)?;
     topics.retain(|topic, _| !routing.topics.matches(topic));
     Ok(topics)
 }
 
 /// For a destination that an earlier version ran, which recorded no history: an open route for each lane with the topics that
 /// `routing` no longer takes. A topic counts as taken if the counters account for each of its events that the cursor has passed.
-fn inferred(connection: &Connection, routing: &Routing) -> Result<Vec<Route>, StoreError> {
+fn inferred(store: &dyn RouteState, routing: &Routing) -> Result<Vec<Route>, StoreError> {
     let destination = &*routing.destination;
-    let (mut topics, mut found) = (dropped_topics(connection, routing)?, Vec::new());
+    let (mut topics, mut found) = (dropped_topics(store, routing)?, Vec::new());
     if topics.is_empty() {
         return Ok(found);
     }
-    for index in 0..lanes::split(connection, destination)?.lanes {
-        let lane = LaneView::load(connection, destination, index)?;
-        let settled = lane.settled(&lane.recount(connection, routing)?);
-        each_event(connection, lane.start_after, lane.top(), |envelope| {
+    for index in 0..store.lane_split(destination)?.lanes {
+        let lane = LaneView::load(store, destination, index)?;
+        let settled = lane.settled(&lane.recount(store, routing)?);
+        each_event(store, lane.start_after, lane.top(), |envelope| {
             if let Some(left) = topics.get_mut(&*envelope.topic()) {
                 *left -= i64::from(settled.contains(envelope.seq()) && lane.split.lane_of(&envelope.event()) == index);
             }
@@ -179,35 +163,35 @@ fn inferred(connection: &Connection, routing: &Routing) -> Result<Vec<Route>, St
 }
 
 /// Writes the [`inferred`] history, unless the destination has one.
-fn infer_history(connection: &mut Connection, routing: &Routing) -> Result<(), StoreError> {
+fn infer_history(store: &dyn RouteState, routing: &Routing) -> Result<(), StoreError> {
     let destination = &*routing.destination;
-    let snapshot = connection.unchecked_transaction().doing(DOING)?;
-    if History::load(&snapshot)?.of(destination).next().is_some() {
+    let snapshot = store.begin_read(DOING)?;
+    if History::load(store)?.of(destination).next().is_some() {
         return Ok(());
     }
-    let mut ended = inferred(&snapshot, routing)?;
+    let mut ended = inferred(store, routing)?;
     for route in &mut ended {
-        let lane = LaneView::load(&snapshot, destination, route.lane)?;
-        route.through = Some(lane.settled(&lane.recount(&snapshot, routing)?));
+        let lane = LaneView::load(store, destination, route.lane)?;
+        route.through = Some(lane.settled(&lane.recount(store, routing)?));
     }
-    snapshot.commit().doing(DOING)?;
+    snapshot.commit()?;
     if ended.is_empty() {
         return Ok(());
     }
-    let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(DOING)?;
-    if History::load(&tx)?.of(destination).next().is_none() {
+    let tx = store.begin_write(DOING)?;
+    if History::load(store)?.of(destination).next().is_none() {
         for dropped in ended {
             let kept = Route { routing: routing.clone(), ..dropped.clone() };
-            routes::save(&tx, destination, kept.lane, &[kept, dropped])?;
+            routes::save(store, destination, kept.lane, &[kept, dropped])?;
         }
     }
-    tx.commit().doing(DOING)
+    tx.commit()
 }
 
 /// The filter that all lanes of the destination apply, if they have recorded one. Fails if they differ: new lanes could not
 /// tell under which filter a watermark of the old ones was reached.
-pub(crate) fn in_force(tx: &Connection, destination: &str) -> Result<Option<Route>, StoreError> {
-    let history = History::load(tx)?;
+pub fn in_force(store: &dyn RouteState, destination: &str) -> Result<Option<Route>, StoreError> {
+    let history = History::load(store)?;
     let open: Vec<&Route> = history.of(destination).filter(|route| route.through.is_none()).collect();
     if open.windows(2).any(|pair| !pair[0].has_filter_of(&pair[1].routing)) {
         return Err(StoreError::Refused {
@@ -219,55 +203,55 @@ pub(crate) fn in_force(tx: &Connection, destination: &str) -> Result<Option<Rout
 }
 
 /// Opens the route that was [`in_force`] for each new lane, so that a change of the filter is a step of its own.
-pub(crate) fn reopen(tx: &Connection, route: &Route) -> Result<(), StoreError> {
+pub fn reopen(store: &dyn RouteState, route: &Route) -> Result<(), StoreError> {
     let destination = &*route.routing.destination;
-    for index in 0..lanes::split(tx, destination)?.lanes {
-        let lane = LaneView::load(tx, destination, index)?;
-        let before = lane.settled(&lane.recount(tx, &route.routing)?);
-        let mut routes = routes::of_lane(tx, destination, index)?;
+    for index in 0..store.lane_split(destination)?.lanes {
+        let lane = LaneView::load(store, destination, index)?;
+        let before = lane.settled(&lane.recount(store, &route.routing)?);
+        let mut routes = routes::of_lane(store, destination, index)?;
         routes.push(Route { split: lane.split, lane: index, before, ..route.clone() });
-        routes::save(tx, destination, index, &routes)?;
+        routes::save(store, destination, index, &routes)?;
     }
     Ok(())
 }
 
 /// The route under which the lane last delivered, if its filter is not that of `routing` or it has unrouted events to queue.
-fn replaced(connection: &Connection, lane: &LaneView<'_>, routing: &Routing) -> Result<Option<Route>, StoreError> {
-    let last = routes::of_lane(connection, &routing.destination, lane.index)?.pop();
-    let available = super::is_available(connection)?;
+fn replaced(store: &dyn RouteState, lane: &LaneView<'_>, routing: &Routing) -> Result<Option<Route>, StoreError> {
+    let last = routes::of_lane(store, &routing.destination, lane.index)?.pop();
+    let available = store.can_set_aside()?;
     Ok(last.filter(|route| route.split == lane.split && route.needs_update(routing, available)))
 }
 
-/// See [`crate::lanes::LaneStore::changes_filter`].
-pub(crate) fn changes_filter(
-    connection: &mut Connection,
+/// See [`crate::LaneWrite::changes_filter`].
+pub fn changes_filter(
+    store: &dyn RouteState,
     lease: &Lease,
     routing: &Routing,
     configured: &[Routing],
 ) -> Result<bool, StoreError> {
-    super::handover::check_first_run(connection, routing, configured)?;
-    if !has_ledger(connection, &lease.destination)? {
+    super::handover::check_first_run(store, routing, configured)?;
+    if !store.has_ledger(&lease.destination)? {
         return Ok(false);
     }
-    infer_history(connection, routing)?;
-    let lane = LaneView::load(connection, &lease.destination, lease.lane)?;
-    Ok(replaced(connection, &lane, routing)?.is_some() && lane.floor() < crate::log::newest(connection)?)
+    infer_history(store, routing)?;
+    let lane = LaneView::load(store, &lease.destination, lease.lane)?;
+    Ok(replaced(store, &lane, routing)?.is_some() && lane.floor() < store.newest_position()?)
 }
 
-/// See [`crate::lanes::LaneStore::record_applied`].
-pub(crate) fn record_applied(
-    connection: &mut Connection,
+/// See [`crate::LaneWrite::record_applied`].
+pub fn record_applied(
+    store: &dyn RouteState,
     lease: &Lease,
     routing: &Routing,
     applied: &Applied,
 ) -> Result<(), StoreError> {
-    let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(DOING)?;
-    let lane = LaneView::load(&tx, &lease.destination, lease.lane)?;
-    let Some(old) = replaced(&tx, &lane, routing)? else { return Ok(()) };
+    let tx = store.begin_write(DOING)?;
+    let lane = LaneView::load(store, &lease.destination, lease.lane)?;
+    let Some(old) = replaced(store, &lane, routing)? else { return Ok(()) };
     let (mut unsaved, acked) = (SeqRanges::default(), lane.state.acked);
     let (mut missed, mut ahead) = (Vec::new(), false);
     let first_alone = applied.one_by_one.range(lane.floor().next()..).next();
-    each_event(&tx, first_alone.map_or(acked, |seq| seq.prev().min(acked)), applied.newest(), |envelope| {
+    each_event(store, first_alone.map_or(acked, |seq| seq.prev().min(acked)), applied.newest(), |envelope| {
         let event = envelope.event();
         // A watermark passes scheduled events and those of blocked lines without applying them.
         let blocked = lane.state.blocked.get(&Line::of(&event, lane.split.ordering));
@@ -282,10 +266,10 @@ pub(crate) fn record_applied(
         missed.extend((in_order && is_new && lane.split.lane_of(&event) == lane.index).then_some(event.seq));
         Ok(ControlFlow::Continue(()))
     })?;
-    if !missed.is_empty() && !pass(&tx, lease, &lane, &missed)? {
+    if !missed.is_empty() && !pass(store, lease, &lane, &missed)? {
         return Ok(());
     }
-    let mut routes = routes::of_lane(&tx, &lease.destination, lease.lane)?;
+    let mut routes = routes::of_lane(store, &lease.destination, lease.lane)?;
     if let Some(open) = routes.last_mut().filter(|route| ahead && route.through.is_none()) {
         // Unrouted events must not block the lines of applied events before the cursor has passed those.
         open.recheck_at = open.recheck_at.max(Some(applied.newest()));
@@ -293,33 +277,30 @@ pub(crate) fn record_applied(
     if !unsaved.is_empty() {
         routes.insert(0, Route { before: SeqRanges::default(), through: Some(unsaved), recheck_at: None, ..old });
     }
-    routes::save(&tx, &lease.destination, lease.lane, &routes)?;
-    tx.commit().doing(DOING)
+    routes::save(store, &lease.destination, lease.lane, &routes)?;
+    tx.commit()
 }
 
 /// Saves that the old filter passed over `events`. The watermark is after them, so they can only be applied out of order,
 /// as unrouted events. Returns whether the lane is still ours.
-fn pass(tx: &Connection, lease: &Lease, lane: &LaneView<'_>, events: &[Seq]) -> Result<bool, StoreError> {
+fn pass(store: &dyn RouteState, lease: &Lease, lane: &LaneView<'_>, events: &[Seq]) -> Result<bool, StoreError> {
     let mut above = lane.state.acked_above.clone();
     for &seq in events {
         above.insert(seq);
     }
     let (acked, count) = (above.advance(lane.state.acked), i64::try_from(events.len()).unwrap_or(i64::MAX));
-    let sql = "UPDATE main.litepost_cursor SET acked = ?4, acked_above = ?5, unrouted = unrouted + ?6 \
-               WHERE destination = ?1 AND lane = ?2 AND token = ?3";
-    let values = params![&*lease.destination, lease.lane, lease.token, acked.0, above.to_text(usize::MAX), count];
-    Ok(tx.execute(sql, values).doing(DOING)? == 1)
+    store.pass_over(lease, acked, &above, count)
 }
 
 /// Records that a lane of the destination has lost what it applied after `last`, under earlier filters too.
-pub(crate) fn lost_after(
-    tx: &Connection,
+pub fn lost_after(
+    store: &dyn RouteState,
     destination: &str,
     (split, lane): (&Split, u32),
     last: Seq,
 ) -> Result<(), StoreError> {
     let mut by_lane: BTreeMap<u32, Vec<Route>> = BTreeMap::new();
-    for mut route in History::load(tx)?.of(destination).cloned() {
+    for mut route in History::load(store)?.of(destination).cloned() {
         let affected = route.lane == lane || route.split != *split;
         if let Some(through) = route.through.as_mut().filter(|through| affected && top(through) > last) {
             let mut kept = SeqRanges::default();
@@ -330,5 +311,5 @@ pub(crate) fn lost_after(
         }
         by_lane.entry(route.lane).or_default().push(route);
     }
-    by_lane.iter().try_for_each(|(index, routes)| routes::save(tx, destination, *index, routes))
+    by_lane.iter().try_for_each(|(index, routes)| routes::save(store, destination, *index, routes))
 }

@@ -7,21 +7,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use litepost_core::{Event, HeaderFilter, Ordering, Seq, SeqRanges, Split, TopicFilter};
-use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
-use super::{BAD_SETTING, number, set, setting};
-use crate::error::{Doing as _, StoreError};
-use crate::lanes::split_of;
-use crate::locate::Routing;
+use super::{BAD_SETTING, LanePosition, RouteState, number, set};
+use crate::StoreError;
+use crate::lanes::Routing;
 
-const DOING: &str = "reading the routing history";
 const VERSION: &str = "routes_version";
 
 /// One filter of one lane, and the positions it applies to.
 #[derive(Clone, Debug)]
-pub(crate) struct Route {
-    pub(crate) routing: Routing,
+pub struct Route {
+    pub(super) routing: Routing,
     pub(super) split: Split,
     pub(super) lane: u32,
     /// What the lane had settled when this filter came into force.
@@ -135,8 +132,8 @@ pub(super) fn top(ranges: &SeqRanges) -> Seq {
 }
 
 /// Changes whenever the history does.
-pub(crate) fn version(connection: &Connection) -> Result<i64, StoreError> {
-    number(connection, VERSION)
+pub fn routes_version(store: &dyn RouteState) -> Result<i64, StoreError> {
+    number(store, VERSION)
 }
 
 fn name(destination: &str, lane: u32) -> String {
@@ -149,31 +146,31 @@ fn parse(destination: &str, lane: u32, text: &str) -> Result<Vec<Route>, StoreEr
 }
 
 /// The routes of one lane, oldest first.
-pub(super) fn of_lane(connection: &Connection, destination: &str, lane: u32) -> Result<Vec<Route>, StoreError> {
-    setting(connection, &name(destination, lane))?.map_or(Ok(Vec::new()), |text| parse(destination, lane, &text))
+pub(super) fn of_lane(store: &dyn RouteState, destination: &str, lane: u32) -> Result<Vec<Route>, StoreError> {
+    store.setting(&name(destination, lane))?.map_or(Ok(Vec::new()), |text| parse(destination, lane, &text))
 }
 
 /// The route that a lane applies now, if it has recorded one.
-pub(crate) fn open(connection: &Connection, destination: &str, lane: u32) -> Result<Option<Route>, StoreError> {
-    Ok(of_lane(connection, destination, lane)?.pop().filter(|route| route.through.is_none()))
+pub(super) fn open(store: &dyn RouteState, destination: &str, lane: u32) -> Result<Option<Route>, StoreError> {
+    Ok(of_lane(store, destination, lane)?.pop().filter(|route| route.through.is_none()))
+}
+
+/// The filter that a lane applies now, if it has recorded one.
+pub fn filter(store: &dyn RouteState, destination: &str, lane: u32) -> Result<Option<Routing>, StoreError> {
+    Ok(open(store, destination, lane)?.map(|route| route.routing))
 }
 
 /// Replaces the routes of one lane.
-pub(super) fn save(tx: &Connection, destination: &str, lane: u32, routes: &[Route]) -> Result<(), StoreError> {
+pub(super) fn save(store: &dyn RouteState, destination: &str, lane: u32, routes: &[Route]) -> Result<(), StoreError> {
     let stored: Vec<Stored> = routes.iter().map(Route::stored).collect();
-    set(tx, &name(destination, lane), &serde_json::to_string(&stored).map_err(|_| BAD_SETTING)?)?;
-    set(tx, VERSION, &(version(tx)? + 1))
+    set(store, &name(destination, lane), &serde_json::to_string(&stored).map_err(|_| BAD_SETTING)?)?;
+    set(store, VERSION, &(routes_version(store)? + 1))
 }
 
-/// Gives the history of `from` to `to`, replacing any that `to` has.
-pub(crate) fn rename(tx: &Connection, from: &str, to: &str) -> Result<(), StoreError> {
-    const OF: &str = "rtrim(name, '0123456789') = 'routes:' || ?1 || ':'";
-    tx.execute(&format!("DELETE FROM main.litepost_meta WHERE {OF}"), [to]).doing(DOING)?;
-    let moved =
-        format!("UPDATE main.litepost_meta SET name = 'routes:' || ?2 || substr(name, 8 + length(?1)) WHERE {OF}");
-    tx.execute(&moved, [from, to]).doing(DOING)?;
-    super::unrouted::check_again(tx, Seq::ZERO)?;
-    set(tx, VERSION, &(version(tx)? + 1))
+/// Has all events checked again, after a store has given one destination's history to another.
+pub fn after_rename(store: &dyn RouteState) -> Result<(), StoreError> {
+    super::unrouted::check_again(store, Seq::ZERO)?;
+    set(store, VERSION, &(routes_version(store)? + 1))
 }
 
 /// The routes of all lanes, including those of forgotten destinations.
@@ -181,35 +178,33 @@ pub(super) struct History {
     recorded: Vec<Route>,
     /// For lanes without an open route. They count as taking everything that they have not passed.
     assumed: Vec<Route>,
+    /// Every destination was told to start after this position.
+    pub(super) start_after: Seq,
+    /// The furthest cursor.
+    pub(super) end: Seq,
 }
 
 impl History {
-    pub(super) fn load(connection: &Connection) -> Result<Self, StoreError> {
-        let mut history = Self { recorded: Vec::new(), assumed: Vec::new() };
-        let mut statement = connection
-            .prepare_cached("SELECT name, value FROM main.litepost_meta WHERE name > 'routes:' AND name < 'routes;'")
-            .doing(DOING)?;
-        let mut rows = statement.query([]).doing(DOING)?;
-        while let Some(row) = rows.next().doing(DOING)? {
-            let (name, text): (String, String) = (row.get(0).doing(DOING)?, row.get(1).doing(DOING)?);
+    pub(super) fn load(store: &dyn RouteState) -> Result<Self, StoreError> {
+        let lanes = store.lane_positions()?;
+        let mut history = Self {
+            recorded: Vec::new(),
+            assumed: Vec::new(),
+            start_after: lanes.iter().map(|lane| lane.start_after).min().unwrap_or_default(),
+            end: lanes.iter().map(|lane| lane.acked).max().unwrap_or_default(),
+        };
+        for (name, text) in store.route_settings()? {
             let (destination, lane) = name["routes:".len()..].rsplit_once(':').ok_or(BAD_SETTING)?;
             history.recorded.extend(parse(destination, lane.parse().map_err(|_| BAD_SETTING)?, &text)?);
         }
-        let mut statement = connection
-            .prepare_cached(
-                "SELECT destination, lane, start_after, acked, lanes, ordering, priority FROM main.litepost_cursor",
-            )
-            .doing(DOING)?;
-        let mut rows = statement.query([]).doing(DOING)?;
         let mut registered = BTreeSet::new();
-        while let Some(row) = rows.next().doing(DOING)? {
-            let (destination, lane): (String, u32) = (row.get(0).doing(DOING)?, row.get(1).doing(DOING)?);
+        for LanePosition { destination, lane, start_after, acked, split } in lanes {
             registered.insert(destination.clone());
             if history.open().any(|route| route.lane == lane && route.routing.destination == destination) {
                 continue;
             }
-            let passed = Seq(row.get(if history.has_closed(&destination) { 3 } else { 2 }).doing(DOING)?);
-            let (routing, split) = (everything(&destination), split_of(row, 4, "litepost_cursor")?);
+            let passed = if history.has_closed(&destination) { acked } else { start_after };
+            let routing = everything(&destination);
             history.assumed.push(Route {
                 routing,
                 split,

@@ -7,15 +7,14 @@
 use std::ops::ControlFlow;
 
 use litepost_core::{Event, Millis, Seq, SeqRanges};
-use rusqlite::{Connection, params};
 
 use super::handover::lanes_of;
 use super::reroute::LaneView;
 use super::routes::{History, Route};
 use super::unrouted::retention;
-use super::{DEFAULT_RETAIN_UNROUTED_MS, each_event, is_available};
-use crate::error::{Doing as _, StoreError};
-use crate::locate::Routing;
+use super::{DEFAULT_RETAIN_UNROUTED_MS, RouteState, each_event};
+use crate::StoreError;
+use crate::lanes::Routing;
 
 /// The pending events of removed destinations, and of tables that a SQL destination gives up.
 #[derive(Default)]
@@ -31,7 +30,7 @@ pub(super) struct Backlog<'a> {
 impl<'a> Backlog<'a> {
     /// Reads the backlog that `successor` may take over: a SQL destination that of SQL destinations, any other the rest.
     pub(super) fn load(
-        connection: &Connection,
+        store: &dyn RouteState,
         history: &'a History,
         successor: &Routing,
         configured: &'a [Routing],
@@ -48,9 +47,9 @@ impl<'a> Backlog<'a> {
             if next.is_some_and(|next| !old.statements_only || route.has_filter_of(next)) {
                 continue;
             }
-            let lane = LaneView::load(connection, &old.destination, route.lane)?;
+            let lane = LaneView::load(store, &old.destination, route.lane)?;
             backlog.after = Some(backlog.after.map_or(lane.floor(), |after| after.min(lane.floor())));
-            backlog.lanes.push((route, lane.settled(&lane.recount(connection, old)?), next));
+            backlog.lanes.push((route, lane.settled(&lane.recount(store, old)?), next));
         }
         Ok(backlog)
     }
@@ -78,23 +77,23 @@ fn gapless_end(ranges: &SeqRanges) -> Seq {
 ///
 /// Format 1 cannot retain events, so there it fails if a successor has passed one of them.
 pub(super) fn given_up(
-    connection: &Connection,
+    store: &dyn RouteState,
     history: &History,
     open: &Route,
     routing: &Routing,
     configured: &[Routing],
 ) -> Result<Vec<GivenUp>, StoreError> {
-    let (mut found, available) = (Vec::new(), is_available(connection)?);
+    let (mut found, available) = (Vec::new(), store.can_set_aside()?);
     if !open.routing.statements_only || open.has_filter_of(routing) {
         return Ok(found);
     }
-    let lane = LaneView::load(connection, &routing.destination, open.lane)?;
-    let settled = lane.settled(&lane.recount(connection, routing)?);
+    let lane = LaneView::load(store, &routing.destination, open.lane)?;
+    let settled = lane.settled(&lane.recount(store, routing)?);
     let mut successors = Vec::new();
     for next in configured.iter().filter(|next| next.statements_only) {
-        successors.push((next, lanes_of(connection, &next.destination)?));
+        successors.push((next, lanes_of(store, &next.destination)?));
     }
-    each_event(connection, lane.floor(), Seq(i64::MAX), |envelope| {
+    each_event(store, lane.floor(), Seq(i64::MAX), |envelope| {
         let event = envelope.event();
         if !open.took(&event) || settled.contains(event.seq) || routing.takes(&event) {
             return Ok(ControlFlow::Continue(()));
@@ -131,16 +130,8 @@ pub(super) fn format_1_cannot_hand_over(successor: &str) -> StoreError {
 
 /// Retains events like unrouted ones that some destination has taken: they are not pruned, and not reported. A short
 /// `retain_unrouted` is not meant for events that a successor awaits, so those are kept at least for the default time.
-pub(super) fn retain(tx: &Connection, events: &[GivenUp], now: Millis) -> Result<(), StoreError> {
-    let extra = retention(tx)?.map_or(0, |keep_ms| (DEFAULT_RETAIN_UNROUTED_MS - keep_ms).max(0));
-    for event in events {
-        let since = now.0 + if event.awaited { extra } else { 0 };
-        tx.prepare_cached(
-            "INSERT INTO main.litepost_unrouted (seq, topic, since, taken) VALUES (?1, ?2, ?3, 1) \
-             ON CONFLICT (seq) DO UPDATE SET since = max(since, ?3)",
-        )
-        .and_then(|mut s| s.execute(params![event.seq.0, event.topic, since]))
-        .doing("retaining the pending events of a moved table")?;
-    }
-    Ok(())
+pub(super) fn retain(store: &dyn RouteState, events: &[GivenUp], now: Millis) -> Result<(), StoreError> {
+    let extra = retention(store)?.map_or(0, |keep_ms| (DEFAULT_RETAIN_UNROUTED_MS - keep_ms).max(0));
+    let since = |event: &GivenUp| Millis(now.0 + if event.awaited { extra } else { 0 });
+    store.retain_events(&events.iter().map(|event| (event.seq, &*event.topic, since(event))).collect::<Vec<_>>())
 }

@@ -1,0 +1,46 @@
+//! Suspends the retention of unrouted events while a file has replicas and no destination for events.
+//!
+//! A replica's cursor passes over the application's events, which makes them unrouted although their relay has merely not been
+//! set up yet. Invariant: their retention starts when the file gets its first destination for events.
+
+use litepost_core::Millis;
+
+use super::routes::History;
+use super::{RouteState, retention, set};
+use crate::StoreError;
+
+const DOING: &str = "restarting the retention of unrouted events";
+const SUSPENDED: &str = "unrouted_suspended";
+
+/// Whether a destination other than a replica is registered.
+pub fn has_event_destination(store: &dyn RouteState) -> Result<bool, StoreError> {
+    Ok(History::load(store)?.in_force().any(|routing| !routing.topics.is_internal()))
+}
+
+/// How long unrouted events are kept at present; `None` for ever.
+pub fn effective_retention(store: &dyn RouteState) -> Result<Option<i64>, StoreError> {
+    if is_retention_suspended(store)? { Ok(None) } else { retention(store) }
+}
+
+fn is_retention_suspended(store: &dyn RouteState) -> Result<bool, StoreError> {
+    Ok(store.setting(SUSPENDED)?.is_some())
+}
+
+/// Suspends or restarts the retention, as the registered destinations require. True while it is suspended.
+pub(super) fn update_retention(store: &dyn RouteState, now: Millis) -> Result<bool, StoreError> {
+    let (suspended, history) = (is_retention_suspended(store)?, History::load(store)?);
+    if history.in_force().all(|routing| routing.topics.is_internal()) {
+        let has_replica = history.in_force().next().is_some();
+        if has_replica && !suspended {
+            set(store, SUSPENDED, &1)?;
+        }
+        return Ok(has_replica || suspended);
+    }
+    if suspended {
+        let tx = store.begin_write(DOING)?;
+        store.restart_retention(now)?;
+        store.delete_setting(SUSPENDED)?;
+        tx.commit()?;
+    }
+    Ok(false)
+}

@@ -1,0 +1,281 @@
+//! Finds the events that no destination takes, records them in `litepost_unrouted`, and ends their retention.
+//!
+//! Called by housekeeping and by pruning. Invariant: pruning never passes a position that has not been checked against
+//! the current routing history. The setting `routed_upto` is how far the check is; a change of routing moves it back.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::ControlFlow;
+
+use litepost_core::statement::STATEMENT_KIND;
+use litepost_core::{Millis, Seq, TopicFilter, is_internal_topic};
+use serde_json::json;
+
+use super::routes::{self, History};
+use super::{BAD_SETTING, DEFAULT_RETAIN_UNROUTED_MS, Envelope, Kinds, RouteState, each_event, number, set};
+use crate::StoreError;
+use crate::lanes::{Routing, Tended};
+use crate::operations::Who;
+use crate::snapshot::TopicCount;
+
+const DOING: &str = "checking for unrouted events";
+const ROUTED_UPTO: &str = "routed_upto";
+const RETENTION: &str = "retain_unrouted_ms";
+
+/// Events read in one step, without the write lock.
+const READ_MAX: usize = 10_000;
+/// Rows written in one step.
+const WRITE_MAX: usize = 500;
+/// Events that a summary of a format 1 file reads.
+const COUNT_MAX: usize = 100_000;
+
+/// How far events have been checked, and against which version of the routing history.
+#[derive(Clone, Copy, Debug)]
+pub struct Checked {
+    /// The last position that is checked.
+    pub upto: Seq,
+    /// See [`super::routes_version`].
+    pub version: i64,
+    /// Whether another step would get further.
+    pub more: bool,
+}
+
+/// How long unrouted events are kept, in milliseconds; `None` for ever.
+pub fn retention(store: &dyn RouteState) -> Result<Option<i64>, StoreError> {
+    match store.setting(RETENTION)?.as_deref() {
+        None => Ok(Some(DEFAULT_RETAIN_UNROUTED_MS)),
+        Some("never") => Ok(None),
+        Some(number) => number.parse().map(Some).map_err(|_| BAD_SETTING),
+    }
+}
+
+/// Sets [`retention`].
+pub fn set_retention(store: &dyn RouteState, keep_ms: Option<i64>) -> Result<(), StoreError> {
+    if retention(store)? == keep_ms {
+        return Ok(());
+    }
+    set(store, RETENTION, &keep_ms.map_or_else(|| "never".to_owned(), |ms| ms.to_string()))
+}
+
+/// Has the events after `after` checked again.
+pub(super) fn check_again(store: &dyn RouteState, after: Seq) -> Result<(), StoreError> {
+    if number(store, ROUTED_UPTO)? > after.0 { set(store, ROUTED_UPTO, &after.0) } else { Ok(()) }
+}
+
+/// Tells routed events from unrouted ones.
+struct Classifier<'a> {
+    store: &'a dyn RouteState,
+    history: History,
+    /// By topic, [`History::routed_after`] for business events and for statements.
+    routed_after: HashMap<String, [Seq; 2]>,
+}
+
+impl<'a> Classifier<'a> {
+    fn new(store: &'a dyn RouteState) -> Result<Self, StoreError> {
+        Ok(Self { store, history: History::load(store)?, routed_after: HashMap::new() })
+    }
+
+    /// Whether some destination takes every event after `after`, so that none has to be read.
+    fn routes_everything(&self, after: Seq) -> bool {
+        let all = TopicFilter::all();
+        let takes = |routing: &Routing| !routing.statements_only && routing.topics == all;
+        self.history.routed_after(takes) <= after.max(self.history.start_after)
+    }
+
+    /// The position after which every event of this topic and type is routed.
+    fn routed_after(&mut self, topic: &str, kind: &str) -> Seq {
+        if is_internal_topic(topic) {
+            return Seq::ZERO;
+        }
+        if !self.routed_after.contains_key(topic) {
+            let after = |statement: bool| {
+                let history = &self.history;
+                history.routed_after(|routing| (statement || !routing.statements_only) && routing.topics.matches(topic))
+            };
+            let after = [after(false), after(true)];
+            self.routed_after.insert(topic.to_owned(), after);
+        }
+        self.routed_after[topic][usize::from(kind.is_empty() || kind == STATEMENT_KIND)]
+    }
+
+    /// How far the events of `from..=end` are routed by their topics and types alone, if the store can list those.
+    fn routed_upto(&mut self, from: Seq, end: Seq) -> Result<Option<Seq>, StoreError> {
+        let Some(Kinds { kinds, last }) = self.store.kinds_after(from, end)? else { return Ok(None) };
+        Ok(kinds.iter().all(|(topic, kind)| self.routed_after(topic, kind) <= from).then_some(last))
+    }
+
+    fn is_routed(&mut self, envelope: &dyn Envelope) -> Result<bool, StoreError> {
+        if envelope.seq() > self.routed_after(&envelope.topic(), &envelope.kind()) {
+            return Ok(true);
+        }
+        let event = envelope.event();
+        // A replay names its destination, and a dead letter proves that there was one.
+        Ok(event.only_for.is_some() || self.history.is_routed(&event) || self.store.is_dead_letter(event.seq)?)
+    }
+}
+
+/// What one step found.
+#[derive(Default)]
+struct Findings {
+    /// Position, topic, and whether a destination takes the event now.
+    changes: Vec<(Seq, String, bool)>,
+    /// Lanes whose filter accepts a newly unrouted event that they have already passed.
+    lanes: BTreeSet<(String, u32)>,
+}
+
+/// Checks the next events, unless the check has reached `needed` already.
+pub(super) fn check(store: &dyn RouteState, needed: Seq, now: Millis) -> Result<Checked, StoreError> {
+    let snapshot = store.begin_read(DOING)?;
+    let from = Seq(number(store, ROUTED_UPTO)?);
+    let mut checked = Checked { upto: from, version: routes::routes_version(store)?, more: false };
+    if from >= needed {
+        return Ok(checked);
+    }
+    let Some(findings) = find(store, &mut checked)? else { return Ok(checked) };
+    snapshot.commit()?;
+    if checked.upto == from {
+        return Ok(checked);
+    }
+    let tx = store.begin_write(DOING)?;
+    if (number(store, ROUTED_UPTO)?, routes::routes_version(store)?) != (from.0, checked.version) {
+        return Ok(Checked { upto: Seq::ZERO, more: true, ..checked });
+    }
+    store.record_unrouted(&findings.changes, now)?;
+    for (destination, lane) in &findings.lanes {
+        let mut routes = routes::of_lane(store, destination, *lane)?;
+        if let Some(route) = routes.last_mut() {
+            route.recheck_at.get_or_insert(Seq::ZERO);
+        }
+        routes::save(store, destination, *lane, &routes)?;
+    }
+    set(store, ROUTED_UPTO, &checked.upto.0)?;
+    checked.version = routes::routes_version(store)?;
+    tx.commit()?;
+    Ok(checked)
+}
+
+/// Advances `checked`. `None` if nothing had to be read, in which case progress is not worth a write either.
+fn find(store: &dyn RouteState, checked: &mut Checked) -> Result<Option<Findings>, StoreError> {
+    let (from, available, drops) = (checked.upto, store.can_set_aside()?, retention(store)? == Some(0));
+    let mut classifier = Classifier::new(store)?;
+    let end = classifier.history.end.max(from);
+    let recorded = if available { recorded_after(store, from)? } else { BTreeMap::new() };
+    checked.upto = end;
+    if recorded.is_empty() && (drops || classifier.routes_everything(from)) {
+        return Ok(None);
+    }
+    let (mut findings, mut read) = (Findings::default(), 0);
+    if recorded.is_empty()
+        && let Some(last) = classifier.routed_upto(from, end)?
+    {
+        (checked.upto, checked.more) = (last, last < end);
+        return Ok(Some(findings));
+    }
+    each_event(store, from, end, |envelope| {
+        let seq = envelope.seq();
+        if read == READ_MAX || findings.changes.len() == WRITE_MAX {
+            (checked.upto, checked.more) = (seq.prev(), true);
+            return Ok(ControlFlow::Break(()));
+        }
+        read += 1;
+        let was_taken = recorded.get(&seq).copied();
+        if was_taken.is_none() && (drops || seq <= classifier.history.start_after) {
+            return Ok(ControlFlow::Continue(()));
+        }
+        let taken = classifier.is_routed(envelope)?;
+        if !taken && !available {
+            checked.upto = seq.prev();
+            return Ok(ControlFlow::Break(()));
+        }
+        if taken != was_taken.unwrap_or(true) {
+            let event = envelope.event();
+            let missed = classifier.history.open().filter(|route| !taken && route.accepts(&event));
+            findings.lanes.extend(missed.map(|route| (route.routing.destination.clone(), route.lane)));
+            findings.changes.push((seq, event.topic.to_string(), taken));
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(Some(findings))
+}
+
+/// The recorded events that one step can meet, and whether each is taken.
+fn recorded_after(store: &dyn RouteState, after: Seq) -> Result<BTreeMap<Seq, bool>, StoreError> {
+    let (most, mut recorded) = (i64::try_from(READ_MAX).unwrap_or(i64::MAX), BTreeMap::new());
+    store.each_unrouted(after, most, &mut |seq, _, taken| {
+        recorded.insert(seq, taken);
+    })?;
+    Ok(recorded)
+}
+
+/// Takes up to `steps` steps each of checking events and of ending their retention. Deletes no event.
+pub fn tend(store: &dyn RouteState, steps: u32, now: Millis) -> Result<(Tended, Checked), StoreError> {
+    let mut checked = check(store, Seq(i64::MAX), now)?;
+    for _ in 1..steps {
+        if !checked.more {
+            break;
+        }
+        checked = check(store, Seq(i64::MAX), now)?;
+    }
+    let mut tended = Tended { more: checked.more, ..Tended::default() };
+    // Not before the check is complete: a lane would otherwise queue its events in several parts.
+    if !checked.more {
+        super::reroute::request_handovers(store)?;
+    }
+    if !store.can_set_aside()? || super::replicas::update_retention(store, now)? {
+        return Ok((tended, checked));
+    }
+    for _ in 0..steps {
+        let (1.., dropped) = expire(store, now)? else { break };
+        tended.dropped += dropped;
+        tended.more = true;
+    }
+    Ok((tended, checked))
+}
+
+/// Checks events until `needed` is reached or no step gets further.
+pub fn check_upto(store: &dyn RouteState, needed: Seq, now: Millis) -> Result<Checked, StoreError> {
+    loop {
+        let checked = check(store, needed, now)?;
+        if !checked.more || checked.upto >= needed {
+            return Ok(checked);
+        }
+    }
+}
+
+/// Ends the retention of some events. Returns how many rows went, and how many of the events nobody had taken.
+fn expire(store: &dyn RouteState, now: Millis) -> Result<(usize, usize), StoreError> {
+    let (true, Some(keep_ms)) = (store.can_set_aside()?, retention(store)?) else { return Ok((0, 0)) };
+    let cutoff = Millis(now.0.saturating_sub(keep_ms));
+    if !store.has_unrouted_since(cutoff)? {
+        return Ok((0, 0));
+    }
+    let tx = store.begin_write(DOING)?;
+    let ended = store.delete_unrouted_since(cutoff)?;
+    let mut dropped: BTreeMap<&str, usize> = BTreeMap::new();
+    for (topic, _) in ended.iter().filter(|(_, taken)| !taken) {
+        *dropped.entry(topic).or_default() += 1;
+    }
+    if !dropped.is_empty() {
+        let who = Who { actor: "litepost".into(), reason: Some("retain_unrouted has passed".into()) };
+        store.write_audit(&who, "drop unrouted", &json!({ "topics": dropped }))?;
+    }
+    tx.commit()?;
+    Ok((ended.len(), dropped.values().sum()))
+}
+
+/// Counts from where the check has stopped, in a file that cannot record unrouted events.
+pub fn count_in_log(store: &dyn RouteState) -> Result<Vec<TopicCount>, StoreError> {
+    let mut classifier = Classifier::new(store)?;
+    let from = Seq(number(store, ROUTED_UPTO)?).max(classifier.history.start_after);
+    if retention(store)? == Some(0) || classifier.routes_everything(from) {
+        return Ok(Vec::new());
+    }
+    let (mut topics, mut read) = (BTreeMap::<String, i64>::new(), 0);
+    each_event(store, from, classifier.history.end, |envelope| {
+        if !classifier.is_routed(envelope)? {
+            *topics.entry(envelope.topic().into_owned()).or_default() += 1;
+        }
+        read += 1;
+        Ok(if read < COUNT_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+    })?;
+    Ok(topics.into_iter().map(|(topic, events)| TopicCount { topic, events, since: None }).collect())
+}
