@@ -153,8 +153,10 @@ fn needs(
     while let Some(row) = rows.next().doing(DOING)? {
         let seq: i64 = row.get(0).doing(DOING)?;
         let (topic, key) = (text(row, 1).unwrap_or_default(), text(row, 2));
+        // An empty key may mean none, which puts the event into its topic's line.
+        let has_key = key.as_deref().is_some_and(|key| !key.is_empty());
         let needed = row.get(3).doing(DOING)?
-            || lines.start("topic", &topic, key.is_some())? <= seq
+            || lines.start("topic", &topic, has_key)? <= seq
             || key.map_or(Ok(i64::MAX), |key| lines.start("key", &key, false))? <= seq;
         found.push((seq, needed));
     }
