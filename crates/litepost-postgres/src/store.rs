@@ -3,6 +3,7 @@
 use std::fmt;
 
 use litepost_store::admin::Admin;
+use litepost_store::routing::RouteState;
 use litepost_store::{LaneWrite, LogRead, Reader, Store, StoreError};
 
 use crate::db::{Connect, Db};
@@ -50,5 +51,9 @@ impl Store for PostgresStore {
 
     fn lanes(&self) -> Result<Box<dyn LaneWrite>, StoreError> {
         crate::lanes::open(self)
+    }
+
+    fn route_state(&self) -> Result<Box<dyn RouteState>, StoreError> {
+        Err(StoreError::NotMigrated)
     }
 }

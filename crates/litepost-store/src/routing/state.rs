@@ -121,8 +121,8 @@ pub trait RouteState {
         Ok(None)
     }
 
-    /// Whether a registered destination has a dead letter of the event.
-    fn is_dead_letter(&self, seq: Seq) -> Result<bool, StoreError>;
+    /// The events of a range of which a registered destination has a dead letter.
+    fn dead_positions(&self, after: Seq, last: Seq) -> Result<Vec<Seq>, StoreError>;
 
     /// Visits the first `limit` recorded unrouted events after `after` in order: position, topic, and whether it is taken.
     fn each_unrouted(&self, after: Seq, limit: i64, visit: &mut dyn FnMut(Seq, &str, bool)) -> Result<(), StoreError>;

@@ -25,6 +25,8 @@ const RETENTION: &str = "retain_unrouted_ms";
 const READ_MAX: usize = 10_000;
 /// Rows written in one step.
 const WRITE_MAX: usize = 500;
+/// Positions whose dead letters are read at once.
+const DEAD_AHEAD: i64 = 500;
 /// Events that a summary of a format 1 file reads.
 const COUNT_MAX: usize = 100_000;
 
@@ -67,11 +69,13 @@ struct Classifier<'a> {
     history: History,
     /// By topic, [`History::routed_after`] for business events and for statements.
     routed_after: HashMap<String, [Seq; 2]>,
+    /// How far dead letters were read, and the positions of the last read.
+    dead: (Seq, Vec<Seq>),
 }
 
 impl<'a> Classifier<'a> {
     fn new(store: &'a dyn RouteState) -> Result<Self, StoreError> {
-        Ok(Self { store, history: History::load(store)?, routed_after: HashMap::new() })
+        Ok(Self { store, history: History::load(store)?, routed_after: HashMap::new(), dead: Default::default() })
     }
 
     /// Whether some destination takes every event after `after`, so that none has to be read.
@@ -109,7 +113,16 @@ impl<'a> Classifier<'a> {
         }
         let event = envelope.event();
         // A replay names its destination, and a dead letter proves that there was one.
-        Ok(event.only_for.is_some() || self.history.is_routed(&event) || self.store.is_dead_letter(event.seq)?)
+        Ok(event.only_for.is_some() || self.history.is_routed(&event) || self.is_dead_letter(event.seq)?)
+    }
+
+    /// Events must be asked for in order.
+    fn is_dead_letter(&mut self, seq: Seq) -> Result<bool, StoreError> {
+        if seq > self.dead.0 {
+            let last = Seq(seq.0.saturating_add(DEAD_AHEAD));
+            self.dead = (last, self.store.dead_positions(seq.prev(), last)?);
+        }
+        Ok(self.dead.1.contains(&seq))
     }
 }
 

@@ -170,10 +170,10 @@ impl<C: Borrow<Connection>> RouteState for Routes<C> {
         Ok(())
     }
 
-    fn is_dead_letter(&self, seq: Seq) -> Result<bool, StoreError> {
-        let sql = "SELECT 1 FROM main.litepost_cursor c CROSS JOIN main.litepost_dead d \
-            ON d.destination = c.destination AND d.seq = ?1 WHERE c.lane = 0";
-        self.exists(sql, [seq.0])
+    fn dead_positions(&self, after: Seq, last: Seq) -> Result<Vec<Seq>, StoreError> {
+        let sql = "SELECT d.seq FROM main.litepost_cursor c CROSS JOIN main.litepost_dead d \
+            ON d.destination = c.destination AND d.seq > ?1 AND d.seq <= ?2 WHERE c.lane = 0";
+        self.rows(sql, [after.0, last.0], |row| row.get(0).map(Seq))
     }
 
     fn each_unrouted(&self, after: Seq, limit: i64, visit: &mut dyn FnMut(Seq, &str, bool)) -> Result<(), StoreError> {
