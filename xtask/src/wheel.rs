@@ -156,6 +156,7 @@ pub fn used(wheel: &Path) -> Result<()> {
         "litepost/host.py",
         "litepost/inbox.py",
         "litepost/sql/schema.json",
+        "litepost/_postgres/schema.sql",
         "litepost/django/migrations/0001_initial.py",
         "litepost/django/management/commands/litepost.py",
     ] {

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
+import psycopg
 import pytest
 
 import litepost
@@ -51,6 +53,15 @@ def postgres() -> Iterator[str]:
     """The URL of a PostgreSQL for the whole run."""
     with servers.postgres() as url:
         yield url
+
+
+@pytest.fixture
+def empty_postgres(postgres: str) -> str:
+    """The URL of a new database on that server."""
+    name = f"shop_{uuid.uuid4().hex}"
+    with psycopg.connect(postgres, autocommit=True) as admin:
+        admin.execute(f"CREATE DATABASE {name}")
+    return f"{postgres.rpartition('/')[0]}/{name}"
 
 
 @pytest.fixture(scope="session")

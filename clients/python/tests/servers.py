@@ -78,14 +78,14 @@ def postgres() -> Iterator[str]:
 
 
 @contextmanager
-def pgbouncer(server: str) -> Iterator[str]:
+def pgbouncer(server: str, user: str = "test") -> Iterator[str]:
     """The URL of a PgBouncer in transaction mode with one connection to ``server``, which all its clients share."""
     found = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
     assert found is not None, "PgBouncer is missing; `cargo xtask setup` installs it"
     home, su = _folder("pgbouncer", "postgres")
     port, settings = _free_port(), home / "pgbouncer.ini"
     settings.write_text(
-        f"[databases]\npostgres = host=127.0.0.1 port={urlsplit(server).port} user=test\n"
+        f"[databases]\npostgres = host=127.0.0.1 port={urlsplit(server).port} user={user}\n"
         f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n"
         "auth_type = any\npool_mode = transaction\ndefault_pool_size = 1\n"
     )

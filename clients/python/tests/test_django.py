@@ -96,9 +96,9 @@ def test_the_guards_are_our_errors(connection):
 
 
 def test_another_database_is_refused():
-    class Postgres:
-        vendor = "postgresql"
+    class MySql:
+        vendor = "mysql"
         in_atomic_block = True
 
-    with pytest.raises(TypeError, match="this Django connection is postgresql"):
-        litepost.enqueue(Postgres(), "t", "x")
+    with pytest.raises(TypeError, match="this Django connection is mysql"):
+        litepost.enqueue(MySql(), "t", "x")

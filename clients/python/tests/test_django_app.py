@@ -147,16 +147,10 @@ def test_routers_and_using(project):
     assert project.delivered() == ["1", "2"]
 
 
-def test_another_kind_of_database_gets_no_outbox(project, postgres):
-    from psycopg.conninfo import conninfo_to_dict
-
-    url = conninfo_to_dict(postgres)
-    names = {"NAME": "dbname", "USER": "user", "PASSWORD": "password", "HOST": "host", "PORT": "port"}
-    settings = {"ENGINE": "django.db.backends.postgresql", **{key: url.get(name, "") for key, name in names.items()}}
-    project.append("settings.py", f"DATABASES = {{'default': {settings!r}}}")
-    assert "litepost.W002" in project.manage("migrate litepost")
-    project.manage("migrate litepost zero")
-    assert "is not SQLite" in project.manage("litepost run", status=1)
+def test_another_kind_of_database_gets_no_outbox(project):
+    project.append("settings.py", "DATABASES = {'default': {'ENGINE': 'django.db.backends.dummy'}}")
+    assert "litepost.W002" in project.manage("check")
+    assert "is not SQLite or PostgreSQL" in project.manage("litepost run", status=1)
 
 
 def test_the_check_asks_for_immediate_transactions(project):

@@ -40,7 +40,7 @@ def test_sqlite_urls(tmp_path, name):
     "name",
     [":memory:", Path(":memory:"), "", "sqlite://", "sqlite:///:memory:", "file::memory:?cache=shared", "*.db",
      "file:memorydb_default?mode=memory&cache=shared", "sqlite:///file:x?mode=memory&uri=true", "sqlite://host/a.db",
-     "postgres://user:secret@host/shop", Path("postgres://user:secret@host/shop"), Path("sqlite:///a.db"),
+     "mysql://user:secret@host/shop", Path("postgres://user:secret@host/shop"), Path("sqlite:///a.db"),
      "sqlite3:///a.db", "jdbc:sqlite:a.db", "host=db password=secret", " postgres://user:secret@host/shop"],
 )  # fmt: skip
 def test_other_names_make_no_file(tmp_path, name):

@@ -143,14 +143,14 @@ def test_the_guards_are_our_errors(engine, path):
 
 
 def test_another_database_is_refused():
-    engine = sqlalchemy.create_mock_engine("postgresql://", lambda *_: None)
+    engine = sqlalchemy.create_mock_engine("mysql://", lambda *_: None)
 
     class Connection:
-        dialect = type("Dialect", (), {"name": "postgresql"})
+        dialect = type("Dialect", (), {"name": "mysql"})
         exec_driver_sql = None
 
     assert engine is not None
-    with pytest.raises(TypeError, match="the outbox requires SQLite, but this SQLAlchemy connection is postgresql"):
+    with pytest.raises(TypeError, match="requires SQLite or PostgreSQL, but this SQLAlchemy connection is mysql"):
         litepost.enqueue(Connection(), "t", "x")
 
 

@@ -1,6 +1,6 @@
-"""litepost: a transactional outbox for SQLite, from Python.
+"""litepost: a transactional outbox for SQLite and PostgreSQL, from Python.
 
-An event is written in the same SQLite transaction as the business rows it tells about; a separate program, the relay
+An event is written in the same transaction as the business rows it tells about; a separate program, the relay
 ``litepost run``, delivers it. This package is pure Python on the standard library: it writes through the connection the
 application has, so no second SQLite ever opens the file in the same process.
 """

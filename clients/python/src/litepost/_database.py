@@ -1,4 +1,4 @@
-"""Runs maintenance statements on any database that the package accepts: a name, a connection, a session or an engine.
+"""Runs maintenance statements on a SQLite database, given as a name, a connection, a session or an engine.
 
 Used by migrations and test helpers. Statements go to the driver's own connection, so every framework behaves alike.
 Invariant: a transaction of the caller's is joined, and never committed or rolled back.
@@ -15,6 +15,7 @@ from typing import Any, Protocol, TypeAlias
 
 from . import _sqlalchemy, _sqlite
 from ._location import database_path
+from ._postgres import drivers
 from .connections import Connection
 
 __all__ = ["Database", "Source", "opened"]
@@ -101,10 +102,10 @@ def opened(source: Any, *, create: bool = False, timeout_s: float = _sqlite.BUSY
         yield Database(source, source, timeout_s)
     elif hasattr(source, "in_atomic_block") and hasattr(source, "vendor"):
         if source.vendor != "sqlite":
-            raise TypeError(f"the outbox requires SQLite, but this Django connection is {source.vendor}")
+            raise TypeError(f"the outbox requires SQLite or PostgreSQL, but this Django connection is {source.vendor}")
         source.ensure_connection()
         yield Database(source.connection, source.connection, timeout_s, joined=not source.get_autocommit())
-    elif is_asynchronous(source):
+    elif is_asynchronous(source) or drivers.is_asynchronous(source):
         raise TypeError("this connection is asynchronous; use `await litepost.aio.migrate(...)`, or its run_sync()")
     elif any(hasattr(source, name) for name in ("get_bind", "exec_driver_sql", "raw_connection")):
         with _sqlalchemy.pooled(source) as (pooled, in_transaction):
@@ -114,7 +115,7 @@ def opened(source: Any, *, create: bool = False, timeout_s: float = _sqlite.BUSY
             yield Database(pooled.dbapi_connection, driver, timeout_s, joined, commits)
     else:
         raise TypeError(
-            "the database must be a path, a SQLite URL, a sqlite3 or Django connection, or a SQLAlchemy Engine, "
+            "the database must be a path, a URL, a sqlite3, psycopg or Django connection, or a SQLAlchemy Engine, "
             f"Connection or Session, not {type(source).__module__}.{type(source).__qualname__}"
         )
 

@@ -10,6 +10,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, cast
 from uuid import UUID
 
+from ._postgres import enqueue as postgres
+from ._postgres import steps
 from .connections import Connection, Runner, runner
 from .errors import translate
 from .event import (
@@ -50,8 +52,9 @@ def enqueue(
 ) -> Enqueued:
     """Writes one event in the transaction that is open on ``conn``.
 
-    It is delivered once the caller has committed, and not otherwise. ``conn`` is a sqlite3.Connection, a SQLAlchemy
-    Connection or Session, or a Django connection. Raises NoTransaction when none is open where that can be known.
+    It is delivered once the caller has committed, and not otherwise. ``conn`` is a connection of sqlite3, psycopg,
+    psycopg2 or Django, or a SQLAlchemy Connection or Session. Raises NoTransaction when none is open where that can be
+    known.
     """
     row = make_row(topic, payload, key, type, headers, version, dedup_key, source, deliver_after, expires_at, id)
     return write(runner(conn), row)
@@ -99,8 +102,10 @@ def enqueue_many(conn: Connection, events: Iterable[Event]) -> list[Enqueued]:
     return write_many(runner(conn), rows)
 
 
-def write(run: Runner, row: Row) -> Enqueued:
+def write(run: Runner | steps.Driver, row: Row) -> Enqueued:
     """The one place where the INSERT is run in a caller's transaction."""
+    if isinstance(run, steps.Driver):
+        return write_many(run, [row])[0]
     try:
         if row[6] == "next":
             return enqueued_next(run.insert_returning(INSERT_NEXT, next_values(row)), row)
@@ -127,8 +132,10 @@ def enqueued_next(returned: Sequence[Any] | None, row: Row) -> Enqueued:
     return Enqueued(returned[0], row[0], returned[1])
 
 
-def write_many(run: Runner, rows: list[Row]) -> list[Enqueued]:
+def write_many(run: Runner | steps.Driver, rows: list[Row]) -> list[Enqueued]:
     """Writes rows behind a savepoint."""
+    if isinstance(run, steps.Driver):
+        return steps.run(run, postgres.write(rows))
     if not rows:
         return []
     if not run.begun():

@@ -307,7 +307,7 @@ def _autocommits(connection: Any) -> bool:
 
 
 @contextmanager
-def _unprepared(connection: Any) -> Generator[None, None, None]:
+def unprepared(connection: Any) -> Generator[None, None, None]:
     """Keeps psycopg from preparing what SQLAlchemy executes meanwhile: SQLAlchemy cannot pass ``prepare=False`` on."""
     driver = getattr(connection.connection, "driver_connection", None)
     if driver is None or _family(driver) != "psycopg":
@@ -322,7 +322,7 @@ def _unprepared(connection: Any) -> Generator[None, None, None]:
 
 def _result(connection: Any, statement: Statement, sql: str) -> Any:
     try:
-        with _unprepared(connection):
+        with unprepared(connection):
             result = connection.exec_driver_sql(sql, statement.values)
     except Exception as error:
         return _marked(statement, error)

@@ -15,7 +15,7 @@ from typing import Any
 
 from ._database import Database
 from ._sqlite import PACKAGE_VERSION
-from .errors import ForeignObject, LitepostError, SchemaDamaged, SchemaNewer
+from .errors import ForeignObject, LitepostError, SchemaDamaged, SchemaNewer, outbox_not_empty, relay_is_running
 
 VERSION = 2
 
@@ -117,9 +117,7 @@ def _sound(database: Database) -> int | None:
 def require_no_relay(database: Database) -> None:
     """Raises if a relay holds a lane."""
     if database.run("SELECT 1 FROM main.litepost_cursor WHERE owner IS NOT NULL LIMIT 1"):
-        error = LitepostError("a relay is delivering from this database")
-        error.hint = "stop the relay; if it was killed, `litepost run --until-idle` releases its lanes"
-        raise error
+        raise relay_is_running()
 
 
 def has_undelivered(database: Database, version: int) -> bool:
@@ -142,9 +140,7 @@ def uninstall(database: Database) -> None:
             return
         require_no_relay(database)
         if has_undelivered(database, version):
-            error = LitepostError("the outbox has undelivered events or dead letters, so it was not removed")
-            error.hint = "deliver them with `litepost run --until-idle`, and check `litepost status`"
-            raise error
+            raise outbox_not_empty()
         for name, kind in reversed(objects(version).items()):
             if kind in ("TABLE", "VIEW"):
                 database.run(f"DROP {kind} main.{name}")

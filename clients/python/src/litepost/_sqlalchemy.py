@@ -10,10 +10,24 @@ from contextlib import closing, contextmanager
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
+from ._postgres import drivers
+from ._postgres.schema import IS_REACHABLE
 from .errors import EnqueueError, LitepostError, NotMigrated
 
-__all__ = ["commits_each", "event_connection", "outlast_savepoint", "pooled", "require_sqlite", "unscoped"]
+__all__ = [
+    "commits_each",
+    "event_connection",
+    "is_postgres",
+    "main_bind",
+    "main_connection",
+    "outlast_savepoint",
+    "pooled",
+    "require_supported",
+    "unscoped",
+]
 
+_HAS_WRITTEN = "SELECT pg_current_xact_id_if_assigned() IS NOT NULL"
+_SUPPORTED = ("sqlite", "postgresql")
 _CHOOSE = "pass session.connection(bind_arguments={'mapper': Model}) for the model whose database has the outbox"
 
 
@@ -22,10 +36,15 @@ def unscoped(source: Any) -> Any:
     return source() if callable(source) and hasattr(source, "registry") else source
 
 
-def require_sqlite(bind: Any) -> None:
+def require_supported(bind: Any) -> None:
     """Raises TypeError for an engine or connection of another database."""
-    if bind.dialect.name != "sqlite":
-        raise TypeError(f"the outbox requires SQLite, but this SQLAlchemy connection is {bind.dialect.name}")
+    name = bind.dialect.name
+    if name not in _SUPPORTED:
+        raise TypeError(f"the outbox requires SQLite or PostgreSQL, but this SQLAlchemy connection is {name}")
+
+
+def is_postgres(bind: Any) -> bool:
+    return bind.dialect.name == "postgresql"
 
 
 def commits_each(driver: Any) -> bool:
@@ -39,9 +58,8 @@ def commits_each(driver: Any) -> bool:
 def pooled(source: Any) -> Generator[tuple[Any, bool]]:
     """The pool's connection for a session, connection or engine, and whether the caller has a transaction on it."""
     if hasattr(source, "get_bind"):
-        bind = _main_bind(source)
-        source = _connection(source, bind) if source.in_transaction() else bind
-    require_sqlite(source)
+        source = main_connection(source)
+    require_supported(source)
     if hasattr(source, "exec_driver_sql"):
         outlast_savepoint(source)
         yield source.connection, source.in_transaction()
@@ -64,8 +82,9 @@ def event_connection(session: Any) -> Any:
     begun = [c for c in _connections(session) if c.dialect.name == "sqlite" and _driver(c).in_transaction]
     # Only in sqlite3's default mode does an open transaction prove a write.
     written = [*_unflushed_binds(session), *(c for c in begun if _begins_on_write(_driver(c)))]
+    written += [c for c in _connections(session) if is_postgres(c) and _ask(c, _HAS_WRITTEN)]
     for binds in [written] if written else [begun, _binds(session)]:
-        found = [bind for bind in _distinct_sqlite(binds) if _has_outbox(_connection(session, bind))]
+        found = [bind for bind in _distinct(binds, _SUPPORTED) if _has_outbox(_connection(session, bind))]
         if default is not None and any(bind.engine is default.engine for bind in found):
             return _connection(session, default)
         if len(found) == 1:
@@ -82,13 +101,20 @@ def _choose(error: LitepostError) -> LitepostError:
     return error
 
 
-def _main_bind(session: Any) -> Any:
+def main_connection(session: Any) -> Any:
+    """The session's connection to ``main_bind`` if it has a transaction, and otherwise that bind."""
+    bind = main_bind(session)
+    return _connection(session, bind) if session.in_transaction() else bind
+
+
+def main_bind(session: Any) -> Any:
+    """The session's default bind, or else its only SQLite database, or else its only PostgreSQL database."""
     default = _default_bind(session)
     if default is not None:
         return default
-    binds = _distinct_sqlite(_binds(session))
+    binds = _distinct(_binds(session), ("sqlite",)) or _distinct(_binds(session), _SUPPORTED)
     if len(binds) != 1:
-        raise _choose(LitepostError(f"this session has no default bind, and {len(binds)} SQLite databases"))
+        raise _choose(LitepostError(f"this session has no default bind, and {len(binds)} possible databases"))
     return binds[0]
 
 
@@ -136,8 +162,8 @@ def _unflushed_binds(session: Any) -> list[Any]:
     return [session.get_bind(mapper, clause=mapper.tables[0].update()) for mapper in mappers]
 
 
-def _distinct_sqlite(binds: list[Any]) -> list[Any]:
-    return list({bind.engine: bind for bind in binds if bind.dialect.name == "sqlite"}.values())
+def _distinct(binds: list[Any], dialects: tuple[str, ...]) -> list[Any]:
+    return list({bind.engine: bind for bind in binds if bind.dialect.name in dialects}.values())
 
 
 def _connection(session: Any, bind: Any) -> Any:
@@ -152,7 +178,13 @@ def _begins_on_write(driver: Any) -> bool:
     return not commits_each(driver) and getattr(driver, "autocommit", None) is not False
 
 
+def _ask(connection: Any, sql: str) -> bool:
+    return bool(drivers.sqlalchemy(connection).execute(sql, ())[0][0])
+
+
 def _has_outbox(connection: Any) -> bool:
+    if is_postgres(connection):
+        return _ask(connection, IS_REACHABLE)
     return bool(connection.exec_driver_sql("SELECT 1 FROM main.sqlite_master WHERE name = 'litepost_outbox'").all())
 
 

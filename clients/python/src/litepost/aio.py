@@ -1,4 +1,4 @@
-"""The same for asynchronous drivers: SQLAlchemy's AsyncConnection and AsyncSession, and aiosqlite's Connection.
+"""The same for asynchronous drivers: SQLAlchemy's asynchronous classes, aiosqlite, psycopg and asyncpg.
 
 Called by applications: ``from litepost import aio`` and ``await aio.enqueue(session, ...)``. Invariant: everything is
 decided by the synchronous code, which SQLAlchemy runs where its driver can be awaited; nothing is decided twice.
@@ -13,8 +13,12 @@ from uuid import UUID
 from . import _sqlite, schema
 from ._database import is_asynchronous
 from ._enqueue import write_many
+from ._postgres import drivers
+from ._postgres import schema as postgres_schema
+from ._postgres.enqueue import awrite
+from ._postgres.source import aapply
 from ._sqlalchemy import unscoped
-from .connections import NoTransaction, Runner, runner
+from .connections import NoTransaction, runner
 from .event import Enqueued, Event, Key, Payload, Row, Time, Version, statement_event
 from .statement import Args
 
@@ -40,8 +44,20 @@ class _AioSqlite(Protocol):
     def in_transaction(self) -> bool: ...
 
 
-AsyncConnection = _SQLAlchemy | _Scoped | _AioSqlite
-"""sqlalchemy.ext.asyncio.AsyncConnection, AsyncSession or async_scoped_session, or aiosqlite.Connection."""
+class _Psycopg(Protocol):
+    async def set_autocommit(self, value: bool) -> None: ...
+
+
+class _Asyncpg(Protocol):
+    def is_in_transaction(self) -> bool: ...
+
+
+class _AsyncpgPool(Protocol):
+    def get_idle_size(self) -> int: ...
+
+
+AsyncConnection = _SQLAlchemy | _Scoped | _AioSqlite | _Psycopg | _Asyncpg
+"""SQLAlchemy's AsyncConnection, AsyncSession or async_scoped_session; a connection of aiosqlite, psycopg or asyncpg."""
 
 
 async def enqueue(
@@ -102,10 +118,12 @@ async def enqueue_many(conn: AsyncConnection, events: Iterable[Event]) -> list[E
 
 
 async def migrate(
-    database: AsyncConnection | _Engine, *, busy_timeout: float = _sqlite.BUSY_TIMEOUT_S
+    database: AsyncConnection | _Engine | _AsyncpgPool, *, busy_timeout: float = _sqlite.BUSY_TIMEOUT_S
 ) -> schema.Migrated:
-    """Brings the litepost tables up to date; see :func:`litepost.migrate`. Also takes an AsyncEngine."""
+    """Brings the litepost tables up to date; see :func:`litepost.migrate`. Also takes an engine or asyncpg pool."""
     source = unscoped(database)
+    if drivers.is_asynchronous(source) or drivers.is_asyncpg_pool(source):
+        return schema.Migrated(*await aapply(source, postgres_schema.migrate()))
     if not is_asynchronous(source):
         raise TypeError("this is not an asynchronous connection or engine; use litepost.migrate(...)")
     if hasattr(source, "run_sync"):
@@ -119,6 +137,8 @@ async def migrate(
 
 async def _write(conn: Any, rows: list[Row]) -> list[Enqueued]:
     conn = unscoped(conn)
+    if drivers.is_asynchronous(conn):
+        return await awrite(conn, rows)
     if hasattr(conn, "run_sync"):
 
         def work(sync: Any) -> list[Enqueued]:
@@ -129,7 +149,7 @@ async def _write(conn: Any, rows: list[Row]) -> list[Enqueued]:
     if hasattr(conn, "in_transaction") and type(conn).__module__.partition(".")[0] == "aiosqlite":
         return await _aiosqlite(conn, rows)
     # Not asynchronous, or unknown: the synchronous side names what it accepts.
-    found: Runner = runner(conn)
+    found = runner(conn)
     raise TypeError(f"this connection is synchronous ({found.__class__.__name__}); use litepost.enqueue(...)")
 
 

@@ -8,7 +8,9 @@ from alembic import op
 
 from . import _migration
 from ._database import opened
-from ._sqlalchemy import require_sqlite
+from ._postgres import schema as postgres
+from ._postgres.source import apply
+from ._sqlalchemy import is_postgres, require_supported
 
 __all__ = ["include_name", "include_object", "install", "uninstall"]
 
@@ -18,7 +20,8 @@ _LEDGER_TABLES = ("litepost_ledger", "litepost_ledger_event")
 
 def include_name(name: str | None, type_: str, parent_names: object = None) -> bool:  # noqa: ARG001
     """False for litepost's tables. Pass it to ``context.configure``, or call it from your own ``include_name``."""
-    return type_ != "table" or name not in (*_migration.tables(), *_LEDGER_TABLES)
+    ours = (*_migration.tables(), *postgres.names("TABLE"), *_LEDGER_TABLES)
+    return type_ != "table" or not (name in ours or postgres.PARTITION.fullmatch(name or ""))
 
 
 def include_object(object: Any, name: str | None, type_: str, reflected: bool, compare_to: Any) -> bool:  # noqa: ARG001
@@ -34,7 +37,13 @@ def install(*, from_version: int | None = None) -> None:
     Offline mode cannot inspect the database. It prints a new installation, or the upgrade from ``from_version``.
     """
     context = op.get_context()
-    require_sqlite(context)
+    require_supported(context)
+    if is_postgres(context):
+        if not context.as_sql:
+            apply(op.get_bind(), postgres.migrate())
+        elif from_version is None:
+            context.impl.static_output(postgres.script())
+        return
     if context.as_sql:
         # Alembic prints no BEGIN for SQLite. A savepoint is atomic with or without one.
         for statement in ("SAVEPOINT litepost", *_migration.statements(from_version), "RELEASE litepost"):
@@ -49,6 +58,9 @@ def uninstall() -> None:
     context = op.get_context()
     if context.as_sql:
         context.impl.static_output("-- The litepost tables are kept, because they may hold undelivered events.")
+        return
+    if is_postgres(context):
+        apply(op.get_bind(), postgres.uninstall())
         return
     with opened(op.get_bind()) as database:
         _migration.uninstall(database)

@@ -10,12 +10,15 @@ import sqlite3
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
-from ._sqlalchemy import commits_each, event_connection, outlast_savepoint, require_sqlite, unscoped
+from ._postgres import drivers
+from ._postgres.steps import Driver
+from ._sqlalchemy import commits_each, event_connection, is_postgres, outlast_savepoint, require_supported, unscoped
 from .errors import NoTransaction
 
 __all__ = [
     "Connection",
     "DjangoConnection",
+    "PsycopgConnection",
     "SQLAlchemyConnection",
     "SQLAlchemySession",
     "Runner",
@@ -56,7 +59,22 @@ class DjangoConnection(Protocol):
     get_autocommit: Any
 
 
-Connection: TypeAlias = "sqlite3.Connection | SQLAlchemyConnection | SQLAlchemySession | DjangoConnection"
+class PsycopgConnection(Protocol):
+    """psycopg.Connection, or a connection of psycopg2."""
+
+    @property
+    def info(self) -> Any:
+        """The state of the session."""
+        ...
+
+    def commit(self) -> None:
+        """Commits the transaction."""
+        ...
+
+
+Connection: TypeAlias = (
+    "sqlite3.Connection | PsycopgConnection | SQLAlchemyConnection | SQLAlchemySession | DjangoConnection"
+)
 """What ``enqueue`` takes."""
 
 
@@ -78,21 +96,26 @@ class Runner(NamedTuple):
     """Whether SQLite itself has begun: drivers may wait for the first statement that writes."""
 
 
-def runner(connection: Any) -> Runner:
+def runner(connection: Any) -> Runner | Driver:
     """How to write in the transaction that is open on ``connection``; raises NoTransaction when none is."""
     if isinstance(connection, sqlite3.Connection):
         return _sqlite3(connection)
     if hasattr(connection, "in_atomic_block") and hasattr(connection, "vendor"):
         return _django(connection)
     connection = unscoped(connection)
-    if hasattr(connection, "run_sync"):
+    if drivers.is_synchronous(connection):
+        drivers.require_transaction(connection)
+        return drivers.synchronous(connection)
+    if drivers.is_pool(connection):
+        raise TypeError("a pool has no transaction; pass the connection on which you write the business rows")
+    if hasattr(connection, "run_sync") or drivers.is_asynchronous(connection):
         raise TypeError("this is an asynchronous connection; use `await litepost.aio.enqueue(...)`")
     if hasattr(connection, "exec_driver_sql"):
         return _sqlalchemy(connection)
     if hasattr(connection, "get_bind") and hasattr(connection, "in_transaction"):
         return _session(connection)
     raise TypeError(
-        "conn must be a sqlite3.Connection, a SQLAlchemy Connection or Session, or a Django connection, "
+        "conn must be a sqlite3.Connection, a SQLAlchemy Connection or Session, or a psycopg or Django connection, "
         f"not {type(connection).__module__}.{type(connection).__qualname__}"
     )
 
@@ -131,13 +154,15 @@ def _sqlite3(connection: sqlite3.Connection) -> Runner:
     return Runner(insert, insert_returning, connection.execute, lambda: connection.in_transaction)
 
 
-def _django(connection: Any) -> Runner:
-    if connection.vendor != "sqlite":
-        raise TypeError(f"the outbox requires SQLite, but this Django connection is {connection.vendor}")
+def _django(connection: Any) -> Runner | Driver:
+    if connection.vendor not in ("sqlite", "postgresql"):
+        raise TypeError(f"the outbox requires SQLite or PostgreSQL, but this Django connection is {connection.vendor}")
     if not connection.in_atomic_block and connection.get_autocommit():
         error = NoTransaction("no transaction is open on this Django connection")
         error.hint = "write the business rows and enqueue in `with transaction.atomic():`"
         raise error
+    if connection.vendor == "postgresql":
+        return drivers.django(connection)
 
     def insert(sql: str, row: Sequence[Any]) -> Written:
         with connection.cursor() as cursor:
@@ -159,7 +184,7 @@ def _django(connection: Any) -> Runner:
     return Runner(insert, insert_returning, control, begun)
 
 
-def _session(session: Any) -> Runner:
+def _session(session: Any) -> Runner | Driver:
     if not session.in_transaction():
         error = NoTransaction("no transaction is open on this SQLAlchemy Session")
         error.hint = "add the business rows first, or use `with session.begin():`"
@@ -167,12 +192,14 @@ def _session(session: Any) -> Runner:
     return _sqlalchemy(event_connection(session))
 
 
-def _sqlalchemy(connection: Any) -> Runner:
-    require_sqlite(connection)
+def _sqlalchemy(connection: Any) -> Runner | Driver:
+    require_supported(connection)
     if not connection.in_transaction():
         error = NoTransaction("no transaction is open on this SQLAlchemy Connection")
         error.hint = "use `with connection.begin():` or `with engine.begin() as connection:`"
         raise error
+    if is_postgres(connection):
+        return _sqlalchemy_postgres(connection)
     driver = connection.connection.driver_connection
     if not driver.in_transaction and commits_each(driver):
         error = NoTransaction("this SQLAlchemy connection is in AUTOCOMMIT mode")
@@ -189,6 +216,15 @@ def _sqlalchemy(connection: Any) -> Runner:
         return _first(connection.exec_driver_sql(sql, tuple(row)).fetchall())
 
     return Runner(insert, insert_returning, connection.exec_driver_sql, lambda: bool(driver.in_transaction))
+
+
+def _sqlalchemy_postgres(connection: Any) -> Driver:
+    driver = drivers.sqlalchemy(connection)
+    if not driver.joined:
+        error = NoTransaction("this SQLAlchemy connection is in AUTOCOMMIT mode")
+        error.hint = "use another isolation level"
+        raise error
+    return driver
 
 
 def _first(rows: Sequence[Any]) -> Sequence[Any] | None:

@@ -110,7 +110,7 @@ class SchemaNewer(SchemaError):
 class ForeignObject(SchemaError):
     """The database has an object with one of litepost's names that litepost did not make."""
 
-    hint = "rename that object, or use a separate database file for litepost"
+    hint = "rename that object, or use a separate database or schema for litepost"
 
     def __init__(self, name: str) -> None:
         super().__init__(f"the database has an object named {name} that litepost did not create")
@@ -120,7 +120,7 @@ class ForeignObject(SchemaError):
 class SchemaDamaged(SchemaError):
     """Part of the schema is gone."""
 
-    hint = "run `litepost migrate --database FILE`, which repairs the schema and reports what was lost"
+    hint = "run `litepost migrate --database FILE_OR_URL`, which repairs the schema and reports what was lost"
 
     def __init__(self, missing: str) -> None:
         super().__init__(f"the litepost schema is incomplete: {missing} is missing")
@@ -144,13 +144,39 @@ def translate(error: BaseException) -> LitepostError | None:
     """
     original: BaseException = getattr(error, "orig", None) or error.__cause__ or error
     message = str(original)
-    if message.startswith(_GUARD):
-        guard = message[len(_GUARD) :]
-        if full := _FULL.match(guard):
-            return OutboxFull(int(full[2]), full[1])
-        if guard.startswith("this key has this version already"):
-            return DuplicateVersion("this key has this version already, or a later one")
-        return EventRefused(guard)
     if message.startswith("no such table:") and message.endswith("litepost_outbox"):
         return NotMigrated("the database has no litepost_outbox table")
-    return None
+    return from_guard(message)
+
+
+def from_guard(message: str) -> LitepostError | None:
+    """Our error for the message of a trigger, or None for any other message."""
+    if not message.startswith(_GUARD):
+        return None
+    guard = message[len(_GUARD) :]
+    if full := _FULL.match(guard):
+        return OutboxFull(int(full[2]), full[1])
+    if guard.startswith("this key has this version already"):
+        return DuplicateVersion("this key has this version already, or a later one")
+    return EventRefused(guard)
+
+
+def relay_is_running() -> LitepostError:
+    """The outbox cannot be emptied or removed while a relay holds a lane."""
+    error = LitepostError("a relay is delivering from this database")
+    error.hint = "stop the relay; if it was killed, `litepost run --until-idle` releases its lanes"
+    return error
+
+
+def outbox_not_empty() -> LitepostError:
+    """Removing the outbox would lose events."""
+    error = LitepostError("the outbox has undelivered events or dead letters, so it was not removed")
+    error.hint = "deliver them with `litepost run --until-idle`, and check `litepost status`"
+    return error
+
+
+def not_a_test_database() -> LitepostError:
+    """Resetting the outbox could lose real events."""
+    error = LitepostError("a relay uses this database, and it has undelivered events or dead letters")
+    error.hint = "if this is a test database, call litepost.testing.reset(database, force=True)"
+    return error

@@ -75,7 +75,7 @@ class Enqueued(NamedTuple):
     """What became of an event that was accepted."""
 
     seq: int | None
-    """Its position in the log; None when it was a duplicate."""
+    """Its position in the log; None when it was a duplicate, and on PostgreSQL, where the relay assigns it later."""
     id: str | None
     """The id it was written under; None when it was a duplicate."""
     version: int | None = None
@@ -84,7 +84,7 @@ class Enqueued(NamedTuple):
     @property
     def duplicate(self) -> bool:
         """Whether an event of the topic with the same ``dedup_key`` was there already, so that nothing was added."""
-        return self.seq is None
+        return self.id is None
 
 
 def make_id() -> tuple[str, int]:

@@ -8,16 +8,18 @@ text that the litepost program runs (``sql/schema.json``, compared byte by byte 
 from __future__ import annotations
 
 import sqlite3
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from . import _migration, _sqlite
 from ._database import Database, Source, opened
+from ._postgres import schema as postgres
+from ._postgres.source import apply, is_postgres
 from .errors import LitepostError, NotMigrated
 
 __all__ = ["VERSION", "Migrated", "ddl", "migrate", "require_current", "set_max_pending"]
 
 VERSION = _migration.VERSION
-"""The schema version that ``migrate`` produces. Files of older versions can be used without it."""
+"""The schema version that ``migrate`` produces in SQLite. Files of older versions can be used without it."""
 
 
 class Migrated(NamedTuple):
@@ -29,8 +31,12 @@ class Migrated(NamedTuple):
     """The version now."""
 
 
-def ddl() -> str:
+def ddl(dialect: Literal["sqlite", "postgres"] = "sqlite") -> str:
     """The whole schema as SQL, for people who run their own migrations, in one transaction on an empty database."""
+    if dialect not in ("sqlite", "postgres"):
+        raise ValueError('the dialect must be "sqlite" or "postgres"')
+    if dialect == "postgres":
+        return postgres.script()
     return "".join(f"{statement};\n" for statement in _migration.statements())
 
 
@@ -38,8 +44,11 @@ def _rows(connection: sqlite3.Connection, sql: str) -> list[Any]:
     return Database(connection, connection, _sqlite.BUSY_TIMEOUT_S).column(sql)
 
 
-def require_current(connection: sqlite3.Connection) -> None:
-    """Raises a SchemaError unless the file has a complete schema of the current version or an older one."""
+def require_current(connection: Source) -> None:
+    """Raises a SchemaError unless the database has a complete schema of the current version or an older one."""
+    if is_postgres(connection):
+        apply(connection, postgres.require_installed())
+        return
     with opened(connection) as database:
         if _migration.installed(database) is None:
             raise NotMigrated("the database has no litepost tables")
@@ -55,28 +64,37 @@ def ensure_installed(connection: sqlite3.Connection, timeout_s: float) -> None:
 def migrate(database: Source, *, create: bool = True, busy_timeout: float = _sqlite.BUSY_TIMEOUT_S) -> Migrated:
     """Brings the litepost tables of a database up to date.
 
-    ``database`` is a path, a ``sqlite:///`` URL, a SQLAlchemy Engine, or any connection that ``enqueue`` takes. If the
-    caller has a transaction open, the migration joins it and the caller commits; otherwise it commits itself.
+    ``database`` is a path, a ``sqlite:///`` or ``postgres://`` URL, a SQLAlchemy Engine, or any connection that
+    ``enqueue`` takes. If the caller has a transaction open, the migration joins it and the caller commits; otherwise it
+    commits itself.
 
     Any number of processes may do so at once, on a new file too: one does it, the others find it done. ``create`` makes
     a file that does not exist. A lock is waited for up to ``busy_timeout`` seconds. Nothing but tables, indexes and
     triggers named ``litepost_...`` is added; pragmas of the file stay as they are. Programs that know only an older
     version refuse the file afterwards.
+
+    PostgreSQL has its own schema versions, and ignores ``create`` and ``busy_timeout``.
     """
+    if is_postgres(database):
+        return Migrated(*apply(database, postgres.migrate()))
     with opened(database, create=create, timeout_s=busy_timeout) as open_database:
         return Migrated(*_migration.migrate(open_database))
 
 
-def set_max_pending(
-    connection: sqlite3.Connection, limit: int | None, *, busy_timeout: float = _sqlite.BUSY_TIMEOUT_S
-) -> None:
-    """Sets or removes the limit of events that wait for delivery, for every program that writes to the file.
+def set_max_pending(connection: Source, limit: int | None, *, busy_timeout: float = _sqlite.BUSY_TIMEOUT_S) -> None:
+    """Sets or removes the limit of events that wait for delivery, for every program that writes to the database.
 
     From then on an INSERT that would exceed it fails in the producer's own transaction. A lock is waited for up to
-    ``busy_timeout`` seconds.
+    ``busy_timeout`` seconds. For SQLite, ``connection`` is a sqlite3.Connection; for PostgreSQL, whatever ``migrate``
+    takes.
     """
     if limit is not None and (isinstance(limit, bool) or limit < 1):
         raise ValueError("max_pending must be at least 1, or None for no limit")
+    if is_postgres(connection):
+        apply(connection, postgres.set_max_pending(limit))
+        return
+    if not isinstance(connection, sqlite3.Connection):
+        raise TypeError(f"expected a sqlite3.Connection or a PostgreSQL database, not {type(connection).__name__}")
     if connection.in_transaction:
         raise LitepostError("cannot set max_pending while a transaction is open on this connection")
     require_current(connection)

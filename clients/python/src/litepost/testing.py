@@ -17,7 +17,10 @@ from typing import TYPE_CHECKING, Any
 from . import _migration
 from ._database import Database, Source, opened
 from ._json import dumps
-from .errors import LitepostError, NotMigrated
+from ._postgres import schema as postgres_schema
+from ._postgres import testing as postgres
+from ._postgres.source import apply, is_postgres
+from .errors import NotMigrated, not_a_test_database
 from .event import Event, Key, Payload
 
 __all__ = ["OutboxFixture", "StoredEvent", "assert_enqueued", "events", "reset"]
@@ -32,6 +35,7 @@ class StoredEvent:
     """An event in the outbox. Times are milliseconds since the Unix epoch."""
 
     seq: int
+    """On PostgreSQL, this is provisional until a relay has moved the event to the log."""
     id: str
     topic: str
     key: str | None
@@ -51,17 +55,21 @@ def events(
     database: Source, topic: str | None = None, *, key: Key | None = None, type: str | None = None
 ) -> list[StoredEvent]:
     """The events that match every given argument, oldest first. Delivered events remain until a relay prunes them."""
-    columns = list(StoredEvent.__dataclass_fields__)
-    with opened(database) as db:
-        sources = ["litepost_outbox", "litepost_aside"] if _version(db) > 1 else ["litepost_outbox"]
-        query = " UNION ".join(f"SELECT {', '.join(columns)} FROM main.{table}" for table in sources)
-        rows = [dict(zip(columns, row, strict=True)) for row in db.run(f"{query} ORDER BY seq")]
+    rows = apply(database, postgres.events()) if is_postgres(database) else _sqlite_events(database)
     wanted = {"topic": topic, "key": Event("", "", key).row()[2], "type": type}
     return [
         StoredEvent(**{**row, "payload": _decoded(row["payload"]), "headers": json.loads(row["headers"] or "{}")})
         for row in rows
         if all(value is None or row[name] == value for name, value in wanted.items())
     ]
+
+
+def _sqlite_events(database: Source) -> list[dict[str, Any]]:
+    columns = list(StoredEvent.__dataclass_fields__)
+    with opened(database) as db:
+        sources = ["litepost_outbox", "litepost_aside"] if _version(db) > 1 else ["litepost_outbox"]
+        query = " UNION ".join(f"SELECT {', '.join(columns)} FROM main.{table}" for table in sources)
+        return [dict(zip(columns, row, strict=True)) for row in db.run(f"{query} ORDER BY seq")]
 
 
 def assert_enqueued(
@@ -95,6 +103,9 @@ def reset(database: Source, *, force: bool = False) -> None:
     running. Without ``force``, it also raises if a relay has used the file and undelivered events are left from before
     this process first reset it: that file may not be a test database.
     """
+    if is_postgres(database):
+        _own_origins.add(apply(database, postgres.reset(_KEPT_SETTINGS, _own_origins, force=force)))
+        return
     with opened(database) as db, db.atomic():
         version = _version(db)
         _migration.require_no_relay(db)
@@ -105,9 +116,7 @@ def reset(database: Source, *, force: bool = False) -> None:
             and _origin(db) not in _own_origins
             and _migration.has_undelivered(db, version)
         ):
-            error = LitepostError("a relay uses this database, and it has undelivered events or dead letters")
-            error.hint = "if this is a test database, call litepost.testing.reset(database, force=True)"
-            raise error
+            raise not_a_test_database()
         _empty(db, version)
         _own_origins.add(_origin(db))
 
@@ -197,7 +206,10 @@ if TYPE_CHECKING or "pytest" in sys.modules:
     @pytest.fixture
     def litepost_outbox(litepost_database: Any) -> OutboxFixture:
         """An empty outbox in ``litepost_database``."""
-        with opened(litepost_database, create=True) as db:
-            _migration.migrate(db, upgrade=False)
+        if is_postgres(litepost_database):
+            apply(litepost_database, postgres_schema.migrate())
+        else:
+            with opened(litepost_database, create=True) as db:
+                _migration.migrate(db, upgrade=False)
         reset(litepost_database)
         return OutboxFixture(litepost_database)

@@ -15,7 +15,7 @@ def check_databases(**_: Any) -> list[checks.CheckMessage]:
     """Warns about settings under which the outbox is missing, or the relay makes transactions fail."""
     databases: list[Any] = [connection for connection in connections.all() if gets_outbox(connection)]
     if not databases:
-        hint = "Add a SQLite database, and let your routers' allow_migrate accept the app label 'litepost' on it."
+        hint = "Add a SQLite or PostgreSQL database on which your routers' allow_migrate accepts the app 'litepost'."
         return [checks.Warning("No database gets a litepost outbox.", hint=hint, id="litepost.W002")]
     return [
         checks.Warning(
@@ -25,7 +25,7 @@ def check_databases(**_: Any) -> list[checks.CheckMessage]:
             id="litepost.W001",
         )
         for connection in databases
-        if not _is_in_memory(connection) and not _locks_at_begin(connection)
+        if connection.vendor == "sqlite" and not _is_in_memory(connection) and not _locks_at_begin(connection)
     ]
 
 

@@ -4,16 +4,28 @@ from __future__ import annotations
 
 from typing import Any
 
-from django.db import router
+from django.db import connections, router
 from django.db.migrations.operations.base import Operation
+from django.db.migrations.recorder import MigrationRecorder
 
 from .. import _migration
 from .._database import opened
+from .._postgres import schema as postgres
+from .._postgres.source import apply, is_postgres
 
 
 def gets_outbox(connection: Any) -> bool:
-    """True for a SQLite database on which the routers allow the app ``litepost``."""
-    return connection.vendor == "sqlite" and router.allow_migrate(connection.alias, "litepost")
+    """True for a SQLite or PostgreSQL database on which the routers allow the app ``litepost``."""
+    return connection.vendor in ("sqlite", "postgresql") and router.allow_migrate(connection.alias, "litepost")
+
+
+def install_if_recorded(using: str, **_: Any) -> None:
+    """Creates a PostgreSQL outbox whose migration is recorded but has not run, as in a database copied from SQLite."""
+    connection: Any = connections[using]
+    if not is_postgres(connection) or not gets_outbox(connection) or apply(connection, postgres.is_reachable()):
+        return
+    if ("litepost", "0001_initial") in MigrationRecorder(connection).applied_migrations():
+        apply(connection, postgres.migrate())
 
 
 class MigrateOutbox(Operation):
@@ -35,6 +47,12 @@ class MigrateOutbox(Operation):
     def database_forwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
         if not gets_outbox(schema_editor.connection):
             return
+        if is_postgres(schema_editor.connection):
+            if not schema_editor.collect_sql:
+                apply(schema_editor.connection, postgres.migrate())
+            elif self.initial:
+                schema_editor.execute(postgres.script().rstrip(), None)
+            return
         with opened(schema_editor.connection) as database:
             if not schema_editor.collect_sql:
                 _migration.migrate(database)
@@ -49,6 +67,9 @@ class MigrateOutbox(Operation):
             return
         if schema_editor.collect_sql:
             schema_editor.collected_sql.append("-- No SQL: migrate drops the outbox only if every event is delivered.")
+            return
+        if is_postgres(schema_editor.connection):
+            apply(schema_editor.connection, postgres.uninstall())
             return
         with opened(schema_editor.connection) as database:
             _migration.uninstall(database)

@@ -1,6 +1,6 @@
 """Gives test databases an outbox, and empties it whenever Django flushes them.
 
-Invariant: outside tests, ``flush`` leaves a file's outbox alone, so its pending events are still delivered.
+Invariant: outside tests, ``flush`` leaves a stored outbox alone, so its pending events are still delivered.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from django.db.migrations.loader import MigrationLoader
 
 from .. import _migration, schema, testing
 from .._database import opened
+from .._postgres import schema as postgres
+from .._postgres.source import apply, is_postgres
 from ._operations import gets_outbox
 
 
@@ -28,13 +30,18 @@ def reset_on_flush(connection: Any, **_: Any) -> None:
 
     ``post_migrate`` would not do: ``available_apps`` and ``serialized_rollback`` suppress it.
     """
-    if connection.vendor != "sqlite" or "execute_sql_flush" in vars(connection.ops):
+    if connection.vendor not in ("sqlite", "postgresql") or "execute_sql_flush" in vars(connection.ops):
         return
     flush = connection.ops.execute_sql_flush
 
     def execute_sql_flush(sql_list: list[str]) -> None:
         flush(sql_list)
-        if connection.is_in_memory_db() or _tests_are_running():
+        if is_postgres(connection):
+            if _tests_are_running() and apply(connection, postgres.is_reachable()):
+                settings = connection.settings_dict
+                name = settings["NAME"] or ""
+                testing.reset(connection, force=name == settings["TEST"]["NAME"] or name.startswith("test_"))
+        elif connection.is_in_memory_db() or _tests_are_running():
             with opened(connection) as database:
                 installed = _migration.installed(database)
             if installed is not None:

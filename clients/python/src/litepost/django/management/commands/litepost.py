@@ -12,12 +12,14 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from litepost.__main__ import find_program
 from litepost._location import database_path
+from litepost.django._postgres import database_url
 
 __all__ = ["Command"]
 
@@ -25,7 +27,7 @@ __all__ = ["Command"]
 class Command(BaseCommand):
     """The ``litepost`` management command."""
 
-    help = "Runs a litepost command, such as `run` or `status`, with LITEPOST_DATABASE set to the database's file."
+    help = "Runs a litepost command, such as `run` or `status`, with LITEPOST_DATABASE set to Django's database."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Everything after the name of the litepost command belongs to that command."""
@@ -35,13 +37,14 @@ class Command(BaseCommand):
 
     def handle(self, *_: Any, **options: Any) -> None:
         """Runs the program."""
-        path = _database_file(options["database"])
-        environment = {**os.environ, "LITEPOST_DATABASE": str(path)}
+        database = _database(options["database"])
+        # In the environment, because other users can read a command line and a URL may hold a password.
+        environment = {**os.environ, "LITEPOST_DATABASE": str(database)}
         # Django has already applied these two, wherever they were given.
         _applied, arguments = _extract(options["arguments"], ["--settings"], ["--pythonpath"])
         program = find_program()
         if options["command"] == "run":
-            _require_configured(program, arguments, environment, path)
+            _require_configured(program, arguments, environment, database)
         command = [program, options["command"], *arguments]
         if os.name == "posix" and getattr(self, "_called_from_command_line", False):
             connections.close_all()
@@ -52,10 +55,13 @@ class Command(BaseCommand):
             raise CommandError(f"litepost exited with status {status}", returncode=status)
 
 
-def _database_file(alias: str) -> Path:
+def _database(alias: str) -> Path | str:
+    """The file of a SQLite database, or the URL of a PostgreSQL one."""
     connection: Any = connections[alias]
+    if connection.vendor == "postgresql":
+        return database_url(connection)
     if connection.vendor != "sqlite":
-        raise CommandError(f"the database {alias!r} is not SQLite; choose another with --database ALIAS")
+        raise CommandError(f"the database {alias!r} is not SQLite or PostgreSQL; choose another with --database ALIAS")
     try:
         return database_path(connection.settings_dict["NAME"]).absolute()
     except ValueError as error:
@@ -69,13 +75,24 @@ def _extract(arguments: list[str], *flags: list[str]) -> tuple[argparse.Namespac
     return parser.parse_known_args(arguments)
 
 
-def _require_configured(program: str, arguments: list[str], environment: dict[str, str], path: Path) -> None:
-    """Refuses to start a relay that would deliver from other files only."""
+def _require_configured(program: str, arguments: list[str], environment: dict[str, str], database: Path | str) -> None:
+    """Refuses to start a relay that would deliver from other databases only."""
     config = _extract(arguments, ["--config", "-c"])[0].config
     command = [program, "check", "--json", *([f"--config={config}"] if config else [])]
     report = subprocess.run(command, env=environment, capture_output=True, check=False)  # noqa: S603
     if report.returncode != 0:
         # The relay reports an invalid configuration itself.
         return
-    if path.resolve() not in [Path(outbox["database"]).resolve() for outbox in json.loads(report.stdout)["outboxes"]]:
-        raise CommandError(f'the configuration does not deliver from {path}; set database = "${{LITEPOST_DATABASE}}"')
+    configured: list[str] = [outbox["database"] for outbox in json.loads(report.stdout)["outboxes"]]
+    if isinstance(database, Path):
+        name, found = database, database.resolve() in [Path(each).resolve() for each in configured]
+    else:
+        # By name only: the relay may reach the same server as another user, or without the application's pooler.
+        name = unquote(_database_name(database))
+        found = name in [_database_name(each) for each in configured if each.startswith("postgres://")]
+    if not found:
+        raise CommandError(f'the configuration does not deliver from {name}; set database = "${{LITEPOST_DATABASE}}"')
+
+
+def _database_name(url: str) -> str:
+    return url.split("/", 3)[-1].partition("?")[0]

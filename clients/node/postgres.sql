@@ -1,0 +1,795 @@
+-- Migration 1: the tables, for PostgreSQL 13 or later. Run it and 0001_rules.sql in one transaction.
+--
+-- Objects are created in the first schema of search_path. Times are milliseconds since the Unix epoch.
+
+CREATE TABLE litepost_schema (
+  version    bigint PRIMARY KEY,
+  applied_at bigint NOT NULL,
+  applied_by text COLLATE "C" NOT NULL
+);
+
+CREATE FUNCTION litepost_now() RETURNS bigint LANGUAGE sql AS
+$$ SELECT (date_part('epoch', clock_timestamp()) * 1000)::bigint $$;
+
+-- A UUID of version 7 (RFC 9562): the time, followed by the end of a random UUID.
+CREATE FUNCTION litepost_new_id() RETURNS text LANGUAGE sql AS $$
+  SELECT overlay(lpad(to_hex((date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0') PLACING '-' FROM 9 FOR 0)
+    || '-7' || substr(gen_random_uuid()::text, 16)
+$$;
+
+-- Converts a time that can only be in Unix seconds, microseconds or nanoseconds.
+CREATE FUNCTION litepost_millis(bigint) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
+  SELECT CASE WHEN $1 BETWEEN 1000000000 AND 99999999999 THEN $1 * 1000
+    WHEN $1 BETWEEN 1200000000000000 AND 3999999999999999 THEN $1 / 1000
+    WHEN $1 BETWEEN 1200000000000000000 AND 3999999999999999999 THEN $1 / 1000000
+    ELSE $1 END
+$$;
+
+-- The intake. Producers insert here, and the sequencer moves committed rows to the log.
+CREATE TABLE litepost_outbox (
+  id            text COLLATE "C" NOT NULL DEFAULT litepost_new_id(),
+  topic         text COLLATE "C" NOT NULL,
+  key           text COLLATE "C",
+  type          text COLLATE "C" NOT NULL DEFAULT '',
+  -- Text, or a bytea value in its text form. Without is_binary, '\x' followed by pairs of hex digits is binary.
+  payload       text COLLATE "C" NOT NULL,
+  is_binary     boolean,
+  headers       text COLLATE "C",
+  version       bigint,
+  next_version  boolean,                       -- true: assign the key's next version, unless one is given
+  dedup_key     text COLLATE "C",
+  source        text COLLATE "C",
+  created_at    bigint NOT NULL DEFAULT litepost_now(),
+  deliver_after bigint,
+  expires_at    bigint,
+  only_for      text COLLATE "C",
+  -- The guard sets the remaining columns. A larger CACHE would reorder events between connections.
+  arrival       bigint GENERATED ALWAYS AS IDENTITY (SEQUENCE NAME litepost_arrival CACHE 1) PRIMARY KEY,
+  xact          xid8 NOT NULL DEFAULT pg_current_xact_id(),
+  bytes         bigint NOT NULL DEFAULT 0      -- of the payload and the headers
+) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 10000, autovacuum_vacuum_cost_delay = 0,
+        vacuum_truncate = false, toast.vacuum_truncate = false);
+CREATE INDEX litepost_outbox_by_xact ON litepost_outbox (xact);
+
+-- The log. Positions have no gaps. Times are in milliseconds, and an empty key or a time of zero is NULL.
+CREATE TABLE litepost_log_data (
+  seq           bigint PRIMARY KEY,
+  id            text COLLATE "C" NOT NULL,
+  topic         text COLLATE "C" NOT NULL,
+  key           text COLLATE "C",
+  type          text COLLATE "C" NOT NULL,
+  payload       bytea NOT NULL,                -- UTF-8 unless is_binary
+  is_binary     boolean NOT NULL,
+  headers       text COLLATE "C",
+  version       bigint,
+  dedup_key     text COLLATE "C",
+  source        text COLLATE "C",
+  created_at    bigint NOT NULL,
+  deliver_after bigint,
+  expires_at    bigint,
+  only_for      text COLLATE "C"
+) PARTITION BY RANGE (seq);
+
+-- One row. Its lock serializes everything that appends to the log.
+CREATE TABLE litepost_head (
+  one        boolean PRIMARY KEY DEFAULT true CHECK (one),
+  seq        bigint NOT NULL DEFAULT 0,        -- the newest position
+  pruned     bigint NOT NULL DEFAULT 0,        -- positions up to here are deleted, even if their partition still exists
+  bytes      bigint NOT NULL DEFAULT 0,        -- of all events so far
+  capacity   bigint NOT NULL DEFAULT 0,        -- the last position that has a partition
+  -- The sequencer's lease. Each batch renews it, and each takeover raises the token.
+  token      bigint NOT NULL DEFAULT 0,
+  holder     text COLLATE "C",
+  renewed_at bigint NOT NULL DEFAULT 0,
+  -- The hint: only transactions from hint_from on, or in hint_open, can have rows in the intake. Transaction ids mean
+  -- nothing after a restore, so it counts only while hint_mark equals litepost_mark().
+  hint_mark  text COLLATE "C",
+  hint_from  xid8,
+  hint_open  xid8[]
+) WITH (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 1000, vacuum_truncate = false);
+INSERT INTO litepost_head DEFAULT VALUES;
+
+CREATE VIEW litepost_log AS SELECT * FROM litepost_log_data WHERE seq > (SELECT pruned FROM litepost_head);
+
+-- Running totals of bytes, one row per batch: base + totals[n] is the total up to position after_seq + n. Producers read this
+-- and never the log, because their locks would keep partitions from being dropped.
+CREATE TABLE litepost_bytes (
+  after_seq bigint PRIMARY KEY,
+  base      bigint NOT NULL,                   -- the total up to after_seq
+  totals    bigint[] NOT NULL
+);
+
+-- How much may be enqueued before the pending events must be counted again. A sequence, because it takes no row lock.
+CREATE SEQUENCE litepost_credit INCREMENT -1 MAXVALUE 9223372036854775807 START -1;
+
+CREATE TABLE litepost_dedup (
+  digest  bytea PRIMARY KEY,                   -- of the topic and the dedup_key
+  times   bigint[] NOT NULL,                   -- created_at of the most recent events with this key
+  used_at bigint NOT NULL                      -- the row expires one window later
+);
+CREATE INDEX litepost_dedup_by_use ON litepost_dedup (used_at);
+
+-- The remaining tables have the columns and the meaning that they have in SQLite.
+
+CREATE TABLE litepost_version (
+  topic   text COLLATE "C" NOT NULL,
+  key     text COLLATE "C" NOT NULL,
+  version bigint NOT NULL,
+  PRIMARY KEY (topic, key)
+);
+
+CREATE TABLE litepost_meta (
+  name  text COLLATE "C" PRIMARY KEY,
+  value text COLLATE "C" NOT NULL
+);
+
+CREATE TABLE litepost_cursor (
+  destination text COLLATE "C" NOT NULL,
+  lane        bigint NOT NULL,
+  lanes       bigint NOT NULL,
+  start_after bigint NOT NULL,
+  acked       bigint NOT NULL,
+  acked_above text COLLATE "C" NOT NULL DEFAULT '',
+  delivered   bigint NOT NULL DEFAULT 0,
+  dead        bigint NOT NULL DEFAULT 0,
+  expired     bigint NOT NULL DEFAULT 0,
+  skipped     bigint NOT NULL DEFAULT 0,
+  unrouted    bigint NOT NULL DEFAULT 0,
+  adjusted    bigint NOT NULL DEFAULT 0,
+  purged      bigint NOT NULL DEFAULT 0,
+  updated_at  bigint NOT NULL,
+  owner       text COLLATE "C",
+  holder      text COLLATE "C",
+  token       bigint NOT NULL DEFAULT 0,
+  beat        bigint NOT NULL DEFAULT 0,
+  lease_ms    bigint NOT NULL DEFAULT 0,
+  renewed_at  bigint,
+  ledger      bigint NOT NULL DEFAULT 0,
+  ordering    text COLLATE "C" NOT NULL DEFAULT 'key',
+  priority    text COLLATE "C" NOT NULL DEFAULT '',
+  generation  bigint NOT NULL DEFAULT 0,
+  reached     bigint NOT NULL DEFAULT 0,
+  state       text COLLATE "C" NOT NULL DEFAULT 'closed',
+  state_error text COLLATE "C",
+  state_since bigint,
+  PRIMARY KEY (destination, lane)
+) WITH (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 1000, vacuum_truncate = false);
+
+CREATE TABLE litepost_blocked (
+  destination  text COLLATE "C" NOT NULL,
+  lane         bigint NOT NULL,
+  line_kind    text COLLATE "C" NOT NULL,
+  line         text COLLATE "C" NOT NULL,
+  first_seq    bigint NOT NULL,
+  waiting      bigint NOT NULL,
+  state        text COLLATE "C" NOT NULL,
+  attempts     bigint NOT NULL,
+  error_code   text COLLATE "C",
+  error        text COLLATE "C",
+  blocked_at   bigint NOT NULL,
+  next_attempt bigint NOT NULL,
+  PRIMARY KEY (destination, lane, line_kind, line)
+) WITH (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 1000, vacuum_truncate = false);
+CREATE INDEX litepost_blocked_by_first ON litepost_blocked (first_seq);
+
+CREATE TABLE litepost_dead (
+  dead_id       bigint GENERATED BY DEFAULT AS IDENTITY PRIMARY KEY,
+  destination   text COLLATE "C" NOT NULL,
+  lane          bigint NOT NULL,
+  reason        text COLLATE "C" NOT NULL,
+  attempts      bigint NOT NULL,
+  error_code    text COLLATE "C",
+  error         text COLLATE "C",
+  dead_at       bigint NOT NULL,
+  replayed_at   bigint,
+  replayed_as   bigint,
+  discarded_at  bigint,
+  seq           bigint NOT NULL,
+  id            text COLLATE "C" NOT NULL,
+  topic         text COLLATE "C" NOT NULL,
+  key           text COLLATE "C",
+  type          text COLLATE "C" NOT NULL,
+  payload       bytea NOT NULL,
+  is_binary     boolean NOT NULL,
+  headers       text COLLATE "C",
+  version       bigint,
+  dedup_key     text COLLATE "C",
+  source        text COLLATE "C",
+  created_at    bigint NOT NULL,
+  deliver_after bigint,
+  expires_at    bigint
+);
+CREATE INDEX litepost_dead_by_destination ON litepost_dead (destination, seq);
+
+CREATE TABLE litepost_receipt (
+  destination     text COLLATE "C" NOT NULL,
+  lane            bigint NOT NULL,
+  first_seq       bigint NOT NULL,
+  last_seq        bigint NOT NULL,
+  events          bigint NOT NULL,
+  delivered       bigint NOT NULL,
+  delivered_total bigint NOT NULL,
+  digest          text COLLATE "C" NOT NULL,
+  first_at        bigint NOT NULL,
+  last_at         bigint NOT NULL,
+  PRIMARY KEY (destination, lane, first_seq)
+) WITH (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 1000, vacuum_truncate = false);
+
+CREATE TABLE litepost_tally (
+  destination text COLLATE "C" NOT NULL,
+  topic       text COLLATE "C" NOT NULL,
+  delivered   bigint NOT NULL DEFAULT 0,
+  buried      bigint NOT NULL DEFAULT 0,
+  purged      bigint NOT NULL DEFAULT 0,
+  again       bigint NOT NULL DEFAULT 0,
+  PRIMARY KEY (destination, topic)
+) WITH (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 1000, vacuum_truncate = false);
+
+CREATE TABLE litepost_pruned (
+  topic  text COLLATE "C" PRIMARY KEY,
+  events bigint NOT NULL
+);
+
+CREATE TABLE litepost_audit (
+  audit_id    bigint GENERATED BY DEFAULT AS IDENTITY PRIMARY KEY,
+  at          bigint NOT NULL,
+  actor       text COLLATE "C" NOT NULL,
+  action      text COLLATE "C" NOT NULL,
+  destination text COLLATE "C",
+  reason      text COLLATE "C",
+  detail      text COLLATE "C" NOT NULL
+);
+
+CREATE TABLE litepost_wanted (
+  destination text COLLATE "C" NOT NULL,
+  lane        bigint NOT NULL,
+  nonce       text COLLATE "C" NOT NULL,
+  holder      text COLLATE "C" NOT NULL,
+  patience_ms bigint NOT NULL,
+  PRIMARY KEY (destination, lane)
+);
+
+CREATE TABLE litepost_split (
+  destination text COLLATE "C" NOT NULL,
+  generation  bigint NOT NULL,
+  lanes       bigint NOT NULL,
+  ordering    text COLLATE "C" NOT NULL,
+  priority    text COLLATE "C" NOT NULL DEFAULT '',
+  counts      bigint NOT NULL,
+  ended_at    bigint NOT NULL,
+  newest      bigint NOT NULL,
+  reached     text COLLATE "C" NOT NULL DEFAULT '',
+  PRIMARY KEY (destination, generation)
+);
+
+CREATE TABLE litepost_skip (
+  destination text COLLATE "C" NOT NULL,
+  seq         bigint NOT NULL,
+  PRIMARY KEY (destination, seq)
+);
+
+CREATE TABLE litepost_pause (
+  destination text COLLATE "C" NOT NULL,
+  kind        text COLLATE "C" NOT NULL,
+  name        text COLLATE "C" NOT NULL,
+  paused_at   bigint NOT NULL,
+  actor       text COLLATE "C" NOT NULL,
+  reason      text COLLATE "C",
+  PRIMARY KEY (destination, kind, name)
+);
+
+CREATE TABLE litepost_hole (
+  first_seq   bigint PRIMARY KEY,
+  last_seq    bigint NOT NULL,
+  accepted_at bigint NOT NULL,
+  actor       text COLLATE "C" NOT NULL,
+  reason      text COLLATE "C"
+);
+
+CREATE TABLE litepost_aside (
+  seq           bigint PRIMARY KEY,
+  id            text COLLATE "C" NOT NULL,
+  topic         text COLLATE "C" NOT NULL,
+  key           text COLLATE "C",
+  type          text COLLATE "C" NOT NULL,
+  payload       bytea NOT NULL,
+  is_binary     boolean NOT NULL,
+  headers       text COLLATE "C",
+  version       bigint,
+  dedup_key     text COLLATE "C",
+  source        text COLLATE "C",
+  created_at    bigint NOT NULL,
+  deliver_after bigint,
+  expires_at    bigint,
+  only_for      text COLLATE "C"
+);
+
+CREATE TABLE litepost_unrouted (
+  seq   bigint PRIMARY KEY,
+  topic text COLLATE "C" NOT NULL,
+  since bigint NOT NULL,
+  taken bigint NOT NULL DEFAULT 0
+);
+CREATE INDEX litepost_unrouted_by_since ON litepost_unrouted (since);
+CREATE INDEX litepost_unrouted_by_topic ON litepost_unrouted (topic, since) WHERE taken = 0;
+
+CREATE TABLE litepost_settled (
+  destination text COLLATE "C" NOT NULL,
+  seq         bigint NOT NULL,
+  PRIMARY KEY (destination, seq)
+);
+CREATE INDEX litepost_blocked_by_line ON litepost_blocked (line_kind, line, first_seq);
+
+INSERT INTO litepost_meta (name, value) VALUES
+  ('origin', replace(gen_random_uuid()::text, '-', '')),
+  ('epoch', '1'),
+  ('incarnation', left(encode(sha256(uuid_send(gen_random_uuid())), 'hex'), 16)),
+  ('dedup_window_ms', '86400000');
+
+INSERT INTO litepost_schema (version, applied_at, applied_by) VALUES (1, litepost_now(), current_user);
+-- Migration 1, second part: the guards, the sequencer and the partitions. Running it again repairs them.
+
+CREATE OR REPLACE FUNCTION litepost_setting(setting text, fallback bigint) RETURNS bigint LANGUAGE plpgsql STABLE AS $$
+BEGIN
+  RETURN coalesce((SELECT value::bigint FROM litepost_meta WHERE name = setting), fallback);
+END $$;
+
+-- Differs after a promotion or a point-in-time recovery (the timeline), and after a dump was restored (the rest).
+CREATE OR REPLACE FUNCTION litepost_mark() RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN concat_ws('/', (pg_control_system()).system_identifier,
+    CASE WHEN pg_is_in_recovery() THEN 'standby' ELSE left(pg_walfile_name(pg_current_wal_lsn()), 8) END,
+    (SELECT oid FROM pg_database WHERE datname = current_database()), 'litepost_outbox'::regclass::oid);
+END $$;
+
+-- The bytes of all events up to a position.
+CREATE OR REPLACE FUNCTION litepost_bytes_upto(upto bigint) RETURNS bigint LANGUAGE sql STABLE AS $$
+  SELECT coalesce(
+    (SELECT base + coalesce(totals[least(upto - after_seq, cardinality(totals))], 0) FROM litepost_bytes
+      WHERE after_seq <= upto ORDER BY after_seq DESC LIMIT 1),
+    (SELECT base FROM litepost_bytes ORDER BY after_seq LIMIT 1), 0)
+$$;
+
+-- What the pending limits count: the intake, and the log after the slowest cursor.
+CREATE OR REPLACE FUNCTION litepost_pending(OUT events bigint, OUT bytes bigint) LANGUAGE sql STABLE AS $$
+  SELECT h.seq - c.acked + i.events, h.bytes - litepost_bytes_upto(c.acked) + i.bytes
+  FROM litepost_head h,
+    LATERAL (SELECT coalesce(min(acked), h.pruned) AS acked FROM litepost_cursor) c,
+    (SELECT count(*) AS events, coalesce(sum(o.bytes), 0)::bigint AS bytes FROM litepost_outbox o) i
+$$;
+
+-- Raises an error if a pending limit is reached. Counting is slow when the intake is long, so one count grants credit
+-- for as much as is certain to fit. Uncommitted events of other transactions are not counted.
+CREATE OR REPLACE FUNCTION litepost_admit(size bigint) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  max_events bigint := litepost_setting('max_pending', NULL);
+  max_bytes bigint := litepost_setting('max_pending_bytes', NULL);
+  credit bigint;
+  pending record;
+BEGIN
+  FOR unit IN 0 .. CASE WHEN max_bytes IS NULL THEN 0 ELSE size / 1024 END LOOP
+    credit := nextval('litepost_credit');
+    EXIT WHEN credit < 0;
+  END LOOP;
+  IF credit >= 0 THEN
+    RETURN;
+  END IF;
+  SELECT * INTO pending FROM litepost_pending();
+  IF pending.events >= max_events THEN
+    RAISE 'litepost: outbox is full: max_pending is %, and at least that many events wait for delivery', max_events
+      USING ERRCODE = '53L01';
+  ELSIF pending.bytes >= max_bytes THEN
+    RAISE 'litepost: outbox is full: max_pending_bytes is %, and at least that many bytes wait for delivery', max_bytes
+      USING ERRCODE = '53L02';
+  END IF;
+  -- At the higher isolation levels, the count may come from an old snapshot.
+  credit := least(max_events - pending.events - 1, (max_bytes - pending.bytes - size) / 1024,
+    CASE WHEN current_setting('transaction_isolation') = 'read committed' THEN 1000000 ELSE 1000 END);
+  PERFORM setval('litepost_credit', greatest(credit, 0));
+END $$;
+
+CREATE OR REPLACE FUNCTION litepost_revoke_credit() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$
+BEGIN
+  PERFORM setval('litepost_credit', 0);
+  RETURN NULL;
+END $$;
+
+-- Raises an error for the first rule that an event breaks.
+CREATE OR REPLACE FUNCTION litepost_check(event litepost_outbox, payload_bytes bigint, header_bytes bigint)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  is_object boolean := true;
+BEGIN
+  IF event.topic IS NULL OR event.topic = '' THEN
+    RAISE 'litepost: topic must be a text that is not empty and has no NUL character' USING ERRCODE = '23L01';
+  ELSIF event.payload IS NULL THEN
+    RAISE 'litepost: payload must be TEXT or BLOB; serialise the value before the INSERT' USING ERRCODE = '23L02';
+  ELSIF event.id IS NULL OR event.id = '' THEN
+    RAISE 'litepost: id must not be NULL or empty; leave it out to have one made' USING ERRCODE = '23L08';
+  ELSIF event.type IS NULL THEN
+    RAISE 'litepost: type must not be NULL; leave it out for the empty type' USING ERRCODE = '23L08';
+  ELSIF event.created_at IS NULL THEN
+    RAISE 'litepost: created_at must not be NULL; leave it out for the current time' USING ERRCODE = '23L08';
+  -- Both become part of index entries in the delivery state, which PostgreSQL limits to 2,704 bytes.
+  ELSIF octet_length(event.topic) > 400 OR octet_length(event.key) > 2000 THEN
+    RAISE 'litepost: a topic can have at most 400 bytes, and a key 2000' USING ERRCODE = '23L09';
+  ELSIF (event.version IS NOT NULL OR event.next_version)
+      AND (event.key IS NULL OR event.version NOT BETWEEN 1 AND 9223372036854775806) THEN
+    RAISE 'litepost: a version needs a key, starts at 1 and ends at 9223372036854775806' USING ERRCODE = '23L04';
+  END IF;
+  -- A replay was accepted before, so the size limits do not apply to it.
+  IF greatest(payload_bytes, header_bytes) > 1024 AND coalesce(event.only_for, '') = '' THEN
+    IF payload_bytes > litepost_setting('max_payload_bytes', 67108864) THEN
+      RAISE 'litepost: payload is larger than max_payload_bytes (default 64 MiB); send a reference to it, or raise the limit'
+        USING ERRCODE = '23L06';
+    ELSIF header_bytes > litepost_setting('max_header_bytes', 1048576) THEN
+      RAISE 'litepost: headers are larger than max_header_bytes (default 1 MiB); move the data to the payload, or raise the limit'
+        USING ERRCODE = '23L07';
+    END IF;
+  END IF;
+  IF event.headers <> '' THEN
+    BEGIN
+      is_object := json_typeof(event.headers::json) = 'object';
+    EXCEPTION WHEN data_exception THEN
+      is_object := false;
+    END;
+  END IF;
+  IF NOT is_object THEN
+    RAISE 'litepost: headers must be a JSON object' USING ERRCODE = '23L03';
+  END IF;
+END $$;
+
+-- Decides whether a payload with a backslash is binary, when the producer does not say.
+CREATE OR REPLACE FUNCTION litepost_is_binary(payload text) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+  IF starts_with(payload, E'\\x') THEN
+    RETURN octet_length(payload) % 2 = 0 AND substr(payload, 3) !~ '[^0-9a-f]';
+  ELSIF current_setting('bytea_output') = 'escape' AND payload ~ E'^(?:[ -[\\]-~\\x01-\\x1f\\x7f]|\\\\\\\\|\\\\[0-3][0-7][0-7])*$' THEN
+    RAISE 'litepost: with bytea_output = escape, this payload could be text or binary; set is_binary'
+      USING ERRCODE = '23L02';
+  END IF;
+  RETURN false;
+END $$;
+
+-- Records a dedup_key; false for a duplicate. A concurrent transaction with the same key waits for this one.
+CREATE OR REPLACE FUNCTION litepost_take_dedup_key(topic text, dedup_key text, created_at bigint)
+RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+  window_ms bigint := litepost_setting('dedup_window_ms', 86400000);
+BEGIN
+  INSERT INTO litepost_dedup AS d (digest, times, used_at)
+    VALUES (sha256(convert_to(topic, 'UTF8') || decode('00', 'hex') || convert_to(dedup_key, 'UTF8')),
+      ARRAY[created_at], greatest(created_at, litepost_now()))
+    ON CONFLICT (digest) DO UPDATE SET times = excluded.times || d.times[:31], used_at = greatest(d.used_at, excluded.used_at)
+    WHERE NOT EXISTS (SELECT FROM unnest(d.times) earlier WHERE abs(earlier::numeric - created_at) < window_ms);
+  RETURN FOUND;
+END $$;
+
+-- Records the given version, or the next one. The key stays locked until the transaction ends.
+CREATE OR REPLACE FUNCTION litepost_take_version(event litepost_outbox) RETURNS bigint LANGUAGE plpgsql AS $$
+DECLARE
+  taken bigint;
+BEGIN
+  INSERT INTO litepost_version AS v (topic, key, version) VALUES (event.topic, event.key, coalesce(event.version, 1))
+    ON CONFLICT (topic, key) DO UPDATE SET version = greatest(v.version, coalesce(event.version, v.version + 1))
+    WHERE event.version IS NULL OR event.version > v.version OR event.only_for <> ''
+    RETURNING coalesce(event.version, v.version) INTO taken;
+  IF taken IS NULL THEN
+    RAISE 'litepost: this key has this version already, or a later one; read the aggregate again and retry'
+      USING ERRCODE = '23L05';
+  ELSIF taken > 9223372036854775806 THEN
+    RAISE 'litepost: a version needs a key, starts at 1 and ends at 9223372036854775806' USING ERRCODE = '23L04';
+  END IF;
+  -- For litepost_enqueue: RETURNING would need the SELECT privilege.
+  PERFORM set_config('litepost.version', taken::text, true);
+  RETURN taken;
+END $$;
+
+-- The guard of INSERT. The sequencer must be able to move every row that passes it.
+CREATE OR REPLACE FUNCTION litepost_guard() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$
+DECLARE
+  payload_bytes bigint := octet_length(NEW.payload);
+  header_bytes bigint := coalesce(octet_length(NEW.headers), 0);
+BEGIN
+  NEW.is_binary := coalesce(NEW.is_binary, strpos(NEW.payload, E'\\') > 0 AND litepost_is_binary(NEW.payload));
+  IF NEW.is_binary THEN
+    NEW.payload := E'\\x' || encode(NEW.payload::bytea, 'hex');
+    payload_bytes := octet_length(NEW.payload) / 2 - 1;
+  END IF;
+  IF getdatabaseencoding() <> 'UTF8' THEN
+    -- Raises an error for text that a relay could not read.
+    PERFORM convert_to(concat_ws(' ', NEW.id, NEW.topic, NEW.key, NEW.type, NEW.dedup_key, NEW.source, NEW.only_for), 'UTF8');
+    header_bytes := coalesce(octet_length(convert_to(NEW.headers, 'UTF8')), 0);
+    payload_bytes := CASE WHEN NEW.is_binary THEN payload_bytes ELSE octet_length(convert_to(NEW.payload, 'UTF8')) END;
+  END IF;
+  IF (octet_length(NEW.topic) BETWEEN 1 AND 400 AND coalesce(octet_length(NEW.key), 0) <= 2000 AND payload_bytes <= 1024
+      AND NEW.id <> '' AND NEW.type IS NOT NULL AND NEW.created_at IS NOT NULL AND header_bytes = 0
+      AND NEW.version IS NULL AND NEW.next_version IS NOT TRUE) IS NOT TRUE THEN
+    PERFORM litepost_check(NEW, payload_bytes, header_bytes);
+  END IF;
+  -- Before the version and the limits, neither of which refuses a duplicate.
+  IF NEW.dedup_key <> '' THEN
+    IF NOT litepost_take_dedup_key(NEW.topic, NEW.dedup_key, litepost_millis(NEW.created_at)) THEN
+      RETURN NULL;
+    END IF;
+  END IF;
+  IF NEW.version IS NOT NULL OR NEW.next_version THEN
+    NEW.version := litepost_take_version(NEW);
+  END IF;
+  NEW.bytes := payload_bytes + header_bytes;
+  IF EXISTS (SELECT FROM litepost_meta WHERE name IN ('max_pending', 'max_pending_bytes')) THEN
+    PERFORM litepost_admit(NEW.bytes);
+  END IF;
+  -- Drawn after the version's lock, so that versions arrive in order, and whatever value the producer gave.
+  NEW.arrival := nextval('litepost_arrival');
+  NEW.xact := pg_current_xact_id();
+  RETURN NEW;
+END $$;
+
+CREATE OR REPLACE FUNCTION litepost_refuse() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+  IF TG_OP = 'UPDATE' THEN
+    RAISE 'litepost: events are immutable; write a new event instead' USING ERRCODE = '23L10';
+  ELSIF TG_OP = 'DELETE' AND current_setting('litepost.moving', true) = 'on' THEN
+    RETURN NULL;
+  END IF;
+  RAISE 'litepost: events cannot be deleted; the relay prunes them after delivery' USING ERRCODE = '23L10';
+END $$;
+
+-- What client libraries call. It needs only the INSERT privilege. A duplicate returns no id and no version.
+CREATE OR REPLACE FUNCTION litepost_enqueue(
+  topic text, payload bytea, is_binary boolean, key text DEFAULT NULL, type text DEFAULT NULL,
+  headers text DEFAULT NULL, version bigint DEFAULT NULL, next_version boolean DEFAULT NULL,
+  dedup_key text DEFAULT NULL, source text DEFAULT NULL, deliver_after bigint DEFAULT NULL,
+  expires_at bigint DEFAULT NULL, id text DEFAULT NULL, created_at bigint DEFAULT NULL,
+  OUT event_id text, OUT event_version bigint, OUT duplicate boolean) LANGUAGE plpgsql AS $$
+BEGIN
+  event_id := coalesce(id, litepost_new_id());
+  INSERT INTO litepost_outbox (id, topic, key, type, payload, is_binary, headers, version, next_version, dedup_key,
+      source, created_at, deliver_after, expires_at)
+    VALUES (event_id, topic, key, coalesce(type, ''),
+      CASE WHEN is_binary THEN E'\\x' || encode(payload, 'hex') ELSE convert_from(payload, 'UTF8') END,
+      is_binary IS TRUE, headers, version, next_version, dedup_key, source, coalesce(created_at, litepost_now()),
+      deliver_after, expires_at);
+  duplicate := NOT FOUND;
+  IF duplicate THEN
+    event_id := NULL;
+  ELSIF version IS NOT NULL OR next_version THEN
+    event_version := current_setting('litepost.version')::bigint;
+  END IF;
+END $$;
+
+-- Attaches a partition unless those that exist reach well beyond `needed`. ATTACH, unlike CREATE ... PARTITION OF,
+-- waits for no reader. Partitions grow with the log, so that there are few of them.
+CREATE OR REPLACE FUNCTION litepost_extend(needed bigint) RETURNS void LANGUAGE plpgsql SECURITY DEFINER
+SET lock_timeout = '200ms' AS $$
+DECLARE
+  head litepost_head;
+  width bigint;
+  first_seq bigint;
+  last_seq bigint;
+  part text;
+BEGIN
+  SELECT * INTO STRICT head FROM litepost_head FOR UPDATE;
+  width := greatest(litepost_setting('partition_events', 100000), (head.seq - head.pruned) / 4, 1);
+  IF head.capacity >= needed + width / 2 THEN
+    RETURN;
+  END IF;
+  first_seq := greatest(head.capacity, head.seq) + 1;
+  last_seq := greatest(first_seq + width - 1, needed);
+  part := format('litepost_log_%s_%s', first_seq, last_seq);
+  BEGIN
+    EXECUTE format('CREATE TABLE %I (LIKE litepost_log_data)', part);
+    EXECUTE format('ALTER TABLE litepost_log_data ATTACH PARTITION %I FOR VALUES FROM (%s) TO (%s)', part, first_seq, last_seq + 1);
+    UPDATE litepost_head SET capacity = last_seq;
+  EXCEPTION WHEN lock_not_available OR insufficient_privilege THEN
+    IF head.capacity < needed THEN
+      RAISE;
+    END IF;
+  END;
+END $$;
+
+-- Advances the head over events of these running totals of bytes, which the caller appends in the same transaction.
+-- Returns the position before the first of them.
+CREATE OR REPLACE FUNCTION litepost_advance(sizes bigint[]) RETURNS bigint LANGUAGE plpgsql AS $$
+DECLARE
+  head litepost_head;
+  events bigint := cardinality(sizes);
+BEGIN
+  -- A position that a relay has read must survive a crash.
+  IF current_setting('synchronous_commit') = 'off' THEN
+    PERFORM set_config('synchronous_commit', 'on', true);
+  END IF;
+  SELECT * INTO STRICT head FROM litepost_head FOR UPDATE;
+  IF head.capacity < head.seq + events + litepost_setting('partition_events', 100000) / 2 THEN
+    PERFORM litepost_extend(head.seq + events);
+  END IF;
+  INSERT INTO litepost_bytes (after_seq, base, totals) VALUES (head.seq, head.bytes, sizes);
+  UPDATE litepost_head SET seq = seq + events, bytes = bytes + sizes[events];
+  RETURN head.seq;
+END $$;
+
+-- Appends one event that was accepted before, such as a replay. NULL if a pending limit refuses it.
+CREATE OR REPLACE FUNCTION litepost_append(
+  id text, topic text, key text, type text, payload bytea, is_binary boolean, headers text, version bigint,
+  dedup_key text, source text, created_at bigint, deliver_after bigint, expires_at bigint, only_for text)
+RETURNS bigint LANGUAGE plpgsql AS $$
+DECLARE
+  size bigint := octet_length(payload)::bigint + coalesce(octet_length(headers), 0);
+  appended bigint;
+BEGIN
+  BEGIN
+    IF coalesce(litepost_setting('max_pending', NULL), litepost_setting('max_pending_bytes', NULL)) IS NOT NULL THEN
+      PERFORM litepost_admit(size);
+    END IF;
+  EXCEPTION WHEN SQLSTATE '53L01' OR SQLSTATE '53L02' THEN
+    RETURN NULL;
+  END;
+  appended := litepost_advance(ARRAY[size]) + 1;
+  INSERT INTO litepost_log_data VALUES (appended, coalesce(id, litepost_new_id()), topic, nullif(key, ''), type, payload,
+    is_binary, headers, version, dedup_key, source, litepost_millis(coalesce(created_at, litepost_now())),
+    litepost_millis(nullif(greatest(deliver_after, 0), 0)), litepost_millis(nullif(greatest(expires_at, 0), 0)), only_for);
+  RETURN appended;
+END $$;
+
+-- Moves one batch from the intake to the log, whoever holds the lease. `more` is true if the batch was full.
+-- The planner's statistics of the intake are always out of date, so the settings leave it one plan.
+CREATE OR REPLACE FUNCTION litepost_move(max_events bigint, max_bytes bigint, OUT moved bigint, OUT more boolean)
+LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+  head litepost_head;
+  mark text := litepost_mark();
+  seen pg_snapshot;
+  tids tid[];
+  sizes bigint[];
+  after_seq bigint;
+BEGIN
+  SELECT * INTO STRICT head FROM litepost_head FOR UPDATE;
+  -- The hint skips the dead rows that an old transaction keeps in the indexes.
+  WITH hinted AS MATERIALIZED (
+    SELECT ctid, arrival, bytes FROM litepost_outbox WHERE xact >= head.hint_from
+    UNION ALL SELECT ctid, arrival, bytes FROM litepost_outbox WHERE xact = ANY (head.hint_open)
+  ), oldest AS (
+    (SELECT * FROM hinted WHERE head.hint_mark = mark ORDER BY arrival LIMIT max_events)
+    UNION ALL (SELECT ctid, arrival, bytes FROM litepost_outbox WHERE head.hint_mark IS DISTINCT FROM mark
+      ORDER BY arrival LIMIT max_events)
+  ), running AS (
+    SELECT ctid, bytes, sum(bytes::integer) OVER (ORDER BY arrival ROWS UNBOUNDED PRECEDING) AS total FROM oldest
+  )
+  SELECT pg_current_snapshot(), array_agg(ctid), array_agg(total), count(*) INTO seen, tids, sizes, moved
+    FROM running WHERE total - bytes < max_bytes;
+  more := moved >= max_events OR coalesce(sizes[moved] >= max_bytes, false);
+  IF moved > 0 THEN
+    after_seq := litepost_advance(sizes);
+    PERFORM set_config('litepost.moving', 'on', true);
+    WITH taken AS (DELETE FROM litepost_outbox WHERE ctid = ANY (tids) RETURNING *)
+    INSERT INTO litepost_log_data
+      SELECT after_seq + row_number() OVER (ORDER BY arrival), id, topic, nullif(key, ''), type,
+        CASE WHEN is_binary THEN payload::bytea ELSE convert_to(payload, 'UTF8') END, is_binary IS TRUE, headers, version,
+        dedup_key, source, litepost_millis(created_at), CASE WHEN deliver_after > 0 THEN litepost_millis(deliver_after) END,
+        CASE WHEN expires_at > 0 THEN litepost_millis(expires_at) END, only_for
+      FROM taken;
+    GET DIAGNOSTICS after_seq = ROW_COUNT;
+    IF after_seq <> moved THEN
+      RAISE 'litepost: rows were removed from litepost_outbox while they were moved' USING ERRCODE = '40001';
+    END IF;
+    PERFORM set_config('litepost.moving', '', true);
+  END IF;
+  -- A snapshot does not list its own transaction, which may still enqueue.
+  UPDATE litepost_head SET hint_mark = CASE WHEN NOT more THEN mark END, hint_from = pg_snapshot_xmax(seen),
+    hint_open = ARRAY(SELECT x FROM (SELECT pg_snapshot_xip(seen) UNION SELECT pg_current_xact_id()) running (x)
+      WHERE x < pg_snapshot_xmax(seen));
+END $$;
+
+-- One poll of a relay's sequencer. It writes nothing while the intake is empty or another relay's lease runs. So the
+-- lease of an idle outbox lapses, and the first relay that sees an event takes it. `token` is NULL without the lease.
+CREATE OR REPLACE FUNCTION litepost_sequence(held bigint, who text, lease_ms bigint, max_events bigint, max_bytes bigint,
+  OUT newest bigint, OUT token bigint, OUT more boolean)
+LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+  head litepost_head;
+BEGIN
+  SELECT * INTO STRICT head FROM litepost_head;
+  newest := head.seq;
+  token := CASE WHEN head.token = held THEN held END;
+  more := false;
+  IF token IS NULL AND abs(litepost_now() - head.renewed_at) < lease_ms THEN
+    RETURN;
+  END IF;
+  IF head.hint_mark = litepost_mark() THEN
+    IF NOT EXISTS (SELECT FROM litepost_outbox WHERE xact >= head.hint_from)
+        AND NOT EXISTS (SELECT FROM litepost_outbox WHERE xact = ANY (head.hint_open)) THEN
+      RETURN;
+    END IF;
+  END IF;
+  -- The fence: this finds no row if another relay took the lease meanwhile.
+  PERFORM FROM litepost_head h WHERE h.token = head.token FOR UPDATE SKIP LOCKED;
+  IF NOT FOUND THEN
+    RETURN;
+  END IF;
+  token := coalesce(token, head.token + 1);
+  more := (litepost_move(max_events, max_bytes)).more;
+  UPDATE litepost_head h SET token = litepost_sequence.token, holder = who, renewed_at = litepost_now()
+    RETURNING h.seq INTO newest;
+END $$;
+
+CREATE OR REPLACE FUNCTION litepost_partitions(OUT part regclass, OUT first_seq bigint, OUT last_seq bigint)
+RETURNS SETOF record LANGUAGE sql STABLE AS $$
+  SELECT c.oid::regclass, bounds[1]::bigint, bounds[2]::bigint
+  FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid, regexp_match(c.relname, '^litepost_log_([0-9]+)_([0-9]+)$') bounds
+  WHERE i.inhparent = 'litepost_log_data'::regclass AND bounds IS NOT NULL
+$$;
+
+-- Frees the space of pruned events up to a position, and returns the number of partitions dropped. It gives way to
+-- every other lock. A partition that fills slowly with large events has its pruned rows deleted instead.
+CREATE OR REPLACE FUNCTION litepost_reclaim(upto bigint) RETURNS bigint LANGUAGE plpgsql SECURITY DEFINER
+SET lock_timeout = '100ms' AS $$
+DECLARE
+  old record;
+  oldest bigint;
+  dropped bigint := 0;
+BEGIN
+  upto := least(upto, (SELECT pruned FROM litepost_head));
+  -- pg_dump lists the tables before it locks them, and fails if one disappears in between.
+  IF NOT pg_try_advisory_xact_lock(1819308916, 'litepost_log_data'::regclass::oid::integer)
+      OR EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'pg_dump') THEN
+    RETURN 0;
+  END IF;
+  SELECT * INTO old FROM litepost_partitions() WHERE first_seq <= upto AND upto < last_seq;
+  IF FOUND THEN
+    EXECUTE format('SELECT min(seq) FROM %s', old.part) INTO oldest;
+    IF litepost_bytes_upto(upto) - litepost_bytes_upto(oldest - 1) > litepost_setting('reclaim_bytes', 134217728) THEN
+      upto := least(upto, oldest + 9999);
+      EXECUTE format('DELETE FROM %s WHERE seq <= %s', old.part, upto);
+      oldest := upto + 1;
+    END IF;
+  END IF;
+  DELETE FROM litepost_bytes
+    WHERE after_seq < (SELECT max(after_seq) FROM litepost_bytes WHERE after_seq < least(oldest, upto + 1));
+  BEGIN
+    FOR old IN SELECT * FROM litepost_partitions() WHERE last_seq <= upto ORDER BY first_seq LIMIT 16 LOOP
+      EXECUTE format('DROP TABLE %s', old.part);
+      dropped := dropped + 1;
+    END LOOP;
+  EXCEPTION WHEN lock_not_available THEN
+    dropped := 0;
+  END;
+  RETURN dropped;
+END $$;
+
+DO $$
+DECLARE
+  item record;
+BEGIN
+  -- Functions that are called from outside find the tables whatever the caller's search_path is. The others inherit it.
+  FOR item IN SELECT oid::regprocedure AS name, prosecdef FROM pg_proc
+    WHERE pronamespace = (SELECT oid FROM pg_namespace WHERE nspname = current_schema())
+      AND proname IN ('litepost_guard', 'litepost_revoke_credit', 'litepost_enqueue', 'litepost_extend', 'litepost_reclaim',
+        'litepost_append', 'litepost_move', 'litepost_sequence', 'litepost_pending', 'litepost_mark')
+  LOOP
+    EXECUTE format('ALTER FUNCTION %s SET search_path = %I, pg_temp', item.name, current_schema());
+    IF item.prosecdef THEN
+      EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', item.name);
+    END IF;
+  END LOOP;
+  FOR item IN SELECT * FROM (VALUES
+    ('litepost_outbox_insert', 'litepost_outbox', 'BEFORE INSERT', 'ROW', 'litepost_guard'),
+    ('litepost_outbox_change', 'litepost_outbox', 'BEFORE UPDATE OR DELETE OR TRUNCATE', 'STATEMENT', 'litepost_refuse'),
+    ('litepost_log_change', 'litepost_log_data', 'BEFORE UPDATE OR DELETE OR TRUNCATE', 'STATEMENT', 'litepost_refuse'),
+    ('litepost_aside_change', 'litepost_aside', 'BEFORE UPDATE OR TRUNCATE', 'STATEMENT', 'litepost_refuse'),
+    ('litepost_limit_change', 'litepost_meta', 'AFTER INSERT OR UPDATE',
+      'ROW WHEN (NEW.name IN (''max_pending'', ''max_pending_bytes''))', 'litepost_revoke_credit'),
+    ('litepost_cursor_insert', 'litepost_cursor', 'AFTER INSERT', 'ROW', 'litepost_revoke_credit'),
+    ('litepost_cursor_rewind', 'litepost_cursor', 'AFTER UPDATE', 'ROW WHEN (NEW.acked < OLD.acked)', 'litepost_revoke_credit')
+  ) t (name, target, event, level, action)
+  LOOP
+    IF NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = item.target::regclass AND tgname = item.name) THEN
+      EXECUTE format('CREATE TRIGGER %I %s ON %I FOR EACH %s EXECUTE FUNCTION %I()',
+        item.name, item.event, item.target, item.level, item.action);
+    ELSIF EXISTS (SELECT FROM pg_trigger WHERE tgrelid = item.target::regclass AND tgname = item.name AND tgenabled = 'D') THEN
+      EXECUTE format('ALTER TABLE %I ENABLE TRIGGER %I', item.target, item.name);
+    END IF;
+  END LOOP;
+END $$;

@@ -1,0 +1,1 @@
+"""The outbox in PostgreSQL, through the application's own driver."""

@@ -1,0 +1,86 @@
+"""Writes events in the caller's PostgreSQL transaction.
+
+Invariant: every call is one savepoint. Without it a refused event would abort the transaction, and a caller who
+handles the error and commits would silently lose the business rows.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+from weakref import WeakValueDictionary
+
+from ..errors import EventRefused, LitepostError, NotMigrated, from_guard
+from ..event import Enqueued, Row
+from . import drivers
+from .steps import Steps, arun, diagnosis, in_savepoint, query
+
+_ENQUEUE = (
+    "SELECT event_id, event_version FROM litepost_enqueue($1::text, $2::bytea, $3::boolean, $4::text, $5::text, "
+    "$6::text, $7::bigint, $8::boolean, $9::text, $10::text, $11::bigint, $12::bigint, $13::text)"
+)
+_NO_ACTIVE_TRANSACTION = "25P01"
+_UNDEFINED = ("42883", "42P01")
+
+# By the connection's id, because asyncpg's connections have no weak references. An entry lives while a call uses it.
+_locks: WeakValueDictionary[int, Any] = WeakValueDictionary()
+
+
+def write(rows: list[Row]) -> Steps[list[Enqueued]]:
+    """Writes all rows or none."""
+    if not rows:
+        return []
+    try:
+        return (yield from in_savepoint(_insert([_values(row) for row in rows])))
+    except Exception as error:
+        ours = _translate(error)
+        if ours is None:
+            raise
+        raise ours from error
+
+
+async def awrite(conn: Any, rows: list[Row]) -> list[Enqueued]:
+    """Tasks that share a connection take turns, so that their savepoints do not overlap."""
+    # Not at the top, where every synchronous program would pay for it.
+    import asyncio
+
+    async with _locks.setdefault(id(conn), asyncio.Lock()):
+        drivers.require_transaction(conn)
+        return await arun(drivers.asynchronous(conn), write(rows))
+
+
+def _insert(events: list[tuple[Any, ...]]) -> Steps[list[Enqueued]]:
+    written: list[Enqueued] = []
+    for values in events:
+        ((id, version),) = yield from query(_ENQUEUE, *values)
+        written.append(Enqueued(None, id, version))
+    return written
+
+
+def _values(row: Row) -> tuple[Any, ...]:
+    # The server supplies created_at, so that the clocks of producers need not agree.
+    id, topic, key, type, payload, headers, version, dedup_key, source, _, deliver_after, expires_at = row
+    texts = {"id": id, "topic": topic, "key": key, "type": type, "dedup_key": dedup_key, "source": source}
+    for name, value in {**texts, "payload": payload}.items():
+        if isinstance(value, str) and "\0" in value:
+            error = EventRefused(f"{name} has a NUL character, which PostgreSQL cannot store in text")
+            error.hint = "pass the payload as bytes" if name == "payload" else "remove or escape the character"
+            raise error
+    data = payload if isinstance(payload, bytes) else payload.encode()
+    versions = (None, True) if version == "next" else (version, False)
+    content = (topic, data, isinstance(payload, bytes), key, type, headers)
+    return (*content, *versions, dedup_key, source, deliver_after, expires_at, id)
+
+
+def _translate(error: Exception) -> LitepostError | None:
+    sqlstate, message = diagnosis(error)
+    if sqlstate == _NO_ACTIVE_TRANSACTION:
+        return drivers.no_transaction()
+    if sqlstate in _UNDEFINED and "litepost_" in message:
+        return not_migrated()
+    return from_guard(message)
+
+
+def not_migrated() -> NotMigrated:
+    error = NotMigrated("no schema in search_path has litepost's tables")
+    error.hint = "run `litepost migrate --database URL`, or litepost.migrate(...) in Python"
+    return error

@@ -1,0 +1,42 @@
+"""Connects to a PostgreSQL URL with the driver that the application has installed.
+
+Invariant: no error shows the URL's password.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from importlib import import_module
+from typing import Any
+
+from ..errors import LitepostError
+
+# SQLAlchemy's URLs also name a driver.
+_SCHEME = re.compile(r"postgres(?:ql)?(?:\+\w+)?://", re.I)
+# With any other `@`, libpq takes a part of the password for the host or the port, and its errors show those.
+_UNAMBIGUOUS = re.compile(r"(?:[^@/]*@)?[^@]*")
+
+
+def is_url(name: object) -> bool:
+    return isinstance(name, str) and _SCHEME.match(name) is not None
+
+
+def connect(url: str) -> Any:
+    """A connection of psycopg, or else of psycopg2."""
+    rest = _SCHEME.sub("", url, count=1)
+    library = _library()
+    if _UNAMBIGUOUS.fullmatch(rest):
+        # The message of a syntax error quotes the URL.
+        with suppress(library.ProgrammingError, UnicodeError):
+            return library.connect(f"postgresql://{rest}")
+    raise ValueError("invalid PostgreSQL URL; check its options, and percent-encode special characters in the password")
+
+
+def _library() -> Any:
+    for name in ("psycopg", "psycopg2"):
+        with suppress(ImportError):
+            return import_module(name)
+    error = LitepostError("a PostgreSQL URL needs the package psycopg or psycopg2")
+    error.hint = "install psycopg, or pass an open connection"
+    raise error
