@@ -18,10 +18,22 @@ export interface LibsqlTransaction {
   commit(): Promise<void>;
 }
 
-/** Any supported connection. */
+/** A `Client` or `PoolClient` of `pg`. */
+export interface PgClient {
+  query(text: string): Promise<unknown>;
+  escapeLiteral(text: string): string;
+}
+
+/** A `Pool` of `pg`. Only `migrate` takes one, because a pool has no transaction. */
+export interface PgPool {
+  readonly idleCount: number;
+  connect(): Promise<unknown>;
+}
+
+/** Any supported connection to SQLite. */
 export type Database = SyncDatabase | LibsqlClient | LibsqlTransaction;
 
-/** A plain value with a synchronous driver, a promise with libSQL. */
+/** A plain value with a synchronous driver, a promise with libSQL and pg. */
 export type Result<Db, T> = Db extends SyncDatabase ? T : Promise<T>;
 
 /** A string is stored as TEXT, a `Uint8Array` as a BLOB, and an object or array as JSON text. */
@@ -51,7 +63,12 @@ export type Enqueued =
   | { duplicate: false; seq: number; id: string; version: number | bigint | null }
   | { duplicate: true; seq: null; id: null; version: null };
 
-/** An INSERT and its bind values. It changes one row, or none for a duplicate. */
+/** The same on PostgreSQL, where the relay assigns the position after the commit. */
+export type PgEnqueued =
+  | { duplicate: false; seq: null; id: string; version: number | bigint | null }
+  | { duplicate: true; seq: null; id: null; version: null };
+
+/** An INSERT for SQLite and its bind values. It changes one row, or none for a duplicate. */
 export interface InsertStatement {
   /** SQL with `?` placeholders. */
   sql: string;
@@ -101,11 +118,14 @@ export class LitepostError extends Error {
   readonly hint: string;
 }
 
-/** The names of litepost's tables, for schema tools that must ignore them. */
+/** The names of litepost's tables in SQLite, for schema tools that must ignore them. */
 export const tables: string[];
 
 /** Installs or upgrades litepost's tables, inside your transaction if one is open. Processes may call it concurrently. */
-export function migrate<Db extends Database>(db: Db): Result<Db, Migrated>;
+export function migrate<Db extends Database | PgClient | PgPool>(db: Db): Result<Db, Migrated>;
+
+/** Writes an event in the open PostgreSQL transaction. It is delivered only if you commit. */
+export function enqueue(db: PgClient, topic: string, payload: Payload, options?: EventOptions): Promise<PgEnqueued>;
 
 /** Writes an event in the open transaction. It is delivered only if you commit. */
 export function enqueue<Db extends SyncDatabase | LibsqlTransaction>(
@@ -115,7 +135,7 @@ export function enqueue<Db extends SyncDatabase | LibsqlTransaction>(
   options?: EventOptions,
 ): Result<Db, Enqueued>;
 
-/** Validates an event and returns its INSERT, which you must run once in your ORM's transaction. */
+/** Validates an event and returns its INSERT for SQLite, which you must run once in your ORM's transaction. */
 export function insertStatement(topic: string, payload: Payload, options?: EventOptions): InsertStatement;
 
 /** Returns true if this transaction must handle the message, false if it was handled before. Roll back after an error. */

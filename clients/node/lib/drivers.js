@@ -3,6 +3,7 @@
 "use strict";
 
 const { LitepostError, translate } = require("./errors.js");
+const { isPostgres } = require("./postgres.js");
 
 /** @typedef {Record<string, any>} Row */
 /** @typedef {{ sql: string, args: unknown[] } | { atomic: string[] }} Request One query, or statements for all or none. */
@@ -19,10 +20,11 @@ const { LitepostError, translate } = require("./errors.js");
  * @returns {T | Promise<T>}
  */
 function run(db, steps) {
+  if (isPostgres(db)) throw new TypeError("this function supports only SQLite; with pg, use enqueue and migrate");
   if (isLibsql(db)) return runAsync(db, steps);
   if (typeof db?.prepare !== "function" || typeof (db.inTransaction ?? db.isTransaction) !== "boolean") {
     throw new TypeError(
-      "expected a connection of better-sqlite3, @libsql/client or node:sqlite (Node.js 22.16 or later); " +
+      "expected a connection of better-sqlite3, @libsql/client or node:sqlite (Node.js 22.16 or later), or a pg client; " +
         "with an ORM, pass its driver connection or use insertStatement",
     );
   }

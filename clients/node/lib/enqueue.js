@@ -3,10 +3,12 @@
 "use strict";
 
 const { requireTransaction, run } = require("./drivers.js");
+const postgres = require("./postgres.js");
 const values = require("./values.js");
 
 /** @typedef {import("../index.js").EventOptions} EventOptions */
 /** @typedef {import("../index.js").Enqueued} Enqueued */
+/** @typedef {Record<string, string | number | Uint8Array>} EventRow The columns that are set. */
 
 /** @type {Record<string, [column: string, convert: (value: unknown, what: string) => string | number]>} */
 const OPTIONS = {
@@ -30,11 +32,11 @@ const RETURNING = " RETURNING CAST(seq AS TEXT) AS seq, id, CAST(version AS TEXT
  * @param {string} topic
  * @param {import("../index.js").Payload} payload
  * @param {EventOptions} [options]
- * @returns {import("../index.js").InsertStatement}
+ * @returns {EventRow}
  */
-function insertStatement(topic, payload, options = {}) {
+function eventRow(topic, payload, options = {}) {
   values.checkOptions(options, Object.keys(OPTIONS));
-  /** @type {Record<string, string | number | Uint8Array>} */
+  /** @type {EventRow} */
   const row = { topic: values.text(topic, "topic"), payload: values.payload(payload) };
   for (const [name, [column, convert]] of Object.entries(OPTIONS)) {
     const value = options[/** @type {keyof EventOptions} */ (name)];
@@ -42,6 +44,17 @@ function insertStatement(topic, payload, options = {}) {
   }
   // A format 1 file would drop the second event with an empty key as a duplicate.
   if (row.dedup_key === "") delete row.dedup_key;
+  return row;
+}
+
+/**
+ * @param {string} topic
+ * @param {import("../index.js").Payload} payload
+ * @param {EventOptions} [options]
+ * @returns {import("../index.js").InsertStatement}
+ */
+function insertStatement(topic, payload, options) {
+  const row = eventRow(topic, payload, options);
   /** @type {import("../index.js").InsertStatement["args"]} */
   const args = [];
   const expressions = Object.entries(row).map(([column, value]) => {
@@ -64,9 +77,10 @@ function insertStatement(topic, payload, options = {}) {
  * @param {string} topic
  * @param {import("../index.js").Payload} payload
  * @param {EventOptions} [options]
- * @returns {Enqueued | Promise<Enqueued>}
+ * @returns {Enqueued | Promise<Enqueued | import("../index.js").PgEnqueued>}
  */
 function enqueue(db, topic, payload, options) {
+  if (postgres.isPostgres(db)) return postgres.enqueue(db, () => eventRow(topic, payload, options));
   /** @returns {import("./drivers.js").Steps<Enqueued>} */
   function* steps() {
     const { sql, args } = insertStatement(topic, payload, options);

@@ -3,6 +3,7 @@
 
 const { run } = require("./drivers.js");
 const { LitepostError } = require("./errors.js");
+const postgres = require("./postgres.js");
 
 /** @type {{ version: number, install: string[], upgrade: Record<string, string[]> }} */
 const schema = require("../schema.json");
@@ -97,7 +98,7 @@ function* steps() {
  * @returns {Migrated | Promise<Migrated>}
  */
 function migrate(db) {
-  return run(db, steps());
+  return postgres.isPostgres(db) ? postgres.migrate(db) : run(db, steps());
 }
 
 const tables = created(schema.install.filter((statement) => statement.startsWith("CREATE TABLE ")));

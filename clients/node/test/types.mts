@@ -4,17 +4,23 @@ import type { Client, Transaction } from "@libsql/client";
 import type { Database } from "better-sqlite3";
 import { claim, type Enqueued, enqueue, insertStatement, LitepostError, type Migrated, migrate } from "litepost";
 import { readEvents, reset } from "litepost/testing";
+import type { Client as PgClient, Pool, PoolClient } from "pg";
 
 declare const better: Database;
 declare const builtin: DatabaseSync;
 declare const client: Client;
 declare const tx: Transaction;
+declare const pg: PgClient | PoolClient;
+declare const pool: Pool;
 
 migrate(better) satisfies Migrated;
 migrate(client) satisfies Promise<Migrated>;
 enqueue(better, "t", { id: 1 }, { key: 1n, version: "next" }) satisfies Enqueued;
 enqueue(builtin, "t", Buffer.from("x"), { deliverAfter: new Date() }) satisfies Enqueued;
 enqueue(tx, "t", "x") satisfies Promise<Enqueued>;
+migrate(pg) satisfies Promise<Migrated>;
+migrate(pool) satisfies Promise<Migrated>;
+enqueue(pg, "t", "x", { version: "next" }) satisfies Promise<{ seq: null; id: string | null }>;
 claim(builtin, "s", "1") satisfies boolean;
 claim(tx, "s", "1") satisfies Promise<boolean>;
 readEvents(better)[0].key satisfies string | null;
@@ -24,6 +30,8 @@ new LitepostError("OutboxFull", "", "").code satisfies string;
 
 // @ts-expect-error A client is not a transaction.
 enqueue(client, "t", "x");
+// @ts-expect-error A pool has no transaction.
+enqueue(pool, "t", "x");
 // @ts-expect-error The option is dedupKey.
 enqueue(better, "t", "x", { dedup_key: "d" });
 // @ts-expect-error A number is not a payload.

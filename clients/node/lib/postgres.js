@@ -1,0 +1,217 @@
+// The outbox in PostgreSQL, through the application's own `pg` client. The driver is not imported here.
+// The caller's transaction is never committed or rolled back, and a refused event leaves it usable.
+"use strict";
+
+const fs = require("node:fs");
+const path = require("node:path");
+const { LitepostError, translate } = require("./errors.js");
+const { integer } = require("./values.js");
+
+/** @typedef {{ text: string, values?: unknown[] }} Statement */
+/** @typedef {Record<string, string | null>} Row */
+
+const VERSION = 1;
+const NO_ACTIVE_TRANSACTION = "25P01";
+
+const ENQUEUE = `SELECT event_id, event_version FROM litepost_enqueue($1::text, $2::bytea, $3::boolean, $4::text,
+  $5::text, $6::text, $7::bigint, $8::boolean, $9::text, $10::text, $11::bigint, $12::bigint, $13::text)`;
+
+const SCHEMA = "(SELECT oid FROM pg_namespace WHERE nspname = current_schema())";
+const OBJECTS = `SELECT relname AS name FROM pg_class WHERE relnamespace = ${SCHEMA} AND starts_with(relname, 'litepost_')
+  UNION SELECT proname FROM pg_proc WHERE pronamespace = ${SCHEMA} AND starts_with(proname, 'litepost_')
+  UNION SELECT tgname FROM pg_trigger WHERE tgrelid = to_regclass('litepost_outbox') AND tgenabled <> 'D'`;
+
+// Every value arrives as text, whatever type parsers the application has set.
+const TEXT = { getTypeParser: () => String };
+
+/**
+ * Whether this is a Client, PoolClient or Pool of `pg`.
+ * @param {any} db
+ * @returns {boolean}
+ */
+function isPostgres(db) {
+  return typeof db?.query === "function" && (typeof db.escapeLiteral === "function" || isPool(db));
+}
+
+/**
+ * @param {any} db
+ * @returns {boolean}
+ */
+function isPool(db) {
+  return typeof db.idleCount === "number";
+}
+
+/**
+ * Runs one statement in a savepoint, in one round trip.
+ *
+ * The server skips the rest of a batch after an error, so outside a transaction the refused SAVEPOINT keeps the
+ * statement from committing by itself. As separate queries, the caller's ROLLBACK could be queued between them.
+ * @param {any} client
+ * @param {Statement} statement
+ * @returns {Promise<Row[]>}
+ */
+function inSavepoint(client, statement) {
+  if (client.native) throw new TypeError("pg-native is not supported; use the JavaScript client of pg");
+  const batch = [{ text: "SAVEPOINT litepost" }, statement, { text: "RELEASE SAVEPOINT litepost" }];
+  return new Promise((resolve, reject) => {
+    let saved = false;
+    /** @type {(error: Error | null, results: { rows: Row[] }[]) => void} */
+    const done = (error, results) => {
+      if (!error) return resolve(results[1].rows);
+      if (!saved) return reject(error);
+      // If the connection is lost, the first error is the one to report.
+      client.query("ROLLBACK TO SAVEPOINT litepost; RELEASE SAVEPOINT litepost", () => reject(error));
+    };
+    const query = new client.constructor.Query({ text: statement.text, types: TEXT }, done);
+    const completed = query.handleCommandComplete.bind(query);
+    query.handleCommandComplete = (/** @type {unknown[]} */ ...args) => {
+      saved = true;
+      completed(...args);
+    };
+    query.submit = (/** @type {any} */ connection) => {
+      connection.stream.cork?.();
+      for (const { text, values } of /** @type {Statement[]} */ (batch)) {
+        connection.parse({ text });
+        connection.bind({ values });
+        connection.describe({ type: "P" });
+        connection.execute({});
+      }
+      connection.sync();
+      connection.stream.uncork?.();
+    };
+    client.query(query);
+  });
+}
+
+/**
+ * The values of `ENQUEUE`, as strings and buffers.
+ * @param {import("./enqueue.js").EventRow} row
+ * @returns {unknown[]}
+ */
+function bindValues(row) {
+  for (const [column, value] of Object.entries(row)) {
+    if (typeof value === "string" && value.includes("\0")) {
+      const hint = column === "payload" ? "pass the payload as a Buffer" : "remove or escape the character";
+      const message = `${column} has a NUL character, which PostgreSQL cannot store in text`;
+      throw new LitepostError("EventRefused", message, hint);
+    }
+  }
+  const binary = typeof row.payload !== "string";
+  const next = row.version === "next";
+  const payload = binary ? row.payload : Buffer.from(String(row.payload));
+  const content = [row.topic, payload, binary, row.key, row.type, row.headers, next ? null : row.version, next];
+  return [...content, row.dedup_key, row.source, row.deliver_after, row.expires_at, row.id].map((value) =>
+    value === undefined || value === null || Buffer.isBuffer(value) ? value : String(value),
+  );
+}
+
+/**
+ * @param {any} client
+ * @param {() => import("./enqueue.js").EventRow} event Called here, so that an invalid event rejects the promise.
+ * @returns {Promise<import("../index.js").PgEnqueued>}
+ */
+async function enqueue(client, event) {
+  const hint = "call it on the client on which you ran BEGIN, such as the result of pool.connect()";
+  if (isPool(client)) throw new LitepostError("NoTransaction", "a pool has no transaction", hint);
+  const values = bindValues(event());
+  try {
+    const [{ event_id: id, event_version: version }] = await inSavepoint(client, { text: ENQUEUE, values });
+    if (id === null) return { duplicate: true, seq: null, id: null, version: null };
+    return { duplicate: false, seq: null, id, version: integer(version) };
+  } catch (cause) {
+    const { code, message } = Object(cause);
+    if (code === NO_ACTIVE_TRANSACTION) {
+      throw new LitepostError("NoTransaction", "enqueue needs an open transaction", hint, { cause });
+    }
+    if (["42883", "42P01"].includes(code) && message.includes("litepost_")) {
+      const install = "call migrate(db), or run `litepost migrate --database URL`";
+      throw new LitepostError("NotMigrated", "no schema in search_path has litepost's tables", install, { cause });
+    }
+    throw translate(cause);
+  }
+}
+
+/**
+ * @param {any} client
+ * @param {string} text
+ * @returns {Promise<Row[]>}
+ */
+async function select(client, text) {
+  return (await client.query({ text, types: TEXT })).rows;
+}
+
+/**
+ * Returns the version of a complete schema, or null if there is none.
+ * @param {any} client
+ * @param {string} script
+ * @returns {Promise<number | null>}
+ */
+async function installedVersion(client, script) {
+  const created = script.matchAll(/^CREATE (?:OR REPLACE )?(?:TABLE|VIEW|SEQUENCE|FUNCTION) (\w+)/gm);
+  const all = [...Array.from(created, (match) => match[1]), "litepost_outbox_insert"];
+  const present = (await select(client, OBJECTS)).map((row) => row.name);
+  const found = all.find((name) => present.includes(name));
+  if (found === undefined) return null;
+  const hint = "run `litepost migrate --database URL` to repair litepost's tables, or rename an object of your own";
+  if (!present.includes("litepost_schema")) {
+    throw new LitepostError("ForeignObject", `the database has ${found} but no litepost_schema table`, hint);
+  }
+  const [latest] = await select(client, "SELECT max(version) AS version FROM litepost_schema");
+  const version = Number(latest.version);
+  if (version > VERSION) {
+    const message = `the litepost tables have schema version ${version}, but this package supports up to ${VERSION}`;
+    throw new LitepostError("SchemaNewer", message, "upgrade the litepost package");
+  }
+  const missing = version >= 1 ? all.find((name) => !present.includes(name)) : "the version in litepost_schema";
+  if (missing === undefined) return version;
+  throw new LitepostError("SchemaDamaged", `the litepost schema is incomplete: ${missing} is missing`, hint);
+}
+
+/**
+ * Opens a savepoint, or a transaction if the client has none. Returns the statements that commit and undo it.
+ * @param {any} client
+ * @returns {Promise<[string, string]>}
+ */
+async function begin(client) {
+  // Older versions of pg do not report the status; there, the server refuses the savepoint.
+  if (client.getTransactionStatus?.() !== "I") {
+    try {
+      await client.query("SAVEPOINT litepost");
+      return ["RELEASE SAVEPOINT litepost", "ROLLBACK TO SAVEPOINT litepost; RELEASE SAVEPOINT litepost"];
+    } catch (error) {
+      if (Object(error).code !== NO_ACTIVE_TRANSACTION) throw error;
+    }
+  }
+  // The check that follows the lock must see what the previous holder has committed.
+  await client.query("BEGIN ISOLATION LEVEL READ COMMITTED");
+  return ["COMMIT", "ROLLBACK"];
+}
+
+/**
+ * @param {any} db
+ * @returns {Promise<import("../index.js").Migrated>}
+ */
+async function migrate(db) {
+  if (isPool(db)) {
+    const client = await db.connect();
+    return migrate(client).finally(() => client.release());
+  }
+  const script = fs.readFileSync(path.join(__dirname, "../postgres.sql"), "utf8");
+  const [commit, undo] = await begin(db);
+  try {
+    let from = await installedVersion(db, script);
+    if (from === null) {
+      // The litepost program takes the same lock.
+      await db.query("SELECT pg_advisory_xact_lock(1819308916, 0)");
+      from = await installedVersion(db, script);
+    }
+    if (from === null) await db.query(script);
+    await db.query(commit);
+    return { from, to: VERSION };
+  } catch (error) {
+    await db.query(undo).catch(() => {});
+    throw error;
+  }
+}
+
+module.exports = { enqueue, isPostgres, migrate };
