@@ -1,4 +1,4 @@
--- Migration 1: the tables, for PostgreSQL 13 or later. Run it and 0001_rules.sql in one transaction.
+-- Migration 1: the tables, for PostgreSQL 13 or later. Run the files of a migration in name order, in one transaction.
 --
 -- Objects are created in the first schema of search_path. Times are milliseconds since the Unix epoch.
 
@@ -327,19 +327,11 @@ INSERT INTO litepost_meta (name, value) VALUES
   ('dedup_window_ms', '86400000');
 
 INSERT INTO litepost_schema (version, applied_at, applied_by) VALUES (1, litepost_now(), current_user);
--- Migration 1, second part: the guards, the sequencer and the partitions. Running it again repairs them.
+-- Migration 1, second part: the rules that producers meet. Running it again repairs it.
 
 CREATE OR REPLACE FUNCTION litepost_setting(setting text, fallback bigint) RETURNS bigint LANGUAGE plpgsql STABLE AS $$
 BEGIN
   RETURN coalesce((SELECT value::bigint FROM litepost_meta WHERE name = setting), fallback);
-END $$;
-
--- Differs after a promotion or a point-in-time recovery (the timeline), and after a dump was restored (the rest).
-CREATE OR REPLACE FUNCTION litepost_mark() RETURNS text LANGUAGE plpgsql AS $$
-BEGIN
-  RETURN concat_ws('/', (pg_control_system()).system_identifier,
-    CASE WHEN pg_is_in_recovery() THEN 'standby' ELSE left(pg_walfile_name(pg_current_wal_lsn()), 8) END,
-    (SELECT oid FROM pg_database WHERE datname = current_database()), 'litepost_outbox'::regclass::oid);
 END $$;
 
 -- The bytes of all events up to a position.
@@ -558,6 +550,40 @@ BEGIN
     event_version := current_setting('litepost.version')::bigint;
   END IF;
 END $$;
+-- Migration 1, last part: the outbox's identity, the sequencer, the partitions and the triggers. Running it again repairs it.
+
+-- Differs after a promotion or a point-in-time recovery (the timeline), and after a dump was restored (the rest).
+CREATE OR REPLACE FUNCTION litepost_mark() RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN concat_ws('/', (pg_control_system()).system_identifier,
+    CASE WHEN pg_is_in_recovery() THEN 'standby' ELSE left(pg_walfile_name(pg_current_wal_lsn()), 8) END,
+    (SELECT oid FROM pg_database WHERE datname = current_database()), 'litepost_outbox'::regclass::oid);
+END $$;
+
+-- Within one `history`, a position always means the same event. A copy is not delivered from until it is adopted.
+CREATE OR REPLACE FUNCTION litepost_identity(OUT mark text, OUT history text, OUT is_copy boolean) LANGUAGE plpgsql AS $$
+BEGIN
+  mark := litepost_mark();
+  history := concat(mark, '/', (SELECT value FROM litepost_meta WHERE name = 'incarnation'));
+  is_copy := EXISTS (SELECT FROM litepost_meta WHERE name = 'file_mark' AND value <> mark);
+END $$;
+
+-- Declares the outbox a copy, because it lacks events that a relay saw in the same history. That happens when the data
+-- directory is replaced by an older snapshot, which changes no mark.
+CREATE OR REPLACE FUNCTION litepost_disown(seen_history text) RETURNS void LANGUAGE sql AS $$
+  UPDATE litepost_meta SET value = 'rolled back' WHERE name = 'file_mark' AND seen_history = (litepost_identity()).history
+$$;
+
+-- What a reader polls: the head, the identity, the requests for lanes, and the id of the event at `at_seq`.
+CREATE OR REPLACE FUNCTION litepost_look(at_seq bigint, OUT newest bigint, OUT history text, OUT is_copy boolean,
+  OUT wishes text, OUT event_id text) LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan SET jit = off AS $$
+BEGIN
+  SELECT h.seq, i.history, i.is_copy, (SELECT string_agg(w::text, '') FROM litepost_wanted w)
+    INTO STRICT newest, history, is_copy, wishes FROM litepost_head h, litepost_identity() i;
+  IF at_seq IS NOT NULL THEN
+    SELECT id INTO event_id FROM litepost_log_data WHERE seq = at_seq;
+  END IF;
+END $$;
 
 -- Attaches a partition unless those that exist reach well beyond `needed`. ATTACH, unlike CREATE ... PARTITION OF,
 -- waits for no reader. Partitions grow with the log, so that there are few of them.
@@ -682,27 +708,34 @@ BEGIN
       WHERE x < pg_snapshot_xmax(seen));
 END $$;
 
+CREATE OR REPLACE FUNCTION litepost_has_arrivals(hint_from xid8, hint_open xid8[]) RETURNS boolean
+LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+BEGIN
+  RETURN EXISTS (SELECT FROM litepost_outbox WHERE xact >= hint_from)
+    OR EXISTS (SELECT FROM litepost_outbox WHERE xact = ANY (hint_open));
+END $$;
+
 -- One poll of a relay's sequencer. It writes nothing while the intake is empty or another relay's lease runs. So the
 -- lease of an idle outbox lapses, and the first relay that sees an event takes it. `token` is NULL without the lease.
 CREATE OR REPLACE FUNCTION litepost_sequence(held bigint, who text, lease_ms bigint, max_events bigint, max_bytes bigint,
-  OUT newest bigint, OUT token bigint, OUT more boolean)
-LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
-SET plan_cache_mode = force_generic_plan AS $$
+  seen_seq bigint DEFAULT NULL, seen_history text DEFAULT NULL,
+  OUT newest bigint, OUT token bigint, OUT more boolean, OUT history text, OUT is_copy boolean)
+LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
   head litepost_head;
+  mark text;
 BEGIN
   SELECT * INTO STRICT head FROM litepost_head;
+  IF head.seq < seen_seq THEN
+    PERFORM litepost_disown(seen_history);
+  END IF;
+  SELECT i.mark, i.history, i.is_copy INTO mark, history, is_copy FROM litepost_identity() i;
   newest := head.seq;
   token := CASE WHEN head.token = held THEN held END;
   more := false;
-  IF token IS NULL AND abs(litepost_now() - head.renewed_at) < lease_ms THEN
+  IF is_copy OR token IS NULL AND abs(litepost_now() - head.renewed_at) < lease_ms
+      OR head.hint_mark = mark AND NOT litepost_has_arrivals(head.hint_from, head.hint_open) THEN
     RETURN;
-  END IF;
-  IF head.hint_mark = litepost_mark() THEN
-    IF NOT EXISTS (SELECT FROM litepost_outbox WHERE xact >= head.hint_from)
-        AND NOT EXISTS (SELECT FROM litepost_outbox WHERE xact = ANY (head.hint_open)) THEN
-      RETURN;
-    END IF;
   END IF;
   -- The fence: this finds no row if another relay took the lease meanwhile.
   PERFORM FROM litepost_head h WHERE h.token = head.token FOR UPDATE SKIP LOCKED;
