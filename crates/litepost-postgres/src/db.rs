@@ -3,6 +3,8 @@
 //! Invariants: no session state is used (no named statements, `SET`, `LISTEN` or session locks), so a pooler in transaction
 //! mode works; a lost connection is reopened by the next call outside a transaction, and never inside one.
 
+mod atomic;
+
 use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::future::Future;
@@ -174,10 +176,7 @@ impl Db {
 
     /// Begins a transaction in which each statement sees all earlier commits.
     pub(crate) fn write(&self, doing: &'static str) -> Result<Tx<'_>, StoreError> {
-        let begin = format!(
-            "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '{WRITE_IDLE_TIMEOUT}'"
-        );
-        self.begin(doing, &begin)
+        self.begin(doing, &begin_write())
     }
 
     fn begin(&self, doing: &'static str, sql: &str) -> Result<Tx<'_>, StoreError> {
@@ -285,6 +284,12 @@ impl Columns for Row {
 
 pub(crate) fn typed(params: Params<'_>) -> Vec<(&(dyn ToSql + Sync), Type)> {
     params.iter().map(|param| param.typed()).collect()
+}
+
+fn begin_write() -> String {
+    format!(
+        "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '{WRITE_IDLE_TIMEOUT}'"
+    )
 }
 
 fn runtime(doing: &'static str) -> Result<&'static Runtime, StoreError> {

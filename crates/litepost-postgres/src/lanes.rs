@@ -1,5 +1,188 @@
-//! Placeholder.
+//! Writes the delivery state: cursors, leases, blocked lines, dead letters and receipts.
+//!
+//! Only SQL is here; the rules are in `litepost-store`. Invariants: every write holds the state lock; a write that names a lease
+//! changes nothing once that lease is lost; frequent writes take one round trip.
 
-pub(crate) fn open(_: &crate::PostgresStore) -> Result<Box<dyn litepost_store::LaneWrite>, litepost_store::StoreError> {
-    Err(litepost_store::StoreError::NotMigrated)
+mod aside;
+mod events;
+mod lease;
+mod load;
+mod prune;
+mod receipts;
+mod register;
+mod routes;
+mod settle;
+pub(crate) mod tally;
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+
+use litepost_core::pipeline::{LaneState, Settlement};
+use litepost_core::{Applied, Millis, Split};
+use litepost_store::lanes::{
+    Acquire, Beat, CursorRow, Lease, LeaseClaim, Pruned, Retention, Routing, Settled, Start, Tended, Wish,
+};
+use litepost_store::lease::Shown;
+use litepost_store::routing::{self, RouteState as _};
+use litepost_store::{LaneWrite, Store as _, StoreError};
+use tokio_postgres::Row;
+
+pub(crate) use self::aside::restore;
+pub(crate) use self::events::{each_envelope, envelope, hashes};
+pub(crate) use self::lease::wishes;
+pub(crate) use self::load::{decisions, former, load, settled, split, state_name};
+pub(crate) use self::routes::rename_routes;
+pub(crate) use self::settle::block;
+use crate::PostgresStore;
+use crate::db::{Columns as _, Db};
+
+/// A relay's writing connection.
+struct Lanes {
+    db: Db,
+    /// Names the outbox in errors.
+    name: String,
+    /// The lane assignments that this process has registered.
+    registered: HashMap<String, Split>,
+    shown: Shown,
+    /// Where the inspection of set-aside events resumes.
+    inspected_upto: i64,
+    /// When, and with which settings, pruning last reached the events that retention keeps.
+    caught_up: Option<(Millis, Retention)>,
+}
+
+pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn LaneWrite>, StoreError> {
+    let db = store.db()?;
+    crate::schema::require_current(&db)?;
+    Ok(Box::new(Lanes {
+        db,
+        name: store.id(),
+        registered: HashMap::new(),
+        shown: Shown::default(),
+        inspected_upto: 0,
+        caught_up: None,
+    }))
+}
+
+impl PostgresStore {
+    /// Sets how long unrouted events are kept, in milliseconds: 0 drops them, `None` keeps them for ever.
+    pub fn set_retain_unrouted(&self, keep_ms: Option<i64>) -> Result<(), StoreError> {
+        let db = self.db()?;
+        let tx = crate::lock::begin(&db, "setting the retention of unrouted events")?;
+        routing::set_retention(&db, keep_ms)?;
+        tx.commit()
+    }
+}
+
+/// Replaces NUL, which PostgreSQL cannot store in text.
+pub(crate) fn clean(text: &str) -> Cow<'_, str> {
+    if text.contains('\0') { text.replace('\0', "\u{fffd}").into() } else { text.into() }
+}
+
+/// A `bigint` column of `table` that holds a lane or a small count.
+fn small(row: &Row, at: usize, table: &'static str, column: &'static str) -> Result<u32, StoreError> {
+    u32::try_from(row.column::<i64>(at)?).map_err(|_| StoreError::BadState { table, column })
+}
+
+impl LaneWrite for Lanes {
+    fn register(&mut self, destination: &str, split: Split, start: Start) -> Result<(), StoreError> {
+        litepost_store::lease::check_lanes(&split)?;
+        self.registered.insert(destination.to_owned(), split.clone());
+        register::register(&self.db, destination, &split, start)
+    }
+
+    fn note_ledger(&mut self, destination: &str, ledger: bool) -> Result<(), StoreError> {
+        register::note_ledger(&self.db, destination, ledger)
+    }
+
+    fn note_stalled(&mut self, destination: &str, why: &str) -> Result<(), StoreError> {
+        register::note_stalled(&self.db, destination, why)
+    }
+
+    fn acquire(
+        &mut self,
+        destination: &str,
+        lane: u32,
+        claim: &LeaseClaim,
+        observed: Option<&Beat>,
+    ) -> Result<Acquire, StoreError> {
+        lease::acquire(self, destination, lane, claim, observed)
+    }
+
+    fn ask_for_share(&mut self, destination: &str, lane: u32, claim: &LeaseClaim) -> Result<bool, StoreError> {
+        lease::ask_for_share(&self.db, destination, lane, claim)
+    }
+
+    fn lapse(&mut self, wish: &Wish) -> Result<bool, StoreError> {
+        lease::lapse(&self.db, wish)
+    }
+
+    fn renew_all(&mut self, leases: &[&Lease]) -> Result<Vec<bool>, StoreError> {
+        lease::renew_all(&self.db, &mut self.shown, leases)
+    }
+
+    fn release(&mut self, lease: &Lease) -> Result<bool, StoreError> {
+        lease::release(&self.db, lease)
+    }
+
+    fn load(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
+        let _snapshot = self.db.read("loading a lane")?;
+        load(&self.db, destination, lane)
+    }
+
+    fn state_name(&self, destination: &str) -> Result<String, StoreError> {
+        state_name(&self.db, destination)
+    }
+
+    fn changes_filter(&mut self, lease: &Lease, routing: &Routing, configured: &[Routing]) -> Result<bool, StoreError> {
+        routing::changes_filter(&self.db, lease, routing, configured)
+    }
+
+    fn record_applied(&mut self, lease: &Lease, routing: &Routing, applied: &Applied) -> Result<(), StoreError> {
+        routing::record_applied(&self.db, lease, routing, applied)
+    }
+
+    fn set_routing(
+        &mut self,
+        lease: &Lease,
+        routing: &Routing,
+        configured: &[Routing],
+        start: Start,
+        now_wall: Millis,
+    ) -> Result<usize, StoreError> {
+        routing::set_routing(&self.db, lease, routing, configured, start, now_wall)
+    }
+
+    fn ready_to_queue(&mut self, now_wall: Millis) -> Result<Vec<String>, StoreError> {
+        routing::ready_to_queue(&self.db, now_wall)
+    }
+
+    fn settle(&mut self, items: &[(&Lease, &Settlement)], now_wall: Millis) -> Result<Vec<Settled>, StoreError> {
+        settle::settle(&self.db, &mut self.shown, items, now_wall)
+    }
+
+    fn set_health(
+        &mut self,
+        lease: &Lease,
+        state: &str,
+        error: Option<&str>,
+        now_wall: Millis,
+    ) -> Result<bool, StoreError> {
+        lease::set_health(&self.db, lease, state, error, now_wall)
+    }
+
+    fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError> {
+        receipts::write(&self.db, keep_ms, now_wall, limit)
+    }
+
+    fn tend_aside(&mut self, steps: u32, now_wall: Millis) -> Result<Tended, StoreError> {
+        aside::tend(self, steps, now_wall)
+    }
+
+    fn data_version(&mut self) -> Result<i64, StoreError> {
+        Ok(self.db.newest_position()?.0)
+    }
+
+    fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError> {
+        prune::prune_some(self, keep, now_wall)
+    }
 }

@@ -10,6 +10,7 @@ mod health;
 mod identity;
 mod lanes;
 mod limits;
+mod lock;
 mod log;
 pub mod schema;
 mod sequencer;

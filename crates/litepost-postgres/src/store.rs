@@ -54,6 +54,6 @@ impl Store for PostgresStore {
     }
 
     fn route_state(&self) -> Result<Box<dyn RouteState>, StoreError> {
-        Err(StoreError::NotMigrated)
+        Ok(Box::new(self.db()?))
     }
 }

@@ -1,0 +1,207 @@
+//! Grants, renews and releases leases.
+//!
+//! No clock is compared between hosts: an observer watches `(token, beat)` on its own. A holder that finds a beat that it did not
+//! write has lost the lane, because the server has lost commits. Grants are durable, so that a crash cannot repeat a token.
+
+use litepost_core::Millis;
+use litepost_store::failpoint::{self, Point};
+use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Wish};
+use litepost_store::lease::{Asks, LeaseRow, Shown, is_due};
+use litepost_store::{StoreError, clock};
+use serde_json::{Value as Json, json};
+use tokio_postgres::Row;
+
+use super::load::split_of;
+use super::{Lanes, clean, small};
+use crate::db::{Columns as _, Db};
+use crate::identity;
+use crate::lock::{self, Durability};
+
+/// The columns of [`identify`], for `json_to_recordset`.
+pub(super) const LEASE_COLUMNS: &str =
+    "n bigint, destination text, lane bigint, token bigint, owner text, beat_from bigint, beat_to bigint";
+
+/// No lease holds on a promoted standby or a restored backup, where other events may have the positions that were read.
+pub(super) const IS_ORIGINAL: &str = "(SELECT is_copy FROM litepost_identity()) IS NOT TRUE";
+
+/// The lease at index `n` of a request, and the beats that its row may have.
+pub(super) fn identify(n: usize, lease: &Lease, shown: &Shown) -> Json {
+    let (from, to) = shown.of(lease);
+    json!({
+        "n": n, "destination": &*lease.destination, "lane": lease.lane, "token": lease.token, "owner": &*lease.owner,
+        "beat_from": from, "beat_to": to,
+    })
+}
+
+/// Reads an index that [`identify`] wrote.
+pub(super) fn index_of(row: &Row) -> Result<usize, StoreError> {
+    Ok(usize::try_from(row.column::<i64>(0)?).unwrap_or(usize::MAX))
+}
+
+pub(super) fn acquire(
+    lanes: &mut Lanes,
+    destination: &str,
+    lane: u32,
+    claim: &LeaseClaim,
+    observed: Option<&Beat>,
+) -> Result<Acquire, StoreError> {
+    let (db, doing) = (&lanes.db, "acquiring a lease");
+    let asks = Asks { owner: &claim.owner, known: lanes.registered.get(destination), observed };
+    // A standby asks often and gets nothing, which must not take the lock.
+    if let (_, Some(refusal)) = judge(db, destination, lane, &asks)? {
+        return Ok(refusal);
+    }
+    let tx = lock::begin(db, doing)?;
+    if identity::is_copy(db)? {
+        return Err(identity::refusal(db, &lanes.name));
+    }
+    let (row, refusal) = judge(db, destination, lane, &asks)?;
+    if let Some(refusal) = refusal {
+        return Ok(refusal);
+    }
+    let sql = "WITH granted AS (DELETE FROM litepost_wanted WHERE destination = $1 AND lane = $2 AND nonce = $3) \
+        UPDATE litepost_cursor SET owner = $3, holder = $4, token = token + 1, beat = beat + 1, lease_ms = $5, renewed_at = $6 \
+        WHERE destination = $1 AND lane = $2";
+    let (index, now) = (i64::from(lane), clock::wall().0);
+    db.execute(doing, sql, &[&destination, &index, &claim.owner, &claim.holder_json, &claim.lease_ms, &now])?;
+    failpoint::pass(Point::AcquireBeforeCommit, doing)?;
+    tx.commit()?;
+    failpoint::hit(Point::AcquireAfterCommit);
+    let lease = Lease {
+        destination: destination.into(),
+        lane,
+        token: row.token + 1,
+        owner: claim.owner.as_str().into(),
+        lease_ms: claim.lease_ms,
+        taken_over: row.owner.is_some(),
+    };
+    lanes.shown.set(&lease, row.beat + 1);
+    Ok(Acquire::Granted(lease))
+}
+
+/// The lane's lease, and why it cannot be granted now.
+fn judge(db: &Db, destination: &str, lane: u32, asks: &Asks<'_>) -> Result<(LeaseRow, Option<Acquire>), StoreError> {
+    let sql = "SELECT destination, lane, nonce, w.holder, patience_ms, owner, c.holder, token, beat, lease_ms, lanes, ordering, \
+          priority, EXISTS (SELECT FROM litepost_pause WHERE destination = $1 AND kind = 'destination') \
+        FROM litepost_cursor c LEFT JOIN litepost_wanted w USING (destination, lane) WHERE destination = $1 AND lane = $2";
+    let Some(row) = db.first("reading a lease", sql, &[&destination, &i64::from(lane)])? else {
+        return Err(StoreError::UnknownLane { destination: destination.into(), lane });
+    };
+    let lease = LeaseRow {
+        owner: row.column(5)?,
+        holder: row.column(6)?,
+        token: row.column(7)?,
+        beat: row.column(8)?,
+        lease_ms: row.column(9)?,
+        split: split_of(&row, 10, "litepost_cursor")?,
+    };
+    let wanted = row.column::<Option<&str>>(2)?.map(|_| wish(&row)).transpose()?;
+    let refusal = asks.refusal(destination, &lease, wanted, row.column(13)?)?;
+    Ok((lease, refusal))
+}
+
+/// The open requests for lanes.
+pub(crate) fn wishes(db: &Db) -> Result<Vec<Wish>, StoreError> {
+    let sql = "SELECT destination, lane, nonce, holder, patience_ms FROM litepost_wanted ORDER BY destination, lane";
+    db.query("reading operator requests", sql, &[])?.iter().map(wish).collect()
+}
+
+fn wish(row: &Row) -> Result<Wish, StoreError> {
+    Ok(Wish {
+        destination: row.column::<&str>(0)?.into(),
+        lane: small(row, 1, "litepost_wanted", "lane")?,
+        nonce: row.column(2)?,
+        holder: row.column(3)?,
+        patience_ms: row.column(4)?,
+    })
+}
+
+pub(super) fn ask_for_share(db: &Db, destination: &str, lane: u32, claim: &LeaseClaim) -> Result<bool, StoreError> {
+    let (doing, index) = ("requesting a share of the lanes", i64::from(lane));
+    // The answer, unless a request is to be made. One request per destination is enough.
+    let answer = || -> Result<Option<bool>, StoreError> {
+        let sql = "SELECT ARRAY(SELECT owner FROM litepost_cursor WHERE destination = $1 ORDER BY lane), \
+            bool_or(lane = $2 AND nonce = $3) FROM litepost_wanted WHERE destination = $1";
+        let Some(row) = db.first(doing, sql, &[&destination, &index, &claim.owner])? else { return Ok(Some(false)) };
+        let due = is_due(&row.column::<Vec<Option<String>>>(0)?, &claim.owner, lane);
+        Ok(row.column::<Option<bool>>(1)?.or((!due).then_some(false)))
+    };
+    if let Some(asked) = answer()? {
+        return Ok(asked);
+    }
+    let tx = lock::begin(db, doing)?;
+    if let Some(asked) = answer()? {
+        return Ok(asked);
+    }
+    let sql = "INSERT INTO litepost_wanted (destination, lane, nonce, holder, patience_ms) VALUES ($1, $2, $3, $4, $5)";
+    db.execute(doing, sql, &[&destination, &index, &claim.owner, &claim.holder_json, &claim.lease_ms])?;
+    tx.commit().map(|()| true)
+}
+
+pub(super) fn lapse(db: &Db, wish: &Wish) -> Result<bool, StoreError> {
+    let sql = "DELETE FROM litepost_wanted WHERE destination = $1 AND lane = $2 AND nonce = $3 RETURNING 1";
+    let (destination, lane) = (&*wish.destination, i64::from(wish.lane));
+    Ok(!lock::run(db, "clearing a handover request", Durability::Lazy, sql, &[&destination, &lane, &wish.nonce])?
+        .is_empty())
+}
+
+pub(super) fn renew_all(db: &Db, shown: &mut Shown, leases: &[&Lease]) -> Result<Vec<bool>, StoreError> {
+    let doing = "renewing a lease";
+    let sql = format!(
+        "UPDATE litepost_cursor c SET beat = beat + 1, renewed_at = $2 FROM json_to_recordset($1::json) AS l({LEASE_COLUMNS}) \
+         WHERE (c.destination, c.lane, c.token, c.owner) = (l.destination, l.lane, l.token, l.owner) \
+         AND beat BETWEEN beat_from AND beat_to AND {IS_ORIGINAL} RETURNING n, beat"
+    );
+    let named: Json = leases.iter().enumerate().map(|(n, lease)| identify(n, lease, shown)).collect();
+    failpoint::pass(Point::RenewBeforeCommit, doing)?;
+    let rows =
+        lock::run(db, doing, Durability::Lazy, &sql, &[&named.to_string(), &clock::wall().0]).inspect_err(|_| {
+            let mut renewed = Shown::default();
+            for lease in leases {
+                renewed.set(lease, shown.of(lease).1.saturating_add(1));
+            }
+            shown.doubt(renewed);
+        })?;
+    let mut kept = vec![false; leases.len()];
+    for row in rows {
+        let n = index_of(&row)?;
+        shown.set(leases[n], row.column(1)?);
+        kept[n] = true;
+    }
+    failpoint::hit(Point::RenewAfterCommit);
+    Ok(kept)
+}
+
+/// Durable, so that everything the holder has settled is.
+pub(super) fn release(db: &Db, lease: &Lease) -> Result<bool, StoreError> {
+    let doing = "releasing a lease";
+    let sql = "UPDATE litepost_cursor SET owner = NULL, holder = NULL, beat = beat + 1, renewed_at = $5 \
+        WHERE destination = $1 AND lane = $2 AND token = $3 AND owner = $4 RETURNING 1";
+    let (destination, lane, owner, now) = (&*lease.destination, i64::from(lease.lane), &*lease.owner, clock::wall().0);
+    failpoint::pass(Point::ReleaseBeforeCommit, doing)?;
+    let rows = lock::run(db, doing, Durability::Synced, sql, &[&destination, &lane, &lease.token, &owner, &now])?;
+    failpoint::hit(Point::ReleaseAfterCommit);
+    Ok(!rows.is_empty())
+}
+
+pub(super) fn set_health(
+    db: &Db,
+    lease: &Lease,
+    state: &str,
+    error: Option<&str>,
+    now: Millis,
+) -> Result<bool, StoreError> {
+    let doing = "writing the state of a destination";
+    let sql = "UPDATE litepost_cursor SET state_since = CASE WHEN state = $5 THEN coalesce(state_since, $7) ELSE $7 END, \
+        state = $5, state_error = $6 WHERE destination = $1 AND lane = $2 AND token = $3 AND owner = $4 RETURNING 1";
+    let (destination, lane, owner) = (&*lease.destination, i64::from(lease.lane), &*lease.owner);
+    let error = error.map(|error| clean(error).into_owned());
+    let rows = lock::run(
+        db,
+        doing,
+        Durability::Lazy,
+        sql,
+        &[&destination, &lane, &lease.token, &owner, &state, &error, &now.0],
+    )?;
+    Ok(!rows.is_empty())
+}

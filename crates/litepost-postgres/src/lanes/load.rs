@@ -1,0 +1,169 @@
+//! Reads the saved state of a lane. The caller's transaction makes the reads consistent.
+
+use std::collections::BTreeMap;
+
+use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, Decisions, LaneState};
+use litepost_core::{Lane, Line, LineKind, Millis, Ordering, Seq, SeqRanges, Split, TopicFilter};
+use litepost_store::StoreError;
+use litepost_store::lanes::{Beat, CursorRow, FormerSplit};
+use litepost_store::routing::RouteState as _;
+use tokio_postgres::Row;
+
+use super::small;
+use crate::db::{Columns as _, Db};
+
+const DOING: &str = "loading a lane";
+
+/// The position up to which no lane of destination `$1` has anything left to do.
+macro_rules! settled_by_all {
+    () => {
+        "least((SELECT min(acked) FROM litepost_cursor WHERE destination = $1), \
+           (SELECT min(first_seq) - 1 FROM litepost_blocked WHERE destination = $1))"
+    };
+}
+
+/// See [`litepost_store::LaneWrite::load`].
+pub(crate) fn load(db: &Db, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
+    let sql = concat!(
+        "SELECT lanes, start_after, acked, acked_above, delivered, dead, expired, skipped, unrouted, owner, holder, token, beat, \
+         lease_ms, state, state_error, state_since, updated_at, reached, generation, ",
+        settled_by_all!(),
+        " FROM litepost_cursor WHERE destination = $1 AND lane = $2"
+    );
+    let Some(row) = db.first(DOING, sql, &[&destination, &i64::from(lane)])? else {
+        return Err(StoreError::UnknownLane { destination: destination.into(), lane });
+    };
+    let unreadable = StoreError::BadState { table: "litepost_cursor", column: "acked_above" };
+    let state = LaneState {
+        acked: Seq(row.column(2)?),
+        acked_above: SeqRanges::parse(row.column(3)?).ok_or(unreadable)?,
+        blocked: blocked(db, destination, lane)?,
+        decisions: decisions(db, destination)?,
+        ..LaneState::default()
+    };
+    Ok((state, cursor(&row, lane, former(db, destination)?)?))
+}
+
+fn cursor(row: &Row, lane: u32, former: Vec<FormerSplit>) -> Result<CursorRow, StoreError> {
+    let (holder, token, beat, lease_ms) = (row.column(10)?, row.column(11)?, row.column(12)?, row.column(13)?);
+    Ok(CursorRow {
+        lane: Lane { index: lane, count: small(row, 0, "litepost_cursor", "lanes")? },
+        generation: row.column(19)?,
+        former: former.into(),
+        settled_by_all: Seq(row.column(20)?),
+        start_after: Seq(row.column(1)?),
+        counters: Counters {
+            delivered: row.column(4)?,
+            dead: row.column(5)?,
+            expired: row.column(6)?,
+            skipped: row.column(7)?,
+            unrouted: row.column(8)?,
+        },
+        reached: Seq(row.column(18)?),
+        held_by: row.column::<Option<String>>(9)?.map(|owner| Beat { token, beat, lease_ms, owner, holder }),
+        state: row.column(14)?,
+        state_error: row.column(15)?,
+        state_since: row.column::<Option<i64>>(16)?.map(Millis),
+        updated_at: Millis(row.column(17)?),
+    })
+}
+
+fn blocked(db: &Db, destination: &str, lane: u32) -> Result<BTreeMap<Line, BlockedLine>, StoreError> {
+    let bad = |column| StoreError::BadState { table: "litepost_blocked", column };
+    let sql = "SELECT line_kind, line, first_seq, waiting, state, attempts, error_code, error, blocked_at, next_attempt \
+        FROM litepost_blocked WHERE destination = $1 AND lane = $2";
+    let mut lines = BTreeMap::new();
+    for row in db.query(DOING, sql, &[&destination, &i64::from(lane)])? {
+        let kind = LineKind::parse(row.column(0)?).ok_or_else(|| bad("line_kind"))?;
+        let waits = BlockedLine {
+            first: Seq(row.column(2)?),
+            waiting: row.column(3)?,
+            state: BlockedState::parse(row.column(4)?).ok_or_else(|| bad("state"))?,
+            attempts: small(&row, 5, "litepost_blocked", "attempts")?,
+            error_code: row.column(6)?,
+            error: row.column(7)?,
+            blocked_at: Millis(row.column(8)?),
+            next_attempt: Millis(row.column(9)?),
+        };
+        lines.insert(Line { kind, name: row.column::<&str>(1)?.into() }, waits);
+    }
+    Ok(lines)
+}
+
+/// What operators have decided. Of the dead letters, only those count that may be read again.
+pub(crate) fn decisions(db: &Db, destination: &str) -> Result<Decisions, StoreError> {
+    let sql = concat!(
+        "SELECT 'skip', seq, 0::bigint, '' FROM litepost_skip WHERE destination = $1 \
+         UNION ALL SELECT 'dead', seq, coalesce(replayed_as, 0), '' FROM litepost_dead \
+           WHERE destination = $1 AND coalesce(replayed_as, 0) <> seq AND seq > ",
+        settled_by_all!(),
+        " UNION ALL SELECT 'dead', seq, 0, '' FROM litepost_settled WHERE destination = $1 \
+         UNION ALL SELECT kind, 0, 0, name FROM litepost_pause WHERE destination = $1 \
+         UNION ALL SELECT 'hole', first_seq, last_seq, '' FROM litepost_hole"
+    );
+    let mut decisions = Decisions::default();
+    for row in db.query("loading operator decisions", sql, &[&destination])? {
+        let (seq, other, name) = (Seq(row.column(1)?), Seq(row.column(2)?), row.column::<&str>(3)?);
+        match row.column::<&str>(0)? {
+            // A replay stands for the event, and its dead letter was purged.
+            "skip" if seq.0 < 0 => decisions.replayed.extend([Seq(-seq.0)]),
+            "skip" => decisions.skips.extend([seq]),
+            "dead" => {
+                decisions.buried.insert(seq);
+                decisions.replayed.extend((other > seq).then_some(seq));
+            }
+            "topic" => _ = decisions.paused_topics.insert(name.into()),
+            "key" => _ = decisions.paused_keys.insert(name.into()),
+            "hole" => _ = decisions.holes.insert_range(seq, other),
+            _ => {}
+        }
+    }
+    Ok(decisions)
+}
+
+/// The events that are settled although a blocked line may start before them, in order.
+pub(crate) fn settled(db: &Db, destination: &str) -> Result<Vec<Seq>, StoreError> {
+    let sql = "SELECT seq FROM litepost_settled WHERE destination = $1 ORDER BY seq";
+    db.query(DOING, sql, &[&destination])?.iter().map(|row| row.column(0).map(Seq)).collect()
+}
+
+/// The earlier lane assignments, oldest first.
+pub(crate) fn former(db: &Db, destination: &str) -> Result<Vec<FormerSplit>, StoreError> {
+    let sql = "SELECT generation, counts <> 0, lanes, ordering, priority, reached FROM litepost_split WHERE destination = $1 \
+        ORDER BY generation";
+    let read = |row: &Row| {
+        let lanes = row.column::<&str>(5)?.split(',').filter(|lane| !lane.is_empty());
+        let reached: Result<Vec<Seq>, _> = lanes.map(|lane| lane.parse().map(Seq)).collect();
+        Ok(FormerSplit {
+            generation: row.column(0)?,
+            split: split_of(row, 2, "litepost_split")?,
+            counts: row.column(1)?,
+            reached: reached.map_err(|_| StoreError::BadState { table: "litepost_split", column: "reached" })?,
+        })
+    };
+    db.query(DOING, sql, &[&destination])?.iter().map(read).collect()
+}
+
+/// The destination's lane assignment.
+pub(crate) fn split(db: &Db, destination: &str) -> Result<Split, StoreError> {
+    let sql = "SELECT lanes, ordering, priority FROM litepost_cursor WHERE destination = $1 LIMIT 1";
+    match db.first("reading the lane assignment", sql, &[&destination])? {
+        Some(row) => split_of(&row, 0, "litepost_cursor"),
+        None => Err(StoreError::UnknownDestination { destination: destination.into() }),
+    }
+}
+
+/// Reads the columns `lanes, ordering, priority` of `table`, the first of which is at `at`.
+pub(super) fn split_of(row: &Row, at: usize, table: &'static str) -> Result<Split, StoreError> {
+    let bad = |column| StoreError::BadState { table, column };
+    Ok(Split {
+        lanes: small(row, at, table, "lanes")?,
+        ordering: Ordering::parse(row.column(at + 1)?).ok_or_else(|| bad("ordering"))?,
+        priority: TopicFilter::from_text(row.column(at + 2)?).ok_or_else(|| bad("priority"))?,
+    })
+}
+
+/// The destination's name before any rename.
+pub(crate) fn state_name(db: &Db, destination: &str) -> Result<String, StoreError> {
+    Ok(db.setting(&format!("state_name:{destination}"))?.unwrap_or_else(|| destination.to_owned()))
+}

@@ -1,0 +1,88 @@
+//! Registers destinations.
+
+use litepost_core::{Millis, Split};
+use litepost_store::failpoint::{self, Point};
+use litepost_store::lanes::Start;
+use litepost_store::lease::must_be;
+use litepost_store::routing::RouteState as _;
+use litepost_store::{StoreError, clock};
+
+use super::clean;
+use super::load::split_of;
+use crate::db::{Columns as _, Db};
+use crate::lock::{self, Durability};
+
+const DOING: &str = "registering a destination";
+
+/// Tokens start above those that ledgers remember, and the first new lane counts the purged dead letters.
+const INSERT: &str = "INSERT INTO litepost_cursor (destination, lane, lanes, start_after, acked, updated_at, ordering, priority, \
+      token, purged, ledger, generation) \
+    SELECT $1, n, $2, $3, $3, $4, $5, $6, \
+      coalesce((SELECT value::bigint FROM litepost_meta WHERE name = 'first_token'), 0), \
+      (SELECT coalesce(sum(purged), 0) FROM litepost_tally WHERE destination = $1 AND n = 0 AND known.lanes = 0), \
+      coalesce(known.ledger, 0), \
+      coalesce(known.generation, (SELECT max(generation) + 1 FROM litepost_split WHERE destination = $1), 0) \
+    FROM generate_series(0, $2 - 1) n, (SELECT count(*) AS lanes, max(ledger) AS ledger, max(generation) AS generation \
+      FROM litepost_cursor WHERE destination = $1) known \
+    ON CONFLICT DO NOTHING";
+
+pub(super) fn register(db: &Db, destination: &str, split: &Split, start: Start) -> Result<(), StoreError> {
+    if starts(db, destination, split)?.len() == split.lanes as usize {
+        return Ok(());
+    }
+    // Committed events that are still in the intake belong before a start that is now.
+    if start != Start::Earliest {
+        crate::sequencer::sequence_all(db)?;
+    }
+    // Times have no index. The log is read without the lock, and under it only what has come since.
+    let passed = if let Start::At(time) = start { before_time(db, time, 0)? } else { 0 };
+    let tx = lock::begin(db, DOING)?;
+    // Counters without a cursor mean that the cursor was lost. Starting later would skip its pending events.
+    let counted = db.first(DOING, "SELECT FROM litepost_tally WHERE destination = $1 LIMIT 1", &[&destination])?;
+    let start = if counted.is_some() { Start::Earliest } else { start };
+    let begin = match (starts(db, destination, split)?.into_iter().min(), start) {
+        (Some(first), _) => first,
+        (None, Start::Earliest) => {
+            let sql = "SELECT coalesce((SELECT min(seq) - 1 FROM litepost_log), pruned) FROM litepost_head";
+            db.value(DOING, sql, &[])?.unwrap_or(0)
+        }
+        (None, Start::Now) => db.newest_position()?.0,
+        (None, Start::At(time)) => before_time(db, time, passed)?,
+    };
+    let (lanes, ordering, priority) = (i64::from(split.lanes), split.ordering.as_str(), split.priority.to_text());
+    db.execute(DOING, INSERT, &[&destination, &lanes, &begin, &clock::wall().0, &ordering, &priority])?;
+    failpoint::pass(Point::RegisterBeforeCommit, DOING)?;
+    tx.commit()?;
+    failpoint::hit(Point::RegisterAfterCommit);
+    Ok(())
+}
+
+/// Where each existing lane began. Fails if the lanes are assigned in another way.
+fn starts(db: &Db, destination: &str, asked: &Split) -> Result<Vec<i64>, StoreError> {
+    let sql = "SELECT start_after, lanes, ordering, priority FROM litepost_cursor WHERE destination = $1";
+    let rows = db.query(DOING, sql, &[&destination])?;
+    rows.iter()
+        .map(|row| must_be(destination, &split_of(row, 1, "litepost_cursor")?, asked).and(row.column(0)))
+        .collect()
+}
+
+/// The position before the first event after `passed` that was written at `time` or later; the newest if there is none.
+fn before_time(db: &Db, time: Millis, passed: i64) -> Result<i64, StoreError> {
+    let sql = "SELECT coalesce((SELECT min(seq) - 1 FROM litepost_log WHERE seq > $2 AND created_at >= $1), h.seq) \
+        FROM litepost_head h";
+    Ok(db.value(DOING, sql, &[&time.0, &passed])?.unwrap_or(0))
+}
+
+pub(super) fn note_ledger(db: &Db, destination: &str, ledger: bool) -> Result<(), StoreError> {
+    let sql = "WITH changed AS (UPDATE litepost_cursor SET ledger = $2, reached = 0 WHERE destination = $1 \
+          AND EXISTS (SELECT FROM litepost_cursor WHERE destination = $1 AND ledger <> $2) RETURNING 1) \
+        UPDATE litepost_split SET reached = '' WHERE destination = $1 AND reached <> '' AND EXISTS (SELECT FROM changed)";
+    lock::run(db, DOING, Durability::Synced, sql, &[&destination, &i64::from(ledger)]).map(drop)
+}
+
+pub(super) fn note_stalled(db: &Db, destination: &str, why: &str) -> Result<(), StoreError> {
+    let sql = "UPDATE litepost_cursor SET state_since = CASE WHEN state = 'stalled' THEN state_since ELSE $3 END, \
+        state = 'stalled', state_error = $2 WHERE destination = $1 AND owner IS NULL";
+    let (doing, why) = ("writing the state of a destination", clean(why));
+    lock::run(db, doing, Durability::Lazy, sql, &[&destination, &&*why, &clock::wall().0]).map(drop)
+}

@@ -1,0 +1,53 @@
+//! The state lock, which makes the transactions that write delivery state exclusive.
+//!
+//! It is an advisory lock of the transaction, named after the outbox's cursor table. Producers and the sequencer never take it.
+//! Invariant: it is taken before the head row, and in a statement of its own, so that later statements see what its last
+//! holder committed.
+
+use litepost_store::StoreError;
+use tokio_postgres::Row;
+
+use crate::db::{Db, Params, Tx};
+
+const LOCK: &str = "SET LOCAL lock_timeout = '20s'; SET LOCAL jit = off; \
+    SELECT pg_advisory_xact_lock(1819308917, 'litepost_cursor'::regclass::oid::int)";
+
+/// When a commit returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Durability {
+    /// Once it is on the disk, and on standbys if the server is configured so.
+    Synced,
+    /// At once. A server crash may undo it, together with everything after it.
+    Lazy,
+}
+
+fn setup(durability: Durability) -> String {
+    let commit = match durability {
+        Durability::Synced => {
+            "SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'"
+        }
+        Durability::Lazy => "SET LOCAL synchronous_commit = off",
+    };
+    format!("{commit}; {LOCK}")
+}
+
+/// Takes the lock in the open transaction, and makes its commit durable.
+pub(crate) fn state(tx: &Db) -> Result<(), StoreError> {
+    tx.batch("locking the delivery state", &setup(Durability::Synced))
+}
+
+/// Begins a durable transaction that has the lock.
+pub(crate) fn begin<'a>(db: &'a Db, doing: &'static str) -> Result<Tx<'a>, StoreError> {
+    db.write_with(doing, &setup(Durability::Synced))
+}
+
+/// Runs one statement under the lock, see [`Db::atomically`].
+pub(crate) fn run(
+    db: &Db,
+    doing: &'static str,
+    durability: Durability,
+    sql: &str,
+    params: Params<'_>,
+) -> Result<Vec<Row>, StoreError> {
+    db.atomically(doing, &setup(durability), sql, params)
+}
