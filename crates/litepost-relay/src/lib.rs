@@ -6,6 +6,8 @@ mod platform;
 pub mod relay;
 pub mod remote;
 pub mod rename;
+#[doc(hidden)]
+pub mod stores;
 mod supervised;
 mod wiring;
 

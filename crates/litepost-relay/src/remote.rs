@@ -4,24 +4,25 @@
 //! fails. For that the order of looking matters: the ledger first, the file after it, since the file is written first (a
 //! lease, an event) and the ledger follows. What a destination has confirmed is written the other way round, and read so.
 
-use litepost::log::LogReader;
 use litepost::operate::{Lost, LostLane};
 use litepost::{LedgerProblem, Problem, StoreError};
 use litepost_core::Seq;
+use litepost_store::ledger::LaneHistory;
+use litepost_store::snapshot::Identity;
+use litepost_store::{Snapshot, operations};
 
 use crate::config::{Destination, OutboxFile};
 use crate::sink::{LedgerOf, LedgerRow};
+use crate::stores;
 use litepost_sinks::recognise;
 
 /// What does not fit together between `outbox` and the ledgers of its destinations.
 pub async fn compare(outbox: &OutboxFile) -> Result<Vec<Problem>, StoreError> {
     let mut problems = Vec::new();
-    let (origin, epoch) = {
-        let log = LogReader::look(&outbox.path)?;
-        (log.origin()?, log.epoch()?)
-    };
+    let mut reader = stores::open(&outbox.path).reader()?;
+    let Identity { origin, epoch } = reader.snapshot()?.identity()?;
     for (destination, _) in &outbox.routes {
-        let confirmed = LogReader::look(&outbox.path)?.confirmed(&destination.name)?;
+        let confirmed = LaneHistory::read(&*reader.snapshot()?, &destination.name)?.confirmed();
         let who = LedgerOf { origin: origin.clone(), epoch, destination: destination.name.to_string() };
         let rows = match destination.factory.ledger(&who).await {
             Ok(Some(rows)) => rows,
@@ -36,9 +37,9 @@ pub async fn compare(outbox: &OutboxFile) -> Result<Vec<Problem>, StoreError> {
             let remembered = remembered.unwrap_or_default();
             problems.push(problem(&who, lane, LedgerProblem::TargetBehind { confirmed, remembered }));
         }
-        let mut log = LogReader::look(&outbox.path)?;
+        let snapshot = reader.snapshot()?;
         for row in rows {
-            lane(&mut log, &who, &row, &mut problems)?;
+            lane(&*snapshot, &who, &row, &mut problems)?;
         }
     }
     Ok(problems)
@@ -59,10 +60,10 @@ pub enum Loss {
 
 /// Asks a destination of `outbox` what it has lost.
 pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Loss, StoreError> {
-    let log = LogReader::look(&outbox.path)?;
-    let who = LedgerOf { origin: log.origin()?, epoch: log.epoch()?, destination: destination.name.to_string() };
-    let (confirmed, splits) = (log.confirmed(&destination.name)?, log.splits_that_count(&destination.name)?);
-    drop(log);
+    let read = |snapshot: &dyn Snapshot| Ok((snapshot.identity()?, LaneHistory::read(snapshot, &destination.name)?));
+    let (Identity { origin, epoch }, history) = stores::open(&outbox.path).read(read)?;
+    let who = LedgerOf { origin, epoch, destination: destination.name.to_string() };
+    let (confirmed, splits) = (history.confirmed(), history.splits_that_count());
     let rows = match destination.factory.ledger(&who).await {
         Ok(Some(rows)) => rows,
         Ok(None) => return Ok(Loss::NoLedger),
@@ -90,8 +91,8 @@ fn behind(confirmed: &[(u32, i64, Seq)], rows: &[LedgerRow]) -> impl Iterator<It
     })
 }
 
-fn lane(log: &mut LogReader, who: &LedgerOf, row: &LedgerRow, problems: &mut Vec<Problem>) -> Result<(), StoreError> {
-    let newest = log.head()?;
+fn lane(log: &dyn Snapshot, who: &LedgerOf, row: &LedgerRow, problems: &mut Vec<Problem>) -> Result<(), StoreError> {
+    let (newest, history) = (operations::head(log)?, LaneHistory::read(log, &who.destination)?);
     let applied = row.events.iter().map(|(seq, _)| *seq).max().unwrap_or(0).max(row.seq);
     if applied > newest.0 {
         problems.push(problem(who, row.lane, LedgerProblem::LogBehind { applied: Seq(applied), newest }));
@@ -99,16 +100,15 @@ fn lane(log: &mut LogReader, who: &LedgerOf, row: &LedgerRow, problems: &mut Vec
     let known = row.events.iter().map(|(seq, hash)| (*seq, hash.as_str()));
     for (seq, hash) in known.chain([(row.seq, row.hash.as_str())]).filter(|(_, hash)| !hash.is_empty()) {
         // What has been pruned cannot be compared.
-        let there = log.fetch(&[Seq(seq)])?;
-        if there.first().is_some_and(|event| recognise::hash(event) != hash) {
+        if log.event(Seq(seq))?.is_some_and(|event| recognise::hash(&event) != hash) {
             problems.push(problem(who, row.lane, LedgerProblem::AnotherEvent { seq: Seq(seq) }));
         }
     }
-    if log.forgotten_splits(&who.destination)?.contains(&row.generation) {
+    if history.forgotten_splits().contains(&row.generation) {
         return Ok(());
     }
     // The lanes of earlier splits are held by those of the present one, whichever came last.
-    let lanes = log.tokens(&who.destination)?;
+    let lanes = history.tokens();
     let present = lanes.iter().any(|(_, _, generation)| *generation == row.generation);
     let those = lanes.iter().filter(|(lane, ..)| !present || *lane == row.lane);
     if let Some(here) = those.map(|(_, token, _)| *token).max().filter(|here| row.token > *here) {

@@ -34,12 +34,16 @@ pub fn long(files: &[PathBuf], watch: Duration) -> Vec<(PathBuf, Reader)> {
     let shms: Vec<(usize, FileId)> = files
         .iter()
         .enumerate()
+        .filter(|(_, path)| !litepost::location::is_postgres(path))
         .filter_map(|(at, path)| {
             let mut shm = path.as_os_str().to_owned();
             shm.push("-shm");
             Some((at, file_id(shm.as_ref()).ok()?))
         })
         .collect();
+    if shms.is_empty() {
+        return Vec::new();
+    }
     let (mut always, closed) = first_look(&shms);
     for _ in 1..LOOKS {
         if always.is_empty() {

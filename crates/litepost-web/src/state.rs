@@ -3,11 +3,12 @@
 //! Invariant: a look runs on a thread that may block, on a read-only connection of its own, and holds no snapshot
 //! longer than its answer takes.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use axum::http::StatusCode;
 use litepost_core::Millis;
+use litepost_relay::stores;
 use litepost_store::aside::{self, Summary};
 use litepost_store::lanes::Routing;
 use litepost_store::status::{self, FileStatus};
@@ -35,7 +36,7 @@ pub struct Source {
 impl Source {
     /// The only place in this crate that chooses a store.
     pub(crate) fn store(&self) -> Box<dyn Store> {
-        Box::new(litepost::SqliteStore::new(&self.path))
+        stores::open(&self.path)
     }
 }
 
@@ -123,11 +124,6 @@ pub(crate) async fn read<T: Send + 'static>(
 }
 
 fn looked(source: &Source, now: Millis) -> Looked {
-    let mut wal = source.path.as_os_str().to_owned();
-    wal.push("-wal");
-    let bytes = |path: &std::path::Path| std::fs::metadata(path).map_or(0, |metadata| metadata.len());
-    let folder = source.path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let free = litepost::platform::free_bytes(folder.unwrap_or_else(|| std::path::Path::new(".")));
     // A file that is not delivered from any more is nobody's trouble.
     let mut set_aside = None;
     let read = (!source.destinations.is_empty()).then(|| {
@@ -146,16 +142,30 @@ fn looked(source: &Source, now: Millis) -> Looked {
         Err(StoreError::Missing { .. }) => (None, None),
         Err(error) => (None, Some(error.to_string())),
     };
+    let (database_bytes, wal_bytes, free_bytes) = if stores::is_postgres(&source.path) {
+        (status.as_ref().map_or(0, |status| status.growth.file_bytes.unsigned_abs()), 0, None)
+    } else {
+        file_sizes(&source.path)
+    };
     Looked {
         database: source.path.display().to_string(),
         status,
         error,
         set_aside,
-        wal_bytes: bytes(std::path::Path::new(&wal)),
-        database_bytes: bytes(&source.path),
-        free_bytes: free,
+        wal_bytes,
+        database_bytes,
+        free_bytes,
         freshness_ms: Arc::clone(&source.freshness_ms),
     }
+}
+
+/// The bytes of a database file, of its -wal, and that are free beside them.
+fn file_sizes(path: &Path) -> (u64, u64, Option<u64>) {
+    let mut wal = path.as_os_str().to_owned();
+    wal.push("-wal");
+    let bytes = |path: &Path| std::fs::metadata(path).map_or(0, |metadata| metadata.len());
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+    (bytes(path), bytes(Path::new(&wal)), litepost::platform::free_bytes(folder.unwrap_or_else(|| Path::new("."))))
 }
 
 /// The wall clock.

@@ -177,7 +177,7 @@ pub(crate) fn shared_files(specs: &[AppSpec], folder: &Path, problems: &mut Vec<
     type Seen<'a> = HashMap<PathBuf, (&'a AppSpec, &'a Given<String>)>;
     let (mut files, mut folders, mut parents) = (Seen::new(), Seen::new(), Seen::new());
     for spec in specs {
-        for (given, is_folder) in [(&spec.keys.database, false), (&spec.keys.db_dir, true)] {
+        for (given, is_folder) in [(spec.database_file(), false), (spec.keys.db_dir.as_ref(), true)] {
             let Some(given) = given else { continue };
             let path = real(&folder.join(&given.value));
             let parent = path.parent().map(Path::to_path_buf).unwrap_or_default();
@@ -209,14 +209,14 @@ pub(crate) fn shared_files(specs: &[AppSpec], folder: &Path, problems: &mut Vec<
 }
 
 fn patterns<'a>(specs: &'a [AppSpec], folder: &'a Path) -> impl Iterator<Item = (&'a AppSpec, Pattern)> {
-    specs.iter().filter_map(|spec| Some((spec, Pattern::new(folder, Path::new(&spec.keys.database.as_ref()?.value))?)))
+    specs.iter().filter_map(|spec| Some((spec, Pattern::new(folder, Path::new(&spec.database_file()?.value))?)))
 }
 
 /// A pattern must not match another app's files.
 pub(crate) fn patterns_apart(specs: &[AppSpec], folder: &Path, problems: &mut Vec<Problem>) {
     for (spec, pattern) in patterns(specs, folder) {
         for other in specs.iter().filter(|other| other.path != spec.path) {
-            let (given, path) = match (&other.keys.database, &other.keys.db_dir) {
+            let (given, path) = match (other.database_file(), &other.keys.db_dir) {
                 (Some(given), _) => (given, PathBuf::from(&given.value)),
                 (None, Some(given)) => (given, Path::new(&given.value).join("*.db")),
                 (None, None) => continue,
@@ -239,10 +239,10 @@ pub(crate) fn patterns_apart(specs: &[AppSpec], folder: &Path, problems: &mut Ve
 
 /// A destination that is an outbox itself would be written over, or have its statements run beside the log.
 pub(crate) fn targets_apart(specs: &[AppSpec], folder: &Path, problems: &mut Vec<Problem>) {
-    let place = |given: &Option<Given<String>>| given.as_ref().map(|given| real(&folder.join(&given.value)));
-    let outboxes: Vec<PathBuf> = specs.iter().filter_map(|spec| place(&spec.keys.database)).collect();
+    let place = |given: Option<&Given<String>>| given.map(|given| real(&folder.join(&given.value)));
+    let outboxes: Vec<PathBuf> = specs.iter().filter_map(|spec| place(spec.database_file())).collect();
     let folders: Vec<(PathBuf, &AppSpec)> =
-        specs.iter().filter_map(|spec| Some((place(&spec.keys.db_dir)?, spec))).collect();
+        specs.iter().filter_map(|spec| Some((place(spec.keys.db_dir.as_ref())?, spec))).collect();
     for target in specs.iter().flat_map(|spec| &spec.targets) {
         if !target.kind.as_ref().is_some_and(|kind| ["sqlite", "file"].contains(&kind.value.as_str())) {
             continue;

@@ -190,8 +190,8 @@ keys! {
 keys! {
     /// The keys of `[app.NAME]` itself.
     pub struct AppKeys / AppOptions {
-        /// The application's SQLite database, which contains the outbox: a path, a `sqlite:///` or `file:` URL, or a
-        /// pattern such as `tenants/*.db`. Relative paths start at the configuration file's directory. Set either `database` or `db_dir`.
+        /// The application's database, which contains the outbox: a path, a `sqlite:///` or `file:` URL, a pattern such as
+        /// `tenants/*.db`, or a `postgres://` URL (see postgres.md). Relative paths start at the configuration file's directory. Set either `database` or `db_dir`.
         #[default = "none"]
         #[scope = Own]
         database: String,

@@ -28,11 +28,17 @@ fn hide_connections(table: &mut Table) {
     for (key, value) in table.iter_mut() {
         match value {
             _ if key == "connection" || key == "token" && value.is_str() => hide(value),
+            Value::String(text) if is_server(key, text) => HIDDEN.clone_into(text),
             Value::Table(inner) => hide_connections(inner),
             Value::Array(items) => items.iter_mut().filter_map(Value::as_table_mut).for_each(hide_connections),
             _ => {}
         }
     }
+}
+
+/// Whether `text` is a `database` that may contain a password.
+fn is_server(key: &str, text: &str) -> bool {
+    key == "database" && litepost::location::database_path(text).is_err()
 }
 
 fn hide(value: &mut Value) {
@@ -101,7 +107,8 @@ fn in_tree(table: &DeTable<'_>, path: &str, secret: bool, spans: &mut Vec<Span>)
     for (key, value) in table {
         let path = reader::join(path, key.get_ref());
         let below = secret || SECRET_TABLES.iter().any(|name| path.ends_with(&format!(".connection.{name}")));
-        in_value(value.get_ref(), value.span(), &path, below || is_secret(&path), spans);
+        let server = matches!(value.get_ref(), DeValue::String(text) if is_server(key.get_ref(), text));
+        in_value(value.get_ref(), value.span(), &path, below || server || is_secret(&path), spans);
     }
 }
 

@@ -19,6 +19,7 @@ pub mod keys;
 mod load;
 mod masked;
 mod policy;
+mod postgres;
 mod problem;
 mod reader;
 mod reference;

@@ -30,6 +30,8 @@ pub struct App {
     pub(crate) level: Level,
     /// Set if `database` has wildcards.
     pub(crate) pattern: Option<Pattern>,
+    /// Set if `database` is a PostgreSQL URL.
+    pub(crate) postgres: Option<crate::stores::PostgresUrl>,
     /// How long unrouted events are kept, in milliseconds; `None` for ever.
     pub(crate) retain_unrouted_ms: Option<i64>,
     pub(crate) limits: super::keys::LimitKeys,
@@ -38,7 +40,8 @@ pub struct App {
 /// Where an application keeps its events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outbox {
-    /// In its own database, or in each database that a pattern matches; see [`App::is_pattern`].
+    /// In its own database, or in each database that a pattern matches; see [`App::is_pattern`]. For PostgreSQL, the
+    /// "path" is the URL without its password.
     Database(PathBuf),
     /// In one file per table in this folder.
     Folder(PathBuf),
@@ -98,7 +101,9 @@ pub(crate) fn resolve(
     problems: &mut Vec<Problem>,
 ) -> Vec<App> {
     for spec in &mut specs {
-        for given in [&mut spec.keys.database, &mut spec.keys.db_dir].into_iter().flatten() {
+        super::postgres::take_url(spec, folder, problems);
+        let file = spec.keys.database.as_mut().filter(|_| spec.postgres.is_none());
+        for given in [file, spec.keys.db_dir.as_mut()].into_iter().flatten() {
             match database_path(&given.value) {
                 Ok(path) => given.value = path,
                 // Without a span: the quoted line could show a password.
@@ -119,6 +124,7 @@ pub(crate) fn resolve(
     let context = BuildContext { folder, masks, skip: skip_connections, environment };
     let placed = told_of_place(problems);
     let apps: Vec<App> = specs.iter().filter_map(|spec| app(spec, &placed, &context, problems)).collect();
+    super::postgres::check(&specs, problems);
     checks::shared_files(&specs, folder, problems);
     checks::patterns_apart(&specs, folder, problems);
     checks::targets_apart(&specs, folder, problems);
@@ -144,6 +150,7 @@ fn app(
 ) -> Option<App> {
     checks::app(spec, problems);
     let outbox = match (&spec.keys.database, &spec.keys.db_dir) {
+        (Some(database), None) if spec.postgres.is_some() => Some(Outbox::Database(PathBuf::from(&database.value))),
         (Some(database), None) => Some(Outbox::Database(context.folder.join(&database.value))),
         (None, Some(folder)) => Some(Outbox::Folder(context.folder.join(&folder.value))),
         (Some(database), Some(folder)) => {
@@ -180,10 +187,11 @@ fn app(
         .retain_unrouted
         .as_ref()
         .map_or(Some(litepost::aside::DEFAULT_RETAIN_UNROUTED_MS), |given| given.value.0);
-    let pattern = spec.keys.database.as_ref().and_then(|given| Pattern::new(context.folder, Path::new(&given.value)));
+    let pattern = spec.database_file().and_then(|given| Pattern::new(context.folder, Path::new(&given.value)));
     Some(App {
         name: spec.name.clone(),
         pattern,
+        postgres: spec.postgres.clone(),
         outbox: outbox?,
         destinations,
         level: spec.level.clone(),
@@ -255,7 +263,7 @@ fn inherit(near: &Level, far: &Level) -> (Delivery, RetryKeys) {
 pub struct OutboxFile {
     /// The app it belongs to.
     pub app: String,
-    /// The file.
+    /// The file, or the PostgreSQL URL without its password.
     pub path: PathBuf,
     /// The table whose file it is, in an app with `db_dir`.
     pub table: Option<String>,

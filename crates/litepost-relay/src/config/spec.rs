@@ -16,6 +16,8 @@ pub(crate) struct AppSpec {
     pub(crate) path: String,
     pub(crate) span: Option<Span>,
     pub(crate) keys: AppKeys,
+    /// Set if `database` is a PostgreSQL URL.
+    pub(crate) postgres: Option<crate::stores::PostgresUrl>,
     pub(crate) unrouted: UnroutedKeys,
     pub(crate) limits: LimitKeys,
     pub(crate) level: Level,

@@ -15,7 +15,7 @@ pub struct RelayConfig {
 /// One outbox file and where its events go.
 #[derive(Clone)]
 pub struct SourceConfig {
-    /// The database.
+    /// The database: a SQLite file, or the name that a [`crate::config::Config`] gave an outbox in PostgreSQL.
     pub path: PathBuf,
     /// Whether the file may be missing for the time being: nothing has been written yet.
     pub may_be_missing: bool,
@@ -40,6 +40,12 @@ impl SourceConfig {
         for destination in self.destinations.iter_mut().filter(|destination| destination.start == Start::Now) {
             destination.start = Start::Earliest;
         }
+    }
+
+    /// Whether it may be closed while it is idle. The files of a `db_dir` hold sqloutbox's lock and share their `writer_class`
+    /// process, and a server has no file whose metadata would show a commit.
+    pub(super) fn may_be_closed(&self) -> bool {
+        !self.may_be_missing && !crate::stores::is_postgres(&self.path)
     }
 
     /// The file's name among those of its pattern.

@@ -6,7 +6,10 @@
 mod bridge;
 mod commits;
 mod config;
+mod lanes;
 mod notifier;
+#[cfg(feature = "postgres")]
+mod postgres;
 mod reload;
 mod replaced;
 mod source;

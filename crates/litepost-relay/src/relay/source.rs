@@ -1,6 +1,8 @@
 //! One outbox file: opens it, delivers from it, and closes it when it is idle or replaced. One tokio task per file.
 
 mod closed;
+#[cfg(feature = "postgres")]
+mod server;
 mod session;
 mod turns;
 
@@ -58,14 +60,18 @@ impl Source {
         changed
     }
 
-    async fn deliver(&mut self, open: &OpenOutbox) -> Vec<LaneReport> {
-        let settings = Settings {
+    fn settings(&self) -> Settings {
+        Settings {
             owner: self.owner.clone(),
             pulse: self.pulse.clone(),
             stop: self.stop.clone(),
             until_idle: self.until_idle,
             max_pending: self.config.max_pending,
-        };
+        }
+    }
+
+    async fn deliver(&mut self, open: &OpenOutbox) -> Vec<LaneReport> {
+        let settings = self.settings();
         let registered = Dispatcher::register(open, &mut self.config.destinations, &mut self.orders, settings).await;
         let mut lanes = match registered {
             Ok(lanes) => lanes,

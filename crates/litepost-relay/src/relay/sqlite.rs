@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use litepost::lanes::LaneStore;
 use litepost::log::LogReader;
-use litepost::operate::{Operator, Who};
+
 use litepost::sqloutbox::Step;
 use litepost::{SqliteStore, StoreError};
 use litepost_core::{Seq, Split};
@@ -104,10 +104,7 @@ impl Outbox for SqliteOutbox {
         split: Split,
         given_up: Box<dyn Fn() -> bool + Send>,
     ) -> Result<Option<(u32, u32)>, StoreError> {
-        let who = Who { actor: "relay".into(), reason: Some("configuration change".into()) };
-        let operator = Operator::open(self.store.path(), who)?.outlast_leases(destination)?;
-        let changed = operator.until(given_up).change_lanes(destination, split)?;
-        Ok((changed.from != changed.to || changed.reordered).then_some((changed.from, changed.to)))
+        super::lanes::change(&self.store, destination, split, given_up)
     }
 }
 

@@ -30,18 +30,27 @@ impl UnroutedRetention {
         *self.1.lock().unwrap_or_else(PoisonError::into_inner) = limits;
     }
 
-    /// Stores the value for `path` in that file.
+    /// The values for the outbox `name`.
+    pub(super) fn of(&self, name: &Path) -> Stored {
+        let limits = self.1.lock().unwrap_or_else(PoisonError::into_inner);
+        Stored {
+            keep_ms: self.0.lock().unwrap_or_else(PoisonError::into_inner).get(name).copied(),
+            limits: limits.iter().filter(|limit| limit.0 == name).map(|(_, limit, bytes)| (*limit, *bytes)).collect(),
+        }
+    }
+
+    /// Stores the values for `path` in that file.
     pub(super) fn apply(&self, path: &Path, store: &mut LaneStore) -> Result<(), StoreError> {
-        let limits: ByteLimits = self
-            .1
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .iter()
-            .filter(|limit| limit.0 == path)
-            .cloned()
-            .collect();
-        limits.into_iter().try_for_each(|(_, limit, bytes)| store.set_byte_limit(limit, bytes))?;
-        let keep_ms = self.0.lock().unwrap_or_else(PoisonError::into_inner).get(path).copied();
+        let Stored { keep_ms, limits } = self.of(path);
+        limits.into_iter().try_for_each(|(limit, bytes)| store.set_byte_limit(limit, bytes))?;
         keep_ms.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(keep_ms))
     }
+}
+
+/// The settings that a relay stores in an outbox. What is absent is left as it is.
+#[derive(Default, PartialEq, Eq)]
+pub(super) struct Stored {
+    #[allow(clippy::option_option, reason = "absent, unlimited or a time")]
+    pub(super) keep_ms: Option<Option<i64>>,
+    pub(super) limits: Vec<(ByteLimit, Option<i64>)>,
 }

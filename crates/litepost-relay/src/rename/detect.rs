@@ -7,14 +7,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use litepost::StoreError;
-use litepost::connection::{self, Access};
-use litepost::log::LogReader;
-use litepost::operate::{Delivered, delivered_with_ledger, unfinished_renames};
 use litepost_core::{HeaderFilter, Seq, TopicFilter, Unavailable, UnavailableKind};
+use litepost_store::Snapshot;
+use litepost_store::ledger::LaneHistory;
+use litepost_store::operations::{Delivered, delivered_with_ledger};
+use litepost_store::snapshot::Identity;
 
 use crate::config::{Config, Destination, OutboxFile};
 use crate::inspect::Finding;
 use crate::sink::{LedgerOf, LedgerRow, SinkFactory};
+use crate::stores;
 
 /// The detection for one destination of one outbox file.
 #[derive(Clone)]
@@ -125,7 +127,10 @@ impl Detector {
             let last = rows.iter().filter(|row| !row.hash.is_empty()).map(|row| row.seq);
             let single = rows.iter().flat_map(|row| row.events.iter().map(|(seq, _)| *seq));
             let applied: Vec<Seq> = last.chain(single).map(Seq).collect();
-            let events = self.in_file(move |this| LogReader::look(&this.path)?.fetch(&applied)).await?;
+            let read = move |_: &Self, snapshot: &dyn Snapshot| {
+                applied.iter().filter_map(|seq| snapshot.envelope(*seq).transpose()).collect::<Result<Vec<_>, _>>()
+            };
+            let events = self.in_file(read).await?;
             let wanted = |headers: Option<&str>| self.headers.as_ref().is_none_or(|filter| filter.matches(headers));
             if events.iter().any(|event| self.topics.matches(&event.topic) && wanted(event.headers.as_deref())) {
                 return Ok(true);
@@ -139,27 +144,22 @@ impl Detector {
         Ok(self.factory.ledger(&who).await?.unwrap_or_default())
     }
 
-    fn known(&self) -> Result<Known, StoreError> {
-        let file = connection::open(&self.path, Access::ReadOnly)?;
-        let mut candidates = delivered_with_ledger(&file)?;
+    fn known(&self, snapshot: &dyn Snapshot) -> Result<Known, StoreError> {
+        let mut candidates = delivered_with_ledger(snapshot)?;
         candidates.retain(|old| !self.configured.iter().any(|name| **name == old.destination));
-        // Read second: a rename that has removed its candidate is listed here, or is finished.
-        let unfinished = unfinished_renames(&file)?;
-        if candidates.is_empty() {
-            return Ok(Known { origin: String::new(), epoch: 0, splits: Vec::new(), unfinished, candidates });
-        }
-        let log = LogReader::look(&self.path)?;
-        let splits = log.splits_that_count(&self.name)?;
-        Ok(Known { origin: log.origin()?, epoch: log.epoch()?, splits, unfinished, candidates })
+        let Identity { origin, epoch } = snapshot.identity()?;
+        let splits = LaneHistory::read(snapshot, &self.name)?.splits_that_count();
+        Ok(Known { origin, epoch, splits, unfinished: snapshot.unfinished_renames()?, candidates })
     }
 
     /// Reads the outbox file on a thread that may block.
     async fn in_file<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
+        read: impl FnOnce(&Self, &dyn Snapshot) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, Unavailable> {
         let this = self.clone();
-        let read = tokio::task::spawn_blocking(move || read(&this).map_err(|error| error.to_string())).await;
+        let read = move || stores::open(&this.path).read(|snapshot| read(&this, snapshot));
+        let read = tokio::task::spawn_blocking(move || read().map_err(|error| error.to_string())).await;
         let failed = |why| Unavailable::new(UnavailableKind::Server, format!("the outbox cannot be read: {why}"));
         read.unwrap_or_else(|error| Err(error.to_string())).map_err(failed)
     }

@@ -7,15 +7,19 @@
 mod detect;
 
 use litepost::StoreError;
-use litepost::log::LogReader;
+
 use litepost_core::{Seq, Unavailable};
+use litepost_store::Snapshot;
+use litepost_store::ledger::LaneHistory;
 use litepost_store::operations::Operator;
+use litepost_store::snapshot::Identity;
 
 pub(crate) use detect::Detector;
 pub use detect::findings;
 
 use crate::config::{Destination, OutboxFile};
 use crate::sink::LedgerOf;
+use crate::stores;
 
 /// Why a rename was not finished.
 #[derive(Debug, thiserror::Error)]
@@ -38,9 +42,8 @@ impl From<Unavailable> for RenameError {
 /// The last event that the ledger in the database of `successor` shows `old` to have applied; `None` if that database has no
 /// ledger of `old`.
 pub async fn last_applied(outbox: &OutboxFile, old: &str, successor: &Destination) -> Result<Option<Seq>, RenameError> {
-    let log = LogReader::look(&outbox.path)?;
-    let (origin, newest, mut last) = (log.origin()?, log.epoch()?, None);
-    drop(log);
+    let Identity { origin, epoch: newest } = stores::open(&outbox.path).read(|snapshot| snapshot.identity())?;
+    let mut last = None;
     for epoch in 1..=newest {
         let who = LedgerOf { origin: origin.clone(), epoch, destination: old.to_owned() };
         for row in successor.factory.ledger(&who).await?.unwrap_or_default() {
@@ -59,11 +62,12 @@ pub async fn rename(
     to: &Destination,
     dry_run: bool,
 ) -> Result<(), RenameError> {
-    let log = LogReader::look(&outbox.path)?;
-    let old = LedgerOf { origin: log.origin()?, epoch: log.epoch()?, destination: from.to_owned() };
+    let read = |snapshot: &dyn Snapshot| Ok((snapshot.identity()?, LaneHistory::read(snapshot, &to.name)?));
+    let (Identity { origin, epoch }, history) = stores::open(&outbox.path).read(read)?;
+    let old = LedgerOf { origin, epoch, destination: from.to_owned() };
     let new = LedgerOf { destination: to.name.to_string(), ..old.clone() };
-    let splits = log.splits_that_count(&to.name)?;
-    drop(log);
+    let splits = history.splits_that_count();
+
     let begun =
         operator.admin().snapshot()?.unfinished_renames()?.contains(&(from.to_owned(), new.destination.clone()));
     if !begun {

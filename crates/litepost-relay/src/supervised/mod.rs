@@ -12,15 +12,16 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use litepost::StoreError;
-use litepost::connection::{self, Access};
-use litepost::lanes::{Dependent, may_wait_for_earlier};
+
 use litepost::locate::Routing;
 use litepost_core::{Applied, Line, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind};
+use litepost_store::earlier;
 
 use self::moved::Moved;
 use crate::inspect::Finding;
 use crate::rename::Detector;
 use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
+use crate::stores;
 
 /// A SQL destination's factory, for one outbox file.
 pub(crate) struct Supervised {
@@ -135,12 +136,8 @@ impl Sink for SupervisedSink {
 
 /// For each event, whether it may depend on an earlier one that is not delivered yet.
 fn dependents(outbox: &Path, context: &SinkContext, events: &[(Seq, Line)]) -> Result<Vec<bool>, StoreError> {
-    let file = connection::open(outbox, Access::ReadOnly)?;
     let (destination, lane) = (&*context.destination, context.lane.index);
-    let waits = |(seq, line): &(Seq, Line)| {
-        may_wait_for_earlier(&file, &Dependent { destination, lane, seq: *seq, line }, violates_foreign_key)
-    };
-    events.iter().map(waits).collect()
+    stores::open(outbox).read(|snapshot| earlier::may_wait(snapshot, destination, lane, events, violates_foreign_key))
 }
 
 /// By PostgreSQL's SQLSTATE, MySQL's error number, or SQLite's message: sqld has no extended result codes.

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::StoreError;
-use litepost::aside::{Predecessor, predecessors};
-use litepost::connection::{self, Access};
 use litepost::locate::Routing;
-use litepost::log::LogReader;
 use litepost_core::{Event, Seq, Unavailable, UnavailableKind};
+use litepost_store::ledger::LaneHistory;
+use litepost_store::routing::{Predecessor, predecessors};
 
 use crate::sink::{Batch, LedgerOf, LedgerRow, SinkContext, SinkFactory};
+use crate::stores;
 
 /// Both destinations start at the same time, so the other one's new filter is expected in a moment.
 const POLL_EVERY: Duration = Duration::from_millis(50);
@@ -104,9 +104,11 @@ impl Moved {
         let (path, others, name) =
             (self.outbox.clone(), Arc::clone(&self.others), Arc::clone(&self.context.destination));
         let read = move || -> Result<Vec<Other>, StoreError> {
-            let found = predecessors(&connection::open(&path, Access::ReadOnly)?, &name, &others)?;
+            let store = stores::open(&path);
+            let found = predecessors(&*store.route_state()?, &name, &others)?;
             let other = |predecessor: Predecessor| {
-                let confirmed = LogReader::look(&path)?.confirmed(predecessor.destination())?;
+                let confirmed =
+                    store.read(|snapshot| LaneHistory::read(snapshot, predecessor.destination()))?.confirmed();
                 Ok(Other { predecessor, confirmed, rows: None })
             };
             found.into_iter().map(other).collect()

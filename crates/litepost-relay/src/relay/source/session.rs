@@ -27,6 +27,10 @@ const CHECK_EVERY: (Duration, Duration) = (Duration::from_secs(1), Duration::fro
 
 impl Source {
     pub(in crate::relay) async fn run(mut self) -> Vec<LaneReport> {
+        #[cfg(feature = "postgres")]
+        if let Some(store) = crate::stores::postgres(&self.config.path) {
+            return self.run_on_server(&store).await;
+        }
         let (mut reports, mut previous) = (Vec::<LaneReport>::new(), None::<(Arc<OpenFile>, Stamp)>);
         let (mut pause_ms, mut told) = (OPEN_AGAIN_MS.0, String::new());
         self.orders.fix_start(&mut self.config.destinations);
@@ -73,25 +77,29 @@ impl Source {
         }
     }
 
-    fn about(&self, error: &StoreError) -> String {
-        let (name, error) = (self.config.path.display().to_string(), explain(error));
+    pub(super) fn about(&self, error: &StoreError) -> String {
+        let (name, error) = (self.config.path.display().to_string(), self.explain(error));
         if error.contains(&name) { error } else { format!("{name}: {error}") }
     }
 
+    fn explain(&self, error: &StoreError) -> String {
+        crate::stores::hint_for(&self.config.path, &explain(error))
+    }
+
     /// Logs each reason once.
-    fn report_unopened(&mut self, error: &StoreError, told: &mut String) {
+    pub(super) fn report_unopened(&mut self, error: &StoreError, told: &mut String) {
         const WAITING: &str = "waiting for the database and its litepost tables to be created";
         let is_awaited = matches!(error, StoreError::Missing { .. } | StoreError::NotMigrated);
         if is_awaited {
             self.config.begins_now();
         }
-        let reason = if is_awaited { WAITING.to_owned() } else { explain(error) };
+        let reason = if is_awaited { WAITING.to_owned() } else { self.explain(error) };
         if *told == reason || (self.config.may_be_missing && matches!(error, StoreError::Missing { .. })) {
             return;
         }
         let database = self.config.path.display();
         if is_awaited {
-            tracing::warn!(%database, error = explain(error), "{WAITING}");
+            tracing::warn!(%database, error = self.explain(error), "{WAITING}");
         } else {
             tracing::error!(%database, error = reason, "cannot open the outbox; retrying");
         }
@@ -110,13 +118,7 @@ impl Source {
             session: self.stop.clone(),
         };
         let monitor = (!self.until_idle).then(|| tokio::spawn(monitor.run()));
-        for report in self.deliver(&opened.outbox).await {
-            let same = |known: &&mut LaneReport| known.destination == report.destination && known.lane == report.lane;
-            match reports.iter_mut().find(same) {
-                Some(known) => known.goes_on(report),
-                None => reports.push(report),
-            }
-        }
+        merge(reports, self.deliver(&opened.outbox).await);
         let mut replaced = false;
         if let Some(monitor) = monitor {
             monitor.abort();
@@ -149,6 +151,17 @@ impl Source {
         match tokio::task::spawn_blocking(open).await {
             Ok(opened) => opened,
             Err(error) => Err(StoreError::CannotOpen { path: self.config.path.clone(), reason: error.to_string() }),
+        }
+    }
+}
+
+/// Adds the reports of a session to those of the earlier ones.
+pub(super) fn merge(reports: &mut Vec<LaneReport>, session: Vec<LaneReport>) {
+    for report in session {
+        let same = |known: &&mut LaneReport| known.destination == report.destination && known.lane == report.lane;
+        match reports.iter_mut().find(same) {
+            Some(known) => known.goes_on(report),
+            None => reports.push(report),
         }
     }
 }

@@ -43,15 +43,15 @@ impl Turns {
         Self { open, waiting: AtomicUsize::new(0), limited: Arc::default() }
     }
 
-    /// The files of a `db_dir` stay open: they hold sqloutbox's lock, and share their `writer_class` process.
+    /// Decides whether `sources` have to take turns.
     pub(in crate::relay) fn count(&self, sources: &[SourceConfig]) {
-        let databases = sources.iter().filter(|source| !source.may_be_missing).count();
+        let databases = sources.iter().filter(|source| source.may_be_closed()).count();
         self.limited.store(databases > OPEN_FILES_MAX, Ordering::Relaxed);
     }
 
     /// Set while `source` has to take turns.
     pub(in crate::relay) fn limited_for(&self, source: &SourceConfig) -> Arc<AtomicBool> {
-        if source.may_be_missing { Arc::default() } else { Arc::clone(&self.limited) }
+        if source.may_be_closed() { Arc::clone(&self.limited) } else { Arc::default() }
     }
 
     /// Whether there are more files than may be open.

@@ -1,0 +1,55 @@
+//! An app whose `database` is a PostgreSQL URL.
+//!
+//! Called by `resolve.rs`. Invariant: after [`take_url`], the app's `database` holds only the outbox's name, see [`crate::stores`].
+
+use std::collections::HashMap;
+use std::path::Path;
+
+use super::keys::Given;
+use super::problem::Problem;
+use super::spec::AppSpec;
+use crate::stores::PostgresUrl;
+
+impl AppSpec {
+    /// `database`, unless it is in PostgreSQL.
+    pub(super) fn database_file(&self) -> Option<&Given<String>> {
+        self.keys.database.as_ref().filter(|_| self.postgres.is_none())
+    }
+}
+
+/// Moves a PostgreSQL URL from `database` to [`AppSpec::postgres`]. Problems have no span, since the line may show a password.
+pub(super) fn take_url(spec: &mut AppSpec, folder: &Path, problems: &mut Vec<Problem>) {
+    let Some(given) = &mut spec.keys.database else { return };
+    match PostgresUrl::parse(&given.value, folder) {
+        None => {}
+        Some(Ok(url)) => {
+            url.name().clone_into(&mut given.value);
+            spec.postgres = Some(url);
+        }
+        Some(Err(why)) => {
+            problems.push(Problem::error(&given.key, format!("{}: {why}", given.key)));
+            given.value.clone_from(&given.key);
+        }
+    }
+}
+
+/// Reports apps that share an outbox, and settings that need a SQLite file.
+pub(super) fn check(specs: &[AppSpec], problems: &mut Vec<Problem>) {
+    let mut seen = HashMap::new();
+    for (spec, url) in specs.iter().filter_map(|spec| Some((spec, spec.postgres.as_ref()?))) {
+        if let Some(first) = seen.insert(url.name(), &spec.path) {
+            let message = format!("{first} and {} use the same outbox location", spec.path);
+            let hint = "merge them into one app with several destinations, or give each a schema of its own";
+            problems.push(Problem::error(format!("{}.database", spec.path), message).hint(hint));
+        }
+        // Its journal is a local file beside the outbox, which relays on other hosts would not see.
+        for class in spec.targets.iter().filter_map(|target| target.writer_class.as_ref()) {
+            problems.push(
+                Problem::error(&class.key, format!("{}: a writer_class needs an outbox in SQLite", class.key))
+                    .at(class.span.clone())
+                    .label("not available with PostgreSQL")
+                    .hint("use a built-in type such as \"postgres\", or a handler function (type = \"exec\")"),
+            );
+        }
+    }
+}

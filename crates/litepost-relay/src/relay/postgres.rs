@@ -1,0 +1,156 @@
+//! Connects the delivery loop to an outbox in PostgreSQL.
+//!
+//! Every relay runs a sequencer, which also maintains the partitions. Only the one with the lease moves events, but each reports
+//! the head, and that wakes the reader. Connections reopen by themselves, so a restart of the server closes nothing here.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use litepost_core::{Seq, Split};
+use litepost_engine::{
+    Coverage, Hint, Housekeeping, LaneConnection, OpenOutbox, Outbox, Reader, Share, Subscription, Writer, explain,
+};
+use litepost_postgres::{Limit, PostgresStore, Sequencer};
+use litepost_store::lanes::Start;
+use litepost_store::{LaneWrite, Store, StoreError};
+use tokio_util::sync::CancellationToken;
+
+use super::config::SourceConfig;
+use super::unrouted::{Stored, UnroutedRetention};
+use crate::stores;
+
+/// An outbox that is open. Dropping it waits for its threads.
+pub(super) struct Opened {
+    pub(super) outbox: OpenOutbox,
+    /// The random id of the outbox when it was opened.
+    pub(super) origin: String,
+    /// Cancelling this keeps the reader and the writer from using their connections again.
+    pub(super) replaced: CancellationToken,
+    _sequencer: Sequencer,
+}
+
+/// Connects, and starts the threads. Blocks.
+pub(super) fn open(
+    store: &PostgresStore,
+    config: &SourceConfig,
+    share: Share,
+    unrouted: UnroutedRetention,
+    stop: CancellationToken,
+    until_idle: bool,
+) -> Result<Opened, StoreError> {
+    let (name, lanes) = (config.path.clone(), store.lanes()?);
+    // A restored or promoted database may reuse positions that were delivered.
+    store.claim()?;
+    if config.max_pending.is_some() || config.unlimited {
+        store.set_limit(Limit::Pending, config.max_pending)?;
+    }
+    let mut lanes = PostgresLanes { store: store.clone(), lanes, name, unrouted, stored: Stored::default() };
+    lanes.before_housekeeping()?;
+
+    // A drain ends at the head, and a new destination may start there, so it must include every committed event.
+    if until_idle || config.destinations.iter().any(|destination| destination.start != Start::Earliest) {
+        store.sequence_all()?;
+    }
+    let log = store.log()?;
+    let (origin, replaced) = (log.origin()?, CancellationToken::new());
+    let outbox = Arc::new(PostgresOutbox { store: store.clone(), hint: Mutex::default(), replaced: replaced.clone() });
+    let sequencer = store.start_sequencer(on_sequenced(Arc::clone(&outbox)))?;
+
+    let (outbox, coverage): (Arc<dyn Outbox>, _) = (outbox, Coverage::default());
+    coverage.set(&config.destinations);
+    let house = Housekeeping::new(store.id(), config.retention, config.cleanup_every, until_idle);
+    let no_thread =
+        |error: std::io::Error| StoreError::Unavailable { doing: "starting a thread", reason: error.to_string() };
+    let writer = Writer::start(Box::new(lanes), Arc::clone(&outbox), house, stop).map_err(no_thread)?;
+    let reader = Reader::start(log, Arc::clone(&outbox), config.durable_reads, share).map_err(no_thread)?;
+    Ok(Opened { outbox: OpenOutbox { reader, writer, coverage, outbox }, origin, replaced, _sequencer: sequencer })
+}
+
+/// Wakes the reader when the head moves, and logs each error once.
+fn on_sequenced(outbox: Arc<PostgresOutbox>) -> impl FnMut(Result<Seq, &StoreError>) + Send + 'static {
+    let mut logged = String::new();
+    move |head| match head.map_err(explain) {
+        Ok(_) => {
+            logged.clear();
+            if let Some(hint) = &*outbox.hint.lock().unwrap_or_else(PoisonError::into_inner) {
+                hint();
+            }
+        }
+        Err(error) if error == logged => {}
+        Err(error) => {
+            tracing::warn!(database = outbox.store.id(), error, "cannot move events to the log; retrying");
+            logged = error;
+        }
+    }
+}
+
+struct PostgresOutbox {
+    store: PostgresStore,
+    /// The reader's. Hints cost producers nothing, so it stays when its subscription ends.
+    hint: Mutex<Option<Hint>>,
+    replaced: CancellationToken,
+}
+
+impl Outbox for PostgresOutbox {
+    fn store(&self) -> &dyn Store {
+        &self.store
+    }
+
+    fn watch(&self, hint: Hint) -> Subscription {
+        *self.hint.lock().unwrap_or_else(PoisonError::into_inner) = Some(hint);
+        Box::new(())
+    }
+
+    fn is_replaced(&self) -> bool {
+        self.replaced.is_cancelled()
+    }
+
+    /// Only a `writer_class` applies events outside a ledger, and the configuration refuses one.
+    fn require_settled(&self, _: &[Arc<str>; 2], _: &str, _: Seq) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn change_lanes(
+        &self,
+        destination: &str,
+        split: Split,
+        given_up: Box<dyn Fn() -> bool + Send>,
+    ) -> Result<Option<(u32, u32)>, StoreError> {
+        super::lanes::change(&self.store, destination, split, given_up)
+    }
+}
+
+/// The relay's writing connection.
+struct PostgresLanes {
+    store: PostgresStore,
+    lanes: Box<dyn LaneWrite>,
+    name: PathBuf,
+    unrouted: UnroutedRetention,
+    /// What this relay stored last. Writing only changes keeps relays with different configurations from alternating.
+    stored: Stored,
+}
+
+impl LaneConnection for PostgresLanes {
+    fn lanes(&mut self) -> &mut dyn LaneWrite {
+        &mut *self.lanes
+    }
+
+    fn before_housekeeping(&mut self) -> Result<(), StoreError> {
+        let wanted = self.unrouted.of(&self.name);
+        if wanted != self.stored {
+            wanted.limits.iter().try_for_each(|&(limit, bytes)| stores::set_byte_limit(&self.store, limit, bytes))?;
+            wanted.keep_ms.map_or(Ok(()), |keep_ms| self.store.set_retain_unrouted(keep_ms))?;
+            self.stored = wanted;
+        }
+        Ok(())
+    }
+
+    fn maintain(&mut self, _busy: bool) -> bool {
+        false
+    }
+
+    /// The base only matters to sqloutbox, which cannot take this outbox back.
+    fn record_base(&mut self, _table: String, _base: i64) {}
+
+    fn closing(&mut self) {}
+}

@@ -1,0 +1,126 @@
+//! Waits for an outbox in PostgreSQL, and delivers from it until the relay stops or the outbox is replaced.
+//!
+//! Invariants: the relay never creates the tables, and closes a replaced outbox before it opens the new one.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use litepost_engine::{Dispatcher, LaneReport, OpenOutbox};
+use litepost_postgres::PostgresStore;
+use litepost_store::{Reader, Store as _, StoreError};
+use tokio_util::sync::CancellationToken;
+
+use super::Source;
+use super::session::merge;
+use crate::relay::postgres::{self, Opened};
+
+/// Between two attempts to open the outbox: at first, and at most.
+const OPEN_AGAIN: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
+/// Between two checks of the outbox's identity.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+impl Source {
+    pub(super) async fn run_on_server(mut self, store: &PostgresStore) -> Vec<LaneReport> {
+        let (mut reports, mut pause, mut logged) = (Vec::new(), OPEN_AGAIN.0, String::new());
+        self.orders.fix_start(&mut self.config.destinations);
+        loop {
+            self.stop = self.end.child_token();
+            match self.connect(store).await {
+                Some(Ok(opened)) => {
+                    (pause, logged) = (OPEN_AGAIN.0, String::new());
+                    if !self.serve(store, opened, &mut reports).await || self.end.is_cancelled() {
+                        return reports;
+                    }
+                    tracing::warn!(
+                        database = store.id(),
+                        "the outbox was dropped, restored or failed over; opening it again"
+                    );
+                    self.config.begins_now();
+                }
+                None if self.until_idle => return self.failed("stopped before delivery began"),
+                None => return reports,
+                Some(Err(error)) if self.until_idle => return self.failed(&self.about(&error)),
+                Some(Err(error)) => {
+                    self.report_unopened(&error, &mut logged);
+                    self.orders.waiting.clear();
+                    tokio::select! {
+                        () = self.end.cancelled() => return reports,
+                        order = self.orders.next() => drop(self.take_while_closed(order)),
+                        () = tokio::time::sleep(pause) => pause = (pause * 2).min(OPEN_AGAIN.1),
+                    }
+                }
+            }
+        }
+    }
+
+    /// `None` if the relay stops first.
+    async fn connect(&self, store: &PostgresStore) -> Option<Result<Opened, StoreError>> {
+        let (store, config, unrouted) = (store.clone(), self.config.clone(), self.unrouted.clone());
+        let (share, end, until_idle) = (self.share.clone(), self.end.clone(), self.until_idle);
+        let opening =
+            tokio::task::spawn_blocking(move || postgres::open(&store, &config, share, unrouted, end, until_idle));
+        let panicked = |error: tokio::task::JoinError| StoreError::Server {
+            doing: "opening the outbox",
+            message: error.to_string(),
+        };
+        Some(self.end.run_until_cancelled(opening).await?.unwrap_or_else(|error| Err(panicked(error))))
+    }
+
+    /// Delivers, then closes the outbox. True if it was replaced.
+    async fn serve(&mut self, store: &PostgresStore, opened: Opened, reports: &mut Vec<LaneReport>) -> bool {
+        let replaced = opened.replaced.clone();
+        let watching = watch_identity(store.clone(), opened.origin.clone(), replaced.clone(), self.stop.clone());
+        let watching = (!self.until_idle).then(|| tokio::spawn(watching));
+        merge(reports, self.dispatch(&opened.outbox).await);
+        if let Some(watching) = watching {
+            watching.abort();
+        }
+
+        // A relay that only drains ends before its sequencer would drop what was pruned.
+        let reclaims = self.until_idle.then(|| store.clone());
+        let close = move || {
+            drop(opened);
+            if let Some(Err(error)) = reclaims.map(|store| store.reclaim()) {
+                tracing::warn!(%error, "cannot drop pruned partitions");
+            }
+        };
+        let _ = tokio::task::spawn_blocking(close).await;
+        self.orders.waiting.clear();
+        replaced.is_cancelled()
+    }
+
+    async fn dispatch(&mut self, open: &OpenOutbox) -> Vec<LaneReport> {
+        let settings = self.settings();
+        let mut lanes =
+            match Dispatcher::register(open, &mut self.config.destinations, &mut self.orders, settings).await {
+                Ok(lanes) => lanes,
+                Err(error) => return self.failed(&error),
+            };
+        if self.until_idle {
+            lanes.drain().await;
+        } else {
+            lanes.run().await;
+        }
+        lanes.finish()
+    }
+}
+
+/// Ends the session when the server has another outbox than `origin`, or a copy of it. Opening it again reports what to do.
+async fn watch_identity(store: PostgresStore, origin: String, replaced: CancellationToken, session: CancellationToken) {
+    let reader = Mutex::new(None::<Box<dyn Reader>>);
+    let is_replaced = Arc::new(move || -> Result<bool, StoreError> {
+        let mut kept = reader.lock().unwrap_or_else(PoisonError::into_inner);
+        let open = kept.take().map_or_else(|| store.reader(), Ok)?;
+        let snapshot = kept.insert(open).snapshot()?;
+        Ok(snapshot.identity()?.origin != origin || snapshot.is_copy())
+    });
+    loop {
+        tokio::time::sleep(CHECK_EVERY).await;
+        let check = Arc::clone(&is_replaced);
+        if let Ok(Ok(true) | Err(StoreError::NotMigrated)) = tokio::task::spawn_blocking(move || check()).await {
+            break;
+        }
+    }
+    replaced.cancel();
+    session.cancel();
+}
