@@ -1,17 +1,21 @@
 //! Argument types and value parsers that several commands share.
 
 use std::ffi::OsStr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use litepost_relay::config::{database_path, is_pattern};
+use litepost_relay::stores::PostgresUrl;
+
+/// The hint for something that an outbox in PostgreSQL does not support.
+pub(crate) const SQLITE_ONLY: &str = "see \"SQLite only\" in docs/postgres.md for alternatives";
 
 /// Which outbox files a command is about.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct Where {
-    /// The outbox database, or a directory of outbox files
-    #[arg(long, short = 'd', value_name = "FILE", value_parser = DatabaseName)]
+    /// The outbox database (a file or a postgres:// URL), or a directory of outbox files
+    #[arg(long, short = 'd', value_name = "FILE", value_parser = OutboxName)]
     pub(crate) database: Option<PathBuf>,
     /// An app's directory of outbox files
     #[arg(long, value_name = "DIR", conflicts_with = "database", value_parser = DatabaseName)]
@@ -45,10 +49,12 @@ impl TypedValueParser for DatabaseName {
         arg: Option<&clap::Arg>,
         value: &OsStr,
     ) -> Result<PathBuf, clap::Error> {
-        let invalid = |why: String| {
-            let flag = arg.map(ToString::to_string).unwrap_or_default();
-            clap::Error::raw(clap::error::ErrorKind::ValueValidation, format!("invalid value for '{flag}': {why}\n"))
-        };
+        let invalid = |why: String| invalid(arg, &why);
+        if postgres_url(value).is_some() {
+            return Err(invalid(format!(
+                "a postgres: URL does not name a SQLite file, which this needs; {SQLITE_ONLY}"
+            )));
+        }
         let path = match value.to_str().filter(|name| !name.is_empty()) {
             Some(name) => database_path(name).map_err(invalid)?.into(),
             None => PathBufValueParser::new().parse_ref(command, arg, value)?,
@@ -61,4 +67,34 @@ impl TypedValueParser for DatabaseName {
         }
         Ok(path)
     }
+}
+
+/// As [`DatabaseName`], and also accepts a PostgreSQL URL, for which it returns a name without the password.
+#[derive(Clone)]
+pub(crate) struct OutboxName;
+
+impl TypedValueParser for OutboxName {
+    type Value = PathBuf;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        arg: Option<&clap::Arg>,
+        value: &OsStr,
+    ) -> Result<PathBuf, clap::Error> {
+        match postgres_url(value) {
+            Some(url) => url.map(|url| url.register()).map_err(|why| invalid(arg, &why)),
+            None => DatabaseName.parse_ref(command, arg, value),
+        }
+    }
+}
+
+/// `None` unless `value` has a scheme of PostgreSQL.
+pub(crate) fn postgres_url(value: &OsStr) -> Option<Result<PostgresUrl, String>> {
+    PostgresUrl::parse(&value.to_string_lossy(), Path::new(""))
+}
+
+fn invalid(arg: Option<&clap::Arg>, why: &str) -> clap::Error {
+    let flag = arg.map(ToString::to_string).unwrap_or_default();
+    clap::Error::raw(clap::error::ErrorKind::ValueValidation, format!("invalid value for '{flag}': {why}\n"))
 }

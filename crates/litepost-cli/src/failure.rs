@@ -75,9 +75,10 @@ impl Failure {
     pub(crate) fn about(self, file: &std::path::Path) -> Self {
         let name = file.display().to_string();
         let with = |message: String| if message.contains(&name) { message } else { format!("{name}: {message}") };
+        let reword = |hint: String| litepost_relay::stores::hint_for(file, &hint);
         match self {
-            Self::User { message, hint } => Self::User { message: with(message), hint },
-            Self::Unexpected { message, hint } => Self::Unexpected { message: with(message), hint },
+            Self::User { message, hint } => Self::User { message: with(message), hint: reword(hint) },
+            Self::Unexpected { message, hint } => Self::Unexpected { message: with(message), hint: reword(hint) },
             other => other,
         }
     }
@@ -107,6 +108,7 @@ impl From<StoreError> for Failure {
             | StoreError::NotThere { .. }
             | StoreError::DiskFull { .. }
             | StoreError::Corrupt { .. }
+            | StoreError::Unavailable { .. }
             | StoreError::ReadOnly { .. } => Self::User { message, hint },
             _ => Self::Unexpected { message, hint },
         }
@@ -150,6 +152,8 @@ impl From<EnqueueError> for Failure {
             | EnqueueError::NoTransaction
             | EnqueueError::WriterStopped
             | EnqueueError::Sqlite { .. } => Self::Unexpected { message, hint },
+            // Only class 22, invalid data, is the event's fault.
+            EnqueueError::Postgres { code, .. } if !code.starts_with("22") => Self::Unexpected { message, hint },
             _ => Self::User { message, hint },
         }
     }

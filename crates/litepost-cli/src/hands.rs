@@ -68,6 +68,9 @@ impl Hands {
         operation: &Operation,
         each: impl FnMut(Outcome),
     ) -> Result<(), Failure> {
+        if matches!(operation, Operation::Skip { .. } | Operation::FastForward { .. }) {
+            store::sequence(path)?;
+        }
         self.open(path, taking)?.run(operation, each).map_err(|error| failure(error, path))
     }
 
@@ -141,7 +144,7 @@ impl Of {
 pub(crate) fn files(place: &Where) -> Result<Vec<PathBuf>, Failure> {
     let files = place.load_usable(Purpose::Look)?.files();
     let several = files.len() > 1;
-    Ok(files.into_iter().filter(|path| !several || path.exists()).collect())
+    Ok(files.into_iter().filter(|path| !several || store::exists(path)).collect())
 }
 
 /// Refuses a selector that cannot match, and warns about names that are unknown.

@@ -32,7 +32,9 @@ pub(crate) fn remember(matches: &ArgMatches, parser: Parser) {
     }
     for (id, flag) in FLAGS {
         if let Ok(Some(path)) = matches.try_get_one::<PathBuf>(id) {
-            GIVEN.get_or_init(|| (flag, path.display().to_string(), parser));
+            // The name of an outbox in PostgreSQL lacks the password and options that a command needs.
+            let value = if crate::store::is_postgres(path) { "URL".to_owned() } else { path.display().to_string() };
+            GIVEN.get_or_init(|| (flag, value, parser));
         }
     }
 }

@@ -87,7 +87,13 @@ fn usage(error: &clap::Error) -> ExitCode {
         let _ = help::command().print_help();
         return ExitCode::SUCCESS;
     }
-    let _ = error.print();
+    // clap repeats an argument that it did not expect.
+    let is_url = |word: &std::ffi::OsString| word.to_string_lossy().contains("://");
+    let text = error.to_string();
+    match std::env::args_os().filter(is_url).find(|url| error.use_stderr() && text.contains(&*url.to_string_lossy())) {
+        Some(url) => report::say(&text.replace(&*url.to_string_lossy(), "URL")),
+        None => drop(error.print()),
+    }
     let unexpected = command.is_some_and(|command| UNEXPECTED_USAGE.iter().any(|&name| command == name));
     match (error.use_stderr(), unexpected) {
         (false, _) => ExitCode::SUCCESS,

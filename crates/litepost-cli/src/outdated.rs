@@ -11,6 +11,9 @@ pub(crate) const FIX: &str = "upgrade every relay and client, then run `litepost
 
 /// False for a file that cannot be read, which other checks report.
 pub(crate) fn is_format_1(path: &Path) -> bool {
+    if crate::store::is_postgres(path) {
+        return false;
+    }
     let state = connection::open(path, Access::ReadOnly).and_then(|file| schema::version(&file));
     matches!(state, Ok(SchemaState::Older(1)))
 }

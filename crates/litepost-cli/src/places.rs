@@ -26,7 +26,7 @@ impl Where {
     /// which is told. A file is refused: it is what somebody means.
     pub(crate) fn load_as_sqloutbox(&self, purpose: Purpose) -> Result<Place, Failure> {
         match (&self.config, self.db_dir.as_ref().or(self.database.as_ref())) {
-            (Some(config), Some(folder)) if !folder.is_file() => {
+            (Some(config), Some(folder)) if !crate::store::is_postgres(folder) && !folder.is_file() => {
                 report::say(&format!("note: {} is ignored because --config is given", folder.display()));
                 Self { config: Some(config.clone()), ..Self::default() }.load(purpose)
             }
@@ -59,7 +59,7 @@ impl Where {
             return outboxes_in(folder);
         }
         match &self.database {
-            Some(folder) if folder.is_dir() => outboxes_in(folder),
+            Some(folder) if !crate::store::is_postgres(folder) && folder.is_dir() => outboxes_in(folder),
             Some(database) => Ok(Place::Database(database.clone())),
             None => Ok(Place::Config(Box::new(config(self.config.as_deref(), purpose)?))),
         }
@@ -91,6 +91,9 @@ fn outboxes_in(folder: &Path) -> Result<Place, Failure> {
 /// Loads a configuration; without a name the one in the working folder.
 pub(crate) fn config(named: Option<&Path>, purpose: Purpose) -> Result<Config, Failure> {
     let path = match named {
+        Some(path) if crate::args::postgres_url(path.as_os_str()).is_some() => {
+            return Err(Failure::user("--config names a file, not a URL", "set the URL as `database` in that file"));
+        }
         Some(path) => path.to_path_buf(),
         // `./` would only lengthen every message.
         None => Config::find(Path::new("."))?.strip_prefix(".").map(Path::to_path_buf).unwrap_or_default(),

@@ -149,6 +149,9 @@ struct OldQueue {
 }
 
 fn old_queue(path: &Path) -> Result<OldQueue, Failure> {
+    if store::is_postgres(path) {
+        return Ok(OldQueue::default());
+    }
     let read = || -> Result<OldQueue, Failure> {
         let connection = connection::open(path, Access::ReadOnly)?;
         if !litepost::sqloutbox::is_present(&connection)? {

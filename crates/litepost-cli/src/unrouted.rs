@@ -24,7 +24,7 @@ pub(crate) struct SetAside {
 /// The files of `place` that have events set aside or unrouted.
 pub(crate) fn look(place: &Place) -> Result<Vec<SetAside>, Failure> {
     let mut found = Vec::new();
-    for path in place.files().into_iter().filter(|path| path.exists()) {
+    for path in place.files().into_iter().filter(|path| store::exists(path)) {
         let summary = match store::open(&path).read(aside::summary) {
             Err(StoreError::NotMigrated) => continue,
             read => read.map_err(|error| Failure::from(error).about(&path))?,

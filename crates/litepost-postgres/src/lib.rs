@@ -3,6 +3,7 @@
 //! Producers insert into an intake table. A sequencer moves committed rows into a gapless log, which relays read.
 
 mod admin;
+mod browse;
 pub mod contract;
 mod db;
 mod enqueue;
@@ -18,6 +19,8 @@ mod snapshot;
 mod store;
 mod upkeep;
 
+#[doc(hidden)]
+pub use browse::Browser;
 #[doc(hidden)]
 pub use db::Connect;
 #[doc(hidden)]

@@ -33,6 +33,8 @@ macro_rules! range {
     };
 }
 
+pub(crate) use range;
+
 const FETCH: &str = concat!(
     "SELECT ",
     columns!(),

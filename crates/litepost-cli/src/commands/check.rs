@@ -95,7 +95,7 @@ pub(crate) fn run(command: &Check) -> Result<(), Failure> {
         Err(Failure::Config(error)) if command.json => return invalid(&error),
         Err(failure) => return Err(failure),
     };
-    let (outboxes, mut problems) = outboxes(&config);
+    let (outboxes, mut problems) = outboxes(&config, command.connect);
     problems.splice(0..0, config.warnings.iter().cloned());
     problems.extend(foreign_wildcards(&config));
     let plan = if command.connect { Some(connect::look(&config, command.any_file_system)?) } else { None };
@@ -205,13 +205,17 @@ fn destinations(config: &Config) -> Vec<DestinationRow> {
 }
 
 /// The outbox files as they are, and what is wrong with them.
-fn outboxes(config: &Config) -> (Vec<OutboxRow>, Vec<Problem>) {
+fn outboxes(config: &Config, connects: bool) -> (Vec<OutboxRow>, Vec<Problem>) {
     let mut problems = Vec::new();
     let rows = config
         .files()
         .into_iter()
         .map(|file| {
             let key = format!("app.{}", file.app);
+            if store::is_postgres(&file.path) && !connects {
+                let (database, state) = (file.path.display().to_string(), "not checked without --connect".into());
+                return OutboxRow { app: file.app, database, state, journal_mode: None };
+            }
             let (state, journal_mode) = look(&file.path, &key, file.table.is_some(), &mut problems);
             too_many_dead(&file, &mut problems);
             OutboxRow { app: file.app, database: file.path.display().to_string(), state, journal_mode }
@@ -252,6 +256,9 @@ fn too_many_dead(file: &OutboxFile, problems: &mut Vec<Problem>) {
 }
 
 fn look(path: &Path, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> (String, Option<String>) {
+    if store::is_postgres(path) {
+        return (server_state(path).into(), None);
+    }
     let name = path.display();
     if !path.exists() {
         if !own_file {
@@ -316,6 +323,16 @@ fn look(path: &Path, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> 
     };
     problems.extend(without_wal(path, key, &journal_mode));
     (word, Some(journal_mode))
+}
+
+/// The plan of `--connect` reports what is wrong in full.
+fn server_state(name: &Path) -> &'static str {
+    match store::open(name).read(|snapshot| Ok(snapshot.is_copy())) {
+        Ok(false) => "ready",
+        Ok(true) => "copied",
+        Err(litepost::StoreError::NotMigrated | litepost::StoreError::SchemaOlder { .. }) => "needs migrate",
+        Err(_) => "unreadable",
+    }
 }
 
 fn is_copy(path: &Path) -> bool {

@@ -109,7 +109,7 @@ pub(crate) fn run(command: &DeadLetter) -> Result<(), Failure> {
 /// The outbox files that are there: one of a db_dir is made by its first event.
 fn files(place: &Where) -> Result<Vec<PathBuf>, Failure> {
     let mut files = place.load_usable(Purpose::Look)?.files();
-    files.retain(|path| path.exists());
+    files.retain(|path| store::exists(path));
     Ok(files)
 }
 
@@ -124,11 +124,18 @@ fn letters(files: &[PathBuf], namespace: Option<&str>) -> Result<Vec<Letter>, Fa
 }
 
 fn of_file(path: &Path, namespace: Option<&str>, found: &mut Vec<Letter>) -> Result<(), litepost::StoreError> {
-    let connection = connection::open(path, Access::ReadOnly)?;
-    let old = sqloutbox::dead_log(&connection, namespace)?;
-    found.extend(old.into_iter().map(|told| Letter { path: path.to_path_buf(), taken: None, numbered: true, told }));
-    if litepost::schema::version(&connection)? == litepost::schema::SchemaState::Absent {
-        return Ok(());
+    if !store::is_postgres(path) {
+        let connection = connection::open(path, Access::ReadOnly)?;
+        let old = sqloutbox::dead_log(&connection, namespace)?;
+        found.extend(old.into_iter().map(|told| Letter {
+            path: path.to_path_buf(),
+            taken: None,
+            numbered: true,
+            told,
+        }));
+        if litepost::schema::version(&connection)? == litepost::schema::SchemaState::Absent {
+            return Ok(());
+        }
     }
     let filter = DeadFilter { topic: namespace.map(str::to_owned), done: Some(false), ..DeadFilter::default() };
     store::open(path).read(|snapshot| {

@@ -3,6 +3,8 @@
 //! Invariant: reads only. What the file itself says about delivery is `litepost status`.
 
 mod engines;
+#[cfg(feature = "postgres")]
+mod postgres;
 mod versions;
 
 use std::path::{Path, PathBuf};
@@ -71,7 +73,7 @@ struct Check {
     level: Level,
     found: String,
     #[serde(skip_serializing_if = "str::is_empty")]
-    hint: &'static str,
+    hint: String,
 }
 
 /// The checks so far.
@@ -81,8 +83,8 @@ struct Chart {
 }
 
 impl Chart {
-    fn add(&mut self, check: &'static str, level: Level, found: impl Into<String>, hint: &'static str) {
-        let hint = if level == Level::Fine { "" } else { hint };
+    fn add(&mut self, check: &'static str, level: Level, found: impl Into<String>, hint: &str) {
+        let hint = if level == Level::Fine { "" } else { hint }.to_owned();
         self.checks.push(Check { about: self.about.clone(), check, level, found: found.into(), hint });
     }
 }
@@ -113,7 +115,7 @@ pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
         chart.about = path.display().to_string();
         examine(&mut chart, path);
     }
-    let there: Vec<PathBuf> = files.into_iter().filter(|path| path.exists()).collect();
+    let there: Vec<PathBuf> = files.into_iter().filter(|path| !store::is_postgres(path) && path.exists()).collect();
     for (path, held, engines) in engines::several(&there) {
         chart.about = path.display().to_string();
         let names: Vec<String> = engines.iter().map(|engine| harmless(&engine.display().to_string())).collect();
@@ -158,7 +160,7 @@ fn tell(checks: &[Check], json: bool) -> Result<(), Failure> {
         };
         out.line(format_args!("  {mark:<8} {:<14} {}", check.check, harmless(&check.found)))?;
         if !check.hint.is_empty() {
-            out.line(format_args!("  {:<8} {:<14} hint: {}", "", "", crate::hints::complete(check.hint)))?;
+            out.line(format_args!("  {:<8} {:<14} hint: {}", "", "", crate::hints::complete(&check.hint)))?;
         }
     }
     out.flush()
@@ -172,6 +174,10 @@ fn clock_of(chart: &mut Chart) {
 }
 
 fn examine(chart: &mut Chart, path: &Path) {
+    #[cfg(feature = "postgres")]
+    if let Some(store) = litepost_relay::stores::postgres(path) {
+        return postgres::examine(chart, &store);
+    }
     file_system(chart, path);
     let metadata = match std::fs::metadata(path) {
         Ok(metadata) => metadata,

@@ -27,6 +27,9 @@ or scheduled.";
 /// Time between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
+/// The same if each look opens a connection to a server.
+const CONNECT_EVERY: Duration = Duration::from_millis(250);
+
 /// Wait until what is there now is delivered.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -55,6 +58,7 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     let began = clock::start();
     let mut files: Vec<(PathBuf, Progress)> = Vec::new();
     for path in hands::files_of(&command.place, &command.destination)? {
+        store::sequence(&path)?;
         let progress = store::read(&path, |snapshot| {
             operations::progress(snapshot, &command.destination, operations::head(snapshot)?)
         })?;
@@ -74,7 +78,11 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
         if late || command.hands.dry_run || files.iter().all(|(_, progress)| progress.is_done()) {
             break;
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(if files.iter().any(|(path, _)| store::is_postgres(path)) {
+            CONNECT_EVERY
+        } else {
+            LOOK_EVERY
+        });
     }
     let done = files.iter().all(|(_, progress)| progress.is_done());
     let waiting: i64 = files.iter().map(|(_, progress)| progress.waiting).sum();

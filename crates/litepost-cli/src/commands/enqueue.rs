@@ -6,14 +6,13 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use litepost::failpoint::{self, Point};
-use litepost::{EnqueueError, Enqueued, NewEvent, NewPayload};
+use litepost::{NewEvent, NewPayload};
 use litepost_core::Millis;
 use litepost_relay::config::{Config, Outbox, Purpose};
 use opentelemetry::KeyValue;
 use opentelemetry::trace::SpanKind;
-use rusqlite::{Connection, Transaction, TransactionBehavior};
 
+use self::producer::{Enqueued, Producer};
 use crate::args::Where;
 use crate::events::Version;
 use crate::failure::Failure;
@@ -25,6 +24,9 @@ mod input;
 mod lines;
 mod open;
 mod payload;
+#[cfg(feature = "postgres")]
+mod postgres;
+mod producer;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -144,26 +146,27 @@ pub(crate) fn run(command: &Enqueue) -> Result<(), Failure> {
     }
     let done = written(command, &place, &event);
     span.end(&done, if matches!(done, Ok(Enqueued::Duplicate)) { "duplicate" } else { "written" });
-    match done? {
-        Enqueued::Written { seq, id, version: None } if command.json => {
-            output::json(&serde_json::json!({ "seq": seq, "id": id }))
+    let Enqueued::Written { seq, id, version } = done? else {
+        if command.json {
+            return output::json(&serde_json::json!({ "duplicate": true }));
         }
-        Enqueued::Written { seq, id, version } if command.json => {
-            output::json(&serde_json::json!({ "seq": seq, "id": id, "version": version }))
+        return say(format_args!("not written: an event with this dedup_key already exists"));
+    };
+    match version {
+        None if command.json => output::json(&serde_json::json!({ "seq": seq, "id": id })),
+        Some(_) if command.json => output::json(&serde_json::json!({ "seq": seq, "id": id, "version": version })),
+        _ => {
+            let seq = seq.map_or_else(String::new, |seq| format!("seq {seq}, "));
+            let version = version.map_or_else(String::new, |version| format!(", version {version}"));
+            say(format_args!("written: {seq}id {id}{version}"))
         }
-        Enqueued::Duplicate if command.json => output::json(&serde_json::json!({ "duplicate": true })),
-        Enqueued::Written { seq, id, version: None } => say(format_args!("written: seq {seq}, id {id}")),
-        Enqueued::Written { seq, id, version: Some(version) } => {
-            say(format_args!("written: seq {seq}, id {id}, version {version}"))
-        }
-        Enqueued::Duplicate => say(format_args!("not written: an event with this dedup_key already exists")),
     }
 }
 
 fn written(command: &Enqueue, place: &Place, event: &NewEvent) -> Result<Enqueued, Failure> {
     let path = place.outbox_for(command.app.as_deref(), event.topic())?;
-    let mut connection = open::writer(&path, place.makes_files())?;
-    one(&mut connection, event).map_err(|failure| failure.about(&path))
+    let mut producer = open::writer(&path, place.makes_files())?;
+    one(&mut *producer, event).map_err(|failure| failure.about(&path))
 }
 
 fn say(text: std::fmt::Arguments<'_>) -> Result<(), Failure> {
@@ -172,23 +175,11 @@ fn say(text: std::fmt::Arguments<'_>) -> Result<(), Failure> {
     out.flush()
 }
 
-fn one(connection: &mut Connection, event: &NewEvent) -> Result<Enqueued, Failure> {
-    let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    let written = litepost::enqueue(&tx, event)?;
-    commit(tx)?;
+fn one(producer: &mut dyn Producer, event: &NewEvent) -> Result<Enqueued, Failure> {
+    let mut tx = producer.begin()?;
+    let written = tx.enqueue(event)?;
+    producer::commit(tx)?;
     Ok(written)
-}
-
-/// Commits. A failure that a test asks for here stands for one of the commit, or for an answer that was lost.
-fn commit(tx: Transaction<'_>) -> Result<(), EnqueueError> {
-    if failpoint::hit(Point::EnqueueBeforeCommit) {
-        return Err(EnqueueError::Busy);
-    }
-    tx.commit()?;
-    if failpoint::hit(Point::EnqueueAfterCommit) {
-        return Err(EnqueueError::Busy);
-    }
-    Ok(())
 }
 
 impl Enqueue {

@@ -3,12 +3,12 @@
 //! Invariant: a destination of the configuration is not forgotten in a file that it takes, since its relay would begin it anew.
 
 use clap::Args;
-use litepost::aside::is_taking_over;
-use litepost::connection::{self, Access};
+
 use litepost_core::Seq;
 use litepost_relay::config::{OutboxFile, Purpose};
 use litepost_relay::rename::last_applied;
 use litepost_store::operations::{Operation, Outcome};
+use litepost_store::routing::is_taking_over;
 
 use crate::args::Where;
 use crate::failure::Failure;
@@ -97,14 +97,14 @@ pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
 
 /// Fails if a configured destination would apply statements that the forgotten one has applied to the same database.
 fn check_successors(command: &Forget, outbox: &OutboxFile) -> Result<(), Failure> {
-    let (old, file) = (&command.destination, connection::open(&outbox.path, Access::ReadOnly)?);
+    let (old, state) = (&command.destination, crate::store::open(&outbox.path).route_state()?);
     for successor in super::locate::routing(outbox).iter().filter(|routing| routing.statements_only) {
-        if !is_taking_over(&file, old, successor, Seq(i64::MAX))? {
+        if !is_taking_over(&*state, old, successor, Seq(i64::MAX))? {
             continue;
         }
         let (old_name, new) = (harmless(old), &successor.destination);
         match ledger_position(command, outbox, new) {
-            Ok(Some(last)) if is_taking_over(&file, old, successor, last)? => {
+            Ok(Some(last)) if is_taking_over(&*state, old, successor, last)? => {
                 return Err(Failure::user(
                     format!("{new} has not caught up, and would reapply statements of {old_name} to the same database"),
                     "let the relay deliver first; for a renamed destination see `litepost rename --help`; to apply the \

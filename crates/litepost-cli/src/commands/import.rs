@@ -35,7 +35,7 @@ automatically. Exits with status 1 if rows are missing or were not imported.";
 #[allow(clippy::struct_excessive_bools, reason = "flags of a command line are independent of each other")]
 pub(crate) struct Import {
     /// A sqloutbox directory or file
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = crate::args::DatabaseName)]
     from: PathBuf,
     /// Configuration whose destinations select the namespaces and receive the dead letters
     #[arg(long, short = 'c', value_name = "FILE")]

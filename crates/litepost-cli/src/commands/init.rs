@@ -27,7 +27,7 @@ pub(crate) struct Init {
     /// The app's name
     #[arg(long, value_name = "NAME")]
     app: Option<String>,
-    /// The application's database, relative to the output directory
+    /// The application's database: a file relative to the output directory, or a postgres:// URL
     #[arg(long, value_name = "FILE", conflicts_with = "db_dir")]
     database: Option<String>,
     /// Use a directory with one outbox file per table, relative to the output directory
@@ -66,6 +66,7 @@ enum SinkKind {
 struct Answers {
     app: String,
     outbox: (&'static str, String),
+    is_postgres: bool,
     sink: SinkKind,
     to: String,
     topics: Vec<String>,
@@ -116,7 +117,10 @@ fn answers(command: &Init) -> Result<Answers, Failure> {
         (Some(database), None) => ("database", database.clone()),
         (None, None) => ("database", question(ask, "The application's database", "app.db")?),
     };
-    let default_app = Path::new(&outbox.1).file_stem().and_then(|stem| stem.to_str()).unwrap_or("app");
+    let url = crate::args::postgres_url(outbox.1.as_ref()).transpose();
+    let url = url.map_err(|why| Failure::user(why, "nothing was written"))?;
+    let name = url.as_ref().map_or(&*outbox.1, |url| url.name().split('?').next().unwrap_or_default());
+    let default_app = Path::new(name).file_stem().and_then(|stem| stem.to_str()).unwrap_or("app");
     let default_app: String = default_app.chars().filter(|c| c.is_alphanumeric() || "_-".contains(*c)).collect();
     let default_app = if default_app.is_empty() { "app".to_owned() } else { default_app };
     let app = match &command.app {
@@ -144,7 +148,7 @@ fn answers(command: &Init) -> Result<Answers, Failure> {
         (None, SinkKind::Stdout) => String::new(),
     };
     let topics = if command.topic.is_empty() { vec!["*".to_owned()] } else { command.topic.clone() };
-    Ok(Answers { app, outbox, sink, to, topics })
+    Ok(Answers { app, outbox, is_postgres: url.is_some(), sink, to, topics })
 }
 
 /// Asks on a terminal; elsewhere the default holds.
@@ -175,7 +179,7 @@ fn table_name(name: &str) -> String {
 }
 
 fn configuration(answers: &Answers) -> String {
-    let Answers { app, outbox: (key, place), sink, to, topics } = answers;
+    let Answers { app, outbox: (key, place), is_postgres, sink, to, topics } = answers;
     let app = table_name(app);
     let topics: Vec<String> = topics.iter().map(|topic| quoted(topic)).collect();
     let (name, kind, connection) = match sink {
@@ -202,7 +206,7 @@ fn configuration(answers: &Answers) -> String {
          \n\
          [app.{app}]\n\
          {about}\n\
-         {key} = {place}                  # relative to this file\n\
+         {key} = {place}                  # {remark}\n\
          \n\
          # batch_size = 500               # maximum events per batch\n\
          # max_attempts = 10              # attempts before a rejected event becomes a dead letter\n\
@@ -214,6 +218,11 @@ fn configuration(answers: &Answers) -> String {
          # ordering = \"key\"               # or \"strict\" (ordered per topic), or \"none\"\n\
          {connection}",
         place = quoted(place),
+        remark = if *is_postgres {
+            "or \"${DATABASE_URL}\", which keeps the password out of this file"
+        } else {
+            "relative to this file"
+        },
         topics = topics.join(", "),
     )
 }
@@ -232,7 +241,9 @@ fn writable(folder: &Path, answers: &Answers) -> Vec<PathBuf> {
     let (kind, place) = &answers.outbox;
     let outbox = folder.join(place);
     let mut folders = vec![folder.to_owned()];
-    folders.extend(if *kind == "db_dir" { Some(outbox) } else { outbox.parent().map(Path::to_owned) });
+    if !answers.is_postgres {
+        folders.extend(if *kind == "db_dir" { Some(outbox) } else { outbox.parent().map(Path::to_owned) });
+    }
     if answers.sink == SinkKind::File {
         folders.extend(folder.join(&answers.to).parent().map(Path::to_owned));
     }

@@ -59,6 +59,7 @@ pub(crate) fn run(command: &Locate) -> Result<(), Failure> {
         if outbox.is_some_and(|outbox| outbox.table.is_some()) && !path.exists() {
             continue;
         }
+        store::try_sequence(&path);
         let routing = outbox.map(routing).unwrap_or_default();
         let progress = |read, of| report::say(&format!("{}: {read} of {of} events read", path.display()));
         let life = store::read(&path, |snapshot| locate::locate(snapshot, event_id, &routing, progress))?;
@@ -101,7 +102,7 @@ pub(crate) fn run(command: &Locate) -> Result<(), Failure> {
 /// sqloutbox's row, wherever it is: its own tables are asked, too, and its sync log says what it has delivered itself.
 fn of_sqloutbox(command: &Locate, namespace: &str, seq: i64) -> Result<(), Failure> {
     let mut found: Vec<(String, Sighting)> = Vec::new();
-    for path in command.place.load_usable(Purpose::Look)?.files().into_iter().filter(|path| path.exists()) {
+    for path in command.place.load_usable(Purpose::Look)?.files().into_iter().filter(|path| store::exists(path)) {
         let connection = connection::open(&path, Access::ReadOnly)?;
         let seen = sightings(&connection, namespace, seq).map_err(|error| Failure::from(error).about(&path))?;
         found.extend(seen.into_iter().map(|sighting| (path.display().to_string(), sighting)));

@@ -2,10 +2,14 @@
 //!
 //! Invariant: an existing file keeps its journal mode and everything else the application has set.
 
+#[cfg(feature = "postgres")]
+mod postgres;
+
 use std::path::Path;
 
 use clap::Args;
 use litepost::connection::{self, Access};
+use litepost::limits::ByteLimit;
 use litepost::schema::Repair;
 use litepost_relay::config::Purpose;
 use serde::Serialize;
@@ -68,7 +72,8 @@ struct Done {
     created: bool,
     from: Option<u32>,
     to: u32,
-    journal_mode: String,
+    /// `None` for PostgreSQL.
+    journal_mode: Option<String>,
     max_pending: Option<i64>,
     #[serde(skip_serializing_if = "Repair::is_empty")]
     repair: Repair,
@@ -98,13 +103,9 @@ pub(crate) fn run(command: &Migrate) -> Result<(), Failure> {
         // A configuration without the key leaves the limit of the file as it is.
         let configured = policy.filter(|policy| policy.max_pending.is_some() || policy.unlimited);
         let limit = command.max_pending.or(configured.map(|policy| Limit(policy.max_pending)));
-        let migrated = migrate(&path, !command.no_create, limit, command.views).and_then(|done| {
-            for (_, limit, bytes) in byte_limits.iter().filter(|limit| limit.0 == path) {
-                litepost::limits::set(&mut connection::open(&path, Access::ReadWrite)?, *limit, *bytes)?;
-            }
-            Ok(done)
-        });
-        match migrated.map_err(|failure| failure.about(&path)) {
+        let bytes: Vec<_> =
+            byte_limits.iter().filter(|of| of.0 == path).map(|(_, limit, bytes)| (*limit, *bytes)).collect();
+        match one(command, &path, limit, &bytes).map_err(|failure| failure.about(&path)) {
             Ok(done) => all.push(done),
             Err(failure) if matches!(place, Place::Database(_)) => return Err(failure),
             // The other files are none of this one's business.
@@ -116,6 +117,26 @@ pub(crate) fn run(command: &Migrate) -> Result<(), Failure> {
     }
     tell(command, &all)?;
     if failed { Err(Failure::Finding) } else { Ok(()) }
+}
+
+fn one(
+    command: &Migrate,
+    path: &Path,
+    limit: Option<Limit>,
+    bytes: &[(ByteLimit, Option<i64>)],
+) -> Result<Done, Failure> {
+    if command.views {
+        crate::store::require_sqlite(path, "--views")?;
+    }
+    #[cfg(feature = "postgres")]
+    if let Some(store) = litepost_relay::stores::postgres(path) {
+        return Ok(postgres::migrate(&store, limit, bytes)?);
+    }
+    let done = migrate(path, !command.no_create, limit, command.views)?;
+    for (limit, bytes) in bytes {
+        litepost::limits::set(&mut connection::open(path, Access::ReadWrite)?, *limit, *bytes)?;
+    }
+    Ok(done)
 }
 
 fn tell(command: &Migrate, all: &[Done]) -> Result<(), Failure> {
@@ -135,7 +156,8 @@ fn tell(command: &Migrate, all: &[Done]) -> Result<(), Failure> {
             (false, Some(from)) => format!("upgraded from schema version {from} to {}", done.to),
         };
         let limit = done.max_pending.map_or_else(String::new, |limit| format!(", max_pending {limit}"));
-        out.line(format_args!("{}: {what}, journal mode {}{limit}", done.database, done.journal_mode))?;
+        let mode = done.journal_mode.as_ref().map_or_else(String::new, |mode| format!(", journal mode {mode}"));
+        out.line(format_args!("{}: {what}{mode}{limit}", done.database))?;
         if !done.repair.recreated.is_empty() {
             out.line(format_args!("  recreated: {}", done.repair.recreated.join(", ")))?;
         }
@@ -177,7 +199,7 @@ fn migrate(path: &Path, create: bool, limit: Option<Limit>, views: bool) -> Resu
         created,
         from: migrated.from,
         to: migrated.to,
-        journal_mode,
+        journal_mode: Some(journal_mode),
         max_pending: litepost::schema::max_pending(&connection)?,
         repair,
     })

@@ -6,6 +6,7 @@
 use std::path::Path;
 
 use clap::Args;
+use litepost::StoreError;
 use litepost::connection::{self, Access};
 use litepost::schema::{self, SchemaState};
 use litepost_relay::config::Purpose;
@@ -14,6 +15,7 @@ use serde::Serialize;
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::output::{self, Out, harmless};
+use crate::store;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -54,8 +56,13 @@ struct Row {
 pub(crate) fn run(command: &Preflight) -> Result<(), Failure> {
     let place = command.place.load_as_sqloutbox(Purpose::Look).map_err(Failure::of_deployment)?;
     // A file that is not there yet is made by its first event.
-    let rows: Vec<Row> =
-        place.files().iter().filter(|path| path.exists()).chain(place.unreadable()).map(|path| look(path)).collect();
+    let rows: Vec<Row> = place
+        .files()
+        .iter()
+        .filter(|path| store::exists(path))
+        .chain(place.unreadable())
+        .map(|path| look(path))
+        .collect();
     if command.json {
         output::json(&serde_json::json!({ "databases": rows }))?;
     } else {
@@ -78,7 +85,17 @@ pub(crate) fn run(command: &Preflight) -> Result<(), Failure> {
 }
 
 fn look(path: &Path) -> Row {
-    let read = || -> Result<(Verdict, String), litepost::StoreError> {
+    let read = || -> Result<(Verdict, String), StoreError> {
+        if store::is_postgres(path) {
+            return match store::open(path).read(|_| Ok(())) {
+                Err(
+                    error @ (StoreError::NotMigrated
+                    | StoreError::SchemaOlder { .. }
+                    | StoreError::SchemaDamaged { .. }),
+                ) => Ok((Verdict::NeedsMigration, format!("needs `litepost migrate`: {error}"))),
+                read => read.map(|()| (Verdict::Current, "up to date".into())),
+            };
+        }
         let connection = connection::open(path, Access::ReadOnly)?;
         Ok(match schema::version(&connection)? {
             SchemaState::Current(version) => (Verdict::Current, format!("up to date, schema version {version}")),

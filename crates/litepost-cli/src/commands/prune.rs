@@ -10,6 +10,7 @@ use clap::Args;
 use litepost::lanes::{LaneStore, Mode, Retention};
 use litepost_core::Millis;
 use litepost_relay::config::Purpose;
+use litepost_store::{LaneWrite, StoreError};
 use serde::Serialize;
 
 use crate::args::Where;
@@ -104,14 +105,42 @@ pub(crate) fn run(command: &Prune) -> Result<(), Failure> {
 }
 
 fn one(path: &Path, keep: Retention, unrouted: &HashMap<PathBuf, Option<i64>>, vacuum: bool) -> Result<Done, Failure> {
+    if vacuum {
+        crate::store::require_sqlite(path, "--vacuum")?;
+    }
+    let database = path.display().to_string();
+    #[cfg(feature = "postgres")]
+    if let Some(store) = litepost_relay::stores::postgres(path) {
+        let mut lanes = litepost_store::Store::lanes(&store)?;
+        unrouted.get(path).map_or(Ok(()), |keep_ms| store.set_retain_unrouted(*keep_ms))?;
+        let pruned = prune(&mut *lanes, keep, |_| Ok(()))?;
+        store.reclaim()?;
+        return Ok(Done { database, pruned, freed_bytes: None, free_bytes: None, can_shrink: None });
+    }
+
     let mut store = LaneStore::open(path)?;
     store.drop_stale_statistics()?;
+    unrouted.get(path).map_or(Ok(()), |keep_ms| store.set_retain_unrouted(*keep_ms))?;
+    let pruned = prune(&mut store, keep, |store| store.checkpoint(Mode::Passive).map(drop))?;
+    let vacuumed = if vacuum { Some(store.vacuum()?) } else { None };
+    Ok(Done {
+        database,
+        pruned,
+        freed_bytes: vacuumed.map(|done| done.freed_bytes),
+        free_bytes: vacuumed.map(|done| done.free_bytes),
+        can_shrink: vacuumed.map(|done| done.can_shrink),
+    })
+}
+
+/// Returns the number of events deleted.
+fn prune<S: LaneWrite + ?Sized>(
+    store: &mut S,
+    keep: Retention,
+    checkpoint: impl Fn(&mut S) -> Result<(), StoreError>,
+) -> Result<i64, StoreError> {
     let now = || Millis(clock::wall_ms());
     if let Some(keep_ms) = keep.retain_receipts_ms {
         while store.write_receipts(keep_ms, now(), RECEIPT_ROWS)? > 0 {}
-    }
-    if let Some(&keep_ms) = unrouted.get(path) {
-        store.set_retain_unrouted(keep_ms)?;
     }
     store.tend_aside(u32::MAX, now())?;
     let mut pruned = 0;
@@ -122,17 +151,10 @@ fn one(path: &Path, keep: Retention, unrouted: &HashMap<PathBuf, Option<i64>>, v
         }
         pruned += i64::from(done.rows);
         if round.is_multiple_of(CHECKPOINT_EVERY) {
-            store.checkpoint(Mode::Passive)?;
+            checkpoint(store)?;
         }
         // Producers are waiting for the lock: let one in.
         std::thread::yield_now();
     }
-    let vacuumed = if vacuum { Some(store.vacuum()?) } else { None };
-    Ok(Done {
-        database: path.display().to_string(),
-        pruned,
-        freed_bytes: vacuumed.map(|done| done.freed_bytes),
-        free_bytes: vacuumed.map(|done| done.free_bytes),
-        can_shrink: vacuumed.map(|done| done.can_shrink),
-    })
+    Ok(pruned)
 }

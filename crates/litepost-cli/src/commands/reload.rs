@@ -61,7 +61,7 @@ pub(crate) fn run(command: &Reload) -> Result<(), Failure> {
     let config = places::config(command.config.as_deref(), Purpose::Deliver)?;
     report::findings(&config.source, &config.warnings);
     let mut files: Vec<PathBuf> =
-        config.files().into_iter().map(|file| file.path).filter(|path| path.exists()).collect();
+        config.files().into_iter().map(|file| file.path).filter(|path| store::exists(path)).collect();
     files.dedup();
     let pids = match command.pid {
         Some(pid) => BTreeSet::from([is_relay(pid)?]),

@@ -60,7 +60,7 @@ pub(crate) fn run(command: &Rename) -> Result<(), Failure> {
         return Err(Failure::user(message, "remove the old name; otherwise the relay would register it again"));
     }
     let mut done = Vec::new();
-    for (file, from, to) in routes.iter().filter(|(file, ..)| file.path.exists()) {
+    for (file, from, to) in routes.iter().filter(|(file, ..)| crate::store::exists(&file.path)) {
         let changed = in_file(command, file, from, to).map_err(|failure| failure.about(&file.path))?;
         done.extend(changed.map(|changed| (file, from, &*to.name, changed)));
     }

@@ -151,6 +151,10 @@ fn check_files(
     };
     let mut directories = BTreeSet::new();
     for source in &relay.sources {
+        if crate::store::is_postgres(&source.path) {
+            usable(&source.path, crate::store::open(&source.path).read(|_| Ok(())), waits(&source.path))?;
+            continue;
+        }
         let is_named = source.may_be_missing || single(&source.path);
         if !any_file_system && (is_named || directories.insert(source.path.parent())) {
             filesystem::refuse_broken(&source.path)?;
@@ -186,6 +190,11 @@ fn ready(path: &Path, may_be_missing: bool, waits: bool) -> Result<(), Failure> 
         }
         litepost::schema::require_current(&found)
     });
+    usable(path, looked, waits)
+}
+
+/// Fails unless the relay can deliver from the outbox, or may wait for it.
+fn usable(path: &Path, looked: Result<(), StoreError>, waits: bool) -> Result<(), Failure> {
     match looked {
         Err(StoreError::Missing { .. } | StoreError::NotMigrated) if waits => Ok(()),
         // A lock or a full disk passes; the relay tries again by itself.
@@ -232,7 +241,7 @@ async fn verify_when_asked(files: Files) {
 
 fn verify(path: &Path) {
     let file = path.display();
-    if !path.exists() {
+    if !crate::store::exists(path) {
         return;
     }
     let reader = crate::store::open(path).reader();

@@ -19,6 +19,7 @@ const EXAMPLES: &str = "\
 Examples:
   litepost schema | sqlite3 shop.db        the same as `litepost migrate --database shop.db`
   litepost schema > migrations/0042_litepost.sql
+  litepost schema --postgres | psql --single-transaction \"$DATABASE_URL\"
   litepost schema --format rails > db/migrate/20260101000000_install_litepost.rb
   litepost schema --target shop.warehouse         SQL that creates that destination's ledger
   litepost schema --target shop.warehouse --drop  SQL that drops it; litepost never runs this itself
@@ -31,6 +32,9 @@ pub(crate) struct Schema {
     /// Print a migration file for this tool
     #[arg(long, value_enum, default_value = "sql", conflicts_with_all = ["of_config", "target"])]
     format: Format,
+    /// Print the SQL for an outbox in PostgreSQL, to be run in one transaction
+    #[arg(long, conflicts_with_all = ["format", "of_config", "target"])]
+    postgres: bool,
     /// Print the JSON Schema of the configuration instead
     #[arg(long = "config-schema")]
     of_config: bool,
@@ -52,6 +56,11 @@ pub(crate) fn run(command: &Schema) -> Result<(), Failure> {
         let config = places::config(command.config.as_deref(), Purpose::Look)?;
         let (create, drop) = ledger(&config, name)?;
         out.line(if command.drop { drop } else { create }.trim_end())?;
+    } else if command.postgres {
+        #[cfg(feature = "postgres")]
+        out.line(litepost_postgres::schema::ddl().trim_end())?;
+        #[cfg(not(feature = "postgres"))]
+        return Err(super::absent::missing("litepost schema --postgres", "postgres"));
     } else if command.of_config {
         let text = serde_json::to_string_pretty(&config::json_schema()).map_err(|error| {
             Failure::unexpected(format!("cannot serialize the schema: {error}"), "report this as a bug")

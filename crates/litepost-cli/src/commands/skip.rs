@@ -213,7 +213,7 @@ fn of_namespace(command: &Skip, namespace: &str, seq: i64) -> Result<Vec<(PathBu
     for outbox in outboxes.iter().filter(|outbox| outbox.table.as_deref().is_none_or(|table| table == namespace)) {
         let takers = outbox.routes.iter().filter(|(destination, _)| destination.takes(namespace));
         let names: Vec<String> = takers.map(|(destination, _)| destination.name.to_string()).collect();
-        if names.is_empty() || !outbox.path.exists() {
+        if names.is_empty() || !crate::store::exists(&outbox.path) {
             continue;
         }
         let connection = connection::open(&outbox.path, Access::ReadOnly)?;

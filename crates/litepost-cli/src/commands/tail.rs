@@ -1,13 +1,15 @@
 //! `litepost tail`: the events in the log, for people and for other programs.
 //!
-//! Invariant: changes nothing, and keeps no snapshot open between two looks.
+//! Invariant: changes no event and no delivery state, and keeps no snapshot open between two looks.
+
+mod log;
 
 use clap::Args;
-use litepost::log::LogReader;
 use litepost_core::{Event, Seq, TopicFilter};
 use litepost_relay::config::Purpose;
 use litepost_relay::relay::Commits;
 
+use self::log::Log;
 use crate::args::Where;
 use crate::events::{Shown, preview};
 use crate::failure::Failure;
@@ -75,13 +77,10 @@ pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
     let mut logs = Vec::new();
     for path in &files {
         // Of the files of a db_dir some are only made by their first event.
-        if files.len() > 1 && !path.exists() {
+        if files.len() > 1 && !crate::store::exists(path) {
             continue;
         }
-        // Who may not write to the file may still read it.
-        let reader = LogReader::open(path).or_else(|error| LogReader::look(path).map_err(|_| error));
-        let reader = reader.map_err(|error| Failure::from(error).about(path))?;
-        logs.push(reader);
+        logs.push(log::open(path)?);
     }
     if logs.is_empty() {
         return Err(Failure::user("there is no outbox file yet", "enqueue an event, or run `litepost migrate`"));
@@ -89,7 +88,7 @@ pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
     let mut out = Out::new();
     let mut after = Vec::new();
     for reader in &mut logs {
-        after.push(first_look(reader, command, &filter, &mut out)?);
+        after.push(first_look(&mut **reader, command, &filter, &mut out)?);
     }
     out.flush()?;
     match commits {
@@ -101,7 +100,7 @@ pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
 }
 
 /// Shows what is there; returns the last position seen.
-fn first_look(reader: &mut LogReader, command: &Tail, filter: &Filter, out: &mut Out) -> Result<Seq, Failure> {
+fn first_look(reader: &mut dyn Log, command: &Tail, filter: &Filter, out: &mut Out) -> Result<Seq, Failure> {
     let head = reader.head()?;
     let most = command.lines.0;
     if let Some(from) = command.from {
@@ -116,8 +115,8 @@ fn first_look(reader: &mut LogReader, command: &Tail, filter: &Filter, out: &mut
 }
 
 /// The position before the last `most` events that pass the filter.
-fn begin_of_last(reader: &mut LogReader, head: Seq, most: usize, filter: &Filter) -> Result<Seq, Failure> {
-    let tail = reader.tail()?.unwrap_or(Seq(1));
+fn begin_of_last(reader: &mut dyn Log, head: Seq, most: usize, filter: &Filter) -> Result<Seq, Failure> {
+    let tail = reader.oldest()?.unwrap_or(Seq(1));
     let mut end = head;
     let mut found = 0;
     while found < most && end >= tail {
@@ -143,7 +142,7 @@ fn begin_of_last(reader: &mut LogReader, head: Seq, most: usize, filter: &Filter
 
 /// Shows the events behind `after` up to `until`, at most `most` of them; returns the last position seen.
 fn show(
-    reader: &mut LogReader,
+    reader: &mut dyn Log,
     mut after: Seq,
     until: Seq,
     most: usize,
@@ -174,7 +173,7 @@ fn show(
 
 /// Shows what is new; whether there was anything.
 fn news(
-    logs: &mut [LogReader],
+    logs: &mut [Box<dyn Log>],
     after: &mut [Seq],
     filter: &Filter,
     json: bool,
@@ -184,7 +183,7 @@ fn news(
     for (reader, after) in logs.iter_mut().zip(after.iter_mut()) {
         let head = reader.head()?;
         if head > *after {
-            *after = show(reader, *after, head, usize::MAX, filter, json, out)?;
+            *after = show(&mut **reader, *after, head, usize::MAX, filter, json, out)?;
             any = true;
         }
     }
@@ -192,7 +191,7 @@ fn news(
     Ok(any)
 }
 
-fn line(reader: &LogReader, event: &Event, json: bool, out: &mut Out) -> Result<(), Failure> {
+fn line(reader: &dyn Log, event: &Event, json: bool, out: &mut Out) -> Result<(), Failure> {
     if json {
         let text = serde_json::to_string(&Shown::new(event, reader.dedup_key(event.seq)?.as_deref()))
             .map_err(|error| Failure::unexpected(format!("event {}: {error}", event.seq), "report this as a bug"))?;

@@ -105,6 +105,9 @@ fn look(command: &Verify, place: &Place, path: &Path) -> Result<Row, Failure> {
 
 /// What sqloutbox has left in a file, and whether litepost has nothing in it yet.
 fn old(path: &Path) -> Result<(Vec<NamespaceSurvey>, bool), litepost::StoreError> {
+    if store::is_postgres(path) {
+        return Ok((Vec::new(), false));
+    }
     // Damage is what `verify` tells, and how.
     let Ok(connection) = connection::open(path, Access::ReadOnly) else { return Ok((Vec::new(), false)) };
     let read = || -> Result<_, litepost::StoreError> {
@@ -126,7 +129,7 @@ fn is_broken(namespace: &NamespaceSurvey) -> bool {
 fn files(place: &Place) -> Vec<PathBuf> {
     let outboxes = place.outboxes();
     let may_be_missing = |path: &Path| outboxes.iter().any(|outbox| outbox.path == path && outbox.table.is_some());
-    place.files().into_iter().filter(|path| path.exists() || !may_be_missing(path)).collect()
+    place.files().into_iter().filter(|path| store::exists(path) || !may_be_missing(path)).collect()
 }
 
 fn compare(place: &Place, path: &Path) -> Result<Vec<Problem>, Failure> {

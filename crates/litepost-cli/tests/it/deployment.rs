@@ -170,10 +170,11 @@ fn sqlite_urls_name_files_and_other_urls_are_refused() {
     place.good(&["run", "--until-idle"]);
     assert!(place.path("copy.db").exists());
 
-    let url = "postgres://app:hunter2@localhost/shop";
+    let (url, server) = ("mysql://app:hunter2@localhost/shop", "postgres://app:hunter2@localhost/shop");
     for (place, arguments) in [
         (shop(url, AUDIT), &["migrate"][..]),
-        (shop("shop.db", &copy.replace("URL", url)), &["check"]),
+        (shop("shop.db", &copy.replace("URL", server)), &["check"]),
+        (shop("shop.db", AUDIT), &["restore", "old.db", "--database", server]),
         (shop("shop.db", AUDIT), &["migrate", "--database", url]),
         (shop("shop.db", AUDIT), &["migrate", "--database", "tenants/*.db"]),
     ] {

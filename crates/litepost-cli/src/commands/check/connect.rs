@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::connection::{self, Access};
-use litepost::log::LogReader;
+
 use litepost::schema::SchemaState;
 use litepost_core::Lane;
 use litepost_relay::config::{Config, Destination, OutboxFile, Start};
@@ -91,7 +91,7 @@ fn context(destination: &Destination, files: &[OutboxFile]) -> SinkContext {
         let (_, policy) = file.routes.iter().find(|(routed, _)| routed.name == destination.name)?;
         let status = status(&file.path)?;
         let generation = obstacles::outlook(&file.path, destination, policy).ok()?.generation;
-        let lanes = LogReader::look(&file.path).ok()?.confirmed(&destination.name).ok()?;
+        let lanes = obstacles::confirmed(file, destination)?;
         let first = lanes.into_iter().find(|&(lane, of, _)| (lane, of) == (0, generation));
         let name = store::read(&file.path, |snapshot| snapshot.state_name(&destination.name)).ok()?;
         Some((
@@ -173,7 +173,7 @@ fn source(file: &OutboxFile, any_file_system: bool) -> Looked {
     } else if is_old_queue(&file.path) {
         findings.push(Finding::creates("litepost's tables, beside sqloutbox's queue"));
     }
-    if !file.policy.durable_reads {
+    if !file.policy.durable_reads && !store::is_postgres(&file.path) {
         findings.push(Finding::weaker(
             "durable_reads = false: where the application commits with synchronous = NORMAL, a power cut may undo an event \
              that has been delivered",
@@ -183,7 +183,11 @@ fn source(file: &OutboxFile, any_file_system: bool) -> Looked {
     Looked {
         place: file.path.display().to_string(),
         kind: None,
-        reachable: file.path.exists(),
+        reachable: if store::is_postgres(&file.path) {
+            !obstacles::is_unreachable(&file.path)
+        } else {
+            file.path.exists()
+        },
         acknowledged: None,
         duplicates: None,
         findings,
@@ -226,7 +230,8 @@ fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<Finding>) 
 }
 
 fn is_old_queue(path: &Path) -> bool {
-    path.exists()
+    !store::is_postgres(path)
+        && path.exists()
         && connection::open(path, Access::ReadOnly).is_ok_and(|found| {
             litepost::sqloutbox::is_present(&found).unwrap_or(false)
                 && matches!(litepost::schema::version(&found), Ok(SchemaState::Absent))
@@ -242,7 +247,9 @@ pub(super) fn tell(out: &mut Out, looked: &[Looked]) -> Result<(), Failure> {
         let word = match (place.reachable, nothing) {
             (true, true) => ": nothing to do",
             (true, false) => ":",
-            (false, _) if place.kind.is_none() => ": does not exist yet",
+            (false, _) if place.kind.is_none() && !store::is_postgres(Path::new(&place.place)) => {
+                ": does not exist yet"
+            }
             (false, _) => ": cannot be used",
         };
         out.line(format_args!("{}{kind}{word}", place.place))?;

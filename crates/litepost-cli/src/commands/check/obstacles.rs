@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use litepost::connection::{self, Access};
-use litepost::log::LogReader;
+
 use litepost::schema::{self, SchemaState};
 use litepost::sqloutbox::{self, DrainLock, LOCK_FILE};
 use litepost::{LedgerProblem, Problem, StoreError, lanes};
 use litepost_relay::config::{Destination, OutboxFile, Policy, Start};
 use litepost_relay::inspect::Finding;
 use litepost_relay::remote;
+use litepost_store::ledger::LaneHistory;
 use litepost_store::operations::{self, Outlook};
 
 use crate::failure::Failure;
@@ -28,6 +29,10 @@ pub(super) fn of_file(file: &OutboxFile, any_file_system: bool) -> Vec<Finding> 
     // A table's file is created by its first event.
     if file.routes.is_empty() || (file.table.is_some() && !file.path.exists()) {
         return Vec::new();
+    }
+    if store::is_postgres(&file.path) {
+        let hint = |error: &StoreError| litepost_relay::stores::hint_for(&file.path, error.hint());
+        return of_state(file).unwrap_or_else(|error| vec![Finding::broken(error.to_string(), hint(&error))]);
     }
     let mut findings = Vec::new();
     if !any_file_system && let Err(Failure::User { message, hint }) = filesystem::refuse_broken(&file.path) {
@@ -53,6 +58,11 @@ fn stored(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
             return Ok(Vec::new());
         }
     }
+    of_state(file)
+}
+
+/// The obstacles that any store can have.
+fn of_state(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
     let mut obstacles = Vec::new();
     if store::open(&file.path).read(|snapshot| Ok(snapshot.is_copy()))? {
         obstacles.push(broken(&StoreError::CopiedFile { path: file.path.clone() }));
@@ -63,9 +73,9 @@ fn stored(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
         }
     }
     // With `retain_unrouted = "0s"` in the file, which a relay stores at its start, this finds nothing.
-    let configured = crate::commands::locate::routing(file);
+    let (configured, state) = (crate::commands::locate::routing(file), store::open(&file.path).route_state()?);
     for routing in &configured {
-        let refusal = litepost::aside::check_routing(&connection, routing, &configured).err().as_ref().map(broken);
+        let refusal = litepost_store::routing::check_routing(&*state, routing, &configured).err().as_ref().map(broken);
         obstacles.extend(refusal.filter(|refusal| !obstacles.contains(refusal)));
     }
     Ok(obstacles)
@@ -146,6 +156,15 @@ pub(super) async fn of_ledger(destination: &Destination, files: &[OutboxFile], t
 }
 
 fn has_confirmed(file: &OutboxFile, destination: &Destination) -> bool {
-    let confirmed = LogReader::look(&file.path).and_then(|log| log.confirmed(&destination.name));
-    confirmed.is_ok_and(|lanes| lanes.iter().any(|(_, _, seq)| seq.0 > 0))
+    confirmed(file, destination).is_some_and(|lanes| !lanes.is_empty())
+}
+
+/// See [`LaneHistory::confirmed`]; `None` if the outbox cannot be read.
+pub(super) fn confirmed(file: &OutboxFile, destination: &Destination) -> Option<Vec<(u32, i64, litepost_core::Seq)>> {
+    store::read(&file.path, |snapshot| Ok(LaneHistory::read(snapshot, &destination.name)?.confirmed())).ok()
+}
+
+/// Whether the outbox's server does not answer, or refuses the login.
+pub(super) fn is_unreachable(name: &Path) -> bool {
+    matches!(store::open(name).reader(), Err(StoreError::Unavailable { .. }))
 }

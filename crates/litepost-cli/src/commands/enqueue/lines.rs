@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use litepost::{EnqueueError, Enqueued, NewEvent};
-use rusqlite::{Connection, TransactionBehavior};
+use litepost::{EnqueueError, NewEvent};
 
 use super::input::{Input, Next};
+use super::producer::{self, Enqueued, Producer};
 use super::{Enqueue, open};
 use crate::events;
 use crate::failure::Failure;
@@ -109,7 +109,7 @@ fn progress(size: Option<u64>) -> ProgressBar {
 struct Writer<'a> {
     command: &'a Enqueue,
     place: &'a Place,
-    connections: BTreeMap<PathBuf, Connection>,
+    connections: BTreeMap<PathBuf, Box<dyn Producer>>,
     totals: Totals,
     /// Events of the open batch with their line numbers.
     batch: Numbered,
@@ -179,27 +179,31 @@ impl Writer<'_> {
 
     /// Everything in one transaction. A pipe is read to its end first, so that it cannot hold the write lock.
     fn atomic(&mut self, mut input: Input, is_pipe: bool, stop: &AtomicBool, bar: &ProgressBar) -> Result<(), Failure> {
-        let Place::Database(path) = self.place else {
-            return Err(Failure::user(
-                "--atomic needs one database",
-                "give --database FILE; a transaction cannot span files",
-            ));
+        let path = match self.place {
+            Place::Database(path) => Some(path.clone()),
+            // A configuration keeps the password off the command line.
+            place => {
+                place.outbox_for(self.command.app.as_deref(), "").ok().filter(|name| crate::store::is_postgres(name))
+            }
         };
+        let path = &path.ok_or_else(|| {
+            Failure::user("--atomic needs one database", "give --database FILE; a transaction cannot span files")
+        })?;
         let mut connection = open::writer(path, false)?;
         if is_pipe {
             input = self.spooled(input, path, stop, bar)?;
         }
-        let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        let mut tx = connection.begin()?;
         while self.next_or_abort(&mut input, stop, bar)? {
             for (number, event) in self.batch.drain(..) {
-                match litepost::enqueue(&tx, &event) {
+                match tx.enqueue(&event) {
                     Ok(Enqueued::Written { .. }) => self.totals.written += 1,
                     Ok(Enqueued::Duplicate) => self.totals.duplicates += 1,
                     Err(error) => return Err(refused(number, &error).nothing_written()),
                 }
             }
         }
-        Ok(super::commit(tx)?)
+        Ok(producer::commit(tx)?)
     }
 
     /// Validates the input and copies it to an unnamed file beside the database, because `/tmp` may be in memory.
@@ -214,7 +218,9 @@ impl Writer<'_> {
             Failure::unexpected(format!("cannot write a temporary file: {error}; nothing was written"), SPOOL_HINT)
         };
         let directory = database.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let mut file = tempfile::tempfile_in(directory).map_err(fault)?;
+        let file =
+            if crate::store::is_postgres(database) { tempfile::tempfile() } else { tempfile::tempfile_in(directory) };
+        let mut file = file.map_err(fault)?;
         self.spool = Some(BufWriter::new(file.try_clone().map_err(fault)?));
         while self.next_or_abort(&mut input, stop, bar)? {
             self.batch.clear();
@@ -290,7 +296,7 @@ impl Writer<'_> {
                 self.connections.insert(path.clone(), connection);
             }
             let Some(connection) = self.connections.get_mut(&path) else { continue };
-            for bad in write(connection, &events, self.command.continue_on_error, &mut self.totals) {
+            for bad in write(&mut **connection, &events, self.command.continue_on_error, &mut self.totals) {
                 self.bad(bad)?;
             }
         }
@@ -359,16 +365,18 @@ impl Writer<'_> {
 
 /// One transaction. Stops at the first event that a guard refuses unless told to go on; what came before it is
 /// committed. Any other fault (a full disk, a lock) is no event's: the whole transaction is undone.
-fn write(connection: &mut Connection, events: &[(u64, NewEvent)], go_on: bool, totals: &mut Totals) -> Vec<BadLine> {
+fn write(connection: &mut dyn Producer, events: &[(u64, NewEvent)], go_on: bool, totals: &mut Totals) -> Vec<BadLine> {
     let first = events.first().map_or(0, |(number, _)| *number);
     let undone = |error: &EnqueueError| refused(first, error);
     let (mut written, mut duplicates, mut bad) = (0, 0, Vec::new());
-    let tx = match connection.transaction_with_behavior(TransactionBehavior::Immediate) {
+    let mut tx = match connection.begin() {
         Ok(tx) => tx,
-        Err(error) => return vec![undone(&error.into())],
+        Err(error) => return vec![undone(&error)],
     };
-    for (number, event) in events {
-        match litepost::enqueue(&tx, event) {
+    let batch: Vec<&NewEvent> = events.iter().map(|(_, event)| event).collect();
+    let results = tx.enqueue_each(&batch, &|error| go_on && refused(first, error).is_users());
+    for ((number, _), result) in events.iter().zip(results) {
+        match result {
             Ok(Enqueued::Written { .. }) => written += 1,
             Ok(Enqueued::Duplicate) => duplicates += 1,
             Err(error) => {
@@ -377,15 +385,12 @@ fn write(connection: &mut Connection, events: &[(u64, NewEvent)], go_on: bool, t
                     return vec![undone(&error)];
                 }
                 bad.push(line);
-                if !go_on {
-                    break;
-                }
             }
         }
     }
-    if let Err(error) = super::commit(tx) {
+    if let Err(error) = producer::commit(tx) {
         let last = events.last().map(|(number, _)| *number);
-        let doubt = last.filter(|_| matches!(error, EnqueueError::NotSynced { .. }));
+        let doubt = last.filter(|_| producer::may_have_committed(&error));
         return vec![BadLine { doubt, ..undone(&error) }];
     }
     totals.written += written;

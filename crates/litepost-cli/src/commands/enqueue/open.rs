@@ -5,10 +5,15 @@ use std::path::Path;
 use litepost::connection::{self, Access};
 use rusqlite::Connection;
 
+use super::producer::Producer;
 use crate::failure::Failure;
 
 /// A connection that may enqueue. With `make`, a file of a `db_dir` that does not exist is made, as producers do.
-pub(super) fn writer(path: &Path, make: bool) -> Result<Connection, Failure> {
+pub(super) fn writer(path: &Path, make: bool) -> Result<Box<dyn Producer>, Failure> {
+    #[cfg(feature = "postgres")]
+    if crate::store::is_postgres(path) {
+        return Ok(Box::new(super::postgres::connect(path).map_err(|failure| failure.about(path))?));
+    }
     let open = || -> Result<Connection, Failure> {
         if make && !path.exists() {
             return new_file(path);
@@ -17,7 +22,7 @@ pub(super) fn writer(path: &Path, make: bool) -> Result<Connection, Failure> {
         litepost::schema::require_current(&connection)?;
         Ok(connection)
     };
-    open().map_err(|failure| failure.about(path))
+    Ok(Box::new(open().map_err(|failure| failure.about(path))?))
 }
 
 fn new_file(path: &Path) -> Result<Connection, Failure> {

@@ -186,7 +186,7 @@ fn load(path: &Path, any_file_system: bool, known: &[PathBuf]) -> Result<(RelayC
 }
 
 fn record(file: &Path, detail: &Json) {
-    if !file.exists() {
+    if !crate::store::exists(file) {
         return;
     }
     let who = Who { actor: "relay".into(), reason: None };

@@ -1,0 +1,27 @@
+//! The checks of an outbox in PostgreSQL: old transactions, bloat and the server's settings.
+
+use std::path::Path;
+
+use litepost_postgres::PostgresStore;
+use litepost_relay::stores::hint_for;
+use litepost_store::{Store, StoreError};
+
+use super::{Chart, Level, delivery};
+
+pub(super) fn examine(chart: &mut Chart, store: &PostgresStore) {
+    if let Err(error) = inside(chart, store) {
+        chart.add("database", Level::Error, error.to_string(), &hint_for(Path::new(&store.id()), error.hint()));
+    }
+}
+
+fn inside(chart: &mut Chart, store: &PostgresStore) -> Result<(), StoreError> {
+    (store as &dyn Store).read(|snapshot| {
+        chart.add("schema", Level::Fine, format!("version {}", litepost_postgres::schema::VERSION), "");
+        delivery(chart, snapshot)
+    })?;
+    for finding in store.health()?.findings() {
+        let level = if finding.problem { Level::Warning } else { Level::Fine };
+        chart.add(finding.check, level, finding.message, finding.hint);
+    }
+    Ok(())
+}

@@ -1,0 +1,95 @@
+//! Transactions that enqueue, in either store.
+
+use litepost::failpoint::{self, Point};
+use litepost::{EnqueueError, NewEvent};
+use litepost_core::Seq;
+use rusqlite::{Connection, TransactionBehavior};
+
+/// The result of an accepted event.
+pub(super) enum Enqueued {
+    /// PostgreSQL assigns the position after the commit.
+    Written {
+        seq: Option<Seq>,
+        id: String,
+        version: Option<i64>,
+    },
+    Duplicate,
+}
+
+/// A connection that may enqueue.
+pub(super) trait Producer {
+    fn begin(&mut self) -> Result<Box<dyn Transaction + '_>, EnqueueError>;
+}
+
+/// Rolled back when dropped.
+pub(super) trait Transaction {
+    /// After an error, the transaction must be dropped.
+    fn enqueue(&mut self, event: &NewEvent) -> Result<Enqueued, EnqueueError>;
+
+    /// Returns the result of each event, up to the first error for which `continues` is false. The transaction keeps the events
+    /// that were accepted.
+    fn enqueue_each(
+        &mut self,
+        events: &[&NewEvent],
+        continues: &dyn Fn(&EnqueueError) -> bool,
+    ) -> Vec<Result<Enqueued, EnqueueError>> {
+        one_by_one(events, continues, |event| self.enqueue(event))
+    }
+
+    fn commit(self: Box<Self>) -> Result<(), EnqueueError>;
+}
+
+/// See [`Transaction::enqueue_each`].
+pub(super) fn one_by_one(
+    events: &[&NewEvent],
+    continues: &dyn Fn(&EnqueueError) -> bool,
+    mut enqueue: impl FnMut(&NewEvent) -> Result<Enqueued, EnqueueError>,
+) -> Vec<Result<Enqueued, EnqueueError>> {
+    let mut results = Vec::with_capacity(events.len());
+    for event in events {
+        let result = enqueue(event);
+        let stops = result.as_ref().is_err_and(|error| !continues(error));
+        results.push(result);
+        if stops {
+            break;
+        }
+    }
+    results
+}
+
+/// Commits. A failure that a test asks for here stands for one of the commit, or for an answer that was lost.
+pub(super) fn commit(tx: Box<dyn Transaction + '_>) -> Result<(), EnqueueError> {
+    if failpoint::hit(Point::EnqueueBeforeCommit) {
+        return Err(EnqueueError::Busy);
+    }
+    tx.commit()?;
+    if failpoint::hit(Point::EnqueueAfterCommit) {
+        return Err(EnqueueError::Busy);
+    }
+    Ok(())
+}
+
+/// Whether the transaction whose commit failed with `error` may be committed anyway.
+pub(super) fn may_have_committed(error: &EnqueueError) -> bool {
+    matches!(error, EnqueueError::NotSynced { .. } | EnqueueError::Postgres { .. })
+}
+
+impl Producer for Connection {
+    fn begin(&mut self) -> Result<Box<dyn Transaction + '_>, EnqueueError> {
+        Ok(Box::new(self.transaction_with_behavior(TransactionBehavior::Immediate)?))
+    }
+}
+
+/// SQLite undoes only the statement that it refuses.
+impl Transaction for rusqlite::Transaction<'_> {
+    fn enqueue(&mut self, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
+        Ok(match litepost::enqueue(&*self, event)? {
+            litepost::Enqueued::Written { seq, id, version } => Enqueued::Written { seq: Some(seq), id, version },
+            litepost::Enqueued::Duplicate => Enqueued::Duplicate,
+        })
+    }
+
+    fn commit(self: Box<Self>) -> Result<(), EnqueueError> {
+        Ok(rusqlite::Transaction::commit(*self)?)
+    }
+}

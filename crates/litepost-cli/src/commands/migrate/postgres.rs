@@ -1,0 +1,34 @@
+//! `litepost migrate` for an outbox in PostgreSQL. The database and its schema must exist.
+
+use litepost::limits::ByteLimit;
+use litepost::schema::Repair;
+use litepost_postgres::{PostgresStore, SchemaState};
+use litepost_relay::stores;
+use litepost_store::{Store as _, StoreError};
+
+use super::{Done, Limit};
+
+pub(super) fn migrate(
+    store: &PostgresStore,
+    limit: Option<Limit>,
+    bytes: &[(ByteLimit, Option<i64>)],
+) -> Result<Done, StoreError> {
+    let mut repair = Repair::default();
+    if let SchemaState::Damaged { missing } = store.schema_state()? {
+        repair.recreated.push(missing);
+    }
+    let migrated = store.migrate()?;
+    if let Some(Limit(limit)) = limit {
+        store.set_limit(litepost_postgres::Limit::Pending, limit)?;
+    }
+    bytes.iter().try_for_each(|&(limit, bytes)| stores::set_byte_limit(store, limit, bytes))?;
+    Ok(Done {
+        database: store.id(),
+        created: false,
+        from: migrated.from,
+        to: migrated.to,
+        journal_mode: None,
+        max_pending: store.limit(litepost_postgres::Limit::Pending)?,
+        repair,
+    })
+}

@@ -1,0 +1,68 @@
+//! The log of either store, as `tail` reads it. Unlike a relay's reader, it also reads a copy of an outbox.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use litepost::StoreError;
+use litepost::log::LogReader;
+use litepost_core::{Chunk, Seq};
+
+use crate::failure::Failure;
+
+pub(super) trait Log {
+    fn head(&self) -> Result<Seq, StoreError>;
+    fn oldest(&self) -> Result<Option<Seq>, StoreError>;
+    fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<Chunk>, StoreError>;
+    /// Of an event of the last chunk.
+    fn dedup_key(&self, seq: Seq) -> Result<Option<String>, StoreError>;
+}
+
+pub(super) fn open(path: &Path) -> Result<Box<dyn Log>, Failure> {
+    let about = |error| Failure::from(error).about(path);
+    #[cfg(feature = "postgres")]
+    if let Some(store) = litepost_relay::stores::postgres(path) {
+        crate::store::try_sequence(path);
+        return Ok(Box::new(store.browse().map_err(about)?));
+    }
+    // A user who may not write to the file may still read it.
+    Ok(Box::new(LogReader::open(path).or_else(|error| LogReader::look(path).map_err(|_| error)).map_err(about)?))
+}
+
+impl Log for LogReader {
+    fn head(&self) -> Result<Seq, StoreError> {
+        self.head()
+    }
+
+    fn oldest(&self) -> Result<Option<Seq>, StoreError> {
+        self.tail()
+    }
+
+    fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<Chunk>, StoreError> {
+        self.read_after(after, max_events, max_bytes)
+    }
+
+    fn dedup_key(&self, seq: Seq) -> Result<Option<String>, StoreError> {
+        self.dedup_key(seq)
+    }
+}
+
+#[cfg(feature = "postgres")]
+impl Log for litepost_postgres::Browser {
+    fn head(&self) -> Result<Seq, StoreError> {
+        // `open` has warned if this is not possible.
+        let _ = self.sequence();
+        self.head()
+    }
+
+    fn oldest(&self) -> Result<Option<Seq>, StoreError> {
+        self.oldest()
+    }
+
+    fn read_after(&mut self, after: Seq, max_events: usize, max_bytes: usize) -> Result<Arc<Chunk>, StoreError> {
+        self.read_after(after, max_events, max_bytes)
+    }
+
+    fn dedup_key(&self, seq: Seq) -> Result<Option<String>, StoreError> {
+        Ok(self.dedup_key(seq).map(str::to_owned))
+    }
+}
