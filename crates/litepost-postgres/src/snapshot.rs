@@ -1,5 +1,141 @@
-//! Placeholder.
+//! Implements the read traits of `litepost-store`. Only SQL and decoding are here; the rules are in that crate.
 
-pub(crate) fn open(_: &crate::PostgresStore) -> Result<Box<dyn litepost_store::Reader>, litepost_store::StoreError> {
-    Err(litepost_store::StoreError::NotMigrated)
+mod aside;
+mod conditions;
+mod cursors;
+mod dead;
+mod events;
+mod inspect;
+mod state;
+
+use litepost_store::snapshot::{Direction, Identity, Inspect};
+use litepost_store::status::Growth;
+use litepost_store::{Reader, Snapshot, StoreError, Value};
+use tokio_postgres::Row;
+
+pub(crate) use self::conditions::Conditions;
+pub(crate) use self::state::DESTINATION_TABLES;
+use crate::db::{Columns as _, Db, Params, Tx};
+use crate::{PostgresStore, identity, schema};
+
+const DOING: &str = "reading the status";
+
+/// The events in the log and those that were set aside. A condition inside the union would make an ordered scan sort them all.
+pub(crate) const EVENTS: &str = "(SELECT * FROM \
+    (SELECT *, true AS is_aside FROM litepost_aside UNION ALL SELECT *, false FROM litepost_log_data) stored \
+    WHERE is_aside OR seq > (SELECT pruned FROM litepost_head)) e";
+
+pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn Reader>, StoreError> {
+    Ok(Box::new(PostgresReader(store.db()?)))
+}
+
+#[derive(Debug)]
+struct PostgresReader(Db);
+
+impl Reader for PostgresReader {
+    fn snapshot(&mut self) -> Result<Box<dyn Snapshot + '_>, StoreError> {
+        schema::require_current(&self.0)?;
+        Ok(Box::new(PostgresSnapshot::begin(&self.0)?))
+    }
+
+    fn inspect(&mut self) -> Result<Box<dyn Inspect + '_>, StoreError> {
+        if schema::require_current(&self.0).is_err() {
+            return Ok(Box::new(PostgresSnapshot { tx: self.0.read(DOING)? }));
+        }
+        Ok(Box::new(PostgresSnapshot::begin(&self.0)?))
+    }
+}
+
+/// Reads within one transaction.
+pub(crate) struct PostgresSnapshot<'a> {
+    pub(crate) tx: Tx<'a>,
+}
+
+impl<'a> PostgresSnapshot<'a> {
+    /// Begins a read transaction.
+    pub(crate) fn begin(db: &'a Db) -> Result<Self, StoreError> {
+        let tx = db.read(DOING)?;
+        // A dropped partition disappears from older snapshots too, and would look like lost events.
+        tx.batch(DOING, "LOCK TABLE ONLY litepost_log_data IN ACCESS SHARE MODE")?;
+        Ok(Self { tx })
+    }
+
+    fn rows<T>(
+        &self,
+        doing: &'static str,
+        sql: &str,
+        params: Params<'_>,
+        read: impl FnMut(&Row) -> Result<T, StoreError>,
+    ) -> Result<Vec<T>, StoreError> {
+        self.tx.query(doing, sql, params)?.iter().map(read).collect()
+    }
+
+    fn row<T>(
+        &self,
+        doing: &'static str,
+        sql: &str,
+        params: Params<'_>,
+        read: impl FnOnce(&Row) -> Result<T, StoreError>,
+    ) -> Result<Option<T>, StoreError> {
+        self.tx.first(doing, sql, params)?.as_ref().map(read).transpose()
+    }
+
+    /// The result of an aggregate; 0 for NULL.
+    fn number(&self, doing: &'static str, sql: &str, params: Params<'_>) -> Result<i64, StoreError> {
+        self.tx.value(doing, sql, params).map(Option::unwrap_or_default)
+    }
+
+    fn setting(&self, name: &str) -> Result<Option<String>, StoreError> {
+        self.tx.value(DOING, "SELECT value FROM litepost_meta WHERE name = $1", &[&name])
+    }
+}
+
+impl Snapshot for PostgresSnapshot<'_> {
+    fn identity(&self) -> Result<Identity, StoreError> {
+        let epoch = self.setting("epoch")?.and_then(|epoch| epoch.parse().ok());
+        let identity = self.setting("origin")?.zip(epoch).map(|(origin, epoch)| Identity { origin, epoch });
+        identity.ok_or(StoreError::BadState { table: "litepost_meta", column: "value" })
+    }
+
+    fn is_copy(&self) -> bool {
+        identity::is_copy(&self.tx).unwrap_or(false)
+    }
+
+    fn is_original(&self) -> Result<bool, StoreError> {
+        identity::is_original(&self.tx)
+    }
+
+    fn disk_usage(&self) -> Result<Growth, StoreError> {
+        let sql = "SELECT sum(pg_total_relation_size(oid))::bigint FROM pg_class \
+            WHERE relkind = 'r' AND starts_with(relname, 'litepost_') \
+            AND relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = 'litepost_head'::regclass)";
+        Ok(Growth { log_rows: 0, file_bytes: self.number(DOING, sql, &[])?, free_bytes: 0, wal_bytes: 0 })
+    }
+
+    fn max_pending(&self) -> Result<Option<i64>, StoreError> {
+        Ok(self.setting("max_pending")?.and_then(|limit| limit.parse().ok()))
+    }
+
+    fn schema_authors(&self) -> Result<Vec<String>, StoreError> {
+        let sql = "SELECT DISTINCT applied_by FROM litepost_schema WHERE applied_by IS NOT NULL ORDER BY 1";
+        self.rows(DOING, sql, &[], |row| row.column(0))
+    }
+}
+
+/// The columns that [`payload`] reads: at most `$2` bytes of the payload, its kind and its size.
+const PAYLOAD: &str = "substr(payload, 1, least($2, 2147483646)::int), is_binary, octet_length(payload)::bigint";
+
+/// The start of a payload, and its full size.
+fn payload(row: &Row, at: usize) -> Result<(Value, usize), StoreError> {
+    let start: Vec<u8> = row.column(at)?;
+    let size = usize::try_from(row.column::<i64>(at + 2)?).unwrap_or(usize::MAX);
+    let is_cut = start.len() < size;
+    Ok((if row.column(at + 1)? { Value::Blob(start) } else { Value::from_text(start, is_cut) }, size))
+}
+
+fn order(direction: Direction) -> &'static str {
+    match direction {
+        Direction::Ascending => "ASC",
+        Direction::Descending => "DESC",
+    }
 }

@@ -1,0 +1,48 @@
+//! Writes pauses, skip marks and accepted gaps.
+
+use litepost_core::{Millis, Seq};
+use litepost_store::StoreError;
+use litepost_store::admin::DecisionAdmin;
+use litepost_store::operations::{Pause, Scope, Who};
+
+use crate::snapshot::{EVENTS, PostgresSnapshot};
+
+const MARKING: &str = "skipping events";
+
+impl DecisionAdmin for PostgresSnapshot<'_> {
+    fn save_pause(&self, pause: &Pause) -> Result<(), StoreError> {
+        let sql = "INSERT INTO litepost_pause (destination, kind, name, paused_at, actor, reason) VALUES ($1, $2, $3, $4, $5, $6) \
+            ON CONFLICT (destination, kind, name) DO UPDATE SET paused_at = $4, actor = $5, reason = $6";
+        let Pause { destination, kind, name, paused_at, actor, reason } = pause;
+        self.run("pausing", sql, &[destination, kind, name, &paused_at.0, actor, reason])
+    }
+
+    fn delete_pause(&self, destination: &str, scope: &Scope) -> Result<(), StoreError> {
+        let sql = "DELETE FROM litepost_pause WHERE destination = $1 AND kind = $2 AND name = $3";
+        self.run("resuming", sql, &[&destination, &scope.kind(), &scope.name()])
+    }
+
+    fn mark_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError> {
+        let sql = "INSERT INTO litepost_skip (destination, seq) VALUES ($1, $2) ON CONFLICT DO NOTHING";
+        Ok(self.execute(MARKING, sql, &[&destination, &seq.0])? == 1)
+    }
+
+    fn mark_replaced(&self, destination: &str, seq: Seq) -> Result<(), StoreError> {
+        let sql = format!(
+            "INSERT INTO litepost_skip (destination, seq) SELECT $1, -seq FROM {EVENTS} WHERE seq = $2 ON CONFLICT DO NOTHING"
+        );
+        self.run(MARKING, &sql, &[&destination, &seq.0])
+    }
+
+    fn delete_marks(&self, destination: &str, limit: u32) -> Result<usize, StoreError> {
+        let sql = "DELETE FROM litepost_skip WHERE destination = $1 AND seq IN \
+            (SELECT seq FROM litepost_skip WHERE destination = $1 ORDER BY seq LIMIT $2)";
+        self.execute("deleting skip marks", sql, &[&destination, &i64::from(limit)])
+    }
+
+    fn accept_gap(&self, first: Seq, last: Seq, who: &Who, now: Millis) -> Result<(), StoreError> {
+        let sql = "INSERT INTO litepost_hole AS h (first_seq, last_seq, accepted_at, actor, reason) VALUES ($1, $2, $3, $4, $5) \
+            ON CONFLICT (first_seq) DO UPDATE SET last_seq = greatest(h.last_seq, excluded.last_seq)";
+        self.run("skipping gaps", sql, &[&first.0, &last.0, &now.0, &who.actor, &who.reason])
+    }
+}

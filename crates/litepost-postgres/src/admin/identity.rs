@@ -1,0 +1,76 @@
+//! Renames and deletes destinations, and starts epochs.
+
+use litepost_core::Seq;
+use litepost_store::StoreError;
+use litepost_store::admin::IdentityAdmin;
+
+use crate::snapshot::{DESTINATION_TABLES, EVENTS, PostgresSnapshot};
+use crate::{identity, lanes, log};
+
+const RENAMING: &str = "renaming a destination";
+const NEW_EPOCH: &str = "starting a new epoch";
+
+/// Ends an INSERT into `litepost_meta`.
+const OR_REPLACE: &str = "ON CONFLICT (name) DO UPDATE SET value = excluded.value";
+
+impl PostgresSnapshot<'_> {
+    fn set_meta(&self, doing: &'static str, name: &str, value: &str) -> Result<(), StoreError> {
+        self.run(doing, &format!("INSERT INTO litepost_meta VALUES ($1, $2) {OR_REPLACE}"), &[&name, &value])
+    }
+
+    fn delete_rows(&self, doing: &'static str, table: &str, destination: &str) -> Result<(), StoreError> {
+        self.run(doing, &format!("DELETE FROM litepost_{table} WHERE destination = $1"), &[&destination])
+    }
+}
+
+impl IdentityAdmin for PostgresSnapshot<'_> {
+    fn move_destination(&self, from: &str, to: &str) -> Result<usize, StoreError> {
+        let token = "UPDATE litepost_cursor SET token = 1 + \
+            (SELECT max(token) FROM litepost_cursor WHERE destination IN ($1, $2)) WHERE destination = $1";
+        self.run(RENAMING, token, &[&from, &to])?;
+        let same_pauses = "DELETE FROM litepost_pause WHERE destination = $2 \
+            AND (kind, name) IN (SELECT kind, name FROM litepost_pause WHERE destination = $1)";
+        self.run(RENAMING, same_pauses, &[&from, &to])?;
+        let mut rows = 0;
+        for table in DESTINATION_TABLES {
+            if table != "pause" {
+                self.delete_rows(RENAMING, table, to)?;
+            }
+            let moved = format!("UPDATE litepost_{table} SET destination = $2 WHERE destination = $1");
+            rows += self.execute(RENAMING, &moved, &[&from, &to])?;
+        }
+        // A replay names its destination in its row of the log, which is immutable. Readers look the new name up by position.
+        let replays = format!(
+            "INSERT INTO litepost_meta SELECT DISTINCT 'only_for:' || seq, $2 FROM {EVENTS} WHERE {} = $1 {OR_REPLACE}",
+            log::only_for!()
+        );
+        self.run(RENAMING, &replays, &[&from, &to])?;
+        lanes::rename_routes(&self.tx, from, to)?;
+        Ok(rows)
+    }
+
+    fn set_state_name(&self, destination: &str, name: &str) -> Result<(), StoreError> {
+        self.set_meta(RENAMING, &format!("state_name:{destination}"), name)
+    }
+
+    fn set_renaming(&self, from: &str, to: Option<&str>) -> Result<(), StoreError> {
+        match to {
+            Some(to) => self.set_meta(RENAMING, &format!("renaming:{from}"), to),
+            None => self.run(RENAMING, "DELETE FROM litepost_meta WHERE name = 'renaming:' || $1", &[&from]),
+        }
+    }
+
+    fn delete_destination(&self, destination: &str) -> Result<(), StoreError> {
+        ["cursor", "blocked", "tally", "receipt", "pause", "wanted", "settled"]
+            .into_iter()
+            .try_for_each(|table| self.delete_rows("forgetting a destination", table, destination))
+    }
+
+    fn begin_epoch(&self, epoch: i64, head: Seq) -> Result<(), StoreError> {
+        self.set_meta(NEW_EPOCH, "epoch", &epoch.to_string())?;
+        self.set_meta(NEW_EPOCH, "incarnation", &litepost::ids::random_identity()[16..])?;
+        identity::mark(&self.tx)?;
+        self.run(NEW_EPOCH, "DELETE FROM litepost_split", &[])?;
+        self.run(NEW_EPOCH, "DELETE FROM litepost_receipt WHERE last_seq > $1", &[&head.0])
+    }
+}

@@ -1,0 +1,73 @@
+//! Builds WHERE clauses from filters. Unset fields are left out, so that the planner can use indexes.
+
+use std::fmt;
+
+use litepost_store::admin::KeyFilter;
+use litepost_store::dead::DeadFilter;
+
+use crate::db::Param;
+
+/// Conditions and their parameters. It is displayed as their conjunction.
+#[derive(Default)]
+pub(crate) struct Conditions {
+    terms: Vec<String>,
+    values: Vec<Box<dyn Param>>,
+}
+
+impl Conditions {
+    /// On `litepost_blocked`.
+    pub(crate) fn of_keys(filter: &KeyFilter<'_>) -> Self {
+        let text = |value: Option<&str>| value.map(str::to_owned);
+        Self::default()
+            .and("destination = ?", text(Some(filter.destination)))
+            .and("lane = ?", filter.lane.map(i64::from))
+            .and("line_kind = ?", text(filter.line.map(|line| line.0)))
+            .and("line = ?", text(filter.line.map(|line| line.1)))
+            .and("state = ?", filter.state.map(|state| state.as_str().to_owned()))
+            .and("error_code = ?", text(filter.error_code))
+            .and("first_seq > ?", filter.after.map(|seq| seq.0))
+            .and("first_seq <= ?", filter.last.map(|seq| seq.0))
+            .and("waiting > ?", filter.has_events.then_some(0_i64))
+    }
+
+    /// On `litepost_dead`.
+    pub(crate) fn of_dead(filter: &DeadFilter) -> Self {
+        Self::default()
+            .and("dead_id > ?", Some(filter.after))
+            .and("dead_id = ANY (?)", (!filter.ids.is_empty()).then(|| filter.ids.clone()))
+            .and("destination = ?", filter.destination.clone())
+            .and("topic = ?", filter.topic.clone())
+            .and("key = ?", filter.key.clone())
+            .and("type = ?", filter.kind.clone())
+            .and("reason = ?", filter.reason.clone())
+            .and("error_code = ?", filter.error_code.clone())
+            .and("dead_at >= ?", filter.dead_since.map(|at| at.0))
+            .and("dead_at < ?", filter.dead_until.map(|at| at.0))
+            .and("(replayed_at IS NOT NULL OR discarded_at IS NOT NULL) = ?", filter.done)
+    }
+
+    /// Adds `term` if there is a value for its `?`.
+    pub(crate) fn and(mut self, term: &str, value: Option<impl Param + 'static>) -> Self {
+        if let Some(value) = value {
+            let parameter = self.bind(value);
+            self.terms.push(term.replace('?', &parameter));
+        }
+        self
+    }
+
+    /// Adds a parameter, and returns its placeholder.
+    pub(crate) fn bind(&mut self, value: impl Param + 'static) -> String {
+        self.values.push(Box::new(value));
+        format!("${}", self.values.len())
+    }
+
+    pub(crate) fn params(&self) -> Vec<&dyn Param> {
+        self.values.iter().map(|value| &**value).collect()
+    }
+}
+
+impl fmt::Display for Conditions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.terms.join(" AND "))
+    }
+}

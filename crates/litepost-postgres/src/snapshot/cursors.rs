@@ -1,0 +1,169 @@
+//! Reads cursors, blocked keys and receipts.
+
+use litepost_core::pipeline::{Counters, LaneState};
+use litepost_core::{Seq, SeqRanges, Split};
+use litepost_store::StoreError;
+use litepost_store::browse::{Position, Wait};
+use litepost_store::lanes::{CursorRow, FormerSplit};
+use litepost_store::locate::Receipt;
+use litepost_store::operations::Pause;
+use litepost_store::snapshot::{BlockedKey, BlockedTotals, Cursor, CursorRead};
+use tokio_postgres::Row;
+
+use super::{DOING, PostgresSnapshot};
+use crate::db::Columns as _;
+use crate::lanes;
+
+const LISTING: &str = "listing undelivered events";
+
+/// The start of a query whose rows [`blocked_key`] reads.
+pub(super) const BLOCKED_KEYS: &str = "SELECT destination, lane, line_kind, line, first_seq, waiting, state, attempts, \
+    error_code, error, blocked_at, next_attempt FROM litepost_blocked";
+
+impl CursorRead for PostgresSnapshot<'_> {
+    fn cursors(&self) -> Result<Vec<Cursor>, StoreError> {
+        let sql = "SELECT destination, lane, lanes, generation, start_after, acked, acked_above, reached, delivered, dead, \
+            expired, skipped, unrouted, adjusted, purged, owner, holder, token, lease_ms, renewed_at, updated_at, state, \
+            state_error, state_since, beat, ledger <> 0 FROM litepost_cursor ORDER BY destination, lane";
+        self.rows(DOING, sql, &[], cursor)
+    }
+
+    fn load(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
+        lanes::load(&self.tx, destination, lane)
+    }
+
+    fn split(&self, destination: &str) -> Result<Split, StoreError> {
+        lanes::split(&self.tx, destination)
+    }
+
+    fn former_splits(&self, destination: &str) -> Result<Vec<FormerSplit>, StoreError> {
+        lanes::former(&self.tx, destination)
+    }
+
+    fn pauses(&self) -> Result<Vec<Pause>, StoreError> {
+        let sql = "SELECT destination, kind, name, paused_at, actor, reason FROM litepost_pause ORDER BY 1, 2, 3";
+        self.rows("reading pauses", sql, &[], |row| {
+            Ok(Pause {
+                destination: row.column(0)?,
+                kind: row.column(1)?,
+                name: row.column(2)?,
+                paused_at: row.millis(3)?,
+                actor: row.column(4)?,
+                reason: row.column(5)?,
+            })
+        })
+    }
+
+    fn receipt(&self, destination: &str, lane: u32, seq: Seq) -> Result<Option<Receipt>, StoreError> {
+        let sql = "SELECT first_seq, last_seq, first_at, last_at FROM litepost_receipt \
+            WHERE destination = $1 AND lane = $2 AND first_seq <= $3 ORDER BY first_seq DESC LIMIT 1";
+        let nearest = self.row("reading a receipt", sql, &[&destination, &i64::from(lane), &seq.0], |row| {
+            Ok(Receipt { first: row.seq(0)?, last: row.seq(1)?, from: row.millis(2)?, to: row.millis(3)? })
+        })?;
+        Ok(nearest.filter(|receipt| receipt.last >= seq))
+    }
+
+    fn blocked_totals(&self, destination: &str) -> Result<BlockedTotals, StoreError> {
+        let sql = "SELECT coalesce(sum(waiting), 0)::bigint, count(*) FILTER (WHERE state <> 'scheduled'), \
+            min(first_seq) FILTER (WHERE state <> 'scheduled'), min(blocked_at) FILTER (WHERE state <> 'scheduled'), \
+            count(*) FILTER (WHERE state = 'held' AND error_code IS DISTINCT FROM 'paused'), \
+            count(*) FILTER (WHERE state = 'scheduled'), min(next_attempt) FILTER (WHERE state = 'scheduled') \
+            FROM litepost_blocked WHERE destination = $1";
+        let totals = self.row(DOING, sql, &[&destination], |row| {
+            Ok(BlockedTotals {
+                events: row.column(0)?,
+                keys: row.column(1)?,
+                first: row.optional_seq(2)?,
+                since: row.optional_millis(3)?,
+                held: row.column(4)?,
+                scheduled: row.column(5)?,
+                due: row.optional_millis(6)?,
+            })
+        })?;
+        totals.ok_or(StoreError::BadState { table: "litepost_blocked", column: "waiting" })
+    }
+
+    fn oldest_retry_error(&self, destination: &str) -> Result<Option<String>, StoreError> {
+        let sql = "SELECT error FROM litepost_blocked WHERE destination = $1 AND state = 'backoff' \
+            AND error IS NOT NULL ORDER BY blocked_at, first_seq LIMIT 1";
+        self.tx.value(DOING, sql, &[&destination])
+    }
+
+    fn count_blocked(&self, wait: Wait, destination: Option<&str>) -> Result<i64, StoreError> {
+        self.number(
+            LISTING,
+            &format!("SELECT count(*) FROM litepost_blocked WHERE {}", matching(wait)),
+            &[&destination],
+        )
+    }
+
+    fn blocked_after(
+        &self,
+        wait: Wait,
+        destination: Option<&str>,
+        after: &Position,
+        limit: i64,
+    ) -> Result<Vec<BlockedKey>, StoreError> {
+        let due = if wait == Wait::Scheduled { "next_attempt" } else { "0::bigint" };
+        let order = format!("{due}, first_seq, destination");
+        let sql =
+            format!("{BLOCKED_KEYS} WHERE {} AND ({order}) > ($2, $3, $4) ORDER BY {order} LIMIT $5", matching(wait));
+        self.rows(LISTING, &sql, &[&destination, &after.due, &after.seq, &after.destination, &limit], blocked_key)
+    }
+}
+
+/// The condition on `litepost_blocked`, with the destination or NULL as `$1`.
+fn matching(wait: Wait) -> String {
+    let comparison = if wait == Wait::Scheduled { "=" } else { "<>" };
+    format!("state {comparison} 'scheduled' AND ($1 IS NULL OR destination = $1)")
+}
+
+pub(super) fn blocked_key(row: &Row) -> Result<BlockedKey, StoreError> {
+    Ok(BlockedKey {
+        destination: row.column(0)?,
+        lane: row.lane(1)?,
+        kind: row.column(2)?,
+        name: row.column(3)?,
+        first: row.seq(4)?,
+        events: row.column(5)?,
+        state: row.column(6)?,
+        attempts: row.column(7)?,
+        error_code: row.column(8)?,
+        error: row.column(9)?,
+        blocked_at: row.millis(10)?,
+        next_attempt: row.millis(11)?,
+    })
+}
+
+fn cursor(row: &Row) -> Result<Cursor, StoreError> {
+    Ok(Cursor {
+        destination: row.column(0)?,
+        lane: row.lane(1)?,
+        lanes: row.lane(2)?,
+        generation: row.column(3)?,
+        start_after: row.seq(4)?,
+        acked: row.seq(5)?,
+        acked_above: SeqRanges::parse(row.column(6)?),
+        reached: row.seq(7)?,
+        counters: Counters {
+            delivered: row.column(8)?,
+            dead: row.column(9)?,
+            expired: row.column(10)?,
+            skipped: row.column(11)?,
+            unrouted: row.column(12)?,
+        },
+        adjusted: row.column(13)?,
+        purged: row.column(14)?,
+        owner: row.column(15)?,
+        holder: row.column(16)?,
+        token: row.column(17)?,
+        lease_ms: row.column(18)?,
+        renewed_at: row.optional_millis(19)?,
+        updated_at: row.millis(20)?,
+        state: row.column(21)?,
+        state_error: row.column(22)?,
+        state_since: row.optional_millis(23)?,
+        beat: row.column(24)?,
+        ledger: row.column(25)?,
+    })
+}
