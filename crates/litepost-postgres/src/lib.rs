@@ -9,6 +9,7 @@ mod db;
 mod enqueue;
 mod health;
 mod identity;
+mod import;
 mod lanes;
 mod limits;
 mod lock;
@@ -23,6 +24,8 @@ mod upkeep;
 pub use browse::Browser;
 #[doc(hidden)]
 pub use db::Connect;
+#[doc(hidden)]
+pub use import::Import;
 #[doc(hidden)]
 pub use store::PostgresStore;
 

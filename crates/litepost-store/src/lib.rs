@@ -29,6 +29,7 @@ pub mod search;
 pub mod snapshot;
 pub mod status;
 mod store;
+pub mod transfer;
 mod value;
 pub mod verify;
 

@@ -35,6 +35,9 @@ mod durable;
 #[cfg(feature = "rusqlite")]
 mod enqueue;
 #[cfg(feature = "rusqlite")]
+#[doc(hidden)]
+pub mod export;
+#[cfg(feature = "rusqlite")]
 mod group;
 #[cfg(feature = "rusqlite")]
 pub mod incarnation;

@@ -1,0 +1,217 @@
+//! Receives an outbox from another store.
+//!
+//! Invariants: the outbox keeps its origin, epoch, positions and fencing tokens, so ledgers go on recognising it; it arrives in
+//! one transaction, and only in an outbox that has never held an event.
+
+use std::fmt::Write as _;
+
+use litepost::contract::millis;
+use litepost_store::digest::RangeDigest;
+use litepost_store::transfer::{TABLES, TransferredRow};
+use litepost_store::{StoreError, Value};
+use serde_json::{Map, Value as Json};
+
+use crate::db::{Columns as _, Db};
+use crate::{PostgresStore, identity, lanes, lock};
+
+const DOING: &str = "moving the outbox";
+
+/// The most rows and bytes in one statement.
+const BATCH: (usize, usize) = (5_000, 4 << 20);
+
+/// Columns for people, in which a character that PostgreSQL cannot store may be replaced.
+const MESSAGES: [&str; 5] = ["error", "error_code", "state_error", "reason", "actor"];
+
+/// Runs after the last row.
+const FINISH: &str = "SELECT count(litepost_take_dedup_key(topic, dedup_key, created_at))
+      FROM (SELECT * FROM litepost_log WHERE dedup_key <> '' ORDER BY seq) keyed;
+    UPDATE litepost_cursor SET owner = NULL, holder = NULL, token = token + 1;
+    SELECT setval(pg_get_serial_sequence('litepost_dead', 'dead_id'), max(dead_id)) FROM litepost_dead;
+    SELECT setval(pg_get_serial_sequence('litepost_audit', 'audit_id'), max(audit_id)) FROM litepost_audit";
+
+impl PostgresStore {
+    /// True if the outbox `origin` has arrived, false if there is room for it, and an error if another outbox is in use here.
+    pub fn has_imported(&self, origin: &str) -> Result<bool, StoreError> {
+        match has_imported(&self.db()?, origin) {
+            Err(StoreError::NotMigrated) => Ok(false),
+            answer => answer,
+        }
+    }
+
+    /// Replaces this unused outbox with the rows that `fill` adds. It is committed when `fill` has returned. Does nothing if the
+    /// outbox `origin` has already arrived.
+    pub fn import(
+        &self,
+        origin: &str,
+        fill: impl FnOnce(&mut Import<'_>) -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
+        self.migrate()?;
+        let db = self.db()?;
+        let tx = db.write(DOING)?;
+        lock::state(&tx)?;
+        // The source may take a while to sync. No producer may slip an event in ahead of the older ones.
+        tx.batch(
+            DOING,
+            "SET LOCAL idle_in_transaction_session_timeout = '2min'; LOCK litepost_outbox IN EXCLUSIVE MODE",
+        )?;
+        if has_imported(&tx, origin)? {
+            return Ok(());
+        }
+        for table in TABLES.into_iter().filter(|table| *table != "outbox") {
+            tx.batch(DOING, &format!("DELETE FROM litepost_{table}"))?;
+        }
+        let mut import = Import { db: &tx, table: "", rows: Vec::new(), bytes: 0, head: None, is_normalized: false };
+        fill(&mut import)?;
+        tx.commit()
+    }
+}
+
+fn has_imported(db: &Db, origin: &str) -> Result<bool, StoreError> {
+    let sql = "SELECT CASE WHEN EXISTS (SELECT FROM litepost_meta WHERE name = 'origin' AND value = $1) THEN true \
+        WHEN seq = 0 AND NOT EXISTS (SELECT FROM litepost_outbox) \
+          AND NOT EXISTS (SELECT FROM litepost_cursor WHERE owner IS NOT NULL) THEN false END FROM litepost_head";
+    db.value(DOING, sql, &[&origin])?.ok_or_else(|| StoreError::Refused {
+        message: "the target has an outbox that holds events, or that a relay is using".into(),
+        way_out: "stop that relay, or move to a database or schema that has no outbox",
+    })
+}
+
+/// An import in progress.
+#[derive(Debug)]
+pub struct Import<'a> {
+    db: &'a Db,
+    /// The table of `rows`.
+    table: &'static str,
+    rows: Vec<TransferredRow>,
+    bytes: usize,
+    /// The newest position that is written.
+    head: Option<i64>,
+    /// Whether an event is stored in another form than before, which changes its hash.
+    is_normalized: bool,
+}
+
+impl Import<'_> {
+    /// Adds a row to one of [`TABLES`]. The log must come in order.
+    pub fn add(&mut self, table: &'static str, mut row: TransferredRow) -> Result<(), StoreError> {
+        if table != self.table || self.rows.len() >= BATCH.0 || self.bytes >= BATCH.1 {
+            self.flush()?;
+            self.table = table;
+        }
+        self.is_normalized |= row.remove("is_normalized") == Some(Value::Integer(1));
+        for column in ["created_at", "deliver_after", "expires_at"] {
+            let Some(stored @ Value::Integer(_)) = row.get_mut(column) else { continue };
+            let time = match *stored {
+                Value::Integer(time) if time > 0 || column == "created_at" => Value::Integer(millis(time).0),
+                _ => Value::Null,
+            };
+            self.is_normalized |= std::mem::replace(stored, time.clone()) != time;
+        }
+        self.bytes += row.values().map(size).sum::<usize>();
+        self.rows.push(row);
+        Ok(())
+    }
+
+    /// Writes the remaining rows and what follows from them. Afterwards only the commit can fail.
+    pub fn finish(&mut self) -> Result<(), StoreError> {
+        self.flush()?;
+        self.db.batch(DOING, FINISH)?;
+        if self.is_normalized {
+            self.hash_receipts_again()?;
+        }
+        identity::mark(self.db)
+    }
+
+    fn flush(&mut self) -> Result<(), StoreError> {
+        let rows = std::mem::take(&mut self.rows);
+        self.bytes = 0;
+        if rows.is_empty() {
+            return Ok(());
+        }
+        let table = if self.table == "outbox" { self.advance_head(&rows).map(|()| "log_data")? } else { self.table };
+        let objects = rows.iter().map(|row| object(self.table, row)).collect::<Result<Vec<_>, _>>()?;
+        let sql = format!(
+            "INSERT INTO litepost_{table} SELECT * FROM json_populate_recordset(NULL::litepost_{table}, $1::json)"
+        );
+        self.db.execute(DOING, &sql, &[&Json::Array(objects).to_string()]).map(drop)
+    }
+
+    /// Moves the head over `events`, and over any accepted gaps between them.
+    fn advance_head(&mut self, events: &[TransferredRow]) -> Result<(), StoreError> {
+        let mut totals = Vec::new();
+        for event in events {
+            let Some(&Value::Integer(seq)) = event.get("seq") else {
+                return Err(StoreError::BadState { table: "litepost_outbox", column: "seq" });
+            };
+            if self.head.is_none() {
+                self.db.execute(DOING, "UPDATE litepost_head SET seq = $1, pruned = $1", &[&(seq - 1)])?;
+            }
+            let before = totals.last().copied().unwrap_or(0);
+            totals.extend((self.head.replace(seq).unwrap_or(seq) + 1..seq).map(|_| before));
+            let bytes: usize = ["payload", "headers"].iter().filter_map(|column| event.get(*column)).map(size).sum();
+            totals.push(before + i64::try_from(bytes).unwrap_or(i64::MAX));
+        }
+        self.db.query(DOING, "SELECT litepost_advance($1)", &[&totals]).map(drop)
+    }
+
+    fn hash_receipts_again(&self) -> Result<(), StoreError> {
+        let sql = "SELECT DISTINCT first_seq, last_seq FROM litepost_receipt WHERE first_seq > (SELECT pruned FROM litepost_head)";
+        for range in self.db.query(DOING, sql, &[])? {
+            let (first, last): (i64, i64) = (range.column(0)?, range.column(1)?);
+            let mut digest = RangeDigest::default();
+            lanes::hashes(self.db, first, last, &mut |_, hash| digest.add(hash))?;
+            let sql = "UPDATE litepost_receipt SET digest = $3 WHERE first_seq = $1 AND last_seq = $2";
+            self.db.execute(DOING, sql, &[&first, &last, &digest.to_text()])?;
+        }
+        Ok(())
+    }
+}
+
+fn bytes(value: &Value) -> Option<&[u8]> {
+    match value {
+        Value::Text(text) => Some(text.as_bytes()),
+        Value::Blob(bytes) => Some(bytes),
+        _ => None,
+    }
+}
+
+fn size(value: &Value) -> usize {
+    bytes(value).map_or(0, <[u8]>::len)
+}
+
+/// The row as `json_populate_recordset` reads it.
+fn object(table: &str, row: &TransferredRow) -> Result<Json, StoreError> {
+    let mut object = Map::new();
+    for (column, value) in row {
+        let limit = match column.as_str() {
+            "topic" => 400,
+            "key" => 2_000,
+            _ => usize::MAX,
+        };
+        let json = match (value, bytes(value)) {
+            (_, Some(bytes)) if column == "payload" => bytes
+                .iter()
+                .fold(String::from("\\x"), |mut hex, byte| {
+                    let _ = write!(hex, "{byte:02x}");
+                    hex
+                })
+                .into(),
+            (_, Some(bytes)) if MESSAGES.contains(&&**column) => lanes::clean(&String::from_utf8_lossy(bytes)).into(),
+            (Value::Null, _) => Json::Null,
+            (Value::Integer(number), _) if column != "payload" => (*number).into(),
+            (Value::Text(text), _) if !text.contains('\0') && text.len() <= limit => text.as_str().into(),
+            _ => return Err(unfit(table, row, column)),
+        };
+        object.insert(column.clone(), json);
+    }
+    Ok(object.into())
+}
+
+fn unfit(table: &str, row: &TransferredRow, column: &str) -> StoreError {
+    let event = if let Some(Value::Integer(seq)) = row.get("seq") { format!(" of event {seq}") } else { String::new() };
+    StoreError::Refused {
+        message: format!(
+            "PostgreSQL cannot store the {column}{event} in litepost_{table}: it is too long, is not UTF-8 text or has a NUL"
+        ),
+        way_out: "the outbox was not moved; deliver and prune that event, or purge its dead letter, and run the command again",
+    }
+}

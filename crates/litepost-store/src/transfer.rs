@@ -1,0 +1,14 @@
+//! The form in which an outbox moves from one store to another: the rows of its tables.
+
+use std::collections::BTreeMap;
+
+use crate::Value;
+
+/// The tables that hold an outbox, without their prefix `litepost_`. `outbox` is the log.
+pub const TABLES: [&str; 17] = [
+    "meta", "outbox", "aside", "version", "cursor", "blocked", "dead", "receipt", "tally", "pruned", "audit", "split",
+    "skip", "pause", "hole", "unrouted", "settled",
+];
+
+/// A row by column name. An event also has `is_binary`, and `is_normalized` if the store has replaced an empty value.
+pub type TransferredRow = BTreeMap<String, Value>;

@@ -1,0 +1,150 @@
+//! Reads a whole outbox for its move to another store, and closes the file to producers and relays.
+//!
+//! Invariants: nothing can be written between the first row read and [`Export::close`]; a closed file refuses events and
+//! relays until an operator adopts it.
+
+use litepost_core::{INTERNAL_TOPIC_PREFIX, Seq, change};
+use litepost_store::Value;
+use litepost_store::transfer::{TABLES, TransferredRow};
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, Row, Transaction, TransactionBehavior};
+
+use crate::error::{Doing as _, StoreError};
+use crate::stored::{deliver_after, key};
+use crate::value::from_sqlite;
+
+const DOING: &str = "moving the outbox";
+
+/// The settings that describe this file and not the outbox.
+const FILE_SETTINGS: [&str; 7] =
+    ["file_mark", "wal_begun", "literal_upto", "bytes:*", "replica*", "capture*", "sqloutbox_*"];
+
+/// No file has this mark, so every relay takes the file for a copy. Adopting it writes a real mark, which ends the refusal.
+/// Internal events pass, so that replication's triggers never fail a write.
+const CLOSE: &str = "INSERT OR REPLACE INTO main.litepost_meta (name, value) VALUES ('file_mark', 'moved');
+    CREATE TRIGGER IF NOT EXISTS main.litepost_outbox_moved BEFORE INSERT ON litepost_outbox
+    WHEN NEW.topic NOT GLOB '$litepost.*' AND EXISTS (SELECT 1 FROM litepost_meta WHERE name = 'file_mark' AND value = 'moved')
+    BEGIN SELECT RAISE(ABORT, 'litepost: this outbox has moved to PostgreSQL; write events there'); END";
+
+/// Whether the outbox was closed by a move.
+pub fn is_closed(connection: &Connection) -> Result<bool, StoreError> {
+    let sql = "SELECT count(*) FROM main.litepost_meta WHERE name = 'file_mark' AND value = 'moved'";
+    connection.query_row(sql, [], |row| row.get(0)).doing(DOING)
+}
+
+/// Whether an application has ever written an event to the outbox.
+pub fn has_events(connection: &Connection) -> Result<bool, StoreError> {
+    let sql = format!(
+        "SELECT EXISTS (SELECT 1 FROM (SELECT topic FROM main.litepost_pruned UNION ALL SELECT topic FROM {}) \
+         WHERE instr(topic, ?1) <> 1)",
+        crate::aside::all_events(connection)?
+    );
+    connection.query_row(&sql, [INTERNAL_TOPIC_PREFIX], |row| row.get(0)).doing(DOING)
+}
+
+/// The position of the application's newest event in the log.
+pub fn newest_event(connection: &Connection) -> Result<Option<Seq>, StoreError> {
+    let sql = "SELECT (SELECT seq FROM main.litepost_outbox WHERE instr(topic, ?1) <> 1 ORDER BY seq DESC LIMIT 1)";
+    Ok(connection.query_row(sql, [INTERNAL_TOPIC_PREFIX], |row| row.get::<_, Option<i64>>(0)).doing(DOING)?.map(Seq))
+}
+
+/// An outbox under its write lock. Dropping it leaves the file unchanged.
+#[derive(Debug)]
+pub struct Export<'a>(Transaction<'a>);
+
+impl<'a> Export<'a> {
+    /// Takes the write lock. Fails if the file cannot be moved as a whole.
+    pub fn begin(connection: &'a mut Connection) -> Result<Self, StoreError> {
+        connection.pragma_update(None, "synchronous", "FULL").doing(DOING)?;
+        let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(DOING)?;
+        crate::schema::require_current(&tx)?;
+        if crate::sqloutbox::newest_waiting(&tx)? > 0 {
+            return Err(StoreError::Refused {
+                message: "sqloutbox's queue has rows that are not imported".into(),
+                way_out: "run `litepost run --until-idle` first",
+            });
+        }
+        Ok(Self(tx))
+    }
+
+    /// The connection, for further reads under the lock.
+    #[must_use]
+    pub fn connection(&self) -> &Connection {
+        &self.0
+    }
+
+    /// Visits the rows of [`TABLES`], table by table, and the log in order. The state of the destinations in `without` is left out.
+    pub fn each_row(
+        &self,
+        without: &[String],
+        visit: &mut dyn FnMut(&'static str, TransferredRow) -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
+        for table in TABLES {
+            let mut statement = self.0.prepare(&select(table)).doing(DOING)?;
+            let names: Vec<String> = statement.column_names().into_iter().map(str::to_owned).collect();
+            let mut rows = statement.query([]).doing(DOING)?;
+            while let Some(row) = rows.next().doing(DOING)? {
+                let row = read(&names, row).doing(DOING)?;
+                if !without.iter().any(|destination| belongs_to(&row, destination)) {
+                    visit(table, row)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Closes the file, durably.
+    pub fn close(self) -> Result<(), StoreError> {
+        self.0.execute_batch(CLOSE).doing(DOING)?;
+        self.0.commit().doing(DOING)
+    }
+}
+
+fn select(table: &str) -> String {
+    match table {
+        // `key` and `deliver_after` as relays read them; the later of two columns with one name wins.
+        "outbox" | "aside" => format!(
+            "SELECT *, {} AS key, {} AS deliver_after, key = '' OR deliver_after <= 0 AS is_normalized \
+             FROM main.litepost_{table} ORDER BY seq",
+            key!(),
+            deliver_after!()
+        ),
+        "meta" => {
+            let wanted = FILE_SETTINGS.map(|pattern| format!("name NOT GLOB '{pattern}'"));
+            format!("SELECT * FROM main.litepost_meta WHERE {}", wanted.join(" AND "))
+        }
+        _ => format!("SELECT * FROM main.litepost_{table}"),
+    }
+}
+
+fn read(names: &[String], row: &Row<'_>) -> rusqlite::Result<TransferredRow> {
+    let (mut values, mut is_normalized) = (TransferredRow::new(), false);
+    for (at, name) in names.iter().enumerate() {
+        let stored = row.get_ref(at)?;
+        // Only this store renders captured row changes.
+        let change = stored.as_blob().ok().and_then(change::render);
+        is_normalized |= change.is_some() || (name == "is_normalized" && stored == ValueRef::Integer(1));
+        if name == "payload" {
+            let is_binary = change.is_none() && matches!(stored, ValueRef::Blob(_));
+            values.insert("is_binary".into(), Value::Integer(is_binary.into()));
+        }
+        let value = match (change, stored) {
+            (Some(json), _) => Value::Text(json),
+            (None, ValueRef::Text(bytes)) => Value::from_text(bytes.to_vec(), false),
+            (None, _) => from_sqlite(row.get(at)?),
+        };
+        values.insert(name.clone(), value);
+    }
+    values.insert("is_normalized".into(), Value::Integer(is_normalized.into()));
+    Ok(values)
+}
+
+/// Whether the row is delivery state of the destination. The audit trail stays complete.
+fn belongs_to(row: &TransferredRow, destination: &str) -> bool {
+    let text = |column: &str| match row.get(column) {
+        Some(Value::Text(text)) => Some(text.as_str()),
+        _ => None,
+    };
+    let route = text("name").and_then(|name| name.strip_prefix("routes:")?.rsplit_once(':')).map(|route| route.0);
+    !row.contains_key("audit_id") && text("destination").or(route) == Some(destination)
+}
