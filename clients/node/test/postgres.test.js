@@ -52,7 +52,7 @@ async function open(t, options = {}) {
 test("values reach the log unchanged", async (t) => {
   const { client, rows } = await open(t, { types: { getTypeParser: () => () => "misparsed" } });
   await migrate(client);
-  const texts = ["", "\\x00", "\\x", "a\\b\\\\ 'c' $1 ? é🙂"];
+  const texts = ["", "\\x00", "\\x", "a\\b\\\\ 'c' $1 ? é\u{10348}"];
   const binaries = [Buffer.alloc(0), Buffer.from("\\x00"), Uint8Array.from({ length: 256 }, (_, byte) => byte)];
   const [odd, version] = ["$1 \\ ' é", 2n ** 63n - 2n];
   await client.query("BEGIN");

@@ -14,7 +14,7 @@ import psycopg2.extras
 import pytest
 import sqlalchemy
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import DeclarativeBase, Session, mapped_column
 
 import litepost
 import servers
@@ -121,7 +121,7 @@ def payloads(url):
 
 @pytest.mark.parametrize("driver", DRIVERS)
 def test_values_reach_the_log_unchanged(driver, url):
-    sent = ["", b"", "\\x00", "\\x", b"\\x00", "a\\b\\\\ 'c' %s $1 ? :d é🙂", bytes(range(256)), b"text"]
+    sent = ["", b"", "\\x00", "\\x", b"\\x00", "a\\b\\\\ 'c' %s $1 ? :d é\U00010348", bytes(range(256)), b"text"]
     odd, late = "%s $1 \\ ' é", 2**63 - 1
     when = datetime(2030, 1, 1, tzinfo=timezone.utc)
 
@@ -280,6 +280,22 @@ def test_a_task_that_outlives_the_rollback_writes_nothing(url):
 
     asyncio.run(main())
     assert payloads(url) == []
+
+
+def test_a_session_writes_its_pending_rows_before_the_event(url):
+    class Base(DeclarativeBase):
+        pass
+
+    class Order(Base):
+        __tablename__ = "orders"
+        id = mapped_column(sqlalchemy.Integer, primary_key=True)
+
+    engine = sqlalchemy.create_engine(alchemy(url, "psycopg"), poolclass=sqlalchemy.NullPool)
+    with Session(engine) as session, session.begin():
+        sqlalchemy.event.listen(session, "after_flush", lambda *_: litepost.enqueue(session, "t", "flushed"))
+        session.add(Order(id=1))
+        litepost.enqueue(session, "t", "after the row")
+    assert payloads(url) == ["flushed", "after the row"]
 
 
 def test_a_session_with_several_binds_uses_the_one_it_changed(url, path):

@@ -189,7 +189,12 @@ def _session(session: Any) -> Runner | Driver:
         error = NoTransaction("no transaction is open on this SQLAlchemy Session")
         error.hint = "add the business rows first, or use `with session.begin():`"
         raise error
-    return _sqlalchemy(event_connection(session))
+    connection = event_connection(session)
+    run = _sqlalchemy(connection)
+    # Events keep their order only if the aggregate's row is locked first. A flush hook may enqueue, but not flush.
+    if is_postgres(connection) and session.autoflush and not session._flushing:
+        session.flush()
+    return run
 
 
 def _sqlalchemy(connection: Any) -> Runner | Driver:
