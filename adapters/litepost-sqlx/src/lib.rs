@@ -1,4 +1,5 @@
-//! Writes litepost events in a sqlx transaction on SQLite: with the business rows, or not at all.
+//! Writes litepost events in a sqlx transaction on SQLite: with the business rows, or not at all. For PostgreSQL, enable the
+//! feature `postgres` and use the module of that name.
 //!
 //! Called by applications that use sqlx. The statement, its values and the errors are `litepost`'s own
 //! ([`litepost::contract`]); nothing is decided here. Invariant: one SQLite in the process, the one that sqlx links.
@@ -18,7 +19,11 @@
 //! `BEGIN IMMEDIATE` and not `begin()`: a transaction that begins with a read cannot write any more once another
 //! connection has ([`EnqueueError::StaleSnapshot`]).
 
+#[cfg(feature = "sqlite")]
 mod enqueue;
+#[cfg(feature = "postgres")]
+pub mod postgres;
 
+#[cfg(feature = "sqlite")]
 pub use enqueue::{enqueue, enqueue_many};
 pub use litepost::{EnqueueError, Enqueued, NewEvent, NewPayload};

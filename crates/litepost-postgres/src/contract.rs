@@ -94,7 +94,7 @@ pub fn explain(sqlstate: &str, message: &str) -> EnqueueError {
         // The guards have the same messages in both databases.
         _ if message.starts_with("litepost: ") => EnqueueError::from_sqlite(0, message),
         "42883" | "42P01" if message.contains("litepost_") => EnqueueError::NotMigrated,
-        "25P02" => EnqueueError::NoTransaction,
+        "25P01" | "25P02" => EnqueueError::NoTransaction,
         _ => EnqueueError::Postgres { code: sqlstate.to_owned(), message: message.to_owned() },
     }
 }
