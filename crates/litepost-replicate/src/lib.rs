@@ -3,6 +3,7 @@
 //! Programs use the `litepost replicate` command or `litepost-relay`. This crate is outside semantic versioning.
 
 pub mod catalog;
+pub mod changes;
 mod error;
 mod options;
 pub mod table;

@@ -90,6 +90,17 @@ pub(super) fn module(sql: &str) -> String {
         .unwrap_or_default()
 }
 
+/// Whether the body of a `CREATE TRIGGER` statement inserts into, updates or deletes from `table`.
+pub(crate) fn writes_to(sql: &str, table: &str) -> bool {
+    let statement = tokens::scan(sql);
+    let is_table = |name: &Token<'_>| name.name().eq_ignore_ascii_case(table);
+    statement.windows(3).any(|words| {
+        let [first, second, third] = words else { return false };
+        (is_table(second) && (first.is("INTO") || third.is("SET")))
+            || (first.is("DELETE") && second.is("FROM") && is_table(third))
+    })
+}
+
 /// `expression` without surrounding comments.
 pub(super) fn trimmed(expression: &str) -> String {
     tokens::text(expression, &tokens::scan(expression))

@@ -5,7 +5,9 @@ mod read;
 mod select;
 mod tokens;
 
+pub(crate) use ddl::writes_to;
 pub use read::read;
+pub(crate) use read::{rows, text};
 pub use select::{select, select_existing};
 
 use crate::table::Table;

@@ -204,7 +204,7 @@ fn statement<'a>(statements: &'a Statements, name: &str) -> &'a str {
     statements.get(name).map_or("", String::as_str)
 }
 
-fn rows<T>(
+pub(crate) fn rows<T>(
     connection: &Connection,
     sql: &str,
     params: impl Params,
@@ -215,6 +215,6 @@ fn rows<T>(
 }
 
 /// A column as text: empty for NULL, and tolerant of a schema with comments in another encoding.
-fn text(row: &Row<'_>, column: usize) -> rusqlite::Result<String> {
+pub(crate) fn text(row: &Row<'_>, column: usize) -> rusqlite::Result<String> {
     Ok(String::from_utf8_lossy(row.get_ref(column)?.as_bytes().unwrap_or_default()).into_owned())
 }

@@ -1,0 +1,137 @@
+//! Change events: triggers that append every insert, update and delete of named tables to the outbox.
+//!
+//! `litepost_core::change` describes what they store, and renders it. Invariant: when capture of a table was
+//! interrupted, the transaction that resumes it also appends an event that says so.
+
+mod plan;
+mod state;
+mod triggers;
+
+use litepost::StoreError;
+use litepost::schema::SchemaState;
+use rusqlite::{Connection, TransactionBehavior};
+
+use crate::Error;
+use plan::Plan;
+
+/// The tables that one app captures in a database.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Declaration {
+    /// The app's name. It removes only the capture that was installed under this name.
+    pub app: String,
+    /// The name of the database in events.
+    pub database: String,
+    /// The tables.
+    pub tables: Vec<Captured>,
+}
+
+/// A table whose changes become events.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Captured {
+    /// Its name, without regard to ASCII case.
+    pub name: String,
+    /// The topic of its events; `app.table` by default.
+    pub topic: Option<String>,
+    /// The columns to leave out.
+    pub exclude: Vec<String>,
+}
+
+/// What was done, and what the user must know.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
+pub struct Report {
+    /// The tables whose triggers were created or replaced.
+    pub installed: Vec<String>,
+    /// The tables that are no longer declared.
+    pub removed: Vec<String>,
+    /// Why events may be missing or out of order.
+    pub warnings: Vec<String>,
+    /// The parts of the declaration that cannot be carried out.
+    pub errors: Vec<String>,
+}
+
+impl Report {
+    /// Whether there is nothing to tell.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// What is being asked for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Goal {
+    /// The database is to match the declaration.
+    Apply,
+    /// The declaration was applied before; only what has been disturbed since is to be restored.
+    Restore,
+}
+
+/// Makes the database match `declaration`. Writes nothing if it already does.
+pub fn apply(connection: &mut Connection, declaration: &Declaration) -> Result<Report, Error> {
+    carry_out(connection, declaration, Goal::Apply)
+}
+
+/// Whether [`apply`] would write nothing.
+pub fn is_applied(connection: &mut Connection, declaration: &Declaration) -> Result<bool, Error> {
+    let snapshot = connection.transaction()?;
+    Ok(Plan::new(&snapshot, declaration, Goal::Apply)?.is_empty())
+}
+
+/// Removes the capture of every table, whichever app declared it, and returns their names. Events stay in the log.
+pub fn remove(connection: &mut Connection) -> Result<Vec<String>, Error> {
+    let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+    let removed = Plan::remove_all(&transaction)?.execute(&transaction)?.removed;
+    transaction.commit()?;
+    Ok(removed)
+}
+
+/// Keeps the triggers of a declaration up to date while the application migrates.
+///
+/// After the first poll it only repairs, so that two relays with different declarations do not undo each other's work
+/// in an endless loop.
+#[derive(Debug)]
+pub struct Follower {
+    connection: Connection,
+    declaration: Declaration,
+    /// The schema version at the last successful poll.
+    seen: Option<i64>,
+}
+
+impl Follower {
+    /// Takes a connection that can write.
+    #[must_use]
+    pub fn new(connection: Connection, declaration: Declaration) -> Self {
+        Self { connection, declaration, seen: None }
+    }
+
+    /// Costs one PRAGMA unless the schema has changed. After an error, the next poll tries again.
+    pub fn poll(&mut self) -> Result<Report, Error> {
+        let version = self.connection.pragma_query_value(Some("main"), "schema_version", |row| row.get(0))?;
+        let report = match self.seen {
+            Some(seen) if seen == version => Report::default(),
+            Some(_) => carry_out(&mut self.connection, &self.declaration, Goal::Restore)?,
+            None => apply(&mut self.connection, &self.declaration)?,
+        };
+        self.seen = Some(version);
+        Ok(report)
+    }
+}
+
+fn carry_out(connection: &mut Connection, declaration: &Declaration, goal: Goal) -> Result<Report, Error> {
+    let snapshot = connection.transaction()?;
+    let plan = Plan::new(&snapshot, declaration, goal)?;
+    if plan.is_empty() {
+        return Ok(plan.report);
+    }
+    litepost::schema::require_current(&snapshot)?;
+    // Under `trusted_schema = OFF`, the guard of format 1 would fail the application's writes.
+    if !declaration.tables.is_empty() && litepost::schema::version(&snapshot)? == SchemaState::Older(1) {
+        let message = "change events need schema version 2".to_owned();
+        return Err(StoreError::Refused { message, way_out: "run `litepost migrate`" }.into());
+    }
+    drop(snapshot);
+    let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+    let report = Plan::new(&transaction, declaration, goal)?.execute(&transaction)?;
+    transaction.commit()?;
+    Ok(report)
+}

@@ -1,0 +1,198 @@
+//! Decides which triggers to create and drop, and does it.
+
+use std::collections::BTreeSet;
+
+use rusqlite::Connection;
+
+use super::state::{self, Record, Trigger};
+use super::triggers::{self, Capture, Stream};
+use super::{Captured, Declaration, Goal, Report};
+use crate::Error;
+use crate::catalog::{self, Catalog, quote};
+use crate::table::Table;
+
+#[derive(Default)]
+pub(super) struct Plan {
+    steps: Vec<Step>,
+    pub(super) report: Report,
+}
+
+/// Replaces the triggers and the record of one table.
+#[derive(Default)]
+struct Step {
+    /// The table's name in lower case.
+    id: String,
+    statements: Vec<String>,
+    record: Option<Record>,
+    /// The table, if it is captured afterwards.
+    table: Option<Table>,
+}
+
+/// What a plan is made from.
+struct Facts<'a> {
+    declaration: &'a Declaration,
+    goal: Goal,
+    catalog: Catalog,
+    triggers: Vec<Trigger>,
+    is_utf16: bool,
+}
+
+impl Plan {
+    pub(super) fn new(connection: &Connection, declaration: &Declaration, goal: Goal) -> Result<Self, Error> {
+        let mut plan = Self::default();
+        let mut records = state::records(connection)?;
+        if !declaration.tables.is_empty() {
+            let encoding: String = connection.pragma_query_value(None, "encoding", |row| row.get(0))?;
+            let (catalog, triggers) = (catalog::read(connection)?, state::triggers(connection)?);
+            let facts = Facts { declaration, goal, catalog, triggers, is_utf16: encoding != "UTF-8" };
+            for captured in &declaration.tables {
+                let record = records.remove(&captured.name.to_ascii_lowercase());
+                let mut findings = Report::default();
+                let step = facts.step(captured, record, &mut findings);
+                if step.is_some() || goal == Goal::Apply {
+                    plan.report.warnings.extend(findings.warnings);
+                    plan.report.errors.extend(findings.errors);
+                }
+                plan.steps.extend(step);
+            }
+        }
+        if goal == Goal::Apply {
+            plan.remove(records.into_iter().filter(|(_, record)| record.app == declaration.app).map(|(id, _)| id));
+        }
+        Ok(plan)
+    }
+
+    /// Also finds triggers whose record is lost.
+    pub(super) fn remove_all(connection: &Connection) -> Result<Self, Error> {
+        let mut ids: BTreeSet<String> = state::records(connection)?.into_keys().collect();
+        ids.extend(
+            state::triggers(connection)?.iter().filter_map(|trigger| triggers::id_of(&trigger.name)).map(str::to_owned),
+        );
+        let mut plan = Self::default();
+        plan.remove(ids.into_iter());
+        Ok(plan)
+    }
+
+    fn remove(&mut self, ids: impl Iterator<Item = String>) {
+        for id in ids {
+            self.report.removed.push(id.clone());
+            self.steps.push(Step { id, ..Step::default() });
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.steps.is_empty()
+    }
+
+    /// Needs the write transaction in which the plan was made.
+    pub(super) fn execute(mut self, connection: &Connection) -> Result<Report, Error> {
+        // All are dropped first: the triggers of a renamed table must not count in the fingerprint under its new name.
+        for name in self.steps.iter().flat_map(|step| triggers::names(&step.id)) {
+            connection.execute_batch(&format!("DROP TRIGGER IF EXISTS main.{}", quote(&name)))?;
+        }
+        for statement in self.steps.iter().flat_map(|step| &step.statements) {
+            connection.execute_batch(statement)?;
+        }
+        let triggers = state::triggers(connection)?;
+        for mut step in self.steps {
+            if let (Some(record), Some(table)) = (&mut step.record, step.table) {
+                record.fingerprint = Some(state::fingerprint(&table, &triggers));
+                self.report.installed.push(table.name);
+            }
+            state::store(connection, &step.id, step.record.as_ref())?;
+        }
+        Ok(self.report)
+    }
+}
+
+impl Facts<'_> {
+    /// What has to change for one declared table.
+    fn step(&self, captured: &Captured, record: Option<Record>, report: &mut Report) -> Option<Step> {
+        let (id, app) = (captured.name.to_ascii_lowercase(), self.declaration.app.clone());
+        let topic = captured.topic.clone().unwrap_or_else(|| format!("{app}.{}", captured.name));
+        let stream = Stream { declaration: self.declaration, table: &captured.name, topic: &topic };
+        let own: Vec<&str> =
+            (self.triggers.iter().filter(|trigger| triggers::id_of(&trigger.name) == Some(id.as_str())))
+                .map(|trigger| trigger.sql.as_str())
+                .collect();
+        let is_new = record.is_none() && own.is_empty() && self.goal == Goal::Apply;
+        let is_recorded = record.as_ref().is_some_and(|record| record.app == app || self.goal == Goal::Restore);
+        let Record { columns: before, fingerprint, .. } = record.unwrap_or_default();
+
+        let found = self.table(&captured.name, report);
+        let Some((table, columns)) = found.and_then(|table| Some((table, columns(table, captured, &before, report)?)))
+        else {
+            let statements = fingerprint.iter().map(|_| stream.gap("capture_stopped")).collect();
+            let record = Some(Record { app, columns: before, fingerprint: None });
+            return (fingerprint.is_some() || !is_recorded).then_some(Step { id, statements, record, table: None });
+        };
+        for trigger in
+            self.triggers.iter().filter(|trigger| trigger.is_on(table) && catalog::writes_to(&trigger.sql, &table.name))
+        {
+            report.warnings.push(format!(
+                "the trigger {} writes to its own table {}; if it runs before litepost's, a row's older state is delivered last",
+                trigger.name, table.name
+            ));
+        }
+        let mut statements = Capture { stream, table, columns: &columns, is_utf16: self.is_utf16 }.triggers(&id);
+        let is_intact = fingerprint == Some(state::fingerprint(table, &self.triggers));
+        if is_intact && (self.goal == Goal::Restore || (is_recorded && own == statements)) {
+            return None;
+        }
+        if !is_intact && !is_new {
+            let (reason, cause) = match fingerprint {
+                None => ("capture_resumed", "was not captured for a while"),
+                Some(_) if own.len() < statements.len() => ("triggers_dropped", "was rebuilt or lost its triggers"),
+                Some(_) => ("schema_changed", "has other columns or triggers"),
+            };
+            statements.push(stream.gap(reason));
+            report.warnings.push(format!("the table {} {cause}; change events may be missing", table.name));
+        }
+        let record = Record { app, columns: columns.into_iter().map(str::to_owned).collect(), fingerprint: None };
+        Some(Step { id, statements, record: Some(record), table: Some(table.clone()) })
+    }
+
+    fn table(&self, name: &str, report: &mut Report) -> Option<&Table> {
+        let table = self.catalog.table(name);
+        if let Some(skipped) = self.catalog.skipped.iter().find(|skipped| skipped.name.eq_ignore_ascii_case(name)) {
+            report.errors.push(format!("cannot capture changes of the table {name}: {}", skipped.reason));
+        } else if table.is_none() {
+            report.warnings.push(format!("there is no table {name}; its changes are captured once it exists"));
+        }
+        table
+    }
+}
+
+/// The columns to capture. `before` are those that were captured so far.
+///
+/// An excluded name that matches nothing may be misspelled, or belong to a renamed column. No further column is
+/// captured then, because any of them could be the one that must not leave the database.
+fn columns<'a>(table: &'a Table, captured: &Captured, before: &[String], report: &mut Report) -> Option<Vec<&'a str>> {
+    let is_in = |names: &[String], name: &str| names.iter().any(|other| other.eq_ignore_ascii_case(name));
+    let is_unknown = |name: &&String| !table.columns.iter().any(|column| column.name.eq_ignore_ascii_case(name));
+    let unknown = captured.exclude.iter().find(is_unknown);
+    if let Some(name) = unknown {
+        let effect = if before.is_empty() { "its changes are not captured" } else { "new columns are not captured" };
+        report.errors.push(format!(
+            "the table {} has no column {name} to exclude; until that is corrected, {effect}",
+            table.name
+        ));
+        if before.is_empty() {
+            return None;
+        }
+    }
+    let mut chosen = Vec::new();
+    for (at, column) in table.columns.iter().enumerate() {
+        let (is_key, is_excluded) = (table.key.contains(&at), is_in(&captured.exclude, &column.name));
+        if is_key && is_excluded {
+            report.errors.push(format!("cannot exclude {}.{}: it is part of the primary key", table.name, column.name));
+            if before.is_empty() {
+                return None;
+            }
+        }
+        if is_key || (!is_excluded && (unknown.is_none() || is_in(before, &column.name))) {
+            chosen.push(column.name.as_str());
+        }
+    }
+    Some(chosen)
+}

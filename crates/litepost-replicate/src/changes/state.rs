@@ -1,0 +1,64 @@
+//! What a database says about its capture: the triggers it has, and a record in `litepost_meta` of those it was given.
+
+use std::collections::BTreeMap;
+
+use rusqlite::Connection;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use crate::catalog::{rows, text};
+use crate::table::Table;
+
+/// The record of one declared table.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) app: String,
+    /// The columns in its events; empty if it was never captured.
+    pub(super) columns: Vec<String>,
+    /// Its [`fingerprint`] after the triggers were created; `None` while it cannot be captured.
+    pub(super) fingerprint: Option<String>,
+}
+
+/// The records by table name in lower case. A damaged one counts as an interruption of capture.
+pub(super) fn records(connection: &Connection) -> rusqlite::Result<BTreeMap<String, Record>> {
+    let sql = "SELECT substr(name, 9), value FROM main.litepost_meta WHERE name > 'changes:' AND name < 'changes;'";
+    let read = |row: &rusqlite::Row<'_>| Ok((text(row, 0)?, serde_json::from_str(&text(row, 1)?).unwrap_or_default()));
+    Ok(rows(connection, sql, (), read)?.into_iter().collect())
+}
+
+pub(super) fn store(connection: &Connection, id: &str, record: Option<&Record>) -> rusqlite::Result<()> {
+    connection.execute("DELETE FROM main.litepost_meta WHERE name = 'changes:' || ?1", [id])?;
+    if let Some(record) = record {
+        let sql = "INSERT INTO main.litepost_meta (name, value) VALUES ('changes:' || ?1, ?2)";
+        connection.execute(sql, (id, serde_json::json!(record).to_string()))?;
+    }
+    Ok(())
+}
+
+pub(super) struct Trigger {
+    pub(super) name: String,
+    pub(super) table: String,
+    pub(super) sql: String,
+}
+
+impl Trigger {
+    pub(super) fn is_on(&self, table: &Table) -> bool {
+        self.table.eq_ignore_ascii_case(&table.name)
+    }
+}
+
+/// The triggers of the application and of change events, oldest first. SQLite runs the newest first.
+pub(super) fn triggers(connection: &Connection) -> rusqlite::Result<Vec<Trigger>> {
+    let sql = "SELECT name, tbl_name, sql FROM main.sqlite_master WHERE type = 'trigger' \
+        AND (name NOT GLOB 'litepost_*' OR name GLOB 'litepost_change_*') ORDER BY rowid";
+    rows(connection, sql, (), |row| Ok(Trigger { name: text(row, 0)?, table: text(row, 1)?, sql: text(row, 2)? }))
+}
+
+/// A hash of what decides whether every change of `table` is captured whole and in order.
+pub(super) fn fingerprint(table: &Table, triggers: &[Trigger]) -> String {
+    let columns: Vec<&str> = table.columns.iter().map(|column| column.name.as_str()).collect();
+    let triggers: Vec<&str> =
+        triggers.iter().filter(|trigger| trigger.is_on(table)).map(|trigger| trigger.sql.as_str()).collect();
+    let hash = Sha256::digest(serde_json::json!([columns, table.key, triggers]).to_string());
+    format!("{:032x}", hash.iter().take(16).fold(0, |number: u128, byte| number << 8 | u128::from(*byte)))
+}
