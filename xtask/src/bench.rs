@@ -4,7 +4,7 @@
 //! a bench that fails leaves no file behind that looks like a result. A target that is missed is kept with the figures,
 //! and makes the run a finding (exit code 1) unless it was a quick one.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
@@ -33,7 +33,7 @@ pub struct Args {
     list: bool,
 }
 
-/// A bench: a target of the workspace, or a script of the Python package.
+/// A bench: a target of the workspace, or a Python script.
 struct Bench {
     name: String,
     kind: Kind,
@@ -42,12 +42,13 @@ struct Bench {
 enum Kind {
     Cargo { target: String, args: &'static [&'static str] },
     Python { script: &'static str },
+    Replication,
 }
 
 impl Bench {
-    fn command(&self, options: &Args, python: &Path) -> Command {
+    fn command(&self, options: &Args, python: &Path) -> Result<Command> {
         let quick = options.quick;
-        match &self.kind {
+        Ok(match &self.kind {
             Kind::Cargo { target, args } => {
                 // The whole workspace's features, so that nothing is compiled twice.
                 let mut command = cargo(&["bench", "--workspace", "--all-features", "--bench", target, "--"]);
@@ -65,8 +66,23 @@ impl Bench {
                 }
                 command
             }
-        }
+            Kind::Replication => {
+                let mut command = command(python, &[REPLICATION, "--json"]);
+                command.arg(optimised_binary()?).args(options.only.iter().map(|part| format!("--only={part}")));
+                if quick {
+                    command.args(["--rows=10000", "--rounds=1", "--write-rounds=1", "--lag-seconds=1"]);
+                    command.arg("--memory-rows=10000");
+                }
+                command
+            }
+        })
     }
+}
+
+/// Builds `litepost` with the profile and features of the other benches.
+fn optimised_binary() -> Result<PathBuf> {
+    crate::shell::run(&mut cargo(&["build", "--profile=bench", "--workspace", "--all-features", "--bin=litepost"]))?;
+    Ok(target().join("release/litepost"))
 }
 
 /// Runs the benches and writes target/bench/NAME.json for each.
@@ -115,7 +131,7 @@ pub fn run(args: &Args) -> Result<()> {
 /// Runs one bench. The JSON objects among the lines it prints are its figures; what it prints for people is kept too.
 /// Returns the targets that it missed.
 fn one(bench: &Bench, options: &Args, python: &Path, folder: &Path, machine: &Value) -> Result<Vec<String>> {
-    let mut command = bench.command(options, python);
+    let mut command = bench.command(options, python)?;
     let file = folder.join(format!("{}.json", bench.name));
     let before = std::fs::read_to_string(&file).ok().and_then(|text| serde_json::from_str(&text).ok());
     if file.exists() && options.only.is_none() {
@@ -194,7 +210,10 @@ fn printed(output: &str) -> Vec<&str> {
 /// The Python package's own bench, beside sqloutbox.
 const PUSH: &str = "clients/python/benches/push.py";
 
-/// The bench targets, as cargo knows them, and the Python package's.
+/// Table replication, beside COPY and pgloader.
+const REPLICATION: &str = "tests/bench/replication.py";
+
+/// The bench targets, as cargo knows them, and the scripts.
 fn benches() -> Result<Vec<Bench>> {
     let text = read(&mut cargo(&["metadata", "--format-version", "1", "--no-deps"]))?;
     let metadata: Value = serde_json::from_str(&text)?;
@@ -222,6 +241,7 @@ fn benches() -> Result<Vec<Bench>> {
     if root().join(PUSH).is_file() {
         benches.push(Bench { name: "push".into(), kind: Kind::Python { script: PUSH } });
     }
+    benches.push(Bench { name: "replication".into(), kind: Kind::Replication });
     Ok(benches)
 }
 
