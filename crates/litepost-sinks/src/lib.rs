@@ -44,6 +44,8 @@ pub mod recognise;
 #[cfg(feature = "redis")]
 mod redis;
 mod reference;
+#[doc(hidden)]
+pub mod remote;
 pub mod seal;
 mod settings;
 pub mod sink;

@@ -197,20 +197,9 @@ impl Client {
         requests: &[Request<'_>],
     ) -> Result<Vec<Outcome>, Refusal> {
         let base = stream.base.clone().unwrap_or_else(|| self.base.clone());
-        let url = self.join(&base, &format!("{}/pipeline", self.version))?;
         // A baton is good for one request: should the answer be lost, so is the stream.
         let baton = stream.baton.take();
-        let body = serde_json::to_vec(&Pipeline { baton: baton.as_deref(), requests })
-            .map_err(|e| Refusal::new(UnavailableKind::Server, format!("cannot encode the request: {e}")))?;
-        let mut request = self.http.post(url).header(CONTENT_TYPE, "application/json").body(body);
-        if let Some(token) = &self.token {
-            request = request.header(AUTHORIZATION, token.clone());
-        }
-        let response = request.send().await.map_err(|e| self.failed(e))?;
-        if !response.status().is_success() {
-            return Err(self.refused(response).await);
-        }
-        let body = self.read(response, ANSWER_MAX).await?;
+        let body = self.post(&base, &Pipeline { baton: baton.as_deref(), requests }).await?;
         let strange = |what: String| {
             Refusal::new(UnavailableKind::Server, format!("{} sent an invalid Hrana response: {what}", self.shown))
         };
@@ -227,6 +216,22 @@ impl Client {
             *stream = Stream::default();
         }
         Ok(answer.results)
+    }
+
+    /// Sends one pipeline and returns the body of the answer.
+    pub(super) async fn post(&self, base: &Url, pipeline: &Pipeline<'_>) -> Result<Vec<u8>, Refusal> {
+        let url = self.join(base, &format!("{}/pipeline", self.version))?;
+        let body = serde_json::to_vec(pipeline)
+            .map_err(|e| Refusal::new(UnavailableKind::Server, format!("cannot encode the request: {e}")))?;
+        let mut request = self.http.post(url).header(CONTENT_TYPE, "application/json").body(body);
+        if let Some(token) = &self.token {
+            request = request.header(AUTHORIZATION, token.clone());
+        }
+        let response = request.send().await.map_err(|e| self.failed(e))?;
+        if !response.status().is_success() {
+            return Err(self.refused(response).await);
+        }
+        self.read(response, ANSWER_MAX).await
     }
 
     fn join(&self, base: &Url, path: &str) -> Result<Url, Refusal> {

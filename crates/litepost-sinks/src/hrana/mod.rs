@@ -8,6 +8,7 @@ mod address;
 mod client;
 mod errors;
 mod proxied;
+pub(crate) mod remote;
 mod request;
 mod session;
 mod trial;
@@ -93,6 +94,10 @@ struct Factory {
 }
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
+    Ok(Arc::new(factory(settings)?))
+}
+
+fn factory(settings: &SinkSettings) -> Result<Factory, SinkConfigError> {
     let connection: Connection = settings::connection(settings)?;
     let options = Options::read_with_outbox_seq(settings)?;
     let address = address::parse(connection.url.expose())?;
@@ -119,7 +124,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         }
         None => None,
     };
-    Ok(Arc::new(Factory {
+    Ok(Factory {
         endpoint: Endpoint {
             shown: without_secrets(&address.base).trim_end_matches('/').to_owned(),
             base: address.base,
@@ -131,7 +136,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         },
         options,
         timeouts: sql::Timeouts::default(),
-    }))
+    })
 }
 
 impl Factory {

@@ -12,6 +12,7 @@ mod ignore;
 mod limit;
 mod look;
 mod prepared;
+pub(crate) mod remote;
 mod session;
 mod tables;
 mod types;
@@ -91,6 +92,10 @@ struct Factory {
 }
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
+    Ok(Arc::new(factory(settings)?))
+}
+
+fn factory(settings: &SinkSettings) -> Result<Factory, SinkConfigError> {
     let connection: Connection = settings::connection(settings)?;
     let options = Options::read(settings)?;
     let wrong = |message: String| SinkConfigError::new("connection.url", message);
@@ -107,7 +112,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     } else if connection.tls {
         url = url.verified(None).map_err(wrong)?;
     }
-    Ok(Arc::new(Factory {
+    Ok(Factory {
         url,
         connect_timeout: sql::deadline("connection.connect_timeout_ms", connection.connect_timeout_ms)?,
         batch_timeout: sql::deadline("connection.batch_timeout_ms", connection.batch_timeout_ms)?,
@@ -115,7 +120,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         options,
         timeouts: sql::Timeouts::default(),
         tables: settings.tables.keys().cloned().collect(),
-    }))
+    })
 }
 
 impl Factory {

@@ -13,6 +13,7 @@ mod errors;
 mod exact;
 mod inspect;
 mod outbox;
+pub(crate) mod remote;
 mod session;
 mod tls;
 mod transaction;
@@ -94,6 +95,10 @@ struct Factory {
 }
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
+    Ok(Arc::new(factory(settings)?))
+}
+
+fn factory(settings: &SinkSettings) -> Result<Factory, SinkConfigError> {
     let connection: Connection = settings::connection(settings)?;
     let options = Options::read_with_outbox_seq(settings)?;
     let name = format!("litepost {}", settings.destination);
@@ -102,7 +107,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     address.tls.configured_root = settings::file(settings, connection.tls_root_cert.as_deref(), "tls_root_cert")?;
     let connect_timeout = sql::deadline("connection.connect_timeout_ms", connection.connect_timeout_ms)?;
     let batch_timeout = sql::deadline("connection.batch_timeout_ms", connection.batch_timeout_ms)?;
-    Ok(Arc::new(Factory {
+    Ok(Factory {
         address,
         warned: Once::new(),
         connect_timeout,
@@ -110,7 +115,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         combines: connection.combine_statements,
         options,
         timeouts: sql::Timeouts::default(),
-    }))
+    })
 }
 
 const UNTRUSTED: &str = "the connection is encrypted, but the server's certificate is not trusted";

@@ -78,16 +78,30 @@ struct Factory {
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
     let Connection { path, create, foreign_keys } = settings::connection(settings)?;
     let options = Options::read_with_outbox_seq(settings)?;
+    let path = resolve(settings, &path)?;
+    Ok(Arc::new(Factory {
+        settings: TargetSettings { path, create, foreign_keys, options },
+        timeouts: Timeouts::default(),
+    }))
+}
+
+fn resolve(settings: &SinkSettings, path: &std::path::Path) -> Result<PathBuf, SinkConfigError> {
     let invalid = |why: String| SinkConfigError::new("connection.path", format!("is invalid: {why}"));
     let path = PathBuf::from(database_path(&path.to_string_lossy()).map_err(invalid)?);
     if Pattern::new(&settings.base_dir, &path).is_some() {
         return Err(invalid("it is a pattern, but a destination is a single file".into()));
     }
-    let path = settings::path(settings, &path, "connection.path")?;
-    Ok(Arc::new(Factory {
-        settings: TargetSettings { path, create, foreign_keys, options },
-        timeouts: Timeouts::default(),
-    }))
+    settings::path(settings, &path, "connection.path")
+}
+
+/// The file that `settings` name.
+pub(crate) fn file(settings: &SinkSettings) -> Result<PathBuf, SinkConfigError> {
+    resolve(settings, &settings::connection::<Connection>(settings)?.path)
+}
+
+/// What an error of SQLite means for a caller that has no event to blame.
+pub fn sqlite_failure(error: &rusqlite::Error) -> Unavailable {
+    errors::unavailable(error)
 }
 
 impl SinkFactory for Factory {
