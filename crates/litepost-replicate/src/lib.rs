@@ -7,6 +7,7 @@ pub mod changes;
 mod error;
 mod options;
 pub mod table;
+pub mod target;
 
 pub use error::Error;
 pub use options::Options;

@@ -1,0 +1,129 @@
+//! Where a target is.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use litepost_sinks::remote;
+use litepost_sinks::sink::{SinkConfigError, SinkSettings};
+use secrecy::{ExposeSecret as _, SecretString};
+
+use super::replica::Replica;
+use super::session::{self, Session};
+use super::{Owner, Target, refused};
+use crate::Error;
+
+const FORMS: &str = "use postgres://…, mysql://…, libsql://…, https://… or the path of a SQLite file";
+
+/// A target's server or file. Neither `Display` nor `Debug` shows a secret.
+#[derive(Clone)]
+pub struct Address(Arc<Place>);
+
+#[allow(clippy::large_enum_variant, reason = "it is always behind a pointer")]
+enum Place {
+    #[cfg(feature = "postgres")]
+    Postgres(remote::Postgres),
+    #[cfg(feature = "mysql")]
+    MySql(remote::MySql),
+    Libsql(remote::Libsql),
+    Sqlite(PathBuf),
+}
+
+impl Address {
+    /// Reads a URL or the path of a SQLite file.
+    pub fn parse(text: &str) -> Result<Self, Error> {
+        Self::parse_with_token(text, None)
+    }
+
+    /// Like [`Address::parse`], with the token for a libSQL server. Other targets ignore it.
+    pub fn parse_with_token(text: &str, token: Option<&SecretString>) -> Result<Self, Error> {
+        let scheme = text.split_once(':').map_or("", |(scheme, _)| scheme.split('+').next().unwrap_or(scheme));
+        let (kind, key) = match scheme {
+            "postgres" | "postgresql" => ("postgres", "url"),
+            "libsql" | "http" | "https" => ("libsql", "url"),
+            "sqlite" | "sqlite3" | "file" => ("sqlite", "path"),
+            "jdbc" if text.starts_with("jdbc:postgresql:") => ("postgres", "url"),
+            _ if litepost_sinks::is_mysql_url(text) && !scheme.is_empty() => ("mysql", "url"),
+            _ if ["host=", "dbname=", "user="].iter().any(|word| text.starts_with(word)) => ("postgres", "url"),
+            // A mistyped URL must not become a file whose name contains the password.
+            _ if text.contains("://") || text.contains("password=") || (scheme.len() > 1 && text.contains('@')) => {
+                return Err(refused("the target is not a supported URL", FORMS));
+            }
+            _ => ("sqlite", "path"),
+        };
+        let mut connection = vec![(key, text)];
+        connection.extend(token.filter(|_| kind == "libsql").map(|token| ("auth_token", token.expose_secret())));
+        Self::configured(kind, &remote::settings("replica", &connection))
+            .map_err(|error| refused(format!("invalid target: {}", error.message), FORMS))
+    }
+
+    /// Reads the `connection` table of a destination of the type `kind`.
+    pub fn configured(kind: &str, settings: &SinkSettings) -> Result<Self, SinkConfigError> {
+        let place = match kind {
+            #[cfg(feature = "postgres")]
+            "postgres" => Place::Postgres(remote::Postgres::new(settings)?),
+            #[cfg(feature = "mysql")]
+            "mysql" => Place::MySql(remote::MySql::new(settings)?),
+            "libsql" | "turso" => Place::Libsql(remote::Libsql::new(settings)?),
+            "sqlite" => {
+                let path = remote::sqlite_file(settings)?;
+                Place::Sqlite(std::path::absolute(&path).unwrap_or(path))
+            }
+            _ if matches!(kind, "postgres" | "mysql") => {
+                let message = format!("this build has no {kind} driver; {}", litepost_sinks::rebuild_hint(kind));
+                return Err(SinkConfigError::new("type", message));
+            }
+            _ => return Err(SinkConfigError::new("type", "must be postgres, mysql, sqlite or libsql")),
+        };
+        Ok(Self(Arc::new(place)))
+    }
+
+    /// `postgres`, `mysql`, `libsql` or `sqlite`.
+    pub fn kind(&self) -> &'static str {
+        match &*self.0 {
+            #[cfg(feature = "postgres")]
+            Place::Postgres(_) => "postgres",
+            #[cfg(feature = "mysql")]
+            Place::MySql(_) => "mysql",
+            Place::Libsql(_) => "libsql",
+            Place::Sqlite(_) => "sqlite",
+        }
+    }
+
+    /// The server, database and schema, or the absolute path. It does not depend on credentials or other options.
+    pub fn identity(&self) -> String {
+        match &*self.0 {
+            #[cfg(feature = "postgres")]
+            Place::Postgres(server) => server.to_string(),
+            #[cfg(feature = "mysql")]
+            Place::MySql(server) => server.to_string(),
+            Place::Libsql(server) => server.to_string(),
+            Place::Sqlite(path) => path.display().to_string(),
+        }
+    }
+
+    /// Connects, and changes nothing. `source` is the file that is replicated.
+    pub fn connect(&self, source: &Path, owner: Owner) -> Result<Box<dyn Target>, Error> {
+        let session: Box<dyn Session> = match &*self.0 {
+            #[cfg(feature = "postgres")]
+            Place::Postgres(server) => Box::new(session::Postgres::connect(server)?),
+            #[cfg(feature = "mysql")]
+            Place::MySql(server) => Box::new(session::MySql::connect(server)?),
+            Place::Libsql(server) => Box::new(session::Libsql::connect(server)?),
+            Place::Sqlite(path) => Box::new(session::Sqlite::open(path, source)?),
+        };
+        Ok(Box::new(Replica::new(session, owner)))
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(&self.identity())
+    }
+}
+
+impl fmt::Debug for Address {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, out)
+    }
+}

@@ -1,0 +1,208 @@
+//! Rows that are sent in one statement.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::dialect::{Dialect, Engine, write_copy_field};
+use super::layout::Layout;
+use super::value::{Cell, Kind, Misfit, show_key};
+use crate::Error;
+use crate::table::Value;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Form {
+    /// Lines for PostgreSQL's `COPY`.
+    Copy,
+    /// A `VALUES` list.
+    Values,
+    /// The same without the keyword, for MySQL's `IN`.
+    List,
+}
+
+/// A statement without its rows.
+#[derive(Debug)]
+pub(super) struct Template {
+    /// The source table.
+    pub(super) table: String,
+    pub(super) head: String,
+    pub(super) tail: String,
+    pub(super) form: Form,
+    /// Values per row.
+    pub(super) width: usize,
+}
+
+impl Template {
+    /// Inserts rows, and replaces existing ones if `replace` is set.
+    pub(super) fn insert(engine: &Engine, layout: &Layout, replace: bool) -> Arc<Self> {
+        let fields = || layout.fields.iter().filter(|field| !field.generated);
+        let columns = engine.list(fields().map(|field| &field.name));
+        let identity = if engine.dialect == Dialect::Postgres { "OVERRIDING SYSTEM VALUE " } else { "" };
+        let others: Vec<&str> = fields().filter(|field| !field.is_key).map(|field| field.name.as_str()).collect();
+        Arc::new(Self {
+            table: layout.source.name.clone(),
+            head: format!("INSERT INTO {} ({columns}) {identity}", layout.written),
+            tail: if replace { engine.on_conflict(&layout.key_names(), &others) } else { String::new() },
+            form: Form::Values,
+            width: fields().count(),
+        })
+    }
+
+    /// The fastest way to insert many new rows.
+    pub(super) fn load(engine: &Engine, layout: &Layout) -> Arc<Self> {
+        if engine.dialect != Dialect::Postgres {
+            return Self::insert(engine, layout, false);
+        }
+        let fields = || layout.fields.iter().filter(|field| !field.generated);
+        let head = format!("COPY {} ({}) FROM STDIN", layout.written, engine.list(fields().map(|field| &field.name)));
+        Arc::new(Self {
+            table: layout.source.name.clone(),
+            head,
+            tail: String::new(),
+            form: Form::Copy,
+            width: fields().count(),
+        })
+    }
+
+    /// `action`, such as `DELETE`, on the rows with the given keys.
+    pub(super) fn by_key(engine: &Engine, layout: &Layout, action: &str) -> Arc<Self> {
+        let (open, tail, form) = match engine.dialect {
+            Dialect::Postgres => ("", ")", Form::Values),
+            Dialect::MySql => ("", ")", Form::List),
+            // SQLite uses no index for row values in a bare VALUES list.
+            Dialect::Sqlite => ("SELECT * FROM (", "))", Form::Values),
+        };
+        let head = format!("{action} FROM {} WHERE ({}) IN ({open}", layout.written, engine.list(layout.key_names()));
+        Arc::new(Self {
+            table: layout.source.name.clone(),
+            head,
+            tail: tail.into(),
+            form,
+            width: layout.source.key.len(),
+        })
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Batch {
+    pub(super) template: Arc<Template>,
+    pub(super) body: String,
+    /// For each row, its place in `body` and its key for messages.
+    pub(super) rows: Vec<(Range<usize>, String)>,
+}
+
+impl Batch {
+    pub(super) fn new(template: &Arc<Template>) -> Self {
+        Self { template: Arc::clone(template), body: String::new(), rows: Vec::new() }
+    }
+
+    /// Whether a row of `bytes` bytes should still be added.
+    pub(super) fn has_room(&self, bytes: usize, engine: &Engine) -> bool {
+        let (rows, size) = if self.template.form == Form::Copy { (usize::MAX, 4 << 20) } else { (500, 512 << 10) };
+        let frame = self.template.head.len() + self.template.tail.len();
+        self.rows.is_empty()
+            || (self.rows.len() < rows && frame + self.body.len() + bytes < size.min(engine.statement_max))
+    }
+
+    pub(super) fn push(&mut self, encoded: &str, key: String) {
+        if !self.rows.is_empty() && self.template.form != Form::Copy {
+            self.body.push(',');
+        }
+        self.rows.push((self.body.len()..self.body.len() + encoded.len(), key));
+        self.body.push_str(encoded);
+    }
+
+    /// The first `count` rows.
+    pub(super) fn first(&self, count: usize) -> Self {
+        let rows = self.rows[..count].to_vec();
+        let body = self.body[..rows.last().map_or(0, |(place, _)| place.end)].to_owned();
+        Self { template: Arc::clone(&self.template), body, rows }
+    }
+
+    pub(super) fn sql(&self) -> String {
+        let keyword = if self.template.form == Form::Values { "VALUES " } else { "" };
+        [&self.template.head, keyword, &self.body, &self.template.tail].concat()
+    }
+}
+
+/// The key of `row`, for messages.
+pub(super) fn key_text(layout: &Layout, row: &[Value]) -> String {
+    show_key(layout.source.key.iter().map(|at| &row[*at]))
+}
+
+/// Replaces `out` with `row` in the form that `template` takes.
+pub(super) fn encode_row(
+    engine: &Engine,
+    layout: &Layout,
+    template: &Template,
+    row: &[Value],
+    out: &mut String,
+) -> Result<(), Error> {
+    let unfit = |at: usize, reason: Misfit| Error::Unfit {
+        table: layout.source.name.clone(),
+        key: key_text(layout, row),
+        column: layout.source.columns[at].name.clone(),
+        reason: format!("{reason} (the target type is {})", layout.fields[at].shown_type()),
+    };
+    let is_copy = template.form == Form::Copy;
+    let mut largest = (0, 0);
+    out.clear();
+    out.push_str(if is_copy { "" } else { "(" });
+    for (at, (field, value)) in layout.fields.iter().zip(row).enumerate().filter(|(_, (field, _))| !field.generated) {
+        let (cell, start) = (field.codec.encode(value).map_err(|reason| unfit(at, reason))?, out.len());
+        if is_copy {
+            write_copy_field(&cell, out);
+        } else {
+            engine.write_literal(&cell, out);
+        }
+        largest = largest.max((out.len() - start, at));
+        out.push(if is_copy { '\t' } else { ',' });
+    }
+    out.pop();
+    out.push(if is_copy { '\n' } else { ')' });
+    if template.head.len() + template.tail.len() + out.len() > engine.statement_max {
+        let setting = if engine.dialect == Dialect::MySql { ", which max_allowed_packet sets" } else { "" };
+        return Err(unfit(
+            largest.1,
+            format!("the row exceeds the limit of {} bytes{setting}", engine.statement_max).into(),
+        ));
+    }
+    Ok(())
+}
+
+/// The literals of a key; `None` if no row of the target can have it.
+pub(super) fn key_literals<'a>(
+    engine: &Engine,
+    layout: &Layout,
+    key: impl Iterator<Item = &'a Value>,
+) -> Option<Vec<String>> {
+    let literal = |(at, value): (&usize, &Value)| {
+        let field = &layout.fields[*at];
+        let cell = field.codec.encode(value).ok().filter(|cell| *cell != Cell::Null)?;
+        let literal = Some(engine.literal(&cell)).filter(|literal| literal.len() < engine.statement_max / 2)?;
+        let is_typed =
+            engine.dialect != Dialect::Postgres || matches!(field.codec.kind, Kind::Text { padded: false, .. });
+        Some(if is_typed { literal } else { format!("{literal}::{}", field.sql_type) })
+    };
+    layout.source.key.iter().zip(key).map(literal).collect()
+}
+
+/// The statements of `template` for those of `keys` that can exist in the target.
+pub(super) fn key_batches<'a, K: Iterator<Item = &'a Value> + Clone>(
+    engine: &Engine,
+    layout: &Layout,
+    template: &Arc<Template>,
+    keys: impl Iterator<Item = K>,
+) -> Vec<Batch> {
+    let mut batches: Vec<Batch> = Vec::new();
+    for key in keys {
+        let Some(literals) = key_literals(engine, layout, key.clone()) else { continue };
+        let encoded = format!("({})", literals.join(","));
+        if !batches.last().is_some_and(|batch| batch.has_room(encoded.len(), engine)) {
+            batches.push(Batch::new(template));
+        }
+        if let Some(batch) = batches.last_mut() {
+            batch.push(&encoded, show_key(key));
+        }
+    }
+    batches
+}

@@ -1,0 +1,159 @@
+//! Turns a replica into a database that the application can use.
+//!
+//! Invariants: whatever the source's schema has is either created or named in the result; what exists already is left
+//! alone, so that an interrupted cutover can be repeated; a sequence never moves backwards.
+
+mod expression;
+mod server;
+mod sqlite;
+
+use std::collections::BTreeMap;
+
+use super::dialect::{Dialect, Engine};
+use super::layout::{Layout, Layouts};
+use super::session::{Fault, Session, Step};
+use super::tokens::{self, Token};
+use super::{Cutover, Schema};
+use crate::table::Index;
+
+/// Statements that succeed or fail together, and what they add.
+struct Action {
+    what: String,
+    statements: Vec<String>,
+}
+
+#[derive(Default)]
+pub(super) struct Work {
+    actions: Vec<Action>,
+    untranslated: Vec<String>,
+}
+
+/// One table's part of the planning.
+struct Context<'a> {
+    engine: &'a Engine,
+    schema: &'a Schema,
+    layout: &'a Layout,
+    /// The source's `CREATE TABLE` statement.
+    definition: Vec<Token>,
+    /// The highest key that SQLite has assigned, if it assigns them.
+    sequence: Option<i64>,
+}
+
+pub(super) fn plan(
+    session: &mut dyn Session,
+    schema: &Schema,
+    layouts: &Layouts,
+    sequences: &BTreeMap<String, i64>,
+) -> Result<Work, Fault> {
+    let engine = session.engine().clone();
+    let contexts = layouts.tables.values().map(|layout| Context {
+        engine: &engine,
+        schema,
+        layout,
+        definition: tokens::split(schema.table_sql(&layout.source.name).unwrap_or_default()),
+        sequence: sequences.get(&layout.source.name).copied(),
+    });
+    let contexts: Vec<Context<'_>> = contexts.collect();
+    let mut work = Work::default();
+    for context in &contexts {
+        if !context.layout.record.created {
+            work.skip(
+                &format!("the indexes and constraints of {}", context.layout.name),
+                "the table existed, and keeps its own",
+            );
+        }
+        if engine.dialect == Dialect::Sqlite {
+            sqlite::table(context, &mut work);
+        } else {
+            server::table(session, context, &mut work)?;
+        }
+    }
+    // Foreign keys need the unique indexes of every table.
+    for context in contexts.iter().filter(|_| engine.dialect != Dialect::Sqlite) {
+        server::finish(context, layouts, &mut work);
+    }
+    for object in &schema.objects {
+        if object.kind == "view" || (object.kind == "trigger" && schema.table(&object.table).is_some()) {
+            work.skip(&format!("{} {}", object.kind, object.name), "views and triggers are not copied");
+        }
+    }
+    Ok(work)
+}
+
+impl Work {
+    fn add(&mut self, what: &str, statements: impl IntoIterator<Item = String>) {
+        self.actions.push(Action { what: what.to_owned(), statements: statements.into_iter().collect() });
+    }
+
+    fn skip(&mut self, what: &str, why: &str) {
+        self.untranslated.push(format!("{what}: {why}"));
+    }
+
+    pub(super) fn describe(self) -> Cutover {
+        let statements = self.actions.into_iter().flat_map(|action| action.statements).collect();
+        Cutover { statements, untranslated: self.untranslated }
+    }
+
+    /// Runs `first`, each action that the server accepts, and `last`; in one transaction where the server can.
+    pub(super) fn run(mut self, session: &mut dyn Session, first: Step, last: &[Step]) -> Result<Cutover, Fault> {
+        let is_atomic = session.engine().dialect != Dialect::MySql && !session.engine().is_libsql;
+        let savepoint = |verb: &str| is_atomic.then(|| Step::Sql(format!("{verb}SAVEPOINT litepost")));
+        session.run(&[first], !is_atomic)?;
+        for action in std::mem::take(&mut self.actions) {
+            let steps = savepoint("").into_iter().chain(action.statements.iter().cloned().map(Step::Slow));
+            match session.run(&steps.chain(savepoint("RELEASE ")).collect::<Vec<_>>(), !is_atomic) {
+                Ok(()) => self.actions.push(action),
+                Err(Fault::Rejected { message, .. }) => {
+                    self.skip(&action.what, &message);
+                    match savepoint("ROLLBACK TO ") {
+                        Some(undo) => session.run(&[undo], false)?,
+                        None => session.rollback()?,
+                    }
+                }
+                Err(fault) => return Err(fault),
+            }
+        }
+        session.run(last, true)?;
+        Ok(self.describe())
+    }
+}
+
+impl Context<'_> {
+    fn has(&self, name: &str) -> bool {
+        self.layout.existing.as_ref().is_some_and(|existing| existing.names.contains(name))
+    }
+
+    /// The name that the source gives the constraint `keyword (…)` whose content passes `is_it`. Django's migrations
+    /// refer to constraints by these names.
+    fn constraint_name(&self, keyword: &str, is_it: impl Fn(&[Token]) -> bool) -> Option<&str> {
+        (0..self.definition.len()).find_map(|at| match &self.definition[at..] {
+            [constraint, name, kind, rest @ ..] if constraint.is("constraint") && kind.is(keyword) => {
+                tokens::enclosed(rest).filter(|content| is_it(content)).and(name.name())
+            }
+            _ => None,
+        })
+    }
+
+    fn index_name(&self, index: &Index) -> String {
+        if !is_constraint(index) {
+            return self.engine.object_name(&index.name);
+        }
+        let columns: Vec<&str> = index.parts.iter().filter_map(|part| part.column.as_deref()).collect();
+        let declared = self
+            .constraint_name("unique", |content| content.iter().filter_map(Token::name).eq(columns.iter().copied()));
+        // SQLite lets several tables use one constraint name, but an index's name must be unique.
+        let is_shared = |name: &&str| {
+            let others = self.schema.objects.iter().filter(|object| object.name != self.layout.source.name);
+            others
+                .filter(|object| object.sql.contains(*name))
+                .any(|object| tokens::split(&object.sql).iter().any(|token| token.name() == Some(*name)))
+        };
+        let usual = format!("{}_{}_key", self.layout.name, columns.join("_"));
+        self.engine.object_name(declared.filter(|name| !is_shared(name)).unwrap_or(&usual))
+    }
+}
+
+/// Whether the index was declared as a UNIQUE constraint.
+fn is_constraint(index: &Index) -> bool {
+    index.name.starts_with("sqlite_autoindex_")
+}

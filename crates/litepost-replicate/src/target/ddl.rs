@@ -1,0 +1,182 @@
+//! The statements that give a table its layout and empty it.
+//!
+//! Tables are emptied with `DELETE`: after `TRUNCATE`, a PostgreSQL reader with an older snapshot would see no rows, and
+//! MySQL would commit. Until the cutover a table has a primary key and no other constraint.
+
+use super::dialect::{Dialect, Engine, digest};
+use super::existing::{Existing, MARKER, Present, SQLITE_MARKER};
+use super::layout::{Change, Field, Layout};
+
+#[derive(Debug, Default)]
+pub(super) struct Reset {
+    /// Before the transaction, because MySQL commits them at once.
+    pub(super) before: Vec<String>,
+    /// In the transaction, before the rows.
+    pub(super) setup: Vec<String>,
+    /// In the transaction, after the rows.
+    pub(super) finish: Vec<String>,
+    /// After the commit, in MySQL.
+    pub(super) after: Vec<String>,
+    /// The quoted name of the table that takes the rows until `after` has run.
+    pub(super) shadow: Option<String>,
+}
+
+impl Reset {
+    pub(super) fn statements(self) -> impl Iterator<Item = String> {
+        [self.before, self.setup, self.finish, self.after].into_iter().flatten()
+    }
+}
+
+pub(super) fn mysql_options(engine: &Engine) -> String {
+    format!(" ENGINE = InnoDB ROW_FORMAT = DYNAMIC CHARACTER SET utf8mb4 COLLATE {}", engine.collation)
+}
+
+/// Whether the values of kept columns can be matched with the new rows.
+pub(super) fn keeps_values(layout: &Layout, engine: &Engine) -> bool {
+    !layout.key_differs(engine) && layout.fields.iter().all(|field| !field.is_key || field.change == Change::None)
+}
+
+pub(super) fn reset(engine: &Engine, layout: &Layout) -> Reset {
+    let mut reset = Reset::default();
+    let Some(existing) = &layout.existing else {
+        let statements = if engine.dialect == Dialect::MySql { &mut reset.before } else { &mut reset.setup };
+        statements.extend(create(engine, layout));
+        return reset;
+    };
+    let table = engine.table(&layout.name);
+    let rebuilds = layout.key_differs(engine) || layout.fields.iter().any(|field| field.change == Change::Retype);
+    let clauses = alterations(engine, layout, existing);
+    let alter = |table: &str| (!clauses.is_empty()).then(|| format!("ALTER TABLE {table} {}", clauses.join(", ")));
+    let clear = layout.may_clear.then(|| format!("DELETE FROM {table}"));
+    match engine.dialect {
+        Dialect::Postgres => reset.setup.extend(clear.into_iter().chain(alter(&table))),
+        // The old rows cannot take the new type or key, and deleting them first would be visible.
+        Dialect::MySql if rebuilds => {
+            let [new, old] = ["new", "old"].map(|age| format!("litepost_{age}_{}", digest(&layout.name)));
+            reset
+                .before
+                .extend([format!("DROP TABLE IF EXISTS {new}, {old}"), format!("CREATE TABLE {new} LIKE {table}")]);
+            reset.before.extend(alter(&new));
+            reset
+                .after
+                .extend([format!("RENAME TABLE {table} TO {old}, {new} TO {table}"), format!("DROP TABLE {old}")]);
+            reset.shadow = Some(new);
+        }
+        Dialect::MySql => {
+            reset.before.extend(alter(&table));
+            reset.setup.extend(clear);
+        }
+        Dialect::Sqlite if rebuilds || (layout.record.created && layout.kept.iter().any(|column| column.not_null)) => {
+            reset.setup.push(format!("DROP TABLE {table}"));
+            reset.setup.extend(create(engine, layout).into_iter().chain(existing.dependents.iter().cloned()));
+        }
+        Dialect::Sqlite => {
+            reset
+                .setup
+                .extend(clear.into_iter().chain(clauses.iter().map(|clause| format!("ALTER TABLE {table} {clause}"))));
+        }
+    }
+    keep_values(engine, layout, &mut reset);
+    reset
+}
+
+fn definition(engine: &Engine, name: &str, sql_type: &str) -> String {
+    format!("{} {sql_type}", engine.quote(name)).trim_end().to_owned()
+}
+
+fn create(engine: &Engine, layout: &Layout) -> Vec<String> {
+    let own = layout.fields.iter().map(|field| definition(engine, &field.name, &field.sql_type));
+    let kept = layout.kept.iter().map(|column| definition(engine, &column.name, &column.sql_type));
+    let columns = own.chain(kept).collect::<Vec<_>>().join(", ");
+    let (table, key) = (engine.table(&layout.name), engine.list(layout.key_names()));
+    let start = format!("CREATE TABLE {table} ({columns}, ");
+    match engine.dialect {
+        Dialect::Postgres => {
+            vec![format!("{start}PRIMARY KEY ({key}))"), format!("COMMENT ON TABLE {table} IS '{MARKER}'")]
+        }
+        Dialect::MySql => vec![format!("{start}PRIMARY KEY ({key})){} COMMENT '{MARKER}'", mysql_options(engine))],
+        Dialect::Sqlite => {
+            vec![format!("{start}CONSTRAINT {SQLITE_MARKER} PRIMARY KEY ({key})){}", sqlite_options(engine, layout))]
+        }
+    }
+}
+
+/// Not every libSQL server has tables without a rowid.
+pub(super) fn sqlite_options(engine: &Engine, layout: &Layout) -> &'static str {
+    if layout.source.without_rowid && !engine.is_libsql { " WITHOUT ROWID" } else { "" }
+}
+
+/// The clauses of `ALTER TABLE`. In SQLite, only those for adding and dropping columns are used.
+fn alterations(engine: &Engine, layout: &Layout, existing: &Existing) -> Vec<String> {
+    let is_mysql = engine.dialect == Dialect::MySql;
+    let new_key = layout.key_differs(engine);
+    let mut clauses = Vec::new();
+    if new_key && existing.columns.iter().any(|column| column.is_key) {
+        clauses.push(if is_mysql {
+            "DROP PRIMARY KEY".into()
+        } else {
+            format!("DROP CONSTRAINT {}", engine.quote(&existing.key_name))
+        });
+    }
+    for Field { name, sql_type, change, is_key, .. } in &layout.fields {
+        let required = if *is_key && is_mysql { " NOT NULL" } else { "" };
+        clauses.extend(match change {
+            Change::None => None,
+            Change::Add => Some(format!("ADD COLUMN {}{required}", definition(engine, name, sql_type))),
+            Change::Retype if is_mysql => {
+                Some(format!("MODIFY COLUMN {}{required}", definition(engine, name, sql_type)))
+            }
+            Change::Retype => Some(format!("ALTER COLUMN {} TYPE {sql_type} USING NULL", engine.quote(name))),
+        });
+    }
+    clauses.extend(layout.dropped.iter().map(|name| format!("DROP COLUMN {}", engine.quote(name))));
+    // A column that has left the key or the source must accept NULL.
+    let must_allow_null =
+        |column: &&Present| match layout.fields.iter().find(|field| engine.same_column(&field.name, &column.name)) {
+            Some(field) => column.is_key && !field.is_key && !(is_mysql && field.change == Change::Retype),
+            None => column.not_null && layout.record.types.contains_key(&column.name),
+        };
+    for column in existing.columns.iter().filter(must_allow_null) {
+        match engine.dialect {
+            Dialect::Postgres => clauses.push(format!("ALTER COLUMN {} DROP NOT NULL", engine.quote(&column.name))),
+            Dialect::MySql => {
+                clauses.push(format!("MODIFY COLUMN {} NULL", definition(engine, &column.name, &column.sql_type)));
+            }
+            Dialect::Sqlite => {}
+        }
+    }
+    if new_key {
+        clauses.push(format!("ADD PRIMARY KEY ({})", engine.list(layout.key_names())));
+    }
+    clauses
+}
+
+/// Saves the values of the columns that the source does not have, and restores them to the rows that are copied again.
+fn keep_values(engine: &Engine, layout: &Layout, reset: &mut Reset) {
+    let kept: Vec<&str> =
+        layout.kept.iter().filter(|column| !column.generated).map(|column| column.name.as_str()).collect();
+    if kept.is_empty() || !layout.may_clear || !keeps_values(layout, engine) {
+        return;
+    }
+    let (saved, from) = (engine.table(&format!("litepost_kept_{}", digest(&layout.name))), engine.table(&layout.name));
+    let to = reset.shadow.as_ref().unwrap_or(&from);
+    let pairs = |names: &[&str], prefix: &str, separator: &str| {
+        let each = names.iter().map(|name| format!("{prefix}{0} = saved.{0}", engine.quote(name)));
+        each.collect::<Vec<_>>().join(separator)
+    };
+    let same_key = pairs(&layout.key_names(), "copied.", " AND ");
+    let (temporary, update) = if engine.dialect == Dialect::MySql {
+        (
+            "TEMPORARY ",
+            format!("UPDATE {to} AS copied JOIN {saved} AS saved ON {same_key} SET {}", pairs(&kept, "copied.", ", ")),
+        )
+    } else {
+        ("", format!("UPDATE {to} AS copied SET {} FROM {saved} AS saved WHERE {same_key}", pairs(&kept, "", ", ")))
+    };
+    let columns = engine.list(layout.key_names().iter().chain(&kept));
+    let drop = format!("DROP {temporary}TABLE IF EXISTS {saved}");
+    reset
+        .setup
+        .splice(0..0, [drop.clone(), format!("CREATE {temporary}TABLE {saved} AS SELECT {columns} FROM {from}")]);
+    reset.finish.extend([update, drop]);
+}

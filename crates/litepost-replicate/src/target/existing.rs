@@ -1,0 +1,188 @@
+//! Reads the definitions of a target's tables.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::dialect::{Dialect, Engine};
+use super::session::{Fault, Session, flag, integer, text};
+use super::tokens;
+use crate::table::Row;
+
+/// The comment on a table that litepost created. A table that the user has since replaced does not have it.
+pub(super) const MARKER: &str = "Replicated by litepost";
+
+/// A table or another relation in the target.
+#[derive(Clone, Debug, Default)]
+#[allow(clippy::struct_excessive_bools, reason = "independent properties")]
+pub(super) struct Existing {
+    pub(super) columns: Vec<Present>,
+    /// Whether it is a table whose changes can be rolled back.
+    pub(super) is_table: bool,
+    pub(super) has_marker: bool,
+    /// Whether it has a unique index besides the primary key.
+    pub(super) has_unique: bool,
+    /// Whether a foreign key of PostgreSQL starts or ends at it.
+    pub(super) has_foreign_keys: bool,
+    /// The names of its indexes and constraints.
+    pub(super) names: BTreeSet<String>,
+    /// The name of its primary key in PostgreSQL.
+    pub(super) key_name: String,
+    /// The statements that create its indexes and triggers in SQLite.
+    pub(super) dependents: Vec<String>,
+}
+
+/// A column in the target.
+#[derive(Clone, Debug, Default)]
+#[allow(clippy::struct_excessive_bools, reason = "independent properties")]
+pub(super) struct Present {
+    pub(super) name: String,
+    pub(super) sql_type: String,
+    pub(super) not_null: bool,
+    pub(super) generated: bool,
+    pub(super) is_key: bool,
+    /// Whether the server assigns its values from a sequence.
+    pub(super) automatic: bool,
+    pub(super) collation: String,
+}
+
+impl Existing {
+    pub(super) fn column(&self, engine: &Engine, name: &str) -> Option<&Present> {
+        self.columns.iter().find(|column| engine.same_column(&column.name, name))
+    }
+}
+
+/// Queries for the tables, their columns, and the names of their indexes and constraints. `{names}` is a list of tables.
+const POSTGRES: [&str; 3] = [
+    "SELECT c.relname, c.relkind IN ('r', 'p'), obj_description(c.oid, 'pg_class'),
+       EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND (indisunique OR indisexclusion) AND NOT indisprimary),
+       EXISTS (SELECT FROM pg_constraint WHERE contype = 'f' AND c.oid IN (conrelid, confrelid)),
+       (SELECT conname FROM pg_constraint WHERE contype = 'p' AND conrelid = c.oid)
+     FROM pg_class c WHERE {here}",
+    "SELECT c.relname, a.attname,
+       CASE t.typtype WHEN 'd' THEN format_type(t.typbasetype, t.typtypmod) ELSE format_type(a.atttypid, a.atttypmod) END,
+       a.attnotnull, a.attgenerated <> '',
+       EXISTS (SELECT FROM pg_constraint WHERE contype = 'p' AND conrelid = c.oid AND a.attnum = ANY (conkey)),
+       pg_get_serial_sequence(c.oid::regclass::text, a.attname) IS NOT NULL,
+       (SELECT 'inexact' FROM pg_collation WHERE oid = a.attcollation AND NOT collisdeterministic)
+     FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid JOIN pg_type t ON t.oid = a.atttypid
+     WHERE {here} AND c.relkind IN ('r', 'p') AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
+    "SELECT c.relname, k.conname FROM pg_class c JOIN pg_constraint k ON k.conrelid = c.oid WHERE {here} UNION
+     SELECT c.relname, x.relname FROM pg_class c JOIN pg_index i ON i.indrelid = c.oid JOIN pg_class x ON x.oid = i.indexrelid
+     WHERE {here}",
+];
+const POSTGRES_HERE: &str =
+    "c.relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = current_schema()) AND c.relname IN ({names})";
+
+const MYSQL: [&str; 3] = [
+    "SELECT table_name, engine IN (SELECT engine FROM information_schema.engines WHERE transactions = 'YES'), table_comment
+     FROM information_schema.tables WHERE {here}",
+    "SELECT table_name, column_name, column_type, is_nullable = 'NO', coalesce(generation_expression, '') <> '',
+       column_key = 'PRI', extra LIKE '%auto_increment%', collation_name
+     FROM information_schema.columns WHERE {here} ORDER BY ordinal_position",
+    "SELECT table_name, constraint_name, constraint_type = 'UNIQUE' FROM information_schema.table_constraints WHERE {here}
+     UNION ALL SELECT table_name, index_name, 0 FROM information_schema.statistics WHERE {here}",
+];
+const MYSQL_HERE: &str = "table_schema = DATABASE() AND table_name IN ({names})";
+
+fn ask(session: &mut dyn Session, query: &str, names: &[&str]) -> Result<Vec<Row>, Fault> {
+    let engine = session.engine();
+    let here = if engine.dialect == Dialect::Postgres { POSTGRES_HERE } else { MYSQL_HERE };
+    let names: Vec<String> = names.iter().map(|name| engine.text(&engine.fold_table(name))).collect();
+    session.query(&query.replace("{here}", here).replace("{names}", &names.join(", ")))
+}
+
+pub(super) fn has_tables(session: &mut dyn Session, names: &[&str]) -> Result<bool, Fault> {
+    let rows = match session.engine().dialect {
+        Dialect::Postgres => ask(session, POSTGRES[0], names)?,
+        Dialect::MySql => ask(session, MYSQL[0], names)?,
+        Dialect::Sqlite => session.query("SELECT name FROM sqlite_master WHERE type = 'table'")?,
+    };
+    Ok(names.iter().all(|name| rows.iter().any(|row| text(row, 0) == *name)))
+}
+
+/// Those of `names` that exist, by folded name.
+pub(super) fn read(session: &mut dyn Session, names: &[&str]) -> Result<BTreeMap<String, Existing>, Fault> {
+    let engine = session.engine().clone();
+    let [tables, columns, objects] = match engine.dialect {
+        _ if names.is_empty() => return Ok(BTreeMap::new()),
+        Dialect::Postgres => POSTGRES,
+        Dialect::MySql => MYSQL,
+        Dialect::Sqlite => return read_sqlite(session, names),
+    };
+    let mut found = BTreeMap::new();
+    for row in ask(session, tables, names)? {
+        let table = Existing {
+            is_table: flag(&row, 1),
+            has_marker: text(&row, 2).contains(MARKER),
+            has_unique: flag(&row, 3),
+            has_foreign_keys: flag(&row, 4),
+            key_name: text(&row, 5),
+            ..Existing::default()
+        };
+        found.insert(engine.fold_table(&text(&row, 0)), table);
+    }
+    for row in ask(session, columns, names)? {
+        let Some(table) = found.get_mut(&engine.fold_table(&text(&row, 0))) else { continue };
+        table.columns.push(Present {
+            name: text(&row, 1),
+            sql_type: text(&row, 2),
+            not_null: flag(&row, 3),
+            generated: flag(&row, 4),
+            is_key: flag(&row, 5),
+            automatic: flag(&row, 6),
+            collation: text(&row, 7),
+        });
+    }
+    for row in ask(session, objects, names)? {
+        let Some(table) = found.get_mut(&engine.fold_table(&text(&row, 0))) else { continue };
+        table.names.insert(text(&row, 1));
+        table.has_unique |= flag(&row, 2);
+    }
+    Ok(found)
+}
+
+fn read_sqlite(session: &mut dyn Session, names: &[&str]) -> Result<BTreeMap<String, Existing>, Fault> {
+    let objects = session.query("SELECT type, name, tbl_name, sql FROM sqlite_master WHERE sql IS NOT NULL")?;
+    let mut found = BTreeMap::new();
+    for name in names {
+        let is_named = |row: &&Row| text(row, 0) != "trigger" && text(row, 1).eq_ignore_ascii_case(name);
+        let Some(own) = objects.iter().find(is_named) else { continue };
+        let definition = tokens::split(&text(own, 3));
+        let mut table = Existing {
+            is_table: definition.get(1).is_some_and(|token| token.is("table")),
+            has_marker: definition.iter().any(|token| token.name() == Some(SQLITE_MARKER)),
+            has_unique: definition.iter().any(|token| token.is("unique")),
+            ..Existing::default()
+        };
+        for row in objects.iter().filter(|row| text(row, 0) != "table" && text(row, 2).eq_ignore_ascii_case(name)) {
+            table.has_unique |= tokens::split(&text(row, 3)).get(1).is_some_and(|token| token.is("unique"));
+            table.names.insert(text(row, 1));
+            table.dependents.push(text(row, 3));
+        }
+        if table.is_table {
+            let folds = !table.has_marker && key_has_collation(session, name)?;
+            for row in session.query(&format!("PRAGMA table_xinfo({})", session.engine().text(name)))? {
+                table.columns.push(Present {
+                    name: text(&row, 1),
+                    sql_type: text(&row, 2),
+                    not_null: flag(&row, 3),
+                    generated: integer(&row, 6) >= 2,
+                    is_key: flag(&row, 5),
+                    automatic: false,
+                    collation: if folds { "inexact".into() } else { String::new() },
+                });
+            }
+        }
+        found.insert(name.to_ascii_lowercase(), table);
+    }
+    Ok(found)
+}
+
+/// SQLite has no comments on tables, so the primary key's constraint has this name.
+pub(super) const SQLITE_MARKER: &str = "replicated_by_litepost";
+
+fn key_has_collation(session: &mut dyn Session, table: &str) -> Result<bool, Fault> {
+    let indexes = session.query(&format!("PRAGMA index_list({})", session.engine().text(table)))?;
+    let Some(key) = indexes.iter().find(|row| text(row, 3) == "pk") else { return Ok(false) };
+    let parts = session.query(&format!("PRAGMA index_xinfo({})", session.engine().text(&text(key, 1))))?;
+    Ok(parts.iter().any(|row| flag(row, 5) && !text(row, 4).eq_ignore_ascii_case("binary")))
+}

@@ -1,0 +1,184 @@
+//! What a target records about a replica: its position, the replicator's state, and the tables that belong to it.
+//!
+//! The position is a row of the SQL destinations' ledger. Invariant: every write of that row raises its `updated_at`,
+//! and every transaction first checks that this is still the value that it has read.
+
+use std::collections::BTreeMap;
+
+use litepost_core::{Unavailable, UnavailableKind};
+use serde::{Deserialize, Serialize};
+
+use super::dialect::{Dialect, Engine};
+use super::session::{Fault, Session, Step, integer, text};
+use super::{Owner, Position, existing, refused};
+use crate::Error;
+
+const STATE: &str = "litepost_target_state";
+const TABLES: &str = "litepost_target_table";
+const KEY: [&str; 5] = ["origin", "epoch", "destination", "generation", "lane"];
+
+/// What is recorded about a table.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Record {
+    pub(super) origin: String,
+    /// The table's name in the source.
+    pub(super) source: String,
+    /// Whether litepost created the table, and may change its types and key.
+    pub(super) created: bool,
+    /// Whether the application has taken the table over.
+    pub(super) cut_over: bool,
+    /// Whether `overwrite` was set before the cutover. It then does not count as a request to undo the cutover.
+    pub(super) overwrote: bool,
+    /// The columns and key that the rows were copied for; empty if they have to be copied again.
+    pub(super) shape: String,
+    /// The type chosen for each column that is or was replicated.
+    pub(super) types: BTreeMap<String, String>,
+}
+
+impl Record {
+    pub(super) fn save(&self, engine: &Engine, name: &str) -> Step {
+        let record = engine.text(&serde_json::to_string(self).unwrap_or_default());
+        let (name, replace) = (engine.text(&engine.fold_table(name)), engine.on_conflict(&["name"], &["record"]));
+        Step::Sql(format!("INSERT INTO {TABLES} (name, record) VALUES ({name}, {record}){replace}"))
+    }
+
+    pub(super) fn forget(engine: &Engine, name: &str) -> Step {
+        Step::Sql(format!("DELETE FROM {TABLES} WHERE name = {}", engine.text(name)))
+    }
+
+    /// By the table's folded name.
+    pub(super) fn read_all(session: &mut dyn Session) -> Result<BTreeMap<String, Self>, Error> {
+        if !is_installed(session)? {
+            return Ok(BTreeMap::new());
+        }
+        let rows = session.query(&format!("SELECT name, record FROM {TABLES}"))?;
+        let read = rows.iter().map(|row| Ok((text(row, 0), serde_json::from_str(&text(row, 1))?)));
+        read.collect::<serde_json::Result<_>>().map_err(|_| {
+            refused(
+                format!("the target's table {TABLES} is damaged"),
+                "delete its rows, and replicate with --overwrite",
+            )
+        })
+    }
+}
+
+/// The ledger's row as this connection last saw it.
+#[derive(Clone, Debug)]
+pub(super) struct Mark {
+    pub(super) token: i64,
+    pub(super) revision: i64,
+    /// `None` before the first commit.
+    pub(super) position: Option<Position>,
+}
+
+impl Mark {
+    /// The mark after a transaction that ends at `position`.
+    pub(super) fn next(&self, position: Option<&Position>) -> Self {
+        let revision = litepost_store::clock::wall().0.max(self.revision + 1);
+        Self { token: self.token, revision, position: position.or(self.position.as_ref()).cloned() }
+    }
+}
+
+/// The statements for one replica.
+pub(super) struct Ledger {
+    engine: Engine,
+    /// The owner as a list of literals, and as a condition.
+    values: String,
+    filter: String,
+    is_installed: bool,
+}
+
+impl Ledger {
+    pub(super) fn new(engine: &Engine, owner: &Owner) -> Self {
+        let (origin, epoch, destination) = (engine.text(&owner.origin), owner.epoch, engine.text(&owner.destination));
+        Self {
+            engine: engine.clone(),
+            values: format!("{origin}, {epoch}, {destination}, 0, 0"),
+            filter: format!(
+                "origin = {origin} AND epoch = {epoch} AND destination = {destination} AND generation = 0 AND lane = 0"
+            ),
+            is_installed: false,
+        }
+    }
+
+    pub(super) fn read(&mut self, session: &mut dyn Session) -> Result<Option<Mark>, Fault> {
+        self.is_installed = self.is_installed || is_installed(session)?;
+        if !self.is_installed {
+            return Ok(None);
+        }
+        let filter = &self.filter;
+        let rows = session.query(&format!(
+            "SELECT token, updated_at, seq, last_hash, (SELECT state FROM {STATE} WHERE {filter}) FROM litepost_ledger WHERE {filter}"
+        ))?;
+        Ok(rows.first().map(|row| {
+            let position = Position { seq: integer(row, 2), hash: text(row, 3), state: text(row, 4) };
+            let has_committed = row.get(4).is_some_and(|state| *state != crate::table::Value::Null);
+            Mark { token: integer(row, 0), revision: integer(row, 1), position: has_committed.then_some(position) }
+        }))
+    }
+
+    /// Creates the row if necessary. With a `token`, also records it and invalidates every other connection's mark.
+    pub(super) fn claim(&mut self, session: &mut dyn Session, token: Option<i64>) -> Result<Mark, Error> {
+        if !self.is_installed && !is_installed(session)? {
+            session.run(&self.definitions(), true)?;
+        }
+        self.is_installed = true;
+        let mut steps = vec![Step::Sql(format!(
+            "INSERT INTO litepost_ledger ({}, lanes, seq, token, last_hash, updated_at) VALUES ({}, 1, 0, 0, '', 0){}",
+            KEY.join(", "),
+            self.values,
+            self.engine.on_conflict(&KEY, &[])
+        ))];
+        steps.extend(token.map(|token| {
+            let filter = &self.filter;
+            Step::Sql(format!(
+                "UPDATE litepost_ledger SET token = {token}, updated_at = updated_at + 1 WHERE {filter} AND token <= {token}"
+            ))
+        }));
+        session.run(&steps, true)?;
+        let mark = self.read(session)?.ok_or(Fault::Moved)?;
+        if token.is_some_and(|token| mark.token > token) { Err(fenced()) } else { Ok(mark) }
+    }
+
+    /// Locks the row and changes it from `from` to `to`.
+    pub(super) fn advance(&self, from: &Mark, to: &Mark) -> Step {
+        let (seq, hash) = to.position.as_ref().map_or((0, ""), |position| (position.seq, position.hash.as_str()));
+        Step::Guard {
+            set: format!("seq = {seq}, last_hash = {}, updated_at = {}", self.engine.text(hash), to.revision),
+            filter: format!("{} AND updated_at = {}", self.filter, from.revision),
+        }
+    }
+
+    pub(super) fn save_state(&self, state: &str) -> Step {
+        let (state, replace) = (self.engine.text(state), self.engine.on_conflict(&KEY, &["state"]));
+        Step::Sql(format!("INSERT INTO {STATE} ({}, state) VALUES ({}, {state}){replace}", KEY.join(", "), self.values))
+    }
+
+    /// The table of records comes last, so that its existence implies that of the others.
+    fn definitions(&self) -> Vec<Step> {
+        let (kind, short, long, options) = match self.engine.dialect {
+            Dialect::Postgres => ("postgres", "text", "text", String::new()),
+            Dialect::MySql => ("mysql", "varchar(255)", "longtext", super::ddl::mysql_options(&self.engine)),
+            Dialect::Sqlite => ("sqlite", "TEXT", "TEXT", String::new()),
+        };
+        let ledger = litepost_sinks::ledger_ddl(kind).map_or("", |(create, _drop)| create);
+        let state = format!(
+            "CREATE TABLE IF NOT EXISTS {STATE} (origin {short} NOT NULL, epoch bigint NOT NULL, destination {short} NOT NULL, \
+             generation bigint NOT NULL, lane bigint NOT NULL, state {long} NOT NULL, PRIMARY KEY ({})){options}",
+            KEY.join(", ")
+        );
+        let tables =
+            format!("CREATE TABLE IF NOT EXISTS {TABLES} (name {short} PRIMARY KEY, record {long} NOT NULL){options}");
+        let ledger = ledger.split(';').map(str::trim).filter(|sql| !sql.is_empty()).map(str::to_owned);
+        ledger.chain([state, tables]).map(Step::Sql).collect()
+    }
+}
+
+fn is_installed(session: &mut dyn Session) -> Result<bool, Fault> {
+    existing::has_tables(session, &["litepost_ledger", STATE, TABLES])
+}
+
+pub(super) fn fenced() -> Error {
+    Error::Target(Unavailable::new(UnavailableKind::Fenced, "another relay has taken over this replica"))
+}

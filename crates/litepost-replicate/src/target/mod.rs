@@ -1,0 +1,130 @@
+//! The database that receives a replica.
+//!
+//! Invariants: rows and the ledger position change in one transaction; a value is written exactly or not at all; a table
+//! that litepost did not create is changed only on request.
+
+mod address;
+mod batch;
+mod cutover;
+mod ddl;
+mod dialect;
+mod existing;
+mod held;
+mod layout;
+mod ledger;
+mod replica;
+mod schema;
+mod session;
+mod tokens;
+mod type_map;
+mod value;
+mod verify;
+mod writer;
+
+use std::collections::BTreeMap;
+
+pub use self::address::Address;
+pub use self::schema::Schema;
+use crate::Error;
+use crate::table::{Key, Row};
+
+/// Whose replica a target holds.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Owner {
+    /// The identity of the source's outbox. Tables belong to an origin.
+    pub origin: String,
+    /// The epoch of its log. Each epoch has its own [`Position`].
+    pub epoch: i64,
+    /// The destination's name.
+    pub destination: String,
+}
+
+/// How far a replica is, as recorded in the target.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Position {
+    /// The newest log position that has been applied.
+    pub seq: i64,
+    /// The hash of the event at `seq`, at most 64 characters; may be empty.
+    pub hash: String,
+    /// The replicator's own state, such as copy positions. It is written only when it changes.
+    pub state: String,
+}
+
+/// What a target needs in order to hold a [`Schema`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// The tables that are missing or have another shape. Each must be passed to [`Target::begin`] and copied again.
+    pub copy: Vec<String>,
+    /// The statements that create and alter them, and that drop removed tables.
+    pub statements: Vec<String>,
+    /// What the user should know, such as columns that are kept.
+    pub notes: Vec<String>,
+}
+
+/// How a source row differs from the target's.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Difference {
+    /// The target has no row with its key.
+    Missing,
+    /// These columns have other values.
+    Columns(Vec<String>),
+}
+
+/// What a cutover does.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Cutover {
+    /// The statements, in order.
+    pub statements: Vec<String>,
+    /// Everything in the source's schema that the target does not get, each with the reason.
+    pub untranslated: Vec<String>,
+}
+
+/// A connection to a target. Every call blocks, so it must not be made on a thread that runs asynchronous tasks.
+///
+/// Tables are named as in the last [`Schema`] given to [`Target::plan`]. After any error, drop the target and connect
+/// again; an open transaction is rolled back. Only an error of [`Target::commit`] leaves its outcome unknown.
+pub trait Target: Send {
+    /// The recorded position. Changes nothing.
+    fn position(&mut self) -> Result<Option<Position>, Error>;
+
+    /// Creates the ledger if necessary, waits for any transaction of an earlier connection, and makes all later ones
+    /// fail. Fails with `UnavailableKind::Fenced` if a higher token has been recorded.
+    fn claim(&mut self, token: i64) -> Result<Option<Position>, Error>;
+
+    /// Like [`Target::claim`], but keeps the recorded token and disturbs no other connection. Of two connections that
+    /// start from the same position, only the first can commit; the other fails with `UnavailableKind::Busy`.
+    fn join(&mut self) -> Result<Option<Position>, Error>;
+
+    /// Compares `schema` with the target and uses it from now on. Changes nothing. Not allowed inside a transaction.
+    fn plan(&mut self, schema: &Schema) -> Result<Plan, Error>;
+
+    /// Starts a transaction in which the tables in `reset` are created or altered as planned, and are empty.
+    fn begin(&mut self, reset: &[String]) -> Result<(), Error>;
+
+    /// Adds rows whose keys are not in the table. This is the fast path for copies.
+    fn append(&mut self, table: &str, rows: &[Row]) -> Result<(), Error>;
+
+    /// Adds or replaces rows. No key may occur twice in one call.
+    fn upsert(&mut self, table: &str, rows: &[Row]) -> Result<(), Error>;
+
+    /// Deletes the rows with these keys, if they exist.
+    fn delete(&mut self, table: &str, keys: &[Key]) -> Result<(), Error>;
+
+    /// Records `position` and commits, unless another connection has claimed the replica.
+    fn commit(&mut self, position: &Position) -> Result<(), Error>;
+
+    /// Compares source rows with the target's. Returns those that differ, by index into `rows`.
+    fn compare(&mut self, table: &str, rows: &[Row]) -> Result<Vec<(usize, Difference)>, Error>;
+
+    /// Up to `limit` keys that follow `after` in the target's own order, as the source would store them.
+    fn keys(&mut self, table: &str, after: Option<&Key>, limit: usize) -> Result<Vec<Key>, Error>;
+
+    /// Adds indexes, constraints, defaults and sequences, and hands the tables over to the application: later attempts to
+    /// write them are refused unless `overwrite` is set. Can be repeated. `sequences` comes from [`Schema::sequences`].
+    /// Needs [`Target::claim`] or [`Target::join`] unless `dry_run` is set.
+    fn cutover(&mut self, sequences: &BTreeMap<String, i64>, dry_run: bool) -> Result<Cutover, Error>;
+}
+
+fn refused(message: impl Into<String>, hint: impl Into<String>) -> Error {
+    Error::Refused { message: message.into(), hint: hint.into() }
+}

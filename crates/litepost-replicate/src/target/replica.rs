@@ -1,0 +1,447 @@
+//! The one implementation of [`Target`], over any session.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::batch::{Template, encode_row, key_batches, key_literals, key_text};
+use super::dialect::{Dialect, Engine};
+use super::held::Held;
+use super::layout::{self, Change, Layout, Layouts};
+use super::ledger::{Ledger, Mark, Record, fenced};
+use super::session::{Fault, Session, Step};
+use super::value::Kind;
+use super::writer::{Failed, Writer};
+use super::{Cutover, Difference, Owner, Plan, Position, Schema, Target, cutover, ddl, refused, verify};
+use crate::Error;
+use crate::table::{Key, Row};
+
+/// Rows arrive table by table, and the actions of foreign keys have already run in the source.
+const SUSPEND_FOREIGN_KEYS: &str = "SET LOCAL session_replication_role = replica";
+/// Fewer rows than this are not worth the round trips of `COPY`.
+const COPY_ROWS_MIN: usize = 50;
+
+pub(super) struct Replica {
+    engine: Engine,
+    origin: String,
+    writer: Writer,
+    ledger: Ledger,
+    /// `None` until the replica has been claimed or joined.
+    mark: Option<Mark>,
+    schema: Schema,
+    layouts: Layouts,
+    transaction: Option<Transaction>,
+}
+
+struct Transaction {
+    /// The mark before the transaction, and the one that its first step sets.
+    from: Mark,
+    locked: Mark,
+    /// The tables that it resets.
+    resets: BTreeMap<String, ddl::Reset>,
+    /// The newest statement for loading rows, so that consecutive calls share a `COPY`.
+    loading: Option<Arc<Template>>,
+    held: Option<Held>,
+    suspends_foreign_keys: bool,
+}
+
+impl Replica {
+    pub(super) fn new(session: Box<dyn Session>, owner: Owner) -> Self {
+        let engine = session.engine().clone();
+        Self {
+            ledger: Ledger::new(&engine, &owner),
+            engine,
+            origin: owner.origin,
+            writer: Writer::new(session),
+            mark: None,
+            schema: Schema::default(),
+            layouts: Layouts::default(),
+            transaction: None,
+        }
+    }
+
+    fn take_mark(&mut self, token: Option<i64>) -> Result<Option<Position>, Error> {
+        let mark = self.ledger.claim(self.writer.session()?, token)?;
+        Ok(self.mark.insert(mark).position.clone())
+    }
+
+    fn read_layouts(&mut self) -> Result<(), Error> {
+        self.layouts = layout::read(self.writer.session()?, &self.origin, &self.schema)?;
+        Ok(())
+    }
+
+    /// Ends the connection if `work` fails, so that a transaction with a gap cannot be committed.
+    fn guarded<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T, Stop>) -> Result<T, Error> {
+        work(self).map_err(|stop| {
+            let error = match stop {
+                Stop::Error(error) => error,
+                Stop::Failed(failed) => self.explain(failed),
+            };
+            self.transaction = None;
+            self.writer.close();
+            error
+        })
+    }
+
+    fn explain(&mut self, Failed { fault, row }: Failed) -> Error {
+        match (fault, row) {
+            (Fault::Rejected { message, .. }, _) if message.contains("session_replication_role") => refused(
+                "the target's tables have foreign keys, which this role may not suspend",
+                "drop the foreign keys until the cutover, or run: GRANT SET ON PARAMETER session_replication_role TO the role",
+            ),
+            (Fault::Rejected { code, message, context }, Some((table, key))) => {
+                let column =
+                    self.layouts.tables.get(&table).map(|layout| blamed_columns(layout, &context)).unwrap_or_default();
+                Error::Unfit { table, key, column, reason: format!("the target refused the row: {message} ({code})") }
+            }
+            (Fault::Moved, _) => {
+                let now = self.writer.session().and_then(|session| self.ledger.read(session)).ok().flatten();
+                let is_taken = now.zip(self.mark.as_ref()).is_some_and(|(now, own)| now.token > own.token);
+                if is_taken { fenced() } else { Fault::Moved.into() }
+            }
+            (fault, _) => fault.into(),
+        }
+    }
+
+    fn current_mark(&self) -> Result<Mark, Error> {
+        self.mark.clone().ok_or_else(|| misuse("the replica has not been claimed"))
+    }
+
+    /// Commits `steps` in a transaction of their own that leaves the position unchanged.
+    fn run_alone(&mut self, steps: impl IntoIterator<Item = Step>) -> Result<(), Stop> {
+        let from = self.current_mark()?;
+        let to = from.next(None);
+        let steps: Vec<Step> = [self.ledger.advance(&from, &to)].into_iter().chain(steps).collect();
+        let session = self.writer.session()?;
+        if let Err(fault) = session.run(&steps, true) {
+            if matches!(fault, Fault::Moved) {
+                session.rollback()?;
+            }
+            return Err(fault.into());
+        }
+        self.mark = Some(to);
+        Ok(())
+    }
+
+    fn start(&mut self, reset: &[String]) -> Result<(), Stop> {
+        self.writer.session()?;
+        if reset.iter().any(|name| self.layouts.tables.get(name).is_some_and(|layout| layout.was_reset)) {
+            self.read_layouts()?;
+        }
+        let mut resets = BTreeMap::new();
+        for name in reset.iter().collect::<BTreeSet<_>>() {
+            let layout = usable(&self.layouts, name)?;
+            let reset = ddl::reset(&self.engine, layout);
+            if !reset.before.is_empty() {
+                // If the transaction does not follow, the record says that the table must still be copied.
+                let unfinished = layout.recorded.as_ref().or(layout.existing.is_none().then_some(&layout.record));
+                let first = unfinished
+                    .map(|record| Record { shape: String::new(), ..record.clone() }.save(&self.engine, &layout.name));
+                self.run_alone(first.into_iter().chain(reset.before.iter().cloned().map(Step::Slow)))?;
+            }
+            resets.insert(name.clone(), reset);
+        }
+        let from = self.current_mark()?;
+        let locked = from.next(None);
+        self.writer.push(self.ledger.advance(&from, &locked));
+        self.transaction = Some(Transaction {
+            from,
+            locked,
+            resets: BTreeMap::new(),
+            loading: None,
+            held: None,
+            suspends_foreign_keys: false,
+        });
+        for (name, mut reset) in resets {
+            if let Some(layout) = self.layouts.tables.get_mut(&name) {
+                (layout.is_stale, layout.was_reset) = (false, true);
+                layout.written = reset.shadow.clone().unwrap_or_else(|| self.engine.table(&layout.name));
+                layout.fields.iter_mut().for_each(|field| field.change = Change::None);
+            }
+            self.prepare_to_write(&name)?;
+            reset.setup.drain(..).for_each(|sql| self.writer.push_setup(sql));
+            open(&mut self.transaction)?.resets.insert(name, reset);
+        }
+        Ok(())
+    }
+
+    fn prepare_to_write(&mut self, table: &str) -> Result<(), Error> {
+        let (layout, transaction) = (usable(&self.layouts, table)?, open(&mut self.transaction)?);
+        if layout.is_stale {
+            return Err(misuse(&format!("the target's table {table} has to be copied again")));
+        }
+        if layout.existing.as_ref().is_some_and(|existing| existing.has_foreign_keys)
+            && !transaction.suspends_foreign_keys
+        {
+            transaction.suspends_foreign_keys = true;
+            self.writer.push_setup(SUSPEND_FOREIGN_KEYS.into());
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, table: &str, rows: &[Row], replace: bool) -> Result<(), Stop> {
+        if rows.is_empty() {
+            return Ok(());
+        }
+        self.prepare_to_write(table)?;
+        let (engine, layout, transaction) = (&self.engine, usable(&self.layouts, table)?, open(&mut self.transaction)?);
+        let holds = layout.existing.as_ref().is_some_and(|existing| existing.has_unique);
+        let template = match &transaction.loading {
+            _ if !holds && (replace || rows.len() < COPY_ROWS_MIN) => Template::insert(engine, layout, replace),
+            Some(loading) if loading.table == table => Arc::clone(loading),
+            _ => Arc::clone(transaction.loading.insert(Template::load(engine, layout))),
+        };
+        if holds && transaction.held.is_none() {
+            transaction.held = Some(Held::new()?);
+        }
+        let keys = rows.iter().map(|row| layout.source.key.iter().map(move |at| &row[*at]));
+        let mut encoded = String::new();
+        for (row, key) in rows.iter().zip(keys.clone()) {
+            encode_row(engine, layout, &template, row, &mut encoded)?;
+            match transaction.held.as_ref().filter(|_| holds) {
+                Some(held) => {
+                    held.put(table, &held_id(key_literals(engine, layout, key)), &encoded, &key_text(layout, row))?;
+                }
+                None => self.writer.push_row(&template, &encoded, key_text(layout, row))?,
+            }
+        }
+        if holds && replace {
+            for batch in key_batches(engine, layout, &Template::by_key(engine, layout, "DELETE"), keys) {
+                self.writer.push(Step::Rows(batch));
+            }
+        }
+        Ok(self.writer.send_if_full()?)
+    }
+
+    fn remove(&mut self, table: &str, keys: &[Key]) -> Result<(), Stop> {
+        if keys.is_empty() {
+            return Ok(());
+        }
+        self.prepare_to_write(table)?;
+        let (engine, layout) = (&self.engine, usable(&self.layouts, table)?);
+        if let Some(held) = &open(&mut self.transaction)?.held {
+            keys.iter().try_for_each(|key| held.remove(table, &held_id(key_literals(engine, layout, key.iter()))))?;
+        }
+        for batch in
+            key_batches(engine, layout, &Template::by_key(engine, layout, "DELETE"), keys.iter().map(|key| key.iter()))
+        {
+            self.writer.push(Step::Rows(batch));
+            self.writer.send_if_full()?;
+        }
+        Ok(())
+    }
+
+    fn release(&mut self, held: &Held) -> Result<(), Stop> {
+        let mut template: Option<Arc<Template>> = None;
+        held.each(|table, encoded, key| {
+            let current = match template.take().filter(|template| template.table == table) {
+                Some(template) => template,
+                None => Template::load(&self.engine, usable(&self.layouts, &table)?),
+            };
+            Ok(self.writer.push_row(template.insert(current), &encoded, key)?)
+        })
+    }
+
+    fn finish(&mut self, position: &Position) -> Result<(), Stop> {
+        let Transaction { from, locked, resets, held, .. } =
+            self.transaction.take().ok_or_else(|| misuse(NO_TRANSACTION))?;
+        if let Some(held) = held {
+            self.release(&held)?;
+        }
+        let mut after = Vec::new();
+        for (name, reset) in resets {
+            let Some(layout) = self.layouts.tables.get_mut(&name) else { continue };
+            layout.written = self.engine.table(&layout.name);
+            reset.finish.into_iter().for_each(|sql| self.writer.push(Step::Slow(sql)));
+            let record = layout.record.save(&self.engine, &layout.name);
+            if reset.after.is_empty() {
+                self.writer.push(record);
+            } else {
+                after.extend(reset.after.into_iter().map(Step::Slow).chain([record]));
+            }
+        }
+        for name in std::mem::take(&mut self.layouts.removed) {
+            let steps = [Step::Slow(drop_table(&self.engine, &name)), Record::forget(&self.engine, &name)];
+            if self.engine.dialect == Dialect::MySql {
+                after.extend(steps);
+            } else {
+                for step in steps {
+                    self.writer.push(step);
+                }
+            }
+        }
+        if from.position.as_ref().is_none_or(|before| before.state != position.state) {
+            self.writer.push(self.ledger.save_state(&position.state));
+        }
+        let to = locked.next(Some(position));
+        self.writer.commit(self.ledger.advance(&from, &to), self.ledger.advance(&locked, &to))?;
+        self.mark = Some(to);
+        if after.is_empty() { Ok(()) } else { self.run_alone(after) }
+    }
+}
+
+impl Target for Replica {
+    fn position(&mut self) -> Result<Option<Position>, Error> {
+        Ok(self.ledger.read(self.writer.session()?)?.and_then(|mark| mark.position))
+    }
+
+    fn claim(&mut self, token: i64) -> Result<Option<Position>, Error> {
+        self.take_mark(Some(token))
+    }
+
+    fn join(&mut self) -> Result<Option<Position>, Error> {
+        self.take_mark(None)
+    }
+
+    fn plan(&mut self, schema: &Schema) -> Result<Plan, Error> {
+        self.schema = schema.clone();
+        self.read_layouts()?;
+        let mut plan = Plan { notes: self.layouts.notes.clone(), ..Plan::default() };
+        for layout in self.layouts.tables.values().filter(|layout| layout.is_stale) {
+            plan.copy.push(layout.source.name.clone());
+            plan.statements.extend(ddl::reset(&self.engine, layout).statements());
+        }
+        plan.statements.extend(self.layouts.removed.iter().map(|name| drop_table(&self.engine, name)));
+        Ok(plan)
+    }
+
+    fn begin(&mut self, reset: &[String]) -> Result<(), Error> {
+        self.guarded(|replica| replica.start(reset))
+    }
+
+    fn append(&mut self, table: &str, rows: &[Row]) -> Result<(), Error> {
+        self.guarded(|replica| replica.write(table, rows, false))
+    }
+
+    fn upsert(&mut self, table: &str, rows: &[Row]) -> Result<(), Error> {
+        self.guarded(|replica| replica.write(table, rows, true))
+    }
+
+    fn delete(&mut self, table: &str, keys: &[Key]) -> Result<(), Error> {
+        self.guarded(|replica| replica.remove(table, keys))
+    }
+
+    fn commit(&mut self, position: &Position) -> Result<(), Error> {
+        self.guarded(|replica| replica.finish(position))
+    }
+
+    fn compare(&mut self, table: &str, rows: &[Row]) -> Result<Vec<(usize, Difference)>, Error> {
+        verify::compare(self.writer.session()?, planned(&self.layouts, table)?, rows)
+    }
+
+    fn keys(&mut self, table: &str, after: Option<&Key>, limit: usize) -> Result<Vec<Key>, Error> {
+        verify::keys(self.writer.session()?, planned(&self.layouts, table)?, after, limit)
+    }
+
+    fn cutover(&mut self, sequences: &BTreeMap<String, i64>, dry_run: bool) -> Result<Cutover, Error> {
+        self.guarded(|replica| {
+            replica.read_layouts()?;
+            let work = cutover::plan(replica.writer.session()?, &replica.schema, &replica.layouts, sequences)?;
+            if dry_run {
+                return Ok(work.describe());
+            }
+            if let Some(layout) = replica.layouts.tables.values().find(|layout| layout.is_stale && !layout.is_frozen) {
+                let message = format!("table {} has not been copied yet", layout.source.name);
+                return Err(refused(message, "let replication catch up, then repeat the cutover").into());
+            }
+            let records = replica.layouts.tables.values().map(|layout| {
+                let recorded = layout.recorded.clone().unwrap_or_default();
+                let overwrote = recorded.overwrote || replica.schema.overwrite;
+                Record { cut_over: true, overwrote, ..recorded }.save(&replica.engine, &layout.name)
+            });
+            let records: Vec<Step> = records.collect();
+            let from = replica.current_mark()?;
+            let (locked, session) = (from.next(None), replica.writer.session()?);
+            let to = locked.next(None);
+            let last = [replica.ledger.advance(&locked, &to)].into_iter().chain(records).collect::<Vec<_>>();
+            let done = work.run(session, replica.ledger.advance(&from, &locked), &last)?;
+            replica.mark = Some(to);
+            replica.read_layouts()?;
+            Ok(done)
+        })
+    }
+}
+
+/// Why an operation stopped. A failure of the target still has to be explained.
+enum Stop {
+    Error(Error),
+    Failed(Failed),
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Self {
+        Self::Error(error)
+    }
+}
+
+impl From<Failed> for Stop {
+    fn from(failed: Failed) -> Self {
+        Self::Failed(failed)
+    }
+}
+
+impl From<Fault> for Stop {
+    fn from(fault: Fault) -> Self {
+        Self::Failed(fault.into())
+    }
+}
+
+const NO_TRANSACTION: &str = "no transaction is open in the target";
+
+fn misuse(message: &str) -> Error {
+    refused(message, "start replication again")
+}
+
+fn open(transaction: &mut Option<Transaction>) -> Result<&mut Transaction, Error> {
+    transaction.as_mut().ok_or_else(|| misuse(NO_TRANSACTION))
+}
+
+fn planned<'a>(layouts: &'a Layouts, table: &str) -> Result<&'a Layout, Error> {
+    layouts.tables.get(table).ok_or_else(|| misuse(&format!("table {table} is not part of the replica")))
+}
+
+/// The layout of a table that may be written.
+fn usable<'a>(layouts: &'a Layouts, table: &str) -> Result<&'a Layout, Error> {
+    let layout = planned(layouts, table)?;
+    if !layout.is_frozen {
+        return Ok(layout);
+    }
+    let message = format!("table {table} has changed in the source, but the cutover has handed it to the application");
+    let again = if layout.recorded.as_ref().is_some_and(|record| record.overwrote) {
+        "drop the target's tables"
+    } else {
+        "use --overwrite"
+    };
+    Err(refused(message, format!("end replication with --remove; to replicate again, {again}")))
+}
+
+fn held_id(literals: Option<Vec<String>>) -> String {
+    literals.unwrap_or_default().join(",")
+}
+
+fn drop_table(engine: &Engine, name: &str) -> String {
+    format!("DROP TABLE IF EXISTS {}", engine.table(name))
+}
+
+/// The columns that the server's `context` names; otherwise those that litepost does not check, or the key.
+fn blamed_columns(layout: &Layout, context: &str) -> String {
+    let is_named = |name: &str| {
+        let forms = [
+            format!("\"{name}\""),
+            format!("'{name}'"),
+            format!("`{name}` at"),
+            format!(".{name} "),
+            format!(".{name},"),
+        ];
+        forms.iter().any(|form| context.contains(form)) || context.ends_with(&format!(".{name}"))
+    };
+    let columns = |wanted: &dyn Fn(&layout::Field) -> bool| {
+        let found = layout.source.columns.iter().zip(&layout.fields).filter(|(_, field)| wanted(field));
+        Some(found.map(|(column, _)| column.name.as_str()).collect::<Vec<_>>().join(", "))
+            .filter(|names| !names.is_empty())
+    };
+    columns(&|field| is_named(&field.name))
+        .or_else(|| layout.kept.iter().find(|column| is_named(&column.name)).map(|column| column.name.clone()))
+        .or_else(|| columns(&|field| field.codec.kind == Kind::Other))
+        .or_else(|| columns(&|field| field.is_key))
+        .unwrap_or_default()
+}

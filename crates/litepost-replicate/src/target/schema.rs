@@ -1,0 +1,103 @@
+//! What a target needs to know about the source.
+
+use std::collections::BTreeMap;
+
+use rusqlite::Connection;
+
+use super::session::stored;
+use super::type_map;
+use crate::catalog::quote;
+use crate::table::{Table, Value};
+use crate::{Error, Options};
+
+/// The replicated tables, and the facts about the source that decide how they look in a target.
+#[derive(Clone, Debug, Default)]
+pub struct Schema {
+    pub(super) tables: Vec<Table>,
+    pub(super) overwrite: bool,
+    pub(super) drop_removed: bool,
+    /// All tables, views and triggers of the application, replicated or not.
+    pub(super) objects: Vec<Object>,
+    /// Some values of each column whose declared type leaves the target type open, by table and column.
+    pub(super) samples: BTreeMap<(String, String), Vec<Value>>,
+}
+
+/// A row of `sqlite_schema`.
+#[derive(Clone, Debug)]
+pub(super) struct Object {
+    pub(super) kind: String,
+    pub(super) name: String,
+    pub(super) table: String,
+    pub(super) sql: String,
+}
+
+impl Schema {
+    /// Describes `tables`, which are in `source`. Reads a bounded number of rows.
+    pub fn read(source: &Connection, tables: Vec<Table>, options: &Options) -> Result<Self, Error> {
+        const OBJECTS: &str = "SELECT type, name, tbl_name, coalesce(sql, '') FROM main.sqlite_master
+            WHERE type <> 'index' AND name NOT LIKE 'litepost\\_%' ESCAPE '\\' ORDER BY name";
+        let objects = source
+            .prepare(OBJECTS)?
+            .query_map([], |row| {
+                Ok(Object { kind: row.get(0)?, name: row.get(1)?, table: row.get(2)?, sql: row.get(3)? })
+            })?
+            .collect::<Result<_, _>>()?;
+        let mut samples = BTreeMap::new();
+        for table in &tables {
+            for column in table.columns.iter().filter(|column| type_map::depends_on_values(column)) {
+                samples.insert((table.name.clone(), column.name.clone()), sample(source, &table.name, &column.name)?);
+            }
+        }
+        Ok(Self { tables, overwrite: options.overwrite, drop_removed: options.drop_removed, objects, samples })
+    }
+
+    /// The replicated tables.
+    pub fn tables(&self) -> &[Table] {
+        &self.tables
+    }
+
+    /// For each table whose key SQLite assigns, the highest key that is in use or that `AUTOINCREMENT` has used.
+    pub fn sequences(&self, source: &Connection) -> Result<BTreeMap<String, i64>, Error> {
+        let mut sequences = BTreeMap::new();
+        for table in self.tables.iter().filter(|table| table.key_is_rowid) {
+            let (name, key) = (quote(&table.name), quote(&table.columns[table.key[0]].name));
+            let mut last: i64 =
+                source.query_row(&format!("SELECT coalesce(max({key}), 0) FROM main.{name}"), [], |row| row.get(0))?;
+            if self.table_sql("sqlite_sequence").is_some() {
+                let used = "SELECT coalesce(max(CAST(seq AS INTEGER)), 0) FROM main.sqlite_sequence WHERE name = ?1";
+                last = last.max(source.query_row(used, [&table.name], |row| row.get(0))?);
+            }
+            sequences.insert(table.name.clone(), last);
+        }
+        Ok(sequences)
+    }
+
+    /// The `CREATE TABLE` statement of a source table, replicated or not.
+    pub(super) fn table_sql(&self, name: &str) -> Option<&str> {
+        let found = self.objects.iter().find(|object| object.kind == "table" && object.name.eq_ignore_ascii_case(name));
+        found.map(|object| object.sql.as_str())
+    }
+
+    pub(super) fn table(&self, name: &str) -> Option<&Table> {
+        self.tables.iter().find(|table| table.name.eq_ignore_ascii_case(name))
+    }
+
+    pub(super) fn is_django(&self) -> bool {
+        self.table_sql("django_migrations").is_some()
+    }
+
+    pub(super) fn is_prisma(&self) -> bool {
+        self.table_sql("_prisma_migrations").is_some()
+    }
+}
+
+/// Long values are cut, because only their storage class matters.
+fn sample(source: &Connection, table: &str, column: &str) -> rusqlite::Result<Vec<Value>> {
+    let sql = format!(
+        "SELECT CASE typeof(v) WHEN 'text' THEN substr(v, 1, 64) WHEN 'blob' THEN x'00' ELSE v END
+         FROM (SELECT {} AS v FROM main.{} LIMIT 10000) WHERE v IS NOT NULL LIMIT 200",
+        quote(column),
+        quote(table)
+    );
+    source.prepare(&sql)?.query_map([], |row| row.get_ref(0).map(stored))?.collect()
+}

@@ -1,0 +1,204 @@
+//! libSQL and Turso, over Hrana.
+//!
+//! A transaction is one request. The rows of a large one are first sent to staging tables, and the request then moves
+//! them. Invariant: the replica's tables change only in that request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use litepost_core::UnavailableKind;
+use litepost_sinks::remote::{self, LibsqlClient};
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use super::{Fault, Runtime, Session, Step, WHOLE_TABLE, time_limit, unavailable};
+use crate::Error;
+use crate::table::{Row, Value};
+use crate::target::batch::{Batch, Template};
+use crate::target::dialect::{Dialect, Engine, digest};
+
+pub(in crate::target) struct Libsql {
+    client: LibsqlClient,
+    runtime: Runtime,
+    engine: Engine,
+    timeout: Duration,
+    /// The statements of the open transaction.
+    pending: Vec<String>,
+    /// Its staging tables' names start with this.
+    stage: String,
+    stages: usize,
+    /// What the newest staging table is for, while it can take more rows.
+    filling: Option<Arc<Template>>,
+}
+
+impl Libsql {
+    pub(in crate::target) fn connect(server: &remote::Libsql) -> Result<Self, Error> {
+        let runtime = Runtime::new()?;
+        let client =
+            runtime.wait(server.connect_timeout(), async { server.connect().await.map_err(Fault::Unavailable) })?;
+        let engine = Engine { is_libsql: true, ..Engine::new(Dialect::Sqlite) };
+        let timeout = server.timeout();
+        Ok(Self {
+            client,
+            runtime,
+            engine,
+            timeout,
+            pending: Vec::new(),
+            stage: String::new(),
+            stages: 0,
+            filling: None,
+        })
+    }
+
+    fn transaction(&self, statements: &[String], limit: Duration) -> Result<(), Fault> {
+        let statements: Vec<&str> = statements.iter().map(String::as_str).collect();
+        match self.runtime.wait(limit, async { Ok(self.client.transaction(&statements).await?) }) {
+            Err(Fault::Rejected { message, .. }) if message.to_lowercase().contains("integer overflow") => {
+                Err(Fault::Moved)
+            }
+            answer => answer,
+        }
+    }
+
+    fn stage(&mut self, batch: &Batch) -> Result<(), Fault> {
+        let Template { head, tail, width, .. } = &*batch.template;
+        let mut statements = Vec::new();
+        let is_new = self.filling.as_ref().is_none_or(|filling| (&filling.head, &filling.tail) != (head, tail));
+        self.stages += usize::from(is_new);
+        let table = format!("{}_{}", self.stage, self.stages);
+        if is_new {
+            let columns: Vec<String> = (0..*width).map(|at| format!("c{at}")).collect();
+            statements.push(format!("CREATE TABLE {table} ({})", columns.join(", ")));
+            self.pending.push(format!("{head}SELECT * FROM {table} WHERE true ORDER BY rowid{tail}"));
+            self.pending.push(format!("DROP TABLE {table}"));
+            self.filling = Some(Arc::clone(&batch.template));
+        }
+        statements.push(format!("INSERT INTO {table} VALUES {}", batch.body));
+        self.transaction(&statements, self.timeout)
+    }
+
+    /// Names the staging tables after the replica, and removes those that an interrupted transaction of it has left.
+    fn prepare_staging(&mut self, steps: &[Step]) -> Result<(), Fault> {
+        let replica = steps.iter().find_map(|step| match step {
+            Step::Guard { filter, .. } => filter.rsplit_once(" AND ").map(|(replica, _revision)| replica),
+            _ => None,
+        });
+        let prefix = format!("litepost_stage_{}", digest(replica.unwrap_or_default()));
+        let left =
+            self.query(&format!("SELECT name FROM sqlite_master WHERE type = 'table' AND name GLOB '{prefix}_*'"))?;
+        let drops: Vec<String> = left
+            .iter()
+            .map(|row| format!("DROP TABLE IF EXISTS {}", self.engine.quote(&super::text(row, 0))))
+            .collect();
+        self.stage = format!("{prefix}_{}", digest(&litepost_engine::rng::Rng::new().identity()));
+        if drops.is_empty() { Ok(()) } else { self.transaction(&drops, WHOLE_TABLE) }
+    }
+}
+
+impl Session for Libsql {
+    fn engine(&self) -> &Engine {
+        &self.engine
+    }
+
+    fn query(&mut self, sql: &str) -> Result<Vec<Row>, Fault> {
+        let invalid = || unavailable(UnavailableKind::Server, "the target sent an invalid Hrana response");
+        let body = self.runtime.wait(self.timeout, async { Ok(self.client.query(sql).await?) })?;
+        let answer: Answer<'_> = serde_json::from_slice(&body).map_err(|_| invalid())?;
+        match answer.results.into_iter().next() {
+            Some(Outcome { error: Some(error), .. }) => Err(self.client.failure(error.code, &error.message).into()),
+            Some(Outcome { response: Some(Response { result: Some(Rows { rows }) }), .. }) => {
+                let row = |fields: &Vec<Field<'_>>| fields.iter().map(Field::value).collect::<Option<Row>>();
+                rows.iter().map(row).collect::<Option<_>>().ok_or_else(invalid)
+            }
+            _ => Err(invalid()),
+        }
+    }
+
+    fn run(&mut self, steps: &[Step], commit: bool) -> Result<(), Fault> {
+        if !commit && self.stage.is_empty() {
+            self.prepare_staging(steps)?;
+        }
+        for step in steps {
+            match step {
+                Step::Rows(batch) if !commit => {
+                    self.stage(batch)?;
+                    continue;
+                }
+                // Not every server counts changed rows, so a query overflows if the row is not found.
+                Step::Guard { filter, .. } => self.pending.push(format!(
+                    "SELECT abs(-9223372036854775807 - (1 - (SELECT count(*) FROM litepost_ledger WHERE {filter})))"
+                )),
+                _ => {}
+            }
+            self.filling = None;
+            self.pending.push(step.sql());
+        }
+        if commit {
+            let limit = if self.stages > 0 { WHOLE_TABLE } else { time_limit(steps, self.timeout) };
+            self.transaction(&self.pending, limit)?;
+            self.rollback()?;
+        }
+        Ok(())
+    }
+
+    fn rollback(&mut self) -> Result<(), Fault> {
+        (self.pending, self.stage, self.stages, self.filling) = (Vec::new(), String::new(), 0, None);
+        Ok(())
+    }
+}
+
+#[derive(Deserialize)]
+struct Answer<'a> {
+    #[serde(borrow)]
+    results: Vec<Outcome<'a>>,
+}
+
+#[derive(Deserialize)]
+struct Outcome<'a> {
+    #[serde(borrow)]
+    response: Option<Response<'a>>,
+    error: Option<Problem>,
+}
+
+#[derive(Deserialize)]
+struct Problem {
+    code: Option<String>,
+    message: String,
+}
+
+#[derive(Deserialize)]
+struct Response<'a> {
+    #[serde(borrow)]
+    result: Option<Rows<'a>>,
+}
+
+#[derive(Deserialize)]
+struct Rows<'a> {
+    #[serde(borrow)]
+    rows: Vec<Vec<Field<'a>>>,
+}
+
+#[derive(Deserialize)]
+struct Field<'a> {
+    r#type: &'a str,
+    /// Unparsed, because `serde_json` may round a float's last digit.
+    #[serde(borrow)]
+    value: Option<&'a RawValue>,
+    base64: Option<String>,
+}
+
+impl Field<'_> {
+    fn value(&self) -> Option<Value> {
+        let raw = self.value.map_or("", RawValue::get);
+        Some(match self.r#type {
+            "null" => Value::Null,
+            "integer" => Value::Integer(raw.trim_matches('"').parse().ok()?),
+            "float" => Value::Real(raw.parse().unwrap_or(f64::NAN)),
+            "text" => Value::Text(serde_json::from_str::<String>(raw).ok()?.into_bytes()),
+            "blob" => Value::Blob(STANDARD_NO_PAD.decode(self.base64.as_ref()?.trim_end_matches('=')).ok()?),
+            _ => return None,
+        })
+    }
+}

@@ -1,0 +1,172 @@
+//! A blocking connection to a target.
+//!
+//! Invariant: dropping a session rolls its transaction back.
+
+mod libsql;
+#[cfg(feature = "mysql")]
+mod mysql;
+#[cfg(feature = "postgres")]
+mod postgres;
+mod sqlite;
+
+use std::time::Duration;
+
+use litepost_core::{Unavailable, UnavailableKind};
+use litepost_sinks::remote::Failure;
+
+pub(super) use self::libsql::Libsql;
+#[cfg(feature = "mysql")]
+pub(super) use self::mysql::MySql;
+#[cfg(feature = "postgres")]
+pub(super) use self::postgres::Postgres;
+pub(super) use self::sqlite::{Sqlite, stored};
+use super::batch::Batch;
+use super::dialect::Engine;
+use crate::Error;
+use crate::table::{Row, Value};
+
+/// The time allowed for a statement that works on a whole table.
+const WHOLE_TABLE: Duration = Duration::from_secs(6 * 3600);
+
+/// A part of a transaction.
+#[derive(Debug)]
+pub(super) enum Step {
+    /// Updates the ledger's row, and fails with [`Fault::Moved`] unless `filter` finds it.
+    Guard {
+        set: String,
+        filter: String,
+    },
+    Sql(String),
+    /// A statement whose duration depends on the size of a table.
+    Slow(String),
+    Rows(Batch),
+}
+
+impl Step {
+    fn sql(&self) -> String {
+        match self {
+            Self::Guard { set, filter } => format!("UPDATE litepost_ledger SET {set} WHERE {filter}"),
+            Self::Sql(sql) | Self::Slow(sql) => sql.clone(),
+            Self::Rows(batch) => batch.sql(),
+        }
+    }
+}
+
+/// Why a statement failed.
+#[derive(Debug)]
+pub(super) enum Fault {
+    /// Another connection has changed the ledger's row.
+    Moved,
+    /// The server refuses the statement or its values. `context` may name a column, and may contain values.
+    Rejected {
+        code: String,
+        message: String,
+        context: String,
+    },
+    Unavailable(Unavailable),
+}
+
+impl From<Failure> for Fault {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Rejected { code, message } => {
+                Self::Rejected { code, message: without_values(&message), context: message }
+            }
+            Failure::Unavailable(unavailable) => Self::Unavailable(unavailable),
+        }
+    }
+}
+
+impl From<Fault> for Error {
+    fn from(fault: Fault) -> Self {
+        Self::Target(match fault {
+            Fault::Moved => Unavailable::new(UnavailableKind::Busy, "another process has written this replica"),
+            Fault::Rejected { code, message, .. } => {
+                Unavailable::new(UnavailableKind::Server, format!("the target refused a statement: {message} ({code})"))
+            }
+            Fault::Unavailable(unavailable) => unavailable,
+        })
+    }
+}
+
+/// Removes the value that PostgreSQL quotes after a colon, and MySQL before "for column" or "for key".
+fn without_values(message: &str) -> String {
+    let end = [" for column ", " for key "].iter().find_map(|words| message.rfind(words));
+    match (message.find('\''), end) {
+        (Some(start), Some(end)) if start < end => {
+            format!("{}{}", message[..start].trim_end_matches([' ', ':']), &message[end..])
+        }
+        _ => message.split(": \"").next().unwrap_or(message).to_owned(),
+    }
+}
+
+pub(super) trait Session: Send {
+    fn engine(&self) -> &Engine;
+
+    /// Runs a query outside any transaction. PostgreSQL and MySQL return every value as text.
+    fn query(&mut self, sql: &str) -> Result<Vec<Row>, Fault>;
+
+    /// Runs `steps` in the open transaction, or in a new one. After an error the transaction is still open.
+    fn run(&mut self, steps: &[Step], commit: bool) -> Result<(), Fault>;
+
+    fn rollback(&mut self) -> Result<(), Fault>;
+}
+
+/// A field of a catalog query as text; empty for NULL.
+pub(super) fn text(row: &[Value], at: usize) -> String {
+    match row.get(at) {
+        Some(Value::Text(bytes) | Value::Blob(bytes)) => String::from_utf8_lossy(bytes).into_owned(),
+        Some(Value::Integer(number)) => number.to_string(),
+        _ => String::new(),
+    }
+}
+
+pub(super) fn integer(row: &[Value], at: usize) -> i64 {
+    text(row, at).parse().unwrap_or(0)
+}
+
+pub(super) fn flag(row: &[Value], at: usize) -> bool {
+    !matches!(text(row, at).as_str(), "" | "0" | "f")
+}
+
+fn time_limit(steps: &[Step], usual: Duration) -> Duration {
+    if steps.iter().any(|step| matches!(step, Step::Slow(_))) { WHOLE_TABLE } else { usual }
+}
+
+/// Drives an asynchronous driver on the calling thread.
+struct Runtime(Option<tokio::runtime::Runtime>);
+
+impl Runtime {
+    fn new() -> Result<Self, Fault> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime
+            .map(|runtime| Self(Some(runtime)))
+            .map_err(|error| unavailable(UnavailableKind::Connect, error.to_string()))
+    }
+
+    fn wait<T>(&self, limit: Duration, work: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
+        let answer = self
+            .0
+            .as_ref()
+            .and_then(|runtime| runtime.block_on(async { tokio::time::timeout(limit, work).await.ok() }));
+        answer.unwrap_or_else(|| {
+            Err(unavailable(
+                UnavailableKind::Timeout,
+                format!("the target did not answer within {} ms", limit.as_millis()),
+            ))
+        })
+    }
+}
+
+impl Drop for Runtime {
+    /// An ordinary drop panics inside an asynchronous task, and waits for a name lookup that has timed out.
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+pub(super) fn unavailable(kind: UnavailableKind, message: impl Into<String>) -> Fault {
+    Fault::Unavailable(Unavailable::new(kind, message.into()))
+}

@@ -1,0 +1,108 @@
+//! MySQL and MariaDB.
+//!
+//! Invariant: rows are written in strict mode and UTC, and a warning about a value counts as an error.
+
+use std::time::Duration;
+
+use litepost_sinks::remote::{self, Failure};
+use mysql_async::Conn;
+use mysql_async::prelude::Queryable as _;
+
+use super::{Fault, Runtime, Session, Step, flag, integer, text, time_limit};
+use crate::Error;
+use crate::table::{Row, Value};
+use crate::target::dialect::{Dialect, Engine};
+
+/// Foreign keys are off because rows arrive table by table, and because their actions have already run in the source.
+const SETTINGS: &str = "SET NAMES utf8mb4, time_zone = '+00:00', autocommit = 1, foreign_key_checks = 0,
+    sql_mode = 'STRICT_ALL_TABLES,NO_AUTO_VALUE_ON_ZERO,NO_ENGINE_SUBSTITUTION', sql_select_limit = 18446744073709551615,
+    sql_safe_updates = 0, lock_wait_timeout = 20";
+/// Warnings about deprecated syntax and about the binary log.
+const HARMLESS: [i64; 3] = [1287, 1592, 1681];
+
+pub(in crate::target) struct MySql {
+    conn: Conn,
+    runtime: Runtime,
+    engine: Engine,
+    timeout: Duration,
+    in_transaction: bool,
+}
+
+impl MySql {
+    pub(in crate::target) fn connect(server: &remote::MySql) -> Result<Self, Error> {
+        let runtime = Runtime::new()?;
+        let conn =
+            runtime.wait(server.connect_timeout(), async { server.connect().await.map_err(|error| fault(&error)) })?;
+        let engine = Engine::new(Dialect::MySql);
+        let mut session = Self { conn, runtime, engine, timeout: server.timeout(), in_transaction: false };
+        session.query(SETTINGS)?;
+        let row = session
+            .query("SELECT @@version, @@max_allowed_packet, @@lower_case_table_names")?
+            .pop()
+            .unwrap_or_default();
+        session.engine.collation = "utf8mb4_0900_bin";
+        if text(&row, 0).contains("MariaDB") {
+            session.engine.collation = "utf8mb4_nopad_bin";
+            session.query("SET idle_transaction_timeout = 120, max_statement_time = 0")?;
+        }
+        session.engine.statement_max = usize::try_from(integer(&row, 1)).unwrap_or(0).saturating_sub(1024);
+        session.engine.folds_tables = flag(&row, 2);
+        Ok(session)
+    }
+}
+
+fn fault(error: &mysql_async::Error) -> Fault {
+    remote::MySql::failure(error).into()
+}
+
+async fn rows(conn: &mut Conn, sql: &str) -> Result<Vec<Row>, Fault> {
+    let rows: Vec<mysql_async::Row> = conn.query(sql).await.map_err(|error| fault(&error))?;
+    let field = |value| match value {
+        Some(mysql_async::Value::Bytes(bytes)) => Value::Text(bytes),
+        _ => Value::Null,
+    };
+    Ok(rows.into_iter().map(|row| row.unwrap_raw().into_iter().map(field).collect()).collect())
+}
+
+async fn execute(conn: &mut Conn, step: &Step) -> Result<(), Fault> {
+    rows(conn, &step.sql()).await?;
+    match step {
+        Step::Guard { .. } if conn.affected_rows() != 1 => Err(Fault::Moved),
+        Step::Rows(_) if conn.get_warnings() > 0 => {
+            match rows(conn, "SHOW WARNINGS").await?.iter().find(|row| !HARMLESS.contains(&integer(row, 1))) {
+                Some(row) => Err(Failure::Rejected { code: text(row, 1), message: text(row, 2) }.into()),
+                None => Ok(()),
+            }
+        }
+        _ => Ok(()),
+    }
+}
+
+impl Session for MySql {
+    fn engine(&self) -> &Engine {
+        &self.engine
+    }
+
+    fn query(&mut self, sql: &str) -> Result<Vec<Row>, Fault> {
+        self.runtime.wait(self.timeout, rows(&mut self.conn, sql))
+    }
+
+    fn run(&mut self, steps: &[Step], commit: bool) -> Result<(), Fault> {
+        if !std::mem::replace(&mut self.in_transaction, true) {
+            self.query("START TRANSACTION")?;
+        }
+        for step in steps {
+            self.runtime.wait(time_limit(std::slice::from_ref(step), self.timeout), execute(&mut self.conn, step))?;
+        }
+        if commit {
+            self.query("COMMIT")?;
+            self.in_transaction = false;
+        }
+        Ok(())
+    }
+
+    fn rollback(&mut self) -> Result<(), Fault> {
+        self.in_transaction = false;
+        self.runtime.wait(super::WHOLE_TABLE, rows(&mut self.conn, "ROLLBACK")).map(drop)
+    }
+}

@@ -1,0 +1,152 @@
+//! PostgreSQL, directly or through a pooler in transaction mode.
+//!
+//! Invariant: nothing outlives a transaction, so every transaction and query applies its own settings. A transaction
+//! without `COPY` is one message.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::SinkExt as _;
+use litepost_sinks::remote;
+use tokio_postgres::{Client, SimpleQueryMessage};
+
+use super::{Fault, Runtime, Session, Step, WHOLE_TABLE, text, time_limit};
+use crate::Error;
+use crate::table::{Row, Value};
+use crate::target::batch::{Batch, Form};
+use crate::target::dialect::{Dialect, Engine};
+use crate::target::refused;
+
+/// The text in the error that a failed guard causes.
+const MOVED: &str = "litepost: the ledger has moved";
+
+/// A frozen client must not hold the ledger's row, and waiting for a table must not block its readers for long. The
+/// source's log is pruned after a commit, so the commit must be durable.
+const WRITING: &str = "SET LOCAL idle_in_transaction_session_timeout = '120s'; SET LOCAL lock_timeout = '20s';
+    SET LOCAL statement_timeout = 0; SELECT pg_catalog.set_config('synchronous_commit', 'on', true)
+    WHERE pg_catalog.current_setting('synchronous_commit') = 'off';";
+const READING: &str = "SET LOCAL extra_float_digits = 3; SET LOCAL DateStyle = 'ISO'; SET LOCAL TimeZone = 'UTC';
+    SET LOCAL bytea_output = 'hex';";
+
+pub(in crate::target) struct Postgres {
+    client: Client,
+    runtime: Runtime,
+    engine: Engine,
+    timeout: Duration,
+    /// Applies the URL's settings.
+    settings: String,
+    in_transaction: bool,
+}
+
+impl Postgres {
+    pub(in crate::target) fn connect(server: &remote::Postgres) -> Result<Self, Error> {
+        let runtime = Runtime::new()?;
+        let (client, settings) =
+            runtime.wait(WHOLE_TABLE, async { server.connect().await.map_err(Fault::Unavailable) })?;
+        let engine = Engine::new(Dialect::Postgres);
+        let set = |(name, value): &(String, String)| {
+            ["SELECT pg_catalog.set_config(", &engine.text(name), ", ", &engine.text(value), ", true);"].concat()
+        };
+        let settings = settings.iter().map(set).collect();
+        let mut session = Self { client, runtime, engine, timeout: server.timeout(), settings, in_transaction: false };
+        let schema = session.query("SELECT pg_catalog.current_schema()")?.first().map(|row| text(row, 0));
+        let schema = schema.filter(|schema| !schema.is_empty()).ok_or_else(|| {
+            refused(
+                "the target's search_path names no existing schema",
+                "create the schema, and grant USAGE and CREATE on it",
+            )
+        })?;
+        session.engine.prefix = format!("{}.", session.engine.quote(&schema));
+        Ok(session)
+    }
+
+    async fn copy(&self, batch: &Batch) -> Result<(), tokio_postgres::Error> {
+        let mut sink = std::pin::pin!(self.client.copy_in::<_, Bytes>(batch.template.head.as_str()).await?);
+        for chunk in batch.body.as_bytes().chunks(64 << 10) {
+            sink.feed(Bytes::copy_from_slice(chunk)).await?;
+        }
+        sink.finish().await.map(drop)
+    }
+
+    async fn send(&self, mut script: String, steps: &[Step], commit: bool) -> Result<(), tokio_postgres::Error> {
+        for step in steps {
+            match step {
+                Step::Rows(batch) if batch.template.form == Form::Copy => {
+                    if !script.is_empty() {
+                        self.client.batch_execute(&std::mem::take(&mut script)).await?;
+                    }
+                    self.copy(batch).await?;
+                    continue;
+                }
+                Step::Guard { .. } => script.extend([
+                    "WITH moved AS (",
+                    &step.sql(),
+                    " RETURNING 1) SELECT (CASE count(*) WHEN 1 THEN '1' ELSE '",
+                    MOVED,
+                    "' END)::integer FROM moved",
+                ]),
+                _ => script.push_str(&step.sql()),
+            }
+            script.push(';');
+        }
+        if commit {
+            script.push_str("COMMIT");
+        }
+        if script.is_empty() { Ok(()) } else { self.client.batch_execute(&script).await }
+    }
+}
+
+fn fault(error: &tokio_postgres::Error) -> Fault {
+    let mut fault = Fault::from(remote::Postgres::failure(error));
+    if let (Fault::Rejected { context, .. }, Some(error)) = (&mut fault, error.as_db_error()) {
+        if error.message().contains(MOVED) {
+            return Fault::Moved;
+        }
+        let in_copy = error.where_().and_then(|place| place.split_once(", column ")?.1.split(": ").next());
+        let in_key = error.detail().and_then(|detail| detail.strip_prefix("Key (")?.split(")=").next());
+        *context = error.column().or(in_copy).or(in_key).map(|name| format!("\"{name}\"")).unwrap_or_default();
+    }
+    fault
+}
+
+impl Session for Postgres {
+    fn engine(&self) -> &Engine {
+        &self.engine
+    }
+
+    fn query(&mut self, sql: &str) -> Result<Vec<Row>, Fault> {
+        let script = format!("{}{READING}{sql}", self.settings);
+        let answer = async { self.client.simple_query(&script).await.map_err(|error| fault(&error)) };
+        let mut rows = Vec::new();
+        for message in self.runtime.wait(self.timeout, answer)? {
+            match message {
+                SimpleQueryMessage::RowDescription(_) => rows.clear(),
+                SimpleQueryMessage::Row(row) => {
+                    let field =
+                        |at: usize| row.try_get(at).ok().flatten().map_or(Value::Null, |text| Value::Text(text.into()));
+                    rows.push((0..row.len()).map(field).collect());
+                }
+                _ => {}
+            }
+        }
+        Ok(rows)
+    }
+
+    fn run(&mut self, steps: &[Step], commit: bool) -> Result<(), Fault> {
+        let script = if std::mem::replace(&mut self.in_transaction, true) {
+            String::new()
+        } else {
+            format!("BEGIN ISOLATION LEVEL READ COMMITTED;{}{WRITING}", self.settings)
+        };
+        let sent = async { self.send(script, steps, commit).await.map_err(|error| fault(&error)) };
+        self.runtime.wait(time_limit(steps, self.timeout), sent)?;
+        self.in_transaction = !commit;
+        Ok(())
+    }
+
+    fn rollback(&mut self) -> Result<(), Fault> {
+        self.in_transaction = false;
+        self.runtime
+            .wait(self.timeout, async { self.client.batch_execute("ROLLBACK").await.map_err(|error| fault(&error)) })
+    }
+}

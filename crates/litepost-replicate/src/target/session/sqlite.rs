@@ -1,0 +1,127 @@
+//! Another SQLite file.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use litepost::platform::file_id;
+use litepost_core::UnavailableKind;
+use litepost_sinks::remote::{Failure, sqlite_failure};
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, ErrorCode, OpenFlags};
+
+use super::{Fault, Session, Step, unavailable};
+use crate::Error;
+use crate::table::{Row, Value};
+use crate::target::dialect::{Dialect, Engine};
+use crate::target::refused;
+
+pub(in crate::target) struct Sqlite {
+    path: PathBuf,
+    /// `None` until the file exists. It is created by the first write.
+    db: Option<Connection>,
+    engine: Engine,
+}
+
+impl Sqlite {
+    pub(in crate::target) fn open(path: &Path, source: &Path) -> Result<Self, Error> {
+        let is_target = |suffix: &&str| {
+            let mut name = source.as_os_str().to_owned();
+            name.push(suffix);
+            let other = PathBuf::from(name);
+            matches!((file_id(path), file_id(&other)), (Ok(one), Ok(other)) if one == other)
+                || std::path::absolute(&other).is_ok_and(|other| other == path)
+        };
+        if ["", "-wal", "-shm", "-journal"].iter().any(is_target) {
+            return Err(refused(format!("the target {} is the source itself", path.display()), "choose another file"));
+        }
+        Ok(Self { path: path.to_owned(), db: None, engine: Engine::new(Dialect::Sqlite) })
+    }
+
+    fn db(&mut self) -> Result<&Connection, Fault> {
+        let db = match self.db.take() {
+            Some(db) => db,
+            None => connect(&self.path).map_err(|error| {
+                let failure = sqlite_failure(&error);
+                unavailable(failure.kind, format!("cannot use {}: {}", self.path.display(), failure.message))
+            })?,
+        };
+        Ok(self.db.insert(db))
+    }
+}
+
+fn connect(path: &Path) -> rusqlite::Result<Connection> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let is_new = !path.exists();
+    let db = Connection::open_with_flags(path, flags)?;
+    db.busy_timeout(Duration::from_secs(10))?;
+    if is_new {
+        // Readers of the replica then neither block it nor are blocked.
+        db.execute_batch("PRAGMA journal_mode = WAL")?;
+    }
+    db.execute_batch("PRAGMA foreign_keys = OFF; PRAGMA synchronous = FULL")?;
+    Ok(db)
+}
+
+/// A value as SQLite stores it.
+pub(in crate::target) fn stored(value: ValueRef<'_>) -> Value {
+    match value {
+        ValueRef::Null => Value::Null,
+        ValueRef::Integer(number) => Value::Integer(number),
+        ValueRef::Real(number) => Value::Real(number),
+        ValueRef::Text(bytes) => Value::Text(bytes.to_vec()),
+        ValueRef::Blob(bytes) => Value::Blob(bytes.to_vec()),
+    }
+}
+
+#[allow(clippy::needless_pass_by_value, reason = "it is used with `map_err`")]
+fn fault(error: rusqlite::Error) -> Fault {
+    let failure = sqlite_failure(&error);
+    let code = match error.sqlite_error_code() {
+        Some(ErrorCode::ConstraintViolation | ErrorCode::TypeMismatch | ErrorCode::TooBig) => "SQLITE_CONSTRAINT",
+        None | Some(ErrorCode::Unknown) => "SQLITE_ERROR",
+        Some(_) => return Fault::Unavailable(failure),
+    };
+    let message = failure.message.rsplit_once(" (").map_or(failure.message.as_str(), |(message, _code)| message);
+    Failure::Rejected { code: code.into(), message: message.into() }.into()
+}
+
+impl Session for Sqlite {
+    fn engine(&self) -> &Engine {
+        &self.engine
+    }
+
+    fn query(&mut self, sql: &str) -> Result<Vec<Row>, Fault> {
+        if self.db.is_none() && !self.path.exists() {
+            return Ok(Vec::new());
+        }
+        let mut statement = self.db()?.prepare(sql).map_err(fault)?;
+        let width = statement.column_count();
+        let rows = statement
+            .query_map([], |row| (0..width).map(|at| row.get_ref(at).map(stored)).collect::<rusqlite::Result<Row>>());
+        rows.and_then(Iterator::collect).map_err(fault)
+    }
+
+    fn run(&mut self, steps: &[Step], commit: bool) -> Result<(), Fault> {
+        let db = self.db()?;
+        if db.is_autocommit() {
+            db.execute_batch("BEGIN IMMEDIATE").map_err(fault)?;
+            if db.query_row("PRAGMA encoding", [], |row| row.get::<_, String>(0)).map_err(fault)? != "UTF-8" {
+                return Err(unavailable(UnavailableKind::Denied, "the target's encoding must be UTF-8"));
+            }
+        }
+        for step in steps {
+            db.execute_batch(&step.sql()).map_err(fault)?;
+            if matches!(step, Step::Guard { .. }) && db.changes() != 1 {
+                return Err(Fault::Moved);
+            }
+        }
+        if commit { db.execute_batch("COMMIT").map_err(fault) } else { Ok(()) }
+    }
+
+    fn rollback(&mut self) -> Result<(), Fault> {
+        match &self.db {
+            Some(db) if !db.is_autocommit() => db.execute_batch("ROLLBACK").map_err(fault),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Which values a target type can hold.
+
+use crate::target::dialect::{Dialect, Engine};
+
+/// SQLite's type affinity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::target) enum Affinity {
+    Integer,
+    Text,
+    None,
+    Real,
+    Numeric,
+}
+
+impl Affinity {
+    pub(in crate::target) fn of(declared: &str) -> Self {
+        let declared = declared.to_ascii_lowercase();
+        let has = |parts: &[&str]| parts.iter().any(|part| declared.contains(part));
+        match () {
+            () if has(&["int"]) => Self::Integer,
+            () if has(&["char", "clob", "text"]) => Self::Text,
+            () if declared.is_empty() || has(&["blob"]) => Self::None,
+            () if has(&["real", "floa", "doub"]) => Self::Real,
+            () => Self::Numeric,
+        }
+    }
+}
+
+/// A type's name in lower case, and the numbers in its parentheses.
+pub(in crate::target) fn split_type(text: &str) -> (String, Vec<usize>) {
+    let text = text.to_ascii_lowercase();
+    let (before, rest) = text.split_once('(').unwrap_or((&text, ""));
+    let (inside, after) = rest.rsplit_once(')').unwrap_or((rest, ""));
+    let name = before.split_whitespace().chain(after.split_whitespace()).collect::<Vec<_>>().join(" ");
+    (name, inside.split(',').filter_map(|number| number.trim().parse().ok()).collect())
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::target) enum Kind {
+    Integer {
+        min: i64,
+        max: i64,
+    },
+    Boolean,
+    Double,
+    Single,
+    /// With precision and scale, if it has them.
+    Decimal(Option<(usize, usize)>),
+    /// At most `max` characters. A padded type is `char(n)`.
+    Text {
+        max: usize,
+        padded: bool,
+    },
+    Bytes {
+        max: usize,
+        padded: bool,
+    },
+    Date,
+    /// With this many fractional digits.
+    Time(usize),
+    Timestamp {
+        digits: usize,
+        zoned: bool,
+    },
+    /// PostgreSQL's `interval`, from a number of microseconds.
+    Interval,
+    Uuid,
+    Inet,
+    /// A binary JSON type keeps the value, but not its spelling.
+    Json {
+        binary: bool,
+    },
+    /// A column of SQLite.
+    Native(Affinity),
+    /// Any other type: the server reads it from text.
+    Other,
+    /// A type that changes values in ways that are not checked.
+    Lossy,
+}
+
+impl Kind {
+    pub(in crate::target) fn of(sql_type: &str, engine: &Engine) -> Self {
+        if engine.dialect == Dialect::Sqlite {
+            return Self::Native(Affinity::of(sql_type));
+        }
+        let (name, numbers) = split_type(sql_type);
+        let unsigned = name.contains(" unsigned");
+        let name = name.replace(" unsigned", "").replace(" signed", "");
+        let postgres = engine.dialect == Dialect::Postgres;
+        let first = numbers.first().copied();
+        let digits = first.unwrap_or(if postgres { 6 } else { 0 }).min(6);
+        let integer = |bits: u32| match (unsigned, i64::MAX >> (64 - bits)) {
+            (true, max) => Self::Integer { min: 0, max: max.saturating_mul(2).saturating_add(1) },
+            (false, max) => Self::Integer { min: -max - 1, max },
+        };
+        match name.as_str() {
+            "tinyint" if first == Some(1) => Self::Boolean,
+            "tinyint" => integer(8),
+            "smallint" | "int2" => integer(16),
+            "mediumint" => integer(24),
+            "integer" | "int" | "int4" => integer(32),
+            "bigint" | "int8" => integer(64),
+            "boolean" | "bool" => Self::Boolean,
+            "double" | "double precision" | "float" | "real" if numbers.len() > 1 => Self::Lossy,
+            "float" if first.map_or(postgres, |bits| bits > 24) => Self::Double,
+            "real" if !postgres => Self::Double,
+            "double" | "double precision" | "float8" => Self::Double,
+            "float4" | "real" | "float" if postgres => Self::Single,
+            "numeric" | "decimal" | "dec" if sql_type.contains('-') => Self::Lossy,
+            "numeric" | "decimal" | "dec" => {
+                let precision = first.or((!postgres).then_some(10));
+                Self::Decimal(precision.map(|precision| (precision, numbers.get(1).copied().unwrap_or(0))))
+            }
+            "text" | "tinytext" | "mediumtext" | "longtext" => Self::Text { max: usize::MAX, padded: false },
+            "varchar" | "character varying" => Self::Text { max: first.unwrap_or(usize::MAX), padded: false },
+            "char" | "character" | "bpchar" => Self::Text { max: first.unwrap_or(1), padded: true },
+            "bytea" | "blob" | "tinyblob" | "mediumblob" | "longblob" => Self::Bytes { max: usize::MAX, padded: false },
+            "varbinary" | "binary" => Self::Bytes { max: first.unwrap_or(1), padded: name == "binary" },
+            "date" => Self::Date,
+            "time" | "time without time zone" => Self::Time(digits),
+            "datetime" | "timestamp" | "timestamp without time zone" => Self::Timestamp { digits, zoned: false },
+            "timestamptz" | "timestamp with time zone" => Self::Timestamp { digits, zoned: true },
+            "interval" if numbers.is_empty() => Self::Interval,
+            "uuid" => Self::Uuid,
+            "inet" => Self::Inet,
+            // MariaDB reports its JSON type as `longtext`, so MySQL's is the only one seen after a table exists.
+            "json" => Self::Json { binary: !postgres },
+            "jsonb" => Self::Json { binary: true },
+            "float" | "money" | "name" | "\"char\"" | "year" | "bit" | "set" | "timetz" | "time with time zone" => {
+                Self::Lossy
+            }
+            _ if name.starts_with("interval") || name.contains("serial") || name.contains("zerofill") => Self::Lossy,
+            _ => Self::Other,
+        }
+    }
+
+    /// Whether equal values are always equal keys, and different values different ones.
+    pub(in crate::target) fn can_be_key(self) -> bool {
+        !matches!(self, Self::Other | Self::Lossy | Self::Json { .. })
+    }
+}

@@ -1,0 +1,326 @@
+//! Converts SQLite's values to those of a target column, and back.
+//!
+//! Invariants: a value is converted only if the server will store it without rounding, cutting or padding it; different
+//! source keys never become the same target key.
+
+mod kind;
+mod spelling;
+mod time;
+
+use std::borrow::Cow;
+use std::net::IpAddr;
+
+pub(super) use self::kind::{Affinity, Kind, split_type};
+use super::dialect::{Dialect, Engine, Hex, cut};
+use crate::catalog;
+use crate::table::{Column, Value};
+
+/// Why a value does not fit. It never contains the value.
+pub(super) type Misfit = Cow<'static, str>;
+
+/// A value as it is sent to the target.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Cell<'a> {
+    Null,
+    Integer(i64),
+    Real(f64),
+    Decimal(String),
+    Text(Cow<'a, str>),
+    /// Text that is not UTF-8, which only SQLite can store.
+    InvalidText(&'a [u8]),
+    Bytes(&'a [u8]),
+}
+
+/// The conversion for one column.
+#[derive(Clone, Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "independent properties")]
+pub(super) struct Codec {
+    pub(super) kind: Kind,
+    dialect: Dialect,
+    is_libsql: bool,
+    source: Affinity,
+    is_key: bool,
+    /// Whether numbers may become text and text may become numbers or bytes.
+    pub(super) converts: bool,
+    /// Whether the source writes UUIDs without hyphens.
+    compact_uuid: bool,
+    /// Whether an integer in a timestamp column is milliseconds since 1970.
+    pub(super) millis: bool,
+    /// Whether the server ignores trailing spaces when it compares keys.
+    pub(super) pads_keys: bool,
+}
+
+impl Codec {
+    pub(super) fn new(engine: &Engine, column: &Column, is_key: bool, sql_type: &str) -> Self {
+        let source = Affinity::of(&column.declared);
+        Self {
+            kind: Kind::of(sql_type, engine),
+            dialect: engine.dialect,
+            is_libsql: engine.is_libsql,
+            source,
+            is_key,
+            // With an affinity, SQLite has already merged 1 and '1'. Without one they differ, unless the user says not.
+            converts: source != Affinity::None || (column.target_type.is_some() && !is_key),
+            compact_uuid: split_type(&column.declared).1 == [32],
+            millis: false,
+            pads_keys: false,
+        }
+    }
+
+    pub(super) fn encode<'a>(&self, value: &'a Value) -> Result<Cell<'a>, Misfit> {
+        let cell = self.convert(value)?;
+        if self.is_key {
+            self.check_key(value, &cell)?;
+        }
+        Ok(cell)
+    }
+
+    /// Of all spellings of a key, only the one that [`Codec::decode`] returns is accepted.
+    fn check_key(&self, value: &Value, cell: &Cell<'_>) -> Result<(), Misfit> {
+        let written = match (value, cell, self.kind) {
+            (Value::Null, ..) => return Err("a primary key cannot be NULL in the target".into()),
+            (_, Cell::Text(text), _) if self.pads_keys && text.ends_with(' ') => {
+                return Err("the key ends in a space, which the column's collation ignores".into());
+            }
+            (Value::Blob(_), _, Kind::Bytes { .. }) if self.source == Affinity::Text => None,
+            (_, _, Kind::Native(_) | Kind::Text { .. } | Kind::Bytes { .. }) => return Ok(()),
+            (Value::Text(_), Cell::Decimal(text), _) => Some(text.as_str()),
+            (_, Cell::Text(text), kind) if kind != Kind::Interval => Some(text.as_ref()),
+            _ => return Ok(()),
+        };
+        if written.is_some_and(|text| self.decode(Value::Text(text.into())) == *value) {
+            return Ok(());
+        }
+        Err("the key is not in the type's standard form, so it could collide with another key".into())
+    }
+
+    fn convert<'a>(&self, value: &'a Value) -> Result<Cell<'a>, Misfit> {
+        match (value, self.kind) {
+            (Value::Null, _) => Ok(Cell::Null),
+            (_, Kind::Native(affinity)) => self.native(value, affinity),
+            (Value::Integer(number), _) => self.integer(*number),
+            (Value::Real(number), _) => self.real(*number),
+            (Value::Blob(bytes), Kind::Bytes { max, padded }) => sized(bytes, max, padded),
+            (Value::Blob(bytes), Kind::Uuid) if bytes.len() == 16 => uuid(&Hex(bytes).to_string()),
+            (Value::Blob(_), _) => Err("the value is a BLOB".into()),
+            (Value::Text(bytes), Kind::Bytes { max, padded }) if self.converts => sized(bytes, max, padded),
+            (Value::Text(bytes), _) => self.text(std::str::from_utf8(bytes).map_err(|_| NOT_UTF8)?),
+        }
+    }
+
+    #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, reason = "the result is compared")]
+    fn integer(&self, number: i64) -> Result<Cell<'static>, Misfit> {
+        match self.kind {
+            Kind::Integer { min, max } if (min..=max).contains(&number) => Ok(Cell::Integer(number)),
+            Kind::Integer { .. } => Err("the number is out of range".into()),
+            Kind::Boolean if matches!(number, 0 | 1) => Ok(Cell::Integer(number)),
+            Kind::Boolean => Err("the value is neither 0 nor 1".into()),
+            Kind::Double | Kind::Single if number as f64 as i128 == i128::from(number) => self.real(number as f64),
+            Kind::Double | Kind::Single => Err(ROUNDED.into()),
+            Kind::Decimal(limits) => decimal(number.to_string(), limits),
+            Kind::Interval => Ok(Cell::Text(format!("{number} microseconds").into())),
+            Kind::Timestamp { digits, zoned } if self.millis => {
+                Ok(self.stamp(time::from_millis(number, digits)?, zoned))
+            }
+            _ => self.number_as_text(&number.to_string()),
+        }
+    }
+
+    #[allow(clippy::cast_possible_truncation, clippy::float_cmp, reason = "the conversions must be exact")]
+    fn real(&self, number: f64) -> Result<Cell<'static>, Misfit> {
+        let postgres = self.dialect == Dialect::Postgres;
+        match self.kind {
+            Kind::Single if f64::from(number as f32) != number => Err(ROUNDED.into()),
+            Kind::Double | Kind::Single if postgres => Ok(Cell::Real(number)),
+            _ if !number.is_finite() => Err("the value is infinite".into()),
+            // MySQL has no negative zero.
+            Kind::Double | Kind::Single => Ok(Cell::Real(number + 0.0)),
+            Kind::Decimal(limits) => decimal((number + 0.0).to_string(), limits),
+            Kind::Integer { .. } | Kind::Boolean => match i64::try_from(number as i128) {
+                Ok(whole) if number.fract() == 0.0 => self.integer(whole),
+                _ => Err("the value is not a 64-bit integer".into()),
+            },
+            _ => self.number_as_text(&format!("{number:?}")),
+        }
+    }
+
+    fn number_as_text(&self, digits: &str) -> Result<Cell<'static>, Misfit> {
+        match self.kind {
+            Kind::Text { .. } | Kind::Json { .. } | Kind::Other if self.converts => {
+                self.text(digits)?;
+                Ok(Cell::Text(digits.to_owned().into()))
+            }
+            _ => Err("the value is a number".into()),
+        }
+    }
+
+    fn text<'a>(&self, text: &'a str) -> Result<Cell<'a>, Misfit> {
+        const TEXT: &str = "the value is text";
+        if self.dialect == Dialect::Postgres && text.contains('\0') {
+            return Err("the text contains a NUL character".into());
+        }
+        match self.kind {
+            Kind::Text { max, .. } if text.len() > max && text.chars().count() > max => {
+                return Err(format!("the text is longer than {max} characters").into());
+            }
+            Kind::Text { padded: true, .. } if self.dialect == Dialect::MySql && text.ends_with(' ') => {
+                return Err("the text ends in a space, which the type would remove".into());
+            }
+            Kind::Text { max, padded: true } if self.dialect == Dialect::Postgres && text.chars().count() < max => {
+                return Err(format!("the text is shorter than {max} characters, and would be padded").into());
+            }
+            Kind::Text { .. } | Kind::Other => {}
+            Kind::Json { binary: true } => drop(spelling::json(text)?),
+            Kind::Json { binary: false } => _ = spelling::check_json(text)?,
+            Kind::Date => return Ok(Cell::Text(time::date(text)?.into())),
+            Kind::Time(digits) => return Ok(Cell::Text(time::time(text, digits)?.into())),
+            Kind::Timestamp { digits, zoned } => return Ok(self.stamp(time::timestamp(text, digits, zoned)?, zoned)),
+            Kind::Uuid => return uuid(text),
+            Kind::Inet => {
+                let address: IpAddr = text.parse().map_err(|_| "the value is not an IP address")?;
+                return Ok(Cell::Text(address.to_string().into()));
+            }
+            Kind::Decimal(limits) if self.converts => return decimal(spelling::decimal(text).ok_or(TEXT)?, limits),
+            Kind::Integer { .. } | Kind::Boolean if self.converts => {
+                return self.integer(text.parse().ok().filter(|number: &i64| number.to_string() == text).ok_or(TEXT)?);
+            }
+            _ => return Err(TEXT.into()),
+        }
+        Ok(Cell::Text(text.into()))
+    }
+
+    fn stamp(&self, mut utc: String, zoned: bool) -> Cell<'static> {
+        if zoned && self.dialect == Dialect::Postgres {
+            utc.push_str("+00");
+        }
+        Cell::Text(utc.into())
+    }
+
+    /// With the source's affinity SQLite stores every value unchanged. With another, it converts some.
+    fn native<'a>(&self, value: &'a Value, affinity: Affinity) -> Result<Cell<'a>, Misfit> {
+        let numeric = matches!(affinity, Affinity::Integer | Affinity::Numeric);
+        let (cell, changes) = match value {
+            Value::Null => (Cell::Null, false),
+            Value::Blob(bytes) => (Cell::Bytes(bytes), false),
+            Value::Integer(number) => (Cell::Integer(*number), matches!(affinity, Affinity::Text | Affinity::Real)),
+            Value::Real(number) if self.is_libsql && !number.is_finite() => {
+                return Err("the value is infinite, which libSQL's protocol cannot carry".into());
+            }
+            Value::Real(number) => {
+                (Cell::Real(*number), affinity == Affinity::Text || (numeric && number.fract() == 0.0))
+            }
+            Value::Text(bytes) => match std::str::from_utf8(bytes) {
+                Ok(text) => {
+                    let converted = affinity != self.source && (numeric || affinity == Affinity::Real);
+                    (Cell::Text(text.into()), converted && text.trim().parse::<f64>().is_ok())
+                }
+                Err(_) if self.is_libsql => return Err(NOT_UTF8.into()),
+                Err(_) => (Cell::InvalidText(bytes), false),
+            },
+        };
+        if changes && affinity != self.source {
+            Err("the type's affinity would convert the value".into())
+        } else {
+            Ok(cell)
+        }
+    }
+
+    /// The source value that a value read from the target stands for. PostgreSQL and MySQL answer in text.
+    pub(super) fn decode(&self, value: Value) -> Value {
+        let Value::Text(bytes) = value else { return value };
+        if matches!(self.kind, Kind::Bytes { .. }) {
+            let bytes = if self.dialect == Dialect::Postgres { unhex(&bytes) } else { bytes };
+            return if self.source == Affinity::Text { Value::Text(bytes) } else { Value::Blob(bytes) };
+        }
+        std::str::from_utf8(&bytes).ok().and_then(|text| self.parse(text)).unwrap_or(Value::Text(bytes))
+    }
+
+    fn parse(&self, text: &str) -> Option<Value> {
+        let from_text = |text: String| Value::Text(text.into_bytes());
+        match self.kind {
+            Kind::Boolean if matches!(text, "t" | "f") => Some(Value::Integer((text == "t").into())),
+            Kind::Integer { .. } | Kind::Boolean | Kind::Interval => text.parse().ok().map(Value::Integer),
+            Kind::Double => text.parse().ok().map(Value::Real),
+            Kind::Single => text.parse::<f32>().ok().map(|number| Value::Real(number.into())),
+            Kind::Decimal(_) => {
+                let digits = spelling::decimal(text)?;
+                let real = || digits.parse().ok().filter(|number: &f64| number.to_string() == digits).map(Value::Real);
+                let number = digits.parse().ok().map(Value::Integer).or_else(real);
+                Some(number.filter(|_| self.source != Affinity::Text).unwrap_or_else(|| from_text(digits)))
+            }
+            Kind::Time(digits) => time::time(text, digits).ok().map(from_text),
+            Kind::Timestamp { digits, .. } => time::timestamp(text, digits, true).ok().map(from_text),
+            Kind::Uuid if self.compact_uuid => Some(from_text(text.replace('-', ""))),
+            _ => None,
+        }
+    }
+
+    /// Whether `stored`, which was read from the target, is what `value` must become.
+    pub(super) fn matches(&self, value: &Value, stored: Value) -> bool {
+        let stored = self.decode(stored);
+        let reader = Self { converts: true, ..self.clone() };
+        match (self.convert(value), reader.convert(&stored)) {
+            (Ok(Cell::Real(one)), Ok(Cell::Real(other))) => one.to_bits() == other.to_bits(),
+            (Ok(Cell::Text(one)), Ok(Cell::Text(other))) if self.kind == (Kind::Json { binary: true }) => {
+                spelling::json(&one) == spelling::json(&other)
+            }
+            (Ok(one), Ok(other)) => one == other,
+            _ => false,
+        }
+    }
+}
+
+const ROUNDED: &str = "the number would be rounded";
+const NOT_UTF8: &str = "the text is not valid UTF-8";
+
+fn decimal(digits: String, limits: Option<(usize, usize)>) -> Result<Cell<'static>, Misfit> {
+    if let Some((precision, scale)) = limits {
+        let (whole, fraction) = digits.split_once('.').unwrap_or((&digits, ""));
+        if fraction.len() > scale {
+            return Err(format!("the number has more than {scale} decimal places, and would be rounded").into());
+        }
+        if whole.trim_start_matches(['-', '0']).len() > precision.saturating_sub(scale) {
+            return Err("the number is out of range".into());
+        }
+    }
+    Ok(Cell::Decimal(digits))
+}
+
+fn sized(bytes: &[u8], max: usize, padded: bool) -> Result<Cell<'_>, Misfit> {
+    match bytes.len() {
+        length if length > max => Err(format!("the value is longer than {max} bytes").into()),
+        length if padded && length < max => {
+            Err(format!("the value is shorter than {max} bytes, and would be padded").into())
+        }
+        _ => Ok(Cell::Bytes(bytes)),
+    }
+}
+
+fn uuid(text: &str) -> Result<Cell<'static>, Misfit> {
+    Ok(Cell::Text(spelling::uuid(text).ok_or("the value is not a UUID")?.into()))
+}
+
+/// Reads PostgreSQL's `\x…` form.
+fn unhex(text: &[u8]) -> Vec<u8> {
+    let byte = |pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
+    text.get(2..).unwrap_or_default().chunks(2).filter_map(byte).collect()
+}
+
+/// A key for a message, as SQL literals. Long values are cut.
+pub(super) fn show_key<'a>(values: impl Iterator<Item = &'a Value>) -> String {
+    const SHOWN_MAX: usize = 100;
+    let more = |bytes: &[u8]| if bytes.len() > SHOWN_MAX { "…" } else { "" };
+    let mut parts: Vec<String> = values
+        .map(|value| match value {
+            Value::Null => "NULL".into(),
+            Value::Integer(number) => number.to_string(),
+            Value::Real(number) => format!("{number:?}"),
+            Value::Text(bytes) => {
+                let text = String::from_utf8_lossy(bytes);
+                catalog::literal(&cut(&text, SHOWN_MAX).replace(char::is_control, "\u{fffd}")) + more(bytes)
+            }
+            Value::Blob(bytes) => format!("x'{}'{}", Hex(&bytes[..bytes.len().min(SHOWN_MAX)]), more(bytes)),
+        })
+        .collect();
+    if parts.len() == 1 { parts.remove(0) } else { format!("({})", parts.join(", ")) }
+}

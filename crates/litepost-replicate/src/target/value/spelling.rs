@@ -1,0 +1,113 @@
+//! One spelling for each decimal, UUID and JSON value.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::de::{Deserializer as _, MapAccess, Visitor};
+use serde_json::value::RawValue;
+
+use super::Misfit;
+
+/// PostgreSQL's `numeric` has room for any number whose exponent is within this limit.
+const EXPONENT_MAX: u64 = 16_000;
+const DEPTH_MAX: usize = 128;
+const NOT_JSON: &str = "the value is not valid JSON";
+
+/// A decimal number without exponent, leading zeros or trailing fractional zeros.
+pub(super) fn decimal(text: &str) -> Option<String> {
+    let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
+    let exponent: i64 = exponent.parse().ok().filter(|exponent: &i64| exponent.unsigned_abs() <= EXPONENT_MAX)?;
+    let (sign, unsigned) = mantissa.strip_prefix('-').map_or(("", mantissa), |rest| ("-", rest));
+    let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
+    let all = format!("{whole}{fraction}");
+    if all.is_empty() || !all.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let significant = all.trim_start_matches('0');
+    // The number of digits before the decimal point; negative if zeros follow the point.
+    let point = i64::try_from(significant.len()).ok()? - i64::try_from(fraction.len()).ok()? + exponent;
+    let digits = significant.trim_end_matches('0');
+    let distance = usize::try_from(point.unsigned_abs()).ok()?;
+    Some(match () {
+        () if digits.is_empty() => "0".into(),
+        () if point <= 0 => format!("{sign}0.{}{digits}", "0".repeat(distance)),
+        () if distance >= digits.len() => format!("{sign}{digits}{}", "0".repeat(distance - digits.len())),
+        () => format!("{sign}{}.{}", &digits[..distance], &digits[distance..]),
+    })
+}
+
+/// A UUID in lower case with hyphens, from 32 hexadecimal digits with or without them.
+pub(super) fn uuid(text: &str) -> Option<String> {
+    let hyphenated = text.len() == 36 && [8, 13, 18, 23].iter().all(|at| text.as_bytes()[*at] == b'-');
+    let hex = if hyphenated { text.replace('-', "") } else { text.to_owned() }.to_ascii_lowercase();
+    (hex.len() == 32 && hex.bytes().all(|byte| byte.is_ascii_hexdigit()))
+        .then(|| [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-"))
+}
+
+pub(super) fn check_json(text: &str) -> Result<&RawValue, Misfit> {
+    serde_json::from_str(text).map_err(|_| NOT_JSON.into())
+}
+
+/// JSON with sorted keys and plain numbers. Fails for what a binary JSON type would drop or refuse.
+pub(super) fn json(text: &str) -> Result<String, Misfit> {
+    let mut out = String::new();
+    write_json(check_json(text)?.get(), 0, &mut out)?;
+    Ok(out)
+}
+
+fn write_json(text: &str, depth: usize, out: &mut String) -> Result<(), Misfit> {
+    if depth > DEPTH_MAX {
+        return Err(format!("the JSON is nested more than {DEPTH_MAX} levels deep").into());
+    }
+    match text.as_bytes().first() {
+        Some(b'{') => {
+            let members = serde_json::Deserializer::from_str(text).deserialize_map(Members).map_err(|_| NOT_JSON)?;
+            let count = members.len();
+            let sorted: BTreeMap<String, &RawValue> = members.into_iter().collect();
+            if sorted.len() < count {
+                return Err("the JSON repeats a key, and the type would keep only one".into());
+            }
+            out.push('{');
+            for (key, value) in sorted {
+                write_string(&key, out)?;
+                write_json(value.get(), depth + 1, out)?;
+            }
+            out.push('}');
+        }
+        Some(b'[') => {
+            out.push('[');
+            for item in serde_json::from_str::<Vec<&RawValue>>(text).map_err(|_| NOT_JSON)? {
+                write_json(item.get(), depth + 1, out)?;
+            }
+            out.push(']');
+        }
+        Some(b'"') => write_string(&serde_json::from_str::<String>(text).map_err(|_| NOT_JSON)?, out)?,
+        Some(b't' | b'f' | b'n') => out.push_str(text),
+        _ => out.push_str(&decimal(text).ok_or("a number in the JSON is out of range")?),
+    }
+    out.push(',');
+    Ok(())
+}
+
+fn write_string(text: &str, out: &mut String) -> Result<(), Misfit> {
+    if text.contains('\0') {
+        return Err("the JSON contains \\u0000, which the type cannot hold".into());
+    }
+    out.push_str(&serde_json::to_string(text).map_err(|_| NOT_JSON)?);
+    Ok(())
+}
+
+/// Reads an object's members, including repeated ones.
+struct Members;
+
+impl<'de> Visitor<'de> for Members {
+    type Value = Vec<(String, &'de RawValue)>;
+
+    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+        std::iter::from_fn(|| map.next_entry().transpose()).collect()
+    }
+}

@@ -1,0 +1,130 @@
+//! Reads rows and keys from a target, for comparison with the source.
+
+use std::collections::HashMap;
+
+use super::batch::{Template, key_batches, key_literals};
+use super::dialect::{Dialect, Engine};
+use super::layout::{Change, Field, Layout};
+use super::session::Session;
+use super::value::{Kind, show_key};
+use super::{Difference, refused};
+use crate::Error;
+use crate::table::{Key, Row, Value};
+
+/// The source bytes whose rows are fetched together. libSQL limits the size of an answer.
+const FETCH_BYTES: usize = 1 << 20;
+
+fn selected(engine: &Engine, field: &Field) -> String {
+    let name = engine.quote(&field.name);
+    match field.codec.kind {
+        _ if field.change != Change::None => "NULL".into(),
+        Kind::Interval => format!("(extract(epoch FROM {name}) * 1000000)::bigint AS litepost_microseconds"),
+        _ => name,
+    }
+}
+
+/// Whether rows can be found by the source's key.
+fn has_key(layout: &Layout, engine: &Engine) -> bool {
+    layout.existing.is_some() && super::ddl::keeps_values(layout, engine) || layout.was_reset
+}
+
+pub(super) fn compare(
+    session: &mut dyn Session,
+    layout: &Layout,
+    rows: &[Row],
+) -> Result<Vec<(usize, Difference)>, Error> {
+    let size = |value: &Value| if let Value::Text(bytes) | Value::Blob(bytes) = value { bytes.len() } else { 40 };
+    let (mut differences, mut start, mut bytes) = (Vec::new(), 0, 0);
+    for (at, row) in rows.iter().enumerate() {
+        bytes += row.iter().map(size).sum::<usize>();
+        if bytes >= FETCH_BYTES || at + 1 == rows.len() {
+            let found = compare_part(session, layout, &rows[start..=at])?;
+            differences.extend(found.into_iter().map(|(index, difference)| (start + index, difference)));
+            (start, bytes) = (at + 1, 0);
+        }
+    }
+    Ok(differences)
+}
+
+fn compare_part(session: &mut dyn Session, layout: &Layout, rows: &[Row]) -> Result<Vec<(usize, Difference)>, Error> {
+    let (engine, table) = (session.engine().clone(), &layout.source);
+    let mut stored: HashMap<Vec<String>, Row> = HashMap::new();
+    if has_key(layout, &engine) {
+        let columns: Vec<String> = layout.fields.iter().map(|field| selected(&engine, field)).collect();
+        let template = Template::by_key(&engine, layout, &format!("SELECT {}", columns.join(", ")));
+        for batch in
+            key_batches(&engine, layout, &template, rows.iter().map(|row| table.key.iter().map(move |at| &row[*at])))
+        {
+            for row in session.query(&batch.sql())? {
+                let key: Key = table.key.iter().map(|at| layout.fields[*at].codec.decode(row[*at].clone())).collect();
+                stored.extend(key_literals(&engine, layout, key.iter()).map(|key| (key, row)));
+            }
+        }
+    }
+    let mut differences = Vec::new();
+    for (at, row) in rows.iter().enumerate() {
+        let key = key_literals(&engine, layout, table.key.iter().map(|at| &row[*at]));
+        let Some(found) = key.and_then(|key| stored.remove(&key)) else {
+            differences.push((at, Difference::Missing));
+            continue;
+        };
+        let columns = table.columns.iter().zip(&layout.fields).zip(row.iter().zip(found));
+        let differing = columns.filter_map(|((column, field), (value, found))| {
+            (!field.codec.matches(value, found)).then(|| column.name.clone())
+        });
+        let differing: Vec<String> = differing.collect();
+        if !differing.is_empty() {
+            differences.push((at, Difference::Columns(differing)));
+        }
+    }
+    Ok(differences)
+}
+
+pub(super) fn keys(
+    session: &mut dyn Session,
+    layout: &Layout,
+    after: Option<&Key>,
+    limit: usize,
+) -> Result<Vec<Key>, Error> {
+    let engine = session.engine().clone();
+    if !has_key(layout, &engine) {
+        return Ok(Vec::new());
+    }
+    let fields: Vec<&Field> = layout.source.key.iter().map(|at| &layout.fields[*at]).collect();
+    let names = engine.list(layout.key_names());
+    let filter = match after.map(|key| key_literals(&engine, layout, key.iter())) {
+        None => String::new(),
+        // MySQL uses no index for comparing rows.
+        Some(Some(literals)) if engine.dialect == Dialect::MySql => {
+            let parts = fields.iter().zip(&literals).rev();
+            let nested = parts.fold("FALSE".to_owned(), |rest, (field, literal)| {
+                format!("({0} > {literal} OR {0} = {literal} AND {rest})", engine.quote(&field.name))
+            });
+            format!("WHERE {nested}")
+        }
+        Some(Some(literals)) => format!("WHERE ({names}) > ({})", literals.join(", ")),
+        Some(None) => return Err(foreign_key(layout, after.map_or(&[], Vec::as_slice))),
+    };
+    let columns: Vec<String> = fields.iter().map(|field| selected(&engine, field)).collect();
+    let limit = limit.min(100_000_000);
+    let rows = session.query(&format!(
+        "SELECT {} FROM {} {filter} ORDER BY {names} LIMIT {limit}",
+        columns.join(", "),
+        layout.written
+    ))?;
+    let decode = |row: Row| -> Key { fields.iter().zip(row).map(|(field, value)| field.codec.decode(value)).collect() };
+    let keys: Vec<Key> = rows.into_iter().map(decode).collect();
+    match keys.iter().find(|key| key_literals(&engine, layout, key.iter()).is_none()) {
+        Some(key) => Err(foreign_key(layout, key)),
+        None => Ok(keys),
+    }
+}
+
+fn foreign_key(layout: &Layout, key: &[Value]) -> Error {
+    let message = format!(
+        "the target's table {} has the key {}, which cannot come from SQLite",
+        layout.name,
+        show_key(key.iter())
+    );
+    refused(message, "delete that row in the target")
+}
