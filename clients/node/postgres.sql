@@ -8,14 +8,18 @@ CREATE TABLE litepost_schema (
   applied_by text COLLATE "C" NOT NULL
 );
 
-CREATE FUNCTION litepost_now() RETURNS bigint LANGUAGE sql AS
-$$ SELECT (date_part('epoch', clock_timestamp()) * 1000)::bigint $$;
+-- The defaults are PL/pgSQL, because the body of an SQL function is parsed again for each unprepared INSERT.
+CREATE FUNCTION litepost_now() RETURNS bigint LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN (date_part('epoch', clock_timestamp()) * 1000)::bigint;
+END $$;
 
 -- A UUID of version 7 (RFC 9562): the time, followed by the end of a random UUID.
-CREATE FUNCTION litepost_new_id() RETURNS text LANGUAGE sql AS $$
-  SELECT overlay(lpad(to_hex((date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0') PLACING '-' FROM 9 FOR 0)
-    || '-7' || substr(gen_random_uuid()::text, 16)
-$$;
+CREATE FUNCTION litepost_new_id() RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN overlay(lpad(to_hex((date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0') PLACING '-' FROM 9 FOR 0)
+    || '-7' || substr(gen_random_uuid()::text, 16);
+END $$;
 
 -- Converts a time that can only be in Unix seconds, microseconds or nanoseconds.
 CREATE FUNCTION litepost_millis(bigint) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
@@ -81,13 +85,14 @@ CREATE TABLE litepost_head (
   token      bigint NOT NULL DEFAULT 0,
   holder     text COLLATE "C",
   renewed_at bigint NOT NULL DEFAULT 0,
-  -- The hint: only transactions from hint_from on, or in hint_open, can have rows in the intake. Transaction ids mean
-  -- nothing after a restore, so it counts only while hint_mark equals litepost_mark().
+  -- The hint: every row of the intake arrived after hint_after, or belongs to a transaction in hint_open or from hint_from
+  -- on. Transaction ids mean nothing after a restore, so it counts only while hint_mark equals litepost_mark().
   hint_mark  text COLLATE "C",
+  hint_after bigint,
   hint_from  xid8,
-  hint_open  xid8[]
+  hint_open  xid8[],
+  backlog    boolean NOT NULL DEFAULT false    -- whether the last batch was full
 ) WITH (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 1000, vacuum_truncate = false);
-INSERT INTO litepost_head DEFAULT VALUES;
 
 CREATE VIEW litepost_log AS SELECT * FROM litepost_log_data WHERE seq > (SELECT pruned FROM litepost_head);
 
@@ -319,14 +324,6 @@ CREATE TABLE litepost_settled (
   PRIMARY KEY (destination, seq)
 );
 CREATE INDEX litepost_blocked_by_line ON litepost_blocked (line_kind, line, first_seq);
-
-INSERT INTO litepost_meta (name, value) VALUES
-  ('origin', replace(gen_random_uuid()::text, '-', '')),
-  ('epoch', '1'),
-  ('incarnation', left(encode(sha256(uuid_send(gen_random_uuid())), 'hex'), 16)),
-  ('dedup_window_ms', '86400000');
-
-INSERT INTO litepost_schema (version, applied_at, applied_by) VALUES (1, litepost_now(), current_user);
 -- Migration 1, second part: the rules that producers meet. Running it again repairs it.
 
 CREATE OR REPLACE FUNCTION litepost_setting(setting text, fallback bigint) RETURNS bigint LANGUAGE plpgsql STABLE AS $$
@@ -477,42 +474,59 @@ BEGIN
   RETURN taken;
 END $$;
 
--- The guard of INSERT. The sequencer must be able to move every row that passes it.
-CREATE OR REPLACE FUNCTION litepost_guard() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$
+-- Applies every rule to an event, and completes it. A duplicate comes back without a topic.
+CREATE OR REPLACE FUNCTION litepost_accept(event litepost_outbox) RETURNS litepost_outbox LANGUAGE plpgsql AS $$
 DECLARE
-  payload_bytes bigint := octet_length(NEW.payload);
-  header_bytes bigint := coalesce(octet_length(NEW.headers), 0);
+  payload_bytes bigint := octet_length(event.payload);
+  header_bytes bigint := coalesce(octet_length(event.headers), 0);
 BEGIN
-  NEW.is_binary := coalesce(NEW.is_binary, strpos(NEW.payload, E'\\') > 0 AND litepost_is_binary(NEW.payload));
-  IF NEW.is_binary THEN
-    NEW.payload := E'\\x' || encode(NEW.payload::bytea, 'hex');
-    payload_bytes := octet_length(NEW.payload) / 2 - 1;
+  event.is_binary := coalesce(event.is_binary, strpos(event.payload, E'\\') > 0 AND litepost_is_binary(event.payload));
+  IF event.is_binary THEN
+    event.payload := E'\\x' || encode(event.payload::bytea, 'hex');
+    payload_bytes := octet_length(event.payload) / 2 - 1;
   END IF;
   IF getdatabaseencoding() <> 'UTF8' THEN
     -- Raises an error for text that a relay could not read.
-    PERFORM convert_to(concat_ws(' ', NEW.id, NEW.topic, NEW.key, NEW.type, NEW.dedup_key, NEW.source, NEW.only_for), 'UTF8');
-    header_bytes := coalesce(octet_length(convert_to(NEW.headers, 'UTF8')), 0);
-    payload_bytes := CASE WHEN NEW.is_binary THEN payload_bytes ELSE octet_length(convert_to(NEW.payload, 'UTF8')) END;
+    PERFORM convert_to(concat_ws(' ', event.id, event.topic, event.key, event.type, event.dedup_key, event.source,
+      event.only_for), 'UTF8');
+    header_bytes := coalesce(octet_length(convert_to(event.headers, 'UTF8')), 0);
+    payload_bytes := CASE WHEN event.is_binary THEN payload_bytes ELSE octet_length(convert_to(event.payload, 'UTF8')) END;
   END IF;
-  IF (octet_length(NEW.topic) BETWEEN 1 AND 400 AND coalesce(octet_length(NEW.key), 0) <= 2000 AND payload_bytes <= 1024
-      AND NEW.id <> '' AND NEW.type IS NOT NULL AND NEW.created_at IS NOT NULL AND header_bytes = 0
-      AND NEW.version IS NULL AND NEW.next_version IS NOT TRUE) IS NOT TRUE THEN
-    PERFORM litepost_check(NEW, payload_bytes, header_bytes);
-  END IF;
+  PERFORM litepost_check(event, payload_bytes, header_bytes);
   -- Before the version and the limits, neither of which refuses a duplicate.
-  IF NEW.dedup_key <> '' THEN
-    IF NOT litepost_take_dedup_key(NEW.topic, NEW.dedup_key, litepost_millis(NEW.created_at)) THEN
+  IF event.dedup_key <> '' THEN
+    IF NOT litepost_take_dedup_key(event.topic, event.dedup_key, litepost_millis(event.created_at)) THEN
+      event.topic := NULL;
+      RETURN event;
+    END IF;
+  END IF;
+  IF event.version IS NOT NULL OR event.next_version THEN
+    event.version := litepost_take_version(event);
+  END IF;
+  event.bytes := payload_bytes + header_bytes;
+  RETURN event;
+END $$;
+
+-- The guard of INSERT. The sequencer must be able to move every row that passes it. One test covers the common event,
+-- because each expression is set up again in every transaction.
+CREATE OR REPLACE FUNCTION litepost_guard() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$
+BEGIN
+  NEW.bytes := octet_length(NEW.payload);
+  IF (NEW.bytes <= 1024 AND NEW.is_binary IS NOT TRUE AND NOT NEW.payload ^@ E'\\x' AND NEW.id <> ''
+      AND octet_length(NEW.topic) BETWEEN 1 AND 400 AND (octet_length(NEW.key) > 2000) IS NOT TRUE
+      AND num_nulls(NEW.type, NEW.created_at) = 0 AND num_nonnulls(NEW.headers, NEW.version, NEW.dedup_key) = 0
+      AND NEW.next_version IS NOT TRUE AND getdatabaseencoding() = 'UTF8' AND current_setting('bytea_output') = 'hex')
+      IS NOT TRUE THEN
+    NEW := litepost_accept(NEW);
+    IF NEW.topic IS NULL THEN
       RETURN NULL;
     END IF;
   END IF;
-  IF NEW.version IS NOT NULL OR NEW.next_version THEN
-    NEW.version := litepost_take_version(NEW);
-  END IF;
-  NEW.bytes := payload_bytes + header_bytes;
-  IF EXISTS (SELECT FROM litepost_meta WHERE name IN ('max_pending', 'max_pending_bytes')) THEN
+  PERFORM FROM litepost_meta WHERE name IN ('max_pending', 'max_pending_bytes');
+  IF FOUND THEN
     PERFORM litepost_admit(NEW.bytes);
   END IF;
-  -- Drawn after the version's lock, so that versions arrive in order, and whatever value the producer gave.
+  -- Drawn after the version's lock, so that versions arrive in order. It replaces any value that the producer gave.
   NEW.arrival := nextval('litepost_arrival');
   NEW.xact := pg_current_xact_id();
   RETURN NEW;
@@ -565,13 +579,18 @@ CREATE OR REPLACE FUNCTION litepost_identity(OUT mark text, OUT history text, OU
 BEGIN
   mark := litepost_mark();
   history := concat(mark, '/', (SELECT value FROM litepost_meta WHERE name = 'incarnation'));
-  is_copy := EXISTS (SELECT FROM litepost_meta WHERE name = 'file_mark' AND value <> mark);
+  -- The first relay stores file_mark. Until then the outbox may be a template, and only another timeline makes a copy:
+  -- a standby can lag so far that it lacks file_mark.
+  is_copy := coalesce((SELECT value <> mark FROM litepost_meta WHERE name = 'file_mark'),
+    (SELECT value <> mark AND regexp_replace(value, '/[^/]*', '') = regexp_replace(mark, '/[^/]*', '')
+      FROM litepost_meta WHERE name = 'first_mark'), false);
 END $$;
 
 -- Declares the outbox a copy, because it lacks events that a relay saw in the same history. That happens when the data
 -- directory is replaced by an older snapshot, which changes no mark.
 CREATE OR REPLACE FUNCTION litepost_disown(seen_history text) RETURNS void LANGUAGE sql AS $$
-  UPDATE litepost_meta SET value = 'rolled back' WHERE name = 'file_mark' AND seen_history = (litepost_identity()).history
+  INSERT INTO litepost_meta (name, value) SELECT 'file_mark', 'rolled back' FROM litepost_identity() WHERE history = seen_history
+    ON CONFLICT (name) DO UPDATE SET value = excluded.value
 $$;
 
 -- What a reader polls: the head, the identity, the requests for lanes, and the id of the event at `at_seq`.
@@ -615,8 +634,8 @@ BEGIN
   END;
 END $$;
 
--- Advances the head over events of these running totals of bytes, which the caller appends in the same transaction.
--- Returns the position before the first of them.
+-- Advances the head for events that the caller appends in the same transaction, and returns the previous head.
+-- `sizes` holds the running total of their bytes.
 CREATE OR REPLACE FUNCTION litepost_advance(sizes bigint[]) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
   head litepost_head;
@@ -669,22 +688,26 @@ DECLARE
   seen pg_snapshot;
   tids tid[];
   sizes bigint[];
+  last_arrival bigint;
   after_seq bigint;
+  appended bigint;
 BEGIN
   SELECT * INTO STRICT head FROM litepost_head FOR UPDATE;
-  -- The hint skips the dead rows that an old transaction keeps in the indexes.
-  WITH hinted AS MATERIALIZED (
-    SELECT ctid, arrival, bytes FROM litepost_outbox WHERE xact >= head.hint_from
-    UNION ALL SELECT ctid, arrival, bytes FROM litepost_outbox WHERE xact = ANY (head.hint_open)
-  ), oldest AS (
-    (SELECT * FROM hinted WHERE head.hint_mark = mark ORDER BY arrival LIMIT max_events)
-    UNION ALL (SELECT ctid, arrival, bytes FROM litepost_outbox WHERE head.hint_mark IS DISTINCT FROM mark
-      ORDER BY arrival LIMIT max_events)
+  IF head.hint_mark IS DISTINCT FROM mark THEN
+    SELECT 0, NULL, NULL INTO head.hint_after, head.hint_from, head.hint_open;
+  END IF;
+  -- The hint skips the dead rows that an old transaction keeps in the indexes. `+ 0` rules out the primary key.
+  WITH oldest AS (
+    SELECT ctid, arrival, bytes FROM litepost_outbox WHERE xact >= head.hint_from AND arrival + 0 <= head.hint_after
+    UNION ALL SELECT ctid, arrival, bytes FROM litepost_outbox WHERE arrival + 0 <= head.hint_after
+      AND xact = ANY (ARRAY(SELECT x FROM unnest(head.hint_open) x WHERE pg_visible_in_snapshot(x, pg_current_snapshot())))
+    UNION ALL (SELECT ctid, arrival, bytes FROM litepost_outbox WHERE arrival > head.hint_after ORDER BY arrival LIMIT max_events)
+    ORDER BY arrival LIMIT max_events
   ), running AS (
-    SELECT ctid, bytes, sum(bytes::integer) OVER (ORDER BY arrival ROWS UNBOUNDED PRECEDING) AS total FROM oldest
+    SELECT *, sum(bytes::integer) OVER (ORDER BY arrival ROWS UNBOUNDED PRECEDING) AS total FROM oldest
   )
-  SELECT pg_current_snapshot(), array_agg(ctid), array_agg(total), count(*) INTO seen, tids, sizes, moved
-    FROM running WHERE total - bytes < max_bytes;
+  SELECT pg_current_snapshot(), array_agg(ctid), array_agg(total), count(*), max(arrival)
+    INTO seen, tids, sizes, moved, last_arrival FROM running WHERE total - bytes < max_bytes;
   more := moved >= max_events OR coalesce(sizes[moved] >= max_bytes, false);
   IF moved > 0 THEN
     after_seq := litepost_advance(sizes);
@@ -696,23 +719,26 @@ BEGIN
         dedup_key, source, litepost_millis(created_at), CASE WHEN deliver_after > 0 THEN litepost_millis(deliver_after) END,
         CASE WHEN expires_at > 0 THEN litepost_millis(expires_at) END, only_for
       FROM taken;
-    GET DIAGNOSTICS after_seq = ROW_COUNT;
-    IF after_seq <> moved THEN
+    GET DIAGNOSTICS appended = ROW_COUNT;
+    IF appended <> moved THEN
       RAISE 'litepost: rows were removed from litepost_outbox while they were moved' USING ERRCODE = '40001';
     END IF;
     PERFORM set_config('litepost.moving', '', true);
   END IF;
   -- A snapshot does not list its own transaction, which may still enqueue.
-  UPDATE litepost_head SET hint_mark = CASE WHEN NOT more THEN mark END, hint_from = pg_snapshot_xmax(seen),
+  UPDATE litepost_head SET backlog = more, hint_mark = mark, hint_from = pg_snapshot_xmax(seen),
+    hint_after = CASE WHEN more THEN last_arrival ELSE greatest(last_arrival, head.hint_after) END,
     hint_open = ARRAY(SELECT x FROM (SELECT pg_snapshot_xip(seen) UNION SELECT pg_current_xact_id()) running (x)
       WHERE x < pg_snapshot_xmax(seen));
 END $$;
 
+-- Whether a transaction has committed events since a batch that was not full. It reads no rows of open transactions.
 CREATE OR REPLACE FUNCTION litepost_has_arrivals(hint_from xid8, hint_open xid8[]) RETURNS boolean
 LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
 BEGIN
-  RETURN EXISTS (SELECT FROM litepost_outbox WHERE xact >= hint_from)
-    OR EXISTS (SELECT FROM litepost_outbox WHERE xact = ANY (hint_open));
+  RETURN EXISTS (SELECT FROM litepost_outbox WHERE xact >= hint_from AND xact < pg_snapshot_xmax(pg_current_snapshot()))
+    OR EXISTS (SELECT FROM litepost_outbox
+      WHERE xact = ANY (ARRAY(SELECT x FROM unnest(hint_open) x WHERE pg_visible_in_snapshot(x, pg_current_snapshot()))));
 END $$;
 
 -- One poll of a relay's sequencer. It writes nothing while the intake is empty or another relay's lease runs. So the
@@ -734,7 +760,7 @@ BEGIN
   token := CASE WHEN head.token = held THEN held END;
   more := false;
   IF is_copy OR token IS NULL AND abs(litepost_now() - head.renewed_at) < lease_ms
-      OR head.hint_mark = mark AND NOT litepost_has_arrivals(head.hint_from, head.hint_open) THEN
+      OR head.hint_mark = mark AND NOT head.backlog AND NOT litepost_has_arrivals(head.hint_from, head.hint_open) THEN
     RETURN;
   END IF;
   -- The fence: this finds no row if another relay took the lease meanwhile.
@@ -825,4 +851,19 @@ BEGIN
       EXECUTE format('ALTER TABLE %I ENABLE TRIGGER %I', item.target, item.name);
     END IF;
   END LOOP;
+END $$;
+
+-- The first rows. A schema that was restored without its data gets them too.
+DO $$
+BEGIN
+  IF NOT EXISTS (TABLE litepost_schema) AND NOT EXISTS (TABLE litepost_head) AND NOT EXISTS (TABLE litepost_meta) THEN
+    INSERT INTO litepost_head DEFAULT VALUES;
+    INSERT INTO litepost_meta (name, value) VALUES
+      ('origin', replace(gen_random_uuid()::text, '-', '')),
+      ('epoch', '1'),
+      ('incarnation', left(encode(sha256(uuid_send(gen_random_uuid())), 'hex'), 16)),
+      ('first_mark', litepost_mark()),
+      ('dedup_window_ms', '86400000');
+    INSERT INTO litepost_schema (version, applied_at, applied_by) VALUES (1, litepost_now(), current_user);
+  END IF;
 END $$;

@@ -8,14 +8,18 @@ CREATE TABLE litepost_schema (
   applied_by text COLLATE "C" NOT NULL
 );
 
-CREATE FUNCTION litepost_now() RETURNS bigint LANGUAGE sql AS
-$$ SELECT (date_part('epoch', clock_timestamp()) * 1000)::bigint $$;
+-- The defaults are PL/pgSQL, because the body of an SQL function is parsed again for each unprepared INSERT.
+CREATE FUNCTION litepost_now() RETURNS bigint LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN (date_part('epoch', clock_timestamp()) * 1000)::bigint;
+END $$;
 
 -- A UUID of version 7 (RFC 9562): the time, followed by the end of a random UUID.
-CREATE FUNCTION litepost_new_id() RETURNS text LANGUAGE sql AS $$
-  SELECT overlay(lpad(to_hex((date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0') PLACING '-' FROM 9 FOR 0)
-    || '-7' || substr(gen_random_uuid()::text, 16)
-$$;
+CREATE FUNCTION litepost_new_id() RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+  RETURN overlay(lpad(to_hex((date_part('epoch', clock_timestamp()) * 1000)::bigint), 12, '0') PLACING '-' FROM 9 FOR 0)
+    || '-7' || substr(gen_random_uuid()::text, 16);
+END $$;
 
 -- Converts a time that can only be in Unix seconds, microseconds or nanoseconds.
 CREATE FUNCTION litepost_millis(bigint) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
@@ -81,13 +85,14 @@ CREATE TABLE litepost_head (
   token      bigint NOT NULL DEFAULT 0,
   holder     text COLLATE "C",
   renewed_at bigint NOT NULL DEFAULT 0,
-  -- The hint: only transactions from hint_from on, or in hint_open, can have rows in the intake. Transaction ids mean
-  -- nothing after a restore, so it counts only while hint_mark equals litepost_mark().
+  -- The hint: every row of the intake arrived after hint_after, or belongs to a transaction in hint_open or from hint_from
+  -- on. Transaction ids mean nothing after a restore, so it counts only while hint_mark equals litepost_mark().
   hint_mark  text COLLATE "C",
+  hint_after bigint,
   hint_from  xid8,
-  hint_open  xid8[]
+  hint_open  xid8[],
+  backlog    boolean NOT NULL DEFAULT false    -- whether the last batch was full
 ) WITH (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 1000, vacuum_truncate = false);
-INSERT INTO litepost_head DEFAULT VALUES;
 
 CREATE VIEW litepost_log AS SELECT * FROM litepost_log_data WHERE seq > (SELECT pruned FROM litepost_head);
 
@@ -319,11 +324,3 @@ CREATE TABLE litepost_settled (
   PRIMARY KEY (destination, seq)
 );
 CREATE INDEX litepost_blocked_by_line ON litepost_blocked (line_kind, line, first_seq);
-
-INSERT INTO litepost_meta (name, value) VALUES
-  ('origin', replace(gen_random_uuid()::text, '-', '')),
-  ('epoch', '1'),
-  ('incarnation', left(encode(sha256(uuid_send(gen_random_uuid())), 'hex'), 16)),
-  ('dedup_window_ms', '86400000');
-
-INSERT INTO litepost_schema (version, applied_at, applied_by) VALUES (1, litepost_now(), current_user);

@@ -148,42 +148,59 @@ BEGIN
   RETURN taken;
 END $$;
 
--- The guard of INSERT. The sequencer must be able to move every row that passes it.
-CREATE OR REPLACE FUNCTION litepost_guard() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$
+-- Applies every rule to an event, and completes it. A duplicate comes back without a topic.
+CREATE OR REPLACE FUNCTION litepost_accept(event litepost_outbox) RETURNS litepost_outbox LANGUAGE plpgsql AS $$
 DECLARE
-  payload_bytes bigint := octet_length(NEW.payload);
-  header_bytes bigint := coalesce(octet_length(NEW.headers), 0);
+  payload_bytes bigint := octet_length(event.payload);
+  header_bytes bigint := coalesce(octet_length(event.headers), 0);
 BEGIN
-  NEW.is_binary := coalesce(NEW.is_binary, strpos(NEW.payload, E'\\') > 0 AND litepost_is_binary(NEW.payload));
-  IF NEW.is_binary THEN
-    NEW.payload := E'\\x' || encode(NEW.payload::bytea, 'hex');
-    payload_bytes := octet_length(NEW.payload) / 2 - 1;
+  event.is_binary := coalesce(event.is_binary, strpos(event.payload, E'\\') > 0 AND litepost_is_binary(event.payload));
+  IF event.is_binary THEN
+    event.payload := E'\\x' || encode(event.payload::bytea, 'hex');
+    payload_bytes := octet_length(event.payload) / 2 - 1;
   END IF;
   IF getdatabaseencoding() <> 'UTF8' THEN
     -- Raises an error for text that a relay could not read.
-    PERFORM convert_to(concat_ws(' ', NEW.id, NEW.topic, NEW.key, NEW.type, NEW.dedup_key, NEW.source, NEW.only_for), 'UTF8');
-    header_bytes := coalesce(octet_length(convert_to(NEW.headers, 'UTF8')), 0);
-    payload_bytes := CASE WHEN NEW.is_binary THEN payload_bytes ELSE octet_length(convert_to(NEW.payload, 'UTF8')) END;
+    PERFORM convert_to(concat_ws(' ', event.id, event.topic, event.key, event.type, event.dedup_key, event.source,
+      event.only_for), 'UTF8');
+    header_bytes := coalesce(octet_length(convert_to(event.headers, 'UTF8')), 0);
+    payload_bytes := CASE WHEN event.is_binary THEN payload_bytes ELSE octet_length(convert_to(event.payload, 'UTF8')) END;
   END IF;
-  IF (octet_length(NEW.topic) BETWEEN 1 AND 400 AND coalesce(octet_length(NEW.key), 0) <= 2000 AND payload_bytes <= 1024
-      AND NEW.id <> '' AND NEW.type IS NOT NULL AND NEW.created_at IS NOT NULL AND header_bytes = 0
-      AND NEW.version IS NULL AND NEW.next_version IS NOT TRUE) IS NOT TRUE THEN
-    PERFORM litepost_check(NEW, payload_bytes, header_bytes);
-  END IF;
+  PERFORM litepost_check(event, payload_bytes, header_bytes);
   -- Before the version and the limits, neither of which refuses a duplicate.
-  IF NEW.dedup_key <> '' THEN
-    IF NOT litepost_take_dedup_key(NEW.topic, NEW.dedup_key, litepost_millis(NEW.created_at)) THEN
+  IF event.dedup_key <> '' THEN
+    IF NOT litepost_take_dedup_key(event.topic, event.dedup_key, litepost_millis(event.created_at)) THEN
+      event.topic := NULL;
+      RETURN event;
+    END IF;
+  END IF;
+  IF event.version IS NOT NULL OR event.next_version THEN
+    event.version := litepost_take_version(event);
+  END IF;
+  event.bytes := payload_bytes + header_bytes;
+  RETURN event;
+END $$;
+
+-- The guard of INSERT. The sequencer must be able to move every row that passes it. One test covers the common event,
+-- because each expression is set up again in every transaction.
+CREATE OR REPLACE FUNCTION litepost_guard() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$
+BEGIN
+  NEW.bytes := octet_length(NEW.payload);
+  IF (NEW.bytes <= 1024 AND NEW.is_binary IS NOT TRUE AND NOT NEW.payload ^@ E'\\x' AND NEW.id <> ''
+      AND octet_length(NEW.topic) BETWEEN 1 AND 400 AND (octet_length(NEW.key) > 2000) IS NOT TRUE
+      AND num_nulls(NEW.type, NEW.created_at) = 0 AND num_nonnulls(NEW.headers, NEW.version, NEW.dedup_key) = 0
+      AND NEW.next_version IS NOT TRUE AND getdatabaseencoding() = 'UTF8' AND current_setting('bytea_output') = 'hex')
+      IS NOT TRUE THEN
+    NEW := litepost_accept(NEW);
+    IF NEW.topic IS NULL THEN
       RETURN NULL;
     END IF;
   END IF;
-  IF NEW.version IS NOT NULL OR NEW.next_version THEN
-    NEW.version := litepost_take_version(NEW);
-  END IF;
-  NEW.bytes := payload_bytes + header_bytes;
-  IF EXISTS (SELECT FROM litepost_meta WHERE name IN ('max_pending', 'max_pending_bytes')) THEN
+  PERFORM FROM litepost_meta WHERE name IN ('max_pending', 'max_pending_bytes');
+  IF FOUND THEN
     PERFORM litepost_admit(NEW.bytes);
   END IF;
-  -- Drawn after the version's lock, so that versions arrive in order, and whatever value the producer gave.
+  -- Drawn after the version's lock, so that versions arrive in order. It replaces any value that the producer gave.
   NEW.arrival := nextval('litepost_arrival');
   NEW.xact := pg_current_xact_id();
   RETURN NEW;

@@ -13,13 +13,18 @@ CREATE OR REPLACE FUNCTION litepost_identity(OUT mark text, OUT history text, OU
 BEGIN
   mark := litepost_mark();
   history := concat(mark, '/', (SELECT value FROM litepost_meta WHERE name = 'incarnation'));
-  is_copy := EXISTS (SELECT FROM litepost_meta WHERE name = 'file_mark' AND value <> mark);
+  -- The first relay stores file_mark. Until then the outbox may be a template, and only another timeline makes a copy:
+  -- a standby can lag so far that it lacks file_mark.
+  is_copy := coalesce((SELECT value <> mark FROM litepost_meta WHERE name = 'file_mark'),
+    (SELECT value <> mark AND regexp_replace(value, '/[^/]*', '') = regexp_replace(mark, '/[^/]*', '')
+      FROM litepost_meta WHERE name = 'first_mark'), false);
 END $$;
 
 -- Declares the outbox a copy, because it lacks events that a relay saw in the same history. That happens when the data
 -- directory is replaced by an older snapshot, which changes no mark.
 CREATE OR REPLACE FUNCTION litepost_disown(seen_history text) RETURNS void LANGUAGE sql AS $$
-  UPDATE litepost_meta SET value = 'rolled back' WHERE name = 'file_mark' AND seen_history = (litepost_identity()).history
+  INSERT INTO litepost_meta (name, value) SELECT 'file_mark', 'rolled back' FROM litepost_identity() WHERE history = seen_history
+    ON CONFLICT (name) DO UPDATE SET value = excluded.value
 $$;
 
 -- What a reader polls: the head, the identity, the requests for lanes, and the id of the event at `at_seq`.
@@ -63,8 +68,8 @@ BEGIN
   END;
 END $$;
 
--- Advances the head over events of these running totals of bytes, which the caller appends in the same transaction.
--- Returns the position before the first of them.
+-- Advances the head for events that the caller appends in the same transaction, and returns the previous head.
+-- `sizes` holds the running total of their bytes.
 CREATE OR REPLACE FUNCTION litepost_advance(sizes bigint[]) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
   head litepost_head;
@@ -117,22 +122,26 @@ DECLARE
   seen pg_snapshot;
   tids tid[];
   sizes bigint[];
+  last_arrival bigint;
   after_seq bigint;
+  appended bigint;
 BEGIN
   SELECT * INTO STRICT head FROM litepost_head FOR UPDATE;
-  -- The hint skips the dead rows that an old transaction keeps in the indexes.
-  WITH hinted AS MATERIALIZED (
-    SELECT ctid, arrival, bytes FROM litepost_outbox WHERE xact >= head.hint_from
-    UNION ALL SELECT ctid, arrival, bytes FROM litepost_outbox WHERE xact = ANY (head.hint_open)
-  ), oldest AS (
-    (SELECT * FROM hinted WHERE head.hint_mark = mark ORDER BY arrival LIMIT max_events)
-    UNION ALL (SELECT ctid, arrival, bytes FROM litepost_outbox WHERE head.hint_mark IS DISTINCT FROM mark
-      ORDER BY arrival LIMIT max_events)
+  IF head.hint_mark IS DISTINCT FROM mark THEN
+    SELECT 0, NULL, NULL INTO head.hint_after, head.hint_from, head.hint_open;
+  END IF;
+  -- The hint skips the dead rows that an old transaction keeps in the indexes. `+ 0` rules out the primary key.
+  WITH oldest AS (
+    SELECT ctid, arrival, bytes FROM litepost_outbox WHERE xact >= head.hint_from AND arrival + 0 <= head.hint_after
+    UNION ALL SELECT ctid, arrival, bytes FROM litepost_outbox WHERE arrival + 0 <= head.hint_after
+      AND xact = ANY (ARRAY(SELECT x FROM unnest(head.hint_open) x WHERE pg_visible_in_snapshot(x, pg_current_snapshot())))
+    UNION ALL (SELECT ctid, arrival, bytes FROM litepost_outbox WHERE arrival > head.hint_after ORDER BY arrival LIMIT max_events)
+    ORDER BY arrival LIMIT max_events
   ), running AS (
-    SELECT ctid, bytes, sum(bytes::integer) OVER (ORDER BY arrival ROWS UNBOUNDED PRECEDING) AS total FROM oldest
+    SELECT *, sum(bytes::integer) OVER (ORDER BY arrival ROWS UNBOUNDED PRECEDING) AS total FROM oldest
   )
-  SELECT pg_current_snapshot(), array_agg(ctid), array_agg(total), count(*) INTO seen, tids, sizes, moved
-    FROM running WHERE total - bytes < max_bytes;
+  SELECT pg_current_snapshot(), array_agg(ctid), array_agg(total), count(*), max(arrival)
+    INTO seen, tids, sizes, moved, last_arrival FROM running WHERE total - bytes < max_bytes;
   more := moved >= max_events OR coalesce(sizes[moved] >= max_bytes, false);
   IF moved > 0 THEN
     after_seq := litepost_advance(sizes);
@@ -144,23 +153,26 @@ BEGIN
         dedup_key, source, litepost_millis(created_at), CASE WHEN deliver_after > 0 THEN litepost_millis(deliver_after) END,
         CASE WHEN expires_at > 0 THEN litepost_millis(expires_at) END, only_for
       FROM taken;
-    GET DIAGNOSTICS after_seq = ROW_COUNT;
-    IF after_seq <> moved THEN
+    GET DIAGNOSTICS appended = ROW_COUNT;
+    IF appended <> moved THEN
       RAISE 'litepost: rows were removed from litepost_outbox while they were moved' USING ERRCODE = '40001';
     END IF;
     PERFORM set_config('litepost.moving', '', true);
   END IF;
   -- A snapshot does not list its own transaction, which may still enqueue.
-  UPDATE litepost_head SET hint_mark = CASE WHEN NOT more THEN mark END, hint_from = pg_snapshot_xmax(seen),
+  UPDATE litepost_head SET backlog = more, hint_mark = mark, hint_from = pg_snapshot_xmax(seen),
+    hint_after = CASE WHEN more THEN last_arrival ELSE greatest(last_arrival, head.hint_after) END,
     hint_open = ARRAY(SELECT x FROM (SELECT pg_snapshot_xip(seen) UNION SELECT pg_current_xact_id()) running (x)
       WHERE x < pg_snapshot_xmax(seen));
 END $$;
 
+-- Whether a transaction has committed events since a batch that was not full. It reads no rows of open transactions.
 CREATE OR REPLACE FUNCTION litepost_has_arrivals(hint_from xid8, hint_open xid8[]) RETURNS boolean
 LANGUAGE plpgsql SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
 BEGIN
-  RETURN EXISTS (SELECT FROM litepost_outbox WHERE xact >= hint_from)
-    OR EXISTS (SELECT FROM litepost_outbox WHERE xact = ANY (hint_open));
+  RETURN EXISTS (SELECT FROM litepost_outbox WHERE xact >= hint_from AND xact < pg_snapshot_xmax(pg_current_snapshot()))
+    OR EXISTS (SELECT FROM litepost_outbox
+      WHERE xact = ANY (ARRAY(SELECT x FROM unnest(hint_open) x WHERE pg_visible_in_snapshot(x, pg_current_snapshot()))));
 END $$;
 
 -- One poll of a relay's sequencer. It writes nothing while the intake is empty or another relay's lease runs. So the
@@ -182,7 +194,7 @@ BEGIN
   token := CASE WHEN head.token = held THEN held END;
   more := false;
   IF is_copy OR token IS NULL AND abs(litepost_now() - head.renewed_at) < lease_ms
-      OR head.hint_mark = mark AND NOT litepost_has_arrivals(head.hint_from, head.hint_open) THEN
+      OR head.hint_mark = mark AND NOT head.backlog AND NOT litepost_has_arrivals(head.hint_from, head.hint_open) THEN
     RETURN;
   END IF;
   -- The fence: this finds no row if another relay took the lease meanwhile.
@@ -273,4 +285,19 @@ BEGIN
       EXECUTE format('ALTER TABLE %I ENABLE TRIGGER %I', item.target, item.name);
     END IF;
   END LOOP;
+END $$;
+
+-- The first rows. A schema that was restored without its data gets them too.
+DO $$
+BEGIN
+  IF NOT EXISTS (TABLE litepost_schema) AND NOT EXISTS (TABLE litepost_head) AND NOT EXISTS (TABLE litepost_meta) THEN
+    INSERT INTO litepost_head DEFAULT VALUES;
+    INSERT INTO litepost_meta (name, value) VALUES
+      ('origin', replace(gen_random_uuid()::text, '-', '')),
+      ('epoch', '1'),
+      ('incarnation', left(encode(sha256(uuid_send(gen_random_uuid())), 'hex'), 16)),
+      ('first_mark', litepost_mark()),
+      ('dedup_window_ms', '86400000');
+    INSERT INTO litepost_schema (version, applied_at, applied_by) VALUES (1, litepost_now(), current_user);
+  END IF;
 END $$;

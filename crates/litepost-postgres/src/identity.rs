@@ -25,7 +25,8 @@ impl PostgresStore {
 }
 
 pub(crate) fn claim(db: &Db, name: &str) -> Result<(), StoreError> {
-    let sql = "INSERT INTO litepost_meta (name, value) VALUES ('file_mark', litepost_mark()) ON CONFLICT DO NOTHING";
+    let sql = "INSERT INTO litepost_meta (name, value) SELECT 'file_mark', mark FROM litepost_identity() WHERE NOT is_copy \
+               ON CONFLICT DO NOTHING";
     db.call(RECORDING, &format!("SET LOCAL synchronous_commit = on; {sql}"))?;
     if is_copy(db)? { Err(refusal(db, name)) } else { Ok(()) }
 }

@@ -12,11 +12,12 @@ pub const VERSION: u32 = 1;
 
 const TABLES: &str = include_str!("../sql/0001_outbox.sql");
 
-/// The functions and triggers. Running these again restores any that are missing.
+/// The functions, the triggers and the first rows. Running these again restores any that are missing.
 const ROUTINES: [&str; 2] = [include_str!("../sql/0001_rules.sql"), include_str!("../sql/0001_sequencer.sql")];
 
 const CHECKING: &str = "checking the schema";
 const MIGRATING: &str = "migrating";
+const VERSION_ROW: &str = "the row of litepost_schema";
 
 /// The names of litepost's relations, functions and enabled triggers in the first schema of `search_path`.
 const PRESENT: &str = "WITH here AS (SELECT oid FROM pg_namespace WHERE nspname = current_schema()), \
@@ -76,7 +77,9 @@ impl PostgresStore {
         let found = state(&tx)?;
         match found {
             SchemaState::Absent => tx.batch(MIGRATING, &ddl())?,
-            SchemaState::Damaged { ref missing } if is_routine(missing) => tx.batch(MIGRATING, &ROUTINES.concat())?,
+            SchemaState::Damaged { ref missing } if is_repairable(missing) => {
+                tx.batch(MIGRATING, &ROUTINES.concat())?
+            }
             _ => {}
         }
         require_current(&tx)?;
@@ -112,7 +115,7 @@ pub(crate) fn state(db: &Db) -> Result<SchemaState, StoreError> {
             Some(name) => Some(name.to_owned()),
             None => db.value(CHECKING, MISSING_ROW, &[])?,
         },
-        _ => Some("the row of litepost_schema".to_owned()),
+        _ => Some(VERSION_ROW.to_owned()),
     };
     Ok(missing.map_or(SchemaState::Current(VERSION), |missing| SchemaState::Damaged { missing }))
 }
@@ -133,8 +136,8 @@ pub(crate) fn missing_object(db: &Db) -> Result<Option<String>, StoreError> {
     Ok(if let SchemaState::Damaged { missing } = state(db)? { Some(missing) } else { None })
 }
 
-fn is_routine(name: &str) -> bool {
-    ROUTINES.into_iter().flat_map(objects).any(|routine| routine == name)
+fn is_repairable(name: &str) -> bool {
+    name == VERSION_ROW || ROUTINES.into_iter().flat_map(objects).any(|routine| routine == name)
 }
 
 /// The names of the objects that `sql` creates. Triggers are rows of a list, because PostgreSQL 13 cannot replace one.

@@ -58,6 +58,11 @@ fn a_promoted_standby_that_lagged_is_not_read() {
     assert!(matches!(read(&mut *log), Err(StoreError::Restored { seq: Seq(2) })));
     assert!(matches!(read(&mut *log), Err(StoreError::CopiedFile { .. })));
     assert!(matches!(outbox.store.claim(), Err(StoreError::CopiedFile { .. })), "a relay that starts afterwards");
+    outbox.sql("DELETE FROM litepost_meta WHERE name = 'file_mark'");
+    assert!(matches!(outbox.store.claim(), Err(StoreError::CopiedFile { .. })), "a standby older than the first relay");
+
+    outbox.sql("INSERT INTO litepost_meta VALUES ('file_mark', litepost_mark())");
+    assert_eq!(read(&mut *log).unwrap(), 1, "once it is adopted");
 }
 
 #[test]
@@ -113,4 +118,11 @@ fn a_restored_dump_is_a_copy_and_loses_no_event() {
     );
     assert_eq!(store.sequence_all().unwrap(), Seq(3));
     assert_eq!(db.log(), "sequenced pending new");
+
+    // Frameworks build their test databases from a dump without data.
+    db.run("DROP SCHEMA public CASCADE");
+    db.run("CREATE SCHEMA public");
+    shell(&script.replacen(r#"pg_dump""#, r#"pg_dump" -s"#, 1), &[&programs, &outbox.server.url(), &other.url()]);
+    store.migrate().unwrap();
+    store.claim().unwrap();
 }

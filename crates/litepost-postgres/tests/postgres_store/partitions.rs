@@ -14,7 +14,8 @@ fn pruned_partitions_are_dropped_without_waiting_for_anyone() {
     let [db, reader, producer] = [(); 3].map(|()| Session::open(&outbox.server.url()));
     db.run("INSERT INTO litepost_meta VALUES ('partition_events', '10'), ('max_pending_bytes', '1000000')");
     // The lock that pg_dump takes.
-    reader.run("BEGIN; LOCK litepost_log_data, litepost_head, litepost_outbox IN ACCESS SHARE MODE");
+    reader
+        .run("BEGIN; LOCK litepost_log_data, litepost_head, litepost_outbox IN ACCESS SHARE MODE; TABLE litepost_log");
     producer.run("BEGIN");
     producer.enqueue("open");
     for _ in 0..7 {

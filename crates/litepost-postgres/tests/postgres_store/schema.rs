@@ -4,6 +4,7 @@ use litepost_core::Seq;
 use litepost_postgres::{Limit, PostgresStore, SchemaState};
 use litepost_store::{Store as _, StoreError};
 use litepost_testkit::servers::Postgres;
+use sha2::{Digest as _, Sha256};
 
 use crate::session::{Session, events, eventually};
 use crate::support::{Outbox, connect};
@@ -74,4 +75,11 @@ fn least_privileges_suffice_in_another_schema() {
     outbox.sql(r#"UPDATE "My Events".litepost_head SET pruned = 2"#);
     eventually(|| store.reclaim().is_ok() && store.health().unwrap().partitions == 0);
     assert_eq!(outbox.sequence(), 0, "the outbox in the schema public is another one");
+}
+
+/// A released migration must not change: databases that have had it would differ from new ones.
+#[test]
+fn the_migration_is_unchanged() {
+    let digest = Sha256::digest(litepost_postgres::schema::ddl());
+    assert_eq!(digest[..8].iter().fold(0_u64, |all, byte| all << 8 | u64::from(*byte)), 0xe144_8630_440c_631b);
 }

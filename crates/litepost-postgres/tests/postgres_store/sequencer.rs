@@ -43,6 +43,15 @@ fn commits_out_of_order_are_sequenced_while_a_transaction_stays_open() {
 
     db.run(&format!("{INSERT} SELECT 't', repeat('x', bytes) FROM unnest(ARRAY[5000, 600, 600, 1]) bytes"));
     assert_eq!([(); 3].map(|()| poll(&db, "1", 0)), ["9|1|t", "11|1|t", "12|1|f"], "batches end at the byte limit");
+
+    // More late rows than one batch holds, committed during a backlog.
+    let series = |first, last| format!("{INSERT} SELECT 't', n FROM generate_series({first}, {last}) n");
+    slow.run(&format!("BEGIN; {}", series(11, 14)));
+    db.run(&series(21, 24));
+    assert_eq!(poll(&db, "1", 0), "15|1|t");
+    slow.run("COMMIT");
+    assert_eq!([poll(&db, "1", 0), poll(&db, "1", 0)], ["18|1|t", "20|1|f"]);
+    assert!(db.log().ends_with(" x 21 22 23 11 12 13 14 24"));
 }
 
 #[test]
