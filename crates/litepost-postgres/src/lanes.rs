@@ -41,6 +41,7 @@ struct Lanes {
     db: Db,
     /// Names the outbox in errors.
     name: String,
+    charset: Charset,
     /// The lane assignments that this process has registered.
     registered: HashMap<String, Split>,
     shown: Shown,
@@ -53,9 +54,12 @@ struct Lanes {
 pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn LaneWrite>, StoreError> {
     let db = store.db()?;
     crate::schema::require_current(&db)?;
+    let is_utf8 = db.value("connecting", "SELECT getdatabaseencoding() = 'UTF8'", &[])? == Some(true);
+    let charset = if is_utf8 { Charset::Unicode } else { Charset::Ascii };
     Ok(Box::new(Lanes {
         db,
         name: store.id(),
+        charset,
         registered: HashMap::new(),
         shown: Shown::default(),
         inspected_upto: 0,
@@ -78,6 +82,24 @@ pub(crate) fn clean(text: &str) -> Cow<'_, str> {
     if text.contains('\0') { text.replace('\0', "\u{fffd}").into() } else { text.into() }
 }
 
+/// The characters that the database is certain to accept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Charset {
+    Unicode,
+    Ascii,
+}
+
+impl Charset {
+    /// A destination's message, changed so that storing it cannot fail.
+    fn fit(self, text: &str) -> String {
+        let text = clean(text);
+        if self == Self::Unicode {
+            return text.into_owned();
+        }
+        text.chars().map(|c| if c.is_ascii() { c.to_string() } else { c.escape_unicode().to_string() }).collect()
+    }
+}
+
 /// A `bigint` column of `table` that holds a lane or a small count.
 fn small(row: &Row, at: usize, table: &'static str, column: &'static str) -> Result<u32, StoreError> {
     u32::try_from(row.column::<i64>(at)?).map_err(|_| StoreError::BadState { table, column })
@@ -95,7 +117,7 @@ impl LaneWrite for Lanes {
     }
 
     fn note_stalled(&mut self, destination: &str, why: &str) -> Result<(), StoreError> {
-        register::note_stalled(&self.db, destination, why)
+        register::note_stalled(&self.db, destination, &self.charset.fit(why))
     }
 
     fn acquire(
@@ -157,7 +179,7 @@ impl LaneWrite for Lanes {
     }
 
     fn settle(&mut self, items: &[(&Lease, &Settlement)], now_wall: Millis) -> Result<Vec<Settled>, StoreError> {
-        settle::settle(&self.db, &mut self.shown, items, now_wall)
+        settle::settle(&self.db, &mut self.shown, self.charset, items, now_wall)
     }
 
     fn set_health(
@@ -167,7 +189,7 @@ impl LaneWrite for Lanes {
         error: Option<&str>,
         now_wall: Millis,
     ) -> Result<bool, StoreError> {
-        lease::set_health(&self.db, lease, state, error, now_wall)
+        lease::set_health(&self.db, lease, state, error.map(|error| self.charset.fit(error)).as_deref(), now_wall)
     }
 
     fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError> {

@@ -9,8 +9,11 @@ use tokio_postgres::Row;
 
 use crate::db::{Db, Params, Tx};
 
-const LOCK: &str = "SET LOCAL lock_timeout = '20s'; SET LOCAL jit = off; \
+const LOCK: &str = "SET LOCAL lock_timeout = '20s'; \
     SELECT pg_advisory_xact_lock(1819308917, 'litepost_cursor'::regclass::oid::int)";
+
+/// The state tables are cached, and probed once per event. By default the planner would scan a small one each time.
+pub(crate) const PLANNER: &str = "SET LOCAL jit = off; SET LOCAL seq_page_cost = 1; SET LOCAL random_page_cost = 0.1";
 
 /// When a commit returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +31,7 @@ fn setup(durability: Durability) -> String {
         }
         Durability::Lazy => "SET LOCAL synchronous_commit = off",
     };
-    format!("{commit}; {LOCK}")
+    format!("{commit}; {PLANNER}; {LOCK}")
 }
 
 /// Takes the lock in the open transaction, and makes its commit durable.

@@ -59,7 +59,7 @@ fn delete_unneeded(lanes: &mut Lanes, checked: Checked) -> Result<u32, StoreErro
         "SELECT count(*), max(seq), bool_or(NOT {IS_NEEDED}) FROM (SELECT seq, topic, key FROM litepost_aside \
          WHERE seq > $1 AND seq <= $2 ORDER BY seq LIMIT {INSPECT_MAX}) e HAVING count(*) > 0"
     );
-    let page = db.first(DOING, &sql, &[&after, &checked.upto.0])?;
+    let page = db.atomically(DOING, lock::PLANNER, &sql, &[&after, &checked.upto.0])?.pop();
     let (events, last, has_unneeded): (i64, i64, bool) = match page {
         Some(row) => (row.column(0)?, row.column(1)?, row.column(2)?),
         None => (0, 0, false),

@@ -106,7 +106,7 @@ impl Envelope for Stored {
 fn hashed_bytes() -> String {
     let number = |column: &str| format!("coalesce('\\x01'::bytea || int8send({column}), '\\x00')");
     let text = |column: &str| {
-        format!("coalesce('\\x03'::bytea || int8send(octet_length({column})) || textsend({column}), '\\x00')")
+        format!("coalesce('\\x03'::bytea || int8send(octet_length(textsend({column}))) || textsend({column}), '\\x00')")
     };
     let before = [number("seq"), text("id"), text("topic"), text("key"), text("type")].join(" || ");
     let after = [

@@ -12,7 +12,7 @@ use serde_json::{Value as Json, json};
 use tokio_postgres::Row;
 
 use super::load::split_of;
-use super::{Lanes, clean, small};
+use super::{Lanes, small};
 use crate::db::{Columns as _, Db};
 use crate::identity;
 use crate::lock::{self, Durability};
@@ -195,7 +195,6 @@ pub(super) fn set_health(
     let sql = "UPDATE litepost_cursor SET state_since = CASE WHEN state = $5 THEN coalesce(state_since, $7) ELSE $7 END, \
         state = $5, state_error = $6 WHERE destination = $1 AND lane = $2 AND token = $3 AND owner = $4 RETURNING 1";
     let (destination, lane, owner) = (&*lease.destination, i64::from(lease.lane), &*lease.owner);
-    let error = error.map(|error| clean(error).into_owned());
     let rows = lock::run(
         db,
         doing,

@@ -7,7 +7,6 @@ use litepost_store::lease::must_be;
 use litepost_store::routing::RouteState as _;
 use litepost_store::{StoreError, clock};
 
-use super::clean;
 use super::load::split_of;
 use crate::db::{Columns as _, Db};
 use crate::lock::{self, Durability};
@@ -83,6 +82,6 @@ pub(super) fn note_ledger(db: &Db, destination: &str, ledger: bool) -> Result<()
 pub(super) fn note_stalled(db: &Db, destination: &str, why: &str) -> Result<(), StoreError> {
     let sql = "UPDATE litepost_cursor SET state_since = CASE WHEN state = 'stalled' THEN state_since ELSE $3 END, \
         state = 'stalled', state_error = $2 WHERE destination = $1 AND owner IS NULL";
-    let (doing, why) = ("writing the state of a destination", clean(why));
-    lock::run(db, doing, Durability::Lazy, sql, &[&destination, &&*why, &clock::wall().0]).map(drop)
+    let doing = "writing the state of a destination";
+    lock::run(db, doing, Durability::Lazy, sql, &[&destination, &why, &clock::wall().0]).map(drop)
 }

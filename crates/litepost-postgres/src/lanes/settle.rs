@@ -14,8 +14,8 @@ use litepost_store::lanes::{Lease, Settled};
 use litepost_store::lease::Shown;
 use serde_json::{Value as Json, json};
 
-use super::clean;
 use super::lease::{IS_ORIGINAL, LEASE_COLUMNS, identify, index_of};
+use super::{Charset, clean};
 use crate::db::{Columns as _, Db};
 use crate::lock::{self, Durability};
 
@@ -67,7 +67,7 @@ struct Request {
 }
 
 impl Request {
-    fn add(&mut self, n: usize, lease: &Lease, settlement: &Settlement, shown: &Shown) {
+    fn add(&mut self, n: usize, lease: &Lease, settlement: &Settlement, shown: &Shown, charset: Charset) {
         let (destination, lane, added) = (&*lease.destination, lease.lane, &settlement.added);
         let (witness_seq, witness_id) = settlement.witness.as_ref().map(|event| (event.seq.0, &*event.id)).unzip();
         let letters: Vec<i64> = settlement.dead.iter().map(|letter| letter.seq.0).collect();
@@ -98,12 +98,13 @@ impl Request {
                 "destination": destination, "lane": lane, "line_kind": line.kind.as_str(), "line": clean(&line.name),
             }));
         }
-        self.blocked.extend(lines.into_iter().map(|(line, row)| line_row(destination, lane, line, row)));
+        self.blocked.extend(lines.into_iter().map(|(line, row)| line_row(destination, lane, line, row, charset)));
+        let fit = |text| charset.fit(text);
         for letter in &settlement.dead {
             self.dead.push(json!({
                 "dead_id": self.dead.len(), "destination": destination, "lane": lane, "seq": letter.seq.0,
                 "reason": letter.reason.as_str(), "attempts": letter.attempts,
-                "error_code": letter.error_code.as_deref().map(clean), "error": letter.error.as_deref().map(clean),
+                "error_code": letter.error_code.as_deref().map(fit), "error": letter.error.as_deref().map(fit),
             }));
         }
     }
@@ -145,6 +146,7 @@ impl Request {
 pub(super) fn settle(
     db: &Db,
     shown: &mut Shown,
+    charset: Charset,
     items: &[(&Lease, &Settlement)],
     now: Millis,
 ) -> Result<Vec<Settled>, StoreError> {
@@ -153,7 +155,7 @@ pub(super) fn settle(
     }
     let mut request = Request::default();
     for n in newest_per_lane(items)? {
-        request.add(n, items[n].0, items[n].1, shown);
+        request.add(n, items[n].0, items[n].1, shown, charset);
     }
     let durability = if items.iter().any(|item| item.1.durable) { Durability::Synced } else { Durability::Lazy };
     failpoint::pass(Point::SettleBeforeCommit, DOING)?;
@@ -214,16 +216,18 @@ pub(super) fn block_all(
     lines: &[(Line, BlockedLine)],
 ) -> Result<(), StoreError> {
     lines.chunks(1_000).try_for_each(|lines| {
-        let rows: Json = lines.iter().map(|(line, row)| line_row(destination, lane, line, row)).collect();
+        let rows: Json =
+            lines.iter().map(|(line, row)| line_row(destination, lane, line, row, Charset::Unicode)).collect();
         db.execute("saving blocked keys", &upsert_lines("$1", ""), &[&rows.to_string()]).map(drop)
     })
 }
 
-fn line_row(destination: &str, lane: u32, line: &Line, row: &BlockedLine) -> Json {
+fn line_row(destination: &str, lane: u32, line: &Line, row: &BlockedLine, charset: Charset) -> Json {
+    let fit = |text| charset.fit(text);
     json!({
         "destination": destination, "lane": lane, "line_kind": line.kind.as_str(), "line": clean(&line.name),
         "first_seq": row.first.0, "waiting": row.waiting, "state": row.state.as_str(), "attempts": row.attempts,
-        "error_code": row.error_code.as_deref().map(clean), "error": row.error.as_deref().map(clean),
+        "error_code": row.error_code.as_deref().map(fit), "error": row.error.as_deref().map(fit),
         "blocked_at": row.blocked_at.0, "next_attempt": row.next_attempt.0,
     })
 }
