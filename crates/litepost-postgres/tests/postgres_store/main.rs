@@ -5,6 +5,7 @@
 mod conformance;
 mod failover;
 mod guards;
+mod lanes;
 mod partitions;
 mod producer;
 mod schema;

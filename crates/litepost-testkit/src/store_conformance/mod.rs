@@ -11,7 +11,9 @@ mod handover;
 mod leases;
 mod log;
 mod reads;
+mod receipts;
 mod reports;
+mod routing;
 mod settlement;
 
 use litepost_store::Store;
@@ -138,10 +140,17 @@ macro_rules! store_conformance {
             reads::dead_letters_are_filtered_and_grouped,
             reads::unrouted_events_are_counted_and_paged,
             reads::verify_reports_lost_events,
+            receipts::receipts_grow_for_an_hour_limit_pruning_and_expire_except_the_last,
             reports::a_pause_lasts_until_the_same_scope_is_resumed,
             reports::progress_separates_retries_from_held_and_scheduled_events,
             reports::a_journey_follows_from_the_stored_state,
             reports::an_external_action_is_recorded,
+            routing::a_wider_filter_queues_unrouted_events_before_the_settled_ones,
+            routing::unrouted_events_are_deleted_when_their_retention_ends,
+            routing::what_a_ledger_applied_under_the_old_filter_is_remembered,
+            routing::pruning_sets_aside_exactly_the_events_of_blocked_lines,
+            routing::pruning_stops_at_a_blocked_line_while_a_gap_follows,
+            routing::a_destination_starts_where_it_is_told,
             settlement::a_settlement_is_refused_if_its_witness_is_not_in_the_log,
             settlement::a_lost_lease_writes_nothing_and_harms_no_other,
             settlement::what_was_settled_is_loaded_again,

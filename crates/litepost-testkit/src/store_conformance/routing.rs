@@ -1,0 +1,130 @@
+//! Where a destination starts, changed filters, and the events that outlive pruning.
+
+use litepost_core::pipeline::{BlockedState, Counters, Settlement};
+use litepost_core::{Applied, HeaderFilter, Line, LineKind, Millis, Ordering, Seq, Split, TopicFilter};
+use litepost_store::lanes::{Retention, Routing, Start};
+use litepost_store::routing;
+
+use super::fixture::{D, Outbox, key, settlement, waits};
+use super::{Create, Input};
+
+const WEEK: i64 = 7 * 86_400_000;
+
+fn takes(topics: &[&str]) -> Routing {
+    let topics = TopicFilter::parse(topics).unwrap();
+    Routing { destination: D.into(), topics, headers: HeaderFilter::default(), statements_only: false }
+}
+
+/// Acquires the lane with this filter, and returns the number of queued events.
+fn route(outbox: &mut Outbox, topics: &[&str]) -> usize {
+    let lease = outbox.acquire(0, 1_000);
+    let queued =
+        outbox.lanes.set_routing(&lease, &takes(topics), &[takes(topics)], Start::Earliest, Millis(1)).unwrap();
+    assert!(outbox.lanes.release(&lease).unwrap());
+    queued
+}
+
+/// Returns the positions that are still stored.
+fn prune(outbox: &mut Outbox) -> Vec<i64> {
+    while outbox.lanes.prune_some(Retention::default(), Millis(1)).unwrap().rows > 0 {}
+    let mut stored = Vec::new();
+    outbox.read(|state| state.each_envelope(Seq::ZERO, Seq(i64::MAX), &mut |event| stored.push(event.seq.0)));
+    stored
+}
+
+/// The destination has passed five events, and not taken 2 and 4.
+fn with_unrouted(create: Create) -> Outbox {
+    let mut outbox = Outbox::new(create, 0, 1);
+    let events = [("orders", "k"), ("other", "k"), ("orders", "z"), ("other", "j"), ("orders", "k")];
+    outbox.harness.enqueue(&events.map(|(topic, key)| Input::new(topic, key, "{}")));
+    assert_eq!(route(&mut outbox, &["orders"]), 0);
+    let added = Counters { delivered: 3, unrouted: 2, ..Counters::default() };
+    outbox.settle(
+        0,
+        &Settlement { acked: Seq(5), added, delivered: vec![("orders".into(), 3)], ..Settlement::default() },
+    );
+    assert_eq!(prune(&mut outbox), [2, 4, 5]);
+    outbox
+}
+
+pub(super) fn a_wider_filter_queues_unrouted_events_before_the_settled_ones(create: Create) {
+    let mut outbox = with_unrouted(create);
+    assert_eq!(route(&mut outbox, &["orders", "other"]), 2);
+    assert_eq!(route(&mut outbox, &["orders", "other"]), 0);
+    let lines = outbox.keys(|blocked| (blocked.line, blocked.row.first.0, blocked.row.waiting, blocked.row.state));
+    assert_eq!(lines, [(key("k"), 2, 1, BlockedState::Releasing), (key("j"), 4, 1, BlockedState::Releasing)]);
+    let (state, row) = outbox.lanes.load(D, 0).unwrap();
+    assert_eq!((state.decisions.buried.into_iter().collect::<Vec<_>>(), row.counters.unrouted), (vec![Seq(5)], 0));
+    assert_eq!(outbox.read(|state| state.count_unrouted(None)), 0);
+    let tended = outbox.lanes.tend_aside(20, Millis(2 * WEEK)).unwrap();
+    assert_eq!((tended.dropped, tended.deleted), (0, 0), "queued events outlive their retention");
+    outbox.healthy();
+}
+
+pub(super) fn unrouted_events_are_deleted_when_their_retention_ends(create: Create) {
+    let mut outbox = with_unrouted(create);
+    for (now, gone) in [(WEEK, 0), (WEEK + 1, 2)] {
+        let tended = outbox.lanes.tend_aside(20, Millis(now)).unwrap();
+        assert_eq!((tended.dropped, tended.deleted as usize), (gone, gone), "at {now}");
+    }
+    assert_eq!(prune(&mut outbox), [5]);
+    assert_eq!(outbox.audit(), ["litepost drop unrouted - retain_unrouted has passed"]);
+    assert_eq!(route(&mut outbox, &["*"]), 0);
+    outbox.healthy();
+}
+
+pub(super) fn what_a_ledger_applied_under_the_old_filter_is_remembered(create: Create) {
+    let mut outbox = Outbox::new(create, 0, 1);
+    outbox.harness.enqueue(&["other", "orders", "orders"].map(|topic| Input::new(topic, "k", "{}")));
+    outbox.lanes.note_ledger(D, true).unwrap();
+    route(&mut outbox, &["orders"]);
+    let (lease, new) = (outbox.acquire(0, 1_000), takes(&["other"]));
+    assert!(!outbox.lanes.changes_filter(&lease, &takes(&["orders"]), &[]).unwrap());
+    assert!(outbox.lanes.changes_filter(&lease, &new, &[]).unwrap());
+    outbox.lanes.record_applied(&lease, &new, &Applied { in_order: Seq(2), ..Applied::default() }).unwrap();
+    assert_eq!(outbox.cursors(|lane| (lane.acked, lane.counters.unrouted)), [(Seq(1), 1)]);
+    outbox.lanes.set_routing(&lease, &new, &[], Start::Earliest, Millis(1)).unwrap();
+    let found = routing::predecessors(&*outbox.store().route_state().unwrap(), "shop.next", &[new]).unwrap();
+    let settled_in = |seq| found[0].settled_in(&outbox.read(|state| state.envelope(Seq(seq))).unwrap());
+    assert_eq!([1, 2, 3].map(settled_in), [None, Some(0), None]);
+}
+
+pub(super) fn pruning_sets_aside_exactly_the_events_of_blocked_lines(create: Create) {
+    let topic = Line { kind: LineKind::Topic, name: "orders".into() };
+    for (ordering, needed) in [(Ordering::Key, vec![2, 4, 5, 7]), (Ordering::Strict, vec![2, 3, 4, 5, 6, 7])] {
+        let mut outbox = Outbox::new(create, 0, Split { ordering, ..1.into() });
+        outbox.harness.enqueue(&["a", "", "b", "a", "c", "c", "d"].map(|key| Input::new("orders", key, "{}")));
+        let lines = [(topic.clone(), 2), (key("a"), 4), (Line::event(Seq(5)), 5)];
+        let blocked = lines.clone().map(|(line, first)| (line, waits(first, 1, BlockedState::Backoff)));
+        outbox.settle(0, &settlement(7, &[], blocked.into()));
+        outbox.write(|tx| [1, 4].into_iter().try_for_each(|seq| tx.mark_skipped(D, Seq(seq)).map(drop)));
+        let marks = |outbox: &Outbox| [1, 4].map(|seq| outbox.read(|state| state.is_skipped(D, Seq(seq))));
+        assert_eq!((prune(&mut outbox), marks(&outbox)), (needed.clone(), [false, true]));
+        assert_eq!(outbox.lanes.tend_aside(20, Millis(1)).unwrap().deleted, 0);
+        outbox.settle(
+            0,
+            &Settlement { acked: Seq(7), released: lines.map(|(line, _)| line).into(), ..Settlement::default() },
+        );
+        assert_eq!(outbox.lanes.tend_aside(20, Millis(1)).unwrap().deleted as usize, needed.len() - 1);
+        assert_eq!((prune(&mut outbox), marks(&outbox)), (vec![7], [false, false]));
+    }
+}
+
+pub(super) fn pruning_stops_at_a_blocked_line_while_a_gap_follows(create: Create) {
+    let mut outbox = Outbox::new(create, 8, 1);
+    outbox.settle(0, &settlement(8, &[], vec![(key("k2"), waits(3, 1, BlockedState::Backoff))]));
+    outbox.harness.lose(&[5]);
+    assert_eq!(prune(&mut outbox), [3, 4, 6, 7, 8]);
+    outbox.write(|tx| tx.accept_gap(Seq(5), Seq(5), &litepost_store::operations::Who::default(), Millis(1)));
+    assert_eq!(prune(&mut outbox), [3, 8]);
+}
+
+pub(super) fn a_destination_starts_where_it_is_told(create: Create) {
+    let mut outbox = Outbox::empty(create);
+    outbox.harness.enqueue(&[10, 30, 20].map(|at| Input { created_at: Some(at), ..Input::new("orders", "k", "{}") }));
+    let starts = [Start::Earliest, Start::At(Millis(20)), Start::At(Millis(31)), Start::Now];
+    for (n, start) in starts.into_iter().enumerate() {
+        outbox.lanes.register(&format!("shop.d{n}"), 1.into(), start).unwrap();
+    }
+    assert_eq!(outbox.cursors(|lane| (lane.start_after.0, lane.acked.0)), [(0, 0), (1, 1), (3, 3), (3, 3)]);
+}
