@@ -82,7 +82,7 @@ pub(crate) fn restore(db: &Db, dead_id: i64) -> Result<(), StoreError> {
     const COLUMNS: &str = "seq, id, topic, key, type, payload, is_binary, headers, version, dedup_key, source, created_at, deliver_after, expires_at";
     let sql = format!(
         "INSERT INTO litepost_aside ({COLUMNS}) SELECT {COLUMNS} FROM litepost_dead \
-         WHERE dead_id = $1 AND seq <= (SELECT pruned FROM litepost_head) ON CONFLICT DO NOTHING"
+         WHERE dead_id = $1 AND seq < (SELECT min(seq) FROM litepost_log) ON CONFLICT DO NOTHING"
     );
     if db.execute("storing a pruned event again", &sql, &[&dead_id])? > 0 { routing::cover_pruned(db) } else { Ok(()) }
 }

@@ -118,6 +118,9 @@ fn raise(keep: Retention) -> String {
          UPDATE litepost_head SET pruned = upto FROM step, (SELECT coalesce(sum(events), 0)::bigint AS events FROM topics) total \
          WHERE (SELECT count(*) FROM copied) >= 0 RETURNING total.events",
         allowed = allowed(keep),
-        marks = forget_marks("<= (SELECT upto FROM step) AND abs(m.seq) NOT IN (SELECT seq FROM copied)"),
+        marks = forget_marks(
+            "<= (SELECT upto FROM step) AND abs(m.seq) NOT IN (SELECT seq FROM copied) \
+             AND NOT EXISTS (SELECT FROM litepost_aside a WHERE a.seq = abs(m.seq))"
+        ),
     )
 }
