@@ -24,6 +24,11 @@ pub trait Outbox: Send + Sync {
     /// Subscribes to writes. A hint may come shortly before its commit is visible, or not at all.
     fn watch(&self, hint: Hint) -> Subscription;
 
+    /// Whether every new event is followed by a hint once it is visible, so that the reader need not check repeatedly.
+    fn hints_are_exact(&self) -> bool {
+        false
+    }
+
     /// Whether the open connections lead to a database that was deleted or replaced, and must not be used again.
     fn is_replaced(&self) -> bool;
 

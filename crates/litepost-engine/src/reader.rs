@@ -230,6 +230,9 @@ impl Worker {
             }
             self.schedule.found_commit(began, clock::instant());
         }
+        if self.outbox.hints_are_exact() {
+            self.schedule = Schedule::idle(clock::instant());
+        }
         self.check_wishes(version);
     }
 

@@ -57,6 +57,11 @@ impl Schedule {
         Self { next_check: now, delayed_until: now, recheck: Recheck::IDLE, busy_commits: 0 }
     }
 
+    /// Nothing is due before the next hint or the idle poll.
+    pub(super) fn idle(now: Instant) -> Self {
+        Self { next_check: now + IDLE_POLL, ..Self::new(now) }
+    }
+
     pub(super) fn next_check(&self) -> Instant {
         self.next_check
     }

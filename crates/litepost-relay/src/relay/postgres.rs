@@ -101,6 +101,10 @@ impl Outbox for PostgresOutbox {
         Box::new(())
     }
 
+    fn hints_are_exact(&self) -> bool {
+        true
+    }
+
     fn is_replaced(&self) -> bool {
         self.replaced.is_cancelled()
     }
