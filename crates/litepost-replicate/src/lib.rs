@@ -6,8 +6,13 @@ pub mod catalog;
 pub mod changes;
 mod error;
 mod options;
+mod replica;
 pub mod table;
 pub mod target;
 
 pub use error::Error;
 pub use options::Options;
+pub use replica::{
+    Capture, Comparison, Plan, PlannedTable, Progress, Replication, Replicator, Selection, TOPIC, TableComparison,
+    progress, remove, stored_options,
+};

@@ -2,8 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Deserialize, Serialize};
+
 /// Which tables and columns are replicated, and how. Names are compared without regard to ASCII case, as in SQLite.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Options {
     /// The tables to replicate; `None` for all, including those created later.
     pub tables: Option<Vec<String>>,
@@ -15,4 +18,11 @@ pub struct Options {
     pub overwrite: bool,
     /// Whether target tables and columns are dropped when the source drops them.
     pub drop_removed: bool,
+}
+
+impl Options {
+    /// Whether both choose the same tables, columns and types.
+    pub(crate) fn selects_like(&self, other: &Self) -> bool {
+        (&self.tables, &self.exclude, &self.types) == (&other.tables, &other.exclude, &other.types)
+    }
 }

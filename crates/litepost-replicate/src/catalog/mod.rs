@@ -62,6 +62,43 @@ pub fn columns_used(table: &Table, expression: &str) -> Vec<usize> {
     (0..table.columns.len()).filter(is_used).collect()
 }
 
+/// `expression` without the table and schema names before its columns.
+pub(crate) fn unqualified(expression: &str) -> String {
+    fn render(tokens: &[Token<'_>], sql: &str) -> String {
+        let is_name = |at: usize| tokens.get(at).is_some_and(|token| !matches!(token.kind, Kind::Literal));
+        let is_dot = |at: usize| is_name(at + 1) && tokens[at].text == ".";
+        let mut text = String::new();
+        let mut is_column = false;
+        for (at, token) in tokens.iter().enumerate() {
+            if is_dot(at) || is_dot(at + 1) {
+                is_column = true;
+                text.push(' ');
+                continue;
+            }
+            // An operator such as `<=` is several tokens, which must stay together.
+            if at > 0 && tokens::text(sql, &tokens[at - 1..=at]).len() > tokens[at - 1].text.len() + token.text.len() {
+                text.push(' ');
+            }
+            text += &match token.group() {
+                Some(inner) => format!("({})", render(inner, sql)),
+                None if is_column => quote(&token.name()),
+                None => token.text.to_owned(),
+            };
+            is_column = false;
+        }
+        text
+    }
+    render(&tokens::scan(expression), expression)
+}
+
+/// The name that `expression` consists of, if it is nothing else.
+pub(crate) fn sole_name(expression: &str) -> Option<String> {
+    match tokens::scan(expression).as_slice() {
+        [token] if matches!(token.kind, Kind::Word | Kind::Quoted) => Some(token.name()),
+        _ => None,
+    }
+}
+
 fn collect_names(tokens: &[Token<'_>], names: &mut Vec<String>) {
     for (at, token) in tokens.iter().enumerate() {
         let previous = at.checked_sub(1).map(|at| &tokens[at]);

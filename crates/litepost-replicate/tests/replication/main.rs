@@ -4,3 +4,4 @@
 
 mod catalog;
 mod changes;
+mod replica;

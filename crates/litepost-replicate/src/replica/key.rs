@@ -1,0 +1,136 @@
+//! Primary keys as text, for the log and for copy positions.
+//!
+//! A key is its values joined by commas. An integer is decimal; any other value starts with a letter that names its type.
+//! Invariant: the text is ASCII and decodes to exactly the stored values, whichever SQLite version wrote it.
+
+use std::fmt::Write as _;
+
+use rusqlite::Connection;
+
+use crate::Error;
+use crate::table::{Key, Table, Value};
+
+/// How a database stores text, which is what `hex()` shows.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Encoding(char);
+
+impl Encoding {
+    pub(super) fn of(connection: &Connection) -> Result<Self, Error> {
+        let name: String = connection.query_row("PRAGMA main.encoding", [], |row| row.get(0))?;
+        Ok(Self(match name.as_str() {
+            "UTF-16le" => 'l',
+            "UTF-16be" => 'm',
+            _ => 't',
+        }))
+    }
+}
+
+/// SQL for the encoded key of a row of `table`. `row` is `NEW.`, `OLD.` or empty.
+pub(super) fn sql(table: &Table, row: &str, Encoding(text): Encoding) -> String {
+    let part = |column: &usize| {
+        let column = &table.columns[*column];
+        let value = format!("{row}{}", crate::catalog::quote(&column.name));
+        if table.key_is_rowid {
+            return value;
+        }
+        let numbers = if has_text_affinity(&column.declared) {
+            String::new()
+        } else {
+            format!("WHEN 'integer' THEN {value} WHEN 'real' THEN 'r' || {} ", real_sql(&value))
+        };
+        format!(
+            "CASE typeof({value}) {numbers}WHEN 'text' THEN '{text}' || hex({value}) \
+             WHEN 'blob' THEN 'b' || hex({value}) ELSE 'n' END"
+        )
+    };
+    table.key.iter().map(part).collect::<Vec<_>>().join(" || ',' || ")
+}
+
+/// Whether a column of this type converts numbers to text.
+pub(super) fn has_text_affinity(declared: &str) -> bool {
+    let declared = declared.to_ascii_uppercase();
+    !declared.contains("INT") && ["CHAR", "CLOB", "TEXT"].iter().any(|word| declared.contains(word))
+}
+
+/// SQL for a float as `MANTISSApEXPONENT`, in base 2. SQLite's decimal output is not exact on every version and
+/// platform; scaling by powers of two is. ALTER TABLE cannot resolve a column inside the recursion, so none is there.
+fn real_sql(value: &str) -> String {
+    let scaled =
+        format!("iif(abs({value}) < 9e18, {value} * litepost_f * litepost_f, {value} / litepost_f / litepost_f)");
+    format!(
+        "coalesce((WITH RECURSIVE litepost_scale (litepost_e, litepost_f) AS (SELECT 0, 1.0 UNION ALL \
+         SELECT litepost_e + 8, litepost_f * 16 FROM litepost_scale WHERE litepost_e < 1080) \
+         SELECT CAST({scaled} AS INTEGER) || iif(abs({value}) < 9e18, 'p-', 'p') || litepost_e FROM litepost_scale \
+         WHERE abs({scaled}) < 9e18 AND {scaled} = CAST({scaled} AS INTEGER) LIMIT 1), iif({value} > 0, 'inf', '-inf'))"
+    )
+}
+
+/// The text of `key`. Equal keys have equal texts.
+pub(super) fn encode(key: &[Value]) -> String {
+    let part = |value: &Value| match value {
+        Value::Null => "n".to_owned(),
+        Value::Integer(number) => number.to_string(),
+        // Adding zero removes the sign of a negative zero, which a trigger cannot see.
+        Value::Real(number) => format!("r{:e}", number + 0.0),
+        Value::Text(bytes) => format!("t{}", hex(bytes)),
+        Value::Blob(bytes) => format!("b{}", hex(bytes)),
+    };
+    key.iter().map(part).collect::<Vec<_>>().join(",")
+}
+
+/// Reads what [`encode`] or a trigger wrote.
+pub(super) fn decode(text: &str) -> Option<Key> {
+    text.split(',').map(decode_value).collect()
+}
+
+fn decode_value(text: &str) -> Option<Value> {
+    Some(match text.split_at_checked(1)? {
+        ("n", "") => Value::Null,
+        ("r", number) => Value::Real(decode_real(number)?),
+        ("b", digits) => Value::Blob(unhex(digits)?),
+        ("t", digits) => Value::Text(unhex(digits)?),
+        ("l", digits) => Value::Text(from_utf16(&unhex(digits)?, u16::from_le_bytes)),
+        ("m", digits) => Value::Text(from_utf16(&unhex(digits)?, u16::from_be_bytes)),
+        _ => Value::Integer(text.parse().ok()?),
+    })
+}
+
+fn decode_real(text: &str) -> Option<f64> {
+    let Some((mantissa, exponent)) = text.split_once('p') else { return text.parse().ok() };
+    let exponent: i16 = exponent.parse().ok()?;
+    let factor = if exponent < 0 { 1.0 / 256.0 } else { 256.0 };
+    // In steps, because the whole power may be out of range when the result is not.
+    Some((0..exponent.unsigned_abs() / 8).fold(mantissa.parse().ok()?, |number: f64, _| number * factor))
+}
+
+fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Vec<u8> {
+    let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
+    String::from_utf16_lossy(&units).into_bytes()
+}
+
+pub(super) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
+        let _ = write!(text, "{byte:02X}");
+        text
+    })
+}
+
+fn unhex(digits: &str) -> Option<Vec<u8>> {
+    (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok()).collect()
+}
+
+/// `key` as SQL literals, for messages.
+pub(super) fn describe(key: &[Value]) -> String {
+    let literal = |value: &Value| match value {
+        Value::Null => "NULL".to_owned(),
+        Value::Integer(number) => number.to_string(),
+        Value::Real(number) => format!("{number:?}"),
+        Value::Text(bytes) => match std::str::from_utf8(bytes) {
+            Ok(text) if !text.contains(char::is_control) => crate::catalog::literal(text),
+            _ => format!("CAST(x'{}' AS TEXT)", hex(bytes)),
+        },
+        Value::Blob(bytes) => format!("x'{}'", hex(bytes)),
+    };
+    let literals = key.iter().map(literal).collect::<Vec<_>>().join(", ");
+    if key.len() == 1 { literals } else { format!("({literals})") }
+}

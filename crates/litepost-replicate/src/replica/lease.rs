@@ -1,0 +1,61 @@
+//! How a command shares a replica with a relay that may be running.
+
+use std::time::Duration;
+
+use litepost_core::{Millis, UnavailableKind};
+use litepost_store::clock;
+use rusqlite::{Connection, OptionalExtension as _};
+use tokio_util::sync::CancellationToken;
+
+use super::state::State;
+use super::{Replication, Replicator, log};
+use crate::Error;
+
+const POLL: Duration = Duration::from_millis(50);
+
+/// The token that a target is shown. Lease tokens start again when a destination is forgotten; its generation does not.
+pub(super) fn token(generation: i64, lease_token: i64) -> i64 {
+    (generation << 40).saturating_add(lease_token)
+}
+
+/// Returns once the target has everything that the source has now. A working relay is left to do it, because a second
+/// writer would cancel its transactions.
+pub(super) fn catch_up(replication: &Replication, source: &Connection) -> Result<(), Error> {
+    let goal = log::append_marker(source)?;
+    let mut target = replication.connect(source)?;
+    let mut heartbeat = None;
+    loop {
+        let state = State::from_ledger(target.position()?.as_ref());
+        state.place.require_same_log(source)?;
+        if state.is_live && state.place.seq >= goal {
+            return Ok(());
+        }
+        if !has_working_relay(source, &replication.destination, &mut heartbeat)? {
+            match Replicator::open(replication, None, CancellationToken::new())?.catch_up() {
+                // A relay has started meanwhile.
+                Err(Error::Target(trouble))
+                    if matches!(trouble.kind, UnavailableKind::Busy | UnavailableKind::Fenced)
+                        && has_working_relay(source, &replication.destination, &mut heartbeat)? => {}
+                result => return result,
+            }
+        }
+        std::thread::sleep(POLL);
+    }
+}
+
+/// Whether a relay holds the lease, renews it and has not just failed. `heartbeat` is the last one seen, and when.
+fn has_working_relay(
+    source: &Connection,
+    destination: &str,
+    heartbeat: &mut Option<(i64, Millis)>,
+) -> Result<bool, Error> {
+    let sql = "SELECT coalesce(holder, ''), token + beat, lease_ms FROM main.litepost_cursor \
+               WHERE destination = ?1 AND owner IS NOT NULL AND state IN ('closed', 'half_open')";
+    let lease: Option<(String, i64, i64)> =
+        source.query_row(sql, [destination], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?))).optional()?;
+    let Some((holder, beat, lease_ms)) = lease else { return Ok(false) };
+    let now = clock::mono();
+    let since = heartbeat.filter(|(last, _)| *last == beat).map_or(now, |(_, since)| since);
+    *heartbeat = Some((beat, since));
+    Ok(now.since(since) <= lease_ms && !litepost_store::lanes::holder_is_gone(&holder))
+}

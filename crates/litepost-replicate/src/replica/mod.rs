@@ -1,0 +1,299 @@
+//! One replica of a SQLite database: its triggers, the replicator that follows them, and the operator's commands.
+//!
+//! Every call blocks, so none may be made on a thread that runs asynchronous tasks.
+
+mod capture;
+mod key;
+mod lease;
+mod log;
+mod progress;
+mod replicator;
+mod rows;
+mod settings;
+mod shape;
+mod sink;
+mod source;
+mod state;
+mod triggers;
+mod verify;
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use litepost::connection::{self, Access};
+use litepost::schema::{self, SchemaState};
+use litepost_core::{HeaderFilter, Ordering, TopicFilter};
+use litepost_engine::DestinationConfig;
+use litepost_engine::sink::SinkFactory;
+use litepost_store::lanes::Start;
+use rusqlite::{Connection, TransactionBehavior};
+use serde::Serialize;
+use tokio_util::sync::CancellationToken;
+
+pub use self::capture::Capture;
+use self::key::Encoding;
+use self::log::Followed;
+pub use self::log::TOPIC;
+pub use self::progress::{Progress, progress};
+pub use self::replicator::Replicator;
+use self::shape::Shape;
+use self::state::State;
+pub use self::verify::{Comparison, TableComparison};
+use crate::catalog::{self, Skipped};
+use crate::table::Table;
+use crate::target::{Address, Cutover, Owner, Target};
+use crate::{Error, Options};
+
+/// The longest pause before a held replica tries again, so that it resumes soon after a row is corrected.
+const RETRY_WITHIN_MS: i64 = 5_000;
+
+/// A source database, a target, and what is replicated between them.
+#[derive(Clone, Debug)]
+pub struct Replication {
+    database: PathBuf,
+    destination: String,
+    target: Address,
+    options: Options,
+}
+
+/// The tables of a replica.
+#[derive(Clone, Debug, Serialize)]
+pub struct Selection {
+    /// The replicated tables, without excluded columns.
+    pub tables: Vec<Table>,
+    /// The tables that cannot be replicated.
+    pub skipped: Vec<Skipped>,
+}
+
+/// What starting a replica would do.
+#[derive(Clone, Debug, Serialize)]
+pub struct Plan {
+    /// Whether litepost's tables would be created or upgraded in the source.
+    pub migrates_outbox: bool,
+    /// The replicated tables.
+    pub tables: Vec<PlannedTable>,
+    /// The tables that cannot be replicated.
+    pub skipped: Vec<Skipped>,
+    /// The statements that would create and alter tables in the target.
+    pub statements: Vec<String>,
+    /// What else the user should know.
+    pub notes: Vec<String>,
+}
+
+/// One table of a [`Plan`].
+#[derive(Clone, Debug, Serialize)]
+pub struct PlannedTable {
+    /// Its name.
+    pub name: String,
+    /// Its rows; an estimate for a large table.
+    pub rows: u64,
+    /// The number of triggers that it needs in the source.
+    pub triggers: usize,
+    /// Whether it would be copied.
+    pub copy: bool,
+}
+
+impl Replication {
+    /// Describes the replica that the relay knows as `destination`. Opens nothing.
+    pub fn new(database: impl Into<PathBuf>, destination: &str, target: Address, options: Options) -> Self {
+        Self { database: database.into(), destination: destination.to_owned(), target, options }
+    }
+
+    /// Looks at both sides and changes neither.
+    pub fn plan(&self) -> Result<Plan, Error> {
+        let source = connection::open(&self.database, Access::ReadOnly)?;
+        let snapshot = source.unchecked_transaction()?;
+        let (whole, outbox) = (catalog::read(&snapshot)?, schema::version(&snapshot)?);
+        self.select(&snapshot)?;
+        let captured = if outbox == SchemaState::Absent { None } else { settings::get(&snapshot, settings::CAPTURE)? };
+        let shape = Shape::read(&snapshot, &captured.unwrap_or_default(), &self.options)?;
+        drop(snapshot);
+        let mut target = self.connect(&source)?;
+        let (plan, state) = (target.plan(&shape.schema)?, State::from_ledger(target.position()?.as_ref()));
+        let (mut tables, encoding) = (Vec::new(), Encoding::of(&source)?);
+        for table in &shape.tables {
+            let (name, unselected) =
+                (table.name().to_owned(), whole.table(table.name()).unwrap_or(&table.reader.table));
+            tables.push(PlannedTable {
+                rows: rows::estimate_rows(&source, unselected)?,
+                triggers: triggers::of(unselected, encoding).len(),
+                copy: !state.has_copy(table) || plan.copy.contains(&name),
+                name,
+            });
+        }
+        let migrates_outbox = !matches!(outbox, SchemaState::Current(_));
+        Ok(Plan { migrates_outbox, tables, skipped: shape.skipped, statements: plan.statements, notes: plan.notes })
+    }
+
+    /// Migrates the source's outbox, records the replica there and installs its triggers. Writes nothing if that is done.
+    pub fn prepare(&self) -> Result<Selection, Error> {
+        let mut source = connection::open(&self.database, Access::ReadWrite)?;
+        let selection = self.select(&source)?;
+        schema::migrate(&mut source)?;
+        // The trigger of an older version would refuse replication's events, and with them the application's writes.
+        if let Some(limit) = schema::max_pending(&source)? {
+            schema::set_max_pending(&mut source, Some(limit))?;
+        }
+        let stored = settings::options(&source, &self.destination)?;
+        if stored.as_ref() == Some(&self.options) {
+            capture::refresh(&source)?;
+            return Ok(selection);
+        }
+        let tx = source.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        settings::set(&tx, &settings::replica(&self.destination), &self.options)?;
+        if stored.is_none() {
+            let (tables, skipped) = (selection.tables.len(), selection.skipped.clone());
+            let progress = Progress { copying: true, tables, skipped, ..Progress::default() };
+            settings::set(&tx, &settings::progress(&self.destination), &progress)?;
+        }
+        capture::install(&tx, &BTreeSet::new())?;
+        tx.commit()?;
+        Ok(selection)
+    }
+
+    /// The replica as a destination. Its first connection calls [`Replication::prepare`].
+    #[must_use]
+    pub fn sink_factory(&self) -> Arc<dyn SinkFactory> {
+        Arc::new(sink::Factory::new(self.clone()))
+    }
+
+    /// Overrides the settings that a replica's destination cannot choose.
+    pub fn configure(destination: &mut DestinationConfig) {
+        (destination.lanes, destination.start) = (1, Start::Earliest);
+        let pipeline = &mut destination.pipeline;
+        (pipeline.topics, pipeline.priority) = (TopicFilter::exact([log::TOPIC]), TopicFilter::default());
+        (pipeline.headers, pipeline.statements_only) = (HeaderFilter::default(), false);
+        (pipeline.ordering, pipeline.concurrency, pipeline.batch_events) = (Ordering::Strict, 1, 10_000);
+        (pipeline.retry.max_attempts, pipeline.retry.max_age_ms) = (None, None);
+        pipeline.breaker.cap_ms = pipeline.breaker.cap_ms.min(RETRY_WITHIN_MS);
+    }
+
+    /// Prepares the source, and returns a replicator that needs no relay.
+    pub fn replicator(&self) -> Result<Replicator, Error> {
+        self.prepare()?;
+        Replicator::open(self, None, CancellationToken::new())
+    }
+
+    /// Compares both sides and changes neither. The application and the relay may keep running.
+    pub fn verify(&self) -> Result<Comparison, Error> {
+        verify::compare(self, &self.open_started(Access::ReadOnly)?)
+    }
+
+    /// Copies the tables that differ again, in one transaction of the target. Returns the differences that it found.
+    pub fn repair(&self) -> Result<Comparison, Error> {
+        let mut source = self.open_started(Access::ReadWrite)?;
+        capture::refresh(&source)?;
+        let comparison = verify::compare(self, &source)?;
+        let again = comparison.tables.iter().filter(|table| !table.is_equal()).map(|table| table.name.clone());
+        let tx = source.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        capture::install(&tx, &again.collect())?;
+        tx.commit()?;
+        lease::catch_up(self, &source)?;
+        Ok(comparison)
+    }
+
+    /// Catches up, then adds indexes, constraints and sequence values to the target. The application must have stopped.
+    pub fn cutover(&self, dry_run: bool) -> Result<Cutover, Error> {
+        let source = self.open_started(if dry_run { Access::ReadOnly } else { Access::ReadWrite })?;
+        if !dry_run {
+            capture::refresh(&source)?;
+            lease::catch_up(self, &source)?;
+        }
+        let mut target = self.connect(&source)?;
+        let position = if dry_run { None } else { target.join()? };
+        let state = State::from_ledger(position.as_ref());
+        let shape = self.stored_shape(&source)?;
+        target.plan(&shape.schema)?;
+        if !dry_run {
+            self.require_unchanged(&source, &state, "stop the application, and run the cutover again")?;
+        }
+        let cutover = target.cutover(&shape.schema.sequences(&source)?, dry_run)?;
+        if !dry_run {
+            let hint =
+                "the target lacks these changes; stop the application, and run the cutover again with --overwrite";
+            self.require_unchanged(&source, &state, hint)?;
+        }
+        Ok(cutover)
+    }
+
+    /// Fails if a replicated table has changed since `state`.
+    fn require_unchanged(&self, source: &Connection, state: &State, hint: &str) -> Result<(), Error> {
+        let (shape, mut place) = (self.stored_shape(source)?, state.place.clone());
+        let mut has_changed = !shape.tables.iter().all(|table| state.has_copy(table));
+        let mut followed = Followed::Partly;
+        while followed != Followed::End && !has_changed {
+            followed = place.follow(&*source.unchecked_transaction()?, |_, table, _| {
+                has_changed |= shape.find(table).is_some();
+                Ok(ControlFlow::Continue(()))
+            })?;
+        }
+        if has_changed {
+            let message = "the source is still being written to".to_owned();
+            return Err(Error::Refused { message, hint: hint.to_owned() });
+        }
+        Ok(())
+    }
+
+    /// The tables as they are now, without checking their triggers.
+    fn stored_shape(&self, source: &Connection) -> Result<Shape, Error> {
+        let snapshot = source.unchecked_transaction()?;
+        Shape::read(&snapshot, &settings::get(&snapshot, settings::CAPTURE)?.unwrap_or_default(), &self.options)
+    }
+
+    /// Opens the source of a replica that was started with these options.
+    fn open_started(&self, access: Access) -> Result<Connection, Error> {
+        let source = connection::open(&self.database, access)?;
+        let Some(stored) = settings::options(&source, &self.destination)? else {
+            return Err(Error::Refused {
+                message: format!("{} has no replica in this target", self.database.display()),
+                hint: "run `litepost replicate` without this option first".to_owned(),
+            });
+        };
+        if !stored.selects_like(&self.options) {
+            return Err(Error::Refused {
+                message: "the replica was started with other tables, exclusions or types".to_owned(),
+                hint: "give the same ones, or replicate with the new ones first".to_owned(),
+            });
+        }
+        Ok(source)
+    }
+
+    /// New options must name only what exists. Stored ones may name what a migration has dropped since.
+    fn select(&self, source: &Connection) -> Result<Selection, Error> {
+        let is_stored = settings::options(source, &self.destination)?.is_some_and(|o| o.selects_like(&self.options));
+        let select = if is_stored { catalog::select_existing } else { catalog::select };
+        let selected = select(&catalog::read(source)?, &self.options)?;
+        Ok(Selection { tables: selected.tables, skipped: selected.skipped })
+    }
+
+    fn connect(&self, source: &Connection) -> Result<Box<dyn Target>, Error> {
+        let mut owner = Owner { destination: self.destination.clone(), ..Owner::default() };
+        if settings::has_table(source, "litepost_meta")? {
+            owner.origin = settings::text(source, "origin")?.ok_or_else(settings::damaged)?;
+            owner.epoch = settings::get(source, "epoch")?.ok_or_else(settings::damaged)?;
+        }
+        self.target.connect(&self.database, owner)
+    }
+}
+
+/// The options with which a replica was last started; `None` if the database has no such replica.
+pub fn stored_options(database: &Path, destination: &str) -> Result<Option<Options>, Error> {
+    settings::options(&connection::open(database, Access::ReadOnly)?, destination)
+}
+
+/// Removes a replica's state from the source, and the triggers that no other replica needs. Returns whether it existed.
+///
+/// The target is not touched. The destination's cursor holds the log until the operator's `forget` removes it.
+pub fn remove(database: &Path, destination: &str) -> Result<bool, Error> {
+    let mut source = connection::open(database, Access::ReadWrite)?;
+    let tx = source.transaction_with_behavior(TransactionBehavior::Immediate)?;
+    let existed = settings::delete(&tx, &settings::replica(destination))?;
+    settings::delete(&tx, &settings::progress(destination))?;
+    if existed || settings::replicas(&tx)?.is_empty() {
+        capture::install(&tx, &BTreeSet::new())?;
+    }
+    tx.commit()?;
+    Ok(existed)
+}

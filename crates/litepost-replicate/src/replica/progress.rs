@@ -1,0 +1,133 @@
+//! Copy progress and lag, which any process can read from the source.
+
+use std::collections::HashMap;
+
+use litepost_core::Millis;
+use litepost_store::clock;
+use rusqlite::{Connection, Transaction, TransactionBehavior};
+use serde::{Deserialize, Serialize};
+
+use super::log::{self, TOPIC};
+use super::shape::Shape;
+use super::state::{Copied, State};
+use super::{rows, settings};
+use crate::Error;
+use crate::catalog::Skipped;
+
+/// The pause between two reports of a running copy, each of which takes the application's write lock.
+const REPORT_EVERY_MS: i64 = 500;
+
+/// Pending events that are read. Any further ones are assumed to be changes.
+const COUNT_MAX: i64 = 10_000;
+
+/// How far a replica is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Progress {
+    /// The replica's destination name.
+    pub destination: String,
+    /// Whether a table is being copied, for the first time or again.
+    pub copying: bool,
+    /// The number of replicated tables.
+    pub tables: usize,
+    /// The number of those that are completely copied.
+    pub tables_copied: usize,
+    /// The rows that the current or last copy has read.
+    pub rows_copied: u64,
+    /// An estimate of the rows of that copy; at least `rows_copied`.
+    pub rows_total: u64,
+    /// The logged changes that the relay has not recorded as applied.
+    pub pending_changes: u64,
+    /// The age of the oldest of them; 0 if there is none.
+    pub lag_ms: i64,
+    /// The tables that cannot be replicated.
+    pub skipped: Vec<Skipped>,
+}
+
+/// The progress of every replica of a database. It only reads, and a bounded amount.
+pub fn progress(connection: &Connection) -> Result<Vec<Progress>, Error> {
+    let of = |destination: String| {
+        let stored = settings::get(connection, &settings::progress(&destination))?.unwrap_or_default();
+        let (pending_changes, lag_ms) = lag(connection, &destination)?;
+        Ok(Progress { destination, pending_changes, lag_ms, ..stored })
+    };
+    settings::replicas(connection)?.into_iter().map(|(destination, _)| of(destination)).collect()
+}
+
+fn lag(connection: &Connection, destination: &str) -> Result<(u64, i64), Error> {
+    let sql = "SELECT count(*) FILTER (WHERE is_change), min(created_at) FILTER (WHERE is_change), max(seq) FROM \
+               (SELECT seq, topic = ?2 AND source IS NOT NULL AS is_change, iif(topic = ?2, created_at, NULL) AS created_at \
+                FROM main.litepost_outbox NOT INDEXED WHERE seq > \
+                coalesce((SELECT min(acked) FROM main.litepost_cursor WHERE destination = ?1), 0) ORDER BY seq LIMIT ?3)";
+    let (counted, oldest, last): (i64, Option<i64>, Option<i64>) = connection
+        .prepare_cached(sql)?
+        .query_row((destination, TOPIC, COUNT_MAX), |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)))?;
+    let unread = last.map_or(Ok(0), |last| log::head(connection).map(|head| (head - last).max(0)))?;
+    Ok(((counted + unread).unsigned_abs(), oldest.map_or(0, |oldest| clock::wall().0.saturating_sub(oldest).max(0))))
+}
+
+/// Stores the progress of one replicator.
+pub(super) struct Reporter {
+    destination: String,
+    stored: Option<(Progress, Millis)>,
+    /// The estimated rows of each table in the current copy.
+    estimates: HashMap<String, u64>,
+}
+
+impl Reporter {
+    pub(super) fn new(destination: &str) -> Self {
+        Self { destination: destination.to_owned(), stored: None, estimates: HashMap::new() }
+    }
+
+    /// A failure does not stop replication; the next call tries again.
+    pub(super) fn report(&mut self, connection: &Connection, shape: &Shape, state: &State, copying: bool) {
+        if let Err(error) = self.store(connection, shape, state, copying) {
+            tracing::debug!(destination = %self.destination, %error, "cannot store the progress of the copy");
+        }
+    }
+
+    fn store(&mut self, connection: &Connection, shape: &Shape, state: &State, copying: bool) -> Result<(), Error> {
+        let now = clock::mono();
+        if self.stored.as_ref().is_some_and(|(last, at)| copying && last.copying && now.since(*at) < REPORT_EVERY_MS) {
+            return Ok(());
+        }
+        let total = if copying { self.estimate(connection, shape, state)? } else { 0 };
+        if !copying {
+            self.estimates.clear();
+        }
+        let progress = Progress {
+            copying,
+            tables: shape.tables.len(),
+            tables_copied: shape.tables.iter().filter(|table| state.has_copy(table)).count(),
+            rows_copied: state.rows_copied,
+            rows_total: total.max(state.rows_copied),
+            skipped: shape.skipped.clone(),
+            ..Progress::default()
+        };
+        let name = settings::progress(&self.destination);
+        if self.stored.as_ref().is_some_and(|(last, _)| *last == progress) {
+            return Ok(());
+        }
+        if settings::get(connection, &name)?.as_ref() != Some(&progress) {
+            let tx = Transaction::new_unchecked(connection, TransactionBehavior::Immediate)?;
+            if settings::text(&tx, &settings::replica(&self.destination))?.is_some() {
+                settings::set(&tx, &name, &progress)?;
+            }
+            tx.commit()?;
+        }
+        self.stored = Some((progress, now));
+        Ok(())
+    }
+
+    fn estimate(&mut self, connection: &Connection, shape: &Shape, state: &State) -> Result<u64, Error> {
+        for table in &shape.tables {
+            // The first copy includes every table, also those that an earlier process finished.
+            let is_part =
+                !state.is_live || state.tables.get(table.name()).is_some_and(|known| known.copy != Copied::All);
+            if is_part && !self.estimates.contains_key(table.name()) {
+                self.estimates.insert(table.name().to_owned(), rows::estimate_rows(connection, &table.reader.table)?);
+            }
+        }
+        Ok(self.estimates.values().sum())
+    }
+}

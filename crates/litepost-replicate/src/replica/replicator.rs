@@ -1,0 +1,248 @@
+//! Moves a target towards its source, one target transaction at a time.
+//!
+//! Invariants: once the first copy has ended, a transaction commits only when the target equals a state of the source; it
+//! commits only what the source has synced; and it does not depend on the relay's cursor, only on the target's ledger.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use litepost::incarnation::{self, Marked};
+use litepost::log::LogReader;
+use litepost_core::{Unavailable, UnavailableKind};
+use litepost_store::StoreError;
+use tokio_util::sync::CancellationToken;
+
+use super::Replication;
+use super::log::{self, Place};
+use super::progress::Reporter;
+use super::shape::Shape;
+use super::source::{Batch, Read, Source};
+use super::state::State;
+use crate::Error;
+use crate::target::Target;
+
+const ROWS_PER_READ: usize = 20_000;
+const READS_PER_COMMIT: usize = 12;
+
+/// Replicates without a relay. Dropping it at any moment loses nothing.
+pub struct Replicator {
+    replication: Replication,
+    source: Source,
+    /// Only syncs the source.
+    durable: LogReader,
+    reporter: Reporter,
+    /// The relay's fencing token; `None` without a relay.
+    token: Option<i64>,
+    stop: CancellationToken,
+    session: Option<Session>,
+    /// The place after missing events, until a transaction that copies everything again has committed.
+    after_gap: Option<Place>,
+    rows_per_read: usize,
+    reads_per_commit: usize,
+}
+
+/// A claimed target. It is dropped after any failure, which rolls back its transaction.
+struct Session {
+    target: Box<dyn Target>,
+    state: State,
+    /// The shape that the target was last planned for.
+    planned: Option<Arc<Shape>>,
+    /// The tables that the next transaction empties.
+    reset: BTreeSet<String>,
+    /// Whether the next transaction is needed even if no row has changed.
+    has_work: bool,
+}
+
+impl std::fmt::Debug for Replicator {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Replicator").field("replication", &self.replication).finish_non_exhaustive()
+    }
+}
+
+impl Replicator {
+    pub(super) fn open(replication: &Replication, token: Option<i64>, stop: CancellationToken) -> Result<Self, Error> {
+        let source = Source::open(replication)?;
+        if incarnation::marked(&source.connection, &replication.database)? == Marked::Copy {
+            return Err(StoreError::CopiedFile { path: replication.database.clone() }.into());
+        }
+        Ok(Self {
+            source,
+            durable: LogReader::open(&replication.database)?,
+            reporter: Reporter::new(&replication.destination),
+            replication: replication.clone(),
+            token,
+            stop,
+            session: None,
+            after_gap: None,
+            rows_per_read: ROWS_PER_READ,
+            reads_per_commit: READS_PER_COMMIT,
+        })
+    }
+
+    /// Sets how many rows one read transaction of the source takes.
+    #[must_use]
+    pub fn rows_per_read(self, rows_per_read: usize) -> Self {
+        Self { rows_per_read, ..self }
+    }
+
+    /// Sets how many reads of the first copy share a transaction of the target.
+    #[must_use]
+    pub fn reads_per_commit(self, reads_per_commit: usize) -> Self {
+        Self { reads_per_commit, ..self }
+    }
+
+    /// Steps until the target equals a state that the source had during this call.
+    pub fn catch_up(&mut self) -> Result<(), Error> {
+        while !self.step()? {}
+        Ok(())
+    }
+
+    /// Commits at most one transaction. Returns whether the target has caught up. May be called again after an error.
+    pub fn step(&mut self) -> Result<bool, Error> {
+        let mut session = self.planned_session()?;
+        let seen = session.state.place.seen;
+        let read = self.source.read(&mut session.state, self.rows_per_read)?;
+        let Some(batch) = self.batch_of(read, &session.state) else {
+            self.session = Some(session);
+            return Ok(false);
+        };
+        let mut is_last = batch.is_last;
+        let ends_copy = is_last && !session.state.is_live;
+        if session.has_work || ends_copy || !batch.is_empty() || session.state.place.seen != seen || !is_last {
+            let Some(caught_up) = self.transact(&mut session, batch)? else { return Ok(false) };
+            is_last = caught_up;
+        }
+        if let Some(shape) = &session.planned {
+            self.reporter.report(
+                &self.source.connection,
+                shape,
+                &session.state,
+                !is_last && session.state.is_copying(),
+            );
+        }
+        self.session = Some(session);
+        Ok(is_last)
+    }
+
+    /// Connects, and returns whether the target is known to need nothing.
+    pub(super) fn is_current(&mut self) -> Result<bool, Error> {
+        let session = self.planned_session()?;
+        let is_current = !session.has_work
+            && session.state.is_live
+            && session.state.place.seq >= log::head(&self.source.connection)?;
+        self.session = Some(session);
+        Ok(is_current)
+    }
+
+    /// The position up to which the log has been applied, after a step that caught up.
+    pub(super) fn position(&self) -> i64 {
+        self.session.as_ref().map_or(0, |session| session.state.place.seq)
+    }
+
+    pub(super) fn connection(&self) -> &rusqlite::Connection {
+        &self.source.connection
+    }
+
+    /// Takes the session, connected and planned for the source's current tables.
+    fn planned_session(&mut self) -> Result<Session, Error> {
+        self.require_running()?;
+        let shape = self.source.shape()?;
+        let mut session = self.session.take().map_or_else(|| self.connect(), Ok)?;
+        let options = &self.replication.options;
+        if !session.planned.as_ref().is_some_and(|planned| Arc::ptr_eq(planned, &shape)) {
+            let plan = session.target.plan(&shape.schema)?;
+            // Without a ledger entry, tables that exist already may have readers.
+            session.state.is_live |= session.state.tables.is_empty() && plan.copy.len() < shape.tables.len();
+            session.has_work |= !plan.statements.is_empty() || !session.state.fits(&shape);
+            session.reset.retain(|name| shape.find(name).is_some());
+            session.reset.extend(session.state.align(&shape, options, |name| plan.copy.iter().any(|n| n == name))?);
+        }
+        if let Some(place) = &self.after_gap {
+            session.state.place = place.clone();
+            session.reset.extend(session.state.align(&shape, options, |_| true)?);
+        }
+        session.has_work |= !session.reset.is_empty();
+        session.planned = Some(shape);
+        Ok(session)
+    }
+
+    fn connect(&self) -> Result<Session, Error> {
+        let source = &self.source.connection;
+        let mut target = self.replication.connect(source)?;
+        // Before the claim, which would only report the outdated token of a restored source.
+        State::from_ledger(target.position()?.as_ref()).place.require_same_log(source)?;
+        self.require_running()?;
+        let position = match self.token {
+            Some(token) => target.claim(token)?,
+            None => target.join()?,
+        };
+        let state = State::from_ledger(position.as_ref());
+        Ok(Session { target, state, planned: None, reset: BTreeSet::new(), has_work: false })
+    }
+
+    /// Applies `batch` and further ones in one transaction. Returns whether the target has caught up, or `None` if the
+    /// transaction must be abandoned.
+    fn transact(&mut self, session: &mut Session, mut batch: Batch) -> Result<Option<bool>, Error> {
+        let Session { target, state, planned, reset, has_work } = session;
+        let tables: Vec<String> = std::mem::take(reset).into_iter().collect();
+        if !tables.is_empty() {
+            tracing::info!(destination = %self.replication.destination, tables = tables.join(", "), "copying tables");
+        }
+        target.begin(&tables)?;
+        let mut reads = 1;
+        while !batch.is_last && (state.is_live || reads < self.reads_per_commit) {
+            self.require_running()?;
+            if let Some(shape) = planned.as_ref().filter(|_| state.is_copying()) {
+                self.reporter.report(&self.source.connection, shape, state, true);
+            }
+            let (source, rows) = (&mut self.source, self.rows_per_read);
+            let read = overlap(|| source.read(state, rows), || batch.apply(target.as_mut()))?;
+            let Some(next) = self.batch_of(read, state) else { return Ok(None) };
+            batch = next;
+            reads += 1;
+        }
+        let durable = &mut self.durable;
+        overlap(|| Ok(durable.make_durable()?), || batch.apply(target.as_mut()))?;
+        state.is_live |= batch.is_last;
+        target.commit(&state.to_ledger())?;
+        (*has_work, self.after_gap) = (false, None);
+        Ok(Some(batch.is_last))
+    }
+
+    fn batch_of(&mut self, read: Read, state: &State) -> Option<Batch> {
+        match read {
+            Read::Batch(batch) => return Some(batch),
+            Read::Reshaped => {}
+            Read::Gap => {
+                if state.is_live && !state.is_copying() {
+                    tracing::warn!(
+                        destination = %self.replication.destination,
+                        "changes that the target lacks are no longer in the log; copying all tables again"
+                    );
+                }
+                self.after_gap = Some(state.place.clone());
+            }
+        }
+        None
+    }
+
+    fn require_running(&self) -> Result<(), Error> {
+        if self.stop.is_cancelled() {
+            return Err(Error::Target(Unavailable::new(UnavailableKind::Connect, "replication was stopped")));
+        }
+        Ok(())
+    }
+}
+
+/// Runs `read` on another thread while `write` runs on this one.
+fn overlap<T: Send>(
+    read: impl FnOnce() -> Result<T, Error> + Send,
+    write: impl FnOnce() -> Result<(), Error>,
+) -> Result<T, Error> {
+    std::thread::scope(|scope| {
+        let reading = scope.spawn(read);
+        let written = write();
+        let read = reading.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        written.and(read)
+    })
+}

@@ -1,0 +1,71 @@
+//! What replication keeps in the source, as JSON in `litepost_meta`. A table of its own would show up in schema tools.
+
+use rusqlite::{Connection, OptionalExtension as _};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::{Error, Options};
+
+/// The setting that describes the installed triggers.
+pub(super) const CAPTURE: &str = "replica_capture";
+
+/// The setting that holds a replica's options. It exists as long as the replica does.
+pub(super) fn replica(destination: &str) -> String {
+    format!("replica:{destination}")
+}
+
+/// The setting that holds a replica's copy progress.
+pub(super) fn progress(destination: &str) -> String {
+    format!("replica_progress:{destination}")
+}
+
+pub(super) fn has_table(connection: &Connection, name: &str) -> Result<bool, Error> {
+    let sql = "SELECT 1 FROM main.sqlite_schema WHERE type = 'table' AND name = ?1";
+    Ok(connection.prepare_cached(sql)?.exists([name])?)
+}
+
+/// Every replica's destination and options; none in a database without an outbox.
+pub(super) fn replicas(connection: &Connection) -> Result<Vec<(String, Options)>, Error> {
+    if !has_table(connection, "litepost_meta")? {
+        return Ok(Vec::new());
+    }
+    let sql = "SELECT substr(name, 9), value FROM main.litepost_meta WHERE name > 'replica:' AND name < 'replica;'";
+    let mut statement = connection.prepare_cached(sql)?;
+    let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get::<_, String>(1)?)))?;
+    rows.map(|row| row.map_err(Error::from).and_then(|(name, text)| Ok((name, parse(&text)?)))).collect()
+}
+
+/// The options with which a replica was last started.
+pub(super) fn options(connection: &Connection, destination: &str) -> Result<Option<Options>, Error> {
+    Ok(replicas(connection)?.into_iter().find(|(name, _)| name == destination).map(|(_, options)| options))
+}
+
+pub(super) fn text(connection: &Connection, name: &str) -> Result<Option<String>, Error> {
+    let mut statement = connection.prepare_cached("SELECT value FROM main.litepost_meta WHERE name = ?1")?;
+    Ok(statement.query_row([name], |row| row.get(0)).optional()?)
+}
+
+pub(super) fn get<T: DeserializeOwned>(connection: &Connection, name: &str) -> Result<Option<T>, Error> {
+    text(connection, name)?.as_deref().map(parse).transpose()
+}
+
+pub(super) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
+    serde_json::from_str(text).map_err(|_| damaged())
+}
+
+pub(super) fn set(connection: &Connection, name: &str, value: &impl Serialize) -> Result<(), Error> {
+    let text = serde_json::to_string(value).map_err(|_| damaged())?;
+    let sql = "INSERT OR REPLACE INTO main.litepost_meta (name, value) VALUES (?1, ?2)";
+    connection.prepare_cached(sql)?.execute([name, &text])?;
+    Ok(())
+}
+
+/// Returns whether the setting existed.
+pub(super) fn delete(connection: &Connection, name: &str) -> Result<bool, Error> {
+    Ok(has_table(connection, "litepost_meta")?
+        && connection.execute("DELETE FROM main.litepost_meta WHERE name = ?1", [name])? > 0)
+}
+
+pub(super) fn damaged() -> Error {
+    litepost_store::StoreError::BadState { table: "litepost_meta", column: "value" }.into()
+}

@@ -1,0 +1,70 @@
+//! The tables of one replica at one version of the source's schema.
+
+use std::collections::HashMap;
+
+use rusqlite::Connection;
+
+use super::capture::Captured;
+use super::log;
+use super::rows::TableReader;
+use crate::catalog::{self, Skipped};
+use crate::table::Table;
+use crate::target::Schema;
+use crate::{Error, Options};
+
+pub(super) struct Shape {
+    pub(super) tables: Vec<ShapedTable>,
+    pub(super) skipped: Vec<Skipped>,
+    pub(super) schema: Schema,
+    /// The exclusions that no longer name a column.
+    pub(super) unmatched: Vec<String>,
+    by_name: HashMap<String, usize>,
+}
+
+pub(super) struct ShapedTable {
+    pub(super) reader: TableReader,
+    /// A copy of the table stays valid as long as this is the same. Empty if the table has no triggers.
+    pub(super) stamp: String,
+}
+
+impl ShapedTable {
+    pub(super) fn name(&self) -> &str {
+        &self.reader.table.name
+    }
+}
+
+impl Shape {
+    pub(super) fn read(snapshot: &Connection, captured: &Captured, options: &Options) -> Result<Self, Error> {
+        let whole = catalog::read(snapshot)?;
+        let selected = catalog::select_existing(&whole, options)?;
+        let is_unmatched = |path: &&String| {
+            let names = |table: &Table| {
+                table.columns.iter().any(|column| path.eq_ignore_ascii_case(&format!("{}.{}", table.name, column.name)))
+            };
+            !whole.tables.iter().any(names)
+        };
+        let shaped = |table: &Table| ShapedTable {
+            stamp: captured.tables.get(&table.name).map(|known| stamp(table, known.generation)).unwrap_or_default(),
+            reader: TableReader::new(table.clone()),
+        };
+        Ok(Self {
+            tables: selected.tables.iter().map(shaped).collect(),
+            by_name: selected.tables.iter().enumerate().map(|(at, table)| (table.name.clone(), at)).collect(),
+            unmatched: options.exclude.iter().filter(is_unmatched).cloned().collect(),
+            schema: Schema::read(snapshot, selected.tables, options)?,
+            skipped: selected.skipped,
+        })
+    }
+
+    /// The index of a table in [`Shape::tables`].
+    pub(super) fn find(&self, name: &str) -> Option<usize> {
+        self.by_name.get(name).copied()
+    }
+}
+
+fn stamp(table: &Table, generation: i64) -> String {
+    let generation = generation.to_le_bytes();
+    let columns = table.columns.iter();
+    let texts = columns.flat_map(|column| [column.name.as_str(), column.target_type.as_deref().unwrap_or_default()]);
+    log::digest(texts.map(str::as_bytes).chain([generation.as_slice()]))
+}

@@ -1,0 +1,124 @@
+//! How far a replica is. It is stored in the target's ledger, in the transaction that writes the rows.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::log::Place;
+use super::shape::{Shape, ShapedTable};
+use crate::target::Position;
+use crate::{Error, Options};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct State {
+    #[serde(skip)]
+    pub(super) place: Place,
+    /// Whether the target may have readers that expect whole states. Before that, a copy is committed in parts.
+    pub(super) is_live: bool,
+    /// The rows that the current or last copy has written.
+    pub(super) rows_copied: u64,
+    pub(super) tables: BTreeMap<String, TableState>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct TableState {
+    stamp: String,
+    pub(super) copy: Copied,
+    /// The replicated columns; recorded only for a replica that excludes some.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    columns: Vec<String>,
+}
+
+/// The rows of a table that the target has.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Copied {
+    Nothing,
+    /// Those up to an encoded key, in the source's order.
+    UpTo(String),
+    All,
+}
+
+impl State {
+    /// Reads a ledger entry. An unreadable one counts as none, so everything is copied again.
+    pub(super) fn from_ledger(position: Option<&Position>) -> Self {
+        let read = |position: &Position| {
+            let (seen, id) = position.hash.split_once(':')?;
+            let place = Place { seq: position.seq, id: id.to_owned(), seen: seen.parse().ok()? };
+            Some(Self { place, ..serde_json::from_str(&position.state).ok()? })
+        };
+        position.and_then(read).unwrap_or_default()
+    }
+
+    pub(super) fn to_ledger(&self) -> Position {
+        let Place { seq, id, seen } = &self.place;
+        Position { seq: *seq, hash: format!("{seen}:{id}"), state: serde_json::to_string(self).unwrap_or_default() }
+    }
+
+    pub(super) fn is_copying(&self) -> bool {
+        self.tables.values().any(|table| table.copy != Copied::All)
+    }
+
+    /// Whether the target has a complete and valid copy of `table`.
+    pub(super) fn has_copy(&self, table: &ShapedTable) -> bool {
+        self.tables.get(table.name()).is_some_and(|known| known.stamp == table.stamp && known.copy == Copied::All)
+    }
+
+    /// Whether the copies, finished or not, are those of the tables in `shape`.
+    pub(super) fn fits(&self, shape: &Shape) -> bool {
+        self.tables.len() == shape.tables.len() && shape.tables.iter().all(|table| self.knows(table))
+    }
+
+    fn knows(&self, table: &ShapedTable) -> bool {
+        self.tables.get(table.name()).is_some_and(|known| known.stamp == table.stamp)
+    }
+
+    /// Adopts `shape`. Returns the tables whose copy starts again: those that have changed, and those that `again` selects.
+    pub(super) fn align(
+        &mut self,
+        shape: &Shape,
+        options: &Options,
+        again: impl Fn(&str) -> bool,
+    ) -> Result<BTreeSet<String>, Error> {
+        let mut reset = BTreeSet::new();
+        let was_copying = self.is_copying();
+        for table in &shape.tables {
+            if self.knows(table) && !again(table.name()) {
+                continue;
+            }
+            let columns: Vec<String> = table.reader.table.columns.iter().map(|column| column.name.clone()).collect();
+            self.require_exclusions(shape, table.name(), &columns)?;
+            let columns = if options.exclude.is_empty() { Vec::new() } else { columns };
+            let state = TableState { stamp: table.stamp.clone(), copy: Copied::Nothing, columns };
+            self.tables.insert(table.name().to_owned(), state);
+            reset.insert(table.name().to_owned());
+        }
+        self.tables.retain(|name, _| shape.find(name).is_some());
+        if !reset.is_empty() && (!was_copying || reset.len() == self.tables.len()) {
+            self.rows_copied = 0;
+        }
+        Ok(reset)
+    }
+
+    /// Fails if an excluded column is gone and a new column may be the same one, renamed or in a renamed table.
+    fn require_exclusions(&self, shape: &Shape, table: &str, columns: &[String]) -> Result<(), Error> {
+        let known = self.tables.get(table).map(|known| known.columns.as_slice());
+        for path in &shape.unmatched {
+            let lower = path.to_ascii_lowercase();
+            let is_suspect = |column: &&String| {
+                let same_table = lower.starts_with(&format!("{}.", table.to_ascii_lowercase()));
+                match known {
+                    Some(known) => same_table && !known.contains(column),
+                    None => same_table || lower.ends_with(&format!(".{}", column.to_ascii_lowercase())),
+                }
+            };
+            if let Some(column) = columns.iter().find(is_suspect) {
+                return Err(Error::Refused {
+                    message: format!("the excluded column {path} is gone, and {table}.{column} may be its new name"),
+                    hint: "exclude the column under its new name, or remove the exclusion".to_owned(),
+                });
+            }
+        }
+        Ok(())
+    }
+}

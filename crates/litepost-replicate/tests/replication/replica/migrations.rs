@@ -1,0 +1,110 @@
+//! Schema changes, each made while no replicator looks.
+
+use litepost_replicate::{Capture, Options};
+
+use super::{NAME, Pair, failure, number, only, open, rows};
+
+const TABLES: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT UNIQUE, n INT);
+    CREATE TABLE other (id INTEGER PRIMARY KEY, v INT);
+    INSERT INTO t VALUES (1, 'a', 1), (2, 'b', 2); INSERT INTO other VALUES (1, 1);";
+
+#[test]
+fn every_migration_is_followed_and_copies_only_its_table() {
+    let (pair, mut replicator) = Pair::replicated(TABLES);
+    let migrations = [
+        "ALTER TABLE t ADD c TEXT NOT NULL DEFAULT 'new'",
+        "UPDATE t SET c = 'set'",
+        "ALTER TABLE t DROP c; ALTER TABLE t ADD c TEXT NOT NULL DEFAULT 'new'",
+        "ALTER TABLE t RENAME name TO title; ALTER TABLE t RENAME id TO pk; REPLACE INTO t VALUES (3, 'a', 3, 'c')",
+        "ALTER TABLE t DROP c; INSERT INTO t VALUES (4, 'd', 4)",
+        "CREATE UNIQUE INDEX by_n ON t (n); REPLACE INTO t VALUES (5, 'e', 4)",
+        "REPLACE INTO t VALUES (6, 'f', 4)",
+        "BEGIN; CREATE TABLE new__t (pk INTEGER PRIMARY KEY, title TEXT, n INT); INSERT INTO new__t SELECT pk, title, n * 2 FROM t;
+         DROP TABLE t; ALTER TABLE new__t RENAME TO t; COMMIT; DELETE FROM t WHERE pk = 2",
+        "INSERT INTO t VALUES (7, 'g', 7); DROP TABLE t; CREATE TABLE t (title TEXT, n INT, PRIMARY KEY (title, n));
+         INSERT INTO t VALUES ('h', 8)",
+        "INSERT INTO t VALUES ('i', 9)",
+    ];
+    let other = pair.generations()[0].clone();
+    for sql in migrations {
+        pair.run(sql);
+        replicator.catch_up().unwrap_or_else(|error| panic!("{sql}: {error}"));
+        pair.assert_equal("t");
+        assert_eq!(pair.generations()[0], other, "{sql}");
+    }
+}
+
+#[test]
+fn tables_can_be_added_renamed_swapped_and_dropped() {
+    for legacy in ["OFF", "ON"] {
+        let (pair, mut replicator) = Pair::replicated(TABLES);
+        pair.run(&format!(
+            "PRAGMA legacy_alter_table = {legacy};
+             CREATE TABLE added (id INTEGER PRIMARY KEY, v INT); INSERT INTO added VALUES (5, 5);
+             ALTER TABLE t RENAME TO renamed; DELETE FROM renamed WHERE id = 1"
+        ));
+        replicator.catch_up().unwrap();
+        pair.run(
+            "REPLACE INTO renamed VALUES (3, 'b', 3);
+             ALTER TABLE added RENAME TO x; ALTER TABLE other RENAME TO added; ALTER TABLE x RENAME TO other;
+             INSERT INTO other VALUES (6, 6)",
+        );
+        replicator.catch_up().unwrap();
+        ["added", "other", "renamed"].into_iter().for_each(|table| pair.assert_equal(table));
+        pair.run("DROP TABLE added");
+        replicator.catch_up().unwrap();
+        assert_eq!(rows(&pair.target(), "SELECT id FROM added UNION ALL SELECT id FROM t"), ["1", "1", "2"], "kept");
+    }
+}
+
+#[test]
+fn a_rebuild_that_puts_the_triggers_back_is_detected() {
+    let (pair, mut replicator) =
+        Pair::replicated("CREATE TABLE t (id INTEGER PRIMARY KEY, n INT); INSERT INTO t VALUES (1, 1)");
+    let sql = "SELECT group_concat(sql, ';') FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = 't'";
+    let triggers: String = pair.app.query_row(sql, [], |row| row.get(0)).unwrap();
+    for (id, after) in [(2, ""), (3, "VACUUM")] {
+        pair.run(&format!(
+            "DROP TABLE t; CREATE TABLE t (id INTEGER PRIMARY KEY, n INT); INSERT INTO t VALUES ({id}, 2); {triggers}; {after}"
+        ));
+        replicator.catch_up().unwrap();
+        pair.assert_equal("t");
+    }
+}
+
+#[test]
+fn harmless_schema_changes_copy_nothing() {
+    let (pair, mut replicator) = Pair::replicated(&format!("{TABLES} INSERT INTO t VALUES (3, 'c', NULL)"));
+    let harmless =
+        ["VACUUM", "CREATE INDEX i ON t (n); CREATE VIEW v AS SELECT 1", "DROP INDEX i; DROP VIEW v", "ANALYZE"];
+    pair.follow(&mut replicator, &harmless);
+    pair.follow(&mut replicator, &["DELETE FROM t WHERE id = 1; VACUUM; INSERT INTO t VALUES (9, 'z', 9)"]);
+}
+
+#[test]
+fn the_capture_task_reinstalls_triggers_once() {
+    let (pair, _) = Pair::replicated(TABLES);
+    let mut capture = Capture::open(&pair.path("app.db")).unwrap();
+    assert!(!capture.poll().unwrap());
+    pair.run("DROP TABLE other; CREATE TABLE other (id INTEGER PRIMARY KEY, v INT)");
+    let events = || number(&pair.app, "SELECT count(*) FROM litepost_outbox");
+    let before = events();
+    assert_eq!([capture.poll().unwrap(), capture.poll().unwrap(), capture.poll().unwrap()], [true, false, false]);
+    pair.run("INSERT INTO other VALUES (2, 2)");
+    assert_eq!(events(), before + 2, "a marker and a key");
+}
+
+#[test]
+fn an_excluded_column_can_be_dropped_but_does_not_leak_under_a_new_name() {
+    let pair =
+        Pair::new("CREATE TABLE t (id INTEGER PRIMARY KEY, secret TEXT, pin TEXT); INSERT INTO t VALUES (1, 's', 'p')");
+    let options = Options { exclude: ["t.secret".to_owned(), "t.pin".to_owned()].into(), ..only(&["T"]) };
+    let replication = pair.to(NAME, "copy.db", options);
+    replication.replicator().unwrap().catch_up().unwrap();
+    pair.run("ALTER TABLE t DROP pin; INSERT INTO t VALUES (2, 's')");
+    replication.replicator().unwrap().catch_up().unwrap();
+    pair.run("ALTER TABLE t RENAME secret TO password");
+    let error = failure(replication.replicator().unwrap().catch_up());
+    assert!(error.ends_with("is gone, and t.password may be its new name"), "{error}");
+    assert_eq!(rows(&open(pair.path("copy.db")), "SELECT * FROM t"), ["1", "2"]);
+}

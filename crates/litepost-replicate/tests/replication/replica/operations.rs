@@ -1,0 +1,128 @@
+//! Plan, verify, repair, cutover and remove.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use litepost_replicate::{Options, progress, remove, stored_options};
+
+use super::{NAME, Pair, failure, fill, number, only, open, rows};
+
+fn tables() -> String {
+    let tables =
+        "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, v TEXT UNIQUE); CREATE TABLE u (k TEXT PRIMARY KEY);";
+    format!("{tables} {} INSERT INTO u VALUES ('a');", fill("t", 20, "i, 'v' || i"))
+}
+
+#[test]
+fn a_plan_changes_nothing() {
+    let pair = Pair::new(&format!("{} CREATE TABLE keyless (v)", tables()));
+    let schema = rows(&pair.app, "SELECT * FROM sqlite_schema");
+    let plan = pair.replication().plan().unwrap();
+    let tables: Vec<_> = plan.tables.iter().map(|table| (&*table.name, table.rows, table.copy)).collect();
+    assert_eq!((plan.migrates_outbox, tables), (true, vec![("t", 20, true), ("u", 1, true)]));
+    assert_eq!(plan.skipped[0].name, "keyless");
+    assert_eq!(failure(pair.to(NAME, "copy.db", only(&["nope"])).prepare()), "the source has no table \"nope\"");
+    assert!(failure(pair.replication().verify()).ends_with("has no replica in this target"));
+    assert_eq!(rows(&pair.app, "SELECT * FROM sqlite_schema"), schema);
+    assert!(!pair.path("copy.db").exists());
+    pair.replicator().catch_up().unwrap();
+    let plan = pair.replication().plan().unwrap();
+    assert!(!plan.migrates_outbox && plan.statements.is_empty() && plan.tables.iter().all(|table| !table.copy));
+}
+
+#[test]
+fn verify_finds_and_repair_fixes_each_kind_of_difference() {
+    let (pair, _) = Pair::replicated(&format!("{} {}", tables(), fill("t", 10_000, "i + 20, i")));
+    let damage =
+        "DELETE FROM t WHERE id IN (3, 5001); UPDATE t SET v = 'x' WHERE id = 10020; INSERT INTO t VALUES (20000, 'y')";
+    pair.target().execute_batch(damage).unwrap();
+    pair.run("DELETE FROM t WHERE id = 7; UPDATE t SET v = 'pending' WHERE id = 8");
+    let found = pair.replication().verify().unwrap();
+    let t = &found.tables[0];
+    assert_eq!((t.rows, t.missing, t.changed, t.extra, t.pending), (10_019, 2, 1, 1, 2));
+    assert_eq!(
+        t.examples,
+        ["key 3: missing", "key 5001: missing", "key 10020: differs in v", "key 20000: only in the target"]
+    );
+    assert!(!found.is_equal() && found.tables[1].is_equal());
+    assert_eq!(pair.replication().repair().unwrap(), found);
+    pair.assert_equal("t");
+    assert!(pair.replication().verify().unwrap().is_equal());
+}
+
+#[test]
+fn verify_reports_nothing_beside_live_writes() {
+    let (pair, mut replicator) = Pair::replicated(&format!("PRAGMA journal_mode = WAL; {}", tables()));
+    let (app, done) = (open(pair.path("app.db")), AtomicBool::new(false));
+    let found: Vec<_> = std::thread::scope(|scope| {
+        let done = &done;
+        scope.spawn(move || {
+            while !done.load(Ordering::SeqCst) {
+                app.execute_batch(
+                    "REPLACE INTO t (v) VALUES ('v' || (random() & 15)); UPDATE u SET k = hex(randomblob(4))",
+                )
+                .unwrap();
+                replicator.step().unwrap();
+            }
+        });
+        let found = (0..30).map(|_| pair.replication().verify()).collect();
+        done.store(true, Ordering::SeqCst);
+        found
+    });
+    for comparison in found {
+        let comparison = comparison.unwrap();
+        assert!(comparison.is_equal(), "{comparison:?}");
+    }
+}
+
+#[test]
+fn a_cutover_catches_up_first() {
+    let (pair, _) = Pair::replicated(&tables());
+    pair.run("INSERT INTO t VALUES (21, 'late'), (50, 'gone'); DELETE FROM t WHERE id = 50");
+    let planned = pair.replication().cutover(true).unwrap();
+    assert_eq!(number(&pair.target(), "SELECT count(*) FROM t"), 20);
+    assert_eq!(pair.replication().cutover(false).unwrap(), planned);
+    pair.assert_equal("t");
+    assert!(pair.target().execute("INSERT INTO t (v) VALUES ('late')", []).is_err(), "v is unique");
+}
+
+#[test]
+fn replicas_with_different_tables_coexist_and_are_removed_one_by_one() {
+    let pair = Pair::new(&tables());
+    let mut first = pair.to(NAME, "copy.db", only(&["t"])).replicator().unwrap();
+    first.catch_up().unwrap();
+    let captured =
+        || rows(&pair.app, "SELECT DISTINCT tbl_name FROM sqlite_schema WHERE name GLOB 'litepost_replica_*'");
+    assert_eq!(captured(), ["'litepost_meta'", "'t'"]);
+    let mut second = pair.to("app.second", "second.db", Options::default()).replicator().unwrap();
+    pair.follow(&mut first, &["DELETE FROM t WHERE id > 1; INSERT INTO u VALUES ('b')"]);
+    second.catch_up().unwrap();
+    assert_eq!(
+        rows(&open(pair.path("second.db")), "SELECT v FROM t UNION ALL SELECT k FROM u"),
+        ["'a'", "'b'", "'v1'"]
+    );
+    assert_eq!(number(&pair.target(), "SELECT count(*) FROM sqlite_schema WHERE name = 'u'"), 0);
+    assert_eq!(stored_options(&pair.path("app.db"), NAME).unwrap(), Some(only(&["t"])));
+
+    assert!(remove(&pair.path("app.db"), "app.second").unwrap());
+    assert_eq!(captured(), ["'litepost_meta'", "'t'"]);
+    assert!(failure(second.step()).contains("was removed"));
+    pair.follow(&mut first, &["INSERT INTO t VALUES (2, 'w')"]);
+    assert_eq!([(); 2].map(|()| remove(&pair.path("app.db"), NAME).unwrap()), [true, false]);
+    assert!(captured().is_empty() && progress(&pair.app).unwrap().is_empty());
+    assert_eq!(number(&pair.app, "SELECT count(*) FROM litepost_meta WHERE name GLOB 'replica*'"), 0);
+    pair.assert_equal("t");
+
+    pair.run("DELETE FROM t WHERE id = 1");
+    pair.replicator().catch_up().unwrap();
+    pair.assert_equal("t");
+}
+
+#[test]
+fn replications_events_are_never_unrouted() {
+    let (pair, _) = Pair::replicated(&tables());
+    pair.run("DELETE FROM t");
+    let mut store = litepost::lanes::LaneStore::open(pair.path("app.db")).unwrap();
+    store.register("app.other", 1, litepost::lanes::Start::Earliest).unwrap();
+    pair.prune();
+    assert_eq!(number(&pair.app, "SELECT (SELECT count(*) FROM litepost_unrouted) + count(*) FROM litepost_aside"), 0);
+}
