@@ -23,7 +23,8 @@ END $$;
 -- Declares the outbox a copy, because it lacks events that a relay saw in the same history. That happens when the data
 -- directory is replaced by an older snapshot, which changes no mark.
 CREATE OR REPLACE FUNCTION litepost_disown(seen_history text) RETURNS void LANGUAGE sql AS $$
-  INSERT INTO litepost_meta (name, value) SELECT 'file_mark', 'rolled back' FROM litepost_identity() WHERE history = seen_history
+  INSERT INTO litepost_meta (name, value) SELECT 'file_mark', 'rolled back' FROM litepost_identity()
+    WHERE history = seen_history AND NOT is_copy
     ON CONFLICT (name) DO UPDATE SET value = excluded.value
 $$;
 

@@ -173,16 +173,7 @@ impl LogRead for Log {
     }
 
     fn wishes(&self) -> Result<Vec<Wish>, StoreError> {
-        let wish = |row: &tokio_postgres::Row| {
-            Ok(Wish {
-                destination: row.column::<&str>(0)?.into(),
-                lane: row.lane(1)?,
-                nonce: row.column(2)?,
-                holder: row.column(3)?,
-                patience_ms: row.column(4)?,
-            })
-        };
-        self.db.query(DOING, "SELECT * FROM litepost_wanted ORDER BY 1, 2", &[])?.iter().map(wish).collect()
+        crate::lanes::wishes(&self.db)
     }
 
     /// The log and the delivery state are committed synchronously, so whatever is visible is durable.

@@ -81,5 +81,5 @@ fn least_privileges_suffice_in_another_schema() {
 #[test]
 fn the_migration_is_unchanged() {
     let digest = Sha256::digest(litepost_postgres::schema::ddl());
-    assert_eq!(digest[..8].iter().fold(0_u64, |all, byte| all << 8 | u64::from(*byte)), 0xe144_8630_440c_631b);
+    assert_eq!(digest[..8].iter().fold(0_u64, |all, byte| all << 8 | u64::from(*byte)), 0x127b_7735_ccfa_6b47);
 }
