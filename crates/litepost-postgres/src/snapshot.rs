@@ -8,6 +8,7 @@ mod events;
 mod inspect;
 mod state;
 
+use litepost_store::routing::RouteState as _;
 use litepost_store::snapshot::{Direction, Identity, Inspect};
 use litepost_store::status::Growth;
 use litepost_store::{Reader, Snapshot, StoreError, Value};
@@ -55,8 +56,9 @@ impl<'a> PostgresSnapshot<'a> {
     /// Begins a read transaction.
     pub(crate) fn begin(db: &'a Db) -> Result<Self, StoreError> {
         let tx = db.read(DOING)?;
-        // A dropped partition disappears from older snapshots too, and would look like lost events.
-        tx.batch(DOING, "LOCK TABLE ONLY litepost_log_data IN ACCESS SHARE MODE")?;
+        // A dropped partition disappears from older snapshots too, and would look like lost events. LOCK takes no
+        // snapshot, so a query follows.
+        tx.batch(DOING, "LOCK TABLE ONLY litepost_log_data IN ACCESS SHARE MODE; SELECT")?;
         Ok(Self { tx })
     }
 
@@ -84,16 +86,12 @@ impl<'a> PostgresSnapshot<'a> {
     fn number(&self, doing: &'static str, sql: &str, params: Params<'_>) -> Result<i64, StoreError> {
         self.tx.value(doing, sql, params).map(Option::unwrap_or_default)
     }
-
-    fn setting(&self, name: &str) -> Result<Option<String>, StoreError> {
-        self.tx.value(DOING, "SELECT value FROM litepost_meta WHERE name = $1", &[&name])
-    }
 }
 
 impl Snapshot for PostgresSnapshot<'_> {
     fn identity(&self) -> Result<Identity, StoreError> {
-        let epoch = self.setting("epoch")?.and_then(|epoch| epoch.parse().ok());
-        let identity = self.setting("origin")?.zip(epoch).map(|(origin, epoch)| Identity { origin, epoch });
+        let epoch = self.tx.setting("epoch")?.and_then(|epoch| epoch.parse().ok());
+        let identity = self.tx.setting("origin")?.zip(epoch).map(|(origin, epoch)| Identity { origin, epoch });
         identity.ok_or(StoreError::BadState { table: "litepost_meta", column: "value" })
     }
 
@@ -113,7 +111,7 @@ impl Snapshot for PostgresSnapshot<'_> {
     }
 
     fn max_pending(&self) -> Result<Option<i64>, StoreError> {
-        Ok(self.setting("max_pending")?.and_then(|limit| limit.parse().ok()))
+        Ok(self.tx.setting("max_pending")?.and_then(|limit| limit.parse().ok()))
     }
 
     fn schema_authors(&self) -> Result<Vec<String>, StoreError> {
