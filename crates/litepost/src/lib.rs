@@ -15,6 +15,8 @@ pub mod ids;
 #[doc(hidden)]
 pub mod location;
 pub mod schema;
+#[doc(hidden)]
+pub mod statements;
 
 #[cfg(feature = "rusqlite")]
 mod admin;

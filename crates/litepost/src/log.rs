@@ -197,7 +197,7 @@ impl LogReader {
     fn stands(&self, seq: Seq, id: &[u8]) -> Result<Option<bool>, StoreError> {
         // Compared here: within SQLite a text has the bytes of the database's encoding, which may be UTF-16.
         self.connection
-            .prepare_cached("SELECT id FROM main.litepost_outbox WHERE seq = ?1")
+            .prepare_cached(crate::statements::READ_EVENT_ID)
             .and_then(|mut statement| {
                 statement.query_row([seq.0], |row| Ok(row.get_ref(0)?.as_bytes()? == id)).optional()
             })
@@ -352,7 +352,7 @@ pub(crate) fn bounds(connection: &Connection) -> Result<(Option<i64>, Option<i64
 /// One setting of the file.
 pub(crate) fn meta(connection: &Connection, name: &str) -> Result<String, StoreError> {
     let found: Option<String> = connection
-        .query_row("SELECT value FROM main.litepost_meta WHERE name = ?1", [name], |row| row.get(0))
+        .query_row(crate::statements::READ_SETTING, [name], |row| row.get(0))
         .optional()
         .doing("reading the file's identity")?;
     found.ok_or_else(|| StoreError::SchemaDamaged { missing: format!("litepost_meta.{name}") })

@@ -128,6 +128,6 @@ impl Place {
 }
 
 fn id_at(snapshot: &Connection, seq: i64) -> Result<Option<String>, Error> {
-    let mut statement = snapshot.prepare_cached("SELECT id FROM main.litepost_outbox WHERE seq = ?1")?;
+    let mut statement = snapshot.prepare_cached(litepost::statements::READ_EVENT_ID)?;
     Ok(statement.query_row([seq], |row| Ok(digest([row.get_ref(0)?.as_bytes()?]))).optional()?)
 }

@@ -41,7 +41,7 @@ pub(super) fn options(connection: &Connection, destination: &str) -> Result<Opti
 }
 
 pub(super) fn text(connection: &Connection, name: &str) -> Result<Option<String>, Error> {
-    let mut statement = connection.prepare_cached("SELECT value FROM main.litepost_meta WHERE name = ?1")?;
+    let mut statement = connection.prepare_cached(litepost::statements::READ_SETTING)?;
     Ok(statement.query_row([name], |row| row.get(0)).optional()?)
 }
 
@@ -55,15 +55,13 @@ pub(super) fn parse<T: DeserializeOwned>(text: &str) -> Result<T, Error> {
 
 pub(super) fn set(connection: &Connection, name: &str, value: &impl Serialize) -> Result<(), Error> {
     let text = serde_json::to_string(value).map_err(|_| damaged())?;
-    let sql = "INSERT OR REPLACE INTO main.litepost_meta (name, value) VALUES (?1, ?2)";
-    connection.prepare_cached(sql)?.execute([name, &text])?;
+    connection.prepare_cached(litepost::statements::SAVE_SETTING)?.execute([name, &text])?;
     Ok(())
 }
 
 /// Returns whether the setting existed.
 pub(super) fn delete(connection: &Connection, name: &str) -> Result<bool, Error> {
-    Ok(has_table(connection, "litepost_meta")?
-        && connection.execute("DELETE FROM main.litepost_meta WHERE name = ?1", [name])? > 0)
+    Ok(has_table(connection, "litepost_meta")? && connection.execute(litepost::statements::DELETE_SETTING, [name])? > 0)
 }
 
 pub(super) fn damaged() -> Error {

@@ -81,11 +81,11 @@ impl<C: Borrow<Connection>> RouteState for Routes<C> {
     }
 
     fn save_setting(&self, name: &str, value: &str) -> Result<(), StoreError> {
-        self.execute("INSERT OR REPLACE INTO main.litepost_meta (name, value) VALUES (?1, ?2)", [name, value]).map(drop)
+        self.execute(crate::statements::SAVE_SETTING, [name, value]).map(drop)
     }
 
     fn delete_setting(&self, name: &str) -> Result<(), StoreError> {
-        self.execute("DELETE FROM main.litepost_meta WHERE name = ?1", [name]).map(drop)
+        self.execute(crate::statements::DELETE_SETTING, [name]).map(drop)
     }
 
     fn route_settings(&self) -> Result<Vec<(String, String)>, StoreError> {

@@ -1,0 +1,10 @@
+//! Statements that replication shares with the store.
+
+/// Reads the setting `?1`.
+pub const READ_SETTING: &str = "SELECT value FROM main.litepost_meta WHERE name = ?1";
+/// Sets the setting `?1` to `?2`.
+pub const SAVE_SETTING: &str = "INSERT OR REPLACE INTO main.litepost_meta (name, value) VALUES (?1, ?2)";
+/// Deletes the setting `?1`.
+pub const DELETE_SETTING: &str = "DELETE FROM main.litepost_meta WHERE name = ?1";
+/// Reads the id of the event at position `?1`.
+pub const READ_EVENT_ID: &str = "SELECT id FROM main.litepost_outbox WHERE seq = ?1";
