@@ -44,6 +44,8 @@ fn tables_can_be_added_renamed_swapped_and_dropped() {
              ALTER TABLE t RENAME TO renamed; DELETE FROM renamed WHERE id = 1"
         ));
         replicator.catch_up().unwrap();
+        // After a legacy rename the probes name the old table, until they are replaced and this connection has read.
+        pair.assert_equal("renamed");
         pair.run(
             "REPLACE INTO renamed VALUES (3, 'b', 3);
              ALTER TABLE added RENAME TO x; ALTER TABLE other RENAME TO added; ALTER TABLE x RENAME TO other;

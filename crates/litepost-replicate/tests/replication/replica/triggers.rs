@@ -54,7 +54,7 @@ fn text_keys_of_a_utf_16_database_are_logged() {
     for encoding in ["UTF-16le", "UTF-16be"] {
         let (pair, mut replicator) =
             Pair::replicated(&format!("PRAGMA encoding = '{encoding}'; CREATE TABLE t (k TEXT PRIMARY KEY, v INT)"));
-        pair.follow(&mut replicator, &["INSERT INTO t VALUES ('é😀', 1), ('b', 2)", "DELETE FROM t WHERE v = 1"]);
+        pair.follow(&mut replicator, &["INSERT INTO t VALUES (char(233, 128512), 1), ('b', 2)", "DELETE FROM t WHERE v = 1"]);
     }
 }
 
@@ -175,5 +175,6 @@ fn the_triggers_go_when_the_outbox_is_dropped() {
     let (pair, mut replicator) = Pair::replicated("CREATE TABLE t (id INTEGER PRIMARY KEY)");
     pair.run("DROP TABLE litepost_outbox");
     assert!(failure(replicator.step()).contains("litepost_outbox"));
-    pair.run("INSERT INTO t VALUES (1)");
+    // A connection notices a new schema only when a statement runs, and the INSERT would fail before that.
+    pair.run("SELECT * FROM t; INSERT INTO t VALUES (1)");
 }
