@@ -19,11 +19,9 @@
 //! `BEGIN IMMEDIATE` and not `begin()`: a transaction that begins with a read cannot write any more once another
 //! connection has ([`EnqueueError::StaleSnapshot`]).
 
-#[cfg(feature = "sqlite")]
 mod enqueue;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 
-#[cfg(feature = "sqlite")]
 pub use enqueue::{enqueue, enqueue_many};
 pub use litepost::{EnqueueError, Enqueued, NewEvent, NewPayload};
