@@ -42,7 +42,7 @@ struct Bench {
 enum Kind {
     Cargo { target: String, args: &'static [&'static str] },
     Python { script: &'static str },
-    Replication,
+    Binary { script: &'static str, quick: &'static [&'static str] },
 }
 
 impl Bench {
@@ -66,12 +66,11 @@ impl Bench {
                 }
                 command
             }
-            Kind::Replication => {
-                let mut command = command(python, &[REPLICATION, "--json"]);
+            Kind::Binary { script, quick: small } => {
+                let mut command = command(python, &[script, "--json"]);
                 command.arg(optimised_binary()?).args(options.only.iter().map(|part| format!("--only={part}")));
                 if quick {
-                    command.args(["--rows=10000", "--rounds=1", "--write-rounds=1", "--lag-seconds=1"]);
-                    command.arg("--memory-rows=10000");
+                    command.args(*small);
                 }
                 command
             }
@@ -210,8 +209,15 @@ fn printed(output: &str) -> Vec<&str> {
 /// The Python package's own bench, beside sqloutbox.
 const PUSH: &str = "clients/python/benches/push.py";
 
-/// Table replication, beside COPY and pgloader.
-const REPLICATION: &str = "tests/bench/replication.py";
+/// The scripts that drive an optimised binary: name, path and the arguments of a quick run.
+const BINARY: [(&str, &str, &[&str]); 2] = [
+    (
+        "replication",
+        "tests/bench/replication.py",
+        &["--rows=10000", "--rounds=1", "--write-rounds=1", "--lag-seconds=1", "--memory-rows=10000"],
+    ),
+    ("postgres", "tests/bench/postgres_outbox.py", &["--rounds=1", "--seconds=2", "--events=4000", "--backlog=10000"]),
+];
 
 /// The bench targets, as cargo knows them, and the scripts.
 fn benches() -> Result<Vec<Bench>> {
@@ -241,7 +247,7 @@ fn benches() -> Result<Vec<Bench>> {
     if root().join(PUSH).is_file() {
         benches.push(Bench { name: "push".into(), kind: Kind::Python { script: PUSH } });
     }
-    benches.push(Bench { name: "replication".into(), kind: Kind::Replication });
+    benches.extend(BINARY.map(|(name, script, quick)| Bench { name: name.into(), kind: Kind::Binary { script, quick } }));
     Ok(benches)
 }
 
