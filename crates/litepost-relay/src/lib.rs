@@ -6,6 +6,7 @@ mod platform;
 pub mod relay;
 pub mod remote;
 pub mod rename;
+pub mod replica;
 #[doc(hidden)]
 pub mod stores;
 mod supervised;

@@ -7,8 +7,8 @@ use std::fmt;
 use std::path::Path;
 
 use super::keys::{
-    AdminLimitOptions, AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, LimitOptions, RetryOptions,
-    SetKey, SinkOptions, UnroutedOptions,
+    AdminLimitOptions, AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, LimitOptions, ReplicaOptions,
+    RetryOptions, SetKey, SinkOptions, UnroutedOptions,
 };
 use super::load::Config;
 use super::masked;
@@ -110,6 +110,13 @@ impl AppBuilder {
         self.target("db", target)
     }
 
+    /// Adds `[app.NAME.replica.R]`.
+    #[must_use]
+    pub fn replica(mut self, replica: ReplicaBuilder) -> Self {
+        insert_below(&mut self.table, "replica", &replica.name, toml::Value::Table(replica.table));
+        self
+    }
+
     fn target(mut self, family: &str, target: TargetBuilder) -> Self {
         insert_below(&mut self.table, family, &target.name, toml::Value::Table(target.table));
         self
@@ -165,6 +172,28 @@ impl TargetBuilder {
     #[must_use]
     pub fn retry(mut self, retry: RetryBuilder) -> Self {
         self.table.insert("retry".into(), toml::Value::Table(retry.table));
+        self
+    }
+}
+
+/// `[app.NAME.replica.R]`.
+#[derive(Clone)]
+pub struct ReplicaBuilder {
+    name: String,
+    table: toml::Table,
+}
+
+impl ReplicaBuilder {
+    /// A replica of the type `postgres`, `mysql`, `sqlite`, `libsql` or `turso`.
+    pub fn new(name: impl Into<String>, kind: impl Into<String>) -> Self {
+        let TargetBuilder { name, table } = TargetBuilder::new(name, kind);
+        Self { name, table }
+    }
+
+    /// Sets a key of its `connection`.
+    #[must_use]
+    pub fn connection(mut self, key: &str, value: impl Into<toml::Value>) -> Self {
+        insert_below(&mut self.table, "connection", key, value.into());
         self
     }
 }
@@ -240,6 +269,7 @@ masked! {
     AdminBuilder: table;
     AppBuilder: table;
     ConfigBuilder: apps;
+    ReplicaBuilder: table;
     TargetBuilder: table;
 }
 
@@ -248,5 +278,6 @@ options! {
     AppBuilder: AppOptions, UnroutedOptions, LimitOptions, DeliveryOptions;
     TargetBuilder: SinkOptions, EventsTableOptions, DeliveryOptions;
     TableBuilder: DeliveryOptions;
+    ReplicaBuilder: ReplicaOptions;
     RetryBuilder: RetryOptions;
 }

@@ -83,8 +83,7 @@ pub(crate) fn build(
     if context.skip {
         return Some((Arc::new(Unbuilt), 0));
     }
-    let unreadable = target.connection_broken || target.connection.iter().any(|entry| entry.node.is_none());
-    if unknown_keys(kind, target, problems) || unreadable {
+    if is_unusable(kind, target, problems) {
         return None;
     }
     let mut settings = SinkSettings {
@@ -119,6 +118,12 @@ pub(crate) fn build(
     }
 }
 
+/// Whether `connection` has unknown keys, which are reported, or values that could not be read.
+pub(super) fn is_unusable(kind: &SinkType, target: &TargetSpec, problems: &mut Vec<Problem>) -> bool {
+    let unreadable = target.connection_broken || target.connection.iter().any(|entry| entry.node.is_none());
+    unknown_keys(kind, target, problems) || unreadable
+}
+
 /// MQTT 3.1.1 cannot report that a message is too large, so only the configuration can prevent its loss.
 fn unknown_message_limit(kind: &SinkType, settings: &SinkSettings, target: &TargetSpec) -> Option<Problem> {
     let version = settings.connection.get("version").and_then(toml::Value::as_str);
@@ -138,7 +143,7 @@ fn unknown_message_limit(kind: &SinkType, settings: &SinkSettings, target: &Targ
 }
 
 /// Kept in memory and shown to nobody: secrets go into it.
-fn fingerprint(kind: &SinkType, settings: &SinkSettings) -> u64 {
+pub(super) fn fingerprint(kind: &SinkType, settings: &SinkSettings) -> u64 {
     let mut hasher = DefaultHasher::new();
     let SinkSettings { destination, base_dir, connection, options, tables } = settings;
     // Tables of TOML are sorted by key.
@@ -247,7 +252,7 @@ fn place_of(entries: &[Entry], key: &str) -> Option<Span> {
 }
 
 /// What a sink type said about the settings, at the key it named.
-fn refused(error: &SinkConfigError, target: &TargetSpec, masks: &[(String, String)]) -> Problem {
+pub(super) fn refused(error: &SinkConfigError, target: &TargetSpec, masks: &[(String, String)]) -> Problem {
     let mut masks = masks.to_vec();
     masked::literals(&target.connection, "target.connection", false, &mut masks);
     let key = if error.key.is_empty() { target.path.clone() } else { format!("{}.{}", target.path, error.key) };
@@ -302,7 +307,7 @@ fn words(levels: &[&Delivery], table: Option<&str>) -> toml::Table {
 }
 
 /// Stands for a destination whose connection nobody needs (`status` only reads the outbox).
-struct Unbuilt;
+pub(super) struct Unbuilt;
 
 impl SinkFactory for Unbuilt {
     fn connect<'a>(

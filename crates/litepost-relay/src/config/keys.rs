@@ -9,6 +9,7 @@ use litepost_core::pipeline::OnDead;
 use super::admin_values::{Address, Token};
 use super::problem::{Problem, Span};
 use super::reader::{Entry, join};
+use super::replica::{ColumnTypes, Columns, TableNames};
 use super::values::{
     Bytes, BytesOrNever, Count, Factor, Headers, InjectOutboxSeq, KeepFor, Kind, Limit, Time, TimeOrNever, Topics,
 };
@@ -255,6 +256,32 @@ keys! {
         #[default = "none (statements are executed)"]
         #[scope = Own]
         events_table: String,
+    }
+}
+
+keys! {
+    /// The keys of `[app.NAME.replica.R]`.
+    pub struct ReplicaKeys / ReplicaOptions {
+        /// Tables to replicate.
+        #[default = "every table, including those created later"]
+        #[scope = Own]
+        tables: TableNames,
+        /// Columns to leave out. A column of the primary key cannot be excluded.
+        #[default = "none"]
+        #[scope = Own]
+        exclude: Columns,
+        /// Column types in the target that replace those of the [type map](replication.md#types).
+        #[default = "none"]
+        #[scope = Own]
+        types: ColumnTypes,
+        /// Allows replacing the rows of target tables that litepost did not create, or that were cut over.
+        #[default = "false"]
+        #[scope = Own]
+        overwrite: bool,
+        /// Drops a table or column in the target when the source drops it.
+        #[default = "false"]
+        #[scope = Own]
+        drop_removed: bool,
     }
 }
 

@@ -23,6 +23,7 @@ mod postgres;
 mod problem;
 mod reader;
 mod reference;
+mod replica;
 mod resolve;
 mod rotation;
 mod schema;
@@ -36,16 +37,17 @@ mod writer;
 
 pub use admin::Admin;
 pub use admin_values::{Address, Token};
-pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, RetryBuilder, TableBuilder, TargetBuilder};
+pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, ReplicaBuilder, RetryBuilder, TableBuilder, TargetBuilder};
 pub use keys::{
-    AdminLimitOptions, AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, LimitOptions, RetryOptions,
-    SetKey, SinkOptions, UnroutedOptions,
+    AdminLimitOptions, AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, LimitOptions, ReplicaOptions,
+    RetryOptions, SetKey, SinkOptions, UnroutedOptions,
 };
 pub use litepost::location::{database_path, is_pattern};
 pub use load::{Config, FILE_NAMES, Purpose};
 pub use policy::{FilePolicy, Pace, Policy};
 pub use problem::{ConfigError, Problem, Severity, Source, Span, one_line};
 pub use reference::reference;
+pub use replica::{Replica, replica_types};
 pub use resolve::{App, Destination, Outbox, OutboxFile, Table};
 pub use schema::json_schema;
 pub use spec::table_name;

@@ -5,8 +5,8 @@
 use std::fmt::Write as _;
 
 use super::keys::{
-    AdminKeys, AdminLimitKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, RetryKeys, Scope, SinkKeys,
-    UnroutedKeys,
+    AdminKeys, AdminLimitKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, ReplicaKeys, RetryKeys, Scope,
+    SinkKeys, UnroutedKeys,
 };
 use litepost_sinks::unwrapped;
 
@@ -21,6 +21,14 @@ pub fn reference() -> String {
     table(&mut page, "Size limits", "In `[app.NAME]`. See [Limits](limits.md).", LimitKeys::KEYS);
     table(&mut page, "Keys of `[app.NAME.sink.S]`", "In addition to `type` and `connection`.", SinkKeys::KEYS);
     table(&mut page, "Storing events in a SQL database", "In `[app.NAME.db.D]`.", EventsTableKeys::KEYS);
+    table(
+        &mut page,
+        "Keys of `[app.NAME.replica.R]`",
+        "A [replica](replication.md) has a `type` (`postgres`, `mysql`, `sqlite`, `libsql` or `turso`) and the `connection` of \
+         that [destination](sinks.md), without `combine_statements`, `create` and `foreign_keys`. Of the keys of every level, only `lease`, \
+         `timeout` and `freshness` apply.",
+        ReplicaKeys::KEYS,
+    );
     let groups = [
         (Scope::Delivery, "Delivery", "These keys control how events are delivered to a destination."),
         (

@@ -13,6 +13,7 @@ use super::connection;
 use super::keys::{Delivery, RetryKeys};
 use super::policy::{self, FilePolicy, Policy};
 use super::problem::Problem;
+use super::replica::{self, Replica};
 use super::spec::{AppSpec, Level, TargetSpec};
 use crate::sink::{SinkFactory, SinkType};
 use litepost::location::Pattern;
@@ -35,6 +36,7 @@ pub struct App {
     /// How long unrouted events are kept, in milliseconds; `None` for ever.
     pub(crate) retain_unrouted_ms: Option<i64>,
     pub(crate) limits: super::keys::LimitKeys,
+    pub(crate) replicas: Vec<Replica>,
 }
 
 /// Where an application keeps its events.
@@ -180,8 +182,7 @@ fn app(
     };
     let minutes = spec.keys.db_dir.is_some();
     policy::impossible(&spec.level.delivery, &spec.level.retry, minutes, problems);
-    let destinations =
-        spec.targets.iter().filter_map(|target| destination(spec, target, minutes, context, problems)).collect();
+    let (destinations, replicas) = destinations(spec, minutes, context, problems);
     let retain_unrouted_ms = spec
         .unrouted
         .retain_unrouted
@@ -197,7 +198,29 @@ fn app(
         level: spec.level.clone(),
         retain_unrouted_ms,
         limits: spec.limits.clone(),
+        replicas,
     })
+}
+
+/// All destinations of an app, and the details of those that are replicas.
+fn destinations(
+    app: &AppSpec,
+    minutes: bool,
+    context: &BuildContext<'_>,
+    problems: &mut Vec<Problem>,
+) -> (Vec<Destination>, Vec<Replica>) {
+    let (mut destinations, mut replicas) = (Vec::new(), Vec::new());
+    for target in &app.targets {
+        let Some(keys) = &target.replica else {
+            destinations.extend(destination(app, target, minutes, context, problems));
+            continue;
+        };
+        if let Some((destination, replica)) = replica::resolve(app, target, keys, context, problems) {
+            destinations.push(destination);
+            replicas.push(replica);
+        }
+    }
+    (destinations, replicas)
 }
 
 fn destination(
@@ -294,6 +317,12 @@ impl App {
                 self.tables(folder).into_iter().map(|table| self.table_file(folder, table, &lookup)).collect()
             }
         }
+    }
+
+    /// Those of its destinations that are replicas.
+    #[must_use]
+    pub fn replicas(&self) -> &[Replica] {
+        &self.replicas
     }
 
     /// Whether `database` is a pattern, so that its files come and go.
@@ -410,6 +439,12 @@ impl Destination {
     #[must_use]
     pub fn takes_statements(&self) -> bool {
         self.kind.statements && self.topics.is_empty()
+    }
+
+    /// Whether it receives the rows of tables, and no events of the application.
+    #[must_use]
+    pub fn is_replica(&self) -> bool {
+        replica::is_kind(self.kind)
     }
 
     /// Whether it takes events of `topic`.

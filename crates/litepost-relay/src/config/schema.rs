@@ -5,9 +5,10 @@
 use serde_json::{Map, Value, json};
 
 use super::keys::{
-    AdminKeys, AdminLimitKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, RetryKeys, SinkKeys,
-    UnroutedKeys,
+    AdminKeys, AdminLimitKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, ReplicaKeys, RetryKeys,
+    SinkKeys, UnroutedKeys,
 };
+use super::replica;
 use crate::sink::SinkType;
 use crate::sinks;
 use litepost_sinks::unwrapped;
@@ -114,6 +115,7 @@ fn app() -> Value {
     let mut own = retry();
     own.insert("sink".into(), family(false));
     own.insert("db".into(), family(true));
+    own.insert("replica".into(), replicas());
     let mut app = object(&[AppKeys::KEYS, UnroutedKeys::KEYS, LimitKeys::KEYS, Delivery::KEYS], own);
     app["oneOf"] = json!([{ "required": ["database"] }, { "required": ["db_dir"] }]);
     app
@@ -153,8 +155,25 @@ fn family(statements: bool) -> Value {
     } else {
         target["required"] = json!(["type"]);
     }
+    by_name(target, kinds)
+}
+
+fn replicas() -> Value {
+    let mut own = Map::new();
+    properties(Delivery::KEYS, &mut own);
+    own.retain(|key, _| replica::DELIVERY_KEYS.contains(&key.as_str()));
+    let names: Vec<&str> = replica::replica_types().collect();
+    own.insert("type".into(), json!({ "enum": names, "description": "The type of the target database." }));
+    own.insert("connection".into(), json!({ "type": "object" }));
+    let mut target = object(&[ReplicaKeys::KEYS], own);
+    target["required"] = json!(["type", "connection"]);
+    by_name(target, replica::KINDS)
+}
+
+/// Tables by name, each a `target` with the connection of its type.
+fn by_name<'a>(mut target: Value, kinds: impl IntoIterator<Item = &'a SinkType>) -> Value {
     target["allOf"] = kinds
-        .iter()
+        .into_iter()
         .map(|kind| {
             json!({
                 "if": { "properties": { "type": { "const": kind.name } }, "required": ["type"] },

@@ -4,9 +4,12 @@
 
 use std::collections::HashMap;
 
-use super::keys::{AppKeys, Delivery, EventsTableKeys, Given, KeySpec, LimitKeys, RetryKeys, SinkKeys, UnroutedKeys};
+use super::keys::{
+    AppKeys, Delivery, EventsTableKeys, Given, KeySpec, LimitKeys, ReplicaKeys, RetryKeys, SinkKeys, UnroutedKeys,
+};
 use super::problem::{FINDINGS_MAX, Problem, Span, quoted};
 use super::reader::{Entry, Node, Value, join, nearest};
+use super::replica;
 use super::values::{self, Kind as _};
 
 /// `[app.NAME]`.
@@ -33,7 +36,7 @@ pub(crate) struct Level {
     pub(crate) retry: RetryKeys,
 }
 
-/// `[app.NAME.sink.S]` or `[app.NAME.db.D]`.
+/// `[app.NAME.sink.S]`, `[app.NAME.db.D]` or `[app.NAME.replica.R]`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TargetSpec {
     pub(crate) statements: bool,
@@ -46,6 +49,8 @@ pub(crate) struct TargetSpec {
     pub(crate) writer_class: Option<Given<String>>,
     pub(crate) keys: SinkKeys,
     pub(crate) events: EventsTableKeys,
+    /// Set for a replica.
+    pub(crate) replica: Option<ReplicaKeys>,
     pub(crate) tables: Vec<TableSpec>,
     pub(crate) connection: Vec<Entry>,
     pub(crate) connection_span: Option<Span>,
@@ -60,6 +65,12 @@ impl TargetSpec {
     /// Whether it is routed by `tables`; otherwise by `topics`.
     pub(crate) fn takes_statements(&self) -> bool {
         self.statements && self.events.events_table.is_none()
+    }
+
+    pub(super) fn take_connection(&mut self, entry: &Entry, path: &str, problems: &mut Vec<Problem>) {
+        self.connection = table_entries(entry, &join(path, "connection"), "[….connection]", problems).to_vec();
+        self.connection_span = place(entry);
+        self.connection_broken = entry.node.as_ref().is_none_or(|node| node.entries().is_none());
     }
 }
 
@@ -142,6 +153,13 @@ fn app(name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -
                     spec.targets.push(target(statements, name, entry, path, problems));
                 }
             }
+            "replica" => {
+                let found_before = problems.len();
+                let list = named(entry, &path, replica::FORM, problems);
+                spec.broken_targets |= problems.len() > found_before;
+                spec.targets
+                    .extend(list.into_iter().map(|(name, entry, path)| replica::read(name, entry, path, problems)));
+            }
             _ => {
                 let own = spec.keys.take(entry, &path, problems)
                     || spec.unrouted.take(entry, &path, problems)
@@ -151,7 +169,7 @@ fn app(name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -
                         entry,
                         &path,
                         &[AppKeys::KEYS, UnroutedKeys::KEYS, LimitKeys::KEYS, Delivery::KEYS],
-                        &["sink", "db", "retry"],
+                        &["sink", "db", "replica", "retry"],
                         problems,
                     );
                 }
@@ -171,11 +189,7 @@ fn target(statements: bool, name: String, entry: &Entry, path: String, problems:
     for entry in entries {
         match entry.key.as_str() {
             "type" => spec.kind = text(entry, &path, problems),
-            "connection" => {
-                spec.connection = table_entries(entry, &join(&path, "connection"), "[….connection]", problems).to_vec();
-                spec.connection_span = place(entry);
-                spec.connection_broken = entry.node.as_ref().is_none_or(|node| node.entries().is_none());
-            }
+            "connection" => spec.take_connection(entry, &path, problems),
             "tables" if statements => spec.tables = tables(entry, &path, problems),
             "tables" => {
                 wrong_list(entry, &path, "tables", "use topics here; tables belongs in [app.NAME.db.D]", problems);
@@ -240,7 +254,7 @@ fn wrong_list(entry: &Entry, path: &str, key: &str, hint: &str, problems: &mut V
     );
 }
 
-fn text(entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> Option<Given<String>> {
+pub(super) fn text(entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> Option<Given<String>> {
     let key = join(path, &entry.key);
     let node = entry.node.as_ref()?;
     match String::read(node) {

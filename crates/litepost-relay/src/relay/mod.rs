@@ -4,6 +4,7 @@
 //! One that fails is tried again by itself, and stops no other.
 
 mod bridge;
+mod capture;
 mod commits;
 mod config;
 mod lanes;

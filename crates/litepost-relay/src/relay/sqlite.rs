@@ -19,6 +19,7 @@ use litepost_store::{LaneWrite, Store};
 use tokio_util::sync::CancellationToken;
 
 use super::bridge::OldQueue;
+use super::capture::ReplicaCapture;
 use super::config::SourceConfig;
 use super::notifier::Notifier;
 use super::replaced::OpenFile;
@@ -49,6 +50,7 @@ pub(super) fn open(
     let file = Arc::new(OpenFile::new(path, session));
     let coverage = Coverage::default();
     coverage.set(&config.destinations);
+    crate::replica::create_outbox(config)?;
     let (queue, mut store) = OldQueue::open(path, config.may_be_missing, coverage.clone())?;
     file.note_wal();
     if config.max_pending.is_some() || config.unlimited {
@@ -67,7 +69,15 @@ pub(super) fn open(
 
     let outbox: Arc<dyn Outbox> =
         Arc::new(SqliteOutbox { store: SqliteStore::new(path), file: Arc::clone(&file), notifier });
-    let lanes = SqliteLanes { store, queue, wal: Wal::of(path), unrouted, path: path.clone() };
+    let lanes = SqliteLanes {
+        store,
+        queue,
+        wal: Wal::of(path),
+        unrouted,
+        path: path.clone(),
+        coverage: coverage.clone(),
+        capture: ReplicaCapture::default(),
+    };
     let house = Housekeeping::new(outbox.store().id(), config.retention, config.cleanup_every, until_idle);
     let no_thread = |error: std::io::Error| StoreError::CannotOpen { path: path.clone(), reason: error.to_string() };
     let writer = Writer::start(Box::new(lanes), Arc::clone(&outbox), house, stop).map_err(no_thread)?;
@@ -115,6 +125,8 @@ pub(super) struct SqliteLanes {
     wal: Wal,
     unrouted: UnroutedRetention,
     path: PathBuf,
+    coverage: Coverage,
+    capture: ReplicaCapture,
 }
 
 impl SqliteLanes {
@@ -138,7 +150,12 @@ impl LaneConnection for SqliteLanes {
         Ok(())
     }
 
+    fn leaves_housekeeping(&mut self) -> bool {
+        self.coverage.has_only_replicas() && self.store.has_event_destination().unwrap_or(true)
+    }
+
     fn maintain(&mut self, busy: bool) -> bool {
+        self.capture.poll(&self.path, &self.coverage);
         let written = self.wal.look(&mut self.store);
         if !written
             && !busy

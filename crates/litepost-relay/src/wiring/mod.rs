@@ -85,7 +85,7 @@ fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &P
     };
     let topics = topics(file, destination);
     let Split { lanes, ordering, priority } = policy.split();
-    DestinationConfig {
+    let mut configured = DestinationConfig {
         name: destination.name.clone(),
         factory: for_tenant(config, file, factory(config, file, destination)),
         pipeline: PipelineConfig {
@@ -114,7 +114,11 @@ fn one(config: &Config, file: &OutboxFile, destination: &Destination, policy: &P
         pace: Some(pace(policy.pace)),
         rate_limit: policy.rate_limit,
         settings: Some(destination.settings),
+    };
+    if destination.is_replica() {
+        litepost_replicate::Replication::configure(&mut configured);
     }
+    configured
 }
 
 /// The files of a `writer_class` share one process, so they also share the read-ahead. Each keeps room for two batches of
@@ -141,7 +145,7 @@ fn for_tenant(config: &Config, file: &OutboxFile, inner: Arc<dyn SinkFactory>) -
 
 fn factory(config: &Config, file: &OutboxFile, destination: &Destination) -> Arc<dyn SinkFactory> {
     let inner = Arc::clone(&destination.factory);
-    if !destination.kind.statements {
+    if !destination.kind.statements || destination.is_replica() {
         return inner;
     }
     let others = file.routes.iter().filter(|(other, _)| other.takes_statements() && other.name != destination.name);

@@ -1,0 +1,195 @@
+//! `[app.NAME.replica.R]`: a destination that receives the rows of the application's tables.
+//!
+//! Invariant: a replica has one source file and one lane, and no setting lets it skip or reorder a change.
+
+mod kinds;
+mod values;
+
+use std::sync::Arc;
+
+use litepost_replicate::{Options, Replication};
+
+pub(super) use self::kinds::{KINDS, is_kind};
+pub(super) use self::values::{ColumnTypes, Columns, TableNames};
+use super::build_context::BuildContext;
+use super::connection;
+use super::keys::{Delivery, Given, ReplicaKeys, RetryKeys};
+use super::policy::Policy;
+use super::problem::{Problem, quoted};
+use super::reader::{Entry, join, table_of};
+use super::resolve::Destination;
+use super::rotation;
+use super::spec::{self, AppSpec, TargetSpec};
+use crate::sink::{SinkFactory, SinkSettings, SinkType};
+use crate::sinks;
+
+/// The form of its table.
+pub(super) const FORM: &str = "[app.NAME.replica.R]";
+
+/// The delivery keys that apply to a replica.
+pub(super) const DELIVERY_KEYS: [&str; 3] = ["lease", "timeout", "freshness"];
+
+/// A replica that a configuration declares.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Replica {
+    /// Its full name, `app.name`.
+    pub name: Arc<str>,
+    /// The database whose tables are replicated.
+    pub database: std::path::PathBuf,
+    /// Which tables and columns are replicated.
+    pub options: Options,
+    /// The operations on it; `None` if the configuration was loaded without its connections.
+    pub replication: Option<Replication>,
+}
+
+/// The types that a replica can have in this build.
+pub fn replica_types() -> impl Iterator<Item = &'static str> {
+    KINDS.iter().map(|kind| kind.name)
+}
+
+/// Reads the table of one replica.
+pub(super) fn read(name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -> TargetSpec {
+    let mut spec = TargetSpec { span: entry.key_span.clone(), name, ..TargetSpec::default() };
+    let (mut keys, found_before) = (ReplicaKeys::default(), problems.len());
+    for entry in spec::table_entries(entry, &path, FORM, problems) {
+        let key = entry.key.as_str();
+        if key == "type" {
+            spec.kind = spec::text(entry, &path, problems);
+        } else if key == "connection" {
+            spec.take_connection(entry, &path, problems);
+        } else if DELIVERY_KEYS.contains(&key) {
+            spec.level.delivery.take(entry, &path, problems);
+        } else if let Some(hint) = why_not(key) {
+            let key = join(&path, key);
+            let problem = Problem::error(&key, format!("{key}: {} does not apply to a replica", entry.key));
+            problems.push(problem.at(entry.key_span.clone()).label("not allowed here").hint(hint));
+        } else if !keys.take(entry, &path, problems) {
+            let others = [&["type", "connection"][..], &DELIVERY_KEYS].concat();
+            spec::unknown(entry, &path, &[ReplicaKeys::KEYS], &others, problems);
+        }
+    }
+    spec.broken = problems.len() > found_before || entry.node.is_none();
+    TargetSpec { path, replica: Some(keys), ..spec }
+}
+
+/// The hint for a key that other destinations have and a replica cannot have.
+fn why_not(key: &str) -> Option<&'static str> {
+    let delivery = Delivery::KEYS.iter().find(|known| known.name == key);
+    Some(match key {
+        "topics" | "headers" | "events_table" | "writer_class" => {
+            "remove it; use `tables` to choose what is replicated"
+        }
+        "retry" | "max_attempts" | "backoff_cap_minutes" | "on_dead" | "max_dead" => {
+            "remove it; a replica retries until it succeeds, and has no dead letters"
+        }
+        _ if delivery?.scope == super::keys::Scope::File => "set it in [app.NAME]; it applies to the outbox file",
+        _ => "remove it; a replica applies whole transactions of the source, one after another",
+    })
+}
+
+/// Checks a replica and builds it; touches neither network nor disk.
+pub(super) fn resolve(
+    app: &AppSpec,
+    target: &TargetSpec,
+    keys: &ReplicaKeys,
+    context: &BuildContext<'_>,
+    problems: &mut Vec<Problem>,
+) -> Option<(Destination, Replica)> {
+    let (database, kind) = (source(app, target, context, problems), kind(target, problems)?);
+    let (database, options) = (database?, options(keys));
+    let name: Arc<str> = format!("{}.{}", app.name, target.name).into();
+    let (mut factory, mut fingerprint, mut replication) =
+        (Arc::new(connection::Unbuilt) as Arc<dyn SinkFactory>, 0, None);
+    if !context.skip {
+        if connection::is_unusable(kind, target, problems) {
+            return None;
+        }
+        let settings = SinkSettings {
+            destination: Arc::clone(&name),
+            base_dir: context.folder.to_path_buf(),
+            connection: table_of(&target.connection),
+            options: kinds::pack(database, &options),
+            tables: std::collections::BTreeMap::new(),
+        };
+        let refused = |error| problems.push(connection::refused(&error, target, context.masks));
+        let built = kinds::replication(kind.name, &settings).map_err(refused).ok()?;
+        fingerprint = connection::fingerprint(kind, &settings);
+        factory = rotation::follow(kind, settings, &target.connection, built.sink_factory());
+        replication = Some(built);
+    }
+    let destination = Destination {
+        name: Arc::clone(&name),
+        short: target.name.clone(),
+        kind,
+        factory,
+        settings: fingerprint,
+        topics: vec![litepost_replicate::TOPIC.to_owned()],
+        headers: Vec::new(),
+        tables: Arc::new([]),
+        policy: policy(app, target),
+    };
+    Some((destination, Replica { name, database: context.folder.join(database), options, replication }))
+}
+
+/// The app's `database`, if that is a single file.
+fn source<'a>(
+    app: &'a AppSpec,
+    target: &TargetSpec,
+    context: &BuildContext<'_>,
+    problems: &mut Vec<Problem>,
+) -> Option<&'a str> {
+    let is_pattern =
+        |given: &Given<String>| litepost::location::Pattern::new(context.folder, given.value.as_ref()).is_some();
+    let given = match (&app.keys.database, &app.keys.db_dir) {
+        (Some(given), _) if app.postgres.is_none() && !is_pattern(given) => return Some(&given.value),
+        (Some(given), _) | (None, Some(given)) => given,
+        (None, None) => return None,
+    };
+    problems.push(
+        Problem::error(
+            &target.path,
+            format!("{}: a replica needs a single SQLite database as its source", target.path),
+        )
+        .at(target.span.clone())
+        .label("this replica")
+        .hint(format!("replace {} with the path of one file, in an app of its own", given.key)),
+    );
+    None
+}
+
+fn kind(target: &TargetSpec, problems: &mut Vec<Problem>) -> Option<&'static SinkType> {
+    let hint = format!("set type to one of: {}", replica_types().collect::<Vec<_>>().join(", "));
+    let Some(given) = &target.kind else {
+        if !target.broken {
+            let problem = Problem::error(&target.path, format!("{} has no type", target.path));
+            problems.push(problem.at(target.span.clone()).label("needs type = \"…\"").hint(hint));
+        }
+        return None;
+    };
+    let found = KINDS.iter().find(|kind| kind.name == given.value);
+    if found.is_none() {
+        let message = format!("{}: this build cannot replicate to {}", given.key, quoted(&given.value));
+        let feature = sinks::missing_feature(&given.value).filter(|feature| matches!(*feature, "postgres" | "mysql"));
+        let problem = Problem::error(&given.key, message).at(given.span.clone()).label("not a type of replica");
+        problems.push(problem.hint(feature.map_or(hint, sinks::rebuild_hint)));
+    }
+    found
+}
+
+fn options(keys: &ReplicaKeys) -> Options {
+    Options {
+        tables: keys.tables.as_ref().map(|given| given.value.0.clone()),
+        exclude: keys.exclude.iter().flat_map(|given| given.value.0.iter().cloned()).collect(),
+        types: keys.types.iter().flat_map(|given| given.value.0.iter().cloned()).collect(),
+        overwrite: keys.overwrite.as_ref().is_some_and(|given| given.value),
+        drop_removed: keys.drop_removed.as_ref().is_some_and(|given| given.value),
+    }
+}
+
+/// The app's other delivery keys are meant for its destinations for events.
+fn policy(app: &AppSpec, target: &TargetSpec) -> Policy {
+    let Delivery { lease, timeout, freshness, .. } = target.level.delivery.clone().or(&app.level.delivery);
+    let keys = Delivery { lease, timeout, freshness, ..Delivery::default() };
+    Policy { ordering: litepost_core::Ordering::Strict, ..Policy::of(&keys, &RetryKeys::default(), false) }
+}

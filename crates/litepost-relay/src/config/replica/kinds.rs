@@ -1,0 +1,87 @@
+//! The types of replica, and their `connection` tables.
+//!
+//! They are [`SinkType`]s, so that a replica's secrets are masked and read again like those of any destination.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use litepost_replicate::target::Address;
+use litepost_replicate::{Options, Replication};
+
+use crate::sink::{SinkConfigError, SinkFactory, SinkSettings, SinkType};
+use crate::sinks;
+
+/// The connection keys of SQL destinations that a replica does not have. It has all the others.
+const STATEMENT_KEYS: [&str; 3] = ["combine_statements", "create", "foreign_keys"];
+
+macro_rules! kind {
+    ($name:literal) => {
+        SinkType {
+            name: $name,
+            summary: "keeps a copy of the application's tables",
+            acknowledged: "the rows and the replica's position are committed in one transaction",
+            duplicates: "none, because rows are replaced by primary key",
+            statements: true,
+            connection_schema: || {
+                let mut schema = sinks::find($name).map(SinkType::schema).unwrap_or_default();
+                if let Some(keys) = schema.get_mut("properties").and_then(|keys| keys.as_object_mut()) {
+                    keys.retain(|key, _| !STATEMENT_KEYS.contains(&key.as_str()));
+                }
+                schema
+            },
+            build: |settings| factory($name, settings),
+        }
+    };
+}
+
+/// Every type of replica in this build.
+pub(in crate::config) static KINDS: &[SinkType] = &[
+    #[cfg(feature = "postgres")]
+    kind!("postgres"),
+    #[cfg(feature = "mysql")]
+    kind!("mysql"),
+    kind!("sqlite"),
+    kind!("libsql"),
+    kind!("turso"),
+];
+
+/// Whether `kind` is one of [`KINDS`]. The SQL destinations have the same names.
+pub(in crate::config) fn is_kind(kind: &SinkType) -> bool {
+    KINDS.iter().any(|known| std::ptr::eq(known, kind))
+}
+
+/// The source and the options as [`SinkSettings::options`], from which a factory is built again when a secret changes.
+pub(super) fn pack(database: &str, options: &Options) -> toml::Table {
+    let mut table = toml::Table::new();
+    table.insert("database".into(), database.into());
+    table.extend(options.tables.clone().map(|tables| ("tables".to_owned(), tables.into())));
+    table.insert("exclude".into(), Vec::from_iter(options.exclude.clone()).into());
+    table.insert("types".into(), options.types.clone().into());
+    table.insert("overwrite".into(), options.overwrite.into());
+    table.insert("drop_removed".into(), options.drop_removed.into());
+    table
+}
+
+fn unpack(table: &toml::Table) -> Option<(PathBuf, Options)> {
+    fn read<T: serde::de::DeserializeOwned>(table: &toml::Table, key: &str) -> Option<T> {
+        table.get(key)?.clone().try_into().ok()
+    }
+    let options = Options {
+        tables: read(table, "tables"),
+        exclude: read(table, "exclude")?,
+        types: read(table, "types")?,
+        overwrite: read(table, "overwrite")?,
+        drop_removed: read(table, "drop_removed")?,
+    };
+    Some((read(table, "database")?, options))
+}
+
+fn factory(kind: &str, settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
+    replication(kind, settings).map(|replication| replication.sink_factory())
+}
+
+pub(super) fn replication(kind: &str, settings: &SinkSettings) -> Result<Replication, SinkConfigError> {
+    let (database, options) = unpack(&settings.options).ok_or_else(|| SinkConfigError::new("", "is not a replica"))?;
+    let target = Address::configured(kind, settings)?;
+    Ok(Replication::new(settings.base_dir.join(database), &settings.destination, target, options))
+}

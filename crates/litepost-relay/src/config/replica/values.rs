@@ -1,0 +1,82 @@
+//! The values of a replica's keys.
+
+use serde_json::json;
+
+use crate::config::problem::quoted;
+use crate::config::reader::{Node, Value};
+use crate::config::values::{Kind, expected};
+
+/// One or more table names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TableNames(pub Vec<String>);
+
+impl Kind for TableNames {
+    fn read(node: &Node) -> Result<Self, String> {
+        match &node.value {
+            Value::Array(items) if items.is_empty() => {
+                Err("the list is empty; remove it to replicate every table".into())
+            }
+            Value::Array(items) => items.iter().map(String::read).collect::<Result<_, _>>().map(Self),
+            _ => expected(&Self::describe(), node),
+        }
+    }
+    fn schema() -> serde_json::Value {
+        json!({"type": "array", "minItems": 1, "items": String::schema()})
+    }
+    fn describe() -> String {
+        "a list of table names".into()
+    }
+}
+
+/// Columns, each as `table.column`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Columns(pub Vec<String>);
+
+impl Kind for Columns {
+    fn read(node: &Node) -> Result<Self, String> {
+        let Value::Array(items) = &node.value else { return expected(&Self::describe(), node) };
+        items.iter().map(|item| column(String::read(item)?)).collect::<Result<_, _>>().map(Self)
+    }
+    fn schema() -> serde_json::Value {
+        json!({"type": "array", "items": {"type": "string", "pattern": r".\.."}})
+    }
+    fn describe() -> String {
+        "a list of columns such as [\"users.password\"]".into()
+    }
+}
+
+/// Target types by `table.column`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ColumnTypes(pub Vec<(String, String)>);
+
+impl Kind for ColumnTypes {
+    fn read(node: &Node) -> Result<Self, String> {
+        let Some(entries) = node.entries() else { return expected(&Self::describe(), node) };
+        let mut types = Vec::new();
+        for (key, node) in entries.iter().filter_map(|entry| Some((&entry.key, entry.node.as_ref()?))) {
+            // TOML reads an unquoted `table.column` as a nested table.
+            let Some(columns) = node.entries() else {
+                types.push((column(key.clone())?, String::read(node)?));
+                continue;
+            };
+            for (name, node) in columns.iter().filter_map(|entry| Some((&entry.key, entry.node.as_ref()?))) {
+                types.push((format!("{key}.{name}"), String::read(node)?));
+            }
+        }
+        Ok(Self(types))
+    }
+    fn schema() -> serde_json::Value {
+        let nested = json!({"type": "object", "additionalProperties": String::schema()});
+        json!({"type": "object", "additionalProperties": {"anyOf": [String::schema(), nested]}})
+    }
+    fn describe() -> String {
+        "a table such as { \"orders.total\" = \"numeric(12,2)\" }".into()
+    }
+}
+
+fn column(name: String) -> Result<String, String> {
+    if name.trim_matches('.').contains('.') {
+        return Ok(name);
+    }
+    Err(format!("expected \"table.column\", found {}", quoted(&name)))
+}

@@ -1,0 +1,46 @@
+//! Table replication for programs that embed a relay, and for the command line and the dashboard.
+//!
+//! A replica is declared in a configuration, and a relay delivers to it like to any destination.
+
+use std::path::Path;
+
+use litepost::StoreError;
+use litepost::connection::{self, Access};
+use litepost::schema::{self, SchemaState};
+use litepost_replicate::target::Address;
+pub use litepost_replicate::{Error, Options, Progress, Replication};
+
+use crate::relay::SourceConfig;
+
+/// The progress of every replica that has triggers in `database`. Only reads.
+pub fn progress(database: &Path) -> Result<Vec<Progress>, Error> {
+    if !database.is_file() {
+        return Ok(Vec::new());
+    }
+    litepost_replicate::progress(&connection::open(database, Access::ReadOnly)?)
+}
+
+/// The name of a replica that the user has not named. It depends on where the target is, and not on how to log in.
+#[must_use]
+pub fn default_name(target: &Address) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA256, target.identity().as_bytes());
+    let short = digest.as_ref().iter().take(4).fold(0_u32, |short, byte| (short << 8) | u32::from(*byte));
+    format!("{}-{short:08x}", target.kind())
+}
+
+/// Whether a relay creates the outbox tables of `source`, as it does for a database that is replicated.
+#[must_use]
+pub fn creates_outbox(source: &SourceConfig) -> bool {
+    source.destinations.iter().any(|destination| destination.pipeline.topics.is_internal())
+}
+
+/// Creates the outbox tables of a replicated database that has none. Never creates the file.
+pub(crate) fn create_outbox(source: &SourceConfig) -> Result<(), StoreError> {
+    if creates_outbox(source) {
+        let mut connection = connection::open(&source.path, Access::ReadWrite)?;
+        if schema::version(&connection)? == SchemaState::Absent {
+            schema::migrate(&mut connection)?;
+        }
+    }
+    Ok(())
+}
