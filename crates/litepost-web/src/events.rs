@@ -57,7 +57,9 @@ impl Query {
     pub(crate) fn search(&self) -> Result<Search, Refusal> {
         let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let wrong = |what: &str, why: String| Refusal::new(StatusCode::BAD_REQUEST, format!("{what}: {why}"), "");
-        let topics = given(&self.topic).map(|topic| TopicFilter::parse(&[topic])).transpose();
+        // `*` leaves out the internal events of replicas, which are found by their id or topic.
+        let topic = given(&self.topic).or_else(|| self.id.is_empty().then(|| "*".to_owned()));
+        let topics = topic.map(|topic| TopicFilter::parse(&[topic])).transpose();
         Ok(Search {
             id: given(&self.id),
             key: given(&self.key),

@@ -13,6 +13,7 @@ use axum::extract::State;
 use axum::http::header;
 use axum::response::IntoResponse;
 use litepost_relay::relay::meter;
+use litepost_relay::replica::Progress;
 use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use opentelemetry::metrics::Meter;
@@ -107,6 +108,10 @@ fn describe() {
     describe_gauge!("litepost_database_bytes", Unit::Bytes, "Size of the database file");
     describe_gauge!("litepost_disk_free_bytes", Unit::Bytes, "Free space on the file system of the outbox");
     describe_gauge!("litepost_outbox_readable", Unit::Count, "0 when the outbox file cannot be read");
+    describe_gauge!("litepost_replica_lag_seconds", Unit::Seconds, "Age of the oldest change that a replica lacks");
+    describe_gauge!("litepost_replica_copying", Unit::Count, "1 while a replica's tables are being copied");
+    describe_gauge!("litepost_replica_copied_rows", Unit::Count, "Rows that a replica's copy has written");
+    describe_gauge!("litepost_replica_expected_rows", Unit::Count, "Estimated rows of a replica's whole copy");
 }
 
 /// Looks into the outbox files and sets what they say.
@@ -115,6 +120,7 @@ pub async fn measure(shown: &Shown) {
     let (mut totals, mut dead) = (BTreeMap::<String, Total>::new(), BTreeMap::new());
     for (index, file) in state::look(shown).await.into_iter().enumerate() {
         set_file(&file);
+        file.replicas.iter().for_each(set_replica);
         let readers = pinned.iter().filter(|path| path.display().to_string() == file.database).count();
         gauge!("litepost_pinned_readers", "database" => file.database.clone()).set(count(readers));
         for found in file.status.iter().flat_map(|status| &status.destinations) {
@@ -168,6 +174,15 @@ fn set_file(file: &Looked) {
     set("litepost_set_aside_events", float(aside.map_or(0, |aside| aside.events)));
     set("litepost_log_head", float(status.head.0));
     set("litepost_log_rows", float(status.tail.map_or(0, |tail| status.head.0 - tail.0 + 1)));
+}
+
+fn set_replica(replica: &Progress) {
+    let set =
+        |metric: &'static str, value: f64| gauge!(metric, "destination" => replica.destination.clone()).set(value);
+    set("litepost_replica_lag_seconds", float(replica.lag_ms) / 1_000.0);
+    set("litepost_replica_copying", f64::from(u8::from(replica.copying)));
+    set("litepost_replica_copied_rows", unsigned(replica.rows_copied));
+    set("litepost_replica_expected_rows", unsigned(replica.rows_total));
 }
 
 fn set_destination(name: &str, total: &Total) {

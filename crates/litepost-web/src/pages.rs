@@ -13,6 +13,7 @@ mod events;
 mod overview;
 pub(crate) mod parts;
 mod payload;
+mod replicas;
 mod unrouted;
 mod waiting;
 

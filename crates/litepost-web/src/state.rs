@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use litepost_core::Millis;
+use litepost_relay::replica::{self, Progress};
 use litepost_relay::stores;
 use litepost_store::aside::{self, Summary};
 use litepost_store::lanes::Routing;
@@ -66,6 +67,9 @@ pub(crate) struct Looked {
     /// Events that are set aside or unrouted; absent when there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) set_aside: Option<Summary>,
+    /// The progress of this relay's replicas; absent when there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) replicas: Vec<Progress>,
     /// Bytes of the -wal file.
     pub(crate) wal_bytes: u64,
     /// Bytes of the database file.
@@ -152,6 +156,7 @@ fn looked(source: &Source, now: Millis) -> Looked {
         status,
         error,
         set_aside,
+        replicas: replicas(source),
         wal_bytes,
         database_bytes,
         free_bytes,
@@ -166,6 +171,16 @@ fn file_sizes(path: &Path) -> (u64, u64, Option<u64>) {
     let bytes = |path: &Path| std::fs::metadata(path).map_or(0, |metadata| metadata.len());
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     (bytes(path), bytes(Path::new(&wal)), litepost::platform::free_bytes(folder.unwrap_or_else(|| Path::new("."))))
+}
+
+/// A file that cannot be read is reported with its status.
+fn replicas(source: &Source) -> Vec<Progress> {
+    if !source.routing.iter().any(|routing| routing.topics.is_internal()) {
+        return Vec::new();
+    }
+    let mut found = replica::progress(&source.path).unwrap_or_default();
+    found.retain(|replica| source.destinations.iter().any(|ours| **ours == replica.destination));
+    found
 }
 
 /// The wall clock.

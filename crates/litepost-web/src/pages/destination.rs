@@ -13,7 +13,7 @@ use maud::{Markup, html};
 use super::charts::charts;
 use super::parts::{badge, clip, destination_link, link, number, relative, state};
 use super::waiting::blocked_table;
-use super::{Trouble, age, attention, facts, field, operation_form, page, when};
+use super::{Trouble, age, attention, facts, field, operation_form, page, replicas, when};
 use crate::error::Refusal;
 use crate::history::History;
 use crate::lists::WaitingQuery;
@@ -55,6 +55,7 @@ async fn destination(
             @for pause in status.pauses.iter().filter(|pause| pause.destination == name) { (paused(&this, pause)) }
             (totals(file, found))
         }
+        (replicas::section(looked.replicas.iter().filter(|found| found.destination == name).map(|found| (file, found))))
         div id="blocked" data-live {
             @if !blocked.rows.is_empty() { h2 { "Oldest blocked keys" } (blocked_table(&query, &blocked.rows)) }
         }

@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use super::charts::{charts, rate};
 use super::parts::{Table, badge, destination_link, link, number, pager, state};
-use super::{age, attention, page, size};
+use super::{age, attention, page, replicas, size};
 use crate::history::History;
 use crate::state::{Admin, Looked};
 
@@ -69,6 +69,7 @@ pub(super) async fn overview(
         div id="destinations" data-live { (DESTINATIONS.render(&html! {
             @for (index, found) in destinations.iter().skip(skip).take(PAGE) { (destination(*index, found, &history)) }
         })) }
+        (replicas::section(files.iter().enumerate().flat_map(|(index, file)| file.replicas.iter().map(move |found| (index, found)))))
         h2 { "Outbox files" }
         div id="files" data-live { (FILES.render(&html! { @for file in files.iter().skip(skip).take(PAGE) { (outbox(file)) } })) }
         (pager((skip > 0).then(|| "/".to_owned()), next))
