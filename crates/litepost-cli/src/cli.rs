@@ -38,6 +38,8 @@ pub(crate) enum Command {
     Run(commands::run::Run),
     /// Like `run`, but exit if another relay locked the directory
     Runservice(commands::run::Run),
+    /// Replicate SQLite tables to another database
+    Replicate(Box<commands::replicate::Replicate>),
     /// Make the running relay reload its configuration
     Reload(commands::reload::Reload),
     /// Show the delivery status of each destination
@@ -137,6 +139,7 @@ pub(crate) fn run(cli: Cli) -> Result<(), Failure> {
         Command::Enqueue(command) => commands::enqueue::run(&command),
         Command::Run(command) => commands::run::run(&command, commands::run::Others::StandBy),
         Command::Runservice(command) => commands::run::run(&command, commands::run::Others::End),
+        Command::Replicate(command) => commands::replicate::run(&command),
         Command::Status(command) => commands::status::run(&command),
         Command::Top(command) => commands::top::run(&command),
         Command::Tail(command) => commands::tail::run(&command),

@@ -11,7 +11,7 @@ use crate::cli::Cli;
 
 /// Headings and their commands, in the order shown. A command that this platform lacks is left out.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Everyday commands", &["init", "migrate", "enqueue", "run", "status", "top", "tail", "dead"]),
+    ("Everyday commands", &["init", "migrate", "enqueue", "run", "replicate", "status", "top", "tail", "dead"]),
     ("Configure", &["check", "reload", "sinks", "schema", "rename", "forget"]),
     ("Control delivery", &["pause", "resume", "retry", "drain", "skip", "rewind"]),
     ("Diagnose", &["where", "doctor", "verify", "audit"]),

@@ -23,6 +23,7 @@ mod places;
 mod platform;
 #[cfg(test)]
 mod released;
+mod replicas;
 mod report;
 mod standing;
 #[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]

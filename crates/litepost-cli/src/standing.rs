@@ -6,6 +6,7 @@ use std::path::Path;
 
 use litepost::connection::{self, Access};
 use litepost_relay::config::{Destination, OutboxFile};
+use litepost_relay::replica::{self, Progress};
 use litepost_store::operations::Pause;
 use litepost_store::status::{self, Condition, DestinationStatus, FileStatus};
 use serde::Serialize;
@@ -51,6 +52,9 @@ pub(crate) struct Row {
     #[serde(skip)]
     pub(crate) left_behind: Option<String>,
     pub(crate) outboxes: Vec<OutboxRow>,
+    /// The progress of a replica.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) replica: Option<Progress>,
 }
 
 impl Row {
@@ -115,6 +119,14 @@ pub(crate) fn look(place: &Place) -> Result<Vec<Row>, Failure> {
         Place::Config(config) => {
             for outbox in config.files() {
                 configured(&outbox, &mut rows)?;
+            }
+        }
+    }
+    for path in place.files() {
+        for progress in replica::progress(&path).map_err(|error| Failure::from(error).about(&path))? {
+            let is_its = |row: &&mut Row| progress.destination.split_once('.') == Some((&*row.app, &*row.name));
+            if let Some(row) = rows.iter_mut().find(is_its) {
+                row.replica = Some(progress);
             }
         }
     }
@@ -231,6 +243,7 @@ fn row<'a>(rows: &'a mut Vec<Row>, app: &str, name: &str, configured: Option<boo
             configured,
             left_behind: None,
             outboxes: Vec::new(),
+            replica: None,
         });
         rows.len() - 1
     });
@@ -308,19 +321,28 @@ pub(crate) fn next_step(row: &Row) -> Option<String> {
     let why = row.error.as_deref().map(output::harmless).unwrap_or_default();
     let name =
         output::harmless(&if row.app.is_empty() { row.name.clone() } else { format!("{}.{}", row.app, row.name) });
-    if row.configured == Some(false) {
+    if let Some(step) = row.replica.as_ref().and_then(|found| crate::replicas::next_step(row, &found.destination)) {
+        return Some(step);
+    }
+    // `litepost replicate` needs no configuration.
+    if row.configured == Some(false) && row.replica.is_none() {
         return Some(format!(
             "is not in the configuration, and keeps delivered events from being pruned; run \
              `litepost rename {name} NEW` if it was renamed, or `litepost forget {name}` to remove it"
         ));
     }
-    if let Some(file) = &row.left_behind {
+    if let (Some(file), None) = (&row.left_behind, &row.replica) {
         return Some(format!(
             "no longer takes {}, and keeps its events from being pruned; when the table's new destination has caught \
              up, run `litepost forget {name}`, which leaves its other tables alone",
             output::harmless(file)
         ));
     }
+    delivery_step(row, &name, &why)
+}
+
+/// The next step for a destination that should be delivering.
+fn delivery_step(row: &Row, name: &str, why: &str) -> Option<String> {
     if let Some(file) = row.outboxes.iter().find(|file| file.copied) {
         return Some(format!(
             "{} is a copy of another outbox, so delivery is stopped; see `litepost adopt --help`",

@@ -185,11 +185,15 @@ fn destinations(config: &Config) -> Vec<DestinationRow> {
     config
         .apps
         .iter()
-        .flat_map(|app| &app.destinations)
-        .map(|destination| DestinationRow {
+        .flat_map(|app| app.destinations.iter().map(move |destination| (app, destination)))
+        .map(|(app, destination)| DestinationRow {
             name: destination.name.to_string(),
             kind: destination.kind.name,
-            takes: if destination.takes_statements() {
+            takes: if let Some(replica) = app.replicas().iter().find(|replica| replica.name == destination.name) {
+                let tables =
+                    replica.options.tables.as_ref().map_or_else(|| "all tables".into(), |names| names.join(", "));
+                vec![format!("replica of {tables}")]
+            } else if destination.takes_statements() {
                 destination.tables.iter().map(|table| table.name.clone()).collect()
             } else {
                 destination.topics.clone()

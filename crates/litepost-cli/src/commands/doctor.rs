@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use litepost::connection::{self, Access};
 use litepost::schema;
-use litepost_relay::config::Purpose;
+use litepost_relay::config::{App, Purpose};
 use litepost_store::search::{Search, search};
 use litepost_store::{Snapshot, aside};
 use litepost_web::readers;
@@ -114,6 +114,7 @@ pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
     for path in &files {
         chart.about = path.display().to_string();
         examine(&mut chart, path);
+        replicas(&mut chart, path, &place);
     }
     let there: Vec<PathBuf> = files.into_iter().filter(|path| !store::is_postgres(path) && path.exists()).collect();
     for (path, held, engines) in engines::several(&there) {
@@ -198,6 +199,20 @@ fn examine(chart: &mut Chart, path: &Path) {
     wal(chart, path, metadata.len());
     if let Err(error) = inside(chart, path) {
         chart.add("database", Level::Error, error.to_string(), error.hint());
+    }
+}
+
+/// Reports triggers that fill the log for a replica that is neither running nor configured.
+fn replicas(chart: &mut Chart, path: &Path, place: &Place) {
+    let is_configured = |name: &str| {
+        let Place::Config(config) = place else { return false };
+        config.apps.iter().flat_map(App::replicas).any(|replica| *replica.name == *name)
+    };
+    for replica in crate::replicas::unconsumed(path).iter().filter(|replica| !is_configured(&replica.destination)) {
+        let pending = output::agreeing(replica.pending_changes, "change is", "changes are");
+        let found = format!("{} has triggers here and is not running; {pending} pending", replica.destination);
+        let hint = "start it again, or remove its triggers with `litepost replicate SOURCE --name NAME --remove`";
+        chart.add("replica", Level::Warning, found, hint);
     }
 }
 

@@ -26,7 +26,7 @@ and count toward max_pending. Afterwards they are never delivered to it. If you 
 a new destination and receives every event still in the log, unless `start` is set.
 
 With db_dir, a destination that is still configured is forgotten only in the files of tables that
-have moved to another destination.
+have moved to another destination. Forgetting a replica also removes its triggers.
 
 The command is refused while another destination on the same database needs this one's state to skip
 statements that are already applied.";
@@ -78,6 +78,10 @@ pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
                 done.push(forgotten);
             }
         })?;
+        let is_replica = litepost_relay::replica::progress(path)?.iter().any(|found| found.destination == *name);
+        if is_replica && !command.hands.dry_run {
+            litepost_replicate::remove(path, name)?;
+        }
     }
     if command.json {
         return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "forgotten": done }));

@@ -27,6 +27,7 @@ pub(crate) mod preflight;
 pub(crate) mod prune;
 pub(crate) mod reload;
 pub(crate) mod rename;
+pub(crate) mod replicate;
 pub(crate) mod retry;
 pub(crate) mod rewind;
 pub(crate) mod run;

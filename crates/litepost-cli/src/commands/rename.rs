@@ -59,6 +59,12 @@ pub(crate) fn run(command: &Rename) -> Result<(), Failure> {
         let message = format!("{} is still in the configuration", harmless(from));
         return Err(Failure::user(message, "remove the old name; otherwise the relay would register it again"));
     }
+    if let Some((_, from, to)) = routes.iter().find(|(.., to)| to.is_replica()) {
+        return Err(Failure::user(
+            format!("{} is a replica, which cannot be renamed", to.name),
+            format!("keep its name, or run `litepost forget {}`; the tables are then copied again", harmless(from)),
+        ));
+    }
     let mut done = Vec::new();
     for (file, from, to) in routes.iter().filter(|(file, ..)| crate::store::exists(&file.path)) {
         let changed = in_file(command, file, from, to).map_err(|failure| failure.about(&file.path))?;

@@ -4,7 +4,7 @@
 //! SIGHUP has the configuration read again.
 
 mod again;
-mod systemd;
+pub(super) mod systemd;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -159,11 +159,16 @@ fn check_files(
         if !any_file_system && (is_named || directories.insert(source.path.parent())) {
             filesystem::refuse_broken(&source.path)?;
         }
-        if is_named {
+        if is_named && !(litepost_relay::replica::creates_outbox(source) && lacks_outbox(&source.path)) {
             ready(&source.path, source.may_be_missing, waits(&source.path))?;
         }
     }
     Ok(())
+}
+
+fn lacks_outbox(path: &Path) -> bool {
+    let state = connection::open(path, Access::ReadOnly).and_then(|found| litepost::schema::version(&found));
+    matches!(state, Ok(SchemaState::Absent))
 }
 
 /// Warns once. Only the first files are opened, so that thousands of them do not delay the start.
@@ -204,7 +209,7 @@ fn usable(path: &Path, looked: Result<(), StoreError>, waits: bool) -> Result<()
 }
 
 /// Completes when the process is told to stop; a second signal ends it at once.
-async fn stopped(timeout: Option<Duration>) {
+pub(super) async fn stopped(timeout: Option<Duration>) {
     let first = async {
         signal().await;
         systemd::stopping();

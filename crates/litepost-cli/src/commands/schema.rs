@@ -74,7 +74,7 @@ pub(crate) fn run(command: &Schema) -> Result<(), Failure> {
 
 /// The SQL that makes and that drops the ledger of the target `name`.
 fn ledger(config: &Config, name: &str) -> Result<(&'static str, &'static str), Failure> {
-    let all = || config.apps.iter().flat_map(|app| &app.destinations);
+    let all = || config.apps.iter().flat_map(|app| &app.destinations).filter(|target| !target.is_replica());
     let mut found: Vec<_> = all().filter(|target| *target.name == *name).collect();
     if found.is_empty() {
         found = all().filter(|target| target.short == name).collect();

@@ -28,6 +28,8 @@ pub(crate) struct Sinks {
 struct Row {
     name: &'static str,
     family: &'static str,
+    /// Whether `[app.NAME.replica.…]` can have this type too.
+    replica: bool,
     summary: &'static str,
     acknowledged: &'static str,
     duplicates: &'static str,
@@ -41,6 +43,7 @@ pub(crate) fn run(command: &Sinks) -> Result<(), Failure> {
         .map(|kind| Row {
             name: kind.name,
             family: if kind.statements { "db" } else { "sink" },
+            replica: litepost_relay::config::replica_types().any(|name| name == kind.name),
             summary: kind.summary,
             acknowledged: kind.acknowledged,
             duplicates: kind.duplicates,
@@ -67,6 +70,8 @@ fn list(rows: &[Row]) -> Result<(), Failure> {
     }
     let mut out = Out::new();
     out.line(output::trimmed(&table))?;
+    let replicas: Vec<&str> = rows.iter().filter(|row| row.replica).map(|row| row.name).collect();
+    out.line(format_args!("\nTypes of [app.NAME.replica.…]: {}", replicas.join(", ")))?;
     out.flush()
 }
 

@@ -95,6 +95,7 @@ fn table(rows: &[Row], out: &mut Out) -> Result<(), Failure> {
         ]);
     }
     out.line(output::trimmed(&table))?;
+    crate::replicas::table(rows, out)?;
     let mut files: Vec<&OutboxRow> = rows.iter().flat_map(|row| &row.outboxes).collect();
     files.sort_by_key(|file| &file.database);
     files.dedup_by_key(|file| &file.database);

@@ -20,7 +20,8 @@ Examples:
   litepost tail --database shop.db                    the last 10 events
   litepost tail --database shop.db -n all --json      everything, one JSON object a line
   litepost tail --database shop.db --follow --topic 'orders*'
-  litepost tail --database shop.db --from 1200 -n 5";
+  litepost tail --database shop.db --from 1200 -n 5
+  litepost tail --database shop.db --topic '$litepost.*'   the internal events of replicas";
 
 /// Show the events in the log.
 #[derive(Debug, Args)]

@@ -71,6 +71,7 @@ fn the_schema_refuses_what_the_loader_refuses() {
         "[app.shop]\ndatabase = 'x'\n[app.shop.sink.a]\ntopics = ['x']",
         "[app.shop]\ndatabase = 'x'\n[app.shop.sink.a]\ntype = 'fil'",
         "[app.shop]\ndatabase = 'x'\n[app.shop.sink.a]\ntype = 'file'\nconnection = { paht = 'x' }",
+        "[app.shop]\ndatabase = 'x'\n[app.shop.replica.a]\ntype = 'sqlite'\nconnection = { url = 'x' }",
         "[app.shop]\ndatabase = 'x'\n[app.shop.db.a]\ntype = 'sqlite'\ntables = [{ batch_size = 5 }]",
     ];
     for text in broken {

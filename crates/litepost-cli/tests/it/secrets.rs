@@ -16,7 +16,7 @@ pub(crate) fn destinations(servers: &Servers) -> Vec<(&'static str, String)> {
     let (redis, nats) = (servers.redis.port(), servers.nats.port());
     let sink = |connection: &str| format!("connection = {connection}\n");
     let db = |connection: &str| format!("tables = ['stock']\nconnection = {connection}\n");
-    vec![
+    let mut all = vec![
         ("stdout", sink("{}")),
         ("blackhole", sink("{}")),
         ("file", sink("{ path = 'missing/${PASS}.jsonl' }")),
@@ -76,6 +76,19 @@ pub(crate) fn destinations(servers: &Servers) -> Vec<(&'static str, String)> {
             ),
         ),
         ("python", format!("writer_class = 'absent:Writer'\n{}", db("{ token = '${PASS}' }"))),
+    ];
+    all.extend(replicas(servers));
+    all
+}
+
+/// Each type of replica that has a secret.
+fn replicas(servers: &Servers) -> [(&'static str, String); 3] {
+    let (postgres, maria, nats) = (servers.postgres.port(), servers.maria.port(), servers.nats.port());
+    let replica = |connection: String| format!("drop_removed = false\nconnection = {{ {connection} }}\n");
+    [
+        ("postgres", replica(format!("url = 'postgres://user:${{PASS}}@127.0.0.1:{postgres}/postgres'"))),
+        ("mysql", replica(format!("url = 'mysql://user:${{PASS}}@127.0.0.1:{maria}/test'"))),
+        ("turso", replica(format!("url = 'http://127.0.0.1:{nats}', auth_token = '${{PASS}}'"))),
     ]
 }
 
@@ -91,11 +104,19 @@ pub(crate) fn names_a_path(kind: &str) -> bool {
     matches!(kind, "file" | "sqlite")
 }
 
+/// The section that a destination with these keys belongs in.
+pub(crate) fn family(keys: &str) -> &'static str {
+    match (keys.contains("drop_removed"), keys.contains("tables")) {
+        (true, _) => "replica",
+        (false, true) => "db",
+        (false, false) => "sink",
+    }
+}
+
 fn place_with(kind: &str, keys: &str) -> Place {
     let place = Place::new();
     place.good(&["migrate", "--database", "shop.db"]);
-    let statements = keys.contains("tables");
-    let family = if statements { "db" } else { "sink" };
+    let family = family(keys);
     let kind_line = if kind == "python" { String::new() } else { format!("type = '{kind}'\n") };
     place.write(
         "litepost.toml",

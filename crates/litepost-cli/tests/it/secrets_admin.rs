@@ -7,7 +7,7 @@ use litepost_testkit::servers::{MariaDb, Nats, Postgres, Redis};
 use litepost_testkit::until;
 
 use crate::daemon::{Daemon, log_of};
-use crate::secrets::{ENCODED, SECRET, Servers, destinations, names_a_path};
+use crate::secrets::{ENCODED, SECRET, Servers, destinations, family, names_a_path};
 use crate::support::Place;
 
 /// Every page and every answer; the file is the first, the event and the dead letter as well.
@@ -55,7 +55,7 @@ fn a_planted_secret_is_shown_by_no_page_no_stream_and_no_log_of_a_relay() {
     let all = destinations(&servers);
     // What writes to stdout or sleeps has no secret; the program of `exec` ends at once, and says why.
     for (n, (kind, keys)) in all.iter().filter(|(kind, _)| !names_a_path(kind) && *kind != "stdout").enumerate() {
-        let family = if keys.contains("tables") { "db" } else { "sink" };
+        let family = family(keys);
         let kind = if *kind == "python" { String::new() } else { format!("type = '{kind}'\n") };
         write!(text, "[app.shop.{family}.d{n}]\ntimeout = '3s'\n{kind}{keys}").unwrap();
     }

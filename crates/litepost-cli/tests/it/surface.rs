@@ -11,6 +11,7 @@ fn help_has_examples_and_exit_codes_for_every_command() {
         "migrate",
         "enqueue",
         "run",
+        "replicate",
         "status",
         "tail",
         "dead",

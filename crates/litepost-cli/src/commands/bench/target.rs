@@ -50,6 +50,9 @@ pub(crate) fn find(config: Option<&Path>, name: &str) -> Result<Target, Failure>
     let mut known = Vec::new();
     for source in relay.sources {
         for destination in &source.destinations {
+            if *destination.name == *name && destination.pipeline.topics.is_internal() {
+                return Err(Failure::user(format!("{name} is a replica"), "choose a destination that receives events"));
+            }
             if *destination.name == *name {
                 let destination = destination.clone();
                 return Ok(Target { destination, source: SourceConfig { destinations: Vec::new(), ..source } });

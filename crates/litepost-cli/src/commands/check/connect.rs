@@ -12,6 +12,7 @@ use litepost::schema::SchemaState;
 use litepost_core::Lane;
 use litepost_relay::config::{Config, Destination, OutboxFile, Start};
 use litepost_relay::inspect::{Finding, FindingKind};
+use litepost_relay::replica::Progress;
 use litepost_relay::sink::{LogPeek, SinkContext};
 use litepost_store::status::FileStatus;
 use serde::Serialize;
@@ -215,8 +216,13 @@ fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<Finding>) 
             findings.push(Finding::changes(format!("{name} from {} to {lanes} lanes", known.lanes.len())));
         }
     }
+    let replicas = litepost_relay::replica::progress(&file.path).unwrap_or_default();
+    let unconsumed = crate::replicas::unconsumed(&file.path);
+    let has = |list: &[Progress], name: &str| list.iter().any(|replica| replica.destination == name);
     for known in &status.destinations {
-        if !file.routes.iter().any(|(destination, _)| *destination.name == *known.destination) {
+        // `litepost replicate` needs no configuration.
+        let is_served = has(&replicas, &known.destination) && !has(&unconsumed, &known.destination);
+        if !is_served && !file.routes.iter().any(|(destination, _)| *destination.name == *known.destination) {
             findings.push(Finding::weaker(
                 format!(
                     "{} has a cursor here and is not in this configuration: {} kept for it",

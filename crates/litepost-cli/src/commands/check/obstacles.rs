@@ -58,6 +58,10 @@ fn stored(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
             return Ok(Vec::new());
         }
     }
+    let has_replica = file.routes.iter().any(|(destination, _)| destination.is_replica());
+    if has_replica && schema::version(&connection)? == SchemaState::Absent {
+        return Ok(vec![Finding::creates("litepost's tables")]);
+    }
     of_state(file)
 }
 

@@ -8,12 +8,12 @@ use litepost_relay::relay::Pulse;
 use crate::platform;
 
 /// Says that delivery is under way.
-pub(super) fn ready() {
+pub(crate) fn ready() {
     say("READY=1\nSTATUS=delivering");
 }
 
 /// Says that what is in flight is being settled.
-pub(super) fn stopping() {
+pub(crate) fn stopping() {
     say("STOPPING=1\nSTATUS=finishing in-flight deliveries");
 }
 
@@ -24,7 +24,7 @@ fn say(what: &str) {
 }
 
 /// Tells the watchdog, when there is one, that the lanes turn; twice within the time that it allows.
-pub(super) async fn watchdog(pulse: Pulse) {
+pub(crate) async fn watchdog(pulse: Pulse) {
     let Some(allowed) = platform::watchdog_timeout() else { return };
     let mut tick = tokio::time::interval(allowed / 2);
     let mut told = false;

@@ -236,6 +236,7 @@ pub(super) mod tests {
             paused: Vec::new(),
             configured: Some(true),
             left_behind: None,
+            replica: None,
             outboxes: Vec::new(),
         }
     }

@@ -1,0 +1,215 @@
+//! `litepost replicate`: keeps a copy of a SQLite database's tables in another database.
+//!
+//! Invariants: the source is never created; the target's URL, which may hold a password, is never printed.
+
+mod cutover;
+mod follow;
+mod plan;
+mod progress;
+mod remove;
+mod select;
+mod verify;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{ArgGroup, Args};
+use litepost_relay::config::Replica;
+use litepost_replicate::{Error, Replication};
+use serde::Serialize;
+
+use super::run_admin::Admin;
+use crate::args::DatabaseName;
+use crate::failure::Failure;
+use crate::output::{self, Out, harmless};
+
+const EXAMPLES: &str = "\
+Examples:
+  litepost replicate app.db postgres://host/db        copy every table, then follow changes
+  litepost replicate app.db copy.db --tables a,b --until-idle
+  litepost replicate app.db mysql://host/db --dry-run
+  LITEPOST_TARGET=postgres://… litepost replicate app.db --verify
+  litepost replicate --config litepost.toml --cutover
+  litepost replicate app.db --remove
+
+Running the same command again resumes. Without SOURCE, the command acts on the replicas of the
+configuration. --verify, --repair, --cutover and --remove also work while another process replicates.
+
+The exit status is 1 if --verify finds differences, or if --until-idle cannot bring the target up to
+date: it is unreachable, or a value does not fit its column.";
+
+/// The heading of the flags that say what is replicated.
+const SELECTION: &str = "Tables and columns";
+/// The heading of the flags that do something other than replicate.
+const ACTIONS: &str = "Actions";
+
+/// Replicate tables.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES, group = ArgGroup::new("action").conflicts_with("until_idle"))]
+#[allow(clippy::struct_excessive_bools, reason = "independent command-line flags")]
+pub(crate) struct Replicate {
+    /// The SQLite database to replicate
+    #[arg(id = "database", value_name = "SOURCE", value_parser = DatabaseName)]
+    source: Option<PathBuf>,
+    /// A postgres://, mysql:// or libsql:// URL, or a SQLite file [default: the variable LITEPOST_TARGET]
+    #[arg(value_name = "TARGET")]
+    target: Option<Secret>,
+    /// Caught here, because clap's error would repeat a misplaced URL.
+    #[arg(hide = true)]
+    surplus: Vec<Secret>,
+    /// Configuration file that declares the replicas [default: litepost.toml or outbox.toml in the working directory]
+    #[arg(long, short = 'c', value_name = "FILE", conflicts_with = "database")]
+    config: Option<PathBuf>,
+    /// The replica's name, as NAME or APP.NAME [default: derived from the target's host and database]
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Exit when the target is up to date
+    #[arg(long)]
+    until_idle: bool,
+    /// With --until-idle: stop after this many seconds at the latest
+    #[arg(long, value_name = "SECONDS", requires = "until_idle", value_parser = crate::flags::seconds)]
+    timeout: Option<Duration>,
+    /// Print what would be done, without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    /// Allow a network file system, where SQLite's locks are unreliable; safe only if no other machine opens the file
+    #[arg(long)]
+    any_file_system: bool,
+    #[command(flatten)]
+    admin: Admin,
+    /// Replicate only these tables [default: all, including those created later]
+    #[arg(long, value_name = "TABLE,…", value_delimiter = ',', requires = "database", help_heading = SELECTION)]
+    tables: Vec<String>,
+    /// Leave out these columns; repeatable
+    #[arg(long, value_name = "TABLE.COLUMN,…", value_delimiter = ',', requires = "database", help_heading = SELECTION)]
+    exclude: Vec<String>,
+    /// Give a column this type in the target; repeatable
+    #[arg(long = "type", value_name = "TABLE.COLUMN=TYPE", value_parser = column_type, requires = "database", help_heading = SELECTION)]
+    types: Vec<(String, String)>,
+    /// Replace the rows of target tables that litepost did not create, or that were cut over
+    #[arg(long, requires = "database", help_heading = SELECTION)]
+    overwrite: bool,
+    /// Drop target tables and columns that the source has dropped
+    #[arg(long, requires = "database", help_heading = SELECTION)]
+    drop_removed: bool,
+    /// Compare the target with the source
+    #[arg(long, group = "action", help_heading = ACTIONS)]
+    verify: bool,
+    /// Compare, and correct the rows that differ
+    #[arg(long, conflicts_with_all = ["cutover", "remove", "until_idle"], help_heading = ACTIONS)]
+    repair: bool,
+    /// Catch up, add indexes and foreign keys, and set sequences; stop the application first
+    #[arg(long, group = "action", help_heading = ACTIONS)]
+    cutover: bool,
+    /// Stop replicating, and remove the replica's triggers from the source; the target keeps its tables
+    #[arg(long, group = "action", help_heading = ACTIONS)]
+    remove: bool,
+}
+
+/// An argument that may hold a password.
+#[derive(Clone)]
+struct Secret(String);
+
+impl From<String> for Secret {
+    fn from(text: String) -> Self {
+        Self(text)
+    }
+}
+
+impl std::fmt::Debug for Secret {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("***")
+    }
+}
+
+fn column_type(text: &str) -> Result<(String, String), String> {
+    match text.rsplit_once('=') {
+        Some((column, kind)) if column.contains('.') && !kind.trim().is_empty() => Ok((column.into(), kind.into())),
+        _ => Err("expected TABLE.COLUMN=TYPE, such as 'orders.total=numeric(12,2)'".into()),
+    }
+}
+
+/// Replicates, or does what a flag asks for.
+pub(crate) fn run(command: &Replicate) -> Result<(), Failure> {
+    if !command.surplus.is_empty() {
+        return Err(Failure::user("too many arguments", "give SOURCE and TARGET; separate table names with commas"));
+    }
+    if command.remove {
+        return remove::run(command);
+    }
+    let config = select::config(command)?;
+    let replicas = select::replicas(&config);
+    for replica in &replicas {
+        select::require_source(&replica.database, command.any_file_system)?;
+    }
+    if command.verify || command.repair {
+        verify::run(command, &replicas)
+    } else if command.cutover {
+        cutover::run(command, &replicas)
+    } else if command.dry_run {
+        plan::run(command, &replicas)
+    } else {
+        follow::run(command, &config, &replicas)
+    }
+}
+
+/// The operations on a replica whose connection was loaded.
+fn operations(replica: &Replica) -> Result<&Replication, Failure> {
+    replica.replication.as_ref().ok_or_else(|| Failure::unexpected("the replica has no connection", Failure::OURS))
+}
+
+/// The result of an action on one replica.
+#[derive(Serialize)]
+struct Named<T> {
+    name: String,
+    #[serde(flatten)]
+    result: T,
+}
+
+/// Runs `action` on each replica and prints the results, as JSON or through `show`.
+fn each<T: Serialize>(
+    command: &Replicate,
+    replicas: &[Replica],
+    action: impl Fn(&Replica) -> Result<T, Failure>,
+    show: impl Fn(&mut Out, &str, &T) -> Result<(), Failure>,
+) -> Result<Vec<Named<T>>, Failure> {
+    let mut results = Vec::new();
+    for replica in replicas {
+        let result = action(replica)?;
+        if !command.json {
+            let mut out = Out::new();
+            show(&mut out, &replica.name, &result)?;
+            out.flush()?;
+        }
+        results.push(Named { name: replica.name.to_string(), result });
+    }
+    if command.json {
+        output::json(&serde_json::json!({ "dry_run": command.dry_run, "replicas": results }))?;
+    }
+    Ok(results)
+}
+
+/// Prints SQL, indented and with its line breaks.
+fn statements(out: &mut Out, statements: &[String]) -> Result<(), Failure> {
+    for statement in statements {
+        for line in format!("{statement};").lines() {
+            out.line(format_args!("    {}", harmless(line)))?;
+        }
+    }
+    Ok(())
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let (message, hint) = (harmless(&error.to_string()), error.hint().to_owned());
+        match error {
+            Error::Store(error) => error.into(),
+            Error::Target(_) if hint.is_empty() => Self::user(message, "check the target's address, login and state"),
+            Error::Source(_) => Self::unexpected(message, "run `litepost doctor` to check the database"),
+            _ => Self::user(message, hint),
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Copies the tables and follows their changes, with a relay that has no other destination.
+//!
+//! Invariant: a first start that cannot use the target leaves the source unchanged. A later start waits for the target.
+
+use std::time::Duration;
+
+use litepost::connection::{self, Access};
+use litepost_relay::config::{Config, Replica};
+use litepost_relay::relay::{Drained, Relay, RunReport};
+use litepost_replicate::catalog::Skipped;
+use serde::Serialize;
+
+use super::progress::Reporter;
+use super::{Replicate, each, operations, select};
+use crate::commands::run::{stopped, systemd};
+use crate::commands::run_admin;
+use crate::failure::Failure;
+use crate::output::{self, Out, harmless};
+use crate::telemetry::Telemetry;
+use crate::{replicas, report};
+
+/// How a run with `--until-idle` ended for one replica.
+#[derive(Serialize)]
+struct Ended {
+    up_to_date: bool,
+    #[serde(flatten)]
+    drained: Drained,
+    #[serde(flatten)]
+    prepared: Prepared,
+}
+
+#[derive(Clone, Default, Serialize)]
+struct Prepared {
+    tables: Vec<String>,
+    skipped: Vec<Skipped>,
+}
+
+pub(super) fn run(command: &Replicate, config: &Config, replicas: &[Replica]) -> Result<(), Failure> {
+    let telemetry = Telemetry::start()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let runtime = runtime
+        .map_err(|error| Failure::unexpected(format!("cannot start the async runtime: {error}"), "try again"))?;
+    let sources = config.relay();
+    let listening = runtime.block_on(run_admin::start(&command.admin, config, &sources, telemetry.meter()))?;
+    let prepared: Vec<Prepared> =
+        replicas.iter().map(|replica| prepare(replica, replicas)).collect::<Result<_, _>>()?;
+    // Without a configuration file, the retention and size limits stored in the source stay as they are.
+    let relay = Relay::new(sources).when_ready(systemd::ready);
+    if command.source.is_none() {
+        relay.unrouted_retention().set(config.retain_unrouted());
+        relay.unrouted_retention().set_byte_limits(config.byte_limits());
+    }
+    runtime.spawn(systemd::watchdog(relay.pulse()));
+    let mut reporter = Reporter::new(replicas, command.json && !command.until_idle);
+    let done = runtime.block_on(async {
+        let stop = async {
+            tokio::select! {
+                () = stopped(command.timeout) => {}
+                () = reporter.until_removed() => {}
+            }
+        };
+        if command.until_idle { relay.run_until_idle(stop).await } else { relay.run(stop).await }
+    });
+    drop((reporter, listening));
+    // A replica's thread may wait for a target that does not answer.
+    runtime.shutdown_timeout(Duration::from_millis(500));
+    drop(telemetry);
+    if command.until_idle { conclude(command, replicas, &prepared, &done) } else { Ok(()) }
+}
+
+/// Installs the triggers, and reports what is replicated and what is not.
+fn prepare(replica: &Replica, all: &[Replica]) -> Result<Prepared, Failure> {
+    let (name, source) = (&replica.name, replica.database.display());
+    if !select::installed(&replica.database)?.iter().any(|installed| **installed == **name) {
+        operations(replica)?.plan()?;
+    }
+    let selection = operations(replica)?.prepare()?;
+    report::say(&format!("{name}: replicating {} of {source}", output::count(selection.tables.len(), "table")));
+    for Skipped { name: table, reason } in &selection.skipped {
+        report::say(&format!("{name}: skipping table {}: {reason}", harmless(table)));
+    }
+    if connection::journal_mode(&connection::open(&replica.database, Access::ReadOnly)?)? != "wal" {
+        report::say(&format!(
+            "warning: {source} is not in WAL mode, so replication's reads delay the application's writes\n  \
+             hint: run `PRAGMA journal_mode = WAL` once"
+        ));
+    }
+    let unconsumed = replicas::unconsumed(&replica.database);
+    for other in
+        unconsumed.iter().map(|other| &other.destination).filter(|other| all.iter().all(|own| *own.name != **other))
+    {
+        report::say(&format!(
+            "note: the replica {} is not running, so the log keeps its changes\n  hint: {}",
+            harmless(other),
+            replicas::restart_or_remove(&replica.database, other)
+        ));
+    }
+    Ok(Prepared { tables: selection.tables.into_iter().map(|table| table.name).collect(), skipped: selection.skipped })
+}
+
+fn conclude(command: &Replicate, replicas: &[Replica], prepared: &[Prepared], done: &RunReport) -> Result<(), Failure> {
+    let ended = |replica: &Replica| {
+        let lane = done.lanes.iter().find(|lane| lane.destination == *replica.name);
+        let drained = lane.map_or(Drained::Stopped, |lane| lane.drained.clone());
+        let own = replicas.iter().zip(prepared).find(|(other, _)| other.name == replica.name);
+        let prepared = own.map(|(_, prepared)| prepared.clone()).unwrap_or_default();
+        Ok(Ended { up_to_date: drained == Drained::Everything, drained, prepared })
+    };
+    let ended = each(command, replicas, ended, show)?;
+    if ended.iter().all(|named| named.result.up_to_date) { Ok(()) } else { Err(Failure::Finding) }
+}
+
+fn show(out: &mut Out, name: &str, ended: &Ended) -> Result<(), Failure> {
+    let (why, hint) = match &ended.drained {
+        Drained::Everything => return out.line(format_args!("{name}: up to date")),
+        Drained::Unavailable { error } | Drained::Failed { error } => (harmless(error), String::new()),
+        Drained::Paused => ("it is paused".to_owned(), format!("run `litepost resume {name}`")),
+        Drained::HeldElsewhere { by } => {
+            (format!("another process replicates it: {}", harmless(by)), format!("wait with `litepost drain {name}`"))
+        }
+        Drained::Stopped => ("stopped early".to_owned(), "run the same command to resume".to_owned()),
+        _ => ("it cannot continue".to_owned(), "see `litepost status`".to_owned()),
+    };
+    report::error(&format!("{name} is not up to date: {why}"), &hint);
+    Ok(())
+}

@@ -1,0 +1,128 @@
+//! Shows how far the copy is: a bar on a terminal, and a line every few seconds elsewhere.
+//!
+//! It reads what the replica has recorded in the source, so it is also right while another process does the work.
+
+use std::io::IsTerminal as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use litepost_relay::config::Replica;
+use litepost_relay::replica::{self, Progress};
+
+use crate::{clock, output, report};
+
+/// Between two reads of the progress: during a copy, and afterwards.
+const COPYING_POLL: Duration = Duration::from_millis(200);
+const FOLLOWING_POLL: Duration = Duration::from_secs(1);
+/// Between two lines about the same copy.
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
+
+const BAR: &str = "{prefix} [{bar:30}] {human_pos}/{human_len} rows, {msg}, {eta} left";
+
+/// Reports the progress of some replicas.
+pub(super) struct Reporter {
+    watched: Vec<Watched>,
+    style: Style,
+}
+
+enum Style {
+    Bars(MultiProgress),
+    Lines,
+    Json,
+}
+
+struct Watched {
+    name: Arc<str>,
+    database: PathBuf,
+    /// Whether it was copying at the last report, and when that was.
+    reported: Option<(bool, Instant)>,
+    bar: Option<ProgressBar>,
+}
+
+impl Reporter {
+    pub(super) fn new(replicas: &[Replica], json: bool) -> Self {
+        let watch = |replica: &Replica| Watched {
+            name: Arc::clone(&replica.name),
+            database: replica.database.clone(),
+            reported: None,
+            bar: None,
+        };
+        let style = match (json, std::io::stderr().is_terminal()) {
+            (true, _) => Style::Json,
+            (false, true) => Style::Bars(MultiProgress::new()),
+            (false, false) => Style::Lines,
+        };
+        Self { watched: replicas.iter().map(watch).collect(), style }
+    }
+
+    /// Reports until `--remove` has removed every replica.
+    pub(super) async fn until_removed(&mut self) {
+        while !self.watched.is_empty() {
+            for index in (0..self.watched.len()).rev() {
+                let watched = &mut self.watched[index];
+                let database = watched.database.clone();
+                // The relay reports a source that is missing or cannot be read.
+                let read = move || replica::progress(&database).ok().filter(|_| database.exists());
+                let Ok(Some(found)) = tokio::task::spawn_blocking(read).await else { continue };
+                if let Some(progress) = found.iter().find(|progress| progress.destination == *watched.name) {
+                    watched.report(progress, &self.style);
+                } else {
+                    let name = Arc::clone(&self.watched.remove(index).name);
+                    report::say(&format!("{name}: the replica was removed"));
+                }
+            }
+            let copying = self.watched.iter().any(|watched| watched.reported.is_none_or(|(copying, _)| copying));
+            tokio::time::sleep(if copying { COPYING_POLL } else { FOLLOWING_POLL }).await;
+        }
+    }
+}
+
+impl Watched {
+    fn report(&mut self, progress: &Progress, style: &Style) {
+        let tables = format!("{} of {}", progress.tables_copied, output::count(progress.tables, "table"));
+        let is_due =
+            |(copying, at): (bool, Instant)| copying != progress.copying || (copying && at.elapsed() >= LINE_INTERVAL);
+        let is_due = self.reported.is_none_or(is_due);
+        if is_due {
+            self.reported = Some((progress.copying, clock::start()));
+        }
+        match style {
+            Style::Bars(bars) if progress.copying => {
+                let bar = self.bar.get_or_insert_with(|| bars.add(bar(&self.name)));
+                bar.set_length(progress.rows_total);
+                bar.set_position(progress.rows_copied);
+                bar.set_message(tables);
+            }
+            _ if !is_due => {}
+            // Replication continues if nobody reads the output.
+            Style::Json => drop(output::json(progress)),
+            _ if progress.copying => report::say(&format!(
+                "{}: copying: {} of {} rows, {tables}",
+                self.name, progress.rows_copied, progress.rows_total
+            )),
+            _ => {
+                self.clear();
+                report::say(&format!("{}: the copy is complete; following changes", self.name));
+            }
+        }
+    }
+
+    fn clear(&mut self) {
+        if let Some(bar) = self.bar.take() {
+            bar.finish_and_clear();
+        }
+    }
+}
+
+impl Drop for Watched {
+    fn drop(&mut self) {
+        self.clear();
+    }
+}
+
+fn bar(name: &str) -> ProgressBar {
+    let style = ProgressStyle::with_template(BAR).unwrap_or_else(|_| ProgressStyle::default_bar());
+    ProgressBar::no_length().with_style(style.progress_chars("=> ")).with_prefix(name.to_owned())
+}

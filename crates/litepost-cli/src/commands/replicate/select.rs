@@ -1,0 +1,178 @@
+//! Finds the replicas that a command is about.
+//!
+//! SOURCE and TARGET become a configuration with one replica, so both forms of the command run the same code.
+
+use std::path::Path;
+
+use litepost_relay::config::{App, AppBuilder, AppOptions as _, Config, ConfigBuilder, ConfigError, Purpose};
+use litepost_relay::config::{Replica, ReplicaBuilder, ReplicaOptions as _};
+use litepost_relay::replica::{self, Options};
+use litepost_replicate::target::Address;
+
+use super::Replicate;
+use crate::failure::Failure;
+use crate::output::harmless;
+use crate::{filesystem, places, report};
+
+/// The app of a replica that is not in a configuration file.
+const APP: &str = "replica";
+/// Keeps a password out of the process list.
+const TARGET_VARIABLE: &str = "LITEPOST_TARGET";
+
+/// A configuration whose only destinations are the selected replicas.
+pub(super) fn config(command: &Replicate) -> Result<Config, Failure> {
+    match &command.source {
+        Some(source) => from_arguments(command, source),
+        None => declared(command, Purpose::Deliver),
+    }
+}
+
+/// The replicas that are among the destinations of `config`.
+pub(super) fn replicas(config: &Config) -> Vec<Replica> {
+    let is_kept = |app: &App, replica: &Replica| app.destinations.iter().any(|kept| kept.name == replica.name);
+    config
+        .apps
+        .iter()
+        .flat_map(|app| app.replicas().iter().filter(move |replica| is_kept(app, replica)))
+        .cloned()
+        .collect()
+}
+
+/// Whether `--name` selects a replica; without the flag, all are selected.
+fn matches_name(command: &Replicate, full: &str) -> bool {
+    command.name.as_deref().is_none_or(|name| name == full || full.split_once('.').is_some_and(|(_, own)| own == name))
+}
+
+/// The configuration file, without its other destinations.
+pub(super) fn declared(command: &Replicate, purpose: Purpose) -> Result<Config, Failure> {
+    let mut config = match places::config(command.config.as_deref(), purpose) {
+        Err(Failure::Config(error)) if matches!(*error, ConfigError::NotFound { .. }) => {
+            return Err(Failure::user(
+                "there is no source and no configuration file",
+                "run `litepost replicate SOURCE TARGET`, or pass a configuration with --config",
+            ));
+        }
+        loaded => loaded?,
+    };
+    report::findings(&config.source, &config.warnings);
+    let known: Vec<String> =
+        config.apps.iter().flat_map(App::replicas).map(|replica| replica.name.to_string()).collect();
+    for app in &mut config.apps {
+        app.destinations.retain(|destination| destination.is_replica() && matches_name(command, &destination.name));
+    }
+    config.apps.retain(|app| !app.destinations.is_empty());
+    // That address belongs to `litepost run`, which may be running.
+    config.admin.listen = None;
+    match (&command.name, known.is_empty()) {
+        (_, true) => Err(Failure::user(
+            format!("{} declares no replica", config.source.name()),
+            "add [app.NAME.replica.R], or run `litepost replicate SOURCE TARGET`",
+        )),
+        (Some(name), _) if config.apps.is_empty() => Err(Failure::user(
+            format!("the configuration has no replica {}", harmless(name)),
+            format!("use one of: {}", known.join(", ")),
+        )),
+        _ => Ok(config),
+    }
+}
+
+/// TARGET as it was given, and parsed.
+pub(super) fn target(command: &Replicate) -> Result<Option<(String, Address)>, Failure> {
+    let variable = || std::env::var(TARGET_VARIABLE).ok().filter(|text| !text.is_empty());
+    let Some(text) = command.target.as_ref().map(|target| target.0.clone()).or_else(variable) else { return Ok(None) };
+    let address = Address::parse(&text)?;
+    Ok(Some((text, address)))
+}
+
+/// The full name that `--name` gives, or else the target.
+pub(super) fn name(command: &Replicate, target: Option<&Address>) -> Option<String> {
+    let name = command.name.clone().or_else(|| target.map(replica::default_name))?;
+    Some(if name.contains('.') { name } else { format!("{APP}.{name}") })
+}
+
+/// The names of the replicas that have triggers in `source`.
+pub(super) fn installed(source: &Path) -> Result<Vec<String>, Failure> {
+    let found = replica::progress(source).map_err(|error| Failure::from(error).about(source))?;
+    Ok(found.into_iter().map(|progress| progress.destination).collect())
+}
+
+pub(super) fn require_source(source: &Path, any_file_system: bool) -> Result<(), Failure> {
+    if !source.exists() {
+        let message = format!("the source {} does not exist", source.display());
+        return Err(Failure::user(message, "check the path; litepost never creates the source"));
+    }
+    if any_file_system { Ok(()) } else { filesystem::refuse_broken(source) }
+}
+
+fn from_arguments(command: &Replicate, source: &Path) -> Result<Config, Failure> {
+    require_source(source, command.any_file_system)?;
+    let Some((text, address)) = target(command)? else {
+        let hint = format!("add a URL or a file after the source, or set {TARGET_VARIABLE}");
+        return Err(Failure::user("there is no target", hint));
+    };
+    let Some(path) = source.to_str() else {
+        return Err(Failure::user("the source's path is not valid UTF-8", "reach the file through a symbolic link"));
+    };
+    let name = name(command, Some(&address)).unwrap_or_default();
+    let Options { tables, exclude, types, overwrite, drop_removed } = options(command, source, &name)?;
+    let (app, own) = name.split_once('.').unwrap_or_default();
+    let mut replica = ReplicaBuilder::new(own, address.kind())
+        .connection(if address.kind() == "sqlite" { "path" } else { "url" }, text)
+        .exclude(Vec::from_iter(exclude))
+        .types(types)
+        .overwrite(overwrite)
+        .drop_removed(drop_removed);
+    if let Some(tables) = tables {
+        replica = replica.tables(tables);
+    }
+    ConfigBuilder::new().app(AppBuilder::new(app).database(path).replica(replica)).build("").map_err(as_flag)
+}
+
+/// An action keeps the choices that the replica was started with, so that it cannot copy an excluded column.
+fn options(command: &Replicate, source: &Path, name: &str) -> Result<Options, Failure> {
+    let given = Options {
+        tables: (!command.tables.is_empty()).then(|| command.tables.iter().map(|name| name.trim().into()).collect()),
+        exclude: command.exclude.iter().map(|name| name.trim().into()).collect(),
+        types: command.types.iter().cloned().collect(),
+        overwrite: command.overwrite,
+        drop_removed: command.drop_removed,
+    };
+    if !(command.verify || command.repair || command.cutover) {
+        return Ok(given);
+    }
+    let Some(stored) = litepost_replicate::stored_options(source, name)? else {
+        let others = installed(source)?;
+        if others.is_empty() {
+            return Ok(given);
+        }
+        return Err(Failure::user(
+            format!("{} has no replica {}", source.display(), harmless(name)),
+            format!("select one with --name ({}), or replicate to this target first", harmless(&others.join(", "))),
+        ));
+    };
+    Ok(Options {
+        tables: given.tables.or(stored.tables),
+        exclude: stored.exclude.into_iter().chain(given.exclude).collect(),
+        types: stored.types.into_iter().chain(given.types).collect(),
+        overwrite: given.overwrite,
+        drop_removed: given.drop_removed || stored.drop_removed,
+    })
+}
+
+/// The first problem of the generated configuration, in terms of the command line.
+fn as_flag(error: ConfigError) -> Failure {
+    let ConfigError::Invalid { problems, .. } = &error else { return error.into() };
+    let Some(problem) = problems.first() else { return error.into() };
+    let hint = problem.hint.as_deref().unwrap_or("see `litepost replicate --help`");
+    let flag = match problem.key.rsplit('.').next() {
+        Some("tables") => "--tables",
+        Some("exclude") => "--exclude",
+        Some("types") => "--type",
+        Some("path" | "url") if problem.message.contains("outbox file") => {
+            return Failure::user("the target is the source", "give another database as the target");
+        }
+        Some("path" | "url" | "type") => "TARGET",
+        _ => return Failure::user("--name is not valid", "give NAME or APP.NAME, in letters, digits, _ and -"),
+    };
+    Failure::user(format!("{flag}{}", problem.message.strip_prefix(&problem.key).unwrap_or(" is not valid")), hint)
+}

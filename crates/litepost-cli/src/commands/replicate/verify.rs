@@ -1,0 +1,58 @@
+//! `--verify` and `--repair`: compares every row of the target with the source.
+
+use litepost_relay::config::Replica;
+use litepost_replicate::Comparison;
+use serde::Serialize;
+
+use super::{Replicate, each, operations};
+use crate::failure::Failure;
+use crate::output::{Out, count, harmless};
+use crate::report;
+
+#[derive(Serialize)]
+struct Compared {
+    /// Whether both sides were equal before any repair.
+    equal: bool,
+    repaired: bool,
+    #[serde(flatten)]
+    comparison: Comparison,
+}
+
+pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failure> {
+    let repairs = command.repair && !command.dry_run;
+    let compare = |replica: &Replica| {
+        let comparison = if repairs { operations(replica)?.repair() } else { operations(replica)?.verify() }?;
+        Ok(Compared { equal: comparison.is_equal(), repaired: repairs && !comparison.is_equal(), comparison })
+    };
+    if each(command, replicas, compare, show)?.iter().all(|named| named.result.equal || named.result.repaired) {
+        return Ok(());
+    }
+    report::error("the target differs from the source", "run the command with --repair to correct it");
+    Err(Failure::Finding)
+}
+
+fn show(out: &mut Out, name: &str, compared: &Compared) -> Result<(), Failure> {
+    let tables = &compared.comparison.tables;
+    let differing = |table: &litepost_replicate::TableComparison| table.missing + table.changed + table.extra;
+    for table in tables.iter().filter(|table| differing(table) > 0) {
+        let (missing, changed, extra) = (table.missing, table.changed, table.extra);
+        out.line(format_args!("{}: {missing} missing, {changed} changed, {extra} extra", harmless(&table.name)))?;
+        table.examples.iter().try_for_each(|example| out.line(format_args!("  {}", harmless(example))))?;
+    }
+    for table in tables.iter().filter(|table| table.needs_copy) {
+        out.line(format_args!("{}: not compared, because it has yet to be copied", harmless(&table.name)))?;
+    }
+    let pending: u64 = tables.iter().map(|table| table.pending).sum();
+    if pending > 0 {
+        out.line(format_args!("{} not compared, because of changes that are not applied yet", count(pending, "row")))?;
+    }
+    let different =
+        count(tables.iter().map(|table| differing(table) + u64::from(table.needs_copy)).sum::<u64>(), "difference");
+    let verdict = match (compared.equal, compared.repaired) {
+        (true, _) => "no differences".to_owned(),
+        (false, true) => format!("repaired {different}"),
+        (false, false) => different,
+    };
+    let rows = count(tables.iter().map(|table| table.rows).sum::<u64>(), "row");
+    out.line(format_args!("{name}: {verdict} in {} with {rows}", count(tables.len(), "table")))
+}
