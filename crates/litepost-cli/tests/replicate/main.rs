@@ -1,3 +1,13 @@
 //! Replication through the real binary.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+
+mod command;
+mod configured;
+#[cfg(feature = "postgres")]
+mod frameworks;
+mod site;
+#[path = "../it/support.rs"]
+mod support;
+#[cfg(feature = "postgres")]
+mod to_postgres;

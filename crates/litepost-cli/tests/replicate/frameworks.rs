@@ -1,0 +1,45 @@
+//! Real migrations by Django and Alembic while their database is replicated.
+
+use crate::site::{Running, has, postgres, python, query, site};
+
+#[test]
+fn a_django_application_is_migrated_while_replicating_and_then_moves_to_postgres() {
+    let (server, place) = (postgres(), site(""));
+    let (url, port) = (server.url(), server.port().to_string());
+    let on_sqlite = |steps: &[&str]| python(&place, "django_site/manage.py", steps, &[]);
+    let on_postgres = |steps: &[&str]| python(&place, "django_site/manage.py", steps, &[("POSTGRES_PORT", &port)]);
+    on_sqlite(&["install"]);
+    let mut running = Running::start(&place, &["replicate", "app.db", &url, "--drop-removed"]);
+    running.until_printed("following changes");
+
+    let expected = on_sqlite(&["evolve", "dump"]);
+    has(
+        &expected,
+        &["auth.User", "sessions.Session", "contenttypes.ContentType", "shop.Review", "Decimal('1234567.89')"],
+    );
+    // The last row is written after the rebuilds, so only new triggers or a new copy can bring it.
+    let last = "SELECT count(*) FROM shop_order WHERE to_jsonb(shop_order) ->> 'comment' = 'after the migration'";
+    running.until("the migrated tables arrive", |_| server.psql(last) == "1");
+    place.good(&["replicate", "app.db", &url, "--verify"]);
+    place.good(&["replicate", "app.db", &url, "--cutover"]);
+    place.good(&["replicate", "app.db", &url, "--remove"]);
+    assert_eq!(running.wait(), Some(0), "{}", running.output());
+
+    assert_eq!(on_postgres(&["dump", "carry_on"]), expected);
+}
+
+#[test]
+fn alembic_rebuilds_tables_while_they_are_replicated() {
+    let (server, place) = (postgres(), site(""));
+    let url = server.url();
+    python(&place, "alembic_batch.py", &["install"], &[]);
+    let mut running = Running::start(&place, &["replicate", "app.db", &url]);
+    running.until_printed("following changes");
+
+    python(&place, "alembic_batch.py", &["upgrade"], &[]);
+    running.until("the last row arrives", |_| server.psql("SELECT count(*) FROM account WHERE id = 5") == "1");
+    let rows = "SELECT id, login, plan, credit FROM account ORDER BY id";
+    assert_eq!(query(&place, "app.db", rows), "1|ada|pro|7\n4|dee|free|0\n5|cy|free|1");
+    assert_eq!(server.psql(rows), query(&place, "app.db", rows));
+    place.good(&["replicate", "app.db", &url, "--verify"]);
+}
