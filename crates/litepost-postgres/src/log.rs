@@ -12,7 +12,7 @@ use litepost_core::{Chunk, Event, EventRef, InlineStr, Seq};
 use litepost_store::lanes::Wish;
 use litepost_store::{LogRead, Store as _, StoreError};
 
-pub(crate) use self::decode::{columns, decode, event, only_for};
+pub(crate) use self::decode::{columns, decode, only_for};
 use crate::db::{Columns as _, Db};
 use crate::{PostgresStore, identity};
 

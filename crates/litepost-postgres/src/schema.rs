@@ -78,7 +78,7 @@ impl PostgresStore {
         match found {
             SchemaState::Absent => tx.batch(MIGRATING, &ddl())?,
             SchemaState::Damaged { ref missing } if is_repairable(missing) => {
-                tx.batch(MIGRATING, &ROUTINES.concat())?
+                tx.batch(MIGRATING, &ROUTINES.concat())?;
             }
             _ => {}
         }

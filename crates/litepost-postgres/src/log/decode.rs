@@ -20,7 +20,7 @@ macro_rules! only_for {
 }
 pub(crate) use only_for;
 
-/// The columns of `litepost_log` or `litepost_aside` that [`event`] reads.
+/// The columns of `litepost_log` or `litepost_aside` that [`decode`] reads.
 macro_rules! columns {
     () => {
         concat!(
@@ -41,18 +41,13 @@ pub(crate) fn decode(rows: &[Row]) -> Result<Arc<Chunk>, StoreError> {
 pub(super) fn events(rows: &[Row]) -> Result<Vec<Event>, StoreError> {
     let mut events = Vec::with_capacity(rows.len());
     for row in rows {
-        events.push(following(events.last(), row)?);
+        events.push(event(events.last(), row)?);
     }
     Ok(events)
 }
 
-/// Decodes a row that starts with [`columns`].
-pub(crate) fn event(row: &Row) -> Result<Event, StoreError> {
-    following(None, row)
-}
-
 /// Shares the topic and the type with `previous` if they are equal.
-fn following(previous: Option<&Event>, row: &Row) -> Result<Event, StoreError> {
+fn event(previous: Option<&Event>, row: &Row) -> Result<Event, StoreError> {
     let shared = |known: Option<&Arc<str>>, text: &str| {
         known.filter(|known| &***known == text).map_or_else(|| Arc::from(text), Arc::clone)
     };
