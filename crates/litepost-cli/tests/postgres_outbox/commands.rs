@@ -30,7 +30,10 @@ fn setup_commands_follow_the_state_of_the_schema() {
     assert!(shop.good(&["migrate"]).contains("already up to date"));
     assert!(shop.good(&["check", "--connect"]).contains("creates the cursor of shop.file"));
     shop.good(&["preflight"]);
-    shop.good(&["doctor"]);
+    let doctor: Value = serde_json::from_str(&shop.bad(&["doctor", "--json"])).unwrap();
+    let checks = doctor["checks"].as_array().unwrap();
+    let level = |name: &str| &checks.iter().find(|check| check["check"] == name).unwrap()["level"];
+    assert_eq!(["old_transaction", "intake_bloat", "fsync"].map(level), ["fine", "fine", "warning"]);
 
     shop.server.psql("CREATE SCHEMA printed");
     shop.server.psql(&format!("SET search_path = printed; {}", shop.good(&["schema", "--postgres"])));
@@ -126,11 +129,12 @@ fn operators_pause_skip_rewind_fast_forward_prune_and_forget() {
     assert_eq!(shop.json(&["prune", "--now"])["databases"][0]["pruned"], 6);
     shop.good(&["verify"]);
     shop.configure(&FILE.replace("sink.file", "sink.other"));
+    shop.good(&["dead", "discard", "--all"]);
     shop.good(&["forget", "shop.file"]);
     let audit = shop.json(&["audit"]);
     assert_eq!(
         each(audit["audit"].as_array().unwrap(), "action"),
-        json!(["pause", "resume", "retry", "rewind", "skip", "fast-forward", "adopt", "forget"])
+        json!(["pause", "resume", "retry", "rewind", "skip", "fast-forward", "adopt", "discard", "forget"])
     );
 }
 

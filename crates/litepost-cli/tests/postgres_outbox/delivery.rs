@@ -9,7 +9,8 @@ use crate::support::{FILE, Shop, each, enqueue_statements, warehouse};
 fn hook(server: &HttpServer) -> String {
     server.add_path("/hook");
     let url = server.url("/hook");
-    format!("[app.shop.sink.hook]\ntype = 'http'\ntopics = ['orders']\nconnection = {{ url = '{url}' }}\n")
+    let connection = format!("url = '{url}', format = 'raw', allow_private_addresses = true");
+    format!("[app.shop.sink.hook]\ntype = 'http'\ntopics = ['orders']\nconnection = {{ {connection} }}\n")
 }
 
 #[test]

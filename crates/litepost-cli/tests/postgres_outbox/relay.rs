@@ -93,7 +93,7 @@ fn the_admin_listener_shows_and_changes_the_outbox() {
     let relay = shop.relay("relay");
     shop.enqueue(1..=3);
     until("the events are settled", || shop.status("file")["delivered"] == 3);
-    assert_eq!(relay.request("POST", "/api/pause", r#"{"destination": "shop.file"}"#).0, 200);
+    assert_eq!(relay.request("POST", "/api/destinations/pause", r#"{"destination": "shop.file"}"#).0, 200);
     shop.enqueue(4..=5);
 
     let (_, metrics) = relay.get("/metrics");
@@ -114,6 +114,27 @@ fn the_admin_listener_shows_and_changes_the_outbox() {
         assert_eq!(status, 200, "{path}: {body}");
     }
 
-    assert_eq!(relay.request("POST", "/api/resume", r#"{"destination": "shop.file"}"#).0, 200);
+    assert_eq!(relay.request("POST", "/api/destinations/resume", r#"{"destination": "shop.file"}"#).0, 200);
     until("the rest is delivered", || shop.delivered().len() == 5);
+}
+
+#[test]
+fn a_running_relay_stops_at_a_copy_and_continues_after_fast_forward() {
+    let shop = Shop::start(FILE);
+    let relay = shop.relay("relay");
+    shop.enqueue(1..=1);
+    until("the event is settled", || shop.status("file")["delivered"] == 1);
+
+    // As after a promotion or a restore, the recorded identity is no longer the server's.
+    shop.sql("UPDATE litepost_meta SET value = 'another' WHERE name = 'file_mark'");
+    until("the relay reports the copy", || relay.log().contains("cannot open the outbox; retrying"));
+    shop.enqueue(2..=2);
+    assert_eq!(relay.get("/ready").0, 503);
+    assert_eq!(shop.good(&["tail"]).lines().count(), 1);
+    let status = shop.status("file");
+    assert_eq!([&status["condition"], &status["pending"]], [&json!("stopped"), &json!(1)]);
+
+    // The event that was committed after the failover is not passed.
+    shop.good(&["fast-forward"]);
+    until("the relay continues", || each(&shop.delivered(), "payload") == json!([1, 2]));
 }

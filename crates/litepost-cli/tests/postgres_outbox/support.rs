@@ -51,7 +51,8 @@ impl Shop {
     pub(crate) fn on(server: Postgres, config: &str) -> Self {
         let rules = server.psql("SHOW hba_file");
         let others = std::fs::read_to_string(&rules).unwrap();
-        std::fs::write(rules, format!("host all shop 127.0.0.1/32 scram-sha-256\n{others}")).unwrap();
+        // SCRAM is slow in a debug build.
+        std::fs::write(rules, format!("host all shop 127.0.0.1/32 password\n{others}")).unwrap();
         server.psql(&format!(
             "SELECT pg_reload_conf(); CREATE ROLE shop LOGIN PASSWORD '{PASSWORD}'; CREATE SCHEMA AUTHORIZATION shop"
         ));
