@@ -5,3 +5,4 @@
 mod catalog;
 mod changes;
 mod replica;
+mod targets;

@@ -6,7 +6,7 @@ use crate::target::dialect::Dialect;
 use crate::target::existing::Present;
 use crate::target::layout::{Field, Layouts};
 use crate::target::session::{Fault, Session};
-use crate::target::tokens;
+use crate::target::tokens::{self, Token};
 use crate::target::type_map::is_json_check;
 use crate::target::value::Kind;
 
@@ -143,12 +143,13 @@ fn not_null(context: &Context<'_>, work: &mut Work) {
 }
 
 fn checks(context: &Context<'_>, work: &mut Work) {
+    let is_inside = |token: &&Token| !token.is("(") && !token.is(")");
     let layout = context.layout;
     for (at, check) in layout.source.checks.iter().enumerate() {
         let content = tokens::split(check);
+        let is_it = |other: &[Token]| other.iter().filter(is_inside).eq(content.iter().filter(is_inside));
         let usual = format!("{}_check{}", layout.name, at + 1);
-        let name =
-            context.engine.object_name(context.constraint_name("check", |other| other == content).unwrap_or(&usual));
+        let name = context.engine.object_name(context.constraint_name("check", is_it).unwrap_or(&usual));
         let by_type = context
             .columns()
             .any(|(column, field)| matches!(field.codec.kind, Kind::Json { .. }) && is_json_check(check, column));

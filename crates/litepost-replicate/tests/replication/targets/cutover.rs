@@ -1,0 +1,87 @@
+//! After the cutover the target enforces what the source did.
+
+use super::{App, Server};
+
+const SHOP: &str = "
+    CREATE TABLE customer (id INTEGER PRIMARY KEY AUTOINCREMENT, email VARCHAR(80) NOT NULL UNIQUE, active BOOL NOT NULL DEFAULT 1,
+      note TEXT DEFAULT 'it''s', joined DATETIME DEFAULT CURRENT_TIMESTAMP, CHECK (active IN (0, 1)), CHECK (email GLOB '*@*'));
+    CREATE TABLE purchase (id INTEGER PRIMARY KEY, customer_id INT REFERENCES customer ON DELETE CASCADE, amount INT CHECK (amount > 0),
+      twice INT AS (amount * 2));
+    CREATE INDEX by_note ON customer (note DESC);
+    CREATE UNIQUE INDEX one_active ON customer (lower(note)) WHERE active = 1;
+    CREATE VIEW everyone AS SELECT * FROM customer;
+    INSERT INTO customer (id, email, note) VALUES (0, 'z@x', 'z'), (1, 'a@x', 'a'), (40, 'gone@x', 'g');
+    DELETE FROM customer WHERE id = 40;
+    INSERT INTO purchase VALUES (1, 1, 5)";
+
+pub(super) fn the_application_can_take_over(server: &Server) {
+    let app = App::new(server, SHOP);
+    app.sync("");
+    assert!(!app.replication().cutover(true).unwrap().statements.is_empty());
+    let mut expected = vec!["view everyone"];
+    expected.extend((!server.is_sqlite()).then_some("CHECK (email GLOB '*@*') on customer"));
+    expected.extend(server.is_mysql().then_some("unique index one_active on customer"));
+    expected.sort_unstable();
+    for round in 0..2 {
+        let untranslated = app.replication().cutover(false).unwrap().untranslated;
+        let mut named: Vec<&str> = untranslated.iter().map(|line| line.split(": ").next().unwrap()).collect();
+        named.sort_unstable();
+        assert_eq!(named, expected, "{untranslated:?}");
+        if round == 0 {
+            app.assert_verified();
+            server.sql("INSERT INTO customer (email) VALUES ('b@x')");
+        }
+    }
+    server.sql("INSERT INTO customer (email, note) VALUES ('c@x', 'c'); INSERT INTO purchase (customer_id, amount) VALUES (41, 4)");
+    assert_eq!(
+        server.sql("SELECT id, note FROM customer WHERE active AND joined > '2020-01-01' ORDER BY id"),
+        "0|z\n1|a\n41|it's\n42|c"
+    );
+    for violation in [
+        "INSERT INTO customer (email, note) VALUES ('a@x', 'n')",
+        "INSERT INTO customer (email, note) VALUES (NULL, 'n')",
+        "INSERT INTO purchase (customer_id, amount) VALUES (99, 1)",
+        "INSERT INTO purchase (customer_id, amount) VALUES (1, 0)",
+    ] {
+        assert!(server.refuses(violation), "{violation}");
+    }
+    assert_eq!(server.refuses("INSERT INTO customer (email, note) VALUES ('d@x', 'C')"), !server.is_mysql());
+    server.sql("DELETE FROM customer WHERE id = 1");
+    assert!(app.refusal("INSERT INTO purchase VALUES (2, 1, 99)").contains("cutover"));
+    assert_eq!(server.sql("SELECT id, twice FROM purchase"), "2|8");
+}
+
+/// The schema is what Django writes for SQLite.
+pub(super) fn django_gets_its_types_and_constraints(server: &Server) {
+    if !server.is_postgres() {
+        return;
+    }
+    let mut app = App::new(
+        server,
+        r#"CREATE TABLE "django_migrations" ("id" integer NOT NULL PRIMARY KEY AUTOINCREMENT, "applied" datetime NOT NULL);
+        CREATE TABLE "shop_order" ("id" char(32) NOT NULL PRIMARY KEY, "at" datetime NOT NULL, "total" decimal NOT NULL, "took" bigint,
+          "data" text NOT NULL CHECK ((JSON_VALID("data") OR "data" IS NULL)), "ip" char(39), "name" varchar(9) NOT NULL,
+          "parent_id" char(32) REFERENCES "shop_order" ("id") DEFERRABLE INITIALLY DEFERRED,
+          CONSTRAINT "positive" CHECK ("total" >= '0'), CONSTRAINT "one_name" UNIQUE ("name", "ip"));
+        CREATE UNIQUE INDEX "shop_order_at_uniq" ON "shop_order" ("at", "name");
+        INSERT INTO shop_order VALUES ('550e8400e29b41d4a716446655440000', '2024-03-10 02:30:00.000100', '10.50', 90000000001,
+          '{"b": [1e2], "a": null}', '::ffff:1.2.3.4', 'x', '00000000000000000000000000000001')"#,
+    );
+    app.options.types.insert("shop_order.took".into(), "interval".into());
+    app.sync("");
+    app.assert_verified();
+    assert_eq!(
+        server.sql("SELECT id, at, total, took, data, ip FROM shop_order"),
+        r#"550e8400-e29b-41d4-a716-446655440000|2024-03-10 02:30:00.0001+00|10.5|25:00:00.000001|{"a": null, "b": [100]}|::ffff:1.2.3.4"#
+    );
+    assert!(app.unfit(r#"UPDATE shop_order SET data = '{"a": 1, "a": 2}'"#).ends_with(" data"));
+    app.sync("UPDATE shop_order SET data = '{}'");
+    let untranslated = app.replication().cutover(false).unwrap().untranslated;
+    assert!(matches!(&untranslated[..], [orphan] if orphan.starts_with("checking existing rows")), "{untranslated:?}");
+    assert_eq!(
+        server.sql(
+            "SELECT conname, contype, condeferred FROM pg_constraint WHERE conrelid = 'shop_order'::regclass ORDER BY 1"
+        ),
+        "one_name|u|f\npositive|c|f\nshop_order_at_uniq|u|f\nshop_order_parent_id_fkey|f|t\nshop_order_pkey|p|f"
+    );
+}

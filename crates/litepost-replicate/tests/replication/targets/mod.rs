@@ -1,0 +1,252 @@
+//! The same scenarios on every kind of target. Results are read with the server's own client, not through litepost.
+
+mod cutover;
+mod histories;
+mod protocol;
+mod tables;
+mod values;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+
+use litepost_replicate::target::Address;
+use litepost_replicate::{Error, Options, Replication};
+use litepost_testkit::hrana::{HranaOptions, HranaServer};
+use litepost_testkit::servers::{MariaDb, Postgres};
+use rusqlite::Connection;
+use rusqlite::types::ValueRef;
+use tempfile::TempDir;
+
+type Scenario = fn(&Server);
+
+const EXACT: &[Scenario] = &[
+    values::extreme_values_arrive_exactly,
+    values::an_unfit_value_stops_replication_until_it_is_fixed,
+    values::keys_stay_distinct,
+    values::overrides_choose_the_type,
+    values::large_values_and_wide_tables,
+    tables::unusual_names_work,
+    tables::foreign_tables_need_permission,
+    tables::an_empty_table_keeps_its_constraints,
+    tables::schema_changes_follow_and_drop_nothing,
+    protocol::only_the_newest_connection_commits,
+    protocol::a_large_transaction_is_invisible_until_its_commit,
+    protocol::verification_finds_every_kind_of_difference,
+    cutover::the_application_can_take_over,
+    cutover::django_gets_its_types_and_constraints,
+];
+const RANDOM: &[Scenario] = &[histories::random_histories_end_equal];
+
+enum Server {
+    Postgres(Postgres),
+    MySql(MariaDb),
+    Sqlite(TempDir),
+    Libsql(HranaServer, TempDir),
+}
+
+impl Server {
+    fn sqlite() -> Self {
+        Self::Sqlite(tempfile::tempdir().unwrap())
+    }
+
+    fn libsql() -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let options = HranaOptions { token: Some("s3cret".into()), ..HranaOptions::default() };
+        Self::Libsql(HranaServer::start(&folder.path().join("target.db"), options), folder)
+    }
+
+    /// With defaults that would change values if litepost relied on them.
+    fn postgres() -> Self {
+        let settings = ["TimeZone=Asia/Tokyo", "extra_float_digits=0", "standard_conforming_strings=off"];
+        Self::Postgres(Postgres::start_with(&settings))
+    }
+
+    fn mariadb() -> Self {
+        let server = MariaDb::start();
+        server.sql("SET GLOBAL sql_mode = 'NO_BACKSLASH_ESCAPES,EMPTY_STRING_IS_NULL', time_zone = '+09:00'");
+        Self::MySql(server)
+    }
+
+    fn address(&self) -> Address {
+        let text = match self {
+            Self::Postgres(server) => server.url(),
+            Self::MySql(server) => server.url(),
+            Self::Sqlite(folder) => folder.path().join("target.db").display().to_string(),
+            Self::Libsql(server, _) => format!("{}?authToken=s3cret", server.url()),
+        };
+        Address::parse(&text).unwrap()
+    }
+
+    /// The rows of the last statement, with `|` between values and nothing for NULL.
+    fn sql(&self, sql: &str) -> String {
+        match self {
+            Self::Postgres(server) => server.psql(&format!("SET extra_float_digits = 3; SET TimeZone = 'UTC'; {sql}")),
+            Self::MySql(server) => {
+                let rows = server.sql(&format!("SET sql_mode = 'ANSI_QUOTES,STRICT_ALL_TABLES'; {sql}"));
+                rows.replace('\t', "|").replace("NULL", "")
+            }
+            Self::Sqlite(folder) | Self::Libsql(_, folder) => {
+                let db = Connection::open(folder.path().join("target.db")).unwrap();
+                db.execute_batch("PRAGMA foreign_keys = ON").unwrap();
+                if sql.starts_with("SELECT") {
+                    rows(&db, sql)
+                } else {
+                    db.execute_batch(sql).map(|()| String::new()).unwrap()
+                }
+            }
+        }
+    }
+
+    fn refuses(&self, sql: &str) -> bool {
+        catch_unwind(AssertUnwindSafe(|| self.sql(sql))).is_err()
+    }
+
+    /// An expression for a text or BLOB column's bytes.
+    fn hex(&self, column: &str, is_text: bool) -> String {
+        match self {
+            Self::Postgres(_) if is_text => format!("encode(convert_to({column}, 'UTF8'), 'hex')"),
+            Self::Postgres(_) => format!("encode({column}, 'hex')"),
+            _ => format!("lower(hex({column}))"),
+        }
+    }
+
+    fn is_postgres(&self) -> bool {
+        matches!(self, Self::Postgres(_))
+    }
+
+    fn is_mysql(&self) -> bool {
+        matches!(self, Self::MySql(_))
+    }
+
+    fn is_sqlite(&self) -> bool {
+        !self.is_postgres() && !self.is_mysql()
+    }
+
+    /// Runs all scenarios, even after one has failed.
+    fn run(&self, scenarios: &[Scenario]) {
+        let fails = |at: &usize| catch_unwind(AssertUnwindSafe(|| scenarios[*at](self))).is_err();
+        assert_eq!((0..scenarios.len()).filter(fails).collect::<Vec<_>>(), [0_usize; 0], "these scenarios failed");
+    }
+}
+
+fn rows(db: &Connection, sql: &str) -> String {
+    let mut statement = db.prepare(sql).unwrap();
+    let width = statement.column_count();
+    let field = |value: ValueRef<'_>| match value {
+        ValueRef::Null => String::new(),
+        ValueRef::Integer(number) => number.to_string(),
+        ValueRef::Real(number) => format!("{number:?}"),
+        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => String::from_utf8_lossy(bytes).into_owned(),
+    };
+    let rows = statement
+        .query_map([], |row| Ok((0..width).map(|at| field(row.get_ref_unwrap(at))).collect::<Vec<_>>().join("|")));
+    rows.unwrap().map(Result::unwrap).collect::<Vec<_>>().join("\n")
+}
+
+/// An application's database and its replica.
+struct App {
+    db: Connection,
+    path: PathBuf,
+    target: Address,
+    options: Options,
+    _folder: TempDir,
+}
+
+impl App {
+    fn new(server: &Server, sql: &str) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("app.db");
+        let db = Connection::open(&path).unwrap();
+        db.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = OFF; PRAGMA foreign_keys = OFF").unwrap();
+        db.execute_batch(sql).unwrap();
+        Self { db, path, target: server.address(), options: Options::default(), _folder: folder }
+    }
+
+    fn replication(&self) -> Replication {
+        Replication::new(&self.path, "app.replica", self.target.clone(), self.options.clone())
+    }
+
+    fn try_sync(&self, sql: &str) -> Result<(), Error> {
+        self.db.execute_batch(sql).unwrap();
+        self.replication().replicator()?.catch_up()
+    }
+
+    /// Runs `sql` in the source and replicates it.
+    #[track_caller]
+    fn sync(&self, sql: &str) {
+        self.try_sync(sql).unwrap();
+    }
+
+    #[track_caller]
+    fn assert_verified(&self) {
+        let comparison = self.replication().verify().unwrap();
+        assert!(comparison.is_equal(), "{comparison:?}");
+    }
+
+    /// The table, key and column at which replication stops after `sql`.
+    #[track_caller]
+    fn unfit(&self, sql: &str) -> String {
+        match self.try_sync(sql) {
+            Err(Error::Unfit { table, key, column, .. }) => format!("{table} {key} {column}"),
+            other => panic!("after {sql}: {other:?}"),
+        }
+    }
+
+    #[track_caller]
+    fn refusal(&self, sql: &str) -> String {
+        match self.try_sync(sql) {
+            Err(Error::Refused { message, .. }) => message,
+            other => panic!("after {sql}: {other:?}"),
+        }
+    }
+}
+
+#[test]
+fn postgres_holds_an_exact_replica() {
+    Server::postgres().run(EXACT);
+}
+
+#[test]
+fn mariadb_holds_an_exact_replica() {
+    Server::mariadb().run(EXACT);
+}
+
+#[test]
+fn sqlite_holds_an_exact_replica() {
+    Server::sqlite().run(EXACT);
+}
+
+#[test]
+fn libsql_holds_an_exact_replica() {
+    Server::libsql().run(EXACT);
+}
+
+#[test]
+fn random_histories_end_equal_in_postgres() {
+    Server::postgres().run(RANDOM);
+}
+
+#[test]
+fn random_histories_end_equal_behind_a_pooler() {
+    Server::Postgres(Postgres::start_pooled()).run(&[
+        histories::random_histories_end_equal,
+        protocol::a_large_transaction_is_invisible_until_its_commit,
+        tables::an_empty_table_keeps_its_constraints,
+        cutover::the_application_can_take_over,
+    ]);
+}
+
+#[test]
+fn random_histories_end_equal_in_mariadb() {
+    Server::mariadb().run(RANDOM);
+}
+
+#[test]
+fn random_histories_end_equal_in_sqlite() {
+    Server::sqlite().run(RANDOM);
+}
+
+#[test]
+fn random_histories_end_equal_in_libsql() {
+    Server::libsql().run(RANDOM);
+}
