@@ -65,20 +65,27 @@ impl Template {
 
     /// `action`, such as `DELETE`, on the rows with the given keys.
     pub(super) fn by_key(engine: &Engine, layout: &Layout, action: &str) -> Arc<Self> {
-        let (open, tail, form) = match engine.dialect {
-            Dialect::Postgres => ("", ")", Form::Values),
-            Dialect::MySql => ("", ")", Form::List),
-            // SQLite uses no index for row values in a bare VALUES list.
-            Dialect::Sqlite => ("SELECT * FROM (", "))", Form::Values),
-        };
-        let head = format!("{action} FROM {} WHERE ({}) IN ({open}", layout.written, engine.list(layout.key_names()));
-        Arc::new(Self {
-            table: layout.source.name.clone(),
-            head,
-            tail: tail.into(),
-            form,
-            width: layout.source.key.len(),
-        })
+        let (table, key) = (&layout.written, layout.key_names());
+        let mut head = format!("{action} FROM {table} WHERE ({}) IN (", engine.list(&key));
+        let mut tail = ")".to_owned();
+        // For a list of row values SQLite searches by the first column only. A join searches by all of them.
+        if engine.dialect == Dialect::Sqlite && key.len() > 1 {
+            let has_rowid = super::ddl::sqlite_options(engine, layout).is_empty()
+                && layout.existing.as_ref().is_none_or(|existing| !existing.hides_rowid)
+                && layout.find("_rowid_").is_none();
+            let identity = if has_rowid { &["_rowid_"][..] } else { &key };
+            let found: Vec<String> = identity.iter().map(|name| format!("found.{}", engine.quote(name))).collect();
+            let same =
+                key.iter().zip(1..).map(|(name, at)| format!("found.{} = wanted.column{at}", engine.quote(name)));
+            head = format!(
+                "{action} FROM {table} WHERE ({}) IN (SELECT {} FROM (",
+                engine.list(identity),
+                found.join(", ")
+            );
+            tail = format!(") AS wanted CROSS JOIN {table} AS found ON {})", same.collect::<Vec<_>>().join(" AND "));
+        }
+        let form = if engine.dialect == Dialect::MySql { Form::List } else { Form::Values };
+        Arc::new(Self { table: layout.source.name.clone(), head, tail, form, width: key.len() })
     }
 }
 

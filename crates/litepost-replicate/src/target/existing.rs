@@ -22,6 +22,8 @@ pub(super) struct Existing {
     pub(super) has_unique: bool,
     /// Whether a foreign key of PostgreSQL starts or ends at it.
     pub(super) has_foreign_keys: bool,
+    /// Whether it is `WITHOUT ROWID` in SQLite, or has a column that hides the rowid.
+    pub(super) hides_rowid: bool,
     /// The names of its indexes and constraints.
     pub(super) names: BTreeSet<String>,
     /// The name of its primary key in PostgreSQL.
@@ -151,6 +153,9 @@ fn read_sqlite(session: &mut dyn Session, names: &[&str]) -> Result<BTreeMap<Str
             is_table: definition.get(1).is_some_and(|token| token.is("table")),
             has_marker: definition.iter().any(|token| token.name() == Some(SQLITE_MARKER)),
             has_unique: definition.iter().any(|token| token.is("unique")),
+            hides_rowid: definition.iter().any(|token| {
+                token.is("without") || token.name().is_some_and(|name| name.eq_ignore_ascii_case("_rowid_"))
+            }),
             ..Existing::default()
         };
         for row in objects.iter().filter(|row| text(row, 0) != "table" && text(row, 2).eq_ignore_ascii_case(name)) {

@@ -69,7 +69,8 @@ impl Libsql {
         self.stages += usize::from(is_new);
         let table = format!("{}_{}", self.stage, self.stages);
         if is_new {
-            let columns: Vec<String> = (0..*width).map(|at| format!("c{at}")).collect();
+            // Named like the columns of a VALUES list.
+            let columns: Vec<String> = (1..=*width).map(|at| format!("column{at}")).collect();
             statements.push(format!("CREATE TABLE {table} ({})", columns.join(", ")));
             self.pending.push(format!("{head}SELECT * FROM {table} WHERE true ORDER BY rowid{tail}"));
             self.pending.push(format!("DROP TABLE {table}"));
