@@ -65,7 +65,11 @@ impl Writer {
 
     /// Ends the connection, and with it the transaction.
     pub(super) fn close(&mut self) {
-        (self.session, self.sending) = (None, None);
+        self.session = None;
+        // libSQL holds no lock for the next connection to wait on, so late staging would disturb that connection's.
+        if let Some(thread) = self.sending.take().filter(|_| self.engine.is_libsql) {
+            drop(thread.join());
+        }
     }
 
     pub(super) fn push(&mut self, step: Step) {
@@ -185,6 +189,12 @@ impl Writer {
             return Ok(Some((batch.template.table.clone(), batch.rows[good].1.clone())));
         }
         Ok(None)
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.close();
     }
 }
 
