@@ -122,6 +122,9 @@ pub(super) fn read(session: &mut dyn Session, origin: &str, schema: &Schema) -> 
         let layout = start(session, table, origin, schema, existing.remove(&folded), records.get(&folded))?;
         let layout = complete(layout, &map)?;
         layouts.notes.extend(notes(&layout, &engine));
+        if schema.is_django() && engine.dialect == Dialect::Postgres {
+            layouts.notes.extend(possible_durations(&layout));
+        }
         layouts.tables.insert(table.name.clone(), layout);
     }
     for (name, record) in gone {
@@ -304,4 +307,20 @@ fn notes(layout: &Layout, engine: &Engine) -> Vec<String> {
         notes.push(format!("column {table}.{} is not replicated, and is kept in the target{values}", column.name));
     }
     notes
+}
+
+/// Django declares a duration as `bigint` in SQLite, but needs `interval` in PostgreSQL.
+fn possible_durations(layout: &Layout) -> impl Iterator<Item = String> {
+    let table = &layout.source;
+    let may_be_duration = |(column, field): &(&Column, &Field)| {
+        column.declared.eq_ignore_ascii_case("bigint")
+            && column.target_type.is_none()
+            && field.change == Change::Add
+            && !field.is_key
+            && !table.foreign_keys.iter().any(|key| key.columns.contains(&column.name))
+    };
+    let columns = table.columns.iter().zip(&layout.fields).filter(may_be_duration);
+    columns.map(|(column, _)| {
+        format!("if {}.{} is a DurationField, choose the type interval for it", table.name, column.name)
+    })
 }

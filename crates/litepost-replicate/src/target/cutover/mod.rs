@@ -62,6 +62,7 @@ pub(super) fn plan(
                 "the table existed, and keeps its own",
             );
         }
+        context.name_omissions(&mut work);
         if engine.dialect == Dialect::Sqlite {
             sqlite::table(context, &mut work);
         } else {
@@ -119,6 +120,24 @@ impl Work {
 }
 
 impl Context<'_> {
+    /// Names the parts of the source's definition that the table's description does not carry.
+    fn name_omissions(&self, work: &mut Work) {
+        let table = &self.layout.source;
+        if self.definition.windows(2).any(|pair| pair[0].is("on") && pair[1].is("conflict")) {
+            work.skip(&format!("the ON CONFLICT clauses of {}", table.name), "a conflict is an error in the target");
+        }
+        if self.definition.iter().filter(|token| token.is("references")).count() > table.foreign_keys.len() {
+            work.skip(
+                &format!("some foreign keys of {}", table.name),
+                "they use tables or columns that are not replicated",
+            );
+        }
+        let mut options = self.definition.iter().rev().take_while(|token| !token.is(")"));
+        if self.engine.dialect == Dialect::Sqlite && options.any(|token| token.is("strict")) {
+            work.skip(&format!("STRICT on {}", table.name), "the target's table takes values of any type");
+        }
+    }
+
     fn has(&self, name: &str) -> bool {
         self.layout.existing.as_ref().is_some_and(|existing| existing.names.contains(name))
     }
