@@ -247,7 +247,8 @@ fn benches() -> Result<Vec<Bench>> {
     if root().join(PUSH).is_file() {
         benches.push(Bench { name: "push".into(), kind: Kind::Python { script: PUSH } });
     }
-    benches.extend(BINARY.map(|(name, script, quick)| Bench { name: name.into(), kind: Kind::Binary { script, quick } }));
+    benches
+        .extend(BINARY.map(|(name, script, quick)| Bench { name: name.into(), kind: Kind::Binary { script, quick } }));
     Ok(benches)
 }
 

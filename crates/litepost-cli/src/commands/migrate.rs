@@ -5,6 +5,7 @@
 #[cfg(feature = "postgres")]
 mod postgres;
 
+use std::collections::HashMap;
 use std::path::Path;
 
 use clap::Args;
@@ -12,6 +13,7 @@ use litepost::connection::{self, Access};
 use litepost::limits::ByteLimit;
 use litepost::schema::Repair;
 use litepost_relay::config::Purpose;
+use litepost_replicate::changes::{self, Declaration, Report};
 use serde::Serialize;
 
 use crate::args::Where;
@@ -50,6 +52,9 @@ pub(crate) struct Migrate {
     /// Also create the OutboxEvents view (pending, published, failed) for monitoring queries
     #[arg(long)]
     views: bool,
+    /// Remove the triggers for change events, instead of installing those that the configuration declares
+    #[arg(long)]
+    remove_changes: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -77,6 +82,8 @@ struct Done {
     max_pending: Option<i64>,
     #[serde(skip_serializing_if = "Repair::is_empty")]
     repair: Repair,
+    #[serde(skip_serializing_if = "Report::is_empty")]
+    changes: Report,
 }
 
 /// Migrates everything that was named; what cannot be is told, and the others are migrated all the same.
@@ -98,6 +105,7 @@ pub(crate) fn run(command: &Migrate) -> Result<(), Failure> {
     }
     let outboxes = place.outboxes();
     let byte_limits = if let Place::Config(config) = &place { config.byte_limits() } else { Vec::new() };
+    let declared = if let Place::Config(config) = &place { config.changes() } else { HashMap::new() };
     for path in place.files() {
         let policy = outboxes.iter().find(|outbox| outbox.path == path).map(|outbox| outbox.policy);
         // A configuration without the key leaves the limit of the file as it is.
@@ -105,7 +113,7 @@ pub(crate) fn run(command: &Migrate) -> Result<(), Failure> {
         let limit = command.max_pending.or(configured.map(|policy| Limit(policy.max_pending)));
         let bytes: Vec<_> =
             byte_limits.iter().filter(|of| of.0 == path).map(|(_, limit, bytes)| (*limit, *bytes)).collect();
-        match one(command, &path, limit, &bytes).map_err(|failure| failure.about(&path)) {
+        match one(command, &path, limit, &bytes, declared.get(&path)).map_err(|failure| failure.about(&path)) {
             Ok(done) => all.push(done),
             Err(failure) if matches!(place, Place::Database(_)) => return Err(failure),
             // The other files are none of this one's business.
@@ -116,6 +124,15 @@ pub(crate) fn run(command: &Migrate) -> Result<(), Failure> {
         }
     }
     tell(command, &all)?;
+    for done in &all {
+        for warning in &done.changes.warnings {
+            report::say(&format!("warning: {}: {warning}", done.database));
+        }
+        for error in &done.changes.errors {
+            report::error(&format!("{}: {error}", done.database), "correct `changes` in the configuration");
+            failed = true;
+        }
+    }
     if failed { Err(Failure::Finding) } else { Ok(()) }
 }
 
@@ -124,9 +141,13 @@ fn one(
     path: &Path,
     limit: Option<Limit>,
     bytes: &[(ByteLimit, Option<i64>)],
+    declaration: Option<&Declaration>,
 ) -> Result<Done, Failure> {
     if command.views {
         crate::store::require_sqlite(path, "--views")?;
+    }
+    if command.remove_changes {
+        crate::store::require_sqlite(path, "--remove-changes")?;
     }
     #[cfg(feature = "postgres")]
     if let Some(store) = litepost_relay::stores::postgres(path) {
@@ -136,7 +157,17 @@ fn one(
     for (limit, bytes) in bytes {
         litepost::limits::set(&mut connection::open(path, Access::ReadWrite)?, *limit, *bytes)?;
     }
-    Ok(done)
+    Ok(Done { changes: capture(path, declaration, command.remove_changes)?, ..done })
+}
+
+fn capture(path: &Path, declaration: Option<&Declaration>, remove: bool) -> Result<Report, Failure> {
+    let open = || connection::open(path, Access::ReadWrite);
+    let done = match declaration {
+        _ if remove => changes::remove(&mut open()?).map(|removed| Report { removed, ..Report::default() }),
+        Some(declaration) => changes::apply(&mut open()?, declaration),
+        None => Ok(Report::default()),
+    };
+    done.map_err(|error| Failure::user(error.to_string(), error.hint()))
 }
 
 fn tell(command: &Migrate, all: &[Done]) -> Result<(), Failure> {
@@ -160,6 +191,11 @@ fn tell(command: &Migrate, all: &[Done]) -> Result<(), Failure> {
         out.line(format_args!("{}: {what}{mode}{limit}", done.database))?;
         if !done.repair.recreated.is_empty() {
             out.line(format_args!("  recreated: {}", done.repair.recreated.join(", ")))?;
+        }
+        for (what, tables) in [("capturing", &done.changes.installed), ("no longer capturing", &done.changes.removed)] {
+            if !tables.is_empty() {
+                out.line(format_args!("  {what} changes of: {}", tables.join(", ")))?;
+            }
         }
         for loss in &done.repair.lost {
             out.line(format_args!("  lost: {}", loss.message))?;
@@ -202,5 +238,6 @@ fn migrate(path: &Path, create: bool, limit: Option<Limit>, views: bool) -> Resu
         journal_mode: Some(journal_mode),
         max_pending: litepost::schema::max_pending(&connection)?,
         repair,
+        changes: Report::default(),
     })
 }

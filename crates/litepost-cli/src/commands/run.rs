@@ -97,6 +97,7 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
     let mut relay = Relay::new(relay).when_ready(systemd::ready);
     relay.unrouted_retention().set(config.retain_unrouted());
     relay.unrouted_retention().set_byte_limits(config.byte_limits());
+    relay.unrouted_retention().set_changes(config.changes());
     runtime.spawn(systemd::watchdog(relay.pulse()));
     runtime.spawn(verify_when_asked(files.clone()));
     if let Some(path) = config.source.path.clone().filter(|_| !command.until_idle) {

@@ -7,8 +7,8 @@ use std::fmt;
 use std::path::Path;
 
 use super::keys::{
-    AdminLimitOptions, AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, LimitOptions, ReplicaOptions,
-    RetryOptions, SetKey, SinkOptions, UnroutedOptions,
+    AdminLimitOptions, AdminOptions, AppOptions, ChangeOptions, DeliveryOptions, EventsTableOptions, LimitOptions,
+    ReplicaOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions,
 };
 use super::load::Config;
 use super::masked;
@@ -275,7 +275,7 @@ masked! {
 
 options! {
     AdminBuilder: AdminOptions, AdminLimitOptions;
-    AppBuilder: AppOptions, UnroutedOptions, LimitOptions, DeliveryOptions;
+    AppBuilder: AppOptions, ChangeOptions, UnroutedOptions, LimitOptions, DeliveryOptions;
     TargetBuilder: SinkOptions, EventsTableOptions, DeliveryOptions;
     TableBuilder: DeliveryOptions;
     ReplicaBuilder: ReplicaOptions;

@@ -40,6 +40,7 @@ pub(crate) fn app(spec: &AppSpec, problems: &mut Vec<Problem>) {
                 .label("needs a [….sink.S] or a [….db.D]"),
         );
     }
+    super::changes::check(spec, problems);
     if spec.keys.db_dir.is_some() {
         one_policy_per_file(spec, problems);
     }

@@ -7,6 +7,7 @@ use litepost_core::Ordering;
 use litepost_core::pipeline::OnDead;
 
 use super::admin_values::{Address, Token};
+use super::changes::Changes;
 use super::problem::{Problem, Span};
 use super::reader::{Entry, join};
 use super::replica::{ColumnTypes, Columns, TableNames};
@@ -211,6 +212,17 @@ keys! {
         #[default = "\"7d\""]
         #[scope = Own]
         retain_unrouted: KeepFor,
+    }
+}
+
+keys! {
+    /// The keys of `[app.NAME]` for change events.
+    pub struct ChangeKeys / ChangeOptions {
+        /// Tables whose inserts, updates and deletes become events on the topic `NAME.table`. An entry may set another
+        /// `topic` and `exclude` columns. The relay and `litepost migrate` install and remove the triggers.
+        #[default = "none"]
+        #[scope = Own]
+        changes: Changes,
     }
 }
 

@@ -9,6 +9,7 @@ mod admin;
 mod admin_values;
 mod build;
 mod build_context;
+mod changes;
 mod checks;
 mod connection;
 mod doppler;
@@ -39,8 +40,8 @@ pub use admin::Admin;
 pub use admin_values::{Address, Token};
 pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, ReplicaBuilder, RetryBuilder, TableBuilder, TargetBuilder};
 pub use keys::{
-    AdminLimitOptions, AdminOptions, AppOptions, DeliveryOptions, EventsTableOptions, LimitOptions, ReplicaOptions,
-    RetryOptions, SetKey, SinkOptions, UnroutedOptions,
+    AdminLimitOptions, AdminOptions, AppOptions, ChangeOptions, DeliveryOptions, EventsTableOptions, LimitOptions,
+    ReplicaOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions,
 };
 pub use litepost::location::{database_path, is_pattern};
 pub use load::{Config, FILE_NAMES, Purpose};

@@ -5,8 +5,8 @@
 use std::fmt::Write as _;
 
 use super::keys::{
-    AdminKeys, AdminLimitKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, ReplicaKeys, RetryKeys, Scope,
-    SinkKeys, UnroutedKeys,
+    AdminKeys, AdminLimitKeys, AppKeys, ChangeKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, ReplicaKeys,
+    RetryKeys, Scope, SinkKeys, UnroutedKeys,
 };
 use litepost_sinks::unwrapped;
 
@@ -17,6 +17,7 @@ const HEAD: &str = include_str!("reference_head.md");
 pub fn reference() -> String {
     let mut page = HEAD.to_owned();
     table(&mut page, "Keys of `[app.NAME]`", "", AppKeys::KEYS);
+    table(&mut page, "Change events", "In `[app.NAME]`. See [Replication](replication.md).", ChangeKeys::KEYS);
     table(&mut page, "Unrouted events", "In `[app.NAME]`.", UnroutedKeys::KEYS);
     table(&mut page, "Size limits", "In `[app.NAME]`. See [Limits](limits.md).", LimitKeys::KEYS);
     table(&mut page, "Keys of `[app.NAME.sink.S]`", "In addition to `type` and `connection`.", SinkKeys::KEYS);

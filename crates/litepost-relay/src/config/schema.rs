@@ -5,8 +5,8 @@
 use serde_json::{Map, Value, json};
 
 use super::keys::{
-    AdminKeys, AdminLimitKeys, AppKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, ReplicaKeys, RetryKeys,
-    SinkKeys, UnroutedKeys,
+    AdminKeys, AdminLimitKeys, AppKeys, ChangeKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, ReplicaKeys,
+    RetryKeys, SinkKeys, UnroutedKeys,
 };
 use super::replica;
 use crate::sink::SinkType;
@@ -116,7 +116,7 @@ fn app() -> Value {
     own.insert("sink".into(), family(false));
     own.insert("db".into(), family(true));
     own.insert("replica".into(), replicas());
-    let mut app = object(&[AppKeys::KEYS, UnroutedKeys::KEYS, LimitKeys::KEYS, Delivery::KEYS], own);
+    let mut app = object(&[AppKeys::KEYS, UnroutedKeys::KEYS, LimitKeys::KEYS, Delivery::KEYS, ChangeKeys::KEYS], own);
     app["oneOf"] = json!([{ "required": ["database"] }, { "required": ["db_dir"] }]);
     app
 }

@@ -5,7 +5,8 @@
 use std::collections::HashMap;
 
 use super::keys::{
-    AppKeys, Delivery, EventsTableKeys, Given, KeySpec, LimitKeys, ReplicaKeys, RetryKeys, SinkKeys, UnroutedKeys,
+    AppKeys, ChangeKeys, Delivery, EventsTableKeys, Given, KeySpec, LimitKeys, ReplicaKeys, RetryKeys, SinkKeys,
+    UnroutedKeys,
 };
 use super::problem::{FINDINGS_MAX, Problem, Span, quoted};
 use super::reader::{Entry, Node, Value, join, nearest};
@@ -21,6 +22,7 @@ pub(crate) struct AppSpec {
     pub(crate) keys: AppKeys,
     /// Set if `database` is a PostgreSQL URL.
     pub(crate) postgres: Option<crate::stores::PostgresUrl>,
+    pub(crate) changes: ChangeKeys,
     pub(crate) unrouted: UnroutedKeys,
     pub(crate) limits: LimitKeys,
     pub(crate) level: Level,
@@ -163,12 +165,13 @@ fn app(name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -
             _ => {
                 let own = spec.keys.take(entry, &path, problems)
                     || spec.unrouted.take(entry, &path, problems)
+                    || spec.changes.take(entry, &path, problems)
                     || spec.limits.take(entry, &path, problems);
                 if !own && !spec.level.take(entry, &path, problems) {
                     unknown(
                         entry,
                         &path,
-                        &[AppKeys::KEYS, UnroutedKeys::KEYS, LimitKeys::KEYS, Delivery::KEYS],
+                        &[AppKeys::KEYS, UnroutedKeys::KEYS, LimitKeys::KEYS, Delivery::KEYS, ChangeKeys::KEYS],
                         &["sink", "db", "replica", "retry"],
                         problems,
                     );

@@ -5,6 +5,7 @@
 
 mod bridge;
 mod capture;
+mod changes;
 mod commits;
 mod config;
 mod lanes;

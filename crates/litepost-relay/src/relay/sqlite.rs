@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::bridge::OldQueue;
 use super::capture::ReplicaCapture;
+use super::changes::ChangeCapture;
 use super::config::SourceConfig;
 use super::notifier::Notifier;
 use super::replaced::OpenFile;
@@ -63,6 +64,8 @@ pub(super) fn open(
         None => store.claim_file(path)?,
     }
     unrouted.apply(path, &mut store)?;
+    let mut changes = ChangeCapture::new(path, unrouted.clone());
+    changes.poll();
     let mut log = LogReader::open(path)?;
     log.keep_pages(READER_PAGES_KIB)?;
     log.set_default_source(config.tenant());
@@ -71,6 +74,7 @@ pub(super) fn open(
         Arc::new(SqliteOutbox { store: SqliteStore::new(path), file: Arc::clone(&file), notifier });
     let lanes = SqliteLanes {
         store,
+        changes,
         queue,
         wal: Wal::of(path),
         unrouted,
@@ -121,6 +125,7 @@ impl Outbox for SqliteOutbox {
 /// The relay's only writing connection to the file.
 pub(super) struct SqliteLanes {
     pub(super) store: LaneStore,
+    pub(super) changes: ChangeCapture,
     queue: OldQueue,
     wal: Wal,
     unrouted: UnroutedRetention,

@@ -1,4 +1,4 @@
-//! How long each outbox file keeps the events that no destination takes, and its size limits.
+//! How long each outbox file keeps the events that no destination takes, its size limits, and its captured tables.
 //!
 //! Set by whoever owns the configuration, read by each file's housekeeping. Invariant: a file without an entry keeps the
 //! retention that is stored in it.
@@ -10,11 +10,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use litepost::StoreError;
 use litepost::lanes::LaneStore;
 use litepost::limits::ByteLimit;
+use litepost_replicate::changes::Declaration;
 
 /// The retention of unrouted events by file. Clones share their values, so a running relay follows changes.
 #[derive(Clone, Debug, Default)]
-pub struct UnroutedRetention(Arc<Mutex<HashMap<PathBuf, Option<i64>>>>, Arc<Mutex<ByteLimits>>);
+pub struct UnroutedRetention(Arc<Mutex<HashMap<PathBuf, Option<i64>>>>, Arc<Mutex<ByteLimits>>, Arc<Mutex<Changes>>);
 
+type Changes = HashMap<PathBuf, Declaration>;
 type ByteLimits = Vec<(PathBuf, ByteLimit, Option<i64>)>;
 
 impl UnroutedRetention {
@@ -28,6 +30,16 @@ impl UnroutedRetention {
     /// [`crate::config::Config::byte_limits`] returns those of a configuration.
     pub fn set_byte_limits(&self, limits: Vec<(PathBuf, ByteLimit, Option<i64>)>) {
         *self.1.lock().unwrap_or_else(PoisonError::into_inner) = limits;
+    }
+
+    /// Replaces the tables whose changes become events. A file without an entry keeps the triggers that it has.
+    /// [`crate::config::Config::changes`] returns those of a configuration.
+    pub fn set_changes(&self, by_file: HashMap<PathBuf, Declaration>) {
+        *self.2.lock().unwrap_or_else(PoisonError::into_inner) = by_file;
+    }
+
+    pub(super) fn changes(&self, path: &Path) -> Option<Declaration> {
+        self.2.lock().unwrap_or_else(PoisonError::into_inner).get(path).cloned()
     }
 
     /// The values for the outbox `name`.

@@ -73,8 +73,7 @@ pub fn apply(connection: &mut Connection, declaration: &Declaration) -> Result<R
 
 /// Whether [`apply`] would write nothing.
 pub fn is_applied(connection: &mut Connection, declaration: &Declaration) -> Result<bool, Error> {
-    let snapshot = connection.transaction()?;
-    Ok(Plan::new(&snapshot, declaration, Goal::Apply)?.is_empty())
+    Ok(preview(connection, declaration, Goal::Apply)?.is_empty())
 }
 
 /// Removes the capture of every table, whichever app declared it, and returns their names. Events stay in the log.
@@ -118,20 +117,26 @@ impl Follower {
 }
 
 fn carry_out(connection: &mut Connection, declaration: &Declaration, goal: Goal) -> Result<Report, Error> {
-    let snapshot = connection.transaction()?;
-    let plan = Plan::new(&snapshot, declaration, goal)?;
+    let plan = preview(connection, declaration, goal)?;
     if plan.is_empty() {
         return Ok(plan.report);
     }
-    litepost::schema::require_current(&snapshot)?;
-    // Under `trusted_schema = OFF`, the guard of format 1 would fail the application's writes.
-    if !declaration.tables.is_empty() && litepost::schema::version(&snapshot)? == SchemaState::Older(1) {
-        let message = "change events need schema version 2".to_owned();
-        return Err(StoreError::Refused { message, way_out: "run `litepost migrate`" }.into());
-    }
-    drop(snapshot);
     let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
     let report = Plan::new(&transaction, declaration, goal)?.execute(&transaction)?;
     transaction.commit()?;
     Ok(report)
+}
+
+/// Plans without the write lock, and fails if the outbox could not take the events.
+fn preview(connection: &mut Connection, declaration: &Declaration, goal: Goal) -> Result<Plan, Error> {
+    let snapshot = connection.transaction()?;
+    if !declaration.tables.is_empty() {
+        litepost::schema::require_current(&snapshot)?;
+        // Under `trusted_schema = OFF`, the guard of format 1 would fail the application's writes.
+        if litepost::schema::version(&snapshot)? == SchemaState::Older(1) {
+            let message = "change events need schema version 2".to_owned();
+            return Err(StoreError::Refused { message, way_out: "run `litepost migrate`" }.into());
+        }
+    }
+    Plan::new(&snapshot, declaration, goal)
 }

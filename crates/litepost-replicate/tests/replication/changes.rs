@@ -101,9 +101,9 @@ fn a_new_key_is_a_delete_and_a_create() {
 fn every_key_gives_a_deliverable_event() {
     let mut shop = Shop::capturing("CREATE TABLE t (id PRIMARY KEY)");
     let keys = shop.keys(
-        "INSERT INTO t VALUES ('a b'), ('é😀'), (x'00FF'), (CAST(x'61ff' AS TEXT)), (CAST(x'c3' AS TEXT)), (char(97, 0)), (char(10)), (NULL), (-1.5)",
+        "INSERT INTO t VALUES ('a b'), ('é\u{10348}'), (x'00FF'), (CAST(x'61ff' AS TEXT)), (CAST(x'c3' AS TEXT)), (char(97, 0)), (char(10)), (NULL), (-1.5)",
     );
-    assert_eq!(keys, ["a b", "é😀", "00ff", "61ff", "c3", "6100", "0a", "null", "-1.5"]);
+    assert_eq!(keys, ["a b", "é\u{10348}", "00ff", "61ff", "c3", "6100", "0a", "null", "-1.5"]);
 }
 
 #[test]
@@ -112,10 +112,10 @@ fn values_are_exact_in_every_text_encoding() {
         let columns = "id INTEGER PRIMARY KEY, big, digits TEXT, text, blob, empty, whole REAL, huge, cap AS (whole / 4), column1";
         let mut shop = Shop::capturing(&format!("PRAGMA encoding = '{encoding}'; CREATE TABLE t ({columns})"));
         let row = json!({
-            "id": i64::MIN, "big": i64::MAX, "digits": "007", "text": "é\0;😀\"", "blob": "AP87", "empty": "", "whole": 3.0,
+            "id": i64::MIN, "big": i64::MAX, "digits": "007", "text": "é\0;\u{10348}\"", "blob": "AP87", "empty": "", "whole": 3.0,
             "huge": "-Infinity", "cap": 0.75, "column1": null
         });
-        let sql = "INSERT INTO t VALUES (-9223372036854775808, 9223372036854775807, '007', 'é' || char(0) || ';😀\"', x'00ff3b', x'', 3, -9e999, NULL); \
+        let sql = "INSERT INTO t VALUES (-9223372036854775808, 9223372036854775807, '007', 'é' || char(0) || ';\u{10348}\"', x'00ff3b', x'', 3, -9e999, NULL); \
             DELETE FROM t";
         assert_eq!(shop.changes(sql), json!([["c", null, row], ["d", row, null]]), "{encoding}");
     }

@@ -30,5 +30,6 @@ pub(super) fn migrate(
         journal_mode: None,
         max_pending: store.limit(litepost_postgres::Limit::Pending)?,
         repair,
+        changes: super::Report::default(),
     })
 }

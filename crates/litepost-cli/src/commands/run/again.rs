@@ -111,6 +111,7 @@ impl Asked {
         files.set(&relay);
         self.unrouted.set(self.config.retain_unrouted());
         self.unrouted.set_byte_limits(self.config.byte_limits());
+        self.unrouted.set_changes(self.config.changes());
         if let Some(shown) = &self.shown {
             shown.replace(run_admin::sources(&relay, &self.config), &self.config.masked());
         }

@@ -14,6 +14,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use super::Source;
 use crate::clock;
+use crate::relay::changes;
 use crate::relay::replaced::{Stamp, stamp};
 
 /// Between two checks of the metadata, without and with notifications.
@@ -123,11 +124,13 @@ impl Source {
         seen[0]?;
         let _reading = READING.acquire().await.ok()?;
         let (path, names, owner) = (self.config.path.clone(), self.names(), self.owner.clone());
+        let settings = self.unrouted.clone();
         let read = move || {
-            let store = LaneStore::open(path).ok()?;
+            let store = LaneStore::open(&path).ok()?;
             let mut demand = store.demand(&names, &owner, clock::wall()).ok()?;
             // Only an open file imports sqloutbox's rows.
             demand.obstructed |= store.has_sqloutbox().ok()?;
+            demand.ready |= changes::is_outdated(&path, &settings);
             Some(demand)
         };
         tokio::task::spawn_blocking(read).await.ok()?

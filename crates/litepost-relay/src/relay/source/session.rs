@@ -24,6 +24,8 @@ const OPEN_AGAIN_MS: (i64, i64, i64) = (500, 10_000, 300_000);
 const FAILED_PAUSE: Duration = Duration::from_millis(200);
 /// Between two checks of an open file: normally, and while files take turns.
 const CHECK_EVERY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(25));
+/// Between two checks of a file with captured tables. A rebuilt table loses its changes for this long.
+const CHECK_CAPTURE_EVERY: Duration = Duration::from_millis(100);
 
 impl Source {
     pub(in crate::relay) async fn run(mut self) -> Vec<LaneReport> {
@@ -166,7 +168,7 @@ pub(super) fn merge(reports: &mut Vec<LaneReport>, session: Vec<LaneReport>) {
     }
 }
 
-/// Ends a session when the file is replaced, or its turn is over.
+/// Follows the schema of captured tables, and ends a session when the file is replaced or its turn is over.
 struct Monitor {
     path: PathBuf,
     file: Arc<OpenFile>,
@@ -185,7 +187,9 @@ impl Monitor {
         let mut turn = Turn::new(clock::mono());
         let replaced = loop {
             let turns = self.turns.as_ref().filter(|turns| turns.is_limited());
-            tokio::time::sleep(if turns.is_some() { CHECK_EVERY.1 } else { CHECK_EVERY.0 }).await;
+            let captures = self.writer.call_as(|lanes: &mut SqliteLanes| Ok(lanes.changes.poll())).await;
+            let pause = if captures.unwrap_or(false) { CHECK_CAPTURE_EVERY } else { CHECK_EVERY.0 };
+            tokio::time::sleep(if turns.is_some() { CHECK_EVERY.1 } else { pause }).await;
             self.file.note_wal();
             if self.file.has_lost(&self.path)
                 || origin().await.is_some_and(|now| *first.get_or_insert_with(|| now.clone()) != now)

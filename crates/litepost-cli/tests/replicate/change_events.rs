@@ -1,0 +1,119 @@
+//! Change events, from the configuration to a webhook.
+
+use litepost_testkit::http::{HttpServer, Reply};
+use serde_json::{Value, json};
+
+use crate::site::{Running, SHOP, execute, has, json, query, site, triggers};
+use crate::support::Place;
+
+const REBUILD: &str =
+    "BEGIN; CREATE TABLE new (id INTEGER PRIMARY KEY, name, password); INSERT INTO new SELECT * FROM users;
+    PRAGMA defer_foreign_keys = ON; DELETE FROM orders; DROP TABLE users; ALTER TABLE new RENAME TO users; COMMIT";
+
+fn configure(place: &Place, server: &HttpServer, app: &str) {
+    server.add_path("/hook");
+    let url = server.url("/hook");
+    let sink = format!("connection = {{ url = '{url}', format = 'raw', allow_private_addresses = true }}");
+    let text =
+        format!("[app.shop]\n{app}\nretain = 'never'\n[app.shop.sink.hook]\ntype = 'http'\nmax_attempts = 1\n{sink}\n");
+    std::fs::write(place.path("litepost.toml"), text).unwrap();
+}
+
+fn bodies(server: &HttpServer) -> Vec<Value> {
+    server.taken().iter().map(|request| serde_json::from_slice(&request.body).unwrap()).collect()
+}
+
+#[test]
+fn a_webhook_receives_changes_before_and_after_a_rebuild() {
+    let (place, server) = (site(SHOP), HttpServer::start());
+    configure(&place, &server, "database = 'app.db'\nchanges = [{ name = 'users', exclude = ['password'] }]");
+    place.good(&["migrate", "--database", "app.db"]);
+    let mut relay = Running::start(&place, &["run"]);
+    relay.until("the triggers exist", |_| triggers(&place) == 4);
+    execute(&place, "app.db", "INSERT INTO users VALUES (3, 'cy', 'z'); UPDATE users SET name = 'cyd' WHERE id = 3");
+    relay.until("both changes arrive", |_| server.taken().len() == 2);
+    execute(&place, "app.db", REBUILD);
+    relay.until("the notice arrives", |_| server.taken().len() == 3);
+    execute(&place, "app.db", "DELETE FROM users WHERE id = 3");
+    relay.until("the delete arrives", |_| server.taken().len() == 4);
+    assert_eq!(relay.stop("-TERM"), Some(0));
+
+    let bodies = bodies(&server);
+    let seen: Value = bodies.iter().map(|body| json!([body["op"], body["before"], body["after"]])).collect();
+    let (cy, cyd) = (json!({"id": 3, "name": "cy"}), json!({"id": 3, "name": "cyd"}));
+    assert_eq!(seen, json!([["c", null, cy], ["u", cy, cyd], ["m", null, null], ["d", cyd, null]]));
+    let source = &bodies[0]["source"];
+    assert_eq!(json!([source["name"], source["db"], source["table"]]), json!(["shop", "app", "users"]));
+    assert_eq!(server.taken()[0].headers["content-type"], "application/json");
+
+    configure(&place, &server, "database = 'app.db'");
+    place.good(&["run", "--until-idle"]);
+    assert_eq!(triggers(&place), 0);
+}
+
+#[test]
+fn tail_dead_letters_and_replays_show_the_same_json() {
+    let (place, server) = (site(SHOP), HttpServer::start());
+    configure(&place, &server, "database = 'app.db'\nchanges = ['orders']");
+    has(&place.good(&["migrate"]), &["capturing changes of: orders"]);
+    execute(&place, "app.db", "UPDATE orders SET total = 0.5 WHERE id = 10");
+    server.answer_next([Reply::status(422)]);
+    place.litepost(&["run", "--until-idle"]);
+    let shown = [&["tail", "--json"][..], &["dead", "show", "1", "--json"], &["dead", "export"]]
+        .map(|command| place.good(command));
+    place.good(&["dead", "replay", "1"]);
+    place.good(&["run", "--until-idle"]);
+    place.good(&["verify"]);
+
+    let [delivered]: [Value; 1] = bodies(&server).try_into().unwrap();
+    assert_eq!(
+        (&delivered["after"], &delivered["source"]["seq"]),
+        (&json!({"id": 10, "user_id": 1, "total": 0.5}), &json!(1))
+    );
+    for output in shown {
+        let payload = json(&output)["payload"].clone();
+        assert_eq!(payload.as_str().map_or_else(|| payload.clone(), json), delivered, "{output}");
+    }
+    has(
+        &place.good(&["migrate", "--database", "app.db", "--remove-changes"]),
+        &["no longer capturing changes of: orders"],
+    );
+    assert_eq!(triggers(&place), 0);
+}
+
+#[test]
+fn mistakes_in_changes_are_named() {
+    let (place, server) = (site(SHOP), HttpServer::start());
+    for (app, message) in [
+        ("database = 'app.db'\nchanges = ['notes']", "it has no primary key"),
+        ("database = 'app.db'\nchanges = [{ name = 'users', exclude = ['pasword'] }]", "has no column pasword"),
+        ("database = 'app.db'\nchanges = [{ name = 'users', excludes = [] }]", "unknown key \"excludes\""),
+        ("database = 'app.db'\nchanges = ['users', 'USERS']", "listed twice"),
+        ("database = 'app.db'\nchanges = [{ name = 'users', topic = '$litepost.rows' }]", "reserved"),
+        ("db_dir = '.'\nchanges = ['users']", "to be a SQLite file"),
+    ] {
+        configure(&place, &server, app);
+        let answer = place.litepost(&["migrate"]);
+        assert_ne!(answer.code, 0, "{app}");
+        has(&answer.stderr, &[message]);
+        assert_eq!(triggers(&place), 0);
+    }
+}
+
+#[test]
+fn a_replica_and_change_events_share_a_table() {
+    let (place, server) = (site(SHOP), HttpServer::start());
+    configure(&place, &server, "database = 'app.db'\nchanges = ['users']");
+    place.good(&["migrate"]);
+    for sql in [
+        "UPDATE users SET name = 'al' WHERE id = 1",
+        "ALTER TABLE users DROP COLUMN password",
+        "DELETE FROM orders; DELETE FROM users WHERE id = 2",
+    ] {
+        execute(&place, "app.db", sql);
+        place.good(&["replicate", "app.db", "copy.db", "--until-idle"]);
+        place.good(&["run", "--until-idle"]);
+    }
+    assert_eq!(query(&place, "copy.db", "SELECT id, name FROM users"), "1|al");
+    assert_eq!(bodies(&server).iter().map(|body| body["op"].clone()).collect::<Value>(), json!(["u", "m", "d"]));
+}

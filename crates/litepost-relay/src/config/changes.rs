@@ -1,0 +1,115 @@
+//! The value of `changes`: the tables whose changes become events.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+
+use litepost_replicate::changes::{Captured, Declaration};
+use serde_json::json;
+
+use super::Config;
+use super::problem::{Problem, quoted};
+use super::reader::{Node, Value};
+use super::resolve::Outbox;
+use super::spec::AppSpec;
+use super::values::{Kind, expected};
+
+/// The entries of `changes`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Changes(pub(super) Vec<Captured>);
+
+impl Kind for Changes {
+    fn read(node: &Node) -> Result<Self, String> {
+        let Value::Array(items) = &node.value else { return expected(&Self::describe(), node) };
+        let mut tables: Vec<Captured> = Vec::new();
+        for item in items {
+            let table = table(item)?;
+            if tables.iter().any(|other| other.name.eq_ignore_ascii_case(&table.name)) {
+                return Err(format!("the table {} is listed twice", quoted(&table.name)));
+            }
+            tables.push(table);
+        }
+        Ok(Self(tables))
+    }
+
+    fn schema() -> serde_json::Value {
+        let name = json!({ "type": "string", "minLength": 1 });
+        let properties = json!({ "name": name, "topic": name, "exclude": { "type": "array", "items": name } });
+        let table =
+            json!({ "type": "object", "additionalProperties": false, "required": ["name"], "properties": properties });
+        json!({ "type": "array", "items": { "oneOf": [name, table] } })
+    }
+
+    fn describe() -> String {
+        "a list of tables such as [\"orders\", { name = \"users\", exclude = [\"password\"] }]".into()
+    }
+}
+
+fn table(item: &Node) -> Result<Captured, String> {
+    let Some(entries) = item.entries() else {
+        return Ok(Captured { name: text(item, "a table's name")?, ..Captured::default() });
+    };
+    let mut table = Captured::default();
+    for entry in entries {
+        let Some(node) = &entry.node else { continue };
+        match (entry.key.as_str(), &node.value) {
+            ("name", _) => table.name = text(node, "a table's name")?,
+            ("topic", _) => table.topic = Some(text(node, "a topic")?),
+            ("exclude", Value::Array(columns)) => {
+                table.exclude =
+                    columns.iter().map(|column| text(column, "a column's name")).collect::<Result<_, _>>()?;
+            }
+            ("exclude", _) => return expected("exclude to be a list of columns", node),
+            (key, _) => return Err(format!("unknown key {}; a table has name, topic and exclude", quoted(key))),
+        }
+    }
+    if table.name.is_empty() {
+        return Err("a table has no name".into());
+    }
+    if table.topic.as_deref().is_some_and(litepost_core::is_internal_topic) {
+        return Err(format!("topics that start with {} are reserved", litepost_core::INTERNAL_TOPIC_PREFIX));
+    }
+    Ok(table)
+}
+
+fn text(node: &Node, what: &str) -> Result<String, String> {
+    match &node.value {
+        Value::Text(text) if !text.is_empty() && !text.contains('\0') => Ok(text.clone()),
+        _ => expected(what, node),
+    }
+}
+
+/// Only an application's own SQLite database has tables to capture.
+pub(super) fn check(spec: &AppSpec, problems: &mut Vec<Problem>) {
+    if let Some(changes) =
+        spec.changes.changes.as_ref().filter(|_| spec.keys.db_dir.is_some() || spec.postgres.is_some())
+    {
+        problems.push(
+            Problem::error(&changes.key, format!("{} needs database to be a SQLite file", changes.key))
+                .at(changes.span.clone())
+                .label("these tables")
+                .hint("set database to the file that has the tables"),
+        );
+    }
+}
+
+impl Config {
+    /// The tables whose changes are captured, by database, for [`crate::relay::UnroutedRetention::set_changes`].
+    #[must_use]
+    pub fn changes(&self) -> HashMap<PathBuf, Declaration> {
+        let mut all = HashMap::new();
+        for app in self.apps.iter().filter(|app| matches!(app.outbox, Outbox::Database(_)) && app.postgres.is_none()) {
+            // A relay that only has replicas may run beside the one that declares the app's change events.
+            if app.changes.0.is_empty() && !app.destinations.is_empty() && app.replicas.len() == app.destinations.len()
+            {
+                continue;
+            }
+            for file in app.files() {
+                let stem = file.path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+                let database = app.pattern.as_ref().map_or(stem, |pattern| pattern.name_of(&file.path));
+                let tables = app.changes.0.clone();
+                all.entry(file.path).or_insert(Declaration { app: app.name.clone(), database, tables });
+            }
+        }
+        all
+    }
+}
