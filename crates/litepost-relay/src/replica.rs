@@ -23,9 +23,10 @@ pub fn progress(database: &Path) -> Result<Vec<Progress>, Error> {
 /// The name of a replica that the user has not named. It depends on where the target is, and not on how to log in.
 #[must_use]
 pub fn default_name(target: &Address) -> String {
-    let digest = ring::digest::digest(&ring::digest::SHA256, target.identity().as_bytes());
+    let digest =
+        ring::digest::digest(&ring::digest::SHA256, format!("{} {}", target.kind(), target.identity()).as_bytes());
     let short = digest.as_ref().iter().take(4).fold(0_u32, |short, byte| (short << 8) | u32::from(*byte));
-    format!("{}-{short:08x}", target.kind())
+    format!("{short:08x}")
 }
 
 /// Whether a relay creates the outbox tables of `source`, as it does for a database that is replicated.
