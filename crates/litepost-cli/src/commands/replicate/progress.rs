@@ -19,7 +19,7 @@ const FOLLOWING_POLL: Duration = Duration::from_secs(1);
 /// Between two lines about the same copy.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
-const BAR: &str = "{prefix} [{bar:30}] {human_pos}/{human_len} rows, {msg}, {eta} left";
+const BAR: &str = "{prefix} [{wide_bar}] {human_pos}/{human_len} rows, {msg}, {eta} left";
 
 /// Reports the progress of some replicas.
 pub(super) struct Reporter {
@@ -81,6 +81,10 @@ impl Reporter {
 
 impl Watched {
     fn report(&mut self, progress: &Progress, style: &Style) {
+        // The rows have not been counted yet.
+        if progress.copying && progress.rows_total == 0 {
+            return;
+        }
         let tables = format!("{} of {}", progress.tables_copied, output::count(progress.tables, "table"));
         let is_due =
             |(copying, at): (bool, Instant)| copying != progress.copying || (copying && at.elapsed() >= LINE_INTERVAL);
@@ -91,9 +95,9 @@ impl Watched {
         match style {
             Style::Bars(bars) if progress.copying => {
                 let bar = self.bar.get_or_insert_with(|| bars.add(bar(&self.name)));
+                bar.set_message(tables);
                 bar.set_length(progress.rows_total);
                 bar.set_position(progress.rows_copied);
-                bar.set_message(tables);
             }
             _ if !is_due => {}
             // Replication continues if nobody reads the output.
