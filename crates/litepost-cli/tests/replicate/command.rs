@@ -89,11 +89,15 @@ fn nothing_is_overwritten_or_dropped_unless_asked() {
     place.good(&with(&["--overwrite", "--until-idle"]));
     assert_eq!(query(&place, "copy.db", "SELECT id FROM orders"), "10\n11");
 
-    execute(&place, "app.db", "DROP TABLE orders; ALTER TABLE users DROP COLUMN password");
+    execute(&place, "app.db", "CREATE TABLE old (id INTEGER PRIMARY KEY)");
     place.good(&with(&["--until-idle"]));
-    assert_eq!([columns(&place, "users"), columns(&place, "orders")], ["id,name,password", "id,user_id,total"]);
+    execute(&place, "app.db", "DROP TABLE old; DROP TABLE orders; ALTER TABLE users DROP COLUMN password");
+    let kept = || ["users", "old", "orders"].map(|table| columns(&place, table));
+    place.good(&with(&["--until-idle"]));
+    assert_eq!(kept(), ["id,name,password", "id", "id,user_id,total"]);
+    // litepost did not create `orders`.
     place.good(&with(&["--until-idle", "--drop-removed"]));
-    assert_eq!([columns(&place, "users"), columns(&place, "orders")], ["id,name", ""]);
+    assert_eq!(kept(), ["id,name", "", "id,user_id,total"]);
 }
 
 #[test]
@@ -107,7 +111,7 @@ fn two_targets_are_two_replicas_and_are_removed_separately() {
     has(&place.bad(1, &["replicate", "app.db", "--remove"]), &["several replicas"]);
     has(&place.bad(1, &["replicate", "app.db", "third.db", "--cutover"]), &["has no replica"]);
     has(&place.good(&with(&["--remove", "--dry-run"])), &["would remove"]);
-    has(&place.good(&with(&["--remove"])), &["removed replica.sqlite-"]);
+    has(&place.good(&with(&["--remove"])), &["removed replica."]);
 
     place.good(&["replicate", "app.db", "other.db", "--until-idle"]);
     assert_eq!(["copy.db", "other.db"].map(|file| query(&place, file, "SELECT id FROM orders")), ["11", "11"]);
@@ -193,9 +197,13 @@ fn the_triggers_of_a_paused_replica_follow_the_schema() {
 #[test]
 fn a_terminal_gets_a_progress_bar() {
     // The copy cannot end, because the last value does not fit.
-    let place = site("CREATE TABLE t (id INTEGER PRIMARY KEY, n); INSERT INTO t VALUES (1, 1), (2, 'many')");
+    let place = site(
+        "CREATE TABLE t (id INTEGER PRIMARY KEY, n);
+         WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < 50000)
+         INSERT INTO t SELECT i, iif(i < 50000, i, 'many') FROM c",
+    );
     execute(&place, "copy.db", "CREATE TABLE t (id INTEGER PRIMARY KEY, n INTEGER) STRICT");
-    let steps = json!([{ "see": "0/2 rows, 0 of 1 table" }, { "signal": 2 }]).to_string();
+    let steps = json!([{ "see": "/50,000 rows, 0 of 1 table" }, { "signal": 2 }]).to_string();
     let arguments = [&[steps.as_str(), env!("CARGO_BIN_EXE_litepost")][..], &with(&["--overwrite"])].concat();
     assert_eq!(json(&python(&place, "../it/top/drive.py", &arguments, &[("TERM", "xterm")]))["code"], 0);
 }

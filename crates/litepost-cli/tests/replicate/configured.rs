@@ -41,7 +41,7 @@ fn settings_that_cannot_apply_to_a_replica_are_refused() {
 #[test]
 fn the_relay_runs_a_declared_replica_beside_a_destination_for_every_topic() {
     let place = site(SHOP);
-    let keys = "exclude = ['users.password']\ntypes = { orders.total = 'TEXT' }\nfreshness = '1m'\n";
+    let keys = "exclude = ['users.password']\ntypes = { orders.total = 'BIGINT' }\nfreshness = '1m'\n";
     let text = format!("{APP}lanes = 2\n{REPLICA}{keys}{AUDIT}");
     let schema = jsonschema::validator_for(&litepost_relay::config::json_schema()).unwrap();
     let is_valid = |text: &str| schema.is_valid(&json!(text.parse::<toml::Table>().unwrap()));
@@ -55,7 +55,7 @@ fn the_relay_runs_a_declared_replica_beside_a_destination_for_every_topic() {
     execute(&place, "app.db", &format!("INSERT INTO users VALUES (3, 'cy', 'z'); {EVENT}"));
     place.good(&["run", "--until-idle"]);
     assert_eq!(query(&place, "copy.db", "SELECT * FROM users"), "1|ada\n2|bob\n3|cy");
-    assert_eq!(query(&place, "copy.db", "SELECT DISTINCT typeof(total) FROM orders"), "text");
+    assert_eq!(query(&place, "copy.db", "SELECT upper(type) FROM pragma_table_info('orders') WHERE cid = 2"), "BIGINT");
     assert_eq!(topics(&place), ["orders"]);
     assert!(json(&place.good(&["status", "--json"]))["set_aside"].is_null());
     for command in [&["check", "--connect"][..], &["verify", "--remote"], &["replicate", "--verify"]] {

@@ -9,7 +9,9 @@ fn a_django_application_is_migrated_while_replicating_and_then_moves_to_postgres
     let on_sqlite = |steps: &[&str]| python(&place, "django_site/manage.py", steps, &[]);
     let on_postgres = |steps: &[&str]| python(&place, "django_site/manage.py", steps, &[("POSTGRES_PORT", &port)]);
     on_sqlite(&["install"]);
-    let mut running = Running::start(&place, &["replicate", "app.db", &url, "--drop-removed"]);
+    // In SQLite, a DurationField is an ordinary bigint.
+    let command = ["replicate", "app.db", &url, "--drop-removed", "--type", "shop_order.delay=interval"];
+    let mut running = Running::start(&place, &command);
     running.until_printed("following changes");
 
     let expected = on_sqlite(&["evolve", "dump"]);

@@ -101,6 +101,9 @@ def dump():
             shown = {name: bytes(value) if isinstance(value, memoryview) else value for name, value in row.items()}
             if row.get("details"):
                 shown["details"] = sorted(row["details"].items())
+            if "total" in row:
+                # SQLite's schema does not record the number of decimal places.
+                shown["total"] = row["total"].normalize()
             print(model._meta.label, shown)
 
 
