@@ -35,6 +35,10 @@ impl Run<'_> {
     pub(crate) fn carry_out(&mut self, deed: &Deed) {
         let now = self.now();
         self.history.push(format!("{now} {}", serde_json::to_string(deed).unwrap_or_default()));
+        if self.stage.server.is_some() && deed.needs_sqlite() {
+            self.history.push(format!("{now} not done: this fault applies only to an outbox in SQLite"));
+            return;
+        }
         self.faults += 1;
         match deed {
             Deed::KillProducer { producer } => self.kill(*producer),
@@ -51,7 +55,10 @@ impl Run<'_> {
             Deed::FailDiskProducer { producer, failure, ms } => self.fail_disk(*producer, *failure, now + ms),
             Deed::LockOutbox { ms } => {
                 self.disturb(now + ms);
-                self.lock(&self.stage.outbox(), now + ms);
+                match &self.stage.server {
+                    Some(outbox) => outbox.lock(*ms),
+                    None => self.lock(&self.stage.outbox(), now + ms),
+                }
             }
             Deed::LockTarget { ms } => self.lock(&self.stage.target(), now + ms),
             Deed::CutLink { .. }
@@ -119,7 +126,14 @@ impl Run<'_> {
         let now = self.now();
         let done = self.network.as_mut().ok_or("this run has no network").and_then(|network| network.break_it(deed));
         match done {
-            Ok((ms, broken)) => self.undo.push((now + ms, Undo::Mend(broken))),
+            Ok((ms, broken)) => {
+                if self.stage.server.is_some() && deed.hits_postgres() {
+                    // Relays cannot save their progress until the last delayed reply has arrived.
+                    let late = if let Deed::DelayReplies { by_ms, .. } = deed { *by_ms } else { 0 };
+                    self.disturbed.push((now, self.now() + ms + late + AFTERMATH_MS));
+                }
+                self.undo.push((now + ms, Undo::Mend(broken)));
+            }
             Err(why) => self.history.push(format!("{now} not done: {why}")),
         }
     }

@@ -13,12 +13,14 @@ pub mod disk;
 mod files;
 mod network;
 mod plan;
+mod postgres_outbox;
 mod producer;
 mod proxy;
 mod reap;
 mod receiver;
 mod run;
 mod server;
+mod session;
 mod shrink;
 mod soak;
 mod stage;
@@ -27,7 +29,7 @@ pub use check::Violation;
 pub use network::Troubles;
 pub use plan::{Deed, Fault, Link, Pace, Plan, Reach};
 pub use producer::produce;
-pub use run::{Postgres, Setup, Verdict, torture};
+pub use run::{Postgres, Setup, Verdict, torture, torture_postgres};
 pub use shrink::shortest;
 pub use soak::{Sample, Soaked, soak};
 
@@ -65,6 +67,9 @@ pub enum TortureError {
         /// What it said.
         stderr: String,
     },
+    /// The given PostgreSQL database cannot hold the run's outbox.
+    #[error("cannot put the outbox into PostgreSQL: {0}")]
+    PostgresOutbox(&'static str),
 }
 
 impl TortureError {
@@ -73,6 +78,9 @@ impl TortureError {
         match self {
             Self::Postgres(_) => "check the URL and that the database is writable",
             Self::NoPostgres => "install PostgreSQL, or pass a database URL with --postgres",
+            Self::PostgresOutbox(_) => {
+                "pass a postgres:// URL that leads directly to the server, or use --own-postgres"
+            }
             Self::Io { .. } => "check the free disk space and this user's resource limits",
             _ => "run again with --folder DIR to keep the files, then inspect them",
         }

@@ -14,7 +14,7 @@ use crate::proxy::{self, Proxy};
 use crate::receiver::{Counts, Receiver};
 use crate::run::Postgres;
 use crate::server::Server;
-use crate::stage::with_postgres;
+use crate::session::Session;
 
 /// How long a server may take to recover from its last crash.
 const RECOVERS: Duration = Duration::from_secs(60);
@@ -163,7 +163,7 @@ impl Network {
         let Some(url) = &self.database else { return Ok(()) };
         let began = crate::clock::start();
         loop {
-            match with_postgres(url, async |client| client.batch_execute("SELECT 1").await) {
+            match Session::open(url).and_then(|session| session.execute("SELECT 1")) {
                 Err(_) if began.elapsed() < RECOVERS => std::thread::sleep(Duration::from_millis(50)),
                 answered => return answered,
             }

@@ -203,6 +203,32 @@ pub enum Deed {
     },
 }
 
+impl Deed {
+    /// Whether this fault applies only to an outbox in SQLite.
+    pub fn needs_sqlite(&self) -> bool {
+        matches!(
+            self,
+            Self::FullDiskProducer { .. }
+                | Self::FailDiskProducer { .. }
+                | Self::Backup { .. }
+                | Self::Restore
+                | Self::RestoreInPlace { .. }
+                | Self::ReplaceFile { .. }
+                | Self::RunClone
+        )
+    }
+
+    /// Whether this fault hits PostgreSQL or the network in front of it.
+    pub(crate) fn hits_postgres(&self) -> bool {
+        match self {
+            Self::CutLink { link, .. } | Self::LoseReplies { link, .. } | Self::DelayReplies { link, .. } => {
+                *link == Link::Postgres
+            }
+            _ => matches!(self, Self::KillServer { .. } | Self::FreezeServer { .. }),
+        }
+    }
+}
+
 /// A deed and its time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {

@@ -3,6 +3,8 @@
 //! Started by the run through the binary. Invariant: a line `try` is in the journal before the transaction begins, and
 //! `ok` or `no` only after it is known to be committed or rolled back; between them a kill leaves it open.
 
+mod postgres;
+
 use std::fs::{File, OpenOptions};
 use std::io::Write as _;
 use std::path::Path;
@@ -47,6 +49,8 @@ pub(crate) const fn key(n: u64) -> u64 {
 }
 
 /// Writes until it is killed: one event a transaction, some rolled back. Goes on where its journal ends.
+///
+/// `database` is a SQLite file, or the `.toml` configuration of a run whose outbox is in PostgreSQL.
 pub fn produce(database: &Path, journal: &Path, producer: u64, seed: u64, pace: Pace) -> Result<(), TortureError> {
     let begun = Journal::read(journal)?.last();
     let mut told = OpenOptions::new()
@@ -57,14 +61,13 @@ pub fn produce(database: &Path, journal: &Path, producer: u64, seed: u64, pace: 
     // A kill may have cut a line; its number is used again by nobody.
     told.write_all(b"\n").map_err(TortureError::io("the journal"))?;
     let steady = pace != Pace::Resting;
-    let mut outbox = open(database, steady)?;
-    let rows = outbox.table_exists(None, "torture_rows")?;
+    let mut outbox = Outbox::open(database, steady)?;
     let mut chance = Chance(seed ^ begun.wrapping_mul(31) ^ (producer << 48));
     let mut due = clock::start();
     for n in (begun + 2..).filter(|&n| !steady || !is_poison(n) || n.is_multiple_of(POISON_EVERY * RARELY)) {
         let roll_back = chance.below(7) == 0;
         tell(&mut told, "try", n)?;
-        match write(&mut outbox, producer, n, roll_back, rows) {
+        match outbox.write(producer, n, roll_back) {
             Ok(true) => tell(&mut told, "ok", n)?,
             Ok(false) => tell(&mut told, "no", n)?,
             // Whether it is committed is not known from an error: the try stays open. A new connection knows no more.
@@ -72,9 +75,7 @@ pub fn produce(database: &Path, journal: &Path, producer: u64, seed: u64, pace: 
                 // Into its log, for whoever asks what the run's faults came to.
                 let _ = writeln!(std::io::stderr(), "{n}: {error}");
                 std::thread::sleep(Duration::from_millis(20));
-                if let Ok(again) = open(database, steady) {
-                    outbox = again;
-                }
+                outbox.reopen(database, steady);
             }
         }
         match pace {
@@ -86,6 +87,42 @@ pub fn produce(database: &Path, journal: &Path, producer: u64, seed: u64, pace: 
         }
     }
     Ok(())
+}
+
+/// A producer's connection.
+enum Outbox {
+    /// With whether the application's table exists.
+    Sqlite(Connection, bool),
+    Postgres(Box<postgres::Writer>),
+}
+
+impl Outbox {
+    fn open(database: &Path, steady: bool) -> Result<Self, TortureError> {
+        if database.extension().is_some_and(|extension| extension == "toml") {
+            return Ok(Self::Postgres(Box::new(postgres::Writer::open(database)?)));
+        }
+        let connection = open(database, steady)?;
+        let rows = connection.table_exists(None, "torture_rows")?;
+        Ok(Self::Sqlite(connection, rows))
+    }
+
+    fn reopen(&mut self, database: &Path, steady: bool) {
+        match self {
+            Self::Sqlite(connection, _) => {
+                if let Ok(again) = open(database, steady) {
+                    *connection = again;
+                }
+            }
+            Self::Postgres(writer) => writer.reconnect(),
+        }
+    }
+
+    fn write(&mut self, producer: u64, n: u64, roll_back: bool) -> Result<bool, litepost::EnqueueError> {
+        match self {
+            Self::Sqlite(connection, rows) => write(connection, producer, n, roll_back, *rows),
+            Self::Postgres(writer) => writer.write(producer, n, roll_back),
+        }
+    }
 }
 
 /// Waits until then; what the next wait is counted from.
@@ -122,14 +159,8 @@ fn tell(journal: &mut File, word: &str, n: u64) -> Result<(), TortureError> {
     }
 }
 
-/// Whether it was committed. With the application's own row, where there is a table for it.
-fn write(
-    outbox: &mut Connection,
-    producer: u64,
-    n: u64,
-    roll_back: bool,
-    row: bool,
-) -> Result<bool, litepost::EnqueueError> {
+/// Event `n` of a producer. Without `schedules`, it is always due at once.
+fn event(producer: u64, n: u64, schedules: bool) -> NewEvent {
     let key = key(n);
     let number = |n: u64| Value::Integer(i64::try_from(n).unwrap_or(i64::MAX));
     let good = Value::Integer(if is_poison(n) { -1 } else { 1 });
@@ -139,9 +170,21 @@ fn write(
         [number(producer), number(n), good],
     );
     let mut event = event.key(format!("{producer}-{key}"));
-    if is_scheduled(n) && row {
+    if is_scheduled(n) && schedules {
         event = event.deliver_after(clock::wall().0 + i64::try_from(n % SOON_MS).unwrap_or(0));
     }
+    event
+}
+
+/// Whether it was committed. With the application's own row, where there is a table for it.
+fn write(
+    outbox: &mut Connection,
+    producer: u64,
+    n: u64,
+    roll_back: bool,
+    row: bool,
+) -> Result<bool, litepost::EnqueueError> {
+    let event = event(producer, n, row);
     let tx = outbox.transaction_with_behavior(TransactionBehavior::Immediate)?;
     if row {
         let values = [producer, n].map(|n| i64::try_from(n).unwrap_or(i64::MAX));

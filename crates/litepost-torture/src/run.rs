@@ -16,6 +16,7 @@ use crate::deeds::Undo;
 use crate::files::Unadopted;
 use crate::network::{Network, Troubles};
 use crate::plan::{Plan, Reach};
+use crate::postgres_outbox::PostgresOutbox;
 use crate::producer::SOON_MS;
 use crate::reap::Process;
 use crate::stage::Stage;
@@ -26,7 +27,7 @@ const TICK: Duration = Duration::from_millis(5);
 /// A process that has ended is started again after this.
 const AGAIN: Duration = Duration::from_millis(120);
 /// Between two looks at who has the lanes of webhooks, milliseconds.
-const HANDS_MS: u64 = 50;
+pub(crate) const HANDS_MS: u64 = 50;
 /// A process that has ended is noticed by then, milliseconds.
 const ENDED_MS: u64 = 1_000;
 /// Attempts of the last drain; each waits for leases by itself.
@@ -105,6 +106,23 @@ pub fn torture(setup: &Setup, plan: &Plan) -> Result<Verdict, TortureError> {
     let network = Network::start(&setup.postgres, began)?;
     let postgres = network.database().zip(network.for_relays());
     let stage = Stage::set(&folder(setup)?, postgres, Some(network.webhook()))?;
+    let mut run = Run::start(setup, plan, stage, Some(network), began)?;
+    run.go(&mut |_, _| {})?;
+    run.judge()
+}
+
+/// Like [`torture`], with the outbox in the PostgreSQL database of `setup`.
+///
+/// The schema `litepost_torture_outbox` is dropped and created again. Faults that [need SQLite](crate::Deed::needs_sqlite) are
+/// not applied, and the history says so.
+pub fn torture_postgres(setup: &Setup, plan: &Plan) -> Result<Verdict, TortureError> {
+    let began = clock::start();
+    let network = Network::start(&setup.postgres, began)?;
+    let urls = network.database().zip(network.for_relays());
+    let urls = urls.ok_or(TortureError::PostgresOutbox("the run has no PostgreSQL database"))?;
+    let folder = folder(setup)?;
+    let outbox = PostgresOutbox::create(&setup.program, &folder, urls, began)?;
+    let stage = Stage::around(outbox, &folder, urls, network.webhook())?;
     let mut run = Run::start(setup, plan, stage, Some(network), began)?;
     run.go(&mut |_, _| {})?;
     run.judge()
@@ -207,7 +225,7 @@ impl<'a> Run<'a> {
             let text = |path: PathBuf| path.display().to_string();
             let arguments = vec![
                 setup.producer_command.to_owned(),
-                text(run.stage.outbox()),
+                text(run.stage.for_producers()),
                 text(run.stage.journal(producer)),
                 producer.to_string(),
                 plan.seed.to_string(),
@@ -265,7 +283,7 @@ impl<'a> Run<'a> {
     fn look_at_hands(&mut self) {
         let now = self.now();
         let (seen, tokens) = &self.hands;
-        if self.network.is_none() || now < seen + HANDS_MS {
+        if self.network.is_none() || self.stage.server.is_some() || now < seen + HANDS_MS {
             return;
         }
         // A file that cannot be read in this moment is looked at again: the time in between counts.
@@ -351,6 +369,9 @@ impl<'a> Run<'a> {
 
     pub(crate) fn judge(mut self) -> Result<Verdict, TortureError> {
         self.network.as_ref().map_or(Ok(()), Network::wait)?;
+        if let Some(outbox) = &mut self.stage.server {
+            self.disturbed.extend(outbox.finish()?);
+        }
         // What has a time of its own is due by the clock that was furthest ahead.
         if (self.clock_ms, self.furthest_ms) == (0, 0) {
             std::thread::sleep(Duration::from_millis(SOON_MS));

@@ -14,6 +14,8 @@ use serde_json::Value as Json;
 use crate::TortureError;
 use crate::check::{self, Journal, Name, Permitted, Takes, Violation};
 use crate::plan::{LEASE_MS, PATIENCE_MS};
+use crate::postgres_outbox::PostgresOutbox;
+use crate::session::Session;
 
 const TABLE: &str = "CREATE TABLE litepost_torture (at INTEGER PRIMARY KEY AUTOINCREMENT, p INTEGER NOT NULL, \
     n INTEGER NOT NULL, good INTEGER NOT NULL CHECK (good > 0)) STRICT";
@@ -23,6 +25,7 @@ const TABLE_POSTGRES: &str = "DROP TABLE IF EXISTS litepost_torture; CREATE TABL
 const ROWS: &str =
     "CREATE TABLE torture_rows (p INTEGER NOT NULL, n INTEGER NOT NULL, PRIMARY KEY (p, n)) STRICT, WITHOUT ROWID";
 const READ: &str = "SELECT p, n FROM litepost_torture ORDER BY at";
+const READ_ROWS: &str = "SELECT p, n FROM torture_rows";
 
 /// A destination's name, what it takes, and what it has, in its order.
 pub(crate) type Delivery = (&'static str, Takes, Vec<Name>);
@@ -33,6 +36,8 @@ pub(crate) struct Stage {
     postgres: Option<(String, String)>,
     /// The port of a receiver of webhooks.
     webhook: Option<u16>,
+    /// The outbox, if it is in PostgreSQL.
+    pub(crate) server: Option<PostgresOutbox>,
 }
 
 impl Stage {
@@ -43,7 +48,7 @@ impl Stage {
         webhook: Option<u16>,
     ) -> Result<Self, TortureError> {
         let owned = |(checked, relays): (&str, &str)| (checked.to_owned(), relays.to_owned());
-        let stage = Self { folder: folder.to_owned(), postgres: postgres.map(owned), webhook };
+        let stage = Self { folder: folder.to_owned(), postgres: postgres.map(owned), webhook, server: None };
         let options = litepost::connection::Options::new(litepost::connection::Access::ReadWrite).create(true);
         let mut outbox = options.open(stage.outbox())?;
         litepost::connection::enable_wal(&outbox)?;
@@ -51,14 +56,37 @@ impl Stage {
         if webhook.is_some() {
             outbox.execute_batch(ROWS)?;
         }
-        let target = Connection::open(stage.target())?;
+        stage.with_destinations()
+    }
+
+    /// Prepares an empty folder for an outbox in PostgreSQL.
+    pub(crate) fn around(
+        outbox: PostgresOutbox,
+        folder: &Path,
+        (checked, relays): (&str, &str),
+        webhook: u16,
+    ) -> Result<Self, TortureError> {
+        let postgres = Some((checked.to_owned(), relays.to_owned()));
+        Self { folder: folder.to_owned(), postgres, webhook: Some(webhook), server: Some(outbox) }.with_destinations()
+    }
+
+    fn with_destinations(self) -> Result<Self, TortureError> {
+        let target = Connection::open(self.target())?;
         target.execute_batch(&format!("PRAGMA journal_mode = WAL; {TABLE}"))?;
-        if let Some((url, _)) = postgres {
-            with_postgres(url, async |client| client.batch_execute(TABLE_POSTGRES).await)?;
+        if let Some((url, _)) = &self.postgres {
+            Session::open(url)?.execute(TABLE_POSTGRES)?;
         }
-        std::fs::write(stage.folder.join("litepost.toml"), stage.config())
-            .map_err(TortureError::io("writing the configuration"))?;
-        Ok(stage)
+        std::fs::write(self.config_file(), self.config()).map_err(TortureError::io("writing the configuration"))?;
+        Ok(self)
+    }
+
+    fn config_file(&self) -> PathBuf {
+        self.folder.join("litepost.toml")
+    }
+
+    /// What a producer opens. A URL may hold a password, so it is not put on a command line.
+    pub(crate) fn for_producers(&self) -> PathBuf {
+        if self.server.is_some() { self.config_file() } else { self.outbox() }
     }
 
     pub(crate) fn outbox(&self) -> PathBuf {
@@ -79,8 +107,10 @@ impl Stage {
     }
 
     pub(crate) fn config(&self) -> String {
+        let url = self.server.as_ref().map(|outbox| Json::from(outbox.url()).to_string());
+        let database = url.as_deref().unwrap_or("'outbox.db'");
         let mut text = format!(
-            "[app.torture]\ndatabase = 'outbox.db'\nlease = '{LEASE_MS}ms'\n\
+            "[app.torture]\ndatabase = {database}\nlease = '{LEASE_MS}ms'\n\
              retry = {{ first = '1ms', cap = '50ms', max_attempts = 1 }}\n\
              [app.torture.sink.file]\ntype = 'file'\nconnection = {{ path = 'events.jsonl' }}\n\
              [app.torture.db.sqlite]\ntype = 'sqlite'\ntables = ['posted']\nlanes = 2\nconnection = {{ path = 'target.db' }}\n"
@@ -118,9 +148,12 @@ impl Stage {
 
     /// What the application has in its own table: each row's event was committed with it.
     pub(crate) fn rows(&self) -> Result<BTreeSet<Name>, TortureError> {
+        if let Some(outbox) = &self.server {
+            return Ok(outbox.connect()?.names(READ_ROWS)?.into_iter().collect());
+        }
         let outbox = Connection::open(self.outbox())?;
         outbox.busy_timeout(std::time::Duration::from_secs(5))?;
-        let mut statement = outbox.prepare("SELECT p, n FROM torture_rows")?;
+        let mut statement = outbox.prepare(READ_ROWS)?;
         let rows = statement.query_map([], |row| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?)))?;
         Ok(rows.map(|row| row.map(|(p, n)| (p.unsigned_abs(), n.unsigned_abs()))).collect::<Result<_, _>>()?)
     }
@@ -132,12 +165,18 @@ impl Stage {
         deliveries: &[Delivery],
         permitted: &Permitted,
     ) -> Result<Vec<Violation>, TortureError> {
-        let outbox = litepost::connection::open(self.outbox(), litepost::connection::Access::ReadOnly)?;
-        let verified = litepost::verify(&outbox)?;
-        let mut found: Vec<_> =
-            verified.problems.iter().map(|problem| Violation::Books { problem: problem.to_string() }).collect();
+        let file = || litepost::connection::open(self.outbox(), litepost::connection::Access::ReadOnly);
+        let problems: Vec<String> = match &self.server {
+            Some(outbox) => outbox.verify()?.into_iter().collect(),
+            None => litepost::verify(&file()?)?.problems.iter().map(ToString::to_string).collect(),
+        };
+        let mut found: Vec<_> = problems.into_iter().map(|problem| Violation::Books { problem }).collect();
         for (name, takes, got) in deliveries {
-            let dead = dead(&outbox, &format!("torture.{name}"))?;
+            let destination = format!("torture.{name}");
+            let dead = match &self.server {
+                Some(outbox) => outbox.dead(&destination)?,
+                None => dead(&file()?, &destination)?,
+            };
             found.extend(check::destination(name, *takes, journals, got, &dead, permitted));
         }
         Ok(found)
@@ -150,13 +189,7 @@ impl Stage {
             ("sqlite", Takes::WhatIsGood, rows(&Connection::open(self.target())?)?),
         ];
         if let Some((url, _)) = &self.postgres {
-            let rows = with_postgres(url, async |client| client.query_typed(READ, &[]).await)?;
-            let number = |row: &tokio_postgres::Row, at| row.get::<_, i64>(at).unsigned_abs();
-            all.push((
-                "postgres",
-                Takes::WhatIsGood,
-                rows.iter().map(|row| (number(row, 0), number(row, 1))).collect(),
-            ));
+            all.push(("postgres", Takes::WhatIsGood, Session::open(url)?.names(READ)?));
         }
         Ok(all)
     }
@@ -206,22 +239,4 @@ fn dead(outbox: &Connection, destination: &str) -> Result<BTreeSet<Name>, Tortur
         dead.extend(event_of(&payload?));
     }
     Ok(dead)
-}
-
-pub(crate) fn with_postgres<T>(
-    url: &str,
-    work: impl AsyncFnOnce(&tokio_postgres::Client) -> Result<T, tokio_postgres::Error>,
-) -> Result<T, TortureError> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(TortureError::io("starting the runtime"))?;
-    runtime.block_on(async {
-        let (client, connection) = tokio_postgres::connect(url, tokio_postgres::NoTls).await?;
-        // Ends with the client.
-        tokio::spawn(async move {
-            let _ = connection.await;
-        });
-        Ok(work(&client).await?)
-    })
 }

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use clap::Args;
 use litepost_torture::{
     Pace, Plan, Postgres, Sample, Setup, Soaked, TortureError, Troubles, Verdict, shortest, soak, torture,
+    torture_postgres,
 };
 use serde::Serialize;
 
@@ -21,17 +22,19 @@ Examples:
   litepost torture --minutes 10 --seed 42          repeat the same faults at the same times
   litepost torture --plan plan.json                replay the plan from an earlier run
   litepost torture --own-postgres                  also start, kill and freeze a PostgreSQL server
+  litepost torture --postgres-outbox --relays 3    keep the outbox in that server
   litepost torture --postgres postgres://localhost/scratch --json
   litepost torture --soak --minutes 30             run at half capacity and check for leaks
 
 The destinations are a file, a SQLite database, an in-process webhook receiver and, optionally,
 PostgreSQL. Replay a plan with the same destinations; the history lists faults that could not be
 applied. With --postgres, the table litepost_torture is recreated and only network faults are
-injected.";
+injected. Adding --postgres-outbox also recreates the schema litepost_torture_outbox.";
 
 /// Break an installation on purpose and prove that nothing is lost.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
+#[allow(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(crate) struct Torture {
     /// Duration in minutes
     #[arg(long, value_name = "N", default_value_t = 1.0, value_parser = minutes)]
@@ -57,6 +60,9 @@ pub(crate) struct Torture {
     /// Start a PostgreSQL for this run (initdb and postgres must be installed), deliver to it, and kill and freeze it too
     #[arg(long, conflicts_with = "soak")]
     own_postgres: bool,
+    /// Keep the outbox in PostgreSQL: in the database of --postgres, or else in a server started for this run
+    #[arg(long, conflicts_with = "soak")]
+    postgres_outbox: bool,
     /// Maximum number of runs used to shorten a failing plan
     #[arg(long, value_name = "N", default_value_t = 12)]
     shrink: usize,
@@ -107,6 +113,7 @@ pub(crate) fn run(command: &Torture) -> Result<(), Failure> {
     let postgres = match &command.postgres {
         _ if command.own_postgres => Postgres::Own,
         Some(url) => Postgres::Theirs(url.clone()),
+        None if command.postgres_outbox => Postgres::Own,
         None => Postgres::None,
     };
     let setup = Setup { program, producer_command: PRODUCER, folder, postgres };
@@ -129,10 +136,18 @@ fn tortured(command: &Torture, setup: &Setup) -> Result<bool, Failure> {
         plan.faults.len(),
         plan.ms / 1_000
     ));
-    let verdict = torture(setup, &plan)?;
+    let skipped = plan.faults.iter().filter(|fault| fault.deed.needs_sqlite()).count();
+    if command.postgres_outbox && skipped > 0 {
+        report::say(&format!("not applied, because they need an outbox in SQLite: {skipped} of these faults"));
+    }
+    let verdict = carry_out(command, setup, &plan)?;
     let shorter = if verdict.ok { None } else { Some(shorten(command, setup, &plan)?) };
     tell(command, &Answer { verdict: &verdict, plan: &plan, shortest: shorter.as_ref() })?;
     Ok(verdict.ok)
+}
+
+fn carry_out(command: &Torture, setup: &Setup, plan: &Plan) -> Result<Verdict, TortureError> {
+    if command.postgres_outbox { torture_postgres(setup, plan) } else { torture(setup, plan) }
 }
 
 /// The same for a soak.
@@ -231,7 +246,7 @@ fn ms(command: &Torture) -> u64 {
 
 fn shorten(command: &Torture, setup: &Setup, plan: &Plan) -> Result<Plan, Failure> {
     report::say("it failed; looking for a shorter plan that fails too");
-    Ok(shortest(plan, command.shrink, |plan| torture(setup, plan).map(|verdict| !verdict.ok))?)
+    Ok(shortest(plan, command.shrink, |plan| carry_out(command, setup, plan).map(|verdict| !verdict.ok))?)
 }
 
 fn tell(command: &Torture, answer: &Answer<'_>) -> Result<(), Failure> {
@@ -274,7 +289,9 @@ impl From<TortureError> for Failure {
     fn from(error: TortureError) -> Self {
         let (message, hint) = (error.to_string(), error.hint());
         match error {
-            TortureError::Postgres(_) | TortureError::NoPostgres => Self::user(message, hint),
+            TortureError::Postgres(_) | TortureError::NoPostgres | TortureError::PostgresOutbox(_) => {
+                Self::user(message, hint)
+            }
             _ => Self::unexpected(message, hint),
         }
     }
