@@ -4,6 +4,7 @@
 
 mod commands;
 mod delivery;
+mod faults;
 mod relay;
 mod secrets;
 mod support;

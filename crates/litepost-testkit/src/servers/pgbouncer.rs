@@ -58,11 +58,12 @@ impl PgBouncer {
     /// # Panics
     /// When psql fails.
     pub fn session_state(&self) -> Vec<String> {
-        // PgBouncer itself sets the two excluded parameters for each client.
+        // PgBouncer itself sets the first two excluded parameters for each client. The third keeps its source after a
+        // transaction has set it, but not its value.
         self.on_each_connection(
             "SELECT 'statement ' || statement FROM pg_prepared_statements
              UNION SELECT 'setting ' || name FROM pg_settings
-               WHERE source = 'session' AND name NOT IN ('application_name', 'client_encoding')
+               WHERE source = 'session' AND name NOT IN ('application_name', 'client_encoding', 'transaction_isolation')
              UNION SELECT 'temporary schema' WHERE pg_my_temp_schema() <> 0
              UNION SELECT 'cursor ' || name FROM pg_cursors
              UNION SELECT 'advisory lock' FROM pg_locks WHERE locktype = 'advisory'",

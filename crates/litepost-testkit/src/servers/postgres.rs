@@ -27,7 +27,7 @@ impl Postgres {
     /// When PostgreSQL is not installed or does not start: a test must not pass without its server.
     pub fn start_with(settings: &[&str]) -> Self {
         let bin = binaries();
-        on_free_port(|port| Self::try_start(&bin, port, settings, None))
+        on_free_port(|port| Self::try_start(&bin, port, settings, None, None))
     }
 
     /// Starts a server that speaks TLS with this certificate, and nothing else.
@@ -36,7 +36,7 @@ impl Postgres {
     /// As [`Postgres::start_with`].
     pub fn start_tls(certificate: &Certificate) -> Self {
         let bin = binaries();
-        on_free_port(|port| Self::try_start(&bin, port, &[], Some(certificate)))
+        on_free_port(|port| Self::try_start(&bin, port, &[], Some(certificate), None))
     }
 
     /// Starts a new, empty server with PostgreSQL's own settings.
@@ -55,6 +55,43 @@ impl Postgres {
         let mut server = Self::start();
         server.pooler = Some(PgBouncer::start_busy(&server));
         server
+    }
+
+    /// Starts a streaming standby of this server from a base backup, with the given settings.
+    ///
+    /// # Panics
+    /// As [`Postgres::start_with`].
+    #[must_use]
+    pub fn start_standby(&self, settings: &[&str]) -> Self {
+        on_free_port(|port| Self::try_start(&self.bin, port, settings, None, Some(self)))
+    }
+
+    /// Disconnects this standby from its primary, so that it falls behind.
+    ///
+    /// # Panics
+    /// When psql fails.
+    pub fn stop_streaming(&self) {
+        self.psql("ALTER SYSTEM SET primary_conninfo = ''");
+        self.psql("SELECT pg_reload_conf()");
+        crate::until("the standby stops streaming", || self.psql("SELECT count(*) FROM pg_stat_wal_receiver") == "0");
+    }
+
+    /// Copies the database of `source` into this server with `pg_dump` and `pg_restore`. Its roles must exist here.
+    ///
+    /// # Panics
+    /// When either program fails.
+    pub fn restore_dump_of(&self, source: &Self) {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let dump = folder.path().join("dump").display().to_string();
+        run(&[
+            source.program("pg_dump"),
+            "-Fc".into(),
+            "--no-sync".into(),
+            "-f".into(),
+            dump.clone(),
+            source.direct_url(),
+        ]);
+        run(&[self.program("pg_restore"), "--exit-on-error".into(), "-d".into(), self.direct_url(), dump]);
     }
 
     /// The pooler of [`Postgres::start_pooled`].
@@ -95,18 +132,30 @@ impl Postgres {
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     }
 
-    fn try_start(bin: &Path, port: u16, settings: &[&str], certificate: Option<&Certificate>) -> Option<Self> {
+    fn try_start(
+        bin: &Path,
+        port: u16,
+        settings: &[&str],
+        certificate: Option<&Certificate>,
+        primary: Option<&Self>,
+    ) -> Option<Self> {
         let folder = new_folder("litepost-pg-");
         let data = folder.join("data").display().to_string();
         let root = is_root();
         if root {
             run(&["chown".into(), "postgres".into(), folder.display().to_string()]);
         }
-        template::copy(&bin.join("postgres").display().to_string(), "postgres", Path::new(&data), |data| {
-            let data = data.display().to_string();
-            let how = ["-A", "trust", "-U", "postgres", "-E", "UTF8", "--locale", "C", "--no-sync", "-D", &data];
-            run(&as_server(root, bin, "initdb", &how));
-        });
+        if let Some(primary) = primary {
+            let how =
+                ["-d", &primary.direct_url(), "-D", &data, "--write-recovery-conf", "--checkpoint=fast", "--no-sync"];
+            run(&as_server(root, bin, "pg_basebackup", &how));
+        } else {
+            template::copy(&bin.join("postgres").display().to_string(), "postgres", Path::new(&data), |data| {
+                let data = data.display().to_string();
+                let how = ["-A", "trust", "-U", "postgres", "-E", "UTF8", "--locale", "C", "--no-sync", "-D", &data];
+                run(&as_server(root, bin, "initdb", &how));
+            });
+        }
         let socket = folder.display().to_string();
         let number = port.to_string();
         let mut arguments = vec!["-D", &data, "-p", &number, "-k", &socket, "-h", "127.0.0.1"];
