@@ -15,15 +15,18 @@ use crate::Error;
 /// The topic of all replicas of a database.
 pub const TOPIC: &str = "$litepost.rows";
 
-/// The start of the statement that appends an event. A random number is a much cheaper id than the default.
+/// The start of the statement that appends an event.
 pub(super) const APPEND: &str = "INSERT INTO litepost_outbox (id, topic, type, source, payload)";
+
+/// An event's id, much cheaper than the default. It only has to tell events at the same position apart, after a restore.
+pub(super) const NEW_ID: &str = "hex(randomblob(6))";
 
 /// Events that one call of [`Place::follow`] reads.
 const EVENTS_MAX: i64 = 100_000;
 
 /// Appends a marker and returns its position.
 pub(super) fn append_marker(connection: &Connection) -> Result<i64, Error> {
-    connection.execute(&format!("{APPEND} VALUES (random(), '{TOPIC}', '', NULL, '')"), [])?;
+    connection.execute(&format!("{APPEND} VALUES ({NEW_ID}, '{TOPIC}', '', NULL, '')"), [])?;
     Ok(connection.last_insert_rowid())
 }
 

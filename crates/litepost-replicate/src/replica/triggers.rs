@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::key::{self, Encoding};
-use super::log::{APPEND, TOPIC};
+use super::log::{APPEND, NEW_ID, TOPIC};
 use crate::catalog::{self, literal, quote};
 use crate::table::{Index, IndexPart, Table};
 
@@ -31,7 +31,7 @@ pub(super) fn of(table: &Table, encoding: Encoding) -> Vec<Trigger> {
         Trigger { name, sql }
     };
     let (old, new) = (key::sql(table, "OLD.", encoding), key::sql(table, "NEW.", encoding));
-    let fields = |key: &str| format!("random(), '{TOPIC}', {}, {key}, ''", literal(&table.name));
+    let fields = |key: &str| format!("{NEW_ID}, '{TOPIC}', {}, {key}, ''", literal(&table.name));
     let log = |key: &str| format!("{APPEND} VALUES ({});", fields(key));
     let mut triggers = vec![
         trigger("insert", "AFTER INSERT", "", &log(&new)),
