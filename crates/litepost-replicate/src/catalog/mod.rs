@@ -79,11 +79,12 @@ pub(crate) fn unqualified(expression: &str) -> String {
             if at > 0 && tokens::text(sql, &tokens[at - 1..=at]).len() > tokens[at - 1].text.len() + token.text.len() {
                 text.push(' ');
             }
-            text += &match token.group() {
+            let rendered = match token.group() {
                 Some(inner) => format!("({})", render(inner, sql)),
                 None if is_column => quote(&token.name()),
                 None => token.text.to_owned(),
             };
+            text.push_str(&rendered);
             is_column = false;
         }
         text

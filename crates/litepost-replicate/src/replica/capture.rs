@@ -12,6 +12,7 @@ use rusqlite::{Connection, Transaction, TransactionBehavior};
 use serde::{Deserialize, Serialize};
 
 use super::key::Encoding;
+use super::quiet::Quiet;
 use super::triggers::{self, PREFIX, Trigger};
 use super::{log, settings};
 use crate::Error;
@@ -27,18 +28,19 @@ const SEAL: &str = "litepost_replica_seal";
 pub struct Capture {
     connection: Connection,
     checked: Option<i64>,
+    quiet: Quiet,
 }
 
 impl Capture {
     /// Opens the database, which need not have a replica or an outbox.
     pub fn open(database: &Path) -> Result<Self, Error> {
-        Ok(Self { connection: connection::open(database, Access::ReadWrite)?, checked: None })
+        Ok(Self { connection: connection::open(database, Access::ReadWrite)?, checked: None, quiet: Quiet::default() })
     }
 
-    /// Reinstalls triggers if the schema has changed, and wakes the replicas. Returns whether it wrote anything.
+    /// Reinstalls triggers once a migration seems over, and wakes the replicas. Returns whether it wrote anything.
     pub fn poll(&mut self) -> Result<bool, Error> {
         let version = schema_version(&self.connection)?;
-        if self.checked == Some(version) {
+        if self.checked == Some(version) || (self.checked.is_some() && !self.quiet.has_come(&self.connection)?) {
             return Ok(false);
         }
         let wrote = refresh(&self.connection)?;

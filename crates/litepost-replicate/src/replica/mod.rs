@@ -7,6 +7,7 @@ mod key;
 mod lease;
 mod log;
 mod progress;
+mod quiet;
 mod replicator;
 mod rows;
 mod settings;
@@ -163,7 +164,7 @@ impl Replication {
     pub fn configure(destination: &mut DestinationConfig) {
         (destination.lanes, destination.start) = (1, Start::Earliest);
         let pipeline = &mut destination.pipeline;
-        (pipeline.topics, pipeline.priority) = (TopicFilter::exact([log::TOPIC]), TopicFilter::default());
+        (pipeline.topics, pipeline.priority) = (TopicFilter::exact([TOPIC]), TopicFilter::default());
         (pipeline.headers, pipeline.statements_only) = (HeaderFilter::default(), false);
         (pipeline.ordering, pipeline.concurrency, pipeline.batch_events) = (Ordering::Strict, 1, 10_000);
         (pipeline.retry.max_attempts, pipeline.retry.max_age_ms) = (None, None);

@@ -61,7 +61,7 @@ impl std::fmt::Debug for Replicator {
 
 impl Replicator {
     pub(super) fn open(replication: &Replication, token: Option<i64>, stop: CancellationToken) -> Result<Self, Error> {
-        let source = Source::open(replication)?;
+        let source = Source::open(replication, token.map(|_| stop.clone()))?;
         if incarnation::marked(&source.connection, &replication.database)? == Marked::Copy {
             return Err(StoreError::CopiedFile { path: replication.database.clone() }.into());
         }

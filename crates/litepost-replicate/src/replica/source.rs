@@ -9,13 +9,14 @@ use std::sync::Arc;
 
 use litepost::connection::{self, Access};
 use rusqlite::Connection;
+use tokio_util::sync::CancellationToken;
 
 use super::capture::{self, Captured};
 use super::log::Followed;
 use super::rows::Budget;
 use super::shape::Shape;
 use super::state::{Copied, State};
-use super::{Replication, key, settings};
+use super::{Replication, key, quiet, settings};
 use crate::table::{Key, Row};
 use crate::target::Target;
 use crate::{Error, Options};
@@ -26,6 +27,8 @@ pub(super) struct Source {
     destination: String,
     options: Options,
     known: Option<Known>,
+    /// Present in a relay, which lets a migration finish before it writes. Cancelling it ends that wait.
+    patience: Option<CancellationToken>,
 }
 
 /// A shape, and the stored text and schema version that it was read with.
@@ -136,11 +139,11 @@ fn copy_position(copied: &Copied) -> Result<Option<Key>, Error> {
 }
 
 impl Source {
-    pub(super) fn open(replication: &Replication) -> Result<Self, Error> {
+    pub(super) fn open(replication: &Replication, patience: Option<CancellationToken>) -> Result<Self, Error> {
         let connection = connection::open(&replication.database, Access::ReadWrite)?;
         connection.set_prepared_statement_cache_capacity(128);
         let (destination, options) = (replication.destination.clone(), replication.options.clone());
-        Ok(Self { connection, destination, options, known: None })
+        Ok(Self { connection, destination, options, known: None, patience })
     }
 
     /// The replica's tables now. The same `Arc` is returned as long as the schema stays the same.
@@ -178,6 +181,11 @@ impl Source {
                 return read(&snapshot, Arc::clone(&known.shape));
             }
             drop(snapshot);
+            if let Some(stop) = &self.patience
+                && self.known.as_ref().is_some_and(|known| known.version != version)
+            {
+                quiet::wait(&self.connection, stop)?;
+            }
             capture::refresh(&self.connection)?;
             self.known = self.load()?;
         }

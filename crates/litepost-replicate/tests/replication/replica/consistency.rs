@@ -20,7 +20,7 @@ fn transfer(round: u32) -> String {
     format!(
         "BEGIN IMMEDIATE; UPDATE a SET balance = balance - {round} WHERE id % 8 = {round} % 8; {}
          UPDATE b SET balance = balance + 5 * {round} WHERE id = 'k' || ({round} * 7 % 40 + 1); COMMIT",
-        if round % 25 == 0 { rebuild } else { "" }
+        if round.is_multiple_of(25) { rebuild } else { "" }
     )
 }
 

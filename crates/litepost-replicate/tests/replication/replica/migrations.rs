@@ -52,7 +52,9 @@ fn tables_can_be_added_renamed_swapped_and_dropped() {
              INSERT INTO other VALUES (6, 6)",
         );
         replicator.catch_up().unwrap();
-        ["added", "other", "renamed"].into_iter().for_each(|table| pair.assert_equal(table));
+        for table in ["added", "other", "renamed"] {
+            pair.assert_equal(table);
+        }
         pair.run("DROP TABLE added");
         replicator.catch_up().unwrap();
         assert_eq!(rows(&pair.target(), "SELECT id FROM added UNION ALL SELECT id FROM t"), ["1", "1", "2"], "kept");
@@ -91,7 +93,9 @@ fn the_capture_task_reinstalls_triggers_once() {
     pair.run("DROP TABLE other; CREATE TABLE other (id INTEGER PRIMARY KEY, v INT)");
     let events = || number(&pair.app, "SELECT count(*) FROM litepost_outbox");
     let before = events();
-    assert_eq!([capture.poll().unwrap(), capture.poll().unwrap(), capture.poll().unwrap()], [true, false, false]);
+    assert!(!capture.poll().unwrap(), "the migration may continue");
+    litepost_testkit::until("the triggers are back", || capture.poll().unwrap());
+    assert!(!capture.poll().unwrap());
     pair.run("INSERT INTO other VALUES (2, 2)");
     assert_eq!(events(), before + 2, "a marker and a key");
 }

@@ -54,7 +54,10 @@ fn text_keys_of_a_utf_16_database_are_logged() {
     for encoding in ["UTF-16le", "UTF-16be"] {
         let (pair, mut replicator) =
             Pair::replicated(&format!("PRAGMA encoding = '{encoding}'; CREATE TABLE t (k TEXT PRIMARY KEY, v INT)"));
-        pair.follow(&mut replicator, &["INSERT INTO t VALUES (char(233, 128512), 1), ('b', 2)", "DELETE FROM t WHERE v = 1"]);
+        pair.follow(
+            &mut replicator,
+            &["INSERT INTO t VALUES (char(233, 128512), 1), ('b', 2)", "DELETE FROM t WHERE v = 1"],
+        );
     }
 }
 
