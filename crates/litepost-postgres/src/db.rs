@@ -74,7 +74,6 @@ pub(crate) struct Db {
     connect: Connect,
     client: RefCell<Option<Arc<Client>>>,
     in_transaction: Cell<bool>,
-    connections: Cell<u64>,
 }
 
 impl fmt::Debug for Db {
@@ -90,15 +89,9 @@ impl Db {
             connect: Arc::clone(connect),
             client: RefCell::new(None),
             in_transaction: Cell::new(false),
-            connections: Cell::new(0),
         };
         db.client("connecting")?;
         Ok(db)
-    }
-
-    /// How many connections were opened. When it changes, the server may be another one.
-    pub(crate) fn connections(&self) -> u64 {
-        self.connections.get()
     }
 
     /// Runs a query. `doing` names it in errors.
@@ -198,7 +191,6 @@ impl Db {
         let client = futures_executor::block_on(connecting).map_err(|error| unavailable(doing, error))?;
         let client = Arc::new(client.map_err(|reason| unavailable(doing, reason))?);
         self.client.replace(Some(Arc::clone(&client)));
-        self.connections.set(self.connections.get() + 1);
         Ok(client)
     }
 
