@@ -10,7 +10,8 @@ pub(super) fn extreme_values_arrive_exactly(server: &Server) {
     let mut random = Random(7);
     let mut floats = vec![0.1, 0.1 + 0.2, 0.0, -1.0, 5e-324, f64::MIN_POSITIVE, f64::MAX, f64::MIN, 1e23, 9e15];
     floats.extend((0..300).map(|_| f64::from_bits(random.next())).filter(|number| number.is_finite()));
-    let texts = ["", " ", "a'b\"c", "\\", "\\N", "\\.", "\t\r\n", "é\u{1f600}", "?", ":a", "$1", "');--", "NULL", "\u{1a}"];
+    let texts =
+        ["", " ", "a'b\"c", "\\", "\\N", "\\.", "\t\r\n", "é\u{1f600}", "?", ":a", "$1", "');--", "NULL", "\u{1a}"];
     let ids: Vec<i64> = [i64::MIN, i64::MAX, 0].into_iter().chain(1..).take(floats.len()).collect();
     // First through the copy, then through the log.
     for shift in 0..2 {
