@@ -17,7 +17,7 @@ const DOING: &str = "moving the outbox";
 
 /// The settings that describe this file and not the outbox.
 const FILE_SETTINGS: [&str; 7] =
-    ["file_mark", "wal_begun", "literal_upto", "bytes:*", "replica*", "capture*", "sqloutbox_*"];
+    ["file_mark", "wal_begun", "literal_upto", "bytes:*", "replica*", "changes:*", "sqloutbox_*"];
 
 /// No file has this mark, so every relay takes the file for a copy. Adopting it writes a real mark, which ends the refusal.
 /// Internal events pass, so that replication's triggers never fail a write.

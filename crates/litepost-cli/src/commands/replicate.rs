@@ -4,6 +4,8 @@
 
 mod cutover;
 mod follow;
+#[cfg(feature = "postgres")]
+mod outbox;
 mod plan;
 mod progress;
 mod remove;

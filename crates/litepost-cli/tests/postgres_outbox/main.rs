@@ -5,6 +5,7 @@
 mod commands;
 mod delivery;
 mod faults;
+mod moving;
 mod relay;
 mod secrets;
 mod support;

@@ -102,6 +102,12 @@ impl Replication {
         Self { database: database.into(), destination: destination.to_owned(), target, options }
     }
 
+    /// The target.
+    #[must_use]
+    pub fn target(&self) -> &Address {
+        &self.target
+    }
+
     /// Looks at both sides and changes neither.
     pub fn plan(&self) -> Result<Plan, Error> {
         let source = connection::open(&self.database, Access::ReadOnly)?;

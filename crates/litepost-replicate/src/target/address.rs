@@ -102,6 +102,12 @@ impl Address {
         }
     }
 
+    /// The server of a PostgreSQL target.
+    #[cfg(feature = "postgres")]
+    pub fn postgres(&self) -> Option<&remote::Postgres> {
+        if let Place::Postgres(server) = &*self.0 { Some(server) } else { None }
+    }
+
     /// Connects, and changes nothing. `source` is the file that is replicated.
     pub fn connect(&self, source: &Path, owner: Owner) -> Result<Box<dyn Target>, Error> {
         let session: Box<dyn Session> = match &*self.0 {

@@ -28,6 +28,11 @@ impl Postgres {
         Ok((connected.client, connected.settings))
     }
 
+    /// A client whose session has those settings. A pooler that does not pass them on is an error.
+    pub async fn connect_with_settings(&self) -> Result<Client, Unavailable> {
+        self.0.address.connect(self.0.connect_timeout).await
+    }
+
     /// The time allowed for one batch.
     pub fn timeout(&self) -> Duration {
         self.0.batch_timeout

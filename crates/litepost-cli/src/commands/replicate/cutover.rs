@@ -8,11 +8,13 @@ use crate::failure::Failure;
 use crate::output::{Out, harmless};
 
 /// What a cutover did, or would do.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct CutOver {
     statements: Vec<String>,
     /// The parts of the source's schema that the target does not get.
     untranslated: Vec<String>,
+    /// Whether the application's outbox moves with the tables.
+    moves_outbox: bool,
 }
 
 pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failure> {
@@ -23,8 +25,20 @@ pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failu
 
 /// All steps of one cutover, in order. Each can be repeated, so an interrupted cutover is simply run again.
 fn cut_over(replica: &Replica, dry_run: bool) -> Result<CutOver, Failure> {
-    let done = operations(replica)?.cutover(dry_run)?;
-    Ok(CutOver { statements: done.statements, untranslated: done.untranslated })
+    let replication = operations(replica)?;
+    let tables = || -> Result<CutOver, Failure> {
+        let done = replication.cutover(dry_run)?;
+        Ok(CutOver { statements: done.statements, untranslated: done.untranslated, moves_outbox: false })
+    };
+    #[cfg(feature = "postgres")]
+    if let Some(outbox) = super::outbox::Move::plan(&replica.database, replication.target())? {
+        let done = if outbox.is_closed { CutOver::default() } else { tables()? };
+        if !dry_run {
+            outbox.run(&super::select::installed(&replica.database)?)?;
+        }
+        return Ok(CutOver { moves_outbox: true, ..done });
+    }
+    tables()
 }
 
 fn show(out: &mut Out, name: &str, done: &CutOver, dry_run: bool) -> Result<(), Failure> {
@@ -33,6 +47,10 @@ fn show(out: &mut Out, name: &str, done: &CutOver, dry_run: bool) -> Result<(), 
         statements(out, &done.statements)?;
     }
     done.untranslated.iter().try_for_each(|part| out.line(format_args!("{name}: left out: {}", harmless(part))))?;
+    if done.moves_outbox {
+        let verb = if dry_run { "would move" } else { "moved" };
+        out.line(format_args!("{name}: {verb} the outbox; the app's `database` must then be the target's URL"))?;
+    }
     if dry_run {
         return Ok(());
     }

@@ -1,0 +1,123 @@
+//! The part of `--cutover` that moves the outbox itself to a PostgreSQL target.
+//!
+//! Invariant: the source is closed before the target commits, so at no time can both deliver. A move that was interrupted in
+//! between is finished by the next run.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use litepost::connection::{self, Access};
+use litepost::export::{self, Export};
+use litepost_core::Seq;
+use litepost_postgres::PostgresStore;
+use litepost_replicate::target::Address;
+use litepost_store::operations::{Operator, Scope, Who};
+use litepost_store::transfer::TransferredRow;
+use litepost_store::{StoreError, Value};
+
+use crate::failure::Failure;
+use crate::store;
+
+/// Marks the pauses that stop the source's relays. They are not moved.
+const REASON: &str = "the outbox is moving to PostgreSQL";
+
+/// A move that nothing is known to prevent.
+pub(super) struct Move<'a> {
+    source: &'a Path,
+    target: PostgresStore,
+    origin: String,
+    /// The application's newest event before the tables caught up.
+    newest: Option<Seq>,
+    /// Whether an earlier run has closed the source, and so has finished with the tables.
+    pub(super) is_closed: bool,
+}
+
+impl<'a> Move<'a> {
+    /// Changes nothing. `None` if the target is not PostgreSQL, or the application does not use the outbox.
+    pub(super) fn plan(source: &'a Path, target: &Address) -> Result<Option<Self>, Failure> {
+        let Some(target) = outbox_in(target) else { return Ok(None) };
+        let file = connection::open(source, Access::ReadOnly)?;
+        match export::has_events(&file) {
+            Ok(false) | Err(StoreError::NotMigrated) => return Ok(None),
+            answer => answer?,
+        };
+        let (is_closed, newest) = (export::is_closed(&file)?, export::newest_event(&file)?);
+        let (identity, is_copy) = store::read(source, |snapshot| Ok((snapshot.identity()?, snapshot.is_copy())))?;
+        if is_copy && !is_closed {
+            return Err(StoreError::CopiedFile { path: source.to_owned() }.into());
+        }
+        if target.has_imported(&identity.origin)? && !is_closed {
+            return Err(Failure::user(
+                "this outbox was moved to the target before, and was adopted again afterwards",
+                "move it to a database or schema that has no outbox",
+            ));
+        }
+        Ok(Some(Self { source, target, origin: identity.origin, newest, is_closed }))
+    }
+
+    /// Pauses the destinations, so that their relays save their progress, and moves the outbox. After a failure that leaves the
+    /// source open, they are resumed.
+    pub(super) fn run(&self, replicas: &[String]) -> Result<(), Failure> {
+        let moved = self.pause(replicas).and_then(|()| self.transfer(replicas));
+        if moved.is_err() && !export::is_closed(&connection::open(self.source, Access::ReadOnly)?)? {
+            let mut operator = self.operator()?;
+            for pause in operator.read(|snapshot| snapshot.pauses())? {
+                if pause.reason.as_deref() == Some(REASON) {
+                    operator.resume(&pause.destination, &Scope::Destination)?;
+                }
+            }
+        }
+        Ok(moved?)
+    }
+
+    fn operator(&self) -> Result<Operator, StoreError> {
+        Operator::open(&*store::open(self.source), Who { actor: "cutover".into(), reason: Some(REASON.into()) })
+    }
+
+    fn pause(&self, replicas: &[String]) -> Result<(), StoreError> {
+        for cursor in self.operator()?.read(|snapshot| snapshot.cursors())? {
+            if cursor.lane == 0 && !replicas.contains(&cursor.destination) {
+                self.operator()?
+                    .outlast_leases(&cursor.destination)?
+                    .pause(&cursor.destination, &Scope::Destination)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn transfer(&self, replicas: &[String]) -> Result<(), StoreError> {
+        let mut file = connection::open(self.source, Access::ReadWrite)?;
+        self.target.import(&self.origin, |import| {
+            let export = Export::begin(&mut file)?;
+            if export::newest_event(export.connection())? > self.newest {
+                return Err(StoreError::Refused {
+                    message: "the application wrote an event during the cutover, so the outbox was not moved".into(),
+                    way_out: "stop the application, and run the command again with --overwrite",
+                });
+            }
+            export.each_row(replicas, &mut |table, row| {
+                if table == "pause" && is_ours(&row) { Ok(()) } else { import.add(table, row) }
+            })?;
+            import.finish()?;
+            export.close()
+        })
+    }
+}
+
+fn outbox_in(target: &Address) -> Option<PostgresStore> {
+    let (id, target) = (target.postgres()?.to_string(), target.clone());
+    let connect = move || {
+        let target = target.clone();
+        async move {
+            let server = target.postgres().ok_or("the target is not PostgreSQL")?;
+            server.connect_with_settings().await.map_err(|why| why.message)
+        }
+        .boxed()
+    };
+    Some(PostgresStore::new(id, Arc::new(connect)))
+}
+
+fn is_ours(pause: &TransferredRow) -> bool {
+    matches!(pause.get("reason"), Some(Value::Text(reason)) if reason == REASON)
+}
