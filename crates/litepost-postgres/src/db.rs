@@ -85,11 +85,7 @@ impl fmt::Debug for Db {
 impl Db {
     /// Connects.
     pub(crate) fn open(connect: &Connect) -> Result<Self, StoreError> {
-        let db = Self {
-            connect: Arc::clone(connect),
-            client: RefCell::new(None),
-            in_transaction: Cell::new(false),
-        };
+        let db = Self { connect: Arc::clone(connect), client: RefCell::new(None), in_transaction: Cell::new(false) };
         db.client("connecting")?;
         Ok(db)
     }
