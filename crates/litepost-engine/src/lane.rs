@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use litepost_core::pipeline::LaneState;
-use litepost_core::{Lane, Pipeline, PipelineConfig, Seq};
+use litepost_core::{Lane, Millis, Pipeline, PipelineConfig, Seq};
 use litepost_store::lanes::{FormerSplit, Lease, LeaseClaim, Routing, Start};
 use tokio::sync::{Mutex, broadcast};
 use tokio_util::sync::CancellationToken;
@@ -248,16 +248,36 @@ impl LaneTask {
         Ok((loaded, identity, standing))
     }
 
+    /// Renews the lease while `work` runs, and moves `renewed` along. Loading many lanes from a distant server can take longer
+    /// than a lease, and lanes that then start over would keep each other from ever finishing.
+    async fn renewing<T>(&self, lease: &Lease, renewed: &mut Millis, work: impl Future<Output = T>) -> T {
+        let renew = async {
+            loop {
+                tokio::time::sleep(Duration::from_millis(lease.lease_ms.unsigned_abs() / 3)).await;
+                match self.writer.renew(lease.clone()).await {
+                    Ok(Some(at)) => *renewed = at,
+                    // The session renews at once, and reports the outcome.
+                    Ok(None) | Err(_) => return std::future::pending().await,
+                }
+            }
+        };
+        tokio::select! {
+            done = work => done,
+            never = renew => never,
+        }
+    }
+
     async fn hold(&self, lease: &Lease, doubt: &mut bool, report: &mut LaneReport) -> End {
-        let taken = clock::mono();
+        let mut taken = clock::mono();
         self.beat.within(lease.lease_ms);
         *doubt |= lease.taken_over;
-        if let Err(end) = self.set_routing(lease).await {
-            return end;
-        }
-        let (mut loaded, identity, standing) = match self.load(lease).await {
+        let load = async {
+            self.set_routing(lease).await?;
+            self.load(lease).await.map_err(End::Failed)
+        };
+        let (mut loaded, identity, standing) = match self.renewing(lease, &mut taken, load.boxed()).await {
             Ok(loaded) => loaded,
-            Err(error) => return End::Failed(error),
+            Err(end) => return end,
         };
         // The ledger of a built-in SQL destination does not know what a `writer_class` of the same name has sent.
         if self.config.statements_only && slot::asks_what_is_settled(&*self.factory) {

@@ -33,9 +33,11 @@ pub(crate) type WriteError = String;
 
 type Reply<T> = oneshot::Sender<Result<T, WriteError>>;
 
+type Call = Box<dyn FnOnce(&mut Worker) + Send>;
+
 enum Message {
     Settle(Box<Pending>),
-    Call(Box<dyn FnOnce(&mut Worker) + Send>),
+    Call(Call),
     Stop,
 }
 
@@ -49,6 +51,8 @@ struct Pending {
 #[derive(Clone)]
 pub struct WriterHandle {
     messages: mpsc::Sender<Message>,
+    /// Served ahead of `messages`, so that no lease expires behind the requests of other lanes.
+    renewals: mpsc::Sender<Call>,
 }
 
 impl WriterHandle {
@@ -105,7 +109,15 @@ impl WriterHandle {
 
     /// The time from which the lease runs again; `None` if it is lost.
     pub(crate) async fn renew(&self, lease: Lease) -> Result<Option<Millis>, WriteError> {
-        self.run(move |worker| worker.heartbeats.renew(worker.connection.lanes(), &lease)).await
+        self.ask(|reply| {
+            let _ = self.renewals.send(Box::new(move |worker| {
+                let renewed = worker.heartbeats.renew(worker.connection.lanes(), &lease);
+                drop(reply.send(renewed.map_err(|error| explain(&error))));
+            }));
+            // Only wakes the writer.
+            Message::Call(Box::new(|_| {}))
+        })
+        .await
     }
 
     pub(crate) async fn release(&self, lease: Lease) -> Result<bool, WriteError> {
@@ -168,9 +180,10 @@ impl Writer {
         give_up: CancellationToken,
     ) -> std::io::Result<Self> {
         let (messages, inbox) = mpsc::channel();
-        let worker = Worker { connection, inbox, house, give_up, outbox, heartbeats: Heartbeats::default() };
+        let (renewals, urgent) = mpsc::channel();
+        let worker = Worker { connection, inbox, urgent, house, give_up, outbox, heartbeats: Heartbeats::default() };
         let thread = std::thread::Builder::new().name("litepost-write".into()).spawn(move || worker.run())?;
-        Ok(Self { handle: WriterHandle { messages }, thread: Some(thread) })
+        Ok(Self { handle: WriterHandle { messages, renewals }, thread: Some(thread) })
     }
 
     /// A way to send it requests.
@@ -192,6 +205,7 @@ impl Drop for Writer {
 struct Worker {
     connection: Box<dyn LaneConnection>,
     inbox: Receiver<Message>,
+    urgent: Receiver<Call>,
     house: Housekeeping,
     give_up: CancellationToken,
     outbox: Arc<dyn Outbox>,
@@ -212,6 +226,7 @@ impl Worker {
             if self.outbox.is_replaced() {
                 return;
             }
+            self.renew();
             match message {
                 Ok(Message::Stop) | Err(RecvTimeoutError::Disconnected) => break,
                 Ok(Message::Settle(pending)) => {
@@ -232,6 +247,14 @@ impl Worker {
         self.house.last_rounds(&mut *self.connection, &self.give_up);
     }
 
+    /// Serves the renewals that are waiting now.
+    fn renew(&mut self) {
+        let renewals: Vec<Call> = self.urgent.try_iter().collect();
+        for renewal in renewals {
+            renewal(self);
+        }
+    }
+
     /// Commits this settlement and all that are waiting behind it. True when told to stop.
     fn settle(&mut self, first: Pending) -> bool {
         let mut batch = vec![first];
@@ -249,6 +272,7 @@ impl Worker {
         match next {
             Some(Message::Stop) => true,
             Some(Message::Call(call)) => {
+                self.renew();
                 call(self);
                 false
             }
