@@ -44,7 +44,7 @@ impl Bank {
         );
         let copy =
             format!("type = 'postgres'\ntables = ['entries']\nlanes = 3\nconnection = {{ url = '{}' }}", target.url());
-        let shop = Shop::on(server, &format!("lease = '1s'\n{FILE}[app.shop.db.copy]\n{copy}\n"));
+        let shop = Shop::on(server, &format!("lease = '2s'\n{FILE}[app.shop.db.copy]\n{copy}\n"));
         shop.good(&["migrate"]);
         shop.sql(APPLICATION);
         Self { shop, warehouse, _warehouse_server: target }

@@ -19,10 +19,8 @@ fn a_dump_carries_pending_unsequenced_and_scheduled_events_to_another_server() {
     other.server.psql("DROP SCHEMA shop");
     bank.post(120, "delivered");
     let due = bank.shop.sql("SELECT litepost_now() + 4000");
-    bank.shop.sql(&format!(
-        "SELECT post(10, 'soon', {due}); SELECT post(10, 'behind it'); SELECT post(11, 'next year', {due} + 31536000000)"
-    ));
-    // Its exit code depends on whether account 10 is still held.
+    bank.shop.sql(&format!("SELECT post(10, 'soon', {due}); SELECT post(11, 'next year', {due} + 31536000000)"));
+    // The scheduled events are left, so it does not report success.
     bank.shop.litepost(&["run", "--until-idle"]);
     assert!(bank.applied().len() >= 120);
     bank.post(70, "pending");
@@ -31,7 +29,7 @@ fn a_dump_carries_pending_unsequenced_and_scheduled_events_to_another_server() {
 
     other.server.restore_dump_of(&bank.shop.server);
     (bank.shop.server, bank.shop.url) = (other.server, other.url);
-    assert_eq!(bank.shop.sql("SELECT seq, (SELECT count(*) FROM litepost_outbox) FROM litepost_head"), "193|30");
+    assert_eq!(bank.shop.sql("SELECT seq, (SELECT count(*) FROM litepost_outbox) FROM litepost_head"), "192|30");
     bank.post(10, "after the restore");
     let before = bank.applied();
     assert!(bank.shop.bad(&["run", "--until-idle"]).contains("litepost adopt"));

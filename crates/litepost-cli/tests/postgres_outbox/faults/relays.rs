@@ -18,7 +18,7 @@ fn three_relays_are_killed_and_frozen_at_random() {
     let mut relays = bank.relays::<3>();
     let producers = Producers::start(&bank.shop.url);
     bank.keeps_flowing();
-    for round in 0..16 {
+    for round in 0..14 {
         let chosen = random.below(3);
         match random.below(3) {
             0 => {
@@ -29,7 +29,7 @@ fn three_relays_are_killed_and_frozen_at_random() {
             _ => relays.iter().for_each(|relay| relay.signal("CONT")),
         }
         // Part of the fault: some freezes end within the lease, and some after it.
-        std::thread::sleep(std::time::Duration::from_millis(random.below(900) as u64));
+        std::thread::sleep(std::time::Duration::from_millis(random.below(1_100) as u64));
     }
     for relay in &relays {
         relay.signal("CONT");

@@ -1,9 +1,11 @@
-//! A pooler in front of the server, and restarts.
+//! A pooler or a slow network in front of the server, and restarts.
 
+use litepost_testkit::proxy::Proxy;
 use litepost_testkit::servers::{PgBouncer, Postgres};
 
 use super::bank::Bank;
 use super::producers::Producers;
+use crate::support::{Shop, enqueue_statements, warehouse};
 
 #[test]
 fn producers_and_relays_work_through_pgbouncer_in_transaction_mode() {
@@ -30,6 +32,21 @@ fn producers_and_relays_work_through_pgbouncer_in_transaction_mode() {
     second.signal("TERM");
     assert!(second.child.wait().unwrap().success());
     assert_eq!(pooler.session_state(), [""; 0]);
+}
+
+#[test]
+fn a_distant_relay_delivers_although_loading_its_lanes_takes_longer_than_a_lease() {
+    let mut shop = Shop::start("");
+    shop.server.psql("CREATE TABLE stock (n bigint)");
+    shop.configure(&format!("lease = '2s'\nlanes = 16\n{}", warehouse(&shop, "copy", "'stock'")));
+    enqueue_statements(&shop, "stock", 1..=100);
+    let network = Proxy::start(shop.server.port());
+    network.delay_replies(8);
+    shop.url = shop.url.replace(&format!(":{}/", shop.server.port()), &format!(":{}/", network.port()));
+
+    let _relay = shop.relay("relay");
+    litepost_testkit::until("every lane has delivered", || shop.sql("SELECT min(acked) FROM litepost_cursor") == "100");
+    assert_eq!(shop.server.psql("SELECT count(*), sum(n) FROM stock"), "100|5050");
 }
 
 /// A crash undoes the newest commits of these producers, whose events must then not have been delivered.
