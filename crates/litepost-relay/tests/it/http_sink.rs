@@ -125,6 +125,15 @@ async fn a_request_holds_the_event_and_what_is_configured() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_empty_body_has_a_length() {
+    let server = Server::start([]).await;
+    let mut desk = desk(&server.url(), "", "format = 'raw'");
+    desk.event("orders", "501", "");
+    desk.drain_everything().await;
+    assert_eq!(server.seen()[0].header("content-length"), "0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn every_class_of_status_has_its_fate() {
     // What the event is to blame for, and after how many requests it is given up.
     for (code, times, fate) in [

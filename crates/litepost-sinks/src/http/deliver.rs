@@ -104,7 +104,10 @@ impl HttpSink {
 
     /// `alone`: no other answer depends on this one.
     async fn send(&self, parts: Parts, pass: Option<Pass>, alone: bool) -> Outcome {
-        let request = self.client.post(self.endpoint.url.expose().clone()).headers(parts.headers).body(parts.body);
+        let request = self.client.post(self.endpoint.url.expose().clone()).headers(parts.headers);
+        // The client sends no length for an empty body, and some servers refuse a POST without one.
+        let request =
+            if parts.body.is_empty() { request.header("content-length", 0) } else { request.body(parts.body) };
         let request = if alone { request } else { request.timeout(self.timeout) };
         let outcome = match request.send().await {
             Ok(response) => answer::outcome(&self.endpoint, response).await,
