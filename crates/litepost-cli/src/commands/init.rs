@@ -99,6 +99,9 @@ pub(crate) fn run(command: &Init) -> Result<(), Failure> {
     }
     // What is written must pass, whatever was answered.
     Config::load(&command.folder.join("litepost.toml"), Purpose::Deliver)?;
+    if answers.is_postgres {
+        out.line("litepost.toml holds the URL; if it has a password, write \"${DATABASE_URL}\" there instead")?;
+    }
     out.line("\nNext:")?;
     let place = |name: &str| command.folder.join(name).display().to_string();
     out.line(format_args!("  litepost migrate --config {}", place("litepost.toml")))?;
