@@ -9,7 +9,7 @@ use litepost::contract::millis;
 use litepost_store::digest::RangeDigest;
 use litepost_store::transfer::{TABLES, TransferredRow};
 use litepost_store::{StoreError, Value};
-use serde_json::{Map, Value as Json};
+use serde_json::Value as Json;
 
 use crate::db::{Columns as _, Db};
 use crate::{PostgresStore, identity, lanes, lock};
@@ -19,8 +19,8 @@ const DOING: &str = "moving the outbox";
 /// The most rows and bytes in one statement.
 const BATCH: (usize, usize) = (5_000, 4 << 20);
 
-/// Columns for people, in which a character that PostgreSQL cannot store may be replaced.
-const MESSAGES: [&str; 5] = ["error", "error_code", "state_error", "reason", "actor"];
+/// The columns of a dead letter in which a character that PostgreSQL cannot store may be replaced.
+const MESSAGES: [&str; 2] = ["error", "error_code"];
 
 /// Runs after the last row.
 const FINISH: &str = "SELECT count(litepost_take_dedup_key(topic, dedup_key, created_at))
@@ -91,8 +91,25 @@ pub struct Import<'a> {
 }
 
 impl Import<'_> {
+    /// Fails if [`Import::add`] would refuse the row.
+    pub fn check(table: &str, row: &TransferredRow) -> Result<(), StoreError> {
+        let unfit = row.iter().find(|(column, value)| !fits(column, value));
+        let (Some((column, _)), Some(Value::Integer(seq))) = (unfit, row.get("seq")) else { return Ok(()) };
+        Err(StoreError::Refused {
+            message: format!(
+                "PostgreSQL cannot store the {column} of event {seq} in litepost_{table}: it is too long, is not UTF-8 or has a NUL"
+            ),
+            way_out: "deliver that event and run `litepost prune`, or purge its dead letter; then run the cutover again",
+        })
+    }
+
     /// Adds a row to one of [`TABLES`]. The log must come in order.
     pub fn add(&mut self, table: &'static str, mut row: TransferredRow) -> Result<(), StoreError> {
+        Self::check(table, &row)?;
+        // No event can have this key here, so nothing would ever be compared with its version.
+        if table == "version" && !row.iter().all(|(column, value)| fits(column, value)) {
+            return Ok(());
+        }
         if table != self.table || self.rows.len() >= BATCH.0 || self.bytes >= BATCH.1 {
             self.flush()?;
             self.table = table;
@@ -128,11 +145,11 @@ impl Import<'_> {
             return Ok(());
         }
         let table = if self.table == "outbox" { self.advance_head(&rows).map(|()| "log_data")? } else { self.table };
-        let objects = rows.iter().map(|row| object(self.table, row)).collect::<Result<Vec<_>, _>>()?;
+        let objects: Json = rows.iter().map(object).collect();
         let sql = format!(
             "INSERT INTO litepost_{table} SELECT * FROM json_populate_recordset(NULL::litepost_{table}, $1::json)"
         );
-        self.db.execute(DOING, &sql, &[&Json::Array(objects).to_string()]).map(drop)
+        self.db.execute(DOING, &sql, &[&objects.to_string()]).map(drop)
     }
 
     /// Moves the head over `events`, and over any accepted gaps between them.
@@ -178,40 +195,33 @@ fn size(value: &Value) -> usize {
     bytes(value).map_or(0, <[u8]>::len)
 }
 
-/// The row as `json_populate_recordset` reads it.
-fn object(table: &str, row: &TransferredRow) -> Result<Json, StoreError> {
-    let mut object = Map::new();
-    for (column, value) in row {
-        let limit = match column.as_str() {
-            "topic" => 400,
-            "key" => 2_000,
-            _ => usize::MAX,
-        };
-        let json = match (value, bytes(value)) {
-            (_, Some(bytes)) if column == "payload" => bytes
-                .iter()
-                .fold(String::from("\\x"), |mut hex, byte| {
-                    let _ = write!(hex, "{byte:02x}");
-                    hex
-                })
-                .into(),
-            (_, Some(bytes)) if MESSAGES.contains(&&**column) => lanes::clean(&String::from_utf8_lossy(bytes)).into(),
-            (Value::Null, _) => Json::Null,
-            (Value::Integer(number), _) if column != "payload" => (*number).into(),
-            (Value::Text(text), _) if !text.contains('\0') && text.len() <= limit => text.as_str().into(),
-            _ => return Err(unfit(table, row, column)),
-        };
-        object.insert(column.clone(), json);
+/// Whether an event can have this value, by the rules of the guard.
+fn fits(column: &str, value: &Value) -> bool {
+    let bytes_max = match column {
+        "payload" => return bytes(value).is_some(),
+        _ if MESSAGES.contains(&column) => return true,
+        "topic" => 400,
+        "key" => 2_000,
+        _ => usize::MAX,
+    };
+    match value {
+        Value::Null | Value::Integer(_) => true,
+        Value::Text(text) => !text.contains('\0') && text.len() <= bytes_max,
+        Value::Real(_) | Value::Blob(_) => false,
     }
-    Ok(object.into())
 }
 
-fn unfit(table: &str, row: &TransferredRow, column: &str) -> StoreError {
-    let event = if let Some(Value::Integer(seq)) = row.get("seq") { format!(" of event {seq}") } else { String::new() };
-    StoreError::Refused {
-        message: format!(
-            "PostgreSQL cannot store the {column}{event} in litepost_{table}: it is too long, is not UTF-8 text or has a NUL"
-        ),
-        way_out: "the outbox was not moved; deliver and prune that event, or purge its dead letter, and run the command again",
-    }
+/// The row as `json_populate_recordset` reads it.
+fn object(row: &TransferredRow) -> Json {
+    let hex = |mut hex: String, byte: &u8| {
+        let _ = write!(hex, "{byte:02x}");
+        hex
+    };
+    let json = |column: &str, value: &Value| match (value, bytes(value)) {
+        (_, Some(bytes)) if column == "payload" => bytes.iter().fold(String::from("\\x"), hex).into(),
+        (_, Some(bytes)) => lanes::clean(&String::from_utf8_lossy(bytes)).into(),
+        (Value::Integer(number), _) => (*number).into(),
+        _ => Json::Null,
+    };
+    row.iter().map(|(column, value)| (column.clone(), json(column, value))).collect()
 }

@@ -1,7 +1,7 @@
 //! Reads a whole outbox for its move to another store, and closes the file to producers and relays.
 //!
 //! Invariants: nothing can be written between the first row read and [`Export::close`]; a closed file refuses events and
-//! relays until an operator adopts it.
+//! relays until its two triggers are dropped.
 
 use litepost_core::{INTERNAL_TOPIC_PREFIX, Seq, change};
 use litepost_store::Value;
@@ -19,17 +19,26 @@ const DOING: &str = "moving the outbox";
 const FILE_SETTINGS: [&str; 7] =
     ["file_mark", "wal_begun", "literal_upto", "bytes:*", "replica*", "changes:*", "sqloutbox_*"];
 
-/// No file has this mark, so every relay takes the file for a copy. Adopting it writes a real mark, which ends the refusal.
-/// Internal events pass, so that replication's triggers never fail a write.
-const CLOSE: &str = "INSERT OR REPLACE INTO main.litepost_meta (name, value) VALUES ('file_mark', 'moved');
-    CREATE TRIGGER IF NOT EXISTS main.litepost_outbox_moved BEFORE INSERT ON litepost_outbox
-    WHEN NEW.topic NOT GLOB '$litepost.*' AND EXISTS (SELECT 1 FROM litepost_meta WHERE name = 'file_mark' AND value = 'moved')
-    BEGIN SELECT RAISE(ABORT, 'litepost: this outbox has moved to PostgreSQL; write events there'); END";
+/// Internal events pass, so that replication's triggers never fail a write. The pauses stop a relay that is still running.
+const CLOSE: &str = "CREATE TRIGGER IF NOT EXISTS main.litepost_moved_events BEFORE INSERT ON litepost_outbox
+    WHEN NEW.topic NOT GLOB '$litepost.*'
+    BEGIN SELECT RAISE(ABORT, 'litepost: this outbox has moved to PostgreSQL; write events there'); END;
+    CREATE TRIGGER IF NOT EXISTS main.litepost_moved_pauses BEFORE DELETE ON litepost_pause
+    BEGIN SELECT RAISE(ABORT, 'litepost: this outbox has moved to PostgreSQL; deliver from there'); END";
 
 /// Whether the outbox was closed by a move.
 pub fn is_closed(connection: &Connection) -> Result<bool, StoreError> {
-    let sql = "SELECT count(*) FROM main.litepost_meta WHERE name = 'file_mark' AND value = 'moved'";
+    let sql = "SELECT count(*) FROM main.sqlite_schema WHERE name = 'litepost_moved_events'";
     connection.query_row(sql, [], |row| row.get(0)).doing(DOING)
+}
+
+/// Fails if the outbox was closed by a move.
+pub fn require_open(connection: &Connection) -> Result<(), StoreError> {
+    if is_closed(connection)? {
+        let message = "this outbox has moved to PostgreSQL".into();
+        return Err(StoreError::Refused { message, way_out: "set `database` to the URL that the cutover was given" });
+    }
+    Ok(())
 }
 
 /// Whether an application has ever written an event to the outbox.
@@ -73,31 +82,31 @@ impl<'a> Export<'a> {
         &self.0
     }
 
-    /// Visits the rows of [`TABLES`], table by table, and the log in order. The state of the destinations in `without` is left out.
-    pub fn each_row(
-        &self,
-        without: &[String],
-        visit: &mut dyn FnMut(&'static str, TransferredRow) -> Result<(), StoreError>,
-    ) -> Result<(), StoreError> {
-        for table in TABLES {
-            let mut statement = self.0.prepare(&select(table)).doing(DOING)?;
-            let names: Vec<String> = statement.column_names().into_iter().map(str::to_owned).collect();
-            let mut rows = statement.query([]).doing(DOING)?;
-            while let Some(row) = rows.next().doing(DOING)? {
-                let row = read(&names, row).doing(DOING)?;
-                if !without.iter().any(|destination| belongs_to(&row, destination)) {
-                    visit(table, row)?;
-                }
-            }
-        }
-        Ok(())
-    }
-
     /// Closes the file, durably.
     pub fn close(self) -> Result<(), StoreError> {
         self.0.execute_batch(CLOSE).doing(DOING)?;
         self.0.commit().doing(DOING)
     }
+}
+
+/// Visits the rows of [`TABLES`], table by table, and the log in order. The state of the destinations in `without` is left out.
+pub fn each_row(
+    connection: &Connection,
+    without: &[String],
+    visit: &mut dyn FnMut(&'static str, TransferredRow) -> Result<(), StoreError>,
+) -> Result<(), StoreError> {
+    for table in TABLES {
+        let mut statement = connection.prepare(&select(table)).doing(DOING)?;
+        let names: Vec<String> = statement.column_names().into_iter().map(str::to_owned).collect();
+        let mut rows = statement.query([]).doing(DOING)?;
+        while let Some(row) = rows.next().doing(DOING)? {
+            let row = read(&names, row).doing(DOING)?;
+            if !without.iter().any(|destination| belongs_to(&row, destination)) {
+                visit(table, row)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 fn select(table: &str) -> String {

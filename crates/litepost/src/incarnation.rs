@@ -46,6 +46,7 @@ pub fn claim(connection: &mut Connection, path: impl AsRef<Path>) -> Result<(), 
 }
 
 pub(crate) fn claim_as(connection: &mut Connection, path: &Path, tenant: Option<&str>) -> Result<(), StoreError> {
+    crate::export::require_open(connection)?;
     match marked(connection, path)? {
         Marked::Same | Marked::Unknown => return Ok(()),
         Marked::Copy => return Err(StoreError::CopiedFile { path: path.to_owned() }),

@@ -308,6 +308,9 @@ fn inside(chart: &mut Chart, path: &Path) -> Result<(), litepost::StoreError> {
         _ => String::new(),
     };
     chart.add("schema", Level::Fine, format!("version {version}{notice}"), "");
+    if let Err(error) = litepost::export::require_open(&connection) {
+        chart.add("identity", Level::Error, error.to_string(), error.hint());
+    }
     store::open(path).read(|snapshot| delivery(chart, snapshot))
 }
 

@@ -79,8 +79,10 @@ fn a_live_application_moves_with_its_pending_scheduled_and_dead_events() {
         assert!(shop.good(&["replicate", "shop.db", &target, "--cutover"]).contains("moved the outbox"));
     }
     assert!(order(&mut app, 0).unwrap_err().to_string().contains("has moved to PostgreSQL"));
+    assert!(shop.bad(&["resume", "shop.file"]).contains("has moved to PostgreSQL"));
     drop(relay);
-    shop.bad(&["run", "--until-idle"]);
+    assert!(shop.bad(&["run", "--until-idle"]).contains("has moved to PostgreSQL"));
+    shop.bad(&["adopt"]);
 
     shop.url = target;
     assert_eq!(shop.sql("INSERT INTO orders (n) VALUES (0) RETURNING id"), (last + 2).to_string());
@@ -96,8 +98,8 @@ fn a_live_application_moves_with_its_pending_scheduled_and_dead_events() {
     let (users, others): (Vec<_>, Vec<_>) = shop.delivered().into_iter().partition(|event| event["topic"] == "users");
     assert_eq!(each(&users, "version"), json!([7, 8]));
     assert_eq!(i64::try_from(others.len()).unwrap(), last + 21, "the file has each order once, and no mail");
-    let scheduled = "SELECT line, next_attempt FROM litepost_blocked WHERE state = 'scheduled'";
-    assert_eq!(shop.sql(scheduled), "later|4102444800000");
+    let scheduled = "SELECT first_seq, next_attempt FROM litepost_blocked WHERE state = 'scheduled'";
+    assert_eq!(shop.sql(scheduled), "3|4102444800000");
 
     shop.server.psql("ALTER TABLE applied DROP CONSTRAINT applied_n_check");
     shop.good(&["dead", "replay", "1"]);
@@ -106,9 +108,9 @@ fn a_live_application_moves_with_its_pending_scheduled_and_dead_events() {
     shop.good(&["verify"]);
 }
 
-#[test]
-fn events_that_a_killed_relay_applied_are_not_applied_again_after_the_move() {
-    let (mut shop, mut app, target) = on_sqlite();
+/// Moves an outbox of 50 events, of which a killed relay has applied 40.
+fn move_after_a_kill() -> (Shop, Connection, String) {
+    let (shop, mut app, target) = on_sqlite();
     shop.good(&["run", "--until-idle"]);
     (1..=40).for_each(|n| order(&mut app, n).unwrap());
     // The relay applies the events, and can save nothing.
@@ -123,10 +125,29 @@ fn events_that_a_killed_relay_applied_are_not_applied_again_after_the_move() {
 
     shop.good(&["replicate", "shop.db", &target, "--until-idle"]);
     shop.good(&["replicate", "shop.db", &target, "--cutover"]);
+    (shop, app, target)
+}
+
+#[test]
+fn events_that_a_killed_relay_applied_are_not_applied_again_after_the_move() {
+    let (mut shop, _, target) = move_after_a_kill();
     shop.url = target;
     shop.good(&["run", "--until-idle"]);
     assert_applied(&shop, 50);
     shop.good(&["verify"]);
+}
+
+#[test]
+fn going_back_applies_nothing_twice() {
+    let (shop, mut app, _) = move_after_a_kill();
+    app.execute_batch("DROP TRIGGER litepost_moved_events; DROP TRIGGER litepost_moved_pauses").unwrap();
+    shop.good(&["replicate", "shop.db", "--remove"]);
+    for destination in ["shop.file", "shop.warehouse"] {
+        shop.good(&["resume", destination]);
+    }
+    order(&mut app, 51).unwrap();
+    shop.good(&["run", "--until-idle"]);
+    assert_applied(&shop, 51);
 }
 
 #[test]
@@ -136,10 +157,12 @@ fn a_refused_move_leaves_the_source_in_use() {
     shop.good(&["run", "--until-idle"]);
     app.execute_batch("INSERT INTO litepost_outbox (topic, key, payload) VALUES ('t', 'a' || char(0), '')").unwrap();
     shop.good(&["replicate", "shop.db", &target, "--until-idle"]);
-    let refusal = shop.bad(&["replicate", "shop.db", &target, "--cutover"]);
-    assert!(refusal.contains("cannot store the key of event 2"), "{refusal}");
-    assert_eq!(shop.sql("SELECT seq FROM litepost_head"), "0");
+    for dry_run in [&["--dry-run"][..], &[]] {
+        let refusal = shop.bad(&[&["replicate", "shop.db", &target, "--cutover"], dry_run].concat());
+        assert!(refusal.contains("cannot store the key of event 2"), "{refusal}");
+    }
 
+    shop.good(&["migrate", "--database", &target]);
     shop.enqueue(1..=1);
     let refusal = shop.bad(&["replicate", "shop.db", &target, "--cutover"]);
     assert!(refusal.contains("has an outbox that holds events"), "{refusal}");
@@ -147,4 +170,6 @@ fn a_refused_move_leaves_the_source_in_use() {
     order(&mut app, 2).unwrap();
     shop.good(&["run", "--until-idle"]);
     assert_applied(&shop, 2);
+    shop.good(&["replicate", "shop.db", &target, "--until-idle"]);
+    assert_eq!(shop.sql("SELECT count(*) FROM orders"), "2");
 }

@@ -10,7 +10,7 @@ use futures_util::FutureExt as _;
 use litepost::connection::{self, Access};
 use litepost::export::{self, Export};
 use litepost_core::Seq;
-use litepost_postgres::PostgresStore;
+use litepost_postgres::{Import, PostgresStore};
 use litepost_replicate::target::Address;
 use litepost_store::operations::{Operator, Scope, Who};
 use litepost_store::transfer::TransferredRow;
@@ -20,7 +20,7 @@ use crate::failure::Failure;
 use crate::store;
 
 /// Marks the pauses that stop the source's relays. They are not moved.
-const REASON: &str = "the outbox is moving to PostgreSQL";
+const REASON: &str = "the cutover moves the outbox to PostgreSQL";
 
 /// A move that nothing is known to prevent.
 pub(super) struct Move<'a> {
@@ -44,15 +44,16 @@ impl<'a> Move<'a> {
         };
         let (is_closed, newest) = (export::is_closed(&file)?, export::newest_event(&file)?);
         let (identity, is_copy) = store::read(source, |snapshot| Ok((snapshot.identity()?, snapshot.is_copy())))?;
-        if is_copy && !is_closed {
+        if is_copy {
             return Err(StoreError::CopiedFile { path: source.to_owned() }.into());
         }
         if target.has_imported(&identity.origin)? && !is_closed {
             return Err(Failure::user(
-                "this outbox was moved to the target before, and was adopted again afterwards",
+                "this outbox was moved to the target before, and was opened again afterwards",
                 "move it to a database or schema that has no outbox",
             ));
         }
+        export::each_row(&file, &[], &mut |table, row| Import::check(table, &row))?;
         Ok(Some(Self { source, target, origin: identity.origin, newest, is_closed }))
     }
 
@@ -93,10 +94,10 @@ impl<'a> Move<'a> {
             if export::newest_event(export.connection())? > self.newest {
                 return Err(StoreError::Refused {
                     message: "the application wrote an event during the cutover, so the outbox was not moved".into(),
-                    way_out: "stop the application, and run the command again with --overwrite",
+                    way_out: "stop the application and run the command again; add --overwrite if it has also changed rows",
                 });
             }
-            export.each_row(replicas, &mut |table, row| {
+            export::each_row(export.connection(), replicas, &mut |table, row| {
                 if table == "pause" && is_ours(&row) { Ok(()) } else { import.add(table, row) }
             })?;
             import.finish()?;
