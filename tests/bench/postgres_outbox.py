@@ -37,24 +37,28 @@ COMMIT;
 """
 PRODUCE_TIME = "INSERT INTO litepost_outbox (topic, payload) VALUES ('t', extract(epoch FROM clock_timestamp()));"
 
-# One row for each event and destination, as a status column needs.
+# One row for each event and destination, as a status column needs. Sorting by `position` and not by the primary key
+# keeps the planner on the partial index.
 STATUS_TABLE = f"""
-CREATE TABLE queue (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, destination int, topic text, key text, type text,
-  payload text, created_at timestamptz DEFAULT now(), status text DEFAULT 'pending');
-CREATE INDEX ON queue (destination, id) WHERE status = 'pending';
-INSERT INTO queue (destination, topic, key, type, payload)
-  SELECT d, 'orders', n % 200, 'placed', {PAYLOAD}
+CREATE TABLE queue (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, destination int, position bigint,
+  topic text, key text, type text, payload text, created_at timestamptz DEFAULT now(), status text DEFAULT 'pending');
+CREATE INDEX ON queue (destination, position) WHERE status = 'pending';
+INSERT INTO queue (destination, position, topic, key, type, payload)
+  SELECT d, n, 'orders', n % 200, 'placed', {PAYLOAD}
   FROM generate_series(1, :events) n, generate_series(0, :destinations - 1) d ORDER BY n
 """
 STATUS_DRAIN = f"""
 UPDATE queue SET status = 'sent' WHERE id = ANY (ARRAY(SELECT id FROM queue
-  WHERE status = 'pending' AND destination = :client_id ORDER BY id LIMIT {BATCH} FOR UPDATE SKIP LOCKED))
+  WHERE status = 'pending' AND destination = :client_id ORDER BY position LIMIT {BATCH} FOR UPDATE SKIP LOCKED))
 RETURNING id, topic, key, type, payload, created_at;
 """
 PGMQ_DRAIN = f"""
 SELECT array_agg(msg_id) AS ids, string_agg(message::text, '') AS bodies FROM pgmq.read('q', 30, {BATCH}) \\gset
 SELECT count(*) FROM pgmq.delete('q', ':ids'::bigint[]);
 """
+UNTIL_SETTLED = """DO $$ BEGIN
+  WHILE (SELECT min(acked) FROM litepost_cursor) IS DISTINCT FROM :events LOOP PERFORM pg_sleep(0.01); END LOOP;
+END $$"""
 
 
 class Bench:
@@ -109,7 +113,9 @@ class Bench:
                     with started(relay, signal.SIGTERM):
                         output = run(*produce)
                         # The relay must have kept up.
-                        self.expect("SELECT (count(*) * 5 < (SELECT seq FROM litepost_head))::int FROM litepost_outbox", 1)
+                        self.expect(
+                            "SELECT (count(*) * 5 < (SELECT seq FROM litepost_head))::int FROM litepost_outbox", 1
+                        )
                 rates[name].append(float(re.findall(r"tps = ([\d.]+)", output)[0]))
         print("16 producers: " + ", ".join(f"{name} {statistics.median(tps):,.0f}/s" for name, tps in rates.items()))
         return [Target("producers' time, times that without a relay", 1 / 0.85, ratios(*rates.values()))]
@@ -123,7 +129,11 @@ class Bench:
     def drain_litepost(self, destinations: int) -> float:
         relay = self.new_outbox(destinations)
         self.fill(self.options.events, PAYLOAD)
-        seconds = self.timed([*relay, "--until-idle"])
+        self.sql("VACUUM ANALYZE", "CHECKPOINT")
+        begun = time.monotonic()
+        with started(relay, signal.SIGTERM):
+            self.sql("SET statement_timeout = '5min'", UNTIL_SETTLED.replace(":events", str(self.options.events)))
+            seconds = time.monotonic() - begun
         self.expect("SELECT sum(delivered) FROM litepost_cursor", self.options.events * destinations)
         return seconds
 
