@@ -41,10 +41,20 @@ thread_local! {
     // A wait starts with count 0 and stays on its thread until it ends.
     static STARTED: Cell<Option<Instant>> = const { Cell::new(None) };
     static BACKOFF: Cell<Backoff> = const { Cell::new(Backoff::NEW) };
+    static REFUSES: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `attempt` so that it fails at once where it would wait for a lock. Unlike removing a connection's handler, this needs no
+/// knowledge of the timeout to restore.
+pub(crate) fn without_waiting<T>(attempt: impl FnOnce() -> T) -> T {
+    REFUSES.set(true);
+    let result = attempt();
+    REFUSES.set(false);
+    result
 }
 
 fn wait<const EXPONENT: u32>(count: i32) -> bool {
-    wait_within(count, Duration::from_millis(1 << EXPONENT))
+    !REFUSES.get() && wait_within(count, Duration::from_millis(1 << EXPONENT))
 }
 
 fn wait_within(count: i32, timeout: Duration) -> bool {

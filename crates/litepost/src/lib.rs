@@ -102,4 +102,7 @@ mod verify;
 #[cfg(feature = "rusqlite")]
 pub mod views;
 #[cfg(feature = "rusqlite")]
+#[doc(hidden)]
+pub mod write_lock;
+#[cfg(feature = "rusqlite")]
 pub use verify::{Book, LedgerProblem, Problem, Verified, verify, verify_file};

@@ -7,6 +7,7 @@ mod command;
 mod configured;
 #[cfg(feature = "postgres")]
 mod frameworks;
+mod locks;
 mod site;
 #[path = "../it/support.rs"]
 mod support;

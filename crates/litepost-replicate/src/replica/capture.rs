@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use litepost::connection::{self, Access};
-use rusqlite::{Connection, Transaction, TransactionBehavior};
+use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use super::key::Encoding;
@@ -90,7 +90,7 @@ pub(super) fn refresh(connection: &Connection) -> Result<bool, Error> {
     if is_current(&*connection.unchecked_transaction()?)? {
         return Ok(false);
     }
-    let tx = Transaction::new_unchecked(connection, TransactionBehavior::Immediate)?;
+    let tx = litepost::write_lock::begin_between_readers(connection)?;
     if is_current(&tx)? {
         return Ok(false);
     }

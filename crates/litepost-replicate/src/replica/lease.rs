@@ -21,7 +21,7 @@ pub(super) fn token(generation: i64, lease_token: i64) -> i64 {
 /// Returns once the target has everything that the source has now. A working relay is left to do it, because a second
 /// writer would cancel its transactions.
 pub(super) fn catch_up(replication: &Replication, source: &Connection) -> Result<(), Error> {
-    let goal = log::append_marker(source)?;
+    let goal = log::commit_marker(source)?;
     let mut target = replication.connect(source)?;
     let mut heartbeat = None;
     loop {

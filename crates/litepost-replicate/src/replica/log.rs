@@ -30,6 +30,14 @@ pub(super) fn append_marker(connection: &Connection) -> Result<i64, Error> {
     Ok(connection.last_insert_rowid())
 }
 
+/// As [`append_marker`], in a transaction of its own.
+pub(super) fn commit_marker(connection: &Connection) -> Result<i64, Error> {
+    let tx = litepost::write_lock::begin_between_readers(connection)?;
+    let seq = append_marker(&tx)?;
+    tx.commit()?;
+    Ok(seq)
+}
+
 /// The newest position.
 pub(super) fn head(connection: &Connection) -> Result<i64, Error> {
     Ok(litepost::operate::head(connection)?.0)

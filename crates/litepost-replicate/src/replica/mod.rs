@@ -29,7 +29,7 @@ use litepost_core::{HeaderFilter, Ordering, TopicFilter};
 use litepost_engine::DestinationConfig;
 use litepost_engine::sink::SinkFactory;
 use litepost_store::lanes::Start;
-use rusqlite::{Connection, TransactionBehavior};
+use rusqlite::Connection;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
@@ -148,7 +148,7 @@ impl Replication {
             capture::refresh(&source)?;
             return Ok(selection);
         }
-        let tx = source.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        let tx = litepost::write_lock::begin_between_readers(&source)?;
         settings::set(&tx, &settings::replica(&self.destination), &self.options)?;
         if stored.is_none() {
             let (tables, skipped) = (selection.tables.len(), selection.skipped.clone());
@@ -190,11 +190,11 @@ impl Replication {
 
     /// Copies the tables that differ again, in one transaction of the target. Returns the differences that it found.
     pub fn repair(&self) -> Result<Comparison, Error> {
-        let mut source = self.open_started(Access::ReadWrite)?;
+        let source = self.open_started(Access::ReadWrite)?;
         capture::refresh(&source)?;
         let comparison = verify::compare(self, &source)?;
         let again = comparison.tables.iter().filter(|table| !table.is_equal()).map(|table| table.name.clone());
-        let tx = source.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        let tx = litepost::write_lock::begin_between_readers(&source)?;
         capture::install(&tx, &again.collect())?;
         tx.commit()?;
         lease::catch_up(self, &source)?;
@@ -294,8 +294,8 @@ pub fn stored_options(database: &Path, destination: &str) -> Result<Option<Optio
 ///
 /// The target is not touched. The destination's cursor holds the log until the operator's `forget` removes it.
 pub fn remove(database: &Path, destination: &str) -> Result<bool, Error> {
-    let mut source = connection::open(database, Access::ReadWrite)?;
-    let tx = source.transaction_with_behavior(TransactionBehavior::Immediate)?;
+    let source = connection::open(database, Access::ReadWrite)?;
+    let tx = litepost::write_lock::begin_between_readers(&source)?;
     let existed = settings::delete(&tx, &settings::replica(destination))?;
     settings::delete(&tx, &settings::progress(destination))?;
     if existed || settings::replicas(&tx)?.is_empty() {

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use litepost_core::Millis;
 use litepost_store::clock;
-use rusqlite::{Connection, Transaction, TransactionBehavior};
+use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use super::log::{self, TOPIC};
@@ -109,7 +109,7 @@ impl Reporter {
             return Ok(());
         }
         if settings::get(connection, &name)?.as_ref() != Some(&progress) {
-            let tx = Transaction::new_unchecked(connection, TransactionBehavior::Immediate)?;
+            let tx = litepost::write_lock::begin_between_readers(connection)?;
             if settings::text(&tx, &settings::replica(&self.destination))?.is_some() {
                 settings::set(&tx, &name, &progress)?;
             }

@@ -173,7 +173,7 @@ impl Worker {
         let sql = "SELECT 1 FROM main.litepost_outbox WHERE seq = (SELECT max(seq) FROM main.litepost_outbox) \
                    AND topic = ?2 AND NOT EXISTS (SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND acked >= seq)";
         if !replicator.connection().prepare(sql)?.exists([&self.replication.destination, TOPIC])? {
-            log::append_marker(replicator.connection())?;
+            log::commit_marker(replicator.connection())?;
         }
         Ok(())
     }

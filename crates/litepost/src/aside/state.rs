@@ -34,14 +34,6 @@ impl<C: Borrow<Connection>> Routes<C> {
         self.0.borrow()
     }
 
-    fn begin(
-        &self,
-        behavior: TransactionBehavior,
-        doing: &'static str,
-    ) -> Result<Box<dyn Transaction + '_>, StoreError> {
-        Ok(Box::new(Open(rusqlite::Transaction::new_unchecked(self.connection(), behavior).doing(doing)?, doing)))
-    }
-
     fn exists(&self, sql: &str, params: impl Params) -> Result<bool, StoreError> {
         self.connection().prepare_cached(sql).and_then(|mut s| s.exists(params)).doing(DOING)
     }
@@ -62,11 +54,12 @@ impl<C: Borrow<Connection>> Routes<C> {
 
 impl<C: Borrow<Connection>> RouteState for Routes<C> {
     fn begin_read(&self, doing: &'static str) -> Result<Box<dyn Transaction + '_>, StoreError> {
-        self.begin(TransactionBehavior::Deferred, doing)
+        let begun = rusqlite::Transaction::new_unchecked(self.connection(), TransactionBehavior::Deferred);
+        Ok(Box::new(Open(begun.doing(doing)?, doing)))
     }
 
     fn begin_write(&self, doing: &'static str) -> Result<Box<dyn Transaction + '_>, StoreError> {
-        self.begin(TransactionBehavior::Immediate, doing)
+        Ok(Box::new(Open(crate::write_lock::begin(self.connection()).doing(doing)?, doing)))
     }
 
     fn can_set_aside(&self) -> Result<bool, StoreError> {

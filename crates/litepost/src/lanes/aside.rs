@@ -5,7 +5,6 @@
 
 use litepost_core::{Applied, Millis};
 use litepost_store::routing::{self, Checked};
-use rusqlite::TransactionBehavior;
 
 use super::{LaneStore, Lease, Start, Tended};
 use crate::aside::{self, Routes, keep};
@@ -93,7 +92,7 @@ impl LaneStore {
         let mut unneeded = events.iter().filter(|(_, needed)| !needed).map(|&(seq, _)| seq);
         let Some(first) = unneeded.next() else { return Ok(0) };
         let last = unneeded.next_back().unwrap_or(first);
-        let tx = self.without_triggers()?.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing)?;
+        let tx = crate::write_lock::begin(self.without_triggers()?).doing(doing)?;
         if routing::routes_version(&Routes(&*tx))? != checked.version {
             return Ok(0);
         }

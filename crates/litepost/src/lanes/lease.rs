@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 pub(super) use litepost_store::lease::Shown;
 use litepost_store::lease::{Asks, LeaseRow, is_due};
-use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior, params};
+use rusqlite::{Connection, OptionalExtension as _, params};
 
 use super::register::split_of;
 use super::{Acquire, Beat, LaneStore, Lease, LeaseClaim, Wish};
@@ -47,7 +47,7 @@ impl LaneStore {
             return Ok(refusal);
         }
         let now = clock::wall();
-        let tx = self.connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing)?;
+        let tx = crate::write_lock::begin(&self.connection).doing(doing)?;
         if let Some(refusal) = refusal(&tx, destination, lane, &asks)? {
             return Ok(refusal);
         }

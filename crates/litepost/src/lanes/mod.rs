@@ -27,7 +27,7 @@ pub use litepost_store::lanes::{
     Acquire, Beat, CursorRow, Demand, FormerSplit, HolderInfo, Lease, LeaseClaim, Pruned, Retention, Settled, Start,
     Tended, Wish, holder_is_gone,
 };
-use rusqlite::{Connection, TransactionBehavior};
+use rusqlite::Connection;
 
 use crate::connection::{self, Access};
 use crate::durable::Durable;
@@ -152,9 +152,9 @@ impl LaneStore {
         crate::limits::set(&mut self.connection, limit, bytes)
     }
 
-    /// A write transaction: IMMEDIATE, so that it waits for the lock at its beginning and cannot fail for it later.
+    /// A write transaction. It waits for the lock at its beginning and cannot fail for it later.
     fn write(&mut self, doing: &'static str) -> Result<rusqlite::Transaction<'_>, StoreError> {
-        self.connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing)
+        crate::write_lock::begin(&self.connection).doing(doing)
     }
 }
 

@@ -63,7 +63,9 @@ impl LaneStore {
     /// Deletes some of the oldest events that nobody needs, in one transaction: as many as the last ones have shown to
     /// keep producers waiting for no more than a moment. Call again until there was nothing to do.
     pub fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError> {
-        let pruned = self.prune_at_most(keep, now_wall, self.pace.rows())?;
+        // Any commit may fail a transaction of a replicated application, so fewer commits matter more than short ones.
+        let is_replicated = crate::write_lock::has_replica(&self.connection).doing("pruning the log")?;
+        let pruned = self.prune_at_most(keep, now_wall, if is_replicated { ROWS_MAX } else { self.pace.rows() })?;
         if pruned.rows > 0 {
             self.pace.held(pruned.held);
         }
@@ -102,7 +104,7 @@ impl LaneStore {
             return Ok(Some(Pruned::default()));
         }
         // What the guards allow may have changed meanwhile: a destination was rewound, a line blocked.
-        let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing)?;
+        let tx = crate::write_lock::begin(connection).doing(doing)?;
         let locked = clock::mono();
         // Somebody has just given the log a trigger: the next call looks whose it is.
         if sweep::schema_version(&tx)? != version || routing::routes_version(&Routes(&*tx))? != checked.version {

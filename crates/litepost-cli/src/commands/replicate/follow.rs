@@ -2,6 +2,7 @@
 //!
 //! Invariant: a first start that cannot use the target leaves the source unchanged. A later start waits for the target.
 
+use std::path::Path;
 use std::time::Duration;
 
 use litepost::connection::{self, Access};
@@ -79,12 +80,7 @@ fn prepare(replica: &Replica, all: &[Replica]) -> Result<Prepared, Failure> {
     for Skipped { name: table, reason } in &selection.skipped {
         report::say(&format!("{name}: skipping table {}: {reason}", harmless(table)));
     }
-    if connection::journal_mode(&connection::open(&replica.database, Access::ReadOnly)?)? != "wal" {
-        report::say(&format!(
-            "warning: {source} is not in WAL mode, so replication's reads delay the application's writes\n  \
-             hint: run `PRAGMA journal_mode = WAL` once"
-        ));
-    }
+    warn_of_locks(&replica.database)?;
     let unconsumed = replicas::unconsumed(&replica.database);
     for other in
         unconsumed.iter().map(|other| &other.destination).filter(|other| all.iter().all(|own| *own.name != **other))
@@ -96,6 +92,26 @@ fn prepare(replica: &Replica, all: &[Replica]) -> Result<Prepared, Failure> {
         ));
     }
     Ok(Prepared { tables: selection.tables.into_iter().map(|table| table.name).collect(), skipped: selection.skipped })
+}
+
+/// Says how replication can delay or fail the application's transactions.
+fn warn_of_locks(database: &Path) -> Result<(), Failure> {
+    let (source, file) = (database.display(), connection::open(database, Access::ReadOnly)?);
+    if connection::journal_mode(&file)? != "wal" {
+        report::say(&format!(
+            "warning: {source} is not in WAL mode, so the application waits for replication's reads and writes\n  \
+             hint: give it a busy timeout; to avoid most waits, run `PRAGMA journal_mode = WAL` once, and start write \
+             transactions with BEGIN IMMEDIATE"
+        ));
+    }
+    if file.table_exists(None, "django_migrations").unwrap_or(false) {
+        report::say(
+            "note: with Django's default settings, a transaction that reads and then writes can occasionally fail with \
+             \"database is locked\" while litepost saves its progress\n  \
+             hint: `\"transaction_mode\": \"IMMEDIATE\"` in the database's OPTIONS removes that risk (Django 5.1 or later)",
+        );
+    }
+    Ok(())
 }
 
 fn conclude(command: &Replicate, replicas: &[Replica], prepared: &[Prepared], done: &RunReport) -> Result<(), Failure> {
