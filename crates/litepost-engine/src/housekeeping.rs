@@ -23,6 +23,8 @@ const RECEIPT_ROWS: u32 = 500 * PRUNE_BATCHES;
 const EVERY_MS: i64 = 2_000;
 /// The same while nothing is settled and the last round found nothing to do: events grow old without it, too.
 const IDLE_EVERY_MS: i64 = 10_000;
+/// Between rounds that leave no backlog, on a connection that writes rarely.
+const RARELY_EVERY_MS: i64 = 10_000;
 /// What is left to do when the relay stops may take this long.
 const LAST_ROUNDS_MS: i64 = 300;
 /// Between two rounds, as a rule.
@@ -50,6 +52,8 @@ pub struct Housekeeping {
     due_at: Millis,
     /// Rounds follow one another no faster.
     rests_until: Millis,
+    /// No round is due before then, however many events are settled.
+    postponed_until: Millis,
     /// Rounds in a row after which pruning was behind.
     behind: u32,
     /// Until when other programs count as writing.
@@ -71,6 +75,7 @@ impl Housekeeping {
             settled: 0,
             due_at: Millis(0),
             rests_until: Millis(0),
+            postponed_until: Millis(0),
             behind: 0,
             shared_until: Millis(0),
             until_idle,
@@ -90,7 +95,8 @@ impl Housekeeping {
     }
 
     fn is_due(&self) -> bool {
-        self.settled >= self.cleanup_every || clock::mono() >= self.due_at
+        let now = clock::mono();
+        now >= self.postponed_until && (self.settled >= self.cleanup_every || now >= self.due_at)
     }
 
     /// How long to leave the file to others behind a round.
@@ -117,6 +123,9 @@ impl Housekeeping {
         let now = clock::mono();
         let settled = std::mem::take(&mut self.settled);
         let more = self.round(connection);
+        if !more && connection.writes_rarely() {
+            self.postponed_until = now.plus(RARELY_EVERY_MS);
+        }
         self.rests_until = clock::mono().plus(in_ms(self.rest()));
         self.due_at = match (more, settled) {
             (true, _) => now,
@@ -144,11 +153,12 @@ impl Housekeeping {
         }
     }
 
-    /// Receipts first, since only what has one is pruned. True when there was something to do.
+    /// Receipts first, since only what has one is pruned. True when another round should follow.
     fn round(&mut self, connection: &mut dyn LaneConnection) -> bool {
         if connection.leaves_housekeeping() {
             return false;
         }
+        let writes_rarely = connection.writes_rarely();
         let store = connection.lanes();
         let unwritten = self.write_receipts(store);
         let more_aside = self.tend_aside(store);
@@ -158,7 +168,8 @@ impl Housekeeping {
             self.shared_until = clock::mono().plus(SHARED_FOR_MS);
         }
         self.deleted(rows, batches);
-        rows > 0 || unwritten > 0 || more_aside
+        let more_pruning = if writes_rarely { batches == PRUNE_BATCHES } else { rows > 0 };
+        more_pruning || unwritten > 0 || more_aside
     }
 
     /// True when there may be more to do.
@@ -195,9 +206,10 @@ impl Housekeeping {
 
     /// Deletes what may go; returns how many events that were, and in how many transactions.
     fn prune(&mut self, store: &mut dyn LaneWrite) -> (u32, u32) {
-        let (mut rows, mut batches) = (0, 0);
+        // One time for all transactions, or they would chase the events that grow old meanwhile.
+        let (mut rows, mut batches, now) = (0, 0, clock::wall());
         while batches < PRUNE_BATCHES {
-            match store.prune_some(self.keep, clock::wall()) {
+            match store.prune_some(self.keep, now) {
                 Ok(pruned) if pruned.rows == 0 => break,
                 Ok(pruned) => {
                     (rows, batches) = (rows + pruned.rows, batches + 1);

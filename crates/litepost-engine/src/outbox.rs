@@ -59,6 +59,11 @@ pub trait LaneConnection: Any + Send {
         false
     }
 
+    /// Whether receipts and pruning should wait until there is much to do, because each commit may disturb the application.
+    fn writes_rarely(&self) -> bool {
+        false
+    }
+
     /// Called between settlements; `busy` if pruning has more to do. True if it should be called again soon.
     fn maintain(&mut self, busy: bool) -> bool;
 

@@ -159,6 +159,10 @@ impl LaneConnection for SqliteLanes {
         self.coverage.has_only_replicas() && self.store.has_event_destination().unwrap_or(true)
     }
 
+    fn writes_rarely(&self) -> bool {
+        self.coverage.has_only_replicas()
+    }
+
     fn maintain(&mut self, busy: bool) -> bool {
         self.capture.poll(&self.path, &self.coverage);
         let written = self.wal.look(&mut self.store);

@@ -63,8 +63,19 @@ impl Config {
 /// for each batch one that takes a million events a second had the writer at work for a third of that time.
 const SAVE_PAUSE_MS: i64 = 5;
 
+/// Between two saves when all destinations are replicas. Their ledgers make a late cursor harmless, whereas each commit may fail a
+/// transaction of the application.
+const REPLICAS_SAVE_MS: i64 = 1_000;
+
 fn source(config: &Config, file: &OutboxFile) -> SourceConfig {
-    let destinations = file.routes.iter().map(|(destination, policy)| one(config, file, destination, policy));
+    let mut destinations: Vec<_> =
+        file.routes.iter().map(|(destination, policy)| one(config, file, destination, policy)).collect();
+    if file.routes.iter().all(|(destination, _)| destination.is_replica()) {
+        for DestinationConfig { pipeline, .. } in &mut destinations {
+            (pipeline.save_after_ms, pipeline.save_pause_ms) = (REPLICAS_SAVE_MS, REPLICAS_SAVE_MS);
+            pipeline.save_idle_ms = REPLICAS_SAVE_MS / 2;
+        }
+    }
     SourceConfig {
         path: file.path.clone(),
         may_be_missing: file.table.is_some(),
@@ -73,7 +84,7 @@ fn source(config: &Config, file: &OutboxFile) -> SourceConfig {
         unlimited: file.policy.unlimited,
         retention: file.policy.retention(),
         cleanup_every: file.policy.cleanup_every,
-        destinations: destinations.collect(),
+        destinations,
     }
 }
 
