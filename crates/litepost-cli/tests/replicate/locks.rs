@@ -38,7 +38,7 @@ fn interleave(event: TraceEvent<'_>) {
     match APPLICATION.take() {
         // A failure shows as a missing update.
         Some((application, true)) => {
-            drop(application.execute_batch("UPDATE users SET name = 'eve' WHERE id = 1; COMMIT"))
+            drop(application.execute_batch("UPDATE users SET name = 'eve' WHERE id = 1; COMMIT"));
         }
         Some((application, false)) => APPLICATION.set(Some((application, sql.starts_with("BEGIN")))),
         None => {}
@@ -50,7 +50,7 @@ fn a_transaction_that_has_read_can_write_while_the_relay_wants_the_lock() {
     let place = replicated();
     APPLICATION.set(Some((reading(&place), false)));
     let mut relay = connection::open(place.path("app.db"), Access::ReadWrite).unwrap();
-    relay.trace_v2(TraceEventCodes::SQLITE_TRACE_STMT, Some(interleave));
+    relay.trace_v2(TraceEventCodes::SQLITE_TRACE_STMT, Some(interleave)).unwrap();
 
     let tx = write_lock::begin(&relay).unwrap();
     tx.execute_batch("INSERT INTO notes VALUES ('saved')").unwrap();
