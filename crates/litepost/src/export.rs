@@ -97,7 +97,8 @@ pub fn each_row(
 ) -> Result<(), StoreError> {
     for table in TABLES {
         let mut statement = connection.prepare(&select(table)).doing(DOING)?;
-        let names: Vec<String> = statement.column_names().into_iter().map(str::to_owned).collect();
+        let name = |at| statement.column_name(at).map(str::to_owned);
+        let names: Vec<String> = (0..statement.column_count()).map(name).collect::<Result<_, _>>().doing(DOING)?;
         let mut rows = statement.query([]).doing(DOING)?;
         while let Some(row) = rows.next().doing(DOING)? {
             let row = read(&names, row).doing(DOING)?;
