@@ -181,10 +181,12 @@ impl LaneTask {
 
     async fn take_lease(&self, watch: &mut Watch) -> Result<Lease, Drained> {
         let mut told = false;
+        let mut last_error = None;
         loop {
             self.beat.within(self.claim.lease_ms);
             let share = !self.until_idle && !self.factory.is_exclusive();
             let asked = watch.ask(&self.writer, &self.destination, self.lane.index, &self.claim, share).await;
+            let earlier_error = std::mem::replace(&mut last_error, asked.as_ref().err().cloned());
             let pause = match asked {
                 Ok(Asked::Granted(lease)) => return Ok(lease),
                 Ok(Asked::Held { by, for_at_least, look_after }) => {
@@ -209,6 +211,8 @@ impl LaneTask {
                 }
                 Ok(Asked::Wanted) => WISH_EVERY,
                 Err(error) if self.until_idle => return Err(Drained::Failed { error }),
+                // A destination that was forgotten fails in the same way until the relay stops.
+                Err(_) if earlier_error == last_error => AGAIN_AFTER,
                 Err(error) => {
                     tracing::warn!(destination = %self.destination, %error, "cannot acquire the lease; retrying");
                     AGAIN_AFTER
