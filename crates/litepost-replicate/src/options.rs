@@ -21,6 +21,17 @@ pub struct Options {
 }
 
 impl Options {
+    /// These options without the names that `other` has too.
+    pub(crate) fn without(&self, other: &Self) -> Self {
+        let mut new = self.clone();
+        if let Some((tables, known)) = new.tables.as_mut().zip(other.tables.as_ref()) {
+            tables.retain(|name| !known.contains(name));
+        }
+        new.exclude.retain(|path| !other.exclude.contains(path));
+        new.types.retain(|path, _| !other.types.contains_key(path));
+        new
+    }
+
     /// Whether both choose the same tables, columns and types.
     pub(crate) fn selects_like(&self, other: &Self) -> bool {
         (&self.tables, &self.exclude, &self.types) == (&other.tables, &other.exclude, &other.types)

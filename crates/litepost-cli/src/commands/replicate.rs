@@ -34,8 +34,9 @@ Examples:
   litepost replicate --config litepost.toml --cutover
   litepost replicate app.db --remove
 
-Running the same command again resumes. Without SOURCE, the command acts on the replicas of the
-configuration. --verify, --repair, --cutover and --remove also work while another process replicates.
+Running the command again resumes, with the --tables, --exclude and --type given before. Without SOURCE,
+the command acts on the replicas of the configuration. --verify, --repair, --cutover and --remove also
+work while another process replicates.
 
 The exit status is 1 if --verify finds differences, or if --until-idle cannot bring the target up to
 date: it is unreachable, or a value does not fit its column.";
@@ -91,6 +92,9 @@ pub(crate) struct Replicate {
     /// Give a column this type in the target; repeatable
     #[arg(long = "type", value_name = "TABLE.COLUMN=TYPE", value_parser = column_type, requires = "database", help_heading = SELECTION)]
     types: Vec<(String, String)>,
+    /// Discard the --tables, --exclude and --type of earlier runs, and use only those given now
+    #[arg(long, requires = "database", conflicts_with_all = ["action", "repair"], help_heading = SELECTION)]
+    new_selection: bool,
     /// Replace the rows of target tables that litepost did not create, or that were cut over
     #[arg(long, requires = "database", help_heading = SELECTION)]
     overwrite: bool,

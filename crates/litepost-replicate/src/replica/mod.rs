@@ -269,9 +269,9 @@ impl Replication {
 
     /// New options must name only what exists. Stored ones may name what a migration has dropped since.
     fn select(&self, source: &Connection) -> Result<Selection, Error> {
-        let is_stored = settings::options(source, &self.destination)?.is_some_and(|o| o.selects_like(&self.options));
-        let select = if is_stored { catalog::select_existing } else { catalog::select };
-        let selected = select(&catalog::read(source)?, &self.options)?;
+        let (whole, stored) = (catalog::read(source)?, settings::options(source, &self.destination)?);
+        catalog::select(&whole, &self.options.without(&stored.unwrap_or_default()))?;
+        let selected = catalog::select_existing(&whole, &self.options)?;
         Ok(Selection { tables: selected.tables, skipped: selected.skipped })
     }
 

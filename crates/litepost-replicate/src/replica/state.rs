@@ -115,7 +115,7 @@ impl State {
             if let Some(column) = columns.iter().find(is_suspect) {
                 return Err(Error::Refused {
                     message: format!("the excluded column {path} is gone, and {table}.{column} may be its new name"),
-                    hint: "exclude the column under its new name, or remove the exclusion".to_owned(),
+                    hint: "exclude the column under its new name, or remove the exclusion (on the command line, with --new-selection)".to_owned(),
                 });
             }
         }

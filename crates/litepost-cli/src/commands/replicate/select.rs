@@ -128,7 +128,7 @@ fn from_arguments(command: &Replicate, source: &Path) -> Result<Config, Failure>
     ConfigBuilder::new().app(AppBuilder::new(app).database(path).replica(replica)).build("").map_err(as_flag)
 }
 
-/// An action keeps the choices that the replica was started with, so that it cannot copy an excluded column.
+/// Adds the flags to the choices that the replica has stored, so that a forgotten flag cannot copy an excluded column.
 fn options(command: &Replicate, source: &Path, name: &str) -> Result<Options, Failure> {
     let given = Options {
         tables: (!command.tables.is_empty()).then(|| command.tables.iter().map(|name| name.trim().into()).collect()),
@@ -137,11 +137,12 @@ fn options(command: &Replicate, source: &Path, name: &str) -> Result<Options, Fa
         overwrite: command.overwrite,
         drop_removed: command.drop_removed,
     };
-    if !(command.verify || command.repair || command.cutover) {
+    if command.new_selection {
         return Ok(given);
     }
+    let is_action = command.verify || command.repair || command.cutover;
     let Some(stored) = litepost_replicate::stored_options(source, name)? else {
-        let others = installed(source)?;
+        let others = if is_action { installed(source)? } else { Vec::new() };
         if others.is_empty() {
             return Ok(given);
         }
@@ -150,13 +151,27 @@ fn options(command: &Replicate, source: &Path, name: &str) -> Result<Options, Fa
             format!("select one with --name ({}), or replicate to this target first", harmless(&others.join(", "))),
         ));
     };
+    let mut kept = Options { tables: stored.tables.filter(|_| given.tables.is_none()), ..stored };
+    kept.exclude.retain(|path| !given.exclude.contains(path));
+    kept.types.retain(|path, _| !given.types.keys().any(|new| new.eq_ignore_ascii_case(path)));
+    let flags = as_flags(&kept);
+    if !is_action && !flags.is_empty() {
+        report::say(&harmless(&format!("{name}: keeping {flags}; --new-selection discards earlier choices")));
+    }
     Ok(Options {
-        tables: given.tables.or(stored.tables),
-        exclude: stored.exclude.into_iter().chain(given.exclude).collect(),
-        types: stored.types.into_iter().chain(given.types).collect(),
+        tables: given.tables.or(kept.tables),
+        exclude: kept.exclude.into_iter().chain(given.exclude).collect(),
+        types: kept.types.into_iter().chain(given.types).collect(),
         overwrite: given.overwrite,
-        drop_removed: given.drop_removed || stored.drop_removed,
+        drop_removed: given.drop_removed || (is_action && kept.drop_removed),
     })
+}
+
+fn as_flags(options: &Options) -> String {
+    let tables = options.tables.iter().map(|names| format!("--tables {}", names.join(",")));
+    let exclude = options.exclude.iter().map(|path| format!("--exclude {path}"));
+    let types = options.types.iter().map(|(path, kind)| format!("--type {path}={kind}"));
+    tables.chain(exclude).chain(types).collect::<Vec<_>>().join(" ")
 }
 
 /// The first problem of the generated configuration, in terms of the command line.
