@@ -32,7 +32,7 @@ pub struct Progress {
     pub tables: usize,
     /// The number of those that are completely copied.
     pub tables_copied: usize,
-    /// The rows that the current or last copy has read.
+    /// The rows that the current copy has read; afterwards, those of each table's last copy.
     pub rows_copied: u64,
     /// An estimate of the rows of that copy; at least `rows_copied`.
     pub rows_total: u64,
@@ -95,12 +95,13 @@ impl Reporter {
         if !copying {
             self.estimates.clear();
         }
+        let rows_copied = if copying { state.rows_copied } else { state.tables.values().map(|table| table.rows).sum() };
         let progress = Progress {
             copying,
             tables: shape.tables.len(),
             tables_copied: shape.tables.iter().filter(|table| state.has_copy(table)).count(),
-            rows_copied: state.rows_copied,
-            rows_total: total.max(state.rows_copied),
+            rows_copied,
+            rows_total: total.max(rows_copied),
             skipped: shape.skipped.clone(),
             ..Progress::default()
         };

@@ -118,6 +118,7 @@ impl Batch {
                 Some(last) => Copied::UpTo(key::encode(&table.reader.table.key_of(last))),
                 None => Copied::All,
             };
+            known.rows += rows.len() as u64;
             state.rows_copied += rows.len() as u64;
             if !rows.is_empty() {
                 self.copies.push((at, rows));

@@ -24,6 +24,9 @@ pub(super) struct State {
 pub(super) struct TableState {
     stamp: String,
     pub(super) copy: Copied,
+    /// The rows that its current or last copy has written.
+    #[serde(default)]
+    pub(super) rows: u64,
     /// The replicated columns; recorded only for a replica that excludes some.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     columns: Vec<String>,
@@ -89,7 +92,7 @@ impl State {
             let columns: Vec<String> = table.reader.table.columns.iter().map(|column| column.name.clone()).collect();
             self.require_exclusions(shape, table.name(), &columns)?;
             let columns = if options.exclude.is_empty() { Vec::new() } else { columns };
-            let state = TableState { stamp: table.stamp.clone(), copy: Copied::Nothing, columns };
+            let state = TableState { stamp: table.stamp.clone(), copy: Copied::Nothing, rows: 0, columns };
             self.tables.insert(table.name().to_owned(), state);
             reset.insert(table.name().to_owned());
         }
