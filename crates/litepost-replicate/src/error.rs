@@ -51,7 +51,9 @@ impl Error {
             Self::Store(error) => error.hint(),
             Self::Source(_) | Self::Target(_) => "",
             Self::Spool(_) => "free some space in the temporary directory, or set TMPDIR",
-            Self::Unfit { .. } => "correct the row, or choose another type for the column; replication then resumes",
+            Self::Unfit { .. } => {
+                "correct the row, or set the column's type with --type or `types`; replication then resumes"
+            }
             Self::Refused { hint, .. } => hint,
         }
     }

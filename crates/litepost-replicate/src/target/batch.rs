@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::dialect::{Dialect, Engine, write_copy_field};
 use super::layout::Layout;
-use super::value::{Cell, Kind, Misfit, show_key};
+use super::value::{Cell, Codec, Kind, Misfit, show_key};
 use crate::Error;
 use crate::table::Value;
 
@@ -136,6 +136,27 @@ pub(super) fn key_text(layout: &Layout, row: &[Value]) -> String {
     show_key(layout.source.key.iter().map(|at| &row[*at]))
 }
 
+/// Explains how to allow the conversion that `value` needs, if it is refused only because its column has no affinity.
+fn conversion(engine: &Engine, layout: &Layout, at: usize, value: &Value) -> Option<String> {
+    let (column, field) = (&layout.source.columns[at], &layout.fields[at]);
+    if field.codec.converts || field.is_key || !layout.record.created || field.codec.encode(value).is_ok() {
+        return None;
+    }
+    let sql_type = match (field.codec.kind, engine.dialect) {
+        (_, Dialect::Sqlite) => return None,
+        (Kind::Bytes { .. }, _) => field.sql_type.as_str(),
+        (_, Dialect::Postgres) => "text",
+        (_, Dialect::MySql) => "longtext",
+    };
+    let mut codec = Codec::new(engine, column, false, sql_type);
+    codec.converts = true;
+    codec.encode(value).ok()?;
+    Some(format!(
+        "; SQLite keeps values such as 1 and '1' apart in this column, so litepost converts them only with --type {}.{}={sql_type}",
+        layout.source.name, column.name
+    ))
+}
+
 /// Replaces `out` with `row` in the form that `template` takes.
 pub(super) fn encode_row(
     engine: &Engine,
@@ -148,7 +169,11 @@ pub(super) fn encode_row(
         table: layout.source.name.clone(),
         key: key_text(layout, row),
         column: layout.source.columns[at].name.clone(),
-        reason: format!("{reason} (the target type is {})", layout.fields[at].shown_type()),
+        reason: format!(
+            "{reason} (the target type is {}){}",
+            layout.fields[at].shown_type(),
+            conversion(engine, layout, at, &row[at]).unwrap_or_default()
+        ),
     };
     let is_copy = template.form == Form::Copy;
     let mut largest = (0, 0);
