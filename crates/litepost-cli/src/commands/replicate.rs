@@ -5,6 +5,8 @@
 mod cutover;
 mod follow;
 #[cfg(feature = "postgres")]
+mod inbox;
+#[cfg(feature = "postgres")]
 mod outbox;
 mod plan;
 mod progress;

@@ -80,6 +80,79 @@ fn verify_and_repair_keep_the_selection_of_the_replica() {
 }
 
 #[test]
+fn a_restart_keeps_the_selection_until_it_is_replaced() {
+    let place = site(&format!("{SHOP} ALTER TABLE users ADD COLUMN pin; ALTER TABLE users ADD COLUMN age"));
+    let run = |flags: &[&str]| {
+        let answer = place.litepost(&with(&[flags, &["--until-idle"]].concat()));
+        assert_eq!(answer.code, 0, "{answer:#?}");
+        answer.stderr
+    };
+    let users = || query(&place, "copy.db", "SELECT group_concat(name || ' ' || type) FROM pragma_table_info('users')");
+    run(&["--tables", "users", "--exclude", "users.password,users.pin", "--type", "users.age=INT"]);
+    has(&run(&[]), &["keeping --tables users --exclude users.password --exclude users.pin --type users.age=INT"]);
+    assert_eq!([users(), columns(&place, "orders")], ["id INTEGER,name TEXT,age INT", ""]);
+
+    // A stored name may be gone, but a new one must exist.
+    execute(&place, "app.db", "ALTER TABLE users DROP COLUMN pin");
+    has(&place.bad(1, &with(&["--exclude", "users.pn", "--until-idle"])), &["users.pn"]);
+    run(&["--type", "USERS.age=REAL"]);
+    assert_eq!(users(), "id INTEGER,name TEXT,age REAL");
+
+    has(&place.bad(1, &with(&["--new-selection", "--verify"])), &["cannot be used with"]);
+    run(&["--new-selection"]);
+    assert_eq!(
+        query(&place, "copy.db", "SELECT password, total FROM users JOIN orders ON user_id = users.id"),
+        "x|4999\ny|120"
+    );
+}
+
+#[test]
+fn a_cutover_names_what_was_never_copied() {
+    let place = site(&format!(
+        "{SHOP} CREATE TABLE cards (id INTEGER PRIMARY KEY, pin TEXT UNIQUE CHECK (pin <> ''));
+         CREATE TABLE litepost_inbox (scope TEXT, message_id TEXT, processed_at INTEGER, PRIMARY KEY (scope, message_id))"
+    ));
+    place.good(&with(&["--tables", "users,cards", "--exclude", "cards.pin", "--until-idle"]));
+    for flags in [&["--cutover", "--json", "--dry-run"][..], &["--cutover", "--json"]] {
+        assert_eq!(
+            json(&place.good(&with(flags)))["replicas"][0]["untranslated"],
+            json!([
+                "table notes: it has no primary key",
+                "column cards.pin: it is excluded",
+                "the unique index on cards (pin): it uses an excluded column",
+                "CHECK (pin <> '') on cards: it uses an excluded column",
+                "table orders: it is not among the selected tables",
+                "the inbox litepost_inbox: copy its rows to an inbox in the target, or a consumer repeats messages that it has handled",
+            ])
+        );
+    }
+}
+
+#[test]
+fn after_a_cutover_the_applications_writes_are_not_repaired() {
+    let place = site(SHOP);
+    place.good(&with(&["--until-idle"]));
+    place.good(&with(&["--cutover"]));
+    execute(&place, "copy.db", "INSERT INTO users (name) VALUES ('cy')");
+    for action in ["--verify", "--repair"] {
+        let refusal = place.bad(1, &with(&[action]));
+        has(&refusal, &["the application owns the target's tables"]);
+        assert!(!refusal.contains("--overwrite") && !refusal.contains("--repair"), "{refusal}");
+    }
+    place.good(&with(&["--cutover"]));
+    assert_eq!(query(&place, "copy.db", "SELECT count(*) FROM users"), "3");
+}
+
+#[test]
+fn the_copied_rows_include_the_tables_that_a_migration_left_alone() {
+    let place = site(SHOP);
+    place.good(&with(&["--until-idle"]));
+    execute(&place, "app.db", "CREATE TABLE later (id INTEGER PRIMARY KEY); INSERT INTO later VALUES (1)");
+    place.good(&with(&["--until-idle"]));
+    assert_eq!(destinations(&place)[0]["replica"]["rows_copied"], 5);
+}
+
+#[test]
 fn nothing_is_overwritten_or_dropped_unless_asked() {
     let place = site(SHOP);
     execute(&place, "copy.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY, user_id INTEGER, total INTEGER)");

@@ -8,6 +8,8 @@ mod configured;
 #[cfg(feature = "postgres")]
 mod frameworks;
 mod locks;
+#[cfg(feature = "postgres")]
+mod moving;
 mod site;
 #[path = "../it/support.rs"]
 mod support;

@@ -6,6 +6,7 @@ mod capture;
 mod key;
 mod lease;
 mod log;
+mod omissions;
 mod progress;
 mod quiet;
 mod replicator;
@@ -193,6 +194,14 @@ impl Replication {
         let source = self.open_started(Access::ReadWrite)?;
         capture::refresh(&source)?;
         let comparison = verify::compare(self, &source)?;
+        if !comparison.is_repairable() {
+            return Err(Error::Refused {
+                message:
+                    "the application owns the target's tables since the cutover, and a repair would undo its writes"
+                        .to_owned(),
+                hint: "end replication with --remove".to_owned(),
+            });
+        }
         let again = comparison.tables.iter().filter(|table| !table.is_equal()).map(|table| table.name.clone());
         let tx = litepost::write_lock::begin_between_readers(&source)?;
         capture::install(&tx, &again.collect())?;
@@ -216,11 +225,26 @@ impl Replication {
         if !dry_run {
             self.require_unchanged(&source, &state, "stop the application, and run the cutover again")?;
         }
-        let cutover = target.cutover(&shape.schema.sequences(&source)?, dry_run)?;
+        let (omitted, inboxes) = (omissions::list(&source, shape.schema.tables())?, omissions::inboxes(&source)?);
+        let mut cutover = target.cutover(&shape.schema.sequences(&source)?, dry_run)?;
+        cutover.untranslated.extend(omitted);
+        for name in inboxes {
+            if name.to_ascii_lowercase().starts_with("litepost_") {
+                cutover.inboxes.push(name);
+            } else if shape.find(&name).is_some() && matches!(self.target.kind(), "postgres" | "mysql") {
+                cutover.notes.push(format!(
+                    "the inbox {name} is copied as an ordinary table; give it the columns that `litepost inbox schema` prints"
+                ));
+            }
+        }
         if !dry_run {
-            let hint =
-                "the target lacks these changes; stop the application, and run the cutover again with --overwrite";
-            self.require_unchanged(&source, &state, hint)?;
+            let again = if cutover.is_final {
+                "drop the target's tables, replicate, and run the cutover again"
+            } else {
+                "and run the cutover again with --overwrite"
+            };
+            let hint = format!("the target lacks these changes; stop the application, {again}");
+            self.require_unchanged(&source, &state, &hint)?;
         }
         Ok(cutover)
     }

@@ -45,6 +45,8 @@ pub struct TableComparison {
     pub pending: u64,
     /// Whether the table was not compared, because the target has no complete copy of it in its current form.
     pub needs_copy: bool,
+    /// Whether a cutover has handed the target's table to the application.
+    pub is_cut_over: bool,
     /// The first few differences.
     pub examples: Vec<String>,
 }
@@ -54,6 +56,12 @@ impl Comparison {
     #[must_use]
     pub fn is_equal(&self) -> bool {
         self.tables.iter().all(TableComparison::is_equal)
+    }
+
+    /// Whether litepost may write every table that differs.
+    #[must_use]
+    pub fn is_repairable(&self) -> bool {
+        self.tables.iter().all(|table| table.is_equal() || !table.is_cut_over)
     }
 }
 
@@ -112,6 +120,7 @@ pub(super) fn compare(replication: &Replication, source: &Connection) -> Result<
     for table in &shape.tables {
         let mut found = TableComparison { name: table.name().to_owned(), ..TableComparison::default() };
         found.needs_copy = !state.has_copy(table) || plan.copy.contains(&found.name);
+        found.is_cut_over = plan.cut_over.contains(&found.name);
         if !found.needs_copy {
             verifier.each_page(&table.reader, &mut found, Verifier::source_page)?;
             verifier.each_page(&table.reader, &mut found, Verifier::target_page)?;

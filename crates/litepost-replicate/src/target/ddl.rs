@@ -120,6 +120,12 @@ fn alterations(engine: &Engine, layout: &Layout, existing: &Existing) -> Vec<Str
     }
     for Field { name, sql_type, change, is_key, .. } in &layout.fields {
         let required = if *is_key && is_mysql { " NOT NULL" } else { "" };
+        // PostgreSQL would try to cast the default that a cutover has set.
+        let was_cut_over = layout.recorded.as_ref().is_some_and(|record| record.cut_over);
+        let is_plain = !is_key && existing.column(engine, name).is_some_and(|present| !present.generated);
+        if *change == Change::Retype && !is_mysql && was_cut_over && is_plain {
+            clauses.push(format!("ALTER COLUMN {} DROP DEFAULT", engine.quote(name)));
+        }
         clauses.extend(match change {
             Change::None => None,
             Change::Add => Some(format!("ADD COLUMN {}{required}", definition(engine, name, sql_type))),

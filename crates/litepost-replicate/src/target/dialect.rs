@@ -30,6 +30,7 @@ pub(super) struct Engine {
     pub(super) prefix: String,
     /// Whether it is reached over Hrana, where each transaction is one request.
     pub(super) is_libsql: bool,
+    pub(super) is_mariadb: bool,
     /// Whether table names that differ only in case are the same.
     pub(super) folds_tables: bool,
     /// MySQL's binary collation that does not ignore trailing spaces.
@@ -44,6 +45,7 @@ impl Engine {
             dialect,
             prefix: String::new(),
             is_libsql: false,
+            is_mariadb: false,
             folds_tables: dialect == Dialect::Sqlite,
             collation: "",
             statement_max: 999_000_000,

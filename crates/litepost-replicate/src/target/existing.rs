@@ -20,8 +20,8 @@ pub(super) struct Existing {
     pub(super) has_marker: bool,
     /// Whether it has a unique index besides the primary key.
     pub(super) has_unique: bool,
-    /// Whether a foreign key of PostgreSQL starts or ends at it.
-    pub(super) has_foreign_keys: bool,
+    /// The number of PostgreSQL's foreign keys that start or end at it.
+    pub(super) foreign_keys: i64,
     /// Whether it is `WITHOUT ROWID` in SQLite, or has a column that hides the rowid.
     pub(super) hides_rowid: bool,
     /// The names of its indexes and constraints.
@@ -56,7 +56,7 @@ impl Existing {
 const POSTGRES: [&str; 3] = [
     "SELECT c.relname, c.relkind IN ('r', 'p'), obj_description(c.oid, 'pg_class'),
        EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND (indisunique OR indisexclusion) AND NOT indisprimary),
-       EXISTS (SELECT FROM pg_constraint WHERE contype = 'f' AND c.oid IN (conrelid, confrelid)),
+       (SELECT count(*) FROM pg_constraint WHERE contype = 'f' AND c.oid IN (conrelid, confrelid)),
        (SELECT conname FROM pg_constraint WHERE contype = 'p' AND conrelid = c.oid)
      FROM pg_class c WHERE {here}",
     "SELECT c.relname, a.attname,
@@ -116,7 +116,7 @@ pub(super) fn read(session: &mut dyn Session, names: &[&str]) -> Result<BTreeMap
             is_table: flag(&row, 1),
             has_marker: text(&row, 2).contains(MARKER),
             has_unique: flag(&row, 3),
-            has_foreign_keys: flag(&row, 4),
+            foreign_keys: integer(&row, 4),
             key_name: text(&row, 5),
             ..Existing::default()
         };

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::cutover::{self, AddedKey};
 use super::dialect::{Dialect, Engine, digest};
 use super::existing::{self, Existing, Present};
 use super::ledger::Record;
@@ -94,6 +95,38 @@ pub(super) struct Layouts {
     /// The target's tables that are to be dropped.
     pub(super) removed: Vec<String>,
     pub(super) notes: Vec<String>,
+    /// The columns that may be Django's durations, and have the wrong type if they are.
+    pub(super) durations: Vec<String>,
+    /// The foreign keys that a cutover has added in PostgreSQL.
+    pub(super) added_keys: Vec<AddedKey>,
+}
+
+impl Layouts {
+    /// The statements that drop the added keys that start or end at `table`. They count as dropped from now on.
+    pub(super) fn take_added_keys(&mut self, table: &str) -> Vec<String> {
+        let (taken, others): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.added_keys).into_iter().partition(|key| key.tables.iter().any(|end| end == table));
+        self.added_keys = others;
+        for key in &taken {
+            let ends = self.tables.values_mut().filter(|layout| key.tables.contains(&layout.source.name));
+            ends.filter_map(|layout| layout.existing.as_mut()).for_each(|existing| existing.foreign_keys -= 1);
+        }
+        taken.into_iter().map(|key| key.drop).collect()
+    }
+
+    pub(super) fn duration_notes(&self) -> Vec<String> {
+        let is_cut_over = self.tables.values().any(|layout| layout.is_frozen);
+        let note = |column: &String| {
+            let cure = if is_cut_over {
+                "alter its type to interval in the target, multiplying its values by interval '1 microsecond'"
+                    .to_owned()
+            } else {
+                format!("replicate with --type {column}=interval before the cutover")
+            };
+            format!("if {column} is a DurationField, Django cannot use it as bigint: {cure}")
+        };
+        self.durations.iter().map(note).collect()
+    }
 }
 
 pub(super) fn read(session: &mut dyn Session, origin: &str, schema: &Schema) -> Result<Layouts, Error> {
@@ -123,7 +156,7 @@ pub(super) fn read(session: &mut dyn Session, origin: &str, schema: &Schema) -> 
         let layout = complete(layout, &map)?;
         layouts.notes.extend(notes(&layout, &engine));
         if schema.is_django() && engine.dialect == Dialect::Postgres {
-            layouts.notes.extend(possible_durations(&layout));
+            layouts.durations.extend(possible_durations(&layout));
         }
         layouts.tables.insert(table.name.clone(), layout);
     }
@@ -138,6 +171,7 @@ pub(super) fn read(session: &mut dyn Session, origin: &str, schema: &Schema) -> 
             None => {}
         }
     }
+    layouts.added_keys = cutover::added_keys(&engine, &layouts);
     Ok(layouts)
 }
 
@@ -309,18 +343,18 @@ fn notes(layout: &Layout, engine: &Engine) -> Vec<String> {
     notes
 }
 
-/// Django declares a duration as `bigint` in SQLite, but needs `interval` in PostgreSQL.
+/// Django declares a duration as `bigint` in SQLite, but needs `interval` in PostgreSQL. Returns `table.column` for each
+/// column that may be one.
 fn possible_durations(layout: &Layout) -> impl Iterator<Item = String> {
     let table = &layout.source;
     let may_be_duration = |(column, field): &(&Column, &Field)| {
         column.declared.eq_ignore_ascii_case("bigint")
             && column.target_type.is_none()
-            && field.change == Change::Add
+            && layout.record.created
+            && matches!(field.codec.kind, Kind::Integer { .. })
             && !field.is_key
             && !table.foreign_keys.iter().any(|key| key.columns.contains(&column.name))
     };
     let columns = table.columns.iter().zip(&layout.fields).filter(may_be_duration);
-    columns.map(|(column, _)| {
-        format!("if {}.{} is a DurationField, choose the type interval for it", table.name, column.name)
-    })
+    columns.map(|(column, _)| format!("{}.{}", table.name, column.name))
 }

@@ -59,6 +59,8 @@ pub struct Plan {
     pub statements: Vec<String>,
     /// What the user should know, such as columns that are kept.
     pub notes: Vec<String>,
+    /// The tables that a cutover has handed to the application, and that cannot be written.
+    pub cut_over: Vec<String>,
 }
 
 /// How a source row differs from the target's.
@@ -77,6 +79,12 @@ pub struct Cutover {
     pub statements: Vec<String>,
     /// Everything in the source's schema that the target does not get, each with the reason.
     pub untranslated: Vec<String>,
+    /// What to check before the application starts on the target.
+    pub notes: Vec<String>,
+    /// The inbox tables that are not replicated, because their names start with `litepost_`.
+    pub inboxes: Vec<String>,
+    /// Whether `overwrite` was set before, and so cannot undo this cutover.
+    pub is_final: bool,
 }
 
 /// A connection to a target. Every call blocks, so it must not be made on a thread that runs asynchronous tasks.

@@ -165,11 +165,14 @@ impl Replica {
     }
 
     fn prepare_to_write(&mut self, table: &str) -> Result<(), Error> {
-        let (layout, transaction) = (usable(&self.layouts, table)?, open(&mut self.transaction)?);
-        if layout.is_stale {
+        if usable(&self.layouts, table)?.is_stale {
             return Err(misuse(&format!("the target's table {table} has to be copied again")));
         }
-        if layout.existing.as_ref().is_some_and(|existing| existing.has_foreign_keys)
+        for drop in self.layouts.take_added_keys(table) {
+            self.writer.push_setup(drop);
+        }
+        let (layout, transaction) = (planned(&self.layouts, table)?, open(&mut self.transaction)?);
+        if layout.existing.as_ref().is_some_and(|existing| existing.foreign_keys > 0)
             && !transaction.suspends_foreign_keys
         {
             transaction.suspends_foreign_keys = true;
@@ -296,6 +299,12 @@ impl Target for Replica {
         self.schema = schema.clone();
         self.read_layouts()?;
         let mut plan = Plan { notes: self.layouts.notes.clone(), ..Plan::default() };
+        let frozen = self.layouts.tables.values().filter(|layout| layout.is_frozen);
+        plan.cut_over = frozen.map(|layout| layout.source.name.clone()).collect();
+        plan.notes.extend(self.layouts.duration_notes());
+        let is_reset = |name: &String| self.layouts.tables.get(name).is_some_and(|layout| layout.is_stale);
+        let in_the_way = self.layouts.added_keys.iter().filter(|key| key.tables.iter().any(is_reset));
+        plan.statements.extend(in_the_way.map(|key| key.drop.clone()));
         for layout in self.layouts.tables.values().filter(|layout| layout.is_stale) {
             plan.copy.push(layout.source.name.clone());
             plan.statements.extend(ddl::reset(&self.engine, layout).statements());
@@ -337,7 +346,7 @@ impl Target for Replica {
             replica.read_layouts()?;
             let work = cutover::plan(replica.writer.session()?, &replica.schema, &replica.layouts, sequences)?;
             if dry_run {
-                return Ok(work.describe());
+                return Ok(Cutover { notes: replica.layouts.duration_notes(), ..work.describe() });
             }
             if let Some(layout) = replica.layouts.tables.values().find(|layout| layout.is_stale && !layout.is_frozen) {
                 let message = format!("table {} has not been copied yet", layout.source.name);
@@ -356,7 +365,9 @@ impl Target for Replica {
             let done = work.run(session, replica.ledger.advance(&from, &locked), &last)?;
             replica.mark = Some(to);
             replica.read_layouts()?;
-            Ok(done)
+            let mut records = replica.layouts.tables.values().filter_map(|layout| layout.recorded.as_ref());
+            let is_final = records.any(|record| record.overwrote);
+            Ok(Cutover { notes: replica.layouts.duration_notes(), is_final, ..done })
         })
     }
 }
@@ -411,7 +422,10 @@ fn usable<'a>(layouts: &'a Layouts, table: &str) -> Result<&'a Layout, Error> {
     } else {
         "use --overwrite"
     };
-    Err(refused(message, format!("end replication with --remove; to replicate again, {again}")))
+    Err(refused(
+        message,
+        format!("end replication with --remove; to replicate again and lose the application's writes, {again}"),
+    ))
 }
 
 fn held_id(literals: Option<Vec<String>>) -> String {

@@ -7,12 +7,19 @@ use super::{Replicate, each, operations, statements};
 use crate::failure::Failure;
 use crate::output::{Out, harmless};
 
+const COPY_BY_HAND: &str =
+    "copy its rows to an inbox in the target, or a consumer repeats messages that it has handled";
+
 /// What a cutover did, or would do.
 #[derive(Default, Serialize)]
 struct CutOver {
     statements: Vec<String>,
     /// The parts of the source's schema that the target does not get.
     untranslated: Vec<String>,
+    /// What to check before the application starts on the target.
+    notes: Vec<String>,
+    /// The inboxes whose markers are copied.
+    inboxes: Vec<String>,
     /// Whether the application's outbox moves with the tables.
     moves_outbox: bool,
 }
@@ -28,7 +35,15 @@ fn cut_over(replica: &Replica, dry_run: bool) -> Result<CutOver, Failure> {
     let replication = operations(replica)?;
     let tables = || -> Result<CutOver, Failure> {
         let done = replication.cutover(dry_run)?;
-        Ok(CutOver { statements: done.statements, untranslated: done.untranslated, moves_outbox: false })
+        let (mut untranslated, mut inboxes) = (done.untranslated, done.inboxes);
+        if replication.target().kind() != "postgres" {
+            untranslated.extend(inboxes.drain(..).map(|inbox| format!("the inbox {inbox}: {COPY_BY_HAND}")));
+        }
+        #[cfg(feature = "postgres")]
+        for inbox in inboxes.iter().filter(|_| !dry_run) {
+            super::inbox::copy(&replica.database, inbox, replication.target())?;
+        }
+        Ok(CutOver { statements: done.statements, untranslated, notes: done.notes, inboxes, moves_outbox: false })
     };
     #[cfg(feature = "postgres")]
     if let Some(outbox) = super::outbox::Move::plan(&replica.database, replication.target())? {
@@ -47,6 +62,11 @@ fn show(out: &mut Out, name: &str, done: &CutOver, dry_run: bool) -> Result<(), 
         statements(out, &done.statements)?;
     }
     done.untranslated.iter().try_for_each(|part| out.line(format_args!("{name}: left out: {}", harmless(part))))?;
+    done.notes.iter().try_for_each(|note| out.line(format_args!("{name}: note: {}", harmless(note))))?;
+    for inbox in &done.inboxes {
+        let verb = if dry_run { "would copy" } else { "copied" };
+        out.line(format_args!("{name}: {verb} the inbox {}", harmless(inbox)))?;
+    }
     if done.moves_outbox {
         let verb = if dry_run { "would move" } else { "moved" };
         out.line(format_args!("{name}: {verb} the outbox; the app's `database` must then be the target's URL"))?;

@@ -72,13 +72,15 @@ pub(super) fn run(command: &Replicate, config: &Config, replicas: &[Replica]) ->
 /// Installs the triggers, and reports what is replicated and what is not.
 fn prepare(replica: &Replica, all: &[Replica]) -> Result<Prepared, Failure> {
     let (name, source) = (&replica.name, replica.database.display());
-    if !select::installed(&replica.database)?.iter().any(|installed| **installed == **name) {
-        operations(replica)?.plan()?;
-    }
+    let is_installed = select::installed(&replica.database)?.iter().any(|installed| **installed == **name);
+    let notes = if is_installed { Vec::new() } else { operations(replica)?.plan()?.notes };
     let selection = operations(replica)?.prepare()?;
     report::say(&format!("{name}: replicating {} of {source}", output::count(selection.tables.len(), "table")));
     for Skipped { name: table, reason } in &selection.skipped {
         report::say(&format!("{name}: skipping table {}: {reason}", harmless(table)));
+    }
+    for note in &notes {
+        report::say(&format!("{name}: note: {}", harmless(note)));
     }
     warn_of_locks(&replica.database)?;
     let unconsumed = replicas::unconsumed(&replica.database);

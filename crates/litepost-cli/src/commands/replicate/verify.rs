@@ -24,10 +24,16 @@ pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failu
         let comparison = if repairs { operations(replica)?.repair() } else { operations(replica)?.verify() }?;
         Ok(Compared { equal: comparison.is_equal(), repaired: repairs && !comparison.is_equal(), comparison })
     };
-    if each(command, replicas, compare, show)?.iter().all(|named| named.result.equal || named.result.repaired) {
+    let results = each(command, replicas, compare, show)?;
+    if results.iter().all(|named| named.result.equal || named.result.repaired) {
         return Ok(());
     }
-    report::error("the target differs from the source", "run the command with --repair to correct it");
+    let hint = if results.iter().all(|named| named.result.comparison.is_repairable()) {
+        "run the command with --repair to correct it"
+    } else {
+        "the application owns the target's tables since the cutover, so its writes are differences; end replication with --remove"
+    };
+    report::error("the target differs from the source", hint);
     Err(Failure::Finding)
 }
 

@@ -28,6 +28,29 @@ pub(super) struct Work {
     untranslated: Vec<String>,
 }
 
+/// A foreign key that a cutover has added. It is dropped when `overwrite` undoes the cutover, because only a privileged role
+/// can suspend it; the next cutover adds it again.
+pub(super) struct AddedKey {
+    /// The source's names of the tables that it joins.
+    pub(super) tables: [String; 2],
+    pub(super) drop: String,
+}
+
+pub(super) fn added_keys(engine: &Engine, layouts: &Layouts) -> Vec<AddedKey> {
+    let mut added = Vec::new();
+    for layout in layouts.tables.values().filter(|_| engine.dialect == Dialect::Postgres) {
+        let was_cut_over = layout.recorded.as_ref().is_some_and(|record| record.cut_over);
+        let Some(existing) = layout.existing.as_ref().filter(|_| was_cut_over) else { continue };
+        for (key, name) in server::named_keys(engine, layout) {
+            if existing.names.contains(&name) {
+                let drop = format!("ALTER TABLE {} DROP CONSTRAINT IF EXISTS {}", layout.written, engine.quote(&name));
+                added.push(AddedKey { tables: [layout.source.name.clone(), key.parent.clone()], drop });
+            }
+        }
+    }
+    added
+}
+
 /// One table's part of the planning.
 struct Context<'a> {
     engine: &'a Engine,
@@ -92,7 +115,7 @@ impl Work {
 
     pub(super) fn describe(self) -> Cutover {
         let statements = self.actions.into_iter().flat_map(|action| action.statements).collect();
-        Cutover { statements, untranslated: self.untranslated }
+        Cutover { statements, untranslated: self.untranslated, ..Cutover::default() }
     }
 
     /// Runs `first`, each action that the server accepts, and `last`; in one transaction where the server can.

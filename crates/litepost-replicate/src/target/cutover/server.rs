@@ -2,9 +2,9 @@
 
 use super::{Context, Work, expression, is_constraint};
 use crate::table::{Column, ForeignKey, Index, IndexPart};
-use crate::target::dialect::Dialect;
+use crate::target::dialect::{Dialect, Engine};
 use crate::target::existing::Present;
-use crate::target::layout::{Field, Layouts};
+use crate::target::layout::{Field, Layout, Layouts};
 use crate::target::session::{Fault, Session};
 use crate::target::tokens::{self, Token};
 use crate::target::type_map::is_json_check;
@@ -184,6 +184,7 @@ fn index_part(context: &Context<'_>, index: &Index, part: &IndexPart) -> Result<
     let field = part.column.as_ref().and_then(|name| context.layout.find(name)).map(|(_, field)| field);
     let sql = match field {
         Some(field) => context.engine.quote(&field.name),
+        None if context.engine.is_mariadb => return Err("MariaDB has no indexes on expressions"),
         None => format!("({})", expression::translate(context, &part.expression).ok_or(NO_EQUIVALENT)?),
     };
     let order = if part.descending { " DESC" } else { "" };
@@ -237,14 +238,22 @@ fn index(context: &Context<'_>, index: &Index, work: &mut Work) {
 /// Foreign keys and statistics.
 pub(super) fn finish(context: &Context<'_>, layouts: &Layouts, work: &mut Work) {
     let layout = context.layout;
-    for (at, key) in layout.source.foreign_keys.iter().enumerate().filter(|_| layout.record.created) {
-        let repeats = layout.source.foreign_keys[..at].iter().filter(|earlier| earlier.columns == key.columns).count();
-        let number = if repeats > 0 { repeats.to_string() } else { String::new() };
-        let name = context.engine.object_name(&format!("{}_{}_fkey{number}", layout.name, key.columns.join("_")));
+    for (key, name) in named_keys(context.engine, layout) {
         foreign_key(context, layouts, key, &name, work);
     }
     let verb = if context.is_postgres() { "ANALYZE" } else { "ANALYZE TABLE" };
     work.add(&format!("the statistics of {}", layout.name), [format!("{verb} {}", layout.written)]);
+}
+
+/// The foreign keys that a cutover gives a table, with their names.
+pub(super) fn named_keys<'a>(engine: &Engine, layout: &'a Layout) -> Vec<(&'a ForeignKey, String)> {
+    let keys = &layout.source.foreign_keys;
+    let named = |(at, key): (usize, &'a ForeignKey)| {
+        let repeats = keys[..at].iter().filter(|earlier| earlier.columns == key.columns).count();
+        let number = if repeats > 0 { repeats.to_string() } else { String::new() };
+        (key, engine.object_name(&format!("{}_{}_fkey{number}", layout.name, key.columns.join("_"))))
+    };
+    keys.iter().enumerate().filter(|_| layout.record.created).map(named).collect()
 }
 
 fn foreign_key(context: &Context<'_>, layouts: &Layouts, key: &ForeignKey, name: &str, work: &mut Work) {

@@ -42,7 +42,7 @@ impl MySql {
             .unwrap_or_default();
         session.engine.collation = "utf8mb4_0900_bin";
         if text(&row, 0).contains("MariaDB") {
-            session.engine.collation = "utf8mb4_nopad_bin";
+            (session.engine.is_mariadb, session.engine.collation) = (true, "utf8mb4_nopad_bin");
             session.query("SET idle_transaction_timeout = 120, max_statement_time = 0")?;
         }
         session.engine.statement_max = usize::try_from(integer(&row, 1)).unwrap_or(0).saturating_sub(1024);

@@ -9,6 +9,7 @@ const SHOP: &str = "
       twice INT AS (amount * 2));
     CREATE INDEX by_note ON customer (note DESC);
     CREATE UNIQUE INDEX one_active ON customer (lower(note)) WHERE active = 1;
+    CREATE UNIQUE INDEX one_email ON customer (lower(email));
     CREATE VIEW everyone AS SELECT * FROM customer;
     INSERT INTO customer (id, email, note) VALUES (0, 'z@x', 'z'), (1, 'a@x', 'a'), (40, 'gone@x', 'g');
     DELETE FROM customer WHERE id = 40;
@@ -17,10 +18,12 @@ const SHOP: &str = "
 pub(super) fn the_application_can_take_over(server: &Server) {
     let app = App::new(server, SHOP);
     app.sync("");
-    assert!(!app.replication().cutover(true).unwrap().statements.is_empty());
+    let predicted = app.replication().cutover(true).unwrap();
+    assert!(!predicted.statements.is_empty());
     let mut expected = vec!["view everyone"];
     expected.extend((!server.is_sqlite()).then_some("CHECK (email GLOB '*@*') on customer"));
     expected.extend(server.is_mysql().then_some("unique index one_active on customer"));
+    expected.extend(server.is_mysql().then_some("unique index one_email on customer"));
     expected.sort_unstable();
     for round in 0..2 {
         let untranslated = app.replication().cutover(false).unwrap().untranslated;
@@ -28,6 +31,7 @@ pub(super) fn the_application_can_take_over(server: &Server) {
         named.sort_unstable();
         assert_eq!(named, expected, "{untranslated:?}");
         if round == 0 {
+            assert_eq!(predicted.untranslated, untranslated);
             app.assert_verified();
             server.sql("INSERT INTO customer (email) VALUES ('b@x')");
         }

@@ -1,0 +1,73 @@
+//! What a move to PostgreSQL needs besides the rows: the right types, and the inbox.
+
+use litepost_inbox::{Dialect, Inbox, InboxOptions};
+
+use crate::site::{execute, has, postgres, site};
+
+#[test]
+fn the_owner_can_correct_a_duration_after_the_cutover() {
+    let place = site(
+        "CREATE TABLE django_migrations (id integer PRIMARY KEY);
+         CREATE TABLE team (id integer PRIMARY KEY);
+         CREATE TABLE job (id integer PRIMARY KEY, team_id bigint REFERENCES team, after_id bigint REFERENCES job,
+           took bigint NOT NULL DEFAULT 0);
+         CREATE TABLE step (id integer PRIMARY KEY, job_id bigint REFERENCES job ON DELETE CASCADE);
+         INSERT INTO team VALUES (1); INSERT INTO job VALUES (1, 1, NULL, 90000000); INSERT INTO step VALUES (1, 1)",
+    );
+    let server = postgres();
+    server.psql("CREATE ROLE app LOGIN; ALTER DATABASE postgres OWNER TO app");
+    let url = format!("postgres://app@127.0.0.1:{}/postgres", server.port());
+    let run = |flags: &[&str]| {
+        let answer = place.litepost(&[&["replicate", "app.db", &url], flags].concat());
+        assert_eq!(answer.code, 0, "{answer:#?}");
+        answer.stdout + &answer.stderr
+    };
+    for flags in [&["--dry-run"][..], &["--until-idle"], &["--dry-run"], &["--cutover", "--dry-run"]] {
+        let output = run(flags);
+        has(&output, &["note: if job.took is a DurationField", "--type job.took=interval"]);
+        assert_eq!(output.matches("DurationField").count(), 1, "{output}");
+    }
+    has(&run(&["--cutover"]), &["note: if job.took is a DurationField", "alter its type"]);
+
+    run(&["--type", "job.took=interval", "--overwrite", "--until-idle"]);
+    assert!(!run(&["--cutover"]).contains("DurationField"));
+    assert_eq!(server.psql("SELECT took FROM job JOIN step ON job_id = job.id"), "00:01:30");
+    assert_eq!(server.psql("SELECT count(*) FROM pg_constraint WHERE contype = 'f' AND convalidated"), "3");
+}
+
+#[test]
+fn the_error_for_an_untyped_column_names_its_cure() {
+    let (server, place) =
+        (postgres(), site("CREATE TABLE t (id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'a')"));
+    let url = server.url();
+    let command = ["replicate", "app.db", &url, "--until-idle"];
+    execute(&place, "app.db", "INSERT INTO t VALUES (2, 7)");
+    has(&place.bad(1, &command), &["table t, key 2, column v", "1 and '1'", "--type t.v=text"]);
+    place.good(&[&command[..], &["--type", "t.v=text"]].concat());
+    assert_eq!(server.psql("SELECT v FROM t ORDER BY id"), "a\n7");
+}
+
+#[test]
+fn the_cutover_copies_the_inbox() {
+    let (server, place) = (postgres(), site("CREATE TABLE t (id INTEGER PRIMARY KEY)"));
+    let url = server.url();
+    let inbox =
+        Inbox::with_options("litepost_inbox", InboxOptions { digests: true, ..InboxOptions::default() }).unwrap();
+    execute(&place, "app.db", &inbox.schema(Dialect::Sqlite));
+    execute(
+        &place,
+        "app.db",
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 2000)
+         INSERT INTO litepost_inbox SELECT 'it''s', i, 1700000000000 + i, iif(i = 7, x'00ff', NULL) FROM n",
+    );
+    let run = |flags: &[&str]| place.good(&[&["replicate", "app.db", &url], flags].concat());
+    run(&["--until-idle"]);
+    has(&run(&["--cutover", "--dry-run"]), &["would copy the inbox litepost_inbox"]);
+    assert_eq!(server.psql("SELECT to_regclass('litepost_inbox')"), "");
+    for _ in 0..2 {
+        has(&run(&["--cutover"]), &["copied the inbox litepost_inbox"]);
+        assert_eq!(server.psql("SELECT count(*), count(digest) FROM litepost_inbox"), "2000|1");
+    }
+    let marker = "SELECT scope, processed_at AT TIME ZONE 'UTC', encode(digest, 'hex') FROM litepost_inbox WHERE message_id = '7'";
+    assert_eq!(server.psql(marker), "it's|2023-11-14 22:13:20.007|00ff");
+}

@@ -1,0 +1,52 @@
+//! Names what a replica leaves behind in the source, so that nobody moves an application without it unknowingly.
+
+use rusqlite::Connection;
+
+use crate::table::Table;
+use crate::{Error, catalog};
+
+/// Tables with the columns of an inbox, whatever their names.
+const INBOXES: &str = "SELECT t.name FROM main.sqlite_master AS t WHERE t.type = 'table' AND t.rootpage > 0 AND 3 = \
+    (SELECT count(*) FROM pragma_table_info(t.name) AS c WHERE c.name IN ('scope', 'message_id', 'processed_at')) ORDER BY 1";
+
+/// Everything that is not part of `replicated`, as "what: why".
+pub(super) fn list(source: &Connection, replicated: &[Table]) -> Result<Vec<String>, Error> {
+    let whole = catalog::read(source)?;
+    let mut omitted: Vec<String> =
+        whole.skipped.iter().map(|skipped| format!("table {}: {}", skipped.name, skipped.reason)).collect();
+    for table in &whole.tables {
+        match replicated.iter().find(|part| part.name == table.name) {
+            Some(part) => excluded(table, part, &mut omitted),
+            None => omitted.push(format!("table {}: it is not among the selected tables", table.name)),
+        }
+    }
+    Ok(omitted)
+}
+
+/// The source's inbox tables.
+pub(super) fn inboxes(source: &Connection) -> Result<Vec<String>, Error> {
+    Ok(catalog::rows(source, INBOXES, (), |row| catalog::text(row, 0))?)
+}
+
+/// The excluded columns of `whole`, and what depends on them.
+fn excluded(whole: &Table, part: &Table, omitted: &mut Vec<String>) {
+    const WHY: &str = "it uses an excluded column";
+    let table = &whole.name;
+    for column in &whole.columns {
+        match part.columns.iter().find(|kept| kept.name == column.name) {
+            None => omitted.push(format!("column {table}.{}: it is excluded", column.name)),
+            Some(kept) if kept.generated != column.generated => {
+                omitted.push(format!("the expression of the generated column {table}.{}: {WHY}", column.name));
+            }
+            Some(_) => {}
+        }
+    }
+    for index in whole.indexes.iter().filter(|index| !part.indexes.contains(index)) {
+        let unique = if index.unique { "unique " } else { "" };
+        let parts: Vec<&str> =
+            index.parts.iter().map(|part| part.column.as_deref().unwrap_or(&part.expression)).collect();
+        omitted.push(format!("the {unique}index on {table} ({}): {WHY}", parts.join(", ")));
+    }
+    let checks = whole.checks.iter().filter(|check| !part.checks.contains(check));
+    omitted.extend(checks.map(|check| format!("CHECK ({check}) on {table}: {WHY}")));
+}
