@@ -9,7 +9,7 @@ use crate::catalog::quote;
 use crate::table::{Row, Table, Value};
 
 /// Bytes that one read holds in memory; a larger row is read alone.
-const BYTES_MAX: usize = 6 << 20;
+const BYTES_MAX: usize = 3 << 20;
 
 /// Rows that [`estimate_rows`] counts before it extrapolates.
 const SAMPLE: u32 = 100_000;
