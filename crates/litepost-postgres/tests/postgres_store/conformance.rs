@@ -18,7 +18,7 @@ impl Harness for Outbox {
             let Input { id, topic, key, payload, dedup_key, created_at } = event;
             json!({ "id": id, "topic": topic, "key": key, "payload": payload, "dedup_key": dedup_key, "created_at": created_at })
         };
-        let rows = serde_json::Value::from_iter(events.iter().map(row));
+        let rows: serde_json::Value = events.iter().map(row).collect();
         let sql = "INSERT INTO litepost_outbox (id, topic, key, payload, dedup_key, created_at) \
             SELECT coalesce(id, litepost_new_id()), topic, key, payload, dedup_key, coalesce(created_at, litepost_now()) \
             FROM json_populate_recordset(NULL::litepost_outbox, $1)";

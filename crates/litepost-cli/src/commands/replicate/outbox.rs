@@ -94,7 +94,7 @@ impl<'a> Move<'a> {
             if export::newest_event(export.connection())? > self.newest {
                 return Err(StoreError::Refused {
                     message: "the application wrote an event during the cutover, so the outbox was not moved".into(),
-                    way_out: "stop the application and run the command again; add --overwrite if it has also changed rows",
+                    way_out: "stop the application, and run the command again",
                 });
             }
             export::each_row(export.connection(), replicas, &mut |table, row| {

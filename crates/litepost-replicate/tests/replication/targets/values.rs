@@ -59,8 +59,7 @@ pub(super) fn an_unfit_value_stops_replication_until_it_is_fixed(server: &Server
     app.sync("");
     let mut cases = match server {
         Server::Postgres(_) => vec![("t", "'a' || char(0)"), ("t", "CAST(x'ff' AS TEXT)")],
-        Server::MySql(_) => vec![("r", "9e999"), ("t", "CAST(x'ff' AS TEXT)")],
-        Server::Libsql(..) => vec![("r", "9e999"), ("t", "CAST(x'ff' AS TEXT)")],
+        Server::MySql(_) | Server::Libsql(..) => vec![("r", "9e999"), ("t", "CAST(x'ff' AS TEXT)")],
         Server::Sqlite(_) => Vec::new(),
     };
     if !server.is_sqlite() {
