@@ -73,7 +73,9 @@ impl Postgres {
     pub fn stop_streaming(&self) {
         self.psql("ALTER SYSTEM SET primary_conninfo = ''");
         self.psql("SELECT pg_reload_conf()");
-        crate::until("the standby stops streaming", || self.psql("SELECT count(*) FROM pg_stat_wal_receiver") == "0");
+        crate::patience::until("the standby stops streaming", || {
+            self.psql("SELECT count(*) FROM pg_stat_wal_receiver") == "0"
+        });
     }
 
     /// Copies the database of `source` into this server with `pg_dump` and `pg_restore`. Its roles must exist here.
