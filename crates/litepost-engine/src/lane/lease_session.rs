@@ -77,6 +77,8 @@ pub(crate) struct LeaseSession<'a> {
     stop_at: Option<Millis>,
     /// The stop is for an operator who asks for the lane.
     wanted: bool,
+    /// Whether a drain has found nothing more to do. Events that are read while it stops are for the next one.
+    has_caught_up: bool,
     shown: &'static str,
     /// The error that the file shows.
     stored_error: Option<String>,
@@ -120,6 +122,7 @@ impl<'a> LeaseSession<'a> {
             ours_until: taken.plus(lease.lease_ms),
             stop_at: None,
             wanted: false,
+            has_caught_up: false,
             shown: "",
             stored_error: None,
             outages: 0,
@@ -396,7 +399,8 @@ impl<'a> LeaseSession<'a> {
             let Ok(head) = self.task.reader.head().await else { return false };
             self.standing.head = head;
         }
-        self.standing.head <= read
+        self.has_caught_up = self.standing.head <= read;
+        self.has_caught_up
     }
 
     fn drained(&self) -> Drained {
@@ -406,7 +410,9 @@ impl<'a> LeaseSession<'a> {
             Health::Closed if self.pipeline.blocked_lines() > 0 => {
                 Drained::Blocked { lines: self.pipeline.blocked_lines() }
             }
-            Health::Closed if self.pipeline.is_idle() && self.task.until_idle => Drained::Everything,
+            Health::Closed if self.has_caught_up || (self.pipeline.is_idle() && self.task.until_idle) => {
+                Drained::Everything
+            }
             Health::Closed => Drained::Stopped,
         }
     }
