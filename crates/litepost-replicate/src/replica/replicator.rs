@@ -22,7 +22,7 @@ use crate::Error;
 use crate::target::Target;
 
 const ROWS_PER_READ: usize = 20_000;
-const READS_PER_COMMIT: usize = 24;
+const READS_PER_COMMIT: usize = 12;
 
 /// Replicates without a relay. Dropping it at any moment loses nothing.
 pub struct Replicator {
