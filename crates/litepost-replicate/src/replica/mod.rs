@@ -233,7 +233,7 @@ impl Replication {
                 cutover.inboxes.push(name);
             } else if shape.find(&name).is_some() && matches!(self.target.kind(), "postgres" | "mysql") {
                 cutover.notes.push(format!(
-                    "the inbox {name} is copied as an ordinary table; give it the columns that `litepost inbox schema` prints"
+                    "the inbox {name} is copied as an ordinary table; give it an inbox's column types; see `litepost inbox schema --help`"
                 ));
             }
         }
