@@ -146,6 +146,8 @@ async fn split_again_and_again(mut desk: Desk, target: &dyn Target) {
         if delivering {
             desk.until("it has caught up", |d| d.number("SELECT min(acked) FROM litepost_cursor") == end - LATER - 1)
                 .await;
+            // A blocked key's events leave out of order, and would not move the ledger's position.
+            desk.until("no key is blocked", |d| d.number("SELECT count(*) FROM litepost_blocked") == 0).await;
         }
         let from = target.ledger();
         write(&mut desk, end - LATER..end);
