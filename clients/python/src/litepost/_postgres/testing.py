@@ -19,6 +19,7 @@ _EVENTS = f"""
         CASE WHEN is_binary THEN payload::bytea ELSE convert_to(payload, 'UTF8') END, is_binary, {_PLAIN}
     FROM litepost_outbox ORDER BY seq
 """.strip()
+_FIRST_ROWS = re.compile(r"INSERT INTO litepost_(?:head DEFAULT|meta \(name, value\)) VALUES[^;]*")
 
 
 def events() -> Steps[list[dict[str, Any]]]:
@@ -51,7 +52,7 @@ def reset(kept_settings: str, own_origins: Collection[str], *, force: bool) -> S
     yield from query(f"DO $$ BEGIN {deletes} PERFORM setval('litepost_credit', 0); END $$")
     yield from query("SET LOCAL litepost.moving = ''")
     yield from query(f"DELETE FROM litepost_meta WHERE name NOT IN ({kept_settings})")
-    for insert in re.findall(r"^INSERT INTO litepost_(?:head|meta) [^;]*", schema.script(), re.M):
+    for insert in _FIRST_ROWS.findall(schema.script()):
         yield from query(f"{insert} ON CONFLICT DO NOTHING")
     return (yield from _origin())
 
