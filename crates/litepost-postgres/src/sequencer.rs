@@ -79,7 +79,7 @@ impl PostgresStore {
         Ok(Sequencer { stop, thread })
     }
 
-    /// Gives a position to every event that is committed, whoever holds the lease. Returns the newest position.
+    /// Sequences all committed events, regardless of which relay holds the lease. Returns the newest position.
     pub fn sequence_all(&self) -> Result<Seq, StoreError> {
         sequence_all(&self.migrated_db()?)
     }

@@ -74,7 +74,7 @@ impl Asks<'_> {
         wish: Option<Wish>,
         paused: bool,
     ) -> Result<Option<Acquire>, StoreError> {
-        // Another relay has split the destination anew: with our number we would deliver what is not ours.
+        // Another relay has changed the lane assignment, so this lane number now covers other events.
         if let Some(asked) = self.known {
             must_be(destination, &row.split, asked)?;
         }
