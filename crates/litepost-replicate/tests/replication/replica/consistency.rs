@@ -120,11 +120,14 @@ fn a_target_that_waits_holds_no_lock_on_the_source() {
     let (target, before) = (pair.target(), pair.generations());
     target.execute_batch("BEGIN IMMEDIATE").unwrap();
     std::thread::scope(|scope| {
-        scope.spawn(|| until("the replicator catches up", || replicator.catch_up().is_ok()));
+        scope.spawn(|| replicator.catch_up().unwrap());
         until("the rebuild is detected", || pair.generations() != before);
-        // With a rollback journal, this needs every reader to leave.
-        (1..20).for_each(|round| pair.run(&transfer(round)));
+        // With a rollback journal, these need every reader to leave. Otherwise the replicator's wait times out first.
+        let mut rounds = 1..20;
+        until("the transfers are done", || rounds.next().map(|round| pair.run(&transfer(round))).is_none());
         target.execute_batch("ROLLBACK").unwrap();
     });
+    // The waiting transaction lacks the transfers that followed its last read.
+    replicator.catch_up().unwrap();
     assert_eq!(rows(&target, "SELECT * FROM b"), rows(&pair.app, "SELECT * FROM b"));
 }
