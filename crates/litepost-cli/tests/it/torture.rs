@@ -88,8 +88,10 @@ fn the_disk_of_one_process_fails_while_the_others_work() {
     let (answer, told) = torture(&place, &["--plan", "plan.json"]);
     assert_eq!(answer.code, 0, "{told:#}");
     let log = |name: &str| std::fs::read_to_string(place.path(told["folder"].as_str().unwrap()).join(name)).unwrap();
-    let errors = ["SQLite code 778", "SQLite code 1034", "the disk is full"];
-    let met = |name: &str| errors.map(|error| log(name).contains(error));
+    // A failed sync has the second wording if a settlement meets it before a read does.
+    let errors: [&[&str]; 3] =
+        [&["SQLite code 778"], &["SQLite code 1034", "cannot sync delivery progress"], &["the disk is full"]];
+    let met = |name: &str| errors.map(|wordings| wordings.iter().any(|error| log(name).contains(error)));
     assert_eq!(met("relay-1.log"), [true; 3], "{}", log("relay-1.log"));
     assert_eq!(met("producer-0.log"), [true, true, false], "{}", log("producer-0.log"));
     assert_eq!((met("relay-0.log"), met("producer-1.log")), ([false; 3], [false; 3]));
