@@ -26,8 +26,10 @@ pub fn run() -> Result<()> {
 /// Runs the adapter's tests in each application, then the application itself with a relay.
 pub fn test(summary: &mut Summary) {
     summary.step("both sqlx adapters have the same source", || {
-        let source = |name: &str| std::fs::read(root().join("adapters").join(name).join("src/enqueue.rs"));
-        ensure!(source("litepost-sqlx")? == source("litepost-sqlx08")?, "the two copies of src/enqueue.rs differ");
+        for file in ["src/enqueue.rs", "src/postgres.rs"] {
+            let source = |name: &str| std::fs::read(root().join("adapters").join(name).join(file));
+            ensure!(source("litepost-sqlx")? == source("litepost-sqlx08")?, "the two copies of {file} differ");
+        }
         Ok(())
     });
     for (manifest, program) in MANIFESTS.into_iter().zip(PROGRAMS) {
@@ -51,7 +53,7 @@ pub fn builds() -> [Command; 2] {
 }
 
 fn cargo_test(manifest: &str) -> Command {
-    let mut test = cargo(&["test", "--manifest-path", manifest, "--test", "adapter"]);
+    let mut test = cargo(&["test", "--manifest-path", manifest, "--tests", "--all-features"]);
     test.env("CARGO_TARGET_DIR", adapters_target());
     test
 }

@@ -1,0 +1,92 @@
+//! Writes events in a sqlx transaction on PostgreSQL.
+//!
+//! The statement, its values and the errors are those of [`litepost_postgres::contract`]. No statement is prepared by name, so a
+//! pooler in transaction mode works.
+//!
+//! ```no_run
+//! # async fn order(pool: sqlx::PgPool) -> Result<(), Box<dyn std::error::Error>> {
+//! use litepost_sqlx::NewEvent;
+//! use litepost_sqlx::postgres::enqueue;
+//!
+//! let mut tx = pool.begin().await?;
+//! sqlx::query("INSERT INTO orders (id, total) VALUES (501, 4999)").execute(&mut *tx).await?;
+//! enqueue(&mut tx, &NewEvent::new("orders", r#"{"total":4999}"#).key("501").kind("OrderCreated")).await?;
+//! tx.commit().await?;
+//! # Ok(()) }
+//! ```
+
+use litepost::{EnqueueError, NewEvent};
+pub use litepost_postgres::contract::Enqueued;
+use litepost_postgres::contract::{self, ENQUEUE, Row};
+use sqlx::{Executor as _, PgConnection, Postgres, Row as _, Transaction};
+
+/// Writes one event in the transaction. It is delivered once the transaction has committed, and not otherwise.
+///
+/// Lock or update the aggregate's row first, so that its events keep their order. The call uses a savepoint, so the transaction is
+/// still usable after a refusal. If you drop the future before it completes, roll the transaction back.
+pub async fn enqueue(tx: &mut Transaction<'_, Postgres>, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
+    control(tx, SAVEPOINT).await?;
+    let written = write(tx, Row::new(event)).await;
+    finish(tx, written).await
+}
+
+/// Writes events in the transaction, all or none, with one savepoint for all of them.
+pub async fn enqueue_many<'e>(
+    tx: &mut Transaction<'_, Postgres>,
+    events: impl IntoIterator<Item = &'e NewEvent>,
+) -> Result<Vec<Enqueued>, EnqueueError> {
+    control(tx, SAVEPOINT).await?;
+    let mut written = Vec::new();
+    for event in events {
+        match write(tx, Row::new(event)).await {
+            Ok(one) => written.push(one),
+            Err(error) => return finish(tx, Err(error)).await,
+        }
+    }
+    finish(tx, Ok(written)).await
+}
+
+// Not `Transaction::begin`: when its savepoint is refused, sqlx rolls back the caller's transaction.
+const SAVEPOINT: &str = "SAVEPOINT litepost";
+
+/// Keeps or undoes everything since the savepoint.
+async fn finish<T>(connection: &mut PgConnection, result: Result<T, EnqueueError>) -> Result<T, EnqueueError> {
+    if result.is_ok() {
+        control(connection, "RELEASE litepost").await?;
+    } else {
+        // If the connection is lost, the first error is the one to report.
+        let _ = control(connection, "ROLLBACK TO litepost; RELEASE litepost").await;
+    }
+    result
+}
+
+async fn control(connection: &mut PgConnection, sql: &'static str) -> Result<(), EnqueueError> {
+    connection.execute(sqlx::raw_sql(sql)).await.map(drop).map_err(|error| explain(&error))
+}
+
+async fn write(connection: &mut PgConnection, row: Row) -> Result<Enqueued, EnqueueError> {
+    let query = sqlx::query::<Postgres>(ENQUEUE)
+        .persistent(false)
+        .bind(row.topic)
+        .bind(row.payload)
+        .bind(row.is_binary)
+        .bind(row.key)
+        .bind(row.kind)
+        .bind(row.headers)
+        .bind(row.version)
+        .bind(row.next_version)
+        .bind(row.dedup_key)
+        .bind(row.source)
+        .bind(row.deliver_after)
+        .bind(row.expires_at)
+        .bind(row.id);
+    let returned = query.fetch_one(connection).await;
+    returned.and_then(|row| Ok(Enqueued::from_row(row.try_get(0)?, row.try_get(1)?))).map_err(|error| explain(&error))
+}
+
+fn explain(error: &sqlx::Error) -> EnqueueError {
+    match error.as_database_error() {
+        Some(database) => contract::explain(&database.code().unwrap_or_default(), database.message()),
+        None => contract::explain("08006", &error.to_string()),
+    }
+}
