@@ -108,10 +108,21 @@ pub struct ForeignKey {
     pub deferred: bool,
 }
 
+const NOW_IN_MILLIS: &str = "(julianday('now') - 2440587.5) * 86400000.0";
+
 impl Table {
     /// The primary key of `row`.
     #[must_use]
     pub fn key_of(&self, row: &[Value]) -> Key {
         self.key.iter().map(|column| row[*column].clone()).collect()
+    }
+
+    /// If this is an inbox that litepost created, its column that holds milliseconds and is a timestamp in PostgreSQL.
+    pub(crate) fn inbox_time(&self) -> Option<usize> {
+        let is_keyed = self.key.iter().map(|at| self.columns[*at].name.as_str()).eq(["scope", "message_id"]);
+        let is_time = |column: &Column| {
+            column.name == "processed_at" && column.default.as_ref().is_some_and(|sql| sql.contains(NOW_IN_MILLIS))
+        };
+        is_keyed.then(|| self.columns.iter().position(is_time)).flatten()
     }
 }

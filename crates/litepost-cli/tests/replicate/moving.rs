@@ -71,3 +71,22 @@ fn the_cutover_copies_the_inbox() {
     let marker = "SELECT scope, processed_at AT TIME ZONE 'UTC', encode(digest, 'hex') FROM litepost_inbox WHERE message_id = '7'";
     assert_eq!(server.psql(marker), "it's|2023-11-14 22:13:20.007|00ff");
 }
+
+#[test]
+fn an_inbox_with_the_default_name_works_after_the_cutover() {
+    let (server, place) = (postgres(), site(&Inbox::new("inbox").unwrap().schema(Dialect::Sqlite)));
+    execute(&place, "app.db", "INSERT INTO inbox VALUES ('mail', 'old', 1700000000007)");
+    let url = server.url();
+    let run = |flag: &str| place.good(&["replicate", "app.db", &url, flag]);
+    run("--until-idle");
+    run("--verify");
+    let cutover = run("--cutover");
+    assert!(!cutover.contains("inbox"), "{cutover}");
+
+    for id in ["old", "new"] {
+        place.litepost(&["inbox", "claim", "--url", &url, "--scope", "mail", "--id", id, "--", "/bin/touch", id]);
+    }
+    assert_eq!(["old", "new"].map(|id| place.path(id).exists()), [false, true]);
+    let times = "SELECT min(processed_at) AT TIME ZONE 'UTC', max(processed_at) > now() - interval '1 hour' FROM inbox";
+    assert_eq!(server.psql(times), "2023-11-14 22:13:20.007|t");
+}

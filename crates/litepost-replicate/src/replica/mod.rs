@@ -231,7 +231,9 @@ impl Replication {
         for name in inboxes {
             if name.to_ascii_lowercase().starts_with("litepost_") {
                 cutover.inboxes.push(name);
-            } else if shape.find(&name).is_some() && matches!(self.target.kind(), "postgres" | "mysql") {
+            } else if let Some(table) = shape.find(&name).map(|at| &shape.tables[at].reader.table)
+                && (self.target.kind() == "mysql" || (self.target.kind() == "postgres" && table.inbox_time().is_none()))
+            {
                 cutover.notes.push(format!(
                     "the inbox {name} is copied as an ordinary table; give it an inbox's column types; see `litepost inbox schema --help`"
                 ));

@@ -97,7 +97,7 @@ impl TypeMap<'_> {
 
     pub(super) fn codec(&self, table: &Table, at: usize, sql_type: &str) -> Codec {
         let mut codec = Codec::new(self.engine, &table.columns[at], table.key.contains(&at), sql_type);
-        codec.millis = self.schema.is_prisma();
+        codec.millis = self.schema.is_prisma() || table.inbox_time() == Some(at);
         codec
     }
 
@@ -175,6 +175,7 @@ impl TypeMap<'_> {
         let (django, is_key) = (self.schema.is_django(), table.key.contains(&at));
         let names: &[&str] = match (family(&column.declared), &numbers[..]) {
             (Family::Boolean, _) => &["boolean"],
+            (Family::Integer, _) if table.inbox_time() == Some(at) => &["timestamptz"],
             (Family::Integer, _) => &["bigint"],
             (Family::Real, _) => &[DOUBLE],
             (Family::Decimal, &[precision @ 1..=1000, scale]) if scale <= precision => {

@@ -98,7 +98,9 @@ fn clock(dialect: Dialect, tokens: &[Token], kind: Kind) -> Option<&'static str>
     });
     let words = words.collect::<Vec<_>>().join(" ");
     let is_now = matches!(words.as_str(), "current_timestamp" | "datetime now" | "datetime");
-    let is_precise = words.starts_with("strftime %y-%m-%d") && words.contains("%h:%m:%") && words.ends_with(" now");
+    let is_millis = words == "cast round julianday now 2440587.5 86400000.0 as integer";
+    let is_precise =
+        is_millis || (words.starts_with("strftime %y-%m-%d") && words.contains("%h:%m:%") && words.ends_with(" now"));
     let is_today = matches!(words.as_str(), "current_date" | "date now" | "date");
     let is_epoch =
         matches!(words.as_str(), "unixepoch" | "unixepoch now" | "strftime %s now" | "cast strftime %s now as integer");
