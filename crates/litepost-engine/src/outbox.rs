@@ -29,6 +29,12 @@ pub trait Outbox: Send + Sync {
         false
     }
 
+    /// Called when a drain has read the log up to `read`. If events that were committed before the outbox was opened have no
+    /// position yet, the log ends after `read` when this returns. May block.
+    fn extend_log(&self, _read: Seq) -> Result<(), StoreError> {
+        Ok(())
+    }
+
     /// Whether the open connections lead to a database that was deleted or replaced, and must not be used again.
     fn is_replaced(&self) -> bool;
 

@@ -39,4 +39,4 @@ pub use limits::Limit;
 pub use litepost::{EnqueueError, NewEvent, NewPayload};
 pub use schema::{Migrated, SchemaState};
 #[doc(hidden)]
-pub use sequencer::Sequencer;
+pub use sequencer::{Backlog, Sequencer};

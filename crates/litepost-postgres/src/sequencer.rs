@@ -83,16 +83,46 @@ impl PostgresStore {
     pub fn sequence_all(&self) -> Result<Seq, StoreError> {
         sequence_all(&self.migrated_db()?)
     }
+
+    /// The committed events that have no position yet; `None` if there are none.
+    #[doc(hidden)]
+    pub fn backlog(&self) -> Result<Option<Backlog>, StoreError> {
+        let db = self.migrated_db()?;
+        Ok(last_arrival(&db)?.map(|last| Backlog { db, last }))
+    }
+}
+
+/// The events that were in the intake at one moment.
+#[derive(Debug)]
+pub struct Backlog {
+    db: Db,
+    last: i64,
+}
+
+impl Backlog {
+    /// Sequences one batch, regardless of the lease, unless the log already ends after `read` or nothing is left.
+    pub fn sequence_after(&self, read: Seq) -> Result<(), StoreError> {
+        let sql = format!("{} AND (SELECT seq FROM litepost_head) <= {}", move_batch(self.last), read.0);
+        self.db.call(DOING, &sql).map(drop)
+    }
+}
+
+fn last_arrival(db: &Db) -> Result<Option<i64>, StoreError> {
+    db.value(DOING, "SELECT max(arrival) FROM litepost_outbox", &[])
+}
+
+/// SQL that moves a batch if the intake has an event up to the arrival `last`, and returns whether the batch was full.
+fn move_batch(last: i64) -> String {
+    format!(
+        "SELECT (litepost_move({BATCH_EVENTS}, {BATCH_BYTES})).more \
+         WHERE (SELECT min(arrival) FROM litepost_outbox) <= {last}"
+    )
 }
 
 /// Inside a transaction, this keeps the head locked until the transaction ends.
 pub(crate) fn sequence_all(db: &Db) -> Result<Seq, StoreError> {
     // Bounded by what is there now, so that it ends beside fast producers.
-    if let Some(last) = db.value::<i64>(DOING, "SELECT max(arrival) FROM litepost_outbox", &[])? {
-        let sql = format!(
-            "SELECT (litepost_move({BATCH_EVENTS}, {BATCH_BYTES})).more \
-             WHERE (SELECT min(arrival) FROM litepost_outbox) <= {last}"
-        );
+    if let Some(sql) = last_arrival(db)?.map(move_batch) {
         while db.call(DOING, &sql)?.first().is_some_and(|more| more.as_deref() == Some("t")) {}
     }
     log::head(db)

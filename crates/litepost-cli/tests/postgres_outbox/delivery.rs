@@ -36,6 +36,29 @@ fn until_idle_delivers_everything_to_a_ledger_a_webhook_and_a_file() {
 }
 
 #[test]
+fn until_idle_delivers_the_intake_while_another_relay_holds_the_sequencers_lease() {
+    let shop = Shop::start(FILE);
+    shop.enqueue(1..=4_100);
+    // With the server's clock stopped, the lease never lapses.
+    shop.sql(
+        "CREATE OR REPLACE FUNCTION litepost_now() RETURNS bigint LANGUAGE sql AS 'SELECT 1800000000000'; \
+         UPDATE litepost_head SET token = 7, renewed_at = litepost_now()",
+    );
+    shop.good(&["run", "--until-idle"]);
+    assert_eq!(shop.sql("SELECT token FROM litepost_head"), "7");
+    assert_eq!(each(&shop.delivered(), "payload"), json!((1..=4_100).collect::<Vec<_>>()));
+}
+
+#[test]
+fn until_idle_fails_if_the_intake_cannot_be_sequenced() {
+    let shop = Shop::start(FILE);
+    shop.enqueue(1..=3);
+    shop.sql("REVOKE EXECUTE ON FUNCTION litepost_move FROM PUBLIC, shop");
+    let failure = shop.bad(&["run", "--until-idle"]);
+    assert!(failure.contains("permission denied for function litepost_move"), "{failure}");
+}
+
+#[test]
 fn the_ledger_skips_what_a_lost_settlement_sends_again() {
     let shop = Shop::start("");
     shop.server.psql("CREATE TABLE stock (n bigint)");

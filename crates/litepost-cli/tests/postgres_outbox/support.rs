@@ -88,7 +88,7 @@ impl Shop {
     pub(crate) fn enqueue(&self, numbers: std::ops::RangeInclusive<i64>) {
         self.sql(&format!(
             "INSERT INTO litepost_outbox (topic, key, type, payload) \
-             SELECT 'orders', (n % 10)::text, 'Created', n::text FROM generate_series({}, {}) n ORDER BY n",
+             SELECT 'orders', (n % 10)::text, 'Created', n::text AS payload FROM generate_series({}, {}) n ORDER BY n",
             numbers.start(),
             numbers.end()
         ));
@@ -105,6 +105,7 @@ impl Shop {
         let mut command = Command::new(env!("CARGO_BIN_EXE_litepost"));
         command.args(arguments).current_dir(self.directory.path());
         command.env_clear().env("PATH", "/usr/bin:/bin").env("DATABASE_URL", &self.url);
+        command.env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients/python/src"));
         command
     }
 

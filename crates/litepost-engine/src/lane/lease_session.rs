@@ -146,9 +146,15 @@ impl<'a> LeaseSession<'a> {
                 }
             };
             self.show_health();
-            if self.task.until_idle && self.stop_at.is_none() && self.has_drained().await {
-                self.begin_stop();
-                continue;
+            if self.task.until_idle && self.stop_at.is_none() {
+                match self.has_drained().await {
+                    Ok(false) => {}
+                    Ok(true) => {
+                        self.begin_stop();
+                        continue;
+                    }
+                    Err(error) => return End::Failed(error),
+                }
             }
             if let Err(end) = self.wait(until).await {
                 return end;
@@ -379,28 +385,31 @@ impl<'a> LeaseSession<'a> {
     }
 
     /// With `until_idle`: whether there is nothing more to do, or no use in waiting.
-    async fn has_drained(&mut self) -> bool {
+    async fn has_drained(&mut self) -> Result<bool, String> {
         // What is not saved yet is saved by the stop that follows.
         if self.pipeline.is_stalled() {
-            return true;
+            return Ok(true);
         }
         // Each connection may fail by itself.
         let for_others = TRIES_FOR_OTHERS.saturating_mul(u32::try_from(self.slots.len()).unwrap_or(u32::MAX));
         let tries = if self.pipeline.suspects_an_event() { for_others } else { TRIES_WHEN_DRAINING };
         if self.outages >= tries {
-            return true;
+            return Ok(true);
         }
         if !self.pipeline.is_decided() {
-            return false;
+            return Ok(false);
         }
         let read = self.pipeline.read_position();
         // Whoever asks waits for what the reader is reading.
         if self.standing.head <= read {
-            let Ok(head) = self.task.reader.head().await else { return false };
+            let outbox = Arc::clone(&self.task.outbox);
+            let extended = tokio::task::spawn_blocking(move || outbox.extend_log(read)).await;
+            extended.map_err(|error| error.to_string())?.map_err(|error| crate::explain(&error))?;
+            let Ok(head) = self.task.reader.head().await else { return Ok(false) };
             self.standing.head = head;
         }
         self.has_caught_up = self.standing.head <= read;
-        self.has_caught_up
+        Ok(self.has_caught_up)
     }
 
     fn drained(&self) -> Drained {

@@ -10,7 +10,7 @@ use litepost_core::{Seq, Split};
 use litepost_engine::{
     Coverage, Hint, Housekeeping, LaneConnection, OpenOutbox, Outbox, Reader, Share, Subscription, Writer, explain,
 };
-use litepost_postgres::{Limit, PostgresStore, Sequencer};
+use litepost_postgres::{Backlog, Limit, PostgresStore, Sequencer};
 use litepost_store::lanes::Start;
 use litepost_store::{LaneWrite, Store, StoreError};
 use tokio_util::sync::CancellationToken;
@@ -47,13 +47,15 @@ pub(super) fn open(
     let mut lanes = PostgresLanes { store: store.clone(), lanes, name, unrouted, stored: Stored::default() };
     lanes.before_housekeeping()?;
 
-    // A drain ends at the head, and a new destination may start there, so it must include every committed event.
-    if until_idle || config.destinations.iter().any(|destination| destination.start != Start::Earliest) {
+    // A new destination may start at the head, so it must include every committed event.
+    if config.destinations.iter().any(|destination| destination.start != Start::Earliest) {
         store.sequence_all()?;
     }
     let log = store.log()?;
     let (origin, replaced) = (log.origin()?, CancellationToken::new());
-    let outbox = Arc::new(PostgresOutbox { store: store.clone(), hint: Mutex::default(), replaced: replaced.clone() });
+    let backlog = Mutex::new(if until_idle { store.backlog()? } else { None });
+    let outbox =
+        Arc::new(PostgresOutbox { store: store.clone(), hint: Mutex::default(), backlog, replaced: replaced.clone() });
     let sequencer = store.start_sequencer(on_sequenced(Arc::clone(&outbox)))?;
 
     let (outbox, coverage): (Arc<dyn Outbox>, _) = (outbox, Coverage::default());
@@ -88,6 +90,8 @@ struct PostgresOutbox {
     store: PostgresStore,
     /// The reader's. Hints cost producers nothing, so it stays when its subscription ends.
     hint: Mutex<Option<Hint>>,
+    /// What a drain must deliver although it is not in the log yet.
+    backlog: Mutex<Option<Backlog>>,
     replaced: CancellationToken,
 }
 
@@ -105,11 +109,16 @@ impl Outbox for PostgresOutbox {
         true
     }
 
+    fn extend_log(&self, read: Seq) -> Result<(), StoreError> {
+        let backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
+        backlog.as_ref().map_or(Ok(()), |backlog| backlog.sequence_after(read))
+    }
+
     fn is_replaced(&self) -> bool {
         self.replaced.is_cancelled()
     }
 
-    /// Only a `writer_class` applies events outside a ledger, and the configuration refuses one.
+    /// A `writer_class` keeps no journal on disk for this store.
     fn require_settled(&self, _: &[Arc<str>; 2], _: &str, _: Seq) -> Result<(), String> {
         Ok(())
     }
