@@ -16,6 +16,8 @@ import pymysql
 import pytest
 
 from litepost._writer import WriterServer
+from litepost._writer.entry import Entry
+from litepost._writer.journal import Journal
 
 INSERT = "INSERT INTO t (v) VALUES (?)"
 OK = {"ok": True}
@@ -349,3 +351,18 @@ def test_an_equal_row_is_delivered_if_sqloutbox_cannot_have_sent_it(tmp_path, wr
     filled_by_sqloutbox(writer, {1: "a", 2: "a"})
     assert deliver(tmp_path, writer, ["a"], old=True, unconfirmed=hints) == [OK]
     assert writer.column("outbox_seq") == [1, 2, 3]
+
+
+def test_a_journal_in_memory_forgets_old_events():
+    def entry(seq):
+        return Entry({"id": f"e{seq}", "seq": seq, "topic": "t"}, "origin", 0)
+
+    with contextlib.closing(Journal("a.r", {})) as journal:
+        confirmed = [entry(1), entry(20_000)]
+        for one in confirmed:
+            one.done = True
+            journal.record([one])
+        journal.recall([entry(20_001)])
+        again = [entry(1), entry(20_000)]
+        journal.recall(again)
+    assert [one.done for one in again] == [False, True]

@@ -157,8 +157,8 @@ fn what_needs_sqlite_says_so() {
         assert!(refusal.contains("\"SQLite only\" in docs/postgres.md"), "{command:?}: {refusal}");
     }
 
-    shop.configure("[app.shop.db.old]\nwriter_class = 'a:B'\ntables = ['t']\n");
-    assert!(shop.bad(&["check"]).contains("a writer_class needs an outbox in SQLite"));
+    shop.configure("[app.shop.db.old]\nwriter_class = 'a:B'\ntables = ['t']\ndedupe = 'outbox_seq'\n");
+    assert!(shop.bad(&["check"]).contains("outbox_seq with a writer_class needs an outbox in SQLite"));
     shop.configure(&format!("{FILE}[app.again]\ndatabase = '{}'\n", url.replace("postgres:", "postgresql:")));
     assert!(shop.bad(&["check"]).contains("app.shop and app.again use the same outbox location"));
 }

@@ -9,3 +9,4 @@ mod moving;
 mod relay;
 mod secrets;
 mod support;
+mod writer_class;

@@ -33,7 +33,7 @@ pub(super) fn take_url(spec: &mut AppSpec, folder: &Path, problems: &mut Vec<Pro
     }
 }
 
-/// Reports apps that share an outbox, and settings that need a SQLite file.
+/// Reports apps that share an outbox.
 pub(super) fn check(specs: &[AppSpec], problems: &mut Vec<Problem>) {
     let mut seen = HashMap::new();
     for (spec, url) in specs.iter().filter_map(|spec| Some((spec, spec.postgres.as_ref()?))) {
@@ -41,15 +41,6 @@ pub(super) fn check(specs: &[AppSpec], problems: &mut Vec<Problem>) {
             let message = format!("{first} and {} use the same outbox location", spec.path);
             let hint = "merge them into one app with several destinations, or give each a schema of its own";
             problems.push(Problem::error(format!("{}.database", spec.path), message).hint(hint));
-        }
-        // Its journal is a local file beside the outbox, which relays on other hosts would not see.
-        for class in spec.targets.iter().filter_map(|target| target.writer_class.as_ref()) {
-            problems.push(
-                Problem::error(&class.key, format!("{}: a writer_class needs an outbox in SQLite", class.key))
-                    .at(class.span.clone())
-                    .label("not available with PostgreSQL")
-                    .hint("use a built-in type such as \"postgres\", or a handler function (type = \"exec\")"),
-            );
         }
     }
 }

@@ -9,7 +9,7 @@ use super::spec::{AppSpec, TargetSpec};
 use super::words::Dedupe;
 use crate::sink::SinkSettings;
 
-/// Adds them to `settings`. `None` if the target asks for a ledger, which a writer cannot keep.
+/// Adds them to `settings`. `None` if the target asks for a deduplication that its writer cannot do.
 pub(super) fn complete(
     settings: &mut SinkSettings,
     app: &AppSpec,
@@ -34,9 +34,24 @@ pub(super) fn complete(
     for table in settings.tables.values_mut() {
         table.entry("dedupe").or_insert_with(|| default.as_str().into());
     }
+    // The numbers are kept in a journal beside the outbox's file. Relays on several hosts could give two rows one number.
+    let is_numbered = |table: &toml::Table| table["dedupe"].as_str() == Some(Dedupe::OutboxSeq.as_str());
+    if let Some(class) = target.writer_class.as_ref().filter(|_| app.postgres.is_some())
+        && settings.tables.values().any(is_numbered)
+    {
+        problems.push(
+            Problem::error(
+                &class.key,
+                format!("{}: outbox_seq with a writer_class needs an outbox in SQLite", class.key),
+            )
+            .at(class.span.clone())
+            .hint("use a built-in type such as \"postgres\", or set dedupe = \"none\""),
+        );
+        return None;
+    }
     let options = &mut settings.options;
     options.retain(|key, _| key == "writer_class");
-    for (key, given) in [("db_dir", &app.keys.db_dir), ("database", &app.keys.database)] {
+    for (key, given) in [("db_dir", app.keys.db_dir.as_ref()), ("database", app.database_file())] {
         if let Some(given) = given {
             options.insert(key.into(), context.folder.join(&given.value).to_string_lossy().into_owned().into());
         }

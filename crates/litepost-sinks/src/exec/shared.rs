@@ -35,13 +35,23 @@ struct Job {
 pub(super) struct SharedProgram {
     launch: Arc<Launch>,
     joined_bytes: usize,
+    reads_outbox: bool,
     jobs: Mutex<Option<mpsc::UnboundedSender<Job>>>,
 }
 
 impl SharedProgram {
-    /// Deliveries are joined up to `joined_bytes`.
-    pub(super) fn new(launch: Launch, joined_bytes: usize) -> Self {
-        Self { launch: Arc::new(launch), joined_bytes, jobs: Mutex::new(None) }
+    /// Deliveries are joined up to `joined_bytes`. `reads_outbox` if the program can open the outbox's file.
+    pub(super) fn new(launch: Launch, joined_bytes: usize, reads_outbox: bool) -> Self {
+        Self { launch: Arc::new(launch), joined_bytes, reads_outbox, jobs: Mutex::new(None) }
+    }
+
+    /// The name under which the program remembers confirmed events. One that cannot look up rewinds gets a new name with
+    /// each lease, since a rewind ends the lease.
+    fn origin(&self, context: &SinkContext) -> Arc<str> {
+        if self.reads_outbox {
+            return Arc::clone(&context.origin);
+        }
+        format!("{}/{}/{}", context.origin, context.epoch, context.token).into()
     }
 
     /// The task's queue. Starts the task unless it runs.
@@ -67,7 +77,7 @@ impl SharedProgram {
 impl SinkFactory for SharedProgram {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            let handle = Handle { jobs: self.jobs(context), origin: Arc::clone(&context.origin) };
+            let handle = Handle { jobs: self.jobs(context), origin: self.origin(context) };
             handle.ask(Vec::new()).await?;
             Ok(Box::new(handle) as Box<dyn Sink>)
         })

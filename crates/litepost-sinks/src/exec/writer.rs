@@ -52,6 +52,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     }
     let connection = serde_json::to_value(&settings.connection);
     let connection = connection.map_err(|error| SinkConfigError::new("connection", error.to_string()))?;
+    let reads_outbox = db_dir.is_some() || database.is_some();
     let options = serde_json::json!({
         "connection": connection,
         "folder": settings.base_dir.to_string_lossy(),
@@ -68,7 +69,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         options: Hidden::new(options),
         statements: true,
     };
-    Ok(Arc::new(SharedProgram::new(launch, max_batch_bytes.unwrap_or(JOINED_BYTES))))
+    Ok(Arc::new(SharedProgram::new(launch, max_batch_bytes.unwrap_or(JOINED_BYTES), reads_outbox)))
 }
 
 /// The interpreter: the one named by `LITEPOST_PYTHON`, the one beside this very program (a virtual environment that

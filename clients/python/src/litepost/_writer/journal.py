@@ -230,6 +230,11 @@ class Journal:
         self._unpruned[entry.origin] = unpruned if unpruned < _PRUNE_EVERY else 0
         if unpruned < _PRUNE_EVERY or entry.event["seq"] <= _MARGIN:
             return
+        if self._path is None:
+            # There is one outbox, which cannot be asked. Its origin differs with each lease.
+            self._db.execute("DELETE FROM record WHERE last < ?", (entry.event["seq"] - _MARGIN,))
+            self._db.commit()
+            return
         oldest = min(self._read_outbox(entry, "SELECT min(seq) FROM litepost_outbox"), default=0)
         has_aside = self._read_outbox(entry, "SELECT 1 FROM sqlite_master WHERE name = 'litepost_aside'")
         aside = self._read_outbox(entry, "SELECT seq FROM litepost_aside") if has_aside else []
