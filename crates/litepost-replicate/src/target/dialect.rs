@@ -150,15 +150,16 @@ impl Engine {
                 write!(out, "_utf8mb4 X'{}'", Hex(text.as_bytes()))
             }
             (Cell::Text(text), Dialect::Sqlite) if text.contains('\0') => {
-                write!(out, "CAST(X'{}' AS TEXT)", Hex(text.as_bytes()))
+                write!(out, "CAST({} AS TEXT)", SqliteBlob(text.as_bytes()))
             }
             (Cell::Text(text), _) => out.write_str(&catalog::literal(text)),
-            (Cell::InvalidText(bytes), _) => write!(out, "CAST(X'{}' AS TEXT)", Hex(bytes)),
+            (Cell::InvalidText(bytes), _) => write!(out, "CAST({} AS TEXT)", SqliteBlob(bytes)),
             (Cell::Bytes(bytes), Dialect::Postgres) => write!(out, "E'\\\\x{}'", Hex(bytes)),
             (Cell::Bytes(bytes), Dialect::MySql) if bytes.len() > 1 << 20 => {
                 write!(out, "FROM_BASE64('{}')", STANDARD.encode(bytes))
             }
-            (Cell::Bytes(bytes), _) => write!(out, "X'{}'", Hex(bytes)),
+            (Cell::Bytes(bytes), Dialect::MySql) => write!(out, "X'{}'", Hex(bytes)),
+            (Cell::Bytes(bytes), Dialect::Sqlite) => write!(out, "{}", SqliteBlob(bytes)),
         };
     }
 }
@@ -210,6 +211,20 @@ fn write_exact_float(number: f64, out: &mut String) -> std::fmt::Result {
         left -= 62;
     }
     out.write_str(")")
+}
+
+/// SQL for a BLOB. SQLite reads a literal above its length limit as NULL, and `zeroblob` turns that into an error.
+struct SqliteBlob<'a>(&'a [u8]);
+
+impl std::fmt::Display for SqliteBlob<'_> {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        /// A server with a lower limit could not store the ledger.
+        const ALWAYS_FITS: usize = 64;
+        match self.0.len() {
+            ..=ALWAYS_FITS => write!(out, "X'{}'", Hex(self.0)),
+            length => write!(out, "coalesce(X'{}', zeroblob({length}))", Hex(self.0)),
+        }
+    }
 }
 
 /// Bytes in lower-case hexadecimal.

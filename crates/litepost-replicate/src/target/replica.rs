@@ -9,8 +9,8 @@ use super::held::Held;
 use super::layout::{self, Change, Layout, Layouts};
 use super::ledger::{Ledger, Mark, Record, fenced};
 use super::session::{Fault, Session, Step};
-use super::value::Kind;
-use super::writer::{Failed, Writer};
+use super::value::{Affinity, Kind};
+use super::writer::{Failed, TOO_BIG, Writer};
 use super::{Cutover, Difference, Owner, Plan, Position, Schema, Target, cutover, ddl, refused, verify};
 use crate::Error;
 use crate::table::{Key, Row};
@@ -89,8 +89,12 @@ impl Replica {
                 "drop the foreign keys until the cutover, or run: GRANT SET ON PARAMETER session_replication_role TO the role",
             ),
             (Fault::Rejected { code, message, context }, Some((table, key))) => {
-                let column =
-                    self.layouts.tables.get(&table).map(|layout| blamed_columns(layout, &context)).unwrap_or_default();
+                let column = self
+                    .layouts
+                    .tables
+                    .get(&table)
+                    .map(|layout| blamed_columns(layout, &code, &context))
+                    .unwrap_or_default();
                 Error::Unfit { table, key, column, reason: format!("the target refused the row: {message} ({code})") }
             }
             (Fault::Moved, _) => {
@@ -436,8 +440,8 @@ fn drop_table(engine: &Engine, name: &str) -> String {
     format!("DROP TABLE IF EXISTS {}", engine.table(name))
 }
 
-/// The columns that the server's `context` names; otherwise those that litepost does not check, or the key.
-fn blamed_columns(layout: &Layout, context: &str) -> String {
+/// The columns that the server's `context` names; otherwise those that can cause `code`, or the key.
+fn blamed_columns(layout: &Layout, code: &str, context: &str) -> String {
     let is_named = |name: &str| {
         let forms = [
             format!("\"{name}\""),
@@ -453,7 +457,8 @@ fn blamed_columns(layout: &Layout, context: &str) -> String {
         Some(found.map(|(column, _)| column.name.as_str()).collect::<Vec<_>>().join(", "))
             .filter(|names| !names.is_empty())
     };
-    columns(&|field| is_named(&field.name))
+    let is_long = |field: &layout::Field| matches!(field.codec.kind, Kind::Native(Affinity::Text | Affinity::None));
+    columns(&|field| if code == TOO_BIG { is_long(field) } else { is_named(&field.name) })
         .or_else(|| layout.kept.iter().find(|column| is_named(&column.name)).map(|column| column.name.clone()))
         .or_else(|| columns(&|field| field.codec.kind == Kind::Other))
         .or_else(|| columns(&|field| field.is_key))

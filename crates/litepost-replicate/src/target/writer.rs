@@ -15,6 +15,9 @@ use super::session::{Fault, Session, Step, unavailable};
 /// The number of queued bytes at which they are sent.
 const PART_BYTES: usize = 2 << 20;
 
+/// libSQL's code for a row above its `max_row_size`.
+pub(super) const TOO_BIG: &str = "SQLITE_TOOBIG";
+
 /// A failure, with the table and key of the row that caused it if that is known.
 pub(super) struct Failed {
     pub(super) fault: Fault,
@@ -150,9 +153,13 @@ impl Writer {
         let mut row = None;
         if let Fault::Rejected { code, .. } = &fault
             && session.rollback().is_ok()
-            && !self.engine.is_libsql
         {
-            row = self.find_row(session.as_mut(), &steps, code).ok().flatten();
+            // libSQL has no transaction that spans requests, in which the statements could be tried.
+            row = match code.as_str() {
+                TOO_BIG => largest_row(&steps),
+                _ if self.engine.is_libsql => None,
+                _ => self.find_row(session.as_mut(), &steps, code).ok().flatten(),
+            };
             // The connection is dropped next, which has the same effect.
             let _ = session.rollback();
         }
@@ -196,6 +203,12 @@ impl Drop for Writer {
     fn drop(&mut self) {
         self.close();
     }
+}
+
+fn largest_row(steps: &[Step]) -> Option<(String, String)> {
+    let batches = steps.iter().filter_map(|step| if let Step::Rows(batch) = step { Some(batch) } else { None });
+    let rows = batches.flat_map(|batch| batch.rows.iter().map(move |row| (&batch.template.table, row)));
+    rows.max_by_key(|(_, (place, _))| place.len()).map(|(table, (_, key))| (table.clone(), key.clone()))
 }
 
 /// Missing tables, columns and privileges are no row's fault.

@@ -282,6 +282,8 @@ impl Shared {
     pub(crate) fn open(&self) -> rusqlite::Result<Stream> {
         let db = Connection::open(&self.path)?;
         db.busy_timeout(Duration::from_secs(2))?;
+        // sqld's default `max_row_size`.
+        db.set_limit(rusqlite::limits::Limit::SQLITE_LIMIT_LENGTH, 5_000_000)?;
         Ok(Stream { db, stored: HashMap::new(), seen: clock::now() })
     }
 

@@ -159,4 +159,15 @@ pub(super) fn large_values_and_wide_tables(server: &Server) {
         server.sql("SET GLOBAL max_allowed_packet = 16777216");
         assert_eq!(stop, "wide 2 b");
     }
+    if matches!(server, Server::Libsql(..)) {
+        // The server reads a BLOB literal above its limit as NULL.
+        for value in ["zeroblob(5000001)", "hex(zeroblob(2500001))", "char(0) || hex(zeroblob(2500001))"] {
+            assert_eq!(
+                app.unfit(&format!("UPDATE wide SET c0 = 1; UPDATE wide SET b = {value} WHERE id = 2")),
+                "wide 2 b"
+            );
+        }
+        app.sync("UPDATE wide SET b = x'00' WHERE id = 2");
+        assert_eq!(server.sql("SELECT length(b) FROM wide ORDER BY id"), "1500000\n1");
+    }
 }
