@@ -228,6 +228,10 @@ impl Replication {
         let (omitted, inboxes) = (omissions::list(&source, shape.schema.tables())?, omissions::inboxes(&source)?);
         let mut cutover = target.cutover(&shape.schema.sequences(&source)?, dry_run)?;
         cutover.untranslated.extend(omitted);
+        // MySQL adds foreign keys without checking them.
+        if self.target.kind() == "mysql" {
+            cutover.untranslated.extend(omissions::orphans(&source, shape.schema.tables()));
+        }
         for name in inboxes {
             if name.to_ascii_lowercase().starts_with("litepost_") {
                 cutover.inboxes.push(name);
@@ -304,8 +308,8 @@ impl Replication {
     fn connect(&self, source: &Connection) -> Result<Box<dyn Target>, Error> {
         let mut owner = Owner { destination: self.destination.clone(), ..Owner::default() };
         if settings::has_table(source, "litepost_meta")? {
-            owner.origin = settings::text(source, "origin")?.ok_or_else(settings::damaged)?;
-            owner.epoch = settings::get(source, "epoch")?.ok_or_else(settings::damaged)?;
+            owner.origin = settings::text(source, "origin")?.ok_or_else(|| settings::missing("origin"))?;
+            owner.epoch = settings::get(source, "epoch")?.ok_or_else(|| settings::missing("epoch"))?;
         }
         self.target.connect(&self.database, owner)
     }

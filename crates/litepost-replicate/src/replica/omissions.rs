@@ -23,6 +23,23 @@ pub(super) fn list(source: &Connection, replicated: &[Table]) -> Result<Vec<Stri
     Ok(omitted)
 }
 
+/// The foreign keys of `replicated` that existing rows violate, as "what: why".
+pub(super) fn orphans(source: &Connection, replicated: &[Table]) -> Vec<String> {
+    let of = |table: &Table| {
+        let sql = "SELECT DISTINCT parent FROM pragma_foreign_key_check(?1, 'main')";
+        // The check fails for a key without a unique parent, which the target refuses too.
+        let parents = catalog::rows(source, sql, [&table.name], |row| catalog::text(row, 0)).unwrap_or_default();
+        let line = |parent: String| {
+            format!(
+                "checking existing rows against the foreign key from {} to {parent}: some have no parent",
+                table.name
+            )
+        };
+        parents.into_iter().map(line).collect::<Vec<_>>()
+    };
+    replicated.iter().filter(|table| !table.foreign_keys.is_empty()).flat_map(of).collect()
+}
+
 /// The source's inbox tables.
 pub(super) fn inboxes(source: &Connection) -> Result<Vec<String>, Error> {
     Ok(catalog::rows(source, INBOXES, (), |row| catalog::text(row, 0))?)

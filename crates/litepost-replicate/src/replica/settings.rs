@@ -64,6 +64,11 @@ pub(super) fn delete(connection: &Connection, name: &str) -> Result<bool, Error>
     Ok(has_table(connection, "litepost_meta")? && connection.execute(litepost::statements::DELETE_SETTING, [name])? > 0)
 }
 
+/// A framework's schema dump has litepost's tables without their rows.
+pub(super) fn missing(name: &str) -> Error {
+    litepost_store::StoreError::SchemaDamaged { missing: format!("litepost_meta.{name}") }.into()
+}
+
 pub(super) fn damaged() -> Error {
     litepost_store::StoreError::BadState { table: "litepost_meta", column: "value" }.into()
 }

@@ -86,6 +86,10 @@ impl Schema {
         self.table_sql("django_migrations").is_some()
     }
 
+    pub(super) fn is_rails(&self) -> bool {
+        self.table_sql("ar_internal_metadata").is_some()
+    }
+
     pub(super) fn is_prisma(&self) -> bool {
         self.table_sql("_prisma_migrations").is_some()
     }

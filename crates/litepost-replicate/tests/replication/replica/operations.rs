@@ -126,3 +126,11 @@ fn replications_events_are_never_unrouted() {
     pair.prune();
     assert_eq!(number(&pair.app, "SELECT (SELECT count(*) FROM litepost_unrouted) + count(*) FROM litepost_aside"), 0);
 }
+
+#[test]
+fn a_schema_that_was_loaded_without_its_settings_asks_for_a_migration() {
+    let (pair, _) = Pair::replicated("CREATE TABLE t (id INTEGER PRIMARY KEY)");
+    pair.run("DELETE FROM litepost_meta");
+    let error = pair.replication().plan().unwrap_err();
+    assert!(error.hint().contains("litepost migrate"), "{error}: {}", error.hint());
+}

@@ -23,7 +23,8 @@ pub(super) fn the_application_can_take_over(server: &Server) {
     let mut expected = vec!["view everyone"];
     expected.extend((!server.is_sqlite()).then_some("CHECK (email GLOB '*@*') on customer"));
     expected.extend(server.is_mysql().then_some("unique index one_active on customer"));
-    expected.extend(server.is_mysql().then_some("unique index one_email on customer"));
+    let lacks_expressions = matches!(server, Server::MySql(server) if !server.is_mysql());
+    expected.extend(lacks_expressions.then_some("unique index one_email on customer"));
     expected.sort_unstable();
     for round in 0..2 {
         let untranslated = app.replication().cutover(false).unwrap().untranslated;
@@ -53,6 +54,57 @@ pub(super) fn the_application_can_take_over(server: &Server) {
     server.sql("DELETE FROM customer WHERE id = 1");
     assert!(app.refusal("INSERT INTO purchase VALUES (2, 1, 99)").contains("cutover"));
     assert_eq!(server.sql("SELECT id, twice FROM purchase"), "2|8");
+}
+
+pub(super) fn long_text_keeps_its_defaults_and_uniqueness(server: &Server) {
+    let app = App::new(
+        server,
+        "CREATE TABLE page (id INTEGER PRIMARY KEY, site INT NOT NULL DEFAULT 1, url TEXT, state VARCHAR(9) NOT NULL DEFAULT 'né',
+           UNIQUE (site, url))",
+    );
+    app.sync("");
+    for _ in 0..2 {
+        assert_eq!(app.replication().cutover(false).unwrap().untranslated, [""; 0]);
+    }
+    let insert = |end: &str| format!("INSERT INTO page (url) VALUES ('{}{end}')", "x".repeat(1_000));
+    server.sql(&format!("{}; {}; INSERT INTO page (url) VALUES (NULL), (NULL)", insert("a"), insert("A")));
+    assert!(server.refuses(&insert("a")) && server.refuses("INSERT INTO page (state) VALUES (NULL)"));
+    assert_eq!(server.sql("SELECT count(*), max(state) FROM page"), "4|né");
+}
+
+pub(super) fn rows_without_a_parent_are_reported(server: &Server) {
+    let app = App::new(
+        server,
+        "CREATE TABLE shelf (id INTEGER PRIMARY KEY); CREATE TABLE book (id INTEGER PRIMARY KEY, shelf INT REFERENCES shelf);
+         CREATE TABLE lamp (id INTEGER PRIMARY KEY, shelf INT REFERENCES shelf);
+         INSERT INTO book VALUES (1, 5), (2, 6); INSERT INTO lamp VALUES (1, NULL)",
+    );
+    app.sync("");
+    let untranslated = app.replication().cutover(false).unwrap().untranslated;
+    assert_eq!(untranslated.len(), usize::from(!server.is_sqlite()), "{untranslated:?}");
+    assert!(
+        untranslated.iter().all(|line| line.starts_with("checking existing rows against the foreign key from book"))
+    );
+}
+
+/// Active Record dumps an identity column as one without a default.
+pub(super) fn rails_gets_serial_keys(server: &Server) {
+    if !server.is_postgres() {
+        return;
+    }
+    let app = App::new(
+        server,
+        "CREATE TABLE ar_internal_metadata (key varchar NOT NULL PRIMARY KEY, value varchar);
+         CREATE TABLE tags (id integer PRIMARY KEY AUTOINCREMENT NOT NULL); INSERT INTO tags VALUES (7)",
+    );
+    app.sync("");
+    for _ in 0..2 {
+        assert_eq!(app.replication().cutover(false).unwrap().untranslated, [""; 0]);
+        server.sql("INSERT INTO tags DEFAULT VALUES");
+    }
+    assert_eq!(server.sql("SELECT id FROM tags ORDER BY id"), "7\n8\n9");
+    let default = "SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef WHERE adrelid = 'tags'::regclass";
+    assert_eq!(server.sql(default), "nextval('tags_id_seq'::regclass)");
 }
 
 /// The schema is what Django writes for SQLite.

@@ -33,6 +33,9 @@ const EXACT: &[Scenario] = &[
     protocol::a_large_transaction_is_invisible_until_its_commit,
     protocol::verification_finds_every_kind_of_difference,
     cutover::the_application_can_take_over,
+    cutover::long_text_keeps_its_defaults_and_uniqueness,
+    cutover::rows_without_a_parent_are_reported,
+    cutover::rails_gets_serial_keys,
     cutover::django_gets_its_types_and_constraints,
 ];
 const RANDOM: &[Scenario] = &[histories::random_histories_end_equal];
@@ -63,7 +66,8 @@ impl Server {
 
     fn mariadb() -> Self {
         let server = MariaDb::start();
-        server.sql("SET GLOBAL sql_mode = 'NO_BACKSLASH_ESCAPES,EMPTY_STRING_IS_NULL', time_zone = '+09:00'");
+        let more = if server.is_mysql() { "" } else { ",EMPTY_STRING_IS_NULL" };
+        server.sql(&format!("SET GLOBAL sql_mode = 'NO_BACKSLASH_ESCAPES{more}', time_zone = '+09:00'"));
         Self::MySql(server)
     }
 
