@@ -60,7 +60,12 @@ pub fn select_existing(catalog: &Catalog, options: &Options) -> Result<Catalog, 
 }
 
 fn narrow(whole: &Table, options: &Options) -> Result<Table, Error> {
-    let is_excluded = |column: &Column| options.exclude.iter().any(|path| names(path, &whole.name, column));
+    let is_excluded = |column: &Column| {
+        let is_key = whole.key.iter().any(|at| whole.columns[*at].name == column.name);
+        let excludes =
+            |path: &String| names(path, &whole.name, column) || (!is_key && names_original(path, &whole.name, column));
+        options.exclude.iter().any(excludes)
+    };
     let excluded: Vec<bool> = whole.columns.iter().map(is_excluded).collect();
     if let Some(column) = whole.key.iter().find(|column| excluded[**column]) {
         return Err(Error::Refused {
@@ -92,6 +97,19 @@ fn narrow(whole: &Table, options: &Options) -> Result<Table, Error> {
 /// Whether `path` is `table.column`. Either name may contain dots.
 fn names(path: &str, table: &str, column: &Column) -> bool {
     column_part(path, table).is_some_and(|name| name.eq_ignore_ascii_case(&column.name))
+}
+
+/// Whether `path` names the same column in the table of which `table` seems to be a migration's working copy.
+fn names_original(path: &str, table: &str, column: &Column) -> bool {
+    const AFFIXES: [&str; 10] = ["", "new", "old", "tmp", "temp", "copy", "bak", "backup", "orig", "alembic"];
+    let (path, table) = (path.to_ascii_lowercase(), table.to_ascii_lowercase());
+    let Some(original) = path.strip_suffix(&format!(".{}", column.name.to_ascii_lowercase())) else { return false };
+    let is_affix = |text: &str| text.split(|c: char| !c.is_alphabetic()).all(|word| AFFIXES.contains(&word));
+    // Rails puts an `a` before the name.
+    table.strip_prefix('a') == Some(original)
+        || table
+            .match_indices(original)
+            .any(|(at, _)| is_affix(&table[..at]) && is_affix(&table[at + original.len()..]))
 }
 
 fn column_part<'a>(path: &'a str, table: &str) -> Option<&'a str> {
