@@ -124,6 +124,9 @@ pub trait Target: Send {
     /// Compares source rows with the target's. Returns those that differ, by index into `rows`.
     fn compare(&mut self, table: &str, rows: &[Row]) -> Result<Vec<(usize, Difference)>, Error>;
 
+    /// The number of rows in a table. Not allowed inside a transaction.
+    fn count(&mut self, table: &str) -> Result<i64, Error>;
+
     /// Up to `limit` keys that follow `after` in the target's own order, as the source would store them.
     fn keys(&mut self, table: &str, after: Option<&Key>, limit: usize) -> Result<Vec<Key>, Error>;
 

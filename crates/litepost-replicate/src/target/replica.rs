@@ -8,7 +8,7 @@ use super::dialect::{Dialect, Engine};
 use super::held::Held;
 use super::layout::{self, Change, Layout, Layouts};
 use super::ledger::{Ledger, Mark, Record, fenced};
-use super::session::{Fault, Session, Step};
+use super::session::{Fault, Session, Step, integer};
 use super::value::{Affinity, Kind};
 use super::writer::{Failed, TOO_BIG, Writer};
 use super::{Cutover, Difference, Owner, Plan, Position, Schema, Target, cutover, ddl, refused, verify};
@@ -97,6 +97,10 @@ impl Replica {
                     .unwrap_or_default();
                 Error::Unfit { table, key, column, reason: format!("the target refused the row: {message} ({code})") }
             }
+            (fault @ Fault::Rejected { .. }, None) => refused(
+                Error::from(fault).to_string(),
+                "check the role's privileges and the statements of --dry-run; --tables, --exclude and --type change them",
+            ),
             (Fault::Moved, _) => {
                 let now = self.writer.session().and_then(|session| self.ledger.read(session)).ok().flatten();
                 let is_taken = now.zip(self.mark.as_ref()).is_some_and(|(now, own)| now.token > own.token);
@@ -140,7 +144,8 @@ impl Replica {
                 let unfinished = layout.recorded.as_ref().or(layout.existing.is_none().then_some(&layout.record));
                 let first = unfinished
                     .map(|record| Record { shape: String::new(), ..record.clone() }.save(&self.engine, &layout.name));
-                self.run_alone(first.into_iter().chain(reset.before.iter().cloned().map(Step::Slow)))?;
+                let steps = first.into_iter().chain(reset.before.iter().cloned().map(Step::Slow));
+                self.run_alone(steps).map_err(|stop| stop.about(name))?;
             }
             resets.insert(name.clone(), reset);
         }
@@ -341,6 +346,11 @@ impl Target for Replica {
         verify::compare(self.writer.session()?, planned(&self.layouts, table)?, rows)
     }
 
+    fn count(&mut self, table: &str) -> Result<i64, Error> {
+        let sql = format!("SELECT count(*) FROM {}", planned(&self.layouts, table)?.written);
+        Ok(self.writer.session()?.query(&sql)?.first().map_or(0, |row| integer(row, 0)))
+    }
+
     fn keys(&mut self, table: &str, after: Option<&Key>, limit: usize) -> Result<Vec<Key>, Error> {
         verify::keys(self.writer.session()?, planned(&self.layouts, table)?, after, limit)
     }
@@ -380,6 +390,16 @@ impl Target for Replica {
 enum Stop {
     Error(Error),
     Failed(Failed),
+}
+
+impl Stop {
+    /// Names `table` in the server's refusal.
+    fn about(mut self, table: &str) -> Self {
+        if let Self::Failed(Failed { fault: Fault::Rejected { message, .. }, .. }) = &mut self {
+            *message = format!("table {table}: {message}");
+        }
+        self
+    }
 }
 
 impl From<Error> for Stop {
