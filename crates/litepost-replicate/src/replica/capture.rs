@@ -99,6 +99,13 @@ pub(super) fn refresh(connection: &Connection) -> Result<bool, Error> {
     Ok(true)
 }
 
+/// Has every replica copy `tables` again.
+pub(super) fn copy_again(connection: &Connection, tables: &BTreeSet<String>) -> Result<(), Error> {
+    let tx = litepost::write_lock::begin_between_readers(connection)?;
+    install(&tx, tables)?;
+    Ok(tx.commit()?)
+}
+
 fn is_current(snapshot: &Connection) -> Result<bool, Error> {
     if !is_wanted(snapshot)? {
         return Ok(!objects(snapshot)?.iter().any(Object::is_ours));

@@ -27,7 +27,7 @@ pub(super) fn catch_up(replication: &Replication, source: &Connection) -> Result
     loop {
         let state = State::from_ledger(target.position()?.as_ref());
         state.place.require_same_log(source)?;
-        if state.is_live && state.place.seq >= goal {
+        if state.is_complete() && state.place.seq >= goal {
             return Ok(());
         }
         if !has_working_relay(source, &replication.destination, &mut heartbeat)? {

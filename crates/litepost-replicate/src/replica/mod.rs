@@ -203,9 +203,7 @@ impl Replication {
             });
         }
         let again = comparison.tables.iter().filter(|table| !table.is_equal()).map(|table| table.name.clone());
-        let tx = litepost::write_lock::begin_between_readers(&source)?;
-        capture::install(&tx, &again.collect())?;
-        tx.commit()?;
+        capture::copy_again(&source, &again.collect())?;
         lease::catch_up(self, &source)?;
         Ok(comparison)
     }

@@ -12,12 +12,12 @@ use litepost_core::{Unavailable, UnavailableKind};
 use litepost_store::StoreError;
 use tokio_util::sync::CancellationToken;
 
-use super::Replication;
 use super::log::{self, Place};
 use super::progress::Reporter;
 use super::shape::Shape;
 use super::source::{Batch, Read, Source};
 use super::state::State;
+use super::{Replication, capture};
 use crate::Error;
 use crate::target::Target;
 
@@ -102,16 +102,19 @@ impl Replicator {
         let mut session = self.planned_session()?;
         let seen = session.state.place.seen;
         let read = self.source.read(&mut session.state, self.rows_per_read)?;
-        let Some(batch) = self.batch_of(read, &session.state) else {
+        let Some(mut batch) = self.batch_of(read, &session.state) else {
             self.session = Some(session);
             return Ok(false);
         };
-        let mut is_last = batch.is_last;
-        let ends_copy = is_last && !session.state.is_live;
-        if session.has_work || ends_copy || !batch.is_empty() || session.state.place.seen != seen || !is_last {
-            let Some(caught_up) = self.transact(&mut session, batch)? else { return Ok(false) };
-            is_last = caught_up;
+        let ends_copy = batch.is_last && !session.state.is_live;
+        if session.has_work || ends_copy || !batch.is_empty() || session.state.place.seen != seen || !batch.is_last {
+            let Some(last) = self.transact(&mut session, batch)? else { return Ok(false) };
+            batch = last;
         }
+        if !self.counts_agree(&mut session, &batch.counts)? {
+            return Ok(false);
+        }
+        let is_last = batch.is_last;
         if let Some(shape) = &session.planned {
             self.reporter.report(
                 &self.source.connection,
@@ -128,7 +131,7 @@ impl Replicator {
     pub(super) fn is_current(&mut self) -> Result<bool, Error> {
         let session = self.planned_session()?;
         let is_current = !session.has_work
-            && session.state.is_live
+            && session.state.is_complete()
             && session.state.place.seq >= log::head(&self.source.connection)?;
         self.session = Some(session);
         Ok(is_current)
@@ -180,9 +183,9 @@ impl Replicator {
         Ok(Session { target, state, planned: None, reset: BTreeSet::new(), has_work: false })
     }
 
-    /// Applies `batch` and further ones in one transaction. Returns whether the target has caught up, or `None` if the
-    /// transaction must be abandoned.
-    fn transact(&mut self, session: &mut Session, mut batch: Batch) -> Result<Option<bool>, Error> {
+    /// Applies `batch` and further ones in one transaction. Returns the last of them, or `None` if the transaction must
+    /// be abandoned.
+    fn transact(&mut self, session: &mut Session, mut batch: Batch) -> Result<Option<Batch>, Error> {
         let Session { target, state, planned, reset, has_work } = session;
         let tables: Vec<String> = std::mem::take(reset).into_iter().collect();
         if !tables.is_empty() {
@@ -206,7 +209,23 @@ impl Replicator {
         state.is_live |= batch.is_last;
         target.commit(&state.to_ledger())?;
         (*has_work, self.after_gap) = (false, None);
-        Ok(Some(batch.is_last))
+        Ok(Some(batch))
+    }
+
+    /// Compares the source's `counts` with the target. Tables that differ, or cannot be counted, are copied again.
+    fn counts_agree(&self, session: &mut Session, counts: &[(String, i64)]) -> Result<bool, Error> {
+        if counts.is_empty() {
+            return Ok(true);
+        }
+        let differing = counts.iter().filter(|(table, rows)| session.target.count(table).ok() != Some(*rows));
+        let again: BTreeSet<String> = differing.map(|(table, _)| table.clone()).collect();
+        if !again.is_empty() {
+            return capture::copy_again(&self.source.connection, &again).map(|()| false);
+        }
+        session.state.to_count.clear();
+        session.target.begin(&[])?;
+        session.target.commit(&session.state.to_ledger())?;
+        Ok(true)
     }
 
     fn batch_of(&mut self, read: Read, state: &State) -> Option<Batch> {

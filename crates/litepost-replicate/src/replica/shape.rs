@@ -13,6 +13,8 @@ use crate::target::Schema;
 use crate::{Error, Options};
 
 pub(super) struct Shape {
+    /// The source's `schema_version`.
+    pub(super) version: i64,
     pub(super) tables: Vec<ShapedTable>,
     pub(super) skipped: Vec<Skipped>,
     pub(super) schema: Schema,
@@ -48,6 +50,7 @@ impl Shape {
             reader: TableReader::new(table.clone()),
         };
         Ok(Self {
+            version: captured.version,
             tables: selected.tables.iter().map(shaped).collect(),
             by_name: selected.tables.iter().enumerate().map(|(at, table)| (table.name.clone(), at)).collect(),
             unmatched: options.exclude.iter().filter(is_unmatched).cloned().collect(),

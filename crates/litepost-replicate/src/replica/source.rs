@@ -17,6 +17,7 @@ use super::rows::Budget;
 use super::shape::Shape;
 use super::state::{Copied, State};
 use super::{Replication, key, quiet, settings};
+use crate::catalog::quote;
 use crate::table::{Key, Row};
 use crate::target::Target;
 use crate::{Error, Options};
@@ -53,6 +54,8 @@ pub(super) struct Batch {
     /// By index into the shape's tables: the keys without a row, and the current rows.
     changes: BTreeMap<usize, (Vec<Key>, Vec<Row>)>,
     copies: Vec<(usize, Vec<Row>)>,
+    /// In the last batch, the source's number of rows for each table of [`State::to_count`].
+    pub(super) counts: Vec<(String, i64)>,
     /// Whether the target equals the source after this batch.
     pub(super) is_last: bool,
 }
@@ -158,14 +161,23 @@ impl Source {
             if !state.fits(&shape) {
                 return Ok(Read::Reshaped);
             }
-            let mut batch = Batch { shape, changes: BTreeMap::new(), copies: Vec::new(), is_last: false };
-            match batch.read_changes(snapshot, state, Budget::new(rows))? {
+            let mut batch =
+                Batch { shape, changes: BTreeMap::new(), copies: Vec::new(), counts: Vec::new(), is_last: false };
+            let followed = batch.read_changes(snapshot, state, Budget::new(rows))?;
+            if state.version != batch.shape.version {
+                state.to_count.extend(batch.changes.keys().map(|at| batch.shape.tables[*at].name().to_owned()));
+            }
+            match followed {
                 Followed::Gap => return Ok(Read::Gap),
                 Followed::Partly => {}
                 Followed::End => {
                     batch.read_copies(snapshot, state, Budget::new(rows))?;
-                    batch.is_last = !state.is_copying();
+                    (batch.is_last, state.version) = (!state.is_copying(), batch.shape.version);
                 }
+            }
+            for table in state.to_count.iter().filter(|_| batch.is_last) {
+                let sql = format!("SELECT count(*) FROM main.{}", quote(table));
+                batch.counts.push((table.clone(), snapshot.query_row(&sql, [], |row| row.get(0))?));
             }
             Ok(Read::Batch(batch))
         })

@@ -17,7 +17,14 @@ pub(super) struct State {
     pub(super) is_live: bool,
     /// The rows that the current or last copy has written.
     pub(super) rows_copied: u64,
+    /// The source's `schema_version` when the end of the log was last read.
+    #[serde(default)]
+    pub(super) version: i64,
     pub(super) tables: BTreeMap<String, TableState>,
+    /// The tables that were written beside a schema change, until their rows have been counted on both sides. A unique index
+    /// that came and went had no probe, so REPLACE may have deleted rows without logging them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) to_count: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +65,11 @@ impl State {
         Position { seq: *seq, hash: format!("{seen}:{id}"), state: serde_json::to_string(self).unwrap_or_default() }
     }
 
+    /// Whether the target is known to equal the source at [`State::place`].
+    pub(super) fn is_complete(&self) -> bool {
+        self.is_live && self.to_count.is_empty()
+    }
+
     pub(super) fn is_copying(&self) -> bool {
         self.tables.values().any(|table| table.copy != Copied::All)
     }
@@ -85,6 +97,9 @@ impl State {
     ) -> Result<BTreeSet<String>, Error> {
         let mut reset = BTreeSet::new();
         let was_copying = self.is_copying();
+        if self.tables.is_empty() {
+            self.version = shape.version;
+        }
         for table in &shape.tables {
             if self.knows(table) && !again(table.name()) {
                 continue;
@@ -97,6 +112,7 @@ impl State {
             reset.insert(table.name().to_owned());
         }
         self.tables.retain(|name, _| shape.find(name).is_some());
+        self.to_count.retain(|name| shape.find(name).is_some() && !reset.contains(name));
         if !reset.is_empty() && (!was_copying || reset.len() == self.tables.len()) {
             self.rows_copied = 0;
         }

@@ -114,3 +114,31 @@ fn an_excluded_column_can_be_dropped_but_does_not_leak_under_a_new_name() {
     assert!(error.ends_with("is gone, and t.password may be its new name"), "{error}");
     assert_eq!(rows(&open(pair.path("copy.db")), "SELECT * FROM t"), ["1", "2"]);
 }
+
+#[test]
+fn rows_evicted_through_a_short_lived_unique_index_are_deleted() {
+    let (pair, _) = Pair::replicated(TABLES);
+    let other = pair.generations()[0].clone();
+    pair.run(
+        "CREATE UNIQUE INDEX by_n ON t (n); REPLACE INTO t VALUES (3, 'c', 1); DROP INDEX by_n;
+         INSERT INTO other VALUES (2, 2)",
+    );
+    // The first replicator ends between its commit and the new copy.
+    assert!(!pair.replicator().step().unwrap());
+    pair.replicator().catch_up().unwrap();
+    assert_eq!(rows(&pair.target(), "SELECT id FROM t"), ["2", "3"]);
+    assert_eq!(pair.generations()[0], other);
+}
+
+#[test]
+fn an_excluded_column_stays_out_of_a_rebuilds_working_table() {
+    let pair = Pair::new("CREATE TABLE users (id INTEGER PRIMARY KEY, secret TEXT)");
+    let options = Options { exclude: ["users.secret".to_owned()].into(), ..Options::default() };
+    let working = ["new_users", "Users_Old", "new__users", "_alembic_tmp_users", "ausers", "__temp__users", "users2"];
+    for table in working.iter().chain(&["users_notes", "newsusers"]) {
+        pair.run(&format!("CREATE TABLE {table} (id INTEGER PRIMARY KEY, secret TEXT)"));
+    }
+    pair.to(NAME, "copy.db", options).replicator().unwrap().catch_up().unwrap();
+    let sql = "SELECT t.name FROM sqlite_schema t, pragma_table_info(t.name) c WHERE c.name = 'secret'";
+    assert_eq!(rows(&pair.target(), sql), ["'newsusers'", "'users_notes'"]);
+}

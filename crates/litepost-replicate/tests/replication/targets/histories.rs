@@ -130,7 +130,7 @@ impl History {
         let query = |k: &str, b: &str| {
             let each = self.tables.iter().map(|(table, has_extra)| {
                 let extra = if *has_extra { "extra" } else { "0" };
-                format!("SELECT '{table}', id, {k}, u, CAST(n AS integer), {b}, {extra} FROM {table}")
+                format!("SELECT '{table}', id, {k}, u, CAST(n AS decimal(19)), {b}, {extra} FROM {table}")
             });
             each.collect::<Vec<_>>().join(" UNION ALL ")
         };

@@ -28,6 +28,7 @@ const EXACT: &[Scenario] = &[
     tables::unusual_names_work,
     tables::foreign_tables_need_permission,
     tables::an_empty_table_keeps_its_constraints,
+    tables::rows_evicted_unseen_are_deleted,
     tables::schema_changes_follow_and_drop_nothing,
     protocol::only_the_newest_connection_commits,
     protocol::a_large_transaction_is_invisible_until_its_commit,

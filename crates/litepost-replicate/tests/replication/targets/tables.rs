@@ -90,3 +90,10 @@ pub(super) fn schema_changes_follow_and_drop_nothing(server: &Server) {
     assert!(server.refuses("SELECT count(*) FROM obsolete"));
     assert_eq!(app.replication().plan().unwrap().statements, [""; 0]);
 }
+
+pub(super) fn rows_evicted_unseen_are_deleted(server: &Server) {
+    let app = App::new(server, "CREATE TABLE seats (id INTEGER PRIMARY KEY, n INT); INSERT INTO seats VALUES (1, 7)");
+    app.sync("");
+    app.sync("CREATE UNIQUE INDEX one ON seats (n); REPLACE INTO seats VALUES (2, 7); DROP INDEX one");
+    assert_eq!(server.sql("SELECT id FROM seats"), "2");
+}
