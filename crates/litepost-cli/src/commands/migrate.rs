@@ -123,7 +123,9 @@ pub(crate) fn run(command: &Migrate) -> Result<(), Failure> {
             }
         }
     }
-    tell(command, &all)?;
+    if command.json || !all.is_empty() || !failed {
+        tell(command, &all)?;
+    }
     for done in &all {
         for warning in &done.changes.warnings {
             report::say(&format!("warning: {}: {warning}", done.database));

@@ -17,6 +17,7 @@ use litepost::schema::SchemaState;
 use litepost::sqloutbox::DrainLock;
 use litepost_relay::config::{Config, Outbox, Purpose};
 use litepost_relay::relay::{Drained, LaneReport, Relay, RelayConfig, RunReport};
+use litepost_store::lanes::HolderInfo;
 
 use self::again::Files;
 pub(crate) use self::again::RELOAD;
@@ -37,8 +38,8 @@ Examples:
   litepost run --admin 127.0.0.1:8765      with a dashboard, /metrics, /live and /ready
 
 With --until-idle, the exit status is 0 if every event was delivered or dead-lettered, and 1 if some
-remain: a destination is unreachable, a key is blocked or held, or another relay holds a lane. They
-stay pending.";
+remain: a destination is unreachable, a key is blocked or held, an event is scheduled, or another
+relay holds a lane. They stay pending.";
 
 /// Deliver.
 #[derive(Debug, Args)]
@@ -268,20 +269,20 @@ fn told(done: &RunReport, json: bool) -> Result<(), Failure> {
     } else {
         // Not on stdout, which may belong to a destination of type `stdout`.
         for lane in &done.lanes {
-            report::say(&crate::hints::complete(&line(lane)));
+            let is_split = done.lanes.iter().any(|other| other.destination == lane.destination && other.lane > 0);
+            report::say(&crate::hints::complete(&line(lane, is_split)));
         }
     }
     if done.drained_everything() { Ok(()) } else { Err(Failure::Finding) }
 }
 
-fn line(lane: &LaneReport) -> String {
-    let name =
-        if lane.lane == 0 { lane.destination.clone() } else { format!("{} lane {}", lane.destination, lane.lane) };
+fn line(lane: &LaneReport, is_split: bool) -> String {
+    let name = if is_split { format!("{} lane {}", lane.destination, lane.lane) } else { lane.destination.clone() };
     let delivered = format!("{name}: {} delivered, {} dead", lane.delivered, lane.dead);
     match &lane.drained {
         Drained::Everything => delivered,
         Drained::Blocked { lines } => format!(
-            "{delivered}; {} blocked or held; see `litepost status`",
+            "{delivered}; {} blocked or held, or waiting for a scheduled event; see `litepost status`",
             output::agreeing(lines, "key is", "keys are")
         ),
         Drained::Unavailable { error } => format!("{delivered}; unavailable: {}", output::harmless(error)),
@@ -289,7 +290,10 @@ fn line(lane: &LaneReport) -> String {
             "{delivered}; stopped: event {expected} is missing from the log (the next one is {found}); see `litepost status`"
         ),
         Drained::Paused => format!("{delivered}; paused by an operator"),
-        Drained::HeldElsewhere { by } => format!("{delivered}; another relay has the lane: {}", output::harmless(by)),
+        Drained::HeldElsewhere { by } => {
+            let place = HolderInfo::of(by).map(|holder| format!("process {} on {}", holder.pid, holder.host));
+            format!("{delivered}; another relay has the lane: {}", output::harmless(place.as_ref().unwrap_or(by)))
+        }
         Drained::Failed { error } => format!("{delivered}; failed: {}", output::harmless(error)),
         _ => format!("{delivered}; stopped before everything was delivered"),
     }

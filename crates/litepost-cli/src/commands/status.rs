@@ -100,15 +100,16 @@ fn table(rows: &[Row], out: &mut Out) -> Result<(), Failure> {
     files.sort_by_key(|file| &file.database);
     files.dedup_by_key(|file| &file.database);
     if !files.is_empty() {
-        let mut table = output::table(["OUTBOX", "EVENTS KEPT", "FILE", "FREE PAGES", "WAL"]);
+        let has_file = files.iter().any(|file| !crate::store::is_postgres(file.database.as_ref()));
+        let mut table = if has_file {
+            output::table(["OUTBOX", "EVENTS KEPT", "FILE", "FREE PAGES", "WAL"])
+        } else {
+            output::table(["OUTBOX", "EVENTS KEPT", "SIZE"])
+        };
         for OutboxRow { database, growth, .. } in files {
-            table.add_row([
-                database.clone(),
-                growth.log_rows.to_string(),
-                output::size(growth.file_bytes),
-                output::size(growth.free_bytes),
-                output::size(growth.wal_bytes),
-            ]);
+            let sizes = [growth.file_bytes, growth.free_bytes, growth.wal_bytes].map(output::size);
+            let sizes = sizes.into_iter().take(if has_file { 3 } else { 1 });
+            table.add_row([database.clone(), growth.log_rows.to_string()].into_iter().chain(sizes).collect::<Vec<_>>());
         }
         out.line(format_args!("\n{}", output::trimmed(&table)))?;
     }

@@ -162,3 +162,14 @@ fn what_needs_sqlite_says_so() {
     shop.configure(&format!("{FILE}[app.again]\ndatabase = '{}'\n", url.replace("postgres:", "postgresql:")));
     assert!(shop.bad(&["check"]).contains("app.shop and app.again use the same outbox location"));
 }
+
+#[test]
+fn summaries_name_lanes_and_do_not_speak_of_files() {
+    let mut shop = Shop::start("[app.shop.sink.all]\ntype = 'blackhole'\nlanes = 2\nconnection = {}\n");
+    let summary = shop.litepost(&["run", "--until-idle"]).stderr;
+    assert!(summary.contains("shop.all lane 0: 0 delivered") && summary.contains("shop.all lane 1: 0"), "{summary}");
+    let status = shop.good(&["status"]);
+    assert!(status.contains("SIZE") && !status.contains("WAL"), "{status}");
+    shop.url = shop.url.replace("shop:", "shop:wrong");
+    assert!(!shop.bad(&["migrate"]).contains("no outbox file"));
+}
