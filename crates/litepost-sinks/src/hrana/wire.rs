@@ -86,10 +86,24 @@ impl Condition {
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum Wire {
     Null,
-    Integer { value: String },
-    Float { value: f64 },
-    Text { value: String },
-    Blob { base64: String },
+    Integer {
+        value: String,
+    },
+    Float {
+        #[serde(deserialize_with = "float_or_null")]
+        value: f64,
+    },
+    Text {
+        value: String,
+    },
+    Blob {
+        base64: String,
+    },
+}
+
+/// JSON has no infinities, so a server writes them as null.
+fn float_or_null<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<f64, D::Error> {
+    Ok(Option::deserialize(deserializer)?.unwrap_or(f64::NAN))
 }
 
 /// The answer to a pipeline.
@@ -255,6 +269,15 @@ mod tests {
         let Outcome::Ok { response: Response::Batch { result } } = &answer.results[1] else { panic!("{answer:?}") };
         assert_eq!(result.step_results[0].as_ref().unwrap().rows[0][0], Wire::Integer { value: "7".into() });
         assert_eq!(result.step_errors[1].as_ref().unwrap().code.as_deref(), Some("SQLITE_BUSY"));
+    }
+
+    /// sqld returns the rows of a committed batch although none were wanted, and writes an infinity as null.
+    #[test]
+    fn an_infinity_in_a_result_does_not_hide_the_commit() {
+        let text = r#"{"results":[{"type":"ok","response":{"type":"batch","result":{"step_results":
+            [{"rows":[[{"type":"float","value":null}]],"affected_row_count":1}],"step_errors":[null]}}}]}"#;
+        let answer: Answer = serde_json::from_str(text).unwrap();
+        assert!(matches!(&answer.results[0], Outcome::Ok { response: Response::Batch { .. } }), "{answer:?}");
     }
 
     proptest::proptest! {
