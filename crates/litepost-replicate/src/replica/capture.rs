@@ -183,12 +183,12 @@ fn wanted_tables(tx: &Connection) -> Result<Vec<Table>, Error> {
     Ok(tables)
 }
 
-/// An application's trigger that raises IGNORE or FAIL cancels those that would run after it. The newest trigger runs
-/// first, so counting such a trigger here has ours created again after it.
+/// An application's trigger that raises IGNORE, or fails under OR FAIL, keeps the change and cancels the triggers after it.
+/// The newest trigger runs first, so counting the application's here has ours created again after them.
 fn definition(objects: &[&Object], triggers: &[Trigger]) -> String {
     let matters = |object: &&&Object| match object.kind.as_str() {
         "table" => true,
-        "trigger" => !object.is_ours() && object.sql.to_ascii_uppercase().contains("RAISE"),
+        "trigger" => !object.name.starts_with("litepost_"),
         _ => false,
     };
     let theirs = objects.iter().filter(matters).map(|object| object.sql.as_bytes());
