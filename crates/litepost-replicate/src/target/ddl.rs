@@ -66,7 +66,7 @@ pub(super) fn reset(engine: &Engine, layout: &Layout) -> Reset {
             reset.before.extend(alter(&table));
             reset.setup.extend(clear);
         }
-        Dialect::Sqlite if rebuilds || (layout.record.created && layout.kept.iter().any(|column| column.not_null)) => {
+        Dialect::Sqlite if rebuilds || (layout.record.created && sqlite_cannot_alter(layout)) => {
             reset.setup.push(format!("DROP TABLE {table}"));
             reset.setup.extend(create(engine, layout).into_iter().chain(existing.dependents.iter().cloned()));
         }
@@ -78,6 +78,13 @@ pub(super) fn reset(engine: &Engine, layout: &Layout) -> Reset {
     }
     keep_values(engine, layout, &mut reset);
     reset
+}
+
+/// SQLite can neither drop NOT NULL nor add a column that is named like the rowid.
+fn sqlite_cannot_alter(layout: &Layout) -> bool {
+    let is_rowid = |field: &Field| ["rowid", "_rowid_", "oid"].iter().any(|name| field.name.eq_ignore_ascii_case(name));
+    layout.kept.iter().any(|column| column.not_null)
+        || layout.fields.iter().any(|field| field.change == Change::Add && is_rowid(field))
 }
 
 fn definition(engine: &Engine, name: &str, sql_type: &str) -> String {
