@@ -101,7 +101,7 @@ fn names(path: &str, table: &str, column: &Column) -> bool {
 
 /// Whether `path` names the same column in the table of which `table` seems to be a migration's working copy.
 fn names_original(path: &str, table: &str, column: &Column) -> bool {
-    const AFFIXES: [&str; 10] = ["", "new", "old", "tmp", "temp", "copy", "bak", "backup", "orig", "alembic"];
+    const AFFIXES: [&str; 11] = ["", "v", "new", "old", "tmp", "temp", "copy", "bak", "backup", "orig", "alembic"];
     let (path, table) = (path.to_ascii_lowercase(), table.to_ascii_lowercase());
     let Some(original) = path.strip_suffix(&format!(".{}", column.name.to_ascii_lowercase())) else { return false };
     let is_affix = |text: &str| text.split(|c: char| !c.is_alphabetic()).all(|word| AFFIXES.contains(&word));
