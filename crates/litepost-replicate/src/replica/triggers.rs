@@ -1,7 +1,8 @@
 //! The triggers that log the key of every row that may have changed.
 //!
 //! Invariants: every key that appears, disappears or changes its row is logged, and an extra key does no harm. A trigger
-//! needs only the key columns to exist, which cannot be dropped, so it does not fail DROP COLUMN.
+//! needs only the key columns to exist, which cannot be dropped, so it does not fail DROP COLUMN. A probe does not
+//! follow RENAME COLUMN, since the new name would have no fallback; the table is copied again after a rename anyway.
 
 use std::collections::BTreeSet;
 
@@ -14,6 +15,10 @@ use crate::table::{Index, IndexPart, Table};
 pub(super) const PREFIX: &str = "litepost_replica_";
 
 const ROWID_NAMES: [&str; 3] = ["rowid", "_rowid_", "oid"];
+
+/// A column of a probe's outermost row. RENAME COLUMN examines a CTE out of context, and leaves it alone from the first name
+/// that it cannot resolve. So a CTE that starts with this one keeps its column names, as does a query over `SELECT *`.
+const OUTER: &str = "litepost_outer";
 
 /// A trigger's name and its statement, exactly as `sqlite_schema` stores it.
 pub(super) struct Trigger {
@@ -57,8 +62,12 @@ pub(super) fn of(table: &Table, encoding: Encoding) -> Vec<Trigger> {
 
 /// A name for the rowid of `table` that no column hides.
 pub(super) fn rowid_name(table: &Table) -> Option<&'static str> {
+    rowid_names(table).next()
+}
+
+fn rowid_names(table: &Table) -> impl Iterator<Item = &'static str> {
     let is_free = |name: &&str| !table.columns.iter().any(|column| column.name.eq_ignore_ascii_case(name));
-    ROWID_NAMES.into_iter().find(is_free).filter(|_| !table.without_rowid)
+    ROWID_NAMES.into_iter().filter(move |name| is_free(name) && !table.without_rowid)
 }
 
 /// UPDATE OF compares names, so it needs the rowid's too.
@@ -121,28 +130,29 @@ impl Probe {
         for expression in index.parts.iter().map(|part| &part.expression).chain(&predicate) {
             add_columns(table, expression, &mut columns);
         }
-        let new_row: Vec<String> = columns
-            .iter()
-            .map(|at| format!("{} AS {}", new_value(table, *at), quote(&table.columns[*at].name)))
-            .collect();
-        let new_row = if new_row.is_empty() { "NULL".to_owned() } else { new_row.join(", ") };
-        // An expression may fail for a row that the index leaves out, such as json_extract() on other text.
-        let guard = predicate.as_ref().map_or_else(String::new, |predicate| format!(" WHERE {predicate}"));
+        let values =
+            columns.iter().map(|at| format!(", {} AS {}", new_value(table, *at), quote(&table.columns[*at].name)));
+        // It has all of the index's columns: before an UPDATE, SQLite computes generated ones from only the values that a
+        // trigger names.
+        let new_row = format!("WITH litepost_new AS (SELECT {OUTER}{})", values.collect::<String>());
+        // An expression such as json_extract() may fail for a row that the index leaves out, or that OR IGNORE drops
+        // because of a CHECK.
+        let checks_json = |check: &&String| {
+            let used = catalog::columns_used(table, check);
+            check.to_ascii_lowercase().contains("json_valid") && matches!(used[..], [at] if columns.contains(&at))
+        };
+        let checks =
+            table.checks.iter().filter(checks_json).map(|check| format!("({}) IS NOT 0", catalog::unqualified(check)));
+        let guards: Vec<String> = checks.chain(predicate.iter().map(|predicate| format!("({predicate})"))).collect();
+        let guard = if guards.is_empty() { String::new() } else { format!(" WHERE {}", guards.join(" AND ")) };
         let equal = |part: &IndexPart| {
             let expression = catalog::unqualified(&part.expression);
-            let column = table.columns.iter().position(|column| Some(&column.name) == part.column.as_ref());
-            let new = column.map_or_else(
-                || format!("(SELECT {expression} FROM (SELECT {new_row}){guard})"),
-                |column| new_value(table, column),
-            );
+            let guard = if part.column.is_some() { "" } else { &guard };
+            let new = format!("({new_row} SELECT {expression} FROM litepost_new{guard})");
             format!("({expression}) = {new} COLLATE {}", quote(&part.collation))
         };
         let mut terms: Vec<String> = predicate.iter().map(|predicate| format!("({predicate})")).collect();
         terms.extend(index.parts.iter().map(equal));
-        if columns.iter().any(|column| table.columns[*column].generated.is_some()) {
-            // Before an UPDATE, SQLite computes generated columns from only those values that a trigger names.
-            terms.push(format!("EXISTS (SELECT {new_row})"));
-        }
         Self { condition: terms.join(" AND "), columns }
     }
 
@@ -161,12 +171,15 @@ impl Probe {
         // too: after a rename under legacy_alter_table, the table's name may belong to a different table.
         let named: BTreeSet<usize> = self.columns.iter().chain(&table.key).copied().collect();
         let names = named.iter().map(|column| quote(&table.columns[*column].name));
-        let nulls: Vec<String> =
-            names.chain(rowid_name(table).map(str::to_owned)).map(|name| format!("NULL AS {name}")).collect();
+        let rowids: Vec<&str> = rowid_names(table).collect();
+        let names = names.chain(rowids.iter().chain(&[OUTER]).map(|name| (*name).to_owned()));
+        let nulls = names.map(|name| format!("NULL AS {name}")).collect::<Vec<_>>().join(", ");
+        let used = rowids.iter().filter(|name| condition.to_ascii_lowercase().contains(**name));
+        let all = used.fold("*".to_owned(), |all, name| format!("{all}, {name} AS {name}"));
         let (key, name) = (key::sql(table, "", encoding), quote(&table.name));
         format!(
-            "(SELECT (SELECT {key} FROM {name} AS litepost_row WHERE {condition}) FROM (SELECT {}) AS NEW)",
-            nulls.join(", ")
+            "(SELECT (SELECT {key} FROM (SELECT {all} FROM {name}) AS litepost_row WHERE {condition}) \
+             FROM (SELECT {nulls}) AS NEW)"
         )
     }
 }

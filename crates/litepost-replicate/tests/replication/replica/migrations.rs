@@ -24,6 +24,8 @@ fn every_migration_is_followed_and_copies_only_its_table() {
         "INSERT INTO t VALUES (7, 'g', 7); DROP TABLE t; CREATE TABLE t (title TEXT, n INT, PRIMARY KEY (title, n));
          INSERT INTO t VALUES ('h', 8)",
         "INSERT INTO t VALUES ('i', 9)",
+        // The application's SQLite may be old enough to allow ADD COLUMN with this name. The target's is not.
+        "DROP TABLE t; CREATE TABLE t (title TEXT, n INT, oid TEXT, PRIMARY KEY (title, n)); INSERT INTO t VALUES ('j', 1, 'o')",
     ];
     let other = pair.generations()[0].clone();
     for sql in migrations {
@@ -134,11 +136,36 @@ fn rows_evicted_through_a_short_lived_unique_index_are_deleted() {
 fn an_excluded_column_stays_out_of_a_rebuilds_working_table() {
     let pair = Pair::new("CREATE TABLE users (id INTEGER PRIMARY KEY, secret TEXT)");
     let options = Options { exclude: ["users.secret".to_owned()].into(), ..Options::default() };
-    let working = ["new_users", "Users_Old", "new__users", "_alembic_tmp_users", "ausers", "__temp__users", "users2"];
+    let working = ["new_users", "Users_Old", "new__users", "_alembic_tmp_users", "ausers", "__temp__users", "users_v2"];
     for table in working.iter().chain(&["users_notes", "newsusers"]) {
         pair.run(&format!("CREATE TABLE {table} (id INTEGER PRIMARY KEY, secret TEXT)"));
     }
     pair.to(NAME, "copy.db", options).replicator().unwrap().catch_up().unwrap();
     let sql = "SELECT t.name FROM sqlite_schema t, pragma_table_info(t.name) c WHERE c.name = 'secret'";
     assert_eq!(rows(&pair.target(), sql), ["'newsusers'", "'users_notes'"]);
+}
+
+#[test]
+fn a_renamed_column_of_a_unique_index_can_be_dropped_at_once() {
+    for index in ["(a)", "(a, b)", "(lower(a))", "(b) WHERE a <> '' AND oid > 0"] {
+        let (pair, mut replicator) = Pair::replicated(&format!(
+            "CREATE TABLE t (id INTEGER PRIMARY KEY, a TEXT, b TEXT, c TEXT UNIQUE); CREATE UNIQUE INDEX i ON t {index};
+             INSERT INTO t VALUES (1, 'a', 'b', 'c')"
+        ));
+        pair.follow(&mut replicator, &["REPLACE INTO t VALUES (2, 'a', 'b', 'd')"]);
+        pair.run(
+            "ALTER TABLE t RENAME TO s; ALTER TABLE s RENAME a TO z; ALTER TABLE s RENAME TO t;
+             REPLACE INTO t VALUES (3, 'a', 'b', 'e'); DROP INDEX i; ALTER TABLE t DROP z; INSERT INTO t VALUES (4, 'b', 'f')",
+        );
+        replicator.catch_up().unwrap();
+        assert_eq!(rows(&pair.target(), "SELECT id FROM t"), ["3", "4"], "{index}");
+    }
+}
+
+#[test]
+fn a_row_evicted_while_its_column_had_another_name_is_deleted() {
+    let (pair, mut replicator) = Pair::replicated(TABLES);
+    pair.run("ALTER TABLE t RENAME name TO z; REPLACE INTO t VALUES (3, 'a', 3); ALTER TABLE t RENAME z TO name");
+    replicator.catch_up().unwrap();
+    assert_eq!(rows(&pair.target(), "SELECT id FROM t"), ["2", "3"]);
 }

@@ -181,3 +181,29 @@ fn the_triggers_go_when_the_outbox_is_dropped() {
     // A connection notices a new schema only when a statement runs, and the INSERT would fail before that.
     pair.run("SELECT * FROM t; INSERT INTO t VALUES (1)");
 }
+
+#[test]
+fn a_change_is_logged_although_the_applications_trigger_then_fails() {
+    let (pair, mut replicator) =
+        Pair::replicated("CREATE TABLE t (id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'old')");
+    pair.run("CREATE TRIGGER fails AFTER UPDATE ON t BEGIN INSERT INTO t VALUES (1, 'twice'); END");
+    replicator.catch_up().unwrap();
+    pair.app.execute_batch("UPDATE OR FAIL t SET v = 'new'").unwrap_err();
+    replicator.catch_up().unwrap();
+    assert_eq!(rows(&pair.target(), "SELECT v FROM t"), ["'new'"]);
+}
+
+#[test]
+fn invalid_json_that_a_check_ignores_does_not_fail_the_write() {
+    let (pair, mut replicator) = Pair::replicated(
+        "CREATE TABLE t (id INTEGER PRIMARY KEY, doc TEXT CHECK (json_valid(doc) OR doc IS NULL));
+         CREATE UNIQUE INDEX by_name ON t (json_extract(doc, '$.name')); INSERT INTO t VALUES (1, '{\"name\": 1}')",
+    );
+    let writes = [
+        "INSERT OR IGNORE INTO t VALUES (2, 'plain')",
+        "UPDATE OR IGNORE t SET doc = 'plain'",
+        "REPLACE INTO t VALUES (3, '{\"name\": 1}')",
+    ];
+    pair.follow(&mut replicator, &writes);
+    assert_eq!(rows(&pair.target(), "SELECT id FROM t"), ["3"]);
+}
