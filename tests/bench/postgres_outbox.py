@@ -56,6 +56,9 @@ PGMQ_DRAIN = f"""
 SELECT array_agg(msg_id) AS ids, string_agg(message::text, '') AS bodies FROM pgmq.read('q', 30, {BATCH}) \\gset
 SELECT count(*) FROM pgmq.delete('q', ':ids'::bigint[]);
 """
+UNTIL_SETTLED = """DO $$ BEGIN
+  WHILE (SELECT min(acked) FROM litepost_cursor) IS DISTINCT FROM :events LOOP PERFORM pg_sleep(0.01); END LOOP;
+END $$"""
 
 
 class Bench:
@@ -126,7 +129,11 @@ class Bench:
     def drain_litepost(self, destinations: int) -> float:
         relay = self.new_outbox(destinations)
         self.fill(self.options.events, PAYLOAD)
-        seconds = self.timed([*relay, "--until-idle"])
+        self.sql("VACUUM ANALYZE", "CHECKPOINT")
+        begun = time.monotonic()
+        with started(relay, signal.SIGTERM):
+            self.sql("SET statement_timeout = '5min'", UNTIL_SETTLED.replace(":events", str(self.options.events)))
+            seconds = time.monotonic() - begun
         self.expect("SELECT sum(delivered) FROM litepost_cursor", self.options.events * destinations)
         return seconds
 
