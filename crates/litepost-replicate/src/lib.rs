@@ -4,12 +4,15 @@
 
 pub mod catalog;
 pub mod changes;
+pub mod destination;
 mod error;
 mod options;
 mod replica;
 pub mod table;
-pub mod target;
 
+/// The released name of [`destination`].
+#[doc(hidden)]
+pub use destination as target;
 pub use error::Error;
 pub use options::Options;
 pub use replica::{

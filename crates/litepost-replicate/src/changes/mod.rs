@@ -131,7 +131,7 @@ fn carry_out(connection: &mut Connection, declaration: &Declaration, goal: Goal)
 fn preview(connection: &mut Connection, declaration: &Declaration, goal: Goal) -> Result<Plan, Error> {
     let snapshot = connection.transaction()?;
     if !declaration.tables.is_empty() {
-        litepost::schema::require_current(&snapshot)?;
+        litepost::schema::require_known(&snapshot)?;
         // Under `trusted_schema = OFF`, the guard of format 1 would fail the application's writes.
         if litepost::schema::version(&snapshot)? == SchemaState::Older(1) {
             let message = "change events need schema version 2".to_owned();

@@ -44,8 +44,8 @@ use self::shape::Shape;
 use self::state::State;
 pub use self::verify::{Comparison, TableComparison};
 use crate::catalog::{self, Skipped};
+use crate::destination::{Address, Cutover, Owner, Target};
 use crate::table::Table;
-use crate::target::{Address, Cutover, Owner, Target};
 use crate::{Error, Options};
 
 /// The longest pause before a held replica tries again, so that it resumes soon after a row is corrected.
@@ -140,6 +140,7 @@ impl Replication {
         let mut source = connection::open(&self.database, Access::ReadWrite)?;
         let selection = self.select(&source)?;
         schema::migrate(&mut source)?;
+        schema::require_known(&source)?;
         // The trigger of an older version would refuse replication's events, and with them the application's writes.
         if let Some(limit) = schema::max_pending(&source)? {
             schema::set_max_pending(&mut source, Some(limit))?;

@@ -19,7 +19,7 @@ use super::source::{Batch, Read, Source};
 use super::state::State;
 use super::{Replication, capture};
 use crate::Error;
-use crate::target::Target;
+use crate::destination::Target;
 
 const ROWS_PER_READ: usize = 20_000;
 const READS_PER_COMMIT: usize = 12;

@@ -8,8 +8,8 @@ use super::capture::Captured;
 use super::log;
 use super::rows::TableReader;
 use crate::catalog::{self, Skipped};
+use crate::destination::Schema;
 use crate::table::Table;
-use crate::target::Schema;
 use crate::{Error, Options};
 
 pub(super) struct Shape {

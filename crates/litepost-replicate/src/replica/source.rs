@@ -18,8 +18,8 @@ use super::shape::Shape;
 use super::state::{Copied, State};
 use super::{Replication, key, quiet, settings};
 use crate::catalog::quote;
+use crate::destination::Target;
 use crate::table::{Key, Row};
-use crate::target::Target;
 use crate::{Error, Options};
 
 /// The source database of one replica.
@@ -207,7 +207,7 @@ impl Source {
     /// `None` if the schema has changed again since the triggers were checked.
     fn load(&self) -> Result<Option<Known>, Error> {
         let snapshot = self.connection.unchecked_transaction()?;
-        litepost::schema::require_current(&snapshot)?;
+        litepost::schema::require_known(&snapshot)?;
         let is_stored =
             settings::options(&snapshot, &self.destination)?.is_some_and(|stored| stored.selects_like(&self.options));
         let Some(text) = settings::text(&snapshot, settings::CAPTURE)?.filter(|_| is_stored) else {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::log::Place;
 use super::shape::{Shape, ShapedTable};
-use crate::target::Position;
+use crate::destination::Position;
 use crate::{Error, Options};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,8 +15,8 @@ use super::shape::Shape;
 use super::state::State;
 use super::{Replication, capture, key, settings};
 use crate::Error;
+use crate::destination::{Difference, Target};
 use crate::table::Key;
-use crate::target::{Difference, Target};
 
 const PAGE_ROWS: usize = 5_000;
 const EXAMPLES_MAX: usize = 10;

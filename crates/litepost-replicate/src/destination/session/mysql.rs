@@ -10,8 +10,8 @@ use mysql_async::prelude::Queryable as _;
 
 use super::{Fault, Runtime, Session, Step, flag, integer, text, time_limit};
 use crate::Error;
+use crate::destination::dialect::{Dialect, Engine};
 use crate::table::{Row, Value};
-use crate::target::dialect::{Dialect, Engine};
 
 /// Foreign keys are off because rows arrive table by table, and because their actions have already run in the source.
 const SETTINGS: &str = "SET NAMES utf8mb4, time_zone = '+00:00', autocommit = 1, foreign_key_checks = 0,
@@ -20,7 +20,7 @@ const SETTINGS: &str = "SET NAMES utf8mb4, time_zone = '+00:00', autocommit = 1,
 /// Warnings about deprecated syntax and about the binary log.
 const HARMLESS: [i64; 3] = [1287, 1592, 1681];
 
-pub(in crate::target) struct MySql {
+pub(in crate::destination) struct MySql {
     conn: Conn,
     runtime: Runtime,
     engine: Engine,
@@ -29,7 +29,7 @@ pub(in crate::target) struct MySql {
 }
 
 impl MySql {
-    pub(in crate::target) fn connect(server: &remote::MySql) -> Result<Self, Error> {
+    pub(in crate::destination) fn connect(server: &remote::MySql) -> Result<Self, Error> {
         let runtime = Runtime::new()?;
         let conn =
             runtime.wait(server.connect_timeout(), async { server.connect().await.map_err(|error| fault(&error)) })?;

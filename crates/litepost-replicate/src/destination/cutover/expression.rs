@@ -5,12 +5,12 @@
 use rusqlite::Connection;
 
 use super::Context;
+use crate::destination::dialect::Dialect;
+use crate::destination::layout::Field;
+use crate::destination::session::stored;
+use crate::destination::tokens::{self, Token};
+use crate::destination::value::{Codec, Kind};
 use crate::table::Column;
-use crate::target::dialect::Dialect;
-use crate::target::layout::Field;
-use crate::target::session::stored;
-use crate::target::tokens::{self, Token};
-use crate::target::value::{Codec, Kind};
 
 const KEYWORDS: [&str; 14] =
     ["and", "or", "not", "is", "null", "in", "between", "case", "when", "then", "else", "end", "true", "false"];

@@ -2,10 +2,10 @@
 
 use super::{Context, Work};
 use crate::catalog::{literal, quote};
+use crate::destination::ddl::sqlite_options;
+use crate::destination::existing::SQLITE_MARKER;
+use crate::destination::layout::Field;
 use crate::table::{Column, ForeignKey, Index};
-use crate::target::ddl::sqlite_options;
-use crate::target::existing::SQLITE_MARKER;
-use crate::target::layout::Field;
 
 pub(super) fn table(context: &Context<'_>, work: &mut Work) {
     let layout = context.layout;
@@ -71,7 +71,7 @@ fn definition(column: &Column, field: &Field) -> String {
     let mut parts = vec![collated(&start, column.collation.as_deref().unwrap_or("BINARY"))];
     parts.extend(column.not_null.then(|| "NOT NULL".to_owned()));
     // A bare or quoted word is text as a default, but a column's name inside parentheses.
-    let is_word = |sql: &str| crate::target::tokens::split(sql).len() == 1;
+    let is_word = |sql: &str| crate::destination::tokens::split(sql).len() == 1;
     parts.extend(
         column
             .default

@@ -12,10 +12,10 @@ use tokio_postgres::{Client, SimpleQueryMessage};
 
 use super::{Fault, Runtime, Session, Step, WHOLE_TABLE, text, time_limit};
 use crate::Error;
+use crate::destination::batch::{Batch, Form};
+use crate::destination::dialect::{Dialect, Engine};
+use crate::destination::refused;
 use crate::table::{Row, Value};
-use crate::target::batch::{Batch, Form};
-use crate::target::dialect::{Dialect, Engine};
-use crate::target::refused;
 
 /// The text in the error that a failed guard causes.
 const MOVED: &str = "litepost: the ledger has moved";
@@ -28,7 +28,7 @@ const WRITING: &str = "SET LOCAL idle_in_transaction_session_timeout = '120s'; S
 const READING: &str = "SET LOCAL extra_float_digits = 3; SET LOCAL DateStyle = 'ISO'; SET LOCAL TimeZone = 'UTC';
     SET LOCAL bytea_output = 'hex';";
 
-pub(in crate::target) struct Postgres {
+pub(in crate::destination) struct Postgres {
     client: Client,
     runtime: Runtime,
     engine: Engine,
@@ -39,7 +39,7 @@ pub(in crate::target) struct Postgres {
 }
 
 impl Postgres {
-    pub(in crate::target) fn connect(server: &remote::Postgres) -> Result<Self, Error> {
+    pub(in crate::destination) fn connect(server: &remote::Postgres) -> Result<Self, Error> {
         let runtime = Runtime::new()?;
         let (client, settings) =
             runtime.wait(WHOLE_TABLE, async { server.connect().await.map_err(Fault::Unavailable) })?;

@@ -1,10 +1,10 @@
 //! Which values a target type can hold.
 
-use crate::target::dialect::{Dialect, Engine};
+use crate::destination::dialect::{Dialect, Engine};
 
 /// SQLite's type affinity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::target) enum Affinity {
+pub(in crate::destination) enum Affinity {
     Integer,
     Text,
     None,
@@ -13,7 +13,7 @@ pub(in crate::target) enum Affinity {
 }
 
 impl Affinity {
-    pub(in crate::target) fn of(declared: &str) -> Self {
+    pub(in crate::destination) fn of(declared: &str) -> Self {
         let declared = declared.to_ascii_lowercase();
         let has = |parts: &[&str]| parts.iter().any(|part| declared.contains(part));
         match () {
@@ -27,7 +27,7 @@ impl Affinity {
 }
 
 /// A type's name in lower case, and the numbers in its parentheses.
-pub(in crate::target) fn split_type(text: &str) -> (String, Vec<usize>) {
+pub(in crate::destination) fn split_type(text: &str) -> (String, Vec<usize>) {
     let text = text.to_ascii_lowercase();
     let (before, rest) = text.split_once('(').unwrap_or((&text, ""));
     let (inside, after) = rest.rsplit_once(')').unwrap_or((rest, ""));
@@ -36,7 +36,7 @@ pub(in crate::target) fn split_type(text: &str) -> (String, Vec<usize>) {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::target) enum Kind {
+pub(in crate::destination) enum Kind {
     Integer {
         min: i64,
         max: i64,
@@ -79,7 +79,7 @@ pub(in crate::target) enum Kind {
 }
 
 impl Kind {
-    pub(in crate::target) fn of(sql_type: &str, engine: &Engine) -> Self {
+    pub(in crate::destination) fn of(sql_type: &str, engine: &Engine) -> Self {
         if engine.dialect == Dialect::Sqlite {
             return Self::Native(Affinity::of(sql_type));
         }
@@ -135,7 +135,7 @@ impl Kind {
     }
 
     /// Whether equal values are always equal keys, and different values different ones.
-    pub(in crate::target) fn can_be_key(self) -> bool {
+    pub(in crate::destination) fn can_be_key(self) -> bool {
         !matches!(self, Self::Other | Self::Lossy | Self::Json { .. })
     }
 }

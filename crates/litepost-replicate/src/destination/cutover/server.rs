@@ -1,14 +1,14 @@
 //! The cutover's statements for PostgreSQL and MySQL.
 
 use super::{Context, Work, expression, is_constraint};
+use crate::destination::dialect::{Dialect, Engine};
+use crate::destination::existing::Present;
+use crate::destination::layout::{Field, Layout, Layouts};
+use crate::destination::session::{Fault, Session};
+use crate::destination::tokens::{self, Token};
+use crate::destination::type_map::is_json_check;
+use crate::destination::value::{Kind, split_type};
 use crate::table::{Column, ForeignKey, Index, IndexPart};
-use crate::target::dialect::{Dialect, Engine};
-use crate::target::existing::Present;
-use crate::target::layout::{Field, Layout, Layouts};
-use crate::target::session::{Fault, Session};
-use crate::target::tokens::{self, Token};
-use crate::target::type_map::is_json_check;
-use crate::target::value::{Kind, split_type};
 
 const NO_EQUIVALENT: &str = "its expression has no exact equivalent";
 /// The characters of a long value that a MySQL index covers.

@@ -11,11 +11,11 @@ use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use super::{Fault, Session, Step, unavailable};
 use crate::Error;
+use crate::destination::dialect::{Dialect, Engine};
+use crate::destination::refused;
 use crate::table::{Row, Value};
-use crate::target::dialect::{Dialect, Engine};
-use crate::target::refused;
 
-pub(in crate::target) struct Sqlite {
+pub(in crate::destination) struct Sqlite {
     path: PathBuf,
     /// `None` until the file exists. It is created by the first write.
     db: Option<Connection>,
@@ -23,7 +23,7 @@ pub(in crate::target) struct Sqlite {
 }
 
 impl Sqlite {
-    pub(in crate::target) fn open(path: &Path, source: &Path) -> Result<Self, Error> {
+    pub(in crate::destination) fn open(path: &Path, source: &Path) -> Result<Self, Error> {
         let is_target = |suffix: &&str| {
             let mut name = source.as_os_str().to_owned();
             name.push(suffix);
@@ -63,7 +63,7 @@ fn connect(path: &Path) -> rusqlite::Result<Connection> {
 }
 
 /// A value as SQLite stores it.
-pub(in crate::target) fn stored(value: ValueRef<'_>) -> Value {
+pub(in crate::destination) fn stored(value: ValueRef<'_>) -> Value {
     match value {
         ValueRef::Null => Value::Null,
         ValueRef::Integer(number) => Value::Integer(number),

@@ -15,11 +15,11 @@ use serde_json::value::RawValue;
 
 use super::{Fault, Runtime, Session, Step, WHOLE_TABLE, time_limit, unavailable};
 use crate::Error;
+use crate::destination::batch::{Batch, Template};
+use crate::destination::dialect::{Dialect, Engine, digest};
 use crate::table::{Row, Value};
-use crate::target::batch::{Batch, Template};
-use crate::target::dialect::{Dialect, Engine, digest};
 
-pub(in crate::target) struct Libsql {
+pub(in crate::destination) struct Libsql {
     client: LibsqlClient,
     runtime: Runtime,
     engine: Engine,
@@ -34,7 +34,7 @@ pub(in crate::target) struct Libsql {
 }
 
 impl Libsql {
-    pub(in crate::target) fn connect(server: &remote::Libsql) -> Result<Self, Error> {
+    pub(in crate::destination) fn connect(server: &remote::Libsql) -> Result<Self, Error> {
         let runtime = Runtime::new()?;
         let client =
             runtime.wait(server.connect_timeout(), async { server.connect().await.map_err(Fault::Unavailable) })?;
