@@ -16,31 +16,31 @@ fn published_migrations_and_fixtures_are_unchanged() {
     }
 }
 
-fn text(place: &Place, database: &str, sql: &str) -> String {
+pub(super) fn text(place: &Place, database: &str, sql: &str) -> String {
     Connection::open(place.path(database)).unwrap().query_row(sql, [], |row| row.get(0)).unwrap()
 }
 
 /// The values that the SQL target holds for an item, in the order they were applied.
-fn stock(place: &Place, item: &str) -> String {
+pub(super) fn stock(place: &Place, item: &str) -> String {
     let rows = format!("SELECT n FROM stock WHERE item = '{item}' ORDER BY rowid");
     text(place, "warehouse.db", &format!("SELECT coalesce(group_concat(n), '') FROM ({rows})"))
 }
 
 /// The file destination's events of a topic, in order.
-fn lines(place: &Place, topic: &str) -> Vec<Value> {
+pub(super) fn lines(place: &Place, topic: &str) -> Vec<Value> {
     let text = std::fs::read_to_string(place.path("events.jsonl")).unwrap();
     let events = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     events.filter(|event| event["topic"] == topic).collect()
 }
 
-fn ids(place: &Place, topic: &str) -> Vec<Value> {
+pub(super) fn ids(place: &Place, topic: &str) -> Vec<Value> {
     lines(place, topic).iter().map(|event| event["id"].clone()).collect()
 }
 
 /// The exit status is 1 while paused or scheduled events remain.
-fn deliver(place: &Place) {
+pub(super) fn deliver(place: &Place) {
     let answer = place.litepost(&["run", "--until-idle"]);
-    assert!(answer.code <= 1 && answer.stderr.contains("shop.stock: "), "{answer:#?}");
+    assert!(answer.code <= 1 && answer.stderr.contains(" delivered, "), "{answer:#?}");
 }
 
 fn finish_delivery(place: &Place) {

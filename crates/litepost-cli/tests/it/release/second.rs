@@ -1,0 +1,120 @@
+//! Files written by 0.1.1 open with the current code, and delivery finishes with nothing lost or repeated.
+//!
+//! `tests/release/record-0.1.1.sh` shows what each installation holds.
+
+use serde_json::{Value, json};
+
+use super::data::{deliver, ids, lines, stock, text};
+use super::{execute, installation};
+use crate::support::{Place, column};
+
+/// Finishes the delivery of the script's `outbox` installation, in either store.
+pub(super) fn finish_outbox(place: &Place) {
+    let topics = |topics: &[&str]| -> Vec<Vec<Value>> { topics.iter().map(|topic| ids(place, topic)).collect() };
+    place.good(&["verify"]);
+    execute(place, "warehouse.db", "DELETE FROM closed");
+    deliver(place);
+    // `order-3` and bolt 3 had been delivered after the cursor was last saved.
+    assert_eq!(ids(place, "orders"), ["order-1", "order-2", "order-3", "order-4", "binary"]);
+    assert_eq!([stock(place, "bolt"), stock(place, "held")], ["1,2,3,4", ""]);
+    assert_eq!(topics(&["reminders", "coupons"]), [["due"], ["coupon-1"]]);
+    assert_eq!(topics(&["emails", "refunds", "invoices"]), [[""; 0]; 3], "these are paused or unrouted");
+    let orders = lines(place, "orders");
+    let paid = json!({
+        "key": "501", "type": "OrderPaid", "version": 4, "source": "till", "payload": { "n": "order-4" },
+        "headers": { "tenant": "a" },
+    });
+    for (field, value) in paid.as_object().unwrap() {
+        assert_eq!(&orders[3][field], value, "{field}");
+    }
+    assert_eq!(orders[4]["payload_base64"], "AP8=");
+
+    let order = ["enqueue", "--topic", "orders", "--key", "501", "--payload", "{}"];
+    assert!(place.bad(1, &[&order[..], &["--aggregate-version", "4"]].concat()).contains("version"));
+    place.good(&[&order[..], &["--dedup-key", "new", "--id", "order-5"]].concat());
+    place.good(&["prune", "--now"]);
+    for topic in ["emails", "refunds", "coupons"] {
+        place.good(&["resume", "shop.audit", "--topic", topic]);
+    }
+    place.good(&["dead", "replay", "--destination", "shop.stock", "--key", "held", "--in-order"]);
+    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+    place.write("litepost.toml", config.replace(r#""refunds""#, r#""refunds", "coupons", "invoices""#));
+    deliver(place);
+    assert_eq!(
+        topics(&["emails", "refunds", "coupons", "invoices"]),
+        [["email-1", "email-2"], ["refund-1", "refund-2"], ["coupon-1", "coupon-2"], ["invoice-1", "invoice-2"]]
+    );
+    assert_eq!([stock(place, "bolt"), stock(place, "held")], ["1,2,3,4", "1,2,3"]);
+    assert_eq!(ids(place, "orders"), ["order-1", "order-2", "order-3", "order-4", "binary", "order-5"]);
+    assert_eq!(ids(place, "reminders"), ["due"]);
+    assert!(place.good(&["where", "future"]).contains("2200-01-01"), "the event is still scheduled");
+    place.good(&["verify", "--remote"]);
+}
+
+#[test]
+fn events_set_aside_in_format_2_are_delivered() {
+    for migrates in [false, true] {
+        let place = installation("0.1.1/sqlite-outbox");
+        assert_eq!(
+            text(&place, "shop.db", "SELECT group_concat(id, ' ') FROM (SELECT id FROM litepost_aside ORDER BY seq)"),
+            "held-2 held-3 email-1 email-2 coupon-2 invoice-1 refund-1 due future refund-2"
+        );
+        if migrates {
+            place.good(&["migrate"]);
+        }
+        finish_outbox(&place);
+    }
+}
+
+#[test]
+fn a_replica_resumes_its_first_copy() {
+    let place = installation("0.1.1/replica");
+    assert_eq!(column(&place.path("copy.db"), "SELECT count(*) FROM files"), [12]);
+    // The released triggers log this change. The destination's own change shows whether its rows are copied again.
+    execute(&place, "shop.db", "UPDATE files SET content = x'01' WHERE id = 4");
+    execute(&place, "copy.db", "UPDATE files SET name = 'kept' WHERE id = 1");
+    place.good(&["run", "--until-idle"]);
+    let names = "SELECT group_concat(name, ' ') FROM (SELECT name FROM files ORDER BY id)";
+    assert_eq!(text(&place, "copy.db", names), "kept renamed f4 f5 f6 f7 f8 f9 f10 f11 f12 f13 f15");
+    let users = "SELECT group_concat(name || visits, ' ') FROM (SELECT * FROM users ORDER BY name)";
+    assert_eq!(text(&place, "copy.db", users), "ada1 bob3");
+    assert_eq!(text(&place, "copy.db", "SELECT group_concat(name) FROM pragma_table_info('users')"), "name,visits");
+    execute(&place, "copy.db", "UPDATE files SET name = 'f1' WHERE id = 1");
+    place.good(&["replicate", "--config", "litepost.toml", "--verify"]);
+}
+
+/// These definitions are in Rust source, which has no checksum. Like a ledger's, they apply only to new destinations.
+#[test]
+fn a_new_replica_gets_the_released_state_tables() {
+    let (released, place) = (installation("0.1.1/replica"), Place::new());
+    execute(&place, "shop.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY)");
+    place.good(&["replicate", "shop.db", "copy.db", "--until-idle"]);
+    let sql = "SELECT group_concat(sql) FROM (SELECT sql FROM sqlite_schema WHERE name GLOB 'litepost*' ORDER BY name)";
+    assert_eq!(text(&place, "copy.db", sql), text(&released, "copy.db", sql));
+}
+
+#[test]
+fn change_triggers_keep_capturing() {
+    let place = installation("0.1.1/changes");
+    execute(&place, "shop.db", "INSERT INTO orders VALUES (2, 1.5)");
+    place.good(&["run", "--until-idle"]);
+    execute(&place, "shop.db", "DELETE FROM orders WHERE id = 1; DELETE FROM users");
+    place.good(&["run", "--until-idle"]);
+    let changes = |topic| -> Value {
+        let change = |event: &Value| json!(["op", "before", "after"].map(|field| &event["payload"][field]));
+        lines(&place, topic).iter().map(change).collect()
+    };
+    let order = |id: i64, total: f64| json!({ "id": id, "total": total });
+    assert_eq!(
+        changes("shop.orders"),
+        json!([
+            ["c", null, order(1, 9.5)],
+            ["u", order(1, 9.5), order(1, 10.5)],
+            ["c", null, order(2, 1.5)],
+            ["d", order(1, 10.5), null],
+        ])
+    );
+    let ada = json!({ "name": "ada", "photo": "AP8=" });
+    assert_eq!(changes("people"), json!([["c", null, ada], ["d", ada, null]]));
+    place.good(&["verify"]);
+}
