@@ -12,8 +12,12 @@ use crate::summary::Summary;
 use crate::{blocks, setup};
 
 /// The tests that run once per driver.
-const DRIVER_TESTS: [&str; 3] =
-    ["clients/node/test/inbox.test.js", "clients/node/test/migrate.test.js", "clients/node/test/outbox.test.js"];
+const DRIVER_TESTS: [&str; 4] = [
+    "clients/node/test/cancel.test.js",
+    "clients/node/test/inbox.test.js",
+    "clients/node/test/migrate.test.js",
+    "clients/node/test/outbox.test.js",
+];
 
 /// Installs what is missing and runs the tests.
 pub fn run() -> Result<()> {

@@ -8,7 +8,7 @@ use litepost_testkit::release::assert_kept;
 use litepost_testkit::{Patience, until};
 use serde_json::Value;
 
-use super::{fields, format_1, scenarios};
+use super::{fields, format_1, installation, scenarios};
 use crate::daemon::Daemon;
 use crate::support::{Place, column};
 
@@ -27,6 +27,12 @@ fn relay(place: &Place) -> Daemon {
     daemon
 }
 
+/// A relay on an installation that has nothing left to deliver.
+fn idle_relay(place: &Place) -> Daemon {
+    assert!(place.litepost(&["run", "--until-idle"]).code <= 1);
+    Daemon::start(place, &["--admin", "127.0.0.1:0"], &[], None)
+}
+
 fn post(daemon: &Daemon, path: &str, body: &str) -> String {
     let mut socket = TcpStream::connect(&daemon.address).unwrap();
     let (host, length) = (&daemon.address, body.len());
@@ -41,16 +47,17 @@ fn post(daemon: &Daemon, path: &str, body: &str) -> String {
 fn released_routes_remain() {
     let mut names = BTreeSet::new();
     for scenario in scenarios("http-requests.txt") {
-        let place = format_1();
-        let daemon = relay(&place);
-        for step in scenario {
+        let place = scenario.place();
+        let daemon = if scenario.fixture.is_none() { relay(&place) } else { idle_relay(&place) };
+        for step in scenario.steps {
             let words: Vec<&str> = step.splitn(4, ' ').collect();
             let (status, method, path) = (words[0], words[1], words[2]);
             let mut response = String::new();
             // A read gives up after a few seconds, which a busy machine can exceed.
             until(&step, || {
                 response = if method == "GET" { daemon.get(path) } else { post(&daemon, path, words[3]) };
-                !response.is_empty()
+                // The history gets its first point after some seconds.
+                !response.is_empty() && !response.contains(r#""points":[]"#)
             });
             let expected = |code| response.starts_with(&format!("HTTP/1.1 {code} "));
             assert!(status.split('|').any(expected), "{step}: {response}");
@@ -90,14 +97,25 @@ fn released_metrics_remain() {
     let (mut names, patience) = (BTreeSet::new(), Patience::new());
     while !names.contains("litepost_lease_takeovers_total") && patience.is_left() {
         std::thread::sleep(std::time::Duration::from_millis(100));
-        let response = daemon.get("/metrics");
-        let samples = response.split_once("\r\n\r\n").unwrap_or_default().1.lines();
-        for sample in samples.filter(|line| !line.is_empty() && !line.starts_with('#')) {
-            let (name, labels) = sample.split_once(['{', ' ']).unwrap();
-            let labels = labels.split("\",").filter_map(|label| label.split_once("=\""));
-            names.extend(labels.map(|(label, _)| format!("{name} {label}")));
-            names.insert(name.to_owned());
-        }
+        metrics(&daemon, &mut names);
     }
+    let replica = installation("0.1.1/replica");
+    let daemon = idle_relay(&replica);
+    until("the replica is measured", || {
+        metrics(&daemon, &mut names);
+        names.contains("litepost_replica_lag_seconds")
+    });
     assert_kept("metrics", &names);
+}
+
+/// Adds the metrics that the relay serves now, and their labels.
+fn metrics(daemon: &Daemon, names: &mut BTreeSet<String>) {
+    let response = daemon.get("/metrics");
+    let samples = response.split_once("\r\n\r\n").unwrap_or_default().1.lines();
+    for sample in samples.filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let (name, labels) = sample.split_once(['{', ' ']).unwrap();
+        let labels = labels.split("\",").filter_map(|label| label.split_once("=\""));
+        names.extend(labels.map(|(label, _)| format!("{name} {label}")));
+        names.insert(name.to_owned());
+    }
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use litepost_testkit::release::{assert_kept, path};
 use serde_json::Value;
 
-use super::{fields, format_1, scenarios};
-use crate::support::Answer;
+use super::{fields, scenarios};
+use crate::support::{Answer, Place};
 
 /// Adds every key and enumerated value of a JSON Schema, such as `.app.*.sink.*(file).connection.path`.
 fn keys(root: &Value, schema: &Value, path: &str, names: &mut BTreeSet<String>) {
@@ -41,25 +41,29 @@ fn released_configuration_keys_remain() {
     assert_kept("configuration", &names);
 }
 
+/// Runs the steps of a scenario, and adds the fields that they print.
+pub(super) fn json_fields(place: &Place, steps: &[String], names: &mut BTreeSet<String>) {
+    for step in steps {
+        let (label, script) = step.split_once(": ").unwrap();
+        let script = format!("litepost() {{ \"$LITEPOST\" \"$@\"; }}; {script}");
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-c", &script]).current_dir(place.folder()).env_clear().env("PATH", "/usr/bin:/bin");
+        shell.env("RELEASE", path("tests/release"));
+        let answer = Answer::of(shell.env("LITEPOST", env!("CARGO_BIN_EXE_litepost")).output().unwrap());
+        // Status 1 is a finding, which several steps provoke.
+        assert!(answer.code <= 1 && !answer.stdout.is_empty(), "{step}: {answer:#?}");
+        for value in serde_json::Deserializer::from_str(&answer.stdout).into_iter() {
+            let value = value.unwrap_or_else(|error| panic!("{step}: {error}: {answer:#?}"));
+            fields(&value, &format!("{label} "), names);
+        }
+    }
+}
+
 #[test]
 fn released_json_fields_remain() {
     let mut names = BTreeSet::new();
     for scenario in scenarios("json-commands.txt") {
-        let place = format_1();
-        for step in scenario {
-            let (label, script) = step.split_once(": ").unwrap();
-            let script = format!("litepost() {{ \"$LITEPOST\" \"$@\"; }}; {script}");
-            let mut shell = std::process::Command::new("sh");
-            shell.args(["-c", &script]).current_dir(place.folder()).env_clear().env("PATH", "/usr/bin:/bin");
-            shell.env("RELEASE", path("tests/release"));
-            let answer = Answer::of(shell.env("LITEPOST", env!("CARGO_BIN_EXE_litepost")).output().unwrap());
-            // Status 1 is a finding, which several steps provoke.
-            assert!(answer.code <= 1 && !answer.stdout.is_empty(), "{step}: {answer:#?}");
-            for value in serde_json::Deserializer::from_str(&answer.stdout).into_iter() {
-                let value = value.unwrap_or_else(|error| panic!("{step}: {error}: {answer:#?}"));
-                fields(&value, &format!("{label} "), &mut names);
-            }
-        }
+        json_fields(&scenario.place(), &scenario.steps, &mut names);
     }
     assert_kept("json", &names);
 }

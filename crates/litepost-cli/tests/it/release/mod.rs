@@ -1,11 +1,15 @@
 //! Compatibility with earlier releases: their files open whole, and their interfaces remain.
 
 mod data;
+mod external;
 mod http;
 mod interfaces;
+mod second;
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::process::Command;
 use std::time::UNIX_EPOCH;
 
 use litepost_testkit::release::path;
@@ -16,16 +20,44 @@ use crate::support::Place;
 
 /// An installation as the first release left it. `tests/release/record-format-1.sh` shows what it holds.
 fn format_1() -> Place {
+    installation("format-1")
+}
+
+/// A copy of a directory in `tests/release/`.
+fn installation(name: &str) -> Place {
     let place = Place::new();
-    for file in std::fs::read_dir(path("tests/release/format-1")).unwrap().map(Result::unwrap) {
-        place.write(file.file_name().to_str().unwrap(), std::fs::read(file.path()).unwrap());
-    }
-    // An upgrade keeps the file and a test copies it, so give the copy the mark that the release would have written.
-    let file = std::fs::metadata(place.path("shop.db")).unwrap();
-    let created = file.created().map_or(0, |at| at.duration_since(UNIX_EPOCH).unwrap().as_nanos());
-    let mark = format!("UPDATE litepost_meta SET value = '{}:{created}' WHERE name = 'file_mark'", file.ino());
-    execute(&place, "shop.db", &mark);
+    restore(&path(&format!("tests/release/{name}")), place.folder());
     place
+}
+
+fn restore(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let mut copy = to.join(entry.file_name());
+        if entry.path().is_dir() {
+            restore(&entry.path(), &copy);
+            continue;
+        }
+        std::fs::write(&copy, std::fs::read(entry.path()).unwrap()).unwrap();
+        if copy.extension() == Some("gz".as_ref()) {
+            assert!(Command::new("gzip").arg("-d").arg(&copy).status().unwrap().success());
+            copy.set_extension("");
+        }
+        if copy.extension() == Some("db".as_ref()) {
+            mark(&copy);
+        }
+    }
+}
+
+/// An upgrade keeps the file and a test copies it, so give an outbox the mark that the release would have written.
+fn mark(database: &Path) {
+    let connection = Connection::open(database).unwrap();
+    if connection.table_exists(None, "litepost_meta").unwrap() {
+        let file = std::fs::metadata(database).unwrap();
+        let created = file.created().map_or(0, |at| at.duration_since(UNIX_EPOCH).unwrap().as_nanos());
+        let mark = format!("{}:{created}", file.ino());
+        connection.execute("UPDATE litepost_meta SET value = ?1 WHERE name = 'file_mark'", [mark]).unwrap();
+    }
 }
 
 fn execute(place: &Place, database: &str, sql: &str) {
@@ -47,9 +79,25 @@ fn fields(value: &Value, path: &str, names: &mut BTreeSet<String>) {
     }
 }
 
-/// The paragraphs of a script in `tests/release/`, without comments. Each runs on its own copy of the installation.
-fn scenarios(name: &str) -> Vec<Vec<String>> {
+/// A paragraph of a script in `tests/release/`. It runs on its own copy of an installation.
+struct Scenario {
+    /// The installation that a first line `@ DIRECTORY` names.
+    fixture: Option<String>,
+    steps: Vec<String>,
+}
+
+impl Scenario {
+    fn place(&self) -> Place {
+        self.fixture.as_deref().map_or_else(format_1, installation)
+    }
+}
+
+fn scenarios(name: &str) -> Vec<Scenario> {
     let text = std::fs::read_to_string(path(&format!("tests/release/{name}"))).unwrap();
-    let steps = |paragraph: &str| paragraph.lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect();
-    text.split("\n\n").map(steps).filter(|steps: &Vec<String>| !steps.is_empty()).collect()
+    let scenario = |paragraph: &str| {
+        let mut lines = paragraph.lines().filter(|line| !line.starts_with('#')).peekable();
+        let fixture = lines.next_if(|line| line.starts_with("@ ")).map(|line| line[2..].to_owned());
+        Scenario { fixture, steps: lines.map(str::to_owned).collect() }
+    };
+    text.split("\n\n").map(scenario).filter(|scenario| !scenario.steps.is_empty()).collect()
 }
