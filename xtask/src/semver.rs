@@ -1,96 +1,94 @@
 //! `cargo xtask semver`: compares the Rust API of every published library with the last release, using cargo-semver-checks.
 //!
-//! Called by people; it is not part of CI, because the first run compiles the tool and the release. Each workspace is documented
-//! once, with its own lock file: left to itself, the tool would build every dependency again for each crate.
+//! Called by people; it is not part of CI, because the first run compiles the tool and the release. Each release passed this
+//! check, so the last one contains the API of all earlier ones.
 
+mod document;
 mod merge;
 
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
 
 use crate::setup;
-use crate::shell::{cargo, command, root, run as sh, target};
+use crate::shell::{command, root, run as sh, target};
 use crate::summary::Summary;
-use crate::test::{MANIFESTS, adapters_target};
 
 /// The commit of the last release.
-const RELEASE: &str = "486492d";
+const RELEASE: &str = "d2d016f";
 
-/// Its libraries, as rustdoc names them.
-const LIBRARIES: [&str; 8] = [
-    "litepost",
-    "litepost_core",
-    "litepost_inbox",
-    "litepost_relay",
-    "litepost_torture",
-    "litepost_web",
-    "litepost_sqlx",
-    "litepost_inbox_sqlx",
-];
-
-/// The crates that released items have moved to, by the library that re-exports them.
-const MOVED: [(&str, &[&str]); 2] =
-    [("litepost", &["litepost_store"]), ("litepost_relay", &["litepost_engine", "litepost_sinks"])];
-
-/// JSON output is unstable. `RUSTC_BOOTSTRAP` is set for rustdoc alone, since setting it for cargo rebuilds the dependencies.
-const RUSTDOC: &str = "#!/bin/sh\nRUSTC_BOOTSTRAP=1 exec rustdoc \"$@\"\n";
-const RUSTDOC_FLAGS: &str =
-    "-Z unstable-options --output-format json --document-private-items --document-hidden-items --cap-lints allow";
+/// The libraries that are unpublished, or documented as outside semantic versioning. What others re-export from them is checked.
+const EXEMPT: [&str; 4] = ["litepost_engine", "litepost_replicate", "litepost_store", "litepost_testkit"];
 
 /// Checks every library.
 pub fn run() -> Result<()> {
     setup::compilers()?;
     let tool = setup::program("cargo-semver-checks@0.51.0")?;
-    let released = target().join("semver").join(RELEASE);
-    let released_targets = [released.join("target"), released.join("target/adapters")];
-    if !released.join("Cargo.toml").is_file() {
-        std::fs::create_dir_all(&released)?;
-        let archive = released.with_extension("tar");
-        sh(command("git", &["archive", RELEASE, "--output"]).arg(&archive))?;
-        sh(command("tar", &["--extract", "--file"]).arg(&archive).current_dir(&released))?;
-    }
-    let current_targets = [target(), adapters_target()];
-    document(&released, &released_targets)?;
-    document(&root(), &current_targets)?;
+    let (released, current) = (released_json()?, target().join("semver/current"));
+    document::write_json(&root(), &current)?;
     let mut summary = Summary::default();
-    for library in LIBRARIES {
-        let json = |targets: &[PathBuf; 2]| {
-            targets[usize::from(library.ends_with("_sqlx"))].join("doc").join(format!("{library}.json"))
-        };
-        let mut check = command(&tool, &["semver-checks", "--release-type", "minor"]);
-        check
-            .arg("--baseline-rustdoc")
-            .arg(json(&released_targets))
-            .arg("--current-rustdoc")
-            .arg(with_moved_items(library, &json(&current_targets))?);
-        summary.step(library, || sh(&mut check));
+    for library in libraries(&released)? {
+        summary.step(&library, || {
+            let mut check = command(&tool, &["semver-checks", "--release-type", "minor"]);
+            check.arg("--baseline-rustdoc").arg(with_reexports(&library, &released)?);
+            sh(check.arg("--current-rustdoc").arg(with_reexports(&library, &current)?))
+        });
     }
     summary.close()
 }
 
-/// The JSON of `library`, including what it re-exports from the crates in [`MOVED`].
-fn with_moved_items(library: &str, json: &Path) -> Result<PathBuf> {
-    let Some((_, others)) = MOVED.iter().find(|(name, _)| *name == library) else { return Ok(json.to_owned()) };
-    let mut crates = Vec::new();
-    for name in [library].iter().chain(*others) {
-        crates.push(serde_json::from_slice(&std::fs::read(json.with_file_name(format!("{name}.json")))?)?);
+/// The directory with the release's JSON, which is written once per version of rustdoc.
+fn released_json() -> Result<PathBuf> {
+    let version = crate::shell::read(&mut command("rustdoc", &["--version"]))?;
+    let version = version.split_whitespace().nth(1).context("rustdoc names no version")?;
+    let json = target().join(format!("semver/{RELEASE}-rustdoc-{version}"));
+    if json.is_dir() {
+        return Ok(json);
     }
-    let merged = json.with_extension("merged.json");
-    std::fs::write(&merged, merge::merge(&crates)?.to_string())?;
-    Ok(merged)
+    let [checkout, archive, partial] = ["checkout", "checkout.tar", "partial"].map(|name| json.with_file_name(name));
+    document::empty_directory(&checkout)?;
+    sh(command("git", &["archive", RELEASE, "--output"]).arg(&archive))?;
+    sh(command("tar", &["--extract", "--file"]).arg(&archive).current_dir(&checkout))?;
+    // Both trees share target directories, where cargo tells their crates apart only by version.
+    let own = concat!("\nversion = \"", env!("CARGO_PKG_VERSION"), "\"\n");
+    let manifest = std::fs::read_to_string(checkout.join("Cargo.toml"))?;
+    ensure!(!manifest.contains(own), "the release {RELEASE} has this tree's version; raise the version first");
+    // Otherwise cargo takes this package for a member of the repository around the checkout.
+    let standalone = checkout.join(document::SQLX_08);
+    std::fs::write(&standalone, std::fs::read_to_string(&standalone)? + "\n[workspace]\n")?;
+    document::write_json(&checkout, &partial)?;
+    std::fs::rename(partial, &json)?;
+    Ok(json)
 }
 
-/// Writes rustdoc's JSON for both workspaces of a checkout, each into its target directory.
-fn document(checkout: &Path, targets: &[PathBuf; 2]) -> Result<()> {
-    let rustdoc = target().join("semver/rustdoc");
-    std::fs::write(&rustdoc, RUSTDOC)?;
-    std::fs::set_permissions(&rustdoc, std::fs::Permissions::from_mode(0o755))?;
-    for (manifest, target) in MANIFESTS.into_iter().zip(targets) {
-        let mut doc = cargo(&["doc", "--locked", "--workspace", "--lib", "--no-deps", "--all-features"]);
-        doc.arg("--manifest-path").arg(checkout.join(manifest)).env("CARGO_TARGET_DIR", target);
-        sh(doc.env("RUSTDOC", &rustdoc).env("RUSTDOCFLAGS", RUSTDOC_FLAGS))?;
+/// The libraries to check, as rustdoc names them.
+fn libraries(json: &Path) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    for file in std::fs::read_dir(json)? {
+        let file = file?.file_name();
+        names.extend(file.to_string_lossy().strip_suffix(".json").map(str::to_owned));
     }
-    Ok(())
+    names.retain(|name| name.starts_with("litepost") && !EXEMPT.contains(&name.as_str()));
+    names.sort();
+    ensure!(!names.is_empty(), "{} holds no library; delete it", json.display());
+    Ok(names)
+}
+
+/// Writes the JSON of `library` together with that of the crates whose items it re-exports, and returns its path.
+fn with_reexports(library: &str, json: &Path) -> Result<PathBuf> {
+    let (mut names, mut crates) = (vec![library.to_owned()], Vec::new());
+    while let Some(name) = names.get(crates.len()) {
+        let file = json.join(format!("{name}.json"));
+        let one: Value = serde_json::from_slice(&std::fs::read(&file).with_context(|| format!("{name} is gone"))?)?;
+        for other in merge::reexported_crates(&one) {
+            if other.starts_with("litepost") && !names.iter().any(|name| name == other) {
+                names.push(other.to_owned());
+            }
+        }
+        crates.push(one);
+    }
+    let merged = json.join(format!("{library}.merged"));
+    std::fs::write(&merged, merge::merge(&crates)?.to_string())?;
+    Ok(merged)
 }

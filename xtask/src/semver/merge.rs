@@ -2,7 +2,7 @@
 //!
 //! cargo-semver-checks does not follow re-exports into other crates, and would report every item that moved as removed.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use anyhow::{Context as _, Result};
 use serde_json::{Map, Value, json};
@@ -44,6 +44,13 @@ pub fn merge(crates: &[Value]) -> Result<Value> {
     Ok(merged)
 }
 
+/// The crates that define what `one` re-exports.
+pub fn reexported_crates(one: &Value) -> BTreeSet<&str> {
+    let items = one["index"].as_object().into_iter().flat_map(Map::values);
+    let ids = items.filter(|item| item["visibility"] == "public").map(|item| &item["inner"]["use"]["id"]);
+    ids.filter_map(|id| one["paths"][id.to_string()]["path"][0].as_str()).collect()
+}
+
 fn entries<'a>(one: &'a Value, table: &str) -> Result<Vec<(u64, &'a Value)>> {
     let table = one[table].as_object().with_context(|| format!("rustdoc's JSON has no {table}"))?;
     table.iter().map(|(id, entry)| Ok((id.parse()?, entry))).collect()
@@ -78,13 +85,14 @@ mod tests {
     fn a_reexport_leads_to_the_item_of_the_other_crate() {
         let summary = |owner| json!({ "crate_id": owner, "kind": "struct", "path": ["store", "Lease"] });
         let facade = json!({
-            "index": { "1": { "id": 1, "crate_id": 0, "inner": { "use": { "id": 2 } } } },
+            "index": { "1": { "id": 1, "crate_id": 0, "visibility": "public", "inner": { "use": { "id": 2 } } } },
             "paths": { "2": summary(5) }, "external_crates": {},
         });
         let store = json!({
             "index": { "7": { "id": 7, "crate_id": 0, "span": { "begin": [3, 1] }, "inner": { "impls": [8] } } },
             "paths": { "7": summary(0) }, "external_crates": {},
         });
+        assert_eq!(reexported_crates(&facade), BTreeSet::from(["store"]));
         let merged = merge(&[facade, store]).unwrap();
         assert_eq!(merged["index"]["1"]["inner"]["use"]["id"], SPACING + 7);
         let expected = json!({ "id": SPACING + 7, "crate_id": 0, "span": { "begin": [3, 1] }, "inner": { "impls": [SPACING + 8] } });
