@@ -30,6 +30,7 @@ macro_rules! controls {
             /// # Panics
             /// When it does not come up.
             pub fn start_again(&mut self) {
+                crate::patience::until("the server's port is free", || crate::servers::port::is_free(self.port));
                 self.server.again();
                 assert!(self.is_up(), "the port was taken meanwhile: {}", self.server.log());
             }
@@ -162,7 +163,7 @@ impl Supervised {
         let mut ending: Vec<String> = self.pid().into_iter().collect();
         if signal == "KILL" {
             // Frozen first: what it starts in this moment would be missed, and live on.
-            send("STOP", &ending);
+            self.freeze();
             ending = self.tree();
         }
         send(signal, &ending);

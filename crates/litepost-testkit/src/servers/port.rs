@@ -15,7 +15,7 @@ const TRIES_MAX: u32 = 1_000;
 /// `TCP_LISTEN` in `/proc/net/tcp`.
 const LISTENING: &str = "0A";
 
-/// A loopback port that was free a moment ago.
+/// A loopback port that was free a moment ago, and that no other test is given while this process runs.
 ///
 /// # Panics
 /// When there is none.
@@ -27,8 +27,23 @@ pub fn free_port() -> u16 {
     };
     (0..TRIES_MAX)
         .map(|_| any())
-        .find(|&port| TcpListener::bind(("127.0.0.1", port)).is_ok())
+        .find(|&port| reserve(port) && is_free(port))
         .expect("a free port on the loopback interface")
+}
+
+/// Whether a server could listen on the port now.
+pub(super) fn is_free(port: u16) -> bool {
+    TcpListener::bind(("127.0.0.1", port)).is_ok()
+}
+
+/// Locks a file that is named after the port, until the process ends. Otherwise another test could pick the port of a server
+/// that is being restarted.
+fn reserve(port: u16) -> bool {
+    let folder = std::env::temp_dir().join("litepost-test-ports");
+    let file = std::fs::create_dir_all(&folder).and_then(|()| std::fs::File::create(folder.join(port.to_string())));
+    // The directory may belong to another user.
+    let Ok(file) = file else { return true };
+    file.try_lock().map(|()| std::mem::forget(file)).is_ok()
 }
 
 /// Below those of outgoing connections.
