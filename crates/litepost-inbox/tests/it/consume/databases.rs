@@ -1,6 +1,7 @@
 //! What the loop does about the database: lost connections, conflicts, a missing table; and each driver.
 
 use std::cell::Cell;
+use std::sync::Arc;
 use std::time::Duration;
 
 use litepost_inbox::consume::{
@@ -261,8 +262,8 @@ async fn a_scope_that_no_row_can_hold_ends_the_consumer_and_not_its_messages() {
     assert!(matches!(&error, ConsumeError::Claim(claim) if claim.sqlstate() == Some("22001")), "{error}");
 }
 
-/// A source of one message that the broker has delivered too often.
-struct Worn(Option<&'static str>);
+/// A source of one message that the broker has delivered too often. Notifies when that message is settled.
+struct Worn(Option<&'static str>, Arc<tokio::sync::Notify>);
 
 impl Source for Worn {
     type Token = ();
@@ -275,6 +276,7 @@ impl Source for Worn {
     }
 
     async fn ack(&mut self, (): ()) -> Result<(), SourceError> {
+        self.1.notify_one();
         Ok(())
     }
 
@@ -283,6 +285,7 @@ impl Source for Worn {
     }
 
     async fn dead_letter(&mut self, (): (), _message: &Message, _reason: &str) -> Result<(), SourceError> {
+        self.1.notify_one();
         Ok(())
     }
 
@@ -300,9 +303,10 @@ async fn a_message_that_ends_its_handlers_becomes_a_dead_letter_unless_it_was_ha
             let insert = format!("INSERT INTO inbox_{table} (scope, message_id) VALUES ('effects.v1', 'worn')");
             client.execute(&insert, &[]).await.unwrap();
         }
-        let mut consumer = suite::consumer(&table, Worn(broker)).policy(Policy::default().attempts_max(3));
-        let stop = tokio::time::sleep(Duration::from_millis(500));
-        let run = consumer.run(stop, async |_: &mut Transaction<'_>, _: &Message| {
+        let settled = Arc::new(tokio::sync::Notify::new());
+        let source = Worn(broker, Arc::clone(&settled));
+        let mut consumer = suite::consumer(&table, source).policy(Policy::default().attempts_max(3));
+        let run = consumer.run(settled.notified(), async |_: &mut Transaction<'_>, _: &Message| {
             Err::<(), _>(HandlerError::failed("it must not be handled"))
         });
         let summary = run.await.unwrap();

@@ -15,6 +15,7 @@ pub(super) struct Jetstream {
     context: jetstream::Context,
     stream: stream::Stream,
     name: String,
+    ack_wait: Duration,
 }
 
 pub(super) async fn url() -> String {
@@ -39,7 +40,7 @@ impl Broker for Jetstream {
         };
         let stream = context.get_or_create_stream(config(name, name)).await.unwrap();
         context.get_or_create_stream(config(&format!("{name}-dead"), name)).await.unwrap();
-        Self { context, stream, name: name.into() }
+        Self { context, stream, name: name.into(), ack_wait: Duration::from_secs(2) }
     }
 
     async fn publish(&self, id: Option<&str>, payload: &str) {
@@ -59,7 +60,7 @@ impl Broker for Jetstream {
             durable_name: Some("effects".into()),
             filter_subject: format!("{}.work", self.name),
             ack_policy: consumer::AckPolicy::Explicit,
-            ack_wait: Duration::from_secs(2),
+            ack_wait: self.ack_wait,
             ..Default::default()
         };
         let consumer = self.stream.get_or_create_consumer("effects", config).await.unwrap();
@@ -94,7 +95,8 @@ async fn what_was_received_behind_a_message_that_kills_its_consumers_is_handled(
 
 #[tokio::test]
 async fn a_shutdown_ends_the_message_that_is_being_handled() {
-    suite::shutdown(new().await).await;
+    // A message that is redelivered because its acknowledgement is late would count as a duplicate.
+    suite::shutdown(Jetstream { ack_wait: Duration::from_secs(30), ..new().await }).await;
 }
 
 #[tokio::test]

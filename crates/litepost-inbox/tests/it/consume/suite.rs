@@ -123,23 +123,16 @@ pub(super) async fn killed<B: Broker>(url: &str) {
     }
     let folder = tempfile::tempdir().unwrap();
     let log = folder.path().join("deliveries");
-    let (mut kills, mut last) = (0, 0);
-    for _ in 0..200 {
+    let (mut kills, mut handled) = (0, 0);
+    while handled < MESSAGES {
         let mut child = super::child::start::<B>(url, &table, &log);
-        // Until it works, and then for a random moment.
-        let mut polls = 0;
-        while deliveries(&log) == last && polls < 1_000 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-            polls += 1;
-        }
+        // Each consumer commits at least once, however slow the machine is, and then runs for a random time.
+        until(&client, &table, |ids| ids.len() > handled).await;
         tokio::time::sleep(Duration::from_millis(random() % 300)).await;
         child.kill().unwrap();
         child.wait().unwrap();
         kills += 1;
-        last = deliveries(&log);
-        if ids(&client, &table).await.len() >= MESSAGES {
-            break;
-        }
+        handled = ids(&client, &table).await.len();
     }
     let expected: Vec<String> = (0..MESSAGES).map(|n| format!("{n:04}")).collect();
     assert_eq!(ids(&client, &table).await, expected, "each effect once");

@@ -24,42 +24,54 @@ fn transfer(round: u32) -> String {
     )
 }
 
+/// `target` runs a query for one number on the target.
 fn transfers_keep_the_total(
     journal_mode: &str,
     replicator_of: impl Fn(&Pair) -> litepost_replicate::Replicator,
-    total: impl Fn(&Pair) -> i64,
+    target: impl Fn(&Pair, &str) -> i64,
 ) {
+    // Every transfer increases it.
+    const MOVED: &str = "SELECT 4000 - sum(balance) FROM a";
+    const CHECKSUM: &str = "SELECT (SELECT sum(id * balance) FROM a) \
+                            + (SELECT sum(CAST(substr(id, 2) AS integer) * balance) FROM b)";
     let pair = Pair::new(&format!("PRAGMA journal_mode = {journal_mode}; {}", accounts()));
     let mut replicator = replicator_of(&pair).rows_per_read(3);
     replicator.catch_up().unwrap();
     let app = open(pair.path("app.db"));
-    let (permit, permits) = std::sync::mpsc::channel();
+    // Bounded, so that the writer cannot fall behind and do all its work after the last step.
+    let (permit, permits) = std::sync::mpsc::sync_channel(4);
     std::thread::scope(|scope| {
         scope.spawn(move || {
             permits.iter().zip(1..).for_each(|((), round)| app.execute_batch(&transfer(round)).unwrap());
         });
         for _ in 0..40 {
+            let committed = number(&pair.app, MOVED);
             (0..4).for_each(|_| permit.send(()).unwrap());
-            replicator.step().unwrap();
-            assert_eq!(total(&pair), 8_000);
+            let mut caught_up = false;
+            while !caught_up {
+                caught_up = replicator.step().unwrap();
+                assert_eq!(target(&pair, TOTAL), 8_000);
+            }
+            assert!(target(&pair, MOVED) >= committed, "the target does not follow the source");
         }
         drop(permit);
     });
     replicator.catch_up().unwrap();
-    assert_eq!((total(&pair), number(&pair.app, TOTAL)), (8_000, 8_000));
+    assert_eq!(target(&pair, MOVED), 5 * (1..=160).sum::<i64>());
+    assert_eq!((target(&pair, TOTAL), target(&pair, CHECKSUM)), (8_000, number(&pair.app, CHECKSUM)));
 }
 
 #[test]
 fn transfers_never_change_the_total_in_the_target() {
     for journal_mode in ["WAL", "DELETE"] {
-        transfers_keep_the_total(journal_mode, Pair::replicator, |pair| number(&pair.target(), TOTAL));
+        transfers_keep_the_total(journal_mode, Pair::replicator, |pair, sql| number(&pair.target(), sql));
     }
 }
 
 #[cfg(feature = "postgres")]
 #[test]
 fn transfers_never_change_the_total_in_postgres() {
-    use litepost_replicate::target::Address;
+    use litepost_replicate::destination::Address;
     use litepost_replicate::{Options, Replication};
 
     let server = litepost_testkit::servers::Postgres::start_with(&["fsync=off"]);
@@ -69,7 +81,7 @@ fn transfers_never_change_the_total_in_postgres() {
     transfers_keep_the_total(
         "WAL",
         |pair| replication(pair).replicator().unwrap(),
-        |_| server.psql(TOTAL).trim().parse().unwrap(),
+        |_, sql| server.psql(sql).trim().parse().unwrap(),
     );
 }
 

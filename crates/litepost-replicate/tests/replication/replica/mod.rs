@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use litepost::lanes::{LaneStore, Retention, Start};
 use litepost_core::Millis;
-use litepost_replicate::target::Address;
+use litepost_replicate::destination::Address;
 use litepost_replicate::{Error, Options, Replication, Replicator};
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;

@@ -1,6 +1,6 @@
 //! Plan, verify, repair, cutover and remove.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use litepost_replicate::{Options, progress, remove, stored_options};
 
@@ -53,24 +53,30 @@ fn verify_finds_and_repair_fixes_each_kind_of_difference() {
 fn verify_reports_nothing_beside_live_writes() {
     let (pair, mut replicator) = Pair::replicated(&format!("PRAGMA journal_mode = WAL; {}", tables()));
     let (app, done) = (open(pair.path("app.db")), AtomicBool::new(false));
-    let found: Vec<_> = std::thread::scope(|scope| {
-        let done = &done;
-        scope.spawn(move || {
+    let writes = AtomicU32::new(0);
+    let found = std::thread::scope(|scope| {
+        let (done, writes) = (&done, &writes);
+        let writer = scope.spawn(move || {
             while !done.load(Ordering::SeqCst) {
                 app.execute_batch(
                     "REPLACE INTO t (v) VALUES ('v' || (random() & 15)); UPDATE u SET k = hex(randomblob(4))",
                 )
                 .unwrap();
                 replicator.step().unwrap();
+                writes.fetch_add(1, Ordering::SeqCst);
             }
         });
-        let found = (0..30).map(|_| pair.replication().verify()).collect();
+        let mut found = Vec::new();
+        while (found.len() < 30 || writes.load(Ordering::SeqCst) < 30) && !writer.is_finished() {
+            found.push(pair.replication().verify());
+        }
         done.store(true, Ordering::SeqCst);
         found
     });
     for comparison in found {
         let comparison = comparison.unwrap();
-        assert!(comparison.is_equal(), "{comparison:?}");
+        // The writer never changes the rows 16 to 20.
+        assert!(comparison.is_equal() && comparison.tables[0].rows >= 5, "{comparison:?}");
     }
 }
 

@@ -89,9 +89,6 @@ pub(super) fn rows_without_a_parent_are_reported(server: &Server) {
 
 /// Active Record dumps an identity column as one without a default.
 pub(super) fn rails_gets_serial_keys(server: &Server) {
-    if !server.is_postgres() {
-        return;
-    }
     let app = App::new(
         server,
         "CREATE TABLE ar_internal_metadata (key varchar NOT NULL PRIMARY KEY, value varchar);
@@ -109,9 +106,6 @@ pub(super) fn rails_gets_serial_keys(server: &Server) {
 
 /// The schema is what Django writes for SQLite.
 pub(super) fn django_gets_its_types_and_constraints(server: &Server) {
-    if !server.is_postgres() {
-        return;
-    }
     let mut app = App::new(
         server,
         r#"CREATE TABLE "django_migrations" ("id" integer NOT NULL PRIMARY KEY AUTOINCREMENT, "applied" datetime NOT NULL);

@@ -9,7 +9,7 @@ mod values;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 
-use litepost_replicate::target::Address;
+use litepost_replicate::destination::Address;
 use litepost_replicate::{Error, Options, Replication};
 use litepost_testkit::hrana::{HranaOptions, HranaServer};
 use litepost_testkit::servers::{MariaDb, Postgres};
@@ -36,9 +36,8 @@ const EXACT: &[Scenario] = &[
     cutover::the_application_can_take_over,
     cutover::long_text_keeps_its_defaults_and_uniqueness,
     cutover::rows_without_a_parent_are_reported,
-    cutover::rails_gets_serial_keys,
-    cutover::django_gets_its_types_and_constraints,
 ];
+const POSTGRES_ONLY: &[Scenario] = &[cutover::rails_gets_serial_keys, cutover::django_gets_its_types_and_constraints];
 const RANDOM: &[Scenario] = &[histories::random_histories_end_equal];
 
 enum Server {
@@ -185,7 +184,7 @@ impl App {
     #[track_caller]
     fn assert_verified(&self) {
         let comparison = self.replication().verify().unwrap();
-        assert!(comparison.is_equal(), "{comparison:?}");
+        assert!(comparison.is_equal() && !comparison.tables.is_empty(), "{comparison:?}");
     }
 
     /// The table, key and column at which replication stops after `sql`.
@@ -208,7 +207,7 @@ impl App {
 
 #[test]
 fn postgres_holds_an_exact_replica() {
-    Server::postgres().run(EXACT);
+    Server::postgres().run(&[EXACT, POSTGRES_ONLY].concat());
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! The contract of `Target`: fencing, atomic transactions and verification.
 
 use litepost_core::UnavailableKind;
+use litepost_replicate::destination::{Address, Difference, Owner, Position, Schema, Target};
 use litepost_replicate::table::{Row, Value};
-use litepost_replicate::target::{Address, Difference, Owner, Position, Schema, Target};
 use litepost_replicate::{Error, catalog};
 
 use super::{App, Server};
