@@ -36,7 +36,7 @@ pub struct Saved {
 pub fn backup(from: impl AsRef<Path>, to: impl AsRef<Path>, replace: bool) -> Result<Saved, StoreError> {
     let (from, to) = (from.as_ref(), to.as_ref());
     let source = connection::open(from, Access::ReadOnly)?;
-    schema::require_current(&source)?;
+    schema::require_known(&source)?;
     free_name(to, replace)?;
     if platform::file_id(to).is_ok_and(|id| platform::file_id(from).ok() == Some(id)) {
         let message = format!("{} is the database itself", to.display());
@@ -72,7 +72,7 @@ pub fn restore(
     // The file itself, and not a link to it.
     let to = &std::fs::canonicalize(to.as_ref()).unwrap_or_else(|_| to.as_ref().to_owned());
     let source = connection::open(backup, Access::ReadOnly)?;
-    schema::require_current(&source)?;
+    schema::require_known(&source)?;
     free_name(to, replace)?;
     let replaced = if to.exists() { alone(to)? } else { Replaced::default() };
     let part = part_of(to);

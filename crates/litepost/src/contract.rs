@@ -30,6 +30,9 @@ pub const INSERT_NEXT: &str = "INSERT INTO main.litepost_outbox \
 pub(crate) const INSERT_FEW: &str =
     "INSERT INTO main.litepost_outbox (id, topic, key, type, payload, created_at) VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
 
+/// Cancels scheduled events. Takes [`crate::Cancellation::columns`], and changes one row if it has cancelled anything.
+pub const CANCEL: &str = "INSERT INTO main.litepost_relay_cancel (id, topic, dedup_key) VALUES (?1, ?2, ?3)";
+
 /// A stored time in milliseconds. Values that can only be Unix seconds, microseconds or nanoseconds are converted.
 ///
 /// As milliseconds, they would be before March 1973 or after the year 39,000. Common stand-ins for "never", such as

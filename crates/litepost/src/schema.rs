@@ -4,6 +4,8 @@
 //! Invariant: the version stands in `litepost_schema`, never in `PRAGMA user_version`, which is the application's; a
 //! migration is one transaction, so a file has all of it or nothing.
 
+#[doc(hidden)]
+pub mod compatibility;
 #[cfg(feature = "rusqlite")]
 mod losses;
 #[cfg(feature = "rusqlite")]
@@ -17,12 +19,14 @@ pub(crate) mod text;
 #[cfg(feature = "rusqlite")]
 pub use repair::{Loss, Repair, repair};
 #[cfg(feature = "rusqlite")]
-pub(crate) use state::{MAX_PENDING_TRIGGER, has_format_1_trigger, max_pending_trigger};
+pub(crate) use state::{MAX_PENDING_TRIGGER, count_blocked_as_pending, has_known_trigger, max_pending_trigger};
 #[cfg(feature = "rusqlite")]
-pub use state::{Migrated, SchemaState, install, max_pending, migrate, require_current, set_max_pending, version};
+pub use state::{
+    Migrated, SchemaState, install, max_pending, migrate, require_current, require_known, set_max_pending, version,
+};
 
 /// The schema version that `migrate` produces. Files of older versions can be used without it.
-pub const VERSION: u32 = 2;
+pub const VERSION: u32 = 3;
 
 /// What keeps the version.
 const VERSION_TABLE: &str = "\
@@ -35,8 +39,11 @@ CREATE TABLE litepost_schema (
 ";
 
 /// The migrations: number and text, ascending without a gap.
-const MIGRATIONS: [(u32, &str); VERSION as usize] =
-    [(1, include_str!("../sql/0001_log.sql")), (2, include_str!("../sql/0002_aside.sql"))];
+const MIGRATIONS: [(u32, &str); VERSION as usize] = [
+    (1, include_str!("../sql/0001_log.sql")),
+    (2, include_str!("../sql/0002_aside.sql")),
+    (3, include_str!("../sql/0003_cancel.sql")),
+];
 
 /// The whole schema as SQL, for people who run their own migrations. To be run in one transaction on a database that
 /// has no litepost tables.

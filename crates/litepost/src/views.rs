@@ -19,7 +19,7 @@ pub const DDL: &str = include_str!("../sql/views.sql");
 /// Makes the view, or brings it up to date. One that litepost did not make is an error.
 pub fn create(connection: &mut Connection) -> Result<(), StoreError> {
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(DOING)?;
-    schema::require_current(&tx)?;
+    schema::require_known(&tx)?;
     let found: Option<(String, String)> = tx
         .query_row(
             "SELECT type, coalesce(sql, '') FROM main.sqlite_schema WHERE lower(name) = lower(?1)",

@@ -48,7 +48,7 @@ const LOG_RESTARTED: &str = "
     END IS TRUE";
 
 /// Shared pieces of SQL. Each may use the later ones.
-const FRAGMENTS: [(&str, &str); 12] = [
+const FRAGMENTS: [(&str, &str); 13] = [
     // Followed by a FROM clause with destinations `d` and events `e`.
     (
         "$dead_letter",
@@ -76,6 +76,7 @@ const FRAGMENTS: [(&str, &str); 12] = [
           AND NOT EXISTS (SELECT 1 FROM litepost_settled x WHERE x.destination = d.destination AND x.seq = e.seq))",
     ),
     ("$is_unrouted", "e.seq IN (SELECT seq FROM litepost_unrouted)"),
+    ("$is_cancelled", "EXISTS (SELECT 1 FROM litepost_relay_cancelled x WHERE x.seq = e.seq AND x.id = e.id)"),
     // Destinations that have left traces. A repair marks one with a topic counter of zero.
     (
         "$without_cursor",
@@ -117,10 +118,10 @@ const CURSORS: Rule = Rule {
     found: "EXISTS $without_cursor OR 'litepost_cursor' IN $dropped
             OR $damaged AND $has_run AND NOT EXISTS (SELECT 1 FROM litepost_cursor)",
     fix: "$dead_letter FROM $without_cursor d, litepost_aside e
-            WHERE $is_open AND NOT $is_unrouted AND NOT EXISTS (SELECT 1 FROM litepost_blocked);
-          $dead_letter FROM litepost_blocked d JOIN litepost_aside e ON $in_line;
+            WHERE $is_open AND NOT $is_unrouted AND NOT $is_cancelled AND NOT EXISTS (SELECT 1 FROM litepost_blocked);
+          $dead_letter FROM litepost_blocked d JOIN litepost_aside e ON $in_line WHERE NOT $is_cancelled;
           $dead_letter FROM litepost_blocked d JOIN litepost_outbox e ON $in_line
-            WHERE NOT $restarted AND coalesce(e.deliver_after, 0) <= $now;
+            WHERE NOT $restarted AND coalesce(e.deliver_after, 0) <= $now AND NOT $is_cancelled;
           INSERT OR IGNORE INTO litepost_tally (destination, topic) SELECT destination, '' FROM $without_cursor;
           UPDATE litepost_tally SET delivered = 0, purged = purged - buried, buried = 0;
           DELETE FROM litepost_blocked;
@@ -134,7 +135,7 @@ const BLOCKED: Rule = Rule {
     found: "(SELECT sum(max($unsettled, 0)) FROM litepost_cursor
              WHERE NOT $restarted AND NOT EXISTS (SELECT 1 FROM litepost_blocked))",
     fix: "$dead_letter FROM (SELECT destination FROM litepost_cursor WHERE $unsettled > 0) d, litepost_aside e
-            WHERE $is_open AND NOT $is_unrouted;
+            WHERE $is_open AND NOT $is_unrouted AND NOT $is_cancelled;
           UPDATE litepost_tally SET again = again + delivered + buried;
           UPDATE litepost_cursor SET acked = min(acked, max(start_after, $oldest - 1)), acked_above = '',
             adjusted = $settled + start_after - min(acked, max(start_after, $oldest - 1)) WHERE $unsettled > 0;
@@ -147,15 +148,18 @@ const BLOCKED: Rule = Rule {
 const LOG: Rule = Rule {
     table: "litepost_outbox",
     found: "$restarted",
-    fix: "$dead_letter FROM litepost_cursor d, litepost_aside e WHERE $is_open AND NOT $is_unrouted
+    fix: "$dead_letter FROM litepost_cursor d, litepost_aside e WHERE $is_open AND NOT $is_unrouted AND NOT $is_cancelled
             AND NOT EXISTS (SELECT 1 FROM litepost_blocked);
           INSERT INTO litepost_outbox ($columns, only_for) SELECT $columns, recipient FROM (
             SELECT DISTINCT e.*, d.destination AS recipient FROM litepost_blocked d JOIN litepost_aside e ON $in_line
             UNION ALL SELECT e.*, e.only_for FROM litepost_aside e
               WHERE NOT EXISTS (SELECT 1 FROM litepost_blocked d WHERE $in_line)
               AND e.seq NOT IN (SELECT seq FROM litepost_dead UNION SELECT seq FROM litepost_unrouted WHERE taken)
-              AND ($is_unrouted OR NOT EXISTS (SELECT 1 FROM litepost_cursor) OR 'litepost_unrouted' IN $dropped))
-            ORDER BY seq;
+              AND ($is_unrouted OR NOT EXISTS (SELECT 1 FROM litepost_cursor) OR 'litepost_unrouted' IN $dropped)) e
+            WHERE NOT $is_cancelled ORDER BY seq;
+          DELETE FROM litepost_relay_cancelled AS x WHERE id NOT IN (SELECT id FROM litepost_outbox e WHERE e.seq = x.seq)
+            OR id IN (SELECT id FROM litepost_aside e WHERE e.seq = x.seq);
+          DELETE FROM litepost_relay_claimed;
           UPDATE litepost_dead SET seq = 0;
           UPDATE litepost_cursor SET acked = 0, acked_above = '', start_after = 0, adjusted = $settled, reached = 0;
           UPDATE litepost_tally SET again = again + delivered + buried;
@@ -257,13 +261,14 @@ const VERSIONS: Rule = Rule {
 const RULES: [Rule; 10] = [DEAD_LETTERS, CURSORS, BLOCKED, LOG, ASIDE_UPTO, ASIDE, UNROUTED, HOLES, COUNTERS, VERSIONS];
 
 /// What a dropped table may have held, reported unless a rule has found more.
-const DROPPED: [(&str, &str); 11] = [
+const DROPPED: [(&str, &str); 12] = [
     ("litepost_blocked", "any state of waiting events. A destination with a ledger skips those events"),
     ("litepost_aside", "any events that were set aside"),
     ("litepost_dead", "any dead letters"),
     ("litepost_version", "any versions of keys. Those versions can be used again"),
     ("litepost_pause", "any pauses. Paused delivery resumes"),
     ("litepost_skip", "any requests to skip events. Those events are delivered"),
+    ("litepost_relay_cancelled", "any cancellations. Those events may be delivered"),
     ("litepost_settled", "any records of events delivered ahead of an unrouted one. Those may be delivered again"),
     ("litepost_split", "any earlier lane assignments. Events in flight when `lanes` changed may be applied again"),
     ("litepost_receipt", "any delivery receipts"),

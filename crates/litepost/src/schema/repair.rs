@@ -44,12 +44,13 @@ impl Repair {
     }
 }
 
-/// As [`migrate`](super::migrate), but repairs a damaged schema instead of refusing it. Show the result to an operator:
-/// some losses cause events to be delivered again.
+/// As [`migrate`](super::migrate), but repairs a damaged schema instead of refusing it, and refuses every newer one. Show
+/// the result to an operator: some losses cause events to be delivered again.
 pub fn repair(connection: &mut Connection) -> Result<(Migrated, Repair), StoreError> {
     // An upgrade first, so that the search for lost rows does not hold the write lock.
     let upgraded = match state::version(connection)? {
         SchemaState::Older(_) => Some(state::migrate(connection)?),
+        SchemaState::Newer(found) => return Err(StoreError::SchemaNewer { found, known: VERSION }),
         _ => None,
     };
     let snapshot = connection.unchecked_transaction().doing(DOING)?;
@@ -83,7 +84,7 @@ fn is_needed(snapshot: &Connection) -> Result<bool, StoreError> {
 
 fn run(connection: &mut Connection) -> Result<(Migrated, Repair), StoreError> {
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(DOING)?;
-    match state::require_current(&tx) {
+    match state::require_known(&tx) {
         Ok(()) | Err(StoreError::SchemaDamaged { .. }) => {}
         Err(error) => return Err(error),
     }
@@ -92,11 +93,11 @@ fn run(connection: &mut Connection) -> Result<(Migrated, Repair), StoreError> {
     if let Some(object) = current.foreign().doing(DOING)? {
         return Err(StoreError::ForeignObject { object });
     }
-    // What format 2 adds is not lost from a file that never had it.
-    let had_format_2 = state::OBJECTS_2.iter().any(|name| current.find(name).is_some())
-        || from.map_or(current.find("litepost_take_version").is_none(), |from| from > 1);
-    let mut differing =
-        Comparison::new(&tx, if had_format_2 { VERSION } else { 1 }).and_then(|old| old.differing()).doing(DOING)?;
+    // What a later format adds is not lost from a file that never had it.
+    let has_any = |names: &[&str]| names.iter().any(|name| current.find(name).is_some());
+    let by_objects = if has_any(&state::OBJECTS_3) { 3 } else { 1 + u32::from(has_any(&state::OBJECTS_2)) };
+    let format = by_objects.max(from.unwrap_or(if has_any(&state::OBJECTS_1) { 1 } else { 2 }));
+    let mut differing = Comparison::new(&tx, format).and_then(|old| old.differing()).doing(DOING)?;
     differing.retain(|object| !state::OBJECTS_1.contains(&&*object.name));
     let is_dropped = |object: &&objects::Object| object.kind == "table" && current.find(&object.name).is_none();
     let damage = Damage {
@@ -112,7 +113,7 @@ fn run(connection: &mut Connection) -> Result<(Migrated, Repair), StoreError> {
     triggers.iter().try_for_each(|trigger| tx.execute_batch(trigger)).doing(DOING)?;
     let limit = state::max_pending(&tx)?;
     if !state::is_limited_to(&tx, limit)? {
-        let is_upgrade = state::has_format_1_trigger(&tx)?;
+        let is_upgrade = state::has_known_trigger(&tx)?;
         state::write_max_pending(&tx, limit)?;
         let name = if limit_in_trigger == limit { "litepost_meta.max_pending" } else { MAX_PENDING_TRIGGER };
         repair.recreated.extend((!is_upgrade).then(|| name.into()));

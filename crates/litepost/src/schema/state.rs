@@ -2,6 +2,7 @@
 
 use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
 
+use super::compatibility::{PRODUCER_OBJECTS, admits_producer, min_producer_setting};
 use super::objects::{self, Comparison};
 use super::{MIGRATIONS, VERSION, definitions, record, text};
 use crate::error::{Doing as _, StoreError};
@@ -11,6 +12,9 @@ pub(super) const APPLIED_BY: &str = concat!("litepost ", env!("CARGO_PKG_VERSION
 
 /// The trigger that [`set_max_pending`] creates.
 pub(crate) const MAX_PENDING_TRIGGER: &str = "litepost_outbox_max_pending";
+
+/// The setting that makes `max_pending` count blocked events too.
+const COUNT_BLOCKED: &str = "max_pending_counts_blocked";
 
 /// What a file has.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,6 +91,20 @@ pub(super) const OBJECTS_2: [&str; 8] = [
     "litepost_unrouted_by_topic",
 ];
 
+/// The objects that version 3 adds.
+pub(super) const OBJECTS_3: [&str; 10] = [
+    "litepost_aside_dedup",
+    "litepost_aside_scheduled",
+    "litepost_blocked_by_due",
+    "litepost_cursor_acquire",
+    "litepost_outbox_scheduled",
+    "litepost_relay_cancel",
+    "litepost_relay_cancel_clear",
+    "litepost_relay_cancel_insert",
+    "litepost_relay_cancelled",
+    "litepost_relay_claimed",
+];
+
 /// The schema version of the file.
 pub fn version(connection: &Connection) -> Result<SchemaState, StoreError> {
     let doing = "reading the schema version";
@@ -97,12 +115,16 @@ pub fn version(connection: &Connection) -> Result<SchemaState, StoreError> {
     let found: Vec<String> = statement.query_map([], |row| row.get(0)).and_then(Iterator::collect).doing(doing)?;
     let has = |name: &str| found.binary_search_by(|f| f.as_str().cmp(name)).is_ok();
     // Only our names count: an application may well have a table `litepost_stamps`.
-    if !OBJECTS.iter().chain(&OBJECTS_1).chain(&OBJECTS_2).any(|name| has(name)) {
+    if !OBJECTS.iter().chain(&OBJECTS_1).chain(&OBJECTS_2).chain(&OBJECTS_3).any(|name| has(name)) {
         return Ok(SchemaState::Absent);
     }
     let number = recorded_version(connection)?;
-    let own: &[&str] = if number == Some(1) { &OBJECTS_1 } else { &OBJECTS_2 };
-    let missing = match (number, OBJECTS.iter().chain(own).find(|name| !has(name))) {
+    let own: &[&[&str]] = match number {
+        Some(1) => &[&OBJECTS_1],
+        Some(3) => &[&OBJECTS_2, &OBJECTS_3],
+        _ => &[&OBJECTS_2],
+    };
+    let missing = match (number, OBJECTS.iter().chain(own.iter().copied().flatten()).find(|name| !has(name))) {
         (Some(number), _) if number > VERSION => return Ok(SchemaState::Newer(number)),
         (_, Some(&object)) => object.to_owned(),
         (None, None) => "litepost_schema.version".to_owned(),
@@ -158,9 +180,48 @@ pub(super) fn recorded_version(connection: &Connection) -> Result<Option<u32>, S
     Ok(number.and_then(|n| u32::try_from(n).ok()).filter(|&n| n > 0))
 }
 
-/// An error unless the file has a complete schema that this program can use: the current one, or an older one.
+/// Fails unless an application can enqueue: the schema is complete, and is the current one, an older one, or a newer one
+/// that keeps the producer's contract.
 pub fn require_current(connection: &Connection) -> Result<(), StoreError> {
     match version(connection)? {
+        SchemaState::Newer(found) => require_contract(connection, found),
+        state => known(state),
+    }
+}
+
+/// As [`require_current`], but refuses every newer schema. Relays and operator commands use all of the tables.
+#[doc(hidden)]
+pub fn require_known(connection: &Connection) -> Result<(), StoreError> {
+    known(version(connection)?)
+}
+
+/// Fails unless the newer schema `found` admits this version's producers. Only their objects are checked.
+fn require_contract(connection: &Connection, found: u32) -> Result<(), StoreError> {
+    let doing = "reading the producer's contract";
+    let has = |name: &str| {
+        let statement = connection.prepare("SELECT 1 FROM main.sqlite_schema WHERE lower(name) = ?1");
+        statement.and_then(|mut statement| statement.exists([name])).doing(doing)
+    };
+    let admits = || {
+        let statement = connection.prepare(crate::statements::READ_SETTING);
+        let oldest = statement.and_then(|mut statement| {
+            statement.query_row([min_producer_setting(found)], |row| row.get::<_, String>(0)).optional()
+        });
+        oldest.doing(doing).map(|oldest| admits_producer(oldest.as_deref(), VERSION))
+    };
+    if !has("litepost_meta")? || !admits()? {
+        return Err(StoreError::SchemaNewer { found, known: VERSION });
+    }
+    for name in PRODUCER_OBJECTS {
+        if !has(name)? {
+            return Err(StoreError::SchemaDamaged { missing: name.to_owned() });
+        }
+    }
+    Ok(())
+}
+
+fn known(state: SchemaState) -> Result<(), StoreError> {
+    match state {
         SchemaState::Current(_) | SchemaState::Older(_) => Ok(()),
         SchemaState::Absent => Err(StoreError::NotMigrated),
         SchemaState::Newer(found) => Err(StoreError::SchemaNewer { found, known: VERSION }),
@@ -171,7 +232,8 @@ pub fn require_current(connection: &Connection) -> Result<(), StoreError> {
 
 /// Brings the file up to date. Any number of processes may do so at once: one does it, the others find it done.
 ///
-/// Programs that know only an older version refuse the file afterwards. [`install`] never upgrades.
+/// Older relays refuse the file afterwards. [`install`] never upgrades. A newer file stays as it is, and is refused only if
+/// the producer's contract has changed.
 pub fn migrate(connection: &mut Connection) -> Result<Migrated, StoreError> {
     run_migrations(connection, true)
 }
@@ -182,26 +244,30 @@ pub fn install(connection: &mut Connection) -> Result<Migrated, StoreError> {
 }
 
 fn run_migrations(connection: &mut Connection, upgrade: bool) -> Result<Migrated, StoreError> {
-    let unchanged = |state: &SchemaState| match *state {
-        SchemaState::Current(number) => Some(Migrated { from: Some(number), to: number }),
-        SchemaState::Older(number) if !upgrade => Some(Migrated { from: Some(number), to: number }),
-        _ => None,
+    let unchanged = |connection: &Connection, state: &SchemaState| -> Result<Option<Migrated>, StoreError> {
+        let number = match *state {
+            SchemaState::Current(number) => number,
+            SchemaState::Older(number) if !upgrade => number,
+            SchemaState::Newer(number) => require_contract(connection, number).map(|()| number)?,
+            _ => return Ok(None),
+        };
+        Ok(Some(Migrated { from: Some(number), to: number }))
     };
     // Most calls find nothing to do, and must not wait for the write lock to say so.
-    if let Some(unchanged) = unchanged(&version(connection)?) {
+    if let Some(unchanged) = unchanged(connection, &version(connection)?)? {
         return Ok(unchanged);
     }
     let doing = "migrating";
     let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing)?;
     let state = version(&tx)?;
-    if let Some(unchanged) = unchanged(&state) {
+    if let Some(unchanged) = unchanged(&tx, &state)? {
         return Ok(unchanged);
     }
     let from = match state {
         SchemaState::Absent => None,
         SchemaState::Older(number) => Some(number),
         _ => {
-            require_current(&tx)?;
+            require_known(&tx)?;
             Some(VERSION)
         }
     };
@@ -268,6 +334,25 @@ pub fn set_max_pending(connection: &mut Connection, limit: Option<i64>) -> Resul
     tx.commit().doing(doing)
 }
 
+/// Makes `max_pending` count blocked events, now and when it is set later. In a table's own file, every event waits for a
+/// failing one, and the cursor passes them all.
+pub(crate) fn count_blocked_as_pending(connection: &mut Connection) -> Result<(), StoreError> {
+    if !counts_blocked(connection)? {
+        let sql = "INSERT OR IGNORE INTO main.litepost_meta (name, value) VALUES (?1, '1')";
+        connection.execute(sql, [COUNT_BLOCKED]).doing("setting max_pending")?;
+    }
+    if stored_limit(connection)?.is_none() || is_limited_to(connection, stored_limit(connection)?)? {
+        return Ok(());
+    }
+    let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing("setting max_pending")?;
+    write_max_pending(&tx, stored_limit(&tx)?)?;
+    tx.commit().doing("setting max_pending")
+}
+
+fn counts_blocked(connection: &Connection) -> Result<bool, StoreError> {
+    Ok(missing_settings(connection, &[COUNT_BLOCKED])?.is_empty())
+}
+
 pub(super) fn write_max_pending(tx: &Connection, limit: Option<i64>) -> Result<(), StoreError> {
     let doing = "setting max_pending";
     tx.execute_batch("DROP TRIGGER IF EXISTS main.litepost_outbox_max_pending").doing(doing)?;
@@ -289,10 +374,11 @@ pub(super) fn is_limited_to(connection: &Connection, limit: Option<i64>) -> Resu
         && stored_limit(connection)? == limit)
 }
 
-/// Whether the file has the trigger of format 1 for its stored limit. A client library's upgrade leaves that in place.
-pub(crate) fn has_format_1_trigger(connection: &Connection) -> Result<bool, StoreError> {
+/// Whether the file has one of litepost's triggers for its stored limit. Client libraries may leave or write an older one.
+pub(crate) fn has_known_trigger(connection: &Connection) -> Result<bool, StoreError> {
     let (Some(limit), Some(found)) = (stored_limit(connection)?, limit_trigger(connection)?) else { return Ok(false) };
-    Ok(text::is_equivalent(&found, &format!("CREATE TRIGGER {}", format_1_trigger(limit))))
+    let known = [format_1_trigger(limit), format_2_trigger(limit, false), format_2_trigger(limit, true)];
+    Ok(known.iter().any(|trigger| text::is_equivalent(&found, &format!("CREATE TRIGGER {trigger}"))))
 }
 
 /// The trigger for the file's format, from its name to its END.
@@ -300,16 +386,26 @@ pub(crate) fn max_pending_trigger(connection: &Connection, limit: i64) -> Result
     if recorded_version(connection)? == Some(1) {
         return Ok(format_1_trigger(limit));
     }
+    Ok(format_2_trigger(limit, counts_blocked(connection)?))
+}
+
+fn format_2_trigger(limit: i64, counts_blocked: bool) -> String {
+    let blocked = if counts_blocked {
+        " - (SELECT coalesce(sum(waiting), 0) FROM litepost_blocked \
+         WHERE destination = litepost_cursor.destination AND state <> 'scheduled')"
+    } else {
+        ""
+    };
     // A duplicate never reaches an AFTER trigger, so the rules of deduplication need no second copy here.
     // Internal events are not refused: they accompany writes to replicated tables, which know nothing of the limit.
-    Ok(format!(
+    format!(
         "litepost_outbox_max_pending AFTER INSERT ON litepost_outbox \
-         WHEN NEW.seq \
-            - coalesce((SELECT min(acked) FROM litepost_cursor), (SELECT min(seq) - 1 FROM litepost_outbox)) > {limit} \
+         WHEN NEW.seq - coalesce((SELECT min(acked{blocked}) FROM litepost_cursor), \
+            (SELECT min(seq) - 1 FROM litepost_outbox)) > {limit} \
          AND NEW.topic NOT GLOB '$litepost.*' \
          BEGIN SELECT RAISE(ABORT, 'litepost: outbox is full: max_pending is {limit}, \
          and at least that many events wait for delivery'); END"
-    ))
+    )
 }
 
 /// Must not change: released programs compare a format 1 file with this text.

@@ -28,9 +28,9 @@ fn ten_connections_migrate_a_new_file_at_once() {
     });
     assert_eq!(firsts.iter().filter(|from| from.is_none()).count(), 1, "one does it, the others find it done");
     let own = open(&path);
-    assert_eq!(schema::version(&own).unwrap(), SchemaState::Current(2));
+    assert_eq!(schema::version(&own).unwrap(), SchemaState::Current(3));
     let rows: i64 = own.query_row("SELECT count(*) FROM litepost_schema", [], |row| row.get(0)).unwrap();
-    assert_eq!(rows, 2);
+    assert_eq!(rows, 3);
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn the_ddl_text_makes_the_same_schema() {
     let by_hand = Connection::open_in_memory().unwrap();
     by_hand.execute_batch(&format!("BEGIN; {} COMMIT;", schema::ddl())).unwrap();
     assert_eq!(dump(&migrated), dump(&by_hand));
-    assert_eq!(schema::version(&by_hand).unwrap(), SchemaState::Current(2));
+    assert_eq!(schema::version(&by_hand).unwrap(), SchemaState::Current(3));
 }
 
 #[test]
@@ -55,10 +55,11 @@ fn schema_json_is_current() {
         statements.iter().map(|sql| format!("{margin}{}", serde_json::json!(sql))).collect::<Vec<_>>().join(",\n")
     };
     let wanted = format!(
-        "{{\n  \"version\": {},\n  \"install\": [\n{}\n  ],\n  \"upgrade\": {{\n    \"1\": [\n{}\n    ]\n  }}\n}}\n",
+        "{{\n  \"version\": {},\n  \"install\": [\n{}\n  ],\n  \"upgrade\": {{\n    \"1\": [\n{}\n    ],\n    \"2\": [\n{}\n    ]\n  }}\n}}\n",
         schema::VERSION,
         quoted(&schema::statements(), "    "),
-        quoted(&schema::upgrade_statements(1), "      ")
+        quoted(&schema::upgrade_statements(1), "      "),
+        quoted(&schema::upgrade_statements(2), "      ")
     );
     for directory in ["crates/litepost/sql", "clients/python/src/litepost/sql", "clients/node"] {
         let path = root.join(directory).join("schema.json");
@@ -172,7 +173,7 @@ fn repair_keeps_the_rows_and_additions_of_a_copied_table() {
     )
     .unwrap();
     let (_, repair) = schema::repair(&mut app).unwrap();
-    assert_eq!((repair.recreated.len(), repair.lost), (20, vec![]));
+    assert_eq!((repair.recreated.len(), repair.lost), (23, vec![]));
     app.execute_batch("INSERT INTO litepost_outbox (topic, payload, tenant) VALUES ('t', '007', 'c')").unwrap();
     let rows = "SELECT group_concat(quote(payload) || tenant ORDER BY seq) FROM litepost_outbox INDEXED BY by_tenant \
                 JOIN notes USING (seq)";
@@ -195,7 +196,7 @@ fn only_migrate_upgrades_a_format_1_file() {
     connection.execute_batch(litepost_testkit::FORMAT_1).unwrap();
     assert_eq!(schema::install(&mut connection).unwrap().to, 1);
     schema::require_current(&connection).unwrap();
-    assert_eq!(schema::migrate(&mut connection).unwrap(), schema::Migrated { from: Some(1), to: 2 });
+    assert_eq!(schema::migrate(&mut connection).unwrap(), schema::Migrated { from: Some(1), to: 3 });
     assert!(!connection.prepare("SELECT 1 FROM sqlite_schema WHERE type = 'view'").unwrap().exists([]).unwrap());
 }
 
@@ -237,7 +238,7 @@ fn foreign_newer_and_damaged_files_are_refused_and_left_alone() {
     );
     assert_eq!(
         state(&format!("{ours} INSERT INTO litepost_schema VALUES (7, 0, 'later')")),
-        "the litepost tables have schema version 7, but this program supports up to 2"
+        "the litepost tables have schema version 7, but this program supports up to 3"
     );
     assert_eq!(
         state(&format!("{ours} DROP TRIGGER litepost_outbox_delete")),
@@ -341,4 +342,58 @@ fn an_unmigrated_database_is_told_to_the_producer() {
     let error = litepost::enqueue(&tx, &NewEvent::new("t", "p")).unwrap_err();
     assert_eq!(error.to_string(), "the database has no litepost_outbox table");
     assert!(error.hint().contains("litepost migrate"));
+}
+
+/// A file after the next migration, which replaces an index of the relay and records `setting`.
+fn newer_file(setting: &str) -> (tempfile::TempDir, std::path::PathBuf) {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("newer.db");
+    let migration = format!(
+        "{} DROP INDEX litepost_blocked_by_first; CREATE TABLE litepost_later (x); \
+         INSERT INTO litepost_schema VALUES ({}, 0, 'later'); INSERT OR REPLACE INTO litepost_meta VALUES ({setting})",
+        schema::ddl(),
+        schema::VERSION + 1
+    );
+    Connection::open(&path).unwrap().execute_batch(&migration).unwrap();
+    (folder, path)
+}
+
+#[test]
+fn a_newer_file_with_the_same_contract_admits_producers_but_no_relay() {
+    let newer = schema::VERSION + 1;
+    let (_folder, path) = newer_file(&format!("'min_producer_version_{newer}', '{}'", schema::VERSION));
+    let mut app = Connection::open(&path).unwrap();
+    let before = std::fs::read(&path).unwrap();
+    let unchanged = schema::Migrated { from: Some(newer), to: newer };
+    assert_eq!([schema::migrate(&mut app).unwrap(), schema::install(&mut app).unwrap()], [unchanged; 2]);
+    schema::require_current(&app).unwrap();
+    let refusals = [
+        schema::repair(&mut app).err(),
+        litepost::views::create(&mut app).err(),
+        litepost::lanes::LaneStore::open(&path).err(),
+    ];
+    assert!(refusals.iter().all(|error| matches!(error, Some(StoreError::SchemaNewer { .. }))), "{refusals:?}");
+    assert!(std::fs::read(&path).unwrap() == before, "the file was changed");
+
+    schema::set_max_pending(&mut app, Some(10)).unwrap();
+    let written = litepost::Outbox::open(&path).unwrap().enqueue(&NewEvent::new("orders", "{}")).unwrap();
+    assert!(written.seq().is_some());
+    app.execute_batch("DROP TRIGGER litepost_outbox_insert").unwrap();
+    assert!(matches!(schema::migrate(&mut app), Err(StoreError::SchemaDamaged { .. })));
+}
+
+#[test]
+fn a_newer_file_without_this_contract_refuses_producers() {
+    let (own, newer) = (schema::VERSION, schema::VERSION + 1);
+    for (version, value) in [(newer, newer.to_string()), (own, own.to_string()), (newer, "any".to_owned())] {
+        let (_folder, path) = newer_file(&format!("'min_producer_version_{version}', '{value}'"));
+        let mut app = Connection::open(&path).unwrap();
+        let refusals = [
+            schema::migrate(&mut app).err(),
+            schema::require_current(&app).err(),
+            schema::set_max_pending(&mut app, Some(10)).err(),
+            litepost::Outbox::open(&path).err(),
+        ];
+        assert!(refusals.iter().all(|error| matches!(error, Some(StoreError::SchemaNewer { .. }))), "{refusals:?}");
+    }
 }
