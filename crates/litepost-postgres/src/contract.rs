@@ -9,6 +9,10 @@ use litepost::{EnqueueError, NewEvent};
 pub const ENQUEUE: &str = "SELECT event_id, event_version FROM litepost_enqueue($1::text, $2::bytea, $3::boolean, \
     $4::text, $5::text, $6::text, $7::bigint, $8::boolean, $9::text, $10::text, $11::bigint, $12::bigint, $13::text)";
 
+/// Cancels scheduled events. Takes [`litepost::Cancellation::columns`], and counts one row if it has cancelled anything.
+pub const CANCEL: &str =
+    "INSERT INTO litepost_relay_cancel (id, topic, dedup_key) VALUES ($1::text, $2::text, $3::text)";
+
 /// The values of [`ENQUEUE`]. The server supplies `created_at`, so that the clocks of producers need not agree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -93,6 +97,7 @@ pub fn explain(sqlstate: &str, message: &str) -> EnqueueError {
     match sqlstate {
         // The guards have the same messages in both databases.
         _ if message.starts_with("litepost: ") => EnqueueError::from_sqlite(0, message),
+        "42P01" if message.contains("litepost_relay_cancel") => EnqueueError::CancelNotMigrated,
         "42883" | "42P01" if message.contains("litepost_") => EnqueueError::NotMigrated,
         "25P01" | "25P02" => EnqueueError::NoTransaction,
         _ => EnqueueError::Postgres { code: sqlstate.to_owned(), message: message.to_owned() },

@@ -220,7 +220,7 @@ fn a_schema_that_is_not_this_programs_is_named() {
     finds(
         &place,
         &FILE,
-        ["schema", "the litepost tables have schema version 7, but this program supports up to 2", newer],
+        ["schema", "the litepost tables have schema version 7, but this program supports up to 3", newer],
     );
     // The Python client says the same of it, and leaves it alone.
     let python = "import sqlite3, sys\nimport litepost\n\
@@ -230,7 +230,7 @@ fn a_schema_that_is_not_this_programs_is_named() {
     let mut command = std::process::Command::new("python3");
     command.args(["-c", python]).arg(place.path("shop.db")).env("PYTHONPATH", client);
     let answer = crate::support::Answer::of(command.output().unwrap());
-    assert!(answer.stdout.contains("version 7") && answer.stdout.contains('2'), "{answer:#?}");
+    assert!(answer.stdout.contains("version 7") && answer.stdout.contains('3'), "{answer:#?}");
 
     sql("DROP TABLE litepost_skip; DELETE FROM litepost_schema WHERE version = 7");
     let hint = "run `litepost migrate";

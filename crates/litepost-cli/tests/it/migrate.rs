@@ -7,17 +7,17 @@ fn a_new_file_is_made_and_a_second_run_changes_nothing() {
     let place = Place::new();
     assert_eq!(
         place.good(&["migrate", "--database", "shop.db"]),
-        "shop.db: created, schema version 2, journal mode wal\n"
+        "shop.db: created, schema version 3, journal mode wal\n"
     );
     let before = std::fs::read(place.path("shop.db")).unwrap();
     assert_eq!(
         place.good(&["migrate", "--database", "shop.db"]),
-        "shop.db: already up to date, schema version 2, journal mode wal\n"
+        "shop.db: already up to date, schema version 3, journal mode wal\n"
     );
     assert_eq!(std::fs::read(place.path("shop.db")).unwrap(), before);
     assert_eq!(
         place.good(&["migrate", "--database", "shop.db", "--json"]),
-        "{\"databases\":[{\"created\":false,\"database\":\"shop.db\",\"from\":2,\"journal_mode\":\"wal\",\"max_pending\":null,\"to\":2}]}\n"
+        "{\"databases\":[{\"created\":false,\"database\":\"shop.db\",\"from\":3,\"journal_mode\":\"wal\",\"max_pending\":null,\"to\":3}]}\n"
     );
 }
 
@@ -32,7 +32,7 @@ fn an_existing_database_keeps_everything_the_application_has_set() {
         .unwrap();
     assert_eq!(
         place.good(&["migrate", "--database", "app.db"]),
-        "app.db: ready, schema version 2, journal mode delete\n"
+        "app.db: ready, schema version 3, journal mode delete\n"
     );
     let pragma =
         |name: &str| connection.pragma_query_value(None, name, |row| row.get::<_, rusqlite::types::Value>(0)).unwrap();
@@ -46,7 +46,7 @@ fn an_existing_database_keeps_everything_the_application_has_set() {
 fn max_pending_is_enforced_in_the_producers_own_insert() {
     let place = Place::new();
     let out = place.good(&["migrate", "--database", "shop.db", "--max-pending", "2"]);
-    assert_eq!(out, "shop.db: created, schema version 2, journal mode wal, max_pending 2\n");
+    assert_eq!(out, "shop.db: created, schema version 3, journal mode wal, max_pending 2\n");
     let event = ["enqueue", "--database", "shop.db", "--topic", "t", "--payload", "x"];
     place.good(&event);
     place.good(&event);
@@ -69,8 +69,8 @@ fn a_configuration_migrates_every_file_it_names() {
     );
     assert_eq!(
         place.good(&["migrate"]),
-        "data/a.db: created, schema version 2, journal mode wal, max_pending 9\n\
-         data/b.db: created, schema version 2, journal mode wal, max_pending 5\n"
+        "data/a.db: created, schema version 3, journal mode wal, max_pending 9\n\
+         data/b.db: created, schema version 3, journal mode wal, max_pending 5\n"
     );
 }
 
@@ -121,6 +121,6 @@ fn the_printed_schema_is_what_migrate_makes() {
     assert_eq!(objects(&rusqlite::Connection::open(place.path("a.db")).unwrap()), objects(&printed));
     assert_eq!(
         place.good(&["migrate", "--database", "b.db"]),
-        "b.db: already up to date, schema version 2, journal mode delete\n"
+        "b.db: already up to date, schema version 3, journal mode delete\n"
     );
 }

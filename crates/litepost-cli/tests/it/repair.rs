@@ -139,7 +139,7 @@ fn the_relay_stops_for_a_log_that_was_emptied_and_refilled() {
     (100..110).for_each(|n| enqueue(&place, "t", n, None));
     for command in [&["run", "--until-idle"][..], &["prune"]] {
         let ended = place.litepost(command);
-        assert!(ended.code != 0 && format!("{ended:?}").contains("litepost migrate"), "{ended:?}");
+        assert!(ended.code != 0 && ended.says("litepost migrate"), "{ended:?}");
     }
     assert!(place.good(&["migrate"]).contains("  lost: the log"));
     deliver(&place);

@@ -21,11 +21,12 @@ fn concurrent_migrations_through_a_pooler_install_once_and_repair() {
         [(); 3].map(|()| scope.spawn(|| store.migrate().unwrap().from)).map(|thread| thread.join().unwrap())
     });
     before.sort_unstable();
-    assert_eq!(before, [None, Some(1), Some(1)]);
+    assert_eq!(before, [None, Some(2), Some(2)]);
 
     for (damage, missing) in [
         ("ALTER TABLE litepost_outbox DISABLE TRIGGER litepost_outbox_insert", "litepost_outbox_insert"),
         ("DROP FUNCTION litepost_refuse CASCADE", "litepost_refuse"),
+        ("DROP FUNCTION litepost_cancel CASCADE", "litepost_cancel"),
     ] {
         server.psql(damage);
         assert_eq!(store.schema_state().unwrap(), SchemaState::Damaged { missing: missing.into() });
@@ -33,8 +34,8 @@ fn concurrent_migrations_through_a_pooler_install_once_and_repair() {
     }
     server.psql("DROP TABLE litepost_hole");
     assert!(matches!(store.migrate(), Err(StoreError::SchemaDamaged { missing }) if missing == "litepost_hole"));
-    server.psql("INSERT INTO litepost_schema VALUES (2, 0, 'future')");
-    assert!(matches!(store.migrate(), Err(StoreError::SchemaNewer { found: 2, known: 1 })));
+    server.psql("INSERT INTO litepost_schema VALUES (3, 0, 'future')");
+    assert!(matches!(store.migrate(), Err(StoreError::SchemaNewer { found: 3, known: 2 })));
 }
 
 #[test]
@@ -54,7 +55,7 @@ fn least_privileges_suffice_in_another_schema() {
            INSERT INTO litepost_meta VALUES ('partition_events', '1')"#,
         litepost_postgres::schema::ddl()
     ));
-    assert_eq!(store.migrate().unwrap().from, Some(1));
+    assert_eq!(store.migrate().unwrap().from, Some(2));
     store.set_limit(Limit::Pending, Some(10)).unwrap();
     store.claim().unwrap();
 
@@ -80,6 +81,28 @@ fn least_privileges_suffice_in_another_schema() {
 /// A released migration must not change: databases that have had it would differ from new ones.
 #[test]
 fn the_migration_is_unchanged() {
-    let digest = Sha256::digest(litepost_postgres::schema::ddl());
+    let digest = Sha256::digest(litepost_postgres::schema::ddl().split("\n-- Migration 2:").next().unwrap());
     assert_eq!(digest[..8].iter().fold(0_u64, |all, byte| all << 8 | u64::from(*byte)), 0x127b_7735_ccfa_6b47);
+}
+
+#[test]
+fn a_newer_outbox_refuses_relays_and_admits_producers_of_the_same_contract() {
+    let outbox = Outbox::start();
+    let (store, own) = (&outbox.store, litepost_postgres::schema::VERSION);
+    let newer = own + 1;
+    outbox.sql(&format!(
+        "DROP FUNCTION litepost_refuse CASCADE; INSERT INTO litepost_schema VALUES ({newer}, 0, 'later'); \
+         INSERT INTO litepost_meta VALUES ('min_producer_version_{newer}', '{own}')"
+    ));
+    let migrated = store.migrate().unwrap();
+    assert_eq!((migrated.from, migrated.to), (Some(newer), newer));
+    assert_eq!(outbox.sql("SELECT count(*) FROM pg_proc WHERE proname = 'litepost_refuse'"), "0", "it was repaired");
+    store.set_limit(Limit::Pending, Some(10)).unwrap();
+    let is_refused = |error: &Option<StoreError>| matches!(error, Some(StoreError::SchemaNewer { .. }));
+    let relay = [store.log().err(), store.lanes().err(), store.import("other", |_| Ok(())).err()];
+    assert!(relay.iter().all(is_refused), "{relay:?}");
+
+    outbox.sql(&format!("UPDATE litepost_meta SET value = '{newer}' WHERE name ^@ 'min_producer'"));
+    let producer = [store.migrate().err(), store.set_limit(Limit::Pending, None).err()];
+    assert!(producer.iter().all(is_refused), "{producer:?}");
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use litepost_postgres::PostgresStore;
+use litepost_postgres::{PostgresStore, SchemaState, schema};
 use litepost_relay::stores::hint_for;
 use litepost_store::{Store, StoreError};
 
@@ -15,8 +15,9 @@ pub(super) fn examine(chart: &mut Chart, store: &PostgresStore) {
 }
 
 fn inside(chart: &mut Chart, store: &PostgresStore) -> Result<(), StoreError> {
+    let version = if let SchemaState::Older(older) = store.schema_state()? { older } else { schema::VERSION };
     (store as &dyn Store).read(|snapshot| {
-        chart.add("schema", Level::Fine, format!("version {}", litepost_postgres::schema::VERSION), "");
+        chart.add("schema", Level::Fine, format!("version {version}"), "");
         delivery(chart, snapshot)
     })?;
     for finding in store.health()?.findings() {

@@ -1,11 +1,12 @@
 //! Which litepost programs have worked on a file, beside this one.
 //!
 //! Called for each file whose schema is this program's. Invariant: reads only what programs have said of themselves in the
-//! file: relays where they hold a lane, and who made or migrated the tables. A process that has neither done is not known.
+//! file: relays where they register or hold a lane, and who made or migrated the tables. Other processes are not known.
 
 use std::collections::BTreeSet;
 
 use litepost_store::lanes::{HolderInfo, holder_is_gone};
+use litepost_store::relays::registered;
 use litepost_store::{Snapshot, StoreError};
 
 use crate::output::harmless;
@@ -22,7 +23,10 @@ const OWN: &str = env!("CARGO_PKG_VERSION");
 /// All that is found.
 pub(super) fn skews(snapshot: &dyn Snapshot) -> Result<Vec<Skew>, StoreError> {
     let held = snapshot.cursors()?.into_iter().filter(|lane| lane.owner.is_some());
-    let holders: BTreeSet<String> = held.filter_map(|lane| lane.holder).collect();
+    // Only a local registration is known to be current.
+    let local = registered(snapshot)?.into_iter().map(|relay| relay.process).filter(HolderInfo::runs_here);
+    let holders: BTreeSet<String> =
+        held.filter_map(|lane| lane.holder).chain(local.map(|process| process.to_json())).collect();
     let makers = snapshot.schema_authors()?;
     let mut relays: Vec<Skew> = Vec::new();
     for skew in holders.iter().filter(|holder| !holder_is_gone(holder)).filter_map(|holder| relay(holder)) {
@@ -34,7 +38,7 @@ pub(super) fn skews(snapshot: &dyn Snapshot) -> Result<Vec<Skew>, StoreError> {
     Ok(relays.into_iter().chain(makers.iter().filter_map(|maker| made(maker))).collect())
 }
 
-/// A relay of another version that has a lane.
+/// A relay of another version.
 fn relay(holder: &str) -> Option<Skew> {
     let holder = HolderInfo::of(holder)?;
     let place = format!("process {} on {}", holder.pid, harmless(&holder.host));
@@ -73,7 +77,7 @@ mod tests {
         {
             assert_eq!(made(fine), None, "{fine}");
         }
-        for newer in ["litepost 0.1.1", "litepost python 0.10.0", "litepost 1.0.0-rc.1"] {
+        for newer in ["litepost 0.1.99", "litepost python 0.10.0", "litepost 1.0.0-rc.1"] {
             assert!(made(newer).unwrap().found.starts_with(&format!("{newer} created or migrated")), "{newer}");
         }
     }

@@ -2,7 +2,7 @@
 
 use litepost::limits::ByteLimit;
 use litepost::schema::Repair;
-use litepost_postgres::{PostgresStore, SchemaState};
+use litepost_postgres::{PostgresStore, SchemaState, schema};
 use litepost_relay::stores;
 use litepost_store::{Store as _, StoreError};
 
@@ -14,8 +14,10 @@ pub(super) fn migrate(
     bytes: &[(ByteLimit, Option<i64>)],
 ) -> Result<Done, StoreError> {
     let mut repair = Repair::default();
-    if let SchemaState::Damaged { missing } = store.schema_state()? {
-        repair.recreated.push(missing);
+    match store.schema_state()? {
+        SchemaState::Damaged { missing } => repair.recreated.push(missing),
+        SchemaState::Newer(found) => return Err(StoreError::SchemaNewer { found, known: schema::VERSION }),
+        _ => {}
     }
     let migrated = store.migrate()?;
     if let Some(Limit(limit)) = limit {
