@@ -1,6 +1,7 @@
 // Installs and upgrades the tables from schema.json, all or nothing. Only `litepost migrate` repairs a damaged schema.
 "use strict";
 
+const { PRODUCER_OBJECTS, minProducerQuery, requireContract } = require("./compatibility.js");
 const { run } = require("./drivers.js");
 const { LitepostError } = require("./errors.js");
 const postgres = require("./postgres.js");
@@ -26,7 +27,7 @@ function created(statements) {
  */
 function pending(version) {
   if (version === null) return schema.install;
-  return Object.entries(schema.upgrade).flatMap(([from, statements]) => (Number(from) >= version ? statements : []));
+  return schema.upgrade[version] ?? [];
 }
 
 /**
@@ -63,8 +64,11 @@ function* installedVersion() {
   const version = Number(latest.version);
   if (!(version >= 1)) throw damaged("litepost_schema is empty");
   if (version > schema.version) {
-    const message = `the litepost tables have schema version ${version}, but this package supports up to ${schema.version}`;
-    throw new LitepostError("SchemaNewer", message, "upgrade the litepost package");
+    const query = { sql: minProducerQuery("main.litepost_meta", version), args: [] };
+    requireContract(version, schema.version, found.includes("litepost_meta") ? yield query : []);
+    const missing = PRODUCER_OBJECTS.find((name) => !found.includes(name));
+    if (missing !== undefined) throw damaged(`${missing} is missing`);
+    return version;
   }
   // Listed again, because another process may have upgraded the schema before the version was read.
   const present = [...(yield names).map((row) => row.name), ...created(pending(version))];
@@ -81,12 +85,13 @@ function* steps() {
   const to = schema.version;
   const from = yield* installedVersion();
   // An up-to-date database needs no write lock.
-  if (from === to) return { from, to };
+  if (from !== null && from >= to) return { from, to: from };
   try {
     yield { atomic: pending(from) };
   } catch (error) {
     // The statements fail if another process ran them first.
-    if ((yield* installedVersion()) === to) return { from: to, to };
+    const now = yield* installedVersion();
+    if (now !== null && now >= to) return { from: now, to: now };
     if (/^(\w+: )*no such (trigger|view)/.test(Object(error).message)) throw damaged(Object(error).message);
     throw error;
   }

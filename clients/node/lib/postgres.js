@@ -4,17 +4,19 @@
 
 const fs = require("node:fs");
 const path = require("node:path");
+const { PRODUCER_OBJECTS, minProducerQuery, requireContract } = require("./compatibility.js");
 const { LitepostError, translate } = require("./errors.js");
 const { integer } = require("./values.js");
 
 /** @typedef {{ text: string, values?: unknown[] }} Statement */
 /** @typedef {Record<string, string | null>} Row */
 
-const VERSION = 1;
+const VERSION = 2;
 const NO_ACTIVE_TRANSACTION = "25P01";
 
 const ENQUEUE = `SELECT event_id, event_version FROM litepost_enqueue($1::text, $2::bytea, $3::boolean, $4::text,
   $5::text, $6::text, $7::bigint, $8::boolean, $9::text, $10::text, $11::bigint, $12::bigint, $13::text)`;
+const CANCEL = "INSERT INTO litepost_relay_cancel (id, topic, dedup_key) VALUES ($1, $2, $3) RETURNING 1 AS cancelled";
 
 const SCHEMA = "(SELECT oid FROM pg_namespace WHERE nspname = current_schema())";
 const OBJECTS = `SELECT relname AS name FROM pg_class WHERE relnamespace = ${SCHEMA} AND starts_with(relname, 'litepost_')
@@ -111,19 +113,39 @@ function bindValues(row) {
  * @returns {Promise<import("../index.js").PgEnqueued>}
  */
 async function enqueue(client, event) {
+  const [row] = await write(client, "enqueue", () => ({ text: ENQUEUE, values: bindValues(event()) }));
+  if (row.event_id === null) return { duplicate: true, seq: null, id: null, version: null };
+  return { duplicate: false, seq: null, id: row.event_id, version: integer(row.event_version) };
+}
+
+/**
+ * @param {any} client
+ * @param {() => (string | null)[]} columns Called here, so that invalid arguments reject the promise.
+ * @returns {Promise<boolean>}
+ */
+async function cancel(client, columns) {
+  return (await write(client, "cancel", () => ({ text: CANCEL, values: columns() }))).length > 0;
+}
+
+/**
+ * Runs a statement in the caller's transaction, and translates its errors.
+ * @param {any} client
+ * @param {string} operation
+ * @param {() => Statement} statement
+ * @returns {Promise<Row[]>}
+ */
+async function write(client, operation, statement) {
   const hint = "call it on the client on which you ran BEGIN, such as the result of pool.connect()";
   if (isPool(client)) throw new LitepostError("NoTransaction", "a pool has no transaction", hint);
-  const values = bindValues(event());
+  const built = statement();
   try {
-    const [{ event_id: id, event_version: version }] = await inSavepoint(client, { text: ENQUEUE, values });
-    if (id === null) return { duplicate: true, seq: null, id: null, version: null };
-    return { duplicate: false, seq: null, id, version: integer(version) };
+    return await inSavepoint(client, built);
   } catch (cause) {
     const { code, message } = Object(cause);
     if (code === NO_ACTIVE_TRANSACTION) {
-      throw new LitepostError("NoTransaction", "enqueue needs an open transaction", hint, { cause });
+      throw new LitepostError("NoTransaction", `${operation} needs an open transaction`, hint, { cause });
     }
-    if (["42883", "42P01"].includes(code) && message.includes("litepost_")) {
+    if (["42883", "42P01"].includes(code) && message.includes("litepost_") && operation !== "cancel") {
       const install = "call migrate(db), or run `litepost migrate --database URL`";
       throw new LitepostError("NotMigrated", "no schema in search_path has litepost's tables", install, { cause });
     }
@@ -141,16 +163,34 @@ async function select(client, text) {
 }
 
 /**
+ * The names of the objects that `sql` creates, as far as a producer can check them.
+ * @param {string} sql
+ * @returns {string[]}
+ */
+function created(sql) {
+  const matches = sql.matchAll(/^CREATE (?:OR REPLACE )?(?:TABLE|VIEW|SEQUENCE|FUNCTION) (\w+)/gm);
+  return [...Array.from(matches, (match) => match[1]), "litepost_outbox_insert"];
+}
+
+/**
+ * The offset in `script` of the migrations that follow `version`.
+ * @param {string} script
+ * @param {number} version
+ * @returns {number}
+ */
+function upgradeStart(script, version) {
+  return version < VERSION ? script.indexOf(`-- Migration ${version + 1}:`) : script.length;
+}
+
+/**
  * Returns the version of a complete schema, or null if there is none.
  * @param {any} client
  * @param {string} script
  * @returns {Promise<number | null>}
  */
 async function installedVersion(client, script) {
-  const created = script.matchAll(/^CREATE (?:OR REPLACE )?(?:TABLE|VIEW|SEQUENCE|FUNCTION) (\w+)/gm);
-  const all = [...Array.from(created, (match) => match[1]), "litepost_outbox_insert"];
-  const present = (await select(client, OBJECTS)).map((row) => row.name);
-  const found = all.find((name) => present.includes(name));
+  let present = (await select(client, OBJECTS)).map((row) => row.name);
+  const found = created(script).find((name) => present.includes(name));
   if (found === undefined) return null;
   const hint = "run `litepost migrate --database URL` to repair litepost's tables, or rename an object of your own";
   if (!present.includes("litepost_schema")) {
@@ -159,10 +199,15 @@ async function installedVersion(client, script) {
   const [latest] = await select(client, "SELECT max(version) AS version FROM litepost_schema");
   const version = Number(latest.version);
   if (version > VERSION) {
-    const message = `the litepost tables have schema version ${version}, but this package supports up to ${VERSION}`;
-    throw new LitepostError("SchemaNewer", message, "upgrade the litepost package");
+    const query = minProducerQuery("litepost_meta", version);
+    requireContract(version, VERSION, present.includes("litepost_meta") ? await select(client, query) : []);
   }
-  const missing = version >= 1 ? all.find((name) => !present.includes(name)) : "the version in litepost_schema";
+  const required = version > VERSION ? PRODUCER_OBJECTS : created(script.slice(0, upgradeStart(script, version)));
+  // Another process may have upgraded the schema before the version was read.
+  if (required.some((name) => !present.includes(name))) {
+    present = (await select(client, OBJECTS)).map((row) => row.name);
+  }
+  const missing = version >= 1 ? required.find((name) => !present.includes(name)) : "the version in litepost_schema";
   if (missing === undefined) return version;
   throw new LitepostError("SchemaDamaged", `the litepost schema is incomplete: ${missing} is missing`, hint);
 }
@@ -200,18 +245,18 @@ async function migrate(db) {
   const [commit, undo] = await begin(db);
   try {
     let from = await installedVersion(db, script);
-    if (from === null) {
+    if ((from ?? 0) < VERSION) {
       // The litepost program takes the same lock.
       await db.query("SELECT pg_advisory_xact_lock(1819308916, 0)");
       from = await installedVersion(db, script);
     }
-    if (from === null) await db.query(script);
+    if ((from ?? 0) < VERSION) await db.query(script.slice(upgradeStart(script, from ?? 0)));
     await db.query(commit);
-    return { from, to: VERSION };
+    return { from, to: Math.max(from ?? 0, VERSION) };
   } catch (error) {
     await db.query(undo).catch(() => {});
     throw error;
   }
 }
 
-module.exports = { enqueue, isPostgres, migrate };
+module.exports = { cancel, enqueue, isPostgres, migrate };

@@ -68,6 +68,21 @@ for (const driver of drivers) {
     });
   }
 
+  test(`${driver}: a newer schema is refused only if the producer's contract has changed`, async (t) => {
+    const app = open(t, driver);
+    const newer = version + 1;
+    await migrate(app.db);
+    await app.exec(`DROP INDEX litepost_blocked_by_first; INSERT INTO litepost_schema VALUES (${newer}, 0, 'later');
+      INSERT INTO litepost_meta VALUES ('min_producer_version_${newer}', '${version}')`);
+    assert.deepEqual(await migrate(app.db), { from: newer, to: newer });
+    await assert.rejects(app.exec("DROP INDEX litepost_blocked_by_first"), /no such index/);
+    assert.equal((await app.transaction((tx) => enqueue(tx, "t", "x"))).seq, 1);
+    await app.exec("DROP TRIGGER litepost_outbox_insert");
+    await assert.rejects(async () => migrate(app.db), { code: "SchemaDamaged" });
+    await app.exec(`UPDATE litepost_meta SET value = '${newer}' WHERE name GLOB 'min_producer*'`);
+    await assert.rejects(async () => migrate(app.db), { code: "SchemaNewer" });
+  });
+
   test(`${driver}: migrate accepts that another connection installed the tables first`, async (t) => {
     const app = open(t, driver);
     const other = open(t, driver, app.file("shop.db"));

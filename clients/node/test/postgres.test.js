@@ -7,7 +7,7 @@ const os = require("node:os");
 const path = require("node:path");
 const { after, before, test } = require("node:test");
 const { Client, Pool, types } = require("pg");
-const { claim, enqueue, migrate } = require("litepost");
+const { cancel, claim, enqueue, migrate } = require("litepost");
 const { readEvents } = require("litepost/testing");
 
 // The server listens only on a socket in its own directory.
@@ -137,11 +137,40 @@ test("one of several processes migrates, and an unusable schema is reported", as
   await assert.rejects(migrate(pool), { code: "ForeignObject" });
   await client.query("DROP TABLE litepost_outbox");
   const results = await Promise.all([1, 2, 3].map(() => migrate(pool)));
-  assert.deepEqual(results.map(({ from, to }) => `${from} ${to}`).sort(), ["1 1", "1 1", "null 1"]);
+  assert.deepEqual(results.map(({ from, to }) => `${from} ${to}`).sort(), ["2 2", "2 2", "null 2"]);
   await client.query("DROP TABLE litepost_skip");
   await assert.rejects(migrate(pool), { code: "SchemaDamaged", message: /litepost_skip/ });
-  await client.query("UPDATE litepost_schema SET version = 9");
+  await client.query("UPDATE litepost_schema SET version = 9 WHERE version = 2");
   await assert.rejects(migrate(pool), { code: "SchemaNewer" });
   assert.throws(() => readEvents(client), /only SQLite/);
   assert.throws(() => claim(client, "s", "1"), /only SQLite/);
+});
+
+test("a newer schema is refused only if the producer's contract has changed", async (t) => {
+  const { client, pool, rows, payloads } = await open(t);
+  const { to: version } = await migrate(pool);
+  const newer = version + 1;
+  await client.query(`DROP TABLE litepost_skip; INSERT INTO litepost_schema VALUES (${newer}, 0, 'later');
+    INSERT INTO litepost_meta VALUES ('min_producer_version_${newer}', '${version}')`);
+  assert.deepEqual(await migrate(pool), { from: newer, to: newer });
+  assert.deepEqual(await rows("SELECT to_regclass('litepost_skip')"), [[null]]);
+  await client.query("BEGIN");
+  await enqueue(client, "t", "x");
+  await client.query("COMMIT");
+  assert.deepEqual(await payloads(), ["x"]);
+  await client.query(`UPDATE litepost_meta SET value = '${newer}' WHERE name ^@ 'min_producer'`);
+  await assert.rejects(migrate(pool), { code: "SchemaNewer" });
+});
+
+test("a scheduled event is cancelled once format 1 is upgraded", async (t) => {
+  const { client } = await open(t);
+  await client.query(fs.readFileSync(path.join(__dirname, "../postgres.sql"), "utf8").split("-- Migration 2:")[0]);
+  await client.query("BEGIN");
+  await enqueue(client, "t", "x", { id: "a", dedupKey: "k", deliverAfter: new Date("2100-01-01") });
+  await assert.rejects(cancel(client, { id: "a" }), { code: "NotMigrated", message: /nothing was cancelled/ });
+  assert.deepEqual(await migrate(client), { from: 1, to: 2 });
+  assert.equal(await cancel(client, { topic: "t", dedupKey: "k" }), true);
+  assert.equal(await cancel(client, { id: "a" }), false);
+  await client.query("COMMIT");
+  await assert.rejects(cancel(client, { id: "a" }), { code: "NoTransaction" });
 });

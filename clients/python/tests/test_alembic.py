@@ -93,7 +93,7 @@ def test_offline(project):
     script = alembic("upgrade head --sql")
     assert not Path("shop.db").exists()
     sql(script)
-    assert litepost.migrate("shop.db") == (2, 2)
+    assert litepost.migrate("shop.db") == (3, 3)
     assert "litepost_outbox" in sql(alembic("downgrade a:base --sql"))
     alembic("upgrade head")
 
@@ -104,5 +104,5 @@ def test_upgrading_format_1(project, offline):
     before = log("shop.db")
     replace("db/versions/a.py", "alembic.install()", "alembic.install(from_version=1)")
     sql(alembic("upgrade head --sql") if offline else alembic("upgrade head"))
-    assert litepost.migrate("shop.db") == (2, 2)
+    assert litepost.migrate("shop.db") == (3, 3)
     assert log("shop.db") == before

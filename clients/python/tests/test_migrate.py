@@ -30,8 +30,8 @@ def directory(tmp_path, monkeypatch):
 )  # fmt: skip
 def test_sqlite_urls(tmp_path, name):
     name = name.format(tmp_path)
-    assert litepost.migrate(name) == (None, 2)
-    assert litepost.migrate(make_url("sqlite:///a.db")) == (2, 2)
+    assert litepost.migrate(name) == (None, 3)
+    assert litepost.migrate(make_url("sqlite:///a.db")) == (3, 3)
     litepost.Outbox(name).close()
     assert [path.name for path in tmp_path.iterdir()] == ["a.db"]
 
@@ -55,11 +55,11 @@ def test_an_open_transaction_is_joined():
     with closing(sqlite3.connect(":memory:")) as connection:
         connection.execute("CREATE TABLE t (x)")
         connection.execute("INSERT INTO t VALUES (1)")
-        assert litepost.migrate(connection) == (None, 2)
+        assert litepost.migrate(connection) == (None, 3)
         litepost.enqueue(connection, "t", "x")
         connection.rollback()
         assert connection.execute("SELECT count(*) FROM t").fetchone() == (0,)
-        assert litepost.migrate(connection) == (None, 2)
+        assert litepost.migrate(connection) == (None, 3)
 
 
 @pytest.mark.parametrize("url", ["sqlite://", "sqlite:///a.db"])
@@ -69,11 +69,11 @@ def test_sqlalchemy(url, open_):
     with closing(open_(engine)) as connection:
         # SQLAlchemy has begun, and the driver has not.
         connection.execute(text("SELECT 1"))
-        assert litepost.migrate(connection) == (None, 2)
+        assert litepost.migrate(connection) == (None, 3)
         connection.rollback()
-        assert litepost.migrate(connection) == (None, 2)
+        assert litepost.migrate(connection) == (None, 3)
         connection.rollback()
-    assert litepost.migrate(engine) == (2, 2)
+    assert litepost.migrate(engine) == (3, 3)
     engine.dispose()
 
 
@@ -82,7 +82,7 @@ def test_autocommit_mode():
     with engine.connect() as connection:
         connection.execute(text("SELECT 1"))
         litepost.migrate(connection)
-        assert litepost.migrate("a.db") == (2, 2)
+        assert litepost.migrate("a.db") == (3, 3)
     engine.dispose()
 
 
@@ -106,18 +106,18 @@ def test_asynchronous():
         with pytest.raises(TypeError, match=r"aio\.migrate"):
             litepost.migrate(engine)
         async with engine.connect() as connection, connection.begin() as transaction:
-            assert await aio.migrate(connection) == (None, 2)
+            assert await aio.migrate(connection) == (None, 3)
             await transaction.rollback()
-        assert await aio.migrate(engine) == (None, 2)
+        assert await aio.migrate(engine) == (None, 3)
         session = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
-        assert await aio.migrate(session) == (2, 2)
+        assert await aio.migrate(session) == (3, 3)
         async with session.begin():
             await aio.enqueue(session, "t", "x")
         await session().run_sync(testing.assert_enqueued, "t")
         await session.remove()
         await engine.dispose()
         async with aiosqlite.connect(":memory:") as connection:
-            assert await aio.migrate(connection) == (None, 2)
+            assert await aio.migrate(connection) == (None, 3)
 
     asyncio.run(work())
 

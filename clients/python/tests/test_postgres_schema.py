@@ -47,14 +47,14 @@ def test_one_of_several_processes_migrates(empty_postgres):
     url = f"{empty_postgres}?options=-c%20default_transaction_isolation%3Dserializable"
     with ThreadPoolExecutor(4) as pool:
         results = list(pool.map(litepost.migrate, [url] * 4))
-    assert sorted(results, key=str) == [(1, 1), (1, 1), (1, 1), (None, 1)]
+    assert sorted(results, key=str) == [(2, 2), (2, 2), (2, 2), (None, 2)]
 
 
 def test_a_migration_commits_itself_unless_a_transaction_is_open(empty_postgres):
     url = empty_postgres
 
     def check(result):
-        assert result == (None, 1)
+        assert result == (None, 2)
         litepost.require_current(url)
         sql(url, "DROP SCHEMA public CASCADE; CREATE SCHEMA public")
 
@@ -72,7 +72,7 @@ def test_a_migration_commits_itself_unless_a_transaction_is_open(empty_postgres)
     with closing(psycopg2.connect(url)) as conn:
         check(litepost.migrate(conn))
     with psycopg.connect(url, autocommit=True) as conn, conn.transaction(force_rollback=True):
-        assert litepost.migrate(conn) == (None, 1)
+        assert litepost.migrate(conn) == (None, 2)
     assert sql(url, OBJECTS) == []
 
 
@@ -85,7 +85,7 @@ def test_an_unusable_schema_is_reported(empty_postgres):
         litepost.migrate(url)
     sql(url, f"DROP TABLE litepost_outbox; {litepost.ddl('postgres')}")
     for change, error in [
-        ("UPDATE litepost_schema SET version = 9", litepost.SchemaNewer),
+        ("UPDATE litepost_schema SET version = 9 WHERE version = 2", litepost.SchemaNewer),
         ("DROP TABLE litepost_skip", litepost.SchemaDamaged),
         ("ALTER TABLE litepost_outbox DISABLE TRIGGER USER", litepost.SchemaDamaged),
     ]:

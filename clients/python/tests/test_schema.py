@@ -17,8 +17,6 @@ from litepost import schema
 
 SQL = ROOT / "crates" / "litepost" / "sql"
 
-in_the_repository = pytest.mark.skipif(not SQL.is_dir(), reason="only in the repository, beside the Rust sources")
-
 
 def objects(path):
     connection = sqlite3.connect(path)
@@ -28,7 +26,6 @@ def objects(path):
         connection.close()
 
 
-@in_the_repository
 def test_the_migrations_are_the_programs_own_files():
     from importlib.resources import files
 
@@ -74,10 +71,10 @@ def test_ten_processes_open_a_new_file_at_once(tmp_path):
         ]
         found = sorted(process.communicate(timeout=60)[0].strip() for process in processes)
         assert [process.returncode for process in processes] == [0] * 10
-        assert found == ["2"] * 9 + ["None"]
+        assert found == ["3"] * 9 + ["None"]
         connection = sqlite3.connect(path)
         assert connection.execute("SELECT count(*), max(seq) FROM litepost_outbox").fetchone() == (10, 10)
-        assert connection.execute("SELECT count(*) FROM litepost_schema").fetchone() == (2,)
+        assert connection.execute("SELECT count(*) FROM litepost_schema").fetchone() == (3,)
         connection.close()
 
 
@@ -99,8 +96,8 @@ def test_the_applications_pragmas_and_tables_stay(tmp_path):
 def test_a_connection_can_be_given(tmp_path, isolation):
     connection = sqlite3.connect(tmp_path / "x.db", isolation_level=isolation)
     connection.row_factory = sqlite3.Row
-    assert litepost.migrate(connection) == (None, 2)
-    assert litepost.migrate(connection) == (2, 2)
+    assert litepost.migrate(connection) == (None, 3)
+    assert litepost.migrate(connection) == (3, 3)
     assert not connection.in_transaction
     assert connection.isolation_level == isolation
     connection.close()
@@ -120,10 +117,10 @@ def changed(tmp_path, sql, *, migrated=True):
     ("sql", "migrated", "error", "message"),
     [
         (
-            "INSERT INTO litepost_schema VALUES (3, 0, 'x')",
+            "INSERT INTO litepost_schema VALUES (4, 0, 'x')",
             True,
             litepost.SchemaNewer,
-            "schema version 3, but this package supports up to 2",
+            "schema version 4, but this package supports up to 3",
         ),
         (
             "CREATE TABLE Litepost_Outbox (x)",
@@ -228,7 +225,7 @@ def test_only_migrate_upgrades_a_format_1_file(tmp_path):
         with litepost.Outbox(path, create=create) as outbox:
             outbox.enqueue("t", "p")
     assert objects(path) == before
-    assert litepost.migrate(path) == (1, 2)
+    assert litepost.migrate(path) == (1, 3)
     litepost.migrate(tmp_path / "new.db")
     assert {row[:2] for row in objects(path)} >= {row[:2] for row in objects(tmp_path / "new.db")}
     assert "litepost_take_version" not in {row[1] for row in objects(path)}

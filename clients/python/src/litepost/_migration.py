@@ -13,15 +13,20 @@ from functools import cache
 from importlib.resources import files
 from typing import Any
 
+from ._compatibility import require_contract, require_known
 from ._database import Database
 from ._sqlite import PACKAGE_VERSION
-from .errors import ForeignObject, LitepostError, SchemaDamaged, SchemaNewer, outbox_not_empty, relay_is_running
+from .errors import ForeignObject, LitepostError, SchemaDamaged, outbox_not_empty, relay_is_running
 
-VERSION = 2
+VERSION = 3
 
 _SQLITE_MIN = (3, 37, 0)
 _OBJECT = re.compile(r"(CREATE|DROP) (TABLE|INDEX|TRIGGER|VIEW) (\w+)")
 _SETTINGS = ("origin", "epoch", "incarnation", "dedup_window_ms")
+_MIN_PRODUCER = (
+    "SELECT value FROM main.litepost_meta "
+    "WHERE name = 'min_producer_version_' || (SELECT max(version) FROM main.litepost_schema)"
+)
 
 
 @cache
@@ -57,7 +62,7 @@ def tables(version: int = VERSION) -> list[str]:
 
 
 def installed(database: Database) -> int | None:
-    """The schema version, or None without an outbox. Raises a SchemaError if the outbox cannot be used."""
+    """The schema version, or None without an outbox. Raises a SchemaError if a producer cannot use the outbox."""
     # In lower case, as SQLite compares names. `_` is a wildcard of LIKE, so the prefix is cut out.
     found = database.column("SELECT lower(name) FROM main.sqlite_master WHERE lower(substr(name, 1, 9)) = 'litepost_'")
     # An application may well have a table `litepost_stamps`.
@@ -71,7 +76,8 @@ def installed(database: Database) -> int | None:
             raise ForeignObject(ours[0])
         raise SchemaDamaged("the version in litepost_schema")
     if version > VERSION:
-        raise SchemaNewer(version, VERSION)
+        require_contract(version, VERSION, database.column(_MIN_PRODUCER) if "litepost_meta" in ours else [], ours)
+        return version
     for name in objects(version):
         if name not in ours:
             raise SchemaDamaged(name)
@@ -93,11 +99,11 @@ def migrate(database: Database, *, upgrade: bool = True) -> tuple[int | None, in
     # Another process's upgrade can look like damage from here, so only the check under the lock reports it.
     with suppress(SchemaDamaged):
         before = _sound(database)
-        if before is not None and (before == VERSION or not upgrade):
+        if before is not None and (before >= VERSION or not upgrade):
             return before, before
     with database.atomic():
         before = _sound(database)
-        if before is not None and not upgrade:
+        if before is not None and (before >= VERSION or not upgrade):
             return before, before
         for statement in statements(before):
             database.run(statement.replace("'ddl'", f"'litepost python {PACKAGE_VERSION}'"))
@@ -106,7 +112,7 @@ def migrate(database: Database, *, upgrade: bool = True) -> tuple[int | None, in
 
 def _sound(database: Database) -> int | None:
     version = installed(database)
-    if version is not None:
+    if version is not None and version <= VERSION:
         present = database.column("SELECT name FROM main.litepost_meta")
         for name in _SETTINGS:
             if name not in present:
@@ -138,6 +144,7 @@ def uninstall(database: Database) -> None:
         version = installed(database)
         if version is None:
             return
+        require_known(version, VERSION)
         require_no_relay(database)
         if has_undelivered(database, version):
             raise outbox_not_empty()

@@ -16,12 +16,16 @@ __all__ = ["include_name", "include_object", "install", "uninstall"]
 
 # Created by the relay in a SQL destination.
 _LEDGER_TABLES = ("litepost_ledger", "litepost_ledger_event")
+# Tables that later schema versions add have this prefix, so that autogenerate does not drop them.
+_LATER_PREFIX = "litepost_relay_"
 
 
 def include_name(name: str | None, type_: str, parent_names: object = None) -> bool:  # noqa: ARG001
     """False for litepost's tables. Pass it to ``context.configure``, or call it from your own ``include_name``."""
     ours = (*_migration.tables(), *postgres.names("TABLE"), *_LEDGER_TABLES)
-    return type_ != "table" or not (name in ours or postgres.PARTITION.fullmatch(name or ""))
+    if type_ != "table" or name is None:
+        return True
+    return not (name in ours or name.startswith(_LATER_PREFIX) or postgres.PARTITION.fullmatch(name))
 
 
 def include_object(object: Any, name: str | None, type_: str, reflected: bool, compare_to: Any) -> bool:  # noqa: ARG001
@@ -41,8 +45,8 @@ def install(*, from_version: int | None = None) -> None:
     if is_postgres(context):
         if not context.as_sql:
             apply(op.get_bind(), postgres.migrate())
-        elif from_version is None:
-            context.impl.static_output(postgres.script())
+        elif script := postgres.script(from_version and min(from_version, postgres.VERSION)):
+            context.impl.static_output(script)
         return
     if context.as_sql:
         # Alembic prints no BEGIN for SQLite. A savepoint is atomic with or without one.

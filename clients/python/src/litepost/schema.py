@@ -45,7 +45,10 @@ def _rows(connection: sqlite3.Connection, sql: str) -> list[Any]:
 
 
 def require_current(connection: Source) -> None:
-    """Raises a SchemaError unless the database has a complete schema of the current version or an older one."""
+    """Raises a SchemaError unless an application can enqueue.
+
+    The schema must be complete. It may be an older one, or a newer one that keeps the producer's contract.
+    """
     if is_postgres(connection):
         apply(connection, postgres.require_installed())
         return
@@ -70,8 +73,8 @@ def migrate(database: Source, *, create: bool = True, busy_timeout: float = _sql
 
     Any number of processes may do so at once, on a new file too: one does it, the others find it done. ``create`` makes
     a file that does not exist. A lock is waited for up to ``busy_timeout`` seconds. Nothing but tables, indexes and
-    triggers named ``litepost_...`` is added; pragmas of the file stay as they are. Programs that know only an older
-    version refuse the file afterwards.
+    triggers named ``litepost_...`` is added; pragmas of the file stay as they are. Older relays refuse the file
+    afterwards. A newer database stays as it is, and is refused only if the producer's contract has changed.
 
     PostgreSQL has its own schema versions, and ignores ``create`` and ``busy_timeout``.
     """
@@ -129,9 +132,16 @@ def _trigger_for(connection: sqlite3.Connection, limit: int) -> str:
     """The trigger for the file's format, word for word the one that the litepost program makes."""
     if _rows(connection, "SELECT max(version) FROM main.litepost_schema") == [1]:
         return max_pending_trigger(limit)
+    blocked = ""
+    # The relay sets this in the files of a db_dir.
+    if _rows(connection, "SELECT 1 FROM main.litepost_meta WHERE name = 'max_pending_counts_blocked'"):
+        blocked = (
+            " - (SELECT coalesce(sum(waiting), 0) FROM litepost_blocked "
+            "WHERE destination = litepost_cursor.destination AND state <> 'scheduled')"
+        )
     return (
         "litepost_outbox_max_pending AFTER INSERT ON litepost_outbox WHEN NEW.seq "
-        "- coalesce((SELECT min(acked) FROM litepost_cursor), (SELECT min(seq) - 1 FROM litepost_outbox)) "
+        f"- coalesce((SELECT min(acked{blocked}) FROM litepost_cursor), (SELECT min(seq) - 1 FROM litepost_outbox)) "
         f"> {int(limit)} AND NEW.topic NOT GLOB '$litepost.*' "
         f"BEGIN SELECT RAISE(ABORT, 'litepost: outbox is full: max_pending is {int(limit)}, "
         "and at least that many events wait for delivery'); END"

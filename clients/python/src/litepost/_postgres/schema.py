@@ -1,4 +1,4 @@
-"""Inspects, installs and removes the outbox, using ``schema.sql``, a generated copy of the program's SQL.
+"""Inspects, installs, upgrades and removes the outbox, using ``schema.sql``, a generated copy of the program's SQL.
 
 Invariants: each operation runs in one transaction. A damaged schema is reported; only the litepost program repairs.
 """
@@ -9,11 +9,12 @@ import re
 from functools import cache
 from importlib.resources import files
 
-from ..errors import ForeignObject, SchemaDamaged, SchemaNewer, outbox_not_empty, relay_is_running
+from .._compatibility import require_contract, require_known
+from ..errors import ForeignObject, SchemaDamaged, outbox_not_empty, relay_is_running
 from .enqueue import not_migrated
 from .steps import Steps, query
 
-VERSION = 1
+VERSION = 2
 
 PARTITION = re.compile(r"litepost_log_\d+_\d+")
 """The names of the log's partitions."""
@@ -32,6 +33,9 @@ _OBJECTS = f"""
 _SCHEMA_COLUMNS = (
     "SELECT attname::text FROM pg_attribute WHERE attrelid = 'litepost_schema'::regclass AND attnum > 0 ORDER BY attnum"
 )
+_MIN_PRODUCER = (
+    "SELECT value FROM litepost_meta WHERE name = 'min_producer_version_' || (SELECT max(version) FROM litepost_schema)"
+)
 _UNDELIVERED = """
     SELECT (SELECT events FROM litepost_pending()) > 0
         OR EXISTS (SELECT FROM litepost_blocked)
@@ -46,22 +50,31 @@ _FUNCTIONS = f"""
 
 
 @cache
-def script() -> str:
-    """The SQL that installs the outbox."""
-    return files("litepost").joinpath("_postgres").joinpath("schema.sql").read_text(encoding="utf-8")
+def script(from_version: int | None = None) -> str:
+    """The SQL that brings a database to the current version; ``None`` means that it has no outbox."""
+    if from_version is None:
+        return files("litepost").joinpath("_postgres").joinpath("schema.sql").read_text(encoding="utf-8")
+    if not 1 <= from_version <= VERSION:
+        raise ValueError(f"from_version must be between 1 and {VERSION}, or None")
+    return "".join(script().partition(f"-- Migration {from_version + 1}:")[1:])
 
 
 @cache
-def names(kind: str) -> list[str]:
-    """The names of the objects of one kind, such as ``TABLE``."""
-    return re.findall(rf"^CREATE (?:OR REPLACE )?{kind} (\w+)", script(), re.M)
+def names(kind: str, version: int = VERSION) -> list[str]:
+    """The names of the objects of one kind, such as ``TABLE``, in a schema version."""
+    sql = script().removesuffix(script(version))
+    return list(dict.fromkeys(re.findall(rf"^CREATE (?:OR REPLACE )?{kind} (\w+)", sql, re.M)))
+
+
+def _required(version: int) -> list[str]:
+    kinds = ("TABLE", "VIEW", "SEQUENCE", "FUNCTION")
+    return [*(name for kind in kinds for name in names(kind, version)), "litepost_outbox_insert"]
 
 
 def installed() -> Steps[int | None]:
-    """The schema version, or None without an outbox. Raises a SchemaError if the outbox cannot be used."""
+    """The schema version, or None without an outbox. Raises a SchemaError if a producer cannot use the outbox."""
     found = {row[0] for row in (yield from query(_OBJECTS))}
-    required = [*names("TABLE"), *names("VIEW"), *names("SEQUENCE"), *names("FUNCTION"), "litepost_outbox_insert"]
-    ours = [name for name in required if name in found]
+    ours = [name for name in _required(VERSION) if name in found]
     if not ours:
         return None
     if "litepost_schema" not in ours:
@@ -69,34 +82,42 @@ def installed() -> Steps[int | None]:
     if [row[0] for row in (yield from query(_SCHEMA_COLUMNS))] != ["version", "applied_at", "applied_by"]:
         raise ForeignObject("litepost_schema")
     ((version,),) = yield from query("SELECT max(version) FROM litepost_schema")
-    if version is None:
+    if version is None or version < 1:
         raise SchemaDamaged("the version in litepost_schema")
     if version > VERSION:
-        raise SchemaNewer(version, VERSION)
-    for name in required:
+        rows = (yield from query(_MIN_PRODUCER)) if "litepost_meta" in found else ()
+        require_contract(version, VERSION, [row[0] for row in rows], found)
+        return version
+    if not found.issuperset(_required(version)):
+        # Another process may have upgraded the schema before the version was read.
+        found = {row[0] for row in (yield from query(_OBJECTS))}
+    for name in _required(version):
         if name not in found:
             raise SchemaDamaged(name)
     return version
 
 
-def require_installed() -> Steps[None]:
-    if (yield from installed()) is None:
+def require_installed() -> Steps[int]:
+    version = yield from installed()
+    if version is None:
         raise not_migrated()
+    return version
 
 
 def is_reachable() -> Steps[bool]:
     return (yield from query(IS_REACHABLE))[0][0]
 
 
-def migrate() -> Steps[tuple[int | None, int]]:
-    """Installs the schema. Returns the versions before and after."""
+def migrate(*, upgrade: bool = True) -> Steps[tuple[int | None, int]]:
+    """Installs or upgrades the schema. Returns the versions before and after."""
     before = yield from installed()
-    if before is None:
+    if before is None or (upgrade and before < VERSION):
         yield from query(_LOCK)
         before = yield from installed()
-    if before is None:
-        # As one statement, because some drivers accept no more.
-        yield from query(f"DO $install$ BEGIN EXECUTE $script${script()}$script$; END $install$")
+    if before is not None and (before >= VERSION or not upgrade):
+        return before, before
+    # As one statement, because some drivers accept no more.
+    yield from query(f"DO $install$ BEGIN EXECUTE $script${script(before)}$script$; END $install$")
     return before, VERSION
 
 
@@ -125,20 +146,22 @@ def has_undelivered() -> Steps[bool]:
 def uninstall() -> Steps[None]:
     """Drops the outbox, unless that would lose an event. It fails if another object depends on the outbox."""
     yield from query(_LOCK)
-    if (yield from installed()) is None:
+    version = yield from installed()
+    if version is None:
         return
+    require_known(version, VERSION)
     yield from require_no_relay()
     # Waits for open producers, whose events the check must see.
     yield from query("LOCK TABLE litepost_head, litepost_outbox, litepost_cursor")
     if (yield from has_undelivered()):
         raise outbox_not_empty()
-    functions = yield from query(_FUNCTIONS, ",".join(names("FUNCTION")))
+    functions = yield from query(_FUNCTIONS, ",".join(names("FUNCTION", version)))
     # Functions that take a table's row type depend on the table, and tables depend on some of the others.
     for kind, objects in (
         ("FUNCTION", [name for name, takes_row in functions if takes_row]),
-        ("VIEW", names("VIEW")),
-        ("TABLE", names("TABLE")),
-        ("SEQUENCE", names("SEQUENCE")),
+        ("VIEW", names("VIEW", version)),
+        ("TABLE", names("TABLE", version)),
+        ("SEQUENCE", names("SEQUENCE", version)),
         ("FUNCTION", [name for name, takes_row in functions if not takes_row]),
     ):
         if objects:
