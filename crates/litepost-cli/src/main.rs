@@ -21,6 +21,7 @@ mod outdated;
 mod output;
 mod places;
 mod platform;
+mod relays;
 #[cfg(test)]
 mod released;
 mod replicas;

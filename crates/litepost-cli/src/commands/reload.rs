@@ -8,28 +8,30 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use litepost::lanes::HolderInfo;
 use litepost_relay::config::Purpose;
 use litepost_store::operations::AuditEntry;
 use serde::Serialize;
 
 use super::run::RELOAD;
 use crate::failure::Failure;
-use crate::{clock, output, places, platform, report, store};
+use crate::{clock, output, places, platform, relays, report, store};
 
 const EXAMPLES: &str = "\
 Examples:
   litepost reload                        validate litepost.toml, then make its relay apply it
   litepost reload --config /etc/litepost.toml --pid 4711
 
-The relay is found through its leases in the outbox files. A standby relay has none, so name it with
---pid. Unchanged destinations keep running. Exits with status 1 if the configuration is invalid
-(nothing is changed), or if a destination stops with its new settings.";
+Reloads every `litepost run` on this machine that uses these outboxes, standbys included. Unchanged
+destinations keep running. Exits with status 1 if the configuration is invalid (nothing is changed),
+or if a destination stops with its new settings.";
 
 /// Deeds of the audit trail that are looked at: a reload is among the newest.
 const DEEDS: u32 = 200;
 /// Time between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// How long a relay that was just started gets to register.
+const START_TIMEOUT: Duration = Duration::from_secs(3);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Have the relay read its configuration again.
 #[derive(Debug, Args)]
@@ -38,7 +40,7 @@ pub(crate) struct Reload {
     /// Configuration file [default: litepost.toml or outbox.toml in the working directory]
     #[arg(long, short = 'c', value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The relay's process ID [default: found through its leases]
+    /// The relay's process ID [default: found through the outboxes]
     #[arg(long)]
     pid: Option<u32>,
     /// Maximum time to wait for the relay
@@ -63,10 +65,7 @@ pub(crate) fn run(command: &Reload) -> Result<(), Failure> {
     let mut files: Vec<PathBuf> =
         config.files().into_iter().map(|file| file.path).filter(|path| store::exists(path)).collect();
     files.dedup();
-    let pids = match command.pid {
-        Some(pid) => BTreeSet::from([is_relay(pid)?]),
-        None => holders(&files)?,
-    };
+    let pids = find_relays(command.pid, &files, command.timeout)?;
     let before: BTreeMap<&Path, i64> = files.iter().map(|file| (file.as_path(), newest(file))).collect();
     for &pid in &pids {
         signal(pid)?;
@@ -163,26 +162,34 @@ fn distinct(names: &serde_json::Value) -> Vec<&str> {
         .collect()
 }
 
-/// The relays on this machine that hold a lane, or that held one until its destination was renamed.
-fn holders(files: &[PathBuf]) -> Result<BTreeSet<u32>, Failure> {
-    let mut pids = BTreeSet::new();
-    for file in files {
-        for rename in deeds(file).iter().filter(|deed| deed.action == "rename") {
-            let relays: Vec<HolderInfo> = serde_json::from_value(rename.detail["relays"].clone()).unwrap_or_default();
-            pids.extend(relays.iter().filter(|relay| relay.runs_here()).map(|relay| relay.pid));
+/// The processes to signal: `pid` if it is a relay, or else the relays of `files`. Waits briefly for a relay that is starting.
+fn find_relays(pid: Option<u32>, files: &[PathBuf], timeout: Duration) -> Result<BTreeSet<u32>, Failure> {
+    let began = clock::start();
+    loop {
+        let found = match pid {
+            Some(pid) => platform::may_request_reload(pid).then_some(pid).into_iter().collect(),
+            None => relays::reloadable(files),
+        };
+        if !found.is_empty() {
+            return Ok(found);
         }
-        let Ok(status) = store::status(file) else { continue };
-        let lanes = status.destinations.iter().flat_map(|destination| &destination.lanes);
-        let holders = lanes.filter_map(|lane| lane.holder.as_deref());
-        pids.extend(holders.filter_map(HolderInfo::of).filter(HolderInfo::runs_here).map(|holder| holder.pid));
+        if began.elapsed() >= timeout.min(START_TIMEOUT) {
+            break;
+        }
+        std::thread::sleep(START_POLL_INTERVAL);
     }
-    if pids.is_empty() {
+    if let Some(pid) = pid {
         return Err(Failure::user(
-            "no relay on this machine holds a lane of these outbox files",
-            "start one with `litepost run`, or name a standby relay with --pid",
+            format!("process {pid} is not litepost's relay, or cannot reload"),
+            "name a `litepost run` process without --until-idle; see `pgrep -a litepost`",
         ));
     }
-    Ok(pids)
+    // An unreadable outbox hides its relay.
+    files.iter().try_for_each(|file| store::read(file, |_| Ok(())))?;
+    Err(Failure::user(
+        "no relay on this machine runs with these outboxes",
+        "start one with `litepost run`; if you changed `database`, name the relay with --pid",
+    ))
 }
 
 fn deeds(file: &Path) -> Vec<AuditEntry> {
@@ -192,14 +199,6 @@ fn deeds(file: &Path) -> Vec<AuditEntry> {
 
 fn newest(file: &Path) -> i64 {
     deeds(file).last().map_or(0, |deed| deed.audit_id)
-}
-
-/// SIGHUP ends a process that does not know it: only a litepost is told.
-fn is_relay(pid: u32) -> Result<u32, Failure> {
-    if !platform::may_request_reload(pid) {
-        return Err(Failure::user(format!("process {pid} is not litepost"), "see `pgrep -a litepost`"));
-    }
-    Ok(pid)
 }
 
 fn signal(pid: u32) -> Result<(), Failure> {

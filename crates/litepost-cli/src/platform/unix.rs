@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::{Child, ExitStatus};
 use std::time::Duration;
 
+use litepost::platform::process_name;
 use rustix::process::{Pid, Signal, kill_process};
 use sd_notify::NotifyState;
 use tokio::signal::unix::{self, SignalKind, signal};
@@ -80,17 +81,34 @@ pub(crate) fn terminate(child: &mut Child) -> io::Result<Option<ExitStatus>> {
     Ok(Some(child.wait()?).filter(|status| status.signal() != Some(Signal::TERM.as_raw())))
 }
 
+/// The requests of one kind.
+pub(crate) type Requests = unix::Signal;
+
 /// Receives one kind of request: SIGHUP to reload, SIGUSR1 to verify.
-pub(crate) fn requests(kind: Request) -> io::Result<unix::Signal> {
+pub(crate) fn requests(kind: Request) -> io::Result<Requests> {
     signal(match kind {
         Request::Reload => SignalKind::hangup(),
         Request::Verify => SignalKind::user_defined1(),
     })
 }
 
-/// Whether a reload request is safe to send: SIGHUP ends most other programs.
+/// Whether a reload request is safe to send. SIGHUP ends most other programs, litepost's other commands, and a relay that has
+/// not installed its handler yet. Without `/proc`, only the program's name is checked.
 pub(crate) fn may_request_reload(pid: u32) -> bool {
-    litepost::platform::process_name(pid).is_some_and(|name| name == "litepost")
+    let own_name = process_name(std::process::id());
+    let is_litepost = process_name(pid).is_some_and(|name| name.starts_with("litepost") || Some(name) == own_name);
+    is_litepost && (!super::has_procfs() || (is_run_command(pid) && handles_hangup(pid)))
+}
+
+fn is_run_command(pid: u32) -> bool {
+    let arguments = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    matches!(arguments.split(|&byte| byte == 0).nth(1), Some(b"run" | b"runservice"))
+}
+
+fn handles_hangup(pid: u32) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let caught = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix("SigCgt:")?.trim(), 16).ok());
+    caught.is_some_and(|mask| mask & (1 << (Signal::HUP.as_raw() - 1)) != 0)
 }
 
 pub(crate) fn request_reload(pid: u32) -> io::Result<()> {

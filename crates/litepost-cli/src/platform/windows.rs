@@ -70,8 +70,11 @@ fn pipe_name(kind: Request, pid: u32) -> String {
     format!(r"\\.\pipe\litepost-{kind}-{pid}")
 }
 
+/// The requests of one kind.
+pub(crate) type Requests = mpsc::Receiver<()>;
+
 /// Receives one kind of request: a client connects to the pipe and writes a byte.
-pub(crate) fn requests(kind: Request) -> io::Result<mpsc::Receiver<()>> {
+pub(crate) fn requests(kind: Request) -> io::Result<Requests> {
     let name = pipe_name(kind, std::process::id());
     let create = move |first| ServerOptions::new().access_outbound(false).first_pipe_instance(first).create(&name);
     let mut listening = create(true)?;

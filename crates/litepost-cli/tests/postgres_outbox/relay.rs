@@ -88,6 +88,19 @@ fn a_reload_applies_a_new_password_and_a_destination_that_starts_now() {
 }
 
 #[test]
+fn reload_finds_a_standby() {
+    let shop = Shop::start(FILE);
+    let first = shop.relay("first");
+    until("the first relay delivers", || shop.status("file")["condition"] == "delivering");
+    let standby = shop.relay("standby");
+    let registered = "SELECT count(*) FROM litepost_meta WHERE name LIKE 'relay:%'";
+    let mut pids = [first.child.id(), standby.child.id()];
+    pids.sort_unstable();
+    until("both relays are registered", || shop.sql(registered).ends_with('2'));
+    assert_eq!(each(shop.json(&["reload"]).as_array().unwrap(), "pid"), json!(pids));
+}
+
+#[test]
 fn the_admin_listener_shows_and_changes_the_outbox() {
     let shop = Shop::start(&format!("retain = '1d'\n{FILE}"));
     let relay = shop.relay("relay");

@@ -15,10 +15,11 @@ use litepost_store::operations::{Operator, Who};
 use litepost_web::Shown;
 use serde_json::{Value as Json, json};
 
+use super::registration::Registrar;
 use super::{check_files, names_nobody};
 use crate::commands::run_admin;
 use crate::failure::Failure;
-use crate::platform::{self, Request};
+use crate::platform::Requests;
 
 /// Between two looks for new files of a `db_dir`.
 const LOOK_FOR_FILES: Duration = Duration::from_secs(1);
@@ -49,11 +50,11 @@ pub(super) struct Asked {
     /// What the listener shows, when there is one.
     pub(super) shown: Option<Shown>,
     pub(super) unrouted: litepost_relay::relay::UnroutedRetention,
+    pub(super) registrar: Registrar,
 }
 
 /// Reads the file again whenever the process gets a SIGHUP.
-pub(super) async fn reload_when_asked(mut asked_for: Asked, reloader: Reloader, files: Files) {
-    let Ok(mut asked) = platform::requests(Request::Reload) else { return };
+pub(super) async fn reload_when_asked(mut asked: Requests, mut asked_for: Asked, reloader: Reloader, files: Files) {
     let (mut looked, mut matched) = (Vec::new(), Vec::new());
     loop {
         tokio::select! {
@@ -115,7 +116,9 @@ impl Asked {
         if let Some(shown) = &self.shown {
             shown.replace(run_admin::sources(&relay, &self.config), &self.config.masked());
         }
-        reloader.reload(relay).await
+        let reloaded = reloader.reload(relay).await;
+        self.registrar.update(&self.config).await;
+        reloaded
     }
 
     /// Whether the patterns match other files than at the last call.
