@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import sysconfig
+import venv
 from datetime import datetime, timezone
 from decimal import Decimal
 from pathlib import Path
@@ -145,12 +145,12 @@ def test_the_module_is_the_program(tmp_path):
     program.write_text('#!/bin/sh\necho "$$ $*"\nexit 3\n')
     program.chmod(0o755)
     package = str(Path(litepost.__file__).resolve().parents[1])
-    if (Path(sysconfig.get_path("scripts")) / "litepost").exists():
-        pytest.skip("this environment has the program, which goes before the one in the PATH")
+    # The test's own environment may have the program, which would take precedence over the PATH.
+    venv.create(tmp_path / "empty", symlinks=True)
 
     def run(path):
         return subprocess.Popen(
-            [sys.executable, "-m", "litepost", "status", "-d", "x y"],
+            [tmp_path / "empty/bin/python", "-m", "litepost", "status", "-d", "x y"],
             env={"PATH": path, "PYTHONPATH": package},
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

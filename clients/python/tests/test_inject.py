@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import sqloutbox
 
-from litepost._inject import Unsupported, classify, inject_outbox_seq, parse_insert
+from litepost._inject import Unsupported, inject_outbox_seq, parse_insert
 
 
 @pytest.mark.parametrize(
@@ -66,10 +66,3 @@ def test_what_cannot_carry_a_number_is_refused(sql: str) -> None:
     assert parse_insert(sql) is None
     with pytest.raises(Unsupported):
         inject_outbox_seq(sql, [1], 7)
-
-
-def test_only_constant_assignments_are_safe_to_repeat() -> None:
-    assert classify("UPDATE t SET a = ?, b = 'x', c = NULL WHERE id = ?") == "assignment"
-    assert classify("UPDATE t SET a = a + ? WHERE id = ?") == "other"
-    assert classify("UPDATE t SET a = ? WHERE id = (SELECT min(id) FROM t WHERE a = 0)") == "other"
-    assert classify("INSERT INTO t (a) VALUES (?) ON CONFLICT (a) DO UPDATE SET n = n + 1") == "other"

@@ -16,6 +16,7 @@ import pymysql
 import pytest
 
 from litepost._writer import WriterServer
+from litepost._writer.effect import effect_of
 from litepost._writer.entry import Entry
 from litepost._writer.journal import Journal
 
@@ -211,7 +212,8 @@ def test_without_auto_schema_the_table_is_left_alone(tmp_path, writer):
 def test_conflicts_of_the_row_itself_are_not_hidden(tmp_path, writer, inject):
     keyed = "INSERT INTO t (v, k) VALUES (?, 1)"
     outcomes = deliver(tmp_path, writer, [(keyed, ["a"]), (keyed, ["b"]), None, "c"], inject=inject)
-    assert kinds(outcomes) == ["ok", "dead", "rejected", "ok"]
+    assert kinds(outcomes) == ["ok", "dead", "deferred", "ok"]
+    assert kinds(deliver(tmp_path, writer, [None, "c"], first=3, inject=inject)) == ["rejected", "ok"]
 
 
 def test_a_unique_key_recognises_a_repeat_without_outbox_seq(tmp_path, writer):
@@ -221,9 +223,9 @@ def test_a_unique_key_recognises_a_repeat_without_outbox_seq(tmp_path, writer):
     assert writer.column() == [0, 1, 2]
 
 
-def test_confirmed_statements_behind_a_failure_are_not_repeated_after_a_restart(tmp_path, writer):
+def test_an_insert_after_a_failure_stays_confirmed_and_an_increment_waits(tmp_path, writer):
     batch = [("INSERT INTO later VALUES (?)", [1]), 10, ("UPDATE t SET v = v + ?", [1])]
-    assert kinds(deliver(tmp_path, writer, batch, inject=False)) == ["rejected", "ok", "ok"]
+    assert kinds(deliver(tmp_path, writer, batch, inject=False)) == ["rejected", "ok", "deferred"]
     writer.execute("CREATE TABLE later (n)")
     assert deliver(tmp_path, writer, batch, inject=False) == [OK] * 3
     assert writer.column() == [11]
@@ -305,6 +307,12 @@ def test_an_outage_rejects_nothing(tmp_path, writer, error, raises, inject):
     assert not inject or all(writer.column("outbox_seq"))
 
 
+@pytest.mark.parametrize("error", ["(1114, \"The table 't' is full\")", "database or disk is full", "out of memory"])
+def test_a_full_database_has_an_outage_although_it_takes_an_empty_write(tmp_path, writer, error):
+    writer.before = lambda stmts: stmts[0][1] and [{"ok": False, "error": error}]
+    assert kinds(deliver(tmp_path, writer, [1])) == ["unavailable"]
+
+
 def test_a_column_named_like_an_outage_is_no_outage(tmp_path, writer):
     outcomes = deliver(tmp_path, writer, [("INSERT INTO t (v, connection) VALUES (?, ?)", [1, 2])])
     assert kinds(outcomes) == ["rejected"]
@@ -350,7 +358,8 @@ def test_an_equal_row_is_a_dead_letter_if_sqloutbox_may_never_have_run(tmp_path,
 def test_an_equal_row_is_delivered_if_sqloutbox_cannot_have_sent_it(tmp_path, writer, hints):
     filled_by_sqloutbox(writer, {1: "a", 2: "a"})
     assert deliver(tmp_path, writer, ["a"], old=True, unconfirmed=hints) == [OK]
-    assert writer.column("outbox_seq") == [1, 2, 3]
+    assert writer.column() == ["a"] * 3
+    assert writer.column("outbox_seq")[2] > 2
 
 
 def test_a_journal_in_memory_forgets_old_events():
@@ -362,7 +371,220 @@ def test_a_journal_in_memory_forgets_old_events():
         for one in confirmed:
             one.done = True
             journal.record([one])
-        journal.recall([entry(20_001)])
-        again = [entry(1), entry(20_000)]
-        journal.recall(again)
-    assert [one.done for one in again] == [False, True]
+        journal.prune(entry(20_001), 1)
+        assert [one.event["seq"] for one in journal.states([entry(1), entry(20_000)])] == [20_000]
+
+
+def sent(writer: Writer) -> list[int]:
+    """The sizes of the calls that carried the application's statements."""
+    return [len(call) for call in writer.calls if not call[0][0].startswith(("SELECT", "ALTER", "CREATE"))]
+
+
+KEYED = "INSERT INTO t (id, v) VALUES (?, ?)"
+ASSIGN = "UPDATE t SET v = ? WHERE id = ?"
+ADD = "UPDATE t SET v = v + ? WHERE id = ?"
+UPSERT = KEYED + " ON CONFLICT (id) DO UPDATE SET v = excluded.v"
+IGNORE = KEYED.replace("INTO", "OR IGNORE INTO")
+REPLACE = KEYED.replace("INTO", "OR REPLACE INTO")
+DELETE = "DELETE FROM t WHERE id = ?"
+
+
+@pytest.mark.parametrize(
+    ("batch", "calls"),
+    [
+        ([(KEYED, [1, 0]), (ASSIGN, [5, 1]), (KEYED, [2, 0]), (ASSIGN, [6, 2]), (DELETE, [7])], [5]),
+        ([(REPLACE, [1, 0]), (REPLACE, [1, 1]), (ASSIGN, [2, 1])], [3]),
+        ([(UPSERT, [1, 0]), (UPSERT, [2, 0]), (UPSERT, [1, 1])], [2, 1]),
+        ([(IGNORE, [1, 0]), (IGNORE, [2, 0]), (IGNORE, [1, 1])], [2, 1]),
+        ([(KEYED, [1, 0]), (ADD, [1, 1]), (ADD, [1, 1]), (KEYED, [2, 0])], [1, 1, 1, 1]),
+        ([("UPDATE t SET k = ? WHERE id = ?", [1, 1]), (IGNORE, [2, 0]), (ASSIGN, [1, 2])], [1, 2]),
+        ([(DELETE, ["1"]), (KEYED, [1, 0]), (DELETE, [1])], [1, 1, 1]),
+        ([(ASSIGN, [1, 1]), ("UPDATE t SET v = ? WHERE v = ?", [1, 0])], [1, 1]),
+        ([(ASSIGN, [1, 1]), ("UPDATE t SET v = ? WHERE id = 1 OR id = ?", [1, 3]), (KEYED, [1, 0])], [2, 1]),
+    ],
+)
+def test_statements_share_a_call_only_if_their_order_can_be_restored(tmp_path, writer, batch, calls):
+    assert deliver(tmp_path, writer, batch) == [OK] * len(batch)
+    assert sent(writer) == calls
+
+
+@pytest.mark.parametrize("reset", [(ASSIGN, [0, 1]), (REPLACE, [1, 0]), (UPSERT, [1, 0])])
+@pytest.mark.parametrize("inject", [True, False])
+def test_an_interrupted_increment_starts_again_from_the_last_assignment(tmp_path, writer, reset, inject):
+    def kill(_):
+        if writer.column()[:1] == [11]:
+            raise Killed
+
+    batch = [(KEYED, [1, 7]), (KEYED, [2, 0]), reset, (ADD, [1, 1]), (ADD, [5, 2]), (ADD, [10, 1])]
+    writer.after = kill
+    with pytest.raises(Killed):
+        deliver(tmp_path, writer, batch, inject=inject)
+    writer.after = lambda _: None
+    assert deliver(tmp_path, writer, batch, inject=inject) == [OK] * 6
+    assert writer.column() == [11, 5]
+
+
+@pytest.mark.parametrize("error", ["database is locked", "connection reset"])
+def test_rows_are_rebuilt_only_if_that_undoes_no_confirmed_statement(tmp_path, writer, error):
+    class Failing(Writer):
+        def execute(self, sql, args=()):
+            if args == [2] and not self.calls[2:]:
+                raise sqlite3.OperationalError(error)
+            return super().execute(sql, args)
+
+    batch = [("DELETE FROM t", []), 1, 2, 3]
+    assert kinds(deliver(tmp_path, Failing(writer.db), batch, inject=False)) == ["ok", "ok", "unavailable", "ok"]
+    offline(writer, tmp_path, batch[:3], inject=False)
+    assert deliver(tmp_path, writer, batch, inject=False) == [OK] * 4
+    assert sorted(writer.column()) == [1, 2, 3]
+
+
+def test_a_cascade_is_not_repeated_to_rebuild_a_row(tmp_path, writer):
+    writer.db.executescript("PRAGMA foreign_keys = ON; CREATE TABLE child (t REFERENCES t ON DELETE CASCADE)")
+    batch = [(REPLACE, [1, 0]), ("INSERT INTO child VALUES (?)", [1]), (ADD, [1, 1])]
+    writer.before = lambda stmts: stmts[0][0] == ADD and kill()
+    with pytest.raises(Killed):
+        deliver(tmp_path, writer, batch)
+    writer.before = lambda _: None
+    assert deliver(tmp_path, writer, batch) == [OK] * 3
+    assert (writer.column(), writer.execute("SELECT t FROM child")["rows"]) == ([1], [[1]])
+
+
+def test_a_slow_writer_still_finds_the_bad_row(tmp_path, writer, monkeypatch):
+    monkeypatch.setattr("litepost._writer.delivery._BATCH_S", 1e-9)
+    assert kinds(deliver(tmp_path, Transactional(writer.db), [None, 1])) == ["rejected", "deferred"]
+
+
+def test_a_slow_batch_is_answered_in_parts(tmp_path, writer, monkeypatch):
+    monkeypatch.setattr("litepost._writer.delivery._BATCH_S", 1e-9)
+    assert kinds(deliver(tmp_path, writer, [(KEYED, [1, 0]), (ADD, [1, 1])])) == ["ok", "deferred"]
+
+
+def offline(writer: Writer, *batch: Any, **options: Any) -> None:
+    """The batch gets its numbers and does not arrive."""
+
+    def refuse(stmts):
+        if "INSERT" in stmts[0][0]:
+            raise ConnectionError
+
+    writer.before = refuse
+    assert kinds(deliver(batch[0], writer, batch[1], **options))[-1] == "unavailable"
+    writer.before = lambda _: None
+
+
+@pytest.mark.parametrize("returns_rows", [True, False])
+@pytest.mark.parametrize("verb", ["INSERT", "INSERT OR IGNORE", "INSERT OR REPLACE"])
+@pytest.mark.parametrize(
+    ("values", "args"), [("?", ["mine"]), ("?", [0.5]), ("'mine'", []), (":v", {"v": "mine"})], ids=str
+)
+@pytest.mark.parametrize("was_offline", [True, False])
+def test_no_row_is_lost_to_another_host_with_the_same_number(
+    tmp_path, writer, returns_rows, verb, values, args, was_offline
+):
+    def other_host(stmts):
+        if "INSERT" in stmts[0][0] and not writer.column():
+            writer.execute("INSERT INTO t (v, outbox_seq) VALUES (7, 1)")
+
+    writer.returns_rows, batch = returns_rows, [(f"{verb} INTO t (v) VALUES ({values})", args)]
+    if was_offline:
+        offline(writer, tmp_path, batch)
+        other_host(batch)
+    writer.before = other_host
+    assert deliver(tmp_path, writer, batch) == [OK]
+    assert writer.column() == [7, 0.5 if args == [0.5] else "mine"]
+
+
+def test_two_hosts_keep_their_equal_rows_apart(tmp_path, writer):
+    for seq in (1, 2, 3):
+        offline(writer, tmp_path / "one", ["hit"], first=seq)
+        assert deliver(tmp_path / "two", writer, ["hit"], first=seq) == [OK]
+        assert deliver(tmp_path / "one", writer, ["hit"], first=seq) == [OK]
+    theirs, *rest = writer.column("outbox_seq")
+    assert rest == [1, theirs + 1, 2, theirs + 2, 3]
+
+
+@pytest.mark.parametrize(("column", "outcome"), [("k", "ok"), ("note", "dead")])
+def test_a_row_that_was_changed_after_a_kill_is_not_repeated(tmp_path, writer, column, outcome):
+    writer.execute("ALTER TABLE t ADD COLUMN note")
+    batch = [(f"INSERT INTO t (v, {column}) VALUES (?, ?)", ["new", 1])]
+    kill_after(writer, 1, tmp_path, batch)
+    writer.execute("UPDATE t SET v = 'processed'")
+    assert kinds(deliver(tmp_path, writer, batch)) == [outcome]
+    assert writer.column() == ["processed"]
+
+
+def test_a_row_that_its_own_call_updated_is_recognised_alone(tmp_path, writer):
+    batch = ["new", ("UPDATE t SET v = ?", ["paid"])]
+    writer.after = lambda results: writer.column() == ["paid"] and kill()
+    with pytest.raises(Killed):
+        deliver(tmp_path, writer, batch)
+    writer.after = lambda _: None
+    assert deliver(tmp_path, writer, batch[:1]) == [OK]
+    assert writer.column() == ["paid"]
+
+
+def kill() -> None:
+    raise Killed
+
+
+@pytest.mark.parametrize("raises", [True, False])
+@pytest.mark.parametrize(
+    "error",
+    [
+        "bad value for jobs.timeout",
+        "connection must not be empty",
+        "this account is locked",
+        "the line is busy",
+        "the order timed out",
+        "cannot parse 'connection refused by peer'",
+    ],
+)
+def test_a_failure_of_one_row_is_no_outage_whatever_its_words(tmp_path, writer, error, raises):
+    def refuse(stmts):
+        if stmts[0][1][:1] == ["connection refused by peer"]:
+            if raises:
+                raise ValueError(error)
+            return [{"ok": False, "error": error}]
+        return None
+
+    writer.before = refuse
+    assert kinds(deliver(tmp_path, writer, ["connection refused by peer"])) == ["rejected"]
+
+
+@pytest.mark.parametrize("raises", [True, False])
+@pytest.mark.parametrize(
+    "statement", [(KEYED, [1, 1]), (ADD, [1, 1]), (DELETE, [1]), ("REPLACE INTO t SELECT 1, 1, 1", [])]
+)
+@pytest.mark.parametrize("inject", [True, False])
+def test_a_database_that_refuses_every_write_has_an_outage(tmp_path, writer, statement, raises, inject):
+    def blocked(stmts):
+        if not stmts[0][0].startswith("SELECT"):
+            if raises:
+                raise RuntimeError("over the plan's quota")
+            return [{"ok": False, "error": "over the plan's quota"}] * len(stmts)
+        return None
+
+    writer.before = blocked
+    assert kinds(deliver(tmp_path, writer, [statement, 2], inject=inject)) == ["unavailable"] * 2
+
+
+@pytest.mark.parametrize("server", ["postgres", "mariadb"])
+def test_other_dialects_take_the_test_statements(tmp_path, request, server):
+    if server == "mariadb":
+        db = pymysql.connect(host="127.0.0.1", port=request.getfixturevalue("mariadb"), user="root", autocommit=True)
+        setup = ["CREATE DATABASE IF NOT EXISTS probes", "USE probes", "DROP TABLE IF EXISTS t"]
+        hiding = "REPLACE INTO t (v) VALUES (?)"
+    else:
+        db, setup = psycopg.connect(request.getfixturevalue("empty_postgres"), autocommit=True), []
+        hiding = "INSERT INTO t (v) VALUES (?) ON CONFLICT DO NOTHING"
+    with db:
+        writer = Writer(db)
+        writer.mark, writer.returns_rows = "%s", False
+        for sql in [*setup, "CREATE TABLE t (id SERIAL, v INTEGER NOT NULL)"]:
+            writer.execute(sql)
+        offline(writer, tmp_path, [1, (hiding, [2])])
+        writer.execute("INSERT INTO t (v, outbox_seq) VALUES (7, 1), (8, 2)")
+        assert deliver(tmp_path, writer, [1, (hiding, [2])]) == [OK] * 2
+        assert writer.column() == [7, 8, 1, 2]
+        for sql in (INSERT, ASSIGN, DELETE):
+            assert writer.execute(effect_of(sql).probe)["rows_affected"] == 0

@@ -324,7 +324,7 @@ mod tests {
         let refuse = |at| (at == 1).then(|| Outcome::Rejected(Rejection::new("x", "")));
         assert_eq!(run("abaabb", width, refuse).await.1, "DRDD--");
         for begun in run("aab", width, |_| None).await.0 {
-            assert!(begun.iter().position(|&at| at == 0) < begun.iter().position(|&at| at == 1));
+            assert_eq!(begun.into_iter().filter(|&at| at < 2).collect::<Vec<_>>(), [0, 1]);
         }
     }
 

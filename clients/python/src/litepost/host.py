@@ -23,6 +23,7 @@ import time
 import traceback
 from typing import IO, Any, Protocol
 
+from ._startup import is_mistake
 from ._writer import PROTOCOL, WriterServer
 from ._writer.entry import decode_args
 from ._writer.server import read_hello
@@ -90,7 +91,7 @@ class _Pipes:
         os._exit(1)
 
 
-def _load(dotted: str, options: dict[str, Any]) -> object:
+def _import(dotted: str, options: dict[str, Any]) -> Any:
     folder = options.get("folder")
     # As `python -m sqloutbox`: the working folder first; the configuration's own folder last.
     if isinstance(folder, str) and folder not in sys.path:
@@ -99,6 +100,10 @@ def _load(dotted: str, options: dict[str, Any]) -> object:
     found: Any = importlib.import_module(module)
     for part in name.split("."):
         found = getattr(found, part)
+    return found
+
+
+def _construct(found: Any, dotted: str, options: dict[str, Any]) -> object:
     arguments: dict[str, Any] = options.get("connection") or {}
     writer: object = found(**arguments)
     if not callable(getattr(writer, "write_batch", None)):
@@ -112,11 +117,16 @@ async def _serve(pipes: _Pipes, dotted: str, hello: dict[str, Any]) -> int:
     # A batch makes thousands of objects that all stay alive, and the default would scan them again and again.
     gc.set_threshold(100_000)
     threading.Thread(target=pipes.watch, daemon=True).start()
+    options: dict[str, Any] = hello.get("options") or {}
+    found = None
     try:
-        writer = _load(dotted, hello.get("options") or {})
+        found = _import(dotted, options)
+        writer = _construct(found, dotted, options)
     except Exception as error:
         traceback.print_exc()
-        pipes.send({"error": f"{dotted}: {type(error).__name__}: {error}"})
+        # `litepost runservice` looks for these words.
+        verdict = "invalid writer_class " if is_mistake(error, imported=found is not None) else ""
+        pipes.send({"error": f"{verdict}{dotted}: {type(error).__name__}: {error}"})
         return 1
     try:
         await WriterServer(writer).converse(hello, pipes.receive, pipes.send)

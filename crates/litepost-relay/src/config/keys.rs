@@ -400,7 +400,7 @@ keys! {
         #[default = "true"]
         #[scope = File]
         durable_reads: bool,
-        /// How long delivered events are kept in the log.
+        /// How long events are kept after the last destination has settled them.
         #[default = "\"0s\""]
         #[scope = File]
         retain: KeepFor,

@@ -90,7 +90,7 @@ pub(crate) fn read(root: &Node, problems: &mut Vec<Problem>) -> Vec<AppSpec> {
     let mut apps = Vec::new();
     for entry in root.entries().unwrap_or_default() {
         if entry.key == "app" {
-            for (name, entry, path) in named(entry, "", "[app.NAME]", problems) {
+            for (name, entry, path) in named(entry, "", "[app.NAME]", has_db_dir, problems) {
                 apps.push(app(name, entry, path, problems));
             }
         } else if entry.key != "admin" {
@@ -100,19 +100,32 @@ pub(crate) fn read(root: &Node, problems: &mut Vec<Problem>) -> Vec<AppSpec> {
     apps
 }
 
-/// The named tables below `entry` (`app`, `sink`, `db`).
+fn has_db_dir(app: &Entry) -> bool {
+    app.node.as_ref().and_then(Node::entries).is_some_and(|entries| entries.iter().any(|entry| entry.key == "db_dir"))
+}
+
+/// `key` with `_` in place of each character that a name cannot have. `litepost.compat` has the same rule.
+fn legal_name(key: &str) -> String {
+    let legal = |c: char| if c.is_alphanumeric() || c == '-' { c } else { '_' };
+    if key.is_empty() { "_".to_owned() } else { key.chars().map(legal).collect() }
+}
+
+/// The named tables below `entry` (`app`, `sink`, `db`). sqloutbox accepts any name, so those for which `is_sqloutbox` holds
+/// are made legal instead of being refused.
 fn named<'a>(
     entry: &'a Entry,
     path: &str,
     form: &str,
+    is_sqloutbox: impl Fn(&Entry) -> bool,
     problems: &mut Vec<Problem>,
 ) -> Vec<(String, &'a Entry, String)> {
     let path = join(path, &entry.key);
     let mut list = Vec::new();
+    let mut taken: HashMap<String, &Entry> = HashMap::new();
     for entry in table_entries(entry, &path, form, problems) {
         let path = join(&path, &entry.key);
-        let legal = !entry.key.is_empty() && entry.key.chars().all(|c| c.is_alphanumeric() || c == '_' || c == '-');
-        if !legal {
+        let name = legal_name(&entry.key);
+        if name != entry.key && !is_sqloutbox(entry) {
             problems.push(
                 Problem::error(&path, format!("{} is not a valid name for {form}", quoted(&entry.key)))
                     .at(entry.key_span.clone())
@@ -121,7 +134,18 @@ fn named<'a>(
             );
             continue;
         }
-        list.push((entry.key.clone(), entry, path));
+        if let Some(first) = taken.insert(name.clone(), entry) {
+            let both = format!("{} and {}", quoted(&first.key), quoted(&entry.key));
+            problems.push(
+                Problem::error(&path, format!("{both} both become the name {}", quoted(&name)))
+                    .at(entry.key_span.clone())
+                    .label("this name")
+                    .also(first.key_span.clone(), "and this one")
+                    .hint("rename one of them, using only letters, digits, _ and -"),
+            );
+            continue;
+        }
+        list.push((name, entry, path));
     }
     list
 }
@@ -143,13 +167,14 @@ pub(crate) fn table_entries<'a>(entry: &'a Entry, path: &str, form: &str, proble
 
 fn app(name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -> AppSpec {
     let mut spec = AppSpec { span: place(entry), name, ..AppSpec::default() };
+    let in_db_dir = has_db_dir(entry);
     for entry in table_entries(entry, &path, "[app.NAME]", problems) {
         match entry.key.as_str() {
             "sink" | "db" => {
                 let statements = entry.key == "db";
                 let form = if statements { "[app.NAME.db.D]" } else { "[app.NAME.sink.S]" };
                 let found_before = problems.len();
-                let list = named(entry, &path, form, problems);
+                let list = named(entry, &path, form, |_| statements && in_db_dir, problems);
                 spec.broken_targets |= problems.len() > found_before;
                 for (name, entry, path) in list {
                     spec.targets.push(target(statements, name, entry, path, problems));
@@ -157,7 +182,7 @@ fn app(name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -
             }
             "replica" => {
                 let found_before = problems.len();
-                let list = named(entry, &path, replica::FORM, problems);
+                let list = named(entry, &path, replica::FORM, |_| false, problems);
                 spec.broken_targets |= problems.len() > found_before;
                 spec.targets
                     .extend(list.into_iter().map(|(name, entry, path)| replica::read(name, entry, path, problems)));

@@ -2,6 +2,8 @@
 //!
 //! Called by `connection.rs`. Invariant: afterwards every table says whether its rows carry `outbox_seq`.
 
+use litepost_core::Ordering;
+
 use super::build_context::BuildContext;
 use super::keys::Delivery;
 use super::problem::Problem;
@@ -60,7 +62,26 @@ pub(super) fn complete(
     {
         options.insert("max_batch_bytes".into(), bytes.into());
     }
+    let batch_size = levels.iter().filter_map(|keys| keys.batch_size.as_ref()).map(|given| given.value.0).max();
+    let layout = [("order", table_names(target)), ("peers", peers(app, target))];
+    let layout = layout.into_iter().chain(batch_size.map(|size| ("batch_size", size.into())));
+    // Without a journal on disk, only the relay remembers confirmations, and only those that are in order.
+    let ordering = levels.iter().find_map(|keys| keys.ordering.as_ref());
+    let ordering = ordering.map_or(Ordering::Key, |given| given.value).as_str();
+    let layout = layout.chain(app.postgres.as_ref().map(|_| ("ordering", ordering.into())));
+    options.insert("layout".into(), toml::Value::Table(layout.map(|(key, value)| (key.into(), value)).collect()));
     let environment = context.environment.iter().map(|(name, value)| (name.clone(), value.clone().into()));
     options.insert("environment".into(), toml::Value::Table(environment.collect()));
     Some(())
+}
+
+/// The target's tables in their configured order, in which the writer gets them.
+fn table_names(target: &TargetSpec) -> toml::Value {
+    target.tables.iter().map(|table| table.name.as_str()).collect::<Vec<_>>().into()
+}
+
+/// The tables of the app's other SQL destinations. The writer needs them to tell a moved table from a shared one.
+fn peers(app: &AppSpec, target: &TargetSpec) -> toml::Value {
+    let others = app.targets.iter().filter(|other| other.takes_statements() && other.name != target.name);
+    toml::Value::Table(others.map(|other| (format!("{}.{}", app.name, other.name), table_names(other))).collect())
 }

@@ -82,6 +82,11 @@ impl SinkFactory for SharedProgram {
             Ok(Box::new(handle) as Box<dyn Sink>)
         })
     }
+
+    /// The host sends the tables of a `db_dir` in their configured order.
+    fn orders_lanes(&self) -> bool {
+        true
+    }
 }
 
 /// A lane's access to the program.

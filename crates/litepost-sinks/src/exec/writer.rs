@@ -37,12 +37,15 @@ struct Options {
     db_dir: Option<PathBuf>,
     database: Option<PathBuf>,
     max_batch_bytes: Option<usize>,
+    /// Passed on to the host.
+    #[serde(default)]
+    layout: toml::Table,
     #[serde(default)]
     environment: BTreeMap<String, SecretString>,
 }
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
-    let Options { writer_class, db_dir, database, max_batch_bytes, environment } = settings::options(settings)?;
+    let Options { writer_class, db_dir, database, max_batch_bytes, layout, environment } = settings::options(settings)?;
     let Some(class) = writer_class else {
         return Err(SinkConfigError::new("writer_class", "is required, in the form \"package.module:Class\""));
     };
@@ -57,6 +60,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         "connection": connection,
         "folder": settings.base_dir.to_string_lossy(),
         "tables": settings.tables,
+        "layout": layout,
         "db_dir": db_dir,
         "database": database,
     });

@@ -1,220 +1,325 @@
-"""Delivers one batch of the relay in as few calls of the writer as possible, and decides each event's outcome.
+"""Delivers one batch of the relay through the writer, and decides each event's outcome.
 
 Invariants: an event is delivered only if the writer confirmed it, or it may have been executed before and the target
-has the row; after a rejected statement, no further call contains later statements of its part.
+has the row; after a failure, the rest of that part is sent again in order, except for confirmed plain INSERTs; only
+the first failure of a call is believed, because it may have caused the others.
 """
 
 from __future__ import annotations
 
+import asyncio
+import math
 import re
-from collections import deque
+import time
+from dataclasses import dataclass, field
 from itertools import groupby
+from operator import attrgetter
 from typing import Any
 
-from .._inject import classify, parse_insert
+from .._inject import parse_insert
+from .arrival import Arrivals
+from .call import Call, is_reset, rebuilding
+from .effect import Shape, effect_of
 from .entry import Entry, read_statement
 from .journal import Journal
 from .numbers import Numbers, lacks_column
+from .table_order import TableOrder
 from .takeover import Takeover
-from .target import Outage, Raised, Result, Target, error_of, is_duplicate, is_transient, summary
+from .target import (
+    Outage,
+    Raised,
+    Refused,
+    Result,
+    Target,
+    error_of,
+    is_definite,
+    is_duplicate,
+    may_be_lost_answer,
+    summary,
+)
 
-__all__ = ["Delivery"]
+__all__ = ["Delivery", "Destination"]
 
 _COLLISIONS_MAX = 10
+_CALL_MAX = 1 << 30
+# The parts of a batch share this time, after which they begin no further call. It is well below the relay's timeout.
+_BATCH_S = 4.0
 _UNBINDABLE = re.compile(r"int too large|surrogates not allowed")
 _OK: dict[str, Any] = {"ok": True}
+_DEFERRED: dict[str, Any] = {"deferred": True}
+
+
+class Destination:
+    """What the batches of one connection share."""
+
+    def __init__(self, target: Target, journal: Journal, options: dict[str, Any]) -> None:
+        self.target, self.journal = target, journal
+        self.numbers = Numbers(target, journal, options.get("tables") or {})
+        self.arrivals = Arrivals(target, journal, self.numbers)
+        self.takeover = Takeover(target, journal, self.numbers)
+        self.order = TableOrder(journal.destination, options)
+        layout: dict[str, Any] = options.get("layout") or {}
+        self.ordering: str | None = layout.get("ordering")
+        self.call_size = _CALL_MAX
+        """Until a failure is explained, calls start with one statement and double."""
+
+
+@dataclass(eq=False)
+class _Part:
+    """One of the relay's deliveries."""
+
+    entries: list[Entry]
+    start: int = 0
+    """Every entry before this index is done."""
+    seconds: float = 0
+    refusal: str = ""
+    shapes: set[Shape] = field(default_factory=set[Shape])
 
 
 class Delivery:
-    """One batch."""
+    """One batch, whose entries the journal has filled in."""
 
-    def __init__(
-        self, target: Target, journal: Journal, numbers: Numbers, takeover: Takeover, entries: list[Entry]
-    ) -> None:
-        self._target, self._journal, self._numbers = target, journal, numbers
-        self._takeover, self._entries = takeover, entries
-        self._calls: deque[list[Entry]] = deque()
-        self._stopped: set[int] = set()
+    def __init__(self, destination: Destination, entries: list[Entry]) -> None:
+        self._destination, self._entries = destination, entries
+        self._target, self._journal, self._numbers = destination.target, destination.journal, destination.numbers
+        parts = destination.order.begin([list(part) for _, part in groupby(entries, attrgetter("part"))])
+        self._parts = {part[0].part: _Part(part) for part in parts}
+        self._unique_keys: dict[str, list[list[str]]] = {}
 
     async def run(self) -> list[dict[str, Any]]:
         """One outcome per entry."""
-        self._journal.recall(self._entries)
-        self._plan()
-        otherwise: dict[str, Any] = {"deferred": True}
+        order, takeover = self._destination.order, self._destination.takeover
+        for part in self._parts.values():
+            self._read(part)
+        is_idle = True
         try:
-            await self._takeover.skip_applied(self._entries)
-            while self._calls:
-                await self._call(self._calls.popleft())
+            await takeover.skip_applied(self._entries)
+            await self._numbers.examine_for(entry for entry in self._entries if not entry.done)
+            for shape in (shape for part in self._parts.values() if part.entries[1:] for shape in part.shapes):
+                if (shape.writes and shape.is_repeatable) or (shape.kind == "ignore" and not shape.reads):
+                    self._unique_keys[shape.name] = await self._target.unique_keys(shape.name)
+            while (call := self._next_call()).entries:
+                is_idle, order.outage = False, ""
+                await self._make(call)
         except Outage as outage:
             self._numbers.after_outage()
-            otherwise = {"unavailable": str(outage)}
-        self._takeover.reserve_numbers(self._entries)
-        return [_OK if entry.done else entry.failure or otherwise for entry in self._entries]
+            order.outage = str(outage)
+        takeover.reserve_numbers(self._entries)
+        order.end([part.entries for part in self._parts.values()])
+        outcomes = [_OK if entry.done else entry.failure or self._otherwise(entry) for entry in self._entries]
+        if is_idle and _DEFERRED in outcomes:
+            await asyncio.sleep(order.pause())
+        return outcomes
 
-    def _plan(self) -> None:
-        """One call for everything, except that a statement that was rejected before ends its call."""
-        call: list[Entry] = []
-        malformed: set[int] = set()
-        numbered = self._numbers.topics
-        for entry in self._entries:
-            if entry.done or entry.part in malformed:
-                continue
+    def _otherwise(self, entry: Entry) -> dict[str, Any]:
+        error = self._parts[entry.part].refusal or self._destination.order.outage
+        return {"unavailable": error} if error else _DEFERRED
+
+    def _read(self, part: _Part) -> None:
+        numbered, known = self._numbers.topics, None
+        for entry in part.entries:
             try:
                 entry.sql, entry.args = read_statement(entry.event)
             except (ValueError, KeyError, TypeError, AttributeError, ArithmeticError) as error:
                 entry.failure = {"rejected": str(error), "code": "malformed", "permanent": True}
-                malformed.add(entry.part)
-                continue
+                return
+            entry.effect = effect_of(entry.sql)
+            if entry.effect is not known:
+                known = entry.effect
+                part.shapes.add(known.shape)
             if entry.event["topic"] in numbered:
                 entry.insert = parse_insert(entry.sql)
-            if entry.failed:
-                self._calls.extend([call, [entry]])
-                call = []
-            else:
-                call.append(entry)
-        self._calls.append(call)
 
-    def _next(self, *calls: list[Entry]) -> None:
-        self._calls.extendleft(reversed(calls))
+    def _next_call(self) -> Call:
+        """The next pending statements, in order, as far as they can share a call."""
+        call = Call(self._unique_keys, self._destination.ordering)
+        reached: dict[str, float] = {}
+        for part in self._parts.values():
+            entries = part.entries
+            while part.start < len(entries) and entries[part.start].done:
+                part.start += 1
+            topic, last = entries[0].event["topic"], 0
+            if part.start < len(entries) and part.seconds < _BATCH_S / len(self._parts):
+                last = self._destination.order.admitted(entries[part.start], entries[-1], reached)
+            reached[topic] = entries[-1].event["seq"]
+            for at in range(part.start, len(entries)):
+                entry = entries[at]
+                if entry.done:
+                    continue
+                if entry.failure or part.refusal or entry.event["seq"] > last:
+                    reached[topic] = math.inf if entry.failure or part.refusal else entry.event["seq"] - 1
+                    break
+                if len(call.entries) >= self._destination.call_size or not call.add(entry):
+                    return call
+        return call
 
-    async def _call(self, entries: list[Entry]) -> None:
-        waiting: list[Entry] = []
-        for entry in entries:
-            if entry.failure:
-                self._stopped.add(entry.part)
-            if not entry.done and entry.part not in self._stopped:
-                waiting.append(entry)
-        entries = waiting
-        ready = await self._numbers.prepare(entries)
-        if len(ready) < len(entries):
-            self._next(entries[len(ready) :])
-        sent = [entry for entry in ready if not entry.done]
-        if len(sent) < len(ready):
-            self._journal.record(entry for entry in ready if entry.done)
-        if not sent:
+    async def _make(self, call: Call) -> None:
+        """Sends a call, unless looking up its rows changes what is pending."""
+        entries, began = call.entries, time.monotonic()
+        await self._numbers.prepare(entries)
+        if await self._destination.arrivals.check(entries):
+            self._journal.record(entries)
             return
-        self._journal.record(sent, sending=True)
+        await self._send(call)
+        if entries[-1].done:
+            self._parts[entries[0].part].seconds += time.monotonic() - began
+
+    async def _send(self, call: Call) -> None:
+        sent, statements = call.entries, _statements(call.entries)
+        self._note_updates(call)
+        # The journal describes the state in case the answer never comes.
+        rebuilt = self._rebuilding(sent)
+        for entry in rebuilt:
+            entry.done, entry.doubtful, entry.checked, entry.rebuilds = False, True, False, True
+        self._journal.record([*rebuilt, *sent], sending=True)
         try:
-            results = await self._target.write(_statements(sent))
+            results = await self._target.write(statements)
         except Raised as error:
-            await self._isolate(sent, str(error))
-            return
-        if len(results) < len(sent):
-            results = self._complete(sent, results)
-        if all(result.get("ok") for result in results):
-            for entry in sent[: len(results)]:
-                entry.done = True
-            self._journal.record(sent[: len(results)])
-            return
-        if len(results) > 1 and not any(result.get("ok") for result in results):
-            await self._narrow(sent[: len(results)], [error_of(result) for result in results])
-            return
-        failed = [(entry, result) for entry, result in zip(sent, results, strict=False) if not _note(entry, result)]
-        answered = sent[: len(results)]
-        if failed:
-            _restore_order(answered, results)
-        # Failures stay doubtful in the journal until they are known to be no outage.
-        self._journal.record(entry for entry in answered if entry.done)
-        if failed:
-            await self._judge(answered, failed)
+            results, is_known = [{"ok": False, "error": str(error), "code": "exception"}] * len(sent), False
+        else:
+            if len(results) >= len(sent) and all(result.get("ok") for result in results):
+                for entry in (*rebuilt, *sent):
+                    entry.done = True
+                self._journal.record([*rebuilt, *sent])
+                self._destination.call_size = min(self._destination.call_size * 2, _CALL_MAX)
+                return
+            is_known = not any(may_be_lost_answer(error_of(result)) for result in results if not result.get("ok"))
+        for part in self._parts.values():
+            part.start = 0
+        try:
+            await self._recover(sent, results, is_known)
+        finally:
+            if any(entry.done or entry.failure for entry in sent) or not any(entry.doubtful for entry in sent):
+                for entry in rebuilt:
+                    entry.done = True
+            self._journal.record([*rebuilt, *sent])
 
-    def _complete(self, sent: list[Entry], results: list[Result]) -> list[Result]:
+    def _note_updates(self, call: Call) -> None:
+        changed = call.changed_columns()
+        for entry in call.entries if changed else ():
+            if entry.insert and entry.effect.shape.kind != "upsert" and entry.effect.shape.name in changed:
+                counter, entry.updated = self._journal.counter(entry.insert.name), True
+                counter.updated = sorted(changed[entry.effect.shape.name].union(counter.updated))
+
+    def _rebuilding(self, sent: list[Entry]) -> list[Entry]:
+        """The confirmed statements that have to be repeated if these may have been executed."""
+        has_resets = any(is_reset(shape) for part in self._parts.values() for shape in part.shapes)
+        # Rebuilding would undo the statements that overtook one of these.
+        if not has_resets or any(entry.overtaken for entry in sent):
+            return []
+        found: dict[Entry, None] = {}
+        confirmed: dict[int, list[Entry]] = {}
+        for entry in sent:
+            part, shape = self._parts[entry.part], entry.effect.shape
+            is_recognised = entry.number is not None and shape.kind == "insert"
+            if not (is_recognised or shape.is_repeatable):
+                if entry.part not in confirmed:
+                    confirmed[entry.part] = [earlier for earlier in part.entries if earlier.done]
+                found.update(dict.fromkeys(rebuilding(confirmed[entry.part], entry)))
+        return sorted(found, key=lambda entry: (entry.part, entry.event["seq"]))
+
+    async def _recover(self, sent: list[Entry], results: list[Result], is_known: bool) -> None:
+        """Handles a call that was not confirmed as a whole. ``is_known`` if no failed statement was executed."""
+        first = next((at for at, result in enumerate(results) if not result.get("ok")), None)
+        if first is None:
+            self._complete(sent, len(results))
+            return
+        entry, result, error = sent[first], results[first], error_of(results[first])
+        # A writer that uses one transaction fails every statement, and an exception names none.
+        is_culprit = len(sent) == 1 or any(result.get("ok") for result in results)
+        is_repeat = is_culprit and self._is_repeat(entry, error)
+        _confirm(sent, results)
+        try:
+            await self._target.rule_out_outage(error, entry.args, entry.effect.probe)
+        except Outage as outage:
+            is_known = is_known and is_definite(error)
+            if not isinstance(outage, Refused):
+                raise
+            self._parts[entry.part].refusal, is_culprit = str(outage), False
+            self._numbers.forget(entry)
+        finally:
+            is_known = is_known or (len(sent) == 1 and is_definite(error))
+            for pending in sent:
+                pending.checked = False
+                if not (is_known or pending.done or pending.doubtful):
+                    pending.doubtful, pending.batch_error = True, error
+        self._destination.call_size = 1
+        if is_repeat:
+            entry.done = True
+        elif is_culprit and not is_known and not entry.raised:
+            # One such failure may be chance.
+            entry.raised += 1
+        elif is_culprit:
+            self._fail(entry, result)
+            self._destination.call_size = _CALL_MAX
+
+    def _complete(self, sent: list[Entry], count: int) -> None:
         """Too few results belong to the first statements. The rest is sent again, unless the target has it."""
         # The missing results may be from the middle, so rows are looked up if that is possible.
-        checks = all(result.get("ok") for result in results) and all(map(self._numbers.can_look_up, sent))
         note = f"no result in a call of {len(sent)}"
-        checks = checks and sent[0].batch_error != note
-        rest = sent if checks else sent[len(results) :]
-        for entry in rest:
-            entry.doubtful, entry.batch_error = True, note
-        self._next(rest)
-        return [] if checks else results
+        checks = all(map(self._numbers.can_look_up, sent)) and sent[0].batch_error != note
+        for at, entry in enumerate(sent):
+            entry.done = at < count and not checks
+            entry.doubtful, entry.checked, entry.batch_error = True, False, note
 
-    async def _isolate(self, sent: list[Entry], error: str) -> None:
-        """After an exception: finds the statement that causes it."""
-        await self._target.rule_out_outage(error)
-        if len(sent) > 1:
-            for entry in sent:
-                if not entry.doubtful:
-                    entry.doubtful, entry.batch_error = True, error
-            # Halves would execute the first statements many times, unless their numbers prevent it.
-            safe = all(entry.number is not None for entry in sent)
-            self._next(*(_halves(sent) if safe else ([entry] for entry in sent)))
-            return
-        (entry,) = sent
-        entry.raised += 1
-        if entry.raised == 1 and not is_duplicate(error) and not lacks_column(error):
-            # One exception may be chance.
-            entry.doubtful = True
-            self._next(sent)
-        elif not _note(entry, {"error": error}) and self._fail(entry, {"error": error, "code": "exception"}):
-            self._next(sent)
-        self._journal.record(sent, sending=not is_duplicate(error) and not entry.done)
+    def _is_repeat(self, entry: Entry, error: str) -> bool:
+        """Whether the error shows that an earlier attempt has arrived."""
+        if not is_duplicate(error, entry.args):
+            return False
+        if _collides(entry, error):
+            return entry.doubtful and not _is_unproven(entry)
+        # The conflict that made a whole call fail is not caused by repeating it.
+        return entry.inherited or entry.has_twin or (entry.doubtful and error != entry.batch_error)
 
-    async def _narrow(self, sent: list[Entry], errors: list[str]) -> None:
-        """Every statement failed. A writer that uses one transaction says so even if only one is at fault."""
-        await self._target.rule_out_outage(errors[-1])
-        colliding = [entry for entry, error in zip(sent, errors, strict=True) if _collides(entry, error)]
-        if colliding and not any(entry.doubtful or entry.collisions >= _COLLISIONS_MAX for entry in colliding):
-            for entry in colliding:
-                self._numbers.collided(entry)
-            self._next(sent)
-        else:
-            self._next(*_halves(sent))
-        self._journal.record(sent)
-
-    async def _judge(self, sent: list[Entry], failed: list[tuple[Entry, Result]]) -> None:
-        """Decides about failed results."""
-        if not sent[-1].done:
-            await self._target.rule_out_outage(error_of(failed[-1][1]))
-        for _, result in failed:
-            if is_transient(error_of(result)):
-                raise Outage(error_of(result))
-        for entry, result in failed:
-            self._fail(entry, result)
-        pending = [entry for entry in sent if not entry.done]
-        self._journal.record(pending)
-        self._next([entry for entry in pending if entry.failure is None])
-
-    def _fail(self, entry: Entry, result: Result) -> bool:
-        """Rejects the entry, unless the error is about its number. True if it is to be sent again."""
+    def _fail(self, entry: Entry, result: Result) -> None:
+        """Rejects the entry, unless the error is about its number."""
         error = error_of(result)
         if _collides(entry, error) and _is_unproven(entry):
             entry.reject_as_ambiguous()
-            self._stopped.add(entry.part)
-            return False
+            return
         if _collides(entry, error) and entry.collisions < _COLLISIONS_MAX:
+            for other in self._parts[entry.part].entries:
+                if other is not entry and not (other.done or other.doubtful):
+                    other.number = None
             self._numbers.collided(entry)
-            return True
+            return
         self._numbers.forget(entry)
         if entry.number is not None and lacks_column(error):
             entry.number = None
             if entry.collisions:
                 entry.insert = None
             entry.collisions += 1
-            return True
+            return
         entry.failed = True
         entry.failure = {"rejected": error, "code": str(result.get("code") or "writer")}
         # sqloutbox counted a duplicate as delivered. It is kept as a dead letter, and delays nothing either.
-        is_final = (is_duplicate(error) and not _collides(entry, error)) or _UNBINDABLE.search(error)
+        is_final = (is_duplicate(error, entry.args) and not _collides(entry, error)) or _UNBINDABLE.search(error)
         if is_final or result.get("permanent") is True:
             entry.failure["permanent"] = True
-        self._stopped.add(entry.part)
-        return False
+
+
+def _confirm(sent: list[Entry], results: list[Result]) -> None:
+    """Marks the confirmed statements as done, except those that overtook a failed one and are to be repeated."""
+    failed: set[int] = set()
+    for entry, result in zip(sent, results, strict=False):
+        if not result.get("ok"):
+            failed.add(entry.part)
+        elif entry.part in failed and entry.effect.shape.is_repeatable:
+            entry.doubtful = True
+        else:
+            entry.done = True
+    for entry in sent if failed and any(entry.done for entry in sent) else ():
+        entry.overtaken = True
 
 
 def _statements(entries: list[Entry]) -> list[tuple[str, Any]]:
     """What the writer is given. It may change the arguments, so they are copies."""
     return [
-        entry.insert.numbered(entry.args, entry.number)
+        entry.insert.numbered(entry.args, entry.number, guard=not entry.checked)
         if entry.insert and entry.number is not None
         else (entry.sql, entry.args.copy())
         for entry in entries
     ]
-
-
-def _halves(entries: list[Entry]) -> tuple[list[Entry], list[Entry]]:
-    return entries[: len(entries) // 2], entries[len(entries) // 2 :]
 
 
 def _collides(entry: Entry, error: str) -> bool:
@@ -223,41 +328,3 @@ def _collides(entry: Entry, error: str) -> bool:
 
 def _is_unproven(entry: Entry) -> bool:
     return entry.inherited and entry.history == "unproven"
-
-
-def _note(entry: Entry, result: Result) -> bool:
-    """Marks the entry as done if the result confirms it, or shows that an earlier attempt has arrived."""
-    if result.get("ok"):
-        entry.done = True
-    elif is_duplicate(error := error_of(result)):
-        if _collides(entry, error):
-            entry.done = entry.doubtful and not _is_unproven(entry)
-        else:
-            # The conflict that made the whole batch raise is not caused by repeating it.
-            entry.done = entry.inherited or (entry.doubtful and error != entry.batch_error)
-    return entry.done
-
-
-def _restore_order(sent: list[Entry], results: list[Result]) -> None:
-    """Marks as not done the UPDATEs and DELETEs that overtook a failed statement, if repeating them is harmless.
-
-    Otherwise a retried INSERT would miss its UPDATE, and a retried UPDATE would overwrite a newer value.
-    """
-    counts_rows = any(result.get("rows_affected") for result in results)
-    for _, group in groupby(zip(sent, results, strict=True), lambda pair: pair[0].part):
-        part = list(group)
-        first = next((at for at, (entry, _) in enumerate(part) if not entry.done), len(part))
-        inserted = False
-        for entry, result in reversed(part[first:]):
-            if not entry.done:
-                continue
-            kind = classify(entry.sql)
-            had_no_effect = (
-                counts_rows and result.get("rows_affected") == 0 and entry.sql.lstrip()[:6].upper() == "UPDATE"
-            )
-            if kind == "insert":
-                inserted = True
-            elif kind == "assignment" or had_no_effect or (kind == "delete" and not inserted):
-                entry.done = False
-            else:
-                break

@@ -14,6 +14,7 @@ from typing import Any, Literal, cast
 from uuid import UUID
 
 from .._inject import Insert
+from .effect import UNKNOWN, Effect
 
 __all__ = ["Entry", "decode_args", "read_statement"]
 
@@ -31,12 +32,23 @@ class Entry:
     """Which of the relay's deliveries it belongs to. Order matters only within one."""
     sql: str = ""
     args: Any = None
+    effect: Effect = UNKNOWN
     insert: Insert | None = None
     """Set if the row is to carry a number."""
     number: int | None = None
     done: bool = False
     doubtful: bool = False
     """It may have been executed."""
+    checked: bool = False
+    """Since it was last sent, no other row was found to have its number."""
+    has_twin: bool = False
+    """It lost its number to a similar row, which is its own if their unique keys conflict."""
+    updated: bool = False
+    """A later statement of its call may have changed its row."""
+    overtaken: bool = False
+    """Its call failed in part, so a later statement may be confirmed."""
+    rebuilds: bool = False
+    """It is executed again even if its row is there; see ``call.rebuilding``."""
     inherited: bool = False
     """sqloutbox may have executed it."""
     history: Literal["fresh", "unproven", "attempted"] = "fresh"
@@ -44,10 +56,10 @@ class Entry:
     failed: bool = False
     """It was rejected before, and is sent alone."""
     raised: int = 0
-    """How often the writer raised for it alone."""
+    """How often it failed alone, with an unknown outcome."""
     collisions: int = 0
     batch_error: str = ""
-    """The exception that made it doubtful."""
+    """The error that made it doubtful."""
     failure: dict[str, Any] | None = None
     """Its outcome, if it is rejected."""
 
@@ -60,6 +72,10 @@ class Entry:
             else f"the table has a matching row for outbox_seq = {self.sqloutbox_seq()}: either sqloutbox applied this "
             "statement in its first batch, or an earlier file used the number"
         )
+        self.reject_for_review(finding)
+
+    def reject_for_review(self, finding: str) -> None:
+        """Makes it a dead letter that tells the operator what to check."""
         message = (
             f"{finding}; check the row, and replay this dead letter if the statement was not applied, "
             "otherwise discard it"

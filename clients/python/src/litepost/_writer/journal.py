@@ -18,12 +18,12 @@ from hashlib import blake2b
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from .entry import Entry
 from .target import logger
 
-__all__ = ["Counter", "Journal"]
+__all__ = ["Counter", "Journal", "State"]
 
 _SCHEMA = """
 PRAGMA journal_mode = WAL;
@@ -34,8 +34,10 @@ CREATE TABLE IF NOT EXISTS record (
   UNIQUE (origin, last, first, digest)
 );
 CREATE TABLE IF NOT EXISTS counter (name TEXT PRIMARY KEY, state TEXT NOT NULL) WITHOUT ROWID;
+-- The topics that this destination takes, and those that another one has ever taken at the same time.
+CREATE TABLE IF NOT EXISTS topic (destination TEXT, name TEXT, PRIMARY KEY (destination, name)) WITHOUT ROWID;
 """
-_DONE, _DOUBTFUL, _INHERITED, _FAILED = 1, 2, 4, 8
+_DONE, _DOUBTFUL, _INHERITED, _FAILED, _UPDATED, _REBUILDS, _OVERTAKEN = 1, 2, 4, 8, 16, 32, 64
 _PART = attrgetter("part")
 _PRUNE_EVERY = 5_000
 # Pruned events that are still remembered: a power cut can undo the relay's last transactions.
@@ -50,8 +52,18 @@ class Counter:
     """The highest number that is known to be taken."""
     foreign: list[list[int]] = field(default_factory=list[list[int]])
     """Ranges that somebody else has used: above the first number up to the second, and when that was noticed."""
-    shared: bool = False
-    """Another outbox inserts into the table, too."""
+    own: int = 0
+    """The last number given out; 0 if the next one starts a new range."""
+    updated: list[str] = field(default_factory=list[str])
+    """The columns that statements have changed in the same call as an INSERT."""
+
+    @classmethod
+    def load(cls, state: str) -> Counter:
+        """Reads its JSON. That of version 0.1.1 has ``shared`` and lacks ``own``."""
+        fields: dict[str, Any] = json.loads(state)
+        is_shared = fields.pop("shared", False)
+        fields.setdefault("own", 0 if is_shared else fields["high"])
+        return cls(**fields)
 
     def taken_up_to(self, entry: Entry) -> int:
         """If sqloutbox may have applied the entry, the highest number it may have written then; otherwise 0."""
@@ -61,22 +73,63 @@ class Counter:
         return next((high for low, high, at in self.foreign if low < old <= high and created_at <= at), 0)
 
 
+class State(NamedTuple):
+    """A journal's last record of one event."""
+
+    at: int
+    number: int | None
+    flags: int
+
+    @classmethod
+    def done(cls, at: int) -> State:
+        """An event that needs no delivery."""
+        return cls(at, None, _DONE)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the event was rejected."""
+        return bool(self.flags & _FAILED)
+
+    def as_of(self, rewound_at: int) -> State:
+        """The state after a rewind at that time."""
+        return State(self.at, None, 0) if self.flags & _DONE and self.at < rewound_at else self
+
+    def restore(self, entry: Entry) -> None:
+        """Gives the entry this state."""
+        flags, entry.number = self.flags, self.number
+        entry.done, entry.doubtful = bool(flags & _DONE), bool(flags & _DOUBTFUL)
+        entry.inherited, entry.failed = bool(flags & _INHERITED), bool(flags & _FAILED)
+        entry.updated, entry.rebuilds = bool(flags & _UPDATED), bool(flags & _REBUILDS)
+        entry.overtaken = bool(flags & _OVERTAKEN)
+
+
+def _flags(entry: Entry) -> int:
+    flags = entry.doubtful * _DOUBTFUL + entry.inherited * _INHERITED + entry.failed * _FAILED
+    return flags + entry.updated * _UPDATED + entry.rebuilds * _REBUILDS + entry.overtaken * _OVERTAKEN
+
+
 class Journal:
     """The journal of one destination. Without an outbox in ``options`` it is kept in memory."""
 
     def __init__(self, destination: str, options: dict[str, Any]) -> None:
-        self._destination = destination
+        self.destination, self._options = destination, options
         self._db_dir: str | None = options.get("db_dir")
         self._database: str | None = options.get("database")
-        self._path = self._path_of(destination)
+        self._prefix = None if self._database is None else Path(f"{self._database}-writer-")
+        if self._db_dir is not None:
+            self._prefix = Path(self._db_dir, ".litepost-writer-")
+        self._path = None if self._prefix is None else f"{self._prefix}{destination}.state"
         self._connection: sqlite3.Connection | None = None
         self._counters: dict[str, Counter] = {}
         self._unpruned: dict[str, int] = {}
 
-    def _path_of(self, destination: str) -> str | None:
-        if self._db_dir is not None:
-            return str(Path(self._db_dir, f".litepost-writer-{destination}.state"))
-        return None if self._database is None else f"{self._database}-writer-{destination}.state"
+    def siblings(self) -> list[Journal]:
+        """The journals of the outbox's other writers."""
+        if self._prefix is None:
+            return []
+        files = [file.name for file in self._prefix.parent.iterdir() if file.suffix == ".state"]
+        names = [name[len(self._prefix.name) : -len(".state")] for name in files if name.startswith(self._prefix.name)]
+        return [Journal(name, self._options) for name in sorted(names) if name != self.destination]
 
     @property
     def _db(self) -> sqlite3.Connection:
@@ -114,60 +167,49 @@ class Journal:
         """The table's counter. Changes are saved with the next call."""
         if table not in self._counters:
             row = self._db.execute("SELECT state FROM counter WHERE name = ?", (table,)).fetchone()
-            self._counters[table] = Counter(**json.loads(row[0])) if row else Counter()
+            self._counters[table] = Counter.load(row[0]) if row else Counter()
         return self._counters[table]
 
-    def recall(self, entries: list[Entry]) -> None:
-        """Fills in what is known about the entries."""
-        for _, group in groupby(entries, _PART):
-            part = list(group)
-            seqs, origin = [entry.event["seq"] for entry in part], part[0].origin
-            if not self._knows(origin) and not self._adopt(part[0]):
-                # The first batch of an outbox may be the last one of sqloutbox's daemon.
-                for entry in part:
-                    entry.inherited = bool(entry.sqloutbox_seq())
-            records = self._db.execute(
-                "SELECT at, seqs, ids, numbers, flags FROM record WHERE origin = ? AND last >= ? AND first <= ? "
-                "ORDER BY +rowid",
-                (origin, min(seqs), max(seqs)),
-            ).fetchall()
-            if records:
-                self._restore(dict(zip(seqs, part, strict=True)), records, self._last_rewind(part[0]))
-            self._prune(part[0], len(part))
+    def adopt_counters(self, other: Journal, tables: set[str]) -> None:
+        """Continues the numbers of another journal, for tables that have none here."""
+        rows = [row for row in other._db.execute("SELECT name, state FROM counter") if row[0] in map(str.lower, tables)]
+        with self._db:
+            self._db.executemany("INSERT OR IGNORE INTO counter VALUES (?, ?)", rows)
 
-    def _knows(self, origin: str) -> bool:
+    def topics(self, destination: str) -> set[str]:
+        """The topics that are recorded for a destination."""
+        return {name for (name,) in self._db.execute("SELECT name FROM topic WHERE destination = ?", (destination,))}
+
+    def add_topics(self, topics: dict[str, list[str]]) -> None:
+        """Records topics, by destination."""
+        rows = [(destination, name) for destination, names in topics.items() for name in names]
+        with self._db:
+            self._db.executemany("INSERT OR IGNORE INTO topic VALUES (?, ?)", rows)
+
+    def remove_topics(self, topics: set[str]) -> None:
+        """Records that the destination no longer takes these."""
+        with self._db:
+            sql = "DELETE FROM topic WHERE destination = ? AND name = ?"
+            self._db.executemany(sql, [(self.destination, name) for name in topics])
+
+    def knows(self, origin: str) -> bool:
+        """Whether there are records of an outbox."""
         return bool(self._db.execute("SELECT 1 FROM record WHERE origin = ? LIMIT 1", (origin,)).fetchall())
 
-    def _adopt(self, entry: Entry) -> bool:
-        """Takes over the records of the entry's outbox from before a rename. True if there are any."""
-        for path in map(self._path_of, self._former_names(entry)):
-            if path is None or path == self._path or not Path(path).exists():
-                continue
-            self._db.execute("ATTACH ? AS former", (path,))
-            try:
-                self._db.execute("PRAGMA synchronous = FULL")
-                with self._db:
-                    copy = (
-                        "INSERT OR REPLACE INTO main.record SELECT * FROM former.record WHERE origin = ? ORDER BY rowid"
-                    )
-                    self._db.execute(copy, (entry.origin,))
-                    self._db.execute("INSERT OR IGNORE INTO main.counter SELECT * FROM former.counter")
-                with self._db:
-                    self._db.execute("DELETE FROM former.record WHERE origin = ?", (entry.origin,))
-            finally:
-                self._db.execute("DETACH former")
-        return self._knows(entry.origin)
-
-    @staticmethod
-    def _restore(part: dict[int, Entry], records: list[Any], rewound_at: int) -> None:
-        for at, *columns in records:
-            for seq, id_, number, flags in zip(*map(json.loads, columns), strict=True):
-                entry = part.get(seq)
-                if entry is None or entry.event["id"] != id_:
-                    continue
-                entry.number, state = (None, 0) if flags & _DONE and at < rewound_at else (number, flags)
-                entry.done, entry.doubtful = bool(state & _DONE), bool(state & _DOUBTFUL)
-                entry.inherited, entry.failed = bool(state & _INHERITED), bool(state & _FAILED)
+    def states(self, entries: list[Entry]) -> dict[Entry, State]:
+        """The last record of each entry that has one. The entries are from one outbox."""
+        by_seq = {entry.event["seq"]: entry for entry in entries}
+        records = self._db.execute(
+            "SELECT at, seqs, ids, numbers, flags FROM record WHERE origin = ? AND last >= ? AND first <= ? "
+            "ORDER BY +rowid",
+            (entries[0].origin, min(by_seq), max(by_seq)),
+        ).fetchall()
+        return {
+            by_seq[seq]: State(at, number, flags)
+            for at, *columns in records
+            for seq, id_, number, flags in zip(*map(json.loads, columns), strict=True)
+            if seq in by_seq and by_seq[seq].event["id"] == id_
+        }
 
     def record(self, entries: Iterable[Entry], *, sending: bool = False) -> None:
         """Saves the entries and the counters. With ``sending``, the entries are saved as doubtful."""
@@ -176,12 +218,7 @@ class Journal:
         for _, group in groupby(entries, _PART):
             part = list(group)
             seqs, ids = [entry.event["seq"] for entry in part], [entry.event["id"] for entry in part]
-            flags = [
-                _DONE
-                if entry.done
-                else entry.doubtful * _DOUBTFUL + entry.inherited * _INHERITED + entry.failed * _FAILED | extra
-                for entry in part
-            ]
+            flags = [_DONE if entry.done else _flags(entry) | extra for entry in part]
             columns = [json.dumps(column) for column in (seqs, ids, [entry.number for entry in part], flags)]
             digest = blake2b(columns[0].encode(), digest_size=16).digest()
             records.append((part[0].origin, max(seqs), min(seqs), digest, now, *columns))
@@ -202,7 +239,7 @@ class Journal:
             return Path(self._db_dir, f"{entry.event['topic']}.db")
         return None if self._database is None else Path(self._database)
 
-    def _read_outbox(self, entry: Entry, sql: str, values: tuple[Any, ...] = ()) -> list[Any]:
+    def read_outbox(self, entry: Entry, sql: str, values: tuple[Any, ...] = ()) -> list[Any]:
         """The first column of a query in the outbox that the entry comes from."""
         path = self.outbox_of(entry)
         if path is None:
@@ -211,20 +248,7 @@ class Journal:
         with contextlib.closing(sqlite3.connect(uri, uri=True, timeout=30)) as outbox:
             return [row[0] for row in outbox.execute(sql, values) if row[0] is not None]
 
-    def _former_names(self, entry: Entry) -> list[str]:
-        names = [self._destination]
-        sql = "SELECT detail FROM litepost_audit WHERE action = 'finish-rename' ORDER BY rowid DESC"
-        for rename in map(json.loads, self._read_outbox(entry, sql)):
-            if rename["to"] == names[-1]:
-                names.append(rename["from"])
-        return names[1:]
-
-    def _last_rewind(self, entry: Entry) -> int:
-        names = json.dumps([self._destination, *self._former_names(entry)])
-        sql = "SELECT max(at) FROM litepost_audit, json_each(?) WHERE action = 'rewind' AND destination = value"
-        return max(self._read_outbox(entry, sql, (names,)), default=0)
-
-    def _prune(self, entry: Entry, count: int) -> None:
+    def prune(self, entry: Entry, count: int) -> None:
         """Now and then, forgets the events that have left the entry's outbox."""
         unpruned = self._unpruned.get(entry.origin, _PRUNE_EVERY) + count
         self._unpruned[entry.origin] = unpruned if unpruned < _PRUNE_EVERY else 0
@@ -235,9 +259,9 @@ class Journal:
             self._db.execute("DELETE FROM record WHERE last < ?", (entry.event["seq"] - _MARGIN,))
             self._db.commit()
             return
-        oldest = min(self._read_outbox(entry, "SELECT min(seq) FROM litepost_outbox"), default=0)
-        has_aside = self._read_outbox(entry, "SELECT 1 FROM sqlite_master WHERE name = 'litepost_aside'")
-        aside = self._read_outbox(entry, "SELECT seq FROM litepost_aside") if has_aside else []
+        oldest = min(self.read_outbox(entry, "SELECT min(seq) FROM litepost_outbox"), default=0)
+        has_aside = self.read_outbox(entry, "SELECT 1 FROM sqlite_master WHERE name = 'litepost_aside'")
+        aside = self.read_outbox(entry, "SELECT seq FROM litepost_aside") if has_aside else []
         with self._db:
             self._db.execute(
                 "DELETE FROM record WHERE origin = ? AND last < ? "

@@ -1,20 +1,21 @@
-"""``outbox_seq`` through a writer: creates the column, numbers the rows, and finds out which of them have arrived.
+"""``outbox_seq`` through a writer: creates the column and numbers the rows.
 
-Invariants: a new number is above every number that the table is known to hold; a row keeps its number while it may
-have been executed; nothing is dropped from the target.
+Invariants: a new number is one that the table is not known to hold; a row keeps its number while it may have been
+executed; nothing is dropped from the target.
 """
 
 from __future__ import annotations
 
 import re
+import secrets
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from itertools import groupby
 from operator import attrgetter
 from typing import Any
 
-from .._inject import Insert, Update, classify
+from .._inject import Insert, Update
 from .entry import Entry
 from .journal import Journal
 from .target import Result, Target, error_of, integers, logger, summary
@@ -25,6 +26,10 @@ _MISSING = re.compile(r"no such|no column|unknown column|does not exist|doesn't 
 # Without a way to read the highest number, counting starts at the seconds since 2020. That fits 32 bits until 2088.
 _EPOCH = 1_577_836_800
 _RANGES_KEPT = 16
+# Only the host that adds the column counts from 1. Any other range starts this far above the highest number, or up to
+# four times as far, which leaves each host the numbers that it may be sending at this moment.
+_GAP = 100_000
+_ROOM = 10_000
 _RECHECK_S = 1.0
 _RECHECK_MISSING_S = 30.0
 
@@ -41,6 +46,7 @@ class _Table:
     has_column: bool
     readable: bool
     at: float
+    has_collided: bool = False
 
 
 class Numbers:
@@ -79,31 +85,20 @@ class Numbers:
         """Another row has the entry's number."""
         if entry.insert and entry.number is not None:
             counter = self._journal.counter(entry.insert.name)
-            counter.shared = True
-            if not self.can_look_up(entry):
-                counter.high = max(counter.high, entry.number + (1024 << 2 * entry.collisions))
-        entry.number, entry.doubtful, entry.inherited = None, False, False
+            counter.own, counter.high = 0, max(counter.high, entry.number)
+            if self.is_readable(entry.insert.name):
+                self._tables[entry.insert.name].has_collided = True
+        entry.number, entry.doubtful, entry.inherited, entry.checked = None, False, False, False
         entry.collisions += 1
 
-    async def prepare(self, entries: list[Entry]) -> list[Entry]:
-        """Numbers the entries and marks those that have arrived. Returns the first ones, which can be sent now."""
+    async def prepare(self, entries: list[Entry]) -> None:
+        """Numbers the entries."""
+        await self.examine_for(entries)
+        self._assign(entries)
+
+    async def examine_for(self, entries: Iterable[Entry]) -> None:
+        """Examines the tables of the entries' INSERTs, in as few calls as possible."""
         await self.examine({entry.insert: entry.event["topic"] for entry in entries if entry.insert})
-        self._assign(entries)
-        doubtful = [entry for entry in entries if entry.doubtful and self.can_look_up(entry)]
-        if not doubtful:
-            return entries
-        found = await self._look_up(doubtful)
-        self._assign(entries)
-        changes_rows = False
-        for at, entry in enumerate(entries):
-            if entry in found:
-                # A statement before it may delete the row again, so it is looked up after that one.
-                if changes_rows:
-                    return entries[:at]
-                entry.done = True
-            elif found:
-                changes_rows = changes_rows or classify(entry.sql) != "insert"
-        return entries
 
     def _is_stale(self, insert: Insert | Update, now: float) -> bool:
         table = self._tables.get(insert.name)
@@ -111,9 +106,9 @@ class Numbers:
             return True
         if not table.has_column:
             return now - table.at > _RECHECK_MISSING_S
-        # A conflict clause would hide that somebody else has taken the number meanwhile.
-        hides = isinstance(insert, Insert) and insert.has_conflict_clause and now - table.at > _RECHECK_S
-        return table.readable and (hides or self._journal.counter(insert.name).shared)
+        # Such a statement does not report that another host has taken its number.
+        hides = isinstance(insert, Insert) and insert.hides_conflicts
+        return table.has_collided or (table.readable and hides and now - table.at > _RECHECK_S)
 
     async def examine(self, topics: Mapping[Insert | Update, str]) -> None:
         """Adds the column to the statements' tables where that is allowed, and reads their highest numbers."""
@@ -137,8 +132,8 @@ class Numbers:
         results = await self._target.ask([(sql, []) for sql in queries])
         if len(tables) > 1 and not all(result.get("ok") for result in results):
             return False
-        for name, result in zip(tables, results, strict=True):
-            await self._note(name, result)
+        for (name, (table, _)), result in zip(tables.items(), results, strict=True):
+            await self._note(name, table, result)
         return True
 
     async def _add(self, tables: dict[str, str]) -> None:
@@ -155,7 +150,7 @@ class Numbers:
             if not result.get("ok"):
                 self._warn(f"cannot create the index {index}: {error_of(result)}")
 
-    async def _note(self, name: str, result: Result) -> None:
+    async def _note(self, name: str, table: str, result: Result) -> None:
         """Takes in the answer to the query for the table's highest number."""
         if result.get("ok"):
             self._target.answers_queries = True
@@ -168,9 +163,19 @@ class Numbers:
             self._warn(f"rows of {name} are sent without outbox_seq, so a crash can repeat them: {error_of(result)}")
         elif highest:
             self._seed(name, highest[0])
+            await self._check_room(name, table)
         elif name not in self._added and not self._journal.counter(name).high:
             self._warn(f"cannot read the highest outbox_seq of {name}: write_batch returns no rows for a SELECT")
             self._seed(name, int(time.time()) - _EPOCH)
+
+    async def _check_room(self, name: str, table: str) -> None:
+        """Gives up the current range of numbers if another host has used the next ones."""
+        counter = self._journal.counter(name)
+        if 0 < counter.own < counter.high:
+            where = f"outbox_seq != 0 AND outbox_seq BETWEEN {counter.own + 1} AND {counter.own + _ROOM}"
+            (result,) = await self._target.ask([(f"SELECT COUNT(*) FROM {table} WHERE {where}", [])])
+            if integers(result) != [0]:
+                counter.own = 0
 
     def _warn(self, message: str) -> None:
         if message not in self._warned and len(self._warned) < 1_000:
@@ -194,57 +199,15 @@ class Numbers:
                 if not has_column:
                     entry.number = None
                 elif entry.number is not None:
-                    continue
-                elif "headers" not in entry.event:
-                    entry.number = counter.high = counter.high + 1
-                elif not entry.collisions and counter.taken_up_to(entry):
+                    counter.high = max(counter.high, entry.number)
+                elif "headers" in entry.event and not entry.collisions and counter.taken_up_to(entry):
                     entry.number, entry.doubtful, entry.inherited = entry.sqloutbox_seq(), True, True
                 else:
-                    entry.number = counter.high = max(counter.high + 1, entry.sqloutbox_seq())
+                    if "headers" in entry.event and entry.sqloutbox_seq() > counter.high:
+                        counter.own = entry.sqloutbox_seq() - 1
+                    elif not counter.own and (counter.high or insert.name not in self._added):
+                        counter.own = counter.high + _GAP + secrets.randbelow(3 * _GAP)
+                    entry.number = counter.own = counter.own + 1
                     entry.inherited = False
-
-    async def _look_up(self, entries: list[Entry]) -> set[Entry]:
-        """The entries whose rows are in the target. The others are no longer doubtful, if the target answers."""
-        tables: dict[str, list[Entry]] = {}
-        for entry in entries:
-            if entry.insert:
-                tables.setdefault(entry.insert.table, []).append(entry)
-        found: list[Entry] = []
-        for table, own in tables.items():
-            numbers = ", ".join(str(entry.number) for entry in own)
-            sql = f"SELECT outbox_seq FROM {table} WHERE outbox_seq != 0 AND outbox_seq IN ({numbers})"
-            (result,) = await self._target.ask([(sql, [])])
-            present = integers(result)
-            # Some writers leave `rows` out when there are none.
-            if present is None and not (result.get("ok") and not result.get("rows")):
-                await self._target.rule_out_outage(error_of(result))
-                continue
-            taken = set(present or ())
-            for entry in own:
-                entry.doubtful = entry.number in taken
-            found += [entry for entry in own if entry.doubtful]
-        return set(found) - await self._strangers(found)
-
-    async def _strangers(self, entries: list[Entry]) -> set[Entry]:
-        """The entries whose number belongs to a row with other values. They lose their number."""
-        queries: dict[Entry, tuple[str, Any]] = {}
-        for entry in entries:
-            insert = entry.insert
-            if not insert or not (entry.inherited or self._journal.counter(insert.name).shared):
-                continue
-            if isinstance(entry.args, dict) or insert.marks != len(entry.args):
-                continue
-            # Other types may be rounded or converted by the target.
-            exact = [(column, entry.args[at]) for column, at in insert.bound if type(entry.args[at]) in (int, str)]
-            if exact:
-                differs = " OR ".join(f"{column} IS NULL OR {column} <> ?" for column, _ in exact)
-                where = f"outbox_seq != 0 AND outbox_seq = {entry.number} AND ({differs})"
-                queries[entry] = (f"SELECT COUNT(*) FROM {insert.table} WHERE {where}", [value for _, value in exact])
-        results = await self._target.ask(list(queries.values()))
-        if failed := next((result for result in results if not result.get("ok")), None):
-            await self._target.rule_out_outage(error_of(failed))
-        strangers = {entry for entry, result in zip(queries, results, strict=True) if any(integers(result) or ())}
-        for entry in strangers:
-            entry.number, entry.doubtful, entry.inherited = None, False, False
-            entry.collisions += 1
-        return strangers
+                    if counter.own > counter.high:
+                        counter.high = counter.own

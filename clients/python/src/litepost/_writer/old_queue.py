@@ -1,4 +1,4 @@
-"""Replayed events and sqloutbox's sequence in an outbox file.
+"""Replayed events, and sqloutbox's queue and sequence, in an outbox file.
 
 Invariant: the sequence only grows, and nothing else is written.
 """
@@ -9,7 +9,7 @@ import contextlib
 import sqlite3
 from pathlib import Path
 
-__all__ = ["advance_sequence", "replayed"]
+__all__ = ["advance_sequence", "has_pending", "replayed"]
 
 
 def _open(path: Path, mode: str) -> contextlib.closing[sqlite3.Connection]:
@@ -48,6 +48,12 @@ def advance_sequence(path: Path, number: int, seeds: bool) -> bool:
                 (path.stem, number),
             )
     return True
+
+
+def has_pending(outbox: sqlite3.Connection, namespace: str) -> bool:
+    """Whether sqloutbox's queue has rows that the relay has yet to import."""
+    sql = "SELECT 1 FROM outbox_queue WHERE synced = 0 AND namespace = ? LIMIT 1"
+    return "outbox_queue" in _tables(outbox) and bool(outbox.execute(sql, (namespace,)).fetchall())
 
 
 def replayed(path: Path, first: int, last: int) -> set[int]:

@@ -12,11 +12,10 @@ import sqlite3
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from .delivery import Delivery
+from .delivery import Delivery, Destination
 from .entry import Entry
+from .handover import Handover
 from .journal import Journal
-from .numbers import Numbers
-from .takeover import Takeover
 from .target import Target
 
 __all__ = ["LINE_LIMIT", "PROTOCOL", "WriterServer", "read_hello"]
@@ -84,18 +83,24 @@ class WriterServer:
     ) -> None:
         """Answers the hello, and then every batch until the input ends."""
         options: dict[str, Any] = hello.get("options") or {}
-        with contextlib.closing(Journal(hello.get("destination", ""), options)) as journal:
-            numbers = Numbers(self._target, journal, options.get("tables") or {})
-            takeover = Takeover(self._target, journal, numbers)
+        journal = Journal(hello.get("destination", ""), options)
+        destination, handover = Destination(self._target, journal, options), Handover(journal, options)
+        with contextlib.closing(journal), contextlib.closing(handover):
             send({"ready": {"protocol": PROTOCOL}})
             while (line := await receive()).endswith(b"\n"):
                 batch, entries = _read_batch(line)
                 del line
                 try:
-                    async with self._busy, journal.locked():
-                        outcomes = await Delivery(self._target, journal, numbers, takeover, entries).run()
+                    answer = await self._answer(destination, handover, entries)
                 except (sqlite3.Error, OSError) as error:
-                    send({"batch": batch, "unavailable": f"the writer's journal cannot be used: {error}"})
-                else:
-                    send({"batch": batch, "outcomes": outcomes})
-                del entries
+                    answer = {"unavailable": f"the writer's journal cannot be used: {error}"}
+                send({"batch": batch, **answer})
+                del entries, answer
+
+    async def _answer(self, destination: Destination, handover: Handover, entries: list[Entry]) -> dict[str, Any]:
+        await handover.begin(entries)
+        async with self._busy, destination.journal.locked():
+            if topic := handover.lost_topic(entries):
+                return {"unavailable": f"the table {topic} has moved to another writer; reload the configuration"}
+            handover.recall(entries)
+            return {"outcomes": await Delivery(destination, entries).run()}

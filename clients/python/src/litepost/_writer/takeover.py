@@ -13,7 +13,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
-from .._inject import Insert, Update, classify, parse_update
+from .._inject import Insert, Update, parse_update
 from . import old_queue
 from .entry import Entry
 from .journal import Journal
@@ -22,12 +22,6 @@ from .target import Target, error_of, integers
 
 __all__ = ["Takeover"]
 
-# The columns of each unique key of a SQLite table. An expression has no name.
-_UNIQUE_KEYS = (
-    "SELECT group_concat(name) FROM pragma_table_info(?) WHERE pk > 0 UNION ALL "
-    "SELECT (SELECT group_concat(coalesce(name, '')) FROM pragma_index_info(l.name)) FROM pragma_index_list(?) AS l "
-    'WHERE l."unique" AND NOT l.partial'
-)
 _EQUALITY = re.compile(r"""\s*([\w."`\[\]]+)\s*=\s*\?\s*""")
 
 # Numbers are reserved for this many batches ahead, because each reservation opens the outbox and writes to it.
@@ -48,7 +42,6 @@ class Takeover:
     def __init__(self, target: Target, journal: Journal, numbers: Numbers) -> None:
         self._target, self._journal, self._numbers = target, journal, numbers
         self._assigned: set[tuple[str, str]] = set()
-        self._keys: dict[str, list[list[str]]] = {}
         self._ambiguous: dict[tuple[str, int], dict[str, Any] | None] = {}
         self._reserved: dict[Path, int] = {}
         self._unreserved: dict[Path, int] = {}
@@ -171,21 +164,12 @@ class Takeover:
         if all(number > highest for number in replaced.values()):
             return None
         written = {_column_key(column): (column, value) for column, value in _written(entry, statement)}
-        for key in await self._unique_keys(statement.name):
+        for columns in await self._target.unique_keys(statement.name):
+            key = [_column_key(column) for column in columns]
             if all(column in written and column in replaced for column in key):
                 ranges = [(max(replaced[column] for column in key), highest)]
                 return _count(statement, ranges, highest, *_equal([written[column] for column in key]))
         return None
-
-    async def _unique_keys(self, table: str) -> list[list[str]]:
-        if table not in self._keys:
-            (result,) = await self._target.ask([(_UNIQUE_KEYS, [_column_key(table)] * 2)])
-            if not result.get("ok"):
-                await self._target.rule_out_outage(error_of(result))
-            rows: list[Any] = result.get("rows") or []
-            keys = [next(iter(row.values())) if hasattr(row, "values") else row[0] for row in rows]
-            self._keys[table] = [[_column_key(name) for name in str(key).split(",")] for key in keys if key]
-        return self._keys[table]
 
     def _is_repeated(self, candidate: _Candidate, is_applied: bool) -> bool:
         """After an assignment that is executed now, later assignments of its columns have to be executed again."""
@@ -193,7 +177,7 @@ class Takeover:
         if isinstance(statement, Insert) or hint.get("unverifiable") or not self._highest(candidate):
             return False
         columns = {(statement.name, column) for column in statement.columns}
-        if not is_applied or (columns & self._assigned and classify(entry.sql) == "assignment"):
+        if not is_applied or (columns & self._assigned and entry.effect.shape.is_repeatable):
             self._assigned |= columns
             return True
         return False

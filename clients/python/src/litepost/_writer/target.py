@@ -1,6 +1,7 @@
 """Calls the writer and interprets its errors, which are only texts.
 
-Invariant: a failure counts against a statement only if it is not an outage, by its wording or by a test query.
+Invariant: a failure is an outage only if it is worded as databases and drivers word one, or if a test statement fails
+too. Names and values in a message are no evidence.
 """
 
 from __future__ import annotations
@@ -9,42 +10,67 @@ import asyncio
 import inspect
 import logging
 import re
+from collections.abc import Iterable
 from difflib import SequenceMatcher
 from typing import Any
 
 __all__ = [
     "Outage",
     "Raised",
+    "Refused",
     "Result",
     "Target",
     "error_of",
     "integers",
+    "is_definite",
     "is_duplicate",
-    "is_transient",
     "logger",
+    "may_be_lost_answer",
     "summary",
 ]
 
 logger = logging.getLogger("litepost.writer")
 
 Result = dict[str, Any]
+Statement = tuple[str, Any]
 
 _DUPLICATE = re.compile(r"unique constraint|duplicate key|duplicate entry|already exists")
 _STATEMENT = re.compile(
-    r"constraint|foreign key|not null|cannot be null|duplicate entry|syntax|no such (table|column|function)"
+    r"\bconstraint\b|foreign key|not null|cannot be null|duplicate entry|\bsyntax\b|no such (table|column|function)"
     r"|no column named|unknown column|(relation|column|table) .* (does not|doesn't) exist|invalid input|too long"
-    r"|out of range|incorrect \w+ value|datatype mismatch|binding parameter"
+    r"|out of range|incorrect \w+ value|datatype mismatch|binding parameter|cannot store|generated column"
 )
-_TRANSIENT = re.compile(
-    r"time ?out(?!_)|timed out|connect(?!\w*_)|\breset\b|unavailable|unreachable|broken pipe|gone away|shutting down"
-    r"|starting up|is locked|\bbusy\b|sqlite_busy|deadlock|could not serialize|too many (requests|clients)|rate limit"
-    r"|read.?only|disk (is )?full|disk i/o|no space left|bad gateway"
+# The database answered, and executed nothing.
+_BUSY = re.compile(
+    r"(database|database table|schema) is (locked|busy)|sqlite_(busy|locked|full|readonly)|deadlock (detected|found)"
+    r"|lock (wait )?timeout|could not serialize|too many (requests|clients|connections)|rate limit(ed| exceeded)"
+    r"|read.?only (database|transaction|option|mode)|disk (is )?full|no space left"
+    r"|system is (starting up|shutting down)|table '[^']*' is full|got error 28\b|disk quota|out of memory"
+    r"|(project|database|db) size( limit|$)|disk image is malformed|maximum value of sequence"
+)
+_UNREACHABLE = re.compile(
+    r"connection (was |is |already )?(refused|reset|closed|lost|aborted|failed|error|timeout)|broken pipe"
+    r"|(^|: |(connection|connect|read|request|operation|error) )timed out"
+    r"|(lost|closed the|terminating) connection|(not|n't|to) connect\b|gone away|(host|network) is unreachable"
+    r"|no route to|(service|temporarily) unavailable|bad gateway|gateway time.?out|disk i/o"
     r"|\b(http|status|code|error)\W{0,3}(429|502|503|504)\b"
+)
+_NETWORK_WORD = re.compile(r"timed?.?out|connect|reset|unavailable|unreachable|network|socket|\beof\b|\b5\d\d\b")
+_NETWORK_ERRORS = (ConnectionError, TimeoutError, asyncio.TimeoutError)
+# The columns of each unique key of a SQLite table. An expression has no name.
+_UNIQUE_KEYS = (
+    "SELECT group_concat(name) FROM pragma_table_info(?) WHERE pk > 0 UNION ALL "
+    "SELECT (SELECT group_concat(coalesce(name, '')) FROM pragma_index_info(l.name)) FROM pragma_index_list(?) AS l "
+    'WHERE l."unique" AND NOT l.partial'
 )
 
 
 class Outage(Exception):
     """Nothing can be delivered now, and no statement is at fault."""
+
+
+class Refused(Outage):
+    """A table takes no writes at all. Other tables may."""
 
 
 class Raised(Exception):
@@ -56,29 +82,51 @@ def error_of(result: Result) -> str:
     return str(result.get("error") or "the writer gave no error").encode(errors="replace").decode()
 
 
+def _first(row: Any) -> Any:
+    return next(iter(row.values())) if hasattr(row, "values") else row[0]
+
+
 def integers(result: Result) -> list[int] | None:
     """The first column of a result, NULL as 0; ``None`` if the writer returned no rows that can be read."""
     try:
         rows: list[Any] = list(result["rows"]) if result.get("ok") else [None]
-        return [int((next(iter(row.values())) if hasattr(row, "values") else row[0]) or 0) for row in rows]
+        return [int(_first(row) or 0) for row in rows]
     except (LookupError, TypeError, ValueError, StopIteration):
         return None
 
 
-def summary(error: str) -> str:
-    """The error in lower case, without the statement and the values that some drivers append."""
+def summary(error: str, args: Any = ()) -> str:
+    """The error in lower case, without the statement that some drivers append, and without phrases from ``args``."""
+    values: Iterable[object] = args.values() if hasattr(args, "values") else args
+    for value in values:
+        if isinstance(value, str) and " " in value.strip() and value != error:
+            error = error.replace(value, "?")
     return re.split(r"\n|\[sql:|insert into", error.strip().lower(), maxsplit=1)[0]
 
 
-def is_duplicate(error: str) -> bool:
+def is_duplicate(error: str, args: Any = ()) -> bool:
     """Whether a unique index refused the row."""
-    return bool(_DUPLICATE.search(summary(error)))
+    return bool(_DUPLICATE.search(summary(error, args)))
 
 
-def is_transient(error: str) -> bool:
-    """Whether the error is worded like an outage."""
+def is_definite(error: str) -> bool:
+    """Whether the error is the database's own answer, so that the statement was not executed."""
+    return is_duplicate(error) or bool(_STATEMENT.search(summary(error)) or _BUSY.search(summary(error)))
+
+
+def may_be_lost_answer(error: str) -> bool:
+    """Whether the error may mean that a statement was executed and its answer was lost."""
     text = summary(error)
-    return bool(_TRANSIENT.search(text)) and not _STATEMENT.search(text)
+    return not is_definite(error) and bool(_UNREACHABLE.search(text) or _NETWORK_WORD.search(text))
+
+
+def _is_outage(error: str, args: Any = ()) -> bool:
+    text = summary(error, args)
+    return bool(_BUSY.search(text) or _UNREACHABLE.search(text)) and not _STATEMENT.search(text)
+
+
+def _is_similar(one: str, other: str) -> bool:
+    return SequenceMatcher(None, summary(one)[:200], summary(other)[:200]).ratio() > 0.6
 
 
 class Target:
@@ -86,10 +134,11 @@ class Target:
 
     def __init__(self, writer: Any) -> None:
         self._writer = writer
+        self._keys: dict[str, list[list[str]]] = {}
         self.answers_queries = False
         """Whether a SELECT has ever succeeded."""
 
-    async def write(self, statements: list[tuple[str, Any]]) -> list[Result]:
+    async def write(self, statements: list[Statement]) -> list[Result]:
         """The results of the first statements: at least one, and no more than there are statements."""
         count = len(statements)
         try:
@@ -99,9 +148,7 @@ class Target:
         except Exception as error:
             logger.debug("write_batch raised", exc_info=True)
             text = f"{type(error).__name__}: {error}".encode(errors="replace").decode()
-            if isinstance(error, (ConnectionError, TimeoutError, asyncio.TimeoutError)) or is_transient(text):
-                raise Outage(text) from error
-            raise Raised(text) from error
+            raise (Outage if isinstance(error, _NETWORK_ERRORS) else Raised)(text) from error
         try:
             results: list[Result] = list(answer)
             confirmed = [result.get("ok") for result in results]
@@ -112,7 +159,7 @@ class Target:
             raise Outage(f"write_batch returned {len(results)} results for {count} statements")
         return results[:count]
 
-    async def ask(self, statements: list[tuple[str, Any]]) -> list[Result]:
+    async def ask(self, statements: list[Statement]) -> list[Result]:
         """One result for each of our own statements. An exception is a failed result, unless it is an outage."""
         results: list[Result] = []
         while rest := statements[len(results) :]:
@@ -120,20 +167,41 @@ class Target:
                 results += await self.write(rest)
             except Raised as error:
                 results += [{"ok": False, "error": str(error)}] * len(rest)
-        for result in results:
-            if not result.get("ok") and is_transient(error_of(result)):
+        for (_, args), result in zip(statements, results, strict=True):
+            if not result.get("ok") and _is_outage(error_of(result), args):
                 raise Outage(error_of(result))
         return results
 
-    async def rule_out_outage(self, error: str) -> None:
-        """Raises ``Outage`` unless ``error`` is the statement's own."""
-        if is_transient(error):
+    async def rule_out_outage(self, error: str, args: Any = (), probe: str = "") -> None:
+        """Raises ``Outage`` unless ``error`` is the statement's own.
+
+        ``args`` are the statement's values, and ``probe`` is a write like it that affects no row.
+        """
+        if _is_outage(error, args):
             raise Outage(error)
-        if _STATEMENT.search(summary(error)) or is_duplicate(error):
+        if _STATEMENT.search(summary(error, args)) or is_duplicate(error, args):
             return
+        is_refused = False
+        if probe:
+            (result,) = await self.ask([(probe, [])])
+            if result.get("ok"):
+                return
+            is_refused = _is_similar(error, error_of(result))
         (result,) = await self.ask([("SELECT 1", [])])
         if result.get("ok"):
             self.answers_queries = True
         # A writer that takes no queries at all refuses this one in other words than the statement.
-        elif self.answers_queries or SequenceMatcher(None, error[:200], error_of(result)[:200]).ratio() > 0.6:
+        elif self.answers_queries or _is_similar(error, error_of(result)):
             raise Outage(error)
+        if is_refused:
+            raise Refused(error)
+
+    async def unique_keys(self, table: str) -> list[list[str]]:
+        """The columns of each unique key of a table, in lower case. Only SQLite answers; otherwise there are none."""
+        if table not in self._keys:
+            (result,) = await self.ask([(_UNIQUE_KEYS, [table.rpartition(".")[2]] * 2)])
+            if not result.get("ok"):
+                await self.rule_out_outage(error_of(result))
+            rows: list[Any] = result.get("rows") or []
+            self._keys[table] = [str(key).lower().split(",") for key in map(_first, rows) if key]
+        return self._keys[table]

@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use litepost_replicate::target::Address;
+use litepost_replicate::destination::Address;
 use litepost_replicate::{Options, Replication};
 
 use crate::sink::{SinkConfigError, SinkFactory, SinkSettings, SinkType};
