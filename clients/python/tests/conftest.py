@@ -82,8 +82,8 @@ def log(path: Path, columns: str = "seq, topic, payload") -> list[tuple]:
 
 @pytest.fixture
 def program() -> str:
-    """The litepost program, when there is one."""
+    """The litepost program."""
     found = os.environ.get("LITEPOST_BIN") or str(ROOT / "target" / "debug" / "litepost")
     if not Path(found).is_file():
-        pytest.skip("the program litepost is not built; LITEPOST_BIN names it")
+        pytest.fail(f"{found} is missing: run `cargo build`, or set LITEPOST_BIN", pytrace=False)
     return found

@@ -1,0 +1,226 @@
+"""Seeded histories of statements and faults, and a writer that suffers them. The writer also runs in daemons."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import random
+import re
+import signal
+import sqlite3
+import uuid
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+TABLES = ("parent", "child", "item", "log")
+SCHEMA = """
+CREATE TABLE parent (id INTEGER PRIMARY KEY, host, v, n DEFAULT 0, state DEFAULT 'new', at);
+CREATE TABLE child (id INTEGER PRIMARY KEY, host, v, n DEFAULT 0, state DEFAULT 'new', at, parent REFERENCES parent);
+CREATE TABLE item (id INTEGER PRIMARY KEY, host, v, n DEFAULT 0, state DEFAULT 'new', at);
+CREATE TABLE log (id, host, v, n DEFAULT 0, state DEFAULT 'new', at);
+"""
+HABITS = ("continues", "stops", "skips", "rolls back", "raises", "rolls back and raises")
+# The writer reports these, and has not executed the statement.
+REPORTED = ("database is locked", "CHECK constraint failed: later", "try again later")
+UNKNOWN = ("lost before", "lost after", "killed before", "killed after")
+
+INSERT = ("INSERT INTO {t} (id, host, v) VALUES (?, ?, ?)", "id host v")
+ADDING = [
+    INSERT,
+    INSERT,
+    ("INSERT OR IGNORE INTO {t} (id, host, v) VALUES (?, ?, ?)", "id host v"),
+    ("INSERT INTO {t} (id, host, v) VALUES (?, ?, ?) ON CONFLICT (id) DO NOTHING", "id host v"),
+    (
+        "INSERT INTO {t} (id, host, v, n) VALUES (?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET n = excluded.n",
+        "id host v v",
+    ),
+    ("INSERT INTO {t} (id, host, n) VALUES (?, ?, ?) ON CONFLICT (id) DO UPDATE SET n = n + excluded.n", "id host v"),
+]
+UPDATES = [
+    ("UPDATE {t} SET v = ? WHERE id = ?", "v id"),
+    ("UPDATE {t} SET n = ? WHERE id = ?", "v id"),
+    ("UPDATE {t} SET state = ?, at = date('2026-01-01', '+1 day') WHERE id = ?", "state id"),
+    ("UPDATE {t} SET n = n + ? WHERE id = ?", "v id"),
+    ("UPDATE {t} SET state = ?, v = ? WHERE id = ? AND state = ?", "state v id state"),
+    ("UPDATE {t} SET v = n + ? WHERE id = ?", "v id"),
+]
+UPDATES_OF_MANY = [
+    ("UPDATE {t} SET v = ? WHERE host = ? AND state = ?", "v host state"),
+    ("UPDATE {t} SET at = ? WHERE host = ? AND id > ?", "v host id"),
+]
+REPLACE = ("INSERT OR REPLACE INTO {t} (id, host, v) VALUES (?, ?, ?)", "id host v")
+# sqloutbox takes these only without inject_outbox_seq.
+UNNUMBERED = [
+    ("DELETE FROM {t} WHERE id = ?", "id"),
+    ("DELETE FROM {t} WHERE host = ? AND state = ?", "host state"),
+    ("INSERT INTO {t} (id, host, v) VALUES (?, ?, ?), (? + 1, ?, 0)", "id host v id host"),
+    ("INSERT INTO {t} (id, host, v) SELECT ?, ?, count(*) FROM {t} WHERE host = ?", "id host host"),
+]
+# Nothing shows whether these were executed: increments, and rows with neither a key nor a number.
+UNSAFE = re.compile(r"n = n \+|INSERT INTO \S+ log \(id, host, v\)")
+
+
+@dataclass
+class History:
+    """What the hosts push, how their writer behaves, and the result of executing it all in order."""
+
+    seed: int
+    inject: bool
+    habit: str
+    returns_rows: bool
+    batch_size: int
+    pushes: dict[int, list[tuple[str, str, list[Any]]]]
+    faults: dict[int, list[str]]
+    expected: dict[str, list[Any]]
+
+    def prepare(self, folder: Path) -> None:
+        """Creates the remote database, with the faults that are still to come."""
+        folder.mkdir()
+        with contextlib.closing(connect(folder)) as remote:
+            remote.executescript(f"PRAGMA journal_mode = WAL; {SCHEMA}")
+        (folder / "writer.json").write_text(json.dumps([self.habit, self.returns_rows]))
+        for tag, faults in self.faults.items():
+            (folder / f"fault-{tag}").write_text(json.dumps(faults))
+
+    def push(self, library: Any, host: int, db_dir: Path) -> None:
+        for table in TABLES:
+            statements = [(sql, json.dumps(args).encode()) for name, sql, args in self.pushes[host] if name == table]
+            library.Outbox(db_dir / f"{table}.db", table).enqueue_batch(statements)
+
+    def __str__(self) -> str:
+        lines = [f"seed {self.seed}: inject={self.inject}, {self.habit}, rows={self.returns_rows}, {self.batch_size}"]
+        for host, pushes in self.pushes.items():
+            for _, sql, args in sorted(pushes, key=lambda push: TABLES.index(push[0])):
+                lines.append(f"{host}: {sql} {args} {self.faults.get(tag_of(sql), '')}")
+        return "\n".join(lines)
+
+
+def tag_of(sql: str) -> int | None:
+    found = re.search(r"/\*(\d+)\*/", sql)
+    return int(found[1]) if found else None
+
+
+def connect(folder: Path) -> sqlite3.Connection:
+    db = sqlite3.connect(folder / "remote.sqlite", isolation_level=None, timeout=60)
+    db.executescript("PRAGMA synchronous = OFF; PRAGMA foreign_keys = ON")
+    return db
+
+
+def contents(db: sqlite3.Connection) -> dict[str, list[Any]]:
+    return {table: sorted(db.execute(f"SELECT id, host, v, n, state, at FROM {table}"), key=repr) for table in TABLES}
+
+
+def generate(seed: int) -> History:
+    """Each host has rows of its own, so that the result does not depend on how the hosts interleave."""
+    chance = random.Random(seed)
+    inject, hosts = chance.random() < 0.6, range(1, chance.choice([2, 2, 3]))
+    item = [*ADDING, REPLACE, REPLACE, *UPDATES, *UPDATES]
+    if not inject or chance.random() < 0.3:
+        item += UNNUMBERED + UPDATES_OF_MANY
+    shapes = {
+        "parent": [INSERT, INSERT, *UPDATES[:4]],
+        "child": [("INSERT INTO {t} (id, host, v, parent) VALUES (?, ?, ?, ?)", "id host v id")] * 2 + UPDATES[:4],
+        "item": chance.sample(item, chance.randint(4, len(item))),
+        "log": [INSERT] * 3 + ([] if inject else [UNNUMBERED[0]]),
+    }
+    pushes: dict[int, list[tuple[str, str, list[Any]]]] = {host: [] for host in hosts}
+    tags: list[int] = []
+    with contextlib.closing(sqlite3.connect(":memory:", isolation_level=None)) as db:
+        db.executescript(f"PRAGMA foreign_keys = ON; {SCHEMA}")
+        for tag in range(chance.randint(8, 50)):
+            host, table = chance.choice(hosts), chance.choice([*TABLES, "item", "item", "item"])
+            template, names = chance.choice(shapes[table])
+            sql = template.replace("{t}", f"/*{tag}*/ {table}", 1).replace("{t}", table)
+            # No sum of the values equals another, so that a repeat cannot go unnoticed.
+            values = {"id": lambda: host * 100 + chance.randrange(3), "host": lambda: host, "v": lambda: 2**tag}  # noqa: B023
+            args = [values.get(name, lambda: chance.choice(["new", "paid"]))() for name in names.split()]
+            with contextlib.suppress(sqlite3.IntegrityError):
+                db.execute(sql, args)
+                pushes[host].append((table, sql, args))
+                tags.append(tag)
+        expected = contents(db)
+    kinds = REPORTED if chance.random() < 0.4 else REPORTED + UNKNOWN * 2
+    failing = chance.sample(tags, min(len(tags), chance.randrange(4)))
+    faults = {tag: [chance.choice(kinds) for _ in range(chance.choice([1, 1, 1, 2]))] for tag in failing}
+    habit, returns_rows, batch_size = chance.choice(HABITS), chance.random() < 0.8, chance.choice([500, 500, 4])
+    return History(seed, inject, habit, returns_rows, batch_size, pushes, faults, expected)
+
+
+class Killed(BaseException):
+    """Ends a delivery in this process as a kill does."""
+
+
+class Writer:
+    """Executes statements on the remote database in a folder, and suffers each of that folder's faults once."""
+
+    def __init__(self, folder: str | Path, kills: str = "") -> None:
+        self._folder, self._kills = Path(folder), kills
+        self._habit, self._returns_rows = json.loads((self._folder / "writer.json").read_text())
+
+    async def write_batch(self, stmts: list[tuple[str, list[Any]]]) -> list[dict[str, Any]]:
+        """Leaves a file ``unanswered-*`` if it has committed an unsafe statement and does not return."""
+        self._unanswered = self._folder / f"unanswered-{uuid.uuid4()}"
+        results = self._execute(stmts)
+        self._unanswered.unlink(missing_ok=True)
+        return results
+
+    def _execute(self, stmts: list[tuple[str, list[Any]]]) -> list[dict[str, Any]]:
+        results: list[dict[str, Any]] = []
+        with contextlib.closing(connect(self._folder)) as db:
+            # sqloutbox sends ALTER TABLE and CREATE INDEX in one call, and expects the first to fail.
+            is_schema = stmts[0][0].startswith(("ALTER", "DROP"))
+            habit = "continues" if is_schema else self._habit
+            if habit.startswith("rolls back"):
+                db.execute("BEGIN IMMEDIATE")
+            for sql, args in stmts:
+                self._interrupt(sql, "before")
+                try:
+                    if fault := self._take_fault(sql, REPORTED):
+                        raise sqlite3.OperationalError(fault)
+                    cursor = db.execute(sql, args)
+                    rows = {"rows": cursor.fetchall()} if self._returns_rows else {}
+                    results.append({"ok": True, "rows_affected": cursor.rowcount, **rows})
+                except sqlite3.Error as error:
+                    failure = {"ok": False, "error": str(error)}
+                    if habit.endswith("raises"):
+                        raise
+                    if habit == "rolls back":
+                        return [failure] * len(stmts)
+                    results.append(failure)
+                    if habit == "skips":
+                        results += [{"ok": False, "error": "not executed"}] * (len(stmts) - len(results))
+                    if habit != "continues":
+                        return results
+                if not db.in_transaction:
+                    self._committed([sql])
+            if db.in_transaction:
+                db.commit()
+                self._committed([sql for sql, _ in stmts])
+        return results
+
+    def _committed(self, statements: list[str]) -> None:
+        if any(map(UNSAFE.search, statements)):
+            self._unanswered.touch()
+        for sql in statements:
+            self._interrupt(sql, "after")
+
+    def _take_fault(self, sql: str, kinds: tuple[str, ...]) -> str:
+        path = self._folder / f"fault-{tag_of(sql)}"
+        faults = json.loads(path.read_text()) if path.exists() else []
+        if not faults or faults[0] not in kinds:
+            return ""
+        path.write_text(json.dumps(faults[1:]))
+        return faults[0]
+
+    def _interrupt(self, sql: str, moment: str) -> None:
+        fault = self._take_fault(sql, (f"lost {moment}", f"killed {moment}"))
+        if fault.startswith("lost"):
+            raise ConnectionResetError("the connection is gone")
+        if fault:
+            if self._kills == "relay too":
+                os.kill(os.getppid(), signal.SIGKILL)
+            if self._kills:
+                os.kill(os.getpid(), signal.SIGKILL)
+            raise Killed

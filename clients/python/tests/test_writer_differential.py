@@ -1,0 +1,233 @@
+"""Random histories through the real sqloutbox and through litepost, compared with executing them in order.
+
+`LITEPOST_SEEDS=FIRST..END` runs other seeds. Many histories go through litepost's host with a model of the relay, and
+fewer through both daemons.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import random
+import signal
+import sqlite3
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqloutbox
+
+import histories
+from histories import TABLES, History, Killed, Writer
+from litepost import compat
+from litepost._writer import WriterServer
+
+
+def seeds(count: int) -> range:
+    first, end = map(int, os.environ.get("LITEPOST_SEEDS", f"0..{count}").split(".."))
+    return range(first, end)
+
+
+def contents(folder: Path) -> dict[str, list[Any]]:
+    with contextlib.closing(histories.connect(folder)) as remote:
+        return histories.contents(remote)
+
+
+def is_in_order(history: History, folder: Path) -> bool:
+    """Whether litepost's result is right. It has to be, unless the answer to an unsafe statement was lost."""
+    ours = contents(folder)
+    if not any(folder.glob("unanswered-*")):
+        assert ours == history.expected, str(history)
+    for table in TABLES:
+        found, wanted = (Counter(row[:2] for row in state[table]) for state in (ours, history.expected))
+        assert not wanted - found, f"rows of {table} are lost\n{history}"
+    if history.inject:
+        assert ours["log"] == history.expected["log"], f"a numbered INSERT is repeated\n{history}"
+    return ours == history.expected
+
+
+def end_backoff(db_dir: Path) -> int:
+    """Spares sqloutbox its minutes of waiting. Returns how many rows are pending."""
+    pending = 0
+    for table in TABLES:
+        with contextlib.closing(sqlite3.connect(db_dir / f"{table}.db", timeout=60)) as queue, queue:
+            queue.execute("PRAGMA synchronous = OFF")
+            queue.execute("UPDATE outbox_queue SET last_attempt_at = '2020-01-01T00:00:00+00:00' WHERE attempts > 0")
+            pending += queue.execute("SELECT count(*) FROM outbox_queue WHERE synced = 0").fetchone()[0]
+    return pending
+
+
+async def serve_sqloutbox(history: History, folder: Path, host: int) -> bool:
+    """Runs the host's service until it is done or stuck, which gives true, or is killed or loses its connection."""
+    db_dir, writer = folder / f"q{host}", Writer(folder)
+
+    class Stopping:
+        async def write_batch(self, stmts):
+            try:
+                return await writer.write_batch(stmts)
+            except ConnectionError:
+                service.request_stop()
+                raise
+
+    target = sqloutbox.TargetConfig("r", TABLES, inject_outbox_seq=history.inject, batch_size=history.batch_size)
+    config = sqloutbox.OutboxConfig(db_dir, (target,), flush_interval=0.001, table_flush_threshold=1)
+    service = sqloutbox.OutboxSyncService(config, {"r": Stopping()})
+    task = asyncio.create_task(service.run())
+    for _ in range(100):
+        if task.done() or not end_backoff(db_dir):
+            break
+        await asyncio.sleep(0.001)
+    is_interrupted = task.done()
+    service.request_stop()
+    with contextlib.suppress(Killed):
+        await task
+    return not is_interrupted
+
+
+def sqloutbox_ends_in_order(history: History, folder: Path) -> bool:
+    history.prepare(folder)
+    for host in history.pushes:
+        history.push(sqloutbox, host, folder / f"q{host}")
+    hosts = list(history.pushes)
+    while hosts:
+        hosts = [host for host in hosts if not asyncio.run(serve_sqloutbox(history, folder, host))]
+    is_stuck = any(end_backoff(folder / f"q{host}") for host in history.pushes)
+    return not is_stuck and contents(folder) == history.expected
+
+
+class RelayModel:
+    """Offers each table's pending events to the host, and settles those before the first that is not delivered."""
+
+    def __init__(self, history: History, folder: Path, host: int) -> None:
+        self.history, self.folder, self.db_dir = history, folder, folder / f"q{host}"
+        self.chance = random.Random(history.seed * 10 + host)
+        self.pending: dict[str, list[dict[str, Any]]] = {table: [] for table in TABLES}
+        self.db_dir.mkdir()
+        for table, sql, args in history.pushes[host]:
+            seq = len(self.pending[table]) + 1
+            event = {"id": f"{table}{seq}", "seq": seq, "topic": table, "type": "sql"}
+            self.pending[table].append({**event, "payload": {"sql": sql, "args": args}})
+        for table in TABLES:
+            with contextlib.closing(sqlite3.connect(self.db_dir / f"{table}.db")) as outbox:
+                outbox.executescript(
+                    "PRAGMA synchronous = OFF; CREATE TABLE litepost_audit (at, action, destination, detail)"
+                )
+        self.parts: dict[str, list[dict[str, Any]]] = {}
+        self.batches, self.is_probe, self.is_interrupted = 0, False, False
+
+    async def receive(self) -> bytes:
+        # After an outage, the relay probes with one event.
+        size = 1 if self.is_probe and self.chance.random() < 0.5 else self.history.batch_size
+        self.parts = {table: events[:size] for table, events in self.pending.items() if events}
+        if not self.parts or self.is_interrupted:
+            return b""
+        self.batches += 1
+        assert self.batches < 200, f"no progress\n{self.history}"
+        parts = [[table, len(events)] for table, events in self.parts.items()]
+        events = [event for part in self.parts.values() for event in part]
+        return json.dumps({"batch": self.batches, "parts": parts, "events": events}).encode() + b"\n"
+
+    def send(self, answer: dict[str, Any]) -> None:
+        outcomes = iter(answer.get("outcomes", ()))
+        self.is_probe = False
+        for table, events in self.parts.items():
+            own = [next(outcomes) for _ in events]
+            assert not any(outcome.get("permanent") for outcome in own), f"{own}\n{self.history}"
+            del self.pending[table][: next((at for at, outcome in enumerate(own) if "ok" not in outcome), len(own))]
+            self.is_interrupted |= any("unavailable" in outcome for outcome in own)
+
+    def run(self) -> bool:
+        """Runs the host until it is killed or done, or has an outage. True if it is done."""
+        settings = {table: {"dedupe": "outbox_seq" if self.history.inject else "none"} for table in TABLES}
+        hello = {"destination": "a.r", "options": {"db_dir": str(self.db_dir), "tables": settings}}
+        self.parts, self.is_interrupted = {}, False
+        with contextlib.suppress(Killed):
+            asyncio.run(WriterServer(Writer(self.folder)).converse(hello, self.receive, self.send))
+        self.is_probe = True
+        return not any(self.pending.values())
+
+
+def through_the_host(history: History, folder: Path) -> Path:
+    history.prepare(folder)
+    relays = [RelayModel(history, folder, host) for host in history.pushes]
+    while relays:
+        relays = [relay for relay in relays if not relay.run()]
+    return folder
+
+
+def test_the_host_ends_in_order_whenever_sqloutbox_does(tmp_path: Path) -> None:
+    lucky = []
+    for history in map(histories.generate, seeds(400)):
+        with tempfile.TemporaryDirectory(dir=tmp_path) as folder:
+            # sqloutbox is slow, and its result matters only if litepost's is wrong.
+            is_right = is_in_order(history, through_the_host(history, Path(folder, "litepost")))
+            if not is_right and sqloutbox_ends_in_order(history, Path(folder, "sqloutbox")):
+                lucky.append(history.seed)
+    # Both repeat an unsafe statement whose answer is lost. sqloutbox repeats its whole batch, which can undo that by chance.
+    assert len(lucky) <= len(seeds(400)) // 200, lucky
+
+
+def test_sqloutbox_survives_some_of_these_faults_and_not_others(tmp_path: Path) -> None:
+    failing = [history for history in map(histories.generate, range(20)) if history.faults]
+    assert {sqloutbox_ends_in_order(one, tmp_path / str(one.seed)) for one in failing} == {True, False}
+
+
+def through_daemons(history: History, folder: Path, library: Any, command: list[str]) -> Path:
+    """All hosts run at once, and are started again when they are killed."""
+    history.prepare(folder)
+    retry = "" if library is sqloutbox else "retry = { first = '20ms', cap = '50ms', max_attempts = 'never' }"
+    kills = "relay too" if library is compat and history.seed % 2 else "writer"
+    for host in history.pushes:
+        history.push(library, host, folder / f"q{host}")
+        (folder / f"{host}.toml").write_text(
+            f"[app.a]\ndb_dir = 'q{host}'\nflush_interval = 0.01\ntable_flush_threshold = 1\n{retry}\n"
+            f"batch_size = {history.batch_size}\n[app.a.db.r]\nwriter_class = 'histories:Writer'\n"
+            f"tables = {list(TABLES)}\ninject_outbox_seq = {str(history.inject).lower()}\n"
+            f"connection = {{ folder = '.', kills = '{kills}' }}\n"
+        )
+    path = os.pathsep.join([str(Path(__file__).parent), os.environ["PYTHONPATH"]])
+    env = {**os.environ, "LITEPOST_PYTHON": sys.executable, "PYTHONPATH": path}
+
+    def is_done(host: int) -> bool:
+        db_dir = folder / f"q{host}"
+        if library is sqloutbox:
+            # It can be stuck for ever: at a row that raises, or after a statement that it does not support.
+            log = (folder / f"{host}.log").read_text()
+            return not end_backoff(db_dir) or log.count("will retry") + log.count("chain gap") > 30
+        return not any(health.depth for health in compat.health_all(db_dir))
+
+    daemons: dict[int, subprocess.Popen[bytes]] = {}
+    deadline = time.monotonic() + 120
+    try:
+        while not (daemons and all(map(is_done, history.pushes))):
+            assert time.monotonic() < deadline, (
+                f"{[log.read_text()[-2000:] for log in folder.glob('*.log')]}\n{history}"
+            )
+            for host in history.pushes:
+                if host not in daemons or daemons[host].poll() is not None:
+                    with (folder / f"{host}.log").open("a") as log:
+                        arguments = [*command, "runservice", "--config", f"{host}.toml"]
+                        daemons[host] = subprocess.Popen(
+                            arguments, cwd=folder, env=env, stdout=log, stderr=log, start_new_session=True
+                        )
+            time.sleep(0.05)
+    finally:
+        for daemon in daemons.values():
+            daemon.send_signal(signal.SIGKILL)
+            daemon.wait()
+    return folder
+
+
+@pytest.mark.parametrize("seed", seeds(20))
+def test_the_daemon_ends_in_order_whenever_that_of_sqloutbox_does(tmp_path: Path, program: str, seed: int) -> None:
+    history = histories.generate(seed)
+    theirs = contents(through_daemons(history, tmp_path / "sqloutbox", sqloutbox, [sys.executable, "-m", "sqloutbox"]))
+    is_right = is_in_order(history, through_daemons(history, tmp_path / "litepost", compat, [program]))
+    assert is_right or theirs != history.expected, str(history)
