@@ -395,3 +395,218 @@ asyncio.run(main())
     site.push([4])
     site.run("run", "--until-idle")
     assert site.rows() == [1, 2, 3, 4]
+
+
+def configure_writers(site: Site, outbox: str, **tables: list[str]) -> None:
+    """Writers by name, all on the same database."""
+    targets = "".join(f"[app.a.db.{name}]\n{WRITER_CLASS}\ntables = {own}\n" for name, own in tables.items())
+    retry = "retry = { first = '10ms', cap = '10ms', max_attempts = 2 }"
+    (site.folder / "outbox.toml").write_text(f"[app.a]\n{outbox}\ndedupe = 'outbox_seq'\n{retry}\n{targets}")
+
+
+DB_DIR = "db_dir = 'q'"
+
+
+@pytest.mark.parametrize("outbox", [DB_DIR, "database = 'q/t.db'\nretain = 'never'"])
+@pytest.mark.parametrize("rest", [{"first": ["u"]}, {}], ids=["kept", "removed"])
+def test_a_moved_table_repeats_nothing_and_leaves_its_dead_letters(site: Site, outbox: str, rest: dict) -> None:
+    site.remote.execute("CREATE TRIGGER no BEFORE INSERT ON t WHEN new.v = 1 BEGIN SELECT RAISE(ABORT, 'no'); END")
+    configure_writers(site, outbox, first=["t", "u"])
+    site.push([0, 1, 2])
+    with site.daemon():
+        until(lambda: dead_letters(site) == 1 and compat.health_all(site.folder / "q")[0].depth == 0)
+        site.hold()
+        site.push([3])
+        site.wait_until_held()
+    os.kill(int(site.writers()[-1][0]), signal.SIGKILL)
+    site.release()
+    site.remote.execute("DROP TRIGGER no")
+    for value, tables in ((4, {**rest, "second": ["t"]}), (5, {"first": ["t", "u"]})):
+        configure_writers(site, outbox, **tables)
+        site.push([value])
+        with site.daemon() as daemon:
+            until(lambda value=value: value in site.rows())
+            daemon.terminate()
+            daemon.wait()
+    assert site.rows() == [0, 2, 3, 4, 5]
+
+
+def test_a_table_that_moves_by_a_reload_waits_for_the_call_in_flight(site: Site) -> None:
+    configure_writers(site, DB_DIR, first=["t"])
+    site.push([1])
+    site.hold()
+    with site.daemon() as daemon:
+        site.wait_until_held()
+        configure_writers(site, DB_DIR, second=["t"])
+        daemon.send_signal(signal.SIGHUP)
+        site.push([2])
+        until(lambda: len(site.writers()) == 2)
+        site.release()
+        until(lambda: 2 in site.rows())
+    assert site.rows() == [1, 2]
+
+
+def test_a_writer_that_shared_a_table_still_gets_all_of_it(site: Site) -> None:
+    configure_writers(site, DB_DIR, first=["t"], second=["t"])
+    site.push([1])
+    site.run("run", "--until-idle")
+    site.run("pause", "a.second")
+    site.push([2])
+    with site.daemon():
+        until(lambda: 2 in site.rows())
+    site.run("resume", "a.second")
+    configure_writers(site, DB_DIR, second=["t"])
+    site.run("run", "--until-idle")
+    assert site.rows() == [1, 1, 2, 2]
+
+
+@pytest.mark.parametrize("library", [compat, sqloutbox])
+def test_tables_are_sent_in_their_configured_order(site: Site, library: Any) -> None:
+    tables = ("z", "m", "y", "b", "x", "a")
+    site.configure(tables=tables)
+    site.remote.execute("CREATE TABLE arrivals (v)")
+    producer = library.SQLMiddleware()
+    producer._config = library.OutboxConfig(db_dir=site.folder / "q")
+
+    def push(turn: int, order: Any) -> None:
+        for table in order:
+            producer._push(table, "INSERT INTO arrivals (v) VALUES (?)", [f"{turn}{table}"])
+
+    def arrivals() -> list[str]:
+        return [value for (value,) in site.remote.execute("SELECT v FROM arrivals ORDER BY rowid")]
+
+    push(0, sorted(tables))
+    with site.daemon():
+        for turn in range(1, 10):
+            until(lambda turn=turn: len(arrivals()) == turn * len(tables))
+            push(turn, tables)
+        until(lambda: len(arrivals()) == 10 * len(tables))
+    assert arrivals() == [f"{turn}{table}" for turn in range(10) for table in tables]
+
+
+def test_a_failing_table_holds_up_no_later_one(site: Site) -> None:
+    site.configure(tables=("absent", "t"))
+    producer = compat.SQLMiddleware()
+    producer._config = compat.OutboxConfig(db_dir=site.folder / "q")
+    with site.daemon():
+        for value in range(3):
+            producer._push("absent", "INSERT INTO absent (v) VALUES (?)", [value])
+            site.push([value])
+            until(lambda value=value: value in site.rows())
+    assert compat.health_all(site.folder / "q")[0].depth == 3
+
+
+def test_a_table_that_waits_for_an_earlier_one_has_no_outage(site: Site) -> None:
+    tables = ("a", "b", "t")
+    site.configure(tables=tables)
+    (site.folder / "w.py").write_text(WRITER.replace("results = []", "results = await asyncio.sleep(0.05, [])"))
+    site.remote.execute("INSERT INTO t VALUES (0)")
+    producer = compat.SQLMiddleware()
+    producer._config = compat.OutboxConfig(db_dir=site.folder / "q")
+    for table in tables:
+        producer._push_many(table, [("UPDATE t SET v = v + ?", [1])] * 45)
+    with site.daemon():
+        until(lambda: site.rows() == [135])
+    assert "unavailable" not in site.log()
+
+
+@pytest.mark.parametrize(
+    "kinds", [(WRITER_CLASS, BUILT_IN), (BUILT_IN, WRITER_CLASS)], ids=["to built-in", "to writer"]
+)
+@pytest.mark.parametrize(
+    ("command", "rows"), [("rename a.r a.new", [1, 2]), ("forget --reapply a.r", [1, 1, 2])], ids=["rename", "forget"]
+)
+def test_a_move_between_a_writer_and_a_built_in_type_asks_first(
+    site: Site, kinds: Any, command: str, rows: Any
+) -> None:
+    site.configure(kind=kinds[0])
+    site.push([1])
+    site.run("run", "--until-idle")
+    site.configure(kind=kinds[1])
+    config = site.folder / "outbox.toml"
+    config.write_text(config.read_text().replace("db.r]", "db.new]"))
+    site.push([2])
+    with pytest.raises(AssertionError, match=f"a.r may have delivered.*litepost {command}"):
+        site.run("run", "--until-idle")
+    with pytest.raises(AssertionError, match="--reapply"):
+        site.run("forget", "a.r")
+    assert site.rows() == [1]
+    site.run(*command.split())
+    site.run("run", "--until-idle")
+    assert site.rows() == rows
+
+
+def test_a_built_in_type_waits_for_a_writer_that_was_killed_in_its_first_batch(site: Site) -> None:
+    site.configure()
+    site.push([1])
+    site.hold()
+    with site.daemon():
+        site.wait_until_held()
+    site.release()
+    site.configure(kind=BUILT_IN)
+    config = site.folder / "outbox.toml"
+    config.write_text(config.read_text().replace("db.r]", "db.new]"))
+    with pytest.raises(AssertionError, match="a.r may have delivered"):
+        site.run("run", "--until-idle")
+    assert site.rows() == [1]
+
+
+@pytest.mark.parametrize("commands", [[], ["pause", "resume"]], ids=["directly", "after a command"])
+def test_a_table_leaves_a_writer_that_was_killed_only_after_that_has_run_again(site: Site, commands: list) -> None:
+    outbox, config = "database = 'q/t.db'\nretain = 'never'", site.folder / "outbox.toml"
+    configure_writers(site, outbox, first=["t", "u"])
+    site.push([1])
+    site.hold()
+    with site.daemon():
+        site.wait_until_held()
+    site.release()
+    for command in commands:
+        site.run(command, "a.first")
+    before = config.read_text()
+    built_in = "[app.a.db.new]\ntype = 'sqlite'\ndedupe = 'ledger'\ntables = ['t']\nconnection.path = 'remote.sqlite'\n"
+    moved = before.replace("['t', 'u']", "['u']") + built_in
+    config.write_text(moved)
+    with pytest.raises(AssertionError, match=r"a\.first was interrupted"):
+        site.run("run", "--until-idle")
+    for text in (before, moved):
+        config.write_text(text)
+        site.push([len(site.rows()) + 1])
+        site.run("run", "--until-idle")
+    assert site.rows() == [1, 2, 3]
+
+
+@pytest.mark.parametrize("rest", [{"first": ["u"]}, {}], ids=["kept", "removed"])
+def test_a_failing_statement_moves_with_its_table(site: Site, rest: dict) -> None:
+    site.remote.execute("CREATE TRIGGER no BEFORE INSERT ON t WHEN new.v = 2 BEGIN SELECT RAISE(ABORT, 'no'); END")
+    config = site.folder / "outbox.toml"
+    configure_writers(site, "database = 'q/t.db'\nretain = 'never'", first=["t", "u"])
+    config.write_text(config.read_text().replace("'10ms'", "'1h'").replace("max_attempts = 2", "max_attempts = 99"))
+    site.push([1, 2])
+    with site.daemon() as daemon, contextlib.closing(sqlite3.connect(site.folder / "q/t.db", timeout=30)) as outbox:
+        until(lambda: outbox.execute("SELECT 1 FROM litepost_blocked").fetchall())
+        daemon.terminate()
+        daemon.wait()
+    site.remote.execute("DROP TRIGGER no")
+    configure_writers(site, "database = 'q/t.db'\nretain = 'never'", **rest, second=["t"])
+    if not rest:
+        with pytest.raises(AssertionError, match="has not taken over"):
+            site.run("forget", "a.first")
+    site.run("run", "--until-idle")
+    assert site.rows() == [1, 2]
+
+
+@pytest.mark.parametrize(("retain", "forgets"), [("never", False), ("never", True), ("0s", False)])
+@pytest.mark.parametrize("kinds", [("writer", "built-in"), ("built-in", "writer"), ("writer", "writer")], ids="/".join)
+def test_going_back_to_a_replaced_destination_repeats_nothing(
+    site: Site, kinds: tuple, retain: str, forgets: bool
+) -> None:
+    keys = {"writer": WRITER_CLASS, "built-in": "type = 'sqlite'\nconnection.path = 'remote.sqlite'"}
+    for turn in range(4):
+        destination = f"[app.a.db.d{turn % 2}]\n{keys[kinds[turn % 2]]}\ntables = ['t']\n"
+        (site.folder / "outbox.toml").write_text(f"[app.a]\ndatabase = 'q/t.db'\nretain = '{retain}'\n{destination}")
+        site.push([2 * turn, 2 * turn + 1])
+        site.run("run", "--until-idle")
+        if forgets and turn:
+            site.run("forget", f"a.d{1 - turn % 2}")
+    assert site.rows() == list(range(8))
+    site.run("verify")

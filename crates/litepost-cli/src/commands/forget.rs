@@ -6,7 +6,8 @@ use clap::Args;
 
 use litepost_core::Seq;
 use litepost_relay::config::{OutboxFile, Purpose};
-use litepost_relay::rename::last_applied;
+use litepost_relay::rename::{former_taker, last_applied};
+use litepost_store::lanes::Routing;
 use litepost_store::operations::{Operation, Outcome};
 use litepost_store::routing::is_taking_over;
 
@@ -14,6 +15,7 @@ use crate::args::Where;
 use crate::failure::Failure;
 use crate::hands::{self, Hands, Taking};
 use crate::output::{self, Out, harmless};
+use crate::places::Place;
 use crate::report;
 
 const EXAMPLES: &str = "\
@@ -55,7 +57,8 @@ pub(crate) struct Forget {
 pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
     let name = &command.destination;
     let files = hands::files_of(&command.place, name)?;
-    let outboxes = command.place.load_usable(Purpose::Look)?.outboxes();
+    let place = command.place.load_usable(Purpose::Look)?;
+    let outboxes = place.outboxes();
     let has_it = |path: &std::path::PathBuf| {
         let of_file = outboxes.iter().filter(|outbox| outbox.path == *path);
         of_file.flat_map(|outbox| &outbox.routes).any(|(destination, _)| *destination.name == **name)
@@ -69,6 +72,7 @@ pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
         .about(path));
     }
     for outbox in outboxes.iter().filter(|outbox| !command.reapply && files.contains(&outbox.path)) {
+        check_moved_table(name, &place, outbox).map_err(|failure| failure.about(&outbox.path))?;
         check_successors(command, outbox).map_err(|failure| failure.about(&outbox.path))?;
     }
     let mut done = Vec::new();
@@ -99,6 +103,20 @@ pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
     out.flush()
 }
 
+/// Fails if the table has moved between a `writer_class` and a built-in type, where no ledger prevents repeats.
+fn check_moved_table(old: &str, place: &Place, outbox: &OutboxFile) -> Result<(), Failure> {
+    let Place::Config(config) = place else { return Ok(()) };
+    for (new, _) in &outbox.routes {
+        if former_taker(config, outbox, new)?.is_some_and(|taker| taker == old) {
+            return Err(Failure::user(
+                format!("{} would receive statements that {} may have delivered", new.name, harmless(old)),
+                "if both use the same database, see `litepost rename --help`; otherwise add --reapply",
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// Fails if a configured destination would apply statements that the forgotten one has applied to the same database.
 fn check_successors(command: &Forget, outbox: &OutboxFile) -> Result<(), Failure> {
     let (old, state) = (&command.destination, crate::store::open(&outbox.path).route_state()?);
@@ -107,6 +125,12 @@ fn check_successors(command: &Forget, outbox: &OutboxFile) -> Result<(), Failure
             continue;
         }
         let (old_name, new) = (harmless(old), &successor.destination);
+        if has_yet_to_inherit(old, successor, outbox)? {
+            return Err(Failure::user(
+                format!("{new} has not taken over from {old_name} yet, and would repeat its statements"),
+                "run or reload the relay first, and see `litepost status`; to apply the statements again, add --reapply",
+            ));
+        }
         match ledger_position(command, outbox, new) {
             Ok(Some(last)) if is_taking_over(&*state, old, successor, last)? => {
                 return Err(Failure::user(
@@ -123,6 +147,21 @@ fn check_successors(command: &Forget, outbox: &OutboxFile) -> Result<(), Failure
         }
     }
     Ok(())
+}
+
+/// Whether a table moves to or from a destination without a ledger, and the relay has yet to make that change. Only the state
+/// of `old` tells it which statements to leave out.
+fn has_yet_to_inherit(old: &str, successor: &Routing, outbox: &OutboxFile) -> Result<bool, Failure> {
+    let new = &*successor.destination;
+    let is_writer = outbox.routes.iter().any(|(route, _)| *route.name == *new && route.kind.name == "python");
+    let is_pending = crate::store::open(&outbox.path).read(|state| {
+        let lanes = state.cursors()?;
+        let lacks_ledger =
+            lanes.iter().any(|lane| !lane.ledger && (lane.destination == old || lane.destination == new));
+        let stored = state.routing(new, 0)?.map(|filter| filter.topics.to_text());
+        Ok((is_writer || lacks_ledger) && stored != Some(successor.topics.to_text()))
+    })?;
+    Ok(is_pending && outbox.table.is_none())
 }
 
 /// How far the forgotten destination has applied events in the database of `successor`. Only this step reads secrets.

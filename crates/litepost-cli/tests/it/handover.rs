@@ -26,13 +26,43 @@ fn fall_behind(place: &Place, keys: &str, sink: bool) {
     assert_eq!(applied(place), "1 3 5");
 }
 
-/// Moves `b` to `shop.copy`. The old destination applies the change first, and the log is pruned before the new one does.
+/// Moves `b` to `shop.copy`. The new destination is paused during the first run, and the log is pruned.
 fn move_while_paused(place: &Place, keys: &str, sink: bool) {
     configure(place, keys, &["a", "b"], &["c"], sink);
     place.good(&["pause", "shop.copy"]);
     run(place);
     place.good(&["prune"]);
     place.good(&["resume", "shop.copy"]);
+}
+
+#[test]
+fn a_move_waits_for_a_paused_ledger_and_says_why() {
+    let place = shop("");
+    fall_behind(&place, "", true);
+    place.good(&["pause", "shop.second"]);
+    configure(&place, "", &["a", "b"], &["c"], true);
+    write(&place, &[("b", "k", 6)]);
+    assert_eq!(place.litepost(&["run", "--until-idle"]).code, 1);
+    assert!(place.litepost(&["status"]).says("the change waits until shop.second has been resumed"));
+    assert_eq!(applied(&place), "1 3 5");
+    place.good(&["resume", "shop.second"]);
+    settle(&place);
+    assert_eq!(applied(&place), "1 3 5 2 4 6");
+}
+
+#[test]
+fn forget_is_refused_while_a_replay_is_pending() {
+    let (place, keys) = (shop(""), "retry = { max_attempts = 1 }");
+    configure(&place, keys, &["a"], &["b"], false);
+    crate::recovery::target(&place, "INSERT INTO bad VALUES (1)");
+    write(&place, &[("b", "k", 1)]);
+    run(&place);
+    route(&place, keys, &["a", "b"]);
+    place.good(&["dead", "replay", "--destination", "shop.second"]);
+    run(&place);
+    assert!(place.bad(1, &["forget", "shop.second"]).contains("event 2 is a replayed dead letter"));
+    place.good(&["skip", "shop.second", "2"]);
+    place.good(&["forget", "shop.second"]);
 }
 
 #[test]
@@ -58,19 +88,10 @@ fn format_1_keeps_a_moved_backlog_until_it_is_migrated() {
 }
 
 #[test]
-fn a_backlog_does_not_move_in_the_first_run_after_an_upgrade() {
+fn a_backlog_moves_in_the_first_run_after_an_upgrade() {
     let place = shop("");
     fall_behind(&place, "", true);
     outbox(&place).execute("DELETE FROM litepost_meta WHERE name GLOB 'route*'", []).unwrap();
-    configure(&place, "", &["a", "b"], &["c"], true);
-    for command in [["check", "--connect"], ["run", "--until-idle"]] {
-        let ended = place.litepost(&command);
-        assert_eq!(ended.code, 1, "{ended:?}");
-        assert!(format!("{ended:?}").contains("once with the previous configuration"), "{ended:?}");
-    }
-    place.good(&["prune"]);
-    configure(&place, "", &["a"], &["b", "c"], true);
-    settle(&place);
     configure(&place, "", &["a", "b"], &["c"], true);
     write(&place, &[("b", "k", 6)]);
     settle(&place);

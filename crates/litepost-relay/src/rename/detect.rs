@@ -1,7 +1,8 @@
 //! Detects that a SQL destination is another one under a new name.
 //!
 //! It is taken to be one when the ledger in its target has no row of its own, and has rows of a destination that the
-//! configuration no longer lists and that has applied events which this one would apply. Invariant: nothing is written.
+//! configuration no longer lists and that has applied events which this one would apply. A `writer_class` has no ledger, so a
+//! table of a `db_dir` that moves between one and a built-in type is always reported. Invariant: nothing is written.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use litepost_store::ledger::LaneHistory;
 use litepost_store::operations::{Delivered, delivered_with_ledger};
 use litepost_store::snapshot::Identity;
 
-use crate::config::{Config, Destination, OutboxFile};
+use crate::config::{Config, Destination, OutboxFile, Policy, Start};
 use crate::inspect::Finding;
 use crate::sink::{LedgerOf, LedgerRow, SinkFactory};
 use crate::stores;
@@ -28,8 +29,19 @@ pub(crate) struct Detector {
     headers: Option<HeaderFilter>,
     /// The destinations that the configuration lists for the app. One that has left this file gave up its table.
     configured: Vec<Arc<str>>,
+    /// Set for a destination that begins at the start of a file of a `db_dir`.
+    table: Option<Table>,
     /// ` --config PATH`, quoted for a shell; empty for a configuration without a file.
     config_flag: String,
+}
+
+/// The table of a file in a `db_dir`.
+#[derive(Clone)]
+struct Table {
+    /// The destinations that take it.
+    takers: Vec<Arc<str>>,
+    /// Whether the detector's destination is a `writer_class`.
+    to_writer: bool,
 }
 
 /// What the outbox file knows.
@@ -61,11 +73,31 @@ pub fn findings(config: &Config, destination: &Destination) -> impl Future<Outpu
     }
 }
 
+/// The destination whose statements `destination` may repeat, after a table has moved between a `writer_class` and a
+/// built-in type.
+#[doc(hidden)]
+pub fn former_taker(
+    config: &Config,
+    file: &OutboxFile,
+    destination: &Destination,
+) -> Result<Option<String>, StoreError> {
+    let detector = Detector::new(config, file, destination);
+    stores::open(&file.path).read(|snapshot| detector.former_taker(snapshot))
+}
+
 impl Detector {
     pub(crate) fn new(config: &Config, file: &OutboxFile, destination: &Destination) -> Self {
         let path = config.source.path.as_ref().map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
         let destinations = config.apps.iter().filter(|app| app.name == file.app).flat_map(|app| &app.destinations);
+        let replays = |(route, policy): &(Destination, Policy)| {
+            route.name == destination.name && route.takes_statements() && matches!(policy.start, Start::Earliest)
+        };
+        let table = file.table.as_ref().filter(|_| file.routes.iter().any(replays)).map(|_| Table {
+            takers: file.routes.iter().map(|(route, _)| Arc::clone(&route.name)).collect(),
+            to_writer: destination.kind.name == "python",
+        });
         Self {
+            table,
             path: file.path.clone(),
             name: Arc::clone(&destination.name),
             factory: Arc::clone(&destination.factory),
@@ -78,6 +110,19 @@ impl Detector {
 
     /// The reason not to deliver, if there is one.
     pub(crate) async fn find(&self) -> Result<Option<Finding>, Unavailable> {
+        if self.table.is_some()
+            && let Some(from) = self.in_file(Self::former_taker).await?
+        {
+            let message = format!("{} would receive statements that {from} may have delivered", self.name);
+            let hint = format!(
+                "if both use the same database, make sure that {from} has nothing pending, then run {}; otherwise run \
+                 `litepost forget --reapply {}{}`",
+                self.command(&from, &self.name),
+                quoted(&from),
+                self.config_flag
+            );
+            return Ok(Some(Finding::broken(message, hint)));
+        }
         if !self.factory.remembers() || !self.factory.needs_watermark() {
             return Ok(None);
         }
@@ -107,6 +152,25 @@ impl Detector {
                     self.config_flag
                 );
                 return Ok(Some(Finding::broken(message, hint)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The destination that had the table before this one began, if exactly one of them is a `writer_class`.
+    fn former_taker(&self, snapshot: &dyn Snapshot) -> Result<Option<String>, StoreError> {
+        let Some(table) = &self.table else { return Ok(None) };
+        if !snapshot.delivered_topics(&self.name)?.is_empty() {
+            return Ok(None);
+        }
+        let app = |name: &str| name.split('.').next().map(str::to_owned);
+        for lane in snapshot.cursors()? {
+            let old = lane.destination;
+            let journal = self.path.with_file_name(format!(".litepost-writer-{old}.state"));
+            let is_other_kind = if table.to_writer { lane.ledger } else { !lane.ledger && journal.exists() };
+            // Its counters prove nothing: they lack a batch that was interrupted, and rows behind a failing one.
+            if is_other_kind && app(&old) == app(&self.name) && !table.takers.iter().any(|name| **name == old) {
+                return Ok(Some(old));
             }
         }
         Ok(None)

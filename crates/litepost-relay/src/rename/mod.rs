@@ -15,7 +15,7 @@ use litepost_store::operations::Operator;
 use litepost_store::snapshot::Identity;
 
 pub(crate) use detect::Detector;
-pub use detect::findings;
+pub use detect::{findings, former_taker};
 
 use crate::config::{Destination, OutboxFile};
 use crate::sink::LedgerOf;

@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 use litepost::StoreError;
 
 use litepost::locate::Routing;
-use litepost_core::{Applied, Line, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind};
+use litepost_core::{Applied, Event, Line, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind};
 use litepost_store::earlier;
 
 use self::moved::Moved;
@@ -48,6 +48,12 @@ impl SinkFactory for Supervised {
                 as Box<dyn Sink>)
         })
     }
+
+    fn inherited<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Seq>, Unavailable>> {
+        Box::pin(
+            Moved::new(Arc::clone(&self.inner), self.outbox.clone(), self.others.clone(), context.clone()).expiring(),
+        )
+    }
 }
 
 struct SupervisedSink {
@@ -60,7 +66,8 @@ struct SupervisedSink {
 impl SupervisedSink {
     /// Delivers the events that the database does not have from another destination.
     async fn deliver_new(&mut self, batch: &Batch) -> Vec<Outcome> {
-        let applied = match self.moved.applied(batch).await {
+        let events: Vec<&Event> = batch.events.iter().map(|event| &**event).collect();
+        let applied = match self.moved.applied(&events, || batch.is_late()).await {
             Ok(applied) if applied.is_empty() => return self.inner.deliver(batch).await,
             Ok(applied) => applied,
             Err(why) => return vec![Outcome::Unavailable(why.unsent()); batch.events.len()],

@@ -10,15 +10,18 @@ use std::time::Duration;
 use litepost::StoreError;
 use litepost::locate::Routing;
 use litepost_core::{Event, Seq, Unavailable, UnavailableKind};
+use litepost_store::clock;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::routing::{Predecessor, predecessors};
 
-use crate::sink::{Batch, LedgerOf, LedgerRow, SinkContext, SinkFactory};
+use crate::sink::{LedgerOf, LedgerRow, SinkContext, SinkFactory};
 use crate::stores;
 
 /// Both destinations start at the same time, so the other one's new filter is expected in a moment.
 const POLL_EVERY: Duration = Duration::from_millis(50);
-const POLLS_MAX: u32 = 200;
+const PATIENCE: Duration = Duration::from_secs(10);
+/// The same while no relay holds its lanes.
+const FREE_PATIENCE: Duration = Duration::from_secs(2);
 
 /// The check for one connection.
 pub(super) struct Moved {
@@ -49,16 +52,46 @@ impl Moved {
         Self { factory, outbox, others: others.unwrap_or_default(), context, known }
     }
 
-    /// The indexes of the batch's events that must not be applied, ascending.
-    pub(super) async fn applied(&mut self, batch: &Batch) -> Result<Vec<usize>, Unavailable> {
-        let mut polls = 0;
+    /// The pending events that have an `expires_at` and must not be applied.
+    pub(super) async fn expiring(mut self) -> Result<Vec<Seq>, Unavailable> {
+        let known = match self.known.take() {
+            Some(known) => known,
+            None => self.read().await?,
+        };
+        let (path, after) = (self.outbox.clone(), Seq(self.context.acked));
+        let Some(last) = known.iter().map(|other| other.predecessor.last()).max().filter(|last| *last > after) else {
+            return Ok(Vec::new());
+        };
+        self.known = Some(known);
+        let events = in_outbox(move || {
+            let mut events = Vec::new();
+            let mut keep = |event: Event| events.extend(event.expires_at.is_some().then_some(event));
+            stores::open(&path).read(|snapshot| snapshot.each_envelope(after, last, &mut keep))?;
+            Ok(events)
+        });
+        let events = events.await?;
+        let applied = self.applied(&events.iter().collect::<Vec<_>>(), || false).await?;
+        Ok(applied.into_iter().map(|at| events[at].seq).collect())
+    }
+
+    /// The indexes of the events that must not be applied, ascending.
+    pub(super) async fn applied(
+        &mut self,
+        events: &[&Event],
+        is_late: impl Fn() -> bool,
+    ) -> Result<Vec<usize>, Unavailable> {
+        let began = clock::instant();
+        let mut held_at = began;
         loop {
-            let other = match self.check(batch).await? {
+            let other = match self.check(events).await? {
                 Ok(applied) => return Ok(applied),
                 Err(other) => other,
             };
-            (self.known, polls) = (None, polls + 1);
-            if polls == POLLS_MAX || batch.is_late() {
+            let (now, mut known) = (clock::instant(), self.known.take().into_iter().flatten());
+            if known.any(|known| known.predecessor.destination() == other && known.predecessor.is_held()) {
+                held_at = now;
+            }
+            if now >= (began + PATIENCE).min(held_at + FREE_PATIENCE) || is_late() {
                 let message = format!(
                     "{other} may still apply the same statements to this database; resume it if it is paused, pause \
                      it if it was removed from the configuration, and restart any relay that has not read the current \
@@ -71,13 +104,13 @@ impl Moved {
     }
 
     /// As [`Moved::applied`], or the name of a destination that has not given up the events yet.
-    async fn check(&mut self, batch: &Batch) -> Result<Result<Vec<usize>, String>, Unavailable> {
+    async fn check(&mut self, events: &[&Event]) -> Result<Result<Vec<usize>, String>, Unavailable> {
         if self.known.is_none() {
             self.known = Some(self.read().await?);
         }
         let mut applied = Vec::new();
         for other in self.known.iter_mut().flatten() {
-            for (at, event) in batch.events.iter().enumerate() {
+            for (at, event) in events.iter().enumerate() {
                 let (lane, undecided) = (other.predecessor.settled_in(event), other.predecessor.may_take(event));
                 let unsettled = other.predecessor.unsettled_in(event);
                 if lane.is_none() && unsettled.is_none() && !undecided {
@@ -103,7 +136,7 @@ impl Moved {
     fn read(&self) -> impl Future<Output = Result<Vec<Other>, Unavailable>> + use<> {
         let (path, others, name) =
             (self.outbox.clone(), Arc::clone(&self.others), Arc::clone(&self.context.destination));
-        let read = move || -> Result<Vec<Other>, StoreError> {
+        in_outbox(move || {
             let store = stores::open(&path);
             let found = predecessors(&*store.route_state()?, &name, &others)?;
             let other = |predecessor: Predecessor| {
@@ -112,13 +145,17 @@ impl Moved {
                 Ok(Other { predecessor, confirmed, rows: None })
             };
             found.into_iter().map(other).collect()
-        };
-        async move {
-            let read = tokio::task::spawn_blocking(move || read().map_err(|error| error.to_string())).await;
-            let failed = |why| Unavailable::new(UnavailableKind::Server, format!("the outbox cannot be read: {why}"));
-            read.unwrap_or_else(|error| Err(error.to_string())).map_err(failed)
-        }
+        })
     }
+}
+
+/// Reads the outbox on a thread that may block.
+async fn in_outbox<T: Send + 'static>(
+    read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, Unavailable> {
+    let read = tokio::task::spawn_blocking(move || read().map_err(|error| error.to_string())).await;
+    let failed = |why| Unavailable::new(UnavailableKind::Server, format!("the outbox cannot be read: {why}"));
+    read.unwrap_or_else(|error| Err(error.to_string())).map_err(failed)
 }
 
 impl Other {
