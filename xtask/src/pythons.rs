@@ -61,6 +61,11 @@ fn tests(version: &str, python: &Path) -> Result<(bool, String)> {
     tee(&mut pytest)
 }
 
+/// An interpreter of the oldest supported version: one on the machine, or conda-forge's.
+pub fn oldest() -> Option<PathBuf> {
+    interpreter(VERSIONS[0], false).or_else(|| Some(setup::conda("python", VERSIONS[0], "python")?.join("python")))
+}
+
 /// An interpreter of that version: from the `PATH`, from pyenv, one that uv knows, or one that uv downloads.
 fn interpreter(version: &str, download: bool) -> Option<PathBuf> {
     let here = [PathBuf::from(format!("python{version}")), "python3".into()].into_iter().chain(of_pyenv(version));

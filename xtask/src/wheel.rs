@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 
 use crate::quickstart::{self, Folder};
 use crate::shell::{command, read, root, run, target};
-use crate::{Finding, blocks, setup};
+use crate::{Finding, blocks, pythons, setup};
 
 /// Options of `cargo xtask wheel`.
 #[derive(clap::Args)]
@@ -30,7 +30,7 @@ from pathlib import Path
 import litepost, litepost.compat as sqloutbox
 from importlib import metadata
 
-assert metadata.requires("litepost") is None, metadata.requires("litepost")
+assert [need[:5] for need in metadata.requires("litepost")] == ["tomli"], metadata.requires("litepost")
 litepost.migrate("shop.db")
 shop = sqlite3.connect("shop.db")
 with shop:
@@ -79,9 +79,24 @@ assert found == (100, 4950), found
 print("the wheel works")
 "#;
 
+/// Imports every module that needs no framework or driver, and reads a configuration.
+const IMPORTS: &str = r#"
+import importlib, pathlib, pkgutil, litepost, litepost.compat
+for module in pkgutil.walk_packages(litepost.__path__, "litepost.", lambda name: None):
+    try:
+        importlib.import_module(module.name)
+    except ImportError as error:
+        if not any(name in str(error).lower() for name in ("django", "sqlalchemy", "alembic", "pytest")):
+            raise
+config = pathlib.Path("outbox.toml")
+config.write_text("[app.a]\ndb_dir = 'q'\n[app.a.db.r]\nwriter_class = 'builtins:object'\ntables = ['t']")
+assert litepost.compat.load_config_toml(config)[0].all_tables() == ("t",)
+"#;
+
 /// The journey of `cargo xtask test`: the program is built by the debug profile, whose parts are there already.
 pub fn test() -> Result<(bool, String)> {
-    let done = used(&build("dev")?);
+    let wheel = build("dev")?;
+    let done = used(&wheel).and_then(|()| use_on_oldest_python(&wheel));
     let closing = match &done {
         Ok(()) => "test result: 1 passed; 0 failed".to_owned(),
         Err(error) => format!("the wheel: FAILED: {error:#}\ntest result: 0 passed; 1 failed"),
@@ -115,7 +130,7 @@ pub fn build_pure(out: &Path) -> Result<PathBuf> {
 pub fn use_pure(wheel: &Path, program: &Path) -> Result<()> {
     let clean = Folder::new()?;
     run(command("python3", &["-m", "venv"]).arg(clean.path()))?;
-    run(command(clean.path().join("bin/pip"), &["install", "--quiet", "--no-index"]).arg(wheel))?;
+    run(command(clean.path().join("bin/pip"), &["install", "--quiet"]).arg(wheel))?;
     let python = || {
         let mut python = Command::new(clean.path().join("bin/python"));
         python.current_dir(clean.path()).env_clear().env("PATH", clean.path());
@@ -137,7 +152,19 @@ pub fn use_pure(wheel: &Path, program: &Path) -> Result<()> {
 /// The pure-Python wheel, as a step of `cargo xtask test`.
 pub fn test_pure() -> Result<()> {
     let out = Folder::new()?;
-    use_pure(&build_pure(out.path())?, &blocks::litepost()?)
+    let wheel = build_pure(out.path())?;
+    use_pure(&wheel, &blocks::litepost()?)?;
+    use_on_oldest_python(&wheel)
+}
+
+/// Installs a wheel, and only what it asks for, on the oldest supported Python. The environments of the other tests have
+/// backports that pytest brings.
+fn use_on_oldest_python(wheel: &Path) -> Result<()> {
+    let python = pythons::oldest().context("Python 3.10 is missing: install it, or micromamba, which gets it")?;
+    let clean = Folder::new()?;
+    run(command(python, &["-m", "venv"]).arg(clean.path()))?;
+    run(command(clean.path().join("bin/pip"), &["install", "--quiet"]).arg(wheel))?;
+    run(command(clean.path().join("bin/python"), &["-I", "-c", IMPORTS]).current_dir(clean.path()))
 }
 
 /// Looks into it, installs it, uses it.
@@ -158,6 +185,7 @@ pub fn used(wheel: &Path) -> Result<()> {
         "litepost/sql/schema.json",
         "litepost/_postgres/schema.sql",
         "litepost/django/migrations/0001_initial.py",
+        "litepost/django/migrations/0002_cancel.py",
         "litepost/django/management/commands/litepost.py",
     ] {
         if !listed.contains(needed) {

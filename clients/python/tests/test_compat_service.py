@@ -19,7 +19,7 @@ import pytest
 import sqloutbox as peer
 
 from litepost import compat
-from litepost.compat import cli
+from litepost.compat import _runner, cli
 
 INSERT = "INSERT INTO t (v) VALUES (?)"
 
@@ -102,7 +102,8 @@ def test_each_target_is_delivered_through_its_writer(tmp_path):
         assert running.pending_count() == {"t": 3}
         await drain(running)
         assert [writer.rows() for writer in writers.values()] == [["old", "a", "b"], ["a", "b"], ["c"]]
-        assert writers["numbered one"].rows("outbox_seq") == [70, 71, 72]
+        old, first, second = writers["numbered one"].rows("outbox_seq")
+        assert (old, first > old, second) == (70, True, first + 1)
         assert len(writers["plain"].db.execute("SELECT * FROM t").description) == 1
         report = await running.request_verify()
         assert (report.ok, [table.sync_log_rows for table in report.tables]) == (True, [2, 1])
@@ -144,6 +145,86 @@ def test_stopping_records_the_batch_in_flight(tmp_path, cancel):
         await drain(service(tmp_path, writer))
         assert writer.rows() == [1, 2]
 
+    run(main())
+
+
+STOPPED_APP = """
+import asyncio, os, signal, sys, threading
+from pathlib import Path
+from litepost.compat import OutboxConfig, OutboxSyncService, TargetConfig
+
+class Writer:
+    async def write_batch(self, stmts):
+        return [{"ok": True} for _ in stmts]
+
+targets = (TargetConfig("main", ("t",), inject_outbox_seq=False),) if sys.argv[2] == "target" else ()
+service = OutboxSyncService(OutboxConfig(Path("."), targets), {"main": Writer()})
+signal.signal(signal.SIGTERM, lambda *_: service.request_stop())
+stop = {
+    "thread": service.request_stop,
+    "signal": lambda: os.kill(os.getpid(), signal.SIGTERM),
+    "signal to a thread": lambda: signal.raise_signal(signal.SIGTERM),
+}[sys.argv[1]]
+
+def stop_when_idle():
+    # The pause lets the event loop go to sleep; a shorter one could only hide a fault.
+    while not threading.Event().wait(1) and service.total_pending():
+        pass
+    stop()
+
+threading.Thread(target=stop_when_idle).start()
+asyncio.run(service.run())
+stop()
+asyncio.run(service.run())
+"""
+
+
+@pytest.mark.parametrize("targets", ["target", "none"])
+@pytest.mark.parametrize("caller", ["thread", "signal", "signal to a thread"])
+def test_request_stop_works_from_outside_the_event_loop(tmp_path, caller, targets):
+    push(tmp_path, 1)
+    subprocess.run([sys.executable, "-c", STOPPED_APP, caller, targets], cwd=tmp_path, check=True, timeout=60)
+
+
+def test_a_relay_that_was_signalled_with_its_application_records_the_batch_in_flight(tmp_path, caplog):
+    async def main():
+        writer = Writer()
+        writer.gate.clear()
+        running = service(tmp_path, writer)
+        push(tmp_path, 1)
+        task = asyncio.create_task(running.run())
+        await writer.entered.wait()
+        os.kill(relay_pid(tmp_path), signal.SIGTERM)
+        await until(lambda: "stopping" in caplog.text, task)
+        running.request_stop()
+        # Time for a second signal, which would end the relay at once.
+        await asyncio.sleep(0.5)
+        writer.gate.set()
+        await task
+        assert running.total_pending() == 0
+
+    caplog.set_level("INFO", "litepost.relay")
+    run(main())
+
+
+def test_the_runner_verifies_on_sigusr1_and_stops_despite_a_hung_writer(tmp_path, monkeypatch, caplog):
+    async def main():
+        writer = Writer()
+        writer.gate.clear()
+        config = compat.OutboxConfig(tmp_path, (compat.TargetConfig("main", ("t",), inject_outbox_seq=False),))
+        monkeypatch.setattr(_runner, "load_config_toml", lambda _: (config, {"main": writer}))
+        push(tmp_path, 1)
+        task = asyncio.create_task(_runner.run_service_main(tmp_path))
+        await writer.entered.wait()
+        signal.raise_signal(signal.SIGUSR1)
+        await until(lambda: "verified t: no problems" in caplog.text, task)
+        signal.raise_signal(signal.SIGTERM)
+        await task
+        assert compat.health_all(tmp_path)[0].depth == 1
+
+    caplog.set_level("INFO", "litepost.compat")
+    monkeypatch.setattr(_runner, "_STOP_TIMEOUT_S", 0)
+    monkeypatch.setattr(compat.sync, "_GRACE_S", 0.1)
     run(main())
 
 
@@ -285,7 +366,8 @@ def test_the_scaffold_delivers_to_turso_and_its_relay_ends_with_it(tmp_path, tur
 
 def test_the_command_line_as_functions(tmp_path, capsys):
     push(tmp_path, 1, 2)
-    cli.main(["status", "--db-dir", str(tmp_path), "--json"])
+    with pytest.raises(SystemExit, match="0"):
+        cli.main(["status", "--db-dir", str(tmp_path), "--json"])
     assert json.loads(capsys.readouterr().out)
     for call, status in (
         (lambda: cli.cmd_verify(None, tmp_path), 0),

@@ -16,12 +16,13 @@ from pathlib import Path
 from sqlite3 import Connection
 
 from ..outbox import Outbox as File
+from ..schema import VERSION
 from . import _log, _program, _queue
 from ._log import Log
 from ._models import DeadRow, NamespaceHealth, QueueRow
 from ._queue import Queue
 from ._verify import TableVerifyResult, verify_db_path
-from .exceptions import SqloutboxError
+from .exceptions import SchemaVersionError, SqloutboxError
 from .health import of_file
 
 __all__ = ["Consumer"]
@@ -53,6 +54,7 @@ class Consumer:
     def _changing(self, seqs: Sequence[int] = ()) -> Generator[tuple[Queue, Log]]:
         """A transaction that changes the pending events ``seqs``."""
         with self._outbox.transaction() as connection:
+            self._require_known(connection)
             queue, log = Queue(connection, self.namespace), Log(connection, self.namespace)
             if queue.exists:
                 _queue.create(connection)
@@ -62,6 +64,12 @@ class Consumer:
             if not _log.has_relay(connection):
                 _log.move_to_queue(connection)
             yield Queue(connection, self.namespace), log
+
+    def _require_known(self, connection: Connection) -> None:
+        """A consumer changes delivery state, so like a relay it refuses every newer schema."""
+        (found,) = connection.execute("SELECT max(version) FROM main.litepost_schema").fetchone()
+        if found > VERSION:
+            raise SchemaVersionError(str(self.db_path), found, VERSION)
 
     def pending_count(self) -> int:
         """The number of pending events in this namespace."""
@@ -173,6 +181,7 @@ class Consumer:
         with self._outbox.transaction() as connection:
             if _log.has_relay(connection):
                 return False
+            self._require_known(connection)
             _log.move_to_queue(connection)
             return Queue(connection, self.namespace).seed(min_seq)
 

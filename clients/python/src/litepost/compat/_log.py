@@ -227,8 +227,10 @@ class Log:
             )
             for seq in json.loads(detail).get("seqs", ())
         }
+        failed = "FROM litepost_blocked WHERE first_seq = e.seq AND attempts > 0 ORDER BY attempts DESC"
         marked = self._union(
-            f"NULL, seq, {_NUMBER}, 'skipped', NULL, source, 0, NULL, type, payload, headers",
+            f"NULL, seq, {_NUMBER}, 'skipped', NULL, source, coalesce((SELECT attempts {failed}), 0), "
+            f"(SELECT error {failed}), type, payload, headers",
             self._stored,
             "seq IN (SELECT seq FROM litepost_skip)",
         )

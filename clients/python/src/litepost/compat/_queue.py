@@ -127,6 +127,10 @@ class Queue:
         predecessor = recorded("seq = q.prev_seq", "q.prev_seq BETWEEN first_seq AND last_seq")
         adjacent = recorded("seq = q.seq - 1 AND namespace = ?1", "last_seq = q.seq - 1 AND namespace = ?1")
         older = recorded("seq < q.prev_seq AND namespace = ?1", "first_seq < q.prev_seq AND namespace = ?1")
+        if "litepost_meta" in self._tables:
+            # The relay has moved an older row to the log, or has stopped at this gap.
+            reached = "SELECT CAST(value AS INTEGER) FROM litepost_meta WHERE name = 'sqloutbox_reached:' || ?1"
+            older += f" OR ({reached}) < q.prev_seq"
         found = self._select(
             "SELECT prev_seq FROM outbox_queue AS q WHERE namespace = ?1 AND synced = 0 AND seq BETWEEN ?2 AND ?3 "
             f"AND prev_seq IS NOT NULL AND NOT {predecessor} AND NOT {adjacent} "

@@ -117,6 +117,6 @@ class Relay:
             return
         record: dict[str, Any] = json.loads(line)
         message, level = str(record.pop("message", "")), _LEVELS.get(record.pop("level", ""), logging.DEBUG)
-        self._stopping |= message.startswith("stopping:")
+        self._stopping |= message.startswith(("stopping:", "stopping after"))
         fields = "".join(f" {key}={value}" for key, value in record.items() if key not in ("timestamp", "target"))
         _logger.log(level, "%s%s", message, fields)

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from .config import OutboxConfig, TargetConfig
+from .config import OutboxConfig, TargetConfig, TomlName
 
 __all__ = ["destination_names", "directory", "render", "render_one"]
 
@@ -32,16 +32,24 @@ def destination_names(config: OutboxConfig) -> dict[str, str]:
     apps: dict[Path, str] = {}
     names: dict[str, str] = {}
     for target in config.targets:
-        app, _, name = target.name.rpartition(".")
+        app, name = _split(target.name)
         path = directory(config, target)
         if path not in apps:
-            apps[path] = _unused(_legal(app or "outbox"), set(apps.values()))
+            apps[path] = _unused(_legal(app), set(apps.values()))
         if target.tables:
             names[target.name] = _unused(f"{apps[path]}.{_legal(name)}", set(names.values()))
     return names
 
 
+def _split(name: str) -> tuple[str, str]:
+    if isinstance(name, TomlName):
+        return name.app, name[len(name.app) + 1 :]
+    app, _, own = name.rpartition(".")
+    return app or "outbox", own
+
+
 def _legal(name: str) -> str:
+    """The relay applies the same rule to the names in a TOML file."""
     return re.sub(r"[^\w-]", "_", name) or "_"
 
 

@@ -1,7 +1,8 @@
 """sqloutbox's command line as Python functions.
 
 ``init`` and ``cmd_verify`` are implemented here. Every other command runs the ``litepost`` program, which accepts
-sqloutbox's arguments. A command that fails raises SystemExit with the program's status.
+sqloutbox's arguments. A command that fails raises SystemExit with the program's status. As in sqloutbox, help and the
+commands that report on files also raise it when they succeed.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ __all__ = [
     "cmd_verify",
     "main",
 ]
+
+_ALWAYS_EXIT = ("status", "verify", "preflight", "migrate")
 
 
 def main(argv: Sequence[str] | None = None) -> None:
@@ -120,6 +123,8 @@ def _forward(*arguments: str, **options: object) -> None:
     sys.stderr.write(done.stderr)
     if done.returncode != 0:
         sys.exit(done.returncode)
+    if not arguments or arguments[0] in _ALWAYS_EXIT or {"-h", "--help"} & set(arguments):
+        sys.exit(0)
 
 
 def _fail(message: str) -> NoReturn:

@@ -21,6 +21,12 @@ def _at_least(values: dict[str, float | None], least: float) -> None:
             raise ConfigError(field, value, f"must be at least {least:g}")
 
 
+class TomlName(str):
+    """A target's name from a TOML file, ``app.db``. Either part may contain dots."""
+
+    app: str
+
+
 @dataclass(frozen=True)
 class TargetConfig:
     """One database that tables are delivered to."""

@@ -33,6 +33,7 @@ _logger = logging.getLogger("litepost.compat")
 # How long a cancelled service waits for the batch in flight, and a short-lived one for its first batch.
 _GRACE_S = 5.0
 _RESTART_DELAY_S = 1.0
+_STOP_POLL_S = 0.05
 # A socket's path has at most 104 bytes.
 _TEMPORARY_PATH_MAX = 70
 
@@ -68,7 +69,7 @@ class OutboxSyncService:
             raise ValueError(f"the names of the targets must differ: {names}")
         self._config, self._writers = config, writers
         self._destinations = _relay_config.destination_names(config)
-        self._stopping = asyncio.Event()
+        self._stopping = False
         self._running = False
         self._target_outboxes = {
             target.name: {
@@ -100,8 +101,16 @@ class OutboxSyncService:
         return await asyncio.to_thread(verify_all, {str(path): outbox for path, outbox in self._files.items()})
 
     def request_stop(self) -> None:
-        """Makes ``run()`` return once the batches in flight are recorded."""
-        self._stopping.set()
+        """Makes ``run()`` return once the batches in flight are recorded, and a later ``run()`` return at once.
+
+        Safe to call from any thread and from a signal handler.
+        """
+        self._stopping = True
+
+    async def _stop_requested(self) -> None:
+        # Polling also wakes the main thread, so that it runs the handler of a signal that another thread received.
+        while not self._stopping:
+            await asyncio.sleep(_STOP_POLL_S)
 
     async def run(self) -> None:
         """Delivers until it is cancelled or ``request_stop()`` is called.
@@ -111,13 +120,13 @@ class OutboxSyncService:
         if self._running:
             raise RuntimeError("this OutboxSyncService is already running")
         if not self._destinations:
-            await self._stopping.wait()
+            await self._stop_requested()
             return
         self._running = True
         try:
             async with self._serve_writers() as config:
                 await self._follow_renames(config)
-                while not self._stopping.is_set():
+                while not self._stopping:
                     await self._run_relay(config)
         finally:
             self._running = False
@@ -156,7 +165,7 @@ class OutboxSyncService:
         started = time.monotonic()
         heads = [(outbox, head) for outbox in self._files.values() if (head := outbox.peek_head())]
         relay = await Relay.start(config)
-        stopping = asyncio.create_task(self._stopping.wait())
+        stopping = asyncio.create_task(self._stop_requested())
         try:
             await asyncio.wait([relay.exited, stopping], return_when=asyncio.FIRST_COMPLETED)
             status = relay.exited.result() if relay.exited.done() else None
@@ -169,12 +178,12 @@ class OutboxSyncService:
         finally:
             stopping.cancel()
             await relay.kill()
-        if status is not None and not self._stopping.is_set():
+        if status is not None and not self._stopping:
             if status > 0:
                 raise SqloutboxError(f"the relay exited with status {status}: " + "\n".join(relay.output).strip())
             _logger.warning("the relay was stopped by a signal and will be restarted")
             with contextlib.suppress(asyncio.TimeoutError):
-                await asyncio.wait_for(self._stopping.wait(), _RESTART_DELAY_S)
+                await asyncio.wait_for(self._stop_requested(), _RESTART_DELAY_S)
 
     async def _stop(self, relay: Relay, started: float, heads: list[tuple[Outbox, QueueRow]]) -> None:
         # Under sqloutbox, a service that ran for one flush_interval has delivered a batch, or retried it for as long

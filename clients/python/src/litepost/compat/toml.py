@@ -12,6 +12,7 @@ import importlib
 import json
 import os
 import re
+import sys
 import urllib.request
 from collections.abc import Mapping
 from pathlib import Path
@@ -19,7 +20,7 @@ from typing import Any, cast
 from urllib.parse import urlencode
 
 from . import _dotenv
-from .config import OutboxConfig, TargetConfig
+from .config import OutboxConfig, TargetConfig, TomlName
 from .exceptions import ConfigError
 
 __all__ = ["load_config_toml"]
@@ -81,15 +82,7 @@ def load_config_toml(config_path: Path) -> tuple[OutboxConfig, dict[str, Any]]:
 
 
 def _parse(path: Path) -> dict[str, Any]:
-    try:
-        toml: Any = importlib.import_module("tomllib")  # Python 3.11 and later
-    except ModuleNotFoundError:
-        try:
-            toml = importlib.import_module("tomli")
-        except ModuleNotFoundError:
-            raise ConfigError(
-                "config", str(path), "Python 3.10 cannot read TOML by itself: pip install tomli, or use Python 3.11"
-            ) from None
+    toml: Any = importlib.import_module("tomllib" if sys.version_info >= (3, 11) else "tomli")
     try:
         return toml.loads(path.read_text(encoding="utf-8"))
     except ValueError as error:
@@ -145,6 +138,8 @@ class _Reader:
             if not converted:
                 _known(table, _DB, f"{where}.db.{db_name}")
             target = self.target(name, db_name, table, settings)
+            if any(other.name == target.name for other in targets):
+                raise ConfigError(f"{where}.db.{db_name}", target.name, "another target has the same name")
             targets.append(target)
             if "type" not in table:
                 writers[target.name] = self.writer(table, f"{where}.db.{db_name}")
@@ -171,8 +166,10 @@ class _Reader:
         inject: bool | frozenset[str] = bool(injected) if len(injected) in (0, len(tables)) else injected
         own = ("batch_size", "retain_log_days", "max_attempts", "max_pending", "max_batch_bytes")
         merged: dict[str, Any] = {key: db.get(key, settings.get(key)) for key in own if key in db or key in settings}
+        full_name = TomlName(f"{app}.{name}")
+        full_name.app = app
         return TargetConfig(
-            name=f"{app}.{name}",
+            name=full_name,
             tables=tuple(tables),
             inject_outbox_seq=inject,
             db_dir=settings["db_dir"],
