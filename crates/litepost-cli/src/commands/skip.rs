@@ -3,6 +3,7 @@
 //! Invariant: a skipped event is copied to the dead letters; nothing is deleted. A row that sqloutbox still holds goes to its
 //! dead letters, as its own command has it.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -13,6 +14,7 @@ use litepost_core::Seq;
 use litepost_relay::config::Purpose;
 use litepost_store::operations::{Operation, Outcome};
 
+use super::status::stuck::{self, StuckRow};
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::hands::{self, Hands, Of, Taking};
@@ -77,11 +79,12 @@ pub(crate) fn run(command: &Skip) -> Result<(), Failure> {
     let seqs = command.seqs.iter().copied().map(Seq).collect();
     let named = operation(command, command.destination.clone().unwrap_or_default(), seqs);
     hands::check_operation(&command.place, &named)?;
-    if at_sqloutbox(command)? {
+    let stuck = stuck_rows(command)?;
+    if at_sqloutbox(command, &stuck)? {
         return Ok(());
     }
     let (mut list, mut skipped, mut holes) = (JsonList::new("skipped"), 0, Vec::new());
-    for (path, operation) in meant(command, &named)? {
+    for (path, operation) in meant(command, &named, &stuck)? {
         command.hands.run(&path, command.taking, &operation, |outcome| match outcome {
             Outcome::Skipped(seqs) => {
                 skipped += seqs.len();
@@ -146,9 +149,9 @@ fn accept_loss(command: &Skip) -> Result<(), Failure> {
 }
 
 /// The operation for each file; `named` is the one that the arguments give.
-fn meant(command: &Skip, named: &Operation) -> Result<Vec<(PathBuf, Operation)>, Failure> {
+fn meant(command: &Skip, named: &Operation, stuck: &[StuckRow]) -> Result<Vec<(PathBuf, Operation)>, Failure> {
     if let (Some(namespace), Some(seq)) = (&command.namespace, command.seq) {
-        return of_namespace(command, namespace, seq);
+        return if stuck.is_empty() { of_namespace(command, namespace, seq) } else { of_stuck(command, stuck) };
     }
     if command.destination.is_none() || command.namespace.is_some() || command.seq.is_some() {
         return Err(Failure::user(
@@ -167,21 +170,54 @@ fn meant(command: &Skip, named: &Operation) -> Result<Vec<(PathBuf, Operation)>,
     Ok(files.into_iter().map(|path| (path, named.clone())).collect())
 }
 
-/// A row that the relay has not taken over is skipped where it is; false when there is none.
-fn at_sqloutbox(command: &Skip) -> Result<bool, Failure> {
-    let (Some(namespace), Some(seq)) = (&command.namespace, command.seq) else { return Ok(false) };
-    for outbox in command.place.load_usable(Purpose::Look)?.outboxes() {
-        if !outbox.path.exists() || outbox.table.as_deref().is_some_and(|table| table != namespace) {
-            continue;
+/// The rows that `status` shows under this table and number. They take precedence, because sqloutbox's numbers, positions in
+/// the log and the tables of other apps can all coincide.
+fn stuck_rows(command: &Skip) -> Result<Vec<StuckRow>, Failure> {
+    let (Some(namespace), Some(seq)) = (&command.namespace, command.seq) else { return Ok(Vec::new()) };
+    let place = command.place.load_usable(Purpose::Look)?;
+    let others =
+        place.outboxes().into_iter().filter(|file| file.table.as_ref().is_some_and(|table| table != namespace));
+    let others: Vec<PathBuf> = others.map(|file| file.path).collect();
+    let mut rows = stuck::find(&place, |path| !others.contains(path))?;
+    rows.retain(|stuck| stuck.row.namespace == *namespace && stuck.row.seq == seq);
+    Ok(rows)
+}
+
+/// Skips stuck rows of the log where they are stuck, and at every other configured destination of their table.
+fn of_stuck(command: &Skip, stuck: &[StuckRow]) -> Result<Vec<(PathBuf, Operation)>, Failure> {
+    let outboxes = command.place.load_usable(Purpose::Look)?.outboxes();
+    let mut meant = BTreeSet::new();
+    for StuckRow { database, row } in stuck {
+        let routes = outboxes.iter().filter(|outbox| outbox.path == *database).flat_map(|outbox| &outbox.routes);
+        let takers = routes.filter(|(destination, _)| destination.takes(&row.namespace));
+        for name in takers.map(|(destination, _)| destination.name.to_string()).chain(row.destination.clone()) {
+            meant.extend(row.position.map(|position| (database.clone(), name.clone(), position)));
         }
-        let about = |error: litepost::StoreError| Failure::from(error).about(&outbox.path);
-        let seen = connection::open(&outbox.path, Access::ReadOnly)
+    }
+    Ok(meant.into_iter().map(|(path, name, position)| (path, operation(command, name, vec![position]))).collect())
+}
+
+/// A row that the relay has not taken over is skipped where it is; false when there is none.
+fn at_sqloutbox(command: &Skip, stuck: &[StuckRow]) -> Result<bool, Failure> {
+    let (Some(namespace), Some(seq)) = (&command.namespace, command.seq) else { return Ok(false) };
+    let paths: Vec<PathBuf> = if stuck.is_empty() {
+        let outboxes = command.place.load_usable(Purpose::Look)?.outboxes().into_iter();
+        outboxes
+            .filter(|file| file.table.as_ref().is_none_or(|table| table == namespace))
+            .map(|file| file.path)
+            .collect()
+    } else {
+        stuck.iter().filter(|stuck| stuck.row.position.is_none()).map(|stuck| stuck.database.clone()).collect()
+    };
+    for path in paths.iter().filter(|path| path.exists()) {
+        let about = |error: litepost::StoreError| Failure::from(error).about(path);
+        let seen = connection::open(path, Access::ReadOnly)
             .and_then(|connection| litepost::sqloutbox::sightings(&connection, namespace, seq))
             .map_err(about)?;
         if !seen.contains(&Sighting::Waiting) {
             continue;
         }
-        let mut connection = connection::open(&outbox.path, Access::ReadWrite).map_err(about)?;
+        let mut connection = connection::open(path, Access::ReadWrite).map_err(about)?;
         let deed = command.hands.deed();
         if !litepost::sqloutbox::skip_waiting(&mut connection, namespace, seq, &deed).map_err(about)? {
             return Err(Failure::user(
@@ -222,7 +258,7 @@ fn of_namespace(command: &Skip, namespace: &str, seq: i64) -> Result<Vec<(PathBu
         {
             continue;
         }
-        litepost::schema::require_current(&connection).map_err(|error| Failure::from(error).about(&outbox.path))?;
+        litepost::schema::require_known(&connection).map_err(|error| Failure::from(error).about(&outbox.path))?;
         if let Some(found) = litepost::sqloutbox::position_of(&connection, namespace, seq)? {
             meant.extend(names.into_iter().map(|name| (outbox.path.clone(), operation(command, name, vec![found]))));
         }

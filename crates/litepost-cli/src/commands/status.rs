@@ -2,9 +2,15 @@
 //!
 //! Invariant: opens read-only, works beside a running relay, changes nothing.
 
-use clap::Args;
-use litepost_relay::config::Purpose;
+pub(super) mod stuck;
 
+use clap::Args;
+use litepost::sqloutbox::StuckReason;
+use litepost_relay::config::Purpose;
+use litepost_store::status::Condition;
+
+use self::stuck::StuckRow;
+use super::import::unimported::{self, Unimported};
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::output::{self, Out};
@@ -40,8 +46,18 @@ pub(crate) struct Status {
 pub(crate) fn run(command: &Status) -> Result<(), Failure> {
     let mut place = command.place.load_as_sqloutbox(Purpose::Look)?;
     let skipped = place.skip_unusable();
-    let (rows, unserved) = (standing::look(&place)?, standing::unserved_files(&place)?);
+    let (mut rows, unserved) = (standing::look(&place)?, standing::unserved_files(&place)?);
     let aside = unrouted::look(&place)?;
+    let stuck = stuck::find(&place, |_| true)?;
+    let mut files = place.files();
+    files.dedup();
+    let unimported: Vec<Unimported> = files.iter().flat_map(|path| unimported::find(path)).collect();
+    for lost in stuck.iter().filter(|stuck| stuck.row.reason == StuckReason::Lost) {
+        let database = lost.database.display().to_string();
+        for row in rows.iter_mut().filter(|row| row.outboxes.iter().any(|outbox| outbox.database == database)) {
+            row.condition = Some(Condition::Stopped);
+        }
+    }
     if command.json {
         let mut all = serde_json::json!({ "destinations": rows });
         if !unserved.is_empty() {
@@ -50,9 +66,16 @@ pub(crate) fn run(command: &Status) -> Result<(), Failure> {
         if !aside.is_empty() {
             all["set_aside"] = serde_json::json!(aside);
         }
+        if !stuck.is_empty() {
+            all["stuck"] = serde_json::json!(stuck);
+        }
+        if !unimported.is_empty() {
+            all["unimported"] = serde_json::json!(unimported);
+        }
         output::json(&all)?;
     } else {
-        tell(&rows, &unserved, &aside)?;
+        standing::find_holds(&mut rows)?;
+        tell(&rows, &unserved, &aside, &stuck, &unimported)?;
     }
     for path in place.unreadable() {
         report::error(&format!("{} cannot be read", path.display()), "see `litepost verify`");
@@ -60,13 +83,20 @@ pub(crate) fn run(command: &Status) -> Result<(), Failure> {
     if place.unreadable().is_empty() && !skipped { Ok(()) } else { Err(Failure::Finding) }
 }
 
-fn tell(rows: &[Row], unserved: &[Unserved], aside: &[SetAside]) -> Result<(), Failure> {
+fn tell(
+    rows: &[Row],
+    unserved: &[Unserved],
+    aside: &[SetAside],
+    stuck: &[StuckRow],
+    unimported: &[Unimported],
+) -> Result<(), Failure> {
     let mut out = Out::new();
     if rows.is_empty() {
         out.line("no destinations: no relay has run on this file yet, or the configuration names none")?;
     } else {
         table(rows, &mut out)?;
     }
+    stuck::print(stuck, &mut out)?;
     for Unserved { database, events } in unserved {
         out.line(format_args!(
             "{database}: {} no destination yet; configure one and start `litepost run`",
@@ -74,9 +104,18 @@ fn tell(rows: &[Row], unserved: &[Unserved], aside: &[SetAside]) -> Result<(), F
         ))?;
     }
     for SetAside { database, summary } in aside {
+        if summary.cancelled > 0 {
+            out.line(format_args!(
+                "\n{database}: {} cancelled so far",
+                output::count(summary.cancelled, "scheduled event")
+            ))?;
+        }
         if let Some((found, hint)) = unrouted::describe(summary) {
             out.line(format_args!("\n{database}: {found}; {}", crate::hints::complete(hint)))?;
         }
+    }
+    for table in unimported {
+        out.line(format_args!("\n{}", table.line()))?;
     }
     out.flush()
 }

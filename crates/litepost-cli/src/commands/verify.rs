@@ -15,6 +15,7 @@ use litepost_relay::remote;
 use litepost_store::verify::verify;
 use serde::Serialize;
 
+use super::import::unimported::{self, Unimported};
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::hands;
@@ -58,6 +59,8 @@ struct Row {
     /// What sqloutbox has left in it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     sqloutbox: Vec<NamespaceSurvey>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unimported: Vec<Unimported>,
     hints: Vec<&'static str>,
 }
 
@@ -99,12 +102,13 @@ fn look(command: &Verify, place: &Place, path: &Path) -> Result<Row, Failure> {
         found.problems.extend(compare(place, path)?);
     }
     let hints = found.iter().flat_map(|found| &found.problems).map(Problem::hint).collect();
-    let ok = found.as_ref().is_none_or(Verified::is_healthy) && !old.iter().any(is_broken);
-    Ok(Row { database: path.display().to_string(), ok, found, sqloutbox: old, hints })
+    let unimported = unimported::find(path);
+    let ok = unimported.is_empty() && found.as_ref().is_none_or(Verified::is_healthy) && !old.iter().any(is_broken);
+    Ok(Row { database: path.display().to_string(), ok, found, sqloutbox: old, unimported, hints })
 }
 
 /// What sqloutbox has left in a file, and whether litepost has nothing in it yet.
-fn old(path: &Path) -> Result<(Vec<NamespaceSurvey>, bool), litepost::StoreError> {
+pub(super) fn old(path: &Path) -> Result<(Vec<NamespaceSurvey>, bool), litepost::StoreError> {
     if store::is_postgres(path) {
         return Ok((Vec::new(), false));
     }
@@ -146,13 +150,17 @@ fn tell(rows: &[Row]) -> Result<(), Failure> {
     if rows.is_empty() {
         out.line("there is no outbox file yet")?;
     }
-    for Row { database, found, sqloutbox, .. } in rows {
+    for Row { database, found, sqloutbox, unimported, .. } in rows {
         tell_old(&mut out, database, sqloutbox)?;
+        unimported.iter().try_for_each(|table| out.line(table.line()))?;
         let Some(found) = found else { continue };
         if found.copy {
             out.line(format_args!(
                 "{database}: a copy or backup, which a relay will not deliver from; see `litepost adopt --help`"
             ))?;
+        }
+        if found.is_healthy() && (sqloutbox.iter().any(is_broken) || !unimported.is_empty()) {
+            continue;
         }
         if found.is_healthy() {
             let range = match (found.oldest, found.newest) {
@@ -203,6 +211,13 @@ fn tell_old(out: &mut Out, database: &str, namespaces: &[NamespaceSurvey]) -> Re
         ))?;
         for finding in &namespace.findings {
             out.line(format_args!("- {}", harmless(&finding.to_string())))?;
+        }
+        if is_broken(namespace) {
+            out.line(format_args!(
+                "  hint: restore the row, or stop the relay and accept the loss with \
+                 `litepost import --from {} --accept-missing`",
+                harmless(&crate::hints::quoted(database))
+            ))?;
         }
     }
     Ok(())

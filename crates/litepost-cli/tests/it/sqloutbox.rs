@@ -9,6 +9,7 @@ use litepost_testkit::until;
 use rusqlite::Connection;
 use serde_json::Value;
 
+use crate::daemon::terminate;
 use crate::support::Place;
 
 const VERSIONS: [&str; 4] = ["0.3", "0.4", "0.5", "0.6"];
@@ -198,11 +199,6 @@ fn daemon(place: &Place) -> Child {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap()
-}
-
-fn terminate(child: &Child) {
-    let pid = rustix::process::Pid::from_raw(i32::try_from(child.id()).unwrap()).unwrap();
-    rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
 }
 
 #[test]

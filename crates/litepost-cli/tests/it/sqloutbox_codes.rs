@@ -3,10 +3,11 @@
 
 use std::path::Path;
 use std::process::{Child, Stdio};
-use std::time::Duration;
 
+use litepost_testkit::until;
 use rusqlite::Connection;
 
+use crate::daemon::{handles_sigterm, terminate};
 use crate::sqloutbox_surface::{old, written};
 use crate::support::Place;
 
@@ -278,8 +279,7 @@ fn started(place: &Place, line: &[&str]) -> Child {
 }
 
 fn terminated(mut child: Child) {
-    let pid = rustix::process::Pid::from_raw(i32::try_from(child.id()).unwrap()).unwrap();
-    rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+    terminate(&child);
     assert!(child.wait().unwrap().success());
 }
 
@@ -292,26 +292,22 @@ fn a_second_runservice_ends_as_a_second_daemon_of_sqloutbox_does() {
     Connection::open(place.path("warehouse.db")).unwrap().execute_batch("CREATE TABLE orders (n)").unwrap();
     let line = ["runservice", "--config", "litepost.toml"];
     let first = started(&place, &line);
-    let lock = || std::fs::read_to_string("/proc/locks").unwrap();
-    for _ in 0..1_000 {
-        if lock().lines().any(|held| held.contains("FLOCK") && held.contains(&format!(" {} ", first.id()))) {
-            break;
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    until("the first has started", || handles_sigterm(&first));
     let refused = place.bad(1, &line);
     assert!(refused.contains(&format!("process {}", first.id())), "{refused}");
     let late = old(&place, "-m", &["runservice", "--config", "outbox.toml"]);
     assert_eq!(late.code, 1, "{late:#?}");
     // `run` is litepost's own word: it waits for the other's lanes.
     let mut standby = started(&place, &["run", "--config", "litepost.toml"]);
-    std::thread::sleep(Duration::from_secs(1));
+    until("the standby has started or ended", || standby.try_wait().unwrap().is_some() || handles_sigterm(&standby));
     assert!(standby.try_wait().unwrap().is_none());
     terminated(first);
     terminated(standby);
     // Of two that start at once one goes on.
-    let two = [started(&place, &line), started(&place, &line)];
-    std::thread::sleep(Duration::from_secs(2));
+    let mut two = [started(&place, &line), started(&place, &line)];
+    until("each has started or ended", || {
+        two.iter_mut().all(|one| one.try_wait().unwrap().is_some() || handles_sigterm(one))
+    });
     let mut running: Vec<Child> =
         two.into_iter().filter_map(|mut one| one.try_wait().unwrap().is_none().then_some(one)).collect();
     assert_eq!(running.len(), 1);

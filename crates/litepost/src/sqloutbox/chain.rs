@@ -63,6 +63,18 @@ impl std::fmt::Display for Finding {
     }
 }
 
+/// Records that every row of the namespace after `seq` must be accounted for. The rows that show this leave the queue when
+/// they are moved, and a gap after them would then look like a pruned receipt.
+pub(super) fn note_reached(tx: &Connection, namespace: &str, seq: i64) -> Result<(), StoreError> {
+    tx.prepare_cached(
+        "INSERT INTO main.litepost_meta (name, value) VALUES ('sqloutbox_reached:' || ?1, ?2) \
+         ON CONFLICT (name) DO UPDATE SET value = excluded.value WHERE value <> excluded.value",
+    )
+    .and_then(|mut s| s.execute(params![namespace, seq.to_string()]))
+    .doing(DOING)?;
+    Ok(())
+}
+
 /// Judges rows of one namespace, ascending.
 pub(super) struct Chain<'a> {
     connection: &'a Connection,
@@ -125,7 +137,9 @@ impl<'a> Chain<'a> {
             params![seq, self.namespace],
         )? || (self.layout.taken
             && self.ask(
-                "SELECT EXISTS (SELECT 1 FROM main.litepost_receipt_imported WHERE namespace = ?2 AND first_seq < ?1)",
+                "SELECT EXISTS (SELECT 1 FROM main.litepost_receipt_imported WHERE namespace = ?2 AND first_seq < ?1) \
+                 OR EXISTS (SELECT 1 FROM main.litepost_meta WHERE name = 'sqloutbox_reached:' || ?2 \
+                 AND CAST(value AS INTEGER) < ?1)",
                 params![seq, self.namespace],
             )?))
     }

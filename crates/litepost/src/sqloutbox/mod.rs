@@ -20,6 +20,7 @@ mod receipts;
 pub(crate) mod retention;
 mod rows;
 pub(crate) mod sequence;
+mod stuck;
 mod survey;
 mod unconfirmed;
 
@@ -43,6 +44,8 @@ pub use numbers::{OldDead, REASON_HEADER, SEQ_HEADER, Sighting, dead_log, positi
 pub use receipts::Imported;
 pub(crate) use receipts::check as check_receipts;
 use rows::Mover;
+#[doc(hidden)]
+pub use stuck::{Stuck, StuckReason, stuck};
 pub use survey::{NamespaceSurvey, Survey, newest_waiting, survey, waiting, waiting_up_to};
 use unconfirmed::Unconfirmed;
 pub use unconfirmed::{UNCONFIRMED_HEADER, column_key};

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use rusqlite::types::{Value, ValueRef};
 use rusqlite::{Connection, OptionalExtension as _, Row, params};
 
-use super::chain::{Chain, FindingKind};
+use super::chain::{Chain, FindingKind, note_reached};
 use super::layout::Layout;
 use super::unconfirmed::{UNCONFIRMED_HEADER, Unconfirmed};
 use super::{DOING, Route, SEQ_HEADER, Step, payload, receipts};
@@ -98,6 +98,7 @@ impl<'a> Mover<'a> {
             let of = || pending.iter().filter(|row| row.namespace == *namespace);
             if let Some(last) = of().map(|row| row.seq).max() {
                 self.keep_accounted(namespace, last)?;
+                note_reached(self.tx, namespace, last)?;
             }
             self.note_high_water(namespace, of().map(|row| row.seq).max().unwrap_or(0))?;
             self.receipts(namespace, route)?;
@@ -159,8 +160,10 @@ impl<'a> Mover<'a> {
             let pending = read(row, namespace).doing(DOING)?;
             if let Some(finding) = chain.judge(pending.seq, pending.prev_seq)? {
                 let stop = finding.kind == FindingKind::Missing && !self.accept_missing;
+                let before_gap = finding.prev_seq.saturating_sub(1);
                 self.step.findings.push(finding);
                 if stop {
+                    note_reached(self.tx, namespace, before_gap)?;
                     self.held.push(namespace.to_owned());
                     break;
                 }

@@ -1,0 +1,68 @@
+//! The stuck tables in `litepost status`, with the numbers that `skip --namespace --seq` takes.
+
+use std::collections::HashSet;
+use std::path::{Path, PathBuf};
+
+use litepost::connection::{self, Access};
+use litepost::sqloutbox::{self, Stuck, StuckReason};
+use serde::Serialize;
+
+use crate::failure::Failure;
+use crate::hints::{complete, quoted};
+use crate::output::{self, Out, harmless};
+use crate::places::Place;
+use crate::store::is_postgres;
+
+/// A stuck row and its file.
+#[derive(Debug, Serialize)]
+pub(crate) struct StuckRow {
+    #[serde(serialize_with = "lossy")]
+    pub(crate) database: PathBuf,
+    #[serde(flatten)]
+    pub(crate) row: Stuck,
+}
+
+fn lossy<S: serde::Serializer>(path: &Path, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&path.display())
+}
+
+/// The stuck rows of the `wanted` SQLite files of `place`.
+pub(crate) fn find(place: &Place, wanted: impl Fn(&PathBuf) -> bool) -> Result<Vec<StuckRow>, Failure> {
+    let mut found = Vec::new();
+    let of_apps: HashSet<PathBuf> =
+        place.outboxes().into_iter().filter(|outbox| outbox.table.is_none()).map(|outbox| outbox.path).collect();
+    for database in place.files().into_iter().filter(|path| wanted(path) && !is_postgres(path) && path.exists()) {
+        let stem = database.file_stem().filter(|_| !of_apps.contains(&database)).unwrap_or_default();
+        let rows = connection::open(&database, Access::ReadOnly)
+            .and_then(|connection| sqloutbox::stuck(&connection, &stem.to_string_lossy()))
+            .map_err(|error| Failure::from(error).about(&database))?;
+        found.extend(rows.into_iter().map(|row| StuckRow { database: database.clone(), row }));
+    }
+    Ok(found)
+}
+
+/// Prints each row, and how to continue.
+pub(super) fn print(rows: &[StuckRow], out: &mut Out) -> Result<(), Failure> {
+    for StuckRow { database, row } in rows {
+        let file = database.display().to_string();
+        let attempts = match row.attempts {
+            0 => String::new(),
+            attempts => format!(" after {}", output::count(attempts, "attempt")),
+        };
+        let error = row.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+        let place = row.destination.as_ref().unwrap_or(&file);
+        let line = format!("{place}: table {} is stuck at row {}{attempts}{error}", row.namespace, row.seq);
+        out.line(format_args!("\n{}", harmless(&line)))?;
+        let hint = match row.reason {
+            StuckReason::Rejected => complete(&format!(
+                "fix the cause, or make it a dead letter with `litepost skip --namespace={} --seq={}`",
+                quoted(&row.namespace),
+                row.seq
+            )),
+            StuckReason::Lost => complete("see `litepost verify`"),
+            _ => continue,
+        };
+        out.line(format_args!("  hint: {}", harmless(&hint)))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,128 @@
+//! The rows that stop a table's delivery, under the numbers that sqloutbox's commands take.
+//!
+//! Invariant: only reads, and reads no event after the first of a table.
+
+use litepost_core::Seq;
+use litepost_core::statement::STATEMENT_KIND;
+use rusqlite::{Connection, OptionalExtension as _, params};
+use serde::Serialize;
+
+use super::chain::{Chain, FindingKind};
+use super::layout::Layout;
+use super::{SEQ_HEADER, survey};
+use crate::error::{Doing as _, StoreError};
+use crate::schema::{self, SchemaState};
+
+const DOING: &str = "finding stuck rows";
+
+/// The most rows of the log that are listed for one file.
+const LISTED_MAX: u32 = 100;
+
+/// The first pending row of a table that does not advance.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Stuck {
+    /// The table.
+    pub namespace: String,
+    /// The number that sqloutbox gave the row, or else its position.
+    pub seq: i64,
+    /// Its position in the log; `None` while it is in sqloutbox's queue.
+    pub position: Option<Seq>,
+    /// The destination that it is stuck at; `None` while it is in sqloutbox's queue.
+    pub destination: Option<String>,
+    /// Why it is stuck.
+    pub reason: StuckReason,
+    /// Failed attempts.
+    pub attempts: i64,
+    /// The last error.
+    pub error: Option<String>,
+}
+
+/// Why a row is stuck.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum StuckReason {
+    /// The destination rejected it, and it will be retried.
+    Rejected,
+    /// It is held after a dead letter.
+    Held,
+    /// The destination is unavailable, or delivery to it has stopped.
+    Destination,
+    /// It is missing from the log, or the row before it is missing from sqloutbox's queue.
+    Lost,
+}
+
+/// The stuck rows of a file, those in the log first. In a file that is not named after a table, only statements count.
+pub fn stuck(connection: &Connection, table: &str) -> Result<Vec<Stuck>, StoreError> {
+    let snapshot = connection.unchecked_transaction().doing(DOING)?;
+    let mut found = Vec::new();
+    if matches!(schema::version(&snapshot)?, SchemaState::Current(_) | SchemaState::Older(_)) {
+        found = in_log(&snapshot, table)?;
+    }
+    if let Some(layout) = Layout::read(&snapshot)? {
+        for namespace in survey::namespaces(&snapshot, layout)? {
+            found.extend(in_queue(&snapshot, layout, namespace)?);
+        }
+    }
+    snapshot.commit().doing(DOING)?;
+    Ok(found)
+}
+
+fn in_log(connection: &Connection, table: &str) -> Result<Vec<Stuck>, StoreError> {
+    // A blocked table is listed once. Without one, an outage names the next event of a table's own file.
+    let heads = "SELECT destination, first_seq AS position, state, attempts, error FROM main.litepost_blocked \
+        WHERE (state = 'held' AND error_code IS NOT 'paused' AND waiting > 0) OR (state <> 'held' AND attempts > 0) \
+        UNION ALL SELECT destination, coalesce( \
+          (SELECT min(first_seq) FROM main.litepost_blocked WHERE destination = c.destination AND line = ?2), \
+          (SELECT c.acked + 1 FROM main.litepost_outbox WHERE seq > c.acked LIMIT 1)), 'destination', 0, state_error \
+        FROM main.litepost_cursor AS c WHERE state <> 'closed'";
+    let of_event = |column: &str| -> Result<String, StoreError> {
+        Ok(format!("(SELECT {column} FROM {} WHERE seq = position)", crate::aside::all_events(connection)?))
+    };
+    let header = format!("iif(json_valid(headers), json_extract(headers, '$.\"{SEQ_HEADER}\"'), NULL)");
+    let topic = of_event("topic")?;
+    let sql = format!(
+        "SELECT coalesce({topic}, ?2) AS namespace, coalesce(CAST({} AS INTEGER), position), position, destination, \
+         iif(state = 'destination' AND {topic} IS NULL, 'lost', state), max(attempts), error FROM ({heads}) \
+         WHERE position IS NOT NULL AND ((namespace = ?2 AND ?2 <> '') OR (state <> 'destination' AND {} = ?1)) \
+         GROUP BY position, destination ORDER BY position, destination LIMIT {LISTED_MAX}",
+        of_event(&format!("iif(coalesce(only_for, '') = '', {header}, NULL)"))?,
+        of_event("type")?,
+    );
+    let mut statement = connection.prepare(&sql).doing(DOING)?;
+    let rows = statement.query_map(params![STATEMENT_KIND, table], |row| {
+        Ok(Stuck {
+            namespace: row.get(0)?,
+            seq: row.get(1)?,
+            position: Some(Seq(row.get(2)?)),
+            destination: row.get(3)?,
+            reason: match row.get::<_, String>(4)?.as_str() {
+                "held" => StuckReason::Held,
+                "lost" => StuckReason::Lost,
+                "destination" => StuckReason::Destination,
+                _ => StuckReason::Rejected,
+            },
+            attempts: row.get(5)?,
+            error: row.get(6)?,
+        })
+    });
+    rows.and_then(Iterator::collect).doing(DOING)
+}
+
+fn in_queue(connection: &Connection, layout: Layout, namespace: String) -> Result<Option<Stuck>, StoreError> {
+    let failure = if layout.attempts { "coalesce(attempts, 0), last_error" } else { "0, NULL" };
+    let sql = format!(
+        "SELECT seq, prev_seq, {failure} FROM main.outbox_queue WHERE namespace = ?1 AND synced = 0 ORDER BY seq LIMIT 1"
+    );
+    let head = connection.query_row(&sql, [&namespace], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?)));
+    let Some((seq, prev_seq, attempts, error)) = head.optional().doing(DOING)? else { return Ok(None) };
+    let (reason, error) = match Chain::new(connection, layout, &namespace).judge(seq, prev_seq)? {
+        Some(gap) if gap.kind == FindingKind::Missing => {
+            (StuckReason::Lost, Some(format!("row {} is lost", gap.prev_seq)))
+        }
+        _ if attempts > 0 => (StuckReason::Rejected, error),
+        _ => return Ok(None),
+    };
+    Ok(Some(Stuck { namespace, seq, position: None, destination: None, reason, attempts, error }))
+}
