@@ -18,6 +18,7 @@ use litepost_store::{Snapshot, aside};
 use litepost_web::readers;
 use serde::Serialize;
 
+use super::import::unimported;
 use crate::args::Where;
 use crate::clock;
 use crate::failure::Failure;
@@ -115,6 +116,9 @@ pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
         chart.about = path.display().to_string();
         examine(&mut chart, path);
         replicas(&mut chart, path, &place);
+        for table in unimported::find(path) {
+            chart.add("import", Level::Error, table.found(), &table.hint());
+        }
     }
     let there: Vec<PathBuf> = files.into_iter().filter(|path| !store::is_postgres(path) && path.exists()).collect();
     for (path, held, engines) in engines::several(&there) {
@@ -296,7 +300,7 @@ fn inside(chart: &mut Chart, path: &Path) -> Result<(), litepost::StoreError> {
         chart.add("schema", Level::Fine, "a sqloutbox queue, which the relay will import", "");
         return Ok(());
     }
-    if let Err(error) = schema::require_current(&connection) {
+    if let Err(error) = schema::require_known(&connection) {
         chart.add("schema", Level::Error, error.to_string(), error.hint());
         return Ok(());
     }

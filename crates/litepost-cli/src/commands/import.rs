@@ -1,7 +1,9 @@
-//! `litepost import`: takes over what sqloutbox left in its files, offline, with a report.
+//! `litepost import`: takes over what sqloutbox left in its files, offline, with a report; or a status-column outbox ([`table`]).
 //!
 //! Invariant: every batch is one transaction, so an import can be interrupted and repeated at will; a dry run changes
 //! nothing; nothing is touched while a daemon drains the folder.
+
+mod table;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -14,6 +16,7 @@ use litepost_core::TopicFilter;
 use litepost_relay::config::{self, OutboxFile, Purpose};
 use serde::Serialize;
 
+pub(super) use self::table::unimported;
 use crate::clock;
 use crate::failure::Failure;
 use crate::output::{self, Out, harmless};
@@ -22,19 +25,26 @@ use crate::places;
 const EXAMPLES: &str = "\
 Examples:
   litepost import --from data/shop --dry-run               show what would be imported
-  litepost import --from data/shop --config litepost.toml  import configured tables and their dead letters
+  litepost import --from data/shop --config litepost.toml  import configured tables, with dead letters
   litepost import --from data/shop --all-namespaces        import every table
+  litepost import --from shop.db                           take over a status-column outbox
+  litepost import --from shop.db --table jobs --topic orders --column payload=body --published sent
+
+A status-column outbox is a table of your own. Its unpublished rows become events or dead letters
+and are marked as published. Triggers then stop its publisher and forward new rows. The fields of
+--column are id, topic, key, type, payload, headers, version, created_at, deliver_after, status,
+published_at, failed_at, attempts and error.
 
 Without --config, only rows whose namespace matches the file name are imported, as in sqloutbox, and
 dead letters are not. Rows are moved in batches within the same file. A running relay does this
 automatically. Exits with status 1 if rows are missing or were not imported.";
 
-/// Take over the rows of sqloutbox.
+/// Take over the rows of sqloutbox or of a status-column outbox.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 #[allow(clippy::struct_excessive_bools, reason = "flags of a command line are independent of each other")]
 pub(crate) struct Import {
-    /// A sqloutbox directory or file
+    /// A sqloutbox directory or file, or a SQLite file with an outbox table
     #[arg(long, value_name = "DIR", value_parser = crate::args::DatabaseName)]
     from: PathBuf,
     /// Configuration whose destinations select the namespaces and receive the dead letters
@@ -55,6 +65,11 @@ pub(crate) struct Import {
     /// Print JSON
     #[arg(long)]
     json: bool,
+    /// The outbox that receives a table's rows; by default the configured one, or the table's own file
+    #[arg(long, value_name = "FILE", value_parser = crate::args::DatabaseName)]
+    database: Option<PathBuf>,
+    #[command(flatten)]
+    mapping: table::MappingArgs,
 }
 
 #[derive(Serialize)]
@@ -80,6 +95,9 @@ struct FileReport {
 
 /// Imports, or says what an import would do.
 pub(crate) fn run(command: &Import) -> Result<(), Failure> {
+    if is_for_table(command)? {
+        return table::run(command);
+    }
     let outboxes = match &command.config {
         Some(path) => places::config(Some(path), Purpose::Look)?.files(),
         None => Vec::new(),
@@ -104,12 +122,32 @@ pub(crate) fn run(command: &Import) -> Result<(), Failure> {
     } else {
         told(&report)?;
     }
+    if report.files.is_empty() {
+        return Err(Failure::user(
+            format!("no sqloutbox queue was found in {}", command.from.display()),
+            "give sqloutbox's db_dir, or the SQLite file that has your outbox table",
+        ));
+    }
     let wrong = |file: &FileReport| {
         file.error.is_some()
             || file.findings.iter().any(|finding| finding.kind == FindingKind::Missing)
             || (!command.dry_run && !file.left.is_empty())
     };
     if report.files.iter().any(wrong) { Err(Failure::Finding) } else { Ok(()) }
+}
+
+/// Whether the flags describe a table, or name a database without a sqloutbox queue.
+fn is_for_table(command: &Import) -> Result<bool, Failure> {
+    let for_sqloutbox = command.all_namespaces || command.accept_missing || !command.namespace.is_empty();
+    let for_table = command.database.is_some() || command.mapping != table::MappingArgs::default();
+    if for_sqloutbox && for_table {
+        return Err(Failure::user(
+            "--namespace, --all-namespaces and --accept-missing apply only to sqloutbox",
+            "leave them out to import a table",
+        ));
+    }
+    let has_queue = || litepost::sqloutbox::is_present(&connection::open(&command.from, Access::ReadOnly)?);
+    Ok(for_table || !for_sqloutbox && command.from.is_file() && matches!(has_queue(), Ok(false)))
 }
 
 /// The folder, and its databases.
@@ -140,17 +178,7 @@ fn one(command: &Import, path: &Path, outboxes: &[OutboxFile]) -> Result<Option<
     done.before = before.namespaces;
     let mut connection = connection::open(path, Access::ReadWrite)?;
     litepost::schema::install(&mut connection)?;
-    // Dead letters belong to a destination, which the relay may not have seen yet.
-    let mut store = LaneStore::open(path)?;
-    for (destination, policy) in takers(path, outboxes).flat_map(|outbox| &outbox.routes) {
-        let start = match policy.start {
-            config::Start::Earliest => Start::Earliest,
-            config::Start::Now => Start::Now,
-            config::Start::At(ms) => Start::At(litepost_core::Millis(ms)),
-        };
-        store.register(&destination.name, policy.split(), start)?;
-    }
-    drop(store);
+    register(path, outboxes)?;
     let mut bridge = Bridge::new(routes(command, path, outboxes)).accept_missing(command.accept_missing);
     loop {
         const ROWS: u32 = 500;
@@ -174,6 +202,20 @@ fn one(command: &Import, path: &Path, outboxes: &[OutboxFile]) -> Result<Option<
     let left = survey(&connection)?.unwrap_or(Survey::default());
     done.left = left.namespaces.into_iter().filter(|n| n.pending + n.leftovers + n.dead > 0).collect();
     Ok(Some(done))
+}
+
+/// Dead letters belong to a destination, which the relay may not have seen yet.
+fn register(path: &Path, outboxes: &[OutboxFile]) -> Result<(), litepost::StoreError> {
+    let mut store = LaneStore::open(path)?;
+    for (destination, policy) in takers(path, outboxes).flat_map(|outbox| &outbox.routes) {
+        let start = match policy.start {
+            config::Start::Earliest => Start::Earliest,
+            config::Start::Now => Start::Now,
+            config::Start::At(ms) => Start::At(litepost_core::Millis(ms)),
+        };
+        store.register(&destination.name, policy.split(), start)?;
+    }
+    Ok(())
 }
 
 /// What the configuration says of a file.
@@ -218,9 +260,6 @@ fn routes(
 
 fn told(report: &Report) -> Result<(), Failure> {
     let mut out = Out::new();
-    if report.files.is_empty() {
-        out.line("no sqloutbox queue was found")?;
-    }
     for file in &report.files {
         out.line(harmless(&file.file))?;
         for n in &file.before {

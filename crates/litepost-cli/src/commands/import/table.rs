@@ -1,0 +1,190 @@
+//! Takes over a status-column outbox: a table that an application fills and its own publisher drains.
+//!
+//! Invariant: nothing is changed until every unpublished row has been checked, and no row is deleted.
+
+mod ids;
+mod limits;
+mod mapping;
+mod plan;
+mod sql;
+mod transfer;
+mod triggers;
+pub(crate) mod unimported;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use litepost::connection::{self, Access};
+use litepost::schema::{self, SchemaState};
+use litepost_core::pipeline::OnDead;
+use litepost_relay::config::{Config, OutboxFile, Purpose};
+use rusqlite::Connection;
+use serde::Serialize;
+
+pub(super) use self::mapping::MappingArgs;
+use self::mapping::{Field, Mapping};
+use self::transfer::{OtherFile, Transfer};
+use super::Import;
+use crate::failure::Failure;
+use crate::output::{self, Out, harmless};
+use crate::places;
+
+/// Ends the hint of a failure.
+const REPEAT: &str = "then repeat the import";
+
+/// The configuration of the outbox that receives the rows.
+struct Destinations(Vec<OutboxFile>);
+
+impl Destinations {
+    /// The destinations of an event, and whether each holds a key after a dead letter.
+    fn taking<'a>(&'a self, topic: &'a str, headers: Option<&'a str>) -> impl Iterator<Item = (&'a str, bool)> {
+        let routes = self.0.iter().flat_map(|outbox| &outbox.routes);
+        routes
+            .filter(move |(destination, _)| {
+                destination.filter().matches(topic) && destination.header_filter().matches(headers)
+            })
+            .map(|(destination, policy)| (&*destination.name, policy.on_dead == OnDead::Hold))
+    }
+}
+
+#[derive(Serialize)]
+struct Report {
+    file: String,
+    name: String,
+    outbox: String,
+    columns: BTreeMap<Field, String>,
+    unused_columns: Vec<String>,
+    pending: u64,
+    failed: u64,
+    published: u64,
+    imported: u64,
+    dead: u64,
+    /// Whether new rows become events without another import.
+    forwarding: bool,
+}
+
+pub(super) fn run(command: &Import) -> Result<(), Failure> {
+    let access = if command.dry_run { Access::ReadOnly } else { Access::ReadWrite };
+    let open = |path: &Path| -> Result<Connection, Failure> {
+        let connection = connection::open(path, access)?;
+        connection.pragma_update(None, "synchronous", "FULL")?;
+        Ok(connection)
+    };
+    let mut source = open(&command.from)?;
+    let mapping = Mapping::resolve(&source, &command.mapping).map_err(|failure| failure.about(&command.from))?;
+    let (path, destinations) = choose_outbox(command)?;
+    let mut other = None;
+    if real(&path) != real(&command.from) {
+        let journal = format!("import:{}:{}", real(&command.from).display(), mapping.table);
+        other = Some(OtherFile { connection: open(&path)?, journal });
+    }
+    let was_forwarding = triggers::is_forwarding(&source, &mapping)?;
+    if was_forwarding && other.is_some() {
+        let message = format!("{} is already forwarded to the outbox in its own file", mapping.table);
+        return Err(Failure::user(message, "pass that file as --database"));
+    }
+    let mut plan = read_plan(&source, other.as_ref(), &mapping, &destinations)?;
+    let outbox = other.as_ref().map_or(&source, |other| &other.connection);
+    if schema::version(outbox)? != SchemaState::Absent {
+        limits::require_room(outbox, &plan)?;
+    }
+    let (pending, failed, published) = (plan.pending, plan.failed, plan.published);
+    let (mut imported, mut dead) = (0, 0);
+    if !command.dry_run {
+        schema::install(other.as_mut().map_or(&mut source, |other| &mut other.connection))?;
+        super::register(&path, &destinations.0)?;
+        let mut transfer = Transfer::new(&source, other.as_ref(), &mapping, &destinations);
+        transfer.prepare()?;
+        transfer.copy(&[])?;
+        // Rows may have come before the fence and the queue did.
+        plan = read_plan(&source, other.as_ref(), &mapping, &destinations)?;
+        transfer.copy(&plan.rows)?;
+        transfer.stop_keeping_ids()?;
+        transfer.raise_versions(plan.versions)?;
+        if other.is_none() {
+            transfer.catch_up()?;
+        }
+        (imported, dead) = (transfer.events, transfer.dead);
+    }
+    let report = Report {
+        file: command.from.display().to_string(),
+        outbox: path.display().to_string(),
+        forwarding: was_forwarding || other.is_none() && !command.dry_run,
+        name: mapping.table,
+        columns: mapping.columns,
+        unused_columns: mapping.unused,
+        pending,
+        failed,
+        published,
+        imported,
+        dead,
+    };
+    if command.json {
+        return output::json(&serde_json::json!({ "dry_run": command.dry_run, "files": [], "table": report }));
+    }
+    print(&report, command.dry_run)
+}
+
+fn read_plan(
+    source: &Connection,
+    other: Option<&OtherFile>,
+    mapping: &Mapping,
+    destinations: &Destinations,
+) -> Result<plan::Plan, Failure> {
+    let outbox = other.map_or(source, |other| &other.connection);
+    if schema::version(outbox)? == SchemaState::Absent {
+        return plan::read(source, None, mapping, destinations, &[]);
+    }
+    let journal = other.map_or(Ok(Vec::new()), OtherFile::read_journal)?;
+    let copied: Vec<_> = journal.into_iter().map(|copied| copied.locator).collect();
+    plan::read(source, Some(outbox), mapping, destinations, &copied)
+}
+
+fn real(path: &Path) -> PathBuf {
+    std::fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf())
+}
+
+/// The table's own file, unless `--database` or the configuration names only another one.
+fn choose_outbox(command: &Import) -> Result<(PathBuf, Destinations), Failure> {
+    let has_config = command.config.is_some() || Config::find(Path::new(".")).is_ok();
+    let mut outboxes =
+        if has_config { places::config(command.config.as_deref(), Purpose::Look)?.files() } else { Vec::new() };
+    let is_at = |outbox: &OutboxFile, path: &Path| real(&outbox.path) == real(path);
+    let path = match (&command.database, outboxes.first()) {
+        (Some(path), _) => path.clone(),
+        (None, Some(first)) if !outboxes.iter().any(|outbox| is_at(outbox, &command.from)) => {
+            if !outboxes.iter().all(|outbox| is_at(outbox, &first.path) && outbox.table.is_none()) {
+                let message = "the configuration does not say which outbox receives the rows";
+                return Err(Failure::user(message, "name its file with --database"));
+            }
+            first.path.clone()
+        }
+        (None, _) => command.from.clone(),
+    };
+    outboxes.retain(|outbox| is_at(outbox, &path));
+    Ok((path, Destinations(outboxes)))
+}
+
+fn print(report: &Report, dry_run: bool) -> Result<(), Failure> {
+    let Report { file, name, outbox, pending, failed, published, .. } = report;
+    let columns: Vec<String> =
+        report.columns.iter().map(|(field, column)| format!("{}={column}", field.name())).collect();
+    let mut lines = vec![
+        format!("{file}: {name} has {pending} pending, {failed} failed and {published} published rows"),
+        format!("  columns: {}", columns.join(",")),
+    ];
+    if !report.unused_columns.is_empty() {
+        lines.push(format!("  not imported: {}", report.unused_columns.join(", ")));
+    }
+    if dry_run {
+        lines.push(format!("  would import into {outbox}"));
+    } else {
+        let (events, dead) = (output::count(report.imported, "event"), output::count(report.dead, "dead letter"));
+        lines.push(format!("  imported into {outbox}: {events}, {dead}"));
+        let next = if report.forwarding { "become events as they are inserted" } else { "wait for the next import" };
+        lines.push(format!("  new rows {next}"));
+    }
+    let mut out = Out::new();
+    lines.iter().try_for_each(|line| out.line(harmless(line)))?;
+    out.flush()
+}

@@ -1,0 +1,81 @@
+//! Makes integer ids unique. SQLite reuses them and tables share them, so a destination would drop events as duplicates.
+//!
+//! Invariant: an outbox keeps the integer ids of one table only, and only those of the rows at its first import. These rows are
+//! listed beside the table until they are copied, so an interrupted import keeps the same ids.
+
+use litepost::statements::READ_SETTING;
+use rusqlite::Connection;
+
+use super::mapping::{Field, Mapping};
+use super::plan::Locator;
+use super::sql::identifier;
+use super::triggers;
+
+/// The setting that names the first table imported into an outbox.
+const FIRST_TABLE: &str = "import:first";
+
+/// A field of the event. Unless the SQL condition `keeps` holds, an integer id gets a random suffix and is copied to a header.
+pub(super) fn event_value(mapping: &Mapping, row: &str, field: Field, keeps: &str) -> String {
+    let (id, value) = (mapping.value(row, Field::Id), mapping.value(row, field));
+    let changed = match field {
+        Field::Id => format!("{id} || '-' || lower(hex(randomblob(16)))"),
+        Field::Headers => {
+            let space = "char(32, 9, 10, 13)";
+            format!(
+                "'{{\"imported-id\":\"' || {id} || '\"' || CASE WHEN {value} IS NULL \
+                   OR ltrim(substr(trim({value}, {space}), 2), {space}) = '}}' THEN '}}' \
+                 ELSE ',' || substr(ltrim({value}, {space}), 2) END"
+            )
+        }
+        _ => return value,
+    };
+    format!("CASE WHEN {} AND NOT {keeps} THEN {changed} ELSE {value} END", is_integer(mapping, row))
+}
+
+fn is_integer(mapping: &Mapping, row: &str) -> String {
+    let id = mapping.stored(row, Field::Id);
+    format!(
+        "typeof({id}) <> 'blob' AND CAST({id} AS TEXT) NOT GLOB '*[^0-9.-]*' AND CAST({id} AS TEXT) NOT GLOB '?*-*'"
+    )
+}
+
+fn list(mapping: &Mapping) -> String {
+    triggers::name(mapping, "ids")
+}
+
+/// Lists the rows that keep their ids, if nothing was imported into the outbox yet. An insert that reuses one unlists it.
+pub(super) fn list_rows(tx: &Connection, outbox: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
+    if outbox.prepare(READ_SETTING)?.exists([FIRST_TABLE])? {
+        return Ok(());
+    }
+    drop_list(tx, mapping)?;
+    let [list, table, locator] = [&list(mapping), &mapping.table, &mapping.locator].map(|name| identifier(name));
+    tx.execute_batch(&format!(
+        "CREATE TABLE {list} (locator PRIMARY KEY); \
+         INSERT OR IGNORE INTO {list} SELECT {locator} FROM {table} WHERE {} IS NOT 'published' AND {}",
+        mapping.state(""),
+        is_integer(mapping, "")
+    ))?;
+    let body = format!("BEGIN DELETE FROM {list} WHERE locator = +NEW.{locator}; END");
+    triggers::replace(tx, mapping, "reuse", "AFTER INSERT", &body)
+}
+
+/// Records `table` as the outbox's first one. False if another table came before it.
+pub(super) fn claim(outbox: &Connection, table: &str) -> rusqlite::Result<bool> {
+    let tx = litepost::write_lock::begin(outbox)?;
+    tx.execute("INSERT OR IGNORE INTO main.litepost_meta (name, value) VALUES (?1, ?2)", [FIRST_TABLE, table])?;
+    let first: String = tx.query_row(READ_SETTING, [FIRST_TABLE], |row| row.get(0))?;
+    tx.commit()?;
+    Ok(first == table)
+}
+
+pub(super) fn is_listed(tx: &Connection, mapping: &Mapping, row: &Locator) -> rusqlite::Result<bool> {
+    let list = list(mapping);
+    Ok(tx.prepare_cached("SELECT 1 FROM main.sqlite_schema WHERE name = ?1 AND type = 'table'")?.exists([&list])?
+        && tx.prepare_cached(&format!("SELECT 1 FROM {} WHERE locator = ?1", identifier(&list)))?.exists([row])?)
+}
+
+pub(super) fn drop_list(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<()> {
+    let (trigger, list) = (identifier(&triggers::name(mapping, "reuse")), identifier(&list(mapping)));
+    tx.execute_batch(&format!("DROP TRIGGER IF EXISTS {trigger}; DROP TABLE IF EXISTS {list}"))
+}

@@ -1,0 +1,58 @@
+//! Compares the pending rows with the outbox's limits, so that an import that cannot finish does not start.
+
+use litepost::limits::DEFAULT_MAX_PAYLOAD_BYTES;
+use litepost::schema;
+use rusqlite::{Connection, OptionalExtension as _};
+
+use super::REPEAT;
+use super::plan::Plan;
+use crate::failure::Failure;
+
+/// As in the outbox's insert trigger.
+const DEFAULT_MAX_HEADER_BYTES: i64 = 1 << 20;
+
+/// The settings that limit the payload and the headers of one event, with their values.
+pub(super) fn of_event(outbox: Option<&Connection>) -> rusqlite::Result<[(&'static str, i64); 2]> {
+    let mut limits = [("max_payload_bytes", DEFAULT_MAX_PAYLOAD_BYTES), ("max_header_bytes", DEFAULT_MAX_HEADER_BYTES)];
+    let Some(outbox) = outbox else { return Ok(limits) };
+    for (name, limit) in &mut limits {
+        let sql = "SELECT CAST(value AS INTEGER) FROM main.litepost_meta WHERE name = ?1";
+        *limit = outbox.query_row(sql, [*name], |row| row.get(0)).optional()?.unwrap_or(*limit);
+    }
+    Ok(limits)
+}
+
+/// Refuses a backlog that does not fit. Exempting it would fill the outbox, and the application's inserts would fail.
+pub(super) fn require_room(outbox: &Connection, plan: &Plan) -> Result<(), Failure> {
+    if plan.pending == 0 {
+        return Ok(());
+    }
+    let size = "length(CAST(payload AS BLOB)) + coalesce(length(CAST(headers AS BLOB)), 0)";
+    for (name, limit, per_event, added) in [
+        ("max_pending", schema::max_pending(outbox)?, "1", i64::try_from(plan.pending).unwrap_or(i64::MAX)),
+        ("max_pending_bytes", max_pending_bytes(outbox)?, size, plan.pending_bytes),
+    ] {
+        let Some(limit) = limit else { continue };
+        let sql = format!(
+            "SELECT coalesce(sum({per_event}), 0) FROM main.litepost_outbox \
+             WHERE seq > coalesce((SELECT min(acked) FROM main.litepost_cursor), 0)"
+        );
+        let needed = added.saturating_add(outbox.query_row(&sql, [], |row| row.get(0))?);
+        if needed > limit {
+            return Err(Failure::user(
+                format!(
+                    "the pending rows do not fit into the outbox: {name} is {limit}, and the import needs {needed}"
+                ),
+                format!("raise {name}, with room for new events, and run `litepost migrate`; {REPEAT}"),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// The limit is stored only in its trigger's message.
+fn max_pending_bytes(outbox: &Connection) -> rusqlite::Result<Option<i64>> {
+    let sql = "SELECT CAST(substr(sql, instr(sql, ?1) + length(?1)) AS INTEGER) FROM main.sqlite_schema \
+        WHERE name = 'litepost_outbox_max_pending_bytes'";
+    outbox.query_row(sql, ["max_pending_bytes is "], |row| row.get(0)).optional()
+}

@@ -1,0 +1,169 @@
+//! The SQL that reads a row of the table as an event, shared by the import and its triggers.
+//!
+//! `row` is `NEW.`, `OLD.` or empty. The triggers run in the application's SQLite, so this uses nothing newer than 3.37 and no
+//! JSON function.
+
+use super::mapping::{Field, Mapping};
+
+/// The columns of `litepost_outbox` that a row fills.
+pub(super) const EVENT_COLUMNS: &str = "id, topic, key, type, payload, headers, version, created_at, deliver_after";
+/// The fields of [`EVENT_COLUMNS`], in the same order.
+pub(super) const EVENT_FIELDS: [Field; 9] = [
+    Field::Id,
+    Field::Topic,
+    Field::Key,
+    Field::Type,
+    Field::Payload,
+    Field::Headers,
+    Field::Version,
+    Field::CreatedAt,
+    Field::DeliverAfter,
+];
+
+const NOW_MS: &str = "CAST((julianday('now') - 2440587.5) * 86400000.0 + 0.5 AS INTEGER)";
+
+pub(super) fn identifier(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+pub(super) fn literal(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "''"))
+}
+
+/// Text, with a binary UUID in its usual form and other bytes in hexadecimal.
+fn text(value: &str) -> String {
+    let uuid =
+        [(1, 4), (5, 2), (7, 2), (9, 2), (11, 6)].map(|(from, bytes)| format!("hex(substr({value}, {from}, {bytes}))"));
+    format!(
+        "nullif(CASE WHEN typeof({value}) <> 'blob' THEN CAST({value} AS TEXT) WHEN length({value}) = 16 THEN lower({}) \
+         ELSE lower(hex({value})) END, '')",
+        uuid.join(" || '-' || ")
+    )
+}
+
+/// Unix milliseconds from a date as text, a Julian day, or Unix time in any unit. NULL if it is none of these.
+fn millis(value: &str) -> String {
+    format!(
+        "CAST(0.5 + CASE WHEN {value} GLOB '*[^0-9.e+]*' OR {value} = '' OR typeof({value}) = 'real' AND {value} BETWEEN 2.4e6 AND 2.5e6 \
+           THEN (julianday({value}) - 2440587.5) * 86400000.0 WHEN {value} + 0 < 1e11 THEN {value} * 1000 \
+         WHEN {value} + 0 < 1e14 THEN {value} WHEN {value} + 0 < 1e17 THEN {value} / 1000 ELSE {value} / 1000000 END AS INTEGER)"
+    )
+}
+
+impl Mapping {
+    /// The stored value of a field.
+    pub(super) fn stored(&self, row: &str, field: Field) -> String {
+        self.columns.get(&field).map_or_else(|| "NULL".to_owned(), |name| format!("{row}{}", identifier(name)))
+    }
+
+    /// A field as litepost stores it.
+    pub(super) fn value(&self, row: &str, field: Field) -> String {
+        let stored = self.stored(row, field);
+        match field {
+            Field::Topic if self.topic.is_some() => literal(self.topic.as_deref().unwrap_or_default()),
+            Field::Id | Field::Key => text(&stored),
+            Field::Type => format!("coalesce(CAST({stored} AS TEXT), '')"),
+            Field::Payload => {
+                format!("CASE WHEN typeof({stored}) = 'blob' THEN {stored} ELSE CAST({stored} AS TEXT) END")
+            }
+            Field::Version => format!("CAST({stored} AS INTEGER)"),
+            Field::Attempts => format!("max(0, coalesce(CAST({stored} AS INTEGER), 0))"),
+            Field::CreatedAt | Field::FailedAt => format!("coalesce({}, {NOW_MS})", millis(&stored)),
+            // A time takes the event out of its aggregate's order, so a past one is dropped.
+            Field::DeliverAfter => format!("CASE WHEN {due} > {NOW_MS} THEN {due} END", due = millis(&stored)),
+            _ => format!("nullif(CAST({stored} AS TEXT), '')"),
+        }
+    }
+
+    /// `'pending'`, `'published'`, `'failed'`, or NULL for an unknown status.
+    pub(super) fn state(&self, row: &str) -> String {
+        if !self.columns.contains_key(&Field::Status) {
+            let is_set =
+                |field| format!("coalesce(CAST({} AS TEXT), '') NOT IN ('', '0', '0.0')", self.stored(row, field));
+            let (published, failed) = (is_set(Field::PublishedAt), is_set(Field::FailedAt));
+            return format!("CASE WHEN {published} THEN 'published' WHEN {failed} THEN 'failed' ELSE 'pending' END");
+        }
+        let status = format!("coalesce(CAST({} AS TEXT), '')", self.stored(row, Field::Status));
+        let cases = [("published", &self.published), ("pending", &self.pending), ("failed", &self.failed)].map(
+            |(state, statuses)| {
+                let statuses: Vec<String> = statuses.iter().map(|status| literal(status)).collect();
+                format!("WHEN {status} IN ({}) THEN '{state}'", statuses.join(", "))
+            },
+        );
+        format!("CASE {} END", cases.join(" "))
+    }
+
+    /// Why an unpublished row cannot become an event; NULL if it can.
+    pub(super) fn defect(&self, row: &str) -> String {
+        let [id, topic, key, version] =
+            [Field::Id, Field::Topic, Field::Key, Field::Version].map(|field| self.value(row, field));
+        let [status, payload, stored_version, due] =
+            [Field::Status, Field::Payload, Field::Version, Field::DeliverAfter].map(|field| self.stored(row, field));
+        format!(
+            "CASE WHEN {state} IS NULL THEN 'has the unknown status ' || quote({status}) WHEN {id} IS NULL THEN 'has no id' \
+             WHEN coalesce({topic}, '') = '' THEN 'has no topic' WHEN {payload} IS NULL THEN 'has no payload' \
+             WHEN {version} < 1 OR CAST({stored_version} AS TEXT) NOT IN (CAST({version} AS TEXT), {version} || '.0') \
+               THEN 'has a version that is not a positive integer' \
+             WHEN {version} IS NOT NULL AND {key} IS NULL THEN 'has a version but no key' \
+             WHEN {due} <> '' AND {due_ms} IS NULL THEN 'has an unreadable deliver_after' END",
+            state = self.state(row),
+            due_ms = millis(&due),
+        )
+    }
+
+    /// As [`Mapping::defect`], with the checks that a trigger leaves out.
+    pub(super) fn defect_on_import(&self) -> String {
+        let (created, headers) = (self.stored("", Field::CreatedAt), self.value("", Field::Headers));
+        format!(
+            "coalesce({}, CASE WHEN {created} IS NOT NULL AND {} IS NULL THEN 'has an unreadable created_at' \
+             WHEN {headers} IS NOT NULL AND CASE WHEN json_valid({headers}) THEN json_type({headers}) <> 'object' ELSE 1 END \
+               THEN 'has headers that are not a JSON object' END)",
+            self.defect(""),
+            millis(&created)
+        )
+    }
+
+    /// A value in the format that the application's cleanup expects in `published_at`. Without an example, it is `created_at`
+    /// where that suits the declared type. NULL means Unix milliseconds.
+    fn published_format(&self) -> String {
+        let created = self.stored("", Field::CreatedAt);
+        let is_declared = |words: &[&str]| words.iter().any(|word| self.published_type.contains(word));
+        match &self.published_example {
+            Some(example) => example.clone(),
+            None if is_declared(&["BOOL"]) => "1".to_owned(),
+            None if is_declared(&["INT", "REAL", "FLOA", "DOUB"]) => {
+                format!("CASE WHEN typeof({created}) <> 'text' THEN {created} END")
+            }
+            None if is_declared(&["TEXT", "CHAR", "CLOB"]) => {
+                format!("CASE WHEN typeof({created}) = 'text' THEN {created} ELSE '2000-01-01' END")
+            }
+            None if is_declared(&["DATE", "TIME"]) => format!("coalesce({created}, '2000-01-01')"),
+            None => created,
+        }
+    }
+
+    /// The statement that marks the row with the given locator as published.
+    pub(super) fn mark(&self, locator: &str) -> String {
+        let mut assignments = Vec::new();
+        if let (Some(column), Some(status)) = (self.columns.get(&Field::Status), self.published.first()) {
+            let is_integer = status.parse::<i64>().is_ok_and(|number| number.to_string() == *status);
+            assignments.push(format!(
+                "{} = {}",
+                identifier(column),
+                if is_integer { status.clone() } else { literal(status) }
+            ));
+        }
+        if let Some(column) = self.columns.get(&Field::PublishedAt) {
+            let like = self.published_format();
+            assignments.push(format!(
+                "{} = CASE WHEN {like} GLOB '*-*T*' THEN strftime('%Y-%m-%dT%H:%M:%fZ', 'now') WHEN {like} GLOB '*-*' THEN datetime('now') \
+                 WHEN {like} + 0 = 1 THEN 1 WHEN {like} + 0 BETWEEN 2.4e6 AND 2.5e6 THEN julianday('now') \
+                 WHEN {like} + 0 < 1e11 THEN {NOW_MS} / 1000 WHEN {like} + 0 >= 1e17 THEN {NOW_MS} * 1000000 \
+                 WHEN {like} + 0 >= 1e14 THEN {NOW_MS} * 1000 ELSE {NOW_MS} END",
+                identifier(column)
+            ));
+        }
+        let (table, column) = (identifier(&self.table), identifier(&self.locator));
+        format!("UPDATE {table} SET {} WHERE {column} = {locator}", assignments.join(", "))
+    }
+}
