@@ -83,6 +83,16 @@ impl Housekeeping {
         }
     }
 
+    /// Turns on the records that `retain` needs, before the first settlement.
+    pub(crate) fn start(&mut self, connection: &mut dyn LaneConnection) {
+        if self.keep.retain_ms > Some(0)
+            && !connection.leaves_housekeeping()
+            && let Err(error) = connection.lanes().track_retention(self.keep, clock::wall())
+        {
+            self.complain(&error, "cannot record when events are settled");
+        }
+    }
+
     /// A lane has settled so many events.
     pub(crate) fn settled(&mut self, events: i64) {
         self.settled += events;

@@ -142,6 +142,7 @@ fn prune<S: LaneWrite + ?Sized>(
     if let Some(keep_ms) = keep.retain_receipts_ms {
         while store.write_receipts(keep_ms, now(), RECEIPT_ROWS)? > 0 {}
     }
+    store.track_retention(keep, now())?;
     store.tend_aside(u32::MAX, now())?;
     let mut pruned = 0;
     for round in 1_u32.. {

@@ -7,10 +7,10 @@ use litepost_core::{Millis, Seq};
 use litepost_store::failpoint::{self, Point};
 use litepost_store::lanes::{Pruned, Retention};
 use litepost_store::routing::{self, ASIDE_UPTO};
-use litepost_store::{StoreError, clock};
+use litepost_store::{StoreError, clock, retention};
 
 use super::Lanes;
-use super::aside::{IS_NEEDED, SAME_ROUTES, forget_marks};
+use super::aside::{HAS_RELEASED, IS_NEEDED, SAME_ROUTES, forget_marks};
 use super::receipts::LAST_RECEIPT;
 use crate::db::{Columns as _, Db};
 use crate::lock::{self, Durability};
@@ -22,7 +22,7 @@ const DOING: &str = "pruning the log";
 const STEPS: &str = "5000, 500, 50, 5, 1";
 const BYTES_MAX: i64 = 32 << 20;
 
-/// Under steady load a few events leave their retention every millisecond. They are collected for this long.
+/// Under steady load a few events leave their deduplication window every millisecond. They are collected for this long.
 const COLLECT_MS: i64 = 250;
 
 /// The last position that all cursors have passed, that is in a receipt where those are kept, and not among the newest. `h` is
@@ -38,9 +38,10 @@ fn allowed(keep: Retention) -> String {
 
 pub(super) fn prune_some(lanes: &mut Lanes, keep: Retention, now: Millis) -> Result<Pruned, StoreError> {
     let db = &lanes.db;
-    let (mut after, mut last) = candidates(db, keep)?;
+    let expired = retention::track(db, keep.retain_ms, now)?;
+    let (mut after, mut last) = candidates(db, keep, expired)?;
     while after < last {
-        if let Some(kept) = first_retained(db, keep, now, after, last)? {
+        if let Some(kept) = first_retained(db, now, after, last)? {
             let is_recent =
                 |(at, was): (Millis, Retention)| was == keep && (1..COLLECT_MS).contains(&now.0.saturating_sub(at.0));
             if kept - 1 == after || lanes.caught_up.is_some_and(is_recent) {
@@ -60,7 +61,7 @@ pub(super) fn prune_some(lanes: &mut Lanes, keep: Retention, now: Millis) -> Res
         }
         // Go on if another relay has pruned the range, or if it was a gap.
         let tried = after;
-        (after, last) = candidates(db, keep)?;
+        (after, last) = candidates(db, keep, expired)?;
         if after <= tried {
             break;
         }
@@ -69,26 +70,23 @@ pub(super) fn prune_some(lanes: &mut Lanes, keep: Retention, now: Millis) -> Res
 }
 
 /// The position that is pruned, and the last one that the next step may reach.
-fn candidates(db: &Db, keep: Retention) -> Result<(i64, i64), StoreError> {
+fn candidates(db: &Db, keep: Retention, expired: Seq) -> Result<(i64, i64), StoreError> {
     let sql = format!(
-        "WITH bounds AS MATERIALIZED (SELECT pruned, {} AS allowed FROM litepost_head h) \
+        "WITH bounds AS MATERIALIZED (SELECT pruned, least({}, $1) AS allowed FROM litepost_head h) \
          SELECT pruned, least(allowed, pruned + step) FROM bounds, unnest(ARRAY[{STEPS}]) step WHERE allowed > pruned AND \
            (step = 1 OR litepost_bytes_upto(least(allowed, pruned + step)) - litepost_bytes_upto(pruned + 1) <= {BYTES_MAX}) \
          ORDER BY step DESC LIMIT 1",
         allowed(keep)
     );
-    db.first(DOING, &sql, &[])?.map_or(Ok((0, 0)), |row| Ok((row.column(0)?, row.column(1)?)))
+    db.first(DOING, &sql, &[&expired.0])?.map_or(Ok((0, 0)), |row| Ok((row.column(0)?, row.column(1)?)))
 }
 
-/// The first event of a range that retention or its deduplication window keeps. An event from the future was written by a
-/// clock that is wrong, and is kept no longer than the others.
-fn first_retained(db: &Db, keep: Retention, now: Millis, after: i64, last: i64) -> Result<Option<i64>, StoreError> {
-    let sql = "SELECT seq FROM litepost_log_data WHERE seq > $1 AND seq <= $2 AND (created_at > $3 AND created_at <= $4 \
-          OR dedup_key <> '' AND abs(created_at::numeric - $5) < \
-            coalesce((SELECT value::bigint FROM litepost_meta WHERE name = 'dedup_window_ms'), 86400000)) \
+/// The first event of a range that its deduplication window keeps.
+fn first_retained(db: &Db, now: Millis, after: i64, last: i64) -> Result<Option<i64>, StoreError> {
+    let sql = "SELECT seq FROM litepost_log_data WHERE seq > $1 AND seq <= $2 AND dedup_key <> '' AND abs(created_at::numeric - $3) < \
+          coalesce((SELECT value::bigint FROM litepost_meta WHERE name = 'dedup_window_ms'), 86400000) \
         ORDER BY seq LIMIT 1";
-    let (from, to) = keep.retain_ms.map(|ms| (now.0.saturating_sub(ms), now.0.saturating_add(ms))).unzip();
-    db.value(DOING, sql, &[&after, &last, &from, &to, &now.0])
+    db.value(DOING, sql, &[&after, &last, &now.0])
 }
 
 /// Prunes after `$1` and up to `$2` as far as that is still allowed, and returns the number of events.
@@ -107,7 +105,8 @@ fn raise(keep: Retention) -> String {
                 WHERE first_seq <= upto AND last_seq >= unproven) THEN upto ELSE unproven - 1 END AS upto \
            FROM reach, greatest(blocked, covered + 1) unproven), \
          step AS (SELECT * FROM gapless WHERE upto > $1), \
-         keeps AS (SELECT upto FROM step WHERE blocked <= upto OR EXISTS (SELECT FROM litepost_unrouted WHERE seq > $1 AND seq <= upto)), \
+         keeps AS (SELECT upto FROM step WHERE blocked <= upto OR EXISTS (SELECT FROM litepost_unrouted WHERE seq > $1 AND seq <= upto) \
+           OR {HAS_RELEASED}), \
          copied AS (INSERT INTO litepost_aside SELECT e.* FROM {EVENTS} AND e.seq <= (SELECT upto FROM keeps) AND {IS_NEEDED} \
            RETURNING seq), \
          covered AS (INSERT INTO litepost_meta (name, value) SELECT '{ASIDE_UPTO}', upto::text FROM keeps \

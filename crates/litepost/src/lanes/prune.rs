@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use litepost_core::{Millis, Seq};
-use litepost_store::routing;
+use litepost_store::{retention, routing};
 use rusqlite::{Row, Transaction, TransactionBehavior, params};
 
 use super::pace::ROWS_MAX;
@@ -92,8 +92,9 @@ impl LaneStore {
         // Rows never change, so they are looked through outside the write lock: once read, they are in memory, too. Most
         // calls find nothing to do, and end here.
         let (connection, version) = self.sweeper()?;
+        let expired = retention::track(&Routes(&*connection), keep.retain_ms, now_wall)?;
         let snapshot = connection.unchecked_transaction().doing(doing)?;
-        let found = prunable(&snapshot, keep, now_wall, limit.min(ROWS_MAX))?;
+        let found = prunable(&snapshot, keep, expired, now_wall, limit.min(ROWS_MAX))?;
         let Some(Prunable { first: found_first, last: found_last, topics }) = found else {
             return Ok(Some(Pruned::default()));
         };
@@ -277,13 +278,11 @@ struct Prunable {
     topics: Vec<(Vec<u8>, i64)>,
 }
 
-/// Each event's topic, size, and whether retention or deduplication keeps it. An event from the future was written by a clock
-/// that is wrong; it is kept no longer than the others. `octet_length` reads only the row's header, whereas the columns after a
-/// payload are read through all of its pages, so those are left out for a large event that cannot join the range.
+/// Each event's topic, size, and whether deduplication keeps it. `octet_length` reads only the row's header, whereas the columns
+/// after a payload are read through all of its pages, so those are left out for a large event that cannot join the range.
 const CANDIDATES: &str = concat!(
-    "SELECT seq, topic, bytes, CASE WHEN bytes > ?6 AND seq > ?1 THEN 1 \
-       WHEN ?3 < ?4 AND created_at > ?3 AND created_at <= ?4 THEN 1 \
-       WHEN dedup_key <> '' THEN abs(created_at * 1.0 - ?5) < coalesce( \
+    "SELECT seq, topic, bytes, CASE WHEN bytes > ?4 AND seq > ?1 THEN 1 \
+       WHEN dedup_key <> '' THEN abs(created_at * 1.0 - ?3) < coalesce( \
          (SELECT CAST(value AS INTEGER) FROM main.litepost_meta WHERE name = 'dedup_window_ms'), 86400000) END \
      FROM (SELECT seq, topic, octet_length(payload) AS bytes, dedup_key, ",
     crate::stored::millis!("created_at"),
@@ -291,15 +290,19 @@ const CANDIDATES: &str = concat!(
 );
 
 /// At most `limit` events and [`MAX_BYTES`] of payload. The first event that is kept ends the range, since the log has no holes.
-fn prunable(tx: &Transaction<'_>, keep: Retention, now: Millis, limit: u32) -> Result<Option<Prunable>, StoreError> {
+fn prunable(
+    tx: &Transaction<'_>,
+    keep: Retention,
+    expired: Seq,
+    now: Millis,
+    limit: u32,
+) -> Result<Option<Prunable>, StoreError> {
     let Some((first, bound)) = allowed(tx, keep)? else { return Ok(None) };
-    let mut last = aside::keep::limit(tx, first, bound.min(first.saturating_add(i64::from(limit)) - 1))?;
-    let cutoff = keep.retain_ms.map_or(i64::MAX, |ms| now.0.saturating_sub(ms));
-    let future = keep.retain_ms.map_or(i64::MAX, |ms| now.0.saturating_add(ms));
+    let mut last = aside::keep::limit(tx, first, bound.min(expired.0).min(first.saturating_add(i64::from(limit)) - 1))?;
     let (mut topics, mut bytes) = (BTreeMap::<Vec<u8>, i64>::new(), 0_i64);
     let mut scan = || -> rusqlite::Result<()> {
         let mut statement = tx.prepare_cached(CANDIDATES)?;
-        let mut rows = statement.query([first, last, cutoff, future, now.0, MAX_BYTES])?;
+        let mut rows = statement.query([first, last, now.0, MAX_BYTES])?;
         while let Some(row) = rows.next()? {
             let seq: i64 = row.get(0)?;
             bytes = bytes.saturating_add(row.get(2)?);

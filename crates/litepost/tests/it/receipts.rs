@@ -1,7 +1,7 @@
 //! Receipts: what is written of lanes that stand at different places, of what comes late, and of nothing at all.
 
 use litepost::lanes::{Acquire, LaneStore, Lease, LeaseClaim, Start};
-use litepost::verify;
+use litepost::{Problem, verify};
 use litepost_core::pipeline::{Counters, Settlement};
 use litepost_core::{Millis, Seq};
 use rusqlite::Connection;
@@ -31,6 +31,17 @@ fn ranges(app: &Connection) -> Vec<(i64, i64, i64, i64)> {
     statement.query_map([], row).unwrap().map(Result::unwrap).collect()
 }
 
+/// The destinations with a wrong receipt. Other problems are expected, because `settle` keeps no counters by topic.
+fn wrong_receipts(app: &Connection) -> Vec<String> {
+    let destination = |problem| match problem {
+        Problem::ReceiptDiffers { destination, .. } | Problem::ReceiptBeyondLog { destination, .. } => {
+            Some(destination)
+        }
+        _ => None,
+    };
+    verify(app).unwrap().problems.into_iter().filter_map(destination).collect()
+}
+
 /// The rows of the log are hashed once for all lanes, wherever these stand.
 #[test]
 fn lanes_that_stand_at_different_places_each_have_the_digest_of_their_own_events() {
@@ -51,10 +62,10 @@ fn lanes_that_stand_at_different_places_each_have_the_digest_of_their_own_events
             *done = to;
         }
         assert_eq!(store.write_receipts(MONTH_MS, Millis(2), 10_000).unwrap(), 0);
-        let healthy = verify(&app).unwrap();
-        let broken: Vec<_> = healthy.problems.iter().filter(|p| format!("{p:?}").contains("eceipt")).collect();
-        assert_eq!((broken.len(), healthy.receipts), (0, 5), "{broken:?}");
+        assert_eq!((wrong_receipts(&app), verify(&app).unwrap().receipts), (vec![], 5));
     }
+    app.execute("UPDATE litepost_receipt SET digest = printf('%032d', 0) WHERE destination = 'c'", []).unwrap();
+    assert_eq!(wrong_receipts(&app), ["c"]);
 }
 
 #[test]
