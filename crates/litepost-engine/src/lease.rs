@@ -43,6 +43,11 @@ impl Watch {
         self.first_seen.map_or(Duration::ZERO, |first| clock::instant().duration_since(first))
     }
 
+    /// Whether the holder's heartbeat has changed since it was first seen.
+    pub(crate) fn has_seen_renewal(&self) -> bool {
+        self.seen.as_ref().map(|(_, since)| *since) > self.first_seen
+    }
+
     /// Asks for the lane once; with `share`, asks a living holder for it that has more lanes than we have.
     pub(crate) async fn ask(
         &mut self,

@@ -22,7 +22,7 @@ pub const BUCKETS_SECONDS: [f64; 18] = [
 pub fn describe() {
     describe_counter!("messaging_client_sent_messages_total", Unit::Count, "Events acknowledged by a destination");
     describe_counter!("litepost_delivery_attempts_total", Unit::Count, "Events sent to a destination, by outcome");
-    describe_counter!("litepost_lease_takeovers_total", Unit::Count, "Leases lost to another relay");
+    describe_counter!("litepost_lease_takeovers_total", Unit::Count, "Expired leases taken over, and leases lost");
     describe_histogram!(
         "messaging_client_operation_duration_seconds",
         Unit::Seconds,

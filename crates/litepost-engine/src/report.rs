@@ -60,7 +60,7 @@ pub struct LaneReport {
     pub dead: i64,
     /// Lines that were blocked at the end.
     pub blocked_lines: usize,
-    /// How often another relay took the lane away.
+    /// How often this relay took over an expired lease of the lane, or lost its own.
     pub takeovers: u32,
 }
 

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use litepost_core::pipeline::{Delivery, DeliveryId, DeliveryOrder, LaneState};
-use litepost_core::{Applied, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
+use litepost_core::pipeline::{Delivery, DeliveryId, DeliveryOrder};
+use litepost_core::{Applied, Millis, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
 use litepost_store::failpoint::{self, Point};
 
 use crate::clock;
@@ -42,13 +42,6 @@ pub(crate) struct Opened {
     pub(crate) reached: Option<Seq>,
 }
 
-/// Up to where everything is settled for certain. Behind a blocked line nothing is: what was applied there must stay
-/// remembered.
-pub(crate) fn settled_in(state: &LaneState) -> Seq {
-    let first_blocked = state.blocked.values().map(|line| line.first.prev()).min();
-    first_blocked.map_or(state.acked, |first| first.min(state.acked))
-}
-
 /// Whether a destination compares what it has with what is settled: others need not wait until that is on the disk.
 pub(crate) fn asks_what_is_settled(factory: &dyn SinkFactory) -> bool {
     factory.needs_watermark() || factory.remembers()
@@ -58,12 +51,12 @@ pub(crate) fn asks_what_is_settled(factory: &dyn SinkFactory) -> bool {
 /// with the log, which has been pruned since the session began: what is settled need not be there any more. When the
 /// file cannot be read, what was known before stays true.
 pub(crate) async fn look_up_settled(context: &mut SinkContext, writer: &WriterHandle, reader: &ReaderHandle) {
-    if let Ok((state, row)) = writer.load(&context.destination, context.lane.index).await
+    if let Ok(loaded) = writer.load(&context.destination, context.lane.index, Millis(0)).await
         && reader.sync().await.is_ok()
     {
-        context.acked = context.acked.max(settled_in(&state).0);
-        context.settled_by_all = context.settled_by_all.max(row.settled_by_all.0);
-        context.confirmed = context.confirmed.max(row.reached.0);
+        context.acked = context.acked.max(loaded.settled().0);
+        context.settled_by_all = context.settled_by_all.max(loaded.row.settled_by_all.0);
+        context.confirmed = context.confirmed.max(loaded.row.reached.0);
     }
 }
 
@@ -94,6 +87,23 @@ pub(crate) async fn open(factory: Arc<dyn SinkFactory>, context: SinkContext, de
             Opened { applied: Err(trouble), reached: None, connection: None }
         }
     }
+}
+
+/// As [`open`], and counts as applied what the destination has from another one.
+pub(crate) async fn open_for_delivery(
+    factory: Arc<dyn SinkFactory>,
+    context: SinkContext,
+    deadline: Duration,
+) -> Opened {
+    let mut opened = open(Arc::clone(&factory), context.clone(), deadline).await;
+    if let Ok(Some(applied)) = &mut opened.applied {
+        let late = || Err(Unavailable::new(UnavailableKind::Timeout, format!("no answer within {deadline:?}")));
+        match tokio::time::timeout(deadline, factory.inherited(&context)).await.unwrap_or_else(|_| late()) {
+            Ok(inherited) => applied.one_by_one.extend(inherited),
+            Err(trouble) => return Opened { applied: Err(trouble), reached: None, connection: None },
+        }
+    }
+    opened
 }
 
 /// Delivers.

@@ -11,10 +11,11 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use futures_util::{FutureExt as _, future};
 use litepost_core::pipeline::{Action, DeliveryId, Finish, Health, SettlementId, Witness};
-use litepost_core::{Chunk, EventRef, Millis, Outcome, Pipeline, RetryHint, Seq, Unavailable, UnavailableKind};
+use litepost_core::{Chunk, Millis, Outcome, Pipeline, RetryHint, Seq, Unavailable, UnavailableKind};
 use litepost_store::lanes::{Lease, Settled};
 
-use super::{LaneTask, Standing};
+use super::cancellations::{self, Fetched, Poller};
+use super::{End, LaneTask, Standing};
 use crate::clock;
 use crate::meter::{Meter, Underway};
 use crate::pace::{self, Looked};
@@ -33,20 +34,8 @@ const STOP_WITHIN_MS: i64 = 10_000;
 /// The same for a long-running delivery, which resumes later.
 const ABANDON_WITHIN_MS: i64 = 1_000;
 
-/// How one session of a lane ended.
-pub(crate) enum End {
-    /// Asked to stop, or everything is delivered.
-    Stopped(Drained),
-    /// An operator asks for the lane: everything is settled.
-    Wanted,
-    LeaseLost,
-    /// Another process has the destination for itself, or this one cannot ask it what it has applied: the lane is left to others.
-    Elsewhere(String),
-    Failed(String),
-}
-
 type Reading = BoxFuture<'static, Result<Arc<Chunk>, ReadError>>;
-type Fetching = BoxFuture<'static, Result<Vec<EventRef>, ReadError>>;
+type Fetching = BoxFuture<'static, Result<Fetched, ReadError>>;
 type Settling = BoxFuture<'static, (SettlementId, Result<Settled, WriteError>)>;
 
 /// One lane while it is ours.
@@ -64,6 +53,7 @@ pub(crate) struct LeaseSession<'a> {
     reading: Option<Reading>,
     looked: Option<Looked>,
     fetching: Option<Fetching>,
+    cancellations: Poller,
     settling: Option<Settling>,
     opening: Option<BoxFuture<'static, (Opened, Result<Seq, ReadError>)>>,
     deliveries: FuturesUnordered<BoxFuture<'static, Answer>>,
@@ -103,6 +93,7 @@ impl<'a> LeaseSession<'a> {
         Self {
             task,
             lease,
+            cancellations: Poller::new(task.reader.of(&identity)),
             identity,
             pipeline,
             rng: Rng::new(),
@@ -134,11 +125,17 @@ impl<'a> LeaseSession<'a> {
 
     pub(crate) async fn drive(&mut self) -> End {
         loop {
+            if let Err(error) = self.task.load_scheduled(&mut self.pipeline).await {
+                return End::Failed(error);
+            }
             let until = loop {
                 match self.pipeline.poll(clock::now()) {
                     Action::Wait { until } => break until,
                     Action::Finished(Finish::Shutdown) if self.wanted => return End::Wanted,
-                    Action::Finished(Finish::Shutdown) => return End::Stopped(self.drained()),
+                    Action::Finished(Finish::Shutdown) => {
+                        let blocked = self.task.count_blocked(&self.pipeline).await;
+                        return blocked.map_or_else(End::Failed, |lines| End::Stopped(self.drained(lines)));
+                    }
                     Action::Finished(Finish::LeaseLost) => {
                         return self.elsewhere.take().map_or(End::LeaseLost, End::Elsewhere);
                     }
@@ -174,7 +171,7 @@ impl<'a> LeaseSession<'a> {
                     if !fresh && slot::asks_what_is_settled(&*factory) {
                         slot::look_up_settled(&mut context, &writer, &reader).await;
                     }
-                    let opened = slot::open(factory, context, deadline).await;
+                    let opened = slot::open_for_delivery(factory, context, deadline).await;
                     (opened, reader.head().await)
                 };
                 self.opening = Some(open.boxed());
@@ -184,8 +181,9 @@ impl<'a> LeaseSession<'a> {
                 self.reading = Some(async move { pace::read(&reader, after, pace, looked).await }.boxed());
             }
             Action::Fetch { seqs } => {
-                let reader = self.task.reader.of(&self.identity);
-                self.fetching = Some(async move { reader.fetch(seqs).await }.boxed());
+                let (reader, writer) = (self.task.reader.of(&self.identity), self.task.writer.clone());
+                let destination = Arc::clone(&self.lease.destination);
+                self.fetching = Some(cancellations::fetch(reader, writer, destination, seqs).boxed());
             }
             Action::Deliver(delivery) => {
                 self.underway.insert(delivery.id, Meter::leaves(&delivery, clock::instant()));
@@ -247,7 +245,9 @@ impl<'a> LeaseSession<'a> {
             }
             rows = pending(&mut self.fetching) => {
                 self.fetching = None;
-                self.pipeline.fetched(rows.map_err(End::Failed)?, clock::now());
+                let (events, cancelled) = rows.map_err(End::Failed)?;
+                self.pipeline.fetched(events, clock::now());
+                self.pipeline.cancelled(&cancelled, clock::now());
             }
             (opened, head) = pending(&mut self.opening) => {
                 self.opening = None;
@@ -276,6 +276,9 @@ impl<'a> LeaseSession<'a> {
                 if let Some((_, error_code)) = repair.ok().filter(|(lane, _)| *lane != self.task.lane.index) {
                     self.pipeline.retry_held(&error_code, clock::now());
                 }
+            }
+            seqs = self.cancellations.next_page(), if !stopping && cancellations::has_blocked(&self.pipeline) => {
+                self.pipeline.cancelled(&seqs, clock::now());
             }
             () = timer => self.timers()?,
         }
@@ -396,7 +399,8 @@ impl<'a> LeaseSession<'a> {
         if self.outages >= tries {
             return Ok(true);
         }
-        if !self.pipeline.is_decided() {
+        // The rows of cancelled events cannot be loaded during a settlement.
+        if !self.pipeline.is_decided() || (self.pipeline.has_distant() && self.settling.is_some()) {
             return Ok(false);
         }
         let read = self.pipeline.read_position();
@@ -409,16 +413,18 @@ impl<'a> LeaseSession<'a> {
             self.standing.head = head;
         }
         self.has_caught_up = self.standing.head <= read;
+        if self.has_caught_up {
+            self.cancellations.catch_up(&mut self.pipeline).await;
+            self.task.load_scheduled(&mut self.pipeline).await?;
+        }
         Ok(self.has_caught_up)
     }
 
-    fn drained(&self) -> Drained {
+    fn drained(&self, lines: usize) -> Drained {
         match self.pipeline.health() {
             Health::Stalled { expected, found } => Drained::Stalled { expected: *expected, found: *found },
             Health::Open { error, .. } | Health::HalfOpen { error } => Drained::Unavailable { error: error.clone() },
-            Health::Closed if self.pipeline.blocked_lines() > 0 => {
-                Drained::Blocked { lines: self.pipeline.blocked_lines() }
-            }
+            Health::Closed if lines > 0 => Drained::Blocked { lines },
             Health::Closed if self.has_caught_up || (self.pipeline.is_idle() && self.task.until_idle) => {
                 Drained::Everything
             }
