@@ -26,6 +26,7 @@ mod kafka;
 mod laws;
 mod lint;
 mod load;
+mod model;
 mod mutants;
 mod mysql;
 mod node;
@@ -84,6 +85,8 @@ enum Command {
     Book,
     /// Run the simulator of the delivery pipeline
     Sim(sim::Args),
+    /// Run the model test of the whole system
+    Model(model::Args),
     /// Build the pip package, install it in a clean environment and use it
     Wheel(wheel::Args),
     /// Build the Debian package, install it, start it by its unit's command line, upgrade it
@@ -149,6 +152,7 @@ fn main() -> ExitCode {
         Command::Blocks(args) => blocks::run(&args),
         Command::Book => book::book(),
         Command::Sim(args) => sim::run(&args),
+        Command::Model(args) => model::run(&args),
         Command::Wheel(args) => wheel::wheel(&args),
         Command::Deb(args) => deb::deb(&args),
         Command::Cross(args) => cross::cross(&args),

@@ -32,6 +32,8 @@ pub use producer::produce;
 pub use run::{Postgres, Setup, Verdict, torture, torture_postgres};
 pub use shrink::shortest;
 pub use soak::{Sample, Soaked, soak};
+#[doc(hidden)]
+pub use {plan::Chance, shrink::shortest_list};
 
 /// Why a run could not be carried out; not that it found something.
 #[derive(Debug, thiserror::Error)]

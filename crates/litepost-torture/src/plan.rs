@@ -17,10 +17,12 @@ pub(crate) const PATIENCE_MS: u64 = 1_000;
 pub(crate) const LEASE_MS: u64 = 1_000;
 
 /// A sequence of numbers that a seed repeats (SplitMix64).
-pub(crate) struct Chance(pub(crate) u64);
+#[derive(Debug)]
+pub struct Chance(pub u64);
 
 impl Chance {
-    pub(crate) fn below(&mut self, n: u64) -> u64 {
+    /// The next number, which is less than `n`.
+    pub fn below(&mut self, n: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

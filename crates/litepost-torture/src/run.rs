@@ -338,11 +338,19 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
+    fn lease_steps(&self) -> Vec<i64> {
+        if self.stage.server.is_some() {
+            return Vec::new();
+        }
+        self.stage.lease_steps("torture.webhook").unwrap_or_default()
+    }
+
     /// Delivers what is left, undisturbed.
-    fn drain(&self) -> Result<Option<String>, TortureError> {
+    fn drain(&mut self) -> Result<Option<String>, TortureError> {
         let arguments = ["run", "--config", "litepost.toml", "--until-idle"];
         let mut said = String::new();
         for _ in 0..DRAINS {
+            let (began, before) = (self.now(), self.lease_steps());
             let output = Command::new(&self.setup.program)
                 .args(arguments)
                 .current_dir(&self.stage.folder)
@@ -354,6 +362,10 @@ impl<'a> Run<'a> {
                 .stdin(Stdio::null())
                 .output()
                 .map_err(TortureError::io("running the final drain"))?;
+            // On a slow machine, a lease can also expire while the relays stop, or during the drain.
+            if before.iter().zip(self.lease_steps()).any(|(before, after)| after - before > 1) {
+                self.disturbed.push((began, self.now()));
+            }
             said = String::from_utf8_lossy(&output.stderr).into_owned();
             match output.status.code() {
                 Some(0) => return Ok(None),

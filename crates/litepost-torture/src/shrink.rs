@@ -2,23 +2,31 @@
 //!
 //! Called after a failure. Invariant: what is returned has failed itself; the search ends when its tries are used up.
 
-use crate::plan::{Fault, Plan};
+use crate::plan::Plan;
 
 /// The shortest plan found that `fails`, with at most `tries` attempts. A plan without the faults that matter not.
-pub fn shortest<E>(plan: &Plan, mut tries: usize, mut fails: impl FnMut(&Plan) -> Result<bool, E>) -> Result<Plan, E> {
-    let mut best = plan.clone();
+pub fn shortest<E>(plan: &Plan, tries: usize, mut fails: impl FnMut(&Plan) -> Result<bool, E>) -> Result<Plan, E> {
+    let faults = shortest_list(&plan.faults, tries, |faults| fails(&Plan { faults: faults.to_vec(), ..plan.clone() }))?;
+    Ok(Plan { faults, ..plan.clone() })
+}
+
+/// The shortest selection of `steps` found that `fails`, with at most `tries` attempts.
+pub fn shortest_list<T: Clone, E>(
+    steps: &[T],
+    mut tries: usize,
+    mut fails: impl FnMut(&[T]) -> Result<bool, E>,
+) -> Result<Vec<T>, E> {
+    let mut best = steps.to_vec();
     let mut pieces = 2;
-    while best.faults.len() > 1 && pieces <= best.faults.len() {
-        let size = best.faults.len().div_ceil(pieces);
+    while best.len() > 1 && pieces <= best.len() {
+        let size = best.len().div_ceil(pieces);
         let mut shorter = None;
-        for at in (0..best.faults.len()).step_by(size) {
+        for at in (0..best.len()).step_by(size) {
             if tries == 0 {
                 return Ok(best);
             }
             tries -= 1;
-            let rest = best.faults.iter().enumerate().filter(|(i, _)| !(at..at + size).contains(i));
-            let faults: Vec<Fault> = rest.map(|(_, fault)| fault.clone()).collect();
-            let candidate = Plan { faults, ..best.clone() };
+            let candidate = [&best[..at], &best[best.len().min(at + size)..]].concat();
             if fails(&candidate)? {
                 shorter = Some(candidate);
                 break;
@@ -30,7 +38,7 @@ pub fn shortest<E>(plan: &Plan, mut tries: usize, mut fails: impl FnMut(&Plan) -
                 pieces = 2.max(pieces - 1);
             }
             None if size == 1 => break,
-            None => pieces = (pieces * 2).min(best.faults.len()),
+            None => pieces = (pieces * 2).min(best.len()),
         }
     }
     Ok(best)
@@ -39,7 +47,7 @@ pub fn shortest<E>(plan: &Plan, mut tries: usize, mut fails: impl FnMut(&Plan) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::{Deed, Reach};
+    use crate::plan::{Deed, Fault, Reach};
 
     #[test]
     fn only_the_faults_that_matter_are_left() {

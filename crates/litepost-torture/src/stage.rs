@@ -146,6 +146,13 @@ impl Stage {
         tokens.collect()
     }
 
+    /// For each lane, a number that grows by one when a free lane is taken and released, and by more if a lease expires.
+    pub(crate) fn lease_steps(&self, destination: &str) -> rusqlite::Result<Vec<i64>> {
+        let outbox = Connection::open(self.outbox())?;
+        let sql = "SELECT token + (owner IS NULL) FROM litepost_cursor WHERE destination = ?1 ORDER BY lane";
+        outbox.prepare(sql)?.query_map([destination], |row| row.get(0))?.collect()
+    }
+
     /// What the application has in its own table: each row's event was committed with it.
     pub(crate) fn rows(&self) -> Result<BTreeSet<Name>, TortureError> {
         if let Some(outbox) = &self.server {

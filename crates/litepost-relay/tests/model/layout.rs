@@ -1,0 +1,130 @@
+//! The configuration of a run.
+//!
+//! Destinations 0 to 2 have no ledger. 3 and 4 are SQL destinations on one database, and 5 is one on another. 6 is added at the
+//! end of a run, to receive whatever nobody else has.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+
+use litepost_core::Ordering;
+
+use crate::plan::{OnReject, Plan, SLOTS, TOPICS};
+
+/// The destination that is added last.
+pub(crate) const RESCUE: usize = SLOTS;
+
+pub(crate) fn is_sql(slot: usize) -> bool {
+    (3..SLOTS).contains(&slot)
+}
+
+/// The receiver behind a destination.
+pub(crate) fn place(slot: usize) -> usize {
+    if slot == 4 { 3 } else { slot }
+}
+
+/// The other destination on the same database.
+pub(crate) fn twin(slot: usize) -> Option<usize> {
+    matches!(slot, 3 | 4).then(|| 7 - slot)
+}
+
+/// The destination with this full name, also after a rename.
+pub(crate) fn slot_of(name: &str) -> usize {
+    name["shop.d".len()..][..1].parse().unwrap()
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Presence {
+    #[default]
+    Absent,
+    Configured,
+    Removed,
+    Forgotten,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Destination {
+    pub(crate) presence: Presence,
+    pub(crate) topics: BTreeSet<usize>,
+    /// The topics that it has had since the configuration was last known to be in effect.
+    pub(crate) confirmed: BTreeSet<usize>,
+    /// The number of events that were written when it was first known to be registered.
+    pub(crate) registered_at: Option<usize>,
+    pub(crate) starts_now: bool,
+    pub(crate) extra_lanes: u32,
+    pub(crate) ordering: Ordering,
+    pub(crate) priority: Option<usize>,
+    pub(crate) renames: u32,
+}
+
+impl Destination {
+    pub(crate) fn takes(&self, topic: usize) -> bool {
+        self.presence == Presence::Configured && self.topics.contains(&topic)
+    }
+
+    /// Whether its `start` certainly includes the event.
+    pub(crate) fn has_started(&self, event: usize) -> bool {
+        !self.starts_now || self.registered_at.is_some_and(|first| event >= first)
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Layout(pub(crate) [Destination; SLOTS + 1]);
+
+impl Layout {
+    pub(crate) fn name(&self, slot: usize) -> String {
+        format!("shop.d{slot}r{}", self.0[slot].renames)
+    }
+
+    pub(crate) fn with(&self, presence: Presence) -> Vec<usize> {
+        (0..self.0.len()).filter(|slot| self.0[*slot].presence == presence).collect()
+    }
+
+    /// Whether the destination can be given the topic without asking for statements to be applied twice.
+    pub(crate) fn may_gain(&self, slot: usize, topic: usize) -> bool {
+        let (own, twin) = (&self.0[slot], twin(slot).map(|twin| &self.0[twin]));
+        // Without its twin, a new destination on that database is taken for the twin under a new name.
+        let is_alone = twin.is_some_and(|twin| matches!(twin.presence, Presence::Removed | Presence::Forgotten));
+        let may_join = match own.presence {
+            Presence::Configured => true,
+            Presence::Absent | Presence::Removed => !is_alone,
+            Presence::Forgotten => !is_sql(slot),
+        };
+        may_join && !own.takes(topic) && !twin.is_some_and(|twin| twin.takes(topic))
+    }
+
+    /// Whether a registered destination remains, and no new one would be taken for this one under a new name.
+    pub(crate) fn may_remove(&self, slot: usize) -> bool {
+        let others = self.with(Presence::Configured);
+        let is_registered = |other: &usize| self.0[*other].registered_at.is_some();
+        others.contains(&slot)
+            && others.iter().any(|other| *other != slot && is_registered(other))
+            && twin(slot).is_none_or(|twin| !others.contains(&twin) || is_registered(&twin))
+    }
+
+    /// Destinations without a ledger are files here. The run replaces their connections.
+    pub(crate) fn toml(&self, database: &str, plan: &Plan) -> String {
+        let retain = if plan.retain { "1h" } else { "0s" };
+        let on_dead = if plan.on_reject == OnReject::Hold { "hold" } else { "continue" };
+        let mut text = format!("[app.shop]\ndatabase = '{database}'\nretain = '{retain}'\non_dead = '{on_dead}'\n");
+        for slot in self.with(Presence::Configured) {
+            let destination = &self.0[slot];
+            let mut topics: Vec<String> = destination.topics.iter().map(|topic| TOPICS[*topic].into()).collect();
+            topics.push(format!("unused{slot}"));
+            let (section, kind, list) =
+                if is_sql(slot) { ("db", "sqlite", "tables") } else { ("sink", "file", "topics") };
+            let start = if destination.starts_now { "now" } else { "earliest" };
+            writeln!(
+                text,
+                "[app.shop.{section}.d{slot}r{}]\ntype = '{kind}'\n{list} = {topics:?}\nconnection.path = 'place{}.db'\n\
+                 start = '{start}'\nlanes = {}\nordering = '{}'\n{}",
+                destination.renames,
+                place(slot),
+                1 + destination.extra_lanes,
+                destination.ordering.as_str(),
+                destination.priority.map(|topic| format!("priority = ['{}']", TOPICS[topic])).unwrap_or_default()
+            )
+            .unwrap();
+        }
+        text
+    }
+}

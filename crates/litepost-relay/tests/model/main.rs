@@ -1,0 +1,100 @@
+//! A seeded, shrinking model test of the whole system: the real store, engine and operations, with producers, destinations,
+//! faults, operators and changes of the configuration at random.
+//!
+//! `cargo xtask model` runs more seeds, and shrinks the failures. A seed fixes the steps; threads and timers still vary between runs.
+#![cfg(target_os = "linux")]
+#![allow(clippy::unwrap_used, clippy::panic, clippy::print_stdout, reason = "a test")]
+
+mod edits;
+mod layout;
+mod observe;
+mod operators;
+mod oracle;
+mod outbox;
+mod places;
+mod plan;
+mod regressions;
+mod relays;
+mod world;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use litepost_testkit::servers::Postgres;
+
+use crate::outbox::Outbox;
+use crate::plan::Plan;
+use crate::world::World;
+
+/// Runs wait for timers much of the time, so several share a core.
+const RUNS_AT_ONCE: usize = 4;
+/// The search ends after this many failures.
+const FAILURES_MAX: usize = 5;
+
+fn setting(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|value| value.parse().unwrap())
+}
+
+/// Runs a plan with its outbox in `server`, or in SQLite. Panics if litepost disagrees with the model.
+fn run(plan: &Plan, server: Option<&Postgres>) {
+    let folder = tempfile::tempdir().unwrap();
+    let outbox = match server {
+        #[cfg(feature = "postgres")]
+        Some(server) => Outbox::postgres(server, relays::runtime()),
+        _ => Outbox::sqlite(folder.path(), plan.format_1),
+    };
+    World::new(plan, folder, outbox).run();
+}
+
+fn disagreement(plan: &Plan, server: Option<&Postgres>) -> Option<String> {
+    let panic = catch_unwind(AssertUnwindSafe(|| run(plan, server))).err()?;
+    Some(panic.downcast_ref::<String>().cloned().unwrap_or_default())
+}
+
+/// The shortest plan found that fails in the same way, with its message. Shrinking takes minutes, so it is off unless
+/// `MODEL_SHRINK` gives a number of runs.
+fn shrink(plan: &Plan, mut message: String, server: Option<&Postgres>) -> (Plan, String) {
+    let kind = |message: &str| message.split(':').next().map(str::to_owned);
+    let runs = usize::try_from(setting("MODEL_SHRINK").unwrap_or(0)).unwrap();
+    let fails = |steps: &[_]| {
+        let found = disagreement(&Plan { steps: steps.to_vec(), ..plan.clone() }, server);
+        Ok::<_, ()>(found.filter(|found| kind(found) == kind(&message)).map(|found| message = found).is_some())
+    };
+    let steps = litepost_torture::shortest_list(&plan.steps, runs, fails).unwrap();
+    (Plan { steps, ..plan.clone() }, message)
+}
+
+fn search(seeds: u64, server: Option<&Postgres>) {
+    let first = setting("MODEL_SEED").unwrap_or(0);
+    let (next, end, failures) =
+        (AtomicU64::new(first), first + setting("MODEL_SEEDS").unwrap_or(seeds), Mutex::new(Vec::new()));
+    let work = || {
+        while let seed = next.fetch_add(1, Ordering::Relaxed)
+            && seed < end
+            && failures.lock().unwrap().len() < FAILURES_MAX
+        {
+            let plan = Plan::random(seed);
+            if let Some(message) = disagreement(&plan, server) {
+                let (plan, message) = shrink(&plan, message, server);
+                let failure = format!("seed {seed}: {message}\n  {plan:?}");
+                println!("{failure}");
+                failures.lock().unwrap().push(failure);
+            }
+        }
+    };
+    std::thread::scope(|scope| (0..RUNS_AT_ONCE).for_each(|_| drop(scope.spawn(work))));
+    let failures = failures.into_inner().unwrap();
+    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+}
+
+#[test]
+fn sqlite_agrees_with_the_model() {
+    search(60, None);
+}
+
+#[test]
+#[cfg(feature = "postgres")]
+fn postgres_agrees_with_the_model() {
+    search(8, Some(&Postgres::start_with(&["fsync=off", "max_connections=300"])));
+}

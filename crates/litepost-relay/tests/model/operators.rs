@@ -1,0 +1,192 @@
+//! The steps that an operator takes. A command may be refused, but must not fail otherwise.
+
+use std::cell::RefMut;
+
+use litepost_core::Seq;
+use litepost_relay::relay::{Drained, RunReport};
+use litepost_relay::rename::rename;
+use litepost_store::dead::DeadFilter;
+use litepost_store::lanes::Routing;
+use litepost_store::operations::{NewBody, Operator, RewindTo, Scope};
+use litepost_store::routing::is_taking_over;
+use litepost_store::{StoreError, clock};
+
+use crate::layout::{Presence, is_sql, place, twin};
+use crate::observe;
+use crate::outbox::{key_of, number_of};
+use crate::plan::{KEYS, Step, TOPICS};
+use crate::relays::{Background, runtime};
+use crate::world::World;
+
+fn operator<'a>(world: &'a World<'_>) -> RefMut<'a, Operator> {
+    world.operator.borrow_mut()
+}
+
+/// `None` if the command was refused.
+#[track_caller]
+fn unless_refused<T>(result: Result<T, StoreError>) -> Option<T> {
+    match result {
+        Ok(answer) => Some(answer),
+        Err(StoreError::Refused { .. } | StoreError::UnknownDestination { .. }) => None,
+        Err(error) => panic!("failed: {error}"),
+    }
+}
+
+fn open_letters(world: &World<'_>, slot: usize) -> DeadFilter {
+    DeadFilter { destination: Some(world.layout.name(slot)), done: Some(false), ..DeadFilter::default() }
+}
+
+/// Takes the step if it is a command.
+pub(crate) fn operate(world: &mut World<'_>, step: Step) {
+    observe::note_dead_letters(world);
+    let layout = world.layout.clone();
+    let (name, key) = (|slot| layout.name(slot), |key| Scope::Key(key_of(key)));
+    match step {
+        Step::Pause(slot) => drop(unless_refused(operator(world).pause(&name(slot), &Scope::Destination))),
+        Step::PauseKey(slot, k) => drop(unless_refused(operator(world).pause(&name(slot), &key(k)))),
+        Step::PauseTopic(slot, topic) => {
+            unless_refused(operator(world).pause(&name(slot), &Scope::Topic(TOPICS[topic].into())));
+        }
+        Step::Resume => resume(world),
+        Step::Retry(slot) => drop(unless_refused(operator(world).retry(&name(slot)))),
+        // A skipped copy of a statement that the twin has applied could be replayed, which is the operator's wish.
+        Step::Skip(slot, k) if twin(slot).is_none() => {
+            drop(unless_refused(operator(world).skip_all(&name(slot), &key(k), None)));
+        }
+        Step::Replay(slot) => drop(unless_refused(operator(world).replay(&open_letters(world, slot)))),
+        Step::ReplayInOrder(slot, k) => drop(unless_refused(operator(world).replay_in_order(&name(slot), &key_of(k)))),
+        Step::Edit(slot) => {
+            let body = NewBody { headers: Some(Some(r#"{"edited":true}"#.into())), ..NewBody::default() };
+            if let Some(letter) = world.read(|state| state.dead_letters(&open_letters(world, slot))).first() {
+                unless_refused(operator(world).replay_edited(letter.dead_id, &body));
+            }
+        }
+        // Ledgers know nothing of a new epoch, so it repeats whatever the cursors lack.
+        Step::Adopt if !world.oracle.may_repeat => {
+            world.relays.drain(..).for_each(Background::stop);
+            operator(world).adopt().unwrap();
+        }
+        Step::Discard(slot) => discard(world, slot),
+        Step::Rewind(slot) if !is_sql(slot) => {
+            let oldest = world.read(|state| state.bounds()).map_or(Seq(1), |(oldest, _)| oldest);
+            let rewound = unless_refused(operator(world).rewind(&name(slot), RewindTo::Seq(oldest)));
+            if rewound.is_some() {
+                // It now receives older events of the topics that it has gained.
+                world.oracle.unordered.insert(slot);
+                world.oracle.may_repeat = true;
+            }
+        }
+        Step::Rename(slot) if layout.0[slot].presence == Presence::Configured => give_new_name(world, slot),
+        Step::Forget(slot) if layout.0[slot].presence == Presence::Removed => drop(forget(world, slot)),
+        _ => {}
+    }
+}
+
+/// Ends every pause, and releases every key that is held.
+fn resume(world: &World<'_>) {
+    for pause in world.read(|state| state.pauses()) {
+        let scope = match &*pause.kind {
+            "topic" => Scope::Topic(pause.name),
+            "key" => Scope::Key(pause.name),
+            _ => Scope::Destination,
+        };
+        operator(world).resume(&pause.destination, &scope).unwrap();
+    }
+    for held in observe::status(world).iter().filter(|status| status.held_keys > 0) {
+        let topics = TOPICS.iter().map(|topic| Scope::Topic((*topic).into()));
+        for scope in (0..KEYS).map(|key| Scope::Key(key_of(key))).chain(topics) {
+            unless_refused(operator(world).resume(&held.destination, &scope));
+        }
+    }
+}
+
+/// Resumes everything, and replays the dead letters of the configured destinations.
+pub(crate) fn release_everything(world: &mut World<'_>) {
+    let mut places: Vec<usize> = observe::note_dead_letters(world).into_iter().map(|(place, _)| place).collect();
+    places.dedup();
+    for slot in world.layout.with(Presence::Configured).into_iter().filter(|slot| places.contains(&place(*slot))) {
+        operate(world, Step::Replay(slot));
+    }
+    resume(world);
+}
+
+/// Takes the lanes of the removed SQL destinations from killed relays. Their successors ask for that, but only after a long wait.
+pub(crate) fn free_removed_ledgers(world: &World<'_>) {
+    let removed = world.layout.with(Presence::Removed).into_iter().filter(|slot| is_sql(*slot));
+    let lanes = world.read(|state| state.cursors());
+    for name in removed.map(|slot| world.layout.name(slot)) {
+        if lanes.iter().any(|lane| lane.destination == name && lane.owner.is_some()) {
+            operator(world).pause(&name, &Scope::Destination).unwrap();
+        }
+    }
+}
+
+/// Skips the replays that keep a table from moving, as the error suggests.
+pub(crate) fn skip_refused_replays(world: &World<'_>, report: &RunReport) {
+    for lane in &report.lanes {
+        let Drained::Unavailable { error } = &lane.drained else { continue };
+        if let ["event", seq, "is", "a", "replay", "that", name, ..] = error.split(' ').collect::<Vec<_>>()[..] {
+            unless_refused(operator(world).skip(name, &[Seq(seq.parse().unwrap())]));
+        }
+    }
+}
+
+/// Discards the dead letters of a destination, and purges them.
+fn discard(world: &mut World<'_>, slot: usize) {
+    let letters = open_letters(world, slot);
+    let discarded = unless_refused(operator(world).discard(&letters));
+    for letter in discarded.unwrap_or_default() {
+        world.discarded.push((place(slot), number_of(&letter.id)));
+    }
+    observe::note_dead_letters(world);
+    unless_refused(operator(world).purge(&DeadFilter { done: None, ..letters }, 0));
+}
+
+fn give_new_name(world: &mut World<'_>, slot: usize) {
+    if world.layout.0[slot].registered_at.is_none() {
+        return;
+    }
+    world.relays.drain(..).for_each(Background::stop);
+    let from = world.layout.name(slot);
+    world.layout.0[slot].renames += 1;
+    let file = world.config().files().remove(0);
+    let (to, _) = file.routes.iter().find(|(to, _)| *to.name == world.layout.name(slot)).unwrap();
+    runtime().block_on(rename(&mut operator(world), &file, &from, to, false)).unwrap();
+}
+
+/// Forgets a removed destination, unless `litepost forget` would refuse.
+pub(crate) fn forget(world: &mut World<'_>, slot: usize) -> bool {
+    let name = world.layout.name(slot);
+    let is_heir = |routing: &&Routing| twin(slot).is_some_and(|twin| routing.destination == world.layout.name(twin));
+    let state = world.store.route_state().unwrap();
+    if observe::routing(world)
+        .iter()
+        .filter(is_heir)
+        .any(|heir| is_taking_over(&*state, &name, heir, Seq(i64::MAX)).unwrap())
+    {
+        return false;
+    }
+    discard(world, slot);
+    if matches!(operator(world).forget(&name), Err(StoreError::Refused { .. })) {
+        return false;
+    }
+    assert!(observe::status(world).iter().all(|status| status.destination != name), "not forgotten: {name}");
+    world.layout.0[slot].presence = Presence::Forgotten;
+    world.oracle.may_repeat = true;
+    world.oracle.unordered.extend((!is_sql(slot)).then_some(slot));
+    if !world.is_confirmed {
+        world.oracle.forget_early(slot);
+    }
+    true
+}
+
+/// Does what `litepost prune` does.
+pub(crate) fn prune(world: &World<'_>) {
+    if world.layout.with(Presence::Configured).is_empty() {
+        return;
+    }
+    let (keep, mut lanes) = (world.config().relay().sources[0].retention, world.store.lanes().unwrap());
+    while lanes.write_receipts(86_400_000, clock::wall(), 1_000).unwrap() > 0 {}
+    while lanes.tend_aside(20, clock::wall()).unwrap().more {}
+    while lanes.prune_some(keep, clock::wall()).unwrap().rows > 0 {}
+}

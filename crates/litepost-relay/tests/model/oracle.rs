@@ -1,0 +1,204 @@
+//! What the manual promises, derived from the steps alone and compared with what the receivers hold.
+//!
+//! Invariant: nothing here reads a cursor, a counter or a stored filter.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::layout::{Layout, Presence, RESCUE, is_sql, place};
+use crate::plan::Kind;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Written {
+    pub(crate) topic: usize,
+    pub(crate) key: usize,
+    pub(crate) kind: Kind,
+    /// False if it was rolled back or is a duplicate.
+    pub(crate) exists: bool,
+}
+
+/// Who must receive an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Holder {
+    Destination(usize),
+    /// It was given up by a SQL destination: one of those applies it, or it is reported.
+    AnySql,
+    /// Anybody receives it, or it is reported.
+    Anybody,
+}
+
+#[derive(Clone, Debug)]
+struct Claim {
+    event: usize,
+    holder: Holder,
+    /// The places of its earlier holders. Any of them may have received it before it was handed over.
+    earlier: BTreeSet<usize>,
+    /// False while the holder's filter may not be in effect yet.
+    is_firm: bool,
+}
+
+/// What can be seen from outside.
+#[derive(Debug, Default)]
+pub(crate) struct Seen {
+    /// By place.
+    pub(crate) received: Vec<Vec<usize>>,
+    /// The places and events of the dead letters that are open, and of those that were discarded.
+    pub(crate) dead: BTreeSet<(usize, usize)>,
+    /// The places and events that `where` shows as scheduled.
+    pub(crate) scheduled: BTreeSet<(usize, usize)>,
+    pub(crate) unrouted: BTreeSet<usize>,
+}
+
+impl Seen {
+    fn has(&self, place: usize, event: usize) -> bool {
+        self.received[place].contains(&event)
+            || self.dead.contains(&(place, event))
+            || self.scheduled.contains(&(place, event))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Oracle {
+    pub(crate) events: Vec<Written>,
+    claims: Vec<Claim>,
+    /// The events before this one are in the log. PostgreSQL moves them there when a relay runs.
+    in_log: usize,
+    /// The places and events that were dead letters at some time. Their replays come after later events.
+    pub(crate) ever_dead: BTreeSet<(usize, usize)>,
+    /// The places and topics that were configured together at some time.
+    offered: BTreeSet<(usize, usize)>,
+    /// Places that were asked not to keep order.
+    pub(crate) unordered: BTreeSet<usize>,
+    /// Places where two topics of a key need not be in order: they had a priority or an order by topic, gained a topic,
+    /// or have two destinations.
+    pub(crate) by_topic: BTreeSet<usize>,
+    /// Whether something has happened that lets a destination without a ledger receive an event again.
+    pub(crate) may_repeat: bool,
+}
+
+impl Oracle {
+    pub(crate) fn write(&mut self, layout: &Layout, topic: usize, key: usize, kind: Kind) {
+        let is_duplicate = kind == Kind::Duplicate && self.events.iter().any(|e| (e.topic, e.kind) == (topic, kind));
+        let (event, exists) = (self.events.len(), kind != Kind::RolledBack && !is_duplicate);
+        self.events.push(Written { topic, key, kind, exists });
+        let takers = || layout.0.iter().enumerate().filter(|(_, taker)| taker.takes(topic));
+        // It may be from before the start of every destination.
+        let is_started = layout.0.iter().any(|d| d.presence == Presence::Configured && d.has_started(event));
+        if !exists || !is_started {
+            return;
+        }
+        self.claims.push(Claim { event, holder: Holder::Anybody, earlier: BTreeSet::new(), is_firm: true });
+        for (slot, taker) in takers().filter(|(_, taker)| taker.has_started(event)) {
+            let (holder, is_firm) = (Holder::Destination(slot), taker.confirmed.contains(&topic));
+            self.claims.push(Claim { event, holder, earlier: BTreeSet::new(), is_firm });
+        }
+    }
+
+    /// The event is owed to nobody any more.
+    pub(crate) fn cancel(&mut self, event: usize) {
+        self.claims.retain(|claim| claim.event != event);
+    }
+
+    /// The destination has been given the topic. It is owed the events of that topic that no destination was ever given.
+    pub(crate) fn gain(&mut self, layout: &Layout, slot: usize, topic: usize) {
+        let is_first = self.offered.iter().all(|(_, offered)| *offered != topic);
+        self.offered.insert((place(slot), topic));
+        if !self.events.is_empty() || slot != place(slot) {
+            self.by_topic.insert(place(slot));
+        }
+        let is_owed = |claim: &&Claim| {
+            is_first && self.events[claim.event].topic == topic && layout.0[slot].has_started(claim.event)
+        };
+        let for_it = |claim: &Claim| Claim { holder: Holder::Destination(slot), is_firm: false, ..claim.clone() };
+        let owed: Vec<Claim> = self.claims.iter().filter(is_owed).map(for_it).collect();
+        self.claims.extend(owed);
+    }
+
+    /// The destination no longer takes the topic. `heir` gained it in the same change.
+    pub(crate) fn give_up(&mut self, layout: &Layout, slot: usize, topic: usize, heir: Option<usize>) {
+        for claim in &mut self.claims {
+            if claim.holder == Holder::Destination(slot) && self.events[claim.event].topic == topic {
+                claim.earlier.insert(place(slot));
+                let inherits = |heir: &usize| is_sql(*heir) == is_sql(slot) && layout.0[*heir].has_started(claim.event);
+                claim.holder = match heir.filter(inherits) {
+                    _ if !claim.is_firm => Holder::Anybody,
+                    Some(heir) => Holder::Destination(heir),
+                    None if is_sql(slot) && claim.event < self.in_log => Holder::AnySql,
+                    None => Holder::Anybody,
+                };
+            }
+        }
+    }
+
+    /// A destination is forgotten before its heir is known to have taken over.
+    pub(crate) fn forget_early(&mut self, slot: usize) {
+        for claim in self.claims.iter_mut().filter(|claim| claim.earlier.contains(&place(slot))) {
+            claim.holder = Holder::Anybody;
+        }
+    }
+
+    /// The configuration is in effect.
+    pub(crate) fn confirm(&mut self) {
+        self.in_log = self.events.len();
+        for claim in &mut self.claims {
+            claim.is_firm = true;
+        }
+    }
+
+    fn is_met(claim: &Claim, seen: &Seen) -> bool {
+        let has = |place: usize| seen.has(place, claim.event);
+        let is_reported = seen.unrouted.contains(&claim.event);
+        claim.earlier.iter().copied().any(has)
+            || match claim.holder {
+                Holder::Destination(slot) => has(place(slot)),
+                Holder::AnySql => is_reported || (0..RESCUE).any(|place| is_sql(place) && has(place)),
+                Holder::Anybody => is_reported || (0..RESCUE).any(has),
+            }
+    }
+
+    /// Each event has reached whoever is owed it, or is reported. `only` restricts that to one destination.
+    pub(crate) fn check_claims(&self, seen: &Seen, only: Option<usize>) {
+        for claim in
+            self.claims.iter().filter(|claim| only.is_none_or(|slot| claim.holder == Holder::Destination(slot)))
+        {
+            let event = self.events[claim.event];
+            // A replay may still be pending at an earlier holder.
+            let is_replayed =
+                only.is_some() && claim.earlier.iter().any(|at| self.ever_dead.contains(&(*at, claim.event)));
+            assert!(is_replayed || Self::is_met(claim, seen), "lost: {claim:?} {event:?} {seen:?}");
+        }
+    }
+
+    /// The destination that was added last has every event that nobody else has.
+    pub(crate) fn check_rescue(&self, seen: &Seen) {
+        for Claim { event, .. } in &self.claims {
+            assert!((0..=RESCUE).any(|place| seen.has(place, *event)), "reported, but not kept: {event} {seen:?}");
+        }
+    }
+
+    /// Nothing arrived that should not have, or twice, or out of order.
+    pub(crate) fn check_arrivals(&self, received: &[Vec<usize>]) {
+        for (place, received) in received.iter().enumerate() {
+            let (mut arrived, mut newest) = (BTreeSet::new(), BTreeMap::new());
+            for &number in received {
+                let event = self.events[number];
+                // A replay is delivered at once, and after later events.
+                let is_replay = self.ever_dead.contains(&(place, number));
+                let is_expected = event.exists
+                    && (event.kind != Kind::Later || is_replay)
+                    && self.offered.contains(&(place, event.topic));
+                assert!(is_expected, "unexpected: {number} {event:?} at {place}");
+                if !arrived.insert(number) {
+                    assert!(self.may_repeat && !is_sql(place), "repeated: {number} at {place}: {received:?}");
+                    continue;
+                }
+                if event.kind == Kind::Soon || is_replay || self.unordered.contains(&place) {
+                    continue;
+                }
+                let has_key = event.key < crate::plan::KEYS;
+                let line = (event.key, (!has_key || self.by_topic.contains(&place)).then_some(event.topic));
+                let before = newest.insert(line, number);
+                assert!(before < Some(number), "reordered: {number} after {before:?} at {place}: {received:?}");
+            }
+        }
+    }
+}

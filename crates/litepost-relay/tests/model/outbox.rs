@@ -1,0 +1,113 @@
+//! The application's side of an outbox, in SQLite or in PostgreSQL.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use litepost_relay::stores;
+use litepost_store::clock;
+use litepost_testkit::servers::Postgres;
+use rusqlite::Connection;
+use tokio::runtime::Runtime;
+
+use crate::plan::{KEYS, Kind, TOPICS};
+
+/// How far ahead [`Kind::Soon`] is due, and [`Kind::Expiring`] expires.
+pub(crate) const MOMENT_MS: i64 = 120;
+
+pub(crate) fn id_of(number: usize) -> String {
+    format!("e{number}")
+}
+
+pub(crate) fn number_of(id: &str) -> usize {
+    id[1..].parse().unwrap()
+}
+
+pub(crate) fn key_of(key: usize) -> String {
+    format!("k{key}")
+}
+
+enum Client {
+    Sqlite(Connection),
+    #[cfg(feature = "postgres")]
+    Postgres(Runtime, tokio_postgres::Client),
+}
+
+pub(crate) struct Outbox {
+    /// The value of `database` in the configuration.
+    pub(crate) database: String,
+    /// Its name for [`stores::open`].
+    pub(crate) name: PathBuf,
+    client: Client,
+}
+
+impl Outbox {
+    pub(crate) fn sqlite(folder: &Path, format_1: bool) -> Self {
+        let name = folder.join("shop.db");
+        let connection = Connection::open(&name).unwrap();
+        connection.busy_timeout(Duration::from_secs(60)).unwrap();
+        let schema = if format_1 { litepost_testkit::FORMAT_1.to_owned() } else { litepost::schema::ddl() };
+        connection.execute_batch(&format!("PRAGMA journal_mode = WAL; BEGIN; {schema}; COMMIT")).unwrap();
+        Self { database: "shop.db".into(), name, client: Client::Sqlite(connection) }
+    }
+
+    /// An outbox in a new schema of the server.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn postgres(server: &Postgres, runtime: Runtime) -> Self {
+        static SCHEMAS: AtomicU32 = AtomicU32::new(0);
+        let role = format!("shop{}", SCHEMAS.fetch_add(1, Ordering::Relaxed));
+        server.psql(&format!("CREATE ROLE {role} LOGIN; CREATE SCHEMA AUTHORIZATION {role}"));
+        let database = format!("postgres://{role}@127.0.0.1:{}/postgres", server.port());
+        let name = stores::PostgresUrl::parse(&database, Path::new(".")).unwrap().unwrap().register();
+        stores::postgres(&name).unwrap().migrate().unwrap();
+        let client = runtime.block_on(async { stores::connect(&name).await }).unwrap();
+        Self { database, name, client: Client::Postgres(runtime, client) }
+    }
+
+    fn execute(&self, sql: &str) {
+        match &self.client {
+            Client::Sqlite(connection) => connection.execute_batch(sql).unwrap(),
+            #[cfg(feature = "postgres")]
+            Client::Postgres(runtime, client) => runtime.block_on(client.batch_execute(sql)).unwrap(),
+        }
+    }
+
+    pub(crate) fn migrate(&mut self) {
+        match &mut self.client {
+            Client::Sqlite(connection) => drop(litepost::schema::migrate(connection).unwrap()),
+            #[cfg(feature = "postgres")]
+            Client::Postgres(..) => drop(stores::postgres(&self.name).unwrap().migrate().unwrap()),
+        }
+    }
+
+    /// Writes a statement that records `number`.
+    pub(crate) fn write(&self, number: usize, topic: usize, key: usize, kind: Kind) {
+        let (id, topic, now) = (id_of(number), TOPICS[topic], clock::wall().0);
+        let payload =
+            serde_json::json!({ "sql": "INSERT INTO applied (n, key) VALUES (?, ?)", "args": [number, key_of(key)] });
+        let key = if key == KEYS { "NULL".to_owned() } else { format!("'{}'", key_of(key)) };
+        let (column, value) = match kind {
+            Kind::Plain | Kind::RolledBack => ("source", "'model'".to_owned()),
+            Kind::Soon => ("deliver_after", (now + MOMENT_MS).to_string()),
+            Kind::Later => ("deliver_after", (now + 30 * 86_400_000).to_string()),
+            Kind::Expiring => ("expires_at", (now + MOMENT_MS).to_string()),
+            Kind::Duplicate => ("dedup_key", "'once'".to_owned()),
+            Kind::Versioned => ("version", (number + 1).to_string()),
+        };
+        let end = if kind == Kind::RolledBack { "ROLLBACK" } else { "COMMIT" };
+        let begin = if matches!(self.client, Client::Sqlite(_)) { "BEGIN IMMEDIATE" } else { "BEGIN" };
+        self.execute(&format!(
+            "{begin}; INSERT INTO litepost_outbox (id, topic, key, type, payload, {column}) \
+             VALUES ('{id}', '{topic}', {key}, 'sql', '{payload}', {value}); {end}"
+        ));
+    }
+
+    pub(crate) fn cancel(&self, number: usize) {
+        self.execute(&format!("INSERT INTO litepost_relay_cancel (id) VALUES ('{}')", id_of(number)));
+    }
+
+    /// Shortens the leases that are held, so that nobody waits long for a relay that was killed or frozen.
+    pub(crate) fn shorten_leases(&self) {
+        self.execute("UPDATE litepost_cursor SET lease_ms = 1 WHERE owner IS NOT NULL");
+    }
+}

@@ -1,0 +1,161 @@
+//! What is behind the destinations: receivers in memory and real SQLite databases, and their faults.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use litepost_core::{Applied, Line, Ordering, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
+use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
+use rusqlite::Connection;
+
+use crate::layout::{RESCUE, is_sql, place};
+
+#[derive(Default)]
+pub(crate) struct State {
+    pub(crate) is_down: bool,
+    pub(crate) is_slow: bool,
+    pub(crate) loses_answer: bool,
+    rejected_keys: BTreeSet<String>,
+    received: Vec<usize>,
+}
+
+type Shared = Arc<Mutex<State>>;
+
+/// One state for each destination, and the databases of the SQL destinations.
+pub(crate) struct Places {
+    states: Vec<Shared>,
+    databases: Vec<Option<Connection>>,
+}
+
+impl Places {
+    pub(crate) fn new(folder: &Path) -> Self {
+        let open = |slot: usize| {
+            let database = Connection::open(folder.join(format!("place{slot}.db"))).unwrap();
+            database.busy_timeout(Duration::from_secs(60)).unwrap();
+            let schema = "PRAGMA journal_mode = WAL; CREATE TABLE applied (at INTEGER PRIMARY KEY, n, key); \
+                CREATE TABLE rejected (key); CREATE TRIGGER reject BEFORE INSERT ON applied \
+                WHEN NEW.key IN rejected BEGIN SELECT RAISE(ABORT, 'rejected'); END";
+            database.execute_batch(schema).unwrap();
+            database
+        };
+        let databases = (0..=RESCUE).map(|slot| (is_sql(slot) && place(slot) == slot).then(|| open(slot))).collect();
+        Self { states: (0..=RESCUE).map(|_| Shared::default()).collect(), databases }
+    }
+
+    pub(crate) fn state(&self, slot: usize) -> std::sync::MutexGuard<'_, State> {
+        self.states[slot].lock().unwrap()
+    }
+
+    pub(crate) fn reject(&self, slot: usize, key: &str) {
+        match &self.databases[place(slot)] {
+            Some(database) => drop(database.execute("INSERT INTO rejected VALUES (?)", [key]).unwrap()),
+            None => drop(self.state(slot).rejected_keys.insert(key.into())),
+        }
+    }
+
+    pub(crate) fn repair(&self) {
+        for slot in 0..=RESCUE {
+            let mut state = self.state(slot);
+            *state = State { received: std::mem::take(&mut state.received), ..State::default() };
+        }
+        for database in self.databases.iter().flatten() {
+            database.execute("DELETE FROM rejected", []).unwrap();
+        }
+    }
+
+    /// The events that have arrived at a place, in order and with repeats.
+    pub(crate) fn received(&self, place: usize) -> Vec<usize> {
+        let Some(database) = &self.databases[place] else { return self.state(place).received.clone() };
+        let mut query = database.prepare("SELECT n FROM applied ORDER BY at").unwrap();
+        query.query_map([], |row| row.get::<_, u32>(0)).unwrap().map(|n| n.unwrap() as usize).collect()
+    }
+
+    /// The connections of a destination. A SQL destination keeps its `configured` ones, behind the faults.
+    pub(crate) fn factory(&self, slot: usize, configured: Arc<dyn SinkFactory>) -> Arc<dyn SinkFactory> {
+        Arc::new(Factory { state: Arc::clone(&self.states[slot]), real: is_sql(slot).then_some(configured) })
+    }
+}
+
+struct Factory {
+    state: Shared,
+    real: Option<Arc<dyn SinkFactory>>,
+}
+
+fn outage() -> Unavailable {
+    Unavailable::new(UnavailableKind::Connect, "outage").unsent()
+}
+
+impl SinkFactory for Factory {
+    fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
+        self.real.clone()
+    }
+
+    fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
+        Box::pin(async move {
+            if self.state.lock().unwrap().is_down {
+                return Err(outage());
+            }
+            let real = match &self.real {
+                Some(real) => Some(real.connect(context).await?),
+                None => None,
+            };
+            Ok(Box::new(Faulty { state: Arc::clone(&self.state), real, ordering: context.ordering }) as Box<dyn Sink>)
+        })
+    }
+}
+
+struct Faulty {
+    state: Shared,
+    real: Option<Box<dyn Sink>>,
+    ordering: Ordering,
+}
+
+impl Faulty {
+    fn receive(&self, batch: &Batch) -> Vec<Outcome> {
+        let (mut state, mut stopped) = (self.state.lock().unwrap(), BTreeSet::new());
+        let mut outcomes = Vec::new();
+        for event in &batch.events {
+            let line = Line::of(event, self.ordering);
+            outcomes.push(if stopped.contains(&line) {
+                Outcome::Deferred
+            } else if event.key.as_deref().is_some_and(|key| state.rejected_keys.contains(key)) {
+                stopped.insert(line);
+                Outcome::Rejected(Rejection::new("422", "rejected"))
+            } else {
+                state.received.push(crate::outbox::number_of(&event.id));
+                Outcome::Delivered
+            });
+        }
+        outcomes
+    }
+}
+
+impl Sink for Faulty {
+    fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
+        Box::pin(async move {
+            let all = |why| vec![Outcome::Unavailable(why); batch.events.len()];
+            if self.state.lock().unwrap().is_down {
+                return all(outage());
+            }
+            let outcomes = match &mut self.real {
+                Some(real) => real.deliver(batch).await,
+                None => self.receive(batch),
+            };
+            if self.state.lock().unwrap().is_slow {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            let is_lost = std::mem::take(&mut self.state.lock().unwrap().loses_answer);
+            if is_lost { all(Unavailable::new(UnavailableKind::Timeout, "the answer was lost")) } else { outcomes }
+        })
+    }
+
+    fn applied(&self) -> Option<Applied> {
+        self.real.as_ref()?.applied()
+    }
+
+    fn confirmed(&self) -> Option<Seq> {
+        self.real.as_ref()?.confirmed()
+    }
+}

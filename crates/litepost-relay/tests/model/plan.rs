@@ -1,0 +1,183 @@
+//! The steps of a run, and how a seed chooses them.
+//!
+//! Invariant: any list of steps is a valid plan, because a step that does not apply is left out. So a plan can be shrunk.
+
+use litepost_core::Ordering;
+use litepost_torture::Chance;
+
+/// The topics, which are also the tables of SQL destinations.
+pub(crate) const TOPICS: [&str; 3] = ["a", "b", "c"];
+/// The number of keys. The key `KEYS` stands for none.
+pub(crate) const KEYS: usize = 3;
+/// The number of destinations. See [`crate::layout`] for their kinds.
+pub(crate) const SLOTS: usize = 6;
+
+/// What is special about an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Plain,
+    RolledBack,
+    /// Due in a moment.
+    Soon,
+    /// Due next month.
+    Later,
+    /// Expires in a moment.
+    Expiring,
+    /// All such events of a topic share a `dedup_key`.
+    Duplicate,
+    Versioned,
+}
+
+/// What happens to an event that is rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OnReject {
+    Retry,
+    DeadLetter,
+    Hold,
+}
+
+/// One step. Numbers are a destination, a topic and a key, in that order, as far as the step has them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    Write(usize, usize, Kind),
+    /// Cancels the newest event that is due next month.
+    Cancel,
+    // Relays
+    Drain,
+    Start,
+    Stop,
+    Kill,
+    /// A relay delivers without saving its cursors, and is killed.
+    Crash,
+    /// The running relays are frozen while another one takes over.
+    Freeze,
+    Wait,
+    Prune,
+    Migrate,
+    // Destinations
+    Reject(usize, usize),
+    Outage(usize),
+    LoseAnswer(usize),
+    Slow(usize),
+    Repair,
+    // Operators
+    Pause(usize),
+    PauseKey(usize, usize),
+    PauseTopic(usize, usize),
+    Resume,
+    Retry(usize),
+    Skip(usize, usize),
+    Replay(usize),
+    ReplayInOrder(usize, usize),
+    /// Replays one dead letter with other headers.
+    Edit(usize),
+    Discard(usize),
+    /// Starts a new epoch, after the relays have stopped.
+    Adopt,
+    Rewind(usize),
+    Rename(usize),
+    Forget(usize),
+    // Configuration
+    Add(usize, usize),
+    AddFromNow(usize, usize),
+    Drop(usize, usize),
+    /// Moves a topic from the first destination to the second.
+    Move(usize, usize, usize),
+    Remove(usize),
+    /// Removes the first destination and gives its topics to the second.
+    Replace(usize, usize),
+    Lanes(usize, u32),
+    Order(usize, Ordering),
+    Priority(usize, usize),
+}
+
+/// A run.
+#[derive(Clone, Debug)]
+pub(crate) struct Plan {
+    /// Whether delivered events stay in the log.
+    pub(crate) retain: bool,
+    /// Whether a SQLite outbox starts with format 1.
+    pub(crate) format_1: bool,
+    pub(crate) on_reject: OnReject,
+    pub(crate) steps: Vec<Step>,
+}
+
+impl Plan {
+    /// A plan with the default settings.
+    pub(crate) fn of(steps: &[Step]) -> Self {
+        Self { retain: false, format_1: false, on_reject: OnReject::Retry, steps: steps.to_vec() }
+    }
+
+    pub(crate) fn random(seed: u64) -> Self {
+        let mut choice = Choice { chance: Chance(seed), slots: Vec::new(), topics: 0 };
+        // Few destinations and topics, so that the steps meet each other.
+        let casts: [&[usize]; 6] = [&[0, 1], &[0, 1, 2], &[3, 4], &[0, 3, 4], &[0, 3, 5], &[0, 1, 3, 4, 5]];
+        (choice.slots, choice.topics) = (choice.one_of(&casts).to_vec(), 2 + choice.below(2));
+        let mut steps = Vec::new();
+        for _ in 0..=choice.below(4) {
+            steps.push(Step::Add(choice.slot(), choice.topic()));
+        }
+        steps.push(Step::Drain);
+        for _ in 0..20 + choice.below(25) {
+            let step = choice.step();
+            // Often enough, a crash comes between some events and a change.
+            if matches!(step, Step::Add(..) | Step::Move(..) | Step::Lanes(..)) && choice.below(4) == 0 {
+                steps.extend((0..6).map(|_| Step::Write(choice.topic(), choice.below(KEYS), Kind::Plain)));
+                steps.push(Step::Crash);
+            }
+            steps.push(step);
+        }
+        let on_reject = choice.one_of(&[OnReject::Retry, OnReject::Retry, OnReject::DeadLetter, OnReject::Hold]);
+        Self { retain: choice.below(3) == 0, format_1: choice.below(8) == 0, on_reject, steps }
+    }
+}
+
+struct Choice {
+    chance: Chance,
+    slots: Vec<usize>,
+    topics: usize,
+}
+
+impl Choice {
+    fn below(&mut self, n: usize) -> usize {
+        usize::try_from(self.chance.below(n as u64)).unwrap()
+    }
+
+    fn one_of<T: Copy>(&mut self, all: &[T]) -> T {
+        all[self.below(all.len())]
+    }
+
+    fn slot(&mut self) -> usize {
+        self.one_of(&self.slots.clone())
+    }
+
+    fn topic(&mut self) -> usize {
+        self.below(self.topics)
+    }
+
+    fn step(&mut self) -> Step {
+        use Step::{Add, AddFromNow, Crash, Discard, Drain, Drop, Forget, Freeze, Kill, Lanes, LoseAnswer, Migrate};
+        use Step::{Move, Order, Outage, Pause, PauseKey, PauseTopic, Priority, Prune, Reject, Remove, Rename, Repair};
+        use Step::{Replace, Replay, ReplayInOrder, Resume, Retry, Rewind, Skip, Slow, Start, Stop, Wait, Write};
+        let (d, other, topic, key) = (self.slot(), self.slot(), self.topic(), self.below(KEYS));
+        let special = [Kind::RolledBack, Kind::Soon, Kind::Later, Kind::Later, Kind::Expiring, Kind::Versioned];
+        match self.below(100) {
+            0..27 => Write(topic, self.below(KEYS + 1), Kind::Plain),
+            27..36 => Write(topic, key, self.one_of(&special)),
+            36 => Write(topic, key, self.one_of(&[Kind::Duplicate, Kind::Plain])),
+            37..53 => self.one_of(&[Drain, Drain, Drain, Drain, Crash, Crash, Start, Start, Stop, Kill, Freeze]),
+            53..58 => self.one_of(&[Prune, Prune, Prune, Wait, Migrate, Step::Cancel]),
+            58..66 => self.one_of(&[Reject(d, key), Reject(d, key), Outage(d), LoseAnswer(d), Slow(d), Repair]),
+            66..73 => self.one_of(&[Pause(d), Pause(d), PauseKey(d, key), PauseTopic(d, topic), Resume]),
+            73..77 => self.one_of(&[Retry(d), Skip(d, key), Replay(d), ReplayInOrder(d, key), Discard(d), Rewind(d)]),
+            77 => self.one_of(&[Step::Edit(d), Step::Adopt]),
+            78..87 => self.one_of(&[Add(d, topic), Add(d, topic), Add(d, topic), AddFromNow(d, topic), Drop(d, topic)]),
+            87..92 => Move(d, other, topic),
+            92..96 => self.one_of(&[Remove(d), Replace(d, other), Replace(d, other), Forget(d), Forget(d), Rename(d)]),
+            _ => {
+                let ordering = self.one_of(&[Ordering::Key, Ordering::Strict, Ordering::None]);
+                self.one_of(&[Lanes(d, 1), Lanes(d, 2), Lanes(d, 3), Order(d, ordering), Priority(d, topic)])
+            }
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Short plans that have failed. Each runs on both stores.
+
+use litepost_testkit::servers::Postgres;
+
+use crate::plan::Kind::{Expiring, Later, Plain};
+use crate::plan::Step::{Add, Crash, Drain, Forget, Lanes, Move, Pause, Prune, Reject, Repair, Replace, Wait, Write};
+use crate::plan::{Plan, Step};
+
+fn check(plan: &Plan) {
+    crate::run(plan, None);
+    crate::run(plan, Some(&Postgres::start_with(&["fsync=off"])));
+}
+
+fn check_steps(steps: &[Step]) {
+    check(&Plan::of(steps));
+}
+
+#[test]
+fn a_replaced_destination_hands_over_its_scheduled_events() {
+    check_steps(&[Add(0, 0), Write(0, 0, Later), Write(0, 1, Plain), Drain, Prune, Replace(0, 1), Drain, Forget(0)]);
+}
+
+#[test]
+fn a_blocked_key_keeps_its_order_when_its_table_moves() {
+    let blocked = [Add(3, 0), Reject(3, 0), Write(0, 0, Plain), Write(0, 1, Plain), Drain, Prune];
+    check_steps(&[&blocked[..], &[Repair, Write(0, 0, Plain), Move(3, 4, 0)]].concat());
+}
+
+#[test]
+fn the_backlog_of_a_paused_destination_moves_with_its_topic() {
+    let behind = [Add(0, 0), Add(1, 1), Drain, Pause(0), Write(0, 0, Plain), Drain];
+    check_steps(&[&behind[..], &[Move(0, 1, 0), Write(0, 0, Plain), Drain]].concat());
+}
+
+#[test]
+fn a_table_added_after_a_crash_keeps_its_order() {
+    let unrouted = [Add(3, 0), Write(1, 0, Plain), Drain, Crash];
+    check_steps(&[&unrouted[..], &[Write(0, 0, Plain), Write(1, 0, Plain), Add(3, 1)]].concat());
+}
+
+#[test]
+fn a_paused_destination_with_new_lanes_does_not_hide_unrouted_events() {
+    let paused = [Add(0, 0), Add(1, 1), Drain, Pause(0), Lanes(0, 2), Drain];
+    check_steps(&[&paused[..], &[Write(2, 0, Plain), Drain, Add(1, 2), Write(2, 0, Plain), Drain]].concat());
+}
+
+#[test]
+fn an_applied_statement_does_not_expire_after_its_table_has_moved() {
+    let steps = [Add(3, 0), Drain, Write(0, 0, Expiring), Drain, Wait, Wait, Move(3, 4, 0)];
+    check(&Plan { retain: true, ..Plan::of(&steps) });
+}
+
+#[test]
+fn a_backlog_follows_two_moves_although_another_destination_has_received_it() {
+    let behind = [Add(0, 0), Add(3, 0), Add(1, 1), Add(2, 2), Drain, Pause(0), Pause(1), Write(0, 0, Plain), Drain];
+    check_steps(&[&behind[..], &[Move(0, 1, 0), Drain, Prune, Move(1, 2, 0), Drain]].concat());
+}
+
+#[test]
+fn a_dead_letter_that_was_put_back_moves_with_its_table() {
+    let held = [Add(3, 0), Add(4, 1), Reject(3, 0), Write(0, 0, Plain), Write(0, 0, Plain), Drain, Lanes(3, 2), Drain];
+    let steps = [&held[..], &[Repair, Step::ReplayInOrder(3, 0), Move(3, 4, 0)]].concat();
+    check(&Plan { on_reject: crate::plan::OnReject::Hold, ..Plan::of(&steps) });
+}
+
+#[test]
+fn a_replay_does_not_hide_its_original_from_where() {
+    let scheduled = [Add(0, 0), Add(1, 0), Write(0, 0, Later), Write(0, 1, Plain), Drain, Prune];
+    check_steps(&[&scheduled[..], &[Step::Skip(0, 0)]].concat());
+}
+
+#[test]
+fn a_replacement_outlasts_the_lease_of_a_killed_relay() {
+    check_steps(&[Add(0, 0), Add(1, 1), Drain, Step::Start, Step::Kill, Write(0, 0, Plain), Replace(0, 2), Drain]);
+}
+
+#[test]
+fn a_gained_topic_does_not_claim_the_events_behind_a_blocked_key() {
+    let blocked = [Add(0, 0), Add(1, 1), Reject(0, 2), Write(0, 2, Plain), Write(1, 2, Plain), Drain];
+    check(&Plan { retain: true, ..Plan::of(&[&blocked[..], &[Add(0, 1)]].concat()) });
+}
+
+#[test]
+fn two_destinations_that_gain_a_topic_after_a_crash_both_receive_its_events() {
+    let crashed = [Add(0, 1), Add(4, 1), Drain, Write(0, 0, Plain), Write(1, 0, Plain), Crash];
+    check_steps(&[&crashed[..], &[Step::Slow(4), Add(4, 0), Add(0, 0)]].concat());
+}
