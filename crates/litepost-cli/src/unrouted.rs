@@ -21,7 +21,7 @@ pub(crate) struct SetAside {
     pub(crate) summary: Summary,
 }
 
-/// The files of `place` that have events set aside or unrouted.
+/// The files of `place` that have events set aside, unrouted or cancelled.
 pub(crate) fn look(place: &Place) -> Result<Vec<SetAside>, Failure> {
     let mut found = Vec::new();
     for path in place.files().into_iter().filter(|path| store::exists(path)) {
@@ -29,7 +29,7 @@ pub(crate) fn look(place: &Place) -> Result<Vec<SetAside>, Failure> {
             Err(StoreError::NotMigrated) => continue,
             read => read.map_err(|error| Failure::from(error).about(&path))?,
         };
-        if summary.events > 0 || !summary.unrouted.is_empty() {
+        if !summary.is_empty() {
             found.push(SetAside { database: path.display().to_string(), summary });
         }
     }

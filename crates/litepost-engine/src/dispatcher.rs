@@ -8,30 +8,29 @@ mod tasks;
 use std::sync::Arc;
 use std::time::Duration;
 
-use litepost_core::Lane;
+use litepost_core::{Lane, Millis};
 use litepost_store::LaneWrite;
 use litepost_store::lanes::{HolderInfo, LeaseClaim};
+use litepost_store::routing::{Configured, LanePosition};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub use self::tasks::failed_lanes;
 use self::tasks::{Running, Tasks};
-use crate::clock;
 use crate::destination::{DestinationConfig, pipeline_of, split_of};
-use crate::lane::{LaneTask, Shared, routing_of};
+use crate::lane::{LaneTask, Shared, filters_of};
 use crate::meter::Meter;
 use crate::orders::{Order, Orders};
 use crate::outbox::OpenOutbox;
 use crate::pace::Pace;
 use crate::pulse::Pulse;
-use crate::report::{Drained, LaneReport};
+use crate::report::LaneReport;
 use crate::writer::WriterHandle;
 
 /// Between two attempts to register a destination that the file does not know.
 const REGISTER_AGAIN: Duration = Duration::from_millis(500);
 /// `run_until_idle` gives it so many.
 const REGISTER_TRIES_WHEN_DRAINING: u32 = 5;
-/// One round queues what a crash has delayed, and one what another destination gave up meanwhile.
-const UNROUTED_ROUNDS_MAX: u32 = 2;
 /// The longest wait to fill a batch while other files need a turn.
 const LINGER_MAX: Duration = Duration::from_secs(5);
 
@@ -47,6 +46,8 @@ pub struct Settings {
     pub until_idle: bool,
     /// The outbox's limit on pending events.
     pub max_pending: Option<i64>,
+    /// Whether the outbox is the file of one table in a `db_dir`.
+    pub is_table_file: bool,
 }
 
 /// Runs the lanes of one outbox.
@@ -58,6 +59,8 @@ pub struct Dispatcher<'a> {
     tasks: Tasks,
     /// Registered and not started yet.
     ready: Vec<DestinationConfig>,
+    /// The filters of `destinations`, for the lanes.
+    configured: watch::Sender<Arc<[Configured]>>,
 }
 
 impl<'a> Dispatcher<'a> {
@@ -69,7 +72,9 @@ impl<'a> Dispatcher<'a> {
         orders: &'a mut Orders,
         settings: Settings,
     ) -> Result<Self, String> {
-        let mut this = Self { open, destinations, orders, settings, tasks: Tasks::default(), ready: Vec::new() };
+        let configured = watch::Sender::new(filters_of(destinations, settings.is_table_file));
+        let mut this =
+            Self { open, destinations, orders, settings, tasks: Tasks::default(), ready: Vec::new(), configured };
         let mut tries = 0;
         loop {
             this.ready = this.register_missing().await;
@@ -99,10 +104,7 @@ impl<'a> Dispatcher<'a> {
             let unregistered = !self.tasks.unknown.is_empty();
             tokio::select! {
                 () = self.tasks.changed() => {}
-                order = self.orders.next(), if !stopping => {
-                    self.apply(order);
-                    self.tasks.stop_unwanted(self.destinations);
-                }
+                order = self.orders.next(), if !stopping => self.apply(order),
                 () = tokio::time::sleep(REGISTER_AGAIN), if unregistered => {}
                 () = self.settings.stop.cancelled(), if idle => return,
             }
@@ -121,18 +123,6 @@ impl<'a> Dispatcher<'a> {
         let ready = std::mem::take(&mut self.ready);
         self.launch(ready);
         self.tasks.all_ended().await;
-        // A destination runs again if it has unrouted events that it could not queue when it started.
-        for _ in 0..UNROUTED_ROUNDS_MAX {
-            let writer = self.open.writer.handle();
-            let mut names = writer.call(|lanes| lanes.ready_to_queue(clock::wall())).await.unwrap_or_default();
-            let failed =
-                |report: &&LaneReport| !matches!(report.drained, Drained::Everything | Drained::Blocked { .. });
-            names.retain(|name| !self.tasks.reports.iter().filter(failed).any(|report| report.destination == *name));
-            if names.is_empty() || self.is_stopping() {
-                return;
-            }
-            self.drain_again(|name| names.iter().any(|wanted| wanted == name)).await;
-        }
     }
 
     /// After [`Dispatcher::drain`], runs the `wanted` destinations once more.
@@ -166,11 +156,13 @@ impl<'a> Dispatcher<'a> {
         self.orders.apply(order, self.destinations);
         self.tasks.failed.clear();
         self.open.coverage.set(self.destinations);
+        self.tasks.stop_unwanted(self.destinations);
+        self.configured.send_replace(filters_of(self.destinations, self.settings.is_table_file));
     }
 
     /// Whether the file has the destination's first lane.
     async fn is_known(writer: &WriterHandle, destination: &DestinationConfig) -> bool {
-        writer.load(&destination.name, 0).await.is_ok()
+        writer.load(&destination.name, 0, Millis(0)).await.is_ok()
     }
 
     /// Starts the lanes of `ready`, unless the file does not know all destinations yet. Answers the pending orders once
@@ -206,30 +198,35 @@ impl<'a> Dispatcher<'a> {
             if !self.tasks.misses(name) {
                 continue;
             }
-            if let Err(error) = Self::register_one(&writer, destination).await {
-                if !Self::is_known(&writer, destination).await {
+            match Self::register_one(&writer, destination).await {
+                Ok(true) => ready.push(destination.clone()),
+                Ok(false) => self.tasks.change_lanes(&self.open.outbox, destination, None, &self.settings.stop),
+                Err(error) if Self::is_known(&writer, destination).await => {
+                    self.tasks.change_lanes(&self.open.outbox, destination, Some(error), &self.settings.stop);
+                }
+                Err(error) => {
                     if !before.iter().any(|(told, _)| told.name == *name) {
                         tracing::warn!(destination = %name, %error, "cannot register the destination; retrying, and destinations that start with it wait \
                              until it is registered");
                     }
                     self.tasks.unknown.push((destination.clone(), error));
-                    continue;
                 }
-                self.tasks.change_lanes(&self.open.outbox, destination, error, &self.settings.stop);
-                continue;
             }
-            ready.push(destination.clone());
         }
         ready
     }
 
-    /// Makes the destination's lanes, unless the file has it split in another way.
-    async fn register_one(writer: &WriterHandle, destination: &DestinationConfig) -> Result<(), String> {
+    /// Creates the destination's lanes. False if it has other ones, or a change of them is unfinished.
+    async fn register_one(writer: &WriterHandle, destination: &DestinationConfig) -> Result<bool, String> {
         let ledger = destination.factory.remembers();
         let (name, split, start) = (Arc::clone(&destination.name), split_of(destination), destination.start);
         let register = move |lanes: &mut dyn LaneWrite| {
+            let differs = |at: &LanePosition| *at.destination == *name && (at.split != split || at.is_changing_lanes());
+            if lanes.lane_positions()?.iter().any(differs) {
+                return Ok(false);
+            }
             lanes.register(&name, split, start)?;
-            lanes.note_ledger(&name, ledger)
+            lanes.note_ledger(&name, ledger).map(|()| true)
         };
         writer.call(register).await
     }
@@ -238,10 +235,9 @@ impl<'a> Dispatcher<'a> {
         LaneTask {
             outbox: Arc::clone(&self.open.outbox),
             destination: Arc::clone(&destination.name),
-            configured: self.destinations.iter().map(|other| routing_of(&other.name, &other.pipeline)).collect(),
+            configured: self.configured.subscribe(),
             lane,
             config: pipeline_of(destination, lane, self.settings.max_pending),
-            start: destination.start,
             factory: Arc::clone(&destination.factory),
             deadline: destination.deadline,
             batch_events: destination.pipeline.batch_events,

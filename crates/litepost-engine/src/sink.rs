@@ -138,10 +138,27 @@ pub trait SinkFactory: Send + Sync {
         self.wrapped_factory().is_some_and(|inner| inner.is_long_running())
     }
 
+    /// Whether a lane may have to wait for other lanes of the destination. The sink then pauses and defers the whole delivery,
+    /// which is no outage.
+    #[doc(hidden)]
+    fn orders_lanes(&self) -> bool {
+        self.wrapped_factory().is_some_and(|inner| inner.orders_lanes())
+    }
+
     /// How many batches the destination can be given in one delivery, because it need not wait for the answer to one to send
     /// the next.
     fn batches_at_once(&self) -> usize {
         self.wrapped_factory().map_or(1, |inner| inner.batches_at_once())
+    }
+
+    /// The pending events with an `expires_at` that the destination has from another one, whose table moved to it. They must
+    /// not become dead letters, because a replay would apply them again.
+    #[doc(hidden)]
+    fn inherited<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Seq>, Unavailable>> {
+        Box::pin(async move {
+            let Some(inner) = self.wrapped_factory() else { return Ok(Vec::new()) };
+            inner.inherited(context).await
+        })
     }
 
     /// What the destination's ledger remembers of an outbox file, without changing anything: one row per lane, none

@@ -1,31 +1,50 @@
-//! The rules of routing, for every store: which filter each lane applied, which events no destination takes, and what a change
-//! of a filter queues. A store supplies the reads and writes of [`RouteState`].
+//! The rules of routing, for every store. A store supplies the reads and writes of [`RouteState`].
+//!
+//! Invariants:
+//!
+//! - A lane is owed an event if the event is ahead of its cursor and passes its stored filter, or is in one of its blocked keys.
+//!   An event that nobody is owed and nobody has received has a row in `litepost_unrouted`.
+//! - Pruning deletes only events that have been checked for that since the last change of a filter.
+//! - Filters change by the one procedure in `change.rs`.
 //!
 //! A function that takes a lease, or that housekeeping calls, begins its own transactions. The others run in the caller's.
 
-mod backlog;
-mod handover;
+mod change;
+mod ending;
+mod first;
+mod gains;
+mod group;
+mod lane;
+mod ledger;
 mod moved;
-mod removed;
+mod queue;
+mod ranges;
 mod replicas;
-mod reroute;
 mod routes;
 mod state;
+mod topics;
 mod unrouted;
+mod writers;
 
 use std::fmt::Display;
 use std::ops::ControlFlow;
 
 use litepost_core::{Event, Seq};
 
-pub use self::handover::is_taking_over;
-pub use self::moved::{Predecessor, changes_filter, in_force, lost_after, predecessors, record_applied, reopen};
+pub use self::change::{Routed, check_routing, needs_ledger, set_routing, unfinished};
+pub use self::ending::{
+    SettledByLanes, after_reinstating, after_rewind, close, lost_after, note_interrupted, with_new_lanes,
+};
+pub use self::lane::blocked_events;
+pub use self::ledger::unsaved;
+pub use self::moved::{Predecessor, is_taking_over, predecessors};
+pub(crate) use self::ranges::settled;
 pub use self::replicas::{effective_retention, has_event_destination};
-pub use self::reroute::{after_rewind, check_routing, close, ready_to_queue, set_routing};
-pub use self::routes::{Route, after_rename, filter, routes_version};
+pub use self::routes::{after_rename, filter, has_taken, routes_version};
 pub use self::state::{Envelope, EnvelopeVisitor, Kinds, LanePosition, RouteState, Transaction};
 pub use self::unrouted::{Checked, check_upto, count_in_log, retention, set_retention, tend};
 use crate::StoreError;
+use crate::lanes::{Routing, Start};
 
 /// How long unrouted events are kept unless configured otherwise, in milliseconds.
 pub const DEFAULT_RETAIN_UNROUTED_MS: i64 = 7 * 86_400_000;
@@ -34,6 +53,35 @@ pub const DEFAULT_RETAIN_UNROUTED_MS: i64 = 7 * 86_400_000;
 pub const ASIDE_UPTO: &str = "aside_upto";
 
 const BAD_SETTING: StoreError = StoreError::BadState { table: "litepost_meta", column: "value" };
+
+/// A destination of the configuration.
+#[derive(Clone, Debug)]
+pub struct Configured {
+    /// Its filter.
+    pub routing: Routing,
+    /// Where it starts.
+    pub start: Start,
+    /// Whether it skips the settled statements of a table that moves to it from or as a `writer_class`. The relay guards the
+    /// files of a `db_dir` itself.
+    pub skips_moved: bool,
+}
+
+impl Configured {
+    /// `routing` and the other destinations of `configured`, all with the same `start`.
+    #[must_use]
+    pub fn list(routing: &Routing, start: Start, configured: &[Routing]) -> Vec<Self> {
+        let others = configured.iter().filter(|other| other.destination != routing.destination);
+        [routing]
+            .into_iter()
+            .chain(others)
+            .map(|routing| Self { routing: routing.clone(), start, skips_moved: true })
+            .collect()
+    }
+
+    fn find<'a>(all: &'a [Self], destination: &str) -> Option<&'a Self> {
+        all.iter().find(|one| one.routing.destination == destination)
+    }
+}
 
 /// Up to this position, an event that is neither in the log nor set aside was pruned, not lost.
 pub fn aside_upto(store: &dyn RouteState) -> Result<Seq, StoreError> {
@@ -75,11 +123,14 @@ fn each_event(
     store.each_stored(after, last, &mut visit)
 }
 
-/// The registered destinations, sorted.
-fn destinations(store: &dyn RouteState) -> Result<Vec<String>, StoreError> {
-    let mut names: Vec<String> = store.lane_positions()?.into_iter().map(|lane| lane.destination).collect();
-    names.dedup();
-    Ok(names)
+/// The first stored event, in the log or set aside.
+fn oldest_stored(store: &dyn RouteState) -> Result<Option<Seq>, StoreError> {
+    let mut oldest = None;
+    each_event(store, Seq::ZERO, Seq(i64::MAX), |envelope| {
+        oldest = Some(envelope.seq());
+        Ok(ControlFlow::Break(()))
+    })?;
+    Ok(oldest)
 }
 
 /// A numeric setting; 0 if it is not set.

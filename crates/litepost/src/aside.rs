@@ -2,9 +2,11 @@
 //!
 //! Pruning moves them to `litepost_aside` in the transaction that deletes their range of the log. Invariants: an event is
 //! in the log or set aside, never both; it keeps its position; it is deleted only when no blocked line contains it and its
-//! retention as an unrouted event has ended. A format 1 file has no such table, so there these events stop pruning.
+//! retention, as a delivered or an unrouted event, has ended. A format 1 file has no such table, so there these events stop
+//! pruning.
 
 pub(crate) mod keep;
+pub(crate) mod released;
 mod state;
 
 use litepost_core::Seq;

@@ -48,7 +48,7 @@ pub(crate) struct Running {
 struct Splitting {
     destination: DestinationConfig,
     /// Why it could not be registered as it is.
-    before: String,
+    before: Option<String>,
     changed: Result<Option<(u32, u32)>, StoreError>,
 }
 
@@ -109,12 +109,12 @@ impl Tasks {
     }
 
     /// Gives a destination that the file knows another number of lanes, another order or other priority topics. `before`: why it
-    /// could not be registered.
+    /// could not be registered, if that was an error.
     pub(crate) fn change_lanes(
         &mut self,
         outbox: &Arc<dyn Outbox>,
         destination: &DestinationConfig,
-        before: String,
+        before: Option<String>,
         stop: &CancellationToken,
     ) {
         self.split_now.push(Arc::clone(&destination.name));
@@ -163,7 +163,11 @@ impl Tasks {
                 tracing::info!(destination = %name, from, to, ordering = split.ordering.as_str(), priority = split.priority.to_text(), "reassigned lanes");
                 return;
             }
-            Ok(None) => before,
+            Ok(None) => match before {
+                Some(error) => error,
+                // Another relay has made the change, or an interrupted one was undone.
+                None => return,
+            },
             Err(error) if !last_try && !for_good(&error) => {
                 let error = explain(&error);
                 if self.told != error {

@@ -1,50 +1,112 @@
-//! Records a lane's filter in the outbox file when the lane is taken.
+//! Puts a lane's configured filter into effect when the lane is taken.
 //!
-//! Invariant: a filter is replaced only once the file knows what the destination applied under it. Later its position would
-//! not tell those events from the ones that the new filter passes over. This does not depend on how the last relay ended,
-//! which the file does not remember.
+//! The procedure is in `litepost_store::routing`. This supplies what a store cannot: the destination's ledger, and the waiting.
 
+use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use litepost_core::{Applied, PipelineConfig};
-use litepost_store::lanes::Lease;
-use litepost_store::lanes::Routing;
+use litepost_core::Applied;
+use litepost_store::lanes::{Lease, LeaseClaim, Routing};
+use litepost_store::routing::{Configured, Routed};
 
-use super::LaneTask;
-use super::lease_session::End;
+use super::{End, LaneTask};
+use crate::destination::DestinationConfig;
+use crate::lease::{Asked, Watch};
 use crate::report::Drained;
+use crate::writer::WriteError;
 use crate::{clock, slot};
 
-/// The filter of a destination.
-pub(crate) fn routing_of(destination: &str, config: &PipelineConfig) -> Routing {
-    Routing {
-        destination: destination.to_owned(),
-        topics: config.topics.clone(),
-        headers: config.headers.clone(),
-        statements_only: config.statements_only,
-    }
+/// How often a change asks whether the other lanes have stopped.
+const ASK_EVERY: Duration = Duration::from_millis(25);
+
+/// The filters of these destinations.
+pub(crate) fn filters_of(destinations: &[DestinationConfig], is_table_file: bool) -> Arc<[Configured]> {
+    let of = |DestinationConfig { name, pipeline, start, .. }: &DestinationConfig| {
+        let (topics, headers, statements_only) =
+            (pipeline.topics.clone(), pipeline.headers.clone(), pipeline.statements_only);
+        Configured {
+            routing: Routing { destination: name.to_string(), topics, headers, statements_only },
+            start: *start,
+            skips_moved: !is_table_file,
+        }
+    };
+    destinations.iter().map(of).collect()
 }
 
 impl LaneTask {
-    /// Records the lane's filter, which queues the unrouted events that it takes.
+    /// Returns once the lane may deliver under its configured filter.
     pub(crate) async fn set_routing(&self, lease: &Lease) -> Result<(), End> {
-        let routing = routing_of(&self.destination, &self.config);
-        let (held, new, all) = (lease.clone(), routing.clone(), self.configured.clone());
-        if self.writer.call(move |store| store.changes_filter(&held, &new, &all)).await.map_err(End::Failed)?
-            && let Some(applied) = self.applied(lease).await?
-        {
-            let (held, new) = (lease.clone(), routing.clone());
-            self.writer.call(move |store| store.record_applied(&held, &new, &applied)).await.map_err(End::Failed)?;
+        let (began, mut ledger_is_read, mut watches) = (clock::instant(), false, HashMap::new());
+        loop {
+            let (held, all) = (lease.clone(), Arc::clone(&self.configured.borrow()));
+            // A reload cancels a lane before it publishes another filter for it.
+            if self.stop.is_cancelled() {
+                return Err(End::Stopped(Drained::Stopped));
+            }
+            let routed = self.writer.call(move |store| store.set_routing(&held, &all, ledger_is_read, clock::wall()));
+            match routed.await.map_err(End::Failed)? {
+                Routed::Applied(0) => return Ok(()),
+                Routed::Applied(events) => {
+                    tracing::info!(destination = %self.destination, lane = self.lane.index, events, "queued older events for the changed filters");
+                    return Ok(());
+                }
+                Routed::NeedsLedger => {
+                    if let (held, Some(applied)) = (lease.clone(), self.applied(lease).await?) {
+                        self.writer
+                            .call(move |store| store.record_applied(&held, &applied))
+                            .await
+                            .map_err(End::Failed)?;
+                    }
+                    ledger_is_read = true;
+                }
+                Routed::Waiting { reason, patience, removed } => {
+                    self.beat.within(lease.lease_ms);
+                    let may_expire = self.end_expired_leases(removed, &mut watches).await.map_err(End::Failed)?;
+                    if !may_expire && clock::instant() >= began + patience {
+                        return Err(End::Elsewhere(reason));
+                    }
+                    tokio::select! {
+                        () = self.reader.wanted(&self.destination, self.lane.index) => return Err(End::Wanted),
+                        _ = self.pause(ASK_EVERY) => {}
+                    }
+                }
+                Routed::LeaseLost => return Err(End::LeaseLost),
+            }
         }
-        let (held, all, start) = (lease.clone(), self.configured.clone(), self.start);
-        let queued = self.writer.call(move |store| store.set_routing(&held, &routing, &all, start, clock::wall()));
-        let events = queued.await.map_err(End::Failed)?;
-        if events > 0 {
-            tracing::info!(destination = %self.destination, lane = self.lane.index, events, "delivering previously unrouted events");
+    }
+
+    /// Takes and releases the lanes of a removed destination whose holder has stopped renewing them. False once a holder has
+    /// shown that it is alive.
+    async fn end_expired_leases(
+        &self,
+        removed: Option<String>,
+        watches: &mut HashMap<(String, u32), Watch>,
+    ) -> Result<bool, WriteError> {
+        let Some(destination) = removed else { return Ok(false) };
+        // A relay is granted its own lanes at once, and this one may still be stopping them.
+        let claim = LeaseClaim {
+            owner: format!("{}/{}/{}", self.claim.owner, self.destination, self.lane.index),
+            ..self.claim.clone()
+        };
+        let positions = self.writer.call(|store| store.lane_positions()).await?;
+        let mut may_expire = true;
+        for at in positions.iter().filter(|at| at.destination == destination && at.holder.is_some()) {
+            let watch = watches.entry((destination.clone(), at.lane)).or_default();
+            match watch.ask(&self.writer, &destination, at.lane, &claim, false).await? {
+                Asked::Granted(lease) => {
+                    tracing::warn!(%destination, lane = at.lane, "ended the expired lease of a removed destination");
+                    let held = lease.clone();
+                    self.writer.call(move |store| store.set_routing(&held, &[], false, clock::wall())).await?;
+                    self.writer.release(lease).await?;
+                }
+                Asked::Held { .. } => may_expire &= !watch.has_seen_renewal(),
+                Asked::Wanted | Asked::Paused => may_expire = false,
+            }
         }
-        Ok(())
+        Ok(may_expire)
     }
 
     /// Asks the destination what it remembers. Connecting also fences the lane's earlier holders.

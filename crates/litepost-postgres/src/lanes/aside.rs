@@ -18,13 +18,21 @@ const INSPECT_MAX: i64 = 500;
 /// What a step counts for if it finds nothing to delete, so that many scheduled events do not slow delivery.
 const IDLE_STEP: u32 = 10;
 
-/// Whether the event `e` is recorded as unrouted or is in a blocked line. Only under strict ordering is an event with a key in
-/// its topic's line.
+/// Whether any blocked line was settled within `retain`; see [`litepost_store::retention`].
+pub(super) const HAS_RELEASED: &str =
+    "EXISTS (SELECT FROM litepost_meta WHERE name > 'retain:line:' AND name < 'retain:line;')";
+
+/// Whether the event `e` is recorded as unrouted, or is in a line that is blocked or was within `retain`. Only under strict
+/// ordering is an event with a key in its topic's line.
 pub(super) const IS_NEEDED: &str = "(EXISTS (SELECT FROM litepost_unrouted u WHERE u.seq = e.seq) \
     OR EXISTS (SELECT FROM litepost_blocked WHERE line_kind = 'event' AND line = e.seq::text) \
     OR EXISTS (SELECT FROM litepost_blocked WHERE line_kind = 'key' AND line = e.key AND first_seq <= e.seq) \
     OR EXISTS (SELECT FROM litepost_blocked WHERE line_kind = 'topic' AND line = e.topic AND first_seq <= e.seq \
-      AND (e.key IS NULL OR destination IN (SELECT destination FROM litepost_cursor WHERE ordering = 'strict'))))";
+      AND (e.key IS NULL OR destination IN (SELECT destination FROM litepost_cursor WHERE ordering = 'strict'))) \
+    OR EXISTS (SELECT FROM unnest(ARRAY(SELECT value FROM litepost_meta WHERE name IN ('retain:current', 'retain:former'))) prefix, \
+        unnest(ARRAY['event:' || e.seq, 'key:' || e.key, CASE WHEN e.key IS NULL \
+          OR EXISTS (SELECT FROM litepost_cursor WHERE ordering = 'strict') THEN 'topic:' || e.topic END]) line \
+      WHERE (SELECT value FROM litepost_meta WHERE name = prefix || line) <= lpad(e.seq::text, 20, '0')))";
 
 /// Whether the routing history still has the version `$3`.
 pub(super) const SAME_ROUTES: &str =

@@ -1,10 +1,8 @@
 //! The SQL behind the rules of [`litepost_store::routing`].
 
-use std::collections::BTreeMap;
-
 use litepost_core::pipeline::{BlockedLine, LaneState};
-use litepost_core::{Line, Millis, Seq, SeqRanges, Split};
-use litepost_store::lanes::{CursorRow, Lease};
+use litepost_core::{Line, Millis, Seq, SeqRanges};
+use litepost_store::lanes::CursorRow;
 use litepost_store::operations::Who;
 use litepost_store::routing::{self, EnvelopeVisitor, Kinds, LanePosition, RouteState, Transaction};
 use litepost_store::{StoreError, clock};
@@ -14,7 +12,7 @@ use tokio_postgres::Row;
 use super::load::{self, split_of};
 use super::{events, settle, small};
 use crate::db::{Columns as _, Db, Params, Tx};
-use crate::lock::{self, Durability};
+use crate::lock;
 
 const READING: &str = "reading the routing history";
 const WRITING: &str = "applying a routing change";
@@ -43,17 +41,6 @@ where
     All: FromIterator<(A, B)>,
 {
     rows.iter().map(|row| Ok((row.column(0)?, row.column(1)?))).collect()
-}
-
-/// Runs a statement with the destination as `$1` and some of the positions as `$2`, until all are done.
-fn for_positions(db: &Db, sql: &str, destination: &str, events: &[Seq]) -> Result<(), StoreError> {
-    events
-        .chunks(PAGE.into())
-        .try_for_each(|some| db.execute(WRITING, sql, &[&destination, &positions(some)]).map(drop))
-}
-
-fn positions(events: &[Seq]) -> Vec<i64> {
-    events.iter().map(|seq| seq.0).collect()
 }
 
 impl Transaction for Tx<'_> {
@@ -91,13 +78,30 @@ impl RouteState for Db {
         self.execute("deleting a setting", "DELETE FROM litepost_meta WHERE name = $1", &[&name]).map(drop)
     }
 
+    fn has_settings(&self, from: &str, to: &str) -> Result<bool, StoreError> {
+        exists(self, "SELECT FROM litepost_meta WHERE name >= $1 AND name < $2", &[&from, &to])
+    }
+
+    fn delete_settings(&self, from: &str, to: &str) -> Result<(), StoreError> {
+        let sql = "DELETE FROM litepost_meta WHERE name = ANY(ARRAY( \
+            SELECT name FROM litepost_meta WHERE name >= $1 AND name < $2 ORDER BY name LIMIT 500))";
+        self.execute("deleting settings", sql, &[&from, &to]).map(drop)
+    }
+
+    fn passed_by_all(&self) -> Result<Seq, StoreError> {
+        Ok(Seq(self.value(READING, "SELECT min(acked) FROM litepost_cursor", &[])?.unwrap_or(0)))
+    }
+
     fn route_settings(&self) -> Result<Vec<(String, String)>, StoreError> {
         let sql = "SELECT name, value FROM litepost_meta WHERE name > 'routes:' AND name < 'routes;' ORDER BY name";
         pairs(&self.query(READING, sql, &[])?)
     }
 
     fn lane_positions(&self) -> Result<Vec<LanePosition>, StoreError> {
-        let sql = "SELECT destination, lane, start_after, acked, lanes, ordering, priority FROM litepost_cursor ORDER BY 1, 2";
+        let sql = "SELECT destination, lane, start_after, acked, lanes, ordering, priority, token, ledger <> 0, \
+            CASE WHEN owner IS NOT NULL THEN coalesce(holder, '') END, \
+            (SELECT max(name) FROM litepost_pause WHERE destination = c.destination AND kind = 'destination') \
+            FROM litepost_cursor c ORDER BY 1, 2";
         let read = |row: &Row| {
             Ok(LanePosition {
                 destination: row.column(0)?,
@@ -105,6 +109,10 @@ impl RouteState for Db {
                 start_after: Seq(row.column(2)?),
                 acked: Seq(row.column(3)?),
                 split: split_of(row, 4, "litepost_cursor")?,
+                token: row.column(7)?,
+                has_ledger: row.column(8)?,
+                holder: row.column(9)?,
+                pause: row.column(10)?,
             })
         };
         self.query(READING, sql, &[])?.iter().map(read).collect()
@@ -112,19 +120,6 @@ impl RouteState for Db {
 
     fn load_lane(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
         load::load(self, destination, lane)
-    }
-
-    fn lane_split(&self, destination: &str) -> Result<Split, StoreError> {
-        load::split(self, destination)
-    }
-
-    fn has_ledger(&self, destination: &str) -> Result<bool, StoreError> {
-        exists(self, "SELECT FROM litepost_cursor WHERE destination = $1 AND ledger <> 0", &[&destination])
-    }
-
-    fn is_held(&self, lease: &Lease) -> Result<bool, StoreError> {
-        let sql = "SELECT FROM litepost_cursor WHERE destination = $1 AND lane = $2 AND token = $3";
-        exists(self, sql, &[&&*lease.destination, &i64::from(lease.lane), &lease.token])
     }
 
     fn reaches_back_to(&self, destination: &str, lane: u32, seq: Seq) -> Result<bool, StoreError> {
@@ -138,10 +133,9 @@ impl RouteState for Db {
         Ok(Seq(self.value(READING, sql, &[&destination])?.unwrap_or(0)))
     }
 
-    fn unpruned_by_topic(&self, destination: &str) -> Result<BTreeMap<String, i64>, StoreError> {
-        let sql = "SELECT topic, delivered + buried - again - coalesce(events, 0) \
-            FROM litepost_tally LEFT JOIN litepost_pruned USING (topic) WHERE destination = $1 AND delivered > 0 AND topic <> ''";
-        pairs(&self.query(READING, sql, &[&destination])?)
+    fn delivered_topics(&self, destination: &str) -> Result<Vec<String>, StoreError> {
+        let sql = "SELECT topic FROM litepost_tally WHERE destination = $1 AND delivered > 0 ORDER BY topic";
+        self.query(READING, sql, &[&destination])?.iter().map(|row| row.column(0)).collect()
     }
 
     fn oldest_position(&self) -> Result<Option<Seq>, StoreError> {
@@ -160,10 +154,11 @@ impl RouteState for Db {
         events::kinds_after(self, after, last).map(Some)
     }
 
-    fn dead_positions(&self, after: Seq, last: Seq) -> Result<Vec<Seq>, StoreError> {
+    fn dead_positions(&self, destination: Option<&str>, after: Seq, last: Seq) -> Result<Vec<Seq>, StoreError> {
         let sql = "SELECT seq FROM litepost_dead WHERE seq > $1 AND seq <= $2 \
-            AND destination = ANY(ARRAY(SELECT destination FROM litepost_cursor WHERE lane = 0))";
-        self.query(READING, sql, &[&after.0, &last.0])?.iter().map(|row| row.column(0).map(Seq)).collect()
+            AND destination = ANY(ARRAY(SELECT destination FROM litepost_cursor WHERE lane = 0 AND $3 IN (destination, '')))";
+        let destination = destination.unwrap_or_default();
+        self.query(READING, sql, &[&after.0, &last.0, &destination])?.iter().map(|row| row.column(0).map(Seq)).collect()
     }
 
     fn each_unrouted(&self, after: Seq, limit: i64, visit: &mut dyn FnMut(Seq, &str, bool)) -> Result<(), StoreError> {
@@ -191,28 +186,6 @@ impl RouteState for Db {
         })
     }
 
-    fn retain_events(&self, events: &[(Seq, &str, Millis)]) -> Result<(), StoreError> {
-        let sql = "INSERT INTO litepost_unrouted AS u (seq, topic, since, taken) SELECT *, 1 FROM unnest($1, $2, $3) \
-            ON CONFLICT (seq) DO UPDATE SET since = greatest(u.since, excluded.since)";
-        events.chunks(PAGE.into()).try_for_each(|some| {
-            let (seqs, topics, since): (Vec<i64>, Vec<&str>, Vec<i64>) =
-                some.iter().map(|(seq, topic, since)| (seq.0, *topic, since.0)).collect();
-            self.execute(WRITING, sql, &[&seqs, &topics, &since]).map(drop)
-        })
-    }
-
-    fn mark_taken(&self, events: &[Seq]) -> Result<Vec<Seq>, StoreError> {
-        let sql = "WITH marked AS (UPDATE litepost_unrouted SET taken = 1 WHERE seq = ANY($1) RETURNING seq) \
-            SELECT unnest($1) EXCEPT SELECT seq FROM marked ORDER BY 1";
-        let mut missing = Vec::new();
-        for some in events.chunks(PAGE.into()) {
-            for row in self.query(WRITING, sql, &[&positions(some)])? {
-                missing.push(Seq(row.column(0)?));
-            }
-        }
-        Ok(missing)
-    }
-
     fn restart_retention(&self, now: Millis) -> Result<(), StoreError> {
         self.execute(WRITING, "UPDATE litepost_unrouted SET since = $1 WHERE since < $1", &[&now.0]).map(drop)
     }
@@ -232,42 +205,39 @@ impl RouteState for Db {
         load::settled(self, destination)
     }
 
-    fn mark_settled(&self, destination: &str, events: &[Seq]) -> Result<(), StoreError> {
-        let sql = "INSERT INTO litepost_settled (destination, seq) SELECT $1, unnest($2) ON CONFLICT DO NOTHING";
-        for_positions(self, sql, destination, events)
+    fn mark_settled(&self, destination: &str, events: &[Seq], settled: bool) -> Result<(), StoreError> {
+        let sql = if settled {
+            "INSERT INTO litepost_settled (destination, seq) SELECT $1, unnest($2) ON CONFLICT DO NOTHING"
+        } else {
+            "DELETE FROM litepost_settled WHERE destination = $1 AND seq = ANY($2)"
+        };
+        let positions: Vec<i64> = events.iter().map(|seq| seq.0).collect();
+        self.execute(WRITING, sql, &[&destination, &positions]).map(drop)
     }
 
-    fn unmark_settled(&self, destination: &str, events: &[Seq]) -> Result<(), StoreError> {
-        for_positions(
-            self,
-            "DELETE FROM litepost_settled WHERE destination = $1 AND seq = ANY($2)",
-            destination,
-            events,
-        )
-    }
-
-    fn save_lines(&self, destination: &str, lane: u32, lines: &[(Line, BlockedLine)]) -> Result<(), StoreError> {
-        settle::block_all(self, destination, lane, lines)
-    }
-
-    fn add_waiting(&self, destination: &str, lane: u32, events: i64) -> Result<(), StoreError> {
+    fn save_lines(
+        &self,
+        destination: &str,
+        lane: u32,
+        (lines, deleted): (&[(Line, BlockedLine)], &[Line]),
+        added: i64,
+    ) -> Result<(), StoreError> {
+        settle::block_all(self, destination, lane, lines)?;
+        let (kinds, names): (Vec<&str>, Vec<&str>) =
+            deleted.iter().map(|line| (line.kind.as_str(), &*line.name)).collect();
+        let sql = "DELETE FROM litepost_blocked b USING unnest($3, $4) d (line_kind, line) \
+            WHERE (b.destination, b.lane, b.line_kind, b.line) = ($1, $2, d.line_kind, d.line)";
+        self.execute(WRITING, sql, &[&destination, &i64::from(lane), &kinds, &names])?;
         let sql = "UPDATE litepost_cursor SET unrouted = greatest(0, unrouted - $3), \
             adjusted = adjusted + greatest(0, $3 - unrouted) WHERE destination = $1 AND lane = $2 AND $3 <> 0";
-        self.execute(WRITING, sql, &[&destination, &i64::from(lane), &events]).map(drop)
+        self.execute(WRITING, sql, &[&destination, &i64::from(lane), &added]).map(drop)
     }
 
-    fn pass_over(&self, lease: &Lease, acked: Seq, above: &SeqRanges, events: i64) -> Result<bool, StoreError> {
-        let sql = "UPDATE litepost_cursor SET acked = $4, acked_above = $5, unrouted = unrouted + $6 \
-            WHERE destination = $1 AND lane = $2 AND token = $3";
-        let (destination, lane, above) = (&*lease.destination, i64::from(lease.lane), above.to_text(usize::MAX));
-        Ok(self.execute(WRITING, sql, &[&destination, &lane, &lease.token, &acked.0, &above, &events])? == 1)
-    }
-
-    fn request_handover(&self, destination: &str, lane: u32, at: Seq) -> Result<(), StoreError> {
-        let sql = "INSERT INTO litepost_wanted (destination, lane, nonce, holder, patience_ms) \
-            SELECT destination, lane, 'unrouted', '{}', 1 FROM litepost_cursor \
-            WHERE destination = $1 AND lane = $2 AND acked >= $3 AND owner IS NOT NULL ON CONFLICT DO NOTHING";
-        lock::run(self, WRITING, Durability::Lazy, sql, &[&destination, &i64::from(lane), &at.0]).map(drop)
+    fn pass_over(&self, at: &LanePosition, acked: Seq, above: &SeqRanges, events: i64) -> Result<(), StoreError> {
+        let sql = "UPDATE litepost_cursor SET acked = $3, acked_above = $4, unrouted = unrouted + $5 \
+            WHERE destination = $1 AND lane = $2";
+        let (destination, lane, above) = (&*at.destination, i64::from(at.lane), above.to_text(usize::MAX));
+        self.execute(WRITING, sql, &[&destination, &lane, &acked.0, &above, &events]).map(drop)
     }
 
     fn write_audit(&self, who: &Who, action: &str, detail: &Json) -> Result<(), StoreError> {

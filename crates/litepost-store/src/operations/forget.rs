@@ -1,6 +1,6 @@
 //! Removes a destination that is no longer used, so that its cursor stops holding the log.
 //!
-//! Invariants: an unresolved dead letter is never deleted; only the number of the last lane assignment remains, so that a later
+//! Invariants: an unresolved dead letter or a pending replay is never deleted; only the number of the last lane assignment remains, so that a later
 //! destination with the same name inherits nothing.
 
 use std::ops::ControlFlow;
@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde_json::{Value as Json, json};
 
 use super::chunks::{Chunk, ROWS_MIN, pause_while};
-use super::cursors::settled_up_to;
+use super::cursors::{Pending, settled_up_to};
 use super::lanes::forget_applied;
 use super::{Operator, refused};
 use crate::StoreError;
@@ -68,6 +68,7 @@ fn survey(state: &dyn Snapshot, destination: &str) -> Result<Forgotten, StoreErr
     state.split(destination)?;
     require_resolved(state, destination)?;
     let acked = settled_up_to(state, destination)?;
+    require_no_replays(state, destination, acked)?;
     let events = state.count_events(destination, acked, Seq(i64::MAX))?;
     let letters = state.count_dead(&DeadFilter { destination: Some(destination.into()), ..DeadFilter::default() })?;
     Ok(Forgotten { acked, events, letters: usize::try_from(letters).unwrap_or(usize::MAX) })
@@ -86,6 +87,24 @@ fn require_resolved(state: &dyn Snapshot, destination: &str) -> Result<(), Store
              --all --destination DESTINATION`",
         )),
     }
+}
+
+/// A replay is addressed to one destination, so no other would take it, and its dead letter counts as resolved.
+fn require_no_replays(state: &dyn Snapshot, destination: &str, settled: Seq) -> Result<(), StoreError> {
+    let (mut replays, pending) = (Vec::new(), Pending::read(state, destination)?);
+    state.each_envelope(settled, Seq(i64::MAX), &mut |event| {
+        replays.extend((event.only_for.as_deref() == Some(destination)).then_some(event));
+    })?;
+    for replay in replays {
+        if pending.contains(state, &replay)? && !state.is_skipped(destination, replay.seq)? {
+            return Err(refused(
+                format!("event {} is a replayed dead letter that {destination} has not received", replay.seq),
+                "configure the destination again, with other topics or tables, until it has delivered its replays; or give them up \
+                 with `litepost skip`",
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Purges dead letters until the chunk is full. True when none is left.

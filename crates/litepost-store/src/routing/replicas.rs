@@ -14,7 +14,7 @@ const SUSPENDED: &str = "unrouted_suspended";
 
 /// Whether a destination other than a replica is registered.
 pub fn has_event_destination(store: &dyn RouteState) -> Result<bool, StoreError> {
-    Ok(History::load(store)?.in_force().any(|routing| !routing.topics.is_internal()))
+    Ok(History::load(store)?.in_force().any(|route| !route.routing.topics.is_internal()))
 }
 
 /// How long unrouted events are kept at present; `None` for ever.
@@ -29,7 +29,7 @@ fn is_retention_suspended(store: &dyn RouteState) -> Result<bool, StoreError> {
 /// Suspends or restarts the retention, as the registered destinations require. True while it is suspended.
 pub(super) fn update_retention(store: &dyn RouteState, now: Millis) -> Result<bool, StoreError> {
     let (suspended, history) = (is_retention_suspended(store)?, History::load(store)?);
-    if history.in_force().all(|routing| routing.topics.is_internal()) {
+    if history.in_force().all(|route| route.routing.topics.is_internal()) {
         let has_replica = history.in_force().next().is_some();
         if has_replica && !suspended {
             set(store, SUSPENDED, &1)?;

@@ -1,14 +1,15 @@
-//! The routing history: which filter each lane applied to which positions.
+//! The stored filter of each lane, and the record of what it settled under earlier ones.
 //!
-//! Whether an event is unrouted depends on the filter in force when each lane settled it, not on today's configuration.
-//! The history is stored in `litepost_meta`, one row per lane, so both formats have it. Invariant: a lane has at most one
-//! open route, its last, and every change increments `routes_version`.
+//! Both are in `litepost_meta`, one row per lane, so every format has them. An earlier filter never makes an event owed; it
+//! only shows who has received one. Invariants: a lane has at most one open route, its last; every change increments
+//! `routes_version`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use litepost_core::{Event, HeaderFilter, Ordering, Seq, SeqRanges, Split, TopicFilter};
 use serde::{Deserialize, Serialize};
 
+use super::ranges::{gapless_end, top, up_to};
 use super::{BAD_SETTING, LanePosition, RouteState, number, set};
 use crate::StoreError;
 use crate::lanes::Routing;
@@ -17,7 +18,7 @@ const VERSION: &str = "routes_version";
 
 /// One filter of one lane, and the positions it applies to.
 #[derive(Clone, Debug)]
-pub struct Route {
+pub(super) struct Route {
     pub(super) routing: Routing,
     pub(super) split: Split,
     pub(super) lane: u32,
@@ -25,8 +26,14 @@ pub struct Route {
     pub(super) before: SeqRanges,
     /// What the lane had settled when it was replaced; `None` while the route is open.
     pub(super) through: Option<SeqRanges>,
-    /// The lane must check for unrouted events again once its cursor has reached this position.
-    pub(super) recheck_at: Option<Seq>,
+    /// Where the log ended when a SQL destination replaced this filter.
+    pub(super) ended_at: Seq,
+    /// Where the log ended when the lane of a SQL destination was last taken over after a crash.
+    pub(super) doubt_upto: Seq,
+    /// The lane is new, and has yet to queue the stored events that are before its cursor.
+    pub(super) is_new: bool,
+    /// A change has begun. The lane delivers nothing, and its cursor is exact, for as long as it has this fencing token.
+    pub(super) stopped: Option<i64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -39,10 +46,36 @@ struct Stored {
     priority: String,
     before: String,
     through: Option<String>,
+    /// Set for a new lane. Version 0.1.1 also sets it where unrouted events are yet to be queued.
     recheck_at: Option<i64>,
+    #[serde(default)]
+    ended_at: i64,
+    #[serde(default)]
+    doubt_upto: i64,
+    stopped: Option<i64>,
 }
 
 impl Route {
+    /// An open route.
+    pub(super) fn new(routing: Routing, at: &LanePosition, before: SeqRanges) -> Self {
+        let (split, lane) = (at.split.clone(), at.lane);
+        Self {
+            routing,
+            split,
+            lane,
+            before,
+            through: None,
+            ended_at: Seq::ZERO,
+            doubt_upto: Seq::ZERO,
+            is_new: false,
+            stopped: None,
+        }
+    }
+
+    pub(super) fn destination(&self) -> &str {
+        &self.routing.destination
+    }
+
     /// Whether the event is in this lane and passes this filter, whatever its position.
     pub(super) fn accepts(&self, event: &Event) -> bool {
         self.routing.takes(event) && self.split.lane_of(event) == self.lane
@@ -62,9 +95,9 @@ impl Route {
             && ours.statements_only == other.statements_only
     }
 
-    /// Whether the lane has to apply `routing`, or to queue unrouted events. `can_queue` is false for format 1.
-    pub(super) fn needs_update(&self, routing: &Routing, can_queue: bool) -> bool {
-        !self.has_filter_of(routing) || (can_queue && self.recheck_at.is_some())
+    /// Whether the lane must finish a change before it delivers.
+    pub(super) fn is_changing(&self) -> bool {
+        self.is_new || self.stopped.is_some()
     }
 
     fn parse(destination: &str, lane: u32, stored: Stored) -> Option<Self> {
@@ -86,7 +119,10 @@ impl Route {
                 Some(text) => Some(SeqRanges::parse(&text)?),
                 None => None,
             },
-            recheck_at: stored.recheck_at.map(Seq),
+            ended_at: Seq(stored.ended_at),
+            doubt_upto: Seq(stored.doubt_upto),
+            is_new: stored.recheck_at.is_some(),
+            stopped: stored.stopped,
         })
     }
 
@@ -100,7 +136,10 @@ impl Route {
             priority: self.split.priority.to_text(),
             before: self.before.to_text(usize::MAX),
             through: self.through.as_ref().map(|through| through.to_text(usize::MAX)),
-            recheck_at: self.recheck_at.map(|seq| seq.0),
+            recheck_at: self.is_new.then_some(0),
+            ended_at: self.ended_at.0,
+            doubt_upto: self.doubt_upto.0,
+            stopped: self.stopped,
         }
     }
 }
@@ -113,27 +152,17 @@ pub(super) fn everything(destination: &str) -> Routing {
 
 /// The filter of a SQL destination that is no longer configured.
 pub(super) fn nothing(destination: &str) -> Routing {
-    let topics = TopicFilter::exact(std::iter::empty::<&String>());
-    Routing { topics, statements_only: true, ..everything(destination) }
+    Routing { topics: TopicFilter::default(), statements_only: true, ..everything(destination) }
 }
 
-/// The positions from 1 to `last`.
-pub(super) fn up_to(last: Seq) -> SeqRanges {
-    let mut ranges = SeqRanges::default();
-    if last > Seq::ZERO {
-        ranges.insert_range(Seq(1), last);
-    }
-    ranges
-}
-
-/// The highest position in the set.
-pub(super) fn top(ranges: &SeqRanges) -> Seq {
-    ranges.as_slice().last().map_or(Seq::ZERO, |range| range.1)
-}
-
-/// Changes whenever the history does.
+/// Changes whenever a route does.
 pub fn routes_version(store: &dyn RouteState) -> Result<i64, StoreError> {
     number(store, VERSION)
+}
+
+/// Makes every decision stale that was based on the routes so far.
+pub(super) fn touch(store: &dyn RouteState) -> Result<(), StoreError> {
+    set(store, VERSION, &(routes_version(store)? + 1))
 }
 
 fn name(destination: &str, lane: u32) -> String {
@@ -146,7 +175,7 @@ fn parse(destination: &str, lane: u32, text: &str) -> Result<Vec<Route>, StoreEr
 }
 
 /// The routes of one lane, oldest first.
-pub(super) fn of_lane(store: &dyn RouteState, destination: &str, lane: u32) -> Result<Vec<Route>, StoreError> {
+fn of_lane(store: &dyn RouteState, destination: &str, lane: u32) -> Result<Vec<Route>, StoreError> {
     store.setting(&name(destination, lane))?.map_or(Ok(Vec::new()), |text| parse(destination, lane, &text))
 }
 
@@ -160,93 +189,110 @@ pub fn filter(store: &dyn RouteState, destination: &str, lane: u32) -> Result<Op
     Ok(open(store, destination, lane)?.map(|route| route.routing))
 }
 
-/// Replaces the routes of one lane.
-pub(super) fn save(store: &dyn RouteState, destination: &str, lane: u32, routes: &[Route]) -> Result<(), StoreError> {
+/// Whether the destination has taken the event or will; `None` if it has recorded no filter.
+pub fn has_taken(store: &dyn RouteState, destination: &str, event: &Event) -> Result<Option<bool>, StoreError> {
+    let history = History::load(store)?;
+    let is_recorded = history.of(destination).any(|route| route.through.is_none());
+    Ok(is_recorded.then(|| history.is_taken_by(destination, event)))
+}
+
+/// Changes the routes of one lane.
+pub(super) fn update(
+    store: &dyn RouteState,
+    (destination, lane): (&str, u32),
+    change: impl FnOnce(&mut Vec<Route>),
+) -> Result<(), StoreError> {
+    let mut routes = of_lane(store, destination, lane)?;
+    change(&mut routes);
     let stored: Vec<Stored> = routes.iter().map(Route::stored).collect();
     set(store, &name(destination, lane), &serde_json::to_string(&stored).map_err(|_| BAD_SETTING)?)?;
-    set(store, VERSION, &(routes_version(store)? + 1))
+    touch(store)
 }
 
-/// Has all events checked again, after a store has given one destination's history to another.
+/// Replaces or adds the open route of a lane. With `through`, that ends it.
+pub(super) fn save(store: &dyn RouteState, route: &Route) -> Result<(), StoreError> {
+    update(store, (route.destination(), route.lane), |routes| {
+        routes.retain(|route| route.through.is_some());
+        routes.push(route.clone());
+    })
+}
+
+/// Has all events checked again, after a store has given one destination's routes to another.
 pub fn after_rename(store: &dyn RouteState) -> Result<(), StoreError> {
     super::unrouted::check_again(store, Seq::ZERO)?;
-    set(store, VERSION, &(routes_version(store)? + 1))
+    touch(store)
 }
 
-/// The routes of all lanes, including those of forgotten destinations.
+/// All lanes and their routes, including the routes of forgotten destinations.
 pub(super) struct History {
+    pub(super) lanes: Vec<LanePosition>,
     recorded: Vec<Route>,
     /// For lanes without an open route. They count as taking everything that they have not passed.
     assumed: Vec<Route>,
-    /// Every destination was told to start after this position.
-    pub(super) start_after: Seq,
-    /// The furthest cursor.
-    pub(super) end: Seq,
 }
 
 impl History {
     pub(super) fn load(store: &dyn RouteState) -> Result<Self, StoreError> {
-        let lanes = store.lane_positions()?;
-        let mut history = Self {
-            recorded: Vec::new(),
-            assumed: Vec::new(),
-            start_after: lanes.iter().map(|lane| lane.start_after).min().unwrap_or_default(),
-            end: lanes.iter().map(|lane| lane.acked).max().unwrap_or_default(),
-        };
+        let (lanes, mut recorded) = (store.lane_positions()?, Vec::new());
         for (name, text) in store.route_settings()? {
             let (destination, lane) = name["routes:".len()..].rsplit_once(':').ok_or(BAD_SETTING)?;
-            history.recorded.extend(parse(destination, lane.parse().map_err(|_| BAD_SETTING)?, &text)?);
+            recorded.extend(parse(destination, lane.parse().map_err(|_| BAD_SETTING)?, &text)?);
         }
-        let mut registered = BTreeSet::new();
-        for LanePosition { destination, lane, start_after, acked, split } in lanes {
-            registered.insert(destination.clone());
-            if history.open().any(|route| route.lane == lane && route.routing.destination == destination) {
-                continue;
-            }
-            let passed = if history.has_closed(&destination) { acked } else { start_after };
-            let routing = everything(&destination);
-            history.assumed.push(Route {
-                routing,
-                split,
-                lane,
-                before: up_to(passed),
-                through: None,
-                recheck_at: None,
-            });
-        }
-        // A destination that is gone takes nothing more, even if its routes were not closed.
-        history.recorded.retain(|route| route.through.is_some() || registered.contains(&route.routing.destination));
-        Ok(history)
+        // A lane that is gone takes nothing more, even if its route was not closed.
+        recorded.retain(|route| route.through.is_some() || lanes.iter().any(|at| at.is_lane_of(route)));
+        Ok(Self { lanes, recorded, assumed: Vec::new() }.with(Vec::new()))
+    }
+
+    /// Adds open routes, in memory.
+    pub(super) fn with(mut self, routes: Vec<Route>) -> Self {
+        self.recorded.extend(routes);
+        let assume = |at: &LanePosition| {
+            let passed = if self.has_closed(&at.destination) { at.acked } else { at.start_after };
+            Route::new(everything(&at.destination), at, up_to(passed))
+        };
+        self.assumed = self.lanes.iter().filter(|at| self.route_of(at).is_none()).map(assume).collect();
+        self
+    }
+
+    /// The lanes of one destination; none if it is not registered.
+    pub(super) fn lanes_of(&self, destination: &str) -> impl Iterator<Item = &LanePosition> {
+        self.lanes.iter().filter(move |at| at.destination == destination)
+    }
+
+    /// The open route of a lane, if it has recorded one.
+    pub(super) fn route_of(&self, at: &LanePosition) -> Option<&Route> {
+        self.recorded.iter().find(|route| route.through.is_none() && at.is_lane_of(route))
+    }
+
+    /// The lanes that have recorded an open route.
+    pub(super) fn open(&self) -> impl Iterator<Item = (&LanePosition, &Route)> {
+        self.lanes.iter().filter_map(|at| Some((at, self.route_of(at)?)))
+    }
+
+    pub(super) fn recorded(&self) -> &[Route] {
+        &self.recorded
     }
 
     /// The recorded routes of one destination, each lane's in order.
     pub(super) fn of(&self, destination: &str) -> impl Iterator<Item = &Route> {
-        self.recorded.iter().filter(move |route| route.routing.destination == destination)
+        self.recorded.iter().filter(move |route| route.destination() == destination)
     }
 
-    /// The destination of each recorded route.
-    pub(super) fn destinations(&self) -> impl Iterator<Item = &str> {
-        self.recorded.iter().map(|route| route.routing.destination.as_str())
-    }
-
-    /// The recorded routes that are in force.
-    pub(super) fn open(&self) -> impl Iterator<Item = &Route> {
-        self.recorded.iter().filter(|route| route.through.is_none())
-    }
-
-    /// The filters that are in force, recorded or assumed.
-    pub(super) fn in_force(&self) -> impl Iterator<Item = &Routing> {
-        self.open().chain(&self.assumed).map(|route| &route.routing)
+    /// The routes that are in force, recorded or assumed.
+    pub(super) fn in_force(&self) -> impl Iterator<Item = &Route> {
+        self.recorded.iter().filter(|route| route.through.is_none()).chain(&self.assumed)
     }
 
     /// Whether the destination has an earlier route, which accounts for what it has settled so far.
     pub(super) fn has_closed(&self, destination: &str) -> bool {
-        self.recorded.iter().any(|route| route.through.is_some() && route.routing.destination == destination)
+        self.of(destination).any(|route| route.through.is_some())
     }
 
-    /// Whether any destination took the event, or will.
-    pub(super) fn is_routed(&self, event: &Event) -> bool {
-        self.recorded.iter().chain(&self.assumed).any(|route| route.took(event))
+    /// Every destination, present or past, was told to start after this position.
+    pub(super) fn start_after(&self) -> Seq {
+        let closed = self.recorded.iter().filter(|route| route.through.is_some());
+        let starts = self.lanes.iter().map(|at| at.start_after).chain(closed.map(|route| gapless_end(&route.before)));
+        starts.min().unwrap_or_default()
     }
 
     /// The recorded and assumed routes that took the event, or will.
@@ -254,25 +300,34 @@ impl History {
         self.recorded.iter().chain(&self.assumed).filter(move |route| route.took(event))
     }
 
-    /// The recorded routes of SQL destinations that are no longer in force.
-    pub(super) fn closed_sql(&self) -> impl Iterator<Item = &Route> {
-        self.recorded.iter().filter(|route| route.through.is_some() && route.routing.statements_only)
+    /// Whether a SQL destination gave the statement up while it was pending, and no SQL destination has taken it since.
+    pub(super) fn is_abandoned(&self, event: &Event) -> bool {
+        let had_it =
+            |route: &Route| event.seq <= route.ended_at && !route.before.contains(event.seq) && route.accepts(event);
+        self.recorded.iter().any(had_it) && !self.takers(event).any(|route| route.routing.statements_only)
     }
 
     /// Whether this destination took the event.
     pub(super) fn is_taken_by(&self, destination: &str, event: &Event) -> bool {
-        self.recorded.iter().any(|route| route.routing.destination == destination && route.took(event))
+        self.of(destination).any(|route| route.took(event))
     }
 
     /// The position after which some destination takes every event whose topic and type satisfy `takes`, in all lanes and
-    /// whatever its headers; `Seq(i64::MAX)` if there is no such destination.
+    /// whatever its headers, and none is abandoned; `Seq(i64::MAX)` if there is no such destination.
     pub(super) fn routed_after(&self, takes: impl Fn(&Routing) -> bool) -> Seq {
         let mut by_destination: BTreeMap<&str, Seq> = BTreeMap::new();
-        for route in self.open().chain(&self.assumed) {
+        for route in self.in_force() {
             let certain = route.routing.headers.matches(None) && takes(&route.routing);
-            let after = by_destination.entry(&route.routing.destination).or_default();
+            let after = by_destination.entry(route.destination()).or_default();
             *after = (*after).max(if certain { top(&route.before) } else { Seq(i64::MAX) });
         }
-        by_destination.into_values().min().unwrap_or(Seq(i64::MAX))
+        let routed = by_destination.into_values().min().unwrap_or(Seq(i64::MAX));
+        self.recorded.iter().map(|route| route.ended_at).fold(routed, Seq::max)
+    }
+}
+
+impl LanePosition {
+    fn is_lane_of(&self, route: &Route) -> bool {
+        self.lane == route.lane && self.destination == route.destination()
     }
 }

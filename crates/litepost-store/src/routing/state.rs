@@ -1,7 +1,6 @@
 //! The reads and writes that the rules of routing need of a store.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use litepost_core::pipeline::{BlockedLine, LaneState};
@@ -9,7 +8,7 @@ use litepost_core::{Event, Line, Millis, Seq, SeqRanges, Split};
 use serde_json::Value as Json;
 
 use crate::StoreError;
-use crate::lanes::{CursorRow, Lease};
+use crate::lanes::CursorRow;
 use crate::operations::Who;
 
 /// An open transaction of a [`RouteState`], which is rolled back when dropped.
@@ -29,7 +28,7 @@ pub trait Envelope {
     /// Its type.
     fn kind(&self) -> Cow<'_, str>;
 
-    /// Everything that routing and ordering depend on, and the creation time.
+    /// Everything that routing and ordering depend on, and the times.
     fn event(&self) -> Event;
 }
 
@@ -49,6 +48,22 @@ pub struct LanePosition {
     pub acked: Seq,
     /// The destination's lane assignment.
     pub split: Split,
+    /// Its fencing token.
+    pub token: i64,
+    /// Where its holder runs, if it is held.
+    pub holder: Option<String>,
+    /// Whether the destination keeps a ledger.
+    pub has_ledger: bool,
+    /// The name of the pause, if the whole destination is paused.
+    pub pause: Option<String>,
+}
+
+impl LanePosition {
+    /// Whether a change of the destination's lanes has begun and not finished.
+    #[must_use]
+    pub fn is_changing_lanes(&self) -> bool {
+        self.pause.as_deref() == Some(crate::operations::LANES_PAUSE)
+    }
 }
 
 /// The distinct topics and types at the start of a range.
@@ -80,6 +95,15 @@ pub trait RouteState {
     /// Deletes a value of `litepost_meta`.
     fn delete_setting(&self, name: &str) -> Result<(), StoreError>;
 
+    /// Whether a setting's name is `from` or later, and before `to`.
+    fn has_settings(&self, from: &str, to: &str) -> Result<bool, StoreError>;
+
+    /// Deletes the first 500 of the settings that [`RouteState::has_settings`] finds.
+    fn delete_settings(&self, from: &str, to: &str) -> Result<(), StoreError>;
+
+    /// The last position that every cursor has passed. Where events cannot be set aside, it is before all blocked ones.
+    fn passed_by_all(&self) -> Result<Seq, StoreError>;
+
     /// The settings whose names start with `routes:`, sorted by name.
     fn route_settings(&self) -> Result<Vec<(String, String)>, StoreError>;
 
@@ -89,23 +113,14 @@ pub trait RouteState {
     /// See [`crate::LaneWrite::load`].
     fn load_lane(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError>;
 
-    /// The destination's lane assignment.
-    fn lane_split(&self, destination: &str) -> Result<Split, StoreError>;
-
-    /// Whether the destination is registered with a ledger.
-    fn has_ledger(&self, destination: &str) -> Result<bool, StoreError>;
-
-    /// Whether the lane still has the lease's token.
-    fn is_held(&self, lease: &Lease) -> Result<bool, StoreError>;
-
     /// Whether the lane's cursor is before `seq`, or one of its blocked lines starts at `seq` or earlier.
     fn reaches_back_to(&self, destination: &str, lane: u32, seq: Seq) -> Result<bool, StoreError>;
 
     /// Where the log ended at the destination's last rewind that started a new lane assignment; otherwise 0.
     fn reapplied_upto(&self, destination: &str) -> Result<Seq, StoreError>;
 
-    /// The topics that the destination has delivered, each with the number of its settled events that are not pruned.
-    fn unpruned_by_topic(&self, destination: &str) -> Result<BTreeMap<String, i64>, StoreError>;
+    /// See [`crate::admin::StateRead::delivered_topics`].
+    fn delivered_topics(&self, destination: &str) -> Result<Vec<String>, StoreError>;
 
     /// The oldest position in the log.
     fn oldest_position(&self) -> Result<Option<Seq>, StoreError>;
@@ -121,20 +136,14 @@ pub trait RouteState {
         Ok(None)
     }
 
-    /// The events of a range of which a registered destination has a dead letter.
-    fn dead_positions(&self, after: Seq, last: Seq) -> Result<Vec<Seq>, StoreError>;
+    /// The events of a range of which this destination, or any that is registered, has a dead letter.
+    fn dead_positions(&self, destination: Option<&str>, after: Seq, last: Seq) -> Result<Vec<Seq>, StoreError>;
 
     /// Visits the first `limit` recorded unrouted events after `after` in order: position, topic, and whether it is taken.
     fn each_unrouted(&self, after: Seq, limit: i64, visit: &mut dyn FnMut(Seq, &str, bool)) -> Result<(), StoreError>;
 
     /// Records events as unrouted or taken. The retention of one that is not taken starts `now` at the earliest.
     fn record_unrouted(&self, events: &[(Seq, String, bool)], now: Millis) -> Result<(), StoreError>;
-
-    /// Records events as taken unless they are recorded, with a retention that starts at the given time at the earliest.
-    fn retain_events(&self, events: &[(Seq, &str, Millis)]) -> Result<(), StoreError>;
-
-    /// Marks recorded events as taken. Returns those that are not recorded, in order.
-    fn mark_taken(&self, events: &[Seq]) -> Result<Vec<Seq>, StoreError>;
 
     /// Lets the retention of every recorded event start `now` at the earliest.
     fn restart_retention(&self, now: Millis) -> Result<(), StoreError>;
@@ -148,23 +157,21 @@ pub trait RouteState {
     /// The events of a destination that are settled although a blocked line may start before them, in order.
     fn settled_in_lines(&self, destination: &str) -> Result<Vec<Seq>, StoreError>;
 
-    /// Adds to [`RouteState::settled_in_lines`].
-    fn mark_settled(&self, destination: &str, events: &[Seq]) -> Result<(), StoreError>;
+    /// Adds to [`RouteState::settled_in_lines`], or removes from it.
+    fn mark_settled(&self, destination: &str, events: &[Seq], settled: bool) -> Result<(), StoreError>;
 
-    /// Removes from [`RouteState::settled_in_lines`].
-    fn unmark_settled(&self, destination: &str, events: &[Seq]) -> Result<(), StoreError>;
+    /// Saves some blocked keys and deletes others, so that the keys contain `added` more events. Those are taken off the lane's
+    /// count of events for others, and what that count lacks is added to `adjusted`.
+    fn save_lines(
+        &self,
+        destination: &str,
+        lane: u32,
+        keys: (&[(Line, BlockedLine)], &[Line]),
+        added: i64,
+    ) -> Result<(), StoreError>;
 
-    /// Inserts or replaces blocked lines.
-    fn save_lines(&self, destination: &str, lane: u32, lines: &[(Line, BlockedLine)]) -> Result<(), StoreError>;
-
-    /// Takes `events` off the lane's count of events for others. What that count lacks is added to `adjusted`.
-    fn add_waiting(&self, destination: &str, lane: u32, events: i64) -> Result<(), StoreError>;
-
-    /// Sets the cursor, and counts `events` as for others. False if the lane has another token.
-    fn pass_over(&self, lease: &Lease, acked: Seq, above: &SeqRanges, events: i64) -> Result<bool, StoreError>;
-
-    /// Asks the lane's holder to give it back and take it again, if its cursor has reached `at`.
-    fn request_handover(&self, destination: &str, lane: u32, at: Seq) -> Result<(), StoreError>;
+    /// Sets a lane's cursor, and counts `events` as for others.
+    fn pass_over(&self, at: &LanePosition, acked: Seq, above: &SeqRanges, events: i64) -> Result<(), StoreError>;
 
     /// Adds an entry without a destination to the audit trail.
     fn write_audit(&self, who: &Who, action: &str, detail: &Json) -> Result<(), StoreError>;

@@ -1,9 +1,10 @@
 //! Finds the events that no destination takes, records them in `litepost_unrouted`, and ends their retention.
 //!
 //! Called by housekeeping and by pruning. Invariant: pruning never passes a position that has not been checked against
-//! the current routing history. The setting `routed_upto` is how far the check is; a change of routing moves it back.
+//! the current routes, and nothing is deleted while a change is unfinished. The setting `routed_upto` is how far the check is;
+//! a change moves it back.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
 
 use litepost_core::statement::STATEMENT_KIND;
@@ -33,7 +34,7 @@ const COUNT_MAX: usize = 100_000;
 /// How far events have been checked, and against which version of the routing history.
 #[derive(Clone, Copy, Debug)]
 pub struct Checked {
-    /// The last position that is checked.
+    /// The last position that may be deleted.
     pub upto: Seq,
     /// See [`super::routes_version`].
     pub version: i64,
@@ -58,6 +59,11 @@ pub fn set_retention(store: &dyn RouteState, keep_ms: Option<i64>) -> Result<(),
     set(store, RETENTION, &keep_ms.map_or_else(|| "never".to_owned(), |ms| ms.to_string()))
 }
 
+/// How far the check has got.
+pub(super) fn checked_upto(store: &dyn RouteState) -> Result<Seq, StoreError> {
+    number(store, ROUTED_UPTO).map(Seq)
+}
+
 /// Has the events after `after` checked again.
 pub(super) fn check_again(store: &dyn RouteState, after: Seq) -> Result<(), StoreError> {
     if number(store, ROUTED_UPTO)? > after.0 { set(store, ROUTED_UPTO, &after.0) } else { Ok(()) }
@@ -67,6 +73,8 @@ pub(super) fn check_again(store: &dyn RouteState, after: Seq) -> Result<(), Stor
 struct Classifier<'a> {
     store: &'a dyn RouteState,
     history: History,
+    /// See [`History::start_after`].
+    start_after: Seq,
     /// By topic, [`History::routed_after`] for business events and for statements.
     routed_after: HashMap<String, [Seq; 2]>,
     /// How far dead letters were read, and the positions of the last read.
@@ -75,14 +83,26 @@ struct Classifier<'a> {
 
 impl<'a> Classifier<'a> {
     fn new(store: &'a dyn RouteState) -> Result<Self, StoreError> {
-        Ok(Self { store, history: History::load(store)?, routed_after: HashMap::new(), dead: Default::default() })
+        let history = History::load(store)?;
+        Ok(Self {
+            store,
+            start_after: history.start_after(),
+            history,
+            routed_after: HashMap::new(),
+            dead: Default::default(),
+        })
+    }
+
+    /// The furthest cursor.
+    fn end(&self) -> Seq {
+        self.history.lanes.iter().map(|at| at.acked).max().unwrap_or_default()
     }
 
     /// Whether some destination takes every event after `after`, so that none has to be read.
     fn routes_everything(&self, after: Seq) -> bool {
         let all = TopicFilter::all();
         let takes = |routing: &Routing| !routing.statements_only && routing.topics == all;
-        self.history.routed_after(takes) <= after.max(self.history.start_after)
+        self.history.routed_after(takes) <= after.max(self.start_after)
     }
 
     /// The position after which every event of this topic and type is routed.
@@ -113,64 +133,52 @@ impl<'a> Classifier<'a> {
         }
         let event = envelope.event();
         // A replay names its destination, and a dead letter proves that there was one.
-        Ok(event.only_for.is_some() || self.history.is_routed(&event) || self.is_dead_letter(event.seq)?)
+        Ok(event.only_for.is_some()
+            || (!self.history.is_abandoned(&event)
+                && (self.history.takers(&event).count() > 0 || self.is_dead_letter(event.seq)?)))
     }
 
     /// Events must be asked for in order.
     fn is_dead_letter(&mut self, seq: Seq) -> Result<bool, StoreError> {
         if seq > self.dead.0 {
             let last = Seq(seq.0.saturating_add(DEAD_AHEAD));
-            self.dead = (last, self.store.dead_positions(seq.prev(), last)?);
+            self.dead = (last, self.store.dead_positions(None, seq.prev(), last)?);
         }
         Ok(self.dead.1.contains(&seq))
     }
 }
 
-/// What one step found.
-#[derive(Default)]
-struct Findings {
-    /// Position, topic, and whether a destination takes the event now.
-    changes: Vec<(Seq, String, bool)>,
-    /// Lanes whose filter accepts a newly unrouted event that they have already passed.
-    lanes: BTreeSet<(String, u32)>,
-}
+/// The events whose record changes: position, topic, and whether a destination takes the event now.
+type Findings = Vec<(Seq, String, bool)>;
 
-/// Checks the next events, unless the check has reached `needed` already.
-pub(super) fn check(store: &dyn RouteState, needed: Seq, now: Millis) -> Result<Checked, StoreError> {
+/// Checks the next events, unless the check has reached `needed` already. Also returns whether a change is unfinished.
+fn check(store: &dyn RouteState, needed: Seq, now: Millis) -> Result<(Checked, bool), StoreError> {
     let snapshot = store.begin_read(DOING)?;
-    let from = Seq(number(store, ROUTED_UPTO)?);
+    let (from, classifier) = (checked_upto(store)?, Classifier::new(store)?);
     let mut checked = Checked { upto: from, version: routes::routes_version(store)?, more: false };
-    if from >= needed {
-        return Ok(checked);
-    }
-    let Some(findings) = find(store, &mut checked)? else { return Ok(checked) };
+    // Version 0.1.1 leaves every lane of a format 1 file marked as new.
+    let is_changing = store.can_set_aside()? && classifier.history.in_force().any(routes::Route::is_changing);
+    let findings = if from < needed { find(store, classifier, &mut checked)? } else { None };
     snapshot.commit()?;
-    if checked.upto == from {
-        return Ok(checked);
-    }
+    let Some(findings) = findings.filter(|_| checked.upto > from) else { return Ok((checked, is_changing)) };
     let tx = store.begin_write(DOING)?;
     if (number(store, ROUTED_UPTO)?, routes::routes_version(store)?) != (from.0, checked.version) {
-        return Ok(Checked { upto: Seq::ZERO, more: true, ..checked });
+        return Ok((Checked { upto: Seq::ZERO, more: true, ..checked }, is_changing));
     }
-    store.record_unrouted(&findings.changes, now)?;
-    for (destination, lane) in &findings.lanes {
-        let mut routes = routes::of_lane(store, destination, *lane)?;
-        if let Some(route) = routes.last_mut() {
-            route.recheck_at.get_or_insert(Seq::ZERO);
-        }
-        routes::save(store, destination, *lane, &routes)?;
-    }
+    store.record_unrouted(&findings, now)?;
     set(store, ROUTED_UPTO, &checked.upto.0)?;
-    checked.version = routes::routes_version(store)?;
     tx.commit()?;
-    Ok(checked)
+    Ok((checked, is_changing))
 }
 
 /// Advances `checked`. `None` if nothing had to be read, in which case progress is not worth a write either.
-fn find(store: &dyn RouteState, checked: &mut Checked) -> Result<Option<Findings>, StoreError> {
+fn find(
+    store: &dyn RouteState,
+    mut classifier: Classifier<'_>,
+    checked: &mut Checked,
+) -> Result<Option<Findings>, StoreError> {
     let (from, available, drops) = (checked.upto, store.can_set_aside()?, retention(store)? == Some(0));
-    let mut classifier = Classifier::new(store)?;
-    let end = classifier.history.end.max(from);
+    let end = classifier.end().max(from);
     let recorded = if available { recorded_after(store, from)? } else { BTreeMap::new() };
     checked.upto = end;
     if recorded.is_empty() && (drops || classifier.routes_everything(from)) {
@@ -185,13 +193,13 @@ fn find(store: &dyn RouteState, checked: &mut Checked) -> Result<Option<Findings
     }
     each_event(store, from, end, |envelope| {
         let seq = envelope.seq();
-        if read == READ_MAX || findings.changes.len() == WRITE_MAX {
+        if read == READ_MAX || findings.len() == WRITE_MAX {
             (checked.upto, checked.more) = (seq.prev(), true);
             return Ok(ControlFlow::Break(()));
         }
         read += 1;
         let was_taken = recorded.get(&seq).copied();
-        if was_taken.is_none() && (drops || seq <= classifier.history.start_after) {
+        if was_taken.is_none() && (drops || seq <= classifier.start_after) {
             return Ok(ControlFlow::Continue(()));
         }
         let taken = classifier.is_routed(envelope)?;
@@ -200,10 +208,7 @@ fn find(store: &dyn RouteState, checked: &mut Checked) -> Result<Option<Findings
             return Ok(ControlFlow::Break(()));
         }
         if taken != was_taken.unwrap_or(true) {
-            let event = envelope.event();
-            let missed = classifier.history.open().filter(|route| !taken && route.accepts(&event));
-            findings.lanes.extend(missed.map(|route| (route.routing.destination.clone(), route.lane)));
-            findings.changes.push((seq, event.topic.to_string(), taken));
+            findings.push((seq, envelope.topic().into_owned(), taken));
         }
         Ok(ControlFlow::Continue(()))
     })?;
@@ -219,49 +224,53 @@ fn recorded_after(store: &dyn RouteState, after: Seq) -> Result<BTreeMap<Seq, bo
     Ok(recorded)
 }
 
+/// Takes up to `steps` steps of checking, until `needed` is reached or no step gets further.
+fn check_some(store: &dyn RouteState, needed: Seq, mut steps: u32, now: Millis) -> Result<Checked, StoreError> {
+    loop {
+        let (checked, is_changing) = check(store, needed, now)?;
+        steps = steps.saturating_sub(1);
+        if !checked.more || checked.upto >= needed || steps == 0 {
+            return Ok(if is_changing { Checked { upto: Seq::ZERO, ..checked } } else { checked });
+        }
+    }
+}
+
+/// Checks events until `needed` is reached or no step gets further.
+pub fn check_upto(store: &dyn RouteState, needed: Seq, now: Millis) -> Result<Checked, StoreError> {
+    check_some(store, needed, u32::MAX, now)
+}
+
 /// Takes up to `steps` steps each of checking events and of ending their retention. Deletes no event.
 pub fn tend(store: &dyn RouteState, steps: u32, now: Millis) -> Result<(Tended, Checked), StoreError> {
-    let mut checked = check(store, Seq(i64::MAX), now)?;
-    for _ in 1..steps {
-        if !checked.more {
-            break;
-        }
-        checked = check(store, Seq(i64::MAX), now)?;
-    }
+    let checked = check_some(store, Seq(i64::MAX), steps, now)?;
     let mut tended = Tended { more: checked.more, ..Tended::default() };
-    // Not before the check is complete: a lane would otherwise queue its events in several parts.
-    if !checked.more {
-        super::reroute::request_handovers(store)?;
-    }
-    if !store.can_set_aside()? || super::replicas::update_retention(store, now)? {
+    if !store.can_set_aside()?
+        || super::replicas::update_retention(store, now)?
+        || checked.more
+        || checked.upto == Seq::ZERO
+    {
         return Ok((tended, checked));
     }
     for _ in 0..steps {
-        let (1.., dropped) = expire(store, now)? else { break };
+        let (1.., dropped) = expire(store, checked.version, now)? else { break };
         tended.dropped += dropped;
         tended.more = true;
     }
     Ok((tended, checked))
 }
 
-/// Checks events until `needed` is reached or no step gets further.
-pub fn check_upto(store: &dyn RouteState, needed: Seq, now: Millis) -> Result<Checked, StoreError> {
-    loop {
-        let checked = check(store, needed, now)?;
-        if !checked.more || checked.upto >= needed {
-            return Ok(checked);
-        }
-    }
-}
-
-/// Ends the retention of some events. Returns how many rows went, and how many of the events nobody had taken.
-fn expire(store: &dyn RouteState, now: Millis) -> Result<(usize, usize), StoreError> {
-    let (true, Some(keep_ms)) = (store.can_set_aside()?, retention(store)?) else { return Ok((0, 0)) };
+/// Ends the retention of some events, unless the routes have changed since `version`. Returns how many rows went, and how many
+/// of the events nobody had taken.
+fn expire(store: &dyn RouteState, version: i64, now: Millis) -> Result<(usize, usize), StoreError> {
+    let Some(keep_ms) = retention(store)? else { return Ok((0, 0)) };
     let cutoff = Millis(now.0.saturating_sub(keep_ms));
     if !store.has_unrouted_since(cutoff)? {
         return Ok((0, 0));
     }
     let tx = store.begin_write(DOING)?;
+    if routes::routes_version(store)? != version {
+        return Ok((0, 0));
+    }
     let ended = store.delete_unrouted_since(cutoff)?;
     let mut dropped: BTreeMap<&str, usize> = BTreeMap::new();
     for (topic, _) in ended.iter().filter(|(_, taken)| !taken) {
@@ -278,12 +287,12 @@ fn expire(store: &dyn RouteState, now: Millis) -> Result<(usize, usize), StoreEr
 /// Counts from where the check has stopped, in a file that cannot record unrouted events.
 pub fn count_in_log(store: &dyn RouteState) -> Result<Vec<TopicCount>, StoreError> {
     let mut classifier = Classifier::new(store)?;
-    let from = Seq(number(store, ROUTED_UPTO)?).max(classifier.history.start_after);
+    let from = checked_upto(store)?.max(classifier.start_after);
     if retention(store)? == Some(0) || classifier.routes_everything(from) {
         return Ok(Vec::new());
     }
     let (mut topics, mut read) = (BTreeMap::<String, i64>::new(), 0);
-    each_event(store, from, classifier.history.end, |envelope| {
+    each_event(store, from, classifier.end(), |envelope| {
         if !classifier.is_routed(envelope)? {
             *topics.entry(envelope.topic().into_owned()).or_default() += 1;
         }

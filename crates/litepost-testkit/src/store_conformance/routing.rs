@@ -3,7 +3,7 @@
 use litepost_core::pipeline::{BlockedState, Counters, Settlement};
 use litepost_core::{Applied, HeaderFilter, Line, LineKind, Millis, Ordering, Seq, Split, TopicFilter};
 use litepost_store::lanes::{Retention, Routing, Start};
-use litepost_store::routing;
+use litepost_store::routing::{self, Configured, Routed};
 
 use super::fixture::{D, Outbox, key, settlement, waits};
 use super::{Create, Input};
@@ -12,14 +12,18 @@ const WEEK: i64 = 7 * 86_400_000;
 
 fn takes(topics: &[&str]) -> Routing {
     let topics = TopicFilter::parse(topics).unwrap();
-    Routing { destination: D.into(), topics, headers: HeaderFilter::default(), statements_only: false }
+    Routing { destination: D.into(), topics, headers: HeaderFilter::default(), statements_only: true }
+}
+
+fn configured(topics: &[&str]) -> Vec<Configured> {
+    Configured::list(&takes(topics), Start::Earliest, &[])
 }
 
 /// Acquires the lane with this filter, and returns the number of queued events.
 fn route(outbox: &mut Outbox, topics: &[&str]) -> usize {
     let lease = outbox.acquire(0, 1_000);
-    let queued =
-        outbox.lanes.set_routing(&lease, &takes(topics), &[takes(topics)], Start::Earliest, Millis(1)).unwrap();
+    let routed = outbox.lanes.set_routing(&lease, &configured(topics), true, Millis(1)).unwrap();
+    let Routed::Applied(queued) = routed else { panic!("{routed:?}") };
     assert!(outbox.lanes.release(&lease).unwrap());
     queued
 }
@@ -79,11 +83,14 @@ pub(super) fn what_a_ledger_applied_under_the_old_filter_is_remembered(create: C
     outbox.lanes.note_ledger(D, true).unwrap();
     route(&mut outbox, &["orders"]);
     let (lease, new) = (outbox.acquire(0, 1_000), takes(&["other"]));
-    assert!(!outbox.lanes.changes_filter(&lease, &takes(&["orders"]), &[]).unwrap());
-    assert!(outbox.lanes.changes_filter(&lease, &new, &[]).unwrap());
-    outbox.lanes.record_applied(&lease, &new, &Applied { in_order: Seq(2), ..Applied::default() }).unwrap();
-    assert_eq!(outbox.cursors(|lane| (lane.acked, lane.counters.unrouted)), [(Seq(1), 1)]);
-    outbox.lanes.set_routing(&lease, &new, &[], Start::Earliest, Millis(1)).unwrap();
+    let mut change = |topics, ledger_is_read| {
+        outbox.lanes.set_routing(&lease, &configured(topics), ledger_is_read, Millis(1)).unwrap()
+    };
+    assert_eq!([change(&["orders"], false), change(&["other"], false)], [Routed::Applied(0), Routed::NeedsLedger]);
+    outbox.lanes.record_applied(&lease, &Applied { in_order: Seq(2), ..Applied::default() }).unwrap();
+    assert_eq!(outbox.cursors(|lane| (lane.acked, lane.counters.unrouted, lane.counters.delivered)), [(Seq(2), 1, 1)]);
+    assert_eq!(outbox.lanes.set_routing(&lease, &configured(&["other"]), true, Millis(1)).unwrap(), Routed::Applied(1));
+    outbox.healthy();
     let found = routing::predecessors(&*outbox.store().route_state().unwrap(), "shop.next", &[new]).unwrap();
     let settled_in = |seq| found[0].settled_in(&outbox.read(|state| state.envelope(Seq(seq))).unwrap());
     assert_eq!([1, 2, 3].map(settled_in), [None, Some(0), None]);

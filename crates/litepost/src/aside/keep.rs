@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use litepost_store::routing::{ASIDE_UPTO, RouteState as _};
 use rusqlite::{Connection, params};
 
+use super::released::Released;
 use super::{Routes, event_columns, is_available, text, upto};
 use crate::error::{Doing as _, StoreError};
 
@@ -63,7 +64,7 @@ pub(crate) fn set_aside(tx: &Connection, first: i64, last: i64) -> Result<(), St
         .prepare_cached("SELECT 1 FROM main.litepost_unrouted WHERE seq BETWEEN ?1 AND ?2")
         .and_then(|mut s| s.exists([first, last]))
         .doing(DOING)?;
-    if !blocked && !unrouted {
+    if !blocked && !unrouted && Released::load(tx)?.is_empty() {
         return Ok(());
     }
     let mut copy = tx
@@ -120,7 +121,8 @@ pub(crate) fn forget_marks(tx: &Connection, first: i64, last: i64) -> Result<(),
     let unless = "AND NOT EXISTS (SELECT 1 FROM main.litepost_aside a WHERE a.seq = abs(m.seq))";
     forget("litepost_skip", first, last, unless)?;
     forget("litepost_skip", -last, -first, unless)?;
-    forget("litepost_settled", first, last, unless)
+    forget("litepost_settled", first, last, unless)?;
+    crate::cancelled::forget(tx, first, last)
 }
 
 #[derive(Clone, Copy)]
@@ -138,8 +140,11 @@ fn needs(
     most: u32,
 ) -> Result<Vec<(i64, bool)>, StoreError> {
     let mut lines = LineStarts::new(connection)?;
+    let released = Released::load(connection)?;
     let (table, every_row) = match table {
-        Table::Log => ("litepost_outbox", lines.few.as_ref().is_none_or(|names| !names.is_empty())),
+        Table::Log => {
+            ("litepost_outbox", !released.is_empty() || lines.few.as_ref().is_none_or(|names| !names.is_empty()))
+        }
         Table::Aside => ("litepost_aside", true),
     };
     let sql = format!(
@@ -157,6 +162,7 @@ fn needs(
         let has_key = key.as_deref().is_some_and(|key| !key.is_empty());
         let needed = row.get(3).doing(DOING)?
             || lines.start("topic", &topic, has_key)? <= seq
+            || released.contains(seq, &topic, key.as_deref())?
             || key.map_or(Ok(i64::MAX), |key| lines.start("key", &key, false))? <= seq;
         found.push((seq, needed));
     }

@@ -1,10 +1,9 @@
 //! The SQL behind the rules of [`litepost_store::routing`].
 
 use std::borrow::{Borrow, Cow};
-use std::collections::BTreeMap;
 
 use litepost_core::pipeline::{BlockedLine, LaneState};
-use litepost_core::{Event, Line, Millis, Seq, SeqRanges, Split};
+use litepost_core::{Event, Line, Millis, Seq, SeqRanges};
 use litepost_store::operations::Who;
 use litepost_store::routing::{Envelope, EnvelopeVisitor, LanePosition, RouteState, Transaction};
 use rusqlite::{Connection, OptionalExtension as _, Params, Row, TransactionBehavior, params};
@@ -12,7 +11,7 @@ use serde_json::Value as Json;
 
 use super::{DOING, all_events, is_available, text};
 use crate::error::{Doing as _, StoreError};
-use crate::lanes::{self, CursorRow, Lease};
+use crate::lanes::{self, CursorRow};
 
 const WRITING: &str = "applying a routing change";
 const DUE: &str = "SELECT seq FROM main.litepost_unrouted WHERE since <= ?1 ORDER BY since LIMIT 500";
@@ -81,6 +80,22 @@ impl<C: Borrow<Connection>> RouteState for Routes<C> {
         self.execute(crate::statements::DELETE_SETTING, [name]).map(drop)
     }
 
+    fn has_settings(&self, from: &str, to: &str) -> Result<bool, StoreError> {
+        self.exists("SELECT 1 FROM main.litepost_meta WHERE name >= ?1 AND name < ?2", [from, to])
+    }
+
+    fn delete_settings(&self, from: &str, to: &str) -> Result<(), StoreError> {
+        let sql = "DELETE FROM main.litepost_meta WHERE name IN \
+            (SELECT name FROM main.litepost_meta WHERE name >= ?1 AND name < ?2 ORDER BY name LIMIT 500)";
+        self.execute(sql, [from, to]).map(drop)
+    }
+
+    fn passed_by_all(&self) -> Result<Seq, StoreError> {
+        let sql = "SELECT min(bound) FROM (SELECT coalesce(min(acked), 0) AS bound FROM main.litepost_cursor \
+            UNION ALL SELECT (SELECT min(first_seq) - 1 FROM main.litepost_blocked) WHERE NOT ?1)";
+        Ok(self.rows(sql, [self.can_set_aside()?], |row| row.get(0).map(Seq))?.pop().unwrap_or_default())
+    }
+
     fn route_settings(&self) -> Result<Vec<(String, String)>, StoreError> {
         let sql =
             "SELECT name, value FROM main.litepost_meta WHERE name > 'routes:' AND name < 'routes;' ORDER BY name";
@@ -88,32 +103,23 @@ impl<C: Borrow<Connection>> RouteState for Routes<C> {
     }
 
     fn lane_positions(&self) -> Result<Vec<LanePosition>, StoreError> {
-        let sql = "SELECT destination, lane, start_after, acked, lanes, ordering, priority FROM main.litepost_cursor \
-            ORDER BY destination, lane";
+        let sql = "SELECT destination, lane, start_after, acked, lanes, ordering, priority, token, ledger, \
+            CASE WHEN owner IS NOT NULL THEN coalesce(holder, '') END, \
+            (SELECT max(name) FROM main.litepost_pause WHERE destination = c.destination AND kind = 'destination') \
+            FROM main.litepost_cursor c ORDER BY destination, lane";
         let lanes = self.rows(sql, [], |row| {
             let (destination, lane, start_after, acked) =
                 (row.get(0)?, row.get(1)?, Seq(row.get(2)?), Seq(row.get(3)?));
-            let split = lanes::split_of(row, 4, "litepost_cursor");
-            Ok(split.map(|split| LanePosition { destination, lane, start_after, acked, split }))
+            let (token, has_ledger, holder, pause) = (row.get(7)?, row.get(8)?, row.get(9)?, row.get(10)?);
+            let at =
+                |split| LanePosition { destination, lane, start_after, acked, split, token, holder, has_ledger, pause };
+            Ok(lanes::split_of(row, 4, "litepost_cursor").map(at))
         })?;
         lanes.into_iter().collect()
     }
 
     fn load_lane(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
         lanes::load(self.connection(), destination, lane)
-    }
-
-    fn lane_split(&self, destination: &str) -> Result<Split, StoreError> {
-        lanes::split(self.connection(), destination)
-    }
-
-    fn has_ledger(&self, destination: &str) -> Result<bool, StoreError> {
-        self.exists("SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND ledger", [destination])
-    }
-
-    fn is_held(&self, lease: &Lease) -> Result<bool, StoreError> {
-        let sql = "SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND lane = ?2 AND token = ?3";
-        self.exists(sql, params![&*lease.destination, lease.lane, lease.token])
     }
 
     fn reaches_back_to(&self, destination: &str, lane: u32, seq: Seq) -> Result<bool, StoreError> {
@@ -127,13 +133,9 @@ impl<C: Borrow<Connection>> RouteState for Routes<C> {
         self.connection().query_row(sql, [destination], |row| row.get(0).map(Seq)).doing(DOING)
     }
 
-    fn unpruned_by_topic(&self, destination: &str) -> Result<BTreeMap<String, i64>, StoreError> {
-        let sql = "SELECT CAST(topic AS TEXT), delivered + buried - again - \
-            coalesce((SELECT events FROM main.litepost_pruned p WHERE p.topic = t.topic), 0) \
-            FROM main.litepost_tally t WHERE destination = ?1 AND delivered > 0 AND topic <> ''";
-        let topics =
-            self.rows(sql, [destination], |row| Ok((text(row, 0).unwrap_or_default().into_owned(), row.get(1)?)))?;
-        Ok(topics.into_iter().collect())
+    fn delivered_topics(&self, destination: &str) -> Result<Vec<String>, StoreError> {
+        let sql = "SELECT topic FROM main.litepost_tally WHERE destination = ?1 AND delivered > 0";
+        self.rows(sql, [destination], |row| Ok(text(row, 0).unwrap_or_default().into_owned()))
     }
 
     fn oldest_position(&self) -> Result<Option<Seq>, StoreError> {
@@ -146,7 +148,7 @@ impl<C: Borrow<Connection>> RouteState for Routes<C> {
 
     fn each_stored(&self, after: Seq, last: Seq, visit: EnvelopeVisitor<'_>) -> Result<(), StoreError> {
         let sql = format!(
-            "SELECT seq, topic, {}, type, nullif(headers, ''), {}, {}, created_at FROM {} \
+            "SELECT seq, topic, {}, type, nullif(headers, ''), {}, {}, created_at, expires_at FROM {} \
              WHERE seq > ?1 AND seq <= ?2 ORDER BY seq",
             crate::stored::key!(),
             crate::log::only_for!(),
@@ -163,10 +165,11 @@ impl<C: Borrow<Connection>> RouteState for Routes<C> {
         Ok(())
     }
 
-    fn dead_positions(&self, after: Seq, last: Seq) -> Result<Vec<Seq>, StoreError> {
+    fn dead_positions(&self, destination: Option<&str>, after: Seq, last: Seq) -> Result<Vec<Seq>, StoreError> {
         let sql = "SELECT d.seq FROM main.litepost_cursor c CROSS JOIN main.litepost_dead d \
-            ON d.destination = c.destination AND d.seq > ?1 AND d.seq <= ?2 WHERE c.lane = 0";
-        self.rows(sql, [after.0, last.0], |row| row.get(0).map(Seq))
+            ON d.destination = c.destination AND d.seq > ?1 AND d.seq <= ?2 WHERE c.lane = 0 \
+            AND c.destination = coalesce(?3, c.destination)";
+        self.rows(sql, params![after.0, last.0, destination], |row| row.get(0).map(Seq))
     }
 
     fn each_unrouted(&self, after: Seq, limit: i64, visit: &mut dyn FnMut(Seq, &str, bool)) -> Result<(), StoreError> {
@@ -184,22 +187,6 @@ impl<C: Borrow<Connection>> RouteState for Routes<C> {
         events
             .iter()
             .try_for_each(|(seq, topic, taken)| self.execute(sql, params![seq.0, topic, now.0, taken]).map(drop))
-    }
-
-    fn retain_events(&self, events: &[(Seq, &str, Millis)]) -> Result<(), StoreError> {
-        let sql = "INSERT INTO main.litepost_unrouted (seq, topic, since, taken) VALUES (?1, ?2, ?3, 1) \
-            ON CONFLICT (seq) DO UPDATE SET since = max(since, ?3)";
-        events.iter().try_for_each(|(seq, topic, since)| self.execute(sql, params![seq.0, topic, since.0]).map(drop))
-    }
-
-    fn mark_taken(&self, events: &[Seq]) -> Result<Vec<Seq>, StoreError> {
-        let mut missing = Vec::new();
-        for seq in events {
-            if self.execute("UPDATE main.litepost_unrouted SET taken = 1 WHERE seq = ?1", [seq.0])? != 1 {
-                missing.push(*seq);
-            }
-        }
-        Ok(missing)
     }
 
     fn restart_retention(&self, now: Millis) -> Result<(), StoreError> {
@@ -223,38 +210,33 @@ impl<C: Borrow<Connection>> RouteState for Routes<C> {
         self.rows(sql, [destination], |row| row.get(0).map(Seq))
     }
 
-    fn mark_settled(&self, destination: &str, events: &[Seq]) -> Result<(), StoreError> {
-        let sql = "INSERT OR IGNORE INTO main.litepost_settled (destination, seq) VALUES (?1, ?2)";
+    fn mark_settled(&self, destination: &str, events: &[Seq], settled: bool) -> Result<(), StoreError> {
+        let sql = if settled {
+            "INSERT OR IGNORE INTO main.litepost_settled (destination, seq) VALUES (?1, ?2)"
+        } else {
+            "DELETE FROM main.litepost_settled WHERE destination = ?1 AND seq = ?2"
+        };
         events.iter().try_for_each(|seq| self.execute(sql, params![destination, seq.0]).map(drop))
     }
 
-    fn unmark_settled(&self, destination: &str, events: &[Seq]) -> Result<(), StoreError> {
-        let sql = "DELETE FROM main.litepost_settled WHERE destination = ?1 AND seq = ?2";
-        events.iter().try_for_each(|seq| self.execute(sql, params![destination, seq.0]).map(drop))
-    }
-
-    fn save_lines(&self, destination: &str, lane: u32, lines: &[(Line, BlockedLine)]) -> Result<(), StoreError> {
-        lines.iter().try_for_each(|(line, row)| lanes::block(self.connection(), destination, lane, line, row))
-    }
-
-    fn add_waiting(&self, destination: &str, lane: u32, events: i64) -> Result<(), StoreError> {
+    fn save_lines(
+        &self,
+        destination: &str,
+        lane: u32,
+        (lines, deleted): (&[(Line, BlockedLine)], &[Line]),
+        added: i64,
+    ) -> Result<(), StoreError> {
+        lines.iter().try_for_each(|(line, row)| lanes::block(self.connection(), destination, lane, line, row))?;
+        deleted.iter().try_for_each(|line| lanes::forget_line(self.connection(), destination, lane, line))?;
         let sql = "UPDATE main.litepost_cursor SET unrouted = max(0, unrouted - ?3), \
             adjusted = adjusted + max(0, ?3 - unrouted) WHERE destination = ?1 AND lane = ?2 AND ?3 <> 0";
-        self.execute(sql, params![destination, lane, events]).map(drop)
+        self.execute(sql, params![destination, lane, added]).map(drop)
     }
 
-    fn pass_over(&self, lease: &Lease, acked: Seq, above: &SeqRanges, events: i64) -> Result<bool, StoreError> {
-        let sql = "UPDATE main.litepost_cursor SET acked = ?4, acked_above = ?5, unrouted = unrouted + ?6 \
-            WHERE destination = ?1 AND lane = ?2 AND token = ?3";
-        let values = params![&*lease.destination, lease.lane, lease.token, acked.0, above.to_text(usize::MAX), events];
-        Ok(self.execute(sql, values)? == 1)
-    }
-
-    fn request_handover(&self, destination: &str, lane: u32, at: Seq) -> Result<(), StoreError> {
-        let sql = "INSERT OR IGNORE INTO main.litepost_wanted (destination, lane, nonce, holder, patience_ms) \
-            SELECT destination, lane, 'unrouted', '{}', 1 FROM main.litepost_cursor \
-            WHERE destination = ?1 AND lane = ?2 AND acked >= ?3 AND owner IS NOT NULL";
-        self.execute(sql, params![destination, lane, at.0]).map(drop)
+    fn pass_over(&self, at: &LanePosition, acked: Seq, above: &SeqRanges, events: i64) -> Result<(), StoreError> {
+        let sql = "UPDATE main.litepost_cursor SET acked = ?3, acked_above = ?4, unrouted = unrouted + ?5 \
+            WHERE destination = ?1 AND lane = ?2";
+        self.execute(sql, params![at.destination, at.lane, acked.0, above.to_text(usize::MAX), events]).map(drop)
     }
 
     fn write_audit(&self, who: &Who, action: &str, detail: &Json) -> Result<(), StoreError> {
@@ -287,6 +269,7 @@ impl Envelope for Stored<'_> {
         event.only_for = text(self.0, 5).map(Into::into);
         event.deliver_after = time(6);
         event.created_at = time(7).unwrap_or_default();
+        event.expires_at = time(8);
         event
     }
 }

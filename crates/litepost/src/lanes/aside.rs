@@ -4,7 +4,8 @@
 //! shown that there is something to write.
 
 use litepost_core::{Applied, Millis};
-use litepost_store::routing::{self, Checked};
+use litepost_store::LaneWrite;
+use litepost_store::routing::{self, Checked, Configured, Routed};
 
 use super::{LaneStore, Lease, Start, Tended};
 use crate::aside::{self, Routes, keep};
@@ -16,10 +17,11 @@ const INSPECT_MAX: u32 = 500;
 
 impl LaneStore {
     /// Records what a lane that was just acquired takes; call it before [`LaneStore::load`]. If the filter has changed,
-    /// recounts the lane's blocked lines and queues the unrouted events that it takes now. Returns how many were queued.
-    /// That includes the pending events of destinations that `configured` does not name, and of tables that have moved.
+    /// recounts the lane's blocked keys and queues the older events that it gains. Returns how many were queued. That includes
+    /// the pending events of destinations that `configured` does not name, and of topics that have moved.
     ///
-    /// A lane for which this is never called counts as taking every event.
+    /// If a topic moves to or from a lane that is held, or whose ledger has yet to be read, this fails until it has been called
+    /// for that lane too. A lane without a recorded filter counts as taking every event.
     pub fn set_routing(
         &mut self,
         lease: &Lease,
@@ -28,7 +30,12 @@ impl LaneStore {
         start: Start,
         now_wall: Millis,
     ) -> Result<usize, StoreError> {
-        routing::set_routing(&Routes(&self.connection), lease, routing, configured, start, now_wall)
+        let wanted = Configured::list(routing, start, configured);
+        match routing::set_routing(&Routes(&self.connection), lease, &wanted, true, now_wall)? {
+            Routed::Applied(queued) => Ok(queued),
+            Routed::Waiting { reason, .. } => Err(StoreError::Refused { message: reason, way_out: "try again later" }),
+            Routed::NeedsLedger | Routed::LeaseLost => Ok(0),
+        }
     }
 
     /// Whether a lane whose destination may have applied more than the file knows gets another filter or unrouted events.
@@ -39,17 +46,17 @@ impl LaneStore {
         routing: &Routing,
         configured: &[Routing],
     ) -> Result<bool, StoreError> {
-        routing::changes_filter(&Routes(&self.connection), lease, routing, configured)
+        routing::needs_ledger(&Routes(&self.connection), lease, &Configured::list(routing, Start::Earliest, configured))
     }
 
-    /// The destinations for which [`LaneStore::set_routing`] may now queue unrouted events, although their filter is unchanged.
-    pub fn ready_to_queue(&mut self, now_wall: Millis) -> Result<Vec<String>, StoreError> {
-        routing::ready_to_queue(&Routes(&self.connection), now_wall)
+    /// The destinations for which [`LaneStore::set_routing`] has a change to finish, even if their filter stays the same.
+    pub fn ready_to_queue(&mut self, _now_wall: Millis) -> Result<Vec<String>, StoreError> {
+        routing::unfinished(&Routes(&self.connection))
     }
 
-    /// Records what the old filter did between the cursor and the ledger's watermark, where `routing` differs from it.
-    pub fn record_applied(&mut self, lease: &Lease, routing: &Routing, applied: &Applied) -> Result<(), StoreError> {
-        routing::record_applied(&Routes(&self.connection), lease, routing, applied)
+    /// Settles the events that the destination has applied under its stored filter, and that the lane's cursor lacks.
+    pub fn record_applied(&mut self, lease: &Lease, _routing: &Routing, applied: &Applied) -> Result<(), StoreError> {
+        LaneWrite::record_applied(self, lease, applied)
     }
 
     /// See [`crate::operate::state_name`].

@@ -1,13 +1,13 @@
 //! Registers destinations and loads the durable state of a lane.
 
-use std::collections::BTreeMap;
-
-use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, Decisions, LaneState};
-use litepost_core::{Lane, Line, LineKind, Millis, Ordering, Seq, SeqRanges, TopicFilter};
+use litepost_core::pipeline::{Counters, Decisions, LaneState};
+use litepost_core::{Lane, Millis, Ordering, Seq, SeqRanges, TopicFilter};
+use litepost_store::Loaded;
 use litepost_store::lease::{check_lanes, must_be};
 use litepost_store::routing::RouteState as _;
 use rusqlite::{Connection, OptionalExtension as _, Row, params};
 
+use super::blocked::{self, settled_by_all};
 use super::{Beat, CursorRow, FormerSplit, LaneStore, Split, Start};
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
@@ -147,16 +147,24 @@ impl LaneStore {
 
 /// As [`LaneStore::load`], through any connection; in one snapshot when a transaction is open.
 pub fn load(connection: &Connection, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
+    load_until(connection, destination, lane, None).map(|loaded| (loaded.state, loaded.row))
+}
+
+/// See [`litepost_store::LaneWrite::load_until`].
+pub(super) fn load_until(
+    connection: &Connection,
+    destination: &str,
+    lane: u32,
+    horizon: Option<Millis>,
+) -> Result<Loaded, StoreError> {
     let doing = "loading a lane";
     let found = connection
-            .prepare_cached(
-                "SELECT lanes, start_after, acked, acked_above, delivered, dead, expired, skipped, unrouted, owner, holder, \
-                 token, beat, lease_ms, state, state_error, state_since, updated_at, reached, generation, \
-                 min((SELECT min(acked) FROM main.litepost_cursor WHERE destination = ?1), \
-                     (SELECT coalesce(min(first_seq) - 1, 9223372036854775807) FROM main.litepost_blocked \
-                      WHERE destination = ?1)) \
-                 FROM main.litepost_cursor WHERE destination = ?1 AND lane = ?2",
-            )
+            .prepare_cached(concat!(
+                "SELECT c.lanes, start_after, acked, acked_above, delivered, dead, expired, skipped, unrouted, owner, holder, \
+                 token, beat, lease_ms, state, state_error, state_since, updated_at, reached, generation, ",
+                settled_by_all!(),
+                " FROM main.litepost_cursor c WHERE destination = ?1 AND lane = ?2",
+            ))
             .and_then(|mut s| s.query_row(params![destination, lane], |row| cursor(row, lane)).optional())
             .doing(doing)?;
     let Some((acked, above, mut row)) = found else {
@@ -165,9 +173,14 @@ pub fn load(connection: &Connection, destination: &str, lane: u32) -> Result<(La
     row.former = former(connection, destination)?.into();
     let acked_above =
         SeqRanges::parse(&above).ok_or(StoreError::BadState { table: "litepost_cursor", column: "acked_above" })?;
-    let blocked = blocked(connection, destination, lane)?;
+    let first_blocked = horizon.map_or(Ok(None), |at| blocked::first_if_distant(connection, destination, lane, at))?;
+    let blocked = blocked::until(connection, destination, lane, horizon)?;
     let decisions = decisions(connection, destination)?;
-    Ok((LaneState { acked, acked_above, blocked, decisions, ..LaneState::default() }, row))
+    Ok(Loaded {
+        state: LaneState { acked, acked_above, blocked, decisions, ..LaneState::default() },
+        row,
+        first_blocked,
+    })
 }
 
 /// The splits that were there before, oldest first.
@@ -290,12 +303,12 @@ pub(crate) fn decisions(connection: &Connection, destination: &str) -> Result<De
     }
     // Only of those that may be read again.
     let mut letters = connection
-        .prepare_cached(
-            "SELECT seq, replayed_as > seq FROM main.litepost_dead WHERE destination = ?1 AND coalesce(replayed_as, 0) <> seq AND seq > \
-             (SELECT min(bound) FROM (SELECT min(acked) AS bound FROM main.litepost_cursor WHERE destination = ?1 \
-              UNION ALL SELECT min(first_seq) - 1 FROM main.litepost_blocked WHERE destination = ?1) \
-              WHERE bound IS NOT NULL)",
-        )
+        .prepare_cached(concat!(
+            "SELECT seq, replayed_as > seq FROM main.litepost_dead WHERE destination = ?1 AND coalesce(replayed_as, 0) <> seq \
+             AND seq > (SELECT ",
+            settled_by_all!(),
+            ")"
+        ))
         .doing(doing)?;
     let mut rows = letters.query([destination]).doing(doing)?;
     while let Some(row) = rows.next().doing(doing)? {
@@ -325,35 +338,4 @@ pub(crate) fn decisions(connection: &Connection, destination: &str) -> Result<De
         decisions.holes.insert_range(Seq(row.get(0).doing(doing)?), Seq(row.get(1).doing(doing)?));
     }
     Ok(decisions)
-}
-
-fn blocked(connection: &Connection, destination: &str, lane: u32) -> Result<BTreeMap<Line, BlockedLine>, StoreError> {
-    let doing = "loading blocked keys";
-    let bad = |column| StoreError::BadState { table: "litepost_blocked", column };
-    let mut statement = connection
-        .prepare_cached(
-            "SELECT line_kind, line, first_seq, waiting, state, attempts, error_code, error, blocked_at, next_attempt \
-             FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?2",
-        )
-        .doing(doing)?;
-    let mut rows = statement.query(params![destination, lane]).doing(doing)?;
-    let mut lines = BTreeMap::new();
-    while let Some(row) = rows.next().doing(doing)? {
-        let kind: String = row.get(0).doing(doing)?;
-        let name: String = row.get(1).doing(doing)?;
-        let state: String = row.get(4).doing(doing)?;
-        let line = Line { kind: LineKind::parse(&kind).ok_or_else(|| bad("line_kind"))?, name: name.into() };
-        let waits = BlockedLine {
-            first: Seq(row.get(2).doing(doing)?),
-            waiting: row.get(3).doing(doing)?,
-            state: BlockedState::parse(&state).ok_or_else(|| bad("state"))?,
-            attempts: row.get(5).doing(doing)?,
-            error_code: row.get(6).doing(doing)?,
-            error: row.get(7).doing(doing)?,
-            blocked_at: Millis(row.get(8).doing(doing)?),
-            next_attempt: Millis(row.get(9).doing(doing)?),
-        };
-        lines.insert(line, waits);
-    }
-    Ok(lines)
 }

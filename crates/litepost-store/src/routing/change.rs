@@ -1,0 +1,271 @@
+//! The one procedure by which a lane's filter changes, whatever was added, removed or moved.
+//!
+//! 1. Each affected lane stops, and its ledger is read into its cursor. Lanes that gain or lose one topic wait for each other.
+//! 2. The older events that each lane gains are queued, in short transactions that can be repeated.
+//! 3. One transaction stores the new filters of all those lanes.
+//!
+//! Any holder of one of the lanes can do steps 2 and 3. Invariants: until step 3 the old filters are in effect; nothing is deleted
+//! from step 1 on; no step is written if a route or a lane's token has changed since it was planned.
+
+use std::time::Duration;
+
+use litepost_core::{Millis, Seq, SeqRanges};
+
+use super::group::{Member, group, members};
+use super::lane::LaneView;
+use super::queue::{self, Changed, Plan, Step};
+use super::ranges::without;
+use super::routes::{self, History, Route};
+use super::{Configured, LanePosition, RouteState, ending, first, gains, unrouted, writers};
+use crate::lanes::{Lease, Routing, Start};
+use crate::{StoreError, clock};
+
+const DOING: &str = "applying a routing change";
+
+/// The answer to [`crate::LaneWrite::set_routing`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Routed {
+    /// The configured filter is in effect. This many older events were queued for it.
+    Applied(usize),
+    /// The destination's ledger must be given to [`crate::LaneWrite::record_applied`] first.
+    NeedsLedger,
+    /// The change cannot be made safely yet.
+    Waiting {
+        /// What the change waits for, and what to do about it.
+        reason: String,
+        /// How long it is worth asking again.
+        patience: Duration,
+        /// A removed destination whose lanes are held. Nobody else ends those leases when they expire.
+        removed: Option<String>,
+    },
+    /// The lane has another holder.
+    LeaseLost,
+}
+
+/// Writes what was planned in one snapshot.
+struct Writer<'a> {
+    store: &'a dyn RouteState,
+    version: i64,
+    lanes: Vec<&'a LanePosition>,
+}
+
+impl Writer<'_> {
+    /// Runs `step` in a transaction, unless the plan is stale.
+    fn write(&mut self, step: &dyn Fn(&dyn RouteState) -> Result<(), StoreError>) -> Result<bool, StoreError> {
+        let tx = self.store.begin_write(DOING)?;
+        let current = self.store.lane_positions()?;
+        let is_same = |old: &&LanePosition| {
+            current.iter().any(|at| (&at.destination, at.lane, at.token) == (&old.destination, old.lane, old.token))
+        };
+        if routes::routes_version(self.store)? != self.version || !self.lanes.iter().all(is_same) {
+            return Ok(false);
+        }
+        step(self.store)?;
+        routes::touch(self.store)?;
+        self.version = routes::routes_version(self.store)?;
+        tx.commit().map(|()| true)
+    }
+
+    /// As [`Writer::write`] for each step. Producers get the write lock for as long as each step had it.
+    fn write_all<'s>(&mut self, steps: impl Iterator<Item = Step<'s>>) -> Result<bool, StoreError> {
+        let mut pause = Duration::ZERO;
+        for step in steps {
+            std::thread::sleep(pause);
+            let began = clock::instant();
+            if !self.write(&step)? {
+                return Ok(false);
+            }
+            pause = clock::instant().duration_since(began);
+        }
+        Ok(true)
+    }
+}
+
+/// See [`crate::LaneWrite::set_routing`].
+pub fn set_routing(
+    store: &dyn RouteState,
+    lease: &Lease,
+    wanted: &[Configured],
+    ledger_is_read: bool,
+    now: Millis,
+) -> Result<Routed, StoreError> {
+    crate::retention::reopen(store)?;
+    let next = Configured::find(wanted, &lease.destination);
+    if lease.taken_over && next.is_none_or(|next| next.routing.statements_only) {
+        let tx = store.begin_write(DOING)?;
+        ending::note_interrupted(store, &lease.destination, lease.lane)?;
+        tx.commit()?;
+    }
+    let Some(next) = next else { return Ok(Routed::Applied(0)) };
+    loop {
+        let open = routes::open(store, &lease.destination, lease.lane)?;
+        if open.as_ref().is_some_and(|route| route.has_filter_of(&next.routing) && !route.is_changing()) {
+            return Ok(Routed::Applied(0));
+        }
+        match advance(store, lease, wanted, ledger_is_read, now) {
+            Ok(None) => {}
+            Ok(Some(answer)) => return Ok(answer),
+            Err(StoreError::Refused { message, way_out }) => {
+                let reason = format!("{message}; {way_out}");
+                return Ok(Routed::Waiting { reason, patience: Duration::ZERO, removed: None });
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Takes the next step. `None` if another one must follow.
+fn advance(
+    store: &dyn RouteState,
+    lease: &Lease,
+    wanted: &[Configured],
+    ledger_is_read: bool,
+    now: Millis,
+) -> Result<Option<Routed>, StoreError> {
+    let snapshot = store.begin_read(DOING)?;
+    let history = History::load(store)?;
+    let Some(at) = history.lanes_of(&lease.destination).find(|at| (at.lane, at.token) == (lease.lane, lease.token))
+    else {
+        return Ok(Some(Routed::LeaseLost));
+    };
+    let mut writer = Writer { store, version: routes::routes_version(store)?, lanes: vec![at] };
+    let first = first::routes(store, &history, wanted)?;
+    let Some(own) = members(&history, wanted).find(|own| std::ptr::eq(own.at, at)).filter(|_| first.is_empty()) else {
+        snapshot.commit()?;
+        return writer.write(&|store| first::record(store, &first)).map(|_| None);
+    };
+    if own.route.stopped != Some(lease.token) {
+        if !ledger_is_read && own.needs_ledger(store)? {
+            return Ok(Some(Routed::NeedsLedger));
+        }
+        snapshot.commit()?;
+        let stopped = Route { stopped: Some(lease.token), ..own.route.clone() };
+        return writer.write(&|store| routes::save(store, &stopped)).map(|_| None);
+    }
+    let narrowed = writers::narrowed(&history, wanted)?;
+    let (group, mut planned) = (group(own, &history, wanted, &narrowed), Vec::new());
+    for member in &group {
+        let removed = || member.predecessor_at_work(&history, wanted, at.holder.as_deref());
+        if let Some(waiting) = member.obstacle(store)?.or_else(removed) {
+            return Ok(Some(waiting));
+        }
+    }
+    writer.lanes = group.iter().map(|member| member.at).collect();
+    for member in &group {
+        let lane = LaneView::load(store, member.at)?;
+        let former = writers::former(store, (&history, wanted), member.at, &member.gained())?;
+        for old in &former {
+            let is_configured = Configured::find(wanted, old.destination()).is_some();
+            old.require_exact(member.at, is_configured, store.newest_position()?)?;
+        }
+        if let Some((mut above, events)) =
+            writers::pass_over(store, &former, (&lane, member.route), &member.next.routing)?
+        {
+            snapshot.commit()?;
+            let acked = above.advance(lane.state.acked);
+            return writer.write(&|store| store.pass_over(member.at, acked, &above, events)).map(|_| None);
+        }
+        let mut plan = gains::plan(store, (&history, wanted), (&lane, member.route), (member.next, &former), now)?;
+        planned.push(Planned {
+            member: *member,
+            settled: lane.settled(store)?,
+            emptied: plan.take_emptied(),
+            lane,
+            plan,
+        });
+    }
+    snapshot.commit()?;
+    if !writer.write_all(steps(&planned))? {
+        return Ok(None);
+    }
+    unrouted::check_upto(store, Seq(i64::MAX), now)?;
+    Ok(Some(Routed::Applied(planned.iter().map(|one| one.plan.queued.len()).sum())))
+}
+
+/// The change of one lane.
+struct Planned<'a> {
+    member: Member<'a>,
+    lane: LaneView<'a>,
+    plan: Plan,
+    /// What it has settled under its old filter.
+    settled: SeqRanges,
+    /// The blocked keys of which its new filter takes no event.
+    emptied: Vec<Changed>,
+}
+
+impl Planned<'_> {
+    /// Marks the lane as stopped, or as free to deliver.
+    fn mark(&self, store: &dyn RouteState, is_stopped: bool) -> Result<(), StoreError> {
+        let at = self.member.at;
+        routes::update(store, (&at.destination, at.lane), |routes| {
+            if let Some(open) = routes.last_mut() {
+                open.stopped = is_stopped.then_some(at.token);
+            }
+        })
+    }
+
+    /// Puts the configured filter into effect. The lane stays stopped while it has keys to delete.
+    fn switch(&self, store: &dyn RouteState) -> Result<(), StoreError> {
+        let Member { at, route, next, .. } = self.member;
+        let mut before = route.before.clone();
+        if self.member.changes_filter() {
+            ending::give_up(store, route, self.settled.clone())?;
+            before = self.lane.passed();
+        }
+        let (stopped, before) = ((!self.emptied.is_empty()).then_some(at.token), without(&before, &self.plan.blocked));
+        routes::save(
+            store,
+            &Route { stopped, doubt_upto: route.doubt_upto, ..Route::new(next.routing.clone(), at, before) },
+        )?;
+        let first = self.plan.blocked.first().map_or(Seq(i64::MAX), |first| first.prev());
+        unrouted::check_again(store, first.min(self.lane.floor()))
+    }
+}
+
+/// The transactions of a change, in order.
+fn steps<'a>(planned: &'a [Planned<'_>]) -> impl Iterator<Item = Step<'a>> {
+    let stop: Step<'_> = Box::new(|store| planned.iter().try_for_each(|one| one.mark(store, true)));
+    let queue = planned.iter().flat_map(|one| one.plan.steps(&one.lane));
+    let switch: Step<'_> = Box::new(|store| planned.iter().try_for_each(|one| one.switch(store)));
+    let delete = planned.iter().filter(|one| !one.emptied.is_empty()).flat_map(|one| {
+        let resume: Step<'a> = Box::new(move |store| one.mark(store, false));
+        queue::deletions(one.member.at, &one.emptied).chain([resume])
+    });
+    (planned.len() > 1).then_some(stop).into_iter().chain(queue).chain([switch]).chain(delete)
+}
+
+/// Fails if a relay would refuse to give the destination `routing`. Nothing is written.
+pub fn check_routing(store: &dyn RouteState, routing: &Routing, configured: &[Routing]) -> Result<(), StoreError> {
+    if store.can_set_aside()? {
+        return Ok(());
+    }
+    let (wanted, history) = (Configured::list(routing, Start::Earliest, configured), History::load(store)?);
+    let first = first::routes(store, &history, &wanted)?;
+    let history = history.with(first);
+    for member in
+        members(&history, &wanted).filter(|own| own.at.destination == routing.destination && own.changes_filter())
+    {
+        let lane = LaneView::load(store, member.at)?;
+        gains::plan(store, (&history, &wanted), (&lane, member.route), (member.next, &[]), clock::wall())?;
+    }
+    Ok(())
+}
+
+/// Whether [`set_routing`] would answer [`Routed::NeedsLedger`]. Stores the first filter of the lanes that have none.
+pub fn needs_ledger(store: &dyn RouteState, lease: &Lease, wanted: &[Configured]) -> Result<bool, StoreError> {
+    let tx = store.begin_write(DOING)?;
+    first::record(store, &first::routes(store, &History::load(store)?, wanted)?)?;
+    let history = History::load(store)?;
+    let own =
+        members(&history, wanted).find(|own| (&*own.at.destination, own.at.lane) == (&*lease.destination, lease.lane));
+    let is_needed = own
+        .filter(|own| own.changes_filter() || own.route.is_changing())
+        .map_or(Ok(false), |own| own.needs_ledger(store))?;
+    tx.commit().map(|()| is_needed)
+}
+
+/// The destinations that have a lane with an unfinished change.
+pub fn unfinished(store: &dyn RouteState) -> Result<Vec<String>, StoreError> {
+    let history = History::load(store)?;
+    Ok(history.in_force().filter(|route| route.is_changing()).map(|route| route.destination().to_owned()).collect())
+}

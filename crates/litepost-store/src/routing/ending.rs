@@ -1,0 +1,148 @@
+//! Ends routes, and corrects them when an operator changes a destination's lanes or cursors.
+//!
+//! These functions run in the caller's transaction, while nobody delivers to the destination.
+
+use litepost_core::{Millis, Seq, SeqRanges, Split};
+
+use super::lane::LaneView;
+use super::queue::Plan;
+use super::ranges::{common, top, up_to, without};
+use super::routes::{self, History, Route};
+use super::{BAD_SETTING, RouteState, aside_upto, envelope, oldest_stored, unrouted};
+use crate::StoreError;
+
+/// Ends the open route of a lane that has settled `through`, and deletes its routes that apply to no stored event.
+fn end(store: &dyn RouteState, route: &Route, through: SeqRanges, ended_at: Seq) -> Result<(), StoreError> {
+    let oldest = oldest_stored(store)?.unwrap_or_default();
+    routes::update(store, (route.destination(), route.lane), |routes| {
+        routes.retain(|route| route.through.as_ref().is_some_and(|through| top(through).max(route.ended_at) >= oldest));
+        routes.push(Route { through: Some(through), ended_at, is_new: false, stopped: None, ..route.clone() });
+    })
+}
+
+/// As [`end`], where the lane may not go on to deliver the events that are pending.
+pub(super) fn give_up(store: &dyn RouteState, route: &Route, through: SeqRanges) -> Result<(), StoreError> {
+    let ended_at = if route.routing.statements_only { store.newest_position()? } else { Seq::ZERO };
+    end(store, route, through, ended_at)
+}
+
+/// Ends the routes of a destination that is being forgotten. Its pending events are then checked for other destinations.
+pub fn close(store: &dyn RouteState, destination: &str) -> Result<(), StoreError> {
+    for (at, route) in History::load(store)?.open().filter(|(at, _)| at.destination == destination) {
+        let lane = LaneView::load(store, at)?;
+        give_up(store, route, lane.settled(store)?)?;
+        unrouted::check_again(store, lane.floor())?;
+    }
+    Ok(())
+}
+
+/// What the lanes of a destination have settled, before and after they are replaced.
+#[derive(Debug)]
+pub struct SettledByLanes {
+    pub(crate) old: Vec<SeqRanges>,
+    pub(crate) new: Vec<SeqRanges>,
+}
+
+/// Records that a lane was taken from a holder that did not stop cleanly, and may have applied statements beyond its cursor.
+pub fn note_interrupted(store: &dyn RouteState, destination: &str, lane: u32) -> Result<(), StoreError> {
+    match routes::open(store, destination, lane)?.filter(|route| route.routing.statements_only) {
+        Some(route) => routes::save(store, &Route { doubt_upto: store.newest_position()?, ..route }),
+        None => Ok(()),
+    }
+}
+
+/// Runs `replace`, which gives the destination other lanes, and gives those the filter of the old ones.
+pub fn with_new_lanes(
+    store: &dyn RouteState,
+    destination: &str,
+    settled: &SettledByLanes,
+    replace: impl FnOnce() -> Result<(), StoreError>,
+) -> Result<(), StoreError> {
+    let history = History::load(store)?;
+    let old: Vec<_> = history.open().filter(|(at, _)| at.destination == destination).collect();
+    let Some((_, first)) = old.first() else { return replace() };
+    if !old.iter().all(|(_, route)| route.has_filter_of(&first.routing)) {
+        return Err(StoreError::Refused {
+            message: format!("not all lanes of {destination} have applied the last change of its tables or topics"),
+            way_out: "make one change at a time: set `lanes`, `ordering` and `priority` back until it has delivered again",
+        });
+    }
+    for (at, route) in &old {
+        end(store, route, settled.old.get(at.lane as usize).ok_or(BAD_SETTING)?.clone(), Seq::ZERO)?;
+    }
+    replace()?;
+    let doubt_upto = old.iter().map(|(_, route)| route.doubt_upto).max().unwrap_or_default();
+    let is_new = old.iter().any(|(_, route)| route.is_new);
+    // No lane has this token, so the new ones stop again.
+    let stopped = old.iter().any(|(_, route)| route.stopped.is_some()).then_some(-1);
+    for (at, before) in store.lane_positions()?.iter().filter(|at| at.destination == destination).zip(&settled.new) {
+        let before = before.clone();
+        routes::save(store, &Route { doubt_upto, is_new, stopped, ..Route::new(first.routing.clone(), at, before) })?;
+    }
+    Ok(())
+}
+
+/// Corrects a lane whose cursor was moved back. Its filter applies to what it reads again, and its blocked keys may start
+/// before those events.
+pub fn after_rewind(store: &dyn RouteState, destination: &str, index: u32, now: Millis) -> Result<(), StoreError> {
+    let history = History::load(store)?;
+    let Some(at) = history.lanes_of(destination).find(|at| at.lane == index) else { return Ok(()) };
+    let route = history.route_of(at);
+    if let Some(route) = route.filter(|route| top(&route.before) > at.acked) {
+        let before = common(&route.before, &LaneView::load(store, at)?.passed());
+        routes::save(store, &Route { before, ..route.clone() })?;
+        unrouted::check_again(store, at.acked)?;
+    }
+    // Loading a lane reads every dead letter after its cursor, and most rewinds have nothing to correct.
+    let mut settled = store.settled_in_lines(destination)?;
+    if !store.can_set_aside()?
+        || (settled.is_empty() && !store.reaches_back_to(destination, index, aside_upto(store)?)?)
+    {
+        return Ok(());
+    }
+    let lane = LaneView::load(store, at)?;
+    settled.retain(|seq| !lane.has_passed(*seq));
+    for seq in settled {
+        if envelope(store, seq)?.is_none_or(|event| lane.owns(&event)) {
+            store.mark_settled(destination, &[seq], false)?;
+        }
+    }
+    if lane.floor() >= aside_upto(store)? {
+        return Ok(());
+    }
+    let routing = route.map_or_else(|| routes::everything(destination), |route| route.routing.clone());
+    Plan::read(store, &lane, &routing, (lane.floor(), now), |_, is_blocked| is_blocked)?
+        .steps(&lane)
+        .try_for_each(|step| step(store))
+}
+
+/// Records that a lane of the destination has lost what it applied after `last`, under earlier filters too.
+pub fn lost_after(
+    store: &dyn RouteState,
+    destination: &str,
+    (split, lane): (&Split, u32),
+    last: Seq,
+) -> Result<(), StoreError> {
+    update_all(store, destination, |route| {
+        if route.lane == lane || route.split != *split {
+            route.through = route.through.as_ref().map(|through| common(through, &up_to(last)));
+        }
+    })
+}
+
+/// Records that dead letters are pending again at their own positions, which are ascending.
+pub fn after_reinstating(store: &dyn RouteState, destination: &str, events: &[Seq]) -> Result<(), StoreError> {
+    update_all(store, destination, |route| match &mut route.through {
+        Some(through) => *through = without(through, events),
+        None => route.before = without(&route.before, events),
+    })
+}
+
+/// Changes every route of a destination.
+fn update_all(store: &dyn RouteState, destination: &str, change: impl Fn(&mut Route)) -> Result<(), StoreError> {
+    let mut lanes: Vec<u32> = History::load(store)?.of(destination).map(|route| route.lane).collect();
+    lanes.dedup();
+    lanes
+        .into_iter()
+        .try_for_each(|lane| routes::update(store, (destination, lane), |routes| routes.iter_mut().for_each(&change)))
+}

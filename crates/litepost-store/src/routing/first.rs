@@ -1,0 +1,89 @@
+//! The first stored filter of a lane that is new, or that version 0.1.0 ran.
+//!
+//! That version stored no filters. The configured one is assumed, corrected by the tables that the counters show to have been
+//! delivered. Any difference from the configuration is then an ordinary change.
+
+use std::collections::BTreeMap;
+
+use litepost_core::TopicFilter;
+
+use super::lane::LaneView;
+use super::ranges::{gapless_end, up_to};
+use super::routes::{self, History, Route};
+use super::{BAD_SETTING, Configured, RouteState, oldest_stored, topics, unrouted, writers};
+use crate::StoreError;
+use crate::lanes::{Routing, Start};
+
+/// An open route for each lane that lacks one, unless nothing is known about its filter.
+pub(super) fn routes(
+    store: &dyn RouteState,
+    history: &History,
+    wanted: &[Configured],
+) -> Result<Vec<Route>, StoreError> {
+    let unrecorded = || history.lanes.iter().filter(|at| history.route_of(at).is_none());
+    let (mut delivered, mut found) = (BTreeMap::new(), Vec::new());
+    for at in unrecorded().filter(|at| !history.has_closed(&at.destination) && at.acked > at.start_after) {
+        let is_sql = Configured::find(wanted, &at.destination).map_or(at.has_ledger, |own| own.routing.statements_only);
+        if is_sql && !delivered.contains_key(&*at.destination) {
+            delivered.insert(&*at.destination, store.delivered_topics(&at.destination)?);
+        }
+    }
+    for at in unrecorded() {
+        let Some(mut routing) = former_filter(&at.destination, &delivered, wanted)? else { continue };
+        let (lane, is_known) = (LaneView::load(store, at)?, history.has_closed(&at.destination));
+        let before = if is_known { lane.settled(store)? } else { up_to(at.start_after) };
+        let is_fresh = lane.top() == at.start_after;
+        let starts_now = Configured::find(wanted, &at.destination).is_some_and(|own| own.start == Start::Now);
+        let is_new = if is_fresh { !starts_now && !routing.topics.is_internal() } else { is_known }
+            && oldest_stored(store)?.is_some_and(|seq| seq <= lane.top());
+        // It gains the tables of a writer by a change, like an existing destination.
+        let mut own = Vec::new();
+        for pattern in topics::patterns(&routing.topics) {
+            if !is_fresh || writers::former(store, (history, wanted), at, std::slice::from_ref(&pattern))?.is_empty() {
+                own.push(pattern);
+            }
+        }
+        routing.topics = TopicFilter::parse(own).map_err(|_| BAD_SETTING)?;
+        found.push(Route { is_new, ..Route::new(routing, at, before) });
+    }
+    Ok(found)
+}
+
+/// Stores the [`routes`]. Their lanes counted as taking every event so far, so those events are checked again.
+pub(super) fn record(store: &dyn RouteState, first: &[Route]) -> Result<(), StoreError> {
+    first.iter().try_for_each(|route| {
+        unrouted::check_again(store, gapless_end(&route.before))?;
+        routes::save(store, route)
+    })
+}
+
+/// `delivered` has the tables of each SQL destination that version 0.1.0 ran.
+fn former_filter(
+    destination: &str,
+    delivered: &BTreeMap<&str, Vec<String>>,
+    wanted: &[Configured],
+) -> Result<Option<Routing>, StoreError> {
+    let filter_of = |name: &str| Configured::find(wanted, name).map(|found| &found.routing);
+    let Some(own) = delivered.get(destination) else { return Ok(filter_of(destination).cloned()) };
+    let is_wanted =
+        |table: &String| wanted.iter().any(|next| next.routing.statements_only && next.routing.topics.matches(table));
+    let routing = match filter_of(destination) {
+        Some(routing) => routing.clone(),
+        None if own.iter().any(is_wanted) => routes::nothing(destination),
+        None => return Ok(None),
+    };
+    let has_moved = |pattern: &String| {
+        delivered.iter().any(|(other, tables)| {
+            let is_dropped = |table: &&String| filter_of(other).is_none_or(|kept| !kept.topics.matches(table));
+            tables.iter().filter(is_dropped).any(|table| !own.contains(table) && topics::matches(pattern, table))
+        })
+    };
+    let mut patterns = topics::patterns(&routing.topics);
+    patterns.retain(|pattern| !has_moved(pattern));
+    for table in own.iter().filter(|table| !table.is_empty()) {
+        if !patterns.iter().any(|pattern| topics::matches(pattern, table)) {
+            patterns.push(table.clone());
+        }
+    }
+    Ok(Some(Routing { topics: TopicFilter::parse(patterns).map_err(|_| BAD_SETTING)?, ..routing }))
+}

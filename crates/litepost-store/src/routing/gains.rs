@@ -1,0 +1,180 @@
+//! Decides which older events a lane is owed when it gains a topic.
+//!
+//! They are the events that no destination has received, and those that are pending at a destination which gives the topic up.
+//! A new lane is owed every stored event. Invariant: no lane is given an event that its destination took before.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use litepost_core::{Event, Millis, Seq, SeqRanges};
+
+use super::lane::LaneView;
+use super::queue::Plan;
+use super::routes::{History, Route};
+use super::writers::Former;
+use super::{Configured, RouteState, each_event, topics, unrouted};
+use crate::StoreError;
+use crate::lanes::{Routing, Start};
+
+/// A lane of another destination that takes one of the gained topics.
+struct Other<'a> {
+    route: &'a Route,
+    lane: LaneView<'a>,
+    /// Its configured filter, unless it was removed.
+    next: Option<&'a Routing>,
+}
+
+struct Sources<'a> {
+    history: &'a History,
+    others: Vec<Other<'a>>,
+    /// The events that are recorded as unrouted.
+    unrouted: SeqRanges,
+    /// The events after this position may be unrouted without being recorded.
+    unchecked_after: Seq,
+}
+
+impl<'a> Sources<'a> {
+    fn load(
+        store: &dyn RouteState,
+        history: &'a History,
+        wanted: &'a [Configured],
+        (routing, gained): (&Routing, &[String]),
+    ) -> Result<Self, StoreError> {
+        let mut found =
+            Self { history, others: Vec::new(), unrouted: SeqRanges::default(), unchecked_after: Seq(i64::MAX) };
+        for (at, route) in history.open().filter(|(at, _)| at.destination != routing.destination) {
+            if topics::overlap(gained, &topics::patterns(&route.routing.topics)) {
+                let next = Configured::find(wanted, &at.destination).map(|next| &next.routing);
+                let lane = LaneView::load(store, at)?;
+                if next.is_none() {
+                    require_no_replays(store, (&lane, route), (history, wanted))?;
+                }
+                found.others.push(Other { route, lane, next });
+            }
+        }
+        if store.can_set_aside()? {
+            store.each_unrouted(Seq::ZERO, i64::MAX, &mut |seq, topic, _| {
+                if routing.topics.matches(topic) {
+                    found.unrouted.insert(seq);
+                }
+            })?;
+        }
+        if unrouted::retention(store)? != Some(0) {
+            found.unchecked_after = unrouted::checked_upto(store)?.max(history.start_after());
+        }
+        Ok(found)
+    }
+
+    /// No event up to here is offered.
+    fn floor(&self) -> Seq {
+        let unrouted = self.unrouted.as_slice().first().map(|range| range.0.prev());
+        self.others.iter().map(|other| other.lane.floor()).chain(unrouted).fold(self.unchecked_after, Seq::min)
+    }
+
+    /// A backlog passes from a SQL destination to a SQL destination, and between any two others.
+    fn offers(&self, event: &Event, to: &Routing) -> bool {
+        let pending = || self.others.iter().filter(|other| other.route.accepts(event) && other.lane.is_pending(event));
+        let gives_up = |other: &Other<'_>| {
+            other.route.routing.statements_only == to.statements_only
+                && other.next.is_none_or(|next| !next.takes(event))
+        };
+        let is_received =
+            || self.history.takers(event).any(|route| !pending().any(|other| std::ptr::eq(other.route, route)));
+        let is_unrouted = || self.history.takers(event).next().is_none() || self.history.is_abandoned(event);
+        self.unrouted.contains(event.seq)
+            || (event.seq > self.unchecked_after && is_unrouted())
+            || pending().any(gives_up)
+            || (pending().next().is_some() && !is_received())
+    }
+}
+
+/// Fails if a table moves away from a lane that has a pending replay of it. A replay is addressed to its destination, so it
+/// cannot follow, and the table's later statements would overtake it.
+fn require_no_replays(
+    store: &dyn RouteState,
+    (lane, route): (&LaneView<'_>, &Route),
+    (history, wanted): (&History, &[Configured]),
+) -> Result<(), StoreError> {
+    if !route.routing.statements_only {
+        return Ok(());
+    }
+    let name = route.destination();
+    // Once the new destination has delivered the table, there is no order left to keep.
+    let is_moving = |table: &str| {
+        let has_begun = |other: &str| {
+            let mut lanes =
+                history.open().filter(|(at, route)| at.destination == other && route.routing.topics.matches(table));
+            lanes.any(|(at, _)| at.acked > at.start_after)
+        };
+        let mut takers =
+            wanted.iter().map(|next| &next.routing).filter(|next| next.statements_only && next.topics.matches(table));
+        takers.clone().all(|next| next.destination != name) && takers.any(|next| !has_begun(&next.destination))
+    };
+    each_event(store, lane.floor(), Seq(i64::MAX), |envelope| {
+        let event = envelope.event();
+        let is_replay = event.only_for.is_some() && route.accepts(&event) && route.routing.topics.matches(&event.topic);
+        if !is_replay
+            || !lane.is_pending(&event)
+            || lane.state.decisions.skips.contains(&event.seq)
+            || !is_moving(&event.topic)
+        {
+            return Ok(ControlFlow::Continue(()));
+        }
+        Err(StoreError::Refused {
+            message: format!("event {} is a replay that {name} must receive before its table moves", event.seq),
+            way_out: "run the relay with the previous configuration until it is delivered, or give it up with `litepost skip`",
+        })
+    })
+}
+
+/// Plans the change of a lane from `route` to `next`. Fails if events would have to be queued in a format 1 file.
+pub(super) fn plan(
+    store: &dyn RouteState,
+    (history, wanted): (&History, &[Configured]),
+    (lane, route): (&LaneView<'_>, &Route),
+    (next, former): (&Configured, &[Former<'_>]),
+    now: Millis,
+) -> Result<Plan, StoreError> {
+    let (routing, start_after, can_queue) = (&next.routing, lane.at.start_after, store.can_set_aside()?);
+    if !topics::only_in(&route.routing, routing).is_empty() {
+        require_no_replays(store, (lane, route), (history, wanted))?;
+    }
+    let is_new = route.is_new && can_queue;
+    let gained = if is_new { topics::patterns(&routing.topics) } else { topics::only_in(routing, &route.routing) };
+    if gained.is_empty() {
+        return Plan::read(store, lane, routing, (lane.floor(), now), |_, is_blocked| is_blocked);
+    }
+    let sources = Sources::load(store, history, wanted, (routing, &gained))?;
+    // A lane whose cursor was lost starts as a new one, and the repair has made dead letters of what it was owed.
+    let dead =
+        if is_new { store.dead_positions(Some(&routing.destination), Seq::ZERO, start_after)? } else { Vec::new() };
+    let dead: BTreeSet<Seq> = dead.into_iter().collect();
+    let after = if is_new { Seq::ZERO } else { sources.floor() };
+    let after = if next.start == Start::Now { after.max(start_after) } else { after };
+    let plan = Plan::read(store, lane, routing, (after, now), |event, is_blocked| {
+        let has_started = match next.start {
+            Start::Earliest => true,
+            Start::Now => event.seq > start_after,
+            Start::At(time) => event.seq > start_after || event.created_at >= time,
+        };
+        let is_gained = || {
+            has_started
+                && (is_new || !route.accepts(event))
+                && ((is_new && event.seq <= start_after) || sources.offers(event, routing))
+                && !dead.contains(&event.seq)
+                && !history.is_taken_by(&routing.destination, event)
+                && !former.iter().any(|old| old.has_settled(event))
+        };
+        (is_blocked && route.accepts(event)) || is_gained()
+    })?;
+    if can_queue || (plan.queued.is_empty() && plan.settled.is_empty()) {
+        return Ok(plan);
+    }
+    Err(StoreError::Refused {
+        message: format!(
+            "{} now matches older events that are unrouted or pending, and a format 1 file cannot deliver them in order",
+            routing.destination
+        ),
+        way_out: "run `litepost migrate`, or set retain_unrouted = \"0s\" to drop the unrouted ones",
+    })
+}

@@ -1,0 +1,86 @@
+//! What one lane is owed: the events ahead of its cursor, and those in its blocked keys.
+
+use std::ops::ControlFlow;
+
+use litepost_core::pipeline::{BlockedLine, Decisions, LaneState};
+use litepost_core::{Event, Line, LineKind, Seq, SeqRanges};
+
+use super::ranges::{settled, top, without};
+use super::{LanePosition, RouteState, each_event};
+use crate::StoreError;
+
+/// The stored state of a lane.
+pub(super) struct LaneView<'a> {
+    pub(super) at: &'a LanePosition,
+    pub(super) state: LaneState,
+}
+
+impl<'a> LaneView<'a> {
+    pub(super) fn load(store: &dyn RouteState, at: &'a LanePosition) -> Result<Self, StoreError> {
+        Ok(Self { at, state: store.load_lane(&at.destination, at.lane)?.0 })
+    }
+
+    pub(super) fn owns(&self, event: &Event) -> bool {
+        self.at.split.lane_of(event) == self.at.lane
+    }
+
+    pub(super) fn has_passed(&self, seq: Seq) -> bool {
+        seq <= self.state.acked || self.state.acked_above.contains(seq)
+    }
+
+    /// The highest position that the lane has passed.
+    pub(super) fn top(&self) -> Seq {
+        top(&self.state.acked_above).max(self.state.acked)
+    }
+
+    /// Everything up to here is settled.
+    pub(super) fn floor(&self) -> Seq {
+        self.state.blocked.values().map(|line| line.first.prev()).fold(self.state.acked, Seq::min)
+    }
+
+    /// The blocked key that contains an event of this lane.
+    pub(super) fn key_of(&self, event: &Event) -> Option<(&Line, &BlockedLine)> {
+        let found = self.state.blocked.get_key_value(&Line::of(event, self.at.split.ordering));
+        let Decisions { buried, replayed, .. } = &self.state.decisions;
+        found
+            .filter(|(_, row)| row.first <= event.seq && !buried.contains(&event.seq) && !replayed.contains(&event.seq))
+    }
+
+    /// Whether the lane has yet to settle one of its events.
+    pub(super) fn is_pending(&self, event: &Event) -> bool {
+        !self.has_passed(event.seq) || self.key_of(event).is_some()
+    }
+
+    pub(super) fn passed(&self) -> SeqRanges {
+        settled(self.state.acked, &self.state.acked_above, &[])
+    }
+
+    /// What the cursor has passed, without the events in blocked keys.
+    pub(super) fn settled(&self, store: &dyn RouteState) -> Result<SeqRanges, StoreError> {
+        Ok(without(&self.passed(), &self.blocked(store)?))
+    }
+
+    /// The events in blocked keys, in order. Scheduled events are not read.
+    fn blocked(&self, store: &dyn RouteState) -> Result<Vec<Seq>, StoreError> {
+        let (mut blocked, mut after) = (Vec::new(), self.top());
+        for (line, row) in &self.state.blocked {
+            match line.kind {
+                LineKind::Event => blocked.extend((row.waiting > 0).then_some(row.first)),
+                LineKind::Key | LineKind::Topic => after = after.min(row.first.prev()),
+            }
+        }
+        each_event(store, after, self.top(), |envelope| {
+            let event = envelope.event();
+            blocked.extend((self.owns(&event) && self.key_of(&event).is_some()).then_some(event.seq));
+            Ok(ControlFlow::Continue(()))
+        })?;
+        blocked.sort_unstable();
+        Ok(blocked)
+    }
+}
+
+/// The events in a lane's blocked keys, in order.
+pub fn blocked_events(store: &dyn RouteState, destination: &str, lane: u32) -> Result<Vec<Seq>, StoreError> {
+    let found = store.lane_positions()?.into_iter().find(|at| (&*at.destination, at.lane) == (destination, lane));
+    found.map_or(Ok(Vec::new()), |at| LaneView::load(store, &at)?.blocked(store))
+}

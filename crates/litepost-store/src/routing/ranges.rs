@@ -1,0 +1,61 @@
+//! Operations on sets of positions.
+
+use litepost_core::{Seq, SeqRanges};
+
+/// The positions from 1 to `last`.
+pub(super) fn up_to(last: Seq) -> SeqRanges {
+    let mut ranges = SeqRanges::default();
+    if last > Seq::ZERO {
+        ranges.insert_range(Seq(1), last);
+    }
+    ranges
+}
+
+/// What a cursor has passed, without `blocked`, which is ascending.
+pub(crate) fn settled(acked: Seq, above: &SeqRanges, blocked: &[Seq]) -> SeqRanges {
+    let mut passed = up_to(acked);
+    for &(first, last) in above.as_slice() {
+        passed.insert_range(first, last);
+    }
+    without(&passed, blocked)
+}
+
+/// The highest position in the set.
+pub(super) fn top(ranges: &SeqRanges) -> Seq {
+    ranges.as_slice().last().map_or(Seq::ZERO, |range| range.1)
+}
+
+/// The position up to which the set has no gap.
+pub(super) fn gapless_end(ranges: &SeqRanges) -> Seq {
+    ranges.as_slice().first().filter(|range| range.0 <= Seq(1)).map_or(Seq::ZERO, |range| range.1)
+}
+
+/// `ranges` without `gaps`, which are ascending.
+pub(super) fn without(ranges: &SeqRanges, gaps: &[Seq]) -> SeqRanges {
+    let mut gaps = gaps.iter().copied().peekable();
+    let mut rest = SeqRanges::default();
+    for &(mut first, last) in ranges.as_slice() {
+        while let Some(gap) = gaps.next_if(|gap| *gap <= last) {
+            if first < gap {
+                rest.insert_range(first, gap.prev());
+            }
+            first = first.max(gap.next());
+        }
+        if first <= last {
+            rest.insert_range(first, last);
+        }
+    }
+    rest
+}
+
+/// The positions that are in both sets.
+pub(super) fn common(ours: &SeqRanges, theirs: &SeqRanges) -> SeqRanges {
+    let mut both = SeqRanges::default();
+    for &(first, last) in ours.as_slice() {
+        let later = &theirs.as_slice()[theirs.as_slice().partition_point(|range| range.1 < first)..];
+        for range in later.iter().take_while(|range| range.0 <= last) {
+            both.insert_range(first.max(range.0), last.min(range.1));
+        }
+    }
+    both
+}
