@@ -119,6 +119,11 @@ pub enum State {
         /// When an operator discarded it.
         discarded_at: Option<Millis>,
     },
+    /// It was cancelled before it was due.
+    Cancelled {
+        /// When, in milliseconds since the Unix epoch.
+        cancelled_at: Millis,
+    },
 }
 
 /// When the range that holds the event was delivered.
@@ -142,6 +147,7 @@ pub fn locate(
     mut progress: impl FnMut(i64, i64),
 ) -> Result<Life, StoreError> {
     let (seq, found, rows_read) = find::find(snapshot, id, &mut progress)?;
+    let seq = seq.map(|seq| find::after_rescheduling(snapshot, id, seq)).transpose()?;
     let mut life = Life {
         id: id.to_owned(),
         found,
@@ -191,6 +197,11 @@ fn fates(
             fates.push(Fate { destination: rules.destination.clone(), state });
         }
     }
+    if let Some(cancelled_at) = snapshot.cancelled_at(seq)? {
+        for fate in fates.iter_mut().filter(|fate| !matches!(fate.state, State::Dead { .. })) {
+            fate.state = State::Cancelled { cancelled_at };
+        }
+    }
     Ok(fates)
 }
 
@@ -206,7 +217,10 @@ fn state_at(
     let newest = snapshot.dead_letters_at(destination, seq)?.into_iter().rfind(|letter| letter.id == id);
     // After a replay in order, it is an ordinary event again.
     let Some(letter) = newest.filter(|letter| letter.replayed_as != Some(seq)) else {
-        return lane_state(snapshot, destination, seq, stored, rules);
+        return match replacement(snapshot, destination, id, seq)? {
+            Some(copy) => state_at(snapshot, destination, id, copy, true, rules),
+            None => lane_state(snapshot, destination, seq, stored, rules),
+        };
     };
     let DeadSummary { dead_id, reason, attempts, error, dead_at, replayed_at, replayed_as, discarded_at, .. } = letter;
     // Any other replay is a later event with the same id, and may be pruned.
@@ -215,6 +229,22 @@ fn state_at(
         None => None,
     };
     Ok(State::Dead { dead_id, reason, attempts, error, dead_at, replayed_at, replayed_as, replay, discarded_at })
+}
+
+/// The position of the event that the destination gets instead of the one at `seq`, if it is stored or a dead letter.
+fn replacement(snapshot: &dyn Snapshot, destination: &str, id: &str, seq: Seq) -> Result<Option<Seq>, StoreError> {
+    if !snapshot.decisions(destination)?.replayed.contains(&seq) {
+        return Ok(None);
+    }
+    let mut after = seq;
+    while let Some(next) = snapshot.position_of(id, after.next()..=Seq(i64::MAX))? {
+        if snapshot.envelope(next)?.is_some_and(|event| event.only_for.as_deref() == Some(destination)) {
+            return Ok(Some(next));
+        }
+        after = next;
+    }
+    let letter = snapshot.newest_dead_of(id)?.map(|dead_id| snapshot.dead_summary(dead_id)).transpose()?.flatten();
+    Ok(letter.filter(|(letter, _)| letter.destination == destination && letter.seq > seq).map(|(letter, _)| letter.seq))
 }
 
 /// The state of an event that is not a dead letter.
@@ -228,20 +258,22 @@ fn lane_state(
     let event = if stored { snapshot.event(seq)? } else { None };
     let event = event.as_deref();
     let split = snapshot.split(destination)?;
-    if rules.zip(event).is_some_and(|(rules, event)| !rules.takes(event)) {
-        return Ok(State::NotForIt);
-    }
+    // The configuration decides about a pending event, and the filter of that time about a settled one.
+    let is_wanted = rules.zip(event).map(|(rules, event)| rules.takes(event));
+    let is_taken = event.map_or(Ok(None), |event| snapshot.has_taken(destination, event))?;
+    let if_wanted = |state| Ok(if is_wanted == Some(false) { State::NotForIt } else { state });
     let (mut receipt, mut before_start) = (None, false);
     // A pruned event may have been in any lane.
     for lane in (0..split.lanes).filter(|lane| event.is_none_or(|event| split.lane_of(event) == *lane)) {
         let (state, row) = snapshot.load(destination, lane)?;
         if seq > state.acked && !state.acked_above.contains(seq) {
-            return Ok(State::Pending { before_it: seq.0 - state.acked.0 - 1, error: row.state_error });
+            return if_wanted(State::Pending { before_it: seq.0 - state.acked.0 - 1, error: row.state_error });
         }
         let blocked =
             state.blocked.iter().find(|(line, waits)| waits.first <= seq && contains(line, seq, event, split.ordering));
-        if let Some((line, waits)) = blocked.filter(|_| !state.decisions.buried.contains(&seq)) {
-            return Ok(State::Blocked {
+        let is_settled = state.decisions.buried.contains(&seq) || state.decisions.replayed.contains(&seq);
+        if let Some((line, waits)) = blocked.filter(|_| !is_settled) {
+            return if_wanted(State::Blocked {
                 line: line.to_string(),
                 why: waits.state.as_str().into(),
                 first: waits.first,
@@ -253,10 +285,11 @@ fn lane_state(
         receipt = receipt.or(snapshot.receipt(destination, lane, seq)?);
         before_start |= seq <= row.start_after;
     }
-    if before_start && receipt.is_none() {
-        return Ok(State::BeforeStart);
+    match is_taken.or(is_wanted) {
+        _ if before_start && receipt.is_none() && is_taken != Some(true) => if_wanted(State::BeforeStart),
+        Some(false) => Ok(State::NotForIt),
+        known => Ok(State::Delivered { routed: known.is_some(), receipt }),
     }
-    Ok(State::Delivered { routed: rules.is_some() && event.is_some(), receipt })
 }
 
 /// Whether the event at `seq` belongs to an ordering group.

@@ -258,6 +258,7 @@ fn words(state: &State) -> String {
                 why(error)
             )
         }
+        State::Cancelled { cancelled_at } => format!("cancelled {}", time(cancelled_at.0)),
         _ => "in an unknown state".into(),
     }
 }

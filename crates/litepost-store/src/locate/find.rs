@@ -21,6 +21,21 @@ pub(super) fn find(
     id: &str,
     progress: &mut dyn FnMut(i64, i64),
 ) -> Result<(Option<Seq>, Found, i64), StoreError> {
+    let (mut seq, found, read) = find_any(snapshot, id, progress)?;
+    // A replay has the id of its original, which may be set aside and still pending at other destinations.
+    if let Some(at) = seq
+        && snapshot.envelope(at)?.is_some_and(|event| event.only_for.is_some())
+    {
+        seq = snapshot.position_of(id, Seq::ZERO..=at)?;
+    }
+    Ok((seq, found, read))
+}
+
+fn find_any(
+    snapshot: &dyn Snapshot,
+    id: &str,
+    progress: &mut dyn FnMut(i64, i64),
+) -> Result<(Option<Seq>, Found, i64), StoreError> {
     let Some((Seq(first), Seq(last))) = snapshot.bounds()? else { return Ok((None, Found::Nowhere, 0)) };
     let within = |from, to| snapshot.position_of(id, Seq(from)..=Seq(to));
     let (mut read, rows) = (0, last - first + 1);
@@ -51,6 +66,16 @@ pub(super) fn find(
     let oldest = event_from(snapshot, Seq(first))?;
     let pruned = first > 1 && written.zip(oldest).is_some_and(|(written, oldest)| written < oldest.created_at.0);
     Ok((None, if pruned { Found::PrunedOrNever } else { Found::Nowhere }, read + rows))
+}
+
+/// The position of the event that replaced the one at `seq`, if that was cancelled and enqueued again under its id.
+pub(super) fn after_rescheduling(snapshot: &dyn Snapshot, id: &str, mut seq: Seq) -> Result<Seq, StoreError> {
+    while snapshot.cancelled_at(seq)?.is_some()
+        && let Some(later) = snapshot.position_of(id, seq.next()..=Seq(i64::MAX))?
+    {
+        seq = later;
+    }
+    Ok(seq)
 }
 
 /// The time in a version 7 UUID, in milliseconds since the Unix epoch.
