@@ -7,7 +7,7 @@ use std::path::Path;
 use litepost::connection::{self, Access};
 use litepost_relay::config::{Destination, OutboxFile};
 use litepost_relay::replica::{self, Progress};
-use litepost_store::operations::Pause;
+use litepost_store::operations::{Hold, Pause, oldest_hold};
 use litepost_store::status::{self, Condition, DestinationStatus, FileStatus};
 use serde::Serialize;
 
@@ -32,6 +32,9 @@ pub(crate) struct Row {
     /// What the destination said of the first event that waits for another attempt.
     pub(crate) blocked_error: Option<String>,
     pub(crate) held_keys: i64,
+    /// The oldest of them, after [`find_holds`].
+    #[serde(skip)]
+    pub(crate) hold: Option<Hold>,
     pub(crate) scheduled: i64,
     pub(crate) state: String,
     /// The worst of its outbox files; `None` while none of them exists.
@@ -231,6 +234,7 @@ fn row<'a>(rows: &'a mut Vec<Row>, app: &str, name: &str, configured: Option<boo
             blocked_keys: 0,
             blocked_error: None,
             held_keys: 0,
+            hold: None,
             scheduled: 0,
             state: "new".into(),
             condition: None,
@@ -319,8 +323,7 @@ fn unserved(
 /// The one thing an operator should do next, if any.
 pub(crate) fn next_step(row: &Row) -> Option<String> {
     let why = row.error.as_deref().map(output::harmless).unwrap_or_default();
-    let name =
-        output::harmless(&if row.app.is_empty() { row.name.clone() } else { format!("{}.{}", row.app, row.name) });
+    let name = output::harmless(&full_name(row));
     if let Some(step) = row.replica.as_ref().and_then(|found| crate::replicas::next_step(row, &found.destination)) {
         return Some(step);
     }
@@ -339,6 +342,38 @@ pub(crate) fn next_step(row: &Row) -> Option<String> {
         ));
     }
     delivery_step(row, &name, &why)
+}
+
+/// Finds the oldest hold of each destination. This can scan the log, so [`look`] leaves it out.
+pub(crate) fn find_holds(rows: &mut [Row]) -> Result<(), Failure> {
+    for row in rows.iter_mut().filter(|row| row.held_keys > 0) {
+        let name = full_name(row);
+        for outbox in row.outboxes.iter().filter(|outbox| !outbox.lanes.is_empty()) {
+            if row.hold.is_none() {
+                row.hold = store::read(Path::new(&outbox.database), |state| oldest_hold(state, &name))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn full_name(row: &Row) -> String {
+    if row.app.is_empty() { row.name.clone() } else { format!("{}.{}", row.app, row.name) }
+}
+
+/// The commands that end a hold.
+fn release(name: &str, hold: &Hold) -> String {
+    let scope = format!(" --{}={}", hold.scope.kind(), hints::quoted(&output::harmless(hold.scope.name())));
+    match &hold.refusal {
+        None => format!(
+            "run `litepost dead replay --in-order --destination {name}{scope}` to resend it in order, or \
+             `litepost resume {name}{scope}` to continue without it"
+        ),
+        Some(why) => format!(
+            "run `litepost resume {name}{scope}` to deliver the held events; a replay in order is not possible: {}",
+            output::harmless(why)
+        ),
+    }
 }
 
 /// The next step for a destination that should be delivering.
@@ -370,10 +405,11 @@ fn delivery_step(row: &Row, name: &str, why: &str) -> Option<String> {
             output::count(row.dead, "dead letter")
         )),
         "closed" | "new" if row.held_keys > 0 => Some(format!(
-            "{} held behind a dead letter; run `litepost dead list` to see the keys, then \
-             `litepost dead replay --in-order --destination {name} --key KEY` to resend it in order, or \
-             `litepost resume {name} --key KEY` to continue without it",
-            output::agreeing(row.held_keys, "key is", "keys are")
+            "{} held behind a dead letter; {}",
+            output::agreeing(row.held_keys, "key is", "keys are"),
+            row.hold
+                .as_ref()
+                .map_or_else(|| "run `litepost status` for the next step".into(), |hold| release(name, hold))
         )),
         "closed" | "new" if row.blocked_keys > 0 => {
             let why = row.blocked_error.as_deref().map(|error| format!(": {}", output::harmless(error)));

@@ -7,7 +7,7 @@ use litepost_store::{StoreError, Value};
 
 use crate::db::Params;
 use crate::lanes::{self, tally};
-use crate::snapshot::PostgresSnapshot;
+use crate::snapshot::{EVENTS, PostgresSnapshot};
 
 const DOING: &str = "updating dead letters";
 
@@ -15,7 +15,8 @@ impl PostgresSnapshot<'_> {
     /// `replayed_as` defaults to the dead letter's own position.
     fn mark_replayed(&self, dead_id: i64, replayed_as: Option<i64>, now: Millis) -> Result<(), StoreError> {
         let sql = "UPDATE litepost_dead SET replayed_at = $2, replayed_as = coalesce($3, seq) WHERE dead_id = $1";
-        self.run(DOING, sql, &[&dead_id, &now.0, &replayed_as])
+        self.run(DOING, sql, &[&dead_id, &now.0, &replayed_as])?;
+        crate::cancelled::claim_replayed(&self.tx, dead_id)
     }
 }
 
@@ -38,6 +39,14 @@ impl DeadAdmin for PostgresSnapshot<'_> {
             &[&dead_id, &payload, &is_binary, &body.headers.is_some(), &body.headers.clone().flatten()];
         let Some(seq) = self.tx.value(DOING, sql, values)? else { return Ok(None) };
         self.mark_replayed(dead_id, Some(seq), now).map(|()| Some(Seq(seq)))
+    }
+
+    fn append_copy(&self, destination: &str, seq: Seq) -> Result<Option<Seq>, StoreError> {
+        let sql = format!(
+            "SELECT litepost_append(id, topic, key, type, payload, is_binary, headers, version, NULL, source, created_at, \
+             NULL, expires_at, $2) FROM {EVENTS} WHERE seq = $1"
+        );
+        Ok(self.tx.value(DOING, &sql, &[&seq.0, &destination])?.map(Seq))
     }
 
     fn reinstate(&self, dead_id: i64, now: Millis) -> Result<(), StoreError> {

@@ -1,66 +1,113 @@
-//! Replays the dead letters of one key in order, in front of its waiting events where possible.
+//! Replays dead letters in order, before the events that are held behind them.
 //!
-//! Invariant: an interruption leaves the order intact, and running the operation again finishes it. Dead letters are appended
-//! oldest first. They are put back newest first, and their key stays held until the oldest is back.
+//! A relay delivers an ordering group by position. So a held group is released only when its pending events are, by position, the
+//! replays and then the held events. [`put_back`] does that without appending anything if the log has this order already, and
+//! [`requeue`] in every other case. Invariant: an interruption leaves the order intact, and running the operation again finishes it.
 
-use std::collections::BTreeSet;
+mod groups;
+mod put_back;
+mod requeue;
 
-use litepost_core::pipeline::{BlockedLine, BlockedState};
-use litepost_core::{Line, LineKind, Ordering, Split};
+use litepost_core::pipeline::{BlockedState, Decisions};
+use litepost_core::{Line, LineKind};
 use serde::Serialize;
 use serde_json::json;
 
+use self::groups::Group;
 use super::chunks::{Chunk, ROWS_MIN};
 use super::operator::Tx;
 use super::replay::{Appender, missing, unresolved};
-use super::{NewBody, Operator, Replayed, Scope, cursors, refused};
-use crate::admin::{AdminTx, Blocked, KeyFilter};
+use super::{NewBody, Operator, Replayed, Scope, refused};
+use crate::StoreError;
+use crate::admin::KeyFilter;
 use crate::dead::{DeadFilter, DeadSummary};
 use crate::snapshot::Snapshot;
-use crate::{StoreError, clock};
+
+/// The hint of a refusal that leaves only a replay after the held events.
+const OUT_OF_ORDER: &str = "replay without --in-order to deliver after the held events, then release them with \
+    `litepost resume DESTINATION --key KEY` (or `--topic TOPIC`)";
 
 /// What [`Operator::replay_in_order`] did.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct InOrder {
     /// The dead letters, in order.
     pub replayed: Vec<Replayed>,
-    /// Whether they were put back in front of the waiting events. Otherwise they were appended to the log.
+    /// Whether they go before held events, which were released. Otherwise they follow the pending events.
     pub put_back: bool,
 }
 
+/// The arguments of one replay in order.
+#[derive(Clone, Copy)]
+struct Request<'a> {
+    destination: &'a str,
+    scope: &'a Scope,
+    /// The id and the new body of the dead letter that is edited.
+    edit: Option<(i64, &'a NewBody)>,
+}
+
+impl<'a> Request<'a> {
+    fn body_of(self, letter: &DeadSummary) -> Option<&'a NewBody> {
+        self.edit.filter(|(dead_id, _)| *dead_id == letter.dead_id).map(|(_, body)| body)
+    }
+}
+
 impl Operator {
-    /// Replays the unresolved dead letters of a key in the order of the log. If the key is held behind them
-    /// (`on_dead = "hold"`), they go back in front of its waiting events and it is released.
+    /// Replays the unresolved dead letters of a key in their original order. If the key is held (`on_dead = "hold"`), they go
+    /// before its held events and it is released.
     pub fn replay_in_order(&mut self, destination: &str, key: &str) -> Result<InOrder, StoreError> {
-        let filter = DeadFilter {
-            destination: Some(destination.into()),
-            key: Some(key.into()),
-            done: Some(false),
-            ..DeadFilter::default()
-        };
-        let mut left = self.read(|state| state.split(destination).and_then(|_| state.dead_letters(&filter)))?;
-        if left.len() > ROWS_MIN && !self.dry_run {
+        self.replay_scope_in_order(destination, &Scope::Key(key.into()))
+    }
+
+    /// As [`Operator::replay_in_order`], for a key or for the ordering group of a topic.
+    pub(super) fn replay_scope_in_order(&self, destination: &str, scope: &Scope) -> Result<InOrder, StoreError> {
+        self.run_in_order("replay in order", Request { destination, scope, edit: None })
+    }
+
+    /// Replays in order the key of a dead letter, or its topic if it has no key, and gives that dead letter another body.
+    pub(super) fn edit_in_order(&self, letter: &DeadSummary, body: &NewBody) -> Result<InOrder, StoreError> {
+        let scope = letter.key.clone().map_or_else(|| Scope::Topic(letter.topic.clone()), Scope::Key);
+        let edit = Some((letter.dead_id, body));
+        self.run_in_order("edit", Request { destination: &letter.destination, scope: &scope, edit })
+    }
+
+    fn run_in_order(&self, action: &'static str, request: Request<'_>) -> Result<InOrder, StoreError> {
+        let mut left = self.read(|state| groups::select(state, request))?;
+        let is_long = count(&left) > ROWS_MIN;
+        if (is_long || left.len() > 1) && !self.dry_run {
             // A refusal must come before the first chunk.
-            self.read(|state| replay_chunk(Tx::DryRun(state), destination, key, &mut left.clone()))?;
+            self.read(|state| replay_chunk(Tx::DryRun(state), request, &mut left.clone()))?;
         }
-        // The relay may save more dead letters when it hands over its lanes.
-        let mut newer = Some(DeadFilter { after: left.last().map_or(0, |letter| letter.dead_id), ..filter });
+        let newest = left.iter().flat_map(|group| &group.letters).map(|letter| letter.dead_id).max();
+        let mut newer = Some(DeadFilter {
+            after: newest.unwrap_or(0),
+            done: Some(false),
+            ..filter(request.destination, request.scope)
+        });
         let mut all = InOrder { replayed: Vec::new(), put_back: false };
         loop {
-            let (done, chunk) = self.with_lanes("replay in order", destination, |tx| {
-                if let Some(newer) = newer.take() {
-                    left.extend(tx.dead_letters(&newer)?);
+            let (done, chunk) = self.with_lanes(action, request.destination, |tx| {
+                // The relay may save more dead letters when it hands over its lanes.
+                if let Some(newer) = newer.take()
+                    && (!is_long || tx.count_dead(&newer)? > 0)
+                {
+                    left = groups::select(&*tx, request)?;
                 }
-                let (done, chunk) = replay_chunk(tx, destination, key, &mut left)?;
-                let detail = json!({ "key": key, "letters": done.replayed, "put_back": done.put_back });
+                let (done, chunk) = replay_chunk(tx, request, &mut left)?;
+                let mut detail = json!({ "letters": done.replayed, "put_back": done.put_back });
+                detail[request.scope.kind()] = json!(request.scope.name());
+                if let Some((dead_id, body)) = request.edit {
+                    detail["letter"] = json!(done.replayed.iter().find(|letter| letter.dead_id == dead_id));
+                    detail["payload"] = json!(body.payload.is_some());
+                    detail["headers"] = json!(body.headers.is_some());
+                }
                 Ok(((done, chunk), detail))
             })?;
             all.replayed.extend(done.replayed);
             all.put_back |= done.put_back;
-            let count = |letters: usize| i64::try_from(letters).unwrap_or(i64::MAX);
-            self.report(count(all.replayed.len()), count(all.replayed.len() + left.len()));
+            let number = |letters: usize| i64::try_from(letters).unwrap_or(i64::MAX);
+            self.report(number(all.replayed.len()), number(all.replayed.len() + count(&left)));
             if left.is_empty() {
-                all.replayed.sort_by_key(|letter| (letter.seq, letter.dead_id));
+                all.replayed.sort_by_key(|letter| letter.replayed_as);
                 return Ok(all);
             }
             self.pause_after(&chunk);
@@ -68,130 +115,132 @@ impl Operator {
     }
 }
 
+/// An ordering group that is held behind a dead letter.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Hold {
+    /// Its key or topic.
+    pub scope: Scope,
+    /// Why a replay in order would fail, if it would.
+    pub refusal: Option<String>,
+}
+
+/// The oldest hold of a destination, with the result of a dry run of its replay in order.
+pub fn oldest_hold(state: &dyn Snapshot, destination: &str) -> Result<Option<Hold>, StoreError> {
+    let held = state.keys(&KeyFilter::of(destination).in_state(BlockedState::Held), u32::MAX)?;
+    let oldest = held.into_iter().find(|key| key.row.error_code.as_deref() != Some(Decisions::PAUSED));
+    let Some(scope) = oldest.map(|key| scope_of(&key.line)) else { return Ok(None) };
+    let request = Request { destination, scope: &scope, edit: None };
+    let dry_run = groups::select(state, request).and_then(|mut all| replay_chunk(Tx::DryRun(state), request, &mut all));
+    let refusal = match dry_run {
+        Ok((done, _)) => (!done.put_back).then(|| "its dead letters are already resolved".to_owned()),
+        Err(error) => Some(error.to_string()),
+    };
+    Ok(Some(Hold { scope, refusal }))
+}
+
+/// Whether a key or topic has unresolved dead letters at a destination.
+pub fn has_dead_letters(state: &dyn Snapshot, destination: &str, scope: &Scope) -> Result<bool, StoreError> {
+    Ok(state.count_dead(&DeadFilter { done: Some(false), ..filter(destination, scope) })? > 0)
+}
+
+/// The dead letters of a key or topic, resolved or not.
+pub(super) fn filter(destination: &str, scope: &Scope) -> DeadFilter {
+    let all = DeadFilter { destination: Some(destination.into()), ..DeadFilter::default() };
+    match scope {
+        Scope::Key(key) => DeadFilter { key: Some(key.clone()), ..all },
+        Scope::Topic(topic) => DeadFilter { topic: Some(topic.clone()), ..all },
+        Scope::Destination => all,
+    }
+}
+
+/// The events that may be in a key's or a topic's ordering group.
+fn scope_of(line: &Line) -> Scope {
+    let name = line.name.to_string();
+    if line.kind == LineKind::Key { Scope::Key(name) } else { Scope::Topic(name) }
+}
+
+fn count(groups: &[Group]) -> usize {
+    groups.iter().map(|group| group.letters.len()).sum()
+}
+
 /// Replays dead letters and removes them from `left`, until the chunk is full. A dry run covers all of them.
-fn replay_chunk(
-    tx: Tx<'_>,
-    destination: &str,
-    key: &str,
-    left: &mut Vec<DeadSummary>,
-) -> Result<(InOrder, Chunk), StoreError> {
+fn replay_chunk(tx: Tx<'_>, request: Request<'_>, left: &mut Vec<Group>) -> Result<(InOrder, Chunk), StoreError> {
     if left.is_empty() {
+        let Request { destination, scope, .. } = request;
         return Err(refused(
-            format!("{destination} has no dead letter with the key {key}"),
+            format!("{destination} has no dead letter with the {} {} to replay", scope.kind(), scope.name()),
             "run `litepost dead list` to see the dead letters",
         ));
     }
-    let (mut chunk, split, mut appender) = (Chunk::start(), tx.split(destination)?, Appender::default());
+    let (mut chunk, mut appender) = (Chunk::start(), Appender::default());
     let step = if tx.writer().is_some() { ROWS_MIN } else { usize::MAX };
     let mut done = InOrder { replayed: Vec::new(), put_back: false };
-    // Priority topics form an ordering group of their own, beside the key's other events.
-    left.sort_by_cached_key(|letter| (split.priority.matches(&letter.topic), letter.seq, letter.dead_id));
-    while let Some(first) = left.first().filter(|_| tx.writer().is_none() || !chunk.is_full()) {
-        let urgent = split.priority.matches(&first.topic);
-        let group = left.partition_point(|letter| split.priority.matches(&letter.topic) == urgent);
-        let held = held_key(&*tx, key, first, &split)?.filter(|held| left[group - 1].seq < held.row.first);
-        let range = if held.is_some() { group.saturating_sub(step)..group } else { 0..group.min(step) };
-        let (is_oldest, letters) = (range.start == 0, left.drain(range).collect::<Vec<_>>());
-        for letter in &letters {
-            // Another operator may have resolved or purged it since the selection, and its id may have been reused.
-            let (current, bytes) = unresolved(&*tx, letter.dead_id)?;
-            if current != *letter {
-                return Err(missing(letter.dead_id));
+    while let Some(group) = left.first_mut().filter(|_| tx.writer().is_none() || !chunk.is_full()) {
+        // Dead letters are appended oldest first, and put back newest first.
+        let newest = group.letters.len().saturating_sub(step);
+        let replayed = match group.held_key(&*tx, request.destination)? {
+            None => {
+                let letters: Vec<_> = group.letters.drain(..step.min(group.letters.len())).collect();
+                append(tx, request, &letters, &mut appender, &mut chunk)?
             }
-            chunk.add(1, bytes);
-            done.replayed.push(match held {
-                Some(_) => Replayed::new(letter, letter.seq),
-                None => appender.append(tx, letter, bytes, &NewBody::default())?,
-            });
-        }
-        if let Some(held) = held {
-            check_adjacent(&*tx, &held, &letters, &split)?;
-            tx.write(|tx| put_back(tx, held, &letters, is_oldest))?;
+            Some(held)
+                if group.is_in_place && put_back::is_possible(&*tx, request, &held, &group.letters[newest..])? =>
+            {
+                put_back::run(tx, held, &group.letters.split_off(newest), newest == 0, &mut chunk)?
+            }
+            Some(held) => {
+                requeue::run(tx, request, &held, &std::mem::take(&mut group.letters), &mut appender, &mut chunk)?
+            }
+        };
+        if group.held.is_some() {
+            tx.write(|tx| replayed.iter().try_for_each(|replay| check_readable(tx, replay)))?;
             done.put_back = true;
         }
+        done.replayed.extend(replayed);
+        left.retain(|group| !group.letters.is_empty());
     }
     Ok((done, chunk))
 }
 
-/// The ordering group of `letter`, if it is held.
-fn held_key(
-    state: &dyn Snapshot,
-    key: &str,
-    letter: &DeadSummary,
-    split: &Split,
-) -> Result<Option<Blocked>, StoreError> {
-    let line = match split.ordering {
-        Ordering::Strict => Line { kind: LineKind::Topic, name: letter.topic.as_str().into() },
-        Ordering::Key | Ordering::None => Line { kind: LineKind::Key, name: key.into() },
-    };
-    let held = state.keys(&KeyFilter::of(&letter.destination).in_line(&line).in_state(BlockedState::Held), u32::MAX)?;
-    let urgent = split.priority.matches(&letter.topic);
-    Ok(held.into_iter().find(|held| split.priority_lane().is_none_or(|lane| (held.lane == lane) == urgent)))
-}
-
-/// A blocked key records only its first pending event. So from the first of `letters` up to that event, the ordering group must
-/// consist of exactly these dead letters.
-fn check_adjacent(
-    state: &dyn Snapshot,
-    held: &Blocked,
+/// Appends the replays of `letters` to the log.
+fn append(
+    tx: Tx<'_>,
+    request: Request<'_>,
     letters: &[DeadSummary],
-    split: &Split,
-) -> Result<(), StoreError> {
-    const WAY_OUT: &str = "replay without --in-order to deliver it after the pending events, then release the key with \
-         `litepost resume DESTINATION --key KEY`";
-    let (destination, name) = (&letters[0].destination, held.line.name.to_string());
-    let mut between = BTreeSet::new();
-    if let Some((oldest, _)) = state.bounds()?
-        && state.can_set_aside()?
-    {
-        // These are stored again when they are put back.
-        between.extend(letters.iter().map(|letter| letter.seq).filter(|seq| *seq < oldest));
-    }
-    let scope = if held.line.kind == LineKind::Key { Scope::Key(name) } else { Scope::Topic(name) };
-    let (urgent, routing) = (split.priority_lane() == Some(held.lane), state.routing(destination, held.lane)?);
-    for seq in state.positions(destination, &scope, letters[0].seq.prev(), held.row.first.prev(), u32::MAX)? {
-        let Some(event) = state.envelope(seq)?.filter(|event| event.deliver_after.is_none()) else { continue };
-        if split.priority.matches(&event.topic) == urgent
-            && routing.as_ref().is_none_or(|routing| routing.takes(&event))
-        {
-            between.insert(seq);
-        }
-    }
-    if let Some(letter) = letters.iter().find(|letter| !between.contains(&letter.seq)) {
-        let (seq, id) = (letter.seq, letter.dead_id);
-        let message =
-            format!("event {seq} of dead letter {id} is no longer in the log or no longer routed to this destination");
-        return Err(refused(message, WAY_OUT));
-    }
+    appender: &mut Appender,
+    chunk: &mut Chunk,
+) -> Result<Vec<Replayed>, StoreError> {
+    let (mut replayed, unchanged) = (Vec::new(), NewBody::default());
     for letter in letters {
-        between.remove(&letter.seq);
+        let bytes = claim(&*tx, letter, chunk)?;
+        replayed.push(appender.append(tx, letter, bytes, request.body_of(letter).unwrap_or(&unchanged))?);
     }
-    between.first().map_or(Ok(()), |other| {
-        let message =
-            format!("event {other} of the same ordering group is between the dead letters and is already settled");
-        Err(refused(message, WAY_OUT))
-    })
+    Ok(replayed)
 }
 
-/// Makes `letters` the first waiting events of their key, and removes them from the counts of dead letters.
-fn put_back(tx: &dyn AdminTx, mut held: Blocked, letters: &[DeadSummary], release: bool) -> Result<(), StoreError> {
-    let (destination, now) = (&letters[0].destination, clock::wall());
-    let mut lane = cursors::lane(tx, destination, held.lane)?;
-    for letter in letters {
-        tx.reinstate(letter.dead_id, now)?;
-        match letter.reason.as_str() {
-            "expired" => lane.counters.expired -= 1,
-            "skipped" => lane.counters.skipped -= 1,
-            _ => lane.counters.dead -= 1,
-        }
-        lane.purged -= 1;
-        held.row.waiting += 1;
+/// Adds a dead letter to the chunk, and returns its size.
+fn claim(state: &dyn Snapshot, letter: &DeadSummary, chunk: &mut Chunk) -> Result<i64, StoreError> {
+    // Another operator may have resolved or purged it since the selection, and its id may have been reused.
+    let (current, bytes) = unresolved(state, letter.dead_id)?;
+    if current != *letter {
+        return Err(missing(letter.dead_id));
     }
-    held.row.first = letters[0].seq;
-    if release {
-        let state = BlockedState::Releasing;
-        held.row = BlockedLine { state, attempts: 0, error_code: None, error: None, next_attempt: now, ..held.row };
+    chunk.add(1, bytes);
+    Ok(bytes)
+}
+
+/// A malformed event becomes a dead letter that holds nothing, so the held events would be delivered without it.
+fn check_readable(state: &dyn Snapshot, replay: &Replayed) -> Result<(), StoreError> {
+    match state.event(replay.replayed_as)?.and_then(|event| event.defect.clone()) {
+        Some(defect) => Err(malformed(replay.dead_id, &defect)),
+        None => Ok(()),
     }
-    tx.save_cursor(&lane)?;
-    tx.save_key(destination, &held)
+}
+
+fn malformed(dead_id: i64, defect: &str) -> StoreError {
+    refused(
+        format!("dead letter {dead_id} is malformed and would not be delivered: {defect}"),
+        "correct it with `litepost dead edit ID --in-order`, or give it up with `litepost dead discard ID`",
+    )
 }

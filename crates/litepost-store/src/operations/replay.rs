@@ -83,6 +83,20 @@ pub(super) fn missing(dead_id: i64) -> StoreError {
     refused(format!("there is no dead letter {dead_id}"), "run `litepost dead list` to see the dead letters")
 }
 
+/// The fields that decide the lane and the ordering group of a replay at `seq`.
+pub(super) fn replay_of(letter: &DeadSummary, seq: Seq) -> Event {
+    let mut event = Event::new(seq, "", &letter.topic, "");
+    event.key = letter.key.as_deref().map(Into::into);
+    event
+}
+
+fn full(action: &str) -> StoreError {
+    refused(
+        format!("cannot {action}: the outbox is full"),
+        "wait for the backlog to drain, skip unwanted events, or raise max_pending",
+    )
+}
+
 /// Appends replays to the log. In a dry run, it predicts their positions.
 #[derive(Default)]
 pub(super) struct Appender(Option<Prediction>);
@@ -117,17 +131,28 @@ impl Appender {
             None => self.predict(&*tx, bytes)?,
         };
         let Some(seq) = seq else {
-            return Err(refused(
-                format!("cannot replay dead letter {}: the outbox is full", letter.dead_id),
-                "wait for the backlog to drain, skip unwanted events, or raise max_pending",
-            ));
+            return Err(full(&format!("replay dead letter {}", letter.dead_id)));
         };
-        let mut event = Event::new(seq, "", &letter.topic, "");
-        event.key = letter.key.as_deref().map(Into::into);
+        let event = replay_of(letter, seq);
         let line = Line::of(&event, split.ordering);
         let key = KeyFilter::of(&letter.destination).in_lane(split.lane_of(&event)).in_line(&line);
         let waits = tx.key_totals(&key.in_state(BlockedState::Held))?.keys > 0;
         Ok(Replayed { waits, ..Replayed::new(letter, seq) })
+    }
+
+    /// Appends a stored event again for one destination, and returns the position of the copy.
+    pub(super) fn append_copy(
+        &mut self,
+        tx: Tx<'_>,
+        destination: &str,
+        seq: Seq,
+        bytes: i64,
+    ) -> Result<Seq, StoreError> {
+        let copy = match tx.writer() {
+            Some(tx) => tx.append_copy(destination, seq)?,
+            None => self.predict(&*tx, bytes)?,
+        };
+        copy.ok_or_else(|| full(&format!("append the held event {seq} after the replay")))
     }
 
     fn predict(&mut self, state: &dyn Snapshot, bytes: i64) -> Result<Option<Seq>, StoreError> {

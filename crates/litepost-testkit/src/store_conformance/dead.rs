@@ -125,25 +125,32 @@ pub(super) fn dead_letters_go_back_in_front_of_their_held_key(create: Create) {
 }
 
 pub(super) fn dead_letters_that_hold_nothing_are_appended(create: Create) {
-    // The line is held behind another, later failure; it is not held; it holds an event before the letter.
-    for line in [waits(15, 2, BlockedState::Backoff), waits(5, 2, BlockedState::Held)] {
-        let seq = if line.first == Seq(5) { 25 } else { 5 };
-        let outbox = held(create, &[(seq, DeadReason::Permanent)], line.clone());
-        let done = outbox.operator().replay_in_order(D, "k4").unwrap();
-        assert!(!done.put_back);
-        assert_eq!(done.replayed[0].replayed_as, Seq(31));
-        assert_eq!(outbox.keys(|key| key.row.waiting), [line.waiting]);
-        outbox.healthy();
-    }
+    let outbox = held(create, &[(5, DeadReason::Permanent)], waits(15, 2, BlockedState::Backoff));
+    let done = outbox.operator().replay_in_order(D, "k4").unwrap();
+    assert_eq!((done.put_back, done.replayed[0].replayed_as), (false, Seq(31)));
+    assert_eq!(outbox.keys(|key| key.row.waiting), [2]);
+    outbox.healthy();
+    let outbox = held(create, &[(25, DeadReason::Permanent)], waits(5, 2, BlockedState::Held));
+    assert_eq!(refused(outbox.operator().replay_in_order(D, "k4")), "dead letter 1 is newer than the held event 5");
     let outbox = held(create, &[(5, DeadReason::Permanent)], waits(15, 2, BlockedState::Held));
     assert!(refused(outbox.operator().replay_in_order(D, "k5")).contains("no dead letter with the key k5"));
     assert!(refused(outbox.operator().replay_in_order("shop.none", "k4")).contains("shop.none is not registered"));
 }
 
-pub(super) fn dead_letters_are_put_back_after_pruning_but_not_around_a_settled_event(create: Create) {
+pub(super) fn held_events_are_appended_again_when_a_settled_event_is_between(create: Create) {
     let outbox = held(create, &[(5, DeadReason::Permanent)], waits(25, 1, BlockedState::Held));
-    let between = refused(outbox.operator().replay_in_order(D, "k4"));
-    assert_eq!(between, "event 15 of the same ordering group is between the dead letters and is already settled");
+    let dry = outbox.operator().dry_run(true).replay_in_order(D, "k4").unwrap();
+    assert_eq!(outbox.operator().replay_in_order(D, "k4").unwrap(), dry);
+    assert_eq!((dry.put_back, dry.replayed[0].replayed_as, outbox.read(head)), (true, Seq(31), Seq(32)));
+    let [original, copy] = [25, 32].map(|seq| outbox.read(|state| state.event(Seq(seq))).unwrap());
+    assert_eq!((&*copy.id, copy.payload.bytes()), (&*original.id, original.payload.bytes()));
+    assert_eq!(copy.only_for.as_deref(), Some(D));
+    assert_eq!(outbox.journeys(25).remove(0).standing, "replayed");
+    assert!(outbox.keys(|key| key.lane).is_empty());
+    outbox.healthy();
+}
+
+pub(super) fn dead_letters_are_put_back_after_pruning(create: Create) {
     let outbox =
         held(create, &[(5, DeadReason::Permanent), (15, DeadReason::Permanent)], waits(25, 1, BlockedState::Held));
     outbox.harness.lose(&[1, 2, 3, 4, 5]);

@@ -65,6 +65,8 @@ fn hands(file: usize, letter: &DeadEvent, bytes: usize) -> Markup {
     let (file, number) = (file.to_string(), letter.summary.dead_id.to_string());
     let this = [("file", file.as_str()), ("ids", number.as_str())];
     let edited = [("file", file.as_str()), ("dead_id", number.as_str())];
+    let (kind, name) = letter.summary.key.as_ref().map_or(("topic", &letter.summary.topic), |key| ("key", key));
+    let group = [("file", file.as_str()), ("destination", letter.summary.destination.as_str()), (kind, name.as_str())];
     let text = match &letter.payload {
         Value::Text(_) if bytes <= SHOWN_BYTES_MAX => Some(pretty(&letter.payload)),
         _ => None,
@@ -75,10 +77,7 @@ fn hands(file: usize, letter: &DeadEvent, bytes: usize) -> Markup {
         div class="row" {
             (operation_form("dead/replay", &this, &html! {}, "Replay unchanged…"))
             (operation_form("dead/discard", &this, &html! {}, "Discard…"))
-            @if let Some(key) = &letter.summary.key {
-                @let line = [("file", file.as_str()), ("destination", letter.summary.destination.as_str()), ("key", key.as_str())];
-                (operation_form("dead/replay-in-order", &line, &html! {}, "Replay all of its key in order…"))
-            }
+            (operation_form("dead/replay-in-order", &group, &html! {}, &format!("Replay all of its {kind} in order…")))
         }
         h2 { "Edit and replay" }
         p { "The dead letter keeps the original payload. You can review the changes before confirming them." }
@@ -88,6 +87,7 @@ fn hands(file: usize, letter: &DeadEvent, bytes: usize) -> Markup {
             @if headers.len() <= SHOWN_BYTES_MAX {
                 label class="wide" { "Headers, a JSON object " textarea name="headers" rows="3" spellcheck="false" { "\n" (headers) } }
             }
+            label { input type="checkbox" name="in_order" value="true"; " Replay in order, before the held events of its " (kind) }
         }, "Show the difference…"))
     }
 }

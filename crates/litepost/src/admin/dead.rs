@@ -3,7 +3,7 @@
 use litepost_core::{Millis, Seq};
 use litepost_store::admin::DeadAdmin;
 use litepost_store::operations::NewBody;
-use rusqlite::params;
+use rusqlite::{Params, params};
 
 use super::SqliteTx;
 use crate::aside;
@@ -14,10 +14,25 @@ use crate::value::to_sqlite;
 const DOING: &str = "updating dead letters";
 
 impl SqliteTx<'_> {
+    /// Runs an INSERT into the log. `None` if a limit on pending events refuses it.
+    fn append(&self, sql: &str, values: impl Params, what: &str) -> Result<Option<Seq>, StoreError> {
+        match self.execute(DOING, sql, values) {
+            Err(StoreError::Sqlite { message, .. }) if message.contains("litepost: outbox is full") => Ok(None),
+            Err(error) => Err(error),
+            // An application's trigger can drop the row.
+            Ok(0) => Err(StoreError::Refused {
+                message: format!("{what} was not written"),
+                way_out: "check the triggers on litepost_outbox",
+            }),
+            Ok(_) => Ok(Some(Seq(self.connection.last_insert_rowid()))),
+        }
+    }
+
     /// `replayed_as` defaults to the dead letter's own position.
     fn mark_replayed(&self, dead_id: i64, replayed_as: Option<i64>, now: Millis) -> Result<(), StoreError> {
         let sql = "UPDATE main.litepost_dead SET replayed_at = ?2, replayed_as = coalesce(?3, seq) WHERE dead_id = ?1";
-        self.run(DOING, sql, params![dead_id, now.0, replayed_as])
+        self.run(DOING, sql, params![dead_id, now.0, replayed_as])?;
+        crate::cancelled::claim_replayed(self.connection, dead_id)
     }
 }
 
@@ -27,19 +42,21 @@ impl DeadAdmin for SqliteTx<'_> {
             SELECT id, topic, key, type, coalesce(?2, payload), CASE WHEN ?3 THEN ?4 ELSE headers END, version, source, \
             created_at, destination FROM main.litepost_dead WHERE dead_id = ?1";
         let (payload, headers) = (body.payload.clone().map(to_sqlite), body.headers.clone());
-        match self.execute(DOING, sql, params![dead_id, payload, headers.is_some(), headers.flatten()]) {
-            Err(StoreError::Sqlite { message, .. }) if message.contains("litepost: outbox is full") => Ok(None),
-            Err(error) => Err(error),
-            // An application's trigger can drop the row.
-            Ok(0) => Err(StoreError::Refused {
-                message: format!("the replay of dead letter {dead_id} was not written"),
-                way_out: "check the triggers on litepost_outbox",
-            }),
-            Ok(_) => {
-                let seq = self.connection.last_insert_rowid();
-                self.mark_replayed(dead_id, Some(seq), now).map(|()| Some(Seq(seq)))
-            }
-        }
+        let values = params![dead_id, payload, headers.is_some(), headers.flatten()];
+        let Some(seq) = self.append(sql, values, &format!("the replay of dead letter {dead_id}"))? else {
+            return Ok(None);
+        };
+        self.mark_replayed(dead_id, Some(seq.0), now).map(|()| Some(seq))
+    }
+
+    fn append_copy(&self, destination: &str, seq: Seq) -> Result<Option<Seq>, StoreError> {
+        let sql = format!(
+            "INSERT INTO main.litepost_outbox (id, topic, key, type, payload, headers, version, source, created_at, expires_at, \
+             only_for) SELECT id, topic, key, type, payload, headers, version, source, created_at, expires_at, ?2 FROM {} \
+             WHERE seq = ?1",
+            aside::all_events(self.connection)?
+        );
+        self.append(&sql, params![seq.0, destination], &format!("the copy of event {seq}"))
     }
 
     fn reinstate(&self, dead_id: i64, now: Millis) -> Result<(), StoreError> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use litepost_store::dead::{DeadEvent, DeadFilter};
-use litepost_store::operations::{Operation, Outcome, Replayed};
+use litepost_store::operations::{Operation, Outcome, Replayed, Scope, has_dead_letters};
 use litepost_store::{Reader, StoreError};
 use serde_json::json;
 
@@ -25,8 +25,8 @@ pub(super) struct Replay {
     which: Select,
     #[command(flatten)]
     place: Where,
-    /// Replay all dead letters of --key at --destination, ahead of the events they block
-    #[arg(long, requires = "destination", requires = "key", conflicts_with = "same_error_as")]
+    /// Replay all dead letters of --key at --destination before its held events; give --topic for a held topic
+    #[arg(long, requires = "destination", conflicts_with = "same_error_as")]
     in_order: bool,
     /// Maximum replay rate: 50, 50/s or 10/m
     #[arg(long, value_name = "N", value_parser = rate)]
@@ -141,9 +141,11 @@ pub(super) fn replay(command: &Replay) -> Result<(), Failure> {
 }
 
 fn replay_in_files(command: &Replay, replays: &mut Replays) -> Result<(), Failure> {
-    let operation = match (command.in_order, &command.which.by.destination, &command.which.by.key) {
-        (true, Some(destination), Some(key)) => {
-            Operation::ReplayInOrder { destination: destination.clone(), key: key.clone() }
+    let by = &command.which.by;
+    let operation = match &by.destination {
+        Some(destination) if command.in_order => {
+            let scope = by.key.clone().map(Scope::Key).or_else(|| by.topic.clone().map(Scope::Topic));
+            Operation::ReplayInOrder { destination: destination.clone(), scope: scope.unwrap_or(Scope::Destination) }
         }
         _ => Operation::Replay {
             letters: command.which.letters(),
@@ -152,7 +154,11 @@ fn replay_in_files(command: &Replay, replays: &mut Replays) -> Result<(), Failur
     };
     operation.validate()?;
     hands::check_operation(&command.place, &operation)?;
-    for path in places(&command.place, command.which.names_ids())? {
+    let mut paths = places(&command.place, command.which.names_ids())?;
+    if let (Operation::ReplayInOrder { destination, scope }, true) = (&operation, paths.len() > 1) {
+        paths = files_with_letters(&command.place, destination, scope)?;
+    }
+    for path in paths {
         command.hands.run(&path, command.taking, &operation, |outcome| match outcome {
             Outcome::Replayed(chunk) => replays.add(command, &chunk),
             Outcome::ReplayedInOrder(done) => {
@@ -163,6 +169,19 @@ fn replay_in_files(command: &Replay, replays: &mut Replays) -> Result<(), Failur
         })?;
     }
     Ok(())
+}
+
+/// The destination's outboxes that have dead letters in `scope`. If none has, one of them, which refuses the replay.
+fn files_with_letters(place: &Where, destination: &str, scope: &Scope) -> Result<Vec<PathBuf>, Failure> {
+    let (mut found, mut other) = (Vec::new(), None);
+    for path in hands::files_of(place, destination)? {
+        if store::read(&path, |state| has_dead_letters(state, destination, scope))? {
+            found.push(path);
+        } else {
+            other = Some(path);
+        }
+    }
+    Ok(if found.is_empty() { other.into_iter().collect() } else { found })
 }
 
 fn print_replayed(command: &Replay, replayed: &[Replayed]) -> Result<(), Failure> {

@@ -32,6 +32,11 @@ pub(super) struct Edit {
     /// The new headers, a JSON object; "none" removes them
     #[arg(long, value_name = "JSON")]
     headers: Option<String>,
+    /// Replay it with the other dead letters of its key, before the key's held events
+    #[arg(long)]
+    in_order: bool,
+    #[command(flatten)]
+    taking: Taking,
     #[command(flatten)]
     hands: Hands,
     /// Print JSON
@@ -46,7 +51,8 @@ pub(super) fn edit(command: &Edit) -> Result<(), Failure> {
         headers: command.headers.clone().map(|text| (text != "none").then_some(text)),
     };
     let mut printed = Ok(());
-    command.hands.run(&path, Taking::NONE, &Operation::Edit { dead_id: command.dead_id, body }, |outcome| {
+    let operation = Operation::Edit { dead_id: command.dead_id, body, in_order: command.in_order };
+    command.hands.run(&path, command.taking, &operation, |outcome| {
         if let Outcome::Edited(edited) = outcome {
             printed = print(command, *edited);
         }
@@ -77,7 +83,7 @@ fn as_text(payload: &Value) -> &str {
     }
 }
 
-fn print(command: &Edit, Edited { replayed, payload, headers }: Edited) -> Result<(), Failure> {
+fn print(command: &Edit, Edited { replayed, in_order, payload, headers }: Edited) -> Result<(), Failure> {
     let mut diff = Vec::new();
     match payload {
         Some((old, Value::Blob(new))) => {
@@ -90,22 +96,28 @@ fn print(command: &Edit, Edited { replayed, payload, headers }: Edited) -> Resul
         difference(&mut diff, "headers", &old.unwrap_or_default(), &new.unwrap_or_default());
     }
     if command.json {
-        return output::json(&serde_json::json!({
-            "dry_run": command.hands.dry_run, "replayed": replayed, "diff": diff
-        }));
+        let mut answer = serde_json::json!({ "dry_run": command.hands.dry_run, "replayed": replayed, "diff": diff });
+        if let Some(all) = in_order {
+            answer["in_order"] = serde_json::json!(all);
+        }
+        return output::json(&answer);
     }
     let mut out = Out::new();
     for line in diff {
         out.line(line)?;
     }
-    out.line(format_args!(
-        "{} dead letter {} to {} as event {}",
-        command.hands.would("replayed", "would replay"),
-        replayed.dead_id,
-        harmless(&replayed.destination),
-        replayed.replayed_as
-    ))?;
-    if replayed.waits {
+    for one in in_order.as_ref().map_or(std::slice::from_ref(&replayed), |all| &all.replayed) {
+        out.line(format_args!(
+            "{} dead letter {} to {} as event {}",
+            command.hands.would("replayed", "would replay"),
+            one.dead_id,
+            harmless(&one.destination),
+            one.replayed_as
+        ))?;
+    }
+    if in_order.is_some_and(|all| all.put_back) {
+        out.line(format_args!("the held events {}", command.hands.would("are released and follow", "would follow")))?;
+    } else if replayed.waits {
         out.line("its key is held: it follows the held events once you resume the key")?;
     }
     out.flush()

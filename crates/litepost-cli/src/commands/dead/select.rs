@@ -33,7 +33,7 @@ pub(super) struct By {
     pub(super) destination: Option<String>,
     /// Filter by topic
     #[arg(long, value_name = "TOPIC")]
-    topic: Option<String>,
+    pub(super) topic: Option<String>,
     /// Filter by key
     #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
     pub(super) key: Option<String>,

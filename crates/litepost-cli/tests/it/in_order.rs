@@ -1,0 +1,140 @@
+//! Replays and edits in order. `postgres_outbox/in_order.rs` has the seeded test.
+
+use serde_json::{Value, json};
+
+use crate::aside::{outbox, route, routed_format_1, settle, write};
+use crate::recovery::{HOLD, applied, run, shop, target};
+use crate::support::Place;
+
+const REPLAY: [&str; 7] = ["dead", "replay", "--in-order", "--destination", "shop.copy", "--key", "k"];
+
+fn statement(n: i64) -> String {
+    json!({ "sql": "INSERT INTO applied (n) VALUES (?)", "args": [n] }).to_string()
+}
+
+/// A destination that holds keys and rejects the numbers 1 and 2.
+fn holding() -> Place {
+    let place = shop("");
+    route(&place, HOLD, &["a"]);
+    target(&place, "INSERT INTO bad VALUES (1), (2)");
+    place
+}
+
+/// Enqueues the number 1 for the key `k`, with a time in `column` that has passed.
+fn write_with_time(place: &Place, column: &str) {
+    let sql =
+        format!("INSERT INTO litepost_outbox (topic, key, type, payload, {column}) VALUES ('a', 'k', 'sql', ?, ?)");
+    outbox(place).execute(&sql, (statement(1), 1_600_000_000_000_i64)).unwrap();
+}
+
+fn repair_and_replay(place: &Place) -> String {
+    target(place, "DELETE FROM bad");
+    place.good(&REPLAY);
+    settle(place);
+    applied(place)
+}
+
+#[test]
+fn an_edited_dead_letter_keeps_its_place() {
+    for place in [holding(), routed_format_1(HOLD, &["a"])] {
+        target(&place, "INSERT INTO bad VALUES (1)");
+        write(&place, &[("a", "k", 1), ("a", "k", 3)]);
+        settle(&place);
+        write(&place, &[("a", "k", 4)]);
+        let payload = statement(7);
+        let edit = ["dead", "edit", "1", "--in-order", "--payload", &payload, "--json"];
+        let mut predicted: Value = serde_json::from_str(&place.good(&[&edit[..], &["--dry-run"]].concat())).unwrap();
+        predicted["dry_run"] = false.into();
+        assert_eq!(predicted, serde_json::from_str::<Value>(&place.good(&edit)).unwrap());
+        assert!(place.bad(1, &["skip", "shop.copy", "3"]).contains("event 3 was appended again"));
+        settle(&place);
+        assert_eq!(applied(&place), "7 3 4");
+    }
+}
+
+#[test]
+fn a_replay_in_order_drops_the_expiry() {
+    let place = holding();
+    write_with_time(&place, "expires_at");
+    write(&place, &[("a", "k", 2), ("a", "k", 3)]);
+    run(&place);
+    assert_eq!(repair_and_replay(&place), "1 2 3");
+}
+
+#[test]
+fn a_scheduled_dead_letter_is_replayed_in_order_after_pruning() {
+    let place = holding();
+    write_with_time(&place, "deliver_after");
+    run(&place);
+    write(&place, &[("a", "k", 2), ("a", "k", 3), ("a", "j", 4)]);
+    settle(&place);
+    assert_eq!(repair_and_replay(&place), "4 1 2 3");
+}
+
+#[test]
+fn status_recommends_a_replay_in_order_only_if_it_would_work() {
+    let place = holding();
+    write(&place, &[("a", "k", 1), ("a", "k", 3)]);
+    run(&place);
+    assert!(place.good(&["status"]).contains("`litepost dead replay --in-order --destination shop.copy --key=k`"));
+    place.good(&["dead", "replay", "1"]);
+    let status = place.good(&["status"]);
+    assert!(!status.contains("--in-order") && status.contains("`litepost resume shop.copy --key=k`"), "{status}");
+}
+
+#[test]
+fn a_malformed_dead_letter_stays_open_until_it_is_edited() {
+    let place = holding();
+    let sql = "INSERT INTO litepost_outbox (topic, key, type, payload, headers) \
+        VALUES ('a', 'k', 'sql', ?, '{\"a\":\"' || CAST(x'ff' AS TEXT) || '\"}')";
+    outbox(&place).execute(sql, [statement(1)]).unwrap();
+    write(&place, &[("a", "k", 2), ("a", "k", 3)]);
+    run(&place);
+    target(&place, "DELETE FROM bad");
+    assert!(place.bad(1, &REPLAY).contains("dead letter 1 is malformed"));
+    assert!(!place.good(&["status"]).contains("--in-order"));
+    let edit = ["dead", "edit", "1", "--in-order"];
+    assert!(place.bad(1, &[&edit[..], &["--payload", &statement(7)]].concat()).contains("is malformed"));
+    place.good(&[&edit[..], &["--headers", "none"]].concat());
+    settle(&place);
+    assert_eq!(applied(&place), "1 2 3");
+}
+
+#[test]
+fn an_edit_that_is_rejected_holds_the_key_again_and_where_follows_the_held_event() {
+    let place = shop("");
+    route(&place, &format!("{HOLD}\nretain = '1h'"), &["a"]);
+    target(&place, "INSERT INTO bad VALUES (1), (2)");
+    write(&place, &[("a", "k", 1), ("a", "k", 3)]);
+    run(&place);
+    place.good(&["dead", "edit", "1", "--in-order", "--payload", &statement(2)]);
+    settle(&place);
+    let id: String =
+        outbox(&place).query_row("SELECT id FROM litepost_outbox WHERE seq = 2", [], |row| row.get(0)).unwrap();
+    let found = place.good(&["where", &id, "--json"]);
+    assert!(found.contains("\"blocked\"") && applied(&place).is_empty(), "{found}");
+    assert_eq!(repair_and_replay(&place), "2 3");
+}
+
+#[test]
+fn a_strict_topic_is_not_released_without_the_dead_letters_of_other_keys() {
+    let place = holding();
+    route(&place, &format!("{HOLD}\nordering = 'strict'"), &["a"]);
+    write(&place, &[("a", "j", 1), ("a", "k", 2), ("a", "i", 3)]);
+    run(&place);
+    place.good(&["skip", "shop.copy", "2"]);
+    run(&place);
+    assert_eq!(repair_and_replay(&place), "1 2 3");
+}
+
+#[test]
+fn too_many_held_events_refuse_an_edit_in_order_but_not_a_replay() {
+    let place = holding();
+    write(&place, &[("a", "k", 1)]);
+    let many = "WITH RECURSIVE n (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM n WHERE n < 10000) \
+        INSERT INTO litepost_outbox (topic, key, type, payload) SELECT 'a', 'k', 'sql', ? FROM n";
+    outbox(&place).execute(many, [statement(3)]).unwrap();
+    run(&place);
+    assert!(place.bad(1, &["dead", "edit", "1", "--in-order", "--payload", "1"]).contains("over 10000 events"));
+    assert!(place.good(&REPLAY).contains("as event 1\n"));
+}
