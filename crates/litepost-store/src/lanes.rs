@@ -155,7 +155,7 @@ pub enum Settled {
 /// What is kept although every destination has settled it. An event stays while either says so.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
-    /// Events younger than this, milliseconds by their `created_at`; `None`: none for their age.
+    /// Events that the last destination settled less than this many milliseconds ago; `None`: none for their age.
     pub retain_ms: Option<i64>,
     /// The newest so many; `None`: none for their number (the very newest stays always).
     pub retain_rows: Option<i64>,

@@ -1,6 +1,7 @@
 //! Writes cursors, blocked keys, former lane assignments and routes.
 
-use litepost_core::{Millis, Seq, Split};
+use litepost_core::pipeline::BlockedLine;
+use litepost_core::{Line, Millis, Seq, Split};
 use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter};
 use litepost_store::lanes::FormerSplit;
 use litepost_store::snapshot::Cursor;
@@ -58,27 +59,34 @@ impl CursorAdmin for PostgresSnapshot<'_> {
         destination: &str,
         split: &Split,
         cursors: &[Cursor],
-        keys: &[Blocked],
+        settled: &routing::SettledByLanes,
     ) -> Result<(), StoreError> {
-        let has_ledger = cursors.iter().any(|cursor| cursor.ledger);
-        let route = if has_ledger { routing::in_force(&*self.tx, destination)? } else { None };
-        self.close_routes(destination)?;
-        self.delete_keys(&KeyFilter::of(destination))?;
-        keys.iter().try_for_each(|key| self.save_key(destination, key))?;
-        self.run(DOING, "DELETE FROM litepost_cursor WHERE destination = $1", &[&destination])?;
-        let sql = "INSERT INTO litepost_cursor (destination, lane, lanes, token, ledger, ordering, priority, \
+        routing::with_new_lanes(&*self.tx, destination, settled, || {
+            self.run(DOING, "DELETE FROM litepost_cursor WHERE destination = $1", &[&destination])?;
+            let sql = "INSERT INTO litepost_cursor (destination, lane, lanes, token, ledger, ordering, priority, \
             start_after, acked, updated_at) VALUES ($1, $2, $3, $4, $5, $6, $7, 0, 0, 0)";
-        let (ordering, priority) = (split.ordering.as_str(), split.priority.to_text());
-        for cursor in cursors {
-            let (lane, lanes, ledger) = (i64::from(cursor.lane), i64::from(cursor.lanes), i64::from(cursor.ledger));
-            self.run(DOING, sql, &[&destination, &lane, &lanes, &cursor.token, &ledger, &ordering, &priority])?;
-            self.save_cursor(cursor)?;
-        }
-        route.map_or(Ok(()), |route| routing::reopen(&*self.tx, &route))
+            let (ordering, priority) = (split.ordering.as_str(), split.priority.to_text());
+            for cursor in cursors {
+                let (lane, lanes, ledger) = (i64::from(cursor.lane), i64::from(cursor.lanes), i64::from(cursor.ledger));
+                self.run(DOING, sql, &[&destination, &lane, &lanes, &cursor.token, &ledger, &ordering, &priority])?;
+                self.save_cursor(cursor)?;
+            }
+            Ok(())
+        })
     }
 
     fn save_key(&self, destination: &str, key: &Blocked) -> Result<(), StoreError> {
         lanes::block(&self.tx, destination, key.lane, &key.line, &key.row)
+    }
+
+    fn write_keys(
+        &self,
+        destination: &str,
+        lane: u32,
+        saved: &[(Line, BlockedLine)],
+        deleted: &[Line],
+    ) -> Result<(), StoreError> {
+        routing::RouteState::save_lines(&*self.tx, destination, lane, (saved, deleted), 0)
     }
 
     fn delete_keys(&self, filter: &KeyFilter<'_>) -> Result<(), StoreError> {
@@ -130,12 +138,20 @@ impl CursorAdmin for PostgresSnapshot<'_> {
         tally::rebase(&self.tx, destination)
     }
 
+    fn note_interrupted(&self, destination: &str, lane: u32) -> Result<(), StoreError> {
+        routing::note_interrupted(&*self.tx, destination, lane)
+    }
+
     fn close_routes(&self, destination: &str) -> Result<(), StoreError> {
         routing::close(&*self.tx, destination)
     }
 
     fn reroute_after_rewind(&self, destination: &str, lane: u32, now: Millis) -> Result<(), StoreError> {
         routing::after_rewind(&*self.tx, destination, lane, now)
+    }
+
+    fn reroute_reinstated(&self, destination: &str, events: &[Seq]) -> Result<(), StoreError> {
+        routing::after_reinstating(&*self.tx, destination, events)
     }
 
     fn truncate_routes(&self, destination: &str, split: &Split, lane: u32, last: Seq) -> Result<(), StoreError> {

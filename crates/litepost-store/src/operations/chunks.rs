@@ -75,7 +75,7 @@ pub(super) fn pause_while(
             reason,
         }),
         Some(pause) if !unfinished && pause.is_unfinished_command() && pause.reason == reason => {
-            tx.delete_pause(destination, &Scope::Destination)
+            tx.delete_pause(destination, &pause.kind, &pause.name)
         }
         _ => Ok(()),
     }

@@ -1,17 +1,23 @@
 //! Changes how a destination's events are assigned to lanes, keeping its progress.
 //!
-//! Invariants: exactly the events that were settled or blocked still are, in their new lanes; the counters balance.
-//!
-//! A destination with a ledger may have applied more than the outbox knows. Its watermarks belong to the old lanes, so the old
-//! assignment is kept, and the new lanes look up each event in the ledger by its old lane.
+//! A change that moves many rows takes several short transactions. The destination is paused meanwhile, also after a crash,
+//! until a relay runs the change again.
 
-use litepost_core::pipeline::Counters;
-use litepost_core::{LineKind, Millis, Seq, SeqRanges, Split};
+mod old;
+mod plan;
+
+use litepost_core::pipeline::BlockedState;
+use litepost_core::{LineKind, Seq, Split};
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value as Json, json};
 
-use super::{Operator, cursors, refused};
-use crate::admin::{AdminTx, Blocked, KeyFilter};
+use self::old::OldLanes;
+use self::plan::Write;
+use super::chunks::Chunk;
+use super::operator::commit;
+use super::types::UNFINISHED_COMMAND;
+use super::{Operator, Pause, Scope, cursors, refused};
+use crate::admin::{AdminTx, Blocked, Commit, KeyFilter};
 use crate::lanes::FormerSplit;
 use crate::snapshot::{Cursor, Snapshot};
 use crate::{StoreError, clock};
@@ -19,8 +25,13 @@ use crate::{StoreError, clock};
 /// The most lanes that a destination can have.
 pub const MAX_LANES: u32 = 1_024;
 
-/// After this time, every relay that delivered under a former lane assignment has noticed that its lease is gone.
-const FORGET_AFTER_MS: i64 = 86_400_000;
+/// The name of the pause that lasts for a change of lanes. An operator's pause of a destination has none.
+pub(crate) const PAUSE_NAME: &str = "lanes";
+
+const ACTION: &str = "change lanes";
+
+/// With at most this many blocked keys, a change is one transaction.
+const FEW_KEYS: usize = 1_000;
 
 /// What [`Operator::change_lanes`] did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -36,41 +47,119 @@ pub struct LanesChanged {
 }
 
 impl Operator {
-    /// Assigns a destination's events to lanes in another way.
+    /// Assigns a destination's events to lanes in another way, and finishes or undoes a change that was interrupted.
     pub fn change_lanes(&mut self, destination: &str, to: impl Into<Split>) -> Result<LanesChanged, StoreError> {
         let to = to.into();
-        if to.lanes == 0 || to.lanes > MAX_LANES {
-            return Err(StoreError::BadSetting { setting: "lanes", rule: "between 1 and 1024" });
-        }
-        self.with_lanes("change lanes", destination, |tx| {
-            let old = OldLanes::read(&*tx, destination)?;
-            let reordered = old.split.ordering != to.ordering || old.split.priority != to.priority;
-            let mut answer = LanesChanged { from: old.split.lanes, to: to.lanes, reordered, between: 0 };
-            if answer.from == to.lanes && !reordered {
-                return Ok((answer, json!(answer)));
-            }
-            if reordered {
-                require_unblocked(&*tx, destination)?;
-            }
-            let positions = old.positions(&*tx, &to, &mut answer.between)?;
-            tx.write(|tx| {
-                let keys = reassign_keys(tx, destination, &old.split, &to)?;
-                if old.has_ledger() {
-                    old.remember(tx, destination)?;
+        crate::lease::check_lanes(&to)?;
+        let is_small = |state: &dyn Snapshot| {
+            Ok(!is_unfinished(state, destination)? && state.key_totals(&KeyFilter::of(destination))?.keys <= FEW_KEYS)
+        };
+        if self.dry_run || self.read(is_small)? {
+            return self.with_lanes(ACTION, destination, |tx| {
+                let (answer, mut writes) = plan::next(&*tx, destination, &to)?;
+                while let Some(tx) = tx.writer().filter(|_| !writes.is_empty()) {
+                    let mut moved = plan::Moved::default();
+                    writes.into_iter().try_for_each(|write| write.apply(tx, destination, &mut moved).map(drop))?;
+                    moved.save(tx, destination)?;
+                    writes = plan::next(tx, destination, &to)?.1;
                 }
-                tx.replace_lanes(destination, &to, &old.successors(positions, &keys), &keys)
-            })?;
-            Ok((answer, json!(answer)))
-        })
+                Ok((answer, json!(answer)))
+            });
+        }
+        let changed = self.change_in_chunks(destination, &to);
+        if matches!(changed, Err(StoreError::Refused { .. })) && !(self.is_cancelled)() {
+            self.change_in_chunks(destination, &self.read(|state| state.split(destination))?)?;
+        }
+        changed
     }
+
+    fn change_in_chunks(&self, destination: &str, to: &Split) -> Result<LanesChanged, StoreError> {
+        let mut answer = None;
+        loop {
+            if (self.is_cancelled)() {
+                return Err(refused("the change of lanes was interrupted", "start the relay again to finish it"));
+            }
+            let planned = self.read(|state| {
+                let tokens = tokens(state, destination)?;
+                is_unfinished(state, destination)?
+                    .then(|| Ok((tokens, plan::next(state, destination, to)?)))
+                    .transpose()
+            })?;
+            let Some((tokens, (changed, mut writes))) = planned else {
+                self.with_lanes(ACTION, destination, |tx| {
+                    tx.write(|tx| tx.save_pause(&pause(destination))).map(|()| ((), Json::Null))
+                })?;
+                continue;
+            };
+            let is_last = writes.is_empty();
+            answer = writes.last().is_some_and(Write::is_switch).then_some(changed).or(answer);
+            let answer = answer.unwrap_or(changed);
+            writes.extend(is_last.then_some(Write::Resume));
+            if self.write_chunks(destination, tokens, writes, &changed)? && is_last {
+                return Ok(answer);
+            }
+        }
+    }
+
+    /// False if somebody else has taken the lanes since they had the tokens `planned`, or the operation is cancelled.
+    fn write_chunks(
+        &self,
+        destination: &str,
+        mut planned: Vec<(i64, i64)>,
+        writes: Vec<Write>,
+        changed: &LanesChanged,
+    ) -> Result<bool, StoreError> {
+        let mut writes = writes.into_iter().peekable();
+        while writes.peek().is_some() {
+            let tx = self.admin.begin(ACTION, Commit::VisibleFirst)?;
+            if tokens(&*tx, destination)? != planned || (self.is_cancelled)() {
+                return Ok(false);
+            }
+            tx.fence(Some(destination))?;
+            let (mut chunk, mut moved) = (Chunk::start(), plan::Moved::default());
+            while let Some(write) = writes.next_if(|_| !chunk.is_full()) {
+                if write.is_switch() {
+                    tx.audit(&self.who, ACTION, Some(destination), &json!(changed))?;
+                }
+                chunk.add(write.apply(&*tx, destination, &mut moved)?, 0);
+            }
+            moved.save(&*tx, destination)?;
+            planned = tokens(&*tx, destination)?;
+            commit(tx, ACTION)?;
+            self.pause_after(&chunk);
+        }
+        Ok(true)
+    }
+}
+
+/// The generation and fencing token of each lane. Every operation on a lane changes one of them.
+fn tokens(state: &dyn Snapshot, destination: &str) -> Result<Vec<(i64, i64)>, StoreError> {
+    Ok(cursors::of(state, Some(destination))?.iter().map(|lane| (lane.generation, lane.token)).collect())
+}
+
+fn pause(destination: &str) -> Pause {
+    Pause {
+        destination: destination.into(),
+        kind: Scope::Destination.kind().into(),
+        name: PAUSE_NAME.into(),
+        paused_at: clock::wall(),
+        actor: UNFINISHED_COMMAND.into(),
+        reason: Some("its lanes are being changed; if that was interrupted, start or restart a relay".into()),
+    }
+}
+
+fn is_unfinished(state: &dyn Snapshot, destination: &str) -> Result<bool, StoreError> {
+    let wanted = (destination, Scope::Destination.kind(), PAUSE_NAME);
+    Ok(state.pauses()?.iter().any(|pause| (&*pause.destination, &*pause.kind, &*pause.name) == wanted))
 }
 
 /// Under another ordering, a blocked event would join a group whose later events are already delivered. Scheduled events stand
 /// alone under every ordering.
 pub(super) fn require_unblocked(state: &dyn Snapshot, destination: &str) -> Result<(), StoreError> {
     for Blocked { line, row, .. } in state.keys(&KeyFilter::of(destination), u32::MAX)? {
-        if line.kind != LineKind::Event || state.envelope(row.first)?.is_none_or(|event| event.deliver_after.is_none())
-        {
+        let is_scheduled =
+            || Ok::<_, StoreError>(state.envelope(row.first)?.is_some_and(|event| event.deliver_after.is_some()));
+        if line.kind != LineKind::Event || (row.state != BlockedState::Scheduled && !is_scheduled()?) {
             let line = format!("{} {}", line.kind.as_str(), line.name);
             return Err(refused(
                 format!(
@@ -94,144 +183,4 @@ pub(super) fn forget_applied(tx: &dyn AdminTx, destination: &str) -> Result<(), 
     }
     let generation = old.generation() + 1;
     old.lanes.into_iter().try_for_each(|lane| tx.save_cursor(&Cursor { generation, reached: Seq::ZERO, ..lane }))
-}
-
-/// The lanes before a change. There is at least one.
-struct OldLanes {
-    lanes: Vec<Cursor>,
-    split: Split,
-}
-
-impl OldLanes {
-    fn read(state: &dyn Snapshot, destination: &str) -> Result<Self, StoreError> {
-        let lanes = cursors::readable(state, Some(destination))?;
-        let split = Split { lanes: u32::try_from(lanes.len()).unwrap_or(u32::MAX), ..state.split(destination)? };
-        Ok(Self { lanes, split })
-    }
-
-    fn has_ledger(&self) -> bool {
-        self.lanes.iter().any(|lane| lane.ledger)
-    }
-
-    fn generation(&self) -> i64 {
-        self.lanes.iter().map(|lane| lane.generation).fold(0, i64::max)
-    }
-
-    fn as_former(&self) -> FormerSplit {
-        let reached = self.lanes.iter().map(|lane| lane.reached).collect();
-        FormerSplit { generation: self.generation(), split: self.split.clone(), counts: true, reached }
-    }
-
-    /// Keeps this assignment for the ledger, and deletes old ones under which everything is settled.
-    fn remember(&self, tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
-        // A destination that has confirmed anything since then still had what it had confirmed before.
-        if self.lanes.iter().any(|lane| lane.reached > Seq::ZERO) {
-            let before = Millis(clock::wall().0 - FORGET_AFTER_MS);
-            tx.delete_splits(destination, before, cursors::settled_up_to(tx, destination)?)?;
-        }
-        tx.save_split(destination, &self.as_former())
-    }
-
-    /// The cursor of each new lane. Between the slowest and the fastest old lane, an event is passed if its old lane passed it.
-    /// The events of other lanes count as passed.
-    fn positions(
-        &self,
-        state: &dyn Snapshot,
-        to: &Split,
-        between: &mut i64,
-    ) -> Result<Vec<(Seq, SeqRanges)>, StoreError> {
-        let slowest = self.lanes.iter().map(|lane| lane.acked).min().unwrap_or(Seq::ZERO);
-        let top = self.lanes.iter().map(Cursor::furthest).max().unwrap_or(Seq::ZERO);
-        let mut open = vec![Vec::new(); to.lanes as usize];
-        cursors::each_logged(state, slowest, top, &mut |event| {
-            *between += 1;
-            let old = self.lanes.get(self.split.lane_of(&event) as usize);
-            if !old.is_some_and(|old| cursors::has_passed(old, event.seq)) {
-                open[to.lane_of(&event) as usize].push(event.seq);
-            }
-        })?;
-        Ok(open.iter().map(|open| position_before(open, slowest, top)).collect())
-    }
-
-    /// The new lanes. The first one takes over the counters of all old ones.
-    fn successors(&self, positions: Vec<(Seq, SeqRanges)>, keys: &[Blocked]) -> Vec<Cursor> {
-        let sum = |of: fn(&Cursor) -> i64| self.lanes.iter().map(of).sum();
-        let first = Cursor {
-            lanes: u32::try_from(positions.len()).unwrap_or(u32::MAX),
-            generation: self.generation() + 1,
-            ledger: self.has_ledger(),
-            start_after: self.lanes.iter().map(|lane| lane.start_after).min().unwrap_or_default(),
-            token: self.lanes.iter().map(|lane| lane.token).fold(0, i64::max),
-            counters: Counters {
-                delivered: sum(|lane| lane.counters.delivered),
-                dead: sum(|lane| lane.counters.dead),
-                expired: sum(|lane| lane.counters.expired),
-                skipped: sum(|lane| lane.counters.skipped),
-                unrouted: sum(|lane| lane.counters.unrouted),
-            },
-            purged: sum(|lane| lane.purged),
-            reached: Seq::ZERO,
-            updated_at: clock::wall(),
-            state: "closed".into(),
-            state_error: None,
-            ..self.lanes[0].clone()
-        };
-        let successor = |((acked, above), lane)| {
-            let mut new = Cursor { lane, acked, acked_above: Some(above), ..first.clone() };
-            if lane > 0 {
-                (new.counters, new.purged) = (Counters::default(), 0);
-            }
-            let waiting: i64 = keys.iter().filter(|key| key.lane == lane).map(|key| key.row.waiting).sum();
-            new.adjusted = new.counters.total() + waiting - (cursors::passed(&new) - new.start_after.0);
-            new
-        };
-        positions.into_iter().zip(0..).map(successor).collect()
-    }
-}
-
-/// The cursor that leaves exactly `open` (ascending) pending, up to `top`.
-fn position_before(open: &[Seq], slowest: Seq, top: Seq) -> (Seq, SeqRanges) {
-    let mut above = SeqRanges::default();
-    for (at, &seq) in open.iter().enumerate() {
-        let until = open.get(at + 1).map_or(top, |next| next.prev());
-        if seq < until {
-            above.insert_range(seq.next(), until);
-        }
-    }
-    (open.first().map_or(top, |first| first.prev().max(slowest)), above)
-}
-
-/// The blocked keys in their new lanes. If the priority topics change, only single events are blocked, and their topics decide.
-fn reassign_keys(
-    state: &dyn Snapshot,
-    destination: &str,
-    from: &Split,
-    to: &Split,
-) -> Result<Vec<Blocked>, StoreError> {
-    let mut keys = state.keys(&KeyFilter::of(destination), u32::MAX)?;
-    for key in &mut keys {
-        let seq = key.row.first;
-        key.lane = match (from.priority == to.priority, to.priority_lane()) {
-            (true, Some(urgent)) if from.priority_lane() == Some(key.lane) => urgent,
-            (true, _) | (_, None) => to.shared_lane_of(&key.line),
-            (false, Some(_)) => to.lane_of(&state.envelope(seq)?.ok_or(StoreError::EventMissing { seq })?),
-        };
-    }
-    Ok(keys)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn exactly_the_open_events_stay_pending() {
-        let position = |open: &[Seq]| {
-            let (acked, above) = position_before(open, Seq(2), Seq(12));
-            (acked.0, above.to_text(9))
-        };
-        assert_eq!(position(&[Seq(4), Seq(5), Seq(9)]), (3, "6-8,10-12".into()));
-        assert_eq!(position(&[]), (12, String::new()));
-        assert_eq!(position(&[Seq(12)]), (11, String::new()));
-    }
 }

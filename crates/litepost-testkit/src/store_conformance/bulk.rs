@@ -54,8 +54,10 @@ pub(super) fn an_interrupted_replay_in_order_continues_in_order(create: Create) 
 pub(super) fn a_replay_in_order_is_refused_before_its_first_chunk(create: Create) {
     let outbox = large_letters(create, true);
     outbox.operator().discard(&ids(&[2])).unwrap();
+    // The discarded event cannot be left out in place, so the replays need room in the log.
+    outbox.harness.limit_pending_bytes(63_000);
     let message = refused(outbox.operator().replay_in_order(D, "k"));
-    assert_eq!(message, "event 2 of the same ordering group is between the dead letters and is already settled");
+    assert!(message.ends_with("the outbox is full"), "{message}");
     assert_eq!(outbox.keys(|key| key.row.first), [Seq(151)]);
 }
 

@@ -1,6 +1,7 @@
 //! Writes cursors, blocked keys, former lane assignments and routes.
 
-use litepost_core::{Millis, Seq, Split};
+use litepost_core::pipeline::BlockedLine;
+use litepost_core::{Line, Millis, Seq, Split};
 use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter};
 use litepost_store::lanes::FormerSplit;
 use litepost_store::routing;
@@ -63,30 +64,37 @@ impl CursorAdmin for SqliteTx<'_> {
         destination: &str,
         split: &Split,
         cursors: &[Cursor],
-        keys: &[Blocked],
+        settled: &routing::SettledByLanes,
     ) -> Result<(), StoreError> {
-        let has_ledger = cursors.iter().any(|cursor| cursor.ledger);
-        let route = if has_ledger { routing::in_force(&Routes(self.connection), destination)? } else { None };
-        self.close_routes(destination)?;
-        self.delete_keys(&KeyFilter::of(destination))?;
-        keys.iter().try_for_each(|key| self.save_key(destination, key))?;
-        self.run(DOING, "DELETE FROM main.litepost_cursor WHERE destination = ?1", [destination])?;
-        let sql = "INSERT INTO main.litepost_cursor (destination, lane, lanes, token, ledger, ordering, priority, \
+        routing::with_new_lanes(&Routes(self.connection), destination, settled, || {
+            self.run(DOING, "DELETE FROM main.litepost_cursor WHERE destination = ?1", [destination])?;
+            let sql = "INSERT INTO main.litepost_cursor (destination, lane, lanes, token, ledger, ordering, priority, \
             start_after, acked, updated_at) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, 0, 0, 0)";
-        let (ordering, priority) = (split.ordering.as_str(), split.priority.to_text());
-        for cursor in cursors {
-            self.run(
-                DOING,
-                sql,
-                params![destination, cursor.lane, cursor.lanes, cursor.token, cursor.ledger, ordering, priority],
-            )?;
-            self.save_cursor(cursor)?;
-        }
-        route.map_or(Ok(()), |route| routing::reopen(&Routes(self.connection), &route))
+            let (ordering, priority) = (split.ordering.as_str(), split.priority.to_text());
+            for cursor in cursors {
+                self.run(
+                    DOING,
+                    sql,
+                    params![destination, cursor.lane, cursor.lanes, cursor.token, cursor.ledger, ordering, priority],
+                )?;
+                self.save_cursor(cursor)?;
+            }
+            Ok(())
+        })
     }
 
     fn save_key(&self, destination: &str, key: &Blocked) -> Result<(), StoreError> {
         lanes::block(self.connection, destination, key.lane, &key.line, &key.row)
+    }
+
+    fn write_keys(
+        &self,
+        destination: &str,
+        lane: u32,
+        saved: &[(Line, BlockedLine)],
+        deleted: &[Line],
+    ) -> Result<(), StoreError> {
+        routing::RouteState::save_lines(&Routes(self.connection), destination, lane, (saved, deleted), 0)
     }
 
     fn delete_keys(&self, filter: &KeyFilter<'_>) -> Result<(), StoreError> {
@@ -135,12 +143,20 @@ impl CursorAdmin for SqliteTx<'_> {
         tally::set_anew(self.connection, destination)
     }
 
+    fn note_interrupted(&self, destination: &str, lane: u32) -> Result<(), StoreError> {
+        routing::note_interrupted(&Routes(self.connection), destination, lane)
+    }
+
     fn close_routes(&self, destination: &str) -> Result<(), StoreError> {
         routing::close(&Routes(self.connection), destination)
     }
 
     fn reroute_after_rewind(&self, destination: &str, lane: u32, now: Millis) -> Result<(), StoreError> {
         routing::after_rewind(&Routes(self.connection), destination, lane, now)
+    }
+
+    fn reroute_reinstated(&self, destination: &str, events: &[Seq]) -> Result<(), StoreError> {
+        routing::after_reinstating(&Routes(self.connection), destination, events)
     }
 
     fn truncate_routes(&self, destination: &str, split: &Split, lane: u32, last: Seq) -> Result<(), StoreError> {

@@ -1,0 +1,210 @@
+//! The writes that give a destination other lanes.
+//!
+//! There can be millions of rows of single events, mostly scheduled ones. They are copied to their new lanes before the switch,
+//! and the originals are deleted after it. A row in a lane that does not own its event is a stray, and is never delivered.
+//! Invariants: after each write, every blocked event has a row in the lane that owns it, and the counters balance.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use litepost_core::pipeline::BlockedLine;
+use litepost_core::{Line, LineKind, Seq, SeqRanges, Split};
+
+use super::old::OldLanes;
+use super::{LanesChanged, PAUSE_NAME, require_unblocked};
+use crate::StoreError;
+use crate::admin::{AdminTx, Blocked, KeyFilter};
+use crate::operations::{Scope, cursors};
+use crate::routing::{SettledByLanes, settled};
+use crate::snapshot::{Cursor, Snapshot};
+
+/// Rows in one write.
+const BATCH_ROWS: usize = 250;
+
+pub(super) enum Write {
+    /// Rows of one lane.
+    Insert(u32, Vec<(Line, BlockedLine)>),
+    Delete(u32, Vec<(Line, BlockedLine)>),
+    Switch(Box<Switch>),
+    /// Ends the pause.
+    Resume,
+}
+
+/// Everything that the switch needs, read beforehand.
+pub(super) struct Switch {
+    to: Split,
+    positions: Vec<(Seq, SeqRanges)>,
+    /// The blocked events of each new lane, strays included.
+    waiting: Vec<i64>,
+    /// Moves the rows of keys and topics.
+    moves: Vec<Write>,
+    settled: SettledByLanes,
+    settled_up_to: Seq,
+}
+
+/// By how many blocked events each lane has grown in a transaction.
+#[derive(Default)]
+pub(super) struct Moved(BTreeMap<u32, i64>);
+
+impl Moved {
+    /// Balances the counters.
+    pub(super) fn save(self, tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
+        cursors::of(tx, Some(destination))?.into_iter().try_for_each(|lane| match self.0.get(&lane.lane) {
+            Some(growth) => tx.save_cursor(&Cursor { adjusted: lane.adjusted + growth, ..lane }),
+            None => Ok(()),
+        })
+    }
+}
+
+impl Write {
+    pub(super) fn is_switch(&self) -> bool {
+        matches!(self, Self::Switch(_))
+    }
+
+    /// Returns the number of rows.
+    pub(super) fn apply(self, tx: &dyn AdminTx, destination: &str, moved: &mut Moved) -> Result<usize, StoreError> {
+        let events = |rows: &[(Line, BlockedLine)]| rows.iter().map(|(_, row)| row.waiting).sum::<i64>();
+        match self {
+            Self::Insert(lane, rows) => {
+                *moved.0.entry(lane).or_default() += events(&rows);
+                tx.write_keys(destination, lane, &rows, &[]).map(|()| rows.len())
+            }
+            Self::Delete(lane, rows) => {
+                *moved.0.entry(lane).or_default() -= events(&rows);
+                let lines: Vec<Line> = rows.into_iter().map(|(line, _)| line).collect();
+                tx.write_keys(destination, lane, &[], &lines).map(|()| lines.len())
+            }
+            Self::Switch(switch) => {
+                let Switch { to, positions, waiting, moves, settled, settled_up_to } = *switch;
+                let old = OldLanes::read(tx, destination)?;
+                moves.into_iter().try_for_each(|write| write.apply(tx, destination, moved).map(drop))?;
+                moved.0.clear();
+                if old.has_ledger() {
+                    old.remember(tx, destination, settled_up_to)?;
+                }
+                tx.replace_lanes(destination, &to, &old.successors(positions, &waiting), &settled).map(|()| 1)
+            }
+            Self::Resume => tx.delete_pause(destination, Scope::Destination.kind(), PAUSE_NAME).map(|()| 1),
+        }
+    }
+}
+
+/// Groups rows into writes of one lane each.
+fn batches(mut keys: Vec<Blocked>, write: fn(u32, Vec<(Line, BlockedLine)>) -> Write) -> Vec<Write> {
+    keys.sort_by_key(|key| key.lane);
+    let rows = |keys: &[Blocked]| keys.iter().map(|key| (key.line.clone(), key.row.clone())).collect();
+    let batches = keys.chunk_by(|one, other| one.lane == other.lane).flat_map(|lane| lane.chunks(BATCH_ROWS));
+    batches.map(|keys| write(keys[0].lane, rows(keys))).collect()
+}
+
+/// Version 0.1.1 also leaves empty rows of single events. An empty key is no stray: a ledger may have passed its next events.
+fn is_stray(key: &Blocked, owner: u32) -> bool {
+    key.line.kind == LineKind::Event && (key.lane != owner || key.row.waiting == 0)
+}
+
+/// The next writes towards `to`: the deletion of the strays if there are any, otherwise the copies and the switch. None are left
+/// when the change is complete.
+pub(super) fn next(
+    state: &dyn Snapshot,
+    destination: &str,
+    to: &Split,
+) -> Result<(LanesChanged, Vec<Write>), StoreError> {
+    let old = OldLanes::read(state, destination)?;
+    if state.split(destination)? != old.split {
+        return Err(StoreError::BadState { table: "litepost_cursor", column: "lanes" });
+    }
+    let reordered = old.split.ordering != to.ordering || old.split.priority != to.priority;
+    let mut answer = LanesChanged { from: old.split.lanes, to: to.lanes, reordered, between: 0 };
+    let keys = state.keys(&KeyFilter::of(destination), u32::MAX)?;
+    let owners = lanes_under(state, &keys, &old.split, &old.split)?;
+    let strays = keys.iter().zip(owners).filter(|(key, owner)| is_stray(key, *owner));
+    let deletions = batches(strays.map(|(key, _)| key.clone()).collect(), Write::Delete);
+    if !deletions.is_empty() || old.split == *to {
+        return Ok((answer, deletions));
+    }
+    if reordered {
+        require_unblocked(state, destination)?;
+    }
+    let (lanes, positions) =
+        (lanes_under(state, &keys, &old.split, to)?, old.positions(state, to, &mut answer.between)?);
+    let mut switch = Switch {
+        to: to.clone(),
+        waiting: vec![0; positions.len()],
+        moves: Vec::new(),
+        settled: settled_by_lanes(state, &old, &positions, (&keys, &lanes))?,
+        settled_up_to: cursors::settled_up_to(state, destination)?,
+        positions,
+    };
+    let (mut copies, mut leaving, mut arriving) = (Vec::new(), Vec::new(), Vec::new());
+    for (key, lane) in keys.into_iter().zip(lanes) {
+        switch.waiting[lane as usize] += key.row.waiting;
+        if lane != key.lane && key.line.kind == LineKind::Event {
+            if let Some(with_original) = switch.waiting.get_mut(key.lane as usize) {
+                *with_original += key.row.waiting;
+            }
+            copies.push(Blocked { lane, ..key });
+        } else if lane != key.lane {
+            arriving.push(Blocked { lane, ..key.clone() });
+            leaving.push(key);
+        }
+    }
+    switch.moves = batches(leaving, Write::Delete).into_iter().chain(batches(arriving, Write::Insert)).collect();
+    let mut writes = batches(copies, Write::Insert);
+    writes.push(Write::Switch(switch.into()));
+    Ok((answer, writes))
+}
+
+/// The lane under `to` of each key, which are sorted by position. A single event's topic decides whether it has priority. A key
+/// or topic keeps its priority, which cannot change while it is blocked.
+fn lanes_under(state: &dyn Snapshot, keys: &[Blocked], from: &Split, to: &Split) -> Result<Vec<u32>, StoreError> {
+    let mut urgent = SeqRanges::default();
+    let mut events = keys.iter().filter(|key| key.line.kind == LineKind::Event).map(|key| key.row.first);
+    if let (Some(lane), Some(first)) = (to.priority_lane(), events.next()) {
+        state.each_envelope(first.prev(), events.next_back().unwrap_or(first), &mut |event| {
+            if to.lane_of(&event) == lane {
+                urgent.insert(event.seq);
+            }
+        })?;
+    }
+    let lane_of = |key: &Blocked| {
+        let is_urgent = match key.line.kind {
+            LineKind::Event => urgent.contains(key.row.first),
+            LineKind::Key | LineKind::Topic => from.priority_lane() == Some(key.lane),
+        };
+        to.priority_lane().filter(|_| is_urgent).unwrap_or_else(|| to.shared_lane_of(&key.line))
+    };
+    Ok(keys.iter().map(lane_of).collect())
+}
+
+/// What each old and each new lane has settled. `lanes` has the new lane of each key.
+fn settled_by_lanes(
+    state: &dyn Snapshot,
+    old: &OldLanes,
+    positions: &[(Seq, SeqRanges)],
+    (keys, lanes): (&[Blocked], &[u32]),
+) -> Result<SettledByLanes, StoreError> {
+    let mut by_old_lane = vec![Vec::new(); old.lanes.len()];
+    for lane in keys.iter().map(|key| key.lane).collect::<BTreeSet<u32>>() {
+        if let Some(blocked) = by_old_lane.get_mut(lane as usize) {
+            *blocked = state.blocked_events(&old.lanes[0].destination, lane)?;
+        }
+    }
+    let mut all = by_old_lane.concat();
+    all.sort_unstable();
+    // A lane's set means nothing for the events of other lanes, so it is stored in the shorter form.
+    let shorter = |acked: Seq, above: &SeqRanges, own: &[Seq]| {
+        std::cmp::min_by_key(settled(acked, above, own), settled(acked, above, &all), |set| set.as_slice().len())
+    };
+    let of_old =
+        |(lane, own): (&Cursor, &Vec<Seq>)| shorter(lane.acked, &lane.acked_above.clone().unwrap_or_default(), own);
+    let singles = keys.iter().zip(lanes).filter(|(key, _)| key.line.kind == LineKind::Event);
+    let singles: BTreeMap<Seq, u32> = singles.map(|(key, lane)| (key.row.first, *lane)).collect();
+    let owners: Vec<Option<u32>> = all.iter().map(|seq| singles.get(seq).copied()).collect();
+    let of_new = |((acked, above), lane): (&(Seq, SeqRanges), u32)| {
+        let own = all.iter().zip(&owners).filter(|(_, owner)| owner.is_none_or(|owner| owner == lane));
+        shorter(*acked, above, &own.map(|(seq, _)| *seq).collect::<Vec<_>>())
+    };
+    Ok(SettledByLanes {
+        old: old.lanes.iter().zip(&by_old_lane).map(of_old).collect(),
+        new: positions.iter().zip(0..).map(of_new).collect(),
+    })
+}
