@@ -1,7 +1,8 @@
 //! What the pipeline's decisions cost per event, without any I/O: `cargo bench -p litepost-core --bench pipeline`.
 //!
 //! Prints nanoseconds per event (the best of five passes over a million events) for the paths that matter: an
-//! undisturbed lane, many topics with a filter, several slots, and a lane with a thousand blocked lines.
+//! undisturbed lane, many topics with a filter, several slots, and a lane with a thousand blocked lines. Then compares the cost of
+//! a rejection at two backlogs, and fails if the larger one costs more than twice as much.
 
 #![allow(clippy::print_stdout, reason = "a benchmark's result is what it prints")]
 #![allow(clippy::disallowed_methods, reason = "measuring time is this program's purpose")]
@@ -9,13 +10,17 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use litepost_core::pipeline::{Action, BlockedLine, BlockedState, LaneState};
-use litepost_core::{Chunk, Event, Line, LineKind, Millis, Now, Outcome, Pipeline, PipelineConfig, Seq, TopicFilter};
+use litepost_core::pipeline::{Action, BlockedLine, BlockedState, DeliveryOrder, LaneState};
+use litepost_core::{
+    Chunk, Event, EventRef, Line, LineKind, Millis, Now, Outcome, Pipeline, PipelineConfig, Rejection, Seq, TopicFilter,
+};
 
 const EVENTS: i64 = 1_000_000;
 const CHUNK: i64 = 4_000;
+/// About one event in a hundred. A prime, so that the rejections are spread over the keys.
+const REJECTED_EVERY: i64 = 101;
 
-fn chunks(topics: usize) -> Vec<Arc<Chunk>> {
+fn chunks(topics: usize, size: i64) -> Vec<Arc<Chunk>> {
     let topics: Vec<Arc<str>> = (0..topics).map(|n| format!("topic-{n}").into()).collect();
     let event = |seq: i64| {
         let at = usize::try_from(seq).unwrap_or(0);
@@ -24,8 +29,8 @@ fn chunks(topics: usize) -> Vec<Arc<Chunk>> {
         event.key = Some((seq % 10_000).to_string().into());
         event
     };
-    let starts = (0..EVENTS / CHUNK).map(|n| n * CHUNK);
-    starts.map(|start| Chunk::new((start + 1..=start + CHUNK).map(event).collect())).collect()
+    let starts = (0..EVENTS / size).map(|n| n * size);
+    starts.map(|start| Chunk::new((start + 1..=start + size).map(event).collect())).collect()
 }
 
 fn blocked(lines: i64) -> LaneState {
@@ -85,9 +90,62 @@ fn measure(name: &str, config: &PipelineConfig, state: &LaneState, chunks: &[Arc
     println!("{}", serde_json::json!({ "pipeline": name, "ns_per_event": u64::try_from(each).unwrap_or(u64::MAX) }));
 }
 
+/// The time to deliver `chunks` if every `every`th event is rejected once; and the rejections.
+fn pass_with_rejections(config: &PipelineConfig, chunks: &[Arc<Chunk>], every: i64) -> (Duration, u32) {
+    let mut now = Now { wall: Millis(1), mono: Millis(1) };
+    let mut pipeline = Pipeline::new(config.clone(), LaneState::default(), now);
+    let fetch = |seq: &Seq| {
+        let (at, size) = (usize::try_from(seq.0 - 1).ok()?, chunks[0].events().len());
+        EventRef::new(&chunks[at / size], at % size)
+    };
+    let (mut unread, mut open, mut rejections) = (chunks.iter(), None, 0);
+    let start = Instant::now();
+    while pipeline.totals().total() < EVENTS {
+        match pipeline.poll(now) {
+            Action::Read { .. } => unread.next().into_iter().for_each(|chunk| pipeline.chunk(chunk, now)),
+            Action::Fetch { seqs } => pipeline.fetched(seqs.iter().filter_map(fetch).collect(), now),
+            Action::Deliver(delivery) => open = Some(delivery),
+            Action::Settle(settlement) => settlement.id.into_iter().for_each(|id| pipeline.settled(id)),
+            _ => {
+                now = Now { wall: now.wall.plus(100), mono: now.mono.plus(100) };
+                let Some(delivery) = open.take() else { continue };
+                let mut outcomes = vec![Outcome::Delivered; delivery.events.len()];
+                // Like a SQL destination, it stops at the first rejection.
+                let is_bad = |event: &EventRef| delivery.order == DeliveryOrder::InOrder && event.seq.0 % every == 0;
+                if let Some(at) = delivery.events.iter().position(is_bad) {
+                    outcomes[at..].fill(Outcome::Deferred);
+                    outcomes[at] = Outcome::Rejected(Rejection::new("422", "invalid"));
+                    rejections += 1;
+                }
+                pipeline.outcomes(delivery.id, outcomes, now, &mut || 0.5);
+            }
+        }
+    }
+    (start.elapsed(), rejections)
+}
+
+/// What a rejection adds to the time of an undisturbed lane.
+fn rejection_cost(chunks: &[Arc<Chunk>], batch_events: usize, backlog: usize) -> Duration {
+    let window_bytes = backlog * chunks[0].events()[0].weight();
+    let config = PipelineConfig { batch_events, window_bytes, ..PipelineConfig::default() };
+    let best = |every| (0..5).map(|_| pass_with_rejections(&config, chunks, every)).min().unwrap_or_default();
+    let ((clean, _), (disturbed, rejections)) = (best(i64::MAX), best(REJECTED_EVERY));
+    disturbed.saturating_sub(clean) / rejections
+}
+
+/// Returns the cost of a rejection at a backlog of 100,000, divided by that at 1,000.
+fn compare_backlogs(chunks: &[Arc<Chunk>], batch_events: usize) -> f64 {
+    let [small, large] = [1_000, 100_000].map(|backlog| rejection_cost(chunks, batch_events, backlog));
+    let (name, ratio) =
+        (format!("a rejection in batches of {batch_events}"), large.as_secs_f64() / small.as_secs_f64());
+    println!("{name:<44} {small:.0?} at a backlog of 1,000, {large:.0?} at 100,000");
+    println!("{}", serde_json::json!({ "pipeline": name, "backlog_ratio": ratio }));
+    ratio
+}
+
 fn main() {
-    let one = chunks(1);
-    let many = chunks(100);
+    let one = chunks(1, CHUNK);
+    let many = chunks(100, CHUNK);
     let plain = PipelineConfig::default();
     let filter = TopicFilter::parse(["topic-1*", "topic-2"]).unwrap_or_default();
     measure("one topic, key order", &plain, &LaneState::default(), &one);
@@ -96,4 +154,7 @@ fn main() {
     let slots = PipelineConfig { concurrency: 8, ..plain.clone() };
     measure("eight slots", &slots, &LaneState::default(), &one);
     measure("a thousand blocked lines elsewhere", &plain, &blocked(1_000), &one);
+    let small = chunks(1, 250);
+    let ratios = [500, 20].map(|batch_events| compare_backlogs(&small, batch_events));
+    assert!(ratios.iter().all(|ratio| *ratio <= 2.0), "the cost of a rejection grows with the backlog: {ratios:?}");
 }

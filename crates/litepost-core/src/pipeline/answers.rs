@@ -1,6 +1,6 @@
 //! What the sink answered: the one place where an event's fate is decided.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 
 use super::repair::EarlyRetry;
 use super::slots::InFlight;
@@ -18,6 +18,12 @@ enum Verdict {
 }
 
 impl Pipeline {
+    /// Lets the destination defer a whole delivery, which is otherwise an outage. The events are offered again at once.
+    #[doc(hidden)]
+    pub fn allow_deferring(&mut self) {
+        self.may_defer_all = true;
+    }
+
     /// What became of a delivery: one outcome per event, in order. Answers [`super::Action::Deliver`].
     ///
     /// `chance` yields numbers in `0.0..1.0`, for jitter.
@@ -29,7 +35,7 @@ impl Pipeline {
             return;
         };
         self.last_activity = now.mono;
-        let mut outcomes = checked(outcomes, events.len());
+        let mut outcomes = checked(outcomes, events.len(), self.may_defer_all);
         events.iter().zip(&outcomes).for_each(|(event, outcome)| self.doubt.answered(event, outcome));
         let blame = self.blame(slot, order, &events, &mut outcomes);
         let mut outage = None;
@@ -72,8 +78,7 @@ impl Pipeline {
         now: Now,
         chance: &mut dyn FnMut() -> f64,
     ) {
-        let mut back = VecDeque::new();
-        let mut blocked_some = false;
+        let (mut back, mut rejected) = (Vec::new(), Vec::new());
         // The lines of events that did not go through.
         let mut failed = HashSet::new();
         for (event, outcome) in events.into_iter().zip(outcomes) {
@@ -85,7 +90,7 @@ impl Pipeline {
                     if let Outcome::Unavailable(trouble) = outcome {
                         outage.get_or_insert(trouble);
                     }
-                    back.push_back(event);
+                    back.push(event);
                     continue;
                 }
                 if outcome != Outcome::Delivered {
@@ -103,37 +108,39 @@ impl Pipeline {
                     self.leave_queue(&event);
                     self.account(event.seq);
                     self.reject_first(&line, event.seq, rejection, now, chance);
-                    blocked_some = true;
+                    rejected.push(line.hash());
                 }
                 Outcome::Unavailable(trouble) => {
                     outage.get_or_insert(trouble);
-                    back.push_back(event);
+                    back.push(event);
                 }
-                Outcome::Deferred => back.push_back(event),
+                Outcome::Deferred => back.push(event),
             }
         }
-        // One that was tried in another's place goes back to its own.
-        let in_place = back.back().zip(self.slots[slot].queue.front()).is_none_or(|(last, next)| last.seq < next.seq);
-        back.append(&mut self.slots[slot].queue);
-        if !in_place {
-            back.make_contiguous().sort_unstable_by_key(|event| event.seq);
+        for event in back.into_iter().rev() {
+            self.slots[slot].queue.put_back(event);
         }
-        if blocked_some {
-            back.retain(|event| !self.moves_to_blocked_line(event, now));
+        for hash in rejected {
+            self.move_to_blocked_line(slot, hash, now);
         }
-        self.slots[slot].queue = back;
     }
 
-    /// Takes an event out of its slot when its line has just been blocked.
-    pub(super) fn moves_to_blocked_line(&mut self, event: &EventRef, now: Now) -> bool {
-        let Some(line) = self.perhaps_blocked_line(event) else { return false };
-        if !self.blocked.wait(&line, event.seq, false, now) {
-            return false;
+    /// Takes the events of a line out of their slot, if the line has just been blocked.
+    pub(super) fn move_to_blocked_line(&mut self, slot: usize, hash: u64, now: Now) {
+        if !self.blocked.has_hash(hash) {
+            return;
         }
-        self.leave_queue(event);
-        self.account(event.seq);
-        self.save_line(&line, now.mono);
-        true
+        for event in self.slots[slot].queue.take_line(hash, self.config.ordering) {
+            let line = Line::of(&event, self.config.ordering);
+            if self.blocked.wait(&line, event.seq, false, now) {
+                self.leave_queue(&event);
+                self.account(event.seq);
+                self.save_line(&line, now.mono);
+            } else {
+                // Another line with the same hash.
+                self.slots[slot].queue.put_back(event);
+            }
+        }
     }
 
     /// The first rejection of an event whose line was flowing.
@@ -222,8 +229,8 @@ impl Pipeline {
 
     /// Takes the later events of failed lines out of the slot: they must not overtake.
     pub(super) fn recall(&mut self, slot: usize, failed: &HashSet<Line>, now: Now) {
-        let due = std::mem::take(&mut self.slots[slot].due);
-        for event in due {
+        let mut due = std::mem::take(&mut self.slots[slot].due);
+        while let Some(event) = due.pop_front() {
             let line = Line::of(&event, self.config.ordering);
             if failed.contains(&line) {
                 self.window = self.window.saturating_sub(event.weight());
@@ -363,10 +370,10 @@ fn obituary(seq: Seq, reason: DeadReason, attempts: u32, row: &BlockedLine) -> D
 /// A sink that answers too few or too many outcomes has a fault of its own: nothing it said can be trusted, and
 /// calling an event delivered on its word could lose it. One that tried nothing and says nothing is wrong would
 /// be asked again for ever.
-fn checked(outcomes: Vec<Outcome>, events: usize) -> Vec<Outcome> {
+fn checked(outcomes: Vec<Outcome>, events: usize, may_defer_all: bool) -> Vec<Outcome> {
     let fault = if outcomes.len() != events {
         format!("the destination returned {} outcomes for {events} events", outcomes.len())
-    } else if outcomes.iter().all(|outcome| *outcome == Outcome::Deferred) {
+    } else if !may_defer_all && outcomes.iter().all(|outcome| *outcome == Outcome::Deferred) {
         "the destination deferred every event without giving a reason".to_owned()
     } else {
         return outcomes;

@@ -19,9 +19,9 @@ const RELEASE_AT_ONCE: usize = 64;
 /// Delivered and not on its way to the disk: at most so many events, and so many bytes. As much again may be on its way.
 const UNSAVED_EVENTS_MAX: i64 = 32_768;
 const UNSAVED_BYTES_MAX: usize = 8 << 20;
-/// Reading stops at this many unsaved dead letters. Events can expire much faster than they are saved, and one settlement holds
-/// the write lock for all of its letters.
-const UNSAVED_DEAD_MAX: usize = 2_000;
+/// Reading stops at this many unsaved rows. Events can expire or be scheduled much faster than they are saved, and one settlement
+/// holds the write lock for all of its rows.
+const UNSAVED_ROWS_MAX: usize = 2_000;
 
 impl Pipeline {
     /// The next thing to do. Call until it answers [`Action::Wait`] or [`Action::Finished`].
@@ -87,7 +87,7 @@ impl Pipeline {
     fn next_read(&mut self) -> Option<Action> {
         // With nothing on its way only reading goes on: the ranges found on disk may be many.
         let few_ranges = self.acked_above.as_slice().len() <= self.config.ranges_max || self.quiet();
-        let is_busy = self.reading || self.scout.sent.is_some() || self.unsaved.dead() >= UNSAVED_DEAD_MAX;
+        let is_busy = self.reading || self.scout.sent.is_some() || self.unsaved.urgent_rows() >= UNSAVED_ROWS_MAX;
         if is_busy || self.hole.is_some() || self.window >= self.config.window_bytes || !few_ranges {
             return None;
         }
@@ -122,7 +122,9 @@ impl Pipeline {
         self.saved_at = now.mono;
         settlement.acked = self.acked;
         settlement.acked_above = self.acked_above.clone();
-        self.saving = Some(Saving { id, durable: settlement.durable });
+        let scheduled = settlement.blocked.iter().filter(|(_, row)| row.state == BlockedState::Scheduled);
+        let scheduled = scheduled.map(|(_, row)| row.first).collect();
+        self.saving = Some(Saving { id, durable: settlement.durable, scheduled });
         Some(Action::Settle(settlement))
     }
 
@@ -247,9 +249,7 @@ impl Pipeline {
                 }
                 Fate::Paused => {
                     self.pause_line(&event, now);
-                    let mut queue = std::mem::take(&mut self.slots[slot].queue);
-                    queue.retain(|event| !self.moves_to_blocked_line(event, now));
-                    self.slots[slot].queue = queue;
+                    self.move_to_blocked_line(slot, line_hash(&event, self.config.ordering), now);
                 }
             }
         }
@@ -294,7 +294,17 @@ impl Pipeline {
 
     /// The next of a blocked line becomes a dead letter. A line that an operator or a dead letter holds stays held when
     /// its first event is taken out.
-    fn bury_front(&mut self, line: &Line, letter: DeadLetter, now: Now) {
+    fn bury_front(&mut self, line: &Line, mut letter: DeadLetter, now: Now) {
+        // An operator usually skips an event because it fails, so its dead letter keeps the failure.
+        if letter.reason == DeadReason::Skipped
+            && let Some(row) = self.blocked.get(line).map(|entry| &entry.row)
+            && row.first == letter.seq
+            && row.attempts > 0
+        {
+            letter.attempts = row.attempts;
+            letter.error.clone_from(&row.error);
+            letter.error_code = row.error_code.clone().filter(|code| code != Decisions::PAUSED);
+        }
         let held = self.blocked.get(line).filter(|entry| entry.row.state == BlockedState::Held);
         let kept = held.filter(|_| letter.reason == DeadReason::Skipped).map(|entry| entry.row.clone());
         let seq = letter.seq;

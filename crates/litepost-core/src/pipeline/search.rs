@@ -82,7 +82,7 @@ impl Pipeline {
                 && (order == DeliveryOrder::InOrder || !self.was_set_aside(event))
                 && fate(event, order, &self.decisions, &self.applied, now).is_none()
         };
-        let events = self.slots[slot].events(order).iter().enumerate();
+        let events = self.slots[slot].events(order).with_offsets();
         events.filter_map(|(at, event)| is_candidate(event).then_some(at)).collect()
     }
 }

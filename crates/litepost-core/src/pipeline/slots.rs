@@ -3,19 +3,19 @@
 //! Called by the pipeline. Invariants: a line always maps to the same slot, and a slot carries one delivery at a
 //! time, so events of one line never overtake each other; events in `queue` are ascending.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::admit::fate;
+use super::queue::Queue;
 use super::types::{Decisions, DeliveryId, DeliveryOrder, PipelineConfig};
 use crate::{Applied, EventRef, Now};
 
 #[derive(Debug, Default)]
 pub(super) struct Slot {
     /// The lane's next events.
-    pub(super) queue: VecDeque<EventRef>,
+    pub(super) queue: Queue,
     /// Events of blocked lines that are due, read again from the log.
-    pub(super) due: VecDeque<EventRef>,
+    pub(super) due: Queue,
     pub(super) in_flight: Option<InFlight>,
     /// Whether the last delivery came from blocked lines: the two take turns, so neither starves.
     turn: bool,
@@ -36,14 +36,14 @@ impl Slot {
         self.queue.is_empty() && self.due.is_empty() && self.in_flight.is_none()
     }
 
-    pub(super) fn events(&self, order: DeliveryOrder) -> &VecDeque<EventRef> {
+    pub(super) fn events(&self, order: DeliveryOrder) -> &Queue {
         match order {
             DeliveryOrder::InOrder => &self.queue,
             DeliveryOrder::OutOfOrder => &self.due,
         }
     }
 
-    pub(super) fn events_mut(&mut self, order: DeliveryOrder) -> &mut VecDeque<EventRef> {
+    pub(super) fn events_mut(&mut self, order: DeliveryOrder) -> &mut Queue {
         match order {
             DeliveryOrder::InOrder => &mut self.queue,
             DeliveryOrder::OutOfOrder => &mut self.due,
@@ -91,7 +91,7 @@ impl Slot {
         let limit = if probe { 1 } else { self.limit[index(order)].unwrap_or(usize::MAX) };
         let most = limit.min(config.batch_events.max(1));
         let queue = self.events_mut(order);
-        let mut events = Vec::with_capacity(most.min(queue.len()));
+        let mut events = Vec::with_capacity(most.min(queue.len_max()));
         let mut bytes = 0;
         while events.len() < most {
             let Some(event) = queue.front() else { break };

@@ -242,7 +242,9 @@ impl Pipeline {
         let mut lines = self
             .slots
             .iter()
-            .flat_map(|slot| slot.queue.iter().chain(&slot.due).chain(slot.in_flight.iter().flat_map(|f| &f.events)))
+            .flat_map(|slot| {
+                slot.queue.iter().chain(slot.due.iter()).chain(slot.in_flight.iter().flat_map(|f| &f.events))
+            })
             .map(|event| line_hash(event, self.config.ordering));
         self.suspects.failing
             && (self.is_window_full() || lines.next().is_some_and(|first| lines.any(|other| other != first)))

@@ -1,0 +1,186 @@
+//! The events that wait for a slot, ascending by position.
+//!
+//! A rejection takes its line's events out of the middle. They are found through an index, which is brought up to date only then,
+//! so that each event is indexed once and a lane without rejections pays nothing. Invariant: the first entry is never vacant.
+
+use std::collections::{HashMap, VecDeque};
+use std::ops::{Index, Range};
+
+use crate::{EventRef, Ordering, line_hash};
+
+/// A link to no entry.
+const NONE: i64 = i64::MIN;
+
+#[derive(Debug, Default)]
+pub(super) struct Queue {
+    entries: VecDeque<Entry>,
+    /// The number of the first entry. The others are numbered consecutively.
+    first: i64,
+    /// The entries that are linked. Those before were put back, at most a delivery's worth.
+    indexed: Range<i64>,
+    /// The last indexed entry of each line hash. It may have left the queue.
+    newest: HashMap<u64, i64>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    /// `None` once it was taken out of the middle.
+    event: Option<EventRef>,
+    /// The previous entry with the same line hash.
+    previous: i64,
+}
+
+impl Queue {
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// An upper bound on the number of events.
+    pub(super) fn len_max(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(super) fn front(&self) -> Option<&EventRef> {
+        self.entries.front()?.event.as_ref()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &EventRef> {
+        self.entries.iter().filter_map(|entry| entry.event.as_ref())
+    }
+
+    /// The events with their offsets, which are valid until the queue changes.
+    pub(super) fn with_offsets(&self) -> impl Iterator<Item = (usize, &EventRef)> {
+        self.entries.iter().enumerate().filter_map(|(at, entry)| Some((at, entry.event.as_ref()?)))
+    }
+
+    pub(super) fn push_back(&mut self, event: EventRef) {
+        self.entries.push_back(Entry { event: Some(event), previous: NONE });
+    }
+
+    pub(super) fn pop_front(&mut self) -> Option<EventRef> {
+        self.remove(0)
+    }
+
+    /// Takes out the event at an offset.
+    pub(super) fn remove(&mut self, at: usize) -> Option<EventRef> {
+        let event = self.entries.get_mut(at)?.event.take();
+        while self.entries.front().is_some_and(|entry| entry.event.is_none()) {
+            self.entries.pop_front();
+            self.first += 1;
+        }
+        if self.entries.is_empty() {
+            self.drop_index();
+        }
+        event
+    }
+
+    /// Returns an event to its place. Takes linear time unless that is the front.
+    pub(super) fn put_back(&mut self, event: EventRef) {
+        let at = self.with_offsets().find(|(_, next)| next.seq > event.seq).map_or(self.entries.len(), |(at, _)| at);
+        self.entries.insert(at, Entry { event: Some(event), previous: NONE });
+        if at == 0 {
+            self.indexed.start = self.indexed.start.max(self.first);
+            self.first -= 1;
+        } else {
+            self.drop_index();
+        }
+    }
+
+    /// Takes out the events with this line hash, in order.
+    pub(super) fn take_line(&mut self, hash: u64, ordering: Ordering) -> Vec<EventRef> {
+        self.update_index(ordering);
+        let (mut offsets, mut number) = (Vec::new(), self.newest.remove(&hash).unwrap_or(NONE));
+        while number >= self.indexed.start {
+            let at = self.offset(number);
+            offsets.push(at);
+            number = self.entries[at].previous;
+        }
+        let is_in_line =
+            |at: &usize| self.entries[*at].event.as_ref().is_some_and(|event| line_hash(event, ordering) == hash);
+        offsets.extend((0..self.offset(self.indexed.start)).rev().filter(is_in_line));
+        // From the back, because a removal at the front changes the offsets.
+        let mut events: Vec<EventRef> = offsets.into_iter().filter_map(|at| self.remove(at)).collect();
+        events.reverse();
+        events
+    }
+
+    fn update_index(&mut self, ordering: Ordering) {
+        self.indexed.start = self.indexed.start.max(self.first);
+        if self.indexed.is_empty() {
+            self.drop_index();
+        } else if self.newest.len() > 2 * self.entries.len() {
+            self.newest.retain(|_, number| *number >= self.indexed.start);
+        }
+        let unindexed = self.offset(self.indexed.end);
+        for entry in self.entries.range_mut(unindexed..) {
+            if let Some(event) = &entry.event {
+                entry.previous = self.newest.insert(line_hash(event, ordering), self.indexed.end).unwrap_or(NONE);
+            }
+            self.indexed.end += 1;
+        }
+    }
+
+    fn drop_index(&mut self) {
+        (self.indexed, self.newest) = (self.first..self.first, HashMap::new());
+    }
+
+    fn offset(&self, number: i64) -> usize {
+        usize::try_from(number - self.first).unwrap_or(0)
+    }
+}
+
+impl Index<usize> for Queue {
+    type Output = EventRef;
+
+    fn index(&self, at: usize) -> &EventRef {
+        self.entries[at].event.as_ref().unwrap_or_else(|| unreachable!("offsets come from `with_offsets`"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::{Chunk, Event, Seq};
+
+    proptest! {
+        #[test]
+        fn a_queue_behaves_like_a_sorted_list(steps in prop::collection::vec((0..9_u8, 0..6_usize), 0..400)) {
+            let (mut queue, mut list, mut sent) = (Queue::default(), Vec::<EventRef>::new(), Vec::new());
+            let seqs = |events: &[EventRef]| events.iter().map(|event| event.seq).collect::<Vec<_>>();
+            for (seq, (step, n)) in (1..).zip(steps) {
+                let mut event = Event::new(Seq(seq), "id", "orders", "");
+                event.key = Some(n.to_string().into());
+                let hash = line_hash(&event, Ordering::Key);
+                match step {
+                    0..=3 => {
+                        list.extend(EventRef::new(&Chunk::new(vec![event]), 0));
+                        list.last().into_iter().for_each(|event| queue.push_back(event.clone()));
+                    }
+                    4 | 5 => {
+                        let nth = if step == 4 { 0 } else { n };
+                        let at = queue.with_offsets().nth(nth).map(|(at, _)| at);
+                        if let Some(at) = at {
+                            list.remove(nth);
+                            sent.extend(queue.remove(at));
+                        }
+                    }
+                    6 => {
+                        if let Some(event) = sent.pop() {
+                            list.insert(list.partition_point(|other| other.seq < event.seq), event.clone());
+                            queue.put_back(event);
+                        }
+                    }
+                    _ => {
+                        let (line, rest): (Vec<_>, _) = list.into_iter().partition(|event| line_hash(event, Ordering::Key) == hash);
+                        list = rest;
+                        prop_assert_eq!(seqs(&queue.take_line(hash, Ordering::Key)), seqs(&line));
+                    }
+                }
+                prop_assert_eq!(queue.iter().map(|event| event.seq).collect::<Vec<_>>(), seqs(&list));
+                prop_assert_eq!(queue.front().map(|event| event.seq), list.first().map(|event| event.seq));
+            }
+        }
+    }
+}
