@@ -175,6 +175,7 @@ impl Worker {
                 let fetched = self.fetch(&seqs);
                 let _ = reply.send(if era == self.era { fetched } else { Err(ANOTHER.to_owned()) });
             }
+            Ok(Message::Query(query)) => query(&*self.log),
             Ok(Message::Head { reply }) => drop(reply.send(self.log.head().map_err(|error| explain(&error)))),
             Ok(Message::Sync { reply }) => drop(reply.send(self.log.make_durable().map_err(|error| explain(&error)))),
             Ok(Message::TakeUp { remembered, reply }) => {

@@ -17,20 +17,18 @@ pub(crate) mod tally;
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-use litepost_core::pipeline::{LaneState, Settlement};
-use litepost_core::{Applied, Millis, Split};
-use litepost_store::lanes::{
-    Acquire, Beat, CursorRow, Lease, LeaseClaim, Pruned, Retention, Routing, Settled, Start, Tended, Wish,
-};
+use litepost_core::pipeline::Settlement;
+use litepost_core::{Applied, Millis, Seq, Split};
+use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
 use litepost_store::lease::Shown;
-use litepost_store::routing::{self, RouteState as _};
-use litepost_store::{LaneWrite, Store as _, StoreError};
+use litepost_store::routing::{self, Configured, RouteState as _, Routed};
+use litepost_store::{LaneWrite, Loaded, Store as _, StoreError};
 use tokio_postgres::Row;
 
 pub(crate) use self::aside::restore;
 pub(crate) use self::events::{each_envelope, envelope, hashes};
 pub(crate) use self::lease::wishes;
-pub(crate) use self::load::{decisions, former, load, settled, split, state_name};
+pub(crate) use self::load::{count_blocked, decisions, former, load, scheduled, settled, split, state_name};
 pub(crate) use self::routes::rename_routes;
 pub(crate) use self::settle::block;
 use crate::PostgresStore;
@@ -53,7 +51,7 @@ struct Lanes {
 
 pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn LaneWrite>, StoreError> {
     let db = store.db()?;
-    crate::schema::require_current(&db)?;
+    crate::schema::require_known(&db)?;
     let is_utf8 = db.value("connecting", "SELECT getdatabaseencoding() = 'UTF8'", &[])? == Some(true);
     let charset = if is_utf8 { Charset::Unicode } else { Charset::Ascii };
     Ok(Box::new(Lanes {
@@ -112,6 +110,10 @@ impl LaneWrite for Lanes {
         register::register(&self.db, destination, &split, start)
     }
 
+    fn lane_positions(&self) -> Result<Vec<routing::LanePosition>, StoreError> {
+        self.db.lane_positions()
+    }
+
     fn note_ledger(&mut self, destination: &str, ledger: bool) -> Result<(), StoreError> {
         register::note_ledger(&self.db, destination, ledger)
     }
@@ -146,36 +148,32 @@ impl LaneWrite for Lanes {
         lease::release(&self.db, lease)
     }
 
-    fn load(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
+    fn load_until(&self, destination: &str, lane: u32, horizon: Option<Millis>) -> Result<Loaded, StoreError> {
         let _snapshot = self.db.read("loading a lane")?;
-        load(&self.db, destination, lane)
+        load::load_until(&self.db, destination, lane, horizon)
     }
 
     fn state_name(&self, destination: &str) -> Result<String, StoreError> {
         state_name(&self.db, destination)
     }
 
-    fn changes_filter(&mut self, lease: &Lease, routing: &Routing, configured: &[Routing]) -> Result<bool, StoreError> {
-        routing::changes_filter(&self.db, lease, routing, configured)
-    }
-
-    fn record_applied(&mut self, lease: &Lease, routing: &Routing, applied: &Applied) -> Result<(), StoreError> {
-        routing::record_applied(&self.db, lease, routing, applied)
-    }
-
     fn set_routing(
         &mut self,
         lease: &Lease,
-        routing: &Routing,
-        configured: &[Routing],
-        start: Start,
+        configured: &[Configured],
+        ledger_is_read: bool,
         now_wall: Millis,
-    ) -> Result<usize, StoreError> {
-        routing::set_routing(&self.db, lease, routing, configured, start, now_wall)
+    ) -> Result<Routed, StoreError> {
+        routing::set_routing(&self.db, lease, configured, ledger_is_read, now_wall)
     }
 
-    fn ready_to_queue(&mut self, now_wall: Millis) -> Result<Vec<String>, StoreError> {
-        routing::ready_to_queue(&self.db, now_wall)
+    fn record_applied(&mut self, lease: &Lease, applied: &Applied) -> Result<(), StoreError> {
+        let Some(settlement) = routing::unsaved(&self.db, lease, applied)? else { return Ok(()) };
+        self.settle(&[(lease, &settlement)], litepost_store::clock::wall()).map(drop)
+    }
+
+    fn claim_scheduled(&mut self, destination: &str, seqs: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
+        crate::cancelled::claim(&self.db, destination, seqs)
     }
 
     fn settle(&mut self, items: &[(&Lease, &Settlement)], now_wall: Millis) -> Result<Vec<Settled>, StoreError> {
@@ -202,6 +200,10 @@ impl LaneWrite for Lanes {
 
     fn data_version(&mut self) -> Result<i64, StoreError> {
         Ok(self.db.newest_position()?.0)
+    }
+
+    fn track_retention(&mut self, keep: Retention, now_wall: Millis) -> Result<Seq, StoreError> {
+        litepost_store::retention::track(&self.db, keep.retain_ms, now_wall)
     }
 
     fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError> {

@@ -5,13 +5,32 @@
 
 use std::sync::Arc;
 
-use litepost_core::pipeline::{LaneState, Settlement};
+use litepost_core::pipeline::{BlockedLine, LaneState, ScheduledRows, Settlement};
 use litepost_core::{Applied, Chunk, EventRef, Millis, Seq, Split};
 
 use crate::StoreError;
-use crate::lanes::{
-    Acquire, Beat, CursorRow, Lease, LeaseClaim, Pruned, Retention, Routing, Settled, Start, Tended, Wish,
-};
+use crate::lanes::{Acquire, Beat, CursorRow, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
+use crate::routing::{Configured, LanePosition, Routed};
+
+/// The answer to [`LaneWrite::load_until`].
+#[derive(Debug)]
+pub struct Loaded {
+    /// What the pipeline starts from.
+    pub state: LaneState,
+    /// The lane's cursor.
+    pub row: CursorRow,
+    /// If scheduled events were left out, the first position of all the lane's blocked lines.
+    pub first_blocked: Option<Seq>,
+}
+
+impl Loaded {
+    /// The position up to which the lane has settled every event.
+    #[must_use]
+    pub fn settled(&self) -> Seq {
+        let firsts = self.state.blocked.values().map(|line| line.first).chain(self.first_blocked);
+        firsts.map(Seq::prev).fold(self.state.acked, Seq::min)
+    }
+}
 
 /// Reads the log.
 pub trait LogRead: Send {
@@ -20,6 +39,15 @@ pub trait LogRead: Send {
 
     /// Reads single events, leaving out those that are gone.
     fn fetch(&mut self, seqs: &[Seq]) -> Result<Vec<EventRef>, StoreError>;
+
+    /// The first `limit` positions after `after` of stored events that are cancelled, in order.
+    fn cancelled_after(&self, after: Seq, limit: u16) -> Result<Vec<Seq>, StoreError>;
+
+    /// Some rows of a lane's scheduled events, in any order.
+    fn scheduled(&self, destination: &str, lane: u32, which: &ScheduledRows) -> Result<Vec<BlockedLine>, StoreError>;
+
+    /// The number of a lane's blocked lines, scheduled events included.
+    fn count_blocked(&self, destination: &str, lane: u32) -> Result<usize, StoreError>;
 
     /// Fails with [`StoreError::Restored`] if an event that was read has changed since.
     fn recognise(&mut self) -> Result<(), StoreError>;
@@ -46,11 +74,14 @@ pub trait LogRead: Send {
     fn epoch(&self) -> Result<i64, StoreError>;
 }
 
-/// Writes the delivery state. Each call is atomic, except [`LaneWrite::write_receipts`] and [`LaneWrite::tend_aside`], which take
-/// several atomic steps.
+/// Writes the delivery state. Each call is atomic, except [`LaneWrite::set_routing`], [`LaneWrite::write_receipts`] and
+/// [`LaneWrite::tend_aside`], which take several atomic steps.
 pub trait LaneWrite: Send {
     /// Creates the lanes of a new destination. Fails if it exists with another split.
     fn register(&mut self, destination: &str, split: Split, start: Start) -> Result<(), StoreError>;
+
+    /// Every lane, sorted by destination and lane.
+    fn lane_positions(&self) -> Result<Vec<LanePosition>, StoreError>;
 
     /// Records whether the destination keeps a ledger.
     fn note_ledger(&mut self, destination: &str, ledger: bool) -> Result<(), StoreError>;
@@ -80,29 +111,33 @@ pub trait LaneWrite: Send {
     fn release(&mut self, lease: &Lease) -> Result<bool, StoreError>;
 
     /// The saved state of a lane.
-    fn load(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError>;
+    fn load(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
+        self.load_until(destination, lane, None).map(|loaded| (loaded.state, loaded.row))
+    }
+
+    /// As [`LaneWrite::load`], without the scheduled events that are due after `horizon`. Their number does not slow it down.
+    fn load_until(&self, destination: &str, lane: u32, horizon: Option<Millis>) -> Result<Loaded, StoreError>;
 
     /// The destination's name before any rename, under which it keeps its own state.
     fn state_name(&self, destination: &str) -> Result<String, StoreError>;
 
-    /// Whether [`LaneWrite::set_routing`] would replace the lane's filter.
-    fn changes_filter(&mut self, lease: &Lease, routing: &Routing, configured: &[Routing]) -> Result<bool, StoreError>;
-
-    /// Records what the destination applied under the filter that is about to be replaced.
-    fn record_applied(&mut self, lease: &Lease, routing: &Routing, applied: &Applied) -> Result<(), StoreError>;
-
-    /// Records the lane's filter and queues the unrouted events that it matches. Returns their number.
+    /// Puts the lane's filter in `configured` into effect, or says what that waits for. The lane must not deliver before the
+    /// answer is [`Routed::Applied`]. `ledger_is_read` says whether [`Routed::NeedsLedger`] was answered under this lease.
+    /// The lane of a destination that is not configured keeps its filter.
     fn set_routing(
         &mut self,
         lease: &Lease,
-        routing: &Routing,
-        configured: &[Routing],
-        start: Start,
+        configured: &[Configured],
+        ledger_is_read: bool,
         now_wall: Millis,
-    ) -> Result<usize, StoreError>;
+    ) -> Result<Routed, StoreError>;
 
-    /// The destinations that would queue unrouted events if their lanes were acquired again.
-    fn ready_to_queue(&mut self, now_wall: Millis) -> Result<Vec<String>, StoreError>;
+    /// Settles the events that the destination's ledger has and the lane's cursor lacks.
+    fn record_applied(&mut self, lease: &Lease, applied: &Applied) -> Result<(), StoreError>;
+
+    /// Must precede the delivery of these scheduled events. Makes later cancellations of them fail, unless `destination` skips
+    /// them, and returns those that are cancelled. `None` while a transaction that may have cancelled one is open.
+    fn claim_scheduled(&mut self, destination: &str, seqs: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError>;
 
     /// Saves the progress of several lanes in one transaction.
     fn settle(&mut self, items: &[(&Lease, &Settlement)], now_wall: Millis) -> Result<Vec<Settled>, StoreError>;
@@ -124,6 +159,9 @@ pub trait LaneWrite: Send {
 
     /// A number that changes when another program commits, and not by [`LaneWrite::prune_some`].
     fn data_version(&mut self) -> Result<i64, StoreError>;
+
+    /// See [`crate::retention::track`]. [`LaneWrite::prune_some`] does this too.
+    fn track_retention(&mut self, keep: Retention, now_wall: Millis) -> Result<Seq, StoreError>;
 
     /// Deletes some of the oldest events that nothing needs, without delaying producers for long.
     fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError>;

@@ -222,8 +222,13 @@ impl Pipeline {
             match asked.pop_front() {
                 Some((seq, _)) if seq == event.seq => {
                     self.window += event.weight();
+                    // A distant event has not been checked against the filter since the lane was loaded.
+                    let is_foreign = event.deliver_after.is_some() && !self.is_ours(&event);
                     let slot = self.slot_of(&event);
                     self.slots[slot].due.push_back(event);
+                    if is_foreign {
+                        self.settle_unsent(seq, now);
+                    }
                 }
                 Some((expected, line)) => {
                     let found = event.seq;
@@ -251,12 +256,14 @@ impl Pipeline {
         }
     }
 
-    /// Removes a line in which nothing waits, unless an operator holds it or it is not rebuilt yet.
+    /// Removes a line in which nothing waits, unless an operator holds it or the rebuild may find more of its events.
     pub(super) fn release_if_empty(&mut self, line: &Line, now: Now) {
-        let empty = self.blocked.get(line).is_some_and(|entry| {
-            entry.waiting.is_empty() && (entry.row.state != BlockedState::Held || line.kind == LineKind::Event)
+        let is_empty = self.blocked.get(line).is_some_and(|entry| match line.kind {
+            _ if !entry.waiting.is_empty() => false,
+            LineKind::Event => self.rebuilt || entry.row.waiting == 0,
+            LineKind::Key | LineKind::Topic => self.rebuilt && entry.row.state != BlockedState::Held,
         });
-        if empty && self.rebuilt {
+        if is_empty {
             self.blocked.remove(line);
             self.unsaved.release(line.clone(), now.mono);
         }

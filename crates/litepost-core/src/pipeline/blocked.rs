@@ -111,6 +111,10 @@ impl BlockedLines {
         };
         // Behind the others, but where what stands before the line was delivered again and refused.
         let at = entry.waiting.partition_point(|other| *other < seq);
+        // A scheduled event can be loaded from its row before the log is read again that far.
+        if entry.waiting.get(at) == Some(&seq) {
+            return true;
+        }
         entry.waiting.insert(at, seq);
         entry.row.waiting += i64::from(!known);
         if at == 0 {

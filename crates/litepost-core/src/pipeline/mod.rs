@@ -18,8 +18,11 @@ mod admit;
 mod answers;
 mod blocked;
 mod breaker;
+mod cancel;
+mod distant;
 mod doubt;
 mod plan;
+mod queue;
 mod repair;
 mod scout;
 mod search;
@@ -34,6 +37,9 @@ use std::sync::Arc;
 
 use blocked::BlockedLines;
 use breaker::Breaker;
+use distant::Distant;
+#[doc(hidden)]
+pub use distant::ScheduledRows;
 use doubt::Doubt;
 use scout::Scout;
 use slots::Slot;
@@ -50,6 +56,8 @@ use crate::{Applied, Event, EventRef, Line, Millis, Now, Seq, SeqRanges, Unavail
 #[derive(Debug)]
 pub struct Pipeline {
     config: PipelineConfig,
+    /// See [`Pipeline::allow_deferring`].
+    may_defer_all: bool,
     /// The last position read from the log.
     scanned: Seq,
     /// Everything up to here is settled or stands in a blocked line.
@@ -74,6 +82,7 @@ pub struct Pipeline {
     /// Bytes queued, due and in flight.
     window: usize,
     blocked: BlockedLines,
+    distant: Distant,
     unsaved: Unsaved,
     saving: Option<Saving>,
     /// When the last save was begun, or the lane taken up.
@@ -105,6 +114,8 @@ pub struct Pipeline {
 struct Saving {
     id: SettlementId,
     durable: bool,
+    /// The scheduled events whose rows it writes.
+    scheduled: Vec<Seq>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,6 +143,7 @@ impl Pipeline {
         let rebuild_until = state.acked_above.as_slice().last().map_or(state.acked, |r| r.1.max(state.acked));
         let slots = (0..config.concurrency.max(1)).map(|_| Slot::default()).collect();
         Self {
+            may_defer_all: false,
             scanned,
             acked: state.acked,
             acked_above: state.acked_above,
@@ -146,6 +158,7 @@ impl Pipeline {
             slots,
             window: 0,
             blocked,
+            distant: Distant::default(),
             unsaved: Unsaved::default(),
             saving: None,
             saved_at: now.mono,
@@ -169,7 +182,9 @@ impl Pipeline {
 
     /// The settlement is committed. Answers [`Action::Settle`].
     pub fn settled(&mut self, id: SettlementId) {
-        self.saving.take_if(|saving| saving.id == id);
+        if let Some(saved) = self.saving.take_if(|saving| saving.id == id) {
+            self.evict(saved.scheduled);
+        }
     }
 
     /// The destination is connected and says how far it is, or it is unavailable. Answers [`Action::Open`], which comes

@@ -234,7 +234,7 @@ pub struct Counters {
     pub expired: i64,
     /// Taken out of the line by an operator.
     pub skipped: i64,
-    /// Not for this destination, or not for this lane.
+    /// Not for this destination, not for this lane, or cancelled.
     pub unrouted: i64,
 }
 

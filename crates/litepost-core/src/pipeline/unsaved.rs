@@ -50,8 +50,14 @@ impl Unsaved {
         self.touch(now);
     }
 
-    pub(super) fn dead(&self) -> usize {
-        self.dead.len()
+    /// The dead letters and lines of a settlement that is due at once.
+    pub(super) fn urgent_rows(&self) -> usize {
+        if self.durable { self.dead.len() + self.lines.len() } else { 0 }
+    }
+
+    /// Whether the line's stored row is about to change.
+    pub(super) fn has_line(&self, line: &Line) -> bool {
+        self.lines.contains_key(line)
     }
 
     pub(super) fn weight(&self) -> usize {

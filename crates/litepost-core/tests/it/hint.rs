@@ -54,5 +54,6 @@ fn a_delivery_names_the_next_one_within_the_limits_of_a_batch() {
 
 #[test]
 fn a_delivery_names_none_unless_asked() {
-    assert!(deliveries(false, usize::MAX).iter().all(|delivery| delivery.upcoming.is_empty()));
+    let named: Vec<_> = deliveries(false, usize::MAX).iter().map(|delivery| delivery.upcoming.len()).collect();
+    assert_eq!(named, [0, 0, 0]);
 }

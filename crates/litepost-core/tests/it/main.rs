@@ -4,6 +4,7 @@
 
 mod ahead;
 mod answers;
+mod distant;
 mod hint;
 mod kept;
 mod model;

@@ -8,7 +8,13 @@ use std::sync::mpsc;
 
 use litepost_core::{Chunk, EventRef, Seq};
 use litepost_store::lanes::Wish;
+use litepost_store::{LogRead, StoreError};
 use tokio::sync::{oneshot, watch};
+
+use crate::explain;
+
+/// A read that sends its own answer.
+type Query = Box<dyn FnOnce(&dyn LogRead) + Send>;
 
 /// Why a read failed, for people.
 pub(crate) type ReadError = String;
@@ -25,6 +31,7 @@ pub(crate) struct Identity {
 pub(super) enum Message {
     Read { after: Seq, fresh: bool, era: u64, reply: oneshot::Sender<Result<Arc<Chunk>, ReadError>> },
     Fetch { seqs: Vec<Seq>, era: u64, reply: oneshot::Sender<Result<Vec<EventRef>, ReadError>> },
+    Query(Query),
     Head { reply: oneshot::Sender<Result<Seq, ReadError>> },
     Sync { reply: oneshot::Sender<Result<(), ReadError>> },
     TakeUp { remembered: bool, reply: oneshot::Sender<Result<(Identity, Seq), ReadError>> },
@@ -56,6 +63,15 @@ impl ReaderHandle {
     pub(crate) async fn fetch(&self, seqs: Vec<Seq>) -> Result<Vec<EventRef>, ReadError> {
         let era = self.era;
         self.ask(|reply| Message::Fetch { seqs, era, reply }).await
+    }
+
+    /// Reads on the reader's connection, which never waits for the write lock.
+    pub(crate) async fn query<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn LogRead) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, ReadError> {
+        self.ask(|reply| Message::Query(Box::new(|log| drop(reply.send(read(log).map_err(|error| explain(&error)))))))
+            .await
     }
 
     /// The newest position.

@@ -36,7 +36,7 @@ fn page(columns: &str) -> String {
 
 pub(super) fn each_stored(db: &Db, mut after: Seq, last: Seq, visit: EnvelopeVisitor<'_>) -> Result<(), StoreError> {
     let sql = page(concat!(
-        "seq, topic, key, type, nullif(headers, ''), deliver_after, created_at, ",
+        "seq, topic, key, type, nullif(headers, ''), deliver_after, created_at, expires_at, ",
         crate::log::only_for!()
     ));
     for limit in PAGES.into_iter().chain(std::iter::repeat(PAGES[2])) {
@@ -78,7 +78,8 @@ impl Stored {
         event.headers = text(4)?.map(Into::into);
         event.deliver_after = row.column::<Option<i64>>(5)?.map(Millis);
         event.created_at = Millis(row.column(6)?);
-        event.only_for = text(7)?.map(Into::into);
+        event.expires_at = row.column::<Option<i64>>(7)?.map(Millis);
+        event.only_for = text(8)?.map(Into::into);
         Ok(Self(event))
     }
 }

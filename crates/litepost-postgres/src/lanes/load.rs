@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, Decisions, LaneState};
+use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, Decisions, LaneState, ScheduledRows};
 use litepost_core::{Lane, Line, LineKind, Millis, Ordering, Seq, SeqRanges, Split, TopicFilter};
-use litepost_store::StoreError;
 use litepost_store::lanes::{Beat, CursorRow, FormerSplit};
 use litepost_store::routing::RouteState as _;
+use litepost_store::{Loaded, StoreError};
 use tokio_postgres::Row;
 
 use super::small;
-use crate::db::{Columns as _, Db};
+use crate::db::{Columns as _, Db, Params};
 
 const DOING: &str = "loading a lane";
 
@@ -24,24 +24,35 @@ macro_rules! settled_by_all {
 
 /// See [`litepost_store::LaneWrite::load`].
 pub(crate) fn load(db: &Db, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
+    load_until(db, destination, lane, None).map(|loaded| (loaded.state, loaded.row))
+}
+
+/// See [`litepost_store::LaneWrite::load_until`].
+pub(super) fn load_until(db: &Db, destination: &str, lane: u32, horizon: Option<Millis>) -> Result<Loaded, StoreError> {
     let sql = concat!(
         "SELECT lanes, start_after, acked, acked_above, delivered, dead, expired, skipped, unrouted, owner, holder, token, beat, \
          lease_ms, state, state_error, state_since, updated_at, reached, generation, ",
         settled_by_all!(),
-        " FROM litepost_cursor WHERE destination = $1 AND lane = $2"
+        ", CASE WHEN EXISTS (SELECT FROM litepost_blocked \
+           WHERE destination = $1 AND lane = $2 AND state = 'scheduled' AND next_attempt > $3) \
+         THEN (SELECT min(first_seq) FROM litepost_blocked WHERE destination = $1 AND lane = $2) END \
+         FROM litepost_cursor WHERE destination = $1 AND lane = $2"
     );
-    let Some(row) = db.first(DOING, sql, &[&destination, &i64::from(lane)])? else {
+    let (index, horizon) = (i64::from(lane), horizon.map_or(i64::MAX, |at| at.0));
+    let Some(row) = db.first(DOING, sql, &[&destination, &index, &horizon])? else {
         return Err(StoreError::UnknownLane { destination: destination.into(), lane });
     };
     let unreadable = StoreError::BadState { table: "litepost_cursor", column: "acked_above" };
+    let near = "(state < 'scheduled' OR state > 'scheduled' OR state = 'scheduled' AND next_attempt <= $3)";
     let state = LaneState {
         acked: Seq(row.column(2)?),
         acked_above: SeqRanges::parse(row.column(3)?).ok_or(unreadable)?,
-        blocked: blocked(db, destination, lane)?,
+        blocked: blocked(db, near, &[&destination, &index, &horizon])?,
         decisions: decisions(db, destination)?,
         ..LaneState::default()
     };
-    Ok((state, cursor(&row, lane, former(db, destination)?)?))
+    let first_blocked = row.column::<Option<i64>>(21)?.map(Seq);
+    Ok(Loaded { state, row: cursor(&row, lane, former(db, destination)?)?, first_blocked })
 }
 
 fn cursor(row: &Row, lane: u32, former: Vec<FormerSplit>) -> Result<CursorRow, StoreError> {
@@ -68,12 +79,47 @@ fn cursor(row: &Row, lane: u32, former: Vec<FormerSplit>) -> Result<CursorRow, S
     })
 }
 
-fn blocked(db: &Db, destination: &str, lane: u32) -> Result<BTreeMap<Line, BlockedLine>, StoreError> {
+/// See [`litepost_store::LogRead::scheduled`].
+pub(crate) fn scheduled(
+    db: &Db,
+    destination: &str,
+    lane: u32,
+    which: &ScheduledRows,
+) -> Result<Vec<BlockedLine>, StoreError> {
+    let lane = i64::from(lane);
+    let lines = match which {
+        ScheduledRows::Due(after, last) => {
+            let condition = "state = 'scheduled' AND next_attempt > $3 AND next_attempt <= $4";
+            blocked(db, condition, &[&destination, &lane, &after.0, &last.0])?
+        }
+        ScheduledRows::Skipped(seqs) | ScheduledRows::Cancelled(seqs) => {
+            let names: Vec<String> = seqs.iter().map(Seq::to_string).collect();
+            blocked(
+                db,
+                "line_kind = 'event' AND line = ANY($3) AND state = 'scheduled'",
+                &[&destination, &lane, &names],
+            )?
+        }
+    };
+    Ok(lines.into_values().collect())
+}
+
+/// See [`litepost_store::LogRead::count_blocked`].
+pub(crate) fn count_blocked(db: &Db, destination: &str, lane: u32) -> Result<usize, StoreError> {
+    let sql = "SELECT count(*) FROM litepost_blocked WHERE destination = $1 AND lane = $2";
+    let count = db.first(DOING, sql, &[&destination, &i64::from(lane)])?.map_or(Ok(0_i64), |row| row.column(0))?;
+    Ok(usize::try_from(count).unwrap_or(usize::MAX))
+}
+
+/// The parameters begin with the destination and the lane.
+fn blocked(db: &Db, condition: &str, parameters: Params<'_>) -> Result<BTreeMap<Line, BlockedLine>, StoreError> {
     let bad = |column| StoreError::BadState { table: "litepost_blocked", column };
-    let sql = "SELECT line_kind, line, first_seq, waiting, state, attempts, error_code, error, blocked_at, next_attempt \
-        FROM litepost_blocked WHERE destination = $1 AND lane = $2";
+    let sql = format!(
+        "SELECT line_kind, line, first_seq, waiting, state, attempts, error_code, error, blocked_at, next_attempt \
+         FROM litepost_blocked WHERE destination = $1 AND lane = $2 AND {condition}"
+    );
     let mut lines = BTreeMap::new();
-    for row in db.query(DOING, sql, &[&destination, &i64::from(lane)])? {
+    for row in db.query(DOING, &sql, parameters)? {
         let kind = LineKind::parse(row.column(0)?).ok_or_else(|| bad("line_kind"))?;
         let waits = BlockedLine {
             first: Seq(row.column(2)?),

@@ -43,6 +43,15 @@ const RELEASE: &str = ", released AS (DELETE FROM litepost_blocked b \
     USING json_populate_recordset(NULL::litepost_blocked, $6::json) r JOIN accepted USING (destination, lane) \
     WHERE (b.destination, b.lane, b.line_kind, b.line) = (r.destination, r.lane, r.line_kind, r.line))";
 
+/// Records the lines whose first event is settled; see [`litepost_store::retention`]. It reads them as they were before.
+const RETAIN: &str = ", retained AS (INSERT INTO litepost_meta AS m (name, value) \
+    SELECT g.value || line_kind || ':' || line, lpad(min(b.first_seq)::text, 20, '0') FROM litepost_meta g, \
+      (SELECT * FROM json_populate_recordset(NULL::litepost_blocked, $5::json) \
+       UNION ALL SELECT * FROM json_populate_recordset(NULL::litepost_blocked, $6::json)) r \
+      JOIN accepted USING (destination, lane) JOIN litepost_blocked b USING (destination, lane, line_kind, line) \
+    WHERE g.name = 'retain:current' AND (r.first_seq IS NULL OR r.first_seq > b.first_seq) GROUP BY 1 \
+    ON CONFLICT (name) DO UPDATE SET value = least(m.value, excluded.value))";
+
 /// The copy is made in the server, so no byte can change on the way. `dead_id` gives the order.
 const BURY: &str = ", letter AS (SELECT l.* FROM json_populate_recordset(NULL::litepost_dead, $7::json) l \
       JOIN accepted USING (destination, lane)), \
@@ -117,6 +126,7 @@ impl Request {
             format!(", blocked AS ({})", upsert_lines("$5", ACCEPTED))
         };
         let release = if self.released.is_empty() { "" } else { RELEASE };
+        let retain = if self.blocked.is_empty() && self.released.is_empty() { "" } else { RETAIN };
         let (bury, buried) = if self.dead.is_empty() {
             ("", "")
         } else {
@@ -124,7 +134,7 @@ impl Request {
         };
         format!(
             "WITH item AS (SELECT * FROM json_to_recordset($1::json) AS i({LEASE_COLUMNS}, {PROGRESS_COLUMNS}) WHERE {IS_ORIGINAL}), \
-             {JUDGE}{block}{release}{bury}, \
+             {JUDGE}{block}{release}{retain}{bury}, \
              counted AS (INSERT INTO litepost_tally AS t (destination, topic, delivered, buried) \
                SELECT destination, topic, sum(events), sum(letters) FROM (SELECT destination, topic, events, 0 AS letters \
                  FROM json_to_recordset($4::json) AS d(n bigint, topic text, events bigint) JOIN accepted USING (n) {buried}) added \

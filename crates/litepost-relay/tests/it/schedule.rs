@@ -120,3 +120,34 @@ async fn headers_decide_what_a_destination_takes() {
     assert_eq!(desk.number("SELECT unrouted FROM litepost_cursor"), 2);
     desk.verify();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_distant_event_is_loaded_when_it_is_nearly_due() {
+    let desk = Desk::new();
+    desk.config("", Some(""), None);
+    desk.insert("deliver_after", &format!("'next month', {NOW} + 2592000000"));
+    desk.insert("deliver_after", &format!("'later', {NOW} + 23000"));
+    let relay = desk.start();
+    desk.until("the earlier one is delivered", |d| d.audit() == ["later"]).await;
+    relay.stop().await;
+    assert_eq!(desk.number("SELECT count(*) FROM litepost_blocked"), 1);
+    desk.verify();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relay_cleans_up_after_an_interrupted_change_of_lanes() {
+    let desk = Desk::new();
+    desk.config("", Some(""), None);
+    desk.drain_everything().await;
+    desk.insert("key", "'now', 'k'");
+    let interrupted = "INSERT INTO litepost_pause SELECT destination, 'destination', 'lanes', 0, '', '' FROM litepost_cursor; \
+        INSERT INTO litepost_blocked SELECT destination, 1, 'event', '1', 1, 1, 'scheduled', 0, NULL, NULL, 0, 0 FROM litepost_cursor";
+    desk.outbox.execute_batch(interrupted).unwrap();
+    desk.drain_everything().await;
+    assert_eq!(desk.audit(), ["now"]);
+    assert_eq!(
+        desk.number("SELECT (SELECT count(*) FROM litepost_blocked) + (SELECT count(*) FROM litepost_pause)"),
+        0
+    );
+    desk.verify();
+}

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use litepost_core::pipeline::{LaneState, Settlement};
+use litepost_core::pipeline::{BlockedLine, ScheduledRows, Settlement};
 use litepost_core::{Applied, Chunk, EventRef, Millis, Seq, Split};
-use litepost_store::lanes::Routing;
-use litepost_store::{LaneWrite, LogRead, StoreError};
+use litepost_store::routing::{self, Configured, Routed};
+use litepost_store::{LaneWrite, Loaded, LogRead, StoreError};
 
-use super::{Acquire, Beat, CursorRow, LaneStore, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
+use super::{Acquire, Beat, LaneStore, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
+use crate::aside::Routes;
 use crate::error::Doing as _;
 use crate::log::LogReader;
 
@@ -18,6 +19,18 @@ impl LogRead for LogReader {
 
     fn fetch(&mut self, seqs: &[Seq]) -> Result<Vec<EventRef>, StoreError> {
         Self::fetch(self, seqs)
+    }
+
+    fn cancelled_after(&self, after: Seq, limit: u16) -> Result<Vec<Seq>, StoreError> {
+        crate::cancelled::after(self.connection(), after, limit)
+    }
+
+    fn scheduled(&self, destination: &str, lane: u32, which: &ScheduledRows) -> Result<Vec<BlockedLine>, StoreError> {
+        super::blocked::scheduled(self.connection(), destination, lane, which)
+    }
+
+    fn count_blocked(&self, destination: &str, lane: u32) -> Result<usize, StoreError> {
+        super::blocked::count(self.connection(), destination, lane)
     }
 
     fn recognise(&mut self) -> Result<(), StoreError> {
@@ -58,6 +71,10 @@ impl LaneWrite for LaneStore {
         Self::register(self, destination, split, start)
     }
 
+    fn lane_positions(&self) -> Result<Vec<routing::LanePosition>, StoreError> {
+        routing::RouteState::lane_positions(&Routes(&self.connection))
+    }
+
     fn note_ledger(&mut self, destination: &str, ledger: bool) -> Result<(), StoreError> {
         Self::note_ledger(self, destination, ledger)
     }
@@ -92,35 +109,32 @@ impl LaneWrite for LaneStore {
         Self::release(self, lease)
     }
 
-    fn load(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
-        Self::load(self, destination, lane)
+    fn load_until(&self, destination: &str, lane: u32, horizon: Option<Millis>) -> Result<Loaded, StoreError> {
+        let snapshot = self.connection.unchecked_transaction().doing("loading a lane")?;
+        super::register::load_until(&snapshot, destination, lane, horizon)
     }
 
     fn state_name(&self, destination: &str) -> Result<String, StoreError> {
         Self::state_name(self, destination)
     }
 
-    fn changes_filter(&mut self, lease: &Lease, routing: &Routing, configured: &[Routing]) -> Result<bool, StoreError> {
-        Self::changes_filter(self, lease, routing, configured)
-    }
-
-    fn record_applied(&mut self, lease: &Lease, routing: &Routing, applied: &Applied) -> Result<(), StoreError> {
-        Self::record_applied(self, lease, routing, applied)
-    }
-
     fn set_routing(
         &mut self,
         lease: &Lease,
-        routing: &Routing,
-        configured: &[Routing],
-        start: Start,
+        configured: &[Configured],
+        ledger_is_read: bool,
         now_wall: Millis,
-    ) -> Result<usize, StoreError> {
-        Self::set_routing(self, lease, routing, configured, start, now_wall)
+    ) -> Result<Routed, StoreError> {
+        routing::set_routing(&Routes(&self.connection), lease, configured, ledger_is_read, now_wall)
     }
 
-    fn ready_to_queue(&mut self, now_wall: Millis) -> Result<Vec<String>, StoreError> {
-        Self::ready_to_queue(self, now_wall)
+    fn record_applied(&mut self, lease: &Lease, applied: &Applied) -> Result<(), StoreError> {
+        let Some(settlement) = routing::unsaved(&Routes(&self.connection), lease, applied)? else { return Ok(()) };
+        self.settle(&[(lease, &settlement)], crate::clock::wall()).map(drop)
+    }
+
+    fn claim_scheduled(&mut self, destination: &str, seqs: &[Seq]) -> Result<Option<Vec<Seq>>, StoreError> {
+        crate::cancelled::claim(&self.connection, destination, seqs).map(Some)
     }
 
     fn settle(&mut self, items: &[(&Lease, &Settlement)], now_wall: Millis) -> Result<Vec<Settled>, StoreError> {
@@ -147,6 +161,10 @@ impl LaneWrite for LaneStore {
 
     fn data_version(&mut self) -> Result<i64, StoreError> {
         self.sweeper()?.0.pragma_query_value(None, "data_version", |row| row.get(0)).doing("checking for commits")
+    }
+
+    fn track_retention(&mut self, keep: Retention, now_wall: Millis) -> Result<Seq, StoreError> {
+        litepost_store::retention::track(&Routes(&self.connection), keep.retain_ms, now_wall)
     }
 
     fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError> {

@@ -5,6 +5,7 @@
 //! nothing.
 
 mod aside;
+pub(crate) mod blocked;
 mod delivery;
 mod demand;
 mod earlier;
@@ -40,7 +41,7 @@ pub(crate) use lease::wishes;
 pub use prune::{CheckpointResult, Mode};
 pub use register::load;
 pub(crate) use register::{decisions, former, split, split_of};
-pub(crate) use settle::block;
+pub(crate) use settle::{block, forget_line};
 pub use vacuum::Vacuumed;
 
 /// What SQLite keeps of a file in memory unless told otherwise, KiB.
@@ -89,7 +90,7 @@ impl LaneStore {
         let connection = connection::Options::new(Access::ReadWrite).busy_timeout_ms(busy_timeout_ms).open(path)?;
         connection::plan_once(&connection)?;
         connection.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
-        schema::require_current(&connection)?;
+        schema::require_known(&connection)?;
         prune::require_continuous(&connection)?;
         // Under WAL a cursor that is lost in a power cut costs a redelivery, and what must not be lost is synced by
         // `settle`. A rollback journal without full syncs could damage the file.
@@ -145,6 +146,12 @@ impl LaneStore {
     /// Limits what may wait for delivery, see [`schema::set_max_pending`].
     pub fn set_max_pending(&mut self, limit: Option<i64>) -> Result<(), StoreError> {
         schema::set_max_pending(&mut self.connection, limit)
+    }
+
+    /// Makes `max_pending` count blocked events too, as it must in a table's own file. Needs format 2 to take effect.
+    #[doc(hidden)]
+    pub fn count_blocked_as_pending(&mut self) -> Result<(), StoreError> {
+        schema::count_blocked_as_pending(&mut self.connection)
     }
 
     /// Sets a size limit of the file, see [`crate::limits::set`].

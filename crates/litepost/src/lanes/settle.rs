@@ -10,7 +10,7 @@ use rusqlite::{Connection, OptionalExtension as _, Transaction, params};
 
 use super::lease::Shown;
 use super::{LaneStore, Lease, Settled, tally};
-use crate::aside::all_events;
+use crate::aside::{all_events, released};
 use crate::error::{Doing as _, StoreError};
 use crate::failpoint::{self, Point};
 
@@ -84,6 +84,7 @@ fn settle_one(
     if !move_cursor(tx, lease, settlement, now, shown)? {
         return Ok(Settled::LeaseLost);
     }
+    released::record(tx, lease, settlement)?;
     for (line, waits) in &settlement.blocked {
         block(tx, &lease.destination, lease.lane, line, waits)?;
     }
@@ -104,7 +105,7 @@ fn settle_one(
 }
 
 /// A line waits no more.
-fn forget_line(tx: &Transaction<'_>, destination: &str, lane: u32, line: &Line) -> Result<(), StoreError> {
+pub(crate) fn forget_line(tx: &Connection, destination: &str, lane: u32, line: &Line) -> Result<(), StoreError> {
     tx.prepare_cached(
         "DELETE FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?2 AND line_kind = ?3 AND line = ?4",
     )

@@ -13,7 +13,7 @@ use crate::error::{Doing as _, StoreError};
 const DOING: &str = "removing outdated statistics";
 
 /// The tables that can grow without bound.
-const TABLES: [&str; 9] = [
+const TABLES: [&str; 11] = [
     "litepost_outbox",
     "litepost_receipt",
     "litepost_dead",
@@ -23,6 +23,8 @@ const TABLES: [&str; 9] = [
     "litepost_aside",
     "litepost_unrouted",
     "litepost_settled",
+    "litepost_relay_cancelled",
+    "litepost_relay_claimed",
 ];
 /// Statistics of fewer rows than the first mislead, and from the second on that matters.
 const ROWS_FEW: i64 = 500;

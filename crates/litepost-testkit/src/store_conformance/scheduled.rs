@@ -1,0 +1,69 @@
+//! Lanes with many scheduled events.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use litepost_core::pipeline::{BlockedLine, BlockedState, ScheduledRows};
+use litepost_core::{Line, Millis, Seq, Split, TopicFilter};
+use litepost_store::lanes::Acquire;
+
+use super::Create;
+use super::fixture::{D, Outbox, claim, key, settlement, waits};
+
+/// The row of an event that is due at ten times its position.
+fn scheduled(seq: i64) -> (Line, BlockedLine) {
+    (Line::event(Seq(seq)), BlockedLine { next_attempt: Millis(seq * 10), ..waits(seq, 1, BlockedState::Scheduled) })
+}
+
+pub(super) fn a_lane_loads_scheduled_events_by_due_time_and_by_position(create: Create) {
+    let mut outbox = Outbox::new(create, 9, 1);
+    let failing = (key("k7"), waits(8, 1, BlockedState::Backoff));
+    outbox.settle(0, &settlement(9, &[], [2, 3, 4, 5].map(scheduled).into_iter().chain([failing]).collect()));
+    let sorted = |rows: Vec<BlockedLine>| {
+        let mut firsts: Vec<i64> = rows.iter().map(|row| row.first.0).collect();
+        firsts.sort_unstable();
+        firsts
+    };
+    for (horizon, firsts, first_blocked) in
+        [(19, vec![8], Some(Seq(2))), (30, vec![2, 3, 8], Some(Seq(2))), (50, vec![2, 3, 4, 5, 8], None)]
+    {
+        let loaded = outbox.lanes.load_until(D, 0, Some(Millis(horizon))).unwrap();
+        assert_eq!((loaded.settled(), loaded.row.settled_by_all), (Seq(1), Seq(1)));
+        assert_eq!(
+            (sorted(loaded.state.blocked.into_values().collect()), loaded.first_blocked),
+            (firsts, first_blocked)
+        );
+    }
+    let log = outbox.store().log().unwrap();
+    let read = |which| sorted(log.scheduled(D, 0, &which).unwrap());
+    assert_eq!(read(ScheduledRows::Due(Millis(20), Millis(40))), [3, 4]);
+    assert_eq!(read(ScheduledRows::Cancelled(vec![Seq(1), Seq(5), Seq(8)])), [5]);
+    assert_eq!(log.count_blocked(D, 0).unwrap(), 5);
+}
+
+pub(super) fn an_interrupted_change_of_lanes_is_finished_or_undone(create: Create) {
+    const EVENTS: i64 = 1_100;
+    let mut outbox = Outbox::new(create, 1_100, 1);
+    outbox.settle(0, &settlement(EVENTS, &[], (1..=EVENTS).map(scheduled).collect()));
+    let with_priority = Split { priority: TopicFilter::exact(["other"]), ..3.into() };
+    let (splits, mut interrupted) = ([4.into(), 2.into(), with_priority, 1.into()], 0);
+    let rows = |outbox: &Outbox| outbox.keys(|blocked| (blocked.row.first.0, blocked.lane));
+    let owned = |split: &Split| -> Vec<(i64, u32)> {
+        (1..=EVENTS).map(|seq| (seq, split.shared_lane_of(&Line::event(Seq(seq))))).collect()
+    };
+    for (steps, to) in (2..10).zip(splits.iter().cycle()) {
+        let left = AtomicU32::new(0);
+        let mut operator = outbox.operator().until(move || left.fetch_add(1, Ordering::Relaxed) >= steps);
+        if operator.change_lanes(D, to.clone()).is_err() {
+            interrupted += 1;
+            assert!(matches!(outbox.lanes.acquire(D, 0, &claim("relay"), None), Ok(Acquire::Paused) | Err(_)));
+        }
+        let (split, found) = (outbox.read(|state| state.split(D)), rows(&outbox));
+        assert!(owned(&split).iter().all(|row| found.contains(row)), "after {steps} steps");
+        outbox.healthy();
+        let last = if steps % 3 == 0 { split } else { to.clone() };
+        outbox.operator().change_lanes(D, last.clone()).unwrap();
+        assert_eq!((rows(&outbox), outbox.read(|state| state.pauses()).len()), (owned(&last), 0));
+        outbox.healthy();
+    }
+    assert!(interrupted >= 4);
+}

@@ -1,0 +1,144 @@
+//! Reads the blocked lines of a lane.
+//!
+//! From format 3 on, `litepost_blocked_by_due` keeps these reads independent of the number of distant scheduled events.
+
+use std::collections::BTreeMap;
+
+use litepost_core::pipeline::{BlockedLine, BlockedState, ScheduledRows};
+use litepost_core::{Line, LineKind, Millis, Seq};
+use rusqlite::{Connection, Params, Row, params};
+
+use crate::error::{Doing as _, StoreError};
+
+const DOING: &str = "loading blocked keys";
+
+/// The first position of the blocked lines that meet the conditions, or NULL. The `+` makes SQLite stop at the first match in
+/// the order of positions, instead of reading all of them.
+macro_rules! first_blocked {
+    ($present:literal, $matching:literal) => {
+        concat!(
+            "CASE WHEN EXISTS (SELECT 1 FROM main.litepost_blocked WHERE ",
+            $present,
+            ") THEN (SELECT first_seq FROM main.litepost_blocked WHERE +destination = ?1",
+            $matching,
+            " ORDER BY first_seq LIMIT 1) END"
+        )
+    };
+}
+
+/// The position up to which no lane of destination `?1` has anything left to do.
+macro_rules! settled_by_all {
+    () => {
+        concat!(
+            "min((SELECT min(acked) FROM main.litepost_cursor WHERE destination = ?1), coalesce(",
+            $crate::lanes::blocked::first_blocked!("destination = ?1", ""),
+            " - 1, 9223372036854775807))"
+        )
+    };
+}
+
+pub(super) use {first_blocked, settled_by_all};
+
+/// The lines of a lane, except for the scheduled events that are due after `horizon`.
+pub(super) fn until(
+    connection: &Connection,
+    destination: &str,
+    lane: u32,
+    horizon: Option<Millis>,
+) -> Result<BTreeMap<Line, BlockedLine>, StoreError> {
+    let Some(horizon) = horizon else { return select(connection, "true", params![destination, lane]) };
+    let mut lines = select(connection, "state < 'scheduled'", params![destination, lane])?;
+    lines.append(&mut select(connection, "state > 'scheduled'", params![destination, lane])?);
+    lines.append(&mut due(connection, destination, lane, (Millis(i64::MIN), horizon))?);
+    Ok(lines)
+}
+
+/// The first position of a lane's lines, if it has a scheduled event that is due after `horizon`.
+pub(super) fn first_if_distant(
+    connection: &Connection,
+    destination: &str,
+    lane: u32,
+    horizon: Millis,
+) -> Result<Option<Seq>, StoreError> {
+    let sql = concat!(
+        "SELECT ",
+        first_blocked!(
+            "destination = ?1 AND lane = ?2 AND state = 'scheduled' AND next_attempt > ?3",
+            " AND +lane = ?2"
+        )
+    );
+    let mut statement = connection.prepare_cached(sql).doing(DOING)?;
+    let first: Option<i64> =
+        statement.query_row(params![destination, lane, horizon.0], |row| row.get(0)).doing(DOING)?;
+    Ok(first.map(Seq))
+}
+
+/// See [`litepost_store::LogRead::scheduled`].
+pub(crate) fn scheduled(
+    connection: &Connection,
+    destination: &str,
+    lane: u32,
+    which: &ScheduledRows,
+) -> Result<Vec<BlockedLine>, StoreError> {
+    let lines = match which {
+        ScheduledRows::Due(after, last) => due(connection, destination, lane, (*after, *last))?,
+        ScheduledRows::Skipped(seqs) | ScheduledRows::Cancelled(seqs) => {
+            let (condition, mut lines) =
+                ("line_kind = 'event' AND line = ?3 AND +state = 'scheduled'", BTreeMap::new());
+            for seq in seqs {
+                lines.extend(select(connection, condition, params![destination, lane, seq.to_string()])?);
+            }
+            lines
+        }
+    };
+    Ok(lines.into_values().collect())
+}
+
+/// See [`litepost_store::LogRead::count_blocked`].
+pub(crate) fn count(connection: &Connection, destination: &str, lane: u32) -> Result<usize, StoreError> {
+    let sql = "SELECT count(*) FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?2";
+    let count: i64 = connection.query_row(sql, params![destination, lane], |row| row.get(0)).doing(DOING)?;
+    Ok(usize::try_from(count).unwrap_or(usize::MAX))
+}
+
+fn due(
+    connection: &Connection,
+    destination: &str,
+    lane: u32,
+    (after, last): (Millis, Millis),
+) -> Result<BTreeMap<Line, BlockedLine>, StoreError> {
+    let condition = "state = 'scheduled' AND next_attempt > ?3 AND next_attempt <= ?4";
+    select(connection, condition, params![destination, lane, after.0, last.0])
+}
+
+/// The parameters begin with the destination and the lane.
+fn select(
+    connection: &Connection,
+    condition: &str,
+    parameters: impl Params,
+) -> Result<BTreeMap<Line, BlockedLine>, StoreError> {
+    let sql = format!(
+        "SELECT line_kind, line, first_seq, waiting, state, attempts, error_code, error, blocked_at, next_attempt \
+         FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?2 AND {condition}"
+    );
+    let mut statement = connection.prepare_cached(&sql).doing(DOING)?;
+    let mut rows = statement.query(parameters).doing(DOING)?;
+    std::iter::from_fn(|| rows.next().doing(DOING).and_then(|row| row.map(decode).transpose()).transpose()).collect()
+}
+
+fn decode(row: &Row<'_>) -> Result<(Line, BlockedLine), StoreError> {
+    let bad = |column| StoreError::BadState { table: "litepost_blocked", column };
+    let text = |at: usize| row.get_ref(at).and_then(|value| Ok(value.as_str()?)).doing(DOING);
+    let line = Line { kind: LineKind::parse(text(0)?).ok_or_else(|| bad("line_kind"))?, name: text(1)?.into() };
+    let blocked = BlockedLine {
+        first: Seq(row.get(2).doing(DOING)?),
+        waiting: row.get(3).doing(DOING)?,
+        state: BlockedState::parse(text(4)?).ok_or_else(|| bad("state"))?,
+        attempts: row.get(5).doing(DOING)?,
+        error_code: row.get(6).doing(DOING)?,
+        error: row.get(7).doing(DOING)?,
+        blocked_at: Millis(row.get(8).doing(DOING)?),
+        next_attempt: Millis(row.get(9).doing(DOING)?),
+    };
+    Ok((line, blocked))
+}
