@@ -3,8 +3,8 @@
 //! The crate `litepost` needs rusqlite 0.39 and bundles SQLite. This one accepts older versions and leaves the choice of
 //! SQLite to the application. The statement, its values and the errors come from [`litepost::contract`].
 
-use litepost::contract::{Bind, INSERT, INSERT_NEXT, Row};
-pub use litepost::{EnqueueError, Enqueued, NewEvent, NewPayload};
+use litepost::contract::{Bind, CANCEL, INSERT, INSERT_NEXT, Row};
+pub use litepost::{Cancellation, EnqueueError, Enqueued, NewEvent, NewPayload};
 use rusqlite::types::Null;
 use rusqlite::{Connection, ToSql, params_from_iter};
 
@@ -31,6 +31,14 @@ pub fn enqueue_many<'e>(
         tx.execute_batch("ROLLBACK TO litepost_enqueue_many; RELEASE litepost_enqueue_many").map_err(convert)?;
     }
     written
+}
+
+/// Cancels a scheduled event in the transaction, and frees its `dedup_key`. If this returns true and the transaction commits, no
+/// destination receives the event. False means that there is no such event, or that it is due or cancelled already.
+pub fn cancel(tx: &Connection, cancellation: &Cancellation) -> Result<bool, EnqueueError> {
+    require_transaction(tx)?;
+    let rows = tx.prepare_cached(CANCEL).and_then(|mut statement| statement.execute(cancellation.columns()));
+    Ok(rows.map_err(convert)? > 0)
 }
 
 /// SQLite rolls back by itself when the disk is full. Without this check, the event would then be committed alone.

@@ -23,5 +23,5 @@ mod enqueue;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 
-pub use enqueue::{enqueue, enqueue_many};
-pub use litepost::{EnqueueError, Enqueued, NewEvent, NewPayload};
+pub use enqueue::{cancel, enqueue, enqueue_many};
+pub use litepost::{Cancellation, EnqueueError, Enqueued, NewEvent, NewPayload};

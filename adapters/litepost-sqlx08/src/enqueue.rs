@@ -1,7 +1,7 @@
 //! Runs the INSERT through sqlx. `litepost-sqlx` and `litepost-sqlx08` have identical copies of this file.
 
-use litepost::contract::{Bind, INSERT, INSERT_NEXT, Row};
-use litepost::{EnqueueError, Enqueued, NewEvent};
+use litepost::contract::{Bind, CANCEL, INSERT, INSERT_NEXT, Row};
+use litepost::{Cancellation, EnqueueError, Enqueued, NewEvent};
 use sqlx::sqlite::{Sqlite, SqliteRow};
 use sqlx::{Connection as _, Row as _, Transaction};
 
@@ -58,6 +58,15 @@ pub async fn enqueue_many<'e>(
     }
     savepoint.commit().await.map_err(|error| explain(&error))?;
     Ok(written)
+}
+
+/// Cancels a scheduled event in the transaction, and frees its `dedup_key`. If this returns true and the transaction commits, no
+/// destination receives the event. False means that there is no such event, or that it is due or cancelled already.
+pub async fn cancel(tx: &mut Transaction<'_, Sqlite>, cancellation: &Cancellation) -> Result<bool, EnqueueError> {
+    require_transaction(tx).await?;
+    let [id, topic, dedup_key] = cancellation.columns();
+    let query = sqlx::query::<Sqlite>(CANCEL).bind(id).bind(topic).bind(dedup_key);
+    Ok(query.execute(&mut **tx).await.map_err(|error| explain(&error))?.rows_affected() > 0)
 }
 
 /// SQLite rolls a transaction back by itself when the disk is full; sqlx does not notice. Without this check the event

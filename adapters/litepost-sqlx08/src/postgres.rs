@@ -15,9 +15,9 @@
 //! # Ok(()) }
 //! ```
 
-use litepost::{EnqueueError, NewEvent};
+use litepost::{Cancellation, EnqueueError, NewEvent};
 pub use litepost_postgres::contract::Enqueued;
-use litepost_postgres::contract::{self, ENQUEUE, Row};
+use litepost_postgres::contract::{self, CANCEL, ENQUEUE, Row};
 use sqlx::{Executor as _, PgConnection, Postgres, Row as _, Transaction};
 
 /// Writes one event in the transaction. It is delivered once the transaction has committed, and not otherwise.
@@ -44,6 +44,16 @@ pub async fn enqueue_many<'e>(
         }
     }
     finish(tx, Ok(written)).await
+}
+
+/// Cancels a scheduled event in the transaction, and frees its `dedup_key`. If this returns true and the transaction commits, no
+/// destination receives the event. False means that there is no such event, or that it is due or cancelled already.
+pub async fn cancel(tx: &mut Transaction<'_, Postgres>, cancellation: &Cancellation) -> Result<bool, EnqueueError> {
+    control(tx, SAVEPOINT).await?;
+    let [id, topic, dedup_key] = cancellation.columns();
+    let query = sqlx::query::<Postgres>(CANCEL).persistent(false).bind(id).bind(topic).bind(dedup_key);
+    let cancelled = query.execute(&mut **tx).await.map(|done| done.rows_affected() > 0);
+    finish(tx, cancelled.map_err(|error| explain(&error))).await
 }
 
 // Not `Transaction::begin`: when its savepoint is refused, sqlx rolls back the caller's transaction.

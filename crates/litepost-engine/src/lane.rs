@@ -4,6 +4,8 @@
 //! is given up by this process's own monotonic clock before anyone else can have taken it; on a graceful stop what is
 //! in flight is settled and the lane is given back at once.
 
+mod cancellations;
+mod distant;
 mod lease_session;
 mod routing;
 
@@ -14,12 +16,14 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use litepost_core::pipeline::LaneState;
 use litepost_core::{Lane, Millis, Pipeline, PipelineConfig, Seq};
-use litepost_store::lanes::{FormerSplit, Lease, LeaseClaim, Routing, Start};
-use tokio::sync::{Mutex, broadcast};
+use litepost_store::Loaded;
+use litepost_store::lanes::{FormerSplit, Lease, LeaseClaim};
+use litepost_store::routing::Configured;
+use tokio::sync::{Mutex, broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::lease_session::{End, LeaseSession};
-pub(crate) use self::routing::routing_of;
+use self::lease_session::LeaseSession;
+pub(crate) use self::routing::filters_of;
 use crate::clock;
 use crate::coverage::Coverage;
 use crate::lease::{Asked, LOOK_EVERY, WISH_EVERY, Watch};
@@ -43,6 +47,18 @@ const LEFT_TO_OTHERS: Duration = Duration::from_secs(2);
 /// Repairs that a busy lane may fall behind by. One that it misses only leaves its keys to their own timers.
 const REPAIRS_KEPT: usize = 16;
 
+/// How one session of a lane ended.
+pub(crate) enum End {
+    /// Asked to stop, or everything is delivered.
+    Stopped(Drained),
+    /// An operator asks for the lane: everything is settled.
+    Wanted,
+    LeaseLost,
+    /// Another process has the destination for itself, or this one cannot ask it what it has applied: the lane is left to others.
+    Elsewhere(String),
+    Failed(String),
+}
+
 /// What the lanes of one destination share.
 #[derive(Clone)]
 pub(crate) struct Shared {
@@ -62,11 +78,10 @@ impl Shared {
 pub(crate) struct LaneTask {
     pub(crate) outbox: Arc<dyn Outbox>,
     pub(crate) destination: Arc<str>,
-    /// All destinations of the file when the lane was started.
-    pub(crate) configured: Vec<Routing>,
+    /// All destinations of the outbox, as they are configured now.
+    pub(crate) configured: watch::Receiver<Arc<[Configured]>>,
     pub(crate) lane: Lane,
     pub(crate) config: PipelineConfig,
-    pub(crate) start: Start,
     pub(crate) factory: Arc<dyn SinkFactory>,
     pub(crate) deadline: Duration,
     /// Most events in one transaction of the destination.
@@ -97,6 +112,10 @@ pub(crate) struct Standing {
     pub(crate) reached: Seq,
     /// The newest event that is known of. There may be others by now.
     pub(crate) head: Seq,
+    /// Scheduled events that are due after this time were not loaded.
+    horizon: Millis,
+    /// Whether there are any.
+    has_distant: bool,
 }
 
 impl LaneTask {
@@ -107,6 +126,7 @@ impl LaneTask {
         // Whether something may have been delivered and not settled when the lane was given up.
         let mut doubt = false;
         let mut told = String::new();
+        let mut last_token = None;
         loop {
             let lease = match self.take_lease(&mut watch).await {
                 Ok(lease) => lease,
@@ -115,6 +135,10 @@ impl LaneTask {
                     return report;
                 }
             };
+            // A lease that this task failed to release has not expired.
+            if last_token.replace(lease.token) != Some(lease.token - 1) && lease.taken_over {
+                self.count_takeover(&mut report, "took over an expired lease");
+            }
             // Deliveries catch their own panics. After any other, the lane restarts from what the file says.
             let held = AssertUnwindSafe(self.hold(&lease, &mut doubt, &mut report)).catch_unwind().await;
             let end = held.unwrap_or_else(|_| {
@@ -135,11 +159,7 @@ impl LaneTask {
                     let _ = self.writer.release(lease).await;
                     continue;
                 }
-                End::LeaseLost => {
-                    tracing::warn!(destination = %self.destination, lane = self.lane.index, "lease lost: another relay has taken over");
-                    report.takeovers += 1;
-                    self.meter.takeover();
-                }
+                End::LeaseLost => self.count_takeover(&mut report, "lease lost: another relay has taken over"),
                 End::Elsewhere(error) => {
                     if told != error {
                         tracing::warn!(destination = %self.destination, lane = self.lane.index, %error, "leaving the lane to a relay that can use the destination");
@@ -169,6 +189,12 @@ impl LaneTask {
                 return report;
             }
         }
+    }
+
+    fn count_takeover(&self, report: &mut LaneReport, message: &str) {
+        tracing::warn!(destination = %self.destination, lane = self.lane.index, "{message}");
+        report.takeovers += 1;
+        self.meter.takeover();
     }
 
     /// Waits; true when told to stop.
@@ -229,7 +255,9 @@ impl LaneTask {
     pub(crate) async fn load(&self, lease: &Lease) -> Result<(LaneState, Identity, Standing), String> {
         let destination = Arc::clone(&self.destination);
         let state_name = self.writer.call(move |store| store.state_name(&destination)).await?.into();
-        let (loaded, row) = self.writer.load(&self.destination, lease.lane).await?;
+        let horizon = Pipeline::horizon_at(clock::wall());
+        let loaded = self.writer.load(&self.destination, lease.lane, horizon).await?;
+        let (settled, Loaded { state: loaded, row, first_blocked }) = (loaded.settled(), loaded);
         // What this lane is about to act on, its token included, must not be undone by a power cut: a destination with
         // a ledger remembers the token, and forgets what the file calls settled.
         let (identity, head) = self.reader.take_up(slot::asks_what_is_settled(&*self.factory)).await?;
@@ -241,13 +269,15 @@ impl LaneTask {
             ));
         }
         let standing = Standing {
-            settled: slot::settled_in(&loaded),
+            settled,
             settled_by_all: row.settled_by_all,
             generation: row.generation,
             state_name,
             former: row.former,
             reached: row.reached,
             head,
+            horizon,
+            has_distant: first_blocked.is_some(),
         };
         Ok((loaded, identity, standing))
     }
@@ -297,15 +327,22 @@ impl LaneTask {
             loaded.doubt_until = standing.head;
         }
         let acked = loaded.acked;
-        let pipeline = Pipeline::new(self.config.clone(), loaded, clock::now());
+        let mut pipeline = Pipeline::new(self.config.clone(), loaded, clock::now());
+        pipeline.leave_distant(standing.horizon, standing.has_distant);
+        if self.factory.orders_lanes() {
+            pipeline.allow_deferring();
+        }
         let mut session = LeaseSession::new(self, lease, identity, pipeline, standing, taken);
         tracing::info!(destination = %self.destination, lane = self.lane.index, after = acked.0, "delivering");
         let end = session.drive().await;
         *doubt = session.may_have_delivered(&end);
         // A sink that panics while closing changes nothing about how the lane ended.
         let _ = AssertUnwindSafe(session.close()).catch_unwind().await;
-        let totals = session.pipeline.totals();
-        report.add(totals, session.pipeline.blocked_lines());
+        let blocked = match end {
+            End::Stopped(Drained::Blocked { lines }) => lines,
+            _ => session.pipeline.blocked_lines(),
+        };
+        report.add(session.pipeline.totals(), blocked);
         end
     }
 

@@ -10,9 +10,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use litepost_core::Millis;
-use litepost_core::pipeline::{LaneState, Settlement};
-use litepost_store::lanes::{Acquire, Beat, CursorRow, Lease, LeaseClaim, Settled};
-use litepost_store::{LaneWrite, StoreError};
+use litepost_core::pipeline::Settlement;
+use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Settled};
+use litepost_store::{LaneWrite, Loaded, StoreError};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
@@ -102,9 +102,10 @@ impl WriterHandle {
         .await
     }
 
-    pub(crate) async fn load(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), WriteError> {
+    /// The saved state of a lane, without the scheduled events that are due after `horizon`.
+    pub(crate) async fn load(&self, destination: &str, lane: u32, horizon: Millis) -> Result<Loaded, WriteError> {
         let destination = destination.to_owned();
-        self.call(move |lanes| lanes.load(&destination, lane)).await
+        self.call(move |lanes| lanes.load_until(&destination, lane, Some(horizon))).await
     }
 
     /// The time from which the lease runs again; `None` if it is lost.
@@ -214,6 +215,7 @@ struct Worker {
 
 impl Worker {
     fn run(mut self) {
+        self.house.start(&mut *self.connection);
         let mut maintain_at = clock::mono().plus(MAINTAIN_AFTER_MS);
         loop {
             if clock::mono() >= maintain_at {

@@ -23,7 +23,7 @@ const TAKING: &str = "acquiring a destination's lanes";
 
 pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn Admin>, StoreError> {
     let db = store.db()?;
-    schema::require_current(&db)?;
+    schema::require_known(&db)?;
     Ok(Box::new(PostgresAdmin(db)))
 }
 

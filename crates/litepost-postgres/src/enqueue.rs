@@ -1,11 +1,11 @@
-//! Writes events in the caller's tokio-postgres transaction.
+//! Writes and cancels events in the caller's tokio-postgres transaction.
 //!
 //! Invariant: no statement is prepared by name, so a pooler in transaction mode works.
 
-use litepost::{EnqueueError, NewEvent};
+use litepost::{Cancellation, EnqueueError, NewEvent};
 use tokio_postgres::Transaction;
 
-use crate::contract::{ENQUEUE, Enqueued, Row, explain};
+use crate::contract::{CANCEL, ENQUEUE, Enqueued, Row, explain};
 use crate::db::{Param, typed};
 
 /// Writes one event in the transaction. It is delivered once the transaction has committed, and not otherwise.
@@ -49,6 +49,15 @@ pub async fn enqueue_many<'a>(
     }
     tx.batch_execute("RELEASE litepost_events").await.map_err(|error| refusal(&error))?;
     Ok(written)
+}
+
+/// Cancels a scheduled event in the transaction, and frees its `dedup_key`. If this returns true and the transaction commits, no
+/// destination receives the event. False means that there is no such event, or that it is due or cancelled already.
+pub async fn cancel(tx: &Transaction<'_>, cancellation: &Cancellation) -> Result<bool, EnqueueError> {
+    let [id, topic, dedup_key] = cancellation.columns();
+    let values: [&dyn Param; 3] = [&id, &topic, &dedup_key];
+    let values = typed(&values);
+    Ok(tx.execute_typed(CANCEL, &values).await.map_err(|error| refusal(&error))? > 0)
 }
 
 fn values(row: &Row) -> [&dyn Param; 13] {

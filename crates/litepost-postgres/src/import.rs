@@ -24,7 +24,9 @@ const MESSAGES: [&str; 2] = ["error", "error_code"];
 
 /// Runs after the last row.
 const FINISH: &str = "SELECT count(litepost_take_dedup_key(topic, dedup_key, created_at))
-      FROM (SELECT * FROM litepost_log WHERE dedup_key <> '' ORDER BY seq) keyed;
+      FROM (SELECT * FROM litepost_log WHERE dedup_key <> ''
+        AND NOT EXISTS (SELECT FROM litepost_relay_cancelled WHERE arrival = -seq) ORDER BY seq) keyed;
+    SELECT litepost_record_scheduled();
     UPDATE litepost_cursor SET owner = NULL, holder = NULL, token = token + 1;
     SELECT setval(pg_get_serial_sequence('litepost_dead', 'dead_id'), max(dead_id)) FROM litepost_dead;
     SELECT setval(pg_get_serial_sequence('litepost_audit', 'audit_id'), max(audit_id)) FROM litepost_audit";
@@ -46,7 +48,7 @@ impl PostgresStore {
         fill: impl FnOnce(&mut Import<'_>) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         self.migrate()?;
-        let db = self.db()?;
+        let db = self.migrated_db()?;
         let tx = db.write(DOING)?;
         lock::state(&tx)?;
         // The source may take a while to sync. No producer may slip an event in ahead of the older ones.
@@ -58,7 +60,8 @@ impl PostgresStore {
             return Ok(());
         }
         for table in TABLES.into_iter().filter(|table| *table != "outbox") {
-            tx.batch(DOING, &format!("DELETE FROM litepost_{table}"))?;
+            let kept = if table == "meta" { "name ^@ 'min_producer_version_'" } else { "false" };
+            tx.batch(DOING, &format!("DELETE FROM litepost_{table} WHERE NOT {kept}"))?;
         }
         let mut import = Import { db: &tx, table: "", rows: Vec::new(), bytes: 0, head: None, is_normalized: false };
         fill(&mut import)?;
@@ -113,6 +116,9 @@ impl Import<'_> {
         if table != self.table || self.rows.len() >= BATCH.0 || self.bytes >= BATCH.1 {
             self.flush()?;
             self.table = table;
+        }
+        if let ("relay_cancelled", Some(&Value::Integer(seq))) = (table, row.get("seq")) {
+            row.insert("arrival".into(), Value::Integer(-seq));
         }
         self.is_normalized |= row.remove("is_normalized") == Some(Value::Integer(1));
         for column in ["created_at", "deliver_after", "expires_at"] {

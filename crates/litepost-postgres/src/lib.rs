@@ -4,6 +4,7 @@
 
 mod admin;
 mod browse;
+mod cancelled;
 pub mod contract;
 mod db;
 mod enqueue;
@@ -32,11 +33,11 @@ pub use store::PostgresStore;
 pub use contract::Enqueued;
 #[doc(hidden)]
 pub use enqueue::refusal;
-pub use enqueue::{enqueue, enqueue_many};
+pub use enqueue::{cancel, enqueue, enqueue_many};
 #[doc(hidden)]
 pub use health::{Finding, Health, OldTransaction};
 pub use limits::Limit;
-pub use litepost::{EnqueueError, NewEvent, NewPayload};
+pub use litepost::{Cancellation, EnqueueError, NewEvent, NewPayload};
 pub use schema::{Migrated, SchemaState};
 #[doc(hidden)]
 pub use sequencer::{Backlog, Sequencer};

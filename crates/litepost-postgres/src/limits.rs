@@ -55,7 +55,7 @@ impl PostgresStore {
         if value.is_some_and(|value| value < least) {
             return Err(StoreError::BadSetting { setting: limit.name(), rule });
         }
-        let db = self.migrated_db()?;
+        let db = self.producer_db()?;
         if get(&db, limit)? == value {
             return Ok(());
         }
@@ -75,7 +75,7 @@ impl PostgresStore {
 
     /// The limit in force; `None` if there is none.
     pub fn limit(&self, limit: Limit) -> Result<Option<i64>, StoreError> {
-        get(&self.migrated_db()?, limit)
+        get(&self.producer_db()?, limit)
     }
 }
 

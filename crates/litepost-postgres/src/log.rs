@@ -8,6 +8,7 @@ mod decode;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::sync::Arc;
 
+use litepost_core::pipeline::{BlockedLine, ScheduledRows};
 use litepost_core::{Chunk, Event, EventRef, InlineStr, Seq};
 use litepost_store::lanes::Wish;
 use litepost_store::{LogRead, Store as _, StoreError};
@@ -139,6 +140,18 @@ impl LogRead for Log {
             chunk = Chunk::new(chunk.events().iter().map(sourced).collect());
         }
         Ok((0..chunk.events().len()).filter_map(|at| EventRef::new(&chunk, at)).collect())
+    }
+
+    fn cancelled_after(&self, after: Seq, limit: u16) -> Result<Vec<Seq>, StoreError> {
+        crate::cancelled::after(&self.db, after, limit)
+    }
+
+    fn scheduled(&self, destination: &str, lane: u32, which: &ScheduledRows) -> Result<Vec<BlockedLine>, StoreError> {
+        crate::lanes::scheduled(&self.db, destination, lane, which)
+    }
+
+    fn count_blocked(&self, destination: &str, lane: u32) -> Result<usize, StoreError> {
+        crate::lanes::count_blocked(&self.db, destination, lane)
     }
 
     /// Fails once with `Restored`, so that the caller discards what it has read, and then with `CopiedFile` until the copy is

@@ -35,12 +35,12 @@ struct PostgresReader(Db);
 
 impl Reader for PostgresReader {
     fn snapshot(&mut self) -> Result<Box<dyn Snapshot + '_>, StoreError> {
-        schema::require_current(&self.0)?;
+        schema::require_known(&self.0)?;
         Ok(Box::new(PostgresSnapshot::begin(&self.0)?))
     }
 
     fn inspect(&mut self) -> Result<Box<dyn Inspect + '_>, StoreError> {
-        if schema::require_current(&self.0).is_err() {
+        if schema::require_known(&self.0).is_err() {
             return Ok(Box::new(PostgresSnapshot { tx: self.0.read(DOING)? }));
         }
         Ok(Box::new(PostgresSnapshot::begin(&self.0)?))

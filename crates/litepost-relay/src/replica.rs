@@ -7,7 +7,7 @@ use std::path::Path;
 use litepost::StoreError;
 use litepost::connection::{self, Access};
 use litepost::schema::{self, SchemaState};
-use litepost_replicate::target::Address;
+use litepost_replicate::destination::Address;
 pub use litepost_replicate::{Error, Options, Progress, Replication};
 
 use crate::relay::SourceConfig;

@@ -7,15 +7,17 @@ mod read;
 use std::any::Any;
 use std::fmt::Debug;
 
-use litepost_core::{Millis, Seq, Split};
+use litepost_core::pipeline::BlockedLine;
+use litepost_core::{Line, Millis, Seq, Split};
 use serde_json::Value as Json;
 
 pub use self::read::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
-use crate::StoreError;
 use crate::dead::DeadFilter;
 use crate::lanes::FormerSplit;
-use crate::operations::{NewBody, Pause, Scope, Who};
+use crate::operations::{NewBody, Pause, Who};
+use crate::routing::SettledByLanes;
 use crate::snapshot::{Cursor, Snapshot};
+use crate::{Cancellation, StoreError};
 
 /// The ids and positions of selected dead letters.
 pub type Selection = Box<dyn Iterator<Item = Result<(i64, Seq), StoreError>>>;
@@ -76,18 +78,26 @@ pub trait CursorAdmin {
     /// Updates a lane, except for its lease, `lanes`, `ledger` and `state_since`. Fails if it does not exist.
     fn save_cursor(&self, cursor: &Cursor) -> Result<(), StoreError>;
 
-    /// Replaces the destination's lanes, which start free and healthy, and its blocked keys. The routes of the old lanes are
-    /// closed; with a ledger, the filter in force is opened for the new ones.
+    /// Replaces the destination's lanes, which start free and healthy, and get the filter of the old ones.
     fn replace_lanes(
         &self,
         destination: &str,
         split: &Split,
         cursors: &[Cursor],
-        keys: &[Blocked],
+        settled: &SettledByLanes,
     ) -> Result<(), StoreError>;
 
     /// Inserts or replaces a blocked key.
     fn save_key(&self, destination: &str, key: &Blocked) -> Result<(), StoreError>;
+
+    /// Saves some blocked keys of a lane and deletes others. The counters stay as they are.
+    fn write_keys(
+        &self,
+        destination: &str,
+        lane: u32,
+        saved: &[(Line, BlockedLine)],
+        deleted: &[Line],
+    ) -> Result<(), StoreError>;
 
     /// Deletes blocked keys.
     fn delete_keys(&self, filter: &KeyFilter<'_>) -> Result<(), StoreError>;
@@ -110,11 +120,17 @@ pub trait CursorAdmin {
     /// Makes the per-topic counters agree with the cursors, and allows every event counted so far to be read again.
     fn rebase_tallies(&self, destination: &str) -> Result<(), StoreError>;
 
+    /// See [`crate::routing::note_interrupted`].
+    fn note_interrupted(&self, destination: &str, lane: u32) -> Result<(), StoreError>;
+
     /// Ends the destination's open routes, so that what it has settled stays accounted for.
     fn close_routes(&self, destination: &str) -> Result<(), StoreError>;
 
     /// Corrects the blocked keys that start among set-aside events, after the lane's cursor has moved back.
     fn reroute_after_rewind(&self, destination: &str, lane: u32, now: Millis) -> Result<(), StoreError>;
+
+    /// See [`crate::routing::after_reinstating`].
+    fn reroute_reinstated(&self, destination: &str, events: &[Seq]) -> Result<(), StoreError>;
 
     /// Removes the positions after `last` from the closed routes that cover this lane.
     fn truncate_routes(&self, destination: &str, split: &Split, lane: u32, last: Seq) -> Result<(), StoreError>;
@@ -125,6 +141,10 @@ pub trait DeadAdmin {
     /// Appends the dead letter's event to the log, for its destination only, and marks it as replayed. Returns the new
     /// position; `None` if a limit on pending events refuses it.
     fn append_replay(&self, dead_id: i64, body: &NewBody, now: Millis) -> Result<Option<Seq>, StoreError>;
+
+    /// Appends a stored event to the log again, for one destination only and without its `dedup_key` and `deliver_after`.
+    /// Returns as [`DeadAdmin::append_replay`] does.
+    fn append_copy(&self, destination: &str, seq: Seq) -> Result<Option<Seq>, StoreError>;
 
     /// Marks the dead letter as replayed at its own position, and lowers its topic's counts of dead and purged letters. Its
     /// event is set aside again if it was pruned and the store can do that.
@@ -147,16 +167,19 @@ pub trait DecisionAdmin {
     fn save_pause(&self, pause: &Pause) -> Result<(), StoreError>;
 
     /// Deletes a pause.
-    fn delete_pause(&self, destination: &str, scope: &Scope) -> Result<(), StoreError>;
+    fn delete_pause(&self, destination: &str, kind: &str, name: &str) -> Result<(), StoreError>;
 
     /// Marks an event to be skipped. False if it was marked already.
     fn mark_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError>;
 
-    /// Marks an event as replaced by a replay, if it is still stored.
+    /// Marks an event as replaced by a replay or a copy, if it is still stored.
     fn mark_replaced(&self, destination: &str, seq: Seq) -> Result<(), StoreError>;
 
     /// Deletes up to `limit` marks of both kinds, and returns their number.
     fn delete_marks(&self, destination: &str, limit: u32) -> Result<usize, StoreError>;
+
+    /// Cancels scheduled events as a producer does. False if there was none to cancel; `None` if the format cannot do it.
+    fn cancel(&self, cancellation: &Cancellation) -> Result<Option<bool>, StoreError>;
 
     /// Accepts a gap in the log, or extends the accepted gap that starts at `first`.
     fn accept_gap(&self, first: Seq, last: Seq, who: &Who, now: Millis) -> Result<(), StoreError>;
@@ -173,6 +196,9 @@ pub trait IdentityAdmin {
 
     /// Adds an entry to [`StateRead::unfinished_renames`], or removes it if `to` is `None`.
     fn set_renaming(&self, from: &str, to: Option<&str>) -> Result<(), StoreError>;
+
+    /// Sets an entry of [`StateRead::relays`], or removes it if `json` is `None`.
+    fn set_relay(&self, key: &str, json: Option<&str>) -> Result<(), StoreError>;
 
     /// Deletes the destination's cursors, blocked keys, counters, receipts, pauses and lane requests.
     fn delete_destination(&self, destination: &str) -> Result<(), StoreError>;

@@ -13,6 +13,8 @@ pub struct Summary {
     pub events: i64,
     /// Events that no destination takes, by topic. They may still be in the log.
     pub unrouted: Vec<UnroutedTopic>,
+    /// Scheduled events that were cancelled so far.
+    pub cancelled: i64,
     /// Whether the outbox has format 1. Unrouted events then stop pruning and do not expire, and their count is a lower bound.
     pub needs_migration: bool,
 }
@@ -30,6 +32,12 @@ pub struct UnroutedTopic {
 }
 
 impl Summary {
+    /// Whether there is nothing to report.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.events == 0 && self.cancelled == 0 && self.unrouted.is_empty()
+    }
+
     /// The number of events that no destination takes.
     #[must_use]
     pub fn unrouted_events(&self) -> i64 {
@@ -45,7 +53,13 @@ pub fn summary(snapshot: &dyn Snapshot) -> Result<Summary, StoreError> {
         events: found.events,
         expires_at: found.since.and_then(|since| expiry(since, keep_ms)),
     });
-    Ok(Summary { events: events.unwrap_or(0), unrouted: unrouted.collect(), needs_migration: events.is_none() })
+    let cancelled = snapshot.count_cancelled()?;
+    Ok(Summary {
+        events: events.unwrap_or(0),
+        unrouted: unrouted.collect(),
+        cancelled,
+        needs_migration: events.is_none(),
+    })
 }
 
 /// When an event that was found unrouted at `since` is deleted.

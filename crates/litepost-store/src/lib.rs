@@ -6,6 +6,7 @@
 pub mod admin;
 pub mod aside;
 pub mod browse;
+mod cancellation;
 #[doc(hidden)]
 pub mod clock;
 pub mod dead;
@@ -24,6 +25,9 @@ pub mod operations;
 #[doc(hidden)]
 pub mod platform;
 pub mod receipts;
+pub mod relays;
+#[doc(hidden)]
+pub mod retention;
 pub mod routing;
 pub mod search;
 pub mod snapshot;
@@ -33,7 +37,8 @@ pub mod transfer;
 mod value;
 pub mod verify;
 
-pub use delivery::{LaneWrite, LogRead};
+pub use cancellation::Cancellation;
+pub use delivery::{LaneWrite, Loaded, LogRead};
 pub use error::StoreError;
 pub use snapshot::{Reader, Snapshot};
 pub use store::Store;

@@ -10,7 +10,7 @@ use std::fmt::Debug;
 use std::ops::{ControlFlow, RangeInclusive};
 
 use litepost_core::pipeline::LaneState;
-use litepost_core::{Event, EventRef, Seq, Split};
+use litepost_core::{Event, EventRef, Millis, Seq, Split};
 
 pub use self::inspect::{Inspect, StoredReceipt, Tally, VersionedEvent};
 pub use self::rows::{BlockedKey, BlockedTotals, Cursor, DeadError, Direction, Identity, TopicCount, UnroutedEvent};
@@ -37,7 +37,7 @@ pub trait Reader: Debug + Send {
 }
 
 /// One consistent view of an outbox.
-pub trait Snapshot: EventRead + CursorRead + DeadRead + AsideRead + StateRead {
+pub trait Snapshot: EventRead + CursorRead + DeadRead + AsideRead + CancelledRead + StateRead {
     /// Which outbox this is.
     fn identity(&self) -> Result<Identity, StoreError>;
 
@@ -111,7 +111,7 @@ pub trait CursorRead {
     /// The lane's receipt that covers `seq`.
     fn receipt(&self, destination: &str, lane: u32, seq: Seq) -> Result<Option<Receipt>, StoreError>;
 
-    /// Adds up the destination's blocked keys.
+    /// Adds up the destination's blocked keys. Like the lists below, it leaves out cancelled events.
     fn blocked_totals(&self, destination: &str) -> Result<BlockedTotals, StoreError>;
 
     /// The error message of the key that has been in state `backoff` longest, among those that have one.
@@ -176,6 +176,15 @@ pub trait AsideRead {
 
     /// The first `limit` of those events after `after`.
     fn unrouted_after(&self, topic: Option<&str>, after: Seq, limit: i64) -> Result<Vec<UnroutedEvent>, StoreError>;
+}
+
+/// Reads cancellations of scheduled events. An outbox of an older format has none.
+pub trait CancelledRead {
+    /// When the stored event at `seq` was cancelled, if it was.
+    fn cancelled_at(&self, seq: Seq) -> Result<Option<Millis>, StoreError>;
+
+    /// The number of events that were cancelled so far, including pruned ones.
+    fn count_cancelled(&self) -> Result<i64, StoreError>;
 }
 
 /// The first stored event at or after `seq`, without its body.

@@ -5,9 +5,25 @@ use std::collections::BTreeMap;
 use crate::Value;
 
 /// The tables that hold an outbox, without their prefix `litepost_`. `outbox` is the log.
-pub const TABLES: [&str; 17] = [
-    "meta", "outbox", "aside", "version", "cursor", "blocked", "dead", "receipt", "tally", "pruned", "audit", "split",
-    "skip", "pause", "hole", "unrouted", "settled",
+pub const TABLES: [&str; 18] = [
+    "meta",
+    "outbox",
+    "aside",
+    "version",
+    "cursor",
+    "blocked",
+    "dead",
+    "receipt",
+    "tally",
+    "pruned",
+    "audit",
+    "split",
+    "skip",
+    "pause",
+    "hole",
+    "unrouted",
+    "settled",
+    "relay_cancelled",
 ];
 
 /// A row by column name. An event also has `is_binary`, and `is_normalized` if the store has replaced an empty value.

@@ -95,6 +95,12 @@ fn damage_as_finding(error: StoreError) -> Result<Verified, StoreError> {
     }
 }
 
+/// Whether an operator has accepted the loss of the events before the oldest one in the log.
+fn is_accepted(snapshot: &dyn Inspect, problem: &Problem) -> bool {
+    let Problem::PrunedTooFar { destination, lane, needed, oldest } = problem else { return false };
+    snapshot.load(destination, *lane).is_ok_and(|(state, _)| state.decisions.accepts(*needed, oldest.prev()))
+}
+
 fn run_checks(snapshot: &dyn Inspect, problems: &mut Vec<Problem>) -> Result<Verified, StoreError> {
     let limit = i64::from(LISTED);
     snapshot.check_storage(problems)?;
@@ -107,6 +113,7 @@ fn run_checks(snapshot: &dyn Inspect, problems: &mut Vec<Problem>) -> Result<Ver
     let cursors = snapshot.cursors()?;
     let blocked = lanes::Blocked::read(snapshot, &cursors)?;
     lanes::check_cursors(&cursors, &blocked, bounds, snapshot.aside_upto()?, problems);
+    problems.retain(|problem| !is_accepted(snapshot, problem));
     counters::check(snapshot, &cursors, gapless, problems)?;
     problems.extend(snapshot.missing_unrouted(limit)?.into_iter().map(|seq| Problem::Hole { first: seq, last: seq }));
     for (dead_id, seq) in snapshot.stray_dead_letters(limit)? {

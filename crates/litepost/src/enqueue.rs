@@ -1,4 +1,4 @@
-//! Writes events in the caller's own transaction.
+//! Writes and cancels events in the caller's own transaction.
 //!
 //! Called by applications. Invariant: nothing is written outside a transaction, and nothing is dropped: an event is in
 //! the transaction, or was recognised as a duplicate, or the caller holds an error.
@@ -6,7 +6,8 @@
 use rusqlite::types::{ToSqlOutput, Value, ValueRef};
 use rusqlite::{Connection, Savepoint, ToSql, Transaction, params_from_iter};
 
-use crate::contract::{Bind, Enqueued, INSERT, INSERT_FEW, INSERT_NEXT, Row};
+use crate::Cancellation;
+use crate::contract::{Bind, CANCEL, Enqueued, INSERT, INSERT_FEW, INSERT_NEXT, Row};
 use crate::enqueue_error::EnqueueError;
 use crate::event::NewEvent;
 use crate::failpoint::{self, Point};
@@ -75,6 +76,25 @@ pub fn enqueue_many<'a>(
             Err(error)
         }
     }
+}
+
+/// Cancels a scheduled event in the transaction, and frees its `dedup_key`. If this returns true and the transaction commits, no
+/// destination receives the event. False means that there is no such event, or that it is due or cancelled already.
+///
+/// ```
+/// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let mut connection = rusqlite::Connection::open_in_memory()?;
+/// # litepost::schema::migrate(&mut connection)?;
+/// let tx = connection.transaction_with_behavior(rusqlite::TransactionBehavior::Immediate)?;
+/// let cancelled = litepost::cancel(&tx, &litepost::Cancellation::by_dedup_key("reminders", "order-501"))?;
+/// tx.commit()?;
+/// # assert!(!cancelled);
+/// # Ok(()) }
+/// ```
+pub fn cancel(tx: &impl InTransaction, cancellation: &Cancellation) -> Result<bool, EnqueueError> {
+    let connection = tx.connection();
+    require_transaction(connection)?;
+    Ok(connection.prepare_cached(CANCEL)?.execute(cancellation.columns())? > 0)
 }
 
 /// Writes one event in the transaction that is open.

@@ -109,6 +109,9 @@ pub enum EnqueueError {
         /// The primary message.
         message: String,
     },
+    /// The database has no outbox, or one of a storage format that cannot cancel events.
+    #[error("the database has no litepost_relay_cancel table; nothing was cancelled")]
+    CancelNotMigrated,
 }
 
 impl EnqueueError {
@@ -128,6 +131,7 @@ impl EnqueueError {
             Fault::ReadOnly => Self::ReadOnly,
             Fault::Corrupt => Self::Corrupt { code },
             Fault::TooBig => Self::TooBig,
+            Fault::NoTable if message.ends_with("litepost_relay_cancel") => Self::CancelNotMigrated,
             Fault::NoTable => Self::NotMigrated,
             Fault::CannotOpen => Self::CannotOpen { code },
             Fault::NotADatabase | Fault::Other => Self::Sqlite { code, message: message.to_owned() },
@@ -178,6 +182,7 @@ impl EnqueueError {
             Self::Refused { .. } => "see docs/contract.md for what each column accepts",
             Self::NoTransaction => "roll back and retry the whole business transaction",
             Self::NotMigrated => "run `litepost migrate --database FILE`, or litepost::schema::migrate",
+            Self::CancelNotMigrated => "upgrade every relay, then run `litepost migrate`",
             Self::TooBig => "store the body elsewhere and send a reference to it",
             Self::DiskFull => "free disk space, then retry the whole business transaction",
             Self::Busy => "keep write transactions short, or raise busy_timeout; then retry the whole transaction",

@@ -16,8 +16,16 @@ use crate::value::from_sqlite;
 const DOING: &str = "moving the outbox";
 
 /// The settings that describe this file and not the outbox.
-const FILE_SETTINGS: [&str; 7] =
-    ["file_mark", "wal_begun", "literal_upto", "bytes:*", "replica*", "changes:*", "sqloutbox_*"];
+const FILE_SETTINGS: [&str; 8] = [
+    "file_mark",
+    "min_producer_version_*",
+    "wal_begun",
+    "literal_upto",
+    "bytes:*",
+    "replica*",
+    "changes:*",
+    "sqloutbox_*",
+];
 
 /// Internal events pass, so that replication's triggers never fail a write. The pauses stop a relay that is still running.
 const CLOSE: &str = "CREATE TRIGGER IF NOT EXISTS main.litepost_moved_events BEFORE INSERT ON litepost_outbox
@@ -66,7 +74,7 @@ impl<'a> Export<'a> {
     pub fn begin(connection: &'a mut Connection) -> Result<Self, StoreError> {
         connection.pragma_update(None, "synchronous", "FULL").doing(DOING)?;
         let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(DOING)?;
-        crate::schema::require_current(&tx)?;
+        crate::schema::require_known(&tx)?;
         if crate::sqloutbox::newest_waiting(&tx)? > 0 {
             return Err(StoreError::Refused {
                 message: "sqloutbox's queue has rows that are not imported".into(),
@@ -95,7 +103,8 @@ pub fn each_row(
     without: &[String],
     visit: &mut dyn FnMut(&'static str, TransferredRow) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
-    for table in TABLES {
+    let has_cancellations = crate::cancelled::is_available(connection)?;
+    for table in TABLES.into_iter().filter(|table| has_cancellations || *table != "relay_cancelled") {
         let mut statement = connection.prepare(&select(table)).doing(DOING)?;
         let name = |at| statement.column_name(at).map(str::to_owned);
         let names: Vec<String> = (0..statement.column_count()).map(name).collect::<Result<_, _>>().doing(DOING)?;

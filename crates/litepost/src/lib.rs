@@ -27,6 +27,8 @@ pub mod backup;
 #[cfg(feature = "rusqlite")]
 mod busy;
 #[cfg(feature = "rusqlite")]
+mod cancelled;
+#[cfg(feature = "rusqlite")]
 pub mod connection;
 #[cfg(feature = "rusqlite")]
 pub mod dead;
@@ -85,12 +87,12 @@ mod value;
 pub use contract::Enqueued;
 pub use enqueue_error::EnqueueError;
 pub use event::{NewEvent, NewPayload};
-pub use litepost_store::StoreError;
 #[doc(hidden)]
 pub use litepost_store::failpoint;
+pub use litepost_store::{Cancellation, StoreError};
 
 #[cfg(feature = "rusqlite")]
-pub use enqueue::{InTransaction, enqueue, enqueue_many};
+pub use enqueue::{InTransaction, cancel, enqueue, enqueue_many};
 #[cfg(feature = "rusqlite")]
 pub use group::{GroupWriter, Pending};
 #[cfg(feature = "rusqlite")]

@@ -58,7 +58,7 @@ impl LogReader {
     pub fn open(path: impl AsRef<Path>) -> Result<Self, StoreError> {
         let connection = connection::open(path, Access::ReadWrite)?;
         connection::plan_once(&connection)?;
-        schema::require_current(&connection)?;
+        schema::require_known(&connection)?;
         // From now on SQLite itself refuses a write through this connection.
         connection.pragma_update(None, "query_only", true).doing(DOING)?;
         Self::of(connection)
@@ -92,7 +92,7 @@ impl LogReader {
     pub fn look(path: impl AsRef<Path>) -> Result<Self, StoreError> {
         let connection = connection::open(path, Access::ReadOnly)?;
         connection::plan_once(&connection)?;
-        schema::require_current(&connection)?;
+        schema::require_known(&connection)?;
         Self::of(connection)
     }
 
@@ -213,6 +213,11 @@ impl LogReader {
         let chunk = self.with_source(read_each(&snapshot, &wanted)?);
         snapshot.commit().doing(DOING)?;
         Ok((0..chunk.events().len()).filter_map(|at| EventRef::new(&chunk, at)).collect())
+    }
+
+    /// For reads of the delivery state, which must not wait for the writing connection.
+    pub(crate) fn connection(&self) -> &Connection {
+        &self.connection
     }
 
     /// One event through any connection; `None` when it is not there.

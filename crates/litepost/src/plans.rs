@@ -117,7 +117,7 @@ fn place(after_the_first: &str) -> Place {
     .unwrap();
     LaneStore::open(&path).unwrap().drop_stale_statistics().unwrap();
     // EXPLAIN alone does not notice a change of the schema.
-    schema::require_current(&app).unwrap();
+    schema::require_known(&app).unwrap();
     Place { _folder: folder, path, app }
 }
 

@@ -1,6 +1,7 @@
 //! Implements the read traits of `litepost-store` for SQLite. Only SQL and decoding are here; the rules are in that crate.
 
 mod aside;
+mod cancelled;
 mod cursors;
 mod dead;
 mod events;
@@ -67,7 +68,7 @@ impl<'a> SqliteSnapshot<'a> {
     /// As [`Self::begin`], and fails unless the schema is complete and supported.
     pub(crate) fn begin_checked(connection: &'a Connection) -> Result<Self, StoreError> {
         let snapshot = Self::begin(connection)?;
-        schema::require_current(connection)?;
+        schema::require_known(connection)?;
         Ok(snapshot)
     }
 }

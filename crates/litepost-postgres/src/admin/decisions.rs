@@ -1,9 +1,9 @@
 //! Writes pauses, skip marks and accepted gaps.
 
 use litepost_core::{Millis, Seq};
-use litepost_store::StoreError;
 use litepost_store::admin::DecisionAdmin;
-use litepost_store::operations::{Pause, Scope, Who};
+use litepost_store::operations::{Pause, Who};
+use litepost_store::{Cancellation, StoreError};
 
 use crate::snapshot::{EVENTS, PostgresSnapshot};
 
@@ -17,9 +17,9 @@ impl DecisionAdmin for PostgresSnapshot<'_> {
         self.run("pausing", sql, &[destination, kind, name, &paused_at.0, actor, reason])
     }
 
-    fn delete_pause(&self, destination: &str, scope: &Scope) -> Result<(), StoreError> {
+    fn delete_pause(&self, destination: &str, kind: &str, name: &str) -> Result<(), StoreError> {
         let sql = "DELETE FROM litepost_pause WHERE destination = $1 AND kind = $2 AND name = $3";
-        self.run("resuming", sql, &[&destination, &scope.kind(), &scope.name()])
+        self.run("resuming", sql, &[&destination, &kind, &name])
     }
 
     fn mark_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError> {
@@ -38,6 +38,12 @@ impl DecisionAdmin for PostgresSnapshot<'_> {
         let sql = "DELETE FROM litepost_skip WHERE destination = $1 AND seq IN \
             (SELECT seq FROM litepost_skip WHERE destination = $1 ORDER BY seq LIMIT $2)";
         self.execute("deleting skip marks", sql, &[&destination, &i64::from(limit)])
+    }
+
+    fn cancel(&self, cancellation: &Cancellation) -> Result<Option<bool>, StoreError> {
+        let [id, topic, dedup_key] = cancellation.columns();
+        let insert = || self.execute("cancelling events", crate::contract::CANCEL, &[&id, &topic, &dedup_key]);
+        Ok(crate::cancelled::is_available(&self.tx)?.then(insert).transpose()?.map(|rows| rows > 0))
     }
 
     fn accept_gap(&self, first: Seq, last: Seq, who: &Who, now: Millis) -> Result<(), StoreError> {

@@ -60,6 +60,14 @@ impl IdentityAdmin for PostgresSnapshot<'_> {
         }
     }
 
+    fn set_relay(&self, key: &str, json: Option<&str>) -> Result<(), StoreError> {
+        let doing = "registering the relay";
+        match json {
+            Some(json) => self.set_meta(doing, &format!("relay:{key}"), json),
+            None => self.run(doing, "DELETE FROM litepost_meta WHERE name = 'relay:' || $1", &[&key]),
+        }
+    }
+
     fn delete_destination(&self, destination: &str) -> Result<(), StoreError> {
         ["cursor", "blocked", "tally", "receipt", "pause", "wanted", "settled"]
             .into_iter()

@@ -6,12 +6,15 @@ use litepost_store::{StoreError, routing};
 
 use super::PostgresSnapshot;
 use super::events::topic_count;
-use crate::db::Columns as _;
+use crate::db::{Columns as _, Db};
 
 const DOING: &str = "reading set-aside events";
 
 /// The unrouted events of the topic `$1`, or all if it is NULL.
-const UNROUTED: &str = "FROM litepost_unrouted WHERE taken = 0 AND ($1 IS NULL OR topic = $1)";
+fn unrouted(db: &Db) -> Result<String, StoreError> {
+    let not_cancelled = crate::cancelled::excluding(db, "u.seq")?;
+    Ok(format!("FROM litepost_unrouted u WHERE taken = 0 AND ($1 IS NULL OR topic = $1) AND {not_cancelled}"))
+}
 
 impl AsideRead for PostgresSnapshot<'_> {
     fn count_aside(&self) -> Result<Option<i64>, StoreError> {
@@ -23,16 +26,16 @@ impl AsideRead for PostgresSnapshot<'_> {
     }
 
     fn unrouted_topics(&self) -> Result<Vec<TopicCount>, StoreError> {
-        let sql = format!("SELECT topic, count(*), min(since) {UNROUTED} GROUP BY topic ORDER BY topic");
+        let sql = format!("SELECT topic, count(*), min(since) {} GROUP BY topic ORDER BY topic", unrouted(&self.tx)?);
         self.rows(DOING, &sql, &[&None::<&str>], topic_count)
     }
 
     fn count_unrouted(&self, topic: Option<&str>) -> Result<i64, StoreError> {
-        self.number(DOING, &format!("SELECT count(*) {UNROUTED}"), &[&topic])
+        self.number(DOING, &format!("SELECT count(*) {}", unrouted(&self.tx)?), &[&topic])
     }
 
     fn unrouted_after(&self, topic: Option<&str>, after: Seq, limit: i64) -> Result<Vec<UnroutedEvent>, StoreError> {
-        let sql = format!("SELECT seq, topic, since {UNROUTED} AND seq > $2 ORDER BY seq LIMIT $3");
+        let sql = format!("SELECT seq, topic, since {} AND seq > $2 ORDER BY seq LIMIT $3", unrouted(&self.tx)?);
         self.rows(DOING, &sql, &[&topic, &after.0, &limit], |row| {
             Ok(UnroutedEvent { seq: row.seq(0)?, topic: row.column(1)?, since: row.millis(2)? })
         })

@@ -11,7 +11,7 @@ use litepost_store::snapshot::{BlockedKey, BlockedTotals, Cursor, CursorRead};
 use tokio_postgres::Row;
 
 use super::{DOING, PostgresSnapshot};
-use crate::db::Columns as _;
+use crate::db::{Columns as _, Db};
 use crate::lanes;
 
 const LISTING: &str = "listing undelivered events";
@@ -64,12 +64,15 @@ impl CursorRead for PostgresSnapshot<'_> {
     }
 
     fn blocked_totals(&self, destination: &str) -> Result<BlockedTotals, StoreError> {
-        let sql = "SELECT coalesce(sum(waiting), 0)::bigint, count(*) FILTER (WHERE state <> 'scheduled'), \
+        let sql = format!(
+            "SELECT coalesce(sum(waiting), 0)::bigint, count(*) FILTER (WHERE state <> 'scheduled'), \
             min(first_seq) FILTER (WHERE state <> 'scheduled'), min(blocked_at) FILTER (WHERE state <> 'scheduled'), \
             count(*) FILTER (WHERE state = 'held' AND error_code IS DISTINCT FROM 'paused'), \
             count(*) FILTER (WHERE state = 'scheduled'), min(next_attempt) FILTER (WHERE state = 'scheduled') \
-            FROM litepost_blocked WHERE destination = $1";
-        let totals = self.row(DOING, sql, &[&destination], |row| {
+            FROM litepost_blocked WHERE destination = $1 AND {}",
+            not_cancelled(&self.tx)?
+        );
+        let totals = self.row(DOING, &sql, &[&destination], |row| {
             Ok(BlockedTotals {
                 events: row.column(0)?,
                 keys: row.column(1)?,
@@ -92,7 +95,7 @@ impl CursorRead for PostgresSnapshot<'_> {
     fn count_blocked(&self, wait: Wait, destination: Option<&str>) -> Result<i64, StoreError> {
         self.number(
             LISTING,
-            &format!("SELECT count(*) FROM litepost_blocked WHERE {}", matching(wait)),
+            &format!("SELECT count(*) FROM litepost_blocked WHERE {}", matching(&self.tx, wait)?),
             &[&destination],
         )
     }
@@ -106,16 +109,23 @@ impl CursorRead for PostgresSnapshot<'_> {
     ) -> Result<Vec<BlockedKey>, StoreError> {
         let due = if wait == Wait::Scheduled { "next_attempt" } else { "0::bigint" };
         let order = format!("{due}, first_seq, destination");
-        let sql =
-            format!("{BLOCKED_KEYS} WHERE {} AND ({order}) > ($2, $3, $4) ORDER BY {order} LIMIT $5", matching(wait));
+        let sql = format!(
+            "{BLOCKED_KEYS} WHERE {} AND ({order}) > ($2, $3, $4) ORDER BY {order} LIMIT $5",
+            matching(&self.tx, wait)?
+        );
         self.rows(LISTING, &sql, &[&destination, &after.due, &after.seq, &after.destination, &limit], blocked_key)
     }
 }
 
 /// The condition on `litepost_blocked`, with the destination or NULL as `$1`.
-fn matching(wait: Wait) -> String {
+fn matching(db: &Db, wait: Wait) -> Result<String, StoreError> {
     let comparison = if wait == Wait::Scheduled { "=" } else { "<>" };
-    format!("state {comparison} 'scheduled' AND ($1 IS NULL OR destination = $1)")
+    Ok(format!("state {comparison} 'scheduled' AND ($1 IS NULL OR destination = $1) AND {}", not_cancelled(db)?))
+}
+
+/// Leaves out the cancelled events that no relay has settled yet.
+fn not_cancelled(db: &Db) -> Result<String, StoreError> {
+    crate::cancelled::excluding(db, "CASE WHEN line_kind = 'event' THEN first_seq END")
 }
 
 pub(super) fn blocked_key(row: &Row) -> Result<BlockedKey, StoreError> {

@@ -108,6 +108,14 @@ impl StateRead for PostgresSnapshot<'_> {
         routing::filter(&*self.tx, destination, lane)
     }
 
+    fn blocked_events(&self, destination: &str, lane: u32) -> Result<Vec<Seq>, StoreError> {
+        routing::blocked_events(&*self.tx, destination, lane)
+    }
+
+    fn has_taken(&self, destination: &str, event: &Event) -> Result<Option<bool>, StoreError> {
+        routing::has_taken(&*self.tx, destination, event)
+    }
+
     fn decisions(&self, destination: &str) -> Result<Decisions, StoreError> {
         lanes::decisions(&self.tx, destination)
     }
@@ -142,8 +150,7 @@ impl StateRead for PostgresSnapshot<'_> {
     }
 
     fn delivered_topics(&self, destination: &str) -> Result<Vec<String>, StoreError> {
-        let sql = "SELECT topic FROM litepost_tally WHERE destination = $1 AND delivered > 0 ORDER BY topic";
-        self.rows(STATE, sql, &[&destination], |row| row.column(0))
+        routing::RouteState::delivered_topics(&*self.tx, destination)
     }
 
     fn audit_entries(
@@ -171,6 +178,11 @@ impl StateRead for PostgresSnapshot<'_> {
 
     fn unfinished_renames(&self) -> Result<Vec<(String, String)>, StoreError> {
         let sql = "SELECT substr(name, 10), value FROM litepost_meta WHERE name LIKE 'renaming:%' ORDER BY name";
+        self.rows(STATE, sql, &[], |row| Ok((row.column(0)?, row.column(1)?)))
+    }
+
+    fn relays(&self) -> Result<Vec<(String, String)>, StoreError> {
+        let sql = "SELECT substr(name, 7), value FROM litepost_meta WHERE name LIKE 'relay:%' ORDER BY name";
         self.rows(STATE, sql, &[], |row| Ok((row.column(0)?, row.column(1)?)))
     }
 

@@ -67,6 +67,7 @@ impl Source {
             stop: self.stop.clone(),
             until_idle: self.until_idle,
             max_pending: self.config.max_pending,
+            is_table_file: self.config.may_be_missing,
         }
     }
 

@@ -54,6 +54,9 @@ pub(super) fn open(
     crate::replica::create_outbox(config)?;
     let (queue, mut store) = OldQueue::open(path, config.may_be_missing, coverage.clone())?;
     file.note_wal();
+    if config.may_be_missing {
+        store.count_blocked_as_pending()?;
+    }
     if config.max_pending.is_some() || config.unlimited {
         store.set_max_pending(config.max_pending)?;
     }

@@ -56,8 +56,14 @@ pub trait StateRead {
     /// The events that are settled although a blocked key starts before them, in order.
     fn settled_in_keys(&self, destination: &str) -> Result<Vec<Seq>, StoreError>;
 
+    /// See [`crate::routing::blocked_events`].
+    fn blocked_events(&self, destination: &str, lane: u32) -> Result<Vec<Seq>, StoreError>;
+
     /// The filter that a lane applies, if it has recorded one.
     fn routing(&self, destination: &str, lane: u32) -> Result<Option<Routing>, StoreError>;
+
+    /// See [`crate::routing::has_taken`].
+    fn has_taken(&self, destination: &str, event: &Event) -> Result<Option<bool>, StoreError>;
 
     /// What operators have decided for a destination.
     fn decisions(&self, destination: &str) -> Result<Decisions, StoreError>;
@@ -92,6 +98,9 @@ pub trait StateRead {
 
     /// The old and new names of the renames that were begun and not finished.
     fn unfinished_renames(&self) -> Result<Vec<(String, String)>, StoreError>;
+
+    /// The keys and JSON texts of the [registered relays](crate::relays), ordered by key.
+    fn relays(&self) -> Result<Vec<(String, String)>, StoreError>;
 
     /// The name under which a destination keeps its own state. A rename does not change it.
     fn state_name(&self, destination: &str) -> Result<String, StoreError>;

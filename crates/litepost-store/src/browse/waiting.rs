@@ -8,7 +8,7 @@ use litepost_core::{Millis, Seq};
 use serde::Serialize;
 
 use crate::aside::expiry;
-use crate::snapshot::{BlockedKey, UnroutedEvent};
+use crate::snapshot::{BlockedKey, UnroutedEvent, event_from};
 use crate::{Snapshot, StoreError};
 
 /// Some rows of a list.
@@ -73,6 +73,8 @@ pub struct Waiting {
     pub destination: String,
     /// The event's position.
     pub seq: Seq,
+    /// Its id; empty if the event is missing from the log.
+    pub id: String,
     /// Its topic; empty if the event is missing from the log.
     pub topic: String,
     /// Its key.
@@ -134,10 +136,12 @@ pub fn waiting(
 
 fn describe(snapshot: &dyn Snapshot, key: BlockedKey) -> Result<Waiting, StoreError> {
     let event = snapshot.envelope(key.first)?;
+    let found = event_from(snapshot, key.first)?.filter(|event| event.seq == key.first);
     let held = key.state == "held";
     Ok(Waiting {
         destination: key.destination,
         seq: key.first,
+        id: found.map(|event| event.id).unwrap_or_default(),
         topic: event.as_ref().map(|event| event.topic.to_string()).unwrap_or_default(),
         key: event.and_then(|event| event.key.as_deref().map(str::to_owned)),
         blocks: key.kind,

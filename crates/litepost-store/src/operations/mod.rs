@@ -1,9 +1,10 @@
 //! What an operator may do to delivery, written once for every store.
 //!
 //! Invariants: every transaction leaves the outbox consistent and includes its audit entry; long operations run in chunks; a dry
-//! run only reads; the state of a lane changes only while nobody delivers from it, under a new fencing token.
+//! run commits nothing; the state of a lane changes only while nobody delivers from it, under a new fencing token.
 
 mod bulk;
+mod cancel;
 mod chunks;
 mod cursors;
 mod epoch;
@@ -31,7 +32,8 @@ mod types;
 pub use cursors::{destinations, head, progress};
 pub use epoch::{Incarnated, Moved};
 pub use forget::Forgotten;
-pub use in_order::InOrder;
+pub use in_order::{Hold, InOrder, has_dead_letters, oldest_hold};
+pub(crate) use lanes::PAUSE_NAME as LANES_PAUSE;
 pub use lanes::{LanesChanged, MAX_LANES};
 pub use lost::{Lost, LostLane};
 pub use operation::{DeadLetters, Edited, Operation, OperationError, Outcome};

@@ -8,7 +8,7 @@ use super::{
     Forgotten, InOrder, Incarnated, Lost, NewBody, Replayed, Resumed, Retried, RewindTo, Rewound, Scope, Selector,
 };
 use crate::dead::{DeadFilter, DeadSummary};
-use crate::{StoreError, Value};
+use crate::{Cancellation, StoreError, Value};
 
 /// One request of an operator, for [`super::Operator::run`]. Any release may add variants and fields.
 #[derive(Clone, Debug)]
@@ -16,10 +16,10 @@ use crate::{StoreError, Value};
 pub enum Operation {
     /// Appends dead letters to the log again, `interval` apart if given.
     Replay { letters: DeadLetters, interval: Option<Duration> },
-    /// Replays a key's dead letters ahead of the events that they block.
-    ReplayInOrder { destination: String, key: String },
-    /// Replays one dead letter with another body.
-    Edit { dead_id: i64, body: NewBody },
+    /// Replays the dead letters of a key, or of a topic's ordering group, before the events that are held behind them.
+    ReplayInOrder { destination: String, scope: Scope },
+    /// Replays one dead letter with another body. With `in_order`, as part of a `ReplayInOrder` of its key or topic.
+    Edit { dead_id: i64, body: NewBody, in_order: bool },
     /// Marks dead letters as resolved.
     Discard { letters: DeadLetters },
     /// Deletes resolved dead letters.
@@ -32,6 +32,8 @@ pub enum Operation {
     Retry { destination: String, key: Option<String>, seq: Option<Seq> },
     /// Skips the events at `seqs`, or the pending ones in `scope`. The whole destination requires `all`.
     Skip { destination: String, seqs: Vec<Seq>, scope: Scope, up_to: Option<Seq>, all: bool },
+    /// Cancels scheduled events.
+    Cancel { cancellation: Cancellation },
     /// Continues after the gaps in the log.
     AcceptHoles { destination: String },
     /// Continues without the events that a restored destination has lost.
@@ -80,6 +82,8 @@ pub enum Outcome {
     Retried(Retried),
     /// Events that were not marked before.
     Skipped(Vec<Seq>),
+    /// False if no selected event was still scheduled.
+    Cancelled(bool),
     /// The gaps, inclusive.
     HolesAccepted(Vec<(Seq, Seq)>),
     /// The highest position that the destination had confirmed.
@@ -97,6 +101,8 @@ pub enum Outcome {
 pub struct Edited {
     /// The replay.
     pub replayed: Replayed,
+    /// For an edit in order, all dead letters that were replayed, including this one.
+    pub in_order: Option<InOrder>,
     /// The old and the new payload, if they differ.
     pub payload: Option<(Value, Value)>,
     /// The old and the new headers, if new ones were given.
@@ -112,6 +118,9 @@ pub enum OperationError {
     /// There is no position, topic or key, and `all` is not set.
     #[error("no events were selected")]
     NoEvents,
+    /// A replay in order was asked for a whole destination.
+    #[error("a replay in order needs a key or a topic")]
+    NoKeyOrTopic,
     /// Positions were combined with a topic, a key or `all`.
     #[error("give seqs, or a topic, or a key")]
     ConflictingSelection,
@@ -141,6 +150,7 @@ impl Operation {
                 let is_selected = *all || same_error_as.is_some() || !filter.ids.is_empty() || has_conditions(filter);
                 is_selected.then_some(()).ok_or(OperationError::NoDeadLetters)
             }
+            Self::ReplayInOrder { scope: Scope::Destination, .. } => Err(OperationError::NoKeyOrTopic),
             Self::Skip { seqs, scope, all, .. } => match (seqs.is_empty(), *all || *scope != Scope::Destination) {
                 (true, false) => Err(OperationError::NoEvents),
                 (false, true) => Err(OperationError::ConflictingSelection),
@@ -160,9 +170,8 @@ impl Operation {
             Self::Replay { letters: DeadLetters { filter, .. }, .. }
             | Self::Discard { letters: DeadLetters { filter, .. } }
             | Self::Purge { filter, .. } => has_conditions(filter).then(|| check(Selector::Dead(filter))),
-            Self::ReplayInOrder { destination, key } => {
-                let (destination, key) = (Some(destination.clone()), Some(key.clone()));
-                Some(check(Selector::Dead(&DeadFilter { destination, key, ..DeadFilter::default() })))
+            Self::ReplayInOrder { destination, scope } => {
+                Some(check(Selector::Dead(&super::in_order::filter(destination, scope))))
             }
             Self::Pause { scope, .. } | Self::Skip { scope, .. } => {
                 (*scope != Scope::Destination).then(|| check(Selector::Events(scope)))

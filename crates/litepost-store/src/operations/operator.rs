@@ -124,7 +124,7 @@ impl Operator {
         self
     }
 
-    /// Whether operations only read, without the write lock, and return what they would have done.
+    /// Whether operations change nothing, and return what they would have done. Only `cancel` then takes the write lock.
     #[must_use]
     pub fn dry_run(mut self, dry_run: bool) -> Self {
         self.dry_run = dry_run;

@@ -72,7 +72,7 @@ impl Operator {
                 ));
             }
             tx.write(|tx| {
-                tx.delete_pause(destination, scope)?;
+                tx.delete_pause(destination, scope.kind(), scope.name())?;
                 keys.map_or(Ok(()), |keys| tx.release_keys(&keys, clock::wall()))
             })?;
             let answer = Resumed { pauses: pause.is_some().into(), lines };

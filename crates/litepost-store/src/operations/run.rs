@@ -1,5 +1,6 @@
 //! Runs an [`Operation`]: the one entry point of the command line and the HTTP API.
 
+use super::replay::missing;
 use super::{DeadLetters, Edited, NewBody, Operation, OperationError, Operator, Outcome};
 use crate::StoreError;
 use crate::browse::DeadSelection;
@@ -17,10 +18,12 @@ impl Operator {
                 }
                 None => Outcome::Replayed(Vec::new()),
             },
-            Operation::ReplayInOrder { destination, key } => {
-                Outcome::ReplayedInOrder(self.replay_in_order(destination, key)?)
+            Operation::ReplayInOrder { destination, scope } => {
+                Outcome::ReplayedInOrder(self.replay_scope_in_order(destination, scope)?)
             }
-            Operation::Edit { dead_id, body } => Outcome::Edited(Box::new(self.edit(*dead_id, body)?)),
+            Operation::Edit { dead_id, body, in_order } => {
+                Outcome::Edited(Box::new(self.edit(*dead_id, body, *in_order)?))
+            }
             Operation::Discard { letters } => match self.select(letters)? {
                 Some(filter) => return Ok(self.discard_each(&filter, |chunk| each(Outcome::Discarded(chunk)))?),
                 None => Outcome::Discarded(Vec::new()),
@@ -35,6 +38,7 @@ impl Operator {
                 return Ok(self.skip_each(destination, scope, *up_to, |chunk| each(Outcome::Skipped(chunk)))?);
             }
             Operation::Skip { destination, seqs, .. } => Outcome::Skipped(self.skip(destination, seqs)?),
+            Operation::Cancel { cancellation } => Outcome::Cancelled(self.cancel(cancellation)?),
             Operation::AcceptHoles { destination } => Outcome::HolesAccepted(self.accept_holes(destination)?),
             Operation::AcceptLoss { destination } => Outcome::LossAccepted(self.accept_loss(destination)?),
             Operation::Rewind { destination, to, reapply } => {
@@ -71,15 +75,23 @@ impl Operator {
         Ok((!ids.is_empty()).then_some(DeadFilter { ids, ..selection.filter }))
     }
 
-    fn edit(&mut self, dead_id: i64, body: &NewBody) -> Result<Edited, OperationError> {
+    fn edit(&mut self, dead_id: i64, body: &NewBody, in_order: bool) -> Result<Edited, OperationError> {
         let old = self.read(|state| dead::show(state, dead_id))?.ok_or(OperationError::UnknownDeadLetter(dead_id))?;
         let payload = body.payload.clone().filter(|new| *new != old.payload);
         if payload.is_none() && body.headers.as_ref().is_none_or(|new| *new == old.headers) {
             return Err(OperationError::Unchanged);
         }
         let body = NewBody { payload, headers: body.headers.clone() };
+        let in_order = in_order.then(|| self.edit_in_order(&old.summary, &body)).transpose()?;
+        let replayed = match &in_order {
+            Some(all) => {
+                all.replayed.iter().find(|one| one.dead_id == dead_id).ok_or_else(|| missing(dead_id))?.clone()
+            }
+            None => self.replay_edited(dead_id, &body)?,
+        };
         Ok(Edited {
-            replayed: self.replay_edited(dead_id, &body)?,
+            replayed,
+            in_order,
             payload: Some(old.payload).zip(body.payload),
             headers: Some(old.headers).zip(body.headers),
         })

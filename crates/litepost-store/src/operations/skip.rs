@@ -23,8 +23,15 @@ impl Operator {
         self.with_lanes("skip", destination, |tx| {
             let (pending, bounds) = (Pending::read(&*tx, destination)?, tx.bounds()?);
             let (mut marked, mut seen) = (Vec::new(), BTreeSet::new());
+            let replaced = tx.decisions(destination)?.replayed;
             for &seq in seqs {
                 let event = tx.envelope(seq)?.ok_or_else(|| not_stored(seq, bounds))?;
+                if replaced.contains(&seq) {
+                    return Err(refused(
+                        format!("event {seq} was appended again for {destination} by a replay"),
+                        "run `litepost tail` to find the later event with the same id, and skip that",
+                    ));
+                }
                 if !pending.contains(&*tx, &event)? {
                     return Err(refused(
                         format!("{destination} has already settled event {seq}"),

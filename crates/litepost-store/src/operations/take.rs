@@ -115,9 +115,13 @@ impl Operator {
     ) -> Result<Option<T>, StoreError> {
         let tx = self.admin.begin(DOING, Commit::DurableFirst)?;
         let now = clock::instant();
-        let held = cursors::of(&*tx, destination)?.iter().filter(|lane| !heartbeats.is_free(lane, now)).count();
+        let lanes = cursors::of(&*tx, destination)?;
+        let held = lanes.iter().filter(|lane| !heartbeats.is_free(lane, now)).count();
         if held > 0 && !(late && self.force) {
             return Ok(None);
+        }
+        for lane in lanes.iter().filter(|lane| lane.owner.is_some()) {
+            tx.note_interrupted(&lane.destination, lane.lane)?;
         }
         tx.fence(destination)?;
         let (answer, mut detail) = operation(Tx::Write(&*tx))?;

@@ -17,10 +17,12 @@ use crate::snapshot::Snapshot;
 /// `routing` says what the destinations take, as far as that is known.
 pub fn journeys(state: &dyn Snapshot, seq: Seq, routing: &[Routing]) -> Result<Vec<Journey>, StoreError> {
     let event = state.envelope(seq)?;
+    let cancelled_at = state.cancelled_at(seq)?;
     let mut found = Vec::new();
     for destination in cursors::destinations(state)? {
         let letters = state.dead_letters_at(&destination, seq)?;
         let mut moments: Vec<Moment> = letters.iter().flat_map(of_letter).collect();
+        moments.extend(cancelled_at.map(|at| Moment { at, what: "cancelled".into(), detail: String::new() }));
         let rules = routing.iter().find(|rules| rules.destination == destination);
         let standing = match (&event, letters.last()) {
             (Some(event), _) if event.only_for.as_deref().is_some_and(|only| only != destination) => {
@@ -31,6 +33,8 @@ pub fn journeys(state: &dyn Snapshot, seq: Seq, routing: &[Routing]) -> Result<V
             }
             (_, Some(letter)) if letter.discarded_at.is_some() => "discarded".to_owned(),
             (_, Some(letter)) if letter.replayed_at.is_none() => "dead".to_owned(),
+            (Some(_), _) if state.decisions(&destination)?.replayed.contains(&seq) => "replayed".to_owned(),
+            _ if cancelled_at.is_some() => "cancelled".to_owned(),
             (Some(event), _) => live_state(state, &destination, event, &mut moments)?,
             (None, _) => "settled".to_owned(),
         };

@@ -118,7 +118,7 @@ pub struct AuditEntry {
 pub struct Moment {
     /// When, milliseconds since the Unix epoch.
     pub at: Millis,
-    /// `delivered`, `blocked`, `next_attempt`, `dead`, `replayed` or `discarded`.
+    /// `delivered`, `blocked`, `next_attempt`, `cancelled`, `dead`, `replayed` or `discarded`.
     pub what: String,
     /// A description for people.
     pub detail: String,
@@ -130,8 +130,8 @@ pub struct Journey {
     /// The destination's full name.
     pub destination: String,
     /// `delivered`, `not_for_it`, `settled` (one of the two), `before_start`, `waiting`, `backoff`, `held`, `scheduled`,
-    /// `releasing`, `behind` (another event of its ordering group comes first), `skipping`, `dead`, `replayed`, `discarded` or
-    /// `elsewhere` (a replay for another destination).
+    /// `releasing`, `behind` (another event of its ordering group comes first), `skipping`, `dead`, `replayed`, `discarded`,
+    /// `cancelled` or `elsewhere` (a replay for another destination).
     pub standing: String,
     /// In time order.
     pub moments: Vec<Moment>,

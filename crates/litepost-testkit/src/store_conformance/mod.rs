@@ -13,7 +13,9 @@ mod log;
 mod reads;
 mod receipts;
 mod reports;
+mod retention;
 mod routing;
+mod scheduled;
 mod settlement;
 
 use litepost_store::Store;
@@ -101,7 +103,8 @@ macro_rules! store_conformance {
             dead::only_resolved_dead_letters_are_purged_and_counted,
             dead::dead_letters_go_back_in_front_of_their_held_key,
             dead::dead_letters_that_hold_nothing_are_appended,
-            dead::dead_letters_are_put_back_after_pruning_but_not_around_a_settled_event,
+            dead::dead_letters_are_put_back_after_pruning,
+            dead::held_events_are_appended_again_when_a_settled_event_is_between,
             dead::priority_topics_are_put_back_in_their_own_lane,
             destinations::a_retry_makes_failed_keys_due_and_leaves_held_ones,
             destinations::a_rewind_keeps_a_key_held_only_behind_an_earlier_dead_letter,
@@ -145,12 +148,18 @@ macro_rules! store_conformance {
             reports::progress_separates_retries_from_held_and_scheduled_events,
             reports::a_journey_follows_from_the_stored_state,
             reports::an_external_action_is_recorded,
+            reports::registrations_are_replaced_and_bounded_and_exited_relays_removed,
+            retention::retention_counts_from_the_last_destination_while_events_keep_coming,
+            retention::retention_starts_again_after_a_rewind,
+            retention::blocked_events_are_retained_from_their_own_settlement,
             routing::a_wider_filter_queues_unrouted_events_before_the_settled_ones,
             routing::unrouted_events_are_deleted_when_their_retention_ends,
             routing::what_a_ledger_applied_under_the_old_filter_is_remembered,
             routing::pruning_sets_aside_exactly_the_events_of_blocked_lines,
             routing::pruning_stops_at_a_blocked_line_while_a_gap_follows,
             routing::a_destination_starts_where_it_is_told,
+            scheduled::a_lane_loads_scheduled_events_by_due_time_and_by_position,
+            scheduled::an_interrupted_change_of_lanes_is_finished_or_undone,
             settlement::a_settlement_is_refused_if_its_witness_is_not_in_the_log,
             settlement::a_lost_lease_writes_nothing_and_harms_no_other,
             settlement::what_was_settled_is_loaded_again,

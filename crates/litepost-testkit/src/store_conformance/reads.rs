@@ -82,7 +82,8 @@ fn deliver(create: Create, settlement: &Settlement) -> Outbox {
     let lanes = &mut outbox.lanes;
     lanes.register(D, 1.into(), Start::Earliest).unwrap();
     let lease = granted(lanes.acquire(D, 0, &claim("relay"), None).unwrap());
-    lanes.set_routing(&lease, &routing(D), &[routing(D)], Start::Earliest, written(200)).unwrap();
+    let configured = litepost_store::routing::Configured::list(&routing(D), Start::Earliest, &[]);
+    lanes.set_routing(&lease, &configured, false, written(200)).unwrap();
     lanes.settle(&[(&lease, settlement)], written(200)).unwrap();
     while lanes.write_receipts(86_400_000, written(201), 1_000).unwrap() > 0 {}
     while lanes.tend_aside(10, written(202)).unwrap().more {}
@@ -145,7 +146,7 @@ pub(super) fn locate_reports_every_state(create: Create) {
     );
     assert_eq!(state(191), State::Pending { before_it: 10, error: None });
     assert_eq!(state(50), State::NotForIt);
-    assert!(matches!(life(50, &[]).destinations[0].state, State::Delivered { routed: false, .. }));
+    assert_eq!(life(50, &[]).destinations[0].state, State::NotForIt, "by the stored filter");
     let unregistered = life(7, &[routing("shop.new")]).destinations.remove(1);
     assert_eq!(unregistered.destination, "shop.new");
     assert!(matches!(unregistered.state, State::Pending { before_it: 6, .. }));

@@ -2,8 +2,9 @@
 
 use litepost_core::pipeline::{BlockedLine, BlockedState, Counters, Settlement};
 use litepost_core::{DeadReason, HeaderFilter, Line, LineKind, Seq, TopicFilter};
-use litepost_store::lanes::{Routing, Start};
+use litepost_store::lanes::{HolderInfo, Routing, Start};
 use litepost_store::operations::{Progress, Resumed, Scope, destinations, head, journeys, progress};
+use litepost_store::relays::{registered, set_registration};
 use serde_json::json;
 
 use super::Create;
@@ -166,4 +167,23 @@ pub(super) fn an_external_action_is_recorded(create: Create) {
     operator.record("reload", &json!({ "a": 1 })).unwrap();
     assert_eq!(outbox.audit(), ["ann reload - why"]);
     assert_eq!(outbox.trail(None, 1)[0].detail, json!({ "a": 1 }));
+}
+
+pub(super) fn registrations_are_replaced_and_bounded_and_exited_relays_removed(create: Create) {
+    let outbox = Outbox::new(create, 1, 1);
+    let set = |process: &HolderInfo, name| set_registration(outbox.store(), process, name).unwrap();
+    let names = || outbox.read(registered).into_iter().map(|relay| relay.outbox).collect::<Vec<_>>();
+    let current = HolderInfo::current();
+    set(&HolderInfo { pid: 1 << 30, ..current.clone() }, Some("exited"));
+    assert_eq!(names(), ["exited"]);
+    set(&current, Some("first"));
+    set(&current, Some("second"));
+    assert_eq!(names(), ["second"]);
+    for pid in 0..70 {
+        set(&HolderInfo { pid, boot: Some("another boot".into()), ..current.clone() }, Some("remote"));
+    }
+    assert_eq!((names().len(), names().contains(&"second".to_owned())), (66, true));
+    set(&current, None);
+    assert_eq!(names(), ["remote"; 64]);
+    outbox.healthy();
 }

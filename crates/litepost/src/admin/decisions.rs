@@ -1,8 +1,9 @@
 //! Writes pauses, skip marks and accepted gaps.
 
 use litepost_core::{Millis, Seq};
+use litepost_store::Cancellation;
 use litepost_store::admin::DecisionAdmin;
-use litepost_store::operations::{Pause, Scope, Who};
+use litepost_store::operations::{Pause, Who};
 use rusqlite::params;
 
 use super::SqliteTx;
@@ -22,9 +23,9 @@ impl DecisionAdmin for SqliteTx<'_> {
         )
     }
 
-    fn delete_pause(&self, destination: &str, scope: &Scope) -> Result<(), StoreError> {
+    fn delete_pause(&self, destination: &str, kind: &str, name: &str) -> Result<(), StoreError> {
         let sql = "DELETE FROM main.litepost_pause WHERE destination = ?1 AND kind = ?2 AND name = ?3";
-        self.run("resuming", sql, [destination, scope.kind(), scope.name()])
+        self.run("resuming", sql, [destination, kind, name])
     }
 
     fn mark_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError> {
@@ -44,6 +45,12 @@ impl DecisionAdmin for SqliteTx<'_> {
         let sql = "DELETE FROM main.litepost_skip WHERE destination = ?1 AND seq IN \
             (SELECT seq FROM main.litepost_skip WHERE destination = ?1 LIMIT ?2)";
         self.execute("deleting skip marks", sql, params![destination, limit])
+    }
+
+    fn cancel(&self, cancellation: &Cancellation) -> Result<Option<bool>, StoreError> {
+        crate::export::require_open(self.connection)?;
+        let insert = || self.execute("cancelling events", crate::contract::CANCEL, cancellation.columns());
+        Ok(crate::cancelled::is_available(self.connection)?.then(insert).transpose()?.map(|rows| rows > 0))
     }
 
     fn accept_gap(&self, first: Seq, last: Seq, who: &Who, now: Millis) -> Result<(), StoreError> {

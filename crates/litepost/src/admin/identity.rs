@@ -56,6 +56,14 @@ impl IdentityAdmin for SqliteTx<'_> {
         }
     }
 
+    fn set_relay(&self, key: &str, json: Option<&str>) -> Result<(), StoreError> {
+        let doing = "registering the relay";
+        match json {
+            Some(json) => self.set_meta(doing, &format!("relay:{key}"), json),
+            None => self.run(doing, "DELETE FROM main.litepost_meta WHERE name = 'relay:' || ?1", [key]),
+        }
+    }
+
     fn delete_destination(&self, destination: &str) -> Result<(), StoreError> {
         let settled = aside::is_available(self.connection)?.then_some("settled");
         ["cursor", "blocked", "tally", "receipt", "pause", "wanted"].into_iter().chain(settled).try_for_each(|table| {

@@ -3,10 +3,11 @@
 use litepost_core::{Millis, Seq};
 use litepost_store::routing;
 use litepost_store::snapshot::{AsideRead, TopicCount, UnroutedEvent};
-use rusqlite::params;
+use rusqlite::{Connection, params};
 
 use super::{SqliteSnapshot, optional_millis, text};
 use crate::aside::{Routes, is_available};
+use crate::cancelled::excluding;
 use crate::error::StoreError;
 
 const DOING: &str = "reading set-aside events";
@@ -25,8 +26,9 @@ impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
         if !is_available(self.connection)? {
             return routing::count_in_log(&Routes(self.connection));
         }
-        let sql = "SELECT topic, count(*), min(since) FROM main.litepost_unrouted WHERE taken = 0 GROUP BY topic ORDER BY topic";
-        self.rows(DOING, sql, [], |row| {
+        let unrouted = matching(self.connection, None)?;
+        let sql = format!("SELECT topic, count(*), min(since) {unrouted} GROUP BY topic ORDER BY topic");
+        self.rows(DOING, &sql, [None::<&str>], |row| {
             Ok(TopicCount { topic: text(row, 0)?, events: row.get(1)?, since: optional_millis(row, 2)? })
         })
     }
@@ -35,14 +37,17 @@ impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
         if !is_available(self.connection)? {
             return Ok(0);
         }
-        self.number(DOING, &format!("SELECT count(*) {}", matching(topic)), [topic])
+        self.number(DOING, &format!("SELECT count(*) {}", matching(self.connection, topic)?), [topic])
     }
 
     fn unrouted_after(&self, topic: Option<&str>, after: Seq, limit: i64) -> Result<Vec<UnroutedEvent>, StoreError> {
         if !is_available(self.connection)? {
             return Ok(Vec::new());
         }
-        let sql = format!("SELECT seq, topic, since {} AND seq > ?2 ORDER BY seq LIMIT ?3", matching(topic));
+        let sql = format!(
+            "SELECT seq, topic, since {} AND seq > ?2 ORDER BY seq LIMIT ?3",
+            matching(self.connection, topic)?
+        );
         self.rows(DOING, &sql, params![topic, after.0, limit], |row| {
             Ok(UnroutedEvent { seq: Seq(row.get(0)?), topic: text(row, 1)?, since: Millis(row.get(2)?) })
         })
@@ -50,7 +55,7 @@ impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
 }
 
 /// The unrouted events, with the topic as `?1`. An `OR` would keep SQLite from using the index by topic.
-fn matching(topic: Option<&str>) -> String {
+fn matching(connection: &Connection, topic: Option<&str>) -> Result<String, StoreError> {
     let condition = if topic.is_some() { "topic = ?1" } else { "?1 IS NULL" };
-    format!("FROM main.litepost_unrouted WHERE taken = 0 AND {condition}")
+    Ok(format!("FROM main.litepost_unrouted WHERE taken = 0 AND {condition} AND {}", excluding(connection, "seq")?))
 }

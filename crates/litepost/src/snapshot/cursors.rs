@@ -7,11 +7,11 @@ use litepost_store::lanes::{CursorRow, FormerSplit};
 use litepost_store::locate::Receipt;
 use litepost_store::operations::Pause;
 use litepost_store::snapshot::{BlockedKey, BlockedTotals, Cursor, CursorRead};
-use rusqlite::{Row, params};
+use rusqlite::{Connection, Row, params};
 
 use super::{DOING, SqliteSnapshot, optional_millis, optional_text, text};
 use crate::error::{Doing as _, StoreError};
-use crate::lanes;
+use crate::{cancelled, lanes};
 
 const LISTING: &str = "listing undelivered events";
 
@@ -58,11 +58,14 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
     }
 
     fn blocked_totals(&self, destination: &str) -> Result<BlockedTotals, StoreError> {
-        let sql = "SELECT coalesce(sum(waiting), 0), coalesce(sum(state <> 'scheduled'), 0), \
+        let sql = format!(
+            "SELECT coalesce(sum(waiting), 0), coalesce(sum(state <> 'scheduled'), 0), \
             min(iif(state <> 'scheduled', first_seq, NULL)), min(iif(state <> 'scheduled', blocked_at, NULL)), \
             coalesce(sum(state = 'held' AND error_code IS NOT 'paused'), 0), \
             coalesce(sum(state = 'scheduled'), 0), min(iif(state = 'scheduled', next_attempt, NULL)) \
-            FROM main.litepost_blocked WHERE destination = ?1";
+            FROM main.litepost_blocked WHERE destination = ?1 AND {}",
+            not_cancelled(self.connection)?
+        );
         let read = |row: &Row<'_>| {
             Ok(BlockedTotals {
                 events: row.get(0)?,
@@ -74,7 +77,7 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
                 due: optional_millis(row, 6)?,
             })
         };
-        self.connection.prepare_cached(sql).and_then(|mut s| s.query_row([destination], read)).doing(DOING)
+        self.connection.prepare_cached(&sql).and_then(|mut s| s.query_row([destination], read)).doing(DOING)
     }
 
     fn oldest_retry_error(&self, destination: &str) -> Result<Option<String>, StoreError> {
@@ -84,7 +87,10 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
     }
 
     fn count_blocked(&self, wait: Wait, destination: Option<&str>) -> Result<i64, StoreError> {
-        let sql = format!("SELECT count(*) FROM main.litepost_blocked WHERE {}", matching(wait, destination));
+        let sql = format!(
+            "SELECT count(*) FROM main.litepost_blocked WHERE {}",
+            matching(self.connection, wait, destination)?
+        );
         self.number(LISTING, &sql, [destination])
     }
 
@@ -102,16 +108,22 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
         };
         let sql = format!(
             "{BLOCKED_KEYS} WHERE {} AND ({due}, +first_seq, destination) > (?2, ?3, ?4) ORDER BY {order} LIMIT ?5",
-            matching(wait, destination)
+            matching(self.connection, wait, destination)?
         );
         self.rows(LISTING, &sql, params![destination, after.due, after.seq, after.destination, limit], blocked_key)
     }
 }
 
 /// The condition on `litepost_blocked`, with the destination as `?1`. An `OR` would keep SQLite from using the primary key.
-fn matching(wait: Wait, destination: Option<&str>) -> String {
+fn matching(connection: &Connection, wait: Wait, destination: Option<&str>) -> Result<String, StoreError> {
     let state = if wait == Wait::Scheduled { "state = 'scheduled'" } else { "state <> 'scheduled'" };
-    format!("{state} AND {}", if destination.is_some() { "destination = ?1" } else { "?1 IS NULL" })
+    let destination = if destination.is_some() { "destination = ?1" } else { "?1 IS NULL" };
+    Ok(format!("{state} AND {destination} AND {}", not_cancelled(connection)?))
+}
+
+/// Leaves out the cancelled events that no relay has settled yet.
+fn not_cancelled(connection: &Connection) -> Result<String, StoreError> {
+    Ok(format!("(line_kind <> 'event' OR {})", cancelled::excluding(connection, "first_seq")?))
 }
 
 pub(super) fn blocked_key(row: &Row<'_>) -> rusqlite::Result<BlockedKey> {

@@ -21,7 +21,7 @@ impl Inspect for SqliteSnapshot<'_> {
     fn missing_object(&self) -> Result<Option<String>, StoreError> {
         match schema::version(self.connection)? {
             SchemaState::Damaged { missing } => Ok(Some(missing)),
-            _ => schema::require_current(self.connection).map(|()| None),
+            _ => schema::require_known(self.connection).map(|()| None),
         }
     }
 

@@ -13,9 +13,9 @@ use rusqlite::types::Value as Bound;
 use rusqlite::{Params, Row, params, params_from_iter};
 use serde_json::Value as Json;
 
+use super::SqliteSnapshot;
 use super::cursors::{BLOCKED_KEYS, blocked_key};
 use super::dead::{SUMMARY, summary};
-use super::{SqliteSnapshot, text};
 use crate::aside::{self, Routes, all_events};
 use crate::error::{Doing as _, StoreError};
 use crate::lanes;
@@ -148,6 +148,14 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
         routing::filter(&Routes(self.connection), destination, lane)
     }
 
+    fn blocked_events(&self, destination: &str, lane: u32) -> Result<Vec<Seq>, StoreError> {
+        routing::blocked_events(&Routes(self.connection), destination, lane)
+    }
+
+    fn has_taken(&self, destination: &str, event: &Event) -> Result<Option<bool>, StoreError> {
+        routing::has_taken(&Routes(self.connection), destination, event)
+    }
+
     fn decisions(&self, destination: &str) -> Result<Decisions, StoreError> {
         lanes::decisions(self.connection, destination)
     }
@@ -180,8 +188,7 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
     }
 
     fn delivered_topics(&self, destination: &str) -> Result<Vec<String>, StoreError> {
-        let sql = "SELECT topic FROM main.litepost_tally WHERE destination = ?1 AND delivered > 0";
-        self.rows(STATE, sql, [destination], |row| text(row, 0))
+        Routes(self.connection).delivered_topics(destination)
     }
 
     fn audit_entries(
@@ -202,6 +209,11 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
 
     fn unfinished_renames(&self) -> Result<Vec<(String, String)>, StoreError> {
         let sql = "SELECT substr(name, 10), value FROM main.litepost_meta WHERE name GLOB 'renaming:*'";
+        self.rows(STATE, sql, [], |row| row.try_into())
+    }
+
+    fn relays(&self) -> Result<Vec<(String, String)>, StoreError> {
+        let sql = "SELECT substr(name, 7), value FROM main.litepost_meta WHERE name > 'relay:' AND name < 'relay;' ORDER BY name";
         self.rows(STATE, sql, [], |row| row.try_into())
     }
 

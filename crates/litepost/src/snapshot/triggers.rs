@@ -12,12 +12,17 @@ use crate::schema;
 pub(super) fn check(snapshot: &Connection, problems: &mut Vec<Problem>) -> Result<(), StoreError> {
     let fresh = Connection::open_in_memory().doing(DOING)?;
     let here = texts(snapshot)?;
-    let is_current = here.contains_key("litepost_aside_update") || crate::aside::is_available(snapshot)?;
-    let version = if is_current { schema::VERSION } else { 1 };
+    let version = if here.contains_key("litepost_relay_cancel_insert") || crate::cancelled::is_available(snapshot)? {
+        3
+    } else if here.contains_key("litepost_aside_update") || crate::aside::is_available(snapshot)? {
+        2
+    } else {
+        1
+    };
     fresh.execute_batch(&schema::definitions(version).join(";")).doing(DOING)?;
     let mut wanted: Vec<_> = texts(&fresh)?.into_iter().collect();
     if let Some(limit) = schema::max_pending(snapshot)?
-        && !schema::has_format_1_trigger(snapshot)?
+        && !schema::has_known_trigger(snapshot)?
     {
         let trigger = format!("CREATE TRIGGER {}", schema::max_pending_trigger(snapshot, limit)?);
         wanted.push((schema::MAX_PENDING_TRIGGER.into(), trigger));
@@ -40,7 +45,7 @@ fn texts(connection: &Connection) -> Result<HashMap<String, String>, StoreError>
     let mut statement = connection
         .prepare(
             "SELECT lower(name), sql FROM main.sqlite_schema WHERE type = 'trigger' \
-             AND lower(tbl_name) IN ('litepost_outbox', 'litepost_aside') \
+             AND lower(tbl_name) IN ('litepost_outbox', 'litepost_aside', 'litepost_relay_cancel') \
              OR lower(tbl_name) = 'litepost_take_version'",
         )
         .doing(DOING)?;

@@ -34,7 +34,7 @@ fn store() -> (File, LaneStore, Connection) {
 #[test]
 #[cfg(target_os = "linux")]
 fn what_must_be_durable_is_synced_and_called_unsynced_when_the_disk_refuses() {
-    for (durable, settled) in [(true, Settled::Unsynced), (false, Settled::Committed)] {
+    for durable in [true, false] {
         // Other connections stay open: neither a new WAL nor the end of the last one is synced by SQLite itself.
         let (file, _store, _app) = store();
         let output = std::process::Command::new("strace")
@@ -42,10 +42,12 @@ fn what_must_be_durable_is_synced_and_called_unsynced_when_the_disk_refuses() {
             .arg(std::env::current_exe().unwrap())
             .args(["settle::settle_once", "--exact", "--ignored"])
             .env("LITEPOST_TEST_FILE", &file.path)
-            .env("LITEPOST_TEST_SETTLED", format!("{durable} {settled:?}"))
+            .env("LITEPOST_TEST_DURABLE", durable.to_string())
             .output()
             .expect("strace is needed for this test (apt install strace)");
-        assert!(output.status.success(), "durable: {durable}: {output:?}");
+        // A name that matches no test also exits with 0.
+        let passed = String::from_utf8_lossy(&output.stdout).contains(" 1 passed");
+        assert!(output.status.success() && passed, "durable: {durable}: {output:?}");
     }
 }
 
@@ -55,8 +57,8 @@ fn settle_once() {
     let Ok(path) = std::env::var("LITEPOST_TEST_FILE") else { return };
     let mut store = LaneStore::open(path).unwrap();
     let lease = granted(store.acquire(D, 0, &claim("a"), None).unwrap());
-    let asked = std::env::var("LITEPOST_TEST_SETTLED").unwrap();
-    let one = Settlement { acked: Seq(5), durable: asked.starts_with("true"), ..Settlement::default() };
+    let durable = std::env::var("LITEPOST_TEST_DURABLE").unwrap().parse().unwrap();
+    let one = Settlement { acked: Seq(5), durable, ..Settlement::default() };
     let settled = store.settle(&[(&lease, &one)], Millis(1)).unwrap();
-    assert_eq!(asked, format!("{} {:?}", one.durable, settled[0]));
+    assert_eq!(settled, [if durable { Settled::Unsynced } else { Settled::Committed }]);
 }

@@ -1,0 +1,38 @@
+//! Cancels scheduled events for an operator.
+//!
+//! Invariant: the database decides, by the rules that applications meet. A dry run therefore cancels, and rolls back.
+
+use serde_json::json;
+
+use super::operator::commit;
+use super::{Operator, refused};
+use crate::admin::Commit;
+use crate::{Cancellation, StoreError};
+
+const DOING: &str = "cancel";
+
+impl Operator {
+    /// Cancels the selected events for every destination. False if none of them is still scheduled.
+    pub fn cancel(&mut self, cancellation: &Cancellation) -> Result<bool, StoreError> {
+        let given = cancellation.columns().map(|column| column.map(|text| !text.is_empty() && !text.contains('\0')));
+        if !matches!(given, [Some(true), None, None] | [None, Some(true), Some(true)]) {
+            return Err(refused(
+                "a cancellation needs either an id, or a topic and a dedup_key",
+                "give one of the two; no value can be empty or contain NUL",
+            ));
+        }
+        let tx = self.admin.begin(DOING, Commit::DurableFirst)?;
+        let Some(cancelled) = tx.cancel(cancellation)? else {
+            return Err(refused(
+                "the storage format of this outbox cannot cancel events",
+                "upgrade every relay, then run `litepost migrate`",
+            ));
+        };
+        if cancelled && !self.dry_run {
+            let [id, topic, dedup_key] = cancellation.columns();
+            tx.audit(&self.who, DOING, None, &json!({ "id": id, "topic": topic, "dedup_key": dedup_key }))?;
+            commit(tx, DOING)?;
+        }
+        Ok(cancelled)
+    }
+}

@@ -1,0 +1,88 @@
+//! The relay's side of cancellation: reads the cancelled events, claims the others, and deletes both kinds of record.
+//!
+//! Invariant: a claim is made under the write lock, so it follows every transaction that could have cancelled the event. A file
+//! of a format before 3 has no cancellations.
+
+use litepost_core::Seq;
+use rusqlite::{Connection, params};
+
+use crate::error::{Doing as _, StoreError};
+
+pub(crate) const DOING: &str = "checking for cancelled events";
+
+/// Whether the file's format can cancel events. Not cached, because `migrate` may run at any time.
+pub(crate) fn is_available(connection: &Connection) -> Result<bool, StoreError> {
+    let sql = "SELECT 1 FROM main.litepost_schema WHERE version = 3";
+    connection.prepare_cached(sql).and_then(|mut s| s.exists([])).doing(DOING)
+}
+
+/// A condition that the position in `column` is not that of a cancelled event.
+pub(crate) fn excluding(connection: &Connection, column: &str) -> Result<String, StoreError> {
+    let condition = || format!("{column} NOT IN (SELECT seq FROM main.litepost_relay_cancelled)");
+    Ok(if is_available(connection)? { condition() } else { "1".to_owned() })
+}
+
+/// See [`litepost_store::LogRead::cancelled_after`].
+pub(crate) fn after(connection: &Connection, after: Seq, limit: u16) -> Result<Vec<Seq>, StoreError> {
+    if !is_available(connection)? {
+        return Ok(Vec::new());
+    }
+    connection
+        .prepare_cached("SELECT seq FROM main.litepost_relay_cancelled WHERE seq > ?1 ORDER BY seq LIMIT ?2")
+        .and_then(|mut s| s.query_map(params![after.0, limit], |row| row.get(0).map(Seq))?.collect())
+        .doing(DOING)
+}
+
+/// See [`litepost_store::LaneWrite::claim_scheduled`].
+pub(crate) fn claim(connection: &Connection, destination: &str, seqs: &[Seq]) -> Result<Vec<Seq>, StoreError> {
+    if !is_available(connection)? {
+        return Ok(Vec::new());
+    }
+    let tx = crate::write_lock::begin(connection).doing(DOING)?;
+    let find = "SELECT 1 FROM main.litepost_relay_cancelled WHERE seq = ?1";
+    let insert = "INSERT OR IGNORE INTO main.litepost_relay_claimed (seq) SELECT ?1 \
+        WHERE NOT EXISTS (SELECT 1 FROM main.litepost_skip WHERE destination = ?2 AND seq = ?1)";
+    let mut cancelled = Vec::new();
+    for &seq in seqs {
+        if tx.prepare_cached(find).and_then(|mut s| s.exists([seq.0])).doing(DOING)? {
+            cancelled.push(seq);
+        } else {
+            tx.prepare_cached(insert).and_then(|mut s| s.execute(params![seq.0, destination])).doing(DOING)?;
+        }
+    }
+    tx.commit().doing(DOING)?;
+    Ok(cancelled)
+}
+
+/// Claims the event of a dead letter that is replayed. It may have been skipped before it was due.
+pub(crate) fn claim_replayed(tx: &Connection, dead_id: i64) -> Result<(), StoreError> {
+    if !is_available(tx)? {
+        return Ok(());
+    }
+    let sql = "INSERT OR IGNORE INTO main.litepost_relay_claimed (seq) SELECT seq FROM main.litepost_dead d \
+        WHERE dead_id = ?1 AND deliver_after > 0 AND (seq >= (SELECT min(seq) FROM main.litepost_outbox) \
+          OR EXISTS (SELECT 1 FROM main.litepost_aside a WHERE a.seq = d.seq))";
+    tx.prepare_cached(sql).and_then(|mut s| s.execute([dead_id])).map(drop).doing(DOING)
+}
+
+/// Deletes the records of those events of `first..=last` that are no longer stored. The range must be pruned from the log.
+pub(crate) fn forget(tx: &Connection, first: i64, last: i64) -> Result<(), StoreError> {
+    if !is_available(tx)? {
+        return Ok(());
+    }
+    let delete = |table: &str| {
+        let sql = format!(
+            "DELETE FROM main.{table} AS r WHERE seq BETWEEN ?1 AND ?2 \
+             AND NOT EXISTS (SELECT 1 FROM main.litepost_aside a WHERE a.seq = r.seq)"
+        );
+        tx.prepare_cached(&sql).and_then(|mut s| s.execute([first, last])).doing(DOING)
+    };
+    delete("litepost_relay_claimed")?;
+    let cancellations = delete("litepost_relay_cancelled")?;
+    if cancellations > 0 {
+        let sql = "INSERT INTO main.litepost_meta (name, value) VALUES ('cancelled_pruned', ?1) \
+            ON CONFLICT (name) DO UPDATE SET value = value + excluded.value";
+        tx.execute(sql, [cancellations.to_string()]).doing(DOING)?;
+    }
+    Ok(())
+}
