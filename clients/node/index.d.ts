@@ -77,6 +77,9 @@ export interface InsertStatement {
   strings: TemplateStringsArray;
 }
 
+/** Selects a scheduled event by its id, or by its topic and `dedupKey`. */
+export type Cancellation = { id: string } | { topic: string; dedupKey: string };
+
 /** The schema version before and after `migrate`; `from` is null for a first installation. */
 export interface Migrated {
   from: number | null;
@@ -137,6 +140,15 @@ export function enqueue<Db extends SyncDatabase | LibsqlTransaction>(
 
 /** Validates an event and returns its INSERT for SQLite, which you must run once in your ORM's transaction. */
 export function insertStatement(topic: string, payload: Payload, options?: EventOptions): InsertStatement;
+
+/** Cancels a scheduled event in the open transaction. False if there is none, or it is due or cancelled already. */
+export function cancel<Db extends SyncDatabase | LibsqlTransaction | PgClient>(
+  db: Db,
+  event: Cancellation,
+): Result<Db, boolean>;
+
+/** Returns the INSERT for SQLite that cancels a scheduled event. It changes one row if it has cancelled anything. */
+export function cancelStatement(event: Cancellation): InsertStatement;
 
 /** Returns true if this transaction must handle the message, false if it was handled before. Roll back after an error. */
 export function claim<Db extends SyncDatabase | LibsqlTransaction>(

@@ -1,8 +1,19 @@
 "use strict";
 
+const { cancel, cancelStatement } = require("./lib/cancel.js");
 const { enqueue, insertStatement } = require("./lib/enqueue.js");
 const { LitepostError } = require("./lib/errors.js");
 const { claim, inboxSchema } = require("./lib/inbox.js");
 const { migrate, tables } = require("./lib/migrate.js");
 
-module.exports = { LitepostError, claim, enqueue, inboxSchema, insertStatement, migrate, tables };
+module.exports = {
+  LitepostError,
+  cancel,
+  cancelStatement,
+  claim,
+  enqueue,
+  inboxSchema,
+  insertStatement,
+  migrate,
+  tables,
+};

@@ -28,6 +28,11 @@ function translate(cause) {
     const hint = "call migrate(db), or run `litepost migrate --database FILE`";
     return new LitepostError("NotMigrated", "the database lacks litepost's tables", hint, { cause });
   }
+  if (/no such table: (main\.)?litepost_relay_cancel$|relation "litepost_relay_cancel" does not exist/.test(message)) {
+    const hint = "upgrade every relay, then call migrate(db) or run `litepost migrate`";
+    const problem = "the database has no litepost_relay_cancel table; nothing was cancelled";
+    return new LitepostError("NotMigrated", problem, hint, { cause });
+  }
   const reason = /(?:^|: )litepost: (.*)/.exec(message)?.[1];
   if (reason === undefined) return cause;
   if (reason.startsWith("outbox is full")) {

@@ -74,11 +74,13 @@ function reset(db) {
       throw new LitepostError("ResetRefused", "a relay has used this database", hint);
     }
     const guards = yield { sql: "SELECT sql FROM main.sqlite_master WHERE name = 'litepost_outbox_delete'", args: [] };
+    const marks = yield { sql: "SELECT 1 FROM main.sqlite_master WHERE name = 'litepost_relay_cancelled'", args: [] };
     yield {
       atomic: [
         "DROP TRIGGER IF EXISTS main.litepost_outbox_delete",
         "DELETE FROM main.litepost_outbox",
         "DELETE FROM main.litepost_version",
+        ...marks.map(() => "DELETE FROM main.litepost_relay_cancelled"),
         ...guards.map((guard) => guard.sql),
       ],
     };

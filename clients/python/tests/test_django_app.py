@@ -90,7 +90,7 @@ def test_an_existing_outbox_is_adopted_and_upgraded(project):
     before = log(project.database)
     assert "DROP VIEW" in project.manage("sqlmigrate litepost 0001")
     project.manage("migrate")
-    assert litepost.migrate(project.database) == (2, 2)
+    assert litepost.migrate(project.database) == (3, 3)
     project.manage("migrate litepost zero --fake")
     project.manage("migrate")
     assert log(project.database) == before
@@ -99,7 +99,7 @@ def test_an_existing_outbox_is_adopted_and_upgraded(project):
 def test_sqlmigrate_prints_a_working_script_and_changes_nothing(project):
     with closing(sqlite3.connect(":memory:")) as connection:
         connection.executescript(project.manage("sqlmigrate litepost 0001"))
-        assert litepost.migrate(connection) == (2, 2)
+        assert litepost.migrate(connection) == (3, 3)
     assert project.objects() == []
 
 

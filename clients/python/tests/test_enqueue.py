@@ -261,7 +261,7 @@ def test_the_connection_may_have_its_own_rows_and_text(path):
     conn.execute("BEGIN")
     assert litepost.enqueue(conn, "t", {"a": 1}).seq == 1
     conn.commit()
-    assert litepost.migrate(conn).from_version == 2
+    assert litepost.migrate(conn).from_version == 3
     conn.close()
 
 

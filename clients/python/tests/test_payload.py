@@ -4,10 +4,9 @@ import json
 from base64 import b64encode, urlsafe_b64encode
 
 import pytest
+from cryptography.hazmat.primitives.ciphers import aead
 
 from litepost.payload import DecryptError, decrypt
-
-aead = pytest.importorskip("cryptography.hazmat.primitives.ciphers.aead")
 
 KEY = bytes(range(32))
 

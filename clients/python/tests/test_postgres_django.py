@@ -48,13 +48,14 @@ def test_migrations_and_flush(project, empty_postgres):
     project.manage("migrate litepost zero")
     assert sql(url, OBJECTS) == []
     sql(url, script)
-    assert litepost.migrate(url) == (1, 1)
+    assert litepost.migrate(url) == (2, 2)
 
 
 def test_recorded_migrations_that_were_copied_from_sqlite(project, empty_postgres):
     url = empty_postgres
     project.manage("migrate shop")
-    sql(url, "INSERT INTO django_migrations (app, name, applied) VALUES ('litepost', '0001_initial', now())")
+    for name in ("0001_initial", "0002_cancel"):
+        sql(url, f"INSERT INTO django_migrations (app, name, applied) VALUES ('litepost', '{name}', now())")
     assert "No migrations to apply" in project.manage("migrate")
     project.manage("place_order Ada 1.00")
     # An outbox that another role has created stays as it is.
@@ -66,7 +67,7 @@ def test_recorded_migrations_that_were_copied_from_sqlite(project, empty_postgre
 
 ISOLATED = """
 import litepost
-from litepost.django import enqueue
+from litepost.django import cancel, enqueue
 
 class Twice:
     def test_a(self):
@@ -74,6 +75,7 @@ class Twice:
             self.assertFalse(enqueue("t", b"\\0", key=1, version=1, dedup_key="d").duplicate)
             with self.assertRaises(litepost.DuplicateVersion):
                 enqueue("t", "%s", key=1, version=1)
+            self.assertIs(cancel(topic="t", dedup_key="d"), False)
         self.assertEqual([event.payload for event in events(connection)], [b"\\0"])
     test_b = test_a
 

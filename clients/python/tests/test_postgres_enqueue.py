@@ -93,7 +93,7 @@ def shop(postgres):
     url = f"{postgres.rpartition('/')[0]}/producers"
     litepost.migrate(url)
     sql(url, "CREATE TABLE orders (id int); CREATE ROLE producer LOGIN")
-    sql(url, "GRANT INSERT ON orders, litepost_outbox TO producer")
+    sql(url, "GRANT INSERT ON orders, litepost_outbox, litepost_relay_cancel TO producer")
     return url
 
 
@@ -143,6 +143,22 @@ def test_values_reach_the_log_unchanged(driver, url):
     assert (last.topic, last.key, last.type, last.dedup_key, last.source, last.id) == (odd,) * 6
     assert (last.payload, last.headers) == ({"a": 1}, {"h": "\0"})
     assert (last.version, last.deliver_after, last.expires_at) == (late - 1, 1_893_456_000_000, late)
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
+def test_a_scheduled_event_is_cancelled_and_rescheduled(driver, url):
+    async def work(tx):
+        options = {"id": "a", "dedup_key": "k", "deliver_after": datetime(2100, 1, 1, tzinfo=timezone.utc)}
+        await tx.enqueue("t", "first", **options)
+        assert await tx.call("cancel", "a") is True
+        assert await tx.call("cancel", "a") is False
+        assert not (await tx.enqueue("t", "second", **options)).duplicate
+        with pytest.raises(litepost.EventRefused, match="either an id"):
+            await tx.call("cancel", "")
+        assert await tx.call("cancel", topic="t", dedup_key="k") is True
+
+    in_transaction(driver, url, work)
+    assert sql(url, "SELECT count(*) FROM litepost_relay_cancelled") == [(2,)]
 
 
 @pytest.mark.parametrize("driver", DRIVERS)

@@ -11,7 +11,9 @@ import uuid
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 
+import hypothesis
 import pytest
+from hypothesis import strategies as st
 
 import litepost
 from conftest import log
@@ -148,8 +150,6 @@ def test_it_is_an_event_of_the_table(path, tx):
 
 
 def test_round_trip():
-    hypothesis = pytest.importorskip("hypothesis")
-    st = hypothesis.strategies
     text = st.text(st.characters(exclude_categories=("Cs",)))
     aware = st.datetimes(
         min_value=datetime(2, 1, 1), max_value=datetime(9998, 1, 1),

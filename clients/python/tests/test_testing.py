@@ -115,4 +115,4 @@ def test_force_resets_a_format_1_file(tmp_path):
     assert testing.events(path)
     testing.reset(path, force=True)
     assert testing.events(path) == []
-    assert litepost.migrate(path) == (1, 2)
+    assert litepost.migrate(path) == (1, 3)

@@ -6,6 +6,7 @@ application has, so no second SQLite ever opens the file in the same process.
 """
 
 from . import aio
+from ._cancel import cancel
 from ._enqueue import enqueue, enqueue_many, enqueue_statement
 from .errors import (
     ArgumentRefused,
@@ -28,12 +29,13 @@ from .outbox import Outbox
 from .schema import Migrated, ddl, migrate, require_current, set_max_pending
 from .statement import Args, Json, Value, encode_statement
 
-__version__ = "0.1.0"
+__version__ = "0.1.2"
 
 __all__ = [
     "enqueue",
     "enqueue_many",
     "enqueue_statement",
+    "cancel",
     "aio",
     "Enqueued",
     "Event",

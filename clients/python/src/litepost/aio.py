@@ -6,23 +6,26 @@ decided by the synchronous code, which SQLAlchemy runs where its driver can be a
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Protocol
 from uuid import UUID
 
 from . import _sqlite, schema
+from ._cancel import columns as cancel_columns
+from ._cancel import write as write_cancel
 from ._database import is_asynchronous
 from ._enqueue import write_many
 from ._postgres import drivers
+from ._postgres import enqueue as postgres
 from ._postgres import schema as postgres_schema
-from ._postgres.enqueue import awrite
 from ._postgres.source import aapply
+from ._postgres.steps import Driver, Steps, T
 from ._sqlalchemy import unscoped
-from .connections import NoTransaction, runner
+from .connections import NoTransaction, Runner, runner
 from .event import Enqueued, Event, Key, Payload, Row, Time, Version, statement_event
 from .statement import Args
 
-__all__ = ["AsyncConnection", "enqueue", "enqueue_many", "enqueue_statement", "migrate"]
+__all__ = ["AsyncConnection", "cancel", "enqueue", "enqueue_many", "enqueue_statement", "migrate"]
 
 
 class _SQLAlchemy(Protocol):
@@ -117,6 +120,14 @@ async def enqueue_many(conn: AsyncConnection, events: Iterable[Event]) -> list[E
     return await _write(conn, [event.row() for event in events])
 
 
+async def cancel(
+    conn: AsyncConnection, id: str | UUID | None = None, *, topic: str | None = None, dedup_key: str | None = None
+) -> bool:
+    """Cancels a scheduled event in the transaction that is open on ``conn``; see :func:`litepost.cancel`."""
+    selected = cancel_columns(id, topic, dedup_key)
+    return await _run(conn, postgres.cancel(selected), lambda run: write_cancel(run, selected))
+
+
 async def migrate(
     database: AsyncConnection | _Engine | _AsyncpgPool, *, busy_timeout: float = _sqlite.BUSY_TIMEOUT_S
 ) -> schema.Migrated:
@@ -136,29 +147,34 @@ async def migrate(
 
 
 async def _write(conn: Any, rows: list[Row]) -> list[Enqueued]:
+    return await _run(conn, postgres.write(rows), lambda run: write_many(run, rows))
+
+
+async def _run(conn: Any, steps: Steps[T], write: Callable[[Runner | Driver], T]) -> T:
+    """Runs ``steps`` on an asynchronous PostgreSQL driver, and ``write`` on any other connection."""
     conn = unscoped(conn)
     if drivers.is_asynchronous(conn):
-        return await awrite(conn, rows)
+        return await postgres.run_in_turn(conn, steps)
     if hasattr(conn, "run_sync"):
 
-        def work(sync: Any) -> list[Enqueued]:
-            return write_many(runner(sync), rows)
+        def work(sync: Any) -> T:
+            return write(runner(sync))
 
-        written: list[Enqueued] = await conn.run_sync(work)
+        written: T = await conn.run_sync(work)
         return written
     if hasattr(conn, "in_transaction") and type(conn).__module__.partition(".")[0] == "aiosqlite":
-        return await _aiosqlite(conn, rows)
+        return await _aiosqlite(conn, write)
     # Not asynchronous, or unknown: the synchronous side names what it accepts.
     found = runner(conn)
     raise TypeError(f"this connection is synchronous ({found.__class__.__name__}); use litepost.enqueue(...)")
 
 
-async def _aiosqlite(conn: Any, rows: list[Row]) -> list[Enqueued]:
+async def _aiosqlite(conn: Any, write: Callable[[Runner | Driver], T]) -> T:
     if not conn.in_transaction:
         error = NoTransaction("no transaction is open on this aiosqlite connection")
         error.hint = "run BEGIN IMMEDIATE, write the business rows, enqueue, then commit"
         raise error
     # In one go, in the thread that has the connection: what other tasks write meanwhile would be undone with a refused
     # event.
-    written: list[Enqueued] = await conn._execute(lambda: write_many(runner(conn._conn), rows))
+    written: T = await conn._execute(lambda: write(runner(conn._conn)))
     return written

@@ -146,6 +146,8 @@ def translate(error: BaseException) -> LitepostError | None:
     message = str(original)
     if message.startswith("no such table:") and message.endswith("litepost_outbox"):
         return NotMigrated("the database has no litepost_outbox table")
+    if message.startswith("no such table:") and message.endswith("litepost_relay_cancel"):
+        return cannot_cancel()
     return from_guard(message)
 
 
@@ -159,6 +161,13 @@ def from_guard(message: str) -> LitepostError | None:
     if guard.startswith("this key has this version already"):
         return DuplicateVersion("this key has this version already, or a later one")
     return EventRefused(guard)
+
+
+def cannot_cancel() -> LitepostError:
+    """The database has no outbox, or one of a storage format without cancellations."""
+    error = NotMigrated("the database has no litepost_relay_cancel table; nothing was cancelled")
+    error.hint = "upgrade every relay, then run `litepost migrate`, or litepost.migrate(...) in Python"
+    return error
 
 
 def relay_is_running() -> LitepostError:

@@ -18,6 +18,7 @@ from typing import Any
 from uuid import UUID
 
 from . import _sqlite, schema
+from ._cancel import cancel
 from ._enqueue import enqueued, write, write_many
 from ._location import database_path
 from .connections import runner
@@ -126,6 +127,11 @@ class Outbox:
         with self.transaction() as connection:
             return write_many(runner(connection), rows)
 
+    def cancel(self, id: str | UUID | None = None, *, topic: str | None = None, dedup_key: str | None = None) -> bool:
+        """Cancels a scheduled event and commits; see :func:`litepost.cancel`."""
+        with self.transaction() as connection:
+            return cancel(connection, id, topic=topic, dedup_key=dedup_key)
+
     @contextmanager
     def transaction(self) -> Generator[sqlite3.Connection]:
         """A transaction on the outbox's own connection: rows and events in it commit together.
@@ -146,7 +152,7 @@ class Outbox:
                 raise
 
     def pending(self) -> int:
-        """How many events at least one destination has not settled; two lookups, whatever the backlog.
+        """How many events at least one destination has not settled, as ``max_pending`` counts them.
 
         Before a relay has run for the first time, every event in the file.
         """
@@ -304,7 +310,9 @@ class Outbox:
 
 _PENDING = (
     "SELECT max(0, coalesce((SELECT max(seq) FROM main.litepost_outbox), 0) - coalesce("
-    "(SELECT min(acked) FROM main.litepost_cursor), (SELECT min(seq) - 1 FROM main.litepost_outbox), 0))"
+    "(SELECT min(acked - iif(EXISTS (SELECT 1 FROM main.litepost_meta WHERE name = 'max_pending_counts_blocked'), "
+    "(SELECT coalesce(sum(waiting), 0) FROM main.litepost_blocked WHERE destination = c.destination "
+    "AND state <> 'scheduled'), 0)) FROM main.litepost_cursor c), (SELECT min(seq) - 1 FROM main.litepost_outbox), 0))"
 )
 
 _outboxes: weakref.WeakSet[Outbox] = weakref.WeakSet()

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from . import _migration
+from ._compatibility import require_known
 from ._database import Database, Source, opened
 from ._json import dumps
 from ._postgres import schema as postgres_schema
@@ -108,6 +109,7 @@ def reset(database: Source, *, force: bool = False) -> None:
         return
     with opened(database) as db, db.atomic():
         version = _version(db)
+        require_known(version, _migration.VERSION)
         _migration.require_no_relay(db)
         has_destinations = db.run("SELECT 1 FROM main.litepost_cursor LIMIT 1")
         if (
@@ -207,7 +209,7 @@ if TYPE_CHECKING or "pytest" in sys.modules:
     def litepost_outbox(litepost_database: Any) -> OutboxFixture:
         """An empty outbox in ``litepost_database``."""
         if is_postgres(litepost_database):
-            apply(litepost_database, postgres_schema.migrate())
+            apply(litepost_database, postgres_schema.migrate(upgrade=False))
         else:
             with opened(litepost_database, create=True) as db:
                 _migration.migrate(db, upgrade=False)

@@ -1,4 +1,4 @@
-"""Writes events in the caller's PostgreSQL transaction.
+"""Writes and cancels events in the caller's PostgreSQL transaction.
 
 Invariant: every call is one savepoint. Without it a refused event would abort the transaction, and a caller who
 handles the error and commits would silently lose the business rows.
@@ -9,15 +9,17 @@ from __future__ import annotations
 from typing import Any
 from weakref import WeakValueDictionary
 
-from ..errors import EventRefused, LitepostError, NotMigrated, from_guard
+from ..errors import EventRefused, LitepostError, NotMigrated, cannot_cancel, from_guard
 from ..event import Enqueued, Row
 from . import drivers
-from .steps import Steps, arun, diagnosis, in_savepoint, query
+from .steps import Steps, T, arun, diagnosis, in_savepoint, query
 
 _ENQUEUE = (
     "SELECT event_id, event_version FROM litepost_enqueue($1::text, $2::bytea, $3::boolean, $4::text, $5::text, "
     "$6::text, $7::bigint, $8::boolean, $9::text, $10::text, $11::bigint, $12::bigint, $13::text)"
 )
+# Drivers differ in how they report a row count. RETURNING a constant needs no SELECT privilege.
+_CANCEL = "INSERT INTO litepost_relay_cancel (id, topic, dedup_key) VALUES ($1::text, $2::text, $3::text) RETURNING 1"
 _NO_ACTIVE_TRANSACTION = "25P01"
 _UNDEFINED = ("42883", "42P01")
 
@@ -29,8 +31,19 @@ def write(rows: list[Row]) -> Steps[list[Enqueued]]:
     """Writes all rows or none."""
     if not rows:
         return []
+    return (yield from _translated(_insert([_values(row) for row in rows])))
+
+
+def cancel(columns: tuple[str | None, ...]) -> Steps[bool]:
+    """Takes the id, the topic and the dedup_key. True if an event was cancelled."""
+    if any("\0" in value for value in columns if value is not None):
+        raise EventRefused("a value has a NUL character, which PostgreSQL cannot store in text")
+    return len((yield from _translated(query(_CANCEL, *columns)))) > 0
+
+
+def _translated(steps: Steps[T]) -> Steps[T]:
     try:
-        return (yield from in_savepoint(_insert([_values(row) for row in rows])))
+        return (yield from in_savepoint(steps))
     except Exception as error:
         ours = _translate(error)
         if ours is None:
@@ -38,14 +51,14 @@ def write(rows: list[Row]) -> Steps[list[Enqueued]]:
         raise ours from error
 
 
-async def awrite(conn: Any, rows: list[Row]) -> list[Enqueued]:
+async def run_in_turn(conn: Any, steps: Steps[T]) -> T:
     """Tasks that share a connection take turns, so that their savepoints do not overlap."""
     # Not at the top, where every synchronous program would pay for it.
     import asyncio
 
     async with _locks.setdefault(id(conn), asyncio.Lock()):
         drivers.require_transaction(conn)
-        return await arun(drivers.asynchronous(conn), write(rows))
+        return await arun(drivers.asynchronous(conn), steps)
 
 
 def _insert(events: list[tuple[Any, ...]]) -> Steps[list[Enqueued]]:
@@ -76,7 +89,7 @@ def _translate(error: Exception) -> LitepostError | None:
     if sqlstate == _NO_ACTIVE_TRANSACTION:
         return drivers.no_transaction()
     if sqlstate in _UNDEFINED and "litepost_" in message:
-        return not_migrated()
+        return cannot_cancel() if "litepost_relay_cancel" in message else not_migrated()
     return from_guard(message)
 
 

@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection
 from typing import Any
 
+from .._compatibility import require_known
 from ..errors import not_a_test_database
 from . import schema
 from .steps import Steps, query
@@ -37,7 +38,8 @@ def events() -> Steps[list[dict[str, Any]]]:
 
 def reset(kept_settings: str, own_origins: Collection[str], *, force: bool) -> Steps[str]:
     """Empties the outbox, and returns its new origin."""
-    yield from schema.require_installed()
+    version = yield from schema.require_installed()
+    require_known(version, schema.VERSION)
     yield from schema.require_no_relay()
     has_destinations = yield from query("SELECT 1 FROM litepost_cursor LIMIT 1")
     unknown = has_destinations and not force and (yield from _origin()) not in own_origins
@@ -47,7 +49,7 @@ def reset(kept_settings: str, own_origins: Collection[str], *, force: bool) -> S
         yield from query(f"DROP TABLE {partition}")
     # The triggers allow DELETE while the sequencer's setting is on.
     yield from query("SET LOCAL litepost.moving = 'on'")
-    tables = [name for name in schema.names("TABLE") if name not in ("litepost_schema", "litepost_meta")]
+    tables = [name for name in schema.names("TABLE", version) if name not in ("litepost_schema", "litepost_meta")]
     deletes = "".join(f"DELETE FROM {table}; " for table in tables)
     yield from query(f"DO $$ BEGIN {deletes} PERFORM setval('litepost_credit', 0); END $$")
     yield from query("SET LOCAL litepost.moving = ''")

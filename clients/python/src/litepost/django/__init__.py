@@ -8,11 +8,12 @@ from uuid import UUID
 
 from django.db import DEFAULT_DB_ALIAS, connections
 
+from .._cancel import cancel as _cancel
 from .._enqueue import enqueue as _enqueue
 from .._enqueue import enqueue_many as _enqueue_many
 from ..event import Enqueued, Event, Key, Payload, Time, Version
 
-__all__ = ["enqueue", "enqueue_many"]
+__all__ = ["cancel", "enqueue", "enqueue_many"]
 
 
 def enqueue(
@@ -50,6 +51,13 @@ def enqueue(
 def enqueue_many(events: Iterable[Event], *, using: str | None = None) -> list[Enqueued]:
     """Writes all events or none; see :func:`litepost.enqueue_many`."""
     return _enqueue_many(_connection(using), events)
+
+
+def cancel(
+    id: str | UUID | None = None, *, topic: str | None = None, dedup_key: str | None = None, using: str | None = None
+) -> bool:
+    """Cancels a scheduled event in the open ``transaction.atomic(using=using)`` block; see :func:`litepost.cancel`."""
+    return _cancel(_connection(using), id, topic=topic, dedup_key=dedup_key)
 
 
 def _connection(using: str | None) -> Any:

@@ -52,12 +52,17 @@ class MigrateOutbox(Operation):
                 apply(schema_editor.connection, postgres.migrate())
             elif self.initial:
                 schema_editor.execute(postgres.script().rstrip(), None)
+            elif (version := apply(schema_editor.connection, postgres.installed())) and version < postgres.VERSION:
+                schema_editor.execute(postgres.script(version).rstrip(), None)
             return
         with opened(schema_editor.connection) as database:
             if not schema_editor.collect_sql:
                 _migration.migrate(database)
                 return
-            version = _migration.installed(database)
+            found = _migration.installed(database)
+        if found is None and not self.initial:
+            return
+        version = found and min(found, _migration.VERSION)
         # Like any applied migration, sqlmigrate still shows what created the tables.
         for statement in _migration.statements(None if version == _migration.VERSION and self.initial else version):
             schema_editor.execute(statement, None)
