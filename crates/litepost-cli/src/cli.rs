@@ -60,6 +60,8 @@ pub(crate) enum Command {
     Resume(commands::pause::Resume),
     /// Retry blocked keys and an unavailable destination now
     Retry(commands::retry::Retry),
+    /// Cancel a scheduled event before it is due
+    Cancel(commands::cancel::Cancel),
     /// Wait until all current events are delivered
     Drain(commands::drain::Drain),
     /// Move pending events to the dead letters
@@ -72,7 +74,7 @@ pub(crate) enum Command {
     Rename(commands::rename::Rename),
     /// Show the audit log of operator commands
     Audit(commands::audit::Audit),
-    /// Import pending rows from sqloutbox files
+    /// Take over a status-column outbox, or the files of sqloutbox
     Import(commands::import::Import),
     /// Check schema versions before a deployment
     Preflight(commands::preflight::Preflight),
@@ -149,6 +151,7 @@ pub(crate) fn run(cli: Cli) -> Result<(), Failure> {
         Command::Pause(command) => commands::pause::pause(&command),
         Command::Resume(command) => commands::pause::resume(&command),
         Command::Retry(command) => commands::retry::run(&command),
+        Command::Cancel(command) => commands::cancel::run(&command),
         Command::Drain(command) => commands::drain::run(&command),
         Command::Skip(command) => commands::skip::run(&command),
         Command::Reload(command) => commands::reload::run(&command),

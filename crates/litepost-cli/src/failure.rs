@@ -127,6 +127,7 @@ impl From<OperationError> for Failure {
                 "give IDs, a filter (--destination, --topic, --key, --type, --why, --error-code, --since, \
                  --until) or --all"
             }
+            OperationError::NoKeyOrTopic => "give --key or --topic; `litepost dead list` shows them",
             OperationError::NoEvents | OperationError::ConflictingSelection => {
                 "give their seq, or --topic, --key, --all or --hole"
             }

@@ -12,13 +12,13 @@ use crate::cli::Cli;
 /// Headings and their commands, in the order shown. A command that this platform lacks is left out.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Everyday commands", &["init", "migrate", "enqueue", "run", "replicate", "status", "top", "tail", "dead"]),
-    ("Configure", &["check", "reload", "sinks", "schema", "rename", "forget"]),
-    ("Control delivery", &["pause", "resume", "retry", "drain", "skip", "rewind"]),
+    ("Configure", &["check", "reload", "sinks", "schema", "rename", "forget", "import"]),
+    ("Control delivery", &["pause", "resume", "retry", "drain", "skip", "cancel", "rewind"]),
     ("Diagnose", &["where", "doctor", "verify", "audit"]),
     ("Maintain and recover", &["backup", "restore", "adopt", "fast-forward", "prune", "preflight"]),
     ("Consume events", &["inbox", "decrypt"]),
     ("Learn and set up your shell", &["demo", "completions", "man"]),
-    ("sqloutbox compatibility", &["import", "runservice", "dead-letter"]),
+    ("sqloutbox compatibility", &["runservice", "dead-letter"]),
     ("Benchmarks and stress tests", &["bench", "torture"]),
 ];
 

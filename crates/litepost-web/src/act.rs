@@ -69,6 +69,7 @@ fn render(outcome: Outcome) -> Value {
         Outcome::Resumed(done) => json!({ "resumed": done }),
         Outcome::Retried(done) => json!({ "retried": done }),
         Outcome::Skipped(seqs) => json!({ "skipped": seqs }),
+        Outcome::Cancelled(cancelled) => json!({ "cancelled": cancelled }),
         Outcome::HolesAccepted(holes) => json!({ "holes": holes }),
         Outcome::LossAccepted(confirmed) => json!({ "confirmed_up_to": confirmed }),
         Outcome::Rewound(done) => json!({ "rewound": done }),
@@ -77,7 +78,7 @@ fn render(outcome: Outcome) -> Value {
     }
 }
 
-fn render_edit(Edited { replayed, payload, headers }: Edited) -> Value {
+fn render_edit(Edited { replayed, in_order, payload, headers }: Edited) -> Value {
     let mut diff = json!({});
     if let Some((old, new)) = payload {
         diff["payload"] = json!({ "old": pretty(&old), "new": pretty(&new) });
@@ -85,7 +86,10 @@ fn render_edit(Edited { replayed, payload, headers }: Edited) -> Value {
     if let Some((old, new)) = headers {
         diff["headers"] = json!({ "old": old, "new": new });
     }
-    json!({ "replayed": [replayed], "diff": diff })
+    match in_order {
+        Some(all) => json!({ "replayed": all.replayed, "put_back": all.put_back, "diff": diff }),
+        None => json!({ "replayed": [replayed], "diff": diff }),
+    }
 }
 
 #[cfg(test)]

@@ -115,7 +115,9 @@ impl From<OperationError> for Refusal {
             OperationError::Store(error) => return error.into(),
             OperationError::NoDeadLetters => (StatusCode::BAD_REQUEST, "give ids, a filter, or \"all\": true"),
             OperationError::NoEvents => (StatusCode::BAD_REQUEST, "give seqs, a topic, a key, or \"all\": true"),
-            OperationError::ConflictingSelection | OperationError::InvalidHeaders => (StatusCode::BAD_REQUEST, ""),
+            OperationError::NoKeyOrTopic | OperationError::ConflictingSelection | OperationError::InvalidHeaders => {
+                (StatusCode::BAD_REQUEST, "")
+            }
             OperationError::Unchanged => (StatusCode::BAD_REQUEST, "use dead/replay to send it unchanged"),
             OperationError::UnknownDeadLetter(_) => (StatusCode::NOT_FOUND, ""),
             OperationError::NotACopy => (StatusCode::CONFLICT, "if it was restored in place, add \"in_place\": true"),

@@ -63,6 +63,11 @@ async fn act(
     request.dry_run = !confirmed;
     let file = request.file;
     let answer = crate::act::perform(&admin, route, request, &actor(&headers)).await?;
+    // The event may have become due since the preview.
+    if confirmed && answer["cancelled"] == false {
+        let message = "nothing was cancelled: the event is due or cancelled already";
+        return Err(Refusal::new(StatusCode::CONFLICT, message, "open the event to see its state").into());
+    }
     if confirmed {
         let path = if back.is_some() { "/blocked" } else { "/audit" };
         let target = link(path, file, &[("destination", &back.unwrap_or_default()), ("done", "true")]);
@@ -157,7 +162,7 @@ fn changed_payload(letter: &DeadEvent, text: &str) -> Option<String> {
 fn preview(route: &OperationRoute, fields: &Fields, answer: &Value) -> Markup {
     let affects = ["replayed", "discarded", "skipped"].iter().find_map(|name| answer[*name].as_array()).map(Vec::len);
     let warnings: Vec<String> = serde_json::from_value(answer["warnings"].clone()).unwrap_or_default();
-    let nothing = affects == Some(0) || answer["paused"] == false;
+    let nothing = affects == Some(0) || answer["paused"] == false || answer["cancelled"] == false;
     page(
         "",
         "Preview",

@@ -98,6 +98,7 @@ fn describe() {
     describe_gauge!("litepost_log_rows", Unit::Count, "Events in the log, including retained delivered events");
     describe_gauge!("litepost_unrouted_events", Unit::Count, "Events that no destination takes");
     describe_gauge!("litepost_set_aside_events", Unit::Count, "Events stored outside the log until they are delivered");
+    describe_gauge!("litepost_cancelled_events", Unit::Count, "Scheduled events that were cancelled so far");
     describe_gauge!("litepost_log_head", Unit::Count, "Position of the newest event");
     describe_gauge!("litepost_wal_bytes", Unit::Bytes, "Size of the -wal file");
     describe_gauge!(
@@ -172,6 +173,7 @@ fn set_file(file: &Looked) {
     let aside = file.set_aside.as_ref();
     set("litepost_unrouted_events", float(aside.map_or(0, litepost_store::aside::Summary::unrouted_events)));
     set("litepost_set_aside_events", float(aside.map_or(0, |aside| aside.events)));
+    set("litepost_cancelled_events", float(aside.map_or(0, |aside| aside.cancelled)));
     set("litepost_log_head", float(status.head.0));
     set("litepost_log_rows", float(status.tail.map_or(0, |tail| status.head.0 - tail.0 + 1)));
 }

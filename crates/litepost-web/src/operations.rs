@@ -6,6 +6,7 @@ mod request;
 
 use axum::http::StatusCode;
 use litepost_core::Seq;
+use litepost_store::Cancellation;
 use litepost_store::operations::Operation;
 use serde_json::{Value, json};
 
@@ -67,19 +68,17 @@ pub(crate) const OPERATION_ROUTES: &[OperationRoute] = &[
     },
     OperationRoute {
         name: "dead/replay-in-order",
-        summary: "Replay all dead letters of a key, ahead of the events they block",
-        needs: &["destination", "key"],
-        takes: &[LANES],
-        parse: |body| {
-            Ok(Operation::ReplayInOrder { destination: body.destination(), key: body.key.clone().unwrap_or_default() })
-        },
+        summary: "Replay all dead letters of a key, or of a topic's ordering group, before its held events",
+        needs: &["destination"],
+        takes: &[&["key", "topic"], LANES],
+        parse: |body| Ok(Operation::ReplayInOrder { destination: body.destination(), scope: body.scope()? }),
     },
     OperationRoute {
         name: "dead/edit",
         summary: "Replay one dead letter with a new payload or headers; the dead letter keeps the original",
         needs: &["dead_id"],
-        takes: &[&["payload", "payload_base64", "headers", "remove_headers"]],
-        parse: |body| Ok(Operation::Edit { dead_id: body.dead_id, body: body.new_body()? }),
+        takes: &[&["payload", "payload_base64", "headers", "remove_headers", "in_order"], LANES],
+        parse: |body| Ok(Operation::Edit { dead_id: body.dead_id, body: body.new_body()?, in_order: body.in_order }),
     },
     OperationRoute {
         name: "dead/discard",
@@ -157,6 +156,16 @@ pub(crate) const OPERATION_ROUTES: &[OperationRoute] = &[
         parse: |body| Ok(Operation::AcceptLoss { destination: body.destination() }),
     },
     OperationRoute {
+        name: "outbox/cancel",
+        summary: "Cancel a scheduled event for every destination",
+        needs: &[],
+        takes: &[&["id", "topic", "dedup_key"]],
+        parse: |body| {
+            let cancellation = Cancellation::from_columns(body.id.clone(), body.topic.clone(), body.dedup_key.clone());
+            Ok(Operation::Cancel { cancellation })
+        },
+    },
+    OperationRoute {
         name: "outbox/adopt",
         summary: "Deliver the pending events of a restored or copied outbox; duplicates are possible",
         needs: &[],
@@ -189,6 +198,8 @@ pub(crate) const FIELDS: &[(&str, Kind, &str)] = &[
     ("destination", Kind::Text, "Full name, app.name"),
     ("topic", Kind::Text, "Only this topic"),
     ("key", Kind::Text, "Only this key"),
+    ("id", Kind::Text, "The id of a scheduled event"),
+    ("dedup_key", Kind::Text, "With a topic: the deduplication key of a scheduled event"),
     ("type", Kind::Text, "Only this type"),
     ("dead_reason", Kind::Text, "Filter by reason: max_attempts, max_age, permanent, expired, malformed or skipped"),
     ("error_code", Kind::Text, "Filter by the destination's error code"),
@@ -201,6 +212,7 @@ pub(crate) const FIELDS: &[(&str, Kind, &str)] = &[
     ("payload_base64", Kind::Text, "The new payload as bytes"),
     ("headers", Kind::Object, "The new headers; unchanged by default"),
     ("remove_headers", Kind::Flag, "Send no headers"),
+    ("in_order", Kind::Flag, "Replay it with the other dead letters of its key, before the key's held events"),
     ("older_than_ms", Kind::Number, "Only events dead-lettered more than this many milliseconds ago"),
     ("seqs", Kind::Numbers, "Positions of events"),
     ("up_to", Kind::Number, "With a topic, a key or all: skip no event after this position. Fast-forward: stop here"),
@@ -319,6 +331,7 @@ mod tests {
             AcceptHoles => Some("destinations/accept-holes"),
             AcceptLoss => Some("destinations/accept-loss"),
             Rewind => Some("destinations/rewind"),
+            Cancel => Some("outbox/cancel"),
             Adopt => Some("outbox/adopt"),
             FastForward => Some("outbox/fast-forward"),
             // These need the configuration and a destination's ledger, which the listener does not have.

@@ -133,7 +133,7 @@ fn looked(source: &Source, now: Millis) -> Looked {
     let read = (!source.destinations.is_empty()).then(|| {
         source.store().read(|snapshot| {
             let status = status::read(snapshot, now)?;
-            set_aside = Some(aside::summary(snapshot)?).filter(|found| found.events > 0 || !found.unrouted.is_empty());
+            set_aside = Some(aside::summary(snapshot)?).filter(|found| !found.is_empty());
             Ok(status)
         })
     });

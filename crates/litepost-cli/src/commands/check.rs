@@ -15,6 +15,7 @@ use litepost_relay::inspect::FindingKind;
 use serde::Serialize;
 
 use self::connect::Looked;
+pub(super) use self::connect::context;
 use crate::failure::Failure;
 use crate::output::{self, Out};
 use crate::{outdated, places, report, store};

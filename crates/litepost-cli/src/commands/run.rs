@@ -4,7 +4,9 @@
 //! SIGHUP has the configuration read again.
 
 mod again;
+mod registration;
 pub(super) mod systemd;
+mod writers;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -14,18 +16,19 @@ use clap::Args;
 use litepost::StoreError;
 use litepost::connection::{self, Access};
 use litepost::schema::SchemaState;
-use litepost::sqloutbox::DrainLock;
+use litepost::sqloutbox::{DrainLock, FindingKind};
 use litepost_relay::config::{Config, Outbox, Purpose};
 use litepost_relay::relay::{Drained, LaneReport, Relay, RelayConfig, RunReport};
 use litepost_store::lanes::HolderInfo;
 
 use self::again::Files;
 pub(crate) use self::again::RELOAD;
+use self::registration::Registrar;
 use super::run_admin::{self, Admin};
 use crate::failure::Failure;
 use crate::filesystem;
 use crate::output;
-use crate::platform::{self, Request, StopSignals};
+use crate::platform::{self, Request, Requests, StopSignals};
 use crate::telemetry::Telemetry;
 use crate::{outdated, places, report};
 
@@ -87,6 +90,7 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
     let _alone = if others == Others::End { alone(&relay)? } else { Vec::new() };
     check_files(&config, &relay, command.any_file_system, |_| !command.until_idle)?;
     warn_of_format_1(&relay);
+    let writers = if others == Others::End { writers::of(&config) } else { Vec::new() };
     let telemetry = Telemetry::start()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| {
@@ -94,6 +98,10 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
     })?;
     let files = Files::default();
     files.set(&relay);
+    let reloads = match config.source.path.clone().filter(|_| !command.until_idle) {
+        Some(path) => Some((path, runtime.block_on(accept_reloads(&config))?)),
+        None => None,
+    };
     let listening = runtime.block_on(run_admin::start(&command.admin, &config, &relay, telemetry.meter()))?;
     let mut relay = Relay::new(relay).when_ready(systemd::ready);
     relay.unrouted_retention().set(config.retain_unrouted());
@@ -101,23 +109,33 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
     relay.unrouted_retention().set_changes(config.changes());
     runtime.spawn(systemd::watchdog(relay.pulse()));
     runtime.spawn(verify_when_asked(files.clone()));
-    if let Some(path) = config.source.path.clone().filter(|_| !command.until_idle) {
+    if let Some((path, (requests, registrar))) = reloads {
         let any_file_system = command.any_file_system;
         let shown = listening.as_ref().map(run_admin::Listening::shown);
-        let asked = again::Asked { path, any_file_system, config, shown, unrouted: relay.unrouted_retention() };
-        runtime.spawn(again::reload_when_asked(asked, relay.reloader(), files));
+        let unrouted = relay.unrouted_retention();
+        let asked = again::Asked { path, any_file_system, config, shown, unrouted, registrar };
+        runtime.spawn(again::reload_when_asked(requests, asked, relay.reloader(), files));
     }
+    let stop = runtime.block_on(writers::start(writers, stopped(command.timeout)))?;
     let done = if command.until_idle {
-        let timeout = command.timeout;
-        runtime.block_on(relay.run_until_idle(stopped(timeout)))
+        runtime.block_on(relay.run_until_idle(stop))
     } else {
-        runtime.block_on(relay.run(stopped(None)))
+        runtime.block_on(relay.run(stop))
     };
     drop(listening);
     // Sinks may have left threads that wait for a hung destination.
     runtime.shutdown_timeout(Duration::from_millis(500));
     drop(telemetry);
     if command.until_idle { told(&done, command.json) } else { Ok(()) }
+}
+
+/// Listens for reload requests, and only then registers in the outboxes: an earlier SIGHUP would end the process.
+async fn accept_reloads(config: &Config) -> Result<(Requests, Registrar), Failure> {
+    let failed = |error| Failure::unexpected(format!("cannot accept reload requests: {error}"), "restart the relay");
+    let requests = platform::requests(Request::Reload).map_err(failed)?;
+    let registrar = Registrar::start().map_err(failed)?;
+    registrar.update(config).await;
+    Ok((requests, registrar))
 }
 
 /// An app with `db_dir` may have no file yet, and then has nothing to deliver for the time being.
@@ -195,7 +213,7 @@ fn ready(path: &Path, may_be_missing: bool, waits: bool) -> Result<(), Failure> 
                 return Ok(());
             }
         }
-        litepost::schema::require_current(&found)
+        litepost::schema::require_known(&found)
     });
     usable(path, looked, waits)
 }
@@ -250,6 +268,12 @@ fn verify(path: &Path) {
     let file = path.display();
     if !crate::store::exists(path) {
         return;
+    }
+    if let Ok((namespaces, _)) = super::verify::old(path) {
+        let mut findings = namespaces.iter().flat_map(|namespace| &namespace.findings);
+        if let Some(lost) = findings.find(|finding| finding.kind == FindingKind::Missing) {
+            return tracing::error!(%file, "verified: {lost}");
+        }
     }
     let reader = crate::store::open(path).reader();
     match reader.and_then(|mut reader| litepost_store::verify::verify_snapshot(&*reader.inspect()?)) {

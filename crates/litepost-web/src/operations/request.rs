@@ -31,6 +31,8 @@ pub(crate) struct Request {
     pub(crate) destination: Option<String>,
     pub(crate) topic: Option<String>,
     pub(crate) key: Option<String>,
+    pub(crate) id: Option<String>,
+    pub(crate) dedup_key: Option<String>,
     #[serde(rename = "type")]
     pub(crate) kind: Option<String>,
     pub(crate) dead_reason: Option<String>,
@@ -46,6 +48,7 @@ pub(crate) struct Request {
     pub(crate) payload_base64: Option<String>,
     pub(crate) headers: Option<Value>,
     pub(crate) remove_headers: bool,
+    pub(crate) in_order: bool,
     pub(crate) older_than_ms: i64,
     pub(crate) seqs: Vec<i64>,
     pub(crate) up_to: Option<i64>,

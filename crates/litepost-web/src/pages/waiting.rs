@@ -119,13 +119,17 @@ async fn scheduled(State(admin): State<Arc<Admin>>, Query(query): Query<WaitingQ
             optional(Some(&row.topic)),
             optional(row.key.as_deref()),
             html! { @if let Some(at) = row.next_attempt { (relative(at.0)) small { (when(at.0)) } } },
-            skip_form(query.file, row),
+            html! {
+                (operation_form("outbox/cancel", &[("file", &query.file.to_string()), ("id", &row.id)], &html! {}, "Cancel…"))
+                (skip_form(query.file, row))
+            },
         ])
     };
     let body = html! {
         p class="lead" {
             "These events are sent at their " code { "deliver_after" } " time, and are listed once per destination. "
-            "Skipping one makes it a dead letter. To send one earlier, skip it and enqueue it again. "
+            "Cancelling one stops it for every destination. Skipping one makes it a dead letter of that destination. "
+            "To send one at another time, cancel it and enqueue it again. "
             "Events that wait for a retry are under " a href=(link("/blocked", query.file, &[])) { "Blocked" } "."
         }
         (filter(&admin, &query))

@@ -66,6 +66,17 @@ async fn an_edit_answers_with_the_difference_and_sends_the_new_body() {
 }
 
 #[tokio::test]
+async fn an_edit_can_be_replayed_in_order() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = outbox(folder.path());
+    let base = served(admin(file.clone(), None, 60_000)).await;
+    assert!(get(&format!("{base}/dead/0/1")).await.1.contains("name=\"in_order\""));
+    let (status, answer) = post(&base, "dead/edit", &json!({ "dead_id": 1, "payload": "7", "in_order": true })).await;
+    assert_eq!((status, &answer["put_back"]), (StatusCode::OK, &json!(false)), "{answer}");
+    assert_eq!(number(&file, "SELECT payload = '7' FROM litepost_outbox WHERE seq = 3"), 1);
+}
+
+#[tokio::test]
 async fn every_deed_on_destinations_goes_through_and_a_wrong_one_says_why() {
     let folder = tempfile::tempdir().unwrap();
     let file = outbox(folder.path());

@@ -37,6 +37,7 @@ async fn every_route_of_the_document_answers() {
     let folder = tempfile::tempdir().unwrap();
     let base = served(admin(outbox(folder.path()), None, 60_000)).await;
     let document: serde_json::Value = serde_json::from_str(&get(&format!("{base}/api/openapi.json")).await.1).unwrap();
+    assert!(document["paths"]["/api/status"].is_object(), "{document}");
     for (path, methods) in document["paths"].as_object().unwrap() {
         let path = path.replace("{file}", "0").replace("{seq}", "1").replace("{dead_id}", "1");
         let path = path.replace("/api/progress", "/api/progress?destination=shop.hook");

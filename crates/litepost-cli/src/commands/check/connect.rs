@@ -87,7 +87,7 @@ pub(super) fn look(config: &Config, any_file_system: bool) -> Result<Vec<Looked>
 }
 
 /// Who asks: as the relay would for the first lane, but with no token.
-fn context(destination: &Destination, files: &[OutboxFile]) -> SinkContext {
+pub(crate) fn context(destination: &Destination, files: &[OutboxFile]) -> SinkContext {
     let known = files.iter().find_map(|file| {
         let (_, policy) = file.routes.iter().find(|(routed, _)| routed.name == destination.name)?;
         let status = status(&file.path)?;

@@ -8,7 +8,7 @@ use litepost::connection::{self, Access};
 use litepost_inbox::{Dialect, Inbox, InboxOptions};
 use litepost_replicate::Error;
 use litepost_replicate::catalog::quote;
-use litepost_replicate::target::Address;
+use litepost_replicate::destination::Address;
 use rusqlite::{Connection, Rows};
 use tokio_postgres::types::Type;
 

@@ -11,7 +11,7 @@ use litepost::connection::{self, Access};
 use litepost::export::{self, Export};
 use litepost_core::Seq;
 use litepost_postgres::{Import, PostgresStore};
-use litepost_replicate::target::Address;
+use litepost_replicate::destination::Address;
 use litepost_store::operations::{Operator, Scope, Who};
 use litepost_store::transfer::TransferredRow;
 use litepost_store::{StoreError, Value};

@@ -221,6 +221,7 @@ pub(super) mod tests {
             blocked_keys: 0,
             blocked_error: None,
             held_keys: 0,
+            hold: None,
             scheduled: 0,
             state: state.into(),
             condition: Some(match state {
