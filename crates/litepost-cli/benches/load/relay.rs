@@ -82,11 +82,15 @@ impl Relay {
         self.began.elapsed()
     }
 
-    /// The most memory that it has had at any time, bytes.
+    /// The most memory that it has had at any time, bytes. Leaves out the pages of an unoptimised program: they are over
+    /// 40 MiB, and how many are mapped depends on the page cache.
     pub(super) fn most_memory(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-        line.trim().strip_suffix(" kB").unwrap().parse::<u64>().unwrap() << 10
+        let bytes = |field: &str| {
+            let line = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();
+            line.trim().strip_suffix(" kB").unwrap().parse::<u64>().unwrap() << 10
+        };
+        bytes("VmHWM:") - if cfg!(debug_assertions) { bytes("RssFile:") } else { 0 }
     }
 
     /// SIGTERM; it must end well.

@@ -62,13 +62,11 @@ fn the_listener_tells_what_the_relay_does_and_no_secret() {
         place.good(&["enqueue", "--database", "shop.db", "--topic", "orders", "--payload", &number.to_string()]);
     }
     let mut metrics = String::new();
-    for _ in 0..400 {
+    until("the events are counted", || {
         metrics = get(&address, "/metrics");
-        if metrics.contains("messaging_client_sent_messages_total{destination=\"shop.out\",lane=\"0\"} 3") {
-            break;
-        }
-        std::thread::sleep(Duration::from_millis(50));
-    }
+        metrics.contains("messaging_client_sent_messages_total{destination=\"shop.out\",lane=\"0\"} 3")
+            && metrics.contains("litepost_commit_to_ack_seconds_count{destination=\"shop.out\"} 3")
+    });
     for line in [
         "messaging_client_sent_messages_total{destination=\"shop.out\",lane=\"0\"} 3",
         "litepost_commit_to_ack_seconds_count{destination=\"shop.out\"} 3",

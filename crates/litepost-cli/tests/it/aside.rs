@@ -255,7 +255,7 @@ fn a_format_1_file_keeps_unrouted_events_in_the_log_until_it_is_migrated() {
     assert_eq!(applied(&place), "1 3 5");
     place.good(&["preflight"]);
     assert_eq!(column(&place.path("shop.db"), "SELECT version FROM litepost_schema"), [1]);
-    assert!(place.good(&["migrate"]).contains("from schema version 1 to 2"));
+    assert!(place.good(&["migrate"]).contains("from schema version 1 to 3"));
     settle(&place);
     assert_eq!((applied(&place), unrouted(&place)), ("1 3 5 2 4 6".into(), vec![]));
 }

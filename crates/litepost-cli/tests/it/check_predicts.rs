@@ -1,12 +1,11 @@
 //! `litepost check --connect` exits with 1, and says why, whenever `litepost run` would deliver nothing.
 
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::CommandExt as _;
 
 use rusqlite::Connection;
 
 use crate::recovery::{applied, configure, run, shop, target, write};
-use crate::support::{Answer, Place};
+use crate::support::Place;
 
 /// Two events are delivered, one is pending, and the check passes.
 fn delivering() -> Place {
@@ -143,18 +142,8 @@ fn a_database_that_is_missing_or_has_no_tables_and_a_configuration_without_desti
 #[test]
 fn a_database_that_cannot_be_written() {
     let place = delivering();
-    let allow = |name: &str, mode| std::fs::set_permissions(place.path(name), PermissionsExt::from_mode(mode)).unwrap();
-    allow("shop.db", 0o444);
-    let mut command = place.command(&["check", "--connect"]);
-    if rustix::process::geteuid().is_root() {
-        // The superuser may write everything, so another user runs the check.
-        allow(".", 0o777);
-        let program = place.path("program");
-        std::fs::copy(env!("CARGO_BIN_EXE_litepost"), &program).unwrap();
-        command = std::process::Command::new(program);
-        command.args(["check", "--connect"]).current_dir(place.folder()).env_clear().uid(65_534).gid(65_534);
-    }
-    let answer = Answer::of(command.output().unwrap());
+    std::fs::set_permissions(place.path("shop.db"), PermissionsExt::from_mode(0o444)).unwrap();
+    let answer = place.unprivileged(&["check", "--connect"]);
     assert!(answer.code == 1 && answer.stdout.contains("shop.db cannot be written"), "{answer:#?}");
 }
 

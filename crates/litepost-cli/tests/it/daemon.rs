@@ -6,6 +6,7 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use litepost_testkit::until;
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::support::Place;
@@ -61,6 +62,19 @@ impl Daemon {
         }
         answer
     }
+}
+
+/// Sends SIGTERM once the process handles it. Before that, the signal would kill it.
+pub(crate) fn terminate(child: &Child) {
+    until("the process handles SIGTERM", || handles_sigterm(child));
+    rustix::process::kill_process(rustix::process::Pid::from_child(child), Signal::TERM).unwrap();
+}
+
+/// True once a relay has passed its startup checks.
+pub(crate) fn handles_sigterm(child: &Child) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap();
+    let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
+    u64::from_str_radix(caught.trim(), 16).unwrap() & (1 << (Signal::TERM.as_raw() - 1)) != 0
 }
 
 /// What a relay has logged so far.

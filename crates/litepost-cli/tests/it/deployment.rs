@@ -184,7 +184,6 @@ fn sqlite_urls_name_files_and_other_urls_are_refused() {
     }
 }
 
-/// Changing users needs root.
 #[cfg(target_os = "linux")]
 #[test]
 fn other_users_leave_no_file_that_the_application_cannot_write() {
@@ -192,9 +191,7 @@ fn other_users_leave_no_file_that_the_application_cannot_write() {
     use std::os::unix::process::CommandExt as _;
 
     const APP: u32 = 61_001;
-    if !rustix::process::geteuid().is_root() {
-        return;
-    }
+    assert!(rustix::process::geteuid().is_root(), "this test changes users, so it must run as root");
     let place = shop("data/shop.db", AUDIT);
     let chmod = |name, mode| std::fs::set_permissions(place.path(name), std::fs::Permissions::from_mode(mode)).unwrap();
     chown(place.folder(), Some(APP), Some(APP)).unwrap();

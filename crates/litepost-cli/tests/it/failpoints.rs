@@ -75,6 +75,7 @@ fn scene(point: Point) -> Scene {
 }
 
 fn points(wanted: Scene) -> impl Iterator<Item = Point> {
+    assert!(Point::ALL.iter().any(|&point| scene(point) == wanted), "the scene has no failpoint");
     Point::ALL.iter().copied().filter(move |&point| scene(point) == wanted)
 }
 

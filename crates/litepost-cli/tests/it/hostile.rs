@@ -95,10 +95,10 @@ fn a_folder_that_cannot_be_written_is_told() {
     let folder = place.path("closed");
     std::fs::create_dir(&folder).unwrap();
     std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o555)).unwrap();
-    // The superuser is not held by permissions; a path below a file is closed to everybody.
-    let path = if rustix::process::geteuid().is_root() { "shop.db/x/new.db" } else { "closed/new.db" };
-    let stderr = place.bad(1, &["migrate", "--database", path]);
-    assert!(stderr.starts_with("error: ") && stderr.contains("\n  hint: check"), "{stderr}");
+    for path in ["shop.db/x/new.db", "closed/new.db"] {
+        let Answer { code, stderr, .. } = place.unprivileged(&["migrate", "--database", path]);
+        assert!(code == 1 && stderr.starts_with("error: ") && stderr.contains("\n  hint: check"), "{stderr}");
+    }
 }
 
 #[test]

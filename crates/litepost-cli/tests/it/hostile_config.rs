@@ -2,7 +2,6 @@
 
 use std::fmt::Write as _;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
-use std::os::unix::process::CommandExt as _;
 
 use crate::support::{Answer, Place};
 
@@ -91,36 +90,57 @@ fn nesting_and_repetition_without_end_have_one() {
     }
 }
 
-/// As large as a file may be, and made so that each entry would be compared with every other.
-#[test]
-fn a_file_with_very_many_of_everything_is_answered() {
-    let apps = |mut text: String, each: &dyn Fn(usize) -> String| {
-        for n in 0.. {
-            let one = each(n);
-            // A few bytes for what closes it.
-            if text.len() + one.len() > (1 << 20) - 16 {
-                return text;
-            }
-            text.push_str(&one);
+/// Appends entries until the text is as large as a file may be, so that comparing each with every other would never end.
+fn apps(mut text: String, each: &dyn Fn(usize) -> String) -> String {
+    for n in 0.. {
+        let one = each(n);
+        // A few bytes for what closes it.
+        if text.len() + one.len() > (1 << 20) - 16 {
+            break;
         }
-        text
-    };
+        text.push_str(&one);
+    }
+    text
+}
+
+#[test]
+fn very_many_apps_are_accepted() {
     let many = apps(String::new(), &|n| format!("[app.a{n}]\ndatabase='{n}'\n[app.a{n}.sink.s]\ntype='stdout'\n"));
     assert!(accepted(&many)["destinations"].as_array().unwrap().len() > 10_000);
+}
+
+#[test]
+fn very_many_apps_of_one_database_are_refused() {
     let same = apps(String::new(), &|n| format!("[app.a{n}]\ndatabase='x'\n[app.a{n}.sink.s]\ntype='stdout'\n"));
     let stderr = refused(&same);
     assert!(stderr.contains("use the same outbox location"), "{stderr:.400}");
     let left_out = stderr.lines().find(|line| line.contains("more findings are not shown"));
     assert!(left_out.is_some() && stderr.matches("error: ").count() < 300, "{stderr:.400}");
+}
+
+#[test]
+fn very_many_tables_are_accepted() {
     let head = "[app.a]\ndb_dir='d'\n[app.a.db.t]\ntype='sqlite'\nconnection={path='x'}\ntables=[".to_owned();
     let tables = apps(head, &|n| format!("'{n}',")) + "]";
     assert_eq!(accepted(&tables[..])["destinations"].as_array().unwrap().len(), 1);
+}
+
+#[test]
+fn very_many_topics_are_accepted() {
     let topics = apps(format!("{GOOD}topics=["), &|n| format!("'{n}',")) + "]";
     accepted(&topics);
+}
+
+#[test]
+fn very_many_mistakes_are_reported() {
     let unknown = apps(GOOD.to_owned(), &|n| format!("batch_size{n}=1\n"));
     assert!(refused(&unknown).contains("unknown key \"batch_size0\""));
     let nowhere = apps(String::new(), &|n| format!("[app.a{n}]\n"));
     assert!(refused(&nowhere).contains("has no outbox location"));
+}
+
+#[test]
+fn very_many_variables_stay_out_of_the_report() {
     let mut variables = GOOD.to_owned();
     variables.push_str("topics=[");
     let place = Place::new();
@@ -159,16 +179,7 @@ fn a_file_that_may_not_be_read_is_told() {
     let place = Place::new();
     let path = place.write("litepost.toml", GOOD);
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o000)).unwrap();
-    let mut command = place.command(&["check"]);
-    if rustix::process::geteuid().is_root() {
-        // The superuser may read everything: somebody else asks.
-        std::fs::set_permissions(place.folder(), std::fs::Permissions::from_mode(0o755)).unwrap();
-        let program = place.path("program");
-        std::fs::copy(env!("CARGO_BIN_EXE_litepost"), &program).unwrap();
-        command = std::process::Command::new(program);
-        command.arg("check").current_dir(place.folder()).env_clear().uid(65_534).gid(65_534);
-    }
-    let answer = Answer::of(command.output().unwrap());
+    let answer = place.unprivileged(&["check"]);
     assert_eq!(answer.code, 1, "{answer:#?}");
     assert!(answer.stderr.starts_with("error: cannot read litepost.toml: Permission denied"), "{answer:#?}");
 }

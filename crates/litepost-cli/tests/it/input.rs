@@ -217,7 +217,7 @@ fn the_max_pending_trigger_of_format_1_is_accepted_and_upgraded() {
     place.good(&["verify"]);
     assert_eq!(
         place.good(&["migrate"]),
-        "shop.db: already up to date, schema version 2, journal mode wal, max_pending 5\n"
+        "shop.db: already up to date, schema version 3, journal mode wal, max_pending 5\n"
     );
     assert_eq!(trigger(), current);
 }

@@ -9,12 +9,15 @@ use std::time::Duration;
 
 use litepost::{NewEvent, enqueue};
 use litepost_core::Value;
+use litepost_testkit::{Patience, until};
 use rusqlite::Connection;
 
 use crate::support::{Answer, Place};
 
 const KEYS: i64 = 6;
 const POISONED: i64 = 15;
+/// Each poisoned event holds its key until it is resumed. A slow machine writes more events, and must not get more of those.
+const LAST_POISONED: i64 = 450;
 /// Commands of each operator.
 const DEEDS: u32 = 90;
 const AUDIT: &str = "shop.audit";
@@ -76,7 +79,8 @@ fn produce(place: &Place, stop: &AtomicBool) -> i64 {
         let tx = outbox.transaction().unwrap();
         for _ in 0..4 {
             n += 1;
-            let args = [Value::Integer(n), Value::Integer(if n % POISONED == 0 { -1 } else { 1 })];
+            let args =
+                [Value::Integer(n), Value::Integer(if n % POISONED == 0 && n <= LAST_POISONED { -1 } else { 1 })];
             let event = NewEvent::statement("stock", "INSERT INTO stock (n, ok) VALUES (?, ?)", args);
             enqueue(&tx, &event.key((n * 7 % KEYS).to_string())).unwrap();
         }
@@ -161,7 +165,8 @@ fn settle(place: &Place) {
         place.litepost(&["resume", destination]);
         place.litepost(&["resume", destination, "--topic", "stock"]);
     }
-    for _ in 0..600 {
+    let patience = Patience::new();
+    while patience.is_left() {
         let outbox = open(&place.path("shop.db"));
         let held: Vec<(String, String)> = outbox
             .prepare(
@@ -195,12 +200,9 @@ fn two_operators_at_once_lose_double_and_reorder_nothing() {
         .unwrap();
     let relay = place.command(&["run"]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let relay = Relay(relay);
-    for _ in 0..3_000 {
-        if number(&place, "SELECT count(*) FROM litepost_cursor WHERE owner IS NOT NULL") == 2 {
-            break;
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    until("both lanes are held", || {
+        number(&place, "SELECT count(*) FROM litepost_cursor WHERE owner IS NOT NULL") == 2
+    });
     let stop = AtomicBool::new(false);
     let (written, done, changed) = std::thread::scope(|scope| {
         let producer = scope.spawn(|| produce(&place, &stop));

@@ -78,7 +78,7 @@ fn every_configuration_of_the_readme_is_taken_as_it_is() {
 #[test]
 fn every_configuration_of_the_readme_fits_the_schema() {
     let validator = jsonschema::validator_for(&json_schema()).unwrap();
-    for block in blocks("0.5").iter().take(2) {
+    for block in &blocks("0.5")[..2] {
         let document: Value = toml::from_str(block).unwrap();
         let faults: Vec<String> =
             validator.iter_errors(&document).map(|e| format!("{}: {e}", e.instance_path)).collect();

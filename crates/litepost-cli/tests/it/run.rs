@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use litepost_testkit::until;
 
+use crate::daemon::{Daemon, log_of};
 use crate::support::Place;
 
 const CONFIG: &str = "[app.shop]\ndatabase = 'shop.db'\n\
@@ -67,6 +68,7 @@ fn until_idle_delivers_what_is_there_and_exits_0() {
     assert_eq!(delivered(&place), (1..=300).collect::<Vec<_>>());
     assert_eq!(copied(&place), 300);
     let status: serde_json::Value = serde_json::from_str(&place.good(&["status", "--json"])).unwrap();
+    assert_eq!(status["destinations"].as_array().unwrap().len(), 2);
     for row in status["destinations"].as_array().unwrap() {
         assert_eq!(
             (row["pending"].as_i64(), row["delivered"].as_i64(), row["state"].as_str()),
@@ -98,17 +100,14 @@ fn sigterm_and_sigint_settle_what_is_in_flight_and_exit_0() {
 fn sigusr1_verifies_the_files_and_delivery_goes_on() {
     let place = shop();
     enqueue(&place, 1..=5);
-    let relay = start(&place);
+    let mut relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
     until("delivery", || delivered(&place).len() == 5);
-    terminate(&relay, rustix::process::Signal::USR1);
+    terminate(&relay.child, rustix::process::Signal::USR1);
     enqueue(&place, 6..=9);
     until("delivery", || delivered(&place).len() == 9);
-    std::thread::sleep(Duration::from_millis(500));
-    terminate(&relay, rustix::process::Signal::TERM);
-    let output = relay.wait_with_output().unwrap();
-    assert_eq!(output.status.code(), Some(0));
-    let log = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(log.contains("verified: no problems"), "{log}");
+    until("the result is logged", || log_of(&place).contains("verified: no problems"));
+    terminate(&relay.child, rustix::process::Signal::TERM);
+    assert_eq!(relay.child.wait().unwrap().code(), Some(0));
 }
 
 #[test]
@@ -238,6 +237,7 @@ fn a_database_leaves_business_events_of_its_topic_to_others() {
     place.good(&["run", "--until-idle"]);
     assert_eq!((copied(&place), std::fs::read_to_string(place.path("events.jsonl")).unwrap().lines().count()), (1, 2));
     let status: serde_json::Value = serde_json::from_str(&place.good(&["status", "--json"])).unwrap();
+    assert_eq!(status["destinations"].as_array().unwrap().len(), 2);
     for destination in status["destinations"].as_array().unwrap() {
         assert_eq!((&destination["dead"], &destination["pending"]), (&0.into(), &0.into()), "{destination}");
     }

@@ -48,6 +48,26 @@ impl Place {
         Answer::of(self.command(arguments).output().unwrap())
     }
 
+    /// Runs the command as a user who is subject to file permissions: the current one, or `nobody` instead of root.
+    #[allow(dead_code, reason = "only some test programs use it")]
+    pub(crate) fn unprivileged(&self, arguments: &[&str]) -> Answer {
+        use std::os::unix::fs::PermissionsExt as _;
+        use std::os::unix::process::CommandExt as _;
+
+        if !rustix::process::geteuid().is_root() {
+            return self.litepost(arguments);
+        }
+        std::fs::set_permissions(self.folder(), std::fs::Permissions::from_mode(0o777)).unwrap();
+        let (built, program) = (env!("CARGO_BIN_EXE_litepost"), self.path("program"));
+        if !program.exists() {
+            std::fs::hard_link(built, &program).or_else(|_| std::fs::copy(built, &program).map(drop)).unwrap();
+        }
+        let mut command = Command::new(program);
+        Answer::of(
+            command.args(arguments).current_dir(self.folder()).env_clear().uid(65_534).gid(65_534).output().unwrap(),
+        )
+    }
+
     /// Runs the command, which must end well, and returns its stdout.
     #[track_caller]
     pub(crate) fn good(&self, arguments: &[&str]) -> String {
@@ -66,6 +86,12 @@ impl Place {
 }
 
 impl Answer {
+    /// Whether stdout or stderr contains `text`.
+    #[allow(dead_code, reason = "only some test programs use it")]
+    pub(crate) fn says(&self, text: &str) -> bool {
+        self.stdout.contains(text) || self.stderr.contains(text)
+    }
+
     pub(crate) fn of(output: Output) -> Self {
         Self {
             code: output.status.code().unwrap_or(-1),

@@ -152,7 +152,7 @@ fn check_tells_what_it_found() {
         place.good(&["check"]),
         "litepost.toml: good\n\n\
          APP   OUTBOX   STATE                    JOURNAL\n\
-         shop  shop.db  ready, schema version 2  wal\n\n\
+         shop  shop.db  ready, schema version 3  wal\n\n\
          DESTINATION  TYPE  TAKES   ORDER  LANES\n\
          shop.audit   file  orders  key    1\n"
     );

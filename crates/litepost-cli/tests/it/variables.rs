@@ -184,6 +184,6 @@ fn no_message_shows_what_a_variable_holds() {
     );
     let answer = check_text(&place, &[("SECRET", "hunter2")]);
     assert_eq!(answer.code, 1);
-    assert!(!format!("{answer:?}").contains("hunter2"), "{}", answer.stderr);
+    assert!(!answer.says("hunter2"), "{}", answer.stderr);
     assert!(answer.stderr.matches("error: ").count() >= 4, "{}", answer.stderr);
 }

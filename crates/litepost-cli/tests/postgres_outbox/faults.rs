@@ -2,7 +2,7 @@
 
 mod bank;
 mod failover;
-mod producers;
+pub(crate) mod producers;
 mod relays;
 mod server;
 #[cfg(all(feature = "torture", target_os = "linux"))]

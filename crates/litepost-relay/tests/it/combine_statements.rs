@@ -147,10 +147,7 @@ fn stored(text: &str, mode: &str) -> String {
 /// Checks that literals store what bound parameters store, in these SQL modes and all character sets.
 async fn compare_with_bound_parameters_on_mariadb(modes: [&str; 2]) {
     let server = MariaDb::start();
-    if server.is_mysql() {
-        // It gets no literals.
-        return;
-    }
+    assert!(!server.is_mysql(), "only MariaDB gets literals: unset LITEPOST_TEST_MYSQL_BIN");
     // `init_connect` does not apply to administrators.
     server.sql("CREATE USER app@'127.0.0.1' IDENTIFIED BY 'app'; GRANT ALL ON litepost.* TO app@'127.0.0.1'");
     let url = server.url().replace("litepost:litepost@", "app:app@");

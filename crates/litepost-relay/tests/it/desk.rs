@@ -141,7 +141,7 @@ impl Desk {
     /// Delivers what is there, which must all go through.
     pub(crate) async fn drain_everything(&self) {
         let report = self.drain().await;
-        assert!(report.drained_everything(), "{report:?}");
+        assert!(report.drained_everything() && !report.lanes.is_empty(), "{report:?}");
     }
 
     pub(crate) fn start(&self) -> Running {
@@ -202,4 +202,13 @@ impl Running {
 pub(crate) fn only(report: &RunReport) -> &Drained {
     assert_eq!(report.lanes.len(), 1, "{report:?}");
     &report.lanes[0].drained
+}
+
+/// The errors of the lanes that are unavailable or have failed, one per line.
+pub(crate) fn errors(report: &RunReport) -> String {
+    let errors = report.lanes.iter().filter_map(|lane| match &lane.drained {
+        Drained::Unavailable { error } | Drained::Failed { error } => Some(error.as_str()),
+        _ => None,
+    });
+    errors.collect::<Vec<_>>().join("\n")
 }

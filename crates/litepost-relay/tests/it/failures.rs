@@ -50,6 +50,7 @@ async fn a_missing_table_holds_and_is_no_dead_letter() {
     desk.config("", None, Some(IMPATIENT));
     desk.statement("k", "INSERT INTO stock VALUES (?, ?)", &[1, 1]);
     let relay = desk.start();
+    desk.until("it is held", |d| d.number("SELECT count(*) FROM litepost_blocked") == 1).await;
     // Far more attempts than max_attempts allows.
     tokio::time::sleep(Duration::from_millis(400)).await;
     assert_eq!(desk.number("SELECT count(*) FROM litepost_dead"), 0);

@@ -283,9 +283,10 @@ async fn a_relay_that_lost_its_lane_cannot_commit() {
     desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[1]);
     desk.until("the relay is at work", |d| d.stock().len() == 1).await;
     let target = Connection::open(desk.path("copy.db")).unwrap();
-    assert_eq!(target.execute("UPDATE litepost_ledger SET token = token + 100", []).unwrap(), 1);
+    let token = desk.number("SELECT token FROM litepost_cursor");
+    assert_eq!(target.execute("UPDATE litepost_ledger SET token = token + 1000000", []).unwrap(), 1);
     desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[2]);
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    desk.until("it is refused and takes a new lease", |d| d.number("SELECT token FROM litepost_cursor") > token).await;
     assert_eq!(desk.stock(), [(1, 1)], "a newer token is in the ledger: nothing is committed");
     relay.kill().await;
 }

@@ -36,6 +36,7 @@ async fn a_changed_number_of_lanes_is_never_applied_silently() {
             with_lanes(&target, &desk, lanes);
             let report = desk.drain().await;
             let refused = |drained: &Drained| matches!(drained, Drained::Unavailable { error } if error.contains("written with lanes = 2"));
+            assert!(!report.lanes.is_empty());
             assert!(report.lanes.iter().all(|lane| refused(&lane.drained)), "{}: {report:?}", target.kind());
             assert_eq!(target.rows(applied), "12|12", "{}: nothing is doubled", target.kind());
             // Under the old number the ledger knows each of them.

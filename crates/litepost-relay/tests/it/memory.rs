@@ -60,7 +60,7 @@ async fn deliver(sink: &mut Box<dyn Sink>, order: DeliveryOrder, seq: i64, same:
 async fn a_ledger_is_believed_only_beside_the_log_that_it_speaks_of() {
     for (target, factory) in targets() {
         let mut sink = connect(&factory, &context(0, Lane::ONLY, 1, &[])).await.unwrap();
-        assert!(sink.deliver(&batch(1..=3)).await.iter().all(|o| *o == Outcome::Delivered));
+        assert_eq!(sink.deliver(&batch(1..=3)).await, vec![Outcome::Delivered; 3]);
         assert_eq!(deliver(&mut sink, DeliveryOrder::OutOfOrder, 7, true).await, Outcome::Delivered);
         let (other, short) = ("the log has a different event at that position", "the log ends before that position");
         let applied = connect(&factory, &context(0, Lane::ONLY, 2, &[])).await.unwrap().applied().unwrap();

@@ -180,7 +180,7 @@ async fn a_target_that_is_away_at_the_start_gets_its_column_later() {
     server.kill();
     desk.statement("k", "INSERT INTO stock (id) VALUES (?)", &[1]);
     let relay = desk.start();
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    desk.until("the outage is noticed", |d| d.number("SELECT count(state_error) FROM litepost_cursor") == 1).await;
     server.start_again();
     // The server is there, the table is not: that holds as well, far beyond max_attempts.
     desk.until("the table is missed", |d| d.number("SELECT count(*) FROM litepost_blocked") == 1).await;

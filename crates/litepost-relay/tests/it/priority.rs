@@ -12,7 +12,7 @@ use litepost::{NewEvent, enqueue};
 use litepost_core::Value;
 use tokio::sync::watch;
 
-use crate::desk::Desk;
+use crate::desk::{Desk, errors};
 use crate::lanes::{Sqlite, Target};
 
 /// A receiver that answers nothing about `bulk` as long as its gate is closed.
@@ -109,7 +109,7 @@ async fn a_change_is_refused_while_a_line_waits_and_made_when_it_is_through() {
     desk.event("orders", "k", "2");
     desk.drain().await;
     gate.configure(&desk, "priority = ['orders']");
-    let said = format!("{:?}", desk.drain().await);
+    let said = errors(&desk.drain().await);
     assert!(said.contains("are blocked by a failed or paused event"), "{said}");
     assert_eq!(desk.number("SELECT count(*) FROM litepost_cursor"), 1);
     crate::operate::operator(&desk.path("shop.db")).resume("shop.hook", &scope).unwrap();

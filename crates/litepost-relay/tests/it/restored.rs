@@ -5,7 +5,7 @@ use litepost_relay::config::{Config, OutboxFile, Purpose};
 use litepost_relay::relay::{Drained, RunReport};
 use litepost_relay::remote::{self, Loss};
 
-use crate::desk::{Desk, only};
+use crate::desk::{Desk, errors, only};
 use crate::ledgers::{STOCK, with_lanes};
 use crate::operate::operator;
 use crate::targets::Target;
@@ -64,8 +64,8 @@ async fn a_target_that_was_restored_from_its_backup_is_noticed_and_gets_what_it_
         target.sql("DELETE FROM litepost_ledger");
         desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[6]);
         let report = desk.drain().await;
-        assert!(format!("{report:?}").contains("records no position"), "{report:?}");
-        assert!(format!("{report:?}").contains("`litepost skip shop.copy --lost`"), "{report:?}");
+        assert!(errors(&report).contains("records no position"), "{report:?}");
+        assert!(errors(&report).contains("`litepost skip shop.copy --lost`"), "{report:?}");
         let mut operator = operator(&desk.path("shop.db"));
         let accepted = tokio::task::spawn_blocking(move || operator.accept_loss("shop.copy")).await.unwrap().unwrap();
         assert_eq!(accepted, Seq(5));

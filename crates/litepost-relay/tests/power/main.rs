@@ -71,7 +71,8 @@ fn record(folder: &Path, durable_reads: bool, synchronous: &str) -> Vec<Op> {
         // Now and then the relay catches up, and the checkpointer comes in between.
         std::thread::sleep(Duration::from_millis(if n % 10 == 0 { 40 } else { 1 }));
     }
-    std::thread::sleep(Duration::from_millis(300));
+    let acked = || outbox.query_row("SELECT max(acked) FROM litepost_cursor", [], |row| row.get::<_, Option<i64>>(0));
+    litepost_testkit::until("every event is settled", || acked().unwrap() == i64::try_from(EVENTS).ok());
     stop.cancel();
     runtime.block_on(running).unwrap();
     drop(outbox);

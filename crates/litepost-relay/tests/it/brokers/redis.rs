@@ -1,7 +1,5 @@
 //! Redis Streams, on a real server, consumed by redis-py.
 
-use std::time::Duration;
-
 use litepost::NewEvent;
 use litepost::operate::{Operator, Who};
 use litepost_relay::relay::Drained;
@@ -255,9 +253,12 @@ fn a_relay_that_was_taken_over_adds_nothing() {
     let relay = desk.start();
     desk.until_settled();
     // A relay with a newer lease has connected: the one that is connected still must add nothing more, nor may it again.
+    let token = desk.number("SELECT max(token) FROM litepost_cursor");
     taken("1000000");
     desk.write_many(10, 2);
-    std::thread::sleep(Duration::from_millis(1_500));
+    desk.until("it is refused and takes a new lease", |desk| {
+        desk.number("SELECT max(token) FROM litepost_cursor") > token
+    });
     assert_eq!(desk.delivered(), 10);
     relay.stop();
     taken("0");
