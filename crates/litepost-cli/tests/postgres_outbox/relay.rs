@@ -26,8 +26,11 @@ fn a_relay_waits_for_the_server_and_the_tables_and_survives_a_restart() {
     shop.good(&["drain", "shop.file"]);
     assert_eq!(each(&shop.delivered(), "payload"), json!([1, 2, 3]));
 
-    // The outbox is dropped and created again.
-    shop.server.psql("DROP SCHEMA shop CASCADE; CREATE SCHEMA AUTHORIZATION shop");
+    // The outbox is dropped and created again. DROP locks the tables in another order than the relay, so it can deadlock.
+    shop.server.psql(
+        "DO $$ BEGIN LOOP BEGIN DROP SCHEMA shop CASCADE; EXIT; EXCEPTION WHEN deadlock_detected THEN NULL; END; END LOOP; \
+         END $$; CREATE SCHEMA AUTHORIZATION shop",
+    );
     shop.good(&["migrate"]);
     shop.enqueue(4..=4);
     until("the new outbox is delivered", || each(&shop.delivered(), "payload") == json!([1, 2, 3, 4]));
