@@ -223,6 +223,26 @@ def test_a_unique_key_recognises_a_repeat_without_outbox_seq(tmp_path, writer):
     assert writer.column() == [0, 1, 2]
 
 
+@pytest.mark.parametrize(
+    ("statement", "inject", "warns"),
+    [
+        (("UPDATE t SET v = v + 1", []), True, True),
+        (("UPDATE t SET v = 1", []), True, False),
+        (1, False, True),
+        (1, True, False),
+    ],
+)
+def test_only_a_repeat_that_may_do_harm_is_logged(tmp_path, writer, caplog, statement, inject, warns):
+    deliver(tmp_path, writer, [0], inject=inject)
+    writer.after = lambda _: kill() if writer.calls[-1][0][0].startswith(("UPDATE", "INSERT")) else None
+    with pytest.raises(Killed):
+        deliver(tmp_path, writer, [statement], first=2, inject=inject)
+    assert not caplog.messages
+    writer.after = lambda _: None
+    assert deliver(tmp_path, writer, [statement], first=2, inject=inject) == [OK]
+    assert ["(table t, event e2)" in message for message in caplog.messages] == [True] * warns
+
+
 def test_an_insert_after_a_failure_stays_confirmed_and_an_increment_waits(tmp_path, writer):
     batch = [("INSERT INTO later VALUES (?)", [1]), 10, ("UPDATE t SET v = v + ?", [1])]
     assert kinds(deliver(tmp_path, writer, batch, inject=False)) == ["rejected", "ok", "deferred"]

@@ -162,15 +162,19 @@ def through_the_host(history: History, folder: Path) -> Path:
     return folder
 
 
-def test_the_host_ends_in_order_whenever_sqloutbox_does(tmp_path: Path) -> None:
+def test_the_host_ends_in_order_whenever_sqloutbox_does(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     lucky = []
     for history in map(histories.generate, seeds(400)):
+        caplog.clear()
         with tempfile.TemporaryDirectory(dir=tmp_path) as folder:
             # sqloutbox is slow, and its result matters only if litepost's is wrong.
-            is_right = is_in_order(history, through_the_host(history, Path(folder, "litepost")))
-            if not is_right and sqloutbox_ends_in_order(history, Path(folder, "sqloutbox")):
+            if is_in_order(history, through_the_host(history, Path(folder, "litepost"))):
+                continue
+            assert "may be applied twice" in caplog.text, f"a repeat is not reported\n{history}"
+            if sqloutbox_ends_in_order(history, Path(folder, "sqloutbox")):
+                assert not history.inject, str(history)
                 lucky.append(history.seed)
-    # Both repeat an unsafe statement whose answer is lost. sqloutbox repeats its whole batch, which can undo that by chance.
+    # Both repeat an unsafe statement whose answer is lost. sqloutbox's calls are larger, which can undo that by chance.
     assert len(lucky) <= len(seeds(400)) // 200, lucky
 
 

@@ -34,6 +34,7 @@ from .target import (
     error_of,
     is_definite,
     is_duplicate,
+    logger,
     may_be_lost_answer,
     summary,
 )
@@ -62,6 +63,21 @@ class Destination:
         self.ordering: str | None = layout.get("ordering")
         self.call_size = _CALL_MAX
         """Until a failure is explained, calls start with one statement and double."""
+        self._warning = ""
+
+    def warn_of_repeats(self, call: list[Entry]) -> None:
+        """Logs the statements that are sent again although that may change the result. An outage logs them once."""
+        unsafe = [entry for entry in call if entry.doubtful and not (entry.rebuilds or _is_harmless_to_repeat(entry))]
+        if not unsafe:
+            return
+        first, more = unsafe[0].event, f", and {len(unsafe) - 1} later ones" if unsafe[1:] else ""
+        warning = (
+            f"resending a statement whose outcome is unknown (table {first['topic']}, event {first['id']}){more}; "
+            "it may be applied twice unless a unique key prevents that"
+        )
+        if warning != self._warning:
+            self._warning = warning
+            logger.warning("%s", warning)
 
 
 @dataclass(eq=False)
@@ -157,6 +173,7 @@ class Delivery:
         """Sends a call, unless looking up its rows changes what is pending."""
         entries, began = call.entries, time.monotonic()
         await self._numbers.prepare(entries)
+        self._destination.warn_of_repeats(entries)
         if await self._destination.arrivals.check(entries):
             self._journal.record(entries)
             return
@@ -210,9 +227,8 @@ class Delivery:
         found: dict[Entry, None] = {}
         confirmed: dict[int, list[Entry]] = {}
         for entry in sent:
-            part, shape = self._parts[entry.part], entry.effect.shape
-            is_recognised = entry.number is not None and shape.kind == "insert"
-            if not (is_recognised or shape.is_repeatable):
+            part = self._parts[entry.part]
+            if not _is_harmless_to_repeat(entry):
                 if entry.part not in confirmed:
                     confirmed[entry.part] = [earlier for earlier in part.entries if earlier.done]
                 found.update(dict.fromkeys(rebuilding(confirmed[entry.part], entry)))
@@ -320,6 +336,11 @@ def _statements(entries: list[Entry]) -> list[tuple[str, Any]]:
         else (entry.sql, entry.args.copy())
         for entry in entries
     ]
+
+
+def _is_harmless_to_repeat(entry: Entry) -> bool:
+    shape = entry.effect.shape
+    return shape.is_repeatable or (entry.number is not None and shape.kind == "insert")
 
 
 def _collides(entry: Entry, error: str) -> bool:
