@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use litepost_core::TopicFilter;
 
+use super::group::members;
 use super::lane::LaneView;
 use super::ranges::{gapless_end, up_to};
 use super::routes::{self, History, Route};
@@ -28,6 +29,7 @@ pub(super) fn routes(
             delivered.insert(&*at.destination, store.delivered_topics(&at.destination)?);
         }
     }
+    let gained: Vec<String> = members(history, wanted).flat_map(|member| member.gained()).collect();
     for at in unrecorded() {
         let Some(mut routing) = former_filter(&at.destination, &delivered, wanted)? else { continue };
         let (lane, is_known) = (LaneView::load(store, at)?, history.has_closed(&at.destination));
@@ -36,10 +38,12 @@ pub(super) fn routes(
         let starts_now = Configured::find(wanted, &at.destination).is_some_and(|own| own.start == Start::Now);
         let is_new = if is_fresh { !starts_now && !routing.topics.is_internal() } else { is_known }
             && oldest_stored(store)?.is_some_and(|seq| seq <= lane.top());
-        // It gains the tables of a writer by a change, like an existing destination.
+        // It gains a topic by a change, like an existing destination, if a writer gives it up or another destination gains it too.
         let mut own = Vec::new();
         for pattern in topics::patterns(&routing.topics) {
-            if !is_fresh || writers::former(store, (history, wanted), at, std::slice::from_ref(&pattern))?.is_empty() {
+            let one = std::slice::from_ref(&pattern);
+            let is_shared = !routing.topics.is_internal() && topics::overlap(one, &gained);
+            if !is_fresh || (!is_shared && writers::former(store, (history, wanted), at, one)?.is_empty()) {
                 own.push(pattern);
             }
         }
