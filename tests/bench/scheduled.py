@@ -1,4 +1,4 @@
-"""Measures what events scheduled for next month cost: a relay's memory and start-up time, and a change of lanes.
+"""Measures what events scheduled for next month cost: a relay's memory and start-up time, and the write lock.
 
 Usage: python3 tests/bench/scheduled.py BINARY [SMALL LARGE]. Exits with status 1 if a target is missed. Linux only.
 """
@@ -39,6 +39,7 @@ class Measurement(NamedTuple):
     peak_mib: float
     start_ms: float
     hold_ms: float
+    forget_ms: float
 
 
 def until(condition: Callable[[], object]) -> None:
@@ -98,22 +99,28 @@ def measure(binary: str, directory: Path, size: int) -> Measurement:
         with relay(binary, directory):
             held = "SELECT 1 FROM litepost_cursor WHERE lane = 1 AND owner IS NOT NULL"
             hold_ms = longest_hold_ms(producer, lambda: outbox.execute(held).fetchall())
-    return Measurement(peak, statistics.median(starts) * 1000, hold_ms)
+        (directory / "litepost.toml").write_text(CONFIG.replace("db.copy", "db.other").replace("copy.db", "other.db"))
+        command = [binary, "forget", "shop.copy", "--reapply"]
+        with subprocess.Popen(command, cwd=directory, stdout=subprocess.DEVNULL) as forget:
+            forget_ms = longest_hold_ms(producer, lambda: forget.poll() is not None)
+        if forget.returncode:
+            sys.exit("forget has failed")
+    return Measurement(peak, statistics.median(starts) * 1000, hold_ms, forget_ms)
 
 
 def main() -> int:
     if len(sys.argv) not in (2, 4):
         sys.exit(__doc__)
     results: list[Measurement] = []
-    print(f"{'scheduled':>10} {'peak, MiB':>10} {'start, ms':>10} {'longest hold, ms':>17}")
+    print(f"{'scheduled':>10} {'peak, MiB':>10} {'start, ms':>10} {'lanes: lock, ms':>17} {'forget: lock, ms':>17}")
     for size in [int(size) for size in sys.argv[2:]] or [10_000, 1_000_000]:
         with tempfile.TemporaryDirectory() as name:
             results.append(measure(str(Path(sys.argv[1]).resolve()), Path(name), size))
-        print("{:10,} {:10.1f} {:10.1f} {:17.1f}".format(size, *results[-1]), flush=True)
+        print("{:10,} {:10.1f} {:10.1f} {:17.1f} {:17.1f}".format(size, *results[-1]), flush=True)
     small, large = results
     ratios = large.peak_mib / small.peak_mib, large.start_ms / small.start_ms
     print("{:>10} {:10.2f} {:10.2f}".format("ratio", *ratios))
-    return int(max(ratios) > RATIO_MAX or max(small.hold_ms, large.hold_ms) >= HOLD_MAX_MS)
+    return int(max(ratios) > RATIO_MAX or max(*small[2:], *large[2:]) >= HOLD_MAX_MS)
 
 
 if __name__ == "__main__":

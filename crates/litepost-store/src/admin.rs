@@ -8,7 +8,7 @@ use std::any::Any;
 use std::fmt::Debug;
 
 use litepost_core::pipeline::BlockedLine;
-use litepost_core::{Line, Millis, Seq, Split};
+use litepost_core::{Line, Millis, Seq, SeqRanges, Split};
 use serde_json::Value as Json;
 
 pub use self::read::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
@@ -123,8 +123,8 @@ pub trait CursorAdmin {
     /// See [`crate::routing::note_interrupted`].
     fn note_interrupted(&self, destination: &str, lane: u32) -> Result<(), StoreError>;
 
-    /// Ends the destination's open routes, so that what it has settled stays accounted for.
-    fn close_routes(&self, destination: &str) -> Result<(), StoreError>;
+    /// Ends the destination's open routes at what each lane has `settled`, so that this stays accounted for.
+    fn close_routes(&self, destination: &str, settled: &[(u32, SeqRanges)]) -> Result<(), StoreError>;
 
     /// Corrects the blocked keys that start among set-aside events, after the lane's cursor has moved back.
     fn reroute_after_rewind(&self, destination: &str, lane: u32, now: Millis) -> Result<(), StoreError>;

@@ -1,7 +1,7 @@
 //! Writes cursors, blocked keys, former lane assignments and routes.
 
 use litepost_core::pipeline::BlockedLine;
-use litepost_core::{Line, Millis, Seq, Split};
+use litepost_core::{Line, Millis, Seq, SeqRanges, Split};
 use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter};
 use litepost_store::lanes::FormerSplit;
 use litepost_store::snapshot::Cursor;
@@ -142,8 +142,8 @@ impl CursorAdmin for PostgresSnapshot<'_> {
         routing::note_interrupted(&*self.tx, destination, lane)
     }
 
-    fn close_routes(&self, destination: &str) -> Result<(), StoreError> {
-        routing::close(&*self.tx, destination)
+    fn close_routes(&self, destination: &str, settled: &[(u32, SeqRanges)]) -> Result<(), StoreError> {
+        routing::close(&*self.tx, destination, settled)
     }
 
     fn reroute_after_rewind(&self, destination: &str, lane: u32, now: Millis) -> Result<(), StoreError> {

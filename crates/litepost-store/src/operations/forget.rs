@@ -5,18 +5,20 @@
 
 use std::ops::ControlFlow;
 
-use litepost_core::Seq;
+use litepost_core::pipeline::Counters;
+use litepost_core::{Seq, SeqRanges};
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
 use super::chunks::{Chunk, ROWS_MIN, pause_while};
-use super::cursors::{Pending, settled_up_to};
-use super::lanes::forget_applied;
+use super::cursors::{self, Pending, settled_up_to};
+use super::lanes::{Moved, Write, batches, forget_applied};
 use super::{Operator, refused};
 use crate::StoreError;
-use crate::admin::AdminTx;
+use crate::admin::{AdminTx, KeyFilter};
 use crate::dead::DeadFilter;
-use crate::snapshot::Snapshot;
+use crate::routing::settled;
+use crate::snapshot::{Cursor, Snapshot};
 
 /// What a forgotten destination left behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -30,24 +32,32 @@ pub struct Forgotten {
 }
 
 impl Operator {
-    /// Removes all state of a destination. A relay that still has it in its configuration registers it again. Dead letters are
-    /// deleted in chunks; the destination is paused until the last one, also after an interruption.
+    /// Removes all state of a destination. A relay that still has it in its configuration registers it again. Dead letters and
+    /// blocked keys are deleted in chunks; the destination is paused until the last one, also after an interruption.
     pub fn forget(&mut self, destination: &str) -> Result<Forgotten, StoreError> {
-        let mut answer = self.read(|state| survey(state, destination))?;
+        let (mut answer, mut lanes) =
+            self.read(|state| Ok((survey(state, destination)?, Some(Lanes::read(state, destination)?))))?;
+        let mut deletions = Vec::new();
         let (total, mut done) = (i64::try_from(answer.letters).unwrap_or(i64::MAX), 0);
         loop {
             let unfinished = self.with_lanes("forget", destination, |tx| {
                 let Some(tx) = tx.writer() else { return Ok((None, Json::Null)) };
                 let mut chunk = Chunk::start();
-                // A relay may have settled more events before it handed over its lanes.
-                let acked = settled_up_to(tx, destination)?;
-                answer.events += tx.count_events(destination, acked, answer.acked)?;
-                answer.events -= tx.count_events(destination, answer.acked, acked)?;
-                answer.acked = acked;
-                // First, because it needs the dead letters. It does nothing in later chunks.
-                tx.close_routes(destination)?;
+                if let Some(mut lanes) = lanes.take() {
+                    // A relay may have settled more events before it handed over its lanes.
+                    if progress(tx, destination)? != lanes.progress {
+                        lanes = Lanes::read(tx, destination)?;
+                        let acked = settled_up_to(tx, destination)?;
+                        answer.events += tx.count_events(destination, acked, answer.acked)?;
+                        answer.events -= tx.count_events(destination, answer.acked, acked)?;
+                        answer.acked = acked;
+                    }
+                    tx.close_routes(destination, &lanes.settled)?;
+                    deletions = lanes.deletions;
+                }
                 if !delete_letters(tx, destination, &mut chunk, &mut done)?
                     || !delete_marks(tx, destination, &mut chunk)?
+                    || !delete_keys(tx, destination, &mut chunk, &mut deletions)?
                 {
                     pause_while(tx, destination, "forget", true)?;
                     return Ok((Some(chunk), Json::Null));
@@ -62,6 +72,40 @@ impl Operator {
             self.pause_after(&chunk);
         }
     }
+}
+
+/// What is read of a destination's lanes before the write lock is taken. They can have millions of scheduled events.
+struct Lanes {
+    progress: Vec<Progress>,
+    /// What each lane has settled.
+    settled: Vec<(u32, SeqRanges)>,
+    /// The writes that delete their blocked keys.
+    deletions: Vec<Write>,
+}
+
+impl Lanes {
+    fn read(state: &dyn Snapshot, destination: &str) -> Result<Self, StoreError> {
+        let of_lane = |lane: Cursor| {
+            let blocked = state.blocked_events(destination, lane.lane)?;
+            Ok((lane.lane, settled(lane.acked, &lane.acked_above.unwrap_or_default(), &blocked)))
+        };
+        Ok(Self {
+            progress: progress(state, destination)?,
+            settled: cursors::of(state, Some(destination))?
+                .into_iter()
+                .map(of_lane)
+                .collect::<Result<_, StoreError>>()?,
+            deletions: batches(state.keys(&KeyFilter::of(destination), u32::MAX)?, Write::Delete),
+        })
+    }
+}
+
+/// A lane's generation, cursor and counters. One of them changes whenever an event is settled, blocked or pending again.
+type Progress = (i64, Seq, Option<SeqRanges>, Counters, i64);
+
+fn progress(state: &dyn Snapshot, destination: &str) -> Result<Vec<Progress>, StoreError> {
+    let of_lane = |lane: Cursor| (lane.generation, lane.acked, lane.acked_above, lane.counters, lane.adjusted);
+    Ok(cursors::of(state, Some(destination))?.into_iter().map(of_lane).collect())
 }
 
 fn survey(state: &dyn Snapshot, destination: &str) -> Result<Forgotten, StoreError> {
@@ -141,4 +185,21 @@ fn delete_marks(tx: &dyn AdminTx, destination: &str, chunk: &mut Chunk) -> Resul
             return Ok(deleted == 0);
         }
     }
+}
+
+/// Deletes blocked keys until the chunk is full. The last batch is left to be deleted with the destination; true when no other is.
+fn delete_keys(
+    tx: &dyn AdminTx,
+    destination: &str,
+    chunk: &mut Chunk,
+    deletions: &mut Vec<Write>,
+) -> Result<bool, StoreError> {
+    let mut moved = Moved::default();
+    while deletions.len() > 1
+        && !chunk.is_full()
+        && let Some(write) = deletions.pop()
+    {
+        chunk.add(write.apply(tx, destination, &mut moved)?, 0);
+    }
+    moved.save(tx, destination).map(|()| deletions.len() <= 1)
 }

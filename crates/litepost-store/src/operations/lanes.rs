@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde_json::{Value as Json, json};
 
 use self::old::OldLanes;
-use self::plan::Write;
+pub(super) use self::plan::{Moved, Write, batches};
 use super::chunks::Chunk;
 use super::operator::commit;
 use super::types::UNFINISHED_COMMAND;
@@ -58,7 +58,7 @@ impl Operator {
             return self.with_lanes(ACTION, destination, |tx| {
                 let (answer, mut writes) = plan::next(&*tx, destination, &to)?;
                 while let Some(tx) = tx.writer().filter(|_| !writes.is_empty()) {
-                    let mut moved = plan::Moved::default();
+                    let mut moved = Moved::default();
                     writes.into_iter().try_for_each(|write| write.apply(tx, destination, &mut moved).map(drop))?;
                     moved.save(tx, destination)?;
                     writes = plan::next(tx, destination, &to)?.1;
@@ -116,7 +116,7 @@ impl Operator {
                 return Ok(false);
             }
             tx.fence(Some(destination))?;
-            let (mut chunk, mut moved) = (Chunk::start(), plan::Moved::default());
+            let (mut chunk, mut moved) = (Chunk::start(), Moved::default());
             while let Some(write) = writes.next_if(|_| !chunk.is_full()) {
                 if write.is_switch() {
                     tx.audit(&self.who, ACTION, Some(destination), &json!(changed))?;

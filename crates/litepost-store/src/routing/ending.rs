@@ -6,7 +6,7 @@ use litepost_core::{Millis, Seq, SeqRanges, Split};
 
 use super::lane::LaneView;
 use super::queue::Plan;
-use super::ranges::{common, top, up_to, without};
+use super::ranges::{common, gapless_end, top, up_to, without};
 use super::routes::{self, History, Route};
 use super::{BAD_SETTING, RouteState, aside_upto, envelope, oldest_stored, unrouted};
 use crate::StoreError;
@@ -27,11 +27,12 @@ pub(super) fn give_up(store: &dyn RouteState, route: &Route, through: SeqRanges)
 }
 
 /// Ends the routes of a destination that is being forgotten. Its pending events are then checked for other destinations.
-pub fn close(store: &dyn RouteState, destination: &str) -> Result<(), StoreError> {
-    for (at, route) in History::load(store)?.open().filter(|(at, _)| at.destination == destination) {
-        let lane = LaneView::load(store, at)?;
-        give_up(store, route, lane.settled(store)?)?;
-        unrouted::check_again(store, lane.floor())?;
+pub fn close(store: &dyn RouteState, destination: &str, settled: &[(u32, SeqRanges)]) -> Result<(), StoreError> {
+    for (lane, through) in settled {
+        if let Some(route) = routes::open(store, destination, *lane)? {
+            give_up(store, &route, through.clone())?;
+            unrouted::check_again(store, gapless_end(through))?;
+        }
     }
     Ok(())
 }

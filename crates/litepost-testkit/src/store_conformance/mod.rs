@@ -159,6 +159,7 @@ macro_rules! store_conformance {
             routing::pruning_stops_at_a_blocked_line_while_a_gap_follows,
             routing::a_destination_starts_where_it_is_told,
             scheduled::a_lane_loads_scheduled_events_by_due_time_and_by_position,
+            scheduled::forgetting_many_scheduled_events_takes_several_transactions,
             scheduled::an_interrupted_change_of_lanes_is_finished_or_undone,
             settlement::a_settlement_is_refused_if_its_witness_is_not_in_the_log,
             settlement::a_lost_lease_writes_nothing_and_harms_no_other,

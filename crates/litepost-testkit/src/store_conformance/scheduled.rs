@@ -1,5 +1,6 @@
 //! Lanes with many scheduled events.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use litepost_core::pipeline::{BlockedLine, BlockedState, ScheduledRows};
@@ -66,4 +67,19 @@ pub(super) fn an_interrupted_change_of_lanes_is_finished_or_undone(create: Creat
         outbox.healthy();
     }
     assert!(interrupted >= 4);
+}
+
+pub(super) fn forgetting_many_scheduled_events_takes_several_transactions(create: Create) {
+    // No machine deletes this many rows within one chunk.
+    const EVENTS: i64 = 10_000;
+    let mut outbox = Outbox::new(create, 10_000, 1);
+    outbox.settle(0, &settlement(EVENTS, &[], (1..=EVENTS).map(scheduled).collect()));
+    let mut interrupted = outbox.operator().on_progress(|_, _| std::panic::resume_unwind(Box::new(())));
+    assert!(catch_unwind(AssertUnwindSafe(|| interrupted.forget(D))).is_err());
+    assert_eq!(outbox.read(|state| state.pauses()).len(), 1);
+    assert!(!outbox.keys(|_| ()).is_empty());
+    outbox.healthy();
+    let forgotten = outbox.operator().forget(D).unwrap();
+    assert_eq!((forgotten.acked, forgotten.events), (Seq::ZERO, EVENTS));
+    assert_eq!((outbox.keys(|_| ()).len(), outbox.cursors(|_| ()).len()), (0, 0));
 }

@@ -1,7 +1,7 @@
 //! Writes cursors, blocked keys, former lane assignments and routes.
 
 use litepost_core::pipeline::BlockedLine;
-use litepost_core::{Line, Millis, Seq, Split};
+use litepost_core::{Line, Millis, Seq, SeqRanges, Split};
 use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter};
 use litepost_store::lanes::FormerSplit;
 use litepost_store::routing;
@@ -147,8 +147,8 @@ impl CursorAdmin for SqliteTx<'_> {
         routing::note_interrupted(&Routes(self.connection), destination, lane)
     }
 
-    fn close_routes(&self, destination: &str) -> Result<(), StoreError> {
-        routing::close(&Routes(self.connection), destination)
+    fn close_routes(&self, destination: &str, settled: &[(u32, SeqRanges)]) -> Result<(), StoreError> {
+        routing::close(&Routes(self.connection), destination, settled)
     }
 
     fn reroute_after_rewind(&self, destination: &str, lane: u32, now: Millis) -> Result<(), StoreError> {

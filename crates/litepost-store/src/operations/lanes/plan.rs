@@ -20,7 +20,7 @@ use crate::snapshot::{Cursor, Snapshot};
 /// Rows in one write.
 const BATCH_ROWS: usize = 250;
 
-pub(super) enum Write {
+pub(in crate::operations) enum Write {
     /// Rows of one lane.
     Insert(u32, Vec<(Line, BlockedLine)>),
     Delete(u32, Vec<(Line, BlockedLine)>),
@@ -30,7 +30,7 @@ pub(super) enum Write {
 }
 
 /// Everything that the switch needs, read beforehand.
-pub(super) struct Switch {
+pub(in crate::operations) struct Switch {
     to: Split,
     positions: Vec<(Seq, SeqRanges)>,
     /// The blocked events of each new lane, strays included.
@@ -43,11 +43,11 @@ pub(super) struct Switch {
 
 /// By how many blocked events each lane has grown in a transaction.
 #[derive(Default)]
-pub(super) struct Moved(BTreeMap<u32, i64>);
+pub(in crate::operations) struct Moved(BTreeMap<u32, i64>);
 
 impl Moved {
     /// Balances the counters.
-    pub(super) fn save(self, tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
+    pub(in crate::operations) fn save(self, tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
         cursors::of(tx, Some(destination))?.into_iter().try_for_each(|lane| match self.0.get(&lane.lane) {
             Some(growth) => tx.save_cursor(&Cursor { adjusted: lane.adjusted + growth, ..lane }),
             None => Ok(()),
@@ -61,7 +61,12 @@ impl Write {
     }
 
     /// Returns the number of rows.
-    pub(super) fn apply(self, tx: &dyn AdminTx, destination: &str, moved: &mut Moved) -> Result<usize, StoreError> {
+    pub(in crate::operations) fn apply(
+        self,
+        tx: &dyn AdminTx,
+        destination: &str,
+        moved: &mut Moved,
+    ) -> Result<usize, StoreError> {
         let events = |rows: &[(Line, BlockedLine)]| rows.iter().map(|(_, row)| row.waiting).sum::<i64>();
         match self {
             Self::Insert(lane, rows) => {
@@ -89,7 +94,10 @@ impl Write {
 }
 
 /// Groups rows into writes of one lane each.
-fn batches(mut keys: Vec<Blocked>, write: fn(u32, Vec<(Line, BlockedLine)>) -> Write) -> Vec<Write> {
+pub(in crate::operations) fn batches(
+    mut keys: Vec<Blocked>,
+    write: fn(u32, Vec<(Line, BlockedLine)>) -> Write,
+) -> Vec<Write> {
     keys.sort_by_key(|key| key.lane);
     let rows = |keys: &[Blocked]| keys.iter().map(|key| (key.line.clone(), key.row.clone())).collect();
     let batches = keys.chunk_by(|one, other| one.lane == other.lane).flat_map(|lane| lane.chunks(BATCH_ROWS));
