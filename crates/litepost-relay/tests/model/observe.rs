@@ -43,7 +43,7 @@ pub(crate) fn note_dead_letters(world: &mut World<'_>) -> Vec<(usize, usize)> {
 /// No relay may be running. Fails if `where` calls an event delivered that is not.
 pub(crate) fn everything(world: &mut World<'_>) -> Seen {
     let received = (0..=RESCUE).map(|place| world.places.received(place)).collect();
-    let dead = note_dead_letters(world).into_iter().chain(world.discarded.iter().copied()).collect();
+    let dead = note_dead_letters(world).into_iter().chain(world.oracle.given_up.iter().copied()).collect();
     let (mut seen, routing) = (Seen { received, dead, ..Seen::default() }, routing(world));
     let mut reader = world.reader.borrow_mut();
     let state = reader.snapshot().unwrap();
@@ -53,7 +53,9 @@ pub(crate) fn everything(world: &mut World<'_>) -> Seen {
             match fate.state {
                 State::Blocked { .. } if event.kind == Kind::Later => drop(seen.scheduled.insert(at)),
                 State::Delivered { routed: true, .. } => {
-                    let is_there = seen.received[at.0].contains(&number) || world.oracle.ever_dead.contains(&at);
+                    let is_there = seen.received[at.0].contains(&number)
+                        || world.oracle.ever_dead.contains(&at)
+                        || world.oracle.given_up.contains(&at);
                     assert!(is_there, "where: {number} is not at {}: {seen:?}", fate.destination);
                 }
                 _ => {}

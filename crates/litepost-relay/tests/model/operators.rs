@@ -4,6 +4,7 @@ use std::cell::RefMut;
 
 use litepost_core::Seq;
 use litepost_relay::relay::{Drained, RunReport};
+use litepost_relay::remote::{self, Loss};
 use litepost_relay::rename::rename;
 use litepost_store::dead::DeadFilter;
 use litepost_store::lanes::Routing;
@@ -65,6 +66,17 @@ pub(crate) fn operate(world: &mut World<'_>, step: Step) {
         Step::Adopt if !world.oracle.may_repeat => {
             world.relays.drain(..).for_each(Background::stop);
             operator(world).adopt().unwrap();
+            world.oracle.has_new_epoch = true;
+        }
+        Step::FastForward(slot) if !world.oracle.may_repeat && is_alone_and_running(world, slot) => {
+            world.relays.drain(..).for_each(Background::stop);
+            operator(world).fast_forward(Some(&name(slot)), None).unwrap();
+            world.oracle.has_new_epoch = true;
+            let topics = &layout.0[slot].topics;
+            world.oracle.waive(slot, |_, event| topics.contains(&event.topic));
+        }
+        Step::AcceptLoss(slot) | Step::ReapplyLost(slot) if is_sql(slot) && is_alone_and_running(world, slot) => {
+            lose_database(world, slot, matches!(step, Step::ReapplyLost(_)));
         }
         Step::Discard(slot) => discard(world, slot),
         Step::Rewind(slot) if !is_sql(slot) => {
@@ -80,6 +92,28 @@ pub(crate) fn operate(world: &mut World<'_>, step: Step) {
         Step::Forget(slot) if layout.0[slot].presence == Presence::Removed => drop(forget(world, slot)),
         _ => {}
     }
+}
+
+/// Whether the destination has a place of its own, and its configuration is in effect.
+fn is_alone_and_running(world: &World<'_>, slot: usize) -> bool {
+    world.is_confirmed && twin(slot).is_none() && world.layout.0[slot].presence == Presence::Configured
+}
+
+/// Empties a SQL destination's database, and lets it continue as `litepost rewind --lost` or `--accept-loss` does.
+fn lose_database(world: &mut World<'_>, slot: usize, reapplies: bool) {
+    world.relays.drain(..).for_each(Background::stop);
+    let (name, file, lost) = (world.layout.name(slot), world.config().files().remove(0), world.places.empty(slot));
+    let (destination, _) = file.routes.iter().find(|(destination, _)| *destination.name == name).unwrap();
+    let Loss::Of(loss) = runtime().block_on(remote::lost(&file, destination)).unwrap() else { panic!("no ledger") };
+    // Only the events that were confirmed in this epoch, in order and under the current filter, are applied again.
+    let is_exact = !world.oracle.has_new_epoch && !world.oracle.by_topic.contains(&slot);
+    let is_reapplied = reapplies && unless_refused(operator(world).reapply_lost(&name, &loss, None)).is_some();
+    if !is_reapplied {
+        unless_refused(operator(world).accept_loss(&name));
+    }
+    let topics = &world.layout.0[slot].topics;
+    let is_owed = |topic| is_reapplied && is_exact && topics.contains(&topic);
+    world.oracle.waive(slot, |number, event| lost.contains(&number) && !is_owed(event.topic));
 }
 
 /// Ends every pause, and releases every key that is held.
@@ -136,7 +170,7 @@ fn discard(world: &mut World<'_>, slot: usize) {
     let letters = open_letters(world, slot);
     let discarded = unless_refused(operator(world).discard(&letters));
     for letter in discarded.unwrap_or_default() {
-        world.discarded.push((place(slot), number_of(&letter.id)));
+        world.oracle.given_up.insert((place(slot), number_of(&letter.id)));
     }
     observe::note_dead_letters(world);
     unless_refused(operator(world).purge(&DeadFilter { done: None, ..letters }, 0));

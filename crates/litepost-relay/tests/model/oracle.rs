@@ -41,7 +41,7 @@ struct Claim {
 pub(crate) struct Seen {
     /// By place.
     pub(crate) received: Vec<Vec<usize>>,
-    /// The places and events of the dead letters that are open, and of those that were discarded.
+    /// The places and events of the dead letters that are open, and [`Oracle::given_up`].
     pub(crate) dead: BTreeSet<(usize, usize)>,
     /// The places and events that `where` shows as scheduled.
     pub(crate) scheduled: BTreeSet<(usize, usize)>,
@@ -64,6 +64,10 @@ pub(crate) struct Oracle {
     in_log: usize,
     /// The places and events that were dead letters at some time. Their replays come after later events.
     pub(crate) ever_dead: BTreeSet<(usize, usize)>,
+    /// The places and events that an operator has discarded, passed over or accepted as lost.
+    pub(crate) given_up: BTreeSet<(usize, usize)>,
+    /// Whether the outbox was adopted or fast-forwarded.
+    pub(crate) has_new_epoch: bool,
     /// The places and topics that were configured together at some time.
     offered: BTreeSet<(usize, usize)>,
     /// Places that were asked not to keep order.
@@ -96,6 +100,12 @@ impl Oracle {
     /// The event is owed to nobody any more.
     pub(crate) fn cancel(&mut self, event: usize) {
         self.claims.retain(|claim| claim.event != event);
+    }
+
+    /// The destination need not receive the events so far that `chosen` picks.
+    pub(crate) fn waive(&mut self, slot: usize, chosen: impl Fn(usize, &Written) -> bool) {
+        let events = self.events.iter().enumerate().filter(|(number, event)| chosen(*number, event));
+        self.given_up.extend(events.map(|(number, _)| (place(slot), number)));
     }
 
     /// The destination has been given the topic. It is owed the events of that topic that no destination was ever given.

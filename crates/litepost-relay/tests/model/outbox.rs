@@ -53,15 +53,17 @@ impl Outbox {
 
     /// An outbox in a new schema of the server.
     #[cfg(feature = "postgres")]
-    pub(crate) fn postgres(server: &Postgres, runtime: Runtime) -> Self {
+    pub(crate) fn postgres(server: &Postgres, runtime: Runtime, format_1: bool) -> Self {
         static SCHEMAS: AtomicU32 = AtomicU32::new(0);
         let role = format!("shop{}", SCHEMAS.fetch_add(1, Ordering::Relaxed));
         server.psql(&format!("CREATE ROLE {role} LOGIN; CREATE SCHEMA AUTHORIZATION {role}"));
         let database = format!("postgres://{role}@127.0.0.1:{}/postgres", server.port());
         let name = stores::PostgresUrl::parse(&database, Path::new(".")).unwrap().unwrap().register();
-        stores::postgres(&name).unwrap().migrate().unwrap();
         let client = runtime.block_on(async { stores::connect(&name).await }).unwrap();
-        Self { database, name, client: Client::Postgres(runtime, client) }
+        let outbox = Self { database, name, client: Client::Postgres(runtime, client) };
+        let schema = litepost_postgres::schema::ddl();
+        outbox.execute(if format_1 { schema.split_once("\n-- Migration 2:").unwrap().0 } else { &schema });
+        outbox
     }
 
     fn execute(&self, sql: &str) {

@@ -72,6 +72,15 @@ impl Places {
         query.query_map([], |row| row.get::<_, u32>(0)).unwrap().map(|n| n.unwrap() as usize).collect()
     }
 
+    /// Empties a SQL destination's database, as restoring an early backup does. Returns what it had received.
+    pub(crate) fn empty(&self, slot: usize) -> Vec<usize> {
+        let (lost, database) = (self.received(place(slot)), self.databases[place(slot)].as_ref().unwrap());
+        let sql =
+            "DELETE FROM applied; DROP TABLE IF EXISTS litepost_ledger; DROP TABLE IF EXISTS litepost_ledger_event";
+        database.execute_batch(sql).unwrap();
+        lost
+    }
+
     /// The connections of a destination. A SQL destination keeps its `configured` ones, behind the faults.
     pub(crate) fn factory(&self, slot: usize, configured: Arc<dyn SinkFactory>) -> Arc<dyn SinkFactory> {
         Arc::new(Factory { state: Arc::clone(&self.states[slot]), real: is_sql(slot).then_some(configured) })

@@ -74,7 +74,13 @@ pub(crate) enum Step {
     Discard(usize),
     /// Starts a new epoch, after the relays have stopped.
     Adopt,
+    /// Starts a new epoch in which the destination's pending events count as delivered.
+    FastForward(usize),
     Rewind(usize),
+    /// Empties a SQL destination's database, ledger included, and accepts the loss.
+    AcceptLoss(usize),
+    /// Empties it, and applies again what it lacks. If that is refused, the loss is accepted.
+    ReapplyLost(usize),
     Rename(usize),
     Forget(usize),
     // Configuration
@@ -96,7 +102,7 @@ pub(crate) enum Step {
 pub(crate) struct Plan {
     /// Whether delivered events stay in the log.
     pub(crate) retain: bool,
-    /// Whether a SQLite outbox starts with format 1.
+    /// Whether the outbox starts with format 1.
     pub(crate) format_1: bool,
     pub(crate) on_reject: OnReject,
     pub(crate) steps: Vec<Step>,
@@ -162,7 +168,8 @@ impl Choice {
         let (d, other, topic, key) = (self.slot(), self.slot(), self.topic(), self.below(KEYS));
         let special = [Kind::RolledBack, Kind::Soon, Kind::Later, Kind::Later, Kind::Expiring, Kind::Versioned];
         match self.below(100) {
-            0..27 => Write(topic, self.below(KEYS + 1), Kind::Plain),
+            0..25 => Write(topic, self.below(KEYS + 1), Kind::Plain),
+            25..27 => self.one_of(&[Step::FastForward(d), Step::AcceptLoss(5), Step::ReapplyLost(5)]),
             27..36 => Write(topic, key, self.one_of(&special)),
             36 => Write(topic, key, self.one_of(&[Kind::Duplicate, Kind::Plain])),
             37..53 => self.one_of(&[Drain, Drain, Drain, Drain, Crash, Crash, Start, Start, Stop, Kill, Freeze]),

@@ -85,3 +85,17 @@ fn two_destinations_that_gain_a_topic_after_a_crash_both_receive_its_events() {
     let crashed = [Add(0, 1), Add(4, 1), Drain, Write(0, 0, Plain), Write(1, 0, Plain), Crash];
     check_steps(&[&crashed[..], &[Step::Slow(4), Add(4, 0), Add(0, 0)]].concat());
 }
+
+#[test]
+fn a_new_destination_waits_for_one_that_gains_the_same_topic() {
+    let passed_in_ledger = [Add(3, 0), Drain, Write(1, 0, Plain), Write(0, 0, Plain), Crash];
+    check_steps(&[&passed_in_ledger[..], &[Step::Outage(3), Add(3, 1), Add(0, 1), Drain]].concat());
+}
+
+/// With over 1,000 scheduled events, lanes change and a destination is forgotten in several transactions.
+#[test]
+#[ignore = "takes a minute; see docs/proof.md"]
+fn many_scheduled_events_survive_a_kill_during_a_change_of_lanes_and_a_replacement() {
+    let changes = [Drain, Prune, Lanes(0, 3), Crash, Drain, Replace(0, 1), Forget(0), Prune];
+    crate::run(&Plan::of(&[&[Add(0, 0)][..], &[Write(0, 0, Later); 1_100], &changes].concat()), None);
+}

@@ -31,8 +31,6 @@ pub(crate) struct World<'a> {
     /// Connecting takes longer than most commands, so these connections are kept.
     pub(crate) reader: RefCell<Box<dyn Reader>>,
     pub(crate) operator: RefCell<Operator>,
-    /// The places and events of the dead letters that were discarded.
-    pub(crate) discarded: Vec<(usize, usize)>,
     /// Whether the configuration is known to be in effect.
     pub(crate) is_confirmed: bool,
     /// When the last event of [`Kind::Soon`] is due.
@@ -53,7 +51,6 @@ impl<'a> World<'a> {
             operator: Operator::open(&*store, Who::default()).unwrap().into(),
             store,
             outbox,
-            discarded: Vec::new(),
             is_confirmed: false,
             due_at: 0,
             folder,
