@@ -6,7 +6,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::ops::{Index, Range};
 
-use crate::{EventRef, Ordering, line_hash};
+use crate::{EventRef, Ordering, Seq, line_hash};
 
 /// A link to no entry.
 const NONE: i64 = i64::MIN;
@@ -61,7 +61,13 @@ impl Queue {
         self.remove(0)
     }
 
-    /// Takes out the event at an offset.
+    /// Takes out the event with this position.
+    pub(super) fn take(&mut self, seq: Seq) -> Option<EventRef> {
+        let (at, _) = self.with_offsets().find(|(_, event)| event.seq == seq)?;
+        self.remove(at)
+    }
+
+    /// Takes out the event at an offset from [`Queue::with_offsets`]. An index into [`Queue::iter`] is none: it omits vacant entries.
     pub(super) fn remove(&mut self, at: usize) -> Option<EventRef> {
         let event = self.entries.get_mut(at)?.event.take();
         while self.entries.front().is_some_and(|entry| entry.event.is_none()) {
@@ -142,7 +148,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{Chunk, Event, Seq};
+    use crate::{Chunk, Event};
 
     proptest! {
         #[test]
@@ -160,10 +166,8 @@ mod tests {
                     }
                     4 | 5 => {
                         let nth = if step == 4 { 0 } else { n };
-                        let at = queue.with_offsets().nth(nth).map(|(at, _)| at);
-                        if let Some(at) = at {
-                            list.remove(nth);
-                            sent.extend(queue.remove(at));
+                        if nth < list.len() {
+                            sent.extend(queue.take(list.remove(nth).seq));
                         }
                     }
                     6 => {

@@ -12,7 +12,7 @@ pub(crate) struct Written {
     pub(crate) topic: usize,
     pub(crate) key: usize,
     pub(crate) kind: Kind,
-    /// False if it was rolled back or is a duplicate.
+    /// False if it was rolled back, is a duplicate, or was cancelled at once.
     pub(crate) exists: bool,
 }
 

@@ -104,8 +104,14 @@ impl Outbox {
         ));
     }
 
-    pub(crate) fn cancel(&self, number: usize) {
-        self.execute(&format!("INSERT INTO litepost_relay_cancel (id) VALUES ('{}')", id_of(number)));
+    /// Whether the event was cancelled.
+    pub(crate) fn cancel(&self, number: usize) -> bool {
+        let sql = format!("INSERT INTO litepost_relay_cancel (id) VALUES ('{}')", id_of(number));
+        match &self.client {
+            Client::Sqlite(connection) => connection.execute(&sql, []).unwrap() > 0,
+            #[cfg(feature = "postgres")]
+            Client::Postgres(runtime, client) => runtime.block_on(client.execute(&sql, &[])).unwrap() > 0,
+        }
     }
 
     /// Shortens the leases that are held, so that nobody waits long for a relay that was killed or frozen.

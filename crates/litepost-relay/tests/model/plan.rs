@@ -42,6 +42,8 @@ pub(crate) enum Step {
     Write(usize, usize, Kind),
     /// Cancels the newest event that is due next month.
     Cancel,
+    /// Writes six events of a topic that are due in a moment, and cancels those whose bits are set.
+    Reminders(usize, usize),
     // Relays
     Drain,
     Start,
@@ -168,7 +170,8 @@ impl Choice {
         let (d, other, topic, key) = (self.slot(), self.slot(), self.topic(), self.below(KEYS));
         let special = [Kind::RolledBack, Kind::Soon, Kind::Later, Kind::Later, Kind::Expiring, Kind::Versioned];
         match self.below(100) {
-            0..25 => Write(topic, self.below(KEYS + 1), Kind::Plain),
+            0..23 => Write(topic, self.below(KEYS + 1), Kind::Plain),
+            23..25 => Step::Reminders(topic, self.below(1 << 6)),
             25..27 => self.one_of(&[Step::FastForward(d), Step::AcceptLoss(5), Step::ReapplyLost(5)]),
             27..36 => Write(topic, key, self.one_of(&special)),
             36 => Write(topic, key, self.one_of(&[Kind::Duplicate, Kind::Plain])),

@@ -92,10 +92,15 @@ fn a_new_destination_waits_for_one_that_gains_the_same_topic() {
     check_steps(&[&passed_in_ledger[..], &[Step::Outage(3), Add(3, 1), Add(0, 1), Drain]].concat());
 }
 
+#[test]
+fn only_the_cancelled_events_of_a_due_batch_are_left_out() {
+    check_steps(&[Add(0, 0), Add(3, 0), Drain, Step::Reminders(0, 0b10_1010), Wait, Wait, Wait, Drain]);
+}
+
 /// With over 1,000 scheduled events, lanes change and a destination is forgotten in several transactions.
 #[test]
 #[ignore = "takes a minute; see docs/proof.md"]
 fn many_scheduled_events_survive_a_kill_during_a_change_of_lanes_and_a_replacement() {
     let changes = [Drain, Prune, Lanes(0, 3), Crash, Drain, Replace(0, 1), Forget(0), Prune];
-    crate::run(&Plan::of(&[&[Add(0, 0)][..], &[Write(0, 0, Later); 1_100], &changes].concat()), None);
+    crate::run(&Plan::of(&[&[Add(0, 0)][..], &vec![Write(0, 0, Later); 1_100], &changes].concat()), None);
 }

@@ -16,7 +16,7 @@ use crate::layout::{Layout, Presence, RESCUE, place, slot_of};
 use crate::oracle::Oracle;
 use crate::outbox::{MOMENT_MS, Outbox, key_of};
 use crate::places::Places;
-use crate::plan::{Kind, OnReject, Plan, Step, TOPICS};
+use crate::plan::{KEYS, Kind, OnReject, Plan, Step, TOPICS};
 use crate::relays::{Background, runtime};
 use crate::{edits, observe, operators};
 
@@ -102,6 +102,7 @@ impl<'a> World<'a> {
                     self.oracle.cancel(number);
                 }
             }
+            Step::Reminders(topic, cancelled) => self.write_reminders(topic, cancelled),
             Step::Drain if has_destinations => {
                 self.take(Step::Stop);
                 self.drain();
@@ -140,6 +141,19 @@ impl<'a> World<'a> {
             _ => {
                 edits::edit(self, step);
                 operators::operate(self, step);
+            }
+        }
+    }
+
+    /// A cancellation may come too late on a slow machine. The model believes its answer.
+    fn write_reminders(&mut self, topic: usize, cancelled: usize) {
+        self.outbox.migrate();
+        for bit in 0..6 {
+            let number = self.oracle.events.len();
+            self.take(Step::Write(topic, bit % KEYS, Kind::Soon));
+            if cancelled & (1 << bit) != 0 && self.outbox.cancel(number) {
+                self.oracle.cancel(number);
+                self.oracle.events[number].exists = false;
             }
         }
     }
