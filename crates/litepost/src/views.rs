@@ -44,7 +44,10 @@ pub fn create(connection: &mut Connection) -> Result<(), StoreError> {
         crate::stored::millis!("deliver_after"),
         ", 0), 0) AS deliver_after"
     );
-    tx.execute_batch(&DDL.replace("FROM litepost_outbox o", &format!("FROM ({read} FROM {events}) o"))).doing(DOING)?;
+    // A cancelled event has none of the pattern's states.
+    let is_listed = crate::cancelled::excluding(&tx, "seq")?.replace("main.", "");
+    let source = format!("FROM ({read} FROM {events} WHERE {is_listed}) o");
+    tx.execute_batch(&DDL.replace("FROM litepost_outbox o", &source)).doing(DOING)?;
     tx.commit().doing(DOING)
 }
 

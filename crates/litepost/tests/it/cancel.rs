@@ -84,3 +84,14 @@ fn a_repair_of_an_emptied_log_revives_no_cancelled_event_and_cancels_no_other() 
     assert_eq!(ids, "e2");
     assert_eq!(commit(&mut app, &Cancellation::by_id("e2")), Ok(true));
 }
+
+#[test]
+fn the_status_view_leaves_out_a_cancelled_event() {
+    let file = file();
+    let mut app = open(&file.path);
+    litepost::views::create(&mut app).unwrap();
+    schedule(&app, 2);
+    assert_eq!(commit(&mut app, &Cancellation::by_id("e1")), Ok(true));
+    let ids: String = app.query_row("SELECT group_concat(EventID) FROM OutboxEvents", [], |row| row.get(0)).unwrap();
+    assert_eq!(ids, "e2");
+}
