@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot continue should stop")]
 
-use litepost_rusqlite::{EnqueueError, Enqueued, NewEvent, enqueue, enqueue_many};
+use litepost_rusqlite::{Cancellation, EnqueueError, Enqueued, NewEvent, cancel, enqueue, enqueue_many};
 use rusqlite::Connection;
 
 fn migrated() -> Connection {
@@ -64,4 +64,21 @@ fn a_transaction_and_the_tables_are_required() {
     assert_eq!(count(&connection), 0);
     let mut empty = Connection::open_in_memory().unwrap();
     assert!(matches!(enqueue(&empty.transaction().unwrap(), &event), Err(EnqueueError::NotMigrated)));
+}
+
+#[test]
+fn a_cancellation_holds_only_if_its_transaction_commits() {
+    const SCHEDULE: &str = "INSERT INTO litepost_outbox (id, topic, dedup_key, payload, deliver_after) \
+        VALUES ('e1', 't', 'k', 'p', 4102444800000)";
+    let mut connection = migrated();
+    connection.execute_batch(SCHEDULE).unwrap();
+    assert_eq!(cancel(&connection, &Cancellation::by_id("e1")), Err(EnqueueError::NoTransaction));
+    let tx = connection.transaction().unwrap();
+    assert_eq!(cancel(&tx, &Cancellation::by_id("e1")), Ok(true));
+    tx.rollback().unwrap();
+    for expected in [true, false] {
+        let tx = connection.transaction().unwrap();
+        assert_eq!(cancel(&tx, &Cancellation::by_dedup_key("t", "k")), Ok(expected));
+        tx.commit().unwrap();
+    }
 }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use litepost_sqlx::{EnqueueError, Enqueued, NewEvent, enqueue, enqueue_many};
+use litepost_sqlx::{Cancellation, EnqueueError, Enqueued, NewEvent, cancel, enqueue, enqueue_many};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions};
 use sqlx::{Row as _, SqlitePool};
 use tempfile::TempDir;
@@ -162,4 +162,20 @@ async fn a_transaction_that_was_rolled_back_underneath_takes_no_event() {
     assert_eq!(enqueue_many(&mut tx, [&event]).await, Err(EnqueueError::NoTransaction));
     drop(tx);
     assert_eq!(shop.events().await, 0);
+}
+
+#[tokio::test]
+async fn a_cancellation_holds_only_if_its_transaction_commits() {
+    const SCHEDULE: &str = "INSERT INTO litepost_outbox (id, topic, dedup_key, payload, deliver_after) \
+        VALUES ('e1', 't', 'k', 'p', 4102444800000)";
+    let shop = shop().await;
+    sqlx::query(SCHEDULE).execute(&shop.pool).await.unwrap();
+    let mut tx = shop.pool.begin().await.unwrap();
+    assert_eq!(cancel(&mut tx, &Cancellation::by_id("e1")).await, Ok(true));
+    tx.rollback().await.unwrap();
+    for expected in [true, false] {
+        let mut tx = shop.pool.begin().await.unwrap();
+        assert_eq!(cancel(&mut tx, &Cancellation::by_dedup_key("t", "k")).await, Ok(expected));
+        tx.commit().await.unwrap();
+    }
 }

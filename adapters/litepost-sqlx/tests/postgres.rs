@@ -15,8 +15,8 @@ mod servers;
 #[allow(dead_code, unreachable_pub, clippy::pedantic, reason = "a part of another crate")]
 mod tls;
 
-use litepost_sqlx::postgres::{Enqueued, enqueue, enqueue_many};
-use litepost_sqlx::{EnqueueError, NewEvent};
+use litepost_sqlx::postgres::{Enqueued, cancel, enqueue, enqueue_many};
+use litepost_sqlx::{Cancellation, EnqueueError, NewEvent};
 use servers::Postgres;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{Connection as _, Executor as _, PgConnection, raw_sql};
@@ -95,4 +95,23 @@ fn a_refusal_is_typed_and_keeps_the_transaction() {
         assert_eq!(enqueue(&mut tx, &event("x")).await, Err(EnqueueError::NoTransaction));
     });
     assert_eq!(server.psql("SELECT string_agg(payload, ' ' ORDER BY arrival) FROM litepost_outbox").trim(), "1 2");
+}
+
+#[test]
+fn a_cancellation_holds_only_if_its_transaction_commits() {
+    const SCHEDULE: &str = "INSERT INTO litepost_outbox (id, topic, dedup_key, payload, deliver_after) \
+        VALUES ('e1', 't', 'k', 'p', 4102444800000)";
+    let server = Postgres::start_pooled();
+    migrate(&server);
+    server.psql(SCHEDULE);
+    run(&server, |mut connection| async move {
+        let mut tx = connection.begin().await.unwrap();
+        assert_eq!(cancel(&mut tx, &Cancellation::by_id("e1")).await, Ok(true));
+        tx.rollback().await.unwrap();
+        for expected in [true, false] {
+            let mut tx = connection.begin().await.unwrap();
+            assert_eq!(cancel(&mut tx, &Cancellation::by_dedup_key("t", "k")).await, Ok(expected));
+            tx.commit().await.unwrap();
+        }
+    });
 }
