@@ -192,7 +192,7 @@ pub fn filter(store: &dyn RouteState, destination: &str, lane: u32) -> Result<Op
 /// Whether the destination has taken the event or will; `None` if it has recorded no filter.
 pub fn has_taken(store: &dyn RouteState, destination: &str, event: &Event) -> Result<Option<bool>, StoreError> {
     let history = History::load(store)?;
-    let is_recorded = history.of(destination).any(|route| route.through.is_none());
+    let is_recorded = history.of(destination).next().is_some();
     Ok(is_recorded.then(|| history.is_taken_by(destination, event)))
 }
 

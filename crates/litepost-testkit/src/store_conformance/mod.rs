@@ -157,6 +157,7 @@ macro_rules! store_conformance {
             routing::what_a_ledger_applied_under_the_old_filter_is_remembered,
             routing::pruning_sets_aside_exactly_the_events_of_blocked_lines,
             routing::pruning_stops_at_a_blocked_line_while_a_gap_follows,
+            routing::closed_routes_still_show_what_a_destination_has_taken,
             routing::a_destination_starts_where_it_is_told,
             scheduled::a_lane_loads_scheduled_events_by_due_time_and_by_position,
             scheduled::forgetting_many_scheduled_events_takes_several_transactions,

@@ -1,7 +1,7 @@
 //! Where a destination starts, changed filters, and the events that outlive pruning.
 
 use litepost_core::pipeline::{BlockedState, Counters, Settlement};
-use litepost_core::{Applied, HeaderFilter, Line, LineKind, Millis, Ordering, Seq, Split, TopicFilter};
+use litepost_core::{Applied, HeaderFilter, Line, LineKind, Millis, Ordering, Seq, SeqRanges, Split, TopicFilter};
 use litepost_store::lanes::{Retention, Routing, Start};
 use litepost_store::routing::{self, Configured, Routed};
 
@@ -134,4 +134,15 @@ pub(super) fn a_destination_starts_where_it_is_told(create: Create) {
         outbox.lanes.register(&format!("shop.d{n}"), 1.into(), start).unwrap();
     }
     assert_eq!(outbox.cursors(|lane| (lane.start_after.0, lane.acked.0)), [(0, 0), (1, 1), (3, 3), (3, 3)]);
+}
+
+/// An interrupted `forget` leaves a cursor with closed routes, and may have deleted its blocked keys.
+pub(super) fn closed_routes_still_show_what_a_destination_has_taken(create: Create) {
+    let mut outbox = Outbox::new(create, 0, 1);
+    outbox.harness.enqueue(&[Input::new("orders", "k", "{}"), Input::new("orders", "j", "{}")]);
+    route(&mut outbox, &["orders"]);
+    outbox.settle(0, &settlement(2, &[], vec![(key("j"), waits(2, 1, BlockedState::Backoff))]));
+    outbox.write(|tx| tx.close_routes(D, &[(0, SeqRanges::parse("1-1").unwrap())]));
+    let has_taken = |seq| outbox.read(|state| state.has_taken(D, &state.envelope(Seq(seq))?.unwrap()));
+    assert_eq!([has_taken(1), has_taken(2)], [Some(true), Some(false)]);
 }
