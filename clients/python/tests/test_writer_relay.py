@@ -610,3 +610,21 @@ def test_going_back_to_a_replaced_destination_repeats_nothing(
             site.run("forget", f"a.d{1 - turn % 2}")
     assert site.rows() == list(range(8))
     site.run("verify")
+
+
+def test_a_possible_repeat_is_logged_as_a_warning(site: Site) -> None:
+    (site.folder / "lossy.py").write_text(
+        "class Writer:\n"
+        "    calls = 0\n"
+        "    async def write_batch(self, stmts):\n"
+        "        self.calls += 1\n"
+        "        if self.calls == 1:\n"
+        "            raise ConnectionResetError\n"
+        "        return [{'ok': True}] * len(stmts)\n"
+    )
+    destination = "[app.a.db.r]\nwriter_class = 'lossy:Writer'\ntables = ['t']\n"
+    (site.folder / "outbox.toml").write_text(f"[app.a]\ndatabase = 'q/t.db'\n{destination}")
+    site.push([1])
+    command, env = [site.program, "run", "--until-idle"], {**site.env, "LOG_LEVEL": "warn"}
+    done = subprocess.run(command, cwd=site.folder, env=env, capture_output=True, text=True, check=True)
+    assert "may be applied twice" in done.stderr

@@ -13,6 +13,7 @@ import contextlib
 import gc
 import importlib
 import json
+import logging
 import os
 import queue
 import signal
@@ -27,6 +28,7 @@ from ._startup import is_mistake
 from ._writer import PROTOCOL, WriterServer
 from ._writer.entry import decode_args
 from ._writer.server import read_hello
+from ._writer.target import logger
 
 __all__ = ["PROTOCOL", "Writer", "decode_args", "main"]
 
@@ -117,6 +119,11 @@ async def _serve(pipes: _Pipes, dotted: str, hello: dict[str, Any]) -> int:
     # A batch makes thousands of objects that all stay alive, and the default would scan them again and again.
     gc.set_threshold(100_000)
     threading.Thread(target=pipes.watch, daemon=True).start()
+    # The relay recognises a warning by this prefix, whatever format the writer gives the root logger.
+    handler = logging.StreamHandler()
+    handler.setFormatter(logging.Formatter("%(levelname)s: %(message)s"))
+    logger.addHandler(handler)
+    logger.propagate = False
     options: dict[str, Any] = hello.get("options") or {}
     found = None
     try:

@@ -145,7 +145,11 @@ async fn log(stderr: ChildStderr, destination: Arc<str>, last_words: Arc<Mutex<S
         if text.is_empty() {
             continue;
         }
-        tracing::info!(%destination, "{text}");
+        if let Some(warning) = text.strip_prefix("WARNING:") {
+            tracing::warn!(%destination, "{}", warning.trim_start());
+        } else {
+            tracing::info!(%destination, "{text}");
+        }
         *last_words.lock().unwrap_or_else(PoisonError::into_inner) = text;
     }
 }
