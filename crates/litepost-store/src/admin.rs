@@ -138,6 +138,9 @@ pub trait CursorAdmin {
 
 /// Changes dead letters.
 pub trait DeadAdmin {
+    /// Keeps others from appending to the log until this transaction ends. Later reads see all that they have appended.
+    fn lock_log(&self) -> Result<(), StoreError>;
+
     /// Appends the dead letter's event to the log, for its destination only, and marks it as replayed. Returns the new
     /// position; `None` if a limit on pending events refuses it.
     fn append_replay(&self, dead_id: i64, body: &NewBody, now: Millis) -> Result<Option<Seq>, StoreError>;

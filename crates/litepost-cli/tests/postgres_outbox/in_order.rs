@@ -3,11 +3,15 @@
 //! Each seed builds one held ordering group, runs the command that `status` recommends or an edit, and compares what arrives with
 //! a list that the test keeps. `LITEPOST_SEEDS` sets the number of seeds.
 
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+
+use litepost_testkit::until;
 use rusqlite::Connection;
 use serde_json::json;
 
 use crate::faults::producers::Random;
-use crate::support::{FILE, Shop};
+use crate::support::{FILE, Shop, enqueue_statements, warehouse};
 
 /// The topic and key of the dead letters.
 const TOPIC: &str = "a";
@@ -269,4 +273,37 @@ fn dead_letters_arrive_before_the_held_events_from_postgres() {
 #[test]
 fn dead_letters_arrive_before_the_held_events_from_sqlite() {
     run_seeds(0, |shop, seed| shop.url = format!("shop-{seed}.db"));
+}
+
+#[test]
+fn an_event_that_is_sequenced_during_an_edit_follows_the_edited_one() {
+    let shop = Shop::start("");
+    shop.server.psql("CREATE TABLE stock (id serial, n bigint CHECK (n <> 1))");
+    shop.configure(&format!("on_dead = 'hold'\nmax_attempts = 1\n{}", warehouse(&shop, "copy", "'stock'")));
+    // These three have the same key.
+    enqueue_statements(&shop, "stock", 1..=1);
+    enqueue_statements(&shop, "stock", 11..=11);
+    shop.litepost(&["run", "--until-idle"]);
+    enqueue_statements(&shop, "stock", 21..=21);
+
+    let sessions =
+        |condition: &str| shop.server.psql(&format!("SELECT count(*) FROM pg_stat_activity WHERE {condition}"));
+    let mut psql = Command::new("psql");
+    psql.args(["-XAtq", "--set=ON_ERROR_STOP=1", "--dbname", &shop.url]).stdin(Stdio::piped()).stdout(Stdio::null());
+    let mut sequencer = psql.spawn().unwrap();
+    let mut input = sequencer.stdin.take().unwrap();
+    writeln!(input, "BEGIN; SELECT litepost_move(10, 1000000);").unwrap();
+    until("the event is being sequenced", || {
+        sessions("state = 'idle in transaction' AND backend_xid IS NOT NULL") == "1"
+    });
+    let (id, payload) =
+        (shop.sql("SELECT dead_id FROM litepost_dead"), r#"{"sql": "INSERT INTO stock (n) VALUES (2)"}"#);
+    let mut edit = shop.command(&["dead", "edit", &id, "--payload", payload, "--in-order"]).spawn().unwrap();
+    until("the edit waits for the sequencer", || sessions("wait_event_type = 'Lock'") == "1");
+    writeln!(input, "COMMIT;").unwrap();
+    drop(input);
+    assert!(sequencer.wait().unwrap().success() && edit.wait().unwrap().success());
+
+    shop.good(&["run", "--until-idle"]);
+    assert_eq!(shop.server.psql("SELECT string_agg(n::text, ' ' ORDER BY id) FROM stock"), "2 11 21");
 }

@@ -21,6 +21,11 @@ impl PostgresSnapshot<'_> {
 }
 
 impl DeadAdmin for PostgresSnapshot<'_> {
+    /// The sequencer does not take the state lock.
+    fn lock_log(&self) -> Result<(), StoreError> {
+        self.tx.batch(DOING, "SELECT FROM litepost_head FOR NO KEY UPDATE")
+    }
+
     fn append_replay(&self, dead_id: i64, body: &NewBody, now: Millis) -> Result<Option<Seq>, StoreError> {
         let (payload, is_binary) = match &body.payload {
             None => None,

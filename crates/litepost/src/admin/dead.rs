@@ -37,6 +37,11 @@ impl SqliteTx<'_> {
 }
 
 impl DeadAdmin for SqliteTx<'_> {
+    /// The transaction has the write lock already.
+    fn lock_log(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
     fn append_replay(&self, dead_id: i64, body: &NewBody, now: Millis) -> Result<Option<Seq>, StoreError> {
         let sql = "INSERT INTO main.litepost_outbox (id, topic, key, type, payload, headers, version, source, created_at, only_for) \
             SELECT id, topic, key, type, coalesce(?2, payload), CASE WHEN ?3 THEN ?4 ELSE headers END, version, source, \

@@ -1,7 +1,7 @@
 //! Appends the replays of a held group to the log, and then its held events again.
 //!
 //! The copies are addressed to the one destination, which passes over their originals. Invariant: the whole group moves in one
-//! transaction, so no new event can come between.
+//! transaction that has locked the log, so no new event can come between.
 
 use litepost_core::Seq;
 
@@ -32,6 +32,7 @@ pub(super) fn run(
 ) -> Result<Vec<Replayed>, StoreError> {
     let destination = request.destination;
     let room = EVENTS_MAX.checked_sub(letters.len()).ok_or_else(|| too_large(held))?;
+    tx.write(|tx| tx.lock_log())?;
     let events = held_events(&*tx, destination, held, room)?;
     let mut total: i64 = events.iter().map(|(_, bytes)| bytes).sum();
     for letter in letters {
