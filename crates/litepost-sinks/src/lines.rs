@@ -188,7 +188,9 @@ where
 {
     /// Whether event `at` is not begun any more. The first one always is: a delivery must say what is wrong.
     fn ends(&self, at: usize) -> bool {
-        self.stop.load(Ordering::Relaxed) || at > 0 && self.batch.is_late()
+        // The pipeline makes a dead letter of an event that has expired during the earlier requests.
+        let has_expired = || self.batch.events[at].expires_at.is_some_and(|time| time <= crate::clock::wall());
+        self.stop.load(Ordering::Relaxed) || at > 0 && (self.batch.is_late() || has_expired())
     }
 
     async fn one_line(&self, (first, others): (usize, Vec<usize>)) {

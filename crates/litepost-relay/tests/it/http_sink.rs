@@ -374,3 +374,17 @@ async fn one_request_that_hangs_takes_no_other_answer_with_it() {
     keys.dedup_by(|a, b| a == b && panic!("{a} was sent twice"));
     assert_eq!(keys.len(), 4);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_that_expire_during_an_earlier_request_are_not_sent() {
+    let server = Server::start([Reply { after: Duration::from_secs(2), ..status(204) }]).await;
+    let desk = desk(&server.url(), "", "");
+    let sql = "INSERT INTO litepost_outbox (topic, key, payload, expires_at) \
+        SELECT 'orders', 'k', '1', ?1 FROM (VALUES (1), (2), (3))";
+    desk.outbox.execute(sql, [litepost_store::clock::wall().0 + 1_500]).unwrap();
+    desk.drain_everything().await;
+    // On a slow machine the first one expires too.
+    let (sent, expired) =
+        (server.seen().len(), desk.number("SELECT count(*) FROM litepost_dead WHERE reason = 'expired'"));
+    assert!(matches!((sent, expired), (1, 2) | (0, 3)), "{sent} sent, {expired} expired");
+}
