@@ -58,6 +58,8 @@ fn released_json() -> Result<PathBuf> {
     let standalone = checkout.join(document::SQLX_08);
     std::fs::write(&standalone, std::fs::read_to_string(&standalone)? + "\n[workspace]\n")?;
     document::write_json(&checkout, &partial)?;
+    // Biome fails if it finds the release's configuration.
+    std::fs::remove_dir_all(&checkout)?;
     std::fs::rename(partial, &json)?;
     Ok(json)
 }
