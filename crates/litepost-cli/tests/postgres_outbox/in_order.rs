@@ -307,3 +307,43 @@ fn an_event_that_is_sequenced_during_an_edit_follows_the_edited_one() {
     shop.good(&["run", "--until-idle"]);
     assert_eq!(shop.server.psql("SELECT string_agg(n::text, ' ' ORDER BY id) FROM stock"), "2 11 21");
 }
+
+/// The tables of the destinations `a` and `b`, before and after the move; none if one is not configured.
+fn check_move_of_held_key(before: [&str; 2], after: [&str; 2]) {
+    let shop = Shop::start("");
+    shop.server.psql("CREATE TABLE stock (id serial, n bigint CONSTRAINT no CHECK (n <> 1))");
+    let configure = |tables: [&str; 2]| {
+        let configured = ["a", "b"].into_iter().zip(tables).filter(|(_, tables)| !tables.is_empty());
+        let destinations: String = configured.map(|(name, tables)| warehouse(&shop, name, tables)).collect();
+        shop.configure(&format!("retain = '1d'\non_dead = 'hold'\nmax_attempts = 1\n{destinations}"));
+    };
+    let applied = || shop.server.psql("SELECT string_agg(n::text, ' ' ORDER BY id) FROM stock");
+    configure(before);
+    enqueue_statements(&shop, "stock", 1..=1);
+    enqueue_statements(&shop, "stock", 11..=11);
+    shop.litepost(&["run", "--until-idle"]);
+    configure(after);
+    let waiting = shop.litepost(&["run", "--until-idle"]);
+    assert_eq!(applied(), "");
+    assert!(waiting.code != 0 && format!("{waiting:?}").contains("behind a dead letter"), "{waiting:?}");
+    shop.server.psql("ALTER TABLE stock DROP CONSTRAINT no");
+    shop.good(&["dead", "replay", "--destination", "shop.a", "--key", "1", "--in-order"]);
+    // One run may end while a destination still waits for the other.
+    until("the table has moved", || shop.litepost(&["run", "--until-idle"]).code == 0);
+    assert_eq!(applied(), "1 11");
+}
+
+#[test]
+fn a_table_with_a_held_key_waits_before_it_moves() {
+    check_move_of_held_key(["'x', 'stock'", "'y'"], ["'x'", "'y', 'stock'"]);
+}
+
+#[test]
+fn a_table_with_a_held_key_waits_before_it_moves_to_a_new_destination() {
+    check_move_of_held_key(["'x', 'stock'", ""], ["'x'", "'stock'"]);
+}
+
+#[test]
+fn a_table_with_a_held_key_waits_before_it_leaves_a_removed_destination() {
+    check_move_of_held_key(["'stock'", "'y'"], ["", "'y', 'stock'"]);
+}

@@ -38,17 +38,33 @@ pub(super) fn routes(
         let starts_now = Configured::find(wanted, &at.destination).is_some_and(|own| own.start == Start::Now);
         let is_new = if is_fresh { !starts_now && !routing.topics.is_internal() } else { is_known }
             && oldest_stored(store)?.is_some_and(|seq| seq <= lane.top());
-        // It gains a topic by a change, like an existing destination, if a writer gives it up or another destination gains it too.
+        // It gains a topic by a change, like an existing destination, if it may have to wait: another destination gains the topic
+        // too, or gives it up while it holds a key, or is a writer.
+        let held = if is_fresh && routing.statements_only { held_tables(store, history, wanted)? } else { Vec::new() };
         let mut own = Vec::new();
         for pattern in topics::patterns(&routing.topics) {
             let one = std::slice::from_ref(&pattern);
-            let is_shared = !routing.topics.is_internal() && topics::overlap(one, &gained);
-            if !is_fresh || (!is_shared && writers::former(store, (history, wanted), at, one)?.is_empty()) {
+            let may_wait =
+                !routing.topics.is_internal() && (topics::overlap(one, &gained) || topics::overlap(one, &held));
+            if !is_fresh || (!may_wait && writers::former(store, (history, wanted), at, one)?.is_empty()) {
                 own.push(pattern);
             }
         }
         routing.topics = TopicFilter::parse(own).map_err(|_| BAD_SETTING)?;
         found.push(Route { is_new, ..Route::new(routing, at, before) });
+    }
+    Ok(found)
+}
+
+/// The tables that SQL destinations give up while they hold a key behind a dead letter.
+fn held_tables(store: &dyn RouteState, history: &History, wanted: &[Configured]) -> Result<Vec<String>, StoreError> {
+    let mut found = Vec::new();
+    for (at, route) in history.open().filter(|(_, route)| route.routing.statements_only) {
+        let kept = Configured::find(wanted, &at.destination).map(|kept| kept.routing.clone());
+        let lost = topics::only_in(&route.routing, &kept.unwrap_or_else(|| routes::nothing(&at.destination)));
+        if !lost.is_empty() && LaneView::load(store, at)?.holds().next().is_some() {
+            found.extend(lost);
+        }
     }
     Ok(found)
 }

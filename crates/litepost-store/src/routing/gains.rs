@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use litepost_core::{Event, Millis, Seq, SeqRanges};
+use litepost_core::{Event, Line, LineKind, Millis, Seq, SeqRanges};
 
 use super::lane::LaneView;
 use super::queue::Plan;
@@ -47,7 +47,7 @@ impl<'a> Sources<'a> {
                 let next = Configured::find(wanted, &at.destination).map(|next| &next.routing);
                 let lane = LaneView::load(store, at)?;
                 if next.is_none() {
-                    require_no_replays(store, (&lane, route), (history, wanted))?;
+                    require_movable(store, (&lane, route), (history, wanted))?;
                 }
                 found.others.push(Other { route, lane, next });
             }
@@ -88,9 +88,9 @@ impl<'a> Sources<'a> {
     }
 }
 
-/// Fails if a table moves away from a lane that has a pending replay of it. A replay is addressed to its destination, so it
-/// cannot follow, and the table's later statements would overtake it.
-fn require_no_replays(
+/// Fails if a table moves away from a lane that holds a key, or has a pending replay of the table. Dead letters and replays
+/// belong to their destination, so they cannot follow, and the table's later statements would overtake them.
+fn require_movable(
     store: &dyn RouteState,
     (lane, route): (&LaneView<'_>, &Route),
     (history, wanted): (&History, &[Configured]),
@@ -110,6 +110,16 @@ fn require_no_replays(
             wanted.iter().map(|next| &next.routing).filter(|next| next.statements_only && next.topics.matches(table));
         takers.clone().all(|next| next.destination != name) && takers.any(|next| !has_begun(&next.destination))
     };
+    let moving: Vec<String> =
+        topics::patterns(&route.routing.topics).into_iter().filter(|table| is_moving(table)).collect();
+    let is_affected = |line: &&Line| moving.iter().any(|table| line.kind == LineKind::Key || *line.name == **table);
+    if let Some(line) = lane.holds().find(is_affected) {
+        return Err(StoreError::Refused {
+            message: format!("{name} holds {line} behind a dead letter, and moving its table would release it"),
+            way_out: "run `litepost dead replay --destination D --key KEY --in-order`, or release it with \
+                `litepost resume D --key KEY` (for a topic, `--topic TOPIC`)",
+        });
+    }
     each_event(store, lane.floor(), Seq(i64::MAX), |envelope| {
         let event = envelope.event();
         let is_replay = event.only_for.is_some() && route.accepts(&event) && route.routing.topics.matches(&event.topic);
@@ -137,7 +147,7 @@ pub(super) fn plan(
 ) -> Result<Plan, StoreError> {
     let (routing, start_after, can_queue) = (&next.routing, lane.at.start_after, store.can_set_aside()?);
     if !topics::only_in(&route.routing, routing).is_empty() {
-        require_no_replays(store, (lane, route), (history, wanted))?;
+        require_movable(store, (lane, route), (history, wanted))?;
     }
     let is_new = route.is_new && can_queue;
     let gained = if is_new { topics::patterns(&routing.topics) } else { topics::only_in(routing, &route.routing) };

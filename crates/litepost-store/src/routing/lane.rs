@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use litepost_core::pipeline::{BlockedLine, Decisions, LaneState};
+use litepost_core::pipeline::{BlockedLine, BlockedState, Decisions, LaneState};
 use litepost_core::{Event, Line, LineKind, Seq, SeqRanges};
 
 use super::ranges::{settled, top, without};
@@ -44,6 +44,17 @@ impl<'a> LaneView<'a> {
         let Decisions { buried, replayed, .. } = &self.state.decisions;
         found
             .filter(|(_, row)| row.first <= event.seq && !buried.contains(&event.seq) && !replayed.contains(&event.seq))
+    }
+
+    /// The keys and topics that are held behind a dead letter.
+    pub(super) fn holds(&self) -> impl Iterator<Item = &Line> {
+        let is_held =
+            |row: &BlockedLine| row.state == BlockedState::Held && row.error_code.as_deref() != Some(Decisions::PAUSED);
+        self.state
+            .blocked
+            .iter()
+            .filter(move |(line, row)| line.kind != LineKind::Event && is_held(row))
+            .map(|(line, _)| line)
     }
 
     /// Whether the lane has yet to settle one of its events.
