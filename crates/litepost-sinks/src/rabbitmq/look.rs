@@ -99,21 +99,34 @@ async fn exchange(
     Ok(())
 }
 
-/// Whether the user may publish to the exchange. The broker checks that when it receives a message, and routes the message
-/// only at a commit, which never comes.
+/// Whether the user may publish to the exchange.
 async fn write_refusal(settings: &Settings, connection: &Connection, exchange: &str) -> Option<Finding> {
+    const ATTEMPTS: u32 = 20;
+    for _ in 0..ATTEMPTS {
+        let error = try_publish(connection, exchange).await?;
+        // The client discards the broker's reason if the channel closes before the rollback is sent.
+        if matches!(error.kind(), ErrorKind::InvalidChannelState(..)) {
+            continue;
+        }
+        let text = settings.tell(&error);
+        // Topic permissions depend on the routing key, and this one is not an event's.
+        let refused =
+            matches!(error.kind(), ErrorKind::ProtocolError(e) if e.get_id() == 403) && !text.contains("to topic");
+        return refused.then(|| Finding::broken(text, "give the user write permission on the exchange"));
+    }
+    Some(Finding::weaker("the broker closed the channel after a test message", "check the user's write permission"))
+}
+
+/// The error of a test message. The broker checks permissions when it receives a message, and routes the message only at a
+/// commit, which never comes.
+async fn try_publish(connection: &Connection, exchange: &str) -> Option<lapin::Error> {
     let channel = connection.create_channel().await.ok()?;
     channel.tx_select().await.ok()?;
     let (options, properties) = (BasicPublishOptions::default(), BasicProperties::default());
     let published = channel.basic_publish(exchange.into(), "litepost.check".into(), options, &[], properties).await;
     let rolled_back = channel.tx_rollback().await;
     close(&channel).await;
-    let error = published.err().or(rolled_back.err())?;
-    let text = settings.tell(&error);
-    // Topic permissions depend on the routing key, and this one is not an event's.
-    let refused =
-        matches!(error.kind(), ErrorKind::ProtocolError(e) if e.get_id() == 403) && !text.contains("to topic");
-    refused.then(|| Finding::broken(text, "give the user write permission on the exchange"))
+    published.err().or(rolled_back.err())
 }
 
 async fn close(channel: &Channel) {
