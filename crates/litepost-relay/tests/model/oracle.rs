@@ -165,7 +165,7 @@ impl Oracle {
             }
     }
 
-    /// Each event has reached whoever is owed it, or is reported. `only` restricts that to one destination.
+    /// Each event has reached its required destinations, or is reported. `only` restricts that to one destination.
     pub(crate) fn check_claims(&self, seen: &Seen, only: Option<usize>) {
         for claim in
             self.claims.iter().filter(|claim| only.is_none_or(|slot| claim.holder == Holder::Destination(slot)))
