@@ -9,7 +9,11 @@ use crate::{Event, header_text};
 /// The start of the topics that litepost uses for its own events, such as those of replication.
 pub const INTERNAL_TOPIC_PREFIX: &str = "$litepost.";
 
-/// Whether `topic` is one of litepost's own. Such events need no destination, so they are never unrouted.
+/// The topic of replication's events, which only replicas need.
+#[doc(hidden)]
+pub const REPLICATION_TOPIC: &str = "$litepost.rows";
+
+/// Whether `topic` is reserved for litepost's own events.
 #[must_use]
 pub fn is_internal_topic(topic: &str) -> bool {
     topic.starts_with(INTERNAL_TOPIC_PREFIX)
@@ -115,7 +119,7 @@ impl TopicFilter {
     #[doc(hidden)]
     #[must_use]
     pub fn is_internal(&self) -> bool {
-        !self.is_empty() && self.patterns.iter().all(|pattern| is_internal_topic(&pattern.text))
+        self.patterns.iter().all(|pattern| is_internal_topic(&pattern.text)) && self.matches(REPLICATION_TOPIC)
     }
 
     /// Its patterns as a text that [`TopicFilter::from_text`] reads; empty when it has none.

@@ -4,6 +4,7 @@
 //! the unit that a relay process leases. The hash that assigns lines to lanes is part of the on-disk
 //! contract: it must never change, so it is spelled out here (FNV-1a, 64 bit) and pinned by test vectors.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -102,6 +103,14 @@ impl Line {
             LineKind::Event => Self::event(event.seq),
             _ => Self { kind, name: name.into() },
         }
+    }
+
+    /// The blocked line that `event` would wait in: its own, or else that of [`Line::of`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn among<T>(blocked: &BTreeMap<Self, T>, event: &Event, ordering: Ordering) -> Self {
+        let own = event.key.is_none().then(|| Self::event(event.seq)).filter(|own| blocked.contains_key(own));
+        own.unwrap_or_else(|| Self::of(event, ordering))
     }
 
     /// The hash that assigns the line to a lane: that of each of its events.
@@ -211,9 +220,14 @@ pub fn line_hash(event: &Event, ordering: Ordering) -> u64 {
     let (kind, name) = Line::parts(event, ordering);
     match kind {
         // Spread by position: consecutive events go to different lanes.
-        LineKind::Event => fnv1a(&event.seq.0.to_be_bytes()),
+        LineKind::Event => position_hash(event.seq),
         LineKind::Topic | LineKind::Key => fnv1a(name.as_bytes()),
     }
+}
+
+/// The hash of the line that an event forms by itself.
+pub(crate) fn position_hash(seq: Seq) -> u64 {
+    fnv1a(&seq.0.to_be_bytes())
 }
 
 /// FNV-1a, 64 bit (Fowler, Noll, Vo; draft-eastlake-fnv).

@@ -22,13 +22,15 @@ mod units;
 pub use applied::{Applied, FormerLanes};
 pub use event::{Chunk, Event, EventRef, Payload};
 pub use filter::{
-    HeaderFilter, INTERNAL_TOPIC_PREFIX, TopicFilter, TopicPattern, TopicPatternError, is_for, is_internal_topic,
-    is_statement,
+    HeaderFilter, INTERNAL_TOPIC_PREFIX, REPLICATION_TOPIC, TopicFilter, TopicPattern, TopicPatternError, is_for,
+    is_internal_topic, is_statement,
 };
 pub use headers::{header_text, headers};
 pub use inline::InlineStr;
 pub use lanes::{Lane, Line, LineKind, Ordering, Split, line_hash};
 pub use outcome::{DeadReason, MESSAGE_CHARS_MAX, Outcome, Rejection, RetryHint, Unavailable, UnavailableKind};
+#[doc(hidden)]
+pub use outcome::{TRACEBACK_MARK, split_traceback};
 pub use pipeline::{Pipeline, PipelineConfig};
 pub use ranges::SeqRanges;
 pub use retry::{BreakerPolicy, RetryPolicy};

@@ -20,6 +20,20 @@ pub enum Outcome {
 /// The most characters that are kept of what a destination says.
 pub const MESSAGE_CHARS_MAX: usize = 2_000;
 
+/// Separates a rejection's message from its traceback. Both are stored as one text.
+#[doc(hidden)]
+pub const TRACEBACK_MARK: &str = "\n\nTraceback:\n";
+
+/// Leaves room for the 8,000 characters that the handler hosts send.
+const TRACEBACK_CHARS_MAX: usize = 8_192;
+
+/// The message of a stored error, and its traceback if it has one.
+#[doc(hidden)]
+#[must_use]
+pub fn split_traceback(error: &str) -> (&str, Option<&str>) {
+    error.split_once(TRACEBACK_MARK).map_or((error, None), |(message, traceback)| (message, Some(traceback)))
+}
+
 impl Outcome {
     /// Shortens what the destination says to [`MESSAGE_CHARS_MAX`] characters: some repeat the value that they refuse, which
     /// may be as large as a payload is, and what they say is kept with the event, logged and shown.
@@ -27,18 +41,21 @@ impl Outcome {
         match self {
             Self::Delivered | Self::Deferred => {}
             Self::Rejected(Rejection { code, message, .. }) => {
-                cut(code);
-                cut(message);
+                cut(code, MESSAGE_CHARS_MAX);
+                let mut traceback = message.split_off(split_traceback(message).0.len());
+                cut(message, MESSAGE_CHARS_MAX);
+                cut(&mut traceback, TRACEBACK_CHARS_MAX);
+                message.push_str(&traceback);
             }
             Self::Unavailable(trouble) => trouble.shorten(),
         }
     }
 }
 
-fn cut(text: &mut String) {
+fn cut(text: &mut String, chars_max: usize) {
     // (A character has a byte at least: most texts are not read for this.)
-    if text.len() > MESSAGE_CHARS_MAX
-        && let Some((end, _)) = text.char_indices().nth(MESSAGE_CHARS_MAX - 1)
+    if text.len() > chars_max
+        && let Some((end, _)) = text.char_indices().nth(chars_max - 1)
         && text[end..].chars().nth(1).is_some()
     {
         text.truncate(end);
@@ -91,6 +108,9 @@ impl Rejection {
     }
 }
 
+/// Separates a stop's cause from its remedy. It is part of the message, because an outbox stores nothing else about an outage.
+const STOP_MARK: &str = ". Delivery has stopped. ";
+
 /// Why a destination cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unavailable {
@@ -111,6 +131,20 @@ impl Unavailable {
         Self { kind, message: message.into(), retry_after_ms: None, unsent: false }
     }
 
+    /// Refuses a destination whose records contradict the outbox. No retry helps until an operator applies the `remedy`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stopped(cause: &str, remedy: &str) -> Self {
+        Self::new(UnavailableKind::Denied, format!("{cause}{STOP_MARK}{remedy}"))
+    }
+
+    /// The cause and the remedy, if `message` is that of [`Unavailable::stopped`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn split_stop(message: &str) -> Option<(&str, &str)> {
+        message.split_once(STOP_MARK)
+    }
+
     /// The same, when it is certain that nothing has left.
     #[must_use]
     pub fn unsent(self) -> Self {
@@ -119,7 +153,7 @@ impl Unavailable {
 
     /// As [`Outcome::shorten`].
     pub fn shorten(&mut self) {
-        cut(&mut self.message);
+        cut(&mut self.message, MESSAGE_CHARS_MAX);
     }
 
     /// Whether the destination may hold the event all the same: it has not said that it does not.

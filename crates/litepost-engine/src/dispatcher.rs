@@ -11,6 +11,7 @@ use std::time::Duration;
 use litepost_core::{Lane, Millis};
 use litepost_store::LaneWrite;
 use litepost_store::lanes::{HolderInfo, LeaseClaim};
+use litepost_store::lease::holder_with_handover;
 use litepost_store::routing::{Configured, LanePosition};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -18,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 pub use self::tasks::failed_lanes;
 use self::tasks::{Running, Tasks};
 use crate::destination::{DestinationConfig, pipeline_of, split_of};
-use crate::lane::{LaneTask, Shared, filters_of};
+use crate::lane::{LaneTask, Shared, filters_of, stop_within_ms};
 use crate::meter::Meter;
 use crate::orders::{Order, Orders};
 use crate::outbox::OpenOutbox;
@@ -241,12 +242,13 @@ impl<'a> Dispatcher<'a> {
             factory: Arc::clone(&destination.factory),
             deadline: destination.deadline,
             batch_events: destination.pipeline.batch_events,
+            has_max_pending: self.settings.max_pending.is_some(),
             pace: self.pace_of(destination),
             repairs: shared.repairs.subscribe().into(),
             shared,
             claim: LeaseClaim {
                 owner: self.settings.owner.clone(),
-                holder_json: HolderInfo::current().to_json(),
+                holder_json: holder_with_handover(&HolderInfo::current(), stop_within_ms(destination.deadline)),
                 lease_ms: destination.lease_ms,
             },
             reader: self.open.reader.handle(),

@@ -69,10 +69,28 @@ pub trait Sink: Send {
         false
     }
 
+    /// Called before each delivery to a [`PerEvent`] destination, with the number of the event's attempt, from 1. It may wait for
+    /// the destination's own limits, outside the deadline. If no delivery follows, the sink is dropped.
+    #[doc(hidden)]
+    fn prepare_call(&mut self, _attempt: u32) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
     /// Called before the sink is dropped on a graceful stop: flush, say good-bye. The default does nothing.
     fn close(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
+}
+
+/// A destination that answers each event separately. It gets one event per delivery, on any connection that is free, and may
+/// defer it.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PerEvent {
+    /// Connections per unit of `concurrency`.
+    pub parallel: usize,
+    /// Whether the sink ends a call that exceeds the deadline. The relay then sets none.
+    pub limits_time: bool,
 }
 
 /// Makes sinks: one per lane and slot, again after each that failed. Holds the destination's settings and whatever
@@ -143,6 +161,18 @@ pub trait SinkFactory: Send + Sync {
     #[doc(hidden)]
     fn orders_lanes(&self) -> bool {
         self.wrapped_factory().is_some_and(|inner| inner.orders_lanes())
+    }
+
+    /// Set if events are dispatched one by one.
+    #[doc(hidden)]
+    fn per_event(&self) -> Option<PerEvent> {
+        self.wrapped_factory().and_then(|inner| inner.per_event())
+    }
+
+    /// False for `ordering = "keyed"`, which [`Ordering`] cannot express. Set by the configuration, not by destinations.
+    #[doc(hidden)]
+    fn orders_keyless(&self) -> bool {
+        self.wrapped_factory().is_none_or(|inner| inner.orders_keyless())
     }
 
     /// How many batches the destination can be given in one delivery, because it need not wait for the answer to one to send

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use litepost_core::pipeline::{Delivery, DeliveryId, DeliveryOrder};
-use litepost_core::{Applied, Millis, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
+use litepost_core::{Applied, EventRef, Millis, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
 use litepost_store::failpoint::{self, Point};
+use tokio_util::sync::CancellationToken;
 
 use crate::clock;
 use crate::reader::ReaderHandle;
@@ -32,6 +33,21 @@ pub(crate) struct Answer {
     pub(crate) outcomes: Vec<Outcome>,
     /// How far the destination remembers to have come, if it is one that keeps positions itself.
     pub(crate) reached: Option<Seq>,
+}
+
+/// A delivery to a destination that answers per event.
+pub(crate) struct Call {
+    pub(crate) attempt: u32,
+    pub(crate) limits_time: bool,
+    pub(crate) stopping: CancellationToken,
+}
+
+impl Call {
+    /// Whether the event is not to be sent after all, having waited for a limit or for a connection.
+    fn is_withdrawn(&self, events: &[EventRef]) -> bool {
+        self.stopping.is_cancelled()
+            || events.iter().any(|event| event.expires_at.is_some_and(|at| at <= clock::wall()))
+    }
 }
 
 /// What came of asking for what is applied.
@@ -109,13 +125,14 @@ pub(crate) async fn open_for_delivery(
 /// Delivers.
 pub(crate) async fn deliver(
     connection: Connection,
-    factory: Arc<dyn SinkFactory>,
-    context: SinkContext,
+    factory: &dyn SinkFactory,
+    context: &SinkContext,
     delivery: Delivery,
     deadline: Duration,
+    call: Option<&Call>,
 ) -> Answer {
     let spans = trace::leaves(&context.destination, &delivery.events);
-    let mut answer = attempt(connection, factory, context, delivery, deadline).await;
+    let mut answer = attempt(connection, factory, context, delivery, deadline, call).await;
     answer.outcomes.iter_mut().for_each(Outcome::shorten);
     spans.end(&answer.outcomes);
     answer
@@ -123,29 +140,41 @@ pub(crate) async fn deliver(
 
 async fn attempt(
     connection: Connection,
-    factory: Arc<dyn SinkFactory>,
-    context: SinkContext,
+    factory: &dyn SinkFactory,
+    context: &SinkContext,
     delivery: Delivery,
     deadline: Duration,
+    call: Option<&Call>,
 ) -> Answer {
     let Delivery { id, slot, order, events, upcoming } = delivery;
     let all = |trouble: Unavailable, count: usize| vec![Outcome::Unavailable(trouble); count];
     let connection = connection.and_then(|mut sink| (!sink.is_closed()).then_some(sink));
     let is_new = connection.is_none();
-    let mut sink = match connect(connection, factory.as_ref(), &context, deadline).await {
+    let is_withdrawn = || call.is_some_and(|call| call.is_withdrawn(&events));
+    let withdrawn = |connection| Answer { slot, connection, id, outcomes: vec![Outcome::Deferred], reached: None };
+    if is_withdrawn() {
+        return withdrawn(connection);
+    }
+    let mut sink = match connect(connection, factory, context, deadline).await {
         Ok(sink) => sink,
         Err(trouble) => {
             return Answer { slot, connection: None, id, outcomes: all(trouble.unsent(), events.len()), reached: None };
         }
     };
+    if let Some(call) = call {
+        call.stopping.run_until_cancelled(sink.prepare_call(call.attempt)).await;
+    }
+    if is_withdrawn() {
+        return withdrawn(None);
+    }
     let batch = Batch { order, events, upcoming, begin_until: Some(clock::instant() + deadline / 2) };
     if failpoint::hit(Point::DeliverBefore) {
         let trouble = Unavailable::new(UnavailableKind::Connect, Point::DeliverBefore.name());
         return Answer { slot, connection: None, id, outcomes: all(trouble, batch.events.len()), reached: None };
     }
     let delivering = AssertUnwindSafe(async { sink.deliver(&batch).await }).catch_unwind();
-    let delivered =
-        if factory.is_long_running() { Ok(delivering.await) } else { tokio::time::timeout(deadline, delivering).await };
+    let limits_time = call.map_or_else(|| factory.is_long_running(), |call| call.limits_time);
+    let delivered = if limits_time { Ok(delivering.await) } else { tokio::time::timeout(deadline, delivering).await };
     if failpoint::hit(Point::DeliverAfter) {
         let trouble = Unavailable::new(UnavailableKind::Timeout, Point::DeliverAfter.name());
         return Answer { slot, connection: None, id, outcomes: all(trouble, batch.events.len()), reached: None };
@@ -154,7 +183,7 @@ async fn attempt(
         let Ok(outcomes) = outcomes else {
             drop(sink);
             let outcomes = if is_new && batch.events.len() == 1 {
-                vec![after_panic(&batch, factory.as_ref(), &context, deadline).await]
+                vec![Box::pin(after_panic(&batch, factory, context, deadline)).await]
             } else {
                 all(Unavailable::new(UnavailableKind::Server, PANICKED), batch.events.len())
             };

@@ -1,12 +1,13 @@
 //! What comes from the log: new events in order, and events of blocked lines that were asked for.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use super::types::{BlockedLine, BlockedState, DeadLetter, Decisions, DeliveryOrder, Health, LeftToOthers};
 use super::{Opening, Pipeline};
 use crate::{
-    Applied, Chunk, DeadReason, Event, EventRef, Line, LineKind, Millis, Now, Seq, is_for, is_internal_topic,
-    is_statement, line_hash,
+    Applied, Chunk, DeadReason, Event, EventRef, Line, LineKind, Millis, Now, REPLICATION_TOPIC, Seq, is_for,
+    is_statement,
 };
 
 impl Pipeline {
@@ -83,9 +84,9 @@ impl Pipeline {
         } else if let Some(event) = EventRef::new(chunk, index) {
             self.window += event.weight();
             if let Some(queued) = &mut self.queued {
-                *queued.entry(line_hash(&event, self.config.ordering)).or_default() += 1;
+                *queued.entry(self.grouping.hash(&event)).or_default() += 1;
             }
-            self.suspects.queued(|| line_hash(&event, self.config.ordering));
+            self.suspects.queued(|| self.grouping.hash(&event));
             let slot = self.slot_of(&event);
             self.slots[slot].queue.push_back(event);
         }
@@ -113,7 +114,7 @@ impl Pipeline {
 
     fn leave_to_others(&mut self, event: &Event) {
         const KINDS_MAX: usize = 16;
-        if is_internal_topic(&event.topic) {
+        if &*event.topic == REPLICATION_TOPIC {
             return;
         }
         let statement = is_statement(event);
@@ -121,12 +122,6 @@ impl Pipeline {
         if event.only_for.is_none() && self.left.len() < KINDS_MAX && !self.left.iter().rev().any(same) {
             self.left.push(LeftToOthers { topic: Arc::clone(&event.topic), statement });
         }
-    }
-
-    /// The event's line, unless it is certain to flow: to name a line takes an allocation, and to find it a search.
-    pub(super) fn perhaps_blocked_line(&self, event: &Event) -> Option<Line> {
-        let ordering = self.config.ordering;
-        self.blocked.has_hash(line_hash(event, ordering)).then(|| Line::of(event, ordering))
     }
 
     /// Lets the event wait when its line is blocked. While lines found on disk are being rebuilt, an event before
@@ -137,9 +132,10 @@ impl Pipeline {
             return false;
         }
         let Some(line) = self.perhaps_blocked_line(event) else { return false };
-        match self.blocked.get(&line) {
-            Some(entry) if event.seq >= entry.row.first => {}
-            _ => return false,
+        let Some(entry) = self.blocked.get(&line).filter(|entry| event.seq >= entry.row.first) else { return false };
+        if self.grouping.keyed && line.kind == LineKind::Topic && entry.row.state != BlockedState::Held {
+            self.separate(&line, event.seq, known, now);
+            return true;
         }
         self.blocked.wait(&line, event.seq, known, now);
         if !known {
@@ -173,14 +169,14 @@ impl Pipeline {
         self.opening == Opening::Done
             && !self.applied.covers(event)
             && event.defect.is_none()
-            && self.queued.as_ref().is_some_and(|queued| !queued.contains_key(&line_hash(event, self.config.ordering)))
+            && self.queued.as_ref().is_some_and(|queued| !queued.contains_key(&self.grouping.hash(event)))
             && !self.decisions.skips.contains(&event.seq)
             && self.decisions.pauses(event)
     }
 
     /// An event whose line was flowing is paused: the line waits from it on.
     pub(super) fn pause_line(&mut self, event: &Event, now: Now) {
-        let line = Line::of(event, self.config.ordering);
+        let line = self.line_of(event);
         let row = BlockedLine {
             first: event.seq,
             waiting: 1,
@@ -218,12 +214,19 @@ impl Pipeline {
         self.last_activity = now.mono;
         let mut asked = self.fetching.take().unwrap_or_default();
         let nothing = events.is_empty();
+        let (mut rationed, mut lines) = (false, HashSet::new());
         for event in events {
             match asked.pop_front() {
-                Some((seq, _)) if seq == event.seq => {
+                Some((seq, line)) if seq == event.seq && rationed && lines.contains(&line) => {
+                    self.back_in_line(&line, now);
+                }
+                Some((seq, line)) if seq == event.seq => {
                     self.window += event.weight();
+                    rationed |= self.rations_blocked_lines();
+                    lines.extend(self.workers.map(|_| line));
                     // A distant event has not been checked against the filter since the lane was loaded.
                     let is_foreign = event.deliver_after.is_some() && !self.is_ours(&event);
+                    self.suspects.queued(|| self.grouping.hash(&event));
                     let slot = self.slot_of(&event);
                     self.slots[slot].due.push_back(event);
                     if is_foreign {
@@ -266,6 +269,11 @@ impl Pipeline {
         if is_empty {
             self.blocked.remove(line);
             self.unsaved.release(line.clone(), now.mono);
+            // Otherwise a power cut brings the line back, with its later events that were delivered in order since. A single event
+            // has none, and a sync after each call would delay the other workers.
+            if self.workers.is_none() || line.kind != LineKind::Event {
+                self.unsaved.require_durable();
+            }
         }
     }
 }

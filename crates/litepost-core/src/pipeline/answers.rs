@@ -11,6 +11,9 @@ use crate::{
     DeadReason, EventRef, Line, LineKind, Now, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind,
 };
 
+/// The error code of a handler that has chosen its own delay, which then replaces the backoff.
+const RETRY_REQUESTED: &str = "retry_requested";
+
 /// What a rejection leads to.
 enum Verdict {
     Dead(DeadReason),
@@ -28,16 +31,15 @@ impl Pipeline {
     ///
     /// `chance` yields numbers in `0.0..1.0`, for jitter.
     pub fn outcomes(&mut self, id: DeliveryId, outcomes: Vec<Outcome>, now: Now, chance: &mut dyn FnMut() -> f64) {
-        let Some(slot) = self.slots.iter().position(|slot| slot.in_flight.as_ref().is_some_and(|f| f.id == id)) else {
-            return;
-        };
-        let Some(InFlight { order, events, .. }) = self.slots[slot].in_flight.take() else {
-            return;
-        };
+        let answered = self.slots.iter_mut().enumerate().find_map(|(at, slot)| Some((at, slot.answered(id)?)));
+        let Some((slot, delivery)) = answered else { return };
         self.last_activity = now.mono;
-        let mut outcomes = checked(outcomes, events.len(), self.may_defer_all);
-        events.iter().zip(&outcomes).for_each(|(event, outcome)| self.doubt.answered(event, outcome));
-        let blame = self.blame(slot, order, &events, &mut outcomes);
+        let mut outcomes = checked(outcomes, delivery.events.len(), self.may_defer_all);
+        delivery.events.iter().zip(&outcomes).for_each(|(event, outcome)| self.doubt.answered(event, outcome));
+        let blame = self.blame(slot, &delivery, &mut outcomes, now);
+        let InFlight { order, events, .. } = delivery;
+        let (hash, is_unsent) =
+            (self.grouping.hash(&events[0]), self.workers.is_some() && outcomes == [Outcome::Deferred]);
         let mut outage = None;
         let scouted = self.scout.sent.take_if(|sent| *sent == id).is_some();
         match order {
@@ -49,10 +51,12 @@ impl Pipeline {
             }
             DeliveryOrder::InOrder => {
                 self.in_order(slot, events, outcomes, &mut outage, now, chance);
+                self.slots[slot].queue.advance(hash);
             }
             DeliveryOrder::OutOfOrder => {
                 let repairs = self.repairs_in(&events, &outcomes);
                 self.out_of_order(slot, events, outcomes, &mut outage, now, chance);
+                self.slots[slot].due.advance(hash);
                 for error_code in repairs {
                     self.repaired(error_code, now);
                 }
@@ -66,7 +70,11 @@ impl Pipeline {
         if outage.as_ref().is_some_and(|trouble| trouble.kind == UnavailableKind::Fenced) {
             self.phase = Phase::LeaseLost;
         }
-        self.breaker.answered(id, outage.as_ref(), now.mono, chance());
+        if is_unsent {
+            self.breaker.unsent(id, now.mono);
+        } else {
+            self.breaker.answered(id, outage.as_ref(), now.mono, chance());
+        }
     }
 
     fn in_order(
@@ -83,7 +91,7 @@ impl Pipeline {
         let mut failed = HashSet::new();
         for (event, outcome) in events.into_iter().zip(outcomes) {
             if outcome != Outcome::Delivered || !failed.is_empty() {
-                let line = Line::of(&event, self.config.ordering);
+                let line = self.line_of(&event);
                 if failed.contains(&line) {
                     // Whatever the sink did behind a failed event of the line, this one waits for its turn: at
                     // worst it is delivered twice.
@@ -104,7 +112,7 @@ impl Pipeline {
                     self.count_delivered(&event, now);
                 }
                 Outcome::Rejected(rejection) => {
-                    let line = Line::of(&event, self.config.ordering);
+                    let line = self.line_of(&event);
                     self.leave_queue(&event);
                     self.account(event.seq);
                     self.reject_first(&line, event.seq, rejection, now, chance);
@@ -130,8 +138,8 @@ impl Pipeline {
         if !self.blocked.has_hash(hash) {
             return;
         }
-        for event in self.slots[slot].queue.take_line(hash, self.config.ordering) {
-            let line = Line::of(&event, self.config.ordering);
+        for event in self.slots[slot].queue.take_line(hash) {
+            let line = self.line_of(&event);
             if self.blocked.wait(&line, event.seq, false, now) {
                 self.leave_queue(&event);
                 self.account(event.seq);
@@ -198,7 +206,7 @@ impl Pipeline {
         let mut failed = HashSet::new();
         for (event, outcome) in events.into_iter().zip(outcomes) {
             self.window = self.window.saturating_sub(event.weight());
-            let line = Line::of(&event, self.config.ordering);
+            let line = self.line_of(&event);
             let front = self.is_front(&line, event.seq);
             let delivered = front && outcome == Outcome::Delivered;
             match outcome {
@@ -229,14 +237,16 @@ impl Pipeline {
 
     /// Takes the later events of failed lines out of the slot: they must not overtake.
     pub(super) fn recall(&mut self, slot: usize, failed: &HashSet<Line>, now: Now) {
-        let mut due = std::mem::take(&mut self.slots[slot].due);
-        while let Some(event) = due.pop_front() {
-            let line = Line::of(&event, self.config.ordering);
-            if failed.contains(&line) {
-                self.window = self.window.saturating_sub(event.weight());
-                self.back_in_line(&line, now);
-            } else {
-                self.slots[slot].due.push_back(event);
+        // An event that stands alone has no later ones.
+        for hash in failed.iter().filter(|line| line.kind != LineKind::Event).map(Line::hash) {
+            for event in self.slots[slot].due.take_line(hash) {
+                let line = self.line_of(&event);
+                if failed.contains(&line) {
+                    self.window = self.window.saturating_sub(event.weight());
+                    self.back_in_line(&line, now);
+                } else {
+                    self.slots[slot].due.put_back(event);
+                }
             }
         }
     }
@@ -353,10 +363,9 @@ impl Pipeline {
                 } else if retry.max_age_ms.is_some_and(|max| age_ms >= max) {
                     Verdict::Dead(DeadReason::MaxAge)
                 } else {
-                    Verdict::Again {
-                        delay_ms: retry.delay_ms(attempts, rejection.retry_after_ms, chance()),
-                        hold: false,
-                    }
+                    let requested = rejection.retry_after_ms.filter(|_| rejection.code == RETRY_REQUESTED);
+                    let backoff = || retry.delay_ms(attempts, rejection.retry_after_ms, chance());
+                    Verdict::Again { delay_ms: requested.unwrap_or_else(backoff), hold: false }
                 }
             }
         }

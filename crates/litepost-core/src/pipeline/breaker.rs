@@ -1,17 +1,32 @@
 //! The breaker of one destination: when it may be tried, and what it looks like from outside.
 //!
 //! Called by the pipeline with every answer of the sink. Invariant: unless it is closed, only probes are
-//! delivered, one at a time.
+//! delivered: one at a time, or one a second where a slow call must not delay others.
 
 use super::types::{DeliveryId, Health};
-use crate::{BreakerPolicy, Millis, Unavailable};
+use crate::{BreakerPolicy, Millis, Unavailable, UnavailableKind};
+
+/// A call that takes this long is slow.
+pub(super) const HUNG_MS: i64 = 1_000;
 
 #[derive(Debug)]
 pub(super) struct Breaker {
     policy: BreakerPolicy,
     health: Health,
     failures: u32,
-    probe: Option<DeliveryId>,
+    /// The kind of the last failure.
+    kind: UnavailableKind,
+    /// The probes in flight, oldest first.
+    probes: Vec<Probe>,
+    /// Whether another probe may follow one that hangs.
+    pub(super) overlaps_probes: bool,
+}
+
+#[derive(Debug)]
+struct Probe {
+    id: DeliveryId,
+    sent_at: Millis,
+    is_early: bool,
 }
 
 /// What may be delivered now.
@@ -29,7 +44,14 @@ pub(super) enum Permit {
 
 impl Breaker {
     pub(super) fn new(policy: BreakerPolicy) -> Self {
-        Self { policy, health: Health::Closed, failures: 0, probe: None }
+        Self {
+            policy,
+            health: Health::Closed,
+            failures: 0,
+            kind: UnavailableKind::Server,
+            probes: Vec::new(),
+            overlaps_probes: false,
+        }
     }
 
     pub(super) fn health(&self) -> &Health {
@@ -37,27 +59,48 @@ impl Breaker {
     }
 
     pub(super) fn permit(&self, now: Millis) -> Permit {
-        match self.health {
-            Health::Closed => Permit::All,
-            Health::Open { .. } if self.probe.is_some() => Permit::Never,
-            Health::Open { until, .. } if now < until => Permit::NotBefore(until),
-            Health::Open { .. } => Permit::Probe,
+        match (&self.health, self.busy_until(now)) {
+            (Health::Closed, _) => Permit::All,
+            (_, Some(until)) if self.overlaps_probes => Permit::NotBefore(until),
             // A hole in the log ends reading, not the delivery of what was read before it: see `Pipeline::health`.
-            Health::HalfOpen { .. } | Health::Stalled { .. } => Permit::Never,
+            (_, Some(_)) | (Health::Stalled { .. }, _) => Permit::Never,
+            (&Health::Open { until, .. }, _) if now < until => Permit::NotBefore(until),
+            (Health::Open { .. } | Health::HalfOpen { .. }, _) => Permit::Probe,
         }
     }
 
-    /// The probe has left.
-    pub(super) fn probing(&mut self, id: DeliveryId) {
-        if let Health::Open { error, .. } = &self.health {
+    /// Set while a probe in flight excludes others: the time from which it hangs.
+    fn busy_until(&self, now: Millis) -> Option<Millis> {
+        self.probes.last().map(|probe| probe.sent_at.plus(HUNG_MS)).filter(|at| !self.overlaps_probes || now < *at)
+    }
+
+    /// Whether it pauses, and a probe may leave out of turn.
+    pub(super) fn allows_early_probe(&self, now: Millis) -> bool {
+        matches!(self.health, Health::Open { until, .. } if now < until) && self.busy_until(now).is_none()
+    }
+
+    pub(super) fn is_early_probe(&self, id: DeliveryId) -> bool {
+        self.probes.iter().any(|probe| probe.id == id && probe.is_early)
+    }
+
+    /// A probe has left. If an early one fails, the pause goes on unchanged.
+    pub(super) fn probing(&mut self, id: DeliveryId, is_early: bool, now: Millis) {
+        if let (Health::Open { error, .. }, false) = (&self.health, is_early) {
             self.health = Health::HalfOpen { error: error.clone() };
-            self.probe = Some(id);
         }
+        self.probes.push(Probe { id, sent_at: now, is_early });
     }
 
-    /// A probe has left before the pause is over. If it fails, the pause goes on unchanged.
-    pub(super) fn probing_early(&mut self, id: DeliveryId) {
-        self.probe = Some(id);
+    fn take_probe(&mut self, id: DeliveryId) -> Option<Probe> {
+        Some(self.probes.remove(self.probes.iter().position(|probe| probe.id == id)?))
+    }
+
+    /// A delivery did not reach the destination. If it was the only probe, another one is due.
+    pub(super) fn unsent(&mut self, id: DeliveryId, now: Millis) {
+        self.take_probe(id);
+        if let (Health::HalfOpen { error }, true) = (&self.health, self.probes.is_empty()) {
+            self.health = Health::Open { until: now, kind: self.kind, error: error.clone() };
+        }
     }
 
     /// The destination was asked for its watermark.
@@ -73,27 +116,25 @@ impl Breaker {
 
     fn open(&mut self, trouble: &Unavailable, now: Millis, chance: f64) {
         self.failures = self.failures.saturating_add(1);
+        self.kind = trouble.kind;
         let pause = self.policy.pause_ms(self.failures, trouble.retry_after_ms, chance);
         self.health = Health::Open { until: now.plus(pause), kind: trouble.kind, error: trouble.message.clone() };
     }
 
     /// Called once per answered delivery.
     pub(super) fn answered(&mut self, id: DeliveryId, unavailable: Option<&Unavailable>, now: Millis, chance: f64) {
-        let was_probe = self.probe == Some(id);
-        if was_probe {
-            self.probe = None;
-        }
+        let probe = self.take_probe(id);
         match (unavailable, &self.health) {
-            (Some(trouble), Health::Open { .. }) if was_probe && trouble.retry_after_ms.is_some() => {
+            (Some(trouble), _) if probe.is_some() && trouble.retry_after_ms.is_some() => {
                 self.open(trouble, now, chance);
             }
             // Several slots run into the same outage: it counts once.
             (Some(_), Health::Open { .. }) => {}
-            (Some(_), Health::HalfOpen { .. }) if !was_probe => {}
+            (Some(_), Health::HalfOpen { .. }) if probe.as_ref().is_none_or(|probe| probe.is_early) => {}
             (Some(trouble), _) => self.open(trouble, now, chance),
-            (None, Health::HalfOpen { .. } | Health::Open { .. }) if was_probe => {
-                self.failures = 0;
-                self.health = Health::Closed;
+            (None, Health::HalfOpen { .. } | Health::Open { .. }) if probe.is_some() => {
+                (self.failures, self.health) = (0, Health::Closed);
+                self.probes.clear();
             }
             // While it is closed there are no failures to forget, and an answer from before the outage says nothing.
             (None, _) => {}
@@ -104,7 +145,6 @@ impl Breaker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::UnavailableKind;
 
     fn trouble() -> Unavailable {
         Unavailable::new(UnavailableKind::Connect, "refused")
@@ -117,11 +157,11 @@ mod tests {
         breaker.answered(first, Some(&trouble()), Millis(0), 1.0);
         assert_eq!(breaker.permit(Millis(99)), Permit::NotBefore(Millis(100)));
         assert_eq!(breaker.permit(Millis(100)), Permit::Probe);
-        breaker.probing(second);
+        breaker.probing(second, false, Millis(100));
         assert_eq!(breaker.permit(Millis(100)), Permit::Never, "one probe at a time");
         breaker.answered(second, Some(&trouble()), Millis(100), 1.0);
         assert_eq!(breaker.permit(Millis(299)), Permit::NotBefore(Millis(300)), "the pause doubles");
-        breaker.probing(third);
+        breaker.probing(third, false, Millis(100));
         breaker.answered(third, None, Millis(300), 1.0);
         assert_eq!(breaker.permit(Millis(300)), Permit::All);
     }
@@ -131,7 +171,7 @@ mod tests {
         let mut breaker = Breaker::new(BreakerPolicy { first_ms: 100, cap_ms: 1_000 });
         let [late, probe] = [DeliveryId(1), DeliveryId(2)];
         breaker.answered(DeliveryId(0), Some(&trouble()), Millis(0), 1.0);
-        breaker.probing(probe);
+        breaker.probing(probe, false, Millis(100));
         for answer in [None, Some(&trouble())] {
             breaker.answered(late, answer, Millis(100), 1.0);
             assert_eq!(breaker.permit(Millis(5_000)), Permit::Never);

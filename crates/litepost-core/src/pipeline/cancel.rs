@@ -33,7 +33,11 @@ impl Pipeline {
 
     /// Removes an event that was fetched and not sent. False if there is none.
     fn take_fetched(&mut self, seq: Seq) -> bool {
-        let taken = self.slots.iter_mut().find_map(|slot| slot.due.take(seq));
+        let taken = self.slots.iter_mut().find_map(|slot| {
+            let event = slot.due.take(seq)?;
+            slot.due.advance(self.grouping.hash(&event));
+            Some(event)
+        });
         self.window = self.window.saturating_sub(taken.as_ref().map_or(0, |event| event.weight()));
         taken.is_some()
     }

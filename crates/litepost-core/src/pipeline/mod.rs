@@ -21,6 +21,7 @@ mod breaker;
 mod cancel;
 mod distant;
 mod doubt;
+mod grouping;
 mod plan;
 mod queue;
 mod repair;
@@ -30,6 +31,7 @@ mod slots;
 mod suspect;
 mod types;
 mod unsaved;
+mod workers;
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -41,6 +43,7 @@ use distant::Distant;
 #[doc(hidden)]
 pub use distant::ScheduledRows;
 use doubt::Doubt;
+use grouping::Grouping;
 use scout::Scout;
 use slots::Slot;
 use suspect::{Suspects, is_aside};
@@ -54,10 +57,18 @@ use crate::{Applied, Event, EventRef, Line, Millis, Now, Seq, SeqRanges, Unavail
 
 /// One lane of one destination. See the module's page for how it is driven.
 #[derive(Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub struct Pipeline {
     config: PipelineConfig,
     /// See [`Pipeline::allow_deferring`].
     may_defer_all: bool,
+    grouping: Grouping,
+    /// See [`Pipeline::dispatch_per_event`].
+    workers: Option<usize>,
+    /// See [`Pipeline::keep_backlogs_in_window`].
+    keeps_backlogs: bool,
+    /// See [`Pipeline::suspend`].
+    suspended: bool,
     /// The last position read from the log.
     scanned: Seq,
     /// Everything up to here is settled or stands in a blocked line.
@@ -141,9 +152,12 @@ impl Pipeline {
         // Lines found on disk know only their first event: read the log again from the oldest of them.
         let scanned = blocked.first().map_or(state.acked, |first| first.prev().min(state.acked));
         let rebuild_until = state.acked_above.as_slice().last().map_or(state.acked, |r| r.1.max(state.acked));
-        let slots = (0..config.concurrency.max(1)).map(|_| Slot::default()).collect();
-        Self {
+        let mut pipeline = Self {
             may_defer_all: false,
+            grouping: Grouping { ordering: config.ordering, keyed: false },
+            workers: None,
+            keeps_backlogs: false,
+            suspended: false,
             scanned,
             acked: state.acked,
             acked_above: state.acked_above,
@@ -155,7 +169,7 @@ impl Pipeline {
             doubt: Doubt::new(state.doubt_until),
             reading: false,
             fetching: None,
-            slots,
+            slots: Vec::new(),
             window: 0,
             blocked,
             distant: Distant::default(),
@@ -177,7 +191,22 @@ impl Pipeline {
             queued: state.decisions.pauses_any().then(HashMap::new),
             decisions: state.decisions,
             config,
-        }
+        };
+        pipeline.reset_slots();
+        pipeline
+    }
+
+    fn reset_slots(&mut self) {
+        self.slots = match self.workers {
+            Some(workers) => vec![Slot::per_event(self.grouping, workers)],
+            None => (0..self.config.concurrency.max(1)).map(|at| Slot::for_batches(self.grouping, at)).collect(),
+        };
+    }
+
+    /// Starts no delivery while `suspended`, because the lease is in doubt. Those in flight are answered as usual.
+    #[doc(hidden)]
+    pub fn suspend(&mut self, suspended: bool) {
+        self.suspended = suspended;
     }
 
     /// The settlement is committed. Answers [`Action::Settle`].
@@ -322,7 +351,7 @@ impl Pipeline {
     fn leave_queue(&mut self, event: &EventRef) {
         self.window = self.window.saturating_sub(event.weight());
         let Some(queued) = &mut self.queued else { return };
-        if let Entry::Occupied(mut count) = queued.entry(crate::line_hash(event, self.config.ordering)) {
+        if let Entry::Occupied(mut count) = queued.entry(self.grouping.hash(event)) {
             *count.get_mut() = count.get().saturating_sub(1);
             if *count.get() == 0 {
                 count.remove();
@@ -338,7 +367,7 @@ impl Pipeline {
         // Lanes take the hash modulo their number, so within a lane it has to be mixed again, or all lines would meet in few
         // slots. Multiplied, since the last characters of a key (all that consecutive numbers differ in) change few of its
         // higher bits.
-        let hash = crate::line_hash(event, self.config.ordering).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let hash = self.grouping.hash(event).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         usize::try_from((hash >> 32) % count).unwrap_or(0)
     }
 }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use super::admit::{Fate, fate};
 use super::breaker::Permit;
 use super::search::Mode;
-use super::slots::InFlight;
+use super::slots::{InFlight, Slot};
 use super::suspect::is_aside;
 use super::types::{
     Action, BlockedLine, BlockedState, DeadLetter, Decisions, Delivery, DeliveryId, DeliveryOrder, Finish, SettlementId,
 };
 use super::{Opening, Phase, Pipeline, Saving};
-use crate::{DeadReason, EventRef, Line, Millis, Now, Seq, line_hash};
+use crate::{DeadReason, EventRef, Line, Millis, Now, Seq};
 
 /// A line that is being released may send at least this many of its events at a time, however many lines are due.
 const RELEASE_AT_ONCE: usize = 64;
@@ -29,6 +29,7 @@ impl Pipeline {
         if self.phase == Phase::LeaseLost {
             return Action::Finished(Finish::LeaseLost);
         }
+        self.move_slow_lines_out_of_window(now);
         if let Some(action) = self.save_if_due(now) {
             return action;
         }
@@ -53,7 +54,7 @@ impl Pipeline {
             if let Some(action) = self.next_read() {
                 return action;
             }
-            return Action::Wait { until: self.next_timer(permit) };
+            return Action::Wait { until: self.next_timer(permit, now) };
         }
         if matches!(permit, Permit::All | Permit::Probe) {
             let mode = if permit == Permit::Probe { Mode::Probe } else { Mode::Normal };
@@ -72,16 +73,25 @@ impl Pipeline {
                 return Action::Fetch { seqs };
             }
         }
-        if matches!(permit, Permit::NotBefore(_))
-            && self.suspects.early_probes > 0
-            && let Some(delivery) = self.next_scout_probe(Mode::EarlyProbe, now).or_else(|| self.next_early_probe(now))
-        {
-            return Action::Deliver(delivery);
+        if self.may_probe_early(now) {
+            let scouted = self.next_scout_probe(Mode::EarlyProbe, now);
+            if let Some(delivery) = scouted.or_else(|| self.next_early_probe(now)) {
+                return Action::Deliver(delivery);
+            }
+            // A retry that is due may be the only other event.
+            if let Some(seqs) = self.next_fetch(now) {
+                return Action::Fetch { seqs };
+            }
         }
         if let Some(action) = self.next_read().or_else(|| self.next_scout_read()) {
             return action;
         }
-        Action::Wait { until: self.next_timer(permit) }
+        Action::Wait { until: self.next_timer(permit, now) }
+    }
+
+    /// Whether other lines may be tried although the breaker is open.
+    fn may_probe_early(&self, now: Now) -> bool {
+        self.suspects.early_probes > 0 && self.opening == Opening::Done && self.breaker.allows_early_probe(now.mono)
     }
 
     fn next_read(&mut self) -> Option<Action> {
@@ -97,12 +107,16 @@ impl Pipeline {
     }
 
     fn wind_down(&self) -> Action {
-        let in_flight = self.slots.iter().any(|slot| slot.in_flight.is_some());
-        if in_flight || self.saving.is_some() || !self.unsaved.is_empty() {
+        if self.in_flight() > 0 || self.saving.is_some() || !self.unsaved.is_empty() {
             Action::Wait { until: None }
         } else {
             Action::Finished(Finish::Shutdown)
         }
+    }
+
+    /// The number of deliveries in flight.
+    pub(super) fn in_flight(&self) -> u64 {
+        self.slots.iter().map(|slot| slot.in_flight.len() as u64).sum()
     }
 
     fn save_if_due(&mut self, now: Now) -> Option<Action> {
@@ -140,7 +154,9 @@ impl Pipeline {
     /// Whether anything may leave: not while a decision that it could pass is not on disk. Otherwise a crash would
     /// take the decision back, and the events behind it would be found to have gone ahead.
     fn may_deliver(&self) -> bool {
-        !self.unsaved.durable() && !self.saving.as_ref().is_some_and(|saving| saving.durable || self.runs_ahead())
+        !self.suspended
+            && !self.unsaved.durable()
+            && !self.saving.as_ref().is_some_and(|saving| saving.durable || self.runs_ahead())
     }
 
     /// Whether too much would be delivered again after a crash, since it cannot be saved: somebody else has the file's write lock.
@@ -152,7 +168,7 @@ impl Pipeline {
         let probe = mode == Mode::Probe;
         let (first, count) = (if probe { self.probe_from } else { 0 }, self.slots.len());
         for slot in (first..count).chain(0..first) {
-            if self.slots[slot].in_flight.is_some() {
+            if self.slots[slot].is_full() {
                 continue;
             }
             self.settle_untried(slot, now);
@@ -166,7 +182,7 @@ impl Pipeline {
                 Some(sample) => vec![sample],
                 None => self.slots[slot].take(order, &self.config, &self.decisions, probe, &self.applied, now),
             };
-            return Some(self.send(slot, order, events, mode));
+            return Some(self.send(slot, order, events, mode, now));
         }
         None
     }
@@ -178,52 +194,50 @@ impl Pipeline {
             return None;
         }
         let (slot, event) = self.take_scouted(now)?;
-        let delivery = self.send(slot, DeliveryOrder::InOrder, vec![event], mode);
+        let delivery = self.send(slot, DeliveryOrder::InOrder, vec![event], mode, now);
         (self.scout.sent, self.scout.had_turn) = (Some(delivery.id), true);
         self.suspects.early_probes -= u32::from(mode == Mode::EarlyProbe);
         Some(delivery)
     }
 
-    /// A probe of an untried line while the breaker pauses.
+    /// A probe while the breaker pauses: of an untried line, or of a suspect whose own backoff is over.
     fn next_early_probe(&mut self, now: Now) -> Option<Delivery> {
-        if !self.suspects.untried || !self.may_deliver() {
+        if !(self.suspects.untried || self.suspects.has_retry_due(now.mono)) || !self.may_deliver() {
             return None;
         }
         for slot in (self.probe_from..self.slots.len()).chain(0..self.probe_from) {
             for order in [DeliveryOrder::InOrder, DeliveryOrder::OutOfOrder] {
-                if self.slots[slot].in_flight.is_none()
+                if !self.slots[slot].is_full()
                     && let Some(sample) = self.take_sample(slot, order, Mode::EarlyProbe, now)
                 {
                     self.suspects.early_probes -= 1;
-                    return Some(self.send(slot, order, vec![sample], Mode::EarlyProbe));
+                    return Some(self.send(slot, order, vec![sample], Mode::EarlyProbe, now));
                 }
             }
         }
-        self.suspects.untried = self.slots.iter().any(|slot| slot.in_flight.is_some());
+        self.suspects.untried = self.slots.iter().any(Slot::is_full);
         None
     }
 
-    fn send(&mut self, slot: usize, order: DeliveryOrder, events: Vec<EventRef>, mode: Mode) -> Delivery {
+    fn send(&mut self, slot: usize, order: DeliveryOrder, events: Vec<EventRef>, mode: Mode, now: Now) -> Delivery {
         let upcoming = match order {
             DeliveryOrder::InOrder if self.config.names_upcoming => self.slots[slot].upcoming(&self.config),
             _ => Arc::default(),
         };
         self.next_id += 1;
         let id = DeliveryId(self.next_id);
-        match mode {
-            Mode::Normal => {}
-            Mode::Probe => self.breaker.probing(id),
-            Mode::EarlyProbe => self.breaker.probing_early(id),
-        }
         if mode != Mode::Normal {
+            self.breaker.probing(id, mode == Mode::EarlyProbe, now.mono);
             self.probe_from = (slot + 1) % self.slots.len();
             self.scout.had_turn = false;
         }
-        self.slots[slot].in_flight = Some(InFlight { id, order, events: events.clone() });
-        Delivery { id, slot, order, events, upcoming }
+        let (answers, slot) = (self.suspects.answers + self.in_flight(), &mut self.slots[slot]);
+        let connection = slot.free.pop().unwrap_or_default();
+        slot.in_flight.push(InFlight { id, order, events: events.clone(), connection, sent_at: now.mono, answers });
+        Delivery { id, slot: connection, order, events, upcoming }
     }
 
-    /// Settles what is not to be tried at the head of a slot that carries nothing: buries what has expired, was never
+    /// Settles what is not to be tried at the head of a slot that has a free connection: buries what has expired, was never
     /// usable or is skipped, and lets the line of what is paused wait.
     ///
     /// Only there: everything before it in its line is settled then. A blocked line is recorded by its first
@@ -241,7 +255,8 @@ impl Pipeline {
                 break;
             };
             self.leave_queue(&event);
-            self.suspects.forget(line_hash(&event, self.config.ordering));
+            let hash = self.grouping.hash(&event);
+            self.suspects.forget(hash);
             match fate {
                 Fate::Buried(letter) => {
                     self.account(event.seq);
@@ -249,9 +264,10 @@ impl Pipeline {
                 }
                 Fate::Paused => {
                     self.pause_line(&event, now);
-                    self.move_to_blocked_line(slot, line_hash(&event, self.config.ordering), now);
+                    self.move_to_blocked_line(slot, hash, now);
                 }
             }
+            self.slots[slot].queue.advance(hash);
         }
         while let Some(fate) =
             self.slots[slot].due.front().and_then(|event| fate(event, OutOfOrder, &self.decisions, &self.applied, now))
@@ -262,9 +278,10 @@ impl Pipeline {
             let Some(event) = self.slots[slot].due.pop_front() else {
                 break;
             };
-            let line = Line::of(&event, self.config.ordering);
+            let line = self.line_of(&event);
             self.window = self.window.saturating_sub(event.weight());
-            self.suspects.forget(line.hash());
+            let hash = self.grouping.hash(&event);
+            self.suspects.forget(hash);
             match fate {
                 Fate::Buried(letter) => self.bury_front(&line, letter, now),
                 Fate::Paused => {
@@ -281,6 +298,7 @@ impl Pipeline {
             if paused {
                 self.recall(slot, &[line].into(), now);
             }
+            self.slots[slot].due.advance(hash);
         }
     }
 
@@ -342,7 +360,7 @@ impl Pipeline {
 
     fn ask_for(&mut self, due: Vec<Line>, limit: usize, asked: &mut Vec<(Seq, Line)>, now: Now) {
         let longest = self.config.retry.longest_ms();
-        let share = (limit / due.len().max(1)).max(RELEASE_AT_ONCE);
+        let share = if self.rations_blocked_lines() { 1 } else { (limit / due.len().max(1)).max(RELEASE_AT_ONCE) };
         let (skips, acked) = (&self.decisions.skips, self.acked);
         for line in due {
             if asked.len() >= limit {
@@ -370,20 +388,20 @@ impl Pipeline {
         }
     }
 
-    fn next_timer(&self, permit: Permit) -> Option<Millis> {
+    fn next_timer(&self, permit: Permit, now: Now) -> Option<Millis> {
         let save = if self.saving.is_none() { self.save_time() } else { None };
         let probe = match permit {
             Permit::NotBefore(at) => Some(at),
             _ => None,
         };
-        // While the destination is unavailable only the probe matters; due lines wait for it.
-        // And for those that were read and have not left: until then nothing more is read, see `next_fetch`.
-        let reads =
-            self.opening == Opening::Done && self.fetching.is_none() && self.slots.iter().all(|s| s.due.is_empty());
-        let due = match permit {
-            Permit::All | Permit::Probe if reads => self.blocked.next_due(self.acked),
-            _ => None,
-        };
-        [save, probe, due].into_iter().flatten().min()
+        let probes_early = self.may_probe_early(now);
+        let retry = if probes_early { self.suspects.next_retry(now.mono) } else { None };
+        // Due lines are not read while they cannot be tried, nor before those that were read have left; see `next_fetch`.
+        let reads = (probes_early || matches!(permit, Permit::All | Permit::Probe))
+            && self.opening == Opening::Done
+            && self.fetching.is_none()
+            && self.slots.iter().all(|slot| slot.due.is_empty());
+        let due = if reads { self.blocked.next_due(self.acked) } else { None };
+        [save, probe, retry, due, self.next_slow_call(now.mono)].into_iter().flatten().min()
     }
 }

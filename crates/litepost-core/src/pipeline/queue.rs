@@ -2,17 +2,24 @@
 //!
 //! A rejection takes its line's events out of the middle. They are found through an index, which is brought up to date only then,
 //! so that each event is indexed once and a lane without rejections pays nothing. Invariant: the first entry is never vacant.
+//!
+//! A gated queue offers only the first event of each line. The others are followers, and the next one is offered when the owner
+//! calls [`Queue::advance`].
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque, hash_map};
 use std::ops::{Index, Range};
 
-use crate::{EventRef, Ordering, Seq, line_hash};
+use super::grouping::Grouping;
+use crate::{EventRef, Seq};
 
 /// A link to no entry.
 const NONE: i64 = i64::MIN;
 
 #[derive(Debug, Default)]
 pub(super) struct Queue {
+    grouping: Grouping,
+    /// Set if the queue is gated: the followers of each line whose first event is offered or taken, by hash.
+    followers: Option<HashMap<u64, VecDeque<EventRef>>>,
     entries: VecDeque<Entry>,
     /// The number of the first entry. The others are numbered consecutively.
     first: i64,
@@ -26,11 +33,17 @@ pub(super) struct Queue {
 struct Entry {
     /// `None` once it was taken out of the middle.
     event: Option<EventRef>,
+    seq: Seq,
     /// The previous entry with the same line hash.
     previous: i64,
 }
 
 impl Queue {
+    pub(super) fn new(grouping: Grouping, is_gated: bool) -> Self {
+        Self { grouping, followers: is_gated.then(HashMap::new), ..Self::default() }
+    }
+
+    /// Whether no event is offered.
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -53,8 +66,42 @@ impl Queue {
         self.entries.iter().enumerate().filter_map(|(at, entry)| Some((at, entry.event.as_ref()?)))
     }
 
+    /// Adds an event that is later than the others of its line.
     pub(super) fn push_back(&mut self, event: EventRef) {
-        self.entries.push_back(Entry { event: Some(event), previous: NONE });
+        let Some(followers) = &mut self.followers else {
+            return self.entries.push_back(Entry { seq: event.seq, event: Some(event), previous: NONE });
+        };
+        match followers.entry(self.grouping.hash(&event)) {
+            hash_map::Entry::Occupied(mut line) => line.get_mut().push_back(event),
+            hash_map::Entry::Vacant(line) => {
+                line.insert(VecDeque::new());
+                self.insert(event);
+            }
+        }
+    }
+
+    /// Offers the next event of a line whose first event was taken out. Call it when that one is settled, blocked or put back.
+    pub(super) fn advance(&mut self, hash: u64) {
+        let Some(hash_map::Entry::Occupied(mut line)) = self.followers.as_mut().map(|all| all.entry(hash)) else {
+            return;
+        };
+        match line.get_mut().pop_front() {
+            Some(next) => self.insert(next),
+            None => drop(line.remove()),
+        }
+    }
+
+    pub(super) fn has_followers(&self, hash: u64) -> bool {
+        self.followers.as_ref().and_then(|all| all.get(&hash)).is_some_and(|line| !line.is_empty())
+    }
+
+    /// Treats a line as if its first event had been taken out of this gated queue. False if the hash is in use.
+    pub(super) fn occupy(&mut self, hash: u64) -> bool {
+        let Some(hash_map::Entry::Vacant(line)) = self.followers.as_mut().map(|all| all.entry(hash)) else {
+            return false;
+        };
+        line.insert(VecDeque::new());
+        true
     }
 
     pub(super) fn pop_front(&mut self) -> Option<EventRef> {
@@ -80,10 +127,17 @@ impl Queue {
         event
     }
 
-    /// Returns an event to its place. Takes linear time unless that is the front.
+    /// Returns an event that was taken out to its place.
     pub(super) fn put_back(&mut self, event: EventRef) {
-        let at = self.with_offsets().find(|(_, next)| next.seq > event.seq).map_or(self.entries.len(), |(at, _)| at);
-        self.entries.insert(at, Entry { event: Some(event), previous: NONE });
+        match self.followers.as_mut().and_then(|all| all.get_mut(&self.grouping.hash(&event))) {
+            Some(line) => line.insert(line.partition_point(|other| other.seq < event.seq), event),
+            None => self.insert(event),
+        }
+    }
+
+    fn insert(&mut self, event: EventRef) {
+        let at = self.entries.partition_point(|entry| entry.seq <= event.seq);
+        self.entries.insert(at, Entry { seq: event.seq, event: Some(event), previous: NONE });
         if at == 0 {
             self.indexed.start = self.indexed.start.max(self.first);
             self.first -= 1;
@@ -92,9 +146,12 @@ impl Queue {
         }
     }
 
-    /// Takes out the events with this line hash, in order.
-    pub(super) fn take_line(&mut self, hash: u64, ordering: Ordering) -> Vec<EventRef> {
-        self.update_index(ordering);
+    /// Takes out the events with this line hash, in order. In a gated queue, the first one must have been taken out before.
+    pub(super) fn take_line(&mut self, hash: u64) -> Vec<EventRef> {
+        if let Some(followers) = &mut self.followers {
+            return followers.get_mut(&hash).map(std::mem::take).unwrap_or_default().into();
+        }
+        self.update_index();
         let (mut offsets, mut number) = (Vec::new(), self.newest.remove(&hash).unwrap_or(NONE));
         while number >= self.indexed.start {
             let at = self.offset(number);
@@ -102,7 +159,7 @@ impl Queue {
             number = self.entries[at].previous;
         }
         let is_in_line =
-            |at: &usize| self.entries[*at].event.as_ref().is_some_and(|event| line_hash(event, ordering) == hash);
+            |at: &usize| self.entries[*at].event.as_ref().is_some_and(|event| self.grouping.hash(event) == hash);
         offsets.extend((0..self.offset(self.indexed.start)).rev().filter(is_in_line));
         // From the back, because a removal at the front changes the offsets.
         let mut events: Vec<EventRef> = offsets.into_iter().filter_map(|at| self.remove(at)).collect();
@@ -110,7 +167,7 @@ impl Queue {
         events
     }
 
-    fn update_index(&mut self, ordering: Ordering) {
+    fn update_index(&mut self) {
         self.indexed.start = self.indexed.start.max(self.first);
         if self.indexed.is_empty() {
             self.drop_index();
@@ -120,7 +177,7 @@ impl Queue {
         let unindexed = self.offset(self.indexed.end);
         for entry in self.entries.range_mut(unindexed..) {
             if let Some(event) = &entry.event {
-                entry.previous = self.newest.insert(line_hash(event, ordering), self.indexed.end).unwrap_or(NONE);
+                entry.previous = self.newest.insert(self.grouping.hash(event), self.indexed.end).unwrap_or(NONE);
             }
             self.indexed.end += 1;
         }
@@ -148,7 +205,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{Chunk, Event};
+    use crate::{Chunk, Event, Ordering, line_hash};
 
     proptest! {
         #[test]
@@ -179,7 +236,7 @@ mod tests {
                     _ => {
                         let (line, rest): (Vec<_>, _) = list.into_iter().partition(|event| line_hash(event, Ordering::Key) == hash);
                         list = rest;
-                        prop_assert_eq!(seqs(&queue.take_line(hash, Ordering::Key)), seqs(&line));
+                        prop_assert_eq!(seqs(&queue.take_line(hash)), seqs(&line));
                     }
                 }
                 prop_assert_eq!(queue.iter().map(|event| event.seq).collect::<Vec<_>>(), seqs(&list));

@@ -7,7 +7,7 @@
 use super::Pipeline;
 use super::blocked::BlockedEntry;
 use super::types::BlockedState;
-use crate::{EventRef, Line, Millis, Now, Outcome, RetryHint};
+use crate::{EventRef, Millis, Now, Outcome, RetryHint};
 
 /// Least time between the first two early retries of a line; doubles with each one.
 const FIRST_INTERVAL_MS: i64 = 1_000;
@@ -63,7 +63,7 @@ impl Pipeline {
     /// The errors that held the delivered ones among these events of blocked lines.
     pub(super) fn repairs_in(&self, events: &[EventRef], outcomes: &[Outcome]) -> Vec<String> {
         let delivered = events.iter().zip(outcomes).filter(|(_, outcome)| **outcome == Outcome::Delivered);
-        let entries = delivered.filter_map(|(event, _)| self.blocked.get(&Line::of(event, self.config.ordering)));
+        let entries = delivered.filter_map(|(event, _)| self.blocked.get(&self.line_of(event)));
         let mut codes: Vec<&str> = entries.filter(|entry| !entry.early.follows_repair).filter_map(held_for).collect();
         codes.sort_unstable();
         codes.dedup();

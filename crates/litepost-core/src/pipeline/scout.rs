@@ -10,9 +10,10 @@ use std::sync::Arc;
 
 use super::admit::fate;
 use super::search::GOLDEN;
+use super::slots::Slot;
 use super::types::{Action, DeliveryId, DeliveryOrder, Health};
 use super::{EventRef, Pipeline};
-use crate::{Chunk, Now, Outcome, Seq, line_hash};
+use crate::{Chunk, Now, Outcome, Seq};
 
 /// The scout reads no further once it has passed this many lines.
 const LINES_MAX: usize = 100_000;
@@ -69,11 +70,8 @@ impl Pipeline {
             return None;
         }
         if self.scout.position <= self.scanned {
-            let queued = self
-                .slots
-                .iter()
-                .flat_map(|slot| slot.queue.iter().chain(slot.in_flight.iter().flat_map(|f| &f.events)));
-            let lines = queued.map(|event| line_hash(event, self.config.ordering)).collect();
+            let queued = self.slots.iter().flat_map(Slot::unsettled);
+            let lines = queued.map(|event| self.grouping.hash(event)).collect();
             self.scout = Scout { position: self.scanned, lines, abandoned: self.scout.abandoned, ..Scout::default() };
         }
         let scout = &mut self.scout;
@@ -103,7 +101,7 @@ impl Pipeline {
             self.scout.position = event.seq;
             if !self.accounted(event.seq)
                 && self.is_ours(event)
-                && self.scout.lines.insert(line_hash(event, self.config.ordering))
+                && self.scout.lines.insert(self.grouping.hash(event))
                 && event.deliver_after.is_none()
             {
                 found.extend(EventRef::new(chunk, index));
@@ -123,7 +121,7 @@ impl Pipeline {
         let mut found = std::mem::take(&mut self.scout.found);
         found.retain(|event| {
             event.seq > self.scanned
-                && !self.blocked.has_hash(line_hash(event, self.config.ordering))
+                && self.perhaps_blocked_line(event).is_none()
                 && fate(event, DeliveryOrder::InOrder, &self.decisions, &self.applied, now).is_none()
         });
         self.scout.found = found;
@@ -131,7 +129,7 @@ impl Pipeline {
         let back = (u64::from(self.scout.tried.wrapping_mul(GOLDEN)) * last as u64) >> 32;
         let at = last - usize::try_from(back).unwrap_or_default();
         let slot = self.slot_of(&self.scout.found[at]);
-        if self.slots[slot].in_flight.is_some() {
+        if self.slots[slot].is_full() {
             return None;
         }
         self.scout.tried = self.scout.tried.wrapping_add(1);

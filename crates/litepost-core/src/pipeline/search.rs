@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use super::admit::fate;
 use super::types::DeliveryOrder;
 use super::{EventRef, Pipeline};
-use crate::{Now, line_hash};
+use crate::Now;
 
 /// Failures in a row during which the neighbours of the last delivered event are tried: healthy events come in runs.
 const NEIGHBOUR_TRIES: u32 = 3;
@@ -38,14 +38,13 @@ impl Pipeline {
         // A suspect is sent alone, so that a failure is its own.
         let confirms = mode != Mode::EarlyProbe
             && !self.suspects.is_empty()
-            && self.suspects.contains(line_hash(head, self.config.ordering), head.seq);
+            && self.suspects.contains(self.grouping.hash(head), head.seq);
         let at = at.or(confirms.then_some(0))?;
         self.slots[slot].events_mut(order).remove(at)
     }
 
     fn choose(&mut self, slot: usize, order: DeliveryOrder, mode: Mode, now: Now) -> Option<usize> {
-        // Regular probes return to suspects, too: after an outage every queued line may be one.
-        let mut candidates = self.candidates(slot, order, mode == Mode::Probe, now);
+        let mut candidates = self.candidates(slot, order, mode, now);
         let (events, suspects) = (self.slots[slot].events(order), &mut self.suspects);
         let last = *candidates.last()?;
         if mode == Mode::Normal && suspects.streak <= NEIGHBOUR_TRIES {
@@ -72,13 +71,15 @@ impl Pipeline {
         candidates.get(usize::try_from(nth).unwrap_or_default()).copied()
     }
 
-    /// Where the first event of each line is queued, if it may be sent.
-    fn candidates(&self, slot: usize, order: DeliveryOrder, with_suspects: bool, now: Now) -> Vec<usize> {
+    /// Where the first event of each line is queued, if it may be sent. Regular probes return to suspects, too: after an outage
+    /// every queued line may be one.
+    fn candidates(&self, slot: usize, order: DeliveryOrder, mode: Mode, now: Now) -> Vec<usize> {
         let mut lines = HashSet::new();
         let mut is_candidate = |event: &EventRef| {
-            let hash = line_hash(event, self.config.ordering);
+            let hash = self.grouping.hash(event);
             lines.insert(hash)
-                && (with_suspects || !self.suspects.contains(hash, event.seq))
+                && (mode == Mode::Probe
+                    || self.suspects.may_try(hash, event.seq, (mode == Mode::EarlyProbe).then_some(now.mono)))
                 && (order == DeliveryOrder::InOrder || !self.was_set_aside(event))
                 && fate(event, order, &self.decisions, &self.applied, now).is_none()
         };

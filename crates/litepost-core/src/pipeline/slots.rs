@@ -1,14 +1,15 @@
 //! The connections of a lane, each with the events that wait for it.
 //!
-//! Called by the pipeline. Invariants: a line always maps to the same slot, and a slot carries one delivery at a
-//! time, so events of one line never overtake each other; events in `queue` are ascending.
+//! Called by the pipeline. Invariants: a line always maps to the same slot; a slot carries one batch at a time, or single
+//! events of different lines, so events of one line never overtake each other; events in `queue` are ascending.
 
 use std::sync::Arc;
 
 use super::admit::fate;
+use super::grouping::Grouping;
 use super::queue::Queue;
 use super::types::{Decisions, DeliveryId, DeliveryOrder, PipelineConfig};
-use crate::{Applied, EventRef, Now};
+use crate::{Applied, EventRef, Millis, Now};
 
 #[derive(Debug, Default)]
 pub(super) struct Slot {
@@ -16,7 +17,10 @@ pub(super) struct Slot {
     pub(super) queue: Queue,
     /// Events of blocked lines that are due, read again from the log.
     pub(super) due: Queue,
-    pub(super) in_flight: Option<InFlight>,
+    pub(super) in_flight: Vec<InFlight>,
+    /// The connections without a delivery. The last one is used first, so that a light load opens few.
+    pub(super) free: Vec<usize>,
+    is_per_event: bool,
     /// Whether the last delivery came from blocked lines: the two take turns, so neither starves.
     turn: bool,
     /// Most events in a batch after a failure that an event may have caused, in order and out of it. Starts at one and
@@ -29,11 +33,41 @@ pub(super) struct InFlight {
     pub(super) id: DeliveryId,
     pub(super) order: DeliveryOrder,
     pub(super) events: Vec<EventRef>,
+    pub(super) connection: usize,
+    pub(super) sent_at: Millis,
+    /// Answers up to this count may belong to deliveries that began earlier.
+    pub(super) answers: u64,
 }
 
 impl Slot {
+    pub(super) fn for_batches(grouping: Grouping, connection: usize) -> Self {
+        let (queue, due) = (Queue::new(grouping, false), Queue::new(grouping, false));
+        Self { queue, due, free: vec![connection], ..Self::default() }
+    }
+
+    pub(super) fn per_event(grouping: Grouping, workers: usize) -> Self {
+        let (queue, due) = (Queue::new(grouping, true), Queue::new(grouping, true));
+        Self { queue, due, free: (0..workers).rev().collect(), is_per_event: true, ..Self::default() }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.free.is_empty()
+    }
+
+    /// The events that are offered or in flight in order: at least the first of each line.
+    pub(super) fn unsettled(&self) -> impl Iterator<Item = &EventRef> {
+        self.queue.iter().chain(self.in_flight.iter().flat_map(|delivery| &delivery.events))
+    }
+
+    /// Takes out a delivery that was answered, and frees its connection.
+    pub(super) fn answered(&mut self, id: DeliveryId) -> Option<InFlight> {
+        let delivery = self.in_flight.swap_remove(self.in_flight.iter().position(|delivery| delivery.id == id)?);
+        self.free.push(delivery.connection);
+        Some(delivery)
+    }
+
     pub(super) fn is_idle(&self) -> bool {
-        self.queue.is_empty() && self.due.is_empty() && self.in_flight.is_none()
+        self.queue.is_empty() && self.due.is_empty() && self.in_flight.is_empty()
     }
 
     pub(super) fn events(&self, order: DeliveryOrder) -> &Queue {
@@ -65,9 +99,6 @@ impl Slot {
 
     /// Which of the two kinds leaves next.
     pub(super) fn next_order(&mut self) -> Option<DeliveryOrder> {
-        if self.in_flight.is_some() {
-            return None;
-        }
         let order = match (!self.queue.is_empty(), !self.due.is_empty()) {
             (false, false) => return None,
             (true, due) if !due || self.turn => DeliveryOrder::InOrder,
@@ -88,7 +119,7 @@ impl Slot {
         applied: &Applied,
         now: Now,
     ) -> Vec<EventRef> {
-        let limit = if probe { 1 } else { self.limit[index(order)].unwrap_or(usize::MAX) };
+        let limit = if probe || self.is_per_event { 1 } else { self.limit[index(order)].unwrap_or(usize::MAX) };
         let most = limit.min(config.batch_events.max(1));
         let queue = self.events_mut(order);
         let mut events = Vec::with_capacity(most.min(queue.len_max()));

@@ -5,14 +5,17 @@
 //!
 //! - An event is set aside only when it failed alone, another event was answered, and it failed alone again. That costs
 //!   no attempt. An outage therefore sets aside only events that were suspects before it began.
-//! - Failures that do not open the breaker are paid for by an answer ([`Suspects::credit`]).
-//! - While the breaker is open, each pause allows at most [`EARLY_PROBES`] extra requests, each to an untried line.
+//! - Failures that do not open the breaker are paid for by an answer ([`Suspects::credit`]), or one that arrived meanwhile.
+//! - While the breaker is open, each pause allows at most [`EARLY_PROBES`] extra requests, each to an untried line or to a
+//!   suspect whose own backoff is over.
 
 use std::collections::HashMap;
 
+use super::breaker::HUNG_MS;
+use super::slots::InFlight;
 use super::types::{BlockedLine, BlockedState, DeliveryOrder, Health};
 use super::{EventRef, Pipeline};
-use crate::{Line, Outcome, Rejection, Seq, Unavailable, UnavailableKind, line_hash};
+use crate::{Millis, Now, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
 
 /// Failures of single events before other lines are tried, unless an event has been to blame before.
 const FAILURES_BEFORE_SEARCH: u32 = 3;
@@ -31,7 +34,7 @@ pub(super) struct Suspects {
     /// The first events of lines that failed alone, by line hash.
     lines: HashMap<u64, Suspect>,
     /// Deliveries that the destination has answered, at least in part.
-    answers: u64,
+    pub(super) answers: u64,
     /// Whether a delivery has failed since the last answer in a way that an event can cause.
     failing: bool,
     /// Single events that failed since the last answer.
@@ -59,6 +62,9 @@ struct Suspect {
     seq: Seq,
     /// Answers up to this count belong to deliveries that began before it failed.
     answers: u64,
+    failures: u32,
+    /// When it may be probed early: after the pause that the breaker would make for it alone, until that reaches its cap.
+    retry_at: Option<Millis>,
 }
 
 /// What an unavailable outcome means for the breaker.
@@ -84,6 +90,21 @@ impl Suspects {
     /// Whether event `seq` of the line with this hash has failed alone.
     pub(super) fn contains(&self, hash: u64, seq: Seq) -> bool {
         self.lines.get(&hash).is_some_and(|suspect| suspect.seq == seq)
+    }
+
+    /// Whether the event may be tried out of turn. A suspect only if its backoff is over at `now`.
+    pub(super) fn may_try(&self, hash: u64, seq: Seq, now: Option<Millis>) -> bool {
+        let suspect = self.lines.get(&hash).filter(|suspect| suspect.seq == seq);
+        suspect.is_none_or(|suspect| suspect.retry_at.zip(now).is_some_and(|(at, now)| at <= now))
+    }
+
+    pub(super) fn has_retry_due(&self, now: Millis) -> bool {
+        self.lines.values().any(|suspect| suspect.retry_at.is_some_and(|at| at <= now))
+    }
+
+    /// When the next backoff of a suspect ends.
+    pub(super) fn next_retry(&self, now: Millis) -> Option<Millis> {
+        self.lines.values().filter_map(|suspect| suspect.retry_at).filter(|at| *at > now).min()
     }
 
     /// Whether other events than the head of a slot should be tried.
@@ -140,13 +161,8 @@ impl Pipeline {
     ///
     /// Nothing is set aside where a destination keeps a ledger: it may have applied what it has not answered for, and it
     /// names the failing statement anyway.
-    pub(super) fn blame(
-        &mut self,
-        slot: usize,
-        order: DeliveryOrder,
-        events: &[EventRef],
-        outcomes: &mut [Outcome],
-    ) -> Blame {
+    pub(super) fn blame(&mut self, slot: usize, delivery: &InFlight, outcomes: &mut [Outcome], now: Now) -> Blame {
+        let (order, events) = (delivery.order, &delivery.events[..]);
         if self.config.watermark {
             return Blame::Destination;
         }
@@ -167,7 +183,7 @@ impl Pipeline {
         let closed = *self.breaker.health() == Health::Closed;
         let asks_for_pause = troubles(outcomes).any(|trouble| trouble.retry_after_ms.is_some());
         let (set_aside, tolerated) =
-            if was_aside { (true, false) } else { self.note_failure(slot, order, events, closed) };
+            if was_aside { (true, false) } else { self.note_failure(slot, delivery, closed, now) };
         if set_aside {
             let rejection = Rejection::hold(UNANSWERED, &trouble.message);
             outcomes[0] = Outcome::Rejected(Rejection { retry_after_ms: trouble.retry_after_ms, ..rejection });
@@ -175,31 +191,35 @@ impl Pipeline {
         if closed && (set_aside || (tolerated && !asks_for_pause)) {
             return Blame::Event;
         }
-        if asks_for_pause || trouble.kind == UnavailableKind::Timeout {
+        let is_per_event = self.workers.is_some();
+        let hung =
+            trouble.kind == UnavailableKind::Timeout || (is_per_event && now.mono.since(delivery.sent_at) >= HUNG_MS);
+        let begins_pause =
+            !matches!(self.breaker.health(), Health::Open { .. }) && !self.breaker.is_early_probe(delivery.id);
+        if asks_for_pause || (hung && !is_per_event) {
             // Requests that hang would fill every pause.
             self.suspects.early_probes = 0;
-        } else if !matches!(self.breaker.health(), Health::Open { .. }) {
+        } else if begins_pause {
             let searches = self.suspects.is_searching() || self.suspects.blamed > 0;
-            self.suspects.early_probes = if searches { EARLY_PROBES } else { 0 };
+            self.suspects.early_probes = if searches { EARLY_PROBES } else { u32::from(hung) };
             self.suspects.untried = true;
         }
         if set_aside { Blame::FailedProbe(trouble) } else { Blame::Destination }
     }
 
     pub(super) fn was_set_aside(&self, event: &EventRef) -> bool {
-        self.blocked.get(&Line::of(event, self.config.ordering)).is_some_and(|entry| is_aside(&entry.row))
+        self.blocked.get(&self.line_of(event)).is_some_and(|entry| is_aside(&entry.row))
     }
 
     fn note_answer(&mut self, events: &[EventRef], outcomes: &[Outcome]) {
-        let (suspects, ordering) = (&mut self.suspects, self.config.ordering);
+        let (suspects, grouping) = (&mut self.suspects, self.grouping);
         let mut pairs = events.iter().zip(outcomes);
         if let Some((event, _)) = pairs.clone().rfind(|(_, outcome)| **outcome == Outcome::Delivered) {
             suspects.last_delivered = event.seq;
         }
         // A suspect that gets an answer failed because of an outage, and so did the others.
         if !suspects.lines.is_empty()
-            && pairs
-                .any(|(event, outcome)| is_answer(outcome) && suspects.contains(line_hash(event, ordering), event.seq))
+            && pairs.any(|(event, outcome)| is_answer(outcome) && suspects.contains(grouping.hash(event), event.seq))
         {
             suspects.lines = HashMap::new();
         }
@@ -211,26 +231,36 @@ impl Pipeline {
     }
 
     /// Returns whether the event is set aside, and whether the failure is tolerated without a pause.
-    fn note_failure(&mut self, slot: usize, order: DeliveryOrder, events: &[EventRef], closed: bool) -> (bool, bool) {
-        self.slots[slot].narrow(order);
-        let in_flight = self.slots.iter().filter(|other| other.in_flight.is_some()).count() as u64;
+    fn note_failure(&mut self, slot: usize, delivery: &InFlight, closed: bool, now: Now) -> (bool, bool) {
+        self.slots[slot].narrow(delivery.order);
+        let (in_flight, policy) = (self.in_flight(), self.config.breaker);
         let suspects = &mut self.suspects;
-        let has_credit = closed && suspects.credit > 0;
+        let was_overtaken = self.workers.is_some() && suspects.answers > delivery.answers;
+        let has_credit = closed && (suspects.credit > 0 || was_overtaken);
         suspects.credit = suspects.credit.saturating_sub(1);
         suspects.failing = true;
-        let [event] = events else { return (false, has_credit) };
+        let [event] = &delivery.events[..] else { return (false, has_credit) };
         suspects.streak = suspects.streak.saturating_add(1);
-        let hash = line_hash(event, self.config.ordering);
-        match suspects.lines.get(&hash).filter(|suspect| suspect.seq == event.seq) {
+        let hash = self.grouping.hash(event);
+        let retry_at = |failures| {
+            let pause = policy.pause_ms(failures, None, 1.0);
+            (pause + 1 < policy.cap_ms).then(|| now.mono.plus(pause))
+        };
+        match suspects.lines.get_mut(&hash).filter(|suspect| suspect.seq == event.seq) {
             Some(suspect) if has_credit && suspect.answers < suspects.answers => {
                 suspects.lines.remove(&hash);
                 suspects.blamed += 1;
                 (true, true)
             }
             // Sending it again proves nothing until another delivery is answered.
-            Some(_) => (false, has_credit && in_flight > 0),
+            Some(suspect) => {
+                suspect.failures = suspect.failures.saturating_add(1);
+                suspect.retry_at = retry_at(suspect.failures);
+                (false, has_credit && in_flight > 0)
+            }
             None => {
-                suspects.lines.insert(hash, Suspect { seq: event.seq, answers: suspects.answers + in_flight });
+                let answers = suspects.answers + in_flight;
+                suspects.lines.insert(hash, Suspect { seq: event.seq, answers, failures: 1, retry_at: retry_at(1) });
                 (false, has_credit)
             }
         }
@@ -239,13 +269,8 @@ impl Pipeline {
     /// Whether it may be an event and not the destination that is out of order: that is found out by trying on.
     #[must_use]
     pub fn suspects_an_event(&self) -> bool {
-        let mut lines = self
-            .slots
-            .iter()
-            .flat_map(|slot| {
-                slot.queue.iter().chain(slot.due.iter()).chain(slot.in_flight.iter().flat_map(|f| &f.events))
-            })
-            .map(|event| line_hash(event, self.config.ordering));
+        let events = self.slots.iter().flat_map(|slot| slot.unsettled().chain(slot.due.iter()));
+        let mut lines = events.map(|event| self.grouping.hash(event));
         self.suspects.failing
             && (self.is_window_full() || lines.next().is_some_and(|first| lines.any(|other| other != first)))
     }

@@ -259,7 +259,7 @@ pub struct SettlementId(pub u64);
 pub struct Delivery {
     /// Named again in the answer.
     pub id: DeliveryId,
-    /// Which of the destination's connections carries it: `0..concurrency`. One delivery per slot at a time.
+    /// Which of the destination's connections carries it: `0..concurrency`, or one of the workers. One delivery per slot at a time.
     pub slot: usize,
     /// Whether these events are the next of the lane, or come from blocked lines.
     pub order: DeliveryOrder,

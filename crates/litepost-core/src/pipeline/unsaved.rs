@@ -89,12 +89,8 @@ impl Unsaved {
     }
 
     /// A line to remove.
-    ///
-    /// Like a new line, a removed one must be on disk before anything passes it in order: otherwise a power cut
-    /// brings the line back, and its later events, delivered in order since, would be delivered again as waiting.
     pub(super) fn release(&mut self, line: Line, now: Millis) {
         self.lines.insert(line, None);
-        self.durable = true;
         self.touch(now);
     }
 

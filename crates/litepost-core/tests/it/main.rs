@@ -14,3 +14,4 @@ mod steps;
 mod time;
 mod wishes;
 mod words;
+mod workers;

@@ -13,6 +13,8 @@ pub(crate) struct Steps {
     pub(crate) settled: Vec<Settlement>,
     /// The rows that were read again, per time.
     pub(crate) fetched: Vec<Vec<i64>>,
+    /// The positions after which the log was read.
+    pub(crate) reads: Vec<Seq>,
     pub(crate) finished: Option<Finish>,
     /// What it waits for.
     pub(crate) until: Option<Millis>,
@@ -38,6 +40,7 @@ pub(crate) fn steps(config: PipelineConfig, state: LaneState, log: Vec<Event>) -
         now,
         settled: Vec::new(),
         fetched: Vec::new(),
+        reads: Vec::new(),
         finished: None,
         until: None,
         chunk_events: usize::MAX,
@@ -51,6 +54,7 @@ impl Steps {
             match self.pipeline.poll(self.now) {
                 Action::Open => self.pipeline.opened(Ok(None), self.now, &mut || 0.5),
                 Action::Read { after } => {
+                    self.reads.push(after);
                     let rest: Vec<Event> =
                         self.log.iter().filter(|event| event.seq > after).take(self.chunk_events).cloned().collect();
                     if !rest.is_empty() {

@@ -14,6 +14,7 @@
 
 mod chance;
 mod destination;
+mod marks;
 mod operator;
 mod promises;
 mod setup;
@@ -21,7 +22,8 @@ mod world;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use world::{Marks, World};
+use marks::Marks;
+use world::World;
 
 fn number(name: &str, default: u64) -> u64 {
     match std::env::var(name) {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use litepost_core::pipeline::{BlockedState, DeadLetter, Delivery, DeliveryOrder};
-use litepost_core::{DeadReason, Event, Line, Seq};
+use litepost_core::{DeadReason, Event, Line, Ordering, Seq};
 
 use crate::world::World;
 
@@ -19,16 +19,25 @@ impl World {
                 return Err(format!("event {} leaves although it is skipped or paused", event.seq));
             }
         }
-        let lines: BTreeSet<Line> = delivery.events.iter().map(|e| Line::of(e, self.config.ordering)).collect();
+        let lines: BTreeSet<Line> = delivery.events.iter().map(|e| self.ordered_in(e)).collect();
+        if self.dispatch.workers.is_some_and(|workers| delivery.slot >= workers || delivery.events.len() > 1) {
+            return Err(format!("not one event for one of the workers: {delivery:?}"));
+        }
         for other in &self.relay.deliveries {
             if other.slot == delivery.slot {
                 return Err(format!("two deliveries in slot {}", delivery.slot));
             }
-            if let Some(event) = other.events.iter().find(|e| lines.contains(&Line::of(e, self.config.ordering))) {
+            if let Some(event) = other.events.iter().find(|e| lines.contains(&self.ordered_in(e))) {
                 return Err(format!("event {} is in flight in another slot than its line", event.seq));
             }
         }
         Ok(())
+    }
+
+    /// The line in which the event must keep its order.
+    fn ordered_in(&self, event: &Event) -> Line {
+        let is_free = self.dispatch.is_keyed(self.relay.token) && self.config.ordering == Ordering::Key;
+        if is_free && event.key.is_none() { Line::event(event.seq) } else { Line::of(event, self.config.ordering) }
     }
 
     fn ours(&self, event: &Event) -> bool {
@@ -53,7 +62,7 @@ impl World {
             return Err(format!("an event is twice among the dead letters: {:?}", disk.dead));
         }
         let held = |event: &Event| {
-            let row = disk.lane.blocked.get(&Line::of(event, self.config.ordering));
+            let row = disk.lane.blocked.get(&Line::among(&disk.lane.blocked, event, self.config.ordering));
             row.is_some_and(|row| row.state == BlockedState::Held && event.seq >= row.first)
         };
         let mut last_of_line: BTreeMap<Line, (i64, usize)> = BTreeMap::new();
@@ -84,7 +93,7 @@ impl World {
             // buried since may arrive all the same, late.
             let late = dead.contains_key(&seq) && !self.destination.has_ledger();
             if let Some(&at) = first_effect.get(&seq).filter(|_| !late) {
-                let line = Line::of(event, self.config.ordering);
+                let line = self.ordered_in(event);
                 if let Some((before, before_at)) = last_of_line.insert(line.clone(), (seq, at))
                     && before_at > at
                 {

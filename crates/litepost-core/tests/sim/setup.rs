@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use litepost_core::pipeline::OnDead;
+use litepost_core::pipeline::{LaneState, OnDead};
 use litepost_core::{
-    BreakerPolicy, Event, HeaderFilter, Lane, Millis, Ordering, PipelineConfig, RetryHint, RetryPolicy, Seq,
-    TopicFilter,
+    BreakerPolicy, Event, HeaderFilter, Lane, Millis, Now, Ordering, Pipeline, PipelineConfig, RetryHint, RetryPolicy,
+    Seq, TopicFilter,
 };
 
 use crate::chance::Chance;
@@ -42,6 +42,38 @@ pub(crate) fn config(chance: &mut Chance, with_ledger: bool) -> PipelineConfig {
         save_idle_ms: *chance.pick(&[0, 25, 100]),
         save_after_events: *chance.pick(&[1, 10, 500]),
         save_pause_ms: *chance.pick(&[0, 5]),
+    }
+}
+
+/// How the driver sets the pipeline up.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Dispatch {
+    /// Set if the destination answers per event.
+    pub(crate) workers: Option<usize>,
+    /// The fencing token from which only events with a key are ordered.
+    pub(crate) keyed_from: Option<i64>,
+}
+
+impl Dispatch {
+    pub(crate) fn draw(chance: &mut Chance, with_ledger: bool) -> Self {
+        let workers = *chance.pick(&[None, None, None, Some(1), Some(2), Some(8)]);
+        let keyed_from = *chance.pick(&[None, None, None, Some(1), Some(3)]);
+        Self { workers: workers.filter(|_| !with_ledger), keyed_from }
+    }
+
+    pub(crate) fn is_keyed(self, token: i64) -> bool {
+        self.keyed_from.is_some_and(|from| token >= from)
+    }
+
+    pub(crate) fn pipeline(self, config: &PipelineConfig, lane: &LaneState, token: i64, now: Now) -> Pipeline {
+        let mut pipeline = Pipeline::new(config.clone(), lane.clone(), now);
+        if self.is_keyed(token) {
+            pipeline.order_only_keyed();
+        }
+        if let Some(workers) = self.workers {
+            pipeline.dispatch_per_event(workers);
+        }
+        pipeline
     }
 }
 

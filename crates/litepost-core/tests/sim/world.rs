@@ -1,6 +1,5 @@
 //! One schedule: the outbox file, the relay's incarnations, what happens to them, and what must hold at the end.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use litepost_core::pipeline::{
@@ -13,54 +12,9 @@ use litepost_core::{
 
 use crate::chance::Chance;
 use crate::destination::{Destination, unavailable};
+use crate::marks::Marks;
 use crate::operator::Deed;
-use crate::setup;
-
-/// What schedules have reached: a simulator that never crashes while a line is released proves nothing about it.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Marks(BTreeMap<&'static str, u64>);
-
-const INTERESTING: &[&str] = &[
-    "crash",
-    "power cut",
-    "power cut lost a settlement",
-    "lease lost",
-    "late effect",
-    "reply lost after the effect",
-    "rejected",
-    "dead letter",
-    "expired",
-    "scheduled",
-    "released",
-    "restart with blocked lines",
-    "outage",
-    "fenced",
-    "cut fetch",
-    "held",
-    "clock set",
-    "settled above the cursor",
-    "skipped",
-    "paused",
-    "handed over",
-    "asked again",
-    "set aside",
-];
-
-impl Marks {
-    fn hit(&mut self, mark: &'static str) {
-        *self.0.entry(mark).or_default() += 1;
-    }
-
-    pub(crate) fn merge(&mut self, other: &Self) {
-        for (mark, count) in &other.0 {
-            *self.0.entry(mark).or_default() += count;
-        }
-    }
-
-    pub(crate) fn missing(&self) -> Vec<&'static str> {
-        INTERESTING.iter().copied().filter(|mark| !self.0.contains_key(mark)).collect()
-    }
-}
+use crate::setup::{self, Dispatch};
 
 /// What the outbox file says about the lane.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -94,7 +48,7 @@ impl Disk {
 
 pub(crate) struct Relay {
     pipeline: Pipeline,
-    token: i64,
+    pub(crate) token: i64,
     opening: bool,
     /// The destination has said what it remembers.
     opened: bool,
@@ -110,6 +64,7 @@ pub(crate) struct Relay {
 pub(crate) struct World {
     chance: Chance,
     pub(crate) config: PipelineConfig,
+    pub(crate) dispatch: Dispatch,
     pub(crate) log: Vec<Event>,
     written: usize,
     /// Committed states since the last sync: a power cut leaves any one of them.
@@ -133,11 +88,13 @@ impl World {
         let config = setup::config(&mut chance, with_ledger);
         let (log, poison) = setup::log(&mut chance);
         let now = Now { wall: Millis(1_000_000), mono: Millis(0) };
-        let relay = Relay::start(&config, &LaneState::default(), 1, now);
+        let dispatch = Dispatch::draw(&mut chance, with_ledger);
+        let relay = Relay::start(&config, dispatch, &LaneState::default(), 1, now);
         Self {
             faults: chance.percent(80),
             chance,
             config,
+            dispatch,
             log,
             written: 0,
             commits: vec![Disk::default()],
@@ -263,7 +220,7 @@ impl World {
         if !lane.blocked.is_empty() {
             self.marks.hit("restart with blocked lines");
         }
-        self.relay = Relay::start(&self.config, &lane, self.relay.token + 1, self.now);
+        self.relay = Relay::start(&self.config, self.dispatch, &lane, self.relay.token + 1, self.now);
     }
 
     /// One step; true when nothing happened.
@@ -313,7 +270,9 @@ impl World {
     }
 
     fn answer_or_pass_time(&mut self, until: Option<Millis>) -> bool {
-        if self.answer() {
+        // Calls can be slow.
+        let is_slow = self.dispatch.workers.is_some() && until.is_some() && self.chance.percent(20);
+        if !is_slow && self.answer() {
             return false;
         }
         let pause = match until {
@@ -363,7 +322,10 @@ impl World {
         }
         let lane = self.disk().lane.clone();
         let settled = |seq: i64| {
-            let line = self.log.get(usize::try_from(seq - 1).unwrap_or(0)).map(|e| Line::of(e, self.config.ordering));
+            let line = self
+                .log
+                .get(usize::try_from(seq - 1).unwrap_or(0))
+                .map(|e| Line::among(&lane.blocked, e, self.config.ordering));
             seq <= lane.acked.0 && !line.is_some_and(|line| lane.blocked.contains_key(&line))
         };
         let applied = self.destination.open(self.relay.token, settled);
@@ -449,8 +411,11 @@ impl World {
                 _ => "dead letter",
             });
         }
-        for (_, row) in &settlement.blocked {
+        for (line, row) in &settlement.blocked {
             match row.state {
+                BlockedState::Releasing if !self.disk().lane.blocked.contains_key(line) && row.waiting > 1 => {
+                    self.marks.hit("moved out of the window");
+                }
                 BlockedState::Scheduled => self.marks.hit("scheduled"),
                 BlockedState::Held if row.error_code.as_deref() == Some(Decisions::PAUSED) => self.marks.hit("paused"),
                 BlockedState::Held => self.marks.hit("held"),
@@ -470,9 +435,9 @@ impl World {
 }
 
 impl Relay {
-    fn start(config: &PipelineConfig, lane: &LaneState, token: i64, now: Now) -> Self {
+    fn start(config: &PipelineConfig, dispatch: Dispatch, lane: &LaneState, token: i64, now: Now) -> Self {
         Self {
-            pipeline: Pipeline::new(config.clone(), lane.clone(), now),
+            pipeline: dispatch.pipeline(config, lane, token, now),
             token,
             opening: false,
             opened: false,

@@ -219,17 +219,17 @@ async fn a_server_that_hangs_costs_no_attempt_and_is_told() {
 /// It may be that event at which the server fails: another one is tried.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_event_that_is_answered_with_500_each_time_holds_up_no_other_key() {
-    let server = Server::start(vec![status(500); 4]).await;
+    let server = Server::start(vec![status(500); 3]).await;
     let mut desk = desk(&server.url(), "", "parallel = 1");
     for (key, payload) in [("a", "1"), ("b", "2"), ("a", "3"), ("c", "4")] {
         desk.event("orders", key, payload);
     }
     desk.drain_everything().await;
     let mut bodies: Vec<i64> = server.seen().iter().map(|seen| seen.json()["payload"].as_i64().unwrap()).collect();
-    // In a batch, then alone; then the newest key, and the first again as soon as that is answered.
-    assert_eq!(bodies[..5], [1, 1, 1, 1, 4], "{bodies:?}");
+    // Three times, then the newest key, and the first again as soon as that is answered.
+    assert_eq!(bodies[..4], [1, 1, 1, 4], "{bodies:?}");
     bodies.retain(|n| n % 2 == 1);
-    assert_eq!(bodies, [1, 1, 1, 1, 1, 3], "the key's order");
+    assert_eq!(bodies, [1, 1, 1, 1, 3], "the key's order");
     assert_eq!(dead(&desk), "");
     desk.verify();
 }

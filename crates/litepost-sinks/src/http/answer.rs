@@ -8,11 +8,10 @@ use std::error::Error as _;
 use litepost_core::{Outcome, Rejection, RetryHint, Unavailable, UnavailableKind};
 use reqwest::header::{DATE, RETRY_AFTER};
 use reqwest::{Response, StatusCode};
-use secrecy::ExposeSecret as _;
 
 use super::Endpoint;
 use super::addresses::Refused;
-use crate::clock;
+use crate::{clock, mask};
 
 /// How much of an error's body is looked at, bytes.
 const ERROR_BODY_MAX: usize = 2 << 10;
@@ -89,10 +88,8 @@ fn describe(endpoint: &Endpoint, status: StatusCode, body: &[u8]) -> String {
     if status.is_redirection() {
         message.push_str(" (redirects are not followed; set url to the new address)");
     }
-    let mut text = String::from_utf8_lossy(body).into_owned();
-    for secret in &endpoint.secrets {
-        text = text.replace(secret.expose_secret(), "***");
-    }
+    // Before the text is cut, which could leave the start of a secret.
+    let text = endpoint.secrets.mask(&mask::apply(&endpoint.destination, &String::from_utf8_lossy(body)));
     let text: String = text.trim().chars().take(SHOWN_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect();
     if !text.is_empty() {
         message.push_str(": ");

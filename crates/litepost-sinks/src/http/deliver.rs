@@ -12,17 +12,23 @@ use reqwest::Client;
 
 use super::limit::{Limiter, Pass, TooLate};
 use super::request::{self, Parts};
-use super::{Endpoint, answer};
+use super::{Endpoint, SharedClient, answer};
 use crate::clock;
 use crate::lines::{Width, side_by_side};
 use crate::message::Mapping;
 use crate::sink::{Batch, Sink};
 
+/// Stands for no limit on the wait for a pass.
+const YEAR: Duration = Duration::from_secs(365 * 86_400);
+
 /// One connection of the destination.
 pub(super) struct HttpSink {
     pub(super) endpoint: Arc<Endpoint>,
     pub(super) limiter: Option<Arc<Limiter>>,
-    pub(super) client: Client,
+    /// The pass for the next delivery, which is a single event.
+    pub(super) prepared: Option<Pass>,
+    pub(super) client: Arc<Client>,
+    pub(super) shared_client: SharedClient,
     pub(super) mapping: Mapping,
     pub(super) ordering: Ordering,
     /// How long a request may take beside others.
@@ -33,6 +39,14 @@ pub(super) struct HttpSink {
 
 impl Sink for HttpSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
+        if let (Some(pass), [event]) = (self.prepared.take(), &batch.events[..]) {
+            return Box::pin(async move {
+                vec![match request::single(&self.endpoint, &self.mapping, event) {
+                    Ok(parts) => self.send(parts, Some(pass), true).await,
+                    Err(rejection) => Outcome::Rejected(rejection),
+                }]
+            });
+        }
         Box::pin(async move {
             let until = clock::instant() + self.patience;
             if self.endpoint.batch.is_some() && batch.events.len() > 1 {
@@ -46,6 +60,15 @@ impl Sink for HttpSink {
             }
             let width = Width { window: self.endpoint.parallel, depth: 1 };
             side_by_side(batch, self.ordering, width, |at| self.begin(batch, at, until)).await
+        })
+    }
+
+    fn prepare_call(&mut self, _attempt: u32) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            self.prepared = match &self.limiter {
+                Some(limiter) => limiter.pass(clock::instant() + YEAR).await.ok(),
+                None => Some(Pass::default()),
+            };
         })
     }
 }
@@ -115,7 +138,10 @@ impl HttpSink {
             Err(e) if e.is_builder() => {
                 Outcome::Rejected(Rejection::never("request", answer::failed(&self.endpoint, e).message))
             }
-            Err(e) => Outcome::Unavailable(answer::failed(&self.endpoint, e)),
+            Err(e) => {
+                self.shared_client.discard();
+                Outcome::Unavailable(answer::failed(&self.endpoint, e))
+            }
         };
         drop(pass);
         outcome

@@ -34,7 +34,7 @@ pub(super) struct Limiter {
 }
 
 /// The right to one request; given back when it is dropped.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Pass {
     _place: Option<OwnedSemaphorePermit>,
 }

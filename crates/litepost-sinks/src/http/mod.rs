@@ -1,6 +1,6 @@
 //! `http` and `webhook`: POSTs events to a URL, one a request or a batch in one body.
 //!
-//! Events of one line go one after the other; different lines side by side, up to `parallel`. Redirects are not
+//! Events of one line go one after the other; the relay sends different lines side by side, up to `parallel`. Redirects are not
 //! followed, names that lead inside the own networks are refused, response bodies are read up to a bound, and what is
 //! configured as a header or a secret never appears in a message.
 
@@ -17,11 +17,12 @@ pub use answer::retry_after;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Unavailable, UnavailableKind};
+use litepost_engine::sink::PerEvent;
 use reqwest::header::{HeaderName, HeaderValue};
 use reqwest::{Certificate, Client, ClientBuilder, Url};
 use secrecy::{ExposeSecret as _, SecretString};
@@ -32,6 +33,7 @@ use self::limit::{Limiter, Limits};
 use self::sign::Signer;
 use super::compress::Compression;
 use super::hidden::{Hidden, SecretUrl, hidden_parts, without_secrets};
+use super::mask::{HIDDEN, Secrets};
 use super::message::{Body, HeaderTemplates, Mapping};
 use super::settings;
 use super::template::{Otherwise, Rules, Template};
@@ -90,7 +92,7 @@ struct Connection {
     /// PEM file of CA certificates to trust instead of the system's.
     #[serde(default)]
     tls_root_cert: Option<PathBuf>,
-    /// Maximum concurrent requests per batch. Order per key is preserved.
+    /// Maximum concurrent requests, for each lane and unit of `concurrency`. Order per key is preserved.
     #[serde(default = "default_parallel")]
     parallel: usize,
     /// Maximum concurrent requests to this host, shared by all destinations in the process that have the same limits.
@@ -104,8 +106,7 @@ struct Connection {
     /// Connection timeout in milliseconds.
     #[serde(default = "default_connect_ms")]
     connect_timeout_ms: u64,
-    /// Request timeout in milliseconds, including connecting. In a batch of several requests, capped at three quarters
-    /// of the destination's `timeout`.
+    /// Request timeout in milliseconds, including connecting. The destination's `timeout` also applies.
     #[serde(default = "default_request_ms")]
     timeout_ms: u64,
 }
@@ -144,7 +145,8 @@ struct Endpoint {
     headers: Vec<(HeaderName, Value)>,
     signer: Signer,
     /// Configured values that must never appear in a message.
-    secrets: Vec<SecretString>,
+    secrets: Secrets,
+    destination: Arc<str>,
     body: Body,
     content_type: Option<Template>,
     batch: Option<BatchForm>,
@@ -200,6 +202,24 @@ const NOT_CONFIGURED: [&str; 12] = [
 struct Factory {
     endpoint: Arc<Endpoint>,
     limiter: Arc<Limiter>,
+    client: SharedClient,
+}
+
+/// The client of all connections, which is costly to build. It is replaced after a connection has failed.
+#[derive(Clone, Default)]
+struct SharedClient(Arc<Mutex<Weak<Client>>>);
+
+impl SharedClient {
+    fn get(&self, endpoint: &Endpoint) -> Result<Arc<Client>, Unavailable> {
+        let mut shared = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let client = shared.upgrade().map_or_else(|| client(endpoint, |builder| builder).map(Arc::new), Ok)?;
+        *shared = Arc::downgrade(&client);
+        Ok(client)
+    }
+
+    fn discard(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Weak::new();
+    }
 }
 
 fn error(key: &str, message: impl Into<String>) -> SinkConfigError {
@@ -233,19 +253,20 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     let content_type = content_type.map_err(|e| error("content_type", e.to_string()))?;
     let (headers, shown) = headers(&given)?;
     let mut secrets = hidden_parts(&url);
-    secrets.extend(shown);
-    secrets.extend(given.signing_secrets.iter().map(|s| s.expose_secret().to_owned()));
-    secrets.retain(|s| s.len() >= 4);
+    let signing = given.signing_secrets.iter().map(|secret| secret.expose_secret().to_owned());
+    shown.into_iter().chain(signing).for_each(|secret| secrets.add(&secret, HIDDEN));
     let host = format!("{}:{}", url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default());
     let limits = Limits { host, parallel: given.host_parallel, per_second: given.host_per_second };
     Ok(Arc::new(Factory {
         limiter: Limiter::of(&limits),
+        client: SharedClient::default(),
         endpoint: Arc::new(Endpoint {
             shown: without_secrets(&url),
             url: Hidden::new(url),
             headers,
             signer: Signer::new(&given.signing_secrets).map_err(|why| error("signing_secrets", why))?,
-            secrets: secrets.into_iter().map(Into::into).collect(),
+            secrets,
+            destination: Arc::clone(&settings.destination),
             body: given.format,
             content_type,
             batch: given.batch,
@@ -325,12 +346,16 @@ impl SinkFactory for Factory {
         Box::pin(async move { inspect::inspect(&self.endpoint).await.map(|()| Vec::new()) })
     }
 
+    fn per_event(&self) -> Option<PerEvent> {
+        self.endpoint.batch.is_none().then_some(PerEvent { parallel: self.endpoint.parallel, limits_time: false })
+    }
+
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let endpoint = &self.endpoint;
             // One request must not take the answers of the others with it: beside others it ends before the delivery does.
             let timeout = endpoint.timeout.min(context.deadline * 3 / 4);
-            let client = client(endpoint, |builder| builder)?;
+            let client = self.client.get(endpoint)?;
             let mapping = Mapping {
                 body: endpoint.body,
                 origin: Arc::clone(&context.origin),
@@ -343,7 +368,9 @@ impl SinkFactory for Factory {
             Ok(Box::new(HttpSink {
                 endpoint: Arc::clone(endpoint),
                 limiter: limited.then(|| Arc::clone(&self.limiter)),
+                prepared: None,
                 client,
+                shared_client: self.client.clone(),
                 mapping,
                 ordering: context.ordering,
                 // The last request that is begun may take its whole time and still be answered within the deadline.
