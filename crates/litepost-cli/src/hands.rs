@@ -32,9 +32,9 @@ pub(crate) struct Hands {
 /// How lanes are taken from a relay.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Taking {
-    /// Maximum time to wait for a relay to hand over its lanes
-    #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = crate::flags::seconds)]
-    pub(crate) wait: Duration,
+    /// Maximum time to wait for a relay to hand over its lanes [default: the destination's timeout plus 10]
+    #[arg(long, value_name = "SECONDS", value_parser = crate::flags::seconds)]
+    pub(crate) wait: Option<Duration>,
     /// Take lanes that are not handed over in time; in-flight events may be delivered twice
     #[arg(long)]
     pub(crate) force: bool,
@@ -42,7 +42,7 @@ pub(crate) struct Taking {
 
 impl Taking {
     /// For operations that take no lanes.
-    pub(crate) const NONE: Self = Self { wait: operations::DEFAULT_PATIENCE, force: false };
+    pub(crate) const NONE: Self = Self { wait: None, force: false };
 }
 
 /// Names the outbox in errors that depend on which one it is.
@@ -56,8 +56,11 @@ impl Hands {
     pub(crate) fn open(&self, path: &Path, taking: Taking) -> Result<Operator, Failure> {
         let who = Who { actor: self.actor(), reason: self.reason.clone() };
         let operator = Operator::open(&*store::open(path), who).map_err(|error| Failure::from(error).about(path))?;
-        let operator = operator.dry_run(self.dry_run).on_progress(crate::listing::progress());
-        Ok(operator.patience(taking.wait).force(taking.force))
+        let operator = operator.dry_run(self.dry_run).on_progress(crate::listing::progress()).force(taking.force);
+        Ok(match taking.wait {
+            Some(wait) => operator.patience(wait),
+            None => operator,
+        })
     }
 
     /// Runs `operation` on one outbox; see [`Operator::run`] for `each`.
@@ -191,7 +194,7 @@ pub(crate) fn files_of(place: &Where, destination: &str) -> Result<Vec<PathBuf>,
         } else {
             format!("use one of {}, or start the relay to register a new destination", names.join(", "))
         };
-        return Err(Failure::user(format!("no outbox file has a destination {destination}"), hint));
+        return Err(Failure::user(format!("no outbox has a destination {destination}"), hint));
     }
     Ok(known)
 }

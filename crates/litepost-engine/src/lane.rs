@@ -1,12 +1,16 @@
 //! One lane of one destination: takes its lease, drives its pipeline, carries out what the pipeline asks for.
 //!
-//! One tokio task per lane, made by the relay. Invariants: nothing is delivered or written outside a lease; the lease
-//! is given up by this process's own monotonic clock before anyone else can have taken it; on a graceful stop what is
+//! One tokio task per lane, made by the relay. Invariants: nothing is delivered or written outside a lease; nothing
+//! starts once this process's own monotonic clock says that another may have taken it; on a graceful stop what is
 //! in flight is settled and the lane is given back at once.
 
 mod cancellations;
 mod distant;
+mod draining;
+mod failures;
 mod lease_session;
+mod notices;
+mod renewal;
 mod routing;
 
 use std::panic::AssertUnwindSafe;
@@ -14,8 +18,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use litepost_core::pipeline::LaneState;
-use litepost_core::{Lane, Millis, Pipeline, PipelineConfig, Seq};
+use litepost_core::{Lane, Millis, Pipeline, PipelineConfig, Seq, Unavailable};
 use litepost_store::Loaded;
 use litepost_store::lanes::{FormerSplit, Lease, LeaseClaim};
 use litepost_store::routing::Configured;
@@ -23,6 +28,7 @@ use tokio::sync::{Mutex, broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::lease_session::LeaseSession;
+use self::notices::Notices;
 pub(crate) use self::routing::filters_of;
 use crate::clock;
 use crate::coverage::Coverage;
@@ -44,8 +50,22 @@ const AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// After the lane was left to another process that has the destination: time enough for a standby to take it.
 const LEFT_TO_OTHERS: Duration = Duration::from_secs(2);
 
+/// Why a destination refuses a lease that nobody has taken over.
+const FENCED_BY_A_COPY: &str = "the destination has seen a newer fencing token than this outbox has issued, so the \
+    outbox may have been restored from a backup, or a copy of it is being delivered";
+
+/// What an operator can do about an outbox that is older than its destination's records.
+const RESTORED_REMEDY: &str = "Put the original database back, run `litepost adopt` to deliver this copy's pending \
+    events (duplicates are possible), or run `litepost fast-forward` to mark them delivered without sending them";
+
 /// Repairs that a busy lane may fall behind by. One that it misses only leaves its keys to their own timers.
 const REPAIRS_KEPT: usize = 16;
+
+/// How long a stop waits: for the deliveries in flight, and then for their outcomes to be saved.
+pub(crate) fn stop_within_ms(deadline: Duration) -> i64 {
+    const SAVE_WITHIN_MS: i64 = 10_000;
+    i64::try_from(deadline.as_millis()).unwrap_or(i64::MAX).saturating_add(SAVE_WITHIN_MS)
+}
 
 /// How one session of a lane ended.
 pub(crate) enum End {
@@ -53,7 +73,12 @@ pub(crate) enum End {
     Stopped(Drained),
     /// An operator asks for the lane: everything is settled.
     Wanted,
+    /// The outbox names another holder.
     LeaseLost,
+    /// The lease could not be renewed in time, so another relay may have it.
+    Expired(Option<String>),
+    /// The destination has seen a newer fencing token.
+    Fenced,
     /// Another process has the destination for itself, or this one cannot ask it what it has applied: the lane is left to others.
     Elsewhere(String),
     Failed(String),
@@ -86,6 +111,7 @@ pub(crate) struct LaneTask {
     pub(crate) deadline: Duration,
     /// Most events in one transaction of the destination.
     pub(crate) batch_events: usize,
+    pub(crate) has_max_pending: bool,
     pub(crate) pace: Option<Pace>,
     pub(crate) shared: Shared,
     /// Receives [`Shared::repairs`], also between two leases.
@@ -125,7 +151,7 @@ impl LaneTask {
         let mut watch = Watch::default();
         // Whether something may have been delivered and not settled when the lane was given up.
         let mut doubt = false;
-        let mut told = String::new();
+        let mut notices = Notices::new(Arc::clone(&self.destination), self.lane.index, self.writer.clone());
         let mut last_token = None;
         loop {
             let lease = match self.take_lease(&mut watch).await {
@@ -139,14 +165,7 @@ impl LaneTask {
             if last_token.replace(lease.token) != Some(lease.token - 1) && lease.taken_over {
                 self.count_takeover(&mut report, "took over an expired lease");
             }
-            // Deliveries catch their own panics. After any other, the lane restarts from what the file says.
-            let held = AssertUnwindSafe(self.hold(&lease, &mut doubt, &mut report)).catch_unwind().await;
-            let end = held.unwrap_or_else(|_| {
-                doubt = true;
-                End::Failed("the lane panicked; this is a bug, see the relay's standard error".to_owned())
-            });
-            self.beat.within(lease.lease_ms);
-            match end {
+            match self.hold_unwinding(&lease, &mut doubt, &mut notices, &mut report).await {
                 // The file was replaced, so its reader and writer have ended.
                 End::Failed(_) if self.outbox.is_replaced() => return report,
                 End::Stopped(drained) => {
@@ -159,25 +178,30 @@ impl LaneTask {
                     let _ = self.writer.release(lease).await;
                     continue;
                 }
-                End::LeaseLost => self.count_takeover(&mut report, "lease lost: another relay has taken over"),
+                End::Fenced if self.is_still_held(&lease).await => {
+                    notices.unavailable(&lease, FENCED_BY_A_COPY);
+                    let _ = self.writer.release(lease).await;
+                }
+                End::LeaseLost | End::Fenced => {
+                    self.count_takeover(&mut report, "lease lost: another relay has taken over");
+                }
+                End::Expired(error) => {
+                    let cause = error.map(|error| format!(": {error}")).unwrap_or_default();
+                    self.count_takeover(&mut report, &format!("lease lost: it could not be renewed in time{cause}"));
+                }
                 End::Elsewhere(error) => {
-                    if told != error {
-                        tracing::warn!(destination = %self.destination, lane = self.lane.index, %error, "leaving the lane to a relay that can use the destination");
-                    }
-                    // For `status`, until somebody else delivers.
-                    self.writer.health(lease.clone(), "open", Some(error.clone()));
+                    notices.unavailable(&lease, &error);
                     let _ = self.writer.release(lease).await;
                     if self.until_idle {
                         report.drained = Drained::Unavailable { error };
                         return report;
                     }
-                    told = error;
                     if self.pause(LEFT_TO_OTHERS).await {
                         return report;
                     }
                 }
                 End::Failed(error) => {
-                    tracing::error!(destination = %self.destination, lane = self.lane.index, %error, "delivery stopped; retrying");
+                    notices.interrupted(&lease, &error);
                     let _ = self.writer.release(lease).await;
                     if self.until_idle {
                         report.drained = Drained::Failed { error };
@@ -189,6 +213,29 @@ impl LaneTask {
                 return report;
             }
         }
+    }
+
+    /// Deliveries catch their own panics. After any other, the lane restarts from what the file says.
+    async fn hold_unwinding(
+        &self,
+        lease: &Lease,
+        doubt: &mut bool,
+        notices: &mut Notices,
+        report: &mut LaneReport,
+    ) -> End {
+        notices.begin();
+        let held = AssertUnwindSafe(self.hold(lease, doubt, notices, report)).catch_unwind().await;
+        self.beat.within(lease.lease_ms);
+        held.unwrap_or_else(|_| {
+            *doubt = true;
+            End::Failed("the lane panicked; this is a bug, see the relay's standard error".to_owned())
+        })
+    }
+
+    /// Asks the outbox itself, which the renewals of the writer do not always do.
+    async fn is_still_held(&self, lease: &Lease) -> bool {
+        let lease = lease.clone();
+        self.writer.call(move |store| store.renew_all(&[&lease])).await.is_ok_and(|held| held == [true])
     }
 
     fn count_takeover(&self, report: &mut LaneReport, message: &str) {
@@ -263,10 +310,10 @@ impl LaneTask {
         let (identity, head) = self.reader.take_up(slot::asks_what_is_settled(&*self.factory)).await?;
         if head < loaded.acked {
             let acked = loaded.acked;
-            return Err(format!(
-                "the log ends at event {head}, but event {acked} was settled: the file was restored from an older \
-                 copy; put the original database back, or run `litepost adopt` or `litepost fast-forward`"
-            ));
+            let cause = format!(
+                "the log ends at event {head}, but event {acked} was settled: the outbox was restored from an older copy"
+            );
+            return Err(Unavailable::stopped(&cause, RESTORED_REMEDY).message);
         }
         let standing = Standing {
             settled,
@@ -301,7 +348,7 @@ impl LaneTask {
         }
     }
 
-    async fn hold(&self, lease: &Lease, doubt: &mut bool, report: &mut LaneReport) -> End {
+    async fn hold(&self, lease: &Lease, doubt: &mut bool, notices: &mut Notices, report: &mut LaneReport) -> End {
         let mut taken = clock::mono();
         self.beat.within(lease.lease_ms);
         *doubt |= lease.taken_over;
@@ -332,7 +379,13 @@ impl LaneTask {
         if self.factory.orders_lanes() {
             pipeline.allow_deferring();
         }
-        let mut session = LeaseSession::new(self, lease, identity, pipeline, standing, taken);
+        if self.has_max_pending {
+            pipeline.keep_backlogs_in_window();
+        }
+        if !self.factory.orders_keyless() {
+            pipeline.order_only_keyed();
+        }
+        let mut session = LeaseSession::new(self, lease, identity, pipeline, standing, taken, notices);
         tracing::info!(destination = %self.destination, lane = self.lane.index, after = acked.0, "delivering");
         let end = session.drive().await;
         *doubt = session.may_have_delivered(&end);
@@ -375,5 +428,13 @@ impl LaneTask {
             }),
         }
         .with_state_name(Arc::clone(&standing.state_name))
+    }
+}
+
+/// Awaits a future, or for ever if there is none.
+async fn pending<T>(future: &mut Option<BoxFuture<'static, T>>) -> T {
+    match future {
+        Some(future) => future.await,
+        None => std::future::pending().await,
     }
 }

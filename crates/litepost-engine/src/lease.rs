@@ -1,12 +1,14 @@
 //! Getting a lane: at once when it is free, within one lease time when its holder died.
 //!
 //! Called by the lane loop before it delivers anything. Invariant: only this process's monotonic clock is asked. A
-//! lease is taken from its holder after its pulse stood still for its lease time while we watched, or when the kernel
+//! lease is taken from its holder after its pulse stood still for its lease time while we watched (see [`Silence`]), or when the kernel
 //! says that the holder is gone.
 
 use std::time::{Duration, Instant};
 
+use litepost_store::StoreError;
 use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Wish, holder_is_gone};
+use litepost_store::lease::Silence;
 
 use crate::clock;
 use crate::writer::{WriteError, WriterHandle};
@@ -19,7 +21,7 @@ pub(crate) const WISH_EVERY: Duration = Duration::from_millis(10);
 /// What a standby has seen of a holder's pulse.
 #[derive(Default)]
 pub(crate) struct Watch {
-    seen: Option<(Beat, Instant)>,
+    seen: Option<(Beat, Silence)>,
     first_seen: Option<Instant>,
     /// Somebody's wish, and since when it has been seen.
     wish: Option<(Wish, Instant)>,
@@ -45,7 +47,7 @@ impl Watch {
 
     /// Whether the holder's heartbeat has changed since it was first seen.
     pub(crate) fn has_seen_renewal(&self) -> bool {
-        self.seen.as_ref().map(|(_, since)| *since) > self.first_seen
+        self.seen.as_ref().map(|(_, silence)| silence.since()) > self.first_seen
     }
 
     /// Asks for the lane once; with `share`, asks a living holder for it that has more lanes than we have.
@@ -57,10 +59,14 @@ impl Watch {
         claim: &LeaseClaim,
         share: bool,
     ) -> Result<Asked, WriteError> {
+        self.test_write_lock(writer).await?;
         let now = clock::instant();
-        let dead = self.seen.as_ref().filter(|(beat, since)| is_dead(beat, now.duration_since(*since)));
-        let observed = dead.map(|(beat, _)| beat.clone());
-        let beat = match writer.acquire(destination, lane, claim.clone(), observed).await? {
+        let observed = self.seen.as_ref().filter(|(beat, silence)| is_dead(beat, silence, now));
+        let acquired = writer.acquire(destination, lane, claim.clone(), observed.map(|(beat, _)| beat.clone())).await;
+        if let (Err(_), Some((_, silence))) = (&acquired, &mut self.seen) {
+            silence.lock_was_busy();
+        }
+        let beat = match acquired? {
             Acquire::Granted(lease) => {
                 *self = Self::default();
                 return Ok(Asked::Granted(lease));
@@ -75,13 +81,13 @@ impl Watch {
             Acquire::Paused => return Ok(Asked::Paused),
         };
         self.first_seen.get_or_insert(now);
-        let since = match &self.seen {
-            Some((before, since)) if before.is_same(&beat) => *since,
-            _ => now,
+        let silence = match self.seen.take() {
+            Some((before, silence)) if before.is_same(&beat) => silence,
+            _ => Silence::new(beat.lease_ms, now),
         };
         let by = beat.holder.clone().unwrap_or_else(|| beat.owner.clone());
-        let gone = is_dead(&beat, now.duration_since(since));
-        self.seen = Some((beat, since));
+        let (gone, since) = (is_dead(&beat, &silence, now), silence.since());
+        self.seen = Some((beat, silence));
         let (name, claim) = (destination.to_owned(), claim.clone());
         let look_after = if gone {
             Duration::ZERO
@@ -92,9 +98,25 @@ impl Watch {
         };
         Ok(Asked::Held { by, for_at_least: now.duration_since(since), look_after })
     }
-}
 
-impl Watch {
+    async fn test_write_lock(&mut self, writer: &WriterHandle) -> Result<(), WriteError> {
+        let Some((_, silence)) = self.seen.as_mut().filter(|(_, silence)| silence.needs_lock_test(clock::instant()))
+        else {
+            return Ok(());
+        };
+        let tested = writer.call(|lanes| {
+            let asked = clock::instant();
+            match lanes.test_write_lock() {
+                Err(StoreError::Busy { .. }) => Ok(None),
+                tested => tested.map(|()| Some((asked, clock::instant()))),
+            }
+        });
+        if let Some((asked, granted)) = tested.await? {
+            silence.lock_was_granted(asked, granted);
+        }
+        Ok(())
+    }
+
     /// Whether whoever asks is gone, or has asked for longer than it said it would.
     fn has_lapsed(&mut self, wish: &Wish, now: Instant) -> bool {
         let since = match &self.wish {
@@ -109,20 +131,6 @@ impl Watch {
     }
 }
 
-/// Whether a pulse that has not moved for `still` means that the holder is dead.
-fn is_dead(beat: &Beat, still: Duration) -> bool {
-    still.as_millis() >= u128::try_from(beat.lease_ms.max(1)).unwrap_or(u128::MAX)
-        || beat.holder.as_deref().is_some_and(holder_is_gone)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_pulse_that_stands_still_for_its_lease_time_is_dead_and_not_before() {
-        let beat = Beat { token: 1, beat: 7, lease_ms: 10_000, owner: "other".into(), holder: None };
-        assert!(!is_dead(&beat, Duration::from_millis(9_999)));
-        assert!(is_dead(&beat, Duration::from_secs(10)));
-    }
+fn is_dead(beat: &Beat, silence: &Silence, now: Instant) -> bool {
+    silence.has_expired(now) || beat.holder.as_deref().is_some_and(holder_is_gone)
 }

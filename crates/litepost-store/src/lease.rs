@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use litepost_core::Split;
 
 use crate::StoreError;
-use crate::lanes::{Acquire, Beat, Lease, Wish};
+use crate::lanes::{Acquire, Beat, HolderInfo, Lease, Wish};
 
 /// What this process has written last of the pulses of its lanes: the token, and the beat. Two beats when a commit failed and
 /// may have been made all the same.
@@ -90,6 +91,71 @@ impl Asks<'_> {
     }
 }
 
+/// How long an observer has seen a holder's heartbeat stand still.
+///
+/// A holder that cannot get the write lock is silent too. So its lease expires only if it stays silent for a third of the lease
+/// time after the observer has found the lock free.
+#[derive(Clone, Copy, Debug)]
+pub struct Silence {
+    lease: Duration,
+    since: Instant,
+    lock_was_free: Option<Instant>,
+}
+
+impl Silence {
+    /// The heartbeat was first seen at `now`.
+    #[must_use]
+    pub fn new(lease_ms: i64, now: Instant) -> Self {
+        Self { lease: Duration::from_millis(lease_ms.max(1).unsigned_abs()), since: now, lock_was_free: None }
+    }
+
+    /// When the heartbeat was first seen.
+    #[must_use]
+    pub fn since(&self) -> Instant {
+        self.since
+    }
+
+    /// Whether the observer should take and release the write lock, and call [`Silence::lock_was_granted`].
+    #[must_use]
+    pub fn needs_lock_test(&self, now: Instant) -> bool {
+        self.lock_was_free.is_none() && now.duration_since(self.since) >= self.lease / 2
+    }
+
+    /// After a long wait this does not count, since the next long transaction may follow at once.
+    pub fn lock_was_granted(&mut self, asked: Instant, granted: Instant) {
+        let was_free = granted.duration_since(asked) <= (self.lease / 10).max(Duration::from_millis(200));
+        self.lock_was_free = was_free.then_some(granted);
+    }
+
+    /// The observer could not write.
+    pub fn lock_was_busy(&mut self) {
+        self.lock_was_free = None;
+    }
+
+    /// Whether the lane may be taken from its holder.
+    #[must_use]
+    pub fn has_expired(&self, now: Instant) -> bool {
+        now.duration_since(self.since) >= self.lease
+            && self.lock_was_free.is_some_and(|at| now.duration_since(at) >= self.lease / 3)
+    }
+}
+
+/// The holder's description, with the time that it may need to finish its deliveries when it is asked for its lane.
+#[must_use]
+pub fn holder_with_handover(holder: &HolderInfo, handover_ms: i64) -> String {
+    let mut described = serde_json::json!(holder);
+    described[HANDOVER] = handover_ms.into();
+    described.to_string()
+}
+
+/// The time that [`holder_with_handover`] recorded.
+#[must_use]
+pub fn handover_time(holder_json: &str) -> Option<Duration> {
+    serde_json::from_str::<serde_json::Value>(holder_json).ok()?[HANDOVER].as_u64().map(Duration::from_millis)
+}
+
+const HANDOVER: &str = "handover_ms";
+
 /// Whether `lane` is the one that the relay with most lanes gives to `me`: its last one, as long as it has two more.
 pub fn is_due(owners: &[Option<String>], me: &str, lane: u32) -> bool {
     let mut held: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
@@ -126,4 +192,26 @@ pub fn must_be(destination: &str, found: &Split, asked: &Split) -> Result<(), St
         return Err(StoreError::LanePriority { destination: destination() });
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_expires_only_after_the_write_lock_was_free() {
+        let start = crate::clock::instant();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut silence = Silence::new(15_000, start);
+        assert!(!silence.needs_lock_test(at(7_499)) && silence.needs_lock_test(at(7_500)));
+
+        let mut unlocked = silence;
+        unlocked.lock_was_granted(at(7_500), at(7_501));
+        assert!(!unlocked.has_expired(at(14_999)) && unlocked.has_expired(at(15_000)));
+
+        silence.lock_was_granted(at(15_000), at(18_000));
+        assert!(!silence.has_expired(at(60_000)) && silence.needs_lock_test(at(18_000)));
+        silence.lock_was_granted(at(18_200), at(18_200));
+        assert!(!silence.has_expired(at(23_199)) && silence.has_expired(at(23_200)));
+    }
 }

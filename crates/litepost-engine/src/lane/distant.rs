@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use litepost_core::Pipeline;
+use litepost_core::{Millis, Pipeline};
 
 use super::LaneTask;
 use crate::clock;
@@ -20,12 +20,13 @@ impl LaneTask {
         Ok(())
     }
 
-    /// The number of blocked lines of a lane that has stopped.
+    /// The number of blocked lines of a lane that has stopped. A drain does not count the events that are not due.
     pub(super) async fn count_blocked(&self, pipeline: &Pipeline) -> Result<usize, ReadError> {
-        if !pipeline.has_distant() {
+        if !pipeline.has_distant() && (!self.until_idle || pipeline.blocked_lines() == 0) {
             return Ok(pipeline.blocked_lines());
         }
         let (destination, lane) = (Arc::clone(&self.destination), self.lane.index);
-        self.reader.query(move |log| log.count_blocked(&destination, lane)).await
+        let due_by = if self.until_idle { clock::wall() } else { Millis(i64::MAX) };
+        self.reader.query(move |log| log.count_blocked(&destination, lane, due_by)).await
     }
 }

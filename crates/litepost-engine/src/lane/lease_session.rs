@@ -1,8 +1,7 @@
 //! One lane while it is ours: drives its pipeline and carries out what it asks for.
 //!
-//! Made by the lane loop for each lease. Invariants: the lease is given up by this process's own monotonic clock before
-//! anyone else can have taken it; on a graceful stop, or when an operator asks for the lane, what is in flight is
-//! settled first.
+//! Made by the lane loop for each lease. Invariants: no delivery starts while another relay may have the lease; on a graceful
+//! stop, a handover or a failed read, what is in flight is finished and settled first.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,28 +9,27 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use futures_util::{FutureExt as _, future};
-use litepost_core::pipeline::{Action, DeliveryId, Finish, Health, SettlementId, Witness};
-use litepost_core::{Chunk, Millis, Outcome, Pipeline, RetryHint, Seq, Unavailable, UnavailableKind};
+use litepost_core::pipeline::{Action, Delivery, DeliveryId, Finish, Health, Settlement, SettlementId, Witness};
+use litepost_core::{Chunk, Millis, Outcome, Pipeline, Seq, Unavailable, UnavailableKind};
 use litepost_store::lanes::{Lease, Settled};
+use tokio_util::sync::CancellationToken;
 
 use super::cancellations::{self, Fetched, Poller};
-use super::{End, LaneTask, Standing};
+use super::failures::FailureLog;
+use super::notices::Notices;
+use super::renewal::Renewal;
+use super::{End, LaneTask, Standing, draining, pending};
 use crate::clock;
 use crate::meter::{Meter, Underway};
 use crate::pace::{self, Looked};
 use crate::reader::{Identity, ReadError};
 use crate::report::Drained;
 use crate::rng::Rng;
-use crate::slot::{self, Answer, Connection, Opened};
+use crate::sink::{PerEvent, SinkContext};
+use crate::slot::{self, Answer, Call, Connection, Opened};
 use crate::writer::WriteError;
 
-/// `run_until_idle` gives an unavailable destination this many tries.
-const TRIES_WHEN_DRAINING: u32 = 3;
-/// And this many where it may be a single event that gets no answer: until another one was tried.
-const TRIES_FOR_OTHERS: u32 = 6;
-/// How long a graceful stop waits for what is in flight.
-const STOP_WITHIN_MS: i64 = 10_000;
-/// The same for a long-running delivery, which resumes later.
+/// How long a stop waits for a long-running delivery, which resumes later.
 const ABANDON_WITHIN_MS: i64 = 1_000;
 
 type Reading = BoxFuture<'static, Result<Arc<Chunk>, ReadError>>;
@@ -50,6 +48,9 @@ pub(crate) struct LeaseSession<'a> {
     /// Whether it has just been looked up.
     fresh: bool,
     slots: Vec<Connection>,
+    /// Of each slot, as last used.
+    contexts: Vec<Option<Arc<SinkContext>>>,
+    per_event: Option<PerEvent>,
     reading: Option<Reading>,
     looked: Option<Looked>,
     fetching: Option<Fetching>,
@@ -60,25 +61,23 @@ pub(crate) struct LeaseSession<'a> {
     underway: HashMap<DeliveryId, Underway>,
     /// The last event of the delivery that was answered last, since the last settlement.
     witness: Option<Witness>,
-    renewing: Option<BoxFuture<'static, Result<Option<Millis>, WriteError>>>,
-    renew_at: Millis,
-    /// The lease is certainly ours until then, by our own clock.
-    ours_until: Millis,
+    renewal: Renewal,
     stop_at: Option<Millis>,
+    /// Withdraws the calls that have not begun.
+    stopping: CancellationToken,
+    /// The stop is because of this error.
+    failure: Option<String>,
     /// The stop is for an operator who asks for the lane.
     wanted: bool,
     /// Whether a drain has found nothing more to do. Events that are read while it stops are for the next one.
     has_caught_up: bool,
-    shown: &'static str,
-    /// The error that the file shows.
-    stored_error: Option<String>,
+    notices: &'a mut Notices,
+    failures: FailureLog,
     outages: u32,
     /// The end of the breaker's pause that was counted last.
     counted_pause: Option<Millis>,
-    /// What a destination said that only one process can have.
-    elsewhere: Option<String>,
-    /// What was told last that a destination lacks.
-    missing: String,
+    /// The destination's message, if it has refused the fencing token.
+    fence: Option<String>,
 }
 
 impl<'a> LeaseSession<'a> {
@@ -86,10 +85,16 @@ impl<'a> LeaseSession<'a> {
         task: &'a LaneTask,
         lease: &'a Lease,
         identity: Identity,
-        pipeline: Pipeline,
+        mut pipeline: Pipeline,
         standing: Standing,
         taken: Millis,
+        notices: &'a mut Notices,
     ) -> Self {
+        let (per_event, mut slots) = (task.factory.per_event(), task.config.concurrency.max(1));
+        if let Some(PerEvent { parallel, .. }) = per_event {
+            slots *= parallel.min(task.batch_events).max(1);
+            pipeline.dispatch_per_event(slots);
+        }
         Self {
             task,
             lease,
@@ -99,7 +104,9 @@ impl<'a> LeaseSession<'a> {
             rng: Rng::new(),
             standing,
             fresh: true,
-            slots: (0..task.config.concurrency.max(1)).map(|_| None).collect(),
+            slots: (0..slots).map(|_| None).collect(),
+            contexts: vec![None; slots],
+            per_event,
             reading: None,
             looked: None,
             fetching: None,
@@ -108,25 +115,32 @@ impl<'a> LeaseSession<'a> {
             deliveries: FuturesUnordered::new(),
             underway: HashMap::new(),
             witness: None,
-            renewing: None,
-            renew_at: taken.plus(lease.lease_ms / 3),
-            ours_until: taken.plus(lease.lease_ms),
+            renewal: Renewal::new(task.writer.clone(), lease.clone(), taken),
             stop_at: None,
+            stopping: CancellationToken::new(),
+            failure: None,
             wanted: false,
             has_caught_up: false,
-            shown: "",
-            stored_error: None,
+            notices,
+            failures: FailureLog::new(Arc::clone(&task.destination), task.lane.count),
             outages: 0,
             counted_pause: None,
-            elsewhere: None,
-            missing: String::new(),
+            fence: None,
         }
     }
 
     pub(crate) async fn drive(&mut self) -> End {
+        let end = self.run().await;
+        self.failure.take().map_or(end, End::Failed)
+    }
+
+    async fn run(&mut self) -> End {
         loop {
             if let Err(error) = self.task.load_scheduled(&mut self.pipeline).await {
-                return End::Failed(error);
+                self.fail(error);
+            }
+            if let Err(end) = self.check_clock() {
+                return end;
             }
             let until = loop {
                 match self.pipeline.poll(clock::now()) {
@@ -137,12 +151,16 @@ impl<'a> LeaseSession<'a> {
                         return blocked.map_or_else(End::Failed, |lines| End::Stopped(self.drained(lines)));
                     }
                     Action::Finished(Finish::LeaseLost) => {
-                        return self.elsewhere.take().map_or(End::LeaseLost, End::Elsewhere);
+                        return match self.fence.take() {
+                            Some(error) if self.task.factory.is_exclusive() => End::Elsewhere(error),
+                            Some(_) => End::Fenced,
+                            None => End::LeaseLost,
+                        };
                     }
                     action => self.start(action),
                 }
             };
-            self.show_health();
+            self.notices.health(self.lease, self.pipeline.health());
             if self.task.until_idle && self.stop_at.is_none() {
                 match self.has_drained().await {
                     Ok(false) => {}
@@ -150,7 +168,10 @@ impl<'a> LeaseSession<'a> {
                         self.begin_stop();
                         continue;
                     }
-                    Err(error) => return End::Failed(error),
+                    Err(error) => {
+                        self.fail(error);
+                        continue;
+                    }
                 }
             }
             if let Err(end) = self.wait(until).await {
@@ -185,47 +206,69 @@ impl<'a> LeaseSession<'a> {
                 let destination = Arc::clone(&self.lease.destination);
                 self.fetching = Some(cancellations::fetch(reader, writer, destination, seqs).boxed());
             }
-            Action::Deliver(delivery) => {
-                self.underway.insert(delivery.id, Meter::leaves(&delivery, clock::instant()));
-                let connection = self.slots.get_mut(delivery.slot).and_then(Option::take);
-                let factory = Arc::clone(&self.task.factory);
-                let mut context = self.task.context(self.lease, &self.identity, &self.standing, delivery.slot);
-                let (reader, writer, deadline) =
-                    (self.task.reader.of(&self.identity), self.task.writer.clone(), self.task.deadline);
-                let rate = self.task.shared.rate.clone();
-                let deliver = async move {
-                    if let Some(rate) = rate {
-                        rate.pass(delivery.events.len()).await;
-                    }
-                    if connection.is_none() && slot::asks_what_is_settled(&*factory) {
-                        slot::look_up_settled(&mut context, &writer, &reader).await;
-                    }
-                    slot::deliver(connection, factory, context, delivery, deadline).await
-                };
-                self.deliveries.push(deliver.boxed());
-            }
+            Action::Deliver(delivery) => self.deliver(delivery),
             Action::Settle(mut settlement) => {
                 settlement.reached = self.standing.reached;
                 settlement.witness = self.witness.take();
-                let (writer, lease) = (self.task.writer.clone(), self.lease.clone());
-                let id = settlement.id.unwrap_or(SettlementId(0));
-                self.settling = Some(async move { (id, writer.settle(lease, settlement).await) }.boxed());
+                self.settle(settlement);
             }
             Action::Wait { .. } | Action::Finished(_) => {}
         }
     }
 
+    fn settle(&mut self, settlement: Settlement) {
+        let (id, reader) = (settlement.id.unwrap_or(SettlementId(0)), self.task.reader.of(&self.identity));
+        let settled = self.failures.settle(self.task.writer.clone(), reader, self.lease.clone(), settlement);
+        self.settling = Some(settled.map(move |settled| (id, settled)).boxed());
+    }
+
+    fn deliver(&mut self, delivery: Delivery) {
+        self.underway.insert(delivery.id, Meter::leaves(&delivery, clock::instant()));
+        let connection = self.slots.get_mut(delivery.slot).and_then(Option::take);
+        let factory = Arc::clone(&self.task.factory);
+        let (mut context, deadline) = (self.context_of(delivery.slot), self.task.deadline);
+        let outbox = (connection.is_none() && slot::asks_what_is_settled(&*factory))
+            .then(|| Box::new((self.task.writer.clone(), self.task.reader.of(&self.identity))));
+        let rate = self.task.shared.rate.clone();
+        let call = self.per_event.map(|PerEvent { limits_time, .. }| Call {
+            attempt: self.pipeline.attempt_of(&delivery),
+            limits_time,
+            stopping: self.stopping.clone(),
+        });
+        // Rare steps are boxed, which keeps the future of each event small.
+        let deliver = async move {
+            match (rate, &call) {
+                (Some(rate), Some(call)) => _ = call.stopping.run_until_cancelled(rate.pass(1)).boxed().await,
+                (Some(rate), None) => rate.pass(delivery.events.len()).boxed().await,
+                (None, _) => {}
+            }
+            if let Some((writer, reader)) = outbox.as_deref() {
+                slot::look_up_settled(Arc::make_mut(&mut context), writer, reader).boxed().await;
+            }
+            slot::deliver(connection, &*factory, &context, delivery, deadline, call.as_ref()).await
+        };
+        self.deliveries.push(deliver.boxed());
+    }
+
+    fn context_of(&mut self, slot: usize) -> Arc<SinkContext> {
+        self.contexts[slot].take_if(|context| context.confirmed != self.standing.reached.0);
+        let new = || Arc::new(self.task.context(self.lease, &self.identity, &self.standing, slot));
+        Arc::clone(self.contexts[slot].get_or_insert_with(new))
+    }
+
     /// Waits for whatever comes first, and tells the pipeline.
     async fn wait(&mut self, until: Option<Millis>) -> Result<(), End> {
-        // A renewal that is under way is not begun again.
-        let renew_at = self.renewing.is_none().then_some(self.renew_at);
-        let wake_at = [until, renew_at, Some(self.ours_until), self.stop_at].into_iter().flatten().min();
-        self.task.beat.until(wake_at.unwrap_or_default().max(clock::mono()));
-        let timer = tokio::time::sleep_until(clock::timer(wake_at.unwrap_or_default()));
+        let now = clock::mono();
+        if self.failures.next_timer().is_some_and(|at| at <= now) {
+            self.failures.summarise();
+        }
+        let timers = [until, self.stop_at, self.failures.next_timer(), self.notices.next_timer(now)];
+        let wake_at = timers.into_iter().flatten().fold(self.renewal.next_timer(now), Millis::min);
+        self.task.beat.until(wake_at.max(now));
+        let timer = tokio::time::sleep_until(clock::timer(wake_at));
         let (stopping, repairs) = (self.stop_at.is_some(), &self.task.repairs);
         tokio::select! {
             biased;
-            Some(answer) = self.deliveries.next(), if !self.deliveries.is_empty() => self.answered(answer),
             (id, settled) = pending(&mut self.settling) => {
                 self.settling = None;
                 match settled {
@@ -236,34 +279,12 @@ impl<'a> LeaseSession<'a> {
                     Err(error) => return Err(End::Failed(error)),
                 }
             }
-            chunk = pending(&mut self.reading) => {
-                self.reading = None;
-                let chunk = chunk.map_err(End::Failed)?;
-                self.looked = Some(Looked::at(clock::instant(), &chunk, self.looked));
-                self.pipeline.chunk(&chunk, clock::now());
-                self.task.coverage.warn_of_unrouted(self.pipeline.left_to_others());
-            }
-            rows = pending(&mut self.fetching) => {
-                self.fetching = None;
-                let (events, cancelled) = rows.map_err(End::Failed)?;
-                self.pipeline.fetched(events, clock::now());
-                self.pipeline.cancelled(&cancelled, clock::now());
-            }
-            (opened, head) = pending(&mut self.opening) => {
-                self.opening = None;
-                self.opened(opened, head.map_err(End::Failed)?);
-            }
-            renewed = pending(&mut self.renewing) => {
-                self.renewing = None;
-                match renewed {
-                    Ok(Some(at)) => {
-                        self.ours_until = at.plus(self.lease.lease_ms);
-                        self.renew_at = at.plus(self.lease.lease_ms / 3);
-                    }
-                    Ok(None) => self.pipeline.lease_lost(),
-                    Err(error) => tracing::warn!(destination = %self.task.destination, %error, "cannot renew the lease"),
-                }
-            }
+            held = self.renewal.answer() => match held {
+                Ok(true) => {}
+                Ok(false) => self.pipeline.lease_lost(),
+                Err(error) if self.renewal.is_in_doubt(clock::mono()) => return Err(End::Expired(Some(error))),
+                Err(error) => tracing::warn!(destination = %self.task.destination, %error, "cannot renew the lease"),
+            },
             () = self.task.stop.cancelled(), if !stopping || self.wanted => {
                 self.wanted = false;
                 self.begin_stop();
@@ -271,6 +292,18 @@ impl<'a> LeaseSession<'a> {
             () = self.task.reader.wanted(&self.task.destination, self.task.lane.index), if !stopping => {
                 self.wanted = true;
                 self.begin_stop();
+            }
+            chunk = pending(&mut self.reading) => {
+                self.reading = None;
+                self.read(chunk);
+            }
+            rows = pending(&mut self.fetching) => {
+                self.fetching = None;
+                self.fetched(rows);
+            }
+            (opened, head) = pending(&mut self.opening) => {
+                self.opening = None;
+                self.opened(opened, head.map_err(End::Failed)?);
             }
             repair = async { repairs.lock().await.recv().await } => {
                 if let Some((_, error_code)) = repair.ok().filter(|(lane, _)| *lane != self.task.lane.index) {
@@ -280,9 +313,36 @@ impl<'a> LeaseSession<'a> {
             seqs = self.cancellations.next_page(), if !stopping && cancellations::has_blocked(&self.pipeline) => {
                 self.pipeline.cancelled(&seqs, clock::now());
             }
-            () = timer => self.timers()?,
+            // Last, because one of many workers may always have an answer.
+            Some(answer) = self.deliveries.next(), if !self.deliveries.is_empty() => {
+                self.answered(answer);
+                while let Some(Some(answer)) = self.deliveries.next().now_or_never() {
+                    self.answered(answer);
+                }
+            }
+            () = timer => {}
         }
         Ok(())
+    }
+
+    fn read(&mut self, chunk: Result<Arc<Chunk>, ReadError>) {
+        let chunk = match chunk {
+            Ok(chunk) => chunk,
+            Err(error) => return self.fail(error),
+        };
+        self.looked = Some(Looked::at(clock::instant(), &chunk, self.looked));
+        self.pipeline.chunk(&chunk, clock::now());
+        self.task.coverage.warn_of_unrouted(self.pipeline.left_to_others());
+    }
+
+    fn fetched(&mut self, rows: Result<Fetched, ReadError>) {
+        match rows {
+            Ok((events, cancelled)) => {
+                self.pipeline.fetched(events, clock::now());
+                self.pipeline.cancelled(&cancelled, clock::now());
+            }
+            Err(error) => self.fail(error),
+        }
     }
 
     fn answered(&mut self, answer: Answer) {
@@ -299,7 +359,7 @@ impl<'a> LeaseSession<'a> {
             _ => None,
         });
         self.note_fence(troubles);
-        self.tell_what_is_missing(&answer.outcomes);
+        self.notices.answered(&answer.outcomes, || self.pipeline.in_flight_events(answer.id));
         let rng = &mut self.rng;
         self.pipeline.outcomes(answer.id, answer.outcomes, clock::now(), &mut || rng.chance());
         for error_code in self.pipeline.take_repairs() {
@@ -311,20 +371,19 @@ impl<'a> LeaseSession<'a> {
 
     fn opened(&mut self, opened: Opened, head: Seq) {
         let applied = match opened.applied {
-            Ok(Some(applied)) if applied.newest() > head => Err(Unavailable::new(
-                UnavailableKind::Denied,
-                format!(
-                    "the destination has applied event {newest}, but the log ends at {head}: the outbox file was \
-                     restored from an older copy, so delivery is stopped; put the original database back, run \
-                     `litepost adopt` to deliver this copy's pending events (duplicates are possible), or run \
-                     `litepost fast-forward` to mark them delivered without sending them",
-                    newest = applied.newest()
+            Ok(Some(applied)) if applied.newest() > head => Err(Unavailable::stopped(
+                &format!(
+                    "the destination has applied event {}, but the log ends at {head}: the outbox was restored from \
+                     an older copy",
+                    applied.newest()
                 ),
+                super::RESTORED_REMEDY,
             )),
             other => other,
         };
         self.note_fence(applied.as_ref().err());
         if applied.is_ok() {
+            self.notices.reached();
             self.slots[0] = opened.connection;
             self.standing.reached = self.standing.reached.max(opened.reached.unwrap_or_default());
         }
@@ -334,25 +393,8 @@ impl<'a> LeaseSession<'a> {
     }
 
     fn note_fence<'t>(&mut self, troubles: impl IntoIterator<Item = &'t Unavailable>) {
-        if self.task.factory.is_exclusive() {
-            let fence = troubles.into_iter().find(|trouble| trouble.kind == UnavailableKind::Fenced);
-            self.elsewhere = fence.map(|trouble| trouble.message.clone()).or(self.elsewhere.take());
-        }
-    }
-
-    /// An event that waits until its destination has what it needs (a table, a right) never becomes a dead letter, which would be seen.
-    fn tell_what_is_missing(&mut self, outcomes: &[Outcome]) {
-        let missing = outcomes.iter().find_map(|outcome| match outcome {
-            Outcome::Rejected(rejection) if rejection.retry == RetryHint::Hold => Some(&*rejection.message),
-            _ => None,
-        });
-        if let Some(missing) = missing.filter(|missing| *missing != self.missing) {
-            tracing::warn!(
-                destination = %self.task.destination,
-                error = missing,
-                "an event requires something that is missing at the destination; retrying until it exists"
-            );
-            missing.clone_into(&mut self.missing);
+        if let Some(fence) = troubles.into_iter().find(|trouble| trouble.kind == UnavailableKind::Fenced) {
+            self.fence = Some(fence.message.clone());
         }
     }
 
@@ -364,26 +406,39 @@ impl<'a> LeaseSession<'a> {
         }
     }
 
-    fn timers(&mut self) -> Result<(), End> {
+    fn check_clock(&mut self) -> Result<(), End> {
         let now = clock::mono();
-        if now >= self.ours_until {
-            return Err(End::LeaseLost);
+        let is_in_doubt = self.renewal.is_in_doubt(now);
+        if is_in_doubt && !self.may_wait_for_renewal() {
+            return Err(End::Expired(None));
         }
         if self.stop_at.is_some_and(|at| now >= at) {
             tracing::warn!(destination = %self.task.destination, "in-flight deliveries did not finish in time and will be sent again");
             return Err(if self.wanted { End::Wanted } else { End::Stopped(Drained::Stopped) });
         }
-        if now >= self.renew_at && self.renewing.is_none() {
-            self.renew_at = now.plus(self.lease.lease_ms / 3);
-            let (writer, lease) = (self.task.writer.clone(), self.lease.clone());
-            self.renewing = Some(async move { writer.renew(lease).await }.boxed());
-        }
+        self.pipeline.suspend(is_in_doubt);
+        self.renewal.request_if_due(now);
         Ok(())
+    }
+
+    /// Whether deliveries may go on until a late renewal is answered. In a local file it is late because of the write lock, which
+    /// a standby needs too. If it was not even requested, this process was frozen, and must not send the rest of a batch.
+    fn may_wait_for_renewal(&self) -> bool {
+        self.task.outbox.is_local()
+            && (self.renewal.is_requested() || self.underway.is_empty() || self.per_event.is_some())
+    }
+
+    /// Ends the session with an error, after the deliveries in flight.
+    fn fail(&mut self, error: String) {
+        self.failure.get_or_insert(error);
+        self.begin_stop();
     }
 
     fn begin_stop(&mut self) {
         let abandons = self.task.factory.is_long_running() && !self.underway.is_empty();
-        self.stop_at = Some(clock::mono().plus(if abandons { ABANDON_WITHIN_MS } else { STOP_WITHIN_MS }));
+        let within = if abandons { ABANDON_WITHIN_MS } else { super::stop_within_ms(self.task.deadline) };
+        self.stop_at.get_or_insert(clock::mono().plus(within));
+        self.stopping.cancel();
         self.pipeline.shutdown();
     }
 
@@ -393,10 +448,7 @@ impl<'a> LeaseSession<'a> {
         if self.pipeline.is_stalled() {
             return Ok(true);
         }
-        // Each connection may fail by itself.
-        let for_others = TRIES_FOR_OTHERS.saturating_mul(u32::try_from(self.slots.len()).unwrap_or(u32::MAX));
-        let tries = if self.pipeline.suspects_an_event() { for_others } else { TRIES_WHEN_DRAINING };
-        if self.outages >= tries {
+        if self.outages >= draining::tries(self.pipeline.suspects_an_event(), self.task.config.concurrency) {
             return Ok(true);
         }
         // The rows of cancelled events cannot be loaded during a settlement.
@@ -421,64 +473,24 @@ impl<'a> LeaseSession<'a> {
     }
 
     fn drained(&self, lines: usize) -> Drained {
-        match self.pipeline.health() {
-            Health::Stalled { expected, found } => Drained::Stalled { expected: *expected, found: *found },
-            Health::Open { error, .. } | Health::HalfOpen { error } => Drained::Unavailable { error: error.clone() },
-            Health::Closed if lines > 0 => Drained::Blocked { lines },
-            Health::Closed if self.has_caught_up || (self.pipeline.is_idle() && self.task.until_idle) => {
-                Drained::Everything
-            }
-            Health::Closed => Drained::Stopped,
-        }
-    }
-
-    /// Tells people, in the log and in the file, when the destination's state changes.
-    fn show_health(&mut self) {
-        let (state, error) = match self.pipeline.health() {
-            Health::Closed => ("closed", None),
-            Health::Open { error, .. } => ("open", Some(error.clone())),
-            Health::HalfOpen { error } => ("half_open", Some(error.clone())),
-            Health::Stalled { expected, found } => {
-                ("stalled", Some(format!("event {expected} is missing from the log; the next event is {found}")))
-            }
-        };
-        if state == self.shown {
-            return;
-        }
-        let destination = &self.task.destination;
-        match (state, &error) {
-            ("open", Some(error)) => {
-                tracing::warn!(%destination, %error, "destination unavailable; retrying");
-            }
-            ("stalled", Some(error)) => tracing::error!(%destination, %error, "delivery stopped: events are missing"),
-            ("closed", _) if self.shown == "half_open" => {
-                tracing::info!(%destination, "destination available again");
-            }
-            _ => {}
-        }
-        // Probing an unavailable destination is not worth two writes each time.
-        if error.is_none() || error != self.stored_error {
-            self.stored_error.clone_from(&error);
-            self.task.writer.health(self.lease.clone(), state, error);
-        }
-        self.shown = state;
+        let has_caught_up = self.has_caught_up || (self.pipeline.is_idle() && self.task.until_idle);
+        draining::result(self.pipeline.health(), lines, has_caught_up)
     }
 
     /// Whether something may have been delivered that is not settled, now that the session has come to its `end`.
     pub(crate) fn may_have_delivered(&self, end: &End) -> bool {
-        !self.underway.is_empty() || matches!(end, End::Failed(_) | End::LeaseLost | End::Elsewhere(_))
+        !self.underway.is_empty() || !matches!(end, End::Stopped(_) | End::Wanted)
     }
 
     pub(crate) async fn close(&mut self) {
+        self.failures.summarise();
+        if self.per_event.is_some() && !self.underway.is_empty() {
+            let (destination, calls) = (&self.task.destination, self.underway.len());
+            tracing::warn!(%destination, calls, "aborting calls, because the lane is no longer held; they will be repeated");
+        }
+        // A call that is dropped ends its process, which the other connections may share.
+        self.deliveries.clear();
         let open = self.slots.iter_mut().flatten().map(|sink| sink.close());
         let _ = tokio::time::timeout(self.task.deadline, future::join_all(open)).await;
-    }
-}
-
-/// Awaits what is there; for ever when nothing is.
-async fn pending<T>(future: &mut Option<BoxFuture<'static, T>>) -> T {
-    match future {
-        Some(future) => future.await,
-        None => future::pending().await,
     }
 }

@@ -21,7 +21,7 @@ use super::notifier::Notifier;
 use super::source::{Source, Turns};
 use super::unrouted::UnroutedRetention;
 
-/// A graceful stop takes up to ten seconds, and a start may ask another relay for its lanes.
+/// A stop waits for the deliveries in flight, and a start may ask another relay for its lanes. Both go on after this time.
 const SETTLED_WITHIN: Duration = Duration::from_secs(30);
 
 /// What a reload has come to. Destinations are named in full, once for each outbox file.

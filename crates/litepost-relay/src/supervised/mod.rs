@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 use litepost::StoreError;
 
 use litepost::locate::Routing;
-use litepost_core::{Applied, Event, Line, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind};
+use litepost_core::{Applied, Event, Line, Outcome, Rejection, RetryHint, Seq, Unavailable};
 use litepost_store::earlier;
 
 use self::moved::Moved;
@@ -40,7 +40,7 @@ impl SinkFactory for Supervised {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             if let Some(Finding { message, hint, .. }) = self.renames.find().await? {
-                return Err(Unavailable::new(UnavailableKind::Denied, format!("{message}; {hint}")));
+                return Err(Unavailable::stopped(&message, &hint));
             }
             let inner = self.inner.connect(context).await?;
             let moved = Moved::new(Arc::clone(&self.inner), self.outbox.clone(), self.others.clone(), context.clone());

@@ -17,6 +17,7 @@ use super::operator::{Tx, commit};
 use super::{Operator, cursors};
 use crate::admin::Commit;
 use crate::lanes::{HolderInfo, holder_is_gone};
+use crate::lease::{Silence, handover_time};
 use crate::snapshot::Cursor;
 use crate::{StoreError, clock};
 
@@ -26,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The token and beat of each lane, and since when they are unchanged.
 #[derive(Default)]
-struct Heartbeats(BTreeMap<(String, u32), (i64, i64, Instant)>);
+struct Heartbeats(BTreeMap<(String, u32), (i64, i64, Silence)>);
 
 impl Heartbeats {
     /// Whether nobody delivers from the lane: it has no holder, the holder is gone, or its heartbeat stopped for a lease time.
@@ -34,11 +35,16 @@ impl Heartbeats {
         if lane.owner.is_none() || lane.holder.as_deref().is_some_and(holder_is_gone) {
             return true;
         }
-        let seen = self.0.entry((lane.destination.clone(), lane.lane)).or_insert((lane.token, lane.beat, now));
+        let current = (lane.token, lane.beat, Silence::new(lane.lease_ms, now));
+        let seen = self.0.entry((lane.destination.clone(), lane.lane)).or_insert(current);
         if (seen.0, seen.1) != (lane.token, lane.beat) {
-            *seen = (lane.token, lane.beat, now);
+            *seen = current;
         }
-        now.duration_since(seen.2).as_millis() >= u128::try_from(lane.lease_ms.max(1)).unwrap_or(u128::MAX)
+        seen.2.has_expired(now)
+    }
+
+    fn silences(&mut self) -> impl Iterator<Item = &mut Silence> {
+        self.0.values_mut().map(|(_, _, silence)| silence)
     }
 }
 
@@ -80,12 +86,14 @@ impl Operator {
         destination: Option<&str>,
         operation: &mut impl FnMut(Tx<'_>) -> Result<(T, Json), StoreError>,
     ) -> Result<T, StoreError> {
-        let (began, mut heartbeats) = (clock::instant(), Heartbeats::default());
+        let (began, mut heartbeats, mut patience) = (clock::instant(), Heartbeats::default(), self.patience);
         loop {
-            let late = (self.is_cancelled)() || clock::instant().duration_since(began) >= self.patience;
             let lanes = self.read(|state| cursors::of(state, destination))?;
+            patience = patience.max(self.time_for_calls(&lanes));
             let now = clock::instant();
-            match lanes.iter().find(|lane| !heartbeats.is_free(lane, now)) {
+            let late = (self.is_cancelled)() || now.duration_since(began) >= patience;
+            let held: Vec<_> = lanes.iter().filter(|lane| !heartbeats.is_free(lane, now)).collect();
+            match held.first() {
                 Some(lane) if late && !self.force => {
                     return Err(StoreError::LaneHeld {
                         destination: lane.destination.clone(),
@@ -93,7 +101,14 @@ impl Operator {
                         by: lane.holder.clone().or_else(|| lane.owner.clone()).unwrap_or_default(),
                     });
                 }
-                Some(_) if !late => self.request(destination, lanes.len())?,
+                Some(_) if !late => {
+                    let asked = self.request(destination, lanes.len(), patience);
+                    match asked.and_then(|()| self.test_write_lock(&mut heartbeats)) {
+                        // A handler that the relay waits for may hold the lock.
+                        Ok(()) | Err(StoreError::Busy { .. }) => {}
+                        Err(error) => return Err(error),
+                    }
+                }
                 _ => {
                     if let Some(answer) = self.try_run(action, destination, late, &mut heartbeats, operation)? {
                         return Ok(answer);
@@ -102,6 +117,23 @@ impl Operator {
             }
             std::thread::sleep(POLL_INTERVAL);
         }
+    }
+
+    /// How long the holders may need to finish their deliveries; zero if the caller has chosen how long to wait.
+    fn time_for_calls(&self, lanes: &[Cursor]) -> Duration {
+        let times = lanes.iter().filter_map(|lane| handover_time(lane.holder.as_deref()?));
+        times.max().filter(|_| self.waits_for_calls).unwrap_or_default()
+    }
+
+    fn test_write_lock(&self, heartbeats: &mut Heartbeats) -> Result<(), StoreError> {
+        let asked = clock::instant();
+        let mut due = heartbeats.silences().filter(|silence| silence.needs_lock_test(asked)).peekable();
+        if due.peek().is_some() {
+            drop(self.admin.begin(DOING, Commit::DurableFirst)?);
+            let granted = clock::instant();
+            due.for_each(|silence| silence.lock_was_granted(asked, granted));
+        }
+        Ok(())
     }
 
     /// Returns `None` if a relay has acquired a lane in the meantime.
@@ -139,13 +171,13 @@ impl Operator {
     }
 
     /// Requests the lanes, unless this operator or another one already has.
-    fn request(&self, destination: Option<&str>, lanes: usize) -> Result<(), StoreError> {
+    fn request(&self, destination: Option<&str>, lanes: usize, patience: Duration) -> Result<(), StoreError> {
         let mut open = self.read(|state| state.lane_requests())?;
         open.retain(|request| destination.is_none_or(|name| *request.destination == *name));
         if open.len() >= lanes {
             return Ok(());
         }
-        let patience_ms = i64::try_from(self.patience.as_millis()).unwrap_or(i64::MAX);
+        let patience_ms = i64::try_from(patience.as_millis()).unwrap_or(i64::MAX);
         let holder = HolderInfo::current().to_json();
         let tx = self.admin.begin(DOING, Commit::DurableFirst)?;
         tx.request_lanes(destination, &self.nonce, &holder, patience_ms)?;

@@ -87,11 +87,11 @@ pub(super) fn other_requests_stay_and_a_dry_run_requests_nothing(create: Create)
     assert_eq!(outbox.requests(), [(0, "other".into()), (1, "other".into())]);
     assert_eq!(
         refused(outbox.operator().pause("shop.none", &Scope::Destination)),
-        "destination shop.none is not registered in this file"
+        "destination shop.none is not registered in this outbox"
     );
     assert_eq!(
         refused(outbox.operator().dry_run(true).pause("shop.none", &Scope::Destination)),
-        "destination shop.none is not registered in this file"
+        "destination shop.none is not registered in this outbox"
     );
 }
 

@@ -19,9 +19,9 @@ pub(super) fn registering_is_idempotent_and_another_number_of_lanes_is_refused(c
     assert_eq!(store.load("b", 0).unwrap().0.acked, Seq(4));
     assert_eq!(
         store.register("a", 2.into(), Start::Now).unwrap_err().to_string(),
-        "destination a has 3 lanes in this file, but 2 in the configuration"
+        "destination a has 3 lanes in this outbox, but 2 in the configuration"
     );
-    assert_eq!(store.load("a", 3).unwrap_err().to_string(), "destination a has no lane 3 in this file");
+    assert_eq!(store.load("a", 3).unwrap_err().to_string(), "destination a has no lane 3 in this outbox");
     assert!(store.register("c", 0.into(), Start::Now).is_err());
 }
 
@@ -127,7 +127,7 @@ pub(super) fn acquiring_respects_heartbeats_requests_and_pauses(create: Create) 
     operator.change_lanes(D, 3).unwrap();
     store.register(D, 2.into(), Start::Earliest).unwrap_err();
     let refused = store.acquire(D, 1, &claim("a"), None).unwrap_err();
-    assert!(refused.to_string().contains("has 3 lanes in this file"), "{refused}");
+    assert!(refused.to_string().contains("has 3 lanes in this outbox"), "{refused}");
 }
 
 pub(super) fn relays_request_one_lane_at_a_time_until_their_shares_are_equal(create: Create) {

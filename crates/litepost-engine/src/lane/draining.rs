@@ -1,0 +1,26 @@
+//! When a lane that runs until it is idle gives up, and how it reports its end.
+
+use litepost_core::pipeline::Health;
+
+use crate::report::Drained;
+
+/// An unavailable destination gets this many tries.
+const TRIES: u32 = 3;
+/// And this many where it may be a single event that gets no answer: until another one was tried.
+const TRIES_FOR_OTHERS: u32 = 6;
+
+pub(super) fn tries(suspects_an_event: bool, concurrency: usize) -> u32 {
+    // Each connection may fail by itself.
+    let connections = u32::try_from(concurrency.max(1)).unwrap_or(u32::MAX);
+    if suspects_an_event { TRIES_FOR_OTHERS.saturating_mul(connections) } else { TRIES }
+}
+
+pub(super) fn result(health: &Health, blocked_lines: usize, has_caught_up: bool) -> Drained {
+    match health {
+        Health::Stalled { expected, found } => Drained::Stalled { expected: *expected, found: *found },
+        Health::Open { error, .. } | Health::HalfOpen { error } => Drained::Unavailable { error: error.clone() },
+        Health::Closed if blocked_lines > 0 => Drained::Blocked { lines: blocked_lines },
+        Health::Closed if has_caught_up => Drained::Everything,
+        Health::Closed => Drained::Stopped,
+    }
+}
