@@ -9,7 +9,7 @@ use serde::Serialize;
 #[serde(tag = "state", rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Drained {
-    /// Everything that was there is delivered, or among the dead letters.
+    /// Everything that was due is delivered, or among the dead letters.
     Everything,
     /// Told to stop before that.
     Stopped,
@@ -102,7 +102,7 @@ pub struct RunReport {
 }
 
 impl RunReport {
-    /// Whether every lane delivered everything that was there.
+    /// Whether every lane delivered everything that was due.
     #[must_use]
     pub fn drained_everything(&self) -> bool {
         self.lanes.iter().all(|lane| lane.drained == Drained::Everything)

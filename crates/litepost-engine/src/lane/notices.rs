@@ -1,0 +1,152 @@
+//! Reports a lane's outages and stops, in the log and in the outbox.
+//!
+//! Kept across leases. Invariant: an outage is logged when it begins, at long intervals while it lasts, and when it ends.
+
+use std::sync::Arc;
+
+use litepost_core::pipeline::Health;
+use litepost_core::{EventRef, Millis, Outcome, Unavailable};
+use litepost_store::lanes::Lease;
+use litepost_store::text::age;
+
+use super::failures::loggable;
+use crate::clock;
+use crate::writer::WriterHandle;
+
+/// Between two reminders of an outage.
+const REMIND_EVERY_MS: i64 = 300_000;
+/// Between two log lines with different errors of one outage.
+const CHANGE_EVERY_MS: i64 = 30_000;
+/// An outage has also ended when a new lease was held for this long without an error, because there may be nothing to send.
+const QUIET_MS: i64 = 5_000;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    Destination,
+    /// The destination's records contradict the outbox.
+    Conflict,
+    /// Events are missing from the log.
+    Gap,
+    Outbox,
+}
+
+struct Outage {
+    cause: Cause,
+    began: Millis,
+    logged_at: Millis,
+    logged_error: String,
+}
+
+pub(crate) struct Notices {
+    destination: Arc<str>,
+    lane: u32,
+    writer: WriterHandle,
+    outage: Option<Outage>,
+    /// The error in the outbox, once this lease has written its state.
+    stored: Option<Result<(), String>>,
+    /// When the destination counts as working again, if the breaker is closed then.
+    trusted_from: Millis,
+    /// The event that last met an unavailable destination.
+    failed: Option<EventRef>,
+}
+
+impl Notices {
+    pub(super) fn new(destination: Arc<str>, lane: u32, writer: WriterHandle) -> Self {
+        Self { destination, lane, writer, outage: None, stored: None, trusted_from: Millis(0), failed: None }
+    }
+
+    /// A session begins. Its breaker is closed, which proves nothing yet.
+    pub(super) fn begin(&mut self) {
+        (self.stored, self.trusted_from) = (None, clock::mono().plus(QUIET_MS));
+    }
+
+    /// When the end of an outage may have to be reported.
+    pub(super) fn next_timer(&self, now: Millis) -> Option<Millis> {
+        Some(self.trusted_from).filter(|at| self.outage.is_some() && *at > now)
+    }
+
+    /// The destination has answered.
+    pub(super) fn reached(&mut self) {
+        self.trusted_from = Millis(i64::MIN);
+    }
+
+    pub(super) fn answered<'e>(&mut self, outcomes: &[Outcome], events: impl FnOnce() -> &'e [EventRef]) {
+        match outcomes.iter().position(|outcome| matches!(outcome, Outcome::Unavailable(_))) {
+            Some(at) => self.failed = events().get(at).cloned(),
+            None if outcomes.iter().all(|outcome| *outcome == Outcome::Deferred) => {}
+            None => self.reached(),
+        }
+    }
+
+    pub(super) fn health(&mut self, lease: &Lease, health: &Health) {
+        match health {
+            Health::Closed => self.working(lease),
+            Health::Open { error, .. } | Health::HalfOpen { error } => self.unavailable(lease, error),
+            Health::Stalled { expected, found } => {
+                let error = format!("event {expected} is missing from the log; the next event is {found}");
+                self.failing(lease, Cause::Gap, &error);
+            }
+        }
+    }
+
+    pub(super) fn unavailable(&mut self, lease: &Lease, error: &str) {
+        self.failing(lease, Cause::Destination, error);
+    }
+
+    /// The lane has failed for a reason in the outbox, and is released.
+    pub(super) fn interrupted(&mut self, lease: &Lease, error: &str) {
+        self.failed = None;
+        self.failing(lease, Cause::Outbox, error);
+    }
+
+    fn working(&mut self, lease: &Lease) {
+        self.failed = None;
+        if let Some(outage) = &self.outage {
+            let now = clock::mono();
+            if now < self.trusted_from {
+                return;
+            }
+            let (destination, after) = (&self.destination, age(now.since(outage.began)));
+            let message =
+                if outage.cause == Cause::Destination { "destination available again" } else { "delivery resumed" };
+            tracing::info!(%destination, lane = self.lane, after, "{message}");
+            self.outage = None;
+        }
+        if self.stored.replace(Ok(())) != Some(Ok(())) {
+            self.writer.health(lease.clone(), "closed", None);
+        }
+    }
+
+    fn failing(&mut self, lease: &Lease, cause: Cause, error: &str) {
+        // Probing an unavailable destination is not worth a write each time.
+        if !matches!(&self.stored, Some(Err(stored)) if stored == error) {
+            self.stored = Some(Err(error.to_owned()));
+            let state = if cause == Cause::Gap { "stalled" } else { "open" };
+            self.writer.health(lease.clone(), state, Some(error.to_owned()));
+        }
+        let cause = if Unavailable::split_stop(error).is_some() { Cause::Conflict } else { cause };
+        let now = clock::mono();
+        let is_due = |outage: &Outage| {
+            let interval = if outage.logged_error == error { REMIND_EVERY_MS } else { CHANGE_EVERY_MS };
+            outage.cause != cause || now.since(outage.logged_at) >= interval
+        };
+        if !self.outage.as_ref().is_none_or(is_due) {
+            return;
+        }
+        let began = self.outage.as_ref().map(|outage| outage.began);
+        self.outage =
+            Some(Outage { cause, began: began.unwrap_or(now), logged_at: now, logged_error: error.to_owned() });
+        let (destination, lane, event) = (&self.destination, self.lane, self.failed.as_deref());
+        let (event_id, since) = (event.map(|event| &*event.id), began.map(|began| age(now.since(began))));
+        let error = loggable(error, event);
+        let message = match cause {
+            Cause::Destination => {
+                return tracing::warn!(%destination, lane, event_id, error, since, "destination unavailable; retrying");
+            }
+            Cause::Conflict => "delivery stopped: an operator must decide",
+            Cause::Gap => "delivery stopped: events are missing",
+            Cause::Outbox => "delivery stopped; retrying",
+        };
+        tracing::error!(%destination, lane, error, since, "{message}");
+    }
+}
