@@ -13,10 +13,20 @@ export interface Event<Payload = unknown> {
   source: string | null;
   /** Milliseconds since the Unix epoch. */
   createdAt: number;
+  /** One more than the number of failed attempts. Always set by the relay, and not enumerable. */
+  attempt?: number;
+  /** Aborted when the call exceeds the destination's `timeout`. Always set by the relay, and not enumerable. */
+  signal?: AbortSignal;
 }
 
 /** The event can never succeed: it becomes a dead letter without further attempts. */
 export class Permanent extends Error {}
+
+/** The attempt has failed, and the next one is due after `afterMs`, which is at most a day. */
+export class Retry extends Error {
+  constructor(afterMs: number, message?: string, options?: { cause?: unknown });
+  readonly afterMs: number;
+}
 
 /** A service that the handler needs is down: delivery pauses, and no attempt is counted. */
 export class Unavailable extends Error {}

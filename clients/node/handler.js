@@ -4,6 +4,8 @@
 // Identifies the errors even if the application bundles its own copy of this module.
 const OUTCOME = Symbol.for("litepost.outcome");
 
+const DAY_MS = 86_400_000;
+
 class Permanent extends Error {
   name = "Permanent";
   [OUTCOME] = "permanent";
@@ -14,9 +16,27 @@ class Unavailable extends Error {
   [OUTCOME] = "unavailable";
 }
 
+class Retry extends Error {
+  name = "Retry";
+  [OUTCOME] = "retry";
+
+  /**
+   * @param {number} afterMs
+   * @param {string} [message]
+   * @param {ErrorOptions} [options]
+   */
+  constructor(afterMs, message = `the handler asked for a retry after ${afterMs} ms`, options = undefined) {
+    super(message, options);
+    if (typeof afterMs !== "number" || !(afterMs >= 0 && afterMs <= DAY_MS)) {
+      throw new RangeError("the delay of a retry must be between zero and one day, in milliseconds");
+    }
+    this.afterMs = afterMs;
+  }
+}
+
 /** The relay's entry point. */
 function serve() {
   return require("./lib/handler-host.js").serve((error) => error?.[OUTCOME]);
 }
 
-module.exports = { Permanent, Unavailable, serve };
+module.exports = { Permanent, Retry, Unavailable, serve };

@@ -33,7 +33,7 @@ pub fn test(summary: &mut Summary) {
         let mut tests = files()?;
         let folders = ["clients/node/test/", "tests/frameworks/"];
         tests.retain(|name| name.ends_with(".test.js") && folders.iter().any(|folder| name.starts_with(folder)));
-        tee(runner(Path::new("node"))?.args(tests))
+        tee(runner(Path::new("node"))?.args(tests).env("LITEPOST_TEST_RECENT_NODE", with_sqlite()?))
     });
     summary.tests("the Node package on node:sqlite", || {
         tee(runner(&with_sqlite()?)?.args(DRIVER_TESTS).env("LITEPOST_TEST_DRIVERS", "node:sqlite"))
@@ -46,14 +46,15 @@ fn runner(node: &Path) -> Result<Command> {
     Ok(runner)
 }
 
-/// A Node.js whose `node:sqlite` is recent enough: the machine's, or conda-forge's.
+/// A Node.js that has a recent `node:sqlite` and strips TypeScript's types: the machine's, or conda-forge's.
 pub fn with_sqlite() -> Result<PathBuf> {
-    let probe = "assert.equal(new (require('node:sqlite').DatabaseSync)(':memory:').isTransaction, false)";
+    let probe = "assert.equal(new (require('node:sqlite').DatabaseSync)(':memory:').isTransaction, false); \
+        assert(process.features.typescript)";
     if read(&mut command("node", &["-e", probe])).is_ok() {
         return Ok("node".into());
     }
     setup::conda_file("nodejs", "22", "bin/node")
-        .context("the node:sqlite tests need Node.js 22.16 or later; install it, or install micromamba")
+        .context("some tests need Node.js 22.18 or later; install it, or install micromamba")
 }
 
 /// Formatting and lints of the files that `biome.json` lists.

@@ -1,14 +1,21 @@
 "use strict";
 // The program that the relay starts for a Node.js `handler`. It speaks the exec protocol, one event per batch.
+// With a relay of revision 2, batches carry the attempt number, can be cancelled, and may be answered in any order.
 
 const fs = require("node:fs");
-const { pathToFileURL } = require("node:url");
+const { setTimeout: sleep } = require("node:timers/promises");
 const util = require("node:util");
+const { load } = require("./handler-loader.js");
+const { currentEvent, tagOutput } = require("./handler-output.js");
 
 const PROTOCOL = 1;
-// How long a call may continue after the relay has gone.
+const REVISION = 2;
+// How long the process may take to end after the relay has closed stdin.
 const GRACE_MS = 5000;
+// The same if calls are running. The relay has then crashed, and its successor is about to repeat them.
+const CRASH_GRACE_MS = 100;
 const MESSAGE_CHARS_MAX = 2000;
+const TRACEBACK_CHARS_MAX = 7990;
 
 /**
  * Sends all other output to stderr, which the relay logs.
@@ -38,26 +45,39 @@ function describe(error) {
   return text.slice(0, MESSAGE_CHARS_MAX).toWellFormed();
 }
 
-/** @param {string} name `file:export` */
-async function load(name) {
-  const at = name.lastIndexOf(":");
-  const exported = name.slice(at + 1);
-  const loaded = await import(pathToFileURL(name.slice(0, at)).href);
-  // `import` does not detect every CommonJS export.
-  const found = [loaded[exported], loaded.default?.[exported]].find((value) => typeof value === "function");
-  if (!found) throw new TypeError(`the module exports no function named ${exported}`);
-  if (util.types.isGeneratorFunction(found)) throw new TypeError("a generator cannot be a handler");
-  return found;
+/**
+ * The stack, with those of its causes. A long one loses its middle.
+ * @param {unknown} error
+ */
+function traceback(error) {
+  // Only stacks: other properties of an error often hold a request with its credentials.
+  const stacks = [];
+  for (const pending = new Set([error]), found = pending.values(); stacks.length < 10; ) {
+    const { done, value } = found.next();
+    if (done) break;
+    stacks.push(value instanceof Error ? (value.stack ?? describe(value)) : describe(value));
+    if (value instanceof Error && value.cause !== undefined) pending.add(value.cause);
+    if (value instanceof AggregateError) for (const inner of value.errors) pending.add(inner);
+  }
+  const text = stacks.join("\nCaused by: ");
+  const half = TRACEBACK_CHARS_MAX / 2;
+  return (
+    text.length > TRACEBACK_CHARS_MAX ? `${text.slice(0, half)}\n...\n${text.slice(-half)}` : text
+  ).toWellFormed();
 }
 
 /**
  * @param {Record<string, any>} sent
+ * @param {number} attempt
+ * @param {AbortController} abort
  * @returns {import("../handler.js").Event}
  */
-function toEvent({ payload_base64: bytes, created_at: createdAt, ...fields }) {
+function toEvent({ payload_base64: bytes, created_at: createdAt, ...fields }, attempt, abort) {
   const payload = bytes === undefined ? fields.payload : Buffer.from(bytes, "base64");
   const { id, seq, topic, type, key = null, headers = {}, version = null, source = null } = fields;
-  return { id, seq, topic, key, type, payload, headers, version, source, createdAt };
+  const event = { id, seq, topic, key, type, payload, headers, version, source, createdAt };
+  // Not enumerable: they describe the call, and a handler may pass the event on.
+  return Object.defineProperties(event, { attempt: { value: attempt }, signal: { get: () => abort.signal } });
 }
 
 /** Yields the relay's messages. `readline` would also split at U+2028, which JSON strings may contain. */
@@ -88,29 +108,68 @@ function watchProcess() {
   });
 }
 
+/** @typedef {(error: unknown) => string | undefined} OutcomeOf the outcome that an error asks for */
+
 /**
- * Runs until stdin is closed.
- * @param {(error: unknown) => string | undefined} outcomeOf the outcome that an error asks for
+ * @param {any} error
+ * @param {OutcomeOf} outcomeOf
+ * @param {boolean} withTraceback
+ */
+function failure(error, outcomeOf, withTraceback) {
+  const [why, outcome] = [describe(error), outcomeOf(error)];
+  if (outcome === "unavailable") return { unavailable: why };
+  const stack = traceback(error);
+  if (!withTraceback) console.warn(stack);
+  return {
+    rejected: why,
+    code: error instanceof Error ? String(error.name).toWellFormed() : "Error",
+    permanent: outcome === "permanent",
+    ...(outcome === "retry" && { code: "retry_requested", retry_after_ms: Math.ceil(error.afterMs) }),
+    ...(withTraceback && { traceback: stack }),
+  };
+}
+
+/**
+ * Runs until stdin is closed. The relay decides how many calls run at once.
+ * @param {OutcomeOf} outcomeOf
  */
 async function serve(outcomeOf) {
   const write = takeStdout();
   const send = (/** @type {object} */ message) => write(`${JSON.stringify(message)}\n`);
   watchProcess();
-  let handler;
-  for await (const { hello, batch, events } of messages()) {
-    try {
-      if (hello) handler = await load(hello.options.handler);
-      else await handler(toEvent(events[0]));
-      send(hello ? { ready: { protocol: PROTOCOL } } : { batch, outcomes: [{ ok: true }] });
-    } catch (error) {
-      const [why, outcome] = [describe(error), outcomeOf(error)];
-      if (outcome !== "unavailable") console.error(error);
-      const code = error instanceof Error ? String(error.name).toWellFormed() : "Error";
-      const rejected = { rejected: why, code, permanent: outcome === "permanent" };
-      if (hello) send({ error: `${hello.options.handler}: ${why}` });
-      else send({ batch, outcomes: [outcome === "unavailable" ? { unavailable: why } : rejected] });
+  const incoming = messages();
+  const { handler: name, revision = 0 } = (await incoming.next()).value.hello.options;
+  if (revision >= REVISION) tagOutput();
+  const handler = await load(name).catch((error) => {
+    console.error(traceback(error));
+    console.error(describe(error));
+    send({ error: `${name}: ${describe(error)}` });
+  });
+  if (handler) send({ ready: { protocol: PROTOCOL, revision: REVISION } });
+  /** @type {Map<number, AbortController>} */
+  const open = new Map();
+  for await (const { batch, attempt = 1, events, cancel } of incoming) {
+    if (cancel) {
+      open.get(cancel)?.abort(new DOMException("the call has exceeded its timeout", "TimeoutError"));
+      continue;
     }
+    const abort = new AbortController();
+    const call = async () => {
+      try {
+        await handler(toEvent(events[0], attempt, abort));
+        return { ok: true };
+      } catch (error) {
+        return failure(error, outcomeOf, revision >= REVISION);
+      }
+    };
+    open.set(batch, abort);
+    currentEvent.run(events[0].id, call).then((outcome) => {
+      open.delete(batch);
+      send({ batch, outcomes: [outcome] });
+    });
   }
+  for (const abort of open.values()) abort.abort();
+  if (open.size > 0) await sleep(CRASH_GRACE_MS);
   // The application may hold connections open.
   process.exit(0);
 }

@@ -22,6 +22,9 @@ function handle(event) {
     case "once": if (!fs.existsSync("failed")) throw new Error(fs.writeFileSync("failed", "")); break;
     case "exit": process.exit(3);
     case "hang": for (;;);
+    case "retry": if (event.attempt < 2) throw new Retry(0); break;
+    case "cause": throw new Error("outer", { cause: (function connect() { return new Error("inner"); })() });
+    case "warn": console.warn("careful", event.key); break;
     case "stray": Promise.reject(new Error("stray")); break;
     case "print":
       process.stdout.write("{}");
@@ -33,17 +36,28 @@ async function handleAsync(event) {
   await new Promise((resolve) => setTimeout(resolve, 1));
   handle(event);
 }
+const arrived = [];
+async function meet(event) {
+  try {
+    await new Promise((resolve, reject) => {
+      event.signal.addEventListener("abort", () => reject(event.signal.reason));
+      if (event.payload !== "absent" && arrived.push(resolve) === 3) for (const release of arrived) release();
+    });
+  } finally {
+    handle(event);
+  }
+}
 `;
 const MODULES = {
   "work.mjs": `import fs from "node:fs"; import child from "node:child_process";
-    import { Permanent, Unavailable } from "litepost/handler"; ${BODY} export { handle, handleAsync };`,
+    import { Permanent, Retry, Unavailable } from "litepost/handler"; ${BODY} export { handle, handleAsync, meet };`,
   "work.cjs": `const fs = require("node:fs"), child = require("node:child_process");
-    const { Permanent, Unavailable } = require("litepost/handler"); ${BODY}
+    const { Permanent, Retry, Unavailable } = require("litepost/handler"); ${BODY}
     module.exports = Object.freeze({ handle, handleAsync });`,
 };
 
 /** An application with the package installed, and one event for each `[key, payload]`. */
-function site(t, handler, events, keys = "") {
+function site(t, handler, events, keys = "", node = process.execPath) {
   const folder = fs.mkdtempSync(path.join(os.tmpdir(), "litepost-handler-"));
   t.after(() => fs.rmSync(folder, { recursive: true }));
   const file = (name) => path.join(folder, name);
@@ -54,7 +68,8 @@ function site(t, handler, events, keys = "") {
     file("litepost.toml"),
     `[app.shop]\ndatabase = "shop.db"\n[app.shop.sink.work]\ntype = "handler"\n${keys}
      retry = { first = "1ms", cap = "1ms", max_attempts = 2 }
-     connection = { node = "${handler}", interpreter = ['${process.execPath}'] }`,
+     connection.node = "${handler}"
+     connection.interpreter = ['${node}']`,
   );
   const litepost = (...args) => {
     const { status, stdout, stderr } = spawnSync(BIN, args, { cwd: folder, encoding: "utf8", timeout: 120_000 });
@@ -161,4 +176,62 @@ test("check --connect reports a bad name or a missing package", (t) => {
     assert.notEqual(status, 0);
     assert.match(output, error);
   }
+});
+
+test("with `processes`, calls share a process, and a timeout aborts only its own", (t) => {
+  const events = ["absent", "warn", "warn", "warn"].map((payload, key) => [key, payload]);
+  const app = site(t, "./work.mjs:meet", events, 'timeout = "4s"\nconcurrency = 4\nconnection.processes = 1');
+  const output = app.litepost("run", "--until-idle").output + app.drain();
+  assert.deepEqual(app.calls(), ["warn", "warn", "warn", "absent", "absent"]);
+  assert.deepEqual(app.dead(), ["timeout|max_attempts|2"]);
+  for (const { id, key } of app.received().slice(0, 3)) {
+    const record = JSON.parse(output.split("\n").find((line) => line.includes(`careful ${key}`)));
+    assert.deepEqual([record.level, record.event_id], ["WARN", id]);
+  }
+});
+
+test("a handler sees its attempt, and a dead letter keeps the stack with its causes", (t) => {
+  const app = site(t, "./work.mjs:handleAsync", [
+    ["a", "retry"],
+    ["b", "cause"],
+  ]);
+  app.drain();
+  assert.deepEqual(app.dead(), ["Error|max_attempts|2"]);
+  assert.equal(app.calls().filter((call) => call === "retry").length, 2);
+  const { error, traceback } = JSON.parse(app.litepost("dead", "show", "1", "--json").stdout);
+  assert.equal(error, "Error: outer");
+  assert.match(traceback, /^Error: outer\n +at handle .*Caused by: Error: inner\n +at connect /s);
+});
+
+for (const type of ["module", "commonjs"]) {
+  test(`a TypeScript handler in a ${type} project loads through its tsx`, (t) => {
+    const app = site(t, "./mail.ts:send", [["a", "x"]]);
+    fs.writeFileSync(app.file("package.json"), JSON.stringify({ type }));
+    fs.writeFileSync(app.file("words.ts"), 'export enum Word { Hello = "hello" }');
+    fs.writeFileSync(
+      app.file("mail.ts"),
+      `import { Word } from "./words"; import { Permanent, type Event } from "litepost/handler";
+       export function send(event: Event) { throw new Permanent(Word.Hello + event.key); }`,
+    );
+    assert.match(app.litepost("check", "--connect").output.replace(/\s+/g, " "), /npm install tsx/);
+    fs.symlinkSync(path.dirname(require.resolve("tsx/package.json")), app.file("node_modules/tsx"));
+    app.drain();
+    assert.deepEqual(app.dead(), ["Permanent|permanent|1"]);
+    assert.match(app.litepost("dead", "show", "1").stdout, /helloa.*mail\.ts:2:/s);
+  });
+}
+
+test("a TypeScript handler loads through Node's own type stripping", (t) => {
+  const app = site(t, "./mail.mts:send", [["a", "x"]], "", process.env.LITEPOST_TEST_RECENT_NODE);
+  fs.writeFileSync(app.file("words.mts"), 'export const hello: string = "hello";');
+  fs.writeFileSync(
+    app.file("mail.mts"),
+    `import { hello } from "./words.mts"; import { Permanent, type Event } from "litepost/handler";
+     export function send(event: Event): void { throw new Permanent(hello + event.key); }`,
+  );
+  app.drain();
+  assert.deepEqual(app.dead(), ["Permanent|permanent|1"]);
+  assert.match(app.litepost("dead", "show", "1").stdout, /helloa.*mail\.mts:2:/s);
+  fs.writeFileSync(app.file("words.mts"), 'export enum Word { Hello } export const hello = "hello";');
+  assert.match(app.litepost("check", "--connect").output.replace(/\s+/g, " "), /npm install tsx/);
 });

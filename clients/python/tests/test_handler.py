@@ -135,7 +135,8 @@ def test_max_attempts_holds_when_every_event_raises(site: Site, count: int) -> N
     site.drain()
     assert site.dead() == [("ValueError", "max_attempts", 2)] * count
     assert len(site.calls()) == 2 * count
-    assert site.sql("SELECT DISTINCT error FROM litepost_dead") == [("ValueError: no ? such order",)]
+    letters = json.loads(site.litepost("dead", "list", "--json").stdout)["dead"]
+    assert {letter["error"] for letter in letters} == {"ValueError: no ? such order"}
 
 
 def test_an_exit_or_a_hang_rejects_only_its_event(site: Site) -> None:

@@ -1,5 +1,6 @@
 """The program that the relay starts for a Python ``handler``. It speaks the exec protocol, one event per batch.
 
+With a relay of revision 2, batches carry the attempt number, can be cancelled, and may be answered in any order.
 Invariant: the handler cannot reach the protocol through stdin or stdout; what it prints goes to the relay's log.
 """
 
@@ -9,12 +10,11 @@ import asyncio
 import base64
 import contextlib
 import dataclasses
-import importlib
-import inspect
 import json
+import math
 import os
 import queue
-import signal
+import re
 import sys
 import threading
 import time
@@ -22,63 +22,29 @@ import traceback
 from collections.abc import Callable
 from typing import IO, Any
 
-from .handler import Event, Permanent, Unavailable
+from . import _handler_output
+from ._handler_function import Cancellation, Function
+from ._handler_output import current_event
+from .handler import Event, Permanent, Retry, Unavailable
 
 _PROTOCOL = 1
-# How long a call may continue after the relay has gone.
+_REVISION = 2
+# How long the process may take to end after the relay has closed stdin.
 _GRACE_S = 5.0
+# The same if calls are running. The relay has then crashed, and its successor is about to repeat them.
+_CRASH_GRACE_S = 0.1
 _MESSAGE_CHARS_MAX = 2000
+_TRACEBACK_CHARS_MAX = 7990
 _FIELDS = {field.name for field in dataclasses.fields(Event)}
+# Read without parsing the line, which Python may be unable to do.
+_NUMBER = re.compile(rb'\{"(batch|cancel)": ?(\d+)')
 
 
-class _Handler:
-    """A function and what it runs in. A sync function runs outside the event loop, as Django's ORM requires."""
-
-    def __init__(self, name: str) -> None:
-        self._loop = asyncio.new_event_loop()
-        asyncio.set_event_loop(self._loop)
-        self._django_db: Any = None
-        if os.environ.get("DJANGO_SETTINGS_MODULE"):
-            importlib.import_module("django").setup()
-            self._django_db = importlib.import_module("django.db")
-        module, _, path = name.rpartition(":")
-        found: Any = importlib.import_module(module)
-        for part in path.split("."):
-            found = getattr(found, part)
-        # Raises TypeError unless it is callable with one argument.
-        inspect.signature(found, follow_wrapped=False).bind(Event())
-        if inspect.isgeneratorfunction(found) or inspect.isasyncgenfunction(found):
-            raise TypeError("a generator cannot be a handler")
-        self._function: Callable[[Event], object] = found
-
-    def call(self, event: Event) -> None:
-        self._reset_django()
-        try:
-            result = self._function(event)
-            if inspect.isawaitable(result):
-                self._loop.run_until_complete(self._await(result))
-        finally:
-            self._reset_django()
-
-    async def _await(self, result: Any) -> None:
-        await self._reset_django_thread()
-        try:
-            await result
-        finally:
-            await self._reset_django_thread()
-
-    def _reset_django(self) -> None:
-        """Does what Django does around a request."""
-        if self._django_db:
-            # A failure to close must not change the outcome of a call.
-            with contextlib.suppress(self._django_db.Error):
-                self._django_db.reset_queries()
-                self._django_db.close_old_connections()
-
-    async def _reset_django_thread(self) -> None:
-        """The async ORM has its own connections, in another thread."""
-        if self._django_db:
-            await importlib.import_module("asgiref.sync").sync_to_async(self._reset_django)()
+@dataclasses.dataclass
+class _Call:
+    number: int
+    line: bytes
+    cancellation: Cancellation
 
 
 def _describe(error: BaseException) -> str:
@@ -87,34 +53,121 @@ def _describe(error: BaseException) -> str:
     return text[:_MESSAGE_CHARS_MAX].encode(errors="replace").decode()
 
 
+def _traceback(error: BaseException) -> str:
+    """The traceback from the handler's first frame on, with its causes. A long one loses its middle."""
+    start = frames = error.__traceback__
+    while frames:
+        if frames.tb_frame.f_globals.get("__name__") in (__name__, Function.__module__) and frames.tb_next:
+            start = frames.tb_next
+        frames = frames.tb_next
+    text = "".join(traceback.format_exception(type(error), error, start)).strip()
+    if len(text) > _TRACEBACK_CHARS_MAX:
+        half = _TRACEBACK_CHARS_MAX // 2
+        text = f"{text[:half]}\n...\n{text[-half:]}"
+    return text.encode(errors="replace").decode()
+
+
 def _read_event(line: bytes) -> Event:
     try:
-        [event] = json.loads(line)["events"]
+        batch = json.loads(line)
     except (ValueError, RecursionError) as error:
         raise Permanent(f"Python cannot parse the event: {error}") from None
+    [event] = batch["events"]
+    current_event.set(event.get("id"))
     if "payload_base64" in event:
         event["payload"] = base64.b64decode(event["payload_base64"])
-    return Event(**{name: value for name, value in event.items() if name in _FIELDS})
+    return Event(attempt=batch.get("attempt", 1), **{name: value for name, value in event.items() if name in _FIELDS})
 
 
-def _outcome(handler: _Handler, line: bytes) -> dict[str, Any]:
-    try:
-        handler.call(_read_event(line))
-    except Unavailable as error:
-        return {"unavailable": _describe(error)}
-    except BaseException as error:  # Including SystemExit and CancelledError.
-        traceback.print_exc()
-        return {"rejected": _describe(error), "code": type(error).__name__, "permanent": isinstance(error, Permanent)}
-    return {"ok": True}
+class _Host:
+    def __init__(self, source: IO[bytes], out: IO[bytes], revision: int) -> None:
+        self._source = source
+        self._out = out
+        self._output = _handler_output.install() if revision >= _REVISION else None
+        self._open: dict[int, Cancellation] = {}
+        # ``None`` follows the last call.
+        self._calls: queue.SimpleQueue[_Call | None] = queue.SimpleQueue()
+        self._take: Callable[[_Call | None], object] = self._calls.put
+        threading.Thread(target=self._read_lines, daemon=True).start()
 
+    def send(self, message: dict[str, Any]) -> None:
+        self._out.write(json.dumps(message).encode() + b"\n")
+        self._out.flush()
 
-def _read_lines(source: IO[bytes], lines: queue.SimpleQueue[bytes]) -> None:
-    """Runs in a thread, so that a handler that hangs does not outlive the relay."""
-    for line in source:
-        lines.put(line)
-    lines.put(b"")
-    time.sleep(_GRACE_S)
-    os._exit(1)
+    def serve(self, function: Function) -> None:
+        """Runs one call at a time, until stdin is closed."""
+        self._send_ready()
+        for call in iter(self._calls.get, None):
+            try:
+                function.call(_read_event(call.line), call.cancellation)
+            except BaseException as error:  # Including SystemExit and CancelledError.
+                self._answer(call, error)
+            else:
+                self._answer(call, None)
+
+    async def serve_concurrently(self, function: Function) -> None:
+        """Runs each call in its own task, until stdin is closed."""
+        calls: asyncio.Queue[_Call | None] = asyncio.Queue()
+        self._take = lambda call: function.loop.call_soon_threadsafe(calls.put_nowait, call)
+        self._send_ready()
+        tasks: set[asyncio.Task[None]] = set()
+        while call := await calls.get():
+            task = asyncio.create_task(self._run(function, call))
+            tasks.add(task)
+            task.add_done_callback(tasks.discard)
+        await asyncio.gather(*tasks)
+
+    async def _run(self, function: Function, call: _Call) -> None:
+        try:
+            await function.call_concurrently(_read_event(call.line), call.cancellation)
+        except BaseException as error:
+            self._answer(call, error)
+        else:
+            self._answer(call, None)
+
+    def _send_ready(self) -> None:
+        self.send({"ready": {"protocol": _PROTOCOL, "revision": _REVISION}})
+
+    def _answer(self, call: _Call, error: BaseException | None) -> None:
+        del self._open[call.number]
+        if self._output:
+            self._output.flush()
+        outcome = {"ok": True} if error is None else self._failure(error)
+        current_event.set(None)
+        self.send({"batch": call.number, "outcomes": [outcome]})
+
+    def _failure(self, error: BaseException) -> dict[str, Any]:
+        if isinstance(error, Unavailable):
+            return {"unavailable": _describe(error)}
+        outcome: dict[str, Any] = {"rejected": _describe(error), "code": type(error).__name__}
+        outcome["permanent"] = isinstance(error, Permanent)
+        if isinstance(error, Retry):
+            outcome.update(code="retry_requested", retry_after_ms=math.ceil(error.after.total_seconds() * 1000))
+        if self._output:
+            outcome["traceback"] = _traceback(error)
+        else:
+            traceback.print_exception(error)
+        return outcome
+
+    def _read_lines(self) -> None:
+        """Runs in a thread, so that a call that hangs can be cancelled, and does not outlive the relay."""
+        try:
+            for line in self._source:
+                start = _NUMBER.match(line)
+                if start and start[1] == b"batch":
+                    number = int(start[2])
+                    self._open[number] = cancellation = Cancellation()
+                    self._take(_Call(number, line, cancellation))
+                elif start and (cancellation := self._open.get(int(start[2]))):
+                    cancellation.request()
+            self._take(None)
+        finally:
+            running = self._open.copy()
+            with contextlib.suppress(Exception):
+                for cancellation in running.values():
+                    cancellation.request()
+            time.sleep(_CRASH_GRACE_S if running else _GRACE_S)
+            os._exit(1)
 
 
 def main() -> int:
@@ -123,27 +176,18 @@ def main() -> int:
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)
     sys.stdout = sys.stderr
-    # A service manager signals every process of the service. The relay stops this one after the current call.
-    signal.signal(signal.SIGTERM, lambda _signal, _frame: None)
-    lines: queue.SimpleQueue[bytes] = queue.SimpleQueue()
-    threading.Thread(target=_read_lines, args=(source, lines), daemon=True).start()
-
-    def send(message: dict[str, Any]) -> None:
-        out.write(json.dumps(message).encode() + b"\n")
-        out.flush()
-
-    hello = json.loads(lines.get())["hello"]
-    name = hello["options"]["handler"]
+    options = json.loads(source.readline())["hello"]["options"]
+    host = _Host(source, out, options.get("revision", 0))
     try:
-        handler = _Handler(name)
+        function = Function(options["handler"])
     except Exception as error:
-        traceback.print_exc()
-        send({"error": f"{name}: {_describe(error)}"})
+        sys.stderr.write(traceback.format_exc())
+        host.send({"error": f"{options['handler']}: {_describe(error)}"})
         return 1
-    send({"ready": {"protocol": _PROTOCOL}})
-    # Counted here, because a line may be unparsable.
-    for batch, line in enumerate(iter(lines.get, b""), start=1):
-        send({"batch": batch, "outcomes": [_outcome(handler, line)]})
+    if options.get("concurrent"):
+        function.loop.run_until_complete(host.serve_concurrently(function))
+    else:
+        host.serve(function)
     return 0
 
 

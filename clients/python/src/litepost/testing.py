@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any
 from . import _migration
 from ._compatibility import require_known
 from ._database import Database, Source, opened
-from ._json import dumps
 from ._postgres import schema as postgres_schema
 from ._postgres import testing as postgres
 from ._postgres.source import apply, is_postgres
@@ -86,7 +85,7 @@ def assert_enqueued(
     __tracebackhide__ = True
     found = events(database, topic, key=key, type=type)
     if payload is not None:
-        expected = _decoded(dumps(payload) if isinstance(payload, (dict, list)) else payload)
+        expected = _decoded(Event("", payload).row()[4])
         found = [event for event in found if event.payload == expected]
     if len(found) != count:
         stored = "".join(f"\n  {_describe(e.topic, e.key, e.type, e.payload)}" for e in events(database))

@@ -1,21 +1,21 @@
 //! `handler`: calls a Python or Node.js function for each event.
 //!
-//! The client packages provide the programs. Invariant: each protocol batch holds one event, so an exit or a timeout
-//! rejects only that event, and no other event is repeated.
+//! The client packages provide the programs, and `host.rs` runs them. Invariant: an exit or a timeout costs only the event
+//! that caused it an attempt.
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost_core::{EventRef, Line, Outcome, Rejection, Unavailable};
+use litepost_core::{EventRef, InlineStr, Outcome, Unavailable, UnavailableKind};
+use litepost_engine::sink::PerEvent;
 use secrecy::SecretString;
 use serde::Deserialize;
 
-use super::process::Program;
+use super::host::{Host, Reply};
 use super::{Launch, wire, writer};
-use crate::clock;
 use crate::hidden::Hidden;
 use crate::settings;
 use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
@@ -30,8 +30,8 @@ pub(crate) const HANDLER: SinkType = SinkType {
     build,
 };
 
-/// No call starts this long after its delivery began. Slow handlers therefore save their progress often.
-const DELIVERY_MAX: Duration = Duration::from_secs(1);
+/// How long a call waits for its turn to run alone before it is deferred, so that a stop is not delayed.
+const TURN_WITHIN: Duration = Duration::from_secs(1);
 
 /// Starts the program of the application's own `litepost` package.
 const NODE_HOST: &str = "import('litepost/handler').then(host => host.serve(), error => { \
@@ -58,6 +58,10 @@ struct Connection {
     /// Working directory, where modules are searched. If unset, the configuration directory.
     #[serde(default)]
     cwd: Option<PathBuf>,
+    /// Number of processes. With fewer than `concurrency` times `lanes`, async functions share an event loop, and
+    /// synchronous Python functions run in threads. If unset, each concurrent call has its own process.
+    #[serde(default)]
+    processes: Option<usize>,
 }
 
 /// What the configuration adds to the connection.
@@ -66,11 +70,15 @@ struct Options {
     /// The variables of `.env` and Doppler.
     #[serde(default)]
     environment: BTreeMap<String, SecretString>,
+    /// The most calls at once.
+    workers: Option<usize>,
 }
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
-    let Connection { python, node, interpreter, env, cwd } = settings::connection(settings)?;
-    let Options { mut environment } = settings::options(settings)?;
+    let Connection { python, node, interpreter, env, cwd, processes } = settings::connection(settings)?;
+    let Options { mut environment, workers } = settings::options(settings)?;
+    settings::within([("processes", processes.unwrap_or(1) as u64, None)])?;
+    let shared = processes.filter(|processes| *processes < workers.unwrap_or(usize::MAX));
     let (name, key, form, default, host) = match (python, node) {
         (Some(name), None) => {
             (name, "python", "package.module:function", writer::python(), ["-m", "litepost._handler_host"])
@@ -102,68 +110,134 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         arguments,
         env: environment,
         folder: cwd.map_or_else(|| settings.base_dir.clone(), |cwd| settings.base_dir.join(cwd)),
-        options: Hidden::new(serde_json::json!({ "handler": name })),
+        options: Hidden::new(
+            serde_json::json!({ "handler": name, "revision": wire::HANDLER_REVISION, "concurrent": shared.is_some() }),
+        ),
         statements: false,
     };
-    Ok(Arc::new(Factory(launch)))
+    let shared = (0..shared.unwrap_or(0)).map(|_| tokio::sync::Mutex::default()).collect();
+    let pool = Pool { launch, shared, interrupted: Mutex::default(), alone: tokio::sync::Mutex::default() };
+    Ok(Arc::new(Factory(Arc::new(pool))))
 }
 
-struct Factory(Launch);
+/// The processes of a destination.
+struct Pool {
+    launch: Launch,
+    /// The places of the shared processes; empty if each connection has its own process.
+    shared: Vec<tokio::sync::Mutex<Weak<Host>>>,
+    /// The ids of events whose process has ended during several calls. Each runs alone next, to find the cause.
+    interrupted: Mutex<HashSet<InlineStr>>,
+    /// Held during such a call.
+    alone: tokio::sync::Mutex<()>,
+}
+
+impl Pool {
+    async fn host_for(&self, context: &SinkContext) -> Result<Arc<Host>, Unavailable> {
+        let Some(at) = (context.lane.index as usize + context.slot).checked_rem(self.shared.len()) else {
+            return Host::start(&self.launch, context).await.map(Arc::new);
+        };
+        let mut place = self.shared[at].lock().await;
+        if let Some(host) = place.upgrade().filter(|host| host.is_usable()) {
+            return Ok(host);
+        }
+        let host = Arc::new(Host::start(&self.launch, context).await?);
+        if !host.is_current {
+            let message = "connection.processes requires a newer litepost package in the application; upgrade it";
+            return Err(Unavailable::new(UnavailableKind::Connect, message));
+        }
+        *place = Arc::downgrade(&host);
+        Ok(host)
+    }
+
+    fn interrupted(&self) -> MutexGuard<'_, HashSet<InlineStr>> {
+        self.interrupted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+struct Factory(Arc<Pool>);
 
 impl SinkFactory for Factory {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            let mut program = Program::start(&self.0, &context.destination)?;
-            program.hello(&wire::hello(&self.0, context)).await?;
-            Ok(Box::new(Handler { program: Some(program), context: context.clone(), calls: 0 }) as Box<dyn Sink>)
+            let host = Some(self.0.host_for(context).await?);
+            Ok(Box::new(Handler { pool: Arc::clone(&self.0), host, context: context.clone(), attempt: 1 })
+                as Box<dyn Sink>)
         })
+    }
+
+    fn per_event(&self) -> Option<PerEvent> {
+        Some(PerEvent { parallel: 1, limits_time: true })
     }
 }
 
 struct Handler {
-    /// `None` after a call that got no reply.
-    program: Option<Program>,
+    pool: Arc<Pool>,
+    /// `None` once it is closed.
+    host: Option<Arc<Host>>,
     context: SinkContext,
-    calls: u64,
+    attempt: u32,
 }
 
 impl Handler {
-    async fn call(&mut self, event: &EventRef) -> Outcome {
-        let Some(program) = &mut self.program else { return Outcome::Deferred };
-        self.calls += 1;
-        let line = wire::batch(self.calls, std::slice::from_ref(event), &self.context.origin);
-        // The rest of the deadline covers the earlier calls of this delivery.
-        let limit = self.context.deadline / 10 * 9;
-        let (code, message) = match tokio::time::timeout(limit, program.ask(&line)).await {
-            Ok(Ok(reply)) => match wire::outcomes(&reply, self.calls, 1) {
-                Ok(mut outcomes) => return outcomes.pop().unwrap_or(Outcome::Deferred),
-                Err(why) => ("protocol", program.blame(&why)),
-            },
-            Ok(Err(ended)) => ("exited", ended.message),
-            Err(_) => {
-                ("timeout", format!("the handler was killed after {limit:?}; raise `timeout` if it needs longer"))
+    async fn call(&self, event: &EventRef) -> Outcome {
+        let was_interrupted = self.pool.interrupted().contains(&event.id);
+        match &self.host {
+            Some(_) if was_interrupted => self.call_alone(event).await,
+            Some(host) => self.call_in(host, event).await,
+            None => Outcome::Deferred,
+        }
+    }
+
+    async fn call_in(&self, host: &Host, event: &EventRef) -> Outcome {
+        match host.call(event, self.attempt, &self.context.origin, self.context.deadline).await {
+            Reply::Outcome(outcome) => {
+                // The handler may connect to its service only when it is imported.
+                if matches!(outcome, Outcome::Unavailable(_)) {
+                    host.retire();
+                }
+                outcome
             }
+            Reply::Unsent if host.was_used() || host.is_outdated() => Outcome::Deferred,
+            Reply::Unsent => {
+                let message = "the handler's process ended before its first call";
+                Outcome::Unavailable(Unavailable::new(UnavailableKind::Connect, message).unsent())
+            }
+            Reply::Interrupted => {
+                let (destination, event_id) = (&self.context.destination, &*event.id);
+                tracing::warn!(%destination, event_id, "the handler's process ended during several calls; repeating this one alone");
+                self.pool.interrupted().insert(event.id.clone());
+                Outcome::Deferred
+            }
+        }
+    }
+
+    /// Uses a process of its own, for as long as the event keeps failing.
+    async fn call_alone(&self, event: &EventRef) -> Outcome {
+        let Ok(_turn) = tokio::time::timeout(TURN_WITHIN, self.pool.alone.lock()).await else {
+            return Outcome::Deferred;
         };
-        self.program = None;
-        Outcome::Rejected(Rejection::new(code, message))
+        let started = tokio::time::timeout(self.context.deadline, Host::start(&self.pool.launch, &self.context)).await;
+        let late = || Err(Unavailable::new(UnavailableKind::Timeout, "the handler's process did not start in time"));
+        let outcome = match started.unwrap_or_else(|_| late()) {
+            Ok(host) => self.call_in(&host, event).await,
+            Err(trouble) => Outcome::Unavailable(trouble.unsent()),
+        };
+        if outcome == Outcome::Delivered {
+            self.pool.interrupted().remove(&event.id);
+        }
+        outcome
     }
 }
 
 impl Sink for Handler {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
-            let until = clock::instant() + DELIVERY_MAX.min(self.context.deadline / 20);
-            let (mut outcomes, mut failed) = (vec![Outcome::Deferred; batch.events.len()], HashSet::new());
+            let mut outcomes = vec![Outcome::Deferred; batch.events.len()];
+            // The relay sends one event, unless an embedding program has wrapped the factory.
+            let until = crate::clock::instant() + TURN_WITHIN;
             for (event, outcome) in batch.events.iter().zip(&mut outcomes) {
-                let line = Line::of(event, self.context.ordering);
-                if failed.contains(&line) {
-                    continue;
-                }
                 *outcome = self.call(event).await;
-                if *outcome != Outcome::Delivered {
-                    failed.insert(line);
-                }
-                if matches!(outcome, Outcome::Unavailable(_)) || clock::instant() >= until {
+                if *outcome != Outcome::Delivered || crate::clock::instant() >= until {
                     break;
                 }
             }
@@ -171,14 +245,19 @@ impl Sink for Handler {
         })
     }
 
+    fn prepare_call(&mut self, attempt: u32) -> BoxFuture<'_, ()> {
+        self.attempt = attempt;
+        Box::pin(async {})
+    }
+
     fn is_closed(&mut self) -> bool {
-        self.program.as_mut().is_none_or(Program::has_exited)
+        self.host.as_ref().is_none_or(|host| !host.is_usable())
     }
 
     fn close(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            if let Some(program) = &mut self.program {
-                program.close().await;
+            if let Some(host) = self.host.take().and_then(Arc::into_inner) {
+                host.close().await;
             }
         })
     }

@@ -6,6 +6,7 @@
 //! unavailable, the reason is exact, and the program is started anew.
 
 mod handler;
+mod host;
 mod process;
 mod shared;
 mod wire;
@@ -24,6 +25,7 @@ use super::hidden::Hidden;
 use super::settings;
 use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 pub(super) use handler::HANDLER;
+pub use host::reload_handlers;
 use process::Program;
 #[cfg(any(test, fuzzing))]
 pub use wire::feed;

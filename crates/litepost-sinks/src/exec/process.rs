@@ -3,12 +3,14 @@
 //! Used by the sink next door. Invariant: the program ends with its [`Program`] (killed if it must be; the Python host
 //! ends by itself), its stderr goes to the log line by line, and a line of any length takes a bounded amount of memory.
 
+use std::collections::VecDeque;
 use std::process::{ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use litepost_core::{Unavailable, UnavailableKind};
 use secrecy::ExposeSecret as _;
+use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 
@@ -18,6 +20,10 @@ use super::{Launch, wire};
 const ANSWER_BYTES_MAX: u64 = 64 << 20;
 /// A longer line of stderr is cut.
 const LOG_BYTES_MAX: u64 = 4 << 10;
+/// Starts a [`Record`] on stderr.
+const RECORD_START: u8 = 0x1e;
+/// Enough for the hosts' 8,000 characters, even if each is escaped.
+const RECORD_BYTES_MAX: u64 = 100 << 10;
 /// How long a program may take to end after its stdin was closed.
 const END_WITHIN: Duration = Duration::from_secs(5);
 /// How long its last words may take after its stdout was closed.
@@ -60,8 +66,8 @@ impl Program {
         Ok(Self { name, child, stdin: Some(stdin), stdout: BufReader::new(stdout), last_words })
     }
 
-    /// Says hello and waits for the program to be ready.
-    pub(super) async fn hello(&mut self, line: &[u8]) -> Result<(), Unavailable> {
+    /// Says hello and waits for the program to be ready. Returns its [`wire::HANDLER_REVISION`].
+    pub(super) async fn hello(&mut self, line: &[u8]) -> Result<u32, Unavailable> {
         let answer = self.ask(line).await?;
         wire::ready(&answer).map_err(|why| Unavailable::new(UnavailableKind::Connect, self.blame(&why)))
     }
@@ -78,11 +84,40 @@ impl Program {
         };
         let mut limited = (&mut self.stdout).take(ANSWER_BYTES_MAX);
         let (written, read) = tokio::join!(write, limited.read_until(b'\n', &mut answer));
-        let what = match (written, read) {
-            (_, Ok(_)) if answer.last() == Some(&b'\n') => return Ok(answer),
-            (_, Ok(read)) if read as u64 >= ANSWER_BYTES_MAX => "replied with a line longer than 64 MiB".to_owned(),
-            (_, Err(error)) => format!("sent a reply that cannot be read: {error}"),
-            (_, Ok(_)) => self.end().await,
+        // A failed write shows as the end of stdout.
+        drop(written);
+        self.check_line(&answer, read).await.map(|()| answer)
+    }
+
+    /// Appends the next line of stdout to `line`, and writes `outgoing` meanwhile. Loses nothing if it is cancelled.
+    pub(super) async fn read_line(
+        &mut self,
+        outgoing: &mut VecDeque<u8>,
+        line: &mut Vec<u8>,
+    ) -> Result<(), Unavailable> {
+        let write = async {
+            if let Some(stdin) = &mut self.stdin {
+                // A failed write shows as the end of stdout.
+                let _ = stdin.write_all_buf(outgoing).await;
+                let _ = stdin.flush().await;
+            }
+            std::future::pending().await
+        };
+        let mut limited = (&mut self.stdout).take(ANSWER_BYTES_MAX.saturating_sub(line.len() as u64));
+        let read = tokio::select! {
+            biased;
+            never = write => never,
+            read = limited.read_until(b'\n', line) => read,
+        };
+        self.check_line(line, read).await
+    }
+
+    async fn check_line(&mut self, line: &[u8], read: std::io::Result<usize>) -> Result<(), Unavailable> {
+        let what = match read {
+            Ok(_) if line.last() == Some(&b'\n') => return Ok(()),
+            Ok(_) if line.len() as u64 >= ANSWER_BYTES_MAX => "replied with a line longer than 64 MiB".to_owned(),
+            Ok(_) => self.end().await,
+            Err(error) => format!("sent a reply that cannot be read: {error}"),
         };
         Err(Unavailable::new(UnavailableKind::Connect, self.blame(&what)))
     }
@@ -110,16 +145,16 @@ impl Program {
         }
     }
 
-    /// Whether the process has ended.
-    pub(super) fn has_exited(&mut self) -> bool {
-        !matches!(self.child.try_wait(), Ok(None))
+    /// Ends the process at once.
+    pub(super) async fn kill(&mut self) {
+        let _ = self.child.kill().await;
     }
 
     /// Closes its stdin and waits for it to end by itself; after a while it is killed.
     pub(super) async fn close(&mut self) {
         self.stdin = None;
         if tokio::time::timeout(END_WITHIN, self.child.wait()).await.is_err() {
-            let _ = self.child.kill().await;
+            self.kill().await;
         }
     }
 }
@@ -132,24 +167,50 @@ fn ended(status: ExitStatus) -> String {
     }
 }
 
+/// What a handler has printed or logged.
+#[derive(Deserialize)]
+struct Record {
+    level: String,
+    event: Option<String>,
+    message: String,
+}
+
+impl Record {
+    fn parse(line: &[u8]) -> Self {
+        let record = line.strip_prefix(&[RECORD_START]).and_then(|json| serde_json::from_slice(json).ok());
+        let plain =
+            || Self { level: "info".into(), event: None, message: String::from_utf8_lossy(line).trim_end().into() };
+        record.unwrap_or_else(plain)
+    }
+
+    fn log(&self, destination: &str) {
+        let (level, message) = match self.message.strip_prefix("WARNING:") {
+            Some(warning) if self.level == "info" => ("warn", warning.trim_start()),
+            _ => (self.level.as_str(), self.message.as_str()),
+        };
+        let event_id = self.event.as_deref();
+        match level {
+            "error" => tracing::error!(%destination, event_id, "{message}"),
+            "warn" => tracing::warn!(%destination, event_id, "{message}"),
+            "debug" => tracing::debug!(%destination, event_id, "{message}"),
+            _ => tracing::info!(%destination, event_id, "{message}"),
+        }
+    }
+}
+
 /// Its stderr, line by line, into the log.
 async fn log(stderr: ChildStderr, destination: Arc<str>, last_words: Arc<Mutex<String>>) {
     let mut stderr = BufReader::new(stderr);
-    loop {
-        let mut line = Vec::new();
-        match (&mut stderr).take(LOG_BYTES_MAX).read_until(b'\n', &mut line).await {
-            Ok(0) | Err(_) => return,
-            Ok(_) => {}
+    while let Ok(&[first, ..]) = stderr.fill_buf().await {
+        let (mut line, limit) = (Vec::new(), if first == RECORD_START { RECORD_BYTES_MAX } else { LOG_BYTES_MAX });
+        if (&mut stderr).take(limit).read_until(b'\n', &mut line).await.is_err() {
+            return;
         }
-        let text = String::from_utf8_lossy(&line).trim_end().to_owned();
-        if text.is_empty() {
-            continue;
+        let mut record = Record::parse(&line);
+        record.message = crate::mask::apply(&destination, &record.message);
+        if let Some(last) = record.message.lines().rfind(|line| !line.trim().is_empty()) {
+            record.log(&destination);
+            last.clone_into(&mut last_words.lock().unwrap_or_else(PoisonError::into_inner));
         }
-        if let Some(warning) = text.strip_prefix("WARNING:") {
-            tracing::warn!(%destination, "{}", warning.trim_start());
-        } else {
-            tracing::info!(%destination, "{text}");
-        }
-        *last_words.lock().unwrap_or_else(PoisonError::into_inner) = text;
     }
 }

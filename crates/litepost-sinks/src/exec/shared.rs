@@ -187,7 +187,7 @@ impl Owner {
             program.close().await;
             return Err(Unavailable::new(UnavailableKind::Timeout, program.blame("did not start in time")));
         };
-        greeted.map(|()| program)
+        greeted.map(|_| program)
     }
 
     async fn stop(&mut self) {

@@ -5,7 +5,7 @@
 
 use std::io::Write as _;
 
-use litepost_core::{EventRef, Outcome, Rejection, RetryHint, Unavailable, UnavailableKind};
+use litepost_core::{EventRef, Outcome, Rejection, RetryHint, TRACEBACK_MARK, Unavailable, UnavailableKind};
 use serde::Deserialize;
 
 use super::Launch;
@@ -14,6 +14,9 @@ use crate::sink::SinkContext;
 
 /// The protocol's version.
 pub(super) const PROTOCOL: u32 = 1;
+/// The handler hosts' extension of the protocol: attempt numbers, tracebacks, cancellations and concurrent calls. Each side
+/// uses it only if the other one has named it in the first exchange.
+pub(super) const HANDLER_REVISION: u32 = 2;
 /// So much of a wrong line is shown, and of what is wrong with it: either can be as long as the program likes.
 const SHOWN_CHARS: usize = 200;
 
@@ -51,6 +54,21 @@ pub(super) fn batch(number: u64, events: &[EventRef], origin: &str) -> Vec<u8> {
     line
 }
 
+/// A batch of one event for a handler host.
+pub(super) fn call(number: u64, attempt: u32, event: &EventRef, origin: &str) -> Vec<u8> {
+    let mut line = Vec::with_capacity(event.weight() + 128);
+    // Writing to a Vec cannot fail.
+    let _ = write!(line, "{{\"batch\":{number},\"attempt\":{attempt},\"events\":[");
+    encode::push_event(&mut line, event, Format::Json, origin);
+    line.extend_from_slice(b"]}\n");
+    line
+}
+
+/// Asks a handler host to cancel a call.
+pub(super) fn cancel(number: u64) -> Vec<u8> {
+    format!("{{\"cancel\":{number}}}\n").into_bytes()
+}
+
 /// One batch for the Python host, made of the deliveries of several lanes. `parts` has the origin and the length of each.
 pub(super) fn joined(number: u64, parts: &[(&str, &[EventRef])]) -> Vec<u8> {
     let lengths: Vec<_> = parts.iter().map(|(origin, events)| (origin, events.len())).collect();
@@ -76,16 +94,19 @@ struct Greeting {
 #[derive(Deserialize)]
 struct Ready {
     protocol: u32,
+    #[serde(default)]
+    revision: u32,
 }
 
-/// Reads the answer to the first line; the error is the program's own, or what is wrong with its line.
-pub(super) fn ready(line: &[u8]) -> Result<(), String> {
+/// Reads the answer to the first line, and returns the program's [`HANDLER_REVISION`]. The error is the program's own, or
+/// what is wrong with its line.
+pub(super) fn ready(line: &[u8]) -> Result<u32, String> {
     let greeting: Greeting = serde_json::from_slice(line)
         .map_err(|error| format!("replied to the hello with {}: {}", shown(line), cut(&error.to_string())))?;
     match greeting {
         Greeting { error: Some(error), .. } => Err(format!("cannot start: {error}")),
-        Greeting { ready: Some(Ready { protocol: PROTOCOL }), .. } => Ok(()),
-        Greeting { ready: Some(Ready { protocol }), .. } => {
+        Greeting { ready: Some(Ready { protocol: PROTOCOL, revision }), .. } => Ok(revision),
+        Greeting { ready: Some(Ready { protocol, .. }), .. } => {
             Err(format!("uses protocol version {protocol}, expected {PROTOCOL}"))
         }
         Greeting { .. } => Err(format!("replied to the hello with {}", shown(line))),
@@ -115,6 +136,7 @@ struct Said {
     code: Option<String>,
     #[serde(default)]
     permanent: bool,
+    traceback: Option<String>,
     #[serde(default)]
     retry_after_ms: Option<u32>,
 }
@@ -126,6 +148,22 @@ pub(super) fn outcomes(line: &[u8], number: u64, count: usize) -> Result<Vec<Out
     if answer.batch != number {
         return Err(format!("replied to batch {} instead of batch {number}", answer.batch));
     }
+    answer_to_outcomes(answer, count)
+}
+
+/// Reads a handler host's answer to any of its calls: the call's number and its outcome.
+pub(super) fn reply(line: &[u8]) -> Result<(u64, Outcome), String> {
+    let answer: Answer = serde_json::from_slice(line)
+        .map_err(|error| format!("replied with {}: {}", shown(line), cut(&error.to_string())))?;
+    let number = answer.batch;
+    match answer_to_outcomes(answer, 1)?.pop() {
+        None | Some(Outcome::Deferred) => Err(format!("deferred the only event of batch {number}")),
+        Some(outcome) => Ok((number, outcome)),
+    }
+}
+
+fn answer_to_outcomes(answer: Answer, count: usize) -> Result<Vec<Outcome>, String> {
+    let number = answer.batch;
     let said = match answer {
         Answer { unavailable: Some(message), outcomes: None, retry_after_ms, .. } => {
             let mut trouble = Unavailable::new(UnavailableKind::Server, message);
@@ -159,10 +197,11 @@ fn outcome(said: Said, at: usize, number: u64) -> Result<Outcome, String> {
             unavailable: None,
             code,
             permanent,
+            traceback,
             retry_after_ms,
         } => Ok(Outcome::Rejected(Rejection {
             code: code.unwrap_or_else(|| "rejected".into()),
-            message,
+            message: traceback.map_or_else(|| message.clone(), |text| format!("{message}{TRACEBACK_MARK}{text}")),
             retry: if permanent { RetryHint::Never } else { RetryHint::Policy },
             retry_after_ms: retry_after_ms.map(i64::from),
         })),
@@ -199,6 +238,9 @@ pub fn feed(line: &[u8], count: usize) {
     match outcomes(line, 7, count) {
         Ok(outcomes) => assert_eq!(outcomes.len(), count, "one per event"),
         Err(why) => short(&why),
+    }
+    if let Err(why) = reply(line) {
+        short(&why);
     }
     match ready(line) {
         // What the program itself says of its start is shortened where it is kept.
@@ -242,7 +284,7 @@ mod tests {
 
     #[test]
     fn a_program_of_another_version_is_not_spoken_to() {
-        assert_eq!(ready(br#"{"ready":{"protocol":1}}"#), Ok(()));
+        assert_eq!(ready(br#"{"ready":{"protocol":1}}"#), Ok(0));
         assert!(ready(br#"{"ready":{"protocol":2}}"#).unwrap_err().contains("version 2"));
         assert_eq!(ready(br#"{"error":"no module named x"}"#).unwrap_err(), "cannot start: no module named x");
         assert!(ready(b"usage: deliver [-h]").unwrap_err().contains("\"usage: deliver [-h]\""));

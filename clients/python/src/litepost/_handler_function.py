@@ -1,0 +1,169 @@
+"""Loads a handler, calls it, and cancels a call by raising an exception in it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import importlib
+import inspect
+import os
+import signal
+import sys
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from .handler import Event
+
+
+class Timeout(BaseException):
+    """Raised in a synchronous call that is cancelled. Not an ``Exception``, so that it is not caught by mistake."""
+
+
+class Cancellation:
+    """Interrupts one call, from another thread, in the way that suits where it runs at the moment."""
+
+    def __init__(self) -> None:
+        self.is_requested = False
+        self.interrupt: Callable[[], object] | None = None
+        self._lock = threading.Lock()
+
+    def request(self) -> None:
+        with self._lock:
+            self.is_requested = True
+            if self.interrupt:
+                self.interrupt()
+
+    def allow(self, interrupt: Callable[[], object]) -> None:
+        with self._lock:
+            if self.is_requested:
+                raise Timeout
+            self.interrupt = interrupt
+
+    def forbid(self) -> None:
+        with self._lock:
+            self.interrupt = None
+
+
+def _raise_in_thread(thread: int, error: type[BaseException] | None) -> None:
+    """Takes effect when the thread next runs Python code. ``None`` withdraws the exception."""
+    # Some builds of Python lack it, and only threads need it.
+    ctypes = importlib.import_module("ctypes")
+    ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread), error and ctypes.py_object(error))
+
+
+class Function:
+    """A handler and what it runs in. A sync function runs outside the event loop, as Django's ORM requires."""
+
+    def __init__(self, name: str) -> None:
+        self.loop = asyncio.new_event_loop()
+        asyncio.set_event_loop(self.loop)
+        self._threads = ThreadPoolExecutor(max_workers=sys.maxsize, thread_name_prefix="handler")
+        self._in_main_thread: Cancellation | None = None
+        signal.signal(signal.SIGTERM, self._on_signal)
+        self._django_db: Any = None
+        if os.environ.get("DJANGO_SETTINGS_MODULE"):
+            importlib.import_module("django").setup()
+            self._django_db = importlib.import_module("django.db")
+        module, _, path = name.rpartition(":")
+        found: Any = importlib.import_module(module)
+        for part in path.split("."):
+            found = getattr(found, part)
+        # Raises TypeError unless it is callable with one argument.
+        inspect.signature(found, follow_wrapped=False).bind(Event())
+        if inspect.isgeneratorfunction(found) or inspect.isasyncgenfunction(found):
+            raise TypeError("a generator cannot be a handler")
+        self._function: Callable[[Event], object] = found
+        self._is_async = inspect.iscoroutinefunction(found)
+
+    def call(self, event: Event, cancellation: Cancellation) -> None:
+        """Runs the only call of the process, in the main thread."""
+        self._reset_django()
+        try:
+            result = self._call_in_main_thread(event, cancellation)
+            if inspect.isawaitable(result):
+                self.loop.run_until_complete(self._await(result, cancellation))
+        finally:
+            self._reset_django()
+
+    async def call_concurrently(self, event: Event, cancellation: Cancellation) -> None:
+        """Runs a call beside others."""
+        if self._is_async:
+            result = self._function(event)
+        else:
+            context = contextvars.copy_context()
+            result, error = await self.loop.run_in_executor(
+                self._threads, lambda: context.run(self._call_in_thread, event, cancellation)
+            )
+            if error is not None:
+                raise error
+        if not inspect.isawaitable(result):
+            return
+        # As in Django's ASGI handler, each call gets its own thread for the ORM.
+        own_thread: Any = self._django_db and importlib.import_module("asgiref.sync").ThreadSensitiveContext()
+        async with own_thread or contextlib.nullcontext():
+            await self._await(result, cancellation)
+
+    def _call_in_main_thread(self, event: Event, cancellation: Cancellation) -> object:
+        thread = threading.get_ident()
+        self._in_main_thread = cancellation
+        try:
+            # Only a signal interrupts a blocking call.
+            if sys.platform == "win32":
+                cancellation.allow(lambda: signal.raise_signal(signal.SIGTERM))
+            else:
+                cancellation.allow(lambda: signal.pthread_kill(thread, signal.SIGTERM))
+            return self._function(event)
+        finally:
+            self._in_main_thread = None
+            cancellation.forbid()
+
+    def _on_signal(self, _signal: int, _frame: object) -> None:
+        """Ignores SIGTERM from a service manager: the relay stops this process after its calls."""
+        if self._in_main_thread and self._in_main_thread.is_requested:
+            self._in_main_thread = None
+            raise Timeout
+
+    def _call_in_thread(self, event: Event, cancellation: Cancellation) -> tuple[object, BaseException | None]:
+        """Returns the exception, because a future cannot carry every kind."""
+        thread = threading.get_ident()
+        self._reset_django()
+        try:
+            try:
+                cancellation.allow(lambda: _raise_in_thread(thread, Timeout))
+                return self._function(event), None
+            finally:
+                cancellation.forbid()
+                if cancellation.is_requested:
+                    _raise_in_thread(thread, None)
+        except BaseException as error:
+            return None, error
+        finally:
+            self._reset_django()
+
+    async def _await(self, result: Awaitable[object], cancellation: Cancellation) -> None:
+        await self._reset_django_thread()
+        task: Any = asyncio.current_task()
+        is_running = True
+        try:
+            cancellation.allow(lambda: self.loop.call_soon_threadsafe(lambda: is_running and task.cancel()))
+            await result
+        finally:
+            is_running = False
+            cancellation.forbid()
+            await self._reset_django_thread()
+
+    def _reset_django(self) -> None:
+        """Does what Django does around a request."""
+        if self._django_db:
+            # A failure to close must not change the outcome of a call.
+            with contextlib.suppress(self._django_db.Error):
+                self._django_db.reset_queries()
+                self._django_db.close_old_connections()
+
+    async def _reset_django_thread(self) -> None:
+        """The async ORM has its own connections, in another thread. A cancelled call waits here for its last query."""
+        if self._django_db:
+            await importlib.import_module("asgiref.sync").sync_to_async(self._reset_django)()

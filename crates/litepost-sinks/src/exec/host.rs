@@ -1,0 +1,228 @@
+//! One process that runs a handler, and its calls in flight.
+//!
+//! A task owns the process. Invariants: a call has an outcome only when it has ended or its process is dead, so a retry never
+//! runs beside it; a retired process takes no new call, and ends after those that are still within their time.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use litepost_core::{EventRef, Outcome, Rejection, TRACEBACK_MARK, Unavailable, split_traceback};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinHandle;
+
+use super::process::Program;
+use super::{Launch, wire};
+use crate::sink::SinkContext;
+
+/// How long a cancelled call may take to clean up.
+const CLEAN_UP_WITHIN: Duration = Duration::from_secs(5);
+
+/// Tells the processes that their code is outdated.
+static RELOADS: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
+
+/// Makes all handlers of this process use new processes for their next calls. Running calls continue.
+pub fn reload_handlers() {
+    RELOADS.send_replace(());
+}
+
+/// How a call has ended.
+pub(super) enum Reply {
+    Outcome(Outcome),
+    /// The process has ended before it got the call.
+    Unsent,
+    /// The process has ended during this call and others, any of which may be the cause.
+    Interrupted,
+}
+
+enum Request {
+    Call {
+        event: EventRef,
+        attempt: u32,
+        origin: Arc<str>,
+        number: u64,
+        reply: oneshot::Sender<Reply>,
+    },
+    Cancel(u64),
+    /// The call has ignored its cancellation.
+    GiveUp(u64),
+    Retire,
+    Kill,
+}
+
+pub(super) struct Host {
+    requests: mpsc::UnboundedSender<Request>,
+    task: JoinHandle<()>,
+    calls: AtomicU64,
+    reloads: watch::Receiver<()>,
+    is_retired: Arc<AtomicBool>,
+    /// Whether the process knows [`wire::HANDLER_REVISION`].
+    pub(super) is_current: bool,
+}
+
+impl Host {
+    pub(super) async fn start(launch: &Launch, context: &SinkContext) -> Result<Self, Unavailable> {
+        let reloads = RELOADS.subscribe();
+        let mut program = Program::start(launch, &context.destination)?;
+        let is_current = program.hello(&wire::hello(launch, context)).await? >= wire::HANDLER_REVISION;
+        let (requests, inbox) = mpsc::unbounded_channel();
+        let is_retired = Arc::new(AtomicBool::new(false));
+        let owner =
+            Owner { program, calls: HashMap::new(), outgoing: VecDeque::new(), is_retired: Arc::clone(&is_retired) };
+        let task = tokio::spawn(owner.run(inbox, reloads.clone()));
+        Ok(Self { requests, task, calls: AtomicU64::new(0), reloads, is_retired, is_current })
+    }
+
+    /// Whether it takes calls.
+    pub(super) fn is_usable(&self) -> bool {
+        !self.is_outdated() && !self.is_retired.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn is_outdated(&self) -> bool {
+        self.reloads.has_changed().unwrap_or(false)
+    }
+
+    /// Whether there has been more than one call.
+    pub(super) fn was_used(&self) -> bool {
+        self.calls.load(Ordering::Relaxed) > 1
+    }
+
+    pub(super) fn retire(&self) {
+        if !self.is_retired.swap(true, Ordering::Relaxed) {
+            self.send(Request::Retire);
+        }
+    }
+
+    /// Calls the handler, and cancels the call after `timeout`. Dropping the future kills the process.
+    pub(super) async fn call(&self, event: &EventRef, attempt: u32, origin: &Arc<str>, timeout: Duration) -> Reply {
+        let number = self.calls.fetch_add(1, Ordering::Relaxed) + 1;
+        let (reply, mut answer) = oneshot::channel();
+        let kill = KillOnDrop(self);
+        self.send(Request::Call { event: event.clone(), attempt, origin: Arc::clone(origin), number, reply });
+        let reply = match tokio::time::timeout(timeout, &mut answer).await {
+            Ok(reply) => reply.unwrap_or(Reply::Unsent),
+            Err(_) => Reply::Outcome(self.cancel(number, answer, timeout).await),
+        };
+        std::mem::forget(kill);
+        reply
+    }
+
+    /// The call has failed even if it returns now: it may have swallowed the cancellation without finishing its work.
+    async fn cancel(&self, number: u64, mut answer: oneshot::Receiver<Reply>, timeout: Duration) -> Outcome {
+        let mut ended = None;
+        if self.is_current {
+            self.send(Request::Cancel(number));
+            ended = tokio::time::timeout(CLEAN_UP_WITHIN, &mut answer).await.ok();
+        }
+        let how = if ended.is_some() { "cancelled" } else { "killed" };
+        let mut message = format!("the handler was {how} after {timeout:?}; raise `timeout` if it needs longer");
+        match ended {
+            Some(Ok(Reply::Outcome(Outcome::Rejected(rejection)))) => {
+                message
+                    .extend(split_traceback(&rejection.message).1.into_iter().flat_map(|text| [TRACEBACK_MARK, text]));
+            }
+            Some(_) => {}
+            None => {
+                self.send(Request::GiveUp(number));
+                let _ = answer.await;
+            }
+        }
+        Outcome::Rejected(Rejection::new("timeout", message))
+    }
+
+    /// Lets the process end, and waits for it.
+    pub(super) async fn close(self) {
+        drop(self.requests);
+        let _ = self.task.await;
+    }
+
+    fn send(&self, request: Request) {
+        // If the task has ended, a call is dropped with its `reply`.
+        let _ = self.requests.send(request);
+    }
+}
+
+/// A call that nobody waits for must not go on: another relay may be about to repeat it.
+struct KillOnDrop<'a>(&'a Host);
+
+impl Drop for KillOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.send(Request::Kill);
+    }
+}
+
+struct Call {
+    reply: oneshot::Sender<Reply>,
+    is_given_up: bool,
+}
+
+struct Owner {
+    program: Program,
+    calls: HashMap<u64, Call>,
+    outgoing: VecDeque<u8>,
+    is_retired: Arc<AtomicBool>,
+}
+
+impl Owner {
+    async fn run(mut self, inbox: mpsc::UnboundedReceiver<Request>, reloads: watch::Receiver<()>) {
+        let fault = self.serve(inbox, reloads).await.err();
+        self.is_retired.store(true, Ordering::Relaxed);
+        if self.calls.is_empty() {
+            return self.program.close().await;
+        }
+        self.program.kill().await;
+        let only_cause = fault.filter(|_| self.calls.len() == 1);
+        for call in self.calls.into_values() {
+            let reply = only_cause.clone().map_or(Reply::Interrupted, |fault| Reply::Outcome(Outcome::Rejected(fault)));
+            let _ = call.reply.send(reply);
+        }
+    }
+
+    /// Returns when the process is to end, or with its fault.
+    async fn serve(
+        &mut self,
+        mut inbox: mpsc::UnboundedReceiver<Request>,
+        mut reloads: watch::Receiver<()>,
+    ) -> Result<(), Rejection> {
+        let mut line = Vec::new();
+        while !self.is_retired.load(Ordering::Relaxed) || self.calls.values().any(|call| !call.is_given_up) {
+            tokio::select! {
+                biased;
+                Ok(()) = reloads.changed() => self.is_retired.store(true, Ordering::Relaxed),
+                request = inbox.recv() => match request {
+                    None | Some(Request::Kill) => break,
+                    Some(request) => self.take(request),
+                },
+                read = self.program.read_line(&mut self.outgoing, &mut line) => {
+                    read.map_err(|ended| Rejection::new("exited", ended.message))?;
+                    self.answer(&line).map_err(|why| Rejection::new("protocol", self.program.blame(&why)))?;
+                    line.clear();
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn take(&mut self, request: Request) {
+        match request {
+            Request::Call { event, attempt, origin, number, reply } if !self.is_retired.load(Ordering::Relaxed) => {
+                self.outgoing.extend(wire::call(number, attempt, &event, &origin));
+                self.calls.insert(number, Call { reply, is_given_up: false });
+            }
+            Request::Cancel(number) => self.outgoing.extend(wire::cancel(number)),
+            Request::GiveUp(number) => {
+                self.is_retired.store(true, Ordering::Relaxed);
+                self.calls.entry(number).and_modify(|call| call.is_given_up = true);
+            }
+            Request::Call { .. } | Request::Retire | Request::Kill => {}
+        }
+    }
+
+    fn answer(&mut self, line: &[u8]) -> Result<(), String> {
+        let (number, outcome) = wire::reply(line)?;
+        let call = self.calls.remove(&number).ok_or_else(|| format!("replied to batch {number}, which is not open"))?;
+        let _ = call.reply.send(Reply::Outcome(outcome));
+        Ok(())
+    }
+}
