@@ -1,7 +1,9 @@
 //! `litepost reload`: has the running relay read its configuration again.
 //!
 //! Invariant: the file is checked before any process is told; the relay's own answer, which it writes into the audit
-//! trail, decides the exit code, and so does a destination that it had to leave standing still.
+//! trail, decides the exit code, and so does a destination that has stopped or whose change is not in effect.
+
+mod changes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -23,7 +25,8 @@ Examples:
 
 Reloads every `litepost run` on this machine that uses these outboxes, standbys included. Unchanged
 destinations keep running. Exits with status 1 if the configuration is invalid (nothing is changed),
-or if a destination stops with its new settings.";
+if a handler cannot be loaded, if a destination stops with its new settings, or if a change is not
+in effect yet.";
 
 /// Deeds of the audit trail that are looked at: a reload is among the newest.
 const DEEDS: u32 = 200;
@@ -93,13 +96,28 @@ pub(crate) fn run(command: &Reload) -> Result<(), Failure> {
         }
         std::thread::sleep(LOOK_EVERY);
     }
+    let waiting = changes::wait(&config, &served(answers.values()), deadline);
     let answer = |(pid, mut detail): (u32, serde_json::Value)| {
+        let own = served([&detail]);
+        let waiting: Vec<_> = waiting.iter().filter(|change| own.contains(&*change.destination)).collect();
+        if !waiting.is_empty() {
+            (detail["settled"], detail["waiting"]) = (false.into(), serde_json::json!(waiting));
+        }
         let stalled = stalled(&files, &detail);
         detail.as_object_mut().map(|detail| detail.insert("stalled".into(), stalled.into()));
         Answer { pid, detail }
     };
     let answers: Vec<Answer> = answers.into_iter().map(answer).collect();
     tell(&answers, command.json)
+}
+
+/// The destinations that relays run after their reload.
+fn served<'a>(details: impl IntoIterator<Item = &'a serde_json::Value>) -> BTreeSet<&'a str> {
+    details
+        .into_iter()
+        .flat_map(|detail| ["started", "restarted", "kept"].map(|key| distinct(&detail[key])))
+        .flatten()
+        .collect()
 }
 
 /// Those that began anew and stand still, and why: another `ordering`, say, while events wait in the order of before.
@@ -133,10 +151,19 @@ fn tell(answers: &[Answer], json: bool) -> Result<(), Failure> {
                     out.line(format_args!("  {key}: {}", names(key).join(", ")))?;
                 }
             }
-            if detail["settled"] == false {
-                out.line("  some destinations are still stopping or starting")?;
-            }
             out.flush()?;
+        }
+        if detail["settled"] == false {
+            all = false;
+            report_unfinished(*pid, &detail["waiting"]);
+        }
+        for handler in detail["broken_handlers"].as_array().into_iter().flatten() {
+            all = false;
+            let of = |key: &str| output::harmless(handler[key].as_str().unwrap_or_default());
+            report::error(
+                &format!("cannot load the handler of {}: {}", of("destination"), of("error")),
+                "running handler processes keep their code; fix the error and run `litepost reload` again",
+            );
         }
         for stalled in detail["stalled"].as_array().into_iter().flatten() {
             all = false;
@@ -148,6 +175,17 @@ fn tell(answers: &[Answer], json: bool) -> Result<(), Failure> {
         }
     }
     if all { Ok(()) } else { Err(Failure::Finding) }
+}
+
+fn report_unfinished(pid: u32, waiting: &serde_json::Value) {
+    const HINT: &str = "the relay applies the change when it can; run `litepost status` to follow it";
+    let Some(waiting) = waiting.as_array() else {
+        return report::error(&format!("relay {pid} is still stopping or starting some destinations"), HINT);
+    };
+    for change in waiting {
+        let of = |key: &str| output::harmless(change[key].as_str().unwrap_or_default());
+        report::error(&format!("the change of {} is not in effect yet: {}", of("destination"), of("reason")), HINT);
+    }
 }
 
 /// The names in a list, each once: the relay names a destination for every outbox file.

@@ -4,6 +4,7 @@
 //! SIGHUP has the configuration read again.
 
 mod again;
+mod handlers;
 mod registration;
 pub(super) mod systemd;
 mod writers;
@@ -40,9 +41,9 @@ Examples:
                                            deliver pending events, then exit (for cron)
   litepost run --admin 127.0.0.1:8765      with a dashboard, /metrics, /live and /ready
 
-With --until-idle, the exit status is 0 if every event was delivered or dead-lettered, and 1 if some
-remain: a destination is unreachable, a key is blocked or held, an event is scheduled, or another
-relay holds a lane. They stay pending.";
+With --until-idle, the exit status is 0 if every event that is due was delivered or dead-lettered, and
+1 if some remain: a destination is unreachable, a key is blocked or held, or another relay holds a
+lane. They stay pending. Events that are scheduled for later do not count.";
 
 /// Deliver.
 #[derive(Debug, Args)]
@@ -91,7 +92,7 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
     check_files(&config, &relay, command.any_file_system, |_| !command.until_idle)?;
     warn_of_format_1(&relay);
     let writers = if others == Others::End { writers::of(&config) } else { Vec::new() };
-    let telemetry = Telemetry::start()?;
+    let telemetry = Telemetry::start();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| {
         Failure::unexpected(format!("cannot start the async runtime: {error}"), "restart the relay")
@@ -111,9 +112,9 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
     runtime.spawn(verify_when_asked(files.clone()));
     if let Some((path, (requests, registrar))) = reloads {
         let any_file_system = command.any_file_system;
-        let shown = listening.as_ref().map(run_admin::Listening::shown);
+        let monitoring = listening.monitoring();
         let unrouted = relay.unrouted_retention();
-        let asked = again::Asked { path, any_file_system, config, shown, unrouted, registrar };
+        let asked = again::Asked { path, any_file_system, config, monitoring, unrouted, registrar };
         runtime.spawn(again::reload_when_asked(requests, asked, relay.reloader(), files));
     }
     let stop = runtime.block_on(writers::start(writers, stopped(command.timeout)))?;
@@ -306,7 +307,7 @@ fn line(lane: &LaneReport, is_split: bool) -> String {
     match &lane.drained {
         Drained::Everything => delivered,
         Drained::Blocked { lines } => format!(
-            "{delivered}; {} blocked or held, or waiting for a scheduled event; see `litepost status`",
+            "{delivered}; {} blocked or held; see `litepost blocked`",
             output::agreeing(lines, "key is", "keys are")
         ),
         Drained::Unavailable { error } => format!("{delivered}; unavailable: {}", output::harmless(error)),

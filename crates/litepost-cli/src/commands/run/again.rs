@@ -12,7 +12,6 @@ use std::time::{Duration, SystemTime};
 use litepost_relay::config::{App, Config, ConfigError, Purpose, Severity, one_line};
 use litepost_relay::relay::{RelayConfig, Reloaded, Reloader, SourceConfig};
 use litepost_store::operations::{Operator, Who};
-use litepost_web::Shown;
 use serde_json::{Value as Json, json};
 
 use super::registration::Registrar;
@@ -47,8 +46,7 @@ pub(super) struct Asked {
     pub(super) path: PathBuf,
     pub(super) any_file_system: bool,
     pub(super) config: Config,
-    /// What the listener shows, when there is one.
-    pub(super) shown: Option<Shown>,
+    pub(super) monitoring: run_admin::Monitoring,
     pub(super) unrouted: litepost_relay::relay::UnroutedRetention,
     pub(super) registrar: Registrar,
 }
@@ -78,13 +76,18 @@ pub(super) async fn reload_when_asked(mut asked: Requests, mut asked_for: Asked,
             Ok((relay, config)) => {
                 asked_for.listener_stays(&config);
                 asked_for.config = config;
+                let broken_handlers = super::handlers::reload(&asked_for.config).await;
                 let Some(reloaded) = asked_for.carry_out(relay, &reloader, &files).await else { return };
                 concerned.extend(files.get());
                 tracing::info!(
                     config = %path.display(), started = ?reloaded.started, stopped = ?reloaded.stopped,
                     restarted = ?reloaded.restarted, kept = reloaded.kept.len(), "configuration reloaded"
                 );
-                json!(reloaded)
+                let mut detail = json!(reloaded);
+                if !broken_handlers.is_empty() {
+                    detail["broken_handlers"] = json!(broken_handlers);
+                }
+                detail
             }
             Err(error) => {
                 tracing::error!(config = %path.display(), %error, "the configuration is invalid: nothing was changed");
@@ -102,7 +105,10 @@ pub(super) async fn reload_when_asked(mut asked: Requests, mut asked_for: Asked,
 impl Asked {
     /// A listener that moved would cut off whoever looks at that moment: it keeps what it was started with, and says so.
     fn listener_stays(&self, config: &Config) {
-        if config.admin != self.config.admin {
+        let mut applied = self.config.admin.clone();
+        applied.heartbeat_url.clone_from(&config.admin.heartbeat_url);
+        applied.heartbeat_interval_ms = config.admin.heartbeat_interval_ms;
+        if config.admin != applied {
             tracing::warn!("[admin] has changed: restart the relay to apply it");
         }
     }
@@ -113,9 +119,7 @@ impl Asked {
         self.unrouted.set(self.config.retain_unrouted());
         self.unrouted.set_byte_limits(self.config.byte_limits());
         self.unrouted.set_changes(self.config.changes());
-        if let Some(shown) = &self.shown {
-            shown.replace(run_admin::sources(&relay, &self.config), &self.config.masked());
-        }
+        self.monitoring.update(&relay, &self.config);
         let reloaded = reloader.reload(relay).await;
         self.registrar.update(&self.config).await;
         reloaded
@@ -184,7 +188,7 @@ fn load(path: &Path, any_file_system: bool, known: &[PathBuf]) -> Result<(RelayC
     let waits = |path: &Path| known.iter().any(|known| known == path);
     check_files(&config, &relay, any_file_system, waits).map_err(|failure| match failure {
         Failure::User { message, .. } | Failure::Unexpected { message, .. } => message,
-        _ => "an outbox file cannot be used".to_owned(),
+        _ => "an outbox cannot be used".to_owned(),
     })?;
     Ok((relay, config))
 }

@@ -1,0 +1,76 @@
+//! Waits until the configured filters are in effect. A relay answers a reload before its lanes have applied them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use litepost_relay::config::Config;
+use litepost_store::lanes::Routing;
+use litepost_store::{Snapshot, StoreError};
+use serde::Serialize;
+
+use crate::commands::locate::routing;
+use crate::{clock, store};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long an obstacle must last. A lane that restarts still shows its earlier error.
+const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A destination whose filter is not in effect.
+#[derive(Serialize)]
+pub(super) struct Waiting {
+    pub(super) destination: String,
+    reason: String,
+}
+
+enum State {
+    Applied,
+    Applying,
+    Obstructed(String),
+}
+
+/// Returns the changes of the `served` destinations that are unfinished at `deadline_ms`, or that wait for an operator.
+pub(super) fn wait(config: &Config, served: &BTreeSet<&str>, deadline_ms: i64) -> Vec<Waiting> {
+    let mut pending: Vec<(PathBuf, Routing)> = Vec::new();
+    for file in config.files().iter().filter(|file| store::exists(&file.path)) {
+        let own = routing(file).into_iter().filter(|routing| served.contains(&*routing.destination));
+        pending.extend(own.map(|routing| (file.path.clone(), routing)));
+    }
+    let mut progressed = clock::start();
+    loop {
+        let (mut reasons, mut is_applying) = (BTreeMap::new(), false);
+        pending.retain(|(path, routing)| {
+            let reason = match store::open(path).read(|snapshot| state(snapshot, routing)) {
+                Ok(State::Applying) => {
+                    is_applying = true;
+                    "a relay has not applied it; reload the relays on other machines too".to_owned()
+                }
+                Ok(State::Obstructed(reason)) => reason,
+                Err(error) if error.is_transient() => error.to_string(),
+                // The relay waits for an outbox that it cannot use, and reports that itself.
+                Ok(State::Applied) | Err(_) => return false,
+            };
+            reasons.insert(routing.destination.clone(), reason);
+            true
+        });
+        if is_applying {
+            progressed = clock::start();
+        }
+        if pending.is_empty() || progressed.elapsed() >= OBSTACLE_TIMEOUT || clock::wall_ms() > deadline_ms {
+            return reasons.into_iter().map(|(destination, reason)| Waiting { destination, reason }).collect();
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn state(snapshot: &dyn Snapshot, routing: &Routing) -> Result<State, StoreError> {
+    let name = &routing.destination;
+    if snapshot.filter_change(name, Some(routing))?.is_none() {
+        return Ok(State::Applied);
+    }
+    if snapshot.pauses()?.iter().any(|pause| pause.destination == *name && pause.kind == "destination") {
+        return Ok(State::Obstructed("it is paused".into()));
+    }
+    let mut lanes = snapshot.cursors()?.into_iter().filter(|lane| lane.destination == *name);
+    Ok(lanes.find_map(|lane| lane.state_error).map_or(State::Applying, State::Obstructed))
+}

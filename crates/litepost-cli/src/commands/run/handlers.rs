@@ -1,0 +1,43 @@
+//! Loads new handler code during a reload.
+//!
+//! Invariant: running handler processes are replaced only after the new code of every handler has been imported once.
+
+use litepost_relay::config::{Config, Destination};
+use serde::Serialize;
+use tokio::task::JoinSet;
+
+use crate::commands::check::context;
+
+/// A handler whose code cannot be imported.
+#[derive(Serialize)]
+pub(super) struct BrokenHandler {
+    destination: String,
+    error: String,
+}
+
+/// Makes the handlers use new processes, unless some are broken; returns those.
+pub(super) async fn reload(config: &Config) -> Vec<BrokenHandler> {
+    let destinations = config.apps.iter().flat_map(|app| &app.destinations);
+    let handlers = destinations.filter(|destination| destination.kind.name == "handler");
+    let imports: JoinSet<Result<(), BrokenHandler>> = handlers.cloned().map(import).collect();
+    let broken: Vec<BrokenHandler> = imports.join_all().await.into_iter().filter_map(Result::err).collect();
+    for BrokenHandler { destination, error } in &broken {
+        tracing::error!(%destination, %error, "cannot load the handler; running processes keep their code");
+    }
+    if broken.is_empty() {
+        litepost_relay::sinks::reload_handlers();
+    }
+    broken
+}
+
+/// Imports the handler in a process of its own, without calling it.
+async fn import(destination: Destination) -> Result<(), BrokenHandler> {
+    let context = context(&destination, &[]);
+    let limit = context.deadline;
+    let error = match tokio::time::timeout(limit, destination.factory.inspect(&context)).await {
+        Ok(Ok(_)) => return Ok(()),
+        Ok(Err(unavailable)) => unavailable.message,
+        Err(_) => format!("the import took longer than `timeout` ({limit:?})"),
+    };
+    Err(BrokenHandler { destination: destination.name.to_string(), error })
+}
