@@ -36,7 +36,10 @@ export type Database = SyncDatabase | LibsqlClient | LibsqlTransaction;
 /** A plain value with a synchronous driver, a promise with libSQL and pg. */
 export type Result<Db, T> = Db extends SyncDatabase ? T : Promise<T>;
 
-/** A string is stored as TEXT, a `Uint8Array` as a BLOB, and an object or array as JSON text. */
+/**
+ * A string is stored as TEXT, a `Uint8Array` as a BLOB, and an object or array as JSON text.
+ * Properties that are `undefined` are omitted.
+ */
 export type Payload = string | Uint8Array | object;
 
 /** The optional fields of an event. */

@@ -1,8 +1,9 @@
 // Builds the INSERT of an event and runs it in the caller's transaction.
-// Types are checked here; every other rule is enforced by the triggers in the database.
+// Types and reserved topics are checked here; every other rule is enforced by the triggers in the database.
 "use strict";
 
 const { requireTransaction, run } = require("./drivers.js");
+const { LitepostError } = require("./errors.js");
 const postgres = require("./postgres.js");
 const values = require("./values.js");
 
@@ -38,6 +39,9 @@ function eventRow(topic, payload, options = {}) {
   values.checkOptions(options, Object.keys(OPTIONS));
   /** @type {EventRow} */
   const row = { topic: values.text(topic, "topic"), payload: values.payload(payload) };
+  if (topic.startsWith("$litepost.")) {
+    throw new LitepostError("EventRefused", "topics that start with $litepost. are reserved", "choose another topic");
+  }
   for (const [name, [column, convert]] of Object.entries(OPTIONS)) {
     const value = options[/** @type {keyof EventOptions} */ (name)];
     if (value !== undefined && value !== null) row[column] = convert(value, name);

@@ -78,7 +78,7 @@ function loss(value, original) {
   if (types.isDate(original) && Number.isNaN(original.getTime())) return "an invalid Date";
   switch (typeof value) {
     case "undefined":
-      return "undefined; use null or leave the property out";
+      return "undefined; use null";
     case "number":
       return Number.isFinite(value) ? undefined : "NaN or infinite";
     case "bigint":
@@ -99,6 +99,8 @@ function loss(value, original) {
 function json(document, what) {
   /** @type {(this: Record<string, unknown>, name: string, value: unknown) => unknown} */
   const replacer = function (name, value) {
+    // An undefined property is omitted. An undefined array element would become null, and is refused.
+    if (value === undefined && this[name] === undefined && !Array.isArray(this)) return undefined;
     const problem = loss(value, this[name]);
     if (problem !== undefined) {
       // Names that are not identifiers may be user data.

@@ -18,7 +18,7 @@ circular.self = circular;
 const INVALID = [
   ...[1.5, 2 ** 53, Number.NaN, true, {}, "\ud800"].map((key) => ["t", "x", { key }]),
   ...[undefined, null, 1, 1n, new Map(), new Date(), new ArrayBuffer(1), "\ud800", circular].map((p) => ["t", p]),
-  ...[undefined, 2n ** 53n, Number.NaN, Infinity, () => {}, Symbol("s"), new Set([1]), new Error("e"), "\ud800"]
+  ...[[undefined], 2n ** 53n, Number.NaN, Infinity, () => {}, Symbol("s"), new Set([1]), new Error("e"), "\ud800"]
     .concat([new Date(Number.NaN), Promise.resolve(), new Uint8Array(1), new Array(1), { toJSON() {} }])
     .flatMap((value) => [
       ["t", { nested: [{ value }] }],
@@ -80,8 +80,7 @@ for (const driver of drivers) {
     const app = await migrated(t, driver);
     await app.add("t", "later", { key: "other", deliverAfter: new Date("2099-01-01") });
     await app.add("t", "a\0b", { key: "c\0d" });
-    // The exit status is 1 while an event waits.
-    await app.litepost("run", "--until-idle").catch((error) => assert.equal(error.code, 1));
+    await app.litepost("run", "--until-idle");
     assert.equal(JSON.parse(app.read("events.jsonl")).key, "c\0d");
     assert.match(app.read("events.jsonl"), /a\\u0000b/);
   });
@@ -93,8 +92,17 @@ for (const driver of drivers) {
         await assert.rejects(async () => enqueue(tx, ...event), TypeError, `case ${at}`);
       }
     });
-    await assert.rejects(app.add("t", { total: undefined }), /payload: the property total is undefined/);
+    await assert.rejects(app.add("t", { total: Number.NaN }), /payload: the property total is NaN/);
     assert.deepEqual(await readEvents(app.db), []);
+  });
+
+  test(`${driver}: undefined properties are omitted`, async (t) => {
+    const app = await migrated(t, driver);
+    const payload = { id: 1, note: undefined, lines: [{ sku: undefined, gift: null }] };
+    await app.add("t", payload, { headers: { a: "b", trace: undefined } });
+    const [event] = await readEvents(app.db);
+    assert.equal(event.payload, '{"id":1,"lines":[{"gift":null}]}');
+    assert.deepEqual(event.headers, { a: "b" });
   });
 
   test(`${driver}: versions and deduplication`, async (t) => {
@@ -112,6 +120,7 @@ for (const driver of drivers) {
       await assert.rejects(versioned(key, version), { code: "EventRefused" });
     }
     await assert.rejects(app.add("", "x"), { code: "EventRefused" });
+    await assert.rejects(app.add("$litepost.mine", "x"), { code: "EventRefused", message: /are reserved/ });
     assert.equal((await app.add("t", "x", { dedupKey: "d" })).seq, 5);
     const again = await app.add("t", "x", { dedupKey: "d" });
     assert.deepEqual(again, { duplicate: true, seq: null, id: null, version: null });

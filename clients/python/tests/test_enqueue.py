@@ -192,9 +192,10 @@ def test_an_id_is_a_uuid_version_7_of_its_time(tx):
     [
         ({"topic": ""}, litepost.EventRefused, "topic must be a text that is not empty and has no NUL character"),
         ({"topic": "a\0b"}, litepost.EventRefused, "topic must be a text that is not empty"),
+        ({"topic": "$litepost.mine"}, litepost.EventRefused, "are reserved"),
         ({"topic": 5}, TypeError, "topic must be a str, not int"),
         ({"topic": "\ud800"}, ValueError, r"topic has a lone surrogate \(U\+D800 at position 0\)"),
-        ({"payload": None}, TypeError, "payload must be a str, bytes, or a dict or list for JSON, not NoneType"),
+        ({"payload": None}, TypeError, "payload must be a str, bytes, or a dict, list, .* for JSON, not NoneType"),
         ({"payload": 5}, TypeError, "serialise it yourself"),
         ({"payload": "x\udfff"}, ValueError, r"payload has a lone surrogate \(U\+DFFF at position 1\)"),
         ({"payload": {"a": "\ud800"}}, ValueError, "payload has a lone surrogate"),
@@ -211,7 +212,7 @@ def test_an_id_is_a_uuid_version_7_of_its_time(tx):
         ({"id": ""}, litepost.EventRefused, "id must not be NULL or empty"),
         ({"type": None}, TypeError, "type must be a str, not NoneType"),
         ({"deliver_after": datetime(2026, 1, 1)}, TypeError, "deliver_after needs a time zone"),
-        ({"expires_at": 1.5}, TypeError, "expires_at must be a datetime with a time zone, or int milliseconds"),
+        ({"expires_at": 1.5}, TypeError, "expires_at must be a datetime with a time zone, a timedelta, or int"),
     ],
 )  # fmt: skip
 def test_what_is_refused_and_how(path, tx, arguments, error, message):

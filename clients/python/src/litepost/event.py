@@ -10,23 +10,36 @@ import os
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import datetime, timezone
-from typing import Any, Literal, NamedTuple, TypeAlias, cast
+from datetime import datetime, timedelta, timezone
+from enum import Enum
+from typing import Any, ClassVar, Literal, NamedTuple, Protocol, TypeAlias, cast
 from uuid import UUID
 
-from ._json import dumps
+from ._json import dumps, is_record
+from .errors import EventRefused
 from .statement import STATEMENT_TYPE, Args, check_text, encode_statement
 
 __all__ = ["Enqueued", "Event", "Key", "Payload", "Time", "Version", "statement_event"]
 
-Payload: TypeAlias = "str | bytes | bytearray | memoryview | dict[str, Any] | list[Any]"
-"""str is stored as TEXT, bytes as BLOB, a dict or a list as JSON, with Decimal, UUID and times as strings."""
+
+class _Dataclass(Protocol):
+    __dataclass_fields__: ClassVar[dict[str, Any]]
+
+
+class _PydanticModel(Protocol):
+    def model_dump(self, *, mode: Literal["json"]) -> Any: ...
+
+
+Payload: TypeAlias = (
+    "str | bytes | bytearray | memoryview | dict[str, Any] | list[Any] | Enum | _Dataclass | _PydanticModel"
+)
+"""str is stored as TEXT, bytes as BLOB; a dict, list, dataclass or Pydantic model as JSON; an enum as its value."""
 
 Key: TypeAlias = "str | int | UUID"
 """The ordering key: the id of the aggregate the event is about."""
 
-Time: TypeAlias = "datetime | int"
-"""A datetime with a time zone, or milliseconds since the Unix epoch."""
+Time: TypeAlias = "datetime | timedelta | int"
+"""A datetime with a time zone, a timedelta from the time of the enqueue, or milliseconds since the Unix epoch."""
 
 Version: TypeAlias = "int | Literal['next']"
 """The aggregate's version: given, or ``"next"`` to have one assigned above the latest of the topic and key."""
@@ -147,7 +160,7 @@ def make_row(
     made, now = make_id()
     return (
         made if id is None else _text(str(id) if isinstance(id, UUID) else id, "id"),
-        _text(topic, "topic"),
+        _topic(topic),
         None if key is None else _key(key),
         _text(type, "type"),
         _payload(payload),
@@ -156,9 +169,17 @@ def make_row(
         None if dedup_key is None else _text(dedup_key, "dedup_key") or None,
         None if source is None else _text(source, "source"),
         now,
-        None if deliver_after is None else _time(deliver_after, "deliver_after"),
-        None if expires_at is None else _time(expires_at, "expires_at"),
+        None if deliver_after is None else _time(deliver_after, "deliver_after", now),
+        None if expires_at is None else _time(expires_at, "expires_at", now),
     )
+
+
+def _topic(topic: str) -> str:
+    text = _text(topic, "topic")
+    # The database's triggers must accept litepost's own events, so they cannot check this.
+    if text.startswith("$litepost."):
+        raise EventRefused("topics that start with $litepost. are reserved")
+    return text
 
 
 def statement_event(
@@ -209,8 +230,13 @@ def _payload(value: Any) -> str | bytes:
         return bytes(cast(bytes, value))
     if isinstance(value, (dict, list)):
         return _document(value, "payload")
+    if isinstance(value, Enum):
+        return _payload(value.value)
+    if is_record(value):
+        return _document(value, "payload")
     raise TypeError(
-        f"payload must be a str, bytes, or a dict or list for JSON, not {type(value).__name__}; serialise it yourself"
+        "payload must be a str, bytes, or a dict, list, dataclass or Pydantic model for JSON, "
+        f"not {type(value).__name__}; serialise it yourself"
     )
 
 
@@ -244,7 +270,9 @@ def _version(value: Any) -> Version:
     return "next" if value == "next" else _integer(value, "version")
 
 
-def _time(value: Any, what: str) -> int:
+def _time(value: Any, what: str, now_ms: int) -> int:
+    if isinstance(value, timedelta):
+        value = _EPOCH + timedelta(milliseconds=now_ms) + value
     if isinstance(value, datetime):
         if value.utcoffset() is None:
             raise TypeError(f"{what} needs a time zone: datetime.now(timezone.utc), for example")
@@ -254,6 +282,6 @@ def _time(value: Any, what: str) -> int:
     if isinstance(value, int) and not isinstance(value, bool):
         return _integer(value, what)
     raise TypeError(
-        f"{what} must be a datetime with a time zone, or int milliseconds since the Unix epoch, "
+        f"{what} must be a datetime with a time zone, a timedelta, or int milliseconds since the Unix epoch, "
         f"not {type(value).__name__}"
     )
