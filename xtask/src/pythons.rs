@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 
 use crate::Finding;
 use crate::quickstart;
@@ -56,6 +56,7 @@ pub fn found(summary: &mut Summary) {
 fn tests(version: &str, python: &Path) -> Result<(bool, String)> {
     let name = format!("python-client-{version}");
     let bin = setup::venv_with(python, &name, setup::PYTHON_CLIENT)?;
+    django_6()?;
     let mut pytest = command(bin.join("python"), &["-m", "pytest", "-q", "-rs"]);
     pytest.current_dir(root().join("clients/python")).env("LITEPOST_BIN", quickstart::litepost()?);
     tee(&mut pytest)
@@ -63,7 +64,17 @@ fn tests(version: &str, python: &Path) -> Result<(bool, String)> {
 
 /// An interpreter of the oldest supported version: one on the machine, or conda-forge's.
 pub fn oldest() -> Option<PathBuf> {
-    interpreter(VERSIONS[0], false).or_else(|| Some(setup::conda("python", VERSIONS[0], "python")?.join("python")))
+    local_or_conda(VERSIONS[0])
+}
+
+/// The environment with Django 6, which needs a newer Python than the machine's default may be.
+pub fn django_6() -> Result<PathBuf> {
+    let python = local_or_conda("3.13").context("Python 3.13 is missing: install it, or micromamba, which gets it")?;
+    setup::venv_with(&python, "django-6", "xtask/requirements/django-6.txt")
+}
+
+fn local_or_conda(version: &str) -> Option<PathBuf> {
+    interpreter(version, false).or_else(|| Some(setup::conda("python", version, "python")?.join("python")))
 }
 
 /// An interpreter of that version: from the `PATH`, from pyenv, one that uv knows, or one that uv downloads.

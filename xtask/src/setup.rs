@@ -132,6 +132,7 @@ fn packages() -> Result<()> {
     litestream()?;
     if root().join(PYTHON_CLIENT).is_file() {
         python_client()?;
+        crate::pythons::django_6()?;
     }
     sqloutbox()?;
     Ok(())

@@ -1,4 +1,4 @@
-"""PostgreSQL and MariaDB of the tests' own, from the machine's programs: each on a free port, in a temporary folder.
+"""PostgreSQL, MariaDB and Redis of the tests' own, from the machine's programs: each on a free port, in a temporary folder.
 
 ``LITEPOST_TEST_MYSQL_BIN`` names the folder of MySQL's programs: then it is one of those in MariaDB's place.
 """
@@ -9,6 +9,7 @@ import os
 import shutil
 import socket
 import subprocess
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -17,6 +18,7 @@ from urllib.parse import urlsplit
 
 import psycopg
 import pymysql
+from redis import Redis, RedisError
 
 MYSQL = os.environ.get("LITEPOST_TEST_MYSQL_BIN")
 
@@ -31,7 +33,7 @@ def _folder(kind: str, user: str) -> tuple[Path, list[str]]:
     return home, ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups"]
 
 
-def _free_port() -> int:
+def free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return probe.getsockname()[1]
@@ -41,7 +43,7 @@ def _until(ready: Callable[[], object], process: subprocess.Popen[bytes]) -> Non
     for _ in range(300):
         try:
             ready()
-        except (psycopg.OperationalError, pymysql.err.OperationalError):
+        except (psycopg.OperationalError, pymysql.err.OperationalError, RedisError):
             assert process.poll() is None, "the server has ended"
             time.sleep(0.1)
         else:
@@ -68,7 +70,7 @@ def postgres() -> Iterator[str]:
     bin_ = next((Path(f) for f in reversed(folders) if f and Path(f, "initdb").exists()), None)
     assert bin_ is not None, "PostgreSQL's programs are missing; `cargo xtask setup` installs them"
     home, su = _folder("pg", "postgres")
-    port, data = str(_free_port()), home / "data"
+    port, data = str(free_port()), home / "data"
     init = [*su, bin_ / "initdb", "-A", "trust", "-U", "test", "-N", "-E", "UTF8", "-D", data]
     subprocess.run(init, check=True, capture_output=True)
     serve = [*su, bin_ / "postgres", "-D", data, "-p", port, "-h", "127.0.0.1", "-k", home, "-c", "fsync=off"]
@@ -83,7 +85,7 @@ def pgbouncer(server: str, user: str = "test") -> Iterator[str]:
     found = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
     assert found is not None, "PgBouncer is missing; `cargo xtask setup` installs it"
     home, su = _folder("pgbouncer", "postgres")
-    port, settings = _free_port(), home / "pgbouncer.ini"
+    port, settings = free_port(), home / "pgbouncer.ini"
     settings.write_text(
         f"[databases]\npostgres = host=127.0.0.1 port={urlsplit(server).port} user={user}\n"
         f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n"
@@ -95,10 +97,21 @@ def pgbouncer(server: str, user: str = "test") -> Iterator[str]:
 
 
 @contextmanager
+def redis(port: int) -> Iterator[Redis]:
+    """A client of an empty Redis. The caller chooses the port, so that it can start the server there again."""
+    found = shutil.which("redis-server")
+    assert found is not None, "Redis is missing; `cargo xtask setup` installs it"
+    home = Path(tempfile.mkdtemp(prefix="litepost-redis-"))
+    serve = [found, "--bind", "127.0.0.1", "--port", str(port), "--dir", home, "--save", ""]
+    with Redis("127.0.0.1", port, retry=None) as client, _running(serve, home, client.ping):
+        yield client
+
+
+@contextmanager
 def mariadb() -> Iterator[int]:
     """Its port; `test` with the password `test` may do everything."""
     home, su = _folder("mariadb", "mysql")
-    data, port, user = f"--datadir={home / 'data'}", _free_port(), home / "user.sql"
+    data, port, user = f"--datadir={home / 'data'}", free_port(), home / "user.sql"
     # Its own: a server that starts removes the temporary tables of all others from a shared one.
     tmp = f"--tmpdir={home / 'tmp'}"
     subprocess.run([*su, "mkdir", home / "tmp"], check=True)

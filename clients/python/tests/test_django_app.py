@@ -24,10 +24,11 @@ EXAMPLE = ROOT / "examples" / "django"
 class Project:
     def __init__(self, directory: Path, program: str) -> None:
         self.directory, self.database = directory, directory / "shop.db"
+        self.interpreter = sys.executable
         self.env = {**os.environ, "PATH": f"{Path(program).parent}{os.pathsep}{os.environ['PATH']}"}
 
     def python(self, *args: str, status: int = 0) -> str:
-        command = [sys.executable, *args]
+        command = [self.interpreter, *args]
         done = subprocess.run(command, cwd=self.directory, env=self.env, capture_output=True, text=True, timeout=120)
         assert done.returncode == status, done.stdout + done.stderr
         return done.stdout + done.stderr
