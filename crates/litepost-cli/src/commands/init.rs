@@ -211,14 +211,14 @@ fn configuration(answers: &Answers) -> String {
          {about}\n\
          {key} = {place}                  # {remark}\n\
          \n\
+         retain = \"1d\"                    # how long delivered events stay in the log\n\
          # batch_size = 500               # maximum events per batch\n\
          # max_attempts = 10              # attempts before a rejected event becomes a dead letter\n\
-         # retain = \"1d\"                  # how long delivered events stay in the log\n\
          \n\
          [app.{app}.sink.{name}]\n\
          type = \"{kind}\"\n\
          topics = [{topics}]              # names, or patterns with *\n\
-         # ordering = \"key\"               # or \"strict\" (ordered per topic), or \"none\"\n\
+         ordering = \"keyed\"               # per key; \"key\" also orders events without one, per topic\n\
          {connection}",
         place = quoted(place),
         remark = if *is_postgres {
@@ -292,8 +292,9 @@ fn unit(folder: &Path, answers: &Answers) -> Result<String, Failure> {
          User=litepost\n\
          Restart=on-failure\n\
          RestartSec=5\n\
-         # On SIGTERM the relay finishes in-flight deliveries.\n\
-         TimeoutStopSec=45\n\
+         # On SIGTERM the relay finishes in-flight deliveries. Allow the longest `timeout` plus 30 seconds.\n\
+         TimeoutStopSec=60\n\
+         KillMode=mixed\n\
          \n\
          NoNewPrivileges=yes\n\
          CapabilityBoundingSet=\n\
@@ -337,7 +338,7 @@ fn compose(answers: &Answers) -> String {
          \x20   volumes:\n\
          \x20     - .:/data\n\
          \x20   restart: on-failure\n\
-         \x20   stop_grace_period: 45s\n\
+         \x20   stop_grace_period: 60s  # the longest `timeout` plus 30 seconds\n\
          \x20   read_only: true\n\
          \x20   cap_drop: [ALL]\n\
          \x20   security_opt: [\"no-new-privileges:true\"]\n",

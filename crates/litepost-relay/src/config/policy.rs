@@ -200,7 +200,7 @@ pub(crate) fn dedupe(table: &str, levels: &[&Delivery]) -> Option<Dedupe> {
 /// Turns a level's second spellings (`max_attempts`, `backoff_cap_minutes`) into its `retry` keys, and reports what
 /// contradicts itself within the level.
 pub(crate) fn normalise(level: &mut Level, problems: &mut Vec<Problem>) {
-    let Level { delivery, retry } = level;
+    let Level { delivery, retry, .. } = level;
     if let Some(short) = &delivery.max_attempts {
         match &retry.max_attempts {
             Some(long) => twice(short, long, problems),

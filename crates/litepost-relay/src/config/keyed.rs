@@ -1,0 +1,46 @@
+//! `ordering = "keyed"`. The released enum `Ordering` cannot get another variant, so the destination's factory carries the setting.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use litepost_core::Unavailable;
+
+use super::problem::Problem;
+use super::spec::{AppSpec, TargetSpec};
+use crate::sink::{Sink, SinkContext, SinkFactory};
+
+/// Marks a factory and its fingerprint if the setting applies. It is refused for SQL databases.
+pub(super) fn apply(
+    (factory, fingerprint): (Arc<dyn SinkFactory>, u64),
+    app: &AppSpec,
+    target: &TargetSpec,
+    problems: &mut Vec<Problem>,
+) -> (Arc<dyn SinkFactory>, u64) {
+    let nearest = [&target.level, &app.level].into_iter().find(|level| level.delivery.ordering.is_some());
+    let mut levels = target.tables.iter().map(|table| &table.level).chain(nearest);
+    let Some(given) = levels.find(|level| level.keyed).and_then(|level| level.delivery.ordering.as_ref()) else {
+        return (factory, fingerprint);
+    };
+    if target.statements {
+        let message = format!("{}: \"keyed\" applies only to sinks, and {} is a database", given.key, target.path);
+        let problem = Problem::error(&given.key, message).at(given.span.clone()).label("this value");
+        problems.push(problem.hint("set it in the sink's own section, or give the database ordering = \"key\""));
+    }
+    (Arc::new(Keyed(factory)), !fingerprint)
+}
+
+struct Keyed(Arc<dyn SinkFactory>);
+
+impl SinkFactory for Keyed {
+    fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
+        Some(Arc::clone(&self.0))
+    }
+
+    fn orders_keyless(&self) -> bool {
+        false
+    }
+
+    fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
+        self.0.connect(context)
+    }
+}
