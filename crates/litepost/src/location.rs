@@ -38,11 +38,21 @@ pub fn database_path(name: &str) -> Result<String, String> {
         "sqlite3" if !rest.starts_with("//") => url_path(&scheme, rest),
         known @ ("jdbc" | "libsql" | "mysql" | "postgres" | "postgresql") => Err(unsupported(known)),
         _ if rest.starts_with("//") => Err(unsupported(&scheme)),
-        _ if name.contains("://") || name.to_ascii_lowercase().contains("password=") => {
+        _ if name.contains("://") || has_password(name) => {
             Err(format!("a connection string does not name a SQLite file; {FORMS}"))
         }
         _ => Ok(name.to_owned()),
     }
+}
+
+/// Whether `name` looks like a connection string, or like a mistyped URL with `user:password@`. Such a file name needs a leading `./`.
+fn has_password(name: &str) -> bool {
+    let lower = name.trim().to_ascii_lowercase();
+    let is_file = [".db", ".sqlite", ".sqlite3"].iter().any(|end| lower.ends_with(end) && !lower.contains("//"))
+        || lower.starts_with(['.', '/', '\\']) && !lower.starts_with("//")
+        || matches!(lower.as_bytes(), [_, b':', b'/' | b'\\', ..]);
+    let has_login = lower.rsplit_once('@').is_some_and(|(login, _)| login.contains(':'));
+    lower.contains("password=") || !is_file && (has_login || lower.contains("pwd="))
 }
 
 fn unsupported(scheme: &str) -> String {
@@ -90,6 +100,8 @@ mod tests {
     fn sqlite_urls_become_paths() {
         for (name, path) in [
             ("shop.db", "shop.db"),
+            ("12:30@home.db", "12:30@home.db"),
+            ("./a:b@c", "./a:b@c"),
             ("12:30 100%.db", "12:30 100%.db"),
             ("sqlite:///data/shop.db", "data/shop.db"),
             ("sqlite:////srv/my%20shop.db?timeout=5", "/srv/my shop.db"),
@@ -116,6 +128,11 @@ mod tests {
             "redis://:hunter2@db",
             "jdbc:sqlite:shop.db",
             "host=db password=hunter2",
+            "postgres//app:hunter2@db/shop",
+            "postgress:/app:hunter2@db/shop",
+            "//app:hunter2@db/shop.db",
+            "app:hunter2@tcp(db)/shop",
+            "Server=db;Pwd=hunter2",
             "file:a%00b",
         ] {
             assert!(!database_path(name).unwrap_err().contains("hunter2"), "{name}");

@@ -8,19 +8,21 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, OpenFlags, ffi};
 
-use crate::{durable, platform};
+use crate::{durable, platform, wal_sharing};
 
-/// Opens a database. Fails, before anything is created, if using it would lock its owner out.
+/// Opens a database. Fails, before anything is written, if using it would lock its owner out, or if another process uses it
+/// with a different -wal and -shm.
 pub fn open(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
     let is_new = flags.contains(OpenFlags::SQLITE_OPEN_CREATE) && !path.exists();
     let connection = Connection::open_with_flags(path, flags)?;
     if is_new {
         platform::inherit_owner(path);
     }
-    let Some(access) = platform::shared_access(path) else { return Ok(connection) };
     if !durable::header_says_wal(&connection) {
         return Ok(connection);
     }
+    wal_sharing::check(&connection, path)?;
+    let Some(access) = platform::shared_access(path) else { return Ok(connection) };
     let files = wal_files(path);
     if !access.owner_can_write && !files.iter().all(|file| file.exists()) {
         let message = format!(

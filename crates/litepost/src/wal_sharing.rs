@@ -1,0 +1,192 @@
+//! Detects another process that uses the same database file with a different -wal and -shm.
+//!
+//! That happens when a container mounts the file without its directory. Neither side sees the other's commits, and a
+//! checkpoint corrupts the database. A mount alone proves nothing, because programs in one container do share those files. The
+//! evidence is a process that has a lock on the database while none has one on our -shm. Linux only; not a stable API.
+//!
+//! Invariant: once a conflict is found, litepost does not checkpoint this WAL.
+
+#[cfg(target_os = "linux")]
+mod mounted;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, OpenFlags, ffi};
+
+use crate::error::StoreError;
+use crate::ownership::wal_files;
+use crate::vfs::Descriptor;
+use crate::{clock, durable};
+
+/// Marks the refusal in a `rusqlite::Error`. SQLite itself does not use this code.
+pub(crate) const REFUSED: i32 = ffi::SQLITE_CANTOPEN_DIRTYWAL;
+/// What to do about a conflict, or about a database that is mounted alone.
+pub const HINT: &str = "mount the database's directory in every container, not the file: `--volume /srv/shop:/data` \
+    instead of `--volume /srv/shop/shop.db:/data/shop.db`; see \"In a container\" in docs/how-to/install.md";
+/// The cause of a conflict.
+pub const CONFLICT: &str = "another process uses it with a different -wal and -shm, so writing would corrupt it; this \
+    happens when a container mounts the file without its directory";
+/// The risk of a database for which [`is_mounted_alone`] is true.
+pub const MOUNTED_ALONE: &str = "the file is mounted without its directory, so programs outside this container would \
+    use a different -wal and -shm, which can corrupt it";
+
+/// A connection that is opening or closing has only the database locked, so the evidence must last this long.
+const CONFIRM_FOR: Duration = Duration::from_secs(1);
+const CONFIRM_PAUSE: Duration = Duration::from_millis(1);
+
+/// Fails if a new connection in WAL mode would conflict with another process. Writes neither to the database nor to its WAL.
+pub(crate) fn check(connection: &Connection, path: &Path) -> rusqlite::Result<()> {
+    let Some(database) = Descriptor::of(connection) else { return Ok(()) };
+    let (marker, [wal, shm]) = (marker_of(path), wal_files(path));
+    let is_marked = marker.exists();
+    if is_marked && (is_mount(path) || is_outdated(&wal, path)) {
+        let reason = format!(
+            "another process has used it with a different -wal and -shm, so the ones here may corrupt it (recorded in \
+             {}); this happens when a container mounts the file without its directory",
+            marker.display()
+        );
+        return Err(refuse(connection, reason));
+    }
+    let is_shared = || {
+        // The read opens the -shm. If that fails, the caller's own read reports why.
+        shm.exists() && {
+            let _ = connection.query_row("PRAGMA main.schema_version", [], |_| Ok(()));
+            database.shm(&shm).is_none_or(Descriptor::has_other_user)
+        }
+    };
+    if persists(|| database.has_other_reader() && !is_shared()) {
+        return Err(refuse(connection, CONFLICT.to_owned()));
+    }
+    if is_marked {
+        let _ = std::fs::remove_file(marker);
+    }
+    Ok(())
+}
+
+/// Whether the database is in WAL mode and mounted without its directory, and no other process is seen to share its -shm.
+#[must_use]
+pub fn is_mounted_alone(connection: &Connection, path: &Path) -> bool {
+    let shm = || Descriptor::of(connection)?.shm(&wal_files(path)[1]);
+    is_mount(path) && durable::header_says_wal(connection) && !shm().is_some_and(Descriptor::has_other_user)
+}
+
+fn refuse(connection: &Connection, reason: String) -> rusqlite::Error {
+    let _ = connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
+    rusqlite::Error::SqliteFailure(ffi::Error::new(REFUSED), Some(reason))
+}
+
+/// The error for a refusal by [`check`].
+pub(crate) fn refusal(path: &Path, reason: &str) -> StoreError {
+    StoreError::Refused { message: format!("{} cannot be used: {reason}", path.display()), way_out: HINT }
+}
+
+fn persists(mut evidence: impl FnMut() -> bool) -> bool {
+    let mut deadline = None;
+    while evidence() {
+        let now = clock::mono();
+        if now >= *deadline.get_or_insert(now + CONFIRM_FOR) {
+            return true;
+        }
+        std::thread::sleep(CONFIRM_PAUSE);
+    }
+    false
+}
+
+/// The file that records a conflict. The other process may leave, but the WAL beside this file remains unsafe.
+fn marker_of(database: &Path) -> PathBuf {
+    let mut name = wal_files(database)[0].clone().into_os_string();
+    name.push("-conflict");
+    name.into()
+}
+
+/// Whether the database was changed after the last write to the WAL.
+fn is_outdated(wal: &Path, database: &Path) -> bool {
+    let modified = |path: &Path| path.metadata().ok().filter(|found| found.len() > 0)?.modified().ok();
+    modified(wal).is_some_and(|wal| modified(database) > Some(wal))
+}
+
+fn is_mount(path: &Path) -> bool {
+    #[cfg(target_os = "linux")]
+    return mounted::is_mount(path);
+    #[cfg(not(target_os = "linux"))]
+    {
+        let _ = path;
+        false
+    }
+}
+
+/// Finds a conflict that begins while a database is open. It must outlive this process's connections to the database.
+#[derive(Debug)]
+pub struct Watch {
+    path: PathBuf,
+    shm_path: PathBuf,
+    is_mounted_alone: bool,
+    database: Option<Descriptor>,
+    shm: Option<Descriptor>,
+    #[cfg(target_os = "linux")]
+    closes: Option<mounted::Closes>,
+    /// Set by a conflict. SQLite checkpoints when the last connection closes; this one is the last, and does not.
+    last_connection: Option<rusqlite::Result<Connection>>,
+}
+
+impl Watch {
+    pub(crate) fn new(connection: &Connection, path: &Path) -> Self {
+        let [_, shm_path] = wal_files(path);
+        Self {
+            path: path.to_owned(),
+            is_mounted_alone: is_mounted_alone(connection, path),
+            database: Descriptor::of(connection),
+            shm: None,
+            #[cfg(target_os = "linux")]
+            closes: is_mount(path).then(|| mounted::Closes::watch(path, &shm_path)).flatten(),
+            shm_path,
+            last_connection: None,
+        }
+    }
+
+    /// See [`is_mounted_alone`], when the watch began.
+    #[must_use]
+    pub fn is_mounted_alone(&self) -> bool {
+        self.is_mounted_alone
+    }
+
+    /// Whether [`Watch::check`] has found a conflict.
+    #[must_use]
+    pub fn has_conflict(&self) -> bool {
+        self.last_connection.is_some()
+    }
+
+    /// True if the connections must be closed without another write. Blocks for a second to confirm a suspicion.
+    pub fn check(&mut self) -> bool {
+        if !self.has_conflict() && self.finds_conflict() {
+            self.last_connection = Some(self.connect_without_checkpoint());
+            let _ = std::fs::write(marker_of(&self.path), format!("{}: {CONFLICT}\n{HINT}\n", self.path.display()));
+        }
+        self.has_conflict()
+    }
+
+    fn finds_conflict(&mut self) -> bool {
+        let Some(database) = self.database else { return false };
+        // There is none with a rollback journal, but the application may switch to WAL mode.
+        self.shm = self.shm.filter(|shm| shm.is_open()).or_else(|| database.shm(&self.shm_path));
+        let Some(shm) = self.shm else { return false };
+        if persists(|| database.has_other_reader() && !shm.has_other_user()) {
+            return true;
+        }
+        #[cfg(target_os = "linux")]
+        if let Some(closes) = &mut self.closes {
+            return closes.has_outsider() && !shm.has_other_user();
+        }
+        false
+    }
+
+    fn connect_without_checkpoint(&self) -> rusqlite::Result<Connection> {
+        let connection = Connection::open_with_flags(&self.path, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+        // Takes the shared lock, even if the content is unreadable by now.
+        let _ = connection.query_row("PRAGMA main.schema_version", [], |_| Ok(()));
+        Ok(connection)
+    }
+}
