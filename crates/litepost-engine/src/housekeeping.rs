@@ -227,7 +227,7 @@ impl Housekeeping {
                     std::thread::yield_now();
                 }
                 Err(error) => {
-                    self.complain(&error, "cannot prune delivered events; the file will grow");
+                    self.complain(&error, "cannot prune delivered events; the database will grow");
                     break;
                 }
             }

@@ -108,17 +108,22 @@ impl WriterHandle {
         self.call(move |lanes| lanes.load_until(&destination, lane, Some(horizon))).await
     }
 
-    /// The time from which the lease runs again; `None` if it is lost.
+    /// The time from which the lease runs again; `None` if it is lost. Waits for as long as the write lock is taken.
     pub(crate) async fn renew(&self, lease: Lease) -> Result<Option<Millis>, WriteError> {
-        self.ask(|reply| {
-            let _ = self.renewals.send(Box::new(move |worker| {
-                let renewed = worker.heartbeats.renew(worker.connection.lanes(), &lease);
-                drop(reply.send(renewed.map_err(|error| explain(&error))));
-            }));
-            // Only wakes the writer.
-            Message::Call(Box::new(|_| {}))
-        })
-        .await
+        loop {
+            let lease = lease.clone();
+            let renewed = self.ask(|reply| {
+                let _ = self.renewals.send(Box::new(move |worker| {
+                    drop(reply.send(Ok(worker.heartbeats.renew(worker.connection.lanes(), &lease))));
+                }));
+                // Only wakes the writer.
+                Message::Call(Box::new(|_| {}))
+            });
+            match renewed.await? {
+                Err(StoreError::Busy { .. }) => tokio::time::sleep(RETRY_EVERY).await,
+                renewed => return renewed.map_err(|error| explain(&error)),
+            }
+        }
     }
 
     pub(crate) async fn release(&self, lease: Lease) -> Result<bool, WriteError> {

@@ -3,10 +3,7 @@
 //! Called by the log reader before a batch leaves and by settle for exceptions. Invariant: the database, the WAL and the
 //! -shm are never opened here. Closing a second handle would drop SQLite's POSIX locks on them
 //! (<https://sqlite.org/howtocorrupt.html>, 2.2), so the sync goes through `sqlite3_file_control`.
-#![allow(
-    unsafe_code,
-    reason = "SQLite hands out its file handle as a raw pointer; this is the only module that touches it"
-)]
+#![allow(unsafe_code, reason = "SQLite hands out its file handle as a raw pointer")]
 
 use std::ffi::{c_int, c_void};
 use std::io::ErrorKind;

@@ -102,7 +102,12 @@ pub use store::SqliteStore;
 #[cfg(feature = "rusqlite")]
 mod verify;
 #[cfg(feature = "rusqlite")]
+mod vfs;
+#[cfg(feature = "rusqlite")]
 pub mod views;
+#[cfg(feature = "rusqlite")]
+#[doc(hidden)]
+pub mod wal_sharing;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod write_lock;

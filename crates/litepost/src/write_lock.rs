@@ -1,53 +1,184 @@
-//! Takes the write lock of a replicated database without failing the application's transactions.
+//! Takes the write lock without failing the application's transactions.
 //!
-//! A transaction that reads and then writes cannot wait for the write lock: SQLite fails it at once. Producers of events are
-//! told to use `BEGIN IMMEDIATE`, but a replicated application may never have heard of litepost. With a rollback journal its
-//! read lock is visible, so we can stay out of its way. In WAL mode it is not, and only writing less often helps.
+//! A transaction that reads and then writes cannot wait for the write lock. SQLite fails it if another connection holds the
+//! lock or, in WAL mode, has committed since the read. So litepost writes between other connections' reads. Invariant: no
+//! lock is held while waiting, and a thread waits for at most a quarter of its time, however often it writes.
 
-use std::time::Duration;
+use std::cell::Cell;
+use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 
+use crate::vfs::{self, Descriptor};
 use crate::{busy, clock};
 
-/// How long to look for a moment without readers. A round of pruning may wait so long for each of its transactions, and must
-/// not outlast a lease.
-const PATIENCE: Duration = Duration::from_millis(250);
-const PAUSE: Duration = Duration::from_micros(500);
+/// The longest wait for a moment without readers.
+const WAIT_MAX: Duration = Duration::from_millis(250);
+/// A wait is paid back by so many times as long without waiting.
+const PAYBACK: u32 = 3;
+/// A wait takes at most one such part of a lease, so that a renewal is not late.
+const PARTS_OF_LEASE: u32 = 8;
+const PAUSE: Duration = Duration::from_micros(200);
 
-/// Begins a write transaction: [`begin_between_readers`] if the database has a replica, otherwise `BEGIN IMMEDIATE`.
-pub fn begin(connection: &Connection) -> rusqlite::Result<Transaction<'_>> {
-    if !is_wal(connection)? && has_replica(connection)? {
-        return begin_between_readers(connection);
-    }
-    Transaction::new_unchecked(connection, TransactionBehavior::Immediate)
+thread_local! {
+    // The relay has one writing thread per database, with several connections.
+    static BUDGET: Cell<Budget> = const { Cell::new(Budget { limit: WAIT_MAX, spent: Duration::ZERO, at: None }) };
 }
 
-/// Begins a write transaction at a moment when nobody reads, and holds no lock while it waits. If no such moment comes, it
-/// waits like any writer. `connection` must come from [`crate::connection`].
-pub fn begin_between_readers(connection: &Connection) -> rusqlite::Result<Transaction<'_>> {
-    let mut deadline = None;
-    while !is_wal(connection)? {
-        // SQLite's own waiting would keep the write lock until the readers have gone.
-        match busy::without_waiting(|| Transaction::new_unchecked(connection, TransactionBehavior::Exclusive)) {
-            Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) => {}
-            begun => return begun,
-        }
-        let now = clock::mono();
-        if now >= *deadline.get_or_insert(now + PATIENCE) {
-            break;
-        }
+/// How long a thread may wait for readers.
+#[derive(Clone, Copy, Debug)]
+struct Budget {
+    limit: Duration,
+    /// The waiting that was not paid back at the time `at`.
+    spent: Duration,
+    at: Option<Instant>,
+}
+
+impl Budget {
+    fn left(self, now: Instant) -> Duration {
+        let paid = self.at.map_or(Duration::ZERO, |at| now.saturating_duration_since(at) / PAYBACK);
+        self.limit.saturating_sub(self.spent.saturating_sub(paid))
+    }
+
+    fn after_wait(self, from: Instant, until: Instant) -> Self {
+        let left = self.left(from).saturating_sub(until.saturating_duration_since(from));
+        Self { spent: self.limit.saturating_sub(left), at: Some(until), ..self }
+    }
+}
+
+/// Shortens this thread's waits so that it can renew a lease of this length in time.
+pub(crate) fn limit_wait_for_lease(lease_ms: i64) {
+    let (budget, lease) = (BUDGET.get(), Duration::from_millis(lease_ms.try_into().unwrap_or(0)));
+    BUDGET.set(Budget { limit: budget.limit.min(lease / PARTS_OF_LEASE), ..budget });
+}
+
+/// Repeats `attempt` until it has a result or the budget is used up.
+fn poll<T>(mut attempt: impl FnMut() -> Option<T>) -> Option<T> {
+    if let Some(result) = attempt() {
+        return Some(result);
+    }
+    let (budget, started) = (BUDGET.get(), clock::mono());
+    let deadline = started + budget.left(started);
+    let mut result = None;
+    while result.is_none() && clock::mono() < deadline {
         std::thread::sleep(PAUSE);
+        result = attempt();
     }
-    Transaction::new_unchecked(connection, TransactionBehavior::Immediate)
+    BUDGET.set(budget.after_wait(started, clock::mono()));
+    result
 }
 
-/// Whether `litepost-replicate` has recorded a replica in the database.
-pub(crate) fn has_replica(connection: &Connection) -> rusqlite::Result<bool> {
-    let sql = "SELECT 1 FROM main.litepost_meta WHERE name >= 'replica:' AND name < 'replica;' LIMIT 1";
-    connection.prepare_cached(sql)?.exists([])
+/// Begins a write transaction at a moment when that fails no reader. If no such moment comes, it waits for the lock like any
+/// writer. `connection` must come from [`crate::connection`].
+pub fn begin(connection: &Connection) -> rusqlite::Result<Transaction<'_>> {
+    let wal = is_wal(connection)?;
+    // With a rollback journal, an exclusive lock is granted only without readers, and keeps new ones out. Even a refused
+    // attempt holds the write lock for a moment, so none is made while a reader is known.
+    let behavior = if wal { TransactionBehavior::Immediate } else { TransactionBehavior::Exclusive };
+    let database = if wal { None } else { Descriptor::of(connection) };
+    let begun = poll(|| {
+        if database.is_some_and(Descriptor::has_other_reader) || (wal && vfs::has_current_reader(connection)) {
+            return None;
+        }
+        // SQLite's own waiting would take the lock without regard to readers.
+        match busy::without_waiting(|| Transaction::new_unchecked(connection, behavior)) {
+            Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) => None,
+            begun => Some(begun),
+        }
+    });
+    begun.unwrap_or_else(|| Transaction::new_unchecked(connection, TransactionBehavior::Immediate))
+}
+
+// The name in release 0.1.1.
+pub use begin as begin_between_readers;
+
+/// Whether a write to the WAL could fail another connection's transaction now.
+pub(crate) fn would_fail_a_reader(connection: &Connection) -> rusqlite::Result<bool> {
+    Ok(is_wal(connection)? && vfs::has_current_reader(connection))
+}
+
+/// Waits for a moment at which a write to the WAL fails no reader, if one comes in time.
+pub(crate) fn wait_for_readers(connection: &Connection) -> rusqlite::Result<()> {
+    if would_fail_a_reader(connection)? {
+        poll(|| (!vfs::has_current_reader(connection)).then_some(()));
+    }
+    Ok(())
 }
 
 fn is_wal(connection: &Connection) -> rusqlite::Result<bool> {
     connection.pragma_query_value(Some("main"), "journal_mode", |row| Ok(row.get::<_, String>(0)? == "wal"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::connection::{Access, Options};
+
+    /// The relay's connection and the application's.
+    fn connections(directory: &tempfile::TempDir, mode: &str) -> [Connection; 2] {
+        let open = || Options::new(Access::ReadWrite).create(true).open(directory.path().join("shop.db")).unwrap();
+        let relay = open();
+        relay.execute_batch(&format!("PRAGMA journal_mode = {mode}; CREATE TABLE notes (line)")).unwrap();
+        [relay, open()]
+    }
+
+    fn start_reading(connection: &Connection) {
+        connection.execute_batch("BEGIN").unwrap();
+        connection.query_row("SELECT count(*) FROM notes", [], |_| Ok(())).unwrap();
+    }
+
+    #[test]
+    fn only_a_reader_that_can_still_write_is_waited_for() {
+        for checkpoint in ["SELECT 1", "PRAGMA wal_checkpoint(PASSIVE)", "PRAGMA wal_checkpoint(TRUNCATE)"] {
+            let directory = tempfile::tempdir().unwrap();
+            let [relay, application] = connections(&directory, "WAL");
+            relay.query_row(checkpoint, [], |_| Ok(())).unwrap();
+            assert!(!vfs::has_current_reader(&relay), "{checkpoint}");
+            start_reading(&application);
+            assert!(vfs::has_current_reader(&relay), "{checkpoint}");
+            relay.execute_batch("INSERT INTO notes VALUES ('saved')").unwrap();
+            assert!(!vfs::has_current_reader(&relay), "{checkpoint}");
+            assert!(application.execute_batch("INSERT INTO notes VALUES ('too late')").is_err());
+        }
+    }
+
+    #[test]
+    fn a_transaction_that_has_read_commits_before_the_relay_writes() {
+        for mode in ["WAL", "DELETE"] {
+            let directory = tempfile::tempdir().unwrap();
+            let [relay, application] = connections(&directory, mode);
+            start_reading(&application);
+            let writer = std::thread::spawn(move || {
+                BUDGET.set(Budget { limit: Duration::from_secs(600), ..BUDGET.get() });
+                let tx = begin(&relay).unwrap();
+                tx.execute_batch("INSERT INTO notes VALUES ('relay')").unwrap();
+                tx.commit().unwrap();
+            });
+            // Only gives a relay that does not wait the time to write.
+            std::thread::sleep(Duration::from_millis(50));
+            application.execute_batch("INSERT INTO notes VALUES ('application'); COMMIT").unwrap();
+            writer.join().unwrap();
+            let lines = application.query_row("SELECT group_concat(line) FROM notes", [], |row| row.get(0));
+            assert_eq!(lines, Ok("application,relay".to_owned()), "{mode}");
+        }
+    }
+
+    #[test]
+    fn a_reader_that_never_ends_does_not_keep_the_relay_from_writing() {
+        let directory = tempfile::tempdir().unwrap();
+        let [relay, application] = connections(&directory, "WAL");
+        start_reading(&application);
+        wait_for_readers(&relay).unwrap();
+        begin(&relay).unwrap().commit().unwrap();
+    }
+
+    #[test]
+    fn waits_share_a_budget_that_is_paid_back_and_fits_the_shortest_lease() {
+        let (start, ms) = (clock::mono(), Duration::from_millis);
+        let budget = BUDGET.get().after_wait(start, start + ms(100)).after_wait(start + ms(100), start + ms(400));
+        assert_eq!([400, 700, 9_000].map(|at| budget.left(start + ms(at))), [ms(0), ms(100), WAIT_MAX]);
+        limit_wait_for_lease(1_000);
+        limit_wait_for_lease(15_000);
+        assert_eq!(BUDGET.get().left(start), ms(125));
+    }
 }

@@ -29,8 +29,8 @@ impl LogRead for LogReader {
         super::blocked::scheduled(self.connection(), destination, lane, which)
     }
 
-    fn count_blocked(&self, destination: &str, lane: u32) -> Result<usize, StoreError> {
-        super::blocked::count(self.connection(), destination, lane)
+    fn count_blocked(&self, destination: &str, lane: u32, due_by: Millis) -> Result<usize, StoreError> {
+        super::blocked::count(self.connection(), destination, lane, due_by)
     }
 
     fn recognise(&mut self) -> Result<(), StoreError> {
@@ -95,6 +95,10 @@ impl LaneWrite for LaneStore {
 
     fn ask_for_share(&mut self, destination: &str, lane: u32, claim: &LeaseClaim) -> Result<bool, StoreError> {
         Self::ask_for_share(self, destination, lane, claim)
+    }
+
+    fn test_write_lock(&mut self) -> Result<(), StoreError> {
+        self.write("testing the write lock").map(drop)
     }
 
     fn lapse(&mut self, wish: &Wish) -> Result<bool, StoreError> {

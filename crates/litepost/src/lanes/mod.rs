@@ -132,6 +132,13 @@ impl LaneStore {
         bridge.step(&mut self.connection, limit)
     }
 
+    /// Starts watching for a process that uses the file with a different -wal and -shm.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn watch_wal_sharing(&self, path: &Path) -> crate::wal_sharing::Watch {
+        crate::wal_sharing::Watch::new(&self.connection, path)
+    }
+
     /// Marks the file as the one that is delivered from; an error when it is a copy, see [`crate::incarnation`].
     pub fn claim_file(&mut self, path: impl AsRef<Path>) -> Result<(), StoreError> {
         crate::incarnation::claim(&mut self.connection, path)

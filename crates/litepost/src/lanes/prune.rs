@@ -29,6 +29,12 @@ pub(super) fn require_continuous(connection: &rusqlite::Connection) -> Result<()
     Ok(())
 }
 
+/// Whether `litepost-replicate` has recorded a replica in the database.
+fn has_replica(connection: &rusqlite::Connection) -> rusqlite::Result<bool> {
+    let sql = "SELECT 1 FROM main.litepost_meta WHERE name >= 'replica:' AND name < 'replica;' LIMIT 1";
+    connection.prepare_cached(sql)?.exists([])
+}
+
 /// How a checkpoint is made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
@@ -64,7 +70,7 @@ impl LaneStore {
     /// keep producers waiting for no more than a moment. Call again until there was nothing to do.
     pub fn prune_some(&mut self, keep: Retention, now_wall: Millis) -> Result<Pruned, StoreError> {
         // Any commit may fail a transaction of a replicated application, so fewer commits matter more than short ones.
-        let is_replicated = crate::write_lock::has_replica(&self.connection).doing("pruning the log")?;
+        let is_replicated = has_replica(&self.connection).doing("pruning the log")?;
         let pruned = self.prune_at_most(keep, now_wall, if is_replicated { ROWS_MAX } else { self.pace.rows() })?;
         if pruned.rows > 0 {
             self.pace.held(pruned.held);
@@ -154,9 +160,12 @@ impl LaneStore {
 
     /// Writes a first frame into a WAL that was moved as a whole. Whoever does that begins the WAL anew, and syncs it while
     /// it holds the write lock: no producer is to pay for what only the relay wanted. Does nothing, and waits for nobody,
-    /// when another connection is writing.
+    /// when another connection is writing or may be about to.
     pub fn begin_wal_anew(&mut self) -> Result<(), StoreError> {
         let doing = "restarting the WAL";
+        if crate::write_lock::would_fail_a_reader(&self.connection).doing(doing)? {
+            return Ok(());
+        }
         self.connection.busy_handler(None::<fn(i32) -> bool>).doing(doing)?;
         let begun =
             self.connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing).and_then(|tx| {
@@ -197,6 +206,7 @@ impl LaneStore {
             Mode::Truncate => ("PRAGMA main.wal_checkpoint(TRUNCATE)", Some(TRUNCATE_PATIENCE_MS)),
         };
         if let Some(ms) = patience {
+            crate::write_lock::wait_for_readers(&self.connection).doing(doing)?;
             set_patience(&mut self.connection, ms.min(self.busy_timeout_ms)).doing(doing)?;
         }
         let result = self.connection.query_row(sql, [], CheckpointResult::of);
