@@ -56,7 +56,7 @@ tests:
           - exp_labels: { severity: critical, destination: shop.audit, state: stalled }
             exp_annotations:
               summary: "shop.audit has stopped and needs an operator"
-              action: "Run `litepost status` for the cause. If rows were deleted from litepost_outbox, restore them or skip the gap."
+              action: "Run `litepost status` for the cause and the next step."
       - eval_time: 12m
         alertname: LitepostOldestEventTooOld
         exp_alerts:
@@ -70,7 +70,7 @@ tests:
           - exp_labels: { severity: warning, destination: shop.audit, state: open }
             exp_annotations:
               summary: "shop.audit has been unavailable for ten minutes"
-              action: "Check the destination. Pending events use no attempts during an outage."
+              action: "Run `litepost status` for the cause. Pending events use no attempts during an outage."
       - eval_time: 8m
         alertname: LitepostDeadLetters
         exp_alerts:

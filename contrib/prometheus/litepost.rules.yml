@@ -13,7 +13,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.destination }} has stopped and needs an operator"
-          action: "Run `litepost status` for the cause. If rows were deleted from litepost_outbox, restore them or skip the gap."
+          action: "Run `litepost status` for the cause and the next step."
       - alert: LitepostOldestEventTooOld
         expr: litepost_oldest_pending_age_seconds > 300
         for: 5m
@@ -27,7 +27,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.destination }} has been unavailable for ten minutes"
-          action: "Check the destination. Pending events use no attempts during an outage."
+          action: "Run `litepost status` for the cause. Pending events use no attempts during an outage."
       - alert: LitepostDeadLetters
         expr: sum by (destination) (litepost_dead_letters) > 0
         for: 1m
@@ -36,7 +36,8 @@ groups:
           summary: "{{ $labels.destination }} has {{ $value }} dead letters"
           action: "See `litepost dead list`."
       - alert: LitepostNobodyDelivers
-        expr: litepost_lease_held == 0 and on (destination) litepost_pending_events > 0
+        expr: litepost_lease_held == 0 and on (destination) litepost_oldest_pending_age_seconds > 0
+          unless on (destination) litepost_destination_condition{condition=~"unavailable|paused|stopped"} == 1
         for: 1m
         labels: { severity: critical }
         annotations:

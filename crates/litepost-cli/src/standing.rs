@@ -1,25 +1,28 @@
 //! How far delivery is, destination by destination, as the outbox files tell it.
 //!
-//! Called by `litepost status` and `litepost top`. Invariant: opens read-only, works beside a running relay, changes nothing.
+//! Called by `status`, `top` and `doctor`. Invariant: opens read-only, works beside a running relay, changes nothing.
+
+mod findings;
 
 use std::path::Path;
 
 use litepost::connection::{self, Access};
-use litepost_relay::config::{Destination, OutboxFile};
+use litepost_core::Millis;
+use litepost_relay::config::OutboxFile;
 use litepost_relay::replica::{self, Progress};
+use litepost_store::browse::{self, Position, Wait, Waiting};
+use litepost_store::health::{DEFAULT_FRESHNESS_MS, Finding, Problem};
 use litepost_store::operations::{Hold, Pause, oldest_hold};
 use litepost_store::status::{self, Condition, DestinationStatus, FileStatus};
 use serde::Serialize;
 
 use crate::clock;
 use crate::failure::Failure;
-use crate::hints;
-use crate::output;
 use crate::places::Place;
 use crate::store;
 
 /// One destination, all its outbox files together.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(crate) struct Row {
     pub(crate) app: String,
     pub(crate) name: String,
@@ -31,6 +34,9 @@ pub(crate) struct Row {
     pub(crate) blocked_keys: i64,
     /// What the destination said of the first event that waits for another attempt.
     pub(crate) blocked_error: Option<String>,
+    /// The oldest topic that a rejected event without a key blocks, after [`find_holds`].
+    #[serde(skip)]
+    pub(crate) blocked_topic: Option<Waiting>,
     pub(crate) held_keys: i64,
     /// The oldest of them, after [`find_holds`].
     #[serde(skip)]
@@ -39,6 +45,12 @@ pub(crate) struct Row {
     pub(crate) state: String,
     /// The worst of its outbox files; `None` while none of them exists.
     pub(crate) condition: Option<Condition>,
+    /// Its problems in all outbox files.
+    #[serde(skip)]
+    pub(crate) assessed: Vec<Problem>,
+    /// The same in words, with those of the configuration. Set by [`Row::describe`].
+    #[serde(rename = "problems")]
+    pub(crate) findings: Vec<Finding>,
     pub(crate) error: Option<String>,
     pub(crate) delivered: i64,
     pub(crate) expired: i64,
@@ -66,8 +78,17 @@ impl Row {
         self.condition.map_or("-", Condition::label)
     }
 
-    fn note(&mut self, condition: Condition) {
-        self.condition = self.condition.max(Some(condition));
+    pub(crate) fn full_name(&self) -> String {
+        if self.app.is_empty() { self.name.clone() } else { format!("{}.{}", self.app, self.name) }
+    }
+
+    pub(crate) fn note(&mut self, problem: Problem) {
+        self.condition = self.condition.max(Some(problem.condition()));
+        problem.merge_into(&mut self.assessed);
+    }
+
+    pub(crate) fn describe(&mut self) {
+        self.findings = findings::of(self);
     }
 }
 
@@ -115,25 +136,33 @@ pub(crate) struct OutboxRow {
 
 /// Looks at every outbox file of `place`.
 pub(crate) fn look(place: &Place) -> Result<Vec<Row>, Failure> {
+    let (rows, failures) = look_at_readable(place);
+    failures.into_iter().next().map_or(Ok(rows), Err)
+}
+
+/// The destinations of the outbox files that can be read, and why the others cannot.
+pub(crate) fn look_at_readable(place: &Place) -> (Vec<Row>, Vec<Failure>) {
     let mut rows = Vec::new();
-    match place {
-        Place::Database(path) => bare(path, &mut rows)?,
-        Place::Folder(paths, _) => paths.iter().try_for_each(|path| bare(path, &mut rows))?,
-        Place::Config(config) => {
-            for outbox in config.files() {
-                configured(&outbox, &mut rows)?;
-            }
-        }
-    }
+    let mut failures: Vec<Failure> = if let Place::Config(config) = place {
+        let freshness_ms = config.admin.freshness_ms.unwrap_or(DEFAULT_FRESHNESS_MS);
+        config.files().iter().filter_map(|outbox| configured(outbox, freshness_ms, &mut rows).err()).collect()
+    } else {
+        place.files().iter().filter_map(|path| bare(path, &mut rows).err()).collect()
+    };
     for path in place.files() {
-        for progress in replica::progress(&path).map_err(|error| Failure::from(error).about(&path))? {
-            let is_its = |row: &&mut Row| progress.destination.split_once('.') == Some((&*row.app, &*row.name));
-            if let Some(row) = rows.iter_mut().find(is_its) {
-                row.replica = Some(progress);
+        match replica::progress(&path) {
+            Ok(replicas) => {
+                for progress in replicas {
+                    if let Some(row) = rows.iter_mut().find(|row| row.full_name() == progress.destination) {
+                        row.replica = Some(progress);
+                    }
+                }
             }
+            Err(error) => failures.push(Failure::from(error).about(&path)),
         }
     }
-    Ok(rows)
+    rows.iter_mut().for_each(Row::describe);
+    (rows, failures)
 }
 
 fn bare(path: &Path, rows: &mut Vec<Row>) -> Result<(), Failure> {
@@ -142,7 +171,7 @@ fn bare(path: &Path, rows: &mut Vec<Row>) -> Result<(), Failure> {
         let row = row(rows, "sqloutbox", namespace, None);
         row.pending += waiting;
         if old.alone {
-            row.note(Condition::NoRelayRunning);
+            row.note(Problem::NoRelay { is_needed: *waiting > 0 });
         }
     }
     if old.alone {
@@ -150,7 +179,7 @@ fn bare(path: &Path, rows: &mut Vec<Row>) -> Result<(), Failure> {
     }
     let status = store::status(path)?;
     for found in &status.destinations {
-        add(rows, path, &status, found, None);
+        add(rows, path, &status, found, None, DEFAULT_FRESHNESS_MS);
     }
     Ok(())
 }
@@ -178,7 +207,7 @@ fn old_queue(path: &Path) -> Result<OldQueue, Failure> {
     read().map_err(|failure| failure.about(path))
 }
 
-fn configured(outbox: &OutboxFile, rows: &mut Vec<Row>) -> Result<(), Failure> {
+fn configured(outbox: &OutboxFile, freshness_ms: i64, rows: &mut Vec<Row>) -> Result<(), Failure> {
     // A file of a db_dir is made by its first event.
     if outbox.table.is_some() && !outbox.path.exists() {
         for (destination, _) in &outbox.routes {
@@ -196,7 +225,7 @@ fn configured(outbox: &OutboxFile, rows: &mut Vec<Row>) -> Result<(), Failure> {
         row.pending += waiting;
         row.in_sqloutbox += waiting;
         if old.alone {
-            row.note(Condition::NoRelayRunning);
+            row.note(Problem::NoRelay { is_needed: waiting > 0 });
         }
     }
     if old.alone {
@@ -204,18 +233,18 @@ fn configured(outbox: &OutboxFile, rows: &mut Vec<Row>) -> Result<(), Failure> {
     }
     let status = store::status(&outbox.path)?;
     for (destination, policy) in &outbox.routes {
-        match status.destinations.iter().find(|found| *found.destination == *destination.name) {
-            Some(found) => {
-                add(rows, &outbox.path, &status, found, Some(true));
-                row(rows, &outbox.app, &destination.short, Some(true)).too_many_dead |=
-                    policy.max_dead.is_some_and(|most| found.dead > most);
-            }
-            None => unserved(rows, outbox, &status, destination)?,
-        }
+        let found = match status.destinations.iter().find(|found| *found.destination == *destination.name) {
+            Some(found) => found.clone(),
+            None => store::read(&outbox.path, |snapshot| {
+                status::unregistered(snapshot, &destination.name, &destination.filter(), Millis(clock::wall_ms()))
+            })?,
+        };
+        let row = add(rows, &outbox.path, &status, &found, Some(true), policy.freshness_ms.unwrap_or(freshness_ms));
+        row.too_many_dead |= policy.max_dead.is_some_and(|most| found.dead > most);
     }
     for found in &status.destinations {
         if outbox.routes.iter().all(|(destination, _)| *destination.name != *found.destination) {
-            add(rows, &outbox.path, &status, found, Some(false));
+            add(rows, &outbox.path, &status, found, Some(false), freshness_ms);
         }
     }
     Ok(())
@@ -224,44 +253,28 @@ fn configured(outbox: &OutboxFile, rows: &mut Vec<Row>) -> Result<(), Failure> {
 /// The row of a destination, made when it is not there.
 fn row<'a>(rows: &'a mut Vec<Row>, app: &str, name: &str, configured: Option<bool>) -> &'a mut Row {
     let at = rows.iter().position(|row| row.app == app && row.name == name).unwrap_or_else(|| {
-        rows.push(Row {
-            app: app.to_owned(),
-            name: name.to_owned(),
-            pending: 0,
-            oldest_age_ms: None,
-            dead: 0,
-            too_many_dead: false,
-            blocked_keys: 0,
-            blocked_error: None,
-            held_keys: 0,
-            hold: None,
-            scheduled: 0,
-            state: "new".into(),
-            condition: None,
-            error: None,
-            delivered: 0,
-            expired: 0,
-            skipped: 0,
-            in_sqloutbox: 0,
-            paused: Vec::new(),
-            configured,
-            left_behind: None,
-            outboxes: Vec::new(),
-            replica: None,
-        });
+        rows.push(Row { app: app.to_owned(), name: name.to_owned(), state: "new".into(), ..Row::default() });
         rows.len() - 1
     });
     rows[at].configured = rows[at].configured.max(configured);
     &mut rows[at]
 }
 
-fn add(rows: &mut Vec<Row>, path: &Path, file: &FileStatus, found: &DestinationStatus, configured: Option<bool>) {
+fn add<'a>(
+    rows: &'a mut Vec<Row>,
+    path: &Path,
+    file: &FileStatus,
+    found: &DestinationStatus,
+    configured: Option<bool>,
+    freshness_ms: i64,
+) -> &'a mut Row {
     let (app, name) = found.destination.split_once('.').unwrap_or(("", &found.destination));
     let row = row(rows, app, name, configured);
     if configured == Some(false) {
         row.left_behind = Some(path.display().to_string());
     }
-    row.note(found.condition);
+    row.condition = row.condition.max(Some(found.condition));
+    found.assess(freshness_ms).into_iter().for_each(|problem| row.note(problem));
     row.pending += found.pending;
     row.oldest_age_ms = row.oldest_age_ms.max(found.oldest_age_ms);
     row.dead += found.dead;
@@ -285,6 +298,7 @@ fn add(rows: &mut Vec<Row>, path: &Path, file: &FileStatus, found: &DestinationS
         growth: file.growth,
         lanes: found.lanes.clone(),
     });
+    row
 }
 
 fn badness(state: &str) -> u8 {
@@ -297,135 +311,24 @@ fn badness(state: &str) -> u8 {
     }
 }
 
-/// A destination that no relay has served yet: what waits for it is counted in the log.
-fn unserved(
-    rows: &mut Vec<Row>,
-    outbox: &OutboxFile,
-    file: &FileStatus,
-    destination: &Destination,
-) -> Result<(), Failure> {
-    let (pending, oldest) = store::read(&outbox.path, |snapshot| status::unserved(snapshot, &destination.filter()))?;
-    let row = row(rows, &outbox.app, &destination.short, Some(true));
-    row.note(Condition::NoRelayRunning);
-    row.pending += pending;
-    row.oldest_age_ms = row.oldest_age_ms.max(oldest.map(|at| clock::wall_ms().saturating_sub(at.0).max(0)));
-    row.outboxes.push(OutboxRow {
-        database: outbox.path.display().to_string(),
-        pending,
-        head: file.head.0,
-        copied: file.copied,
-        growth: file.growth,
-        lanes: Vec::new(),
-    });
-    Ok(())
-}
-
-/// The one thing an operator should do next, if any.
-pub(crate) fn next_step(row: &Row) -> Option<String> {
-    let why = row.error.as_deref().map(output::harmless).unwrap_or_default();
-    let name = output::harmless(&full_name(row));
-    if let Some(step) = row.replica.as_ref().and_then(|found| crate::replicas::next_step(row, &found.destination)) {
-        return Some(step);
-    }
-    // `litepost replicate` needs no configuration.
-    if row.configured == Some(false) && row.replica.is_none() {
-        return Some(format!(
-            "is not in the configuration, and keeps delivered events from being pruned; run \
-             `litepost rename {name} NEW` if it was renamed, or `litepost forget {name}` to remove it"
-        ));
-    }
-    if let (Some(file), None) = (&row.left_behind, &row.replica) {
-        return Some(format!(
-            "no longer takes {}, and keeps its events from being pruned; when the table's new destination has caught \
-             up, run `litepost forget {name}`, which leaves its other tables alone",
-            output::harmless(file)
-        ));
-    }
-    delivery_step(row, &name, &why)
-}
-
 /// Finds the oldest hold of each destination. This can scan the log, so [`look`] leaves it out.
 pub(crate) fn find_holds(rows: &mut [Row]) -> Result<(), Failure> {
-    for row in rows.iter_mut().filter(|row| row.held_keys > 0) {
-        let name = full_name(row);
+    for row in rows {
+        let name = row.full_name();
         for outbox in row.outboxes.iter().filter(|outbox| !outbox.lanes.is_empty()) {
-            if row.hold.is_none() {
-                row.hold = store::read(Path::new(&outbox.database), |state| oldest_hold(state, &name))?;
+            let path = Path::new(&outbox.database);
+            if row.held_keys > 0 && row.hold.is_none() {
+                row.hold = store::read(path, |state| oldest_hold(state, &name))?;
+            }
+            if row.blocked_error.is_some() && row.blocked_topic.is_none() {
+                let oldest = store::read(path, |state| {
+                    browse::waiting(state, Wait::Blocked, Some(&name), &Position::default(), 100)
+                })?;
+                let is_topic = |key: &Waiting| key.blocks == "topic" && key.key.is_none() && key.state == "backoff";
+                row.blocked_topic = oldest.rows.into_iter().find(is_topic);
             }
         }
+        row.describe();
     }
     Ok(())
-}
-
-fn full_name(row: &Row) -> String {
-    if row.app.is_empty() { row.name.clone() } else { format!("{}.{}", row.app, row.name) }
-}
-
-/// The commands that end a hold.
-fn release(name: &str, hold: &Hold) -> String {
-    let scope = format!(" --{}={}", hold.scope.kind(), hints::quoted(&output::harmless(hold.scope.name())));
-    match &hold.refusal {
-        None => format!(
-            "run `litepost dead replay --in-order --destination {name}{scope}` to resend it in order, or \
-             `litepost resume {name}{scope}` to continue without it"
-        ),
-        Some(why) => format!(
-            "run `litepost resume {name}{scope}` to deliver the held events; a replay in order is not possible: {}",
-            output::harmless(why)
-        ),
-    }
-}
-
-/// The next step for a destination that should be delivering.
-fn delivery_step(row: &Row, name: &str, why: &str) -> Option<String> {
-    if let Some(file) = row.outboxes.iter().find(|file| file.copied) {
-        return Some(format!(
-            "{} is a copy of another outbox, so delivery is stopped; see `litepost adopt --help`",
-            output::harmless(&file.database)
-        ));
-    }
-    if let Some(pause) = row.paused.iter().find(|pause| pause.is_unfinished_command()) {
-        let advice = output::harmless(pause.reason.as_deref().unwrap_or_default());
-        return Some(format!("is paused by an unfinished command; {advice}"));
-    }
-    if let Some(pause) = row.paused.first() {
-        let (what, scope) = match (pause.kind.as_str(), output::harmless(&pause.name)) {
-            ("destination", _) => ("is paused".to_owned(), String::new()),
-            (kind, part) => (format!("has {kind} {part} paused"), format!(" --{kind}={}", hints::quoted(&part))),
-        };
-        let more = if row.paused.len() > 1 { format!(" (and {} more)", row.paused.len() - 1) } else { String::new() };
-        let by = output::harmless(&pause.actor);
-        return Some(format!("{what} by {by}{more}; run `litepost resume {name}{scope}` to continue"));
-    }
-    let no_relay = row.condition == Some(Condition::NoRelayRunning) && row.pending > 0;
-    match row.state.as_str() {
-        "open" | "half_open" => Some(format!("cannot be reached: {why}; events remain pending and use no attempts")),
-        "closed" | "new" if row.too_many_dead => Some(format!(
-            "has {}, more than max_dead; run `litepost dead list` to see them",
-            output::count(row.dead, "dead letter")
-        )),
-        "closed" | "new" if row.held_keys > 0 => Some(format!(
-            "{} held behind a dead letter; {}",
-            output::agreeing(row.held_keys, "key is", "keys are"),
-            row.hold
-                .as_ref()
-                .map_or_else(|| "run `litepost status` for the next step".into(), |hold| release(name, hold))
-        )),
-        "closed" | "new" if row.blocked_keys > 0 => {
-            let why = row.blocked_error.as_deref().map(|error| format!(": {}", output::harmless(error)));
-            Some(format!(
-                "{} blocked by a rejected event that will be retried{}",
-                output::agreeing(row.blocked_keys, "key is", "keys are"),
-                why.unwrap_or_default()
-            ))
-        }
-        "closed" | "new" if no_relay => Some("no relay is running; start one with `litepost run`".into()),
-        "closed" | "new" if row.dead > 0 => Some("has dead letters; run `litepost dead list` to see them".into()),
-        "closed" if row.in_sqloutbox > 0 => Some(format!(
-            "{} still in the sqloutbox queue; if they remain there, run `litepost verify`",
-            output::agreeing(row.in_sqloutbox, "row is", "rows are")
-        )),
-        "closed" | "new" => None,
-        _ => Some(format!("has stopped: {why}")),
-    }
 }

@@ -85,7 +85,7 @@ pub enum StoreError {
         column: &'static str,
     },
     /// A destination is registered with another number of lanes.
-    #[error("destination {destination} has {found} lanes in this file, but {asked} in the configuration")]
+    #[error("destination {destination} has {found} lanes in this outbox, but {asked} in the configuration")]
     LaneCount {
         /// The destination.
         destination: String,
@@ -95,7 +95,7 @@ pub enum StoreError {
         asked: u32,
     },
     /// A destination's events were assigned to lanes by another order.
-    #[error("destination {destination} has ordering {found} in this file, but {asked} in the configuration")]
+    #[error("destination {destination} has ordering {found} in this outbox, but {asked} in the configuration")]
     LaneOrdering {
         /// The destination.
         destination: String,
@@ -105,13 +105,13 @@ pub enum StoreError {
         asked: &'static str,
     },
     /// Other topics of a destination had a lane of their own.
-    #[error("destination {destination} has different priority topics in this file and in the configuration")]
+    #[error("destination {destination} has different priority topics in this outbox and in the configuration")]
     LanePriority {
         /// The destination.
         destination: String,
     },
     /// A destination that is not registered, or a lane it does not have.
-    #[error("destination {destination} has no lane {lane} in this file")]
+    #[error("destination {destination} has no lane {lane} in this outbox")]
     UnknownLane {
         /// The destination.
         destination: String,
@@ -119,7 +119,7 @@ pub enum StoreError {
         lane: u32,
     },
     /// A destination that no relay has registered.
-    #[error("destination {destination} is not registered in this file")]
+    #[error("destination {destination} is not registered in this outbox")]
     UnknownDestination {
         /// The destination.
         destination: String,
@@ -162,7 +162,7 @@ pub enum StoreError {
     },
     /// The log is another one than was read before.
     #[error(
-        "event {seq} changed after it was read: the file was overwritten with an older copy while in use, so its \
+        "event {seq} changed after it was read: the database was overwritten with an older copy while in use, so its \
          cached state was discarded"
     )]
     Restored {
@@ -171,7 +171,7 @@ pub enum StoreError {
     },
     /// The file is a copy of the one that was delivered from.
     #[error(
-        "{} is a copy of the outbox (a restored backup, a clone, or a file moved to another disk); delivery is \
+        "{} is a copy of the outbox (a restored backup, a clone, or a database that was moved or promoted); delivery is \
          stopped to prevent duplicates",
         path.display()
     )]
@@ -264,7 +264,7 @@ impl StoreError {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Missing { .. } => {
-                "check the path, or create the file with `litepost migrate --create --database FILE`"
+                "check the path; `litepost migrate` creates the databases that the configuration names"
             }
             Self::NotAFile { .. } => "give the path of the database file itself",
             Self::CannotOpen { .. } => "check the permissions of the file, and make its directory writable",

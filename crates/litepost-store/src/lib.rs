@@ -16,6 +16,7 @@ pub mod earlier;
 mod error;
 #[doc(hidden)]
 pub mod failpoint;
+pub mod health;
 mod holder;
 pub mod lanes;
 pub mod lease;
@@ -33,6 +34,8 @@ pub mod search;
 pub mod snapshot;
 pub mod status;
 mod store;
+#[doc(hidden)]
+pub mod text;
 pub mod transfer;
 mod value;
 pub mod verify;

@@ -1,14 +1,17 @@
 //! The delivery status of an outbox, for `litepost status`, health checks and the dashboard.
 
 use litepost_core::pipeline::Counters;
-use litepost_core::{Millis, Seq, SeqRanges, TopicFilter};
+use litepost_core::{Millis, Seq, SeqRanges, TopicFilter, Unavailable};
 use serde::Serialize;
 
 use crate::dead::DeadFilter;
-use crate::lanes::{HolderInfo, holder_is_gone};
+use crate::health::{self, Evidence, Problem};
 use crate::operations::Pause;
-use crate::snapshot::{Cursor, Identity, TopicCount, event_from};
+use crate::snapshot::{BlockedTotals, Cursor, Identity, TopicCount, event_from};
 use crate::{Snapshot, StoreError};
+
+/// How many scheduled events are passed over in search of the oldest due one.
+const SCHEDULED_PASSED_MAX: usize = 100;
 
 /// The status of one outbox.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -47,17 +50,18 @@ pub struct Growth {
 }
 
 /// What a destination is doing, as shown to people. When several apply, the greatest is shown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Condition {
     /// A relay is running and nothing is failing.
+    #[default]
     Delivering,
     /// A topic or a key is paused.
     PartlyPaused,
     /// The destination rejected an event, which will be retried.
     Retrying,
-    /// The relay cannot use the destination.
+    /// The relay cannot use the destination, or cannot write to the outbox.
     Unavailable,
     /// No live relay holds a lease.
     NoRelayRunning,
@@ -83,7 +87,7 @@ impl Condition {
 }
 
 /// The state of one destination, its lanes together.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct DestinationStatus {
     /// Full name, `app.name`.
     pub destination: String,
@@ -105,8 +109,11 @@ pub struct DestinationStatus {
     pub scheduled: i64,
     /// The worst of the lanes: `stalled`, `open`, `half_open`, `closed`.
     pub state: String,
-    /// `state`, pauses, retries and leases, summarised for people.
+    /// The worst that `problems` imply.
     pub condition: Condition,
+    /// What holds up delivery. [`DestinationStatus::assess`] adds the one that depends on the configuration.
+    #[serde(skip)]
+    pub problems: Vec<Problem>,
     /// The reason for `state`.
     pub error: Option<String>,
     /// When `state` began, in milliseconds since the Unix epoch.
@@ -121,6 +128,29 @@ pub struct DestinationStatus {
     pub skipped: i64,
     /// The lanes.
     pub lanes: Vec<LaneStatus>,
+}
+
+impl DestinationStatus {
+    /// Its problems, if an event may be pending for `freshness_ms`.
+    pub fn assess(&self, freshness_ms: i64) -> Vec<Problem> {
+        let late = self.oldest_age_ms.filter(|age| *age > freshness_ms);
+        let overdue = late.map(|age_ms| Problem::Overdue { age_ms, limit_ms: freshness_ms });
+        self.problems.iter().cloned().chain(overdue).collect()
+    }
+
+    /// Whether a relay holds or watches the destination, or would if it were not paused or stopped.
+    pub fn has_relay(&self) -> bool {
+        let absent = |problem: &Problem| {
+            matches!(problem, Problem::NoRelay { .. } | Problem::SilentRelay { .. } | Problem::DiskFull)
+        };
+        !self.problems.iter().any(absent)
+    }
+
+    fn with_problems(mut self, lanes: &[Cursor], blocked: &BlockedTotals, evidence: &Evidence) -> Self {
+        self.problems = health::problems(&self, lanes, blocked, evidence);
+        self.condition = self.problems.iter().map(Problem::condition).max().unwrap_or(Condition::Delivering);
+        self
+    }
 }
 
 /// The state of one lane.
@@ -146,19 +176,12 @@ pub struct LaneStatus {
 pub fn read(snapshot: &dyn Snapshot, now_wall: Millis) -> Result<FileStatus, StoreError> {
     let (tail, head) = snapshot.bounds()?.unzip();
     let head = head.unwrap_or(Seq::ZERO);
-    let (cursors, pauses, copied) = (readable_cursors(snapshot)?, snapshot.pauses()?, snapshot.is_copy());
+    let (cursors, evidence) = (readable_cursors(snapshot)?, Evidence::read(snapshot, now_wall)?);
     let (mut destinations, intake) = (Vec::new(), total(&snapshot.intake_topics()?));
     for lanes in cursors.chunk_by(|a, b| a.destination == b.destination) {
-        let mut found = destination(snapshot, lanes, head, intake, now_wall)?;
-        for pause in pauses.iter().filter(|pause| pause.destination == found.destination) {
-            let paused = if pause.kind == "destination" { Condition::Paused } else { Condition::PartlyPaused };
-            found.condition = found.condition.max(paused);
-        }
-        if copied {
-            found.condition = Condition::Stopped;
-        }
-        destinations.push(found);
+        destinations.push(destination(snapshot, lanes, head, intake, &evidence)?);
     }
+    let Evidence { copied, pauses, .. } = evidence;
     let Identity { origin, epoch } = snapshot.identity()?;
     // The log has no gaps, and counting would read all of it.
     let growth = Growth { log_rows: tail.map_or(0, |tail| head.0 - tail.0 + 1) + intake.0, ..snapshot.disk_usage()? };
@@ -184,6 +207,20 @@ pub fn unserved(snapshot: &dyn Snapshot, topics: &TopicFilter) -> Result<(i64, O
     found.extend(snapshot.intake_topics()?);
     found.retain(|count| topics.matches(&count.topic));
     Ok(total(&found))
+}
+
+/// The status of a destination that no relay has registered. Reads the whole log.
+pub fn unregistered(
+    snapshot: &dyn Snapshot,
+    name: &str,
+    topics: &TopicFilter,
+    now_wall: Millis,
+) -> Result<DestinationStatus, StoreError> {
+    let (pending, oldest) = unserved(snapshot, topics)?;
+    let oldest_age_ms = oldest.map(|at| now_wall.since(at).max(0));
+    let (destination, state) = (name.to_owned(), "new".to_owned());
+    let found = DestinationStatus { destination, pending, oldest_age_ms, state, ..DestinationStatus::default() };
+    Ok(found.with_problems(&[], &BlockedTotals::default(), &Evidence::read(snapshot, now_wall)?))
 }
 
 /// The number of events, and when the oldest was written.
@@ -212,25 +249,24 @@ fn destination(
     lanes: &[Cursor],
     head: Seq,
     (intake, intake_since): (i64, Option<Millis>),
-    now: Millis,
+    evidence: &Evidence,
 ) -> Result<DestinationStatus, StoreError> {
-    let name = &lanes[0].destination;
+    let (name, now) = (&lanes[0].destination, evidence.now);
     let blocked = snapshot.blocked_totals(name)?;
     let open = DeadFilter { destination: Some(name.clone()), done: Some(false), ..DeadFilter::default() };
-    let unread = unread(lanes, head) + intake;
-    let pending = unread + blocked.events;
+    let pending = unread(lanes, head) + intake + blocked.events;
     let first_unread = lanes.iter().filter(|lane| lane.acked < head).map(|lane| lane.acked.next()).min();
-    let written = match [blocked.first, first_unread].into_iter().flatten().min().filter(|_| pending > 0) {
-        Some(oldest) => event_from(snapshot, oldest)?.map(|event| event.created_at),
-        None => None,
+    let written = match [blocked.first, first_unread].into_iter().flatten().min() {
+        Some(oldest) if pending > blocked.scheduled => due_since(snapshot, oldest, now)?,
+        _ => None,
     };
     let age = |since: Option<Millis>| since.map(|at| now.since(at).max(0));
-    let worst = lanes.iter().max_by_key(|lane| severity(&lane.state)).unwrap_or(&lanes[0]);
-    let blocked_error = if blocked.keys > blocked.held { snapshot.oldest_retry_error(name)? } else { None };
+    let worst = lanes.iter().max_by_key(|lane| severity(lane)).unwrap_or(&lanes[0]);
+    let blocked_error =
+        if blocked.retrying > 0 { crate::dead::without_traceback(snapshot.oldest_retry_error(name)?) } else { None };
     let sum = |count: fn(&Counters) -> i64| lanes.iter().map(|lane| count(&lane.counters)).sum();
-    Ok(DestinationStatus {
+    let found = DestinationStatus {
         destination: name.clone(),
-        condition: condition(lanes, &worst.state, blocked_error.is_some(), unread == 0, now),
         pending,
         // A scheduled event waits from when it is due, not from when it was written.
         oldest_age_ms: age(written.or(intake_since)).max(age(blocked.due.filter(|due| *due <= now))),
@@ -248,7 +284,23 @@ fn destination(
         expired: sum(|counters| counters.expired),
         skipped: sum(|counters| counters.skipped),
         lanes: lanes.iter().cloned().map(lane_status).collect(),
-    })
+        ..DestinationStatus::default()
+    };
+    Ok(found.with_problems(lanes, &blocked, evidence))
+}
+
+/// When the first event at or after `from` that is not scheduled for later became due.
+fn due_since(snapshot: &dyn Snapshot, mut from: Seq, now: Millis) -> Result<Option<Millis>, StoreError> {
+    let mut written = None;
+    for _ in 0..SCHEDULED_PASSED_MAX {
+        let Some(event) = event_from(snapshot, from)? else { return Ok(None) };
+        written = Some(event.created_at);
+        match crate::search::body(snapshot, event.seq, 0)?.and_then(|body| body.deliver_after) {
+            Some(due) if due > now => from = event.seq.next(),
+            due => return Ok(written.max(due)),
+        }
+    }
+    Ok(written)
 }
 
 fn lane_status(cursor: Cursor) -> LaneStatus {
@@ -256,35 +308,12 @@ fn lane_status(cursor: Cursor) -> LaneStatus {
     LaneStatus { lane, acked, owner, holder, token, state, updated_at }
 }
 
-/// The condition without regard to pauses and copies.
-fn condition(lanes: &[Cursor], state: &str, retrying: bool, caught_up: bool, now: Millis) -> Condition {
-    match state {
-        "closed" | "open" | "half_open" if !lanes.iter().any(|lane| is_served(lane, caught_up, now)) => {
-            Condition::NoRelayRunning
-        }
-        "open" | "half_open" => Condition::Unavailable,
-        "closed" if retrying => Condition::Retrying,
-        "closed" => Condition::Delivering,
-        _ => Condition::Stopped,
-    }
-}
-
-/// A killed relay leaves its name in the lease, so the owner alone proves nothing.
-fn is_served(lane: &Cursor, caught_up: bool, now: Millis) -> bool {
-    let expires = lane.renewed_at.unwrap_or_default().max(lane.updated_at).0.saturating_add(lane.lease_ms);
-    match (&lane.owner, lane.holder.as_deref()) {
-        (Some(_), holder) => now.0 <= expires && !holder.is_some_and(holder_is_gone),
-        // A relay with many outboxes has closed this one, and watches it.
-        (None, Some(holder)) if caught_up => !holder_is_gone(holder),
-        (None, holder) => holder.and_then(HolderInfo::of).is_some_and(|holder| holder.runs_here()),
-    }
-}
-
-fn severity(state: &str) -> u8 {
-    match state {
+fn severity(lane: &Cursor) -> u8 {
+    match &*lane.state {
         "closed" => 0,
+        _ if lane.state_error.as_deref().and_then(Unavailable::split_stop).is_some() => 3,
         "half_open" => 1,
         "open" => 2,
-        _ => 3,
+        _ => 4,
     }
 }

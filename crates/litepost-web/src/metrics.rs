@@ -23,7 +23,7 @@ use crate::meters::Both;
 use crate::readers;
 use crate::shown::Shown;
 use crate::state::{self, Admin, Looked};
-use crate::totals::{STATES, Total};
+use crate::totals::{CONDITIONS, STATES, Total};
 
 /// How often what was counted is added up, so that memory stays small between scrapes.
 const UPKEEP_EVERY: Duration = Duration::from_secs(5);
@@ -93,6 +93,7 @@ fn describe() {
         "Settled events by outcome, as recorded in the outbox file"
     );
     describe_gauge!("litepost_destination_state", Unit::Count, "1 for the state the destination is in");
+    describe_gauge!("litepost_destination_condition", Unit::Count, "1 for the state that `litepost status` shows");
     describe_gauge!("litepost_lease_token", Unit::Count, "Fencing token of the lane: grows with each takeover");
     describe_gauge!("litepost_lease_held", Unit::Count, "1 when a relay holds the lane");
     describe_gauge!("litepost_log_rows", Unit::Count, "Events in the log, including retained delivered events");
@@ -124,7 +125,7 @@ pub async fn measure(shown: &Shown) {
         file.replicas.iter().for_each(set_replica);
         let readers = pinned.iter().filter(|path| path.display().to_string() == file.database).count();
         gauge!("litepost_pinned_readers", "database" => file.database.clone()).set(count(readers));
-        for found in file.status.iter().flat_map(|status| &status.destinations) {
+        for found in file.destinations() {
             totals.entry(found.destination.clone()).or_default().add(found);
             for reason in REASONS {
                 dead.entry((found.destination.clone(), reason.to_owned())).or_insert(0);
@@ -197,6 +198,10 @@ fn set_destination(name: &str, total: &Total) {
     for (index, state) in STATES.into_iter().enumerate() {
         let is = f64::from(u8::from(index == total.state));
         gauge!("litepost_destination_state", "destination" => name.to_owned(), "state" => state).set(is);
+    }
+    for (condition, label) in CONDITIONS {
+        let is = f64::from(u8::from(condition == total.condition));
+        gauge!("litepost_destination_condition", "destination" => name.to_owned(), "condition" => label).set(is);
     }
     for (outcome, count) in ["delivered", "dead", "expired", "skipped"].into_iter().zip(total.outcomes) {
         counter!("litepost_events_total", "destination" => name.to_owned(), "outcome" => outcome)

@@ -11,8 +11,9 @@ use litepost_core::Millis;
 use litepost_relay::replica::{self, Progress};
 use litepost_relay::stores;
 use litepost_store::aside::{self, Summary};
+use litepost_store::health::{Finding, Severity};
 use litepost_store::lanes::Routing;
-use litepost_store::status::{self, FileStatus};
+use litepost_store::status::{self, DestinationStatus, FileStatus};
 use litepost_store::{Snapshot, Store, StoreError};
 use serde::Serialize;
 
@@ -78,6 +79,24 @@ pub(crate) struct Looked {
     pub(crate) free_bytes: Option<u64>,
     #[serde(skip)]
     pub(crate) freshness_ms: Arc<[(Arc<str>, i64)]>,
+    /// This relay's destinations that the outbox does not know yet.
+    #[serde(skip)]
+    pub(crate) unregistered: Vec<DestinationStatus>,
+}
+
+impl Looked {
+    /// This relay's destinations, registered or not.
+    pub(crate) fn destinations(&self) -> impl Iterator<Item = &DestinationStatus> {
+        self.status.iter().flat_map(|status| &status.destinations).chain(&self.unregistered)
+    }
+
+    /// The problems of a destination that need attention. `freshness_ms` applies unless it has a limit of its own.
+    pub(crate) fn findings(&self, found: &DestinationStatus, freshness_ms: i64) -> Vec<Finding> {
+        let own = self.freshness_ms.iter().find(|(name, _)| **name == found.destination);
+        let problems = found.assess(own.map_or(freshness_ms, |(_, own)| *own));
+        let findings = problems.iter().map(|problem| Finding::of(problem, &found.destination));
+        findings.filter(|finding| finding.severity > Severity::Notice).collect()
+    }
 }
 
 impl Admin {
@@ -129,11 +148,16 @@ pub(crate) async fn read<T: Send + 'static>(
 
 fn looked(source: &Source, now: Millis) -> Looked {
     // A file that is not delivered from any more is nobody's trouble.
-    let mut set_aside = None;
+    let (mut set_aside, mut unregistered) = (None, Vec::new());
     let read = (!source.destinations.is_empty()).then(|| {
         source.store().read(|snapshot| {
             let status = status::read(snapshot, now)?;
             set_aside = Some(aside::summary(snapshot)?).filter(|found| !found.is_empty());
+            for Routing { destination, topics, .. } in source.routing.iter() {
+                if status.destinations.iter().all(|found| found.destination != *destination) {
+                    unregistered.push(status::unregistered(snapshot, destination, topics, now)?);
+                }
+            }
             Ok(status)
         })
     });
@@ -161,6 +185,7 @@ fn looked(source: &Source, now: Millis) -> Looked {
         database_bytes,
         free_bytes,
         freshness_ms: Arc::clone(&source.freshness_ms),
+        unregistered,
     }
 }
 

@@ -14,6 +14,7 @@ pub(crate) struct Total {
     pub(crate) scheduled: i64,
     /// The worst state, as an index into [`STATES`].
     pub(crate) state: usize,
+    pub(crate) condition: Condition,
     /// Delivered, dead, expired and skipped events.
     pub(crate) outcomes: [i64; 4],
     /// For each lane, its highest token, and whether a relay serves it in every file.
@@ -23,6 +24,17 @@ pub(crate) struct Total {
 /// From best to worst.
 pub(crate) const STATES: [&str; 4] = ["closed", "half_open", "open", "stalled"];
 
+/// Every condition, with its name in JSON.
+pub(crate) const CONDITIONS: [(Condition, &str); 7] = [
+    (Condition::Delivering, "delivering"),
+    (Condition::PartlyPaused, "partly_paused"),
+    (Condition::Retrying, "retrying"),
+    (Condition::Unavailable, "unavailable"),
+    (Condition::NoRelayRunning, "no_relay_running"),
+    (Condition::Paused, "paused"),
+    (Condition::Stopped, "stopped"),
+];
+
 impl Total {
     pub(crate) fn add(&mut self, found: &DestinationStatus) {
         self.pending += found.pending;
@@ -30,7 +42,13 @@ impl Total {
         self.blocked_keys += found.blocked_keys;
         self.blocked_age_ms = self.blocked_age_ms.max(found.blocked_age_ms.unwrap_or(0));
         self.scheduled += found.scheduled;
-        self.state = self.state.max(STATES.iter().position(|state| *state == found.state).unwrap_or(0));
+        let state = match found.condition {
+            Condition::Stopped => "stalled",
+            Condition::Unavailable => "open",
+            _ => &found.state,
+        };
+        self.state = self.state.max(STATES.iter().position(|known| *known == state).unwrap_or(0));
+        self.condition = self.condition.max(found.condition);
         let outcomes = [found.delivered, found.dead_total, found.expired, found.skipped];
         for (total, count) in self.outcomes.iter_mut().zip(outcomes) {
             *total += count;
@@ -39,7 +57,7 @@ impl Total {
             let is_watched = lane.holder.is_some() && found.condition < Condition::NoRelayRunning;
             let (token, held) = self.lanes.entry(lane.lane).or_insert((0, true));
             *token = lane.token.max(*token);
-            *held &= lane.owner.is_some() || is_watched;
+            *held &= found.has_relay() && (lane.owner.is_some() || is_watched);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `litepost doctor`: what threatens durability or progress around the outbox files, each with what to do about it.
 //!
-//! Invariant: reads only. What the file itself says about delivery is `litepost status`.
+//! Invariant: reads only. Its findings about destinations are those of `litepost status`.
 
 mod engines;
 #[cfg(feature = "postgres")]
@@ -13,6 +13,7 @@ use clap::Args;
 use litepost::connection::{self, Access};
 use litepost::schema;
 use litepost_relay::config::{App, Purpose};
+use litepost_store::health::Severity;
 use litepost_store::search::{Search, search};
 use litepost_store::{Snapshot, aside};
 use litepost_web::readers;
@@ -25,7 +26,7 @@ use crate::failure::Failure;
 use crate::filesystem::{self, Trust};
 use crate::output::{self, Out, harmless};
 use crate::places::Place;
-use crate::{platform, store};
+use crate::{platform, standing, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -120,6 +121,7 @@ pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
             chart.add("import", Level::Error, table.found(), &table.hint());
         }
     }
+    destinations(&mut chart, &place);
     let there: Vec<PathBuf> = files.into_iter().filter(|path| !store::is_postgres(path) && path.exists()).collect();
     for (path, held, engines) in engines::several(&there) {
         chart.about = path.display().to_string();
@@ -203,6 +205,27 @@ fn examine(chart: &mut Chart, path: &Path) {
     wal(chart, path, metadata.len());
     if let Err(error) = inside(chart, path) {
         chart.add("database", Level::Error, error.to_string(), error.hint());
+    }
+}
+
+/// Reports the problems of each destination. An outbox that cannot be read has been reported already.
+fn destinations(chart: &mut Chart, place: &Place) {
+    let (mut rows, _) = standing::look_at_readable(place);
+    // Without the details of a hold, its finding still stands.
+    standing::find_holds(&mut rows).ok();
+    for row in rows {
+        chart.about = row.full_name();
+        if row.findings.is_empty() {
+            chart.add("delivery", Level::Fine, row.label(), "");
+        }
+        for finding in &row.findings {
+            let level = match finding.severity {
+                Severity::Notice => Level::Fine,
+                Severity::Warning => Level::Warning,
+                Severity::Error => Level::Error,
+            };
+            chart.add("delivery", level, finding.statement(), &harmless(&finding.next_step));
+        }
     }
 }
 
@@ -291,6 +314,9 @@ fn inside(chart: &mut Chart, path: &Path) -> Result<(), litepost::StoreError> {
         _ => (Level::Warning, "readers and writers block each other; set PRAGMA journal_mode = WAL"),
     };
     chart.add("journal mode", level, mode, hint);
+    if litepost::wal_sharing::is_mounted_alone(&connection, path) {
+        chart.add("mount", Level::Warning, litepost::wal_sharing::MOUNTED_ALONE, litepost::wal_sharing::HINT);
+    }
     // What an application sets on its own connections cannot be seen from here.
     let synchronous = connection::synchronous(&connection).unwrap_or(-1);
     let level = if synchronous >= 1 { Level::Fine } else { Level::Warning };

@@ -1,4 +1,4 @@
-//! The admin listener of `litepost run`.
+//! The admin listener of `litepost run`, its metrics and its heartbeat.
 //!
 //! Called before delivery starts, so that an address that cannot be had is told at once. Invariants: a flag goes before
 //! `[admin]` of the configuration; a listener that ends later is logged and stops no delivery.
@@ -13,14 +13,12 @@ use clap::Args;
 use litepost::locate::Routing;
 use litepost_relay::config::{Config, parse_duration};
 use litepost_relay::relay::{DestinationConfig, RelayConfig, SourceConfig};
-use litepost_web::{Listener, Recorder, Shown, Source, Token, WebError};
+use litepost_store::health::DEFAULT_FRESHNESS_MS;
+use litepost_web::{Heartbeat, Listener, Recorder, Shown, Source, Token, WebError};
 use opentelemetry::metrics::Meter;
 use tokio::task::JoinHandle;
 
 use crate::failure::Failure;
-
-/// Unless somebody says otherwise.
-const FRESHNESS_MS: i64 = 300_000;
 
 /// Where operators look.
 #[derive(Debug, Args)]
@@ -37,6 +35,12 @@ pub(crate) struct Admin {
     freshness: Option<i64>,
 }
 
+impl Admin {
+    fn freshness_ms(&self, config: &Config) -> i64 {
+        self.freshness.or(config.admin.freshness_ms).unwrap_or(DEFAULT_FRESHNESS_MS)
+    }
+}
+
 fn milliseconds(text: &str) -> Result<i64, String> {
     parse_duration(text).filter(|ms| *ms > 0).ok_or_else(|| "expected a duration such as 30s, 5m or 1h30m".to_owned())
 }
@@ -44,16 +48,29 @@ fn milliseconds(text: &str) -> Result<i64, String> {
 /// How often what the files say is measured for a collector; it asks in longer steps as a rule.
 const MEASURE_EVERY: Duration = Duration::from_secs(2);
 
-/// A listener, and what measures; they end when this is dropped.
+/// The listener, the measuring and the heartbeat; they end when this and its [`Monitoring`] are dropped.
 pub(crate) struct Listening {
     tasks: Vec<JoinHandle<()>>,
-    shown: Shown,
+    monitoring: Monitoring,
 }
 
 impl Listening {
-    /// What it shows, for who reads the configuration again.
-    pub(crate) fn shown(&self) -> Shown {
-        self.shown.clone()
+    pub(crate) fn monitoring(&self) -> Monitoring {
+        self.monitoring.clone()
+    }
+}
+
+/// The part of [`Listening`] that follows a reload.
+#[derive(Clone)]
+pub(crate) struct Monitoring {
+    shown: Shown,
+    heartbeat: Heartbeat,
+}
+
+impl Monitoring {
+    pub(crate) fn update(&self, relay: &RelayConfig, config: &Config) {
+        self.shown.replace(sources(relay, config), &config.masked());
+        self.heartbeat.configure(&config.admin);
     }
 }
 
@@ -71,7 +88,7 @@ pub(crate) async fn start(
     config: &Config,
     relay: &RelayConfig,
     meter: Option<Meter>,
-) -> Result<Option<Listening>, Failure> {
+) -> Result<Listening, Failure> {
     let address = asked.address.or(config.admin.listen);
     if address.is_none() && asked.token_file.is_some() {
         return Err(Failure::user(
@@ -79,21 +96,24 @@ pub(crate) async fn start(
             "add --admin ADDRESS, or [admin] listen",
         ));
     }
+    let shown = Shown::new(sources(relay, config), &config.masked());
+    let monitoring =
+        Monitoring { heartbeat: Heartbeat::spawn(shown.clone(), asked.freshness_ms(config)), shown: shown.clone() };
+    monitoring.heartbeat.configure(&config.admin);
     if address.is_none() && meter.is_none() {
-        return Ok(None);
+        return Ok(Listening { tasks: Vec::new(), monitoring });
     }
     let collected = meter.is_some();
     let recorder = Recorder::install(meter)
         .map_err(|error| Failure::unexpected(format!("metrics cannot be recorded: {error}"), "report this as a bug"))?;
-    let shown = Shown::new(sources(relay, config), &config.masked());
     let mut tasks = vec![tokio::spawn(recorder.clone().upkeep())];
     if collected {
         tasks.push(tokio::spawn(measure(shown.clone())));
     }
     if let Some(address) = address {
-        tasks.push(listen(address, asked, config, shown.clone(), recorder).await?);
+        tasks.push(listen(address, asked, config, shown, recorder).await?);
     }
-    Ok(Some(Listening { tasks, shown }))
+    Ok(Listening { tasks, monitoring })
 }
 
 async fn measure(shown: Shown) {
@@ -114,7 +134,7 @@ async fn listen(
     let admin = litepost_web::Admin {
         shown,
         token: token(asked.token_file.as_deref(), config)?,
-        freshness_ms: asked.freshness.or(config.admin.freshness_ms).unwrap_or(FRESHNESS_MS),
+        freshness_ms: asked.freshness_ms(config),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         recorder,
     };

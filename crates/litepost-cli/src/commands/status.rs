@@ -1,4 +1,4 @@
-//! `litepost status`: how far delivery is, for every destination, and the one next step where one is needed.
+//! `litepost status`: how far delivery is, for every destination, and the next step for each problem.
 //!
 //! Invariant: opens read-only, works beside a running relay, changes nothing.
 
@@ -15,7 +15,7 @@ use crate::args::Where;
 use crate::failure::Failure;
 use crate::output::{self, Out};
 use crate::report;
-use crate::standing::{self, OutboxRow, Row, Unserved, next_step};
+use crate::standing::{self, OutboxRow, Row, Unserved};
 use crate::unrouted::{self, SetAside};
 
 const EXAMPLES: &str = "\
@@ -25,11 +25,11 @@ Examples:
   litepost status --database shop.db       all destinations registered in the file
 
 States: delivering, retrying (a rejected event will be retried), unavailable (the relay cannot use
-the destination), no relay running, paused, partly paused (a topic or key), stopped (needs an
-operator).
+the destination or the outbox), no relay running, paused, partly paused (a topic or key), stopped
+(needs an operator).
 
 In JSON, `condition` holds this value. `state` holds the circuit breaker's: new, closed, open,
-half_open or stalled.";
+half_open or stalled. `problems` lists each problem with its cause and next step.";
 
 /// Show how far delivery is.
 #[derive(Debug, Args)]
@@ -153,8 +153,9 @@ fn table(rows: &[Row], out: &mut Out) -> Result<(), Failure> {
         out.line(format_args!("\n{}", output::trimmed(&table)))?;
     }
     for row in rows {
-        if let Some(step) = next_step(row) {
-            out.line(format_args!("\n{}.{}: {}", row.app, row.name, crate::hints::complete(&step)))?;
+        for (at, finding) in row.findings.iter().enumerate() {
+            let line = output::harmless(&crate::hints::complete(&format!("{}: {finding}", row.full_name())));
+            out.line(format_args!("{}{line}", if at == 0 { "\n" } else { "" }))?;
         }
     }
     Ok(())

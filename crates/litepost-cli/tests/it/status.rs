@@ -69,7 +69,7 @@ fn a_served_destination_a_blocked_key_and_one_that_nobody_configures() {
     let text = place.good(&["status"]);
     assert!(text.lines().take(4).all(|line| line.chars().count() <= 80), "{text}");
     assert!(
-        text.contains("shop.audit: cannot be reached: connection refused; events remain pending and use no attempts"),
+        text.contains("shop.audit: is unavailable: connection refused; events remain pending and use no attempts"),
         "{text}"
     );
     assert!(
@@ -115,8 +115,8 @@ fn a_foreign_database_is_refused_and_left_as_it_is() {
     assert_eq!(std::fs::read(place.path("app.db")).unwrap(), before);
     assert_eq!(
         place.bad(1, &["status", "--database", "none.db"]),
-        "error: none.db does not exist\n  hint: check the path, or create the file with `litepost migrate --create \
-         --database none.db`\n"
+        "error: none.db does not exist\n  hint: check the path; `litepost migrate` creates the databases that the \
+         configuration names\n"
     );
     assert!(!place.path("none.db").exists());
 }

@@ -2,7 +2,8 @@
 //!
 //! SQLite finds a journal by name, so a connection to the old file could write to the new file's journal. The reader and the
 //! writer therefore ask before they use theirs. Closing is safe: SQLite neither checkpoints nor deletes for a file that has
-//! moved. Invariant: only a -wal and -shm that belong to the old file are touched.
+//! moved. The same question ends the use of a database that another process has opened with a different -wal and -shm.
+//! Invariant: only a -wal and -shm that belong to the old file are touched.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -12,6 +13,7 @@ use std::time::SystemTime;
 
 use litepost::ownership::wal_files;
 use litepost::platform::{self, FileId, file_id};
+use litepost::wal_sharing::{self, Watch};
 use tokio_util::sync::CancellationToken;
 
 /// The identity, size and modification time of a file that has content.
@@ -31,6 +33,7 @@ pub(super) struct OpenFile {
     pinned: Option<File>,
     wal_files: [PathBuf; 2],
     wal_ids: OnceLock<[FileId; 2]>,
+    sharing: Mutex<Option<Watch>>,
     /// Held while the old files are removed.
     handled: Mutex<bool>,
     /// Cancelled when the file is found to be replaced.
@@ -42,7 +45,29 @@ impl OpenFile {
     pub(super) fn new(path: &Path, session: CancellationToken) -> Self {
         let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let (id, pinned, wal_files) = (file_id(&path).ok(), platform::pin(&path), wal_files(&path));
-        Self { path, id, pinned, wal_files, wal_ids: OnceLock::new(), handled: Mutex::default(), session }
+        let (sharing, handled) = (Mutex::default(), Mutex::default());
+        Self { path, id, pinned, wal_files, wal_ids: OnceLock::new(), sharing, handled, session }
+    }
+
+    /// To be called as soon as the database is open.
+    pub(super) fn watch_sharing(&self, watch: Watch) {
+        if watch.is_mounted_alone() {
+            tracing::warn!(database = %self.path.display(), hint = wal_sharing::HINT, "{}", wal_sharing::MOUNTED_ALONE);
+        }
+        *self.sharing.lock().unwrap_or_else(PoisonError::into_inner) = Some(watch);
+    }
+
+    /// Whether another process uses the file with a different -wal and -shm. That ends the session. May block.
+    pub(super) fn has_wal_conflict(&self) -> bool {
+        let mut sharing = self.sharing.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(watch) = sharing.as_mut() else { return false };
+        let was_known = watch.has_conflict();
+        if !was_known && !self.has_lost(&self.path) && watch.check() {
+            let (database, error, hint) = (self.path.display(), wal_sharing::CONFLICT, wal_sharing::HINT);
+            tracing::error!(%database, error, hint, "stopping delivery to protect the database");
+            self.session.cancel();
+        }
+        watch.has_conflict()
     }
 
     /// Whether `name`, which may be a symbolic link, no longer leads to this file.
@@ -66,7 +91,7 @@ impl OpenFile {
     /// Whether the connections must not be used any more. To be called while they are open.
     pub(super) fn is_replaced(&self) -> bool {
         if !self.has_lost(&self.path) {
-            return false;
+            return self.has_wal_conflict();
         }
         let mut handled = self.handled.lock().unwrap_or_else(PoisonError::into_inner);
         // A file that was only renamed may come back, or its -wal may follow it.

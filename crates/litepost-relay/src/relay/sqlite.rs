@@ -54,6 +54,7 @@ pub(super) fn open(
     crate::replica::create_outbox(config)?;
     let (queue, mut store) = OldQueue::open(path, config.may_be_missing, coverage.clone())?;
     file.note_wal();
+    file.watch_sharing(store.watch_wal_sharing(path));
     if config.may_be_missing {
         store.count_blocked_as_pending()?;
     }
@@ -84,6 +85,7 @@ pub(super) fn open(
         path: path.clone(),
         coverage: coverage.clone(),
         capture: ReplicaCapture::default(),
+        file: Arc::clone(&file),
     };
     let house = Housekeeping::new(outbox.store().id(), config.retention, config.cleanup_every, until_idle);
     let no_thread = |error: std::io::Error| StoreError::CannotOpen { path: path.clone(), reason: error.to_string() };
@@ -105,6 +107,10 @@ impl Outbox for SqliteOutbox {
 
     fn watch(&self, hint: Hint) -> Subscription {
         self.notifier.watch(self.store.path(), hint)
+    }
+
+    fn is_local(&self) -> bool {
+        true
     }
 
     fn is_replaced(&self) -> bool {
@@ -135,6 +141,15 @@ pub(super) struct SqliteLanes {
     path: PathBuf,
     coverage: Coverage,
     capture: ReplicaCapture,
+    /// Last, because it must outlive the connections.
+    file: Arc<OpenFile>,
+}
+
+impl Drop for SqliteLanes {
+    fn drop(&mut self) {
+        // Closing checkpoints the WAL, unless a conflict is known.
+        self.file.has_wal_conflict();
+    }
 }
 
 impl SqliteLanes {
@@ -167,6 +182,9 @@ impl LaneConnection for SqliteLanes {
     }
 
     fn maintain(&mut self, busy: bool) -> bool {
+        if self.file.has_wal_conflict() {
+            return false;
+        }
         self.capture.poll(&self.path, &self.coverage);
         let written = self.wal.look(&mut self.store);
         if !written

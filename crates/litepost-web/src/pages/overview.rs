@@ -34,8 +34,8 @@ const DESTINATIONS: Table<9> = Table(
     ],
 );
 const FILES: Table<5> = Table(
-    "Outbox files",
-    [("File", "text"), ("Newest event", "number"), ("Size", "number"), ("WAL", "number"), ("Free space", "number")],
+    "Outboxes",
+    [("Outbox", "text"), ("Newest event", "number"), ("Size", "number"), ("WAL", "number"), ("Free space", "number")],
 );
 
 #[derive(Default, Deserialize)]
@@ -70,7 +70,7 @@ pub(super) async fn overview(
             @for (index, found) in destinations.iter().skip(skip).take(PAGE) { (destination(*index, found, &history)) }
         })) }
         (replicas::section(files.iter().enumerate().flat_map(|(index, file)| file.replicas.iter().map(move |found| (index, found)))))
-        h2 { "Outbox files" }
+        h2 { "Outboxes" }
         div id="files" data-live { (FILES.render(&html! { @for file in files.iter().skip(skip).take(PAGE) { (outbox(file)) } })) }
         (pager((skip > 0).then(|| "/".to_owned()), next))
     };

@@ -155,7 +155,7 @@ async fn a_filter_with_an_unknown_name_lists_the_known_ones() {
     let folder = tempfile::tempdir().unwrap();
     let base = served(admin(outbox(folder.path()), None, 60_000)).await;
     let topic = r#"no stored event has the topic "x"; known values: "orders""#;
-    let destination = r#"no outbox file has the destination "x"; known values: "shop.hook""#;
+    let destination = r#"no outbox has the destination "x"; known values: "shop.hook""#;
     for (list, warning) in [
         ("events?topic=x", topic),
         ("events?key=x", r#"no stored event has the key "x"; known values: "k1", "k2""#),

@@ -39,7 +39,7 @@ async fn only_a_copy_is_adopted() {
     for route in ["outbox/adopt", "outbox/fast-forward"] {
         let (status, response) = post(&base, route, &json!({})).await;
         assert_eq!(status, StatusCode::CONFLICT);
-        assert_eq!(response["error"], "this file is the original outbox, not a copy");
+        assert_eq!(response["error"], "this database is the original outbox, not a copy");
     }
     execute(&file, "INSERT OR REPLACE INTO litepost_meta (name, value) VALUES ('file_mark', 'another file')");
     let response = preview_and_run(&file, &base, "outbox/adopt", json!({})).await;

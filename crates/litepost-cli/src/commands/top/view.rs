@@ -3,6 +3,7 @@
 //! Called for every frame. Invariant: nothing is told by colour alone, and nothing that comes from a file can move the
 //! cursor; a small window leaves columns out, never the name and the state.
 
+use litepost_store::health::Severity;
 use litepost_store::status::Condition;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Margin, Rect};
@@ -12,7 +13,7 @@ use ratatui::widgets::{Cell, Clear, Paragraph, Row as TableRow, Table, TableStat
 
 use super::screen::{Deed, Mode, Screen, name};
 use crate::output::{age, harmless, size};
-use crate::standing::{Row, next_step};
+use crate::standing::Row;
 
 /// A window that is lower has no room for details.
 const DETAILS_FROM_HEIGHT: u16 = 14;
@@ -98,7 +99,7 @@ fn destinations(frame: &mut Frame<'_>, screen: &Screen, area: Rect) {
     let mut head = vec![Cell::from("DESTINATION")];
     head.extend(shown().map(|(at, column)| cell(at, column, column.head.to_owned())));
     let rows = screen.rows.iter().map(|row| {
-        let mark = if next_step(row).is_some() { "!" } else { " " };
+        let mark = if row.findings.iter().any(|finding| finding.severity > Severity::Notice) { "!" } else { " " };
         let mut cells = vec![Cell::from(format!("{mark}{}", harmless(&name(row))))];
         cells.extend(shown().map(|(at, column)| {
             let cell = cell(at, column, value(screen, row, at, column.width));
@@ -153,7 +154,7 @@ fn state_style(screen: &Screen, row: &Row) -> Style {
 fn about(screen: &Screen) -> Vec<Line<'static>> {
     let Some(row) = screen.rows.get(screen.selected) else { return Vec::new() };
     let bold = Style::new().add_modifier(Modifier::BOLD);
-    let step = next_step(row).unwrap_or_else(|| "nothing to do".into());
+    let step = row.findings.first().map_or_else(|| "nothing to do".into(), |finding| harmless(&finding.to_string()));
     let mut lines = vec![
         Line::styled(harmless(&name(row)), bold),
         Line::from(format!("next: {}", crate::hints::complete(&step))),
@@ -201,6 +202,7 @@ pub(super) mod tests {
 
     use litepost::operate::Pause;
     use litepost_core::Millis;
+    use litepost_store::health::Problem;
     use litepost_store::status::Growth;
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
@@ -214,31 +216,14 @@ pub(super) mod tests {
         Row {
             app: "shop".into(),
             name: name.into(),
-            pending: 0,
-            oldest_age_ms: None,
-            dead: 0,
-            too_many_dead: false,
-            blocked_keys: 0,
-            blocked_error: None,
-            held_keys: 0,
-            hold: None,
-            scheduled: 0,
             state: state.into(),
             condition: Some(match state {
                 "closed" => Condition::Delivering,
                 "open" => Condition::Unavailable,
                 _ => Condition::Stopped,
             }),
-            error: None,
-            delivered: 0,
-            expired: 0,
-            skipped: 0,
-            in_sqloutbox: 0,
-            paused: Vec::new(),
             configured: Some(true),
-            left_behind: None,
-            replica: None,
-            outboxes: Vec::new(),
+            ..Row::default()
         }
     }
 
@@ -250,7 +235,7 @@ pub(super) mod tests {
             (audit.delivered, audit.pending, audit.oldest_age_ms) = (delivered, 12, Some(40));
             let mut webhook = row("webhook", "open");
             (webhook.pending, webhook.oldest_age_ms) = (130_412, Some(1_260_000));
-            webhook.error = Some("connection\u{1b}[31m refused".into());
+            webhook.note(Problem::Unavailable { error: "connection\u{1b}[31m refused".into() });
             let growth = Growth { log_rows: 130_600, file_bytes: 73_400_320, free_bytes: 0, wal_bytes: 4_194_304 };
             webhook.outboxes = vec![OutboxRow {
                 database: "shop.db".into(),
@@ -261,9 +246,9 @@ pub(super) mod tests {
                 lanes: Vec::new(),
             }];
             let mut warehouse = row("warehouse", "stalled");
-            (warehouse.dead, warehouse.error) = (3, Some("event 7 is missing from the log".into()));
+            warehouse.dead = 3;
+            warehouse.note(Problem::Stopped { error: "event 7 is missing from the log".into() });
             let mut fresh = row("fresh", "closed");
-            fresh.condition = Some(Condition::Paused);
             fresh.paused = vec![Pause {
                 destination: "shop.fresh".into(),
                 kind: "destination".into(),
@@ -272,7 +257,9 @@ pub(super) mod tests {
                 actor: "ada".into(),
                 reason: None,
             }];
-            let rows = vec![audit, webhook, warehouse, fresh];
+            fresh.note(Problem::Paused(fresh.paused.clone()));
+            let mut rows = vec![audit, webhook, warehouse, fresh];
+            rows.iter_mut().for_each(Row::describe);
             screen.take(Input::Looked { rows: Ok(rows), at: Duration::from_secs(at) });
         }
         screen.selected = 1;

@@ -1,0 +1,96 @@
+//! Adds what only the command line knows to a destination's problems: the configuration, and the commands that end a hold.
+
+use litepost_store::browse::Waiting;
+use litepost_store::health::{Finding, Problem};
+use litepost_store::operations::Hold;
+
+use super::Row;
+use crate::{hints, output, replicas};
+
+/// The findings of a destination, the most urgent first.
+pub(super) fn of(row: &Row) -> Vec<Finding> {
+    let name = row.full_name();
+    let mut findings: Vec<Finding> = unconfigured(row, &name).into_iter().collect();
+    // No relay will deliver to it, so its other problems have the same remedy.
+    if row.configured == Some(false) && row.replica.is_none() {
+        return findings;
+    }
+    findings.extend(row.assessed.iter().filter_map(|problem| finding(row, &name, problem)));
+    if row.in_sqloutbox > 0 && row.state == "closed" && findings.is_empty() {
+        let summary =
+            format!("{} still in the sqloutbox queue", output::agreeing(row.in_sqloutbox, "row is", "rows are"));
+        findings.push(Finding::warning("sqloutbox", summary, "if they remain there, run `litepost verify`".into()));
+    }
+    findings
+}
+
+fn finding(row: &Row, name: &str, problem: &Problem) -> Option<Finding> {
+    let mut finding = Finding::of(problem, name);
+    match (problem, &row.hold, &row.blocked_topic) {
+        (Problem::NoRelay { .. }, ..) if row.replica.is_some() && row.configured != Some(true) => {
+            let next_step = replicas::restart_or_remove(row.outboxes.first()?.database.as_ref(), name);
+            return Some(Finding::warning(
+                finding.kind,
+                "is not running, so the log keeps its changes".into(),
+                next_step,
+            ));
+        }
+        // The state says it, and there is nothing to do.
+        (Problem::NoRelay { is_needed: false }, ..) => return None,
+        (Problem::Copied, ..) => {
+            let file = row.outboxes.iter().find(|file| file.copied)?;
+            finding.summary = finding.summary.replacen("its database", &file.database, 1);
+        }
+        (Problem::Held { .. }, Some(hold), _) => finding.next_step = release(name, hold),
+        (Problem::Rejected { .. }, _, Some(first)) => explain_topic(&mut finding, first),
+        (Problem::DeadLetters { .. }, ..) if row.too_many_dead => finding.summary.push_str(", more than max_dead"),
+        _ => {}
+    }
+    Some(finding)
+}
+
+/// Reports state that the configuration no longer accounts for. `litepost replicate` needs no configuration.
+fn unconfigured(row: &Row, name: &str) -> Option<Finding> {
+    let file = row.left_behind.as_ref().filter(|_| row.replica.is_none())?;
+    let (summary, next_step) = if row.configured == Some(false) {
+        (
+            "is not in the configuration, and keeps delivered events from being pruned".into(),
+            format!("run `litepost rename {name} NEW` if it was renamed, or `litepost forget {name}` to remove it"),
+        )
+    } else {
+        (
+            format!("no longer takes {file}, and keeps its events from being pruned"),
+            format!(
+                "when the table's new destination has caught up, run `litepost forget {name}`, which leaves its other \
+                 tables alone"
+            ),
+        )
+    };
+    Some(Finding::warning("unconfigured", summary, next_step))
+}
+
+fn explain_topic(finding: &mut Finding, first: &Waiting) {
+    finding.summary = format!(
+        "topic {} is blocked, with {}, by rejected event {}, which has no key and will be retried",
+        first.topic,
+        output::count(first.events, "pending event"),
+        first.seq,
+    );
+    finding.cause.clone_from(&first.error);
+    finding.next_step =
+        "events without a key are ordered per topic, so give them keys or, for a sink, set ordering = \"keyed\"".into();
+}
+
+/// The commands that end a hold.
+fn release(name: &str, hold: &Hold) -> String {
+    let scope = format!(" --{}={}", hold.scope.kind(), hints::quoted(hold.scope.name()));
+    match &hold.refusal {
+        None => format!(
+            "run `litepost dead replay --in-order --destination {name}{scope}` to resend it in order, or \
+             `litepost resume {name}{scope}` to continue without it"
+        ),
+        Some(why) => format!(
+            "run `litepost resume {name}{scope}` to deliver the held events; a replay in order is not possible: {why}"
+        ),
+    }
+}

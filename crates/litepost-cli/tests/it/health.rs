@@ -1,0 +1,94 @@
+//! Every surface reports the same health for an outbox in SQLite.
+
+use std::process::Command;
+
+use litepost_testkit::until;
+
+use crate::incidents::{Expected, INCIDENTS, Site};
+use crate::support::{Place, column};
+
+/// Runs `test` with an outbox in `data/shop.db`.
+fn with_site(place: &Place, test: impl FnOnce(&Site<'_>)) {
+    std::fs::create_dir_all(place.path("data")).unwrap();
+    place.good(&["migrate", "--create", "--database", "data/shop.db"]);
+    let configure = |text: &str| {
+        place.write("litepost.toml", format!("[app.shop]\ndatabase = 'data/shop.db'\n{text}"));
+    };
+    test(&Site { command: &|arguments| place.command(arguments), configure: &configure, directory: place.folder() });
+}
+
+#[test]
+fn every_surface_reports_each_incident() {
+    for incident in &INCIDENTS {
+        with_site(&Place::new(), |site| incident.check(site));
+    }
+}
+
+#[test]
+fn every_surface_reports_a_copied_database() {
+    let place = Place::new();
+    with_site(&place, |site| {
+        site.prepare("");
+        site.insert(1);
+        site.good(&["run", "--until-idle"]);
+        site.insert(2);
+        std::fs::rename(place.path("data"), place.path("original")).unwrap();
+        std::fs::create_dir(place.path("data")).unwrap();
+        let original = rusqlite::Connection::open(place.path("original/shop.db")).unwrap();
+        original.execute("VACUUM INTO ?1", [place.path("data/shop.db").to_str()]).unwrap();
+        let expected = Expected {
+            condition: "stopped",
+            problems: &["copied"],
+            cause: "is a copy of another outbox",
+            is_ready: false,
+            alerts: &["LitepostStalled"],
+            logged: Some(("ERROR", "copy")),
+        };
+        site.assert_reports(&site.relay(), &expected);
+    });
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn every_surface_reports_a_full_disk() {
+    // The test runs again where it may mount a small file system.
+    if std::env::var_os("LITEPOST_TEST_MAY_MOUNT").is_none() {
+        let mut again = Command::new("unshare");
+        again.args(["--map-root-user", "--mount"]).arg(std::env::current_exe().unwrap());
+        again.args(["--exact", "health::every_surface_reports_a_full_disk"]).env("LITEPOST_TEST_MAY_MOUNT", "1");
+        let output = again.output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:#?}");
+        return;
+    }
+    let place = Place::new();
+    let disk = place.path("data");
+    std::fs::create_dir(&disk).unwrap();
+    assert!(
+        Command::new("mount").args(["-t", "tmpfs", "-o", "size=4m", "tmpfs"]).arg(&disk).status().unwrap().success()
+    );
+    with_site(&place, |site| {
+        site.prepare("lease = '1s'");
+        let (relay, database) = (site.relay(), disk.join("shop.db"));
+        site.insert(1);
+        until("the event is delivered", || column(&database, "SELECT acked FROM litepost_cursor") == [1]);
+        // A reader keeps the relay from reusing the WAL.
+        let reader = rusqlite::Connection::open(&database).unwrap();
+        reader.execute_batch("BEGIN; SELECT count(*) FROM litepost_outbox").unwrap();
+        std::fs::write(disk.join("filler"), vec![0; 4 << 20]).unwrap_err();
+        let full = Expected {
+            condition: "unavailable",
+            problems: &["disk_full"],
+            cause: "the disk of its database is full",
+            is_ready: false,
+            alerts: &["LitepostDestinationUnavailable"],
+            logged: Some(("WARN", "full")),
+        };
+        site.assert_reports(&relay, &full);
+
+        std::fs::remove_file(disk.join("filler")).unwrap();
+        drop(reader);
+        site.insert(2);
+        until("delivery resumes", || column(&database, "SELECT acked FROM litepost_cursor") == [2]);
+    });
+    assert!(Command::new("umount").arg("--lazy").arg(&disk).status().unwrap().success());
+}

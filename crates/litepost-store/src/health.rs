@@ -1,0 +1,156 @@
+//! The one assessment of a destination's health, which every command, route, metric and page renders.
+//!
+//! Invariant: a destination's [`Condition`] is the worst that its [`Problem`]s imply. Scheduled events cause no problem.
+
+mod assess;
+mod finding;
+
+use serde::Serialize;
+
+pub(crate) use self::assess::{Evidence, problems};
+pub use self::finding::Finding;
+use crate::operations::Pause;
+use crate::status::Condition;
+
+/// How long an event may be pending, unless the configuration says otherwise.
+pub const DEFAULT_FRESHNESS_MS: i64 = 300_000;
+
+/// How urgent a problem is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Severity {
+    /// Needs no action.
+    Notice,
+    /// Needs attention.
+    Warning,
+    /// The relay is not ready.
+    Error,
+}
+
+/// Something that holds up delivery to a destination.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Problem {
+    /// The outbox is a copy of the one that was delivered from.
+    Copied,
+    /// The log has a gap, or the destination's records contradict the outbox.
+    Stopped {
+        /// The relay's message.
+        error: String,
+    },
+    /// No relay can write to the outbox, because its disk is full.
+    DiskFull,
+    /// The lease has expired, although its holder runs.
+    SilentRelay {
+        /// The holder's process.
+        pid: u32,
+    },
+    /// An operator has paused the destination, topics or keys.
+    Paused(Vec<Pause>),
+    /// No live relay has the destination.
+    NoRelay {
+        /// Whether an event is waiting for one.
+        is_needed: bool,
+    },
+    /// The destination cannot be used.
+    Unavailable {
+        /// Its error.
+        error: String,
+    },
+    /// Keys wait for an operator after a dead letter.
+    Held {
+        /// How many.
+        keys: i64,
+    },
+    /// Keys wait for the retry of a rejected event.
+    Rejected {
+        /// How many.
+        keys: i64,
+        /// The error of the oldest.
+        error: String,
+    },
+    /// Dead letters were neither replayed nor discarded.
+    DeadLetters {
+        /// How many.
+        count: i64,
+    },
+    /// An event has been due for longer than `freshness`.
+    Overdue {
+        /// For how long.
+        age_ms: i64,
+        /// The limit.
+        limit_ms: i64,
+    },
+    /// Keys have a backlog that is being delivered.
+    CatchingUp {
+        /// How many.
+        keys: i64,
+    },
+}
+
+impl Problem {
+    /// The condition that it implies.
+    pub fn condition(&self) -> Condition {
+        match self {
+            Self::Copied | Self::Stopped { .. } => Condition::Stopped,
+            Self::Paused(pauses) if pauses.iter().any(|pause| pause.kind == "destination") => Condition::Paused,
+            Self::NoRelay { .. } => Condition::NoRelayRunning,
+            Self::DiskFull | Self::SilentRelay { .. } | Self::Unavailable { .. } => Condition::Unavailable,
+            Self::Rejected { .. } => Condition::Retrying,
+            Self::Paused(_) => Condition::PartlyPaused,
+            Self::Held { .. } | Self::DeadLetters { .. } | Self::Overdue { .. } | Self::CatchingUp { .. } => {
+                Condition::Delivering
+            }
+        }
+    }
+
+    /// How urgent it is. A problem that may pass by itself becomes an error through [`Problem::Overdue`].
+    pub const fn severity(&self) -> Severity {
+        match self {
+            Self::Copied | Self::Stopped { .. } | Self::DiskFull | Self::Overdue { .. } => Severity::Error,
+            Self::NoRelay { is_needed: false } | Self::CatchingUp { .. } => Severity::Notice,
+            _ => Severity::Warning,
+        }
+    }
+
+    /// Adds a problem of the same destination in another outbox to `problems`, which keep one of each kind.
+    pub fn merge_into(self, problems: &mut Vec<Self>) {
+        let Some(known) = problems.iter_mut().find(|known| known.kind() == self.kind()) else {
+            return problems.push(self);
+        };
+        match (known, self) {
+            (Self::Held { keys: sum }, Self::Held { keys: more })
+            | (Self::Rejected { keys: sum, .. }, Self::Rejected { keys: more, .. })
+            | (Self::CatchingUp { keys: sum }, Self::CatchingUp { keys: more })
+            | (Self::DeadLetters { count: sum }, Self::DeadLetters { count: more }) => *sum += more,
+            (Self::NoRelay { is_needed }, Self::NoRelay { is_needed: there }) => *is_needed |= there,
+            (Self::Overdue { age_ms, .. }, Self::Overdue { age_ms: there, .. }) => *age_ms = there.max(*age_ms),
+            (Self::Paused(pauses), Self::Paused(more)) => {
+                for pause in more {
+                    if pauses.iter().all(|known| (&known.kind, &known.name) != (&pause.kind, &pause.name)) {
+                        pauses.push(pause);
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Its name in JSON and metrics.
+    pub const fn kind(&self) -> &'static str {
+        match self {
+            Self::Copied => "copied",
+            Self::Stopped { .. } => "stopped",
+            Self::DiskFull => "disk_full",
+            Self::SilentRelay { .. } => "silent_relay",
+            Self::Paused(_) => "paused",
+            Self::NoRelay { .. } => "no_relay",
+            Self::Unavailable { .. } => "unavailable",
+            Self::Held { .. } => "held",
+            Self::Rejected { .. } => "rejected",
+            Self::DeadLetters { .. } => "dead_letters",
+            Self::Overdue { .. } => "overdue",
+            Self::CatchingUp { .. } => "catching_up",
+        }
+    }
+}

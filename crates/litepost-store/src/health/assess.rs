@@ -1,0 +1,96 @@
+//! Derives a destination's problems from what its outbox records.
+
+use litepost_core::{Millis, Unavailable};
+
+use super::Problem;
+use crate::lanes::{HolderInfo, holder_is_gone};
+use crate::operations::Pause;
+use crate::relays::registered;
+use crate::snapshot::{BlockedTotals, Cursor};
+use crate::status::DestinationStatus;
+use crate::{Snapshot, StoreError};
+
+/// With less free space, a commit of a few pages fails.
+const DISK_FULL_BELOW: u64 = 256 << 10;
+/// A relay that cannot use a lane releases it, and takes it again within this time.
+const RETAKEN_WITHIN_MS: i64 = 10_000;
+
+/// What holds for all destinations of an outbox.
+pub(crate) struct Evidence {
+    pub(crate) copied: bool,
+    pub(crate) pauses: Vec<Pause>,
+    is_disk_full: bool,
+    /// Whether a relay has registered, and is not known to have ended.
+    has_relay: bool,
+    pub(crate) now: Millis,
+}
+
+impl Evidence {
+    pub(crate) fn read(snapshot: &dyn Snapshot, now: Millis) -> Result<Self, StoreError> {
+        Ok(Self {
+            copied: snapshot.is_copy(),
+            pauses: snapshot.pauses()?,
+            is_disk_full: snapshot.free_disk_bytes().is_some_and(|free| free < DISK_FULL_BELOW),
+            has_relay: registered(snapshot)?.iter().any(|relay| !holder_is_gone(&relay.process.to_json())),
+            now,
+        })
+    }
+
+    /// A killed relay leaves its name in the lease, so the owner alone proves nothing.
+    fn is_served(&self, lane: &Cursor, is_caught_up: bool) -> bool {
+        let silent_ms = self.now.since(lane.renewed_at.unwrap_or_default().max(lane.updated_at));
+        match (&lane.owner, lane.holder.as_deref()) {
+            (Some(_), holder) => silent_ms <= lane.lease_ms && !holder.is_some_and(holder_is_gone),
+            // A relay with many outboxes has closed this one, and watches it.
+            (None, Some(holder)) if is_caught_up => !holder_is_gone(holder),
+            (None, Some(holder)) => HolderInfo::of(holder).is_some_and(|holder| holder.runs_here()),
+            (None, None) => self.has_relay && lane.state != "closed" && silent_ms <= RETAKEN_WITHIN_MS,
+        }
+    }
+
+    /// Why no relay serves `lanes`.
+    fn absence(&self, lanes: &[Cursor], is_needed: bool) -> Problem {
+        let mut holders = lanes.iter().filter_map(|lane| HolderInfo::of(lane.holder.as_deref()?));
+        if self.is_disk_full {
+            Problem::DiskFull
+        } else if let Some(holder) = holders.find(HolderInfo::runs_here) {
+            Problem::SilentRelay { pid: holder.pid }
+        } else {
+            Problem::NoRelay { is_needed }
+        }
+    }
+}
+
+/// The problems of a destination, causes before their consequences.
+pub(crate) fn problems(
+    found: &DestinationStatus,
+    lanes: &[Cursor],
+    blocked: &BlockedTotals,
+    evidence: &Evidence,
+) -> Vec<Problem> {
+    let error = found.error.clone().unwrap_or_default();
+    let is_outage = matches!(&*found.state, "open" | "half_open");
+    let is_stopped = found.state == "stalled" || (is_outage && Unavailable::split_stop(&error).is_some());
+    let pauses = evidence.pauses.iter().filter(|pause| pause.destination == found.destination);
+    let pauses: Vec<Pause> = pauses.cloned().collect();
+    let is_paused = pauses.iter().any(|pause| pause.kind == "destination");
+    let is_served = lanes.iter().any(|lane| evidence.is_served(lane, found.pending == blocked.events));
+
+    let mut problems = Vec::new();
+    if evidence.copied {
+        problems.push(Problem::Copied);
+    } else if is_stopped {
+        problems.push(Problem::Stopped { error });
+    } else if !is_paused {
+        problems.extend((!is_served).then(|| evidence.absence(lanes, found.oldest_age_ms.is_some())));
+        problems.extend(is_outage.then_some(Problem::Unavailable { error }));
+    }
+    let is_flowing = problems.is_empty() && !is_paused;
+    problems.extend((!pauses.is_empty()).then_some(Problem::Paused(pauses)));
+    problems.extend((blocked.held > 0).then_some(Problem::Held { keys: blocked.held }));
+    problems.extend(found.blocked_error.clone().map(|error| Problem::Rejected { keys: blocked.retrying, error }));
+    problems.extend((found.dead > 0).then_some(Problem::DeadLetters { count: found.dead }));
+    let keys = blocked.catching_up;
+    problems.extend((is_flowing && keys > 0).then_some(Problem::CatchingUp { keys }));
+    problems
+}

@@ -1,0 +1,119 @@
+//! Puts a problem into words: what is wrong, why, and what to do next.
+
+use std::fmt;
+
+use litepost_core::Unavailable;
+use serde::Serialize;
+
+use super::{Problem, Severity};
+use crate::operations::Pause;
+use crate::text::{age, agreeing, quoted};
+
+/// A problem as it is shown. The text may contain anything that a producer or a destination wrote.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Finding {
+    /// See [`Problem::kind`].
+    pub kind: &'static str,
+    /// How urgent it is.
+    pub severity: Severity,
+    /// What is wrong. Follows the destination's name.
+    pub summary: String,
+    /// Why, if the summary does not say it.
+    pub cause: Option<String>,
+    /// What to do, with commands in backticks.
+    pub next_step: String,
+}
+
+impl Finding {
+    /// A warning from outside the outbox, such as one about the configuration.
+    pub const fn warning(kind: &'static str, summary: String, next_step: String) -> Self {
+        Self { kind, severity: Severity::Warning, summary, cause: None, next_step }
+    }
+
+    /// Describes a problem of the destination `name`.
+    pub fn of(problem: &Problem, name: &str) -> Self {
+        let (summary, cause, next_step) = describe(problem, name);
+        let cause = cause.filter(|cause| !cause.is_empty()).map(str::to_owned);
+        Self { kind: problem.kind(), severity: problem.severity(), summary, cause, next_step }
+    }
+
+    /// The summary with the cause.
+    pub fn statement(&self) -> String {
+        self.cause.as_ref().map_or_else(|| self.summary.clone(), |cause| format!("{}: {cause}", self.summary))
+    }
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}; {}", self.statement(), self.next_step)
+    }
+}
+
+fn describe<'a>(problem: &'a Problem, name: &str) -> (String, Option<&'a str>, String) {
+    let (summary, cause, next_step) = match problem {
+        Problem::Copied => (
+            "its database is a copy of another outbox, so delivery is stopped".into(),
+            None,
+            "run `litepost adopt` to deliver its pending events (duplicates are possible), or `litepost fast-forward` \
+             to mark them delivered without sending them",
+        ),
+        Problem::Stopped { error } => {
+            let (cause, remedy) = Unavailable::split_stop(error).unwrap_or((error, "see `litepost verify`"));
+            ("has stopped".into(), Some(cause), remedy)
+        }
+        Problem::DiskFull => (
+            "is unavailable".into(),
+            Some("the disk of its database is full, so no progress can be saved"),
+            "free some space",
+        ),
+        Problem::SilentRelay { pid } => (
+            format!("the relay (process {pid}) has not renewed its lease"),
+            Some("it waits for a long write transaction, cannot write, or is frozen"),
+            "see its log",
+        ),
+        Problem::Paused(pauses) => return paused(pauses, name),
+        Problem::NoRelay { .. } => ("no relay is running".into(), None, "start one with `litepost run`"),
+        Problem::Unavailable { error } => {
+            ("is unavailable".into(), Some(&**error), "events remain pending and use no attempts")
+        }
+        Problem::Held { keys } => (
+            format!("{} held behind a dead letter", agreeing(keys, "key is", "keys are")),
+            None,
+            "run `litepost status` for the commands that release them",
+        ),
+        Problem::Rejected { keys, error } => (
+            format!("has {}", agreeing(keys, "blocked key", "blocked keys")),
+            Some(&**error),
+            "rejected events are retried, so fix the cause, or skip them",
+        ),
+        Problem::DeadLetters { count } => (
+            format!("has {}", agreeing(count, "dead letter", "dead letters")),
+            None,
+            "run `litepost dead list` to see them",
+        ),
+        Problem::Overdue { age_ms, limit_ms } => (
+            format!("the oldest event has waited {}, and the limit is {}", age(*age_ms), age(*limit_ms)),
+            None,
+            "remove the cause of the delay, or raise freshness",
+        ),
+        Problem::CatchingUp { keys } => {
+            (format!("{} catching up on a backlog", agreeing(keys, "key is", "keys are")), None, "no action is needed")
+        }
+    };
+    (summary, cause, next_step.to_owned())
+}
+
+fn paused(pauses: &[Pause], name: &str) -> (String, Option<&'static str>, String) {
+    if let Some(pause) = pauses.iter().find(|pause| pause.is_unfinished_command()) {
+        return ("is paused by an unfinished command".into(), None, pause.reason.clone().unwrap_or_default());
+    }
+    let (what, scope) = match pauses.iter().min_by_key(|pause| pause.kind != "destination") {
+        Some(Pause { kind, name: part, actor, .. }) if kind != "destination" => {
+            (format!("has {kind} {part} paused by {actor}"), format!(" --{kind}={}", quoted(part)))
+        }
+        whole => (format!("is paused by {}", whole.map_or("an operator", |pause| &pause.actor)), String::new()),
+    };
+    let more = if pauses.len() > 1 { format!(" (and {} more)", pauses.len() - 1) } else { String::new() };
+    (format!("{what}{more}"), None, format!("run `litepost resume {name}{scope}` to continue"))
+}
