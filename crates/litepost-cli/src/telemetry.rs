@@ -1,7 +1,8 @@
 //! OpenTelemetry: spans of what this program does, and its metrics, sent to the collector that the environment names.
 //!
 //! Started by the commands that make spans. Invariants: without a collector nothing is started and nothing is sent; a
-//! collector that does not answer holds a command up for a moment at its end, and never a delivery; no span holds a payload.
+//! collector that does not answer holds a command up for a moment at its end, and never a delivery; no span holds a payload;
+//! a setting that cannot be honoured causes a warning, never a failure.
 
 use litepost_relay::relay::trace;
 use opentelemetry::global::{self, BoxedSpan};
@@ -11,9 +12,8 @@ use opentelemetry::{Context, KeyValue};
 
 use crate::failure::Failure;
 
-/// The collector, for all signals or for one: the names of the standard.
-const ENDPOINTS: [&str; 3] =
-    ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_METRICS_ENDPOINT"];
+/// The only protocol that the exporters speak.
+const PROTOCOL: &str = "http/protobuf";
 
 /// What is sent while this lives; the rest goes out when it is dropped.
 #[derive(Default)]
@@ -26,19 +26,52 @@ fn said(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.trim().is_empty())
 }
 
-impl Telemetry {
-    /// Starts what the environment asks for.
-    pub(crate) fn start() -> Result<Self, Failure> {
-        let off = said("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
-        if off || ENDPOINTS.into_iter().all(|name| said(name).is_none()) {
-            return Ok(Self::default());
+/// Whether `signal`, `TRACES` or `METRICS`, is to be exported. Warns of settings that prevent it.
+fn is_exported(signal: &str) -> bool {
+    let unsupported = |variable: &str, value: &str, supported: &str| {
+        let signal = signal.to_lowercase();
+        tracing::warn!(
+            "{variable} is {value}, but litepost supports only {supported}; no {signal} are exported that way"
+        );
+    };
+    let variable = format!("OTEL_{signal}_EXPORTER");
+    let exporters = said(&variable).map_or_else(|| "otlp".to_owned(), |names| names.to_lowercase());
+    let exporters = || exporters.split(',').map(str::trim);
+    for name in exporters().filter(|name| !matches!(*name, "otlp" | "none" | "")) {
+        unsupported(&variable, name, "otlp");
+    }
+    if exporters().all(|name| name != "otlp") {
+        return false;
+    }
+    // The variable of one signal overrides that of all.
+    let setting = |name: &str| {
+        let variables = [format!("OTEL_EXPORTER_OTLP_{signal}_{name}"), format!("OTEL_EXPORTER_OTLP_{name}")];
+        variables.into_iter().find_map(|variable| Some((said(&variable)?, variable)))
+    };
+    match setting("PROTOCOL") {
+        Some((protocol, variable)) if !protocol.trim().eq_ignore_ascii_case(PROTOCOL) => {
+            unsupported(&variable, &protocol, &format!("{PROTOCOL} (usually on port 4318)"));
+            false
         }
+        _ => setting("ENDPOINT").is_some(),
+    }
+}
+
+impl Telemetry {
+    /// Starts what the environment asks for, as far as it is supported.
+    pub(crate) fn start() -> Self {
+        if said("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+            return Self::default();
+        }
+        let (traces, metrics) = (is_exported("TRACES"), is_exported("METRICS"));
         #[cfg(feature = "otlp")]
-        return Ok(Self { providers: otlp::Providers::start()? });
+        return Self { providers: otlp::Providers::start(traces, metrics) };
         #[cfg(not(feature = "otlp"))]
         {
-            tracing::warn!("this program was built without OpenTelemetry (feature otlp): nothing is sent");
-            Ok(Self::default())
+            if traces || metrics {
+                tracing::warn!("this program was built without OpenTelemetry (feature otlp): nothing is sent");
+            }
+            Self::default()
         }
     }
 
@@ -106,7 +139,6 @@ mod otlp {
     use opentelemetry_sdk::trace::SdkTracerProvider;
 
     use super::said;
-    use crate::failure::Failure;
 
     /// What the last spans and figures may cost a command at its end.
     const LAST_WORDS: Duration = Duration::from_secs(3);
@@ -119,21 +151,11 @@ mod otlp {
     }
 
     impl Providers {
-        pub(super) fn start() -> Result<Self, Failure> {
-            if let Some(protocol) = said("OTEL_EXPORTER_OTLP_PROTOCOL").filter(|name| name != "http/protobuf") {
-                return Err(Failure::user(
-                    format!("OTEL_EXPORTER_OTLP_PROTOCOL is {protocol}, but litepost supports only http/protobuf"),
-                    "unset the variable and use the collector's HTTP port (usually 4318)",
-                ));
+        pub(super) fn start(with_traces: bool, with_metrics: bool) -> Self {
+            Self {
+                traces: with_traces.then(traces).and_then(|built| built.inspect_err(|e| warn("traces", e)).ok()),
+                metrics: with_metrics.then(metrics).and_then(|built| built.inspect_err(|e| warn("metrics", e)).ok()),
             }
-            let wanted = |signal: &str| {
-                let exporter = said(&format!("OTEL_{signal}_EXPORTER")).is_none_or(|name| name == "otlp");
-                let names = ["OTEL_EXPORTER_OTLP_ENDPOINT".to_owned(), format!("OTEL_EXPORTER_OTLP_{signal}_ENDPOINT")];
-                exporter && names.iter().any(|name| said(name).is_some())
-            };
-            let traces = wanted("TRACES").then(traces).transpose().map_err(|error| fault(&error))?;
-            let metrics = wanted("METRICS").then(metrics).transpose().map_err(|error| fault(&error))?;
-            Ok(Self { traces, metrics })
         }
 
         pub(super) fn meter(&self) -> Option<Meter> {
@@ -175,10 +197,11 @@ mod otlp {
         Ok(provider)
     }
 
-    fn fault(error: &ExporterBuildError) -> Failure {
-        Failure::user(
-            format!("cannot export to OTEL_EXPORTER_OTLP_ENDPOINT: {error}"),
-            "set it to a URL such as http://127.0.0.1:4318",
-        )
+    /// Names only the variable, because the library's message repeats the endpoint, which may contain a password.
+    fn warn(signal: &str, error: &ExporterBuildError) {
+        let text = error.to_string();
+        let mut words = text.split(|c: char| !c.is_ascii_uppercase() && c != '_');
+        let variable = words.find(|word| word.starts_with("OTEL_")).unwrap_or("an OTEL_EXPORTER_OTLP variable");
+        tracing::warn!("{variable} has an invalid or unsupported value; no {signal} are exported");
     }
 }

@@ -12,6 +12,7 @@ mod error;
 mod events;
 mod forms;
 mod health;
+mod heartbeat;
 mod history;
 mod limits;
 mod links;
@@ -39,6 +40,7 @@ use tower_http::timeout::TimeoutLayer;
 
 pub use auth::Token;
 pub use error::WebError;
+pub use heartbeat::Heartbeat;
 pub use metrics::{Recorder, measure};
 pub use shown::Shown;
 pub use state::{Admin, Source};

@@ -211,17 +211,45 @@ fn the_figures_of_metrics_reach_the_collector_without_a_listener() {
 }
 
 #[test]
-fn a_collector_that_is_away_holds_nothing_up_and_a_bad_one_is_told() {
+fn a_collector_that_is_away_holds_nothing_up() {
     let place = shop();
     // Nobody listens on port 9, and nobody may.
     let away = [("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:9")];
     with(&place, &away, &enqueue(&[]));
     with(&place, &away, &["run", "--until-idle"]);
     assert_eq!(delivered(&place).len(), 1);
-    let grpc = [away[0], ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc")];
-    let answer = place.command(&["run", "--until-idle"]).envs(grpc).output().unwrap();
-    let told = String::from_utf8(answer.stderr).unwrap();
-    assert!(answer.status.code() == Some(1) && told.contains("litepost supports only http/protobuf"), "{told}");
-    let off = [grpc[0], grpc[1], ("OTEL_SDK_DISABLED", "true")];
-    with(&place, &off, &["run", "--until-idle"]);
+}
+
+#[test]
+fn an_unsupported_setting_causes_a_warning_and_stops_nothing() {
+    let (collector, place) = (Collector::start(), shop());
+    let url = collector.url();
+    let grpc = ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc");
+    let cases: [(&[(&str, &str)], bool); 7] = [
+        (&[grpc], true),
+        (&[("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "http/json")], true),
+        (&[("OTEL_TRACES_EXPORTER", "zipkin")], true),
+        (&[("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip")], true),
+        (&[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://u:hunter2@not a url")], true),
+        (&[grpc, ("OTEL_TRACES_EXPORTER", "none"), ("OTEL_METRICS_EXPORTER", "none")], false),
+        (&[grpc, ("OTEL_SDK_DISABLED", "true")], false),
+    ];
+    for (number, (variables, warns)) in cases.into_iter().enumerate() {
+        for arguments in [&enqueue(&[])[..], &["run", "--until-idle"]] {
+            let mut command = place.command(arguments);
+            let answer =
+                command.env("OTEL_EXPORTER_OTLP_ENDPOINT", &url).envs(variables.iter().copied()).output().unwrap();
+            let log = String::from_utf8(answer.stderr).unwrap();
+            assert!(answer.status.success() && !log.contains("hunter2"), "{variables:?}: {log}");
+            assert_eq!(log.lines().any(|line| line.contains("WARN") && line.contains(variables[0].0)), warns, "{log}");
+        }
+        assert_eq!(delivered(&place).len(), number + 1);
+    }
+    let collector = Collector::start();
+    let url = collector.url();
+    with(&place, &[("OTEL_EXPORTER_OTLP_ENDPOINT", &url), grpc], &enqueue(&[]));
+    assert!(collector.received().spans.is_empty());
+    let own = [("OTEL_EXPORTER_OTLP_ENDPOINT", &*url), grpc, ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "http/protobuf")];
+    with(&place, &own, &enqueue(&[]));
+    span(&collector.received().spans, "enqueue orders");
 }

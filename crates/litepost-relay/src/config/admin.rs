@@ -1,11 +1,11 @@
-//! `[admin]`: where `litepost run` serves its dashboard, and who may ask.
+//! `[admin]`: where `litepost run` serves its dashboard, who may ask, and where its heartbeat goes.
 //!
 //! Read by `load.rs`. Invariants: without a token only this machine is served; the token is never shown.
 
 use std::net::SocketAddr;
 
-use super::admin_values::{Address, Token};
-use super::keys::{AdminKeys, AdminLimitKeys, Given};
+use super::admin_values::{Address, HeartbeatUrl, Token};
+use super::keys::{AdminKeys, AdminLimitKeys, Given, HeartbeatKeys};
 use super::problem::Problem;
 use super::reader::Entry;
 use super::spec;
@@ -24,19 +24,27 @@ pub struct Admin {
     pub max_request_bytes: Option<usize>,
     /// Wrong tokens that one address may send per minute.
     pub max_failed_logins: Option<u32>,
+    /// The URL that is requested while the relay is ready.
+    pub heartbeat_url: Option<HeartbeatUrl>,
+    /// The time between those requests, milliseconds.
+    pub heartbeat_interval_ms: Option<i64>,
 }
 
 /// Reads the table; what is wrong goes to `problems`.
 pub(crate) fn read(entry: &Entry, problems: &mut Vec<Problem>) -> Admin {
     const PATH: &str = "admin";
     let (mut keys, mut limits) = (AdminKeys::default(), AdminLimitKeys::default());
+    let mut heartbeat = HeartbeatKeys::default();
     let before = problems.len();
     // A value that a variable or a secret did not give was reported when the file was read.
     let mut unreadable = false;
     for entry in spec::table_entries(entry, PATH, "[admin]", problems) {
         unreadable |= entry.node.is_none();
-        if !keys.take(entry, PATH, problems) && !limits.take(entry, PATH, problems) {
-            spec::unknown(entry, PATH, &[AdminKeys::KEYS, AdminLimitKeys::KEYS], &[], problems);
+        if !keys.take(entry, PATH, problems)
+            && !limits.take(entry, PATH, problems)
+            && !heartbeat.take(entry, PATH, problems)
+        {
+            spec::unknown(entry, PATH, &[AdminKeys::KEYS, AdminLimitKeys::KEYS, HeartbeatKeys::KEYS], &[], problems);
         }
     }
     let admin = Admin {
@@ -48,10 +56,16 @@ pub(crate) fn read(entry: &Entry, problems: &mut Vec<Problem>) -> Admin {
             .as_ref()
             .map(|given| given.value.0.try_into().unwrap_or(usize::MAX)),
         max_failed_logins: limits.max_failed_logins.as_ref().map(|given| given.value.0.try_into().unwrap_or(u32::MAX)),
+        heartbeat_url: heartbeat.heartbeat_url.map(|given| given.value),
+        heartbeat_interval_ms: heartbeat.heartbeat_interval.as_ref().map(|given| given.value.0),
     };
     if unreadable || problems.len() > before {
         // What cannot be used was reported where it stands.
         return admin;
+    }
+    if let Some(Given { key, span, .. }) = heartbeat.heartbeat_interval.filter(|_| admin.heartbeat_url.is_none()) {
+        let problem = Problem::warning(&key, format!("{key} has no effect without heartbeat_url"));
+        problems.push(problem.at(span).label("needs heartbeat_url"));
     }
     match &keys.listen {
         Some(Given { value: Address(address), key, span }) if !address.ip().is_loopback() && keys.token.is_none() => {
@@ -59,12 +73,12 @@ pub(crate) fn read(entry: &Entry, problems: &mut Vec<Problem>) -> Admin {
             let hint = "add token = \"${LITEPOST_ADMIN_TOKEN}\" to [admin], or listen on 127.0.0.1";
             problems.push(Problem::error(key, message).at(span.clone()).label("needs a token").hint(hint));
         }
-        None => problems.push(
+        None if admin.heartbeat_url.is_none() => problems.push(
             Problem::warning(PATH, "[admin] has no listen address; the admin server starts only if `--admin` is given")
                 .at(entry.key_span.clone())
                 .label("needs listen = \"127.0.0.1:8765\""),
         ),
-        Some(_) => {}
+        _ => {}
     }
     admin
 }

@@ -1,4 +1,4 @@
-//! The value types of `[admin]`: the listen address and the token.
+//! The value types of `[admin]`: the listen address, the token and the heartbeat URL.
 
 use std::net::SocketAddr;
 
@@ -68,5 +68,39 @@ impl Kind for Token {
     }
     fn describe() -> String {
         format!("a string of at least {TOKEN_CHARACTERS_MIN} characters")
+    }
+}
+
+/// The `heartbeat_url` of `[admin]`. All of it is secret, because whoever knows it can suppress an alert.
+#[derive(Clone, Debug)]
+pub struct HeartbeatUrl(SecretString);
+
+impl HeartbeatUrl {
+    /// The URL, for the request.
+    #[must_use]
+    pub fn expose(&self) -> &str {
+        self.0.expose_secret()
+    }
+}
+
+impl PartialEq for HeartbeatUrl {
+    fn eq(&self, other: &Self) -> bool {
+        self.expose() == other.expose()
+    }
+}
+
+impl Kind for HeartbeatUrl {
+    fn read(node: &Node) -> Result<Self, String> {
+        let is_http = |text| reqwest::Url::parse(text).is_ok_and(|url| matches!(url.scheme(), "http" | "https"));
+        match &node.value {
+            Value::Text(text) if is_http(text) => Ok(Self(text.clone().into())),
+            _ => Err(format!("expected {}", Self::describe())),
+        }
+    }
+    fn schema() -> serde_json::Value {
+        json!({"type": "string", "minLength": 1})
+    }
+    fn describe() -> String {
+        "an http:// or https:// URL".into()
     }
 }
