@@ -10,8 +10,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::Deserialize;
 
-/// What stands in place of a secret.
-const HIDDEN: &str = "***";
+use crate::mask::{HIDDEN, Secrets};
 
 /// A value of a client library that holds a secret somewhere.
 #[derive(Clone)]
@@ -90,19 +89,15 @@ pub(crate) fn without_secrets(url: &Url) -> String {
 }
 
 /// What [`without_secrets`] leaves out, part by part: a server may repeat any of them.
-pub(crate) fn hidden_parts(url: &Url) -> Vec<String> {
+pub(crate) fn hidden_parts(url: &Url) -> Secrets {
+    let mut secrets = Secrets::default();
+    secrets.add_logins(url.as_str());
     let query = url.query().unwrap_or_default();
-    let path = url.path().split('/').filter(|part| looks_like_a_token(part));
-    let user = Some(url.username()).filter(|user| looks_like_a_token(user));
-    let written = url.password().into_iter().chain(user).chain([query]).chain(path).map(str::to_owned);
-    // Both as it is written and as it is meant. A short one is a word that messages have of themselves.
-    let values = query.split('&').filter_map(|pair| Some(pair.split_once('=')?.1.to_owned()));
-    let values = values.chain(url.query_pairs().map(|(_, value)| value.into_owned()));
-    written.chain(values.filter(|value| value.len() >= VALUE_MIN)).collect()
+    let values = query.split('&').filter_map(|pair| Some(pair.split_once('=')?.1));
+    let tokens = url.path().split('/').chain([url.username()]).filter(|part| looks_like_a_token(part));
+    tokens.chain([query]).chain(values).for_each(|part| secrets.add(part, HIDDEN));
+    secrets
 }
-
-/// The shortest value of a query that is taken for a secret in a server's answer.
-const VALUE_MIN: usize = 7;
 
 /// Long and of letters and digits, or very long.
 fn looks_like_a_token(part: &str) -> bool {
@@ -136,10 +131,9 @@ mod tests {
         }
         assert_eq!(format!("{:?}", Hidden::new("hunter2")), "***");
         let url = Url::parse("https://u:pass%21@h/a/B0/SECRETsecret1SECRET?key=hunter%202&format=json").unwrap();
-        let hidden = ["pass%21", "key=hunter%202&format=json", "SECRETsecret1SECRET", "hunter%202", "hunter 2"];
-        assert_eq!(hidden_parts(&url), hidden);
+        assert_eq!(hidden_parts(&url).mask("pass!, hunter 2 at B0/SECRETsecret1SECRET"), "***, *** at B0/***");
         // Some services take their key as the user, without a password.
         let url = Url::parse("https://SECRETsecret1SECRET@h/a").unwrap();
-        assert!(hidden_parts(&url).iter().any(|part| part == "SECRETsecret1SECRET"));
+        assert_eq!(hidden_parts(&url).mask("SECRETsecret1SECRET"), "***");
     }
 }

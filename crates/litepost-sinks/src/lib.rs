@@ -24,6 +24,8 @@ mod http;
 mod kafka;
 mod ledger;
 mod lines;
+#[doc(hidden)]
+pub mod mask;
 mod media_type;
 #[allow(dead_code, reason = "parts are used by the brokers' sinks only, each behind its feature")]
 mod message;
@@ -54,6 +56,8 @@ mod sqlite;
 mod stdout;
 #[allow(dead_code, reason = "parts are used by the brokers' sinks only, each behind its feature")]
 mod template;
+#[doc(hidden)]
+pub mod terminal;
 mod tls;
 mod uri;
 #[cfg(any(feature = "amqp", feature = "aws", feature = "kafka"))]
@@ -61,6 +65,8 @@ mod windows;
 
 use litepost_engine::{clock, inspect, rng};
 
+#[doc(hidden)]
+pub use self::exec::reload_handlers;
 #[doc(hidden)]
 pub use self::http::retry_after;
 #[cfg(feature = "mysql")]

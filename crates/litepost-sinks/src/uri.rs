@@ -6,6 +6,10 @@
 use std::fmt::Write as _;
 use std::net::Ipv6Addr;
 
+/// The error for a URL in which part of a password could be read as something else.
+pub(super) const AMBIGUOUS: &str =
+    "is ambiguous; percent-encode special characters in the user and the password (@ is %40)";
+
 /// `text` as a URI reference: unchanged when it is one, otherwise percent-encoded.
 pub(super) fn reference(text: &str) -> String {
     // Keep the structure where possible: `https://shop.example/my jobs` stays a URL.

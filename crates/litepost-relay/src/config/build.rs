@@ -7,8 +7,8 @@ use std::fmt;
 use std::path::Path;
 
 use super::keys::{
-    AdminLimitOptions, AdminOptions, AppOptions, ChangeOptions, DeliveryOptions, EventsTableOptions, LimitOptions,
-    ReplicaOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions,
+    AdminLimitOptions, AdminOptions, AppOptions, ChangeOptions, DeliveryOptions, EventsTableOptions, HeartbeatOptions,
+    LimitOptions, ReplicaOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions,
 };
 use super::load::Config;
 use super::masked;
@@ -274,7 +274,7 @@ masked! {
 }
 
 options! {
-    AdminBuilder: AdminOptions, AdminLimitOptions;
+    AdminBuilder: AdminOptions, AdminLimitOptions, HeartbeatOptions;
     AppBuilder: AppOptions, ChangeOptions, UnroutedOptions, LimitOptions, DeliveryOptions;
     TargetBuilder: SinkOptions, EventsTableOptions, DeliveryOptions;
     TableBuilder: DeliveryOptions;

@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use super::build_context::BuildContext;
 use super::interpolate::mask;
-use super::keys::Delivery;
+use super::keys::{Delivery, RetryKeys};
 use super::masked;
-use super::policy;
+use super::policy::{self, Policy};
 use super::problem::{Problem, Span, quoted};
 use super::reader::{Entry, nearest, table_of};
 use super::rotation;
@@ -99,6 +99,9 @@ pub(crate) fn build(
     };
     if kind.name == "handler" {
         settings.options.insert("environment".into(), context.environment.clone().into());
+        let policy = Policy::of(&target.level.delivery.clone().or(&app.level.delivery), &RetryKeys::default(), false);
+        let workers = i64::try_from(policy.concurrency).unwrap_or(1) * i64::from(policy.split().lanes);
+        settings.options.insert("workers".into(), workers.into());
     }
     if target.writer_class.is_some() {
         writer::complete(&mut settings, app, target, context, problems)?;
@@ -109,7 +112,8 @@ pub(crate) fn build(
         Ok(factory) => {
             problems.extend(unknown_message_limit(kind, &settings, target));
             let fingerprint = fingerprint(kind, &settings);
-            Some((rotation::follow(kind, settings, &target.connection, factory), fingerprint))
+            let factory = rotation::follow(kind, settings, &target.connection, factory);
+            Some((super::conceal::wrap(name, &target.connection, factory), fingerprint))
         }
         Err(error) => {
             problems.push(refused(&error, target, context.masks));
@@ -131,13 +135,15 @@ fn unknown_message_limit(kind: &SinkType, settings: &SinkSettings, target: &Targ
         return None;
     }
     let key = format!("{}.connection.version", target.path);
-    let message = format!("{key}: with MQTT 3.1.1, events above the broker's size limit can be lost without an error");
+    let message = format!(
+        "{key}: if the broker speaks only MQTT 3.1.1, events above its size limit can be lost without an error"
+    );
     let problem = Problem::warning(&key, message)
         .at(place_of(&target.connection, "version"))
         .label("packet_bytes_max is not set")
         .hint(
-            "Mosquitto acknowledges and drops a message above its message_size_limit; use version = \"5\", or set \
-             packet_bytes_max to the broker's limit (268435455 if it has none), so that larger events become dead letters",
+            "use version = \"5\", or set packet_bytes_max to the broker's limit (268435455 if it has none), so that larger \
+             events become dead letters",
         );
     Some(problem)
 }

@@ -6,7 +6,7 @@
 use litepost_core::Ordering;
 use litepost_core::pipeline::OnDead;
 
-use super::admin_values::{Address, Token};
+use super::admin_values::{Address, HeartbeatUrl, Token};
 use super::changes::Changes;
 use super::problem::{Problem, Span};
 use super::reader::{Entry, join};
@@ -175,6 +175,21 @@ keys! {
 }
 
 keys! {
+    /// The heartbeat in `[admin]`.
+    pub struct HeartbeatKeys / HeartbeatOptions {
+        /// URL that `litepost run` requests regularly while it is ready, for a dead man's switch. Needs no `listen`. It
+        /// is a secret, and also accepts `"file:PATH"`, `"cmd:COMMAND"` or `"credential:NAME"`.
+        #[default = "none"]
+        #[scope = Own]
+        heartbeat_url: HeartbeatUrl,
+        /// Time between two requests to `heartbeat_url`.
+        #[default = "\"30s\""]
+        #[scope = Own]
+        heartbeat_interval: Time<100>,
+    }
+}
+
+keys! {
     /// The limits in `[admin]`.
     pub struct AdminLimitKeys / AdminLimitOptions {
         /// Maximum size of a request body. A larger request gets status 413.
@@ -301,8 +316,9 @@ keys! {
     /// The keys that may stand at table, target and app level; the nearest wins.
     pub struct Delivery / DeliveryOptions {
         /// Delivery order. `key`: events with the same key are delivered in order, and a failure blocks only that key;
-        /// events without a key are ordered per topic. `strict`: all events of a topic are delivered in order. `none`:
-        /// no order is guaranteed.
+        /// events without a key are ordered per topic. `keyed` (sinks only): the same, but events without a key are
+        /// not ordered, which suits jobs. `strict`: all events of a topic are delivered in order. `none`: no order is
+        /// guaranteed.
         #[default = "\"key\""]
         #[scope = Delivery]
         ordering: Ordering,

@@ -27,7 +27,9 @@ pub(super) fn table(table: &Table) -> Table {
 fn hide_connections(table: &mut Table) {
     for (key, value) in table.iter_mut() {
         match value {
-            _ if key == "connection" || key == "token" && value.is_str() => hide(value),
+            _ if key == "connection" || matches!(key.as_str(), "token" | "heartbeat_url") && value.is_str() => {
+                hide(value);
+            }
             Value::String(text) if is_server(key, text) => HIDDEN.clone_into(text),
             Value::Table(inner) => hide_connections(inner),
             Value::Array(items) => items.iter_mut().filter_map(Value::as_table_mut).for_each(hide_connections),
@@ -83,7 +85,7 @@ impl Source {
 
 /// Whether a terminal would do something else than show it: control characters, and those that turn the direction.
 fn commands_a_terminal(c: char) -> bool {
-    c.is_control() && !matches!(c, '\n' | '\r' | '\t') || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+    litepost_sinks::terminal::is_unsafe(c) && !matches!(c, '\n' | '\r' | '\t')
 }
 
 /// The bytes of `span` that stand outside `${…}`.
@@ -115,6 +117,7 @@ fn in_tree(table: &DeTable<'_>, path: &str, secret: bool, spans: &mut Vec<Span>)
 fn in_value(value: &DeValue<'_>, span: Span, path: &str, secret: bool, spans: &mut Vec<Span>) {
     match value {
         DeValue::String(text) if secret && !REFERENCES.iter().any(|word| text.starts_with(word)) => spans.push(span),
+        DeValue::String(text) if path.contains(".connection.") && has_irregular_login(text) => spans.push(span),
         DeValue::Array(items) => {
             for item in items {
                 in_value(item.get_ref(), item.span(), path, secret, spans);
@@ -123,6 +126,17 @@ fn in_value(value: &DeValue<'_>, span: Span, path: &str, secret: bool, spans: &m
         DeValue::Table(table) => in_tree(table, path, secret, spans),
         _ => {}
     }
+}
+
+/// Whether `text` has a password that [`in_lines`] would miss: in a malformed URL, or in a list of keywords.
+fn has_irregular_login(text: &str) -> bool {
+    let is_regular = |login: &str| {
+        let scheme = login.split_once("://").map(|(scheme, _)| scheme);
+        scheme.is_some_and(|scheme| !scheme.contains('@')) && !login.contains([' ', '"', '\'', '>', ','])
+    };
+    let login = text.rsplit_once('@').map(|(login, _)| login).filter(|login| login.contains(':'));
+    let keywords = text.split('?').next().unwrap_or(text).to_ascii_lowercase().replace(' ', "");
+    login.is_some_and(|login| !is_regular(login)) || keywords.contains("password=") || keywords.contains("pwd=")
 }
 
 /// Users, passwords and queries of URLs wherever they stand, and what follows a key that names a secret where TOML does

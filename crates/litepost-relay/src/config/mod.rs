@@ -11,11 +11,13 @@ mod build;
 mod build_context;
 mod changes;
 mod checks;
+mod conceal;
 mod connection;
 mod doppler;
 mod dotenv;
 mod events_table;
 mod interpolate;
+mod keyed;
 pub mod keys;
 mod load;
 mod masked;
@@ -37,11 +39,11 @@ mod words;
 mod writer;
 
 pub use admin::Admin;
-pub use admin_values::{Address, Token};
+pub use admin_values::{Address, HeartbeatUrl, Token};
 pub use build::{AdminBuilder, AppBuilder, ConfigBuilder, ReplicaBuilder, RetryBuilder, TableBuilder, TargetBuilder};
 pub use keys::{
-    AdminLimitOptions, AdminOptions, AppOptions, ChangeOptions, DeliveryOptions, EventsTableOptions, LimitOptions,
-    ReplicaOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions,
+    AdminLimitOptions, AdminOptions, AppOptions, ChangeOptions, DeliveryOptions, EventsTableOptions, HeartbeatOptions,
+    LimitOptions, ReplicaOptions, RetryOptions, SetKey, SinkOptions, UnroutedOptions,
 };
 pub use litepost::location::{database_path, is_pattern};
 pub use load::{Config, FILE_NAMES, Purpose};

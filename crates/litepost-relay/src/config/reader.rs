@@ -22,6 +22,8 @@ pub(crate) struct Node {
     pub(crate) resolved: bool,
     /// How to read the text again, when it came from a file or a command.
     pub(crate) reference: Option<Arc<Reference>>,
+    /// The values that were inserted into the text, each with the reference that it replaced.
+    pub(crate) inserted: Vec<(String, String)>,
 }
 
 /// A TOML value.
@@ -117,7 +119,13 @@ pub(crate) fn parse(text: &str, resolver: &mut Resolver<'_>, problems: &mut Vec<
     }
     let mut convert = Convert { resolver, problems };
     let entries = convert.table(table.get_ref(), "", false);
-    Node { span: Some(table.span()), value: Value::Table(entries), resolved: false, reference: None }
+    Node {
+        span: Some(table.span()),
+        value: Value::Table(entries),
+        resolved: false,
+        reference: None,
+        inserted: Vec::new(),
+    }
 }
 
 /// The same tree from values made in code: nothing to resolve, no places.
@@ -136,7 +144,7 @@ pub(crate) fn from_toml(value: &toml::Value) -> Node {
                 .collect(),
         ),
     };
-    Node { span: None, value, resolved: false, reference: None }
+    Node { span: None, value, resolved: false, reference: None, inserted: Vec::new() }
 }
 
 struct Convert<'a, 'r> {
@@ -200,7 +208,8 @@ impl Convert<'_, '_> {
             ),
             DeValue::Table(table) => Value::Table(self.table(table, path, connection)),
         };
-        Some(Node { span: Some(span), value, resolved, reference })
+        let inserted = if resolved { self.resolver.masks[first_mask..].to_vec() } else { Vec::new() };
+        Some(Node { span: Some(span), value, resolved, reference, inserted })
     }
 }
 

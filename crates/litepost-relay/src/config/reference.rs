@@ -5,8 +5,8 @@
 use std::fmt::Write as _;
 
 use super::keys::{
-    AdminKeys, AdminLimitKeys, AppKeys, ChangeKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, ReplicaKeys,
-    RetryKeys, Scope, SinkKeys, UnroutedKeys,
+    AdminKeys, AdminLimitKeys, AppKeys, ChangeKeys, Delivery, EventsTableKeys, HeartbeatKeys, KeySpec, LimitKeys,
+    ReplicaKeys, RetryKeys, Scope, SinkKeys, UnroutedKeys,
 };
 use litepost_sinks::unwrapped;
 
@@ -64,10 +64,10 @@ pub fn reference() -> String {
         &mut page,
         "##",
         "Keys of `[admin]`",
-        "These keys configure the [dashboard](dashboard.md), API and health checks of `litepost run`. A reload does \
-         not change the listener.",
+        "These keys configure the [dashboard](dashboard.md), API and health checks of `litepost run`. A reload \
+         changes only the [heartbeat](monitoring.md#heartbeat).",
     );
-    rows(&mut page, AdminKeys::KEYS.iter().chain(AdminLimitKeys::KEYS));
+    rows(&mut page, AdminKeys::KEYS.iter().chain(AdminLimitKeys::KEYS).chain(HeartbeatKeys::KEYS));
     page.push_str("\n## Destination types\n\n[Destinations](sinks.md) lists each `type` and its `connection` keys.\n");
     page
 }

@@ -116,6 +116,7 @@ pub(super) fn resolve(
         let built = kinds::replication(kind.name, &settings).map_err(refused).ok()?;
         fingerprint = connection::fingerprint(kind, &settings);
         factory = rotation::follow(kind, settings, &target.connection, built.sink_factory());
+        factory = super::conceal::wrap(&name, &target.connection, factory);
         replication = Some(built);
     }
     let destination = Destination {

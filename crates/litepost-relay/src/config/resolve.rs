@@ -242,7 +242,8 @@ fn destination(
         .tables
         .iter()
         .map(|table| {
-            let (delivery, retry) = inherit(&table.level, &Level { delivery: delivery.clone(), retry: retry.clone() });
+            let (delivery, retry) =
+                inherit(&table.level, &Level { delivery: delivery.clone(), retry: retry.clone(), keyed: false });
             if !table.level.delivery.given().is_empty() || table.level.retry != RetryKeys::default() {
                 policy::impossible(&delivery, &retry, minutes, problems);
             }
@@ -250,7 +251,8 @@ fn destination(
         })
         .collect();
     let name: Arc<str> = format!("{}.{}", app.name, target.name).into();
-    let (factory, settings) = connection::build(kind, &name, app, target, context, problems)?;
+    let built = connection::build(kind, &name, app, target, context, problems)?;
+    let (factory, settings) = super::keyed::apply(built, app, target, problems);
     let policy = Policy::of(&delivery, &retry, minutes);
     if factory.needs_watermark()
         && policy.concurrency > 1

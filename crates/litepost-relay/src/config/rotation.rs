@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Applied, Millis, Outcome, Seq, Unavailable, UnavailableKind};
+use litepost_sinks::mask;
 
 use super::reader::{Entry, Node, Value, table_of};
 use super::secret_source::Reference;
@@ -109,19 +110,21 @@ impl Secrets {
 
     /// A new factory, if the connection has changed.
     fn remake(&self, settings: &mut SinkSettings) -> Result<Option<Arc<dyn SinkFactory>>, String> {
-        let mut entries = self.entries.clone();
+        let (mut entries, mut secrets) = (self.entries.clone(), mask::Secrets::default());
         for (reference, text) in references(&mut entries) {
-            *text = reference.resolve(&settings.base_dir)?;
+            *text = reference.resolve(&settings.base_dir, &mut secrets)?;
         }
         let connection = table_of(&entries);
         if connection == settings.connection {
             return Ok(None);
         }
+        mask::register(&settings.destination, secrets);
         settings.connection = connection;
         // The error's message may quote the value.
         let invalid = |_| "the new value is invalid; run `litepost check` for details".to_owned();
         let factory = self.kind.make(settings).map_err(invalid)?;
-        let traits = |of: &dyn SinkFactory| (of.needs_watermark(), of.remembers(), of.batches_at_once());
+        let traits =
+            |of: &dyn SinkFactory| (of.needs_watermark(), of.remembers(), of.batches_at_once(), of.per_event());
         if traits(&*factory) != traits(&*self.factory()) {
             return Err("the new value changes how events are delivered; run `litepost reload`".to_owned());
         }
@@ -197,6 +200,10 @@ impl Sink for Watched {
 
     fn confirmed(&self) -> Option<Seq> {
         self.sink.confirmed()
+    }
+
+    fn prepare_call(&mut self, attempt: u32) -> BoxFuture<'_, ()> {
+        self.sink.prepare_call(attempt)
     }
 
     fn is_closed(&mut self) -> bool {

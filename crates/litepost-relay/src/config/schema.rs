@@ -5,8 +5,8 @@
 use serde_json::{Map, Value, json};
 
 use super::keys::{
-    AdminKeys, AdminLimitKeys, AppKeys, ChangeKeys, Delivery, EventsTableKeys, KeySpec, LimitKeys, ReplicaKeys,
-    RetryKeys, SinkKeys, UnroutedKeys,
+    AdminKeys, AdminLimitKeys, AppKeys, ChangeKeys, Delivery, EventsTableKeys, HeartbeatKeys, KeySpec, LimitKeys,
+    ReplicaKeys, RetryKeys, SinkKeys, UnroutedKeys,
 };
 use super::replica;
 use crate::sink::SinkType;
@@ -23,7 +23,7 @@ pub fn json_schema() -> Value {
         "type": "object",
         "additionalProperties": false,
         "properties": {
-            "admin": object(&[AdminKeys::KEYS, AdminLimitKeys::KEYS], Map::new()),
+            "admin": object(&[AdminKeys::KEYS, AdminLimitKeys::KEYS, HeartbeatKeys::KEYS], Map::new()),
             "app": {
                 "type": "object",
                 "description": "One table per application: [app.NAME].",

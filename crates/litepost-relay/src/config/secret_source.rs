@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use litepost_sinks::mask::Secrets;
+
 use super::interpolate::{Resolver, resolve_text};
 use super::secrets::REFERENCES;
 use super::variables::Variables;
@@ -24,12 +26,15 @@ impl Reference {
         external.then(|| Arc::new(Self { text: text.into(), path: path.into(), variables: resolver.variables.clone() }))
     }
 
-    /// The current value. Paths are relative to `folder`.
-    pub(super) fn resolve(&self, folder: &Path) -> Result<String, String> {
+    /// The current value. Paths are relative to `folder`. Its secret parts are added to `secrets`.
+    pub(super) fn resolve(&self, folder: &Path, secrets: &mut Secrets) -> Result<String, String> {
         let variables = &mut self.variables.clone();
         let mut resolver = Resolver { variables, folder, skip_connections: false, masks: Vec::new() };
         match resolve_text(&self.text, &self.path, true, &mut resolver) {
-            Ok((text, _)) => Ok(text),
+            Ok((text, _)) => {
+                super::conceal::add_text(&self.path, &text, &resolver.masks, secrets);
+                Ok(text)
+            }
             Err(fault) => Err(fault.into_problem(&self.path, 0..0).message),
         }
     }

@@ -94,7 +94,7 @@ fn text(bytes: Vec<u8>) -> Result<String, &'static str> {
 /// Whether the last key of `path` names a secret.
 pub(super) fn is_secret(path: &str) -> bool {
     let last = path.rsplit('.').next().unwrap_or(path).to_lowercase();
-    ["token", "password", "passphrase", "secret"].iter().any(|word| last.contains(word))
+    ["token", "password", "passphrase", "secret", "heartbeat_url"].iter().any(|word| last.contains(word))
 }
 
 #[cfg(test)]

@@ -36,6 +36,8 @@ pub(crate) struct AppSpec {
 pub(crate) struct Level {
     pub(crate) delivery: Delivery,
     pub(crate) retry: RetryKeys,
+    /// Whether `ordering` is `keyed`.
+    pub(crate) keyed: bool,
 }
 
 /// `[app.NAME.sink.S]`, `[app.NAME.db.D]` or `[app.NAME.replica.R]`.
@@ -388,6 +390,12 @@ pub fn table_name(name: &str) -> Result<(), &'static str> {
 
 impl Level {
     fn take(&mut self, entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> bool {
+        if entry.key == "ordering" {
+            self.keyed = entry
+                .node
+                .as_ref()
+                .is_some_and(|node| matches!(&node.value, Value::Text(word) if word == super::words::KEYED));
+        }
         if entry.key != "retry" {
             return self.delivery.take(entry, path, problems);
         }

@@ -71,7 +71,13 @@ impl Dedupe {
     }
 }
 
-words!(Ordering, [("strict", Ordering::Strict), ("key", Ordering::Key), ("none", Ordering::None)]);
+/// The value of `ordering` under which only events with a key are ordered. It reads as `key`; see `keyed.rs`.
+pub(super) const KEYED: &str = "keyed";
+
+words!(
+    Ordering,
+    [("strict", Ordering::Strict), ("key", Ordering::Key), (KEYED, Ordering::Key), ("none", Ordering::None)]
+);
 words!(OnDead, [("continue", OnDead::Continue), ("hold", OnDead::Hold)]);
 words!(Dedupe, [("ledger", Dedupe::Ledger), ("outbox_seq", Dedupe::OutboxSeq), ("none", Dedupe::None)]);
 

@@ -27,6 +27,8 @@ pub(super) fn parse(text: &str) -> Result<Address, SinkConfigError> {
             ("tls", "0") => tls = Some(false),
             ("tls", "1") => tls = Some(true),
             ("tls", _) => return Err(error("tls must be 0 or 1".into())),
+            // This may be a token without its name.
+            (_, "" | "=") => return Err(error("has a query parameter without a value; use authToken or tls".into())),
             (other, _) => {
                 return Err(error(format!("has the unknown query parameter {other:?}; use authToken or tls")));
             }

@@ -72,6 +72,15 @@ impl MySqlUrl {
         }
         let mut url = Url::parse(&format!("mysql:{rest}")).map_err(|e| format!("is not a URL: {e}"))?;
         let options: Vec<(String, String)> = url.query_pairs().into_owned().collect();
+        // An unescaped /, ? or # has ended the password early.
+        let ends_login = |text: &str| text.split_once('@').is_some_and(|(_, host)| host.contains(['/', ':', '.']));
+        let is_misread = |text: &str| text.contains('@');
+        if ends_login(url.path())
+            || url.fragment().is_some_and(is_misread)
+            || options.iter().any(|(name, _)| is_misread(name))
+        {
+            return Err(crate::uri::AMBIGUOUS.into());
+        }
         url.set_query(None);
         let (mut tls, mut user, mut password) = (Tls::default(), None, None);
         for (name, value) in options {

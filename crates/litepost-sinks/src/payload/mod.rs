@@ -139,6 +139,10 @@ impl Sink for Wrapped {
         self.inner.confirmed()
     }
 
+    fn prepare_call(&mut self, attempt: u32) -> BoxFuture<'_, ()> {
+        self.inner.prepare_call(attempt)
+    }
+
     fn is_closed(&mut self) -> bool {
         self.inner.is_closed()
     }

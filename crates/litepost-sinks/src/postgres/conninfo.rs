@@ -29,6 +29,10 @@ fn url(mut rest: &str) -> Result<Keywords, String> {
     }
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (authority, database) = rest.split_once('/').unwrap_or((rest, ""));
+    // The rest of a password with an unescaped @ would be shown as the host or the database.
+    if authority.contains('@') || database.split_once('@').is_some_and(|(_, host)| host.contains(['/', ':', '.'])) {
+        return Err(crate::uri::AMBIGUOUS.to_owned());
+    }
     let (mut hosts, mut ports) = (Vec::new(), Vec::new());
     for server in authority.split(',') {
         let (host, port) = match server.strip_prefix('[') {
@@ -148,9 +152,15 @@ mod tests {
         ] {
             assert_eq!(shown(text), expected);
         }
-        for text in
-            ["hunter2", "password='hunter2", "postgres://h?hunter2", "postgres://[hunter2", "password=a hunter2 b=c"]
-        {
+        for text in [
+            "hunter2",
+            "password='hunter2",
+            "postgres://h?hunter2",
+            "postgres://[hunter2",
+            "postgres://u:a@hunter2@h/d",
+            "postgres://u:a@hunter2/b@h/d",
+            "password=a hunter2 b=c",
+        ] {
             assert!(!parse(text).unwrap_err().contains("hunter2"), "{text}");
         }
     }

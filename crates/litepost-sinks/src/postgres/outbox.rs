@@ -5,15 +5,13 @@
 use std::path::Path;
 
 use super::address::PostgresAddress;
+use crate::uri::AMBIGUOUS;
 
 impl PostgresAddress {
     /// Reads the URL of an outbox, and returns it with a name for messages. The name has everything that selects the tables: the
     /// user, the servers, the database and the search path. `password` is used if the URL has none.
     #[doc(hidden)]
     pub fn of_outbox(url: &str, directory: &Path, password: Option<&[u8]>) -> Result<(Self, String), String> {
-        const AMBIGUOUS: &str =
-            "is ambiguous; percent-encode special characters in the user and the password (@ is %40)";
-
         // Otherwise part of a password could be read as a host, a database or the name of an option.
         let is_query = |login: &str| login.split_once('?').is_some_and(|(_, query)| query.contains('='));
         if url.split_once('@').is_some_and(|(login, rest)| rest.contains('@') || is_query(login)) {

@@ -16,7 +16,7 @@ use std::sync::{Arc, LazyLock};
 
 use futures_util::future::{BoxFuture, join_all};
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Applied, Event, Line, Outcome, Seq, Unavailable, UnavailableKind};
+use litepost_core::{Applied, Event, Line, Outcome, Seq, Unavailable};
 use redis::cluster_async::ClusterConnection;
 use redis::cluster_routing::{Route, SingleNodeRoutingInfo, Slot, SlotAddr};
 use redis::{Cmd, Pipeline, RedisError, cmd};
@@ -187,11 +187,12 @@ impl ClusterSink {
                 [word, _] if word == "LOST" && expected > 0 => {
                     let message = format!(
                         "{}: a cluster node has lost data: acknowledged entries in the slot of the stream {} are \
-                         missing ({state}). Restore its data, or set on_loss = \"continue\" to resume without them",
+                         missing ({state})",
                         self.settings.shown, entries[0].stream
                     );
                     if self.settings.on_loss == OnLoss::Stop {
-                        return Err(Unavailable::new(UnavailableKind::Denied, message));
+                        let remedy = "Restore its data, or set on_loss = \"continue\" to resume without them";
+                        return Err(Unavailable::stopped(&message, remedy));
                     }
                     tracing::warn!(%destination, "resuming without the lost entries: {message}");
                     expected = 0;

@@ -33,6 +33,10 @@ pub(super) async fn inspect(settings: &Settings, context: &SinkContext) -> Resul
         found
     };
     found.extend(durability(&settings.shown, &mut server).await);
+    if settings.max_len.is_some() {
+        let message = "max_len trims the oldest entries, even those that no consumer has read";
+        found.push(Finding::weaker(message, "set it above the largest backlog, or trim the stream yourself"));
+    }
     Ok(found)
 }
 

@@ -224,14 +224,13 @@ async fn go_on_without(
 /// restored snapshot, a flush.
 fn lost(settings: &Settings, state: &str, confirmed: i64, remembered: Option<i64>) -> Unavailable {
     let remembers = remembered.map_or("no position".into(), |reached| format!("position {reached}"));
-    Unavailable::new(
-        UnavailableKind::Denied,
-        format!(
+    Unavailable::stopped(
+        &format!(
             "{}: the server has lost data: it acknowledged events up to position {confirmed}, but now records \
-             {remembers} ({state}). It may have been failed over, restored, flushed or replaced. Restore its data, \
-             or set on_loss = \"continue\" to resume without the lost entries",
+             {remembers} ({state}). It may have been failed over, restored, flushed or replaced",
             settings.shown
         ),
+        "Restore its data, or set on_loss = \"continue\" to resume without the lost entries",
     )
 }
 
@@ -248,15 +247,14 @@ async fn is_the_log_s(settings: &Settings, context: &SinkContext, seq: i64, id: 
         Ok(None) => "the log ends before that position",
         Err(e) => return Err(Unavailable::new(UnavailableKind::Server, format!("the log cannot be read: {e}"))),
     };
-    Err(Unavailable::new(
-        UnavailableKind::Denied,
-        format!(
+    Err(Unavailable::stopped(
+        &format!(
             "{}: the server records position {seq} of this outbox (origin {}, epoch {}) as added, but {found}: the \
-             outbox file was restored from a backup or copied. Delivery has stopped. Put the original file back, or \
-             run `litepost adopt` to deliver this copy's pending events (duplicates are possible). Add --in-place \
-             if the file was restored in place",
+             outbox was restored from a backup or copied",
             settings.shown, context.origin, context.epoch
         ),
+        "Put the original back, or run `litepost adopt` to deliver this copy's pending events (duplicates are \
+         possible). Add --in-place if the outbox was restored in place",
     ))
 }
 

@@ -1,0 +1,164 @@
+//! Keeps the secrets of a destination's `connection` out of everything that the destination reports.
+//!
+//! Secret are the values of variables, files and commands, the credentials in URLs, and the values of keys that name a secret.
+//! Invariant: a message is masked before the relay stores, logs or shortens it.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use litepost_core::{Applied, Outcome, Rejection, Seq, Unavailable};
+use litepost_sinks::mask::{self, HIDDEN, Secrets};
+
+use super::reader::{Entry, Node, Value};
+use super::secrets::{REFERENCES, is_secret};
+use crate::inspect::Finding;
+use crate::sink::{Batch, LedgerOf, LedgerRow, Sink, SinkContext, SinkFactory};
+
+/// `factory` with masked messages; itself if the connection has no secret.
+pub(super) fn wrap(
+    destination: &Arc<str>,
+    connection: &[Entry],
+    factory: Arc<dyn SinkFactory>,
+) -> Arc<dyn SinkFactory> {
+    let mut secrets = Secrets::default();
+    add_entries(connection, &mut secrets);
+    if secrets.is_empty() {
+        return factory;
+    }
+    mask::register(destination, secrets);
+    Arc::new(Masked { inner: factory, destination: Arc::clone(destination) })
+}
+
+fn add_entries(entries: &[Entry], secrets: &mut Secrets) {
+    fn add_node(key: &str, node: &Node, secrets: &mut Secrets) {
+        match &node.value {
+            Value::Text(text) => add_text(key, text, &node.inserted, secrets),
+            Value::Array(items) => items.iter().for_each(|item| add_node(key, item, secrets)),
+            Value::Table(entries) => add_entries(entries, secrets),
+            _ => {}
+        }
+    }
+    for entry in entries {
+        entry.node.iter().for_each(|node| add_node(&entry.key, node, secrets));
+    }
+}
+
+/// Adds the secrets in the value of `key`. `inserted` has the resolved references in it, each with its text in the file.
+pub(super) fn add_text(key: &str, text: &str, inserted: &[(String, String)], secrets: &mut Secrets) {
+    // An error about a file must name it.
+    let name = key.rsplit('.').next().unwrap_or(key);
+    if name == "path" || name.starts_with("tls_") {
+        return;
+    }
+    for (value, reference) in inserted {
+        // A default or a command may contain a secret too, so only a plain variable is named.
+        let name = reference.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')).unwrap_or("?");
+        let shown = if name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_') {
+            reference
+        } else if REFERENCES.iter().any(|word| name.starts_with(word)) {
+            HIDDEN
+        } else {
+            continue;
+        };
+        secrets.add_within(text, value, shown);
+        if text.starts_with("http") {
+            // A receiver may repeat any part of a path or a query, and any part may be the token.
+            let path = value.split_once("://").map_or(&**value, |(_, url)| url.split_once('/').unwrap_or_default().1);
+            let parts = path.split(['/', '?', '&']).map(|part| part.split_once('=').map_or(part, |(_, value)| value));
+            parts.for_each(|part| secrets.add(part, HIDDEN));
+        }
+    }
+    secrets.add_logins(text);
+    if is_secret(key) {
+        secrets.add(text, HIDDEN);
+    }
+}
+
+/// A factory or a connection whose messages are masked.
+struct Masked<T> {
+    inner: T,
+    destination: Arc<str>,
+}
+
+impl<T> Masked<T> {
+    fn mask(&self, text: &mut String) {
+        *text = mask::apply(&self.destination, text);
+    }
+
+    fn error(&self, mut error: Unavailable) -> Unavailable {
+        self.mask(&mut error.message);
+        error
+    }
+}
+
+impl SinkFactory for Masked<Arc<dyn SinkFactory>> {
+    fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
+        Some(Arc::clone(&self.inner))
+    }
+
+    fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
+        Box::pin(async move {
+            let inner = self.inner.connect(context).await.map_err(|error| self.error(error))?;
+            Ok(Box::new(Masked { inner, destination: Arc::clone(&self.destination) }) as Box<dyn Sink>)
+        })
+    }
+
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+        Box::pin(async move {
+            let mut findings = self.inner.inspect(context).await.map_err(|error| self.error(error))?;
+            for finding in &mut findings {
+                self.mask(&mut finding.message);
+                self.mask(&mut finding.hint);
+            }
+            Ok(findings)
+        })
+    }
+
+    fn inherited<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Seq>, Unavailable>> {
+        Box::pin(async move { self.inner.inherited(context).await.map_err(|error| self.error(error)) })
+    }
+
+    fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
+        Box::pin(async move { self.inner.ledger(who).await.map_err(|error| self.error(error)) })
+    }
+
+    fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+        Box::pin(async move { self.inner.rename_ledger(from, to).await.map_err(|error| self.error(error)) })
+    }
+}
+
+impl Sink for Masked<Box<dyn Sink>> {
+    fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
+        Box::pin(async move {
+            let mut outcomes = self.inner.deliver(batch).await;
+            for outcome in &mut outcomes {
+                if let Outcome::Rejected(Rejection { message, .. })
+                | Outcome::Unavailable(Unavailable { message, .. }) = outcome
+                {
+                    self.mask(message);
+                }
+            }
+            outcomes
+        })
+    }
+
+    fn applied(&self) -> Option<Applied> {
+        self.inner.applied()
+    }
+
+    fn confirmed(&self) -> Option<Seq> {
+        self.inner.confirmed()
+    }
+
+    fn prepare_call(&mut self, attempt: u32) -> BoxFuture<'_, ()> {
+        self.inner.prepare_call(attempt)
+    }
+
+    fn is_closed(&mut self) -> bool {
+        self.inner.is_closed()
+    }
+
+    fn close(&mut self) -> BoxFuture<'_, ()> {
+        self.inner.close()
+    }
+}
