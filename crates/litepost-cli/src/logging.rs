@@ -2,6 +2,8 @@
 //!
 //! Called once by `main`. `RUST_LOG` (tracing's own filter) goes before `LOG_LEVEL` (one word for all).
 
+mod escaped;
+
 use std::io::IsTerminal as _;
 
 use tracing_subscriber::EnvFilter;
@@ -11,13 +13,12 @@ pub(crate) fn start(default: &str) {
     let (filter, complaint) = filter(default);
     // A reader of the log that goes away must not end a relay: a line that cannot be written is lost, and the complaint
     // about it, which would go to the same place and panic there, is not made.
-    let builder =
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).log_internal_errors(false);
+    let builder = tracing_subscriber::fmt().with_env_filter(filter).log_internal_errors(false);
     // A program that embeds this binary's code may have set its own.
     let _ = if std::io::stderr().is_terminal() {
-        builder.with_target(false).try_init()
+        builder.with_writer(std::io::stderr).fmt_fields(escaped::Fields).with_target(false).try_init()
     } else {
-        builder.json().flatten_event(true).with_ansi(false).try_init()
+        builder.with_writer(|| escaped::Stderr).json().flatten_event(true).with_ansi(false).try_init()
     };
     if let Some(complaint) = complaint {
         tracing::warn!("{complaint}");

@@ -1,11 +1,13 @@
 //! stdout: lines, JSON and tables.
 //!
-//! Used by every command that answers. Invariant: a reader that goes away ends the command quietly, and any other
-//! failure to write is told.
+//! Used by every command that answers. Invariants: a reader that goes away ends the command quietly, and any other
+//! failure to write is told; no line can control a terminal.
 
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 
 use comfy_table::{ContentArrangement, Table, presets};
+use litepost_relay::sinks::terminal;
+pub(crate) use litepost_store::text::{age, agreeing};
 use serde::Serialize;
 
 use crate::failure::Failure;
@@ -13,31 +15,49 @@ use crate::failure::Failure;
 /// Buffered stdout.
 pub(crate) struct Out {
     inner: BufWriter<io::StdoutLock<'static>>,
+    has_lines: bool,
+    is_terminal: bool,
 }
 
 impl Out {
     /// Takes stdout.
     pub(crate) fn new() -> Self {
-        Self { inner: BufWriter::with_capacity(1 << 16, io::stdout().lock()) }
+        let inner = BufWriter::with_capacity(1 << 16, io::stdout().lock());
+        Self { inner, has_lines: false, is_terminal: io::stdout().is_terminal() }
     }
 
-    /// One line.
+    /// One line, escaped. Text from an event or a destination needs [`harmless`] too, which also escapes line breaks.
     pub(crate) fn line(&mut self, text: impl std::fmt::Display) -> Result<(), Failure> {
-        writeln!(self.inner, "{text}").map_err(|error| fault(&error))
+        self.has_lines = true;
+        writeln!(self.inner, "{}", terminal::escape(&text.to_string())).map_err(|error| fault(&error))
     }
 
-    /// Bytes as they are.
+    /// A line that a program must get byte for byte. It is escaped only on a terminal.
+    pub(crate) fn exact_line(&mut self, text: &str) -> Result<(), Failure> {
+        self.has_lines = true;
+        self.bytes(text.as_bytes())?;
+        self.bytes(b"\n")
+    }
+
+    /// Whether [`Out::line`] was called.
+    pub(crate) fn has_lines(&self) -> bool {
+        self.has_lines
+    }
+
+    /// Bytes as they are, except that a terminal gets them as escaped text.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        self.inner.write_all(bytes).map_err(|error| fault(&error))
+        let written = if self.is_terminal {
+            self.inner.write_all(terminal::escape(&String::from_utf8_lossy(bytes)).as_bytes())
+        } else {
+            self.inner.write_all(bytes)
+        };
+        written.map_err(|error| fault(&error))
     }
 
     /// A document, indented on a terminal and on one line elsewhere.
     pub(crate) fn json(&mut self, document: &impl Serialize) -> Result<(), Failure> {
-        let text = if io::stdout().is_terminal() {
-            serde_json::to_string_pretty(document)
-        } else {
-            serde_json::to_string(document)
-        };
+        let text =
+            if self.is_terminal { serde_json::to_string_pretty(document) } else { serde_json::to_string(document) };
         let text = text.map_err(|error| {
             Failure::unexpected(format!("cannot serialize the output: {error}"), "report this as a bug")
         })?;
@@ -87,11 +107,11 @@ pub(crate) fn trimmed(table: &Table) -> String {
     table.to_string().lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
 }
 
-/// Text from an event or a file as a terminal may show it: control characters escaped, so that no payload can move
-/// the cursor or change the colours.
+/// Text from an event or a file as a terminal may show it: on one line, with control and bidirectional characters
+/// escaped, so that no payload can move the cursor, change the colours or reorder the text.
 pub(crate) fn harmless(text: &str) -> String {
     text.chars().fold(String::with_capacity(text.len()), |mut out, c| {
-        if c.is_control() {
+        if terminal::is_unsafe(c) {
             out.extend(c.escape_default());
         } else {
             out.push(c);
@@ -103,23 +123,6 @@ pub(crate) fn harmless(text: &str) -> String {
 /// `1 event`, `2 events`.
 pub(crate) fn count(number: impl std::fmt::Display, noun: &str) -> String {
     agreeing(number, noun, &format!("{noun}s"))
-}
-
-/// A number and the words that agree with it: `1 key is`, `2 keys are`.
-pub(crate) fn agreeing(number: impl std::fmt::Display, one: &str, many: &str) -> String {
-    let number = number.to_string();
-    format!("{number} {}", if number == "1" { one } else { many })
-}
-
-/// An age for people: `350 ms`, `12 s`, `3 min`, `5 h`, `2 d`.
-pub(crate) fn age(ms: i64) -> String {
-    match ms {
-        ..1_000 => format!("{} ms", ms.max(0)),
-        1_000..120_000 => format!("{} s", ms / 1_000),
-        120_000..7_200_000 => format!("{} min", ms / 60_000),
-        7_200_000..172_800_000 => format!("{} h", ms / 3_600_000),
-        _ => format!("{} d", ms / 86_400_000),
-    }
 }
 
 /// A number of bytes for people: `512 B`, `12 KiB`, `3 MiB`, `2 GiB`.
@@ -153,6 +156,7 @@ mod tests {
     #[test]
     fn no_payload_moves_the_cursor() {
         assert_eq!(harmless("a\u{1b}[31mb\n"), "a\\u{1b}[31mb\\n");
+        assert_eq!(harmless("a\u{202e}b\u{2066}"), "a\\u{202e}b\\u{2066}");
         assert_eq!(harmless("grün"), "grün");
     }
 }

@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use std::io::{IsTerminal as _, Write as _};
 
 use litepost_relay::config::{ConfigError, Problem, Severity, Source};
+use litepost_relay::sinks::terminal::escape;
 use miette::{GraphicalReportHandler, GraphicalTheme, LabeledSpan, NamedSource};
 
 use crate::failure::Failure;
@@ -36,12 +37,22 @@ pub(crate) fn error(message: &str, hint: &str) {
 pub(crate) fn findings(source: &Source, problems: &[Problem]) {
     let file = NamedSource::new(source.name(), source.shown());
     for problem in problems {
-        say(&render(source, &file, problem, std::io::stderr().is_terminal()));
+        // Colours would be escaped too, so only a finding that needs no escapes gets them.
+        let text = render(source, &file, problem, false);
+        if std::io::stderr().is_terminal() && escape(&text) == text {
+            write_line(&render(source, &file, problem, true));
+        } else {
+            say(&text);
+        }
     }
 }
 
-/// One line on stderr.
+/// One line on stderr, with control and bidirectional characters escaped.
 pub(crate) fn say(text: &str) {
+    write_line(&escape(text.trim_end()));
+}
+
+fn write_line(text: &str) {
     // stderr may be closed; there is nowhere else to complain.
     let _ = writeln!(std::io::stderr(), "{}", text.trim_end());
 }

@@ -78,7 +78,11 @@ impl Sink for Stdout {
 
 fn write_out(lines: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    out.write_all(lines)?;
+    if io::IsTerminal::is_terminal(&out) {
+        out.write_all(crate::terminal::escape(&String::from_utf8_lossy(lines)).as_bytes())?;
+    } else {
+        out.write_all(lines)?;
+    }
     out.flush()
 }
 

@@ -1,0 +1,51 @@
+//! Escapes control and bidirectional characters in both formats of the log.
+
+use std::{fmt, io};
+
+use litepost_relay::sinks::terminal::escape;
+use tracing::field::{Field, Visit};
+use tracing_subscriber::field::{RecordFields, VisitOutput as _};
+use tracing_subscriber::fmt::FormatFields;
+use tracing_subscriber::fmt::format::{DefaultVisitor, Writer};
+
+/// Standard error for the JSON format, which leaves most of these characters as they are. Each write is a whole line.
+pub(super) struct Stderr;
+
+impl io::Write for Stderr {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        io::stderr().write_all(escape(&String::from_utf8_lossy(line)).as_bytes()).map(|()| line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stderr().flush()
+    }
+}
+
+/// The fields of the terminal format. Its lines contain colours, so only the values can be escaped.
+pub(super) struct Fields;
+
+impl<'w> FormatFields<'w> for Fields {
+    fn format_fields<R: RecordFields>(&self, writer: Writer<'w>, fields: R) -> fmt::Result {
+        let mut visitor = Visitor(DefaultVisitor::new(writer, true));
+        fields.record(&mut visitor);
+        visitor.0.finish()
+    }
+}
+
+struct Visitor<'w>(DefaultVisitor<'w>);
+
+impl Visit for Visitor<'_> {
+    /// Further lines, as of a traceback, are indented so that they cannot pass for entries of the log.
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        let text = escape(&format!("{value:?}")).replace('\n', "\n    ");
+        self.0.record_debug(field, &format_args!("{text}"));
+    }
+
+    fn record_str(&mut self, field: &Field, value: &str) {
+        if field.name() == "message" {
+            self.record_debug(field, &format_args!("{value}"));
+        } else {
+            self.record_debug(field, &value);
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! No output lets an event, a destination or an argument control a terminal.
+
+use std::process::{Command, Stdio};
+
+use crate::receiver::Receiver;
+use crate::support::Place;
+
+/// Sets the window title, then has an 8-bit CSI and two bidirectional controls.
+const HOSTILE: &str = "x\u{1b}]0;y\u{7}\u{9b}\u{202e}\u{2067}z";
+
+#[track_caller]
+fn assert_escaped(text: &str) {
+    assert!(text.contains("202e"), "the text is missing: {text:?}");
+    assert!(!text.contains(['\u{7}', '\u{9b}', '\u{202e}', '\u{2067}']) && !text.contains("\u{1b}]"), "{text:?}");
+}
+
+/// Both streams, as util-linux's `script` gets them on a terminal.
+fn on_terminal(place: &Place, arguments: &str) -> String {
+    let mut script = Command::new("script");
+    script.args(["--quiet", "--command", &format!("{} {arguments}", env!("CARGO_BIN_EXE_litepost")), "/dev/null"]);
+    script.current_dir(place.folder()).env_clear().env("PATH", "/usr/bin:/bin").stdin(Stdio::null());
+    String::from_utf8(script.output().unwrap().stdout).unwrap()
+}
+
+fn shop(sink: &str) -> Place {
+    let place = Place::new();
+    place.write(
+        "litepost.toml",
+        format!("[app.shop]\ndatabase = 'shop.db'\nretain = '1d'\nmax_attempts = 1\n[app.shop.sink.out]\n{sink}\n"),
+    );
+    place.good(&["migrate"]);
+    place.good(&["enqueue", "--topic", "t", "--key", HOSTILE, "--payload", "[\"\u{202e}\"]"]);
+    place
+}
+
+#[test]
+fn events_errors_and_arguments_are_escaped() {
+    let server = Receiver::start(|_| (400, HOSTILE.to_owned()));
+    let place = shop(&format!(
+        "type = 'http'\nconnection = {{ url = 'http://{}', allow_private_addresses = true }}",
+        server.address
+    ));
+    place.litepost(&["run", "--until-idle"]);
+    assert_eq!(server.count("POST"), 1);
+    for arguments in
+        [&["tail"][..], &["dead", "show", "1"], &["dead", "list", "--json"], &["status", "-d", HOSTILE], &[HOSTILE]]
+    {
+        let answer = place.litepost(arguments);
+        assert_escaped(&(answer.stdout + &answer.stderr));
+    }
+    for arguments in ["tail --json", "dead export"] {
+        assert_escaped(&on_terminal(&place, arguments));
+    }
+    assert!(place.good(&["tail", "--json"]).contains("[\"\u{202e}\"]"), "a pipe gets the payload unchanged");
+}
+
+#[test]
+fn the_log_is_escaped_in_both_formats() {
+    let place = shop("type = 'exec'\nconnection.command = ['sh', '-c', 'cat words >&2; exit 3']");
+    place.write("words", format!("{HOSTILE}\n"));
+    assert_escaped(&on_terminal(&place, "run --until-idle"));
+    assert_escaped(&place.litepost(&["run", "--until-idle"]).stderr);
+}
+
+#[test]
+fn the_stdout_destination_is_escaped_on_a_terminal() {
+    assert_escaped(&on_terminal(&shop("type = 'stdout'"), "run --until-idle"));
+}
