@@ -14,6 +14,7 @@ use rusqlite::{Connection, ToSql, params_from_iter};
 /// returns [`EnqueueError::NoTransaction`].
 pub fn enqueue(tx: &Connection, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
     require_transaction(tx)?;
+    litepost::contract::check_topic(event.topic())?;
     insert(tx, Row::new(event)).map_err(convert)
 }
 

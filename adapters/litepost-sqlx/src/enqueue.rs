@@ -15,6 +15,7 @@ pub async fn enqueue(tx: &mut Transaction<'_, Sqlite>, event: &NewEvent) -> Resu
 }
 
 async fn write(tx: &mut Transaction<'_, Sqlite>, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
+    litepost::contract::check_topic(event.topic())?;
     let row = Row::new(event);
     let next = row.takes_next_version();
     let mut query = sqlx::query::<Sqlite>(if next { INSERT_NEXT } else { INSERT });

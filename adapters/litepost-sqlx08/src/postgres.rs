@@ -75,6 +75,7 @@ async fn control(connection: &mut PgConnection, sql: &'static str) -> Result<(),
 }
 
 async fn write(connection: &mut PgConnection, row: Row) -> Result<Enqueued, EnqueueError> {
+    litepost::contract::check_topic(&row.topic)?;
     let query = sqlx::query::<Postgres>(ENQUEUE)
         .persistent(false)
         .bind(row.topic)

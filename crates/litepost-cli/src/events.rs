@@ -2,32 +2,49 @@
 //!
 //! Invariant: a payload passes through unchanged, byte for byte: JSON is never parsed and printed again.
 
+use std::borrow::Cow;
 use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use litepost::{NewEvent, NewPayload};
 use litepost_core::Event;
-use serde::de::IgnoredAny;
+use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use self::measure::measure;
+
 mod cloud;
 pub(crate) mod headers;
+mod measure;
+
+/// A line with more fields is neither a dead letter nor a CloudEvent, and is not converted.
+const FIELDS_MAX: usize = 100_000;
+
+/// Lower bounds for the stored size of an event's parts, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Sizes {
+    pub(crate) payload: usize,
+    pub(crate) headers: usize,
+}
+
+/// Accepts or refuses an event by its topic and sizes, before its payload is copied or its headers are parsed.
+type Admit<'a> = &'a mut dyn FnMut(&str, Sizes) -> Result<(), String>;
 
 /// One line of input.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Line<'a> {
     topic: Option<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "scalar")]
     key: Option<Key>,
     #[serde(default, rename = "type")]
     kind: Option<String>,
     #[serde(borrow, default, deserialize_with = "present")]
     payload: Option<&'a RawValue>,
-    #[serde(default)]
-    payload_base64: Option<String>,
+    #[serde(borrow, default)]
+    payload_base64: Option<Text<'a>>,
     /// The payload is a JSON string whose quotes belong to it.
     #[serde(default)]
     payload_quoted: bool,
@@ -44,9 +61,9 @@ pub(crate) struct Line<'a> {
     source: Option<String>,
     #[serde(default)]
     id: Option<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "scalar")]
     deliver_after: Option<Time>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "scalar")]
     expires_at: Option<Time>,
     /// What `tail --json` prints and the log decides.
     #[serde(default, rename = "seq")]
@@ -55,6 +72,19 @@ pub(crate) struct Line<'a> {
     _created_at: Option<IgnoredAny>,
     #[serde(default, rename = "defect")]
     _defect: Option<IgnoredAny>,
+}
+
+impl Line<'_> {
+    fn payload_bytes_min(&self) -> usize {
+        match (&self.payload_base64, self.payload.map_or("", RawValue::get)) {
+            (Some(encoded), _) => (encoded.0.len() / 4 * 3).saturating_sub(2),
+            // An escape takes at most six bytes for one.
+            (None, text) if text.starts_with('"') => {
+                text.len().saturating_sub(2 + 5 * memchr::memchr_iter(b'\\', text.as_bytes()).count())
+            }
+            (None, text) => text.len(),
+        }
+    }
 }
 
 /// The fields that `dead export` adds to an event.
@@ -82,6 +112,17 @@ fn without_dead_fields(text: &str) -> Option<String> {
 fn present<'de: 'a, 'a, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<&'a RawValue>, D::Error> {
     <&RawValue>::deserialize(deserializer).map(Some)
 }
+
+/// Reads an untagged enum. serde would buffer a list or an object whole before refusing it, so an empty list stands in for those.
+fn scalar<'de, T: DeserializeOwned, D: serde::Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
+    let text = <&RawValue>::deserialize(deserializer)?.get();
+    serde_json::from_str(if text.starts_with(['[', '{']) { "[]" } else { text }).map_err(D::Error::custom)
+}
+
+/// A string that is copied only if it has escapes.
+#[derive(Debug, Deserialize)]
+#[serde(transparent)]
+struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
 /// A key may be written as a number.
 #[derive(Debug, Deserialize)]
@@ -175,7 +216,7 @@ impl Time {
 }
 
 /// Reads one line; `topic` stands in for a line that has none.
-pub(crate) fn parse(line: &[u8], topic: Option<&str>, nesting_max: u16) -> Result<NewEvent, String> {
+pub(crate) fn parse(line: &[u8], topic: Option<&str>, nesting_max: u16, admit: Admit<'_>) -> Result<NewEvent, String> {
     if matches!(line, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{', 0, ..] | [0, b'{', ..]) {
         return Err("the input is UTF-16; save it as UTF-8".into());
     }
@@ -185,17 +226,24 @@ pub(crate) fn parse(line: &[u8], topic: Option<&str>, nesting_max: u16) -> Resul
         return Err("not a JSON object".into());
     }
     match serde_json::from_str(text) {
-        Ok(line) => to_event(line, topic, nesting_max),
+        Ok(line) => to_event(line, topic, nesting_max, admit),
+        Err(error) if measure(text).fields > FIELDS_MAX => Err(json_fault(&error)),
         Err(error) => {
             let text = without_dead_fields(text).or_else(|| cloud::convert(text)).ok_or_else(|| json_fault(&error))?;
-            to_event(serde_json::from_str(&text).map_err(|error| json_fault(&error))?, topic, nesting_max)
+            to_event(serde_json::from_str(&text).map_err(|error| json_fault(&error))?, topic, nesting_max, admit)
         }
     }
 }
 
-fn to_event(line: Line<'_>, topic: Option<&str>, nesting_max: u16) -> Result<NewEvent, String> {
+fn to_event(line: Line<'_>, topic: Option<&str>, nesting_max: u16, admit: Admit<'_>) -> Result<NewEvent, String> {
+    let payload_bytes = line.payload_bytes_min();
     let topic =
         line.topic.or_else(|| topic.map(str::to_owned)).ok_or("no topic; add one, or give --topic for all lines")?;
+    let headers = measure(line.headers.map_or("", RawValue::get));
+    if headers.depth > usize::from(nesting_max) {
+        return Err(format!("the headers are nested deeper than --max-nesting ({nesting_max})"));
+    }
+    admit(&topic, Sizes { payload: payload_bytes, headers: headers.bytes_min })?;
     // Ignored if `payload` was edited since.
     let exact = line.payload_text.filter(|text| line.payload.is_some_and(|raw| raw.get() == text.trim_ascii()));
     let payload = match (line.payload, line.payload_base64) {
@@ -206,7 +254,7 @@ fn to_event(line: Line<'_>, topic: Option<&str>, nesting_max: u16) -> Result<New
         (Some(raw), None) => NewPayload::Text(text_of(raw)?),
         (_, Some(encoded)) => {
             let bytes =
-                BASE64.decode(encoded).map_err(|error| format!("payload_base64 is not valid base64: {error}"))?;
+                BASE64.decode(&*encoded.0).map_err(|error| format!("payload_base64 is not valid base64: {error}"))?;
             NewPayload::from(bytes)
         }
     };
@@ -221,7 +269,7 @@ fn to_event(line: Line<'_>, topic: Option<&str>, nesting_max: u16) -> Result<New
         event = event.kind(kind);
     }
     if let Some(raw) = line.headers.filter(|raw| raw.get() != "\"\"") {
-        event = event.headers(headers::parse(raw, nesting_max)?);
+        event = event.headers(headers::parse(raw)?);
     }
     if let Some(version) = line.version {
         event = version.of(event);
@@ -362,6 +410,10 @@ mod tests {
     use litepost_core::Seq;
 
     use super::*;
+
+    fn parse(line: &[u8], topic: Option<&str>, nesting_max: u16) -> Result<NewEvent, String> {
+        super::parse(line, topic, nesting_max, &mut |_, _| Ok(()))
+    }
 
     fn payload(line: &str) -> String {
         format!("{:?}", Row::new(&parse(line.as_bytes(), None, 128).unwrap()).binds()[4])

@@ -24,6 +24,7 @@ use crate::db::{Param, typed};
 /// # Ok(()) }
 /// ```
 pub async fn enqueue(tx: &Transaction<'_>, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
+    litepost::contract::check_topic(event.topic())?;
     let row = Row::new(event);
     let values = values(&row);
     let values = typed(&values);

@@ -7,6 +7,7 @@ use std::borrow::Cow;
 
 use litepost_core::{Millis, Seq};
 
+use crate::enqueue_error::EnqueueError;
 use crate::event::{NewEvent, NewPayload, Version};
 
 /// The INSERT. Twelve values, in the order of [`Row::binds`].
@@ -44,6 +45,11 @@ pub const fn millis(stored: i64) -> Millis {
         1_200_000_000_000_000_000..4_000_000_000_000_000_000 => stored / 1_000_000,
         _ => stored,
     })
+}
+
+/// Refuses a reserved topic. Every adapter calls this, because the database's triggers must accept litepost's own events.
+pub fn check_topic(topic: &str) -> Result<(), EnqueueError> {
+    if litepost_core::is_internal_topic(topic) { Err(EnqueueError::ReservedTopic) } else { Ok(()) }
 }
 
 /// One bind value.

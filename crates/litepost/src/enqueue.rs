@@ -7,7 +7,7 @@ use rusqlite::types::{ToSqlOutput, Value, ValueRef};
 use rusqlite::{Connection, Savepoint, ToSql, Transaction, params_from_iter};
 
 use crate::Cancellation;
-use crate::contract::{Bind, CANCEL, Enqueued, INSERT, INSERT_FEW, INSERT_NEXT, Row};
+use crate::contract::{Bind, CANCEL, Enqueued, INSERT, INSERT_FEW, INSERT_NEXT, Row, check_topic};
 use crate::enqueue_error::EnqueueError;
 use crate::event::NewEvent;
 use crate::failpoint::{self, Point};
@@ -114,6 +114,7 @@ pub(crate) fn write_alone(connection: &Connection, event: &NewEvent) -> Result<E
 
 /// The one place where the INSERT is run. (Its texts differ in what they leave NULL, and in who says the version.)
 fn insert(connection: &Connection, event: &NewEvent) -> Result<Enqueued, EnqueueError> {
+    check_topic(event.topic())?;
     let row = Row::new(event);
     if row.takes_next_version() {
         let returned = insert_next(connection, &row)?;

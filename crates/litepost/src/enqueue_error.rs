@@ -112,6 +112,9 @@ pub enum EnqueueError {
     /// The database has no outbox, or one of a storage format that cannot cancel events.
     #[error("the database has no litepost_relay_cancel table; nothing was cancelled")]
     CancelNotMigrated,
+    /// The topic is reserved for litepost's own events.
+    #[error("topics that start with $litepost. are reserved")]
+    ReservedTopic,
 }
 
 impl EnqueueError {
@@ -176,7 +179,7 @@ impl EnqueueError {
                  version"
             }
             Self::BadVersion => "set .key(…) and count versions from 1",
-            Self::BadTopic => "give the event a topic such as \"orders\"",
+            Self::BadTopic | Self::ReservedTopic => "give the event a topic such as \"orders\"",
             Self::BadPayload => "serialise the value before it is enqueued",
             Self::BadHeaders => "pass headers as name and value pairs",
             Self::Refused { .. } => "see docs/contract.md for what each column accepts",

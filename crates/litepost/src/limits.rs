@@ -14,6 +14,9 @@ const DOING: &str = "setting a size limit";
 /// The payload limit of a file that sets none. The insert trigger has the same number.
 pub const DEFAULT_MAX_PAYLOAD_BYTES: i64 = 64 << 20;
 
+/// The header limit of a file that sets none. The insert trigger has the same number.
+pub const DEFAULT_MAX_HEADER_BYTES: i64 = 1 << 20;
+
 /// The lowest limit. The insert trigger does not look up the limit for smaller payloads.
 pub const BYTES_MIN: i64 = 1024;
 
@@ -50,6 +53,11 @@ pub fn set(connection: &mut Connection, limit: ByteLimit, bytes: Option<i64>) ->
 /// The size of the largest payload that the file accepts.
 pub fn max_payload_bytes(connection: &Connection) -> Result<i64, StoreError> {
     Ok(stored(connection, "max_payload_bytes")?.unwrap_or(DEFAULT_MAX_PAYLOAD_BYTES))
+}
+
+/// The size of the largest headers that the file accepts.
+pub fn max_header_bytes(connection: &Connection) -> Result<i64, StoreError> {
+    Ok(stored(connection, "max_header_bytes")?.unwrap_or(DEFAULT_MAX_HEADER_BYTES))
 }
 
 fn stored(connection: &Connection, name: &str) -> Result<Option<i64>, StoreError> {

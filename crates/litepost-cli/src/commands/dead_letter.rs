@@ -77,7 +77,7 @@ pub(crate) fn run(command: &DeadLetter) -> Result<(), Failure> {
     }
     let named = match command.action {
         Action::List => {
-            list(&mut out, &letters(&files, command.namespace.as_deref())?)?;
+            list(&mut out, &letters(&files, command.namespace.as_deref(), None)?)?;
             return out.flush();
         }
         Action::Show | Action::Replay => command.namespace.as_ref().zip(command.seq),
@@ -88,8 +88,7 @@ pub(crate) fn run(command: &DeadLetter) -> Result<(), Failure> {
             "run `litepost dead-letter list` to see both",
         )
     })?;
-    let mut found = letters(&files, Some(namespace))?;
-    found.retain(|letter| letter.told.seq == seq);
+    let mut found = letters(&files, Some(namespace), Some(seq))?;
     // The log has numbers of its own; sqloutbox's come first.
     let numbered = found.iter().any(|letter| letter.numbered);
     found.retain(|letter| letter.numbered == numbered);
@@ -113,20 +112,29 @@ fn files(place: &Where) -> Result<Vec<PathBuf>, Failure> {
     Ok(files)
 }
 
-/// The letters that wait for somebody, by table and number.
-fn letters(files: &[PathBuf], namespace: Option<&str>) -> Result<Vec<Letter>, Failure> {
+/// The letters that wait for somebody, by table and number: those with the number `seq`, or else all, without their bodies.
+fn letters(files: &[PathBuf], namespace: Option<&str>, seq: Option<i64>) -> Result<Vec<Letter>, Failure> {
     let mut found = Vec::new();
     for path in files {
-        of_file(path, namespace, &mut found).map_err(|error| Failure::from(error).about(path))?;
+        of_file(path, namespace, seq, &mut found).map_err(|error| Failure::from(error).about(path))?;
     }
     found.sort_by(|a, b| (&a.told.namespace, a.told.seq).cmp(&(&b.told.namespace, b.told.seq)));
     Ok(found)
 }
 
-fn of_file(path: &Path, namespace: Option<&str>, found: &mut Vec<Letter>) -> Result<(), litepost::StoreError> {
+fn of_file(
+    path: &Path,
+    namespace: Option<&str>,
+    seq: Option<i64>,
+    found: &mut Vec<Letter>,
+) -> Result<(), litepost::StoreError> {
+    let keep = |told: OldDead| match seq {
+        Some(seq) => (told.seq == seq).then_some(told),
+        None => Some(OldDead { tag: String::new(), payload: String::new(), error: None, ..told }),
+    };
     if !store::is_postgres(path) {
         let connection = connection::open(path, Access::ReadOnly)?;
-        let old = sqloutbox::dead_log(&connection, namespace)?;
+        let old = sqloutbox::dead_log_with(&connection, namespace, keep)?;
         found.extend(old.into_iter().map(|told| Letter {
             path: path.to_path_buf(),
             taken: None,
@@ -143,7 +151,7 @@ fn of_file(path: &Path, namespace: Option<&str>, found: &mut Vec<Letter>) -> Res
             if let Some(letter) = dead::show(snapshot, summary.dead_id)? {
                 let taken = Some((summary.dead_id, summary.destination));
                 let (numbered, told) = as_sqloutbox_tells(letter);
-                found.push(Letter { path: path.to_path_buf(), taken, numbered, told });
+                found.extend(keep(told).map(|told| Letter { path: path.to_path_buf(), taken, numbered, told }));
             }
         }
         Ok(())

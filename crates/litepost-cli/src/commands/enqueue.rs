@@ -21,6 +21,7 @@ use crate::places::Place;
 use crate::telemetry::Telemetry;
 
 mod input;
+mod limits;
 mod lines;
 mod open;
 mod payload;
@@ -38,7 +39,8 @@ Each line is a JSON object: topic, key, type, payload (any JSON; a string is sto
 headers, version (a number, or \"next\" to have it assigned), dedup_key, source, id, deliver_after, expires_at
 (Unix time or RFC 3339). The output of `tail --json`, `dead export` and the file destination is accepted too.
 
-Lines are committed 1,000 at a time (--batch). An invalid line stops the command: the lines before it are written, it and the
+Lines are committed 1,000 at a time (--batch), or fewer if they are large.
+An invalid line stops the command: the lines before it are written, it and the
 lines after it are not, and the message says how to continue. --continue-on-error reports each bad line and writes the
 rest. --atomic writes all lines or none, and stores a pipe's input in a temporary file beside the database until it
 ends. Without it, lines from a pipe are also committed when the input pauses, and
@@ -97,7 +99,7 @@ pub(crate) struct Enqueue {
         "body", "key", "kind", "headers", "aggregate_version", "dedup_key", "source", "id", "deliver_after", "expires_at",
     ])]
     jsonl: Option<PathBuf>,
-    /// Lines per transaction
+    /// Maximum lines per transaction
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     batch: u32,
     /// Maximum length of a line
@@ -131,7 +133,7 @@ pub(crate) fn run(command: &Enqueue) -> Result<(), Failure> {
         return lines::run(command, &place, file);
     }
     let mut event = command.event(&place)?;
-    let telemetry = Telemetry::start()?;
+    let telemetry = Telemetry::start();
     let given = command.headers.iter().find(|(name, _)| name == TRACEPARENT).map(|(_, value)| value.as_str());
     let attributes = [
         KeyValue::new("messaging.system", "litepost"),

@@ -34,8 +34,18 @@ fn sized(bytes: usize) -> NewEvent {
 
 /// Runs a command with at most 384 MiB of data.
 fn capped(place: &Place, arguments: &[&str]) -> Answer {
+    capped_at(384, place, arguments)
+}
+
+fn capped_at(mebibytes: u32, place: &Place, arguments: &[&str]) -> Answer {
     let mut command = Command::new("sh");
-    command.args(["-ec", "ulimit -d 393216; exec \"$0\" \"$@\"", env!("CARGO_BIN_EXE_litepost")]).args(arguments);
+    command
+        .args([
+            "-ec",
+            &format!("ulimit -c 0; ulimit -d {}; exec \"$0\" \"$@\"", mebibytes << 10),
+            env!("CARGO_BIN_EXE_litepost"),
+        ])
+        .args(arguments);
     Answer::of(command.current_dir(place.folder()).output().unwrap())
 }
 
@@ -114,4 +124,52 @@ fn stored_events_stay_deliverable_however_large_or_deep() {
     place.good(&["run", "--until-idle"]);
     assert!(std::fs::read_to_string(place.path("events.jsonl")).unwrap().contains(&nested(200_000)));
     place.good(&["verify"]);
+}
+
+#[test]
+fn large_events_are_imported_and_listed_within_a_memory_cap() {
+    let place = migrated("");
+    let payloads = format!(r#"{{"topic":"t","expires_at":1700000000000,"payload":"{}"}}"#, "x".repeat(1 << 20)) + "\n";
+    // Parsed, these headers are eighty times as large.
+    let headers =
+        format!(r#"{{"topic":"t","payload":1,"headers":{{"a":[{}1]}}}}"#, r#"{"a":1},"#.repeat(10_000)) + "\n";
+    place.write("in.jsonl", payloads.repeat(130) + &headers.repeat(30));
+    let answer = capped_at(128, &place, &["enqueue", "--jsonl", "in.jsonl"]);
+    assert_eq!(answer.stdout, "160 events written\n", "{}", answer.stderr);
+    place.litepost(&["run", "--until-idle"]);
+    let answer = capped_at(128, &place, &["dead-letter", "list"]);
+    assert_eq!(answer.stdout.lines().count(), 130, "{}", answer.stderr);
+}
+
+#[test]
+fn oversized_lines_are_refused_before_they_are_parsed() {
+    let place = migrated("max_payload_bytes = '1MiB'");
+    let list = format!("[{}1]", "1,".repeat(4 << 20));
+    for (fields, error) in [
+        (format!(r#""payload":1,"headers":{{"a":{list}}}"#), "max_header_bytes"),
+        (format!(r#""specversion":"1.0","data":1,"a":{list}"#), "max_header_bytes"),
+        (format!(r#""payload":"{}""#, "x".repeat(60 << 20)), "max_payload_bytes"),
+        (format!(r#""payload":1,"key":{list}"#), "key must be"),
+        (format!(r#""payload":1,"expires_at":{list}"#), "a time must be"),
+    ] {
+        place.write("in.jsonl", format!("{{\"topic\":\"t\",{fields}}}\n"));
+        for mode in ["--atomic", "--continue-on-error"] {
+            let answer = capped_at(128, &place, &["enqueue", "-d", "shop.db", "--jsonl", "in.jsonl", mode]);
+            assert!(answer.code == 1 && answer.stderr.contains(error), "{error}: {answer:?}");
+        }
+    }
+    let answer = capped_at(128, &place, &["enqueue", "--jsonl", "/dev/zero"]);
+    assert!(answer.code == 1 && answer.stderr.contains("does not fit in memory"), "{answer:?}");
+}
+
+#[test]
+fn a_line_is_limited_by_its_stored_size() {
+    let place = migrated("max_payload_bytes = 1024\nmax_header_bytes = 2048");
+    let escaped = |bytes| "\\u0041".repeat(bytes);
+    let line = |payload, header| {
+        format!(r#"{{"topic":"t","payload":"{}","headers":{{ "a" : "{}" }}}}"#, escaped(payload), escaped(header))
+    };
+    place.write("in.jsonl", [line(1_024, 2_040), line(1_025, 1), line(1, 2_041)].join("\n"));
+    let answer = place.litepost(&["enqueue", "--jsonl", "in.jsonl", "--continue-on-error"]);
+    assert_eq!(answer.stdout, "1 event written, 2 bad lines skipped\n", "{answer:?}");
 }

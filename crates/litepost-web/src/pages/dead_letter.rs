@@ -31,6 +31,7 @@ async fn dead_letter(
 ) -> Result<Markup, Trouble> {
     let letter = admin.read(file, move |snapshot| snapshot.dead_letter(dead_id, SHOWN_BYTES_MAX)).await?;
     let (letter, bytes) = letter.ok_or_else(|| Refusal::not_found(format!("there is no dead letter {dead_id}")))?;
+    let traceback = admin.read(file, move |snapshot| litepost_store::dead::traceback(snapshot, dead_id)).await?;
     let summary = &letter.summary;
     let rows: Vec<(&str, String)> = vec![
         ("Destination", summary.destination.clone()),
@@ -54,6 +55,7 @@ async fn dead_letter(
         &format!("Dead letter {dead_id}"),
         &html! {
             (facts(&rows))
+            @if let Some(traceback) = traceback { h2 { "Traceback" } pre tabindex="0" { (traceback) } }
             p { a href={ "/events/" (file) "/" (summary.seq) } { "Delivery history of event " (summary.seq) " at all destinations" } }
             (payload::section(&format!("/dead/{file}/{dead_id}"), &letter.payload, bytes as u64))
             @if !is_done(summary) { (hands(file, &letter, bytes)) }

@@ -28,7 +28,7 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use rusqlite::{Connection, TransactionBehavior};
+use rusqlite::Connection;
 
 use crate::clock;
 use crate::connection::{self, Access};
@@ -40,7 +40,7 @@ pub use chain::{Finding, FindingKind};
 pub use hands::{Deed, replay_dead, skip_waiting};
 use layout::Layout;
 pub use lock::{DrainLock, LOCK_FILE};
-pub use numbers::{OldDead, REASON_HEADER, SEQ_HEADER, Sighting, dead_log, position_of, sightings};
+pub use numbers::{OldDead, REASON_HEADER, SEQ_HEADER, Sighting, dead_log, dead_log_with, position_of, sightings};
 pub use receipts::Imported;
 pub(crate) use receipts::check as check_receipts;
 use rows::Mover;
@@ -135,7 +135,7 @@ impl Bridge {
         if self.work(connection, layout)?.is_empty() {
             return Ok(Step::default());
         }
-        let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(DOING)?;
+        let tx = crate::write_lock::begin(connection).doing(DOING)?;
         let Some(layout) = Layout::read(&tx)? else { return Ok(Step::default()) };
         let work = self.work(&tx, layout)?;
         for (namespace, _) in &work {

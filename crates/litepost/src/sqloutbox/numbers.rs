@@ -180,6 +180,16 @@ pub struct OldDead {
 
 /// The dead letters that the relay has not taken over, of one namespace or of all.
 pub fn dead_log(connection: &Connection, namespace: Option<&str>) -> Result<Vec<OldDead>, StoreError> {
+    dead_log_with(connection, namespace, Some)
+}
+
+/// As [`dead_log`], but keeps only what `keep` returns, so that not all payloads are in memory at once.
+#[doc(hidden)]
+pub fn dead_log_with(
+    connection: &Connection,
+    namespace: Option<&str>,
+    mut keep: impl FnMut(OldDead) -> Option<OldDead>,
+) -> Result<Vec<OldDead>, StoreError> {
     if !Layout::read(connection)?.is_some_and(|layout| layout.dead) {
         return Ok(Vec::new());
     }
@@ -208,5 +218,6 @@ pub fn dead_log(connection: &Connection, namespace: Option<&str>) -> Result<Vec<
             payload: text(row, 9)?,
         })
     };
-    statement.query_map([namespace], read).and_then(Iterator::collect).doing(DOING)
+    let letters = statement.query_map([namespace], read).doing(DOING)?;
+    letters.filter_map(|letter| letter.map(&mut keep).transpose()).collect::<Result<_, _>>().doing(DOING)
 }

@@ -25,6 +25,9 @@ pub(super) const DELETE_LETTER: &str = "DELETE FROM main.outbox_dead_log WHERE n
 /// Lines of the sync log in one step, for each row of the queue: they are short.
 const RECEIPTS_PER_ROW: u32 = 4;
 
+/// A step reads no further rows of a namespace once their statements and payloads have reached this size.
+const STEP_BYTES: usize = 8 << 20;
+
 /// Whether the namespace has anything that [`Mover::run`] would move.
 pub(super) fn anything(
     connection: &Connection,
@@ -62,6 +65,8 @@ pub(super) struct Mover<'a> {
     unconfirmed: &'a HashMap<String, Unconfirmed>,
     step: Step,
     held: Vec<String>,
+    /// The lowest number at which [`STEP_BYTES`] ended the reading. Later rows of other namespaces must wait too.
+    cut_at: i64,
 }
 
 impl<'a> Mover<'a> {
@@ -72,7 +77,16 @@ impl<'a> Mover<'a> {
         accept_missing: bool,
         unconfirmed: &'a HashMap<String, Unconfirmed>,
     ) -> Self {
-        Self { tx, layout, limit, accept_missing, unconfirmed, step: Step::default(), held: Vec::new() }
+        Self {
+            tx,
+            layout,
+            limit,
+            accept_missing,
+            unconfirmed,
+            step: Step::default(),
+            held: Vec::new(),
+            cut_at: i64::MAX,
+        }
     }
 
     pub(super) fn finish(self) -> (Step, Vec<String>) {
@@ -88,7 +102,8 @@ impl<'a> Mover<'a> {
         }
         // Several namespaces in one file keep the order in which they were written.
         pending.sort_by_key(|row| row.seq);
-        self.step.more |= pending.len() >= self.limit as usize;
+        pending.retain(|row| row.seq <= self.cut_at);
+        self.step.more |= pending.len() >= self.limit as usize || self.cut_at < i64::MAX;
         pending.truncate(self.limit as usize);
         for row in &pending {
             let statements = work.iter().any(|(namespace, route)| *namespace == row.namespace && route.statements);
@@ -155,7 +170,7 @@ impl<'a> Mover<'a> {
         let mut statement = self.tx.prepare_cached(sql).doing(DOING)?;
         let mut rows = statement.query(params![namespace, self.limit]).doing(DOING)?;
         let mut chain = Chain::new(self.tx, self.layout, namespace);
-        let mut found = Vec::new();
+        let (mut found, mut bytes) = (Vec::new(), 0);
         while let Some(row) = rows.next().doing(DOING)? {
             let pending = read(row, namespace).doing(DOING)?;
             if let Some(finding) = chain.judge(pending.seq, pending.prev_seq)? {
@@ -168,7 +183,14 @@ impl<'a> Mover<'a> {
                     break;
                 }
             }
+            let size = |at: usize| row.get_ref(at).ok().and_then(|value| value.as_bytes().ok()).map_or(0, <[u8]>::len);
+            bytes += size(2) + size(3);
+            let seq = pending.seq;
             found.push(pending);
+            if bytes >= STEP_BYTES {
+                self.cut_at = self.cut_at.min(seq);
+                break;
+            }
         }
         Ok(found)
     }

@@ -4,7 +4,7 @@
 //! the event's position, so the highest base plus the end of the log bounds them all. Invariant: the sequence only grows, and
 //! not while rows are queued, because sqloutbox would then link its next batch wrongly.
 
-use rusqlite::{Connection, TransactionBehavior, params};
+use rusqlite::{Connection, params};
 
 use super::layout::Layout;
 use crate::error::{Doing as _, StoreError};
@@ -45,7 +45,7 @@ fn advance_queue(connection: &mut Connection, bound: i64) -> rusqlite::Result<()
     if !is_behind(connection)? {
         return Ok(());
     }
-    let tx = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+    let tx = crate::write_lock::begin(connection)?;
     if is_behind(&tx)? {
         tx.execute("DELETE FROM main.sqlite_sequence WHERE name = 'outbox_queue'", [])?;
         tx.execute("INSERT INTO main.sqlite_sequence (name, seq) VALUES ('outbox_queue', ?1)", [bound])?;

@@ -237,3 +237,26 @@ fn no_error_repeats_the_payload() {
         assert!(!format!("{error} {error:?} {}", error.hint()).contains("secret"), "{error:?}");
     }
 }
+
+#[test]
+fn large_rows_of_sqloutbox_move_in_several_steps_and_in_order() {
+    use litepost::sqloutbox::{Bridge, Route};
+
+    let file = file();
+    let mut app = open(&file.path);
+    app.execute_batch(
+        "CREATE TABLE outbox_queue (seq INTEGER PRIMARY KEY, created_at, namespace, tag, payload, prev_seq INTEGER UNIQUE, synced);
+         CREATE TABLE outbox_sync_log (seq INTEGER PRIMARY KEY, namespace, synced_at);
+         WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 12)
+         INSERT INTO outbox_queue
+         SELECT i, '2026-01-01', iif(i % 2, 'large', 'small'), 't' || i, zeroblob(iif(i % 2, 3000000, 1)), NULL, 0 FROM n",
+    )
+    .unwrap();
+    let mut bridge = Bridge::new(|_| Some(Route::default()));
+    let first = bridge.step(&mut app, 100).unwrap();
+    assert!(first.more && first.moved == 5, "{first:?}");
+    while bridge.step(&mut app, 100).unwrap().more {}
+    let sql = "SELECT group_concat(type, ' ') FROM (SELECT type FROM litepost_outbox ORDER BY seq)";
+    let order: String = app.query_row(sql, [], |row| row.get(0)).unwrap();
+    assert_eq!(order, "t1 t2 t3 t4 t5 t6 t7 t8 t9 t10 t11 t12");
+}

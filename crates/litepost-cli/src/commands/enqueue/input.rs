@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 use crate::clock;
 
 const BLOCK_BYTES: usize = 1 << 18;
+/// The part of the line buffer that is kept after a longer line.
+const KEPT_BYTES: usize = 4 << 20;
 /// How long lines from a pipe wait for a full batch.
 const LINGER: Duration = Duration::from_millis(100);
 /// Blocks that are still accepted after a signal: those already read, and the contents of the pipe.
@@ -22,6 +24,8 @@ pub(super) enum Next<'a> {
     Line(&'a [u8]),
     /// A line above the limit. The next call skips the rest of it.
     TooLong,
+    /// A line for which there is no memory. The next call skips the rest of it.
+    OutOfMemory,
     /// The lines read so far should be committed.
     Quiet,
     /// A signal ended the input.
@@ -86,6 +90,7 @@ impl Input {
     pub(super) fn read(&mut self) -> io::Result<Next<'_>> {
         if self.state == State::Returned {
             self.line.clear();
+            self.line.shrink_to(KEPT_BYTES);
             self.state = State::Reading;
         }
         loop {
@@ -96,6 +101,10 @@ impl Input {
                 if self.line.len() + piece.len() > self.line_bytes_max {
                     (self.line, self.state) = (Vec::new(), State::Skipping);
                     return Ok(Next::TooLong);
+                }
+                if self.line.try_reserve(piece.len()).or_else(|_| self.line.try_reserve_exact(piece.len())).is_err() {
+                    (self.line, self.state) = (Vec::new(), State::Skipping);
+                    return Ok(Next::OutOfMemory);
                 }
                 self.line.extend_from_slice(piece);
             }

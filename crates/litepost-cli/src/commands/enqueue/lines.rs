@@ -12,6 +12,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use litepost::{EnqueueError, NewEvent};
 
 use super::input::{Input, Next};
+use super::limits::{self, Limits};
 use super::producer::{self, Enqueued, Producer};
 use super::{Enqueue, open};
 use crate::events;
@@ -22,6 +23,10 @@ use crate::report;
 
 /// Bad lines that are reported one by one; beyond, only counted.
 const REPORTS_MAX: u64 = 100;
+/// A batch is committed when its events may occupy this much memory.
+const BATCH_BYTES: usize = 16 << 20;
+/// Parsed headers can occupy about this many times their text.
+const HEADER_GROWTH: usize = 64;
 const SPOOL_HINT: &str = "check the free space and permissions of the database's directory";
 
 /// Events with the numbers of their lines.
@@ -53,6 +58,8 @@ pub(super) fn run(command: &Enqueue, place: &Place, file: &Path) -> Result<(), F
         connections: BTreeMap::new(),
         totals: Totals::default(),
         batch: Vec::new(),
+        batch_bytes: 0,
+        limits: Limits::default(),
         spool: None,
     };
     let outcome =
@@ -113,6 +120,9 @@ struct Writer<'a> {
     totals: Totals,
     /// Events of the open batch with their line numbers.
     batch: Numbered,
+    /// An estimate of the memory that `batch` occupies.
+    batch_bytes: usize,
+    limits: Limits,
     /// Receives a copy of each line that is read.
     spool: Option<BufWriter<File>>,
 }
@@ -169,7 +179,7 @@ impl Writer<'_> {
                     self.bad(bad)?;
                 }
             }
-            if self.batch.len() >= most {
+            if self.batch.len() >= most || self.batch_bytes >= BATCH_BYTES {
                 self.flush()?;
                 bar.set_message(output::count(self.totals.written, "event"));
             }
@@ -193,6 +203,8 @@ impl Writer<'_> {
         if is_pipe {
             input = self.spooled(input, path, stop, bar)?;
         }
+        // Without WAL, the transaction can lock a second connection out.
+        self.limits.read(path);
         let mut tx = connection.begin()?;
         while self.next_or_abort(&mut input, stop, bar)? {
             for (number, event) in self.batch.drain(..) {
@@ -268,6 +280,10 @@ impl Writer<'_> {
                 let why = format!("the line is longer than the limit of {} bytes", self.command.max_line_bytes);
                 return Err(bad(why, "write one JSON object per line, or raise --max-line-bytes"));
             }
+            Next::OutOfMemory => {
+                self.totals.lines = number;
+                return Err(bad("the line does not fit in memory".to_owned(), "write one JSON object per line"));
+            }
         };
         self.totals.lines = number;
         bar.inc(line.len() as u64 + 1);
@@ -281,8 +297,20 @@ impl Writer<'_> {
         if text.is_empty() {
             return Ok(Step::Line);
         }
-        let event = events::parse(text, self.command.topic.as_deref(), self.command.max_nesting)
-            .map_err(|why| bad(why, "write one JSON object per line; see `litepost enqueue --help`"))?;
+        let (mut header_bytes, mut hint) = (0, "write one JSON object per line; see `litepost enqueue --help`");
+        let mut admit = |topic: &str, sizes: events::Sizes| {
+            header_bytes = sizes.headers;
+            if !Limits::may_refuse(sizes) {
+                return Ok(());
+            }
+            // A topic without an outbox gets the default limits here, and is reported by `by_file`.
+            let outbox = self.place.outbox_for(self.command.app.as_deref(), topic).unwrap_or_default();
+            self.limits.check(&outbox, sizes).inspect_err(|_| hint = limits::HINT)
+        };
+        let event = events::parse(text, self.command.topic.as_deref(), self.command.max_nesting, &mut admit);
+        let event = event.map_err(|why| bad(why, hint))?;
+        let bytes = size_of::<NewEvent>() + text.len() + header_bytes.saturating_mul(HEADER_GROWTH);
+        self.batch_bytes = self.batch_bytes.saturating_add(bytes);
         self.batch.push((number, event));
         Ok(Step::Line)
     }
@@ -307,6 +335,7 @@ impl Writer<'_> {
     /// files are then written in the order of the lines; the bad line comes with them, and what stands behind it is dropped.
     fn by_file(&mut self) -> Result<(ByFile, Option<BadLine>), Failure> {
         let mut files = ByFile::new();
+        self.batch_bytes = 0;
         for (number, event) in std::mem::take(&mut self.batch) {
             let path = match self.place.outbox_for(self.command.app.as_deref(), event.topic()) {
                 Ok(path) => path,

@@ -4,15 +4,14 @@ use std::io::Read;
 use std::path::Path;
 
 use litepost::NewPayload;
-use litepost::connection::{self, Access};
-use litepost::limits::{DEFAULT_MAX_PAYLOAD_BYTES, max_payload_bytes};
+use litepost::limits::DEFAULT_MAX_PAYLOAD_BYTES;
 
 use crate::failure::Failure;
 
 /// Reads a payload for `outbox` from `file`, or from standard input if that is `-`.
 pub(super) fn read(file: &Path, outbox: &Path) -> Result<NewPayload, Failure> {
     // If the outbox cannot be opened, writing the event reports that.
-    let limit = stored_limit(outbox);
+    let limit = super::limits::stored(outbox).map(|[payload, _]| payload);
     // Neither database stores a larger value.
     let limit = limit.unwrap_or(DEFAULT_MAX_PAYLOAD_BYTES).clamp(0, 1_000_000_000).unsigned_abs();
     let mut bytes = Vec::new();
@@ -35,12 +34,4 @@ pub(super) fn read(file: &Path, outbox: &Path) -> Result<NewPayload, Failure> {
         Ok(text) => NewPayload::Text(text),
         Err(error) => error.into_bytes().into(),
     })
-}
-
-fn stored_limit(outbox: &Path) -> Result<i64, litepost::StoreError> {
-    #[cfg(feature = "postgres")]
-    if let Some(store) = litepost_relay::stores::postgres(outbox) {
-        return Ok(store.limit(litepost_postgres::Limit::Payload)?.unwrap_or(i64::MAX));
-    }
-    max_payload_bytes(&connection::open(outbox, Access::ReadOnly)?)
 }

@@ -1,15 +1,12 @@
 //! Compares the pending rows with the outbox's limits, so that an import that cannot finish does not start.
 
-use litepost::limits::DEFAULT_MAX_PAYLOAD_BYTES;
+use litepost::limits::{DEFAULT_MAX_HEADER_BYTES, DEFAULT_MAX_PAYLOAD_BYTES};
 use litepost::schema;
 use rusqlite::{Connection, OptionalExtension as _};
 
 use super::REPEAT;
 use super::plan::Plan;
 use crate::failure::Failure;
-
-/// As in the outbox's insert trigger.
-const DEFAULT_MAX_HEADER_BYTES: i64 = 1 << 20;
 
 /// The settings that limit the payload and the headers of one event, with their values.
 pub(super) fn of_event(outbox: Option<&Connection>) -> rusqlite::Result<[(&'static str, i64); 2]> {

@@ -1,0 +1,67 @@
+//! The size limits of the outboxes, so that oversized input is refused before it is parsed. The triggers have the last word.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use litepost::StoreError;
+use litepost::connection::{self, Access};
+use litepost::limits::{BYTES_MIN, DEFAULT_MAX_HEADER_BYTES, DEFAULT_MAX_PAYLOAD_BYTES};
+
+use crate::events::Sizes;
+
+/// What to do about a refusal of [`Limits::check`].
+pub(super) const HINT: &str =
+    "send a reference to the data, or raise the limit in the configuration and run `litepost migrate`";
+
+/// `max_payload_bytes` and `max_header_bytes` of the outboxes that have been read.
+#[derive(Default)]
+pub(super) struct Limits(BTreeMap<PathBuf, [i64; 2]>);
+
+impl Limits {
+    /// Whether any limit could refuse an event of these sizes.
+    pub(super) fn may_refuse(sizes: Sizes) -> bool {
+        is_above(sizes.payload.max(sizes.headers), BYTES_MIN)
+    }
+
+    /// Reads the limits of `outbox`. If that fails, the earlier ones stay, and writing the event reports the failure.
+    pub(super) fn read(&mut self, outbox: &Path) -> [i64; 2] {
+        let known = self.0.entry(outbox.to_owned()).or_insert([i64::MAX; 2]);
+        if !crate::store::exists(outbox) {
+            *known = [DEFAULT_MAX_PAYLOAD_BYTES, DEFAULT_MAX_HEADER_BYTES];
+        } else if crate::outdated::is_format_1(outbox) {
+            *known = [i64::MAX; 2];
+        } else if let Ok(limits) = stored(outbox) {
+            *known = limits;
+        }
+        *known
+    }
+
+    /// The limits are read again before a refusal, because they may have been raised while a pipe was open.
+    pub(super) fn check(&mut self, outbox: &Path, sizes: Sizes) -> Result<(), String> {
+        let fits = |[payload, headers]: [i64; 2]| {
+            if is_above(sizes.payload, payload) {
+                Err(format!("the payload is larger than max_payload_bytes ({payload} bytes)"))
+            } else if is_above(sizes.headers, headers) {
+                Err(format!("the headers are larger than max_header_bytes ({headers} bytes)"))
+            } else {
+                Ok(())
+            }
+        };
+        if self.0.get(outbox).is_some_and(|known| fits(*known).is_ok()) { Ok(()) } else { fits(self.read(outbox)) }
+    }
+}
+
+fn is_above(bytes: usize, limit: i64) -> bool {
+    i64::try_from(bytes).unwrap_or(i64::MAX) > limit
+}
+
+/// `max_payload_bytes` and `max_header_bytes`.
+pub(super) fn stored(outbox: &Path) -> Result<[i64; 2], StoreError> {
+    #[cfg(feature = "postgres")]
+    if let Some(store) = litepost_relay::stores::postgres(outbox) {
+        use litepost_postgres::Limit;
+        return Ok([store.limit(Limit::Payload)?, store.limit(Limit::Headers)?].map(|limit| limit.unwrap_or(i64::MAX)));
+    }
+    let connection = connection::open(outbox, Access::ReadOnly)?;
+    Ok([litepost::limits::max_payload_bytes(&connection)?, litepost::limits::max_header_bytes(&connection)?])
+}
