@@ -5,7 +5,10 @@
 //! within its duplicate window, and `Nats-Expected-Stream`, so that a subject bound to another stream is noticed.
 
 mod connection;
+mod look;
 mod publish;
+mod stream;
+mod subjects;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -55,7 +58,8 @@ struct Connection {
     /// `%XX`.
     #[serde(default = "default_subject")]
     subject: String,
-    /// Create a missing stream, with file storage and subjects that match `subject`.
+    /// Create a missing stream, with file storage and subjects that match `subject`. A `subject` of several tokens must
+    /// begin with fixed text, and the server must have no JetStream domain.
     #[serde(default)]
     create_stream: bool,
     /// Message format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
@@ -303,13 +307,14 @@ impl SinkFactory for Factory {
                 compression: self.settings.compression,
             };
             let connected = connection::connect(&self.settings).await?;
-            let sink = NatsSink::new(Arc::clone(&self.settings), connected, mapping, context);
+            let stream = stream::prepare(&self.settings, &connected).await?;
+            let sink = NatsSink::new(Arc::clone(&self.settings), connected, stream, mapping, context);
             Ok(Box::new(sink) as Box<dyn Sink>)
         })
     }
 
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
-        Box::pin(connection::look(&self.settings, &context.topics))
+        Box::pin(look::look(&self.settings, &context.topics))
     }
 }
 

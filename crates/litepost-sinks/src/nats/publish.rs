@@ -1,6 +1,6 @@
 //! Publishing a batch, and what the stream's answers mean.
 //!
-//! Called by the lane loop. Invariant: delivered is what the expected stream itself has acknowledged.
+//! Called by the lane loop. Invariant: delivered is what the expected stream itself has acknowledged with a sequence number.
 
 use std::sync::Arc;
 
@@ -10,29 +10,48 @@ use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::{self, ErrorCode};
 use futures_util::future::{BoxFuture, Either, select};
 use litepost_core::{Event, Ordering, Outcome, Rejection, Unavailable, UnavailableKind};
-use tokio::sync::watch;
 
 use super::Settings;
 use super::connection::{self, Connected, unavailable};
+use super::stream::{self, Known};
+use super::subjects::overlap;
 use crate::lines::in_turn;
-use crate::message::{CONTENT_ENCODING, Mapping};
+use crate::message::{CONTENT_ENCODING, Mapping, sender};
 use crate::sink::{Batch, Sink, SinkContext};
 
 /// One connection.
 pub(super) struct NatsSink {
     settings: Arc<Settings>,
-    context: jetstream::Context,
-    trouble: watch::Receiver<Option<Unavailable>>,
+    connected: Connected,
+    stream: Known,
     mapping: Mapping,
     ordering: Ordering,
-    /// The destination's full name.
-    destination: Arc<str>,
+    /// Follows an event's id in its message id.
+    sender: String,
 }
 
 impl NatsSink {
-    pub(super) fn new(settings: Arc<Settings>, connected: Connected, mapping: Mapping, of: &SinkContext) -> Self {
-        let Connected { context, trouble } = connected;
-        Self { settings, context, trouble, mapping, ordering: of.ordering, destination: Arc::clone(of.state_name()) }
+    pub(super) fn new(
+        settings: Arc<Settings>,
+        connected: Connected,
+        stream: Known,
+        mapping: Mapping,
+        of: &SinkContext,
+    ) -> Self {
+        Self { settings, connected, stream, mapping, ordering: of.ordering, sender: sender(of) }
+    }
+
+    /// The subject filters outside which the stream would discard a message now, if it discards any.
+    async fn interests(&self) -> Result<Option<Vec<String>>, Unavailable> {
+        let Known::NeedsInterest(stream) = &self.stream else { return Ok(None) };
+        let why = match stream::interests(&self.settings, &self.connected, stream).await? {
+            Some(filters) if !filters.is_empty() => return Ok(Some(filters)),
+            Some(_) => "no consumer, so it would discard every event; create a durable consumer",
+            None => "the user may no longer list its consumers",
+        };
+        let Settings { shown, stream: name, .. } = &*self.settings;
+        let message = format!("{shown}: the stream {name:?} has interest retention and {why}");
+        Err(Unavailable::new(UnavailableKind::Server, message))
     }
 }
 
@@ -40,12 +59,17 @@ impl Sink for NatsSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
             let this = &*self;
+            let interests = match this.interests().await {
+                Ok(interests) => interests,
+                Err(trouble) => return vec![Outcome::Unavailable(trouble.unsent()); batch.events.len()],
+            };
+            let interests = interests.as_deref();
             let begin = |at: usize| async move {
-                let pending = this.publish(&batch.events[at]).await?;
+                let pending = this.publish(&batch.events[at], interests).await?;
                 Ok(this.acknowledged(pending))
             };
             let publishing = Box::pin(in_turn(batch, this.ordering, this.settings.width, begin));
-            let mut trouble = this.trouble.clone();
+            let mut trouble = this.connected.trouble.clone();
             let broken = Box::pin(trouble.wait_for(Option::is_some));
             match select(publishing, broken).await {
                 Either::Left((outcomes, _)) => outcomes,
@@ -62,15 +86,20 @@ impl Sink for NatsSink {
     }
 
     fn close(&mut self) -> BoxFuture<'_, ()> {
-        Box::pin(async move { connection::close(&self.context.client()).await })
+        Box::pin(async move { connection::close(&self.connected.context.client()).await })
     }
 }
 
 impl NatsSink {
     /// Hands one event to the client.
-    async fn publish(&self, event: &Event) -> Result<PublishAckFuture, Outcome> {
+    async fn publish(&self, event: &Event, interests: Option<&[String]>) -> Result<PublishAckFuture, Outcome> {
         let (subject, message) = self.message(event).map_err(Outcome::Rejected)?;
-        self.context.send_publish(subject, message).await.map_err(|e| self.failed(&e))
+        if interests.is_some_and(|filters| !filters.iter().any(|filter| overlap(&subject, filter))) {
+            let why =
+                "the stream has interest retention and no consumer for this subject, so it would discard the event";
+            return Err(Outcome::Rejected(Rejection::hold("no_consumer", why)));
+        }
+        self.connected.context.send_publish(subject, message).await.map_err(|e| self.failed(&e))
     }
 
     fn message(&self, event: &Event) -> Result<(String, PublishMessage), Rejection> {
@@ -91,13 +120,22 @@ impl NatsSink {
             headers.insert(CONTENT_ENCODING, coding);
         }
         // The stream compares it whatever the subject is: another destination's copy of the event is not this one's.
-        headers.insert(NATS_MESSAGE_ID, value(&format!("{}@{}", event.id, self.destination))?);
+        headers.insert(NATS_MESSAGE_ID, value(&format!("{}@{}", event.id, self.sender))?);
         headers.insert(NATS_EXPECTED_STREAM, self.settings.stream.as_str());
         Ok((subject, PublishMessage::build().payload(message.body).headers(headers)))
     }
 
     async fn acknowledged(&self, pending: PublishAckFuture) -> Outcome {
         match pending.await {
+            // A replicated stream of nats-server 2.10 remembers the id of a message that it has refused.
+            Ok(ack) if ack.sequence == 0 => {
+                let message = format!(
+                    "{}: the stream reports a duplicate of a message that it has not stored; this ends with its \
+                     duplicate window, unless the stream is still full",
+                    self.settings.shown
+                );
+                Outcome::Unavailable(Unavailable::new(UnavailableKind::Busy, message))
+            }
             Ok(ack) if ack.stream == self.settings.stream => Outcome::Delivered,
             Ok(ack) => Outcome::Rejected(Rejection::hold(
                 "other_stream",
@@ -114,6 +152,10 @@ impl NatsSink {
                 return Outcome::Rejected(Rejection::never("too_large", describe(error)));
             }
             PublishErrorKind::StreamNotFound => {
+                if let Known::Unseen(why) = &self.stream {
+                    let message = format!("{}: {why}", self.settings.shown);
+                    return Outcome::Unavailable(Unavailable::new(UnavailableKind::Server, message));
+                }
                 return Outcome::Rejected(Rejection::hold(
                     "no_stream",
                     format!("no stream is bound to this subject; add it to the stream {:?}", self.settings.stream),

@@ -35,9 +35,17 @@ impl Nats {
     /// # Panics
     /// As [`Nats::start`].
     pub fn start_with(lines: &str) -> Self {
+        Self::start_in_domain("", lines)
+    }
+
+    /// The same with a JetStream domain, unless that is empty.
+    ///
+    /// # Panics
+    /// As [`Nats::start`].
+    pub fn start_in_domain(domain: &str, lines: &str) -> Self {
         let found = Command::new(program()).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status();
         assert!(found.is_ok(), "NATS is not installed: cargo xtask setup, or apt install nats-server");
-        on_free_port(|port| Self::try_start(port, lines))
+        on_free_port(|port| Self::try_start(port, domain, lines))
     }
 
     /// A URL of the server, with its user.
@@ -45,11 +53,11 @@ impl Nats {
         format!("nats://{}:{}@127.0.0.1:{}", Self::USER, Self::PASSWORD, self.port)
     }
 
-    fn try_start(port: u16, lines: &str) -> Option<Self> {
+    fn try_start(port: u16, domain: &str, lines: &str) -> Option<Self> {
         let folder = new_folder("litepost-nats-");
         let config = folder.join("nats.conf");
         let text = format!(
-            "listen: 127.0.0.1:{port}\nmax_payload: 2097152\njetstream {{ store_dir: \"{}\" }}\n{lines}\n",
+            "listen: 127.0.0.1:{port}\nmax_payload: 2097152\njetstream {{ store_dir: \"{}\", domain: {domain:?} }}\n{lines}\n",
             folder.join("js").display(),
         );
         std::fs::write(&config, text).expect("the configuration is written");

@@ -8,7 +8,7 @@ use litepost_testkit::conformance::{
 use litepost_testkit::servers::Nats;
 use litepost_testkit::tls::Certificate;
 
-const CONSUMER: &str = include_str!("nats.py");
+pub(super) const CONSUMER: &str = include_str!("nats.py");
 const READY: &str = "READY";
 const MISSING: &str = "MISSING";
 
@@ -24,12 +24,12 @@ pub(crate) fn harness() -> NatsHarness {
 }
 
 /// Makes a stream with nats-py.
-fn make_stream(url: &str, name: &str, subjects: &str) {
+pub(super) fn make_stream(url: &str, name: &str, subjects: &str) {
     manage(url, &format!("await js.add_stream(name={name:?}, subjects=[{subjects:?}])"));
 }
 
 /// Runs a line of Python with nats-py: `js` is the JetStream context.
-fn manage(url: &str, line: &str) {
+pub(super) fn manage(url: &str, line: &str) {
     let script = format!(
         "
 import asyncio, sys, nats

@@ -1,0 +1,118 @@
+//! Finds and creates the stream through JetStream's API.
+//!
+//! The API is optional: a user may lack the permission, and a leaf node does not show its hub's streams. The acknowledgement of
+//! a message names its stream in any case. Invariant: no stream is created that could take another one's messages.
+
+use async_nats::jetstream::ErrorCode;
+use async_nats::jetstream::context::GetStreamErrorKind;
+use async_nats::jetstream::stream::{Config, RetentionPolicy, Stream};
+use futures_util::TryStreamExt as _;
+use litepost_core::{Unavailable, UnavailableKind};
+
+use super::Settings;
+use super::connection::{Connected, unavailable};
+use super::subjects::wildcard;
+
+/// What the API says about the stream.
+pub(super) enum Found {
+    Stream(Box<Stream>),
+    /// The server's own JetStream does not have it.
+    Missing,
+    /// The API cannot be used, for this reason.
+    Unknown(&'static str),
+}
+
+pub(super) async fn find(settings: &Settings, connected: &Connected) -> Result<Found, Unavailable> {
+    let error = match connected.ask(connected.context.get_stream(&settings.stream)).await {
+        Some(Ok(stream)) => return Ok(Found::Stream(Box::new(stream))),
+        Some(Err(error)) => error,
+        None => return Ok(Found::Unknown("the user may not use the JetStream API")),
+    };
+    let disabled = [ErrorCode::JETSTREAM_NOT_ENABLED, ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT];
+    match error.kind() {
+        GetStreamErrorKind::JetStream(answer) if answer.error_code() == ErrorCode::STREAM_NOT_FOUND => {
+            Ok(Found::Missing)
+        }
+        GetStreamErrorKind::JetStream(answer) if !disabled.contains(&answer.error_code()) => {
+            Err(unavailable(settings, UnavailableKind::Server, &error))
+        }
+        _ if connected.context.client().server_info().jetstream && error.kind() == GetStreamErrorKind::Request => {
+            Err(unavailable(settings, UnavailableKind::Server, &error))
+        }
+        _ => Ok(Found::Unknown("JetStream is not enabled here")),
+    }
+}
+
+/// Why `create_stream` does not create the missing stream, and what to do instead.
+pub(super) fn obstacle(settings: &Settings, connected: &Connected) -> Option<(String, &'static str)> {
+    let subjects = wildcard(&settings.subject);
+    if let Some(domain) = connected.domain() {
+        let why = format!("it may exist outside the JetStream domain {domain}, so create_stream does not create it");
+        Some((why, "if it exists nowhere, create it in the domain that should store it"))
+    } else if subjects.starts_with("*.") {
+        let why = format!("create_stream cannot bind it to {subjects}, which also matches the server's own subjects");
+        Some((why, "begin connection.subject with fixed text, such as events.{topic}, or create the stream"))
+    } else {
+        None
+    }
+}
+
+/// What a connection knows about its stream.
+pub(super) enum Known {
+    /// It stores every message that it acknowledges, as far as the API shows.
+    Stores,
+    /// It discards a message that no consumer is interested in, and acknowledges it.
+    NeedsInterest(Box<Stream>),
+    /// Only an acknowledgement can show that it exists. The text explains a missing one.
+    Unseen(String),
+}
+
+/// Finds the stream, and creates it if that is wanted and safe.
+pub(super) async fn prepare(settings: &Settings, connected: &Connected) -> Result<Known, Unavailable> {
+    let name = &settings.stream;
+    Ok(match find(settings, connected).await? {
+        Found::Stream(stream) if stream.cached_info().config.retention == RetentionPolicy::Interest => {
+            if interests(settings, connected, &stream).await?.is_some() {
+                Known::NeedsInterest(stream)
+            } else {
+                Known::Stores
+            }
+        }
+        Found::Stream(_) => Known::Stores,
+        Found::Unknown(why) => Known::Unseen(format!("the stream {name:?} does not answer, and {why}")),
+        Found::Missing if !settings.create_stream => {
+            Known::Unseen(format!("there is no stream {name:?}; create it, or set create_stream = true"))
+        }
+        Found::Missing => {
+            if let Some((why, hint)) = obstacle(settings, connected) {
+                return Ok(Known::Unseen(format!("the stream {name:?} does not answer; {why}; {hint}")));
+            }
+            let config =
+                Config { name: name.clone(), subjects: vec![wildcard(&settings.subject)], ..Config::default() };
+            let created = connected.ask(connected.context.get_or_create_stream(config)).await.ok_or_else(|| {
+                let message = format!("{}: the user may not create the stream {name:?}", settings.shown);
+                Unavailable::new(UnavailableKind::Denied, message)
+            })?;
+            created.map_err(|error| unavailable(settings, UnavailableKind::Server, &error))?;
+            Known::Stores
+        }
+    })
+}
+
+/// The subject filters of the stream's consumers. `None` if the user may not list them.
+pub(super) async fn interests(
+    settings: &Settings,
+    connected: &Connected,
+    stream: &Stream,
+) -> Result<Option<Vec<String>>, Unavailable> {
+    let Some(listed) = connected.ask(stream.consumers().try_collect::<Vec<_>>()).await else { return Ok(None) };
+    let mut filters = Vec::new();
+    for consumer in listed.map_err(|error| unavailable(settings, UnavailableKind::Server, &error))? {
+        let (one, several) = (consumer.config.filter_subject, consumer.config.filter_subjects);
+        if several.is_empty() {
+            filters.push(if one.is_empty() { ">".to_owned() } else { one });
+        }
+        filters.extend(several);
+    }
+    Ok(Some(filters))
+}
