@@ -7,7 +7,7 @@ use rumqttc::{AsyncClient, MqttOptions, PublishOptions, QoS};
 use super::{Backlog, Bench, WINDOW, save, window};
 
 pub(super) fn bench(bench: &Bench) {
-    let server = Mosquitto::start();
+    let server = Mosquitto::start_with("allow_anonymous true\nmax_inflight_messages 1000");
     let (url, port) = (server.url(), server.port());
     for qos in [1, 2] {
         let ours = |topic: String, version: &str| {

@@ -17,7 +17,7 @@ use secrecy::ExposeSecret as _;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{NoSubscriber, Settings, Version};
+use super::{NoSubscriber, PACKET_MAX, Settings, Version, v3};
 use crate::inspect::Finding;
 use crate::sink::SinkContext;
 
@@ -30,6 +30,22 @@ pub(super) struct Connected {
     /// Set before `trouble` when the connection has ended because the broker refuses one of the messages under way.
     pub(super) refusal: Arc<OnceLock<Rejection>>,
     pub(super) driver: AbortOnDropHandle<()>,
+}
+
+/// Connects with MQTT 5, or returns `None` if 3.1.1 is to be used.
+///
+/// Over 3.1.1, a broker may acknowledge and drop an oversized message. Unless the configuration states the limit, the same
+/// messages are sent over MQTT 5 if the broker speaks it. Subscribers see no difference.
+pub(super) async fn negotiate(settings: &Settings, context: &SinkContext) -> Result<Option<Connected>, Unavailable> {
+    if settings.version == Version::V5 {
+        return connect(settings, context).await.map(Some);
+    }
+    if settings.packet_bytes_max < PACKET_MAX {
+        return Ok(None);
+    }
+    // Comes first, so that an outage is not mistaken for a broker without MQTT 5.
+    v3::open(settings, context).await?.close().await;
+    Ok(connect(settings, context).await.ok())
 }
 
 /// Connects and waits for the broker's CONNACK.
@@ -77,10 +93,11 @@ pub(super) async fn connect(settings: &Settings, context: &SinkContext) -> Resul
 /// Connects, and says what the broker confirms and what is weaker than the promise. Topics need not be there: an MQTT
 /// broker makes them as they are published to.
 pub(super) async fn look(settings: &Settings, context: &SinkContext) -> Result<Vec<Finding>, Unavailable> {
-    if settings.version == Version::V3 {
-        let _ = super::v3::open(settings, context).await?.client.disconnect().await;
+    let connected = negotiate(settings, context).await?;
+    if let Some(connected) = &connected {
+        let _ = connected.client.disconnect().await;
     } else {
-        let _ = connect(settings, context).await?.client.disconnect().await;
+        v3::open(settings, context).await?.close().await;
     }
     let word = if settings.exactly_once { "PUBCOMP (qos 2)" } else { "PUBACK (qos 1)" };
     let mut found = vec![Finding::found(format!("acknowledged by {word}; topics need not be created"))];
@@ -106,6 +123,17 @@ pub(super) async fn look(settings: &Settings, context: &SinkContext) -> Result<V
             "set per_key_in_flight = 1",
         ));
     }
+    if connected.is_none() {
+        found.push(Finding::weaker(
+            "over MQTT 3.1.1, a broker may acknowledge and drop a message that is too large or not authorised",
+            "use version = \"5\", or check packet_bytes_max and the user's permissions against the broker's settings",
+        ));
+    }
+    found.push(Finding::weaker(
+        "a broker acknowledges and drops messages when a subscriber's queue is full (Mosquitto: 1,000 by default), and \
+         MQTT does not show that limit",
+        "for Mosquitto, set max_queued_messages 0 and persistence true; see docs/how-to/mqtt.md",
+    ));
     Ok(found)
 }
 

@@ -111,8 +111,8 @@ struct Connection {
     /// Connection timeout in milliseconds.
     #[serde(default = "default_connect_ms")]
     connect_timeout_ms: u64,
-    /// Maximum packet size in bytes; larger events are dead-lettered. Set it with version 3.1.1, where a broker may
-    /// acknowledge and drop oversized messages. With version 5, the broker's limit also applies.
+    /// Maximum packet size in bytes; larger events are dead-lettered. The broker's limit also applies. If unset with
+    /// version 3.1.1, which cannot report an oversized message, the relay connects with MQTT 5 where it can.
     #[serde(default)]
     packet_bytes_max: Option<usize>,
     /// Keep-alive interval in seconds.
@@ -335,10 +335,9 @@ impl SinkFactory for Factory {
                 rules: &HEADERS,
                 compression: settings.compression,
             };
-            if settings.version == Version::V3 {
+            let Some(connected) = connection::negotiate(&settings, context).await? else {
                 return Ok(Box::new(v3::connect(settings, mapping, context).await?) as Box<dyn Sink>);
-            }
-            let connected = connection::connect(&settings, context).await?;
+            };
             Ok(Box::new(publish::MqttSink::new(settings, connected, mapping, context)) as Box<dyn Sink>)
         })
     }

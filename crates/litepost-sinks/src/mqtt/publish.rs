@@ -12,7 +12,7 @@ use rumqttc::mqttbytes::v5::{PubAckReason, PubCompReason, PubRecReason, PublishP
 use rumqttc::{PublishNotice, PublishNoticeError, PublishOptions, PublishResult, QoS};
 
 use super::connection::{self, Connected, shown};
-use super::{NoSubscriber, Settings};
+use super::{NoSubscriber, Settings, Version};
 use crate::lines::side_by_side;
 use crate::message::{CONTENT_ENCODING, Mapping};
 use crate::sink::{Batch, Sink, SinkContext};
@@ -28,6 +28,8 @@ pub(super) struct MqttSink {
     connected: Connected,
     mapping: Mapping,
     context: SinkContext,
+    /// The weight of the largest event that the broker has accepted.
+    largest_accepted: usize,
 }
 
 /// What is published for an event.
@@ -39,7 +41,13 @@ struct Outgoing {
 
 impl MqttSink {
     pub(super) fn new(settings: Arc<Settings>, connected: Connected, mapping: Mapping, context: &SinkContext) -> Self {
-        Self { settings, connected, mapping, context: context.clone() }
+        Self { settings, connected, mapping, context: context.clone(), largest_accepted: 0 }
+    }
+
+    /// How many events of `batch` to publish now. One that is larger than any accepted so far travels alone: if the broker
+    /// refuses it, the connection ends, and the acknowledgements of other messages in flight would be lost.
+    fn safe_prefix(&self, batch: &Batch) -> usize {
+        batch.events.iter().take_while(|event| event.weight() <= self.largest_accepted).count().max(1)
     }
 
     /// Replaces a connection that has ended because of a message: the broker itself is available.
@@ -93,26 +101,26 @@ impl MqttSink {
 
     fn message(&self, event: &Event) -> Result<Outgoing, Rejection> {
         let topic = self.settings.topic.render(event)?;
-        let message = self.mapping.message(event)?;
-        let coding = message.content_encoding.map(|coding| (CONTENT_ENCODING.into(), coding.into()));
-        let user_properties: Vec<(String, String)> = message
-            .headers
-            .into_iter()
-            .chain(coding)
-            .map(|(name, value)| (name.into_owned(), value.into_owned()))
-            .collect();
-        let size = packet_bytes(&topic, &user_properties, message.content_type, message.body.len());
+        let (properties, body) = if self.settings.version == Version::V3 {
+            (PublishProperties::default(), self.mapping.body(event).0)
+        } else {
+            let message = self.mapping.message(event)?;
+            let coding = message.content_encoding.map(|coding| (CONTENT_ENCODING.into(), coding.into()));
+            let headers = message.headers.into_iter().chain(coding);
+            let properties = PublishProperties {
+                user_properties: headers.map(|(name, value)| (name.into_owned(), value.into_owned())).collect(),
+                content_type: Some(message.content_type.to_owned()),
+                ..PublishProperties::default()
+            };
+            (properties, message.body)
+        };
+        let size = packet_bytes(&topic, &properties, body.len());
         let most = self.connected.packet_bytes_max;
         if size > most {
             let text = format!("the packet has {size} bytes; {} accepts at most {most}", shown(&self.settings));
             return Err(Rejection::never("0x95", text));
         }
-        let properties = PublishProperties {
-            user_properties,
-            content_type: Some(message.content_type.to_owned()),
-            ..PublishProperties::default()
-        };
-        Ok(Outgoing { topic, properties, body: message.body })
+        Ok(Outgoing { topic, properties, body })
     }
 
     async fn acknowledged(&self, notice: PublishNotice) -> Outcome {
@@ -144,14 +152,20 @@ impl Sink for MqttSink {
             if let Err(trouble) = self.reconnect_after_refusal().await {
                 return vec![Outcome::Unavailable(trouble.unsent()); batch.events.len()];
             }
-            let this = &*self;
+            let (this, prefix) = (&*self, self.safe_prefix(batch));
             let begin = |at: usize| async move {
+                if at >= prefix {
+                    return Err(Outcome::Deferred);
+                }
                 let notice = this.publish(&batch.events[at]).await?;
                 Ok(this.acknowledged(notice))
             };
             let mut outcomes = side_by_side(batch, this.context.ordering, this.settings.width, begin).await;
             if self.connected.refusal.get().is_some() {
                 self.isolate(batch, &mut outcomes).await;
+            }
+            if let (Some(first), Some(Outcome::Delivered)) = (batch.events.first(), outcomes.first()) {
+                self.largest_accepted = self.largest_accepted.max(first.weight());
             }
             outcomes
         })
@@ -212,9 +226,9 @@ pub(super) fn varint(n: usize) -> usize {
 }
 
 /// The size of the PUBLISH packet: what the broker compares with its maximum.
-fn packet_bytes(topic: &str, user_properties: &[(String, String)], content_type: &str, body: usize) -> usize {
-    let user: usize = user_properties.iter().map(|(name, value)| 5 + name.len() + value.len()).sum();
-    let properties = user + 3 + content_type.len();
+fn packet_bytes(topic: &str, properties: &PublishProperties, body: usize) -> usize {
+    let user: usize = properties.user_properties.iter().map(|(name, value)| 5 + name.len() + value.len()).sum();
+    let properties = user + properties.content_type.as_ref().map_or(0, |text| 3 + text.len());
     let remaining = 2 + topic.len() + 2 + varint(properties) + properties + body;
     1 + varint(remaining) + remaining
 }
@@ -262,15 +276,15 @@ mod tests {
         for body in [0, 1, 100, 127, 16_300, 70_000] {
             let user = vec![("litepost-id".to_owned(), "é-1".to_owned()), ("n".into(), String::new())];
             let properties = PublishProperties {
-                user_properties: user.clone(),
+                user_properties: user,
                 content_type: Some("text/plain".into()),
                 ..PublishProperties::default()
             };
-            let mut publish = Publish::new("a/b", QoS::AtLeastOnce, vec![b'x'; body], Some(properties));
+            let mut publish = Publish::new("a/b", QoS::AtLeastOnce, vec![b'x'; body], Some(properties.clone()));
             publish.pkid = 7;
             let mut out = bytes::BytesMut::new();
             Packet::Publish(publish).write(&mut out, None).unwrap();
-            assert_eq!(packet_bytes("a/b", &user, "text/plain", body), out.len(), "{body}");
+            assert_eq!(packet_bytes("a/b", &properties, body), out.len(), "{body}");
         }
     }
 }

@@ -35,9 +35,16 @@ pub(super) struct Mqtt3Sink {
 
 /// A client, and why its connection ended.
 pub(super) struct Link {
-    pub(super) client: AsyncClient,
+    client: AsyncClient,
     trouble: watch::Receiver<Option<Unavailable>>,
     driver: AbortOnDropHandle<()>,
+}
+
+impl Link {
+    pub(super) async fn close(&mut self) {
+        let _ = self.client.disconnect().await;
+        let _ = tokio::time::timeout(GOODBYE_MAX, &mut self.driver).await;
+    }
 }
 
 /// Makes a sink with a new connection.
@@ -179,10 +186,7 @@ impl Sink for Mqtt3Sink {
     }
 
     fn close(&mut self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            let _ = self.link.client.disconnect().await;
-            let _ = tokio::time::timeout(GOODBYE_MAX, &mut self.link.driver).await;
-        })
+        Box::pin(self.link.close())
     }
 }
 

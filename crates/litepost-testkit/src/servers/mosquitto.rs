@@ -26,11 +26,20 @@ impl Mosquitto {
         Self::start_with("allow_anonymous true")
     }
 
-    /// The same with lines of one's own in the configuration, after those of the listener; they say who may enter.
+    /// The same with lines of one's own in the configuration, after those of the listener; they say who may enter. It has the
+    /// settings that the manual asks for.
     ///
     /// # Panics
     /// As [`Mosquitto::start`].
     pub fn start_with(configuration: &str) -> Self {
+        Self::start_with_defaults(&format!("persistence true\nmax_queued_messages 0\n{configuration}"))
+    }
+
+    /// The same without the settings of the manual.
+    ///
+    /// # Panics
+    /// As [`Mosquitto::start`].
+    pub fn start_with_defaults(configuration: &str) -> Self {
         assert!(Path::new(&program()).is_file(), "Mosquitto is not installed: apt install mosquitto");
         on_free_port(|port| Self::try_start(port, configuration))
     }
@@ -45,9 +54,7 @@ impl Mosquitto {
         // As root it would become another user, who may not write here.
         let user = if is_root() { "user root\n" } else { "" };
         let text = format!(
-            "{user}per_listener_settings false\npersistence true\npersistence_location {}/\n\
-             max_queued_messages 0\nmax_inflight_messages 1000\nlog_dest stderr\n\
-             listener {port} 127.0.0.1\n{configuration}\n",
+            "{user}persistence_location {}/\nlog_dest stderr\nlistener {port} 127.0.0.1\n{configuration}\n",
             folder.display()
         );
         let file = folder.join("mosquitto.conf");

@@ -13,7 +13,7 @@ from paho.mqtt.properties import Properties
 port, user, password, what, topics = sys.argv[1:]
 # What the broker has for a session it sends in the order in which it came: behind a message of our own there is nothing left.
 END = "end/of/it"
-done = threading.Event()
+done, subscribed = threading.Event(), threading.Event()
 
 
 def on_connect(client, _userdata, _flags, reason, _properties):
@@ -21,11 +21,8 @@ def on_connect(client, _userdata, _flags, reason, _properties):
     client.subscribe(topics if what == "subscribe" else END, qos=1)
 
 
-def on_subscribe(client, *_):
-    if what == "subscribe":
-        done.set()
-    else:
-        client.publish(END, qos=1)
+def on_subscribe(*_):
+    (done if what == "subscribe" else subscribed).set()
 
 
 def on_message(_client, _userdata, message):
@@ -55,6 +52,12 @@ session = Properties(PacketTypes.CONNECT)
 session.SessionExpiryInterval = 0xFFFFFFFF
 client.connect("127.0.0.1", int(port), clean_start=False, properties=session)
 client.loop_start()
-assert done.wait(100), "no answer from the broker"
+# A full queue drops this message too, so it is repeated.
+for _ in range(1000):
+    if subscribed.is_set():
+        client.publish(END, qos=1)
+    if done.wait(0.1):
+        break
+assert done.is_set(), "no answer from the broker"
 client.disconnect()
 client.loop_stop()

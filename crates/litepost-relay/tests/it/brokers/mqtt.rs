@@ -177,7 +177,7 @@ fn over_tls_the_certificate_is_checked() {
     desk.configure("mqtt", "", &format!("{{ {connection}, tls_root_cert = \"{cert}\" }}"));
     desk.drain_everything();
     assert_eq!(desk.delivered(), 20);
-    let old = format!("{connection}, version = \"3.1.1\", format = \"json\"");
+    let old = format!("{connection}, version = \"3.1.1\", format = \"json\", packet_bytes_max = 5000");
     desk.write_many(20, 4);
     desk.configure("mqtt", "", &format!("{{ {old} }}"));
     assert!(!desk.drain().drained_everything(), "nor does 3.1.1");
@@ -204,30 +204,25 @@ fn cloudevents_are_read_by_the_sdk() {
     super::cloudevents::check_structured("mqtt", started("3.1.1"));
 }
 
-/// What a busy machine does to a relay with a short lease: it gives its lanes up when it cannot show that it lives, and what was
-/// under way then comes again, with QoS 2 as with any other.
 #[test]
-fn a_relay_that_is_held_up_for_longer_than_its_lease_sends_again_and_loses_nothing() {
-    for (lease, again) in [("1s", true), ("20s", false)] {
-        let mut harness = version_3_1_1_exactly_once();
-        let mut desk = Desk::new("mqtt", "batch_size = 200", &harness.connection(harness.port(), Target::Ready));
-        let path = desk.path("litepost.toml");
-        let text = std::fs::read_to_string(&path).unwrap();
-        let line = text.lines().find(|line| line.starts_with("lease = ")).unwrap();
-        std::fs::write(&path, text.replace(line, &format!("lease = \"{lease}\""))).unwrap();
-        desk.write_many(6_000, 40);
-        let relay = desk.start();
-        desk.until("it delivers", |desk| desk.delivered() > 0);
-        // Nobody can write a sign of life meanwhile.
-        desk.outbox().execute_batch("BEGIN IMMEDIATE").unwrap();
-        std::thread::sleep(std::time::Duration::from_millis(2_500));
-        desk.outbox().execute_batch("COMMIT").unwrap();
-        desk.until_settled();
-        relay.stop();
-        let received = harness.consume(Target::Ready);
-        judge(desk.sent(), &received, Duplicates::Allowed).unwrap();
-        assert_eq!(received.len() > desk.sent().len(), again, "lease {lease}: {} arrived", received.len());
-    }
+fn a_relay_that_waits_for_the_write_lock_beyond_its_lease_repeats_nothing() {
+    let mut harness = version_3_1_1_exactly_once();
+    let mut desk = Desk::new("mqtt", "batch_size = 200", &harness.connection(harness.port(), Target::Ready));
+    let path = desk.path("litepost.toml");
+    let text = std::fs::read_to_string(&path).unwrap();
+    let line = text.lines().find(|line| line.starts_with("lease = ")).unwrap();
+    std::fs::write(&path, text.replace(line, "lease = \"2s\"")).unwrap();
+    desk.write_many(6_000, 40);
+    let relay = desk.start();
+    desk.until("it delivers", |desk| desk.delivered() > 0);
+    desk.outbox().execute_batch("BEGIN IMMEDIATE").unwrap();
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    desk.outbox().execute_batch("COMMIT").unwrap();
+    desk.until_settled();
+    relay.stop();
+    let received = harness.consume(Target::Ready);
+    judge(desk.sent(), &received, Duplicates::Allowed).unwrap();
+    assert_eq!(received.len(), desk.sent().len());
 }
 
 /// Mosquitto announces neither `message_size_limit` in MQTT 5 nor `max_packet_size` in MQTT 3.1.1.
@@ -236,14 +231,16 @@ fn a_message_above_a_limit_that_is_not_announced_is_a_dead_letter() {
     for (limit, keys) in [
         ("message_size_limit", "qos = 1"),
         ("message_size_limit", "qos = 2"),
+        ("message_size_limit", "version = \"3.1.1\""),
         ("max_packet_size", "version = \"3.1.1\""),
+        ("max_packet_size", "version = \"3.1.1\", packet_bytes_max = 5000"),
     ] {
         let folder = tempfile::tempdir().unwrap();
         let file = passwords(folder.path());
         let server = Mosquitto::start_with(&format!("allow_anonymous false\npassword_file {file}\n{limit} 1000"));
         script(&server, "subscribe", "ready/#");
         let url = format!("mqtt://{USER}:{PASSWORD}@127.0.0.1:{}", server.port());
-        let topic = if limit == "max_packet_size" { "ready/{id}/{key}" } else { "ready/{key}" };
+        let topic = if keys.contains("3.1.1") { "ready/{id}/{key}" } else { "ready/{key}" };
         let mut desk = Desk::new("mqtt", "", &format!("{{ url = \"{url}\", topic = \"{topic}\", {keys} }}"));
         let body = vec![b'x'; 2_000];
         let mut large = Vec::new();
@@ -259,7 +256,9 @@ fn a_message_above_a_limit_that_is_not_announced_is_a_dead_letter() {
         relay.stop();
         let dead = "SELECT count(*) FROM litepost_dead WHERE reason = 'permanent' AND error_code = '0x95'";
         assert_eq!((desk.number(dead), desk.dead()), (3, 3), "{limit} {keys}");
-        judge(desk.sent(), &script(&server, "consume", "ready/#"), Duplicates::Allowed).unwrap();
+        // With a limit that is configured too high, 3.1.1 closes the connection without a reason.
+        let duplicates = if keys.contains("packet_bytes_max") { Duplicates::Allowed } else { Duplicates::Never };
+        judge(desk.sent(), &script(&server, "consume", "ready/#"), duplicates).unwrap();
     }
 }
 
@@ -288,4 +287,21 @@ fn version_3_1_1_is_warned_about_until_the_limit_is_configured() {
     desk.drain();
     assert_eq!(desk.dead(), 1);
     judge(desk.sent(), &script(&server, "consume", "ready/#"), Duplicates::Allowed).unwrap();
+}
+
+/// Mosquitto acknowledges what its queues cannot take, and MQTT has no way to see that.
+#[test]
+fn a_backlog_needs_the_settings_that_the_check_asks_for() {
+    let starts: [fn(&str) -> Mosquitto; 2] = [Mosquitto::start_with_defaults, Mosquitto::start_with];
+    let kept = starts.map(|start| {
+        let server = start("allow_anonymous true");
+        script(&server, "subscribe", "ready/#");
+        let keys = format!("{{ url = '{}', topic = 'ready/{{key}}', no_subscriber = 'hold' }}", server.url());
+        let mut desk = Desk::new("mqtt", "", &keys);
+        assert!(super::probe::weaker(&desk).contains("queue is full"));
+        desk.write_many(3_000, 40);
+        desk.drain_everything();
+        script(&server, "consume", "ready/#").len()
+    });
+    assert_eq!(kept, [1_000, 3_000]);
 }
