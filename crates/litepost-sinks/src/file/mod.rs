@@ -1,10 +1,12 @@
 //! `file`: one JSON object a line, appended to a file, each event once.
 //!
 //! After a kill -9 or a power cut the file holds no torn line (one is cut off when the file is opened again) and no
-//! event is lost (a batch is confirmed only after `fdatasync`). What is sent again after a crash is recognised by its
-//! id among the file's last lines, so as long as one relay writes it, and nobody else does, no event is there twice.
+//! event is lost (a batch is confirmed only after `fdatasync`). What is sent again after a crash is recognised
+//! among the file's last lines, so as long as one relay writes it, and nobody else does, no event is there twice.
 //! An exclusive `flock` keeps a second relay out. To rotate, rename the file: the next batch starts a new one.
 
+mod recent;
+mod trail;
 mod writer;
 
 use std::path::{Path, PathBuf};
@@ -14,6 +16,8 @@ use futures_util::future::BoxFuture;
 use litepost_core::{EventRef, Outcome, Unavailable, UnavailableKind};
 use serde::Deserialize;
 
+use self::recent::{Identity, digest};
+use self::trail::Trail;
 use self::writer::EventFile;
 use super::encode::{self, Format};
 use super::settings;
@@ -24,8 +28,8 @@ pub(super) const TYPE: SinkType = SinkType {
     name: "file",
     summary: "appends JSON lines to a file",
     acknowledged: "the lines are synced to disk (with `sync = false`, written to the operating system)",
-    duplicates: "none while only one relay writes the file. Events resent after a crash are detected by `id`, \
-        except those in a file that has been rotated away",
+    duplicates: "none while only one relay writes the file. Events resent after a crash are detected, \
+        also in a rotated file that is still in the directory",
     statements: false,
     connection_schema: || schemars::schema_for!(Connection),
     build,
@@ -97,8 +101,14 @@ impl SinkFactory for Factory {
                 sync: self.sync,
                 origin: Arc::clone(&context.origin),
                 open: shared(&self.path, &context.destination),
+                trail: Arc::new(Mutex::new(Trail::new(&self.path, context))),
             };
-            sink.blocking(|open, path, sync| EventFile::current(open, path, sync).map(|_| ())).await?;
+            sink.blocking(|_, trail, path, sync| {
+                trail.resume(path, sync);
+                trail.note(path);
+                Ok(())
+            })
+            .await?;
             Ok(Box::new(sink) as Box<dyn Sink>)
         })
     }
@@ -146,6 +156,7 @@ struct FileSink {
     sync: bool,
     origin: Arc<str>,
     open: Arc<Shared>,
+    trail: Arc<Mutex<Trail>>,
 }
 
 impl FileSink {
@@ -153,12 +164,18 @@ impl FileSink {
     /// lock: what it wrote is known to the next attempt, which does not write it again.
     async fn blocking<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut Option<EventFile>, &Path, bool) -> Result<T, Unavailable> + Send + 'static,
+        work: impl FnOnce(&mut EventFile, &mut Trail, &Path, bool) -> Result<T, Unavailable> + Send + 'static,
     ) -> Result<T, Unavailable> {
-        let (open, path, sync) = (Arc::clone(&self.open), self.path.clone(), self.sync);
+        let (open, trail, path, sync) = (Arc::clone(&self.open), Arc::clone(&self.trail), self.path.clone(), self.sync);
         let task = tokio::task::spawn_blocking(move || {
             let mut open = open.lock().unwrap_or_else(PoisonError::into_inner);
-            work(&mut open, &path, sync)
+            let mut trail = trail.lock().unwrap_or_else(PoisonError::into_inner);
+            let done = work(EventFile::current(&mut open, &path, sync)?, &mut trail, &path, sync);
+            if done.is_err() {
+                // Whatever is wrong with the file, the next attempt looks at it afresh.
+                *open = None;
+            }
+            done
         });
         let broken = |e| Unavailable::new(UnavailableKind::Server, format!("writing the file failed: {e}"));
         task.await.unwrap_or_else(|e| Err(broken(e)))
@@ -169,8 +186,12 @@ impl Sink for FileSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
             let (events, format, origin) = (batch.events.clone(), self.format, Arc::clone(&self.origin));
-            let written =
-                self.blocking(move |open, path, sync| append(open, path, sync, &events, format, &origin)).await;
+            let written = self
+                .blocking(move |file, trail, path, _| {
+                    trail.note(path);
+                    append(file, trail, &events, format, &origin)
+                })
+                .await;
             let outcome = match written {
                 Ok(()) => Outcome::Delivered,
                 Err(unavailable) => Outcome::Unavailable(unavailable),
@@ -178,29 +199,32 @@ impl Sink for FileSink {
             vec![outcome; batch.events.len()]
         })
     }
+
+    fn close(&mut self) -> BoxFuture<'_, ()> {
+        self.trail.lock().unwrap_or_else(PoisonError::into_inner).remove();
+        Box::pin(async {})
+    }
 }
 
 fn append(
-    open: &mut Option<EventFile>,
-    path: &Path,
-    sync: bool,
+    file: &mut EventFile,
+    trail: &mut Trail,
     events: &[EventRef],
     format: Format,
     origin: &str,
 ) -> Result<(), Unavailable> {
-    let file = EventFile::current(open, path, sync)?;
+    let outbox = digest(origin.as_bytes());
     let mut lines = Vec::with_capacity(events.len() * 256);
     let mut fresh = Vec::with_capacity(events.len());
     for event in events {
-        if let Some(id) = file.unseen(&event.id) {
-            encode::push_line(&mut lines, event, format, origin);
-            fresh.push(id);
+        let start = lines.len();
+        encode::push_line(&mut lines, event, format, origin);
+        let identity = Identity::new(&lines[start..], outbox);
+        if file.recent.claims(identity) || trail.claims(identity) {
+            lines.truncate(start);
+        } else {
+            fresh.push(identity);
         }
     }
-    let written = file.append(&lines, &fresh);
-    if written.is_err() {
-        // Whatever is wrong with the file, the next attempt looks at it afresh.
-        *open = None;
-    }
-    written
+    file.append(&lines, &fresh)
 }

@@ -3,23 +3,15 @@
 //! Called by the file sink under its lock. Invariant: between calls the file ends with a line break, and everything
 //! in it has either been confirmed or is known here and will not be written again.
 
-use std::collections::{HashSet, VecDeque};
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use litepost::platform::{file_id, open_file_id, sync_directory, try_lock};
 use litepost_core::{Unavailable, UnavailableKind};
 use litepost_store::failpoint::{self, Point};
-use serde::Deserialize;
-use sha2::{Digest, Sha256};
 
-/// How many of the newest ids are remembered. More than a pipeline has in its window (16 MiB of events of at least 192 bytes) and
-/// delivered without having saved it (twice 32,768), so everything that a crash can send again is among them.
-const RECENT_IDS_MAX: usize = 262_144;
-
-/// How much of the end of an existing file is read to learn its newest ids, in bytes: the same (32 MiB), twice over.
-const TAIL_SCAN_BYTES: u64 = 64 << 20;
+use super::recent::{Identity, Recent};
 
 /// What every line begins with, by format. A torn end that begins otherwise is none of ours and is left alone.
 const LINE_STARTS: [&[u8]; 2] = [b"{\"id\":\"", b"{\"specversion\":\""];
@@ -29,7 +21,7 @@ pub(super) struct EventFile {
     path: PathBuf,
     file: File,
     sync: bool,
-    recent: Recent,
+    pub(super) recent: Recent,
 }
 
 impl EventFile {
@@ -55,7 +47,7 @@ impl EventFile {
         }
     }
 
-    fn open(path: &Path, sync: bool) -> Result<Self, Unavailable> {
+    pub(super) fn open(path: &Path, sync: bool) -> Result<Self, Unavailable> {
         let fail = |e: &io::Error| unavailable(path, "cannot be opened", e);
         let fresh = match std::fs::metadata(path) {
             Ok(meta) if !meta.is_file() => {
@@ -84,14 +76,8 @@ impl EventFile {
         matches!((file_id(path), open_file_id(&self.file)), (Ok(there), Ok(here)) if there == here)
     }
 
-    /// The digest to remember `id` by, or `None` when the file holds it already.
-    pub(super) fn unseen(&self, id: &str) -> Option<u128> {
-        let digest = digest(id);
-        (!self.recent.set.contains(&digest)).then_some(digest)
-    }
-
-    /// Appends whole lines with one write, syncs, and remembers their ids. On an error the file is as before.
-    pub(super) fn append(&mut self, lines: &[u8], ids: &[u128]) -> Result<(), Unavailable> {
+    /// Appends whole lines with one write, syncs, and remembers their events. On an error the file is as before.
+    pub(super) fn append(&mut self, lines: &[u8], events: &[Identity]) -> Result<(), Unavailable> {
         if lines.is_empty() {
             return Ok(());
         }
@@ -109,8 +95,8 @@ impl EventFile {
                 ),
             });
         }
-        for id in ids {
-            self.recent.push(*id);
+        for event in events {
+            self.recent.remember(*event);
         }
         Ok(())
     }
@@ -166,58 +152,6 @@ fn whole_lines(file: &mut File) -> io::Result<(u64, u64)> {
     Ok((len, 0))
 }
 
-/// The newest ids of the file, oldest first out.
-#[derive(Default)]
-struct Recent {
-    queue: VecDeque<u128>,
-    set: HashSet<u128>,
-}
-
-impl Recent {
-    fn push(&mut self, id: u128) {
-        if self.set.insert(id) {
-            self.queue.push_back(id);
-        }
-        if self.queue.len() > RECENT_IDS_MAX
-            && let Some(oldest) = self.queue.pop_front()
-        {
-            self.set.remove(&oldest);
-        }
-    }
-
-    /// Reads the ids of the last lines. A line that is no event (somebody's comment) has none.
-    fn read(file: &mut File) -> io::Result<Self> {
-        #[derive(Deserialize)]
-        struct Id<'a> {
-            #[serde(borrow)]
-            id: std::borrow::Cow<'a, str>,
-        }
-        let start = file.metadata()?.len().saturating_sub(TAIL_SCAN_BYTES);
-        file.seek(SeekFrom::Start(start))?;
-        let mut recent = Self::default();
-        let mut reader = BufReader::with_capacity(1 << 16, file);
-        let mut line = Vec::new();
-        if start > 0 {
-            // Most likely the middle of a line.
-            reader.read_until(b'\n', &mut line)?;
-            line.clear();
-        }
-        while reader.read_until(b'\n', &mut line)? > 0 {
-            if let Ok(Id { id }) = serde_json::from_slice(&line) {
-                recent.push(digest(&id));
-            }
-            line.clear();
-        }
-        Ok(recent)
-    }
-}
-
-/// 128 bits of SHA-256: two ids that share them will not be met, and a collision would lose an event.
-fn digest(id: &str) -> u128 {
-    let full = Sha256::digest(id.as_bytes());
-    full.iter().take(16).fold(0, |sum, &byte| (sum << 8) | u128::from(byte))
-}
-
 fn locked(path: &Path, e: &io::Error) -> Unavailable {
     match e.kind() {
         io::ErrorKind::WouldBlock => Unavailable::new(
@@ -248,6 +182,10 @@ mod tests {
         format!("{{\"id\":\"{id}\",\"payload\":\"x\"}}\n")
     }
 
+    fn event(id: &str) -> Identity {
+        Identity::new(line(id).as_bytes(), 1)
+    }
+
     fn open(path: &Path) -> Result<EventFile, Unavailable> {
         EventFile::open(path, true)
     }
@@ -261,10 +199,10 @@ mod tests {
         for cut in 0..torn.len() {
             std::fs::write(&path, whole.clone() + &torn[..cut]).unwrap();
             let mut file = open(&path).unwrap();
-            assert!(file.unseen("a").is_none() && file.unseen("b").is_none());
-            let id = file.unseen("c").expect("a torn line was never delivered");
-            file.append(torn.as_bytes(), &[id]).unwrap();
-            assert!(file.unseen("c").is_none());
+            assert!(file.recent.claims(event("a")) && file.recent.claims(event("b")));
+            assert!(!file.recent.claims(event("c")), "a torn line was never delivered");
+            file.append(torn.as_bytes(), &[event("c")]).unwrap();
+            assert!(file.recent.claims(event("c")));
             assert_eq!(std::fs::read_to_string(&path).unwrap(), whole.clone() + &torn, "cut at {cut}");
         }
     }
@@ -301,13 +239,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("events.jsonl");
         let mut slot = None;
-        EventFile::current(&mut slot, &path, true).unwrap().append(line("a").as_bytes(), &[digest("a")]).unwrap();
+        EventFile::current(&mut slot, &path, true).unwrap().append(line("a").as_bytes(), &[event("a")]).unwrap();
         let error = open(&path).err().unwrap();
         assert!(error.kind == UnavailableKind::Fenced && error.message.contains("another relay"), "{error:?}");
         #[cfg(unix)]
         assert_eq!(std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&path).unwrap()) & 0o777, 0o600);
         std::fs::rename(&path, dir.path().join("events.1")).unwrap();
-        EventFile::current(&mut slot, &path, true).unwrap().append(line("b").as_bytes(), &[digest("b")]).unwrap();
+        EventFile::current(&mut slot, &path, true).unwrap().append(line("b").as_bytes(), &[event("b")]).unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), line("b"));
         assert_eq!(std::fs::read_to_string(dir.path().join("events.1")).unwrap(), line("a"));
     }
@@ -321,8 +259,8 @@ mod tests {
         std::fs::write(&path, line("a")).unwrap();
         let file = File::open(&path).unwrap();
         let mut broken = EventFile { path: path.clone(), file, sync: true, recent: Recent::default() };
-        assert!(broken.append(line("b").as_bytes(), &[digest("b")]).is_err());
-        assert!(broken.unseen("b").is_some(), "what was not written is not remembered");
+        assert!(broken.append(line("b").as_bytes(), &[event("b")]).is_err());
+        assert!(!broken.recent.claims(event("b")), "what was not written is not remembered");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), line("a"));
     }
 }

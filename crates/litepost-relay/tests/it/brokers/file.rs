@@ -1,0 +1,54 @@
+//! A file that several outboxes share, or that is rotated around a crash.
+
+use litepost::{NewEvent, SqliteStore};
+use litepost_core::Seq;
+use litepost_store::operations::{Operator, RewindTo, Who};
+use litepost_testkit::conformance::Desk;
+
+fn lines(desk: &Desk, name: &str) -> usize {
+    std::fs::read_to_string(desk.path(name)).unwrap_or_default().lines().count()
+}
+
+/// Delivers 20 events, loses the saved progress in a crash, and renames the file.
+fn rotated_after_a_crash() -> Desk {
+    let mut desk = Desk::new("file", "", "{ path = 'out.jsonl' }");
+    desk.write_many(20, 3);
+    let relay = desk.start();
+    desk.until_settled();
+    relay.kill(&desk);
+    std::fs::rename(desk.path("out.jsonl"), desk.path("rotated.jsonl")).unwrap();
+    desk
+}
+
+#[test]
+fn events_in_a_rotated_file_are_not_repeated_after_a_crash() {
+    let mut desk = rotated_after_a_crash();
+    let lost = "UPDATE litepost_cursor SET acked = 0, acked_above = '', delivered = 0; UPDATE litepost_tally SET delivered = 0";
+    desk.outbox().execute_batch(lost).unwrap();
+    desk.write_many(1, 1);
+    desk.drain_everything();
+    assert_eq!((lines(&desk, "rotated.jsonl"), lines(&desk, "out.jsonl")), (20, 1));
+    let names = std::fs::read_dir(desk.path("")).unwrap().map(|entry| entry.unwrap().file_name());
+    assert_eq!(names.filter(|name| name.to_string_lossy().starts_with('.')).count(), 0);
+}
+
+#[test]
+fn a_rewind_fills_a_new_file_also_after_a_crash() {
+    let desk = rotated_after_a_crash();
+    let mut operator = Operator::open(&SqliteStore::new(desk.path("shop.db")), Who::default()).unwrap();
+    operator.rewind("shop.out", RewindTo::Seq(Seq(1))).unwrap();
+    desk.drain_everything();
+    assert_eq!(lines(&desk, "out.jsonl"), 20);
+}
+
+#[test]
+fn outboxes_that_use_the_same_id_each_get_their_line() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("shared.jsonl");
+    for tenant in ["north", "south"] {
+        let mut desk = Desk::new("file", "", &format!("{{ path = {path:?} }}"));
+        desk.write(NewEvent::new("orders", tenant), None, tenant.as_bytes());
+        desk.drain_everything();
+    }
+    assert_eq!(std::fs::read_to_string(path).unwrap().lines().count(), 2);
+}
