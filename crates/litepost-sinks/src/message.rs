@@ -134,6 +134,13 @@ pub(crate) struct Message<'a> {
     pub(crate) headers: Vec<Header<'a>>,
 }
 
+/// What follows an event's id where a broker discards repeated ids. Another outbox may use the same id, and another destination
+/// may send the same event.
+#[cfg(any(feature = "nats", feature = "aws"))]
+pub(crate) fn sender(context: &crate::sink::SinkContext) -> String {
+    format!("{}@{}", context.state_name(), context.origin)
+}
+
 /// The header that names the content coding of a body.
 pub(crate) const CONTENT_ENCODING: &str = "content-encoding";
 

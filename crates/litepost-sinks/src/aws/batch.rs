@@ -124,7 +124,7 @@ struct BatchSink {
     client: Arc<Client>,
     mapping: Mapping,
     ordering: Ordering,
-    /// The destination's full name.
+    /// Follows an event's id in its deduplication id.
     destination: Arc<str>,
 }
 
@@ -145,7 +145,7 @@ impl BatchSink {
             rules: &HEADERS,
             compression: settings.compression,
         };
-        let (ordering, destination) = (context.ordering, Arc::clone(context.state_name()));
+        let (ordering, destination) = (context.ordering, crate::message::sender(context).into());
         Self { settings, client, mapping, ordering, destination }
     }
 

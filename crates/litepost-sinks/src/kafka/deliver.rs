@@ -16,7 +16,6 @@ use rdkafka::producer::future_producer::DeliveryFuture;
 use super::errors::{self, Class};
 use super::producer::{PURGE_MAX, Producer};
 use super::{Keyless, Settings};
-use crate::clock;
 use crate::message::Mapping;
 use crate::sink::{Batch, Sink};
 use crate::windows::Windows;
@@ -158,12 +157,9 @@ impl KafkaSink {
             .headers
             .iter()
             .fold(headers, |headers, (name, value)| headers.insert(Header { key: name, value: Some(&**value) }));
+        // The timestamp is left to the client, which takes the current time: Kafka ages a record by it.
         let mut record: FutureRecord<'_, [u8], [u8]> =
             FutureRecord::to(topic).payload(&message.body[..]).headers(headers);
-        if event.created_at.0 > 0 {
-            // Kafka refuses records from the future; what the producer's clock said stands in the headers.
-            record = record.timestamp(event.created_at.0.min(clock::wall().0));
-        }
         if let Some(key) = message.key {
             record = record.key(key);
         }

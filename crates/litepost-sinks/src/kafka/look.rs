@@ -128,6 +128,10 @@ async fn one(settings: &Settings, topic: &Topic, found: &mut Vec<Finding>) {
         );
         found.push(Finding::weaker(message, "set unclean.leader.election.enable to false"));
     }
+    if setting(settings, name, "cleanup.policy").await.is_some_and(|policy| policy.contains("compact")) {
+        let message = format!("the topic {name} is compacted: a consumer that lags gets only the last event of a key");
+        found.push(Finding::weaker(message, "set cleanup.policy to delete if every event matters"));
+    }
 }
 
 /// A setting of the topic, when the broker tells.

@@ -49,6 +49,10 @@ pub(super) async fn look(
         );
         found.push(Finding::weaker(message, "set per_key_in_flight = 1"));
     }
+    found.push(Finding::found(
+        "queue settings were not checked: a queue drops acknowledged events if it is not durable, has a message TTL, or \
+         has a length limit without overflow = reject-publish",
+    ));
     Ok(found)
 }
 

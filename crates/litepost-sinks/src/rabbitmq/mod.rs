@@ -122,12 +122,22 @@ static ROUTING_KEY: Rules = Rules {
 static EXCHANGE: Rules = Rules { what: "exchange", ..ROUTING_KEY };
 
 /// CloudEvents are spelt as Knative's binding to RabbitMQ has it, which the SDKs read (there is none by CNCF for AMQP
-/// 0-9-1): <https://github.com/knative-extensions/eventing-rabbitmq/blob/main/cloudevents-protocol-spec/spec.md>. Names
-/// beginning with `x-` belong to the broker.
+/// 0-9-1): <https://github.com/knative-extensions/eventing-rabbitmq/blob/main/cloudevents-protocol-spec/spec.md>. The
+/// reserved names are those in which the broker records a message's history.
 static HEADERS: HeaderRules = HeaderRules {
     cloudevents_prefix: "ce-",
     cloudevents_percent: false,
-    reserved: &["x-"],
+    reserved: &[
+        "x-death",
+        "x-first-death-",
+        "x-last-death-",
+        "x-delivery-count",
+        "x-acquired-count",
+        "x-stream-offset",
+        "x-received-from",
+        "x-shovelled",
+        "x-invalid-headers",
+    ],
     name: |name| !name.is_empty() && name.len() <= 128,
     value: |_| true,
 };

@@ -61,6 +61,7 @@ def consume() -> None:
         if message.key() == FIRST:
             continue
         headers = [(name, value.decode()) for name, value in message.headers() or []]
+        assert message.timestamp()[1] > (time.time() - 86_400) * 1000, "the record arrived as an old one"
         key = message.key()
         line = {
             "id": dict(headers)["litepost-id"],

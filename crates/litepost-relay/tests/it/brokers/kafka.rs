@@ -157,6 +157,18 @@ fn values_that_are_no_topic_are_dead_letters_and_the_others_arrive() {
     judge(desk.sent(), &harness.consume(Target::Ready), Duplicates::Never).unwrap();
 }
 
+/// The consumer refuses a record whose timestamp is a day old.
+#[test]
+fn an_old_event_gets_the_whole_retention_and_keeps_its_creation_time() {
+    let mut harness = harness();
+    let desk = Desk::new("kafka", "", &harness.connection(harness.port(), Target::Ready));
+    let old = "INSERT INTO litepost_outbox (topic, payload, created_at) VALUES ('orders', '1', 1600000000000)";
+    desk.outbox().execute_batch(old).unwrap();
+    desk.drain_everything();
+    let headers = harness.consume(Target::Ready).remove(0).headers;
+    assert!(headers.contains(&("litepost-created-at".into(), "1600000000000".into())), "{headers:?}");
+}
+
 #[test]
 fn events_without_a_key_keep_their_order_in_one_partition() {
     let mut harness = harness();

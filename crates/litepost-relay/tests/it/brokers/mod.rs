@@ -13,6 +13,7 @@ pub(crate) mod aws;
 ))]
 mod cloudevents;
 pub(crate) mod exec;
+mod file;
 pub(crate) mod http;
 mod http_deployments;
 #[cfg(feature = "kafka")]
@@ -21,6 +22,8 @@ pub(crate) mod kafka;
 pub(crate) mod mqtt;
 #[cfg(feature = "nats")]
 pub(crate) mod nats;
+#[cfg(feature = "nats")]
+mod nats_setups;
 #[cfg(all(feature = "nats", feature = "redis", feature = "aws"))]
 mod new_name;
 pub(crate) mod probe;

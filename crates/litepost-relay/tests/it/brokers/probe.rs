@@ -36,6 +36,13 @@ pub(crate) fn broken(desk: &Desk) -> String {
     }
 }
 
+/// Every warning of `check --connect`, one per line.
+#[cfg(any(feature = "nats", feature = "mqtt"))]
+pub(crate) fn weaker(desk: &Desk) -> String {
+    let weaker = inspect(desk).unwrap().into_iter().filter(|finding| finding.kind == FindingKind::Weaker);
+    weaker.map(|finding| finding.message).collect::<Vec<_>>().join("\n")
+}
+
 /// Both the check and a delivery report a refused login as `Denied`, which makes the relay read its secrets again.
 pub(crate) fn assert_login_is_refused(desk: &Desk) {
     let checked = inspect(desk).unwrap_err();

@@ -19,11 +19,15 @@ pub(crate) fn standard() -> AwsHarness {
 #[test]
 fn what_is_published_again_is_dropped_by_a_topic_that_keeps_order() {
     // (moto keeps the number against duplicates for the queue behind the topic, which drops it.)
+    let unsaved = "UPDATE litepost_cursor SET acked = 0, acked_above = '', delivered = 0; \
+        UPDATE litepost_tally SET delivered = 0";
     for (mut harness, arrive) in [(fifo(), 20), (standard(), 40)] {
+        // Both outboxes use the same ids, and each sends its events twice.
         for _ in 0..2 {
-            // The ids of both outboxes are the same.
             let mut desk = Desk::new("sns", "", &harness.connection(harness.port(), Target::Ready));
-            desk.write_many(20, 4);
+            desk.write_many(10, 4);
+            desk.drain_everything();
+            desk.outbox().execute_batch(unsaved).unwrap();
             desk.drain_everything();
         }
         assert_eq!(harness.consume(Target::Ready).len(), arrive);
