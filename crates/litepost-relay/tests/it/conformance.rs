@@ -66,7 +66,7 @@ mod kafka {
     // back empty stands in `brokers/kafka.rs`.)
     litepost_testkit::conformance!(@cases crate::brokers::kafka::durable; server_restarted);
     litepost_testkit::conformance!(@cases crate::brokers::kafka::harness;
-        delivers keeps_key_order_with_64_in_flight keeps_bytes_exactly keeps_headers_exactly
+        delivers acknowledged_means_readable keeps_key_order_with_64_in_flight keeps_bytes_exactly keeps_headers_exactly
         hostile_values_arrive_or_are_refused encrypts_payloads_and_puts_large_ones_into_a_store
         connection_cut_mid_batch server_paused_and_resumed slow_server credentials_wrong topic_missing message_too_large acknowledgement_lost
         shutdown_mid_batch);

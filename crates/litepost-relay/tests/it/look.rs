@@ -79,7 +79,7 @@ fn rabbitmq_says_which_exchanges_and_queues_are_there() {
     for _ in 0..2 {
         // The second time: asking for it has not made it.
         assert_eq!(
-            look("rabbitmq", &["orders", "refunds"], &url),
+            look("rabbitmq", &["orders", "refunds"], &url)[..3],
             [
                 "Found: publisher confirms",
                 "Found: the queue orders: messages 0, consumers 0",
@@ -98,6 +98,7 @@ fn rabbitmq_says_which_exchanges_and_queues_are_there() {
         found[2].starts_with("Weaker: persistent = false") && found[3].starts_with("Weaker: per_key"),
         "{found:#?}"
     );
+    assert!(found[4].contains("overflow = reject-publish"), "{found:#?}");
     let found = look("rabbitmq", &["refunds"], &format!("{url}, unroutable = 'retry'"));
     assert_eq!(found[1], "Broken: there is no queue refunds: its events become dead letters");
     assert!(look("rabbitmq", &["*"], &url)[1].starts_with("Found: queue names depend on the event"));
@@ -109,8 +110,8 @@ fn mqtt_says_how_it_confirms_and_what_a_missing_subscriber_means() {
     let url = format!("url = '{}'", broker.url());
     let found = look("mqtt", &["*"], &url);
     assert_eq!(found[0], "Found: acknowledged by PUBACK (qos 1); topics need not be created");
-    assert!(found[1].starts_with("Weaker: no_subscriber = \"accept\"") && found.len() == 2, "{found:#?}");
-    assert_eq!(look("mqtt", &["*"], &format!("{url}, no_subscriber = 'hold'")).len(), 1);
+    assert!(found[1].starts_with("Weaker: no_subscriber = \"accept\"") && found.len() == 3, "{found:#?}");
+    assert_eq!(look("mqtt", &["*"], &format!("{url}, no_subscriber = 'hold'"))[1..], found[2..]);
     let found = look("mqtt", &["*"], &format!("{url}, no_subscriber = 'hold', qos = 2, per_key_in_flight = 2"));
     assert!(
         found[0].contains("PUBCOMP") && found[1].contains("with qos 2") && found[2].contains("per_key"),

@@ -30,6 +30,17 @@ pub fn delivers(mut harness: impl Harness) {
     compare(&mut harness, &desk, Duplicates::Never);
 }
 
+/// Every acknowledged event can be read afterwards, although the backlog is older than a default retention period and longer than
+/// a default queue, and no consumer is connected while it is sent.
+pub fn acknowledged_means_readable(mut harness: impl Harness) {
+    let mut desk = desk(&harness, "");
+    let many = harness.many(1_500);
+    desk.write_old(many);
+    desk.drain_everything();
+    assert_eq!((usize::try_from(desk.delivered()), desk.dead()), (Ok(many), 0));
+    compare(&mut harness, &desk, Duplicates::Never);
+}
+
 /// Every key's order is kept with at least 64 events in flight.
 pub fn keeps_key_order_with_64_in_flight(mut harness: impl Harness) {
     let mut desk = desk(&harness, harness.traits().in_flight);
@@ -109,6 +120,7 @@ pub fn keeps_headers_exactly(mut harness: impl Harness) {
     let long = "x".repeat(2_000);
     let headers = [
         ("traceparent", "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"),
+        ("x-request-id", "7"),
         ("spaces", "a b  c"),
         ("unicode", "it's \u{20AC}"),
         ("quotes", "\"a\": %41, b; c=d"),

@@ -118,6 +118,19 @@ impl Desk {
         tx.commit().expect("a commit");
     }
 
+    /// Writes `count` events that were created years ago.
+    pub fn write_old(&mut self, count: usize) {
+        const INSERT: &str = "INSERT INTO litepost_outbox (id, topic, key, payload, created_at) \
+            VALUES (?1, 'orders', ?2, ?3, 1600000000000)";
+        let tx = self.outbox.transaction().expect("a transaction");
+        for n in (self.sent.len()..).take(count) {
+            let (id, key, body) = (format!("e-{n:06}"), format!("k{}", n % 40), n.to_string());
+            tx.execute(INSERT, [&id, &key, &body]).expect("the event is accepted");
+            self.sent.push(Sent { id, key: Some(key), body: body.into() });
+        }
+        tx.commit().expect("a commit");
+    }
+
     /// Everything written so far.
     pub fn sent(&self) -> &[Sent] {
         &self.sent

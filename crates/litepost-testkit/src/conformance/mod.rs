@@ -17,7 +17,8 @@ mod received;
 mod trouble;
 
 pub use cases::{
-    compresses_large_bodies, delivers, keeps_bytes_exactly, keeps_headers_exactly, keeps_key_order_with_64_in_flight,
+    acknowledged_means_readable, compresses_large_bodies, delivers, keeps_bytes_exactly, keeps_headers_exactly,
+    keeps_key_order_with_64_in_flight,
 };
 pub use desk::{Desk, Running, Sent};
 pub use hostile::hostile_values_arrive_or_are_refused;
@@ -115,7 +116,7 @@ macro_rules! conformance {
     ($name:ident, $harness:expr) => {
         mod $name {
             $crate::conformance!(@cases $harness;
-                delivers keeps_key_order_with_64_in_flight keeps_bytes_exactly keeps_headers_exactly
+                delivers acknowledged_means_readable keeps_key_order_with_64_in_flight keeps_bytes_exactly keeps_headers_exactly
                 hostile_values_arrive_or_are_refused compresses_large_bodies
                 encrypts_payloads_and_puts_large_ones_into_a_store server_restarted connection_cut_mid_batch
                 server_paused_and_resumed slow_server credentials_wrong topic_missing message_too_large acknowledgement_lost shutdown_mid_batch);
