@@ -33,19 +33,33 @@ async fn statements_that_can_never_run_become_dead_letters_and_the_others_arrive
         "ANALYZE",
         "INSERT INTO stock VALUES (9, abs(1, 2))",
         "INSERT INTO stock VALUES (9, 1) RETURNING zeroblob(2000)",
+        "INSERT INTO stock VALUES (9, 1) RETURNING CAST(x'ff' AS TEXT)",
     ];
     for (id, sql) in (0..).zip(hopeless) {
         desk.statement("good", "INSERT INTO stock VALUES (?, 1)", &[id]);
         desk.statement("bad", sql, &[]);
     }
-    desk.statement("bad", "INSERT INTO stock VALUES (?, 1)", &[4]);
+    desk.statement("bad", "INSERT INTO stock VALUES (?, 1)", &[5]);
     desk.drain_everything().await;
-    assert_eq!(desk.stock(), (0..5).map(|id| (id, 1)).collect::<Vec<_>>());
+    assert_eq!(desk.stock(), (0..6).map(|id| (id, 1)).collect::<Vec<_>>());
     assert_eq!(
         dead(&desk),
         "2 permanent SQL_PARSE_ERROR, 4 permanent SQL_PARSE_ERROR, 6 permanent SQL_INPUT_ERROR, \
-         8 max_attempts RESPONSE_TOO_LARGE"
+         8 max_attempts RESPONSE_TOO_LARGE, 10 max_attempts 500"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trigger_is_one_statement() {
+    let (mut desk, _server) = start(HranaOptions::default());
+    let trigger = "CREATE TRIGGER twice AFTER INSERT ON stock BEGIN \
+        UPDATE stock SET n = CASE WHEN n > 0 THEN n * 2 END; UPDATE stock SET n = n + 1; /* ; END */ END;";
+    desk.statement("k", &format!("{trigger} DELETE FROM stock; END"), &[]);
+    desk.statement("k", trigger, &[]);
+    desk.statement("k", "INSERT INTO stock VALUES (?, 3)", &[1]);
+    desk.drain_everything().await;
+    assert_eq!(desk.stock(), [(1, 7)]);
+    assert!(desk.text("SELECT group_concat(error) FROM litepost_dead").contains("more than one statement"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -32,6 +32,22 @@ pub(super) fn single<'t, 'a>(tokens: &'t [Token<'a>], dialect: Dialect) -> Resul
     }
 }
 
+/// Makes the semicolons in the body of a `CREATE TRIGGER` ordinary symbols. As in `sqlite3_complete`, it ends at the first `; END`.
+pub(super) fn join_trigger_body(tokens: &mut [Token<'_>]) {
+    let mut words = tokens.iter().filter(|t| !t.is_blank() && t.kind != Kind::Semicolon);
+    if !(words.next().is_some_and(|t| t.is("CREATE"))
+        && words.find(|t| !t.is("TEMP") && !t.is("TEMPORARY")).is_some_and(|t| t.is("TRIGGER")))
+    {
+        return;
+    }
+    let words = tokens.iter_mut().filter(|t| !t.is_blank());
+    let mut statement: Vec<_> = words.skip_while(|t| t.kind == Kind::Semicolon).collect();
+    let end = statement.windows(2).position(|pair| pair[0].kind == Kind::Semicolon && pair[1].is("END"));
+    for token in statement.iter_mut().take(end.map_or(0, |at| at + 1)).filter(|t| t.kind == Kind::Semicolon) {
+        token.kind = Kind::Symbol;
+    }
+}
+
 /// The relay's own tables in a target. What is applied there is known from them alone.
 const OWN_TABLES: [&str; 3] = ["litepost_ledger", "litepost_ledger_event", "litepost_outbox_seq"];
 

@@ -51,7 +51,10 @@ pub(crate) fn translate_with_writes(
     arguments: &Arguments<'_>,
     dialect: Dialect,
 ) -> Result<(Translated, Writes), DialectError> {
-    let tokens = lexer::lex(sql, dialect)?;
+    let mut tokens = lexer::lex(sql, dialect)?;
+    if dialect == Dialect::Sqlite {
+        rules::join_trigger_body(&mut tokens);
+    }
     let statement = rules::single(&tokens, dialect)?;
     let native_dollar = tokens.iter().any(|t| t.kind == Kind::Numbered && t.text.starts_with('$'));
     let mut numbering =

@@ -11,7 +11,6 @@ use litepost_core::{Unavailable, UnavailableKind};
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use reqwest::redirect::{Attempt, Policy};
 use reqwest::{Response, Url};
-use secrecy::{ExposeSecret as _, SecretString};
 
 use super::wire::{Answer, Batch, Condition, Outcome, Pipeline, Request, Response as Reply, Step, Stmt};
 use super::{Endpoint, address, errors};
@@ -34,7 +33,7 @@ pub(super) struct Client {
     base: Url,
     shown: String,
     token: Option<HeaderValue>,
-    secrets: Vec<SecretString>,
+    secrets: crate::mask::Secrets,
     version: &'static str,
     /// Streams, stored texts and `describe`; without it only `execute` and `batch`.
     whole: bool,
@@ -67,6 +66,11 @@ impl Refusal {
     /// Whether this status means that the server does not know what was asked.
     fn is_unknown_request(&self) -> bool {
         matches!(self.status, Some(400 | 404 | 405 | 422 | 500 | 501))
+    }
+
+    /// Whether a result had text that is not UTF-8. sqld then abandons the whole request, even if the rows were not wanted.
+    pub(super) fn is_unencodable_result(&self) -> bool {
+        self.status == Some(500) && self.why.message.contains("utf-8")
     }
 
     /// Whether this status means that the stream of our baton is gone, and its transaction with it.
@@ -267,7 +271,8 @@ impl Client {
                 break;
             }
         }
-        let text = String::from_utf8_lossy(&body);
+        // Before the text is cut, which could leave the start of a secret.
+        let text = self.clean_text(&String::from_utf8_lossy(&body));
         let text: String = text.trim().chars().take(SHOWN_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect();
         if !text.is_empty() {
             message = format!("{message}: {text}");
@@ -286,14 +291,12 @@ impl Client {
 
     /// Without what is secret, whatever the server has echoed.
     fn clean(&self, mut why: Unavailable) -> Unavailable {
-        for secret in &self.secrets {
-            why.message = why.message.replace(secret.expose_secret(), "***");
-        }
+        why.message = self.clean_text(&why.message);
         why
     }
 
     /// As [`Client::clean`], for a text.
     pub(super) fn clean_text(&self, text: &str) -> String {
-        self.secrets.iter().fold(text.to_owned(), |text, secret| text.replace(secret.expose_secret(), "***"))
+        self.secrets.mask(text)
     }
 }

@@ -26,6 +26,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 use serde::Deserialize;
 
 use super::hidden::{SecretUrl, without_secrets};
+use super::mask::{HIDDEN, Secrets};
 use super::settings;
 use super::sql::{self, Options};
 use crate::inspect::Finding;
@@ -81,7 +82,7 @@ struct Endpoint {
     /// The address as people may see it.
     shown: String,
     token: Option<HeaderValue>,
-    secrets: Vec<SecretString>,
+    secrets: Secrets,
     tls_root_cert: Option<PathBuf>,
     connect_timeout: Duration,
     batch_timeout: Duration,
@@ -113,6 +114,8 @@ fn factory(settings: &SinkSettings) -> Result<Factory, SinkConfigError> {
     };
     let given = connection.auth_token.map(|token| token.expose_secret().to_owned());
     let secret = given.or(address.token).filter(|token| !token.is_empty());
+    let mut secrets = Secrets::default();
+    secrets.add(secret.as_deref().unwrap_or_default(), HIDDEN);
     let token = match &secret {
         Some(secret) => {
             // The value is a secret: not repeated here.
@@ -129,7 +132,7 @@ fn factory(settings: &SinkSettings) -> Result<Factory, SinkConfigError> {
             shown: without_secrets(&address.base).trim_end_matches('/').to_owned(),
             base: address.base,
             token,
-            secrets: secret.into_iter().map(Into::into).collect(),
+            secrets,
             tls_root_cert,
             connect_timeout: sql::deadline("connection.connect_timeout_ms", connection.connect_timeout_ms)?,
             batch_timeout: sql::deadline("connection.batch_timeout_ms", connection.batch_timeout_ms)?,

@@ -170,6 +170,9 @@ impl HranaSession {
             Err(refusal) if refusal.status == Some(413) => {
                 return Err(Stop::Other(Failure::Whole(Rejection::never("413", refusal.why.message))));
             }
+            Err(refusal) if refusal.is_unencodable_result() && events > 0 && request::may_return_rows(items) => {
+                return Err(Stop::Other(Failure::Whole(Rejection::new("500", refusal.why.message))));
+            }
             Err(refusal) => return Err(refusal.why.into()),
             Ok(mut answer) => answer.pop(),
         };

@@ -310,16 +310,15 @@ impl Ledger {
 
 /// The position `seq` held another event when it was applied: the log is not the one the ledger knows.
 pub(crate) fn alarm(who: &SinkContext, seq: i64, found: &str) -> Unavailable {
-    Unavailable::new(
-        UnavailableKind::Denied,
-        format!(
+    Unavailable::stopped(
+        &format!(
             "the destination's ledger records position {seq} of this outbox (origin {}, epoch {}) as applied, but \
-             {found}: the outbox file was restored from a backup or copied. Delivery has stopped. Put the original \
-             file back, run `litepost adopt` to deliver this copy's pending events (duplicates are possible), or \
-             run `litepost fast-forward` to mark them delivered without sending them. Add --in-place if the file \
-             was restored in place",
+             {found}: the outbox was restored from a backup or copied",
             who.origin, who.epoch
         ),
+        "Put the original back, run `litepost adopt` to deliver this copy's pending events (duplicates are possible), \
+         or run `litepost fast-forward` to mark them delivered without sending them. Add --in-place if the outbox was \
+         restored in place",
     )
 }
 
@@ -346,13 +345,14 @@ pub(crate) fn nothing_is_lost(
         return Ok(());
     };
     let remembers = remembered.map_or("no position".into(), |seq| format!("position {seq}"));
-    Err(Unavailable::new(
-        UnavailableKind::Denied,
-        format!(
+    Err(Unavailable::stopped(
+        &format!(
             "the destination has lost data: it acknowledged events up to position {confirmed}, but its ledger records \
-             {remembers}. It may have been restored, replaced, or failed over to a lagging replica. Restore its \
-             data, run `litepost rewind {destination} --lost` to reapply the missing events, or run `litepost skip \
-             {destination} --lost` to continue without them",
+             {remembers}. It may have been restored, replaced, or failed over to a lagging replica"
+        ),
+        &format!(
+            "Restore its data, run `litepost rewind {destination} --lost` to reapply the missing events, or run \
+             `litepost skip {destination} --lost` to continue without them",
             destination = who.destination,
         ),
     ))
@@ -363,15 +363,13 @@ pub(crate) fn nothing_is_lost(
 pub(crate) fn same_split(who: &SinkContext, others: &[Vec<Value>]) -> Result<(), Unavailable> {
     let ours = others.iter().find(|row| integer(row.first()) == who.generation);
     if let Some(lanes) = ours.map(|row| integer(row.get(4))) {
-        return Err(Unavailable::new(
-            UnavailableKind::Denied,
-            format!(
+        return Err(Unavailable::stopped(
+            &format!(
                 "the destination's ledger was written with lanes = {lanes}, but the relay has lanes = {} and the \
-                 outbox file records no such change; its cursors may have been recreated. Delivery has stopped to \
-                 avoid skipping or duplicating events. Set lanes = {lanes} and start the relay before changing it \
-                 again",
+                 outbox records no such change; its cursors may have been recreated",
                 who.lane.count
             ),
+            &format!("Set lanes = {lanes} and start the relay before changing it again"),
         ));
     }
     Ok(())
@@ -391,14 +389,13 @@ pub(crate) fn former(who: &SinkContext, others: &[Vec<Value>]) -> Result<(Vec<Fo
         })
         .collect();
     if let Some((generation, ..)) = rows.iter().find(|(generation, ..)| *generation > who.generation) {
-        return Err(Unavailable::new(
-            UnavailableKind::Denied,
-            format!(
-                "the ledger of {} has a newer lane assignment ({generation}) than this relay ({}). Delivery has \
-                 stopped. If another relay changed the lanes, this relay will pick up the change. If the outbox \
-                 file was restored from a backup, run `litepost adopt` or `litepost fast-forward`",
+        return Err(Unavailable::stopped(
+            &format!(
+                "the ledger of {} has a newer lane assignment ({generation}) than this relay ({})",
                 who.destination, who.generation
             ),
+            "If another relay changed the lanes, this relay will pick up the change. If the outbox was restored from \
+             a backup, run `litepost adopt` or `litepost fast-forward`",
         ));
     }
     let mut lanes = Vec::new();

@@ -25,6 +25,9 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 /// The code of an error that sqld answers with HTTP 403 for the whole pipeline.
 pub(crate) const FORBIDDEN: &str = "FORBIDDEN";
 
+/// The code of an error that sqld answers with HTTP 500 for the whole pipeline.
+pub(crate) const NOT_UTF8: &str = "NOT_UTF8";
+
 /// Ends a batch at once and leaves its transaction open.
 const TOO_LARGE: &str = "RESPONSE_TOO_LARGE";
 
@@ -127,6 +130,11 @@ fn execute(stream: &Stream, stmt: &Stmt, response_max: usize) -> Result<StmtResu
         if bytes > response_max {
             return Err(Error::new(TOO_LARGE, "Response is too large"));
         }
+        for at in 0..width {
+            if let Ok(ValueRef::Text(text)) = row.get_ref(at) {
+                std::str::from_utf8(text).map_err(|e| Error::new(NOT_UTF8, e.to_string()))?;
+            }
+        }
         if want {
             let values: rusqlite::Result<Vec<Value>> = (0..width).map(|at| Ok(value(row.get_ref(at)?))).collect();
             rows.push(values.map_err(|e| error(&e))?);
@@ -205,7 +213,7 @@ fn batch(shared: &Shared, stream: &Stream, batch: &Batch) -> Result<BatchResult,
             _ => true,
         };
         let (done, failed) = match runs.then(|| self::step(shared, stream, &step.stmt, proxied)) {
-            Some(Err(error)) if error.code == TOO_LARGE => return Err(error),
+            Some(Err(error)) if [TOO_LARGE, NOT_UTF8].contains(&&*error.code) => return Err(error),
             Some(Ok(done)) => (Some(done), None),
             Some(Err(error)) => (None, Some(error)),
             None => (None, None),
