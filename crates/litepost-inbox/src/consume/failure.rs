@@ -63,12 +63,19 @@ impl From<rusqlite::Error> for HandlerError {
 pub struct SourceError {
     doing: &'static str,
     source: Source,
+    /// The subscription is set up wrongly, so that retrying would not help.
+    pub(super) is_permanent: bool,
 }
 
 impl SourceError {
+    #[cfg(feature = "nats")]
+    pub(super) fn permanent(self) -> Self {
+        Self { is_permanent: true, ..self }
+    }
+
     /// What was being done, and what the client library said.
     pub fn new(doing: &'static str, source: impl Into<Source>) -> Self {
-        Self { doing, source: source.into() }
+        Self { doing, source: source.into(), is_permanent: false }
     }
 }
 
@@ -82,6 +89,9 @@ pub enum ConsumeError {
     /// The database lets nobody in.
     #[error("cannot connect to the database: {0}")]
     Connect(#[source] InboxError),
+    /// The subscription's settings would lose messages.
+    #[error("cannot consume: {0}")]
+    Subscription(#[source] SourceError),
 }
 
 impl ConsumeError {
@@ -90,6 +100,7 @@ impl ConsumeError {
         match self {
             Self::Claim(error) => error.hint(),
             Self::Connect(_) => "check the user, password and database name; no message was lost",
+            Self::Subscription(_) => "correct the subscription's settings at the broker; no message was received",
         }
     }
 }

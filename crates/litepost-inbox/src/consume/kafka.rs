@@ -9,6 +9,8 @@
 //! verdict by then. Of a partition that has been lost all the same no offset is committed: its new consumer has committed
 //! later ones, and an older one would bring messages again.
 
+mod member;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -20,6 +22,7 @@ use rdkafka::topic_partition_list::TopicPartitionListElem;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use tokio::time::{Instant, sleep_until};
 
+use self::member::Member;
 use super::failure::SourceError;
 use super::message::Message;
 use super::source::Source;
@@ -41,7 +44,7 @@ pub struct Place {
 
 /// A subscribed (or assigned) consumer as a source.
 pub struct Kafka<C: ConsumerContext + 'static = rdkafka::consumer::DefaultConsumerContext> {
-    consumer: StreamConsumer<C>,
+    consumer: Member<C>,
     producer: FutureProducer,
     dead_letters: String,
     /// The next offset of each partition, for the last commit.
@@ -60,10 +63,13 @@ impl<C: ConsumerContext + 'static> std::fmt::Debug for Kafka<C> {
     }
 }
 
-/// Sets what the order of the steps needs: no automatic commits.
+/// Turns automatic commits off, and makes a new group start at the oldest record unless `auto.offset.reset` is set.
 #[must_use]
 pub fn kafka_config(mut config: ClientConfig) -> ClientConfig {
     config.set("enable.auto.commit", "false").set("enable.auto.offset.store", "false");
+    if config.get("auto.offset.reset").is_none() {
+        config.set("auto.offset.reset", "earliest");
+    }
     config
 }
 
@@ -73,7 +79,15 @@ impl<C: ConsumerContext + 'static> Kafka<C> {
     pub fn new(consumer: StreamConsumer<C>, producer: FutureProducer, dead_letter_topic: impl Into<String>) -> Self {
         let dead_letters = dead_letter_topic.into();
         let (done, expected) = (BTreeMap::new(), BTreeMap::new());
-        Self { consumer, producer, dead_letters, done, expected, held: Vec::new(), in_hand: None }
+        Self {
+            consumer: Member::new(consumer),
+            producer,
+            dead_letters,
+            done,
+            expected,
+            held: Vec::new(),
+            in_hand: None,
+        }
     }
 
     /// Whether a partition is this consumer's, as far as it knows.
@@ -103,9 +117,10 @@ impl<C: ConsumerContext + 'static> Kafka<C> {
         let now = Instant::now();
         while let Some(at) = self.held.iter().position(|(due, _)| *due <= now) {
             let place = &self.held[at].1;
+            // Also if it was revoked: librdkafka would keep it paused when it is assigned again.
+            self.consumer.resume(&partition(place))?;
             // A partition that was given to another consumer is read there, from the committed offset.
             if self.has(&place.topic, place.partition)? {
-                self.consumer.resume(&partition(place))?;
                 let offset = Offset::Offset(self.committed(place).unwrap_or_default().max(place.offset));
                 self.consumer.seek(&place.topic, place.partition, offset, ANSWER_MAX)?;
             }

@@ -41,7 +41,7 @@
 //! | the handler, with [`HandlerError::Reject`] | roll back; a dead letter at once |
 //! | the message has no usable id | a dead letter at once |
 //! | no attempt of [`Policy::attempts_max`] has ended, as the broker counts deliveries, or [`Attempts`] | a dead letter, unhandled: the message ends its handlers |
-//! | the claim, not retryably (no table, no privilege) | back to the broker; [`Consumer::run`] ends with the error |
+//! | the claim, not retryably (no table, no privilege) | [`Consumer::run`] ends with the error; it checks this before it receives anything |
 //! | the acknowledgement | a warning; the message comes again, is a duplicate, and is acknowledged then |
 
 mod attempts;

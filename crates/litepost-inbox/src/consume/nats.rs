@@ -1,28 +1,37 @@
 //! NATS JetStream: a pull consumer with explicit acknowledgements.
 //!
 //! Called by the loop. Invariant: an acknowledgement is a double one: it returns when the server has stored it. The
-//! delay of a negative one is kept by the server.
+//! delay of a negative one is kept by the server. Every received message is known here, so that its `ack_wait` can be renewed.
 
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_nats::HeaderMap;
-use async_nats::jetstream::consumer::PullConsumer;
-use async_nats::jetstream::consumer::pull::Stream;
+use async_nats::jetstream::consumer::pull::Batch;
+use async_nats::jetstream::consumer::{AckPolicy, Config, PullConsumer};
 use async_nats::jetstream::stream::RetentionPolicy;
 use async_nats::jetstream::{AckKind, Context, Message as Delivery};
 use futures_util::{FutureExt as _, StreamExt as _};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::failure::SourceError;
 use super::message::Message;
 use super::source::Source;
 
-/// A JetStream consumer as a source. Its `ack_policy` must be explicit.
+/// A JetStream consumer as a source. Its `ack_policy` must be explicit. A message that fails at its last delivery
+/// (`max_deliver`) becomes a dead letter.
 pub struct Nats {
     context: Context,
     consumer: PullConsumer,
     prefetch: usize,
     dead_letters: Option<String>,
-    messages: Option<Stream>,
+    /// The open pull request. It is read to its end before a message is handed out.
+    request: Option<Batch>,
+    received: VecDeque<Delivery>,
+    /// When the `ack_wait` of the received messages last began.
+    renewed: Arc<Mutex<Instant>>,
 }
 
 impl std::fmt::Debug for Nats {
@@ -36,13 +45,17 @@ impl std::fmt::Debug for Nats {
 
 /// By then the server has forgotten the request of a consumer that has ended.
 const RETURNED_AFTER: Duration = Duration::from_millis(100);
+/// How long a pull request stays open, which bounds the delay if the server forgets it.
+const REQUEST_MAX: Duration = Duration::from_secs(5);
+const RECEIVING: &str = "receiving from NATS";
 
 impl Nats {
     /// Takes messages from a pull consumer. A dead letter is terminated: it stays in the stream, and the server
     /// publishes an advisory that names it. In a stream that deletes what is done with (a work queue, or one kept by interest) it
     /// would be gone: there a dead letter is refused, and comes again, until [`Nats::dead_letters_to`] says where to put it.
     pub fn new(context: Context, consumer: PullConsumer) -> Self {
-        Self { context, consumer, prefetch: 16, dead_letters: None, messages: None }
+        let (received, renewed) = (VecDeque::new(), Arc::new(Mutex::new(Instant::now())));
+        Self { context, consumer, prefetch: 16, dead_letters: None, request: None, received, renewed }
     }
 
     /// Publishes dead letters to a subject as well, which a stream must store, before they are terminated.
@@ -52,7 +65,7 @@ impl Nats {
         self
     }
 
-    /// How many messages are received in advance, 16 unless set. The consumer's `ack_wait` runs for each of them.
+    /// How many messages are received in advance, 16 unless set. With `max_deliver`, it is always 1, because every delivery counts.
     #[must_use]
     pub fn prefetch(mut self, messages: usize) -> Self {
         self.prefetch = messages.max(1);
@@ -61,6 +74,55 @@ impl Nats {
 }
 
 impl Nats {
+    fn config(&self) -> &Config {
+        &self.consumer.cached_info().config
+    }
+
+    /// Refuses a consumer that can forget a message which was not acknowledged.
+    fn check(&self) -> Result<(), SourceError> {
+        match (self.config().ack_policy, self.config().max_ack_pending) {
+            (AckPolicy::Explicit, _) | (AckPolicy::All, 1) => Ok(()),
+            (policy, _) => {
+                let why = format!("its ack_policy is {policy:?}, which loses failed messages; it must be explicit");
+                Err(SourceError::new("checking the NATS consumer", why).permanent())
+            }
+        }
+    }
+
+    /// Requests the messages that are available now or, if it `waits`, the next one.
+    async fn pull(&mut self, waits: bool) -> Result<(), SourceError> {
+        let Config { max_deliver, max_batch, max_expires, .. } = *self.config();
+        let expires = if max_expires.is_zero() { REQUEST_MAX } else { max_expires.min(REQUEST_MAX) };
+        let allowed = usize::try_from(max_batch).ok().filter(|most| *most > 0).unwrap_or(usize::MAX);
+        let request = if waits || max_deliver > 0 {
+            self.consumer.batch().max_messages(1).expires(expires).messages().await
+        } else {
+            self.consumer.fetch().max_messages(self.prefetch.min(allowed)).messages().await
+        };
+        self.request = Some(request.map_err(|e| SourceError::new(RECEIVING, e))?);
+        Ok(())
+    }
+
+    async fn finish_request(&mut self) -> Result<(), SourceError> {
+        while let Some(request) = &mut self.request {
+            // A request that does not wait has no expiry, and a lost connection would leave it open.
+            match timeout(2 * REQUEST_MAX, request.next()).await {
+                Ok(Some(Ok(delivery))) => {
+                    if self.received.is_empty() {
+                        *self.renewed.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+                    }
+                    self.received.push_back(delivery);
+                }
+                Ok(Some(Err(error))) => {
+                    self.request = None;
+                    return Err(SourceError::new(RECEIVING, error));
+                }
+                Ok(None) | Err(_) => self.request = None,
+            }
+        }
+        Ok(())
+    }
+
     /// Whether the stream keeps a message that is terminated.
     async fn keeps(&self) -> Result<bool, SourceError> {
         let doing = "reading the NATS stream's retention policy";
@@ -91,27 +153,34 @@ impl Source for Nats {
     type Token = Delivery;
 
     async fn next(&mut self) -> Result<(Message, Delivery), SourceError> {
-        let messages = match &mut self.messages {
-            Some(messages) => messages,
-            none => {
-                let stream = self.consumer.stream().max_messages_per_batch(self.prefetch);
-                let stream = stream.heartbeat(Duration::from_secs(5)).expires(Duration::from_secs(30));
-                let opened = stream.messages().await.map_err(|e| SourceError::new("subscribing to NATS", e))?;
-                none.insert(opened)
+        self.check()?;
+        let mut waits = false;
+        loop {
+            self.finish_request().await?;
+            if let Some(delivery) = self.received.pop_front() {
+                return Ok((message(&delivery), delivery));
             }
-        };
-        match messages.next().await {
-            Some(Ok(delivery)) => Ok((message(&delivery), delivery)),
-            Some(Err(error)) => {
-                // A missed heartbeat: the server is away, or it does not know the request any more.
-                self.messages = None;
-                Err(SourceError::new("receiving from NATS", error))
-            }
-            None => {
-                self.messages = None;
-                Err(SourceError::new("receiving from NATS", "the subscription has ended"))
-            }
+            self.pull(waits).await?;
+            waits = true;
         }
+    }
+
+    fn keep_alive(&self, token: &Delivery) -> Option<Pin<Box<dyn Future<Output = ()> + Send>>> {
+        let Config { ack_wait, backoff, .. } = self.config();
+        let every = backoff.iter().chain([ack_wait]).filter(|wait| !wait.is_zero()).min()?.checked_div(3)?;
+        let replies: Vec<_> = self.received.iter().chain([token]).filter_map(|held| held.reply.clone()).collect();
+        let (client, renewed) = (self.context.client(), Arc::clone(&self.renewed));
+        Some(Box::pin(async move {
+            loop {
+                let last = *renewed.lock().unwrap_or_else(PoisonError::into_inner);
+                sleep_until(last + every).await;
+                for reply in &replies {
+                    // At worst the message is redelivered, and found to be a duplicate.
+                    let _ = client.publish(reply.clone(), AckKind::Progress.into()).await;
+                }
+                *renewed.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+            }
+        }))
     }
 
     async fn ack(&mut self, token: Delivery) -> Result<(), SourceError> {
@@ -119,6 +188,12 @@ impl Source for Nats {
     }
 
     async fn nack(&mut self, token: Delivery, delay: Duration) -> Result<(), SourceError> {
+        let most = self.config().max_deliver;
+        if most > 0 && token.info().is_ok_and(|info| info.delivered >= most) {
+            let (message, reason) = (message(&token), format!("not handled in {most} deliveries (max_deliver)"));
+            tracing::warn!(id = message.id, reason, channel = message.channel, "dead-lettering the message");
+            return self.dead_letter(token, &message, &reason).await;
+        }
         let delay = Some(delay).filter(|delay| !delay.is_zero());
         token.ack_with(AckKind::Nak(delay)).await.map_err(|e| SourceError::new("returning a message to NATS", e))
     }
@@ -146,15 +221,16 @@ impl Source for Nats {
     }
 
     async fn close(&mut self) -> Result<(), SourceError> {
-        let Some(mut messages) = self.messages.take() else { return Ok(()) };
-        let mut received = Vec::new();
-        // Tokio's budget would end this before everything is there.
-        while let Some(Some(Ok(delivery))) = tokio::task::unconstrained(messages.next()).now_or_never() {
-            received.push(delivery);
+        let mut received = std::mem::take(&mut self.received);
+        // The server has to know first that nobody listens here, or it would answer the open request with what is returned.
+        if let Some(mut request) = self.request.take() {
+            // Tokio's budget would end this before everything is there.
+            while let Some(Some(Ok(delivery))) = tokio::task::unconstrained(request.next()).now_or_never() {
+                received.push_back(delivery);
+            }
+        } else if received.is_empty() {
+            return Ok(());
         }
-        // The server has to know first that nobody listens here: what is returned at once comes here again, and then waits for as
-        // long as an acknowledgement may take, or comes twice.
-        drop(messages);
         let failed = |e| SourceError::new("returning a message to NATS", e);
         self.context.client().flush().await.map_err(failed)?;
         for delivery in received {

@@ -56,10 +56,11 @@ impl RabbitMq {
     /// A quorum queue counts deliveries in its header `x-delivery-count`, across consumers; for another one the loop
     /// counts failures for as long as it runs, or in the database: [`super::Attempts`].
     pub fn new(url: impl Into<String>, queue: impl Into<String>) -> Self {
-        Self { url: url.into(), queue: queue.into(), prefetch: 16, session: None }
+        Self { url: url.into(), queue: queue.into(), prefetch: 1, session: None }
     }
 
-    /// How many messages are received in advance, 16 unless set.
+    /// How many messages may be unacknowledged, 1 unless set. With more, later messages overtake a failed one, and each restart
+    /// counts against a quorum queue's delivery limit for all of them.
     #[must_use]
     pub fn prefetch(mut self, messages: u16) -> Self {
         self.prefetch = messages.max(1);

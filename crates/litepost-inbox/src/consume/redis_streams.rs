@@ -1,7 +1,7 @@
 //! Redis Streams: a consumer of a group, with XREADGROUP and XACK.
 //!
-//! Called by the loop. Invariant: an entry leaves the group's pending list only by XACK, or together with its dead
-//! letter in one transaction. What this consumer left pending before is taken first, then what others have left idle,
+//! Called by the loop. Invariant: an entry leaves the group's pending list only by XACK, and as a dead letter only
+//! after that is stored. What this consumer left pending before is taken first, then what others have left idle,
 //! then what is new.
 
 use std::collections::{HashMap, VecDeque};
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
 use redis::streams::{StreamAutoClaimReply, StreamClaimReply, StreamId, StreamPendingCountReply, StreamReadReply};
-use redis::{AsyncConnectionConfig, Client, FromRedisValue, RedisError, Value, cmd, pipe};
+use redis::{AsyncConnectionConfig, Client, FromRedisValue, RedisError, Value, cmd};
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout};
 
@@ -233,8 +233,9 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1)
 }
 
+/// Whether to connect again. That also creates the group, which is deleted together with its stream.
 fn is_lost(error: &RedisError) -> bool {
-    error.is_unrecoverable_error() || error.is_io_error() || error.is_timeout()
+    error.is_unrecoverable_error() || error.is_io_error() || error.is_timeout() || error.code() == Some("NOGROUP")
 }
 
 impl Source for RedisStreams {
@@ -276,19 +277,15 @@ impl Source for RedisStreams {
 
     async fn dead_letter(&mut self, token: StreamId, message: &Message, reason: &str) -> Result<(), SourceError> {
         self.connect().await?;
-        let (stream, group) = (self.options.stream.clone(), self.options.group.clone());
         let mut add = cmd("XADD");
         add.arg(&self.options.dead_letters).arg("*").arg("payload").arg(&message.payload[..]);
         for (name, value) in &message.headers {
             add.arg(name).arg(value);
         }
         add.arg("litepost-dead-letter-reason").arg(reason).arg("litepost-dead-letter-entry").arg(&token.id);
-        let mut both = pipe();
-        both.atomic().add_command(add).ignore().xack(stream, group, &[token.id]).ignore();
-        let doing = "adding a dead letter in Redis";
-        let connection = self.connection.as_mut().ok_or_else(|| SourceError::new(doing, "not connected"))?;
-        let answered = timeout(ANSWER_MAX, both.query_async::<()>(connection)).await;
-        self.answered(doing, answered)
+        // Not in one MULTI, which would run the XACK even if the XADD fails.
+        self.ask::<()>("adding a dead letter in Redis", &add).await?;
+        self.ack(token).await
     }
 
     async fn close(&mut self) -> Result<(), SourceError> {

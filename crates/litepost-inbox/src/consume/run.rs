@@ -8,6 +8,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::attempts::Attempts;
@@ -146,32 +147,50 @@ impl<S: Source, D: Database> Consumer<S, D> {
         E: Into<HandlerError>,
     {
         let mut stop = Stop { asked: pin!(stop), seen: false };
+        let mut ended = self.check_inbox(&mut stop).await;
         let mut troubles = 0;
-        let ended = loop {
+        while ended.is_ok() {
             let received = tokio::select! {
                 biased;
-                () = &mut stop => break Ok(()),
+                () = &mut stop => break,
                 received = self.source.next() => received,
             };
             match received {
                 Ok((message, token)) => {
                     troubles = 0;
-                    if let Err(error) = self.settle(&message, token, &mut handler, &mut stop).await {
-                        break Err(error);
-                    }
+                    ended = self.settle(&message, token, &mut handler, &mut stop).await;
                 }
+                Err(error) if error.is_permanent => ended = Err(ConsumeError::Subscription(error)),
                 Err(error) => {
                     let pause = self.policy.pause_before(troubles);
                     tracing::warn!(%error, ?pause, "cannot receive from the broker; retrying");
                     troubles += 1;
-                    tokio::select! { () = &mut stop => break Ok(()), () = sleep(pause) => {} }
+                    tokio::select! { () = &mut stop => break, () = sleep(pause) => {} }
                 }
             }
-        };
+        }
         if let Err(error) = self.source.close().await {
             tracing::warn!(%error, "the source did not close cleanly; unacknowledged messages will be redelivered");
         }
         ended.map(|()| self.summary)
+    }
+
+    /// Waits until a claim succeeds, and rolls it back. Brokers count every delivery against a message, so nothing is received
+    /// before that.
+    async fn check_inbox(&mut self, stop: &mut Stop<'_, impl Future<Output = ()>>) -> Result<(), ConsumeError> {
+        let mut retries = 0;
+        loop {
+            let error = match self.others_fit().await {
+                Err(Trouble::Fatal(error)) => return Err(error),
+                Err(Trouble::Retry(error) | Trouble::Lost(error)) => error,
+                _ => return Ok(()),
+            };
+            self.database.disconnect();
+            let pause = self.policy.pause_before(retries);
+            tracing::warn!(%error, ?pause, "cannot use the inbox yet; retrying");
+            retries = retries.saturating_add(1);
+            tokio::select! { () = &mut *stop => return Ok(()), () = sleep(pause) => {} }
+        }
     }
 
     /// Handles one message and tells the broker.
@@ -188,7 +207,13 @@ impl<S: Source, D: Database> Consumer<S, D> {
     {
         let mut counted = None;
         let handling = Handling::of(&self.scope, message);
+        let mut keep_alive = JoinSet::new();
+        if let Some(task) = self.source.keep_alive(&token) {
+            keep_alive.spawn(task);
+        }
         let verdict = handling.around(self.judge(message, handler, stop, &mut counted)).await;
+        // Progress that followed a negative acknowledgement would replace its delay.
+        keep_alive.shutdown().await;
         let (outcome, well) = verdict.told();
         handling.end(outcome, well);
         let id = message.id.as_deref().unwrap_or_default();
@@ -393,6 +418,7 @@ impl<S: Source, D: Database> Consumer<S, D> {
     /// letter.
     async fn others_fit(&mut self) -> Result<(), Trouble> {
         let other = MessageId::new("0").map_err(|error| Trouble::Reject(error.to_string()))?;
+        self.database.connect().await.map_err(connect_trouble)?;
         let claims = self.database.claims(&self.inbox).await.map_err(own_trouble)?;
         let mut tx = self.database.begin().await.map_err(own_trouble)?;
         let fits = D::claim(&mut tx, &claims, &self.inbox, &self.scope, &other).await;

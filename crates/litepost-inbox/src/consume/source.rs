@@ -3,6 +3,7 @@
 //! Implemented here for four brokers, and by anybody for others. Invariant: a source moves messages and verdicts; it
 //! decides nothing about a message.
 
+use std::pin::Pin;
 use std::time::Duration;
 
 use super::failure::SourceError;
@@ -17,6 +18,11 @@ pub trait Source {
 
     /// The next message. The future may be dropped before it is ready; no message may then be lost (it may come again).
     fn next(&mut self) -> impl Future<Output = Result<(Message, Self::Token), SourceError>>;
+    /// A task that keeps the broker from redelivering this message, and those received in advance, while it is handled. It is
+    /// aborted afterwards. A source that wraps another should forward this.
+    fn keep_alive(&self, _token: &Self::Token) -> Option<Pin<Box<dyn Future<Output = ()> + Send>>> {
+        None
+    }
     /// The message is done with.
     fn ack(&mut self, token: Self::Token) -> impl Future<Output = Result<(), SourceError>>;
     /// The message is to come again, after `delay` at the earliest. The future may be dropped before it is ready.

@@ -72,7 +72,7 @@ pub(super) async fn run(claim: &Claim) -> Result<(), Failure> {
     let (scope, id) = (Scope::new(claim.scope.as_str())?, MessageId::new(claim.id.as_str())?);
     let inbox = claim.place.inbox()?;
     let database = Database::open(&claim.place.url).await?;
-    let telemetry = Telemetry::start()?;
+    let telemetry = Telemetry::start();
     let span = telemetry.span(
         format!("claim {}", claim.scope),
         SpanKind::Consumer,

@@ -241,6 +241,10 @@ async fn without_its_table_the_consumer_ends_with_the_error_and_loses_nothing() 
     assert!(matches!(&error, ConsumeError::Claim(claim) if claim.sqlstate() == Some("42P01")), "{error}");
     assert!(error.hint().contains("litepost inbox schema"));
     client.batch_execute(&format!("ALTER TABLE away_{table} RENAME TO inbox_{table}")).await.unwrap();
+    let mut source = broker.source().await;
+    let (first, token) = source.next().await.unwrap();
+    assert_eq!(first.attempt, 1, "nothing was received without the table");
+    source.nack(token, Duration::ZERO).await.unwrap();
     let stop = async { while ids(&client, &table).await.is_empty() {} };
     let mut consumer = suite::consumer(&table, broker.source().await);
     let run = consumer

@@ -69,7 +69,7 @@ impl Broker for Topic {
 
     async fn source(&self) -> Kafka {
         let mut config = kafka_config(self.config());
-        let config = config.set("group.id", format!("{}.effects", self.name)).set("auto.offset.reset", "earliest");
+        let config = config.set("group.id", format!("{}.effects", self.name));
         let consumer: StreamConsumer = config.create().unwrap();
         consumer.assign(&Self::assignment(&self.name, Offset::Stored)).unwrap();
         Kafka::new(consumer, self.producer.clone(), format!("{}.dead", self.name))
@@ -96,6 +96,12 @@ impl Broker for Topic {
 #[tokio::test]
 async fn a_poisoned_message_becomes_a_dead_letter_and_the_others_are_handled_once() {
     suite::poison(new().await).await;
+}
+
+#[tokio::test]
+async fn a_partition_keeps_its_order_under_retries() {
+    let topic = new().await;
+    assert_eq!(suite::first_message_fails_once(&topic, topic.source().await).await, ["created", "paid", "shipped"]);
 }
 
 #[tokio::test]

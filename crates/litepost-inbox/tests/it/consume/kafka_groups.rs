@@ -13,8 +13,8 @@ use std::time::Duration;
 use litepost_inbox::consume::{ConsumeError, HandlerError, Kafka, Message, Source, Summary, kafka_config};
 use litepost_testkit::servers::Kafka as Server;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
-use rdkafka::client::DefaultClientContext;
-use rdkafka::consumer::{BaseConsumer, Consumer as _, StreamConsumer};
+use rdkafka::client::{ClientContext, DefaultClientContext};
+use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext, Rebalance, StreamConsumer};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{FutureProducer, FutureRecord};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
@@ -33,8 +33,7 @@ const PHASE: usize = 15;
 
 /// A subscription: the group hands out the partitions.
 fn subscribed(url: &str, topic: &str) -> StreamConsumer {
-    let mut config = kafka_config(member_config(url, topic));
-    let consumer: StreamConsumer = config.set("auto.offset.reset", "earliest").create().unwrap();
+    let consumer: StreamConsumer = kafka_config(member_config(url, topic)).create().unwrap();
     consumer.subscribe(&[topic]).unwrap();
     consumer
 }
@@ -123,12 +122,10 @@ impl Stage {
 }
 
 impl Member {
-    /// Waits until it has begun with so many messages.
-    async fn has_begun(&self, messages: usize) {
-        while self.begun.load(Ordering::Relaxed) < messages {
-            assert!(!self.task.is_finished(), "the member has ended");
-            sleep(Duration::from_millis(5)).await;
-        }
+    /// Whether it has begun with so many messages.
+    fn has_begun(&self, messages: usize) -> bool {
+        assert!(!self.task.is_finished(), "the member has ended");
+        self.begun.load(Ordering::Relaxed) >= messages
     }
 
     /// In good order.
@@ -179,32 +176,37 @@ async fn in_time<T>(work: impl Future<Output = T>) -> T {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_that_come_and_go_leave_each_effect_once_and_in_order() {
-    const PHASES: usize = 5;
     let (client, table) = effects().await;
     client.batch_execute(&format!("ALTER TABLE {table} ADD COLUMN seq bigserial")).await.unwrap();
     let stage = Stage::new(&table).await;
-    let over = AtomicBool::new(false);
+    let (over, phases) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let each = || phases.load(Ordering::Relaxed) * PHASE;
+    let publish = || stage.publish(phases.fetch_add(1, Ordering::Relaxed));
+    // The others may handle everything before a new member has its partitions, so more is published when none is left.
+    let join = async |messages: usize| {
+        publish().await;
+        let member = stage.member();
+        while !member.has_begun(messages) {
+            if ids(&client, &table).await.len() >= each() * 4 {
+                publish().await;
+            }
+            sleep(Duration::from_millis(5)).await;
+        }
+        member
+    };
     let play = async {
-        stage.publish(0).await;
-        let first = stage.member();
-        first.has_begun(10).await;
+        let first = join(10).await;
         // One joins while the other works, and gets partitions of it.
-        stage.publish(1).await;
-        let second = stage.member();
-        second.has_begun(10).await;
+        let second = join(10).await;
         // One leaves in good order: the other gets its partitions back.
-        stage.publish(2).await;
+        publish().await;
         let summary = first.leave().await;
         assert!(summary.handled >= 10, "{summary:?}");
-        stage.publish(3).await;
-        let third = stage.member();
-        third.has_begun(5).await;
+        let third = join(5).await;
         // One falls in the middle of a message, which is rolled back and comes to another.
         second.fall().await;
-        stage.publish(4).await;
-        let fourth = stage.member();
-        fourth.has_begun(5).await;
-        until(&client, &table, |ids| ids.len() >= PHASES * PHASE * 4).await;
+        let fourth = join(5).await;
+        until(&client, &table, |ids| ids.len() >= each() * 4).await;
         (third.leave().await, fourth.leave().await)
     };
     let all = async {
@@ -221,11 +223,42 @@ async fn members_that_come_and_go_leave_each_effect_once_and_in_order() {
     };
     in_time(all).await;
     for (partition, ids) in by_partition(&client, &table).await {
-        let expected: Vec<String> = (0..PHASES * PHASE).map(|number| format!("{partition}/{number:03}")).collect();
+        let expected: Vec<String> = (0..each()).map(|number| format!("{partition}/{number:03}")).collect();
         assert_eq!(ids, expected, "each once, and in the partition's order");
     }
     // Who leaves says where it was: the next one finds nothing.
-    assert!(stage.committed().values().all(|next| *next == PHASES * PHASE), "{:?}", stage.committed());
+    assert!(stage.committed().values().all(|next| *next == each()), "{:?}", stage.committed());
+}
+
+/// A consumer whose close never ends.
+struct NeverRevoked;
+
+impl ClientContext for NeverRevoked {}
+
+impl ConsumerContext for NeverRevoked {
+    fn pre_rebalance(&self, _: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
+        if matches!(rebalance, Rebalance::Revoke(_)) {
+            std::thread::sleep(Duration::from_secs(3_600));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_is_dropped_although_its_consumer_does_not_close() {
+    let (_, table) = effects().await;
+    let stage = Stage::new(&table).await;
+    stage.publish(0).await;
+    let config = kafka_config(member_config(&stage.url, &table));
+    let consumer: StreamConsumer<_> = config.create_with_context(NeverRevoked).unwrap();
+    consumer.subscribe(&[&table]).unwrap();
+    let mut source = Kafka::new(consumer, stage.producer.clone(), "dead");
+    in_time(source.next()).await.unwrap();
+    let (dropped, ended) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        drop(source);
+        dropped.send(()).unwrap();
+    });
+    block_in_place(|| ended.recv_timeout(Duration::from_secs(60))).unwrap();
 }
 
 /// Who was delivered how much, by the lines of the members' logs.
@@ -346,6 +379,28 @@ async fn the_offset_of_a_partition_that_has_moved_away_is_not_committed() {
     old.ack(in_hand.remove(&moved).unwrap()).await.unwrap();
     old.close().await.unwrap();
     assert_eq!(stage.committed()[&moved], 5, "an older offset has no way back");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_that_is_revoked_during_a_retry_delay_is_consumed_when_it_returns() {
+    let (_client, table) = effects().await;
+    let stage = Stage::new(&table).await;
+    stage.publish(0).await;
+    let (mut old, mut in_hand) = (stage.source(), BTreeMap::new());
+    while in_hand.len() < 4 {
+        let (message, token) = in_time(old.next()).await.unwrap();
+        in_hand.entry(partition_of(&message)).or_insert(token);
+    }
+    let mut new = stage.source();
+    let rebalanced = async {
+        tokio::select! { (message, _) = polled(&mut new, |_| true) => message, _ = polled(&mut old, |_| false) => unreachable!() }
+    };
+    let moved = partition_of(&rebalanced.await);
+    old.nack(in_hand.remove(&moved).unwrap(), Duration::ZERO).await.unwrap();
+    // The delay ends while the other member has the partition.
+    let _ = timeout(Duration::from_millis(100), old.next()).await;
+    block_in_place(|| drop(new));
+    polled(&mut old, |message| partition_of(message) == moved).await;
 }
 
 /// The topic of the other tests, with a group that hands out its partition.

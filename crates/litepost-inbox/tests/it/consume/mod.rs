@@ -5,6 +5,7 @@ mod databases;
 mod kafka;
 mod kafka_groups;
 mod nats;
+mod nats_settings;
 mod rabbitmq;
 mod redis;
 mod secrets;

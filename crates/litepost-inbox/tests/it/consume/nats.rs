@@ -27,6 +27,15 @@ pub(super) async fn new() -> Jetstream {
     Jetstream::at(&url().await, &format!("t{}", random())).await
 }
 
+impl Jetstream {
+    pub(super) async fn source_with(&self, config: consumer::pull::Config) -> Nats {
+        let (durable_name, filter_subject) = (Some("effects".into()), format!("{}.work", self.name));
+        let config = consumer::pull::Config { durable_name, filter_subject, ..config };
+        let consumer = self.stream.get_or_create_consumer("effects", config).await.unwrap();
+        Nats::new(self.context.clone(), consumer).prefetch(4).dead_letters_to(format!("{}.dead", self.name))
+    }
+}
+
 impl Broker for Jetstream {
     const NAME: &'static str = "nats";
     type Source = Nats;
@@ -56,15 +65,7 @@ impl Broker for Jetstream {
     }
 
     async fn source(&self) -> Nats {
-        let config = consumer::pull::Config {
-            durable_name: Some("effects".into()),
-            filter_subject: format!("{}.work", self.name),
-            ack_policy: consumer::AckPolicy::Explicit,
-            ack_wait: self.ack_wait,
-            ..Default::default()
-        };
-        let consumer = self.stream.get_or_create_consumer("effects", config).await.unwrap();
-        Nats::new(self.context.clone(), consumer).prefetch(4).dead_letters_to(format!("{}.dead", self.name))
+        self.source_with(consumer::pull::Config { ack_wait: self.ack_wait, ..Default::default() }).await
     }
 
     async fn dead_letters(&self) -> Vec<String> {
@@ -90,7 +91,7 @@ async fn a_poisoned_message_becomes_a_dead_letter_and_the_others_are_handled_onc
 
 #[tokio::test]
 async fn what_was_received_behind_a_message_that_kills_its_consumers_is_handled() {
-    suite::neighbours(new().await).await;
+    Box::pin(suite::neighbours(new().await)).await;
 }
 
 #[tokio::test]

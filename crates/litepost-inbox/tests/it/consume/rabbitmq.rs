@@ -87,6 +87,13 @@ async fn a_poisoned_message_becomes_a_dead_letter_and_the_others_are_handled_onc
 }
 
 #[tokio::test]
+async fn the_default_prefetch_keeps_the_order_under_retries() {
+    let queue = new().await;
+    let order = suite::first_message_fails_once(&queue, RabbitMq::new(&queue.url, &queue.name)).await;
+    assert_eq!(order, ["created", "paid", "shipped"]);
+}
+
+#[tokio::test]
 async fn a_shutdown_ends_the_message_that_is_being_handled() {
     suite::shutdown(new().await).await;
 }

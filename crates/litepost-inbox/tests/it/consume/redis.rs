@@ -2,12 +2,14 @@
 
 use std::sync::OnceLock;
 
-use litepost_inbox::consume::{RedisStreams, RedisStreamsOptions};
+use litepost_inbox::consume::{Message, RedisStreams, RedisStreamsOptions, Source as _};
 use litepost_testkit::servers::Redis as Server;
 use redis::streams::StreamRangeReply;
 use redis::{Client, cmd};
 
-use super::{Broker, random, suite};
+use tokio_postgres::Transaction;
+
+use super::{Broker, effects, random, suite};
 
 pub(super) struct Streams {
     client: Client,
@@ -81,15 +83,46 @@ async fn what_another_consumer_has_left_is_taken_over() {
     broker.publish(Some("left"), "x").await;
     let mut options = RedisStreamsOptions::new(&broker.name, "effects", "gone");
     let mut gone = RedisStreams::new(broker.client.clone(), options.clone());
-    let (message, _) = litepost_inbox::consume::Source::next(&mut gone).await.unwrap();
+    let (message, _) = gone.next().await.unwrap();
     assert_eq!((message.id.as_deref(), message.attempt), (Some("left"), 1));
     drop(gone);
     options.consumer = "heir".into();
     options.idle = std::time::Duration::from_millis(300);
     let mut heir = RedisStreams::new(broker.client.clone(), options);
-    let taken = litepost_inbox::consume::Source::next(&mut heir);
+    let taken = heir.next();
     let (message, _) = tokio::time::timeout(std::time::Duration::from_secs(10), taken).await.unwrap().unwrap();
     assert_eq!((message.id.as_deref(), message.attempt), (Some("left"), 2));
+}
+
+#[tokio::test]
+async fn a_deleted_stream_is_consumed_again() {
+    let ((client, table), broker) = (effects().await, new().await);
+    broker.publish(Some("before"), "x").await;
+    let mut connection = broker.client.get_multiplexed_async_connection().await.unwrap();
+    let stop = async {
+        suite::until(&client, &table, |ids| ids.len() == 1).await;
+        cmd("DEL").arg(&broker.name).query_async::<()>(&mut connection).await.unwrap();
+        broker.publish(Some("after"), "x").await;
+        suite::until(&client, &table, |ids| ids.len() == 2).await;
+    };
+    let mut consumer = suite::consumer(&table, broker.source().await);
+    let handle = async |tx: &mut Transaction<'_>, message: &Message| suite::effect(tx, &table, message).await;
+    assert_eq!(consumer.run(stop, handle).await.unwrap().handled, 2);
+}
+
+#[tokio::test]
+async fn a_dead_letter_that_cannot_be_stored_stays_pending() {
+    let broker = new().await;
+    broker.publish(Some("poison"), "x").await;
+    let mut connection = broker.client.get_multiplexed_async_connection().await.unwrap();
+    cmd("SET").arg(format!("{}:dead", broker.name)).arg("no stream").query_async::<()>(&mut connection).await.unwrap();
+    let mut source = broker.source().await;
+    let (message, token) = source.next().await.unwrap();
+    assert!(source.dead_letter(token, &message, "it never works").await.is_err());
+    let mut pending = cmd("XPENDING");
+    let pending =
+        pending.arg(&broker.name).arg("effects").query_async::<redis::streams::StreamPendingReply>(&mut connection);
+    assert_eq!(pending.await.unwrap().count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -191,6 +191,22 @@ pub(super) async fn outage<B: Broker, K: Send + 'static>(
     assert_eq!(summary.unwrap().handled, ids.len() as u64);
 }
 
+/// The order in which three messages are handled.
+pub(super) async fn first_message_fails_once<B: Broker>(broker: &B, source: B::Source) -> Vec<String> {
+    let (client, table) = effects().await;
+    for id in ["created", "paid", "shipped"] {
+        broker.publish(Some(id), "x").await;
+    }
+    let mut calls = Vec::new();
+    let mut consumer = consumer(&table, source);
+    let handle = async |tx: &mut Transaction<'_>, message: &Message| {
+        calls.extend(message.id.clone());
+        if calls.len() == 1 { Err(HandlerError::failed("not now")) } else { effect(tx, &table, message).await }
+    };
+    consumer.run(until(&client, &table, |ids| ids.len() == 3), handle).await.unwrap();
+    calls.split_off(1)
+}
+
 /// `run` was dropped in the middle of a message, and called again on the same consumer.
 pub(super) async fn dropped<B: Broker>(broker: B) {
     let (client, table) = effects().await;
@@ -230,10 +246,13 @@ pub(super) async fn neighbours<B: Broker>(broker: B) {
     }
     let mut summary = None;
     for _ in 0..20 {
-        let (killed, done) = (Notify::new(), Notify::new());
-        let (handled, deadlocks) = (Cell::new(0), Cell::new(0));
+        let (killed, deadlocks) = (Notify::new(), Cell::new(0));
+        let done = async {
+            until(&client, &table, |ids| ids.len() == 2).await;
+            crate::eventually("there is a dead letter", || async { !broker.dead_letters().await.is_empty() }).await;
+        };
         let mut consumer = consumer(&table, broker.source().await).policy(quick().attempts_max(3));
-        let run = consumer.run(done.notified(), async |tx: &mut Transaction<'_>, message: &Message| {
+        let run = consumer.run(Box::pin(done), async |tx: &mut Transaction<'_>, message: &Message| {
             if message.id.as_deref() == Some("killer") {
                 killed.notify_one();
                 std::future::pending::<()>().await;
@@ -243,12 +262,7 @@ pub(super) async fn neighbours<B: Broker>(broker: B) {
             if deadlocks.get() <= 5 {
                 tx.batch_execute("DO $$ BEGIN RAISE EXCEPTION USING ERRCODE = '40P01'; END $$").await?;
             }
-            effect(tx, &table, message).await?;
-            handled.set(handled.get() + 1);
-            if handled.get() == 2 {
-                done.notify_one();
-            }
-            Ok::<(), HandlerError>(())
+            effect(tx, &table, message).await
         });
         tokio::select! {
             ended = run => { summary = Some(ended.unwrap()); break }
@@ -257,7 +271,7 @@ pub(super) async fn neighbours<B: Broker>(broker: B) {
         }
     }
     let summary = summary.expect("the killer is given up");
-    assert_eq!((summary.handled, summary.dead_letters), (2, 1));
+    assert_eq!(summary.dead_letters, 1);
     assert_eq!(ids(&client, &table).await, ["first", "last"]);
     assert_eq!(broker.dead_letters().await, ["killer"]);
 }

@@ -1,0 +1,50 @@
+//! Ends a Kafka consumer's membership in its group without hanging.
+//!
+//! Dropping a consumer polls it until librdkafka reports that it is closed. That can take for ever if the close meets a
+//! rebalance that has not been served. Invariant: a drop returns within [`CLOSE_MAX`].
+
+use std::ops::Deref;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use rdkafka::consumer::{ConsumerContext, StreamConsumer};
+
+const CLOSE_MAX: Duration = Duration::from_secs(10);
+
+/// A consumer that is closed on a thread of its own.
+pub(super) struct Member<C: ConsumerContext + 'static> {
+    consumer: Arc<StreamConsumer<C>>,
+    /// After `consumer`, so that it holds the last reference when it is dropped.
+    _closer: Closer<C>,
+}
+
+struct Closer<C: ConsumerContext + 'static>(Option<Arc<StreamConsumer<C>>>);
+
+impl<C: ConsumerContext + 'static> Member<C> {
+    pub(super) fn new(consumer: StreamConsumer<C>) -> Self {
+        let consumer = Arc::new(consumer);
+        Self { _closer: Closer(Some(Arc::clone(&consumer))), consumer }
+    }
+}
+
+impl<C: ConsumerContext + 'static> Deref for Member<C> {
+    type Target = StreamConsumer<C>;
+
+    fn deref(&self) -> &StreamConsumer<C> {
+        &self.consumer
+    }
+}
+
+impl<C: ConsumerContext + 'static> Drop for Closer<C> {
+    fn drop(&mut self) {
+        let (consumer, (closing, closed)) = (self.0.take(), mpsc::channel::<()>());
+        // Without a thread, the closure is dropped here, and so is the consumer.
+        let _ = std::thread::Builder::new().name("kafka-close".into()).spawn(move || {
+            drop(consumer);
+            drop(closing);
+        });
+        if closed.recv_timeout(CLOSE_MAX) == Err(mpsc::RecvTimeoutError::Timeout) {
+            tracing::warn!("the Kafka consumer did not close in time; its group waits for the session to expire");
+        }
+    }
+}
