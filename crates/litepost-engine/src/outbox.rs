@@ -29,13 +29,18 @@ pub trait Outbox: Send + Sync {
         false
     }
 
+    /// Whether it is a file on this machine, so that a write can be late only because of its lock or its disk.
+    fn is_local(&self) -> bool {
+        false
+    }
+
     /// Called when a drain has read the log up to `read`. If events that were committed before the outbox was opened have no
     /// position yet, the log ends after `read` when this returns. May block.
     fn extend_log(&self, _read: Seq) -> Result<(), StoreError> {
         Ok(())
     }
 
-    /// Whether the open connections lead to a database that was deleted or replaced, and must not be used again.
+    /// Whether the open connections must not be used again, for example because the database was deleted or replaced.
     fn is_replaced(&self) -> bool;
 
     /// Fails, with instructions, if a destination with one of these names may have applied events after `settled` without

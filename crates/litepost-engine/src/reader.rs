@@ -42,7 +42,7 @@ const FETCH_BYTES_MAX: usize = 8 << 20;
 const WISHES_EVERY: Duration = Duration::from_millis(250);
 
 /// To whoever knows a log that is there no more.
-const ANOTHER: &str = "the outbox file was overwritten with an older copy; reading it again";
+const ANOTHER: &str = "the outbox was overwritten with an older copy; reading it again";
 
 /// The thread, and the way to end it.
 pub struct Reader {

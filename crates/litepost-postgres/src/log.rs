@@ -9,7 +9,7 @@ use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::sync::Arc;
 
 use litepost_core::pipeline::{BlockedLine, ScheduledRows};
-use litepost_core::{Chunk, Event, EventRef, InlineStr, Seq};
+use litepost_core::{Chunk, Event, EventRef, InlineStr, Millis, Seq};
 use litepost_store::lanes::Wish;
 use litepost_store::{LogRead, Store as _, StoreError};
 
@@ -150,8 +150,8 @@ impl LogRead for Log {
         crate::lanes::scheduled(&self.db, destination, lane, which)
     }
 
-    fn count_blocked(&self, destination: &str, lane: u32) -> Result<usize, StoreError> {
-        crate::lanes::count_blocked(&self.db, destination, lane)
+    fn count_blocked(&self, destination: &str, lane: u32, due_by: Millis) -> Result<usize, StoreError> {
+        crate::lanes::count_blocked(&self.db, destination, lane, due_by)
     }
 
     /// Fails once with `Restored`, so that the caller discards what it has read, and then with `CopiedFile` until the copy is

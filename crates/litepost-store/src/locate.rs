@@ -1,4 +1,4 @@
-//! Finds an event by its id and reports its state at each destination, for `litepost where`.
+//! Finds an event by its id or position and reports its state at each destination, for `litepost where`.
 
 mod find;
 
@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use crate::dead::DeadSummary;
 use crate::lanes::Routing;
+use crate::routing::undelivered::Undelivered;
 use crate::snapshot::event_from;
 use crate::{Snapshot, StoreError};
 
@@ -124,6 +125,10 @@ pub enum State {
         /// When, in milliseconds since the Unix epoch.
         cancelled_at: Millis,
     },
+    /// It became a dead letter, which was purged.
+    Purged,
+    /// A fast-forward passed it, so it may not have been sent.
+    FastForwarded,
 }
 
 /// When the range that holds the event was delivered.
@@ -148,31 +153,57 @@ pub fn locate(
 ) -> Result<Life, StoreError> {
     let (seq, found, rows_read) = find::find(snapshot, id, &mut progress)?;
     let seq = seq.map(|seq| find::after_rescheduling(snapshot, id, seq)).transpose()?;
-    let mut life = Life {
-        id: id.to_owned(),
-        found,
-        rows_read,
-        seq,
-        topic: None,
-        key: None,
-        kind: None,
-        created_at: None,
-        destinations: Vec::new(),
-    };
     if let Some(seq) = seq {
-        let event = event_from(snapshot, seq)?.ok_or(StoreError::EventMissing { seq })?;
-        (life.topic, life.key, life.kind) = (Some(event.topic), event.key, Some(event.kind));
-        life.created_at = Some(event.created_at);
-        life.destinations = fates(snapshot, id, seq, true, routing)?;
-    } else if let Some(dead_id) = snapshot.newest_dead_of(id)?
-        && let Some((letter, _)) = snapshot.dead_letter(dead_id, 0)?
-    {
-        let DeadSummary { seq, topic, key, kind, .. } = letter.summary;
-        (life.topic, life.key, life.kind) = (Some(topic), key, Some(kind));
-        (life.found, life.seq, life.created_at) = (Found::AmongDead, Some(seq), Some(letter.created_at));
-        life.destinations = fates(snapshot, id, seq, false, routing)?;
+        let life = locate_at(snapshot, seq, routing)?.ok_or(StoreError::EventMissing { seq })?;
+        return Ok(Life { found, rows_read, ..life });
     }
-    Ok(life)
+    if let Some(dead_id) = snapshot.newest_dead_of(id)?
+        && let Some(life) = among_dead(snapshot, dead_id, routing)?
+    {
+        return Ok(Life { rows_read, ..life });
+    }
+    let (id, destinations) = (id.to_owned(), Vec::new());
+    Ok(Life { id, found, rows_read, seq: None, topic: None, key: None, kind: None, created_at: None, destinations })
+}
+
+/// The event at `seq`, if it is stored or a dead letter. `rows_read` is 0.
+pub fn locate_at(snapshot: &dyn Snapshot, seq: Seq, routing: &[Routing]) -> Result<Option<Life>, StoreError> {
+    if let Some(event) = event_from(snapshot, seq)?.filter(|event| event.seq == seq) {
+        return Ok(Some(Life {
+            destinations: fates(snapshot, &event.id, seq, true, routing)?,
+            id: event.id,
+            found: Found::ByScan,
+            rows_read: 0,
+            seq: Some(seq),
+            topic: Some(event.topic),
+            key: event.key,
+            kind: Some(event.kind),
+            created_at: Some(event.created_at),
+        }));
+    }
+    for destination in crate::operations::destinations(snapshot)? {
+        if let Some(letter) = snapshot.dead_letters_at(&destination, seq)?.pop() {
+            return among_dead(snapshot, letter.dead_id, routing);
+        }
+    }
+    Ok(None)
+}
+
+/// A pruned event that is kept as this dead letter.
+fn among_dead(snapshot: &dyn Snapshot, dead_id: i64, routing: &[Routing]) -> Result<Option<Life>, StoreError> {
+    let Some((letter, _)) = snapshot.dead_letter(dead_id, 0)? else { return Ok(None) };
+    let DeadSummary { id, seq, topic, key, kind, .. } = letter.summary;
+    Ok(Some(Life {
+        destinations: fates(snapshot, &id, seq, false, routing)?,
+        id,
+        found: Found::AmongDead,
+        rows_read: 0,
+        seq: Some(seq),
+        topic: Some(topic),
+        key,
+        kind: Some(kind),
+        created_at: Some(letter.created_at),
+    }))
 }
 
 /// The event's state at every destination that is registered or configured.
@@ -269,8 +300,11 @@ fn lane_state(
         if seq > state.acked && !state.acked_above.contains(seq) {
             return if_wanted(State::Pending { before_it: seq.0 - state.acked.0 - 1, error: row.state_error });
         }
-        let blocked =
-            state.blocked.iter().find(|(line, waits)| waits.first <= seq && contains(line, seq, event, split.ordering));
+        // From the back, because an event's own row takes precedence.
+        let blocked = state
+            .blocked
+            .iter()
+            .rfind(|(line, waits)| waits.first <= seq && contains(line, seq, event, split.ordering));
         let is_settled = state.decisions.buried.contains(&seq) || state.decisions.replayed.contains(&seq);
         if let Some((line, waits)) = blocked.filter(|_| !is_settled) {
             return if_wanted(State::Blocked {
@@ -278,16 +312,19 @@ fn lane_state(
                 why: waits.state.as_str().into(),
                 first: waits.first,
                 attempts: waits.attempts,
-                error: waits.error.clone(),
+                error: crate::dead::without_traceback(waits.error.clone()),
                 next_attempt: waits.next_attempt,
             });
         }
         receipt = receipt.or(snapshot.receipt(destination, lane, seq)?);
         before_start |= seq <= row.start_after;
     }
+    let undelivered = snapshot.undelivered(destination, seq)?;
     match is_taken.or(is_wanted) {
+        _ if undelivered == Some(Undelivered::Purged) => Ok(State::Purged),
         _ if before_start && receipt.is_none() && is_taken != Some(true) => if_wanted(State::BeforeStart),
         Some(false) => Ok(State::NotForIt),
+        _ if undelivered.is_some() => Ok(State::FastForwarded),
         known => Ok(State::Delivered { routed: known.is_some(), receipt }),
     }
 }

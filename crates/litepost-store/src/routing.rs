@@ -23,6 +23,7 @@ mod replicas;
 mod routes;
 mod state;
 mod topics;
+pub mod undelivered;
 mod unrouted;
 mod writers;
 
@@ -31,7 +32,7 @@ use std::ops::ControlFlow;
 
 use litepost_core::{Event, Seq};
 
-pub use self::change::{Routed, check_routing, needs_ledger, set_routing, unfinished};
+pub use self::change::{FilterChange, Routed, check_routing, filter_change, needs_ledger, set_routing, unfinished};
 pub use self::ending::{
     SettledByLanes, after_reinstating, after_rewind, close, lost_after, note_interrupted, with_new_lanes,
 };

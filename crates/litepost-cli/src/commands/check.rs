@@ -18,7 +18,7 @@ use self::connect::Looked;
 pub(super) use self::connect::context;
 use crate::failure::Failure;
 use crate::output::{self, Out};
-use crate::{outdated, places, report, store};
+use crate::{hints, outdated, places, report, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -101,7 +101,8 @@ pub(crate) fn run(command: &Check) -> Result<(), Failure> {
     problems.extend(foreign_wildcards(&config));
     let plan = if command.connect { Some(connect::look(&config, command.any_file_system)?) } else { None };
     let strict = command.strict;
-    let unsound = |place: &Looked| place.has(FindingKind::Broken) || strict && place.has(FindingKind::Weaker);
+    let unsound =
+        |place: &Looked| place.count(FindingKind::Broken) > 0 || strict && place.count(FindingKind::Weaker) > 0;
     let ok = problems.iter().all(|problem| problem.severity == Severity::Warning && !strict)
         && !plan.iter().flatten().any(unsound);
     // After the verdict: a rolling upgrade has to run on format 1, also with --strict.
@@ -120,7 +121,7 @@ pub(crate) fn run(command: &Check) -> Result<(), Failure> {
         })?;
     } else {
         report::findings(&config.source, &problems);
-        tell(&config, &outboxes, &problems, plan.as_deref())?;
+        tell(&config, &outboxes, &verdict(&problems, plan.as_deref().unwrap_or_default(), ok), plan.as_deref())?;
     }
     if ok { Ok(()) } else { Err(Failure::Finding) }
 }
@@ -201,6 +202,7 @@ fn destinations(config: &Config) -> Vec<DestinationRow> {
             },
             ordering: match destination.policy.ordering {
                 litepost_core::Ordering::Strict => "strict",
+                litepost_core::Ordering::Key if !destination.factory.orders_keyless() => "keyed",
                 litepost_core::Ordering::Key => "key",
                 litepost_core::Ordering::None => "none",
             },
@@ -269,7 +271,7 @@ fn look(path: &Path, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> 
         if !own_file {
             problems.push(
                 Problem::warning(key, format!("{name} does not exist yet"))
-                    .hint(format!("start the application, or run `litepost migrate --database {name}` to create it")),
+                    .hint(hints::complete("start the application, or run `litepost migrate` to create it")),
             );
         }
         return ("missing".into(), None);
@@ -299,7 +301,7 @@ fn look(path: &Path, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> 
         SchemaState::Absent => {
             problems.push(
                 Problem::warning(key, format!("{name} has no current litepost tables"))
-                    .hint(format!("run `litepost migrate --database {name}`")),
+                    .hint(hints::complete("run `litepost migrate`")),
             );
             "needs migrate".into()
         }
@@ -320,7 +322,7 @@ fn look(path: &Path, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> 
         SchemaState::Damaged { missing } => {
             problems.push(
                 Problem::error(key, format!("{name}: the litepost schema is incomplete: {missing} is missing"))
-                    .hint("run `litepost migrate` to repair it, or restore a backup"),
+                    .hint(hints::complete("run `litepost migrate` to repair it, or restore a backup")),
             );
             "damaged".into()
         }
@@ -352,15 +354,22 @@ fn without_wal(path: &Path, key: &str, journal_mode: &str) -> Option<Problem> {
     })
 }
 
-fn tell(config: &Config, outboxes: &[OutboxRow], problems: &[Problem], plan: Option<&[Looked]>) -> Result<(), Failure> {
-    let mut out = Out::new();
+/// Sums up the configuration's problems and the findings of `--connect`. It says "good" only if the command succeeds.
+fn verdict(problems: &[Problem], plan: &[Looked], ok: bool) -> String {
+    let found = |kind| plan.iter().map(|place| place.count(kind)).sum::<usize>();
     let errors = problems.iter().filter(|problem| problem.severity == Severity::Error).count();
-    let warnings = problems.len() - errors;
-    let verdict = match (errors, warnings) {
+    match (errors + found(FindingKind::Broken), problems.len() - errors) {
+        (0, warnings) if !ok => {
+            format!("{}, refused by --strict", output::count(warnings + found(FindingKind::Weaker), "warning"))
+        }
         (0, 0) => "good".to_owned(),
-        (0, warnings) => format!("good, {warnings} warning{}", if warnings == 1 { "" } else { "s" }),
-        (errors, _) => format!("{errors} error{}", if errors == 1 { "" } else { "s" }),
-    };
+        (0, warnings) => format!("good, {}", output::count(warnings, "warning")),
+        (errors, _) => output::count(errors, "error"),
+    }
+}
+
+fn tell(config: &Config, outboxes: &[OutboxRow], verdict: &str, plan: Option<&[Looked]>) -> Result<(), Failure> {
+    let mut out = Out::new();
     out.line(format_args!("{}: {verdict}\n", config.source.name()))?;
     let mut table = output::table(["APP", "OUTBOX", "STATE", "JOURNAL"]);
     for row in outboxes {

@@ -2,11 +2,13 @@
 //!
 //! Invariant: delivers nothing itself and changes nothing, unless asked to pause the destination afterwards.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use litepost_store::operations::{self, Operation, Progress, Scope};
+use litepost_core::{Millis, Seq};
+use litepost_relay::config::Purpose;
+use litepost_store::operations::{self, Backlog, Operation, Progress, Scope};
 
 use crate::args::Where;
 use crate::clock;
@@ -21,8 +23,9 @@ Examples:
   litepost drain shop.webhook --timeout 600 && systemctl stop shop
   litepost drain shop.webhook --then-pause --reason 'moving the endpoint'
 
-A relay must be running. Exits with status 1 on timeout, or if the remaining events are paused, held
-or scheduled.";
+A relay must be running. Exits with status 1 on timeout, or if events remain that are paused or held.
+Events that are scheduled for later do not count. If the destination gains topics or tables, the
+command also waits until the relay has applied that change.";
 
 /// Time between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -56,26 +59,32 @@ pub(crate) struct Drain {
 /// Waits.
 pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     let began = clock::start();
-    let mut files: Vec<(PathBuf, Progress)> = Vec::new();
+    let (due_by, outboxes) = (Millis(clock::wall_ms()), command.place.load(Purpose::Look)?.outboxes());
+    let read = |path: &Path, until: Option<Seq>| {
+        let configured: Vec<_> =
+            outboxes.iter().filter(|outbox| outbox.path == path).flat_map(super::locate::routing).collect();
+        store::read(path, |snapshot| {
+            let until = until.map_or_else(|| operations::head(snapshot), Ok)?;
+            operations::backlog(snapshot, &command.destination, (until, due_by), &configured)
+        })
+    };
+    let mut files: Vec<(PathBuf, Backlog)> = Vec::new();
     for path in hands::files_of(&command.place, &command.destination)? {
         store::sequence(&path)?;
-        let progress = store::read(&path, |snapshot| {
-            operations::progress(snapshot, &command.destination, operations::head(snapshot)?)
-        })?;
-        files.push((path, progress));
+        let backlog = read(&path, None)?;
+        files.push((path, backlog));
     }
-    let waits = !command.hands.dry_run && files.iter().any(|(_, progress)| !progress.is_done());
+    let waits = !command.hands.dry_run && files.iter().any(|(_, backlog)| !backlog.is_done());
     if waits && let Some(why) = nobody_delivers(&files, &command.destination)? {
         report::say(&crate::hints::complete(&why));
     }
     loop {
         // Opened for each poll: a pattern may match more files than a process can have open.
-        for (path, progress) in files.iter_mut().filter(|(_, progress)| !progress.is_done()) {
-            *progress =
-                store::read(path, |snapshot| operations::progress(snapshot, &command.destination, progress.until))?;
+        for (path, backlog) in files.iter_mut().filter(|(_, backlog)| !backlog.is_done()) {
+            *backlog = read(path, Some(backlog.progress.until))?;
         }
         let late = began.elapsed() >= command.timeout;
-        if late || command.hands.dry_run || files.iter().all(|(_, progress)| progress.is_done()) {
+        if late || command.hands.dry_run || files.iter().all(|(_, backlog)| backlog.is_done()) {
             break;
         }
         std::thread::sleep(if files.iter().any(|(path, _)| store::is_postgres(path)) {
@@ -84,25 +93,30 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
             LOOK_EVERY
         });
     }
-    let done = files.iter().all(|(_, progress)| progress.is_done());
-    let waiting: i64 = files.iter().map(|(_, progress)| progress.waiting).sum();
+    let done = files.iter().all(|(_, backlog)| backlog.is_done());
+    let held: i64 = files.iter().map(|(_, backlog)| backlog.held).sum();
     let pauses = command.then_pause && done;
     if pauses {
         let pause = Operation::Pause { destination: command.destination.clone(), scope: Scope::Destination };
         files.iter().try_for_each(|(path, _)| command.hands.run(path, command.taking, &pause, drop))?;
     }
     tell(command, &files, done, pauses)?;
-    if done && waiting == 0 { Ok(()) } else { Err(Failure::Finding) }
+    if done && held == 0 { Ok(()) } else { Err(Failure::Finding) }
 }
 
 /// Why it may take for ever.
-fn nobody_delivers(files: &[(PathBuf, Progress)], destination: &str) -> Result<Option<String>, Failure> {
+fn nobody_delivers(files: &[(PathBuf, Backlog)], destination: &str) -> Result<Option<String>, Failure> {
     let name = harmless(destination);
-    for (path, _) in files.iter().filter(|(_, progress)| !progress.is_done()) {
+    for (path, backlog) in files.iter().filter(|(_, backlog)| !backlog.is_done()) {
         let (pauses, (_, row)) =
             store::read(path, |snapshot| Ok((snapshot.pauses()?, snapshot.load(destination, 0)?)))?;
         if pauses.iter().any(|pause| pause.destination == destination && pause.kind == "destination") {
             return Ok(Some(format!("{name} is paused; run `litepost resume {name}` to continue")));
+        }
+        if backlog.is_changing {
+            return Ok(Some(format!(
+                "waiting for the new topics or tables of {name}; if the relay has not read them, run `litepost reload`"
+            )));
         }
         if row.held_by.is_none() {
             return Ok(Some(format!("no relay delivers to {name} now; waiting for one to start")));
@@ -111,30 +125,37 @@ fn nobody_delivers(files: &[(PathBuf, Progress)], destination: &str) -> Result<O
     Ok(None)
 }
 
-fn tell(command: &Drain, files: &[(PathBuf, Progress)], done: bool, paused: bool) -> Result<(), Failure> {
+fn tell(command: &Drain, files: &[(PathBuf, Backlog)], done: bool, paused: bool) -> Result<(), Failure> {
     if command.json {
-        let progress: Vec<_> = files
+        let backlog: Vec<_> = files
             .iter()
-            .map(|(path, progress)| {
-                let mut document = serde_json::json!(progress);
+            .map(|(path, backlog)| {
+                let mut document = serde_json::json!(backlog);
                 document["database"] = path.display().to_string().into();
                 document
             })
             .collect();
-        return output::json(&serde_json::json!({ "done": done, "paused": paused, "outboxes": progress }));
+        return output::json(&serde_json::json!({ "done": done, "paused": paused, "outboxes": backlog }));
     }
     let name = harmless(&command.destination);
     let mut out = Out::new();
-    for (_, progress) in files {
-        let (until, acked) = (progress.until, progress.acked);
-        if progress.is_done() && progress.waiting == 0 {
+    for (_, backlog) in files {
+        let Progress { until, acked, retrying, waiting } = backlog.progress;
+        if backlog.is_done() && waiting == 0 {
             out.line(format_args!("{name} has settled all events up to {until}"))?;
-        } else if progress.is_done() {
-            let waiting = output::agreeing(progress.waiting, "event is", "events are");
-            let line = format!("{name}: {waiting} paused, held or scheduled; see `litepost status`");
+        } else if backlog.is_done() && backlog.held == 0 {
+            let scheduled = output::agreeing(waiting, "event is", "events are");
+            out.line(format_args!("{name} has settled all due events up to {until}; {scheduled} scheduled for later"))?;
+        } else if backlog.is_done() {
+            let held = output::agreeing(backlog.held, "event is", "events are");
+            out.line(crate::hints::complete(&format!("{name}: {held} paused or held; see `litepost blocked`")))?;
+        } else if backlog.is_changing {
+            let line = format!("{name}: its new topics or tables are not applied yet; see `litepost status`");
             out.line(crate::hints::complete(&line))?;
+        } else if backlog.progress.is_done() {
+            out.line(format_args!("{name}: a scheduled event is due and not delivered yet"))?;
         } else {
-            let retrying = output::agreeing(progress.retrying, "event is", "events are");
+            let retrying = output::agreeing(retrying, "event is", "events are");
             out.line(format_args!("{name} is at event {acked} of {until}; {retrying} being retried"))?;
         }
     }

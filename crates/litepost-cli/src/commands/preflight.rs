@@ -79,7 +79,7 @@ pub(crate) fn run(command: &Preflight) -> Result<(), Failure> {
         Verdict::Current => Ok(()),
         Verdict::NeedsMigration => Err(Failure::Finding),
         Verdict::Incompatible => {
-            Err(Failure::unexpected("a file cannot be used by this litepost", "use a newer litepost; see above"))
+            Err(Failure::unexpected("an outbox cannot be used by this litepost", "use a newer litepost; see above"))
         }
     }
 }

@@ -1,9 +1,12 @@
 //! Writes cursors, blocked keys, former lane assignments and routes.
 
+use std::ops::RangeInclusive;
+
 use litepost_core::pipeline::BlockedLine;
 use litepost_core::{Line, Millis, Seq, SeqRanges, Split};
-use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter};
+use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter, StateRead as _};
 use litepost_store::lanes::FormerSplit;
+use litepost_store::routing::undelivered::{self, Undelivered};
 use litepost_store::snapshot::Cursor;
 use litepost_store::{StoreError, clock, routing};
 
@@ -152,6 +155,19 @@ impl CursorAdmin for PostgresSnapshot<'_> {
 
     fn reroute_reinstated(&self, destination: &str, events: &[Seq]) -> Result<(), StoreError> {
         routing::after_reinstating(&*self.tx, destination, events)
+    }
+
+    fn record_undelivered(
+        &self,
+        destination: &str,
+        why: Undelivered,
+        events: RangeInclusive<Seq>,
+    ) -> Result<(), StoreError> {
+        undelivered::record(&*self.tx, &self.state_name(destination)?, why, events)
+    }
+
+    fn clear_undelivered(&self, destination: &str, first: Seq) -> Result<(), StoreError> {
+        undelivered::clear(&*self.tx, &self.state_name(destination)?, first)
     }
 
     fn truncate_routes(&self, destination: &str, split: &Split, lane: u32, last: Seq) -> Result<(), StoreError> {

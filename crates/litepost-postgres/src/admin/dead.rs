@@ -38,10 +38,10 @@ impl DeadAdmin for PostgresSnapshot<'_> {
         }
         .unzip();
         let sql = "SELECT litepost_append(id, topic, key, type, coalesce($2, payload), coalesce($3, is_binary), \
-            CASE WHEN $4 THEN $5 ELSE headers END, version, NULL, source, created_at, NULL, NULL, destination) \
-            FROM litepost_dead WHERE dead_id = $1";
+            CASE WHEN $4 THEN $5 ELSE headers END, version, NULL, source, created_at, \
+            CASE WHEN deliver_after > $6 THEN deliver_after END, NULL, destination) FROM litepost_dead WHERE dead_id = $1";
         let values: Params<'_> =
-            &[&dead_id, &payload, &is_binary, &body.headers.is_some(), &body.headers.clone().flatten()];
+            &[&dead_id, &payload, &is_binary, &body.headers.is_some(), &body.headers.clone().flatten(), &now.0];
         let Some(seq) = self.tx.value(DOING, sql, values)? else { return Ok(None) };
         self.mark_replayed(dead_id, Some(seq), now).map(|()| Some(Seq(seq)))
     }

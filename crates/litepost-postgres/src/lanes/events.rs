@@ -13,6 +13,8 @@ const DOING: &str = "reading the log";
 
 /// The first page is small, because many visitors stop early.
 const PAGES: [i64; 3] = [16, 256, 2_000];
+/// A page ends with the event that brings its headers and keys to this size.
+const PAGE_BYTES: i64 = 4 << 20;
 /// Events that one summary covers.
 const KINDS_MAX: i64 = 50_000;
 /// Positions that one statement hashes.
@@ -35,20 +37,27 @@ fn page(columns: &str) -> String {
 }
 
 pub(super) fn each_stored(db: &Db, mut after: Seq, last: Seq, visit: EnvelopeVisitor<'_>) -> Result<(), StoreError> {
-    let sql = page(concat!(
-        "seq, topic, key, type, nullif(headers, ''), deliver_after, created_at, expires_at, ",
-        crate::log::only_for!()
+    let events = page(concat!(
+        "seq, topic, key, type, headers, deliver_after, created_at, expires_at, ",
+        crate::log::only_for!(),
+        " AS addressee, coalesce(octet_length(headers), 0) + coalesce(octet_length(key), 0) AS bytes"
     ));
+    let sql = format!(
+        "SELECT seq, topic, key, type, nullif(headers, ''), deliver_after, created_at, expires_at, addressee, total \
+         FROM (SELECT *, sum(bytes) OVER (ORDER BY seq ROWS UNBOUNDED PRECEDING) AS total FROM ({events}) e) running \
+         WHERE total - bytes < {PAGE_BYTES} ORDER BY seq"
+    );
     for limit in PAGES.into_iter().chain(std::iter::repeat(PAGES[2])) {
         let rows = if after < last { db.query(DOING, &sql, &[&after.0, &last.0, &limit])? } else { Vec::new() };
+        let mut bytes = 0;
         for row in &rows {
             let stored = Stored::of(row)?;
-            after = stored.seq();
+            (after, bytes) = (stored.seq(), row.column::<i64>(9)?);
             if visit(&stored)?.is_break() {
                 return Ok(());
             }
         }
-        if i64::try_from(rows.len()) != Ok(limit) {
+        if i64::try_from(rows.len()) != Ok(limit) && bytes < PAGE_BYTES {
             break;
         }
     }

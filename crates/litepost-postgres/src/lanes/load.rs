@@ -105,9 +105,11 @@ pub(crate) fn scheduled(
 }
 
 /// See [`litepost_store::LogRead::count_blocked`].
-pub(crate) fn count_blocked(db: &Db, destination: &str, lane: u32) -> Result<usize, StoreError> {
-    let sql = "SELECT count(*) FROM litepost_blocked WHERE destination = $1 AND lane = $2";
-    let count = db.first(DOING, sql, &[&destination, &i64::from(lane)])?.map_or(Ok(0_i64), |row| row.column(0))?;
+pub(crate) fn count_blocked(db: &Db, destination: &str, lane: u32, due_by: Millis) -> Result<usize, StoreError> {
+    let sql = "SELECT count(*) FROM litepost_blocked WHERE destination = $1 AND lane = $2 \
+        AND (state <> 'scheduled' OR next_attempt <= $3)";
+    let count =
+        db.first(DOING, sql, &[&destination, &i64::from(lane), &due_by.0])?.map_or(Ok(0_i64), |row| row.column(0))?;
     Ok(usize::try_from(count).unwrap_or(usize::MAX))
 }
 

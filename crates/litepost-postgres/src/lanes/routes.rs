@@ -100,7 +100,7 @@ impl RouteState for Db {
     fn lane_positions(&self) -> Result<Vec<LanePosition>, StoreError> {
         let sql = "SELECT destination, lane, start_after, acked, lanes, ordering, priority, token, ledger <> 0, \
             CASE WHEN owner IS NOT NULL THEN coalesce(holder, '') END, \
-            (SELECT max(name) FROM litepost_pause WHERE destination = c.destination AND kind = 'destination') \
+            (SELECT max(name) FROM litepost_pause WHERE destination = c.destination AND kind = 'destination'), unrouted \
             FROM litepost_cursor c ORDER BY 1, 2";
         let read = |row: &Row| {
             Ok(LanePosition {
@@ -113,6 +113,7 @@ impl RouteState for Db {
                 has_ledger: row.column(8)?,
                 holder: row.column(9)?,
                 pause: row.column(10)?,
+                passed_over: row.column(11)?,
             })
         };
         self.query(READING, sql, &[])?.iter().map(read).collect()

@@ -68,7 +68,9 @@ impl CursorRead for PostgresSnapshot<'_> {
             "SELECT coalesce(sum(waiting), 0)::bigint, count(*) FILTER (WHERE state <> 'scheduled'), \
             min(first_seq) FILTER (WHERE state <> 'scheduled'), min(blocked_at) FILTER (WHERE state <> 'scheduled'), \
             count(*) FILTER (WHERE state = 'held' AND error_code IS DISTINCT FROM 'paused'), \
-            count(*) FILTER (WHERE state = 'scheduled'), min(next_attempt) FILTER (WHERE state = 'scheduled') \
+            count(*) FILTER (WHERE state = 'scheduled'), min(next_attempt) FILTER (WHERE state = 'scheduled'), \
+            count(*) FILTER (WHERE state = 'backoff' AND error IS NOT NULL), \
+            count(*) FILTER (WHERE state = 'releasing' OR (state = 'backoff' AND error IS NULL)) \
             FROM litepost_blocked WHERE destination = $1 AND {}",
             not_cancelled(&self.tx)?
         );
@@ -81,6 +83,8 @@ impl CursorRead for PostgresSnapshot<'_> {
                 held: row.column(4)?,
                 scheduled: row.column(5)?,
                 due: row.optional_millis(6)?,
+                retrying: row.column(7)?,
+                catching_up: row.column(8)?,
             })
         })?;
         totals.ok_or(StoreError::BadState { table: "litepost_blocked", column: "waiting" })

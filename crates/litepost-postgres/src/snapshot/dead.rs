@@ -102,7 +102,7 @@ pub(super) fn summary(row: &Row) -> Result<DeadSummary, StoreError> {
         reason: row.column(2)?,
         attempts: row.column(3)?,
         error_code: row.column(4)?,
-        error: row.column(5)?,
+        error: litepost_store::dead::without_traceback(row.column(5)?),
         dead_at: row.millis(6)?,
         replayed_at: row.optional_millis(7)?,
         replayed_as: row.optional_seq(8)?,

@@ -8,6 +8,8 @@ use litepost_store::admin::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
 use litepost_store::dead::DeadSummary;
 use litepost_store::lanes::{Routing, Wish};
 use litepost_store::operations::{AuditEntry, Scope};
+use litepost_store::routing::FilterChange;
+use litepost_store::routing::undelivered::{self, Undelivered};
 use litepost_store::{StoreError, routing};
 use serde_json::Value as Json;
 
@@ -114,6 +116,18 @@ impl StateRead for PostgresSnapshot<'_> {
 
     fn has_taken(&self, destination: &str, event: &Event) -> Result<Option<bool>, StoreError> {
         routing::has_taken(&*self.tx, destination, event)
+    }
+
+    fn filter_change(
+        &self,
+        destination: &str,
+        configured: Option<&Routing>,
+    ) -> Result<Option<FilterChange>, StoreError> {
+        routing::filter_change(&*self.tx, destination, configured)
+    }
+
+    fn undelivered(&self, destination: &str, seq: Seq) -> Result<Option<Undelivered>, StoreError> {
+        undelivered::find(&*self.tx, &self.state_name(destination)?, seq)
     }
 
     fn decisions(&self, destination: &str) -> Result<Decisions, StoreError> {

@@ -201,3 +201,16 @@ fn relays_that_write_receipts_and_prune_at_once_count_each_event_once() {
         "SELECT pruned, (SELECT events FROM litepost_pruned), (SELECT count(*) FROM litepost_aside) FROM litepost_head";
     assert_eq!(outbox.sql(left), "11999|11999|120");
 }
+
+#[test]
+fn envelopes_continue_after_a_page_that_is_full_of_headers() {
+    let outbox = Outbox::start();
+    outbox.sql(
+        "INSERT INTO litepost_outbox (topic, payload, headers) \
+         SELECT 't', '', json_build_object('h', repeat('x', 1000000)) FROM generate_series(1, 12)",
+    );
+    outbox.sequence();
+    let (mut reader, mut seen) = (outbox.store.reader().unwrap(), Vec::new());
+    reader.snapshot().unwrap().each_envelope(Seq(0), Seq(99), &mut |event| seen.push(event.seq.0)).unwrap();
+    assert_eq!(seen, (1..=12).collect::<Vec<_>>());
+}

@@ -1,6 +1,6 @@
 //! The configuration of a run.
 //!
-//! Destinations 0 to 2 have no ledger. 3 and 4 are SQL destinations on one database, and 5 is one on another. 6 is added at the
+//! Destinations 0 to 2 have no ledger; 1 and 2 answer per event, and 1 orders only events with a key. 3 and 4 are SQL destinations on one database, and 5 is one on another. 6 is added at the
 //! end of a run, to receive whatever nobody else has.
 
 use std::collections::BTreeSet;
@@ -12,6 +12,9 @@ use crate::plan::{OnReject, Plan, SLOTS, TOPICS};
 
 /// The destination that is added last.
 pub(crate) const RESCUE: usize = SLOTS;
+
+/// The destination that has `ordering = "keyed"` in place of `key`.
+pub(crate) const KEYED: usize = 1;
 
 pub(crate) fn is_sql(slot: usize) -> bool {
     (3..SLOTS).contains(&slot)
@@ -120,7 +123,7 @@ impl Layout {
                 destination.renames,
                 place(slot),
                 1 + destination.extra_lanes,
-                destination.ordering.as_str(),
+                if (slot, destination.ordering) == (KEYED, Ordering::Key) { "keyed" } else { destination.ordering.as_str() },
                 destination.priority.map(|topic| format!("priority = ['{}']", TOPICS[topic])).unwrap_or_default()
             )
             .unwrap();

@@ -40,6 +40,14 @@ pub(crate) fn note_dead_letters(world: &mut World<'_>) -> Vec<(usize, usize)> {
     letters.iter().filter(|letter| letter.replayed_at.is_none()).map(at).collect()
 }
 
+/// Whether the event, or its replay, has a row among the blocked keys.
+fn is_blocked(state: &State) -> bool {
+    match state {
+        State::Dead { replay: Some(replay), .. } => is_blocked(replay),
+        state => matches!(state, State::Blocked { .. }),
+    }
+}
+
 /// No relay may be running. Fails if `where` calls an event delivered that is not.
 pub(crate) fn everything(world: &mut World<'_>) -> Seen {
     let received = (0..=RESCUE).map(|place| world.places.received(place)).collect();
@@ -51,7 +59,7 @@ pub(crate) fn everything(world: &mut World<'_>) -> Seen {
         for fate in locate(&*state, &id_of(number), &routing, |_, _| ()).unwrap().destinations {
             let at = (place(slot_of(&fate.destination)), number);
             match fate.state {
-                State::Blocked { .. } if event.kind == Kind::Later => drop(seen.scheduled.insert(at)),
+                _ if event.kind == Kind::Later && is_blocked(&fate.state) => drop(seen.scheduled.insert(at)),
                 State::Delivered { routed: true, .. } => {
                     let is_there = seen.received[at.0].contains(&number)
                         || world.oracle.ever_dead.contains(&at)

@@ -191,20 +191,20 @@ impl Oracle {
             let (mut arrived, mut newest) = (BTreeSet::new(), BTreeMap::new());
             for &number in received {
                 let event = self.events[number];
-                // A replay is delivered at once, and after later events.
+                // A replay is delivered after later events.
                 let is_replay = self.ever_dead.contains(&(place, number));
-                let is_expected = event.exists
-                    && (event.kind != Kind::Later || is_replay)
-                    && self.offered.contains(&(place, event.topic));
+                let is_expected =
+                    event.exists && event.kind != Kind::Later && self.offered.contains(&(place, event.topic));
                 assert!(is_expected, "unexpected: {number} {event:?} at {place}");
                 if !arrived.insert(number) {
                     assert!(self.may_repeat && !is_sql(place), "repeated: {number} at {place}: {received:?}");
                     continue;
                 }
-                if event.kind == Kind::Soon || is_replay || self.unordered.contains(&place) {
+                let has_key = event.key < crate::plan::KEYS;
+                let is_unordered = self.unordered.contains(&place) || (place == crate::layout::KEYED && !has_key);
+                if event.kind == Kind::Soon || is_replay || is_unordered {
                     continue;
                 }
-                let has_key = event.key < crate::plan::KEYS;
                 let line = (event.key, (!has_key || self.by_topic.contains(&place)).then_some(event.topic));
                 let before = newest.insert(line, number);
                 assert!(before < Some(number), "reordered: {number} after {before:?} at {place}: {received:?}");

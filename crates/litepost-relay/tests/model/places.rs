@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Applied, Line, Ordering, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
+use litepost_engine::sink::PerEvent;
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
 use rusqlite::Connection;
 
@@ -83,13 +84,14 @@ impl Places {
 
     /// The connections of a destination. A SQL destination keeps its `configured` ones, behind the faults.
     pub(crate) fn factory(&self, slot: usize, configured: Arc<dyn SinkFactory>) -> Arc<dyn SinkFactory> {
-        Arc::new(Factory { state: Arc::clone(&self.states[slot]), real: is_sql(slot).then_some(configured) })
+        Arc::new(Factory { state: Arc::clone(&self.states[slot]), slot, configured })
     }
 }
 
 struct Factory {
     state: Shared,
-    real: Option<Arc<dyn SinkFactory>>,
+    slot: usize,
+    configured: Arc<dyn SinkFactory>,
 }
 
 fn outage() -> Unavailable {
@@ -98,7 +100,15 @@ fn outage() -> Unavailable {
 
 impl SinkFactory for Factory {
     fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
-        self.real.clone()
+        is_sql(self.slot).then(|| Arc::clone(&self.configured))
+    }
+
+    fn per_event(&self) -> Option<PerEvent> {
+        matches!(self.slot, 1 | 2).then_some(PerEvent { parallel: 3, limits_time: false })
+    }
+
+    fn orders_keyless(&self) -> bool {
+        self.configured.orders_keyless()
     }
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
@@ -106,11 +116,16 @@ impl SinkFactory for Factory {
             if self.state.lock().unwrap().is_down {
                 return Err(outage());
             }
-            let real = match &self.real {
+            let real = match self.wrapped_factory() {
                 Some(real) => Some(real.connect(context).await?),
                 None => None,
             };
-            Ok(Box::new(Faulty { state: Arc::clone(&self.state), real, ordering: context.ordering }) as Box<dyn Sink>)
+            Ok(Box::new(Faulty {
+                state: Arc::clone(&self.state),
+                real,
+                ordering: context.ordering,
+                is_keyed: !self.orders_keyless(),
+            }) as Box<dyn Sink>)
         })
     }
 }
@@ -119,6 +134,8 @@ struct Faulty {
     state: Shared,
     real: Option<Box<dyn Sink>>,
     ordering: Ordering,
+    /// It then rejects every other keyless event while it rejects any key.
+    is_keyed: bool,
 }
 
 impl Faulty {
@@ -127,9 +144,13 @@ impl Faulty {
         let mut outcomes = Vec::new();
         for event in &batch.events {
             let line = Line::of(event, self.ordering);
+            let is_rejected = match event.key.as_deref() {
+                Some(key) => state.rejected_keys.contains(key),
+                None => self.is_keyed && !state.rejected_keys.is_empty() && event.seq.0 % 2 == 0,
+            };
             outcomes.push(if stopped.contains(&line) {
                 Outcome::Deferred
-            } else if event.key.as_deref().is_some_and(|key| state.rejected_keys.contains(key)) {
+            } else if is_rejected {
                 stopped.insert(line);
                 Outcome::Rejected(Rejection::new("422", "rejected"))
             } else {

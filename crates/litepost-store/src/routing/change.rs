@@ -16,7 +16,7 @@ use super::lane::LaneView;
 use super::queue::{self, Changed, Plan, Step};
 use super::ranges::without;
 use super::routes::{self, History, Route};
-use super::{Configured, LanePosition, RouteState, ending, first, gains, unrouted, writers};
+use super::{Configured, LanePosition, RouteState, ending, first, gains, topics, unrouted, writers};
 use crate::lanes::{Lease, Routing, Start};
 use crate::{StoreError, clock};
 
@@ -268,4 +268,36 @@ pub fn needs_ledger(store: &dyn RouteState, lease: &Lease, wanted: &[Configured]
 pub fn unfinished(store: &dyn RouteState) -> Result<Vec<String>, StoreError> {
     let history = History::load(store)?;
     Ok(history.in_force().filter(|route| route.is_changing()).map(|route| route.destination().to_owned()).collect())
+}
+
+/// A change of a destination's filter that is not in effect yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FilterChange {
+    /// It only loses events.
+    Loses,
+    /// Older events may still be queued for it.
+    MayGain,
+}
+
+/// The destination's unfinished change. A change that no relay has begun is found only with the `configured` filter.
+pub fn filter_change(
+    store: &dyn RouteState,
+    destination: &str,
+    configured: Option<&Routing>,
+) -> Result<Option<FilterChange>, StoreError> {
+    let (history, can_set_aside) = (History::load(store)?, store.can_set_aside()?);
+    let of_lane = |at: &LanePosition| {
+        let Some(route) = history.route_of(at) else {
+            // Version 0.1.0 records no filters.
+            let is_expected = !history.recorded().is_empty() && (configured.is_some() || at.acked == at.start_after);
+            return is_expected.then_some(FilterChange::MayGain);
+        };
+        // Version 0.1.1 leaves every lane of a format 1 file marked as new.
+        if route.stopped.is_some() || (route.is_new && can_set_aside) {
+            return Some(FilterChange::MayGain);
+        }
+        let gained = topics::only_in(configured.filter(|next| !route.has_filter_of(next))?, &route.routing);
+        Some(if gained.is_empty() { FilterChange::Loses } else { FilterChange::MayGain })
+    };
+    Ok(history.lanes_of(destination).filter_map(of_lane).max())
 }

@@ -38,9 +38,13 @@ impl<'a> LaneView<'a> {
         self.state.blocked.values().map(|line| line.first.prev()).fold(self.state.acked, Seq::min)
     }
 
+    pub(super) fn line_of(&self, event: &Event) -> Line {
+        Line::among(&self.state.blocked, event, self.at.split.ordering)
+    }
+
     /// The blocked key that contains an event of this lane.
     pub(super) fn key_of(&self, event: &Event) -> Option<(&Line, &BlockedLine)> {
-        let found = self.state.blocked.get_key_value(&Line::of(event, self.at.split.ordering));
+        let found = self.state.blocked.get_key_value(&self.line_of(event));
         let Decisions { buried, replayed, .. } = &self.state.decisions;
         found
             .filter(|(_, row)| row.first <= event.seq && !buried.contains(&event.seq) && !replayed.contains(&event.seq))

@@ -68,7 +68,7 @@ impl Plan {
             if !lane.owns(&event) {
                 return Ok(ControlFlow::Continue(()));
             }
-            let (line, is_blocked) = (Line::of(&event, lane.at.split.ordering), lane.key_of(&event).is_some());
+            let (line, is_blocked) = (lane.line_of(&event), lane.key_of(&event).is_some());
             let takes = routing.takes(&event) && !decisions.replayed.contains(&seq);
             if !lane.has_passed(seq) {
                 keys.entry(line).or_default().is_ahead |= takes;

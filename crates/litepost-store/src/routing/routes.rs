@@ -283,6 +283,11 @@ impl History {
         self.recorded.iter().filter(|route| route.through.is_none()).chain(&self.assumed)
     }
 
+    /// Whether a destination, present or past, is a replica, or has no known filter.
+    pub(super) fn may_have_replica(&self) -> bool {
+        !self.assumed.is_empty() || self.recorded.iter().any(|route| route.routing.topics.is_internal())
+    }
+
     /// Whether the destination has an earlier route, which accounts for what it has settled so far.
     pub(super) fn has_closed(&self, destination: &str) -> bool {
         self.of(destination).any(|route| route.through.is_some())

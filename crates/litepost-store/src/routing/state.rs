@@ -56,6 +56,8 @@ pub struct LanePosition {
     pub has_ledger: bool,
     /// The name of the pause, if the whole destination is paused.
     pub pause: Option<String>,
+    /// The number of events that it has passed without taking them.
+    pub passed_over: i64,
 }
 
 impl LanePosition {

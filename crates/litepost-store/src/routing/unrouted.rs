@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
 
 use litepost_core::statement::STATEMENT_KIND;
-use litepost_core::{Millis, Seq, TopicFilter, is_internal_topic};
+use litepost_core::{Millis, REPLICATION_TOPIC, Seq, TopicFilter};
 use serde_json::json;
 
 use super::routes::{self, History};
@@ -98,16 +98,21 @@ impl<'a> Classifier<'a> {
         self.history.lanes.iter().map(|at| at.acked).max().unwrap_or_default()
     }
 
-    /// Whether some destination takes every event after `after`, so that none has to be read.
+    /// Whether some destination has taken every event from `after` to the slowest cursor, so that none has to be read. The pattern
+    /// `*` does not match reserved topics, so that destination must not have passed over any event.
     fn routes_everything(&self, after: Seq) -> bool {
         let all = TopicFilter::all();
-        let takes = |routing: &Routing| !routing.statements_only && routing.topics == all;
+        let takes = |routing: &Routing| {
+            !routing.statements_only
+                && routing.topics == all
+                && self.history.lanes_of(&routing.destination).all(|at| at.passed_over == 0)
+        };
         self.history.routed_after(takes) <= after.max(self.start_after)
     }
 
     /// The position after which every event of this topic and type is routed.
     fn routed_after(&mut self, topic: &str, kind: &str) -> Seq {
-        if is_internal_topic(topic) {
+        if topic == REPLICATION_TOPIC && self.history.may_have_replica() {
             return Seq::ZERO;
         }
         if !self.routed_after.contains_key(topic) {
@@ -181,7 +186,11 @@ fn find(
     let end = classifier.end().max(from);
     let recorded = if available { recorded_after(store, from)? } else { BTreeMap::new() };
     checked.upto = end;
-    if recorded.is_empty() && (drops || classifier.routes_everything(from)) {
+    if recorded.is_empty() && drops {
+        return Ok(None);
+    }
+    if recorded.is_empty() && classifier.routes_everything(from) {
+        checked.upto = classifier.history.lanes.iter().map(|at| at.acked).min().unwrap_or_default().max(from);
         return Ok(None);
     }
     let (mut findings, mut read) = (Findings::default(), 0);

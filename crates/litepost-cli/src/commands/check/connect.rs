@@ -42,8 +42,8 @@ pub(super) struct Looked {
 }
 
 impl Looked {
-    pub(super) fn has(&self, kind: FindingKind) -> bool {
-        self.findings.iter().any(|finding| finding.kind == kind)
+    pub(super) fn count(&self, kind: FindingKind) -> usize {
+        self.findings.iter().filter(|finding| finding.kind == kind).count()
     }
 }
 

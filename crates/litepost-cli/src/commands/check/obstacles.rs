@@ -9,7 +9,7 @@ use litepost::connection::{self, Access};
 
 use litepost::schema::{self, SchemaState};
 use litepost::sqloutbox::{self, DrainLock, LOCK_FILE};
-use litepost::{LedgerProblem, Problem, StoreError, lanes};
+use litepost::{LedgerProblem, Problem, StoreError, lanes, wal_sharing};
 use litepost_relay::config::{Destination, OutboxFile, Policy, Start};
 use litepost_relay::inspect::Finding;
 use litepost_relay::remote;
@@ -39,6 +39,10 @@ pub(super) fn of_file(file: &OutboxFile, any_file_system: bool) -> Vec<Finding> 
         findings.push(Finding::broken(message, hint));
     }
     findings.extend(unwritable(&file.path));
+    let opened = connection::open(&file.path, Access::ReadOnly);
+    if opened.is_ok_and(|connection| wal_sharing::is_mounted_alone(&connection, &file.path)) {
+        findings.push(Finding::weaker(wal_sharing::MOUNTED_ALONE, wal_sharing::HINT));
+    }
     match stored(file) {
         Ok(obstacles) => findings.extend(obstacles),
         Err(error) => findings.push(broken(&error)),

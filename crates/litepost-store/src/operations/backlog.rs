@@ -1,0 +1,53 @@
+//! Decides whether a destination is drained.
+
+use litepost_core::pipeline::BlockedState;
+use litepost_core::{Millis, Seq};
+use serde::Serialize;
+
+use super::{Progress, progress};
+use crate::admin::KeyFilter;
+use crate::browse::{Position, Wait};
+use crate::lanes::Routing;
+use crate::routing::FilterChange;
+use crate::{Snapshot, StoreError};
+
+/// What a destination has yet to deliver up to a position.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[non_exhaustive]
+pub struct Backlog {
+    /// Its cursors and blocked keys.
+    #[serde(flatten)]
+    pub progress: Progress,
+    /// The events that are paused or held, and so need an operator.
+    pub held: i64,
+    /// Whether a scheduled event is due.
+    pub has_due: bool,
+    /// Whether a change of its topics or tables may still queue older events.
+    pub is_changing: bool,
+}
+
+impl Backlog {
+    /// Whether everything is settled that is due and needs no operator.
+    #[must_use]
+    pub fn is_done(&self) -> bool {
+        self.progress.is_done() && !self.has_due && !self.is_changing
+    }
+}
+
+/// The destination's events up to `until` that are due by `due_by`. `configured` may have its filter.
+pub fn backlog(
+    state: &dyn Snapshot,
+    destination: &str,
+    (until, due_by): (Seq, Millis),
+    configured: &[Routing],
+) -> Result<Backlog, StoreError> {
+    let held = KeyFilter { last: Some(until), ..KeyFilter::of(destination) }.in_state(BlockedState::Held);
+    let (progress, held) = (progress(state, destination, until)?, state.key_totals(&held)?.events);
+    let has_due = progress.waiting > held && {
+        let next = state.blocked_after(Wait::Scheduled, Some(destination), &Position::default(), 1)?;
+        next.iter().any(|event| event.next_attempt <= due_by)
+    };
+    let configured = configured.iter().find(|routing| routing.destination == destination);
+    let is_changing = state.filter_change(destination, configured)? == Some(FilterChange::MayGain);
+    Ok(Backlog { progress, held, has_due, is_changing })
+}

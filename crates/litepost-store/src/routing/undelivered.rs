@@ -1,0 +1,83 @@
+//! Records the settled events that a destination may not have received, and that have no dead letter to show it.
+//!
+//! The positions are ranges in `litepost_meta`, so every format has them. They are stored under the destination's state name,
+//! which a rename keeps.
+
+use std::ops::RangeInclusive;
+
+use litepost_core::{Seq, SeqRanges};
+
+use super::ranges::{common, up_to};
+use super::{BAD_SETTING, RouteState};
+use crate::StoreError;
+
+/// The positions that share one setting for purged events, which bounds its size.
+const POSITIONS_PER_SETTING: i64 = 1_024;
+
+/// Why a settled event does not count as delivered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Undelivered {
+    /// It became a dead letter, which was purged. Recorded one event at a time.
+    Purged,
+    /// A fast-forward passed it.
+    FastForwarded,
+}
+
+impl Undelivered {
+    const ALL: [Self; 2] = [Self::Purged, Self::FastForwarded];
+
+    fn setting(self, state_name: &str, seq: Seq) -> String {
+        match self {
+            Self::Purged => format!("purged:{state_name}:{:016}", seq.0 / POSITIONS_PER_SETTING),
+            Self::FastForwarded => format!("fast_forwarded:{state_name}"),
+        }
+    }
+}
+
+fn read(store: &dyn RouteState, setting: &str) -> Result<SeqRanges, StoreError> {
+    SeqRanges::parse(&store.setting(setting)?.unwrap_or_default()).ok_or(BAD_SETTING)
+}
+
+/// What is recorded for the event at `seq`.
+pub fn find(store: &dyn RouteState, state_name: &str, seq: Seq) -> Result<Option<Undelivered>, StoreError> {
+    for why in Undelivered::ALL {
+        if read(store, &why.setting(state_name, seq))?.contains(seq) {
+            return Ok(Some(why));
+        }
+    }
+    Ok(None)
+}
+
+/// Records `events`.
+pub fn record(
+    store: &dyn RouteState,
+    state_name: &str,
+    why: Undelivered,
+    events: RangeInclusive<Seq>,
+) -> Result<(), StoreError> {
+    if events.is_empty() {
+        return Ok(());
+    }
+    let setting = why.setting(state_name, *events.start());
+    let mut ranges = read(store, &setting)?;
+    ranges.insert_range(*events.start(), *events.end());
+    store.save_setting(&setting, &ranges.to_text(usize::MAX))
+}
+
+/// Deletes the records from `first` on, because those events will be read again.
+pub fn clear(store: &dyn RouteState, state_name: &str, first: Seq) -> Result<(), StoreError> {
+    let later = Undelivered::Purged.setting(state_name, Seq(first.0.saturating_add(POSITIONS_PER_SETTING)));
+    let end = format!("purged:{state_name};");
+    while store.has_settings(&later, &end)? {
+        store.delete_settings(&later, &end)?;
+    }
+    for setting in Undelivered::ALL.map(|why| why.setting(state_name, first)) {
+        let kept = common(&read(store, &setting)?, &up_to(first.prev()));
+        if kept.is_empty() {
+            store.delete_setting(&setting)?;
+        } else {
+            store.save_setting(&setting, &kept.to_text(usize::MAX))?;
+        }
+    }
+    Ok(())
+}
