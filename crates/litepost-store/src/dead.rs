@@ -1,8 +1,12 @@
 //! Dead letters: their types, and filters that select them.
 
-use litepost_core::{Millis, Seq};
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use litepost_core::{Millis, Seq, split_traceback};
 use serde::Serialize;
 
+use crate::snapshot::Direction;
 use crate::{Snapshot, StoreError, Value};
 
 /// A dead letter without its body.
@@ -129,4 +133,65 @@ pub struct DeadCount {
 /// One dead letter with its whole body; `None` if there is none with this id.
 pub fn show(snapshot: &dyn Snapshot, dead_id: i64) -> Result<Option<DeadEvent>, StoreError> {
     Ok(snapshot.dead_letter(dead_id, usize::MAX)?.map(|(letter, _)| letter))
+}
+
+/// The message of a stored error.
+#[must_use]
+pub fn without_traceback(error: Option<String>) -> Option<String> {
+    error.map(|mut error| {
+        error.truncate(split_traceback(&error).0.len());
+        error
+    })
+}
+
+/// The traceback that a handler has left with a dead letter.
+pub fn traceback(snapshot: &dyn Snapshot, dead_id: i64) -> Result<Option<String>, StoreError> {
+    let (filter, mut found) = (DeadFilter { ids: vec![dead_id], ..DeadFilter::default() }, None);
+    snapshot.each_dead_error(&filter, i64::MAX, Direction::Ascending, &mut |row| {
+        found = split_traceback(&String::from_utf8_lossy(row.error.unwrap_or_default())).1.map(str::to_owned);
+        ControlFlow::Break(())
+    })?;
+    Ok(found)
+}
+
+/// The dead letters of a replay that have one reason and topic.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReplayGroup {
+    /// See [`litepost_core::DeadReason`].
+    pub reason: String,
+    /// The events' topic.
+    pub topic: String,
+    /// Their number.
+    pub events: i64,
+    /// How many of them are scheduled for later, and are not sent before then.
+    pub not_due: i64,
+}
+
+/// Counts what a replay would send.
+#[derive(Debug, Default)]
+pub struct ReplayPreview(BTreeMap<(String, String), ReplayGroup>);
+
+impl ReplayPreview {
+    /// Counts these dead letters.
+    pub fn add(&mut self, snapshot: &dyn Snapshot, ids: impl IntoIterator<Item = i64>) -> Result<(), StoreError> {
+        let now = crate::clock::wall();
+        for dead_id in ids {
+            let Some((DeadEvent { summary, deliver_after, .. }, _)) = snapshot.dead_letter(dead_id, 0)? else {
+                continue;
+            };
+            let group = self.0.entry((summary.reason, summary.topic)).or_insert_with_key(|(reason, topic)| {
+                ReplayGroup { reason: reason.clone(), topic: topic.clone(), ..ReplayGroup::default() }
+            });
+            group.events += 1;
+            group.not_due += i64::from(deliver_after.is_some_and(|at| at > now));
+        }
+        Ok(())
+    }
+
+    /// The groups, by reason and topic.
+    #[must_use]
+    pub fn groups(&self) -> Vec<&ReplayGroup> {
+        self.0.values().collect()
+    }
 }

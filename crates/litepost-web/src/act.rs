@@ -14,7 +14,6 @@ use crate::selectors::with_warnings;
 use crate::state::Admin;
 
 /// A relay is given less time than a response may take.
-const WAIT_MS: u64 = 10_000;
 const WAIT_MS_MAX: u64 = 25_000;
 
 /// `actor` is recorded in the audit log unless the request names one.
@@ -26,13 +25,13 @@ pub(crate) async fn perform(
 ) -> Result<Value, Refusal> {
     let sources = admin.shown.sources();
     let Some(source) = sources.get(request.file) else {
-        return Err(Refusal::not_found(format!("there is no outbox file {}", request.file)));
+        return Err(Refusal::not_found(format!("there is no outbox {}", request.file)));
     };
     let store = source.store();
     let actor = request.actor.clone().filter(|name| !name.is_empty()).unwrap_or_else(|| actor.to_owned());
     let reason = request.reason.clone().filter(|text| !text.is_empty());
     let work = move || {
-        let wait = Duration::from_millis(request.wait_ms.unwrap_or(WAIT_MS).min(WAIT_MS_MAX));
+        let wait = Duration::from_millis(request.wait_ms.unwrap_or(WAIT_MS_MAX).min(WAIT_MS_MAX));
         let operator = Operator::open(&*store, Who { actor, reason })?;
         let mut operator = operator.patience(wait).force(request.force).dry_run(request.dry_run);
         let operation = (route.parse)(&request)?;

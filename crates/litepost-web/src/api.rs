@@ -9,6 +9,7 @@ use std::time::Duration;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::IntoResponse;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -16,13 +17,14 @@ use futures_util::Stream;
 use futures_util::stream;
 use litepost_core::Seq;
 use litepost_store::dead::DeadFilter;
+use litepost_store::search::with_headers;
 use litepost_store::{Snapshot, operations};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::auth::{ACTOR, actor};
 use crate::error::{Asked, Placed, Refusal};
-use crate::events::{Query, dead_document, document};
+use crate::events::{Query, dead_document, document, position};
 use crate::operations::{OPERATION_ROUTES, OperationRoute};
 use crate::selectors::{Filter, with_warnings};
 use crate::state::Admin;
@@ -39,7 +41,7 @@ pub(crate) const ROUTES: &[(&str, &str, &[&str], &[&str])] = &[
         &[],
         &["file", "id", "key", "topic", "type", "since", "until", "before", "limit"],
     ),
-    ("/api/events/{file}/{seq}", "One event in full", &["file", "seq"], &[]),
+    ("/api/events/{file}/{seq}", "One event in full; `seq` may also be its id", &["file", "seq"], &[]),
     ("/api/dead", "Dead letters of one file, oldest first", &[], &["file", "destination", "after", "limit"]),
     ("/api/dead/{file}/{dead_id}", "One dead letter in full", &["file", "dead_id"], &[]),
     ("/api/dead/groups", "Unresolved dead letters grouped by error, newest first", &[], &["file", "destination"]),
@@ -62,7 +64,12 @@ pub(crate) const ROUTES: &[(&str, &str, &[&str], &[&str])] = &[
         &["file", "topic", "after", "limit"],
     ),
     ("/api/history", "Throughput, backlog and latency of the last hour, oldest first", &[], &["destination"]),
-    ("/api/timeline/{file}/{seq}", "An event's delivery history at every destination", &["file", "seq"], &[]),
+    (
+        "/api/timeline/{file}/{seq}",
+        "An event's delivery history at every destination; `seq` may also be its id",
+        &["file", "seq"],
+        &[],
+    ),
     (
         "/api/progress",
         "A destination's progress toward a position (default: the newest event), as used by `drain`",
@@ -118,11 +125,12 @@ async fn events(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> 
 
 async fn event(
     State(admin): State<Arc<Admin>>,
-    Placed((file, seq)): Placed<(usize, i64)>,
-) -> Result<Json<Value>, Refusal> {
+    Placed((file, name)): Placed<(usize, String)>,
+) -> Result<impl IntoResponse, Refusal> {
+    let seq = position(&admin, file, name).await?;
     let body = admin.read(file, move |snapshot| litepost_store::search::body(snapshot, Seq(seq), usize::MAX)).await?;
     let body = body.ok_or_else(|| Refusal::not_found(format!("event {seq} is not in the log")))?;
-    Ok(Json(document(&body)))
+    Ok(Json(with_headers(&document(&body), body.headers.as_deref())))
 }
 
 #[derive(Deserialize)]
@@ -151,16 +159,23 @@ async fn dead(State(admin): State<Arc<Admin>>, Asked(query): Asked<DeadQuery>) -
 async fn dead_letter(
     State(admin): State<Arc<Admin>>,
     Placed((file, dead_id)): Placed<(usize, i64)>,
-) -> Result<Json<Value>, Refusal> {
+) -> Result<impl IntoResponse, Refusal> {
     let letter = admin.read(file, move |snapshot| litepost_store::dead::show(snapshot, dead_id)).await?;
     let letter = letter.ok_or_else(|| Refusal::not_found(format!("there is no dead letter {dead_id}")))?;
-    Ok(Json(dead_document(&letter)))
+    let mut document = dead_document(&letter);
+    if let Some(traceback) =
+        admin.read(file, move |snapshot| litepost_store::dead::traceback(snapshot, dead_id)).await?
+    {
+        document["traceback"] = traceback.into();
+    }
+    Ok(Json(with_headers(&document, letter.headers.as_deref())))
 }
 
 async fn timeline(
     State(admin): State<Arc<Admin>>,
-    Placed((file, seq)): Placed<(usize, i64)>,
+    Placed((file, name)): Placed<(usize, String)>,
 ) -> Result<Json<Value>, Refusal> {
+    let seq = position(&admin, file, name).await?;
     let routing = admin.shown.sources().get(file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
     let look = move |snapshot: &dyn Snapshot| {
         let was_written = (1..=operations::head(snapshot)?.0).contains(&seq);
@@ -181,10 +196,11 @@ struct ProgressQuery {
 }
 
 async fn progress(State(admin): State<Arc<Admin>>, Asked(query): Asked<ProgressQuery>) -> Result<Json<Value>, Refusal> {
+    let routing = admin.shown.sources().get(query.file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
     let look = move |snapshot: &dyn Snapshot| {
         let until = query.until_seq.map_or_else(|| operations::head(snapshot), |seq| Ok(Seq(seq)))?;
-        let found = operations::progress(snapshot, &query.destination, until)?;
-        Ok(json!({ "progress": found, "done": found.is_done() }))
+        let found = operations::backlog(snapshot, &query.destination, (until, crate::state::wall()), &routing)?;
+        Ok(json!({ "progress": found.progress, "done": found.is_done() }))
     };
     Ok(Json(admin.read(query.file, look).await?))
 }

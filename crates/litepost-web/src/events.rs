@@ -74,6 +74,16 @@ impl Query {
     }
 }
 
+/// The position that a path names: a number, or else an event's id.
+pub(crate) async fn position(admin: &Admin, file: usize, name: String) -> Result<i64, Refusal> {
+    if let Ok(seq) = name.parse() {
+        return Ok(seq);
+    }
+    let found =
+        admin.read(file, move |snapshot| litepost_store::operations::positions_of(snapshot, &name, None)).await?;
+    found.first().map(|seq| seq.0).ok_or_else(|| Refusal::not_found("no event in the log has this id".to_owned()))
+}
+
 /// A time of a form or a program; empty is none.
 pub(crate) fn time(text: &str) -> Result<Option<Millis>, String> {
     if text.is_empty() {
@@ -84,11 +94,10 @@ pub(crate) fn time(text: &str) -> Result<Option<Millis>, String> {
     time.or_else(|why| text.parse().map(Millis).map_err(|_| why)).map(Some)
 }
 
-/// An event with its body.
+/// An event with its payload, and without its headers.
 pub(crate) fn document(body: &Body) -> serde_json::Value {
     let mut document = serde_json::json!(body.event);
     set_payload(&mut document, &body.payload);
-    document["headers"] = headers(body.headers.as_deref());
     document["version"] = body.version.into();
     document["source"] = body.source.clone().into();
     document["deliver_after"] = body.deliver_after.map(|at| at.0).into();
@@ -96,11 +105,10 @@ pub(crate) fn document(body: &Body) -> serde_json::Value {
     document
 }
 
-/// A dead letter with its body.
+/// A dead letter with its payload, and without its headers.
 pub(crate) fn dead_document(letter: &litepost_store::dead::DeadEvent) -> serde_json::Value {
     let mut document = serde_json::json!(letter.summary);
     set_payload(&mut document, &letter.payload);
-    document["headers"] = headers(letter.headers.as_deref());
     document["version"] = letter.version.into();
     document["source"] = letter.source.clone().into();
     document["created_at"] = letter.created_at.0.into();
@@ -116,10 +124,6 @@ fn set_payload(document: &mut serde_json::Value, payload: &Value) {
         Value::Blob(bytes) => document["payload_base64"] = BASE64.encode(bytes).into(),
         _ => {}
     }
-}
-
-fn headers(text: Option<&str>) -> serde_json::Value {
-    text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or(serde_json::Value::Null)
 }
 
 /// A payload for people: JSON indented, other text as it is, bytes as base64.

@@ -73,7 +73,23 @@ async fn act(
         let target = link(path, file, &[("destination", &back.unwrap_or_default()), ("done", "true")]);
         return Ok(Redirect::to(&target).into_response());
     }
-    Ok(preview(route, &only_what_was_shown(route, fields, &answer), &answer).into_response())
+    let groups = replay_groups(&admin, file, &answer).await?;
+    Ok(preview(route, &only_what_was_shown(route, fields, &answer), &answer, &groups).into_response())
+}
+
+/// What a replay would send, by reason and topic.
+async fn replay_groups(admin: &Arc<Admin>, file: usize, answer: &Value) -> Result<Markup, Refusal> {
+    let ids: Vec<i64> =
+        answer["replayed"].as_array().into_iter().flatten().filter_map(|one| one["dead_id"].as_i64()).collect();
+    if ids.is_empty() {
+        return Ok(html! {});
+    }
+    let mut preview = litepost_store::dead::ReplayPreview::default();
+    let preview = admin.read(file, move |snapshot| preview.add(snapshot, ids).map(|()| preview)).await?;
+    Ok(html! { ul { @for group in preview.groups() { li {
+        (count(group.events, "event")) " of topic " (group.topic) " with the reason " (group.reason)
+        @if group.not_due > 0 { "; " (group.not_due) " not due yet, and not sent before then" }
+    } } } })
 }
 
 /// What is confirmed is what was shown: a letter that dies between the two is not meant, nor is an event that is written.
@@ -159,7 +175,7 @@ fn changed_payload(letter: &DeadEvent, text: &str) -> Option<String> {
     }
 }
 
-fn preview(route: &OperationRoute, fields: &Fields, answer: &Value) -> Markup {
+fn preview(route: &OperationRoute, fields: &Fields, answer: &Value, groups: &Markup) -> Markup {
     let affects = ["replayed", "discarded", "skipped"].iter().find_map(|name| answer[*name].as_array()).map(Vec::len);
     let warnings: Vec<String> = serde_json::from_value(answer["warnings"].clone()).unwrap_or_default();
     let nothing = affects == Some(0) || answer["paused"] == false || answer["cancelled"] == false;
@@ -170,6 +186,7 @@ fn preview(route: &OperationRoute, fields: &Fields, answer: &Value) -> Markup {
             p { (route.summary) "." }
             (notices(&warnings))
             @if let Some(events) = affects { h2 { (count(i64::try_from(events).unwrap_or(i64::MAX), "event")) } }
+            (groups)
             @if affects == Some(LIMIT_MAX as usize) && route.fields().any(|field| field == "limit") {
                 p class="notice warn" { "This is the most that one action covers. Repeat it for any that remain." }
             }

@@ -24,6 +24,7 @@ use axum::extract::State;
 use axum::http::{HeaderName, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
+use litepost_store::text::age;
 use maud::{DOCTYPE, Markup, html};
 
 use crate::auth::csrf;
@@ -226,16 +227,6 @@ fn facts(rows: &[(&str, String)]) -> Markup {
 
 fn when(ms: i64) -> String {
     jiff::Timestamp::from_millisecond(ms).map_or_else(|_| ms.to_string(), |at| at.strftime("%F %T%.3fZ").to_string())
-}
-
-fn age(ms: i64) -> String {
-    match ms {
-        ..1_000 => format!("{} ms", ms.max(0)),
-        1_000..120_000 => format!("{} s", ms / 1_000),
-        120_000..7_200_000 => format!("{} min", ms / 60_000),
-        7_200_000..172_800_000 => format!("{} h", ms / 3_600_000),
-        _ => format!("{} d", ms / 86_400_000),
-    }
 }
 
 fn size(bytes: u64) -> String {

@@ -14,6 +14,7 @@ use clap::{Args, Subcommand};
 use litepost_store::Value;
 use litepost_store::dead::{self, DeadEvent, DeadFilter, DeadSummary};
 use litepost_store::operations::OperationError;
+use litepost_store::search::with_headers;
 
 use crate::args::Where;
 use crate::failure::Failure;
@@ -92,8 +93,8 @@ struct List {
 /// Show one dead letter.
 #[derive(Debug, Args)]
 struct Show {
-    /// Dead letter ID, from `litepost dead list`
-    dead_id: i64,
+    /// Dead letter ID, from `litepost dead list`, or the event's id
+    dead_id: String,
     #[command(flatten)]
     place: Where,
     /// Print JSON
@@ -165,26 +166,54 @@ fn list_all(list: &List) -> Result<(), Failure> {
 }
 
 fn show_one(show: &Show) -> Result<(), Failure> {
-    let (_, letter) = find(&show.place, show.dead_id)?;
-    if show.json { output::json(&document(&letter)) } else { tell(&letter) }
+    let (path, letter) = find(&show.place, &show.dead_id)?;
+    let traceback = store::read(&path, |snapshot| dead::traceback(snapshot, letter.summary.dead_id))?;
+    if show.json {
+        let mut document = document(&letter);
+        if let Some(traceback) = traceback {
+            document["traceback"] = traceback.into();
+        }
+        return output::json(&with_headers(&document, letter.headers.as_deref()));
+    }
+    tell(&letter)?;
+    let mut out = Out::new();
+    for line in traceback.iter().flat_map(|text| std::iter::once("").chain(text.lines())) {
+        out.line(harmless(line))?;
+    }
+    out.flush()
 }
 
-/// The dead letter with this id, and the one outbox that has it.
-fn find(place: &Where, dead_id: i64) -> Result<(PathBuf, DeadEvent), Failure> {
+/// The dead letter with this ID or event id, and the one outbox that has it.
+fn find(place: &Where, name: &str) -> Result<(PathBuf, DeadEvent), Failure> {
+    let (files, dead_id) =
+        if let Ok(dead_id) = name.parse() { (files(place)?, dead_id) } else { only_of_event(place, name)? };
     let mut found = Vec::new();
-    for path in files(place)? {
+    for path in files {
         let letter = store::read(&path, |snapshot| dead::show(snapshot, dead_id))?;
         found.extend(letter.map(|letter| (path, letter)));
     }
     if found.len() > 1 {
         return Err(Failure::user(
-            format!("several outbox files have a dead letter {dead_id}"),
-            "name the file with --database FILE",
+            format!("several outboxes have a dead letter {dead_id}"),
+            "name the outbox with --database",
         ));
     }
     Ok(found.pop().ok_or(OperationError::UnknownDeadLetter(dead_id))?)
 }
 
+/// The event's open dead letter, or else its newest one.
+fn only_of_event(place: &Where, id: &str) -> Result<(Vec<PathBuf>, i64), Failure> {
+    let (path, newest, open) = select::of_event(place, id)?;
+    match open[..] {
+        [] => Ok((vec![path], newest)),
+        [only] => Ok((vec![path], only)),
+        _ => {
+            Err(Failure::user(format!("event {} has the dead letters {open:?}", harmless(id)), "give one of these IDs"))
+        }
+    }
+}
+
+/// A dead letter with its payload, and without its headers.
 fn document(letter: &DeadEvent) -> serde_json::Value {
     let mut document = serde_json::json!(letter.summary);
     match &letter.payload {
@@ -192,10 +221,6 @@ fn document(letter: &DeadEvent) -> serde_json::Value {
         Value::Blob(bytes) => document["payload_base64"] = BASE64.encode(bytes).into(),
         _ => {}
     }
-    document["headers"] = match letter.headers.as_deref().map(serde_json::from_str) {
-        Some(Ok(headers)) => headers,
-        _ => serde_json::Value::Null,
-    };
     document["version"] = letter.version.into();
     document["source"] = letter.source.clone().into();
     document["created_at"] = letter.created_at.0.into();

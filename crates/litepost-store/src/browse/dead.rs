@@ -150,10 +150,15 @@ fn group_of(row: &DeadError<'_>) -> DeadGroup {
         destination: text(row.destination),
         reason: text(row.reason),
         error_code: row.error_code.map(text),
-        error: row.error.map(text),
+        error: row.error.map(|error| text(message_of(error))),
         count: 1,
         newest_at: row.dead_at,
     }
+}
+
+/// A stored error without its traceback.
+fn message_of(error: &[u8]) -> &[u8] {
+    std::str::from_utf8(error).map_or(error, |error| litepost_core::split_traceback(error).0.as_bytes())
 }
 
 /// The error of one dead letter, and its signature.
@@ -180,7 +185,7 @@ fn write_signature(row: &DeadError<'_>, signature: &mut Vec<u8>) {
     }
     // Where the current word starts in `signature`, and whether it has a digit.
     let (mut start, mut numeric) = (signature.len(), false);
-    for &byte in row.error.unwrap_or_default() {
+    for &byte in message_of(row.error.unwrap_or_default()) {
         match byte {
             b'0'..=b'9' => {
                 signature.truncate(start);

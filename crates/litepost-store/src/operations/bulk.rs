@@ -14,6 +14,7 @@ use super::replay::{self, Appender};
 use super::{NewBody, Operator, Replayed};
 use crate::admin::Commit;
 use crate::dead::{DeadFilter, DeadSummary};
+use crate::routing::undelivered::Undelivered;
 use crate::{StoreError, clock};
 
 impl Operator {
@@ -69,6 +70,9 @@ impl Operator {
                 // After a rewind, only the mark shows that a replay replaces the event.
                 if letter.replayed_as > Some(letter.seq) {
                     tx.mark_replaced(&letter.destination, letter.seq)?;
+                }
+                if letter.replayed_as != Some(letter.seq) {
+                    tx.record_undelivered(&letter.destination, Undelivered::Purged, letter.seq..=letter.seq)?;
                 }
                 tx.purge(&letter.destination, letter.dead_id)
             })?;

@@ -1,6 +1,7 @@
 //! Replays a dead letter as a new event at the end of the log.
 //!
-//! The new event has the id, body and key of the old one and is addressed to the one destination that missed it. Ordering, crash
+//! The new event has the id, body and key of the old one and is addressed to the one destination that missed it. It
+//! keeps a `deliver_after` that is still ahead. Ordering, crash
 //! safety and ledgers therefore need no special case. Invariant: the event and the dead letter change in one transaction.
 
 use litepost_core::pipeline::BlockedState;

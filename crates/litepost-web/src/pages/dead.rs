@@ -127,7 +127,7 @@ async fn dead(State(admin): State<Arc<Admin>>, Asked(query): Asked<Query>) -> Re
             summary {
                 "Filters"
                 @if !query.destination.is_empty() { ": " (query.destination) }
-                @else if admin.shown.sources().len() > 1 { ": one outbox file" }
+                @else if admin.shown.sources().len() > 1 { ": one outbox" }
             }
             (search(&admin, &query))
         }

@@ -31,14 +31,14 @@ async fn destination(
     Extension(history): Extension<Arc<History>>,
     Path((file, name)): Path<(usize, String)>,
 ) -> Result<Markup, Trouble> {
-    let missing = || Refusal::not_found(format!("there is no destination {name} in outbox file {file}"));
+    let missing = || Refusal::not_found(format!("there is no destination {name} in outbox {file}"));
     let looked = admin.file_status(file).await.ok_or_else(missing)?;
     let status = looked.status.as_ref().ok_or_else(missing)?;
     let found = status.destinations.iter().find(|found| found.destination == name).ok_or_else(missing)?;
     let query = WaitingQuery { file, destination: name.clone(), limit: Some(BLOCKED_MAX), ..WaitingQuery::default() };
     let blocked = query.read(&admin, Wait::Blocked).await?;
     let rows: Vec<(&str, String)> = vec![
-        ("Outbox file", looked.database.clone()),
+        ("Outbox", looked.database.clone()),
         ("Skipped", number(found.skipped)),
         ("Expired", number(found.expired)),
         ("Error", found.error.clone().unwrap_or_default()),

@@ -83,7 +83,10 @@ async fn events(State(admin): State<Arc<Admin>>, Asked(mut query): Asked<Query>)
             button type="submit" { "Find" }
         }
         (notices(&warnings))
-        @if results.events.is_empty() { p { "No event matches." } } @else {
+        @if results.events.is_empty() {
+            p { "No event matches." }
+            p { "Delivered events are pruned. To keep them for a day, set " code { "retain = \"1d\"" } " in the app's section of the configuration." }
+        } @else {
             (EVENTS.render(&html! { @for (event, delivery) in results.events.iter().zip(deliveries) { tr { (cells(event, delivery)) } } }))
         }
         (pager(query.before.map(|_| at("")), results.next_before.map(|before| at(&before.to_string()))))
@@ -119,7 +122,8 @@ fn delivery(journeys: &[Journey]) -> Markup {
     }
 }
 
-async fn event(State(admin): State<Arc<Admin>>, Path((file, seq)): Path<(usize, i64)>) -> Result<Markup, Trouble> {
+async fn event(State(admin): State<Arc<Admin>>, Path((file, name)): Path<(usize, String)>) -> Result<Markup, Trouble> {
+    let seq = crate::events::position(&admin, file, name).await?;
     let read = move |snapshot: &dyn Snapshot| litepost_store::search::body(snapshot, Seq(seq), SHOWN_BYTES_MAX);
     let body = admin.read(file, read).await?;
     let routing = admin.shown.sources().get(file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
@@ -164,7 +168,7 @@ fn gone(seq: i64, file: usize, journeys: &[Journey]) -> Result<Markup, Trouble> 
 fn timeline(file: usize, journeys: &[Journey]) -> Markup {
     html! {
         h2 { "Delivery history" }
-        @if journeys.is_empty() { p { "No destination is registered in this file yet." } } @else {
+        @if journeys.is_empty() { p { "No destination is registered in this outbox yet." } } @else {
             div class="scroll" tabindex="0" role="region" aria-label="Delivery history" {
                 table class="cards" {
                     thead { tr { th scope="col" { "Destination" } th scope="col" { "Status" } th scope="col" { "Timeline" } } }
@@ -202,6 +206,8 @@ fn standing(word: &str) -> (&'static str, &str) {
         "dead" => ("bad", "dead letter"),
         "replayed" => ("good", "dead letter, replayed"),
         "discarded" => ("", "dead letter, discarded"),
+        "purged" => ("", "dead letter, purged"),
+        "fast_forwarded" => ("", "fast-forwarded; may not have been sent"),
         "elsewhere" => ("", "a replay for another destination"),
         other => ("", other),
     }

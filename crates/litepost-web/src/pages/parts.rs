@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 
+use litepost_store::health::Severity;
 use litepost_store::status::{Condition, DestinationStatus};
 use maud::{Markup, html};
 
@@ -79,11 +80,13 @@ pub(super) fn badge(class: &str, text: &str) -> Markup {
     html! { span class={ "state " (class) } { (text) } }
 }
 
-/// The CSS class and label of a destination's state. Blocked keys and dead letters rule out green.
+/// The CSS class and label of a destination's state. A problem that needs attention rules out green.
 pub(super) fn state(found: &DestinationStatus) -> (&'static str, &'static str) {
     let label = found.condition.label();
     match found.condition {
-        Condition::Delivering if found.blocked_keys > 0 || found.dead > 0 => ("warn", "needs attention"),
+        Condition::Delivering if found.problems.iter().any(|problem| problem.severity() > Severity::Notice) => {
+            ("warn", "needs attention")
+        }
         Condition::Delivering => ("good", label),
         Condition::Retrying | Condition::Paused | Condition::PartlyPaused => ("warn", label),
         _ => ("bad", label),

@@ -71,7 +71,12 @@ pub(super) fn blocked_table(query: &WaitingQuery, rows: &[Waiting]) -> Markup {
         BLOCKED.cells([
             html! { (name) small { "event " (event_link(query.file, row.seq)) ", " (relative(row.since.0)) } },
             html! { a href=(destination_link(query.file, &row.destination)) { (row.destination) } },
-            optional(row.error.as_deref().or(row.error_code.as_deref())),
+            html! {
+                (optional(row.error.as_deref().or(row.error_code.as_deref())))
+                @if let Some(traceback) = &row.traceback {
+                    details { summary { "Traceback" } pre tabindex="0" { (traceback) } }
+                }
+            },
             html! { (number(row.attempts)) },
             html! { (count(row.events, "event")) },
             row.next_attempt.map_or_else(|| badge("warn", &row.state), |at| relative(at.0)),

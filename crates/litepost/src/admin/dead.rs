@@ -43,11 +43,12 @@ impl DeadAdmin for SqliteTx<'_> {
     }
 
     fn append_replay(&self, dead_id: i64, body: &NewBody, now: Millis) -> Result<Option<Seq>, StoreError> {
-        let sql = "INSERT INTO main.litepost_outbox (id, topic, key, type, payload, headers, version, source, created_at, only_for) \
+        let sql = "INSERT INTO main.litepost_outbox (id, topic, key, type, payload, headers, version, source, created_at, \
+            deliver_after, only_for) \
             SELECT id, topic, key, type, coalesce(?2, payload), CASE WHEN ?3 THEN ?4 ELSE headers END, version, source, \
-            created_at, destination FROM main.litepost_dead WHERE dead_id = ?1";
+            created_at, CASE WHEN deliver_after > ?5 THEN deliver_after END, destination FROM main.litepost_dead WHERE dead_id = ?1";
         let (payload, headers) = (body.payload.clone().map(to_sqlite), body.headers.clone());
-        let values = params![dead_id, payload, headers.is_some(), headers.flatten()];
+        let values = params![dead_id, payload, headers.is_some(), headers.flatten(), now.0];
         let Some(seq) = self.append(sql, values, &format!("the replay of dead letter {dead_id}"))? else {
             return Ok(None);
         };

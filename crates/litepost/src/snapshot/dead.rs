@@ -135,7 +135,7 @@ pub(super) fn summary(row: &Row<'_>) -> rusqlite::Result<DeadSummary> {
         reason: row.get(2)?,
         attempts: row.get(3)?,
         error_code: optional_text(row, 4)?,
-        error: optional_text(row, 5)?,
+        error: litepost_store::dead::without_traceback(optional_text(row, 5)?),
         dead_at: Millis(row.get(6)?),
         replayed_at: optional_millis(row, 7)?,
         replayed_as: row.get::<_, Option<i64>>(8)?.map(Seq),

@@ -1,11 +1,12 @@
 //! `litepost dead replay | discard | purge | export`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use litepost_store::dead::{DeadEvent, DeadFilter};
+use litepost_store::dead::{DeadEvent, DeadFilter, ReplayPreview};
 use litepost_store::operations::{Operation, Outcome, Replayed, Scope, has_dead_letters};
+use litepost_store::search::with_headers;
 use litepost_store::{Reader, StoreError};
 use serde_json::json;
 
@@ -97,29 +98,22 @@ fn rate(text: &str) -> Result<f64, String> {
     }
 }
 
-/// The one file that numbers mean something in.
-fn places(place: &Where, ids: bool) -> Result<Vec<PathBuf>, Failure> {
-    let files = hands::files(place)?;
-    if ids && files.len() > 1 {
-        return Err(Failure::user(
-            "the configuration has several outbox files, and dead letter IDs are per file",
-            "name the file with --database FILE",
-        ));
-    }
-    Ok(files)
-}
-
 /// What a replay has done so far.
 struct Replays {
     list: JsonList,
     count: usize,
     waiting: usize,
     put_back: bool,
+    /// Filled in a dry run.
+    preview: ReplayPreview,
     printed: Result<(), Failure>,
 }
 
 impl Replays {
-    fn add(&mut self, command: &Replay, replayed: &[Replayed]) {
+    fn add(&mut self, command: &Replay, path: &Path, replayed: &[Replayed]) {
+        if command.hands.dry_run && !command.json && self.printed.is_ok() {
+            self.printed = store::read(path, |state| self.preview.add(state, replayed.iter().map(|one| one.dead_id)));
+        }
         self.count += replayed.len();
         self.waiting += replayed.iter().filter(|one| one.waits).count();
         if command.json {
@@ -131,8 +125,14 @@ impl Replays {
 }
 
 pub(super) fn replay(command: &Replay) -> Result<(), Failure> {
-    let mut replays =
-        Replays { list: JsonList::new("replayed"), count: 0, waiting: 0, put_back: false, printed: Ok(()) };
+    let mut replays = Replays {
+        list: JsonList::new("replayed"),
+        count: 0,
+        waiting: 0,
+        put_back: false,
+        preview: ReplayPreview::default(),
+        printed: Ok(()),
+    };
     let outcome = replay_in_files(command, &mut replays);
     if outcome.is_err() && replays.count == 0 {
         return outcome;
@@ -141,29 +141,28 @@ pub(super) fn replay(command: &Replay) -> Result<(), Failure> {
 }
 
 fn replay_in_files(command: &Replay, replays: &mut Replays) -> Result<(), Failure> {
-    let by = &command.which.by;
+    let (by, (letters, mut paths)) = (&command.which.by, command.which.resolve(&command.place)?);
     let operation = match &by.destination {
         Some(destination) if command.in_order => {
             let scope = by.key.clone().map(Scope::Key).or_else(|| by.topic.clone().map(Scope::Topic));
             Operation::ReplayInOrder { destination: destination.clone(), scope: scope.unwrap_or(Scope::Destination) }
         }
         _ => Operation::Replay {
-            letters: command.which.letters(),
+            letters,
             interval: command.rate.map(|rate| Duration::try_from_secs_f64(1.0 / rate).unwrap_or(Duration::MAX)),
         },
     };
     operation.validate()?;
     hands::check_operation(&command.place, &operation)?;
-    let mut paths = places(&command.place, command.which.names_ids())?;
     if let (Operation::ReplayInOrder { destination, scope }, true) = (&operation, paths.len() > 1) {
         paths = files_with_letters(&command.place, destination, scope)?;
     }
     for path in paths {
         command.hands.run(&path, command.taking, &operation, |outcome| match outcome {
-            Outcome::Replayed(chunk) => replays.add(command, &chunk),
+            Outcome::Replayed(chunk) => replays.add(command, &path, &chunk),
             Outcome::ReplayedInOrder(done) => {
                 replays.put_back |= done.put_back;
-                replays.add(command, &done.replayed);
+                replays.add(command, &path, &done.replayed);
             }
             _ => {}
         })?;
@@ -201,11 +200,20 @@ fn print_replayed(command: &Replay, replayed: &[Replayed]) -> Result<(), Failure
 }
 
 fn summarize(command: &Replay, replays: Replays) -> Result<(), Failure> {
+    replays.printed?;
+    let groups = replays.preview.groups();
     if command.json {
         return replays.list.finish(json!({ "dry_run": command.hands.dry_run, "put_back": replays.put_back }));
     }
-    replays.printed?;
     let mut out = Out::new();
+    if !groups.is_empty() {
+        let mut table = output::table(["REASON", "TOPIC", "EVENTS", "NOT DUE YET"]);
+        for group in groups {
+            let (events, not_due) = (group.events.to_string(), group.not_due.to_string());
+            table.add_row([output::harmless(&group.reason), output::harmless(&group.topic), events, not_due]);
+        }
+        out.line(format_args!("\n{}", output::trimmed(&table)))?;
+    }
     match replays.waiting {
         0 => {}
         waiting => out.line(format_args!(
@@ -230,11 +238,12 @@ fn summarize(command: &Replay, replays: Replays) -> Result<(), Failure> {
 }
 
 pub(super) fn discard(command: &Discard) -> Result<(), Failure> {
-    let operation = Operation::Discard { letters: command.which.letters() };
+    let (letters, paths) = command.which.resolve(&command.place)?;
+    let operation = Operation::Discard { letters };
     operation.validate()?;
     hands::check_operation(&command.place, &operation)?;
     let (mut ids, mut count) = (JsonList::new("discarded"), 0);
-    for path in places(&command.place, command.which.names_ids())? {
+    for path in paths {
         command.hands.run(&path, Taking::NONE, &operation, |outcome| {
             if let Outcome::Discarded(chunk) = outcome {
                 count += chunk.len();
@@ -290,7 +299,10 @@ pub(super) fn export(command: &Export) -> Result<(), Failure> {
             let letters = export_page(&mut *reader, &filter).map_err(about)?;
             let Some(last) = letters.last() else { break };
             filter.after = last.summary.dead_id;
-            letters.iter().try_for_each(|letter| out.line(document(letter)))?;
+            for letter in &letters {
+                let line = serde_json::to_string(&with_headers(&document(letter), letter.headers.as_deref()));
+                out.exact_line(&line.map_err(|error| Failure::unexpected(error.to_string(), Failure::OURS))?)?;
+            }
         }
     }
     out.flush()
@@ -303,8 +315,8 @@ fn export_page(reader: &mut dyn Reader, filter: &DeadFilter) -> Result<Vec<DeadE
     let (mut letters, mut bytes) = (Vec::new(), 0);
     for summary in snapshot.dead_letters(filter)? {
         let Some((letter, size)) = snapshot.dead_letter(summary.dead_id, usize::MAX)? else { continue };
+        bytes += size + letter.headers.as_ref().map_or(0, String::len);
         letters.push(letter);
-        bytes += size;
         if bytes >= PAGE_BYTES {
             break;
         }

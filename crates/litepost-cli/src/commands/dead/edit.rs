@@ -19,8 +19,8 @@ use crate::output::{self, Out, harmless};
 /// Replay one dead letter with another body.
 #[derive(Debug, Args)]
 pub(super) struct Edit {
-    /// Dead letter ID, from `litepost dead list`
-    dead_id: i64,
+    /// Dead letter ID, from `litepost dead list`, or the event's id
+    dead_id: String,
     #[command(flatten)]
     place: Where,
     /// The new payload; without this or --headers, the current one opens in $VISUAL or $EDITOR
@@ -45,13 +45,13 @@ pub(super) struct Edit {
 }
 
 pub(super) fn edit(command: &Edit) -> Result<(), Failure> {
-    let (path, letter) = find(&command.place, command.dead_id)?;
+    let (path, letter) = find(&command.place, &command.dead_id)?;
     let body = NewBody {
         payload: new_payload(command, &letter.payload)?,
         headers: command.headers.clone().map(|text| (text != "none").then_some(text)),
     };
     let mut printed = Ok(());
-    let operation = Operation::Edit { dead_id: command.dead_id, body, in_order: command.in_order };
+    let operation = Operation::Edit { dead_id: letter.summary.dead_id, body, in_order: command.in_order };
     command.hands.run(&path, command.taking, &operation, |outcome| {
         if let Outcome::Edited(edited) = outcome {
             printed = print(command, *edited);

@@ -1,5 +1,8 @@
 //! Which dead letters a command is about.
 
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
 use clap::Args;
 use litepost_core::Millis;
 use litepost_store::dead::DeadFilter;
@@ -7,14 +10,15 @@ use litepost_store::operations::{DeadLetters, Selector};
 
 use crate::args::Where;
 use crate::failure::Failure;
-use crate::{flags, hands};
+use crate::output::harmless;
+use crate::{flags, hands, store};
 
 /// Dead letters, by number or by what they have in common.
 #[derive(Clone, Debug, Args)]
 pub(super) struct Select {
-    /// Dead letter IDs, from `litepost dead list`
+    /// Dead letter IDs, from `litepost dead list`, or event ids
     #[arg(value_name = "ID")]
-    ids: Vec<i64>,
+    ids: Vec<String>,
     #[command(flatten)]
     pub(super) by: By,
     /// Select only dead letters with the same error as this one
@@ -80,12 +84,56 @@ impl By {
 }
 
 impl Select {
-    pub(super) fn letters(&self) -> DeadLetters {
-        let filter = DeadFilter { ids: self.ids.clone(), ..self.by.filter() };
-        DeadLetters { filter, same_error_as: self.same_error_as, all: self.all }
+    /// The selected dead letters, and the outboxes to look in.
+    pub(super) fn resolve(&self, place: &Where) -> Result<(DeadLetters, Vec<PathBuf>), Failure> {
+        let (mut ids, mut paths) = (Vec::new(), BTreeSet::new());
+        for name in &self.ids {
+            if let Ok(dead_id) = name.parse() {
+                ids.push(dead_id);
+                continue;
+            }
+            let (path, newest, open) = of_event(place, name)?;
+            // The operation refuses a resolved dead letter, and says why.
+            ids.extend(if open.is_empty() { vec![newest] } else { open });
+            paths.insert(path);
+        }
+        let names_dead_id = self.same_error_as.is_some() || self.ids.iter().any(|name| name.parse::<i64>().is_ok());
+        let paths = if names_dead_id || paths.is_empty() { hands::files(place)? } else { paths.into_iter().collect() };
+        if paths.len() > 1 && (names_dead_id || !ids.is_empty()) {
+            return Err(several_outboxes());
+        }
+        let filter = DeadFilter { ids, ..self.by.filter() };
+        Ok((DeadLetters { filter, same_error_as: self.same_error_as, all: self.all }, paths))
     }
+}
 
-    pub(super) fn names_ids(&self) -> bool {
-        !self.ids.is_empty() || self.same_error_as.is_some()
+fn several_outboxes() -> Failure {
+    Failure::user("there are several outboxes, and each has its own dead letter IDs", "name the outbox with --database")
+}
+
+/// The one outbox with dead letters of the event `id`, the ID of the newest one, and the IDs of those that are open.
+pub(super) fn of_event(place: &Where, id: &str) -> Result<(PathBuf, i64, Vec<i64>), Failure> {
+    const PAGE: u32 = 1_000;
+    let mut found = Vec::new();
+    for path in hands::files(place)? {
+        found.extend(store::read(&path, |snapshot| snapshot.newest_dead_of(id))?.map(|newest| (path, newest)));
     }
+    let Some((path, newest)) = found.pop() else {
+        let message = format!("no dead letter has the ID or event id {}", harmless(id));
+        return Err(Failure::user(message, "run `litepost dead list` to see the IDs"));
+    };
+    if !found.is_empty() {
+        return Err(several_outboxes());
+    }
+    let open = store::read(&path, |snapshot| {
+        let (mut filter, mut open) =
+            (DeadFilter { done: Some(false), limit: PAGE, ..DeadFilter::default() }, Vec::new());
+        loop {
+            let page = snapshot.dead_letters(&filter)?;
+            let Some(last) = page.last() else { return Ok(open) };
+            filter.after = last.dead_id;
+            open.extend(page.iter().filter(|letter| letter.id == id).map(|letter| letter.dead_id));
+        }
+    })?;
+    Ok((path, newest, open))
 }
