@@ -11,6 +11,9 @@ use litepost_relay::stores::PostgresUrl;
 /// The hint for something that an outbox in PostgreSQL does not support.
 pub(crate) const SQLITE_ONLY: &str = "see \"SQLite only\" in docs/postgres.md for alternatives";
 
+/// Words that stand for a database in hints. A copied hint must not create a file with such a name.
+const PLACEHOLDERS: [&str; 3] = ["FILE", "URL", "FILE_OR_URL"];
+
 /// Which outbox files a command is about.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct Where {
@@ -59,6 +62,9 @@ impl TypedValueParser for DatabaseName {
             Some(name) => database_path(name).map_err(invalid)?.into(),
             None => PathBufValueParser::new().parse_ref(command, arg, value)?,
         };
+        if PLACEHOLDERS.iter().any(|word| value == *word) && !path.exists() {
+            return Err(invalid(format!("{} is a placeholder; give the database's path or URL", path.display())));
+        }
         if is_pattern(&path) {
             let name = path.display();
             return Err(invalid(format!(

@@ -5,6 +5,7 @@
 use std::sync::LazyLock;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
+use litepost_store::browse::Wait;
 
 use crate::commands;
 use crate::failure::Failure;
@@ -82,6 +83,12 @@ pub(crate) enum Command {
     Verify(commands::verify::Verify),
     /// Show the delivery status of one event
     Where(commands::locate::Locate),
+    /// List the keys that are failing, held or paused
+    #[command(after_help = commands::waiting::BLOCKED)]
+    Blocked(commands::waiting::List),
+    /// List the events that are scheduled for later
+    #[command(after_help = commands::waiting::SCHEDULED)]
+    Scheduled(commands::waiting::List),
     /// Delete delivered events now
     Prune(commands::prune::Prune),
     /// Resume delivery from a restored or copied outbox
@@ -164,6 +171,8 @@ pub(crate) fn run(cli: Cli) -> Result<(), Failure> {
         Command::Verify(command) => commands::verify::run(&command),
         Command::Prune(command) => commands::prune::run(&command),
         Command::Where(command) => commands::locate::run(&command),
+        Command::Blocked(command) => commands::waiting::run(&command, Wait::Blocked),
+        Command::Scheduled(command) => commands::waiting::run(&command, Wait::Scheduled),
         Command::Adopt(command) => commands::incarnation::adopt(&command),
         Command::FastForward(command) => commands::incarnation::fast_forward(&command),
         Command::Backup(command) => commands::backup::backup(&command),

@@ -14,7 +14,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Everyday commands", &["init", "migrate", "enqueue", "run", "replicate", "status", "top", "tail", "dead"]),
     ("Configure", &["check", "reload", "sinks", "schema", "rename", "forget", "import"]),
     ("Control delivery", &["pause", "resume", "retry", "drain", "skip", "cancel", "rewind"]),
-    ("Diagnose", &["where", "doctor", "verify", "audit"]),
+    ("Diagnose", &["where", "blocked", "scheduled", "doctor", "verify", "audit"]),
     ("Maintain and recover", &["backup", "restore", "adopt", "fast-forward", "prune", "preflight"]),
     ("Consume events", &["inbox", "decrypt"]),
     ("Learn and set up your shell", &["demo", "completions", "man"]),

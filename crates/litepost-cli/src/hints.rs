@@ -5,10 +5,11 @@
 #[cfg(test)]
 mod tests;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use clap::{ArgMatches, Command};
+pub(crate) use litepost_store::text::quoted;
 
 /// Builds the parser that validates suggestions.
 type Parser = fn() -> Command;
@@ -33,7 +34,8 @@ pub(crate) fn remember(matches: &ArgMatches, parser: Parser) {
     for (id, flag) in FLAGS {
         if let Ok(Some(path)) = matches.try_get_one::<PathBuf>(id) {
             // The name of an outbox in PostgreSQL lacks the password and options that a command needs.
-            let value = if crate::store::is_postgres(path) { "URL".to_owned() } else { path.display().to_string() };
+            let value =
+                if crate::store::is_postgres(path) { "postgres://...".to_owned() } else { path.display().to_string() };
             GIVEN.get_or_init(|| (flag, value, parser));
         }
     }
@@ -42,7 +44,7 @@ pub(crate) fn remember(matches: &ArgMatches, parser: Parser) {
 /// Returns `hint` with the recorded flag added to each command in backticks that accepts it.
 pub(crate) fn complete(hint: &str) -> String {
     // The libraries' hints cannot name the file. The flag, or the default configuration, selects it.
-    let hint = hint.replace("migrate --database FILE", "migrate").replace("--create --database FILE", "--create");
+    let hint = hint.replace("migrate --database FILE", "migrate");
     let hint = DESTINATION.get().map_or_else(|| hint.clone(), |name| with_destination(&hint, name));
     GIVEN.get().map_or_else(|| hint.clone(), |(flag, value, parser)| with_flag(&hint, flag, value, *parser))
 }
@@ -53,21 +55,16 @@ pub(crate) fn with_destination(hint: &str, name: &str) -> String {
 }
 
 fn with_flag(hint: &str, flag: &str, value: &str, parser: Parser) -> String {
+    // With a mistyped path, `migrate` would create a database that nothing uses.
+    let is_missing_file = flag == "--database" && !crate::store::exists(Path::new(value));
     let accepts = |text: &str| {
         let words: Vec<&str> = text.split(' ').collect();
         // The flags of `init` describe the file to write.
         matches!(words[..], ["litepost", command, ..] if command != "init")
+            && !(words[1] == "migrate" && is_missing_file)
             && !FLAGS.iter().any(|(_, known)| words.contains(known))
             && parser().try_get_matches_from(words.iter().chain([&flag, &value])).is_ok()
     };
     let part = |text: &str| if accepts(text) { format!("{text} {flag} {}", quoted(value)) } else { text.to_owned() };
     hint.split('`').map(part).collect::<Vec<_>>().join("`")
-}
-
-/// Quotes `text` for a POSIX shell, if it needs it.
-pub(crate) fn quoted(text: &str) -> String {
-    if !text.is_empty() && text.chars().all(|c| c.is_alphanumeric() || "/._-+:@".contains(c)) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', "'\\''"))
 }

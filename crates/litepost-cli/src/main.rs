@@ -8,6 +8,7 @@ mod args;
 mod cli;
 mod clock;
 mod commands;
+mod event_name;
 mod events;
 mod failure;
 mod filesystem;
@@ -38,6 +39,7 @@ use std::process::ExitCode;
 
 use clap::FromArgMatches as _;
 use clap::error::ErrorKind;
+use litepost_relay::sinks::terminal;
 
 use crate::cli::Cli;
 use crate::failure::Failure;
@@ -90,10 +92,15 @@ fn usage(error: &clap::Error) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     // clap repeats an argument that it did not expect.
-    let is_url = |word: &std::ffi::OsString| word.to_string_lossy().contains("://");
+    let is_url = |word: &std::ffi::OsString| places::may_hold_password(word);
     let text = error.to_string();
     match std::env::args_os().filter(is_url).find(|url| error.use_stderr() && text.contains(&*url.to_string_lossy())) {
         Some(url) => report::say(&text.replace(&*url.to_string_lossy(), "URL")),
+        None if std::env::args_os().any(|word| word.to_string_lossy().contains(terminal::is_unsafe))
+            && error.use_stderr() =>
+        {
+            report::say(&text);
+        }
         None => drop(error.print()),
     }
     let unexpected = command.is_some_and(|command| UNEXPECTED_USAGE.iter().any(|&name| command == name));

@@ -88,10 +88,16 @@ fn outboxes_in(folder: &Path) -> Result<Place, Failure> {
     Ok(Place::Folder(files, unreadable))
 }
 
+/// Whether `value` is a URL or a connection string, well-formed or not, which no message may repeat.
+pub(crate) fn may_hold_password(value: &std::ffi::OsStr) -> bool {
+    let text = value.to_string_lossy();
+    text.contains("://") || text.contains(['@', '=']) && litepost_relay::config::database_path(&text).is_err()
+}
+
 /// Loads a configuration; without a name the one in the working folder.
 pub(crate) fn config(named: Option<&Path>, purpose: Purpose) -> Result<Config, Failure> {
     let path = match named {
-        Some(path) if crate::args::postgres_url(path.as_os_str()).is_some() => {
+        Some(path) if may_hold_password(path.as_os_str()) && !path.exists() => {
             return Err(Failure::user("--config names a file, not a URL", "set the URL as `database` in that file"));
         }
         Some(path) => path.to_path_buf(),

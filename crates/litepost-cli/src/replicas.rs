@@ -28,18 +28,6 @@ pub(crate) fn restart_or_remove(database: &Path, name: &str) -> String {
     harmless(&format!("start it again, or end it with `litepost replicate {database} --name {name} --remove`"))
 }
 
-/// The next step for a replica, where it differs from that for other destinations.
-pub(crate) fn next_step(row: &Row, name: &str) -> Option<String> {
-    let database = Path::new(&row.outboxes.first()?.database);
-    match (row.condition?, &row.error) {
-        (Condition::NoRelayRunning, _) if row.configured != Some(true) => {
-            Some(format!("is not running, so the log keeps its changes; {}", restart_or_remove(database, name)))
-        }
-        (Condition::Unavailable, Some(error)) => Some(format!("cannot continue, and is retrying: {}", harmless(error))),
-        _ => None,
-    }
-}
-
 /// Prints a table of the rows that are replicas, if there are any.
 pub(crate) fn table(rows: &[Row], out: &mut Out) -> Result<(), Failure> {
     let mut table = output::table(["REPLICA", "PHASE", "TABLES", "ROWS COPIED", "LAG"]);

@@ -28,5 +28,5 @@ pub mod sinks {
     pub use litepost_sinks::fuzzing;
     pub use litepost_sinks::{find, ledger_ddl, reference, registry};
     #[doc(hidden)]
-    pub use litepost_sinks::{is_mysql_url, missing_feature, rebuild_hint};
+    pub use litepost_sinks::{is_mysql_url, missing_feature, rebuild_hint, reload_handlers, terminal};
 }

@@ -6,6 +6,7 @@ mod read;
 
 use std::any::Any;
 use std::fmt::Debug;
+use std::ops::RangeInclusive;
 
 use litepost_core::pipeline::BlockedLine;
 use litepost_core::{Line, Millis, Seq, SeqRanges, Split};
@@ -16,6 +17,7 @@ use crate::dead::DeadFilter;
 use crate::lanes::FormerSplit;
 use crate::operations::{NewBody, Pause, Who};
 use crate::routing::SettledByLanes;
+use crate::routing::undelivered::Undelivered;
 use crate::snapshot::{Cursor, Snapshot};
 use crate::{Cancellation, StoreError};
 
@@ -131,6 +133,17 @@ pub trait CursorAdmin {
 
     /// See [`crate::routing::after_reinstating`].
     fn reroute_reinstated(&self, destination: &str, events: &[Seq]) -> Result<(), StoreError>;
+
+    /// See [`crate::routing::undelivered::record`].
+    fn record_undelivered(
+        &self,
+        destination: &str,
+        why: Undelivered,
+        events: RangeInclusive<Seq>,
+    ) -> Result<(), StoreError>;
+
+    /// See [`crate::routing::undelivered::clear`].
+    fn clear_undelivered(&self, destination: &str, first: Seq) -> Result<(), StoreError>;
 
     /// Removes the positions after `last` from the closed routes that cover this lane.
     fn truncate_routes(&self, destination: &str, split: &Split, lane: u32, last: Seq) -> Result<(), StoreError>;

@@ -46,8 +46,8 @@ pub trait LogRead: Send {
     /// Some rows of a lane's scheduled events, in any order.
     fn scheduled(&self, destination: &str, lane: u32, which: &ScheduledRows) -> Result<Vec<BlockedLine>, StoreError>;
 
-    /// The number of a lane's blocked lines, scheduled events included.
-    fn count_blocked(&self, destination: &str, lane: u32) -> Result<usize, StoreError>;
+    /// The number of a lane's blocked lines, except for the scheduled events that are due after `due_by`.
+    fn count_blocked(&self, destination: &str, lane: u32, due_by: Millis) -> Result<usize, StoreError>;
 
     /// Fails with [`StoreError::Restored`] if an event that was read has changed since.
     fn recognise(&mut self) -> Result<(), StoreError>;
@@ -100,6 +100,11 @@ pub trait LaneWrite: Send {
 
     /// Requests a lane from a relay that has more than its share. True if the request was made.
     fn ask_for_share(&mut self, destination: &str, lane: u32, claim: &LeaseClaim) -> Result<bool, StoreError>;
+
+    /// Takes and releases the write lock, if applications share it.
+    fn test_write_lock(&mut self) -> Result<(), StoreError> {
+        Ok(())
+    }
 
     /// Removes an abandoned request. True if it was still there.
     fn lapse(&mut self, wish: &Wish) -> Result<bool, StoreError>;

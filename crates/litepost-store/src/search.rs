@@ -3,10 +3,12 @@
 //! The log has no index except its position, because every enqueue would pay for one. A search therefore reads from the newest
 //! event backwards, stops after a given number of rows, and reports where to continue.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use litepost_core::{Millis, Seq, TopicFilter};
 use serde::Serialize;
+use serde_json::value::{RawValue, to_raw_value};
 
 use crate::snapshot::Direction;
 use crate::{Snapshot, StoreError, Value};
@@ -113,6 +115,19 @@ pub fn body(snapshot: &dyn Snapshot, seq: Seq, bytes_max: usize) -> Result<Optio
         text.take_if(|text| text.is_empty());
     }
     Ok(Some(body))
+}
+
+/// Adds stored `headers` to an event's JSON object. They are not parsed, so any depth and every digit is kept. Text that is not
+/// JSON becomes a string.
+#[must_use]
+pub fn with_headers(document: &serde_json::Value, headers: Option<&str>) -> BTreeMap<String, Box<RawValue>> {
+    let fields = document.as_object().into_iter().flatten();
+    let mut fields: BTreeMap<_, _> =
+        fields.map(|(name, value)| (name.clone(), to_raw_value(value).unwrap_or_default())).collect();
+    // JSON allows a line break only between tokens, where a space means the same.
+    let raw = |text: &str| RawValue::from_string(text.replace(['\n', '\r'], " ")).or_else(|_| to_raw_value(text)).ok();
+    fields.insert("headers".into(), headers.filter(|text| !text.is_empty()).and_then(raw).unwrap_or_default());
+    fields
 }
 
 impl Search {

@@ -50,6 +50,11 @@ pub trait Snapshot: EventRead + CursorRead + DeadRead + AsideRead + CancelledRea
     /// The sizes on disk. `log_rows` is left at 0.
     fn disk_usage(&self) -> Result<Growth, StoreError>;
 
+    /// The bytes that are free on the outbox's disk; `None` if that is unknown.
+    fn free_disk_bytes(&self) -> Option<u64> {
+        None
+    }
+
     /// The limit on pending events, if one is set.
     fn max_pending(&self) -> Result<Option<i64>, StoreError>;
 

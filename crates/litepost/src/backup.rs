@@ -139,7 +139,10 @@ struct Replaced {
 /// lost. In WAL mode a connection that is exclusive from its first read on is refused while another one is open.
 fn alone(path: &Path) -> Result<Replaced, StoreError> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let connection = crate::ownership::open(path, flags).doing("opening the file to be replaced")?;
+    let connection = crate::ownership::open(path, flags).map_err(|error| {
+        let (code, message) = crate::error::code_and_message(&error);
+        crate::error::from_open(path, code, &message)
+    })?;
     let taken = connection
         .execute_batch("PRAGMA busy_timeout = 500; PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT")
         .doing("locking the file to be replaced");

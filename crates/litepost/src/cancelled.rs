@@ -54,14 +54,16 @@ pub(crate) fn claim(connection: &Connection, destination: &str, seqs: &[Seq]) ->
     Ok(cancelled)
 }
 
-/// Claims the event of a dead letter that is replayed. It may have been skipped before it was due.
+/// Claims the event of a dead letter that is replayed, and its replay. It may have been skipped before it was due.
 pub(crate) fn claim_replayed(tx: &Connection, dead_id: i64) -> Result<(), StoreError> {
     if !is_available(tx)? {
         return Ok(());
     }
     let sql = "INSERT OR IGNORE INTO main.litepost_relay_claimed (seq) SELECT seq FROM main.litepost_dead d \
         WHERE dead_id = ?1 AND deliver_after > 0 AND (seq >= (SELECT min(seq) FROM main.litepost_outbox) \
-          OR EXISTS (SELECT 1 FROM main.litepost_aside a WHERE a.seq = d.seq))";
+          OR EXISTS (SELECT 1 FROM main.litepost_aside a WHERE a.seq = d.seq)) \
+        UNION ALL SELECT o.seq FROM main.litepost_dead d JOIN main.litepost_outbox o ON o.seq = d.replayed_as \
+        WHERE dead_id = ?1 AND o.deliver_after > 0";
     tx.prepare_cached(sql).and_then(|mut s| s.execute([dead_id])).map(drop).doing(DOING)
 }
 

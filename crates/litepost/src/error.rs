@@ -23,6 +23,9 @@ pub(crate) fn from_code(doing: &'static str, code: i32, message: &str) -> StoreE
 
 /// As `from_code`, for errors on opening, which name the path.
 pub(crate) fn from_open(path: &Path, code: i32, message: &str) -> StoreError {
+    if code == crate::wal_sharing::REFUSED {
+        return crate::wal_sharing::refusal(path, message);
+    }
     match Fault::of(code, message) {
         Fault::NotADatabase => StoreError::NotADatabase { path: path.to_owned() },
         Fault::CannotOpen => StoreError::CannotOpen { path: path.to_owned(), reason: message.to_owned() },

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use rusqlite::{Connection, OptionalExtension as _, TransactionBehavior};
+use rusqlite::{Connection, OptionalExtension as _};
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
@@ -52,8 +52,7 @@ pub(crate) fn claim_as(connection: &mut Connection, path: &Path, tenant: Option<
         Marked::Copy => return Err(StoreError::CopiedFile { path: path.to_owned() }),
         Marked::Not => {}
     }
-    let tx =
-        connection.transaction_with_behavior(TransactionBehavior::Immediate).doing("recording the file's identity")?;
+    let tx = crate::write_lock::begin(connection).doing("recording the file's identity")?;
     // Derived and not random, so that ledgers still recognise a tenant restored from a backup older than its first claim.
     if let Some(tenant) = tenant
         && marked(&tx, path)? == Marked::Not

@@ -127,6 +127,10 @@ impl<Tx> Snapshot for SqliteSnapshot<'_, Tx> {
         })
     }
 
+    fn free_disk_bytes(&self) -> Option<u64> {
+        crate::platform::free_bytes(Path::new(self.connection.path()?).parent()?)
+    }
+
     fn max_pending(&self) -> Result<Option<i64>, StoreError> {
         schema::max_pending(self.connection)
     }

@@ -111,7 +111,7 @@ mod tests {
         let found = damage(&connection, "DELETE FROM litepost_outbox WHERE seq > 6");
         assert_eq!(
             found,
-            ["shop.audit lane 0 has settled event 9, but the log ends at 6; the file may have been restored"]
+            ["shop.audit lane 0 has settled event 9, but the log ends at 6; the database may have been restored"]
         );
     }
 

@@ -2,30 +2,39 @@
 //!
 //! Invariant: exit status 0 means that an event was cancelled, or in a dry run that one would be.
 
+use std::path::Path;
+
 use clap::Args;
-use litepost_store::Cancellation;
-use litepost_store::operations::{Operation, Outcome};
+use litepost_core::Seq;
+use litepost_store::operations::{Operation, Outcome, positions_of};
+use litepost_store::{Cancellation, Snapshot, StoreError};
 
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::hands::{self, Hands, Taking};
 use crate::output::{self, Out, harmless};
+use crate::{clock, event_name, store};
 
 const EXAMPLES: &str = "\
 Examples:
   litepost cancel 01890000-0000-7000-8000-000000000000 --reason 'order withdrawn'
+  litepost cancel --seq 4711
   litepost cancel --topic reminders --dedup-key order-501
 
 The event is cancelled for every destination, and its dedup_key can be used again. Every outbox of
-the configuration is searched; name one with --database. The exit status is 1 if nothing was cancelled.";
+the configuration is searched; name one with --database. The exit status is 1 if nothing was cancelled.
+A number is an ID if an event has it; --seq always names a position.";
 
 /// Cancel a scheduled event before it is due.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Cancel {
-    /// The event's id
-    #[arg(required_unless_present = "dedup_key", conflicts_with_all = ["topic", "dedup_key"])]
+    /// The event's id or position
+    #[arg(required_unless_present_any = ["dedup_key", "seq"], conflicts_with_all = ["topic", "dedup_key"], value_name = "EVENT")]
     event_id: Option<String>,
+    /// The event's position
+    #[arg(long, value_name = "SEQ", conflicts_with_all = ["event_id", "topic", "dedup_key"])]
+    seq: Option<i64>,
     /// With --dedup-key: the event's topic
     #[arg(long, value_name = "TOPIC", requires = "dedup_key")]
     topic: Option<String>,
@@ -43,11 +52,19 @@ pub(crate) struct Cancel {
 
 /// Cancels the event in each outbox that has it.
 pub(crate) fn run(command: &Cancel) -> Result<(), Failure> {
-    let cancellation =
-        Cancellation::from_columns(command.event_id.clone(), command.topic.clone(), command.dedup_key.clone());
+    let mut files = hands::files(&command.place)?;
+    let id = match (&files[..], command.seq) {
+        ([path], _) => id_in(path, command)?,
+        (_, Some(_)) => return Err(event_name::ambiguous_position()),
+        (_, None) => command.event_id.clone(),
+    };
+    if id.is_none() && command.dedup_key.is_none() {
+        files.clear();
+    }
+    let cancellation = Cancellation::from_columns(id, command.topic.clone(), command.dedup_key.clone());
     let operation = Operation::Cancel { cancellation };
     let (mut databases, mut out) = (Vec::new(), Out::new());
-    for path in hands::files(&command.place)? {
+    for path in files {
         let mut cancelled = false;
         command.hands.run(&path, Taking::NONE, &operation, |outcome| {
             cancelled = matches!(outcome, Outcome::Cancelled(true));
@@ -75,4 +92,36 @@ pub(crate) fn run(command: &Cancel) -> Result<(), Failure> {
             "run `litepost where ID` to see the event's state",
         )),
     }
+}
+
+/// The id that the arguments name; `None` if they give none, or a position without a scheduled event.
+fn id_in(path: &Path, command: &Cancel) -> Result<Option<String>, Failure> {
+    let name = command.event_id.as_deref().unwrap_or_default();
+    if command.seq.is_none() && name.parse::<i64>().is_err() {
+        return Ok(command.event_id.clone());
+    }
+    store::sequence(path)?;
+    store::read(path, |snapshot| {
+        let seq = match command.seq {
+            Some(seq) => Some(Seq(seq)),
+            None if positions_of(snapshot, name, None)?.is_empty() => event_name::as_position(snapshot, name)?,
+            None => None,
+        };
+        seq.map_or_else(|| Ok(command.event_id.clone()), |seq| id_at(snapshot, seq))
+    })
+}
+
+/// Events are cancelled by id, so no other scheduled event may have it.
+fn id_at(snapshot: &dyn Snapshot, seq: Seq) -> Result<Option<String>, StoreError> {
+    let Some(body) = snapshot.event_body(seq, 0)? else { return Ok(None) };
+    for other in positions_of(snapshot, &body.event.id, None)?.into_iter().filter(|other| *other != seq) {
+        let due = snapshot.envelope(other)?.and_then(|event| event.deliver_after);
+        if due.is_some_and(|due| due.0 > clock::wall_ms()) && snapshot.cancelled_at(other)?.is_none() {
+            return Err(StoreError::Refused {
+                message: format!("event {other} has the same id as event {seq}, and would be cancelled too"),
+                way_out: "give the id to cancel every scheduled event that has it",
+            });
+        }
+    }
+    Ok(Some(body.event.id))
 }

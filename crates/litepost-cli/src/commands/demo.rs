@@ -131,9 +131,7 @@ fn perform(command: &Demo, stage: &Stage) -> Result<u32, Failure> {
 
 fn say(command: &Demo, text: std::fmt::Arguments<'_>) {
     if !command.json {
-        use std::io::Write as _;
-        // Progress is for people; when stderr is gone there are none.
-        let _ = writeln!(std::io::stderr(), "{text}");
+        report::say(&text.to_string());
     }
 }
 

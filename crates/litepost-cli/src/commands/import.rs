@@ -37,7 +37,7 @@ published_at, failed_at, attempts and error.
 
 Without --config, only rows whose namespace matches the file name are imported, as in sqloutbox, and
 dead letters are not. Rows are moved in batches within the same file. A running relay does this
-automatically. Exits with status 1 if rows are missing or were not imported.";
+automatically. Exits with status 1 if rows were not imported, or are missing without --accept-missing.";
 
 /// Take over the rows of sqloutbox or of a status-column outbox.
 #[derive(Debug, Args)]
@@ -130,7 +130,7 @@ pub(crate) fn run(command: &Import) -> Result<(), Failure> {
     }
     let wrong = |file: &FileReport| {
         file.error.is_some()
-            || file.findings.iter().any(|finding| finding.kind == FindingKind::Missing)
+            || (!command.accept_missing && file.findings.iter().any(|finding| finding.kind == FindingKind::Missing))
             || (!command.dry_run && !file.left.is_empty())
     };
     if report.files.iter().any(wrong) { Err(Failure::Finding) } else { Ok(()) }

@@ -5,7 +5,6 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use litepost_core::Seq;
 use litepost_relay::config::Purpose;
 use litepost_store::operations::{Incarnated, Operation, Outcome};
 use serde::Serialize;
@@ -53,9 +52,9 @@ pub(crate) struct FastForward {
     /// Only for this destination, app.name
     #[arg(long, value_name = "APP.NAME")]
     destination: Option<String>,
-    /// Up to this position instead of the end of the log
-    #[arg(long, value_name = "SEQ", value_parser = clap::value_parser!(i64).range(0..))]
-    to: Option<i64>,
+    /// Up to this event, by its position or id, instead of the end of the log
+    #[arg(long, value_name = "EVENT")]
+    to: Option<String>,
     #[command(flatten)]
     how: How,
 }
@@ -89,7 +88,9 @@ pub(crate) fn adopt(command: &Adopt) -> Result<(), Failure> {
 
 /// Fast-forwards.
 pub(crate) fn fast_forward(command: &FastForward) -> Result<(), Failure> {
-    let (destination, to) = (command.destination.clone(), command.to.map(Seq));
+    let files = [only(&command.place)?];
+    let to = command.to.as_deref().map(|name| crate::event_name::resolve(name, &files, None)).transpose()?;
+    let (destination, to) = (command.destination.clone(), to.map(|(_, seq)| seq));
     run(&command.place, &command.how, &Operation::FastForward { destination, to, in_place: command.how.in_place })
 }
 
@@ -98,10 +99,7 @@ fn only(place: &Where) -> Result<PathBuf, Failure> {
     let mut files = place.load(Purpose::Look)?.files();
     match files.pop() {
         Some(path) if files.is_empty() => Ok(path),
-        _ => Err(Failure::user(
-            "the configuration names several outbox files",
-            "name the restored one with --database FILE",
-        )),
+        _ => Err(Failure::user("the configuration names several outboxes", "name the restored one with --database")),
     }
 }
 

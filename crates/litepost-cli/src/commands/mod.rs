@@ -43,6 +43,7 @@ pub(crate) mod top;
 #[cfg(all(feature = "torture", target_os = "linux"))]
 pub(crate) mod torture;
 pub(crate) mod verify;
+pub(crate) mod waiting;
 
 #[cfg(not(feature = "top"))]
 pub(crate) use self::absent::top;

@@ -71,7 +71,7 @@ pub(crate) fn run(command: &Rename) -> Result<(), Failure> {
         done.extend(changed.map(|changed| (file, from, &*to.name, changed)));
     }
     if done.is_empty() {
-        let message = format!("no outbox file of {} knows {}", harmless(&command.new), harmless(&command.old));
+        let message = format!("no outbox of {} knows {}", harmless(&command.new), harmless(&command.old));
         return Err(Failure::user(message, "check the old name; `litepost status` lists the destinations"));
     }
     if command.json {

@@ -3,10 +3,10 @@
 //! Invariant: it works with or without a running relay, in every outbox file that knows the destination.
 
 use clap::Args;
-use litepost_core::Seq;
 use litepost_store::operations::{Operation, Outcome, Retried};
 
 use crate::args::Where;
+use crate::event_name;
 use crate::failure::Failure;
 use crate::hands::{self, Hands, Taking};
 use crate::output::{self, Out, harmless};
@@ -28,9 +28,9 @@ pub(crate) struct Retry {
     /// Only this key
     #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
     key: Option<String>,
-    /// Only the key that this event blocks
-    #[arg(long, value_name = "SEQ")]
-    seq: Option<i64>,
+    /// Only the key that this event blocks, by its position or id
+    #[arg(long, value_name = "EVENT")]
+    seq: Option<String>,
     #[command(flatten)]
     place: Where,
     #[command(flatten)]
@@ -44,14 +44,12 @@ pub(crate) struct Retry {
 
 /// Makes the blocked keys due.
 pub(crate) fn run(command: &Retry) -> Result<(), Failure> {
-    let files = hands::files_of(&command.place, &command.destination)?;
-    if files.len() > 1 && command.seq.is_some() {
-        return Err(Failure::user(
-            "several outbox files deliver to this destination, and positions are per file",
-            "name the file with --database FILE",
-        ));
+    let (mut files, mut seq) = (hands::files_of(&command.place, &command.destination)?, None);
+    if let Some(name) = &command.seq {
+        let (path, found) = event_name::resolve(name, &files, Some(&command.destination))?;
+        (files, seq) = (vec![path], Some(found));
     }
-    let (destination, key, seq) = (command.destination.clone(), command.key.clone(), command.seq.map(Seq));
+    let (destination, key) = (command.destination.clone(), command.key.clone());
     let operation = Operation::Retry { destination, key, seq };
     let mut total = Retried::default();
     let mut add = |outcome| {

@@ -9,6 +9,7 @@ use litepost_relay::remote::{self, Loss};
 use litepost_store::operations::{self, Lost, Operation, Outcome, RewindTo, Rewound};
 
 use crate::args::Where;
+use crate::event_name;
 use crate::failure::Failure;
 use crate::hands::{self, Hands, Taking};
 use crate::output::{self, Out, harmless};
@@ -33,9 +34,9 @@ nothing twice.";
 pub(crate) struct Rewind {
     /// The destination, as APP.NAME
     destination: String,
-    /// The first event to deliver again: its seq, a time, or an age
-    #[arg(long, value_name = "SEQ|TIME", value_parser = target, required_unless_present = "lost")]
-    to: Option<RewindTo>,
+    /// The first event to deliver again: its position or id, a time, or an age
+    #[arg(long, value_name = "EVENT|TIME", required_unless_present = "lost")]
+    to: Option<String>,
     /// Also apply events that a SQL destination or Redis stream has already applied
     #[arg(long)]
     reapply: bool,
@@ -53,12 +54,26 @@ pub(crate) struct Rewind {
     json: bool,
 }
 
-fn target(text: &str) -> Result<RewindTo, String> {
-    match text.parse::<i64>() {
+/// Reads `--to`. An event's id also narrows `files` to its outbox.
+fn target(text: &str, files: &mut Vec<PathBuf>) -> Result<RewindTo, Failure> {
+    let parsed = match text.parse::<i64>() {
         Ok(seq) if seq > 0 => Ok(RewindTo::Seq(Seq(seq))),
         Ok(_) => Err("a seq must be 1 or more".into()),
         Err(_) => crate::flags::past(text).map(RewindTo::Time),
+    };
+    if !matches!(parsed, Ok(RewindTo::Time(_)))
+        && let Some((path, seq)) = event_name::find_id(text, files, None)?
+    {
+        *files = vec![path];
+        return Ok(RewindTo::Seq(seq));
     }
+    let invalid = |why: String| {
+        Failure::user(
+            format!("--to is not the id of a stored event, and {why}"),
+            "give a position, an id, a time or an age",
+        )
+    };
+    resolve_number(parsed.map_err(invalid)?, files)
 }
 
 /// Reads a number as a Unix time only if it is over ten times the newest position, so no position, even a slightly
@@ -80,13 +95,10 @@ fn resolve_number(to: RewindTo, files: &[PathBuf]) -> Result<RewindTo, Failure> 
 
 /// Rewinds.
 pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
-    let files = hands::files_of(&command.place, &command.destination)?;
-    let to = command.to.map(|to| resolve_number(to, &files)).transpose()?;
+    let mut files = hands::files_of(&command.place, &command.destination)?;
+    let to = command.to.as_deref().map(|text| target(text, &mut files)).transpose()?;
     if files.len() > 1 && matches!(to, Some(RewindTo::Seq(_))) {
-        return Err(Failure::user(
-            "several outbox files deliver to this destination, and positions are per file",
-            "give a time, or name the file with --database FILE",
-        ));
+        return Err(event_name::ambiguous_position());
     }
     let mut done: Vec<Rewound> = Vec::new();
     for path in files {

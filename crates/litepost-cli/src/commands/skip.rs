@@ -3,7 +3,7 @@
 //! Invariant: a skipped event is copied to the dead letters; nothing is deleted. A row that sqloutbox still holds goes to its
 //! dead letters, as its own command has it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use clap::Args;
@@ -16,6 +16,7 @@ use litepost_store::operations::{Operation, Outcome};
 
 use super::status::stuck::{self, StuckRow};
 use crate::args::Where;
+use crate::event_name;
 use crate::failure::Failure;
 use crate::hands::{self, Hands, Of, Taking};
 use crate::listing::JsonList;
@@ -37,17 +38,17 @@ Examples:
 pub(crate) struct Skip {
     /// The destination, as APP.NAME
     destination: Option<String>,
-    /// The events, by their seq
-    #[arg(value_name = "SEQ", conflicts_with_all = ["topic", "key", "all", "hole"])]
-    seqs: Vec<i64>,
+    /// The events, by their position or id
+    #[arg(value_name = "EVENT", conflicts_with_all = ["topic", "key", "all", "hole"])]
+    seqs: Vec<String>,
     #[command(flatten)]
     of: Of,
     /// Skip all pending events
     #[arg(long, conflicts_with_all = ["topic", "key", "hole"])]
     all: bool,
-    /// With --topic, --key or --all: skip no event after this position
-    #[arg(long, value_name = "SEQ", conflicts_with_all = ["seqs", "hole", "lost", "namespace"])]
-    up_to: Option<i64>,
+    /// With --topic, --key or --all: skip no event after this one, by its position or id
+    #[arg(long, value_name = "EVENT", conflicts_with_all = ["seqs", "hole", "lost", "namespace"])]
+    up_to: Option<String>,
     /// Accept the loss of events missing from the log, and continue after the gap
     #[arg(long, conflicts_with_all = ["topic", "key"])]
     hole: bool,
@@ -76,7 +77,8 @@ pub(crate) fn run(command: &Skip) -> Result<(), Failure> {
     if command.lost {
         return accept_loss(command);
     }
-    let seqs = command.seqs.iter().copied().map(Seq).collect();
+    // `meant` finds the positions; until then, only their presence matters.
+    let seqs = vec![Seq::ZERO; command.seqs.len()];
     let named = operation(command, command.destination.clone().unwrap_or_default(), seqs);
     hands::check_operation(&command.place, &named)?;
     let stuck = stuck_rows(command)?;
@@ -120,7 +122,7 @@ fn operation(command: &Skip, destination: String, seqs: Vec<Seq>) -> Operation {
     if command.hole {
         return Operation::AcceptHoles { destination };
     }
-    Operation::Skip { destination, seqs, scope: command.of.scope(), up_to: command.up_to.map(Seq), all: command.all }
+    Operation::Skip { destination, seqs, scope: command.of.scope(), up_to: None, all: command.all }
 }
 
 fn accept_loss(command: &Skip) -> Result<(), Failure> {
@@ -160,14 +162,25 @@ fn meant(command: &Skip, named: &Operation, stuck: &[StuckRow]) -> Result<Vec<(P
         ));
     }
     named.validate()?;
-    let files = hands::files_of(&command.place, command.destination.as_deref().unwrap_or_default())?;
-    if files.len() > 1 && (!command.seqs.is_empty() || command.up_to.is_some()) {
-        return Err(Failure::user(
-            "several outbox files deliver to this destination, and positions are per file",
-            "name the file with --database FILE",
-        ));
+    let destination = command.destination.as_deref().unwrap_or_default();
+    let files = hands::files_of(&command.place, destination)?;
+    if let Some(name) = &command.up_to {
+        let (path, last) = event_name::resolve(name, &files, None)?;
+        let (destination, scope) = (destination.to_owned(), command.of.scope());
+        return Ok(vec![(
+            path,
+            Operation::Skip { destination, seqs: Vec::new(), scope, up_to: Some(last), all: command.all },
+        )]);
     }
-    Ok(files.into_iter().map(|path| (path, named.clone())).collect())
+    if command.seqs.is_empty() {
+        return Ok(files.into_iter().map(|path| (path, named.clone())).collect());
+    }
+    let mut positions: BTreeMap<PathBuf, Vec<Seq>> = BTreeMap::new();
+    for name in &command.seqs {
+        let (path, seq) = event_name::resolve(name, &files, Some(destination))?;
+        positions.entry(path).or_default().push(seq);
+    }
+    Ok(positions.into_iter().map(|(path, seqs)| (path, operation(command, destination.to_owned(), seqs))).collect())
 }
 
 /// The rows that `status` shows under this table and number. They take precedence, because sqloutbox's numbers, positions in

@@ -4,6 +4,8 @@
 
 mod log;
 
+use std::path::PathBuf;
+
 use clap::Args;
 use litepost_core::{Event, Seq, TopicFilter};
 use litepost_relay::config::Purpose;
@@ -35,9 +37,9 @@ pub(crate) struct Tail {
     /// How many events, or "all"
     #[arg(long, short = 'n', value_name = "N|all", default_value = "10", value_parser = count)]
     lines: Count,
-    /// Begin at this position instead of at the end
-    #[arg(long, value_name = "SEQ")]
-    from: Option<i64>,
+    /// Begin at this event, by its position or id, instead of at the end
+    #[arg(long, value_name = "EVENT")]
+    from: Option<String>,
     /// Topics to show, with "*" as a wildcard; repeatable
     #[arg(long, value_name = "PATTERN")]
     topic: Vec<String>,
@@ -67,7 +69,8 @@ const CHUNK_BYTES: usize = 4 << 20;
 /// Shows them.
 pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
     let place = command.place.load_usable(Purpose::Look)?;
-    let files = place.files();
+    let mut files = place.files();
+    let from = command.from.as_deref().map(|name| start(name, &mut files)).transpose()?;
     crate::platform::raise_descriptor_limit();
     let filter = Filter::new(command)?;
     for pattern in &command.topic {
@@ -89,9 +92,12 @@ pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
     let mut out = Out::new();
     let mut after = Vec::new();
     for reader in &mut logs {
-        after.push(first_look(&mut **reader, command, &filter, &mut out)?);
+        after.push(first_look(&mut **reader, command, from, &filter, &mut out)?);
     }
     out.flush()?;
+    if !out.has_lines() && !command.follow && !command.json && (command.key.is_some() || !command.topic.is_empty()) {
+        crate::report::say(&format!("no event matches\n  hint: {}", super::locate::KEEP_HISTORY));
+    }
     match commits {
         Some(mut commits) => loop {
             commits.wait(|| news(&mut logs, &mut after, &filter, command.json, &mut out))?;
@@ -100,11 +106,32 @@ pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
     }
 }
 
+/// Reads `--from`. An event's id also narrows `files` to its outbox.
+fn start(name: &str, files: &mut Vec<PathBuf>) -> Result<Seq, Failure> {
+    if let Ok(seq) = name.parse()
+        && files.len() != 1
+    {
+        return Ok(Seq(seq));
+    }
+    if files.len() > 1 {
+        files.retain(|path| crate::store::exists(path));
+    }
+    let (path, seq) = crate::event_name::resolve(name, files, None)?;
+    *files = vec![path];
+    Ok(seq)
+}
+
 /// Shows what is there; returns the last position seen.
-fn first_look(reader: &mut dyn Log, command: &Tail, filter: &Filter, out: &mut Out) -> Result<Seq, Failure> {
+fn first_look(
+    reader: &mut dyn Log,
+    command: &Tail,
+    from: Option<Seq>,
+    filter: &Filter,
+    out: &mut Out,
+) -> Result<Seq, Failure> {
     let head = reader.head()?;
     let most = command.lines.0;
-    if let Some(from) = command.from {
+    if let Some(Seq(from)) = from {
         return show(reader, Seq(from.saturating_sub(1).max(0)), head, most, filter, command.json, out);
     }
     if most == usize::MAX {
@@ -196,7 +223,7 @@ fn line(reader: &dyn Log, event: &Event, json: bool, out: &mut Out) -> Result<()
     if json {
         let text = serde_json::to_string(&Shown::new(event, reader.dedup_key(event.seq)?.as_deref()))
             .map_err(|error| Failure::unexpected(format!("event {}: {error}", event.seq), "report this as a bug"))?;
-        return out.line(text);
+        return out.exact_line(&text);
     }
     let time = jiff::Timestamp::from_millisecond(event.created_at.0)
         .map_or_else(|_| event.created_at.0.to_string(), |time| time.strftime("%F %T%.3fZ").to_string());

@@ -40,7 +40,7 @@ fn words(line: &str) -> Vec<String> {
     let fill = |word: &str| match word {
         "$DATABASE_URL" | "URL" => "sqlite:consumer.db".to_owned(),
         "AGE" | "TIME" => "1h".to_owned(),
-        _ if word.contains('{') || word.chars().all(|c| c.is_ascii_uppercase() || c == '.') => "1".to_owned(),
+        _ if word.contains('{') || word.chars().all(|c| c.is_ascii_uppercase() || "._".contains(c)) => "1".to_owned(),
         _ => word.to_owned(),
     };
     unquoted.concat().split_whitespace().map(fill).collect()

@@ -67,9 +67,27 @@ const SAVE_PAUSE_MS: i64 = 5;
 /// transaction of the application.
 const REPLICAS_SAVE_MS: i64 = 1_000;
 
+/// How late a cursor in a SQLite file is saved under load, and after the last delivery. Each commit may fail a transaction of
+/// the application. Together with the wait for readers, a crash repeats at most a second.
+const SHARED_SAVE_MS: (i64, i64) = (750, 250);
+
+/// Whether something waits for the saved cursor: a producer at a limit, or another of many files for its turn.
+fn needs_prompt_saves(config: &Config, file: &OutboxFile) -> bool {
+    let waits = |app: &config::App| app.is_pattern() || app.limits.max_pending_bytes.is_some();
+    file.table.is_some()
+        || file.policy.max_pending.is_some()
+        || config.apps.iter().any(|app| app.name == file.app && waits(app))
+}
+
 fn source(config: &Config, file: &OutboxFile) -> SourceConfig {
     let mut destinations: Vec<_> =
         file.routes.iter().map(|(destination, policy)| one(config, file, destination, policy)).collect();
+    if !crate::stores::is_postgres(&file.path) && !needs_prompt_saves(config, file) {
+        for DestinationConfig { pipeline, .. } in &mut destinations {
+            pipeline.save_after_ms = SHARED_SAVE_MS.0;
+            pipeline.save_idle_ms = pipeline.save_idle_ms.max(SHARED_SAVE_MS.1);
+        }
+    }
     if file.routes.iter().all(|(destination, _)| destination.is_replica()) {
         for DestinationConfig { pipeline, .. } in &mut destinations {
             (pipeline.save_after_ms, pipeline.save_pause_ms) = (REPLICAS_SAVE_MS, REPLICAS_SAVE_MS);

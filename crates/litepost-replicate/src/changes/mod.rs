@@ -9,7 +9,7 @@ mod triggers;
 
 use litepost::StoreError;
 use litepost::schema::SchemaState;
-use rusqlite::{Connection, TransactionBehavior};
+use rusqlite::Connection;
 
 use crate::Error;
 use plan::Plan;
@@ -78,7 +78,7 @@ pub fn is_applied(connection: &mut Connection, declaration: &Declaration) -> Res
 
 /// Removes the capture of every table, whichever app declared it, and returns their names. Events stay in the log.
 pub fn remove(connection: &mut Connection) -> Result<Vec<String>, Error> {
-    let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+    let transaction = litepost::write_lock::begin(connection)?;
     let removed = Plan::remove_all(&transaction)?.execute(&transaction)?.removed;
     transaction.commit()?;
     Ok(removed)
@@ -121,7 +121,7 @@ fn carry_out(connection: &mut Connection, declaration: &Declaration, goal: Goal)
     if plan.is_empty() {
         return Ok(plan.report);
     }
-    let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+    let transaction = litepost::write_lock::begin(connection)?;
     let report = Plan::new(&transaction, declaration, goal)?.execute(&transaction)?;
     transaction.commit()?;
     Ok(report)

@@ -90,7 +90,7 @@ pub(super) fn refresh(connection: &Connection) -> Result<bool, Error> {
     if is_current(&*connection.unchecked_transaction()?)? {
         return Ok(false);
     }
-    let tx = litepost::write_lock::begin_between_readers(connection)?;
+    let tx = litepost::write_lock::begin(connection)?;
     if is_current(&tx)? {
         return Ok(false);
     }
@@ -101,7 +101,7 @@ pub(super) fn refresh(connection: &Connection) -> Result<bool, Error> {
 
 /// Has every replica copy `tables` again.
 pub(super) fn copy_again(connection: &Connection, tables: &BTreeSet<String>) -> Result<(), Error> {
-    let tx = litepost::write_lock::begin_between_readers(connection)?;
+    let tx = litepost::write_lock::begin(connection)?;
     install(&tx, tables)?;
     Ok(tx.commit()?)
 }

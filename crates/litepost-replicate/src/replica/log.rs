@@ -13,7 +13,7 @@ use super::key;
 use crate::Error;
 
 /// The topic of all replicas of a database.
-pub const TOPIC: &str = "$litepost.rows";
+pub const TOPIC: &str = litepost_core::REPLICATION_TOPIC;
 
 /// The start of the statement that appends an event.
 pub(super) const APPEND: &str = "INSERT INTO litepost_outbox (id, topic, type, source, payload)";
@@ -32,7 +32,7 @@ pub(super) fn append_marker(connection: &Connection) -> Result<i64, Error> {
 
 /// As [`append_marker`], in a transaction of its own.
 pub(super) fn commit_marker(connection: &Connection) -> Result<i64, Error> {
-    let tx = litepost::write_lock::begin_between_readers(connection)?;
+    let tx = litepost::write_lock::begin(connection)?;
     let seq = append_marker(&tx)?;
     tx.commit()?;
     Ok(seq)

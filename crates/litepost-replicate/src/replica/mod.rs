@@ -150,7 +150,7 @@ impl Replication {
             capture::refresh(&source)?;
             return Ok(selection);
         }
-        let tx = litepost::write_lock::begin_between_readers(&source)?;
+        let tx = litepost::write_lock::begin(&source)?;
         settings::set(&tx, &settings::replica(&self.destination), &self.options)?;
         if stored.is_none() {
             let (tables, skipped) = (selection.tables.len(), selection.skipped.clone());
@@ -324,7 +324,7 @@ pub fn stored_options(database: &Path, destination: &str) -> Result<Option<Optio
 /// The target is not touched. The destination's cursor holds the log until the operator's `forget` removes it.
 pub fn remove(database: &Path, destination: &str) -> Result<bool, Error> {
     let source = connection::open(database, Access::ReadWrite)?;
-    let tx = litepost::write_lock::begin_between_readers(&source)?;
+    let tx = litepost::write_lock::begin(&source)?;
     let existed = settings::delete(&tx, &settings::replica(destination))?;
     settings::delete(&tx, &settings::progress(destination))?;
     if existed || settings::replicas(&tx)?.is_empty() {

@@ -110,7 +110,7 @@ impl Reporter {
             return Ok(());
         }
         if settings::get(connection, &name)?.as_ref() != Some(&progress) {
-            let tx = litepost::write_lock::begin_between_readers(connection)?;
+            let tx = litepost::write_lock::begin(connection)?;
             if settings::text(&tx, &settings::replica(&self.destination))?.is_some() {
                 settings::set(&tx, &name, &progress)?;
             }

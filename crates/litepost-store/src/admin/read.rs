@@ -9,6 +9,8 @@ use crate::StoreError;
 use crate::dead::DeadSummary;
 use crate::lanes::{Routing, Wish};
 use crate::operations::{AuditEntry, Scope};
+use crate::routing::FilterChange;
+use crate::routing::undelivered::Undelivered;
 use crate::snapshot::BlockedKey;
 
 /// Part of every [`crate::snapshot::Snapshot`]. Ranges exclude `after` and include `last`.
@@ -64,6 +66,16 @@ pub trait StateRead {
 
     /// See [`crate::routing::has_taken`].
     fn has_taken(&self, destination: &str, event: &Event) -> Result<Option<bool>, StoreError>;
+
+    /// See [`crate::routing::filter_change`].
+    fn filter_change(
+        &self,
+        destination: &str,
+        configured: Option<&Routing>,
+    ) -> Result<Option<FilterChange>, StoreError>;
+
+    /// See [`crate::routing::undelivered::find`].
+    fn undelivered(&self, destination: &str, seq: Seq) -> Result<Option<Undelivered>, StoreError>;
 
     /// What operators have decided for a destination.
     fn decisions(&self, destination: &str) -> Result<Decisions, StoreError>;

@@ -91,6 +91,9 @@ pub struct Waiting {
     pub error_code: Option<String>,
     /// The destination's message.
     pub error: Option<String>,
+    /// Where a handler has failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub traceback: Option<String>,
     /// When it began to wait.
     pub since: Millis,
     /// When it is sent next; `None` if it waits for an operator.
@@ -149,7 +152,8 @@ fn describe(snapshot: &dyn Snapshot, key: BlockedKey) -> Result<Waiting, StoreEr
         state: if held && key.error_code.as_deref() == Some("paused") { "paused".into() } else { key.state },
         attempts: key.attempts,
         error_code: key.error_code,
-        error: key.error,
+        traceback: key.error.as_deref().and_then(|error| litepost_core::split_traceback(error).1).map(str::to_owned),
+        error: crate::dead::without_traceback(key.error),
         since: key.blocked_at,
         next_attempt: (!held).then_some(key.next_attempt),
     })

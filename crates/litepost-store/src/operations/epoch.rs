@@ -12,6 +12,7 @@ use serde_json::json;
 use super::operator::Tx;
 use super::{Operator, cursors};
 use crate::admin::{Commit, KeyFilter};
+use crate::routing::undelivered::Undelivered;
 use crate::snapshot::Cursor;
 use crate::{StoreError, clock};
 
@@ -110,7 +111,10 @@ fn move_to(tx: Tx<'_>, mut lane: Cursor, to: Seq) -> Result<Moved, StoreError> {
     (lane.acked, lane.acked_above, lane.updated_at) = (to, Some(SeqRanges::default()), clock::wall());
     (lane.state, lane.state_error) = ("closed".into(), None);
     tx.write(|tx| {
-        tx.delete_keys(&KeyFilter::of(&lane.destination).in_lane(lane.lane))?;
+        let keys = KeyFilter::of(&lane.destination).in_lane(lane.lane);
+        let first = tx.key_totals(&keys)?.first.map_or(from.next(), |blocked| blocked.min(from.next()));
+        tx.record_undelivered(&lane.destination, Undelivered::FastForwarded, first..=to)?;
+        tx.delete_keys(&keys)?;
         tx.save_cursor(&lane)
     })?;
     let taken_for_delivered = (lane.counters.delivered - before).max(0);

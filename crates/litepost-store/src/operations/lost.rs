@@ -119,10 +119,18 @@ impl Operator {
     }
 }
 
+/// Removes the stop that a loss has caused, so that `status` no longer asks for a decision. The relay checks the ledger again.
+fn without_stop(lane: Cursor) -> Cursor {
+    match lane.state_error.as_deref().and_then(litepost_core::Unavailable::split_stop) {
+        Some(_) => Cursor { state: "closed".into(), state_error: None, ..lane },
+        None => lane,
+    }
+}
+
 /// Stops expecting the destination to have what it has confirmed.
 pub(super) fn clear_confirmed(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
     for lane in cursors::of(tx, Some(destination))? {
-        tx.save_cursor(&Cursor { reached: Seq::ZERO, ..lane })?;
+        tx.save_cursor(&Cursor { reached: Seq::ZERO, ..without_stop(lane) })?;
     }
     let mut splits = tx.former_splits(destination)?.into_iter();
     splits.try_for_each(|former| tx.save_split(destination, &FormerSplit { reached: Vec::new(), ..former }))
@@ -211,7 +219,7 @@ fn passed_over(
         if loss.split.lane_of(&event) != loss.lane {
             return;
         }
-        let (line, is_dead) = (Line::of(&event, loss.split.ordering), letters.contains(&event.seq));
+        let (line, is_dead) = (Line::among(blocked, &event, loss.split.ordering), letters.contains(&event.seq));
         let waits = match blocked.get(&line) {
             Some(row) if event.seq >= row.first => {
                 !passed.unblocked.contains(&line) && settled.binary_search(&event.seq).is_err()
@@ -262,7 +270,7 @@ fn lower_confirmed(tx: &dyn AdminTx, destination: &str, lost: &Lost) -> Result<(
         losses.map(|lost| lost.remembered.unwrap_or_default()).fold(reached, Seq::min)
     };
     for lane in cursors::of(tx, Some(destination))? {
-        tx.save_cursor(&Cursor { reached: lower(lane.generation, lane.lane, lane.reached), ..lane })?;
+        tx.save_cursor(&Cursor { reached: lower(lane.generation, lane.lane, lane.reached), ..without_stop(lane) })?;
     }
     for former in tx.former_splits(destination)? {
         let reached =

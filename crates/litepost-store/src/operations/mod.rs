@@ -3,6 +3,7 @@
 //! Invariants: every transaction leaves the outbox consistent and includes its audit entry; long operations run in chunks; a dry
 //! run commits nothing; the state of a lane changes only while nobody delivers from it, under a new fencing token.
 
+mod backlog;
 mod bulk;
 mod cancel;
 mod chunks;
@@ -17,6 +18,7 @@ mod operation;
 mod operator;
 mod outlook;
 mod pause;
+mod positions;
 mod recount;
 mod rename;
 mod replay;
@@ -29,6 +31,7 @@ mod take;
 mod timeline;
 mod types;
 
+pub use backlog::{Backlog, backlog};
 pub use cursors::{destinations, head, progress};
 pub use epoch::{Incarnated, Moved};
 pub use forget::Forgotten;
@@ -40,6 +43,7 @@ pub use operation::{DeadLetters, Edited, Operation, OperationError, Outcome};
 pub use operator::{DEFAULT_PATIENCE, Operator};
 pub use outlook::{Outlook, outlook};
 pub use pause::Resumed;
+pub use positions::positions_of;
 pub use rename::{Delivered, delivered_with_ledger};
 pub use replay::{NewBody, Replayed};
 pub use retry::Retried;

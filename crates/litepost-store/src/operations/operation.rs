@@ -134,7 +134,7 @@ pub enum OperationError {
     #[error("nothing was changed")]
     Unchanged,
     /// The outbox is not a copy, and `in_place` is not set.
-    #[error("this file is the original outbox, not a copy")]
+    #[error("this database is the original outbox, not a copy")]
     NotACopy,
     /// The store failed or refused.
     #[error(transparent)]

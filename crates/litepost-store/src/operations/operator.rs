@@ -12,19 +12,22 @@ use crate::failpoint::{self, Point};
 use crate::snapshot::Snapshot;
 use crate::{Store, StoreError};
 
-/// How long a relay is given to hand over its lanes by default.
+/// How long a relay is given to hand over its lanes by default, unless its deliveries may take longer.
 pub const DEFAULT_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Allows for the polling of a heartbeat.
 const BEYOND_LEASE: Duration = Duration::from_secs(2);
 
 /// Performs operations on one outbox.
+#[allow(clippy::struct_excessive_bools, reason = "they are independent options")]
 pub struct Operator {
     pub(super) admin: Box<dyn Admin>,
     pub(super) who: Who,
     /// Identifies this operator's requests for lanes.
     pub(super) nonce: String,
     pub(super) patience: Duration,
+    /// Whether `patience` is extended by the time that a holder's deliveries may take.
+    pub(super) waits_for_calls: bool,
     pub(super) is_cancelled: Box<dyn Fn() -> bool + Send>,
     pub(super) reporter: Box<dyn Fn(i64, i64) + Send>,
     pub(super) force: bool,
@@ -79,6 +82,7 @@ impl Operator {
             admin,
             who,
             patience: DEFAULT_PATIENCE,
+            waits_for_calls: true,
             is_cancelled: Box::new(|| false),
             reporter: Box::new(|_, _| ()),
             force: false,
@@ -90,7 +94,7 @@ impl Operator {
     /// How long a relay is given to hand over its lanes.
     #[must_use]
     pub fn patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+        (self.patience, self.waits_for_calls) = (patience, false);
         self
     }
 

@@ -44,7 +44,9 @@ pub fn outlook(snapshot: &dyn Snapshot, destination: &str, split: &Split, start:
         }
         if acked > head {
             obstacles.push(refused(
-                format!("{destination} has settled event {acked}, but the log ends at {head}: the file was restored"),
+                format!(
+                    "{destination} has settled event {acked}, but the log ends at {head}: the database was restored"
+                ),
                 "put the original database back, or run `litepost adopt` or `litepost fast-forward`",
             ));
         }

@@ -62,6 +62,7 @@ impl Operator {
                     move_back(tx, lane, answer.first.prev(), SeqRanges::default(), unblocked)?;
                 }
                 forget_applied(tx, destination)?;
+                tx.clear_undelivered(destination, answer.first)?;
                 counts.record(tx, destination, &answer)
             })?;
             Ok(((answer, next, chunk), json!(answer)))

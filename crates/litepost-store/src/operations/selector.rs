@@ -54,7 +54,7 @@ impl Selector<'_> {
             }
             let subject = match self {
                 Self::Dead(_) if field != Field::Destination => "no dead letter has",
-                Self::Dead(_) | Self::Audit(_) => "no outbox file has",
+                Self::Dead(_) | Self::Audit(_) => "no outbox has",
                 Self::Events(_) | Self::Pattern(_) => "no stored event has",
             };
             warnings.push(format!("{subject} the {name} {value:?}; {known}"));

@@ -11,6 +11,7 @@ use super::{Journey, Moment};
 use crate::StoreError;
 use crate::dead::DeadSummary;
 use crate::lanes::Routing;
+use crate::routing::undelivered::Undelivered;
 use crate::snapshot::Snapshot;
 
 /// Describes the event at `seq` for every registered destination. A pruned event is settled wherever it is not a dead letter.
@@ -40,8 +41,8 @@ pub fn journeys(state: &dyn Snapshot, seq: Seq, routing: &[Routing]) -> Result<V
         };
         let taken = rules.zip(event.as_ref()).map(|(rules, event)| rules.takes(event));
         let standing = match standing.as_str() {
-            "settled" | "waiting" | "behind" if taken == Some(false) => "not_for_it".to_owned(),
-            "settled" => settled(state, &destination, seq, event.as_ref(), taken.is_some(), &mut moments)?,
+            "waiting" | "behind" if taken == Some(false) => "not_for_it".to_owned(),
+            "settled" => settled(state, &destination, seq, event.as_ref(), taken, &mut moments)?,
             _ => standing,
         };
         moments.sort_by_key(|moment| moment.at);
@@ -50,15 +51,21 @@ pub fn journeys(state: &dyn Snapshot, seq: Seq, routing: &[Routing]) -> Result<V
     Ok(found)
 }
 
-/// Refines "settled", and adds the time from the receipt.
+/// Refines "settled", and adds the time from the receipt. `is_wanted` is the answer of the configured filter.
 fn settled(
     state: &dyn Snapshot,
     destination: &str,
     seq: Seq,
     event: Option<&Event>,
-    routed: bool,
+    is_wanted: Option<bool>,
     moments: &mut Vec<Moment>,
 ) -> Result<String, StoreError> {
+    let undelivered = state.undelivered(destination, seq)?;
+    if undelivered == Some(Undelivered::Purged) {
+        return Ok("purged".to_owned());
+    }
+    // The filter of that time decides about a settled event.
+    let is_taken = event.map_or(Ok(None), |event| state.has_taken(destination, event))?;
     let split = state.split(destination)?;
     let (mut receipt, mut before_start) = (None, false);
     // A pruned event may have been in any lane.
@@ -68,9 +75,14 @@ fn settled(
             before_start |= lane.start_after >= seq;
         }
     }
-    if before_start && receipt.is_none() {
+    if before_start && receipt.is_none() && is_taken != Some(true) && is_wanted != Some(false) {
         return Ok("before_start".to_owned());
     }
+    let routed = match is_taken.or(is_wanted) {
+        Some(false) => return Ok("not_for_it".to_owned()),
+        _ if undelivered.is_some() => return Ok("fast_forwarded".to_owned()),
+        _ => is_wanted.is_some(),
+    };
     if let (Some(receipt), true) = (receipt, routed) {
         let detail = format!(
             "at or before this time, according to the receipt for events {} to {}",
@@ -100,7 +112,11 @@ fn live_state(
         return Ok("behind".to_owned());
     }
     if key.state != BlockedState::Scheduled {
-        let detail = format!("{}; {}", attempts(key.attempts.into()), key.error.unwrap_or_default());
+        let detail = format!(
+            "{}; {}",
+            attempts(key.attempts.into()),
+            crate::dead::without_traceback(key.error).unwrap_or_default()
+        );
         moments.push(Moment { at: key.blocked_at, what: "blocked".into(), detail });
     }
     if key.state != BlockedState::Held {

@@ -131,7 +131,7 @@ pub struct Journey {
     pub destination: String,
     /// `delivered`, `not_for_it`, `settled` (one of the two), `before_start`, `waiting`, `backoff`, `held`, `scheduled`,
     /// `releasing`, `behind` (another event of its ordering group comes first), `skipping`, `dead`, `replayed`, `discarded`,
-    /// `cancelled` or `elsewhere` (a replay for another destination).
+    /// `purged`, `fast_forwarded`, `cancelled` or `elsewhere` (a replay for another destination).
     pub standing: String,
     /// In time order.
     pub moments: Vec<Moment>,

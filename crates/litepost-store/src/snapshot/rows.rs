@@ -108,7 +108,7 @@ pub struct BlockedKey {
 }
 
 /// Sums over the blocked keys of one destination.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BlockedTotals {
     /// Waiting events, in any state.
     pub events: i64,
@@ -120,6 +120,10 @@ pub struct BlockedTotals {
     pub since: Option<Millis>,
     /// Keys in state `held` whose error code is not `paused`.
     pub held: i64,
+    /// Keys in state `backoff` that have an error.
+    pub retrying: i64,
+    /// Keys in state `releasing`, or in `backoff` without an error.
+    pub catching_up: i64,
     /// Keys in state `scheduled`.
     pub scheduled: i64,
     /// The earliest `next_attempt` of the scheduled keys.

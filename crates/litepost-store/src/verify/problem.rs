@@ -215,7 +215,7 @@ impl fmt::Display for Problem {
             ),
             Self::BehindCursor { destination, lane, acked, newest } => write!(
                 f,
-                "{destination} lane {lane} has settled event {acked}, but the log ends at {newest}; the file may have \
+                "{destination} lane {lane} has settled event {acked}, but the log ends at {newest}; the database may have \
                  been restored"
             ),
             Self::NotConserved { destination, lane, passed, accounted } => write!(
@@ -242,7 +242,7 @@ impl fmt::Display for Problem {
             }
             Self::ReceiptBeyondLog { destination, lane, last, newest } => write!(
                 f,
-                "{destination} lane {lane} has a receipt for event {last}, but the log ends at {newest}; the file may \
+                "{destination} lane {lane} has a receipt for event {last}, but the log ends at {newest}; the database may \
                  have been restored"
             ),
             Self::ImportedReceiptDiffers { namespace, first, last } => write!(
@@ -312,17 +312,17 @@ impl Problem {
                  it"
             }
             Self::ReceiptDiffers { .. } => {
-                "compare the events with the destination and restore a backup; the triggers were bypassed or the file \
+                "compare the events with the destination and restore a backup; the triggers were bypassed or the database \
                  is damaged"
             }
             Self::VersionTwice { .. } => {
-                "compare the events with the aggregate; the triggers were bypassed or two files were merged"
+                "compare the events with the aggregate; the triggers were bypassed or two outboxes were merged"
             }
             Self::VersionForgotten { .. } => {
                 "restore the missing rows of litepost_version, using the highest version of each key in the log"
             }
             Self::DeadLetterStray { .. } => {
-                "compare the file with a backup; it may have been restored or merged with another file"
+                "compare the database with a backup; it may have been restored or merged with another"
             }
             Self::SchemaMissing { .. } | Self::GuardDiffers { .. } => {
                 "run `litepost migrate` to repair it; the log is unprotected until then"
@@ -401,7 +401,7 @@ impl fmt::Display for LedgerProblem {
             Self::LogBehind { applied, newest } => {
                 write!(
                     f,
-                    "the destination has applied event {applied}, but the log ends at {newest}; the file may have \
+                    "the destination has applied event {applied}, but the log ends at {newest}; the database may have \
                      been restored"
                 )
             }
@@ -415,14 +415,14 @@ impl fmt::Display for LedgerProblem {
             Self::AnotherEvent { seq } => {
                 write!(
                     f,
-                    "the destination applied a different event at position {seq}; the file may have been restored or \
+                    "the destination applied a different event at position {seq}; the database may have been restored or \
                      copied"
                 )
             }
             Self::NewerLease { remote, here } => {
                 write!(
                     f,
-                    "the destination has fencing token {remote}, but this file has {here}; another copy of the file \
+                    "the destination has fencing token {remote}, but this outbox has {here}; another copy of it \
                      has delivered to it"
                 )
             }
@@ -445,7 +445,7 @@ impl LedgerProblem {
                 "restore the destination's data, run `litepost rewind DESTINATION --lost` to apply the missing events \
                  again, or run `litepost skip DESTINATION --lost` to continue without them"
             }
-            Self::NewerLease { .. } => "stop the other copy's relay; to continue with this file, run `litepost adopt`",
+            Self::NewerLease { .. } => "stop the other copy's relay; to continue with this one, run `litepost adopt`",
         }
     }
 }

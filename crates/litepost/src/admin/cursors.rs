@@ -1,10 +1,13 @@
 //! Writes cursors, blocked keys, former lane assignments and routes.
 
+use std::ops::RangeInclusive;
+
 use litepost_core::pipeline::BlockedLine;
 use litepost_core::{Line, Millis, Seq, SeqRanges, Split};
-use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter};
+use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter, StateRead as _};
 use litepost_store::lanes::FormerSplit;
 use litepost_store::routing;
+use litepost_store::routing::undelivered::{self, Undelivered};
 use litepost_store::snapshot::Cursor;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{params, params_from_iter};
@@ -157,6 +160,19 @@ impl CursorAdmin for SqliteTx<'_> {
 
     fn reroute_reinstated(&self, destination: &str, events: &[Seq]) -> Result<(), StoreError> {
         routing::after_reinstating(&Routes(self.connection), destination, events)
+    }
+
+    fn record_undelivered(
+        &self,
+        destination: &str,
+        why: Undelivered,
+        events: RangeInclusive<Seq>,
+    ) -> Result<(), StoreError> {
+        undelivered::record(&Routes(self.connection), &self.state_name(destination)?, why, events)
+    }
+
+    fn clear_undelivered(&self, destination: &str, first: Seq) -> Result<(), StoreError> {
+        undelivered::clear(&Routes(self.connection), &self.state_name(destination)?, first)
     }
 
     fn truncate_routes(&self, destination: &str, split: &Split, lane: u32, last: Seq) -> Result<(), StoreError> {

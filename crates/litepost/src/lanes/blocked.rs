@@ -95,9 +95,15 @@ pub(crate) fn scheduled(
 }
 
 /// See [`litepost_store::LogRead::count_blocked`].
-pub(crate) fn count(connection: &Connection, destination: &str, lane: u32) -> Result<usize, StoreError> {
-    let sql = "SELECT count(*) FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?2";
-    let count: i64 = connection.query_row(sql, params![destination, lane], |row| row.get(0)).doing(DOING)?;
+pub(crate) fn count(
+    connection: &Connection,
+    destination: &str,
+    lane: u32,
+    due_by: Millis,
+) -> Result<usize, StoreError> {
+    let sql = "SELECT count(*) FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?2 \
+        AND (state <> 'scheduled' OR next_attempt <= ?3)";
+    let count: i64 = connection.query_row(sql, params![destination, lane, due_by.0], |row| row.get(0)).doing(DOING)?;
     Ok(usize::try_from(count).unwrap_or(usize::MAX))
 }
 

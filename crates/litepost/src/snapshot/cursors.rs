@@ -62,7 +62,9 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
             "SELECT coalesce(sum(waiting), 0), coalesce(sum(state <> 'scheduled'), 0), \
             min(iif(state <> 'scheduled', first_seq, NULL)), min(iif(state <> 'scheduled', blocked_at, NULL)), \
             coalesce(sum(state = 'held' AND error_code IS NOT 'paused'), 0), \
-            coalesce(sum(state = 'scheduled'), 0), min(iif(state = 'scheduled', next_attempt, NULL)) \
+            coalesce(sum(state = 'scheduled'), 0), min(iif(state = 'scheduled', next_attempt, NULL)), \
+            coalesce(sum(state = 'backoff' AND error IS NOT NULL), 0), \
+            coalesce(sum(state = 'releasing' OR (state = 'backoff' AND error IS NULL)), 0) \
             FROM main.litepost_blocked WHERE destination = ?1 AND {}",
             not_cancelled(self.connection)?
         );
@@ -75,6 +77,8 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
                 held: row.get(4)?,
                 scheduled: row.get(5)?,
                 due: optional_millis(row, 6)?,
+                retrying: row.get(7)?,
+                catching_up: row.get(8)?,
             })
         };
         self.connection.prepare_cached(&sql).and_then(|mut s| s.query_row([destination], read)).doing(DOING)

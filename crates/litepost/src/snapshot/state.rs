@@ -8,7 +8,8 @@ use litepost_store::admin::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
 use litepost_store::dead::DeadSummary;
 use litepost_store::lanes::{Routing, Wish};
 use litepost_store::operations::{AuditEntry, Scope};
-use litepost_store::routing::{self, RouteState as _};
+use litepost_store::routing::undelivered::{self, Undelivered};
+use litepost_store::routing::{self, FilterChange, RouteState as _};
 use rusqlite::types::Value as Bound;
 use rusqlite::{Params, Row, params, params_from_iter};
 use serde_json::Value as Json;
@@ -154,6 +155,18 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
 
     fn has_taken(&self, destination: &str, event: &Event) -> Result<Option<bool>, StoreError> {
         routing::has_taken(&Routes(self.connection), destination, event)
+    }
+
+    fn filter_change(
+        &self,
+        destination: &str,
+        configured: Option<&Routing>,
+    ) -> Result<Option<FilterChange>, StoreError> {
+        routing::filter_change(&Routes(self.connection), destination, configured)
+    }
+
+    fn undelivered(&self, destination: &str, seq: Seq) -> Result<Option<Undelivered>, StoreError> {
+        undelivered::find(&Routes(self.connection), &self.state_name(destination)?, seq)
     }
 
     fn decisions(&self, destination: &str) -> Result<Decisions, StoreError> {

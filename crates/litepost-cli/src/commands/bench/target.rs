@@ -163,16 +163,8 @@ impl SinkFactory for Watched {
         })
     }
 
-    fn needs_watermark(&self) -> bool {
-        self.factory.needs_watermark()
-    }
-
-    fn remembers(&self) -> bool {
-        self.factory.remembers()
-    }
-
-    fn batches_at_once(&self) -> usize {
-        self.factory.batches_at_once()
+    fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
+        Some(Arc::clone(&self.factory))
     }
 }
 
@@ -198,6 +190,10 @@ impl Sink for WatchedSink {
 
     fn confirmed(&self) -> Option<Seq> {
         self.sink.confirmed()
+    }
+
+    fn prepare_call(&mut self, attempt: u32) -> BoxFuture<'_, ()> {
+        self.sink.prepare_call(attempt)
     }
 
     fn is_closed(&mut self) -> bool {

@@ -61,8 +61,8 @@ pub(super) fn declared(command: &Replicate, purpose: Purpose) -> Result<Config, 
         app.destinations.retain(|destination| destination.is_replica() && matches_name(command, &destination.name));
     }
     config.apps.retain(|app| !app.destinations.is_empty());
-    // That address belongs to `litepost run`, which may be running.
-    config.admin.listen = None;
+    // These belong to `litepost run`. A second heartbeat would hide its failure.
+    (config.admin.listen, config.admin.heartbeat_url) = (None, None);
     match (&command.name, known.is_empty()) {
         (_, true) => Err(Failure::user(
             format!("{} declares no replica", config.source.name()),

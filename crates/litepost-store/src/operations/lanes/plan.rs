@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use litepost_core::pipeline::BlockedLine;
+use litepost_core::pipeline::BlockedState;
 use litepost_core::{Line, LineKind, Seq, SeqRanges, Split};
 
 use super::old::OldLanes;
@@ -174,13 +175,20 @@ fn lanes_under(state: &dyn Snapshot, keys: &[Blocked], from: &Split, to: &Split)
         })?;
     }
     let lane_of = |key: &Blocked| {
+        // A keyless event that failed under `ordering = "keyed"` has its own row, in the lane of its topic.
+        if key.line.kind == LineKind::Event
+            && key.row.state != BlockedState::Scheduled
+            && let Some(event) = state.envelope(key.row.first)?
+        {
+            return Ok(to.lane_of(&event));
+        }
         let is_urgent = match key.line.kind {
             LineKind::Event => urgent.contains(key.row.first),
             LineKind::Key | LineKind::Topic => from.priority_lane() == Some(key.lane),
         };
-        to.priority_lane().filter(|_| is_urgent).unwrap_or_else(|| to.shared_lane_of(&key.line))
+        Ok(to.priority_lane().filter(|_| is_urgent).unwrap_or_else(|| to.shared_lane_of(&key.line)))
     };
-    Ok(keys.iter().map(lane_of).collect())
+    keys.iter().map(lane_of).collect()
 }
 
 /// What each old and each new lane has settled. `lanes` has the new lane of each key.
