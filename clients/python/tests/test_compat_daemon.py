@@ -237,8 +237,7 @@ def test_verify_fails_until_a_lost_row_is_accepted(site, lost):
         status = json.loads(site.cli("status --json"))
         assert [(row["reason"], row["seq"]) for row in status["stuck"]] == [("lost", lost + 1)]
         assert status["destinations"][0]["condition"] == "stopped"
-    # The command reports the loss in its status, too.
-    site.cli(text.partition("accept the loss with `litepost ")[2].partition("`")[0], 1)
+    site.cli(text.partition("accept the loss with `litepost ")[2].partition("`")[0])
     site.cli("verify --db-dir q")
     assert compat.verify_outbox(compat.Outbox(file, "t")).ok
     site.drain()

@@ -28,9 +28,15 @@ impl Drop for Daemon {
 impl Daemon {
     /// Starts `litepost run` and waits until it listens.
     pub(crate) fn start(place: &Place, arguments: &[&str], variables: &[(&str, &str)], token: Option<&str>) -> Self {
-        let log = std::fs::File::create(place.path("relay.log")).unwrap();
         let mut command = place.command(&[&["run"][..], arguments].concat());
-        command.envs(variables.iter().copied()).stdout(Stdio::null()).stderr(log);
+        command.envs(variables.iter().copied());
+        Self::spawn(place, command, token)
+    }
+
+    /// As [`Daemon::start`], for a command that runs a relay in another way.
+    pub(crate) fn spawn(place: &Place, mut command: std::process::Command, token: Option<&str>) -> Self {
+        let log = std::fs::File::create(place.path("relay.log")).unwrap();
+        command.stdout(Stdio::null()).stderr(log);
         let mut daemon =
             Self { child: command.spawn().unwrap(), address: String::new(), token: token.map(str::to_owned) };
         until("the relay listens", || {

@@ -79,8 +79,7 @@ fn what_cannot_be_migrated_is_refused_and_left_as_it_is() {
     let place = Place::new();
     assert_eq!(
         place.bad(1, &["migrate", "--no-create", "--database", "none.db"]),
-        "error: none.db does not exist\n  hint: check the path, or create the file with `litepost migrate --create \
-         --database none.db`\n"
+        "error: none.db does not exist\n  hint: check the path; `litepost migrate` creates the databases that the configuration names\n"
     );
     assert!(!place.path("none.db").exists());
 

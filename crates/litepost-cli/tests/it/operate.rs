@@ -111,7 +111,7 @@ fn pause_drain_skip_rewind_and_resume_beside_a_living_relay() {
     until("it waits", || number(&place, "shop.db", "SELECT coalesce(sum(waiting), 0) FROM litepost_blocked") == 2);
     let answer = place.litepost(&["drain", "shop.copy", "--timeout", "20"]);
     assert_eq!(answer.code, 1, "{answer:?}");
-    assert!(answer.stdout.contains("2 events are paused, held or scheduled"), "{answer:?}");
+    assert!(answer.stdout.contains("2 events are paused or held"), "{answer:?}");
     place.good(&["skip", "shop.copy", "2", "--reason", "no"]);
     until("it is settled", || number(&place, "shop.db", "SELECT count(*) FROM litepost_dead") == 1);
     let resumed = json(&place, &["resume", "shop.copy", "--key", "a", "--json"]);
@@ -120,7 +120,7 @@ fn pause_drain_skip_rewind_and_resume_beside_a_living_relay() {
     let refused = place.bad(1, &["rewind", "shop.copy", "--to", "1"]);
     assert!(refused.contains("exactly once") && refused.contains("--reapply"), "{refused}");
     let unknown = place.bad(1, &["pause", "shop.nobody"]);
-    assert!(unknown.contains("no outbox file has a destination shop.nobody") && unknown.contains("shop.copy"));
+    assert!(unknown.contains("no outbox has a destination shop.nobody") && unknown.contains("shop.copy"));
     assert!(place.bad(1, &["resume", "shop.copy"]).contains("no matching pause or hold"));
     assert_eq!(number(&place, "copy.db", "SELECT count(*) FROM stock WHERE id = 2"), 0);
 }
@@ -182,7 +182,7 @@ fn a_destination_that_was_taken_out_is_forgotten_when_somebody_says_so() {
     assert_eq!(place.good(&["forget", "shop.old", "--dry-run"]), format!("would forget {told}"));
     assert_eq!(place.good(&["forget", "shop.old"]), format!("forgot {told}"));
     assert!(!place.good(&["status"]).contains("shop.old"));
-    assert!(place.bad(1, &["forget", "shop.old"]).contains("no outbox file has a destination shop.old"));
+    assert!(place.bad(1, &["forget", "shop.old"]).contains("no outbox has a destination shop.old"));
     assert_eq!(place.litepost(&["run", "--until-idle"]).code, 0);
     // Dead letters are somebody's work.
     place.write("litepost.toml", "[app.shop]\ndatabase = 'shop.db'\n");

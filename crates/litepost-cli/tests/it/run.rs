@@ -186,7 +186,7 @@ fn a_file_that_cannot_be_delivered_from_is_told_at_once() {
     place.write("litepost.toml", CONFIG);
     assert_eq!(
         place.bad(1, &["run", "--until-idle"]),
-        "error: shop.db does not exist\n  hint: check the path, or create the file with `litepost migrate --create`\n"
+        "error: shop.db does not exist\n  hint: check the path; `litepost migrate` creates the databases that the configuration names\n"
     );
     rusqlite::Connection::open(place.path("shop.db")).unwrap().execute_batch("CREATE TABLE t (x)").unwrap();
     assert_eq!(

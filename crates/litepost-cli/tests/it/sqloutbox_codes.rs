@@ -266,7 +266,7 @@ fn a_row_that_sqloutbox_has_replayed_itself_leaves_a_link_to_nowhere_and_no_loss
         let told = "unless `sqloutbox dead-letter replay` requeued it under a new number";
         assert!(first.code == 1 && first.stdout.contains(told), "{first:#?}");
         assert_eq!(moved(), 0, "the namespace waits");
-        place.litepost(&[&import[..], &["--accept-missing"]].concat());
+        place.good(&[&import[..], &["--accept-missing"]].concat());
         assert_eq!(moved(), 4);
         let last = "SELECT headers ->> '$.sqloutbox-seq' FROM litepost_outbox ORDER BY seq DESC LIMIT 1";
         assert_eq!(count(last), 6, "the replayed one, under its new number");

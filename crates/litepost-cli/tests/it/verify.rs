@@ -71,7 +71,7 @@ fn a_destination_that_knows_more_than_the_file_is_a_finding() {
     assert_eq!(answer.code, 1);
     assert!(
         answer.stdout.contains(
-            "- shop.copy lane 0: the destination has applied event 9, but the log ends at 1; the file may have been \
+            "- shop.copy lane 0: the destination has applied event 9, but the log ends at 1; the database may have been \
              restored\n  hint: put the original database back, run `litepost adopt` "
         ),
         "{answer:#?}"
@@ -160,8 +160,9 @@ fn where_tells_an_events_life() {
     );
     assert_eq!(
         place.bad(1, &["where", "nothing"]),
-        "shop.db: 4 of 4 events read\nerror: no outbox here has an event nothing\n  hint: give the event's id, not its position; \
-         `litepost tail --json` shows both\n"
+        "shop.db: 4 of 4 events read\nerror: no outbox here has an event nothing\n  hint: give the event's id, or its position with --seq \
+         (`litepost tail --json` shows both); delivered events are pruned, so set retain = \"1d\" in the app's section to keep \
+         them for a day\n"
     );
     place.good(&["run", "--until-idle"]);
     place.good(&["prune", "--now"]);

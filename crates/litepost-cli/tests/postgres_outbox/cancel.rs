@@ -230,7 +230,7 @@ fn a_cancelled_unrouted_event_is_not_delivered_later(is_sqlite: bool) {
 fn a_skip_leaves_it_cancellable_and_a_replay_does_not(is_sqlite: bool) {
     let app = App::new(is_sqlite, FILE);
     app.sql(&[schedule("a", 1, LATER), schedule("b", 2, LATER), schedule("c", 3, LATER)].join(";"));
-    app.shop.bad(&["run", "--until-idle"]);
+    app.shop.good(&["run", "--until-idle"]);
     assert!(app.cancel("c"));
     app.shop.good(&["skip", "shop.file", "1", "2", "3"]);
     let _relay = app.shop.relay("relay");

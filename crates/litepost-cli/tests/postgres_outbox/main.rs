@@ -6,8 +6,12 @@ mod cancel;
 mod commands;
 mod delivery;
 mod faults;
+mod health;
 mod in_order;
+#[path = "../incidents/mod.rs"]
+mod incidents;
 mod moving;
+mod outcomes;
 mod relay;
 mod secrets;
 mod support;

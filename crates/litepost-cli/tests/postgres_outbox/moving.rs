@@ -42,11 +42,6 @@ fn assert_applied(shop: &Shop, last: i64) {
     assert_eq!(shop.server.psql(sql), format!("{last}|{last}|{last}|0"));
 }
 
-#[track_caller]
-fn run_beside_a_scheduled_event(shop: &Shop) {
-    assert!(shop.bad(&["run", "--until-idle"]).contains("0 dead; 1 key is blocked or held"));
-}
-
 #[test]
 fn a_live_application_moves_with_its_pending_scheduled_and_dead_events() {
     let (mut shop, mut app, target) = on_sqlite();
@@ -93,7 +88,7 @@ fn a_live_application_moves_with_its_pending_scheduled_and_dead_events() {
     shop.sql("INSERT INTO litepost_outbox (topic, key, payload, dedup_key) VALUES ('users', 'ann', 'again', 'once')");
     let next = "SELECT event_version FROM litepost_enqueue('users', 'next', false, 'ann', next_version => true)";
     assert_eq!(shop.sql(next), "8");
-    run_beside_a_scheduled_event(&shop);
+    shop.good(&["run", "--until-idle"]);
     assert_applied(&shop, last + 20);
     let (users, others): (Vec<_>, Vec<_>) = shop.delivered().into_iter().partition(|event| event["topic"] == "users");
     assert_eq!(each(&users, "version"), json!([7, 8]));
@@ -103,7 +98,7 @@ fn a_live_application_moves_with_its_pending_scheduled_and_dead_events() {
 
     shop.server.psql("ALTER TABLE applied DROP CONSTRAINT applied_n_check");
     shop.good(&["dead", "replay", "1"]);
-    run_beside_a_scheduled_event(&shop);
+    shop.good(&["run", "--until-idle"]);
     assert_eq!(shop.server.psql("SELECT count(*) FROM applied WHERE n = -1"), "1");
     shop.good(&["verify"]);
 }

@@ -38,7 +38,7 @@ fn one_command_copies_follows_and_resumes_after_an_unfit_value() {
     let mut running = Running::of(command);
     running.until_printed("table orders, key 11, column total");
     let status = || place.good(&["status", "--database", "app.db"]);
-    running.until("status has the reason", |_| status().contains("is retrying: table orders, key 11"));
+    running.until("status has the reason", |_| status().contains("is unavailable: table orders, key 11"));
     assert_eq!(server.psql("SELECT name FROM users WHERE id = 2"), "bob", "half of a transaction was applied");
     let lag = |running: &mut Running| -> f64 {
         let metrics = running.get("/metrics");

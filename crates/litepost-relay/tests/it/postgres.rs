@@ -98,7 +98,7 @@ async fn the_ledger_is_compared_with_the_file_and_nothing_is_changed() {
     server.psql("UPDATE litepost_ledger SET seq = 5, token = 1");
     assert_eq!(
         compare().await,
-        ["shop.copy lane 0: the destination has applied event 5, but the log ends at 1; the file may have been \
+        ["shop.copy lane 0: the destination has applied event 5, but the log ends at 1; the database may have been \
              restored"]
     );
 }

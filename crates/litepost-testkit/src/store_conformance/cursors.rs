@@ -164,7 +164,7 @@ pub(super) fn fast_forward_counts_pending_events_as_delivered(create: Create) {
     outbox.lanes.register("shop.other", 1.into(), Start::Earliest).unwrap();
     assert_eq!(
         refused(outbox.operator().fast_forward(Some("shop.none"), None)),
-        "destination shop.none is not registered in this file"
+        "destination shop.none is not registered in this outbox"
     );
     let to = |outbox: &Outbox, to| outbox.operator().fast_forward(Some(D), Some(Seq(to)));
     assert_eq!(refused(to(&outbox, 31)), "the cursor cannot be moved to 31: it must be between 26 and 30");

@@ -71,7 +71,7 @@ pub(super) fn progress_separates_retries_from_held_and_scheduled_events(create: 
     assert_eq!(outbox.read(destinations), [D]);
     assert_eq!(
         refused(outbox.operator().read(|state| progress(state, "shop.none", Seq(1)))),
-        "destination shop.none is not registered in this file"
+        "destination shop.none is not registered in this outbox"
     );
     let line = |kind, name: &str| Line { kind, name: name.into() };
     let settlement = Settlement {

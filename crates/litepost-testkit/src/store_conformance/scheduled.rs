@@ -38,7 +38,7 @@ pub(super) fn a_lane_loads_scheduled_events_by_due_time_and_by_position(create: 
     let read = |which| sorted(log.scheduled(D, 0, &which).unwrap());
     assert_eq!(read(ScheduledRows::Due(Millis(20), Millis(40))), [3, 4]);
     assert_eq!(read(ScheduledRows::Cancelled(vec![Seq(1), Seq(5), Seq(8)])), [5]);
-    assert_eq!(log.count_blocked(D, 0).unwrap(), 5);
+    assert_eq!([19, 30, 50].map(|due_by| log.count_blocked(D, 0, Millis(due_by)).unwrap()), [1, 3, 5]);
 }
 
 pub(super) fn an_interrupted_change_of_lanes_is_finished_or_undone(create: Create) {

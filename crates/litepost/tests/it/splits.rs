@@ -211,7 +211,7 @@ fn a_key_that_waits_in_two_lanes_is_never_thrown_together() {
     let mut relay = LaneStore::open(&file.path).unwrap();
     let other = Split { priority: TopicFilter::parse(["bulk"]).unwrap(), ..two };
     let told = relay.register(D, other, Start::Earliest).unwrap_err().to_string();
-    assert_eq!(told, "destination shop.audit has different priority topics in this file and in the configuration");
+    assert_eq!(told, "destination shop.audit has different priority topics in this outbox and in the configuration");
 }
 
 /// What a destination had confirmed under a former split it must be asked for, until it has confirmed something since: it still had the

@@ -104,8 +104,8 @@ fn deleted_rows_are_missed_wherever_they_stood() {
     assert_eq!(
         told("DELETE FROM litepost_outbox WHERE seq > 1499"),
         [
-            "shop.audit lane 0 has settled event 1500, but the log ends at 1499; the file may have been restored",
-            "shop.audit lane 0 has a receipt for event 1500, but the log ends at 1499; the file may have been restored",
+            "shop.audit lane 0 has settled event 1500, but the log ends at 1499; the database may have been restored",
+            "shop.audit lane 0 has a receipt for event 1500, but the log ends at 1499; the database may have been restored",
         ]
     );
     assert_eq!(
@@ -142,7 +142,7 @@ fn a_cursor_that_was_moved_and_counters_that_were_changed_are_named() {
     assert_eq!(
         told("UPDATE litepost_cursor SET acked = 2001, delivered = delivered + 501"),
         [
-            "shop.audit lane 0 has settled event 2001, but the log ends at 2000; the file may have been restored",
+            "shop.audit lane 0 has settled event 2001, but the log ends at 2000; the database may have been restored",
             "shop.audit: the lane counters total 1990 delivered events, but the topic counters total 1489",
         ]
     );

@@ -37,7 +37,7 @@ pub(super) fn ids(place: &Place, topic: &str) -> Vec<Value> {
     lines(place, topic).iter().map(|event| event["id"].clone()).collect()
 }
 
-/// The exit status is 1 while paused or scheduled events remain.
+/// The exit status is 1 while paused events remain.
 pub(super) fn deliver(place: &Place) {
     let answer = place.litepost(&["run", "--until-idle"]);
     assert!(answer.code <= 1 && answer.stderr.contains(" delivered, "), "{answer:#?}");
