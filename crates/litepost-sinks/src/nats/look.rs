@@ -13,6 +13,9 @@ use crate::inspect::Finding;
 
 const UNCHECKED: &str =
     "make sure that it exists, and that its retention and limits keep events until they are consumed";
+/// A client cannot tell a leaf node without a JetStream domain from a single server.
+const ON_A_LEAF: &str = "if this server is a leaf node and the stream is on its hub, set connection.create_stream = false: \
+    a second stream here would acknowledge events that the hub never receives";
 
 pub(super) async fn look(settings: &Settings, topics: &[String]) -> Result<Vec<Finding>, Unavailable> {
     let connected = connection::connect(settings).await?;
@@ -52,7 +55,7 @@ fn missing(settings: &Settings, connected: &Connected) -> Finding {
     }
     match stream::obstacle(settings, connected) {
         Some((why, hint)) => Finding::broken(format!("there is no stream {name}, and {why}"), hint),
-        None => Finding::creates(format!("the stream {name}")),
+        None => Finding { hint: ON_A_LEAF.to_owned(), ..Finding::creates(format!("the stream {name}")) },
     }
 }
 
