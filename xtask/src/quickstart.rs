@@ -35,16 +35,10 @@ pub fn test() -> Result<(bool, String)> {
     Ok((failed == 0, closing))
 }
 
-/// Builds the binary, and what else the tests run as programs. In one command: each for itself would be built with features of
-/// its own, SQLite included.
+/// Builds the programs that tests run. With `--examples`, dependencies have the same features as in the Rust tests, so none is
+/// compiled again.
 pub fn programs() -> Command {
-    let mut build = cargo(&["build", "--quiet"]);
-    for (package, program) in
-        [("litepost-cli", "litepost"), ("quickstart", "quickstart"), ("litepost-testkit", "litepost-test-servers")]
-    {
-        build.args(["--package", package, "--bin", program]);
-    }
-    build
+    cargo(&["build", "--quiet", "--workspace", "--all-features", "--bins", "--examples"])
 }
 
 /// Builds the binary and returns where it is.
