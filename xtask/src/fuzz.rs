@@ -57,9 +57,9 @@ pub fn run(args: &Args) -> Result<()> {
         return coverage(args);
     }
     let (package, kind, test) = match args.name {
-        Name::Dialect => ("litepost-sinks", &["--lib"][..], "fuzz_dialect"),
+        Name::Dialect => ("litepost-sql", &["--lib"][..], "fuzz_dialect"),
         Name::Templates => ("litepost-sinks", &["--lib"][..], "fuzz_templates"),
-        Name::Hrana => ("litepost-sinks", &["--lib"][..], "fuzz_hrana"),
+        Name::Hrana => ("litepost-sql", &["--lib"][..], "fuzz_hrana"),
         Name::Exec => ("litepost-sinks", &["--lib"][..], "fuzz_exec"),
         Name::Admin => ("litepost-web", &["--test", "it"][..], "fuzz_admin"),
         Name::Outbox => ("litepost", &["--test", "it"][..], "fuzz_outbox"),

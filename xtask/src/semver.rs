@@ -19,7 +19,8 @@ use crate::summary::Summary;
 const RELEASE: &str = "d2d016f";
 
 /// The libraries that are unpublished, or documented as outside semantic versioning. What others re-export from them is checked.
-const EXEMPT: [&str; 4] = ["litepost_engine", "litepost_replicate", "litepost_store", "litepost_testkit"];
+const EXEMPT: [&str; 6] =
+    ["litepost_connect", "litepost_engine", "litepost_replicate", "litepost_sql", "litepost_store", "litepost_testkit"];
 
 /// Checks every library.
 pub fn run() -> Result<()> {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use litepost_core::Seq;
 use litepost_store::lanes::HolderInfo;
+use litepost_store::quote::postgres_literal;
 use litepost_store::{Store as _, StoreError, clock};
 
 use crate::db::Db;
@@ -66,7 +67,7 @@ impl PostgresStore {
         let mut worker = Worker {
             db: self.migrated_db()?,
             name: self.id(),
-            holder: literal(&HolderInfo::current().to_json()),
+            holder: postgres_literal(&HolderInfo::current().to_json()),
             token: None,
             seen: None,
             moved_at: clock::instant(),
@@ -171,7 +172,7 @@ impl Worker {
         let seen = self
             .seen
             .as_ref()
-            .map_or_else(String::new, |(head, history)| format!(", {}, {}", head.0, literal(history)));
+            .map_or_else(String::new, |(head, history)| format!(", {}, {}", head.0, postgres_literal(history)));
         let sql = format!(
             "SELECT * FROM litepost_sequence({token}, {}, {LEASE_MS}, {BATCH_EVENTS}, {BATCH_BYTES}{seen})",
             self.holder
@@ -200,9 +201,4 @@ impl Worker {
         });
         self.upkeep_at = clock::instant() + if more { PAUSE_IDLE } else { UPKEEP_EVERY };
     }
-}
-
-/// An SQL literal, whatever `standard_conforming_strings` is.
-fn literal(text: &str) -> String {
-    format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }

@@ -19,14 +19,16 @@ pub use litepost_sinks::{dialect, seal, sink};
 pub mod sinks {
     //! The built-in destinations.
 
+    #[doc(hidden)]
+    pub use litepost_connect::{rebuild_hint, uri::is_mysql_url};
     #[cfg(feature = "mysql")]
     pub use litepost_sinks::MySqlUrl;
-    #[cfg(feature = "postgres")]
-    #[doc(hidden)]
-    pub use litepost_sinks::PostgresAddress;
     #[cfg(fuzzing)]
     pub use litepost_sinks::fuzzing;
     pub use litepost_sinks::{find, ledger_ddl, reference, registry};
     #[doc(hidden)]
-    pub use litepost_sinks::{is_mysql_url, missing_feature, rebuild_hint, reload_handlers, terminal};
+    pub use litepost_sinks::{missing_feature, reload_handlers, terminal};
+    #[cfg(feature = "postgres")]
+    #[doc(hidden)]
+    pub use litepost_sql::postgres::PostgresAddress;
 }

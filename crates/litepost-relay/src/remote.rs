@@ -7,6 +7,7 @@
 use litepost::operate::{Lost, LostLane};
 use litepost::{LedgerProblem, Problem, StoreError};
 use litepost_core::Seq;
+use litepost_sql::ledger;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::snapshot::Identity;
 use litepost_store::{Snapshot, operations};
@@ -14,7 +15,6 @@ use litepost_store::{Snapshot, operations};
 use crate::config::{Destination, OutboxFile};
 use crate::sink::{LedgerOf, LedgerRow};
 use crate::stores;
-use litepost_sinks::recognise;
 
 /// What does not fit together between `outbox` and the ledgers of its destinations.
 pub async fn compare(outbox: &OutboxFile) -> Result<Vec<Problem>, StoreError> {
@@ -100,7 +100,7 @@ fn lane(log: &dyn Snapshot, who: &LedgerOf, row: &LedgerRow, problems: &mut Vec<
     let known = row.events.iter().map(|(seq, hash)| (*seq, hash.as_str()));
     for (seq, hash) in known.chain([(row.seq, row.hash.as_str())]).filter(|(_, hash)| !hash.is_empty()) {
         // What has been pruned cannot be compared.
-        if log.event(Seq(seq))?.is_some_and(|event| recognise::hash(&event) != hash) {
+        if log.event(Seq(seq))?.is_some_and(|event| ledger::hash(&event) != hash) {
             problems.push(problem(who, row.lane, LedgerProblem::AnotherEvent { seq: Seq(seq) }));
         }
     }

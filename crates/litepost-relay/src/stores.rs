@@ -14,7 +14,7 @@ use std::sync::Arc;
 use litepost::SqliteStore;
 pub use litepost::location::is_postgres;
 #[cfg(feature = "postgres")]
-use litepost_sinks::PostgresAddress;
+use litepost_sql::postgres::PostgresAddress;
 use litepost_store::Store;
 
 #[cfg(feature = "postgres")]
@@ -79,7 +79,7 @@ impl PostgresUrl {
 
     #[cfg(not(feature = "postgres"))]
     fn of(_: &str, _: &Path) -> Result<Self, String> {
-        let hint = litepost_sinks::rebuild_hint("postgres");
+        let hint = litepost_connect::rebuild_hint("postgres");
         Err(format!("a postgres: URL needs the Cargo feature \"postgres\", which this build does not have; {hint}"))
     }
 

@@ -6,10 +6,10 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use litepost_connect::settings;
 use litepost_core::{Outcome, Unavailable};
 use serde::Deserialize;
 
-use super::settings;
 use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(super) const TYPE: SinkType = SinkType {

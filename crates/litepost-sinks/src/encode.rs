@@ -97,7 +97,7 @@ fn push_cloudevent(out: &mut Vec<u8>, event: &Event, origin: &str) {
 /// `source` must be a URI reference and not empty: the producer's own, or the outbox file.
 pub(crate) fn cloudevent_source(event: &Event, origin: &str) -> String {
     match event.source.as_deref() {
-        Some(source) if !source.is_empty() => super::uri::reference(source),
+        Some(source) if !source.is_empty() => litepost_connect::uri::reference(source),
         _ => format!("urn:litepost:{origin}"),
     }
 }

@@ -3,10 +3,11 @@
 //! Called by the property tests beside the code, and by fuzzers; compiled for these alone.
 
 use litepost_core::{Event, Seq};
+#[cfg(fuzzing)]
+pub use litepost_sql::libsql::wire::feed as hrana;
 
 use super::encode::{Format, push_event};
 pub use super::exec::feed as exec;
-pub use super::hrana::feed as hrana;
 use super::template::{Otherwise, Rules, Template};
 
 /// Like a NATS subject: values are escaped.

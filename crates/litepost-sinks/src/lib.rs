@@ -11,21 +11,16 @@
 mod aws;
 mod blackhole;
 mod compress;
-pub mod dialect;
 mod encode;
 mod exec;
 mod file;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
-mod hidden;
 mod hrana;
 mod http;
 #[cfg(feature = "kafka")]
 mod kafka;
-mod ledger;
 mod lines;
-#[doc(hidden)]
-pub mod mask;
 mod media_type;
 #[allow(dead_code, reason = "parts are used by the brokers' sinks only, each behind its feature")]
 mod message;
@@ -41,15 +36,10 @@ mod platform;
 mod postgres;
 #[cfg(feature = "amqp")]
 mod rabbitmq;
-#[doc(hidden)]
-pub mod recognise;
 #[cfg(feature = "redis")]
 mod redis;
 mod reference;
-#[doc(hidden)]
-pub mod remote;
 pub mod seal;
-mod settings;
 pub mod sink;
 mod sql;
 mod sqlite;
@@ -58,27 +48,31 @@ mod stdout;
 mod template;
 #[doc(hidden)]
 pub mod terminal;
-mod tls;
-mod uri;
 #[cfg(any(feature = "amqp", feature = "aws", feature = "kafka"))]
 mod windows;
 
 use litepost_engine::{clock, inspect, rng};
+use litepost_sql::ledger;
+#[cfg(feature = "mysql")]
+pub use litepost_sql::mysql::MySqlUrl;
 
+use self::dialect::{Dialect, MySqlModes};
 #[doc(hidden)]
 pub use self::exec::reload_handlers;
-#[doc(hidden)]
-pub use self::http::retry_after;
-#[cfg(feature = "mysql")]
-pub use self::mysql::MySqlUrl;
-#[cfg(feature = "postgres")]
-#[doc(hidden)]
-pub use self::postgres::PostgresAddress;
 pub use self::reference::reference;
 #[doc(hidden)]
 pub use self::reference::unwrapped;
-use crate::dialect::{Dialect, MySqlModes};
-use crate::sink::SinkType;
+use self::sink::SinkType;
+
+pub mod dialect {
+    //! SQL dialects: finds a statement's bind parameters, writes them in the target's form, and quotes identifiers.
+
+    #[cfg(fuzzing)]
+    pub use litepost_sql::dialect::fuzzing;
+    pub use litepost_sql::dialect::{
+        Arguments, Assigned, Column, Dialect, DialectError, InsertShape, MySqlModes, Translated, translate,
+    };
+}
 
 /// Every sink type, in the order in which they are listed to people.
 #[must_use]
@@ -131,21 +125,6 @@ pub fn missing_feature(name: &str) -> Option<&str> {
         _ => return None,
     };
     find(name).is_none().then_some(feature)
-}
-
-/// How to get a build that has `feature`.
-#[doc(hidden)]
-#[must_use]
-pub fn rebuild_hint(feature: &str) -> String {
-    format!("in the source directory, run: cargo install --locked --path crates/litepost-cli --features {feature}")
-}
-
-/// Whether the URL has a scheme of MySQL or MariaDB. Needs no driver.
-#[doc(hidden)]
-#[must_use]
-pub fn is_mysql_url(url: &str) -> bool {
-    let scheme = url.strip_prefix("jdbc:").unwrap_or(url).split([':', '+']).next();
-    matches!(scheme, Some("mysql" | "mysql2" | "mariadb"))
 }
 
 /// The SQL that makes the ledger in a target of the type `name`, and the SQL that drops it; `None` when it has none.

@@ -7,11 +7,11 @@ use std::io::{self, Write as _};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use litepost_connect::settings;
 use litepost_core::{Outcome, Unavailable, UnavailableKind};
 use serde::Deserialize;
 
 use super::encode::{self, Format};
-use super::settings;
 use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(super) const TYPE: SinkType = SinkType {

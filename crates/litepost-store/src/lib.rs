@@ -25,6 +25,7 @@ pub mod locate;
 pub mod operations;
 #[doc(hidden)]
 pub mod platform;
+pub mod quote;
 pub mod receipts;
 pub mod relays;
 #[doc(hidden)]

@@ -31,7 +31,7 @@ pub(crate) fn reports(connection: &Connection, check: Check, doing: &'static str
     let tables = statement.query_map([], |row| row.get::<_, String>(0)).doing(doing)?;
     let mut all = Vec::new();
     for table in tables {
-        let name = format!("\"{}\"", table.doing(doing)?.replace('"', "\"\""));
+        let name = litepost_store::quote::identifier(&table.doing(doing)?);
         match run(connection, check, &name, doing) {
             Err(StoreError::Sqlite { code, .. }) if code & 0xff == ffi::SQLITE_ERROR => {}
             found => all.append(&mut found?),

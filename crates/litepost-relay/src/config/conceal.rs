@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use litepost_connect::mask::{self, HIDDEN, Secrets};
 use litepost_core::{Applied, Outcome, Rejection, Seq, Unavailable};
-use litepost_sinks::mask::{self, HIDDEN, Secrets};
 
 use super::reader::{Entry, Node, Value};
 use super::secrets::{REFERENCES, is_secret};

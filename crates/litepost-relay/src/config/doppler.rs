@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use litepost_connect::http::retry_after;
 use reqwest::header::RETRY_AFTER;
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::problem::ConfigError;
-use litepost_sinks::retry_after;
 
 /// Where Doppler answers unless `DOPPLER_API_HOST` says otherwise.
 const HOST: &str = "https://api.doppler.com";

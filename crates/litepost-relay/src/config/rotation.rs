@@ -7,8 +7,8 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::future::BoxFuture;
+use litepost_connect::mask;
 use litepost_core::{Applied, Millis, Outcome, Seq, Unavailable, UnavailableKind};
-use litepost_sinks::mask;
 
 use super::reader::{Entry, Node, Value, table_of};
 use super::secret_source::Reference;

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use litepost_sinks::mask::Secrets;
+use litepost_connect::mask::Secrets;
 
 use super::interpolate::{Resolver, resolve_text};
 use super::secrets::REFERENCES;

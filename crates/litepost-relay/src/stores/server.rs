@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use litepost::limits::ByteLimit;
 use litepost_postgres::{Limit, PostgresStore};
-use litepost_sinks::PostgresAddress;
+use litepost_sql::postgres::PostgresAddress;
 use litepost_store::StoreError;
 use tokio_postgres::Client;
 

@@ -5,12 +5,13 @@ mod read;
 mod select;
 mod tokens;
 
+pub use litepost_store::quote::{identifier as quote, literal};
+
+use crate::table::Table;
 pub(crate) use ddl::writes_to;
 pub use read::read;
 pub(crate) use read::{rows, text};
 pub use select::{select, select_existing};
-
-use crate::table::Table;
 use tokens::{Kind, Token};
 
 /// The application's tables, sorted by name. Views and the tables of SQLite and litepost are left out.
@@ -39,18 +40,6 @@ impl Catalog {
     }
 }
 
-/// `name` as an identifier of SQLite or PostgreSQL.
-#[must_use]
-pub fn quote(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
-}
-
-/// `text` as a string literal of SQLite.
-#[must_use]
-pub fn literal(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "''"))
-}
-
 /// The columns that `expression` names, as sorted indexes into [`Table::columns`].
 ///
 /// No column is missed. One that is named like a keyword of the expression, such as `end`, is included.
@@ -75,7 +64,7 @@ pub(crate) fn unqualified(expression: &str) -> String {
                 text.push(' ');
                 continue;
             }
-            // An operator such as `<=` is several tokens, which must stay together.
+            // An operator such as `->>` is several tokens, which must stay together.
             if at > 0 && tokens::text(sql, &tokens[at - 1..=at]).len() > tokens[at - 1].text.len() + token.text.len() {
                 text.push(' ');
             }

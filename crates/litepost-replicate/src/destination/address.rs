@@ -1,11 +1,11 @@
 //! Where a target is.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use litepost_sinks::remote;
-use litepost_sinks::sink::{SinkConfigError, SinkSettings};
+use litepost_connect::settings::{SinkConfigError, SinkSettings};
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::replica::Replica;
@@ -22,10 +22,10 @@ pub struct Address(Arc<Place>);
 #[allow(clippy::large_enum_variant, reason = "it is always behind a pointer")]
 enum Place {
     #[cfg(feature = "postgres")]
-    Postgres(remote::Postgres),
+    Postgres(litepost_sql::postgres::Database),
     #[cfg(feature = "mysql")]
-    MySql(remote::MySql),
-    Libsql(remote::Libsql),
+    MySql(litepost_sql::mysql::Database),
+    Libsql(litepost_sql::libsql::Database),
     Sqlite(PathBuf),
 }
 
@@ -43,7 +43,7 @@ impl Address {
             "libsql" | "http" | "https" => ("libsql", "url"),
             "sqlite" | "sqlite3" | "file" => ("sqlite", "path"),
             "jdbc" if text.starts_with("jdbc:postgresql:") => ("postgres", "url"),
-            _ if litepost_sinks::is_mysql_url(text) && !scheme.is_empty() => ("mysql", "url"),
+            _ if litepost_connect::uri::is_mysql_url(text) && !scheme.is_empty() => ("mysql", "url"),
             _ if ["host=", "dbname=", "user="].iter().any(|word| text.starts_with(word)) => ("postgres", "url"),
             // A mistyped URL must not become a file whose name contains the password.
             _ if text.contains("://") || text.contains("password=") || (scheme.len() > 1 && text.contains('@')) => {
@@ -53,24 +53,30 @@ impl Address {
         };
         let mut connection = vec![(key, text)];
         connection.extend(token.filter(|_| kind == "libsql").map(|token| ("auth_token", token.expose_secret())));
-        Self::configured(kind, &remote::settings("replica", &connection))
-            .map_err(|error| refused(format!("invalid target: {}", error.message), FORMS))
+        let settings = SinkSettings {
+            destination: "replica".into(),
+            base_dir: PathBuf::new(),
+            connection: connection.into_iter().map(|(key, value)| (key.to_owned(), value.into())).collect(),
+            options: toml::Table::new(),
+            tables: BTreeMap::new(),
+        };
+        Self::configured(kind, &settings).map_err(|error| refused(format!("invalid target: {}", error.message), FORMS))
     }
 
     /// Reads the `connection` table of a destination of the type `kind`.
     pub fn configured(kind: &str, settings: &SinkSettings) -> Result<Self, SinkConfigError> {
         let place = match kind {
             #[cfg(feature = "postgres")]
-            "postgres" => Place::Postgres(remote::Postgres::new(settings)?),
+            "postgres" => Place::Postgres(litepost_sql::postgres::Database::new(settings)?),
             #[cfg(feature = "mysql")]
-            "mysql" => Place::MySql(remote::MySql::new(settings)?),
-            "libsql" | "turso" => Place::Libsql(remote::Libsql::new(settings)?),
+            "mysql" => Place::MySql(litepost_sql::mysql::Database::new(settings)?),
+            "libsql" | "turso" => Place::Libsql(litepost_sql::libsql::Database::new(settings)?),
             "sqlite" => {
-                let path = remote::sqlite_file(settings)?;
+                let path = litepost_sql::sqlite::Database::new(settings)?.path;
                 Place::Sqlite(std::path::absolute(&path).unwrap_or(path))
             }
             _ if matches!(kind, "postgres" | "mysql") => {
-                let message = format!("this build has no {kind} driver; {}", litepost_sinks::rebuild_hint(kind));
+                let message = format!("this build has no {kind} driver; {}", litepost_connect::rebuild_hint(kind));
                 return Err(SinkConfigError::new("type", message));
             }
             _ => return Err(SinkConfigError::new("type", "must be postgres, mysql, sqlite or libsql")),
@@ -104,7 +110,7 @@ impl Address {
 
     /// The server of a PostgreSQL target.
     #[cfg(feature = "postgres")]
-    pub fn postgres(&self) -> Option<&remote::Postgres> {
+    pub fn postgres(&self) -> Option<&litepost_sql::postgres::Database> {
         if let Place::Postgres(server) = &*self.0 { Some(server) } else { None }
     }
 

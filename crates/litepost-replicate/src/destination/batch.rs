@@ -3,7 +3,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::dialect::{Dialect, Engine, write_copy_field};
+use litepost_sql::dialect::{Dialect, MYSQL};
+
+use super::dialect::{Engine, write_copy_field};
 use super::layout::Layout;
 use super::value::{Cell, Codec, Kind, Misfit, show_key};
 use crate::Error;
@@ -84,7 +86,7 @@ impl Template {
             );
             tail = format!(") AS wanted CROSS JOIN {table} AS found ON {})", same.collect::<Vec<_>>().join(" AND "));
         }
-        let form = if engine.dialect == Dialect::MySql { Form::List } else { Form::Values };
+        let form = if engine.dialect == MYSQL { Form::List } else { Form::Values };
         Arc::new(Self { table: layout.source.name.clone(), head, tail, form, width: key.len() })
     }
 }
@@ -146,7 +148,7 @@ fn conversion(engine: &Engine, layout: &Layout, at: usize, value: &Value) -> Opt
         (_, Dialect::Sqlite) => return None,
         (Kind::Bytes { .. }, _) => field.sql_type.as_str(),
         (_, Dialect::Postgres) => "text",
-        (_, Dialect::MySql) => "longtext",
+        (_, Dialect::MySql(_)) => "longtext",
     };
     let mut codec = Codec::new(engine, column, false, sql_type);
     codec.converts = true;
@@ -192,7 +194,7 @@ pub(super) fn encode_row(
     out.pop();
     out.push(if is_copy { '\n' } else { ')' });
     if template.head.len() + template.tail.len() + out.len() > engine.statement_max {
-        let setting = if engine.dialect == Dialect::MySql { ", which max_allowed_packet sets" } else { "" };
+        let setting = if engine.dialect == MYSQL { ", which max_allowed_packet sets" } else { "" };
         return Err(unfit(
             largest.1,
             format!("the row exceeds the limit of {} bytes{setting}", engine.statement_max).into(),

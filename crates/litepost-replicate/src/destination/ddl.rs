@@ -3,7 +3,9 @@
 //! Tables are emptied with `DELETE`: after `TRUNCATE`, a PostgreSQL reader with an older snapshot would see no rows, and
 //! MySQL would commit. Until the cutover a table has a primary key and no other constraint.
 
-use super::dialect::{Dialect, Engine, digest};
+use litepost_sql::dialect::{Dialect, MYSQL};
+
+use super::dialect::{Engine, digest};
 use super::existing::{Existing, MARKER, Present, SQLITE_MARKER};
 use super::layout::{Change, Field, Layout};
 
@@ -39,7 +41,7 @@ pub(super) fn keeps_values(layout: &Layout, engine: &Engine) -> bool {
 pub(super) fn reset(engine: &Engine, layout: &Layout) -> Reset {
     let mut reset = Reset::default();
     let Some(existing) = &layout.existing else {
-        let statements = if engine.dialect == Dialect::MySql { &mut reset.before } else { &mut reset.setup };
+        let statements = if engine.dialect == MYSQL { &mut reset.before } else { &mut reset.setup };
         statements.extend(create(engine, layout));
         return reset;
     };
@@ -51,7 +53,7 @@ pub(super) fn reset(engine: &Engine, layout: &Layout) -> Reset {
     match engine.dialect {
         Dialect::Postgres => reset.setup.extend(clear.into_iter().chain(alter(&table))),
         // The old rows cannot take the new type or key, and deleting them first would be visible.
-        Dialect::MySql if rebuilds => {
+        Dialect::MySql(_) if rebuilds => {
             let [new, old] = ["new", "old"].map(|age| format!("litepost_{age}_{}", digest(&layout.name)));
             reset
                 .before
@@ -62,7 +64,7 @@ pub(super) fn reset(engine: &Engine, layout: &Layout) -> Reset {
                 .extend([format!("RENAME TABLE {table} TO {old}, {new} TO {table}"), format!("DROP TABLE {old}")]);
             reset.shadow = Some(new);
         }
-        Dialect::MySql => {
+        Dialect::MySql(_) => {
             reset.before.extend(alter(&table));
             reset.setup.extend(clear);
         }
@@ -101,7 +103,7 @@ fn create(engine: &Engine, layout: &Layout) -> Vec<String> {
         Dialect::Postgres => {
             vec![format!("{start}PRIMARY KEY ({key}))"), format!("COMMENT ON TABLE {table} IS '{MARKER}'")]
         }
-        Dialect::MySql => vec![format!("{start}PRIMARY KEY ({key})){} COMMENT '{MARKER}'", mysql_options(engine))],
+        Dialect::MySql(_) => vec![format!("{start}PRIMARY KEY ({key})){} COMMENT '{MARKER}'", mysql_options(engine))],
         Dialect::Sqlite => {
             vec![format!("{start}CONSTRAINT {SQLITE_MARKER} PRIMARY KEY ({key})){}", sqlite_options(engine, layout))]
         }
@@ -115,7 +117,7 @@ pub(super) fn sqlite_options(engine: &Engine, layout: &Layout) -> &'static str {
 
 /// The clauses of `ALTER TABLE`. In SQLite, only those for adding and dropping columns are used.
 fn alterations(engine: &Engine, layout: &Layout, existing: &Existing) -> Vec<String> {
-    let is_mysql = engine.dialect == Dialect::MySql;
+    let is_mysql = engine.dialect == MYSQL;
     let new_key = layout.key_differs(engine);
     let mut clauses = Vec::new();
     if new_key && existing.columns.iter().any(|column| column.is_key) {
@@ -152,7 +154,7 @@ fn alterations(engine: &Engine, layout: &Layout, existing: &Existing) -> Vec<Str
     for column in existing.columns.iter().filter(must_allow_null) {
         match engine.dialect {
             Dialect::Postgres => clauses.push(format!("ALTER COLUMN {} DROP NOT NULL", engine.quote(&column.name))),
-            Dialect::MySql => {
+            Dialect::MySql(_) => {
                 clauses.push(format!("MODIFY COLUMN {} NULL", definition(engine, &column.name, &column.sql_type)));
             }
             Dialect::Sqlite => {}
@@ -178,7 +180,7 @@ fn keep_values(engine: &Engine, layout: &Layout, reset: &mut Reset) {
         each.collect::<Vec<_>>().join(separator)
     };
     let same_key = pairs(&layout.key_names(), "copied.", " AND ");
-    let (temporary, update) = if engine.dialect == Dialect::MySql {
+    let (temporary, update) = if engine.dialect == MYSQL {
         (
             "TEMPORARY ",
             format!("UPDATE {to} AS copied JOIN {saved} AS saved ON {same_key} SET {}", pairs(&kept, "copied.", ", ")),

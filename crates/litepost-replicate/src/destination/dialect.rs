@@ -6,21 +6,14 @@ use std::fmt::Write as _;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use litepost_sql::dialect::{Dialect, identifier};
+use litepost_store::quote;
 use sha2::{Digest as _, Sha256};
 
 use super::value::Cell;
-use crate::catalog;
 
 /// PostgreSQL's system columns, which no table may declare.
 const SYSTEM_COLUMNS: [&str; 6] = ["tableoid", "xmin", "cmin", "xmax", "cmax", "ctid"];
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(not(all(feature = "postgres", feature = "mysql")), allow(dead_code, reason = "a driver is left out"))]
-pub(super) enum Dialect {
-    Postgres,
-    MySql,
-    Sqlite,
-}
 
 /// The properties of a connected server.
 #[derive(Clone, Debug)]
@@ -53,10 +46,7 @@ impl Engine {
     }
 
     pub(super) fn quote(&self, name: &str) -> String {
-        match self.dialect {
-            Dialect::MySql => format!("`{}`", name.replace('`', "``")),
-            Dialect::Postgres | Dialect::Sqlite => catalog::quote(name),
-        }
+        identifier(self.dialect, name)
     }
 
     /// A quoted and qualified table name.
@@ -73,7 +63,7 @@ impl Engine {
     pub(super) fn shorten<'a>(&self, name: &'a str) -> &'a str {
         match self.dialect {
             Dialect::Postgres => cut(name, 63),
-            Dialect::MySql => name.char_indices().nth(64).map_or(name, |(at, _)| &name[..at]),
+            Dialect::MySql(_) => name.char_indices().nth(64).map_or(name, |(at, _)| &name[..at]),
             Dialect::Sqlite => name,
         }
     }
@@ -94,8 +84,8 @@ impl Engine {
     pub(super) fn same_column(&self, one: &str, other: &str) -> bool {
         match self.dialect {
             Dialect::Postgres => one == other,
-            Dialect::MySql if !one.is_ascii() => one.to_lowercase() == other.to_lowercase(),
-            Dialect::MySql | Dialect::Sqlite => one.eq_ignore_ascii_case(other),
+            Dialect::MySql(_) if !one.is_ascii() => one.to_lowercase() == other.to_lowercase(),
+            Dialect::MySql(_) | Dialect::Sqlite => one.eq_ignore_ascii_case(other),
         }
     }
 
@@ -111,7 +101,7 @@ impl Engine {
             each.collect::<Vec<_>>().join(", ")
         };
         match self.dialect {
-            Dialect::MySql => {
+            Dialect::MySql(_) => {
                 format!(
                     " ON DUPLICATE KEY UPDATE {}",
                     set(if others.is_empty() { key } else { others }, "VALUES(", ")")
@@ -139,26 +129,26 @@ impl Engine {
             (Cell::Integer(number), Dialect::Postgres) => write!(out, "'{number}'"),
             (Cell::Integer(number), _) => write!(out, "{number}"),
             (Cell::Real(number), Dialect::Postgres) => write!(out, "'{number:?}'"),
-            (Cell::Real(number), Dialect::MySql) => write!(out, "{number:e}"),
+            (Cell::Real(number), Dialect::MySql(_)) => write!(out, "{number:e}"),
             (Cell::Real(number), Dialect::Sqlite) => write_exact_float(*number, out),
             (Cell::Decimal(digits), Dialect::Postgres) => write!(out, "'{digits}'"),
             (Cell::Decimal(digits), _) => out.write_str(digits),
             (Cell::Text(text), Dialect::Postgres) if text.contains('\\') => {
-                write!(out, "E{}", catalog::literal(&text.replace('\\', "\\\\")))
+                out.write_str(&quote::postgres_literal(text))
             }
-            (Cell::Text(text), Dialect::MySql) if text.contains(['\\', '\0']) => {
+            (Cell::Text(text), Dialect::MySql(_)) if text.contains(['\\', '\0']) => {
                 write!(out, "_utf8mb4 X'{}'", Hex(text.as_bytes()))
             }
             (Cell::Text(text), Dialect::Sqlite) if text.contains('\0') => {
                 write!(out, "CAST({} AS TEXT)", SqliteBlob(text.as_bytes()))
             }
-            (Cell::Text(text), _) => out.write_str(&catalog::literal(text)),
+            (Cell::Text(text), _) => out.write_str(&quote::literal(text)),
             (Cell::InvalidText(bytes), _) => write!(out, "CAST({} AS TEXT)", SqliteBlob(bytes)),
             (Cell::Bytes(bytes), Dialect::Postgres) => write!(out, "E'\\\\x{}'", Hex(bytes)),
-            (Cell::Bytes(bytes), Dialect::MySql) if bytes.len() > 1 << 20 => {
+            (Cell::Bytes(bytes), Dialect::MySql(_)) if bytes.len() > 1 << 20 => {
                 write!(out, "FROM_BASE64('{}')", STANDARD.encode(bytes))
             }
-            (Cell::Bytes(bytes), Dialect::MySql) => write!(out, "X'{}'", Hex(bytes)),
+            (Cell::Bytes(bytes), Dialect::MySql(_)) => write!(out, "X'{}'", Hex(bytes)),
             (Cell::Bytes(bytes), Dialect::Sqlite) => write!(out, "{}", SqliteBlob(bytes)),
         };
     }

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::dialect::{Dialect, Engine};
+use litepost_sql::dialect::Dialect;
+
+use super::dialect::Engine;
 use super::session::{Fault, Session, flag, integer, text};
 use super::tokens;
 use crate::table::Row;
@@ -95,7 +97,7 @@ fn ask(session: &mut dyn Session, query: &str, names: &[&str]) -> Result<Vec<Row
 pub(super) fn has_tables(session: &mut dyn Session, names: &[&str]) -> Result<bool, Fault> {
     let rows = match session.engine().dialect {
         Dialect::Postgres => ask(session, POSTGRES[0], names)?,
-        Dialect::MySql => ask(session, MYSQL[0], names)?,
+        Dialect::MySql(_) => ask(session, MYSQL[0], names)?,
         Dialect::Sqlite => session.query("SELECT name FROM sqlite_master WHERE type = 'table'")?,
     };
     Ok(names.iter().all(|name| rows.iter().any(|row| text(row, 0) == *name)))
@@ -107,7 +109,7 @@ pub(super) fn read(session: &mut dyn Session, names: &[&str]) -> Result<BTreeMap
     let [tables, columns, objects] = match engine.dialect {
         _ if names.is_empty() => return Ok(BTreeMap::new()),
         Dialect::Postgres => POSTGRES,
-        Dialect::MySql => MYSQL,
+        Dialect::MySql(_) => MYSQL,
         Dialect::Sqlite => return read_sqlite(session, names),
     };
     let mut found = BTreeMap::new();

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use litepost_sql::dialect::{Dialect, MYSQL};
+
 use super::cutover::{self, AddedKey};
-use super::dialect::{Dialect, Engine, digest};
+use super::dialect::{Engine, digest};
 use super::existing::{self, Existing, Present};
 use super::ledger::Record;
 use super::session::Session;
@@ -297,10 +299,8 @@ fn field(layout: &mut Layout, at: usize, map: &TypeMap<'_>) -> Result<Field, Err
     let sql_type = present.map_or(wanted, |present| present.sql_type.clone());
     let (mut codec, is_key) = (map.codec(table, at, &sql_type), table.key.contains(&at));
     let collation = present.map_or("", |present| present.collation.as_str());
-    codec.pads_keys = engine.dialect == Dialect::MySql
-        && !collation.is_empty()
-        && !collation.contains("nopad")
-        && !collation.contains("0900");
+    codec.pads_keys =
+        engine.dialect == MYSQL && !collation.is_empty() && !collation.contains("nopad") && !collation.contains("0900");
     let column = format!("{}.{}", table.name, table.columns[at].name);
     if codec.kind == Kind::Lossy || (is_key && !codec.kind.can_be_key()) {
         return Err(refused(

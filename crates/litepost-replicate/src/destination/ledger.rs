@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 
 use litepost_core::{Unavailable, UnavailableKind};
+use litepost_sql::dialect::Dialect;
 use serde::{Deserialize, Serialize};
 
-use super::dialect::{Dialect, Engine};
+use super::dialect::Engine;
 use super::session::{Fault, Session, Step, integer, text};
 use super::{Owner, Position, existing, refused};
 use crate::Error;
@@ -157,12 +158,12 @@ impl Ledger {
 
     /// The table of records comes last, so that its existence implies that of the others.
     fn definitions(&self) -> Vec<Step> {
-        let (kind, short, long, options) = match self.engine.dialect {
-            Dialect::Postgres => ("postgres", "text", "text", String::new()),
-            Dialect::MySql => ("mysql", "varchar(255)", "longtext", super::ddl::mysql_options(&self.engine)),
-            Dialect::Sqlite => ("sqlite", "TEXT", "TEXT", String::new()),
+        let (short, long, options) = match self.engine.dialect {
+            Dialect::Postgres => ("text", "text", String::new()),
+            Dialect::MySql(_) => ("varchar(255)", "longtext", super::ddl::mysql_options(&self.engine)),
+            Dialect::Sqlite => ("TEXT", "TEXT", String::new()),
         };
-        let ledger = litepost_sinks::ledger_ddl(kind).map_or("", |(create, _drop)| create);
+        let ledger = litepost_sql::ledger::schema(self.engine.dialect);
         let state = format!(
             "CREATE TABLE IF NOT EXISTS {STATE} (origin {short} NOT NULL, epoch bigint NOT NULL, destination {short} NOT NULL, \
              generation bigint NOT NULL, lane bigint NOT NULL, state {long} NOT NULL, PRIMARY KEY ({})){options}",

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use litepost_sql::dialect::MYSQL;
+
 use super::batch::{Template, encode_row, key_batches, key_literals, key_text};
-use super::dialect::{Dialect, Engine};
+use super::dialect::Engine;
 use super::held::Held;
 use super::layout::{self, Change, Layout, Layouts};
 use super::ledger::{Ledger, Mark, Record, fenced};
@@ -273,7 +275,7 @@ impl Replica {
         }
         for name in std::mem::take(&mut self.layouts.removed) {
             let steps = [Step::Slow(drop_table(&self.engine, &name)), Record::forget(&self.engine, &name)];
-            if self.engine.dialect == Dialect::MySql {
+            if self.engine.dialect == MYSQL {
                 after.extend(steps);
             } else {
                 for step in steps {

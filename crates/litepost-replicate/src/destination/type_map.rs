@@ -3,7 +3,9 @@
 //! SQLite enforces neither widths nor lengths, so the types are as wide as its storage classes unless a framework needs
 //! more exact ones. Where applications store different things under one declared type, existing values decide.
 
-use super::dialect::{Dialect, Engine};
+use litepost_sql::dialect::{Dialect, MYSQL};
+
+use super::dialect::Engine;
 use super::tokens::{self, Token};
 use super::value::{Affinity, Codec, split_type};
 use super::{Schema, refused};
@@ -117,8 +119,7 @@ impl TypeMap<'_> {
         // A foreign key needs the same type on both sides. MySQL's keys have their own length limit.
         if let Some((parent, referenced)) = self.parent(table, column).filter(|_| parents > 0) {
             let inherited = self.follow(parent, referenced, parents - 1)?;
-            let sized =
-                self.engine.dialect == Dialect::MySql && inherited.starts_with("var") && table.key.contains(&at);
+            let sized = self.engine.dialect == MYSQL && inherited.starts_with("var") && table.key.contains(&at);
             let (name, size) = split_type(&inherited);
             return Ok(match size.first() {
                 Some(size) if sized => format!("{name}({})", key_share(table).min(*size)),

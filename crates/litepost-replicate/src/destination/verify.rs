@@ -2,8 +2,10 @@
 
 use std::collections::HashMap;
 
+use litepost_sql::dialect::MYSQL;
+
 use super::batch::{Template, key_batches, key_literals};
-use super::dialect::{Dialect, Engine};
+use super::dialect::Engine;
 use super::layout::{Change, Field, Layout};
 use super::session::Session;
 use super::value::{Kind, show_key};
@@ -95,7 +97,7 @@ pub(super) fn keys(
     let filter = match after.map(|key| key_literals(&engine, layout, key.iter())) {
         None => String::new(),
         // MySQL uses no index for comparing rows.
-        Some(Some(literals)) if engine.dialect == Dialect::MySql => {
+        Some(Some(literals)) if engine.dialect == MYSQL => {
             let parts = fields.iter().zip(&literals).rev();
             let nested = parts.fold("FALSE".to_owned(), |rest, (field, literal)| {
                 format!("({0} > {literal} OR {0} = {literal} AND {rest})", engine.quote(&field.name))

@@ -31,7 +31,7 @@ const CACHE_MIN: Duration = Duration::from_secs(5);
 
 /// The SDK's HTTP client, with rustls and ring.
 pub(super) fn http_client() -> SharedHttpClient {
-    crate::tls::ensure_provider();
+    litepost_connect::tls::ensure_provider();
     aws_smithy_http_client::Builder::new().tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https()
 }
 

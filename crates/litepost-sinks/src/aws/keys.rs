@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use litepost_connect::settings;
 use reqwest::Url;
 use schemars::Schema;
 use secrecy::SecretString;
@@ -13,7 +14,6 @@ use serde::Deserialize;
 use super::access::{self, AccessKey};
 use crate::compress::Compression;
 use crate::message::{Body, HeaderRules, HeaderTemplates};
-use crate::settings;
 use crate::sink::{SinkConfigError, SinkSettings};
 use crate::template::{Rules, Template};
 

@@ -9,6 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use litepost_connect::hidden::Hidden;
+use litepost_connect::settings;
 use litepost_core::{EventRef, InlineStr, Outcome, Unavailable, UnavailableKind};
 use litepost_engine::sink::PerEvent;
 use secrecy::SecretString;
@@ -16,8 +18,6 @@ use serde::Deserialize;
 
 use super::host::{Host, Reply};
 use super::{Launch, wire, writer};
-use crate::hidden::Hidden;
-use crate::settings;
 use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const HANDLER: SinkType = SinkType {

@@ -17,12 +17,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use litepost_connect::hidden::Hidden;
+use litepost_connect::settings;
 use litepost_core::{Outcome, Unavailable, UnavailableKind};
 use secrecy::SecretString;
 use serde::Deserialize;
 
-use super::hidden::Hidden;
-use super::settings;
 use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 pub(super) use handler::HANDLER;
 pub use host::reload_handlers;

@@ -207,7 +207,7 @@ async fn log(stderr: ChildStderr, destination: Arc<str>, last_words: Arc<Mutex<S
             return;
         }
         let mut record = Record::parse(&line);
-        record.message = crate::mask::apply(&destination, &record.message);
+        record.message = litepost_connect::mask::apply(&destination, &record.message);
         if let Some(last) = record.message.lines().rfind(|line| !line.trim().is_empty()) {
             record.log(&destination);
             last.clone_into(&mut last_words.lock().unwrap_or_else(PoisonError::into_inner));

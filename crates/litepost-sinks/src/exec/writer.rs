@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use litepost_connect::hidden::Hidden;
+use litepost_connect::settings;
 use secrecy::SecretString;
 use serde::Deserialize;
 
 use super::Launch;
 use super::shared::SharedProgram;
-use crate::hidden::Hidden;
-use crate::settings;
 use crate::sink::{SinkConfigError, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const PYTHON: SinkType = SinkType {

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use futures_util::future::BoxFuture;
+use litepost_connect::settings;
 use litepost_core::{EventRef, Outcome, Unavailable, UnavailableKind};
 use serde::Deserialize;
 
@@ -20,7 +21,6 @@ use self::recent::{Identity, digest};
 use self::trail::Trail;
 use self::writer::EventFile;
 use super::encode::{self, Format};
-use super::settings;
 use crate::inspect::Finding;
 use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 

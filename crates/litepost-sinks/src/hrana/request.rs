@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use super::wire::{Batch, Condition, Request, Step, Stmt, Wire};
+use litepost_sql::libsql::wire::{Batch, Condition, Request, Step, Stmt, Wire};
 
 /// The most SQL texts that sqld stores for one stream.
 const STORED_MAX: usize = 50;

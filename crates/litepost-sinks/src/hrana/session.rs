@@ -8,15 +8,16 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Rejection, RetryHint, Unavailable, UnavailableKind, Value};
+use litepost_sql::Fault;
+use litepost_sql::dialect::{Dialect, may_compile_later};
+use litepost_sql::libsql::client::{Client, Refusal, Stream};
+use litepost_sql::libsql::wire::{self, BatchResult, Error, Outcome, Request, Response, Stmt, StmtResult};
+use litepost_sql::libsql::{errors, proxied};
 
-use super::client::{Client, Refusal, Stream};
-use super::errors::{self, Blame};
 use super::request::{self, Item, pipeline, returning, unstored};
-use super::wire::{self, BatchResult, Error, Outcome, Request, Response, Stmt, StmtResult};
-use super::{proxied, trial};
-use crate::dialect::{Dialect, may_compile_later};
+use super::trial;
 use crate::sql::affinity::{self, Affinities};
-use crate::sql::{Failure, Fault, Session, Work};
+use crate::sql::{Failure, Session, Work};
 
 /// Changes no row, but needs the permission to write.
 const WRITE_NOTHING: &str = "UPDATE litepost_ledger SET token = token WHERE 0";
@@ -24,7 +25,7 @@ const WRITE_NOTHING: &str = "UPDATE litepost_ledger SET token = token WHERE 0";
 const RAISED: &str =
     "SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND instr(sql, replace(?1, char(39), char(39, 39))) > 0";
 
-pub(super) struct HranaSession {
+pub(crate) struct HranaSession {
     client: Client,
     stream: Stream,
     /// Whether SQL texts are stored on the server. Off once it has refused to store one.
@@ -103,10 +104,10 @@ impl HranaSession {
     /// Whose fault a failed statement is. Where the code does not say, the server is asked whether the statement
     /// compiles: if it does, it failed at its own values; if not, it is no SQL, or something is missing in the database.
     async fn blame(&mut self, error: &Error, sql: &str) -> Fault {
-        match errors::sort(&self.clean(error)) {
-            Blame::Rejected(r) => Fault::Rejected(r),
-            Blame::Unavailable(u) => Fault::Unavailable(u),
-            Blame::Unclear(r) => self.explain(r, sql).await.map_or_else(Fault::Unavailable, Fault::Rejected),
+        let error = self.clean(error);
+        match errors::by_code(&error) {
+            Some(fault) => fault,
+            None => self.explain(errors::rejection(&error), sql).await.map_or_else(Fault::Unavailable, Fault::Rejected),
         }
     }
 
@@ -147,8 +148,8 @@ impl HranaSession {
         });
         match sent.await.map_err(|refusal| refusal.why)?.into_iter().next() {
             Some(Outcome::Ok { .. }) => Ok(true),
-            Some(Outcome::Error { error }) => match errors::sort(&error) {
-                Blame::Unavailable(u) => Err(u),
+            Some(Outcome::Error { error }) => match errors::by_code(&error) {
+                Some(Fault::Unavailable(u)) => Err(u),
                 _ => Ok(false),
             },
             None => Err(unfitting()),
@@ -208,8 +209,10 @@ impl HranaSession {
         if let Some(smaller) = errors::too_much(error, events, request::may_return_rows(items)) {
             return Stop::Other(Failure::Whole(smaller));
         }
-        match errors::sort(error) {
-            Blame::Rejected(_) => self.find_unparsed(items).await.unwrap_or_else(|| errors::unavailable(error).into()),
+        match errors::by_code(error) {
+            Some(Fault::Rejected(_)) => {
+                self.find_unparsed(items).await.unwrap_or_else(|| errors::unavailable(error).into())
+            }
             _ => errors::unavailable(error).into(),
         }
     }
@@ -221,8 +224,8 @@ impl HranaSession {
         let distinct: Vec<usize> = (0..items.len()).filter(|&at| seen.insert(items[at].sql)).collect();
         let sent = self.send(|_| distinct.iter().map(|&at| request::parse_only(items[at].sql)).collect()).await;
         sent.ok()?.iter().zip(distinct).find_map(|(outcome, at)| match outcome {
-            Outcome::Error { error } => match errors::sort(&self.clean(error)) {
-                Blame::Rejected(rejection) => Some(Stop::Item(at, rejection)),
+            Outcome::Error { error } => match errors::by_code(&self.clean(error)) {
+                Some(Fault::Rejected(rejection)) => Some(Stop::Item(at, rejection)),
                 _ => None,
             },
             Outcome::Ok { .. } => None,
@@ -259,12 +262,12 @@ impl HranaSession {
                 Fault::Rejected(r) => Stop::Item(at - 1, r),
             });
         }
-        Err(match errors::sort(&error) {
+        Err(match errors::by_code(&error) {
             // Deferred constraints speak here.
-            Blame::Rejected(r) => Stop::Other(Failure::Whole(r)),
+            Some(Fault::Rejected(r)) => Stop::Other(Failure::Whole(r)),
             // A server without SQLite's codes: as with its statements, the events are taken to be wrong.
-            Blame::Unclear(r) if !self.client.is_whole() => Stop::Other(Failure::Whole(r)),
-            Blame::Unavailable(_) | Blame::Unclear(_) => errors::unavailable(&error).into(),
+            None if !self.client.is_whole() => Stop::Other(Failure::Whole(errors::rejection(&error))),
+            _ => errors::unavailable(&error).into(),
         })
     }
 }

@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use litepost_core::{Unavailable, UnavailableKind};
+use litepost_sql::libsql::client::{Client, Stream};
+use litepost_sql::libsql::errors;
+use litepost_sql::libsql::wire::{self, Batch, Condition, Error, Outcome, Request, Response, Step, Stmt};
 use tokio::time::timeout;
 
-use super::client::{Client, Stream};
-use super::errors;
-use super::wire::{self, Batch, Condition, Error, Outcome, Request, Response, Step, Stmt};
 use crate::clock;
 use crate::sql::{Failure, Planned, timeouts};
 

@@ -5,13 +5,14 @@
 
 use std::error::Error as _;
 
+use litepost_connect::http::{from_now_ms, retry_after};
+use litepost_connect::mask;
 use litepost_core::{Outcome, Rejection, RetryHint, Unavailable, UnavailableKind};
 use reqwest::header::{DATE, RETRY_AFTER};
 use reqwest::{Response, StatusCode};
 
 use super::Endpoint;
 use super::addresses::Refused;
-use crate::{clock, mask};
 
 /// How much of an error's body is looked at, bytes.
 const ERROR_BODY_MAX: usize = 2 << 10;
@@ -19,8 +20,6 @@ const ERROR_BODY_MAX: usize = 2 << 10;
 const DRAIN_MAX: usize = 64 << 10;
 /// How much of an error's body is shown, characters.
 const SHOWN_MAX: usize = 300;
-/// The longest pause a server may ask for: a day. A header is no reason to stop for years.
-const RETRY_AFTER_MAX_MS: i64 = 86_400_000;
 /// How long an endpoint that is gone is left alone, at least: an hour.
 const GONE_PAUSE_MS: i64 = 3_600_000;
 /// From this clock difference on, a receiver may refuse `webhook-timestamp`: the Standard Webhooks libraries tolerate five
@@ -131,21 +130,6 @@ pub(super) fn failed(endpoint: &Endpoint, e: reqwest::Error) -> Unavailable {
     Unavailable { unsent, ..Unavailable::new(kind, message) }
 }
 
-/// `Retry-After` in seconds or as an HTTP date, as milliseconds from now.
-pub fn retry_after(value: &str) -> Option<i64> {
-    let value = value.trim();
-    let ms = match value.parse::<i64>() {
-        Ok(seconds) => seconds.saturating_mul(1_000),
-        Err(_) => from_now_ms(value)?,
-    };
-    Some(ms.clamp(0, RETRY_AFTER_MAX_MS))
-}
-
-/// An HTTP date as milliseconds from now; negative when it is in the past.
-fn from_now_ms(date: &str) -> Option<i64> {
-    Some(jiff::fmt::rfc2822::parse(date).ok()?.timestamp().as_millisecond() - clock::wall().0)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -195,16 +179,5 @@ mod tests {
         ] {
             assert_eq!(kind(status), class, "{status}");
         }
-    }
-
-    #[test]
-    fn retry_after_in_both_forms() {
-        assert_eq!(retry_after("120"), Some(120_000));
-        assert_eq!(retry_after("-1"), Some(0));
-        assert_eq!(retry_after("99999999999999"), Some(RETRY_AFTER_MAX_MS));
-        assert_eq!(retry_after("Sun, 06 Nov 1994 08:49:37 GMT"), Some(0));
-        let soon = retry_after("Thu, 31 Dec 9998 23:59:59 GMT");
-        assert_eq!(soon, Some(RETRY_AFTER_MAX_MS));
-        assert_eq!(retry_after("soon"), None);
     }
 }

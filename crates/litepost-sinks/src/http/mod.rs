@@ -12,8 +12,6 @@ mod limit;
 mod request;
 mod sign;
 
-pub use answer::retry_after;
-
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -21,6 +19,9 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use litepost_connect::hidden::{Hidden, SecretUrl, hidden_parts, without_secrets};
+use litepost_connect::mask::{HIDDEN, Secrets};
+use litepost_connect::settings;
 use litepost_core::{Unavailable, UnavailableKind};
 use litepost_engine::sink::PerEvent;
 use reqwest::header::{HeaderName, HeaderValue};
@@ -32,10 +33,7 @@ use self::deliver::HttpSink;
 use self::limit::{Limiter, Limits};
 use self::sign::Signer;
 use super::compress::Compression;
-use super::hidden::{Hidden, SecretUrl, hidden_parts, without_secrets};
-use super::mask::{HIDDEN, Secrets};
 use super::message::{Body, HeaderTemplates, Mapping};
-use super::settings;
 use super::template::{Otherwise, Rules, Template};
 use crate::inspect::Finding;
 use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
@@ -382,7 +380,7 @@ impl SinkFactory for Factory {
 }
 
 fn client(endpoint: &Endpoint, adjust: impl FnOnce(ClientBuilder) -> ClientBuilder) -> Result<Client, Unavailable> {
-    super::tls::ensure_provider();
+    litepost_connect::tls::ensure_provider();
     let mut client = Client::builder()
         .redirect(reqwest::redirect::Policy::none())
         .connect_timeout(endpoint.connect_timeout)

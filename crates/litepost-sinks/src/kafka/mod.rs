@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use litepost_connect::settings;
 use litepost_core::Unavailable;
 use rdkafka::ClientConfig;
 use secrecy::{ExposeSecret as _, SecretString};
@@ -23,7 +24,6 @@ use serde::Deserialize;
 
 use self::security::Brokers;
 use super::message::{Body, HeaderRules, HeaderTemplates, Mapping};
-use super::settings;
 use super::template::{Otherwise, Rules, Template};
 use crate::inspect::Finding;
 use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};

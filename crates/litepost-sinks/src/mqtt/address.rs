@@ -2,10 +2,9 @@
 //!
 //! Called when the configuration is read. Invariant: an error never repeats the URL, which may contain a password.
 
+use litepost_connect::uri::decoded;
 use reqwest::Url;
 use secrecy::SecretString;
-
-use crate::uri::decoded;
 
 /// The registered port of MQTT over TLS.
 const TLS_PORT: u16 = 8_883;

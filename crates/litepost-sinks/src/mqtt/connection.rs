@@ -170,7 +170,7 @@ fn options(settings: &Settings, context: &SinkContext) -> Result<MqttOptions, Un
 
 /// The certificates that are trusted, and the client's own.
 pub(super) fn tls(settings: &Settings) -> Result<ClientConfig, Unavailable> {
-    crate::tls::ensure_provider();
+    litepost_connect::tls::ensure_provider();
     let failed = |message: String| Unavailable::new(UnavailableKind::Connect, message);
     let roots = if let Some(path) = &settings.tls_root_cert {
         let mut roots = RootCertStore::empty();
@@ -180,7 +180,7 @@ pub(super) fn tls(settings: &Settings) -> Result<ClientConfig, Unavailable> {
         }
         Arc::new(roots)
     } else {
-        crate::tls::machine_roots()
+        litepost_connect::tls::machine_roots()
     };
     let config = ClientConfig::builder().with_root_certificates(roots);
     let Some((cert, key)) = &settings.tls_client else { return Ok(config.with_no_client_auth()) };

@@ -6,10 +6,9 @@
 
 use std::time::Duration;
 
+use litepost_sql::dialect::MySqlModes;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Error, Row, Value as My};
-
-use crate::dialect::MySqlModes;
 
 /// The messages that begin and end a transaction on one connection.
 #[derive(Debug)]

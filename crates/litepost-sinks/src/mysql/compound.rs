@@ -8,11 +8,13 @@
 use std::fmt::Write as _;
 
 use litepost_core::Value;
+use litepost_sql::Fault;
+use litepost_sql::mysql::errors;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Value as My};
 
-use super::{errors, ignore, types};
-use crate::sql::{Fault, Named, Planned};
+use super::{ignore, types};
+use crate::sql::{Named, Planned};
 
 /// Statements of one message.
 const STATEMENTS_MAX: usize = 512;
@@ -122,7 +124,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::dialect::{Arguments, Dialect, MySqlModes, translate};
+    use litepost_sql::dialect::{Arguments, Dialect, MySqlModes, translate};
 
     fn planned(sql: &str, values: Vec<Value>) -> Planned {
         let text = translate(sql, &Arguments::Positional(values.len()), Dialect::MySql(MySqlModes::default()));

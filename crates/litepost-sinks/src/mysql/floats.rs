@@ -4,8 +4,8 @@
 //! statement, a column or the server shows a float next to it, and the conversion would change its value.
 
 use litepost_core::{Rejection, Value};
+use litepost_sql::dialect::{Class, Operand, Store};
 
-use crate::dialect::{Class, Operand, Store};
 use crate::sql::{Columns, FromFloat, Holds, Planned};
 
 /// Refuses a value of `step` that a float would change. `is_float` tells whether the parameter of a store becomes one.

@@ -4,11 +4,10 @@
 //! Invariant: rows that IGNORE skips (duplicates) are accepted; a changed value is the event's error.
 
 use litepost_core::Rejection;
+use litepost_sql::Fault;
+use litepost_sql::mysql::errors;
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable as _;
-
-use super::errors;
-use crate::sql::Fault;
 
 /// NULL in a NOT NULL column, out of range, truncated, incorrect value (three kinds), too long.
 const CHANGED: [u16; 7] = [1048, 1264, 1265, 1292, 1366, 1367, 1406];

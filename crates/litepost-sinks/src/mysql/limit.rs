@@ -8,11 +8,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use litepost_sql::mysql::MySqlUrl;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Error};
 use tokio::time::timeout;
-
-use super::MySqlUrl;
 
 /// The time limit of one connection's open transaction.
 pub(super) struct Limit {

@@ -4,14 +4,14 @@
 //! privileges, except for one UPDATE that matches no row.
 
 use litepost_core::Unavailable;
+use litepost_sql::dialect::{Dialect, MySqlModes};
+use litepost_sql::mysql::errors;
+use litepost_sql::{Fault, ledger};
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Error};
 
-use super::errors;
-use crate::dialect::{Dialect, MySqlModes};
 use crate::inspect::Finding;
-use crate::ledger;
-use crate::sql::{Fault, Options};
+use crate::sql::Options;
 
 const DIALECT: Dialect = Dialect::MySql(MySqlModes { ansi_quotes: false, no_backslash_escapes: false });
 

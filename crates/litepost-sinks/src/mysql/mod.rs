@@ -6,32 +6,25 @@
 
 mod brackets;
 mod compound;
-mod errors;
 mod floats;
 mod ignore;
 mod limit;
 mod look;
 mod prepared;
-pub(crate) mod remote;
 mod session;
 mod tables;
 mod types;
-mod url;
 
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use litepost_core::{Unavailable, UnavailableKind, Value};
-use serde::Deserialize;
+use litepost_sql::mysql::{Connection, Database};
+use litepost_sql::{TimeLimits, ledger};
 
-pub use self::url::MySqlUrl;
-use super::hidden::SecretUrl;
-use super::sql::{self, Options};
-use super::{ledger, settings};
+use self::session::MySqlSession;
 use crate::inspect::Finding;
-use crate::sink::{LedgerOf, LedgerRow, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sql::{self, Options, Server, within};
 
 pub(super) const TYPE: SinkType = SinkType {
     name: "mysql",
@@ -44,96 +37,19 @@ pub(super) const TYPE: SinkType = SinkType {
     build,
 };
 
-/// `[app.N.db.D.connection]` of a mysql destination.
-#[derive(Debug, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-struct Connection {
-    /// Database URL: `mysql://user:password@host:port/database`, with options such as `?ssl-mode=REQUIRED`, `ssl-ca`
-    /// and `charset`.
-    url: SecretUrl,
-    /// Require TLS and verify the server's certificate.
-    #[serde(default)]
-    tls: bool,
-    /// PEM file of CA certificates to trust instead of the built-in ones. Implies `tls = true`.
-    #[serde(default)]
-    tls_root_cert: Option<PathBuf>,
-    /// Connection timeout in milliseconds.
-    #[serde(default = "ten_seconds")]
-    connect_timeout_ms: u64,
-    /// Timeout for one batch, including its commit, in milliseconds.
-    #[serde(default = "thirty_seconds")]
-    batch_timeout_ms: u64,
-    /// Merge identical INSERTs and, on MariaDB, send other statements as one compound statement. If false, each is sent
-    /// separately with bound parameters.
-    #[serde(default = "yes")]
-    combine_statements: bool,
-}
-
-fn yes() -> bool {
-    true
-}
-
-fn ten_seconds() -> u64 {
-    10_000
-}
-
-fn thirty_seconds() -> u64 {
-    30_000
-}
-
-struct Factory {
-    url: MySqlUrl,
-    connect_timeout: Duration,
-    batch_timeout: Duration,
-    combines: bool,
-    options: Options,
-    timeouts: sql::Timeouts,
+struct MySql {
+    database: Database,
     tables: Vec<String>,
 }
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
-    Ok(Arc::new(factory(settings)?))
+    let server = MySql { database: Database::new(settings)?, tables: settings.tables.keys().cloned().collect() };
+    Ok(sql::factory(server, Options::read(settings)?))
 }
 
-fn factory(settings: &SinkSettings) -> Result<Factory, SinkConfigError> {
-    let connection: Connection = settings::connection(settings)?;
-    let options = Options::read(settings)?;
-    let wrong = |message: String| SinkConfigError::new("connection.url", message);
-    let url = MySqlUrl::parse(connection.url.expose(), &settings.base_dir).map_err(wrong)?;
-    if url.opts().db_name().is_none() {
-        return Err(SinkConfigError::new(
-            "connection.url",
-            "has no database name; use mysql://user:password@host:port/database",
-        ));
-    }
-    let mut url = url.with_opts(|opts| opts.tcp_nodelay(true).client_found_rows(true).stmt_cache_size(256_usize));
-    if let Some(path) = &connection.tls_root_cert {
-        url = url.verified(Some(settings::path(settings, path, "connection.tls_root_cert")?)).map_err(wrong)?;
-    } else if connection.tls {
-        url = url.verified(None).map_err(wrong)?;
-    }
-    Ok(Factory {
-        url,
-        connect_timeout: sql::deadline("connection.connect_timeout_ms", connection.connect_timeout_ms)?,
-        batch_timeout: sql::deadline("connection.batch_timeout_ms", connection.batch_timeout_ms)?,
-        combines: connection.combine_statements,
-        options,
-        timeouts: sql::Timeouts::default(),
-        tables: settings.tables.keys().cloned().collect(),
-    })
-}
-
-impl Factory {
-    async fn session(&self) -> Result<session::MySqlSession, Unavailable> {
-        let connecting = session::MySqlSession::connect(&self.url, self.batch_timeout, self.combines);
-        tokio::time::timeout(self.connect_timeout, connecting).await.unwrap_or_else(|_| {
-            let message = format!("no connection within {} ms", self.connect_timeout.as_millis());
-            Err(Unavailable::new(UnavailableKind::Timeout, message))
-        })
-    }
-
+impl MySql {
     /// A table whose engine knows no rollback would keep the rows of a batch that failed.
-    async fn refuse_unsafe_tables(&self, session: &mut session::MySqlSession) -> Result<(), Unavailable> {
+    async fn refuse_unsafe_tables(&self, session: &mut MySqlSession) -> Result<(), Unavailable> {
         let names: Vec<Value> =
             self.tables.iter().map(String::as_str).chain(ledger::TABLES).map(|t| Value::Text(t.into())).collect();
         let found = session.without_rollback(&names).await.map_err(sql::unavailable)?;
@@ -151,55 +67,37 @@ impl Factory {
     }
 }
 
-impl SinkFactory for Factory {
-    fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
-        Box::pin(async move {
-            let mut session = self.session().await?;
-            if self.options.keeps_ledger() {
-                let looking = tokio::time::timeout(self.batch_timeout, self.refuse_unsafe_tables(&mut session));
-                looking.await.unwrap_or_else(|_| {
-                    Err(Unavailable::new(UnavailableKind::Timeout, "information_schema did not answer in time"))
-                })?;
-            }
-            sql::open(session, context, &self.options, self.batch_timeout, &self.timeouts).await
-        })
+impl Server for MySql {
+    type Session = MySqlSession;
+
+    fn limits(&self) -> TimeLimits {
+        self.database.limits
     }
 
-    fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
-        Box::pin(async move {
-            if !self.options.keeps_ledger() {
-                return Ok(None);
-            }
-            sql::look(self.session().await?, who, self.batch_timeout).await.map(Some)
-        })
+    async fn session(&self, _read_only: bool) -> Result<MySqlSession, Unavailable> {
+        let Database { url, limits, combines } = &self.database;
+        let late = format!("no connection within {} ms", limits.connect.as_millis());
+        within(limits.connect, late, MySqlSession::connect(url, limits.batch, *combines)).await
     }
 
-    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
-        Box::pin(async move {
-            let mut session = self.session().await?;
-            let unsafe_table = self.refuse_unsafe_tables(&mut session).await;
-            let writes = look::writes(session.conn().map_err(sql::unavailable)?, &self.options).await?;
-            let mut found = sql::inspect(session, context, &self.options, self.batch_timeout).await?;
-            found.extend(writes);
-            match unsafe_table {
-                Ok(()) => {}
-                Err(why) if why.kind != UnavailableKind::Denied => return Err(why),
-                Err(why) if self.options.keeps_ledger() => found.push(Finding::broken(why.message, "")),
-                Err(why) => found.push(Finding::weaker(why.message, "")),
-            }
-            Ok(found)
-        })
+    async fn prepare(&self, session: &mut MySqlSession, options: &Options) -> Result<(), Unavailable> {
+        if !options.keeps_ledger() {
+            return Ok(());
+        }
+        within(self.limits().batch, "information_schema did not answer in time", self.refuse_unsafe_tables(session))
+            .await
     }
 
-    fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
-        Box::pin(async move { sql::rename(self.session().await?, from, to, self.batch_timeout).await })
-    }
-
-    fn needs_watermark(&self) -> bool {
-        self.options.keeps_ledger()
-    }
-
-    fn remembers(&self) -> bool {
-        self.options.keeps_ledger()
+    async fn inspect(&self, _: &SinkContext, options: &Options) -> Result<(MySqlSession, Vec<Finding>), Unavailable> {
+        let mut session = self.session(true).await?;
+        let unsafe_table = self.refuse_unsafe_tables(&mut session).await;
+        let mut found = Vec::from_iter(look::writes(session.conn().map_err(sql::unavailable)?, options).await?);
+        match unsafe_table {
+            Ok(()) => {}
+            Err(why) if why.kind != UnavailableKind::Denied => return Err(why),
+            Err(why) if options.keeps_ledger() => found.push(Finding::broken(why.message, "")),
+            Err(why) => found.push(Finding::weaker(why.message, "")),
+        }
+        Ok((session, found))
     }
 }

@@ -7,11 +7,12 @@
 
 use std::collections::HashMap;
 
+use litepost_sql::Fault;
+use litepost_sql::mysql::errors;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Column, Conn, Statement};
 
-use super::errors;
-use crate::sql::{Fault, Planned};
+use crate::sql::Planned;
 
 /// By id: each statement, and its text if its types must be compared.
 #[derive(Debug, Default)]

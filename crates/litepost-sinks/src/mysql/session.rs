@@ -8,6 +8,9 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
+use litepost_sql::Fault;
+use litepost_sql::dialect::{Dialect, MySqlModes, Table};
+use litepost_sql::mysql::{MySqlUrl, errors};
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Params, Value as My};
 
@@ -16,9 +19,8 @@ use super::compound::Compound;
 use super::limit::{Ended, Limit};
 use super::prepared::Prepared;
 use super::tables::{self, Tables};
-use super::{MySqlUrl, errors, ignore, types};
-use crate::dialect::{Dialect, MySqlModes, Table};
-use crate::sql::{Failure, Fault, Planned, Session, Work, timeouts};
+use super::{ignore, types};
+use crate::sql::{Failure, Planned, Session, Work, timeouts};
 
 /// Rows of a joined statement, largest first; the driver keeps each prepared.
 const ROWS: [usize; 4] = [128, 32, 8, 2];

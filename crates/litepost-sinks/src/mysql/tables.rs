@@ -7,13 +7,15 @@
 use std::collections::{HashMap, HashSet};
 
 use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
+use litepost_sql::Fault;
+use litepost_sql::dialect::{Store, Table};
+use litepost_sql::mysql::errors;
 use mysql_async::consts::ColumnType;
 use mysql_async::prelude::Queryable as _;
 use mysql_async::{Column, Conn, Row};
 
-use super::{errors, floats, types};
-use crate::dialect::{Store, Table};
-use crate::sql::{Columns, Failure, Fault, Planned, Work, must_keep_spelling};
+use super::{floats, types};
+use crate::sql::{Columns, Failure, Planned, Work, must_keep_spelling};
 
 /// The known tables, by their names as statements write them.
 #[derive(Debug, Default)]

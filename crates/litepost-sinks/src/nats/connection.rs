@@ -6,8 +6,7 @@
 
 use std::sync::Arc;
 
-use async_nats::jetstream;
-use async_nats::{Client, ConnectErrorKind, ConnectOptions, Event, ServerError};
+use async_nats::{Client, ConnectErrorKind, ConnectOptions, Event, ServerError, jetstream};
 use litepost_core::{Unavailable, UnavailableKind};
 use secrecy::ExposeSecret as _;
 use tokio::sync::{Notify, watch};
@@ -40,7 +39,7 @@ impl Connected {
 }
 
 pub(super) async fn connect(settings: &Settings) -> Result<Connected, Unavailable> {
-    crate::tls::ensure_provider();
+    litepost_connect::tls::ensure_provider();
     let (sender, trouble) = watch::channel(None);
     let shown = settings.shown.clone();
     let api_denied = Arc::new(Notify::new());

@@ -16,18 +16,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use litepost_connect::hidden::SecretUrl;
+use litepost_connect::settings;
+use litepost_connect::uri::decoded;
 use litepost_core::Unavailable;
 use secrecy::SecretString;
 use serde::Deserialize;
 
 use self::publish::NatsSink;
 use super::compress::Compression;
-use super::hidden::SecretUrl;
 use super::lines::Width;
 use super::message::{self, Body, HeaderRules, HeaderTemplates, Mapping};
-use super::settings;
 use super::template::{Otherwise, Rules, Template};
-use super::uri::decoded;
 use crate::inspect::Finding;
 use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 

@@ -11,12 +11,12 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use litepost_connect::settings;
 use litepost_core::{Applied, Chunk, Event, EventRef, Outcome, Seq, Unavailable};
 use serde::Deserialize;
 
 use self::claim::{ClaimCheck, Store};
 use self::encrypt::{Encryption, Sealer};
-use super::settings;
 use crate::clock;
 use crate::inspect::Finding;
 use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};

@@ -9,10 +9,11 @@ use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
+use litepost_sql::dialect::Verb;
+
 use super::describe::Described;
 use super::transaction::{INPUT, Message, Purpose, literal};
 use super::types::Encoded;
-use crate::dialect::Verb;
 
 /// A text is put into blocks when a batch has this many statements with it.
 const USES_MIN: usize = 4;

@@ -8,15 +8,17 @@ use std::sync::LazyLock;
 
 use futures_util::future::join3;
 use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
+use litepost_sql::dialect::{Class, Column, Operand, Outline, Store, Verb};
+use litepost_sql::postgres::errors;
+use litepost_sql::{Fault, one_line};
 use tokio_postgres::types::{Kind, Type};
 use tokio_postgres::{Client, Error, Row};
 
+use super::exact;
 use super::exact::Target;
 use super::transaction::{INPUT, Message, Purpose, quoted_array};
 use super::types::{Encoded, encode};
-use super::{errors, exact};
-use crate::dialect::{Class, Column, Operand, Outline, Store, Verb};
-use crate::sql::{Fault, FromFloat, must_keep_spelling, one_line};
+use crate::sql::{FromFloat, must_keep_spelling};
 
 /// A statement with the types that the server has inferred for it.
 #[derive(Debug)]

@@ -5,9 +5,9 @@
 
 use jiff::Timestamp;
 use litepost_core::Rejection;
+use litepost_sql::dialect::Column;
 use tokio_postgres::types::Type;
 
-use crate::dialect::Column;
 use crate::sql::Number;
 
 /// Digits of a second that the server keeps at most.

@@ -3,12 +3,12 @@
 //! Called by the sink's `inspect`, in read-only transactions. Invariant: only the catalog is queried.
 
 use litepost_core::{Unavailable, Value};
+use litepost_sql::dialect::Dialect;
+use litepost_sql::{Fault, ledger};
 
 use super::session::PostgresSession;
-use crate::dialect::Dialect;
 use crate::inspect::Finding;
-use crate::ledger;
-use crate::sql::{Fault, Options, Session as _, unavailable};
+use crate::sql::{Options, Session as _, unavailable};
 
 const READ_ONLY: &str = "SELECT CASE WHEN pg_is_in_recovery() THEN 'the server is a read-only standby'
   WHEN current_setting('default_transaction_read_only') = 'on' THEN 'default_transaction_read_only is on' END";

@@ -13,17 +13,19 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join3};
 use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
+use litepost_sql::Fault;
+use litepost_sql::dialect::{Dialect, Outline, Verb};
+use litepost_sql::postgres::errors;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error};
 
+use super::block;
 use super::describe::{self, Described};
 use super::transaction::{self, Ended, InTurn, Message, Purpose, whole};
 use super::types::{Encoded, encode, typed};
-use super::{block, errors};
 use crate::clock;
-use crate::dialect::{Dialect, Outline, Verb};
 use crate::rng::Rng;
-use crate::sql::{Failure, Fault, Planned, Session, Work, timeouts};
+use crate::sql::{Failure, Planned, Session, Work, timeouts};
 
 /// Descriptions kept before all are forgotten.
 const DESCRIBED_MAX: usize = 1_024;
@@ -32,7 +34,7 @@ const BLOCK_FAILURES_MAX: u32 = 3;
 /// Batches for which they are suspended.
 const SUSPENDED_BATCHES: u32 = 200;
 
-pub(super) struct PostgresSession {
+pub(crate) struct PostgresSession {
     client: Arc<Client>,
     begin: String,
     /// Whether the connection is proven to end at one server process.

@@ -17,13 +17,15 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, MaybeDone, join, join_all, maybe_done};
 use futures_util::stream::{FuturesOrdered, StreamExt as _};
 use futures_util::{FutureExt as _, Stream as _};
+use litepost_sql::Fault;
+use litepost_sql::postgres::errors;
+pub(super) use litepost_store::quote::postgres_literal as literal;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Error};
 
 use super::describe::Described;
-use super::errors;
 use super::types::{Encoded, typed};
-use crate::sql::{Failure, Fault};
+use crate::sql::Failure;
 
 /// The cursor from which a `DO` block reads its values.
 pub(super) const INPUT: &str = "litepost input";
@@ -77,11 +79,6 @@ impl From<Failure> for Ended {
 /// The same write, which fails (division by zero) unless it changes so many rows.
 pub(super) fn must_change(write: &str, rows: u64) -> String {
     format!("WITH changed AS ({write} RETURNING 1) SELECT 1 / (count(*) = {rows})::int FROM changed")
-}
-
-/// `text` as a string literal, whatever `standard_conforming_strings` is.
-pub(super) fn literal(text: &str) -> String {
-    format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''"))
 }
 
 /// `items` in the text form of an array.

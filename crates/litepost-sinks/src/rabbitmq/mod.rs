@@ -16,14 +16,14 @@ use futures_util::future::BoxFuture;
 use lapin::tcp::{OwnedIdentity, OwnedTLSConfig};
 use lapin::uri::{AMQPScheme, AMQPUri};
 use lapin::{ConnectionProperties, ErrorKind, runtime};
+use litepost_connect::hidden::{Hidden, SecretUrl};
+use litepost_connect::settings;
 use litepost_core::{Unavailable, UnavailableKind};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::Deserialize;
 
 use super::compress::Compression;
-use super::hidden::{Hidden, SecretUrl};
 use super::message::{Body, HeaderRules, HeaderTemplates};
-use super::settings;
 use super::template::{Otherwise, Rules, Template};
 use crate::inspect::Finding;
 use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
@@ -253,7 +253,7 @@ impl Settings {
 
     async fn tls(&self) -> Result<OwnedTLSConfig, Unavailable> {
         if self.uri.expose().scheme == AMQPScheme::AMQPS {
-            super::tls::ensure_provider();
+            litepost_connect::tls::ensure_provider();
         }
         let read = |path: &PathBuf| {
             let path = path.clone();

@@ -19,6 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use litepost_connect::hidden::{Hidden, SecretUrl};
+use litepost_connect::settings;
 use litepost_core::Unavailable;
 use redis::{Client, IntoConnectionInfo as _, TlsCertificates};
 use secrecy::{ExposeSecret as _, SecretString};
@@ -28,9 +30,7 @@ use self::cluster::ClusterSink;
 use self::publish::RedisSink;
 use self::topology::{Connected, Servers};
 use super::compress::Compression;
-use super::hidden::{Hidden, SecretUrl};
 use super::message::{Body, HeaderRules, HeaderTemplates, Mapping};
-use super::settings;
 use super::template::{Otherwise, Rules, Template};
 use crate::inspect::Finding;
 use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
@@ -208,7 +208,7 @@ fn servers(settings: &SinkSettings, given: &Connection) -> Result<Servers, SinkC
     if given.url.expose().split_once("://").is_some_and(|(scheme, _)| scheme.contains("sentinel")) {
         return Err(SinkConfigError::new("connection.url", topology::SENTINEL));
     }
-    super::tls::ensure_provider();
+    litepost_connect::tls::ensure_provider();
     let root = settings::file(settings, given.tls_root_cert.as_deref(), "tls_root_cert")?;
     let read =
         |path: PathBuf| std::fs::read(&path).map_err(|e| error(format!("{} cannot be read: {e}", path.display())));

@@ -7,10 +7,10 @@
 use std::collections::HashSet;
 
 use litepost_core::{Rejection, Value};
+use litepost_sql::dialect::{Column, Store};
 
 use super::exact::fits_double;
 use super::plan::Planned;
-use crate::dialect::{Column, Store};
 
 /// Fails with an integer overflow if column `?2` (or the one at place `?3`) of table `?1` has an affinity listed in
 /// `?4`. The CASE is section 3.1 of SQLite's "Datatypes" page, except that `ANY` converts nothing in a STRICT table.

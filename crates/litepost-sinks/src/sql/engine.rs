@@ -15,6 +15,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, EventRef, Line, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind, Value};
+use litepost_sql::Fault;
 use litepost_store::failpoint::{self, Point};
 
 use self::answer::{Answer, give_up};
@@ -24,7 +25,7 @@ use super::ledger::{self, Ledger, Mark, Remembered, State, integer, text};
 use super::options::Options;
 use super::outbox_seq::Numbers;
 use super::plan::{Planned, Planner};
-use super::session::{Failure, Fault, Session, Work};
+use super::session::{Failure, Session, Work};
 use super::timeouts::{LaneTimeouts, Timeouts};
 use crate::clock;
 use crate::sink::{Batch, LedgerOf, LedgerRow, Sink, SinkContext};

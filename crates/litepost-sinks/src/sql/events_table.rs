@@ -7,9 +7,9 @@ mod schema;
 
 use litepost_core::statement::Args;
 use litepost_core::{Event, Rejection, Statement, Value};
+use litepost_sql::dialect::{Dialect, DialectError};
 
 use self::schema::COLUMNS;
-use crate::dialect::{Dialect, DialectError};
 use crate::sink::SinkContext;
 
 /// The table that stores the events of one outbox file.

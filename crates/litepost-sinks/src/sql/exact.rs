@@ -9,8 +9,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use litepost_core::{Rejection, Value};
-
-use crate::dialect::{Column, Store, Table, Writes};
+use litepost_sql::dialect::{Column, Store, Table, Writes};
 
 /// Statement texts remembered before the memory is emptied.
 const TEXTS_MAX: usize = 1_024;

@@ -5,14 +5,15 @@
 use std::time::Duration;
 
 use litepost_core::{RetryHint, Unavailable, Value};
+use litepost_sql::Fault;
+use litepost_sql::dialect::{Dialect, ORIGIN_COLUMN, SEQ_COLUMN};
 
 use super::engine::late;
 use super::ledger::{self, Ledger};
 use super::options::Options;
 use super::outbox_seq::{self, Speak};
-use super::session::{Fault, Session};
+use super::session::Session;
 use super::unavailable;
-use crate::dialect::{Dialect, ORIGIN_COLUMN, SEQ_COLUMN};
 use crate::inspect::Finding;
 use crate::sink::SinkContext;
 

@@ -16,40 +16,26 @@ mod options;
 mod outbox_seq;
 mod plan;
 mod rename;
+mod server;
 mod session;
 mod statement;
 mod takeover;
 pub(crate) mod timeouts;
 
+use litepost_sql::ledger::{self, Guard};
+
 pub(crate) use beginning::Beginnings;
-pub(crate) use engine::{look, open, unavailable};
+pub(crate) use engine::unavailable;
 pub(crate) use events_table::EventsTable;
 pub(crate) use exact::{Columns, Held, Holds, Number, moment, must_keep_spelling};
 pub(crate) use floats::FromFloat;
-pub(crate) use look::{findings, inspect};
+pub(crate) use look::findings;
 pub(crate) use named::Named;
-pub(crate) use options::{Options, deadline};
+pub(crate) use options::Options;
 pub(crate) use outbox_seq::{Numbers, Speak};
 pub(crate) use plan::{Planned, Planner};
-pub(crate) use rename::rename;
-pub(crate) use session::{Failure, Fault, Session, Work};
+pub(crate) use server::{Server, factory, within};
+pub(crate) use session::{Failure, Session, Work};
 pub(crate) use statement::statement_of;
 pub(crate) use takeover::{Unconfirmed, Verdict};
 pub(crate) use timeouts::Timeouts;
-
-use super::ledger::{self, Guard};
-
-/// A message with its source's, without line breaks: what people see in `status`.
-pub(crate) fn one_line(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(inner) = source {
-        let more = inner.to_string();
-        if !text.contains(&more) {
-            text.push_str(": ");
-            text.push_str(&more);
-        }
-        source = inner.source();
-    }
-    text.replace(['\n', '\r'], " ")
-}

@@ -1,14 +1,13 @@
 //! The keys beside `connection` that every SQL destination understands, for the target and for each of its tables.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
+use litepost_connect::settings;
 use litepost_core::{Unavailable, UnavailableKind};
+use litepost_sql::dialect::Dialect;
 use serde::Deserialize;
 
 use super::EventsTable;
-use crate::dialect::Dialect;
-use crate::settings;
 use crate::sink::{SinkConfigError, SinkContext, SinkSettings};
 
 /// Keys beside `connection`.
@@ -122,12 +121,4 @@ impl Options {
         let own = own.unwrap_or(TableOptions { dedupe: self.dedupe, auto_schema: self.auto_schema });
         (own.dedupe == Dedupe::OutboxSeq).then_some(own.auto_schema)
     }
-}
-
-/// A deadline from the configuration, in milliseconds.
-pub(crate) fn deadline(key: &str, ms: u64) -> Result<Duration, SinkConfigError> {
-    if ms == 0 || ms > 86_400_000 {
-        return Err(SinkConfigError::new(key, "must be between 1 and 86400000 milliseconds"));
-    }
-    Ok(Duration::from_millis(ms))
 }

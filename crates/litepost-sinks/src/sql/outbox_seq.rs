@@ -9,10 +9,11 @@ use std::collections::HashMap;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
+use litepost_sql::Fault;
+use litepost_sql::dialect::{Arguments, Dialect, ORIGIN_COLUMN, SEQ_COLUMN, translate};
 
-use super::session::{Fault, Session};
+use super::session::Session;
 use super::takeover::Takeover;
-use crate::dialect::{Arguments, Dialect, ORIGIN_COLUMN, SEQ_COLUMN, translate};
 use crate::sink::{LogPeek, SinkContext};
 
 /// What preparing a table needs of a connection. (SQLite's is used on its own thread and need not be [`Send`].)

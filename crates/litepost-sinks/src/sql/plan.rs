@@ -8,8 +8,9 @@ use std::sync::Arc;
 
 use litepost_core::statement::Args;
 use litepost_core::{Rejection, Statement, Value};
-
-use crate::dialect::{Arguments, Dialect, Injected, Translated, Writes, inject, own_table, translate_with_writes};
+use litepost_sql::dialect::{
+    Arguments, Dialect, Injected, Translated, Writes, inject, own_table, translate_with_writes,
+};
 
 /// Texts remembered before the memory is emptied. Programs have tens; a program that writes values into its SQL has
 /// as many as events.

@@ -5,10 +5,11 @@
 use std::time::Duration;
 
 use litepost_core::{RetryHint, Unavailable, UnavailableKind};
+use litepost_sql::Fault;
 
 use super::engine::late;
 use super::ledger::rename::{pending, writes};
-use super::session::{Failure, Fault, Session, Work};
+use super::session::{Failure, Session, Work};
 use super::unavailable;
 use crate::sink::LedgerOf;
 

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_core::{Rejection, Unavailable, Value};
+use litepost_sql::Fault;
+use litepost_sql::dialect::Dialect;
 
 use super::Guard;
 use super::plan::Planned;
-use crate::dialect::Dialect;
 
 /// One connection.
 pub(crate) trait Session: Send {
@@ -54,15 +55,6 @@ pub(crate) struct Work<'a> {
     pub(crate) steps: &'a [&'a Planned],
     /// The ledger's writes.
     pub(crate) guards: &'a [Guard],
-}
-
-/// Why a single statement failed.
-#[derive(Debug)]
-pub(crate) enum Fault {
-    /// The target says that the statement is wrong.
-    Rejected(Rejection),
-    /// The target cannot be used.
-    Unavailable(Unavailable),
 }
 
 /// Why a transaction did not commit.

@@ -9,13 +9,13 @@ use std::collections::HashMap;
 
 use litepost::sqloutbox::{SEQ_HEADER, UNCONFIRMED_HEADER, column_key};
 use litepost_core::{EventRef, Rejection, Value};
+use litepost_sql::Fault;
+use litepost_sql::dialect::{Arguments, Dialect, ORIGIN_COLUMN, SEQ_COLUMN, translate, written_row};
 use serde::Deserialize;
 
 use super::ledger::{integer, text};
 use super::outbox_seq::Speak;
 use super::plan::Planned;
-use super::session::Fault;
-use crate::dialect::{Arguments, Dialect, ORIGIN_COLUMN, SEQ_COLUMN, translate, written_row};
 
 /// The columns of each unique key of a SQLite table. An expression has no name.
 const UNIQUE_KEYS: &str = "SELECT group_concat(name) FROM pragma_table_info(?1) WHERE pk > 0 UNION ALL \

@@ -5,13 +5,12 @@
 
 use litepost_core::statement::Args;
 use litepost_core::{Rejection, Value};
+use litepost_sql::Fault;
 use rusqlite::Statement;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 
-use super::errors::Trouble;
-
 /// Binds all of `args`.
-pub(super) fn bind(statement: &mut Statement<'_>, args: &Args) -> Result<(), Trouble> {
+pub(super) fn bind(statement: &mut Statement<'_>, args: &Args) -> Result<(), Fault> {
     let placeholders = statement.parameter_count();
     match args {
         Args::Positional(values) => {
@@ -49,7 +48,7 @@ pub(super) fn bind(statement: &mut Statement<'_>, args: &Args) -> Result<(), Tro
     Ok(())
 }
 
-pub(super) fn to_sql(value: &Value, position: usize) -> Result<ToSqlOutput<'_>, Trouble> {
+pub(super) fn to_sql(value: &Value, position: usize) -> Result<ToSqlOutput<'_>, Fault> {
     let value = match value {
         Value::Null => ValueRef::Null,
         Value::Bool(b) => ValueRef::Integer(i64::from(*b)),
@@ -68,12 +67,12 @@ pub(super) fn to_sql(value: &Value, position: usize) -> Result<ToSqlOutput<'_>, 
     Ok(ToSqlOutput::Borrowed(value))
 }
 
-fn count(placeholders: usize, values: usize) -> Trouble {
+fn count(placeholders: usize, values: usize) -> Fault {
     never(format!("the statement has {placeholders} placeholders, but the payload has {values} values"))
 }
 
-fn never(message: String) -> Trouble {
-    Trouble::Rejected(Rejection::never("bind", message))
+fn never(message: String) -> Fault {
+    Fault::Rejected(Rejection::never("bind", message))
 }
 
 #[cfg(test)]

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use litepost_core::Rejection;
+use litepost_sql::Fault;
+use litepost_sql::sqlite::errors::{self};
 use rusqlite::fallible_iterator::FallibleIterator as _;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Batch, Connection};
-
-use super::errors::{self, Trouble};
 
 /// Statement texts that are remembered as checked.
 const CHECKED_MAX: usize = 512;
@@ -45,7 +45,7 @@ impl Guard {
     }
 
     /// Checks the text of an event, once per text.
-    pub(super) fn check(&mut self, db: &Connection, sql: &str) -> Result<(), Trouble> {
+    pub(super) fn check(&mut self, db: &Connection, sql: &str) -> Result<(), Fault> {
         if self.checked.contains(sql) {
             return Ok(());
         }
@@ -74,8 +74,8 @@ impl Guard {
     }
 }
 
-fn never(code: &str, message: &str) -> Trouble {
-    Trouble::Rejected(Rejection::never(code, message))
+fn never(code: &str, message: &str) -> Fault {
+    Fault::Rejected(Rejection::never(code, message))
 }
 
 fn forbidden(action: &AuthAction<'_>) -> bool {

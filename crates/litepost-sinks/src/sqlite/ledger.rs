@@ -6,13 +6,13 @@
 use std::path::Path;
 
 use litepost_core::{Unavailable, Value};
+use litepost_sql::dialect::Dialect;
+use litepost_sql::ledger::{Guard, Ledger, Mark, Remembered, rename};
+use litepost_sql::sqlite::errors;
 use rusqlite::types::{Value as Sqlite, ValueRef};
 use rusqlite::{Connection, TransactionBehavior, named_params, params_from_iter};
 
-use super::errors;
 use super::target::wait_for_lock;
-use crate::dialect::Dialect;
-use crate::ledger::{Guard, Ledger, Mark, Remembered, rename};
 use crate::sink::{LedgerOf, LedgerRow};
 
 fn bound(values: &[Value]) -> impl Iterator<Item = Sqlite> + '_ {

@@ -7,43 +7,42 @@ use std::path::Path;
 use futures_util::FutureExt as _;
 use litepost::connection::open_to_read;
 use litepost_core::{Unavailable, UnavailableKind};
+use litepost_sql::dialect::Dialect;
+use litepost_sql::sqlite::errors;
 
-use super::TargetSettings;
-use super::errors;
 use super::numbers::Direct;
-use super::target;
-use crate::dialect::Dialect;
+use super::{TargetSettings, target};
 use crate::inspect::Finding;
 use crate::sink::SinkContext;
 use crate::sql;
 
 /// What is found.
 pub(super) fn inspect(settings: &TargetSettings, context: &SinkContext) -> Result<Vec<Finding>, Unavailable> {
-    let shown = settings.path.display();
-    if !settings.path.exists() {
+    let shown = settings.database.path.display();
+    if !settings.database.path.exists() {
         let mut found = vec![Finding::creates(format!("the file {shown}, without any of your tables"))];
-        if !settings.create {
+        if !settings.database.create {
             found = vec![Finding::broken(
                 format!("{shown} does not exist"),
                 "create it with its tables, or set connection.create = true",
             )];
         }
         found.extend(settings.options.rows(Dialect::Sqlite, context)?.map(|table| table.when_missing()));
-        found.extend(unwritable(directory(&settings.path)));
+        found.extend(unwritable(directory(&settings.database.path)));
         return Ok(found);
     }
     let fail = |e: rusqlite::Error| {
         let unavailable = errors::unavailable(&e);
         Unavailable { message: format!("{shown}: {}", unavailable.message), ..unavailable }
     };
-    let db = open_to_read(&settings.path, target::wait_for_lock).map_err(fail)?;
+    let db = open_to_read(&settings.database.path, target::wait_for_lock).map_err(fail)?;
     let mode: String = db.pragma_query_value(None, "journal_mode", |row| row.get(0)).map_err(fail)?;
     // Nothing here waits: the connection answers at once.
     let looked = sql::findings(&mut Direct(&db), context, &settings.options).now_or_never();
     let unfinished = || Unavailable::new(UnavailableKind::Server, "a SQLite query did not end");
     let mut found = looked.unwrap_or_else(|| Err(unfinished()))?;
     // The journal and the WAL are created in the file's directory.
-    found.extend(unwritable(&settings.path).or_else(|| unwritable(directory(&settings.path))));
+    found.extend(unwritable(&settings.database.path).or_else(|| unwritable(directory(&settings.database.path))));
     if mode == "off" || mode == "memory" {
         found.push(Finding::weaker(
             format!("{shown} is in journal mode {mode}: a crash may leave a partial transaction"),

@@ -5,7 +5,6 @@
 //! before it commits. Works on threads that may block, with one connection per lane.
 
 mod bind;
-mod errors;
 mod guard;
 mod ledger;
 mod look;
@@ -14,7 +13,6 @@ mod speaker;
 mod target;
 mod worker;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -22,19 +20,17 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, EventRef, Outcome, Seq, Unavailable, UnavailableKind};
+use litepost_sql::sqlite::Database;
 use rusqlite::InterruptHandle;
-use serde::Deserialize;
 
 use self::target::Target;
 use self::worker::Worker;
-use super::settings;
 use super::sql::timeouts::{LaneTimeouts, trial_limit, was_stopped};
 use super::sql::{Options, Timeouts};
 use crate::inspect::Finding;
 use crate::sink::{
     Batch, LedgerOf, LedgerRow, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType,
 };
-use litepost::location::{Pattern, database_path};
 
 pub(super) const TYPE: SinkType = SinkType {
     name: "sqlite",
@@ -43,30 +39,13 @@ pub(super) const TYPE: SinkType = SinkType {
     duplicates: "none, because the ledger commits with the statements. With `dedupe = \"none\"`, a crash can repeat \
         recent statements",
     statements: true,
-    connection_schema: || schemars::schema_for!(Connection),
+    connection_schema: || schemars::schema_for!(Database),
     build,
 };
 
-/// `[app.N.db.D.connection]` of a sqlite destination.
-#[derive(Debug, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-struct Connection {
-    /// Database file, relative to the configuration file, or a `sqlite:///` or `file:` URL.
-    path: PathBuf,
-    /// Create the file if it does not exist.
-    #[serde(default)]
-    create: bool,
-    /// Enforce foreign keys for the delivered statements.
-    #[serde(default)]
-    foreign_keys: bool,
-}
-
-/// What a connection needs to know.
 #[derive(Clone, Debug)]
 struct TargetSettings {
-    path: PathBuf,
-    create: bool,
-    foreign_keys: bool,
+    database: Database,
     options: Options,
 }
 
@@ -76,32 +55,8 @@ struct Factory {
 }
 
 fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
-    let Connection { path, create, foreign_keys } = settings::connection(settings)?;
-    let options = Options::read_with_outbox_seq(settings)?;
-    let path = resolve(settings, &path)?;
-    Ok(Arc::new(Factory {
-        settings: TargetSettings { path, create, foreign_keys, options },
-        timeouts: Timeouts::default(),
-    }))
-}
-
-fn resolve(settings: &SinkSettings, path: &std::path::Path) -> Result<PathBuf, SinkConfigError> {
-    let invalid = |why: String| SinkConfigError::new("connection.path", format!("is invalid: {why}"));
-    let path = PathBuf::from(database_path(&path.to_string_lossy()).map_err(invalid)?);
-    if Pattern::new(&settings.base_dir, &path).is_some() {
-        return Err(invalid("it is a pattern, but a destination is a single file".into()));
-    }
-    settings::path(settings, &path, "connection.path")
-}
-
-/// The file that `settings` name.
-pub(crate) fn file(settings: &SinkSettings) -> Result<PathBuf, SinkConfigError> {
-    resolve(settings, &settings::connection::<Connection>(settings)?.path)
-}
-
-/// What an error of SQLite means for a caller that has no event to blame.
-pub fn sqlite_failure(error: &rusqlite::Error) -> Unavailable {
-    errors::unavailable(error)
+    let (database, options) = (Database::new(settings)?, Options::read_with_outbox_seq(settings)?);
+    Ok(Arc::new(Factory { settings: TargetSettings { database, options }, timeouts: Timeouts::default() }))
 }
 
 impl SinkFactory for Factory {
@@ -135,7 +90,7 @@ impl SinkFactory for Factory {
     }
 
     fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
-        let (path, from, to) = (self.settings.path.clone(), from.clone(), to.to_owned());
+        let (path, from, to) = (self.settings.database.path.clone(), from.clone(), to.to_owned());
         Box::pin(async move { blocking(move || ledger::rename(&path, &from, &to)).await })
     }
 
@@ -148,8 +103,8 @@ impl SinkFactory for Factory {
             if !self.settings.options.keeps_ledger() {
                 return Ok(None);
             }
-            let (path, who) = (self.settings.path.clone(), who.clone());
-            if self.settings.create && !path.exists() {
+            let (path, who) = (self.settings.database.path.clone(), who.clone());
+            if self.settings.database.create && !path.exists() {
                 return Ok(Some(Vec::new()));
             }
             blocking(move || target::look(&path, &who).map(Some)).await

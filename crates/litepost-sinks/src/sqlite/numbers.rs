@@ -8,13 +8,14 @@ use std::future::ready;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use litepost_core::{Unavailable, UnavailableKind, Value};
+use litepost_sql::Fault;
+use litepost_sql::dialect::Dialect;
+use litepost_sql::sqlite::errors::{self};
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 
 use super::bind;
-use super::errors::{self, Trouble};
-use crate::dialect::Dialect;
-use crate::sql::{EventsTable, Fault, Numbers, Planned, Speak, Unconfirmed, Verdict};
+use crate::sql::{EventsTable, Numbers, Planned, Speak, Unconfirmed, Verdict};
 
 /// A connection whose answers are there at once.
 pub(super) struct Direct<'a>(pub(super) &'a Connection);
@@ -43,8 +44,8 @@ impl Direct<'_> {
             Ok(rows)
         };
         run().map_err(|e| match errors::classify(&e) {
-            Trouble::Rejected(r) => Fault::Rejected(r),
-            Trouble::Unavailable(u) => Fault::Unavailable(u),
+            Fault::Rejected(r) => Fault::Rejected(r),
+            Fault::Unavailable(u) => Fault::Unavailable(u),
         })
     }
 }
@@ -64,7 +65,7 @@ impl Speak for Direct<'_> {
 }
 
 /// Makes `table` ready, unless it is.
-pub(super) fn prepare(db: &Connection, numbers: &mut Numbers, table: &str, auto_schema: bool) -> Result<(), Trouble> {
+pub(super) fn prepare(db: &Connection, numbers: &mut Numbers, table: &str, auto_schema: bool) -> Result<(), Fault> {
     if numbers.is_ready(table) {
         return Ok(());
     }
@@ -84,19 +85,19 @@ pub(super) fn was_applied(
     numbers: &mut Numbers,
     event: &Unconfirmed,
     planned: &Planned,
-) -> Result<bool, Trouble> {
+) -> Result<bool, Fault> {
     match finish(numbers.takeover.check(&mut Direct(db), event, planned))? {
         Verdict::Pending => Ok(false),
         Verdict::Applied => Ok(true),
-        Verdict::Ambiguous(rejection) => Err(Trouble::Rejected(rejection)),
+        Verdict::Ambiguous(rejection) => Err(Fault::Rejected(rejection)),
     }
 }
 
-fn finish<T>(queries: impl Future<Output = Result<T, Fault>>) -> Result<T, Trouble> {
+fn finish<T>(queries: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
     match queries.now_or_never() {
         Some(Ok(result)) => Ok(result),
-        Some(Err(Fault::Rejected(r))) => Err(Trouble::Rejected(r)),
-        Some(Err(Fault::Unavailable(u))) => Err(Trouble::Unavailable(u)),
-        None => Err(Trouble::Unavailable(Unavailable::new(UnavailableKind::Server, "a SQLite query did not end"))),
+        Some(Err(Fault::Rejected(r))) => Err(Fault::Rejected(r)),
+        Some(Err(Fault::Unavailable(u))) => Err(Fault::Unavailable(u)),
+        None => Err(Fault::Unavailable(Unavailable::new(UnavailableKind::Server, "a SQLite query did not end"))),
     }
 }

@@ -15,16 +15,17 @@ use std::time::Duration;
 use litepost::connection::open_to_read;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, EventRef, Line, Outcome, Rejection, Unavailable, UnavailableKind};
+use litepost_sql::Fault;
+use litepost_sql::dialect::Dialect;
+use litepost_sql::ledger::{self, Ledger, Mark, State};
+use litepost_sql::sqlite::errors::{self};
 use litepost_store::failpoint::{self, Point};
 use rusqlite::{Connection, InterruptHandle, OpenFlags};
 
-use super::errors::{self, Trouble};
 use super::guard::Guard;
 use super::speaker::Speaker;
 use super::{TargetSettings, ledger as statements, numbers};
 use crate::clock;
-use crate::dialect::Dialect;
-use crate::ledger::{self, Ledger, Mark, State};
 use crate::sink::{LedgerOf, LedgerRow, SinkContext};
 use crate::sql::{Beginnings, EventsTable, Numbers, Options, Planner, statement_of, timeouts};
 
@@ -72,7 +73,7 @@ impl Target {
     pub(super) fn open(settings: &TargetSettings, who: SinkContext) -> Result<Self, Unavailable> {
         let opened = Self::connect(settings, who);
         opened.map_err(|unavailable| Unavailable {
-            message: format!("{}: {}", settings.path.display(), unavailable.message),
+            message: format!("{}: {}", settings.database.path.display(), unavailable.message),
             ..unavailable
         })
     }
@@ -80,20 +81,20 @@ impl Target {
     fn connect(settings: &TargetSettings, who: SinkContext) -> Result<Self, Unavailable> {
         let fail = |e: rusqlite::Error| errors::unavailable(&e);
         let mut flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        if settings.create {
+        if settings.database.create {
             flags |= OpenFlags::SQLITE_OPEN_CREATE;
-        } else if !settings.path.exists() {
+        } else if !settings.database.path.exists() {
             return Err(Unavailable::new(
                 UnavailableKind::Connect,
                 "the file does not exist; create it with its tables, or set connection.create = true",
             ));
         }
-        let mut db = litepost::ownership::open(&settings.path, flags).map_err(fail)?;
+        let mut db = litepost::ownership::open(&settings.database.path, flags).map_err(fail)?;
         db.busy_handler(Some(wait_for_lock)).map_err(fail)?;
         // Of this connection only, nothing that stays in the file. Confirmed means on disk.
         db.pragma_update(None, "synchronous", "FULL").map_err(fail)?;
         litepost::platform::use_full_sync(&db).map_err(fail)?;
-        db.pragma_update(None, "foreign_keys", settings.foreign_keys).map_err(fail)?;
+        db.pragma_update(None, "foreign_keys", settings.database.foreign_keys).map_err(fail)?;
         db.set_prepared_statement_cache_capacity(128);
         let guard = Guard::install(&mut db).map_err(fail)?;
         let mut target = Self {
@@ -127,8 +128,8 @@ impl Target {
         self.begin().map_err(fail)?;
         let prepared = self.claim(there).and_then(|state| match self.commit() {
             Ok(()) => Ok(state),
-            Err(Trouble::Unavailable(unavailable)) => Err(unavailable),
-            Err(Trouble::Rejected(r)) => Err(Unavailable::new(UnavailableKind::Server, r.message)),
+            Err(Fault::Unavailable(unavailable)) => Err(unavailable),
+            Err(Fault::Rejected(r)) => Err(Unavailable::new(UnavailableKind::Server, r.message)),
         });
         self.undo();
         self.ledger = Some(prepared?);
@@ -255,8 +256,8 @@ impl Target {
                     }
                     return Ok(Run::Done(outcomes));
                 }
-                Err(Trouble::Rejected(rejection)) => Ok(Run::Refused(rejection)),
-                Err(Trouble::Unavailable(unavailable)) => Err(unavailable),
+                Err(Fault::Rejected(rejection)) => Ok(Run::Refused(rejection)),
+                Err(Fault::Unavailable(unavailable)) => Err(unavailable),
             },
             Ok((ended, _)) => Ok(ended),
             Err(unavailable) => Err(unavailable),
@@ -306,11 +307,11 @@ impl Target {
                 continue;
             }
             let mut execute = || match rows {
-                Some(table) => speaker.execute(event, &table.statement(event).map_err(Trouble::Rejected)?),
-                None => speaker.execute(event, &statement_of(event).map_err(Trouble::Rejected)?),
+                Some(table) => speaker.execute(event, &table.statement(event).map_err(Fault::Rejected)?),
+                None => speaker.execute(event, &statement_of(event).map_err(Fault::Rejected)?),
             };
             let executed = match (poison.get(&at), *limit) {
-                (Some(rejection), _) => Err(Trouble::Rejected(rejection.clone())),
+                (Some(rejection), _) => Err(Fault::Rejected(rejection.clone())),
                 (None, None) => execute(),
                 (None, Some(limit)) => match within_limit(db, limit, execute) {
                     Some(executed) => executed,
@@ -322,19 +323,19 @@ impl Target {
                     applied.push(event);
                     outcomes.push(Outcome::Delivered);
                 }
-                Err(Trouble::Rejected(rejection)) if db.is_autocommit() => {
+                Err(Fault::Rejected(rejection)) if db.is_autocommit() => {
                     return Ok(Run::Poisoned(at, rejection));
                 }
-                Err(Trouble::Rejected(_)) if !*careful && !poison.contains_key(&at) => {
+                Err(Fault::Rejected(_)) if !*careful && !poison.contains_key(&at) => {
                     return Ok(Run::Careless);
                 }
-                Err(Trouble::Rejected(rejection)) => {
+                Err(Fault::Rejected(rejection)) => {
                     // What is missing may be the column or the index: the next attempt looks again.
                     speaker.forget_numbers(&event.topic);
                     outcomes.push(Outcome::Rejected(rejection));
                     stopped.insert(Line::of(event, who.ordering));
                 }
-                Err(Trouble::Unavailable(unavailable)) => return Err(unavailable),
+                Err(Fault::Unavailable(unavailable)) => return Err(unavailable),
             }
         }
         Ok(Run::Done(outcomes))
@@ -374,8 +375,8 @@ impl Target {
     }
 
     /// A constraint that is deferred speaks here; anything else is the destination's.
-    fn commit(&self) -> Result<(), Trouble> {
-        let failed = |point: Point| Trouble::Unavailable(Unavailable::new(UnavailableKind::Busy, point.name()));
+    fn commit(&self) -> Result<(), Fault> {
+        let failed = |point: Point| Fault::Unavailable(Unavailable::new(UnavailableKind::Busy, point.name()));
         if failpoint::hit(Point::LedgerBeforeCommit) {
             return Err(failed(Point::LedgerBeforeCommit));
         }
@@ -399,8 +400,8 @@ impl Target {
 fn within_limit(
     db: &Connection,
     limit: Duration,
-    execute: impl FnOnce() -> Result<(), Trouble>,
-) -> Option<Result<(), Trouble>> {
+    execute: impl FnOnce() -> Result<(), Fault>,
+) -> Option<Result<(), Fault>> {
     let (interrupt, (done, waiting)) = (db.get_interrupt_handle(), mpsc::channel::<()>());
     let timer = std::thread::spawn(move || {
         let is_late = waiting.recv_timeout(limit) == Err(RecvTimeoutError::Timeout);

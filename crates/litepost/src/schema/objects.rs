@@ -2,6 +2,7 @@
 //!
 //! Invariant: a rebuilt table keeps its rows, and the columns, indexes and triggers that the application added to it.
 
+use litepost_store::quote::identifier as quote;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Result};
 
@@ -189,8 +190,4 @@ fn columns(connection: &Connection, table: &str) -> Result<Vec<Column>> {
         )?
         .query_map([table], |row| Ok(Column { name: row.get(0)?, definition: row.get(1)? }))?
         .collect()
-}
-
-fn quote(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
 }

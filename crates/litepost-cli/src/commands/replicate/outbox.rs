@@ -112,7 +112,7 @@ fn outbox_in(target: &Address) -> Option<PostgresStore> {
         let target = target.clone();
         async move {
             let server = target.postgres().ok_or("the target is not PostgreSQL")?;
-            server.connect_with_settings().await.map_err(|why| why.message)
+            server.address.connect(server.limits.connect).await.map_err(|why| why.message)
         }
         .boxed()
     };

@@ -2,10 +2,10 @@
 //!
 //! Only operators and functions that mean the same on both sides are translated. The server then checks the types.
 
+use litepost_sql::dialect::Dialect;
 use rusqlite::Connection;
 
 use super::Context;
-use crate::destination::dialect::Dialect;
 use crate::destination::layout::Field;
 use crate::destination::session::stored;
 use crate::destination::tokens::{self, Token};

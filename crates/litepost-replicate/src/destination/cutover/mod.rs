@@ -9,7 +9,9 @@ mod sqlite;
 
 use std::collections::BTreeMap;
 
-use super::dialect::{Dialect, Engine};
+use litepost_sql::dialect::{Dialect, MYSQL};
+
+use super::dialect::Engine;
 use super::layout::{Layout, Layouts};
 use super::session::{Fault, Session, Step};
 use super::tokens::{self, Token};
@@ -120,7 +122,7 @@ impl Work {
 
     /// Runs `first`, each action that the server accepts, and `last`; in one transaction where the server can.
     pub(super) fn run(mut self, session: &mut dyn Session, first: Step, last: &[Step]) -> Result<Cutover, Fault> {
-        let is_atomic = session.engine().dialect != Dialect::MySql && !session.engine().is_libsql;
+        let is_atomic = session.engine().dialect != MYSQL && !session.engine().is_libsql;
         let savepoint = |verb: &str| is_atomic.then(|| Step::Sql(format!("{verb}SAVEPOINT litepost")));
         session.run(&[first], !is_atomic)?;
         for action in std::mem::take(&mut self.actions) {

@@ -1,7 +1,9 @@
 //! The cutover's statements for PostgreSQL and MySQL.
 
+use litepost_sql::dialect::Dialect;
+
 use super::{Context, Work, expression, is_constraint};
-use crate::destination::dialect::{Dialect, Engine};
+use crate::destination::dialect::Engine;
 use crate::destination::existing::Present;
 use crate::destination::layout::{Field, Layout, Layouts};
 use crate::destination::session::{Fault, Session};

@@ -9,18 +9,21 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use litepost_core::UnavailableKind;
-use litepost_sinks::remote::{self, LibsqlClient};
+use litepost_sql::dialect::Dialect;
+use litepost_sql::libsql::client::{Client, Stream};
+use litepost_sql::libsql::wire::{self, Condition, Request, Stmt};
+use litepost_sql::libsql::{Database, errors};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::{Fault, Runtime, Session, Step, WHOLE_TABLE, time_limit, unavailable};
 use crate::Error;
 use crate::destination::batch::{Batch, Template};
-use crate::destination::dialect::{Dialect, Engine, digest};
+use crate::destination::dialect::{Engine, digest};
 use crate::table::{Row, Value};
 
 pub(in crate::destination) struct Libsql {
-    client: LibsqlClient,
+    client: Client,
     runtime: Runtime,
     engine: Engine,
     timeout: Duration,
@@ -34,12 +37,12 @@ pub(in crate::destination) struct Libsql {
 }
 
 impl Libsql {
-    pub(in crate::destination) fn connect(server: &remote::Libsql) -> Result<Self, Error> {
+    pub(in crate::destination) fn connect(server: &Database) -> Result<Self, Error> {
         let runtime = Runtime::new()?;
         let client =
-            runtime.wait(server.connect_timeout(), async { server.connect().await.map_err(Fault::Unavailable) })?;
+            runtime.wait(server.limits.connect, async { Client::connect(server).await.map_err(Fault::Unavailable) })?;
         let engine = Engine { is_libsql: true, ..Engine::new(Dialect::Sqlite) };
-        let timeout = server.timeout();
+        let timeout = server.limits.batch;
         Ok(Self {
             client,
             runtime,
@@ -52,14 +55,46 @@ impl Libsql {
         })
     }
 
+    /// Runs `statements` in one transaction, without enforcing foreign keys.
     fn transaction(&self, statements: &[String], limit: Duration) -> Result<(), Fault> {
-        let statements: Vec<&str> = statements.iter().map(String::as_str).collect();
-        match self.runtime.wait(limit, async { Ok(self.client.transaction(&statements).await?) }) {
-            Err(Fault::Rejected { message, .. }) if message.to_lowercase().contains("integer overflow") => {
-                Err(Fault::Moved)
-            }
-            answer => answer,
+        let step = |condition, sql| wire::Step { condition, stmt: Stmt::plain(sql) };
+        let mut steps = vec![step(None, "PRAGMA foreign_keys = OFF")];
+        for sql in ["BEGIN IMMEDIATE"].into_iter().chain(statements.iter().map(String::as_str)).chain(["COMMIT"]) {
+            steps.push(step(Some(Condition::Ok { step: steps.len() - 1 }), sql));
         }
+        let commit = steps.len() - 1;
+        let failed = vec![Condition::Ok { step: 1 }, Condition::Ok { step: commit }.negated()];
+        steps.push(step(Some(Condition::And { conds: failed }), "ROLLBACK"));
+        let requests = self.closing(Request::Batch { batch: wire::Batch { steps } });
+        let sent = async {
+            self.client.pipeline(&mut Stream::default(), &requests).await.map_err(|no| Fault::Unavailable(no.why))
+        };
+        let error = match self.runtime.wait(limit, sent)?.into_iter().next() {
+            Some(wire::Outcome::Ok { response: wire::Response::Batch { result } }) => {
+                if result.step_results.get(commit).is_some_and(Option::is_some) {
+                    return Ok(());
+                }
+                result.step_errors.into_iter().flatten().next()
+            }
+            Some(wire::Outcome::Error { error }) => Some(error),
+            _ => None,
+        };
+        Err(match error.map(|error| self.fault(error)) {
+            Some(Fault::Rejected { message, .. }) if message.to_lowercase().contains("integer overflow") => {
+                Fault::Moved
+            }
+            Some(fault) => fault,
+            None => unavailable(UnavailableKind::Server, "the server did not commit"),
+        })
+    }
+
+    /// No stream stays open between two requests, because servers limit its duration.
+    fn closing<'a>(&self, request: Request<'a>) -> Vec<Request<'a>> {
+        [request].into_iter().chain(self.client.is_whole().then_some(Request::Close)).collect()
+    }
+
+    fn fault(&self, error: wire::Error) -> Fault {
+        errors::sort(&wire::Error { message: self.client.clean_text(&error.message), ..error }).into()
     }
 
     fn stage(&mut self, batch: &Batch) -> Result<(), Fault> {
@@ -105,10 +140,12 @@ impl Session for Libsql {
 
     fn query(&mut self, sql: &str) -> Result<Vec<Row>, Fault> {
         let invalid = || unavailable(UnavailableKind::Server, "the target sent an invalid Hrana response");
-        let body = self.runtime.wait(self.timeout, async { Ok(self.client.query(sql).await?) })?;
+        let requests = self.closing(Request::Execute { stmt: Stmt { want_rows: true, ..Stmt::plain(sql) } });
+        let sent = async { self.client.unparsed(&requests).await.map_err(|no| Fault::Unavailable(no.why)) };
+        let body = self.runtime.wait(self.timeout, sent)?;
         let answer: Answer<'_> = serde_json::from_slice(&body).map_err(|_| invalid())?;
         match answer.results.into_iter().next() {
-            Some(Outcome { error: Some(error), .. }) => Err(self.client.failure(error.code, &error.message).into()),
+            Some(Outcome { error: Some(error), .. }) => Err(self.fault(error)),
             Some(Outcome { response: Some(Response { result: Some(Rows { rows }) }), .. }) => {
                 let row = |fields: &Vec<Field<'_>>| fields.iter().map(Field::value).collect::<Option<Row>>();
                 rows.iter().map(row).collect::<Option<_>>().ok_or_else(invalid)
@@ -160,13 +197,7 @@ struct Answer<'a> {
 struct Outcome<'a> {
     #[serde(borrow)]
     response: Option<Response<'a>>,
-    error: Option<Problem>,
-}
-
-#[derive(Deserialize)]
-struct Problem {
-    code: Option<String>,
-    message: String,
+    error: Option<wire::Error>,
 }
 
 #[derive(Deserialize)]

@@ -11,8 +11,7 @@ mod sqlite;
 
 use std::time::Duration;
 
-use litepost_core::{Unavailable, UnavailableKind};
-use litepost_sinks::remote::Failure;
+use litepost_core::{Rejection, Unavailable, UnavailableKind};
 
 pub(super) use self::libsql::Libsql;
 #[cfg(feature = "mysql")]
@@ -52,7 +51,7 @@ impl Step {
     }
 }
 
-/// Why a statement failed.
+/// Why a step failed: a [`litepost_sql::Fault`] without the row's values, or a failed fencing check.
 #[derive(Debug)]
 pub(super) enum Fault {
     /// Another connection has changed the ledger's row.
@@ -66,14 +65,18 @@ pub(super) enum Fault {
     Unavailable(Unavailable),
 }
 
-impl From<Failure> for Fault {
-    fn from(failure: Failure) -> Self {
-        match failure {
-            Failure::Rejected { code, message } => {
-                Self::Rejected { code, message: without_values(&message), context: message }
-            }
-            Failure::Unavailable(unavailable) => Self::Unavailable(unavailable),
+impl From<litepost_sql::Fault> for Fault {
+    fn from(fault: litepost_sql::Fault) -> Self {
+        match fault {
+            litepost_sql::Fault::Rejected(rejection) => rejection.into(),
+            litepost_sql::Fault::Unavailable(unavailable) => Self::Unavailable(unavailable),
         }
+    }
+}
+
+impl From<Rejection> for Fault {
+    fn from(Rejection { code, message, .. }: Rejection) -> Self {
+        Self::Rejected { code, message: without_values(&message), context: message }
     }
 }
 

@@ -4,13 +4,15 @@
 
 use std::time::Duration;
 
-use litepost_sinks::remote::{self, Failure};
+use litepost_core::Rejection;
+use litepost_sql::dialect::MYSQL;
+use litepost_sql::mysql::{Database, errors};
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable as _;
 
 use super::{Fault, Runtime, Session, Step, flag, integer, text, time_limit};
 use crate::Error;
-use crate::destination::dialect::{Dialect, Engine};
+use crate::destination::dialect::Engine;
 use crate::table::{Row, Value};
 
 /// Foreign keys are off because rows arrive table by table, and because their actions have already run in the source.
@@ -29,12 +31,12 @@ pub(in crate::destination) struct MySql {
 }
 
 impl MySql {
-    pub(in crate::destination) fn connect(server: &remote::MySql) -> Result<Self, Error> {
+    pub(in crate::destination) fn connect(server: &Database) -> Result<Self, Error> {
         let runtime = Runtime::new()?;
         let conn =
-            runtime.wait(server.connect_timeout(), async { server.connect().await.map_err(|error| fault(&error)) })?;
-        let engine = Engine::new(Dialect::MySql);
-        let mut session = Self { conn, runtime, engine, timeout: server.timeout(), in_transaction: false };
+            runtime.wait(server.limits.connect, async { server.url.connect().await.map_err(|error| fault(&error)) })?;
+        let engine = Engine::new(MYSQL);
+        let mut session = Self { conn, runtime, engine, timeout: server.limits.batch, in_transaction: false };
         session.query(SETTINGS)?;
         let row = session
             .query("SELECT @@version, @@max_allowed_packet, @@lower_case_table_names")?
@@ -52,7 +54,7 @@ impl MySql {
 }
 
 fn fault(error: &mysql_async::Error) -> Fault {
-    remote::MySql::failure(error).into()
+    errors::sort(error).into()
 }
 
 async fn rows(conn: &mut Conn, sql: &str) -> Result<Vec<Row>, Fault> {
@@ -70,7 +72,7 @@ async fn execute(conn: &mut Conn, step: &Step) -> Result<(), Fault> {
         Step::Guard { .. } if conn.affected_rows() != 1 => Err(Fault::Moved),
         Step::Rows(_) if conn.get_warnings() > 0 => {
             match rows(conn, "SHOW WARNINGS").await?.iter().find(|row| !HARMLESS.contains(&integer(row, 1))) {
-                Some(row) => Err(Failure::Rejected { code: text(row, 1), message: text(row, 2) }.into()),
+                Some(row) => Err(Rejection::new(text(row, 1), text(row, 2)).into()),
                 None => Ok(()),
             }
         }

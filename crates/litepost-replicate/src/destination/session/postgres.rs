@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::SinkExt as _;
-use litepost_sinks::remote;
+use litepost_sql::dialect::Dialect;
+use litepost_sql::postgres::{Connected, Database, errors};
 use tokio_postgres::{Client, SimpleQueryMessage};
 
 use super::{Fault, Runtime, Session, Step, WHOLE_TABLE, text, time_limit};
 use crate::Error;
 use crate::destination::batch::{Batch, Form};
-use crate::destination::dialect::{Dialect, Engine};
+use crate::destination::dialect::Engine;
 use crate::destination::refused;
 use crate::table::{Row, Value};
 
@@ -39,16 +40,17 @@ pub(in crate::destination) struct Postgres {
 }
 
 impl Postgres {
-    pub(in crate::destination) fn connect(server: &remote::Postgres) -> Result<Self, Error> {
+    pub(in crate::destination) fn connect(server: &Database) -> Result<Self, Error> {
         let runtime = Runtime::new()?;
-        let (client, settings) =
+        let Connected { client, settings, .. } =
             runtime.wait(WHOLE_TABLE, async { server.connect().await.map_err(Fault::Unavailable) })?;
         let engine = Engine::new(Dialect::Postgres);
         let set = |(name, value): &(String, String)| {
             ["SELECT pg_catalog.set_config(", &engine.text(name), ", ", &engine.text(value), ", true);"].concat()
         };
         let settings = settings.iter().map(set).collect();
-        let mut session = Self { client, runtime, engine, timeout: server.timeout(), settings, in_transaction: false };
+        let mut session =
+            Self { client, runtime, engine, timeout: server.limits.batch, settings, in_transaction: false };
         let schema = session.query("SELECT pg_catalog.current_schema()")?.first().map(|row| text(row, 0));
         let schema = schema.filter(|schema| !schema.is_empty()).ok_or_else(|| {
             refused(
@@ -97,7 +99,7 @@ impl Postgres {
 }
 
 fn fault(error: &tokio_postgres::Error) -> Fault {
-    let mut fault = Fault::from(remote::Postgres::failure(error));
+    let mut fault = Fault::from(errors::sort(error));
     if let (Fault::Rejected { context, .. }, Some(error)) = (&mut fault, error.as_db_error()) {
         if error.message().contains(MOVED) {
             return Fault::Moved;

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use litepost::platform::file_id;
 use litepost_core::UnavailableKind;
-use litepost_sinks::remote::{Failure, sqlite_failure};
+use litepost_sql::dialect::Dialect;
+use litepost_sql::sqlite::errors;
 use rusqlite::types::ValueRef;
-use rusqlite::{Connection, ErrorCode, OpenFlags};
+use rusqlite::{Connection, OpenFlags};
 
 use super::{Fault, Session, Step, unavailable};
 use crate::Error;
-use crate::destination::dialect::{Dialect, Engine};
+use crate::destination::dialect::Engine;
 use crate::destination::refused;
 use crate::table::{Row, Value};
 
@@ -41,7 +42,7 @@ impl Sqlite {
         let db = match self.db.take() {
             Some(db) => db,
             None => connect(&self.path).map_err(|error| {
-                let failure = sqlite_failure(&error);
+                let failure = errors::unavailable(&error);
                 unavailable(failure.kind, format!("cannot use {}: {}", self.path.display(), failure.message))
             })?,
         };
@@ -75,14 +76,7 @@ pub(in crate::destination) fn stored(value: ValueRef<'_>) -> Value {
 
 #[allow(clippy::needless_pass_by_value, reason = "it is used with `map_err`")]
 fn fault(error: rusqlite::Error) -> Fault {
-    let failure = sqlite_failure(&error);
-    let code = match error.sqlite_error_code() {
-        Some(ErrorCode::ConstraintViolation | ErrorCode::TypeMismatch | ErrorCode::TooBig) => "SQLITE_CONSTRAINT",
-        None | Some(ErrorCode::Unknown) => "SQLITE_ERROR",
-        Some(_) => return Fault::Unavailable(failure),
-    };
-    let message = failure.message.rsplit_once(" (").map_or(failure.message.as_str(), |(message, _code)| message);
-    Failure::Rejected { code: code.into(), message: message.into() }.into()
+    errors::classify(&error).into()
 }
 
 impl Session for Sqlite {

@@ -1,6 +1,8 @@
 //! Which values a target type can hold.
 
-use crate::destination::dialect::{Dialect, Engine};
+use litepost_sql::dialect::Dialect;
+
+use crate::destination::dialect::Engine;
 
 /// SQLite's type affinity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,8 +10,10 @@ mod time;
 use std::borrow::Cow;
 use std::net::IpAddr;
 
+use litepost_sql::dialect::{Dialect, MYSQL};
+
 pub(super) use self::kind::{Affinity, Kind, split_type};
-use super::dialect::{Dialect, Engine, Hex, cut};
+use super::dialect::{Engine, Hex, cut};
 use crate::catalog;
 use crate::table::{Column, Value};
 
@@ -163,7 +165,7 @@ impl Codec {
             Kind::Text { max, .. } if text.len() > max && text.chars().count() > max => {
                 return Err(format!("the text is longer than {max} characters").into());
             }
-            Kind::Text { padded: true, .. } if self.dialect == Dialect::MySql && text.ends_with(' ') => {
+            Kind::Text { padded: true, .. } if self.dialect == MYSQL && text.ends_with(' ') => {
                 return Err("the text ends in a space, which the type would remove".into());
             }
             Kind::Text { max, padded: true } if self.dialect == Dialect::Postgres && text.chars().count() < max => {

@@ -134,7 +134,7 @@ impl Bucket {
             let known = AwsCredential { key_id: key.id, secret_key: key.secret.expose_secret().to_owned(), token };
             builder = builder.with_credentials(Arc::new(StaticCredentialProvider::new(known)));
         }
-        crate::tls::ensure_provider();
+        litepost_connect::tls::ensure_provider();
         let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
         let store = builder.with_client_options(options).with_retry(retry).build();
         let store = store.map_err(|e| SinkConfigError::new(TABLE, e.to_string()))?;

@@ -8,11 +8,12 @@ use std::slice;
 use std::time::Duration;
 
 use litepost_core::{EventRef, Unavailable, UnavailableKind};
+use litepost_sql::Fault;
 use litepost_store::failpoint::{self, Point};
 
 use super::{SqlSink, late, unavailable};
 use crate::clock;
-use crate::sql::{Failure, Fault, Planned, Session, Work};
+use crate::sql::{Failure, Planned, Session, Work};
 
 /// Where a batch takes longer they are sent one by one: several would come close to the deadline of a delivery, and what they
 /// would save is little.

@@ -5,9 +5,10 @@
 
 use litepost_core::statement::Args;
 use litepost_core::{EventRef, Statement, Unavailable};
+use litepost_sql::Fault;
 
 use super::{SqlSink, late};
-use crate::sql::{Fault, Planned, Session, Unconfirmed, Verdict, statement_of};
+use crate::sql::{Planned, Session, Unconfirmed, Verdict, statement_of};
 
 /// The step of an event that is already applied.
 const NOTHING: &str = "SELECT 1";

@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use litepost_core::{EventRef, Rejection, UnavailableKind};
+use litepost_sql::dialect::Dialect;
 
 use super::{SqlSink, late, unavailable};
-use crate::dialect::Dialect;
 use crate::sql::timeouts::{trial_limit, was_stopped};
 use crate::sql::{Failure, Session, Work};
 

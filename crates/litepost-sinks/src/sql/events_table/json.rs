@@ -1,6 +1,7 @@
 //! Decides whether a database's JSON type accepts a payload. Each accepts less than the JSON grammar.
 
-use crate::dialect::Dialect;
+use litepost_sql::dialect::Dialect;
+
 use crate::media_type::is_json;
 
 /// SQLite's limit, which also fits PostgreSQL's stack.

@@ -4,12 +4,13 @@
 //! no event an attempt.
 
 use litepost_core::{Unavailable, UnavailableKind, Value};
+use litepost_sql::Fault;
+use litepost_sql::dialect::Dialect;
+use litepost_sql::ledger::{integer, text};
 
 use super::EventsTable;
-use crate::dialect::Dialect;
 use crate::inspect::Finding;
-use crate::ledger::{integer, text};
-use crate::sql::{Fault, Speak};
+use crate::sql::Speak;
 
 /// A column's type in each database, and the types that an existing table may have instead.
 #[derive(Clone, Copy)]

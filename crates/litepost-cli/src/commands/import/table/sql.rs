@@ -3,6 +3,8 @@
 //! `row` is `NEW.`, `OLD.` or empty. The triggers run in the application's SQLite, so this uses nothing newer than 3.37 and no
 //! JSON function.
 
+pub(super) use litepost_store::quote::{identifier, literal};
+
 use super::mapping::{Field, Mapping};
 
 /// The columns of `litepost_outbox` that a row fills.
@@ -21,14 +23,6 @@ pub(super) const EVENT_FIELDS: [Field; 9] = [
 ];
 
 const NOW_MS: &str = "CAST((julianday('now') - 2440587.5) * 86400000.0 + 0.5 AS INTEGER)";
-
-pub(super) fn identifier(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
-}
-
-pub(super) fn literal(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "''"))
-}
 
 /// Text, with a binary UUID in its usual form and other bytes in hexadecimal.
 fn text(value: &str) -> String {

@@ -1,0 +1,58 @@
+//! TLS for the clients that take rustls from us.
+//!
+//! Called by the sinks before they connect. Invariant: one provider, ring, whoever asks first.
+
+#[cfg(feature = "native-roots")]
+pub use machine::roots as machine_roots;
+
+/// The binary installs its provider first; a program that embeds the relay may not have. Without one a client would
+/// panic. Losing the race to another installer is fine.
+pub fn ensure_provider() {
+    if rustls::crypto::CryptoProvider::get_default().is_none() {
+        let _ = rustls::crypto::ring::default_provider().install_default();
+    }
+}
+
+#[cfg(feature = "native-roots")]
+mod machine {
+    use std::sync::{Arc, Mutex, PoisonError};
+    use std::time::{Duration, Instant};
+
+    use rustls::RootCertStore;
+
+    use litepost_engine::clock;
+
+    /// A relay runs for months, and the machine's certificates are renewed meanwhile.
+    const FRESH_FOR: Duration = Duration::from_secs(600);
+
+    static KNOWN: Mutex<Option<(Instant, Arc<RootCertStore>)>> = Mutex::new(None);
+
+    /// The certificates that the machine trusts; none when they cannot be read. To read them takes a processor for milliseconds,
+    /// and while a destination is down every lane connects again and again.
+    pub fn roots() -> Arc<RootCertStore> {
+        let now = clock::instant();
+        let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((read, roots)) = &*known
+            && now.duration_since(*read) < FRESH_FOR
+        {
+            return Arc::clone(roots);
+        }
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        let roots = Arc::new(roots);
+        *known = (!roots.is_empty()).then(|| (now, Arc::clone(&roots)));
+        roots
+    }
+
+    #[cfg(test)]
+    mod tests {
+        use super::*;
+
+        #[test]
+        fn the_machines_certificates_are_read_once_and_not_for_each_connection() {
+            let first = roots();
+            assert!(!first.is_empty(), "install the package ca-certificates");
+            assert!(Arc::ptr_eq(&first, &roots()));
+        }
+    }
+}

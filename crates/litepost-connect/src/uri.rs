@@ -1,0 +1,148 @@
+//! URI syntax (RFC 3986): references for CloudEvents, and percent-decoding for credentials in URLs.
+//!
+//! Called by the encoders and by the sinks that read a user and password from a URL. Invariant: a valid URI reference is
+//! never changed.
+
+use std::fmt::Write as _;
+use std::net::Ipv6Addr;
+
+/// The error for a URL in which part of a password could be read as something else.
+pub const AMBIGUOUS: &str = "is ambiguous; percent-encode special characters in the user and the password (@ is %40)";
+
+/// Whether the URL has a scheme of MySQL or MariaDB. Needs no driver.
+#[must_use]
+pub fn is_mysql_url(url: &str) -> bool {
+    let scheme = url.strip_prefix("jdbc:").unwrap_or(url).split([':', '+']).next();
+    matches!(scheme, Some("mysql" | "mysql2" | "mariadb"))
+}
+
+/// `text` as a URI reference: unchanged when it is one, otherwise percent-encoded.
+pub fn reference(text: &str) -> String {
+    // Keep the structure where possible: `https://shop.example/my jobs` stays a URL.
+    let kept = encode(text, |at, byte| is_uri_byte(byte) || is_escape(&text.as_bytes()[at..]));
+    if is_well_formed(&kept) { kept } else { encode(text, |_, byte| is_unreserved(byte) || byte == b'/') }
+}
+
+fn encode(text: &str, keep: impl Fn(usize, u8) -> bool) -> String {
+    let mut out = String::with_capacity(text.len());
+    for (at, byte) in text.bytes().enumerate() {
+        if keep(at, byte) {
+            out.push(char::from(byte));
+        } else {
+            // Writing into a String cannot fail.
+            let _ = write!(out, "%{byte:02X}");
+        }
+    }
+    out
+}
+
+fn is_unreserved(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"-._~".contains(&byte)
+}
+
+fn is_uri_byte(byte: u8) -> bool {
+    is_unreserved(byte) || b":/?#[]@!$&'()*+,;=".contains(&byte)
+}
+
+fn is_escape(bytes: &[u8]) -> bool {
+    matches!(bytes, [b'%', high, low, ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit())
+}
+
+/// Whether the delimiters are where the grammar allows them. `text` has only characters that a URI may contain.
+fn is_well_formed(text: &str) -> bool {
+    let delimiter = |text: &str| text.find(['/', '?', '#']).unwrap_or(text.len());
+    let mut rest = text;
+    if let Some((scheme, _)) = text[..delimiter(text)].split_once(':') {
+        let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte);
+        if !scheme.starts_with(|c: char| c.is_ascii_alphabetic()) || !scheme.bytes().all(allowed) {
+            return false;
+        }
+        rest = &text[scheme.len() + 1..];
+    }
+    if let Some(after) = rest.strip_prefix("//") {
+        let (authority, path) = after.split_at(delimiter(after));
+        if !is_authority(authority) {
+            return false;
+        }
+        rest = path;
+    }
+    !rest.contains(['[', ']']) && rest.matches('#').count() <= 1
+}
+
+fn is_authority(authority: &str) -> bool {
+    let (user, address) = authority.split_once('@').unwrap_or(("", authority));
+    let (host, port) = match address.rsplit_once(':') {
+        Some((host, port)) if !address.ends_with(']') => (host, port),
+        _ => (address, ""),
+    };
+    let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        Some(literal) => literal.parse::<Ipv6Addr>().is_ok(),
+        None => !host.contains([':', '@', '[', ']']),
+    };
+    is_host && !user.contains(['[', ']']) && port.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// A part of a URL without its `%XX`; unchanged when the result would not be UTF-8.
+pub fn decoded(text: &str) -> String {
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let Some((&first, after)) = rest.split_first() {
+        let hex = after.get(..2).filter(|_| is_escape(rest)).and_then(|hex| std::str::from_utf8(hex).ok());
+        if let Some(byte) = hex.and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
+            bytes.push(byte);
+            rest = &after[2..];
+        } else {
+            bytes.push(first);
+            rest = after;
+        }
+    }
+    String::from_utf8(bytes).unwrap_or_else(|_| text.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn valid_references_are_unchanged() {
+        for text in [
+            "billing",
+            "/sensors/tn-1234567/alerts",
+            "urn:uuid:6e8bc430-9c3a-11d9-9669-0800200c9a66",
+            "https://user:pw@[::1]:8080/a%20b?c=d/e?#f",
+            "mailto:billing@shop.example",
+            "1-555-123-4567",
+            "jobs/12:30",
+        ] {
+            assert_eq!(reference(text), text);
+        }
+    }
+
+    #[test]
+    fn other_text_is_percent_encoded() {
+        for (text, expected) in [
+            ("billing job 100%", "billing%20job%20100%25"),
+            ("https://shop.example/caf\u{e9} 1", "https://shop.example/caf%C3%A9%201"),
+            ("my job: nightly", "my%20job%3A%20nightly"),
+            ("12:30", "12%3A30"),
+            ("worker[3]", "worker%5B3%5D"),
+            ("a#b#c", "a%23b%23c"),
+            ("http://host:port/x", "http%3A//host%3Aport/x"),
+            ("//a@b@c", "//a%40b%40c"),
+            ("a\r\n\"b\"", "a%0D%0A%22b%22"),
+        ] {
+            assert_eq!(reference(text), expected);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn every_result_is_a_valid_reference(text in "[a1:/?#\\[\\]@% \u{e9}]{1,12}") {
+            let once = reference(&text);
+            prop_assert!(is_well_formed(&once));
+            prop_assert_eq!(reference(&once), once);
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! The outline of a PostgreSQL statement: its kind, and the columns that its parameters are stored in.
+//!
+//! Called by the PostgreSQL sink, on text that `translate` has written. Invariant: names are folded as the server folds them.
+
+use super::Dialect;
+use super::lexer::Token;
+use super::tokens::{self, Tokens, is_any, is_name, path, unquoted};
+use super::writes::{Store, Writes};
+
+/// What a statement does, as far as its text shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verb {
+    /// INSERT, UPDATE, DELETE or MERGE.
+    Write,
+    /// SELECT, VALUES or TABLE, usually for the functions that it calls.
+    Query,
+    /// CALL.
+    Call,
+    /// DDL and everything else.
+    Utility,
+}
+
+/// What the sink needs to know about a statement's text.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Outline {
+    /// The kind of statement.
+    pub verb: Verb,
+    /// Whether it has a result set.
+    pub returns_rows: bool,
+    /// Whether it calls `lastval` or `currval`, which read session state.
+    pub reads_sequence: bool,
+    /// Whether it uses the name `found`, which PL/pgSQL declares.
+    pub names_found: bool,
+    /// The tables that it writes, as written.
+    pub tables: Vec<String>,
+    /// The procedure that it calls, without its schema.
+    pub procedure: Option<String>,
+    /// The parameters that it stores unchanged.
+    pub stores: Vec<Store>,
+}
+
+const WRITES: [&str; 4] = ["INSERT", "UPDATE", "DELETE", "MERGE"];
+const QUERIES: [&str; 3] = ["SELECT", "VALUES", "TABLE"];
+
+impl Outline {
+    /// Reads `sql`.
+    pub fn of(sql: &str) -> Self {
+        let tokens = tokens::read(sql, Dialect::Postgres);
+        let names = |wanted: &str| tokens.iter().any(|token| is_name(token) && folded(token) == wanted);
+        let (verb, returns_rows) = verb(&tokens);
+        let writes =
+            if verb == Verb::Utility { Writes::default() } else { Writes::read(&tokens, Dialect::Postgres, folded) };
+        Self {
+            verb,
+            returns_rows,
+            reads_sequence: names("lastval") || names("currval"),
+            names_found: names("found"),
+            tables: writes.tables.into_iter().map(|table| table.written).collect(),
+            procedure: if verb == Verb::Call { path(&tokens[1..]).0.last().map(folded) } else { None },
+            stores: writes.stores,
+        }
+    }
+}
+
+/// The main verb, which follows any `WITH` queries, and whether the statement returns rows.
+fn verb(tokens: Tokens<'_>) -> (Verb, bool) {
+    let mut depth = 0_usize;
+    let outer: Vec<&Token<'_>> = tokens
+        .iter()
+        .filter(|token| {
+            depth = (depth + usize::from(token.text == "(")).saturating_sub(usize::from(token.text == ")"));
+            depth == 0
+        })
+        .collect();
+    let has = |word: &str| outer.iter().any(|token| token.is(word));
+    let main = match tokens.first() {
+        Some(first) if first.text == "(" => return (Verb::Query, true),
+        Some(first) if first.is("WITH") => {
+            outer.iter().copied().find(|token| is_any(token, &WRITES) || is_any(token, &QUERIES))
+        }
+        first => first,
+    };
+    match main {
+        Some(main) if is_any(main, &WRITES) => (Verb::Write, has("RETURNING")),
+        // SELECT INTO creates a table.
+        Some(main) if is_any(main, &QUERIES) && !has("INTO") => (Verb::Query, true),
+        Some(main) if main.is("CALL") => (Verb::Call, false),
+        _ => (Verb::Utility, false),
+    }
+}
+
+fn folded(name: &Token<'_>) -> String {
+    if name.text.starts_with('"') { unquoted(name) } else { name.text.to_ascii_lowercase() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dialect::Column;
+
+    fn stores(sql: &str) -> String {
+        let outline = Outline::of(sql);
+        let shown = outline.stores.iter().map(|store| {
+            let owner = store
+                .tables
+                .clone()
+                .next()
+                .map_or(outline.procedure.as_ref(), |table| outline.tables.get(table))
+                .unwrap();
+            match &store.column {
+                Column::Named(name) => format!("{}:{owner}.{name}", store.value.parameter + 1),
+                Column::At(place) => format!("{}:{owner}#{place}", store.value.parameter + 1),
+            }
+        });
+        shown.collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn stored_parameters_are_found_in_every_form_of_write() {
+        for (sql, expected) in [
+            ("INSERT INTO t VALUES ($1, abs($2), ARRAY[1, 2], $3), ($4)", "1:t#0 3:t#3 4:t#0"),
+            ("INSERT INTO s.t AS x (A, \"B\") OVERRIDING SYSTEM VALUE VALUES ($1, ($2))", "1:s.t.a 2:s.t.B"),
+            ("INSERT INTO t (a) VALUES ($1) ON CONFLICT (a) DO UPDATE SET b = $2 WHERE c = $3", "1:t.a 2:t.b"),
+            ("INSERT INTO t (a, b) SELECT $1, $2 AS b UNION ALL SELECT 1, $3 WHERE $4", "1:t.a 2:t.b 3:t.b"),
+            ("INSERT INTO t (SELECT $1, u.*, $2 FROM u)", "1:t#0"),
+            ("UPDATE ONLY t x SET (a, b) = ($1, $2), c = coalesce($3, c), d = $4::date", "1:t.a 2:t.b 3:t.c"),
+            ("UPDATE t SET a = CASE WHEN $1 THEN 1 END, b = c IS DISTINCT FROM $2, d = $3 FROM u", "3:t.d"),
+            ("WITH w AS (UPDATE u SET a = $1 RETURNING 1) INSERT INTO t (b) VALUES ($2)", "1:u.a 2:t.b"),
+            (
+                "MERGE INTO t USING u ON a = $1 WHEN MATCHED THEN UPDATE SET b = $2 \
+                 WHEN NOT MATCHED THEN INSERT (c) VALUES ($3)",
+                "2:t.b 3:t.c",
+            ),
+            ("CALL s.Pay($1, $2 + 1, due => $3)", "1:pay#0 3:pay.due"),
+            ("DELETE FROM t WHERE a = $1", ""),
+            ("INSERT INTO", ""),
+        ] {
+            assert_eq!(stores(sql), expected, "{sql}");
+        }
+    }
+
+    #[test]
+    fn the_verb_follows_any_with_queries() {
+        for (sql, verb, returns_rows) in [
+            ("/* c */ delete from t", Verb::Write, false),
+            ("WITH w AS (DELETE FROM t RETURNING a) INSERT INTO u SELECT * FROM w", Verb::Write, false),
+            ("WITH w AS (DELETE FROM t RETURNING a) SELECT * FROM w", Verb::Query, true),
+            ("UPDATE t SET a = 1 RETURNING a", Verb::Write, true),
+            ("SELECT 1 INTO t", Verb::Utility, false),
+            ("CALL p()", Verb::Call, false),
+            ("ALTER TABLE t ADD a int", Verb::Utility, false),
+        ] {
+            let outline = Outline::of(sql);
+            assert_eq!((outline.verb, outline.returns_rows), (verb, returns_rows), "{sql}");
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! The statements that move a destination's ledger rows to another name.
+//!
+//! Called by every SQL destination, which runs them in one transaction. Invariant: a second run changes nothing.
+
+use litepost_core::{Unavailable, Value};
+use litepost_engine::sink::LedgerOf;
+
+use super::{Guard, Text};
+use crate::dialect::Dialect;
+
+/// A query that returns a row if `from` has ledger rows, in any epoch.
+pub fn pending(from: &LedgerOf, dialect: Dialect) -> Result<Guard, Unavailable> {
+    let sql = "SELECT seq FROM litepost_ledger WHERE origin = ?1 AND destination = ?2";
+    Ok(Text::new(sql, 2, dialect)?.guard(&names(from, &from.destination), None))
+}
+
+/// The writes, to be run only if [`pending`] has found a row. Rows that `to` has are from an earlier destination of that
+/// name, or have applied nothing.
+pub fn writes(from: &LedgerOf, to: &str, dialect: Dialect) -> Result<Vec<Guard>, Unavailable> {
+    // Asked again, for a second command that has moved the rows since. The derived table is for MySQL.
+    let still =
+        "EXISTS (SELECT 1 FROM (SELECT seq FROM litepost_ledger WHERE origin = ?1 AND destination = ?2 LIMIT 1) one)";
+    // First locks the rows, so that two commands take turns.
+    let mut statements =
+        vec![(2, "UPDATE litepost_ledger SET token = token WHERE origin = ?1 AND destination = ?2".into())];
+    for table in super::TABLES.iter().rev() {
+        statements.push((3, format!("DELETE FROM {table} WHERE origin = ?1 AND destination = ?3 AND {still}")));
+        statements.push((3, format!("UPDATE {table} SET destination = ?3 WHERE origin = ?1 AND destination = ?2")));
+    }
+    let values = names(from, to);
+    statements.iter().map(|(count, sql)| Ok(Text::new(sql, *count, dialect)?.guard(&values, None))).collect()
+}
+
+fn names(from: &LedgerOf, to: &str) -> [Value; 3] {
+    [&*from.origin, &*from.destination, to].map(|text| Value::Text(text.to_owned()))
+}

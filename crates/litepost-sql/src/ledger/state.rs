@@ -1,0 +1,150 @@
+//! What a target remembers of one lane, and what follows from it for the next batch.
+//!
+//! Called by the SQL destinations, which do the reading and writing. Invariant: what is known as applied is never sent
+//! again, and nothing is known as applied whose event is another one now.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use litepost_core::pipeline::DeliveryOrder;
+use litepost_core::{Applied, EventRef, FormerLanes, Seq, Unavailable, UnavailableKind, Value};
+use litepost_engine::sink::SinkContext;
+
+use super::{Guard, Ledger, Mark, alarm, former, hash, integer, text};
+
+/// What the target remembers of a lane.
+#[derive(Clone, Debug)]
+pub struct State {
+    /// Its statements.
+    pub ledger: Ledger,
+    /// Its row.
+    pub mark: Mark,
+    /// Applied out of order, with their hashes; by lanes of earlier splits, too.
+    events: HashMap<i64, String>,
+    /// How far the lanes of earlier splits are.
+    former: Vec<FormerLanes>,
+    former_marks: Vec<Mark>,
+    /// The watermark's position, for whoever has no other way to ask.
+    reached: Arc<AtomicI64>,
+}
+
+/// What was read from the ledger beside the lane's own row.
+#[derive(Debug)]
+pub struct Remembered {
+    /// The answer to [`Ledger::others`].
+    pub others: Vec<Vec<Value>>,
+    /// The answer to [`Ledger::read_events`].
+    pub events: Vec<Vec<Value>>,
+    /// The answer to [`Ledger::former_events`].
+    pub former_events: Vec<Vec<Value>>,
+}
+
+impl State {
+    /// What a claimed lane begins with.
+    pub fn new(ledger: Ledger, mark: Mark, who: &SinkContext, remembered: &Remembered) -> Result<Self, Unavailable> {
+        let (former, former_marks) = former(who, &remembered.others)?;
+        let counts = |generation: i64| who.former.iter().any(|former| former.counts && former.generation == generation);
+        let before = remembered.former_events.iter().filter(|row| counts(integer(row.first())));
+        let before = before.map(|row| (integer(row.get(1)), text(row.get(2))));
+        let own = remembered.events.iter().map(|row| (integer(row.first()), text(row.get(1))));
+        let reached = Arc::new(AtomicI64::new(mark.seq));
+        Ok(Self { ledger, mark, events: before.chain(own).collect(), former, former_marks, reached })
+    }
+
+    /// Where the watermark stands after the last transaction that committed ([`State::committed`]).
+    pub fn reached(&self) -> Arc<AtomicI64> {
+        Arc::clone(&self.reached)
+    }
+
+    /// What is remembered, without the hashes.
+    pub fn remembered(&self) -> Applied {
+        Applied {
+            in_order: Seq(self.mark.seq),
+            one_by_one: self.events.keys().copied().map(Seq).collect(),
+            former: self.former.clone(),
+        }
+    }
+
+    /// What the ledger remembers must stand in the log as it was applied.
+    pub async fn compare_with_log(&self, who: &SinkContext) -> Result<(), Unavailable> {
+        if !who.log.is_available() {
+            return Ok(());
+        }
+        let newest = self.events.iter().max_by_key(|(seq, _)| **seq).map(|(seq, hash)| (*seq, hash.as_str()));
+        let known = (!self.mark.last_hash.is_empty()).then_some((self.mark.seq, self.mark.last_hash.as_str()));
+        // Where a lane of before is further than the file knows, its mark decides what is passed over.
+        let before = self.former_marks.iter().filter(|mark| mark.seq > who.acked && !mark.last_hash.is_empty());
+        let before = before.map(|mark| (mark.seq, mark.last_hash.as_str()));
+        for (seq, applied) in known.into_iter().chain(newest).chain(before) {
+            let read = who.log.event(Seq(seq)).await;
+            match read.map_err(|e| Unavailable::new(UnavailableKind::Server, format!("the log cannot be read: {e}")))? {
+                Some(event) if hash(&event) == applied => {}
+                Some(_) => return Err(alarm(who, seq, "the log has a different event at that position")),
+                // What is settled may be pruned.
+                None if seq <= who.acked || who.log.continues_after(Seq(seq)).await => {}
+                None => return Err(alarm(who, seq, "the log ends before that position")),
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the target has applied this event already; an error when it has applied another one there.
+    pub fn applied(&self, event: &EventRef, order: DeliveryOrder, who: &SinkContext) -> Result<bool, Unavailable> {
+        let seq = event.seq.0;
+        let in_order = order == DeliveryOrder::InOrder;
+        let known = match self.events.get(&seq) {
+            Some(hash) => Some(hash),
+            None if seq == self.mark.seq && !self.mark.last_hash.is_empty() && in_order => Some(&self.mark.last_hash),
+            None => None,
+        };
+        match known {
+            Some(applied) if *applied != hash(event) => Err(alarm(who, seq, "the event at that position has changed")),
+            Some(_) => Ok(true),
+            // Below the watermark everything that is in order was applied: the log was compared at connect.
+            None => Ok(in_order && (seq <= self.mark.seq || self.former.iter().any(|lanes| lanes.covers(event)))),
+        }
+    }
+
+    /// The ledger's part of a transaction that applies `events` at `at` (milliseconds), and the state after it.
+    pub fn after(&self, events: &[&EventRef], order: DeliveryOrder, at: i64) -> (Vec<Guard>, Change) {
+        if let (DeliveryOrder::InOrder, Some(last)) = (order, events.last()) {
+            let (guard, mark) = self.advance(&self.mark, last, at);
+            return (vec![guard], Change::Mark(mark));
+        }
+        let hashes: Vec<(i64, String)> = events.iter().map(|event| (event.seq.0, hash(event))).collect();
+        let mut guards = vec![self.ledger.hold(&self.mark)];
+        guards.extend(hashes.iter().map(|(seq, hash)| self.ledger.remember(*seq, hash, at)));
+        (guards, Change::Events(hashes))
+    }
+
+    /// The same for events that leave in order, of which `last` is the last, when the watermark stands at `from` by then.
+    pub fn advance(&self, from: &Mark, last: &EventRef, at: i64) -> (Guard, Mark) {
+        let last_hash = hash(last);
+        let guard = self.ledger.advance(from, last.seq.0, &last_hash, at);
+        (guard, Mark { seq: last.seq.0, token: from.token, last_hash, updated_at: at })
+    }
+
+    /// The transaction is committed.
+    pub fn committed(&mut self, change: Change) {
+        match change {
+            Change::Mark(mark) => {
+                self.reached.store(mark.seq, Ordering::Relaxed);
+                self.mark = mark;
+            }
+            Change::Events(events) => {
+                self.mark.updated_at += 1;
+                self.events.extend(events);
+            }
+        }
+    }
+}
+
+/// What a transaction changes in the ledger.
+#[derive(Clone, Debug)]
+pub enum Change {
+    /// The watermark moves.
+    Mark(Mark),
+    /// Events out of order are remembered.
+    Events(Vec<(i64, String)>),
+}

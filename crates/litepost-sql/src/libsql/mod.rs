@@ -1,0 +1,98 @@
+//! libSQL and Turso, over the protocol Hrana.
+
+mod address;
+pub mod client;
+pub mod errors;
+pub mod proxied;
+#[allow(missing_docs, reason = "the types and fields are those of Hrana's specification")]
+pub mod wire;
+
+use std::fmt;
+use std::path::PathBuf;
+
+use litepost_connect::hidden::{SecretUrl, without_secrets};
+use litepost_connect::mask::{HIDDEN, Secrets};
+use litepost_connect::settings::{self, SinkConfigError, SinkSettings};
+use reqwest::Url;
+use reqwest::header::HeaderValue;
+use secrecy::{ExposeSecret as _, SecretString};
+use serde::Deserialize;
+
+use crate::time_limits::{TimeLimits, default_batch_ms, default_connect_ms};
+
+/// `[app.N.db.D.connection]` of a libsql destination.
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Connection {
+    /// Database URL: `libsql://name-org.turso.io` or `https://…`; without TLS, `http://…` or `libsql://…?tls=0`.
+    url: SecretUrl,
+    /// Database token. Never logged.
+    #[serde(default)]
+    #[schemars(with = "Option<String>")]
+    auth_token: Option<SecretString>,
+    /// PEM file of CA certificates to trust instead of the system's.
+    #[serde(default)]
+    tls_root_cert: Option<PathBuf>,
+    /// Connection timeout in milliseconds.
+    #[serde(default = "default_connect_ms")]
+    connect_timeout_ms: u64,
+    /// Timeout for one batch, including its commit, in milliseconds.
+    #[serde(default = "default_batch_ms")]
+    batch_timeout_ms: u64,
+}
+
+/// A libSQL database. It is displayed without secrets.
+pub struct Database {
+    /// The timeouts.
+    pub limits: TimeLimits,
+    base: Url,
+    shown: String,
+    token: Option<HeaderValue>,
+    secrets: Secrets,
+    tls_root_cert: Option<PathBuf>,
+}
+
+impl Database {
+    /// Reads the `connection` table.
+    pub fn new(settings: &SinkSettings) -> Result<Self, SinkConfigError> {
+        let connection: Connection = settings::connection(settings)?;
+        let address = address::parse(connection.url.expose())?;
+        if address.token.is_some() && connection.auth_token.is_some() {
+            return Err(SinkConfigError::new("connection.auth_token", "is also set in url; remove one of them"));
+        }
+        let tls_root_cert = match &connection.tls_root_cert {
+            Some(_) if address.base.scheme() != "https" => {
+                return Err(SinkConfigError::new(
+                    "connection.tls_root_cert",
+                    "requires https:// or libsql:// with TLS",
+                ));
+            }
+            Some(path) => Some(settings::path(settings, path, "connection.tls_root_cert")?),
+            None => None,
+        };
+        let given = connection.auth_token.map(|token| token.expose_secret().to_owned());
+        let secret = given.or(address.token).filter(|token| !token.is_empty());
+        let mut secrets = Secrets::default();
+        secrets.add(secret.as_deref().unwrap_or_default(), HIDDEN);
+        let token = match &secret {
+            Some(secret) => {
+                // The value is a secret: not repeated here.
+                let mut token = HeaderValue::from_str(&format!("Bearer {secret}")).map_err(|_| {
+                    SinkConfigError::new("connection.auth_token", "contains a line break or another invalid character")
+                })?;
+                token.set_sensitive(true);
+                Some(token)
+            }
+            None => None,
+        };
+        let limits = TimeLimits::from_ms(connection.connect_timeout_ms, connection.batch_timeout_ms)?;
+        let shown = without_secrets(&address.base).trim_end_matches('/').to_owned();
+        Ok(Self { limits, base: address.base, shown, token, secrets, tls_root_cert })
+    }
+}
+
+impl fmt::Display for Database {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(&self.shown)
+    }
+}

@@ -1,0 +1,80 @@
+//! MySQL and MariaDB: URLs, TLS and errors.
+
+pub mod errors;
+mod url;
+
+use std::fmt;
+use std::path::PathBuf;
+
+use litepost_connect::hidden::SecretUrl;
+use litepost_connect::settings::{self, SinkConfigError, SinkSettings};
+use serde::Deserialize;
+
+pub use self::url::MySqlUrl;
+use crate::time_limits::{TimeLimits, default_batch_ms, default_connect_ms};
+
+/// `[app.N.db.D.connection]` of a mysql destination.
+#[derive(Debug, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Connection {
+    /// Database URL: `mysql://user:password@host:port/database`, with options such as `?ssl-mode=REQUIRED`, `ssl-ca`
+    /// and `charset`.
+    url: SecretUrl,
+    /// Require TLS and verify the server's certificate.
+    #[serde(default)]
+    tls: bool,
+    /// PEM file of CA certificates to trust instead of the built-in ones. Implies `tls = true`.
+    #[serde(default)]
+    tls_root_cert: Option<PathBuf>,
+    /// Connection timeout in milliseconds.
+    #[serde(default = "default_connect_ms")]
+    connect_timeout_ms: u64,
+    /// Timeout for one batch, including its commit, in milliseconds.
+    #[serde(default = "default_batch_ms")]
+    batch_timeout_ms: u64,
+    /// Merge identical INSERTs and, on MariaDB, send other statements as one compound statement. If false, each is sent
+    /// separately with bound parameters.
+    #[serde(default = "combines")]
+    combine_statements: bool,
+}
+
+fn combines() -> bool {
+    true
+}
+
+/// A MySQL or MariaDB database. It is displayed without secrets.
+pub struct Database {
+    /// The server, and how to log in.
+    pub url: MySqlUrl,
+    /// The timeouts.
+    pub limits: TimeLimits,
+    /// `combine_statements`.
+    pub combines: bool,
+}
+
+impl Database {
+    /// Reads the `connection` table.
+    pub fn new(settings: &SinkSettings) -> Result<Self, SinkConfigError> {
+        let connection: Connection = settings::connection(settings)?;
+        let wrong = |message: String| SinkConfigError::new("connection.url", message);
+        let url = MySqlUrl::parse(connection.url.expose(), &settings.base_dir).map_err(wrong)?;
+        if url.opts().db_name().is_none() {
+            return Err(wrong("has no database name; use mysql://user:password@host:port/database".into()));
+        }
+        let mut url = url.with_opts(|opts| opts.tcp_nodelay(true).client_found_rows(true).stmt_cache_size(256_usize));
+        if let Some(path) = &connection.tls_root_cert {
+            url = url.verified(Some(settings::path(settings, path, "connection.tls_root_cert")?)).map_err(wrong)?;
+        } else if connection.tls {
+            url = url.verified(None).map_err(wrong)?;
+        }
+        let limits = TimeLimits::from_ms(connection.connect_timeout_ms, connection.batch_timeout_ms)?;
+        Ok(Self { url, limits, combines: connection.combine_statements })
+    }
+}
+
+impl fmt::Display for Database {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let opts = self.url.opts();
+        write!(out, "mysql://{}:{}/{}", opts.ip_or_hostname(), opts.tcp_port(), opts.db_name().unwrap_or_default())
+    }
+}

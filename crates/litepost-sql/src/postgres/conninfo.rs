@@ -1,0 +1,174 @@
+//! The syntax of libpq's connection strings: URLs and `keyword=value` lists.
+//!
+//! Called by `address`. Invariant: no error contains a value, which may be a password.
+
+use std::collections::BTreeMap;
+
+/// Keywords and their values. Values are bytes because a percent-encoded password need not be UTF-8.
+pub(super) type Keywords = BTreeMap<String, Vec<u8>>;
+
+/// Reads either form.
+pub(super) fn parse(text: &str) -> Result<Keywords, String> {
+    match text.trim_start().strip_prefix("postgres://").or_else(|| text.trim_start().strip_prefix("postgresql://")) {
+        Some(rest) => url(rest),
+        None => keywords(text),
+    }
+}
+
+fn url(mut rest: &str) -> Result<Keywords, String> {
+    let mut found = Keywords::new();
+    let is_query = |before: &str| {
+        before
+            .split_once('?')
+            .is_some_and(|(path, query)| query.contains('=') && (path.contains('/') || !path.contains(':')))
+    };
+    if let Some((login, after)) = rest.split_once('@').filter(|(before, _)| !is_query(before)) {
+        let (user, password) = login.split_once(':').unwrap_or((login, ""));
+        found.extend([("user".to_owned(), decoded(user)), ("password".to_owned(), decoded(password))]);
+        rest = after;
+    }
+    let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+    let (authority, database) = rest.split_once('/').unwrap_or((rest, ""));
+    // The rest of a password with an unescaped @ would be shown as the host or the database.
+    if authority.contains('@') || database.split_once('@').is_some_and(|(_, host)| host.contains(['/', ':', '.'])) {
+        return Err(litepost_connect::uri::AMBIGUOUS.to_owned());
+    }
+    let (mut hosts, mut ports) = (Vec::new(), Vec::new());
+    for server in authority.split(',') {
+        let (host, port) = match server.strip_prefix('[') {
+            Some(inner) => match inner.split_once(']') {
+                Some((host, port)) if port.is_empty() || port.starts_with(':') => (host, port.trim_start_matches(':')),
+                _ => return Err("invalid IPv6 address; write it as [::1]:5432".to_owned()),
+            },
+            None => server.split_once(':').unwrap_or((server, "")),
+        };
+        hosts.push(host);
+        ports.push(port);
+    }
+    for (keyword, value) in [("host", hosts.join(",")), ("port", ports.join(",")), ("dbname", database.to_owned())] {
+        found.insert(keyword.to_owned(), decoded(&value));
+    }
+    let mut parameters = Keywords::new();
+    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+        let (keyword, value) = pair.split_once('=').ok_or("a query parameter has no `=`")?;
+        add(&mut parameters, &String::from_utf8_lossy(&decoded(keyword)), decoded(value));
+    }
+    found.extend(parameters);
+    Ok(found)
+}
+
+fn keywords(text: &str) -> Result<Keywords, String> {
+    let mut found = Keywords::new();
+    let mut rest = text.trim_start();
+    while !rest.is_empty() {
+        let expected = "expected postgres://user:password@host:port/database, or keyword=value pairs";
+        let (keyword, after) = rest.split_once('=').ok_or(expected)?;
+        let keyword = keyword.trim_end();
+        if keyword.is_empty() || !keyword.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_') {
+            return Err(expected.to_owned());
+        }
+        let (value, after) = if let Some(quoted) = after.trim_start().strip_prefix('\'') {
+            let (value, after) = word(quoted, |c| c == '\'');
+            (value, after.ok_or("a quoted value has no closing quote")?)
+        } else {
+            let (value, after) = word(after.trim_start(), char::is_whitespace);
+            (value, after.unwrap_or(""))
+        };
+        add(&mut found, keyword, value.into_bytes());
+        rest = after.trim_start();
+    }
+    Ok(found)
+}
+
+/// A repeated host, address or port adds a server. Any other keyword replaces its earlier value.
+fn add(found: &mut Keywords, keyword: &str, value: Vec<u8>) {
+    match found.get_mut(keyword) {
+        Some(list) if ["host", "hostaddr", "port"].contains(&keyword) => {
+            list.push(b',');
+            list.extend(value);
+        }
+        _ => drop(found.insert(keyword.to_owned(), value)),
+    }
+}
+
+/// The text up to an unescaped `end`, and the text after that character if there is one.
+fn word(text: &str, end: impl Fn(char) -> bool) -> (String, Option<&str>) {
+    let (mut value, mut characters) = (String::new(), text.chars());
+    while let Some(character) = characters.next() {
+        match character {
+            '\\' => value.extend(characters.next()),
+            _ if end(character) => return (value, Some(characters.as_str())),
+            _ => value.push(character),
+        }
+    }
+    (value, None)
+}
+
+/// The settings in the value of `options`: `-c name=value` and `--name=value`. Other words, such as the `endpoint=…` by which a
+/// proxy routes, are not settings.
+pub(super) fn settings(options: &str) -> Vec<(String, String)> {
+    let (mut found, mut rest, mut after_flag) = (Vec::new(), Some(options), false);
+    while let Some(text) = rest {
+        let argument;
+        (argument, rest) = word(text.trim_start(), char::is_whitespace);
+        let setting =
+            if after_flag { Some(&*argument) } else { argument.strip_prefix("-c").or(argument.strip_prefix("--")) };
+        if let Some((name, value)) = setting.and_then(|setting| setting.split_once('=')) {
+            found.push((name.replace('-', "_"), value.to_owned()));
+        }
+        after_flag = argument == "-c";
+    }
+    found
+}
+
+/// A `%` that begins no escape stays as it is.
+fn decoded(text: &str) -> Vec<u8> {
+    let (bytes, mut out, mut at) = (text.as_bytes(), Vec::new(), 0);
+    while let Some(&byte) = bytes.get(at) {
+        let hex = text.get(at + 1..at + 3).filter(|hex| byte == b'%' && hex.bytes().all(|b| b.is_ascii_hexdigit()));
+        let escaped = hex.and_then(|hex| u8::from_str_radix(hex, 16).ok());
+        out.push(escaped.unwrap_or(byte));
+        at += if escaped.is_some() { 3 } else { 1 };
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shown(text: &str) -> String {
+        let pairs = parse(text).unwrap().into_iter().filter(|(_, value)| !value.is_empty());
+        pairs.map(|(key, value)| format!("{key}={}", String::from_utf8_lossy(&value))).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn urls_and_keyword_lists_are_read_as_libpq_reads_them() {
+        for (text, expected) in [
+            ("postgres://u:p%40s/s+%@h:1,[::1]:2,i/d%20b", "dbname=d b host=h,::1,i password=p@s/s+% port=1,2, user=u"),
+            ("postgresql://h/d?user=a@b&port=7", "dbname=d host=h port=7 user=a@b"),
+            ("postgres://u@/d?host=/run/pg", "dbname=d host=/run/pg user=u"),
+            (r"host = h password='a \' b' host=i user=a\ b", "host=h,i password=a ' b user=a b"),
+        ] {
+            assert_eq!(shown(text), expected);
+        }
+        for text in [
+            "hunter2",
+            "password='hunter2",
+            "postgres://h?hunter2",
+            "postgres://[hunter2",
+            "postgres://u:a@hunter2@h/d",
+            "postgres://u:a@hunter2/b@h/d",
+            "password=a hunter2 b=c",
+        ] {
+            assert!(!parse(text).unwrap_err().contains("hunter2"), "{text}");
+        }
+    }
+
+    #[test]
+    fn settings_are_taken_from_options() {
+        let found = settings(r"endpoint=ep-1  -c search_path=a,\ b -cwork_mem=1MB --lock-timeout=5");
+        let found: Vec<String> = found.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        assert_eq!(found, ["search_path=a, b", "work_mem=1MB", "lock_timeout=5"]);
+    }
+}

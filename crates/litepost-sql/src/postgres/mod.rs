@@ -1,0 +1,107 @@
+//! PostgreSQL: libpq's connection strings, TLS and errors.
+
+mod address;
+mod connect;
+mod conninfo;
+pub mod errors;
+mod outbox;
+mod tls;
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::{Arc, Once};
+
+use litepost_connect::hidden::SecretUrl;
+use litepost_connect::settings::{self, SinkConfigError, SinkSettings};
+use litepost_core::Unavailable;
+use litepost_engine::inspect::Finding;
+use serde::Deserialize;
+
+pub use self::address::PostgresAddress;
+pub use self::connect::Connected;
+use crate::time_limits::{TimeLimits, default_batch_ms, default_connect_ms};
+
+const UNTRUSTED: &str = "the connection is encrypted, but the server's certificate is not trusted";
+const TRUST: &str = "set sslmode=verify-full, with sslrootcert if the authority is private";
+
+/// `[app.N.db.D.connection]` of a postgres destination.
+#[derive(Debug, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Connection {
+    /// Database URL, `postgres://user:password@host:port/database?sslmode=require`, or libpq's `host=… user=…` form.
+    /// The server's certificate is verified with `sslmode=verify-ca` or `verify-full`, or when a root certificate is
+    /// set.
+    url: SecretUrl,
+    /// PEM file of CA certificates to trust instead of the system's. Overrides `sslrootcert`. The host name is verified
+    /// unless `sslmode=verify-ca`.
+    #[serde(default)]
+    tls_root_cert: Option<PathBuf>,
+    /// Connection timeout in milliseconds.
+    #[serde(default = "default_connect_ms")]
+    connect_timeout_ms: u64,
+    /// Timeout for one batch, including its commit, in milliseconds.
+    #[serde(default = "default_batch_ms")]
+    batch_timeout_ms: u64,
+    /// Run consecutive small statements in one `DO` block. If false, each is sent separately with bound parameters.
+    #[serde(default = "combines")]
+    combine_statements: bool,
+}
+
+fn combines() -> bool {
+    true
+}
+
+/// A PostgreSQL database. It is displayed without secrets.
+pub struct Database {
+    /// The servers, and how to log in.
+    pub address: PostgresAddress,
+    /// The timeouts.
+    pub limits: TimeLimits,
+    /// `combine_statements`.
+    pub combines: bool,
+    destination: Arc<str>,
+    warned: Once,
+}
+
+impl Database {
+    /// Reads the `connection` table.
+    pub fn new(settings: &SinkSettings) -> Result<Self, SinkConfigError> {
+        let connection: Connection = settings::connection(settings)?;
+        let destination = Arc::clone(&settings.destination);
+        let name = format!("litepost {destination}");
+        let mut address = PostgresAddress::parse(connection.url.expose(), &settings.base_dir, &name)
+            .map_err(|message| SinkConfigError::new("connection.url", message))?;
+        address.tls.configured_root = settings::file(settings, connection.tls_root_cert.as_deref(), "tls_root_cert")?;
+        let limits = TimeLimits::from_ms(connection.connect_timeout_ms, connection.batch_timeout_ms)?;
+        Ok(Self { address, limits, combines: connection.combine_statements, destination, warned: Once::new() })
+    }
+
+    /// Connects in order to write. The first connection with an untrusted certificate logs a warning.
+    pub async fn connect(&self) -> Result<Connected, Unavailable> {
+        let connected = self.address.open(self.limits.connect).await?;
+        if connected.untrusted {
+            self.warned.call_once(|| tracing::warn!(destination = %self.destination, "{UNTRUSTED}; {TRUST}"));
+        }
+        Ok(connected)
+    }
+}
+
+impl Connected {
+    /// The same warning as a finding.
+    pub fn tls_finding(&self) -> Option<Finding> {
+        self.untrusted.then(|| Finding::weaker(UNTRUSTED, TRUST))
+    }
+}
+
+impl fmt::Display for Database {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let address = &self.address;
+        let servers: Vec<String> = address.servers.iter().map(|at| format!("{}:{}", at.host, at.port)).collect();
+        let database = address.config.get_dbname().or(address.config.get_user()).unwrap_or_default();
+        write!(out, "postgres://{}/{database}", servers.join(","))?;
+        match address.settings.iter().rfind(|(name, _)| name == "search_path") {
+            Some((_, path)) => write!(out, "?schema={}", path.trim_matches('"')),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! Another SQLite file.
+
+pub mod errors;
+
+use std::path::PathBuf;
+
+use litepost::location::{Pattern, database_path};
+use litepost_connect::settings::{self, SinkConfigError, SinkSettings};
+use serde::Deserialize;
+
+/// `[app.N.db.D.connection]` of a sqlite destination.
+#[derive(Clone, Debug, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(rename = "Connection")]
+pub struct Database {
+    /// Database file, relative to the configuration file, or a `sqlite:///` or `file:` URL.
+    pub path: PathBuf,
+    /// Create the file if it does not exist.
+    #[serde(default)]
+    pub create: bool,
+    /// Enforce foreign keys for the delivered statements.
+    #[serde(default)]
+    pub foreign_keys: bool,
+}
+
+impl Database {
+    /// Reads the `connection` table, and resolves its path.
+    pub fn new(settings: &SinkSettings) -> Result<Self, SinkConfigError> {
+        let given: Self = settings::connection(settings)?;
+        let invalid = |why: String| SinkConfigError::new("connection.path", format!("is invalid: {why}"));
+        let path = PathBuf::from(database_path(&given.path.to_string_lossy()).map_err(invalid)?);
+        if Pattern::new(&settings.base_dir, &path).is_some() {
+            return Err(invalid("it is a pattern, but a destination is a single file".into()));
+        }
+        Ok(Self { path: settings::path(settings, &path, "connection.path")?, ..given })
+    }
+}
