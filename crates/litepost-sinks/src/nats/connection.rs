@@ -5,6 +5,7 @@
 //! sent meanwhile; the relay makes a new sink instead.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_nats::{Client, ConnectErrorKind, ConnectOptions, Event, ServerError, jetstream};
 use litepost_core::{Unavailable, UnavailableKind};
@@ -21,6 +22,7 @@ pub(super) struct Connected {
     pub(super) context: jetstream::Context,
     pub(super) trouble: watch::Receiver<Option<Unavailable>>,
     api_denied: Arc<Notify>,
+    was_denied: AtomicBool,
 }
 
 impl Connected {
@@ -28,8 +30,16 @@ impl Connected {
     pub(super) async fn ask<T>(&self, request: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             answer = request => Some(answer),
-            () = self.api_denied.notified() => None,
+            () = self.api_denied.notified() => {
+                self.was_denied.store(true, Ordering::Relaxed);
+                None
+            }
         }
+    }
+
+    /// False once a request to the API was denied. The server logs each such request.
+    pub(super) fn may_ask(&self) -> bool {
+        !self.was_denied.load(Ordering::Relaxed)
     }
 
     /// The JetStream domain of the server. Its API does not show the streams of other domains.
@@ -72,7 +82,7 @@ pub(super) async fn connect(settings: &Settings) -> Result<Connected, Unavailabl
         .max_ack_inflight(super::WINDOW_MAX)
         .backpressure_on_inflight(true)
         .build(client);
-    Ok(Connected { context, trouble, api_denied })
+    Ok(Connected { context, trouble, api_denied, was_denied: AtomicBool::new(false) })
 }
 
 async fn options(settings: &Settings) -> Result<ConnectOptions, Unavailable> {

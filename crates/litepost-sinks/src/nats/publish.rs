@@ -3,6 +3,7 @@
 //! Called by the lane loop. Invariant: delivered is what the expected stream itself has acknowledged with a sequence number.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use async_nats::header::{HeaderMap, HeaderName, HeaderValue, NATS_EXPECTED_STREAM, NATS_MESSAGE_ID};
 use async_nats::jetstream::context::{PublishAckFuture, PublishError, PublishErrorKind};
@@ -15,15 +16,21 @@ use super::Settings;
 use super::connection::{self, Connected, unavailable};
 use super::stream::{self, Known};
 use super::subjects::overlap;
+use crate::clock;
 use crate::lines::in_turn;
 use crate::message::{CONTENT_ENCODING, Mapping, sender};
 use crate::sink::{Batch, Sink, SinkContext};
+
+/// How long the stream's settings are trusted. It can be changed or replaced while the connection stays open.
+const KNOWN_FOR: Duration = Duration::from_secs(1);
 
 /// One connection.
 pub(super) struct NatsSink {
     settings: Arc<Settings>,
     connected: Connected,
     stream: Known,
+    /// When `stream` has to be read again.
+    known_until: Instant,
     mapping: Mapping,
     ordering: Ordering,
     /// Follows an event's id in its message id.
@@ -38,11 +45,16 @@ impl NatsSink {
         mapping: Mapping,
         of: &SinkContext,
     ) -> Self {
-        Self { settings, connected, stream, mapping, ordering: of.ordering, sender: sender(of) }
+        let known_until = clock::instant() + KNOWN_FOR;
+        Self { settings, connected, stream, known_until, mapping, ordering: of.ordering, sender: sender(of) }
     }
 
     /// The subject filters outside which the stream would discard a message now, if it discards any.
-    async fn interests(&self) -> Result<Option<Vec<String>>, Unavailable> {
+    async fn interests(&mut self) -> Result<Option<Vec<String>>, Unavailable> {
+        if clock::instant() >= self.known_until && self.connected.may_ask() {
+            self.stream = stream::prepare(&self.settings, &self.connected).await?;
+            self.known_until = clock::instant() + KNOWN_FOR;
+        }
         let Known::NeedsInterest(stream) = &self.stream else { return Ok(None) };
         let why = match stream::interests(&self.settings, &self.connected, stream).await? {
             Some(filters) if !filters.is_empty() => return Ok(Some(filters)),
@@ -58,12 +70,11 @@ impl NatsSink {
 impl Sink for NatsSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
-            let this = &*self;
-            let interests = match this.interests().await {
+            let interests = match self.interests().await {
                 Ok(interests) => interests,
                 Err(trouble) => return vec![Outcome::Unavailable(trouble.unsent()); batch.events.len()],
             };
-            let interests = interests.as_deref();
+            let (this, interests) = (&*self, interests.as_deref());
             let begin = |at: usize| async move {
                 let pending = this.publish(&batch.events[at], interests).await?;
                 Ok(this.acknowledged(pending))
@@ -71,7 +82,7 @@ impl Sink for NatsSink {
             let publishing = Box::pin(in_turn(batch, this.ordering, this.settings.width, begin));
             let mut trouble = this.connected.trouble.clone();
             let broken = Box::pin(trouble.wait_for(Option::is_some));
-            match select(publishing, broken).await {
+            let outcomes = match select(publishing, broken).await {
                 Either::Left((outcomes, _)) => outcomes,
                 // What is under way has no answer; the stream recognises it when it is sent again.
                 Either::Right((broken, _)) => {
@@ -81,7 +92,12 @@ impl Sink for NatsSink {
                     });
                     vec![Outcome::Unavailable(broken); batch.events.len()]
                 }
+            };
+            // A failure may mean that the stream is being replaced.
+            if outcomes.iter().any(|outcome| *outcome != Outcome::Delivered) {
+                self.known_until = clock::instant();
             }
+            outcomes
         })
     }
 

@@ -51,7 +51,7 @@ pub(super) fn obstacle(settings: &Settings, connected: &Connected) -> Option<(St
         Some((why, "if it exists nowhere, create it in the domain that should store it"))
     } else if subjects.starts_with("*.") {
         let why = format!("create_stream cannot bind it to {subjects}, which also matches the server's own subjects");
-        Some((why, "begin connection.subject with fixed text, such as events.{topic}, or create the stream"))
+        Some((why, "begin connection.subject with fixed text and a dot, such as events.{topic}, or create the stream"))
     } else {
         None
     }
@@ -99,7 +99,8 @@ pub(super) async fn prepare(settings: &Settings, connected: &Connected) -> Resul
     })
 }
 
-/// The subject filters of the stream's consumers. `None` if the user may not list them.
+/// The subject filters of the stream's durable consumers; an ephemeral one takes its unread messages with it. `None` if the user
+/// may not list them.
 pub(super) async fn interests(
     settings: &Settings,
     connected: &Connected,
@@ -107,7 +108,8 @@ pub(super) async fn interests(
 ) -> Result<Option<Vec<String>>, Unavailable> {
     let Some(listed) = connected.ask(stream.consumers().try_collect::<Vec<_>>()).await else { return Ok(None) };
     let mut filters = Vec::new();
-    for consumer in listed.map_err(|error| unavailable(settings, UnavailableKind::Server, &error))? {
+    let listed = listed.map_err(|error| unavailable(settings, UnavailableKind::Server, &error))?;
+    for consumer in listed.into_iter().filter(|consumer| consumer.config.durable_name.is_some()) {
         let (one, several) = (consumer.config.filter_subject, consumer.config.filter_subjects);
         if several.is_empty() {
             filters.push(if one.is_empty() { ">".to_owned() } else { one });

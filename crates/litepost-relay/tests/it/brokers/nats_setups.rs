@@ -84,6 +84,30 @@ fn an_interest_stream_gets_an_event_only_when_a_consumer_wants_it() {
 }
 
 #[test]
+fn a_stream_that_is_replaced_under_a_running_relay_is_checked_again() {
+    let server = Nats::start();
+    make_stream(&server.url(), "S", "s.>");
+    let mut desk = desk(&server.url(), "window = 10");
+    let relay = desk.start();
+    desk.write_many(1, 1);
+    desk.until_settled();
+    // The consumer is ephemeral, and the sleep outlasts the time for which the stream's settings are trusted.
+    manage(
+        &server.url(),
+        "await js.delete_stream('S'); await js.add_stream(name='S', subjects=['s.>'], retention='interest'); \
+         await js.add_consumer('S', inactive_threshold=600); await __import__('asyncio').sleep(1.1)",
+    );
+    desk.write_many(3, 1);
+    let error = |desk: &Desk| desk.text("SELECT coalesce(max(state_error), '') FROM litepost_cursor");
+    desk.until("the relay reacts", |desk| desk.delivered() > 1 || error(desk).contains("durable consumer"));
+    assert_eq!(desk.delivered(), 1);
+    manage(&server.url(), "await js.add_consumer('S', durable_name='billing')");
+    desk.until_settled();
+    relay.stop();
+    manage(&server.url(), "assert (await js.stream_info('S')).state.messages == 3");
+}
+
+#[test]
 fn the_check_names_limits_that_discard_events() {
     let server = Nats::start();
     manage(&server.url(), "await js.add_stream(name='S', subjects=['s.>'], max_msgs=9, max_msgs_per_subject=3)");
