@@ -6,6 +6,20 @@ use serde_json::value::RawValue;
 /// The header that marks an encrypted payload and names its key.
 pub(crate) const ENCRYPTION_HEADER: &str = "payload-encryption";
 
+/// The header that marks a payload which was replaced by a reference, and names its location.
+pub(crate) const CLAIM_HEADER: &str = "claim-check";
+
+/// The producer's `content-type` among an event's headers, unless the payload was replaced or some broker could not carry the value.
+pub(crate) fn declared(headers: &[(String, String)]) -> Option<&str> {
+    const BYTES_MAX: usize = 255;
+    let value = |wanted: &str| {
+        headers.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value.trim())
+    };
+    let is_plain =
+        |text: &&str| (1..=BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+    value("content-type").filter(is_plain).filter(|_| value(ENCRYPTION_HEADER).or(value(CLAIM_HEADER)).is_none())
+}
+
 pub(crate) fn media_type(event: &Event) -> &'static str {
     match event.payload.as_str() {
         Some(text) if is_json(text) => "application/json",

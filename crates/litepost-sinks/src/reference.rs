@@ -34,8 +34,12 @@ Brokers and streams receive each event as a message. `format` selects the body a
 
 Messages also carry `litepost-id`, `litepost-seq`, the event's own headers (including `traceparent`) and the configured
 `headers`. MQTT 3.1.1 has no headers. Header values are strings: numbers keep their digits, and objects and arrays
-become JSON. Event headers with names reserved by the broker, litepost or CloudEvents are omitted. An invalid header
-name, or a line break or NUL in a value, dead-letters the event with the code `header`.
+become JSON. Null values, and names reserved by the broker, litepost or CloudEvents, are omitted. A name or value that
+the destination cannot carry unchanged dead-letters the event with the code `header`: a line break or NUL, surrounding
+spaces in NATS, or a control character in MQTT.
+
+With `raw` and `cloudevents_binary`, the content type is the event's `content-type` header, if that is printable ASCII of
+at most 255 bytes. Otherwise it is detected from the payload: JSON, text or binary.
 
 `compression = { algorithm = \"zstd\" }` (or `\"gzip\"`) compresses bodies larger than `above_bytes` (default 1024) and
 sets `content-encoding`. A body that does not shrink, or already has a `content-encoding`, is sent unchanged. Kafka uses

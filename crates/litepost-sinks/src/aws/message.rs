@@ -48,7 +48,7 @@ impl Entry {
         let plain = message.content_encoding.is_none() && (structured || event.payload.as_str().is_some());
         let (body, encoding) = text(&message.body, plain);
         let mut headers = message.headers;
-        headers.push(("content-type".into(), message.content_type.into()));
+        headers.push(("content-type".into(), message.content_type));
         if let Some(coding) = message.content_encoding {
             headers.push((CONTENT_ENCODING.into(), coding.into()));
         }

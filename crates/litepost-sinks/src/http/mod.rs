@@ -73,7 +73,7 @@ struct Connection {
     #[schemars(extend("default" = "json"))]
     format: Body,
     /// `Content-Type` template for the formats `raw` and `cloudevents_binary`, such as `application/xml`. If unset,
-    /// detected from the payload: JSON, text or binary.
+    /// the event's `content-type` header, or else detected from the payload: JSON, text or binary.
     #[serde(default)]
     content_type: Option<String>,
     /// Compresses bodies over `above_bytes` (default 1024): `{ algorithm = "zstd" }` or `"gzip"`. Sets the header

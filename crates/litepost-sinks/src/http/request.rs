@@ -72,9 +72,7 @@ pub(super) fn single(endpoint: &Endpoint, mapping: &Mapping, event: &Event) -> R
     set(&mut headers, "idempotency-key", &event.id)?;
     match &endpoint.content_type {
         Some(template) => set(&mut headers, "content-type", &template.render(event)?)?,
-        None => {
-            headers.insert(CONTENT_TYPE, HeaderValue::from_static(message.content_type));
-        }
+        None => set(&mut headers, "content-type", &message.content_type)?,
     }
     for (name, value) in &endpoint.headers {
         if let Value::Template(template) = value {

@@ -151,7 +151,7 @@ impl KafkaSink {
     /// Queues one record; the error is the event's own, or librdkafka's.
     fn hand_over(&self, event: &Event, topic: &str) -> Result<DeliveryFuture, Result<Rejection, RDKafkaErrorCode>> {
         let message = self.mapping.message(event).map_err(Ok)?;
-        let content_type = Header { key: "content-type", value: Some(message.content_type) };
+        let content_type = Header { key: "content-type", value: Some(&*message.content_type) };
         let headers = OwnedHeaders::new_with_capacity(message.headers.len() + 1).insert(content_type);
         let headers = message
             .headers

@@ -109,7 +109,7 @@ impl MqttSink {
             let headers = message.headers.into_iter().chain(coding);
             let properties = PublishProperties {
                 user_properties: headers.map(|(name, value)| (name.into_owned(), value.into_owned())).collect(),
-                content_type: Some(message.content_type.to_owned()),
+                content_type: Some(message.content_type.into_owned()),
                 ..PublishProperties::default()
             };
             (properties, message.body)

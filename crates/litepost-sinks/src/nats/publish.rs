@@ -131,7 +131,7 @@ impl NatsSink {
                 name.parse().map_err(|_| Rejection::never("header", format!("{name:?} is not a valid header name")))?;
             headers.append(name, value(text)?);
         }
-        headers.insert("content-type", message.content_type);
+        headers.insert("content-type", &*message.content_type);
         if let Some(coding) = message.content_encoding {
             headers.insert(CONTENT_ENCODING, coding);
         }

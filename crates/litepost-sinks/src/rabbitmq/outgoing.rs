@@ -55,7 +55,7 @@ pub(super) fn outgoing(
     }
     let mut properties = BasicProperties::default()
         .with_message_id(short("id", event.id.to_string())?)
-        .with_content_type(message.content_type.into())
+        .with_content_type((&*message.content_type).into())
         .with_delivery_mode(if settings.persistent { 2 } else { 1 })
         .with_app_id("litepost".into())
         .with_headers(FieldTable::from(headers));

@@ -87,7 +87,7 @@ impl<'a> Entry<'a> {
         if let Some(coding) = self.message.content_encoding {
             command.arg(CONTENT_ENCODING).arg(coding);
         }
-        command.arg("content-type").arg(self.message.content_type).arg(PAYLOAD).arg(&self.message.body[..]);
+        command.arg("content-type").arg(&*self.message.content_type).arg(PAYLOAD).arg(&self.message.body[..]);
     }
 }
 

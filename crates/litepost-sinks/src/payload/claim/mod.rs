@@ -15,11 +15,9 @@ use sha2::{Digest as _, Sha256};
 
 use self::folder::Folder;
 use super::header::with_header;
-use crate::media_type::media_type;
+use crate::media_type::{CLAIM_HEADER, media_type};
 use crate::sink::{SinkConfigError, SinkSettings};
 
-/// The header that says where the payload is.
-const HEADER: &str = "claim-check";
 /// Payloads up to this size stay in their events, unless the configuration says otherwise.
 const ABOVE_BYTES: usize = 256 << 10;
 
@@ -121,7 +119,7 @@ impl Store {
         let reference = Reference { location: &location, bytes: payload.len(), sha256: &digest, content_type };
         // A struct of strings and a number always has a JSON form.
         let text = serde_json::json!({ "claim_check": reference }).to_string();
-        let headers = with_header(event, HEADER, &location);
+        let headers = with_header(event, CLAIM_HEADER, &location);
         Ok(Some(Event { payload: Payload::Text(text.into()), headers, ..event.clone() }))
     }
 }
