@@ -21,12 +21,11 @@ use serde::Serialize;
 
 use super::import::unimported;
 use crate::args::Where;
-use crate::clock;
 use crate::failure::Failure;
 use crate::filesystem::{self, Trust};
 use crate::output::{self, Out, harmless};
 use crate::places::Place;
-use crate::{platform, standing, store};
+use crate::{clock, platform, standing, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -215,7 +214,8 @@ fn destinations(chart: &mut Chart, place: &Place) {
     standing::find_holds(&mut rows).ok();
     for row in rows {
         chart.about = row.full_name();
-        if row.findings.is_empty() {
+        // Without a condition, its outbox cannot be read or has no cursor, which is reported for the outbox.
+        if row.findings.is_empty() && row.condition.is_some() {
             chart.add("delivery", Level::Fine, row.label(), "");
         }
         for finding in &row.findings {

@@ -8,14 +8,15 @@ use std::time::Duration;
 use clap::Args;
 use litepost_core::{Millis, Seq};
 use litepost_relay::config::Purpose;
+use litepost_store::health::Finding;
 use litepost_store::operations::{self, Backlog, Operation, Progress, Scope};
+use litepost_store::status::Condition;
 
 use crate::args::Where;
-use crate::clock;
 use crate::failure::Failure;
 use crate::hands::{self, Hands, Taking};
 use crate::output::{self, Out, harmless};
-use crate::{report, store};
+use crate::{clock, report, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -23,9 +24,9 @@ Examples:
   litepost drain shop.webhook --timeout 600 && systemctl stop shop
   litepost drain shop.webhook --then-pause --reason 'moving the endpoint'
 
-A relay must be running. Exits with status 1 on timeout, or if events remain that are paused or held.
-Events that are scheduled for later do not count. If the destination gains topics or tables, the
-command also waits until the relay has applied that change.";
+A relay must be running. Exits with status 1 on timeout, if the destination is stopped, or if events
+remain that are paused or held. Events that are scheduled for later do not count. If the destination
+gains topics or tables, the command also waits until the relay has applied that change.";
 
 /// Time between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -93,15 +94,36 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
             LOOK_EVERY
         });
     }
-    let done = files.iter().all(|(_, backlog)| backlog.is_done());
+    let stop = stop_of(&files, &command.destination)?;
+    let done = stop.is_none() && files.iter().all(|(_, backlog)| backlog.is_done());
     let held: i64 = files.iter().map(|(_, backlog)| backlog.held).sum();
     let pauses = command.then_pause && done;
     if pauses {
         let pause = Operation::Pause { destination: command.destination.clone(), scope: Scope::Destination };
         files.iter().try_for_each(|(path, _)| command.hands.run(path, command.taking, &pause, drop))?;
     }
-    tell(command, &files, done, pauses)?;
+    if command.json || stop.is_none() {
+        tell(command, &files, done, pauses)?;
+    }
+    if let Some(stop) = stop {
+        return Err(Failure::user(
+            harmless(&format!("{}: {}", command.destination, stop.statement())),
+            harmless(&stop.next_step),
+        ));
+    }
     if done && held == 0 { Ok(()) } else { Err(Failure::Finding) }
+}
+
+/// Why the destination is stopped, if it is. Its cursor then does not show what it has.
+fn stop_of(files: &[(PathBuf, Backlog)], destination: &str) -> Result<Option<Finding>, Failure> {
+    for (path, _) in files {
+        let found = store::status(path)?.destinations.into_iter().filter(|found| found.destination == destination);
+        let mut problems = found.flat_map(|found| found.assess(i64::MAX));
+        if let Some(problem) = problems.find(|problem| problem.condition() == Condition::Stopped) {
+            return Ok(Some(Finding::of(&problem, destination)));
+        }
+    }
+    Ok(None)
 }
 
 /// Why it may take for ever.

@@ -9,11 +9,10 @@ use litepost_relay::remote::{self, Loss};
 use litepost_store::operations::{self, Lost, Operation, Outcome, RewindTo, Rewound};
 
 use crate::args::Where;
-use crate::event_name;
 use crate::failure::Failure;
 use crate::hands::{self, Hands, Taking};
 use crate::output::{self, Out, harmless};
-use crate::store;
+use crate::{event_name, store};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -26,7 +25,7 @@ Examples:
 Only events still in the log can be delivered again (see retain and retain_rows). SQL destinations
 and Redis streams record what they have applied, and would ignore repeats. --reapply resets that
 record, so events are applied a second time. --lost reads the destination's ledger and applies
-nothing twice.";
+nothing twice. NATS and FIFO queues drop repeats within their duplicate window.";
 
 /// Move a destination's cursor back.
 #[derive(Debug, Args)]

@@ -27,11 +27,9 @@ pub(crate) use self::again::RELOAD;
 use self::registration::Registrar;
 use super::run_admin::{self, Admin};
 use crate::failure::Failure;
-use crate::filesystem;
-use crate::output;
 use crate::platform::{self, Request, Requests, StopSignals};
 use crate::telemetry::Telemetry;
-use crate::{outdated, places, report};
+use crate::{filesystem, outdated, output, places, report};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -310,7 +308,10 @@ fn line(lane: &LaneReport, is_split: bool) -> String {
             "{delivered}; {} blocked or held; see `litepost blocked`",
             output::agreeing(lines, "key is", "keys are")
         ),
-        Drained::Unavailable { error } => format!("{delivered}; unavailable: {}", output::harmless(error)),
+        Drained::Unavailable { error } => {
+            let state = if litepost_core::Unavailable::split_stop(error).is_some() { "stopped" } else { "unavailable" };
+            format!("{delivered}; {state}: {}", output::harmless(error))
+        }
         Drained::Stalled { expected, found } => format!(
             "{delivered}; stopped: event {expected} is missing from the log (the next one is {found}); see `litepost status`"
         ),

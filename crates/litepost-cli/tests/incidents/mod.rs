@@ -110,7 +110,6 @@ pub(crate) const INCIDENTS: [Incident; 7] = [
             site.insert(1);
             site.good(&["run", "--until-idle"]);
             site.in_target("DELETE FROM litepost_ledger");
-            site.insert(2);
         },
         expected: Expected {
             condition: "stopped",
@@ -197,6 +196,12 @@ impl Site<'_> {
         assert_eq!(found.len(), expected.problems.len(), "{doctor:#}");
         assert_eq!(found.iter().all(|check| check["level"] != "error"), expected.is_ready, "{doctor:#}");
         assert!(json!(found).to_string().contains(expected.cause), "{doctor:#}");
+
+        if expected.condition == "stopped" {
+            let drained = (self.command)(&["drain", "shop.copy", "--timeout", "0.1"]).output().unwrap();
+            let said = String::from_utf8_lossy(&drained.stderr).split_whitespace().collect::<Vec<_>>().join(" ");
+            assert!(drained.status.code() == Some(1) && said.contains(expected.cause), "{drained:?}");
+        }
 
         let (code, ready) = relay.get("/ready");
         assert_eq!(code == 200, expected.is_ready, "{ready}");
