@@ -73,7 +73,7 @@ pub(crate) const INCIDENTS: [Incident; 7] = [
         },
     },
     Incident {
-        keys: "freshness = '1ms'",
+        keys: "[admin]\nfreshness = '1ms'",
         cause: |site| site.enqueue("INSERT INTO absent VALUES (1)", &[]),
         expected: Expected {
             condition: "retrying",

@@ -30,6 +30,15 @@ pub struct Admin {
     pub heartbeat_interval_ms: Option<i64>,
 }
 
+/// Reads only `freshness`, for commands that serve nothing and resolve no secret. `litepost check` reports an invalid value.
+pub(crate) fn read_freshness(entry: &Entry) -> Admin {
+    let mut keys = AdminKeys::default();
+    for entry in spec::table_entries(entry, "admin", "[admin]", &mut Vec::new()) {
+        keys.take(entry, "admin", &mut Vec::new());
+    }
+    Admin { freshness_ms: keys.freshness.map(|given| given.value.0), ..Admin::default() }
+}
+
 /// Reads the table; what is wrong goes to `problems`.
 pub(crate) fn read(entry: &Entry, problems: &mut Vec<Problem>) -> Admin {
     const PATH: &str = "admin";

@@ -163,8 +163,10 @@ fn finish(
     let syntax_errors = !problems.is_empty() && problems.iter().any(|problem| problem.key.is_empty());
     let specs = spec::read(root, &mut problems);
     let table = root.entries().unwrap_or_default().iter().find(|entry| entry.key == "admin");
-    // Who only looks at outbox files serves nothing, and has no token resolved.
-    let admin = table.filter(|_| purpose == Purpose::Deliver).map(|entry| admin::read(entry, &mut problems));
+    let admin = table.map(|entry| match purpose {
+        Purpose::Deliver => admin::read(entry, &mut problems),
+        _ => admin::read_freshness(entry),
+    });
     if syntax_errors {
         // What the parser has made up in place of a broken value has no place in the file.
         problems.retain(|problem| problem.key.is_empty() || problem.span.as_ref().is_none_or(|span| !span.is_empty()));
