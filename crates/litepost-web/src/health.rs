@@ -8,7 +8,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use litepost_store::health::Severity;
+use litepost_store::health::{Finding, Severity};
 
 use crate::state::{Admin, Looked};
 
@@ -24,6 +24,16 @@ pub(crate) async fn ready(State(admin): State<Arc<Admin>>) -> Response {
 
 /// Why delivery does not move, one line each.
 pub(crate) fn trouble(files: &[Looked], freshness_ms: i64) -> Vec<String> {
+    reasons(files, freshness_ms, |finding| Some(finding.to_string()))
+}
+
+/// The first reason, for the log. It has no cause, because a destination's error may quote a payload.
+pub(crate) fn loggable_reason(files: &[Looked], freshness_ms: i64) -> Option<String> {
+    let summary = |finding: &Finding| (finding.severity == Severity::Error).then(|| finding.summary.clone());
+    reasons(files, freshness_ms, summary).into_iter().next()
+}
+
+fn reasons(files: &[Looked], freshness_ms: i64, show: impl Fn(&Finding) -> Option<String>) -> Vec<String> {
     let mut found = Vec::new();
     for file in files {
         if let Some(error) = &file.error {
@@ -33,7 +43,9 @@ pub(crate) fn trouble(files: &[Looked], freshness_ms: i64) -> Vec<String> {
             let findings = file.findings(destination, freshness_ms);
             // The warnings are the causes of an overdue event.
             if findings.iter().any(|finding| finding.severity == Severity::Error) {
-                found.extend(findings.iter().map(|finding| format!("{}: {finding}", destination.destination)));
+                found.extend(
+                    findings.iter().filter_map(&show).map(|text| format!("{}: {text}", destination.destination)),
+                );
             }
         }
     }

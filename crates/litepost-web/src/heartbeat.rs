@@ -67,7 +67,7 @@ async fn send_regularly(settings: &Settings, shown: &Shown, freshness_ms: i64) {
     let (mut was_ready, mut last_error) = (true, None);
     loop {
         ticks.tick().await;
-        if let Some(reason) = health::trouble(&state::look(shown).await, freshness_ms).first() {
+        if let Some(reason) = health::loggable_reason(&state::look(shown).await, freshness_ms) {
             if std::mem::replace(&mut was_ready, false) {
                 tracing::warn!(%reason, "the heartbeat is suspended because the relay is not ready");
             }

@@ -47,6 +47,9 @@ fn the_heartbeat_stops_while_the_relay_is_not_ready() {
     let earlier = suspensions();
     place.good(&["enqueue", "--topic", "t", "--payload", "1"]);
     until("it is suspended", || suspensions() > earlier);
+    let log = log_of(&place);
+    let line = log.lines().rfind(|line| line.contains("the heartbeat is suspended")).unwrap();
+    assert!(line.contains("the oldest event has waited") && !line.contains("503 "), "{line}");
     let (sent, attempts) = (server.count("GET"), server.count("POST"));
     until("the destination is tried again", || server.count("POST") > attempts);
     assert_eq!(server.count("GET"), sent);

@@ -225,10 +225,21 @@ fn without_payload(error: &str, payload: &[u8]) -> String {
     let start = start.trim_end_matches(char::REPLACEMENT_CHARACTER);
     let escaped = start.replace('\\', "\\\\").replace('"', "\\\"");
     let quoted_at = [start, &escaped].into_iter().filter_map(|quotation| error.find(quotation)).min();
-    match quoted_at.filter(|_| start.len() >= QUOTE_BYTES_MIN) {
+    match quoted_at.filter(|_| start.len() >= QUOTE_BYTES_MIN).into_iter().chain(reformatted_at(error, payload)).min() {
         Some(at) => format!("{}[payload]", &error[..at]),
         None => error.to_owned(),
     }
+}
+
+/// Where `error` quotes a JSON object or array with other spacing or quotes, as Python does when it prints one.
+fn reformatted_at(error: &str, payload: &[u8]) -> Option<usize> {
+    fn content(text: &[u8]) -> impl Iterator<Item = &u8> {
+        text.iter().filter(|byte| !byte.is_ascii_whitespace() && !b"\"'\\".contains(byte))
+    }
+    let start: Vec<&u8> = content(payload).take(QUOTE_PREFIX_BYTES).collect();
+    let opening = start.first().filter(|first| b"{[".contains(first) && start.len() >= QUOTE_BYTES_MIN)?;
+    let is_quotation = |at: &usize| content(&error.as_bytes()[*at..]).take(start.len()).eq(start.iter().copied());
+    error.match_indices(char::from(**opening)).map(|(at, _)| at).find(is_quotation)
 }
 
 #[cfg(test)]
@@ -242,6 +253,8 @@ mod tests {
             (r#"422: bad {"email":"ada@example.com"}"#, "422: bad [payload]"),
             (r#"422: {"email":"ada@ex"#, "422: [payload]"),
             (r#"422: {"body":"{\"email\":\"ada@example.com\"}"}"#, r#"422: {"body":"[payload]"#),
+            ("cannot {'email': 'ada@example.com'}", "cannot [payload]"),
+            (r#"422: [{"input": {"email": "ada@example.com"}}]"#, r#"422: [{"input": [payload]"#),
             ("422: email is invalid", "422: email is invalid"),
         ] {
             assert_eq!(without_payload(error, payload), logged);
