@@ -162,7 +162,7 @@ fn tell(answers: &[Answer], json: bool) -> Result<(), Failure> {
             let of = |key: &str| output::harmless(handler[key].as_str().unwrap_or_default());
             report::error(
                 &format!("cannot load the handler of {}: {}", of("destination"), of("error")),
-                "running handler processes keep their code; fix the error and run `litepost reload` again",
+                "fix the error and run `litepost reload` again; until then, only processes that were not restarted deliver",
             );
         }
         for stalled in detail["stalled"].as_array().into_iter().flatten() {
