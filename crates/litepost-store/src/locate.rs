@@ -224,7 +224,11 @@ fn fates(
     }
     for rules in routing {
         if fates.iter().all(|fate| fate.destination != rules.destination) {
-            let state = State::Pending { before_it: seq.0 - 1, error: Some("no relay has served it yet".into()) };
+            let state = if stored && snapshot.envelope(seq)?.is_some_and(|event| !rules.takes(&event)) {
+                State::NotForIt
+            } else {
+                State::Pending { before_it: seq.0 - 1, error: Some("no relay has served it yet".into()) }
+            };
             fates.push(Fate { destination: rules.destination.clone(), state });
         }
     }
