@@ -266,7 +266,6 @@ mod sqlite {
 
 #[cfg(feature = "mysql")]
 mod mysql {
-    use std::fmt::Write as _;
 
     use sqlx::mysql::{MySql, MySqlArguments, MySqlConnection};
     use sqlx::query::Query;
@@ -287,13 +286,6 @@ mod mysql {
         Ok(true)
     }
 
-    fn hex(bytes: &[u8]) -> String {
-        bytes.iter().fold(String::new(), |mut text, byte| {
-            let _ = write!(text, "{byte:02x}");
-            text
-        })
-    }
-
     async fn doomed(connection: &mut MySqlConnection, inbox: &Inbox, query: Asked<'_>) -> Result<Batch, InboxError> {
         let level = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED";
         sqlx::query(level).execute(&mut *connection).await.map_err(error)?;
@@ -302,7 +294,7 @@ mod mysql {
         for row in query.fetch_all(&mut *tx).await.map_err(error)? {
             let (scope, id): (Vec<u8>, Vec<u8>) = (row.try_get(0).map_err(error)?, row.try_get(1).map_err(error)?);
             latest = latest.max(Some(Moment::from_micros(row.try_get(2).map_err(error)?)));
-            keys.push(format!(r#"["{}","{}"]"#, hex(&scope), hex(&id)));
+            keys.push(format!(r#"["{}","{}"]"#, hex::encode(scope), hex::encode(id)));
         }
         let mut deleted = 0;
         if !keys.is_empty() {

@@ -3,8 +3,9 @@
 //! Called by the encoders and by the sinks that read a user and password from a URL. Invariant: a valid URI reference is
 //! never changed.
 
-use std::fmt::Write as _;
 use std::net::Ipv6Addr;
+
+use percent_encoding::{percent_decode_str, percent_encode_byte};
 
 /// The error for a URL in which part of a password could be read as something else.
 pub const AMBIGUOUS: &str = "is ambiguous; percent-encode special characters in the user and the password (@ is %40)";
@@ -29,8 +30,7 @@ fn encode(text: &str, keep: impl Fn(usize, u8) -> bool) -> String {
         if keep(at, byte) {
             out.push(char::from(byte));
         } else {
-            // Writing into a String cannot fail.
-            let _ = write!(out, "%{byte:02X}");
+            out.push_str(percent_encode_byte(byte));
         }
     }
     out
@@ -84,19 +84,7 @@ fn is_authority(authority: &str) -> bool {
 
 /// A part of a URL without its `%XX`; unchanged when the result would not be UTF-8.
 pub fn decoded(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&first, after)) = rest.split_first() {
-        let hex = after.get(..2).filter(|_| is_escape(rest)).and_then(|hex| std::str::from_utf8(hex).ok());
-        if let Some(byte) = hex.and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
-            bytes.push(byte);
-            rest = &after[2..];
-        } else {
-            bytes.push(first);
-            rest = after;
-        }
-    }
-    String::from_utf8(bytes).unwrap_or_else(|_| text.to_owned())
+    percent_decode_str(text).decode_utf8().unwrap_or(text.into()).into_owned()
 }
 
 #[cfg(test)]

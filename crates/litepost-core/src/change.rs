@@ -130,7 +130,7 @@ impl<'a> Fields<'a> {
             ("r", "Inf" | "+Inf") => json.push_str("\"Infinity\""),
             ("r", "-Inf") => json.push_str("\"-Infinity\""),
             ("r", digits) => json.push_str(&serde_json::to_string(&digits.parse::<f64>().ok()?).ok()?),
-            ("b", digits) => json.extend(["\"", BASE64.encode(unhex(digits)?).as_str(), "\""]),
+            ("b", digits) => json.extend(["\"", BASE64.encode(hex::decode(digits).ok()?).as_str(), "\""]),
             ("t", length) => {
                 let bytes = self.take(length.parse().ok()?)?;
                 match self.decode(bytes) {
@@ -143,10 +143,4 @@ impl<'a> Fields<'a> {
         }
         Some(())
     }
-}
-
-fn unhex(digits: &str) -> Option<Vec<u8>> {
-    let (pairs, []) = digits.as_bytes().as_chunks::<2>() else { return None };
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    pairs.iter().map(|[high, low]| u8::try_from(digit(*high)? * 16 + digit(*low)?).ok()).collect()
 }

@@ -3,8 +3,6 @@
 //! Invariants: the outbox keeps its origin, epoch, positions and fencing tokens, so ledgers go on recognising it; it arrives in
 //! one transaction, and only in an outbox that has never held an event.
 
-use std::fmt::Write as _;
-
 use litepost::contract::millis;
 use litepost_store::digest::RangeDigest;
 use litepost_store::transfer::{TABLES, TransferredRow};
@@ -219,12 +217,8 @@ fn fits(column: &str, value: &Value) -> bool {
 
 /// The row as `json_populate_recordset` reads it.
 fn object(row: &TransferredRow) -> Json {
-    let hex = |mut hex: String, byte: &u8| {
-        let _ = write!(hex, "{byte:02x}");
-        hex
-    };
     let json = |column: &str, value: &Value| match (value, bytes(value)) {
-        (_, Some(bytes)) if column == "payload" => bytes.iter().fold(String::from("\\x"), hex).into(),
+        (_, Some(bytes)) if column == "payload" => format!("\\x{}", hex::encode(bytes)).into(),
         (_, Some(bytes)) => lanes::clean(&String::from_utf8_lossy(bytes)).into(),
         (Value::Integer(number), _) => (*number).into(),
         _ => Json::Null,

@@ -8,11 +8,11 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use litepost_core::{Event, Rejection};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde::Deserialize;
 
 use super::compress::Compression;
@@ -288,22 +288,12 @@ fn refuse(name: &str, what: &str) -> Rejection {
 
 /// What is no printable ASCII as `%XX`, and the quote and `%` too, as the CloudEvents bindings have it.
 fn percent(value: Cow<'_, str>) -> Cow<'_, str> {
-    let plain = |c: char| matches!(c, '!'..='~') && !matches!(c, '"' | '%');
-    if value.chars().all(plain) {
-        return value;
+    const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
+    match utf8_percent_encode(&value, ESCAPED).into() {
+        Cow::Owned(escaped) => escaped.into(),
+        Cow::Borrowed(same) if same.len() == value.len() => value,
+        Cow::Borrowed(escaped) => escaped.to_owned().into(),
     }
-    let mut out = String::with_capacity(value.len() + 8);
-    for c in value.chars() {
-        if plain(c) {
-            out.push(c);
-        } else {
-            for byte in c.encode_utf8(&mut [0; 4]).bytes() {
-                // Writing into a String cannot fail.
-                let _ = write!(out, "%{byte:02X}");
-            }
-        }
-    }
-    out.into()
 }
 
 /// Whether `name` is a token as HTTP and NATS have it: printable ASCII without separators.

@@ -14,8 +14,6 @@
 //! | `{{` `}}` | a brace |
 //! | anything else | itself |
 
-use std::fmt::Write as _;
-
 use litepost_core::{Event, Rejection};
 
 use super::encode;
@@ -228,10 +226,7 @@ impl Template {
             if (self.rules.plain)(c) && !(c == '%' && self.rules.otherwise == Otherwise::Percent) {
                 out.push(c);
             } else if self.rules.otherwise == Otherwise::Percent {
-                for byte in c.encode_utf8(&mut [0; 4]).bytes() {
-                    // Writing into a String cannot fail.
-                    let _ = write!(out, "%{byte:02X}");
-                }
+                out.extend(c.encode_utf8(&mut [0; 4]).bytes().map(percent_encoding::percent_encode_byte));
             } else {
                 let (what, name) = (self.rules.what, field.name());
                 return Err(Rejection::never(

@@ -81,15 +81,7 @@ fn url_path(scheme: &str, rest: &str) -> Result<String, String> {
 }
 
 fn decode(text: &str) -> Option<String> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let digits = part.get(..2).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()));
-        let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        bytes.push(byte.unwrap_or(b'%'));
-        bytes.extend(&part.as_bytes()[if byte.is_some() { 2 } else { 0 }..]);
-    }
-    String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'))
+    percent_encoding::percent_decode_str(text).decode_utf8().ok().map(String::from).filter(|text| !text.contains('\0'))
 }
 
 #[cfg(test)]

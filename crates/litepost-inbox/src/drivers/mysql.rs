@@ -3,8 +3,6 @@
 //! Called through the seam. Invariant: only a marker that is there makes a duplicate message; any other
 //! violation is an error.
 
-use std::fmt::Write as _;
-
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Error, IsolationLevel, Params, Transaction, TxOpts, Value};
 
@@ -107,14 +105,8 @@ async fn moment(conn: &mut Conn, text: &str, values: Vec<Value>) -> Result<Optio
 
 /// The keys as the statement takes them. Hexadecimal digits need no escaping in JSON.
 fn keys(markers: &[(Vec<u8>, Vec<u8>, i64)]) -> String {
-    let hex = |bytes: &[u8]| {
-        bytes.iter().fold(String::new(), |mut text, byte| {
-            let _ = write!(text, "{byte:02x}");
-            text
-        })
-    };
     let pairs: Vec<String> =
-        markers.iter().map(|(scope, id, _)| format!(r#"["{}","{}"]"#, hex(scope), hex(id))).collect();
+        markers.iter().map(|(scope, id, _)| format!(r#"["{}","{}"]"#, hex::encode(scope), hex::encode(id))).collect();
     format!("[{}]", pairs.join(","))
 }
 

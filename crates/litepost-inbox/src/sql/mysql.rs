@@ -7,8 +7,6 @@
 //! other errors, and the row count of `ON DUPLICATE KEY UPDATE` depends on a flag of the connection. A
 //! failed INSERT also leaves a shared lock on the marker it met, until the transaction ends.
 
-use std::fmt::Write as _;
-
 use super::{Dialect, FilteredSql, Sql};
 use crate::inbox::InboxOptions;
 use crate::table::TableName;
@@ -77,12 +75,7 @@ pub(super) fn sql(table: &TableName, options: InboxOptions) -> Sql {
 /// a row, but it can change its key; MySQL shows it to those who have the privilege TRIGGER.
 fn flaw(table: &TableName) -> String {
     // As digits a name needs no escaping, whose rules depend on the server's mode.
-    let text = |part: &str| {
-        part.bytes().fold(String::from("_utf8mb4 0x"), |mut digits, byte| {
-            let _ = write!(digits, "{byte:02x}");
-            digits
-        })
-    };
+    let text = |part: &str| format!("_utf8mb4 0x{}", hex::encode(part));
     let (schema, name) = table.parts();
     let (schema, name) = (schema.map_or_else(|| "DATABASE()".to_owned(), text), text(name));
     // These tables compare names without regard to case, which tells tables apart on most servers.

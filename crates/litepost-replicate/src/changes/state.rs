@@ -60,5 +60,5 @@ pub(super) fn fingerprint(table: &Table, triggers: &[Trigger]) -> String {
     let triggers: Vec<&str> =
         triggers.iter().filter(|trigger| trigger.is_on(table)).map(|trigger| trigger.sql.as_str()).collect();
     let hash = Sha256::digest(serde_json::json!([columns, table.key, triggers]).to_string());
-    format!("{:032x}", hash.iter().take(16).fold(0, |number: u128, byte| number << 8 | u128::from(*byte)))
+    hex::encode(&hash[..16])
 }

@@ -137,18 +137,18 @@ impl Engine {
                 out.write_str(&quote::postgres_literal(text))
             }
             (Cell::Text(text), Dialect::MySql(_)) if text.contains(['\\', '\0']) => {
-                write!(out, "_utf8mb4 X'{}'", Hex(text.as_bytes()))
+                write!(out, "_utf8mb4 X'{}'", hex::encode(text.as_bytes()))
             }
             (Cell::Text(text), Dialect::Sqlite) if text.contains('\0') => {
                 write!(out, "CAST({} AS TEXT)", SqliteBlob(text.as_bytes()))
             }
             (Cell::Text(text), _) => out.write_str(&quote::literal(text)),
             (Cell::InvalidText(bytes), _) => write!(out, "CAST({} AS TEXT)", SqliteBlob(bytes)),
-            (Cell::Bytes(bytes), Dialect::Postgres) => write!(out, "E'\\\\x{}'", Hex(bytes)),
+            (Cell::Bytes(bytes), Dialect::Postgres) => write!(out, "E'\\\\x{}'", hex::encode(bytes)),
             (Cell::Bytes(bytes), Dialect::MySql(_)) if bytes.len() > 1 << 20 => {
                 write!(out, "FROM_BASE64('{}')", STANDARD.encode(bytes))
             }
-            (Cell::Bytes(bytes), Dialect::MySql(_)) => write!(out, "X'{}'", Hex(bytes)),
+            (Cell::Bytes(bytes), Dialect::MySql(_)) => write!(out, "X'{}'", hex::encode(bytes)),
             (Cell::Bytes(bytes), Dialect::Sqlite) => write!(out, "{}", SqliteBlob(bytes)),
         };
     }
@@ -161,7 +161,7 @@ pub(super) fn write_copy_field(cell: &Cell<'_>, out: &mut String) {
         Cell::Integer(number) => write!(out, "{number}"),
         Cell::Real(number) => write!(out, "{number:?}"),
         Cell::Decimal(digits) => out.write_str(digits),
-        Cell::Bytes(bytes) | Cell::InvalidText(bytes) => write!(out, "\\\\x{}", Hex(bytes)),
+        Cell::Bytes(bytes) | Cell::InvalidText(bytes) => write!(out, "\\\\x{}", hex::encode(bytes)),
         Cell::Text(text) => {
             let mut start = 0;
             for (at, byte) in text.bytes().enumerate() {
@@ -211,33 +211,15 @@ impl std::fmt::Display for SqliteBlob<'_> {
         /// A server with a lower limit could not store the ledger.
         const ALWAYS_FITS: usize = 64;
         match self.0.len() {
-            ..=ALWAYS_FITS => write!(out, "X'{}'", Hex(self.0)),
-            length => write!(out, "coalesce(X'{}', zeroblob({length}))", Hex(self.0)),
+            ..=ALWAYS_FITS => write!(out, "X'{}'", hex::encode(self.0)),
+            length => write!(out, "coalesce(X'{}', zeroblob({length}))", hex::encode(self.0)),
         }
-    }
-}
-
-/// Bytes in lower-case hexadecimal.
-pub(super) struct Hex<'a>(pub(super) &'a [u8]);
-
-impl std::fmt::Display for Hex<'_> {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        const DIGITS: &[u8; 16] = b"0123456789abcdef";
-        let mut buffer = [0; 128];
-        for chunk in self.0.chunks(64) {
-            for (at, byte) in chunk.iter().enumerate() {
-                buffer[2 * at] = DIGITS[usize::from(byte >> 4)];
-                buffer[2 * at + 1] = DIGITS[usize::from(byte & 15)];
-            }
-            out.write_str(std::str::from_utf8(&buffer[..2 * chunk.len()]).map_err(|_| std::fmt::Error)?)?;
-        }
-        Ok(())
     }
 }
 
 /// Eight hexadecimal digits that stand for `text` in a name.
 pub(super) fn digest(text: &str) -> String {
-    Hex(&Sha256::digest(text.as_bytes())[..4]).to_string()
+    hex::encode(&Sha256::digest(text.as_bytes())[..4])
 }
 
 /// The longest start of `text` that has at most `bytes` bytes.

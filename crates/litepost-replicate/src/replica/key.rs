@@ -3,8 +3,6 @@
 //! A key is its values joined by commas. An integer is decimal; any other value starts with a letter that names its type.
 //! Invariant: the text is ASCII and decodes to exactly the stored values, whichever SQLite version wrote it.
 
-use std::fmt::Write as _;
-
 use rusqlite::Connection;
 
 use crate::Error;
@@ -72,8 +70,8 @@ pub(super) fn encode(key: &[Value]) -> String {
         Value::Integer(number) => number.to_string(),
         // Adding zero removes the sign of a negative zero, which a trigger cannot see.
         Value::Real(number) => format!("r{:e}", number + 0.0),
-        Value::Text(bytes) => format!("t{}", hex(bytes)),
-        Value::Blob(bytes) => format!("b{}", hex(bytes)),
+        Value::Text(bytes) => format!("t{}", hex::encode_upper(bytes)),
+        Value::Blob(bytes) => format!("b{}", hex::encode_upper(bytes)),
     };
     key.iter().map(part).collect::<Vec<_>>().join(",")
 }
@@ -87,10 +85,10 @@ fn decode_value(text: &str) -> Option<Value> {
     Some(match text.split_at_checked(1)? {
         ("n", "") => Value::Null,
         ("r", number) => Value::Real(decode_real(number)?),
-        ("b", digits) => Value::Blob(unhex(digits)?),
-        ("t", digits) => Value::Text(unhex(digits)?),
-        ("l", digits) => Value::Text(from_utf16(&unhex(digits)?, u16::from_le_bytes)),
-        ("m", digits) => Value::Text(from_utf16(&unhex(digits)?, u16::from_be_bytes)),
+        ("b", digits) => Value::Blob(hex::decode(digits).ok()?),
+        ("t", digits) => Value::Text(hex::decode(digits).ok()?),
+        ("l", digits) => Value::Text(from_utf16(&hex::decode(digits).ok()?, u16::from_le_bytes)),
+        ("m", digits) => Value::Text(from_utf16(&hex::decode(digits).ok()?, u16::from_be_bytes)),
         _ => Value::Integer(text.parse().ok()?),
     })
 }
@@ -108,17 +106,6 @@ fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Vec<u8> {
     String::from_utf16_lossy(&units).into_bytes()
 }
 
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-        let _ = write!(text, "{byte:02X}");
-        text
-    })
-}
-
-fn unhex(digits: &str) -> Option<Vec<u8>> {
-    (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok()).collect()
-}
-
 /// `key` as SQL literals, for messages.
 pub(super) fn describe(key: &[Value]) -> String {
     let literal = |value: &Value| match value {
@@ -127,9 +114,9 @@ pub(super) fn describe(key: &[Value]) -> String {
         Value::Real(number) => format!("{number:?}"),
         Value::Text(bytes) => match std::str::from_utf8(bytes) {
             Ok(text) if !text.contains(char::is_control) => crate::catalog::literal(text),
-            _ => format!("CAST(x'{}' AS TEXT)", hex(bytes)),
+            _ => format!("CAST(x'{}' AS TEXT)", hex::encode_upper(bytes)),
         },
-        Value::Blob(bytes) => format!("x'{}'", hex(bytes)),
+        Value::Blob(bytes) => format!("x'{}'", hex::encode_upper(bytes)),
     };
     let literals = key.iter().map(literal).collect::<Vec<_>>().join(", ");
     if key.len() == 1 { literals } else { format!("({literals})") }

@@ -46,7 +46,7 @@ pub(super) fn head(connection: &Connection) -> Result<i64, Error> {
 /// A short digest of `parts`.
 pub(super) fn digest<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
     let add = |hash: Sha256, part: &[u8]| hash.chain_update((part.len() as u64).to_le_bytes()).chain_update(part);
-    key::hex(&parts.into_iter().fold(Sha256::new(), add).finalize()[..12])
+    hex::encode_upper(&parts.into_iter().fold(Sha256::new(), add).finalize()[..12])
 }
 
 /// A position in the log, with the evidence that the log is still the same.

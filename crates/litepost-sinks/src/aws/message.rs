@@ -10,6 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use litepost_core::{Event, Ordering, Rejection};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use sha2::{Digest as _, Sha256};
 
 use crate::message::{Body, CONTENT_ENCODING, Mapping};
@@ -169,24 +170,14 @@ fn group(event: &Event, ordering: Ordering) -> String {
 
 /// Any text in the characters and the length that groups may have; different texts stay different.
 fn name(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_graphic() && byte != b'%' {
-            out.push(char::from(byte));
-        } else {
-            // Writing into a String cannot fail.
-            let _ = write!(out, "%{byte:02X}");
-        }
+    const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
+    let escaped = utf8_percent_encode(text, ESCAPED).to_string();
+    // No escape begins like the digest.
+    if (1..=NAME_MAX).contains(&escaped.len()) {
+        escaped
+    } else {
+        format!("%sha256-{}", hex::encode(Sha256::digest(text)))
     }
-    if (1..=NAME_MAX).contains(&out.len()) {
-        return out;
-    }
-    // No escape begins like this.
-    let mut digest = String::from("%sha256-");
-    for byte in Sha256::digest(text.as_bytes()) {
-        let _ = write!(digest, "{byte:02x}");
-    }
-    digest
 }
 
 #[cfg(test)]

@@ -3,8 +3,6 @@
 //! Called by the http sink for each request. Invariant: nothing an event holds can add a header, end one early, or
 //! replace one that the configuration or the signature sets; what HTTP cannot carry unchanged is a rejection.
 
-use std::fmt::Write as _;
-
 use bytes::Bytes;
 use litepost_core::{Event, Rejection};
 use reqwest::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
@@ -118,12 +116,7 @@ fn batch_id(events: &[&Event]) -> String {
         hash.update(event.id.len().to_be_bytes());
         hash.update(event.id.as_bytes());
     }
-    let mut id = String::from("batch_");
-    for byte in &hash.finalize()[..DIGEST_BYTES] {
-        // Writing into a String cannot fail.
-        let _ = write!(id, "{byte:02x}");
-    }
-    id
+    format!("batch_{}", hex::encode(&hash.finalize()[..DIGEST_BYTES]))
 }
 
 /// Compression, the headers of Standard Webhooks, and those that are configured.

@@ -3,8 +3,6 @@
 //! Used by every destination that keeps one, and by the comparison of a ledger with the log. Invariant: pinned; a ledger
 //! written today must be understood in ten years.
 
-use std::fmt::Write as _;
-
 use litepost_core::Event;
 use sha2::{Digest as _, Sha256};
 
@@ -15,11 +13,7 @@ pub fn hash(event: &Event) -> String {
         sha.update((part.len() as u64).to_be_bytes());
         sha.update(part);
     }
-    sha.finalize().iter().take(16).fold(String::with_capacity(32), |mut hex, byte| {
-        // Writing into a String cannot fail.
-        let _ = write!(hex, "{byte:02x}");
-        hex
-    })
+    hex::encode(&sha.finalize()[..16])
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use litepost_sql::dialect::{Dialect, MYSQL};
 
 pub(super) use self::kind::{Affinity, Kind, split_type};
-use super::dialect::{Engine, Hex, cut};
+use super::dialect::{Engine, cut};
 use crate::catalog;
 use crate::table::{Column, Value};
 
@@ -103,7 +103,7 @@ impl Codec {
             (Value::Integer(number), _) => self.integer(*number),
             (Value::Real(number), _) => self.real(*number),
             (Value::Blob(bytes), Kind::Bytes { max, padded }) => sized(bytes, max, padded),
-            (Value::Blob(bytes), Kind::Uuid) if bytes.len() == 16 => uuid(&Hex(bytes).to_string()),
+            (Value::Blob(bytes), Kind::Uuid) if bytes.len() == 16 => uuid(&hex::encode(bytes)),
             (Value::Blob(_), _) => Err("the value is a BLOB".into()),
             (Value::Text(bytes), Kind::Bytes { max, padded }) if self.converts => sized(bytes, max, padded),
             (Value::Text(bytes), _) => self.text(std::str::from_utf8(bytes).map_err(|_| NOT_UTF8)?),
@@ -231,7 +231,11 @@ impl Codec {
     pub(super) fn decode(&self, value: Value) -> Value {
         let Value::Text(bytes) = value else { return value };
         if matches!(self.kind, Kind::Bytes { .. }) {
-            let bytes = if self.dialect == Dialect::Postgres { unhex(&bytes) } else { bytes };
+            let bytes = if self.dialect == Dialect::Postgres {
+                bytes.strip_prefix(br"\x").and_then(|digits| hex::decode(digits).ok()).unwrap_or_default()
+            } else {
+                bytes
+            };
             return if self.source == Affinity::Text { Value::Text(bytes) } else { Value::Blob(bytes) };
         }
         std::str::from_utf8(&bytes).ok().and_then(|text| self.parse(text)).unwrap_or(Value::Text(bytes))
@@ -302,12 +306,6 @@ fn uuid(text: &str) -> Result<Cell<'static>, Misfit> {
     Ok(Cell::Text(spelling::uuid(text).ok_or("the value is not a UUID")?.into()))
 }
 
-/// Reads PostgreSQL's `\x…` form.
-fn unhex(text: &[u8]) -> Vec<u8> {
-    let byte = |pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
-    text.get(2..).unwrap_or_default().chunks(2).filter_map(byte).collect()
-}
-
 /// A key for a message, as SQL literals. Long values are cut.
 pub(super) fn show_key<'a>(values: impl Iterator<Item = &'a Value>) -> String {
     const SHOWN_MAX: usize = 100;
@@ -321,7 +319,7 @@ pub(super) fn show_key<'a>(values: impl Iterator<Item = &'a Value>) -> String {
                 let text = String::from_utf8_lossy(bytes);
                 catalog::literal(&cut(&text, SHOWN_MAX).replace(char::is_control, "\u{fffd}")) + more(bytes)
             }
-            Value::Blob(bytes) => format!("x'{}'{}", Hex(&bytes[..bytes.len().min(SHOWN_MAX)]), more(bytes)),
+            Value::Blob(bytes) => format!("x'{}'{}", hex::encode(&bytes[..bytes.len().min(SHOWN_MAX)]), more(bytes)),
         })
         .collect();
     if parts.len() == 1 { parts.remove(0) } else { format!("({})", parts.join(", ")) }

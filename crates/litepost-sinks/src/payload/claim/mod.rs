@@ -106,7 +106,7 @@ impl Store {
         if payload.len() <= self.above_bytes {
             return Ok(None);
         }
-        let digest = hex(&Sha256::digest(payload));
+        let digest = hex::encode(Sha256::digest(payload));
         let content_type = media_type(event);
         // An encrypted payload differs with every attempt; each attempt refers to its own.
         let name = format!("{}-{}", event.seq, &digest[..32]);
@@ -144,13 +144,4 @@ fn place(given: &ClaimCheck, settings: &SinkSettings) -> Result<(Place, String),
     };
     let (folder, url) = Folder::new(&settings.base_dir.join(folder), given.base_url.is_none())?;
     Ok((Place::Folder(folder), url))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write as _;
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        // Writing into a String cannot fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }
