@@ -9,6 +9,18 @@ pub mod settings;
 pub mod tls;
 pub mod uri;
 
+/// An error with its causes, on one line.
+#[must_use]
+pub fn one_line(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    for cause in std::iter::successors(error.source(), |cause| cause.source()).map(ToString::to_string) {
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text.replace(['\n', '\r'], " ")
+}
+
 /// How to get a build that has `feature`.
 #[must_use]
 pub fn rebuild_hint(feature: &str) -> String {

@@ -3,81 +3,52 @@
 //! Made by the log reader, millions at a time. Invariant: what it derefs to is what it was made from.
 
 use std::borrow::Borrow;
-use std::cmp::Ordering;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::ops::Deref;
 
+use smallvec::SmallVec;
+
 /// Bytes that need no allocation: a UUID in its text form has 36, and most keys are shorter.
-const INLINE_MAX: usize = 38;
+const INLINE_MAX: usize = 36;
 
 /// A text that never changes. Read it as a `&str`.
-#[derive(Clone)]
-pub struct InlineStr(Repr);
-
-#[derive(Clone)]
-enum Repr {
-    /// The first `len` bytes, which are valid UTF-8.
-    Inline {
-        len: u8,
-        bytes: [u8; INLINE_MAX],
-    },
-    Heap(Box<str>),
-}
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct InlineStr(SmallVec<[u8; INLINE_MAX]>);
 
 impl InlineStr {
-    /// The text. (Short ones are looked through once more: that costs less than an allocation did.)
+    /// The text. It is validated again, which [`InlineStr::as_bytes`] avoids.
     #[must_use]
     #[inline]
     pub fn as_str(&self) -> &str {
-        match &self.0 {
-            Repr::Inline { len, bytes } => std::str::from_utf8(&bytes[..usize::from(*len)]).unwrap_or_default(),
-            Repr::Heap(text) => text,
-        }
+        std::str::from_utf8(&self.0).unwrap_or_default()
     }
 
-    /// The text's bytes, which need not be looked through.
+    /// The text's bytes.
     #[must_use]
     #[inline]
     pub fn as_bytes(&self) -> &[u8] {
-        match &self.0 {
-            Repr::Inline { len, bytes } => &bytes[..usize::from(*len)],
-            Repr::Heap(text) => text.as_bytes(),
-        }
+        &self.0
     }
 }
 
 impl From<&str> for InlineStr {
     #[inline]
     fn from(text: &str) -> Self {
-        let mut bytes = [0; INLINE_MAX];
-        match (bytes.get_mut(..text.len()), u8::try_from(text.len())) {
-            (Some(place), Ok(len)) => {
-                place.copy_from_slice(text.as_bytes());
-                Self(Repr::Inline { len, bytes })
-            }
-            _ => Self(Repr::Heap(text.into())),
-        }
+        Self(SmallVec::from_slice(text.as_bytes()))
     }
 }
 
 impl From<String> for InlineStr {
     #[inline]
     fn from(text: String) -> Self {
-        if text.len() > INLINE_MAX { Self(Repr::Heap(text.into_boxed_str())) } else { text.as_str().into() }
+        Self(SmallVec::from_vec(text.into_bytes()))
     }
 }
 
 impl From<Box<str>> for InlineStr {
     fn from(text: Box<str>) -> Self {
         String::from(text).into()
-    }
-}
-
-impl Default for InlineStr {
-    #[inline]
-    fn default() -> Self {
-        "".into()
     }
 }
 
@@ -102,14 +73,6 @@ impl Borrow<str> for InlineStr {
     }
 }
 
-impl PartialEq for InlineStr {
-    fn eq(&self, other: &Self) -> bool {
-        **self == **other
-    }
-}
-
-impl Eq for InlineStr {}
-
 impl PartialEq<str> for InlineStr {
     fn eq(&self, other: &str) -> bool {
         **self == *other
@@ -119,18 +82,6 @@ impl PartialEq<str> for InlineStr {
 impl PartialEq<&str> for InlineStr {
     fn eq(&self, other: &&str) -> bool {
         **self == **other
-    }
-}
-
-impl PartialOrd for InlineStr {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for InlineStr {
-    fn cmp(&self, other: &Self) -> Ordering {
-        (**self).cmp(&**other)
     }
 }
 
@@ -183,6 +134,5 @@ mod tests {
             assert_eq!(InlineStr::from(text.as_str()), *text);
             assert_eq!(InlineStr::from(text.clone()).len(), len);
         }
-        assert_eq!(size_of::<Option<InlineStr>>(), INLINE_MAX + 2);
     }
 }

@@ -26,18 +26,3 @@ pub enum Fault {
     /// The target cannot be used.
     Unavailable(Unavailable),
 }
-
-/// A message with its source's, without line breaks: what people see in `status`.
-pub fn one_line(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(inner) = source {
-        let more = inner.to_string();
-        if !text.contains(&more) {
-            text.push_str(": ");
-            text.push_str(&more);
-        }
-        source = inner.source();
-    }
-    text.replace(['\n', '\r'], " ")
-}

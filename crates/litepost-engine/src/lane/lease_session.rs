@@ -19,15 +19,14 @@ use super::failures::FailureLog;
 use super::notices::Notices;
 use super::renewal::Renewal;
 use super::{End, LaneTask, Standing, draining, pending};
-use crate::clock;
 use crate::meter::{Meter, Underway};
 use crate::pace::{self, Looked};
 use crate::reader::{Identity, ReadError};
 use crate::report::Drained;
-use crate::rng::Rng;
 use crate::sink::{PerEvent, SinkContext};
 use crate::slot::{self, Answer, Call, Connection, Opened};
 use crate::writer::WriteError;
+use crate::{clock, rng};
 
 /// How long a stop waits for a long-running delivery, which resumes later.
 const ABANDON_WITHIN_MS: i64 = 1_000;
@@ -42,7 +41,6 @@ pub(crate) struct LeaseSession<'a> {
     lease: &'a Lease,
     identity: Identity,
     pub(crate) pipeline: Pipeline,
-    rng: Rng,
     /// What was certain when the session began; a new connection looks again.
     standing: Standing,
     /// Whether it has just been looked up.
@@ -101,7 +99,6 @@ impl<'a> LeaseSession<'a> {
             cancellations: Poller::new(task.reader.of(&identity)),
             identity,
             pipeline,
-            rng: Rng::new(),
             standing,
             fresh: true,
             slots: (0..slots).map(|_| None).collect(),
@@ -360,8 +357,7 @@ impl<'a> LeaseSession<'a> {
         });
         self.note_fence(troubles);
         self.notices.answered(&answer.outcomes, || self.pipeline.in_flight_events(answer.id));
-        let rng = &mut self.rng;
-        self.pipeline.outcomes(answer.id, answer.outcomes, clock::now(), &mut || rng.chance());
+        self.pipeline.outcomes(answer.id, answer.outcomes, clock::now(), &mut rng::chance);
         for error_code in self.pipeline.take_repairs() {
             // Cannot fail: this lane is a receiver, too.
             let _ = self.task.shared.repairs.send((self.task.lane.index, error_code));
@@ -387,8 +383,7 @@ impl<'a> LeaseSession<'a> {
             self.slots[0] = opened.connection;
             self.standing.reached = self.standing.reached.max(opened.reached.unwrap_or_default());
         }
-        let rng = &mut self.rng;
-        self.pipeline.opened(applied, clock::now(), &mut || rng.chance());
+        self.pipeline.opened(applied, clock::now(), &mut rng::chance);
         self.count_outages();
     }
 

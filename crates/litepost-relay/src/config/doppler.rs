@@ -73,7 +73,7 @@ async fn ask(request: &Request, host: &str) -> Result<Vec<u8>, String> {
         // A redirect could carry the token elsewhere.
         .redirect(reqwest::redirect::Policy::none())
         .build()
-        .map_err(|error| chain(&error))?;
+        .map_err(|error| litepost_connect::one_line(&error))?;
     let mut query = vec![("format", "json")];
     query.extend(request.project.as_deref().map(|project| ("project", project)));
     query.extend(request.config.as_deref().map(|config| ("config", config)));
@@ -82,11 +82,9 @@ async fn ask(request: &Request, host: &str) -> Result<Vec<u8>, String> {
     url.query_pairs_mut().extend_pairs(query);
     let mut response = successful(|| client.get(url.clone()).bearer_auth(request.token.expose_secret())).await?;
     let mut body = Vec::new();
-    while let Some(chunk) = response
-        .chunk()
-        .await
-        .map_err(|error| if error.is_timeout() { no_answer() } else { chain(&error.without_url()) })?
-    {
+    while let Some(chunk) = response.chunk().await.map_err(|error| {
+        if error.is_timeout() { no_answer() } else { litepost_connect::one_line(&error.without_url()) }
+    })? {
         body.extend_from_slice(&chunk);
         if body.len() > BYTES_MAX {
             return Err("the response is larger than 8 MiB".into());
@@ -100,8 +98,9 @@ async fn successful(request: impl Fn() -> reqwest::RequestBuilder) -> Result<req
     let (mut attempt, mut paused) = (1, Duration::ZERO);
     loop {
         let sent = request().send().await;
-        let response =
-            sent.map_err(|error| if error.is_timeout() { no_answer() } else { chain(&error.without_url()) })?;
+        let response = sent.map_err(|error| {
+            if error.is_timeout() { no_answer() } else { litepost_connect::one_line(&error.without_url()) }
+        })?;
         let status = response.status();
         match status.as_u16() {
             200..=299 => return Ok(response),
@@ -127,17 +126,6 @@ async fn successful(request: impl Fn() -> reqwest::RequestBuilder) -> Result<req
 
 fn no_answer() -> String {
     format!("no response within {SECONDS_MAX} s")
-}
-
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text.push_str(": ");
-        text.push_str(&error.to_string());
-        cause = error.source();
-    }
-    text
 }
 
 /// Reads the answer. The text of a JSON error could repeat a secret, so only its place is told.

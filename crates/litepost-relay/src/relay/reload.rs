@@ -9,8 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future;
-use litepost_engine::rng::Rng;
-use litepost_engine::{DestinationConfig, LaneReport, Order, Orders, Pulse, RunReport, Shares};
+use litepost_engine::{DestinationConfig, LaneReport, Order, Orders, Pulse, RunReport, Shares, rng};
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -118,7 +117,7 @@ impl Fleet {
             stop,
             until_idle,
             reloads,
-            owner: Rng::new().identity(),
+            owner: rng::identity(),
             notifier: Arc::default(),
             shares: Arc::default(),
             turns: Arc::new(Turns::new()),

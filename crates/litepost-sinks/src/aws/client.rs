@@ -74,24 +74,11 @@ where
         },
         SdkError::TimeoutError(_) => Failure::unanswered(UnavailableKind::Timeout, "no answer within timeout_ms"),
         SdkError::DispatchFailure(dispatch) if dispatch.is_timeout() => {
-            Failure::unanswered(UnavailableKind::Timeout, chain(error))
+            Failure::unanswered(UnavailableKind::Timeout, litepost_connect::one_line(error))
         }
-        SdkError::DispatchFailure(_) => Failure::unanswered(UnavailableKind::Connect, chain(error)),
-        _ => Failure::unanswered(UnavailableKind::Server, chain(error)),
-    }
-}
-
-/// An error and what is behind it.
-pub(super) fn chain(error: &dyn StdError) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        let more = cause.to_string();
-        if !text.ends_with(&more) {
-            text.push_str(": ");
-            text.push_str(&more);
+        SdkError::DispatchFailure(_) => {
+            Failure::unanswered(UnavailableKind::Connect, litepost_connect::one_line(error))
         }
-        source = cause.source();
+        _ => Failure::unanswered(UnavailableKind::Server, litepost_connect::one_line(error)),
     }
-    text
 }

@@ -62,7 +62,7 @@ impl Chain {
     /// An error when the chain has no credentials.
     pub(super) async fn check(&self, shown: &str) -> Result<(), Unavailable> {
         self.get().await.map(drop).map_err(|error| {
-            let message = format!("{shown}: no AWS credentials: {}", super::client::chain(&error));
+            let message = format!("{shown}: no AWS credentials: {}", litepost_connect::one_line(&error));
             Unavailable::new(UnavailableKind::Denied, message).unsent()
         })
     }
@@ -122,7 +122,7 @@ impl object_store::CredentialProvider for Chain {
         Box::pin(async move {
             let found = self.get().await.map_err(|error| object_store::Error::Unauthenticated {
                 path: "credentials".into(),
-                source: super::client::chain(&error).into(),
+                source: litepost_connect::one_line(&error).into(),
             })?;
             Ok(Arc::new(AwsCredential {
                 key_id: found.access_key_id().to_owned(),

@@ -111,22 +111,14 @@ async fn read(response: &mut Response, max: usize) -> Vec<u8> {
 
 /// No response at all.
 pub(super) fn failed(endpoint: &Endpoint, e: reqwest::Error) -> Unavailable {
-    let mut kind = if e.is_timeout() { UnavailableKind::Timeout } else { UnavailableKind::Connect };
+    let kind =
+        match std::iter::successors(e.source(), |&cause| cause.source()).any(<dyn std::error::Error>::is::<Refused>) {
+            true => UnavailableKind::Denied,
+            false if e.is_timeout() => UnavailableKind::Timeout,
+            false => UnavailableKind::Connect,
+        };
     let unsent = e.is_connect();
-    let e = e.without_url();
-    let mut message = format!("{}: {e}", endpoint.shown);
-    let mut cause = e.source();
-    while let Some(inner) = cause {
-        if inner.is::<Refused>() {
-            kind = UnavailableKind::Denied;
-        }
-        let text = inner.to_string();
-        if !message.ends_with(&text) {
-            message.push_str(": ");
-            message.push_str(&text);
-        }
-        cause = inner.source();
-    }
+    let message = format!("{}: {}", endpoint.shown, litepost_connect::one_line(&e.without_url()));
     Unavailable { unsent, ..Unavailable::new(kind, message) }
 }
 

@@ -148,17 +148,7 @@ pub(super) fn unavailable(
     kind: UnavailableKind,
     error: &(dyn std::error::Error + 'static),
 ) -> Unavailable {
-    let mut message = format!("{}: {error}", settings.shown);
-    let mut cause = error.source();
-    while let Some(inner) = cause {
-        let text = inner.to_string();
-        if !message.ends_with(&text) {
-            message.push_str(": ");
-            message.push_str(&text);
-        }
-        cause = inner.source();
-    }
-    Unavailable::new(kind, message)
+    Unavailable::new(kind, format!("{}: {}", settings.shown, litepost_connect::one_line(error)))
 }
 
 /// Says good-bye: what was published is flushed by then, since every acknowledgement was awaited.

@@ -7,10 +7,11 @@
 use std::sync::LazyLock;
 
 use futures_util::future::join3;
+use litepost_connect::one_line;
 use litepost_core::{Rejection, Unavailable, UnavailableKind, Value};
+use litepost_sql::Fault;
 use litepost_sql::dialect::{Class, Column, Operand, Outline, Store, Verb};
 use litepost_sql::postgres::errors;
-use litepost_sql::{Fault, one_line};
 use tokio_postgres::types::{Kind, Type};
 use tokio_postgres::{Client, Error, Row};
 

@@ -23,9 +23,8 @@ use super::block;
 use super::describe::{self, Described};
 use super::transaction::{self, Ended, InTurn, Message, Purpose, whole};
 use super::types::{Encoded, encode, typed};
-use crate::clock;
-use crate::rng::Rng;
 use crate::sql::{Failure, Planned, Session, Work, timeouts};
+use crate::{clock, rng};
 
 /// Descriptions kept before all are forgotten.
 const DESCRIBED_MAX: usize = 1_024;
@@ -51,7 +50,7 @@ pub(crate) struct PostgresSession {
 impl PostgresSession {
     /// `begin` starts each transaction.
     pub(super) fn new(client: Client, begin: String, direct: bool, combines: bool) -> Self {
-        let (client, name) = (Arc::new(client), format!("litepost_{}", Rng::new().identity()));
+        let (client, name) = (Arc::new(client), format!("litepost_{}", rng::identity()));
         Self { client, begin, direct, combines, name, described: HashMap::new(), block_failures: 0, suspended: 0 }
     }
 

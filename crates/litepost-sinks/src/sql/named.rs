@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 
-use crate::rng::Rng;
+use crate::rng;
 
 /// Texts with a name; then all are forgotten.
 const TEXTS_MAX: usize = 64;
@@ -25,7 +25,7 @@ pub(crate) struct Named {
 
 impl Named {
     pub(crate) fn new() -> Self {
-        let mut session = Rng::new().identity();
+        let mut session = rng::identity();
         session.truncate(16);
         Self { session, given: 0, names: HashMap::new() }
     }

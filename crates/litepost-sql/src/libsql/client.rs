@@ -286,7 +286,7 @@ impl Client {
     /// No answer at all, or half of one.
     fn failed(&self, e: reqwest::Error) -> Refusal {
         let kind = if e.is_timeout() { UnavailableKind::Timeout } else { UnavailableKind::Connect };
-        let message = format!("{}: {}", self.shown, crate::one_line(&e.without_url()));
+        let message = format!("{}: {}", self.shown, litepost_connect::one_line(&e.without_url()));
         Refusal { status: None, why: self.clean(Unavailable::new(kind, message)) }
     }
 

@@ -1,9 +1,10 @@
 //! What MySQL's and MariaDB's errors mean for delivery: by error number, never by message text.
 
+use litepost_connect::one_line;
 use litepost_core::{Rejection, Unavailable, UnavailableKind};
 use mysql_async::{DriverError, Error};
 
-use crate::{Fault, one_line};
+use crate::Fault;
 
 /// Sorts an error of the driver.
 pub fn sort(error: &Error) -> Fault {

@@ -6,10 +6,9 @@
 use std::path::{Path, PathBuf};
 
 use litepost_connect::hidden::Hidden;
+use litepost_connect::one_line;
 use mysql_async::{ClientIdentity, Conn, DriverError, Error, Opts, OptsBuilder, SslOpts, UrlError};
 use reqwest::Url;
-
-use crate::one_line;
 
 /// Options of other clients that change nothing here, in lower case without `-` and `_`. The connection always uses
 /// utf8mb4, and the server converts to each column's character set.

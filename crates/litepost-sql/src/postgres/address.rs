@@ -173,7 +173,7 @@ fn driver(unread: &mut Unread, application_name: &str) -> Result<Config, String>
         pairs.extend(value.map(|value| format!("{key}='{}'", value.replace('\\', r"\\").replace('\'', r"\'"))));
     }
     // The parser's message names the option and never its value.
-    let mut config: Config = pairs.join(" ").parse().map_err(|error| crate::one_line(&error))?;
+    let mut config: Config = pairs.join(" ").parse().map_err(|error| litepost_connect::one_line(&error))?;
     if let Some(password) = unread.0.remove("password").filter(|password| !password.is_empty()) {
         config.password(password);
     }

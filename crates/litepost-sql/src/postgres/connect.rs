@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use litepost_core::{Unavailable, UnavailableKind};
-use litepost_engine::rng::Rng;
+use litepost_engine::rng;
 use tokio_postgres::config::SslMode;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
@@ -53,7 +53,7 @@ impl PostgresAddress {
     pub async fn open(&self, timeout: Duration) -> Result<Connected, Unavailable> {
         let mut servers: Vec<&Server> = self.servers.iter().collect();
         if self.shuffle {
-            servers.sort_by_cached_key(|_| Rng::new().identity());
+            servers.sort_by_cached_key(|_| rng::identity());
         }
         let share = timeout / u32::try_from(servers.len()).unwrap_or(u32::MAX).max(1);
         let share = self.connect_timeout.map_or(share, |own| own.min(share));

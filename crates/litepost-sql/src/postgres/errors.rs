@@ -1,9 +1,10 @@
 //! What PostgreSQL's errors mean for delivery: by SQLSTATE, and by the reporting routine where a code has several causes.
 
+use litepost_connect::one_line;
 use litepost_core::{Rejection, Unavailable, UnavailableKind};
 use tokio_postgres::error::{DbError, Severity};
 
-use crate::{Fault, one_line};
+use crate::Fault;
 
 /// Sorts an error of the driver.
 pub fn sort(error: &tokio_postgres::Error) -> Fault {

@@ -20,7 +20,7 @@ pub fn is_pattern(path: &Path) -> bool {
 pub struct Pattern {
     /// The directory before the first wildcard.
     base: PathBuf,
-    parts: Vec<Vec<char>>,
+    parts: Vec<Part>,
     /// Matches that are left out.
     pub skipped: HashSet<PathBuf>,
 }
@@ -36,7 +36,7 @@ impl Pattern {
             if parts.is_empty() && !(is_name && has_wildcard && base.join(component).symlink_metadata().is_err()) {
                 base.push(component);
             } else {
-                parts.push(name.chars().collect());
+                parts.push(Part::new(&name));
             }
         }
         (!parts.is_empty()).then(|| Self { base, parts, skipped: HashSet::new() })
@@ -93,7 +93,7 @@ pub fn real(path: &Path) -> PathBuf {
 }
 
 /// The matching files, or directories, of `directory`, and whether each is a symbolic link.
-fn entries(directory: &Path, part: &[char], files: bool) -> Vec<(PathBuf, bool)> {
+fn entries(directory: &Path, part: &Part, files: bool) -> Vec<(PathBuf, bool)> {
     let listed = std::fs::read_dir(if directory.as_os_str().is_empty() { Path::new(".") } else { directory });
     let matching = |entry: std::fs::DirEntry| {
         let name = entry.file_name();
@@ -109,44 +109,30 @@ fn entries(directory: &Path, part: &[char], files: bool) -> Vec<(PathBuf, bool)>
 }
 
 /// As in a shell, a wildcard does not match a leading dot.
-fn matches(pattern: &[char], name: &str) -> bool {
-    let name: Vec<char> = name.chars().collect();
-    if name == pattern {
-        return true;
-    }
-    if name.first() == Some(&'.') && pattern.first() != Some(&'.') {
-        return false;
-    }
-    let (mut at, mut read, mut star) = (0, 0, None);
-    while read < name.len() {
-        if pattern.get(at) == Some(&'*') {
-            at += 1;
-            star = Some((at, read));
-        } else if let Some(length) = match_one(&pattern[at..], name[read]) {
-            (at, read) = (at + length, read + 1);
-        } else if let Some((after, from)) = star {
-            (at, read) = (after, from + 1);
-            star = Some((at, read));
-        } else {
-            return false;
-        }
-    }
-    pattern[at..].iter().all(|c| *c == '*')
+fn matches(part: &Part, name: &str) -> bool {
+    let options = glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
+    name == part.text || part.pattern.matches_with(name, options)
 }
 
-/// The length of the pattern's first element, if that matches `c`.
-fn match_one(pattern: &[char], c: char) -> Option<usize> {
-    let first = *pattern.first()?;
-    let start = if matches!(pattern.get(1), Some('!' | '^')) { 2 } else { 1 };
-    let end = if first == '[' { (start + 1..pattern.len()).find(|&at| pattern[at] == ']') } else { None };
-    let Some(end) = end else { return (first == '?' || first == c).then_some(1) };
-    let (mut class, mut found) = (&pattern[start..end], false);
-    while let [low, rest @ ..] = class {
-        let (high, rest) = if let ['-', high, rest @ ..] = rest { (high, rest) } else { (low, rest) };
-        found |= (*low..=*high).contains(&c);
-        class = rest;
+/// One component of a path.
+#[derive(Clone, Debug)]
+struct Part {
+    text: String,
+    pattern: glob::Pattern,
+}
+
+impl Part {
+    /// As in a shell, `**` is `*`, `[^…]` is `[!…]`, and a bracket that is not closed stands for itself.
+    fn new(text: &str) -> Self {
+        let mut chars: Vec<char> = text.replace("[^", "[!").chars().collect();
+        chars.dedup_by(|next, last| (*next, *last) == ('*', '*'));
+        loop {
+            match glob::Pattern::new(&String::from_iter(&chars)) {
+                Ok(pattern) => return Self { text: text.to_owned(), pattern },
+                Err(unclosed) => drop(chars.splice(unclosed.pos..=unclosed.pos, ['[', '[', ']'])),
+            }
+        }
     }
-    (found == (start == 1)).then_some(end + 1)
 }
 
 #[cfg(test)]

@@ -108,7 +108,7 @@ fn sqlite(url: &str) -> Result<Database, Failure> {
 
 /// What a database or its driver says, without what it was given.
 fn refused(error: &(dyn std::error::Error + 'static)) -> Failure {
-    let why = chain(error);
+    let why = crate::output::harmless(&litepost_connect::one_line(error));
     // The words of rustls; its error is deep in those of others.
     let hint = if why.contains("invalid peer certificate") {
         "use the host name in the certificate; in a postgres:// URL, `sslrootcert=FILE` selects a private CA"
@@ -116,18 +116,4 @@ fn refused(error: &(dyn std::error::Error + 'static)) -> Failure {
         "check host, port, user, password and database name, and whether the server is up"
     };
     Failure::unexpected(format!("the database cannot be opened: {why}"), hint)
-}
-
-/// An error with its causes on one line.
-fn chain(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        let more = cause.to_string();
-        if !text.contains(&more) {
-            text = format!("{text}: {more}");
-        }
-        source = cause.source();
-    }
-    crate::output::harmless(&text)
 }

@@ -128,7 +128,7 @@ impl Libsql {
             .iter()
             .map(|row| format!("DROP TABLE IF EXISTS {}", self.engine.quote(&super::text(row, 0))))
             .collect();
-        self.stage = format!("{prefix}_{}", digest(&litepost_engine::rng::Rng::new().identity()));
+        self.stage = format!("{prefix}_{}", digest(&litepost_engine::rng::identity()));
         if drops.is_empty() { Ok(()) } else { self.transaction(&drops, WHOLE_TABLE) }
     }
 }
