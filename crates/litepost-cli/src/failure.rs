@@ -75,10 +75,9 @@ impl Failure {
     pub(crate) fn about(self, file: &std::path::Path) -> Self {
         let name = file.display().to_string();
         let with = |message: String| if message.contains(&name) { message } else { format!("{name}: {message}") };
-        let reword = |hint: String| litepost_relay::stores::hint_for(file, &hint);
         match self {
-            Self::User { message, hint } => Self::User { message: with(message), hint: reword(hint) },
-            Self::Unexpected { message, hint } => Self::Unexpected { message: with(message), hint: reword(hint) },
+            Self::User { message, hint } => Self::User { message: with(message), hint },
+            Self::Unexpected { message, hint } => Self::Unexpected { message: with(message), hint },
             other => other,
         }
     }

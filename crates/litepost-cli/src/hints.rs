@@ -43,9 +43,7 @@ pub(crate) fn remember(matches: &ArgMatches, parser: Parser) {
 
 /// Returns `hint` with the recorded flag added to each command in backticks that accepts it.
 pub(crate) fn complete(hint: &str) -> String {
-    // The libraries' hints cannot name the file. The flag, or the default configuration, selects it.
-    let hint = hint.replace("migrate --database FILE", "migrate");
-    let hint = DESTINATION.get().map_or_else(|| hint.clone(), |name| with_destination(&hint, name));
+    let hint = DESTINATION.get().map_or_else(|| hint.to_owned(), |name| with_destination(hint, name));
     GIVEN.get().map_or_else(|| hint.clone(), |(flag, value, parser)| with_flag(&hint, flag, value, *parser))
 }
 

@@ -10,16 +10,16 @@ use litepost::connection::{self, Access};
 use litepost_core::Millis;
 use litepost_relay::config::OutboxFile;
 use litepost_relay::replica::{self, Progress};
+use litepost_store::breaker::BreakerState;
 use litepost_store::browse::{self, Position, Wait, Waiting};
 use litepost_store::health::{DEFAULT_FRESHNESS_MS, Finding, Problem};
 use litepost_store::operations::{Hold, Pause, oldest_hold};
 use litepost_store::status::{self, Condition, DestinationStatus, FileStatus};
 use serde::Serialize;
 
-use crate::clock;
 use crate::failure::Failure;
 use crate::places::Place;
-use crate::store;
+use crate::{clock, store};
 
 /// One destination, all its outbox files together.
 #[derive(Debug, Default, Serialize)]
@@ -253,7 +253,12 @@ fn configured(outbox: &OutboxFile, freshness_ms: i64, rows: &mut Vec<Row>) -> Re
 /// The row of a destination, made when it is not there.
 fn row<'a>(rows: &'a mut Vec<Row>, app: &str, name: &str, configured: Option<bool>) -> &'a mut Row {
     let at = rows.iter().position(|row| row.app == app && row.name == name).unwrap_or_else(|| {
-        rows.push(Row { app: app.to_owned(), name: name.to_owned(), state: "new".into(), ..Row::default() });
+        rows.push(Row {
+            app: app.to_owned(),
+            name: name.to_owned(),
+            state: BreakerState::New.name().into(),
+            ..Row::default()
+        });
         rows.len() - 1
     });
     rows[at].configured = rows[at].configured.max(configured);
@@ -286,7 +291,7 @@ fn add<'a>(
     row.expired += found.expired;
     row.skipped += found.skipped;
     row.paused.extend(file.pauses.iter().filter(|pause| pause.destination == found.destination).cloned());
-    if badness(&found.state) > badness(&row.state) {
+    if BreakerState::of(&found.state) > BreakerState::of(&row.state) {
         row.state.clone_from(&found.state);
         row.error.clone_from(&found.error);
     }
@@ -299,16 +304,6 @@ fn add<'a>(
         lanes: found.lanes.clone(),
     });
     row
-}
-
-fn badness(state: &str) -> u8 {
-    match state {
-        "new" => 0,
-        "closed" => 1,
-        "half_open" => 2,
-        "open" => 3,
-        _ => 4,
-    }
 }
 
 /// Finds the oldest hold of each destination. This can scan the log, so [`look`] leaves it out.

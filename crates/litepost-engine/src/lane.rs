@@ -30,7 +30,6 @@ use tokio_util::sync::CancellationToken;
 use self::lease_session::LeaseSession;
 use self::notices::Notices;
 pub(crate) use self::routing::filters_of;
-use crate::clock;
 use crate::coverage::Coverage;
 use crate::lease::{Asked, LOOK_EVERY, WISH_EVERY, Watch};
 use crate::meter::Meter;
@@ -41,8 +40,8 @@ use crate::rate::RateLimit;
 use crate::reader::{Identity, ReaderHandle};
 use crate::report::{Drained, LaneReport};
 use crate::sink::{LogPeek, SinkContext, SinkFactory};
-use crate::slot;
 use crate::writer::WriterHandle;
+use crate::{clock, slot};
 
 /// After an error of the file itself, before the lane is taken up again.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
@@ -382,7 +381,7 @@ impl LaneTask {
         if self.has_max_pending {
             pipeline.keep_backlogs_in_window();
         }
-        if !self.factory.orders_keyless() {
+        if self.factory.extra_settings().is_keyed {
             pipeline.order_only_keyed();
         }
         let mut session = LeaseSession::new(self, lease, identity, pipeline, standing, taken, notices);

@@ -13,6 +13,7 @@ pub mod clock;
 mod coverage;
 mod destination;
 mod dispatcher;
+pub mod extra;
 mod heartbeat;
 mod housekeeping;
 pub mod inspect;

@@ -14,6 +14,7 @@ use litepost_core::{Applied, EventRef, Lane, Ordering, Outcome, Seq, Unavailable
 use litepost_store::lanes::FormerSplit;
 
 use crate::clock;
+use crate::extra::ExtraSettings;
 use crate::inspect::Finding;
 
 /// Events to deliver, and what a destination may need to know about them.
@@ -99,7 +100,7 @@ pub trait SinkFactory: Send + Sync {
     /// Connects. An error here opens the breaker; no event is at fault.
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>>;
 
-    /// The factory that this one wraps. The defaults of the other methods, except `tenant`, forward to it.
+    /// The factory that this one wraps. The defaults of the other methods forward to it.
     #[doc(hidden)]
     fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
         None
@@ -135,10 +136,10 @@ pub trait SinkFactory: Send + Sync {
         self.wrapped_factory().is_some_and(|inner| inner.reads_ahead())
     }
 
-    /// The name of the outbox file, if a `database` pattern has matched it. Set by the configuration, not by destinations.
+    /// Set by the configuration, not by destinations; see [`ExtraSettings::attach`].
     #[doc(hidden)]
-    fn tenant(&self) -> Option<&str> {
-        None
+    fn extra_settings(&self) -> ExtraSettings {
+        self.wrapped_factory().map(|inner| inner.extra_settings()).unwrap_or_default()
     }
 
     /// Whether a single process can have the destination. Another one is told so with [`UnavailableKind::Fenced`], and leaves its
@@ -167,12 +168,6 @@ pub trait SinkFactory: Send + Sync {
     #[doc(hidden)]
     fn per_event(&self) -> Option<PerEvent> {
         self.wrapped_factory().and_then(|inner| inner.per_event())
-    }
-
-    /// False for `ordering = "keyed"`, which [`Ordering`] cannot express. Set by the configuration, not by destinations.
-    #[doc(hidden)]
-    fn orders_keyless(&self) -> bool {
-        self.wrapped_factory().is_none_or(|inner| inner.orders_keyless())
     }
 
     /// How many batches the destination can be given in one delivery, because it need not wait for the answer to one to send
@@ -283,20 +278,26 @@ impl SinkContext {
     /// The name for state that the destination keeps: [`SinkContext::destination`] as it was before any rename.
     #[must_use]
     pub fn state_name(&self) -> &Arc<str> {
-        self.log.2.as_ref().unwrap_or(&self.destination)
+        self.log.state_name.as_ref().unwrap_or(&self.destination)
     }
 
     /// Sets [`SinkContext::state_name`] to what `litepost::operate::state_name` returned.
     #[must_use]
     pub fn with_state_name(mut self, name: Arc<str>) -> Self {
-        self.log.2 = Some(name);
+        self.log.state_name = Some(name);
         self
     }
 }
 
 /// Reads single events of the log; the empty one ([`LogPeek::default`]) knows no log and finds nothing to compare.
 #[derive(Clone, Default)]
-pub struct LogPeek(Option<Arc<PeekFn>>, Option<Arc<HeadFn>>, Option<Arc<str>>, Option<Arc<BaseFn>>);
+pub struct LogPeek {
+    read: Option<Arc<PeekFn>>,
+    head: Option<Arc<HeadFn>>,
+    record_base: Option<Arc<BaseFn>>,
+    /// Belongs to [`SinkContext`], which cannot get another field without breaking its literals.
+    state_name: Option<Arc<str>>,
+}
 
 type BaseFn = dyn Fn(&str, i64) + Send + Sync;
 
@@ -309,7 +310,7 @@ impl LogPeek {
     pub fn new(
         read: impl Fn(Seq) -> BoxFuture<'static, Result<Option<EventRef>, String>> + Send + Sync + 'static,
     ) -> Self {
-        Self(Some(Arc::new(read)), None, None, None)
+        Self { read: Some(Arc::new(read)), ..Self::default() }
     }
 
     /// Adds a way to read the newest position.
@@ -317,18 +318,18 @@ impl LogPeek {
         self,
         head: impl Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync + 'static,
     ) -> Self {
-        Self(self.0, Some(Arc::new(head)), self.2, self.3)
+        Self { head: Some(Arc::new(head)), ..self }
     }
 
     /// Adds the receiver of [`LogPeek::record_base`].
     pub(crate) fn with_bases(self, record: impl Fn(&str, i64) + Send + Sync + 'static) -> Self {
-        Self(self.0, self.1, self.2, Some(Arc::new(record)))
+        Self { record_base: Some(Arc::new(record)), ..self }
     }
 
     /// Reports to the outbox the `outbox_seq` from which the destination numbers a table.
     #[doc(hidden)]
     pub fn record_base(&self, table: &str, base: i64) {
-        if let Some(record) = &self.3 {
+        if let Some(record) = &self.record_base {
             record(table, base);
         }
     }
@@ -336,7 +337,7 @@ impl LogPeek {
     /// Whether the log is known to continue after `seq`. A missing event there was pruned, even if an older one still waits.
     #[doc(hidden)]
     pub async fn continues_after(&self, seq: Seq) -> bool {
-        match &self.1 {
+        match &self.head {
             Some(head) => head().await.is_ok_and(|head| head > seq),
             None => false,
         }
@@ -345,12 +346,12 @@ impl LogPeek {
     /// Whether there is a log to look at.
     #[must_use]
     pub fn is_available(&self) -> bool {
-        self.0.is_some()
+        self.read.is_some()
     }
 
     /// The event at `seq`; `Ok(None)` when the log does not hold it (or there is no log to look at).
     pub async fn event(&self, seq: Seq) -> Result<Option<EventRef>, String> {
-        match &self.0 {
+        match &self.read {
             Some(read) => read(seq).await,
             None => Ok(None),
         }
@@ -359,6 +360,6 @@ impl LogPeek {
 
 impl fmt::Debug for LogPeek {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("LogPeek").field(&self.0.is_some()).finish()
+        f.debug_tuple("LogPeek").field(&self.read.is_some()).finish()
     }
 }

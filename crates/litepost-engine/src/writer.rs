@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use litepost_core::Millis;
 use litepost_core::pipeline::Settlement;
+use litepost_store::breaker::BreakerState;
 use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Settled};
 use litepost_store::{LaneWrite, Loaded, StoreError};
 use tokio::sync::oneshot;
@@ -135,9 +136,11 @@ impl WriterHandle {
     }
 
     /// Records the destination's state. Does not wait.
-    pub(crate) fn health(&self, lease: Lease, state: &'static str, error: Option<String>) {
+    pub(crate) fn health(&self, lease: Lease, state: BreakerState, error: Option<String>) {
         self.send(move |worker| {
-            if let Err(error) = worker.connection.lanes().set_health(&lease, state, error.as_deref(), clock::wall()) {
+            if let Err(error) =
+                worker.connection.lanes().set_health(&lease, state.name(), error.as_deref(), clock::wall())
+            {
                 tracing::debug!(error = %explain(&error), "cannot record the destination's state");
             }
         });

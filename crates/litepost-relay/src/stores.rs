@@ -36,18 +36,6 @@ pub fn exists(name: &Path) -> bool {
     is_postgres(name) || name.exists()
 }
 
-/// One of the stores' hints, which speak of files, as it applies to the outbox `name`.
-#[must_use]
-pub fn hint_for(name: &Path, hint: &str) -> String {
-    const WORDS: [(&str, &str); 3] = [
-        ("the file cannot be downgraded", "the tables cannot be downgraded"),
-        ("a separate database file", "a separate schema"),
-        ("`litepost migrate --database FILE`", "`litepost migrate`"),
-    ];
-    let words = WORDS.iter().filter(|_| is_postgres(name));
-    words.fold(hint.to_owned(), |hint, (file, server)| hint.replace(file, server))
-}
-
 /// The parsed URL of an outbox.
 #[derive(Clone, Debug)]
 pub struct PostgresUrl {

@@ -272,11 +272,11 @@ impl StoreError {
             Self::DrainHeld { .. } => {
                 "stop that process first; two daemons on one directory would deliver every event twice"
             }
-            Self::NotMigrated => "run `litepost migrate --database FILE`",
-            Self::SchemaOlder { .. } => "stop the other litepost programs and run `litepost migrate --database FILE`",
-            Self::SchemaNewer { .. } => "upgrade litepost; the file cannot be downgraded",
-            Self::ForeignObject { .. } => "rename that object, or use a separate database file for litepost",
-            Self::SchemaDamaged { .. } => "run `litepost migrate --database FILE` to repair it, or restore a backup",
+            Self::NotMigrated => "run `litepost migrate`",
+            Self::SchemaOlder { .. } => "stop the other litepost programs and run `litepost migrate`",
+            Self::SchemaNewer { .. } => "upgrade litepost; the outbox cannot be downgraded",
+            Self::ForeignObject { .. } => "rename that object, or use a separate database for litepost",
+            Self::SchemaDamaged { .. } => "run `litepost migrate` to repair it, or restore a backup",
             Self::BadState { .. } => "restore a backup, and do not edit litepost's state tables",
             Self::LaneCount { .. } => "restart all relays with the new configuration to apply it, or revert `lanes`",
             Self::LaneOrdering { .. } => {

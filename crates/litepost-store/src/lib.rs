@@ -5,6 +5,7 @@
 
 pub mod admin;
 pub mod aside;
+pub mod breaker;
 pub mod browse;
 mod cancellation;
 #[doc(hidden)]

@@ -4,6 +4,7 @@ use litepost_core::pipeline::Counters;
 use litepost_core::{Millis, Seq, SeqRanges, TopicFilter, Unavailable};
 use serde::Serialize;
 
+use crate::breaker::BreakerState;
 use crate::dead::DeadFilter;
 use crate::health::{self, Evidence, Problem};
 use crate::operations::Pause;
@@ -218,7 +219,7 @@ pub fn unregistered(
 ) -> Result<DestinationStatus, StoreError> {
     let (pending, oldest) = unserved(snapshot, topics)?;
     let oldest_age_ms = oldest.map(|at| now_wall.since(at).max(0));
-    let (destination, state) = (name.to_owned(), "new".to_owned());
+    let (destination, state) = (name.to_owned(), BreakerState::New.name().to_owned());
     let found = DestinationStatus { destination, pending, oldest_age_ms, state, ..DestinationStatus::default() };
     Ok(found.with_problems(&[], &BlockedTotals::default(), &Evidence::read(snapshot, now_wall)?))
 }
@@ -308,12 +309,11 @@ fn lane_status(cursor: Cursor) -> LaneStatus {
     LaneStatus { lane, acked, owner, holder, token, state, updated_at }
 }
 
-fn severity(lane: &Cursor) -> u8 {
-    match &*lane.state {
-        "closed" => 0,
-        _ if lane.state_error.as_deref().and_then(Unavailable::split_stop).is_some() => 3,
-        "half_open" => 1,
-        "open" => 2,
-        _ => 4,
+/// A destination whose records contradict the outbox ranks above any outage, and below a gap.
+fn severity(lane: &Cursor) -> (BreakerState, bool) {
+    let is_stop = lane.state_error.as_deref().and_then(Unavailable::split_stop).is_some();
+    match BreakerState::of(&lane.state) {
+        BreakerState::HalfOpen | BreakerState::Open if is_stop => (BreakerState::Open, true),
+        state => (state, false),
     }
 }

@@ -14,6 +14,7 @@ use axum::http::header;
 use axum::response::IntoResponse;
 use litepost_relay::relay::meter;
 use litepost_relay::replica::Progress;
+use litepost_store::breaker::BreakerState;
 use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use opentelemetry::metrics::Meter;
@@ -23,7 +24,7 @@ use crate::meters::Both;
 use crate::readers;
 use crate::shown::Shown;
 use crate::state::{self, Admin, Looked};
-use crate::totals::{CONDITIONS, STATES, Total};
+use crate::totals::{CONDITIONS, Total};
 
 /// How often what was counted is added up, so that memory stays small between scrapes.
 const UPKEEP_EVERY: Duration = Duration::from_secs(5);
@@ -195,9 +196,9 @@ fn set_destination(name: &str, total: &Total) {
     set("litepost_blocked_keys", float(total.blocked_keys));
     set("litepost_blocked_age_seconds", float(total.blocked_age_ms) / 1_000.0);
     set("litepost_scheduled_events", float(total.scheduled));
-    for (index, state) in STATES.into_iter().enumerate() {
-        let is = f64::from(u8::from(index == total.state));
-        gauge!("litepost_destination_state", "destination" => name.to_owned(), "state" => state).set(is);
+    for state in BreakerState::STORED {
+        let is = f64::from(u8::from(state == total.state));
+        gauge!("litepost_destination_state", "destination" => name.to_owned(), "state" => state.name()).set(is);
     }
     for (condition, label) in CONDITIONS {
         let is = f64::from(u8::from(condition == total.condition));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use litepost_store::breaker::BreakerState;
 use litepost_store::status::{Condition, DestinationStatus};
 
 /// A destination in all its files.
@@ -12,17 +13,14 @@ pub(crate) struct Total {
     pub(crate) blocked_keys: i64,
     pub(crate) blocked_age_ms: i64,
     pub(crate) scheduled: i64,
-    /// The worst state, as an index into [`STATES`].
-    pub(crate) state: usize,
+    /// The worst state.
+    pub(crate) state: BreakerState,
     pub(crate) condition: Condition,
     /// Delivered, dead, expired and skipped events.
     pub(crate) outcomes: [i64; 4],
     /// For each lane, its highest token, and whether a relay serves it in every file.
     pub(crate) lanes: BTreeMap<u32, (i64, bool)>,
 }
-
-/// From best to worst.
-pub(crate) const STATES: [&str; 4] = ["closed", "half_open", "open", "stalled"];
 
 /// Every condition, with its name in JSON.
 pub(crate) const CONDITIONS: [(Condition, &str); 7] = [
@@ -43,11 +41,11 @@ impl Total {
         self.blocked_age_ms = self.blocked_age_ms.max(found.blocked_age_ms.unwrap_or(0));
         self.scheduled += found.scheduled;
         let state = match found.condition {
-            Condition::Stopped => "stalled",
-            Condition::Unavailable => "open",
-            _ => &found.state,
+            Condition::Stopped => BreakerState::Stalled,
+            Condition::Unavailable => BreakerState::Open,
+            _ => BreakerState::of(&found.state),
         };
-        self.state = self.state.max(STATES.iter().position(|known| *known == state).unwrap_or(0));
+        self.state = self.state.max(state);
         self.condition = self.condition.max(found.condition);
         let outcomes = [found.delivered, found.dead_total, found.expired, found.skipped];
         for (total, count) in self.outcomes.iter_mut().zip(outcomes) {

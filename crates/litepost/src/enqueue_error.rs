@@ -184,7 +184,7 @@ impl EnqueueError {
             Self::BadHeaders => "pass headers as name and value pairs",
             Self::Refused { .. } => "see docs/contract.md for what each column accepts",
             Self::NoTransaction => "roll back and retry the whole business transaction",
-            Self::NotMigrated => "run `litepost migrate --database FILE`, or litepost::schema::migrate",
+            Self::NotMigrated => "run `litepost migrate`, or litepost::schema::migrate",
             Self::CancelNotMigrated => "upgrade every relay, then run `litepost migrate`",
             Self::TooBig => "store the body elsewhere and send a reference to it",
             Self::DiskFull => "free disk space, then retry the whole business transaction",

@@ -202,7 +202,7 @@ fn destinations(config: &Config) -> Vec<DestinationRow> {
             },
             ordering: match destination.policy.ordering {
                 litepost_core::Ordering::Strict => "strict",
-                litepost_core::Ordering::Key if !destination.factory.orders_keyless() => "keyed",
+                litepost_core::Ordering::Key if destination.factory.extra_settings().is_keyed => "keyed",
                 litepost_core::Ordering::Key => "key",
                 litepost_core::Ordering::None => "none",
             },

@@ -188,12 +188,7 @@ fn examine(chart: &mut Chart, path: &Path) {
     let metadata = match std::fs::metadata(path) {
         Ok(metadata) => metadata,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            chart.add(
-                "file",
-                Level::Warning,
-                "does not exist yet",
-                "run `litepost migrate --database FILE` to create it",
-            );
+            chart.add("file", Level::Warning, "does not exist yet", "run `litepost migrate` to create it");
             return;
         }
         Err(error) => {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use clap::Args;
 use litepost_relay::config::Purpose;
+use litepost_store::breaker::BreakerState;
 use litepost_store::operations::AuditEntry;
 use serde::Serialize;
 
@@ -126,7 +127,9 @@ fn stalled(files: &[PathBuf], detail: &serde_json::Value) -> Vec<serde_json::Val
     let began: BTreeSet<&str> = began.filter_map(serde_json::Value::as_str).collect();
     let looked = files.iter().filter_map(|file| store::status(file).ok());
     let stand = looked.flat_map(|status| status.destinations);
-    let stand = stand.filter(|found| found.state == "stalled" && began.contains(found.destination.as_str()));
+    let stand = stand.filter(|found| {
+        BreakerState::of(&found.state) == BreakerState::Stalled && began.contains(found.destination.as_str())
+    });
     stand.map(|found| serde_json::json!({ "destination": found.destination, "error": found.error })).collect()
 }
 

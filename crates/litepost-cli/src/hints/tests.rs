@@ -109,6 +109,5 @@ fn the_flag_is_added_only_where_it_is_accepted() {
 
 #[test]
 fn placeholders_are_replaced() {
-    assert_eq!(super::complete("run `litepost migrate --database FILE`"), "run `litepost migrate`");
     assert_eq!(super::with_destination("`litepost skip DESTINATION --hole`", "a.b"), "`litepost skip a.b --hole`");
 }

@@ -1,5 +1,6 @@
 //! Adds what only the command line knows to a destination's problems: the configuration, and the commands that end a hold.
 
+use litepost_store::breaker::BreakerState;
 use litepost_store::browse::Waiting;
 use litepost_store::health::{Finding, Problem};
 use litepost_store::operations::Hold;
@@ -16,7 +17,7 @@ pub(super) fn of(row: &Row) -> Vec<Finding> {
         return findings;
     }
     findings.extend(row.assessed.iter().filter_map(|problem| finding(row, &name, problem)));
-    if row.in_sqloutbox > 0 && row.state == "closed" && findings.is_empty() {
+    if row.in_sqloutbox > 0 && BreakerState::of(&row.state) == BreakerState::Closed && findings.is_empty() {
         let summary =
             format!("{} still in the sqloutbox queue", output::agreeing(row.in_sqloutbox, "row is", "rows are"));
         findings.push(Finding::warning("sqloutbox", summary, "if they remain there, run `litepost verify`".into()));

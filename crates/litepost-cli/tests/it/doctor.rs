@@ -174,7 +174,7 @@ fn each_finding_says_what_is_wrong_and_what_to_do() {
         ],
     );
 
-    let absent = ["file", "does not exist yet", "run `litepost migrate --database FILE` to create it"];
+    let absent = ["file", "does not exist yet", "run `litepost migrate` to create it"];
     finds(&place, &["--database", "none.db"], absent);
 }
 
@@ -216,7 +216,7 @@ fn a_schema_that_is_not_this_programs_is_named() {
     let place = shop();
     let sql = |text: &str| Connection::open(place.path("shop.db")).unwrap().execute_batch(text).unwrap();
     sql("INSERT INTO litepost_schema VALUES (7, 0, 'litepost 9.0.0')");
-    let newer = "upgrade litepost; the file cannot be downgraded";
+    let newer = "upgrade litepost; the outbox cannot be downgraded";
     finds(
         &place,
         &FILE,
@@ -245,7 +245,7 @@ fn a_schema_that_is_not_this_programs_is_named() {
         .unwrap()
         .execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE t (x)")
         .unwrap();
-    let none = ["schema", "the database has no litepost tables", "run `litepost migrate --database FILE`"];
+    let none = ["schema", "the database has no litepost tables", "run `litepost migrate`"];
     finds(&place, &["--database", "other.db"], none);
 }
 

@@ -100,7 +100,7 @@ fn what_cannot_be_migrated_is_refused_and_left_as_it_is() {
     assert_eq!(
         place.bad(1, &["migrate", "--database", "foreign.db"]),
         "error: foreign.db: the database has an object named litepost_outbox that litepost did not create\n  hint: \
-         rename that object, or use a separate database file for litepost\n"
+         rename that object, or use a separate database for litepost\n"
     );
     let tables: i64 = connection.query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0)).unwrap();
     assert_eq!(tables, 1);

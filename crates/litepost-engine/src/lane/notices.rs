@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use litepost_core::pipeline::Health;
 use litepost_core::{EventRef, Millis, Outcome, Unavailable};
+use litepost_store::breaker::BreakerState;
 use litepost_store::lanes::Lease;
 use litepost_store::text::age;
 
@@ -113,7 +114,7 @@ impl Notices {
             self.outage = None;
         }
         if self.stored.replace(Ok(())) != Some(Ok(())) {
-            self.writer.health(lease.clone(), "closed", None);
+            self.writer.health(lease.clone(), BreakerState::Closed, None);
         }
     }
 
@@ -121,7 +122,7 @@ impl Notices {
         // Probing an unavailable destination is not worth a write each time.
         if !matches!(&self.stored, Some(Err(stored)) if stored == error) {
             self.stored = Some(Err(error.to_owned()));
-            let state = if cause == Cause::Gap { "stalled" } else { "open" };
+            let state = if cause == Cause::Gap { BreakerState::Stalled } else { BreakerState::Open };
             self.writer.health(lease.clone(), state, Some(error.to_owned()));
         }
         let cause = if Unavailable::split_stop(error).is_some() { Cause::Conflict } else { cause };

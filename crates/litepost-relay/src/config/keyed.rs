@@ -1,13 +1,12 @@
-//! `ordering = "keyed"`. The released enum `Ordering` cannot get another variant, so the destination's factory carries the setting.
+//! `ordering = "keyed"`. The released enum `Ordering` cannot get another variant.
 
 use std::sync::Arc;
 
-use futures_util::future::BoxFuture;
-use litepost_core::Unavailable;
+use litepost_engine::extra::ExtraSettings;
 
 use super::problem::Problem;
 use super::spec::{AppSpec, TargetSpec};
-use crate::sink::{Sink, SinkContext, SinkFactory};
+use crate::sink::SinkFactory;
 
 /// Marks a factory and its fingerprint if the setting applies. It is refused for SQL databases.
 pub(super) fn apply(
@@ -26,21 +25,5 @@ pub(super) fn apply(
         let problem = Problem::error(&given.key, message).at(given.span.clone()).label("this value");
         problems.push(problem.hint("set it in the sink's own section, or give the database ordering = \"key\""));
     }
-    (Arc::new(Keyed(factory)), !fingerprint)
-}
-
-struct Keyed(Arc<dyn SinkFactory>);
-
-impl SinkFactory for Keyed {
-    fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
-        Some(Arc::clone(&self.0))
-    }
-
-    fn orders_keyless(&self) -> bool {
-        false
-    }
-
-    fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
-        self.0.connect(context)
-    }
+    (ExtraSettings::attach(factory, |extra| extra.is_keyed = true), !fingerprint)
 }

@@ -165,7 +165,7 @@ fn finish(
     let table = root.entries().unwrap_or_default().iter().find(|entry| entry.key == "admin");
     let admin = table.map(|entry| match purpose {
         Purpose::Deliver => admin::read(entry, &mut problems),
-        _ => admin::read_freshness(entry),
+        Purpose::Look => admin::read_freshness(entry),
     });
     if syntax_errors {
         // What the parser has made up in place of a broken value has no place in the file.

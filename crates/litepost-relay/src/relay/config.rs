@@ -49,8 +49,8 @@ impl SourceConfig {
     }
 
     /// The file's name among those of its pattern.
-    pub(super) fn tenant(&self) -> Option<&str> {
-        self.destinations.first()?.factory.tenant()
+    pub(super) fn tenant(&self) -> Option<std::sync::Arc<str>> {
+        self.destinations.first()?.factory.extra_settings().tenant
     }
 
     /// Whether the file itself is treated the same way, whatever its destinations.

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use litepost::lanes::LaneStore;
 use litepost::log::LogReader;
-
 use litepost::sqloutbox::Step;
 use litepost::{SqliteStore, StoreError};
 use litepost_core::{Seq, Split};
@@ -64,7 +63,7 @@ pub(super) fn open(
     store.keep_pages(share.pages_kib())?;
     // A copy must not deliver what its original delivers; a restored file must not deliver twice by accident.
     match config.tenant() {
-        Some(tenant) => store.claim_tenant_file(path, tenant)?,
+        Some(tenant) => store.claim_tenant_file(path, &tenant)?,
         None => store.claim_file(path)?,
     }
     unrouted.apply(path, &mut store)?;
@@ -72,7 +71,7 @@ pub(super) fn open(
     changes.poll();
     let mut log = LogReader::open(path)?;
     log.keep_pages(READER_PAGES_KIB)?;
-    log.set_default_source(config.tenant());
+    log.set_default_source(config.tenant().as_deref());
 
     let outbox: Arc<dyn Outbox> =
         Arc::new(SqliteOutbox { store: SqliteStore::new(path), file: Arc::clone(&file), notifier });

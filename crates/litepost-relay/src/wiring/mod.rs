@@ -3,8 +3,6 @@
 //! Called by `litepost run` and by programs that embed a relay. Invariant: every key that concerns delivery arrives
 //! here; one that cannot be honoured was refused when the configuration was read.
 
-mod tenant;
-
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,8 +11,8 @@ use std::time::Duration;
 use litepost::limits::ByteLimit;
 use litepost::locate::Routing;
 use litepost_core::{PipelineConfig, Split, TopicFilter};
+use litepost_engine::extra::ExtraSettings;
 
-use self::tenant::ForTenant;
 use crate::config::{self, Config, Destination, OutboxFile, Policy, Start};
 use crate::relay::{self, DestinationConfig, RelayConfig, SourceConfig};
 use crate::rename::Detector;
@@ -167,7 +165,7 @@ fn topics(file: &OutboxFile, destination: &Destination) -> TopicFilter {
 
 fn for_tenant(config: &Config, file: &OutboxFile, inner: Arc<dyn SinkFactory>) -> Arc<dyn SinkFactory> {
     match config.apps.iter().find(|app| app.name == file.app).and_then(|app| app.pattern.as_ref()) {
-        Some(pattern) => Arc::new(ForTenant { inner, name: pattern.name_of(&file.path) }),
+        Some(pattern) => ExtraSettings::attach(inner, |extra| extra.tenant = Some(pattern.name_of(&file.path).into())),
         None => inner,
     }
 }

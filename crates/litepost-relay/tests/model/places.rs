@@ -107,8 +107,8 @@ impl SinkFactory for Factory {
         matches!(self.slot, 1 | 2).then_some(PerEvent { parallel: 3, limits_time: false })
     }
 
-    fn orders_keyless(&self) -> bool {
-        self.configured.orders_keyless()
+    fn extra_settings(&self) -> litepost_engine::extra::ExtraSettings {
+        self.configured.extra_settings()
     }
 
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
@@ -124,7 +124,7 @@ impl SinkFactory for Factory {
                 state: Arc::clone(&self.state),
                 real,
                 ordering: context.ordering,
-                is_keyed: !self.orders_keyless(),
+                is_keyed: self.extra_settings().is_keyed,
             }) as Box<dyn Sink>)
         })
     }

@@ -9,7 +9,6 @@ use std::ops::ControlFlow;
 use rusqlite::{Connection, OptionalExtension as _};
 use sha2::{Digest as _, Sha256};
 
-use super::key;
 use crate::Error;
 
 /// The topic of all replicas of a database.

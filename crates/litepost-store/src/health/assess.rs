@@ -3,6 +3,7 @@
 use litepost_core::{Millis, Unavailable};
 
 use super::Problem;
+use crate::breaker::BreakerState;
 use crate::lanes::{HolderInfo, holder_is_gone};
 use crate::operations::Pause;
 use crate::relays::registered;
@@ -44,7 +45,11 @@ impl Evidence {
             // A relay with many outboxes has closed this one, and watches it.
             (None, Some(holder)) if is_caught_up => !holder_is_gone(holder),
             (None, Some(holder)) => HolderInfo::of(holder).is_some_and(|holder| holder.runs_here()),
-            (None, None) => self.has_relay && lane.state != "closed" && silent_ms <= RETAKEN_WITHIN_MS,
+            (None, None) => {
+                self.has_relay
+                    && BreakerState::of(&lane.state) != BreakerState::Closed
+                    && silent_ms <= RETAKEN_WITHIN_MS
+            }
         }
     }
 
@@ -69,8 +74,9 @@ pub(crate) fn problems(
     evidence: &Evidence,
 ) -> Vec<Problem> {
     let error = found.error.clone().unwrap_or_default();
-    let is_outage = matches!(&*found.state, "open" | "half_open");
-    let is_stopped = found.state == "stalled" || (is_outage && Unavailable::split_stop(&error).is_some());
+    let state = BreakerState::of(&found.state);
+    let is_outage = matches!(state, BreakerState::Open | BreakerState::HalfOpen);
+    let is_stopped = state == BreakerState::Stalled || (is_outage && Unavailable::split_stop(&error).is_some());
     let pauses = evidence.pauses.iter().filter(|pause| pause.destination == found.destination);
     let pauses: Vec<Pause> = pauses.cloned().collect();
     let is_paused = pauses.iter().any(|pause| pause.kind == "destination");

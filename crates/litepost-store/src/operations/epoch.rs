@@ -12,6 +12,7 @@ use serde_json::json;
 use super::operator::Tx;
 use super::{Operator, cursors};
 use crate::admin::{Commit, KeyFilter};
+use crate::breaker::BreakerState;
 use crate::routing::undelivered::Undelivered;
 use crate::snapshot::Cursor;
 use crate::{StoreError, clock};
@@ -109,7 +110,7 @@ fn move_to(tx: Tx<'_>, mut lane: Cursor, to: Seq) -> Result<Moved, StoreError> {
     lane.counters.delivered = remainder.max(0);
     lane.counters.unrouted += remainder.min(0);
     (lane.acked, lane.acked_above, lane.updated_at) = (to, Some(SeqRanges::default()), clock::wall());
-    (lane.state, lane.state_error) = ("closed".into(), None);
+    (lane.state, lane.state_error) = (BreakerState::Closed.name().into(), None);
     tx.write(|tx| {
         let keys = KeyFilter::of(&lane.destination).in_lane(lane.lane);
         let first = tx.key_totals(&keys)?.first.map_or(from.next(), |blocked| blocked.min(from.next()));

@@ -15,6 +15,7 @@ use super::rewind::{first_event, move_back};
 use super::{Operator, RewindTo, Rewound, cursors, refused};
 use crate::StoreError;
 use crate::admin::{AdminTx, KeyFilter};
+use crate::breaker::BreakerState;
 use crate::lanes::{CursorRow, FormerSplit};
 use crate::snapshot::{Cursor, Snapshot};
 
@@ -122,7 +123,7 @@ impl Operator {
 /// Removes the stop that a loss has caused, so that `status` no longer asks for a decision. The relay checks the ledger again.
 fn without_stop(lane: Cursor) -> Cursor {
     match lane.state_error.as_deref().and_then(litepost_core::Unavailable::split_stop) {
-        Some(_) => Cursor { state: "closed".into(), state_error: None, ..lane },
+        Some(_) => Cursor { state: BreakerState::Closed.name().into(), state_error: None, ..lane },
         None => lane,
     }
 }

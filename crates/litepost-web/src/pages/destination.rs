@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::extract::{Path, State};
 use axum::routing::get;
 use axum::{Extension, Router};
+use litepost_store::breaker::BreakerState;
 use litepost_store::browse::Wait;
 use litepost_store::operations::Pause;
 use litepost_store::status::DestinationStatus;
@@ -110,7 +111,7 @@ fn actions(this: &[(&str, &str)], found: &DestinationStatus) -> Markup {
     let scope = html! { (field("topic", "Topic", "", "text")) (field("key", "Key", "", "text")) };
     html! {
         div class="panels" {
-            @if found.state == "stalled" { section {
+            @if BreakerState::of(&found.state) == BreakerState::Stalled { section {
                 h3 { "Accept gaps" }
                 p { "Continues after events that are missing from the log. Those events are lost." }
                 (operation_form("destinations/accept-holes", this, &html! {}, "Accept…"))

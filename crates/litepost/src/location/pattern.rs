@@ -155,6 +155,8 @@ mod tests {
             ("t/*", Some("a1.db b2.db")),
             ("t/[!a]?.db", Some("b2.db")),
             ("t/*[0-1].d*b", Some("a1.db")),
+            ("t/[^a]**.db", Some("b2.db")),
+            ("u[1*/*", Some("x?.db")),
             ("*/b2.db", Some("b2.db")),
             ("missing/*.db", Some("")),
             ("u[1]/*.db", Some("x?.db")),

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use litepost::connection::{self, Access};
-
 use litepost::schema::{self, SchemaState};
 use litepost::sqloutbox::{self, DrainLock, LOCK_FILE};
 use litepost::{LedgerProblem, Problem, StoreError, lanes, wal_sharing};
@@ -31,8 +30,7 @@ pub(super) fn of_file(file: &OutboxFile, any_file_system: bool) -> Vec<Finding> 
         return Vec::new();
     }
     if store::is_postgres(&file.path) {
-        let hint = |error: &StoreError| litepost_relay::stores::hint_for(&file.path, error.hint());
-        return of_state(file).unwrap_or_else(|error| vec![Finding::broken(error.to_string(), hint(&error))]);
+        return of_state(file).unwrap_or_else(|error| vec![Finding::broken(error.to_string(), error.hint())]);
     }
     let mut findings = Vec::new();
     if !any_file_system && let Err(Failure::User { message, hint }) = filesystem::refuse_broken(&file.path) {

@@ -1,16 +1,13 @@
 //! The checks of an outbox in PostgreSQL: old transactions, bloat and the server's settings.
 
-use std::path::Path;
-
 use litepost_postgres::{PostgresStore, SchemaState, schema};
-use litepost_relay::stores::hint_for;
 use litepost_store::{Store, StoreError};
 
 use super::{Chart, Level, delivery};
 
 pub(super) fn examine(chart: &mut Chart, store: &PostgresStore) {
     if let Err(error) = inside(chart, store) {
-        chart.add("database", Level::Error, error.to_string(), &hint_for(Path::new(&store.id()), error.hint()));
+        chart.add("database", Level::Error, error.to_string(), error.hint());
     }
 }
 

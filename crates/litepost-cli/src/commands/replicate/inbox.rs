@@ -44,7 +44,7 @@ pub(super) fn copy(source: &Path, table: &str, target: &Address) -> Result<(), F
     let mut rows = select.query([]).map_err(Error::from)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|error| failed(&error.to_string()))?.block_on(async {
-        let mut client = server.connect_with_settings().await.map_err(|why| failed(&why.message))?;
+        let mut client = server.address.connect(server.limits.connect).await.map_err(|why| failed(&why.message))?;
         let tx = client.transaction().await.map_err(refused)?;
         tx.batch_execute(&schema).await.map_err(refused)?;
         loop {

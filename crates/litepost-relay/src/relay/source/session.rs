@@ -80,12 +80,8 @@ impl Source {
     }
 
     pub(super) fn about(&self, error: &StoreError) -> String {
-        let (name, error) = (self.config.path.display().to_string(), self.explain(error));
+        let (name, error) = (self.config.path.display().to_string(), explain(error));
         if error.contains(&name) { error } else { format!("{name}: {error}") }
-    }
-
-    fn explain(&self, error: &StoreError) -> String {
-        crate::stores::hint_for(&self.config.path, &explain(error))
     }
 
     /// Logs each reason once.
@@ -95,13 +91,13 @@ impl Source {
         if is_awaited {
             self.config.begins_now();
         }
-        let reason = if is_awaited { WAITING.to_owned() } else { self.explain(error) };
+        let reason = if is_awaited { WAITING.to_owned() } else { explain(error) };
         if *told == reason || (self.config.may_be_missing && matches!(error, StoreError::Missing { .. })) {
             return;
         }
         let database = self.config.path.display();
         if is_awaited {
-            tracing::warn!(%database, error = self.explain(error), "{WAITING}");
+            tracing::warn!(%database, error = explain(error), "{WAITING}");
         } else {
             tracing::error!(%database, error = reason, "cannot open the outbox; retrying");
         }

@@ -7,6 +7,7 @@ use litepost_core::pipeline::Counters;
 use litepost_core::{Millis, Seq, SeqRanges, Split};
 
 use crate::admin::AdminTx;
+use crate::breaker::BreakerState;
 use crate::lanes::FormerSplit;
 use crate::operations::cursors;
 use crate::snapshot::{Cursor, Snapshot};
@@ -91,7 +92,7 @@ impl OldLanes {
             purged: sum(|lane| lane.purged),
             reached: Seq::ZERO,
             updated_at: clock::wall(),
-            state: "closed".into(),
+            state: BreakerState::Closed.name().into(),
             state_error: None,
             ..self.lanes[0].clone()
         };

@@ -1,0 +1,48 @@
+//! Settings that the released configuration types have no field for.
+//!
+//! Programs build those structs with literals, so a new field would break them. A destination's factory carries these instead.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use litepost_core::Unavailable;
+
+use crate::sink::{Sink, SinkContext, SinkFactory};
+
+/// What the configuration adds to a destination.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ExtraSettings {
+    /// The name of the outbox file, if a `database` pattern has matched it.
+    pub tenant: Option<Arc<str>>,
+    /// `ordering = "keyed"`: events without a key are not ordered.
+    pub is_keyed: bool,
+}
+
+impl ExtraSettings {
+    /// Wraps `factory`, so that it returns its settings after `change` from [`SinkFactory::extra_settings`].
+    pub fn attach(factory: Arc<dyn SinkFactory>, change: impl FnOnce(&mut Self)) -> Arc<dyn SinkFactory> {
+        let mut settings = factory.extra_settings();
+        change(&mut settings);
+        Arc::new(Attached { factory, settings })
+    }
+}
+
+struct Attached {
+    factory: Arc<dyn SinkFactory>,
+    settings: ExtraSettings,
+}
+
+impl SinkFactory for Attached {
+    fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
+        self.factory.connect(context)
+    }
+
+    fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
+        Some(Arc::clone(&self.factory))
+    }
+
+    fn extra_settings(&self) -> ExtraSettings {
+        self.settings.clone()
+    }
+}
