@@ -7,9 +7,8 @@
 use anyhow::Result;
 use clap::ValueEnum;
 
-use crate::Finding;
-use crate::setup;
 use crate::shell::{command, run as sh, target};
+use crate::{Finding, setup};
 
 /// Options of `cargo xtask mutants`.
 #[derive(clap::Args)]
@@ -91,12 +90,12 @@ const PARTS: &[Part] = &[
     Part {
         package: Package::LitepostSinks,
         name: "litepost-sinks",
-        tested_by: &["litepost-sinks", "litepost-relay"],
+        tested_by: &["litepost-sql", "litepost-sinks", "litepost-relay"],
         files: &[
-            "crates/litepost-sinks/src/ledger/*.rs",
-            "crates/litepost-sinks/src/sql/engine.rs",
-            "crates/litepost-sinks/src/sql/outbox_seq.rs",
-            "crates/litepost-sinks/src/sqlite/ledger.rs",
+            "crates/litepost-sql/src/ledger/*.rs",
+            "crates/litepost-sinks/src/sql/shared/engine.rs",
+            "crates/litepost-sinks/src/sql/shared/outbox_seq.rs",
+            "crates/litepost-sinks/src/sql/sqlite/ledger.rs",
         ],
         tests: &[
             "--lib",
@@ -133,6 +132,9 @@ pub fn run(args: &Args) -> Result<()> {
         if part.package == Package::Litepost {
             // The operator rules are tested through the SQLite store.
             mutants.args(["--package", "litepost-store"]);
+        }
+        if part.package == Package::LitepostSinks {
+            mutants.args(["--package", "litepost-sql"]);
         }
         mutants.args(part.tested_by.iter().flat_map(|package| ["--test-package", package]));
         let given: Vec<&str> = args.file.iter().map(String::as_str).collect();

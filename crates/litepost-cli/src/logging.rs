@@ -39,18 +39,27 @@ fn filter(default: &str) -> (EnvFilter, Option<String>) {
     (without_payloads(EnvFilter::new(quiet(default))), None)
 }
 
-/// Directives for `litepost_relay` also apply to the crates that hold its delivery loop and its destinations.
+/// Directives that name a module by a path of an earlier release also apply to its present path.
 fn with_moved_targets(directives: &str) -> String {
-    const MOVED: [(&str, &str); 4] = [
-        ("litepost_relay::relay", "litepost_engine"),
-        ("litepost_relay::sinks", "litepost_sinks"),
-        ("litepost_relay", "litepost_engine"),
-        ("litepost_relay", "litepost_sinks"),
+    const SINKS: [&str; 7] = [
+        "litepost_sinks",
+        "litepost_sinks::brokers",
+        "litepost_sinks::files",
+        "litepost_sinks::shared",
+        "litepost_sinks::sql",
+        "litepost_sql",
+        "litepost_connect",
     ];
-    let moved =
-        |directive: &str| MOVED.map(|(old, new)| Some(format!("{new}{},", directive.trim().strip_prefix(old)?)));
+    let mut paths = vec![("litepost_relay::relay", "litepost_engine"), ("litepost_relay", "litepost_engine")];
+    for old in ["litepost_relay::sinks", "litepost_relay", "litepost_sinks"] {
+        paths.extend(SINKS.map(|new| (old, new)));
+    }
+    let renamed = directives.replace("sinks::exec", "sinks::programs").replace("sinks::hrana", "sinks::libsql");
+    let moved = |directive: &str| -> Vec<String> {
+        paths.iter().filter_map(|(old, new)| Some(format!("{new}{},", directive.trim().strip_prefix(old)?))).collect()
+    };
     // First, so that a directive that names the new target wins.
-    directives.split(',').flat_map(moved).flatten().collect::<String>() + directives
+    renamed.split(',').flat_map(moved).collect::<String>() + directives
 }
 
 /// The log of the libraries below is of interest to nobody at this level.
@@ -66,4 +75,19 @@ const NEVER: [&str; 4] =
 fn without_payloads(filter: EnvFilter) -> EnvFilter {
     let directives = NEVER.iter().filter_map(|directive| directive.parse().ok());
     directives.fold(filter, EnvFilter::add_directive)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_released_path_selects_the_moved_module() {
+        for (given, now) in [
+            ("litepost_sinks::nats=debug", "litepost_sinks::brokers::nats=debug,"),
+            ("litepost_relay::sinks::exec=trace", "litepost_sinks::programs=trace,"),
+            ("litepost_sinks::hrana=debug", "litepost_sql::libsql=debug,"),
+            ("litepost_relay=debug", "litepost_engine=debug,"),
+        ] {
+            assert!(super::with_moved_targets(given).contains(now), "{given}");
+        }
+    }
 }

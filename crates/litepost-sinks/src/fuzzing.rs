@@ -6,9 +6,9 @@ use litepost_core::{Event, Seq};
 #[cfg(fuzzing)]
 pub use litepost_sql::libsql::wire::feed as hrana;
 
-use super::encode::{Format, push_event};
-pub use super::exec::feed as exec;
-use super::template::{Otherwise, Rules, Template};
+pub use crate::programs::feed as exec;
+use crate::shared::encode::{Format, push_event};
+use crate::shared::template::{Otherwise, Rules, Template};
 
 /// Like a NATS subject: values are escaped.
 static ESCAPING: Rules = Rules {

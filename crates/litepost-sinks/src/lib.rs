@@ -1,55 +1,26 @@
-//! The destinations: one file or folder each, and the table that lists them.
+//! The destinations, by kind: SQL databases, brokers, HTTP, programs and files.
 //!
-//! Configuration, `litepost sinks`, the docs and the conformance tests follow from [`registry`]. A new sink is one
-//! file and one line here.
+//! Configuration, `litepost sinks`, the docs and the conformance tests follow from [`registry`].
 
 #![cfg_attr(
     not(all(feature = "postgres", feature = "mysql", feature = "kafka", feature = "mqtt", feature = "nats")),
     allow(dead_code, unused_imports, reason = "shared helpers of the destinations that this build leaves out")
 )]
 
-mod aws;
-mod blackhole;
-mod compress;
-mod encode;
-mod exec;
-mod file;
+mod brokers;
+mod files;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
-mod hrana;
 mod http;
-#[cfg(feature = "kafka")]
-mod kafka;
-mod lines;
-mod media_type;
-#[allow(dead_code, reason = "parts are used by the brokers' sinks only, each behind its feature")]
-mod message;
-#[cfg(feature = "mqtt")]
-mod mqtt;
-#[cfg(feature = "mysql")]
-mod mysql;
-#[cfg(feature = "nats")]
-mod nats;
-mod payload;
 mod platform;
-#[cfg(feature = "postgres")]
-mod postgres;
-#[cfg(feature = "amqp")]
-mod rabbitmq;
-#[cfg(feature = "redis")]
-mod redis;
+mod programs;
 mod reference;
 pub mod seal;
+mod shared;
 pub mod sink;
 mod sql;
-mod sqlite;
-mod stdout;
-#[allow(dead_code, reason = "parts are used by the brokers' sinks only, each behind its feature")]
-mod template;
 #[doc(hidden)]
 pub mod terminal;
-#[cfg(any(feature = "amqp", feature = "aws", feature = "kafka"))]
-mod windows;
 
 use litepost_engine::{clock, inspect, rng};
 use litepost_sql::ledger;
@@ -57,12 +28,12 @@ use litepost_sql::ledger;
 pub use litepost_sql::mysql::MySqlUrl;
 
 use self::dialect::{Dialect, MySqlModes};
-#[doc(hidden)]
-pub use self::exec::reload_handlers;
 pub use self::reference::reference;
 #[doc(hidden)]
 pub use self::reference::unwrapped;
 use self::sink::SinkType;
+#[doc(hidden)]
+pub use crate::programs::reload_handlers;
 
 pub mod dialect {
     //! SQL dialects: finds a statement's bind parameters, writes them in the target's form, and quotes identifiers.
@@ -78,33 +49,33 @@ pub mod dialect {
 #[must_use]
 pub fn registry() -> &'static [SinkType] {
     static TYPES: &[SinkType] = &[
-        stdout::TYPE,
-        file::TYPE,
+        files::stdout::TYPE,
+        files::file::TYPE,
         http::TYPE,
         http::WEBHOOK,
-        exec::EXEC,
-        exec::HANDLER,
-        sqlite::TYPE,
+        programs::EXEC,
+        programs::HANDLER,
+        sql::sqlite::TYPE,
         #[cfg(feature = "postgres")]
-        postgres::TYPE,
+        sql::postgres::TYPE,
         #[cfg(feature = "mysql")]
-        mysql::TYPE,
-        hrana::LIBSQL,
-        hrana::TURSO,
-        exec::PYTHON,
+        sql::mysql::TYPE,
+        sql::libsql::LIBSQL,
+        sql::libsql::TURSO,
+        programs::PYTHON,
         #[cfg(feature = "nats")]
-        nats::TYPE,
+        brokers::nats::TYPE,
         #[cfg(feature = "redis")]
-        redis::TYPE,
+        brokers::redis::TYPE,
         #[cfg(feature = "amqp")]
-        rabbitmq::TYPE,
+        brokers::rabbitmq::TYPE,
         #[cfg(feature = "mqtt")]
-        mqtt::TYPE,
+        brokers::mqtt::TYPE,
         #[cfg(feature = "kafka")]
-        kafka::TYPE,
-        aws::sqs::TYPE,
-        aws::sns::TYPE,
-        blackhole::TYPE,
+        brokers::kafka::TYPE,
+        brokers::aws::sqs::TYPE,
+        brokers::aws::sns::TYPE,
+        files::blackhole::TYPE,
     ];
     TYPES
 }

@@ -14,8 +14,8 @@ use super::limit::{Limiter, Pass, TooLate};
 use super::request::{self, Parts};
 use super::{Endpoint, SharedClient, answer};
 use crate::clock;
-use crate::lines::{Width, side_by_side};
-use crate::message::Mapping;
+use crate::shared::lines::{Width, side_by_side};
+use crate::shared::message::Mapping;
 use crate::sink::{Batch, Sink};
 
 /// Stands for no limit on the wait for a pass.

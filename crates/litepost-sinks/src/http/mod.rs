@@ -32,13 +32,13 @@ use serde::Deserialize;
 use self::deliver::HttpSink;
 use self::limit::{Limiter, Limits};
 use self::sign::Signer;
-use super::compress::Compression;
-use super::message::{Body, HeaderTemplates, Mapping};
-use super::template::{Otherwise, Rules, Template};
 use crate::inspect::Finding;
+use crate::shared::compress::Compression;
+use crate::shared::message::{Body, HeaderTemplates, Mapping};
+use crate::shared::template::{Otherwise, Rules, Template};
 use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
-pub(super) const TYPE: SinkType = SinkType {
+pub(crate) const TYPE: SinkType = SinkType {
     name: "http",
     summary: "posts events to a URL, optionally signed (Standard Webhooks)",
     acknowledged: "the server has responded with a 2xx status",
@@ -50,7 +50,7 @@ pub(super) const TYPE: SinkType = SinkType {
 };
 
 /// The word that most people look for.
-pub(super) const WEBHOOK: SinkType = SinkType { name: "webhook", summary: "alias of `http`", ..TYPE };
+pub(crate) const WEBHOOK: SinkType = SinkType { name: "webhook", summary: "alias of `http`", ..TYPE };
 
 /// `[app.N.sink.S.connection]` of an http destination.
 #[derive(Deserialize, schemars::JsonSchema)]

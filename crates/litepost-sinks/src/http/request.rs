@@ -10,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::{BatchForm, Endpoint, Value};
 use crate::clock;
-use crate::message::{self, Body, HeaderRules, Mapping};
+use crate::shared::message::{self, Body, HeaderRules, Mapping};
 
 /// The most headers of a request, and their most bytes. Servers allow less by default, and some close the connection
 /// instead of answering 431.

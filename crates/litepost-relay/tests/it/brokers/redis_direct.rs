@@ -13,9 +13,9 @@ use redis::{Connection, Value};
 
 use super::redis::{RedisHarness, arrived, desk};
 
-const OPEN: &str = include_str!("../../../../litepost-sinks/src/redis/open.lua");
-const GUARD: &str = include_str!("../../../../litepost-sinks/src/redis/guard.lua");
-const FINISH: &str = include_str!("../../../../litepost-sinks/src/redis/finish.lua");
+const OPEN: &str = include_str!("../../../../litepost-sinks/src/brokers/redis/open.lua");
+const GUARD: &str = include_str!("../../../../litepost-sinks/src/brokers/redis/guard.lua");
+const FINISH: &str = include_str!("../../../../litepost-sinks/src/brokers/redis/finish.lua");
 /// Batches that are large enough, and not so large that there are few of them.
 const BATCHES: &str = "batch_size = 50";
 

@@ -1,0 +1,146 @@
+//! What is there for the topics of a Kafka destination, and what is weaker than the promise.
+//!
+//! Called by `litepost check --connect`. Invariant: asks for metadata and settings only; a broker makes no topic for it.
+
+use std::sync::Arc;
+
+use litepost_core::{TopicPattern, Unavailable, UnavailableKind};
+use rdkafka::admin::{AdminClient, AdminOptions, ConfigResource, ResourceSpecifier};
+use rdkafka::config::FromClientConfigAndContext as _;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::producer::Producer as _;
+
+use super::connection::{Complaints, Producer};
+use super::{Keyless, Settings, errors};
+use crate::inspect::Finding;
+
+/// A topic as the cluster's metadata has it.
+struct Topic {
+    name: String,
+    error: Option<RDKafkaErrorCode>,
+    partitions: usize,
+    /// The fewest copies that a partition has.
+    copies: usize,
+}
+
+/// Looks.
+pub(super) async fn look(settings: &Arc<Settings>, topics: &[String]) -> Result<Vec<Finding>, Unavailable> {
+    let producer = Producer::connect(Arc::clone(settings)).await?;
+    let there = metadata(settings, &producer).await?;
+    let mut found = Vec::new();
+    let names = settings.topic.names(topics);
+    if names.is_empty() {
+        by_pattern(settings, &there, &mut found);
+    }
+    for name in &names {
+        match there.iter().find(|topic| topic.name == *name) {
+            Some(topic) => one(settings, topic, &mut found).await,
+            None => missing(settings, name, &mut found),
+        }
+    }
+    if settings.keyless == Keyless::Any {
+        found.push(Finding::weaker(
+            "keyless = \"any\": events without a key are spread over partitions and lose their order",
+            "set keyless = \"one_partition\" to preserve their order",
+        ));
+    }
+    Ok(found)
+}
+
+async fn metadata(settings: &Settings, producer: &Producer) -> Result<Vec<Topic>, Unavailable> {
+    let timeout = settings.connect_timeout;
+    let asked = producer.blocking(move |inner| {
+        let metadata = inner.client().fetch_metadata(None, timeout)?;
+        let topics = metadata.topics().iter().map(|topic| Topic {
+            name: topic.name().to_owned(),
+            error: topic.error().map(RDKafkaErrorCode::from),
+            partitions: topic.partitions().len(),
+            copies: topic.partitions().iter().map(|partition| partition.replicas().len()).min().unwrap_or(0),
+        });
+        Ok::<_, KafkaError>(topics.collect())
+    });
+    match asked.await {
+        Some(Ok(topics)) => Ok(topics),
+        Some(Err(error)) => {
+            let code = error.rdkafka_error_code().unwrap_or(RDKafkaErrorCode::Fail);
+            Err(producer.unavailable(errors::kind(code), &errors::told(code)))
+        }
+        None => Err(producer.unavailable(UnavailableKind::Server, "the Kafka client has stopped")),
+    }
+}
+
+/// Which topics there are for a template that only an event can fill.
+fn by_pattern(settings: &Settings, there: &[Topic], found: &mut Vec<Finding>) {
+    let pattern = settings.topic.with_every_value("*");
+    let fits = TopicPattern::parse(&pattern);
+    let names: Vec<&str> = there
+        .iter()
+        .filter(|topic| !topic.name.starts_with("__") && fits.as_ref().is_ok_and(|fits| fits.matches(&topic.name)))
+        .map(|topic| topic.name.as_str())
+        .collect();
+    if names.is_empty() {
+        let message = format!("no topic matches {pattern}: events stay pending until their topic exists");
+        found.push(Finding::broken(message, "create the topics; list exact names in topics to check each one"));
+    } else {
+        found.push(Finding::found(format!("topics matching {pattern}: {}", names.join(", "))));
+    }
+}
+
+fn missing(settings: &Settings, name: &str, found: &mut Vec<Finding>) {
+    let automatic = settings.config.get("allow.auto.create.topics") == Some("true");
+    found.push(if automatic {
+        Finding::creates(format!(
+            "the topic {name}, with the broker's defaults, if the broker has auto.create.topics.enable set"
+        ))
+    } else {
+        Finding::broken(
+            format!("there is no topic {name}: its events stay pending until it exists"),
+            "create the topic",
+        )
+    });
+}
+
+async fn one(settings: &Settings, topic: &Topic, found: &mut Vec<Finding>) {
+    let name = &topic.name;
+    if let Some(error) = topic.error {
+        let message = format!("the topic {name} cannot be used: {}", errors::told(error));
+        found.push(Finding::broken(message, "check the topic and its permissions"));
+        return;
+    }
+    let in_sync = setting(settings, name, "min.insync.replicas").await;
+    let needed = in_sync.as_deref().map_or_else(String::new, |n| format!(", acks=all requires {n} in sync"));
+    let (partitions, copies) = (topic.partitions, topic.copies);
+    found.push(Finding::found(format!("the topic {name}: partitions {partitions}, replicas {copies}{needed}")));
+    if copies < 2 {
+        let message = format!("the topic {name} has one replica: losing its broker loses acknowledged events");
+        found.push(Finding::weaker(message, "give it a replication factor of 3"));
+    } else if in_sync.as_deref() == Some("1") {
+        let message = format!(
+            "min.insync.replicas = 1 for the topic {name}: a record may be acknowledged while only one \
+                replica has it"
+        );
+        found.push(Finding::weaker(message, "set min.insync.replicas to 2"));
+    }
+    if setting(settings, name, "unclean.leader.election.enable").await.as_deref() == Some("true") {
+        let message = format!(
+            "unclean.leader.election.enable is set for the topic {name}: a lagging replica may become leader \
+                and lose records"
+        );
+        found.push(Finding::weaker(message, "set unclean.leader.election.enable to false"));
+    }
+    if setting(settings, name, "cleanup.policy").await.is_some_and(|policy| policy.contains("compact")) {
+        let message = format!("the topic {name} is compacted: a consumer that lags gets only the last event of a key");
+        found.push(Finding::weaker(message, "set cleanup.policy to delete if every event matters"));
+    }
+}
+
+/// A setting of the topic, when the broker tells.
+async fn setting(settings: &Settings, topic: &str, name: &str) -> Option<String> {
+    let client = AdminClient::from_config_and_context(&settings.config, Complaints::default()).ok()?;
+    let options = AdminOptions::new().request_timeout(Some(settings.connect_timeout));
+    let answer = client.describe_configs(&[ResourceSpecifier::Topic(topic)], &options).await.ok()?;
+    let resource: ConfigResource = answer.into_iter().next()?.ok()?;
+    // Ending waits for librdkafka's threads.
+    tokio::task::spawn_blocking(move || drop(client));
+    resource.get(name)?.value.clone()
+}

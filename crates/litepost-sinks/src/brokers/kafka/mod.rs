@@ -1,0 +1,384 @@
+//! `kafka`: produces events to a Kafka-protocol broker with librdkafka's idempotent producer and `acks=all`.
+//!
+//! A batch is handed over whole. Order within a partition is the protocol's own: a broker takes no batch behind a gap in
+//! the sequence numbers, and `enable.gapless.guarantee` stops the producer at the first batch that fails, instead of
+//! renumbering what stands behind it. A stopped producer is replaced and the rest is produced event by event, until the
+//! one at fault is known.
+
+mod connection;
+mod deliver;
+mod errors;
+mod inspect;
+mod security;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use litepost_connect::settings;
+use litepost_core::Unavailable;
+use rdkafka::ClientConfig;
+use secrecy::{ExposeSecret as _, SecretString};
+use serde::Deserialize;
+
+use self::security::Brokers;
+use crate::inspect::Finding;
+use crate::shared::message::{Body, HeaderRules, HeaderTemplates, Mapping};
+use crate::shared::template::{Otherwise, Rules, Template};
+use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+
+pub(crate) const TYPE: SinkType = SinkType {
+    name: "kafka",
+    summary: "produces to a topic in Kafka or a compatible broker",
+    acknowledged: "all in-sync replicas have the record (`acks=all`). With `min.insync.replicas` of 2 or more, it \
+        survives the loss of a broker",
+    duplicates: "the producer is idempotent, but a timeout, a crash or lost broker state can cause a resend. \
+        Deduplicate by the header `litepost-id`",
+    statements: false,
+    connection_schema: || schemars::schema_for!(Connection),
+    build,
+};
+
+/// `[app.N.sink.S.connection]` of a kafka destination.
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Connection {
+    /// Comma-separated `host:port` addresses. The prefix `SSL://`, `SASL_SSL://` or `kafka+ssl://` enables TLS.
+    brokers: String,
+    /// Topic template, such as `shop.{topic}`: letters, digits, `.`, `_` and `-`. The topic must exist, unless
+    /// `settings` has `"allow.auto.create.topics" = "true"` and the broker creates topics automatically.
+    #[serde(default = "default_topic")]
+    topic: String,
+    /// Message format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
+    #[serde(default)]
+    #[schemars(extend("default" = "raw"))]
+    format: Body,
+    /// Additional headers. Values are templates.
+    #[serde(default)]
+    headers: BTreeMap<String, String>,
+    /// Partitioning of events without a key: `one_partition` (partition 0, in order) or `any` (unordered).
+    #[serde(default)]
+    #[schemars(extend("default" = "one_partition"))]
+    keyless: Keyless,
+    /// SASL user name; requires `password`. The mechanism is PLAIN unless `settings` sets another.
+    #[serde(default)]
+    user: Option<String>,
+    /// SASL password for `user`.
+    #[serde(default)]
+    #[schemars(with = "Option<String>")]
+    password: Option<SecretString>,
+    /// Batch compression, transparent to consumers: `none`, `gzip`, `snappy`, `lz4` or `zstd`.
+    #[serde(default)]
+    #[schemars(extend("default" = "none"))]
+    compression: Compression,
+    /// Maximum record size in bytes; match the topic's `max.message.bytes`. Larger events are dead-lettered.
+    #[serde(default = "default_record_bytes")]
+    record_bytes_max: u32,
+    /// Connection timeout in milliseconds.
+    #[serde(default = "default_connect_ms")]
+    connect_timeout_ms: u64,
+    /// Timeout for one batch in milliseconds, including librdkafka's retries. Keep it below the destination's
+    /// `timeout`.
+    #[serde(default = "default_delivery_ms")]
+    delivery_timeout_ms: u64,
+    /// Additional librdkafka settings, such as `{ "sasl.mechanism" = "SCRAM-SHA-512" }`. Settings that affect ordering
+    /// or acknowledgement are rejected. Values are never logged. TLS trusts the system's certificates (or
+    /// `SSL_CERT_FILE`) unless `ssl.ca.location` or `ssl.ca.pem` is set.
+    #[serde(default)]
+    #[schemars(with = "BTreeMap<String, String>")]
+    settings: BTreeMap<String, SecretString>,
+}
+
+/// Partitioning of events without a key. Events with a key are partitioned by its murmur2 hash, as in Kafka's Java
+/// client.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "snake_case")]
+enum Keyless {
+    /// Partition 0, in order.
+    #[default]
+    OnePartition,
+    /// Any partition, unordered.
+    Any,
+}
+
+#[derive(Clone, Copy, Debug, Default, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "snake_case")]
+enum Compression {
+    #[default]
+    None,
+    Gzip,
+    Snappy,
+    Lz4,
+    Zstd,
+}
+
+fn default_topic() -> String {
+    "{topic}".into()
+}
+
+/// Kafka's own default for topics.
+fn default_record_bytes() -> u32 {
+    1_048_588
+}
+
+fn default_connect_ms() -> u64 {
+    10_000
+}
+
+fn default_delivery_ms() -> u64 {
+    20_000
+}
+
+/// What the promises rest on, or what has a key of its own.
+const OURS: [&str; 19] = [
+    "acks",
+    "bootstrap.servers",
+    "compression.codec",
+    "compression.type",
+    "delivery.timeout.ms",
+    "dr_cb",
+    "dr_msg_cb",
+    "enable.gapless.guarantee",
+    "enable.idempotence",
+    "message.max.bytes",
+    "message.send.max.retries",
+    "message.timeout.ms",
+    "metadata.broker.list",
+    "partitioner",
+    "queuing.strategy",
+    "request.required.acks",
+    "retries",
+    "sasl.password",
+    "transactional.id",
+];
+
+/// Kafka's rule for topics.
+static TOPIC: Rules = Rules {
+    what: "topic",
+    bytes_max: 249,
+    plain: |c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'),
+    otherwise: Otherwise::Reject,
+    check: |topic| {
+        if matches!(topic, "." | "..") {
+            Err("Kafka reserves this name")
+        } else if topic.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')) {
+            Ok(())
+        } else {
+            Err("only letters, digits, '.', '_' and '-' are allowed")
+        }
+    },
+};
+
+/// The binding of CloudEvents to Kafka prefixes attributes with `ce_`.
+static HEADERS: HeaderRules = HeaderRules {
+    cloudevents_prefix: "ce_",
+    cloudevents_percent: false,
+    reserved: &[],
+    name: |name| !name.is_empty() && name.len() <= 32_767 && !name.contains('\0'),
+    value: |_| true,
+};
+
+/// The checked settings, shared by all connections of the destination.
+struct Settings {
+    /// The brokers, for messages.
+    shown: String,
+    topic: Template,
+    body: Body,
+    headers: HeaderTemplates,
+    keyless: Keyless,
+    config: ClientConfig,
+    connect_timeout: Duration,
+    delivery_timeout: Duration,
+}
+
+struct Factory {
+    settings: Arc<Settings>,
+}
+
+fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
+    let given: Connection = settings::connection(settings)?;
+    let error = |key: &str, message: String| SinkConfigError::new(format!("connection.{key}"), message);
+    let brokers = security::brokers(&given.brokers).map_err(|why| error("brokers", why.into()))?;
+    settings::within([
+        ("connect_timeout_ms", given.connect_timeout_ms, Some(600_000)),
+        ("delivery_timeout_ms", given.delivery_timeout_ms, Some(600_000)),
+    ])?;
+    let topic = Template::compile(&given.topic, &TOPIC).map_err(|e| error("topic", e.to_string()))?;
+    let headers = HeaderTemplates::compile(&given.headers, &HEADERS)?;
+    let config = config(&given, &brokers, &settings.destination)?;
+    Ok(Arc::new(Factory {
+        settings: Arc::new(Settings {
+            shown: format!("kafka {}", brokers.addresses),
+            topic,
+            body: given.format,
+            headers,
+            keyless: given.keyless,
+            config,
+            connect_timeout: Duration::from_millis(given.connect_timeout_ms),
+            delivery_timeout: Duration::from_millis(given.delivery_timeout_ms),
+        }),
+    }))
+}
+
+fn config(given: &Connection, brokers: &Brokers, destination: &str) -> Result<ClientConfig, SinkConfigError> {
+    let error = |key: &str, message: &str| SinkConfigError::new(format!("connection.{key}"), message);
+    let mut config = ClientConfig::new();
+    for (key, value) in &given.settings {
+        let at = format!("settings.{key}");
+        if OURS.contains(&key.as_str()) {
+            return Err(error(
+                &at,
+                "is set by litepost, either from a connection key or to guarantee ordering and acknowledgement; \
+                 remove it",
+            ));
+        }
+        config.set(key, value.expose_secret());
+        check(&config).map_err(|why| error(&at, &format!("is refused by librdkafka: {why}")))?;
+    }
+    secure(&mut config, given, brokers.tls).map_err(|(key, why)| error(key, why))?;
+    let compression = match given.compression {
+        Compression::None => "none",
+        Compression::Gzip => "gzip",
+        Compression::Snappy => "snappy",
+        Compression::Lz4 => "lz4",
+        Compression::Zstd => "zstd",
+    };
+    config
+        .set("bootstrap.servers", &brokers.addresses)
+        .set("acks", "all")
+        .set("enable.idempotence", "true")
+        .set("enable.gapless.guarantee", "true")
+        .set("partitioner", "murmur2_random")
+        .set("compression.type", compression)
+        .set("message.max.bytes", given.record_bytes_max.to_string())
+        // The sink's own deadline comes first and leaves nothing queued behind; this is the net below it.
+        .set("message.timeout.ms", given.delivery_timeout_ms.saturating_add(10_000).to_string());
+    let defaults = [
+        ("client.id", format!("litepost-{destination}")),
+        ("linger.ms", "1".to_owned()),
+        // A topic that is missing is a slip in a name more often than a wish.
+        ("allow.auto.create.topics", "false".to_owned()),
+    ];
+    for (key, value) in defaults {
+        if !given.settings.contains_key(key) {
+            config.set(key, value);
+        }
+    }
+    check(&config).map_err(|why| error("", &format!("is refused by librdkafka: {why}")))?;
+    Ok(config)
+}
+
+/// Whether librdkafka takes the settings. Its text names the key; only what contains no value is passed on.
+fn check(config: &ClientConfig) -> Result<(), String> {
+    match config.create_native_config() {
+        Ok(_) => Ok(()),
+        Err(rdkafka::error::KafkaError::ClientConfig(_, why, key, _)) => Err(format!("{key}: {why}")),
+        Err(other) => Err(other.to_string()),
+    }
+}
+
+/// Sets the credentials, the security protocol and the trusted certificates, where `settings` does not.
+fn secure(config: &mut ClientConfig, given: &Connection, tls: bool) -> Result<(), (&'static str, &'static str)> {
+    let is_set = |keys: &[&str]| keys.iter().any(|key| given.settings.contains_key(*key));
+    let has_mechanism = is_set(&["sasl.mechanism", "sasl.mechanisms"]);
+    match (&given.user, &given.password) {
+        (Some(user), Some(password)) => {
+            config.set("sasl.username", user).set("sasl.password", password.expose_secret());
+            if !has_mechanism {
+                config.set("sasl.mechanism", "PLAIN");
+            }
+        }
+        (None, None) => {}
+        _ => return Err(("user", "and password must be set together")),
+    }
+    let protocol = match (given.settings.get("security.protocol"), given.user.is_some(), tls) {
+        (Some(protocol), ..) => protocol.expose_secret().to_ascii_lowercase(),
+        (None, true, true) => "sasl_ssl".into(),
+        (None, true, false) => "sasl_plaintext".into(),
+        (None, false, true) => if has_mechanism { "sasl_ssl" } else { "ssl" }.into(),
+        (None, false, false) => "plaintext".into(),
+    };
+    if protocol.ends_with("ssl") {
+        if !is_set(&["ssl.ca.location", "ssl.ca.pem"]) {
+            config.set("ssl.ca.location", security::ca_location(std::env::var_os));
+        }
+    } else if tls {
+        return Err(("brokers", "requests TLS, but security.protocol in settings does not"));
+    }
+    config.set("security.protocol", protocol);
+    Ok(())
+}
+
+impl SinkFactory for Factory {
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+        Box::pin(inspect::look(&self.settings, &context.topics))
+    }
+
+    fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
+        Box::pin(async move {
+            let settings = Arc::clone(&self.settings);
+            let producer = connection::Producer::connect(Arc::clone(&settings)).await?;
+            let mapping = Mapping {
+                body: settings.body,
+                origin: Arc::clone(&context.origin),
+                headers: settings.headers.clone(),
+                rules: &HEADERS,
+                // Kafka compresses whole batches, and its consumers know of it.
+                compression: None,
+            };
+            let sink = deliver::KafkaSink::new(settings, producer, mapping, context.ordering);
+            Ok(Box::new(sink) as Box<dyn Sink>)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn built(connection: &str) -> Result<(), String> {
+        let settings = SinkSettings {
+            destination: "app.out".into(),
+            base_dir: ".".into(),
+            connection: toml::from_str(connection).unwrap(),
+            options: toml::Table::new(),
+            tables: BTreeMap::new(),
+        };
+        build(&settings).map(drop).map_err(|e| format!("{}: {}", e.key, e.message))
+    }
+
+    #[test]
+    fn settings_are_checked_at_start_and_their_values_never_told() {
+        assert_eq!(built("brokers = \"h:1\"\nsettings = { \"linger.ms\" = \"5\" }"), Ok(()));
+        assert_eq!(built("brokers = \"h:1\"\nuser = \"u\"\npassword = \"p\""), Ok(()));
+        for (more, expected) in [
+            ("\"acks\" = \"1\"", "connection.settings.acks: is set by litepost"),
+            ("\"linger.ms\" = \"s3cret\"", "connection.settings.linger.ms: is refused by librdkafka"),
+            ("\"no.such\" = \"s3cret\"", "connection.settings.no.such: is refused by librdkafka"),
+        ] {
+            let told = built(&format!("brokers = \"h:1\"\nsettings = {{ {more} }}")).unwrap_err();
+            assert!(told.starts_with(expected) && !told.contains("s3cret"), "{told}");
+        }
+        assert!(built("brokers = \"kafka://h\"").unwrap_err().starts_with("connection.brokers"));
+        assert!(built("brokers = \"h\"\ntopic = \"a b\"").unwrap_err().starts_with("connection.topic"));
+        assert!(built("brokers = \"h\"\nuser = \"u\"").unwrap_err().contains("together"));
+    }
+
+    #[test]
+    fn tls_and_scram_are_available_and_trust_the_system_by_default() {
+        let configured = |keys: &str| {
+            let given: Connection = toml::from_str(keys).unwrap();
+            let config = config(&given, &security::brokers(&given.brokers).unwrap(), "app.out").unwrap();
+            (config.get("security.protocol").unwrap().to_owned(), config.get("ssl.ca.location").map(str::to_owned))
+        };
+        let system = Some(security::ca_location(std::env::var_os));
+        let scram = "user = 'u'\npassword = 'p'\nsettings = { 'sasl.mechanism' = 'SCRAM-SHA-512' }";
+        assert_eq!(configured(&format!("brokers = 'SASL_SSL://h:1'\n{scram}")), ("sasl_ssl".into(), system.clone()));
+        assert_eq!(configured(&format!("brokers = 'h:1'\n{scram}")), ("sasl_plaintext".into(), None));
+        assert_eq!(configured("brokers = 'h:1'\nsettings = { 'security.protocol' = 'SSL' }"), ("ssl".into(), system));
+        assert_eq!(configured("brokers = 'SSL://h:1'\nsettings = { 'ssl.ca.pem' = 'x' }"), ("ssl".into(), None));
+        let conflict = built("brokers = 'SSL://h:1'\nsettings = { 'security.protocol' = 'plaintext' }");
+        assert!(conflict.unwrap_err().contains("requests TLS"));
+    }
+}

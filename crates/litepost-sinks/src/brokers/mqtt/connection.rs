@@ -1,0 +1,217 @@
+//! Connecting to an MQTT broker, and the task that keeps the connection going.
+//!
+//! Called by the factory for each connection. Invariant: a connection that breaks stays broken; the client's own
+//! reconnect would send what it had queued behind what a new sink has sent meanwhile.
+
+use std::sync::{Arc, OnceLock};
+
+use litepost_core::{Rejection, Unavailable, UnavailableKind};
+use rumqttc::mqttbytes::v5::{ConnAck, ConnectReturnCode, DisconnectReasonCode, Packet};
+use rumqttc::{
+    AsyncClient, ConnectionError, Event, EventLoop, MqttOptions, SessionMode, StateError, TlsConfiguration, Transport,
+};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, RootCertStore};
+use secrecy::ExposeSecret as _;
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{PACKET_MAX, Settings, Version, v3};
+use crate::sink::SinkContext;
+
+/// A client, what the broker allows, and why its connection ended.
+pub(super) struct Connected {
+    pub(super) client: AsyncClient,
+    /// The largest packet that the broker takes, bytes.
+    pub(super) packet_bytes_max: usize,
+    pub(super) trouble: watch::Receiver<Option<Unavailable>>,
+    /// Set before `trouble` when the connection has ended because the broker refuses one of the messages under way.
+    pub(super) refusal: Arc<OnceLock<Rejection>>,
+    pub(super) driver: AbortOnDropHandle<()>,
+}
+
+/// Connects with MQTT 5, or returns `None` if 3.1.1 is to be used.
+///
+/// Over 3.1.1, a broker may acknowledge and drop an oversized message. Unless the configuration states the limit, the same
+/// messages are sent over MQTT 5 if the broker speaks it. Subscribers see no difference.
+pub(super) async fn negotiate(settings: &Settings, context: &SinkContext) -> Result<Option<Connected>, Unavailable> {
+    if settings.version == Version::V5 {
+        return connect(settings, context).await.map(Some);
+    }
+    if settings.packet_bytes_max < PACKET_MAX {
+        return Ok(None);
+    }
+    // Comes first, so that an outage is not mistaken for a broker without MQTT 5.
+    v3::open(settings, context).await?.close().await;
+    Ok(connect(settings, context).await.ok())
+}
+
+/// Connects and waits for the broker's CONNACK.
+pub(super) async fn connect(settings: &Settings, context: &SinkContext) -> Result<Connected, Unavailable> {
+    let (client, mut events) =
+        AsyncClient::builder(options(settings, context)?).capacity(settings.width.window).build();
+    let acknowledged = tokio::time::timeout(settings.connect_timeout, greeting(&mut events)).await;
+    let connack = match acknowledged {
+        Ok(Ok(connack)) => connack,
+        Ok(Err(error)) => return Err(unavailable(settings, &error)),
+        Err(_) => {
+            let message = format!("{}: no CONNACK within {:?}", shown(settings), settings.connect_timeout);
+            return Err(Unavailable::new(UnavailableKind::Timeout, message));
+        }
+    };
+    let limits = connack.properties;
+    if limits.as_ref().and_then(|p| p.max_qos).is_some_and(|qos| qos < u8::from(settings.exactly_once) + 1) {
+        let message = format!("{}: the broker does not support this qos; lower it", shown(settings));
+        return Err(Unavailable::new(UnavailableKind::Server, message));
+    }
+    if settings.retain && limits.as_ref().and_then(|p| p.retain_available) == Some(0) {
+        let message = format!("{}: the broker does not support retained messages; set retain = false", shown(settings));
+        return Err(Unavailable::new(UnavailableKind::Server, message));
+    }
+    let packet_max = limits.and_then(|p| p.max_packet_size).and_then(|max| usize::try_from(max).ok());
+    let packet_bytes_max = packet_max.unwrap_or(usize::MAX).min(settings.packet_bytes_max);
+    let (sender, trouble) = watch::channel(None);
+    let tell = Teller(shown(settings));
+    let refusal = Arc::new(OnceLock::new());
+    let refused = Arc::clone(&refusal);
+    let driver = tokio::spawn(async move {
+        loop {
+            if let Err(error) = events.poll().await {
+                if let Some(rejection) = tell.refusal(&error) {
+                    let _ = refused.set(rejection);
+                }
+                sender.send_replace(Some(tell.unavailable(&error)));
+                return;
+            }
+        }
+    });
+    Ok(Connected { client, packet_bytes_max, trouble, refusal, driver: AbortOnDropHandle::new(driver) })
+}
+
+async fn greeting(events: &mut EventLoop) -> Result<ConnAck, ConnectionError> {
+    loop {
+        if let Event::Incoming(Packet::ConnAck(connack)) = events.poll().await? {
+            return Ok(connack);
+        }
+    }
+}
+
+/// Who connects, to the broker.
+pub(super) fn client_id(settings: &Settings, context: &SinkContext) -> String {
+    let prefix = settings.client_id.clone().unwrap_or_else(|| {
+        let origin: String = context.origin.chars().take(12).collect();
+        format!("litepost-{origin}-{}", settings.destination)
+    });
+    format!("{prefix}-{}-{}", context.lane.index, context.slot)
+}
+
+fn options(settings: &Settings, context: &SinkContext) -> Result<MqttOptions, Unavailable> {
+    let id = client_id(settings, context);
+    let mut options = MqttOptions::new(id, (settings.host.clone(), settings.port));
+    options.set_session_mode(SessionMode::Clean);
+    options.set_keep_alive(settings.keep_alive_s);
+    if let Some((user, password)) = &settings.user {
+        options.set_credentials(user.clone(), password.expose_secret().as_bytes().to_vec());
+    }
+    if settings.tls {
+        options.set_transport(Transport::tls_with_config(TlsConfiguration::Rustls(Arc::new(tls(settings)?))));
+    }
+    Ok(options)
+}
+
+/// The certificates that are trusted, and the client's own.
+pub(super) fn tls(settings: &Settings) -> Result<ClientConfig, Unavailable> {
+    litepost_connect::tls::ensure_provider();
+    let failed = |message: String| Unavailable::new(UnavailableKind::Connect, message);
+    let roots = if let Some(path) = &settings.tls_root_cert {
+        let mut roots = RootCertStore::empty();
+        let (added, _) = roots.add_parsable_certificates(certificates(path)?);
+        if added == 0 {
+            return Err(failed(format!("{} contains no certificate", path.display())));
+        }
+        Arc::new(roots)
+    } else {
+        litepost_connect::tls::machine_roots()
+    };
+    let config = ClientConfig::builder().with_root_certificates(roots);
+    let Some((cert, key)) = &settings.tls_client else { return Ok(config.with_no_client_auth()) };
+    let private = PrivateKeyDer::from_pem_file(key).map_err(|e| failed(format!("{}: {e}", key.display())))?;
+    config.with_client_auth_cert(certificates(cert)?, private).map_err(|e| failed(format!("{}: {e}", cert.display())))
+}
+
+fn certificates(path: &std::path::Path) -> Result<Vec<CertificateDer<'static>>, Unavailable> {
+    CertificateDer::pem_file_iter(path)
+        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
+        .map_err(|e| Unavailable::new(UnavailableKind::Connect, format!("{} cannot be read: {e}", path.display())))
+}
+
+/// The broker as people may see it.
+pub(super) fn shown(settings: &Settings) -> String {
+    format!("mqtt {}:{}", settings.host, settings.port)
+}
+
+fn unavailable(settings: &Settings, error: &ConnectionError) -> Unavailable {
+    Teller(shown(settings)).unavailable(error)
+}
+
+/// Tells of errors of the connection, with the broker's name.
+struct Teller(String);
+
+impl Teller {
+    /// The rejection, when the error says that a message is wrong. It does not say which.
+    fn refusal(&self, error: &ConnectionError) -> Option<Rejection> {
+        const TOO_LARGE: u8 = DisconnectReasonCode::PacketTooLarge as u8;
+        let ConnectionError::MqttState(error) = error else { return None };
+        let (code, what) = match error {
+            // Mosquitto's `message_size_limit` puts this code into a PUBACK or PUBREC, where the specification has no such
+            // code, and the client ends the connection.
+            StateError::Deserialization(rumqttc::mqttbytes::Error::InvalidConnectReturnCode(TOO_LARGE))
+            | StateError::ServerDisconnect { reason_code: DisconnectReasonCode::PacketTooLarge, .. } => {
+                ("0x95", "the message is too large for the broker")
+            }
+            StateError::ServerDisconnect { reason_code: DisconnectReasonCode::TopicNameInvalid, .. } => {
+                ("0x90", "the broker rejected the topic name")
+            }
+            StateError::ServerDisconnect { reason_code: DisconnectReasonCode::PayloadFormatInvalid, .. } => {
+                ("0x99", "the broker rejected the payload")
+            }
+            _ => return None,
+        };
+        Some(Rejection::never(code, format!("{}: {what} ({code})", self.0)))
+    }
+
+    fn unavailable(&self, error: &ConnectionError) -> Unavailable {
+        let kind = match error {
+            ConnectionError::ConnectionRefused(code)
+            | ConnectionError::MqttState(StateError::ConnFail { reason: code }) => refused(*code),
+            ConnectionError::Timeout(_) | ConnectionError::MqttState(StateError::AwaitPingResp) => {
+                UnavailableKind::Timeout
+            }
+            ConnectionError::MqttState(StateError::ServerDisconnect { reason_code, .. }) => match reason_code {
+                DisconnectReasonCode::NotAuthorized => UnavailableKind::Denied,
+                DisconnectReasonCode::QuotaExceeded | DisconnectReasonCode::MessageRateTooHigh => {
+                    UnavailableKind::Throttled
+                }
+                _ => UnavailableKind::Server,
+            },
+            _ => UnavailableKind::Connect,
+        };
+        Unavailable::new(kind, format!("{}: {error}", self.0))
+    }
+}
+
+fn refused(code: ConnectReturnCode) -> UnavailableKind {
+    use ConnectReturnCode as Code;
+    match code {
+        Code::BadUserNamePassword
+        | Code::NotAuthorized
+        | Code::Banned
+        | Code::BadAuthenticationMethod
+        | Code::BadClientId
+        | Code::ClientIdentifierNotValid => UnavailableKind::Denied,
+        Code::QuotaExceeded | Code::ConnectionRateExceeded => UnavailableKind::Throttled,
+        Code::ServerBusy => UnavailableKind::Busy,
+        _ => UnavailableKind::Server,
+    }
+}

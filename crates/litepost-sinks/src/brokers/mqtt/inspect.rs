@@ -1,0 +1,55 @@
+//! What an MQTT broker confirms, and how it could lose events.
+
+use litepost_core::Unavailable;
+
+use super::connection::negotiate;
+use super::{NoSubscriber, Settings, v3};
+use crate::inspect::Finding;
+use crate::sink::SinkContext;
+
+/// Connects, and says what the broker confirms and what is weaker than the promise. Topics need not be there: an MQTT
+/// broker makes them as they are published to.
+pub(super) async fn look(settings: &Settings, context: &SinkContext) -> Result<Vec<Finding>, Unavailable> {
+    let connected = negotiate(settings, context).await?;
+    if let Some(connected) = &connected {
+        let _ = connected.client.disconnect().await;
+    } else {
+        v3::open(settings, context).await?.close().await;
+    }
+    let word = if settings.exactly_once { "PUBCOMP (qos 2)" } else { "PUBACK (qos 1)" };
+    let mut found = vec![Finding::found(format!("acknowledged by {word}; topics need not be created"))];
+    match (settings.no_subscriber, settings.exactly_once) {
+        (NoSubscriber::Accept, _) => found.push(Finding::weaker(
+            "no_subscriber = \"accept\": an event with no current subscriber counts as delivered",
+            "set no_subscriber = \"hold\" with qos 1, or give every consumer a persistent session",
+        )),
+        (NoSubscriber::Hold, true) => found.push(Finding::weaker(
+            "no_subscriber = \"hold\" with qos 2: some brokers, such as Mosquitto, drop the event without reporting \
+             that it has no subscriber",
+            "set qos = 1 and deduplicate by litepost-id",
+        )),
+        (NoSubscriber::Hold, false) => {}
+    }
+    if settings.width.depth > 1 {
+        found.push(Finding::weaker(
+            format!(
+                "per_key_in_flight = {}: if the broker rejects a message, later messages with the same key may \
+                arrive first",
+                settings.width.depth
+            ),
+            "set per_key_in_flight = 1",
+        ));
+    }
+    if connected.is_none() {
+        found.push(Finding::weaker(
+            "over MQTT 3.1.1, a broker may acknowledge and drop a message that is too large or not authorised",
+            "use version = \"5\", or check packet_bytes_max and the user's permissions against the broker's settings",
+        ));
+    }
+    found.push(Finding::weaker(
+        "a broker acknowledges and drops messages when a subscriber's queue is full (Mosquitto: 1,000 by default), and \
+         MQTT does not show that limit",
+        "for Mosquitto, set max_queued_messages 0 and persistence true; see docs/how-to/mqtt.md",
+    ));
+    Ok(found)
+}

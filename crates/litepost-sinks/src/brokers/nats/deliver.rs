@@ -1,0 +1,262 @@
+//! Publishing a batch, and what the stream's answers mean.
+//!
+//! Called by the lane loop. Invariant: delivered is what the expected stream itself has acknowledged with a sequence number.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use async_nats::header::{HeaderMap, HeaderName, HeaderValue, NATS_EXPECTED_STREAM, NATS_MESSAGE_ID};
+use async_nats::jetstream::context::{PublishAckFuture, PublishError, PublishErrorKind};
+use async_nats::jetstream::message::PublishMessage;
+use async_nats::jetstream::{self, ErrorCode};
+use futures_util::future::{BoxFuture, Either, select};
+use litepost_core::{Event, Ordering, Outcome, Rejection, Unavailable, UnavailableKind};
+
+use super::Settings;
+use super::connection::{self, Connected, unavailable};
+use super::stream::{self, Known};
+use super::subjects::overlap;
+use crate::clock;
+use crate::shared::lines::in_turn;
+use crate::shared::message::{CONTENT_ENCODING, Mapping, sender};
+use crate::sink::{Batch, Sink, SinkContext};
+
+/// How long the stream's settings are trusted. It can be changed or replaced while the connection stays open.
+const KNOWN_FOR: Duration = Duration::from_secs(1);
+
+/// One connection.
+pub(super) struct NatsSink {
+    settings: Arc<Settings>,
+    connected: Connected,
+    stream: Known,
+    /// When `stream` has to be read again.
+    known_until: Instant,
+    mapping: Mapping,
+    ordering: Ordering,
+    /// Follows an event's id in its message id.
+    sender: String,
+}
+
+impl NatsSink {
+    pub(super) fn new(
+        settings: Arc<Settings>,
+        connected: Connected,
+        stream: Known,
+        mapping: Mapping,
+        of: &SinkContext,
+    ) -> Self {
+        let known_until = clock::instant() + KNOWN_FOR;
+        Self { settings, connected, stream, known_until, mapping, ordering: of.ordering, sender: sender(of) }
+    }
+
+    /// The subject filters outside which the stream would discard a message now, if it discards any.
+    async fn interests(&mut self) -> Result<Option<Vec<String>>, Unavailable> {
+        if clock::instant() >= self.known_until && self.connected.may_ask() {
+            self.stream = stream::prepare(&self.settings, &self.connected).await?;
+            self.known_until = clock::instant() + KNOWN_FOR;
+        }
+        let Known::NeedsInterest(stream) = &self.stream else { return Ok(None) };
+        let why = match stream::interests(&self.settings, &self.connected, stream).await? {
+            Some(filters) if !filters.is_empty() => return Ok(Some(filters)),
+            Some(_) => "no consumer, so it would discard every event; create a durable consumer",
+            None => "the user may no longer list its consumers",
+        };
+        let Settings { shown, stream: name, .. } = &*self.settings;
+        let message = format!("{shown}: the stream {name:?} has interest retention and {why}");
+        Err(Unavailable::new(UnavailableKind::Server, message))
+    }
+}
+
+impl Sink for NatsSink {
+    fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
+        Box::pin(async move {
+            let interests = match self.interests().await {
+                Ok(interests) => interests,
+                Err(trouble) => return vec![Outcome::Unavailable(trouble.unsent()); batch.events.len()],
+            };
+            let (this, interests) = (&*self, interests.as_deref());
+            let begin = |at: usize| async move {
+                let pending = this.publish(&batch.events[at], interests).await?;
+                Ok(this.acknowledged(pending))
+            };
+            let publishing = Box::pin(in_turn(batch, this.ordering, this.settings.width, begin));
+            let mut trouble = this.connected.trouble.clone();
+            let broken = Box::pin(trouble.wait_for(Option::is_some));
+            let outcomes = match select(publishing, broken).await {
+                Either::Left((outcomes, _)) => outcomes,
+                // What is under way has no answer; the stream recognises it when it is sent again.
+                Either::Right((broken, _)) => {
+                    let broken = broken.ok().and_then(|trouble| trouble.clone()).unwrap_or_else(|| {
+                        let message = format!("{}: the connection was closed", this.settings.shown);
+                        Unavailable::new(UnavailableKind::Connect, message)
+                    });
+                    vec![Outcome::Unavailable(broken); batch.events.len()]
+                }
+            };
+            // A failure may mean that the stream is being replaced.
+            if outcomes.iter().any(|outcome| *outcome != Outcome::Delivered) {
+                self.known_until = clock::instant();
+            }
+            outcomes
+        })
+    }
+
+    fn close(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async move { connection::close(&self.connected.context.client()).await })
+    }
+}
+
+impl NatsSink {
+    /// Hands one event to the client.
+    async fn publish(&self, event: &Event, interests: Option<&[String]>) -> Result<PublishAckFuture, Outcome> {
+        let (subject, message) = self.message(event).map_err(Outcome::Rejected)?;
+        if interests.is_some_and(|filters| !filters.iter().any(|filter| overlap(&subject, filter))) {
+            let why =
+                "the stream has interest retention and no consumer for this subject, so it would discard the event";
+            return Err(Outcome::Rejected(Rejection::hold("no_consumer", why)));
+        }
+        self.connected.context.send_publish(subject, message).await.map_err(|e| self.failed(&e))
+    }
+
+    fn message(&self, event: &Event) -> Result<(String, PublishMessage), Rejection> {
+        let subject = self.settings.subject.render(event)?;
+        let message = self.mapping.message(event)?;
+        let mut headers = HeaderMap::new();
+        let value = |text: &str| {
+            // Line breaks are refused by the mapping already.
+            text.parse::<HeaderValue>().map_err(|e| Rejection::never("header", e.to_string()))
+        };
+        for (name, text) in &message.headers {
+            let name: HeaderName =
+                name.parse().map_err(|_| Rejection::never("header", format!("{name:?} is not a valid header name")))?;
+            headers.append(name, value(text)?);
+        }
+        headers.insert("content-type", &*message.content_type);
+        if let Some(coding) = message.content_encoding {
+            headers.insert(CONTENT_ENCODING, coding);
+        }
+        // The stream compares it whatever the subject is: another destination's copy of the event is not this one's.
+        headers.insert(NATS_MESSAGE_ID, value(&format!("{}@{}", event.id, self.sender))?);
+        headers.insert(NATS_EXPECTED_STREAM, self.settings.stream.as_str());
+        Ok((subject, PublishMessage::build().payload(message.body).headers(headers)))
+    }
+
+    async fn acknowledged(&self, pending: PublishAckFuture) -> Outcome {
+        match pending.await {
+            // A replicated stream of nats-server 2.10 remembers the id of a message that it has refused.
+            Ok(ack) if ack.sequence == 0 => {
+                let message = format!(
+                    "{}: the stream reports a duplicate of a message that it has not stored; this ends with its \
+                     duplicate window, unless the stream is still full",
+                    self.settings.shown
+                );
+                Outcome::Unavailable(Unavailable::new(UnavailableKind::Busy, message))
+            }
+            Ok(ack) if ack.stream == self.settings.stream => Outcome::Delivered,
+            Ok(ack) => Outcome::Rejected(Rejection::hold(
+                "other_stream",
+                format!("the message was stored in the stream {:?} instead of {:?}", ack.stream, self.settings.stream),
+            )),
+            Err(e) => self.failed(&e),
+        }
+    }
+
+    fn failed(&self, error: &PublishError) -> Outcome {
+        use std::error::Error as _;
+        let kind = match error.kind() {
+            PublishErrorKind::MaxPayloadExceeded => {
+                return Outcome::Rejected(Rejection::never("too_large", describe(error)));
+            }
+            PublishErrorKind::StreamNotFound => {
+                if let Known::Unseen(why) = &self.stream {
+                    let message = format!("{}: {why}", self.settings.shown);
+                    return Outcome::Unavailable(Unavailable::new(UnavailableKind::Server, message));
+                }
+                return Outcome::Rejected(Rejection::hold(
+                    "no_stream",
+                    format!("no stream is bound to this subject; add it to the stream {:?}", self.settings.stream),
+                ));
+            }
+            PublishErrorKind::TimedOut => UnavailableKind::Timeout,
+            PublishErrorKind::BrokenPipe => UnavailableKind::Connect,
+            _ => match error.source().and_then(|source| source.downcast_ref::<jetstream::Error>()) {
+                Some(answer) => return classify(answer, &self.settings.shown),
+                None => UnavailableKind::Server,
+            },
+        };
+        Outcome::Unavailable(unavailable(&self.settings, kind, error))
+    }
+}
+
+/// What JetStream says with a status below 500 and that is not about the message.
+const UNABLE: [ErrorCode; 11] = [
+    ErrorCode::NO_LIMITS,
+    ErrorCode::STREAM_MAX_STREAM_BYTES_EXCEEDED,
+    ErrorCode::STREAM_MOVE_IN_PROGRESS,
+    // An earlier copy of the message is still being replicated.
+    ErrorCode::STREAM_DUPLICATE_MESSAGE_CONFLICT,
+    // The stream is configured as a counter.
+    ErrorCode::MESSAGE_INCR_MISSING,
+    ErrorCode::ACCOUNT_RESOURCES_EXCEEDED,
+    ErrorCode::STREAM_SEALED,
+    ErrorCode::STREAM_TOO_MANY_REQUESTS,
+    ErrorCode::JETSTREAM_NOT_ENABLED,
+    ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT,
+    ErrorCode::STREAM_OFFLINE,
+];
+
+/// What JetStream itself answered.
+fn classify(answer: &jetstream::Error, shown: &str) -> Outcome {
+    let code = answer.error_code();
+    let (word, message) = (code.0.to_string(), answer.to_string());
+    match code {
+        ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM | ErrorCode::STREAM_HEADER_EXCEEDS_MAXIMUM => {
+            Outcome::Rejected(Rejection::never(word, message))
+        }
+        // The store's own limit has no code of its own. Older servers write "message to large".
+        ErrorCode::STREAM_STORE_FAILED if message.contains("message to") && message.contains("large") => {
+            Outcome::Rejected(Rejection::never(word, message))
+        }
+        ErrorCode::STREAM_NOT_FOUND | ErrorCode::STREAM_NOT_MATCH | ErrorCode::STREAM_MISMATCH => {
+            Outcome::Rejected(Rejection::hold(word, message))
+        }
+        // Sealed, full, without a leader, out of resources: nothing of the event's doing. (For the account's share of the
+        // storage and for too many requests the status is one of 4xx.)
+        _ if matches!(answer.code(), 408 | 429 | 500..) || UNABLE.contains(&code) => {
+            Outcome::Unavailable(Unavailable::new(UnavailableKind::Server, format!("{shown}: {message} ({word})")))
+        }
+        _ => Outcome::Rejected(Rejection::new(word, message)),
+    }
+}
+
+fn describe(error: &PublishError) -> String {
+    use std::error::Error as _;
+    error.source().map_or_else(|| error.to_string(), |source| format!("{error}: {source}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_wrong_with_the_stream_costs_no_event_an_attempt() {
+        let told = |status: u16, code: u64| {
+            let answer = serde_json::json!({ "code": status, "err_code": code, "description": "no" });
+            match classify(&serde_json::from_value(answer).unwrap(), "nats") {
+                Outcome::Rejected(rejection) => format!("{:?}", rejection.retry),
+                other => format!("{other:?}").split('(').next().unwrap_or_default().to_owned(),
+            }
+        };
+        // As nats-server 2.9 answers: the account's storage, a sealed stream, a full one, no leader.
+        for (status, code) in
+            [(400, 10_002), (400, 10_109), (429, 10_167), (503, 10_077), (503, 10_009), (409, 10_158), (400, 10_120)]
+        {
+            assert_eq!(told(status, code), "Unavailable", "{code}");
+        }
+        for (status, code, retry) in
+            [(400, 10_054, "Never"), (400, 10_097, "Never"), (404, 10_059, "Hold"), (400, 10_165, "Policy")]
+        {
+            assert_eq!(told(status, code), retry, "{code}");
+        }
+    }
+}

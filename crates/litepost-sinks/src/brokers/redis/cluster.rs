@@ -1,0 +1,357 @@
+//! Adds a batch to the streams of a Redis Cluster, each event once.
+//!
+//! Called by the lane loop. A script can only use keys of one hash slot, so it cannot update a stream and the lane's state
+//! together. A batch therefore takes two steps:
+//!
+//! 1. slot.lua adds the events of one slot and records each in a hash of that slot, atomically. It skips recorded events and
+//!    refuses older fencing tokens. Different slots run concurrently.
+//! 2. record.lua updates the lane's state, which has the same name and fields as on a single server, plus the number of runs
+//!    of slot.lua in each slot. A slot that remembers fewer runs has lost data.
+//!
+//! Invariants: an event is reported as delivered only after both steps, and its record in the slot is removed only when the
+//! lane's state covers it. Either step may be repeated, which the client does after a redirect.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::{Arc, LazyLock};
+
+use futures_util::future::{BoxFuture, join_all};
+use litepost_core::pipeline::DeliveryOrder;
+use litepost_core::{Applied, Event, Line, Outcome, Seq, Unavailable};
+use redis::cluster_async::ClusterConnection;
+use redis::cluster_routing::{Route, SingleNodeRoutingInfo, Slot, SlotAddr};
+use redis::{Cmd, Pipeline, RedisError, cmd};
+
+use super::connection::{self, Claim, REMEMBER_MS, STATE};
+use super::deliver::{self, Entry, RUN_BYTES, RUN_EVENTS};
+use super::limit::Limit;
+use super::{OnLoss, Settings};
+use crate::clock;
+use crate::shared::message::Mapping;
+use crate::sink::{Batch, Sink, SinkContext};
+
+const ADD: &str = concat!(include_str!("append.lua"), include_str!("slot.lua"));
+const RECORD: &str = include_str!("record.lua");
+/// The prefix of the fields of the lane's state that count a slot's runs.
+const RUNS: &str = "slot:";
+/// The number of hash slots.
+const SLOTS: usize = 16_384;
+
+/// A slot's hash tag: the smallest number that hashes to it. It is part of stored key names.
+type Tag = u32;
+
+fn tag_of(stream: &str) -> Tag {
+    static TAGS: LazyLock<HashMap<Slot, Tag>> = LazyLock::new(|| {
+        let (mut tags, mut tag) = (HashMap::with_capacity(SLOTS), 0);
+        while tags.len() < SLOTS {
+            tags.entry(Slot::for_key(Tag::to_string(&tag))).or_insert(tag);
+            tag += 1;
+        }
+        tags
+    });
+    TAGS[&Slot::for_key(stream)]
+}
+
+/// What this connection knows about one slot.
+#[derive(Default)]
+struct SlotState {
+    /// How often slot.lua has run there for this lane.
+    runs: i64,
+    /// Events added in order whose records are still there.
+    records: BTreeSet<i64>,
+    /// Whether this connection has removed the records that earlier ones left.
+    swept: bool,
+}
+
+/// One connection to a cluster.
+pub(super) struct ClusterSink {
+    settings: Arc<Settings>,
+    connection: ClusterConnection,
+    claim: Claim,
+    limit: Limit,
+    slots: HashMap<Tag, SlotState>,
+    mapping: Mapping,
+    context: SinkContext,
+}
+
+/// The entries that one run of slot.lua adds.
+#[derive(Default)]
+struct Run<'a> {
+    entries: Vec<Entry<'a>>,
+    bytes: usize,
+}
+
+impl ClusterSink {
+    /// Claims the lane.
+    pub(super) async fn open(
+        settings: Arc<Settings>,
+        mut connection: ClusterConnection,
+        limit: Limit,
+        mapping: Mapping,
+        context: &SinkContext,
+    ) -> Result<Self, Unavailable> {
+        let claim = connection::claim(&settings, context, &mut connection).await?;
+        let fields: Result<HashMap<String, String>, _> =
+            cmd("HGETALL").arg(&claim.state).query_async(&mut connection).await;
+        let slot = |(field, runs): (String, String)| {
+            Some((
+                field.strip_prefix(RUNS)?.parse().ok()?,
+                SlotState { runs: runs.parse().ok()?, ..SlotState::default() },
+            ))
+        };
+        let slots =
+            fields.map_err(|e| connection::unavailable(&settings.shown, &e))?.into_iter().filter_map(slot).collect();
+        Ok(Self { settings, connection, claim, limit, slots, mapping, context: context.clone() })
+    }
+
+    async fn add(&mut self, batch: &Batch) -> Vec<Outcome> {
+        let mut outcomes = vec![Outcome::Deferred; batch.events.len()];
+        let mut pending = self.entries(batch, self.limit.most, &mut outcomes);
+        let unproven = self.limit.unproven(pending.iter().map(|(_, entry)| entry));
+        match self.limit.refused(&self.settings, unproven).await {
+            Ok(None) => {}
+            Ok(Some(bytes)) => {
+                outcomes.fill(Outcome::Deferred);
+                pending = self.entries(batch, bytes - 1, &mut outcomes);
+            }
+            Err(trouble) => return vec![Outcome::Unavailable(trouble.unsent()); outcomes.len()],
+        }
+        let mut used = BTreeSet::new();
+        while !pending.is_empty() {
+            let runs = next_runs(&mut pending);
+            let answers = join_all(runs.iter().map(|(tag, run)| self.run(batch, *tag, &run.entries))).await;
+            let mut failed = HashSet::new();
+            for ((tag, run), answer) in runs.iter().zip(answers) {
+                used.insert(*tag);
+                self.settle(batch, *tag, &run.entries, answer, &mut outcomes);
+                let undelivered = run.entries.iter().filter(|entry| outcomes[entry.at] != Outcome::Delivered);
+                failed.extend(undelivered.map(|entry| entry.line));
+            }
+            if batch.is_late() || outcomes.iter().any(|outcome| matches!(outcome, Outcome::Unavailable(_))) {
+                break;
+            }
+            pending.retain(|(_, entry)| !failed.contains(&entry.line));
+        }
+        if let Err(trouble) = self.record(batch, &outcomes, &used).await {
+            // The slots recognise these events when they are sent again.
+            for outcome in outcomes.iter_mut().filter(|outcome| **outcome == Outcome::Delivered) {
+                *outcome = Outcome::Unavailable(trouble.clone());
+            }
+        }
+        outcomes
+    }
+
+    /// Whether the lane's state already covers the event.
+    fn is_recorded(&self, event: &Event, order: DeliveryOrder) -> bool {
+        (order == DeliveryOrder::InOrder && event.seq.0 <= self.claim.reached)
+            || self.claim.alone.contains(&event.seq)
+            || self.claim.former.added(event, order)
+    }
+
+    /// The entries to add, each with its slot. The other events get their outcome here.
+    fn entries<'a>(&self, batch: &'a Batch, bulk_bytes: usize, outcomes: &mut [Outcome]) -> Vec<(Tag, Entry<'a>)> {
+        let mut lines: HashMap<Line, usize> = HashMap::new();
+        let mut refused = HashSet::new();
+        let mut entries = Vec::with_capacity(batch.events.len());
+        for (at, event) in batch.events.iter().enumerate() {
+            let next = lines.len();
+            let line = *lines.entry(Line::of(event, self.context.ordering)).or_insert(next);
+            if refused.contains(&line) {
+                continue;
+            }
+            if self.is_recorded(event, batch.order) {
+                outcomes[at] = Outcome::Delivered;
+                continue;
+            }
+            match Entry::new(&self.settings, &self.mapping, bulk_bytes, event, at, line) {
+                Ok(entry) => entries.push((tag_of(&entry.stream), entry)),
+                Err(rejection) => {
+                    outcomes[at] = Outcome::Rejected(rejection);
+                    refused.insert(line);
+                }
+            }
+        }
+        entries
+    }
+
+    /// Runs slot.lua; returns the slot's number of runs and one word per entry.
+    async fn run(&self, batch: &Batch, tag: Tag, entries: &[Entry<'_>]) -> Result<(i64, Vec<String>), Unavailable> {
+        let SinkContext { destination, origin, epoch, .. } = &self.context;
+        let state = format!("{STATE}{{{tag}}}:{}:{origin}:{epoch}", self.context.state_name());
+        let mut expected = self.slots.get(&tag).map_or(0, |slot| slot.runs);
+        loop {
+            let answer = self.send(&state, self.command(batch, tag, &state, expected, entries)).await?;
+            match &answer[..] {
+                [word, runs, words @ ..] if word == "OK" && words.len() == entries.len() => {
+                    return Ok((runs.parse().unwrap_or(expected), words.to_vec()));
+                }
+                [word, _] if word == "LOST" && expected > 0 => {
+                    let message = format!(
+                        "{}: a cluster node has lost data: acknowledged entries in the slot of the stream {} are \
+                         missing ({state})",
+                        self.settings.shown, entries[0].stream
+                    );
+                    if self.settings.on_loss == OnLoss::Stop {
+                        let remedy = "Restore its data, or set on_loss = \"continue\" to resume without them";
+                        return Err(Unavailable::stopped(&message, remedy));
+                    }
+                    tracing::warn!(%destination, "resuming without the lost entries: {message}");
+                    expected = 0;
+                }
+                _ => return Err(connection::strange(&self.settings, &answer)),
+            }
+        }
+    }
+
+    fn command(&self, batch: &Batch, tag: Tag, state: &str, expected: i64, entries: &[Entry<'_>]) -> Cmd {
+        let (context, now) = (&self.context, clock::wall().0);
+        let slot = self.slots.get(&tag);
+        let covered = slot.into_iter().flat_map(|slot| slot.records.range(..=self.claim.reached));
+        let forget: Vec<String> = covered.map(i64::to_string).collect();
+        let sweep =
+            if slot.is_some_and(|slot| slot.swept) { String::new() } else { context.settled_by_all.to_string() };
+        // After `rewind --reapply`, what earlier generations added is added again.
+        let counting = context.former.iter().filter(|split| split.counts).map(|split| split.generation);
+        let oldest = counting.min().unwrap_or(context.generation);
+        let entries: Vec<&Entry<'_>> = entries.iter().collect();
+        let mut command = cmd("EVAL");
+        command.arg(ADD);
+        deliver::push_script(&mut command, state, batch, &entries, |command| {
+            command
+                .arg(context.token)
+                .arg(now)
+                .arg(u8::from(batch.order == DeliveryOrder::InOrder))
+                .arg(self.claim.reached);
+            deliver::push_limits(command, &self.settings);
+            command.arg(context.generation).arg(format!("{}:{}", context.generation, context.lane.index)).arg(expected);
+            command.arg(forget.join(" ")).arg(sweep).arg(now - REMEMBER_MS).arg(oldest);
+        });
+        command
+    }
+
+    /// Runs a script on the node that owns `key`, and waits for that node's replicas.
+    async fn send(&self, key: &str, script: Cmd) -> Result<Vec<String>, Unavailable> {
+        let failed = |e: RedisError| connection::unavailable(&self.settings.shown, &e);
+        let mut pipeline = Pipeline::with_capacity(2);
+        pipeline.add_command(script);
+        connection::push_wait(&self.settings, &mut pipeline);
+        let (count, route) =
+            (pipeline.len(), SingleNodeRoutingInfo::SpecificNode(Route::with_key(key, SlotAddr::Master)));
+        let mut replies = self.connection.clone().route_pipeline(pipeline, 0, count, route).await.map_err(failed)?;
+        let waited = connection::take_wait(&self.settings, &mut replies);
+        let reply = replies.pop().unwrap_or(redis::Value::Nil).extract_error().map_err(failed)?;
+        let answer: Vec<String> = redis::from_redis_value(reply).map_err(|e| failed(e.into()))?;
+        match &answer[..] {
+            [word, token] if word == "FENCED" => Err(connection::fenced(&self.context, token)),
+            _ => waited.map(|()| answer),
+        }
+    }
+
+    /// Turns a slot's answer into outcomes.
+    fn settle(
+        &mut self,
+        batch: &Batch,
+        tag: Tag,
+        entries: &[Entry<'_>],
+        answer: Result<(i64, Vec<String>), Unavailable>,
+        outcomes: &mut [Outcome],
+    ) {
+        let (runs, words) = match answer {
+            Ok(answer) => answer,
+            Err(trouble) => {
+                for entry in entries {
+                    outcomes[entry.at] = Outcome::Unavailable(trouble.clone());
+                }
+                return;
+            }
+        };
+        let slot = self.slots.entry(tag).or_default();
+        slot.records.retain(|seq| *seq > self.claim.reached);
+        (slot.runs, slot.swept) = (runs, true);
+        for (entry, word) in entries.iter().zip(&words) {
+            outcomes[entry.at] = deliver::outcome(&self.settings.shown, word);
+            if batch.order == DeliveryOrder::InOrder && outcomes[entry.at] == Outcome::Delivered {
+                slot.records.insert(batch.events[entry.at].seq.0);
+            }
+        }
+    }
+
+    /// Runs record.lua. In order, the position stops before the first event that was not delivered.
+    async fn record(&mut self, batch: &Batch, outcomes: &[Outcome], used: &BTreeSet<Tag>) -> Result<(), Unavailable> {
+        if !outcomes.contains(&Outcome::Delivered) {
+            return Ok(());
+        }
+        let events = batch.events.iter().zip(outcomes).filter(|(event, _)| !self.is_recorded(event, batch.order));
+        let (mut last, mut alone) = (None, Vec::new());
+        if batch.order == DeliveryOrder::InOrder {
+            last = events.take_while(|(_, outcome)| **outcome == Outcome::Delivered).last().map(|(event, _)| event);
+        } else {
+            alone.extend(events.filter(|(_, outcome)| **outcome == Outcome::Delivered).map(|(event, _)| event));
+        }
+        let (reached, id) = last.map_or((self.claim.reached, ""), |event| (event.seq.0, &*event.id));
+        let mut command = cmd("EVAL");
+        command.arg(RECORD).arg(1).arg(&self.claim.state).arg(self.context.token).arg(reached).arg(id);
+        for event in &alone {
+            command.arg(format!("e:{}", event.seq)).arg(format!("{} {}", clock::wall().0, event.id));
+        }
+        for (tag, slot) in used.iter().filter_map(|tag| self.slots.get_key_value(tag)) {
+            command.arg(format!("{RUNS}{tag}")).arg(slot.runs);
+        }
+        self.send(&self.claim.state, command).await?;
+        self.claim.reached = reached;
+        self.claim.alone.extend(alone.iter().map(|event| event.seq));
+        Ok(())
+    }
+}
+
+/// Takes the runs that may be sent concurrently. A line uses one slot at a time, so that no event is added before its
+/// predecessor's outcome is known, and each slot receives its entries in the order of the batch.
+fn next_runs<'a>(pending: &mut Vec<(Tag, Entry<'a>)>) -> Vec<(Tag, Run<'a>)> {
+    let mut runs: HashMap<Tag, Run<'a>> = HashMap::new();
+    let mut slot_of_line: HashMap<usize, Tag> = HashMap::new();
+    let (mut closed_lines, mut closed_slots) = (HashSet::new(), HashSet::new());
+    for (tag, entry) in std::mem::take(pending) {
+        let is_full = |run: &Run<'_>| run.entries.len() == RUN_EVENTS || run.bytes + entry.bytes() > RUN_BYTES;
+        let waits = closed_lines.contains(&entry.line)
+            || closed_slots.contains(&tag)
+            || runs.get(&tag).is_some_and(is_full)
+            || *slot_of_line.entry(entry.line).or_insert(tag) != tag;
+        if waits {
+            closed_lines.insert(entry.line);
+            closed_slots.insert(tag);
+            pending.push((tag, entry));
+        } else {
+            let run = runs.entry(tag).or_default();
+            run.bytes += entry.bytes();
+            run.entries.push(entry);
+        }
+    }
+    runs.into_iter().collect()
+}
+
+impl Sink for ClusterSink {
+    fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
+        Box::pin(self.add(batch))
+    }
+
+    fn confirmed(&self) -> Option<Seq> {
+        Some(Seq(self.claim.reached))
+    }
+
+    fn applied(&self) -> Option<Applied> {
+        Some(self.claim.applied())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_state_of_a_slot_hashes_like_its_streams() {
+        for stream in ["orders", "{shop}:orders", "a{}b", "a}b{", "\u{20ac}"] {
+            let state = format!("{STATE}{{{}}}:shop.out", tag_of(stream));
+            assert_eq!(Slot::for_key(state), Slot::for_key(stream), "{stream}");
+        }
+        assert_eq!((tag_of("0"), tag_of("{7}x")), (0, 7), "tags are stored and must not change");
+    }
+}

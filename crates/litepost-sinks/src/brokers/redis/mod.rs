@@ -1,0 +1,316 @@
+//! `redis`: adds events to Redis streams, each once, as the server itself sees to it.
+//!
+//! One script adds a batch and remembers the position in a hash beside the streams, atomically (or a transaction does, see
+//! direct.rs, to which the server sees as well): what is sent again is recognised there, whatever was lost in between, and a relay with an older fencing token adds nothing. Entries have
+//! the event's position in the log as their id (`SEQ-0`) as long as that ascends; several outbox files in one stream,
+//! and events that were held back, get the next free id behind the highest. In a cluster this takes two steps: see cluster.rs.
+
+mod cluster;
+mod connection;
+mod deliver;
+mod direct;
+mod inspect;
+mod limit;
+mod topology;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use litepost_connect::hidden::{Hidden, SecretUrl};
+use litepost_connect::settings;
+use litepost_core::Unavailable;
+use redis::{Client, IntoConnectionInfo as _, TlsCertificates};
+use secrecy::{ExposeSecret as _, SecretString};
+use serde::Deserialize;
+
+use self::cluster::ClusterSink;
+use self::deliver::RedisSink;
+use self::topology::{Connected, Servers};
+use crate::inspect::Finding;
+use crate::shared::compress::Compression;
+use crate::shared::message::{Body, HeaderRules, HeaderTemplates, Mapping};
+use crate::shared::template::{Otherwise, Rules, Template};
+use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+
+pub(crate) const TYPE: SinkType = SinkType {
+    name: "redis",
+    summary: "appends to Redis streams",
+    acknowledged: "the server, and `replicas` replicas, have stored the entry and its position. To survive power \
+        cuts, set `appendfsync always` on the server",
+    duplicates: "none while the server keeps its data, because it records the last position. If it loses acknowledged \
+        entries, `on_loss` applies",
+    statements: false,
+    connection_schema: || schemars::schema_for!(Connection),
+    build,
+};
+
+/// `[app.N.sink.S.connection]` of a redis destination.
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Connection {
+    /// Server URL: `redis://user:password@host:6379/0`, or `rediss://…` for TLS. For Redis Cluster, one or more nodes
+    /// separated by commas. Sentinel is not supported.
+    url: SecretUrl,
+    /// User name, as an alternative to one in `url`.
+    #[serde(default)]
+    user: Option<String>,
+    /// Password, as an alternative to one in `url`.
+    #[serde(default)]
+    #[schemars(with = "Option<String>")]
+    password: Option<SecretString>,
+    /// Stream key template, such as `orders:{type}`.
+    #[serde(default = "default_stream")]
+    stream: String,
+    /// Create missing streams.
+    #[serde(default = "yes")]
+    create_stream: bool,
+    /// Approximate maximum entries per stream (`MAXLEN ~`); older entries are trimmed. If unset, unlimited.
+    #[serde(default)]
+    max_len: Option<u64>,
+    /// Format of the entry's `payload` field: `raw`, `json`, `cloudevents` or `cloudevents_binary`. Headers become the
+    /// other fields.
+    #[serde(default)]
+    #[schemars(extend("default" = "raw"))]
+    format: Body,
+    /// Additional entry fields. Values are templates.
+    #[serde(default)]
+    headers: BTreeMap<String, String>,
+    /// Compresses bodies over `above_bytes` (default 1024): `{ algorithm = "zstd" }` or `"gzip"`. Sets the field
+    /// `content-encoding`.
+    #[serde(default)]
+    compression: Option<Compression>,
+    /// Number of replicas that must have a batch before it is acknowledged (`WAIT`).
+    #[serde(default)]
+    replicas: u32,
+    /// Action when the server has lost acknowledged entries: `stop` delivery, or `continue` without them.
+    #[serde(default)]
+    #[schemars(extend("default" = "stop"))]
+    on_loss: OnLoss,
+    /// PEM file of CA certificates to trust instead of the system's.
+    #[serde(default)]
+    tls_root_cert: Option<PathBuf>,
+    /// Connection timeout in milliseconds.
+    #[serde(default = "default_connect_ms")]
+    connect_timeout_ms: u64,
+    /// Response timeout in milliseconds.
+    #[serde(default = "default_timeout_ms")]
+    timeout_ms: u64,
+}
+
+/// Action when the server has lost acknowledged entries, for example after a failover, a restore or a flush.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "snake_case")]
+enum OnLoss {
+    /// Stop delivery until an operator intervenes.
+    #[default]
+    Stop,
+    /// Log a warning and resume after the last acknowledged event.
+    Continue,
+}
+
+fn default_stream() -> String {
+    "{topic}".into()
+}
+
+fn yes() -> bool {
+    true
+}
+
+fn default_connect_ms() -> u64 {
+    5_000
+}
+
+fn default_timeout_ms() -> u64 {
+    10_000
+}
+
+/// The checked settings, shared by all connections of the destination.
+struct Settings {
+    servers: Hidden<Servers>,
+    /// The server as people may see it: host and port.
+    shown: String,
+    stream: Template,
+    create_stream: bool,
+    max_len: Option<u64>,
+    body: Body,
+    headers: HeaderTemplates,
+    compression: Option<Compression>,
+    replicas: u32,
+    on_loss: OnLoss,
+    connect_timeout: Duration,
+    timeout: Duration,
+}
+
+/// Any key will do; only its length has a bound, of our own.
+static STREAM: Rules = Rules {
+    what: "stream",
+    bytes_max: 1_024,
+    plain: |_| true,
+    otherwise: Otherwise::Reject,
+    check: |stream| {
+        if stream.starts_with(connection::STATE) {
+            Err("keys that begin with litepost: are reserved for delivery positions")
+        } else {
+            Ok(())
+        }
+    },
+};
+
+/// The field of the body.
+const PAYLOAD: &str = "payload";
+
+static HEADERS: HeaderRules = HeaderRules {
+    cloudevents_prefix: "ce-",
+    cloudevents_percent: false,
+    reserved: &[],
+    name: |name| !name.is_empty() && name != PAYLOAD,
+    value: |_| true,
+};
+
+struct Factory {
+    settings: Arc<Settings>,
+}
+
+fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
+    let given: Connection = settings::connection(settings)?;
+    settings::within([
+        ("connect_timeout_ms", given.connect_timeout_ms, None),
+        ("timeout_ms", given.timeout_ms, None),
+        ("max_len", given.max_len.unwrap_or(1), None),
+    ])?;
+    let servers = servers(settings, &given)?;
+    let shown: Vec<String> =
+        servers.clients.iter().map(|client| client.get_connection_info().addr().to_string()).collect();
+    Ok(Arc::new(Factory {
+        settings: Arc::new(Settings {
+            servers: Hidden::new(servers),
+            shown: shown.join(","),
+            stream: Template::compile(&given.stream, &STREAM)
+                .map_err(|e| SinkConfigError::new("connection.stream", e.to_string()))?,
+            create_stream: given.create_stream,
+            max_len: given.max_len,
+            body: given.format,
+            headers: HeaderTemplates::compile(&given.headers, &HEADERS)?,
+            compression: given.compression,
+            replicas: given.replicas,
+            on_loss: given.on_loss,
+            connect_timeout: Duration::from_millis(given.connect_timeout_ms),
+            timeout: Duration::from_millis(given.timeout_ms),
+        }),
+    }))
+}
+
+fn servers(settings: &SinkSettings, given: &Connection) -> Result<Servers, SinkConfigError> {
+    let error = |message: String| SinkConfigError::new("connection", message);
+    if given.url.expose().split_once("://").is_some_and(|(scheme, _)| scheme.contains("sentinel")) {
+        return Err(SinkConfigError::new("connection.url", topology::SENTINEL));
+    }
+    litepost_connect::tls::ensure_provider();
+    let root = settings::file(settings, given.tls_root_cert.as_deref(), "tls_root_cert")?;
+    let read =
+        |path: PathBuf| std::fs::read(&path).map_err(|e| error(format!("{} cannot be read: {e}", path.display())));
+    let certificates =
+        root.map(read).transpose()?.map(|pem| TlsCertificates { client_tls: None, root_cert: Some(pem) });
+    let mut clients = Vec::new();
+    for url in topology::urls(given.url.expose()) {
+        // The parser's message may repeat the URL, and with it a password.
+        let info = url.into_connection_info().map_err(|_| {
+            SinkConfigError::new("connection.url", "is not a URL such as redis://host:6379/0 or rediss://host:6380/0")
+        })?;
+        let mut redis = info.redis_settings().clone();
+        if let Some(user) = &given.user {
+            redis = redis.set_username(user);
+        }
+        if let Some(password) = &given.password {
+            redis = redis.set_password(password.expose_secret());
+        }
+        let info = info.set_redis_settings(redis);
+        let client = match &certificates {
+            Some(certificates) => Client::build_with_tls(info, certificates.clone()),
+            None => Client::open(info),
+        };
+        clients.push(client.map_err(|e| error(e.to_string()))?);
+    }
+    Ok(Servers { clients, certificates })
+}
+
+impl SinkFactory for Factory {
+    fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
+        Box::pin(async move {
+            let mapping = Mapping {
+                body: self.settings.body,
+                origin: Arc::clone(&context.origin),
+                headers: self.settings.headers.clone(),
+                rules: &HEADERS,
+                compression: self.settings.compression,
+            };
+            let settings = Arc::clone(&self.settings);
+            let Connected { mut server, cluster } = topology::connect(&settings).await?;
+            let limit = limit::Limit::ask(&mut server).await;
+            if let Some(cluster) = cluster {
+                let sink = ClusterSink::open(settings, cluster, limit, mapping, context).await?;
+                return Ok(Box::new(sink) as Box<dyn Sink>);
+            }
+            let session = connection::open(&settings, context, server, limit).await?;
+            Ok(Box::new(RedisSink::new(settings, session, mapping, context)) as Box<dyn Sink>)
+        })
+    }
+
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+        Box::pin(inspect::inspect(&self.settings, context))
+    }
+
+    /// The position remembered by the server is one per lane.
+    fn needs_watermark(&self) -> bool {
+        true
+    }
+
+    fn remembers(&self) -> bool {
+        true
+    }
+
+    fn reads_ahead(&self) -> bool {
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn refused(connection: &str) -> String {
+        let settings = SinkSettings {
+            destination: "shop.out".into(),
+            base_dir: "/".into(),
+            connection: toml::from_str(connection).unwrap(),
+            options: toml::Table::new(),
+            tables: BTreeMap::new(),
+        };
+        build(&settings).err().map_or_else(String::new, |e| format!("{}: {}", e.key, e.message))
+    }
+
+    #[test]
+    fn settings_are_checked_before_anything_connects() {
+        assert_eq!(refused("url = 'redis://u:s3cret@127.0.0.1:6379/3'\nstream = 'a:{key|none}'"), "");
+        assert_eq!(refused("url = 'rediss://127.0.0.1'\nuser = 'u'\npassword = 'p'\nmax_len = 5"), "");
+        for (keys, message) in [
+            ("stream = '{kye}'", "connection.stream: unknown placeholder {kye}"),
+            ("stream = 'litepost:x'", "reserved for delivery positions"),
+            ("max_len = 0", "connection.max_len: must be at least 1"),
+            ("timeout_ms = 0", "connection.timeout_ms: must be at least 1"),
+            ("headers = { payload = 'x' }", "connection.headers.payload"),
+            ("tls_root_cert = '/none.pem'", "cannot be read"),
+        ] {
+            let refused = refused(&format!("url = 'rediss://127.0.0.1'\n{keys}"));
+            assert!(refused.contains(message), "{keys}: {refused}");
+        }
+        for url in ["redis+sentinel://:s3cret@h:26379/primary", "sentinel://h"] {
+            assert!(refused(&format!("url = '{url}'")).starts_with("connection.url: Redis Sentinel is not supported"));
+        }
+        let bad = refused("url = 'redis//u:s3cret@h'");
+        assert!(bad.starts_with("connection.url") && !bad.contains("s3cret"), "{bad}");
+    }
+}

@@ -1,0 +1,133 @@
+//! Connects to Redis and finds out what it is: a single server, a cluster or a Sentinel.
+//!
+//! Called for each connection and by `litepost check --connect`. Invariant: the cluster client is used only where the server
+//! refuses keys of several hash slots in one script, so a proxy that accepts them is treated as a single server.
+
+use litepost_core::{Unavailable, UnavailableKind};
+use redis::aio::MultiplexedConnection;
+use redis::cluster::ClusterClient;
+use redis::cluster_async::ClusterConnection;
+use redis::{AsyncConnectionConfig, Client, RedisError, TlsCertificates, Value, cmd};
+
+use super::Settings;
+use super::connection::{STATE, unavailable};
+
+/// Why Sentinel is refused.
+pub(super) const SENTINEL: &str =
+    "Redis Sentinel is not supported; use the address of the primary, or of a proxy that follows it";
+/// How often the cluster client follows a redirect or reconnects for one request. The relay retries beyond that.
+const REDIRECTS_MAX: u32 = 5;
+/// The longest pause between those attempts, milliseconds.
+const PAUSE_MAX_MS: u64 = 200;
+
+/// The configured servers.
+pub(super) struct Servers {
+    /// One, or several nodes of a cluster.
+    pub(super) clients: Vec<Client>,
+    /// For the nodes that a cluster names.
+    pub(super) certificates: Option<TlsCertificates>,
+}
+
+/// The first configured server that answered, and its cluster if it is in one.
+pub(super) struct Connected {
+    pub(super) server: MultiplexedConnection,
+    pub(super) cluster: Option<ClusterConnection>,
+}
+
+/// The URLs of the `url` setting. Only a comma before a scheme separates them: a password may contain commas.
+pub(super) fn urls(text: &str) -> Vec<&str> {
+    let is_url = |rest: &str| {
+        rest.trim_start()
+            .split_once("://")
+            .is_some_and(|(scheme, _)| ["redis", "rediss", "valkey", "valkeys"].contains(&scheme))
+    };
+    let (mut urls, mut from) = (Vec::new(), 0);
+    for (at, _) in text.match_indices(',').filter(|(at, _)| is_url(&text[at + 1..])) {
+        urls.push(text[from..at].trim());
+        from = at + 1;
+    }
+    urls.push(text[from..].trim());
+    urls
+}
+
+pub(super) async fn connect(settings: &Settings) -> Result<Connected, Unavailable> {
+    let failed = |error: RedisError| unavailable(&settings.shown, &error);
+    let servers = settings.servers.expose();
+    let mut server = first_reachable(settings).await?;
+    let keys = [format!("{STATE}a"), format!("{STATE}b")];
+    let error = match cmd("EVAL").arg("return 1").arg(keys.len()).arg(&keys).exec_async(&mut server).await {
+        Ok(()) => None,
+        Err(error) if error.is_cluster_error() || error.code() == Some("CROSSSLOT") => {
+            return Ok(Connected { cluster: Some(cluster(settings, &mut server).await?), server });
+        }
+        // An ACL may allow the lane's own keys and not these.
+        Err(error) if error.code() == Some("NOPERM") => None,
+        Err(error) => Some(error),
+    };
+    match error {
+        Some(error) if error.code() == Some("ERR") && role(&mut server).await.as_deref() == Some("sentinel") => {
+            Err(Unavailable::new(UnavailableKind::Server, format!("{}: {SENTINEL}", settings.shown)))
+        }
+        Some(error) => Err(failed(error)),
+        None if servers.clients.len() > 1 => {
+            let message =
+                format!("{}: several URLs are configured, but this server is not in a cluster", settings.shown);
+            Err(Unavailable::new(UnavailableKind::Server, message))
+        }
+        None => Ok(Connected { server, cluster: None }),
+    }
+}
+
+pub(super) async fn first_reachable(settings: &Settings) -> Result<MultiplexedConnection, Unavailable> {
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(Some(settings.connect_timeout))
+        .set_response_timeout(Some(settings.timeout));
+    let mut trouble = Unavailable::new(UnavailableKind::Connect, "no server is configured");
+    for client in &settings.servers.expose().clients {
+        match client.get_multiplexed_async_connection_with_config(&config).await {
+            Ok(connection) => return Ok(connection),
+            Err(error) => trouble = unavailable(&settings.shown, &error),
+        }
+        if trouble.kind == UnavailableKind::Denied {
+            break;
+        }
+    }
+    Err(trouble)
+}
+
+async fn cluster(settings: &Settings, server: &mut MultiplexedConnection) -> Result<ClusterConnection, Unavailable> {
+    let failed = |error: RedisError| unavailable(&settings.shown, &error);
+    if let Err(error) = cmd("CLUSTER").arg("SLOTS").exec_async(server).await {
+        let mut trouble = failed(error);
+        trouble.message.push_str(" (the database is sharded: enable its Redis Cluster API and allow CLUSTER SLOTS)");
+        return Err(trouble);
+    }
+    let Servers { clients, certificates } = settings.servers.expose();
+    let mut builder = ClusterClient::builder(clients.iter().map(|client| client.get_connection_info().clone()))
+        .connection_timeout(settings.connect_timeout)
+        .response_timeout(settings.timeout)
+        .retries(REDIRECTS_MAX)
+        .min_retry_wait(PAUSE_MAX_MS / 4)
+        .max_retry_wait(PAUSE_MAX_MS);
+    if let Some(certificates) = certificates {
+        builder = builder.certs(certificates.clone());
+    }
+    builder.build().map_err(failed)?.get_async_connection().await.map_err(failed)
+}
+
+/// `master`, `slave` or `sentinel`; `None` when the server does not allow the question.
+pub(super) async fn role(server: &mut MultiplexedConnection) -> Option<String> {
+    let answer: Vec<Value> = cmd("ROLE").query_async(server).await.ok()?;
+    redis::from_redis_value(answer.into_iter().next()?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_comma_in_a_password_does_not_separate_urls() {
+        assert_eq!(urls("redis://:a,b@h"), ["redis://:a,b@h"]);
+        assert_eq!(urls("rediss://:a,b@h:1, rediss://:a,b@i:2"), ["rediss://:a,b@h:1", "rediss://:a,b@i:2"]);
+    }
+}

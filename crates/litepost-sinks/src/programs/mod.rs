@@ -1,0 +1,132 @@
+//! `exec` and `python`: a program of the user's is the destination, spoken to over its stdin and stdout.
+//!
+//! `exec` starts any command and hands it events; `python` (`writer.rs`) starts litepost's Python host, which hands
+//! statements to a class of the user's. Both speak the protocol of docs/exec-protocol.md. Invariant: a program that says
+//! anything but one outcome per event has delivered nothing as far as the relay is concerned: the destination is
+//! unavailable, the reason is exact, and the program is started anew.
+
+mod handler;
+mod host;
+mod process;
+mod shared;
+mod wire;
+mod writer;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use litepost_connect::hidden::Hidden;
+use litepost_connect::settings;
+use litepost_core::{Outcome, Unavailable, UnavailableKind};
+use secrecy::SecretString;
+use serde::Deserialize;
+
+use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+pub(super) use handler::HANDLER;
+pub use host::reload_handlers;
+use process::Program;
+#[cfg(any(test, fuzzing))]
+pub use wire::feed;
+pub(super) use writer::PYTHON;
+
+pub(crate) const EXEC: SinkType = SinkType {
+    name: "exec",
+    summary: "sends events to your program as JSON lines over stdin and stdout",
+    acknowledged: "the program has replied `ok` for the event",
+    duplicates: "the last batch is resent if the relay or the program crashes. Deduplicate by `id`",
+    statements: false,
+    connection_schema: || schemars::schema_for!(Connection),
+    build: build_exec,
+};
+
+/// `[app.N.sink.S.connection]` of an exec destination.
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct Connection {
+    /// Program and arguments, run without a shell. A bare name is looked up in `PATH`; a relative path starts at the
+    /// configuration directory.
+    command: Vec<String>,
+    /// Environment variables added to those of the relay.
+    #[serde(default)]
+    #[schemars(with = "BTreeMap<String, String>")]
+    env: BTreeMap<String, SecretString>,
+    /// Working directory. If unset, the configuration directory.
+    #[serde(default)]
+    cwd: Option<PathBuf>,
+    /// Table sent to the program in the first line. Put secrets here, because other users can read command lines.
+    #[serde(default)]
+    options: BTreeMap<String, serde_json::Value>,
+}
+
+/// What to start, and what to tell it first.
+struct Launch {
+    program: PathBuf,
+    arguments: Vec<String>,
+    env: BTreeMap<String, SecretString>,
+    folder: PathBuf,
+    options: Hidden<serde_json::Value>,
+    /// Whether it is the Python host, which outlives the relay to record the results of its last call.
+    statements: bool,
+}
+
+struct Factory {
+    launch: Arc<Launch>,
+}
+
+fn build_exec(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
+    let Connection { command, env, cwd, options } = settings::connection(settings)?;
+    let mut words = command.into_iter();
+    let Some(program) = words.next().filter(|program| !program.is_empty()) else {
+        return Err(SinkConfigError::new("connection.command", "must name a program, such as [\"./deliver.sh\"]"));
+    };
+    let program = if program.contains(std::path::is_separator) {
+        settings.base_dir.join(program)
+    } else {
+        PathBuf::from(program)
+    };
+    let options = serde_json::to_value(options);
+    let options = options.map_err(|error| SinkConfigError::new("connection.options", error.to_string()))?;
+    let folder = cwd.map_or_else(|| settings.base_dir.clone(), |cwd| settings.base_dir.join(cwd));
+    let launch =
+        Launch { program, arguments: words.collect(), env, folder, options: Hidden::new(options), statements: false };
+    Ok(Arc::new(Factory { launch: Arc::new(launch) }))
+}
+
+impl SinkFactory for Factory {
+    fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
+        Box::pin(async move {
+            let mut program = Program::start(&self.launch, &context.destination)?;
+            program.hello(&wire::hello(&self.launch, context)).await?;
+            let sink = Exec { program, origin: Arc::clone(&context.origin), batch: 0 };
+            Ok(Box::new(sink) as Box<dyn Sink>)
+        })
+    }
+}
+
+struct Exec {
+    program: Program,
+    origin: Arc<str>,
+    batch: u64,
+}
+
+impl Sink for Exec {
+    fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
+        Box::pin(async move {
+            self.batch += 1;
+            let count = batch.events.len();
+            let line = wire::batch(self.batch, &batch.events, &self.origin);
+            let answer = self.program.ask(&line).await;
+            let outcomes = answer.and_then(|answer| {
+                wire::outcomes(&answer, self.batch, count)
+                    .map_err(|why| Unavailable::new(UnavailableKind::Server, self.program.blame(&why)))
+            });
+            outcomes.unwrap_or_else(|trouble| vec![Outcome::Unavailable(trouble); count])
+        })
+    }
+
+    fn close(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(self.program.close())
+    }
+}

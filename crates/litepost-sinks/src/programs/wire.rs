@@ -1,0 +1,304 @@
+//! The lines of the exec protocol: what the relay writes, and what it takes for an answer.
+//!
+//! Used by the sink next door; docs/exec-protocol.md is its contract. Invariant: an answer is either exactly one outcome
+//! per event of that very batch, or an error that says what was wrong with it.
+
+use std::io::Write as _;
+
+use litepost_core::{EventRef, Outcome, Rejection, RetryHint, TRACEBACK_MARK, Unavailable, UnavailableKind};
+use serde::Deserialize;
+
+use super::Launch;
+use crate::shared::encode::{self, Format};
+use crate::sink::SinkContext;
+
+/// The protocol's version.
+pub(super) const PROTOCOL: u32 = 1;
+/// The handler hosts' extension of the protocol: attempt numbers, tracebacks, cancellations and concurrent calls. Each side
+/// uses it only if the other one has named it in the first exchange.
+pub(super) const HANDLER_REVISION: u32 = 2;
+/// So much of a wrong line is shown, and of what is wrong with it: either can be as long as the program likes.
+const SHOWN_CHARS: usize = 200;
+
+/// The first line.
+pub(super) fn hello(launch: &Launch, context: &SinkContext) -> Vec<u8> {
+    let mut line = serde_json::json!({ "hello": {
+        "protocol": PROTOCOL,
+        "litepost": env!("CARGO_PKG_VERSION"),
+        "destination": &*context.destination,
+        "origin": &*context.origin,
+        "epoch": context.epoch,
+        "lane": context.lane.index,
+        "lanes": context.lane.count,
+        "statements": launch.statements,
+        "options": launch.options.expose(),
+    }})
+    .to_string()
+    .into_bytes();
+    line.push(b'\n');
+    line
+}
+
+/// A batch.
+pub(super) fn batch(number: u64, events: &[EventRef], origin: &str) -> Vec<u8> {
+    let mut line = Vec::with_capacity(64 + events.len() * 256);
+    // Writing to a Vec cannot fail.
+    let _ = write!(line, "{{\"batch\":{number},\"events\":[");
+    for (at, event) in events.iter().enumerate() {
+        if at > 0 {
+            line.push(b',');
+        }
+        encode::push_event(&mut line, event, Format::Json, origin);
+    }
+    line.extend_from_slice(b"]}\n");
+    line
+}
+
+/// A batch of one event for a handler host.
+pub(super) fn call(number: u64, attempt: u32, event: &EventRef, origin: &str) -> Vec<u8> {
+    let mut line = Vec::with_capacity(event.weight() + 128);
+    // Writing to a Vec cannot fail.
+    let _ = write!(line, "{{\"batch\":{number},\"attempt\":{attempt},\"events\":[");
+    encode::push_event(&mut line, event, Format::Json, origin);
+    line.extend_from_slice(b"]}\n");
+    line
+}
+
+/// Asks a handler host to cancel a call.
+pub(super) fn cancel(number: u64) -> Vec<u8> {
+    format!("{{\"cancel\":{number}}}\n").into_bytes()
+}
+
+/// One batch for the Python host, made of the deliveries of several lanes. `parts` has the origin and the length of each.
+pub(super) fn joined(number: u64, parts: &[(&str, &[EventRef])]) -> Vec<u8> {
+    let lengths: Vec<_> = parts.iter().map(|(origin, events)| (origin, events.len())).collect();
+    let mut line = format!("{{\"batch\":{number},\"parts\":{},\"events\":[", serde_json::json!(lengths)).into_bytes();
+    let events = parts.iter().flat_map(|(origin, events)| events.iter().map(move |event| (origin, event)));
+    for (at, (origin, event)) in events.enumerate() {
+        if at > 0 {
+            line.push(b',');
+        }
+        encode::push_event(&mut line, event, Format::Json, origin);
+    }
+    line.extend_from_slice(b"]}\n");
+    line
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Greeting {
+    ready: Option<Ready>,
+    error: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Ready {
+    protocol: u32,
+    #[serde(default)]
+    revision: u32,
+}
+
+/// Reads the answer to the first line, and returns the program's [`HANDLER_REVISION`]. The error is the program's own, or
+/// what is wrong with its line.
+pub(super) fn ready(line: &[u8]) -> Result<u32, String> {
+    let greeting: Greeting = serde_json::from_slice(line)
+        .map_err(|error| format!("replied to the hello with {}: {}", shown(line), cut(&error.to_string())))?;
+    match greeting {
+        Greeting { error: Some(error), .. } => Err(format!("cannot start: {error}")),
+        Greeting { ready: Some(Ready { protocol: PROTOCOL, revision }), .. } => Ok(revision),
+        Greeting { ready: Some(Ready { protocol, .. }), .. } => {
+            Err(format!("uses protocol version {protocol}, expected {PROTOCOL}"))
+        }
+        Greeting { .. } => Err(format!("replied to the hello with {}", shown(line))),
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Answer {
+    batch: u64,
+    outcomes: Option<Vec<Said>>,
+    unavailable: Option<String>,
+    #[serde(default)]
+    retry_after_ms: Option<u32>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Said {
+    #[serde(default)]
+    ok: bool,
+    #[serde(default)]
+    deferred: bool,
+    rejected: Option<String>,
+    unavailable: Option<String>,
+    #[serde(default)]
+    code: Option<String>,
+    #[serde(default)]
+    permanent: bool,
+    traceback: Option<String>,
+    #[serde(default)]
+    retry_after_ms: Option<u32>,
+}
+
+/// Reads the answer to batch `number` of `count` events.
+pub(super) fn outcomes(line: &[u8], number: u64, count: usize) -> Result<Vec<Outcome>, String> {
+    let answer: Answer = serde_json::from_slice(line)
+        .map_err(|error| format!("replied to batch {number} with {}: {}", shown(line), cut(&error.to_string())))?;
+    if answer.batch != number {
+        return Err(format!("replied to batch {} instead of batch {number}", answer.batch));
+    }
+    answer_to_outcomes(answer, count)
+}
+
+/// Reads a handler host's answer to any of its calls: the call's number and its outcome.
+pub(super) fn reply(line: &[u8]) -> Result<(u64, Outcome), String> {
+    let answer: Answer = serde_json::from_slice(line)
+        .map_err(|error| format!("replied with {}: {}", shown(line), cut(&error.to_string())))?;
+    let number = answer.batch;
+    match answer_to_outcomes(answer, 1)?.pop() {
+        None | Some(Outcome::Deferred) => Err(format!("deferred the only event of batch {number}")),
+        Some(outcome) => Ok((number, outcome)),
+    }
+}
+
+fn answer_to_outcomes(answer: Answer, count: usize) -> Result<Vec<Outcome>, String> {
+    let number = answer.batch;
+    let said = match answer {
+        Answer { unavailable: Some(message), outcomes: None, retry_after_ms, .. } => {
+            let mut trouble = Unavailable::new(UnavailableKind::Server, message);
+            trouble.retry_after_ms = retry_after_ms.map(i64::from);
+            return Ok(vec![Outcome::Unavailable(trouble); count]);
+        }
+        Answer { outcomes: Some(said), unavailable: None, .. } => said,
+        Answer { .. } => {
+            return Err(format!("replied to batch {number} with neither outcomes nor unavailable, or with both"));
+        }
+    };
+    if said.len() != count {
+        return Err(format!("returned {} outcomes for the {count} events of batch {number}", said.len()));
+    }
+    said.into_iter().enumerate().map(|(at, said)| outcome(said, at, number)).collect()
+}
+
+fn outcome(said: Said, at: usize, number: u64) -> Result<Outcome, String> {
+    match said {
+        Said { ok: true, deferred: false, rejected: None, unavailable: None, .. } => Ok(Outcome::Delivered),
+        Said { ok: false, deferred: true, rejected: None, unavailable: None, .. } => Ok(Outcome::Deferred),
+        Said { ok: false, deferred: false, rejected: None, unavailable: Some(message), retry_after_ms, .. } => {
+            let mut trouble = Unavailable::new(UnavailableKind::Server, message);
+            trouble.retry_after_ms = retry_after_ms.map(i64::from);
+            Ok(Outcome::Unavailable(trouble))
+        }
+        Said {
+            ok: false,
+            deferred: false,
+            rejected: Some(message),
+            unavailable: None,
+            code,
+            permanent,
+            traceback,
+            retry_after_ms,
+        } => Ok(Outcome::Rejected(Rejection {
+            code: code.unwrap_or_else(|| "rejected".into()),
+            message: traceback.map_or_else(|| message.clone(), |text| format!("{message}{TRACEBACK_MARK}{text}")),
+            retry: if permanent { RetryHint::Never } else { RetryHint::Policy },
+            retry_after_ms: retry_after_ms.map(i64::from),
+        })),
+        Said { .. } => Err(format!(
+            "outcome {} of batch {number} is not exactly one of \"ok\": true, \"rejected\": \"why\", \"deferred\": true, \
+             \"unavailable\": \"why\"",
+            at + 1
+        )),
+    }
+}
+
+fn shown(line: &[u8]) -> String {
+    let text = String::from_utf8_lossy(line);
+    // (Escapes take up to ten times the room of what they stand for.)
+    cut(&format!("{:?}", text.trim_end()))
+}
+
+/// The beginning, with an ellipsis where something is left out.
+fn cut(text: &str) -> String {
+    match text.char_indices().nth(SHOWN_CHARS) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
+/// Whatever a program writes is one outcome per event, or an error that does not repeat all of it.
+///
+/// # Panics
+///
+/// When it is not so.
+#[cfg(any(test, fuzzing))]
+pub fn feed(line: &[u8], count: usize) {
+    let short = |why: &str| assert!(why.chars().count() < 600, "an error repeats everything: {}", why.len());
+    match outcomes(line, 7, count) {
+        Ok(outcomes) => assert_eq!(outcomes.len(), count, "one per event"),
+        Err(why) => short(&why),
+    }
+    if let Err(why) = reply(line) {
+        short(&why);
+    }
+    match ready(line) {
+        // What the program itself says of its start is shortened where it is kept.
+        Err(why) if !why.starts_with("cannot start: ") => short(&why),
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_outcome_per_event_or_an_exact_reason() {
+        let read = |line: &str, count| outcomes(line.as_bytes(), 7, count);
+        let good = r#"{"batch":7,"outcomes":[{"ok":true},{"rejected":"no","code":"23505","permanent":true},{"deferred":true}]}"#;
+        let found = read(good, 3).unwrap();
+        assert_eq!(found[0], Outcome::Delivered);
+        assert_eq!(found[1], Outcome::Rejected(Rejection::never("23505", "no")));
+        assert_eq!(found[2], Outcome::Deferred);
+        assert_eq!(read(good, 2).unwrap_err(), "returned 3 outcomes for the 2 events of batch 7");
+        for (line, why) in [
+            (r#"{"batch":6,"outcomes":[]}"#, "replied to batch 6 instead of batch 7"),
+            ("Hello!", "replied to batch 7 with \"Hello!\""),
+            (r#"{"batch":7}"#, "neither outcomes nor unavailable"),
+            (r#"{"batch":7,"outcomes":[{"ok":false}]}"#, "outcome 1 of batch 7 is not exactly one of"),
+            (r#"{"batch":7,"outcomes":[{"ok":true,"rejected":"x"}]}"#, "outcome 1 of batch 7 is not exactly one of"),
+            (r#"{"batch":7,"outcomes":[{"okay":true}]}"#, "unknown field `okay`"),
+        ] {
+            let error = read(line, 1).unwrap_err();
+            assert!(error.contains(why), "{error}");
+        }
+        // Neither a field's name nor escapes make an error as long as the line.
+        feed(format!(r#"{{"batch":7,"outcomes":[{{"{}":true}}]}}"#, "x".repeat(5_000)).as_bytes(), 1);
+        feed("\u{7}".repeat(5_000).as_bytes(), 1);
+        let away = read(r#"{"batch":7,"unavailable":"down","retry_after_ms":500}"#, 2).unwrap();
+        assert!(
+            matches!(&away[..], [Outcome::Unavailable(a), Outcome::Unavailable(_)] if a.retry_after_ms == Some(500))
+        );
+    }
+
+    #[test]
+    fn a_program_of_another_version_is_not_spoken_to() {
+        assert_eq!(ready(br#"{"ready":{"protocol":1}}"#), Ok(0));
+        assert!(ready(br#"{"ready":{"protocol":2}}"#).unwrap_err().contains("version 2"));
+        assert_eq!(ready(br#"{"error":"no module named x"}"#).unwrap_err(), "cannot start: no module named x");
+        assert!(ready(b"usage: deliver [-h]").unwrap_err().contains("\"usage: deliver [-h]\""));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn fuzz_exec(at in 0..90_usize, bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..6), count in 0..4_usize) {
+            let good = br#"{"batch":7,"outcomes":[{"ok":true},{"rejected":"no","code":"23505","permanent":true},{"deferred":true}]}"#;
+            let mut line = good.to_vec();
+            line.splice(at..(at + bytes.len()).min(good.len()), bytes);
+            feed(&line, count);
+            let bomb = format!("{{\"batch\":7,\"outcomes\":{}", "[".repeat(100_000));
+            proptest::prop_assert!(outcomes(bomb.as_bytes(), 7, count).is_err());
+        }
+    }
+}

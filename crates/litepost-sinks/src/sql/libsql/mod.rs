@@ -1,0 +1,59 @@
+//! `libsql` (also called `turso`): executes statement events in a libSQL or Turso database over Hrana, each exactly
+//! once.
+//!
+//! A delivery is one request: BEGIN, each statement on the success of the one before, the ledger's row, COMMIT, and
+//! ROLLBACK when that did not succeed. A request whose answer is lost is found in the ledger or is not there at all.
+
+mod request;
+mod session;
+mod trial;
+
+use std::sync::Arc;
+
+use litepost_core::Unavailable;
+use litepost_sql::TimeLimits;
+use litepost_sql::libsql::client::Client;
+use litepost_sql::libsql::{Connection, Database};
+
+use self::session::HranaSession;
+use super::shared::{self, Options, Server, within};
+use crate::inspect::Finding;
+use crate::sink::{SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+
+pub(crate) const LIBSQL: SinkType = SinkType {
+    name: "libsql",
+    summary: "executes statement events in libSQL or Turso, over HTTP",
+    acknowledged: "the server has committed the statement and its ledger row",
+    duplicates: "none, because the ledger commits with the statements. With `dedupe = \"none\"`, a crash can repeat \
+        recent statements",
+    statements: true,
+    connection_schema: || schemars::schema_for!(Connection),
+    build,
+};
+
+pub(crate) const TURSO: SinkType = SinkType { name: "turso", summary: "alias of `libsql`", ..LIBSQL };
+
+fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
+    Ok(shared::factory(Database::new(settings)?, Options::read_with_outbox_seq(settings)?))
+}
+
+impl Server for Database {
+    type Session = HranaSession;
+
+    fn limits(&self) -> TimeLimits {
+        self.limits
+    }
+
+    async fn session(&self, _read_only: bool) -> Result<HranaSession, Unavailable> {
+        let late = format!("{self}: no answer within {} ms", self.limits.connect.as_millis());
+        within(self.limits.connect, late, Client::connect(self)).await.map(HranaSession::new)
+    }
+
+    async fn inspect(&self, _: &SinkContext, _: &Options) -> Result<(HranaSession, Vec<Finding>), Unavailable> {
+        let mut session = self.session(true).await?;
+        let hint = "use a token with write access, and check that the database is not blocked or over its quota";
+        let refusal = session.refuses_writes().await;
+        let found = refusal.map(|why| Finding::broken(format!("the server refuses writes: {}", why.message), hint));
+        Ok((session, Vec::from_iter(found)))
+    }
+}

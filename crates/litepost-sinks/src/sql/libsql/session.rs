@@ -1,0 +1,359 @@
+//! A session over Hrana: one request per transaction, on a stream that is kept as long as the server keeps it.
+//!
+//! Made by the factory, driven by `sinks::sql`. Invariants: between two pipelines no transaction is open, so a stream
+//! that expires loses nothing; COMMIT runs only when every statement and the ledger's fence before it have succeeded.
+
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use litepost_core::{Rejection, RetryHint, Unavailable, UnavailableKind, Value};
+use litepost_sql::Fault;
+use litepost_sql::dialect::{Dialect, may_compile_later};
+use litepost_sql::libsql::client::{Client, Refusal, Stream};
+use litepost_sql::libsql::wire::{self, BatchResult, Error, Outcome, Request, Response, Stmt, StmtResult};
+use litepost_sql::libsql::{errors, proxied};
+
+use super::request::{self, Item, pipeline, returning, unstored};
+use super::trial;
+use crate::sql::shared::affinity::{self, Affinities};
+use crate::sql::shared::{Failure, Session, Work};
+
+/// Changes no row, but needs the permission to write.
+const WRITE_NOTHING: &str = "UPDATE litepost_ledger SET token = token WHERE 0";
+/// Finds a trigger that raises the message `?1`.
+const RAISED: &str =
+    "SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND instr(sql, replace(?1, char(39), char(39, 39))) > 0";
+
+pub(crate) struct HranaSession {
+    client: Client,
+    stream: Stream,
+    /// Whether SQL texts are stored on the server. Off once it has refused to store one.
+    stores: bool,
+}
+
+/// Why a transaction did not commit, by the batch's own items.
+enum Stop {
+    /// This item failed.
+    Item(usize, Rejection),
+    /// No single item is known to be at fault.
+    Other(Failure),
+}
+
+impl From<Unavailable> for Stop {
+    fn from(why: Unavailable) -> Self {
+        Self::Other(Failure::Unavailable(why))
+    }
+}
+
+impl HranaSession {
+    pub(super) fn new(client: Client) -> Self {
+        Self { stores: client.is_whole(), client, stream: Stream::default() }
+    }
+
+    /// Why the server would refuse every write, if it would. Changes nothing.
+    pub(super) async fn refuses_writes(&mut self) -> Option<Unavailable> {
+        match self.run(WRITE_NOTHING, &[], false).await {
+            Err(Fault::Unavailable(why)) if why.kind != UnavailableKind::Busy => Some(why),
+            _ => None,
+        }
+    }
+
+    /// One pipeline on the kept stream. A stream that the server no longer knows had no transaction open, so the same
+    /// requests go out once more on a new one. `build` is told which texts the stream has stored.
+    async fn send<'a, F>(&mut self, build: F) -> Result<Vec<Outcome>, Refusal>
+    where
+        F: Fn(&HashMap<String, i32>) -> Vec<Request<'a>>,
+    {
+        let had_baton = self.stream.baton.is_some();
+        let requests = build(&self.stream.stored);
+        match self.client.pipeline(&mut self.stream, &requests).await {
+            Err(refusal) if had_baton && refusal.is_lost_stream() => {
+                self.stream = Stream::default();
+                self.client.pipeline(&mut self.stream, &build(&HashMap::new())).await
+            }
+            Err(refusal) => {
+                self.stream = Stream::default();
+                Err(refusal)
+            }
+            answer => answer,
+        }
+    }
+
+    /// Ends the stream, and on the server what it may still hold.
+    async fn end_stream(&mut self) {
+        if self.stream.baton.is_some() {
+            // A server that cannot hear it lets the stream expire.
+            let _ = self.client.pipeline(&mut self.stream, &[Request::Close]).await;
+        }
+        self.stream = Stream::default();
+    }
+
+    async fn run(&mut self, sql: &str, values: &[Value], want_rows: bool) -> Result<StmtResult, Fault> {
+        let args = wire::encode_all(values).map_err(Fault::Rejected)?;
+        let sent = self.send(|_| {
+            vec![Request::Execute { stmt: Stmt { sql: Some(sql), sql_id: None, args: args.clone(), want_rows } }]
+        });
+        match sent.await.map_err(|refusal| Fault::Unavailable(refusal.why))?.into_iter().next() {
+            Some(Outcome::Ok { response: Response::Execute { result } }) => Ok(result),
+            Some(Outcome::Error { error }) => Err(self.blame(&error, sql).await),
+            _ => Err(Fault::Unavailable(unfitting())),
+        }
+    }
+
+    /// Whose fault a failed statement is. Where the code does not say, the server is asked whether the statement
+    /// compiles: if it does, it failed at its own values; if not, it is no SQL, or something is missing in the database.
+    async fn blame(&mut self, error: &Error, sql: &str) -> Fault {
+        let error = self.clean(error);
+        match errors::by_code(&error) {
+            Some(fault) => fault,
+            None => self.explain(errors::rejection(&error), sql).await.map_or_else(Fault::Unavailable, Fault::Rejected),
+        }
+    }
+
+    /// Decides what an error without a useful code means for the event.
+    async fn explain(&mut self, rejection: Rejection, sql: &str) -> Result<Rejection, Unavailable> {
+        let retry = if !self.compiles(sql).await? {
+            if may_compile_later(sql, &rejection.message) { RetryHint::Hold } else { RetryHint::Never }
+        } else if rejection.code == proxied::CODE && !self.is_raised(proxied::message(&rejection.message)).await? {
+            // The primary may have a fault of its own.
+            RetryHint::Hold
+        } else {
+            RetryHint::Policy
+        };
+        Ok(Rejection { retry, ..rejection })
+    }
+
+    /// Whether `message` is that of a `RAISE` in a trigger.
+    async fn is_raised(&mut self, message: &str) -> Result<bool, Unavailable> {
+        let sent = self.send(|_| {
+            let args = vec![wire::Wire::Text { value: message.to_owned() }];
+            vec![Request::Execute { stmt: Stmt { args, want_rows: true, ..Stmt::plain(RAISED) } }]
+        });
+        let found = sent.await.map_err(|refusal| refusal.why)?.into_iter().next();
+        let Some(Outcome::Ok { response: Response::Execute { result } }) = found else { return Ok(false) };
+        Ok(!message.is_empty() && !result.rows.is_empty())
+    }
+
+    async fn compiles(&mut self, sql: &str) -> Result<bool, Unavailable> {
+        let explain = format!("EXPLAIN {sql}");
+        let whole = self.client.is_whole();
+        let sent = self.send(|_| {
+            vec![if whole {
+                Request::Describe { sql }
+            } else {
+                // What it prints is of no interest; that it can is.
+                Request::Execute { stmt: Stmt::plain(&explain) }
+            }]
+        });
+        match sent.await.map_err(|refusal| refusal.why)?.into_iter().next() {
+            Some(Outcome::Ok { .. }) => Ok(true),
+            Some(Outcome::Error { error }) => match errors::by_code(&error) {
+                Some(Fault::Unavailable(u)) => Err(u),
+                _ => Ok(false),
+            },
+            None => Err(unfitting()),
+        }
+    }
+
+    /// BEGIN, the items, COMMIT, ROLLBACK: each on the success of the one before. `events` of the items are events.
+    async fn transaction(&mut self, items: &[Item<'_>], events: usize) -> Result<(), Stop> {
+        let texts = if self.stores { returning(items) } else { Vec::new() };
+        if !request::has_room(&texts, &self.stream.stored) {
+            self.end_stream().await;
+        }
+        let sent = self.send(|stored| pipeline(items, &texts, stored)).await;
+        let last = match sent {
+            // A server with lower limits has not stored a text, and refuses the batch that refers to it.
+            Err(refusal) if refusal.status == Some(400) && !texts.is_empty() => None,
+            Ok(answer) if answer.iter().rev().skip(1).any(|outcome| matches!(outcome, Outcome::Error { .. })) => None,
+            // Fewer statements may fit; one alone that does not never will.
+            Err(refusal) if refusal.status == Some(413) => {
+                return Err(Stop::Other(Failure::Whole(Rejection::never("413", refusal.why.message))));
+            }
+            Err(refusal) if refusal.is_unencodable_result() && events > 0 && request::may_return_rows(items) => {
+                return Err(Stop::Other(Failure::Whole(Rejection::new("500", refusal.why.message))));
+            }
+            Err(refusal) => return Err(refusal.why.into()),
+            Ok(mut answer) => answer.pop(),
+        };
+        let Some(last) = last else {
+            self.end_stream().await;
+            self.stores = false;
+            return Box::pin(self.transaction(items, events)).await;
+        };
+        if self.stream.baton.is_some() {
+            for (sql, id) in unstored(&texts, &self.stream.stored) {
+                self.stream.stored.insert(sql.to_owned(), id);
+            }
+        }
+        let steps = items.len() + 3;
+        match last {
+            Outcome::Ok { response: Response::Batch { result } }
+                if result.step_results.len() == steps && result.step_errors.len() == steps =>
+            {
+                self.judge(&result, items, events).await
+            }
+            Outcome::Ok { .. } => Err(unfitting().into()),
+            Outcome::Error { error } => {
+                // The batch may have left its transaction open.
+                self.end_stream().await;
+                Err(self.refused_whole(&error, items, events).await)
+            }
+        }
+    }
+
+    /// Explains an error that the server reports for the whole batch.
+    async fn refused_whole(&mut self, error: &Error, items: &[Item<'_>], events: usize) -> Stop {
+        let error = &self.clean(error);
+        if let Some(smaller) = errors::too_much(error, events, request::may_return_rows(items)) {
+            return Stop::Other(Failure::Whole(smaller));
+        }
+        match errors::by_code(error) {
+            Some(Fault::Rejected(_)) => {
+                self.find_unparsed(items).await.unwrap_or_else(|| errors::unavailable(error).into())
+            }
+            _ => errors::unavailable(error).into(),
+        }
+    }
+
+    /// sqld parses every statement before it runs any, and does not say which one it refuses. This has each distinct
+    /// text parsed by itself, in one pipeline.
+    async fn find_unparsed(&mut self, items: &[Item<'_>]) -> Option<Stop> {
+        let mut seen = HashSet::new();
+        let distinct: Vec<usize> = (0..items.len()).filter(|&at| seen.insert(items[at].sql)).collect();
+        let sent = self.send(|_| distinct.iter().map(|&at| request::parse_only(items[at].sql)).collect()).await;
+        sent.ok()?.iter().zip(distinct).find_map(|(outcome, at)| match outcome {
+            Outcome::Error { error } => match errors::by_code(&self.clean(error)) {
+                Some(Fault::Rejected(rejection)) => Some(Stop::Item(at, rejection)),
+                _ => None,
+            },
+            Outcome::Ok { .. } => None,
+        })
+    }
+
+    fn clean(&self, error: &Error) -> Error {
+        Error { message: self.client.clean_text(&error.message), code: error.code.clone() }
+    }
+
+    async fn judge(&mut self, result: &BatchResult, items: &[Item<'_>], events: usize) -> Result<(), Stop> {
+        let failed = |at: usize| result.step_errors.get(at).and_then(Option::as_ref);
+        let ran = |at: usize| result.step_results.get(at).is_some_and(Option::is_some);
+        let (commit, rollback) = (items.len() + 1, items.len() + 2);
+        if ran(commit) && (0..commit).all(&ran) {
+            return Ok(());
+        }
+        if failed(rollback).is_some() {
+            // Either the statement has ended the transaction itself, or the connection is in a bad way.
+            self.end_stream().await;
+        }
+        let Some((at, error)) = (0..=commit).find_map(|at| Some((at, self.clean(failed(at)?)))) else {
+            return Err(unfitting().into());
+        };
+        if at == 0 {
+            return Err(errors::unavailable(&error).into());
+        }
+        if let Some(smaller) = errors::too_much(&error, events, request::may_return_rows(items)) {
+            return Err(Stop::Other(Failure::Whole(smaller)));
+        }
+        if let Some(item) = items.get(at - 1) {
+            return Err(match self.blame(&error, item.sql).await {
+                Fault::Unavailable(u) => u.into(),
+                Fault::Rejected(r) => Stop::Item(at - 1, r),
+            });
+        }
+        Err(match errors::by_code(&error) {
+            // Deferred constraints speak here.
+            Some(Fault::Rejected(r)) => Stop::Other(Failure::Whole(r)),
+            // A server without SQLite's codes: as with its statements, the events are taken to be wrong.
+            None if !self.client.is_whole() => Stop::Other(Failure::Whole(errors::rejection(&error))),
+            _ => errors::unavailable(&error).into(),
+        })
+    }
+}
+
+fn unfitting() -> Unavailable {
+    Unavailable::new(UnavailableKind::Server, "the server's response does not match the request")
+}
+
+impl Session for HranaSession {
+    fn dialect(&self) -> Dialect {
+        Dialect::Sqlite
+    }
+
+    /// The transaction commits before anybody has seen its counts: the ledger's fence fails by itself.
+    fn counts_rows(&self) -> bool {
+        false
+    }
+
+    fn create(&mut self, ddl: &'static str) -> BoxFuture<'_, Result<(), Fault>> {
+        Box::pin(async move {
+            // In one transaction: half a ledger would be taken for a whole one.
+            let statements = ddl.split(';').map(str::trim).filter(|sql| !sql.is_empty());
+            let items: Vec<Item<'_>> = statements.map(|sql| Item { sql, args: Vec::new(), returns: false }).collect();
+            self.transaction(&items, 0).await.map_err(|stop| match stop {
+                Stop::Item(_, r) | Stop::Other(Failure::Step(_, r) | Failure::Whole(r)) => Fault::Rejected(r),
+                Stop::Other(Failure::Unavailable(u)) => Fault::Unavailable(u),
+                Stop::Other(Failure::Guard) => Fault::Unavailable(unfitting()),
+            })
+        })
+    }
+
+    fn query<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<Vec<Vec<Value>>, Fault>> {
+        Box::pin(async move {
+            let result = self.run(sql, values, true).await?;
+            Ok(result.rows.into_iter().map(|row| row.into_iter().map(wire::decode).collect()).collect())
+        })
+    }
+
+    fn execute<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<u64, Fault>> {
+        Box::pin(async move { Ok(self.run(sql, values, false).await?.affected_row_count) })
+    }
+
+    fn apply<'a>(&'a mut self, work: &'a Work<'a>) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            let mut items = Vec::with_capacity(work.steps.len() + work.guards.len());
+            // For each item before the ledger's: its step, and the step's error if the item is a check of a value.
+            let mut owners: Vec<(usize, Option<Rejection>)> = Vec::with_capacity(work.steps.len());
+            let mut affinities = Affinities::default();
+            for (at, step) in work.steps.iter().enumerate() {
+                let encode = |values: &[Value]| wire::encode_all(values).map_err(|r| Failure::Step(at, r));
+                for check in affinities.checks(step) {
+                    items.push(Item { sql: affinity::CHECK, args: encode(&check.values)?, returns: true });
+                    owners.push((at, Some(check.rejection)));
+                }
+                affinities.note(&step.text.sql);
+                items.push(Item { sql: &step.text.sql, args: encode(&step.values)?, returns: false });
+                owners.push((at, None));
+            }
+            for guard in work.guards {
+                let args = wire::encode_all(&guard.values).map_err(Failure::Whole)?;
+                items.push(Item { sql: &guard.sql, args, returns: true });
+            }
+            self.transaction(&items, work.steps.len()).await.map_err(|stop| match stop {
+                Stop::Item(item, error) => match owners.into_iter().nth(item) {
+                    Some((at, None)) => Failure::Step(at, error),
+                    Some((at, Some(verdict))) if affinity::is_verdict(&error.message) => Failure::Step(at, verdict),
+                    // The column's type cannot be read: the value is not written, and the event is not at fault.
+                    Some((at, Some(_))) => Failure::Step(at, Rejection { retry: RetryHint::Hold, ..error }),
+                    None => Failure::Guard,
+                },
+                Stop::Other(failure) => failure,
+            })
+        })
+    }
+
+    fn apply_within<'a>(&'a mut self, work: &'a Work<'a>, limit: Duration) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            // Without streams, the write lock cannot be taken before the statement is sent.
+            if let ([step], true) = (work.steps, self.client.is_whole()) {
+                trial::dry_run(&self.client, step, limit).await?;
+            }
+            self.apply(work).await
+        })
+    }
+
+    fn close(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(self.end_stream())
+    }
+}

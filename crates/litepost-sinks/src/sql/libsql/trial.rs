@@ -1,0 +1,62 @@
+//! Finds out whether a statement runs longer than a limit, on a server that has no request to stop it.
+//!
+//! Called by the session for a trial. The statement runs on a stream of its own that already holds the write lock, so none of its
+//! time is a lock wait. Invariant: no COMMIT is ever sent on that stream, so an abandoned statement changes nothing.
+
+use std::time::Duration;
+
+use litepost_core::{Unavailable, UnavailableKind};
+use litepost_sql::libsql::client::{Client, Stream};
+use litepost_sql::libsql::errors;
+use litepost_sql::libsql::wire::{self, Batch, Condition, Error, Outcome, Request, Response, Step, Stmt};
+use tokio::time::timeout;
+
+use crate::clock;
+use crate::sql::shared::{Failure, Planned, timeouts};
+
+/// Runs `step` and rolls it back. `Ok` if there is enough time left to apply it.
+pub(super) async fn dry_run(client: &Client, step: &Planned, limit: Duration) -> Result<(), Failure> {
+    let args = wire::encode_all(&step.values).map_err(|rejection| Failure::Step(0, rejection))?;
+    let busy = |why: &str| Failure::Unavailable(Unavailable::new(UnavailableKind::Busy, why));
+    let (began, mut stream) = (clock::instant(), Stream::default());
+    let elapsed = || clock::instant().duration_since(began);
+    let locked = timeout(limit / 4, lock(client, &mut stream)).await;
+    locked.map_err(|_| busy("the write lock was not granted in time"))?.map_err(Failure::Unavailable)?;
+    let steps = vec![
+        // Starts a transaction if the server has ended the first one.
+        Step { condition: None, stmt: Stmt::plain("SAVEPOINT litepost_trial") },
+        Step { condition: Some(Condition::Ok { step: 0 }), stmt: Stmt { args, ..Stmt::plain(&step.text.sql) } },
+        Step { condition: None, stmt: Stmt::plain("ROLLBACK") },
+    ];
+    let requests = [Request::Batch { batch: Batch { steps } }, Request::Close];
+    // sqld interrupts a statement when its request is dropped.
+    let Ok(answer) = timeout(limit.saturating_sub(elapsed()), client.pipeline(&mut stream, &requests)).await else {
+        return Err(Failure::Step(0, timeouts::stopped(limit, "the server did not answer")));
+    };
+    if answer.map_err(|refusal| Failure::Unavailable(refusal.why))?.first().is_some_and(has_timed_out) {
+        return Err(Failure::Step(0, timeouts::stopped(elapsed(), "the server's transaction timeout was reached")));
+    }
+    if elapsed() > limit / 2 { Err(busy("a slow statement finished its trial and will be sent again")) } else { Ok(()) }
+}
+
+async fn lock(client: &Client, stream: &mut Stream) -> Result<(), Unavailable> {
+    let begin = [Request::Execute { stmt: Stmt::plain("BEGIN IMMEDIATE") }];
+    match client.pipeline(stream, &begin).await.map_err(|refusal| refusal.why)?.pop() {
+        Some(Outcome::Error { error }) => {
+            Err(errors::unavailable(&Error { message: client.clean_text(&error.message), ..error }))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Whether the server ended the transaction while the statement ran.
+fn has_timed_out(outcome: &Outcome) -> bool {
+    let is_timeout = |error: &Error| errors::unavailable(error).kind == UnavailableKind::Timeout;
+    match outcome {
+        Outcome::Error { error } => is_timeout(error),
+        Outcome::Ok { response: Response::Batch { result } } => {
+            matches!(&result.step_errors[..], [None, rest @ ..] if rest.iter().flatten().any(is_timeout))
+        }
+        Outcome::Ok { .. } => false,
+    }
+}

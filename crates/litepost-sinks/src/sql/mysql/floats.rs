@@ -1,0 +1,63 @@
+//! Finds the stored parameters that MySQL or MariaDB converts to a float first.
+//!
+//! Called through `tables`, once the columns of the statement's tables are known. Invariant: a parameter is refused only if the
+//! statement, a column or the server shows a float next to it, and the conversion would change its value.
+
+use litepost_core::{Rejection, Value};
+use litepost_sql::dialect::{Class, Operand, Store};
+
+use crate::sql::shared::{Columns, FromFloat, Holds, Planned};
+
+/// Refuses a value of `step` that a float would change. `is_float` tells whether the parameter of a store becomes one.
+pub(super) fn check(columns: &Columns, step: &Planned, is_float: impl Fn(&Store) -> bool) -> Result<(), Rejection> {
+    for store in step.writes.stores.iter().filter(|store| !store.value.operands.is_empty()) {
+        let at = store.value.parameter;
+        let Some((_, column)) = columns.find(&step.writes, store).filter(|(_, column)| !column.is_float) else {
+            continue;
+        };
+        let conversion = match column.holds {
+            Holds::Whole => FromFloat::Whole,
+            Holds::Scaled(_) => FromFloat::Shortest,
+            _ if column.is_text => FromFloat::Text,
+            _ => continue,
+        };
+        let checked = match step.values.get(at) {
+            Some(Value::Integer(integer)) => conversion.check(&integer.to_string(), false, &column.name, at + 1),
+            Some(Value::Text(text) | Value::Decimal(text) | Value::Json(text)) => {
+                conversion.check(text, false, &column.name, at + 1)
+            }
+            _ => Ok(()),
+        };
+        if checked.is_err() && store.value.is_taken(&step.values) && is_float(store) {
+            return checked;
+        }
+    }
+    Ok(())
+}
+
+/// Whether the operands next to the parameter of `store` make it a float.
+pub(super) fn is_converted(columns: &Columns, step: &Planned, store: &Store, is_mariadb: bool) -> bool {
+    let bound = |at: usize| match step.values.get(at)? {
+        Value::Null => None,
+        Value::Real(_) => Some(Class::Double),
+        Value::Integer(_) | Value::Bool(_) => Some(Class::Exact),
+        _ => Some(Class::Text),
+    };
+    let has = |class: Class| {
+        store.value.operands.iter().any(|operand| match operand {
+            Operand::Known(known) => *known == class,
+            Operand::Parameter(at) => bound(*at) == Some(class),
+            Operand::Column(name) => columns.named(&step.writes, name).any(|column| match column.holds {
+                _ if column.is_float => class == Class::Double,
+                Holds::Whole | Holds::Scaled(_) => class == Class::Exact,
+                _ => column.is_text && class == Class::Text,
+            }),
+        })
+    };
+    // MariaDB takes a parameter's type from its value. It compares text with numbers as floats; otherwise text stays text.
+    match (is_mariadb, store.value.is_compared) {
+        (true, true) => has(Class::Double) || has(Class::Text) && has(Class::Exact),
+        (true, false) => has(Class::Double) && bound(store.value.parameter) != Some(Class::Text),
+        (false, _) => has(Class::Double),
+    }
+}

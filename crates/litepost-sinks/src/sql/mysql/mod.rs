@@ -1,0 +1,103 @@
+//! `mysql`: executes statement events in MySQL or MariaDB, each exactly once.
+//!
+//! Each transaction runs in strict mode and UTC. Equal plain INSERTs of a batch travel as one statement of several rows: rows
+//! of one statement are treated one after the other, triggers included, so no table can tell the difference. Tables
+//! that cannot be rolled back (MyISAM, Aria) are refused with a ledger, since they would apply a failed batch.
+
+mod brackets;
+mod compound;
+mod floats;
+mod ignore;
+mod inspect;
+mod limit;
+mod prepared;
+mod session;
+mod tables;
+mod types;
+
+use std::sync::Arc;
+
+use litepost_core::{Unavailable, UnavailableKind, Value};
+use litepost_sql::mysql::{Connection, Database};
+use litepost_sql::{TimeLimits, ledger};
+
+use self::session::MySqlSession;
+use super::shared::{self, Options, Server, within};
+use crate::inspect::Finding;
+use crate::sink::{SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+
+pub(crate) const TYPE: SinkType = SinkType {
+    name: "mysql",
+    summary: "executes statement events in MySQL or MariaDB (InnoDB tables)",
+    acknowledged: "the statement and its ledger row are committed",
+    duplicates: "none, because the ledger commits with the statements. With `dedupe = \"none\"`, a crash can repeat \
+        recent statements",
+    statements: true,
+    connection_schema: || schemars::schema_for!(Connection),
+    build,
+};
+
+struct MySql {
+    database: Database,
+    tables: Vec<String>,
+}
+
+fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
+    let server = MySql { database: Database::new(settings)?, tables: settings.tables.keys().cloned().collect() };
+    Ok(shared::factory(server, Options::read(settings)?))
+}
+
+impl MySql {
+    /// A table whose engine knows no rollback would keep the rows of a batch that failed.
+    async fn refuse_unsafe_tables(&self, session: &mut MySqlSession) -> Result<(), Unavailable> {
+        let names: Vec<Value> =
+            self.tables.iter().map(String::as_str).chain(ledger::TABLES).map(|t| Value::Text(t.into())).collect();
+        let found = session.without_rollback(&names).await.map_err(shared::unavailable)?;
+        match found {
+            None => Ok(()),
+            Some((table, engine)) => Err(Unavailable::new(
+                UnavailableKind::Denied,
+                format!(
+                    "the table {table} uses the engine {engine}, which cannot roll back a failed batch, so statements \
+                     cannot be applied exactly once; run ALTER TABLE {table} ENGINE = InnoDB, or set dedupe = \
+                     \"none\""
+                ),
+            )),
+        }
+    }
+}
+
+impl Server for MySql {
+    type Session = MySqlSession;
+
+    fn limits(&self) -> TimeLimits {
+        self.database.limits
+    }
+
+    async fn session(&self, _read_only: bool) -> Result<MySqlSession, Unavailable> {
+        let Database { url, limits, combines } = &self.database;
+        let late = format!("no connection within {} ms", limits.connect.as_millis());
+        within(limits.connect, late, MySqlSession::connect(url, limits.batch, *combines)).await
+    }
+
+    async fn prepare(&self, session: &mut MySqlSession, options: &Options) -> Result<(), Unavailable> {
+        if !options.keeps_ledger() {
+            return Ok(());
+        }
+        within(self.limits().batch, "information_schema did not answer in time", self.refuse_unsafe_tables(session))
+            .await
+    }
+
+    async fn inspect(&self, _: &SinkContext, options: &Options) -> Result<(MySqlSession, Vec<Finding>), Unavailable> {
+        let mut session = self.session(true).await?;
+        let unsafe_table = self.refuse_unsafe_tables(&mut session).await;
+        let mut found = Vec::from_iter(inspect::writes(session.conn().map_err(shared::unavailable)?, options).await?);
+        match unsafe_table {
+            Ok(()) => {}
+            Err(why) if why.kind != UnavailableKind::Denied => return Err(why),
+            Err(why) if options.keeps_ledger() => found.push(Finding::broken(why.message, "")),
+            Err(why) => found.push(Finding::weaker(why.message, "")),
+        }
+        Ok((session, found))
+    }
+}

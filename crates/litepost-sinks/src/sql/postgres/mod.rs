@@ -1,0 +1,79 @@
+//! `postgres`: executes statement events in PostgreSQL, each exactly once.
+//!
+//! Values are bound with the types that the server infers; what does not fit them without loss is rejected. Statements
+//! of a batch are pipelined. Nothing outlives a transaction, so a pooler in transaction mode needs no setting.
+
+mod block;
+mod describe;
+mod direct;
+mod exact;
+mod inspect;
+mod session;
+mod transaction;
+mod types;
+
+use std::sync::Arc;
+
+use litepost_core::Unavailable;
+use litepost_sql::TimeLimits;
+use litepost_sql::postgres::{Connected, Connection, Database, errors};
+
+use self::session::PostgresSession;
+use super::shared::{self, Options, Server, within};
+use crate::inspect::Finding;
+use crate::sink::{SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+
+const LATE: &str = "the server accepted the login but did not answer in time";
+
+pub(crate) const TYPE: SinkType = SinkType {
+    name: "postgres",
+    summary: "executes statement events in PostgreSQL",
+    acknowledged: "the statement and its ledger row are committed with `synchronous_commit` on",
+    duplicates: "none, because the ledger commits with the statements. With `dedupe = \"none\"`, a crash can repeat \
+        recent statements",
+    statements: true,
+    connection_schema: || schemars::schema_for!(Connection),
+    build,
+};
+
+fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
+    Ok(shared::factory(Database::new(settings)?, Options::read_with_outbox_seq(settings)?))
+}
+
+async fn start(database: &Database, connected: Connected, read_only: bool) -> Result<PostgresSession, Unavailable> {
+    // A pooler accepts the login before it has a server connection, so this may wait.
+    let direct = async { direct::is_direct(&connected.client).await.map_err(|error| errors::refused(&error)) };
+    let direct = within(database.limits.connect, LATE, direct).await?;
+    let begin = transaction::begin(&connected.settings, database.limits.batch, read_only);
+    Ok(PostgresSession::new(connected.client, begin, direct, database.combines))
+}
+
+impl Server for Database {
+    type Session = PostgresSession;
+
+    /// Enough to keep the server busy while the next batches are read and its answer travels.
+    const BATCHES_AT_ONCE: usize = 4;
+
+    fn limits(&self) -> TimeLimits {
+        self.limits
+    }
+
+    async fn session(&self, read_only: bool) -> Result<PostgresSession, Unavailable> {
+        let connected = if read_only { self.address.open(self.limits.connect).await? } else { self.connect().await? };
+        start(self, connected, read_only).await
+    }
+
+    async fn inspect(
+        &self,
+        context: &SinkContext,
+        options: &Options,
+    ) -> Result<(PostgresSession, Vec<Finding>), Unavailable> {
+        let connected = self.address.open(self.limits.connect).await?;
+        let tls = connected.tls_finding();
+        let mut session = start(self, connected, true).await?;
+        let obstacles = inspect::obstacles(&mut session, &context.destination, options);
+        let mut found = within(self.limits.batch, LATE, obstacles).await?;
+        found.extend(tls);
+        Ok((session, found))
+    }
+}

@@ -1,0 +1,78 @@
+//! Several batches of a delivery, each a transaction of its own, sent one behind the other.
+//!
+//! Part of the engine, for sessions that can. Invariant: each moves the ledger on from where the one before leaves it, so
+//! what commits is a beginning of the delivery, and nothing is known as applied that has not committed for good. What is wrong
+//! with a batch is found by trying it by itself.
+
+use std::slice;
+use std::time::Duration;
+
+use litepost_core::{EventRef, Unavailable, UnavailableKind};
+use litepost_sql::Fault;
+use litepost_store::failpoint::{self, Point};
+
+use super::{SqlSink, late, unavailable};
+use crate::clock;
+use crate::sql::shared::{Failure, Planned, Session, Work};
+
+/// Where a batch takes longer they are sent one by one: several would come close to the deadline of a delivery, and what they
+/// would save is little.
+pub(super) const SWIFT: Duration = Duration::from_millis(100);
+
+impl<S: Session> SqlSink<S> {
+    /// Commits what it can of `steps`, the statements of `events`, when they are more than one batch. Returns how many events
+    /// that were, from the first one on.
+    pub(super) async fn in_turn(&mut self, steps: &[&Planned], events: &[&EventRef]) -> Result<usize, Unavailable> {
+        let size = self.context.batch_events.max(1);
+        let Some(state) = self.ledger.as_mut().filter(|_| self.swift && steps.len() > size) else { return Ok(0) };
+        let (mut mark, mut parts) = (state.mark.clone(), Vec::new());
+        for last in events.chunks(size).filter_map(<[_]>::last) {
+            let (guard, after) = state.advance(&mark, last, clock::wall().0);
+            mark.clone_from(&after);
+            parts.push((guard, after));
+        }
+        let batches = steps.chunks(size).zip(&parts);
+        let works: Vec<Work<'_>> =
+            batches.map(|(steps, (guard, _))| Work { steps, guards: slice::from_ref(guard) }).collect();
+        if failpoint::hit(Point::RemoteBeforeApply) {
+            return Err(late(self.deadline));
+        }
+        let began = clock::instant();
+        let watch = self.timeouts.watch(events);
+        let applied = tokio::time::timeout(self.deadline, self.session.apply_in_turn(&works)).await;
+        let applied = applied.unwrap_or_else(|_| Err(late(self.deadline)));
+        match &applied {
+            Err(why) if why.kind == UnavailableKind::Timeout => drop(watch),
+            Ok(0) | Err(_) => watch.cancel(),
+            Ok(_) => watch.committed(),
+        }
+        let committed = applied?;
+        self.swift = clock::instant().duration_since(began) < SWIFT * u32::try_from(works.len()).unwrap_or(1);
+        // An answer that was lost after its effect.
+        if failpoint::hit(Point::RemoteAfterApply) {
+            return Err(late(self.deadline));
+        }
+        let all = committed == parts.len();
+        if let Some((_, after)) = parts.into_iter().take(committed).next_back() {
+            state.mark = after;
+            if !all {
+                self.make_durable().await?;
+            }
+        }
+        Ok(steps.len().min(committed * size))
+    }
+
+    /// A commit that changes nothing but the time of the ledger's row: what was committed before is durable with it.
+    pub(super) async fn make_durable(&mut self) -> Result<(), Unavailable> {
+        let Some(state) = &self.ledger else { return Ok(()) };
+        let guards = [state.ledger.hold(&state.mark)];
+        let work = Work { steps: &[], guards: &guards };
+        match tokio::time::timeout(self.deadline, self.session.apply(&work)).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(Failure::Unavailable(unavailable))) => Err(unavailable),
+            Ok(Err(Failure::Guard)) => Err(self.explain_guard().await),
+            Ok(Err(Failure::Step(_, refused) | Failure::Whole(refused))) => Err(unavailable(Fault::Rejected(refused))),
+            Err(_) => Err(late(self.deadline)),
+        }
+    }
+}

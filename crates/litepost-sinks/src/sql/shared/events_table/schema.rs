@@ -1,0 +1,221 @@
+//! The columns of an events table: creates the table, or checks an existing one.
+//!
+//! Invariant: an existing table is never altered. One that does not fit makes the destination unavailable, which costs
+//! no event an attempt.
+
+use litepost_core::{Unavailable, UnavailableKind, Value};
+use litepost_sql::Fault;
+use litepost_sql::dialect::Dialect;
+use litepost_sql::ledger::{integer, text};
+
+use super::EventsTable;
+use crate::inspect::Finding;
+use crate::sql::shared::Speak;
+
+/// A column's type in each database, and the types that an existing table may have instead.
+#[derive(Clone, Copy)]
+struct Type {
+    sqlite: &'static str,
+    postgres: &'static str,
+    mysql: &'static str,
+    accepted: &'static [&'static [&'static str]],
+}
+
+const TEXTS: &[&str] = &["text", "varchar", "character", "mediumtext", "longtext"];
+const TEXT: Type = Type { sqlite: "TEXT", postgres: "text", mysql: "longtext", accepted: &[TEXTS] };
+const INTEGER: Type =
+    Type { sqlite: "INTEGER", postgres: "bigint", mysql: "bigint", accepted: &[&["bigint", "integer", "int"]] };
+const BYTES: Type = Type {
+    sqlite: "BLOB",
+    postgres: "bytea",
+    mysql: "longblob",
+    accepted: &[&["bytea", "blob", "mediumblob", "longblob", "varbinary"]],
+};
+const JSON: Type = Type { sqlite: "TEXT", postgres: "jsonb", mysql: "json", accepted: &[&["json", "jsonb"], TEXTS] };
+const TIME: Type = Type {
+    sqlite: "TEXT",
+    postgres: "timestamptz",
+    mysql: "datetime(3)",
+    accepted: &[&["timestamp", "datetime"], TEXTS],
+};
+
+#[derive(Clone, Copy)]
+pub(super) struct Column {
+    name: &'static str,
+    kind: Type,
+    nullable: bool,
+}
+
+pub(super) const COLUMNS: [Column; 13] = [
+    Column::required("origin", Type { mysql: "varchar(64)", ..TEXT }),
+    Column::required("epoch", INTEGER),
+    Column::required("seq", INTEGER),
+    Column::required("id", Type { accepted: &[&["uuid"], TEXTS], ..TEXT }),
+    Column::required("topic", TEXT),
+    Column::optional("key", TEXT),
+    Column::required("type", TEXT),
+    Column::required("payload", BYTES),
+    Column::optional("payload_json", JSON),
+    // These two types keep any JSON text unchanged.
+    Column::optional("headers", Type { postgres: "json", mysql: "longtext", ..JSON }),
+    Column::optional("version", INTEGER),
+    Column::optional("source", TEXT),
+    Column::required("created_at", TIME),
+];
+
+impl Column {
+    const fn required(name: &'static str, kind: Type) -> Self {
+        Self { name, kind, nullable: false }
+    }
+
+    const fn optional(name: &'static str, kind: Type) -> Self {
+        Self { name, kind, nullable: true }
+    }
+
+    pub(super) fn quoted(&self, dialect: Dialect) -> String {
+        dialect.quote(self.name).unwrap_or_default()
+    }
+
+    fn type_in(&self, dialect: Dialect) -> &'static str {
+        match dialect {
+            Dialect::Sqlite => self.kind.sqlite,
+            Dialect::Postgres => self.kind.postgres,
+            Dialect::MySql(_) => self.kind.mysql,
+        }
+    }
+
+    fn accepts(&self, declared: &str, dialect: Dialect) -> bool {
+        let base = declared.split(['(', ' ']).next().unwrap_or_default();
+        let drops_milliseconds = matches!(base, "timestamp" | "datetime")
+            && (["(0)", "(1)", "(2)"].iter().any(|digits| declared.contains(digits))
+                || (matches!(dialect, Dialect::MySql(_)) && base == declared));
+        let is_untyped = dialect == Dialect::Sqlite && matches!(base, "" | "any");
+        is_untyped || (!drops_milliseconds && self.kind.accepted.iter().any(|types| types.contains(&base)))
+    }
+}
+
+/// A column of an existing table.
+struct Found {
+    name: String,
+    declared: String,
+    not_null: bool,
+    has_default: bool,
+}
+
+impl EventsTable {
+    /// Creates the table if it is missing, and fails unless events can be stored in it.
+    pub(crate) async fn prepare(&self, target: &mut impl Speak) -> Result<(), Unavailable> {
+        let mut found = self.columns(target).await?;
+        if found.is_empty() && self.auto_schema {
+            let created = target.tell(&self.ddl(), &[]).await;
+            // Another lane may have created it meanwhile.
+            match (created, self.columns(target).await) {
+                (_, Ok(columns)) if !columns.is_empty() => found = columns,
+                (Err(fault), _) => return Err(self.failure("created", fault)),
+                (Ok(()), columns) => found = columns?,
+            }
+        }
+        self.obstacle(&found).map_or(Ok(()), |Finding { message, hint, .. }| {
+            Err(Unavailable::new(UnavailableKind::Denied, format!("{message}; {hint}")))
+        })
+    }
+
+    /// What [`Self::prepare`] would do.
+    pub(crate) async fn inspect(&self, target: &mut impl Speak) -> Result<Finding, Unavailable> {
+        let found = self.columns(target).await?;
+        let usable = || Finding::found(format!("the events table {}", self.name));
+        Ok(if found.is_empty() { self.when_missing() } else { self.obstacle(&found).unwrap_or_else(usable) })
+    }
+
+    /// The finding for a database without the table.
+    pub(crate) fn when_missing(&self) -> Finding {
+        let columns = COLUMNS.map(|column| column.name).join(", ");
+        let creates = || Finding::creates(format!("the events table {} ({columns})", self.name));
+        self.obstacle(&[]).filter(|_| !self.auto_schema).unwrap_or_else(creates)
+    }
+
+    fn obstacle(&self, found: &[Found]) -> Option<Finding> {
+        if found.is_empty() {
+            let hint = format!("set auto_schema = true, or run: {}", self.ddl());
+            return Some(Finding::broken(format!("the events table {} does not exist", self.name), hint));
+        }
+        let mut faults = Vec::new();
+        for column in &COLUMNS {
+            let name = column.name;
+            match found.iter().find(|other| other.name == name) {
+                None => faults.push(format!("{name} is missing")),
+                Some(other) if !column.accepts(&other.declared, self.dialect) => {
+                    faults.push(format!("{name} is {} instead of {}", other.declared, column.type_in(self.dialect)));
+                }
+                Some(other) if other.not_null && column.nullable => faults.push(format!("{name} must allow NULL")),
+                Some(_) => {}
+            }
+        }
+        let extra = found.iter().filter(|other| COLUMNS.iter().all(|column| column.name != other.name));
+        let required = extra.filter(|other| other.not_null && !other.has_default);
+        faults.extend(required.map(|other| format!("{} needs a default", other.name)));
+        (!faults.is_empty()).then(|| {
+            let message = format!("the table {} cannot store events: {}", self.name, faults.join(", "));
+            Finding::broken(message, "change its columns, or set events_table to another name")
+        })
+    }
+
+    fn ddl(&self) -> String {
+        let dialect = self.dialect;
+        let columns = COLUMNS.map(|column| {
+            let constraint = if column.nullable { "" } else { " NOT NULL" };
+            format!("{} {}{constraint}", column.quoted(dialect), column.type_in(dialect))
+        });
+        let options = match dialect {
+            Dialect::MySql(_) => " ENGINE = InnoDB CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
+            _ => "",
+        };
+        let (table, columns) = (&self.quoted, columns.join(", "));
+        format!("CREATE TABLE IF NOT EXISTS {table} ({columns}, PRIMARY KEY (origin, epoch, seq)){options}")
+    }
+
+    /// The table's columns; none if it does not exist.
+    async fn columns(&self, target: &mut impl Speak) -> Result<Vec<Found>, Unavailable> {
+        let value = |name: &str| Value::Text(name.to_owned());
+        let (sql, values) = match self.dialect {
+            Dialect::Sqlite => (
+                "SELECT lower(name), type, \"notnull\", dflt_value IS NOT NULL OR (pk AND upper(type) = 'INTEGER')
+                 FROM pragma_table_info(?1)",
+                vec![value(&self.name)],
+            ),
+            Dialect::Postgres => (
+                "SELECT attname::text, format_type(atttypid, atttypmod), attnotnull::int::bigint,
+                   (atthasdef OR attidentity <> '')::int::bigint
+                 FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped",
+                vec![value(&self.quoted)],
+            ),
+            Dialect::MySql(_) => (
+                "SELECT lower(column_name), column_type, is_nullable = 'NO',
+                   column_default IS NOT NULL OR coalesce(extra, '') <> ''
+                 FROM information_schema.columns WHERE table_schema = coalesce(?, DATABASE()) AND table_name = ?",
+                match self.name.split_once('.') {
+                    Some((schema, table)) => vec![value(schema), value(table)],
+                    None => vec![Value::Null, value(&self.name)],
+                },
+            ),
+        };
+        let rows = target.ask(sql, &values).await.map_err(|fault| self.failure("inspected", fault))?;
+        let column = |row: &Vec<Value>| Found {
+            name: text(row.first()),
+            declared: text(row.get(1)).to_lowercase(),
+            not_null: integer(row.get(2)) != 0,
+            has_default: integer(row.get(3)) != 0,
+        };
+        Ok(rows.iter().map(column).collect())
+    }
+
+    fn failure(&self, action: &str, fault: Fault) -> Unavailable {
+        match fault {
+            Fault::Unavailable(why) => why,
+            Fault::Rejected(why) => Unavailable::new(
+                UnavailableKind::Denied,
+                format!("the events table {} cannot be {action}: {} ({})", self.name, why.message, why.code),
+            ),
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! The factory of every SQL destination that is reached over a network.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use litepost_core::{Unavailable, UnavailableKind};
+use litepost_sql::TimeLimits;
+
+use super::{Options, Session, Timeouts, engine, inspect, rename};
+use crate::inspect::Finding;
+use crate::sink::{LedgerOf, LedgerRow, Sink, SinkContext, SinkFactory};
+
+/// What differs between database servers.
+pub(crate) trait Server: Send + Sync + 'static {
+    type Session: Session + 'static;
+
+    /// How many batches one delivery may have, if there is a ledger to keep a batch from committing after a failed one.
+    const BATCHES_AT_ONCE: usize = 1;
+
+    fn limits(&self) -> TimeLimits;
+
+    fn session(&self, read_only: bool) -> impl Future<Output = Result<Self::Session, Unavailable>> + Send;
+
+    /// Refuses a database to which statements cannot be delivered with these options.
+    fn prepare(&self, _: &mut Self::Session, _: &Options) -> impl Future<Output = Result<(), Unavailable>> + Send {
+        async { Ok(()) }
+    }
+
+    /// A read-only session, and the findings that are particular to this kind of server.
+    fn inspect(
+        &self,
+        context: &SinkContext,
+        options: &Options,
+    ) -> impl Future<Output = Result<(Self::Session, Vec<Finding>), Unavailable>> + Send;
+}
+
+/// Runs `work`, and reports a timeout with `message` after `limit`.
+pub(crate) async fn within<T>(
+    limit: Duration,
+    message: impl Into<String>,
+    work: impl Future<Output = Result<T, Unavailable>>,
+) -> Result<T, Unavailable> {
+    tokio::time::timeout(limit, work).await.map_err(|_| Unavailable::new(UnavailableKind::Timeout, message))?
+}
+
+pub(crate) fn factory(server: impl Server, options: Options) -> Arc<dyn SinkFactory> {
+    Arc::new(Factory { timeout: server.limits().batch, server, options, timeouts: Timeouts::default() })
+}
+
+struct Factory<S> {
+    server: S,
+    options: Options,
+    timeout: Duration,
+    timeouts: Timeouts,
+}
+
+impl<S: Server> SinkFactory for Factory<S> {
+    fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
+        Box::pin(async move {
+            let mut session = self.server.session(false).await?;
+            self.server.prepare(&mut session, &self.options).await?;
+            engine::open(session, context, &self.options, self.timeout, &self.timeouts).await
+        })
+    }
+
+    fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
+        Box::pin(async move {
+            if !self.options.keeps_ledger() {
+                return Ok(None);
+            }
+            engine::look(self.server.session(true).await?, who, self.timeout).await.map(Some)
+        })
+    }
+
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+        Box::pin(async move {
+            let (session, particular) = self.server.inspect(context, &self.options).await?;
+            let mut found = inspect::inspect(session, context, &self.options, self.timeout).await?;
+            found.extend(particular);
+            Ok(found)
+        })
+    }
+
+    fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+        Box::pin(async move { rename::rename(self.server.session(false).await?, from, to, self.timeout).await })
+    }
+
+    fn needs_watermark(&self) -> bool {
+        self.options.keeps_ledger()
+    }
+
+    fn remembers(&self) -> bool {
+        self.options.keeps_ledger()
+    }
+
+    fn batches_at_once(&self) -> usize {
+        if self.options.keeps_ledger() { S::BATCHES_AT_ONCE } else { 1 }
+    }
+}

@@ -1,0 +1,64 @@
+//! A look at the target file, read-only.
+//!
+//! Called by the sink's `inspect` on a thread that may block. Invariant: nothing is written to the file.
+
+use std::path::Path;
+
+use futures_util::FutureExt as _;
+use litepost::connection::open_to_read;
+use litepost_core::{Unavailable, UnavailableKind};
+use litepost_sql::dialect::Dialect;
+use litepost_sql::sqlite::errors;
+
+use super::numbers::Direct;
+use super::{TargetSettings, session};
+use crate::inspect::Finding;
+use crate::sink::SinkContext;
+use crate::sql::shared;
+
+/// What is found.
+pub(super) fn inspect(settings: &TargetSettings, context: &SinkContext) -> Result<Vec<Finding>, Unavailable> {
+    let shown = settings.database.path.display();
+    if !settings.database.path.exists() {
+        let mut found = vec![Finding::creates(format!("the file {shown}, without any of your tables"))];
+        if !settings.database.create {
+            found = vec![Finding::broken(
+                format!("{shown} does not exist"),
+                "create it with its tables, or set connection.create = true",
+            )];
+        }
+        found.extend(settings.options.rows(Dialect::Sqlite, context)?.map(|table| table.when_missing()));
+        found.extend(unwritable(directory(&settings.database.path)));
+        return Ok(found);
+    }
+    let fail = |e: rusqlite::Error| {
+        let unavailable = errors::unavailable(&e);
+        Unavailable { message: format!("{shown}: {}", unavailable.message), ..unavailable }
+    };
+    let db = open_to_read(&settings.database.path, session::wait_for_lock).map_err(fail)?;
+    let mode: String = db.pragma_query_value(None, "journal_mode", |row| row.get(0)).map_err(fail)?;
+    // Nothing here waits: the connection answers at once.
+    let looked = shared::findings(&mut Direct(&db), context, &settings.options).now_or_never();
+    let unfinished = || Unavailable::new(UnavailableKind::Server, "a SQLite query did not end");
+    let mut found = looked.unwrap_or_else(|| Err(unfinished()))?;
+    // The journal and the WAL are created in the file's directory.
+    found.extend(unwritable(&settings.database.path).or_else(|| unwritable(directory(&settings.database.path))));
+    if mode == "off" || mode == "memory" {
+        found.push(Finding::weaker(
+            format!("{shown} is in journal mode {mode}: a crash may leave a partial transaction"),
+            "run `PRAGMA journal_mode = WAL` once",
+        ));
+    }
+    Ok(found)
+}
+
+fn directory(file: &Path) -> &Path {
+    file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// The finding for a path that this process cannot write.
+fn unwritable(path: &Path) -> Option<Finding> {
+    let error = litepost::platform::check_writable(path).err()?;
+    let hint = "create it if it is missing, and give the relay's user write permission";
+    Some(Finding::broken(format!("{} is not writable: {error}", path.display()), hint))
+}

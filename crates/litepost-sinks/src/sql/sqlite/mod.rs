@@ -1,0 +1,197 @@
+//! `sqlite`: executes statement events in another SQLite file, each exactly once.
+//!
+//! A batch and its ledger row commit in one transaction of the target, so a crash anywhere applies nothing twice and
+//! a relay with an older fencing token cannot commit. A statement that fails is undone alone; what stands
+//! before it commits. Works on threads that may block, with one connection per lane.
+
+mod bind;
+mod guard;
+mod inspect;
+mod ledger;
+mod numbers;
+mod session;
+mod speaker;
+mod worker;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use litepost_core::pipeline::DeliveryOrder;
+use litepost_core::{Applied, EventRef, Outcome, Seq, Unavailable, UnavailableKind};
+use litepost_sql::sqlite::Database;
+use rusqlite::InterruptHandle;
+
+use self::session::Target;
+use self::worker::Worker;
+use super::shared::timeouts::{LaneTimeouts, trial_limit, was_stopped};
+use super::shared::{Options, Timeouts};
+use crate::inspect::Finding;
+use crate::sink::{
+    Batch, LedgerOf, LedgerRow, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType,
+};
+
+pub(crate) const TYPE: SinkType = SinkType {
+    name: "sqlite",
+    summary: "executes statement events in another SQLite file",
+    acknowledged: "the statement and its ledger row are committed and synced to disk",
+    duplicates: "none, because the ledger commits with the statements. With `dedupe = \"none\"`, a crash can repeat \
+        recent statements",
+    statements: true,
+    connection_schema: || schemars::schema_for!(Database),
+    build,
+};
+
+#[derive(Clone, Debug)]
+struct TargetSettings {
+    database: Database,
+    options: Options,
+}
+
+struct Factory {
+    settings: TargetSettings,
+    timeouts: Timeouts,
+}
+
+fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigError> {
+    let (database, options) = (Database::new(settings)?, Options::read_with_outbox_seq(settings)?);
+    Ok(Arc::new(Factory { settings: TargetSettings { database, options }, timeouts: Timeouts::default() }))
+}
+
+impl SinkFactory for Factory {
+    fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
+        Box::pin(async move {
+            let (settings, context) = (self.settings.clone(), context.clone());
+            let opened = blocking({
+                let context = context.clone();
+                move || Target::open(&settings, context)
+            });
+            let mut target = opened.await?;
+            target.check_against_log().await?;
+            let (interrupt, applied, reached) = (target.interrupt_handle(), target.applied(), target.reached());
+            let worker = Worker::begin(target)?;
+            let (timeouts, limit) = (self.timeouts.of(&context), trial_limit(context.deadline));
+            Ok(Box::new(SqliteSink { worker, interrupt: Arc::new(interrupt), applied, reached, timeouts, limit })
+                as Box<dyn Sink>)
+        })
+    }
+
+    fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
+        Box::pin(async move {
+            let (settings, context) = (self.settings.clone(), context.clone());
+            blocking(move || inspect::inspect(&settings, &context)).await
+        })
+    }
+
+    /// The ledger's watermark follows the batches of a lane, one after the other. (SQLite has one writer anyway.)
+    fn needs_watermark(&self) -> bool {
+        true
+    }
+
+    fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
+        let (path, from, to) = (self.settings.database.path.clone(), from.clone(), to.to_owned());
+        Box::pin(async move { blocking(move || ledger::rename(&path, &from, &to)).await })
+    }
+
+    fn remembers(&self) -> bool {
+        self.settings.options.keeps_ledger()
+    }
+
+    fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {
+        Box::pin(async move {
+            if !self.settings.options.keeps_ledger() {
+                return Ok(None);
+            }
+            let (path, who) = (self.settings.database.path.clone(), who.clone());
+            if self.settings.database.create && !path.exists() {
+                return Ok(Some(Vec::new()));
+            }
+            blocking(move || session::look(&path, &who).map(Some)).await
+        })
+    }
+}
+
+struct SqliteSink {
+    worker: Worker,
+    interrupt: Arc<InterruptHandle>,
+    applied: Option<Applied>,
+    reached: Option<Arc<AtomicI64>>,
+    timeouts: LaneTimeouts,
+    /// How long a statement may run in its trial.
+    limit: Duration,
+}
+
+impl SqliteSink {
+    /// Applies a batch. If the delivery is dropped meanwhile, its events have timed out.
+    async fn apply(&self, batch: &Batch, limit: Option<Duration>) -> Vec<Outcome> {
+        let events: Vec<&EventRef> = batch.events.iter().collect();
+        let watch = self.timeouts.watch(&events);
+        let mut stop = InterruptOnDrop(Some(Arc::clone(&self.interrupt)));
+        let outcomes = self.worker.apply(batch, limit).await;
+        stop.0 = None;
+        match outcomes.as_deref() {
+            Ok([Outcome::Rejected(rejection)]) if was_stopped(rejection) => {
+                watch.cancel();
+                return vec![Outcome::Rejected(self.timeouts.judge(&batch.events[0], rejection.clone()))];
+            }
+            Ok(outcomes) if outcomes.contains(&Outcome::Delivered) => watch.committed(),
+            Ok(_) => watch.answered(),
+            Err(_) => watch.cancel(),
+        }
+        outcomes.unwrap_or_else(|unavailable| vec![Outcome::Unavailable(unavailable); batch.events.len()])
+    }
+}
+
+/// Stops the statement under way when the delivery is dropped at its deadline.
+struct InterruptOnDrop(Option<Arc<InterruptHandle>>);
+
+impl Drop for InterruptOnDrop {
+    fn drop(&mut self) {
+        if let Some(handle) = &self.0 {
+            handle.interrupt();
+        }
+    }
+}
+
+impl Sink for SqliteSink {
+    fn applied(&self) -> Option<Applied> {
+        self.applied.clone()
+    }
+
+    fn confirmed(&self) -> Option<Seq> {
+        self.reached.as_ref().map(|reached| Seq(reached.load(Ordering::Relaxed)))
+    }
+
+    fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
+        Box::pin(async move {
+            let only = match batch.order {
+                DeliveryOrder::InOrder => {
+                    batch.events.first().filter(|event| self.timeouts.goes_alone(event)).map(|_| 0)
+                }
+                DeliveryOrder::OutOfOrder => self.timeouts.only(&batch.events),
+            };
+            let Some(at) = only else { return self.apply(batch, None).await };
+            let event = &batch.events[at];
+            let alone = Batch { events: vec![event.clone()], upcoming: Arc::default(), ..*batch };
+            let limit = self.timeouts.is_suspect(event).then_some(self.limit);
+            let outcome = self.apply(&alone, limit).await.pop().unwrap_or(Outcome::Deferred);
+            if batch.events.len() > 1 && matches!(&outcome, Outcome::Rejected(rejection) if !was_stopped(rejection)) {
+                // A deferred constraint may need the events that follow.
+                return self.apply(batch, None).await;
+            }
+            let mut outcomes = vec![Outcome::Deferred; batch.events.len()];
+            outcomes[at] = outcome;
+            outcomes
+        })
+    }
+}
+
+/// Begins at once.
+fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Unavailable> + Send + 'static,
+) -> impl Future<Output = Result<T, Unavailable>> {
+    let begun = tokio::task::spawn_blocking(work);
+    let broken = |e| Unavailable::new(UnavailableKind::Server, format!("the destination's thread failed: {e}"));
+    async move { begun.await.unwrap_or_else(|e| Err(broken(e))) }
+}

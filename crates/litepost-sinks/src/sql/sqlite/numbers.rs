@@ -1,0 +1,103 @@
+//! `dedupe = "outbox_seq"` in a SQLite file: the shared preparation of a table, over a connection that blocks.
+//!
+//! Called by the target inside its transaction, before an event speaks. Invariant: what is prepared in a transaction
+//! that rolls back is forgotten by the caller.
+
+use std::future::ready;
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use litepost_core::{Unavailable, UnavailableKind, Value};
+use litepost_sql::Fault;
+use litepost_sql::dialect::Dialect;
+use litepost_sql::sqlite::errors::{self};
+use rusqlite::Connection;
+use rusqlite::types::ValueRef;
+
+use super::bind;
+use crate::sql::shared::{EventsTable, Numbers, Planned, Speak, Unconfirmed, Verdict};
+
+/// A connection whose answers are there at once.
+pub(super) struct Direct<'a>(pub(super) &'a Connection);
+
+impl Direct<'_> {
+    fn run(&self, sql: &str, values: &[Value]) -> Result<Vec<Vec<Value>>, Fault> {
+        let run = || -> rusqlite::Result<Vec<Vec<Value>>> {
+            let mut statement = self.0.prepare(sql)?;
+            for (at, value) in values.iter().enumerate() {
+                if let Ok(value) = bind::to_sql(value, at + 1) {
+                    statement.raw_bind_parameter(at + 1, value)?;
+                }
+            }
+            let width = statement.column_count();
+            let (mut found, mut rows) = (statement.raw_query(), Vec::new());
+            while let Some(row) = found.next()? {
+                let value = |at: usize| {
+                    Ok(match row.get_ref(at)? {
+                        ValueRef::Integer(i) => Value::Integer(i),
+                        ValueRef::Text(text) => Value::Text(String::from_utf8_lossy(text).into_owned()),
+                        _ => Value::Null,
+                    })
+                };
+                rows.push((0..width).map(value).collect::<rusqlite::Result<_>>()?);
+            }
+            Ok(rows)
+        };
+        run().map_err(|e| match errors::classify(&e) {
+            Fault::Rejected(r) => Fault::Rejected(r),
+            Fault::Unavailable(u) => Fault::Unavailable(u),
+        })
+    }
+}
+
+impl Speak for Direct<'_> {
+    fn dialect(&self) -> Dialect {
+        Dialect::Sqlite
+    }
+
+    fn ask<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<Vec<Vec<Value>>, Fault>> {
+        Box::pin(ready(self.run(sql, values)))
+    }
+
+    fn tell<'a>(&'a mut self, sql: &'a str, values: &'a [Value]) -> BoxFuture<'a, Result<(), Fault>> {
+        Box::pin(ready(self.run(sql, values).map(|_| ())))
+    }
+}
+
+/// Makes `table` ready, unless it is.
+pub(super) fn prepare(db: &Connection, numbers: &mut Numbers, table: &str, auto_schema: bool) -> Result<(), Fault> {
+    if numbers.is_ready(table) {
+        return Ok(());
+    }
+    finish(numbers.prepare(&mut Direct(db), table, auto_schema))
+}
+
+/// Creates or checks the events table, if there is one.
+pub(super) fn prepare_events_table(db: &Connection, table: Option<&EventsTable>) -> Result<(), Unavailable> {
+    let Some(table) = table else { return Ok(()) };
+    let unfinished = || Err(Unavailable::new(UnavailableKind::Server, "a SQLite query did not end"));
+    table.prepare(&mut Direct(db)).now_or_never().unwrap_or_else(unfinished)
+}
+
+/// Whether sqloutbox has already applied the statement.
+pub(super) fn was_applied(
+    db: &Connection,
+    numbers: &mut Numbers,
+    event: &Unconfirmed,
+    planned: &Planned,
+) -> Result<bool, Fault> {
+    match finish(numbers.takeover.check(&mut Direct(db), event, planned))? {
+        Verdict::Pending => Ok(false),
+        Verdict::Applied => Ok(true),
+        Verdict::Ambiguous(rejection) => Err(Fault::Rejected(rejection)),
+    }
+}
+
+fn finish<T>(queries: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
+    match queries.now_or_never() {
+        Some(Ok(result)) => Ok(result),
+        Some(Err(Fault::Rejected(r))) => Err(Fault::Rejected(r)),
+        Some(Err(Fault::Unavailable(u))) => Err(Fault::Unavailable(u)),
+        None => Err(Fault::Unavailable(Unavailable::new(UnavailableKind::Server, "a SQLite query did not end"))),
+    }
+}
