@@ -8,7 +8,7 @@ use anyhow::Result;
 use crate::shell::{cargo, command, run as sh};
 use crate::summary::Summary;
 use crate::test::{ADAPTERS, MANIFESTS, own_target};
-use crate::{drivers, laws, node, setup, tidy};
+use crate::{drivers, laws, node, setup, tidy, unused};
 
 /// Installs the tools and runs every check.
 pub fn run() -> Result<()> {
@@ -23,6 +23,7 @@ pub fn all(summary: &mut Summary) {
     summary.step("rustfmt", rustfmt);
     summary.step("house rules", tidy::run);
     summary.step("link laws", laws::check);
+    summary.step("unused dependencies", unused::check);
     summary.step("ruff", ruff);
     summary.step("pyright", pyright);
     summary.step("biome", node::biome);

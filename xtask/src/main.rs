@@ -45,6 +45,7 @@ mod soak;
 mod summary;
 mod test;
 mod tidy;
+mod unused;
 mod wheel;
 
 use std::process::ExitCode;
