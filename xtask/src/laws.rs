@@ -28,7 +28,7 @@ const NEVER: &[(&str, &[&str])] = &[
     ("litepost-torture", &["litepost-relay", "litepost-cli", "litepost-web"]),
 ];
 /// Packages of the workspace that no user runs.
-const NOT_PRODUCTION: &[&str] = &["litepost-testkit", "xtask", "quickstart", "outbox-to-inbox"];
+const NOT_PRODUCTION: &[&str] = &["litepost-testkit", "xtask", "embedded", "quickstart", "outbox-to-inbox"];
 /// Packages that must be nowhere: a second TLS provider makes rustls panic.
 const NOWHERE: &[&str] = &["aws-lc-sys", "aws-lc-rs"];
 /// Packages of which there must be exactly one version: two SQLite libraries corrupt one file. Without `openssl-src`,

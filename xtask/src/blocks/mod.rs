@@ -24,10 +24,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context, Result, bail};
 
-use crate::quickstart;
 use crate::shell::{root, run as sh, target};
 use crate::tidy::Source;
-use crate::{Finding, setup};
+use crate::{Finding, quickstart, setup};
 use compare::{exchanges, same};
 use page::{Block, Kind, Mark, Step};
 use room::Room;
@@ -378,9 +377,9 @@ fn run_by(test: &str) -> Result<String> {
     Ok("run by tests of their own".into())
 }
 
-/// The quick starts run what is included from their folder; nothing else may be.
+/// Only programs that tests run may be included.
 fn included(path: &str) -> Result<String> {
-    if !path.starts_with("examples/quickstart/") {
+    if !["examples/quickstart/", "examples/embedded/"].iter().any(|directory| path.starts_with(directory)) {
         bail!("{path} is included, and nothing runs it");
     }
     Ok("run by the quick starts".into())

@@ -3,8 +3,9 @@
 //! Called by the cases, and by tests of single sinks that need more. Invariant: what counts as written is what is
 //! committed to the file.
 
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use litepost::connection::{Access, Options};
 use litepost::{NewEvent, enqueue, schema};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::{Relay, RunReport};
+use litepost_relay::sink::{SinkFactory, SinkSettings, SinkType};
 use rusqlite::Connection;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -26,6 +28,28 @@ const LOOK_EVERY: Duration = Duration::from_millis(10);
 const LEASE: &str = "20s";
 /// The longest a run may take that ends by itself.
 const RUN_MAX: Duration = Duration::from_secs(120);
+
+/// The types that [`register`] has added.
+static CUSTOM: Mutex<Vec<&SinkType>> = Mutex::new(Vec::new());
+
+/// Makes the suite accept the name of a type that is not built in. Call it when the harness is made.
+pub fn register(kind: &'static SinkType) {
+    CUSTOM.lock().expect("no test has panicked here").push(kind);
+}
+
+/// The factory of a registered type, or `None` for a built-in one.
+fn custom_factory(kind: &str, connection: &str, directory: &Path) -> Option<Arc<dyn SinkFactory>> {
+    let kind = *CUSTOM.lock().expect("no test has panicked here").iter().find(|custom| custom.name == kind)?;
+    let connection = connection.parse::<toml::Value>().ok().and_then(|table| table.try_into().ok());
+    let settings = SinkSettings {
+        destination: "shop.out".into(),
+        base_dir: directory.to_owned(),
+        connection: connection.expect("the connection is an inline table"),
+        options: toml::Table::new(),
+        tables: BTreeMap::new(),
+    };
+    Some((kind.build)(&settings).expect("the connection is valid"))
+}
 
 /// What was written to the outbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,6 +69,8 @@ pub struct Desk {
     outbox: Connection,
     folder: TempDir,
     sent: Vec<Sent>,
+    /// The type and the connection of the destination.
+    configured: Mutex<(String, String)>,
 }
 
 /// A relay in the background.
@@ -64,13 +90,22 @@ impl Desk {
         outbox.query_row("PRAGMA journal_mode = wal", [], |_| Ok(())).expect("WAL");
         schema::migrate(&mut outbox).expect("the schema");
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-        let desk = Self { runtime: Arc::new(runtime.expect("a runtime")), outbox, folder, sent: Vec::new() };
+        let desk = Self {
+            runtime: Arc::new(runtime.expect("a runtime")),
+            outbox,
+            folder,
+            sent: Vec::new(),
+            configured: Mutex::default(),
+        };
         desk.configure(kind, keys, connection);
         desk
     }
 
     /// Writes the configuration anew.
     pub fn configure(&self, kind: &str, keys: &str, connection: &str) {
+        *self.configured.lock().expect("no test has panicked here") = (kind.to_owned(), connection.to_owned());
+        let is_custom = custom_factory(kind, connection, self.folder.path()).is_some();
+        let (kind, connection) = if is_custom { ("blackhole", "{}") } else { (kind, connection) };
         let text = format!(
             "[app.shop]\ndatabase = \"shop.db\"\nlease = \"{LEASE}\"\nretain_rows = 100000\n[app.shop.sink.out]\ntype = \"{kind}\"\n\
              retry = {{ first = \"10ms\", cap = \"50ms\" }}\n{keys}\nconnection = {connection}\n"
@@ -215,7 +250,12 @@ impl Desk {
 
     fn relay(&self) -> Relay {
         let config = Config::load(&self.path("litepost.toml"), Purpose::Deliver).unwrap_or_else(|e| panic!("{e}"));
-        Relay::new(config.relay())
+        let mut relay = config.relay();
+        let (kind, connection) = self.configured.lock().expect("no test has panicked here").clone();
+        if let Some(factory) = custom_factory(&kind, &connection, self.folder.path()) {
+            relay.sources[0].destinations[0].factory = factory;
+        }
+        Relay::new(relay)
     }
 }
 

@@ -20,7 +20,7 @@ pub use cases::{
     acknowledged_means_readable, compresses_large_bodies, delivers, keeps_bytes_exactly, keeps_headers_exactly,
     keeps_key_order_with_64_in_flight,
 };
-pub use desk::{Desk, Running, Sent};
+pub use desk::{Desk, Running, Sent, register};
 pub use hostile::hostile_values_arrive_or_are_refused;
 pub use judge::{Duplicates, judge};
 pub use payloads::encrypts_payloads_and_puts_large_ones_into_a_store;
