@@ -22,7 +22,7 @@ pub(super) struct Connected {
     pub(super) context: jetstream::Context,
     pub(super) trouble: watch::Receiver<Option<Unavailable>>,
     api_denied: Arc<Notify>,
-    was_denied: AtomicBool,
+    is_api_closed: AtomicBool,
 }
 
 impl Connected {
@@ -31,15 +31,19 @@ impl Connected {
         tokio::select! {
             answer = request => Some(answer),
             () = self.api_denied.notified() => {
-                self.was_denied.store(true, Ordering::Relaxed);
+                self.stop_asking();
                 None
             }
         }
     }
 
-    /// False once a request to the API was denied. The server logs each such request.
+    /// Notes that the API cannot be used. The server logs each denied request, and one without an answer delays delivery.
+    pub(super) fn stop_asking(&self) {
+        self.is_api_closed.store(true, Ordering::Relaxed);
+    }
+
     pub(super) fn may_ask(&self) -> bool {
-        !self.was_denied.load(Ordering::Relaxed)
+        !self.is_api_closed.load(Ordering::Relaxed)
     }
 
     /// The JetStream domain of the server. Its API does not show the streams of other domains.
@@ -82,7 +86,7 @@ pub(super) async fn connect(settings: &Settings) -> Result<Connected, Unavailabl
         .max_ack_inflight(super::WINDOW_MAX)
         .backpressure_on_inflight(true)
         .build(client);
-    Ok(Connected { context, trouble, api_denied, was_denied: AtomicBool::new(false) })
+    Ok(Connected { context, trouble, api_denied, is_api_closed: AtomicBool::new(false) })
 }
 
 async fn options(settings: &Settings) -> Result<ConnectOptions, Unavailable> {

@@ -79,7 +79,10 @@ pub(super) async fn prepare(settings: &Settings, connected: &Connected) -> Resul
             }
         }
         Found::Stream(_) => Known::Stores,
-        Found::Unknown(why) => Known::Unseen(format!("the stream {name:?} does not answer, and {why}")),
+        Found::Unknown(why) => {
+            connected.stop_asking();
+            Known::Unseen(format!("the stream {name:?} does not answer, and {why}"))
+        }
         Found::Missing if !settings.create_stream => {
             Known::Unseen(format!("there is no stream {name:?}; create it, or set create_stream = true"))
         }
