@@ -91,11 +91,11 @@ fn a_stream_that_is_replaced_under_a_running_relay_is_checked_again() {
     let relay = desk.start();
     desk.write_many(1, 1);
     desk.until_settled();
-    // The consumer is ephemeral, and the sleep outlasts the time for which the stream's settings are trusted.
+    // The consumer is ephemeral, so it does not count.
     manage(
         &server.url(),
         "await js.delete_stream('S'); await js.add_stream(name='S', subjects=['s.>'], retention='interest'); \
-         await js.add_consumer('S', inactive_threshold=600); await __import__('asyncio').sleep(1.1)",
+         await js.add_consumer('S', inactive_threshold=600)",
     );
     desk.write_many(3, 1);
     let error = |desk: &Desk| desk.text("SELECT coalesce(max(state_error), '') FROM litepost_cursor");

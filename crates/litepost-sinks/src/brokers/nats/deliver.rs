@@ -3,7 +3,6 @@
 //! Called by the lane loop. Invariant: delivered is what the expected stream itself has acknowledged with a sequence number.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use async_nats::header::{HeaderMap, HeaderName, HeaderValue, NATS_EXPECTED_STREAM, NATS_MESSAGE_ID};
 use async_nats::jetstream::context::{PublishAckFuture, PublishError, PublishErrorKind};
@@ -16,21 +15,15 @@ use super::Settings;
 use super::connection::{self, Connected, unavailable};
 use super::stream::{self, Known};
 use super::subjects::overlap;
-use crate::clock;
 use crate::shared::lines::in_turn;
 use crate::shared::message::{CONTENT_ENCODING, Mapping, sender};
 use crate::sink::{Batch, Sink, SinkContext};
-
-/// How long the stream's settings are trusted. It can be changed or replaced while the connection stays open.
-const KNOWN_FOR: Duration = Duration::from_secs(1);
 
 /// One connection.
 pub(super) struct NatsSink {
     settings: Arc<Settings>,
     connected: Connected,
     stream: Known,
-    /// When `stream` has to be read again.
-    known_until: Instant,
     mapping: Mapping,
     ordering: Ordering,
     /// Follows an event's id in its message id.
@@ -45,15 +38,14 @@ impl NatsSink {
         mapping: Mapping,
         of: &SinkContext,
     ) -> Self {
-        let known_until = clock::instant() + KNOWN_FOR;
-        Self { settings, connected, stream, known_until, mapping, ordering: of.ordering, sender: sender(of) }
+        Self { settings, connected, stream, mapping, ordering: of.ordering, sender: sender(of) }
     }
 
     /// The subject filters outside which the stream would discard a message now, if it discards any.
     async fn interests(&mut self) -> Result<Option<Vec<String>>, Unavailable> {
-        if clock::instant() >= self.known_until && self.connected.may_ask() {
+        // The stream can be changed or replaced while the connection stays open.
+        if self.connected.may_ask() {
             self.stream = stream::prepare(&self.settings, &self.connected).await?;
-            self.known_until = clock::instant() + KNOWN_FOR;
         }
         let Known::NeedsInterest(stream) = &self.stream else { return Ok(None) };
         let why = match stream::interests(&self.settings, &self.connected, stream).await? {
@@ -70,34 +62,29 @@ impl NatsSink {
 impl Sink for NatsSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
-            let interests = match self.interests().await {
-                Ok(interests) => interests,
-                Err(trouble) => return vec![Outcome::Unavailable(trouble.unsent()); batch.events.len()],
+            let (mut trouble, settings) = (self.connected.trouble.clone(), Arc::clone(&self.settings));
+            let publishing = async {
+                let interests = self.interests().await.map_err(Unavailable::unsent)?;
+                let (this, interests) = (&*self, interests.as_deref());
+                let begin = |at: usize| async move {
+                    let pending = this.publish(&batch.events[at], interests).await?;
+                    Ok(this.acknowledged(pending))
+                };
+                Ok(in_turn(batch, this.ordering, this.settings.width, begin).await)
             };
-            let (this, interests) = (&*self, interests.as_deref());
-            let begin = |at: usize| async move {
-                let pending = this.publish(&batch.events[at], interests).await?;
-                Ok(this.acknowledged(pending))
-            };
-            let publishing = Box::pin(in_turn(batch, this.ordering, this.settings.width, begin));
-            let mut trouble = this.connected.trouble.clone();
-            let broken = Box::pin(trouble.wait_for(Option::is_some));
-            let outcomes = match select(publishing, broken).await {
+            let outcomes = match select(Box::pin(publishing), Box::pin(trouble.wait_for(Option::is_some))).await {
                 Either::Left((outcomes, _)) => outcomes,
-                // What is under way has no answer; the stream recognises it when it is sent again.
+                // Messages in flight have no answer; the stream recognises them when they are sent again.
                 Either::Right((broken, _)) => {
-                    let broken = broken.ok().and_then(|trouble| trouble.clone()).unwrap_or_else(|| {
-                        let message = format!("{}: the connection was closed", this.settings.shown);
-                        Unavailable::new(UnavailableKind::Connect, message)
-                    });
-                    vec![Outcome::Unavailable(broken); batch.events.len()]
+                    Err(broken.ok().and_then(|trouble| trouble.clone()).unwrap_or_else(|| {
+                        Unavailable::new(
+                            UnavailableKind::Connect,
+                            format!("{}: the connection was closed", settings.shown),
+                        )
+                    }))
                 }
             };
-            // A failure may mean that the stream is being replaced.
-            if outcomes.iter().any(|outcome| *outcome != Outcome::Delivered) {
-                self.known_until = clock::instant();
-            }
-            outcomes
+            outcomes.unwrap_or_else(|trouble| vec![Outcome::Unavailable(trouble); batch.events.len()])
         })
     }
 
