@@ -2,13 +2,14 @@
 //!
 //! Invariant: a flood produces a bounded number of lines, and a summary counts the rest. No payload is logged.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::{BlockedState, Settlement};
 use litepost_core::{DeadReason, Event, Line, Millis, Seq, split_traceback};
 use litepost_store::lanes::{Lease, Settled};
+use serde_json::value::RawValue;
 
 use crate::clock;
 use crate::reader::ReaderHandle;
@@ -21,6 +22,8 @@ const INTERVAL_MS: i64 = 30_000;
 const QUOTE_BYTES_MIN: usize = 4;
 /// A quotation is recognised by this many bytes, because the error may contain only the payload's beginning.
 const QUOTE_PREFIX_BYTES: usize = 12;
+/// A member with a longer name is not recognised.
+const MEMBER_CHARS_MAX: usize = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -223,7 +226,7 @@ pub(super) fn loggable(error: &str, event: Option<&Event>) -> String {
 fn without_payload(error: &str, payload: &[u8]) -> String {
     let start = String::from_utf8_lossy(&payload[..payload.len().min(QUOTE_PREFIX_BYTES)]);
     let start = start.trim_end_matches(char::REPLACEMENT_CHARACTER);
-    let escaped = start.replace('\\', "\\\\").replace('"', "\\\"");
+    let escaped = start.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
     let quoted_at = [start, &escaped].into_iter().filter_map(|quotation| error.find(quotation)).min();
     match quoted_at.filter(|_| start.len() >= QUOTE_BYTES_MIN).into_iter().chain(reformatted_at(error, payload)).min() {
         Some(at) => format!("{}[payload]", &error[..at]),
@@ -231,15 +234,32 @@ fn without_payload(error: &str, payload: &[u8]) -> String {
     }
 }
 
-/// Where `error` quotes a JSON object or array with other spacing or quotes, as Python does when it prints one.
+/// Where `error` quotes a JSON object or array with other spacing, quotes or escapes, or with another member first.
 fn reformatted_at(error: &str, payload: &[u8]) -> Option<usize> {
-    fn content(text: &[u8]) -> impl Iterator<Item = &u8> {
-        text.iter().filter(|byte| !byte.is_ascii_whitespace() && !b"\"'\\".contains(byte))
+    const VALUE_CHARS: usize = 4;
+    let text = std::str::from_utf8(payload).ok()?;
+    let members: BTreeMap<String, &RawValue> = serde_json::from_str(text).unwrap_or_default();
+    let mut starts: HashSet<String> = HashSet::from([content(text).take(QUOTE_PREFIX_BYTES).collect()]);
+    for (name, value) in members {
+        starts.insert(content(&format!("{{{name}:")).chain(content(value.get()).take(VALUE_CHARS)).collect());
     }
-    let start: Vec<&u8> = content(payload).take(QUOTE_PREFIX_BYTES).collect();
-    let opening = start.first().filter(|first| b"{[".contains(first) && start.len() >= QUOTE_BYTES_MIN)?;
-    let is_quotation = |at: &usize| content(&error.as_bytes()[*at..]).take(start.len()).eq(start.iter().copied());
-    error.match_indices(char::from(**opening)).map(|(at, _)| at).find(is_quotation)
+    starts.retain(|start| start.starts_with(['{', '[']) && start.len() >= QUOTE_BYTES_MIN);
+    let is_quotation = |at: &usize| {
+        let quoted: String = content(&error[*at..]).take(MEMBER_CHARS_MAX).collect();
+        (1..=quoted.len()).any(|end| quoted.get(..end).is_some_and(|start| starts.contains(start)))
+    };
+    error.match_indices(['{', '[']).map(|(at, _)| at).find(is_quotation)
+}
+
+/// The characters of JSON or of a Python literal in lower case, with `\u` escapes decoded, and without spaces, quotes and backslashes.
+fn content(mut text: &str) -> impl Iterator<Item = char> {
+    let next = move || {
+        let escape = text.strip_prefix("\\u").and_then(|rest| u32::from_str_radix(rest.get(..4)?, 16).ok());
+        let first = text.chars().next()?;
+        text = &text[if escape.is_some() { 6 } else { first.len_utf8() }..];
+        Some(escape.map_or(first, |code| char::from_u32(code).unwrap_or(' ')))
+    };
+    std::iter::from_fn(next).filter(|c| !c.is_whitespace() && !"\"'\\".contains(*c)).map(|c| c.to_ascii_lowercase())
 }
 
 #[cfg(test)]
@@ -260,5 +280,14 @@ mod tests {
             assert_eq!(without_payload(error, payload), logged);
         }
         assert_eq!(without_payload("HTTP 422", b"2"), "HTTP 422");
+        for (payload, error, logged) in [
+            (r#"{"name":"Ada","card":"41111"}"#, r#"400: { "card": "41111", "name": "Ada" }"#, "400: [payload]"),
+            (r#"{"name":"Ada","card":"41111"}"#, r#"400: {"card": "is invalid"}"#, r#"400: {"card": "is invalid"}"#),
+            (r#"{"\u0438":"\u0410da L"}"#, "bad {'и': 'Аda L'}", "bad [payload]"),
+            (r#"{"и":"Аda L"}"#, r#"bad {"\u0438": "\u0410da L"}"#, "bad [payload]"),
+            ("Dear Ada,\nyour card", r"bad 'Dear Ada,\nyour card'", "bad '[payload]"),
+        ] {
+            assert_eq!(without_payload(error, payload.as_bytes()), logged);
+        }
     }
 }
