@@ -165,7 +165,7 @@ fn tell(answers: &[Answer], json: bool) -> Result<(), Failure> {
             let of = |key: &str| output::harmless(handler[key].as_str().unwrap_or_default());
             report::error(
                 &format!("cannot load the handler of {}: {}", of("destination"), of("error")),
-                "fix the error and run `litepost reload` again; until then, only processes that were not restarted deliver",
+                "fix the error and run `litepost reload` again; delivery may stop until then, because no new process can start",
             );
         }
         for stalled in detail["stalled"].as_array().into_iter().flatten() {
