@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 
 use crate::shell::{cargo, command, root, target, tee};
 use crate::summary::Summary;
@@ -120,17 +120,34 @@ pub fn all(summary: &mut Summary, nextest: Option<&[PathBuf]>) {
     }
     summary.tests("quick starts", quickstart::test);
     drivers::test(summary);
-    node::test(summary);
-    summary.tests("the documentation's blocks", blocks::test);
-    summary.tests("the dashboard in Chromium", browser_tests);
+    std::thread::scope(|scope| {
+        let python = python_beside_others().map(|mut pytest| scope.spawn(move || pytest.output()));
+        node::test(summary);
+        summary.tests("the documentation's blocks", blocks::test);
+        summary.tests("the dashboard in Chromium", browser_tests);
+        summary.tests("Python tests", || {
+            let output = python?.join().map_err(|_| anyhow!("the thread that runs pytest has panicked"))??;
+            let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+            print!("{text}");
+            Ok((output.status.success(), text))
+        });
+    });
     summary.tests("the Debian package, installed, started, upgraded", || Ok(deb::test()));
     summary.step("alert rules, Dockerfile, unit", contrib::check);
     summary.step("bill of materials", sbom::test);
-    if root().join("clients/python").is_dir() {
-        summary.tests("Python tests", || tee(&mut python_tests(&[])?));
-        summary.tests("the wheel, installed and used", wheel::test);
-        summary.step("the pure-Python wheel, installed and used", wheel::test_pure);
-    }
+    summary.tests("the wheel, installed and used", wheel::test);
+    summary.step("the pure-Python wheel, installed and used", wheel::test_pure);
+}
+
+/// The Python tests use one processor at most, so they run beside other steps. They get a copy of the binary, which those steps
+/// may link again.
+fn python_beside_others() -> Result<Command> {
+    let mut pytest = python_tests(&[])?;
+    let directory = target().join("python-tests");
+    std::fs::create_dir_all(&directory)?;
+    std::fs::copy(quickstart::litepost()?, directory.join("litepost"))?;
+    pytest.env("LITEPOST_BIN", directory.join("litepost"));
+    Ok(pytest)
 }
 
 /// The dashboard beside a real relay, in a real browser.
