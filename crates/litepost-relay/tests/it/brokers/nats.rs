@@ -11,6 +11,8 @@ use litepost_testkit::tls::Certificate;
 pub(super) const CONSUMER: &str = include_str!("nats.py");
 const READY: &str = "READY";
 const MISSING: &str = "MISSING";
+/// May not inspect the stream, so the faults of a proxy hit the messages and not the check before each batch.
+const PUBLISHER: &str = "publisher";
 
 /// A server with the stream `READY`.
 pub(crate) struct NatsHarness {
@@ -18,7 +20,11 @@ pub(crate) struct NatsHarness {
 }
 
 pub(crate) fn harness() -> NatsHarness {
-    let server = Nats::start();
+    let (user, password) = (Nats::USER, Nats::PASSWORD);
+    let server = Nats::start_with(&format!(
+        "authorization {{ users: [{{ user: {user:?}, password: {password:?} }},
+            {{ user: {PUBLISHER}, password: {password:?}, permissions: {{ publish: {{ deny: '$JS.API.>' }} }} }}] }}"
+    ));
     make_stream(&server.url(), READY, "ready.>");
     NatsHarness { server }
 }
@@ -69,7 +75,7 @@ impl Harness for NatsHarness {
         format!(
             "{{ url = \"nats://127.0.0.1:{port}\", stream = \"{stream}\", subject = \"{subject}.{{key}}\", \
              format = \"raw\", user = \"{}\", password = \"{password}\" }}",
-            Nats::USER
+            if port == self.server.port() { Nats::USER } else { PUBLISHER }
         )
     }
 
