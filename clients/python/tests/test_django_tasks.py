@@ -285,3 +285,23 @@ with transaction.atomic(using="jobs"):
     assert event.deliver_after == 1_577_836_800_000
     drain(project, "--database jobs")
     assert lines(project, "calls") == [[event.id, "default", True]] * 2
+
+
+def test_autodiscovery_works_without_the_tasks_api():
+    """Celery and Huey import the module ``tasks`` of every installed app."""
+    program = """
+import sys
+sys.modules["django_tasks"] = sys.modules["django.tasks"] = None
+from django.conf import settings
+settings.configure(INSTALLED_APPS=["litepost.django"])
+import celery, django
+django.setup()
+celery.Celery().autodiscover_tasks(["litepost.django"], force=True)
+print("discovered")
+from litepost.django.tasks import Backend
+Backend("default", {})
+"""
+    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert ran.stdout == "discovered\n", ran.stderr
+    assert "ImproperlyConfigured" in ran.stderr
+    assert "pip install django-tasks" in ran.stderr

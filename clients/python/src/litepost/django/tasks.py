@@ -6,6 +6,7 @@ Invariant: the handler calls nothing but the function of a ``Task``, whatever an
 from __future__ import annotations
 
 import importlib
+import importlib.util
 import inspect
 import traceback
 import uuid
@@ -29,11 +30,21 @@ __all__ = ["Backend", "run"]
 
 # Before Django 6, the package django-tasks provides the same API.
 _API = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
-_base: Any = importlib.import_module(f"{_API}.base")
-_signals: Any = importlib.import_module(f"{_API}.signals")
-_exceptions: Any = importlib.import_module(f"{_API}.exceptions")
-_InvalidTask: type[Exception] = getattr(_exceptions, "InvalidTask", None) or _exceptions.InvalidTaskError
-_BaseTaskBackend: Any = importlib.import_module(f"{_API}.backends.base").BaseTaskBackend
+
+
+class _WithoutApi:
+    """The backend's base if the API is missing. Celery and Huey import this module in any project that installs the app."""
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        raise ImproperlyConfigured("litepost's task backend needs Django 6, or `pip install django-tasks`")
+
+
+def _module(name: str) -> Any:
+    return importlib.import_module(f"{_API}.{name}") if importlib.util.find_spec(_API) else None
+
+
+_base, _signals, _exceptions = _module("base"), _module("signals"), _module("exceptions")
+_BaseTaskBackend: Any = getattr(_module("backends.base"), "BaseTaskBackend", _WithoutApi)
 
 _PAYLOAD_TYPES = {"args": list, "kwargs": dict, "backend": str, "queue_name": str}
 _WORKER_ID = uuid.uuid4().hex
@@ -194,7 +205,8 @@ def _require_importable(task: Any) -> None:
     except (ImportError, Permanent):
         found = False
     if not found:
-        raise _InvalidTask(f"the task cannot be imported as {task.module_path}; define it with @task in a module")
+        invalid: type[Exception] = getattr(_exceptions, "InvalidTask", None) or _exceptions.InvalidTaskError
+        raise invalid(f"the task cannot be imported as {task.module_path}; define it with @task in a module")
 
 
 def _local(time: datetime) -> datetime:
