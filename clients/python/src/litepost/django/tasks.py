@@ -33,9 +33,9 @@ _API = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
 
 
 class _WithoutApi:
-    """The backend's base if the API is missing. Celery and Huey import this module in any project that installs the app."""
+    """The backend's base if the API is missing. Celery and Huey import every app's ``tasks`` module."""
 
-    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+    def __init__(self, *_: object) -> None:
         raise ImproperlyConfigured("litepost's task backend needs Django 6, or `pip install django-tasks`")
 
 
