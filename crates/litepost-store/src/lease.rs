@@ -91,7 +91,7 @@ impl Asks<'_> {
     }
 }
 
-/// How long an observer has seen a holder's heartbeat stand still.
+/// How long a lease has gone without a renewal, by the observer's clock.
 ///
 /// A holder that cannot get the write lock is silent too. So its lease expires only if it stays silent for a third of the lease
 /// time after the observer has found the lock free.

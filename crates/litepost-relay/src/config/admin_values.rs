@@ -71,7 +71,7 @@ impl Kind for Token {
     }
 }
 
-/// The `heartbeat_url` of `[admin]`. All of it is secret, because whoever knows it can suppress an alert.
+/// The `heartbeat_url` of `[admin]`. All of it is secret, because a request to it suppresses an alert.
 #[derive(Clone, Debug)]
 pub struct HeartbeatUrl(SecretString);
 
