@@ -10,6 +10,7 @@ mod draining;
 mod failures;
 mod lease_session;
 mod notices;
+mod quotation;
 mod renewal;
 mod routing;
 

@@ -2,15 +2,15 @@
 //!
 //! Invariant: a flood produces a bounded number of lines, and a summary counts the rest. No payload is logged.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::{BlockedState, Settlement};
 use litepost_core::{DeadReason, Event, Line, Millis, Seq, split_traceback};
 use litepost_store::lanes::{Lease, Settled};
-use serde_json::value::RawValue;
 
+use super::quotation::without_payload;
 use crate::clock;
 use crate::reader::ReaderHandle;
 use crate::writer::{WriteError, WriterHandle};
@@ -18,12 +18,6 @@ use crate::writer::{WriteError, WriterHandle};
 /// The lines of each kind that the lanes of a destination share in one interval.
 const LINES_MAX: u32 = 32;
 const INTERVAL_MS: i64 = 30_000;
-/// A shorter payload is not looked for in an error, because it would match by chance.
-const QUOTE_BYTES_MIN: usize = 4;
-/// A quotation is recognised by this many bytes, because the error may contain only the payload's beginning.
-const QUOTE_PREFIX_BYTES: usize = 12;
-/// A member with a longer name is not recognised.
-const MEMBER_CHARS_MAX: usize = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -220,74 +214,4 @@ impl Failure {
 /// A destination's error without its traceback, and without quotations of the event's payload.
 pub(super) fn loggable(error: &str, event: Option<&Event>) -> String {
     without_payload(split_traceback(error).0, event.map_or(&[], |event| event.payload.bytes()))
-}
-
-/// Cuts `error` where it begins to quote `payload`. The rest may be a shortened or reformatted quotation.
-fn without_payload(error: &str, payload: &[u8]) -> String {
-    let start = String::from_utf8_lossy(&payload[..payload.len().min(QUOTE_PREFIX_BYTES)]);
-    let start = start.trim_end_matches(char::REPLACEMENT_CHARACTER);
-    let escaped = start.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-    let quoted_at = [start, &escaped].into_iter().filter_map(|quotation| error.find(quotation)).min();
-    match quoted_at.filter(|_| start.len() >= QUOTE_BYTES_MIN).into_iter().chain(reformatted_at(error, payload)).min() {
-        Some(at) => format!("{}[payload]", &error[..at]),
-        None => error.to_owned(),
-    }
-}
-
-/// Where `error` quotes a JSON object or array with other spacing, quotes or escapes, or with another member first.
-fn reformatted_at(error: &str, payload: &[u8]) -> Option<usize> {
-    const VALUE_CHARS: usize = 4;
-    let text = std::str::from_utf8(payload).ok()?;
-    let members: BTreeMap<String, &RawValue> = serde_json::from_str(text).unwrap_or_default();
-    let mut starts: HashSet<String> = HashSet::from([content(text).take(QUOTE_PREFIX_BYTES).collect()]);
-    for (name, value) in members {
-        starts.insert(content(&format!("{{{name}:")).chain(content(value.get()).take(VALUE_CHARS)).collect());
-    }
-    starts.retain(|start| start.starts_with(['{', '[']) && start.len() >= QUOTE_BYTES_MIN);
-    let is_quotation = |at: &usize| {
-        let quoted: String = content(&error[*at..]).take(MEMBER_CHARS_MAX).collect();
-        (1..=quoted.len()).any(|end| quoted.get(..end).is_some_and(|start| starts.contains(start)))
-    };
-    error.match_indices(['{', '[']).map(|(at, _)| at).find(is_quotation)
-}
-
-/// The characters of JSON or of a Python literal in lower case, with `\u` escapes decoded, and without spaces, quotes and backslashes.
-fn content(mut text: &str) -> impl Iterator<Item = char> {
-    let next = move || {
-        let escape = text.strip_prefix("\\u").and_then(|rest| u32::from_str_radix(rest.get(..4)?, 16).ok());
-        let first = text.chars().next()?;
-        text = &text[if escape.is_some() { 6 } else { first.len_utf8() }..];
-        Some(escape.map_or(first, |code| char::from_u32(code).unwrap_or(' ')))
-    };
-    std::iter::from_fn(next).filter(|c| !c.is_whitespace() && !"\"'\\".contains(*c)).map(|c| c.to_ascii_lowercase())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::without_payload;
-
-    #[test]
-    fn an_error_is_cut_where_it_quotes_the_payload() {
-        let payload = br#"{"email":"ada@example.com"}"#;
-        for (error, logged) in [
-            (r#"422: bad {"email":"ada@example.com"}"#, "422: bad [payload]"),
-            (r#"422: {"email":"ada@ex"#, "422: [payload]"),
-            (r#"422: {"body":"{\"email\":\"ada@example.com\"}"}"#, r#"422: {"body":"[payload]"#),
-            ("cannot {'email': 'ada@example.com'}", "cannot [payload]"),
-            (r#"422: [{"input": {"email": "ada@example.com"}}]"#, r#"422: [{"input": [payload]"#),
-            ("422: email is invalid", "422: email is invalid"),
-        ] {
-            assert_eq!(without_payload(error, payload), logged);
-        }
-        assert_eq!(without_payload("HTTP 422", b"2"), "HTTP 422");
-        for (payload, error, logged) in [
-            (r#"{"name":"Ada","card":"41111"}"#, r#"400: { "card": "41111", "name": "Ada" }"#, "400: [payload]"),
-            (r#"{"name":"Ada","card":"41111"}"#, r#"400: {"card": "is invalid"}"#, r#"400: {"card": "is invalid"}"#),
-            (r#"{"\u0438":"\u0410da L"}"#, "bad {'и': 'Аda L'}", "bad [payload]"),
-            (r#"{"и":"Аda L"}"#, r#"bad {"\u0438": "\u0410da L"}"#, "bad [payload]"),
-            ("Dear Ada,\nyour card", r"bad 'Dear Ada,\nyour card'", "bad '[payload]"),
-        ] {
-            assert_eq!(without_payload(error, payload.as_bytes()), logged);
-        }
-    }
 }
