@@ -20,8 +20,8 @@ use super::failure::SourceError;
 use super::message::Message;
 use super::source::Source;
 
-/// A JetStream consumer as a source. Its `ack_policy` must be explicit. A message that fails at its last delivery
-/// (`max_deliver`) becomes a dead letter.
+/// A JetStream consumer as a source. Its `ack_policy` must be explicit, and `max_deliver` unlimited;
+/// [`Policy::attempts_max`](super::Policy::attempts_max) limits the attempts.
 pub struct Nats {
     context: Context,
     consumer: PullConsumer,
@@ -65,7 +65,7 @@ impl Nats {
         self
     }
 
-    /// How many messages are received in advance, 16 unless set. With `max_deliver`, it is always 1, because every delivery counts.
+    /// How many messages are received in advance, 16 unless set.
     #[must_use]
     pub fn prefetch(mut self, messages: usize) -> Self {
         self.prefetch = messages.max(1);
@@ -80,21 +80,26 @@ impl Nats {
 
     /// Refuses a consumer that can forget a message which was not acknowledged.
     fn check(&self) -> Result<(), SourceError> {
-        match (self.config().ack_policy, self.config().max_ack_pending) {
-            (AckPolicy::Explicit, _) | (AckPolicy::All, 1) => Ok(()),
-            (policy, _) => {
-                let why = format!("its ack_policy is {policy:?}, which loses failed messages; it must be explicit");
-                Err(SourceError::new("checking the NATS consumer", why).permanent())
-            }
-        }
+        let Config { ack_policy, max_ack_pending, max_deliver, .. } = *self.config();
+        let why = if !matches!((ack_policy, max_ack_pending), (AckPolicy::Explicit, _) | (AckPolicy::All, 1)) {
+            format!("its ack_policy is {ack_policy:?}, which loses failed messages; it must be explicit")
+        } else if max_deliver > 0 {
+            format!(
+                "its max_deliver is {max_deliver}, so a crash at the last delivery skips a message; set it to -1, and \
+                 limit attempts with Policy::attempts_max"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(SourceError::new("checking the NATS consumer", why).permanent())
     }
 
     /// Requests the messages that are available now or, if it `waits`, the next one.
     async fn pull(&mut self, waits: bool) -> Result<(), SourceError> {
-        let Config { max_deliver, max_batch, max_expires, .. } = *self.config();
+        let Config { max_batch, max_expires, .. } = *self.config();
         let expires = if max_expires.is_zero() { REQUEST_MAX } else { max_expires.min(REQUEST_MAX) };
         let allowed = usize::try_from(max_batch).ok().filter(|most| *most > 0).unwrap_or(usize::MAX);
-        let request = if waits || max_deliver > 0 {
+        let request = if waits {
             self.consumer.batch().max_messages(1).expires(expires).messages().await
         } else {
             self.consumer.fetch().max_messages(self.prefetch.min(allowed)).messages().await
@@ -188,12 +193,6 @@ impl Source for Nats {
     }
 
     async fn nack(&mut self, token: Delivery, delay: Duration) -> Result<(), SourceError> {
-        let most = self.config().max_deliver;
-        if most > 0 && token.info().is_ok_and(|info| info.delivered >= most) {
-            let (message, reason) = (message(&token), format!("not handled in {most} deliveries (max_deliver)"));
-            tracing::warn!(id = message.id, reason, channel = message.channel, "dead-lettering the message");
-            return self.dead_letter(token, &message, &reason).await;
-        }
         let delay = Some(delay).filter(|delay| !delay.is_zero());
         token.ack_with(AckKind::Nak(delay)).await.map_err(|e| SourceError::new("returning a message to NATS", e))
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::consumer::AckPolicy;
 use async_nats::jetstream::consumer::pull::Config;
-use litepost_inbox::consume::{ConsumeError, HandlerError, Message};
+use litepost_inbox::consume::{ConsumeError, Message};
 use tokio::time::{sleep, timeout};
 use tokio_postgres::Transaction;
 
@@ -13,27 +13,20 @@ use super::suite::{consumer, effect, first_message_fails_once, until};
 use super::{Broker as _, effects, nats};
 
 #[tokio::test]
-async fn a_policy_that_acknowledges_other_messages_is_refused() {
-    for ack_policy in [AckPolicy::All, AckPolicy::None] {
+async fn settings_that_can_skip_a_message_are_refused() {
+    for (config, named) in [
+        (Config { ack_policy: AckPolicy::All, ..Config::default() }, "ack_policy"),
+        (Config { ack_policy: AckPolicy::None, ..Config::default() }, "ack_policy"),
+        (Config { max_deliver: 3, ..Config::default() }, "max_deliver"),
+    ] {
         let ((_client, table), broker) = (effects().await, nats::new().await);
         broker.publish(Some("a"), "x").await;
-        let mut consumer = consumer(&table, broker.source_with(Config { ack_policy, ..Config::default() }).await);
+        let mut consumer = consumer(&table, broker.source_with(config).await);
         let handle = async |tx: &mut Transaction<'_>, message: &Message| effect(tx, &table, message).await;
         let error = consumer.run(sleep(Duration::from_secs(60)), handle).await.unwrap_err();
-        assert!(matches!(error, ConsumeError::Subscription(_)) && error.to_string().contains("ack_policy"), "{error}");
+        assert!(matches!(error, ConsumeError::Subscription(_)) && error.to_string().contains(named), "{error}");
         assert_eq!(consumer.summary().handled, 0);
     }
-}
-
-#[tokio::test]
-async fn a_failure_at_the_last_delivery_is_a_dead_letter() {
-    let ((_client, table), broker) = (effects().await, nats::new().await);
-    broker.publish(Some("poison"), "x").await;
-    let mut consumer = consumer(&table, broker.source_with(Config { max_deliver: 3, ..Config::default() }).await);
-    let stop = crate::eventually("it is a dead letter", || async { !broker.dead_letters().await.is_empty() });
-    let handle = async |_: &mut Transaction<'_>, _: &Message| Err::<(), _>(HandlerError::failed("it never works"));
-    Box::pin(consumer.run(stop, handle)).await.unwrap();
-    assert_eq!(broker.dead_letters().await, ["poison"]);
 }
 
 #[tokio::test]
