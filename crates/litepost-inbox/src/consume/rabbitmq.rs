@@ -1,15 +1,20 @@
 //! RabbitMQ: a queue, consumed with explicit acknowledgements.
 //!
-//! Called by the loop. Invariant: nothing is consumed with `no_ack`. A dead letter is a rejection without requeue: the
-//! queue's dead-letter exchange takes it, and a queue without one drops it.
+//! Called by the loop. Invariant: nothing is consumed with `no_ack`. A dead letter is rejected without requeue, which
+//! drops it unless the queue has a dead-letter exchange. AMQP does not show that setting, so a copy is stored first.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::{FutureExt as _, StreamExt as _};
 use lapin::message::Delivery;
-use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicNackOptions, BasicQosOptions, BasicRejectOptions};
+use lapin::options::{
+    BasicAckOptions, BasicConsumeOptions, BasicNackOptions, BasicPublishOptions, BasicQosOptions, BasicRejectOptions,
+    ConfirmSelectOptions, QueueDeclareOptions,
+};
+use lapin::protocol::{AMQPErrorKind, AMQPSoftError};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
-use lapin::{Channel, Connection, ConnectionProperties};
+use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties};
 use tokio::time::{sleep, timeout};
 
 use super::failure::SourceError;
@@ -24,6 +29,8 @@ const ANSWER_MAX: Duration = Duration::from_secs(10);
 /// How often a quiet subscription is looked at. The client library has left verdicts without an answer when their connection was
 /// lost; a subscription that is never told of it would wait for ever.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// How long a dead letter waits after its copy has failed.
+const COPY_AGAIN_AFTER: Duration = Duration::from_secs(5);
 const CLOSING: &str = "closing the connection to RabbitMQ";
 
 /// A queue as a source, over a connection of its own that is made anew when it is lost.
@@ -31,6 +38,7 @@ pub struct RabbitMq {
     url: String,
     queue: String,
     prefetch: u16,
+    has_dead_letter_exchange: bool,
     session: Option<Session>,
 }
 
@@ -51,12 +59,20 @@ struct Session {
 }
 
 impl RabbitMq {
-    /// Consumes a queue that exists: `amqp://user:password@host:5672/vhost`. Give the queue a dead-letter exchange.
+    /// Consumes a queue that exists: `amqp://user:password@host:5672/vhost`. A dead letter is copied to the durable queue
+    /// `QUEUE.litepost-dead`, and then rejected.
     ///
     /// A quorum queue counts deliveries in its header `x-delivery-count`, across consumers; for another one the loop
     /// counts failures for as long as it runs, or in the database: [`super::Attempts`].
     pub fn new(url: impl Into<String>, queue: impl Into<String>) -> Self {
-        Self { url: url.into(), queue: queue.into(), prefetch: 1, session: None }
+        Self { url: url.into(), queue: queue.into(), prefetch: 1, has_dead_letter_exchange: false, session: None }
+    }
+
+    /// Declares that the queue's dead-letter exchange keeps rejected messages, so that they need no copy.
+    #[must_use]
+    pub fn with_dead_letter_exchange(mut self) -> Self {
+        self.has_dead_letter_exchange = true;
+        self
     }
 
     /// How many messages may be unacknowledged, 1 unless set. With more, later messages overtake a failed one, and each restart
@@ -78,6 +94,36 @@ impl RabbitMq {
         Ok(Session { connection, channel, consumer })
     }
 
+    /// Stores a copy of a dead letter. It takes a channel of its own, because a refusal closes the channel.
+    async fn copy(&self, delivery: &Delivery, message: &Message, reason: &str) -> Result<(), SourceError> {
+        let doing = "copying a dead letter in RabbitMQ";
+        let session = self.session.as_ref().ok_or_else(|| SourceError::new(doing, "the connection is closed"))?;
+        let queue = ShortString::try_new(format!("{}.litepost-dead", self.queue));
+        let queue = queue.map_err(|e| SourceError::new(doing, e))?;
+        let copying = async {
+            let channel = session.connection.create_channel().await?;
+            channel.confirm_select(ConfirmSelectOptions::default()).await?;
+            let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+            channel.queue_declare(queue.clone(), durable, FieldTable::default()).await?;
+            let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
+            let properties = of_dead_letter(&delivery.properties, reason);
+            let sent = channel.basic_publish(ShortString::default(), queue, options, &message.payload, properties);
+            let confirmation = sent.await?.await?;
+            channel.close(200, "dead letter copied".into()).await?;
+            Ok::<_, lapin::Error>(confirmation)
+        };
+        match timeout(ANSWER_MAX, copying).await.map_err(|late| SourceError::new(doing, late))? {
+            Ok(Confirmation::Ack(None)) => Ok(()),
+            Ok(_) => Err(SourceError::new(doing, "the broker did not store it")),
+            // Whoever restricts a user this far also manages its queues.
+            Err(error) if is_access_refused(&error) => {
+                tracing::warn!(%error, "may not copy the dead letter; only a dead-letter exchange will keep it");
+                Ok(())
+            }
+            Err(error) => Err(SourceError::new(doing, error)),
+        }
+    }
+
     /// A verdict on a channel that is gone reaches nobody: the server requeues the message by itself, and the next message
     /// comes over a connection made anew.
     async fn told(
@@ -94,6 +140,37 @@ impl RabbitMq {
         self.session = None;
         Err(failed)
     }
+}
+
+fn is_access_refused(error: &lapin::Error) -> bool {
+    let refused = AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED);
+    matches!(error.kind(), lapin::ErrorKind::ProtocolError(error) if *error.kind() == refused)
+}
+
+/// The properties of a dead letter's copy. It is persistent, does not expire, and goes to no other queue.
+fn of_dead_letter(original: &BasicProperties, reason: &str) -> BasicProperties {
+    type Setter = fn(BasicProperties, ShortString) -> BasicProperties;
+    let headers = original.headers().iter().flat_map(FieldTable::inner);
+    let headers = headers.filter(|(name, _)| !["CC", "BCC"].contains(&name.as_str()));
+    let mut kept =
+        FieldTable::from(headers.map(|(name, value)| (name.clone(), value.clone())).collect::<BTreeMap<_, _>>());
+    kept.insert("litepost-dead-letter-reason".into(), AMQPValue::LongString(reason.into()));
+    let mut copy = BasicProperties::default().with_delivery_mode(2).with_headers(kept);
+    let texts: [(_, Setter); 7] = [
+        (original.message_id(), BasicProperties::with_message_id),
+        (original.correlation_id(), BasicProperties::with_correlation_id),
+        (original.content_type(), BasicProperties::with_content_type),
+        (original.content_encoding(), BasicProperties::with_content_encoding),
+        (original.kind(), BasicProperties::with_type),
+        (original.reply_to(), BasicProperties::with_reply_to),
+        (original.app_id(), BasicProperties::with_app_id),
+    ];
+    for (value, with) in texts {
+        if let Some(value) = value {
+            copy = with(copy, value.clone());
+        }
+    }
+    original.timestamp().iter().fold(copy, |copy, at| copy.with_timestamp(*at))
 }
 
 /// A header's value as bytes; tables and arrays have none.
@@ -171,7 +248,13 @@ impl Source for RabbitMq {
         self.told("requeueing a message in RabbitMQ", token.nack(options)).await
     }
 
-    async fn dead_letter(&mut self, token: Delivery, _message: &Message, _reason: &str) -> Result<(), SourceError> {
+    async fn dead_letter(&mut self, token: Delivery, message: &Message, reason: &str) -> Result<(), SourceError> {
+        if !self.has_dead_letter_exchange
+            && let Err(error) = self.copy(&token, message, reason).await
+        {
+            self.nack(token, COPY_AGAIN_AFTER).await?;
+            return Err(error);
+        }
         self.told("rejecting a message in RabbitMQ", token.reject(BasicRejectOptions { requeue: false })).await
     }
 

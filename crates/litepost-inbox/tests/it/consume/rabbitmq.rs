@@ -5,10 +5,11 @@ use std::sync::OnceLock;
 use lapin::options::{BasicGetOptions, BasicPublishOptions, ConfirmSelectOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{BasicProperties, Channel, Connection, ConnectionProperties};
-use litepost_inbox::consume::RabbitMq;
+use litepost_inbox::consume::{HandlerError, Message, RabbitMq};
 use litepost_testkit::servers::RabbitMq as Server;
+use tokio_postgres::Transaction;
 
-use super::{Broker, random, suite};
+use super::{Broker, effects, random, suite};
 
 pub(super) struct Queue {
     url: String,
@@ -84,6 +85,52 @@ impl Broker for Queue {
 #[tokio::test]
 async fn a_poisoned_message_becomes_a_dead_letter_and_the_others_are_handled_once() {
     suite::poison(new().await).await;
+}
+
+/// Consumes until the handler has rejected one message, and the consumer has handled the next.
+async fn reject_one(queue: &Queue, source: RabbitMq) {
+    let (client, table) = effects().await;
+    queue.publish(Some("bad"), "its payload").await;
+    queue.publish(Some("good"), "x").await;
+    let mut consumer = suite::consumer(&table, source);
+    let handle = async |tx: &mut Transaction<'_>, message: &Message| match message.id.as_deref() {
+        Some("bad") => Err(HandlerError::reject("not for us")),
+        _ => suite::effect(tx, &table, message).await,
+    };
+    let summary = Box::pin(consumer.run(suite::until(&client, &table, |ids| ids.len() == 1), handle)).await.unwrap();
+    assert_eq!(summary.dead_letters, 1);
+}
+
+#[tokio::test]
+async fn a_dead_letter_is_copied_unless_its_queue_is_declared_to_have_an_exchange() {
+    let mut queue = new().await;
+    queue.name.push_str("-plain");
+    let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+    queue.channel.queue_declare(queue.name.as_str().into(), durable, FieldTable::default()).await.unwrap();
+    reject_one(&queue, RabbitMq::new(&queue.url, &queue.name)).await;
+    let copies = format!("{}.litepost-dead", queue.name);
+    let copy = queue.channel.basic_get(copies.as_str().into(), BasicGetOptions::default()).await.unwrap().unwrap();
+    let headers = copy.delivery.properties.headers().clone().unwrap();
+    assert_eq!((copy.delivery.data.as_slice(), copy.message_count), (&b"its payload"[..], 0));
+    assert_eq!(headers.inner().get("litepost-id"), Some(&text("bad")));
+    assert_eq!(headers.inner().get("litepost-dead-letter-reason"), Some(&text("not for us")));
+
+    let queue = new().await;
+    reject_one(&queue, RabbitMq::new(&queue.url, &queue.name).with_dead_letter_exchange()).await;
+    crate::eventually("the exchange has it", || async { queue.dead_letters().await == ["bad"] }).await;
+    let copies = format!("{}.litepost-dead", queue.name);
+    assert!(queue.channel.basic_get(copies.as_str().into(), BasicGetOptions::default()).await.is_err());
+}
+
+#[tokio::test]
+async fn a_user_who_may_not_declare_the_copies_queue_is_not_stalled() {
+    let permissions = "default_permissions.configure = ^work(.dead)?$\ndefault_permissions.read = .*\n\
+        default_permissions.write = .*";
+    let server = tokio::task::spawn_blocking(|| Server::start_with(permissions)).await.unwrap();
+    let queue = Queue::at(&server.url(), "work").await;
+    reject_one(&queue, RabbitMq::new(&queue.url, &queue.name)).await;
+    crate::eventually("the exchange has it", || async { queue.dead_letters().await == ["bad"] }).await;
+    assert!(queue.channel.basic_get("work.litepost-dead".into(), BasicGetOptions::default()).await.is_err());
 }
 
 #[tokio::test]
