@@ -16,7 +16,7 @@ use litepost_core::{Event, Millis, header_text};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::media_type::{is_json, media_type};
+use super::media_type::{declared, is_json, media_type};
 
 /// Output format of an event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
@@ -85,13 +85,27 @@ fn push_cloudevent(out: &mut Vec<u8>, event: &Event, origin: &str) {
     for (name, value) in cloudevent_extensions(event) {
         push_field(out, &name, &value);
     }
-    if event.payload.as_str().is_some() {
-        // (Structured CloudEvents are UTF-8 as JSON is: a charset would say nothing.)
-        let media_type = media_type(event);
-        push_field(out, "datacontenttype", media_type.split(';').next().unwrap_or(media_type));
+    // A reader takes `data` for a JSON value if the media type is JSON, and for the payload's text otherwise.
+    let own = headers(event);
+    match (declared(&own), event.payload.as_str()) {
+        (Some(named), Some(text)) if !names_json(named) => {
+            push_field(out, "datacontenttype", named);
+            push_field(out, "data", text);
+        }
+        (named, text) => {
+            let detected = text.and_then(|_| media_type(event).split(';').next());
+            if let Some(media_type) = named.filter(|_| text.is_none_or(is_json)).or(detected) {
+                push_field(out, "datacontenttype", media_type);
+            }
+            push_payload(out, event, "data", "data_base64");
+        }
     }
-    push_payload(out, event, "data", "data_base64");
     out.push(b'}');
+}
+
+fn names_json(media_type: &str) -> bool {
+    let essence = media_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    essence.ends_with("/json") || essence.ends_with("+json")
 }
 
 /// `source` must be a URI reference and not empty: the producer's own, or the outbox file.
@@ -267,6 +281,21 @@ mod tests {
             let event = Event { payload, ..event.clone() };
             assert!(text(&event, Format::Json).contains(r#""payload":null,"payload_base64":"/wA=""#));
             assert!(text(&event, Format::CloudEvents).ends_with(r#","data_base64":"/wA="}"#));
+        }
+    }
+
+    #[test]
+    fn a_cloudevent_has_the_content_type_that_its_producer_declared() {
+        for (declared, payload, end) in [
+            ("application/xml", "<a/>", r#""datacontenttype":"application/xml","data":"<a/>"}"#),
+            ("text/csv; header=absent", "42", r#""datacontenttype":"text/csv; header=absent","data":"42"}"#),
+            ("application/geo+json", "[1]", r#""datacontenttype":"application/geo+json","data":[1]}"#),
+            ("application/json", "{torn", r#""datacontenttype":"text/plain","data":"{torn"}"#),
+        ] {
+            let mut event = Event::new(Seq(1), "i", "t", payload);
+            event.headers = Some(format!(r#"{{"Content-Type":"{declared}"}}"#).into());
+            let line = text(&event, Format::CloudEvents);
+            assert!(line.ends_with(end), "{line}");
         }
     }
 
