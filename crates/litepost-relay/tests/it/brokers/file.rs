@@ -22,14 +22,23 @@ fn rotated_after_a_crash() -> Desk {
 
 #[test]
 fn events_in_a_rotated_file_are_not_repeated_after_a_crash() {
-    let mut desk = rotated_after_a_crash();
-    let lost = "UPDATE litepost_cursor SET acked = 0, acked_above = '', delivered = 0; UPDATE litepost_tally SET delivered = 0";
-    desk.outbox().execute_batch(lost).unwrap();
-    desk.write_many(1, 1);
-    desk.drain_everything();
-    assert_eq!((lines(&desk, "rotated.jsonl"), lines(&desk, "out.jsonl")), (20, 1));
-    let names = std::fs::read_dir(desk.path("")).unwrap().map(|entry| entry.unwrap().file_name());
-    assert_eq!(names.filter(|name| name.to_string_lossy().starts_with('.')).count(), 0);
+    for gone in ["nothing", "rotated.jsonl", ".lines"] {
+        let mut desk = rotated_after_a_crash();
+        let names = |desk: &Desk| {
+            let entries = std::fs::read_dir(desk.path("")).unwrap();
+            entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect::<Vec<_>>()
+        };
+        assert_eq!(lines(&desk, "rotated.jsonl"), 20);
+        for name in names(&desk).iter().filter(|name| name.ends_with(gone)) {
+            std::fs::remove_file(desk.path(name)).unwrap();
+        }
+        let lost = "UPDATE litepost_cursor SET acked = 0, acked_above = '', delivered = 0; UPDATE litepost_tally SET delivered = 0";
+        desk.outbox().execute_batch(lost).unwrap();
+        desk.write_many(1, 1);
+        desk.drain_everything();
+        assert_eq!(lines(&desk, "out.jsonl"), 1, "without {gone}");
+        assert!(!names(&desk).iter().any(|name| name.starts_with('.')));
+    }
 }
 
 #[test]

@@ -5,6 +5,7 @@
 //! among the file's last lines, so as long as one relay writes it, and nobody else does, no event is there twice.
 //! An exclusive `flock` keeps a second relay out. To rotate, rename the file: the next batch starts a new one.
 
+mod journal;
 mod recent;
 mod trail;
 mod writer;
@@ -29,7 +30,7 @@ pub(crate) const TYPE: SinkType = SinkType {
     summary: "appends JSON lines to a file",
     acknowledged: "the lines are synced to disk (with `sync = false`, written to the operating system)",
     duplicates: "none while only one relay writes the file. Events resent after a crash are detected, \
-        also in a rotated file that is still in the directory",
+        also after a rotation",
     statements: false,
     connection_schema: || schemars::schema_for!(Connection),
     build,
@@ -226,5 +227,7 @@ fn append(
             fresh.push(identity);
         }
     }
-    file.append(&lines, &fresh)
+    file.append(&lines, &fresh)?;
+    trail.written(&fresh);
+    Ok(())
 }

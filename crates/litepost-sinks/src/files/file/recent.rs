@@ -14,7 +14,7 @@ use crate::shared::media_type::ENCRYPTION_HEADER;
 
 /// How many of the newest lines are remembered. More than a pipeline has in its window (16 MiB of events of at least 192 bytes) and
 /// delivered without having saved it (twice 32,768), so everything that a crash can send again is among them.
-const LINES_MAX: usize = 262_144;
+pub(super) const LINES_MAX: usize = 262_144;
 
 /// How much of the end of an existing file is read, in bytes: the same (32 MiB), twice over.
 const TAIL_SCAN_BYTES: u64 = 64 << 20;
@@ -35,7 +35,7 @@ impl Identity {
         Self { line: line_digest(line), outbox }
     }
 
-    fn key(self) -> u128 {
+    pub(super) fn key(self) -> u128 {
         self.line ^ self.outbox
     }
 }
@@ -73,7 +73,7 @@ impl Recent {
         self.push(event.key());
     }
 
-    fn push(&mut self, key: u128) {
+    pub(super) fn push(&mut self, key: u128) {
         if self.set.insert(key) {
             self.queue.push_back(key);
         }

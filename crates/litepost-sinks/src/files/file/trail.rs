@@ -9,6 +9,7 @@ use std::time::SystemTime;
 use litepost::platform::file_id;
 use serde::{Deserialize, Serialize};
 
+use super::journal::Journal;
 use super::recent::{Identity, Recent, digest};
 use super::writer::EventFile;
 use crate::sink::SinkContext;
@@ -40,7 +41,8 @@ pub(super) struct Trail {
     path: PathBuf,
     record: Record,
     is_saved: bool,
-    /// The lines of rotated files that the lane's previous holder wrote to.
+    journal: Journal,
+    /// The lines that the lane's previous holder wrote.
     rotated: Vec<Recent>,
 }
 
@@ -49,7 +51,9 @@ impl Trail {
         let name = events.file_name().unwrap_or_default().to_string_lossy();
         let lane = format!("{name} {} {} {}", context.state_name(), context.origin, context.lane.index);
         let path = events.with_file_name(format!(".litepost-{:032x}", digest(lane.as_bytes())));
-        Self { path, record: Record { token: context.token, files: Vec::new() }, is_saved: false, rotated: Vec::new() }
+        let (journal, record) =
+            (Journal::new(path.with_extension("lines")), Record { token: context.token, files: Vec::new() });
+        Self { path, record, is_saved: false, journal, rotated: Vec::new() }
     }
 
     /// Reads the rotated files of the previous holder. An operation such as a rewind takes a token of its own; its events are
@@ -57,8 +61,8 @@ impl Trail {
     pub(super) fn resume(&mut self, events: &Path, sync: bool) {
         let found = std::fs::read(&self.path).ok().and_then(|text| serde_json::from_slice::<Record>(&text).ok());
         let tokens = self.record.token - 1..=self.record.token;
-        self.record.files =
-            found.filter(|found| tokens.contains(&found.token)).map(|found| found.files).unwrap_or_default();
+        let Some(found) = found.filter(|found| tokens.contains(&found.token)) else { return self.journal.remove() };
+        self.record.files = found.files;
         let current = Mark::of(events);
         if self.record.files.iter().any(|file| Some(*file) != current) {
             let folder = events.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -66,6 +70,7 @@ impl Trail {
             let is_rotated = |file: Mark| Some(file) != current && self.record.files.contains(&file);
             let rotated = paths.filter(|path| Mark::of(path).is_some_and(is_rotated));
             self.rotated = rotated.filter_map(|path| Some(EventFile::open(&path, sync).ok()?.recent)).collect();
+            self.rotated.push(self.journal.read());
         }
     }
 
@@ -91,7 +96,15 @@ impl Trail {
         }
     }
 
-    pub(super) fn remove(&self) {
+    /// To be called after each write.
+    pub(super) fn written(&mut self, events: &[Identity]) {
+        if let Err(error) = self.journal.add(events) {
+            tracing::debug!(%error, "cannot record the written lines");
+        }
+    }
+
+    pub(super) fn remove(&mut self) {
+        self.journal.remove();
         let _ = std::fs::remove_file(&self.path);
     }
 }
