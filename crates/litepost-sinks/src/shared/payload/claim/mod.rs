@@ -136,7 +136,7 @@ fn place(given: &ClaimCheck, settings: &SinkSettings) -> Result<(Place, String),
     }
     #[cfg(not(feature = "s3"))]
     if given.s3.is_some() {
-        let hint = crate::rebuild_hint("s3");
+        let hint = litepost_connect::rebuild_hint("s3");
         return Err(error("s3", &format!("needs the Cargo feature \"s3\", which this build does not have; {hint}")));
     }
     let Some(folder) = given.folder.as_deref().filter(|folder| !folder.as_os_str().is_empty()) else {
