@@ -100,7 +100,7 @@ mod tests {
             (r#"{"\u0438":"\u0410da L"}"#, "bad {'и': 'Аda L'}", "bad [payload]"),
             (r#"{"и":"Аda L"}"#, r#"bad {"\u0438": "\u0410da L"}"#, "bad [payload]"),
             (r#"{"и":"Аda L"}"#, r#"bad b'{"\xd0\xb8":"\xd0\x90da L"}'"#, "bad b'[payload]"),
-            (r#"{"a":"🙂 hello"}"#, r#"bad {"a": "\ud83d\ude42 hello"}"#, "bad [payload]"),
+            ("{\"a\":\"\u{1f642} hello\"}", r#"bad {"a": "\ud83d\ude42 hello"}"#, "bad [payload]"),
             ("<p>Dear Ada</p>", "bad &lt;p&gt;Dear Ada&lt;/p&gt;", "bad [payload]"),
             ("Dear Ada,\nyour card", r"bad 'Dear Ada,\nyour card'", "bad '[payload]"),
         ] {
