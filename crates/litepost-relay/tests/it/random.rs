@@ -3,8 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::Duration;
 
 use litepost::StoreError;
@@ -37,13 +36,14 @@ impl Dice {
     }
 }
 
-/// Writes events until told to stop; each has a number of its own, every fifteenth cannot be applied.
-fn produce(path: &Path, stop: &AtomicBool) -> i64 {
+/// Commits once per turn, so that the workload does not depend on the machine's speed. Each event has a number of its own, and
+/// every fifteenth cannot be applied.
+fn produce(path: &Path, turns: Receiver<()>) -> i64 {
     let mut outbox = Options::new(Access::ReadWrite).open(path).unwrap();
     let mut n = 0;
-    while !stop.load(Ordering::Acquire) {
+    for () in turns {
         let tx = outbox.transaction().unwrap();
-        for _ in 0..8 {
+        for _ in 0..4 {
             n += 1;
             let ok = if n % 15 == 0 { -1 } else { 1 };
             let args = [Value::Integer(n), Value::Integer(ok)];
@@ -51,7 +51,6 @@ fn produce(path: &Path, stop: &AtomicBool) -> i64 {
             enqueue(&tx, &event.key((n * 7 % KEYS).to_string())).unwrap();
         }
         tx.commit().unwrap();
-        std::thread::sleep(Duration::from_millis(2));
     }
     n
 }
@@ -98,7 +97,8 @@ fn settle(operator: &mut Operator, path: &Path) {
         }
     }
     let look = Connection::open(path).unwrap();
-    for _ in 0..6_000 {
+    let (mut previous, mut unchanged) = (0, 0);
+    loop {
         // A line that is held again behind another dead letter has to be resumed again.
         let held: Vec<String> = look
             .prepare("SELECT line FROM litepost_blocked WHERE state = 'held' AND destination = 'shop.copy'")
@@ -118,9 +118,12 @@ fn settle(operator: &mut Operator, path: &Path) {
         if left == 0 {
             return;
         }
+        // Each dead letter holds its key for one more round, so only a lack of progress is a failure.
+        let dead: i64 = look.query_row("SELECT count(*) FROM litepost_dead", [], |row| row.get(0)).unwrap();
+        (previous, unchanged) = (dead, if dead == previous { unchanged + 1 } else { 0 });
+        assert!(unchanged < 3_000, "delivery has stalled with {left} blocked rows and lagging cursors");
         std::thread::sleep(Duration::from_millis(20));
     }
-    panic!("something still waits");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -132,14 +135,14 @@ async fn a_thousand_random_deeds_lose_double_and_reorder_nothing() {
     let relay = desk.start();
     let path: PathBuf = desk.path("shop.db");
     desk.until("it is registered", |d| d.number("SELECT count(*) FROM litepost_cursor") == 2).await;
-    let stop = Arc::new(AtomicBool::new(false));
-    let (stopped, at) = (Arc::clone(&stop), path.clone());
-    let producer = std::thread::spawn(move || produce(&at, &stopped));
+    let ((turn, turns), at) = (sync_channel(1), path.clone());
+    let producer = std::thread::spawn(move || produce(&at, turns));
     let deeds = tokio::task::spawn_blocking(move || {
         let mut operator = operator(&path);
         let mut dice = Dice(4711);
         let mut done = BTreeMap::new();
         for _ in 0..DEEDS {
+            turn.send(()).unwrap();
             let outcome = match deed(&mut operator, &mut dice) {
                 Ok(()) => "done",
                 Err(StoreError::Refused { .. } | StoreError::EventMissing { .. }) => "refused",
@@ -147,7 +150,7 @@ async fn a_thousand_random_deeds_lose_double_and_reorder_nothing() {
             };
             *done.entry(outcome).or_insert(0) += 1;
         }
-        stop.store(true, Ordering::Release);
+        drop(turn);
         let written = producer.join().unwrap();
         settle(&mut operator, &path);
         (done, written)
