@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use litepost_relay::config::{database_path, is_pattern};
-use litepost_relay::stores::PostgresUrl;
+use litepost_relay::stores::{Location, PostgresUrl};
 
 /// The hint for something that an outbox in PostgreSQL does not support.
 pub(crate) const SQLITE_ONLY: &str = "see \"SQLite only\" in docs/postgres.md for alternatives";
@@ -19,7 +19,7 @@ const PLACEHOLDERS: [&str; 3] = ["FILE", "URL", "FILE_OR_URL"];
 pub(crate) struct Where {
     /// The outbox database (a file or a postgres:// URL), or a directory of outbox files
     #[arg(long, short = 'd', value_name = "FILE", value_parser = OutboxName)]
-    pub(crate) database: Option<PathBuf>,
+    pub(crate) database: Option<Location>,
     /// An app's directory of outbox files
     #[arg(long, value_name = "DIR", conflicts_with = "database", value_parser = DatabaseName)]
     pub(crate) db_dir: Option<PathBuf>,
@@ -75,22 +75,22 @@ impl TypedValueParser for DatabaseName {
     }
 }
 
-/// As [`DatabaseName`], and also accepts a PostgreSQL URL, for which it returns a name without the password.
+/// As [`DatabaseName`], and also accepts a PostgreSQL URL.
 #[derive(Clone)]
 pub(crate) struct OutboxName;
 
 impl TypedValueParser for OutboxName {
-    type Value = PathBuf;
+    type Value = Location;
 
     fn parse_ref(
         &self,
         command: &clap::Command,
         arg: Option<&clap::Arg>,
         value: &OsStr,
-    ) -> Result<PathBuf, clap::Error> {
+    ) -> Result<Location, clap::Error> {
         match postgres_url(value) {
             Some(url) => url.map(|url| url.register()).map_err(|why| invalid(arg, &why)),
-            None => DatabaseName.parse_ref(command, arg, value),
+            None => DatabaseName.parse_ref(command, arg, value).map(Location::File),
         }
     }
 }

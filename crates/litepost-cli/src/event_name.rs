@@ -2,9 +2,8 @@
 //!
 //! An id may be a number too. Invariant: a number is given its second meaning only if the first one names no event.
 
-use std::path::PathBuf;
-
 use litepost_core::Seq;
+use litepost_relay::stores::Location;
 use litepost_store::operations::{self, positions_of};
 use litepost_store::{Snapshot, StoreError};
 
@@ -14,10 +13,10 @@ use crate::store;
 
 /// The outbox and position of the event `name`, for a command that reads numbers as positions. Of several events with one id,
 /// it takes the one that is pending at `pending_at`, or without that the first.
-pub(crate) fn resolve(name: &str, files: &[PathBuf], pending_at: Option<&str>) -> Result<(PathBuf, Seq), Failure> {
+pub(crate) fn resolve(name: &str, files: &[Location], pending_at: Option<&str>) -> Result<(Location, Seq), Failure> {
     match (find_id(name, files, pending_at)?, name.parse(), files) {
         (Some(found), ..) => Ok(found),
-        (None, Ok(seq), [path]) => Ok((path.clone(), Seq(seq))),
+        (None, Ok(seq), [location]) => Ok((location.clone(), Seq(seq))),
         (None, Ok(_), _) => Err(ambiguous_position()),
         (None, Err(_), _) => Err(Failure::user(
             format!("no stored event has the id {}", harmless(name)),
@@ -29,26 +28,26 @@ pub(crate) fn resolve(name: &str, files: &[PathBuf], pending_at: Option<&str>) -
 /// As [`resolve`], if `name` is an id. A number is one only if no outbox has reached that position.
 pub(crate) fn find_id(
     name: &str,
-    files: &[PathBuf],
+    files: &[Location],
     pending_at: Option<&str>,
-) -> Result<Option<(PathBuf, Seq)>, Failure> {
+) -> Result<Option<(Location, Seq)>, Failure> {
     let mut found = Vec::new();
-    for path in files {
-        store::try_sequence(path);
+    for location in files {
+        store::try_sequence(location);
         if let Ok(number) = name.parse()
-            && store::read(path, operations::head)? >= Seq(number)
+            && store::read(location, operations::head)? >= Seq(number)
         {
             return Ok(None);
         }
-        let positions = store::read(path, |snapshot| positions_of(snapshot, name, pending_at))?;
+        let positions = store::read(location, |snapshot| positions_of(snapshot, name, pending_at))?;
         let considered = if pending_at.is_some() { usize::MAX } else { 1 };
-        found.extend(positions.into_iter().take(considered).map(|seq| (path.clone(), seq)));
+        found.extend(positions.into_iter().take(considered).map(|seq| (location.clone(), seq)));
     }
-    if let [(path, seq), (other_path, other), ..] = &found[..] {
-        let (path, other_path) = (path.display(), other_path.display());
+    if let [(location, seq), (other_location, other), ..] = &found[..] {
+        let (location, other_location) = (location, other_location);
         return Err(Failure::user(
             format!(
-                "several events have the id {}, such as {seq} in {path} and {other} in {other_path}",
+                "several events have the id {}, such as {seq} in {location} and {other} in {other_location}",
                 harmless(name)
             ),
             "give the position, and name its outbox with --database",

@@ -71,9 +71,9 @@ impl Failure {
         }
     }
 
-    /// Says which file it was, when the message does not.
-    pub(crate) fn about(self, file: &std::path::Path) -> Self {
-        let name = file.display().to_string();
+    /// Says which outbox it was, when the message does not.
+    pub(crate) fn about(self, outbox: &(impl AsRef<std::ffi::OsStr> + ?Sized)) -> Self {
+        let name = outbox.as_ref().display().to_string();
         let with = |message: String| if message.contains(&name) { message } else { format!("{name}: {message}") };
         match self {
             Self::User { message, hint } => Self::User { message: with(message), hint },

@@ -2,11 +2,11 @@
 //!
 //! Used by the operator's commands. Invariant: the library runs the operations; nothing here writes to a file.
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use litepost_relay::config::Purpose;
+use litepost_relay::stores::Location;
 use litepost_store::StoreError;
 use litepost_store::operations::{self, Operation, OperationError, Operator, Outcome, Scope, Selector, Who};
 
@@ -46,16 +46,16 @@ impl Taking {
 }
 
 /// Names the outbox in errors that depend on which one it is.
-fn failure(error: OperationError, path: &Path) -> Failure {
+fn failure(error: OperationError, location: &Location) -> Failure {
     let names_outbox = matches!(error, OperationError::Store(_) | OperationError::NotACopy);
-    if names_outbox { Failure::from(error).about(path) } else { error.into() }
+    if names_outbox { Failure::from(error).about(location) } else { error.into() }
 }
 
 impl Hands {
     /// Connects to one outbox.
-    pub(crate) fn open(&self, path: &Path, taking: Taking) -> Result<Operator, Failure> {
+    pub(crate) fn open(&self, location: &Location, taking: Taking) -> Result<Operator, Failure> {
         let who = Who { actor: self.actor(), reason: self.reason.clone() };
-        let operator = Operator::open(&*store::open(path), who).map_err(|error| Failure::from(error).about(path))?;
+        let operator = Operator::open(&*location.store(), who).map_err(|error| Failure::from(error).about(location))?;
         let operator = operator.dry_run(self.dry_run).on_progress(crate::listing::progress()).force(taking.force);
         Ok(match taking.wait {
             Some(wait) => operator.patience(wait),
@@ -66,31 +66,31 @@ impl Hands {
     /// Runs `operation` on one outbox; see [`Operator::run`] for `each`.
     pub(crate) fn run(
         &self,
-        path: &Path,
+        location: &Location,
         taking: Taking,
         operation: &Operation,
         each: impl FnMut(Outcome),
     ) -> Result<(), Failure> {
         if matches!(operation, Operation::Skip { .. } | Operation::FastForward { .. }) {
-            store::sequence(path)?;
+            store::sequence(location)?;
         }
-        self.open(path, taking)?.run(operation, each).map_err(|error| failure(error, path))
+        self.open(location, taking)?.run(operation, each).map_err(|error| failure(error, location))
     }
 
     /// Runs `operation` on each outbox. A refusal is an error only if all of them refuse.
     pub(crate) fn run_where_possible(
         &self,
-        paths: &[PathBuf],
+        locations: &[Location],
         taking: Taking,
         operation: &Operation,
         mut each: impl FnMut(Outcome),
     ) -> Result<(), Failure> {
         let (mut refusal, mut done) = (None, false);
-        for path in paths {
-            match self.open(path, taking)?.run(operation, &mut each) {
+        for location in locations {
+            match self.open(location, taking)?.run(operation, &mut each) {
                 Ok(()) => done = true,
                 Err(OperationError::Store(error @ StoreError::Refused { .. })) => refusal = Some(error),
-                Err(error) => return Err(failure(error, path)),
+                Err(error) => return Err(failure(error, location)),
             }
         }
         refusal.filter(|_| !done).map_or(Ok(()), |error| Err(error.into()))
@@ -144,10 +144,10 @@ impl Of {
 }
 
 /// The outbox files that a command is about and that are there.
-pub(crate) fn files(place: &Where) -> Result<Vec<PathBuf>, Failure> {
+pub(crate) fn files(place: &Where) -> Result<Vec<Location>, Failure> {
     let files = place.load_usable(Purpose::Look)?.files();
     let several = files.len() > 1;
-    Ok(files.into_iter().filter(|path| !several || store::exists(path)).collect())
+    Ok(files.into_iter().filter(|location| !several || location.exists()).collect())
 }
 
 /// Refuses a selector that cannot match, and warns about names that are unknown.
@@ -156,7 +156,7 @@ pub(crate) fn check(place: &Where, selector: Selector<'_>) -> Result<(), Failure
         Selector::Events(_) => "the command continues, but no current event is affected",
         _ => "this filter matches nothing now",
     };
-    let stores: Vec<_> = files(place)?.iter().map(|path| store::open(path)).collect();
+    let stores: Vec<_> = files(place)?.iter().map(Location::store).collect();
     match selector.check(&stores.iter().map(AsRef::as_ref).collect::<Vec<_>>()) {
         Ok(warnings) => {
             for warning in warnings {
@@ -176,13 +176,13 @@ pub(crate) fn check_operation(place: &Where, operation: &Operation) -> Result<()
 }
 
 /// The outbox files that know a destination; it is an error when none does.
-pub(crate) fn files_of(place: &Where, destination: &str) -> Result<Vec<PathBuf>, Failure> {
+pub(crate) fn files_of(place: &Where, destination: &str) -> Result<Vec<Location>, Failure> {
     let mut known = Vec::new();
     let mut names = Vec::new();
-    for path in files(place)? {
-        let mut found = store::read(&path, operations::destinations)?;
+    for location in files(place)? {
+        let mut found = store::read(&location, operations::destinations)?;
         if found.iter().any(|name| name == destination) {
-            known.push(path);
+            known.push(location);
         }
         names.append(&mut found);
     }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use clap::{ArgMatches, Command};
+use litepost_relay::stores::Location;
 pub(crate) use litepost_store::text::quoted;
 
 /// Builds the parser that validates suggestions.
@@ -32,12 +33,13 @@ pub(crate) fn remember(matches: &ArgMatches, parser: Parser) {
         DESTINATION.get_or_init(|| name.clone());
     }
     for (id, flag) in FLAGS {
-        if let Ok(Some(path)) = matches.try_get_one::<PathBuf>(id) {
+        let value = match (matches.try_get_one::<Location>(id), matches.try_get_one::<PathBuf>(id)) {
+            (Ok(Some(Location::File(path))), _) | (_, Ok(Some(path))) => path.display().to_string(),
             // The name of an outbox in PostgreSQL lacks the password and options that a command needs.
-            let value =
-                if crate::store::is_postgres(path) { "postgres://...".to_owned() } else { path.display().to_string() };
-            GIVEN.get_or_init(|| (flag, value, parser));
-        }
+            (Ok(Some(_)), _) => "postgres://...".to_owned(),
+            _ => continue,
+        };
+        GIVEN.get_or_init(|| (flag, value, parser));
     }
 }
 
@@ -54,7 +56,7 @@ pub(crate) fn with_destination(hint: &str, name: &str) -> String {
 
 fn with_flag(hint: &str, flag: &str, value: &str, parser: Parser) -> String {
     // With a mistyped path, `migrate` would create a database that nothing uses.
-    let is_missing_file = flag == "--database" && !crate::store::exists(Path::new(value));
+    let is_missing_file = flag == "--database" && !Location::of(Path::new(value)).exists();
     let accepts = |text: &str| {
         let words: Vec<&str> = text.split(' ').collect();
         // The flags of `init` describe the file to write.

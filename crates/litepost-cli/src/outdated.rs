@@ -1,19 +1,16 @@
 //! The notice about an outbox in storage format 1, whose insert trigger can drop events.
 
-use std::path::Path;
-
 use litepost::connection::{self, Access};
 use litepost::schema::{self, SchemaState};
+use litepost_relay::stores::Location;
 
 pub(crate) const RISK: &str =
     "in storage format 1, a plain SQL INSERT with an empty dedup_key counts as a duplicate, so its event is dropped";
 pub(crate) const FIX: &str = "upgrade every relay and client, then run `litepost migrate` to fix this";
 
 /// False for a file that cannot be read, which other checks report.
-pub(crate) fn is_format_1(path: &Path) -> bool {
-    if crate::store::is_postgres(path) {
-        return false;
-    }
+pub(crate) fn is_format_1(location: &Location) -> bool {
+    let Some(path) = location.file() else { return false };
     let state = connection::open(path, Access::ReadOnly).and_then(|file| schema::version(&file));
     matches!(state, Ok(SchemaState::Older(1)))
 }

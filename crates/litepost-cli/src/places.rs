@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use litepost::StoreError;
 use litepost_relay::config::{Config, OutboxFile, Purpose};
+use litepost_relay::stores::Location;
 
 use crate::args::Where;
 use crate::failure::Failure;
@@ -14,7 +15,7 @@ use crate::report;
 /// What was named.
 pub(crate) enum Place {
     /// One database.
-    Database(PathBuf),
+    Database(Location),
     /// The outbox files of a folder, and its databases that cannot be read.
     Folder(Vec<PathBuf>, Vec<PathBuf>),
     /// A configuration.
@@ -22,11 +23,16 @@ pub(crate) enum Place {
 }
 
 impl Where {
+    /// The value of `--db-dir`, or that of `--database` unless it names a server.
+    pub(crate) fn directory_or_file(&self) -> Option<&Path> {
+        self.db_dir.as_deref().or_else(|| self.database.as_ref()?.file())
+    }
+
     /// As [`Where::load`], for the commands of sqloutbox that know `--db-dir`: beside a configuration a folder is not looked at,
     /// which is told. A file is refused: it is what somebody means.
     pub(crate) fn load_as_sqloutbox(&self, purpose: Purpose) -> Result<Place, Failure> {
-        match (&self.config, self.db_dir.as_ref().or(self.database.as_ref())) {
-            (Some(config), Some(folder)) if !crate::store::is_postgres(folder) && !folder.is_file() => {
+        match (&self.config, self.directory_or_file()) {
+            (Some(config), Some(folder)) if !folder.is_file() => {
                 report::say(&format!("note: {} is ignored because --config is given", folder.display()));
                 Self { config: Some(config.clone()), ..Self::default() }.load(purpose)
             }
@@ -59,7 +65,7 @@ impl Where {
             return outboxes_in(folder);
         }
         match &self.database {
-            Some(folder) if !crate::store::is_postgres(folder) && folder.is_dir() => outboxes_in(folder),
+            Some(Location::File(folder)) if folder.is_dir() => outboxes_in(folder),
             Some(database) => Ok(Place::Database(database.clone())),
             None => Ok(Place::Config(Box::new(config(self.config.as_deref(), purpose)?))),
         }
@@ -114,7 +120,7 @@ impl Place {
         let mut unreadable = false;
         for app in config.apps.iter_mut().filter(|app| app.is_pattern()) {
             for path in app.candidates() {
-                let Err(error) = crate::store::open(&path).read(|_| Ok(())) else { continue };
+                let Err(error) = Location::of(&path).store().read(|_| Ok(())) else { continue };
                 if !error.is_transient() {
                     unreadable |= !matches!(error, StoreError::NotMigrated | StoreError::Missing { .. });
                     report::say(&format!("warning: skipping {}: {error}", path.display()));
@@ -126,14 +132,14 @@ impl Place {
     }
 
     /// The outbox files.
-    pub(crate) fn files(&self) -> Vec<PathBuf> {
+    pub(crate) fn files(&self) -> Vec<Location> {
         match self {
-            Self::Database(path) => vec![path.clone()],
-            Self::Folder(paths, _) => paths.clone(),
+            Self::Database(outbox) => vec![outbox.clone()],
+            Self::Folder(paths, _) => paths.iter().cloned().map(Location::File).collect(),
             Self::Config(config) => {
-                let mut paths: Vec<PathBuf> = config.files().into_iter().map(|file| file.path).collect();
-                paths.dedup();
-                paths
+                let mut outboxes: Vec<Location> = config.files().iter().map(OutboxFile::location).collect();
+                outboxes.dedup();
+                outboxes
             }
         }
     }

@@ -1,8 +1,8 @@
 //! Finds the relays of outboxes on this machine.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
 
+use litepost_relay::stores::Location;
 use litepost_store::lanes::HolderInfo;
 use litepost_store::{Snapshot, StoreError, relays};
 
@@ -12,24 +12,26 @@ use crate::{platform, store};
 const AUDIT_ENTRIES: u32 = 200;
 
 /// The name under which a relay registers an outbox. It does not depend on the working directory.
-pub(crate) fn outbox_name(path: &Path) -> String {
-    std::fs::canonicalize(path).as_deref().unwrap_or(path).display().to_string()
+pub(crate) fn outbox_name(location: &Location) -> String {
+    let real = location.file().and_then(|path| std::fs::canonicalize(path).ok());
+    real.map_or_else(|| location.to_string(), |path| path.display().to_string())
 }
 
 /// The process ids of the relays that accept a reload request. An outbox that cannot be read contributes none.
-pub(crate) fn reloadable(outboxes: &[PathBuf]) -> BTreeSet<u32> {
-    let found = outboxes.iter().filter_map(|path| store::read(path, |snapshot| candidates(snapshot, path)).ok());
+pub(crate) fn reloadable(outboxes: &[Location]) -> BTreeSet<u32> {
+    let found =
+        outboxes.iter().filter_map(|location| store::read(location, |snapshot| candidates(snapshot, location)).ok());
     let pids: BTreeSet<u32> = found.flatten().filter(HolderInfo::runs_here).map(|process| process.pid).collect();
     pids.into_iter().filter(|&pid| platform::may_request_reload(pid)).collect()
 }
 
-fn candidates(snapshot: &dyn Snapshot, path: &Path) -> Result<Vec<HolderInfo>, StoreError> {
-    let name = outbox_name(path);
+fn candidates(snapshot: &dyn Snapshot, location: &Location) -> Result<Vec<HolderInfo>, StoreError> {
+    let name = outbox_name(location);
     let (own, copied): (Vec<_>, Vec<_>) =
         relays::registered(snapshot)?.into_iter().partition(|relay| relay.outbox == name);
     let mut found = lease_holders(snapshot)?;
     // A copied file also has the original's leases. A PostgreSQL outbox can have several names.
-    found.retain(|holder| store::is_postgres(path) || copied.iter().all(|relay| relay.process != *holder));
+    found.retain(|holder| location.file().is_none() || copied.iter().all(|relay| relay.process != *holder));
     // Only /proc tells `litepost run` from other commands that hold leases. Elsewhere a relay of this version must register.
     found.retain(|holder| platform::has_procfs() || holder.version.as_deref() != Some(env!("CARGO_PKG_VERSION")));
     found.extend(own.into_iter().map(|relay| relay.process));

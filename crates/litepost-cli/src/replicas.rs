@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use litepost_relay::replica::{self, Progress};
+use litepost_relay::stores::Location;
 use litepost_store::status::Condition;
 
 use crate::failure::Failure;
@@ -11,8 +12,8 @@ use crate::standing::Row;
 use crate::{hints, store};
 
 /// The replicas whose triggers write to the log while no relay reads it for them.
-pub(crate) fn unconsumed(database: &Path) -> Vec<Progress> {
-    let mut replicas = replica::progress(database).unwrap_or_default();
+pub(crate) fn unconsumed(database: &Location) -> Vec<Progress> {
+    let mut replicas = replica::progress(database.name()).unwrap_or_default();
     if !replicas.is_empty()
         && let Ok(status) = store::status(database)
     {

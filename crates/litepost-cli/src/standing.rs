@@ -4,12 +4,11 @@
 
 mod findings;
 
-use std::path::Path;
-
 use litepost::connection::{self, Access};
 use litepost_core::Millis;
 use litepost_relay::config::OutboxFile;
 use litepost_relay::replica::{self, Progress};
+use litepost_relay::stores::Location;
 use litepost_store::breaker::BreakerState;
 use litepost_store::browse::{self, Position, Wait, Waiting};
 use litepost_store::health::{DEFAULT_FRESHNESS_MS, Finding, Problem};
@@ -108,13 +107,13 @@ pub(crate) struct Unserved {
 pub(crate) fn unserved_files(place: &Place) -> Result<Vec<Unserved>, Failure> {
     let mut found = Vec::new();
     let files = if matches!(place, Place::Config(_)) { Vec::new() } else { place.files() };
-    for path in files {
-        if old_queue(&path)?.alone {
+    for location in files {
+        if old_queue(&location)?.alone {
             continue;
         }
-        let status = store::status(&path)?;
+        let status = store::status(&location)?;
         if status.destinations.is_empty() && status.growth.log_rows > 0 {
-            found.push(Unserved { database: path.display().to_string(), events: status.growth.log_rows });
+            found.push(Unserved { database: location.to_string(), events: status.growth.log_rows });
         }
     }
     Ok(found)
@@ -123,6 +122,8 @@ pub(crate) fn unserved_files(place: &Place) -> Result<Vec<Unserved>, Failure> {
 /// What one outbox file says about a destination.
 #[derive(Debug, Serialize)]
 pub(crate) struct OutboxRow {
+    #[serde(skip)]
+    pub(crate) location: Location,
     pub(crate) database: String,
     pub(crate) pending: i64,
     pub(crate) head: i64,
@@ -147,10 +148,10 @@ pub(crate) fn look_at_readable(place: &Place) -> (Vec<Row>, Vec<Failure>) {
         let freshness_ms = config.admin.freshness_ms.unwrap_or(DEFAULT_FRESHNESS_MS);
         config.files().iter().filter_map(|outbox| configured(outbox, freshness_ms, &mut rows).err()).collect()
     } else {
-        place.files().iter().filter_map(|path| bare(path, &mut rows).err()).collect()
+        place.files().iter().filter_map(|location| bare(location, &mut rows).err()).collect()
     };
-    for path in place.files() {
-        match replica::progress(&path) {
+    for location in place.files() {
+        match replica::progress(location.name()) {
             Ok(replicas) => {
                 for progress in replicas {
                     if let Some(row) = rows.iter_mut().find(|row| row.full_name() == progress.destination) {
@@ -158,15 +159,15 @@ pub(crate) fn look_at_readable(place: &Place) -> (Vec<Row>, Vec<Failure>) {
                     }
                 }
             }
-            Err(error) => failures.push(Failure::from(error).about(&path)),
+            Err(error) => failures.push(Failure::from(error).about(&location)),
         }
     }
     rows.iter_mut().for_each(Row::describe);
     (rows, failures)
 }
 
-fn bare(path: &Path, rows: &mut Vec<Row>) -> Result<(), Failure> {
-    let old = old_queue(path)?;
+fn bare(location: &Location, rows: &mut Vec<Row>) -> Result<(), Failure> {
+    let old = old_queue(location)?;
     for (namespace, waiting) in &old.namespaces {
         let row = row(rows, "sqloutbox", namespace, None);
         row.pending += waiting;
@@ -177,9 +178,9 @@ fn bare(path: &Path, rows: &mut Vec<Row>) -> Result<(), Failure> {
     if old.alone {
         return Ok(());
     }
-    let status = store::status(path)?;
+    let status = store::status(location)?;
     for found in &status.destinations {
-        add(rows, path, &status, found, None, DEFAULT_FRESHNESS_MS);
+        add(rows, location, &status, found, None, DEFAULT_FRESHNESS_MS);
     }
     Ok(())
 }
@@ -192,10 +193,8 @@ struct OldQueue {
     alone: bool,
 }
 
-fn old_queue(path: &Path) -> Result<OldQueue, Failure> {
-    if store::is_postgres(path) {
-        return Ok(OldQueue::default());
-    }
+fn old_queue(location: &Location) -> Result<OldQueue, Failure> {
+    let Some(path) = location.file() else { return Ok(OldQueue::default()) };
     let read = || -> Result<OldQueue, Failure> {
         let connection = connection::open(path, Access::ReadOnly)?;
         if !litepost::sqloutbox::is_present(&connection)? {
@@ -204,19 +203,19 @@ fn old_queue(path: &Path) -> Result<OldQueue, Failure> {
         let alone = litepost::schema::version(&connection)? == litepost::schema::SchemaState::Absent;
         Ok(OldQueue { namespaces: litepost::sqloutbox::waiting(&connection)?, alone })
     };
-    read().map_err(|failure| failure.about(path))
+    read().map_err(|failure| failure.about(location))
 }
 
 fn configured(outbox: &OutboxFile, freshness_ms: i64, rows: &mut Vec<Row>) -> Result<(), Failure> {
     // A file of a db_dir is made by its first event.
-    if outbox.table.is_some() && !outbox.path.exists() {
+    if outbox.table.is_some() && !outbox.location().exists() {
         for (destination, _) in &outbox.routes {
             row(rows, &outbox.app, &destination.short, Some(true));
         }
         return Ok(());
     }
     // The relay takes these over by itself; until then they are waiting all the same.
-    let old = old_queue(&outbox.path)?;
+    let old = old_queue(&outbox.location())?;
     for (destination, _) in &outbox.routes {
         let of_table = |name: &str| outbox.table.as_deref().is_none_or(|table| table == name);
         let waiting = old.namespaces.iter().filter(|(name, _)| of_table(name) && destination.takes(name));
@@ -231,20 +230,21 @@ fn configured(outbox: &OutboxFile, freshness_ms: i64, rows: &mut Vec<Row>) -> Re
     if old.alone {
         return Ok(());
     }
-    let status = store::status(&outbox.path)?;
+    let status = store::status(&outbox.location())?;
     for (destination, policy) in &outbox.routes {
         let found = match status.destinations.iter().find(|found| *found.destination == *destination.name) {
             Some(found) => found.clone(),
-            None => store::read(&outbox.path, |snapshot| {
+            None => store::read(&outbox.location(), |snapshot| {
                 status::unregistered(snapshot, &destination.name, &destination.filter(), Millis(clock::wall_ms()))
             })?,
         };
-        let row = add(rows, &outbox.path, &status, &found, Some(true), policy.freshness_ms.unwrap_or(freshness_ms));
+        let row =
+            add(rows, &outbox.location(), &status, &found, Some(true), policy.freshness_ms.unwrap_or(freshness_ms));
         row.too_many_dead |= policy.max_dead.is_some_and(|most| found.dead > most);
     }
     for found in &status.destinations {
         if outbox.routes.iter().all(|(destination, _)| *destination.name != *found.destination) {
-            add(rows, &outbox.path, &status, found, Some(false), freshness_ms);
+            add(rows, &outbox.location(), &status, found, Some(false), freshness_ms);
         }
     }
     Ok(())
@@ -267,7 +267,7 @@ fn row<'a>(rows: &'a mut Vec<Row>, app: &str, name: &str, configured: Option<boo
 
 fn add<'a>(
     rows: &'a mut Vec<Row>,
-    path: &Path,
+    location: &Location,
     file: &FileStatus,
     found: &DestinationStatus,
     configured: Option<bool>,
@@ -276,7 +276,7 @@ fn add<'a>(
     let (app, name) = found.destination.split_once('.').unwrap_or(("", &found.destination));
     let row = row(rows, app, name, configured);
     if configured == Some(false) {
-        row.left_behind = Some(path.display().to_string());
+        row.left_behind = Some(location.to_string());
     }
     row.condition = row.condition.max(Some(found.condition));
     found.assess(freshness_ms).into_iter().for_each(|problem| row.note(problem));
@@ -296,7 +296,8 @@ fn add<'a>(
         row.error.clone_from(&found.error);
     }
     row.outboxes.push(OutboxRow {
-        database: path.display().to_string(),
+        location: location.clone(),
+        database: location.to_string(),
         pending: found.pending,
         head: file.head.0,
         copied: file.copied,
@@ -311,12 +312,12 @@ pub(crate) fn find_holds(rows: &mut [Row]) -> Result<(), Failure> {
     for row in rows {
         let name = row.full_name();
         for outbox in row.outboxes.iter().filter(|outbox| !outbox.lanes.is_empty()) {
-            let path = Path::new(&outbox.database);
+            let location = &outbox.location;
             if row.held_keys > 0 && row.hold.is_none() {
-                row.hold = store::read(path, |state| oldest_hold(state, &name))?;
+                row.hold = store::read(location, |state| oldest_hold(state, &name))?;
             }
             if row.blocked_error.is_some() && row.blocked_topic.is_none() {
-                let oldest = store::read(path, |state| {
+                let oldest = store::read(location, |state| {
                     browse::waiting(state, Wait::Blocked, Some(&name), &Position::default(), 100)
                 })?;
                 let is_topic = |key: &Waiting| key.blocks == "topic" && key.key.is_none() && key.state == "backoff";

@@ -2,13 +2,14 @@
 //!
 //! Called by `litepost status` and `litepost doctor`. Invariant: opens files read-only.
 
+use litepost_relay::stores::Location;
 use litepost_store::StoreError;
 use litepost_store::aside::{self, Summary};
 use serde::Serialize;
 
 use crate::failure::Failure;
 use crate::places::Place;
-use crate::{clock, output, store};
+use crate::{clock, output};
 
 /// Topics named in one sentence.
 const TOPICS_MAX: usize = 10;
@@ -24,13 +25,13 @@ pub(crate) struct SetAside {
 /// The files of `place` that have events set aside, unrouted or cancelled.
 pub(crate) fn look(place: &Place) -> Result<Vec<SetAside>, Failure> {
     let mut found = Vec::new();
-    for path in place.files().into_iter().filter(|path| store::exists(path)) {
-        let summary = match store::open(&path).read(aside::summary) {
+    for location in place.files().into_iter().filter(Location::exists) {
+        let summary = match location.store().read(aside::summary) {
             Err(StoreError::NotMigrated) => continue,
-            read => read.map_err(|error| Failure::from(error).about(&path))?,
+            read => read.map_err(|error| Failure::from(error).about(&location))?,
         };
         if !summary.is_empty() {
-            found.push(SetAside { database: path.display().to_string(), summary });
+            found.push(SetAside { database: location.to_string(), summary });
         }
     }
     Ok(found)

@@ -14,12 +14,11 @@ use litepost_store::{Snapshot, operations};
 
 use crate::config::{Destination, OutboxFile};
 use crate::sink::{LedgerOf, LedgerRow};
-use crate::stores;
 
 /// What does not fit together between `outbox` and the ledgers of its destinations.
 pub async fn compare(outbox: &OutboxFile) -> Result<Vec<Problem>, StoreError> {
     let mut problems = Vec::new();
-    let mut reader = stores::open(&outbox.path).reader()?;
+    let mut reader = outbox.location().store().reader()?;
     let Identity { origin, epoch } = reader.snapshot()?.identity()?;
     for (destination, _) in &outbox.routes {
         let confirmed = LaneHistory::read(&*reader.snapshot()?, &destination.name)?.confirmed();
@@ -61,7 +60,7 @@ pub enum Loss {
 /// Asks a destination of `outbox` what it has lost.
 pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Loss, StoreError> {
     let read = |snapshot: &dyn Snapshot| Ok((snapshot.identity()?, LaneHistory::read(snapshot, &destination.name)?));
-    let (Identity { origin, epoch }, history) = stores::open(&outbox.path).read(read)?;
+    let (Identity { origin, epoch }, history) = outbox.location().store().read(read)?;
     let who = LedgerOf { origin, epoch, destination: destination.name.to_string() };
     let (confirmed, splits) = (history.confirmed(), history.splits_that_count());
     let rows = match destination.factory.ledger(&who).await {

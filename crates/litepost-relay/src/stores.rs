@@ -1,39 +1,93 @@
-//! From the name of an outbox to its store.
+//! Where an outbox is, and the store for it.
 //!
-//! A name is the path of a SQLite file, or a PostgreSQL URL without its password and options. Names are copied into messages,
-//! JSON, metric labels and released structs. Invariant: the rest of a URL is kept only here, in a type that cannot be printed,
-//! and is looked up for each new connection, so that a reloaded password applies without a restart.
+//! Released structs name an outbox by a `PathBuf`: the path of a SQLite file, or a PostgreSQL URL without its password and
+//! options. [`Location::of`] converts such a name. Invariant: the rest of a URL is kept only in a type that cannot be printed.
 
 #[cfg(feature = "postgres")]
 mod server;
 
+use std::ffi::OsStr;
+use std::fmt;
 use std::path::{Path, PathBuf};
 #[cfg(feature = "postgres")]
 use std::sync::Arc;
 
 use litepost::SqliteStore;
-pub use litepost::location::is_postgres;
 #[cfg(feature = "postgres")]
 use litepost_sql::postgres::PostgresAddress;
 use litepost_store::Store;
 
 #[cfg(feature = "postgres")]
-pub use self::server::{connect, postgres, set_byte_limit};
+pub use self::server::{PostgresOutbox, set_byte_limit};
 
-/// Connects to nothing yet.
-#[must_use]
-pub fn open(name: &Path) -> Box<dyn Store> {
+/// Where an outbox is. It is not a path, so only [`Self::file`] can lead to a file operation.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Location {
+    /// A SQLite database.
+    File(PathBuf),
+    /// A schema on a PostgreSQL server.
     #[cfg(feature = "postgres")]
-    if let Some(store) = postgres(name) {
-        return Box::new(store);
-    }
-    Box::new(SqliteStore::new(name))
+    Postgres(PostgresOutbox),
 }
 
-/// False for a file that has not been created yet.
-#[must_use]
-pub fn exists(name: &Path) -> bool {
-    is_postgres(name) || name.exists()
+impl Location {
+    /// The outbox that a released struct names.
+    #[must_use]
+    pub fn of(name: &Path) -> Self {
+        #[cfg(feature = "postgres")]
+        if litepost::location::is_postgres(name) {
+            return Self::Postgres(PostgresOutbox::named(&name.to_string_lossy()));
+        }
+        Self::File(name.to_owned())
+    }
+
+    /// The name for released structs. It contains no secret.
+    #[must_use]
+    pub fn name(&self) -> &Path {
+        match self {
+            Self::File(path) => path,
+            #[cfg(feature = "postgres")]
+            Self::Postgres(outbox) => Path::new(outbox.name()),
+        }
+    }
+
+    /// The path of an outbox in SQLite.
+    #[must_use]
+    pub fn file(&self) -> Option<&Path> {
+        match self {
+            Self::File(path) => Some(path),
+            #[cfg(feature = "postgres")]
+            Self::Postgres(_) => None,
+        }
+    }
+
+    /// False for a file that has not been created yet.
+    #[must_use]
+    pub fn exists(&self) -> bool {
+        self.file().is_none_or(Path::exists)
+    }
+
+    /// Connects to nothing yet.
+    #[must_use]
+    pub fn store(&self) -> Box<dyn Store> {
+        match self {
+            Self::File(path) => Box::new(SqliteStore::new(path)),
+            #[cfg(feature = "postgres")]
+            Self::Postgres(outbox) => Box::new(outbox.store()),
+        }
+    }
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.name().display().fmt(f)
+    }
+}
+
+impl AsRef<OsStr> for Location {
+    fn as_ref(&self) -> &OsStr {
+        self.name().as_os_str()
+    }
 }
 
 /// The parsed URL of an outbox.
@@ -58,7 +112,7 @@ impl PostgresUrl {
     #[cfg(feature = "postgres")]
     fn of(url: &str, directory: &Path) -> Result<Self, String> {
         let password = std::env::var_os("PGPASSWORD").filter(|password| !password.is_empty());
-        let password = password.as_deref().map(std::ffi::OsStr::as_encoded_bytes);
+        let password = password.as_deref().map(OsStr::as_encoded_bytes);
         match PostgresAddress::of_outbox(url, directory, password) {
             Ok((address, name)) => Ok(Self { name, address: Arc::new(address) }),
             Err(why) => Err(format!("invalid PostgreSQL URL: {why}")),
@@ -77,11 +131,26 @@ impl PostgresUrl {
         &self.name
     }
 
-    /// Makes new connections to the outbox of this name use this URL. Returns the name.
-    #[must_use = "the outbox is opened by its name"]
-    pub fn register(&self) -> PathBuf {
+    /// Makes new connections to the outbox of this name use this URL.
+    #[must_use = "the outbox is opened through its location"]
+    pub fn register(&self) -> Location {
         #[cfg(feature = "postgres")]
-        server::insert(&self.name, Arc::clone(&self.address));
-        PathBuf::from(&self.name)
+        PostgresOutbox::named(&self.name).set_address(Arc::clone(&self.address));
+        Location::of(Path::new(&self.name))
+    }
+}
+
+#[cfg(all(test, feature = "postgres"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_is_no_file_and_shows_no_password() {
+        let url = PostgresUrl::parse("postgresql://app:hunter2@127.0.0.1:1/shop", Path::new("")).unwrap().unwrap();
+        let location = url.register();
+        assert_eq!((location.file(), location.exists()), (None, true));
+        assert_eq!(Location::of(location.name()), location);
+        assert!(!format!("{location} {location:?}").contains("hunter2"));
+        assert_eq!(Location::of(Path::new("postgres.db")).file(), Some(Path::new("postgres.db")));
     }
 }

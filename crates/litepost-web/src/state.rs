@@ -38,7 +38,7 @@ pub struct Source {
 impl Source {
     /// The only place in this crate that chooses a store.
     pub(crate) fn store(&self) -> Box<dyn Store> {
-        stores::open(&self.path)
+        stores::Location::of(&self.path).store()
     }
 }
 
@@ -170,10 +170,9 @@ fn looked(source: &Source, now: Millis) -> Looked {
         Err(StoreError::Missing { .. }) => (None, None),
         Err(error) => (None, Some(error.to_string())),
     };
-    let (database_bytes, wal_bytes, free_bytes) = if stores::is_postgres(&source.path) {
-        (status.as_ref().map_or(0, |status| status.growth.file_bytes.unsigned_abs()), 0, None)
-    } else {
-        file_sizes(&source.path)
+    let (database_bytes, wal_bytes, free_bytes) = match stores::Location::of(&source.path).file() {
+        Some(path) => file_sizes(path),
+        None => (status.as_ref().map_or(0, |status| status.growth.file_bytes.unsigned_abs()), 0, None),
     };
     Looked {
         database: source.path.display().to_string(),

@@ -37,9 +37,9 @@ pub(crate) fn run(command: &Audit) -> Result<(), Failure> {
         hands::check(&command.place, Selector::Audit(destination))?;
     }
     let mut entries: Vec<AuditEntry> = Vec::new();
-    for path in hands::files(&command.place)? {
+    for location in hands::files(&command.place)? {
         let destination = command.destination.as_deref();
-        entries.extend(store::read(&path, |snapshot| snapshot.audit_entries(destination, None, command.limit))?);
+        entries.extend(store::read(&location, |snapshot| snapshot.audit_entries(destination, None, command.limit))?);
     }
     entries.sort_by_key(|entry| entry.at);
     if command.json {

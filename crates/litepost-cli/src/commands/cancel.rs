@@ -2,10 +2,9 @@
 //!
 //! Invariant: exit status 0 means that an event was cancelled, or in a dry run that one would be.
 
-use std::path::Path;
-
 use clap::Args;
 use litepost_core::Seq;
+use litepost_relay::stores::Location;
 use litepost_store::operations::{Operation, Outcome, positions_of};
 use litepost_store::{Cancellation, Snapshot, StoreError};
 
@@ -54,7 +53,7 @@ pub(crate) struct Cancel {
 pub(crate) fn run(command: &Cancel) -> Result<(), Failure> {
     let mut files = hands::files(&command.place)?;
     let id = match (&files[..], command.seq) {
-        ([path], _) => id_in(path, command)?,
+        ([location], _) => id_in(location, command)?,
         (_, Some(_)) => return Err(event_name::ambiguous_position()),
         (_, None) => command.event_id.clone(),
     };
@@ -64,12 +63,12 @@ pub(crate) fn run(command: &Cancel) -> Result<(), Failure> {
     let cancellation = Cancellation::from_columns(id, command.topic.clone(), command.dedup_key.clone());
     let operation = Operation::Cancel { cancellation };
     let (mut databases, mut out) = (Vec::new(), Out::new());
-    for path in files {
+    for location in files {
         let mut cancelled = false;
-        command.hands.run(&path, Taking::NONE, &operation, |outcome| {
+        command.hands.run(&location, Taking::NONE, &operation, |outcome| {
             cancelled = matches!(outcome, Outcome::Cancelled(true));
         })?;
-        let database = path.display().to_string();
+        let database = location.to_string();
         // At once, because a later outbox may fail.
         if cancelled && !command.json {
             let verb = command.hands.would("cancelled", "would cancel");
@@ -95,13 +94,13 @@ pub(crate) fn run(command: &Cancel) -> Result<(), Failure> {
 }
 
 /// The id that the arguments name; `None` if they give none, or a position without a scheduled event.
-fn id_in(path: &Path, command: &Cancel) -> Result<Option<String>, Failure> {
+fn id_in(location: &Location, command: &Cancel) -> Result<Option<String>, Failure> {
     let name = command.event_id.as_deref().unwrap_or_default();
     if command.seq.is_none() && name.parse::<i64>().is_err() {
         return Ok(command.event_id.clone());
     }
-    store::sequence(path)?;
-    store::read(path, |snapshot| {
+    store::sequence(location)?;
+    store::read(location, |snapshot| {
         let seq = match command.seq {
             Some(seq) => Some(Seq(seq)),
             None if positions_of(snapshot, name, None)?.is_empty() => event_name::as_position(snapshot, name)?,

@@ -12,6 +12,7 @@ use litepost::connection::{self, Access};
 use litepost::schema::SchemaState;
 use litepost_relay::config::{Config, ConfigError, OutboxFile, Problem, Purpose, Severity, Source};
 use litepost_relay::inspect::FindingKind;
+use litepost_relay::stores::Location;
 use serde::Serialize;
 
 use self::connect::Looked;
@@ -106,7 +107,7 @@ pub(crate) fn run(command: &Check) -> Result<(), Failure> {
     let ok = problems.iter().all(|problem| problem.severity == Severity::Warning && !strict)
         && !plan.iter().flatten().any(unsound);
     // After the verdict: a rolling upgrade has to run on format 1, also with --strict.
-    for file in config.files().iter().filter(|file| outdated::is_format_1(&file.path)) {
+    for file in config.files().iter().filter(|file| outdated::is_format_1(&file.location())) {
         let message = format!("{}: {}", file.path.display(), outdated::RISK);
         problems.push(Problem::warning(format!("app.{}", file.app), message).hint(outdated::FIX));
     }
@@ -219,11 +220,12 @@ fn outboxes(config: &Config, connects: bool) -> (Vec<OutboxRow>, Vec<Problem>) {
         .into_iter()
         .map(|file| {
             let key = format!("app.{}", file.app);
-            if store::is_postgres(&file.path) && !connects {
+            let outbox = file.location();
+            if outbox.file().is_none() && !connects {
                 let (database, state) = (file.path.display().to_string(), "not checked without --connect".into());
                 return OutboxRow { app: file.app, database, state, journal_mode: None };
             }
-            let (state, journal_mode) = look(&file.path, &key, file.table.is_some(), &mut problems);
+            let (state, journal_mode) = look(&outbox, &key, file.table.is_some(), &mut problems);
             too_many_dead(&file, &mut problems);
             OutboxRow { app: file.app, database: file.path.display().to_string(), state, journal_mode }
         })
@@ -240,7 +242,7 @@ fn too_many_dead(file: &OutboxFile, problems: &mut Vec<Problem>) {
     if file.routes.iter().all(|(_, policy)| policy.max_dead.is_none()) {
         return;
     }
-    let Ok(status) = store::status(&file.path) else { return };
+    let Ok(status) = store::status(&file.location()) else { return };
     for (destination, policy) in &file.routes {
         let found = status.destinations.iter().find(|found| *found.destination == *destination.name);
         if let (Some(most), Some(dead)) = (policy.max_dead, found.map(|found| found.dead))
@@ -262,10 +264,8 @@ fn too_many_dead(file: &OutboxFile, problems: &mut Vec<Problem>) {
     }
 }
 
-fn look(path: &Path, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> (String, Option<String>) {
-    if store::is_postgres(path) {
-        return (server_state(path).into(), None);
-    }
+fn look(outbox: &Location, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> (String, Option<String>) {
+    let Some(path) = outbox.file() else { return (server_state(outbox).into(), None) };
     let name = path.display();
     if !path.exists() {
         if !own_file {
@@ -290,7 +290,7 @@ fn look(path: &Path, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> 
         }
     };
     let word = match state {
-        SchemaState::Current(_) | SchemaState::Older(_) if is_copy(path) => {
+        SchemaState::Current(_) | SchemaState::Older(_) if is_copy(outbox) => {
             let error = litepost::StoreError::CopiedFile { path: path.to_owned() };
             problems.push(Problem::error(key, error.to_string()).hint(error.hint()));
             "copied".into()
@@ -333,8 +333,8 @@ fn look(path: &Path, key: &str, own_file: bool, problems: &mut Vec<Problem>) -> 
 }
 
 /// The plan of `--connect` reports what is wrong in full.
-fn server_state(name: &Path) -> &'static str {
-    match store::open(name).read(|snapshot| Ok(snapshot.is_copy())) {
+fn server_state(outbox: &Location) -> &'static str {
+    match outbox.store().read(|snapshot| Ok(snapshot.is_copy())) {
         Ok(false) => "ready",
         Ok(true) => "copied",
         Err(litepost::StoreError::NotMigrated | litepost::StoreError::SchemaOlder { .. }) => "needs migrate",
@@ -342,8 +342,8 @@ fn server_state(name: &Path) -> &'static str {
     }
 }
 
-fn is_copy(path: &Path) -> bool {
-    store::read(path, |snapshot| Ok(snapshot.is_copy())).unwrap_or(false)
+fn is_copy(outbox: &Location) -> bool {
+    store::read(outbox, |snapshot| Ok(snapshot.is_copy())).unwrap_or(false)
 }
 
 fn without_wal(path: &Path, key: &str, journal_mode: &str) -> Option<Problem> {

@@ -6,11 +6,10 @@ mod act;
 mod edit;
 mod select;
 
-use std::path::PathBuf;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::{Args, Subcommand};
+use litepost_relay::stores::Location;
 use litepost_store::Value;
 use litepost_store::dead::{self, DeadEvent, DeadFilter, DeadSummary};
 use litepost_store::operations::OperationError;
@@ -119,23 +118,23 @@ fn list_all(list: &List) -> Result<(), Failure> {
     list.by.check(&list.place)?;
     let files = files(&list.place)?;
     let several = files.len() > 1;
-    let mut found: Vec<(PathBuf, DeadSummary)> = Vec::new();
-    for path in files {
+    let mut found: Vec<(Location, DeadSummary)> = Vec::new();
+    for location in files {
         let filter = DeadFilter {
             done: if list.done_too { None } else { Some(false) },
             after: list.after,
             limit: list.limit,
             ..list.by.filter()
         };
-        let letters = store::read(&path, |snapshot| snapshot.dead_letters(&filter))?;
-        found.extend(letters.into_iter().map(|letter| (path.clone(), letter)));
+        let letters = store::read(&location, |snapshot| snapshot.dead_letters(&filter))?;
+        found.extend(letters.into_iter().map(|letter| (location.clone(), letter)));
     }
     if list.json {
         let letters: Vec<serde_json::Value> = found
             .iter()
-            .map(|(path, letter)| {
+            .map(|(location, letter)| {
                 let mut document = serde_json::json!(letter);
-                document["database"] = path.display().to_string().into();
+                document["database"] = location.to_string().into();
                 document
             })
             .collect();
@@ -147,8 +146,8 @@ fn list_all(list: &List) -> Result<(), Failure> {
         return out.flush();
     }
     let mut table = output::table(["ID", "DESTINATION", "SEQ", "TOPIC", "KEY", "REASON", "TRIES", "ERROR"]);
-    for (path, letter) in &found {
-        let id = if several { format!("{} {}", path.display(), letter.dead_id) } else { letter.dead_id.to_string() };
+    for (location, letter) in &found {
+        let id = if several { format!("{location} {}", letter.dead_id) } else { letter.dead_id.to_string() };
         let error = letter.error.as_deref().or(letter.error_code.as_deref()).unwrap_or("-");
         table.add_row([
             id,
@@ -166,8 +165,8 @@ fn list_all(list: &List) -> Result<(), Failure> {
 }
 
 fn show_one(show: &Show) -> Result<(), Failure> {
-    let (path, letter) = find(&show.place, &show.dead_id)?;
-    let traceback = store::read(&path, |snapshot| dead::traceback(snapshot, letter.summary.dead_id))?;
+    let (location, letter) = find(&show.place, &show.dead_id)?;
+    let traceback = store::read(&location, |snapshot| dead::traceback(snapshot, letter.summary.dead_id))?;
     if show.json {
         let mut document = document(&letter);
         if let Some(traceback) = traceback {
@@ -184,13 +183,13 @@ fn show_one(show: &Show) -> Result<(), Failure> {
 }
 
 /// The dead letter with this ID or event id, and the one outbox that has it.
-fn find(place: &Where, name: &str) -> Result<(PathBuf, DeadEvent), Failure> {
+fn find(place: &Where, name: &str) -> Result<(Location, DeadEvent), Failure> {
     let (files, dead_id) =
         if let Ok(dead_id) = name.parse() { (files(place)?, dead_id) } else { only_of_event(place, name)? };
     let mut found = Vec::new();
-    for path in files {
-        let letter = store::read(&path, |snapshot| dead::show(snapshot, dead_id))?;
-        found.extend(letter.map(|letter| (path, letter)));
+    for location in files {
+        let letter = store::read(&location, |snapshot| dead::show(snapshot, dead_id))?;
+        found.extend(letter.map(|letter| (location, letter)));
     }
     if found.len() > 1 {
         return Err(Failure::user(
@@ -202,11 +201,11 @@ fn find(place: &Where, name: &str) -> Result<(PathBuf, DeadEvent), Failure> {
 }
 
 /// The event's open dead letter, or else its newest one.
-fn only_of_event(place: &Where, id: &str) -> Result<(Vec<PathBuf>, i64), Failure> {
-    let (path, newest, open) = select::of_event(place, id)?;
+fn only_of_event(place: &Where, id: &str) -> Result<(Vec<Location>, i64), Failure> {
+    let (location, newest, open) = select::of_event(place, id)?;
     match open[..] {
-        [] => Ok((vec![path], newest)),
-        [only] => Ok((vec![path], only)),
+        [] => Ok((vec![location], newest)),
+        [only] => Ok((vec![location], only)),
         _ => {
             Err(Failure::user(format!("event {} has the dead letters {open:?}", harmless(id)), "give one of these IDs"))
         }

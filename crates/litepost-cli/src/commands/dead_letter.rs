@@ -4,12 +4,11 @@
 //! Invariant: those that the relay has not taken over yet are shown with the others; replayed, they go to the end of
 //! sqloutbox's own queue.
 
-use std::path::{Path, PathBuf};
-
 use clap::{Args, ValueEnum};
 use litepost::connection::{self, Access};
 use litepost::sqloutbox::{self, OldDead};
 use litepost_relay::config::Purpose;
+use litepost_relay::stores::Location;
 use litepost_store::Value;
 use litepost_store::dead::{self, DeadEvent, DeadFilter};
 use litepost_store::operations::{DeadLetters, Operation, Outcome};
@@ -59,7 +58,7 @@ enum Action {
 
 /// A dead letter, as sqloutbox tells it.
 struct Letter {
-    path: PathBuf,
+    location: Location,
     /// litepost's number and destination; none for one that has not been taken over.
     taken: Option<(i64, String)>,
     /// Whether its number is sqloutbox's own, and not the log's.
@@ -106,24 +105,24 @@ pub(crate) fn run(command: &DeadLetter) -> Result<(), Failure> {
 }
 
 /// The outbox files that are there: one of a db_dir is made by its first event.
-fn files(place: &Where) -> Result<Vec<PathBuf>, Failure> {
+fn files(place: &Where) -> Result<Vec<Location>, Failure> {
     let mut files = place.load_usable(Purpose::Look)?.files();
-    files.retain(|path| store::exists(path));
+    files.retain(Location::exists);
     Ok(files)
 }
 
 /// The letters that wait for somebody, by table and number: those with the number `seq`, or else all, without their bodies.
-fn letters(files: &[PathBuf], namespace: Option<&str>, seq: Option<i64>) -> Result<Vec<Letter>, Failure> {
+fn letters(files: &[Location], namespace: Option<&str>, seq: Option<i64>) -> Result<Vec<Letter>, Failure> {
     let mut found = Vec::new();
-    for path in files {
-        of_file(path, namespace, seq, &mut found).map_err(|error| Failure::from(error).about(path))?;
+    for location in files {
+        of_file(location, namespace, seq, &mut found).map_err(|error| Failure::from(error).about(location))?;
     }
     found.sort_by(|a, b| (&a.told.namespace, a.told.seq).cmp(&(&b.told.namespace, b.told.seq)));
     Ok(found)
 }
 
 fn of_file(
-    path: &Path,
+    location: &Location,
     namespace: Option<&str>,
     seq: Option<i64>,
     found: &mut Vec<Letter>,
@@ -132,11 +131,11 @@ fn of_file(
         Some(seq) => (told.seq == seq).then_some(told),
         None => Some(OldDead { tag: String::new(), payload: String::new(), error: None, ..told }),
     };
-    if !store::is_postgres(path) {
+    if let Some(path) = location.file() {
         let connection = connection::open(path, Access::ReadOnly)?;
         let old = sqloutbox::dead_log_with(&connection, namespace, keep)?;
         found.extend(old.into_iter().map(|told| Letter {
-            path: path.to_path_buf(),
+            location: location.clone(),
             taken: None,
             numbered: true,
             told,
@@ -146,12 +145,12 @@ fn of_file(
         }
     }
     let filter = DeadFilter { topic: namespace.map(str::to_owned), done: Some(false), ..DeadFilter::default() };
-    store::open(path).read(|snapshot| {
+    location.store().read(|snapshot| {
         for summary in snapshot.dead_letters(&filter)? {
             if let Some(letter) = dead::show(snapshot, summary.dead_id)? {
                 let taken = Some((summary.dead_id, summary.destination));
                 let (numbered, told) = as_sqloutbox_tells(letter);
-                found.extend(keep(told).map(|told| Letter { path: path.to_path_buf(), taken, numbered, told }));
+                found.extend(keep(told).map(|told| Letter { location: location.clone(), taken, numbered, told }));
             }
         }
         Ok(())
@@ -250,9 +249,10 @@ fn show(out: &mut Out, Letter { taken, told, .. }: &Letter) -> Result<(), Failur
 }
 
 fn replay(command: &DeadLetter, out: &mut Out, letters: &[Letter]) -> Result<(), Failure> {
-    for Letter { path, taken, told, .. } in letters {
+    for Letter { location, taken, told, .. } in letters {
         let Some((id, destination)) = taken else {
-            let about = |error: litepost::StoreError| Failure::from(error).about(path);
+            let about = |error: litepost::StoreError| Failure::from(error).about(location);
+            let path = store::require_sqlite(location, "a dead letter of sqloutbox")?;
             let mut connection = connection::open(path, Access::ReadWrite).map_err(about)?;
             let deed = command.hands.deed();
             let new = sqloutbox::replay_dead(&mut connection, &told.namespace, told.seq, &deed).map_err(about)?;
@@ -274,7 +274,7 @@ fn replay(command: &DeadLetter, out: &mut Out, letters: &[Letter]) -> Result<(),
         let filter = DeadFilter { ids: vec![*id], ..DeadFilter::default() };
         let letters = DeadLetters { filter, same_error_as: None, all: false };
         let mut replayed = Vec::new();
-        command.hands.run(path, Taking::NONE, &Operation::Replay { letters, interval: None }, |outcome| {
+        command.hands.run(location, Taking::NONE, &Operation::Replay { letters, interval: None }, |outcome| {
             if let Outcome::Replayed(chunk) = outcome {
                 replayed.extend(chunk);
             }

@@ -7,12 +7,13 @@ mod engines;
 mod postgres;
 mod versions;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use clap::Args;
 use litepost::connection::{self, Access};
 use litepost::schema;
 use litepost_relay::config::{App, Purpose};
+use litepost_relay::stores::Location;
 use litepost_store::health::Severity;
 use litepost_store::search::{Search, search};
 use litepost_store::{Snapshot, aside};
@@ -25,7 +26,7 @@ use crate::failure::Failure;
 use crate::filesystem::{self, Trust};
 use crate::output::{self, Out, harmless};
 use crate::places::Place;
-use crate::{clock, platform, standing, store};
+use crate::{clock, platform, standing};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -112,16 +113,17 @@ pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
     }
     let mut files = place.files();
     files.dedup();
-    for path in &files {
-        chart.about = path.display().to_string();
-        examine(&mut chart, path);
-        replicas(&mut chart, path, &place);
-        for table in unimported::find(path) {
+    for location in &files {
+        chart.about = location.to_string();
+        examine(&mut chart, location);
+        replicas(&mut chart, location, &place);
+        for table in unimported::find(location) {
             chart.add("import", Level::Error, table.found(), &table.hint());
         }
     }
     destinations(&mut chart, &place);
-    let there: Vec<PathBuf> = files.into_iter().filter(|path| !store::is_postgres(path) && path.exists()).collect();
+    let there: Vec<_> =
+        files.iter().filter_map(Location::file).filter(|path| path.exists()).map(Path::to_path_buf).collect();
     for (path, held, engines) in engines::several(&there) {
         chart.about = path.display().to_string();
         let names: Vec<String> = engines.iter().map(|engine| harmless(&engine.display().to_string())).collect();
@@ -179,11 +181,12 @@ fn clock_of(chart: &mut Chart) {
     chart.add("clock", level, shown, "set the clock; deliver_after, expires_at and retention depend on it");
 }
 
-fn examine(chart: &mut Chart, path: &Path) {
-    #[cfg(feature = "postgres")]
-    if let Some(store) = litepost_relay::stores::postgres(path) {
-        return postgres::examine(chart, &store);
-    }
+fn examine(chart: &mut Chart, location: &Location) {
+    let path = match location {
+        Location::File(path) => path,
+        #[cfg(feature = "postgres")]
+        Location::Postgres(outbox) => return postgres::examine(chart, &outbox.store()),
+    };
     file_system(chart, path);
     let metadata = match std::fs::metadata(path) {
         Ok(metadata) => metadata,
@@ -225,12 +228,12 @@ fn destinations(chart: &mut Chart, place: &Place) {
 }
 
 /// Reports triggers that fill the log for a replica that is neither running nor configured.
-fn replicas(chart: &mut Chart, path: &Path, place: &Place) {
+fn replicas(chart: &mut Chart, location: &Location, place: &Place) {
     let is_configured = |name: &str| {
         let Place::Config(config) = place else { return false };
         config.apps.iter().flat_map(App::replicas).any(|replica| *replica.name == *name)
     };
-    for replica in crate::replicas::unconsumed(path).iter().filter(|replica| !is_configured(&replica.destination)) {
+    for replica in crate::replicas::unconsumed(location).iter().filter(|replica| !is_configured(&replica.destination)) {
         let pending = output::agreeing(replica.pending_changes, "change is", "changes are");
         let found = format!("{} has triggers here and is not running; {pending} pending", replica.destination);
         let hint = "start it again, or remove its triggers with `litepost replicate SOURCE --name NAME --remove`";
@@ -336,7 +339,7 @@ fn inside(chart: &mut Chart, path: &Path) -> Result<(), litepost::StoreError> {
     if let Err(error) = litepost::export::require_open(&connection) {
         chart.add("identity", Level::Error, error.to_string(), error.hint());
     }
-    store::open(path).read(|snapshot| delivery(chart, snapshot))
+    Location::File(path.into()).store().read(|snapshot| delivery(chart, snapshot))
 }
 
 /// The checks that apply to every store.

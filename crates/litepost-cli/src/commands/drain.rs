@@ -2,12 +2,12 @@
 //!
 //! Invariant: delivers nothing itself and changes nothing, unless asked to pause the destination afterwards.
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use litepost_core::{Millis, Seq};
 use litepost_relay::config::Purpose;
+use litepost_relay::stores::Location;
 use litepost_store::health::Finding;
 use litepost_store::operations::{self, Backlog, Operation, Progress, Scope};
 use litepost_store::status::Condition;
@@ -61,19 +61,19 @@ pub(crate) struct Drain {
 pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     let began = clock::start();
     let (due_by, outboxes) = (Millis(clock::wall_ms()), command.place.load(Purpose::Look)?.outboxes());
-    let read = |path: &Path, until: Option<Seq>| {
+    let read = |location: &Location, until: Option<Seq>| {
         let configured: Vec<_> =
-            outboxes.iter().filter(|outbox| outbox.path == path).flat_map(super::locate::routing).collect();
-        store::read(path, |snapshot| {
+            outboxes.iter().filter(|outbox| outbox.path == location.name()).flat_map(super::locate::routing).collect();
+        store::read(location, |snapshot| {
             let until = until.map_or_else(|| operations::head(snapshot), Ok)?;
             operations::backlog(snapshot, &command.destination, (until, due_by), &configured)
         })
     };
-    let mut files: Vec<(PathBuf, Backlog)> = Vec::new();
-    for path in hands::files_of(&command.place, &command.destination)? {
-        store::sequence(&path)?;
-        let backlog = read(&path, None)?;
-        files.push((path, backlog));
+    let mut files: Vec<(Location, Backlog)> = Vec::new();
+    for location in hands::files_of(&command.place, &command.destination)? {
+        store::sequence(&location)?;
+        let backlog = read(&location, None)?;
+        files.push((location, backlog));
     }
     let waits = !command.hands.dry_run && files.iter().any(|(_, backlog)| !backlog.is_done());
     if waits && let Some(why) = nobody_delivers(&files, &command.destination)? {
@@ -81,14 +81,14 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     }
     loop {
         // Opened for each poll: a pattern may match more files than a process can have open.
-        for (path, backlog) in files.iter_mut().filter(|(_, backlog)| !backlog.is_done()) {
-            *backlog = read(path, Some(backlog.progress.until))?;
+        for (location, backlog) in files.iter_mut().filter(|(_, backlog)| !backlog.is_done()) {
+            *backlog = read(location, Some(backlog.progress.until))?;
         }
         let late = began.elapsed() >= command.timeout;
         if late || command.hands.dry_run || files.iter().all(|(_, backlog)| backlog.is_done()) {
             break;
         }
-        std::thread::sleep(if files.iter().any(|(path, _)| store::is_postgres(path)) {
+        std::thread::sleep(if files.iter().any(|(location, _)| location.file().is_none()) {
             CONNECT_EVERY
         } else {
             LOOK_EVERY
@@ -100,7 +100,7 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     let pauses = command.then_pause && done;
     if pauses {
         let pause = Operation::Pause { destination: command.destination.clone(), scope: Scope::Destination };
-        files.iter().try_for_each(|(path, _)| command.hands.run(path, command.taking, &pause, drop))?;
+        files.iter().try_for_each(|(location, _)| command.hands.run(location, command.taking, &pause, drop))?;
     }
     if command.json || stop.is_none() {
         tell(command, &files, done, pauses)?;
@@ -115,9 +115,9 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
 }
 
 /// Why the destination is stopped, if it is. Its cursor then does not show what it has.
-fn stop_of(files: &[(PathBuf, Backlog)], destination: &str) -> Result<Option<Finding>, Failure> {
-    for (path, _) in files {
-        let found = store::status(path)?.destinations.into_iter().filter(|found| found.destination == destination);
+fn stop_of(files: &[(Location, Backlog)], destination: &str) -> Result<Option<Finding>, Failure> {
+    for (location, _) in files {
+        let found = store::status(location)?.destinations.into_iter().filter(|found| found.destination == destination);
         let mut problems = found.flat_map(|found| found.assess(i64::MAX));
         if let Some(problem) = problems.find(|problem| problem.condition() == Condition::Stopped) {
             return Ok(Some(Finding::of(&problem, destination)));
@@ -127,11 +127,11 @@ fn stop_of(files: &[(PathBuf, Backlog)], destination: &str) -> Result<Option<Fin
 }
 
 /// Why it may take for ever.
-fn nobody_delivers(files: &[(PathBuf, Backlog)], destination: &str) -> Result<Option<String>, Failure> {
+fn nobody_delivers(files: &[(Location, Backlog)], destination: &str) -> Result<Option<String>, Failure> {
     let name = harmless(destination);
-    for (path, backlog) in files.iter().filter(|(_, backlog)| !backlog.is_done()) {
+    for (location, backlog) in files.iter().filter(|(_, backlog)| !backlog.is_done()) {
         let (pauses, (_, row)) =
-            store::read(path, |snapshot| Ok((snapshot.pauses()?, snapshot.load(destination, 0)?)))?;
+            store::read(location, |snapshot| Ok((snapshot.pauses()?, snapshot.load(destination, 0)?)))?;
         if pauses.iter().any(|pause| pause.destination == destination && pause.kind == "destination") {
             return Ok(Some(format!("{name} is paused; run `litepost resume {name}` to continue")));
         }
@@ -147,13 +147,13 @@ fn nobody_delivers(files: &[(PathBuf, Backlog)], destination: &str) -> Result<Op
     Ok(None)
 }
 
-fn tell(command: &Drain, files: &[(PathBuf, Backlog)], done: bool, paused: bool) -> Result<(), Failure> {
+fn tell(command: &Drain, files: &[(Location, Backlog)], done: bool, paused: bool) -> Result<(), Failure> {
     if command.json {
         let backlog: Vec<_> = files
             .iter()
-            .map(|(path, backlog)| {
+            .map(|(location, backlog)| {
                 let mut document = serde_json::json!(backlog);
-                document["database"] = path.display().to_string().into();
+                document["database"] = location.to_string().into();
                 document
             })
             .collect();

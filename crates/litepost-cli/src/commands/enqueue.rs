@@ -9,6 +9,7 @@ use clap::Args;
 use litepost::{NewEvent, NewPayload};
 use litepost_core::Millis;
 use litepost_relay::config::{Config, Outbox, Purpose};
+use litepost_relay::stores::Location;
 use opentelemetry::KeyValue;
 use opentelemetry::trace::SpanKind;
 
@@ -166,9 +167,9 @@ pub(crate) fn run(command: &Enqueue) -> Result<(), Failure> {
 }
 
 fn written(command: &Enqueue, place: &Place, event: &NewEvent) -> Result<Enqueued, Failure> {
-    let path = place.outbox_for(command.app.as_deref(), event.topic())?;
-    let mut producer = open::writer(&path, place.makes_files())?;
-    one(&mut *producer, event).map_err(|failure| failure.about(&path))
+    let location = place.outbox_for(command.app.as_deref(), event.topic())?;
+    let mut producer = open::writer(&location, place.makes_files())?;
+    one(&mut *producer, event).map_err(|failure| failure.about(&location))
 }
 
 fn say(text: std::fmt::Arguments<'_>) -> Result<(), Failure> {
@@ -236,9 +237,9 @@ impl Place {
     }
 
     /// The file that events of `topic` are written to.
-    fn outbox_for(&self, app: Option<&str>, topic: &str) -> Result<PathBuf, Failure> {
+    fn outbox_for(&self, app: Option<&str>, topic: &str) -> Result<Location, Failure> {
         match self {
-            Self::Database(path) => Ok(path.clone()),
+            Self::Database(location) => Ok(location.clone()),
             Self::Config(config) => outbox_of(config, app, topic),
             Self::Folder(..) => Err(Failure::user(
                 "cannot choose an outbox file from a directory",
@@ -248,7 +249,7 @@ impl Place {
     }
 }
 
-fn outbox_of(config: &Config, app: Option<&str>, topic: &str) -> Result<PathBuf, Failure> {
+fn outbox_of(config: &Config, app: Option<&str>, topic: &str) -> Result<Location, Failure> {
     let names = || config.apps.iter().map(|app| app.name.as_str()).collect::<Vec<_>>().join(", ");
     let app = match (app, config.apps.as_slice()) {
         (None, [only]) => only,
@@ -267,7 +268,7 @@ fn outbox_of(config: &Config, app: Option<&str>, topic: &str) -> Result<PathBuf,
             format!("cannot choose an outbox file from the pattern {}", path.display()),
             "name one with --database FILE",
         )),
-        Outbox::Database(path) => Ok(path.clone()),
+        Outbox::Database(name) => Ok(Location::of(name)),
         Outbox::Folder(folder) => {
             litepost_relay::config::table_name(topic).map_err(|why| {
                 Failure::user(
@@ -275,7 +276,7 @@ fn outbox_of(config: &Config, app: Option<&str>, topic: &str) -> Result<PathBuf,
                     "use a topic that is a valid table name; with db_dir, each topic has its own file",
                 )
             })?;
-            Ok(folder.join(format!("{topic}.db")))
+            Ok(Location::File(folder.join(format!("{topic}.db"))))
         }
     }
 }

@@ -7,6 +7,7 @@ use clap::Args;
 use litepost_core::Seq;
 use litepost_relay::config::{OutboxFile, Purpose};
 use litepost_relay::rename::{former_taker, last_applied};
+use litepost_relay::stores::Location;
 use litepost_store::lanes::Routing;
 use litepost_store::operations::{Operation, Outcome};
 use litepost_store::routing::is_taking_over;
@@ -59,32 +60,33 @@ pub(crate) fn run(command: &Forget) -> Result<(), Failure> {
     let files = hands::files_of(&command.place, name)?;
     let place = command.place.load_usable(Purpose::Look)?;
     let outboxes = place.outboxes();
-    let has_it = |path: &std::path::PathBuf| {
-        let of_file = outboxes.iter().filter(|outbox| outbox.path == *path);
+    let has_it = |location: &Location| {
+        let of_file = outboxes.iter().filter(|outbox| outbox.location() == *location);
         of_file.flat_map(|outbox| &outbox.routes).any(|(destination, _)| *destination.name == **name)
     };
     let (taken, files): (Vec<_>, Vec<_>) = files.into_iter().partition(has_it);
-    if let Some(path) = taken.first().filter(|_| files.is_empty()) {
+    if let Some(location) = taken.first().filter(|_| files.is_empty()) {
         return Err(Failure::user(
             format!("{} is still in the configuration", harmless(name)),
             "remove it and run `litepost reload`; otherwise the relay would register it again",
         )
-        .about(path));
+        .about(location));
     }
-    for outbox in outboxes.iter().filter(|outbox| !command.reapply && files.contains(&outbox.path)) {
-        check_moved_table(name, &place, outbox).map_err(|failure| failure.about(&outbox.path))?;
-        check_successors(command, outbox).map_err(|failure| failure.about(&outbox.path))?;
+    for outbox in outboxes.iter().filter(|outbox| !command.reapply && files.contains(&outbox.location())) {
+        check_moved_table(name, &place, outbox).map_err(|failure| failure.about(&outbox.location()))?;
+        check_successors(command, outbox).map_err(|failure| failure.about(&outbox.location()))?;
     }
     let mut done = Vec::new();
-    for path in &files {
-        command.hands.run(path, command.taking, &Operation::Forget { destination: name.clone() }, |outcome| {
+    for location in &files {
+        command.hands.run(location, command.taking, &Operation::Forget { destination: name.clone() }, |outcome| {
             if let Outcome::Forgotten(forgotten) = outcome {
                 done.push(forgotten);
             }
         })?;
-        let is_replica = litepost_relay::replica::progress(path)?.iter().any(|found| found.destination == *name);
+        let is_replica =
+            litepost_relay::replica::progress(location.name())?.iter().any(|found| found.destination == *name);
         if is_replica && !command.hands.dry_run {
-            litepost_replicate::remove(path, name)?;
+            litepost_replicate::remove(location.name(), name)?;
         }
     }
     if command.json {
@@ -119,7 +121,7 @@ fn check_moved_table(old: &str, place: &Place, outbox: &OutboxFile) -> Result<()
 
 /// Fails if a configured destination would apply statements that the forgotten one has applied to the same database.
 fn check_successors(command: &Forget, outbox: &OutboxFile) -> Result<(), Failure> {
-    let (old, state) = (&command.destination, crate::store::open(&outbox.path).route_state()?);
+    let (old, state) = (&command.destination, outbox.location().store().route_state()?);
     for successor in super::locate::routing(outbox).iter().filter(|routing| routing.statements_only) {
         if !is_taking_over(&*state, old, successor, Seq(i64::MAX))? {
             continue;
@@ -154,7 +156,7 @@ fn check_successors(command: &Forget, outbox: &OutboxFile) -> Result<(), Failure
 fn has_yet_to_inherit(old: &str, successor: &Routing, outbox: &OutboxFile) -> Result<bool, Failure> {
     let new = &*successor.destination;
     let is_writer = outbox.routes.iter().any(|(route, _)| *route.name == *new && route.kind.name == "python");
-    let is_pending = crate::store::open(&outbox.path).read(|state| {
+    let is_pending = outbox.location().store().read(|state| {
         let lanes = state.cursors()?;
         let lacks_ledger =
             lanes.iter().any(|lane| !lane.ledger && (lane.destination == old || lane.destination == new));
@@ -167,7 +169,7 @@ fn has_yet_to_inherit(old: &str, successor: &Routing, outbox: &OutboxFile) -> Re
 /// How far the forgotten destination has applied events in the database of `successor`. Only this step reads secrets.
 fn ledger_position(command: &Forget, outbox: &OutboxFile, successor: &str) -> Result<Option<Seq>, Failure> {
     let files = command.place.load_usable(Purpose::Deliver)?.outboxes();
-    let mut routes = files.iter().filter(|file| file.path == outbox.path).flat_map(|file| &file.routes);
+    let mut routes = files.iter().filter(|file| file.location() == outbox.location()).flat_map(|file| &file.routes);
     let Some((successor, _)) = routes.find(|(destination, _)| *destination.name == *successor) else { return Ok(None) };
     hands::asking(last_applied(outbox, &command.destination, successor))?
         .map_err(|error| Failure::user(error.to_string(), "repair the destination"))

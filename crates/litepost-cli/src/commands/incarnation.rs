@@ -2,10 +2,9 @@
 //!
 //! Invariant: what is done stands in `litepost_audit`; a dry run tells the same and changes nothing.
 
-use std::path::{Path, PathBuf};
-
 use clap::Args;
 use litepost_relay::config::Purpose;
+use litepost_relay::stores::Location;
 use litepost_store::operations::{Incarnated, Operation, Outcome};
 use serde::Serialize;
 
@@ -95,27 +94,27 @@ pub(crate) fn fast_forward(command: &FastForward) -> Result<(), Failure> {
 }
 
 /// One file at a time: which one was restored is for the operator to say.
-fn only(place: &Where) -> Result<PathBuf, Failure> {
+fn only(place: &Where) -> Result<Location, Failure> {
     let mut files = place.load(Purpose::Look)?.files();
     match files.pop() {
-        Some(path) if files.is_empty() => Ok(path),
+        Some(location) if files.is_empty() => Ok(location),
         _ => Err(Failure::user("the configuration names several outboxes", "name the restored one with --database")),
     }
 }
 
 fn run(place: &Where, how: &How, operation: &Operation) -> Result<(), Failure> {
-    let path = only(place)?;
+    let location = only(place)?;
     let mut printed = Ok(());
-    how.hands.run(&path, how.taking, operation, |outcome| {
+    how.hands.run(&location, how.taking, operation, |outcome| {
         if let Outcome::Adopted(what) = outcome {
-            printed = tell(&path, how, what);
+            printed = tell(&location, how, what);
         }
     })?;
     printed
 }
 
-fn tell(path: &Path, how: &How, what: Incarnated) -> Result<(), Failure> {
-    let done = Done { database: path.display().to_string(), dry_run: how.hands.dry_run, what };
+fn tell(location: &Location, how: &How, what: Incarnated) -> Result<(), Failure> {
+    let done = Done { database: location.to_string(), dry_run: how.hands.dry_run, what };
     if how.json {
         return output::json(&done);
     }

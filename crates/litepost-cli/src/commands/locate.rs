@@ -2,13 +2,12 @@
 //!
 //! Invariant: opens read-only and changes nothing; when the whole log had to be read, the answer says so.
 
-use std::path::PathBuf;
-
 use clap::Args;
 use litepost::connection::{self, Access};
 use litepost::sqloutbox::{Sighting, sightings};
 use litepost_core::{Seq, TopicFilter};
 use litepost_relay::config::{OutboxFile, Purpose};
+use litepost_relay::stores::Location;
 use litepost_store::lanes::Routing;
 use litepost_store::locate::{self, Found, Life, State};
 
@@ -59,41 +58,41 @@ pub(crate) fn run(command: &Locate) -> Result<(), Failure> {
     }
     let place = command.place.load_usable(Purpose::Look)?;
     let (outboxes, mut files) = (place.outboxes(), Vec::new());
-    for path in place.files() {
-        let outbox = outboxes.iter().find(|outbox| outbox.path == path);
-        if outbox.is_none_or(|outbox| outbox.table.is_none()) || path.exists() {
-            store::try_sequence(&path);
-            files.push((path, outbox.map(routing).unwrap_or_default()));
+    for location in place.files() {
+        let outbox = outboxes.iter().find(|outbox| outbox.location() == location);
+        if outbox.is_none_or(|outbox| outbox.table.is_none()) || location.exists() {
+            store::try_sequence(&location);
+            files.push((location, outbox.map(routing).unwrap_or_default()));
         }
     }
     let name = command.event_id.clone().or(command.seq.map(|seq| seq.to_string())).unwrap_or_default();
     let mut lives = if command.seq.is_some() { Vec::new() } else { by_id(&files, &name)? };
     let is_position = lives.is_empty() && name.parse::<i64>().is_ok();
     if is_position {
-        for (path, routing) in &files {
-            let life = store::read(path, |snapshot| {
+        for (location, routing) in &files {
+            let life = store::read(location, |snapshot| {
                 let seq = if let Some(seq) = command.seq { Some(Seq(seq)) } else { as_position(snapshot, &name)? };
                 seq.map_or(Ok(None), |seq| locate::locate_at(snapshot, seq, routing))
             })?;
-            lives.extend(life.map(|life| (path.clone(), life)));
+            lives.extend(life.map(|life| (location.clone(), life)));
         }
     }
     if command.json {
         let list: Vec<serde_json::Value> = lives
             .iter()
-            .map(|(path, life)| {
+            .map(|(location, life)| {
                 let mut document = serde_json::json!(life);
                 if is_position && life.found == Found::ByScan {
                     document["found"] = "by_position".into();
                 }
-                document["database"] = path.display().to_string().into();
+                document["database"] = location.to_string().into();
                 document
             })
             .collect();
         output::json(&serde_json::json!({ "events": list }))?;
     } else {
-        for (path, life) in &lives {
-            tell(&path.display().to_string(), life)?;
+        for (location, life) in &lives {
+            tell(&location.to_string(), life)?;
         }
     }
     if lives.is_empty() && !command.json {
@@ -108,16 +107,19 @@ pub(crate) fn run(command: &Locate) -> Result<(), Failure> {
 }
 
 /// The event in each outbox that has it, or else the outboxes that may have pruned it.
-fn by_id(files: &[(PathBuf, Vec<Routing>)], id: &str) -> Result<Vec<(PathBuf, Life)>, Failure> {
+fn by_id(files: &[(Location, Vec<Routing>)], id: &str) -> Result<Vec<(Location, Life)>, Failure> {
     let mut lives = Vec::new();
-    for (path, routing) in files {
+    for (location, routing) in files {
         let progress = |read, of| {
             // A number is usually a position, and its scan should not clutter the answer.
             if read < of || id.parse::<i64>().is_err() {
-                report::say(&format!("{}: {read} of {of} events read", path.display()));
+                report::say(&format!("{location}: {read} of {of} events read"));
             }
         };
-        lives.push((path.clone(), store::read(path, |snapshot| locate::locate(snapshot, id, routing, progress))?));
+        lives.push((
+            location.clone(),
+            store::read(location, |snapshot| locate::locate(snapshot, id, routing, progress))?,
+        ));
     }
     let is_found = lives.iter().any(|(_, life)| life.seq.is_some());
     lives.retain(|(_, life)| if is_found { life.seq.is_some() } else { life.found == Found::PrunedOrNever });
@@ -127,17 +129,17 @@ fn by_id(files: &[(PathBuf, Vec<Routing>)], id: &str) -> Result<Vec<(PathBuf, Li
 /// sqloutbox's row, wherever it is: its own tables are asked, too, and its sync log says what it has delivered itself.
 fn of_sqloutbox(command: &Locate, namespace: &str, seq: i64) -> Result<(), Failure> {
     let mut found: Vec<(String, Sighting)> = Vec::new();
-    for path in command.place.load_usable(Purpose::Look)?.files().into_iter().filter(|path| store::exists(path)) {
-        let connection = connection::open(&path, Access::ReadOnly)?;
-        let seen = sightings(&connection, namespace, seq).map_err(|error| Failure::from(error).about(&path))?;
-        found.extend(seen.into_iter().map(|sighting| (path.display().to_string(), sighting)));
+    for location in command.place.load_usable(Purpose::Look)?.files().into_iter().filter(Location::exists) {
+        let connection = connection::open(store::require_sqlite(&location, "--namespace")?, Access::ReadOnly)?;
+        let seen = sightings(&connection, namespace, seq).map_err(|error| Failure::from(error).about(&location))?;
+        found.extend(seen.into_iter().map(|sighting| (location.to_string(), sighting)));
     }
     if command.json {
         let list: Vec<serde_json::Value> = found
             .iter()
-            .map(|(path, sighting)| {
+            .map(|(location, sighting)| {
                 let mut document = serde_json::json!(sighting);
-                document["database"] = path.clone().into();
+                document["database"] = location.clone().into();
                 document
             })
             .collect();
@@ -151,7 +153,7 @@ fn of_sqloutbox(command: &Locate, namespace: &str, seq: i64) -> Result<(), Failu
         ));
     }
     let mut out = Out::new();
-    for (path, sighting) in &found {
+    for (location, sighting) in &found {
         let told = match sighting {
             Sighting::Waiting => "pending in sqloutbox's queue; the relay will import it".into(),
             Sighting::Delivered { receipt: Some(receipt), .. } => format!(
@@ -180,7 +182,7 @@ fn of_sqloutbox(command: &Locate, namespace: &str, seq: i64) -> Result<(), Failu
             }
             _ => "in an unknown location".into(),
         };
-        out.line(format_args!("{path}: row {seq} of {}: {told}", harmless(namespace)))?;
+        out.line(format_args!("{location}: row {seq} of {}: {told}", harmless(namespace)))?;
     }
     out.flush()
 }

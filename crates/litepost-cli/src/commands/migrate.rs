@@ -13,6 +13,7 @@ use litepost::connection::{self, Access};
 use litepost::limits::ByteLimit;
 use litepost::schema::Repair;
 use litepost_relay::config::Purpose;
+use litepost_relay::stores::Location;
 use litepost_replicate::changes::{self, Declaration, Report};
 use serde::Serialize;
 
@@ -91,7 +92,7 @@ pub(crate) fn run(command: &Migrate) -> Result<(), Failure> {
     let place = command.place.load_as_sqloutbox(Purpose::Look).map_err(Failure::of_deployment)?;
     if let (Some(folder), []) = (&command.place.database, place.files().as_slice()) {
         return Err(Failure::user(
-            format!("{} contains no outbox file", folder.display()),
+            format!("{folder} contains no outbox file"),
             "give the db_dir of an app, or a database file",
         ));
     }
@@ -106,14 +107,16 @@ pub(crate) fn run(command: &Migrate) -> Result<(), Failure> {
     let outboxes = place.outboxes();
     let byte_limits = if let Place::Config(config) = &place { config.byte_limits() } else { Vec::new() };
     let declared = if let Place::Config(config) = &place { config.changes() } else { HashMap::new() };
-    for path in place.files() {
-        let policy = outboxes.iter().find(|outbox| outbox.path == path).map(|outbox| outbox.policy);
+    for location in place.files() {
+        let policy = outboxes.iter().find(|outbox| outbox.location() == location).map(|outbox| outbox.policy);
         // A configuration without the key leaves the limit of the file as it is.
         let configured = policy.filter(|policy| policy.max_pending.is_some() || policy.unlimited);
         let limit = command.max_pending.or(configured.map(|policy| Limit(policy.max_pending)));
         let bytes: Vec<_> =
-            byte_limits.iter().filter(|of| of.0 == path).map(|(_, limit, bytes)| (*limit, *bytes)).collect();
-        match one(command, &path, limit, &bytes, declared.get(&path)).map_err(|failure| failure.about(&path)) {
+            byte_limits.iter().filter(|of| of.0 == location.name()).map(|(_, limit, bytes)| (*limit, *bytes)).collect();
+        match one(command, &location, limit, &bytes, declared.get(location.name()))
+            .map_err(|failure| failure.about(&location))
+        {
             Ok(done) => all.push(done),
             Err(failure) if matches!(place, Place::Database(_)) => return Err(failure),
             // The other files are none of this one's business.
@@ -140,21 +143,22 @@ pub(crate) fn run(command: &Migrate) -> Result<(), Failure> {
 
 fn one(
     command: &Migrate,
-    path: &Path,
+    location: &Location,
     limit: Option<Limit>,
     bytes: &[(ByteLimit, Option<i64>)],
     declaration: Option<&Declaration>,
 ) -> Result<Done, Failure> {
     if command.views {
-        crate::store::require_sqlite(path, "--views")?;
+        crate::store::require_sqlite(location, "--views")?;
     }
     if command.remove_changes {
-        crate::store::require_sqlite(path, "--remove-changes")?;
+        crate::store::require_sqlite(location, "--remove-changes")?;
     }
-    #[cfg(feature = "postgres")]
-    if let Some(store) = litepost_relay::stores::postgres(path) {
-        return Ok(postgres::migrate(&store, limit, bytes)?);
-    }
+    let path = match location {
+        Location::File(path) => path,
+        #[cfg(feature = "postgres")]
+        Location::Postgres(outbox) => return Ok(postgres::migrate(&outbox.store(), limit, bytes)?),
+    };
     let done = migrate(path, !command.no_create, limit, command.views)?;
     for (limit, bytes) in bytes {
         litepost::limits::set(&mut connection::open(path, Access::ReadWrite)?, *limit, *bytes)?;

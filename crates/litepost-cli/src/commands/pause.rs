@@ -88,8 +88,8 @@ pub(crate) fn pause_everywhere(
     let operation = Operation::Pause { destination: destination.into(), scope: scope.clone() };
     hands::check_operation(place, &operation)?;
     let mut new = false;
-    for path in hands::files_of(place, destination)? {
-        hands.run(&path, taking, &operation, |outcome| new |= matches!(outcome, Outcome::Paused(true)))?;
+    for location in hands::files_of(place, destination)? {
+        hands.run(&location, taking, &operation, |outcome| new |= matches!(outcome, Outcome::Paused(true)))?;
     }
     Ok(new)
 }

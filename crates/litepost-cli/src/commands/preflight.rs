@@ -3,19 +3,17 @@
 //! sqloutbox's command with its exit codes: 0 all current, 1 one needs `litepost migrate`, 2 one was written by a newer
 //! program or cannot be read. Invariant: reads only.
 
-use std::path::Path;
-
 use clap::Args;
 use litepost::StoreError;
 use litepost::connection::{self, Access};
 use litepost::schema::{self, SchemaState};
 use litepost_relay::config::Purpose;
+use litepost_relay::stores::Location;
 use serde::Serialize;
 
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::output::{self, Out, harmless};
-use crate::store;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -58,10 +56,10 @@ pub(crate) fn run(command: &Preflight) -> Result<(), Failure> {
     // A file that is not there yet is made by its first event.
     let rows: Vec<Row> = place
         .files()
-        .iter()
-        .filter(|path| store::exists(path))
-        .chain(place.unreadable())
-        .map(|path| look(path))
+        .into_iter()
+        .filter(Location::exists)
+        .chain(place.unreadable().iter().cloned().map(Location::File))
+        .map(|location| look(&location))
         .collect();
     if command.json {
         output::json(&serde_json::json!({ "databases": rows }))?;
@@ -84,10 +82,10 @@ pub(crate) fn run(command: &Preflight) -> Result<(), Failure> {
     }
 }
 
-fn look(path: &Path) -> Row {
+fn look(location: &Location) -> Row {
     let read = || -> Result<(Verdict, String), StoreError> {
-        if store::is_postgres(path) {
-            return match store::open(path).read(|_| Ok(())) {
+        let Some(path) = location.file() else {
+            return match location.store().read(|_| Ok(())) {
                 Err(
                     error @ (StoreError::NotMigrated
                     | StoreError::SchemaOlder { .. }
@@ -95,7 +93,7 @@ fn look(path: &Path) -> Row {
                 ) => Ok((Verdict::NeedsMigration, format!("needs `litepost migrate`: {error}"))),
                 read => read.map(|()| (Verdict::Current, "up to date".into())),
             };
-        }
+        };
         let connection = connection::open(path, Access::ReadOnly)?;
         Ok(match schema::version(&connection)? {
             SchemaState::Current(version) => (Verdict::Current, format!("up to date, schema version {version}")),
@@ -119,5 +117,5 @@ fn look(path: &Path) -> Row {
         })
     };
     let (verdict, state) = read().unwrap_or_else(|error| (Verdict::Incompatible, error.to_string()));
-    Row { database: path.display().to_string(), verdict, state }
+    Row { database: location.to_string(), verdict, state }
 }

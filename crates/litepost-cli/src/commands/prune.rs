@@ -4,12 +4,13 @@
 //! that producers need not wait.
 
 use std::collections::HashMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 use litepost::lanes::{LaneStore, Mode, Retention};
 use litepost_core::Millis;
 use litepost_relay::config::Purpose;
+use litepost_relay::stores::Location;
 use litepost_store::{LaneWrite, StoreError};
 use serde::Serialize;
 
@@ -72,9 +73,9 @@ pub(crate) fn run(command: &Prune) -> Result<(), Failure> {
     let outboxes = place.outboxes();
     let unrouted = if let Place::Config(config) = &place { config.retain_unrouted() } else { HashMap::new() };
     let mut all = Vec::new();
-    for path in place.files() {
-        let outbox = outboxes.iter().find(|outbox| outbox.path == path);
-        if outbox.is_some_and(|outbox| outbox.table.is_some()) && !path.exists() {
+    for location in place.files() {
+        let outbox = outboxes.iter().find(|outbox| outbox.location() == location);
+        if outbox.is_some_and(|outbox| outbox.table.is_some()) && !location.exists() {
             continue;
         }
         let configured = outbox.map(|outbox| outbox.policy.retention());
@@ -83,7 +84,7 @@ pub(crate) fn run(command: &Prune) -> Result<(), Failure> {
             Some(keep) => keep,
             None => Retention { retain_receipts_ms: Some(RECEIPTS_MS), ..Retention::default() },
         };
-        all.push(one(&path, keep, &unrouted, command.vacuum).map_err(|failure| failure.about(&path))?);
+        all.push(one(&location, keep, &unrouted, command.vacuum).map_err(|failure| failure.about(&location))?);
     }
     if command.json {
         return output::json(&serde_json::json!({ "databases": all }));
@@ -104,23 +105,31 @@ pub(crate) fn run(command: &Prune) -> Result<(), Failure> {
     out.flush()
 }
 
-fn one(path: &Path, keep: Retention, unrouted: &HashMap<PathBuf, Option<i64>>, vacuum: bool) -> Result<Done, Failure> {
+fn one(
+    location: &Location,
+    keep: Retention,
+    unrouted: &HashMap<PathBuf, Option<i64>>,
+    vacuum: bool,
+) -> Result<Done, Failure> {
     if vacuum {
-        crate::store::require_sqlite(path, "--vacuum")?;
+        crate::store::require_sqlite(location, "--vacuum")?;
     }
-    let database = path.display().to_string();
-    #[cfg(feature = "postgres")]
-    if let Some(store) = litepost_relay::stores::postgres(path) {
-        let mut lanes = litepost_store::Store::lanes(&store)?;
-        unrouted.get(path).map_or(Ok(()), |keep_ms| store.set_retain_unrouted(*keep_ms))?;
-        let pruned = prune(&mut *lanes, keep, |_| Ok(()))?;
-        store.reclaim()?;
-        return Ok(Done { database, pruned, freed_bytes: None, free_bytes: None, can_shrink: None });
-    }
-
-    let mut store = LaneStore::open(path)?;
+    let database = location.to_string();
+    let unrouted = unrouted.get(location.name());
+    let mut store = match location {
+        Location::File(path) => LaneStore::open(path)?,
+        #[cfg(feature = "postgres")]
+        Location::Postgres(outbox) => {
+            let store = outbox.store();
+            let mut lanes = litepost_store::Store::lanes(&store)?;
+            unrouted.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(*keep_ms))?;
+            let pruned = prune(&mut *lanes, keep, |_| Ok(()))?;
+            store.reclaim()?;
+            return Ok(Done { database, pruned, freed_bytes: None, free_bytes: None, can_shrink: None });
+        }
+    };
     store.drop_stale_statistics()?;
-    unrouted.get(path).map_or(Ok(()), |keep_ms| store.set_retain_unrouted(*keep_ms))?;
+    unrouted.map_or(Ok(()), |keep_ms| store.set_retain_unrouted(*keep_ms))?;
     let pruned = prune(&mut store, keep, |store| store.checkpoint(Mode::Passive).map(drop))?;
     let vacuumed = if vacuum { Some(store.vacuum()?) } else { None };
     Ok(Done {

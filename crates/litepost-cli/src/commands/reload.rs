@@ -6,11 +6,12 @@
 mod changes;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
 use litepost_relay::config::Purpose;
+use litepost_relay::stores::Location;
 use litepost_store::breaker::BreakerState;
 use litepost_store::operations::AuditEntry;
 use serde::Serialize;
@@ -66,11 +67,11 @@ struct Answer {
 pub(crate) fn run(command: &Reload) -> Result<(), Failure> {
     let config = places::config(command.config.as_deref(), Purpose::Deliver)?;
     report::findings(&config.source, &config.warnings);
-    let mut files: Vec<PathBuf> =
-        config.files().into_iter().map(|file| file.path).filter(|path| store::exists(path)).collect();
+    let mut files: Vec<Location> =
+        config.files().into_iter().map(|file| file.location()).filter(Location::exists).collect();
     files.dedup();
     let pids = find_relays(command.pid, &files, command.timeout)?;
-    let before: BTreeMap<&Path, i64> = files.iter().map(|file| (file.as_path(), newest(file))).collect();
+    let before: BTreeMap<&Location, i64> = files.iter().map(|file| (file, newest(file))).collect();
     for &pid in &pids {
         signal(pid)?;
     }
@@ -122,7 +123,7 @@ fn served<'a>(details: impl IntoIterator<Item = &'a serde_json::Value>) -> BTree
 }
 
 /// Those that began anew and stand still, and why: another `ordering`, say, while events wait in the order of before.
-fn stalled(files: &[PathBuf], detail: &serde_json::Value) -> Vec<serde_json::Value> {
+fn stalled(files: &[Location], detail: &serde_json::Value) -> Vec<serde_json::Value> {
     let began = ["started", "restarted"].into_iter().filter_map(|key| detail[key].as_array()).flatten();
     let began: BTreeSet<&str> = began.filter_map(serde_json::Value::as_str).collect();
     let looked = files.iter().filter_map(|file| store::status(file).ok());
@@ -204,7 +205,7 @@ fn distinct(names: &serde_json::Value) -> Vec<&str> {
 }
 
 /// The processes to signal: `pid` if it is a relay, or else the relays of `files`. Waits briefly for a relay that is starting.
-fn find_relays(pid: Option<u32>, files: &[PathBuf], timeout: Duration) -> Result<BTreeSet<u32>, Failure> {
+fn find_relays(pid: Option<u32>, files: &[Location], timeout: Duration) -> Result<BTreeSet<u32>, Failure> {
     let began = clock::start();
     loop {
         let found = match pid {
@@ -233,12 +234,12 @@ fn find_relays(pid: Option<u32>, files: &[PathBuf], timeout: Duration) -> Result
     ))
 }
 
-fn deeds(file: &Path) -> Vec<AuditEntry> {
+fn deeds(file: &Location) -> Vec<AuditEntry> {
     // A file that is locked or being made is looked at again.
     store::read(file, |snapshot| snapshot.audit_entries(None, None, DEEDS)).unwrap_or_default()
 }
 
-fn newest(file: &Path) -> i64 {
+fn newest(file: &Location) -> i64 {
     deeds(file).last().map_or(0, |deed| deed.audit_id)
 }
 

@@ -66,8 +66,8 @@ pub(crate) fn run(command: &Rename) -> Result<(), Failure> {
         ));
     }
     let mut done = Vec::new();
-    for (file, from, to) in routes.iter().filter(|(file, ..)| crate::store::exists(&file.path)) {
-        let changed = in_file(command, file, from, to).map_err(|failure| failure.about(&file.path))?;
+    for (file, from, to) in routes.iter().filter(|(file, ..)| file.location().exists()) {
+        let changed = in_file(command, file, from, to).map_err(|failure| failure.about(&file.location()))?;
         done.extend(changed.map(|changed| (file, from, &*to.name, changed)));
     }
     if done.is_empty() {
@@ -98,7 +98,7 @@ fn old_name(command: &Rename, to: &Destination) -> Option<String> {
 
 /// Whether the file was changed; `None` if it has never known `from`.
 fn in_file(command: &Rename, file: &OutboxFile, from: &str, to: &Destination) -> Result<Option<bool>, Failure> {
-    let mut operator = command.hands.open(&file.path, command.taking)?;
+    let mut operator = command.hands.open(&file.location(), command.taking)?;
     if !knows(&operator, from)? {
         return Ok(operator.has_renamed(from, &to.name)?.then_some(false));
     }

@@ -46,8 +46,8 @@ pub(crate) struct Retry {
 pub(crate) fn run(command: &Retry) -> Result<(), Failure> {
     let (mut files, mut seq) = (hands::files_of(&command.place, &command.destination)?, None);
     if let Some(name) = &command.seq {
-        let (path, found) = event_name::resolve(name, &files, Some(&command.destination))?;
-        (files, seq) = (vec![path], Some(found));
+        let (location, found) = event_name::resolve(name, &files, Some(&command.destination))?;
+        (files, seq) = (vec![location], Some(found));
     }
     let (destination, key) = (command.destination.clone(), command.key.clone());
     let operation = Operation::Retry { destination, key, seq };
@@ -62,7 +62,7 @@ pub(crate) fn run(command: &Retry) -> Result<(), Failure> {
     if command.key.is_some() {
         command.hands.run_where_possible(&files, command.taking, &operation, add)?;
     } else {
-        files.iter().try_for_each(|path| command.hands.run(path, command.taking, &operation, &mut add))?;
+        files.iter().try_for_each(|location| command.hands.run(location, command.taking, &operation, &mut add))?;
     }
     if command.json {
         return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "retried": total }));

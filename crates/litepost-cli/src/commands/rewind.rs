@@ -1,11 +1,10 @@
 //! `litepost rewind`: delivers again from an event or a time on.
 
-use std::path::{Path, PathBuf};
-
 use clap::Args;
 use litepost_core::Seq;
 use litepost_relay::config::Purpose;
 use litepost_relay::remote::{self, Loss};
+use litepost_relay::stores::Location;
 use litepost_store::operations::{self, Lost, Operation, Outcome, RewindTo, Rewound};
 
 use crate::args::Where;
@@ -54,16 +53,16 @@ pub(crate) struct Rewind {
 }
 
 /// Reads `--to`. An event's id also narrows `files` to its outbox.
-fn target(text: &str, files: &mut Vec<PathBuf>) -> Result<RewindTo, Failure> {
+fn target(text: &str, files: &mut Vec<Location>) -> Result<RewindTo, Failure> {
     let parsed = match text.parse::<i64>() {
         Ok(seq) if seq > 0 => Ok(RewindTo::Seq(Seq(seq))),
         Ok(_) => Err("a seq must be 1 or more".into()),
         Err(_) => crate::flags::past(text).map(RewindTo::Time),
     };
     if !matches!(parsed, Ok(RewindTo::Time(_)))
-        && let Some((path, seq)) = event_name::find_id(text, files, None)?
+        && let Some((location, seq)) = event_name::find_id(text, files, None)?
     {
-        *files = vec![path];
+        *files = vec![location];
         return Ok(RewindTo::Seq(seq));
     }
     let invalid = |why: String| {
@@ -77,15 +76,15 @@ fn target(text: &str, files: &mut Vec<PathBuf>) -> Result<RewindTo, Failure> {
 
 /// Reads a number as a Unix time only if it is over ten times the newest position, so no position, even a slightly
 /// wrong one, is taken for a time.
-fn resolve_number(to: RewindTo, files: &[PathBuf]) -> Result<RewindTo, Failure> {
+fn resolve_number(to: RewindTo, files: &[Location]) -> Result<RewindTo, Failure> {
     let RewindTo::Seq(Seq(number)) = to else { return Ok(to) };
     let Ok(time) = litepost_relay::parse::time(&number.to_string()) else { return Ok(to) };
     // Eight digits would be read as a date.
     if number < 1_000_000_000 {
         return Ok(to);
     }
-    for path in files {
-        if store::read(path, operations::head)?.0 >= number / 10 {
+    for location in files {
+        if store::read(location, operations::head)?.0 >= number / 10 {
             return Ok(to);
         }
     }
@@ -100,13 +99,13 @@ pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
         return Err(event_name::ambiguous_position());
     }
     let mut done: Vec<Rewound> = Vec::new();
-    for path in files {
+    for location in files {
         let destination = command.destination.clone();
         let operation = match to {
             Some(to) if !command.lost => Operation::Rewind { destination, to, reapply: command.reapply },
-            from => Operation::ReapplyLost { destination, lost: lost(command, &path)?, from },
+            from => Operation::ReapplyLost { destination, lost: lost(command, &location)?, from },
         };
-        command.hands.run(&path, command.taking, &operation, |outcome| {
+        command.hands.run(&location, command.taking, &operation, |outcome| {
             if let Outcome::Rewound(rewound) = outcome {
                 done.push(rewound);
             }
@@ -135,9 +134,9 @@ pub(crate) fn run(command: &Rewind) -> Result<(), Failure> {
 }
 
 /// What the destination says that it has lost of the events of the outbox file at `path`.
-fn lost(command: &Rewind, path: &Path) -> Result<Lost, Failure> {
+fn lost(command: &Rewind, location: &Location) -> Result<Lost, Failure> {
     let (destination, outboxes) = (&command.destination, command.place.load_usable(Purpose::Deliver)?.outboxes());
-    let routes = outboxes.iter().filter(|outbox| outbox.path == path);
+    let routes = outboxes.iter().filter(|outbox| outbox.path == location.name());
     let mut routes = routes.flat_map(|outbox| outbox.routes.iter().map(move |(route, _)| (outbox, route)));
     let Some((outbox, route)) = routes.find(|(_, route)| route.name.to_string() == *destination) else {
         return Err(Failure::user(
@@ -146,7 +145,7 @@ fn lost(command: &Rewind, path: &Path) -> Result<Lost, Failure> {
         ));
     };
     let by_number = "choose the first event with --to SEQ --reapply; `litepost status` shows the details";
-    match hands::asking(remote::lost(outbox, route))?.map_err(|error| Failure::from(error).about(path))? {
+    match hands::asking(remote::lost(outbox, route))?.map_err(|error| Failure::from(error).about(location))? {
         Loss::Of(lost) => Ok(lost),
         Loss::NoLedger => {
             Err(Failure::user(format!("{} has no ledger to compare with", harmless(destination)), by_number))

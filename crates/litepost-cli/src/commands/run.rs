@@ -20,6 +20,7 @@ use litepost::schema::SchemaState;
 use litepost::sqloutbox::{DrainLock, FindingKind};
 use litepost_relay::config::{Config, Outbox, Purpose};
 use litepost_relay::relay::{Drained, LaneReport, Relay, RelayConfig, RunReport};
+use litepost_relay::stores::Location;
 use litepost_store::lanes::HolderInfo;
 
 use self::again::Files;
@@ -170,8 +171,9 @@ fn check_files(
     };
     let mut directories = BTreeSet::new();
     for source in &relay.sources {
-        if crate::store::is_postgres(&source.path) {
-            usable(&source.path, crate::store::open(&source.path).read(|_| Ok(())), waits(&source.path))?;
+        let outbox = source.location();
+        if outbox.file().is_none() {
+            usable(&source.path, outbox.store().read(|_| Ok(())), waits(&source.path))?;
             continue;
         }
         let is_named = source.may_be_missing || single(&source.path);
@@ -193,7 +195,8 @@ fn lacks_outbox(path: &Path) -> bool {
 /// Warns once. Only the first files are opened, so that thousands of them do not delay the start.
 fn warn_of_format_1(relay: &RelayConfig) {
     const FILES_MAX: usize = 100;
-    if let Some(source) = relay.sources.iter().take(FILES_MAX).find(|source| outdated::is_format_1(&source.path)) {
+    if let Some(source) = relay.sources.iter().take(FILES_MAX).find(|source| outdated::is_format_1(&source.location()))
+    {
         tracing::warn!(file = %source.path.display(), hint = %crate::hints::complete(outdated::FIX), "{}", outdated::RISK);
     }
 }
@@ -259,22 +262,21 @@ async fn verify_when_asked(files: Files) {
     let Ok(mut asked) = platform::requests(Request::Verify) else { return };
     while asked.recv().await.is_some() {
         let files = files.get();
-        let _ = tokio::task::spawn_blocking(move || files.iter().for_each(|file| verify(file))).await;
+        let _ = tokio::task::spawn_blocking(move || files.iter().for_each(|file| verify(&Location::of(file)))).await;
     }
 }
 
-fn verify(path: &Path) {
-    let file = path.display();
-    if !crate::store::exists(path) {
+fn verify(file: &Location) {
+    if !file.exists() {
         return;
     }
-    if let Ok((namespaces, _)) = super::verify::old(path) {
+    if let Ok((namespaces, _)) = super::verify::old(file) {
         let mut findings = namespaces.iter().flat_map(|namespace| &namespace.findings);
         if let Some(lost) = findings.find(|finding| finding.kind == FindingKind::Missing) {
             return tracing::error!(%file, "verified: {lost}");
         }
     }
-    let reader = crate::store::open(path).reader();
+    let reader = file.store().reader();
     match reader.and_then(|mut reader| litepost_store::verify::verify_snapshot(&*reader.inspect()?)) {
         Ok(found) if found.problems.is_empty() => tracing::info!(%file, events = found.events, "verified: no problems"),
         Ok(found) => {

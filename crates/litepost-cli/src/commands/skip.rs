@@ -12,6 +12,7 @@ use litepost::schema::SchemaState;
 use litepost::sqloutbox::Sighting;
 use litepost_core::Seq;
 use litepost_relay::config::Purpose;
+use litepost_relay::stores::Location;
 use litepost_store::operations::{Operation, Outcome};
 
 use super::status::stuck::{self, StuckRow};
@@ -86,8 +87,8 @@ pub(crate) fn run(command: &Skip) -> Result<(), Failure> {
         return Ok(());
     }
     let (mut list, mut skipped, mut holes) = (JsonList::new("skipped"), 0, Vec::new());
-    for (path, operation) in meant(command, &named, &stuck)? {
-        command.hands.run(&path, command.taking, &operation, |outcome| match outcome {
+    for (location, operation) in meant(command, &named, &stuck)? {
+        command.hands.run(&location, command.taking, &operation, |outcome| match outcome {
             Outcome::Skipped(seqs) => {
                 skipped += seqs.len();
                 list.extend(seqs.iter().filter(|_| command.json).map(|seq| seq.0.into()));
@@ -130,8 +131,8 @@ fn accept_loss(command: &Skip) -> Result<(), Failure> {
     let operation = Operation::AcceptLoss { destination: destination.into() };
     let mut out = Out::new();
     let mut all = Vec::new();
-    for path in hands::files_of(&command.place, destination)? {
-        command.hands.run(&path, command.taking, &operation, |outcome| {
+    for location in hands::files_of(&command.place, destination)? {
+        command.hands.run(&location, command.taking, &operation, |outcome| {
             if let Outcome::LossAccepted(confirmed) = outcome {
                 all.push(confirmed);
             }
@@ -151,7 +152,7 @@ fn accept_loss(command: &Skip) -> Result<(), Failure> {
 }
 
 /// The operation for each file; `named` is the one that the arguments give.
-fn meant(command: &Skip, named: &Operation, stuck: &[StuckRow]) -> Result<Vec<(PathBuf, Operation)>, Failure> {
+fn meant(command: &Skip, named: &Operation, stuck: &[StuckRow]) -> Result<Vec<(Location, Operation)>, Failure> {
     if let (Some(namespace), Some(seq)) = (&command.namespace, command.seq) {
         return if stuck.is_empty() { of_namespace(command, namespace, seq) } else { of_stuck(command, stuck) };
     }
@@ -165,22 +166,25 @@ fn meant(command: &Skip, named: &Operation, stuck: &[StuckRow]) -> Result<Vec<(P
     let destination = command.destination.as_deref().unwrap_or_default();
     let files = hands::files_of(&command.place, destination)?;
     if let Some(name) = &command.up_to {
-        let (path, last) = event_name::resolve(name, &files, None)?;
+        let (location, last) = event_name::resolve(name, &files, None)?;
         let (destination, scope) = (destination.to_owned(), command.of.scope());
         return Ok(vec![(
-            path,
+            location,
             Operation::Skip { destination, seqs: Vec::new(), scope, up_to: Some(last), all: command.all },
         )]);
     }
     if command.seqs.is_empty() {
-        return Ok(files.into_iter().map(|path| (path, named.clone())).collect());
+        return Ok(files.into_iter().map(|location| (location, named.clone())).collect());
     }
-    let mut positions: BTreeMap<PathBuf, Vec<Seq>> = BTreeMap::new();
+    let mut positions: BTreeMap<Location, Vec<Seq>> = BTreeMap::new();
     for name in &command.seqs {
-        let (path, seq) = event_name::resolve(name, &files, Some(destination))?;
-        positions.entry(path).or_default().push(seq);
+        let (location, seq) = event_name::resolve(name, &files, Some(destination))?;
+        positions.entry(location).or_default().push(seq);
     }
-    Ok(positions.into_iter().map(|(path, seqs)| (path, operation(command, destination.to_owned(), seqs))).collect())
+    Ok(positions
+        .into_iter()
+        .map(|(location, seqs)| (location, operation(command, destination.to_owned(), seqs)))
+        .collect())
 }
 
 /// The rows that `status` shows under this table and number. They take precedence, because sqloutbox's numbers, positions in
@@ -197,17 +201,20 @@ fn stuck_rows(command: &Skip) -> Result<Vec<StuckRow>, Failure> {
 }
 
 /// Skips stuck rows of the log where they are stuck, and at every other configured destination of their table.
-fn of_stuck(command: &Skip, stuck: &[StuckRow]) -> Result<Vec<(PathBuf, Operation)>, Failure> {
+fn of_stuck(command: &Skip, stuck: &[StuckRow]) -> Result<Vec<(Location, Operation)>, Failure> {
     let outboxes = command.place.load_usable(Purpose::Look)?.outboxes();
     let mut meant = BTreeSet::new();
     for StuckRow { database, row } in stuck {
         let routes = outboxes.iter().filter(|outbox| outbox.path == *database).flat_map(|outbox| &outbox.routes);
         let takers = routes.filter(|(destination, _)| destination.takes(&row.namespace));
         for name in takers.map(|(destination, _)| destination.name.to_string()).chain(row.destination.clone()) {
-            meant.extend(row.position.map(|position| (database.clone(), name.clone(), position)));
+            meant.extend(row.position.map(|position| (Location::File(database.clone()), name.clone(), position)));
         }
     }
-    Ok(meant.into_iter().map(|(path, name, position)| (path, operation(command, name, vec![position]))).collect())
+    Ok(meant
+        .into_iter()
+        .map(|(location, name, position)| (location, operation(command, name, vec![position])))
+        .collect())
 }
 
 /// A row that the relay has not taken over is skipped where it is; false when there is none.
@@ -256,24 +263,25 @@ fn at_sqloutbox(command: &Skip, stuck: &[StuckRow]) -> Result<bool, Failure> {
 }
 
 /// sqloutbox names a table and a number; its rows carry that number in a header.
-fn of_namespace(command: &Skip, namespace: &str, seq: i64) -> Result<Vec<(PathBuf, Operation)>, Failure> {
+fn of_namespace(command: &Skip, namespace: &str, seq: i64) -> Result<Vec<(Location, Operation)>, Failure> {
     let outboxes = command.place.load_usable(Purpose::Look)?.outboxes();
     let mut meant = Vec::new();
     for outbox in outboxes.iter().filter(|outbox| outbox.table.as_deref().is_none_or(|table| table == namespace)) {
         let takers = outbox.routes.iter().filter(|(destination, _)| destination.takes(namespace));
         let names: Vec<String> = takers.map(|(destination, _)| destination.name.to_string()).collect();
-        if names.is_empty() || !crate::store::exists(&outbox.path) {
+        if names.is_empty() || !outbox.location().exists() {
             continue;
         }
-        let connection = connection::open(&outbox.path, Access::ReadOnly)?;
+        let connection =
+            connection::open(crate::store::require_sqlite(&outbox.location(), "--namespace")?, Access::ReadOnly)?;
         if litepost::schema::version(&connection)? == SchemaState::Absent
             && litepost::sqloutbox::is_present(&connection)?
         {
             continue;
         }
-        litepost::schema::require_known(&connection).map_err(|error| Failure::from(error).about(&outbox.path))?;
+        litepost::schema::require_known(&connection).map_err(|error| Failure::from(error).about(&outbox.location()))?;
         if let Some(found) = litepost::sqloutbox::position_of(&connection, namespace, seq)? {
-            meant.extend(names.into_iter().map(|name| (outbox.path.clone(), operation(command, name, vec![found]))));
+            meant.extend(names.into_iter().map(|name| (outbox.location(), operation(command, name, vec![found]))));
         }
     }
     if meant.is_empty() {

@@ -51,7 +51,7 @@ pub(crate) fn run(command: &Status) -> Result<(), Failure> {
     let stuck = stuck::find(&place, |_| true)?;
     let mut files = place.files();
     files.dedup();
-    let unimported: Vec<Unimported> = files.iter().flat_map(|path| unimported::find(path)).collect();
+    let unimported: Vec<Unimported> = files.iter().flat_map(unimported::find).collect();
     for lost in stuck.iter().filter(|stuck| stuck.row.reason == StuckReason::Lost) {
         let database = lost.database.display().to_string();
         for row in rows.iter_mut().filter(|row| row.outboxes.iter().any(|outbox| outbox.database == database)) {
@@ -139,7 +139,7 @@ fn table(rows: &[Row], out: &mut Out) -> Result<(), Failure> {
     files.sort_by_key(|file| &file.database);
     files.dedup_by_key(|file| &file.database);
     if !files.is_empty() {
-        let has_file = files.iter().any(|file| !crate::store::is_postgres(file.database.as_ref()));
+        let has_file = files.iter().any(|file| file.location.file().is_some());
         let mut table = if has_file {
             output::table(["OUTBOX", "EVENTS KEPT", "FILE", "FREE PAGES", "WAL"])
         } else {

@@ -4,12 +4,11 @@
 
 mod log;
 
-use std::path::PathBuf;
-
 use clap::Args;
 use litepost_core::{Event, Seq, TopicFilter};
 use litepost_relay::config::Purpose;
 use litepost_relay::relay::Commits;
+use litepost_relay::stores::Location;
 
 use self::log::Log;
 use crate::args::Where;
@@ -77,14 +76,15 @@ pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
         crate::hands::check(&command.place, litepost_store::operations::Selector::Pattern(pattern))?;
     }
     // Before the first look: what is written after it is heard of.
-    let commits = command.follow.then(|| Commits::watch(&files));
+    let watched: Vec<_> = files.iter().filter_map(Location::file).map(ToOwned::to_owned).collect();
+    let commits = command.follow.then(|| Commits::watch(&watched));
     let mut logs = Vec::new();
-    for path in &files {
+    for location in &files {
         // Of the files of a db_dir some are only made by their first event.
-        if files.len() > 1 && !crate::store::exists(path) {
+        if files.len() > 1 && !location.exists() {
             continue;
         }
-        logs.push(log::open(path)?);
+        logs.push(log::open(location)?);
     }
     if logs.is_empty() {
         return Err(Failure::user("there is no outbox file yet", "enqueue an event, or run `litepost migrate`"));
@@ -107,17 +107,17 @@ pub(crate) fn run(command: &Tail) -> Result<(), Failure> {
 }
 
 /// Reads `--from`. An event's id also narrows `files` to its outbox.
-fn start(name: &str, files: &mut Vec<PathBuf>) -> Result<Seq, Failure> {
+fn start(name: &str, files: &mut Vec<Location>) -> Result<Seq, Failure> {
     if let Ok(seq) = name.parse()
         && files.len() != 1
     {
         return Ok(Seq(seq));
     }
     if files.len() > 1 {
-        files.retain(|path| crate::store::exists(path));
+        files.retain(Location::exists);
     }
-    let (path, seq) = crate::event_name::resolve(name, files, None)?;
-    *files = vec![path];
+    let (location, seq) = crate::event_name::resolve(name, files, None)?;
+    *files = vec![location];
     Ok(seq)
 }
 

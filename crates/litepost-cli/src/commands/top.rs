@@ -93,15 +93,14 @@ pub(crate) fn run(command: &Top) -> Result<(), Failure> {
 
 /// What is watched, for the first line.
 fn named(command: &Top, place: &Place) -> String {
-    let path = match place {
-        Place::Database(path) => path.display().to_string(),
+    let name = match place {
+        Place::Database(location) => location.to_string(),
         Place::Folder(..) => {
-            let folder = command.place.db_dir.as_ref().or(command.place.database.as_ref());
-            folder.map(|folder| folder.display().to_string()).unwrap_or_default()
+            command.place.directory_or_file().map(|folder| folder.display().to_string()).unwrap_or_default()
         }
         Place::Config(config) => config.source.name(),
     };
-    crate::output::harmless(&path)
+    crate::output::harmless(&name)
 }
 
 /// Looks again and again, and at once when a deed is done.

@@ -3,8 +3,6 @@
 //! Invariant: opens read-only, works on a file in use, changes nothing; what is found is an answer on stdout and exit
 //! code 1.
 
-use std::path::{Path, PathBuf};
-
 use clap::Args;
 use litepost::connection::{self, Access};
 use litepost::schema::{self, SchemaState};
@@ -12,6 +10,7 @@ use litepost::sqloutbox::{FindingKind, NamespaceSurvey, survey};
 use litepost::{Problem, Verified};
 use litepost_relay::config::Purpose;
 use litepost_relay::remote;
+use litepost_relay::stores::Location;
 use litepost_store::verify::verify;
 use serde::Serialize;
 
@@ -21,7 +20,7 @@ use crate::failure::Failure;
 use crate::hands;
 use crate::output::{self, Out, harmless};
 use crate::places::Place;
-use crate::{report, store};
+use crate::report;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -70,8 +69,8 @@ pub(crate) fn run(command: &Verify) -> Result<(), Failure> {
     let place = command.place.load_as_sqloutbox(purpose)?;
     let (mut rows, mut failed) = (Vec::new(), false);
     // A file that cannot be read is one whose events are lost, until somebody has looked.
-    for path in files(&place).into_iter().chain(place.unreadable().iter().cloned()) {
-        match look(command, &place, &path) {
+    for location in files(&place).into_iter().chain(place.unreadable().iter().cloned().map(Location::File)) {
+        match look(command, &place, &location) {
             Ok(row) => rows.push(row),
             Err(failure) if matches!(place, Place::Database(_)) => return Err(failure),
             // The other files are none of this one's business.
@@ -90,28 +89,26 @@ pub(crate) fn run(command: &Verify) -> Result<(), Failure> {
     if ok { Ok(()) } else { Err(Failure::Finding) }
 }
 
-fn look(command: &Verify, place: &Place, path: &Path) -> Result<Row, Failure> {
-    let about = |error: litepost::StoreError| Failure::from(error).about(path);
-    let (old, alone) = old(path).map_err(about)?;
-    let mut found = if alone { None } else { Some(verify(&*store::open(path)).map_err(about)?) };
+fn look(command: &Verify, place: &Place, location: &Location) -> Result<Row, Failure> {
+    let about = |error: litepost::StoreError| Failure::from(error).about(location);
+    let (old, alone) = old(location).map_err(about)?;
+    let mut found = if alone { None } else { Some(verify(&*location.store()).map_err(about)?) };
     if let Some(found) = &mut found
         // A file that cannot be read to its end has nothing to compare.
         && command.remote
         && !found.problems.iter().any(|problem| matches!(problem, Problem::Damaged { .. }))
     {
-        found.problems.extend(compare(place, path)?);
+        found.problems.extend(compare(place, location)?);
     }
     let hints = found.iter().flat_map(|found| &found.problems).map(Problem::hint).collect();
-    let unimported = unimported::find(path);
+    let unimported = unimported::find(location);
     let ok = unimported.is_empty() && found.as_ref().is_none_or(Verified::is_healthy) && !old.iter().any(is_broken);
-    Ok(Row { database: path.display().to_string(), ok, found, sqloutbox: old, unimported, hints })
+    Ok(Row { database: location.to_string(), ok, found, sqloutbox: old, unimported, hints })
 }
 
 /// What sqloutbox has left in a file, and whether litepost has nothing in it yet.
-pub(super) fn old(path: &Path) -> Result<(Vec<NamespaceSurvey>, bool), litepost::StoreError> {
-    if store::is_postgres(path) {
-        return Ok((Vec::new(), false));
-    }
+pub(super) fn old(location: &Location) -> Result<(Vec<NamespaceSurvey>, bool), litepost::StoreError> {
+    let Some(path) = location.file() else { return Ok((Vec::new(), false)) };
     // Damage is what `verify` tells, and how.
     let Ok(connection) = connection::open(path, Access::ReadOnly) else { return Ok((Vec::new(), false)) };
     let read = || -> Result<_, litepost::StoreError> {
@@ -130,17 +127,18 @@ fn is_broken(namespace: &NamespaceSurvey) -> bool {
 }
 
 /// The files that are there; a file of a db_dir is made by its first event.
-fn files(place: &Place) -> Vec<PathBuf> {
+fn files(place: &Place) -> Vec<Location> {
     let outboxes = place.outboxes();
-    let may_be_missing = |path: &Path| outboxes.iter().any(|outbox| outbox.path == path && outbox.table.is_some());
-    place.files().into_iter().filter(|path| store::exists(path) || !may_be_missing(path)).collect()
+    let may_be_missing =
+        |location: &Location| outboxes.iter().any(|outbox| outbox.path == location.name() && outbox.table.is_some());
+    place.files().into_iter().filter(|location| location.exists() || !may_be_missing(location)).collect()
 }
 
-fn compare(place: &Place, path: &Path) -> Result<Vec<Problem>, Failure> {
+fn compare(place: &Place, location: &Location) -> Result<Vec<Problem>, Failure> {
     let mut problems = Vec::new();
-    for outbox in place.outboxes().iter().filter(|outbox| outbox.path == path) {
+    for outbox in place.outboxes().iter().filter(|outbox| outbox.path == location.name()) {
         let found = hands::asking(remote::compare(outbox))?;
-        problems.extend(found.map_err(|error| Failure::from(error).about(path))?);
+        problems.extend(found.map_err(|error| Failure::from(error).about(location))?);
     }
     Ok(problems)
 }

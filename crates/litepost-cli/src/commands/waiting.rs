@@ -1,8 +1,7 @@
 //! `litepost blocked` and `litepost scheduled`: list the events that a relay has read and not delivered.
 
-use std::path::PathBuf;
-
 use clap::Args;
+use litepost_relay::stores::Location;
 use litepost_store::browse::{self, Position, Wait, Waiting};
 
 use super::locate::time;
@@ -49,16 +48,17 @@ pub(crate) fn run(command: &List, wait: Wait) -> Result<(), Failure> {
     let files =
         destination.map_or_else(|| hands::files(&command.place), |name| hands::files_of(&command.place, name))?;
     let (mut rows, mut total) = (Vec::new(), 0);
-    for path in &files {
+    for location in &files {
         let first = Position::default();
-        let page = store::read(path, |snapshot| browse::waiting(snapshot, wait, destination, &first, command.limit))?;
+        let page =
+            store::read(location, |snapshot| browse::waiting(snapshot, wait, destination, &first, command.limit))?;
         total += page.total;
-        rows.extend(page.rows.into_iter().map(|row| (path, row)));
+        rows.extend(page.rows.into_iter().map(|row| (location, row)));
     }
     if command.json {
-        let document = |(path, row): &(&PathBuf, Waiting)| {
+        let document = |(location, row): &(&Location, Waiting)| {
             let mut document = serde_json::json!(row);
-            document["database"] = path.display().to_string().into();
+            document["database"] = location.to_string().into();
             document
         };
         return output::json(
@@ -82,14 +82,14 @@ pub(crate) fn run(command: &List, wait: Wait) -> Result<(), Failure> {
     Ok(())
 }
 
-fn table(rows: &[(&PathBuf, Waiting)], wait: Wait, names_outbox: bool) -> String {
+fn table(rows: &[(&Location, Waiting)], wait: Wait, names_outbox: bool) -> String {
     let mut table = match wait {
         Wait::Blocked => output::table(["SEQ", "DESTINATION", "TOPIC", "KEY", "STATE", "EVENTS", "TRIES", "ERROR"]),
         Wait::Scheduled => output::table(["SEQ", "DESTINATION", "TOPIC", "KEY", "DUE"]),
     };
     let optional = |text: Option<&str>| text.map_or_else(|| "-".into(), harmless);
-    for (path, row) in rows {
-        let seq = if names_outbox { format!("{} {}", path.display(), row.seq) } else { row.seq.to_string() };
+    for (location, row) in rows {
+        let seq = if names_outbox { format!("{location} {}", row.seq) } else { row.seq.to_string() };
         let mut cells = vec![seq, harmless(&row.destination), harmless(&row.topic), optional(row.key.as_deref())];
         if wait == Wait::Blocked {
             let error = optional(row.error.as_deref().or(row.error_code.as_deref()));

@@ -300,6 +300,14 @@ pub struct OutboxFile {
     pub routes: Vec<(Destination, Policy)>,
 }
 
+impl OutboxFile {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn location(&self) -> crate::stores::Location {
+        crate::stores::Location::of(&self.path)
+    }
+}
+
 impl App {
     /// Its outbox files. In an app with `db_dir` these are the files of the tables that its targets name, and those
     /// in the folder that one of its sinks takes.

@@ -28,7 +28,8 @@ impl Commits {
             let sender = sender.clone();
             notifier.watch(database, Arc::new(move || sender.try_send(()).unwrap_or_default()))
         };
-        let subscriptions = databases.iter().filter(|name| !crate::stores::is_postgres(name)).map(subscribe).collect();
+        let subscriptions =
+            databases.iter().filter(|name| crate::stores::Location::of(name).file().is_some()).map(subscribe).collect();
         Self { hints: (hints, subscriptions).into(), _sender: sender, recheck: Recheck::IDLE }
     }
 

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use litepost::lanes::{Retention, Start};
 use litepost_engine::DestinationConfig;
 
+use crate::stores::Location;
+
 /// What a relay delivers.
 #[derive(Clone, Default)]
 pub struct RelayConfig {
@@ -35,6 +37,12 @@ pub struct SourceConfig {
 }
 
 impl SourceConfig {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn location(&self) -> Location {
+        Location::of(&self.path)
+    }
+
     /// For a file that came while the relay was running: "from now on" is meant of the moment when that was started.
     pub fn begins_now(&mut self) {
         for destination in self.destinations.iter_mut().filter(|destination| destination.start == Start::Now) {
@@ -45,7 +53,7 @@ impl SourceConfig {
     /// Whether it may be closed while it is idle. The files of a `db_dir` hold sqloutbox's lock and share their `writer_class`
     /// process, and a server has no file whose metadata would show a commit.
     pub(super) fn may_be_closed(&self) -> bool {
-        !self.may_be_missing && !crate::stores::is_postgres(&self.path)
+        !self.may_be_missing && self.location().file().is_some()
     }
 
     /// The file's name among those of its pattern.

@@ -4,7 +4,6 @@
 //! configuration no longer lists and that has applied events which this one would apply. A `writer_class` has no ledger, so a
 //! table of a `db_dir` that moves between one and a built-in type is always reported. Invariant: nothing is written.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use litepost::StoreError;
@@ -17,12 +16,12 @@ use litepost_store::snapshot::Identity;
 use crate::config::{Config, Destination, OutboxFile, Policy, Start};
 use crate::inspect::Finding;
 use crate::sink::{LedgerOf, LedgerRow, SinkFactory};
-use crate::stores;
+use crate::stores::Location;
 
 /// The detection for one destination of one outbox file.
 #[derive(Clone)]
 pub(crate) struct Detector {
-    path: PathBuf,
+    outbox: Location,
     name: Arc<str>,
     factory: Arc<dyn SinkFactory>,
     topics: TopicFilter,
@@ -82,7 +81,7 @@ pub fn former_taker(
     destination: &Destination,
 ) -> Result<Option<String>, StoreError> {
     let detector = Detector::new(config, file, destination);
-    stores::open(&file.path).read(|snapshot| detector.former_taker(snapshot))
+    file.location().store().read(|snapshot| detector.former_taker(snapshot))
 }
 
 impl Detector {
@@ -98,7 +97,7 @@ impl Detector {
         });
         Self {
             table,
-            path: file.path.clone(),
+            outbox: file.location(),
             name: Arc::clone(&destination.name),
             factory: Arc::clone(&destination.factory),
             topics: file.table.as_ref().map_or_else(|| destination.filter(), |table| TopicFilter::exact([table])),
@@ -166,7 +165,7 @@ impl Detector {
         let app = |name: &str| name.split('.').next().map(str::to_owned);
         for lane in snapshot.cursors()? {
             let old = lane.destination;
-            let journal = self.path.with_file_name(format!(".litepost-writer-{old}.state"));
+            let journal = self.outbox.name().with_file_name(format!(".litepost-writer-{old}.state"));
             let is_other_kind = if table.to_writer { lane.ledger } else { !lane.ledger && journal.exists() };
             // Its counters prove nothing: they lack a batch that was interrupted, and rows behind a failing one.
             if is_other_kind && app(&old) == app(&self.name) && !table.takers.iter().any(|name| **name == old) {
@@ -222,7 +221,7 @@ impl Detector {
         read: impl FnOnce(&Self, &dyn Snapshot) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, Unavailable> {
         let this = self.clone();
-        let read = move || stores::open(&this.path).read(|snapshot| read(&this, snapshot));
+        let read = move || this.outbox.store().read(|snapshot| read(&this, snapshot));
         let read = tokio::task::spawn_blocking(move || read().map_err(|error| error.to_string())).await;
         let failed = |why| Unavailable::new(UnavailableKind::Server, format!("the outbox cannot be read: {why}"));
         read.unwrap_or_else(|error| Err(error.to_string())).map_err(failed)

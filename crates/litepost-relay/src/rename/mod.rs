@@ -19,7 +19,6 @@ pub use detect::{findings, former_taker};
 
 use crate::config::{Destination, OutboxFile};
 use crate::sink::LedgerOf;
-use crate::stores;
 
 /// Why a rename was not finished.
 #[derive(Debug, thiserror::Error)]
@@ -42,7 +41,7 @@ impl From<Unavailable> for RenameError {
 /// The last event that the ledger in the database of `successor` shows `old` to have applied; `None` if that database has no
 /// ledger of `old`.
 pub async fn last_applied(outbox: &OutboxFile, old: &str, successor: &Destination) -> Result<Option<Seq>, RenameError> {
-    let Identity { origin, epoch: newest } = stores::open(&outbox.path).read(|snapshot| snapshot.identity())?;
+    let Identity { origin, epoch: newest } = outbox.location().store().read(|snapshot| snapshot.identity())?;
     let mut last = None;
     for epoch in 1..=newest {
         let who = LedgerOf { origin: origin.clone(), epoch, destination: old.to_owned() };
@@ -63,7 +62,7 @@ pub async fn rename(
     dry_run: bool,
 ) -> Result<(), RenameError> {
     let read = |snapshot: &dyn Snapshot| Ok((snapshot.identity()?, LaneHistory::read(snapshot, &to.name)?));
-    let (Identity { origin, epoch }, history) = stores::open(&outbox.path).read(read)?;
+    let (Identity { origin, epoch }, history) = outbox.location().store().read(read)?;
     let old = LedgerOf { origin, epoch, destination: from.to_owned() };
     let new = LedgerOf { destination: to.name.to_string(), ..old.clone() };
     let splits = history.splits_that_count();

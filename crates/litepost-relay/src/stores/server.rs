@@ -1,7 +1,7 @@
-//! The addresses of the outboxes in PostgreSQL, by name.
+//! An outbox in PostgreSQL, and how to connect to it.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -15,27 +15,69 @@ use tokio_postgres::Client;
 /// Shared by the servers that a URL lists.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-static BY_NAME: Mutex<BTreeMap<PathBuf, Arc<PostgresAddress>>> = Mutex::new(BTreeMap::new());
+/// A released struct has room only for the name, so its conversion finds the address here.
+static BY_NAME: Mutex<BTreeMap<Arc<str>, PostgresOutbox>> = Mutex::new(BTreeMap::new());
 
-pub(super) fn insert(name: &str, address: Arc<PostgresAddress>) {
-    BY_NAME.lock().unwrap_or_else(PoisonError::into_inner).insert(name.into(), address);
+/// An outbox in PostgreSQL. Values of one name are equal and share their address, so that a reloaded password applies to
+/// the next connection of each.
+#[derive(Clone, Debug)]
+pub struct PostgresOutbox {
+    name: Arc<str>,
+    address: Arc<Mutex<Option<Arc<PostgresAddress>>>>,
 }
 
-/// Opens a connection to the outbox's database, whose task runs on the current runtime. The error contains no secret.
-pub fn connect(name: &Path) -> impl Future<Output = Result<Client, String>> + use<> {
-    let address = BY_NAME.lock().unwrap_or_else(PoisonError::into_inner).get(name).cloned();
-    async move {
-        let address = address.ok_or("no configuration has this URL as its `database`")?;
-        address.connect(CONNECT_TIMEOUT).await.map_err(|why| why.message)
+impl PostgresOutbox {
+    pub(super) fn named(name: &str) -> Self {
+        let mut known = BY_NAME.lock().unwrap_or_else(PoisonError::into_inner);
+        let new = |name: &Arc<str>| Self { name: Arc::clone(name), address: Arc::default() };
+        known.entry(name.into()).or_insert_with_key(new).clone()
+    }
+
+    pub(super) fn set_address(&self, address: Arc<PostgresAddress>) {
+        *self.address.lock().unwrap_or_else(PoisonError::into_inner) = Some(address);
+    }
+
+    /// The URL without its password and options.
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Opens a connection to the outbox's database, whose task runs on the current runtime. The error contains no secret.
+    pub fn connect(&self) -> impl Future<Output = Result<Client, String>> + use<> {
+        let address = self.address.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        async move {
+            let address = address.ok_or("no configuration has this URL as its `database`")?;
+            address.connect(CONNECT_TIMEOUT).await.map_err(|why| why.message)
+        }
+    }
+
+    /// Connects to nothing yet.
+    #[must_use]
+    pub fn store(&self) -> PostgresStore {
+        let outbox = self.clone();
+        PostgresStore::new(self.name(), Arc::new(move || outbox.connect().boxed()))
     }
 }
 
-/// The store of an outbox in PostgreSQL; `None` for a file. Connects to nothing yet.
-#[must_use]
-pub fn postgres(name: &Path) -> Option<PostgresStore> {
-    let key = super::is_postgres(name).then(|| name.to_owned())?;
-    Some(PostgresStore::new(name.to_string_lossy(), Arc::new(move || connect(&key).boxed())))
+impl Ord for PostgresOutbox {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.name.cmp(&other.name)
+    }
 }
+
+impl PartialOrd for PostgresOutbox {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for PostgresOutbox {
+    fn eq(&self, other: &Self) -> bool {
+        self.name == other.name
+    }
+}
+
+impl Eq for PostgresOutbox {}
 
 /// Stores a size limit of the configuration; `None` removes it.
 pub fn set_byte_limit(store: &PostgresStore, limit: ByteLimit, bytes: Option<i64>) -> Result<(), StoreError> {

@@ -7,7 +7,6 @@
 mod moved;
 
 use std::collections::HashSet;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -21,12 +20,12 @@ use self::moved::Moved;
 use crate::inspect::Finding;
 use crate::rename::Detector;
 use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
-use crate::stores;
+use crate::stores::Location;
 
 /// A SQL destination's factory, for one outbox file.
 pub(crate) struct Supervised {
     pub(crate) inner: Arc<dyn SinkFactory>,
-    pub(crate) outbox: PathBuf,
+    pub(crate) outbox: Location,
     pub(crate) renames: Detector,
     /// The filters of the file's other SQL destinations; `None` if this one executes no statements.
     pub(crate) others: Option<Arc<[Routing]>>,
@@ -59,7 +58,7 @@ impl SinkFactory for Supervised {
 struct SupervisedSink {
     inner: Box<dyn Sink>,
     moved: Moved,
-    outbox: PathBuf,
+    outbox: Location,
     context: SinkContext,
 }
 
@@ -142,9 +141,9 @@ impl Sink for SupervisedSink {
 }
 
 /// For each event, whether it may depend on an earlier one that is not delivered yet.
-fn dependents(outbox: &Path, context: &SinkContext, events: &[(Seq, Line)]) -> Result<Vec<bool>, StoreError> {
+fn dependents(outbox: &Location, context: &SinkContext, events: &[(Seq, Line)]) -> Result<Vec<bool>, StoreError> {
     let (destination, lane) = (&*context.destination, context.lane.index);
-    stores::open(outbox).read(|snapshot| earlier::may_wait(snapshot, destination, lane, events, violates_foreign_key))
+    outbox.store().read(|snapshot| earlier::may_wait(snapshot, destination, lane, events, violates_foreign_key))
 }
 
 /// By PostgreSQL's SQLSTATE, MySQL's error number, or SQLite's message: sqld has no extended result codes.

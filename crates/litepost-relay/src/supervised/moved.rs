@@ -3,7 +3,6 @@
 //! The outbox file says which events the other destination took. Its rows in this destination's ledger table say that the
 //! database is the same. Invariant: the file is read before the ledger, which is therefore behind only in an older copy.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use litepost_store::ledger::LaneHistory;
 use litepost_store::routing::{Predecessor, predecessors};
 
 use crate::sink::{LedgerOf, LedgerRow, SinkContext, SinkFactory};
-use crate::stores;
+use crate::stores::Location;
 
 /// Both destinations start at the same time, so the other one's new filter is expected in a moment.
 const POLL_EVERY: Duration = Duration::from_millis(50);
@@ -26,7 +25,7 @@ const FREE_PATIENCE: Duration = Duration::from_secs(2);
 /// The check for one connection.
 pub(super) struct Moved {
     factory: Arc<dyn SinkFactory>,
-    outbox: PathBuf,
+    outbox: Location,
     others: Arc<[Routing]>,
     context: SinkContext,
     /// `None` until the file is read.
@@ -44,7 +43,7 @@ struct Other {
 impl Moved {
     pub(super) fn new(
         factory: Arc<dyn SinkFactory>,
-        outbox: PathBuf,
+        outbox: Location,
         others: Option<Arc<[Routing]>>,
         context: SinkContext,
     ) -> Self {
@@ -58,7 +57,7 @@ impl Moved {
             Some(known) => known,
             None => self.read().await?,
         };
-        let (path, after) = (self.outbox.clone(), Seq(self.context.acked));
+        let (outbox, after) = (self.outbox.clone(), Seq(self.context.acked));
         let Some(last) = known.iter().map(|other| other.predecessor.last()).max().filter(|last| *last > after) else {
             return Ok(Vec::new());
         };
@@ -66,7 +65,7 @@ impl Moved {
         let events = in_outbox(move || {
             let mut events = Vec::new();
             let mut keep = |event: Event| events.extend(event.expires_at.is_some().then_some(event));
-            stores::open(&path).read(|snapshot| snapshot.each_envelope(after, last, &mut keep))?;
+            outbox.store().read(|snapshot| snapshot.each_envelope(after, last, &mut keep))?;
             Ok(events)
         });
         let events = events.await?;
@@ -134,10 +133,10 @@ impl Moved {
     }
 
     fn read(&self) -> impl Future<Output = Result<Vec<Other>, Unavailable>> + use<> {
-        let (path, others, name) =
+        let (outbox, others, name) =
             (self.outbox.clone(), Arc::clone(&self.others), Arc::clone(&self.context.destination));
         in_outbox(move || {
-            let store = stores::open(&path);
+            let store = outbox.store();
             let found = predecessors(&*store.route_state()?, &name, &others)?;
             let other = |predecessor: Predecessor| {
                 let confirmed =

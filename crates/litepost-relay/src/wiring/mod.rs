@@ -80,7 +80,7 @@ fn needs_prompt_saves(config: &Config, file: &OutboxFile) -> bool {
 fn source(config: &Config, file: &OutboxFile) -> SourceConfig {
     let mut destinations: Vec<_> =
         file.routes.iter().map(|(destination, policy)| one(config, file, destination, policy)).collect();
-    if !crate::stores::is_postgres(&file.path) && !needs_prompt_saves(config, file) {
+    if file.location().file().is_some() && !needs_prompt_saves(config, file) {
         for DestinationConfig { pipeline, .. } in &mut destinations {
             pipeline.save_after_ms = SHARED_SAVE_MS.0;
             pipeline.save_idle_ms = pipeline.save_idle_ms.max(SHARED_SAVE_MS.1);
@@ -185,7 +185,7 @@ fn factory(config: &Config, file: &OutboxFile, destination: &Destination) -> Arc
         })
         .collect();
     let others = destination.takes_statements().then_some(others);
-    Arc::new(Supervised { inner, outbox: file.path.clone(), renames: Detector::new(config, file, destination), others })
+    Arc::new(Supervised { inner, outbox: file.location(), renames: Detector::new(config, file, destination), others })
 }
 
 fn pace(pace: config::Pace) -> relay::Pace {

@@ -36,9 +36,15 @@ enum Client {
 pub(crate) struct Outbox {
     /// The value of `database` in the configuration.
     pub(crate) database: String,
-    /// Its name for [`stores::open`].
+    /// Its name for [`stores::Location::of`].
     pub(crate) name: PathBuf,
     client: Client,
+}
+
+#[cfg(feature = "postgres")]
+fn on_server(name: &Path) -> stores::PostgresOutbox {
+    let stores::Location::Postgres(outbox) = stores::Location::of(name) else { panic!("not a server's outbox") };
+    outbox
 }
 
 impl Outbox {
@@ -58,8 +64,8 @@ impl Outbox {
         let role = format!("shop{}", SCHEMAS.fetch_add(1, Ordering::Relaxed));
         server.psql(&format!("CREATE ROLE {role} LOGIN; CREATE SCHEMA AUTHORIZATION {role}"));
         let database = format!("postgres://{role}@127.0.0.1:{}/postgres", server.port());
-        let name = stores::PostgresUrl::parse(&database, Path::new(".")).unwrap().unwrap().register();
-        let client = runtime.block_on(async { stores::connect(&name).await }).unwrap();
+        let name = stores::PostgresUrl::parse(&database, Path::new(".")).unwrap().unwrap().register().name().to_owned();
+        let client = runtime.block_on(on_server(&name).connect()).unwrap();
         let outbox = Self { database, name, client: Client::Postgres(runtime, client) };
         let schema = litepost_postgres::schema::ddl();
         outbox.execute(if format_1 { schema.split_once("\n-- Migration 2:").unwrap().0 } else { &schema });
@@ -78,7 +84,7 @@ impl Outbox {
         match &mut self.client {
             Client::Sqlite(connection) => drop(litepost::schema::migrate(connection).unwrap()),
             #[cfg(feature = "postgres")]
-            Client::Postgres(..) => drop(stores::postgres(&self.name).unwrap().migrate().unwrap()),
+            Client::Postgres(..) => drop(on_server(&self.name).store().migrate().unwrap()),
         }
     }
 

@@ -40,7 +40,7 @@ pub(crate) struct World<'a> {
 
 impl<'a> World<'a> {
     pub(crate) fn new(plan: &'a Plan, folder: TempDir, outbox: Outbox) -> Self {
-        let store = stores::open(&outbox.name);
+        let store = stores::Location::of(&outbox.name).store();
         Self {
             relays: Vec::new(),
             plan,

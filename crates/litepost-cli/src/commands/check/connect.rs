@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use litepost::connection::{self, Access};
+use litepost_relay::stores::Location;
 
 use litepost::schema::SchemaState;
 use litepost_core::Lane;
@@ -90,11 +91,11 @@ pub(super) fn look(config: &Config, any_file_system: bool) -> Result<Vec<Looked>
 pub(crate) fn context(destination: &Destination, files: &[OutboxFile]) -> SinkContext {
     let known = files.iter().find_map(|file| {
         let (_, policy) = file.routes.iter().find(|(routed, _)| routed.name == destination.name)?;
-        let status = status(&file.path)?;
-        let generation = obstacles::outlook(&file.path, destination, policy).ok()?.generation;
+        let status = status(&file.location())?;
+        let generation = obstacles::outlook(&file.location(), destination, policy).ok()?.generation;
         let lanes = obstacles::confirmed(file, destination)?;
         let first = lanes.into_iter().find(|&(lane, of, _)| (lane, of) == (0, generation));
-        let name = store::read(&file.path, |snapshot| snapshot.state_name(&destination.name)).ok()?;
+        let name = store::read(&file.location(), |snapshot| snapshot.state_name(&destination.name)).ok()?;
         Some((
             status.origin.into(),
             status.epoch,
@@ -155,14 +156,15 @@ async fn target(destination: &Destination, context: &SinkContext, files: &[Outbo
     }
 }
 
-fn status(path: &Path) -> Option<FileStatus> {
-    store::status(path).ok()
+fn status(location: &Location) -> Option<FileStatus> {
+    store::status(location).ok()
 }
 
 /// What a relay would do to the outbox file, and what would stop it.
 fn source(file: &OutboxFile, any_file_system: bool) -> Looked {
+    let outbox = file.location();
     let mut findings = obstacles::of_file(file, any_file_system);
-    if let Some(status) = status(&file.path) {
+    if let Some(status) = status(&file.location()) {
         cursors(file, &status, &mut findings);
         if file.policy.max_pending.is_some() && file.policy.max_pending != status.max_pending {
             findings.push(Finding::changes(format!(
@@ -171,10 +173,10 @@ fn source(file: &OutboxFile, any_file_system: bool) -> Looked {
                 file.policy.max_pending.unwrap_or_default()
             )));
         }
-    } else if is_old_queue(&file.path) {
+    } else if outbox.file().is_some_and(is_old_queue) {
         findings.push(Finding::creates("litepost's tables, beside sqloutbox's queue"));
     }
-    if !file.policy.durable_reads && !store::is_postgres(&file.path) {
+    if !file.policy.durable_reads && outbox.file().is_some() {
         findings.push(Finding::weaker(
             "durable_reads = false: where the application commits with synchronous = NORMAL, a power cut may undo an event \
              that has been delivered",
@@ -184,11 +186,7 @@ fn source(file: &OutboxFile, any_file_system: bool) -> Looked {
     Looked {
         place: file.path.display().to_string(),
         kind: None,
-        reachable: if store::is_postgres(&file.path) {
-            !obstacles::is_unreachable(&file.path)
-        } else {
-            file.path.exists()
-        },
+        reachable: outbox.file().map_or_else(|| !obstacles::is_unreachable(&outbox), Path::exists),
         acknowledged: None,
         duplicates: None,
         findings,
@@ -217,7 +215,7 @@ fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<Finding>) 
         }
     }
     let replicas = litepost_relay::replica::progress(&file.path).unwrap_or_default();
-    let unconsumed = crate::replicas::unconsumed(&file.path);
+    let unconsumed = crate::replicas::unconsumed(&file.location());
     let has = |list: &[Progress], name: &str| list.iter().any(|replica| replica.destination == name);
     for known in &status.destinations {
         // `litepost replicate` needs no configuration.
@@ -236,8 +234,7 @@ fn cursors(file: &OutboxFile, status: &FileStatus, findings: &mut Vec<Finding>) 
 }
 
 fn is_old_queue(path: &Path) -> bool {
-    !store::is_postgres(path)
-        && path.exists()
+    path.exists()
         && connection::open(path, Access::ReadOnly).is_ok_and(|found| {
             litepost::sqloutbox::is_present(&found).unwrap_or(false)
                 && matches!(litepost::schema::version(&found), Ok(SchemaState::Absent))
@@ -253,7 +250,7 @@ pub(super) fn tell(out: &mut Out, looked: &[Looked]) -> Result<(), Failure> {
         let word = match (place.reachable, nothing) {
             (true, true) => ": nothing to do",
             (true, false) => ":",
-            (false, _) if place.kind.is_none() && !store::is_postgres(Path::new(&place.place)) => {
+            (false, _) if place.kind.is_none() && Location::of(Path::new(&place.place)).file().is_some() => {
                 ": does not exist yet"
             }
             (false, _) => ": cannot be used",

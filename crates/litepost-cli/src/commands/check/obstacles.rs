@@ -12,6 +12,7 @@ use litepost::{LedgerProblem, Problem, StoreError, lanes, wal_sharing};
 use litepost_relay::config::{Destination, OutboxFile, Policy, Start};
 use litepost_relay::inspect::Finding;
 use litepost_relay::remote;
+use litepost_relay::stores::Location;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::operations::{self, Outlook};
 
@@ -29,7 +30,7 @@ pub(super) fn of_file(file: &OutboxFile, any_file_system: bool) -> Vec<Finding> 
     if file.routes.is_empty() || (file.table.is_some() && !file.path.exists()) {
         return Vec::new();
     }
-    if store::is_postgres(&file.path) {
+    if file.location().file().is_none() {
         return of_state(file).unwrap_or_else(|error| vec![Finding::broken(error.to_string(), error.hint())]);
     }
     let mut findings = Vec::new();
@@ -70,16 +71,16 @@ fn stored(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
 /// The obstacles that any store can have.
 fn of_state(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
     let mut obstacles = Vec::new();
-    if store::open(&file.path).read(|snapshot| Ok(snapshot.is_copy()))? {
+    if file.location().store().read(|snapshot| Ok(snapshot.is_copy()))? {
         obstacles.push(broken(&StoreError::CopiedFile { path: file.path.clone() }));
     }
     for (destination, policy) in &file.routes {
-        for error in outlook(&file.path, destination, policy)?.obstacles {
+        for error in outlook(&file.location(), destination, policy)?.obstacles {
             obstacles.push(Finding::broken(error.to_string(), with_destination(error.hint(), &destination.name)));
         }
     }
     // With `retain_unrouted = "0s"` in the file, which a relay stores at its start, this finds nothing.
-    let (configured, state) = (crate::commands::locate::routing(file), store::open(&file.path).route_state()?);
+    let (configured, state) = (crate::commands::locate::routing(file), file.location().store().route_state()?);
     for routing in &configured {
         let refusal = litepost_store::routing::check_routing(&*state, routing, &configured).err().as_ref().map(broken);
         obstacles.extend(refusal.filter(|refusal| !obstacles.contains(refusal)));
@@ -87,13 +88,13 @@ fn of_state(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
     Ok(obstacles)
 }
 
-pub(super) fn outlook(path: &Path, destination: &Destination, policy: &Policy) -> Result<Outlook, StoreError> {
+pub(super) fn outlook(location: &Location, destination: &Destination, policy: &Policy) -> Result<Outlook, StoreError> {
     let start = match policy.start {
         Start::Earliest => lanes::Start::Earliest,
         Start::Now => lanes::Start::Now,
         Start::At(time) => lanes::Start::At(litepost_core::Millis(time)),
     };
-    store::open(path).read(|snapshot| operations::outlook(snapshot, &destination.name, &policy.split(), start))
+    location.store().read(|snapshot| operations::outlook(snapshot, &destination.name, &policy.split(), start))
 }
 
 fn folder_of(path: &Path) -> &Path {
@@ -167,10 +168,10 @@ fn has_confirmed(file: &OutboxFile, destination: &Destination) -> bool {
 
 /// See [`LaneHistory::confirmed`]; `None` if the outbox cannot be read.
 pub(super) fn confirmed(file: &OutboxFile, destination: &Destination) -> Option<Vec<(u32, i64, litepost_core::Seq)>> {
-    store::read(&file.path, |snapshot| Ok(LaneHistory::read(snapshot, &destination.name)?.confirmed())).ok()
+    store::read(&file.location(), |snapshot| Ok(LaneHistory::read(snapshot, &destination.name)?.confirmed())).ok()
 }
 
 /// Whether the outbox's server does not answer, or refuses the login.
-pub(super) fn is_unreachable(name: &Path) -> bool {
-    matches!(store::open(name).reader(), Err(StoreError::Unavailable { .. }))
+pub(super) fn is_unreachable(name: &Location) -> bool {
+    matches!(name.store().reader(), Err(StoreError::Unavailable { .. }))
 }

@@ -1,9 +1,9 @@
 //! `litepost dead replay | discard | purge | export`.
 
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use litepost_relay::stores::Location;
 use litepost_store::dead::{DeadEvent, DeadFilter, ReplayPreview};
 use litepost_store::operations::{Operation, Outcome, Replayed, Scope, has_dead_letters};
 use litepost_store::search::with_headers;
@@ -110,9 +110,10 @@ struct Replays {
 }
 
 impl Replays {
-    fn add(&mut self, command: &Replay, path: &Path, replayed: &[Replayed]) {
+    fn add(&mut self, command: &Replay, location: &Location, replayed: &[Replayed]) {
         if command.hands.dry_run && !command.json && self.printed.is_ok() {
-            self.printed = store::read(path, |state| self.preview.add(state, replayed.iter().map(|one| one.dead_id)));
+            self.printed =
+                store::read(location, |state| self.preview.add(state, replayed.iter().map(|one| one.dead_id)));
         }
         self.count += replayed.len();
         self.waiting += replayed.iter().filter(|one| one.waits).count();
@@ -141,7 +142,7 @@ pub(super) fn replay(command: &Replay) -> Result<(), Failure> {
 }
 
 fn replay_in_files(command: &Replay, replays: &mut Replays) -> Result<(), Failure> {
-    let (by, (letters, mut paths)) = (&command.which.by, command.which.resolve(&command.place)?);
+    let (by, (letters, mut locations)) = (&command.which.by, command.which.resolve(&command.place)?);
     let operation = match &by.destination {
         Some(destination) if command.in_order => {
             let scope = by.key.clone().map(Scope::Key).or_else(|| by.topic.clone().map(Scope::Topic));
@@ -154,15 +155,15 @@ fn replay_in_files(command: &Replay, replays: &mut Replays) -> Result<(), Failur
     };
     operation.validate()?;
     hands::check_operation(&command.place, &operation)?;
-    if let (Operation::ReplayInOrder { destination, scope }, true) = (&operation, paths.len() > 1) {
-        paths = files_with_letters(&command.place, destination, scope)?;
+    if let (Operation::ReplayInOrder { destination, scope }, true) = (&operation, locations.len() > 1) {
+        locations = files_with_letters(&command.place, destination, scope)?;
     }
-    for path in paths {
-        command.hands.run(&path, command.taking, &operation, |outcome| match outcome {
-            Outcome::Replayed(chunk) => replays.add(command, &path, &chunk),
+    for location in locations {
+        command.hands.run(&location, command.taking, &operation, |outcome| match outcome {
+            Outcome::Replayed(chunk) => replays.add(command, &location, &chunk),
             Outcome::ReplayedInOrder(done) => {
                 replays.put_back |= done.put_back;
-                replays.add(command, &path, &done.replayed);
+                replays.add(command, &location, &done.replayed);
             }
             _ => {}
         })?;
@@ -171,13 +172,13 @@ fn replay_in_files(command: &Replay, replays: &mut Replays) -> Result<(), Failur
 }
 
 /// The destination's outboxes that have dead letters in `scope`. If none has, one of them, which refuses the replay.
-fn files_with_letters(place: &Where, destination: &str, scope: &Scope) -> Result<Vec<PathBuf>, Failure> {
+fn files_with_letters(place: &Where, destination: &str, scope: &Scope) -> Result<Vec<Location>, Failure> {
     let (mut found, mut other) = (Vec::new(), None);
-    for path in hands::files_of(place, destination)? {
-        if store::read(&path, |state| has_dead_letters(state, destination, scope))? {
-            found.push(path);
+    for location in hands::files_of(place, destination)? {
+        if store::read(&location, |state| has_dead_letters(state, destination, scope))? {
+            found.push(location);
         } else {
-            other = Some(path);
+            other = Some(location);
         }
     }
     Ok(if found.is_empty() { other.into_iter().collect() } else { found })
@@ -238,13 +239,13 @@ fn summarize(command: &Replay, replays: Replays) -> Result<(), Failure> {
 }
 
 pub(super) fn discard(command: &Discard) -> Result<(), Failure> {
-    let (letters, paths) = command.which.resolve(&command.place)?;
+    let (letters, locations) = command.which.resolve(&command.place)?;
     let operation = Operation::Discard { letters };
     operation.validate()?;
     hands::check_operation(&command.place, &operation)?;
     let (mut ids, mut count) = (JsonList::new("discarded"), 0);
-    for path in paths {
-        command.hands.run(&path, Taking::NONE, &operation, |outcome| {
+    for location in locations {
+        command.hands.run(&location, Taking::NONE, &operation, |outcome| {
             if let Outcome::Discarded(chunk) = outcome {
                 count += chunk.len();
                 ids.extend(chunk.iter().filter(|_| command.json).map(|letter| letter.dead_id.into()));
@@ -267,8 +268,8 @@ pub(super) fn purge(command: &Purge) -> Result<(), Failure> {
     let operation = Operation::Purge { filter: command.by.filter(), older_than_ms: command.older_than };
     hands::check_operation(&command.place, &operation)?;
     let mut purged = 0;
-    for path in hands::files(&command.place)? {
-        command.hands.run(&path, Taking::NONE, &operation, |outcome| {
+    for location in hands::files(&command.place)? {
+        command.hands.run(&location, Taking::NONE, &operation, |outcome| {
             if let Outcome::Purged(count) = outcome {
                 purged += count;
             }
@@ -290,9 +291,9 @@ pub(super) fn export(command: &Export) -> Result<(), Failure> {
     const PAGE: u32 = 100;
     command.by.check(&command.place)?;
     let mut out = Out::new();
-    for path in hands::files(&command.place)? {
-        let about = |error: StoreError| Failure::from(error).about(&path);
-        let mut reader = store::open(&path).reader().map_err(about)?;
+    for location in hands::files(&command.place)? {
+        let about = |error: StoreError| Failure::from(error).about(&location);
+        let mut reader = location.store().reader().map_err(about)?;
         let mut filter =
             DeadFilter { done: if command.done_too { None } else { Some(false) }, limit: PAGE, ..command.by.filter() };
         loop {

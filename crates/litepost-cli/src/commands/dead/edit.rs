@@ -45,14 +45,14 @@ pub(super) struct Edit {
 }
 
 pub(super) fn edit(command: &Edit) -> Result<(), Failure> {
-    let (path, letter) = find(&command.place, &command.dead_id)?;
+    let (location, letter) = find(&command.place, &command.dead_id)?;
     let body = NewBody {
         payload: new_payload(command, &letter.payload)?,
         headers: command.headers.clone().map(|text| (text != "none").then_some(text)),
     };
     let mut printed = Ok(());
     let operation = Operation::Edit { dead_id: letter.summary.dead_id, body, in_order: command.in_order };
-    command.hands.run(&path, command.taking, &operation, |outcome| {
+    command.hands.run(&location, command.taking, &operation, |outcome| {
         if let Outcome::Edited(edited) = outcome {
             printed = print(command, *edited);
         }

@@ -1,10 +1,10 @@
 //! Which dead letters a command is about.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 
 use clap::Args;
 use litepost_core::Millis;
+use litepost_relay::stores::Location;
 use litepost_store::dead::DeadFilter;
 use litepost_store::operations::{DeadLetters, Selector};
 
@@ -85,25 +85,26 @@ impl By {
 
 impl Select {
     /// The selected dead letters, and the outboxes to look in.
-    pub(super) fn resolve(&self, place: &Where) -> Result<(DeadLetters, Vec<PathBuf>), Failure> {
-        let (mut ids, mut paths) = (Vec::new(), BTreeSet::new());
+    pub(super) fn resolve(&self, place: &Where) -> Result<(DeadLetters, Vec<Location>), Failure> {
+        let (mut ids, mut locations) = (Vec::new(), BTreeSet::new());
         for name in &self.ids {
             if let Ok(dead_id) = name.parse() {
                 ids.push(dead_id);
                 continue;
             }
-            let (path, newest, open) = of_event(place, name)?;
+            let (location, newest, open) = of_event(place, name)?;
             // The operation refuses a resolved dead letter, and says why.
             ids.extend(if open.is_empty() { vec![newest] } else { open });
-            paths.insert(path);
+            locations.insert(location);
         }
         let names_dead_id = self.same_error_as.is_some() || self.ids.iter().any(|name| name.parse::<i64>().is_ok());
-        let paths = if names_dead_id || paths.is_empty() { hands::files(place)? } else { paths.into_iter().collect() };
-        if paths.len() > 1 && (names_dead_id || !ids.is_empty()) {
+        let locations =
+            if names_dead_id || locations.is_empty() { hands::files(place)? } else { locations.into_iter().collect() };
+        if locations.len() > 1 && (names_dead_id || !ids.is_empty()) {
             return Err(several_outboxes());
         }
         let filter = DeadFilter { ids, ..self.by.filter() };
-        Ok((DeadLetters { filter, same_error_as: self.same_error_as, all: self.all }, paths))
+        Ok((DeadLetters { filter, same_error_as: self.same_error_as, all: self.all }, locations))
     }
 }
 
@@ -112,20 +113,20 @@ fn several_outboxes() -> Failure {
 }
 
 /// The one outbox with dead letters of the event `id`, the ID of the newest one, and the IDs of those that are open.
-pub(super) fn of_event(place: &Where, id: &str) -> Result<(PathBuf, i64, Vec<i64>), Failure> {
+pub(super) fn of_event(place: &Where, id: &str) -> Result<(Location, i64, Vec<i64>), Failure> {
     const PAGE: u32 = 1_000;
     let mut found = Vec::new();
-    for path in hands::files(place)? {
-        found.extend(store::read(&path, |snapshot| snapshot.newest_dead_of(id))?.map(|newest| (path, newest)));
+    for location in hands::files(place)? {
+        found.extend(store::read(&location, |snapshot| snapshot.newest_dead_of(id))?.map(|newest| (location, newest)));
     }
-    let Some((path, newest)) = found.pop() else {
+    let Some((location, newest)) = found.pop() else {
         let message = format!("no dead letter has the ID or event id {}", harmless(id));
         return Err(Failure::user(message, "run `litepost dead list` to see the IDs"));
     };
     if !found.is_empty() {
         return Err(several_outboxes());
     }
-    let open = store::read(&path, |snapshot| {
+    let open = store::read(&location, |snapshot| {
         let (mut filter, mut open) =
             (DeadFilter { done: Some(false), limit: PAGE, ..DeadFilter::default() }, Vec::new());
         loop {
@@ -135,5 +136,5 @@ pub(super) fn of_event(place: &Where, id: &str) -> Result<(PathBuf, i64, Vec<i64
             open.extend(page.iter().filter(|letter| letter.id == id).map(|letter| letter.dead_id));
         }
     })?;
-    Ok((path, newest, open))
+    Ok((location, newest, open))
 }

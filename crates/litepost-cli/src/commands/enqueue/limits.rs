@@ -1,11 +1,11 @@
 //! The size limits of the outboxes, so that oversized input is refused before it is parsed. The triggers have the last word.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 
 use litepost::StoreError;
 use litepost::connection::{self, Access};
 use litepost::limits::{BYTES_MIN, DEFAULT_MAX_HEADER_BYTES, DEFAULT_MAX_PAYLOAD_BYTES};
+use litepost_relay::stores::Location;
 
 use crate::events::Sizes;
 
@@ -15,7 +15,7 @@ pub(super) const HINT: &str =
 
 /// `max_payload_bytes` and `max_header_bytes` of the outboxes that have been read.
 #[derive(Default)]
-pub(super) struct Limits(BTreeMap<PathBuf, [i64; 2]>);
+pub(super) struct Limits(BTreeMap<Location, [i64; 2]>);
 
 impl Limits {
     /// Whether any limit could refuse an event of these sizes.
@@ -24,9 +24,9 @@ impl Limits {
     }
 
     /// Reads the limits of `outbox`. If that fails, the earlier ones stay, and writing the event reports the failure.
-    pub(super) fn read(&mut self, outbox: &Path) -> [i64; 2] {
+    pub(super) fn read(&mut self, outbox: &Location) -> [i64; 2] {
         let known = self.0.entry(outbox.to_owned()).or_insert([i64::MAX; 2]);
-        if !crate::store::exists(outbox) {
+        if !outbox.exists() {
             *known = [DEFAULT_MAX_PAYLOAD_BYTES, DEFAULT_MAX_HEADER_BYTES];
         } else if crate::outdated::is_format_1(outbox) {
             *known = [i64::MAX; 2];
@@ -37,7 +37,7 @@ impl Limits {
     }
 
     /// The limits are read again before a refusal, because they may have been raised while a pipe was open.
-    pub(super) fn check(&mut self, outbox: &Path, sizes: Sizes) -> Result<(), String> {
+    pub(super) fn check(&mut self, outbox: &Location, sizes: Sizes) -> Result<(), String> {
         let fits = |[payload, headers]: [i64; 2]| {
             if is_above(sizes.payload, payload) {
                 Err(format!("the payload is larger than max_payload_bytes ({payload} bytes)"))
@@ -56,12 +56,16 @@ fn is_above(bytes: usize, limit: i64) -> bool {
 }
 
 /// `max_payload_bytes` and `max_header_bytes`.
-pub(super) fn stored(outbox: &Path) -> Result<[i64; 2], StoreError> {
-    #[cfg(feature = "postgres")]
-    if let Some(store) = litepost_relay::stores::postgres(outbox) {
-        use litepost_postgres::Limit;
-        return Ok([store.limit(Limit::Payload)?, store.limit(Limit::Headers)?].map(|limit| limit.unwrap_or(i64::MAX)));
-    }
-    let connection = connection::open(outbox, Access::ReadOnly)?;
+pub(super) fn stored(outbox: &Location) -> Result<[i64; 2], StoreError> {
+    let connection = match outbox {
+        Location::File(path) => connection::open(path, Access::ReadOnly)?,
+        #[cfg(feature = "postgres")]
+        Location::Postgres(outbox) => {
+            use litepost_postgres::Limit;
+            let store = outbox.store();
+            let limits = [store.limit(Limit::Payload)?, store.limit(Limit::Headers)?];
+            return Ok(limits.map(|limit| limit.unwrap_or(i64::MAX)));
+        }
+    };
     Ok([litepost::limits::max_payload_bytes(&connection)?, litepost::limits::max_header_bytes(&connection)?])
 }

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use litepost::{EnqueueError, NewEvent};
+use litepost_relay::stores::Location;
 
 use super::input::{Input, Next};
 use super::limits::{self, Limits};
@@ -32,7 +33,7 @@ const SPOOL_HINT: &str = "check the free space and permissions of the database's
 /// Events with the numbers of their lines.
 type Numbered = Vec<(u64, NewEvent)>;
 /// Lines and the outbox file that each is for.
-type ByFile = Vec<(PathBuf, Numbered)>;
+type ByFile = Vec<(Location, Numbered)>;
 
 #[derive(Default, serde::Serialize)]
 struct Totals {
@@ -116,7 +117,7 @@ fn progress(size: Option<u64>) -> ProgressBar {
 struct Writer<'a> {
     command: &'a Enqueue,
     place: &'a Place,
-    connections: BTreeMap<PathBuf, Box<dyn Producer>>,
+    connections: BTreeMap<Location, Box<dyn Producer>>,
     totals: Totals,
     /// Events of the open batch with their line numbers.
     batch: Numbered,
@@ -189,22 +190,20 @@ impl Writer<'_> {
 
     /// Everything in one transaction. A pipe is read to its end first, so that it cannot hold the write lock.
     fn atomic(&mut self, mut input: Input, is_pipe: bool, stop: &AtomicBool, bar: &ProgressBar) -> Result<(), Failure> {
-        let path = match self.place {
-            Place::Database(path) => Some(path.clone()),
+        let location = match self.place {
+            Place::Database(location) => Some(location.clone()),
             // A configuration keeps the password off the command line.
-            place => {
-                place.outbox_for(self.command.app.as_deref(), "").ok().filter(|name| crate::store::is_postgres(name))
-            }
+            place => place.outbox_for(self.command.app.as_deref(), "").ok().filter(|name| name.file().is_none()),
         };
-        let path = &path.ok_or_else(|| {
+        let location = &location.ok_or_else(|| {
             Failure::user("--atomic needs one database", "give --database FILE; a transaction cannot span files")
         })?;
-        let mut connection = open::writer(path, false)?;
+        let mut connection = open::writer(location, false)?;
         if is_pipe {
-            input = self.spooled(input, path, stop, bar)?;
+            input = self.spooled(input, location, stop, bar)?;
         }
         // Without WAL, the transaction can lock a second connection out.
-        self.limits.read(path);
+        self.limits.read(location);
         let mut tx = connection.begin()?;
         while self.next_or_abort(&mut input, stop, bar)? {
             for (number, event) in self.batch.drain(..) {
@@ -222,16 +221,17 @@ impl Writer<'_> {
     fn spooled(
         &mut self,
         mut input: Input,
-        database: &Path,
+        database: &Location,
         stop: &AtomicBool,
         bar: &ProgressBar,
     ) -> Result<Input, Failure> {
         let fault = |error: std::io::Error| {
             Failure::unexpected(format!("cannot write a temporary file: {error}; nothing was written"), SPOOL_HINT)
         };
-        let directory = database.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let file =
-            if crate::store::is_postgres(database) { tempfile::tempfile() } else { tempfile::tempfile_in(directory) };
+        let directory = database
+            .file()
+            .map(|path| path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")));
+        let file = directory.map_or_else(tempfile::tempfile, tempfile::tempfile_in);
         let mut file = file.map_err(fault)?;
         self.spool = Some(BufWriter::new(file.try_clone().map_err(fault)?));
         while self.next_or_abort(&mut input, stop, bar)? {
@@ -304,7 +304,8 @@ impl Writer<'_> {
                 return Ok(());
             }
             // A topic without an outbox gets the default limits here, and is reported by `by_file`.
-            let outbox = self.place.outbox_for(self.command.app.as_deref(), topic).unwrap_or_default();
+            let outbox = self.place.outbox_for(self.command.app.as_deref(), topic);
+            let outbox = outbox.unwrap_or_else(|_| Location::File(PathBuf::new()));
             self.limits.check(&outbox, sizes).inspect_err(|_| hint = limits::HINT)
         };
         let event = events::parse(text, self.command.topic.as_deref(), self.command.max_nesting, &mut admit);
@@ -318,12 +319,12 @@ impl Writer<'_> {
     /// Commits the batch, one transaction per outbox file. What a guard refuses is reported by its line.
     fn flush(&mut self) -> Result<(), Failure> {
         let (files, stopped) = self.by_file()?;
-        for (path, events) in files {
-            if !self.connections.contains_key(&path) {
-                let connection = open::writer(&path, self.place.makes_files())?;
-                self.connections.insert(path.clone(), connection);
+        for (location, events) in files {
+            if !self.connections.contains_key(&location) {
+                let connection = open::writer(&location, self.place.makes_files())?;
+                self.connections.insert(location.clone(), connection);
             }
-            let Some(connection) = self.connections.get_mut(&path) else { continue };
+            let Some(connection) = self.connections.get_mut(&location) else { continue };
             for bad in write(&mut **connection, &events, self.command.continue_on_error, &mut self.totals) {
                 self.bad(bad)?;
             }
@@ -337,8 +338,8 @@ impl Writer<'_> {
         let mut files = ByFile::new();
         self.batch_bytes = 0;
         for (number, event) in std::mem::take(&mut self.batch) {
-            let path = match self.place.outbox_for(self.command.app.as_deref(), event.topic()) {
-                Ok(path) => path,
+            let location = match self.place.outbox_for(self.command.app.as_deref(), event.topic()) {
+                Ok(location) => location,
                 Err(Failure::User { message, hint }) => {
                     let bad = BadLine { number, why: message, hint, exit: |m, h| Failure::user(m, h), doubt: None };
                     if !self.command.continue_on_error {
@@ -350,13 +351,13 @@ impl Writer<'_> {
                 Err(failure) => return Err(failure),
             };
             let at = if self.command.continue_on_error {
-                files.iter().position(|(other, _)| *other == path)
+                files.iter().position(|(other, _)| *other == location)
             } else {
-                files.len().checked_sub(1).filter(|last| files[*last].0 == path)
+                files.len().checked_sub(1).filter(|last| files[*last].0 == location)
             };
             match at {
                 Some(at) => files[at].1.push((number, event)),
-                None => files.push((path, vec![(number, event)])),
+                None => files.push((location, vec![(number, event)])),
             }
         }
         Ok((files, None))

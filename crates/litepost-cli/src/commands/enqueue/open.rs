@@ -3,26 +3,27 @@
 use std::path::Path;
 
 use litepost::connection::{self, Access};
+use litepost_relay::stores::Location;
 use rusqlite::Connection;
 
 use super::producer::Producer;
 use crate::failure::Failure;
 
 /// A connection that may enqueue. With `make`, a file of a `db_dir` that does not exist is made, as producers do.
-pub(super) fn writer(path: &Path, make: bool) -> Result<Box<dyn Producer>, Failure> {
-    #[cfg(feature = "postgres")]
-    if crate::store::is_postgres(path) {
-        return Ok(Box::new(super::postgres::connect(path).map_err(|failure| failure.about(path))?));
-    }
-    let open = || -> Result<Connection, Failure> {
-        if make && !path.exists() {
-            return new_file(path);
+pub(super) fn writer(location: &Location, make: bool) -> Result<Box<dyn Producer>, Failure> {
+    let open = || -> Result<Box<dyn Producer>, Failure> {
+        match location {
+            Location::File(path) if make && !path.exists() => Ok(Box::new(new_file(path)?)),
+            Location::File(path) => {
+                let connection = connection::open(path, Access::ReadWrite)?;
+                litepost::schema::require_current(&connection)?;
+                Ok(Box::new(connection))
+            }
+            #[cfg(feature = "postgres")]
+            Location::Postgres(outbox) => Ok(Box::new(super::postgres::connect(outbox)?)),
         }
-        let connection = connection::open(path, Access::ReadWrite)?;
-        litepost::schema::require_current(&connection)?;
-        Ok(connection)
     };
-    Ok(Box::new(open().map_err(|failure| failure.about(path))?))
+    open().map_err(|failure| failure.about(location))
 }
 
 fn new_file(path: &Path) -> Result<Connection, Failure> {

@@ -1,10 +1,8 @@
 //! Enqueues in PostgreSQL, through the same calls as an application.
 
-use std::path::Path;
-
 use litepost::{EnqueueError, NewEvent};
 use litepost_postgres::refusal;
-use litepost_relay::stores;
+use litepost_relay::stores::PostgresOutbox;
 use litepost_store::StoreError;
 use tokio::runtime::{Builder, Runtime};
 use tokio_postgres::{Client, IsolationLevel};
@@ -17,12 +15,12 @@ pub(super) struct Connection {
     runtime: Runtime,
 }
 
-pub(super) fn connect(name: &Path) -> Result<Connection, Failure> {
+pub(super) fn connect(outbox: &PostgresOutbox) -> Result<Connection, Failure> {
     // Its own thread, so that a dropped transaction is rolled back while the command waits for input.
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime
         .map_err(|error| Failure::unexpected(format!("cannot start the async runtime: {error}"), "try again"))?;
-    let client = runtime.block_on(stores::connect(name));
+    let client = runtime.block_on(outbox.connect());
     Ok(Connection {
         client: client.map_err(|reason| StoreError::Unavailable { doing: "connecting", reason })?,
         runtime,

@@ -1,16 +1,16 @@
 //! Waits until the configured filters are in effect. A relay answers a reload before its lanes have applied them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use litepost_relay::config::Config;
+use litepost_relay::stores::Location;
 use litepost_store::lanes::Routing;
 use litepost_store::{Snapshot, StoreError};
 use serde::Serialize;
 
+use crate::clock;
 use crate::commands::locate::routing;
-use crate::{clock, store};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long an obstacle must last. A lane that restarts still shows its earlier error.
@@ -31,16 +31,16 @@ enum State {
 
 /// Returns the changes of the `served` destinations that are unfinished at `deadline_ms`, or that wait for an operator.
 pub(super) fn wait(config: &Config, served: &BTreeSet<&str>, deadline_ms: i64) -> Vec<Waiting> {
-    let mut pending: Vec<(PathBuf, Routing)> = Vec::new();
-    for file in config.files().iter().filter(|file| store::exists(&file.path)) {
+    let mut pending: Vec<(Location, Routing)> = Vec::new();
+    for file in config.files().iter().filter(|file| file.location().exists()) {
         let own = routing(file).into_iter().filter(|routing| served.contains(&*routing.destination));
-        pending.extend(own.map(|routing| (file.path.clone(), routing)));
+        pending.extend(own.map(|routing| (file.location(), routing)));
     }
     let mut progressed = clock::start();
     loop {
         let (mut reasons, mut is_applying) = (BTreeMap::new(), false);
-        pending.retain(|(path, routing)| {
-            let reason = match store::open(path).read(|snapshot| state(snapshot, routing)) {
+        pending.retain(|(location, routing)| {
+            let reason = match location.store().read(|snapshot| state(snapshot, routing)) {
                 Ok(State::Applying) => {
                     is_applying = true;
                     "a relay has not applied it; reload the relays on other machines too".to_owned()

@@ -8,6 +8,7 @@ use std::time::Duration;
 use litepost::connection::{self, Access};
 use litepost_relay::config::{Config, Replica};
 use litepost_relay::relay::{Drained, Relay, RunReport};
+use litepost_relay::stores::Location;
 use litepost_replicate::catalog::Skipped;
 use serde::Serialize;
 
@@ -83,7 +84,7 @@ fn prepare(replica: &Replica, all: &[Replica]) -> Result<Prepared, Failure> {
         report::say(&format!("{name}: note: {}", harmless(note)));
     }
     warn_of_locks(&replica.database)?;
-    let unconsumed = replicas::unconsumed(&replica.database);
+    let unconsumed = replicas::unconsumed(&Location::File(replica.database.clone()));
     for other in
         unconsumed.iter().map(|other| &other.destination).filter(|other| all.iter().all(|own| *own.name != **other))
     {

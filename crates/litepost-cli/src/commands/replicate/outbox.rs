@@ -11,6 +11,7 @@ use litepost::connection::{self, Access};
 use litepost::export::{self, Export};
 use litepost_core::Seq;
 use litepost_postgres::{Import, PostgresStore};
+use litepost_relay::stores::Location;
 use litepost_replicate::destination::Address;
 use litepost_store::operations::{Operator, Scope, Who};
 use litepost_store::transfer::TransferredRow;
@@ -43,7 +44,8 @@ impl<'a> Move<'a> {
             answer => answer?,
         };
         let (is_closed, newest) = (export::is_closed(&file)?, export::newest_event(&file)?);
-        let (identity, is_copy) = store::read(source, |snapshot| Ok((snapshot.identity()?, snapshot.is_copy())))?;
+        let (identity, is_copy) =
+            store::read(&Location::File(source.into()), |snapshot| Ok((snapshot.identity()?, snapshot.is_copy())))?;
         if is_copy {
             return Err(StoreError::CopiedFile { path: source.to_owned() }.into());
         }
@@ -73,7 +75,10 @@ impl<'a> Move<'a> {
     }
 
     fn operator(&self) -> Result<Operator, StoreError> {
-        Operator::open(&*store::open(self.source), Who { actor: "cutover".into(), reason: Some(REASON.into()) })
+        Operator::open(
+            &*Location::File(self.source.into()).store(),
+            Who { actor: "cutover".into(), reason: Some(REASON.into()) },
+        )
     }
 
     fn pause(&self, replicas: &[String]) -> Result<(), StoreError> {

@@ -70,12 +70,13 @@ fn remove(database: &Path, name: &str, dry_run: bool) -> Result<bool, Failure> {
         return Ok(exists);
     }
     // First the cursor: a running relay hands over its lane, and without one it cannot install the triggers again.
-    if store::read(database, operations::destinations)?.iter().any(|known| known == name) {
+    let outbox = litepost_relay::stores::Location::File(database.into());
+    if store::read(&outbox, operations::destinations)?.iter().any(|known| known == name) {
         let who = Who {
             actor: platform::user_name().unwrap_or_else(|| "unknown".into()),
             reason: Some("replicate --remove".into()),
         };
-        Operator::open(&*store::open(database), who)?.outlast_leases(name)?.forget(name)?;
+        Operator::open(&*outbox.store(), who)?.outlast_leases(name)?.forget(name)?;
     }
     litepost_replicate::remove(database, name)?;
     Ok(true)

@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use litepost_relay::config::{App, Config, ConfigError, Purpose, Severity, one_line};
 use litepost_relay::relay::{RelayConfig, Reloaded, Reloader, SourceConfig};
+use litepost_relay::stores::Location;
 use litepost_store::operations::{Operator, Who};
 use serde_json::{Value as Json, json};
 
@@ -98,7 +99,9 @@ pub(super) async fn reload_when_asked(mut asked: Requests, mut asked_for: Asked,
         detail["config"] = json!(path.display().to_string());
         concerned.sort();
         concerned.dedup();
-        let _ = tokio::task::spawn_blocking(move || concerned.iter().for_each(|file| record(file, &detail))).await;
+        let _ =
+            tokio::task::spawn_blocking(move || concerned.iter().for_each(|file| record(&Location::of(file), &detail)))
+                .await;
     }
 }
 
@@ -193,14 +196,13 @@ fn load(path: &Path, any_file_system: bool, known: &[PathBuf]) -> Result<(RelayC
     Ok((relay, config))
 }
 
-fn record(file: &Path, detail: &Json) {
-    if !crate::store::exists(file) {
+fn record(file: &Location, detail: &Json) {
+    if !file.exists() {
         return;
     }
     let who = Who { actor: "relay".into(), reason: None };
-    let recorded =
-        Operator::open(&*crate::store::open(file), who).and_then(|mut operator| operator.record(RELOAD, detail));
+    let recorded = Operator::open(&*file.store(), who).and_then(|mut operator| operator.record(RELOAD, detail));
     if let Err(error) = recorded {
-        tracing::warn!(file = %file.display(), %error, "cannot record the reload in the audit log");
+        tracing::warn!(%file, %error, "cannot record the reload in the audit log");
     }
 }

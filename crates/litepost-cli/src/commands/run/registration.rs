@@ -3,15 +3,15 @@
 //! Invariant: a missing, locked or unreachable outbox is tried again on a separate thread, and never stops delivery.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
 
 use litepost_relay::config::Config;
+use litepost_relay::stores::Location;
 use litepost_store::lanes::HolderInfo;
 use litepost_store::relays::set_registration;
 
-use crate::{relays, store};
+use crate::relays;
 
 /// An app can have thousands of files, and `reload` needs only one with the registration.
 const OUTBOXES_PER_APP: usize = 4;
@@ -21,7 +21,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 struct Update {
     /// The outboxes of each app.
-    apps: Vec<Vec<PathBuf>>,
+    apps: Vec<Vec<Location>>,
     /// Dropped after the first attempt.
     attempted: tokio::sync::oneshot::Sender<()>,
 }
@@ -38,7 +38,8 @@ impl Registrar {
 
     /// Registers in the outboxes of `config`, and leaves all others.
     pub(super) async fn update(&self, config: &Config) {
-        let apps = config.apps.iter().map(|app| app.files().into_iter().map(|file| file.path).collect()).collect();
+        let apps =
+            config.apps.iter().map(|app| app.files().into_iter().map(|file| file.location()).collect()).collect();
         let (attempted, done) = tokio::sync::oneshot::channel();
         if self.0.send(Update { apps, attempted }).is_ok() {
             let _ = tokio::time::timeout(ATTEMPT_TIMEOUT, done).await;
@@ -61,20 +62,22 @@ fn maintain(updates: &Receiver<Update>) {
     }
 }
 
-fn reconcile(apps: &[Vec<PathBuf>], registered: &mut BTreeSet<PathBuf>) {
-    registered.retain(|path| apps.iter().any(|app| app.contains(path)) || (store::exists(path) && !write(path, None)));
+fn reconcile(apps: &[Vec<Location>], registered: &mut BTreeSet<Location>) {
+    registered.retain(|location| {
+        apps.iter().any(|app| app.contains(location)) || (location.exists() && !write(location, None))
+    });
     for app in apps {
-        for path in app.iter().filter(|path| store::exists(path)).take(OUTBOXES_PER_APP) {
-            if !registered.contains(path) && write(path, Some(&relays::outbox_name(path))) {
-                registered.insert(path.clone());
+        for location in app.iter().filter(|location| location.exists()).take(OUTBOXES_PER_APP) {
+            if !registered.contains(location) && write(location, Some(&relays::outbox_name(location))) {
+                registered.insert(location.clone());
             }
         }
     }
 }
 
 /// Returns whether it succeeded. The relay itself reports an outbox that it cannot use.
-fn write(path: &Path, name: Option<&str>) -> bool {
-    set_registration(&*store::open(path), &HolderInfo::current(), name)
-        .inspect_err(|error| tracing::debug!(file = %path.display(), %error, "cannot update the relay's registration"))
+fn write(location: &Location, name: Option<&str>) -> bool {
+    set_registration(&*location.store(), &HolderInfo::current(), name)
+        .inspect_err(|error| tracing::debug!(file = %location, %error, "cannot update the relay's registration"))
         .is_ok()
 }

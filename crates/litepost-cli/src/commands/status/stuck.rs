@@ -11,7 +11,6 @@ use crate::failure::Failure;
 use crate::hints::{complete, quoted};
 use crate::output::{self, Out, harmless};
 use crate::places::Place;
-use crate::store::is_postgres;
 
 /// A stuck row and its file.
 #[derive(Debug, Serialize)]
@@ -31,7 +30,8 @@ pub(crate) fn find(place: &Place, wanted: impl Fn(&PathBuf) -> bool) -> Result<V
     let mut found = Vec::new();
     let of_apps: HashSet<PathBuf> =
         place.outboxes().into_iter().filter(|outbox| outbox.table.is_none()).map(|outbox| outbox.path).collect();
-    for database in place.files().into_iter().filter(|path| wanted(path) && !is_postgres(path) && path.exists()) {
+    let files = place.files().into_iter().filter_map(|outbox| outbox.file().map(Path::to_path_buf));
+    for database in files.filter(|path| wanted(path) && path.exists()) {
         let stem = database.file_stem().filter(|_| !of_apps.contains(&database)).unwrap_or_default();
         let rows = connection::open(&database, Access::ReadOnly)
             .and_then(|connection| sqloutbox::stuck(&connection, &stem.to_string_lossy()))

@@ -1,11 +1,11 @@
 //! The log of either store, as `tail` reads it. Unlike a relay's reader, it also reads a copy of an outbox.
 
-use std::path::Path;
 use std::sync::Arc;
 
 use litepost::StoreError;
 use litepost::log::LogReader;
 use litepost_core::{Chunk, Seq};
+use litepost_relay::stores::Location;
 
 use crate::failure::Failure;
 
@@ -17,15 +17,19 @@ pub(super) trait Log {
     fn dedup_key(&self, seq: Seq) -> Result<Option<String>, StoreError>;
 }
 
-pub(super) fn open(path: &Path) -> Result<Box<dyn Log>, Failure> {
-    let about = |error| Failure::from(error).about(path);
-    #[cfg(feature = "postgres")]
-    if let Some(store) = litepost_relay::stores::postgres(path) {
-        crate::store::try_sequence(path);
-        return Ok(Box::new(store.browse().map_err(about)?));
-    }
-    // A user who may not write to the file may still read it.
-    Ok(Box::new(LogReader::open(path).or_else(|error| LogReader::look(path).map_err(|_| error)).map_err(about)?))
+pub(super) fn open(location: &Location) -> Result<Box<dyn Log>, Failure> {
+    let about = |error| Failure::from(error).about(location);
+    Ok(match location {
+        // A user who may not write to the file may still read it.
+        Location::File(path) => {
+            Box::new(LogReader::open(path).or_else(|error| LogReader::look(path).map_err(|_| error)).map_err(about)?)
+        }
+        #[cfg(feature = "postgres")]
+        Location::Postgres(outbox) => {
+            crate::store::try_sequence(location);
+            Box::new(outbox.store().browse().map_err(about)?)
+        }
+    })
 }
 
 impl Log for LogReader {

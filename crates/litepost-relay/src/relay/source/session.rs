@@ -30,8 +30,8 @@ const CHECK_CAPTURE_EVERY: Duration = Duration::from_millis(100);
 impl Source {
     pub(in crate::relay) async fn run(mut self) -> Vec<LaneReport> {
         #[cfg(feature = "postgres")]
-        if let Some(store) = crate::stores::postgres(&self.config.path) {
-            return self.run_on_server(&store).await;
+        if let crate::stores::Location::Postgres(outbox) = self.config.location() {
+            return self.run_on_server(&outbox.store()).await;
         }
         let (mut reports, mut previous) = (Vec::<LaneReport>::new(), None::<(Arc<OpenFile>, Stamp)>);
         let (mut pause_ms, mut told) = (OPEN_AGAIN_MS.0, String::new());

@@ -1,9 +1,8 @@
 //! Finds rows that nobody delivers: the old publisher is stopped, and they are not in the outbox.
 
-use std::path::Path;
-
 use litepost::connection::{self, Access};
 use litepost::statements::SAVE_SETTING;
+use litepost_relay::stores::Location;
 use rusqlite::Connection;
 use serde::Serialize;
 
@@ -12,7 +11,6 @@ use super::sql::identifier;
 use crate::failure::Failure;
 use crate::hints::{complete, quoted};
 use crate::output::{self, harmless};
-use crate::store;
 
 /// A taken-over table that needs another import.
 #[derive(Serialize)]
@@ -51,12 +49,10 @@ pub(super) fn remember(tx: &Connection, mapping: &Mapping) -> rusqlite::Result<(
 }
 
 /// The tables in an outbox's file with pending or failed rows. Other checks report a file that is unreadable or no outbox.
-pub(crate) fn find(path: &Path) -> Vec<Unimported> {
-    if store::is_postgres(path) {
-        return Vec::new();
-    }
+pub(crate) fn find(location: &Location) -> Vec<Unimported> {
+    let Some(path) = location.file() else { return Vec::new() };
     let Ok(outbox) = connection::open(path, Access::ReadOnly) else { return Vec::new() };
-    let database = path.display().to_string();
+    let database = location.to_string();
     let check = |(table, flags): (String, String)| {
         let args = serde_json::from_str::<MappingArgs>(&flags).unwrap_or_default().for_table(&table);
         let rows = count(&outbox, &args).ok();
