@@ -28,9 +28,10 @@ class Call:
 
         ``ordering`` is the destination's, if there is no journal on disk. The relay then sends every statement again
         that follows a failed one in its ordering group, so a plain INSERT must be the first of its group.
+        It is also the last: if it conflicts, a later statement would change a row that may be somebody else's.
         """
         self._ordering = ordering
-        self._ordering_groups: set[tuple[str, str]] = set()
+        self._ordering_groups: dict[tuple[str, str], Shape] = {}
         self.entries: list[Entry] = []
         self._unique_keys = unique_keys
         self._groups: dict[Shape, _Group] = {}
@@ -44,9 +45,10 @@ class Call:
         if self._ordering in ("key", "strict"):
             key = entry.event.get("key") if self._ordering == "key" else None
             ordering_group = ("topic", entry.event["topic"]) if key is None else ("key", key)
-            if ordering_group in self._ordering_groups and not shape.is_repeatable:
+            first = self._ordering_groups.get(ordering_group)
+            if first is not None and not (first.is_repeatable and shape.is_repeatable):
                 return False
-            self._ordering_groups.add(ordering_group)
+            self._ordering_groups.setdefault(ordering_group, shape)
         is_alone = entry.failed or (entry.doubtful and entry.number is None and shape.kind == "insert")
         if shape is not self._unrestricted or is_alone:
             is_alone = is_alone or not (shape.is_repeatable or shape.kind == "insert")
