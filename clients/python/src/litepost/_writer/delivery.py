@@ -46,6 +46,10 @@ _CALL_MAX = 1 << 30
 # The parts of a batch share this time, after which they begin no further call. It is well below the relay's timeout.
 _BATCH_S = 4.0
 _UNBINDABLE = re.compile(r"int too large|surrogates not allowed")
+_UNRECORDED = (
+    "; if the relay or the writer was interrupted while this event was pending, the statement may have been applied "
+    "then: check the row, and discard this dead letter if it was"
+)
 _OK: dict[str, Any] = {"ok": True}
 _DEFERRED: dict[str, Any] = {"deferred": True}
 
@@ -307,10 +311,11 @@ class Delivery:
             entry.collisions += 1
             return
         entry.failed = True
-        entry.failure = {"rejected": error, "code": str(result.get("code") or "writer")}
+        is_conflict = is_duplicate(error, entry.args) and not _collides(entry, error)
+        advice = _UNRECORDED if is_conflict and self._journal.is_in_memory else ""
+        entry.failure = {"rejected": error + advice, "code": str(result.get("code") or "writer")}
         # sqloutbox counted a duplicate as delivered. It is kept as a dead letter, and delays nothing either.
-        is_final = (is_duplicate(error, entry.args) and not _collides(entry, error)) or _UNBINDABLE.search(error)
-        if is_final or result.get("permanent") is True:
+        if is_conflict or _UNBINDABLE.search(error) or result.get("permanent") is True:
             entry.failure["permanent"] = True
 
 

@@ -37,6 +37,9 @@ CREATE TABLE IF NOT EXISTS counter (name TEXT PRIMARY KEY, state TEXT NOT NULL) 
 -- The topics that this destination takes, and those that another one has ever taken at the same time.
 CREATE TABLE IF NOT EXISTS topic (destination TEXT, name TEXT, PRIMARY KEY (destination, name)) WITHOUT ROWID;
 """
+_RECORDS = (
+    "SELECT rowid, origin = :origin, at, seqs, ids, numbers, flags FROM record WHERE last >= :first AND first <= :last"
+)
 _DONE, _DOUBTFUL, _INHERITED, _FAILED, _UPDATED, _REBUILDS, _OVERTAKEN = 1, 2, 4, 8, 16, 32, 64
 _PART = attrgetter("part")
 _PRUNE_EVERY = 5_000
@@ -132,11 +135,18 @@ class Journal:
         return [Journal(name, self._options) for name in sorted(names) if name != self.destination]
 
     @property
+    def is_in_memory(self) -> bool:
+        """Whether the records end with the process. They are of one outbox, whose origin differs with each lease."""
+        return self._path is None
+
+    @property
     def _db(self) -> sqlite3.Connection:
         # Opened by the first batch: `litepost check --connect` leaves nothing behind.
         if self._connection is None:
             connection = sqlite3.connect(self._path or ":memory:", timeout=30)
             connection.executescript(_SCHEMA)
+            if self.is_in_memory:
+                connection.execute("CREATE INDEX record_last ON record (last)")
             self._connection = connection
         return self._connection
 
@@ -194,19 +204,21 @@ class Journal:
 
     def knows(self, origin: str) -> bool:
         """Whether there are records of an outbox."""
+        if self.is_in_memory:
+            return bool(self._db.execute("SELECT 1 FROM record LIMIT 1").fetchall())
         return bool(self._db.execute("SELECT 1 FROM record WHERE origin = ? LIMIT 1", (origin,)).fetchall())
 
     def states(self, entries: list[Entry]) -> dict[Entry, State]:
         """The last record of each entry that has one. The entries are from one outbox."""
         by_seq = {entry.event["seq"]: entry for entry in entries}
         records = self._db.execute(
-            "SELECT at, seqs, ids, numbers, flags FROM record WHERE origin = ? AND last >= ? AND first <= ? "
-            "ORDER BY +rowid",
-            (entries[0].origin, min(by_seq), max(by_seq)),
+            _RECORDS if self.is_in_memory else f"{_RECORDS} AND origin = :origin",
+            {"origin": entries[0].origin, "first": min(by_seq), "last": max(by_seq)},
         ).fetchall()
+        # A rewind may have ended an earlier lease. That withdraws its confirmations, but not its doubts.
         return {
-            by_seq[seq]: State(at, number, flags)
-            for at, *columns in records
+            by_seq[seq]: State(at, number, flags) if is_current or not flags & _DONE else State(at, None, 0)
+            for _, is_current, at, *columns in sorted(records)
             for seq, id_, number, flags in zip(*map(json.loads, columns), strict=True)
             if seq in by_seq and by_seq[seq].event["id"] == id_
         }
@@ -254,8 +266,8 @@ class Journal:
         self._unpruned[entry.origin] = unpruned if unpruned < _PRUNE_EVERY else 0
         if unpruned < _PRUNE_EVERY or entry.event["seq"] <= _MARGIN:
             return
-        if self._path is None:
-            # There is one outbox, which cannot be asked. Its origin differs with each lease.
+        if self.is_in_memory:
+            # The outbox cannot be asked.
             self._db.execute("DELETE FROM record WHERE last < ?", (entry.event["seq"] - _MARGIN,))
             self._db.commit()
             return
