@@ -133,6 +133,7 @@ pub(crate) struct Standing {
     settled_by_all: Seq,
     generation: i64,
     state_name: Arc<str>,
+    restarts: i64,
     former: Arc<[FormerSplit]>,
     /// What the destination is known to remember, if it is one that keeps positions itself.
     pub(crate) reached: Seq,
@@ -301,7 +302,8 @@ impl LaneTask {
     /// The lane's durable state, synced.
     pub(crate) async fn load(&self, lease: &Lease) -> Result<(LaneState, Identity, Standing), String> {
         let destination = Arc::clone(&self.destination);
-        let state_name = self.writer.call(move |store| store.state_name(&destination)).await?.into();
+        let names = self.writer.call(move |store| Ok((store.state_name(&destination)?, store.restarts(&destination)?)));
+        let (state_name, restarts) = names.await?;
         let horizon = Pipeline::horizon_at(clock::wall());
         let loaded = self.writer.load(&self.destination, lease.lane, horizon).await?;
         let (settled, Loaded { state: loaded, row, first_blocked }) = (loaded.settled(), loaded);
@@ -319,7 +321,8 @@ impl LaneTask {
             settled,
             settled_by_all: row.settled_by_all,
             generation: row.generation,
-            state_name,
+            state_name: state_name.into(),
+            restarts,
             former: row.former,
             reached: row.reached,
             head,
@@ -421,6 +424,7 @@ impl LaneTask {
                 let reader = reader.clone();
                 async move { Ok(reader.fetch(vec![seq]).await?.into_iter().next()) }.boxed()
             })
+            .with_restarts(standing.restarts)
             .with_bases(move |table, base| writer.record_base(table, base))
             .with_head(move || {
                 let reader = heads.clone();

@@ -281,6 +281,13 @@ impl SinkContext {
         self.log.state_name.as_ref().unwrap_or(&self.destination)
     }
 
+    /// Changes when the destination is rewound or forgotten, and so is meant to get events again.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn restarts(&self) -> i64 {
+        self.log.restarts
+    }
+
     /// Sets [`SinkContext::state_name`] to what `litepost::operate::state_name` returned.
     #[must_use]
     pub fn with_state_name(mut self, name: Arc<str>) -> Self {
@@ -295,8 +302,9 @@ pub struct LogPeek {
     read: Option<Arc<PeekFn>>,
     head: Option<Arc<HeadFn>>,
     record_base: Option<Arc<BaseFn>>,
-    /// Belongs to [`SinkContext`], which cannot get another field without breaking its literals.
+    /// These two belong to [`SinkContext`], which cannot get another field without breaking its literals.
     state_name: Option<Arc<str>>,
+    restarts: i64,
 }
 
 type BaseFn = dyn Fn(&str, i64) + Send + Sync;
@@ -319,6 +327,10 @@ impl LogPeek {
         head: impl Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync + 'static,
     ) -> Self {
         Self { head: Some(Arc::new(head)), ..self }
+    }
+
+    pub(crate) fn with_restarts(self, restarts: i64) -> Self {
+        Self { restarts, ..self }
     }
 
     /// Adds the receiver of [`LogPeek::record_base`].

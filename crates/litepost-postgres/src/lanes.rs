@@ -157,6 +157,10 @@ impl LaneWrite for Lanes {
         state_name(&self.db, destination)
     }
 
+    fn restarts(&self, destination: &str) -> Result<i64, StoreError> {
+        routing::restarts(&self.db, destination)
+    }
+
     fn set_routing(
         &mut self,
         lease: &Lease,

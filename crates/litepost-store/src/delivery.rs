@@ -126,6 +126,9 @@ pub trait LaneWrite: Send {
     /// The destination's name before any rename, under which it keeps its own state.
     fn state_name(&self, destination: &str) -> Result<String, StoreError>;
 
+    /// See [`crate::routing::restarts`].
+    fn restarts(&self, destination: &str) -> Result<i64, StoreError>;
+
     /// Puts the lane's filter in `configured` into effect, or says what that waits for. The lane must not deliver before the
     /// answer is [`Routed::Applied`]. `ledger_is_read` says whether [`Routed::NeedsLedger`] was answered under this lease.
     /// The lane of a destination that is not configured keeps its filter.

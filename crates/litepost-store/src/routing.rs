@@ -34,7 +34,7 @@ use litepost_core::{Event, Seq};
 
 pub use self::change::{FilterChange, Routed, check_routing, filter_change, needs_ledger, set_routing, unfinished};
 pub use self::ending::{
-    SettledByLanes, after_reinstating, after_rewind, close, lost_after, note_interrupted, with_new_lanes,
+    SettledByLanes, after_reinstating, after_rewind, close, lost_after, note_interrupted, restarts, with_new_lanes,
 };
 pub use self::lane::blocked_events;
 pub use self::ledger::unsaved;

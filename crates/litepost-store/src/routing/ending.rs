@@ -8,7 +8,7 @@ use super::lane::LaneView;
 use super::queue::Plan;
 use super::ranges::{common, gapless_end, top, up_to, without};
 use super::routes::{self, History, Route};
-use super::{BAD_SETTING, RouteState, aside_upto, envelope, oldest_stored, unrouted};
+use super::{BAD_SETTING, RouteState, aside_upto, envelope, number, oldest_stored, set, unrouted};
 use crate::StoreError;
 
 /// Ends the open route of a lane that has settled `through`, and deletes its routes that apply to no stored event.
@@ -26,6 +26,15 @@ pub(super) fn give_up(store: &dyn RouteState, route: &Route, through: SeqRanges)
     end(store, route, through, ended_at)
 }
 
+/// How often the destination was rewound or forgotten. While this number stays, an event that it gets again is a duplicate.
+pub fn restarts(store: &dyn RouteState, destination: &str) -> Result<i64, StoreError> {
+    number(store, &format!("restarts:{destination}"))
+}
+
+fn count_restart(store: &dyn RouteState, destination: &str) -> Result<(), StoreError> {
+    set(store, &format!("restarts:{destination}"), &(restarts(store, destination)? + 1))
+}
+
 /// Ends the routes of a destination that is being forgotten. Its pending events are then checked for other destinations.
 pub fn close(store: &dyn RouteState, destination: &str, settled: &[(u32, SeqRanges)]) -> Result<(), StoreError> {
     for (lane, through) in settled {
@@ -34,7 +43,7 @@ pub fn close(store: &dyn RouteState, destination: &str, settled: &[(u32, SeqRang
             unrouted::check_again(store, gapless_end(through))?;
         }
     }
-    Ok(())
+    count_restart(store, destination)
 }
 
 /// What the lanes of a destination have settled, before and after they are replaced.
@@ -86,6 +95,7 @@ pub fn with_new_lanes(
 /// Corrects a lane whose cursor was moved back. Its filter applies to what it reads again, and its blocked keys may start
 /// before those events.
 pub fn after_rewind(store: &dyn RouteState, destination: &str, index: u32, now: Millis) -> Result<(), StoreError> {
+    count_restart(store, destination)?;
     let history = History::load(store)?;
     let Some(at) = history.lanes_of(destination).find(|at| at.lane == index) else { return Ok(()) };
     let route = history.route_of(at);

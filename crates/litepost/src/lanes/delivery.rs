@@ -122,6 +122,10 @@ impl LaneWrite for LaneStore {
         Self::state_name(self, destination)
     }
 
+    fn restarts(&self, destination: &str) -> Result<i64, StoreError> {
+        routing::restarts(&Routes(&self.connection), destination)
+    }
+
     fn set_routing(
         &mut self,
         lease: &Lease,

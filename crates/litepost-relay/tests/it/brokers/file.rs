@@ -20,6 +20,11 @@ fn rotated_after_a_crash() -> Desk {
     desk
 }
 
+fn lose_progress(desk: &Desk) {
+    let lost = "UPDATE litepost_cursor SET acked = 0, acked_above = '', delivered = 0; UPDATE litepost_tally SET delivered = 0";
+    desk.outbox().execute_batch(lost).unwrap();
+}
+
 #[test]
 fn events_in_a_rotated_file_are_not_repeated_after_a_crash() {
     for gone in ["nothing", "rotated.jsonl", ".lines"] {
@@ -32,13 +37,25 @@ fn events_in_a_rotated_file_are_not_repeated_after_a_crash() {
         for name in names(&desk).iter().filter(|name| name.ends_with(gone)) {
             std::fs::remove_file(desk.path(name)).unwrap();
         }
-        let lost = "UPDATE litepost_cursor SET acked = 0, acked_above = '', delivered = 0; UPDATE litepost_tally SET delivered = 0";
-        desk.outbox().execute_batch(lost).unwrap();
+        lose_progress(&desk);
         desk.write_many(1, 1);
         desk.drain_everything();
         assert_eq!(lines(&desk, "out.jsonl"), 1, "without {gone}");
         assert!(!names(&desk).iter().any(|name| name.starts_with('.')));
     }
+}
+
+#[test]
+fn holders_that_do_not_catch_up_keep_the_record() {
+    let mut desk = rotated_after_a_crash();
+    lose_progress(&desk);
+    desk.outbox().execute_batch("UPDATE litepost_cursor SET token = token + 2").unwrap();
+    desk.drain_everything();
+    assert_eq!(lines(&desk, "out.jsonl"), 0);
+    lose_progress(&desk);
+    desk.write_many(1, 1);
+    desk.drain_everything();
+    assert_eq!(lines(&desk, "out.jsonl"), 1);
 }
 
 #[test]

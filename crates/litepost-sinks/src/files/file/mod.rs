@@ -202,7 +202,7 @@ impl Sink for FileSink {
     }
 
     fn close(&mut self) -> BoxFuture<'_, ()> {
-        self.trail.lock().unwrap_or_else(PoisonError::into_inner).remove();
+        self.trail.lock().unwrap_or_else(PoisonError::into_inner).close();
         Box::pin(async {})
     }
 }
@@ -216,11 +216,12 @@ fn append(
 ) -> Result<(), Unavailable> {
     let outbox = digest(origin.as_bytes());
     let mut lines = Vec::with_capacity(events.len() * 256);
-    let mut fresh = Vec::with_capacity(events.len());
+    let (mut all, mut fresh) = (Vec::with_capacity(events.len()), Vec::with_capacity(events.len()));
     for event in events {
         let start = lines.len();
         encode::push_line(&mut lines, event, format, origin);
         let identity = Identity::new(&lines[start..], outbox);
+        all.push(identity);
         if file.recent.claims(identity) || trail.claims(identity) {
             lines.truncate(start);
         } else {
@@ -228,6 +229,6 @@ fn append(
         }
     }
     file.append(&lines, &fresh)?;
-    trail.written(&fresh);
+    trail.stored(&all, !fresh.is_empty());
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Records which files a lane writes to, so that a relay finds them after a crash even if they were rotated.
 //!
-//! The record is a hidden file beside the events, and a clean stop removes it. It is not synced. Invariant: a record that is
-//! missing, outdated or unreadable can only make an event repeat.
+//! The record is a hidden file beside the events, and a clean stop removes it once the lane has caught up. It is not synced.
+//! Invariant: a record that is missing, outdated or unreadable can only make an event repeat.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -32,7 +32,8 @@ impl Mark {
 
 #[derive(Serialize, Deserialize)]
 struct Record {
-    token: i64,
+    /// The outbox's epoch and [`SinkContext::restarts`]. After a change of either, events are meant to be written again.
+    run: (i64, i64),
     files: Vec<Mark>,
 }
 
@@ -44,6 +45,8 @@ pub(super) struct Trail {
     journal: Journal,
     /// The lines that the lane's previous holder wrote.
     rotated: Vec<Recent>,
+    /// Whether events that the previous holder wrote may still be resent.
+    is_catching_up: bool,
 }
 
 impl Trail {
@@ -51,18 +54,18 @@ impl Trail {
         let name = events.file_name().unwrap_or_default().to_string_lossy();
         let lane = format!("{name} {} {} {}", context.state_name(), context.origin, context.lane.index);
         let path = events.with_file_name(format!(".litepost-{:032x}", digest(lane.as_bytes())));
-        let (journal, record) =
-            (Journal::new(path.with_extension("lines")), Record { token: context.token, files: Vec::new() });
-        Self { path, record, is_saved: false, journal, rotated: Vec::new() }
+        let (journal, record) = (
+            Journal::new(path.with_extension("lines")),
+            Record { run: (context.epoch, context.restarts()), files: Vec::new() },
+        );
+        Self { path, record, is_saved: false, journal, rotated: Vec::new(), is_catching_up: false }
     }
 
-    /// Reads the rotated files of the previous holder. An operation such as a rewind takes a token of its own; its events are
-    /// meant to be written again.
+    /// Reads the rotated files of the previous holder.
     pub(super) fn resume(&mut self, events: &Path, sync: bool) {
         let found = std::fs::read(&self.path).ok().and_then(|text| serde_json::from_slice::<Record>(&text).ok());
-        let tokens = self.record.token - 1..=self.record.token;
-        let Some(found) = found.filter(|found| tokens.contains(&found.token)) else { return self.journal.remove() };
-        self.record.files = found.files;
+        let Some(found) = found.filter(|found| found.run == self.record.run) else { return self.journal.remove() };
+        (self.record, self.is_saved, self.is_catching_up) = (found, true, true);
         let current = Mark::of(events);
         if self.record.files.iter().any(|file| Some(*file) != current) {
             let folder = events.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -70,8 +73,8 @@ impl Trail {
             let is_rotated = |file: Mark| Some(file) != current && self.record.files.contains(&file);
             let rotated = paths.filter(|path| Mark::of(path).is_some_and(is_rotated));
             self.rotated = rotated.filter_map(|path| Some(EventFile::open(&path, sync).ok()?.recent)).collect();
-            self.rotated.push(self.journal.read());
         }
+        self.rotated.push(self.journal.read());
     }
 
     /// Whether a rotated file holds the event.
@@ -96,15 +99,18 @@ impl Trail {
         }
     }
 
-    /// To be called after each write.
-    pub(super) fn written(&mut self, events: &[Identity]) {
+    /// To be called once a batch is stored. `has_new` says whether any of its events had to be written.
+    pub(super) fn stored(&mut self, events: &[Identity], has_new: bool) {
+        self.is_catching_up &= !has_new;
         if let Err(error) = self.journal.add(events) {
             tracing::debug!(%error, "cannot record the written lines");
         }
     }
 
-    pub(super) fn remove(&mut self) {
-        self.journal.remove();
-        let _ = std::fs::remove_file(&self.path);
+    pub(super) fn close(&mut self) {
+        if !self.is_catching_up {
+            self.journal.remove();
+            let _ = std::fs::remove_file(&self.path);
+        }
     }
 }
