@@ -40,7 +40,7 @@ pub(super) fn routes(
             && oldest_stored(store)?.is_some_and(|seq| seq <= lane.top());
         // It gains a topic by a change, like an existing destination, if it may have to wait: another destination gains the topic
         // too, or gives it up while it holds a key, or is a writer.
-        let held = if is_fresh && routing.statements_only { held_tables(store, history, wanted)? } else { Vec::new() };
+        let held = if is_fresh { held_topics(store, history, wanted, &routing)? } else { Vec::new() };
         let mut own = Vec::new();
         for pattern in topics::patterns(&routing.topics) {
             let one = std::slice::from_ref(&pattern);
@@ -56,12 +56,16 @@ pub(super) fn routes(
     Ok(found)
 }
 
-/// The tables that SQL destinations give up while they hold a key behind a dead letter.
-fn held_tables(store: &dyn RouteState, history: &History, wanted: &[Configured]) -> Result<Vec<String>, StoreError> {
+/// The topics that destinations of the same kind as `heir` give up while they hold a key behind a dead letter.
+fn held_topics(
+    store: &dyn RouteState,
+    history: &History,
+    wanted: &[Configured],
+    heir: &Routing,
+) -> Result<Vec<String>, StoreError> {
     let mut found = Vec::new();
-    for (at, route) in history.open().filter(|(_, route)| route.routing.statements_only) {
-        let kept = Configured::find(wanted, &at.destination).map(|kept| kept.routing.clone());
-        let lost = topics::only_in(&route.routing, &kept.unwrap_or_else(|| routes::nothing(&at.destination)));
+    for (at, route) in history.open().filter(|(_, route)| route.routing.statements_only == heir.statements_only) {
+        let lost = topics::lost(&route.routing, wanted);
         if !lost.is_empty() && LaneView::load(store, at)?.holds().next().is_some() {
             found.extend(lost);
         }

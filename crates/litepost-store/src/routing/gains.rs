@@ -88,37 +88,41 @@ impl<'a> Sources<'a> {
     }
 }
 
-/// Fails if a table moves away from a lane that holds a key, or has a pending replay of the table. Dead letters and replays
-/// belong to their destination, so they cannot follow, and the table's later statements would overtake them.
+/// Fails if a topic moves away from a lane that holds a key, or a table from one that has a pending replay of it. Dead letters and
+/// replays belong to their destination, so they cannot follow, and the later events would overtake them.
 fn require_movable(
     store: &dyn RouteState,
     (lane, route): (&LaneView<'_>, &Route),
     (history, wanted): (&History, &[Configured]),
 ) -> Result<(), StoreError> {
-    if !route.routing.statements_only {
+    let name = route.destination();
+    let lost = topics::lost(&route.routing, wanted);
+    let mut gained = Vec::new();
+    for next in wanted.iter().map(|next| &next.routing).filter(|next| next.destination != name) {
+        if next.statements_only == route.routing.statements_only {
+            // Once a destination has delivered a topic, there is no order left to keep.
+            let begun = history.open().find(|(at, _)| at.destination == next.destination && at.acked > at.start_after);
+            gained.extend(
+                begun.map_or_else(|| topics::patterns(&next.topics), |(_, own)| topics::only_in(next, &own.routing)),
+            );
+        }
+    }
+    if !topics::overlap(&lost, &gained) {
         return Ok(());
     }
-    let name = route.destination();
-    // Once the new destination has delivered the table, there is no order left to keep.
-    let is_moving = |table: &str| {
-        let has_begun = |other: &str| {
-            let mut lanes =
-                history.open().filter(|(at, route)| at.destination == other && route.routing.topics.matches(table));
-            lanes.any(|(at, _)| at.acked > at.start_after)
-        };
-        let mut takers =
-            wanted.iter().map(|next| &next.routing).filter(|next| next.statements_only && next.topics.matches(table));
-        takers.clone().all(|next| next.destination != name) && takers.any(|next| !has_begun(&next.destination))
-    };
-    let moving: Vec<String> =
-        topics::patterns(&route.routing.topics).into_iter().filter(|table| is_moving(table)).collect();
-    let is_affected = |line: &&Line| moving.iter().any(|table| line.kind == LineKind::Key || *line.name == **table);
+    let is_moving = |topic: &str| [&lost, &gained].iter().all(|all| all.iter().any(|one| topics::matches(one, topic)));
+    let is_affected = |line: &&Line| line.kind == LineKind::Key || is_moving(&line.name);
     if let Some(line) = lane.holds().find(is_affected) {
         return Err(StoreError::Refused {
-            message: format!("{name} holds {line} behind a dead letter, and moving its table would release it"),
+            message: format!(
+                "{name} holds {line} behind a dead letter, and moving its table or topic would release it"
+            ),
             way_out: "run `litepost dead replay --destination D --key KEY --in-order`, or release it with \
                 `litepost resume D --key KEY` (for a topic, `--topic TOPIC`)",
         });
+    }
+    if !route.routing.statements_only {
+        return Ok(());
     }
     each_event(store, lane.floor(), Seq(i64::MAX), |envelope| {
         let event = envelope.event();

@@ -2,6 +2,7 @@
 
 use litepost_core::TopicFilter;
 
+use super::Configured;
 use crate::lanes::Routing;
 
 pub(super) fn patterns(filter: &TopicFilter) -> Vec<String> {
@@ -15,6 +16,12 @@ pub(super) fn only_in(ours: &Routing, theirs: &Routing) -> Vec<String> {
         found.retain(|pattern| !shared.contains(pattern) && (pattern.contains('*') || !theirs.topics.matches(pattern)));
     }
     found
+}
+
+/// The patterns of `ours` that its destination gives up in `wanted`.
+pub(super) fn lost(ours: &Routing, wanted: &[Configured]) -> Vec<String> {
+    let kept = Configured::find(wanted, &ours.destination);
+    kept.map_or_else(|| patterns(&ours.topics), |kept| only_in(ours, &kept.routing))
 }
 
 /// Whether some topic may match a pattern of both lists.
