@@ -118,6 +118,72 @@ fn forget_waits_until_the_successor_has_caught_up() {
 }
 
 #[test]
+fn a_table_moves_again_after_its_first_destination_was_forgotten() {
+    for (third, keeps_copy) in [("third", true), ("second", true), ("third", false)] {
+        let place = shop("");
+        configure(&place, KEYS, &["a"], &["b"], false);
+        write(&place, &[("a", "j", 0)]);
+        settle(&place);
+        write(&place, &[("b", "k", 1)]);
+        settle(&place);
+        route(&place, KEYS, &["a", "b"]);
+        if keeps_copy {
+            write(&place, &[("b", "k", 2)]);
+        }
+        settle(&place);
+        place.good(&["forget", "shop.second"]);
+
+        configure(&place, KEYS, &["a"], &["b"], false);
+        let text = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+        let text = text.replace("db.second", &format!("db.{third}"));
+        place.write(
+            "litepost.toml",
+            if keeps_copy { text } else { text.replace("db.copy", "db.other").replace(r#"["a"]"#, r#"["c"]"#) },
+        );
+        if !keeps_copy {
+            assert!(place.bad(1, &["forget", "shop.copy"]).contains("has not caught up"));
+            continue;
+        }
+        write(&place, &[("b", "k", 3)]);
+        settle(&place);
+        assert_eq!(applied(&place), "0 1 2 3", "{third}");
+    }
+}
+
+#[test]
+fn a_topic_with_a_held_key_waits_before_it_moves_between_sinks() {
+    for (before, after) in [("'a', 'b'", "'a'"), ("'b*'", "'a'"), ("'b'", "")] {
+        let place = shop("");
+        let configure = |old: &str, new: &str| {
+            let sink = |(name, topics): (&str, &str)| {
+                format!(
+                    "[app.shop.sink.{name}]\ntype = 'file'\ntopics = [{topics}]\nconnection.path = '{name}.jsonl'\n"
+                )
+            };
+            let sinks: String =
+                [("old", old), ("new", new)].into_iter().filter(|s| !s.1.is_empty()).map(sink).collect();
+            place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{sinks}"));
+        };
+        configure(before, "'c'");
+        run(&place);
+        place.good(&["pause", "shop.old", "--key", "k"]);
+        write(&place, &[("b", "k", 1)]);
+        place.litepost(&["run", "--until-idle"]);
+        // A file rejects nothing, so the pause is turned into a hold.
+        outbox(&place)
+            .execute_batch("DELETE FROM litepost_pause; UPDATE litepost_blocked SET error_code = 'x'")
+            .unwrap();
+        configure(after, "'b', 'c'");
+        let lines = || std::fs::read_to_string(place.path("new.jsonl")).unwrap_or_default().lines().count();
+        assert_eq!((place.litepost(&["run", "--until-idle"]).code, lines()), (1, 0), "{before}");
+        assert!(place.litepost(&["status"]).says("behind a dead letter, and moving"), "{before}");
+        place.good(&["resume", "shop.old", "--key", "k"]);
+        litepost_testkit::until("the topic has moved", || place.litepost(&["run", "--until-idle"]).code == 0);
+        assert_eq!(lines(), 1, "{before}");
+    }
+}
+
+#[test]
 fn forget_is_refused_only_for_a_successor_on_the_same_database() {
     for (database, expected) in [("copy.db", vec![1, 1]), ("other.db", vec![1])] {
         let place = before(KEYS);

@@ -126,6 +126,10 @@ impl CursorAdmin for PostgresSnapshot<'_> {
         self.run(DOING, sql, values)
     }
 
+    fn disown_splits(&self, destination: &str) -> Result<(), StoreError> {
+        self.run(DOING, "UPDATE litepost_split SET newest = 0 WHERE destination = $1", &[&destination])
+    }
+
     fn delete_splits(&self, destination: &str, before: Millis, settled: Seq) -> Result<(), StoreError> {
         let sql = "DELETE FROM litepost_split WHERE destination = $1 AND ended_at < $2 AND newest <= $3";
         self.run(DOING, sql, &[&destination, &before.0, &settled.0])

@@ -179,7 +179,8 @@ impl Other {
     }
 }
 
-/// The ledger rows of `destination` in the newest epoch that has any.
+/// The ledger rows of `destination` in the newest epoch that has any. Under the lane's own name, only those of an earlier
+/// destination.
 async fn rows(
     factory: &dyn SinkFactory,
     context: &SinkContext,
@@ -187,7 +188,14 @@ async fn rows(
 ) -> Result<Vec<LedgerRow>, Unavailable> {
     for epoch in (1..=context.epoch).rev() {
         let who = LedgerOf { origin: context.origin.to_string(), epoch, destination: destination.to_owned() };
-        let rows = factory.ledger(&who).await?.unwrap_or_default();
+        let mut rows = factory.ledger(&who).await?.unwrap_or_default();
+        let is_current = |generation| {
+            generation >= context.generation
+                || context.former.iter().any(|old| old.counts && old.generation == generation)
+        };
+        rows.retain(|row| {
+            *destination != *context.destination || (epoch == context.epoch && !is_current(row.generation))
+        });
         if !rows.is_empty() {
             return Ok(rows);
         }

@@ -31,10 +31,24 @@ pub struct Predecessor {
     unsettled: Vec<(Route, BTreeMap<Line, BlockedLine>)>,
     /// The lane assignments whose ledger rows count for those events.
     splits: Vec<(i64, Split)>,
-    /// If it was forgotten, the successor's filters. Only topics that were added to them count as moved: a destination that
-    /// began with a topic gets all of it.
-    forgotten: Option<Vec<Routing>>,
+    forgotten: Option<Forgotten>,
     is_held: bool,
+}
+
+/// Which topics of a forgotten destination count as moved. A destination that began with any other topic gets all of it.
+#[derive(Clone, Debug)]
+struct Forgotten {
+    /// The successor's filters. A topic counts if it was added to them.
+    filters: Vec<Routing>,
+    /// The former and the configured filters of the destinations that are not forgotten. A topic counts if it moves on from one.
+    moves: Vec<(Routing, Routing)>,
+}
+
+impl Forgotten {
+    fn has_moved(&self, event: &Event) -> bool {
+        self.filters.iter().any(|filter| !filter.takes(event))
+            || self.moves.iter().any(|(former, configured)| former.takes(event) && !configured.takes(event))
+    }
 }
 
 impl Predecessor {
@@ -90,8 +104,10 @@ impl Predecessor {
     }
 
     fn has_moved(&self, event: &Event) -> bool {
-        let added = self.forgotten.as_ref().is_none_or(|filters| filters.iter().any(|filter| !filter.takes(event)));
-        added && event.seq > self.reapplied && event.only_for.is_none() && !self.configured.takes(event)
+        self.forgotten.as_ref().is_none_or(|forgotten| forgotten.has_moved(event))
+            && event.seq > self.reapplied
+            && event.only_for.is_none()
+            && !self.configured.takes(event)
     }
 
     /// Ends the open routes at what their lanes have settled, except where a relay may still hold the lane.
@@ -114,7 +130,7 @@ impl Predecessor {
 }
 
 /// The destinations that may have applied events which are now for `successor`: some of `others`, given with their
-/// configured filters, and those that are no longer configured.
+/// configured filters, and those that are no longer configured. One of the latter may have had the successor's own name.
 pub fn predecessors(
     store: &dyn RouteState,
     successor: &str,
@@ -123,15 +139,19 @@ pub fn predecessors(
     let _snapshot = store.begin_read(DOING)?;
     let (history, reapplied, mut found) = (History::load(store)?, store.reapplied_upto(successor)?, Vec::new());
     let names: BTreeSet<&str> = history.recorded().iter().map(Route::destination).collect();
-    for name in names.into_iter().filter(|name| *name != successor) {
-        let (kept, lane) = (others.iter().find(|other| other.destination == name), history.lanes_of(name).next());
+    for name in names {
+        let is_own = name == successor;
+        let kept = others.iter().find(|other| other.destination == name && !is_own);
+        let lane = history.lanes_of(name).next().filter(|_| !is_own);
         let configured = kept.cloned().unwrap_or_else(|| routes::nothing(name));
         let is_former = |route: &&Route| route.routing.statements_only && !route.has_filter_of(&configured);
-        let routes: Vec<Route> = history.of(name).filter(is_former).cloned().collect();
+        let ended = history.of(name).filter(|route| !is_own || route.through.is_some());
+        let routes: Vec<Route> = ended.filter(is_former).cloned().collect();
         if routes.is_empty() || lane.map_or(kept.is_some(), |at| !at.has_ledger) {
             continue;
         }
-        let forgotten = lane.is_none().then(|| history.of(successor).map(|route| route.routing.clone()).collect());
+        let filters = history.of(successor).filter(|_| !is_own).map(|route| route.routing.clone());
+        let forgotten = lane.is_none().then(|| Forgotten { filters: filters.collect(), moves: Vec::new() });
         let is_held = history.lanes_of(name).any(|at| at.holder.is_some());
         let mut other = Predecessor {
             configured,
@@ -142,16 +162,24 @@ pub fn predecessors(
             forgotten,
             is_held,
         };
-        if kept.is_none() {
+        if kept.is_none() && !is_own {
             other.end_routes(store, &history)?;
         }
         found.push(other);
     }
+    let mut moves = Vec::new();
+    for other in found.iter().filter(|other| !other.is_forgotten()) {
+        moves.extend(other.routes.iter().map(|route| (route.routing.clone(), other.configured.clone())));
+    }
+    found.retain(|other| other.destination() != successor || !moves.is_empty());
+    for forgotten in found.iter_mut().filter_map(|other| other.forgotten.as_mut()) {
+        forgotten.moves.clone_from(&moves);
+    }
     Ok(found)
 }
 
-/// Whether `successor` has yet to settle an event up to `last` that `old` took. Until it has, it needs the state of `old` to
-/// skip the statements that are already applied.
+/// Whether `successor` has yet to settle an event up to `last` that `old` took, or any that it inherited from a forgotten destination.
+/// Until it has, it needs the state of `old` to skip the statements that are already applied.
 pub fn is_taking_over(store: &dyn RouteState, old: &str, successor: &Routing, last: Seq) -> Result<bool, StoreError> {
     let _snapshot = store.begin_read(DOING)?;
     let (history, mut lanes, mut found) = (History::load(store)?, Vec::new(), false);
@@ -160,10 +188,19 @@ pub fn is_taking_over(store: &dyn RouteState, old: &str, successor: &Routing, la
             lanes.push(LaneView::load(store, at)?);
         }
     }
-    each_event(store, Seq::ZERO, last, |envelope| {
+    each_event(store, Seq::ZERO, Seq(i64::MAX), |envelope| {
         let event = envelope.event();
+        let is_inherited = |route: &Route| {
+            route.routing.statements_only
+                && route.through.is_some()
+                && (route.destination() == successor.destination
+                    || history.lanes_of(route.destination()).next().is_none())
+                && history.of(old).any(|own| own.routing.takes(&event))
+        };
         found = successor.takes(&event)
-            && history.takers(&event).any(|route| route.destination() == old)
+            && history
+                .takers(&event)
+                .any(|route| (route.destination() == old && event.seq <= last) || is_inherited(route))
             && lanes.iter().find(|lane| lane.owns(&event)).is_none_or(|lane| lane.is_pending(&event));
         Ok(if found { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;

@@ -131,6 +131,10 @@ impl CursorAdmin for SqliteTx<'_> {
         self.run(DOING, sql, values)
     }
 
+    fn disown_splits(&self, destination: &str) -> Result<(), StoreError> {
+        self.run(DOING, "UPDATE main.litepost_split SET newest = 0 WHERE destination = ?1", [destination])
+    }
+
     fn delete_splits(&self, destination: &str, before: Millis, settled: Seq) -> Result<(), StoreError> {
         let sql = "DELETE FROM main.litepost_split WHERE destination = ?1 AND ended_at < ?2 AND newest <= ?3";
         self.run(DOING, sql, params![destination, before.0, settled.0])
