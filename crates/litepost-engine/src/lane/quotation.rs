@@ -1,6 +1,6 @@
 //! Finds where a destination's error quotes an event's payload.
 //!
-//! Destinations reformat what they echo, so both texts are compared without escapes, quotes, spaces and case.
+//! Destinations reformat what they echo, so both texts are compared without escapes, quotes, spaces and case, and with `=` and `=>` as `:`.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -12,6 +12,8 @@ const BYTES_MIN: usize = 4;
 const PREFIX_BYTES: usize = 12;
 /// A member of a JSON object is recognised by its name and this much of its value.
 const VALUE_BYTES: usize = 4;
+/// Outside its object, a shorter member would match by chance.
+const LONE_MEMBER_BYTES_MIN: usize = 8;
 const ENTITIES: [(&str, u8); 5] =
     [("&quot;", b'"'), ("&apos;", b'\''), ("&amp;", b'&'), ("&lt;", b'<'), ("&gt;", b'>')];
 
@@ -19,11 +21,14 @@ const ENTITIES: [(&str, u8); 5] =
 pub(super) fn without_payload(error: &str, payload: &[u8]) -> String {
     let start = |text: &[u8], length: usize| content(text).map(|(_, byte)| byte).take(length).collect::<Vec<u8>>();
     let members: BTreeMap<String, &RawValue> = serde_json::from_slice(payload).unwrap_or_default();
-    // An echoed object may begin with any of its members.
-    let members = members.iter().map(|(name, value)| {
-        [start(format!("{{{name}:").as_bytes(), usize::MAX), start(value.get().as_bytes(), VALUE_BYTES)].concat()
-    });
-    let starts: HashSet<Vec<u8>> = members.chain([start(payload, PREFIX_BYTES)]).collect();
+    let mut starts = HashSet::from([start(payload, PREFIX_BYTES)]);
+    // An echoed object may begin with any of its members. An excerpt, a form or another language's map has no brace before it.
+    for (name, value) in members {
+        let value = start(value.get().as_bytes(), VALUE_BYTES);
+        let member = [&start(format!("{name}:").as_bytes(), usize::MAX)[..], &value].concat();
+        starts.insert([b"{", &member[..]].concat());
+        starts.extend((!value.is_empty() && member.len() >= LONE_MEMBER_BYTES_MIN).then_some(member));
+    }
     let lengths: HashSet<usize> = starts.iter().map(Vec::len).filter(|length| *length >= BYTES_MIN).collect();
 
     let (offsets, text): (Vec<usize>, Vec<u8>) = content(error.as_bytes()).unzip();
@@ -41,9 +46,9 @@ fn content(text: &[u8]) -> impl Iterator<Item = (usize, u8)> {
         let (offset, first) = (at, *text.get(at)?);
         let (length, bytes) = unescape(&text[at..]).unwrap_or_else(|| (1, vec![first]));
         at += length;
-        Some(bytes.into_iter().map(move |byte| (offset, byte.to_ascii_lowercase())))
+        Some(bytes.into_iter().map(move |byte| (offset, if byte == b'=' { b':' } else { byte.to_ascii_lowercase() })))
     });
-    spellings.flatten().filter(|(_, byte)| !byte.is_ascii_whitespace() && !b"\"'\\+".contains(byte))
+    spellings.flatten().filter(|(_, byte)| !byte.is_ascii_whitespace() && !b"\"'\\+>".contains(byte))
 }
 
 /// The length and the value of the escape at the start of `text`: of JSON, a string or bytes literal, HTML or a URL.
@@ -88,6 +93,10 @@ mod tests {
             (r#"422: [{"input": {"email": "ada@example.com"}}]"#, r#"422: [{"input": [payload]"#),
             ("<pre>{&quot;email&quot;:&#34;ada@example.com&#x22;}</pre>", "<pre>[payload]"),
             ("302: /error?body=%7B%22email%22%3A+%22ada%40example.com", "302: /error?body=[payload]"),
+            ("bad email=ada%40example.com", "bad [payload]"),
+            (r#"bad {"email"=>"ada@example.com"}"#, "bad [payload]"),
+            ("bad map[email:ada@example.com]", "bad map[[payload]"),
+            (r#"near: , "email": "ada@example.com"}"#, r#"near: , "[payload]"#),
             ("422: email is invalid", "422: email is invalid"),
         ] {
             assert_eq!(without_payload(error, payload), logged);
