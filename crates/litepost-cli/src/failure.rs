@@ -133,8 +133,7 @@ impl From<OperationError> for Failure {
             OperationError::UnknownDeadLetter(_) => "run `litepost dead list` to see the IDs",
             OperationError::Unchanged => "run `litepost dead replay ID` to send it unchanged",
             OperationError::NotACopy => {
-                "if it was restored in place (by SQLite's backup API, or its newest events are missing), add \
-                 --in-place"
+                "if it was restored in place from a backup, or its newest events are missing, add --in-place"
             }
         };
         Self::user(message, hint)

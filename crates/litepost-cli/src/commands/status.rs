@@ -92,7 +92,7 @@ fn tell(
 ) -> Result<(), Failure> {
     let mut out = Out::new();
     if rows.is_empty() {
-        out.line("no destinations: no relay has run on this file yet, or the configuration names none")?;
+        out.line("no destinations: no relay has run on this outbox yet, or the configuration names none")?;
     } else {
         table(rows, &mut out)?;
     }

@@ -89,7 +89,7 @@ fn first_line(screen: &Screen) -> Line<'static> {
 
 fn destinations(frame: &mut Frame<'_>, screen: &Screen, area: Rect) {
     if screen.rows.is_empty() {
-        let text = "no destinations: no relay has run on this file yet, or the configuration names none";
+        let text = "no destinations: no relay has run on this outbox yet, or the configuration names none";
         frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), area);
         return;
     }
