@@ -59,6 +59,22 @@ fn holders_that_do_not_catch_up_keep_the_record() {
 }
 
 #[test]
+fn rotations_without_a_write_keep_the_record() {
+    let desk = rotated_after_a_crash();
+    for turn in 0..4 {
+        for journal in std::fs::read_dir(desk.path("")).unwrap().map(|entry| entry.unwrap().path()) {
+            if journal.extension().is_some_and(|extension| extension == "lines") {
+                std::fs::remove_file(journal).unwrap();
+            }
+        }
+        lose_progress(&desk);
+        desk.drain_everything();
+        assert_eq!(lines(&desk, "out.jsonl"), 0, "{turn}");
+        std::fs::rename(desk.path("out.jsonl"), desk.path(&format!("empty.{turn}"))).unwrap();
+    }
+}
+
+#[test]
 fn a_rewind_fills_a_new_file_also_after_a_crash() {
     let desk = rotated_after_a_crash();
     let mut operator = Operator::open(&SqliteStore::new(desk.path("shop.db")), Who::default()).unwrap();

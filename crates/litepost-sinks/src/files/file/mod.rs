@@ -106,7 +106,6 @@ impl SinkFactory for Factory {
             };
             sink.blocking(|_, trail, path, sync| {
                 trail.resume(path, sync);
-                trail.note(path);
                 Ok(())
             })
             .await?;
@@ -187,12 +186,8 @@ impl Sink for FileSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
             let (events, format, origin) = (batch.events.clone(), self.format, Arc::clone(&self.origin));
-            let written = self
-                .blocking(move |file, trail, path, _| {
-                    trail.note(path);
-                    append(file, trail, &events, format, &origin)
-                })
-                .await;
+            let written =
+                self.blocking(move |file, trail, path, _| append(file, (trail, path), &events, format, &origin)).await;
             let outcome = match written {
                 Ok(()) => Outcome::Delivered,
                 Err(unavailable) => Outcome::Unavailable(unavailable),
@@ -209,7 +204,7 @@ impl Sink for FileSink {
 
 fn append(
     file: &mut EventFile,
-    trail: &mut Trail,
+    (trail, path): (&mut Trail, &Path),
     events: &[EventRef],
     format: Format,
     origin: &str,
@@ -227,6 +222,9 @@ fn append(
         } else {
             fresh.push(identity);
         }
+    }
+    if !fresh.is_empty() {
+        trail.note(path);
     }
     file.append(&lines, &fresh)?;
     trail.stored(&all, !fresh.is_empty());
