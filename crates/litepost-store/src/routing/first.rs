@@ -11,7 +11,7 @@ use super::group::members;
 use super::lane::LaneView;
 use super::ranges::{gapless_end, up_to};
 use super::routes::{self, History, Route};
-use super::{BAD_SETTING, Configured, RouteState, oldest_stored, topics, unrouted, writers};
+use super::{BAD_SETTING, Configured, RouteState, gains, oldest_stored, topics, unrouted, writers};
 use crate::StoreError;
 use crate::lanes::{Routing, Start};
 
@@ -39,7 +39,7 @@ pub(super) fn routes(
         let is_new = if is_fresh { !starts_now && !routing.topics.is_internal() } else { is_known }
             && oldest_stored(store)?.is_some_and(|seq| seq <= lane.top());
         // It gains a topic by a change, like an existing destination, if it may have to wait: another destination gains the topic
-        // too, or gives it up while it holds a key, or is a writer.
+        // too, or cannot give it up yet, or is a writer.
         let held = if is_fresh { held_topics(store, history, wanted, &routing)? } else { Vec::new() };
         let mut own = Vec::new();
         for pattern in topics::patterns(&routing.topics) {
@@ -56,7 +56,7 @@ pub(super) fn routes(
     Ok(found)
 }
 
-/// The topics that destinations of the same kind as `heir` give up while they hold a key behind a dead letter.
+/// The topics that destinations of the same kind as `heir` give up, and that cannot move yet.
 fn held_topics(
     store: &dyn RouteState,
     history: &History,
@@ -66,8 +66,11 @@ fn held_topics(
     let mut found = Vec::new();
     for (at, route) in history.open().filter(|(_, route)| route.routing.statements_only == heir.statements_only) {
         let lost = topics::lost(&route.routing, wanted);
-        if !lost.is_empty() && LaneView::load(store, at)?.holds().next().is_some() {
-            found.extend(lost);
+        if topics::overlap(&lost, &topics::patterns(&heir.topics)) {
+            match gains::require_movable(store, (&LaneView::load(store, at)?, route), (history, wanted)) {
+                Err(StoreError::Refused { .. }) => found.extend(lost),
+                other => other?,
+            }
         }
     }
     Ok(found)

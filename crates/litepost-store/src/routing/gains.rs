@@ -88,9 +88,9 @@ impl<'a> Sources<'a> {
     }
 }
 
-/// Fails if a topic moves away from a lane that holds a key, or a table from one that has a pending replay of it. Dead letters and
-/// replays belong to their destination, so they cannot follow, and the later events would overtake them.
-fn require_movable(
+/// Fails if a topic moves away from a lane that holds a key, or has a pending replay of the topic. Dead letters and replays
+/// belong to their destination, so they cannot follow, and the later events would overtake them.
+pub(super) fn require_movable(
     store: &dyn RouteState,
     (lane, route): (&LaneView<'_>, &Route),
     (history, wanted): (&History, &[Configured]),
@@ -121,9 +121,6 @@ fn require_movable(
                 `litepost resume D --key KEY` (for a topic, `--topic TOPIC`)",
         });
     }
-    if !route.routing.statements_only {
-        return Ok(());
-    }
     each_event(store, lane.floor(), Seq(i64::MAX), |envelope| {
         let event = envelope.event();
         let is_replay = event.only_for.is_some() && route.accepts(&event) && route.routing.topics.matches(&event.topic);
@@ -135,7 +132,10 @@ fn require_movable(
             return Ok(ControlFlow::Continue(()));
         }
         Err(StoreError::Refused {
-            message: format!("event {} is a replay that {name} must receive before its table moves", event.seq),
+            message: format!(
+                "event {} is a replay that {name} must receive before its table or topic moves",
+                event.seq
+            ),
             way_out: "run the relay with the previous configuration until it is delivered, or give it up with `litepost skip`",
         })
     })
