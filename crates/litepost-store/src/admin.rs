@@ -113,8 +113,8 @@ pub trait CursorAdmin {
     /// Inserts a former lane assignment that ends now, or updates its `counts` and `reached`.
     fn save_split(&self, destination: &str, former: &FormerSplit) -> Result<(), StoreError>;
 
-    /// Keeps the former lane assignments from counting as a rewind of a later destination with this name.
-    fn disown_splits(&self, destination: &str) -> Result<(), StoreError>;
+    /// Keeps a later destination with this name from taking over the routes, or the former lane assignments as a rewind.
+    fn disown(&self, destination: &str) -> Result<(), StoreError>;
 
     /// Deletes the former lane assignments that ended before `before`, when the log had no event after `settled`.
     fn delete_splits(&self, destination: &str, before: Millis, settled: Seq) -> Result<(), StoreError>;

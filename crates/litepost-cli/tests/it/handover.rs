@@ -150,6 +150,73 @@ fn a_table_moves_again_after_its_first_destination_was_forgotten() {
     }
 }
 
+/// Configures `NAME:DATABASE:TABLES`, with one letter per table.
+fn configure_all(place: &Place, destinations: &str) {
+    let one = |text: &str| {
+        let [name, database, tables] = text.split(':').collect::<Vec<_>>()[..] else { panic!("{text}") };
+        let tables: Vec<String> = tables.chars().map(String::from).collect();
+        format!("[app.shop.db.{name}]\ntype = 'sqlite'\ntables = {tables:?}\nconnection.path = '{database}.db'\n")
+    };
+    let destinations: String = destinations.split(' ').map(one).collect();
+    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{KEYS}\n{destinations}"));
+}
+
+/// Each step is `forget NAME …`, a configuration that is only written (`!`), or one that also delivers the next number.
+fn after_steps(steps: &[&str]) -> [Vec<i64>; 2] {
+    let (place, mut next) = (shop(""), 1..);
+    std::fs::copy(place.path("copy.db"), place.path("other.db")).unwrap();
+    for step in steps {
+        if step.starts_with("forget") {
+            place.good(&step.split(' ').collect::<Vec<_>>());
+        } else if let Some(configuration) = step.strip_prefix('!') {
+            configure_all(&place, configuration);
+        } else {
+            configure_all(&place, step);
+            write(&place, &[("t", "k", next.next().unwrap())]);
+            settle(&place);
+        }
+    }
+    ["copy.db", "other.db"].map(|database| numbers(&place, database))
+}
+
+#[test]
+fn a_reused_name_has_nothing_of_the_forgotten_destination() {
+    let elsewhere =
+        ["x:copy:t y:copy:u", "y:copy:ut", "forget shop.x", "y:copy:u x:other:v", "y:copy:u x:other:v z:other:t"];
+    assert_eq!(after_steps(&elsewhere), [vec![1, 2], vec![1, 2, 3, 4]]);
+    let back = ["x:copy:t", "!y:other:u", "forget shop.x", "x:other:t", "z:copy:t"];
+    assert_eq!(after_steps(&back), [vec![1, 2, 3], vec![1, 2]]);
+}
+
+#[test]
+fn forget_reapplies_after_an_earlier_move() {
+    let steps =
+        ["y:copy:ut", "y:copy:u z:copy:t", "!y:copy:u w:copy:t", "forget shop.z --reapply", "y:copy:u w:copy:t"];
+    assert_eq!(after_steps(&steps)[0], [1, 2, 2, 3]);
+}
+
+#[test]
+fn a_topic_with_a_pending_replay_waits_before_it_moves_between_sinks() {
+    let place = shop("");
+    let configure = |name: &str| {
+        let sink = format!("[app.shop.sink.{name}]\ntype = 'file'\nconnection.path = '{name}.jsonl'\n");
+        place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{sink}"));
+    };
+    configure("old");
+    run(&place);
+    write(&place, &[("b", "k", 1)]);
+    place.good(&["skip", "shop.old", "1"]);
+    run(&place);
+    place.good(&["dead", "replay", "--destination", "shop.old"]);
+    write(&place, &[("b", "k", 2)]);
+    configure("new");
+    assert_eq!(place.litepost(&["run", "--until-idle"]).code, 1);
+    assert!(place.litepost(&["status"]).says("event 2 is a replay that shop.old must receive"));
+    place.good(&["skip", "shop.old", "2"]);
+    run(&place);
+    assert!(std::fs::read_to_string(place.path("new.jsonl")).unwrap().contains(r#""seq":3"#));
+}
+
 #[test]
 fn a_topic_with_a_held_key_waits_before_it_moves_between_sinks() {
     for (before, after) in [("'a', 'b'", "'a'"), ("'b*'", "'a'"), ("'b'", "")] {

@@ -126,7 +126,8 @@ impl CursorAdmin for PostgresSnapshot<'_> {
         self.run(DOING, sql, values)
     }
 
-    fn disown_splits(&self, destination: &str) -> Result<(), StoreError> {
+    fn disown(&self, destination: &str) -> Result<(), StoreError> {
+        routing::disown(&*self.tx, destination)?;
         self.run(DOING, "UPDATE litepost_split SET newest = 0 WHERE destination = $1", &[&destination])
     }
 

@@ -11,6 +11,7 @@ use litepost_core::{HeaderFilter, Seq, TopicFilter, Unavailable, UnavailableKind
 use litepost_store::Snapshot;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::operations::{Delivered, delivered_with_ledger};
+use litepost_store::routing::first_era;
 use litepost_store::snapshot::Identity;
 
 use crate::config::{Config, Destination, OutboxFile, Policy, Start};
@@ -177,9 +178,12 @@ impl Detector {
 
     /// Whether `old` has a ledger in this target, and has applied events that this destination takes.
     async fn would_repeat(&self, known: &Known, old: &Delivered) -> Result<bool, Unavailable> {
+        let name = old.destination.clone();
+        let first = self.in_file(move |this, _| first_era(&*this.outbox.store().route_state()?, &name)).await?;
         // After `litepost adopt` its rows are those of an earlier epoch.
         for epoch in (1..=known.epoch).rev() {
-            let rows = self.rows(known, &old.destination, epoch).await?;
+            let mut rows = self.rows(known, &old.destination, epoch).await?;
+            rows.retain(|row| (epoch, row.generation) >= first);
             if rows.is_empty() {
                 continue;
             }

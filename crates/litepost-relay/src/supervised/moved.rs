@@ -116,7 +116,7 @@ impl Moved {
                     continue;
                 }
                 if other.rows.is_none() {
-                    other.rows = Some(rows(&*self.factory, &self.context, other.predecessor.destination()).await?);
+                    other.rows = Some(rows(&*self.factory, &self.context, &other.predecessor).await?);
                 }
                 if lane.is_some_and(|lane| other.has_applied(event, lane))
                     || unsettled.is_some_and(|(rows, in_order)| other.shows(event, &rows, in_order))
@@ -179,23 +179,16 @@ impl Other {
     }
 }
 
-/// The ledger rows of `destination` in the newest epoch that has any. Under the lane's own name, only those of an earlier
-/// destination.
+/// The ledger rows of `other` in the newest epoch that has any.
 async fn rows(
     factory: &dyn SinkFactory,
     context: &SinkContext,
-    destination: &str,
+    other: &Predecessor,
 ) -> Result<Vec<LedgerRow>, Unavailable> {
     for epoch in (1..=context.epoch).rev() {
-        let who = LedgerOf { origin: context.origin.to_string(), epoch, destination: destination.to_owned() };
+        let who = LedgerOf { origin: context.origin.to_string(), epoch, destination: other.destination().to_owned() };
         let mut rows = factory.ledger(&who).await?.unwrap_or_default();
-        let is_current = |generation| {
-            generation >= context.generation
-                || context.former.iter().any(|old| old.counts && old.generation == generation)
-        };
-        rows.retain(|row| {
-            *destination != *context.destination || (epoch == context.epoch && !is_current(row.generation))
-        });
+        rows.retain(|row| other.wrote((epoch, row.generation)));
         if !rows.is_empty() {
             return Ok(rows);
         }

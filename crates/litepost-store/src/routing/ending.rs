@@ -46,6 +46,14 @@ pub fn close(store: &dyn RouteState, destination: &str, settled: &[(u32, SeqRang
     count_restart(store, destination)
 }
 
+/// Marks the routes of a destination as forgotten, once it has the lane assignment that a later one of its name will start with.
+pub fn disown(store: &dyn RouteState, destination: &str) -> Result<(), StoreError> {
+    let has_ledger = store.lane_positions()?.iter().any(|at| at.destination == destination && at.has_ledger);
+    let end =
+        if has_ledger { (number(store, "epoch")?, store.load_lane(destination, 0)?.1.generation) } else { (0, 0) };
+    update_all(store, destination, |route| route.forgotten = route.forgotten.or(Some(end)))
+}
+
 /// What the lanes of a destination have settled, before and after they are replaced.
 #[derive(Debug)]
 pub struct SettledByLanes {

@@ -4,14 +4,14 @@
 //! Invariants: nothing is written; an event is attributed to a destination only if its cursor or its ledger shows that.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use litepost_core::pipeline::BlockedLine;
 use litepost_core::{Event, Line, Seq, Split};
 
 use super::lane::LaneView;
 use super::ranges::top;
-use super::routes::{self, History, Route};
+use super::routes::{self, Era, History, Route};
 use super::{RouteState, each_event};
 use crate::StoreError;
 use crate::lanes::{Routing, holder_is_gone};
@@ -31,6 +31,8 @@ pub struct Predecessor {
     unsettled: Vec<(Route, BTreeMap<Line, BlockedLine>)>,
     /// The lane assignments whose ledger rows count for those events.
     splits: Vec<(i64, Split)>,
+    /// Which of the ledger rows under its name are its own.
+    eras: Range<Era>,
     forgotten: Option<Forgotten>,
     is_held: bool,
 }
@@ -40,14 +42,18 @@ pub struct Predecessor {
 struct Forgotten {
     /// The successor's filters. A topic counts if it was added to them.
     filters: Vec<Routing>,
-    /// The former and the configured filters of the destinations that are not forgotten. A topic counts if it moves on from one.
-    moves: Vec<(Routing, Routing)>,
+    /// The former routes and the configured filters of the destinations that are not forgotten. An event also counts if one of
+    /// them passed it while it had the topic, and then gave the topic up.
+    moves: Vec<(Route, Routing)>,
 }
 
 impl Forgotten {
     fn has_moved(&self, event: &Event) -> bool {
-        self.filters.iter().any(|filter| !filter.takes(event))
-            || self.moves.iter().any(|(former, configured)| former.takes(event) && !configured.takes(event))
+        let moves_on = |(former, configured): &(Route, Routing)| {
+            let was_passed = former.through.as_ref().is_none_or(|through| through.contains(event.seq));
+            was_passed && former.accepts(event) && !configured.takes(event)
+        };
+        self.filters.iter().any(|filter| !filter.takes(event)) || self.moves.iter().any(moves_on)
     }
 }
 
@@ -63,6 +69,13 @@ impl Predecessor {
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.is_held
+    }
+
+    /// Whether it wrote a ledger row that has its name, rather than an earlier or later destination.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn wrote(&self, row: Era) -> bool {
+        self.eras.contains(&row)
     }
 
     /// The lane that settled the event under an earlier filter.
@@ -138,40 +151,43 @@ pub fn predecessors(
 ) -> Result<Vec<Predecessor>, StoreError> {
     let _snapshot = store.begin_read(DOING)?;
     let (history, reapplied, mut found) = (History::load(store)?, store.reapplied_upto(successor)?, Vec::new());
-    let names: BTreeSet<&str> = history.recorded().iter().map(Route::destination).collect();
-    for name in names {
-        let is_own = name == successor;
-        let kept = others.iter().find(|other| other.destination == name && !is_own);
-        let lane = history.lanes_of(name).next().filter(|_| !is_own);
+    // One name may have belonged to several destinations.
+    let all: BTreeSet<(&str, Option<Era>)> =
+        history.recorded().iter().map(|route| (route.destination(), route.forgotten)).collect();
+    let mut moves = Vec::new();
+    for (name, end) in all.into_iter().filter(|one| *one != (successor, None)) {
+        let kept = others.iter().find(|other| other.destination == name && end.is_none());
+        let lane = history.lanes_of(name).next().filter(|_| end.is_none());
         let configured = kept.cloned().unwrap_or_else(|| routes::nothing(name));
-        let is_former = |route: &&Route| route.routing.statements_only && !route.has_filter_of(&configured);
-        let ended = history.of(name).filter(|route| !is_own || route.through.is_some());
-        let routes: Vec<Route> = ended.filter(is_former).cloned().collect();
+        let is_former = |route: &&Route| {
+            route.forgotten == end && route.routing.statements_only && !route.has_filter_of(&configured)
+        };
+        let routes: Vec<Route> = history.of(name).filter(is_former).cloned().collect();
         if routes.is_empty() || lane.map_or(kept.is_some(), |at| !at.has_ledger) {
             continue;
         }
-        let filters = history.of(successor).filter(|_| !is_own).map(|route| route.routing.clone());
-        let forgotten = lane.is_none().then(|| Forgotten { filters: filters.collect(), moves: Vec::new() });
-        let is_held = history.lanes_of(name).any(|at| at.holder.is_some());
+        let own = history.of(successor).filter(|route| name != successor && route.forgotten.is_none());
+        let filters = own.map(|route| route.routing.clone()).collect();
+        let end = end.unwrap_or((i64::MAX, 0));
+        let start = history.of(name).filter_map(|route| route.forgotten).filter(|earlier| *earlier < end).max();
         let mut other = Predecessor {
             configured,
             routes,
             reapplied,
             unsettled: Vec::new(),
             splits: Vec::new(),
-            forgotten,
-            is_held,
+            eras: start.unwrap_or_default()..end,
+            forgotten: lane.is_none().then(|| Forgotten { filters, moves: Vec::new() }),
+            is_held: lane.is_some() && history.lanes_of(name).any(|at| at.holder.is_some()),
         };
-        if kept.is_none() && !is_own {
+        if kept.is_none() && lane.is_some() {
             other.end_routes(store, &history)?;
+        }
+        if lane.is_some() {
+            moves.extend(other.routes.iter().map(|route| (route.clone(), other.configured.clone())));
         }
         found.push(other);
     }
-    let mut moves = Vec::new();
-    for other in found.iter().filter(|other| !other.is_forgotten()) {
-        moves.extend(other.routes.iter().map(|route| (route.routing.clone(), other.configured.clone())));
-    }
-    found.retain(|other| other.destination() != successor || !moves.is_empty());
     for forgotten in found.iter_mut().filter_map(|other| other.forgotten.as_mut()) {
         forgotten.moves.clone_from(&moves);
     }
@@ -192,9 +208,7 @@ pub fn is_taking_over(store: &dyn RouteState, old: &str, successor: &Routing, la
         let event = envelope.event();
         let is_inherited = |route: &Route| {
             route.routing.statements_only
-                && route.through.is_some()
-                && (route.destination() == successor.destination
-                    || history.lanes_of(route.destination()).next().is_none())
+                && (route.forgotten.is_some() || history.lanes_of(route.destination()).next().is_none())
                 && history.of(old).any(|own| own.routing.takes(&event))
         };
         found = successor.takes(&event)

@@ -16,6 +16,9 @@ use crate::lanes::Routing;
 
 const VERSION: &str = "routes_version";
 
+/// An epoch and a lane assignment. They order the ledger rows that were written under one name.
+pub type Era = (i64, i64);
+
 /// One filter of one lane, and the positions it applies to.
 #[derive(Clone, Debug)]
 pub(super) struct Route {
@@ -34,6 +37,8 @@ pub(super) struct Route {
     pub(super) is_new: bool,
     /// A change has begun. The lane delivers nothing, and its cursor is exact, for as long as it has this fencing token.
     pub(super) stopped: Option<i64>,
+    /// Set when its destination is forgotten. The ledger rows from here on belong to a later one with the same name.
+    pub(super) forgotten: Option<Era>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -53,6 +58,8 @@ struct Stored {
     #[serde(default)]
     doubt_upto: i64,
     stopped: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    forgotten: Option<Era>,
 }
 
 impl Route {
@@ -69,6 +76,7 @@ impl Route {
             doubt_upto: Seq::ZERO,
             is_new: false,
             stopped: None,
+            forgotten: None,
         }
     }
 
@@ -123,6 +131,7 @@ impl Route {
             doubt_upto: Seq(stored.doubt_upto),
             is_new: stored.recheck_at.is_some(),
             stopped: stored.stopped,
+            forgotten: stored.forgotten,
         })
     }
 
@@ -140,6 +149,7 @@ impl Route {
             ended_at: self.ended_at.0,
             doubt_upto: self.doubt_upto.0,
             stopped: self.stopped,
+            forgotten: self.forgotten,
         }
     }
 }
@@ -194,6 +204,11 @@ pub fn has_taken(store: &dyn RouteState, destination: &str, event: &Event) -> Re
     let history = History::load(store)?;
     let is_recorded = history.of(destination).next().is_some();
     Ok(is_recorded.then(|| history.is_taken_by(destination, event)))
+}
+
+/// The first ledger rows that belong to the present destination of this name.
+pub fn first_era(store: &dyn RouteState, destination: &str) -> Result<Era, StoreError> {
+    Ok(History::load(store)?.of(destination).filter_map(|route| route.forgotten).max().unwrap_or_default())
 }
 
 /// Changes the routes of one lane.

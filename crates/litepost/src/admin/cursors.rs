@@ -131,7 +131,8 @@ impl CursorAdmin for SqliteTx<'_> {
         self.run(DOING, sql, values)
     }
 
-    fn disown_splits(&self, destination: &str) -> Result<(), StoreError> {
+    fn disown(&self, destination: &str) -> Result<(), StoreError> {
+        routing::disown(&Routes(self.connection), destination)?;
         self.run(DOING, "UPDATE main.litepost_split SET newest = 0 WHERE destination = ?1", [destination])
     }
 
