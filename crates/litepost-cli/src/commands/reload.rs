@@ -79,10 +79,11 @@ pub(crate) fn run(command: &Reload) -> Result<(), Failure> {
     let mut answers = BTreeMap::new();
     while answers.len() < pids.len() {
         for (file, &seen) in &before {
-            for deed in deeds(file).into_iter().filter(|deed| deed.audit_id > seen && deed.action == RELOAD) {
-                let pid = deed.detail["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok()).unwrap_or_default();
+            for entry in audit_entries(file).into_iter().filter(|entry| entry.audit_id > seen && entry.action == RELOAD)
+            {
+                let pid = entry.detail["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok()).unwrap_or_default();
                 if pids.contains(&pid) {
-                    let mut detail = deed.detail;
+                    let mut detail = entry.detail;
                     detail.as_object_mut().map(|detail| detail.remove("pid"));
                     answers.entry(pid).or_insert(detail);
                 }
@@ -234,13 +235,13 @@ fn find_relays(pid: Option<u32>, files: &[Location], timeout: Duration) -> Resul
     ))
 }
 
-fn deeds(file: &Location) -> Vec<AuditEntry> {
+fn audit_entries(file: &Location) -> Vec<AuditEntry> {
     // A file that is locked or being made is looked at again.
     store::read(file, |snapshot| snapshot.audit_entries(None, None, DEEDS)).unwrap_or_default()
 }
 
 fn newest(file: &Location) -> i64 {
-    deeds(file).last().map_or(0, |deed| deed.audit_id)
+    audit_entries(file).last().map_or(0, |entry| entry.audit_id)
 }
 
 fn signal(pid: u32) -> Result<(), Failure> {
