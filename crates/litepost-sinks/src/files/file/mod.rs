@@ -30,7 +30,7 @@ pub(crate) const TYPE: SinkType = SinkType {
     summary: "appends JSON lines to a file",
     acknowledged: "the lines are synced to disk (with `sync = false`, written to the operating system)",
     duplicates: "none while only one relay writes the file. Events resent after a crash are detected, \
-        also after a rotation",
+        also if the file was renamed within its directory",
     statements: false,
     connection_schema: || schemars::schema_for!(Connection),
     build,
