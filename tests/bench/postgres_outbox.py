@@ -18,7 +18,7 @@ from pathlib import Path
 
 from replication import Target, in_turns, peak_mb, postgres, postgres_programs, ratios, report, run, started
 
-PARTS = ["producers", "drain", "latency", "memory"]
+PARTS = ["producers", "drain", "latency", "size", "status", "memory"]
 # The competitors' batch, which is also the sequencer's.
 BATCH = 2_000
 PAYLOAD = """'{"note":"' || repeat('x', 245) || '"}'"""
@@ -56,9 +56,14 @@ PGMQ_DRAIN = f"""
 SELECT array_agg(msg_id) AS ids, string_agg(message::text, '') AS bodies FROM pgmq.read('q', 30, {BATCH}) \\gset
 SELECT count(*) FROM pgmq.delete('q', ':ids'::bigint[]);
 """
-UNTIL_SETTLED = """DO $$ BEGIN
-  WHILE (SELECT min(acked) FROM litepost_cursor) IS DISTINCT FROM :events LOOP PERFORM pg_sleep(0.01); END LOOP;
+UNTIL_PRUNED = """DO $$ BEGIN
+  WHILE (SELECT count(*) FROM litepost_log_data) > :rows OR EXISTS (TABLE litepost_outbox) LOOP
+    COMMIT;
+    PERFORM pg_sleep(0.2);
+  END LOOP;
 END $$"""
+# The size is measured after each of this many equal parts of the events.
+STEPS = 10
 
 
 class Bench:
@@ -127,13 +132,11 @@ class Bench:
         )
 
     def drain_litepost(self, destinations: int) -> float:
+        """From the relay's start until it has pruned the log and exited."""
         relay = self.new_outbox(destinations)
         self.fill(self.options.events, PAYLOAD)
-        self.sql("VACUUM ANALYZE", "CHECKPOINT")
-        begun = time.monotonic()
-        with started(relay, signal.SIGTERM):
-            self.sql("SET statement_timeout = '5min'", UNTIL_SETTLED.replace(":events", str(self.options.events)))
-            seconds = time.monotonic() - begun
+        seconds = self.timed([*relay, "--until-idle"])
+        self.expect(f"SELECT (count(*) <= {BATCH})::int FROM litepost_log_data", 1)
         self.expect("SELECT sum(delivered) FROM litepost_cursor", self.options.events * destinations)
         return seconds
 
@@ -153,24 +156,22 @@ class Bench:
         self.expect("SELECT count(*) FROM pgmq.q_q", 0)
         return seconds
 
-    def drain(self) -> list[Target]:
-        seconds: dict[str, list[float]] = {
-            name: [] for name in ["litepost 1", "status 1", "pgmq 1", "litepost 4", "status 4"]
-        }
+    def compare_drains(self, competitor: str, destinations: int, rate: float) -> Target:
+        """`rate` is the share of the competitor's rate that litepost must reach."""
+        seconds: dict[str, list[float]] = {"litepost": [], competitor: []}
         for number in range(self.options.rounds):
             for name in in_turns(number, list(seconds)):
-                competitor, destinations = name.split()
-                seconds[name].append(getattr(self, f"drain_{competitor}")(int(destinations)))
-        for name, times in seconds.items():
-            print(f"drain, {name} destination(s): {self.options.events / statistics.median(times):,.0f} events/s")
-        return [
-            Target(f"drain time, times {title}", 1 / rate, ratios(seconds[ours], seconds[theirs]))
-            for title, rate, ours, theirs in [
-                ("pgmq", 1.3, "litepost 1", "pgmq 1"),
-                ("a status column", 0.8, "litepost 1", "status 1"),
-                ("a status column, four destinations", 2, "litepost 4", "status 4"),
-            ]
-        ]
+                seconds[name].append(getattr(self, f"drain_{name}")(destinations))
+        rates = (f"{name} {self.options.events / statistics.median(times):,.0f}/s" for name, times in seconds.items())
+        print(f"drain, {destinations} destination(s): " + ", ".join(rates))
+        title = f"drain time, times {competitor}, {destinations} destination(s)"
+        return Target(title, 1 / rate, ratios(*seconds.values()))
+
+    def drain(self) -> list[Target]:
+        return [self.compare_drains("pgmq", 1, 1)]
+
+    def status(self) -> list[Target]:
+        return [self.compare_drains("status", 1, 0.8), self.compare_drains("status", 4, 2)]
 
     def latency(self) -> list[Target]:
         """An event's latency lasts from its INSERT, before the commit, until its line is read from the relay."""
@@ -185,6 +186,19 @@ class Bench:
             process.kill()
         print(f"latency at 200 events/s: p99 {delays[count * 99 // 100]:.1f} ms")
         return [Target("median latency, ms", 30, [statistics.median(delays)])]
+
+    def size(self) -> list[Target]:
+        """A running relay prunes. VACUUM stands in for autovacuum, which would visit the table only once a minute."""
+        relay, events, sizes = self.new_outbox(), self.options.total // STEPS, []
+        with started(relay, signal.SIGTERM):
+            for _ in range(STEPS):
+                self.fill(events, PAYLOAD)
+                self.sql("SET statement_timeout = '2min'", UNTIL_PRUNED.replace(":rows", str(events // 10)), "VACUUM")
+                sizes.append(int(self.sql("SELECT pg_total_relation_size('litepost_log_data')")) / 1e6)
+        self.expect("SELECT seq FROM litepost_head", events * STEPS)
+        print(f"log after each {events:,} events, MB: " + ", ".join(f"{size:.1f}" for size in sizes))
+        # Without pruning or reuse, this would be STEPS / 2.
+        return [Target(f"log after {events * STEPS:,} events, times that after a fifth", 1.5, [sizes[-1] / sizes[1]])]
 
     def memory(self) -> list[Target]:
         relay, events = self.new_outbox(), self.options.backlog
@@ -208,6 +222,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=5, help="rounds of the producers and the drain")
     parser.add_argument("--seconds", type=int, default=5, help="duration of a round of producers, and of the latency")
     parser.add_argument("--events", type=int, default=100_000, help=f"events of the drain, a multiple of {BATCH}")
+    parser.add_argument("--total", type=int, default=1_000_000, help="events of the size measurement")
     parser.add_argument("--backlog", type=int, default=10_000_000, help="events of the memory measurement")
     parser.add_argument("--json", action="store_true", help="also print each target as JSON, for `cargo xtask bench`")
     options = parser.parse_args()

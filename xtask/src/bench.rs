@@ -216,7 +216,11 @@ const BINARY: [(&str, &str, &[&str]); 2] = [
         "tests/bench/replication.py",
         &["--rows=10000", "--rounds=1", "--write-rounds=1", "--lag-seconds=1", "--memory-rows=10000"],
     ),
-    ("postgres", "tests/bench/postgres_outbox.py", &["--rounds=1", "--seconds=2", "--events=4000", "--backlog=10000"]),
+    (
+        "postgres",
+        "tests/bench/postgres_outbox.py",
+        &["--rounds=1", "--seconds=2", "--events=4000", "--total=10000", "--backlog=10000"],
+    ),
 ];
 
 /// The bench targets, as cargo knows them, and the scripts.
