@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Applied, EventRef, Lane, Ordering, Outcome, Seq, SeqRanges, Unavailable};
+use litepost_core::{Applied, Event, EventRef, Lane, Ordering, Outcome, Seq, SeqRanges, Unavailable};
 use litepost_store::lanes::FormerSplit;
 use litepost_store::lineage::Lineage;
 
@@ -206,6 +206,16 @@ pub trait SinkFactory: Send + Sync {
     }
 }
 
+/// The events that a destination may have applied before the outbox was adopted, although its ledger cannot prove it.
+#[doc(hidden)]
+pub trait Uncertain: Send + Sync {
+    /// Whether `event` is one of them.
+    fn contains(&self, event: &Event, order: DeliveryOrder) -> bool;
+
+    /// Whether the event that `replay` repeats is. That was at `original`, if its dead letter still exists.
+    fn contains_original(&self, replay: &Event, original: Option<Seq>) -> bool;
+}
+
 /// Whose rows of a ledger are asked for.
 #[derive(Clone, Debug)]
 pub struct LedgerOf {
@@ -303,6 +313,19 @@ impl SinkContext {
         Arc::clone(&self.log.passed.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
+    /// What a connection has last given to [`SinkContext::set_uncertain`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn uncertain(&self) -> Option<Arc<dyn Uncertain>> {
+        self.log.uncertain.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Reports the result of comparing a ledger's earlier epochs with the log.
+    #[doc(hidden)]
+    pub fn set_uncertain(&self, uncertain: Option<Arc<dyn Uncertain>>) {
+        *self.log.uncertain.lock().unwrap_or_else(PoisonError::into_inner) = uncertain;
+    }
+
     /// Sets [`SinkContext::state_name`] to what `litepost::operate::state_name` returned.
     #[must_use]
     pub fn with_state_name(mut self, name: Arc<str>) -> Self {
@@ -322,6 +345,7 @@ pub struct LogPeek {
     restarts: i64,
     lineage: Arc<Lineage>,
     passed: Passed,
+    uncertain: Arc<Mutex<Option<Arc<dyn Uncertain>>>>,
 }
 
 /// See [`SinkContext::passed`]. The lane replaces it before each delivery.

@@ -153,11 +153,11 @@ pub(crate) fn mark(db: &Db) -> Result<(), StoreError> {
 /// Fences the former server's relays. Their lanes stay theirs until the leases expire, because they may still be delivering.
 fn begin_term(db: &Db, is_failover: bool) -> Result<(), StoreError> {
     let head = Seq(db.value(RECORDING, INHERITED_HEAD, &[])?.unwrap_or(0));
+    // The former server may have sequenced these events too, and then a ledger looks for them in the log.
+    sequencer::sequence_all(db)?;
     let first_token = lineage::end_term(db, head, is_failover)?;
     db.execute(RECORDING, "UPDATE litepost_cursor SET token = $1", &[&first_token])?;
-    mark(db)?;
-    // The former server may have sequenced these events too, and then a ledger looks for them in the log.
-    sequencer::sequence_all(db).map(drop)
+    mark(db)
 }
 
 /// Why no lease holds. Only a copy needs an operator: a standby's address may lead to the primary again.

@@ -5,15 +5,16 @@
 
 use std::collections::BTreeMap;
 
-use litepost_core::Seq;
+use litepost_core::{Millis, Seq};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::admin::KeyFilter;
 use crate::routing::{self, RouteState};
-use crate::snapshot::Cursor;
+use crate::snapshot::Snapshot;
 use crate::{StoreError, clock};
 
-const ADOPTION: &str = "adoption";
+const ADOPTIONS: &str = "adoptions";
 const FORKS: &str = "forks";
 
 /// Older forks are forgotten.
@@ -39,16 +40,44 @@ pub struct Fork {
     pub term: i64,
     /// Where the log ended.
     pub head: i64,
+    /// Where it ended with the events of the intake, which the former server may have delivered at other positions.
+    pub with_intake: i64,
     /// True if the outbox stayed at its address. The original of a clone may still be in use.
     pub is_failover: bool,
 }
 
-/// The state when the present epoch began.
-#[derive(Debug, Default, Serialize, Deserialize)]
+/// The state when an epoch ended.
+#[derive(Debug, Serialize, Deserialize)]
 struct Adoption {
+    epoch: i64,
     head: i64,
-    /// The lane assignment of each destination, by its state name.
-    generations: BTreeMap<String, i64>,
+    at: i64,
+    /// The lane assignment and the lanes of each destination, by its state name.
+    destinations: BTreeMap<String, (i64, Vec<LaneEnd>)>,
+}
+
+/// How far a lane was when an epoch ended.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct LaneEnd {
+    /// No event up to here was pending.
+    pub settled: i64,
+    /// The watermark that its destination had confirmed.
+    pub reached: i64,
+}
+
+/// The end of an epoch, as far as one destination is concerned.
+#[derive(Clone, Debug)]
+pub struct EpochEnd {
+    /// The epoch that ended.
+    pub epoch: i64,
+    /// Where the log ended.
+    pub head: i64,
+    /// When the next one began.
+    pub at: Millis,
+    /// The destination's lane assignment; `None` if it was not registered.
+    pub generation: Option<i64>,
+    /// Its lanes, in order.
+    pub lanes: Vec<LaneEnd>,
 }
 
 /// The history of an outbox, as far as one destination is concerned.
@@ -56,6 +85,10 @@ struct Adoption {
 pub struct Lineage {
     /// The destination's lane assignment and the end of the log when the epoch began; `None` if it was not registered then.
     pub adopted: Option<(i64, Seq)>,
+    /// Oldest first.
+    pub ends: Vec<EpochEnd>,
+    /// The position of its first dead letter among the events of earlier epochs.
+    pub first_dead: Option<Seq>,
     /// Oldest first.
     pub forks: Vec<Fork>,
     /// Where the log ended when the destination's filter last changed. An older copy of the outbox may owe the destination
@@ -66,9 +99,26 @@ pub struct Lineage {
 impl Lineage {
     /// Reads it for `destination`.
     pub fn read(store: &dyn RouteState, destination: &str) -> Result<Self, StoreError> {
-        let Adoption { head, generations } = read(store, ADOPTION)?;
-        let adopted = generations.get(&state_name(store, destination)?).map(|generation| (*generation, Seq(head)));
-        Ok(Self { adopted, forks: read(store, FORKS)?, filter_changed_at: routing::last_change(store, destination)? })
+        let name = state_name(store, destination)?;
+        let end = |Adoption { epoch, head, at, mut destinations }| {
+            let (generation, lanes) = destinations.remove(&name).unzip();
+            EpochEnd { epoch, head, at: Millis(at), generation, lanes: lanes.unwrap_or_default() }
+        };
+        let ends: Vec<EpochEnd> = read::<Vec<Adoption>>(store, ADOPTIONS)?.into_iter().map(end).collect();
+        let dead = ends.last().map(|end| store.dead_positions(Some(destination), Seq::ZERO, Seq(end.head)));
+        Ok(Self {
+            adopted: ends.last().and_then(|end| Some((end.generation?, Seq(end.head)))),
+            first_dead: dead.transpose()?.into_iter().flatten().min(),
+            ends,
+            forks: read(store, FORKS)?,
+            filter_changed_at: routing::last_change(store, destination)?,
+        })
+    }
+
+    /// The first recorded end from `epoch` on. The latest one stands in for an epoch that only another copy has reached.
+    #[must_use]
+    pub fn end_of(&self, epoch: i64) -> Option<&EpochEnd> {
+        self.ends.iter().find(|end| end.epoch >= epoch).or(self.ends.last())
     }
 
     /// Whether the server was restarted or replaced during `epoch`, and that is the outbox's latest fork.
@@ -77,10 +127,10 @@ impl Lineage {
         self.forks.last().is_some_and(|fork| fork.epoch == epoch && fork.is_failover)
     }
 
-    /// Up to where the log is known to be the one of that term.
+    /// The end of that term.
     #[must_use]
-    pub fn shared_with(&self, epoch: i64, term: i64) -> Option<i64> {
-        self.forks.iter().find(|fork| (fork.epoch, fork.term) == (epoch, term)).map(|fork| fork.head)
+    pub fn fork(&self, epoch: i64, term: i64) -> Option<&Fork> {
+        self.forks.iter().find(|fork| (fork.epoch, fork.term) == (epoch, term))
     }
 }
 
@@ -94,22 +144,32 @@ pub fn term(store: &dyn RouteState) -> Result<i64, StoreError> {
     read(store, "first_token").map(term_of)
 }
 
-/// Records what the destinations may inherit from the ledgers of earlier epochs. Called when an epoch begins.
-pub fn record_adoption(store: &dyn RouteState, lanes: &[Cursor]) -> Result<(), StoreError> {
-    let mut adoption = Adoption { head: store.newest_position()?.0, generations: BTreeMap::new() };
+/// Records what the outbox knew at the end of the previous epoch. Called when the next one has begun.
+pub fn record_adoption(store: &dyn RouteState, state: &dyn Snapshot) -> Result<(), StoreError> {
+    let (mut lanes, mut destinations) = (state.cursors()?, BTreeMap::new());
+    lanes.sort_by_key(|lane| lane.lane);
     for lane in lanes {
-        adoption.generations.insert(state_name(store, &lane.destination)?, lane.generation);
+        let blocked = state.key_totals(&KeyFilter::of(&lane.destination).in_lane(lane.lane))?.first;
+        let settled = blocked.map_or(lane.acked, |first| first.prev().min(lane.acked));
+        let name = state_name(store, &lane.destination)?;
+        let (_, ends) = destinations.entry(name).or_insert((lane.generation, Vec::new()));
+        ends.push(LaneEnd { settled: settled.0, reached: lane.reached.0 });
     }
-    save(store, ADOPTION, &adoption)
+    let (epoch, head) = (read::<i64>(store, "epoch")? - 1, store.newest_position()?.0);
+    let mut adoptions: Vec<Adoption> = read(store, ADOPTIONS)?;
+    adoptions.push(Adoption { epoch, head, at: clock::wall().0, destinations });
+    save(store, ADOPTIONS, &adoptions)
 }
 
-/// Records that the present term has ended with the log at `head`, and returns the first fencing token of the next one.
+/// Records that the present term has ended with the log at `head`, and returns the first fencing token of the next one. The
+/// intake must have been sequenced since.
 ///
 /// The outbox may have lost the tokens that were issued last, or whole terms, so the next term is numbered by the clock.
 pub fn end_term(store: &dyn RouteState, head: Seq, is_failover: bool) -> Result<i64, StoreError> {
     let term = store.lane_positions()?.iter().map(|at| term_of(at.token)).fold(term(store)?, i64::max);
     let mut forks: Vec<Fork> = read(store, FORKS)?;
-    forks.push(Fork { epoch: read(store, "epoch")?, term, head: head.0, is_failover });
+    let with_intake = store.newest_position()?.0;
+    forks.push(Fork { epoch: read(store, "epoch")?, term, head: head.0, with_intake, is_failover });
     save(store, FORKS, &forks[forks.len().saturating_sub(FORKS_MAX)..])?;
     let first_token = (term + 1).max(clock::wall().0 / 1_000) * TOKENS_PER_TERM;
     save(store, "first_token", &first_token).map(|()| first_token)

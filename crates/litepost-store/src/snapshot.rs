@@ -168,6 +168,14 @@ pub trait DeadRead {
     /// The destination's dead letters of the event at `seq`, oldest first.
     fn dead_letters_at(&self, destination: &str, seq: Seq) -> Result<Vec<DeadSummary>, StoreError>;
 
+    /// The destination's dead letters whose replays were appended at the positions from `first` to `last`.
+    fn dead_letters_replayed_as(
+        &self,
+        destination: &str,
+        first: Seq,
+        last: Seq,
+    ) -> Result<Vec<DeadSummary>, StoreError>;
+
     /// The id of the newest dead letter of the event with this id.
     fn newest_dead_of(&self, event_id: &str) -> Result<Option<i64>, StoreError>;
 

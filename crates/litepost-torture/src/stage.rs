@@ -180,11 +180,13 @@ impl Stage {
         let mut found: Vec<_> = problems.into_iter().map(|problem| Violation::Books { problem }).collect();
         for (name, takes, got) in deliveries {
             let destination = format!("torture.{name}");
-            let dead = match &self.server {
-                Some(outbox) => outbox.dead(&destination)?,
-                None => dead(&file()?, &destination)?,
+            let (dead, uncertain) = match &self.server {
+                Some(outbox) => (outbox.dead(&destination)?, BTreeSet::new()),
+                None => (dead(&file()?, &destination, false)?, dead(&file()?, &destination, true)?),
             };
-            found.extend(check::destination(name, *takes, journals, got, &dead, permitted));
+            let mut violations = check::destination(name, *takes, journals, got, &dead, permitted);
+            violations.retain(|found| !matches!(found, Violation::Lost { event, .. } if uncertain.contains(event)));
+            found.append(&mut violations);
         }
         Ok(found)
     }
@@ -238,9 +240,11 @@ pub(crate) fn name_in(payload: &Json) -> Option<Name> {
     Some((args.get(0)?.as_u64()?, args.get(1)?.as_u64()?))
 }
 
-fn dead(outbox: &Connection, destination: &str) -> Result<BTreeSet<Name>, TortureError> {
-    let mut statement = outbox.prepare("SELECT payload FROM litepost_dead WHERE destination = ?1")?;
-    let payloads = statement.query_map([destination], |row| row.get::<_, String>(0))?;
+/// The dead letters that the destination may have applied before a restore, or all others.
+fn dead(outbox: &Connection, destination: &str, uncertain: bool) -> Result<BTreeSet<Name>, TortureError> {
+    let sql = "SELECT payload FROM litepost_dead WHERE destination = ?1 AND (error_code IS 'may_be_applied') = ?2";
+    let mut statement = outbox.prepare(sql)?;
+    let payloads = statement.query_map((destination, uncertain), |row| row.get::<_, String>(0))?;
     let mut dead = BTreeSet::new();
     for payload in payloads {
         dead.extend(event_of(&payload?));

@@ -22,8 +22,9 @@ Examples:
   litepost restore backups/shop-2026-11-30.db --database shop.db --reason 'disk failed'
 
 The restored file gets a new epoch, and delivery resumes from the backup's cursors. Events that were
-pending in the backup are delivered again, except to a SQL destination whose ledger agrees with the
-log. If the destinations already have them, run `litepost fast-forward --in-place` afterwards.";
+pending in the backup are delivered again, except to a SQL destination: those that it has applied are
+skipped, and those that it may have applied become dead letters with the code may_be_applied. If the
+destinations already have them, run `litepost fast-forward --in-place` afterwards.";
 
 /// Copy an outbox file while it is in use.
 #[derive(Debug, Args)]

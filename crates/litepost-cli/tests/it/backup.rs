@@ -1,5 +1,7 @@
 //! `litepost backup` beside a writer, and `litepost restore`: what is delivered afterwards, and what is refused.
 
+mod ledger;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rusqlite::Connection;

@@ -2,7 +2,6 @@
 
 use litepost_core::Seq;
 use litepost_store::admin::IdentityAdmin;
-use litepost_store::snapshot::CursorRead as _;
 use litepost_store::{StoreError, lineage};
 
 use crate::snapshot::{DESTINATION_TABLES, EVENTS, PostgresSnapshot};
@@ -79,7 +78,7 @@ impl IdentityAdmin for PostgresSnapshot<'_> {
         identity::adopt(&self.tx)?;
         self.set_meta(NEW_EPOCH, "epoch", &epoch.to_string())?;
         self.set_meta(NEW_EPOCH, "incarnation", &litepost::ids::random_identity()[16..])?;
-        lineage::record_adoption(&*self.tx, &self.cursors()?)?;
+        lineage::record_adoption(&*self.tx, self)?;
         let splits = "DELETE FROM litepost_split AS s WHERE counts = 0 OR NOT (\
             EXISTS (SELECT 1 FROM litepost_cursor c WHERE c.destination = s.destination AND acked < newest) OR \
             EXISTS (SELECT 1 FROM litepost_blocked b WHERE b.destination = s.destination AND first_seq <= newest))";

@@ -82,6 +82,19 @@ impl DeadRead for PostgresSnapshot<'_> {
         self.rows(DOING, &sql, &[&destination, &seq.0], summary)
     }
 
+    fn dead_letters_replayed_as(
+        &self,
+        destination: &str,
+        first: Seq,
+        last: Seq,
+    ) -> Result<Vec<DeadSummary>, StoreError> {
+        let sql = format!(
+            "SELECT {SUMMARY} FROM litepost_dead \
+             WHERE destination = $1 AND replayed_as BETWEEN $2 AND $3 AND replayed_as <> seq"
+        );
+        self.rows(DOING, &sql, &[&destination, &first.0, &last.0], summary)
+    }
+
     fn newest_dead_of(&self, event_id: &str) -> Result<Option<i64>, StoreError> {
         self.tx.value(DOING, "SELECT max(dead_id) FROM litepost_dead WHERE id = $1", &[&event_id])
     }

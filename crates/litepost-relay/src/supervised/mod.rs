@@ -1,10 +1,11 @@
 //! The decisions about a SQL destination that need its outbox file: it does not connect under a new name, it does not
-//! repeat what was applied before a table moved to it, and a foreign key violation costs no attempt while the
-//! missing row may still be on its way.
+//! repeat what was applied before a table moved to it or the outbox was restored, and a foreign key violation costs no attempt
+//! while the missing row may still be on its way.
 //!
 //! Put around every SQL destination's factory by the configuration. Invariant: the file is only read.
 
 mod moved;
+mod uncertain;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use litepost_core::{Applied, Event, Line, Outcome, Rejection, RetryHint, Seq, Un
 use litepost_store::earlier;
 
 use self::moved::Moved;
+use self::uncertain::UncertainEvents;
 use crate::inspect::Finding;
 use crate::rename::Detector;
 use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
@@ -43,8 +45,14 @@ impl SinkFactory for Supervised {
             }
             let inner = self.inner.connect(context).await?;
             let moved = Moved::new(Arc::clone(&self.inner), self.outbox.clone(), self.others.clone(), context.clone());
-            Ok(Box::new(SupervisedSink { inner, moved, outbox: self.outbox.clone(), context: context.clone() })
-                as Box<dyn Sink>)
+            let uncertain = UncertainEvents::new(self.outbox.clone(), context.clone());
+            Ok(Box::new(SupervisedSink {
+                inner,
+                moved,
+                uncertain,
+                outbox: self.outbox.clone(),
+                context: context.clone(),
+            }) as Box<dyn Sink>)
         })
     }
 
@@ -58,11 +66,27 @@ impl SinkFactory for Supervised {
 struct SupervisedSink {
     inner: Box<dyn Sink>,
     moved: Moved,
+    uncertain: UncertainEvents,
     outbox: Location,
     context: SinkContext,
 }
 
 impl SupervisedSink {
+    /// Delivers the events before the first one that may be applied already, or rejects that one.
+    async fn deliver_certain(&mut self, batch: &Batch) -> Vec<Outcome> {
+        let mut outcomes = match self.uncertain.first(batch).await {
+            Ok(None) => return self.deliver_new(batch).await,
+            Ok(Some(0)) => vec![Outcome::Rejected(uncertain::rejection())],
+            Ok(Some(at)) => {
+                let (events, upcoming) = (batch.events[..at].to_vec(), Arc::new([]));
+                self.deliver_new(&Batch { order: batch.order, events, upcoming, begin_until: batch.begin_until }).await
+            }
+            Err(why) => return vec![Outcome::Unavailable(why.unsent()); batch.events.len()],
+        };
+        outcomes.resize(batch.events.len(), Outcome::Deferred);
+        outcomes
+    }
+
     /// Delivers the events that the database does not have from another destination.
     async fn deliver_new(&mut self, batch: &Batch) -> Vec<Outcome> {
         let events: Vec<&Event> = batch.events.iter().map(|event| &**event).collect();
@@ -98,7 +122,7 @@ impl SupervisedSink {
 impl Sink for SupervisedSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
-            let mut outcomes = self.deliver_new(batch).await;
+            let mut outcomes = self.deliver_certain(batch).await;
             let mut violations: Vec<(&mut Rejection, (Seq, Line))> = Vec::new();
             for (outcome, event) in outcomes.iter_mut().zip(&batch.events) {
                 if let Outcome::Rejected(rejection) = outcome

@@ -149,7 +149,7 @@ impl Moved {
 }
 
 /// Reads the outbox on a thread that may block.
-async fn in_outbox<T: Send + 'static>(
+pub(super) async fn in_outbox<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, Unavailable> {
     let read = tokio::task::spawn_blocking(move || read().map_err(|error| error.to_string())).await;

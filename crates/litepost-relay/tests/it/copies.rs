@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use futures_util::future::BoxFuture;
 use litepost::connection::{self, Access};
 use litepost::incarnation;
-use litepost::operate::{Incarnated, Operator, Who};
+use litepost::operate::{Incarnated, NewBody, Operator, Who};
 use litepost_core::{Outcome, Seq, Unavailable};
 use litepost_relay::config::{Config, Purpose};
 use litepost_relay::relay::{Drained, Relay, RunReport};
@@ -39,6 +39,13 @@ pub(crate) fn operator(path: &Path, dry_run: bool) -> Operator {
 
 pub(crate) fn adopt(path: &Path, dry_run: bool) -> Incarnated {
     operator(path, dry_run).adopt().unwrap()
+}
+
+/// Replays the dead letter of the event at `seq`, which the destination may have applied.
+pub(crate) fn replay_uncertain(desk: &Desk, seq: i64) {
+    let id =
+        desk.number(&format!("SELECT dead_id FROM litepost_dead WHERE seq = {seq} AND error_code = 'may_be_applied'"));
+    operator(&desk.path("shop.db"), false).replay_edited(id, &NewBody::default()).unwrap();
 }
 
 pub(crate) fn fast_forward(path: &Path, dry_run: bool) -> Incarnated {
@@ -84,11 +91,13 @@ async fn a_restored_file_delivers_nothing_until_it_is_adopted() {
     assert_eq!(desk.text("SELECT value FROM litepost_meta WHERE name = 'epoch'"), "1", "a dry run changes nothing");
     refused(&desk.drain().await);
     assert_eq!(adopt(&desk.path("shop.db"), false), planned);
-    // Event 3 is sent again, since the file knows nothing of its delivery: the target's own key refuses it.
+    assert_eq!(desk.text("SELECT actor || ' ' || action FROM litepost_audit"), "test adopt");
+    // The ledger has passed the positions 3 and 4, and cannot show which events were there.
+    desk.drain_everything().await;
+    assert_eq!(desk.text("SELECT group_concat(seq) FROM litepost_dead WHERE error_code = 'may_be_applied'"), "3,4");
+    replay_uncertain(&desk, 4);
     desk.drain_everything().await;
     assert_eq!(desk.stock(), [(1, 1), (2, 1), (3, 1), (4, 1), (9, 1)]);
-    assert_eq!(desk.number("SELECT seq FROM litepost_dead"), 3);
-    assert_eq!(desk.text("SELECT actor || ' ' || action FROM litepost_audit"), "test adopt");
     desk.verify();
 }
 
@@ -202,6 +211,8 @@ async fn a_file_restored_in_place_under_a_running_relay_loses_nothing_that_is_wr
     assert_eq!(desk.stock().len(), 4, "nothing is applied before somebody says how to go on");
     let path = desk.path("shop.db");
     tokio::task::spawn_blocking(move || adopt(&path, false)).await.unwrap();
+    desk.until("those beyond the ledger are applied", |d| d.stock().len() == 6).await;
+    [4, 6, 8].into_iter().for_each(|seq| replay_uncertain(&desk, seq));
     desk.until("the rest is applied", |d| d.stock().len() == 9).await;
     relay.stop().await;
     desk.verify();

@@ -31,10 +31,7 @@ pub fn lost_in_failover(who: &SinkContext, seq: i64) -> Option<Unavailable> {
          positions {} to {seq} are missing from the outbox, which was failed over or restored",
         head + 1
     );
-    Some(Unavailable::stopped(
-        &cause,
-        &format!("{AFTER_FAILOVER} (events that had no position yet may be applied again)"),
-    ))
+    Some(Unavailable::stopped(&cause, AFTER_FAILOVER))
 }
 
 /// The watermark has passed the event at `seq` without applying it, and the outbox no longer knows why.

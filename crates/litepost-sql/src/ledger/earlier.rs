@@ -1,18 +1,24 @@
-//! Finds the pending events that were applied in earlier epochs, before the outbox was adopted or restored.
+//! Finds the events that were or may have been applied in other epochs, before the outbox was adopted or restored.
 //!
 //! Invariant: an event counts as applied only where the ledger's history is proven to be the log's: up to an event with the
 //! same hash, or up to the fork that ended the ledger's term.
 
-use std::collections::{BTreeMap, HashMap};
+mod inherited;
 
-use litepost_core::{FormerLanes, Seq, SeqRanges, Split, Unavailable, Value};
+use std::collections::BTreeMap;
+
+use litepost_core::{FormerLanes, Ordering, Seq, SeqRanges, Split, Unavailable, Value};
 use litepost_engine::sink::SinkContext;
+use litepost_store::lineage::{EpochEnd, LaneEnd};
 
-use super::gaps::Gaps;
+pub(super) use self::inherited::{Inherited, Span};
+use self::inherited::{Place, Unproven};
+use super::gaps::{Gaps, insert_span};
 use super::{Guard, Text, event_at, hash, integer, text};
 use crate::dialect::Dialect;
 
-const EARLIER: &str = "origin = ?1 AND epoch < ?2 AND destination = ?3";
+/// Another copy of the outbox may have reached a later epoch.
+const OTHERS: &str = "origin = ?1 AND epoch <> ?2 AND destination = ?3";
 
 /// The rows that a query returned.
 pub type Rows = Vec<Vec<Value>>;
@@ -26,9 +32,10 @@ pub struct Statements {
     pub queries: Vec<Guard>,
 }
 
-/// The statements for `who`'s lane; none if it has settled everything that the outbox held when the epoch began.
+/// The statements for `who`'s lane; none if no event that the outbox held when the epoch began is pending or a dead letter.
 pub fn statements(who: &SinkContext, dialect: Dialect) -> Result<Statements, Unavailable> {
-    if who.lineage().adopted.is_none_or(|(_, head)| head.0 <= who.acked) {
+    let finished = who.lineage().first_dead.map_or(who.acked, |dead| who.acked.min(dead.0 - 1));
+    if who.lineage().ends.last().is_none_or(|end| end.head <= finished) {
         return Ok(Statements::default());
     }
     let statement = |sql: String, fourth: Option<i64>| {
@@ -37,71 +44,146 @@ pub fn statements(who: &SinkContext, dialect: Dialect) -> Result<Statements, Una
         let values: Vec<Value> = whose.into_iter().chain(fourth.map(Value::Integer)).collect();
         Text::new(&sql, values.len(), dialect).map(|text| text.guard(&values, None))
     };
-    let fence =
-        statement(format!("UPDATE litepost_ledger SET token = ?4 WHERE {EARLIER} AND token < ?4"), Some(who.token))?;
-    let marks = format!("SELECT epoch, generation, lane, seq, last_hash, lanes FROM litepost_ledger WHERE {EARLIER}");
+    let fence = format!("UPDATE litepost_ledger SET token = ?4 WHERE {OTHERS} AND epoch < ?2 AND token < ?4");
+    let fence = statement(fence, Some(who.token))?;
+    let marks = format!("SELECT epoch, generation, lane, seq, last_hash, lanes FROM litepost_ledger WHERE {OTHERS}");
     let events = format!(
-        "SELECT epoch, generation, lane, seq, hash FROM litepost_ledger_event WHERE {EARLIER} AND (seq < 0 OR seq > ?4)"
+        "SELECT epoch, generation, lane, seq, hash, applied_at FROM litepost_ledger_event \
+         WHERE {OTHERS} AND (seq < 0 OR seq > ?4)"
     );
     Ok(Statements {
         fence: who.lineage().failed_over_in(who.epoch - 1).then_some(fence),
-        queries: vec![statement(marks, None)?, statement(events, Some(who.acked))?],
+        queries: vec![statement(marks, None)?, statement(events, Some(finished))?],
     })
 }
 
-/// What earlier epochs have applied of the log.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Inherited {
-    pub(super) lanes: Vec<FormerLanes>,
-    /// Applied out of order, with their hashes.
-    pub(super) events: HashMap<i64, String>,
+/// What the ledger holds for one lane of another epoch.
+struct Row {
+    epoch: i64,
+    generation: i64,
+    lane: i64,
+    lanes: i64,
+    /// The watermark; 0 if nothing was applied in order.
+    seq: i64,
+    last_hash: String,
+    gaps: Gaps,
+    /// Applied out of order, ascending, with their hashes.
+    events: Vec<(i64, String)>,
+    /// Such events were deleted up to here; see [`super::Ledger::forget`].
+    forgotten: i64,
+}
+
+impl Row {
+    fn new(mark: &[Value], entries: &[&[Value]]) -> Self {
+        let [epoch, generation, lane] = key(mark);
+        let last_hash = text(mark.get(4));
+        let seq = if last_hash.is_empty() { 0 } else { integer(mark.get(3)) };
+        let mut events: Vec<_> = entries.iter().map(|entry| (integer(entry.get(3)), text(entry.get(4)))).collect();
+        let gaps = Gaps::read(&events, seq);
+        events.retain(|(seq, _)| *seq > 0);
+        events.sort_unstable();
+        let kept = entries.iter().filter(|entry| integer(entry.get(5)) == 0);
+        let forgotten = kept.map(|entry| integer(entry.get(3))).fold(0, i64::max);
+        Self { epoch, generation, lane, lanes: integer(mark.get(5)), seq, last_hash, gaps, events, forgotten }
+    }
+
+    /// Whether its lane assignment was made in a history that the outbox has lost.
+    fn is_foreign(&self, end: &EpochEnd) -> bool {
+        end.generation.is_none_or(|generation| self.generation > generation)
+    }
+
+    /// False if the destination was since rewound or forgotten, and so is meant to get events again.
+    fn counts(&self, who: &SinkContext, end: &EpochEnd) -> bool {
+        let Some(generation) = end.generation.map(|last| last.min(self.generation)) else { return who.restarts() == 0 };
+        generation == who.generation || who.former.iter().any(|former| former.counts && former.generation == generation)
+    }
+
+    /// How much of it the outbox knew when the epoch ended.
+    fn known(&self, end: &EpochEnd) -> LaneEnd {
+        if self.is_foreign(end) || self.epoch > end.epoch {
+            return LaneEnd::default();
+        }
+        let is_last = (self.epoch, Some(self.generation)) == (end.epoch, end.generation);
+        let lane = usize::try_from(self.lane).ok().and_then(|lane| end.lanes.get(lane)).filter(|_| is_last);
+        // Any other row had stopped moving in the outbox's own history.
+        let settled = end.lanes.iter().map(|lane| lane.settled).min().unwrap_or(0);
+        lane.copied().unwrap_or(LaneEnd { settled, reached: self.seq })
+    }
+}
+
+fn key(row: &[Value]) -> [i64; 3] {
+    [0, 1, 2].map(|at| integer(row.get(at)))
 }
 
 /// Compares the answers to [`statements`] with the log.
 pub(super) async fn inherit(who: &SinkContext, answers: &[Rows]) -> Result<Inherited, Unavailable> {
     let mut inherited = Inherited::default();
-    let ([marks, events], Some((adopted, head))) = (answers, who.lineage().adopted) else { return Ok(inherited) };
-    let key = |row: &[Value]| [0, 1, 2].map(|at| integer(row.get(at)));
-    let entry = |row: &[Value]| (integer(row.get(3)), text(row.get(4)));
-    let mut by_lane = BTreeMap::<_, Vec<_>>::new();
-    for row in events {
-        by_lane.entry(key(row)).or_default().push(entry(row));
+    let [marks, entries] = answers else { return Ok(inherited) };
+    let mut by_lane = BTreeMap::<_, Vec<&[Value]>>::new();
+    for entry in entries {
+        by_lane.entry(key(entry)).or_default().push(entry);
     }
-    for row in marks {
-        let [epoch, generation, lane] = key(row);
-        // A later lane assignment of that number was made in another history.
-        let Some((split, index)) = place(who, generation, lane, integer(row.get(5))).filter(|_| generation <= adopted)
-        else {
-            continue;
-        };
-        let ((seq, last_hash), mut events) = (entry(row), by_lane.remove(&key(row)).unwrap_or_default());
-        let gaps = Gaps::read(&events, seq);
-        let proven = if agrees(who, seq, &last_hash).await? {
-            Some(seq)
-        } else {
-            who.lineage().shared_with(epoch, gaps.term()).filter(|shared| *shared < seq && !last_hash.is_empty())
-        };
-        if let Some(proven) = proven {
-            let (mut marks, mut holes) = (vec![Seq::ZERO; index], vec![SeqRanges::default(); index]);
-            marks.push(Seq(proven));
-            holes.push(gaps.unproven());
-            inherited.lanes.push(FormerLanes::new(split, marks).with_gaps(holes));
+    for mark in marks {
+        let row = Row::new(mark, &by_lane.remove(&key(mark)).unwrap_or_default());
+        if let Some(end) = who.lineage().end_of(row.epoch).filter(|end| row.counts(who, end)) {
+            add(&mut inherited, who, row, end).await?;
         }
-        events.retain(|(seq, _)| (1..=head.0).contains(seq));
-        events.sort_unstable();
-        while let Some((seq, hash)) = events.last()
-            && Some(*seq) > proven
-            && !agrees(who, *seq, hash).await?
-        {
-            events.pop();
-        }
-        inherited.events.extend(events);
     }
     Ok(inherited)
 }
 
+async fn add(inherited: &mut Inherited, who: &SinkContext, mut row: Row, end: &EpochEnd) -> Result<(), Unavailable> {
+    // Without an order, an event that gets another position also gets another lane.
+    let is_any_lane = row.is_foreign(end) || who.ordering == Ordering::None;
+    let place = place(who, row.generation, row.lane, row.lanes).filter(|_| !row.is_foreign(end));
+    if place.is_none() && !is_any_lane {
+        return Ok(());
+    }
+    inherited.head = inherited.head.max(Seq(end.head));
+    inherited.hashes.extend(row.events.iter().map(|(_, hash)| hash.clone()));
+    inherited.hashes.extend((row.seq > 0).then(|| row.last_hash.clone()));
+
+    let (known, fork) = (row.known(end), who.lineage().fork(row.epoch, row.gaps.term()));
+    let logged = if row.seq > end.head { Some(false) } else { agrees(who, row.seq, &row.last_hash).await? };
+    let is_pruned = logged.is_none() && (row.seq <= known.reached || fork.is_some_and(|fork| row.seq <= fork.head));
+    let is_ours = !row.is_foreign(end) && (logged == Some(true) || is_pruned);
+    let is_ahead = (row.seq > known.reached && !is_ours) || row.forgotten > end.head;
+    let unproven = |place, positions| Unproven { span: Span { place, positions }, until: end.at, is_ahead };
+    if is_ahead {
+        // A file's events keep their positions. Those of a server's intake do not.
+        let last = if who.lineage().forks.is_empty() { row.seq.max(row.forgotten) } else { end.head };
+        let mut positions = SeqRanges::default();
+        insert_span(&mut positions, 1, fork.map_or(last, |fork| fork.with_intake).min(end.head));
+        inherited.unproven.push(unproven(place.clone().filter(|_| !is_any_lane), positions));
+    } else if place.is_some() || row.is_foreign(end) {
+        let mut positions = row.gaps.outside(known.reached, row.seq);
+        insert_span(&mut positions, known.settled + 1, row.forgotten);
+        inherited.unproven.extend((!positions.is_empty()).then(|| unproven(place.clone(), positions)));
+    }
+
+    let Some((split, index)) = place else { return Ok(()) };
+    let proven = if is_ours { row.seq } else { fork.map(|fork| fork.head).filter(|head| *head < row.seq).unwrap_or(0) };
+    let positions = row.gaps.applied(who.lineage().filter_changed_at.0, proven, i64::MAX);
+    inherited.in_order.push(Span { place: Some((split.clone(), index)), positions });
+    if !is_pruned {
+        let (mut marks, mut holes) = (vec![Seq::ZERO; index], vec![SeqRanges::default(); index]);
+        marks.push(Seq(proven));
+        holes.push(row.gaps.unproven());
+        inherited.lanes.push(FormerLanes::new(split, marks).with_gaps(holes));
+    }
+    row.events.retain(|(seq, _)| (who.acked + 1..=end.head).contains(seq));
+    while let Some((seq, hash)) = row.events.last()
+        && *seq > proven
+        && agrees(who, *seq, hash).await? != Some(true)
+    {
+        row.events.pop();
+    }
+    inherited.events.extend(row.events.iter().map(|(seq, _)| Seq(*seq)));
+    Ok(())
+}
+
 /// How to find the events of a ledger row, if it is of this lane or of a former lane assignment that still counts.
-fn place(who: &SinkContext, generation: i64, lane: i64, lanes: i64) -> Option<(Split, usize)> {
+fn place(who: &SinkContext, generation: i64, lane: i64, lanes: i64) -> Option<Place> {
     if generation == who.generation {
         return ((lane, lanes) == (who.lane.index.into(), who.lane.count.into())).then(|| (Split::from(1), 0));
     }
@@ -110,6 +192,7 @@ fn place(who: &SinkContext, generation: i64, lane: i64, lanes: i64) -> Option<(S
     Some((former.split.clone(), index))
 }
 
-async fn agrees(who: &SinkContext, seq: i64, applied: &str) -> Result<bool, Unavailable> {
-    Ok(event_at(who, seq).await?.is_some_and(|event| hash(&event) == applied))
+/// Whether the event at `seq` has the hash `applied`; `None` if the log has none there.
+async fn agrees(who: &SinkContext, seq: i64, applied: &str) -> Result<Option<bool>, Unavailable> {
+    Ok(event_at(who, seq).await?.map(|event| hash(&event) == applied))
 }

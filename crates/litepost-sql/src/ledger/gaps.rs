@@ -53,6 +53,32 @@ impl Gaps {
         positions(deleted.iter().chain(&self.stored))
     }
 
+    /// The positions in `after + 1..=last` whose events were certainly applied in order, in a term before `term`. Only what
+    /// follows a gap counts, because a ledger of version 0.1.1 records none.
+    pub(super) fn applied(&self, after: i64, last: i64, term: i64) -> SeqRanges {
+        let mut ranges = SeqRanges::default();
+        for (at, gap) in self.stored.iter().enumerate().filter(|(_, gap)| gap.term < term) {
+            let end = match self.stored.get(at + 1) {
+                Some(later) if later.previous == gap.next => later.first - 1,
+                Some(_) => gap.next,
+                None => last,
+            };
+            insert_span(&mut ranges, gap.next.max(after + 1), end.min(last));
+        }
+        ranges
+    }
+
+    /// The positions in `after + 1..=last` that are in no stored gap.
+    pub(super) fn outside(&self, after: i64, last: i64) -> SeqRanges {
+        let (mut ranges, mut first) = (SeqRanges::default(), after + 1);
+        for gap in &self.stored {
+            insert_span(&mut ranges, first, last.min(gap.first - 1));
+            first = first.max(gap.next);
+        }
+        insert_span(&mut ranges, first, last);
+        ranges
+    }
+
     /// The positions that were passed before a failover, which may have lost the outbox's record of their events.
     pub(super) fn before_failover(&self, who: &SinkContext) -> SeqRanges {
         let has_failed_over = who.lineage().failed_over_in(who.epoch);
@@ -99,8 +125,13 @@ impl Gaps {
 
 fn positions<'a>(gaps: impl Iterator<Item = &'a Gap>) -> SeqRanges {
     let mut ranges = SeqRanges::default();
-    for gap in gaps.filter(|gap| gap.first < gap.next) {
-        ranges.insert_range(Seq(gap.first), Seq(gap.next - 1));
-    }
+    gaps.for_each(|gap| insert_span(&mut ranges, gap.first, gap.next - 1));
     ranges
+}
+
+/// Adds `first..=last`, which may be empty.
+pub(super) fn insert_span(ranges: &mut SeqRanges, first: i64, last: i64) {
+    if first <= last {
+        ranges.insert_range(Seq(first), Seq(last));
+    }
 }

@@ -9,10 +9,11 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, EventRef, FormerLanes, Seq, SeqRanges, Split, Unavailable, Value};
-use litepost_engine::sink::SinkContext;
+use litepost_engine::sink::{SinkContext, Uncertain};
+use litepost_store::lineage::term_of;
 
 use super::alarms::passed_in_failover;
-use super::earlier::{self, Inherited, Rows};
+use super::earlier::{self, Inherited, Rows, Span};
 use super::gaps::{Gap, Gaps};
 use super::{Guard, Ledger, Mark, alarm, event_at, former, hash, integer, text};
 
@@ -33,7 +34,7 @@ pub struct State {
     passed: SeqRanges,
     /// The rows of earlier epochs, until they are compared with the log.
     earlier: Vec<Rows>,
-    inherited: Inherited,
+    inherited: Arc<Inherited>,
     /// The watermark's position, for whoever has no other way to ask.
     reached: Arc<AtomicI64>,
 }
@@ -63,7 +64,7 @@ impl State {
         let (former, passed) = (without_passed(former, who, &remembered.former_events), gaps.before_failover(who));
         let events = before.chain(own).filter(|(seq, _)| *seq > 0).collect();
         let reached = Arc::new(AtomicI64::new(mark.seq));
-        let (earlier, inherited) = (remembered.earlier, Inherited::default());
+        let (earlier, inherited) = (remembered.earlier, Arc::default());
         Ok(Self { ledger, mark, events, former, former_marks, gaps, passed, earlier, inherited, reached })
     }
 
@@ -83,7 +84,7 @@ impl State {
         };
         Applied {
             in_order,
-            one_by_one: self.events.keys().chain(self.inherited.events.keys()).copied().map(Seq).collect(),
+            one_by_one: self.events.keys().copied().map(Seq).chain(self.inherited.events.iter().copied()).collect(),
             former: self.former.iter().chain(&self.inherited.lanes).cloned().chain(with_gaps).collect(),
         }
     }
@@ -93,14 +94,23 @@ impl State {
         if !who.log.is_available() {
             return Ok(());
         }
-        self.inherited = earlier::inherit(who, &std::mem::take(&mut self.earlier)).await?;
+        let mut inherited = earlier::inherit(who, &std::mem::take(&mut self.earlier)).await?;
+        if who.lineage().failed_over_in(who.epoch) {
+            // The standby may lack the release of a blocked key, or the replay of a dead letter.
+            let positions = self.gaps.applied(who.lineage().filter_changed_at.0, self.mark.seq, term_of(who.token));
+            inherited.in_order.push(Span { place: None, positions });
+            inherited.hashes.extend(self.events.values().cloned());
+        }
+        self.inherited = Arc::new(inherited);
+        let has_unproven = !self.inherited.unproven.is_empty();
+        who.set_uncertain(has_unproven.then(|| Arc::clone(&self.inherited) as Arc<dyn Uncertain>));
         let newest = self.events.iter().max_by_key(|(seq, _)| **seq).map(|(seq, hash)| (*seq, hash.as_str()));
         let known = (!self.mark.last_hash.is_empty()).then_some((self.mark.seq, self.mark.last_hash.as_str()));
         // Where a lane of before is further than the file knows, its mark decides what is passed over.
         let before = self.former_marks.iter().filter(|mark| mark.seq > who.acked && !mark.last_hash.is_empty());
         let before = before.map(|mark| (mark.seq, mark.last_hash.as_str()));
         // A failover may have given the watermark's position to another event, and the outbox has not accepted it since.
-        let shared = who.lineage().shared_with(who.epoch, self.gaps.term());
+        let shared = who.lineage().fork(who.epoch, self.gaps.term()).map(|fork| fork.head);
         let is_disputed =
             |seq: i64| seq == self.mark.seq && seq > who.confirmed && shared.is_some_and(|head| head < seq);
         for (seq, applied) in known.into_iter().chain(newest).chain(before) {
@@ -128,9 +138,9 @@ impl State {
         match known {
             Some(applied) if *applied != hash(event) => Err(alarm(who, seq, "the event at that position has changed")),
             Some(_) => Ok(true),
-            None if self.inherited.events.get(&seq).is_some_and(|applied| *applied == hash(event)) => Ok(true),
+            None if self.inherited.has_applied(event, order) => Ok(true),
             None if !in_order => Ok(false),
-            None if self.former.iter().chain(&self.inherited.lanes).any(|lanes| lanes.covers(event)) => Ok(true),
+            None if self.former.iter().any(|lanes| lanes.covers(event)) => Ok(true),
             None if self.passed.contains(event.seq) => Err(passed_in_failover(seq)),
             // Below the watermark everything else that is in order was applied: the log was compared at connect.
             None => Ok(seq <= self.mark.seq),

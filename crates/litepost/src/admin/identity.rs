@@ -5,7 +5,6 @@ use std::path::Path;
 use litepost_core::Seq;
 use litepost_store::admin::IdentityAdmin;
 use litepost_store::lineage;
-use litepost_store::snapshot::CursorRead as _;
 
 use super::SqliteTx;
 use crate::aside::{self, Routes};
@@ -87,7 +86,7 @@ impl IdentityAdmin for SqliteTx<'_> {
         if let Some(mark) = self.connection.path().and_then(|path| mark_of(Path::new(path))) {
             self.set_meta(NEW_EPOCH, "file_mark", &mark)?;
         }
-        lineage::record_adoption(&Routes(self.connection), &self.cursors()?)?;
+        lineage::record_adoption(&Routes(self.connection), self)?;
         let splits = "DELETE FROM main.litepost_split AS s WHERE counts = 0 OR NOT (\
             EXISTS (SELECT 1 FROM main.litepost_cursor c WHERE c.destination = s.destination AND acked < newest) OR \
             EXISTS (SELECT 1 FROM main.litepost_blocked b WHERE b.destination = s.destination AND first_seq <= newest))";

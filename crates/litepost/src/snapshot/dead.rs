@@ -78,6 +78,19 @@ impl<Tx> DeadRead for SqliteSnapshot<'_, Tx> {
         self.rows(DOING, &sql, params![destination, seq.0], summary)
     }
 
+    fn dead_letters_replayed_as(
+        &self,
+        destination: &str,
+        first: Seq,
+        last: Seq,
+    ) -> Result<Vec<DeadSummary>, StoreError> {
+        let sql = format!(
+            "SELECT {SUMMARY} FROM main.litepost_dead \
+             WHERE destination = ?1 AND replayed_as BETWEEN ?2 AND ?3 AND replayed_as <> seq"
+        );
+        self.rows(DOING, &sql, params![destination, first.0, last.0], summary)
+    }
+
     fn newest_dead_of(&self, event_id: &str) -> Result<Option<i64>, StoreError> {
         let sql = "SELECT dead_id FROM main.litepost_dead WHERE id = ?1 ORDER BY dead_id DESC LIMIT 1";
         self.row(DOING, sql, [event_id], |row| row.get(0))

@@ -1,0 +1,92 @@
+//! What the ledgers of earlier epochs say about an event: that it was applied, or that it may have been.
+//!
+//! Invariant: an event that is neither was not applied.
+
+use std::collections::HashSet;
+
+use litepost_core::pipeline::DeliveryOrder;
+use litepost_core::{Event, FormerLanes, Millis, Seq, SeqRanges, Split};
+use litepost_engine::sink::Uncertain;
+
+use crate::ledger::hash;
+
+/// A lane assignment, and the index of a lane in it.
+pub(super) type Place = (Split, usize);
+
+/// The events of one lane at some positions.
+#[derive(Debug)]
+pub(crate) struct Span {
+    /// `None` stands for any lane.
+    pub(crate) place: Option<Place>,
+    pub(crate) positions: SeqRanges,
+}
+
+impl Span {
+    fn contains(&self, event: &Event, seq: Seq) -> bool {
+        self.positions.contains(seq)
+            && self.place.as_ref().is_none_or(|(split, lane)| split.lane_of(event) as usize == *lane)
+    }
+}
+
+/// The events that one ledger row may have applied.
+#[derive(Debug)]
+pub(crate) struct Unproven {
+    pub(super) span: Span,
+    /// When its epoch ended.
+    pub(super) until: Millis,
+    /// Whether it has applied events that the log lacks. Those may have been replays.
+    pub(super) is_ahead: bool,
+}
+
+impl Unproven {
+    fn contains(&self, event: &Event, seq: Seq) -> bool {
+        event.deliver_after.is_none_or(|due| due <= self.until) && self.span.contains(event, seq)
+    }
+}
+
+/// What was applied before the outbox was adopted or failed over.
+#[derive(Debug, Default)]
+pub(crate) struct Inherited {
+    /// The watermarks, which answer for the events that are delivered in order.
+    pub(crate) lanes: Vec<FormerLanes>,
+    /// Applied in order, even if the outbox has them in a blocked key.
+    pub(crate) in_order: Vec<Span>,
+    /// Applied out of order, at the positions that they have in the log.
+    pub(crate) events: Vec<Seq>,
+    /// Of applied events, whatever their positions were.
+    pub(crate) hashes: HashSet<String>,
+    /// Where the log ended. Only a replay can repeat an event after it.
+    pub(super) head: Seq,
+    pub(crate) unproven: Vec<Unproven>,
+}
+
+impl Inherited {
+    pub(crate) fn has_applied(&self, event: &Event, order: DeliveryOrder) -> bool {
+        let is_covered = match order {
+            DeliveryOrder::InOrder => self.lanes.iter().any(|lanes| lanes.covers(event)),
+            DeliveryOrder::OutOfOrder => {
+                event.deliver_after.is_none() && self.in_order.iter().any(|span| span.contains(event, event.seq))
+            }
+        };
+        is_covered || self.has_hash_of(event)
+    }
+
+    fn has_hash_of(&self, event: &Event) -> bool {
+        let may_repeat = event.seq <= self.head || event.only_for.is_some();
+        may_repeat && !self.hashes.is_empty() && self.hashes.contains(&hash(event))
+    }
+}
+
+impl Uncertain for Inherited {
+    fn contains(&self, event: &Event, order: DeliveryOrder) -> bool {
+        self.unproven.iter().any(|row| row.contains(event, event.seq)) && !self.has_applied(event, order)
+    }
+
+    fn contains_original(&self, replay: &Event, original: Option<Seq>) -> bool {
+        let contains = |row: &Unproven| match original {
+            Some(seq) => row.contains(replay, seq),
+            None => row.is_ahead && replay.created_at <= row.until,
+        };
+        self.unproven.iter().any(contains) && !self.has_hash_of(replay)
+    }
+}
