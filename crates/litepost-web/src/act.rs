@@ -73,7 +73,7 @@ fn render(outcome: Outcome) -> Value {
         Outcome::LossAccepted(confirmed) => json!({ "confirmed_up_to": confirmed }),
         Outcome::Rewound(done) => json!({ "rewound": done }),
         Outcome::Forgotten(done) => json!({ "forgotten": done }),
-        Outcome::Adopted(done) => json!(done),
+        Outcome::Adopted(done) | Outcome::AlreadyAdopted(done) => json!(done),
     }
 }
 

@@ -20,9 +20,10 @@ Examples:
 
 Use this for a copy of an outbox (a restored backup, a clone, or a file moved to another disk), or
 when a destination has stopped after a failover. The outbox gets a new epoch, and delivery resumes
-from its cursors. A SQL destination whose ledger agrees with the log skips what it has applied.
-Other destinations get the pending events again, with the same IDs. Stop the original's relay first,
-unless both outboxes are meant to stay in use.";
+from its cursors. A SQL destination skips what its ledger proves to be applied; events that it may
+have applied become dead letters with the code may_be_applied. Other destinations get the pending
+events again, with the same IDs. Stop the original's relay first, unless both outboxes are meant to
+stay in use.";
 
 const FAST_FORWARD: &str = "\
 Examples:
@@ -106,21 +107,22 @@ fn only(place: &Where) -> Result<Location, Failure> {
 fn run(place: &Where, how: &How, operation: &Operation) -> Result<(), Failure> {
     let location = only(place)?;
     let mut printed = Ok(());
-    how.hands.run(&location, how.taking, operation, |outcome| {
-        if let Outcome::Adopted(what) = outcome {
-            printed = tell(&location, how, what);
+    how.hands.run(&location, how.taking, operation, |outcome| match outcome {
+        Outcome::Adopted(what) => {
+            printed = tell(&location, how, what, if how.hands.dry_run { "would be" } else { "was" })
         }
+        Outcome::AlreadyAdopted(what) => printed = tell(&location, how, what, "was already"),
+        _ => {}
     })?;
     printed
 }
 
-fn tell(location: &Location, how: &How, what: Incarnated) -> Result<(), Failure> {
+fn tell(location: &Location, how: &How, what: Incarnated, words: &str) -> Result<(), Failure> {
     let done = Done { database: location.to_string(), dry_run: how.hands.dry_run, what };
     if how.json {
         return output::json(&done);
     }
     let mut out = Out::new();
-    let words = if how.hands.dry_run { "would be" } else { "was" };
     out.line(format_args!("{}: {words} adopted as epoch {}", done.database, done.what.epoch))?;
     for lane in &done.what.lanes {
         out.line(format_args!(

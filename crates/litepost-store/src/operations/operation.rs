@@ -94,6 +94,8 @@ pub enum Outcome {
     Forgotten(Forgotten),
     /// The new epoch of `Adopt` and `FastForward`.
     Adopted(Incarnated),
+    /// The present epoch, if `Adopt` has run since the last failover.
+    AlreadyAdopted(Incarnated),
 }
 
 /// An edited replay and what it changed.

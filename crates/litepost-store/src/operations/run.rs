@@ -51,10 +51,7 @@ impl Operator {
                 Outcome::Rewound(self.reapply_lost(destination, lost, *from)?)
             }
             Operation::Forget { destination } => Outcome::Forgotten(self.forget(destination)?),
-            Operation::Adopt { in_place } => {
-                self.require_copy(*in_place, true)?;
-                Outcome::Adopted(self.adopt()?)
-            }
+            Operation::Adopt { in_place } => self.adopt_once(*in_place)?,
             Operation::FastForward { destination, to, in_place } => {
                 // Once a relay has resumed, the log ends with events that were committed after the failover.
                 self.require_copy(*in_place, to.is_some())?;
@@ -63,6 +60,18 @@ impl Operator {
         };
         each(outcome);
         Ok(())
+    }
+
+    /// A failover script may run twice, or on every host.
+    fn adopt_once(&mut self, in_place: bool) -> Result<Outcome, OperationError> {
+        match self.require_copy(in_place, true) {
+            Ok(()) => Ok(Outcome::Adopted(self.adopt()?)),
+            Err(OperationError::NotACopy) if self.read(|state| state.term())? > 0 => {
+                let epoch = self.read(|state| state.identity())?.epoch;
+                Ok(Outcome::AlreadyAdopted(super::Incarnated { epoch, lanes: Vec::new() }))
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// `None` for an empty group, because a filter without ids would select everything.

@@ -105,6 +105,7 @@ fn a_failover_that_loses_no_event_needs_no_operator_and_no_wal_function() {
     bank.check();
     assert!(bank.shop.bad(&["fast-forward"]).contains("not a copy"));
     bank.shop.good(&["adopt"]);
+    assert!(bank.shop.good(&["adopt"]).contains("already adopted as epoch 2"));
     bank.post(10, "adopted");
     bank.check();
     until("it is ready", || relay.get("/ready").0 == 200);
@@ -117,17 +118,23 @@ fn a_failover_that_loses_delivered_events_stops_a_ledger_until_it_is_adopted() {
     let mut bank = Bank::start();
     let standby = with_standby(&mut bank);
     bank.shop.good(&["run", "--until-idle"]);
-    deliver_unknown_to(&standby, &bank, 20);
+    bank.post(15, "shared");
+    bank.shop.sql("SELECT litepost_move(1000, 1000000)");
+    bank.post(5, "shared");
+    until("the standby has five in its intake", || {
+        standby.psql("SELECT seq, (SELECT count(*) FROM shop.litepost_outbox) FROM shop.litepost_head") == "15|5"
+    });
+    standby.stop_streaming();
     bank.post(30, "lost");
     bank.shop.good(&["run", "--until-idle"]);
     promote(&mut bank, standby);
 
-    // The ledger has seen the positions of the first 30.
-    bank.post(50, "new");
     let relay = bank.shop.relay("relay");
     assert_refuses(&relay);
+    // The ledger has seen the positions of the first 30.
+    bank.post(50, "new");
     until("the file continues", || {
-        bank.shop.litepost(&["status"]).stdout.contains("positions 21 to") && bank.filed().len() >= 100
+        bank.shop.litepost(&["status"]).stdout.contains("positions 16 to") && bank.filed().len() >= 100
     });
     let before = [posted(1..=4, "shared"), posted(5..=10, "lost")].concat();
     assert_eq!(by_account(bank.applied()), by_account(before.clone()));
@@ -138,6 +145,8 @@ fn a_failover_that_loses_delivered_events_stops_a_ledger_until_it_is_adopted() {
     let all = by_account([before, posted(5..=14, "new")].concat());
     assert_eq!(by_account(bank.applied()), all);
     assert_eq!(by_account(without_repeats(bank.filed())), all);
+    let uncertain = "SELECT min(seq), max(seq), count(*) FROM litepost_dead WHERE error_code = 'may_be_applied'";
+    assert_eq!(bank.shop.sql(uncertain), "16|20|5");
     bank.shop.good(&["verify", "--remote"]);
 }
 
