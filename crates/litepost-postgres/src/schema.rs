@@ -41,7 +41,7 @@ const CHECKING: &str = "checking the schema";
 const MIGRATING: &str = "migrating";
 const VERSION_ROW: &str = "the row of litepost_schema";
 /// Begins the name of what [`UNLINKED`] finds.
-const LINK: &str = "the link to this schema in ";
+const LINK: &str = "the link to this renamed or copied schema in ";
 
 /// The names of litepost's relations, functions and enabled triggers in the first schema of `search_path`.
 const PRESENT: &str = "WITH here AS (SELECT oid FROM pg_namespace WHERE nspname = current_schema()), \
@@ -65,6 +65,12 @@ const UNLINKED: &str = "WITH here AS (SELECT oid FROM pg_namespace WHERE nspname
       JOIN pg_class c ON d.refclassid = c.tableoid AND d.refobjid = c.oid \
       WHERE ev_class = 'litepost_log'::regclass AND relnamespace <> (TABLE here) \
     LIMIT 1";
+
+/// Another schema whose `litepost_enqueue` inserts into this one. That of format 2 refuses to.
+const FOREIGN_PRODUCER: &str = "SELECT pronamespace::regnamespace::text FROM pg_proc WHERE proname = 'litepost_enqueue' \
+    AND pronamespace <> (SELECT oid FROM pg_namespace WHERE nspname = current_schema()) \
+    AND 'search_path=' || quote_ident(current_schema()) || ', pg_temp' = ANY (proconfig) \
+    AND strpos(prosrc, 'renamed or copied') = 0 LIMIT 1";
 
 /// Runs before the routines are installed again. It drops the triggers that call another schema's functions. If the tables were
 /// emptied, it also deletes the remaining first rows: positions begin again, so destinations must see a new outbox.
@@ -147,7 +153,7 @@ impl PostgresStore {
         // The client libraries take the same lock.
         tx.batch(MIGRATING, "SELECT pg_advisory_xact_lock(1819308916, 0)")?;
         let from = match state(&tx)? {
-            SchemaState::Absent => None,
+            SchemaState::Absent => require_own_producers(&tx).map(|()| None)?,
             SchemaState::Damaged { missing } if is_repairable(&missing) => {
                 let present = present(&tx)?;
                 let is_installed = |migration: &&Migration| {
@@ -233,8 +239,17 @@ pub(crate) fn state(db: &Db) -> Result<SchemaState, StoreError> {
 pub(crate) fn require_known(db: &Db) -> Result<(), StoreError> {
     crate::visibility::require_all_rows(db)?;
     let tx = db.write(CHECKING)?;
-    let found = state(&tx)?;
-    tx.commit().and(known(found))
+    let checked = known(state(&tx)?).and_then(|()| require_own_producers(&tx));
+    tx.commit().and(checked)
+}
+
+/// Fails if the producers of a renamed or copied schema of format 1 would write to this outbox.
+pub(crate) fn require_own_producers(db: &Db) -> Result<(), StoreError> {
+    let Some(other) = db.value::<String>(CHECKING, FOREIGN_PRODUCER, &[])? else { return Ok(()) };
+    Err(StoreError::Refused {
+        message: format!("the schema {other} was renamed or copied, and its producers still write to this one"),
+        way_out: "run `litepost migrate` on that schema or drop it, and check this outbox for its events",
+    })
 }
 
 /// The schema version, if it is supported or is a newer one that admits this version's producers.
@@ -262,7 +277,15 @@ fn known(state: SchemaState) -> Result<(), StoreError> {
         SchemaState::Absent => Err(StoreError::NotMigrated),
         SchemaState::Newer(found) => Err(StoreError::SchemaNewer { found, known: VERSION }),
         SchemaState::Foreign { object } => Err(StoreError::ForeignObject { object }),
-        SchemaState::Damaged { missing } => Err(StoreError::SchemaDamaged { missing }),
+        SchemaState::Damaged { missing } => Err(match missing.strip_prefix(LINK) {
+            Some(object) => StoreError::Refused {
+                message: format!(
+                    "the outbox's schema was renamed or copied, and {object} still refers to the former one"
+                ),
+                way_out: StoreError::NotMigrated.hint(),
+            },
+            None => StoreError::SchemaDamaged { missing },
+        }),
     }
 }
 

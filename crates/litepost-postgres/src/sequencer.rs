@@ -95,6 +95,7 @@ impl PostgresStore {
             changed_at: clock::instant(),
             failures: 0,
             upkeep_at: clock::instant(),
+            is_shared: false,
         };
         let (stop, stopped) = mpsc::channel();
         let run = move || while stopped.recv_timeout(worker.step(&mut on_change)) == Err(RecvTimeoutError::Timeout) {};
@@ -168,6 +169,8 @@ struct Worker {
     /// Polls that have failed in a row.
     failures: u32,
     upkeep_at: Instant,
+    /// Whether the producers of another schema may be writing to this outbox.
+    is_shared: bool,
 }
 
 /// What the other threads of a relay wait for.
@@ -217,6 +220,10 @@ impl Worker {
 
     /// Also returns whether the batch was full.
     fn poll(&mut self) -> Result<(Polled, bool), StoreError> {
+        if self.is_shared {
+            schema::require_own_producers(&self.db)?;
+            self.is_shared = false;
+        }
         let token = self.token.map_or_else(|| "NULL".to_owned(), |token| token.to_string());
         let seen = self
             .seen
@@ -252,6 +259,7 @@ impl Worker {
         }
         // Policies may have changed, which can make the other threads' statements fail or succeed.
         let _ = visibility::require_all_rows(&self.db);
+        self.is_shared = schema::require_own_producers(&self.db).is_err();
         let more = upkeep::run(&self.db).unwrap_or_else(|error| {
             tracing::warn!(outbox = %self.name, %error, hint = error.hint(), "cannot free the space of pruned events");
             false

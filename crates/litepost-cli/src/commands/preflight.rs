@@ -91,6 +91,9 @@ fn look(location: &Location) -> Row {
                     | StoreError::SchemaOlder { .. }
                     | StoreError::SchemaDamaged { .. }),
                 ) => Ok((Verdict::NeedsMigration, format!("needs `litepost migrate`: {error}"))),
+                Err(StoreError::Refused { message, way_out }) if way_out == StoreError::NotMigrated.hint() => {
+                    Ok((Verdict::NeedsMigration, format!("needs `litepost migrate`: {message}")))
+                }
                 read => read.map(|()| (Verdict::Current, "up to date".into())),
             };
         };

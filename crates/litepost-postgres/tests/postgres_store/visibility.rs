@@ -63,8 +63,12 @@ fn a_renamed_schema_is_refused_until_it_is_migrated() {
         }
         let path = format!("\"{name}\"");
         let store = PostgresStore::pooled(name, connect(&server.url()), &server.url(), 0, Some(&path));
-        assert!(matches!(store.log().err(), Some(StoreError::SchemaDamaged { .. })));
+        assert!(matches!(store.log().err(), Some(StoreError::Refused { way_out: "run `litepost migrate`", .. })));
+        let heir = PostgresStore::pooled("shop", connect(&server.url()), &server.url(), 0, Some("shop"));
+        let refusal = heir.log().err().map(|error| error.to_string());
+        assert_eq!(refusal.is_some_and(|error| error.contains("the schema released")), name == "released");
         store.migrate().unwrap();
+        heir.log().unwrap();
         producer.run(&writes.join("; "));
         assert_eq!((store.sequence_all().unwrap(), producer.log().as_str()), (Seq(2), "a b"));
         assert_eq!(db.run("SELECT FROM litepost_outbox UNION ALL SELECT FROM litepost_dedup; SELECT is_called FROM litepost_arrival"), "f");
