@@ -1,13 +1,24 @@
-//! Detects another process that uses the same database file with a different -wal and -shm.
+//! Keeps litepost from using a database with a different -wal and -shm than other programs.
 //!
 //! That happens when a container mounts the file without its directory. Neither side sees the other's commits, and a
-//! checkpoint corrupts the database. A mount alone proves nothing, because programs in one container do share those files. The
-//! evidence is a process that has a lock on the database while none has one on our -shm. Linux only; not a stable API.
+//! checkpoint corrupts the database. In such a container litepost only joins a -wal and -shm that are known to be shared.
+//! Another container's mounts cannot be seen; the evidence for those is a process that has a lock on the database while none
+//! has one on our -shm. Linux only; not a stable API.
 //!
 //! Invariant: once a conflict is found, litepost does not checkpoint this WAL.
 
 #[cfg(target_os = "linux")]
 mod mounted;
+#[cfg(not(target_os = "linux"))]
+mod mounted {
+    pub(super) const fn is_mount(_: &std::path::Path) -> bool {
+        false
+    }
+
+    pub(super) const fn is_in_use(_: &std::path::Path) -> bool {
+        false
+    }
+}
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,6 +26,7 @@ use std::time::Duration;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, ffi};
 
+use self::mounted::{is_in_use, is_mount};
 use crate::error::StoreError;
 use crate::ownership::wal_files;
 use crate::vfs::Descriptor;
@@ -30,7 +42,10 @@ pub const CONFLICT: &str = "another process uses it with a different -wal and -s
     happens when a container mounts the file without its directory";
 /// The risk of a database for which [`is_mounted_alone`] is true.
 pub const MOUNTED_ALONE: &str = "the file is mounted without its directory, so programs outside this container would \
-    use a different -wal and -shm, which can corrupt it";
+    not see its rollback journal, and a crash could corrupt it";
+
+/// The operator's promise that every program that uses a mounted database runs in this container.
+const ALLOW_VARIABLE: &str = "LITEPOST_ALLOW_FILE_MOUNT";
 
 /// A connection that is opening or closing has only the database locked, so the evidence must last this long.
 const CONFIRM_FOR: Duration = Duration::from_secs(1);
@@ -49,6 +64,11 @@ pub(crate) fn check(connection: &Connection, path: &Path) -> rusqlite::Result<()
         );
         return Err(refuse(connection, reason));
     }
+    if is_mount(path) && !is_allowed() && !has_shared_files(connection, database, [&wal, &shm]) {
+        let reason = "the file is mounted without its directory, so programs outside this container have a different \
+            -wal and -shm, and writing could corrupt it";
+        return Err(refuse(connection, reason.to_owned()));
+    }
     let is_shared = || {
         // The read opens the -shm. If that fails, the caller's own read reports why.
         shm.exists() && {
@@ -65,11 +85,27 @@ pub(crate) fn check(connection: &Connection, path: &Path) -> rusqlite::Result<()
     Ok(())
 }
 
-/// Whether the database is in WAL mode and mounted without its directory, and no other process is seen to share its -shm.
+/// Whether the -wal and -shm beside a mounted database are in use already, or are mounted too.
+fn has_shared_files(connection: &Connection, database: Descriptor, [wal, shm]: [&Path; 2]) -> bool {
+    let are_mounted = || is_mount(wal) && is_mount(shm);
+    // The last connection outside deletes them when it closes. After our first read, it is not the last.
+    let read = || connection.query_row("PRAGMA main.schema_version", [], |_| Ok(()));
+    database.shm(shm).is_some()
+        || is_in_use(shm)
+        || (are_mounted() && {
+            let _ = read();
+            are_mounted()
+        })
+}
+
+fn is_allowed() -> bool {
+    std::env::var_os(ALLOW_VARIABLE).is_some_and(|value| value == "1")
+}
+
+/// Whether the database has a rollback journal and is mounted without its directory. That is not refused, because its locks work.
 #[must_use]
 pub fn is_mounted_alone(connection: &Connection, path: &Path) -> bool {
-    let shm = || Descriptor::of(connection)?.shm(&wal_files(path)[1]);
-    is_mount(path) && durable::header_says_wal(connection) && !shm().is_some_and(Descriptor::has_other_user)
+    is_mount(path) && !is_allowed() && !durable::header_says_wal(connection)
 }
 
 fn refuse(connection: &Connection, reason: String) -> rusqlite::Error {
@@ -107,16 +143,6 @@ fn is_outdated(wal: &Path, database: &Path) -> bool {
     modified(wal).is_some_and(|wal| modified(database) > Some(wal))
 }
 
-fn is_mount(path: &Path) -> bool {
-    #[cfg(target_os = "linux")]
-    return mounted::is_mount(path);
-    #[cfg(not(target_os = "linux"))]
-    {
-        let _ = path;
-        false
-    }
-}
-
 /// Finds a conflict that begins while a database is open. It must outlive this process's connections to the database.
 #[derive(Debug)]
 pub struct Watch {
@@ -125,8 +151,6 @@ pub struct Watch {
     is_mounted_alone: bool,
     database: Option<Descriptor>,
     shm: Option<Descriptor>,
-    #[cfg(target_os = "linux")]
-    closes: Option<mounted::Closes>,
     /// Set by a conflict. SQLite checkpoints when the last connection closes; this one is the last, and does not.
     last_connection: Option<rusqlite::Result<Connection>>,
 }
@@ -139,14 +163,12 @@ impl Watch {
             is_mounted_alone: is_mounted_alone(connection, path),
             database: Descriptor::of(connection),
             shm: None,
-            #[cfg(target_os = "linux")]
-            closes: is_mount(path).then(|| mounted::Closes::watch(path, &shm_path)).flatten(),
             shm_path,
             last_connection: None,
         }
     }
 
-    /// See [`is_mounted_alone`], when the watch began.
+    /// See [`is_mounted_alone`].
     #[must_use]
     pub fn is_mounted_alone(&self) -> bool {
         self.is_mounted_alone
@@ -172,14 +194,11 @@ impl Watch {
         // There is none with a rollback journal, but the application may switch to WAL mode.
         self.shm = self.shm.filter(|shm| shm.is_open()).or_else(|| database.shm(&self.shm_path));
         let Some(shm) = self.shm else { return false };
-        if persists(|| database.has_other_reader() && !shm.has_other_user()) {
+        // A mounted database has switched to WAL mode, and nothing shows that the application uses this -shm.
+        if std::mem::take(&mut self.is_mounted_alone) && !shm.has_other_user() {
             return true;
         }
-        #[cfg(target_os = "linux")]
-        if let Some(closes) = &mut self.closes {
-            return closes.has_outsider() && !shm.has_other_user();
-        }
-        false
+        persists(|| database.has_other_reader() && !shm.has_other_user())
     }
 
     fn connect_without_checkpoint(&self) -> rusqlite::Result<Connection> {

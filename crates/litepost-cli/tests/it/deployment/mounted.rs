@@ -4,6 +4,7 @@ use std::process::Command;
 
 use litepost_testkit::until;
 use rusqlite::Connection;
+use rusqlite::config::DbConfig;
 
 use crate::daemon::{Daemon, log_of, terminate};
 use crate::support::{Answer, Place};
@@ -12,6 +13,7 @@ const MOUNT: &str = "mount --bind ../shop.db shop.db; exec \"$0\" \"$@\"";
 const CONFIG: &str =
     "[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.audit]\ntype = 'file'\nconnection = { path = 'audit.jsonl' }\n";
 const ENQUEUE: [&str; 4] = ["enqueue", "--topic=orders", "--payload=placed", "--database=shop.db"];
+const ALLOW: &str = "LITEPOST_ALLOW_FILE_MOUNT";
 const HINT: &str = "mount the database's directory";
 
 /// A database with one pending event, and a directory for the container.
@@ -27,10 +29,16 @@ fn shop() -> Place {
     place
 }
 
-fn contained(place: &Place, arguments: &[&str]) -> Command {
+fn in_namespace(place: &Place, script: &str) -> Command {
     let mut command = Command::new("unshare");
-    command.args(["--map-root-user", "--mount", "sh", "-ec", MOUNT, env!("CARGO_BIN_EXE_litepost")]);
-    command.args(arguments).current_dir(place.path("container")).env_clear().env("PATH", "/usr/bin:/bin");
+    command.args(["--map-root-user", "--mount", "sh", "-ec", script, env!("CARGO_BIN_EXE_litepost")]);
+    command.current_dir(place.path("container")).env_clear().env("PATH", "/usr/bin:/bin");
+    command
+}
+
+fn contained(place: &Place, arguments: &[&str]) -> Command {
+    let mut command = in_namespace(place, MOUNT);
+    command.args(arguments);
     command
 }
 
@@ -42,9 +50,11 @@ fn delivered(place: &Place) -> usize {
     std::fs::read_to_string(place.path("container/audit.jsonl")).unwrap_or_default().lines().count()
 }
 
-/// A relay in the container that has delivered the first event, and so has written to its WAL.
+/// A relay that is allowed in the container and has delivered the first event, and so has written to its WAL.
 fn relay(place: &Place) -> Daemon {
-    let relay = Daemon::spawn(place, contained(place, &["run", "--admin=127.0.0.1:0"]), None);
+    let mut command = contained(place, &["run", "--admin=127.0.0.1:0"]);
+    command.env(ALLOW, "1");
+    let relay = Daemon::spawn(place, command, None);
     until("the first event is delivered", || delivered(place) == 1);
     relay
 }
@@ -72,9 +82,12 @@ fn assert_intact(place: &Place) {
 }
 
 #[test]
-fn every_command_refuses_while_the_application_is_connected() {
+fn every_command_refuses_although_the_application_has_disconnected() {
     let place = shop();
+    // Like an application that was killed, it leaves its commits in its -wal.
     let application = ordering(&place);
+    application.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).unwrap();
+    drop(application);
     for arguments in [
         &["run"][..],
         &["drain", "shop.audit"],
@@ -90,33 +103,45 @@ fn every_command_refuses_while_the_application_is_connected() {
         assert!(answer.says(HINT), "{arguments:?}: {answer:#?}");
     }
     assert!(!place.path("container/shop.db-wal").exists());
-    drop(application);
     assert_intact(&place);
 }
 
 #[test]
-fn a_relay_stops_for_an_application_that_connects_later_or_briefly() {
-    for stays in [true, false] {
-        let place = shop();
-        let relay = relay(&place);
-        let application = Some(ordering(&place)).filter(|_| stays);
-        until("the relay refuses the database", || log_of(&place).contains("cannot be used"));
-        until("the relay is not ready", || relay.get("/ready").starts_with("HTTP/1.1 503"));
-        drop(application);
-        stop(relay);
-        let restarted = answer(&place, &["run", "--until-idle"]);
-        assert!(restarted.code == 1 && restarted.says(HINT), "{restarted:#?}");
-        assert_intact(&place);
-    }
-}
-
-#[test]
-fn a_relay_that_is_stopped_right_after_a_brief_connection_does_not_checkpoint() {
+fn a_relay_stops_for_an_application_that_connects_later() {
     let place = shop();
     let relay = relay(&place);
-    drop(ordering(&place));
+    let application = ordering(&place);
+    until("the relay refuses the database", || log_of(&place).contains("cannot be used"));
+    until("the relay is not ready", || relay.get("/ready").starts_with("HTTP/1.1 503"));
+    drop(application);
     stop(relay);
+    let restarted = Answer::of(contained(&place, &["run", "--until-idle"]).env(ALLOW, "1").output().unwrap());
+    assert!(restarted.code == 1 && restarted.says(HINT), "{restarted:#?}");
     assert_intact(&place);
+}
+
+#[test]
+fn a_relay_stops_when_a_brief_connection_switches_to_wal_mode() {
+    let place = shop();
+    let switch = |mode| Connection::open(place.path("shop.db")).unwrap().pragma_update(None, "journal_mode", mode);
+    switch("DELETE").unwrap();
+    assert!(answer(&place, &["doctor"]).says("mounted without its directory"));
+    let _relay = Daemon::spawn(&place, contained(&place, &["run", "--admin=127.0.0.1:0"]), None);
+    until("the first event is delivered", || delivered(&place) == 1);
+    until("the mode is changed", || switch("WAL").is_ok());
+    until("the relay refuses the database", || log_of(&place).contains("cannot be used"));
+}
+
+#[test]
+fn a_mounted_wal_and_shm_are_used_until_the_application_deletes_them() {
+    let place = shop();
+    let application = ordering(&place);
+    application.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).unwrap();
+    drop(application);
+    let script = "for f in shop.db shop.db-wal shop.db-shm; do touch $f; mount --bind ../$f $f; done
+        \"$0\" run --until-idle; rm ../shop.db-wal ../shop.db-shm; exec \"$0\" status";
+    let refused = Answer::of(in_namespace(&place, script).output().unwrap());
+    assert!(delivered(&place) == 1 && refused.code == 1 && refused.says(HINT), "{refused:#?}");
 }
 
 #[test]
@@ -129,9 +154,6 @@ fn programs_in_the_same_container_keep_working() {
     }
     assert_eq!(answer(&place, &["status"]).code, 0);
     stop(relay);
-    assert_eq!(answer(&place, &ENQUEUE).code, 0);
-    assert_eq!(answer(&place, &["run", "--until-idle"]).code, 0);
-    assert_eq!(delivered(&place), 5);
 }
 
 #[test]
@@ -140,13 +162,4 @@ fn a_relay_outside_refuses_a_database_that_is_in_use_in_the_container() {
     let _inside = relay(&place);
     let refused = place.litepost(&["run", "--until-idle"]);
     assert!(refused.code == 1 && refused.says(HINT), "{refused:#?}");
-}
-
-#[test]
-fn doctor_and_check_warn_while_no_application_is_connected() {
-    let place = shop();
-    for arguments in [&["doctor"][..], &["check", "--connect", "--strict"]] {
-        let answer = answer(&place, arguments);
-        assert!(answer.code == 1 && answer.says("mounted without its directory"), "{answer:#?}");
-    }
 }
