@@ -10,12 +10,15 @@ use litepost_relay::config::{Config, Purpose};
 
 use crate::failure::Failure;
 use crate::output::Out;
+use crate::platform;
 
 const EXAMPLES: &str = "\
 Examples:
   litepost init                                          prompt for settings and write litepost.toml
   litepost init --database shop.db --sink file --to events.jsonl
   litepost init /etc/litepost --database /srv/shop/shop.db --sink http --to https://example.com/hook --systemd";
+
+const DEFAULT_URL: &str = "http://127.0.0.1:8080/events";
 
 /// Write a configuration to start from.
 #[derive(Debug, Args)]
@@ -72,6 +75,13 @@ struct Answers {
     topics: Vec<String>,
 }
 
+impl Answers {
+    /// A webhook's URL can have a token in any part.
+    fn may_have_secret(&self) -> bool {
+        self.is_postgres || self.sink == SinkKind::Http
+    }
+}
+
 /// Writes the files and checks them.
 pub(crate) fn run(command: &Init) -> Result<(), Failure> {
     let answers = answers(command)?;
@@ -94,13 +104,17 @@ pub(crate) fn run(command: &Init) -> Result<(), Failure> {
     let mut out = Out::new();
     for (name, text) in &files {
         let path = command.folder.join(name);
-        std::fs::write(&path, text).map_err(|error| cannot_write(&path, &error))?;
+        let is_private = *name == "litepost.toml" && answers.may_have_secret();
+        let written = if is_private { platform::write_private(&path, text) } else { std::fs::write(&path, text) };
+        written.map_err(|error| cannot_write(&path, &error))?;
         out.line(format_args!("wrote {}", path.display()))?;
     }
     // What is written must pass, whatever was answered.
     Config::load(&command.folder.join("litepost.toml"), Purpose::Deliver)?;
-    if answers.is_postgres {
-        out.line("litepost.toml holds the URL; if it has a password, write \"${DATABASE_URL}\" there instead")?;
+    if answers.may_have_secret() {
+        out.line(
+            "litepost.toml holds a URL, so keep it private: if the relay runs as another user, make that user its owner",
+        )?;
     }
     out.line("\nNext:")?;
     let place = |name: &str| command.folder.join(name).display().to_string();
@@ -147,7 +161,7 @@ fn answers(command: &Init) -> Result<Answers, Failure> {
     let to = match (&command.to, sink) {
         (Some(to), _) => to.clone(),
         (None, SinkKind::File) => question(ask, "The file", "events.jsonl")?,
-        (None, SinkKind::Http) => question(ask, "The URL", "http://127.0.0.1:8080/events")?,
+        (None, SinkKind::Http) => question(ask, "The URL", DEFAULT_URL)?,
         (None, SinkKind::Stdout) => String::new(),
     };
     let topics = if command.topic.is_empty() { vec!["*".to_owned()] } else { command.topic.clone() };
@@ -187,6 +201,9 @@ fn configuration(answers: &Answers) -> String {
     let topics: Vec<String> = topics.iter().map(|topic| quoted(topic)).collect();
     let (name, kind, connection) = match sink {
         SinkKind::File => ("audit", "file", format!("path = {}", quoted(to))),
+        SinkKind::Http if to == DEFAULT_URL => {
+            ("webhook", "http", format!("url = {}\nallow_private_addresses = true", quoted(to)))
+        }
         SinkKind::Http => ("webhook", "http", format!("url = {}", quoted(to))),
         SinkKind::Stdout => ("console", "stdout", String::new()),
     };

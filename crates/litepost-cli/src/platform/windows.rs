@@ -18,6 +18,11 @@ use tokio::sync::mpsc;
 use super::Request;
 use crate::filesystem::{Mounted, NETWORK_SHARE};
 
+/// Writes a file, which inherits the access rights of its directory.
+pub(crate) fn write_private(path: &Path, text: &str) -> io::Result<()> {
+    std::fs::write(path, text)
+}
+
 /// Runs the program with the 8 MiB of stack that it has on Linux and macOS. The main thread has 1 MiB here.
 pub(crate) fn run_main<T: Send + 'static>(main: fn() -> T) -> T {
     match std::thread::Builder::new().stack_size(8 << 20).spawn(main) {

@@ -95,3 +95,17 @@ fn a_unit_for_files_elsewhere_names_their_folders() {
     let verified = systemd.args(["--man=no", "verify"]).arg(place.path("etc dir/litepost.service")).output().unwrap();
     assert!(verified.status.success() && verified.stderr.is_empty(), "{verified:?}");
 }
+
+#[cfg(unix)]
+#[test]
+fn only_its_owner_can_read_a_configuration_with_a_url() {
+    use std::os::unix::fs::MetadataExt as _;
+    let place = Place::new();
+    for flags in [&["--database", "postgres://shop:secret@127.0.0.1/shop"][..], &["--sink", "http"]] {
+        place.good(&[&["init", "--force"], flags].concat());
+        assert_eq!(place.path("litepost.toml").metadata().unwrap().mode() & 0o777, 0o600, "{flags:?}");
+        // The next run overwrites a file with the usual mode.
+        std::fs::remove_file(place.path("litepost.toml")).unwrap();
+        place.good(&["init"]);
+    }
+}
