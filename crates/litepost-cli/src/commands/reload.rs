@@ -12,8 +12,9 @@ use std::time::Duration;
 use clap::Args;
 use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
-use litepost_store::breaker::BreakerState;
+use litepost_store::health::{Finding, Problem};
 use litepost_store::operations::AuditEntry;
+use litepost_store::status::Condition;
 use serde::Serialize;
 
 use super::run::RELOAD;
@@ -27,8 +28,7 @@ Examples:
 
 Reloads every `litepost run` on this machine that uses these outboxes, standbys included. Unchanged
 destinations keep running. Exits with status 1 if the configuration is invalid (nothing is changed),
-if a handler cannot be loaded, if a destination stops with its new settings, or if a change is not
-in effect yet.";
+if a handler cannot be loaded, if a destination is stopped, or if a change is not in effect yet.";
 
 /// Deeds of the audit trail that are looked at: a reload is among the newest.
 const DEEDS: u32 = 200;
@@ -37,6 +37,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How long a relay that was just started gets to register.
 const START_TIMEOUT: Duration = Duration::from_secs(3);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a restarted destination gets to clear a stop from before the reload.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Have the relay read its configuration again.
 #[derive(Debug, Args)]
@@ -123,16 +125,26 @@ fn served<'a>(details: impl IntoIterator<Item = &'a serde_json::Value>) -> BTree
         .collect()
 }
 
-/// Those that began anew and stand still, and why: another `ordering`, say, while events wait in the order of before.
+/// The relay's destinations that wait for an operator, and why.
 fn stalled(files: &[Location], detail: &serde_json::Value) -> Vec<serde_json::Value> {
-    let began = ["started", "restarted"].into_iter().filter_map(|key| detail[key].as_array()).flatten();
-    let began: BTreeSet<&str> = began.filter_map(serde_json::Value::as_str).collect();
-    let looked = files.iter().filter_map(|file| store::status(file).ok());
-    let stand = looked.flat_map(|status| status.destinations);
-    let stand = stand.filter(|found| {
-        BreakerState::of(&found.state) == BreakerState::Stalled && began.contains(found.destination.as_str())
-    });
-    stand.map(|found| serde_json::json!({ "destination": found.destination, "error": found.error })).collect()
+    let (own, kept, began) = (served([detail]), distinct(&detail["kept"]), clock::start());
+    loop {
+        let statuses = files.iter().filter_map(|file| store::status(file).ok());
+        let mut stopped = BTreeMap::new();
+        for found in statuses.flat_map(|status| status.destinations).filter(|found| own.contains(&*found.destination)) {
+            let error = match found.problems.iter().find(|problem| problem.condition() == Condition::Stopped) {
+                Some(Problem::Stopped { error }) => error.clone(),
+                Some(problem) => Finding::of(problem, &found.destination).to_string(),
+                None => continue,
+            };
+            stopped.insert(found.destination, error);
+        }
+        if stopped.keys().all(|name| kept.contains(&name.as_str())) || began.elapsed() >= RECOVERY_TIMEOUT {
+            let entry = |(name, error): (String, String)| serde_json::json!({ "destination": name, "error": error });
+            return stopped.into_iter().map(entry).collect();
+        }
+        std::thread::sleep(START_POLL_INTERVAL);
+    }
 }
 
 fn tell(answers: &[Answer], json: bool) -> Result<(), Failure> {
