@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::dead::DeadSummary;
 use crate::lanes::Routing;
-use crate::routing::undelivered::Undelivered;
+use crate::routing::undelivered::{self, Undelivered};
 use crate::snapshot::event_from;
 use crate::{Snapshot, StoreError};
 
@@ -129,6 +129,8 @@ pub enum State {
     Purged,
     /// A fast-forward passed it, so it may not have been sent.
     FastForwarded,
+    /// The destination confirmed it, and has lost data since.
+    PossiblyLost,
 }
 
 /// When the range that holds the event was delivered.
@@ -323,11 +325,12 @@ fn lane_state(
         receipt = receipt.or(snapshot.receipt(destination, lane, seq)?);
         before_start |= seq <= row.start_after;
     }
-    let undelivered = snapshot.undelivered(destination, seq)?;
+    let undelivered = undelivered::reason(snapshot, destination, seq)?;
     match is_taken.or(is_wanted) {
         _ if undelivered == Some(Undelivered::Purged) => Ok(State::Purged),
         _ if before_start && receipt.is_none() && is_taken != Some(true) => if_wanted(State::BeforeStart),
         Some(false) => Ok(State::NotForIt),
+        _ if undelivered == Some(Undelivered::PossiblyLost) => Ok(State::PossiblyLost),
         _ if undelivered.is_some() => Ok(State::FastForwarded),
         known => Ok(State::Delivered { routed: known.is_some(), receipt }),
     }

@@ -269,6 +269,7 @@ fn words(state: &State) -> String {
         ),
         State::Purged => "became a dead letter, which was purged".into(),
         State::FastForwarded => "passed by a fast-forward; it may not have been sent".into(),
+        State::PossiblyLost => "possibly lost: the destination has lost data since this event was settled".into(),
         State::Delivered { routed, receipt } => {
             let word = if *routed { "delivered" } else { "settled" };
             match receipt {

@@ -239,3 +239,27 @@ fn messages_about_postgres_mention_no_files() {
     text += &shop.bad(&["run", "--until-idle"]);
     assert!(!text.contains(" file") && !text.contains("disk"), "{text}");
 }
+
+#[test]
+fn a_destination_that_has_lost_data_fails_a_reload_and_has_nothing_delivered() {
+    in_both_stores(COPY, |outbox| {
+        let copy = rusqlite::Connection::open(outbox.path("copy.db")).unwrap();
+        copy.execute_batch("CREATE TABLE stock (n)").unwrap();
+        outbox.add("lost", "stock", &[]);
+        outbox.deliver();
+        assert_eq!(outbox.state("lost"), "delivered");
+        copy.execute_batch("DELETE FROM stock; DELETE FROM litepost_ledger").unwrap();
+        let relay = outbox.relay("relay");
+        until("it has stopped", || outbox.json(&["status"])["destinations"][0]["condition"] == "stopped");
+        assert_eq!(outbox.state("lost"), "possibly_lost");
+        assert!(relay.get("/api/timeline/0/1").1.contains("possibly_lost"));
+        let reloaded = outbox.command(&["reload"]).output().unwrap();
+        assert!(String::from_utf8_lossy(&reloaded.stderr).contains("has lost data"), "{reloaded:?}");
+        assert_eq!(reloaded.status.code(), Some(1));
+
+        outbox.good(&["skip", "shop.copy", "--lost"]);
+        outbox.add("next", "stock", &[]);
+        until("delivery continues", || outbox.state("next") == "delivered");
+        assert_eq!(outbox.state("lost"), "possibly_lost");
+    });
+}

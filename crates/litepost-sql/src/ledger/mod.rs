@@ -20,6 +20,7 @@ use std::sync::Arc;
 
 use litepost_core::{EventRef, FormerLanes, Seq, Unavailable, UnavailableKind, Value};
 use litepost_engine::sink::{LedgerOf, SinkContext};
+use litepost_store::routing::undelivered::HAS_LOST_DATA;
 
 pub use self::alarms::{alarm, lost_in_failover, passed_in_failover};
 pub use self::gaps::Gap;
@@ -348,7 +349,7 @@ pub fn nothing_is_lost(who: &SinkContext, remembered: Option<&Mark>, others: &[V
     let remembers = remembered.map_or("no position".into(), |seq| format!("position {seq}"));
     Err(Unavailable::stopped(
         &format!(
-            "the destination has lost data: it acknowledged events up to position {confirmed}, but its ledger records \
+            "the destination {HAS_LOST_DATA}: it acknowledged events up to position {confirmed}, but its ledger records \
              {remembers}. It may have been restored, replaced, or failed over to a lagging replica"
         ),
         &format!(

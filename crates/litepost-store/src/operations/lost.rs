@@ -17,6 +17,7 @@ use crate::StoreError;
 use crate::admin::{AdminTx, KeyFilter};
 use crate::breaker::BreakerState;
 use crate::lanes::{CursorRow, FormerSplit};
+use crate::routing::undelivered::Undelivered;
 use crate::snapshot::{Cursor, Snapshot};
 
 /// What a destination has lost, according to its ledger.
@@ -76,6 +77,7 @@ impl Operator {
                 ));
             }
             tx.write(|tx| clear_confirmed(tx, destination))?;
+            tx.write(|tx| tx.record_undelivered(destination, Undelivered::PossiblyLost, Seq(1)..=reached))?;
             Ok((reached, json!({ "confirmed": reached })))
         })
     }
@@ -115,6 +117,10 @@ impl Operator {
             tx.write(|tx| {
                 lower_confirmed(tx, destination, lost).and_then(|()| counts.record(tx, destination, &answer))
             })?;
+            if from.is_some() {
+                let left_out = lost.all_up_to.next()..=answer.first.prev();
+                tx.write(|tx| tx.record_undelivered(destination, Undelivered::PossiblyLost, left_out))?;
+            }
             Ok((answer, json!({ "first": answer.first, "from": answer.from, "lost": lost })))
         })
     }

@@ -11,7 +11,7 @@ use super::{Journey, Moment};
 use crate::StoreError;
 use crate::dead::DeadSummary;
 use crate::lanes::Routing;
-use crate::routing::undelivered::Undelivered;
+use crate::routing::undelivered::{self, Undelivered};
 use crate::snapshot::Snapshot;
 
 /// Describes the event at `seq` for every registered destination. A pruned event is settled wherever it is not a dead letter.
@@ -60,7 +60,7 @@ fn settled(
     is_wanted: Option<bool>,
     moments: &mut Vec<Moment>,
 ) -> Result<String, StoreError> {
-    let undelivered = state.undelivered(destination, seq)?;
+    let undelivered = undelivered::reason(state, destination, seq)?;
     if undelivered == Some(Undelivered::Purged) {
         return Ok("purged".to_owned());
     }
@@ -80,6 +80,7 @@ fn settled(
     }
     let routed = match is_taken.or(is_wanted) {
         Some(false) => return Ok("not_for_it".to_owned()),
+        _ if undelivered == Some(Undelivered::PossiblyLost) => return Ok("possibly_lost".to_owned()),
         _ if undelivered.is_some() => return Ok("fast_forwarded".to_owned()),
         _ => is_wanted.is_some(),
     };

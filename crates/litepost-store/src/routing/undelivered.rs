@@ -5,14 +5,17 @@
 
 use std::ops::RangeInclusive;
 
-use litepost_core::{Seq, SeqRanges};
+use litepost_core::{Seq, SeqRanges, Unavailable};
 
 use super::ranges::{common, up_to};
 use super::{BAD_SETTING, RouteState};
-use crate::StoreError;
+use crate::{Snapshot, StoreError};
 
 /// The positions that share one setting for purged events, which bounds its size.
 const POSITIONS_PER_SETTING: i64 = 1_024;
+
+/// Part of the cause with which a destination stops when it lacks events that it had confirmed.
+pub const HAS_LOST_DATA: &str = "has lost data";
 
 /// Why a settled event does not count as delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,15 +24,18 @@ pub enum Undelivered {
     Purged,
     /// A fast-forward passed it.
     FastForwarded,
+    /// The destination confirmed it, and then lost data. A ledger's position does not show which retried events it still has.
+    PossiblyLost,
 }
 
 impl Undelivered {
-    const ALL: [Self; 2] = [Self::Purged, Self::FastForwarded];
+    const ALL: [Self; 3] = [Self::Purged, Self::FastForwarded, Self::PossiblyLost];
 
     fn setting(self, state_name: &str, seq: Seq) -> String {
         match self {
             Self::Purged => format!("purged:{state_name}:{:016}", seq.0 / POSITIONS_PER_SETTING),
             Self::FastForwarded => format!("fast_forwarded:{state_name}"),
+            Self::PossiblyLost => format!("possibly_lost:{state_name}"),
         }
     }
 }
@@ -46,6 +52,14 @@ pub fn find(store: &dyn RouteState, state_name: &str, seq: Seq) -> Result<Option
         }
     }
     Ok(None)
+}
+
+/// Why the settled event at `seq` does not count as delivered: what is recorded, or a loss that awaits an operator's decision.
+pub(crate) fn reason(snapshot: &dyn Snapshot, destination: &str, seq: Seq) -> Result<Option<Undelivered>, StoreError> {
+    let is_loss = |error: &str| Unavailable::split_stop(error).is_some_and(|(cause, _)| cause.contains(HAS_LOST_DATA));
+    let mut lanes = snapshot.cursors()?.into_iter().filter(|lane| lane.destination == destination);
+    let has_lost = lanes.any(|lane| lane.state_error.as_deref().is_some_and(is_loss));
+    Ok(snapshot.undelivered(destination, seq)?.or(has_lost.then_some(Undelivered::PossiblyLost)))
 }
 
 /// Records `events`.

@@ -208,6 +208,7 @@ fn standing(word: &str) -> (&'static str, &str) {
         "discarded" => ("", "dead letter, discarded"),
         "purged" => ("", "dead letter, purged"),
         "fast_forwarded" => ("", "fast-forwarded; may not have been sent"),
+        "possibly_lost" => ("bad", "possibly lost; the destination has lost data"),
         "elsewhere" => ("", "a replay for another destination"),
         other => ("", other),
     }

@@ -17,6 +17,7 @@ use std::sync::{Arc, LazyLock};
 use futures_util::future::{BoxFuture, join_all};
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, Event, Line, Outcome, Seq, Unavailable};
+use litepost_store::routing::undelivered::HAS_LOST_DATA;
 use redis::cluster_async::ClusterConnection;
 use redis::cluster_routing::{Route, SingleNodeRoutingInfo, Slot, SlotAddr};
 use redis::{Cmd, Pipeline, RedisError, cmd};
@@ -190,7 +191,7 @@ impl ClusterSink {
                 }
                 [word, _] if word == "LOST" && expected > 0 => {
                     let message = format!(
-                        "{}: a cluster node has lost data: acknowledged entries in the slot of the stream {} are \
+                        "{}: a cluster node {HAS_LOST_DATA}: acknowledged entries in the slot of the stream {} are \
                          missing ({state})",
                         self.settings.shown, entries[0].stream
                     );

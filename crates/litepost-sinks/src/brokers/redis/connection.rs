@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, Event, FormerLanes, Seq, SeqRanges, Split, Unavailable, UnavailableKind};
+use litepost_store::routing::undelivered::HAS_LOST_DATA;
 use redis::aio::{ConnectionLike, MultiplexedConnection};
 use redis::{ErrorKind, Pipeline, RedisError, ServerErrorKind, Value, cmd};
 
@@ -283,7 +284,7 @@ fn lost(settings: &Settings, state: &str, confirmed: i64, remembered: Option<i64
     let remembers = remembered.map_or("no position".into(), |reached| format!("position {reached}"));
     Unavailable::stopped(
         &format!(
-            "{}: the server has lost data: it acknowledged events up to position {confirmed}, but now records \
+            "{}: the server {HAS_LOST_DATA}: it acknowledged events up to position {confirmed}, but now records \
              {remembers} ({state}). It may have been failed over, restored, flushed or replaced",
             settings.shown
         ),
