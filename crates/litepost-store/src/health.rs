@@ -86,6 +86,11 @@ pub enum Problem {
         /// How many.
         keys: i64,
     },
+    /// The relay has disconnected from the idle outbox, because of `sleep`.
+    Asleep {
+        /// The time until it returns.
+        left_ms: i64,
+    },
 }
 
 impl Problem {
@@ -98,9 +103,11 @@ impl Problem {
             Self::DiskFull | Self::SilentRelay { .. } | Self::Unavailable { .. } => Condition::Unavailable,
             Self::Rejected { .. } => Condition::Retrying,
             Self::Paused(_) => Condition::PartlyPaused,
-            Self::Held { .. } | Self::DeadLetters { .. } | Self::Overdue { .. } | Self::CatchingUp { .. } => {
-                Condition::Delivering
-            }
+            Self::Held { .. }
+            | Self::DeadLetters { .. }
+            | Self::Overdue { .. }
+            | Self::CatchingUp { .. }
+            | Self::Asleep { .. } => Condition::Delivering,
         }
     }
 
@@ -108,7 +115,7 @@ impl Problem {
     pub const fn severity(&self) -> Severity {
         match self {
             Self::Copied | Self::Stopped { .. } | Self::DiskFull | Self::Overdue { .. } => Severity::Error,
-            Self::NoRelay { is_needed: false } | Self::CatchingUp { .. } => Severity::Notice,
+            Self::NoRelay { is_needed: false } | Self::CatchingUp { .. } | Self::Asleep { .. } => Severity::Notice,
             _ => Severity::Warning,
         }
     }
@@ -151,6 +158,7 @@ impl Problem {
             Self::DeadLetters { .. } => "dead_letters",
             Self::Overdue { .. } => "overdue",
             Self::CatchingUp { .. } => "catching_up",
+            Self::Asleep { .. } => "asleep",
         }
     }
 }

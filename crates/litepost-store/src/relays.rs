@@ -2,6 +2,7 @@
 //!
 //! Invariant: a registration is only a hint. It outlives its process, so a reader must check [`HolderInfo::runs_here`].
 
+use litepost_core::Millis;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::Commit;
@@ -20,6 +21,39 @@ pub struct Registration {
     pub process: HolderInfo,
     /// The relay's name for the outbox. A copy of the database contains the registrations of the original.
     pub outbox: String,
+    /// Set while the relay has disconnected from an idle outbox.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sleep: Option<Sleep>,
+}
+
+/// A relay's announcement that it releases its lanes for a while.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Sleep {
+    /// When it returns at the latest, in milliseconds since the Unix epoch.
+    pub until: i64,
+    /// The destinations that it delivers to.
+    pub destinations: Vec<String>,
+}
+
+impl Sleep {
+    /// A sleep that ends at `until`.
+    pub const fn new(until: Millis, destinations: Vec<String>) -> Self {
+        Self { until: until.0, destinations }
+    }
+}
+
+/// Records that this process sleeps, or that it no longer does. Does nothing if it is not registered.
+pub fn set_sleep(store: &dyn Store, sleep: Option<&Sleep>) -> Result<(), StoreError> {
+    let (admin, process) = (store.admin()?, HolderInfo::current());
+    let tx = admin.begin("recording the relay's sleep", Commit::VisibleFirst)?;
+    for (key, json) in tx.relays()? {
+        if let Some(own) = serde_json::from_str(&json).ok().filter(|relay: &Registration| relay.process == process) {
+            let registration = Registration { sleep: sleep.cloned(), ..own };
+            tx.set_relay(&key, Some(&serde_json::json!(registration).to_string()))?;
+        }
+    }
+    tx.commit()
 }
 
 /// The registrations, oldest first.
@@ -46,7 +80,7 @@ pub fn set_registration(store: &dyn Store, process: &HolderInfo, outbox: Option<
     if let Some(outbox) = outbox {
         // Keys sort by age.
         let key = format!("{:015}{}", clock::wall().0, admin.random_id());
-        let registration = Registration { process: process.clone(), outbox: outbox.to_owned() };
+        let registration = Registration { process: process.clone(), outbox: outbox.to_owned(), sleep: None };
         tx.set_relay(&key, Some(&serde_json::json!(registration).to_string()))?;
     }
     tx.commit()

@@ -57,6 +57,7 @@ fn a_sleeping_relay_has_no_connection_and_wakes_for_a_reload() {
     shop.server.psql("ALTER ROLE shop LOGIN");
     shop.enqueue(2..=2);
     assert_eq!(shop.delivered().len(), 1);
+    assert_eq!(shop.json(&["status"])["destinations"][0]["problems"][0]["kind"], "asleep");
     shop.good(&["reload"]);
     until("the event arrives", || shop.delivered().len() == 2);
 }

@@ -6,7 +6,7 @@ use super::Problem;
 use crate::breaker::BreakerState;
 use crate::lanes::{HolderInfo, holder_is_gone};
 use crate::operations::Pause;
-use crate::relays::registered;
+use crate::relays::{Sleep, registered};
 use crate::snapshot::{BlockedTotals, Cursor};
 use crate::status::DestinationStatus;
 use crate::{Snapshot, StoreError};
@@ -23,16 +23,21 @@ pub(crate) struct Evidence {
     is_disk_full: bool,
     /// Whether a relay has registered, and is not known to have ended.
     has_relay: bool,
+    /// The announcements of those relays.
+    sleeps: Vec<Sleep>,
     pub(crate) now: Millis,
 }
 
 impl Evidence {
     pub(crate) fn read(snapshot: &dyn Snapshot, now: Millis) -> Result<Self, StoreError> {
+        let mut relays = registered(snapshot)?;
+        relays.retain(|relay| !holder_is_gone(&relay.process.to_json()));
         Ok(Self {
             copied: snapshot.is_copy(),
             pauses: snapshot.pauses()?,
             is_disk_full: snapshot.free_disk_bytes().is_some_and(|free| free < DISK_FULL_BELOW),
-            has_relay: registered(snapshot)?.iter().any(|relay| !holder_is_gone(&relay.process.to_json())),
+            has_relay: !relays.is_empty(),
+            sleeps: relays.into_iter().filter_map(|relay| relay.sleep).collect(),
             now,
         })
     }
@@ -54,14 +59,18 @@ impl Evidence {
     }
 
     /// Why no relay serves `lanes`.
-    fn absence(&self, lanes: &[Cursor], is_needed: bool) -> Problem {
+    fn absence(&self, found: &DestinationStatus, lanes: &[Cursor]) -> Problem {
+        let sleeps = self.sleeps.iter().filter(|sleep| sleep.destinations.contains(&found.destination));
+        let left_ms = sleeps.map(|sleep| sleep.until - self.now.0).filter(|left| *left > -RETAKEN_WITHIN_MS).min();
         let mut holders = lanes.iter().filter_map(|lane| HolderInfo::of(lane.holder.as_deref()?));
         if self.is_disk_full {
             Problem::DiskFull
+        } else if let Some(left_ms) = left_ms {
+            Problem::Asleep { left_ms: left_ms.max(0) }
         } else if let Some(holder) = holders.find(HolderInfo::runs_here) {
             Problem::SilentRelay { pid: holder.pid }
         } else {
-            Problem::NoRelay { is_needed }
+            Problem::NoRelay { is_needed: found.oldest_age_ms.is_some() }
         }
     }
 }
@@ -88,7 +97,7 @@ pub(crate) fn problems(
     } else if is_stopped {
         problems.push(Problem::Stopped { error });
     } else if !is_paused {
-        problems.extend((!is_served).then(|| evidence.absence(lanes, found.oldest_age_ms.is_some())));
+        problems.extend((!is_served).then(|| evidence.absence(found, lanes)));
         problems.extend(is_outage.then_some(Problem::Unavailable { error }));
     }
     let is_flowing = problems.is_empty() && !is_paused;

@@ -38,6 +38,11 @@ impl Finding {
         Self { kind: problem.kind(), severity: problem.severity(), summary, cause, next_step }
     }
 
+    /// The summary of [`Problem::Copied`], for a caller that knows the database's name.
+    pub fn copy_summary(database: &str) -> String {
+        format!("{database} is a copy of another outbox, so delivery is stopped")
+    }
+
     /// The summary with the cause.
     pub fn statement(&self) -> String {
         self.cause.as_ref().map_or_else(|| self.summary.clone(), |cause| format!("{}: {cause}", self.summary))
@@ -53,7 +58,7 @@ impl fmt::Display for Finding {
 fn describe<'a>(problem: &'a Problem, name: &str) -> (String, Option<&'a str>, String) {
     let (summary, cause, next_step) = match problem {
         Problem::Copied => (
-            "its database is a copy of another outbox, so delivery is stopped".into(),
+            Finding::copy_summary("its database"),
             None,
             "run `litepost adopt` to deliver its pending events (duplicates are possible), or `litepost fast-forward` \
              to mark them delivered without sending them",
@@ -100,6 +105,11 @@ fn describe<'a>(problem: &'a Problem, name: &str) -> (String, Option<&'a str>, S
         Problem::CatchingUp { keys } => {
             (format!("{} catching up on a backlog", agreeing(keys, "key is", "keys are")), None, "no action is needed")
         }
+        Problem::Asleep { left_ms } => (
+            format!("the relay is asleep, and wakes within {}", age(*left_ms)),
+            None,
+            "run `litepost reload` on its machine to wake it now",
+        ),
     };
     (summary, cause, next_step.to_owned())
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use litepost_core::Millis;
 use litepost_engine::Coverage;
 use litepost_postgres::PostgresStore;
+use litepost_store::relays::{Sleep, set_sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::Source;
@@ -18,6 +19,8 @@ const IDLE_FOR: Duration = Duration::from_secs(10);
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// The relay stays connected for work that is due this soon.
 const SOON_MS: i64 = 10_000;
+/// The longest that an unreachable server delays a stop.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Ends `session` when the relay may sleep, and returns when it must wake.
 pub(super) async fn stop_when_idle(
@@ -30,15 +33,25 @@ pub(super) async fn stop_when_idle(
         tokio::time::sleep(CHECK_EVERY).await;
         let is_idle = store.idle_since().is_some_and(|since| clock::instant() >= since + IDLE_FOR);
         let Some(sleep_ms) = outbox.sleep_ms().filter(|_| is_idle) else { continue };
-        let (store, names) = (store.clone(), coverage.names());
-        let Ok(Ok(due)) = tokio::task::spawn_blocking(move || store.next_work(&names)).await else { continue };
+        let (queried, names) = (store.clone(), coverage.names());
+        let Ok(Ok(due)) = tokio::task::spawn_blocking(move || queried.next_work(&names)).await else { continue };
         let now = clock::wall();
         if due.is_none_or(|due| due > now.plus(SOON_MS)) {
-            session.cancel();
             // At multiples of the time, so that all relays and outboxes wake the database together.
             let regular = Millis(now.0 - now.0 % sleep_ms).plus(sleep_ms);
-            return due.map_or(regular, |due| due.min(regular));
+            let wake_at = due.map_or(regular, |due| due.min(regular));
+            announce(store, Some(Sleep::new(wake_at, coverage.names()))).await;
+            session.cancel();
+            return wake_at;
         }
+    }
+}
+
+/// Lets commands distinguish a sleeping relay from an absent one.
+async fn announce(store: PostgresStore, sleep: Option<Sleep>) {
+    let written = tokio::task::spawn_blocking(move || set_sleep(&store, sleep.as_ref()));
+    if let Ok(Ok(Err(error))) = tokio::time::timeout(ANNOUNCE_TIMEOUT, written).await {
+        tracing::debug!(%error, "cannot record the relay's sleep");
     }
 }
 
@@ -54,5 +67,8 @@ impl Source {
             () = tokio::time::sleep(Duration::from_millis(pause_ms)) => {}
         }
         outbox.state().is_asleep = false;
+        if clock::wall() < wake_at {
+            announce(outbox.store(), None).await;
+        }
     }
 }
