@@ -4,6 +4,8 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE, Engine as _};
+use serde_json::Value;
 use serde_json::value::RawValue;
 
 /// A shorter payload is not looked for, because it would match by chance.
@@ -12,7 +14,7 @@ const BYTES_MIN: usize = 4;
 const PREFIX_BYTES: usize = 12;
 /// A member of a JSON object is recognised by its name and this much of its value.
 const VALUE_BYTES: usize = 4;
-/// Outside its object, a shorter member would match by chance.
+/// Outside its object, a shorter member or value would match by chance.
 const LONE_MEMBER_BYTES_MIN: usize = 8;
 const ENTITIES: [(&str, u8); 5] =
     [("&quot;", b'"'), ("&apos;", b'\''), ("&amp;", b'&'), ("&lt;", b'<'), ("&gt;", b'>')];
@@ -29,6 +31,10 @@ pub(super) fn without_payload(error: &str, payload: &[u8]) -> String {
         starts.insert([b"{", &member[..]].concat());
         starts.extend((!value.is_empty() && member.len() >= LONE_MEMBER_BYTES_MIN).then_some(member));
     }
+    let mut lone = values(payload);
+    lone.extend(encodings(payload));
+    let lone = lone.iter().map(|text| start(text.as_bytes(), PREFIX_BYTES));
+    starts.extend(lone.filter(|text| text.len() >= LONE_MEMBER_BYTES_MIN));
     let lengths: HashSet<usize> = starts.iter().map(Vec::len).filter(|length| *length >= BYTES_MIN).collect();
 
     let (offsets, text): (Vec<usize>, Vec<u8>) = content(error.as_bytes()).unzip();
@@ -37,6 +43,28 @@ pub(super) fn without_payload(error: &str, payload: &[u8]) -> String {
         Some(at) => format!("{}[payload]", String::from_utf8_lossy(&error.as_bytes()[..offsets[at]])),
         None => error.to_owned(),
     }
+}
+
+/// The strings and numbers of a JSON payload, at any depth.
+fn values(payload: &[u8]) -> Vec<String> {
+    let (mut left, mut found) = (vec![serde_json::from_slice(payload).unwrap_or(Value::Null)], Vec::new());
+    while let Some(value) = left.pop() {
+        match value {
+            Value::Object(members) => left.extend(members.into_values()),
+            Value::Array(items) => left.extend(items),
+            Value::String(text) => found.push(text),
+            other => found.push(other.to_string()),
+        }
+    }
+    found
+}
+
+/// The beginning of the payload in Base64 and in hexadecimal.
+fn encodings(payload: &[u8]) -> [String; 3] {
+    let first = &payload[..payload.len().min(PREFIX_BYTES)];
+    let digits = first.iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
+    let hex = digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect();
+    [BASE64_STANDARD.encode(first), BASE64_URL_SAFE.encode(first), hex]
 }
 
 /// The significant bytes of `text`, each with the offset of its spelling.
@@ -97,6 +125,9 @@ mod tests {
             (r#"bad {"email"=>"ada@example.com"}"#, "bad [payload]"),
             ("bad map[email:ada@example.com]", "bad map[[payload]"),
             (r#"near: , "email": "ada@example.com"}"#, r#"near: , "[payload]"#),
+            ("Key (address)=(ada@example.com) already exists", "Key (address)=([payload]"),
+            ("bad eyJlbWFpbCI6ImFkYUBleGFtcGxlLmNvbSJ9", "bad [payload]"),
+            ("bad 0x7B22656D61696C223A22616461", "bad 0x[payload]"),
             ("422: email is invalid", "422: email is invalid"),
         ] {
             assert_eq!(without_payload(error, payload), logged);
@@ -110,6 +141,7 @@ mod tests {
             (r#"{"и":"Аda L"}"#, r#"bad {"\u0438": "\u0410da L"}"#, "bad [payload]"),
             (r#"{"и":"Аda L"}"#, r#"bad b'{"\xd0\xb8":"\xd0\x90da L"}'"#, "bad b'[payload]"),
             ("{\"a\":\"\u{1f642} hello\"}", r#"bad {"a": "\ud83d\ude42 hello"}"#, "bad [payload]"),
+            (r#"{"args":[{"card":4111111111111111}]}"#, "card 4111111111111111 declined", "card [payload]"),
             ("<p>Dear Ada</p>", "bad &lt;p&gt;Dear Ada&lt;/p&gt;", "bad [payload]"),
             ("Dear Ada,\nyour card", r"bad 'Dear Ada,\nyour card'", "bad '[payload]"),
         ] {
