@@ -85,7 +85,7 @@ impl Failure {
 
 impl From<StoreError> for Failure {
     fn from(error: StoreError) -> Self {
-        let (message, hint) = (error.to_string(), error.hint().to_owned());
+        let (message, hint) = (error.to_string(), crate::hints::of(&error));
         match error {
             StoreError::Missing { .. }
             | StoreError::NotAFile { .. }

@@ -1,4 +1,4 @@
-//! Completes the commands that a hint suggests with the user's destination and `--config`, `--database` or `--db-dir`.
+//! Completes the commands that a hint suggests with the user's `--config`, `--database` or `--db-dir`.
 //!
 //! Invariant: a suggestion is changed only if the result is a valid command line.
 
@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 
 use clap::{ArgMatches, Command};
 use litepost_relay::stores::Location;
+use litepost_store::StoreError;
 pub(crate) use litepost_store::text::quoted;
 
 /// Builds the parser that validates suggestions.
@@ -45,13 +46,12 @@ pub(crate) fn remember(matches: &ArgMatches, parser: Parser) {
 
 /// Returns `hint` with the recorded flag added to each command in backticks that accepts it.
 pub(crate) fn complete(hint: &str) -> String {
-    let hint = DESTINATION.get().map_or_else(|| hint.to_owned(), |name| with_destination(hint, name));
-    GIVEN.get().map_or_else(|| hint.clone(), |(flag, value, parser)| with_flag(&hint, flag, value, *parser))
+    GIVEN.get().map_or_else(|| hint.to_owned(), |(flag, value, parser)| with_flag(hint, flag, value, *parser))
 }
 
-/// Returns `hint` with `name` in place of the libraries' placeholder for a destination.
-pub(crate) fn with_destination(hint: &str, name: &str) -> String {
-    hint.replace(" DESTINATION", &format!(" {}", quoted(name)))
+/// The error's hint, for the destination that the command line names.
+pub(crate) fn of(error: &StoreError) -> String {
+    DESTINATION.get().map_or_else(|| error.hint().to_owned(), |name| error.hint_for(name))
 }
 
 fn with_flag(hint: &str, flag: &str, value: &str, parser: Parser) -> String {

@@ -7,6 +7,8 @@ use std::path::PathBuf;
 
 use litepost_core::Seq;
 
+use crate::remedy::Remedy;
+
 /// Why the store could not do what was asked. See [`StoreError::hint`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -325,6 +327,11 @@ impl StoreError {
             Self::Unavailable { .. } => "check the database URL, and that the server is running and accepts writes",
             Self::Server { .. } => "check the role's privileges and the server's log",
         }
+    }
+
+    /// The [hint](Self::hint) for an operation on `destination`, with that name in the commands that it suggests.
+    pub fn hint_for(&self, destination: &str) -> String {
+        Remedy::of(self.hint()).map_or_else(|| self.hint().to_owned(), |remedy| remedy.text(destination))
     }
 
     /// Whether the same call may succeed in a moment.

@@ -30,6 +30,7 @@ pub mod platform;
 pub mod quote;
 pub mod receipts;
 pub mod relays;
+mod remedy;
 #[doc(hidden)]
 pub mod retention;
 pub mod routing;

@@ -183,10 +183,7 @@ fn tell(rows: &[Row]) -> Result<(), Failure> {
         let mut shown = String::new();
         for problem in &found.problems {
             out.line(format_args!("- {}", harmless(&problem.to_string())))?;
-            let hint = match problem {
-                Problem::Ledger { destination, .. } => crate::hints::with_destination(problem.hint(), destination),
-                _ => problem.hint().to_owned(),
-            };
+            let hint = problem.next_step();
             if hint != shown {
                 out.line(format_args!("  hint: {}", harmless(&crate::hints::complete(&hint))))?;
                 shown = hint;

@@ -106,8 +106,3 @@ fn the_flag_is_added_only_where_it_is_accepted() {
     let unchanged = "`litepost init` `litepost adopt --help` `litepost migrate --database b.db` `litepost sinks` `ls`";
     assert_eq!(with_flag(unchanged, "--database", "a.db", Cli::command), unchanged);
 }
-
-#[test]
-fn placeholders_are_replaced() {
-    assert_eq!(super::with_destination("`litepost skip DESTINATION --hole`", "a.b"), "`litepost skip a.b --hole`");
-}

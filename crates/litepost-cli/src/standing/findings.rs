@@ -40,7 +40,7 @@ fn finding(row: &Row, name: &str, problem: &Problem) -> Option<Finding> {
         (Problem::NoRelay { is_needed: false }, ..) => return None,
         (Problem::Copied, ..) => {
             let file = row.outboxes.iter().find(|file| file.copied)?;
-            finding.summary = finding.summary.replacen("its database", &file.database, 1);
+            finding.summary = Finding::copy_summary(&file.database);
         }
         (Problem::Held { .. }, Some(hold), _) => finding.next_step = release(name, hold),
         (Problem::Rejected { .. }, _, Some(first)) => explain_topic(&mut finding, first),

@@ -17,6 +17,7 @@ use super::{Operator, refused};
 use crate::StoreError;
 use crate::admin::{AdminTx, KeyFilter};
 use crate::dead::DeadFilter;
+use crate::remedy::Remedy;
 use crate::routing::settled;
 use crate::snapshot::{Cursor, Snapshot};
 
@@ -127,11 +128,9 @@ fn require_resolved(state: &dyn Snapshot, destination: &str) -> Result<(), Store
         ..DeadFilter::default()
     })? {
         0 => Ok(()),
-        open => Err(refused(
-            format!("{destination} has {open} unresolved dead letters"),
-            "save them with `litepost dead export --destination DESTINATION`, then run `litepost dead discard \
-             --all --destination DESTINATION`",
-        )),
+        open => {
+            Err(refused(format!("{destination} has {open} unresolved dead letters"), Remedy::ResolveDeadLetters.hint()))
+        }
     }
 }
 

@@ -23,10 +23,6 @@ use crate::admin::KeyFilter;
 use crate::dead::{DeadFilter, DeadSummary};
 use crate::snapshot::Snapshot;
 
-/// The hint of a refusal that leaves only a replay after the held events.
-const OUT_OF_ORDER: &str = "replay without --in-order to deliver after the held events, then release them with \
-    `litepost resume DESTINATION --key KEY` (or `--topic TOPIC`)";
-
 /// What [`Operator::replay_in_order`] did.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct InOrder {

@@ -10,6 +10,7 @@ use super::pause::find_pause;
 use super::{Scope, head, refused};
 use crate::StoreError;
 use crate::lanes::Start;
+use crate::remedy::Remedy;
 use crate::snapshot::Snapshot;
 
 /// What a relay would find for a destination.
@@ -62,12 +63,12 @@ pub fn outlook(snapshot: &dyn Snapshot, destination: &str, split: &Split, start:
         obstacles.extend(gaps.first().map(|(first, last)| {
             refused(
                 format!("{destination} stops at a gap in the log: events {first} to {last} are missing"),
-                "restore the events, or accept their loss with `litepost skip DESTINATION --hole`",
+                Remedy::AcceptGap.hint(),
             )
         }));
     }
     if find_pause(snapshot, destination, &Scope::Destination)?.is_some() {
-        obstacles.push(refused(format!("{destination} is paused"), "run `litepost resume DESTINATION`"));
+        obstacles.push(refused(format!("{destination} is paused"), Remedy::Resume.hint()));
     }
     Ok(Outlook { obstacles, generation })
 }

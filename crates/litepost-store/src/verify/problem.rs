@@ -5,6 +5,8 @@ use std::fmt;
 use litepost_core::Seq;
 use serde::Serialize;
 
+use crate::remedy::Remedy;
+
 /// One thing that is wrong.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
@@ -277,6 +279,17 @@ impl fmt::Display for Problem {
 }
 
 impl Problem {
+    /// The [hint](Self::hint), with the destination's name in the commands that it suggests.
+    #[must_use]
+    pub fn next_step(&self) -> String {
+        match self {
+            Self::Ledger { destination, found: LedgerProblem::TargetBehind { .. }, .. } => {
+                Remedy::RecoverLoss.text(destination)
+            }
+            _ => self.hint().to_owned(),
+        }
+    }
+
     /// What to do about it.
     #[must_use]
     pub fn hint(&self) -> &'static str {
@@ -441,10 +454,7 @@ impl LedgerProblem {
                  (duplicates are possible), or run `litepost fast-forward` to mark them delivered without sending \
                  them"
             }
-            Self::TargetBehind { .. } => {
-                "restore the destination's data, run `litepost rewind DESTINATION --lost` to apply the missing events \
-                 again, or run `litepost skip DESTINATION --lost` to continue without them"
-            }
+            Self::TargetBehind { .. } => Remedy::RecoverLoss.hint(),
             Self::NewerLease { .. } => "stop the other copy's relay; to continue with this one, run `litepost adopt`",
         }
     }

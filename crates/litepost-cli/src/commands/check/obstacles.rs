@@ -17,7 +17,6 @@ use litepost_store::ledger::LaneHistory;
 use litepost_store::operations::{self, Outlook};
 
 use crate::failure::Failure;
-use crate::hints::with_destination;
 use crate::{filesystem, store};
 
 fn broken(error: &StoreError) -> Finding {
@@ -76,7 +75,7 @@ fn of_state(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
     }
     for (destination, policy) in &file.routes {
         for error in outlook(&file.location(), destination, policy)?.obstacles {
-            obstacles.push(Finding::broken(error.to_string(), with_destination(error.hint(), &destination.name)));
+            obstacles.push(Finding::broken(error.to_string(), error.hint_for(&destination.name)));
         }
     }
     // With `retain_unrouted = "0s"` in the file, which a relay stores at its start, this finds nothing.
@@ -152,10 +151,9 @@ pub(super) async fn of_ledger(destination: &Destination, files: &[OutboxFile], t
                 {
                     continue;
                 }
-                Problem::Ledger { found: LedgerProblem::Unreachable { .. }, .. } => "check the destination",
-                _ => problem.hint(),
+                Problem::Ledger { found: LedgerProblem::Unreachable { .. }, .. } => "check the destination".to_owned(),
+                _ => problem.next_step(),
             };
-            let hint = with_destination(hint, &destination.name);
             findings.push(Finding::broken(format!("{}: {problem}", file.path.display()), hint));
         }
     }

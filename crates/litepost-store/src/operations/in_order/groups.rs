@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, HashMap};
 use litepost_core::pipeline::BlockedState;
 use litepost_core::{DeadReason, Event, Line, LineKind, Ordering, Seq, Split};
 
-use super::{OUT_OF_ORDER, Request, filter, malformed, put_back};
+use super::{Request, filter, malformed, put_back};
 use crate::StoreError;
 use crate::admin::{Blocked, KeyFilter};
 use crate::dead::{DeadFilter, DeadSummary};
 use crate::operations::replay::{missing, replay_of, unresolved};
 use crate::operations::{Scope, refused};
+use crate::remedy::Remedy;
 use crate::snapshot::Snapshot;
 
 /// The dead letters of one held ordering group, or all of those whose groups are not held.
@@ -133,7 +134,7 @@ fn check(state: &dyn Snapshot, request: Request<'_>, held: &Blocked, letter: &De
         && state.dead_letter(dead_id, 0)?.is_some_and(|(whole, _)| whole.deliver_after.is_none())
     {
         let message = format!("dead letter {dead_id} is newer than the held event {}", held.row.first);
-        return Err(refused(message, OUT_OF_ORDER));
+        return Err(refused(message, Remedy::ReplayOutOfOrder.hint()));
     }
     Ok(())
 }

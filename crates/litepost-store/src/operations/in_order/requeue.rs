@@ -6,7 +6,7 @@
 use litepost_core::Seq;
 
 use super::groups::place_of;
-use super::{OUT_OF_ORDER, Request, append, scope_of};
+use super::{Request, append, scope_of};
 use crate::StoreError;
 use crate::admin::{Blocked, KeyFilter};
 use crate::dead::DeadSummary;
@@ -14,6 +14,7 @@ use crate::operations::chunks::Chunk;
 use crate::operations::operator::Tx;
 use crate::operations::replay::{Appender, unresolved};
 use crate::operations::{Replayed, cursors, refused};
+use crate::remedy::Remedy;
 use crate::snapshot::Snapshot;
 
 /// The most dead letters and held events in the transaction, which SQLite's producers wait for.
@@ -108,5 +109,5 @@ fn too_large(held: &Blocked) -> StoreError {
     let (line, mebibytes) = (&held.line, BYTES_MAX >> 20);
     let message =
         format!("{line} would have to be appended again, and has over {EVENTS_MAX} events or {mebibytes} MiB");
-    refused(message, OUT_OF_ORDER)
+    refused(message, Remedy::ReplayOutOfOrder.hint())
 }
