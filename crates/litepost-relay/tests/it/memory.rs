@@ -202,7 +202,7 @@ async fn a_ledger_that_has_moved_says_under_whose_hand() {
 async fn what_was_applied_out_of_order_is_forgotten_when_it_is_settled_and_old() {
     for (target, factory) in targets() {
         let mut sink = connect(&factory, &context(0, Lane::ONLY, 9, &[])).await.unwrap();
-        for seq in [7, 8] {
+        for seq in [5, 6, 7, 8] {
             assert_eq!(deliver(&mut sink, DeliveryOrder::OutOfOrder, seq, true).await, Outcome::Delivered);
         }
         let former = [FormerSplit { generation: 0, split: 1.into(), counts: true, reached: Vec::new() }];
@@ -216,14 +216,15 @@ async fn what_was_applied_out_of_order_is_forgotten_when_it_is_settled_and_old()
         let age = |days: i64| {
             target.sql(&format!("UPDATE litepost_ledger_event SET applied_at = applied_at - {days} * 86400000"));
         };
-        assert_eq!(remembered(0, 8).await, [7, 8], "{}: settled just now", target.kind());
+        assert_eq!(remembered(0, 8).await, [5, 6, 7, 8], "{}: settled just now", target.kind());
         age(2);
-        assert_eq!(remembered(0, 6).await, [7, 8], "{}: not settled", target.kind());
+        assert_eq!(remembered(0, 4).await, [5, 6, 7, 8], "{}: not settled", target.kind());
         age(-2);
         // The same for the lanes of the next split.
-        assert_eq!(remembered(1, 8).await, [7, 8], "{}: settled just now", target.kind());
+        assert_eq!(remembered(1, 8).await, [5, 6, 7, 8], "{}: settled just now", target.kind());
         age(2);
-        assert_eq!(remembered(1, 7).await, [8], "{}: only what is settled", target.kind());
+        assert_eq!(remembered(1, 7).await, [7, 8], "{}: only what is settled", target.kind());
+        assert_eq!(target.rows("SELECT seq FROM litepost_ledger_event WHERE applied_at = 0"), "7", "{}", target.kind());
     }
 }
 

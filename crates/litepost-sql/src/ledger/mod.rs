@@ -55,6 +55,9 @@ const REMEMBER_MS: i64 = 86_400_000;
 const WHO: &str = "origin = ?1 AND epoch = ?2 AND destination = ?3 AND generation = ?4 AND lane = ?5";
 const WHOSE: &str = "origin = ?1 AND epoch = ?2 AND destination = ?3";
 const FORGET: &str = "DELETE FROM litepost_ledger_event WHERE";
+/// The events of this lane and of earlier splits that are settled and old.
+const OLD: &str = "seq > 0 AND applied_at < ?8 \
+    AND ((generation = ?4 AND lane = ?5 AND seq <= ?6) OR (generation < ?4 AND seq <= ?7))";
 const TOUCH: &str = "updated_at = updated_at + 1";
 
 const INSERT: &str =
@@ -92,8 +95,7 @@ pub struct Ledger {
     read_events: Text,
     former_events: Text,
     insert_event: Text,
-    forget: Text,
-    forget_former: Text,
+    forget: [Text; 2],
     forget_gaps: Text,
     settled_by_all: i64,
 }
@@ -170,6 +172,7 @@ impl Ledger {
     /// The statements for `context`'s lane. An error would be a mistake in this file.
     pub fn new(context: &SinkContext, dialect: Dialect) -> Result<Self, Unavailable> {
         let text = |sql: &str, values: usize| Text::new(sql, values, dialect);
+        let [keep, forget] = forgetting();
         Ok(Self {
             who: vec![
                 Value::Text(context.origin.to_string()),
@@ -222,13 +225,9 @@ impl Ledger {
                 4,
             )?,
             insert_event: text(INSERT_EVENT, 8)?,
-            forget: text(&format!("{FORGET} {WHO} AND seq BETWEEN 1 AND ?6 AND applied_at < ?7"), 7)?,
+            forget: [text(&keep, 8)?, text(&forget, 8)?],
             // Gaps beyond the watermark remain if someone has deleted the lane's row.
             forget_gaps: text(&format!("{FORGET} {WHO} AND seq < 0 AND (applied_at < ?6 OR seq < ?7)"), 7)?,
-            forget_former: text(
-                &format!("{FORGET} {WHOSE} AND generation < ?4 AND seq BETWEEN 1 AND ?5 AND applied_at < ?6"),
-                6,
-            )?,
         })
     }
 
@@ -268,15 +267,11 @@ impl Ledger {
         self.spoken(&self.read_events, [])
     }
 
-    /// Forgets what was applied out of order long before `newest` (milliseconds).
-    pub fn forget(&self, acked: i64, newest: i64) -> (&str, Vec<Value>) {
-        self.spoken(&self.forget, [Value::Integer(acked), Value::Integer(newest.saturating_sub(REMEMBER_MS))])
-    }
-
-    /// The same of earlier splits, whose events belong to any of the lanes.
-    pub fn forget_former(&self, newest: i64) -> (&str, Vec<Value>) {
-        let values = [Value::Integer(self.settled_by_all), Value::Integer(newest.saturating_sub(REMEMBER_MS))];
-        self.of_split(&self.forget_former, values)
+    /// Forgets what was applied out of order long before `newest` (milliseconds), in this lane and in earlier splits. The last
+    /// such event of each lane stays, with an `applied_at` of 0, so that a restored outbox can tell how much is forgotten.
+    pub fn forget(&self, acked: i64, newest: i64) -> [(&str, Vec<Value>); 2] {
+        let values = [acked, self.settled_by_all, newest.saturating_sub(REMEMBER_MS)];
+        self.forget.each_ref().map(|text| self.spoken(text, values.map(Value::Integer)))
     }
 
     /// Moves the watermark from `mark` to `seq`, if the row is still ours and as we left it.
@@ -320,6 +315,19 @@ impl Ledger {
     fn with<const N: usize>(&self, more: [Value; N]) -> Vec<Value> {
         self.who.iter().cloned().chain(more).collect()
     }
+}
+
+/// The statements of [`Ledger::forget`]. MySQL reads the table that it changes only through a derived table.
+fn forgetting() -> [String; 2] {
+    let old = format!("{WHOSE} AND {OLD}");
+    let last = format!(
+        "(generation, lane, seq) IN (SELECT * FROM (SELECT generation, lane, max(seq) AS seq FROM litepost_ledger_event \
+         WHERE {old} GROUP BY generation, lane) AS newest)"
+    );
+    [
+        format!("UPDATE litepost_ledger_event SET applied_at = 0 WHERE {old} AND applied_at > 0 AND {last}"),
+        format!("{FORGET} {old} AND NOT ({last})"),
+    ]
 }
 
 /// The event at `seq`, unless the log ends before it or it is pruned.

@@ -95,9 +95,12 @@ impl State {
             return Ok(());
         }
         let mut inherited = earlier::inherit(who, &std::mem::take(&mut self.earlier)).await?;
+        // A standby, or a file that was restored in place, may lack the release of a blocked key or the replay of a dead letter.
+        let after = who.lineage().filter_changed_at.0;
+        let positions = self.gaps.applied(after.max(who.confirmed), self.mark.seq, i64::MAX);
+        inherited.in_order.push(Span { place: None, positions });
         if who.lineage().failed_over_in(who.epoch) {
-            // The standby may lack the release of a blocked key, or the replay of a dead letter.
-            let positions = self.gaps.applied(who.lineage().filter_changed_at.0, self.mark.seq, term_of(who.token));
+            let positions = self.gaps.applied(after, self.mark.seq, term_of(who.token));
             inherited.in_order.push(Span { place: None, positions });
             inherited.hashes.extend(self.events.values().cloned());
         }

@@ -96,6 +96,23 @@ fn a_key_that_is_blocked_in_the_backup_skips_what_was_applied_after_its_release(
 }
 
 #[test]
+fn a_retry_that_the_ledger_has_forgotten_becomes_a_dead_letter() {
+    let place = shop(WAITS);
+    target(&place, "INSERT INTO bad VALUES (1), (2)");
+    write(&place, &[("a", 1), ("b", 2), ("c", 3)]);
+    run(&place);
+    back_up(&place);
+    target(&place, "DELETE FROM bad; INSERT INTO bad VALUES (4)");
+    retry(&place);
+    target(&place, "UPDATE litepost_ledger_event SET applied_at = 1 WHERE seq > 0");
+    write(&place, &[("d", 4)]);
+    run(&place);
+    restore(&place);
+    retry(&place);
+    assert_eq!((applied(&place), uncertain(&place)), ("3 1 2".into(), "1".into()));
+}
+
+#[test]
 fn a_dead_letter_that_may_have_been_replayed_after_the_backup_needs_a_second_replay() {
     let place = shop("retry = { max_attempts = 1 }");
     target(&place, "INSERT INTO bad VALUES (1), (2)");

@@ -165,9 +165,8 @@ impl<S: Session> SqlSink<S> {
         // The lane's own row is there: see the ledger's page for why the others come after it.
         // Claimed once more for the disk: what was just read may be of a transaction of ours that did not wait for it.
         mark.updated_at += 1;
-        let writes =
-            [ledger.claim(), ledger.fence_former(), ledger.forget(self.context.acked, now), ledger.forget_former(now)];
-        for (sql, values) in writes {
+        let [keep, forget] = ledger.forget(self.context.acked, now);
+        for (sql, values) in [ledger.claim(), ledger.fence_former(), keep, forget] {
             self.session.execute(sql, &values).await.map_err(unavailable)?;
         }
         let mut answers = Vec::with_capacity(3);

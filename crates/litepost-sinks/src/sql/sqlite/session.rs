@@ -158,7 +158,7 @@ impl Target {
                 Mark { seq: self.who.acked, token: self.who.token, ..Mark::default() }
             }
         };
-        for write in [ledger.fence_former(), ledger.forget(self.who.acked, now), ledger.forget_former(now)] {
+        for write in [ledger.fence_former()].into_iter().chain(ledger.forget(self.who.acked, now)) {
             statements::execute(&self.db, write).map_err(fail)?;
         }
         let earlier = ledger::earlier::statements(&self.who, Dialect::Sqlite)?;
