@@ -2,6 +2,7 @@
 //!
 //! Called by the loop. Invariant: nothing is consumed with `no_ack`. A dead letter is rejected without requeue, which
 //! drops it unless the queue has a dead-letter exchange. AMQP does not show that setting, so a copy is stored first.
+//! Without a copy, the message stays unacknowledged.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,10 +10,9 @@ use std::time::Duration;
 use futures_util::{FutureExt as _, StreamExt as _};
 use lapin::message::Delivery;
 use lapin::options::{
-    BasicAckOptions, BasicConsumeOptions, BasicNackOptions, BasicPublishOptions, BasicQosOptions, BasicRejectOptions,
-    ConfirmSelectOptions, QueueDeclareOptions,
+    BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicNackOptions, BasicPublishOptions, BasicQosOptions,
+    BasicRejectOptions, ConfirmSelectOptions, QueueDeclareOptions,
 };
-use lapin::protocol::{AMQPErrorKind, AMQPSoftError};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties};
 use tokio::time::{sleep, timeout};
@@ -29,8 +29,6 @@ const ANSWER_MAX: Duration = Duration::from_secs(10);
 /// How often a quiet subscription is looked at. The client library has left verdicts without an answer when their connection was
 /// lost; a subscription that is never told of it would wait for ever.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// How long a dead letter waits after its copy has failed.
-const COPY_AGAIN_AFTER: Duration = Duration::from_secs(5);
 const CLOSING: &str = "closing the connection to RabbitMQ";
 
 /// A queue as a source, over a connection of its own that is made anew when it is lost.
@@ -56,11 +54,31 @@ struct Session {
     connection: Connection,
     channel: Channel,
     consumer: lapin::Consumer,
+    /// Replaces `consumer`, which was cancelled, after its prefetched messages.
+    successor: Option<lapin::Consumer>,
+}
+
+impl Session {
+    /// Subscribes again on the same channel, so that the unacknowledged messages no longer count against the prefetch.
+    async fn resubscribe(&mut self, queue: &str) -> lapin::Result<bool> {
+        if self.successor.is_none() {
+            // In this order, because an auto-delete queue is deleted with its last consumer.
+            self.successor = Some(subscribe(&self.channel, queue).await?);
+            self.channel.basic_cancel(self.consumer.tag(), BasicCancelOptions::default()).await?;
+        }
+        Ok(true)
+    }
+}
+
+async fn subscribe(channel: &Channel, queue: &str) -> lapin::Result<lapin::Consumer> {
+    channel
+        .basic_consume(queue.into(), ShortString::default(), BasicConsumeOptions::default(), FieldTable::default())
+        .await
 }
 
 impl RabbitMq {
     /// Consumes a queue that exists: `amqp://user:password@host:5672/vhost`. A dead letter is copied to the durable queue
-    /// `QUEUE.litepost-dead`, and then rejected.
+    /// `QUEUE.litepost-dead`, and then rejected. If it cannot be copied, it stays unacknowledged and later messages continue.
     ///
     /// A quorum queue counts deliveries in its header `x-delivery-count`, across consumers; for another one the loop
     /// counts failures for as long as it runs, or in the database: [`super::Attempts`].
@@ -87,11 +105,8 @@ impl RabbitMq {
         let connection = Connection::connect(&self.url, ConnectionProperties::default()).await?;
         let channel = connection.create_channel().await?;
         channel.basic_qos(self.prefetch, BasicQosOptions::default()).await?;
-        let queue = ShortString::from(self.queue.as_str());
-        let consumer = channel
-            .basic_consume(queue, ShortString::default(), BasicConsumeOptions::default(), FieldTable::default())
-            .await?;
-        Ok(Session { connection, channel, consumer })
+        let consumer = subscribe(&channel, &self.queue).await?;
+        Ok(Session { connection, channel, consumer, successor: None })
     }
 
     /// Stores a copy of a dead letter. It takes a channel of its own, because a refusal closes the channel.
@@ -103,25 +118,39 @@ impl RabbitMq {
         let copying = async {
             let channel = session.connection.create_channel().await?;
             channel.confirm_select(ConfirmSelectOptions::default()).await?;
-            let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
-            channel.queue_declare(queue.clone(), durable, FieldTable::default()).await?;
-            let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
-            let properties = of_dead_letter(&delivery.properties, reason);
-            let sent = channel.basic_publish(ShortString::default(), queue, options, &message.payload, properties);
-            let confirmation = sent.await?.await?;
+            let publish = || async {
+                let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
+                let properties = of_dead_letter(&delivery.properties, reason);
+                channel
+                    .basic_publish(ShortString::default(), queue.clone(), options, &message.payload, properties)
+                    .await?
+                    .await
+            };
+            let mut confirmation = publish().await?;
+            // Only a missing queue is declared, because the user may lack that permission.
+            if matches!(confirmation, Confirmation::Ack(Some(_))) {
+                let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+                channel.queue_declare(queue.clone(), durable, FieldTable::default()).await?;
+                confirmation = publish().await?;
+            }
             channel.close(200, "dead letter copied".into()).await?;
             Ok::<_, lapin::Error>(confirmation)
         };
         match timeout(ANSWER_MAX, copying).await.map_err(|late| SourceError::new(doing, late))? {
             Ok(Confirmation::Ack(None)) => Ok(()),
             Ok(_) => Err(SourceError::new(doing, "the broker did not store it")),
-            // Whoever restricts a user this far also manages its queues.
-            Err(error) if is_access_refused(&error) => {
-                tracing::warn!(%error, "may not copy the dead letter; only a dead-letter exchange will keep it");
-                Ok(())
-            }
             Err(error) => Err(SourceError::new(doing, error)),
         }
+    }
+
+    /// Continues after a message that stays unacknowledged. Requeueing it would stall the queue, and use up the deliveries after
+    /// which a quorum queue drops it.
+    async fn hold(&mut self) -> Result<(), SourceError> {
+        let Some(mut session) = self.session.take() else { return Ok(()) };
+        let queue = self.queue.clone();
+        self.told("subscribing again to RabbitMQ", session.resubscribe(&queue)).await?;
+        self.session = Some(session);
+        Ok(())
     }
 
     /// A verdict on a channel that is gone reaches nobody: the server requeues the message by itself, and the next message
@@ -140,11 +169,6 @@ impl RabbitMq {
         self.session = None;
         Err(failed)
     }
-}
-
-fn is_access_refused(error: &lapin::Error) -> bool {
-    let refused = AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED);
-    matches!(error.kind(), lapin::ErrorKind::ProtocolError(error) if *error.kind() == refused)
 }
 
 /// The properties of a dead letter's copy. It is persistent, does not expire, and goes to no other queue.
@@ -219,6 +243,10 @@ impl Source for RabbitMq {
         };
         let next = loop {
             match timeout(LOOK_EVERY, session.consumer.next()).await {
+                Ok(None) => match session.successor.take() {
+                    Some(successor) => session.consumer = successor,
+                    None => break None,
+                },
                 Ok(next) => break next,
                 Err(_) if session.connection.status().connected() && session.channel.status().connected() => {}
                 Err(_) => break None,
@@ -252,7 +280,13 @@ impl Source for RabbitMq {
         if !self.has_dead_letter_exchange
             && let Err(error) = self.copy(&token, message, reason).await
         {
-            self.nack(token, COPY_AGAIN_AFTER).await?;
+            tracing::error!(
+                queue = self.queue,
+                %error,
+                "the dead letter stays unacknowledged; let the user write to QUEUE.litepost-dead through the default exchange, \
+                 or call with_dead_letter_exchange if the queue has one"
+            );
+            self.hold().await?;
             return Err(error);
         }
         self.told("rejecting a message in RabbitMQ", token.reject(BasicRejectOptions { requeue: false })).await

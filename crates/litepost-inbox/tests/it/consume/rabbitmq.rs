@@ -87,8 +87,8 @@ async fn a_poisoned_message_becomes_a_dead_letter_and_the_others_are_handled_onc
     suite::poison(new().await).await;
 }
 
-/// Consumes until the handler has rejected one message, and the consumer has handled the next.
-async fn reject_one(queue: &Queue, source: RabbitMq) {
+/// Consumes until the handler has rejected one message, and the consumer has handled the next. Returns the number of dead letters.
+async fn reject_one(queue: &Queue, source: RabbitMq) -> u64 {
     let (client, table) = effects().await;
     queue.publish(Some("bad"), "its payload").await;
     queue.publish(Some("good"), "x").await;
@@ -98,7 +98,7 @@ async fn reject_one(queue: &Queue, source: RabbitMq) {
         _ => suite::effect(tx, &table, message).await,
     };
     let summary = Box::pin(consumer.run(suite::until(&client, &table, |ids| ids.len() == 1), handle)).await.unwrap();
-    assert_eq!(summary.dead_letters, 1);
+    summary.dead_letters
 }
 
 #[tokio::test]
@@ -107,13 +107,22 @@ async fn a_dead_letter_is_copied_unless_its_queue_is_declared_to_have_an_exchang
     queue.name.push_str("-plain");
     let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
     queue.channel.queue_declare(queue.name.as_str().into(), durable, FieldTable::default()).await.unwrap();
-    reject_one(&queue, RabbitMq::new(&queue.url, &queue.name)).await;
+    assert_eq!(reject_one(&queue, RabbitMq::new(&queue.url, &queue.name)).await, 1);
     let copies = format!("{}.litepost-dead", queue.name);
     let copy = queue.channel.basic_get(copies.as_str().into(), BasicGetOptions::default()).await.unwrap().unwrap();
     let headers = copy.delivery.properties.headers().clone().unwrap();
     assert_eq!((copy.delivery.data.as_slice(), copy.message_count), (&b"its payload"[..], 0));
     assert_eq!(headers.inner().get("litepost-id"), Some(&text("bad")));
     assert_eq!(headers.inner().get("litepost-dead-letter-reason"), Some(&text("not for us")));
+
+    // Someone else has declared the copies' queue, with other arguments.
+    let queue = new().await;
+    let (copies, mut arguments) = (format!("{}.litepost-dead", queue.name), FieldTable::default());
+    arguments.insert("x-max-priority".into(), AMQPValue::LongInt(2));
+    let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+    queue.channel.queue_declare(copies.as_str().into(), durable, arguments).await.unwrap();
+    assert_eq!(reject_one(&queue, RabbitMq::new(&queue.url, &queue.name).prefetch(2)).await, 1);
+    assert!(queue.channel.basic_get(copies.as_str().into(), BasicGetOptions::default()).await.unwrap().is_some());
 
     let queue = new().await;
     reject_one(&queue, RabbitMq::new(&queue.url, &queue.name).with_dead_letter_exchange()).await;
@@ -123,14 +132,31 @@ async fn a_dead_letter_is_copied_unless_its_queue_is_declared_to_have_an_exchang
 }
 
 #[tokio::test]
-async fn a_user_who_may_not_declare_the_copies_queue_is_not_stalled() {
-    let permissions = "default_permissions.configure = ^work(.dead)?$\ndefault_permissions.read = .*\n\
+async fn a_dead_letter_that_cannot_be_copied_stays_in_its_queue_and_stalls_nothing() {
+    let permissions = "default_permissions.configure = ^work([.]dead|-[a-z]+)?$\ndefault_permissions.read = .*\n\
         default_permissions.write = .*";
     let server = tokio::task::spawn_blocking(|| Server::start_with(permissions)).await.unwrap();
-    let queue = Queue::at(&server.url(), "work").await;
-    reject_one(&queue, RabbitMq::new(&queue.url, &queue.name)).await;
+    let mut queue = Queue::at(&server.url(), "work").await;
+    reject_one(&queue, RabbitMq::new(&queue.url, &queue.name).with_dead_letter_exchange()).await;
     crate::eventually("the exchange has it", || async { queue.dead_letters().await == ["bad"] }).await;
-    assert!(queue.channel.basic_get("work.litepost-dead".into(), BasicGetOptions::default()).await.is_err());
+
+    for (name, kind, prefetch) in [("work-a", "classic", 1), ("work-b", "classic", 4), ("work-c", "quorum", 1)] {
+        let mut arguments = FieldTable::default();
+        arguments.insert("x-queue-type".into(), text(kind));
+        let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+        queue.channel.queue_declare(name.into(), durable, arguments).await.unwrap();
+        name.clone_into(&mut queue.name);
+        queue.publish(Some("bad"), "its payload").await;
+        let dead_letters = reject_one(&queue, RabbitMq::new(&queue.url, name).prefetch(prefetch)).await;
+        assert_eq!(dead_letters, 0, "{name}");
+        for _ in 0..2 {
+            crate::eventually("the queue has it", || async {
+                let got = queue.channel.basic_get(name.into(), BasicGetOptions::default()).await.unwrap();
+                got.is_some_and(|got| got.delivery.data == b"its payload")
+            })
+            .await;
+        }
+    }
 }
 
 #[tokio::test]
