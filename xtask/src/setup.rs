@@ -58,6 +58,7 @@ const NEEDS: &[Need] = &[
         present: || Path::new("/usr/sbin/nats-server").is_file(),
         packages: &["nats-server"],
     },
+    Need { what: "logrotate", present: || Path::new("/usr/sbin/logrotate").is_file(), packages: &["logrotate"] },
     Need { what: "valgrind", present: || has("valgrind"), packages: &["valgrind"] },
     Need { what: "systemd-analyze", present: || has("systemd-analyze"), packages: &["systemd"] },
     Need { what: "the sqlite3 shell", present: || has("sqlite3"), packages: &["sqlite3"] },

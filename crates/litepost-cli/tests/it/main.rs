@@ -42,6 +42,8 @@ mod limits;
 mod load;
 mod log_story;
 mod logging;
+#[cfg(feature = "failpoints")]
+mod logrotate;
 mod many_hands;
 mod masking;
 mod migrate;

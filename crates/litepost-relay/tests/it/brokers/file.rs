@@ -1,6 +1,6 @@
 //! A file that several outboxes share, or that is rotated around a crash.
 
-use litepost::{NewEvent, SqliteStore};
+use litepost::SqliteStore;
 use litepost_core::Seq;
 use litepost_store::operations::{Operator, RewindTo, Who};
 use litepost_testkit::conformance::Desk;
@@ -27,22 +27,13 @@ fn lose_progress(desk: &Desk) {
 
 #[test]
 fn events_in_a_rotated_file_are_not_repeated_after_a_crash() {
-    for gone in ["nothing", "rotated.jsonl", ".lines"] {
-        let mut desk = rotated_after_a_crash();
-        let names = |desk: &Desk| {
-            let entries = std::fs::read_dir(desk.path("")).unwrap();
-            entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect::<Vec<_>>()
-        };
-        assert_eq!(lines(&desk, "rotated.jsonl"), 20);
-        for name in names(&desk).iter().filter(|name| name.ends_with(gone)) {
-            std::fs::remove_file(desk.path(name)).unwrap();
-        }
-        lose_progress(&desk);
-        desk.write_many(1, 1);
-        desk.drain_everything();
-        assert_eq!(lines(&desk, "out.jsonl"), 1, "without {gone}");
-        assert!(!names(&desk).iter().any(|name| name.starts_with('.')));
-    }
+    let mut desk = rotated_after_a_crash();
+    assert_eq!(lines(&desk, "rotated.jsonl"), 20);
+    std::fs::remove_file(desk.path("rotated.jsonl")).unwrap();
+    lose_progress(&desk);
+    desk.write_many(1, 1);
+    desk.drain_everything();
+    assert_eq!(lines(&desk, "out.jsonl"), 1);
 }
 
 #[test]
@@ -62,11 +53,6 @@ fn holders_that_do_not_catch_up_keep_the_record() {
 fn rotations_without_a_write_keep_the_record() {
     let desk = rotated_after_a_crash();
     for turn in 0..4 {
-        for journal in std::fs::read_dir(desk.path("")).unwrap().map(|entry| entry.unwrap().path()) {
-            if journal.extension().is_some_and(|extension| extension == "lines") {
-                std::fs::remove_file(journal).unwrap();
-            }
-        }
         lose_progress(&desk);
         desk.drain_everything();
         assert_eq!(lines(&desk, "out.jsonl"), 0, "{turn}");
@@ -84,13 +70,19 @@ fn a_rewind_fills_a_new_file_also_after_a_crash() {
 }
 
 #[test]
-fn outboxes_that_use_the_same_id_each_get_their_line() {
+fn outboxes_with_equal_events_each_get_their_line() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("shared.jsonl");
-    for tenant in ["north", "south"] {
-        let mut desk = Desk::new("file", "", &format!("{{ path = {path:?} }}"));
-        desk.write(NewEvent::new("orders", tenant), None, tenant.as_bytes());
+    let desks = ["north", "south"].map(|_| Desk::new("file", "", &format!("{{ path = {path:?} }}")));
+    let insert = "INSERT INTO litepost_outbox (id, topic, payload, created_at, source) VALUES ('a', 't', '1', 1600000000000, 'shop')";
+    for desk in &desks {
+        desk.outbox().execute_batch(insert).unwrap();
         desk.drain_everything();
     }
-    assert_eq!(std::fs::read_to_string(path).unwrap().lines().count(), 2);
+    for desk in &desks {
+        lose_progress(desk);
+        desk.drain_everything();
+    }
+    let text = std::fs::read_to_string(path).unwrap();
+    assert!(matches!(text.lines().collect::<Vec<_>>()[..], [north, south] if north == south), "{text}");
 }

@@ -2,25 +2,25 @@
 //!
 //! After a kill -9 or a power cut the file holds no torn line (one is cut off when the file is opened again) and no
 //! event is lost (a batch is confirmed only after `fdatasync`). What is sent again after a crash is recognised
-//! among the file's last lines, so as long as one relay writes it, and nobody else does, no event is there twice.
+//! by the file's journal or among its last lines, so as long as one relay writes it, and nobody else does, no event is there twice.
 //! An exclusive `flock` keeps a second relay out. To rotate, rename the file: the next batch starts a new one.
 
 mod journal;
+mod place;
 mod recent;
-mod trail;
 mod writer;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use futures_util::future::BoxFuture;
+use litepost::platform::check_writable;
 use litepost_connect::settings;
 use litepost_core::{EventRef, Outcome, Unavailable, UnavailableKind};
 use serde::Deserialize;
 
-use self::recent::{Identity, digest};
-use self::trail::Trail;
-use self::writer::EventFile;
+use self::recent::{Identity, Writer};
+use self::writer::{EventFile, directory};
 use crate::inspect::Finding;
 use crate::shared::encode::{self, Format};
 use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
@@ -30,7 +30,7 @@ pub(crate) const TYPE: SinkType = SinkType {
     summary: "appends JSON lines to a file",
     acknowledged: "the lines are synced to disk (with `sync = false`, written to the operating system)",
     duplicates: "none while only one relay writes the file. Events resent after a crash are detected, \
-        also if the file was renamed within its directory",
+        also if the file was rotated",
     statements: false,
     connection_schema: || schemars::schema_for!(Connection),
     build,
@@ -96,19 +96,16 @@ fn shared(path: &Path, destination: &Arc<str>) -> Arc<Shared> {
 impl SinkFactory for Factory {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
+            let run = format!("{} {} {}", context.epoch, context.restarts(), context.state_name());
             let sink = FileSink {
                 path: self.path.clone(),
                 format: self.format,
                 sync: self.sync,
                 origin: Arc::clone(&context.origin),
                 open: shared(&self.path, &context.destination),
-                trail: Arc::new(Mutex::new(Trail::new(&self.path, context))),
+                writer: Writer::of(&context.origin, &run),
             };
-            sink.blocking(|_, trail, path, sync| {
-                trail.resume(path, sync);
-                Ok(())
-            })
-            .await?;
+            sink.blocking(|open, path, sync| EventFile::current(open, path, sync).map(drop)).await?;
             Ok(Box::new(sink) as Box<dyn Sink>)
         })
     }
@@ -142,6 +139,12 @@ fn look(path: &Path, sync: bool) -> Vec<Finding> {
         });
     } else if let Err(error) = std::fs::OpenOptions::new().append(true).open(path) {
         found.push(Finding::broken(format!("{shown} cannot be written: {error}"), "check its permissions"));
+    } else if let Err(error) = check_writable(directory(path)) {
+        let message = format!(
+            "{shown} can have no journal, because its directory cannot be written ({error}): a crash around a rotation may \
+             repeat lines, and equal lines of two outboxes count as one"
+        );
+        found.push(Finding::weaker(message, "let the relay's user write to the directory"));
     }
     if !sync {
         let message = "sync = false: a power cut may lose acknowledged events";
@@ -156,7 +159,7 @@ struct FileSink {
     sync: bool,
     origin: Arc<str>,
     open: Arc<Shared>,
-    trail: Arc<Mutex<Trail>>,
+    writer: Writer,
 }
 
 impl FileSink {
@@ -164,13 +167,12 @@ impl FileSink {
     /// lock: what it wrote is known to the next attempt, which does not write it again.
     async fn blocking<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&mut EventFile, &mut Trail, &Path, bool) -> Result<T, Unavailable> + Send + 'static,
+        work: impl FnOnce(&mut Option<EventFile>, &Path, bool) -> Result<T, Unavailable> + Send + 'static,
     ) -> Result<T, Unavailable> {
-        let (open, trail, path, sync) = (Arc::clone(&self.open), Arc::clone(&self.trail), self.path.clone(), self.sync);
+        let (open, path, sync) = (Arc::clone(&self.open), self.path.clone(), self.sync);
         let task = tokio::task::spawn_blocking(move || {
             let mut open = open.lock().unwrap_or_else(PoisonError::into_inner);
-            let mut trail = trail.lock().unwrap_or_else(PoisonError::into_inner);
-            let done = work(EventFile::current(&mut open, &path, sync)?, &mut trail, &path, sync);
+            let done = work(&mut open, &path, sync);
             if done.is_err() {
                 // Whatever is wrong with the file, the next attempt looks at it afresh.
                 *open = None;
@@ -186,47 +188,43 @@ impl Sink for FileSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
             let (events, format, origin) = (batch.events.clone(), self.format, Arc::clone(&self.origin));
-            let written =
-                self.blocking(move |file, trail, path, _| append(file, (trail, path), &events, format, &origin)).await;
-            let outcome = match written {
+            let writer = self.writer;
+            let written = self.blocking(move |open, path, sync| {
+                let (text, ends) = encode_lines(&events, format, &origin);
+                let starts = std::iter::once(&0).chain(&ends);
+                let lines = starts.zip(&ends).map(|(&start, &end)| &text[start..end]);
+                append(open, path, sync, &lines.map(|line| (Identity::new(line, writer), line)).collect::<Vec<_>>())
+            });
+            let outcome = match written.await {
                 Ok(()) => Outcome::Delivered,
                 Err(unavailable) => Outcome::Unavailable(unavailable),
             };
             vec![outcome; batch.events.len()]
         })
     }
+}
 
-    fn close(&mut self) -> BoxFuture<'_, ()> {
-        self.trail.lock().unwrap_or_else(PoisonError::into_inner).close();
-        Box::pin(async {})
+/// The lines of the events, and where each ends.
+fn encode_lines(events: &[EventRef], format: Format, origin: &str) -> (Vec<u8>, Vec<usize>) {
+    let (mut text, mut ends) = (Vec::with_capacity(events.len() * 256), Vec::with_capacity(events.len()));
+    for event in events {
+        encode::push_line(&mut text, event, format, origin);
+        ends.push(text.len());
     }
+    (text, ends)
 }
 
 fn append(
-    file: &mut EventFile,
-    (trail, path): (&mut Trail, &Path),
-    events: &[EventRef],
-    format: Format,
-    origin: &str,
+    open: &mut Option<EventFile>,
+    path: &Path,
+    sync: bool,
+    lines: &[(Identity, &[u8])],
 ) -> Result<(), Unavailable> {
-    let outbox = digest(origin.as_bytes());
-    let mut lines = Vec::with_capacity(events.len() * 256);
-    let (mut all, mut fresh) = (Vec::with_capacity(events.len()), Vec::with_capacity(events.len()));
-    for event in events {
-        let start = lines.len();
-        encode::push_line(&mut lines, event, format, origin);
-        let identity = Identity::new(&lines[start..], outbox);
-        all.push(identity);
-        if file.recent.claims(identity) || trail.claims(identity) {
-            lines.truncate(start);
-        } else {
-            fresh.push(identity);
+    const ROTATIONS_MAX: usize = 3;
+    for _ in 0..ROTATIONS_MAX {
+        if EventFile::current(open, path, sync)?.append(lines)? {
+            return Ok(());
         }
     }
-    if !fresh.is_empty() {
-        trail.note(path);
-    }
-    file.append(&lines, &fresh)?;
-    trail.stored(&all, !fresh.is_empty());
-    Ok(())
+    Err(Unavailable::new(UnavailableKind::Busy, format!("{} is replaced during each write", path.display())))
 }

@@ -22,25 +22,42 @@ const TAIL_SCAN_BYTES: u64 = 64 << 20;
 /// One of these is in every line with an encrypted payload, which differs with each attempt.
 const ENCRYPTED: [&str; 2] = [ENCRYPTION_HEADER, "application/jose"];
 
-/// An event, by its line and its outbox.
+/// Who writes a line.
+#[derive(Clone, Copy)]
+pub(super) struct Writer {
+    pub(super) outbox: u64,
+    /// Changes when the outbox's events are meant to be written again.
+    pub(super) run: u64,
+}
+
+impl Writer {
+    pub(super) fn of(origin: &str, run: &str) -> Self {
+        Self { outbox: short_digest(origin.as_bytes()), run: short_digest(format!("{origin} {run}").as_bytes()) }
+    }
+}
+
+/// An event, by its line and its writer.
 #[derive(Clone, Copy)]
 pub(super) struct Identity {
-    line: u128,
-    outbox: u128,
+    pub(super) line: u128,
+    pub(super) writer: Writer,
 }
 
 impl Identity {
-    /// `outbox` is the [`digest`] of the outbox's id.
-    pub(super) fn new(line: &[u8], outbox: u128) -> Self {
-        Self { line: line_digest(line), outbox }
+    pub(super) fn new(line: &[u8], writer: Writer) -> Self {
+        Self { line: line_digest(line), writer }
     }
 
-    pub(super) fn key(self) -> u128 {
-        self.line ^ self.outbox
+    fn key(self) -> u128 {
+        self.line ^ u128::from(self.writer.outbox)
+    }
+
+    pub(super) fn key_in_run(self) -> u128 {
+        self.line ^ u128::from(self.writer.run)
     }
 }
 
-/// The newest lines of a file. Those that were found in it have no outbox until one claims them.
+/// The newest lines of a file. Those that were found in it have no outbox until the journal names one, or one claims them.
 #[derive(Default)]
 pub(super) struct Recent {
     queue: VecDeque<u128>,
@@ -58,6 +75,19 @@ impl Recent {
             line.clear();
         }
         Ok(recent)
+    }
+
+    /// Assigns the lines that were found to the outboxes that wrote them.
+    pub(super) fn assign(&mut self, mut written: Vec<Identity>) {
+        written.retain(|event| self.set.contains(&event.line));
+        for event in written {
+            self.set.remove(&event.line);
+            self.set.insert(event.key());
+        }
+    }
+
+    pub(super) fn has(&self, key: u128) -> bool {
+        self.set.contains(&key)
     }
 
     /// Whether the file holds the event. One line counts for one outbox only.
@@ -85,7 +115,17 @@ impl Recent {
     }
 }
 
-fn line_digest(line: &[u8]) -> u128 {
+impl FromIterator<u128> for Recent {
+    fn from_iter<I: IntoIterator<Item = u128>>(keys: I) -> Self {
+        let mut recent = Self::default();
+        for key in keys {
+            recent.push(key);
+        }
+        recent
+    }
+}
+
+pub(super) fn line_digest(line: &[u8]) -> u128 {
     #[derive(Deserialize)]
     struct Stable {
         id: String,
@@ -102,6 +142,10 @@ fn line_digest(line: &[u8]) -> u128 {
 /// 128 bits of SHA-256: two texts that share them will not be met, and a collision would lose an event.
 pub(super) fn digest(text: &[u8]) -> u128 {
     Sha256::digest(text).iter().take(16).fold(0, |sum, &byte| (sum << 8) | u128::from(byte))
+}
+
+pub(super) fn short_digest(text: &[u8]) -> u64 {
+    Sha256::digest(text).iter().take(8).fold(0, |sum, &byte| (sum << 8) | u64::from(byte))
 }
 
 #[cfg(test)]
@@ -122,7 +166,7 @@ mod tests {
         write!(file, "{plain}{}", sealed("x", 1)).unwrap();
         let mut recent = Recent::read(&mut file).unwrap();
         let mut claims =
-            |line: &str, outbox: &str| recent.claims(Identity::new(line.as_bytes(), digest(outbox.as_bytes())));
+            |line: &str, outbox: &str| recent.claims(Identity::new(line.as_bytes(), Writer::of(outbox, "")));
         assert!(!claims(&plain.replace('1', "2"), "south"));
         assert_eq!([claims(plain, "north"), claims(plain, "north"), claims(plain, "south")], [true, true, false]);
         assert_eq!([claims(&sealed("x", 2), "north"), claims(&sealed("y", 1), "north")], [false, true]);

@@ -11,6 +11,8 @@ use litepost::platform::{file_id, open_file_id, sync_directory, try_lock};
 use litepost_core::{Unavailable, UnavailableKind};
 use litepost_store::failpoint::{self, Point};
 
+use super::journal::Journal;
+use super::place::Place;
 use super::recent::{Identity, Recent};
 
 /// What every line begins with, by format. A torn end that begins otherwise is none of ours and is left alone.
@@ -21,7 +23,13 @@ pub(super) struct EventFile {
     path: PathBuf,
     file: File,
     sync: bool,
-    pub(super) recent: Recent,
+    recent: Recent,
+    /// `None` if this user may not write it.
+    journal: Option<Journal>,
+    /// The length after the last batch.
+    length: u64,
+    /// Whether it was rotated during a batch, and has to be opened again.
+    is_rotated: bool,
 }
 
 impl EventFile {
@@ -31,23 +39,24 @@ impl EventFile {
         path: &Path,
         sync: bool,
     ) -> Result<&'a mut Self, Unavailable> {
-        if open.as_ref().is_some_and(|file| !file.still_at(path)) {
-            *open = None;
-        }
+        let journal = open.take_if(|file| file.is_rotated || !file.still_at(path)).and_then(|file| file.journal);
         match open {
             Some(file) => {
                 // Opened under a configuration that asked for less. The other way round it stays: whoever asks for it gets it.
                 if sync && !file.sync {
                     file.file.sync_data().map_err(|e| unavailable(path, "cannot be synced", &e))?;
                     file.sync = true;
+                    if let Some(journal) = &mut file.journal {
+                        journal.sync_intents();
+                    }
                 }
                 Ok(file)
             }
-            None => Ok(open.insert(Self::open(path, sync)?)),
+            None => Ok(open.insert(Self::open(path, sync, journal)?)),
         }
     }
 
-    pub(super) fn open(path: &Path, sync: bool) -> Result<Self, Unavailable> {
+    fn open(path: &Path, sync: bool, previous: Option<Journal>) -> Result<Self, Unavailable> {
         let fail = |e: &io::Error| unavailable(path, "cannot be opened", e);
         let fresh = match std::fs::metadata(path) {
             Ok(meta) if !meta.is_file() => {
@@ -59,16 +68,17 @@ impl EventFile {
         };
         let mut file = crate::platform::open_event_file(path).map_err(|e| fail(&e))?;
         try_lock(&file).map_err(|e| locked(path, &e.into()))?;
+        let (journal, written) = Journal::open(path, &mut file, sync, previous)?.unzip();
         cut_torn_line(&mut file, path)?;
-        let recent = Recent::read(&mut file).map_err(|e| unavailable(path, "cannot be read", &e))?;
+        let mut recent = Recent::read(&mut file).map_err(|e| unavailable(path, "cannot be read", &e))?;
+        recent.assign(written.unwrap_or_default());
         if sync {
             // What a killed relay wrote may not be on disk yet, and what is found here counts as delivered.
-            let parent = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
             file.sync_data()
-                .and_then(|()| if fresh { sync_directory(parent) } else { Ok(()) })
+                .and_then(|()| if fresh { sync_directory(directory(path)) } else { Ok(()) })
                 .map_err(|e| unavailable(path, "cannot be synced", &e))?;
         }
-        Ok(Self { path: path.to_owned(), file, sync, recent })
+        Ok(Self { path: path.to_owned(), file, sync, recent, journal, length: 0, is_rotated: false })
     }
 
     /// Whether `path` still names the open file (and not a renamed or deleted one).
@@ -76,34 +86,71 @@ impl EventFile {
         matches!((file_id(path), open_file_id(&self.file)), (Ok(there), Ok(here)) if there == here)
     }
 
-    /// Appends whole lines with one write, syncs, and remembers their events. On an error the file is as before.
-    pub(super) fn append(&mut self, lines: &[u8], events: &[Identity]) -> Result<(), Unavailable> {
-        if lines.is_empty() {
-            return Ok(());
+    /// Appends the lines that were not written before. `false` if the file was rotated meanwhile: the caller then repeats the
+    /// call on the [`EventFile::current`] one.
+    pub(super) fn append(&mut self, lines: &[(Identity, &[u8])]) -> Result<bool, Unavailable> {
+        let (mut found, mut fresh, mut text) = (Vec::new(), Vec::new(), Vec::new());
+        for &(event, line) in lines {
+            if self.journal.as_ref().is_some_and(|journal| journal.has(event)) {
+                continue;
+            }
+            if self.recent.claims(event) {
+                found.push(event);
+            } else {
+                fresh.push(event);
+                text.extend_from_slice(line);
+            }
         }
-        let end = self.file.seek(SeekFrom::End(0)).map_err(|e| unavailable(&self.path, "has no readable size", &e))?;
-        let written = self.write(lines);
-        if let Err(e) = written {
-            // Half a batch, or one that may not be on disk (after a failed sync the page cache lies): take it back.
-            let undone = self.file.set_len(end);
-            return Err(match undone {
-                Ok(()) => unavailable(&self.path, "cannot be written", &e),
-                Err(again) => unavailable(
-                    &self.path,
-                    &format!("cannot be written ({e}) or truncated to its previous size"),
-                    &again,
-                ),
-            });
+        self.record(|journal| journal.found(&found))?;
+        if fresh.is_empty() {
+            return Ok(true);
         }
-        for event in events {
+        let place = Place::end_of(&mut self.file).map_err(|e| unavailable(&self.path, "cannot be read", &e))?;
+        if place.offset < self.length {
+            let path = self.path.display();
+            tracing::warn!(%path, "the file was truncated; copytruncate can lose delivered lines, so rotate by renaming");
+        }
+        self.record(|journal| journal.intend(place, &fresh))?;
+        // The journal's sync takes long enough for a rotation to start compressing the file.
+        self.is_rotated = !self.still_at(&self.path);
+        if self.is_rotated {
+            return self.record(Journal::retract).map(|()| false);
+        }
+        if let Err(error) = self.write(&text) {
+            return Err(self.undo(place.offset, &error));
+        }
+        if self.is_rotated && self.journal.is_some() {
+            // The lines may have missed the rotated file. As after a crash, that file decides.
+            return Ok(false);
+        }
+        self.length = place.offset + text.len() as u64;
+        for event in &fresh {
             self.recent.remember(*event);
         }
-        Ok(())
+        self.record(|journal| journal.done(&fresh)).map(|()| true)
+    }
+
+    fn record(&mut self, step: impl FnOnce(&mut Journal) -> io::Result<()>) -> Result<(), Unavailable> {
+        let recorded = self.journal.as_mut().map_or(Ok(()), step);
+        recorded.map_err(|e| unavailable(&self.path, "has a journal that cannot be written", &e))
+    }
+
+    /// Takes back half a batch, or one that may not be on disk: after a failed sync the page cache lies.
+    fn undo(&mut self, end: u64, error: &io::Error) -> Unavailable {
+        if let Err(again) = self.file.set_len(end) {
+            let problem = format!("cannot be written ({error}) or truncated to its previous size");
+            return unavailable(&self.path, &problem, &again);
+        }
+        // An intent that remains is resolved when the file is opened again.
+        let _ = self.record(Journal::retract);
+        unavailable(&self.path, "cannot be written", error)
     }
 
     fn write(&mut self, lines: &[u8]) -> io::Result<()> {
+        self.file.seek(SeekFrom::End(0))?;
         pass(Point::FileBeforeWrite)?;
         self.file.write_all(lines)?;
+        self.is_rotated = !self.still_at(&self.path);
         pass(Point::FileBeforeSync)?;
         if self.sync {
             self.file.sync_data()?;
@@ -112,13 +159,17 @@ impl EventFile {
     }
 }
 
+pub(super) fn directory(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
 /// Fails as a full disk does, when a test asks for it.
 fn pass(point: Point) -> io::Result<()> {
     if failpoint::hit(point) { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
 }
 
 /// Cuts what follows the last line break: the beginning of a line whose end a crash prevented.
-fn cut_torn_line(file: &mut File, path: &Path) -> Result<(), Unavailable> {
+pub(super) fn cut_torn_line(file: &mut File, path: &Path) -> Result<(), Unavailable> {
     let (len, whole) = whole_lines(file).map_err(|e| unavailable(path, "cannot be read", &e))?;
     if whole == len {
         return Ok(());
@@ -166,7 +217,7 @@ fn server(path: &Path, problem: &str) -> Unavailable {
     Unavailable::new(UnavailableKind::Server, format!("{} {problem}", path.display()))
 }
 
-fn unavailable(path: &Path, problem: &str, e: &io::Error) -> Unavailable {
+pub(super) fn unavailable(path: &Path, problem: &str, e: &io::Error) -> Unavailable {
     let kind = match e.kind() {
         io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => UnavailableKind::Denied,
         _ => UnavailableKind::Server,
@@ -176,6 +227,7 @@ fn unavailable(path: &Path, problem: &str, e: &io::Error) -> Unavailable {
 
 #[cfg(test)]
 mod tests {
+    use super::super::recent::Writer;
     use super::*;
 
     fn line(id: &str) -> String {
@@ -183,25 +235,29 @@ mod tests {
     }
 
     fn event(id: &str) -> Identity {
-        Identity::new(line(id).as_bytes(), 1)
+        Identity::new(line(id).as_bytes(), Writer::of("north", ""))
+    }
+
+    fn append(file: &mut EventFile, id: &str) -> Result<bool, Unavailable> {
+        file.append(&[(event(id), line(id).as_bytes())])
     }
 
     fn open(path: &Path) -> Result<EventFile, Unavailable> {
-        EventFile::open(path, true)
+        EventFile::open(path, true, None)
     }
 
     #[test]
     fn a_torn_line_is_cut_wherever_the_crash_fell() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("events.jsonl");
         let whole = line("a") + &line("b");
         let torn = line("c");
         for cut in 0..torn.len() {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("events.jsonl");
             std::fs::write(&path, whole.clone() + &torn[..cut]).unwrap();
             let mut file = open(&path).unwrap();
             assert!(file.recent.claims(event("a")) && file.recent.claims(event("b")));
             assert!(!file.recent.claims(event("c")), "a torn line was never delivered");
-            file.append(torn.as_bytes(), &[event("c")]).unwrap();
+            append(&mut file, "c").unwrap();
             assert!(file.recent.claims(event("c")));
             assert_eq!(std::fs::read_to_string(&path).unwrap(), whole.clone() + &torn, "cut at {cut}");
         }
@@ -239,13 +295,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("events.jsonl");
         let mut slot = None;
-        EventFile::current(&mut slot, &path, true).unwrap().append(line("a").as_bytes(), &[event("a")]).unwrap();
+        append(EventFile::current(&mut slot, &path, true).unwrap(), "a").unwrap();
         let error = open(&path).err().unwrap();
         assert!(error.kind == UnavailableKind::Fenced && error.message.contains("another relay"), "{error:?}");
         #[cfg(unix)]
         assert_eq!(std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(&path).unwrap()) & 0o777, 0o600);
         std::fs::rename(&path, dir.path().join("events.1")).unwrap();
-        EventFile::current(&mut slot, &path, true).unwrap().append(line("b").as_bytes(), &[event("b")]).unwrap();
+        assert!(!append(slot.as_mut().unwrap(), "b").unwrap(), "the rotation came after the path was checked");
+        assert!(append(EventFile::current(&mut slot, &path, true).unwrap(), "b").unwrap());
         assert_eq!(std::fs::read_to_string(&path).unwrap(), line("b"));
         assert_eq!(std::fs::read_to_string(dir.path().join("events.1")).unwrap(), line("a"));
     }
@@ -258,8 +315,8 @@ mod tests {
         let path = dir.path().join("events.jsonl");
         std::fs::write(&path, line("a")).unwrap();
         let file = File::open(&path).unwrap();
-        let mut broken = EventFile { path: path.clone(), file, sync: true, recent: Recent::default() };
-        assert!(broken.append(line("b").as_bytes(), &[event("b")]).is_err());
+        let mut broken = EventFile { file, ..open(&path).unwrap() };
+        assert!(append(&mut broken, "b").is_err());
         assert!(!broken.recent.claims(event("b")), "what was not written is not remembered");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), line("a"));
     }
