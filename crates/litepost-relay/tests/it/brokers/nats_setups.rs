@@ -2,6 +2,7 @@
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
+use std::sync::{Arc, Once};
 
 use litepost::NewEvent;
 use litepost_relay::relay::Drained;
@@ -105,6 +106,55 @@ fn a_stream_that_is_replaced_under_a_running_relay_is_checked_again() {
     desk.until_settled();
     relay.stop();
     manage(&server.url(), "assert (await js.stream_info('S')).state.messages == 3");
+}
+
+/// A proxy that runs `change` on the server just before it passes the first message on.
+fn changing_before_the_first_message(server: &Nats, change: &'static str) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let proxy = format!("nats://{}", listener.local_addr().unwrap());
+    let (port, url, once) = (server.port(), server.url(), Arc::new(Once::new()));
+    let serve = move |client: TcpStream| -> std::io::Result<()> {
+        let mut server = TcpStream::connect(("127.0.0.1", port))?;
+        let (mut from, mut to) = (server.try_clone()?, client.try_clone()?);
+        std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+        for line in BufReader::new(client).split(b'\n') {
+            let line = line?;
+            if line.starts_with(b"HPUB s.") {
+                once.call_once(|| manage(&url, change));
+            }
+            server.write_all(&[&line[..], b"\n"].concat())?;
+        }
+        Ok(())
+    };
+    std::thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let serve = serve.clone();
+            std::thread::spawn(move || serve(client));
+        }
+    });
+    proxy
+}
+
+#[test]
+fn a_stream_that_changes_between_the_check_and_the_message_loses_nothing() {
+    let interest = "await js.add_stream(name='S', subjects=['s.>'], retention='interest'); \
+        await js.add_consumer('S', durable_name='old')";
+    let replace = "await js.delete_stream('S'); await js.add_stream(name='S', subjects=['s.>'], retention='interest')";
+    for (before, change) in [
+        ("await js.add_stream(name='S', subjects=['s.>'])", replace),
+        (interest, "await js.delete_consumer('S', 'old')"),
+    ] {
+        let server = Nats::start_with("");
+        manage(&server.url(), before);
+        let mut desk = desk(&changing_before_the_first_message(&server, change), "window = 10");
+        desk.write_many(3, 3);
+        desk.drain();
+        assert_eq!(desk.delivered(), 0, "{change}");
+        // The stream remembers the ids of the messages that it has discarded.
+        manage(&server.url(), "await js.add_consumer('S', durable_name='new')");
+        desk.drain_everything();
+        manage(&server.url(), "assert (await js.stream_info('S')).state.messages == 3");
+    }
 }
 
 #[test]

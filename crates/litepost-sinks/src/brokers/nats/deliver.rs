@@ -1,8 +1,10 @@
 //! Publishing a batch, and what the stream's answers mean.
 //!
-//! Called by the lane loop. Invariant: delivered is what the expected stream itself has acknowledged with a sequence number.
+//! Called by the lane loop. Invariant: delivered is what the expected stream itself has acknowledged with a sequence number,
+//! between two checks that found the same stream and consumers.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use async_nats::header::{HeaderMap, HeaderName, HeaderValue, NATS_EXPECTED_STREAM, NATS_MESSAGE_ID};
 use async_nats::jetstream::context::{PublishAckFuture, PublishError, PublishErrorKind};
@@ -15,15 +17,20 @@ use super::Settings;
 use super::connection::{self, Connected, unavailable};
 use super::stream::{self, Known};
 use super::subjects::overlap;
+use crate::clock;
 use crate::shared::lines::in_turn;
 use crate::shared::message::{CONTENT_ENCODING, Mapping, sender};
 use crate::sink::{Batch, Sink, SinkContext};
+
+/// For this long, the check after a batch also serves as the check before the next one.
+const CHECK_REUSE_MAX: Duration = Duration::from_millis(50);
 
 /// One connection.
 pub(super) struct NatsSink {
     settings: Arc<Settings>,
     connected: Connected,
     stream: Known,
+    checked_at: Instant,
     mapping: Mapping,
     ordering: Ordering,
     /// Follows an event's id in its message id.
@@ -38,24 +45,52 @@ impl NatsSink {
         mapping: Mapping,
         of: &SinkContext,
     ) -> Self {
-        Self { settings, connected, stream, mapping, ordering: of.ordering, sender: sender(of) }
+        Self {
+            settings,
+            connected,
+            stream,
+            checked_at: clock::instant(),
+            mapping,
+            ordering: of.ordering,
+            sender: sender(of),
+        }
     }
 
-    /// The subject filters outside which the stream would discard a message now, if it discards any.
-    async fn interests(&mut self) -> Result<Option<Vec<String>>, Unavailable> {
-        // The stream can be changed or replaced while the connection stays open.
-        if self.connected.may_ask() {
-            self.stream = stream::prepare(&self.settings, &self.connected).await?;
+    /// Whether the stream has kept what it acknowledged since the last check. It can be changed or replaced at any time.
+    async fn check(&mut self) -> Result<bool, Unavailable> {
+        if !self.connected.may_ask() {
+            return Ok(true);
         }
-        let Known::NeedsInterest(stream) = &self.stream else { return Ok(None) };
-        let why = match stream::interests(&self.settings, &self.connected, stream).await? {
-            Some(filters) if !filters.is_empty() => return Ok(Some(filters)),
-            Some(_) => "no consumer, so it would discard every event; create a durable consumer",
-            None => "the user may no longer list its consumers",
+        let now = stream::prepare(&self.settings, &self.connected).await?;
+        let earlier = std::mem::replace(&mut self.stream, now);
+        self.checked_at = clock::instant();
+        Ok(self.stream.continues(&earlier))
+    }
+
+    async fn publish_batch(&mut self, batch: &Batch) -> Result<Vec<Outcome>, Unavailable> {
+        if clock::instant().duration_since(self.checked_at) > CHECK_REUSE_MAX {
+            self.check().await.map_err(Unavailable::unsent)?;
+        }
+        if matches!(&self.stream, Known::NeedsInterest(interests) if interests.is_empty()) {
+            let why =
+                "has interest retention and no consumer, so it would discard every event; create a durable consumer";
+            return Err(self.stream_problem(why).unsent());
+        }
+        let this = &*self;
+        let begin = |at: usize| async move {
+            let pending = this.publish(&batch.events[at]).await?;
+            Ok(this.acknowledged(pending))
         };
-        let Settings { shown, stream: name, .. } = &*self.settings;
-        let message = format!("{shown}: the stream {name:?} has interest retention and {why}");
-        Err(Unavailable::new(UnavailableKind::Server, message))
+        let outcomes = in_turn(batch, this.ordering, this.settings.width, begin).await;
+        if outcomes.contains(&Outcome::Delivered) && !self.check().await? {
+            return Err(self.stream_problem("was replaced or lost a consumer during a batch, which will be sent again"));
+        }
+        Ok(outcomes)
+    }
+
+    fn stream_problem(&self, problem: &str) -> Unavailable {
+        let Settings { shown, stream, .. } = &*self.settings;
+        Unavailable::new(UnavailableKind::Server, format!("{shown}: the stream {stream:?} {problem}"))
     }
 }
 
@@ -63,15 +98,7 @@ impl Sink for NatsSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
             let (mut trouble, settings) = (self.connected.trouble.clone(), Arc::clone(&self.settings));
-            let publishing = async {
-                let interests = self.interests().await.map_err(Unavailable::unsent)?;
-                let (this, interests) = (&*self, interests.as_deref());
-                let begin = |at: usize| async move {
-                    let pending = this.publish(&batch.events[at], interests).await?;
-                    Ok(this.acknowledged(pending))
-                };
-                Ok(in_turn(batch, this.ordering, this.settings.width, begin).await)
-            };
+            let publishing = self.publish_batch(batch);
             let outcomes = match select(Box::pin(publishing), Box::pin(trouble.wait_for(Option::is_some))).await {
                 Either::Left((outcomes, _)) => outcomes,
                 // Messages in flight have no answer; the stream recognises them when they are sent again.
@@ -95,14 +122,19 @@ impl Sink for NatsSink {
 
 impl NatsSink {
     /// Hands one event to the client.
-    async fn publish(&self, event: &Event, interests: Option<&[String]>) -> Result<PublishAckFuture, Outcome> {
+    async fn publish(&self, event: &Event) -> Result<PublishAckFuture, Outcome> {
         let (subject, message) = self.message(event).map_err(Outcome::Rejected)?;
-        if interests.is_some_and(|filters| !filters.iter().any(|filter| overlap(&subject, filter))) {
-            let why =
-                "the stream has interest retention and no consumer for this subject, so it would discard the event";
-            return Err(Outcome::Rejected(Rejection::hold("no_consumer", why)));
-        }
         self.connected.context.send_publish(subject, message).await.map_err(|e| self.failed(&e))
+    }
+
+    fn message_id(&self, event: &Event, subject: &str) -> Result<String, Rejection> {
+        // The stream compares it whatever the subject is: another destination's copy of the event is not this one's.
+        let id = format!("{}@{}", event.id, self.sender);
+        let Known::NeedsInterest(interests) = &self.stream else { return Ok(id) };
+        let why = "the stream has interest retention and no consumer for this subject, so it would discard the event";
+        let interest = interests.iter().find(|interest| overlap(subject, &interest.filter));
+        // The stream also remembers the id of a discarded message, and would call the copy for a new consumer a duplicate.
+        Ok(format!("{id}@{}", interest.ok_or_else(|| Rejection::hold("no_consumer", why))?.mark()))
     }
 
     fn message(&self, event: &Event) -> Result<(String, PublishMessage), Rejection> {
@@ -122,8 +154,7 @@ impl NatsSink {
         if let Some(coding) = message.content_encoding {
             headers.insert(CONTENT_ENCODING, coding);
         }
-        // The stream compares it whatever the subject is: another destination's copy of the event is not this one's.
-        headers.insert(NATS_MESSAGE_ID, value(&format!("{}@{}", event.id, self.sender))?);
+        headers.insert(NATS_MESSAGE_ID, value(&self.message_id(event, &subject)?)?);
         headers.insert(NATS_EXPECTED_STREAM, self.settings.stream.as_str());
         Ok((subject, PublishMessage::build().payload(message.body).headers(headers)))
     }

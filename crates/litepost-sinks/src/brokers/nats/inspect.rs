@@ -102,11 +102,11 @@ async fn interest(
     subjects: &[String],
 ) -> Result<Vec<Finding>, Unavailable> {
     let start = format!("the stream {} has interest retention", settings.stream);
-    let Some(filters) = stream::interests(settings, connected, stream).await? else {
+    let Some(interests) = stream::interests(settings, connected, stream).await? else {
         let message = format!("{start}, and the user may not list its consumers: an event without one is lost");
         return Ok(vec![Finding::weaker(message, "allow the user to publish to $JS.API.CONSUMER.LIST.*")]);
     };
-    let unwanted = subjects.iter().filter(|subject| !filters.iter().any(|filter| overlap(subject, filter)));
+    let unwanted = subjects.iter().filter(|subject| !interests.iter().any(|one| overlap(subject, &one.filter)));
     let finding = |subject: &String| {
         let message = format!("{start} and no consumer for {subject}: those events stay pending");
         Finding::broken(message, "create a durable consumer")

@@ -60,25 +60,49 @@ pub(super) fn obstacle(settings: &Settings, connected: &Connected) -> Option<(St
 /// What a connection knows about its stream.
 pub(super) enum Known {
     /// It stores every message that it acknowledges, as far as the API shows.
-    Stores,
+    Stores { created: String },
     /// It discards a message that no consumer is interested in, and acknowledges it.
-    NeedsInterest(Box<Stream>),
+    NeedsInterest(Vec<Interest>),
     /// Only an acknowledgement can show that it exists. The text explains a missing one.
     Unseen(String),
+}
+
+impl Known {
+    /// Whether the stream has kept the messages that it acknowledged since `earlier`.
+    pub(super) fn continues(&self, earlier: &Self) -> bool {
+        match (self, earlier) {
+            (Self::Stores { created }, Self::Stores { created: before }) => created == before,
+            (Self::NeedsInterest(now), Self::NeedsInterest(before)) => before.iter().all(|one| now.contains(one)),
+            (Self::Unseen(_), Self::Unseen(_)) => true,
+            _ => false,
+        }
+    }
+}
+
+/// A subject filter of a durable consumer.
+#[derive(PartialEq, Eq)]
+pub(super) struct Interest {
+    pub(super) filter: String,
+    /// When the consumer was created.
+    created: String,
+}
+
+impl Interest {
+    /// Distinguishes the consumer from its successors. It omits the fraction of a second, which a server's restart can change.
+    pub(super) fn mark(&self) -> String {
+        self.created.chars().take_while(|c| *c != '.').filter(char::is_ascii_digit).collect()
+    }
 }
 
 /// Finds the stream, and creates it if that is wanted and safe.
 pub(super) async fn prepare(settings: &Settings, connected: &Connected) -> Result<Known, Unavailable> {
     let name = &settings.stream;
+    let stores = |stream: &Stream| Known::Stores { created: stream.cached_info().created.to_string() };
     Ok(match find(settings, connected).await? {
         Found::Stream(stream) if stream.cached_info().config.retention == RetentionPolicy::Interest => {
-            if interests(settings, connected, &stream).await?.is_some() {
-                Known::NeedsInterest(stream)
-            } else {
-                Known::Stores
-            }
+            interests(settings, connected, &stream).await?.map_or_else(|| stores(&stream), Known::NeedsInterest)
         }
-        Found::Stream(_) => Known::Stores,
+        Found::Stream(stream) => stores(&stream),
         Found::Unknown(why) => {
             connected.stop_asking();
             Known::Unseen(format!("the stream {name:?} does not answer, and {why}"))
@@ -96,28 +120,29 @@ pub(super) async fn prepare(settings: &Settings, connected: &Connected) -> Resul
                 let message = format!("{}: the user may not create the stream {name:?}", settings.shown);
                 Unavailable::new(UnavailableKind::Denied, message)
             })?;
-            created.map_err(|error| unavailable(settings, UnavailableKind::Server, &error))?;
-            Known::Stores
+            stores(&created.map_err(|error| unavailable(settings, UnavailableKind::Server, &error))?)
         }
     })
 }
 
-/// The subject filters of the stream's durable consumers; an ephemeral one takes its unread messages with it. `None` if the user
-/// may not list them.
+/// The interests of the stream's durable consumers, oldest first; an ephemeral one takes its unread messages with it. `None` if
+/// the user may not list them.
 pub(super) async fn interests(
     settings: &Settings,
     connected: &Connected,
     stream: &Stream,
-) -> Result<Option<Vec<String>>, Unavailable> {
+) -> Result<Option<Vec<Interest>>, Unavailable> {
     let Some(listed) = connected.ask(stream.consumers().try_collect::<Vec<_>>()).await else { return Ok(None) };
-    let mut filters = Vec::new();
-    let listed = listed.map_err(|error| unavailable(settings, UnavailableKind::Server, &error))?;
+    let mut listed = listed.map_err(|error| unavailable(settings, UnavailableKind::Server, &error))?;
+    listed.sort_by_key(|consumer| consumer.created);
+    let mut interests = Vec::new();
     for consumer in listed.into_iter().filter(|consumer| consumer.config.durable_name.is_some()) {
-        let (one, several) = (consumer.config.filter_subject, consumer.config.filter_subjects);
-        if several.is_empty() {
+        let (one, mut filters) = (consumer.config.filter_subject, consumer.config.filter_subjects);
+        if filters.is_empty() {
             filters.push(if one.is_empty() { ">".to_owned() } else { one });
         }
-        filters.extend(several);
+        let created = consumer.created.to_string();
+        interests.extend(filters.into_iter().map(|filter| Interest { filter, created: created.clone() }));
     }
-    Ok(Some(filters))
+    Ok(Some(interests))
 }
