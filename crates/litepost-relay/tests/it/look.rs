@@ -47,7 +47,8 @@ fn kafka_says_which_topics_are_there_and_how_well_they_are_kept() {
     let broker = Kafka::start();
     let script = "import sys\nfrom confluent_kafka.admin import AdminClient, NewTopic\n\
         client = AdminClient({'bootstrap.servers': sys.argv[1]})\n\
-        [made.result() for made in client.create_topics([NewTopic('shop.orders', 3, 1)], operation_timeout=20).values()]\n";
+        topic = NewTopic('shop.orders', 3, 1, config={'cleanup.policy': 'compact', 'retention.bytes': '1000000'})\n\
+        [made.result() for made in client.create_topics([topic], operation_timeout=20).values()]\n";
     consume_with(script, &[&broker.bootstrap()]);
     let brokers = format!("brokers = '{}', topic = 'shop.{{topic}}'", broker.bootstrap());
     let found = look("kafka", &["orders", "refunds"], &brokers);
@@ -63,7 +64,11 @@ fn kafka_says_which_topics_are_there_and_how_well_they_are_kept() {
     let found = look("kafka", &["other"], &automatic);
     assert!(found[0].starts_with("Creates: the topic shop.other"), "{found:#?}");
     let found = look("kafka", &["*"], &brokers);
-    assert_eq!(found, ["Found: topics matching shop.*: shop.orders"]);
+    assert_eq!(found[0], "Found: topics matching shop.*: shop.orders");
+    assert!(found[1].starts_with("Weaker: the topic shop.orders has one replica"), "{found:#?}");
+    for loss in ["is compacted", "has retention.bytes"] {
+        assert!(found.iter().any(|finding| finding.contains(loss)), "{loss}: {found:#?}");
+    }
     let found = look("kafka", &["*"], &format!("brokers = '{}', topic = 'x.{{key}}'", broker.bootstrap()));
     assert!(found[0].starts_with("Broken: no topic matches x.*"), "{found:#?}");
 }

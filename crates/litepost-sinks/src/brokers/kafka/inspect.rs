@@ -2,10 +2,11 @@
 //!
 //! Called by `litepost check --connect`. Invariant: asks for metadata and settings only; a broker makes no topic for it.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use litepost_core::{TopicPattern, Unavailable, UnavailableKind};
-use rdkafka::admin::{AdminClient, AdminOptions, ConfigResource, ResourceSpecifier};
+use rdkafka::admin::{AdminClient, AdminOptions, ConfigResource, OwnedResourceSpecifier, ResourceSpecifier};
 use rdkafka::config::FromClientConfigAndContext as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::producer::Producer as _;
@@ -30,7 +31,11 @@ pub(super) async fn look(settings: &Arc<Settings>, topics: &[String]) -> Result<
     let mut found = Vec::new();
     let names = settings.topic.names(topics);
     if names.is_empty() {
-        by_pattern(settings, &there, &mut found);
+        let matching = by_pattern(settings, &there, &mut found);
+        let described = describe(settings, &matching).await;
+        for topic in matching {
+            losses(topic, described.get(&topic.name), &mut found);
+        }
     }
     for name in &names {
         match there.iter().find(|topic| topic.name == *name) {
@@ -70,20 +75,21 @@ async fn metadata(settings: &Settings, producer: &Producer) -> Result<Vec<Topic>
 }
 
 /// Which topics there are for a template that only an event can fill.
-fn by_pattern(settings: &Settings, there: &[Topic], found: &mut Vec<Finding>) {
+fn by_pattern<'a>(settings: &Settings, there: &'a [Topic], found: &mut Vec<Finding>) -> Vec<&'a Topic> {
     let pattern = settings.topic.with_every_value("*");
     let fits = TopicPattern::parse(&pattern);
-    let names: Vec<&str> = there
+    let matching: Vec<&Topic> = there
         .iter()
         .filter(|topic| !topic.name.starts_with("__") && fits.as_ref().is_ok_and(|fits| fits.matches(&topic.name)))
-        .map(|topic| topic.name.as_str())
         .collect();
+    let names: Vec<&str> = matching.iter().map(|topic| topic.name.as_str()).collect();
     if names.is_empty() {
         let message = format!("no topic matches {pattern}: events stay pending until their topic exists");
         found.push(Finding::broken(message, "create the topics; list exact names in topics to check each one"));
     } else {
         found.push(Finding::found(format!("topics matching {pattern}: {}", names.join(", "))));
     }
+    matching
 }
 
 fn missing(settings: &Settings, name: &str, found: &mut Vec<Finding>) {
@@ -107,40 +113,68 @@ async fn one(settings: &Settings, topic: &Topic, found: &mut Vec<Finding>) {
         found.push(Finding::broken(message, "check the topic and its permissions"));
         return;
     }
-    let in_sync = setting(settings, name, "min.insync.replicas").await;
-    let needed = in_sync.as_deref().map_or_else(String::new, |n| format!(", acks=all requires {n} in sync"));
+    let described = describe(settings, &[topic]).await;
+    let needed = setting(described.get(name), "min.insync.replicas")
+        .map_or_else(String::new, |n| format!(", acks=all requires {n} in sync"));
     let (partitions, copies) = (topic.partitions, topic.copies);
     found.push(Finding::found(format!("the topic {name}: partitions {partitions}, replicas {copies}{needed}")));
-    if copies < 2 {
+    losses(topic, described.get(name), found);
+}
+
+fn losses(topic: &Topic, config: Option<&ConfigResource>, found: &mut Vec<Finding>) {
+    let name = &topic.name;
+    if topic.copies < 2 {
         let message = format!("the topic {name} has one replica: losing its broker loses acknowledged events");
         found.push(Finding::weaker(message, "give it a replication factor of 3"));
-    } else if in_sync.as_deref() == Some("1") {
+    } else if setting(config, "min.insync.replicas") == Some("1") {
         let message = format!(
             "min.insync.replicas = 1 for the topic {name}: a record may be acknowledged while only one \
                 replica has it"
         );
         found.push(Finding::weaker(message, "set min.insync.replicas to 2"));
     }
-    if setting(settings, name, "unclean.leader.election.enable").await.as_deref() == Some("true") {
+    if setting(config, "unclean.leader.election.enable") == Some("true") {
         let message = format!(
             "unclean.leader.election.enable is set for the topic {name}: a lagging replica may become leader \
                 and lose records"
         );
         found.push(Finding::weaker(message, "set unclean.leader.election.enable to false"));
     }
-    if setting(settings, name, "cleanup.policy").await.is_some_and(|policy| policy.contains("compact")) {
+    if setting(config, "cleanup.policy").is_some_and(|policy| policy.contains("compact")) {
         let message = format!("the topic {name} is compacted: a consumer that lags gets only the last event of a key");
         found.push(Finding::weaker(message, "set cleanup.policy to delete if every event matters"));
     }
+    if setting(config, "retention.bytes").is_some_and(|bytes| !bytes.starts_with('-')) {
+        let message = format!("the topic {name} has retention.bytes: a full partition discards even unconsumed events");
+        found.push(Finding::weaker(message, "set retention.bytes to -1, or above the largest backlog"));
+    }
+    if config.is_none_or(|config| config.entries.is_empty()) {
+        found.push(Finding::found(format!(
+            "the settings of the topic {name} were not checked: the broker did not show them"
+        )));
+    }
 }
 
-/// A setting of the topic, when the broker tells.
-async fn setting(settings: &Settings, topic: &str, name: &str) -> Option<String> {
-    let client = AdminClient::from_config_and_context(&settings.config, Complaints::default()).ok()?;
+fn setting<'a>(config: Option<&'a ConfigResource>, name: &str) -> Option<&'a str> {
+    config?.get(name)?.value.as_deref()
+}
+
+/// The settings of the topics by name, as far as the broker shows them.
+async fn describe(settings: &Settings, topics: &[&Topic]) -> HashMap<String, ConfigResource> {
+    if topics.is_empty() {
+        return HashMap::new();
+    }
+    let Ok(client) = AdminClient::from_config_and_context(&settings.config, Complaints::default()) else {
+        return HashMap::new();
+    };
     let options = AdminOptions::new().request_timeout(Some(settings.connect_timeout));
-    let answer = client.describe_configs(&[ResourceSpecifier::Topic(topic)], &options).await.ok()?;
-    let resource: ConfigResource = answer.into_iter().next()?.ok()?;
+    let asked: Vec<_> = topics.iter().map(|topic| ResourceSpecifier::Topic(&topic.name)).collect();
+    let answer = client.describe_configs(&asked, &options).await;
     // Ending waits for librdkafka's threads.
     tokio::task::spawn_blocking(move || drop(client));
-    resource.get(name)?.value.clone()
+    let named = |config: ConfigResource| match &config.specifier {
+        OwnedResourceSpecifier::Topic(name) => Some((name.clone(), config)),
+        _ => None,
+    };
+    answer.into_iter().flatten().flatten().filter_map(named).collect()
 }

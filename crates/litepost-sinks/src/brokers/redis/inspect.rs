@@ -91,7 +91,10 @@ async fn replicas(settings: &Settings, server: &mut MultiplexedConnection) -> Op
 
 async fn durability(shown: &str, server: &mut MultiplexedConnection) -> Vec<Finding> {
     let mut found = Vec::new();
-    if setting(server, "appendonly").await.as_deref() == Some("no") {
+    let append_only = setting(server, "appendonly").await;
+    if append_only.is_none() {
+        found.push(Finding::found(format!("persistence and eviction were not checked: {shown} refuses CONFIG GET")));
+    } else if append_only.as_deref() == Some("no") {
         let message =
             format!("{shown} runs with appendonly no: a restart loses events acknowledged since the last snapshot");
         found.push(Finding::weaker(message, "set appendonly yes and appendfsync always"));
