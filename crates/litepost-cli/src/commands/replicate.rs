@@ -112,7 +112,7 @@ pub(crate) struct Replicate {
     /// Compare, and correct the rows that differ
     #[arg(long, conflicts_with_all = ["cutover", "remove", "until_idle"], help_heading = ACTIONS)]
     repair: bool,
-    /// Make the source's tables read-only, catch up, and add indexes, foreign keys and sequences; stop the application first
+    /// Make the source's tables read-only, catch up, compare, and add indexes, foreign keys and sequences; stop the application first
     #[arg(long, group = "action", help_heading = ACTIONS)]
     cutover: bool,
     /// Stop replicating, lift a cutover's fence, and remove what the replica added to the source; the target keeps its tables

@@ -51,7 +51,10 @@ pub(super) fn around<T>(
     }
     Err(Error::Refused {
         message: format!("{error}; the source's tables stay read-only"),
-        hint: "correct that and run the cutover again, or return to SQLite with --remove".to_owned(),
+        hint: match &error {
+            Error::Refused { hint, .. } => format!("{hint}; or return to SQLite with --remove"),
+            _ => "correct that and run the cutover again, or return to SQLite with --remove".to_owned(),
+        },
     })
 }
 

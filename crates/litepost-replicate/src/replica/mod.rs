@@ -238,7 +238,7 @@ impl Replication {
         Ok(comparison)
     }
 
-    /// Catches up, then adds indexes, constraints and sequence values to the target. The application must have stopped.
+    /// Catches up, compares every row, and adds indexes, constraints and sequence values. The application must have stopped.
     ///
     /// From then on, the source refuses writes to the replica's tables, until the replica is removed.
     pub fn cutover(&self, dry_run: bool) -> Result<Cutover, Error> {
@@ -252,6 +252,7 @@ impl Replication {
         if !dry_run {
             capture::refresh(&source)?;
             lease::catch_up(self, &source)?;
+            verify::require_equal(self, &source)?;
         }
         let mut target = self.connect(&source)?;
         let position = if dry_run { None } else { target.join()? };

@@ -107,6 +107,14 @@ struct Page {
     next: Option<Key>,
 }
 
+/// The tables to compare.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    All,
+    /// Those that no cutover has handed to the application.
+    NotCutOver,
+}
+
 struct Verifier<'a> {
     source: &'a Connection,
     target: Box<dyn Target>,
@@ -121,16 +129,31 @@ struct Verifier<'a> {
 pub(super) fn compare(replication: &Replication, source: &Connection) -> Result<Comparison, Error> {
     // It may have tables to copy after a schema change.
     lease::arrives(replication, source, replication.connect(source)?.as_mut())?;
-    let (mut comparison, mut verifier) = Verifier::run(replication, source)?;
+    let (mut comparison, mut verifier) = Verifier::run(replication, source, Scope::All)?;
     if comparison.tables.iter().any(|table| table.pending > 0) {
         comparison.is_stalled = !lease::arrives(replication, source, verifier.target.as_mut())?;
     }
     Ok(comparison)
 }
 
+/// Fails unless the tables that a cutover is about to hand over are equal. The source is fenced, and the target has caught up.
+pub(super) fn require_equal(replication: &Replication, source: &Connection) -> Result<(), Error> {
+    let tables = Verifier::run(replication, source, Scope::NotCutOver)?.0.tables;
+    let differing = tables.iter().filter(|table| !table.is_equal() || table.pending > 0);
+    let names: Vec<&str> = differing.map(|table| table.name.as_str()).collect();
+    if names.is_empty() {
+        return Ok(());
+    }
+    Err(Error::Refused {
+        message: format!("the target differs from the source in these tables: {}", names.join(", ")),
+        hint: "see the rows with --verify, replace them with the source's with --repair, and run the cutover again"
+            .to_owned(),
+    })
+}
+
 /// Compares both sides, and logs the keys that differ, so that catching up writes those rows. Returns the differences.
 pub(super) fn schedule_repair(replication: &Replication, source: &Connection) -> Result<Comparison, Error> {
-    let (comparison, verifier) = Verifier::run(replication, source)?;
+    let (comparison, verifier) = Verifier::run(replication, source, Scope::All)?;
     if !comparison.is_repairable() {
         return Err(Error::Refused {
             message: "the application owns the target's tables since the cutover, and a repair would undo its writes"
@@ -154,7 +177,7 @@ pub(super) fn schedule_repair(replication: &Replication, source: &Connection) ->
 }
 
 impl<'a> Verifier<'a> {
-    fn run(replication: &Replication, source: &'a Connection) -> Result<(Comparison, Self), Error> {
+    fn run(replication: &Replication, source: &'a Connection, scope: Scope) -> Result<(Comparison, Self), Error> {
         let snapshot = source.unchecked_transaction()?;
         let captured: Captured = settings::get(&snapshot, settings::CAPTURE)?.unwrap_or_default();
         let (shape, version) =
@@ -176,6 +199,9 @@ impl<'a> Verifier<'a> {
             found.needs_copy = !state.has_copy(table) || plan.copy.contains(&found.name);
             found.needs_copy |= is_renumbered && matches!(table.reader.table.identity, Identity::Rowid(_));
             found.is_cut_over = plan.cut_over.contains(&found.name);
+            if found.is_cut_over && scope == Scope::NotCutOver {
+                continue;
+            }
             if found.is_cut_over && !table.reader.table.has_primary_key() {
                 found.needs_copy = false;
                 comparison.skipped.extend(verifier.by_content(&table.reader, &mut found)?);

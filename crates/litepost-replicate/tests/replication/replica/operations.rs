@@ -97,6 +97,20 @@ fn a_cutover_catches_up_first() {
 }
 
 #[test]
+fn a_cutover_refuses_a_target_whose_rows_differ() {
+    let (pair, _) = Pair::replicated(&tables());
+    for damage in ["DELETE FROM t WHERE id = 3", "UPDATE t SET v = 'x' WHERE id = 4", "INSERT INTO t VALUES (99, 'y')"]
+    {
+        pair.target().execute_batch(damage).unwrap();
+        assert!(failure(pair.replication().cutover(false)).ends_with("in these tables: t"), "{damage}");
+        pair.run("UPDATE t SET v = v WHERE id = 1");
+        pair.replication().repair().unwrap();
+    }
+    pair.replication().cutover(false).unwrap();
+    pair.assert_equal("t");
+}
+
+#[test]
 fn a_cutover_fences_its_tables_until_the_replica_is_removed() {
     let pair = Pair::new(&format!("{} CREATE TABLE free (v); CREATE VIRTUAL TABLE r USING rtree(id, a, b)", tables()));
     pair.replicator().catch_up().unwrap();
