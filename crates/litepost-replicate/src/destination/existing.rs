@@ -6,7 +6,7 @@ use litepost_sql::dialect::Dialect;
 
 use super::dialect::Engine;
 use super::session::{Fault, Session, flag, integer, text};
-use super::tokens;
+use super::tokens::{self, Token};
 use crate::table::Row;
 
 /// The comment on a table that litepost created. A table that the user has since replaced does not have it.
@@ -56,7 +56,7 @@ pub(super) struct Present {
     pub(super) has_default: bool,
     /// The quoted name of the PostgreSQL sequence that its default uses or that it owns; empty if there is none.
     pub(super) sequence: String,
-    /// The labels, if it is a PostgreSQL enum or an array of one.
+    /// The labels, if it is an enum or an array of one.
     pub(super) labels: Option<Vec<String>>,
 }
 
@@ -169,7 +169,7 @@ pub(super) fn read(session: &mut dyn Session, names: &[&str]) -> Result<BTreeMap
             collation: text(&row, 7),
             has_default: flag(&row, 8),
             sequence: text(&row, 9),
-            labels: serde_json::from_str(&text(&row, 10)).ok(),
+            labels: serde_json::from_str(&text(&row, 10)).ok().or_else(|| mysql_labels(&text(&row, 2))),
         });
     }
     for row in ask(session, objects, names)? {
@@ -178,6 +178,13 @@ pub(super) fn read(session: &mut dyn Session, names: &[&str]) -> Result<BTreeMap
         table.has_unique |= flag(&row, 2);
     }
     Ok(found)
+}
+
+/// The labels in a type such as `enum('a','b')`. One with an escape sequence is left out, so its value is refused.
+fn mysql_labels(sql_type: &str) -> Option<Vec<String>> {
+    let label = |token| if let Token::Text(label) = token { Some(label) } else { None };
+    let labels = tokens::split(sql_type.strip_prefix("enum(")?).into_iter().filter_map(label);
+    Some(labels.filter(|label| !label.contains('\\')).collect())
 }
 
 fn read_sqlite(session: &mut dyn Session, names: &[&str]) -> Result<BTreeMap<String, Existing>, Fault> {

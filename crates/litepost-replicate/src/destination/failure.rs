@@ -60,7 +60,7 @@ pub(super) fn blamed_columns(layout: &Layout, code: &str, context: &str) -> Stri
     let is_long = |field: &Field| matches!(field.codec.kind, Kind::Native(Affinity::Text | Affinity::None));
     columns(&|field| if code == TOO_BIG { is_long(field) } else { is_named(&field.name) })
         .or_else(|| layout.kept.iter().find(|column| is_named(&column.name)).map(|column| column.name.clone()))
-        .or_else(|| columns(&|field| field.codec.kind == Kind::Other))
+        .or_else(|| columns(&|field| field.codec.kind == Kind::Other || field.needs_round_trip()))
         .or_else(|| columns(&|field| field.is_key))
         .unwrap_or_default()
 }

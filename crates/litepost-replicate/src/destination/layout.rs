@@ -36,6 +36,11 @@ pub(super) enum Change {
 }
 
 impl Field {
+    /// Whether PostgreSQL must be asked what it stores for a value.
+    pub(super) fn needs_round_trip(&self) -> bool {
+        self.codec.needs_round_trip() && !self.generated
+    }
+
     pub(super) fn shown_type(&self) -> &str {
         if self.sql_type.is_empty() { "untyped" } else { &self.sql_type }
     }
@@ -326,7 +331,10 @@ fn field(layout: &mut Layout, at: usize, map: &TypeMap<'_>) -> Result<Field, Err
     if table.columns[at].target_type.is_some() || (present.is_some() && !layout.record.created) {
         codec.set_chosen(samples);
     }
-    if let Some(labels) = present.and_then(|present| present.labels.clone()) {
+    // MySQL sorts an enum by position but compares it as text, so its keys could not be read in pages.
+    if let Some(labels) =
+        present.and_then(|present| present.labels.clone()).filter(|_| !is_key || engine.dialect != MYSQL)
+    {
         codec.set_labels(labels);
     }
     if is_key {
@@ -347,6 +355,11 @@ fn unusable_type(
     if kind == Kind::Lossy || (field.is_key && !kind.can_be_key()) {
         let message = format!("the type {} cannot hold {column} exactly", field.sql_type);
         return Some(Refusal { message, hint: "choose another type for the column" });
+    }
+    // MySQL has no cast with which to ask what it would store.
+    if kind == Kind::Other && engine.dialect == MYSQL && !field.codec.rounds && !field.generated {
+        let message = format!("litepost does not know whether the type {} holds {column} exactly", field.sql_type);
+        return Some(Refusal { message, hint: "choose another type for the column, or accept the risk with --round" });
     }
     let collation = present.filter(|_| field.change == Change::None).map_or("", |present| present.collation.as_str());
     // In SQLite the same collation on both sides merges the same keys.

@@ -17,6 +17,7 @@ mod ledger;
 mod notes;
 mod ownership;
 mod replica;
+mod round_trip;
 mod scan;
 mod schema;
 mod session;
@@ -84,7 +85,7 @@ pub struct Problem {
     pub reason: String,
     /// The key and the value of one such row.
     pub example: Option<String>,
-    /// Whether replication would stop here. Rows without a parent do not stop it.
+    /// Whether replication would stop here. Rows without a parent do not stop it, nor do values that may be altered.
     pub stops_replication: bool,
 }
 

@@ -14,7 +14,7 @@ use super::ledger::{Ledger, Mark, Record, fenced};
 use super::session::{Fault, Session, Step, integer};
 use super::writer::{Failed, Writer};
 use super::{Cutover, Difference, NextRows, Owner, Plan, Position, Problem, Schema, Target};
-use super::{constraints, cutover, ddl, notes, refused, scan, verify};
+use super::{constraints, cutover, ddl, notes, refused, round_trip, scan, verify};
 use crate::Error;
 use crate::table::{Key, Row};
 
@@ -222,6 +222,7 @@ impl Replica {
                 None => self.writer.push_row(&template, &encoded, key_text(layout, row))?,
             }
         }
+        round_trip::require_exact(&mut self.writer, engine, layout, rows)?;
         if holds && replace {
             for batch in key_batches(engine, layout, &Template::by_key(engine, layout, "DELETE"), keys) {
                 self.writer.push(Step::Rows(batch));

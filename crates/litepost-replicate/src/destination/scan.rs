@@ -11,13 +11,14 @@ use super::dialect::Engine;
 use super::held::failed;
 use super::layout::{Layout, Layouts};
 use super::session::{Fault, Session};
-use super::value::{Cell, Kind, show_key};
-use super::{NextRows, Problem};
+use super::value::{Cell, show_key};
+use super::{NextRows, Problem, round_trip};
 use crate::Error;
 use crate::table::{Row, Value};
 
-/// The distinct values of a column that the server is asked about, if only it can read the column's type.
-const SERVER_CHECKS_MAX: usize = 2_000;
+/// The distinct values that the server is asked about at once. Each unreadable one costs queries of its own, so a column's
+/// check also ends after this many of those.
+const SERVER_CHECKS: usize = 2_000;
 
 /// The values that some columns have together, kept in a temporary database.
 struct Group<'a> {
@@ -33,8 +34,8 @@ enum Rule {
     Unique,
     /// Each must be among the values of this group.
     ChildOf(usize),
-    /// The server must be able to read each.
-    Readable,
+    /// The server must be able to read each, and must write it back unchanged.
+    RoundTrip,
 }
 
 struct Scan<'a> {
@@ -47,7 +48,8 @@ struct Scan<'a> {
 pub(super) fn run(session: &mut dyn Session, layouts: &Layouts, next: NextRows<'_>) -> Result<Vec<Problem>, Error> {
     let values = Connection::open("").map_err(failed)?;
     let create = "PRAGMA journal_mode = OFF; BEGIN;
-        CREATE TABLE seen (grp, value, key, copies, PRIMARY KEY (grp, value)) WITHOUT ROWID";
+        CREATE TABLE seen (grp, value, key, copies, PRIMARY KEY (grp, value)) WITHOUT ROWID;
+        CREATE TABLE inexact (grp, value, is_readable)";
     values.execute_batch(create).map_err(failed)?;
     let refusals = layouts.refusals.iter().map(|refusal| Problem {
         reason: format!("{}; {}", refusal.message, refusal.hint),
@@ -90,8 +92,8 @@ fn groups<'a>(session: &mut dyn Session, layouts: &'a Layouts) -> Result<Vec<Gro
             links.extend(in_source(layout, &key.columns).zip(parent));
         }
         for (at, field) in layout.fields.iter().enumerate() {
-            if field.codec.kind == Kind::Other && !field.generated && session.engine().dialect == Dialect::Postgres {
-                groups.push(Group { layout, columns: vec![at], rule: Rule::Readable });
+            if field.needs_round_trip() {
+                groups.push(Group { layout, columns: vec![at], rule: Rule::RoundTrip });
             }
         }
     }
@@ -174,29 +176,55 @@ impl Scan<'_> {
     }
 
     fn group(&mut self, session: &mut dyn Session, at: usize) -> Result<(), Error> {
-        let Group { layout, columns, rule } = &self.groups[at];
-        let (filter, reason) = match rule {
-            Rule::Parent => return Ok(()),
+        match self.groups[at].rule {
+            Rule::Parent => Ok(()),
             Rule::Unique => {
-                ("copies > 1".to_owned(), "the values are not unique, which the target requires".to_owned())
+                self.report(at, "copies > 1", "the values are not unique, which the target requires".to_owned(), true)
             }
-            Rule::ChildOf(parent) => (
-                format!("value NOT IN (SELECT value FROM seen WHERE grp = {parent})"),
-                format!(
-                    "no row of {} matches, so the foreign key cannot be validated",
-                    self.groups[*parent].layout.name
-                ),
-            ),
-            Rule::Readable => {
-                let sql_type = &layout.fields[columns[0]].sql_type;
-                let sql = format!("SELECT value FROM seen WHERE grp = {at} LIMIT {SERVER_CHECKS_MAX}");
-                let literals = crate::catalog::rows(&self.values, &sql, (), |row| row.get(0)).map_err(failed)?;
-                let mut unreadable = Vec::new();
-                find_unreadable(session, sql_type, &literals, &mut unreadable)?;
-                let list: Vec<String> = unreadable.iter().map(|literal| crate::catalog::literal(literal)).collect();
-                (format!("value IN ({})", list.join(", ")), format!("the target cannot read the value as {sql_type}"))
+            Rule::ChildOf(parent) => {
+                let name = &self.groups[parent].layout.name;
+                let reason = format!("no row of {name} matches, so the foreign key cannot be validated");
+                self.report(at, &format!("value NOT IN (SELECT value FROM seen WHERE grp = {parent})"), reason, false)
             }
+            Rule::RoundTrip => self.round_trip(session, at),
+        }
+    }
+
+    fn round_trip(&mut self, session: &mut dyn Session, at: usize) -> Result<(), Error> {
+        let layout = self.groups[at].layout;
+        let field = &layout.fields[self.groups[at].columns[0]];
+        let next = format!("SELECT value FROM seen WHERE grp = {at} AND value > ?1 ORDER BY 1 LIMIT {SERVER_CHECKS}");
+        let insert = format!("INSERT INTO inexact VALUES ({at}, ?1, ?2)");
+        let (mut after, mut unreadable) = (String::new(), 0);
+        let rest = loop {
+            let mut literals: Vec<String> =
+                crate::catalog::rows(&self.values, &next, [&after], |row| row.get(0)).map_err(failed)?;
+            if unreadable >= SERVER_CHECKS && !literals.is_empty() {
+                break "; the rest of the column was not checked";
+            }
+            for (literal, stored) in literals.iter().zip(round_trip::ask(session, field, &literals)?) {
+                unreadable += usize::from(stored.is_none());
+                if stored.as_ref().is_none_or(|stored| !stored.is_exact) {
+                    self.values.execute(&insert, params![literal, stored.is_some()]).map_err(failed)?;
+                }
+            }
+            let Some(last) = literals.pop() else { break "" };
+            after = last;
         };
+        let (sql_type, rounds) = (&field.sql_type, field.codec.rounds);
+        let among = |test: &str| format!("value IN (SELECT value FROM inexact WHERE grp = {at} AND {test})");
+        self.report(
+            at,
+            &among("NOT is_readable"),
+            format!("the target cannot read the value as {sql_type}{rest}"),
+            true,
+        )?;
+        self.report(at, &among("is_readable"), format!("as {sql_type}, {}", round_trip::INEXACT), !rounds)
+    }
+
+    /// Adds a problem if some of the group's values pass `filter`.
+    fn report(&mut self, at: usize, filter: &str, reason: String, stops_replication: bool) -> Result<(), Error> {
+        let Group { layout, columns, .. } = &self.groups[at];
         let sql = format!("SELECT sum(copies), min(value), key FROM seen WHERE grp = {at} AND {filter}");
         let (rows, value, key): (Option<i64>, Option<String>, Option<String>) =
             self.values.query_row(&sql, [], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?))).map_err(failed)?;
@@ -204,33 +232,10 @@ impl Scan<'_> {
             let names: Vec<&str> = columns.iter().map(|at| layout.source.columns[*at].name.as_str()).collect();
             let example = Some(format!("key {key}: {}", super::dialect::cut(&value, 100)));
             let found = problem(layout, names.join(", "), rows.unsigned_abs(), reason, example);
-            self.problems.push(Problem { stops_replication: !matches!(rule, Rule::ChildOf(_)), ..found });
+            self.problems.push(Problem { stops_replication, ..found });
         }
         Ok(())
     }
-}
-
-/// Bisects `literals` for those that the server cannot cast.
-fn find_unreadable<'a>(
-    session: &mut dyn Session,
-    sql_type: &str,
-    literals: &'a [String],
-    found: &mut Vec<&'a str>,
-) -> Result<(), Fault> {
-    if literals.is_empty() {
-        return Ok(());
-    }
-    let casts: Vec<String> = literals.iter().map(|literal| format!("({literal}::{sql_type})")).collect();
-    match (session.query(&format!("SELECT count(*) FROM (VALUES {}) AS casts", casts.join(", "))), literals) {
-        (Err(Fault::Rejected { .. }), [literal]) => found.push(literal),
-        (Err(Fault::Rejected { .. }), _) => {
-            let (first, second) = literals.split_at(literals.len() / 2);
-            find_unreadable(session, sql_type, first, found)?;
-            find_unreadable(session, sql_type, second, found)?;
-        }
-        (answer, _) => drop(answer?),
-    }
-    Ok(())
 }
 
 fn problem(layout: &Layout, column: String, rows: u64, reason: String, example: Option<String>) -> Problem {

@@ -9,7 +9,7 @@ use super::dialect::Engine;
 use super::layout::{Change, Field, Layout};
 use super::session::Session;
 use super::value::{Kind, show_key};
-use super::{Difference, refused};
+use super::{Difference, refused, round_trip};
 use crate::Error;
 use crate::table::{Key, ROWID_COLUMN, Row, Value};
 
@@ -50,6 +50,7 @@ pub(super) fn compare(
 
 fn compare_part(session: &mut dyn Session, layout: &Layout, rows: &[Row]) -> Result<Vec<(usize, Difference)>, Error> {
     let (engine, table) = (session.engine().clone(), &layout.source);
+    let rows = round_trip::rounded(session, layout, rows)?;
     let mut stored: HashMap<Vec<String>, Row> = HashMap::new();
     if has_key(layout, &engine) {
         let columns: Vec<String> = layout.fields.iter().map(|field| selected(&engine, field)).collect();
@@ -84,7 +85,7 @@ fn compare_part(session: &mut dyn Session, layout: &Layout, rows: &[Row]) -> Res
 
 /// The number of `rows` that the target lacks, and of rows that only the target has.
 pub(super) fn compare_all(session: &mut dyn Session, layout: &Layout, rows: &[Row]) -> Result<(u64, u64), Error> {
-    let engine = session.engine().clone();
+    let (engine, rows) = (session.engine().clone(), round_trip::rounded(session, layout, rows)?);
     let fields = &layout.fields[..layout.fields.iter().take_while(|field| field.name != ROWID_COLUMN).count()];
     // Rows that match agree in these values, which have one spelling.
     let group = |value: &dyn Fn(usize) -> Value| -> Vec<Option<String>> {
@@ -94,7 +95,7 @@ pub(super) fn compare_all(session: &mut dyn Session, layout: &Layout, rows: &[Ro
         plain.map(|(at, field)| field.codec.encode(&value(at)).ok().map(|cell| engine.literal(&cell))).collect()
     };
     let mut unmatched: HashMap<_, VecDeque<&Row>> = HashMap::new();
-    for row in rows {
+    for row in &*rows {
         unmatched.entry(group(&|at| row[at].clone())).or_default().push_back(row);
     }
     let columns: Vec<String> = fields.iter().map(|field| selected(&engine, field)).collect();

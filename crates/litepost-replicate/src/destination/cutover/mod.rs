@@ -101,7 +101,7 @@ pub(super) fn plan(
         server::finish(context, layouts, &mut work);
     }
     if engine.dialect == Dialect::Postgres {
-        sequences::standalone(session, layouts, &mut work)?;
+        sequences::name_standalone(session, &mut work)?;
         validate_own_keys(session, layouts, &mut work)?;
     }
     let existing = contexts.iter().filter(|context| !context.layout.record.created).count();

@@ -15,7 +15,7 @@ use super::{Fault, Runtime, Session, Step, WHOLE_TABLE, text, time_limit};
 use crate::Error;
 use crate::destination::batch::{Batch, Form};
 use crate::destination::dialect::Engine;
-use crate::destination::refused;
+use crate::destination::{refused, round_trip};
 use crate::table::{Row, Value};
 
 /// The text in the error that a failed guard causes.
@@ -29,7 +29,8 @@ const PART_ROWS: usize = 1_000;
 const WRITING: &str = "SET LOCAL idle_in_transaction_session_timeout = '120s'; SET LOCAL lock_timeout = '20s';
     SET LOCAL statement_timeout = 0; SELECT pg_catalog.set_config('synchronous_commit', 'on', true)
     WHERE pg_catalog.current_setting('synchronous_commit') = 'off';";
-const READING: &str = "SET LOCAL extra_float_digits = 3; SET LOCAL DateStyle = 'ISO'; SET LOCAL TimeZone = 'UTC';
+/// Writes and queries must agree on how values are spelled.
+const FORMATS: &str = "SET LOCAL extra_float_digits = 3; SET LOCAL DateStyle = 'ISO'; SET LOCAL TimeZone = 'UTC';
     SET LOCAL bytea_output = 'hex';";
 
 pub(in crate::destination) struct Postgres {
@@ -111,9 +112,13 @@ impl Postgres {
 
 fn fault(error: &tokio_postgres::Error) -> Fault {
     let mut fault = Fault::from(errors::sort(error));
-    if let (Fault::Rejected { context, .. }, Some(error)) = (&mut fault, error.as_db_error()) {
+    if let (Fault::Rejected { message, context, .. }, Some(error)) = (&mut fault, error.as_db_error()) {
         if error.message().contains(MOVED) {
             return Fault::Moved;
+        }
+        if let Some((_, column)) = error.message().split_once(round_trip::ALTERED) {
+            (*message, *context) = (round_trip::INEXACT.to_owned(), column.to_owned());
+            return fault;
         }
         let in_copy = error.where_().and_then(|place| place.split_once(", column ")?.1.split(": ").next());
         let in_key = error.detail().and_then(|detail| detail.strip_prefix("Key (")?.split(")=").next());
@@ -128,7 +133,7 @@ impl Session for Postgres {
     }
 
     fn query(&mut self, sql: &str) -> Result<Vec<Row>, Fault> {
-        let script = format!("{}{READING}{sql}", self.settings);
+        let script = format!("{}{FORMATS}{sql}", self.settings);
         let answer = async { self.client.simple_query(&script).await.map_err(|error| fault(&error)) };
         let mut rows = Vec::new();
         for message in self.runtime.wait(self.timeout, answer)? {
@@ -149,7 +154,7 @@ impl Session for Postgres {
         let mut script = if std::mem::replace(&mut self.in_transaction, true) {
             String::new()
         } else {
-            format!("BEGIN ISOLATION LEVEL READ COMMITTED;{}{WRITING}", self.settings)
+            format!("BEGIN ISOLATION LEVEL READ COMMITTED;{}{FORMATS}{WRITING}", self.settings)
         };
         let mut rest = steps;
         loop {

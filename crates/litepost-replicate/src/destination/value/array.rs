@@ -11,9 +11,48 @@ const NOT_AN_ARRAY: &str = "the value is neither a JSON array nor an array liter
 /// PostgreSQL's limit.
 const DIMENSIONS_MAX: usize = 6;
 
+/// A literal that is being written.
+#[derive(Default)]
+struct Literal {
+    text: String,
+    /// The same with an `x` for each element.
+    outline: String,
+}
+
+impl Literal {
+    fn push(&mut self, punctuation: char) {
+        self.text.push(punctuation);
+        self.outline.push(punctuation);
+    }
+
+    /// The server refuses most irregular arrays, and some versions reshape the others.
+    fn finish(self) -> Result<String, Misfit> {
+        if self.outline == "{}" || dimensions(&self.outline, 0).is_some_and(|(_, rest)| rest.is_empty()) {
+            return Ok(self.text);
+        }
+        Err("the array is malformed, or its inner arrays are empty or differ in size".into())
+    }
+}
+
+/// The lengths of the array or element at the start of `outline`, and what follows it. `None` unless it is rectangular.
+fn dimensions(outline: &str, depth: usize) -> Option<(Vec<usize>, &str)> {
+    if let Some(rest) = outline.strip_prefix('x') {
+        return Some((Vec::new(), rest));
+    }
+    let inside = outline.strip_prefix('{').filter(|_| depth < DIMENSIONS_MAX)?;
+    let (mut lengths, mut rest) = dimensions(inside, depth + 1)?;
+    let mut count = 1;
+    while let Some(next) = rest.strip_prefix(',') {
+        rest = dimensions(next, depth + 1).filter(|(others, _)| *others == lengths)?.1;
+        count += 1;
+    }
+    lengths.push(count);
+    Some((lengths, rest.strip_prefix('}')?))
+}
+
 /// The literal for `text`. Equal arrays get the same literal.
 pub(super) fn literal(text: &str, element: &Codec) -> Result<String, Misfit> {
-    let mut out = String::new();
+    let mut out = Literal::default();
     if text.starts_with('{') {
         let read = |item: String| match item.strip_prefix(r"\x").and_then(|digits| hex::decode(digits).ok()) {
             Some(bytes) if matches!(element.kind, Kind::Bytes { .. }) => Value::Blob(bytes),
@@ -23,21 +62,23 @@ pub(super) fn literal(text: &str, element: &Codec) -> Result<String, Misfit> {
     } else {
         from_json(text, element, 1, &mut out)?;
     }
-    Ok(out)
+    out.finish()
 }
 
 /// The same for a literal that PostgreSQL has written, whose elements are already rounded and have its time zone offsets.
 pub(super) fn stored(text: &str, element: &Codec) -> Option<String> {
-    let mut out = String::new();
+    let mut out = Literal::default();
     from_literal(text, element, &|item| element.read(Value::Text(item.into())), &mut out).ok()?;
-    Some(out)
+    Some(out.text)
 }
 
-fn from_json(text: &str, element: &Codec, depth: usize, out: &mut String) -> Result<(), Misfit> {
+fn from_json(text: &str, element: &Codec, depth: usize, out: &mut Literal) -> Result<(), Misfit> {
     let items: Vec<&RawValue> = serde_json::from_str(text).map_err(|_| NOT_AN_ARRAY)?;
     out.push('{');
     for (at, item) in items.iter().map(|item| item.get()).enumerate() {
-        out.push_str(if at > 0 { "," } else { "" });
+        if at > 0 {
+            out.push(',');
+        }
         let value = match item.as_bytes().first() {
             Some(b'n') => Value::Null,
             _ if matches!(element.kind, Kind::Json { .. }) => Value::Text(item.into()),
@@ -55,8 +96,7 @@ fn from_json(text: &str, element: &Codec, depth: usize, out: &mut String) -> Res
     Ok(())
 }
 
-/// The server checks that the braces match.
-fn from_literal(text: &str, element: &Codec, read: &dyn Fn(String) -> Value, out: &mut String) -> Result<(), Misfit> {
+fn from_literal(text: &str, element: &Codec, read: &dyn Fn(String) -> Value, out: &mut Literal) -> Result<(), Misfit> {
     let mut chars = text.chars().peekable();
     while let Some(first) = chars.next() {
         let mut item = String::new();
@@ -88,7 +128,9 @@ fn from_literal(text: &str, element: &Codec, read: &dyn Fn(String) -> Value, out
     Ok(())
 }
 
-fn write_element(value: &Value, element: &Codec, out: &mut String) -> Result<(), Misfit> {
+fn write_element(value: &Value, element: &Codec, out: &mut Literal) -> Result<(), Misfit> {
+    out.outline.push('x');
+    let out = &mut out.text;
     let _ = match element.convert(value).map_err(|reason| format!("in the array, {reason}"))? {
         Cell::Null => out.write_str("NULL"),
         Cell::Integer(number) => write!(out, "{number}"),

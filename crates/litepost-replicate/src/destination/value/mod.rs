@@ -127,6 +127,12 @@ impl Codec {
         self.element.iter_mut().for_each(|element| element.allow_rounding());
     }
 
+    /// Whether only PostgreSQL knows what it stores for a value of the type.
+    pub(super) fn needs_round_trip(&self) -> bool {
+        let kind = self.element.as_ref().map_or(self.kind, |element| element.kind);
+        self.dialect == Dialect::Postgres && matches!(kind, Kind::Other | Kind::SearchVector)
+    }
+
     pub(super) fn encode<'a>(&self, value: &'a Value) -> Result<Cell<'a>, Misfit> {
         let cell = self.convert(value)?;
         if self.is_key {

@@ -43,6 +43,7 @@ const EXACT: &[Scenario] = &[
     cutover::rows_without_a_parent_are_reported,
 ];
 const POSTGRES_ONLY: &[Scenario] = &[cutover::rails_gets_serial_keys, cutover::django_gets_its_types_and_constraints];
+const MYSQL_ONLY: &[Scenario] = &[values::mysql_gets_no_value_that_it_might_alter];
 const RANDOM: &[Scenario] = &[histories::random_histories_end_equal];
 
 enum Server {
@@ -222,7 +223,7 @@ fn the_owner_loads_the_schema_of_an_application() {
 
 #[test]
 fn mariadb_holds_an_exact_replica() {
-    Server::mariadb().run(EXACT);
+    Server::mariadb().run(&[EXACT, MYSQL_ONLY].concat());
 }
 
 #[test]

@@ -17,6 +17,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     the_scan_finds_every_problem,
     tables_that_divert_writes_are_refused,
     nothing_is_reported_as_exact_that_the_target_changes,
+    a_value_of_an_unknown_type_must_come_back_unchanged,
+    irregular_arrays_do_not_fit,
 ];
 
 /// A source with `sqlite`, whose target is a new schema with `postgres`.
@@ -118,13 +120,13 @@ fn every_sequence_continues_after_the_rows(server: &Server) {
     );
     app.sync("");
     let done = app.replication().cutover(false).unwrap();
-    assert!(done.untranslated.is_empty() && done.notes.iter().any(|note| note.ends_with(": alone")), "{done:?}");
+    assert!(matches!(&done.untranslated[..], [only] if only.contains("setval('alone', N)")), "{done:?}");
     assert_eq!(server.sql("INSERT INTO a DEFAULT VALUES RETURNING *"), "21|2|500|-71|A-42|");
     assert_eq!(server.sql("INSERT INTO d DEFAULT VALUES RETURNING id"), "7");
     let next = "SELECT nextval('shared'), nextval('c_id_seq'), nextval('empty_id_seq'), nextval('alone')";
-    assert_eq!(server.sql(next), "22|31|1|71");
-    app.replication().cutover(false).unwrap();
-    assert_eq!(server.sql(next), "23|32|2|72");
+    assert_eq!(server.sql(next), "22|31|1|1");
+    assert_eq!(app.replication().cutover(false).unwrap().untranslated, done.untranslated);
+    assert_eq!(server.sql(next), "23|32|2|2");
 }
 
 fn values_take_the_types_of_the_application(server: &Server) {
@@ -332,4 +334,61 @@ fn nothing_is_reported_as_exact_that_the_target_changes(server: &Server) {
     assert_eq!(app.unfit(r#"UPDATE t SET r = NULL, at = '{"2024-01-01 10:00:00+02"}'"#), "t 1 at");
     app.sync("UPDATE t SET at = NULL, twice = 3");
     assert!(app.replication().repair().unwrap_err().to_string().contains("still differs"));
+}
+
+/// The column, number of rows and severity of each problem.
+fn problems(replication: &Replication) -> Vec<String> {
+    let problems = replication.scan().unwrap();
+    problems.iter().map(|found| format!("{} {} {}", found.column, found.rows, found.stops_replication)).collect()
+}
+
+fn a_value_of_an_unknown_type_must_come_back_unchanged(server: &Server) {
+    let app = app(
+        server,
+        "CREATE TABLE t (id int PRIMARY KEY, span tsrange, prices money[], words tsvector, zoned tstzrange, n int4range)",
+        r#"CREATE TABLE t (id INT PRIMARY KEY, span TEXT, prices TEXT, words TEXT, zoned TEXT, n TEXT);
+           WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 2100) INSERT INTO t (id, n) SELECT i, '[' || i || ',)' FROM n;
+           UPDATE t SET span = '["2024-01-01 10:00:00",)', prices = '["$1.50", null]', words = '''a'' ''b''',
+             zoned = '["2024-01-01 10:00:00+00",)' WHERE id = 1"#,
+    );
+    assert_eq!(problems(&app.replication()), [""; 0]);
+    load(&app.replication());
+    let altered = [
+        ("span", r#"'["2024-01-01 10:00:00+02",)'"#),
+        ("prices", r#"'["$1.505"]'"#),
+        ("words", "'''a'' ''a'''"),
+        ("zoned", r#"'["2024-01-01 10:00:00",)'"#),
+        // It sorts after the values of the scan's first query.
+        ("n", "'[9999,9999)'"),
+    ];
+    for (column, value) in altered {
+        let stop = app.try_sync(&format!("UPDATE t SET {column} = {value} WHERE id = 7")).unwrap_err().to_string();
+        assert!(stop.starts_with(&format!("table t, key 7, column {column}:")) && stop.contains("--round"), "{stop}");
+        app.db.execute_batch(&format!("UPDATE t SET {column} = NULL WHERE id = 7")).unwrap();
+    }
+    let all = altered.map(|(column, value)| format!("{column} = {value}")).join(", ");
+    app.db.execute_batch(&format!("UPDATE t SET {all} WHERE id = 7")).unwrap();
+    for rounds in [false, true] {
+        let expected = altered.map(|(column, _)| format!("{column} 1 {}", !rounds));
+        assert_eq!(problems(&app.replication().rounding(rounds)), expected);
+    }
+    let rounding = app.replication().rounding(true);
+    load(&rounding);
+    server.sql("UPDATE t SET span = 'empty' WHERE id = 7");
+    assert_eq!(rounding.repair().unwrap().tables[0].changed, 1);
+    rounding.cutover(false).unwrap();
+}
+
+fn irregular_arrays_do_not_fit(server: &Server) {
+    let app = app(
+        server,
+        "CREATE TABLE t (id serial PRIMARY KEY, a int[])",
+        r#"CREATE TABLE t (id INTEGER PRIMARY KEY, a TEXT);
+           INSERT INTO t (a) VALUES ('[]'), ('{}'), ('{{1, NULL}, {3, 4}}'), ('[[[1]], [[2]]]'),
+             ('[[1, 2], [3]]'), ('[1, [2]]'), ('[[], []]'), ('{{1},{{2}}}'), ('{"1" "2"}'), ('{1,,2}'), ('{1'), ('{1}{2}')"#,
+    );
+    assert_eq!(problems(&app.replication()), ["a 8 true"]);
+    assert_eq!(app.unfit(""), "t 5 a");
+    app.sync("DELETE FROM t WHERE id > 4");
+    app.assert_verified();
 }

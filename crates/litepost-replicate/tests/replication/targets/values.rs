@@ -171,3 +171,12 @@ pub(super) fn large_values_and_wide_tables(server: &Server) {
         assert_eq!(server.sql("SELECT length(b) FROM wide ORDER BY id"), "1500000\n1");
     }
 }
+
+pub(super) fn mysql_gets_no_value_that_it_might_alter(server: &Server) {
+    server.sql("CREATE TABLE moods (id INT PRIMARY KEY, m ENUM('sad', 'it''s')); CREATE TABLE places (id INT PRIMARY KEY, p POINT)");
+    let app = App::new(server, "CREATE TABLE moods (id INTEGER PRIMARY KEY, m TEXT)");
+    app.sync("INSERT INTO moods VALUES (1, 'sad'), (2, 'it''s')");
+    app.assert_verified();
+    assert_eq!(app.unfit("UPDATE moods SET m = 'SAD' WHERE id = 1"), "moods 1 m");
+    assert!(app.refusal("CREATE TABLE places (id INTEGER PRIMARY KEY, p TEXT)").contains("does not know"));
+}
