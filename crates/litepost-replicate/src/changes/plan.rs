@@ -119,13 +119,15 @@ impl Facts<'_> {
     fn step(&self, captured: &Captured, record: Option<Record>, report: &mut Report) -> Option<Step> {
         let (id, app) = (captured.name.to_ascii_lowercase(), self.declaration.app.clone());
         let stream = Stream { declaration: self.declaration, captured };
-        let own: Vec<&str> =
+        let mut own: Vec<&str> =
             (self.triggers.iter().filter(|trigger| triggers::id_of(&trigger.name) == Some(id.as_str())))
                 .map(|trigger| trigger.sql.as_str())
                 .collect();
+        let seal = triggers::seal(&id);
+        let ends_with_seal = own.pop_if(|last| *last == seal).is_some();
         let is_new = record.is_none() && own.is_empty() && self.goal == Goal::Apply;
         let is_recorded = record.as_ref().is_some_and(|record| record.app == app || self.goal == Goal::Restore);
-        let Record { columns: before, fingerprint, schema_row, .. } = record.unwrap_or_default();
+        let Record { columns: before, fingerprint, schema_row, is_sealed, .. } = record.unwrap_or_default();
 
         let found = self.table(&captured.name, report);
         let Some((table, columns)) = found.and_then(|table| Some((table, columns(table, captured, &before, report)?)))
@@ -149,9 +151,9 @@ impl Facts<'_> {
         }
         let mut statements = Capture { stream, table, columns: &columns, is_utf16: self.is_utf16 }.triggers(&id);
         let present_row = self.schema_rows.get(&id).copied();
-        let is_rebuilt = schema_row.is_some() && present_row > schema_row;
+        let is_rebuilt = (is_sealed && !ends_with_seal) || (schema_row.is_some() && present_row > schema_row);
         let is_intact = !is_rebuilt && fingerprint == Some(state::fingerprint(table, &self.triggers));
-        if is_intact && (self.goal == Goal::Restore || (is_recorded && own == statements)) {
+        if is_intact && (self.goal == Goal::Restore || (is_recorded && is_sealed && own == statements)) {
             return None;
         }
         let starts_snapshot = self.declaration.format == Format::Debezium && before.is_empty() && own.is_empty();
@@ -169,8 +171,9 @@ impl Facts<'_> {
                 table.name
             ));
         }
+        statements.push(seal);
         let columns = columns.into_iter().map(str::to_owned).collect();
-        let record = Record { app, columns, fingerprint: None, schema_row: present_row };
+        let record = Record { app, columns, fingerprint: None, schema_row: present_row, is_sealed: true };
         Some(Step { id, statements, record: Some(record), table: Some(table.clone()), starts_snapshot })
     }
 

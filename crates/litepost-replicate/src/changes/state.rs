@@ -21,6 +21,9 @@ pub(super) struct Record {
     /// Its entry in [`schema_rows`] then.
     #[serde(default)]
     pub(super) schema_row: Option<i64>,
+    /// Whether its triggers were followed by a seal. Those of the first releases were not.
+    #[serde(default)]
+    pub(super) is_sealed: bool,
 }
 
 /// The records by table name in lower case. A damaged one counts as an interruption of capture.
@@ -50,8 +53,8 @@ pub(super) fn is_utf16(connection: &Connection) -> rusqlite::Result<bool> {
     connection.pragma_query_value(None, "encoding", |row| Ok(text(row, 0)? != "UTF-8"))
 }
 
-/// The rowid of each table in `sqlite_schema`, by its name in lower case. A rebuild raises it, even if the triggers are put back.
-/// VACUUM can only lower it.
+/// The rowid of each table in `sqlite_schema`, by its name in lower case. A rebuild usually raises it, even if the seal is put
+/// back with the triggers. VACUUM can only lower it.
 pub(super) fn schema_rows(connection: &Connection) -> rusqlite::Result<BTreeMap<String, i64>> {
     let sql = "SELECT name, rowid FROM main.sqlite_master WHERE type = 'table'";
     Ok(rows(connection, sql, (), |row| Ok((text(row, 0)?.to_ascii_lowercase(), row.get(1)?)))?.into_iter().collect())

@@ -212,6 +212,30 @@ fn migrations_succeed_and_consumers_hear_of_them() {
 }
 
 #[test]
+fn consumers_hear_of_triggers_that_were_put_back() {
+    const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY);";
+    let rebuilds = [
+        format!("DROP TABLE t; {TABLE} {{triggers}}"),
+        "CREATE TABLE new (id INTEGER PRIMARY KEY); DROP TABLE t; ALTER TABLE new RENAME TO t; {triggers}; VACUUM".into(),
+        "DROP TRIGGER litepost_change_insert_t; DROP TRIGGER litepost_change_update_t; DROP TRIGGER litepost_change_rekey_t; \
+         DROP TRIGGER litepost_change_delete_t; DELETE FROM t; {triggers}"
+            .into(),
+    ];
+    for rebuild in rebuilds {
+        let mut shop = Shop::new("");
+        shop.changes(&format!("{TABLE} INSERT INTO t VALUES (1)"));
+        let mut follower = shop.follower(&[]);
+        follower.poll().unwrap();
+        let sql = "SELECT group_concat(sql, ';') FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = 't'";
+        let triggers: String = shop.app.query_row(sql, [], |row| row.get(0)).unwrap();
+        shop.changes(&rebuild.replace("{triggers}", &triggers));
+        follower.poll().unwrap();
+        assert_eq!(shop.changes("VACUUM"), json!(["triggers_dropped"]), "{rebuild}");
+        assert!(follower.poll().unwrap().is_empty());
+    }
+}
+
+#[test]
 fn an_excluded_column_stays_out_when_it_is_misspelled_or_renamed() {
     let mut shop = Shop::new("CREATE TABLE t (id INTEGER PRIMARY KEY, a, secret)");
     for wrong in ["secrt", "id"] {
