@@ -38,14 +38,18 @@ struct Position {
     since: Option<i64>,
     /// The table's fingerprint when `after` was read. After a migration, the snapshot starts again.
     fingerprint: String,
-    /// The key of the last row that was appended; empty at the start.
+    /// The key of the last row that was appended; empty at the start. A key with NULL is not unique, so the rowid follows it.
     after: Vec<KeyValue>,
+    /// The `schema_version` when `after` was read. In another, rowids may have been renumbered.
+    #[serde(default)]
+    version: i64,
     /// The highest key when the snapshot was scheduled; empty if there was no row. Later rows have had events of their own.
     until: Option<Vec<KeyValue>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum KeyValue {
+    Null,
     Integer(i64),
     RealBits(u64),
     Text(Vec<u8>),
@@ -53,18 +57,19 @@ enum KeyValue {
 }
 
 impl KeyValue {
-    fn of(value: ValueRef<'_>) -> Option<Self> {
-        Some(match value {
-            ValueRef::Null => return None,
+    fn of(value: ValueRef<'_>) -> Self {
+        match value {
+            ValueRef::Null => Self::Null,
             ValueRef::Integer(number) => Self::Integer(number),
             ValueRef::Real(number) => Self::RealBits(number.to_bits()),
             ValueRef::Text(bytes) => Self::Text(bytes.to_vec()),
             ValueRef::Blob(bytes) => Self::Blob(bytes.to_vec()),
-        })
+        }
     }
 
     fn parameter(&self) -> ToSqlOutput<'_> {
         ToSqlOutput::Borrowed(match self {
+            Self::Null => ValueRef::Null,
             Self::Integer(number) => ValueRef::Integer(*number),
             Self::RealBits(bits) => ValueRef::Real(f64::from_bits(*bits)),
             Self::Text(bytes) => ValueRef::Text(bytes),
@@ -102,16 +107,16 @@ pub(super) fn start(connection: &Connection, table: &Table, fingerprint: String)
 }
 
 fn schedule(connection: &Connection, table: &Table, fingerprint: String, since: Option<i64>) -> Result<(), Error> {
-    let (keys, _, order) = key_order(table, "DESC");
+    let key = &sort_columns(table)[..table.key.len()];
+    let (keys, order) = (list(key, |name, _| name.to_owned()), order(key, "DESC"));
     let sql = format!("SELECT {keys} FROM main.{} AS NEW ORDER BY {order} LIMIT 1", quote(&table.name));
-    let until = connection.query_row(&sql, [], |row| key_at(row, 0, table)).optional()?.unwrap_or(Some(Vec::new()));
-    let position = Position { since, fingerprint, after: Vec::new(), until };
+    let until = connection.query_row(&sql, [], |row| values_at(row, 0, key.len())).optional()?.unwrap_or_default();
+    let position = Position { since, fingerprint, until: Some(until), ..Position::default() };
     Ok(store(connection, &table.name.to_ascii_lowercase(), Some(&position))?)
 }
 
-/// The key that starts at the column `first` of `row`; `None` if it contains NULL.
-fn key_at(row: &rusqlite::Row<'_>, first: usize, table: &Table) -> rusqlite::Result<Option<Vec<KeyValue>>> {
-    (first..first + table.key.len()).map(|at| row.get_ref(at).map(KeyValue::of)).collect()
+fn values_at(row: &rusqlite::Row<'_>, first: usize, count: usize) -> rusqlite::Result<Vec<KeyValue>> {
+    (first..first + count).map(|at| row.get_ref(at).map(KeyValue::of)).collect()
 }
 
 pub(super) fn cancel(connection: &Connection, id: &str) -> rusqlite::Result<()> {
@@ -156,11 +161,15 @@ fn step_table(connection: &mut Connection, declaration: &Declaration, captured: 
     if position.fingerprint != fingerprint {
         position = Position { since: position.since, fingerprint, ..Position::default() };
     }
+    if let Some(rowid) = position.after.get_mut(table.key.len()).filter(|_| position.version != version) {
+        // The rows that share the last key are sent again.
+        *rowid = KeyValue::Null;
+    }
     let columns: Vec<&str> = record.columns.iter().map(String::as_str).collect();
     let stream = Stream { declaration, captured };
     let last = append(&transaction, &Capture { stream, table, columns: &columns, is_utf16 }, &position, room)?;
     let step = if let Some(after) = last {
-        store(&transaction, &id, Some(&Position { after, ..position }))?;
+        store(&transaction, &id, Some(&Position { after, version, ..position }))?;
         Step::Appended
     } else {
         if let Some(since) = position.since {
@@ -186,44 +195,72 @@ fn append(
     position: &Position,
     (mut events, mut bytes): (i64, i64),
 ) -> Result<Option<Vec<KeyValue>>, Error> {
-    let (keys, is_after, order) = key_order(capture.table, "ASC");
-    let start = if position.after.is_empty() { "1" } else { &is_after };
+    let (table, after) = (capture.table, &position.after);
+    let (sorted, width) = (sort_columns(table), table.key.len());
+    let names = |columns: &[SortColumn]| list(columns, |name, _| name.to_owned());
     let end = match position.until.as_deref() {
         None => "1".to_owned(),
         Some([]) => "0".to_owned(),
-        Some(_) => format!("({is_after}) IS NOT 1"),
+        Some(_) => {
+            let until = list(&sorted[..width], |_, collation| format!("? COLLATE {collation}"));
+            format!("(({}) > ({until})) IS NOT 1", names(&sorted[..width]))
+        }
     };
-    let (values, table) = (capture.read(), quote(&capture.table.name));
-    let sql = format!("SELECT {values}, {keys} FROM main.{table} AS NEW WHERE {start} AND {end} ORDER BY {order}");
-    let (mut select, mut insert) = (connection.prepare(&sql)?, connection.prepare(&capture.stream.append_read())?);
-    let bounds = position.after.iter().chain(position.until.iter().flatten());
-    let mut found = select.query(params_from_iter(bounds.map(KeyValue::parameter)))?;
-    while let Some(row) = found.next()? {
-        let (key, body) = (row.get_ref(0)?, row.get_ref(1)?);
-        insert.execute([key, body].map(ToSqlOutput::Borrowed))?;
-        events -= 1;
-        bytes -= body.as_blob().map_or(0, |body| body.len().try_into().unwrap_or(CHUNK_BYTES));
-        // No comparison can resume after a key with NULL, so the chunk goes on to one without.
-        if (events <= 0 || bytes <= 0)
-            && let Some(key) = key_at(row, 2, capture.table)?
-        {
-            return Ok(Some(key));
+    let rows = format!("SELECT {}, {} FROM main.{} AS NEW", capture.read(), names(&sorted), quote(&table.name));
+    let mut insert = connection.prepare(&capture.stream.append_read())?;
+    // Comparing whole keys would not work with NULL. Each of these queries reads one range of the key's index.
+    for equal in (0..after.len().max(1)).rev() {
+        let (start, order) = (range_after(&sorted, after, equal), order(&sorted[equal..], "ASC"));
+        let mut select = connection.prepare(&format!("{rows} WHERE {start}{end} ORDER BY {order}"))?;
+        let bounds = after.iter().take(equal + 1).filter(|value| **value != KeyValue::Null);
+        let bounds = bounds.chain(position.until.iter().flatten());
+        let mut found = select.query(params_from_iter(bounds.map(KeyValue::parameter)))?;
+        while let Some(row) = found.next()? {
+            let (key, body) = (row.get_ref(0)?, row.get_ref(1)?);
+            insert.execute([key, body].map(ToSqlOutput::Borrowed))?;
+            events -= 1;
+            bytes -= body.as_blob().map_or(0, |body| body.len().try_into().unwrap_or(CHUNK_BYTES));
+            if events <= 0 || bytes <= 0 {
+                let key = values_at(row, 2, width)?;
+                if !key.contains(&KeyValue::Null) {
+                    return Ok(Some(key));
+                } else if sorted.len() > width {
+                    return Ok(Some(values_at(row, 2, sorted.len())?));
+                }
+            }
         }
     }
     Ok(None)
 }
 
-/// The key's columns, the condition for the rows after a key, and the order of the key's index.
-fn key_order(table: &Table, direction: &str) -> (String, String, String) {
-    let each = |part: &dyn Fn(String, String) -> String| {
-        let parts = table.key.iter().zip(&table.key_collations);
-        let parts =
-            parts.map(|(at, collation)| part(format!("NEW.{}", quote(&table.columns[*at].name)), quote(collation)));
-        parts.collect::<Vec<_>>().join(", ")
+/// An expression for a column of the row `NEW`, and its quoted collation.
+type SortColumn = (String, String);
+
+/// The columns of the key, and then the rowid unless the table has none or its columns hide it.
+fn sort_columns(table: &Table) -> Vec<SortColumn> {
+    let key = table.key.iter().zip(&table.key_collations);
+    let key = key.map(|(at, collation)| (format!("NEW.{}", quote(&table.columns[*at].name)), quote(collation)));
+    key.chain(table.rowid_name().map(|rowid| (format!("NEW.{rowid}"), "BINARY".to_owned()))).collect()
+}
+
+fn list(columns: &[SortColumn], each: impl Fn(&str, &str) -> String) -> String {
+    columns.iter().map(|(name, collation)| each(name, collation)).collect::<Vec<_>>().join(", ")
+}
+
+fn order(columns: &[SortColumn], direction: &str) -> String {
+    list(columns, |name, collation| format!("{name} COLLATE {collation} {direction}"))
+}
+
+/// The conditions, each followed by AND, for rows that share `equal` values with `after` and have a higher one next.
+fn range_after(columns: &[SortColumn], after: &[KeyValue], equal: usize) -> String {
+    // With NULL as a parameter, SQLite would sort all rows that share a key.
+    let condition = |(at, ((name, collation), value)): (usize, (&SortColumn, &KeyValue))| match (value, at < equal) {
+        (KeyValue::Null, true) => format!("{name} IS NULL AND "),
+        (KeyValue::Null, false) => format!("{name} IS NOT NULL AND "),
+        (_, true) => format!("{name} = ? COLLATE {collation} AND "),
+        (_, false) => format!("{name} > ? COLLATE {collation} AND "),
     };
-    let keys = each(&|key, _| key);
-    let condition = format!("({keys}) > ({})", each(&|_, collation| format!("? COLLATE {collation}")));
-    (keys, condition, each(&|key, collation| format!("{key} COLLATE {collation} {direction}")))
+    columns.iter().zip(after).take(equal + 1).enumerate().map(condition).collect()
 }
 
 /// A damaged position starts the snapshot again.

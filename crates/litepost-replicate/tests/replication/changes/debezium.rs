@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use litepost::lanes::{LaneStore, Start};
 use litepost::limits::{self, ByteLimit};
 use litepost_replicate::changes::snapshot::{self, Step};
 use litepost_replicate::changes::{self, Declaration, Follower, Format};
@@ -75,6 +76,25 @@ fn a_snapshot_leaves_half_of_the_outbox_to_the_application() {
     assert_eq!(snapshot::unfinished(&shop.app).unwrap(), ["t"]);
     changes::remove(&mut shop.app).unwrap();
     assert!(snapshot::unfinished(&shop.app).unwrap().is_empty());
+}
+
+#[test]
+fn a_snapshot_resumes_among_keys_with_null() {
+    for key in ["a", "a, b", "b DESC, a"] {
+        let rows = "INSERT INTO t SELECT iif(i % 3, NULL, i), iif(i % 4, NULL, i % 8), i FROM n";
+        let mut shop = Shop::new(&format!("CREATE TABLE t (a, b, id, PRIMARY KEY ({key})); {} {rows}", numbers(60)));
+        litepost::schema::set_max_pending(&mut shop.app, Some(14)).unwrap();
+        LaneStore::open(shop.folder.path().join("shop.db")).unwrap().register("shop.sink", 1, Start::Earliest).unwrap();
+        let (mut follower, mut ids) = (follow(&shop), Vec::new());
+        while !snapshot::unfinished(&shop.app).unwrap().is_empty() {
+            assert_ne!(follower.continue_snapshot().unwrap(), Step::Waiting("t".into()));
+            let events = shop.events("UPDATE litepost_cursor SET acked = (SELECT max(seq) FROM litepost_outbox)");
+            assert!(events.len() <= 7 && ids.len() <= 60, "{key}: {ids:?}");
+            ids.extend(events.iter().map(|event| body(event)["after"]["id"].as_i64().unwrap()));
+        }
+        ids.sort_unstable();
+        assert_eq!(ids, Vec::from_iter(1..=60), "{key}");
+    }
 }
 
 fn numbers(count: u32) -> String {
