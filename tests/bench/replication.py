@@ -1,4 +1,4 @@
-"""Measures `litepost replicate` against a PostgreSQL server of its own. Needs pgloader. Linux only.
+"""Measures `litepost replicate` against a PostgreSQL server of its own, and pgloader if it is installed. Linux only.
 
 Competitors take turns within each round, and a ratio is the median of the rounds' ratios. Exits with status 1 if a
 target is missed, unless --json is given.
@@ -25,10 +25,12 @@ from typing import NamedTuple
 
 from bulk_commands import peak_mib
 
-PARTS = ["copy", "writes", "lag", "memory"]
+PARTS = ["open", "idle", "copy", "writes", "lag", "memory"]
 WRITES_PER_SECOND = 1_000
 ROWS_PER_BULK_COMMIT = 1_000
 PATIENCE_S = 60
+OPENED_TABLES = 80
+IDLE_TABLES = 400
 
 COLUMNS = "email TEXT NOT NULL, name TEXT, status TEXT, quantity BIGINT, price DOUBLE PRECISION, note TEXT, at BIGINT"
 FILL = """
@@ -39,6 +41,14 @@ FROM n
 """
 INSERT = "INSERT INTO orders VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
 UPDATE = "UPDATE orders SET quantity = quantity + 1 WHERE id = ?"
+
+#: Each creates the table `t{0}`. A key that is not a constraint can be dropped, which needs longer triggers.
+TABLES = {
+    "primary keys": """CREATE TABLE t{0} (
+        id TEXT PRIMARY KEY, slug TEXT UNIQUE, owner INTEGER, title TEXT, UNIQUE (owner, title));""",
+    "only unique indexes": """CREATE TABLE t{0} (id TEXT, slug TEXT, owner INTEGER, title TEXT);
+        CREATE UNIQUE INDEX slug{0} ON t{0} (slug); CREATE UNIQUE INDEX title{0} ON t{0} (owner, title);""",
+}
 
 
 class Target(NamedTuple):
@@ -75,6 +85,12 @@ def create_source(path: Path, rows: int, *, unique: bool = False) -> Path:
     return path
 
 
+def create_tables(path: Path, count: int, definition: str) -> Path:
+    with closing(connect(path)) as source:
+        source.executescript(f"BEGIN; {' '.join(map(definition.format, range(count)))} COMMIT")
+    return path
+
+
 def in_turns(round_number: int, names: Sequence[str]) -> list[str]:
     first = round_number % len(names)
     return [*names[first:], *names[:first]]
@@ -101,13 +117,53 @@ class Bench:
     def replicate(self, source: Path, *flags: str) -> list[str]:
         return [str(self.options.binary), "replicate", str(source), self.url, *flags]
 
+    def open(self) -> list[Target]:
+        """Compares the CPU time of a new connection and its first query, which parses the schema."""
+        targets = []
+        for title, definition in TABLES.items():
+            paths = {
+                name: create_tables(self.directory / f"{name} {title}.db", OPENED_TABLES, definition)
+                for name in ["bare", "captured"]
+            }
+            self.empty_target()
+            run(*self.replicate(paths["captured"], "--until-idle"))
+            millis: dict[str, list[float]] = {name: [] for name in paths}
+            for number in range(self.options.open_rounds):
+                for name in in_turns(number, list(paths)):
+                    millis[name].append(statistics.mean(open_millis(paths[name]) for _ in range(20)))
+            medians = ", ".join(f"{name} {statistics.median(times):.2f} ms" for name, times in millis.items())
+            name = f"opening {OPENED_TABLES} tables, {title}"
+            print(f"{name}: {medians}")
+            targets.append(Target(f"{name}, times bare", 12, ratios(millis["captured"], millis["bare"])))
+        return targets
+
+    def idle(self) -> list[Target]:
+        source = create_tables(self.directory / "idle.db", IDLE_TABLES, TABLES["primary keys"])
+        self.empty_target()
+        run(*self.replicate(source, "--until-idle"))
+        with started(self.replicate(source), signal.SIGTERM) as relay, closing(connect(source)) as database:
+            # A row's arrival shows that the relay has finished its start.
+            database.execute("INSERT INTO t0 (id) VALUES ('first')")
+            wait_until(lambda: self.sql("SELECT count(*) FROM t0") == "1", PATIENCE_S)
+            time.sleep(2)
+            before, begun = process_seconds(relay.pid), time.monotonic()
+            time.sleep(self.options.idle_seconds)
+            share = (process_seconds(relay.pid) - before) / (time.monotonic() - begun)
+            if relay.poll() is not None:
+                sys.exit("the idle replica has ended")
+        return [Target(f"idle replica of {IDLE_TABLES} tables, % of a core", 2, [100 * share])]
+
     def copy(self) -> list[Target]:
         rows, text = self.options.rows, self.directory / "orders.tsv"
         original = create_source(self.directory / "original.db", rows)
         with closing(sqlite3.connect(original)) as database, text.open("w") as file:
             file.writelines("\t".join(map(str, row)) + "\n" for row in database.execute("SELECT * FROM orders"))
         create = f"CREATE TABLE orders (id BIGINT PRIMARY KEY, {COLUMNS})"
-        seconds: dict[str, list[float]] = {"litepost": [], "COPY": [], "pgloader": []}
+        limits = {"COPY": 2, "pgloader": 1 / 3}
+        if not shutil.which("pgloader"):
+            print("pgloader is not installed, so the first copy is compared only with COPY")
+            del limits["pgloader"]
+        seconds: dict[str, list[float]] = {name: [] for name in ["litepost", *limits]}
         for number in range(self.options.rounds):
             for name in in_turns(number, list(seconds)):
                 with tempfile.TemporaryDirectory(dir=self.directory) as scratch:
@@ -129,7 +185,7 @@ class Bench:
         print(f"first copy of {rows:,} rows: {medians}")
         return [
             Target(f"first copy, times {name}", limit, ratios(seconds["litepost"], seconds[name]))
-            for name, limit in [("COPY", 2), ("pgloader", 1 / 3)]
+            for name, limit in limits.items()
         ]
 
     def writes(self) -> list[Target]:
@@ -236,6 +292,20 @@ def cpu_seconds(work: Callable[[], object]) -> float:
     return time.process_time() - before
 
 
+def process_seconds(pid: int) -> float:
+    """The CPU time of all threads of a process."""
+    user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
+    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+
+
+def open_millis(path: Path) -> float:
+    def query() -> None:
+        with closing(sqlite3.connect(path)) as connection:
+            connection.execute("SELECT count(*) FROM t0").fetchall()
+
+    return 1000 * cpu_seconds(query)
+
+
 def write(
     database: sqlite3.Connection, statement: str, values: list[tuple[object, ...]], per_commit: int | None
 ) -> None:
@@ -277,10 +347,10 @@ def wait_until(holds: Callable[[], bool], patience_s: float) -> None:
 
 
 @contextmanager
-def started(command: list[str], stop: signal.Signals, user: str | None = None) -> Iterator[None]:
+def started(command: list[str], stop: signal.Signals, user: str | None = None) -> Iterator[subprocess.Popen[bytes]]:
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, user=user, cwd="/") as process:
         try:
-            yield
+            yield process
         finally:
             process.send_signal(stop)
 
@@ -346,6 +416,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=lambda text: Path(text).resolve(), help="an optimised litepost")
     parser.add_argument("--only", choices=PARTS, action="append", help="run only this part")
+    parser.add_argument("--open-rounds", type=int, default=11, help="rounds of opening a database")
+    parser.add_argument("--idle-seconds", type=int, default=30, help="duration of the idle measurement")
     parser.add_argument("--rows", type=int, default=1_000_000, help="rows of the first copy")
     parser.add_argument("--rounds", type=int, default=3, help="rounds of the first copy")
     parser.add_argument("--writes", type=int, default=3_000, help="single writes per round; ten times as many in bulk")
@@ -355,8 +427,6 @@ def main() -> int:
     parser.add_argument("--json", action="store_true", help="also print each target as JSON, for `cargo xtask bench`")
     options = parser.parse_args()
     parts = options.only or PARTS
-    if "copy" in parts and not shutil.which("pgloader"):
-        sys.exit("pgloader is not installed; on Debian, run `apt-get install pgloader`")
     programs = postgres_programs()
     with tempfile.TemporaryDirectory() as directory, postgres(programs) as port:
         bench = Bench(options, Path(directory), programs, port)

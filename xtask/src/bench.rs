@@ -214,7 +214,14 @@ const BINARY: [(&str, &str, &[&str]); 2] = [
     (
         "replication",
         "tests/bench/replication.py",
-        &["--rows=10000", "--rounds=1", "--write-rounds=1", "--lag-seconds=1", "--memory-rows=10000"],
+        &[
+            "--idle-seconds=1",
+            "--rows=10000",
+            "--rounds=1",
+            "--write-rounds=1",
+            "--lag-seconds=1",
+            "--memory-rows=10000",
+        ],
     ),
     (
         "postgres",
