@@ -183,6 +183,14 @@ def test_the_command_passes_on_signals_and_the_exit_status(project):
     assert "does not deliver from" in project.manage("litepost run --until-idle", status=1)
 
 
+def test_the_command_runs_an_application_with_its_own_flags(project):
+    script = "import os, sys; os.system(f'{sys.executable} manage.py migrate'); print(sys.argv[1:]); sys.exit(3)"
+    application = ["--", sys.executable, "-c", script, "--settings", "mine"]
+    assert "['--settings', 'mine']" in project.python("manage.py", "litepost", "run", *application, status=3)
+    project.python("manage.py", "litepost", "run", "--", sys.executable, "manage.py", "place_order", "Ada", "1.00")
+    assert project.delivered() == ["1.00"]
+
+
 ISOLATED = """
 from django.core.management import call_command
 from litepost.django import enqueue

@@ -1,15 +1,19 @@
 //! `litepost run`: the relay.
 //!
 //! Invariant: SIGTERM and SIGINT settle what is in flight, give the lanes back and exit 0; a second one does not wait.
-//! SIGHUP has the configuration read again.
+//! SIGHUP has the configuration read again. With `-- COMMAND`, `supervisor.rs` handles the signals instead.
 
 mod again;
 mod handlers;
 mod registration;
+mod supervised;
+#[cfg(unix)]
+mod supervisor;
 pub(super) mod systemd;
 mod writers;
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -39,14 +43,19 @@ Examples:
   litepost run --config litepost.toml --until-idle
                                            deliver pending events, then exit (for cron)
   litepost run --admin 127.0.0.1:8765      with a dashboard, /metrics, /live and /ready
+  litepost run -- gunicorn shop.wsgi       run the application too, and drain when it exits
 
-With --until-idle, the exit status is 0 if every event that is due was delivered or dead-lettered, and
-1 if some remain: a destination is unreachable, a key is blocked or held, or another relay holds a
-lane. They stay pending. Events that are scheduled for later do not count.";
+With --until-idle, the exit status is 0 if every event that is due was delivered or dead-lettered,
+and 1 if some remain: a destination is unreachable, a key is blocked or held, or another relay holds
+a lane. They stay pending. Events that are scheduled for later do not count.
+
+With -- COMMAND, signals are forwarded to the application, and the exit status is the application's.
+It is 2 if the relay fails meanwhile, and 126 or 127 if the command cannot be started.";
 
 /// Deliver.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, infer_long_args = true, args_override_self = true)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent flags")]
 pub(crate) struct Run {
     /// Configuration file [default: litepost.toml or outbox.toml in the working directory]
     #[arg(long, short = 'c', value_name = "FILE")]
@@ -65,6 +74,15 @@ pub(crate) struct Run {
     /// With --until-idle: print the result as JSON
     #[arg(long, requires = "until_idle")]
     json: bool,
+    /// With a COMMAND: how long to deliver the remaining events after it has exited; 0 skips that
+    #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = crate::flags::seconds)]
+    drain_timeout: Duration,
+    /// This is the relay that `run -- COMMAND` has started
+    #[arg(long, hide = true)]
+    supervised: bool,
+    /// The application to run beside the relay, with its arguments
+    #[arg(last = true, value_name = "COMMAND", conflicts_with_all = ["until_idle", "timeout", "json"])]
+    application: Vec<OsString>,
 }
 
 /// What is done when another relay is at work.
@@ -76,8 +94,27 @@ pub(crate) enum Others {
     End,
 }
 
-/// Runs the relay.
+/// Runs the relay, and the application if there is one.
 pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
+    match command.application.split_first() {
+        None => deliver(command, others),
+        #[cfg(unix)]
+        Some((program, arguments)) => supervisor::run(program, arguments, command.drain_timeout),
+        #[cfg(not(unix))]
+        Some(_) => {
+            let _ = command.drain_timeout;
+            Err(Failure::user(
+                "`run -- COMMAND` needs Linux or macOS",
+                "start the relay and the application separately",
+            ))
+        }
+    }
+}
+
+fn deliver(command: &Run, others: Others) -> Result<(), Failure> {
+    if command.supervised {
+        supervised::ignore_stop_signals();
+    }
     let config = places::config(command.config.as_deref(), Purpose::Deliver)?;
     report::findings(&config.source, &config.warnings);
     let relay = config.relay();
@@ -103,7 +140,7 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
         None => None,
     };
     let listening = runtime.block_on(run_admin::start(&command.admin, &config, &relay, telemetry.meter()))?;
-    let mut relay = Relay::new(relay).when_ready(systemd::ready);
+    let mut relay = Relay::new(relay).when_ready(if command.supervised { supervised::ready } else { systemd::ready });
     relay.unrouted_retention().set(config.retain_unrouted());
     relay.unrouted_retention().set_byte_limits(config.byte_limits());
     relay.unrouted_retention().set_changes(config.changes());
@@ -116,7 +153,10 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
         let asked = again::Asked { path, any_file_system, config, monitoring, unrouted, registrar };
         runtime.spawn(again::reload_when_asked(requests, asked, relay.reloader(), files));
     }
-    let stop = runtime.block_on(writers::start(writers, stopped(command.timeout)))?;
+    let stop = async {
+        if command.supervised { supervised::stopped(command.timeout).await } else { stopped(command.timeout).await }
+    };
+    let stop = runtime.block_on(writers::start(writers, stop))?;
     let done = if command.until_idle {
         runtime.block_on(relay.run_until_idle(stop))
     } else {
@@ -126,7 +166,7 @@ pub(crate) fn run(command: &Run, others: Others) -> Result<(), Failure> {
     // Sinks may have left threads that wait for a hung destination.
     runtime.shutdown_timeout(Duration::from_millis(500));
     drop(telemetry);
-    if command.until_idle { told(&done, command.json) } else { Ok(()) }
+    if command.until_idle { told(&done, command) } else { Ok(()) }
 }
 
 /// Listens for reload requests, and only then registers in the outboxes: an earlier SIGHUP would end the process.
@@ -288,12 +328,13 @@ fn verify(file: &Location) {
     }
 }
 
-fn told(done: &RunReport, json: bool) -> Result<(), Failure> {
-    if json {
+fn told(done: &RunReport, command: &Run) -> Result<(), Failure> {
+    if command.json {
         output::json(done)?;
     } else {
         // Not on stdout, which may belong to a destination of type `stdout`.
-        for lane in &done.lanes {
+        // The counts of a final drain would omit what was delivered before it.
+        for lane in done.lanes.iter().filter(|lane| !command.supervised || lane.drained != Drained::Everything) {
             let is_split = done.lanes.iter().any(|other| other.destination == lane.destination && other.lane > 0);
             report::say(&crate::hints::complete(&line(lane, is_split)));
         }

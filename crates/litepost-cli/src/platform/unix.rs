@@ -111,13 +111,26 @@ pub(crate) fn may_request_reload(pid: u32) -> bool {
 
 fn is_run_command(pid: u32) -> bool {
     let arguments = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    matches!(arguments.split(|&byte| byte == 0).nth(1), Some(b"run" | b"runservice"))
+    let mut words = arguments.split(|&byte| byte == 0).skip(1);
+    // With `-- COMMAND` the process would forward SIGHUP to the application. Its relay is a child.
+    matches!(words.next(), Some(b"run" | b"runservice"))
+        && words.skip_while(|word| *word != b"--").nth(1).is_none_or(<[u8]>::is_empty)
 }
 
 fn handles_hangup(pid: u32) -> bool {
+    has_hangup(pid, "SigCgt:")
+}
+
+/// Whether this process ignores SIGHUP. False without `/proc`.
+pub(crate) fn ignores_hangup() -> bool {
+    has_hangup(std::process::id(), "SigIgn:")
+}
+
+/// Whether SIGHUP is in one of the signal masks of a process.
+fn has_hangup(pid: u32, mask: &str) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let caught = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix("SigCgt:")?.trim(), 16).ok());
-    caught.is_some_and(|mask| mask & (1 << (Signal::HUP.as_raw() - 1)) != 0)
+    let found = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix(mask)?.trim(), 16).ok());
+    found.is_some_and(|mask| mask & (1 << (Signal::HUP.as_raw() - 1)) != 0)
 }
 
 pub(crate) fn request_reload(pid: u32) -> io::Result<()> {

@@ -1,5 +1,7 @@
 //! `litepost run` and `litepost demo`: drained, stopped by SIGTERM, killed by SIGKILL, started again.
 
+mod application;
+
 use std::process::{Child, Stdio};
 use std::time::Duration;
 

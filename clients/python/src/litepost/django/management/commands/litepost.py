@@ -32,20 +32,23 @@ class Command(BaseCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         """Everything after the name of the litepost command belongs to that command."""
         parser.add_argument("--database", default=DEFAULT_DB_ALIAS, choices=tuple(connections), help="database alias")
-        parser.add_argument("command", help="the litepost command; `run` starts the relay")
-        parser.add_argument("arguments", nargs=argparse.REMAINDER, help="its arguments")
+        # One argument, because argparse drops a `--` between two.
+        parser.add_argument("command", nargs=argparse.PARSER, help="the litepost command, with its arguments")
 
     def handle(self, *_: Any, **options: Any) -> None:
         """Runs the program."""
         database = _database(options["database"])
         # In the environment, because other users can read a command line and a URL may hold a password.
         environment = {**os.environ, "LITEPOST_DATABASE": str(database)}
+        words: list[str] = options["command"]
+        # What follows `--` is an application's command line.
+        end = words.index("--") if "--" in words else len(words)
         # Django has already applied these two, wherever they were given.
-        _applied, arguments = _extract(options["arguments"], ["--settings"], ["--pythonpath"])
+        _applied, arguments = _extract(words[1:end], ["--settings"], ["--pythonpath"])
         program = find_program()
-        if options["command"] == "run":
+        if words[0] == "run":
             _require_configured(program, arguments, environment, database)
-        command = [program, options["command"], *arguments]
+        command = [program, words[0], *arguments, *words[end:]]
         if os.name == "posix" and getattr(self, "_called_from_command_line", False):
             connections.close_all()
             sys.stdout.flush()
