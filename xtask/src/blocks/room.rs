@@ -21,9 +21,9 @@ use crate::shell::{command, root, target};
 const POLLS_MAX: u32 = 6_000;
 const POLL: Duration = Duration::from_millis(20);
 
-/// The ports that pages name: the operator's listener, and a collector's two. A free one takes the place of each, so that
-/// pages can be run beside programs that have them.
-const PORTS: [&str; 3] = ["8765", "4317", "4318"];
+/// The ports that pages name: the operator's listener, a collector's two and a mail server's. A free one takes the place of
+/// each, so that pages can be run beside programs that have them.
+const PORTS: [&str; 4] = ["8765", "4317", "4318", "8025"];
 /// What stands in outputs where the room's folder is.
 const FOLDER: &str = "/srv/shop";
 

@@ -2,6 +2,8 @@
 //!
 //! Asks on a terminal for what no flag says. Invariant: an existing file is never overwritten without `--force`.
 
+mod handler;
+
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::path::{Component, Path, PathBuf};
 
@@ -15,6 +17,8 @@ use crate::platform;
 const EXAMPLES: &str = "\
 Examples:
   litepost init                                          prompt for settings and write litepost.toml
+  litepost init --database shop.db --sink handler        also write a first handler
+  litepost init --database shop.db --sink handler --to mail:send
   litepost init --database shop.db --sink file --to events.jsonl
   litepost init /etc/litepost --database /srv/shop/shop.db --sink http --to https://example.com/hook --systemd";
 
@@ -39,8 +43,8 @@ pub(crate) struct Init {
     /// Destination type
     #[arg(long, value_enum)]
     sink: Option<SinkKind>,
-    /// The file's path or the URL
-    #[arg(long, value_name = "PATH|URL")]
+    /// The handler's function (module:function for Python, ./file.js:export for Node.js), the file's path or the URL
+    #[arg(long, value_name = "FUNCTION|PATH|URL")]
     to: Option<String>,
     /// Topics to deliver; repeatable [default: all]
     #[arg(long, value_name = "PATTERN")]
@@ -58,6 +62,8 @@ pub(crate) struct Init {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum SinkKind {
+    /// A Python or Node.js function
+    Handler,
     /// JSON lines in a file
     File,
     /// POST requests
@@ -85,8 +91,18 @@ impl Answers {
 /// Writes the files and checks them.
 pub(crate) fn run(command: &Init) -> Result<(), Failure> {
     let answers = answers(command)?;
+    let is_handler = answers.sink == SinkKind::Handler;
+    if is_handler && command.compose {
+        return Err(Failure::user(
+            "--compose uses the relay's own image, which has no interpreter for a handler",
+            "start the application in its image with `litepost run -- COMMAND`; see docs/how-to/deploy.md",
+        ));
+    }
     std::fs::create_dir_all(&command.folder).map_err(|error| cannot_write(&command.folder, &error))?;
     let mut files = vec![("litepost.toml", configuration(&answers))];
+    if is_handler {
+        files.extend(handler::starter(&command.folder, &answers.to));
+    }
     if command.systemd {
         files.push(("litepost.service", unit(&command.folder, &answers)?));
     }
@@ -115,6 +131,10 @@ pub(crate) fn run(command: &Init) -> Result<(), Failure> {
         out.line(
             "litepost.toml holds a URL, so keep it private: if the relay runs as another user, make that user its owner",
         )?;
+    }
+    if is_handler {
+        let registry = if handler::language(&answers.to) == "node" { "npm" } else { "Python" };
+        out.line(format_args!("the handler needs litepost's {registry} package"))?;
     }
     out.line("\nNext:")?;
     let place = |name: &str| command.folder.join(name).display().to_string();
@@ -146,13 +166,14 @@ fn answers(command: &Init) -> Result<Answers, Failure> {
     };
     let sink = match command.sink {
         Some(sink) => sink,
-        None => match question(ask, "Destination type (file, http, stdout)", "file")?.as_str() {
+        None => match question(ask, "Destination type (handler, file, http, stdout)", "file")?.as_str() {
+            "handler" => SinkKind::Handler,
             "file" => SinkKind::File,
             "http" => SinkKind::Http,
             "stdout" => SinkKind::Stdout,
             other => {
                 return Err(Failure::user(
-                    format!("{other:?} is not one of file, http, stdout"),
+                    format!("{other:?} is not one of handler, file, http, stdout"),
                     "see `litepost sinks`",
                 ));
             }
@@ -160,6 +181,7 @@ fn answers(command: &Init) -> Result<Answers, Failure> {
     };
     let to = match (&command.to, sink) {
         (Some(to), _) => to.clone(),
+        (None, SinkKind::Handler) => question(ask, "The function", handler::default_function(&command.folder))?,
         (None, SinkKind::File) => question(ask, "The file", "events.jsonl")?,
         (None, SinkKind::Http) => question(ask, "The URL", DEFAULT_URL)?,
         (None, SinkKind::Stdout) => String::new(),
@@ -200,6 +222,7 @@ fn configuration(answers: &Answers) -> String {
     let app = table_name(app);
     let topics: Vec<String> = topics.iter().map(|topic| quoted(topic)).collect();
     let (name, kind, connection) = match sink {
+        SinkKind::Handler => ("handler", "handler", format!("{} = {}", handler::language(to), quoted(to))),
         SinkKind::File => ("audit", "file", format!("path = {}", quoted(to))),
         SinkKind::Http if to == DEFAULT_URL => {
             ("webhook", "http", format!("url = {}\nallow_private_addresses = true", quoted(to)))
@@ -332,7 +355,7 @@ fn unit(folder: &Path, answers: &Answers) -> Result<String, Failure> {
          RestrictRealtime=yes\n\
          RestrictSUIDSGID=yes\n\
          LockPersonality=yes\n\
-         MemoryDenyWriteExecute=yes\n\
+         MemoryDenyWriteExecute={deny_execute}\n\
          SystemCallArchitectures=native\n\
          SystemCallFilter=@system-service\n\
          UMask=0077\n\
@@ -340,6 +363,8 @@ fn unit(folder: &Path, answers: &Answers) -> Result<String, Failure> {
          [Install]\n\
          WantedBy=multi-user.target\n",
         writable = writable.join(" "),
+        // Node.js and Python's foreign function calls generate machine code.
+        deny_execute = if answers.sink == SinkKind::Handler { "no" } else { "yes" },
     ))
 }
 

@@ -1,6 +1,6 @@
 //! `litepost init`: what it writes passes `check`.
 
-use crate::support::Place;
+use crate::support::{Answer, Place};
 
 #[test]
 fn every_answer_passes_check() {
@@ -63,6 +63,42 @@ fn a_compose_file_with_any_name_of_an_app_is_one() {
         place.good(&["check"]);
         is_a_compose_file(&std::fs::read_to_string(place.path("compose.yaml")).unwrap());
     }
+}
+
+#[test]
+fn the_first_handler_receives_an_event_and_is_never_overwritten() {
+    let place = Place::new();
+    assert!(place.good(&["init", "--database", "shop.db", "--sink", "handler"]).contains("wrote ./handlers.py"));
+    place.good(&["migrate"]);
+    place.good(&["enqueue", "--topic", "orders", "--key", "501", "--payload", "{}"]);
+    let mut relay = place.command(&["run", "--until-idle"]);
+    relay.env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients/python/src"));
+    let answer = Answer::of(relay.env("LITEPOST_PYTHON", crate::sqloutbox::python("0.6")).output().unwrap());
+    assert!(answer.says("handling orders 501") && answer.says("shop.handler: 1 delivered"), "{answer:#?}");
+
+    place.write("handlers.py", "mine");
+    place.good(&["init", "--sink", "handler", "--force"]);
+    assert_eq!(std::fs::read_to_string(place.path("handlers.py")).unwrap(), "mine");
+}
+
+#[test]
+fn a_handlers_language_follows_from_its_name_or_the_project() {
+    for (existing, to, line, starter) in [
+        ("package.json", None, "node = \"./handlers.mjs:handle\"", Some("handlers.mjs")),
+        ("handlers/__init__.py", None, "python = \"handlers:handle\"", None),
+        ("package.json", Some("--to=shop.mail:send"), "python = \"shop.mail:send\"", None),
+        ("setup.py", Some("--to=./mail.ts:send"), "node = \"./mail.ts:send\"", None),
+    ] {
+        let place = Place::new();
+        place.write(existing, "");
+        let arguments: Vec<&str> = ["init", "--sink", "handler", "--systemd"].into_iter().chain(to).collect();
+        place.good(&arguments);
+        let read = |name| std::fs::read_to_string(place.path(name)).unwrap();
+        assert!(read("litepost.toml").contains(line), "{line}");
+        assert!(read("litepost.service").contains("MemoryDenyWriteExecute=no"));
+        assert_eq!(["handlers.py", "handlers.mjs"].into_iter().find(|name| place.path(name).exists()), starter);
+    }
+    assert!(Place::new().bad(1, &["init", "--sink", "handler", "--compose"]).contains("no interpreter"));
 }
 
 #[test]

@@ -1,0 +1,44 @@
+//! The handler that `init` configures: its language, and a first version of its file.
+//!
+//! Invariant: a file is offered only for the default function, and only if no module of that name exists.
+
+use std::path::Path;
+
+const PYTHON: &str = "handlers:handle";
+const PYTHON_SOURCE: &str = r#"from litepost.handler import Event
+
+
+def handle(event: Event) -> None:
+    """Runs after the commit, at least once per event. If it raises, the event is retried."""
+    print("handling", event.topic, event.key)
+"#;
+
+const NODE: &str = "./handlers.mjs:handle";
+const NODE_SOURCE: &str = r#"/** Runs after the commit, at least once per event. If it throws, the event is retried. */
+export async function handle(event) {
+  console.log("handling", event.topic, event.key);
+}
+"#;
+
+/// The default function: for Node.js in a directory with a `package.json`, otherwise for Python.
+pub(super) fn default_function(folder: &Path) -> &'static str {
+    if folder.join("package.json").is_file() { NODE } else { PYTHON }
+}
+
+/// The connection key that takes `function`. Node.js names a file, and Python a module.
+pub(super) fn language(function: &str) -> &'static str {
+    let module = function.rsplit_once(':').map_or(function, |(module, _)| module);
+    let extension = module.rsplit_once('.').map(|(_, extension)| extension);
+    let is_file = module.contains('/') || matches!(extension, Some("js" | "mjs" | "cjs" | "ts" | "mts" | "cts"));
+    if is_file { "node" } else { "python" }
+}
+
+/// The name and contents of the file to write for `function`.
+pub(super) fn starter(folder: &Path, function: &str) -> Option<(&'static str, String)> {
+    let (name, source) = match function {
+        PYTHON if !folder.join("handlers").exists() => ("handlers.py", PYTHON_SOURCE),
+        NODE => ("handlers.mjs", NODE_SOURCE),
+        _ => return None,
+    };
+    (!folder.join(name).exists()).then(|| (name, source.to_owned()))
+}
