@@ -1,8 +1,11 @@
-//! What is generated from the key tables is current, and the examples pass it. `LITEPOST_UPDATE=1` writes it anew.
+//! What is generated from the key tables and the help is current, and the examples pass it. `LITEPOST_UPDATE=1` writes it anew.
 
+use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use litepost_relay::config::{Config, Purpose, Variables, json_schema, reference};
+
+use crate::support::{Answer, Place};
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -22,6 +25,63 @@ fn is_current(name: &str, wanted: &str) {
 #[test]
 fn the_reference_is_current() {
     is_current("docs/configuration.md", &reference());
+}
+
+#[test]
+fn the_reference_has_every_key_of_a_destination() {
+    let page = reference();
+    let section = page.split("\n## ").find(|section| section.starts_with("Keys of `[app.NAME.db.D]`")).unwrap();
+    for key in ["tables", "writer_class"] {
+        assert!(section.contains(&format!("\n| `{key}` |")), "{key}");
+    }
+}
+
+const COMMANDS_HEAD: &str = "\
+# Commands
+
+<!-- Generated from `litepost COMMAND --help`. Regenerate with `cargo xtask docs`. -->
+
+This page has the `--help` of every command. `litepost man COMMAND` prints the same as a manual page. Durations, sizes and times are
+written [as in the configuration](configuration.md#durations-and-sizes).
+";
+
+fn help(place: &Place, words: &[&str]) -> String {
+    let answer = Answer::of(place.command(words).arg("--help").env("COLUMNS", "120").output().unwrap());
+    assert_eq!(answer.code, 0, "{answer:#?}");
+    answer.stdout.lines().map(str::trim_end).collect::<Vec<_>>().join("\n")
+}
+
+/// The names and summaries in a paragraph of help that lists commands.
+fn listed(paragraph: &str) -> impl Iterator<Item = (&str, &str)> {
+    let rows = paragraph.lines().skip(1).filter_map(|line| line.strip_prefix("  ")?.split_once(' '));
+    rows.filter(|(name, _)| !["", "help"].contains(name)).map(|(name, summary)| (name, summary.trim()))
+}
+
+/// Appends the help of a command, and of its subcommands.
+fn describe(place: &Place, words: &[&str], page: &mut String) {
+    let text = help(place, words);
+    writeln!(page, "\n##{} {}\n\n```text\n{text}\n```", "#".repeat(words.len()), words.join(" ")).unwrap();
+    for (name, _) in text.split("\n\n").filter(|paragraph| paragraph.starts_with("Commands:")).flat_map(listed) {
+        describe(place, &[words, &[name][..]].concat(), page);
+    }
+}
+
+#[test]
+fn the_command_reference_is_current() {
+    let place = Place::new();
+    let overview = help(&place, &[]);
+    let (groups, options) = overview.split_once("\n\nOptions:").unwrap();
+    let mut index = format!("{COMMANDS_HEAD}\n| Command | Purpose |\n|---|---|\n");
+    let mut sections = format!("\n## Options and exit codes\n\n```text\nOptions:{options}\n```\n");
+    for group in groups.split("\n\n").filter(|paragraph| listed(paragraph).next().is_some()) {
+        writeln!(sections, "\n## {}", group.split_once(':').unwrap().0).unwrap();
+        for (name, summary) in listed(group) {
+            writeln!(index, "| [`{name}`](#{name}) | {summary} |").unwrap();
+            describe(&place, &[name], &mut sections);
+        }
+    }
+    assert!(sections.contains("\n#### dead replay\n") && sections.contains("--until-idle"), "{sections}");
+    is_current("docs/commands.md", &(index + &sections));
 }
 
 #[test]

@@ -12,6 +12,15 @@ use litepost_sinks::unwrapped;
 
 const HEAD: &str = include_str!("reference_head.md");
 
+/// The keys of a SQL destination that `spec.rs` reads itself, without a key table.
+const STATEMENT_ROWS: &str = "\
+| `tables` | a list of tables such as [\"orders\", { name = \"audit\", batch_size = 10 }] | none (nothing is delivered) | The tables whose \
+[statement events](sql-targets.md) this destination executes. An event's topic is its table; names are exact, not patterns. An \
+entry can also set the keys for [SQL databases](#sql-databases) and, with `db_dir`, any [key of every level](#keys-of-every-level). |
+| `writer_class` | a string such as \"package.module:Class\" | none (the driver of `type`) | A [Python class](writer-class.md) that \
+executes the statements. It implies `type = \"python\"`, and `connection` holds the class's arguments. |
+";
+
 /// The whole page, in Markdown.
 #[must_use]
 pub fn reference() -> String {
@@ -21,6 +30,8 @@ pub fn reference() -> String {
     table(&mut page, "Unrouted events", "In `[app.NAME]`.", UnroutedKeys::KEYS);
     table(&mut page, "Size limits", "In `[app.NAME]`. See [Limits](limits.md).", LimitKeys::KEYS);
     table(&mut page, "Keys of `[app.NAME.sink.S]`", "In addition to `type` and `connection`.", SinkKeys::KEYS);
+    table(&mut page, "Keys of `[app.NAME.db.D]`", "In addition to `type` and `connection`.", &[]);
+    page.push_str(STATEMENT_ROWS);
     table(&mut page, "Storing events in a SQL database", "In `[app.NAME.db.D]`.", EventsTableKeys::KEYS);
     table(
         &mut page,
