@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use crate::quickstart::Folder;
 use crate::shell::{cargo, command, read, root, run as sh, target};
 use crate::summary::Summary;
-use crate::{deb, sbom, setup, wheel};
+use crate::{deb, npm, sbom, setup, wheel};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const ARCH: &str = std::env::consts::ARCH;
@@ -43,6 +43,7 @@ pub fn run(args: &Args) -> Result<()> {
         wheel::use_pure(&pure, &program)?;
         wheel::used(&platform_wheel(&pure, &program, &out)?)
     });
+    summary.step("npm packages", || npm::release(&program, &out));
     summary.step("checksums", || {
         sh(command("sh", &["-c", "sha256sum litepost* > SHA256SUMS && ls -lh \"$PWD\"/*"]).current_dir(&out))
     });

@@ -1,5 +1,5 @@
 //! The project's own commands: `cargo xtask demo | test | lint | semver | ci | bench | instructions | plots | docs | blocks | book | sim |
-//! crash | cross | fuzz | mutants | load | soak | kafka-users | mysql | wheel | deb | dist | package | drivers | sbom | pythons | setup`.
+//! crash | cross | fuzz | mutants | load | soak | kafka-users | mysql | wheel | deb | npm | dist | package | drivers | sbom | pythons | setup`.
 //!
 //! Called by people and by `.ci/run`. Invariant: a command that could not do all of its work exits with
 //! something else than 0: 1 for a finding (a failing test, a broken rule), 2 for anything unexpected. Nothing
@@ -31,6 +31,7 @@ mod model;
 mod mutants;
 mod mysql;
 mod node;
+mod npm;
 mod package;
 mod peers;
 mod plots;
@@ -95,7 +96,9 @@ enum Command {
     Deb(deb::Args),
     /// Type-check the libraries and the CLI for Windows, macOS and ARM Linux
     Cross(cross::Args),
-    /// Build the release archive, the Debian package and both wheels; install and use each
+    /// Build the npm package with a binary, install it outside the checkout and run a handler
+    Npm(npm::Args),
+    /// Build the release archive, the Debian package, the wheels and the npm packages; install and use them
     Dist(dist::Args),
     /// Package every published crate and compile it from its package
     Package,
@@ -160,6 +163,7 @@ fn main() -> ExitCode {
         Command::Wheel(args) => wheel::wheel(&args),
         Command::Deb(args) => deb::deb(&args),
         Command::Cross(args) => cross::cross(&args),
+        Command::Npm(args) => npm::run(&args),
         Command::Dist(args) => dist::run(&args),
         Command::Package => package::run(),
         Command::Drivers => drivers::run(),

@@ -134,6 +134,7 @@ pub fn all(summary: &mut Summary, nextest: Option<&[PathBuf]>) {
         });
     });
     summary.tests("the Debian package, installed, started, upgraded", || Ok(deb::test()));
+    summary.step("the npm package with the binary, installed and used", crate::npm::test);
     summary.step("alert rules, Dockerfile, unit", contrib::check);
     summary.step("bill of materials", sbom::test);
     summary.tests("the wheel, installed and used", wheel::test);
