@@ -100,12 +100,11 @@ async function prismaMigrate(t) {
   Object.assign(app.env, {
     CHECKPOINT_DISABLE: "1",
     PRISMA_SCHEMA_ENGINE_BINARY: "/bin/false",
-    PRISMA_QUERY_ENGINE_LIBRARY: "/bin/false",
   });
   app.write(
     "prisma/schema.prisma",
-    `generator client {\n provider = "prisma-client-js"\n engineType = "client"\n output = "../client"\n}
-    datasource db {\n provider = "postgresql"\n url = "postgres://unused"\n}\nmodel Order {\n id Int @id\n}\n`,
+    `generator client {\n provider = "prisma-client-js"\n output = "../client"\n}
+    datasource db {\n provider = "postgresql"\n}\nmodel Order {\n id Int @id\n}\n`,
   );
   await app.run("prisma", "generate");
   // A stand-in for Prisma's native engine, which is not on npm and sends a migration as one query. A reset runs it again.

@@ -1,6 +1,8 @@
 const assert = require("node:assert/strict");
 const { test } = require("node:test");
-const { application, block, deliveredKeys } = require("./recipes.js");
+const { application, block, blocks, deliveredKeys } = require("./recipes.js");
+
+const DATABASE = "storage/development.sqlite3";
 
 const FILES = {
   "bin/rails": `#!/usr/bin/env ruby
@@ -11,7 +13,7 @@ const FILES = {
   Rakefile: 'require_relative "config/application"\nRails.application.load_tasks',
   "config.ru": "",
   "config/environment.rb": 'require_relative "application"\nRails.application.initialize!',
-  "config/database.yml": `development: { adapter: sqlite3, database: shop.db, timeout: 5000 }
+  "config/database.yml": `development: { adapter: sqlite3, database: ${DATABASE}, timeout: 5000 }
 test: { adapter: sqlite3, database: test.db, timeout: 5000 }`,
   "app/models/application_record.rb": "class ApplicationRecord < ActiveRecord::Base; self.abstract_class = true; end",
   "db/migrate/20250101000000_create_orders.rb": `class CreateOrders < ActiveRecord::Migration[6.1]
@@ -37,7 +39,7 @@ const CHANGE = `class RelaxTotal < ActiveRecord::Migration[6.1]
   def change = change_column_null(:orders, :total, true)
 end`;
 
-const TAKES_THE_LOCK = `Order.transaction { Order.count; abort "no lock" if system("sqlite3", "shop.db", "BEGIN IMMEDIATE") }`;
+const TAKES_THE_LOCK = `Order.transaction { Order.count; abort "no lock" if system("sqlite3", "${DATABASE}", "BEGIN IMMEDIATE") }`;
 
 async function lifeCycle(t, format) {
   const app = application(t);
@@ -53,22 +55,21 @@ async function lifeCycle(t, format) {
     end`,
   );
   await app.run("chmod", "+x", "bin/rails");
-  const recipes = [
-    "app/models/outbox.rb",
-    "app/models/order.rb",
-    "test/test_helper.rb",
-    "config/initializers/sqlite.rb",
-  ];
-  if (format === "ruby") recipes.push("config/initializers/litepost.rb");
-  for (const name of recipes) app.write(name, block("rails", name));
+  await app.shell("rm litepost.toml && mkdir storage");
+  // In the page's order, as a reader follows it.
+  for (const { language, name, text } of blocks("rails")) {
+    if (language === "sh" && name !== "load") await app.shell(text);
+    if (language === "ruby" && !(format === "sql" && name.endsWith("litepost.rb"))) app.write(name, text);
+  }
+  assert.match(app.read("events.jsonl"), /"total":4999/);
+  if (format === "ruby") assert.doesNotMatch(app.read("db/schema.rb"), /litepost/);
 
-  await app.shell(block("rails", "migration"));
-  await rails("runner", `Order.create!(total: 4999); ${TAKES_THE_LOCK}`);
+  await rails("runner", `Order.create!(total: 2); ${TAKES_THE_LOCK}`);
   // Rails rebuilds the table for this change, while an event is pending.
   app.write("db/migrate/20260102000000_relax_total.rb", CHANGE);
   await rails("db:migrate");
   await rails("runner", "Order.create!(total: nil)");
-  assert.deepEqual(await deliveredKeys(app), ["1", "2"]);
+  assert.deepEqual(await deliveredKeys(app), ["1", "2", "3"]);
 
   // The first run loads the dump into the test databases; the second parallel run truncates them.
   for (const workers of ["1", "2", "2"]) {
@@ -76,7 +77,7 @@ async function lifeCycle(t, format) {
     assert.match(await rails("test"), /4 runs, \d+ assertions, 0 failures, 0 errors/);
   }
 
-  await app.shell("rm shop.db* events.jsonl*");
+  await app.shell(`rm ${DATABASE}* events.jsonl*`);
   await app.shell(block("rails", "load"));
   await rails("runner", "Order.create!(total: 1)");
   assert.deepEqual(await deliveredKeys(app), ["1"]);

@@ -7,12 +7,18 @@ const { insertStatement } = require("litepost");
 const { readEvents, reset } = require("litepost/testing");
 const { DRIVERS, ROOT, project } = require("../../clients/node/test/support.js");
 
+/** The named blocks of a how-to page, in its order. */
+function blocks(page) {
+  const markdown = fs.readFileSync(path.join(ROOT, `docs/how-to/${page}.md`), "utf8");
+  const matches = [...markdown.matchAll(/^```(\w+) (\S+)\n(.*?)^```$/gms)];
+  return matches.map(([, language, name, text]) => ({ language, name, text }));
+}
+
 /** The block of a how-to page whose fence names `name`. */
 function block(page, name) {
-  const text = fs.readFileSync(path.join(ROOT, `docs/how-to/${page}.md`), "utf8");
-  const found = [...text.matchAll(/^```\w+ (\S+)\n(.*?)^```$/gms)].find((match) => match[1] === name);
+  const found = blocks(page).find((each) => each.name === name);
   assert.ok(found, `${page}.md has no block named ${name}`);
-  return found[2];
+  return found.text;
 }
 
 /** Runs a JavaScript block of the Node.js page with the given variables. */
@@ -64,4 +70,4 @@ async function deliveredKeys(app) {
   return (await app.deliver()).map((event) => event.key).sort();
 }
 
-module.exports = { DRIVERS, ROOT, application, block, checkTransactions, deliveredKeys, snippet };
+module.exports = { DRIVERS, ROOT, application, block, blocks, checkTransactions, deliveredKeys, snippet };
