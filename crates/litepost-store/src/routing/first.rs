@@ -65,7 +65,7 @@ fn held_topics(
 ) -> Result<Vec<String>, StoreError> {
     let mut found = Vec::new();
     for (at, route) in history.open().filter(|(_, route)| route.routing.statements_only == heir.statements_only) {
-        let lost = topics::lost(&route.routing, wanted);
+        let lost = history.lost(&at.destination, wanted);
         if topics::overlap(&lost, &topics::patterns(&heir.topics)) {
             match gains::require_movable(store, (&LaneView::load(store, at)?, route), (history, wanted)) {
                 Err(StoreError::Refused { .. }) => found.extend(lost),

@@ -43,13 +43,12 @@ impl<'a> Sources<'a> {
         let mut found =
             Self { history, others: Vec::new(), unrouted: SeqRanges::default(), unchecked_after: Seq(i64::MAX) };
         for (at, route) in history.open().filter(|(at, _)| at.destination != routing.destination) {
+            if topics::overlap(gained, &history.lost(&at.destination, wanted)) {
+                require_movable(store, (&LaneView::load(store, at)?, route), (history, wanted))?;
+            }
             if topics::overlap(gained, &topics::patterns(&route.routing.topics)) {
                 let next = Configured::find(wanted, &at.destination).map(|next| &next.routing);
-                let lane = LaneView::load(store, at)?;
-                if next.is_none() {
-                    require_movable(store, (&lane, route), (history, wanted))?;
-                }
-                found.others.push(Other { route, lane, next });
+                found.others.push(Other { route, lane: LaneView::load(store, at)?, next });
             }
         }
         if store.can_set_aside()? {
@@ -88,15 +87,15 @@ impl<'a> Sources<'a> {
     }
 }
 
-/// Fails if a topic moves away from a lane that holds a key, or has a pending replay of the topic. Dead letters and replays
-/// belong to their destination, so they cannot follow, and the later events would overtake them.
+/// Fails if a topic moves, in one change or in two, from a lane that holds a key or has a pending replay of the topic. Dead
+/// letters and replays belong to their destination, so they cannot follow, and the later events would overtake them.
 pub(super) fn require_movable(
     store: &dyn RouteState,
     (lane, route): (&LaneView<'_>, &Route),
     (history, wanted): (&History, &[Configured]),
 ) -> Result<(), StoreError> {
     let name = route.destination();
-    let lost = topics::lost(&route.routing, wanted);
+    let lost = history.lost(name, wanted);
     let mut gained = Vec::new();
     for next in wanted.iter().map(|next| &next.routing).filter(|next| next.destination != name) {
         if next.statements_only == route.routing.statements_only {

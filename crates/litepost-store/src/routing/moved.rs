@@ -166,7 +166,7 @@ pub fn predecessors(
         if routes.is_empty() || lane.map_or(kept.is_some(), |at| !at.has_ledger) {
             continue;
         }
-        let own = history.of(successor).filter(|route| name != successor && route.forgotten.is_none());
+        let own = history.of_present(successor).filter(|_| name != successor);
         let filters = own.map(|route| route.routing.clone()).collect();
         let end = end.unwrap_or((i64::MAX, 0));
         let start = history.of(name).filter_map(|route| route.forgotten).filter(|earlier| *earlier < end).max();

@@ -10,7 +10,7 @@ use litepost_core::{Event, HeaderFilter, Ordering, Seq, SeqRanges, Split, TopicF
 use serde::{Deserialize, Serialize};
 
 use super::ranges::{gapless_end, top, up_to};
-use super::{BAD_SETTING, LanePosition, RouteState, number, set};
+use super::{BAD_SETTING, Configured, LanePosition, RouteState, number, set, topics};
 use crate::StoreError;
 use crate::lanes::Routing;
 
@@ -202,7 +202,7 @@ pub fn filter(store: &dyn RouteState, destination: &str, lane: u32) -> Result<Op
 /// Whether the destination has taken the event or will; `None` if it has recorded no filter.
 pub fn has_taken(store: &dyn RouteState, destination: &str, event: &Event) -> Result<Option<bool>, StoreError> {
     let history = History::load(store)?;
-    let is_recorded = history.of(destination).next().is_some();
+    let is_recorded = history.of_present(destination).next().is_some();
     Ok(is_recorded.then(|| history.is_taken_by(destination, event)))
 }
 
@@ -298,6 +298,16 @@ impl History {
         self.recorded.iter().filter(move |route| route.destination() == destination)
     }
 
+    /// As [`History::of`], without the routes of a forgotten destination that had the same name.
+    pub(super) fn of_present(&self, destination: &str) -> impl Iterator<Item = &Route> {
+        self.of(destination).filter(|route| route.forgotten.is_none())
+    }
+
+    /// The patterns that a destination has given up, or gives up in `wanted`.
+    pub(super) fn lost(&self, destination: &str, wanted: &[Configured]) -> Vec<String> {
+        self.of_present(destination).flat_map(|route| topics::lost(&route.routing, wanted)).collect()
+    }
+
     /// The routes that are in force, recorded or assumed.
     pub(super) fn in_force(&self) -> impl Iterator<Item = &Route> {
         self.recorded.iter().filter(|route| route.through.is_none()).chain(&self.assumed)
@@ -334,7 +344,7 @@ impl History {
 
     /// Whether this destination took the event.
     pub(super) fn is_taken_by(&self, destination: &str, event: &Event) -> bool {
-        self.of(destination).any(|route| route.took(event))
+        self.of_present(destination).any(|route| route.took(event))
     }
 
     /// The position after which some destination takes every event whose topic and type satisfy `takes`, in all lanes and
