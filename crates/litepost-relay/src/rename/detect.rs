@@ -134,9 +134,10 @@ impl Detector {
         if known.candidates.is_empty() {
             return Ok(None);
         }
-        let own = self.rows(&known, &self.name, known.epoch).await?;
-        if own.iter().any(|row| known.splits.contains(&row.generation)) {
-            return Ok(None);
+        for epoch in (1..=known.epoch).rev() {
+            if self.rows(&known, &self.name, epoch).await?.iter().any(|row| known.splits.contains(&row.generation)) {
+                return Ok(None);
+            }
         }
         for old in &known.candidates {
             if self.would_repeat(&known, old).await? {
