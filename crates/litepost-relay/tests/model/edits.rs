@@ -3,7 +3,7 @@
 use litepost_core::Ordering;
 use litepost_relay::relay::{Drained, RunReport};
 
-use crate::layout::{Destination, Presence, place, slot_of};
+use crate::layout::{Destination, Presence, is_sql, place};
 use crate::plan::Step;
 use crate::world::World;
 
@@ -55,13 +55,14 @@ fn may_replace(world: &World<'_>, from: usize, to: usize) -> bool {
 
 fn gain(world: &mut World<'_>, slot: usize, topic: usize, starts_now: bool) {
     let destination = &mut world.layout.0[slot];
-    match destination.presence {
-        Presence::Absent | Presence::Forgotten => *destination = Destination { starts_now, ..Destination::default() },
-        Presence::Configured | Presence::Removed => {}
+    let is_new = matches!(destination.presence, Presence::Absent | Presence::Forgotten);
+    if is_new {
+        *destination = Destination { starts_now, ..Destination::default() };
     }
     destination.presence = Presence::Configured;
     destination.topics.insert(topic);
-    world.oracle.gain(&world.layout, slot, topic);
+    // A new destination receives every stored event.
+    world.oracle.gain(&world.layout, slot, topic, is_new && world.plan.retain);
 }
 
 fn give_up(world: &mut World<'_>, slot: usize, topic: usize, heir: Option<usize>) {
@@ -69,9 +70,13 @@ fn give_up(world: &mut World<'_>, slot: usize, topic: usize, heir: Option<usize>
     world.layout.0[slot].confirmed.remove(&topic);
     // One that returns may still have the topic, so that it gains nothing.
     let gainer = heir.filter(|heir| world.layout.0[*heir].presence != Presence::Removed);
+    let is_first = |heir: &usize| !world.oracle.has_offered(*heir, topic) && !world.layout.0[*heir].starts_now;
+    let moved =
+        gainer.filter(is_first).filter(|heir| is_sql(*heir) == is_sql(slot)).map(|heir| (place(slot), place(heir)));
     if let Some(heir) = heir {
         gain(world, heir, topic, false);
     }
+    world.oracle.holds.gain(topic, moved);
     world.oracle.give_up(&world.layout, slot, topic, gainer);
 }
 
@@ -95,7 +100,8 @@ pub(crate) fn withdraw_refused_splits(world: &mut World<'_>, report: &RunReport)
     for lane in &report.lanes {
         if matches!(&lane.drained, Drained::Failed { error } if is_refusal(error)) {
             let split = world.read(|state| state.split(&lane.destination));
-            let destination = &mut world.layout.0[slot_of(&lane.destination)];
+            let slot = world.layout.slot_of(&lane.destination);
+            let destination = &mut world.layout.0[slot];
             destination.extra_lanes = split.lanes - 1 - u32::from(split.priority_lane().is_some());
             destination.ordering = split.ordering;
             destination.priority = crate::plan::TOPICS.iter().position(|topic| split.priority.matches(topic));

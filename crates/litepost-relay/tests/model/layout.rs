@@ -30,11 +30,6 @@ pub(crate) fn twin(slot: usize) -> Option<usize> {
     matches!(slot, 3 | 4).then(|| 7 - slot)
 }
 
-/// The destination with this full name, also after a rename.
-pub(crate) fn slot_of(name: &str) -> usize {
-    name["shop.d".len()..][..1].parse().unwrap()
-}
-
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Presence {
     #[default]
@@ -56,7 +51,6 @@ pub(crate) struct Destination {
     pub(crate) extra_lanes: u32,
     pub(crate) ordering: Ordering,
     pub(crate) priority: Option<usize>,
-    pub(crate) renames: u32,
 }
 
 impl Destination {
@@ -70,12 +64,35 @@ impl Destination {
     }
 }
 
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Layout(pub(crate) [Destination; SLOTS + 1]);
+/// The destinations, and for each the number in its name and how often that name was changed.
+#[derive(Clone, Debug)]
+pub(crate) struct Layout(pub(crate) [Destination; SLOTS + 1], [(usize, u32); SLOTS + 1]);
 
 impl Layout {
+    pub(crate) fn new() -> Self {
+        Self(Default::default(), std::array::from_fn(|slot| (slot, 0)))
+    }
+
     pub(crate) fn name(&self, slot: usize) -> String {
-        format!("shop.d{slot}r{}", self.0[slot].renames)
+        format!("shop.d{}r{}", self.1[slot].0, self.1[slot].1)
+    }
+
+    /// The destination with this full name, also after a rename.
+    pub(crate) fn slot_of(&self, name: &str) -> usize {
+        let number: usize = name["shop.d".len()..][..1].parse().unwrap();
+        self.1.iter().position(|name| name.0 == number).unwrap()
+    }
+
+    pub(crate) fn rename(&mut self, slot: usize) {
+        self.1[slot].1 += 1;
+    }
+
+    /// Gives a destination that was never configured the name of a forgotten one that had another receiver.
+    pub(crate) fn reuse_name(&mut self, slot: usize) {
+        let forgotten = self.with(Presence::Forgotten).into_iter().find(|other| place(*other) != place(slot));
+        if let Some(forgotten) = forgotten.filter(|_| self.0[slot].presence == Presence::Absent) {
+            self.1.swap(slot, forgotten);
+        }
     }
 
     pub(crate) fn with(&self, presence: Presence) -> Vec<usize> {
@@ -118,12 +135,16 @@ impl Layout {
             let start = if destination.starts_now { "now" } else { "earliest" };
             writeln!(
                 text,
-                "[app.shop.{section}.d{slot}r{}]\ntype = '{kind}'\n{list} = {topics:?}\nconnection.path = 'place{}.db'\n\
+                "[app.shop.{section}.{}]\ntype = '{kind}'\n{list} = {topics:?}\nconnection.path = 'place{}.db'\n\
                  start = '{start}'\nlanes = {}\nordering = '{}'\n{}",
-                destination.renames,
+                &self.name(slot)["shop.".len()..],
                 place(slot),
                 1 + destination.extra_lanes,
-                if (slot, destination.ordering) == (KEYED, Ordering::Key) { "keyed" } else { destination.ordering.as_str() },
+                if (slot, destination.ordering) == (KEYED, Ordering::Key) {
+                    "keyed"
+                } else {
+                    destination.ordering.as_str()
+                },
                 destination.priority.map(|topic| format!("priority = ['{}']", TOPICS[topic])).unwrap_or_default()
             )
             .unwrap();

@@ -7,6 +7,7 @@
 
 mod edits;
 mod failover;
+mod holds;
 mod layout;
 mod observe;
 mod operators;

@@ -7,7 +7,7 @@ use litepost_store::locate::{State, locate};
 use litepost_store::status::{self, DestinationStatus};
 use litepost_store::{clock, verify};
 
-use crate::layout::{Presence, RESCUE, place, slot_of};
+use crate::layout::{Presence, RESCUE, place};
 use crate::oracle::Seen;
 use crate::outbox::{id_of, number_of};
 use crate::plan::Kind;
@@ -29,13 +29,10 @@ pub(crate) fn routing(world: &World<'_>) -> Vec<Routing> {
     destinations.into_iter().map(|destination| of(&destination.name, destination.pipeline)).collect()
 }
 
-fn at(letter: &DeadSummary) -> (usize, usize) {
-    (place(slot_of(&letter.destination)), number_of(&letter.id))
-}
-
 /// Tells the model which events have been dead letters, and returns the open ones.
 pub(crate) fn note_dead_letters(world: &mut World<'_>) -> Vec<(usize, usize)> {
     let letters = world.read(|state| state.dead_letters(&DeadFilter::default()));
+    let at = |letter: &DeadSummary| (place(world.layout.slot_of(&letter.destination)), number_of(&letter.id));
     world.oracle.ever_dead.extend(letters.iter().map(at));
     letters.iter().filter(|letter| letter.replayed_at.is_none()).map(at).collect()
 }
@@ -57,7 +54,7 @@ pub(crate) fn everything(world: &mut World<'_>) -> Seen {
     let state = reader.snapshot().unwrap();
     for (number, event) in world.oracle.events.iter().enumerate() {
         for fate in locate(&*state, &id_of(number), &routing, |_, _| ()).unwrap().destinations {
-            let at = (place(slot_of(&fate.destination)), number);
+            let at = (place(world.layout.slot_of(&fate.destination)), number);
             match fate.state {
                 _ if event.kind == Kind::Later && is_blocked(&fate.state) => drop(seen.scheduled.insert(at)),
                 State::Delivered { routed: true, .. } => {
@@ -80,10 +77,11 @@ pub(crate) fn everything(world: &mut World<'_>) -> Seen {
 pub(crate) fn check_reports(world: &mut World<'_>) {
     let seen = everything(world);
     world.oracle.check_arrivals(&seen.received);
+    world.oracle.holds.check(&world.oracle, &seen.received);
     let problems = verify::verify(&*world.store).unwrap().problems;
     assert!(problems.is_empty(), "verify: {problems:?}");
     for status in status(world).iter().filter(|status| world.is_confirmed && status.pending == 0) {
-        world.oracle.check_claims(&seen, Some(slot_of(&status.destination)));
+        world.oracle.check_claims(&seen, Some(world.layout.slot_of(&status.destination)));
     }
 }
 
@@ -91,7 +89,7 @@ pub(crate) fn check_reports(world: &mut World<'_>) {
 pub(crate) fn is_idle(world: &mut World<'_>) -> bool {
     let scheduled = everything(world).scheduled;
     status(world).iter().all(|status| {
-        let slot = slot_of(&status.destination);
+        let slot = world.layout.slot_of(&status.destination);
         let later = scheduled.iter().filter(|(at, _)| *at == place(slot)).count();
         world.layout.0[slot].presence != Presence::Configured
             || (status.dead == 0

@@ -14,7 +14,7 @@ use litepost_store::{StoreError, clock};
 
 use crate::layout::{Presence, is_sql, place, twin};
 use crate::outbox::{key_of, number_of};
-use crate::plan::{KEYS, Step, TOPICS};
+use crate::plan::{KEYS, SLOTS, Step, TOPICS};
 use crate::relays::{Background, runtime};
 use crate::world::World;
 use crate::{failover, observe};
@@ -40,6 +40,7 @@ fn open_letters(world: &World<'_>, slot: usize) -> DeadFilter {
 /// Takes the step if it is a command.
 pub(crate) fn operate(world: &mut World<'_>, step: Step) {
     observe::note_dead_letters(world);
+    note_releases(world, step);
     let layout = world.layout.clone();
     let (name, key) = (|slot| layout.name(slot), |key| Scope::Key(key_of(key)));
     match step {
@@ -92,6 +93,17 @@ pub(crate) fn operate(world: &mut World<'_>, step: Step) {
     }
 }
 
+fn note_releases(world: &mut World<'_>, step: Step) {
+    use Step::{AcceptLoss, Edit, FastForward, ReapplyLost, Replay, Resume, Skip};
+    match step {
+        Resume => (0..SLOTS).for_each(|slot| world.oracle.release(slot)),
+        Skip(slot, _) | Replay(slot) | Edit(slot) | FastForward(slot) | AcceptLoss(slot) | ReapplyLost(slot) => {
+            world.oracle.release(slot);
+        }
+        _ => {}
+    }
+}
+
 /// Whether the destination has a place of its own, and its configuration is in effect.
 fn is_alone_and_running(world: &World<'_>, slot: usize) -> bool {
     world.is_confirmed && twin(slot).is_none() && world.layout.0[slot].presence == Presence::Configured
@@ -139,6 +151,7 @@ pub(crate) fn release_everything(world: &mut World<'_>) {
     for slot in world.layout.with(Presence::Configured).into_iter().filter(|slot| places.contains(&place(*slot))) {
         operate(world, Step::Replay(slot));
     }
+    note_releases(world, Step::Resume);
     resume(world);
 }
 
@@ -165,6 +178,7 @@ pub(crate) fn skip_refused_replays(world: &World<'_>, report: &RunReport) {
 
 /// Discards the dead letters of a destination, and purges them.
 fn discard(world: &mut World<'_>, slot: usize) {
+    world.oracle.release(slot);
     let letters = open_letters(world, slot);
     let discarded = unless_refused(operator(world).discard(&letters));
     for letter in discarded.unwrap_or_default() {
@@ -180,7 +194,7 @@ fn give_new_name(world: &mut World<'_>, slot: usize) {
     }
     world.relays.drain(..).for_each(Background::stop);
     let from = world.layout.name(slot);
-    world.layout.0[slot].renames += 1;
+    world.layout.rename(slot);
     let file = world.config().files().remove(0);
     let (to, _) = file.routes.iter().find(|(to, _)| *to.name == world.layout.name(slot)).unwrap();
     runtime().block_on(rename(&mut operator(world), &file, &from, to, false)).unwrap();

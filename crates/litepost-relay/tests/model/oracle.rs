@@ -4,8 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::layout::{Layout, Presence, RESCUE, is_sql, place};
-use crate::plan::Kind;
+use crate::holds::Holds;
+use crate::layout::{KEYED, Layout, Presence, RESCUE, is_sql, place};
+use crate::plan::{KEYS, Kind, OnReject, Plan};
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Written {
@@ -79,9 +80,30 @@ pub(crate) struct Oracle {
     pub(crate) may_repeat: bool,
     /// Whether a failover has lost delivery state.
     pub(crate) may_stop: bool,
+    pub(crate) holds: Holds,
 }
 
 impl Oracle {
+    pub(crate) fn new(plan: &Plan) -> Self {
+        Self { holds: Holds::new(plan.on_reject == OnReject::Hold), ..Self::default() }
+    }
+
+    /// An operator's command may have released the destination's held keys.
+    pub(crate) fn release(&mut self, slot: usize) {
+        self.holds.release(place(slot), self.events.len());
+    }
+
+    pub(crate) fn has_offered(&self, slot: usize, topic: usize) -> bool {
+        self.offered.contains(&(place(slot), topic))
+    }
+
+    /// Events with the same result keep their order at the place. `None` if the event has no order there.
+    pub(crate) fn line(&self, place: usize, event: usize) -> Option<(usize, Option<usize>)> {
+        let Written { topic, key, .. } = self.events[event];
+        let is_unordered = self.unordered.contains(&place) || (place == KEYED && key == KEYS);
+        (!is_unordered).then_some((key, (key == KEYS || self.by_topic.contains(&place)).then_some(topic)))
+    }
+
     pub(crate) fn write(&mut self, layout: &Layout, topic: usize, key: usize, kind: Kind) {
         let is_duplicate = kind == Kind::Duplicate && self.events.iter().any(|e| (e.topic, e.kind) == (topic, kind));
         let (event, exists) = (self.events.len(), kind != Kind::RolledBack && !is_duplicate);
@@ -110,9 +132,11 @@ impl Oracle {
         self.given_up.extend(events.map(|(number, _)| (place(slot), number)));
     }
 
-    /// The destination has been given the topic. It is owed the events of that topic that no destination was ever given.
-    pub(crate) fn gain(&mut self, layout: &Layout, slot: usize, topic: usize) {
-        let is_first = self.offered.iter().all(|(_, offered)| *offered != topic);
+    /// The destination has been given the topic. It is owed the events of that topic that no destination was ever given,
+    /// or with `gets_all`, every one.
+    pub(crate) fn gain(&mut self, layout: &Layout, slot: usize, topic: usize, gets_all: bool) {
+        let is_first = gets_all || self.offered.iter().all(|(_, offered)| *offered != topic);
+        self.holds.gain(topic, None);
         self.offered.insert((place(slot), topic));
         if !self.events.is_empty() || slot != place(slot) {
             self.by_topic.insert(place(slot));
@@ -120,9 +144,14 @@ impl Oracle {
         let is_owed = |claim: &&Claim| {
             is_first && self.events[claim.event].topic == topic && layout.0[slot].has_started(claim.event)
         };
-        let for_it = |claim: &Claim| Claim { holder: Holder::Destination(slot), is_firm: false, ..claim.clone() };
-        let owed: Vec<Claim> = self.claims.iter().filter(is_owed).map(for_it).collect();
-        self.claims.extend(owed);
+        let owed: BTreeSet<usize> = self.claims.iter().filter(is_owed).map(|claim| claim.event).collect();
+        let holder = Holder::Destination(slot);
+        self.claims.extend(owed.into_iter().map(|event| Claim {
+            event,
+            holder,
+            earlier: BTreeSet::new(),
+            is_firm: false,
+        }));
     }
 
     /// The destination no longer takes the topic. `heir` gained it in the same change.
@@ -202,12 +231,9 @@ impl Oracle {
                     assert!(self.may_repeat && !is_sql(place), "repeated: {number} at {place}: {received:?}");
                     continue;
                 }
-                let has_key = event.key < crate::plan::KEYS;
-                let is_unordered = self.unordered.contains(&place) || (place == crate::layout::KEYED && !has_key);
-                if event.kind == Kind::Soon || is_replay || is_unordered {
+                let Some(line) = self.line(place, number).filter(|_| event.kind != Kind::Soon && !is_replay) else {
                     continue;
-                }
-                let line = (event.key, (!has_key || self.by_topic.contains(&place)).then_some(event.topic));
+                };
                 let before = newest.insert(line, number);
                 assert!(before < Some(number), "reordered: {number} after {before:?} at {place}: {received:?}");
             }

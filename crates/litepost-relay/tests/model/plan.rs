@@ -88,6 +88,8 @@ pub(crate) enum Step {
     Rename(usize),
     Forget(usize),
     // Configuration
+    /// When the destination is added, it will have the name of a forgotten one.
+    ReuseName(usize),
     Add(usize, usize),
     AddFromNow(usize, usize),
     Drop(usize, usize),
@@ -150,7 +152,36 @@ impl Plan {
             }
         }
         let on_reject = choice.one_of(&[OnReject::Retry, OnReject::Retry, OnReject::DeadLetter, OnReject::Hold]);
-        Self { retain: choice.below(3) == 0, format_1: choice.below(8) == 0, on_reject, steps }
+        let plan = Self { retain: choice.below(3) == 0, format_1: choice.below(8) == 0, on_reject, steps };
+        if seed % 4 == 3 { plan.with_moves(&mut choice) } else { plan }
+    }
+
+    /// Replaces the first half of the steps with a topic that passes through several destinations.
+    fn with_moves(mut self, choice: &mut Choice) -> Self {
+        use Step::{Add, Crash, Drain, Forget, Move, Pause, Prune, Reject, Remove, Repair, Replace, ReuseName, Write};
+        choice.slots = choice.one_of(&[[0, 1, 2], [3, 4, 5], [3, 4, 5]]).to_vec();
+        let mut from = choice.slot();
+        let mut steps = vec![Add(from, 0), Add(choice.one_of(&[0, 3]), 1), Drain];
+        for _ in 0..2 + choice.below(2) {
+            let (to, key) = (choice.slot_besides(from), choice.below(KEYS));
+            let writes =
+                [Write(0, key, Kind::Plain), Write(0, key, Kind::Plain), Write(0, choice.below(KEYS), Kind::Plain)];
+            steps.push(choice.one_of(&[Reject(from, key), Reject(from, key), Pause(from), Repair, Repair]));
+            steps.extend(writes);
+            steps.extend([choice.one_of(&[Drain, Drain, Crash]), choice.one_of(&[Prune, Repair]), ReuseName(to)]);
+            let other = choice.slot_besides(from);
+            steps.extend(choice.one_of::<&[Step]>(&[
+                &[Move(from, to, 0)],
+                &[Move(from, to, 0), Drain],
+                &[Replace(from, to), Drain, Forget(from)],
+                &[Remove(from), Forget(from), ReuseName(other), Add(other, 2), Drain, Add(to, 0)],
+            ]));
+            from = to;
+        }
+        self.steps.splice(..self.steps.len() / 2, steps);
+        self.on_reject = choice.one_of(&[self.on_reject, OnReject::Hold]);
+        self.retain = choice.below(2) == 0;
+        self
     }
 }
 
@@ -171,6 +202,11 @@ impl Choice {
 
     fn slot(&mut self) -> usize {
         self.one_of(&self.slots.clone())
+    }
+
+    fn slot_besides(&mut self, slot: usize) -> usize {
+        let others: Vec<usize> = self.slots.iter().copied().filter(|other| *other != slot).collect();
+        self.one_of(&others)
     }
 
     fn topic(&mut self) -> usize {

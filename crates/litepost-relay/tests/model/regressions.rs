@@ -117,3 +117,22 @@ fn a_failover_that_loses_a_dead_letter_neither_loses_its_event_nor_repeats_the_o
     let steps = [&[Add(3, 0), Drain, Reject(3, 0)][..], &writes, &[Step::Failover(true), Repair]].concat();
     check(&Plan { on_reject: crate::plan::OnReject::DeadLetter, ..Plan::of(&steps) });
 }
+
+#[test]
+fn a_reused_name_has_not_received_the_events_of_the_forgotten_destination() {
+    let forgotten = [Add(0, 0), Add(3, 1), Write(0, 0, Plain), Drain, Step::Remove(0), Forget(0)];
+    check(&Plan { retain: true, ..Plan::of(&[&forgotten[..], &[Step::ReuseName(1), Add(1, 2), Drain]].concat()) });
+}
+
+#[test]
+fn a_held_key_keeps_its_order_when_its_table_moves_in_two_changes() {
+    let held = [Add(3, 0), Add(4, 1), Reject(3, 0), Write(0, 0, Plain), Write(0, 0, Plain), Drain, Repair];
+    let steps = [&held[..], &[Step::Drop(3, 0), Drain, Add(4, 0), Drain]].concat();
+    check(&Plan { on_reject: crate::plan::OnReject::Hold, ..Plan::of(&steps) });
+}
+
+#[test]
+fn a_successor_is_not_taken_for_a_rename_after_an_adoption() {
+    let both = [Add(4, 0), Add(3, 1), Write(0, 0, Plain), Write(1, 0, Plain), Drain];
+    check_steps(&[&both[..], &[Step::Adopt, Replace(4, 3), Write(0, 0, Plain)]].concat());
+}

@@ -12,7 +12,7 @@ use litepost_store::operations::{Operator, Who};
 use litepost_store::{Reader, Snapshot, Store, StoreError, clock};
 use tempfile::TempDir;
 
-use crate::layout::{Layout, Presence, RESCUE, place, slot_of};
+use crate::layout::{Layout, Presence, RESCUE, place};
 use crate::oracle::Oracle;
 use crate::outbox::{MOMENT_MS, Outbox, key_of};
 use crate::places::Places;
@@ -44,8 +44,8 @@ impl<'a> World<'a> {
         Self {
             relays: Vec::new(),
             plan,
-            layout: Layout::default(),
-            oracle: Oracle::default(),
+            layout: Layout::new(),
+            oracle: Oracle::new(plan),
             places: Places::new(folder.path()),
             reader: store.reader().unwrap().into(),
             operator: Operator::open(&*store, Who::default()).unwrap().into(),
@@ -69,6 +69,7 @@ impl<'a> World<'a> {
         self.take(Step::Migrate);
         self.take(Step::Repair);
         std::thread::sleep(Duration::from_millis((self.due_at - clock::wall().0).max(0).unsigned_abs()));
+        self.replay_in_order();
         self.deliver_everything();
         for slot in self.layout.with(Presence::Removed) {
             if !operators::forget(&mut self, slot) {
@@ -139,6 +140,7 @@ impl<'a> World<'a> {
             Step::Slow(slot) => self.places.state(slot).is_slow = true,
             Step::LoseAnswer(slot) => (self.places.state(slot).loses_answer, self.oracle.may_repeat) = (true, true),
             Step::Repair => self.places.repair(),
+            Step::ReuseName(slot) => self.layout.reuse_name(slot),
             _ => {
                 edits::edit(self, step);
                 operators::operate(self, step);
@@ -179,7 +181,8 @@ impl<'a> World<'a> {
         let mut config = self.config().relay();
         let max_attempts = (self.plan.on_reject != OnReject::Retry).then_some(1);
         for destination in &mut config.sources[0].destinations {
-            destination.factory = self.places.factory(slot_of(&destination.name), destination.factory.clone());
+            destination.factory =
+                self.places.factory(self.layout.slot_of(&destination.name), destination.factory.clone());
             destination.pace = None;
             let pipeline = &mut destination.pipeline;
             pipeline.retry = RetryPolicy { first_ms: 30, cap_ms: 30, max_attempts, ..RetryPolicy::default() };
@@ -210,6 +213,16 @@ impl<'a> World<'a> {
             let destination = &mut self.layout.0[slot];
             destination.confirmed = destination.topics.clone();
             destination.registered_at.get_or_insert(self.oracle.events.len());
+        }
+    }
+
+    /// Delivers the dead letters that hold a key, while their order is still checked.
+    fn replay_in_order(&mut self) {
+        if self.plan.on_reject == OnReject::Hold && !observe::note_dead_letters(self).is_empty() {
+            for slot in self.layout.with(Presence::Configured) {
+                (0..KEYS).for_each(|key| self.take(Step::ReplayInOrder(slot, key)));
+            }
+            self.drain();
         }
     }
 
