@@ -200,7 +200,10 @@ async fn a_ledger_that_has_moved_says_under_whose_hand() {
 /// Its settlement in the outbox file takes a moment, and a line may have waited for long: neither may be applied again.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_applied_out_of_order_is_forgotten_when_it_is_settled_and_old() {
-    for (target, factory) in targets() {
+    for start in [Target::sqlite, Target::libsql, Target::postgres, Target::mariadb] {
+        let target = start();
+        target.sql(STOCK);
+        let factory = factory(&target, "");
         let mut sink = connect(&factory, &context(0, Lane::ONLY, 9, &[])).await.unwrap();
         for seq in [5, 6, 7, 8] {
             assert_eq!(deliver(&mut sink, DeliveryOrder::OutOfOrder, seq, true).await, Outcome::Delivered);
