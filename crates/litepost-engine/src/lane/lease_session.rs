@@ -160,10 +160,7 @@ impl<'a> LeaseSession<'a> {
                     action => self.start(action),
                 }
             };
-            // A stop or an outage from before this lease stays in the outbox until the destination has answered.
-            if self.opening.is_none() || !matches!(self.pipeline.health(), Health::Closed) {
-                self.notices.health(self.lease, self.pipeline.health());
-            }
+            self.notices.health(self.lease, self.pipeline.health(), self.opening.is_some());
             if self.task.until_idle && self.stop_at.is_none() {
                 match self.has_drained().await {
                     Ok(false) => {}

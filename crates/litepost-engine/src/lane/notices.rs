@@ -79,8 +79,10 @@ impl Notices {
         }
     }
 
-    pub(super) fn health(&mut self, lease: &Lease, health: &Health) {
+    pub(super) fn health(&mut self, lease: &Lease, health: &Health, is_connecting: bool) {
         match health {
+            // A stop or an outage from before this lease stays in the outbox until the destination has answered.
+            Health::Closed if is_connecting => {}
             Health::Closed => self.working(lease),
             Health::Open { error, .. } | Health::HalfOpen { error } => self.unavailable(lease, error),
             Health::Stalled { expected, found } => {
