@@ -32,7 +32,6 @@ pub(crate) use self::aside::restore;
 pub(crate) use self::events::{each_envelope, envelope, hashes};
 pub(crate) use self::lease::wishes;
 pub(crate) use self::load::{count_blocked, decisions, former, load, scheduled, settled, split, state_name};
-pub(crate) use self::routes::rename_routes;
 pub(crate) use self::settle::block;
 use crate::PostgresStore;
 use crate::db::{Columns as _, Db};

@@ -34,7 +34,7 @@ use litepost_core::{Event, Seq};
 
 pub use self::change::{FilterChange, Routed, check_routing, filter_change, needs_ledger, set_routing, unfinished};
 pub use self::ending::{
-    SettledByLanes, after_reinstating, after_rewind, close, disown, lost_after, note_interrupted, restarts,
+    SettledByLanes, after_reinstating, after_rewind, close, disown, lost_after, note_interrupted, rename, restarts,
     with_new_lanes,
 };
 pub use self::lane::blocked_events;
@@ -43,7 +43,7 @@ pub use self::moved::{Predecessor, is_taking_over, predecessors};
 pub(crate) use self::ranges::settled;
 pub use self::replicas::{effective_retention, has_event_destination};
 pub(crate) use self::routes::last_change;
-pub use self::routes::{Era, after_rename, filter, first_era, has_taken, routes_version};
+pub use self::routes::{Era, filter, first_era, has_taken, routes_version};
 pub use self::state::{Envelope, EnvelopeVisitor, Kinds, LanePosition, RouteState, Transaction};
 pub use self::unrouted::{Checked, check_upto, count_in_log, retention, set_retention, tend};
 use crate::StoreError;

@@ -76,17 +76,6 @@ pub(crate) fn restore(tx: &Connection, dead_id: i64) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Gives the routing history of `from` to `to`, replacing any that `to` has.
-pub(crate) fn rename_routes(tx: &Connection, from: &str, to: &str) -> Result<(), StoreError> {
-    const OF: &str = "rtrim(name, '0123456789') = 'routes:' || ?1 || ':'";
-    let doing = "renaming the routing history";
-    tx.execute(&format!("DELETE FROM main.litepost_meta WHERE {OF}"), [to]).doing(doing)?;
-    let moved =
-        format!("UPDATE main.litepost_meta SET name = 'routes:' || ?2 || substr(name, 8 + length(?1)) WHERE {OF}");
-    tx.execute(&moved, [from, to]).doing(doing)?;
-    routing::after_rename(&Routes(tx))
-}
-
 /// See [`routing::is_taking_over`].
 pub fn is_taking_over(connection: &Connection, old: &str, successor: &Routing, last: Seq) -> Result<bool, StoreError> {
     routing::is_taking_over(&Routes(connection), old, successor, last)

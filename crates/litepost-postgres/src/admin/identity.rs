@@ -2,10 +2,10 @@
 
 use litepost_core::Seq;
 use litepost_store::admin::IdentityAdmin;
-use litepost_store::{StoreError, lineage};
+use litepost_store::{StoreError, lineage, routing};
 
 use crate::snapshot::{DESTINATION_TABLES, EVENTS, PostgresSnapshot};
-use crate::{identity, lanes, log};
+use crate::{identity, log};
 
 const RENAMING: &str = "renaming a destination";
 const NEW_EPOCH: &str = "starting a new epoch";
@@ -45,7 +45,7 @@ impl IdentityAdmin for PostgresSnapshot<'_> {
             log::only_for!()
         );
         self.run(RENAMING, &replays, &[&from, &to])?;
-        lanes::rename_routes(&self.tx, from, to)?;
+        routing::rename(&*self.tx, from, to)?;
         Ok(rows)
     }
 

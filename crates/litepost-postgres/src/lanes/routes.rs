@@ -4,7 +4,7 @@ use litepost_core::pipeline::{BlockedLine, LaneState};
 use litepost_core::{Line, Millis, Seq, SeqRanges};
 use litepost_store::lanes::CursorRow;
 use litepost_store::operations::Who;
-use litepost_store::routing::{self, EnvelopeVisitor, Kinds, LanePosition, RouteState, Transaction};
+use litepost_store::routing::{EnvelopeVisitor, Kinds, LanePosition, RouteState, Transaction};
 use litepost_store::{StoreError, clock};
 use serde_json::Value as Json;
 use tokio_postgres::Row;
@@ -19,15 +19,6 @@ const WRITING: &str = "applying a routing change";
 
 /// Rows that one statement reads or writes.
 const PAGE: u16 = 10_000;
-
-/// Gives the routing history of `from` to `to`, replacing any that `to` has.
-pub(crate) fn rename_routes(db: &Db, from: &str, to: &str) -> Result<(), StoreError> {
-    const OF: &str = "rtrim(name, '0123456789') = 'routes:' || $1 || ':'";
-    db.execute(WRITING, &format!("DELETE FROM litepost_meta WHERE {OF}"), &[&to])?;
-    let moved = format!("UPDATE litepost_meta SET name = 'routes:' || $2 || substr(name, 8 + length($1)) WHERE {OF}");
-    db.execute(WRITING, &moved, &[&from, &to])?;
-    routing::after_rename(db)
-}
 
 fn exists(db: &Db, sql: &str, params: Params<'_>) -> Result<bool, StoreError> {
     Ok(db.value(READING, &format!("SELECT EXISTS ({sql})"), params)?.unwrap_or(false))

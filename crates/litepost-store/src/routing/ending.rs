@@ -2,13 +2,15 @@
 //!
 //! These functions run in the caller's transaction, while nobody delivers to the destination.
 
+use std::ops::ControlFlow;
+
 use litepost_core::{Millis, Seq, SeqRanges, Split};
 
 use super::lane::LaneView;
 use super::queue::Plan;
 use super::ranges::{common, gapless_end, top, up_to, without};
 use super::routes::{self, History, Route};
-use super::{BAD_SETTING, RouteState, aside_upto, envelope, number, oldest_stored, set, unrouted};
+use super::{BAD_SETTING, RouteState, aside_upto, each_event, envelope, number, oldest_stored, set, unrouted};
 use crate::StoreError;
 
 /// Ends the open route of a lane that has settled `through`, and deletes its routes that apply to no stored event.
@@ -52,6 +54,29 @@ pub fn disown(store: &dyn RouteState, destination: &str) -> Result<(), StoreErro
     let end =
         if has_ledger { (number(store, "epoch")?, store.load_lane(destination, 0)?.1.generation) } else { (0, 0) };
     update_all(store, destination, |route| route.forgotten = route.forgotten.or(Some(end)))
+}
+
+/// Gives the routes of `from` to `to`. Those of a forgotten destination named `to` stay, unless they describe a ledger: the
+/// rename replaces that, so it is refused while the ledger is the only proof that a stored statement was applied.
+pub fn rename(store: &dyn RouteState, from: &str, to: &str) -> Result<(), StoreError> {
+    let forgotten = routes::take(store, to)?.into_iter().filter(|route| route.forgotten.is_some());
+    let (sql, kept): (Vec<Route>, Vec<Route>) = forgotten.partition(|route| route.routing.statements_only);
+    let last = sql.iter().filter_map(|route| route.through.as_ref().map(top)).max().unwrap_or_default();
+    each_event(store, Seq::ZERO, last, |envelope| {
+        let event = envelope.event();
+        if !sql.iter().any(|route| route.took(&event)) {
+            return Ok(ControlFlow::Continue(()));
+        }
+        Err(StoreError::Refused {
+            message: format!("{to} is the name of a forgotten destination whose statements are still stored"),
+            way_out: "choose another name, or wait until they are pruned",
+        })
+    })?;
+    for route in kept.into_iter().chain(routes::take(store, from)?) {
+        routes::update(store, (to, route.lane), |routes| routes.push(route))?;
+    }
+    unrouted::check_again(store, Seq::ZERO)?;
+    routes::touch(store)
 }
 
 /// What the lanes of a destination have settled, before and after they are replaced.

@@ -179,6 +179,11 @@ fn name(destination: &str, lane: u32) -> String {
     format!("routes:{destination}:{lane}")
 }
 
+fn split_name(name: &str) -> Result<(&str, u32), StoreError> {
+    let (destination, lane) = name["routes:".len()..].rsplit_once(':').ok_or(BAD_SETTING)?;
+    Ok((destination, lane.parse().map_err(|_| BAD_SETTING)?))
+}
+
 fn parse(destination: &str, lane: u32, text: &str) -> Result<Vec<Route>, StoreError> {
     let stored: Vec<Stored> = serde_json::from_str(text).map_err(|_| BAD_SETTING)?;
     stored.into_iter().map(|route| Route::parse(destination, lane, route).ok_or(BAD_SETTING)).collect()
@@ -187,6 +192,19 @@ fn parse(destination: &str, lane: u32, text: &str) -> Result<Vec<Route>, StoreEr
 /// The routes of one lane, oldest first.
 fn of_lane(store: &dyn RouteState, destination: &str, lane: u32) -> Result<Vec<Route>, StoreError> {
     store.setting(&name(destination, lane))?.map_or(Ok(Vec::new()), |text| parse(destination, lane, &text))
+}
+
+/// Deletes the routes of a destination and returns them, each lane's in order.
+pub(super) fn take(store: &dyn RouteState, destination: &str) -> Result<Vec<Route>, StoreError> {
+    let mut taken = Vec::new();
+    for (name, text) in store.route_settings()? {
+        let (owner, lane) = split_name(&name)?;
+        if owner == destination {
+            taken.extend(parse(owner, lane, &text)?);
+            store.delete_setting(&name)?;
+        }
+    }
+    Ok(taken)
 }
 
 /// The route that a lane applies now, if it has recorded one.
@@ -237,12 +255,6 @@ pub(super) fn save(store: &dyn RouteState, route: &Route) -> Result<(), StoreErr
     })
 }
 
-/// Has all events checked again, after a store has given one destination's routes to another.
-pub fn after_rename(store: &dyn RouteState) -> Result<(), StoreError> {
-    super::unrouted::check_again(store, Seq::ZERO)?;
-    touch(store)
-}
-
 /// All lanes and their routes, including the routes of forgotten destinations.
 pub(super) struct History {
     pub(super) lanes: Vec<LanePosition>,
@@ -255,8 +267,8 @@ impl History {
     pub(super) fn load(store: &dyn RouteState) -> Result<Self, StoreError> {
         let (lanes, mut recorded) = (store.lane_positions()?, Vec::new());
         for (name, text) in store.route_settings()? {
-            let (destination, lane) = name["routes:".len()..].rsplit_once(':').ok_or(BAD_SETTING)?;
-            recorded.extend(parse(destination, lane.parse().map_err(|_| BAD_SETTING)?, &text)?);
+            let (destination, lane) = split_name(&name)?;
+            recorded.extend(parse(destination, lane, &text)?);
         }
         // A lane that is gone takes nothing more, even if its route was not closed.
         recorded.retain(|route| route.through.is_some() || lanes.iter().any(|at| at.is_lane_of(route)));

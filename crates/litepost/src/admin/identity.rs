@@ -4,7 +4,7 @@ use std::path::Path;
 
 use litepost_core::Seq;
 use litepost_store::admin::IdentityAdmin;
-use litepost_store::lineage;
+use litepost_store::{lineage, routing};
 
 use super::SqliteTx;
 use crate::aside::{self, Routes};
@@ -42,7 +42,7 @@ impl IdentityAdmin for SqliteTx<'_> {
             );
             self.run(RENAMING, &sql, [from, to])?;
         }
-        aside::rename_routes(self.connection, from, to)?;
+        routing::rename(&Routes(self.connection), from, to)?;
         Ok(rows)
     }
 
