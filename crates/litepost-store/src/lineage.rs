@@ -175,7 +175,7 @@ pub fn end_term(store: &dyn RouteState, head: Seq, is_failover: bool) -> Result<
     save(store, "first_token", &first_token).map(|()| first_token)
 }
 
-fn state_name(store: &dyn RouteState, destination: &str) -> Result<String, StoreError> {
+pub(crate) fn state_name(store: &dyn RouteState, destination: &str) -> Result<String, StoreError> {
     Ok(store.setting(&format!("state_name:{destination}"))?.unwrap_or_else(|| destination.to_owned()))
 }
 

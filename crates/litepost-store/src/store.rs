@@ -24,6 +24,11 @@ pub trait Store: Debug + Send + Sync {
 
     /// Connects for the checks in [`crate::routing`] that write nothing.
     fn route_state(&self) -> Result<Box<dyn crate::routing::RouteState>, StoreError>;
+
+    /// As [`Store::route_state`], for writing too.
+    fn writable_route_state(&self) -> Result<Box<dyn crate::routing::RouteState>, StoreError> {
+        self.route_state()
+    }
 }
 
 impl dyn Store + '_ {

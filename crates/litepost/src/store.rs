@@ -56,4 +56,8 @@ impl Store for SqliteStore {
     fn route_state(&self) -> Result<Box<dyn RouteState>, StoreError> {
         Ok(Box::new(Routes(connection::open(&self.path, Access::ReadOnly)?)))
     }
+
+    fn writable_route_state(&self) -> Result<Box<dyn RouteState>, StoreError> {
+        Ok(Box::new(Routes(connection::open(&self.path, Access::ReadWrite)?)))
+    }
 }

@@ -267,7 +267,7 @@ fn words(state: &State) -> String {
             time(next_attempt.0),
             why(error)
         ),
-        State::Purged => "became a dead letter, which was purged".into(),
+        State::Purged => "became a dead letter, which was purged or belongs to its table's previous destination".into(),
         State::FastForwarded => "passed by a fast-forward; it may not have been sent".into(),
         State::PossiblyLost => "possibly lost: the destination has lost data since this event was settled".into(),
         State::Delivered { routed, receipt } => {

@@ -189,6 +189,40 @@ fn a_reused_name_has_nothing_of_the_forgotten_destination() {
 }
 
 #[test]
+fn a_rename_cannot_replace_the_ledger_of_a_forgotten_destination() {
+    let place = shop("");
+    configure_all(&place, "x:copy:t y:copy:u");
+    write(&place, &[("t", "k", 1), ("u", "k", 2)]);
+    settle(&place);
+    configure_all(&place, "y:copy:ut");
+    settle(&place);
+    place.good(&["forget", "shop.x"]);
+    configure_all(&place, "x:copy:ut");
+    assert!(place.bad(1, &["rename", "shop.y", "shop.x"]).contains("name of a forgotten destination"));
+    configure_all(&place, "y:copy:u z:copy:t");
+    settle(&place);
+    assert_eq!(numbers(&place, "copy.db").len(), 2);
+}
+
+#[test]
+fn a_successor_does_not_call_a_skipped_dead_letter_delivered() {
+    let place = shop("");
+    configure_all(&place, "x:copy:tu");
+    run(&place);
+    write(&place, &[("t", "k", 1), ("t", "j", 2)]);
+    place.good(&["skip", "shop.x", "1"]);
+    settle(&place);
+    for (before, after) in [("x:copy:u", "y:copy:t"), ("x:copy:u y:copy:v", "z:copy:t")] {
+        configure_all(&place, &format!("{before} {after}"));
+        run(&place);
+        let name = format!("shop.{}", &after[..1]);
+        assert!(place.litepost(&["where", "1"]).says(&format!("{name}: became a dead letter")));
+        assert!(place.litepost(&["where", "2"]).says(&format!("{name}: delivered")));
+    }
+    assert_eq!(numbers(&place, "copy.db"), [2]);
+}
+
+#[test]
 fn forget_reapplies_after_an_earlier_move() {
     let steps =
         ["y:copy:ut", "y:copy:u z:copy:t", "!y:copy:u w:copy:t", "forget shop.z --reapply", "y:copy:u w:copy:t"];

@@ -11,7 +11,7 @@ use litepost::locate::Routing;
 use litepost_core::{Event, Seq, Unavailable, UnavailableKind};
 use litepost_store::clock;
 use litepost_store::ledger::LaneHistory;
-use litepost_store::routing::{Predecessor, predecessors};
+use litepost_store::routing::{Predecessor, predecessors, undelivered};
 
 use crate::sink::{LedgerOf, LedgerRow, SinkContext, SinkFactory};
 use crate::stores::Location;
@@ -109,6 +109,7 @@ impl Moved {
         }
         let mut applied = Vec::new();
         for other in self.known.iter_mut().flatten() {
+            let before = applied.len();
             for (at, event) in events.iter().enumerate() {
                 let (lane, undecided) = (other.predecessor.settled_in(event), other.predecessor.may_take(event));
                 let unsettled = other.predecessor.unsettled_in(event);
@@ -125,6 +126,12 @@ impl Moved {
                 } else if undecided && other.rows.as_ref().is_some_and(|rows| !rows.is_empty()) {
                     return Ok(Err(other.predecessor.destination().to_owned()));
                 }
+            }
+            let skipped: Vec<Seq> = applied[before..].iter().map(|at| events[*at].seq).collect();
+            if !skipped.is_empty() && !other.predecessor.is_forgotten() {
+                let (outbox, to) = (self.outbox.clone(), Arc::clone(&self.context.destination));
+                let from = other.predecessor.destination().to_owned();
+                in_outbox(move || undelivered::inherit(&*outbox.store(), &from, &to, &skipped)).await?;
             }
         }
         applied.sort_unstable();

@@ -3,13 +3,15 @@
 //! The positions are ranges in `litepost_meta`, so every format has them. They are stored under the destination's state name,
 //! which a rename keeps.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use litepost_core::{Seq, SeqRanges, Unavailable};
 
 use super::ranges::{common, up_to};
 use super::{BAD_SETTING, RouteState};
-use crate::{Snapshot, StoreError};
+use crate::lineage::state_name;
+use crate::{Snapshot, Store, StoreError};
 
 /// The positions that share one setting for purged events, which bounds its size.
 const POSITIONS_PER_SETTING: i64 = 1_024;
@@ -20,7 +22,7 @@ pub const HAS_LOST_DATA: &str = "has lost data";
 /// Why a settled event does not count as delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Undelivered {
-    /// It became a dead letter, which was purged. Recorded one event at a time.
+    /// It became a dead letter, which was purged or belongs to the previous destination of its table. Recorded one event at a time.
     Purged,
     /// A fast-forward passed it.
     FastForwarded,
@@ -76,6 +78,37 @@ pub fn record(
     let mut ranges = read(store, &setting)?;
     ranges.insert_range(*events.start(), *events.end());
     store.save_setting(&setting, &ranges.to_text(usize::MAX))
+}
+
+/// Records those of `skipped` that `from` did not deliver. `to` has taken their table over, and skips what `from` has settled.
+pub fn inherit(store: &dyn Store, from: &str, to: &str, skipped: &[Seq]) -> Result<(), StoreError> {
+    let (Some(first), Some(last)) = (skipped.iter().min(), skipped.iter().max()) else { return Ok(()) };
+    let routes = store.route_state()?;
+    let (name, mut settings, mut found) = (state_name(&*routes, from)?, BTreeMap::new(), Vec::new());
+    for (&seq, why) in skipped.iter().flat_map(|seq| Undelivered::ALL.map(|why| (seq, why))) {
+        let setting = why.setting(&name, seq);
+        if !settings.contains_key(&setting) {
+            settings.insert(setting.clone(), read(&*routes, &setting)?);
+        }
+        found.extend(settings[&setting].contains(seq).then_some((seq, why)));
+    }
+    let dead: BTreeSet<Seq> = routes.dead_positions(Some(from), first.prev(), *last)?.into_iter().collect();
+    drop(routes);
+    store.read(|state| {
+        for &seq in skipped.iter().filter(|seq| dead.contains(seq)) {
+            let is_dead =
+                state.dead_letters_at(from, seq)?.last().is_some_and(|letter| letter.replayed_as != Some(seq));
+            found.extend(is_dead.then_some((seq, Undelivered::Purged)));
+        }
+        Ok(())
+    })?;
+    if found.is_empty() {
+        return Ok(());
+    }
+    let routes = store.writable_route_state()?;
+    let (tx, name) = (routes.begin_write("recording skipped dead letters")?, state_name(&*routes, to)?);
+    found.into_iter().try_for_each(|(seq, why)| record(&*routes, &name, why, seq..=seq))?;
+    tx.commit()
 }
 
 /// Deletes the records from `first` on, because those events will be read again.

@@ -206,7 +206,7 @@ fn standing(word: &str) -> (&'static str, &str) {
         "dead" => ("bad", "dead letter"),
         "replayed" => ("good", "dead letter, replayed"),
         "discarded" => ("", "dead letter, discarded"),
-        "purged" => ("", "dead letter, purged"),
+        "purged" => ("", "dead letter, purged or kept by a previous destination"),
         "fast_forwarded" => ("", "fast-forwarded; may not have been sent"),
         "possibly_lost" => ("bad", "possibly lost; the destination has lost data"),
         "elsewhere" => ("", "a replay for another destination"),
