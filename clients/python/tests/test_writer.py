@@ -97,7 +97,8 @@ def deliver(
         )
     for event, hint in zip(events, table.pop("unconfirmed", [{"active": True}] * len(events) * old), strict=False):
         event["headers"]["sqloutbox-unconfirmed"] = hint
-    lines = [b"", json.dumps({"batch": 1, "parts": [["origin", len(events)]], "events": events}).encode() + b"\n"]
+    batch = json.dumps({"batch": 1, "parts": [["origin", len(events)]], "events": events}).encode() + b"\n"
+    lines = [b"", *[batch] * table.pop("attempts", 1)]
     options = {"db_dir": str(folder), "tables": {"t": {"dedupe": "outbox_seq" if inject else "none", **table}}}
     answers: list[Any] = []
 
@@ -105,7 +106,7 @@ def deliver(
         return lines.pop()
 
     asyncio.run(WriterServer(writer).converse({"destination": "a.r", "options": options}, receive, answers.append))
-    return answers[1]["outcomes"]
+    return answers[-1]["outcomes"]
 
 
 def kill_after(writer: Writer, rows: int, *batch: Any, **options: Any) -> None:
@@ -608,3 +609,12 @@ def test_other_dialects_take_the_test_statements(tmp_path, request, server):
         assert writer.column() == [7, 8, 1, 2]
         for sql in (INSERT, ASSIGN, DELETE):
             assert writer.execute(effect_of(sql).probe)["rows_affected"] == 0
+
+
+@pytest.mark.parametrize("locked_call", range(1, 7))
+def test_an_outage_during_a_takeover_repeats_nothing(tmp_path: Path, writer: Writer, locked_call: int) -> None:
+    filled_by_sqloutbox(writer, {1: "a", 2: "b"})
+    locked = {"ok": False, "error": "database is locked"}
+    writer.before = lambda stmts: len(writer.calls) == locked_call and [locked] * len(stmts)
+    assert deliver(tmp_path, writer, ["a", "b", "c"], old=True, attempts=2) == [OK] * 3
+    assert writer.column() == ["a", "b", "c"]

@@ -158,7 +158,6 @@ class Numbers:
             await self._target.rule_out_outage(error_of(result))
         highest = integers(result)
         has_column = bool(result.get("ok")) or not _MISSING.search(summary(error_of(result)))
-        self._tables[name] = _Table(has_column, bool(highest), time.monotonic())
         if not has_column:
             self._warn(f"rows of {name} are sent without outbox_seq, so a crash can repeat them: {error_of(result)}")
         elif highest:
@@ -167,6 +166,9 @@ class Numbers:
         elif name not in self._added and not self._journal.counter(name).high:
             self._warn(f"cannot read the highest outbox_seq of {name}: write_batch returns no rows for a SELECT")
             self._seed(name, int(time.time()) - _EPOCH)
+        # The next batch reloads the counters, and does not examine this table again.
+        self._journal.record([])
+        self._tables[name] = _Table(has_column, bool(highest), time.monotonic())
 
     async def _check_room(self, name: str, table: str) -> None:
         """Gives up the current range of numbers if another host has used the next ones."""
