@@ -203,7 +203,7 @@ pub fn used(wheel: &Path) -> Result<()> {
     done
 }
 
-/// The README's quick start, then the longer way, each in a folder of its own with nothing else in reach.
+/// The quick start, then the longer way, each in a folder of its own with nothing else in reach.
 fn journeys(clean: &Path, folder: &Path) -> Result<()> {
     let start = root().join("examples/quickstart");
     let (shop, longer) = (folder.join("quickstart"), folder.join("longer"));
