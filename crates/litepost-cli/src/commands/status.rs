@@ -5,9 +5,13 @@
 pub(super) mod stuck;
 
 use clap::Args;
+use litepost::connection::{self, Access};
 use litepost::sqloutbox::StuckReason;
 use litepost_relay::config::Purpose;
+use litepost_relay::stores::Location;
+use litepost_replicate::changes;
 use litepost_store::status::Condition;
+use serde::Serialize;
 
 use self::stuck::StuckRow;
 use super::import::unimported::{self, Unimported};
@@ -42,6 +46,20 @@ pub(crate) struct Status {
     json: bool,
 }
 
+/// Change events that a relay has yet to append to an outbox.
+#[derive(Serialize)]
+struct UnfinishedCapture {
+    database: String,
+    summary: String,
+}
+
+/// A file that cannot be read is reported with its destinations.
+fn unfinished_capture(location: &Location) -> Vec<UnfinishedCapture> {
+    let connection = location.file().and_then(|path| connection::open(path, Access::ReadOnly).ok());
+    let work = connection.and_then(|connection| changes::unfinished(&connection).ok()).unwrap_or_default();
+    work.into_iter().map(|summary| UnfinishedCapture { database: location.to_string(), summary }).collect()
+}
+
 /// Shows it.
 pub(crate) fn run(command: &Status) -> Result<(), Failure> {
     let mut place = command.place.load_as_sqloutbox(Purpose::Look)?;
@@ -52,6 +70,7 @@ pub(crate) fn run(command: &Status) -> Result<(), Failure> {
     let mut files = place.files();
     files.dedup();
     let unimported: Vec<Unimported> = files.iter().flat_map(unimported::find).collect();
+    let capture: Vec<UnfinishedCapture> = files.iter().flat_map(unfinished_capture).collect();
     for lost in stuck.iter().filter(|stuck| stuck.row.reason == StuckReason::Lost) {
         let database = lost.database.display().to_string();
         for row in rows.iter_mut().filter(|row| row.outboxes.iter().any(|outbox| outbox.database == database)) {
@@ -72,10 +91,13 @@ pub(crate) fn run(command: &Status) -> Result<(), Failure> {
         if !unimported.is_empty() {
             all["unimported"] = serde_json::json!(unimported);
         }
+        if !capture.is_empty() {
+            all["unfinished_capture"] = serde_json::json!(capture);
+        }
         output::json(&all)?;
     } else {
         standing::find_holds(&mut rows)?;
-        tell(&rows, &unserved, &aside, &stuck, &unimported)?;
+        tell(&rows, &unserved, &aside, &stuck, &unimported, &capture)?;
     }
     for path in place.unreadable() {
         report::error(&format!("{} cannot be read", path.display()), "see `litepost verify`");
@@ -89,6 +111,7 @@ fn tell(
     aside: &[SetAside],
     stuck: &[StuckRow],
     unimported: &[Unimported],
+    capture: &[UnfinishedCapture],
 ) -> Result<(), Failure> {
     let mut out = Out::new();
     if rows.is_empty() {
@@ -116,6 +139,9 @@ fn tell(
     }
     for table in unimported {
         out.line(format_args!("\n{}", table.line()))?;
+    }
+    for UnfinishedCapture { database, summary } in capture {
+        out.line(format_args!("\n{database}: {}; a running relay continues it", output::harmless(summary)))?;
     }
     out.flush()
 }

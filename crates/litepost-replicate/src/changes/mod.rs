@@ -12,7 +12,7 @@ use litepost::StoreError;
 use litepost::schema::SchemaState;
 use rusqlite::Connection;
 
-use crate::Error;
+use crate::{Error, catalog};
 use plan::Plan;
 
 /// The tables that one app captures in a database.
@@ -97,6 +97,45 @@ pub fn remove(connection: &mut Connection) -> Result<Vec<String>, Error> {
     let removed = Plan::remove_all(&transaction)?.execute(&transaction)?.removed;
     transaction.commit()?;
     Ok(removed)
+}
+
+/// Describes the events that a relay has yet to append: snapshots, and notices of interrupted capture. Only reads.
+pub fn unfinished(connection: &Connection) -> Result<Vec<String>, Error> {
+    let _snapshot = connection.is_autocommit().then(|| connection.unchecked_transaction()).transpose()?;
+    if !connection.table_exists(Some("main"), "litepost_meta")? {
+        return Ok(Vec::new());
+    }
+    let (records, mut work) = (state::records(connection)?, Vec::new());
+    if records.is_empty() {
+        return Ok(work);
+    }
+    let (catalog, triggers) = (catalog::read(connection)?, state::triggers(connection)?);
+    let (schema_rows, snapshots) = (state::schema_rows(connection)?, snapshot::unfinished(connection)?);
+    for (id, record) in records {
+        let fingerprint = catalog.table(&id).map(|table| state::fingerprint(table, &triggers));
+        let is_rebuilt = record.is_rebuilt(&id, &triggers, schema_rows.get(&id).copied());
+        if is_rebuilt || fingerprint != record.fingerprint {
+            work.push(format!("the capture of the table {id} is interrupted"));
+        } else if fingerprint.is_some() && snapshots.contains(&id) {
+            work.push(format!("the snapshot of the table {id} is unfinished"));
+        }
+    }
+    Ok(work)
+}
+
+/// Fails while there is [`unfinished`] work, which a cutover would abandon.
+pub fn require_finished(connection: &Connection) -> Result<(), Error> {
+    let work = unfinished(connection)?;
+    if work.is_empty() {
+        return Ok(());
+    }
+    Err(Error::Refused {
+        message: format!("the cutover would lose change events: {}", work.join("; ")),
+        hint:
+            "wait until `litepost status` no longer reports this, or run `litepost run --until-idle`; request any snapshot that \
+               its log advises, and then cut over; `litepost migrate --remove-changes` gives these events up"
+                .to_owned(),
+    })
 }
 
 /// Keeps the triggers of a declaration up to date while the application migrates.

@@ -124,10 +124,12 @@ impl Facts<'_> {
                 .map(|trigger| trigger.sql.as_str())
                 .collect();
         let seal = triggers::seal(&id);
-        let ends_with_seal = own.pop_if(|last| *last == seal).is_some();
+        own.pop_if(|last| *last == seal);
         let is_new = record.is_none() && own.is_empty() && self.goal == Goal::Apply;
         let is_recorded = record.as_ref().is_some_and(|record| record.app == app || self.goal == Goal::Restore);
-        let Record { columns: before, fingerprint, schema_row, is_sealed, .. } = record.unwrap_or_default();
+        let (record, present_row) = (record.unwrap_or_default(), self.schema_rows.get(&id).copied());
+        let is_rebuilt = record.is_rebuilt(&id, &self.triggers, present_row);
+        let Record { columns: before, fingerprint, is_sealed, .. } = record;
 
         let found = self.table(&captured.name, report);
         let Some((table, columns)) = found.and_then(|table| Some((table, columns(table, captured, &before, report)?)))
@@ -150,8 +152,6 @@ impl Facts<'_> {
             ));
         }
         let mut statements = Capture { stream, table, columns: &columns, is_utf16: self.is_utf16 }.triggers(&id);
-        let present_row = self.schema_rows.get(&id).copied();
-        let is_rebuilt = (is_sealed && !ends_with_seal) || (schema_row.is_some() && present_row > schema_row);
         let is_intact = !is_rebuilt && fingerprint == Some(state::fingerprint(table, &self.triggers));
         if is_intact && (self.goal == Goal::Restore || (is_recorded && is_sealed && own == statements)) {
             return None;

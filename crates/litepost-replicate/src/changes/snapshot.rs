@@ -82,6 +82,7 @@ impl KeyValue {
 pub fn request(connection: &mut Connection, name: &str) -> Result<(), Error> {
     let catalog = catalog::read(connection)?;
     let (transaction, id) = (litepost::write_lock::begin(connection)?, name.to_ascii_lowercase());
+    litepost::export::require_open(&transaction)?;
     let fingerprint = state::records(&transaction)?.remove(&id).and_then(|record| record.fingerprint);
     let (Some(fingerprint), Some(table)) = (fingerprint, catalog.table(&id)) else {
         return Err(Error::Refused {

@@ -7,6 +7,7 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
+use super::triggers::{id_of, seal};
 use crate::catalog::{rows, text};
 use crate::table::Table;
 
@@ -24,6 +25,15 @@ pub(super) struct Record {
     /// Whether its triggers were followed by a seal. Those of the first releases were not.
     #[serde(default)]
     pub(super) is_sealed: bool,
+}
+
+impl Record {
+    /// Whether the table `id` was created again since. `schema_row` is its present entry in [`schema_rows`].
+    pub(super) fn is_rebuilt(&self, id: &str, triggers: &[Trigger], schema_row: Option<i64>) -> bool {
+        let last = triggers.iter().rfind(|trigger| id_of(&trigger.name) == Some(id));
+        (self.is_sealed && last.is_none_or(|last| last.sql != seal(id)))
+            || (self.schema_row.is_some() && schema_row > self.schema_row)
+    }
 }
 
 /// The records by table name in lower case. A damaged one counts as an interruption of capture.

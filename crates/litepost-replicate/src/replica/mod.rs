@@ -54,7 +54,7 @@ pub use self::verify::{Comparison, TableComparison};
 use crate::catalog::{self, Skipped};
 use crate::destination::{Address, Cutover, Owner, Target};
 use crate::table::Table;
-use crate::{Error, Options};
+use crate::{Error, Options, changes};
 
 /// The longest pause before a held replica tries again, so that it resumes soon after a row is corrected.
 const RETRY_WITHIN_MS: i64 = 5_000;
@@ -154,7 +154,7 @@ impl Replication {
                 name,
             });
         }
-        let migrates_outbox = !matches!(outbox, SchemaState::Current(_));
+        let migrates_outbox = needs_migration(&outbox);
         let notes =
             (outbox == SchemaState::Absent).then(|| OLD_SQLITE.to_owned()).into_iter().chain(plan.notes).collect();
         Ok(Plan { migrates_outbox, tables, skipped: shape.skipped, statements: plan.statements, notes })
@@ -164,7 +164,7 @@ impl Replication {
     pub fn prepare(&self) -> Result<Selection, Error> {
         let mut source = connection::open(&self.database, Access::ReadWrite)?;
         let selection = self.select(&source)?;
-        let is_created = schema::migrate(&mut source)?.from.is_none();
+        let is_created = needs_migration(&schema::version(&source)?) && schema::migrate(&mut source)?.from.is_none();
         schema::require_known(&source)?;
         schema::reformat(&source)?;
         // The trigger of an older version would refuse replication's events, and with them the application's writes.
@@ -244,6 +244,7 @@ impl Replication {
     pub fn cutover(&self, dry_run: bool) -> Result<Cutover, Error> {
         let source = self.open_started(if dry_run { Access::ReadOnly } else { Access::ReadWrite })?;
         fence::require_followed(&self.stored_shape(&source)?.skipped)?;
+        changes::require_finished(&source)?;
         if dry_run { self.hand_over(true) } else { fence::around(self, &source, || self.hand_over(false)) }
     }
 
@@ -253,6 +254,7 @@ impl Replication {
             capture::refresh(&source)?;
             lease::catch_up(self, &source)?;
             verify::require_equal(self, &source)?;
+            changes::require_finished(&source)?;
         }
         let mut target = self.connect(&source)?;
         let position = if dry_run { None } else { target.join()? };
@@ -383,4 +385,9 @@ pub fn remove(database: &Path, destination: &str) -> Result<bool, Error> {
     }
     tx.commit()?;
     Ok(existed)
+}
+
+/// A replica works with format 2. An upgrade would lock out the application's older library.
+fn needs_migration(outbox: &SchemaState) -> bool {
+    !matches!(outbox, SchemaState::Current(_) | SchemaState::Older(2..))
 }

@@ -13,6 +13,7 @@ use litepost_core::Seq;
 use litepost_postgres::{Import, PostgresStore};
 use litepost_relay::stores::Location;
 use litepost_replicate::destination::Address;
+use litepost_replicate::{Error, changes};
 use litepost_store::operations::{Operator, Scope, Who};
 use litepost_store::transfer::TransferredRow;
 use litepost_store::{StoreError, Value};
@@ -39,11 +40,16 @@ impl<'a> Move<'a> {
     pub(super) fn plan(source: &'a Path, target: &Address) -> Result<Option<Self>, Failure> {
         let Some(target) = outbox_in(target) else { return Ok(None) };
         let file = connection::open(source, Access::ReadOnly)?;
+        let is_closed = export::is_closed(&file)?;
+        // First, because a snapshot adds events.
+        if !is_closed {
+            changes::require_finished(&file)?;
+        }
         match export::has_events(&file) {
             Ok(false) | Err(StoreError::NotMigrated) => return Ok(None),
             answer => answer?,
         };
-        let (is_closed, newest) = (export::is_closed(&file)?, export::newest_event(&file)?);
+        let newest = export::newest_event(&file)?;
         let (identity, is_copy) =
             store::read(&Location::File(source.into()), |snapshot| Ok((snapshot.identity()?, snapshot.is_copy())))?;
         if is_copy {
@@ -96,10 +102,16 @@ impl<'a> Move<'a> {
         let mut file = connection::open(self.source, Access::ReadWrite)?;
         self.target.import(&self.origin, |import| {
             let export = Export::begin(&mut file)?;
+            if !self.is_closed {
+                changes::require_finished(export.connection()).map_err(|error| match error {
+                    Error::Store(error) => error,
+                    other => StoreError::Refused { message: other.to_string(), way_out: "run the command again" },
+                })?;
+            }
             if export::newest_event(export.connection())? > self.newest {
                 return Err(StoreError::Refused {
-                    message: "the application wrote an event during the cutover, so the outbox was not moved".into(),
-                    way_out: "stop the application, and run the command again",
+                    message: "an event was written during the cutover, so the outbox was not moved".into(),
+                    way_out: "stop the application, request no snapshot, and run the command again",
                 });
             }
             export::each_row(export.connection(), replicas, &mut |table, row| {
