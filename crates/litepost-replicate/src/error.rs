@@ -52,7 +52,8 @@ impl Error {
             Self::Source(_) | Self::Target(_) => "",
             Self::Spool(_) => "free some space in the temporary directory, or set TMPDIR",
             Self::Unfit { .. } => {
-                "correct the row, or set the column's type with --type or `types`; replication then resumes; --dry-run lists all such values"
+                "correct the row, or change the column's type: in the target if the application created the table, otherwise \
+                 with --type or `types`; replication then resumes; --dry-run lists all such values"
             }
             Self::Refused { hint, .. } => hint,
         }

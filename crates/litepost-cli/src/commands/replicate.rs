@@ -100,10 +100,10 @@ pub(crate) struct Replicate {
     /// Discard the --tables, --exclude, --type and --round of earlier runs, and use only those given now
     #[arg(long, requires = "database", conflicts_with_all = ["action", "repair"], help_heading = SELECTION)]
     new_selection: bool,
-    /// Replace the rows of target tables that litepost did not create, or that were cut over
+    /// Replace the rows of target tables that litepost did not create; after a cutover, let --type and --repair do so
     #[arg(long, requires = "database", help_heading = SELECTION)]
     overwrite: bool,
-    /// Drop target tables and columns that the source has dropped
+    /// Drop the tables and columns that the source has dropped, unless the application created the target's table
     #[arg(long, requires = "database", help_heading = SELECTION)]
     drop_removed: bool,
     /// Compare the target with the source

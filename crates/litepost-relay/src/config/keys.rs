@@ -319,7 +319,7 @@ keys! {
         #[default = "false"]
         #[scope = Own]
         overwrite: bool,
-        /// Drops a table or column in the target when the source drops it.
+        /// Drops a table that litepost created, or a column of one, when the source drops it.
         #[default = "false"]
         #[scope = Own]
         drop_removed: bool,

@@ -279,7 +279,7 @@ fn complete(mut layout: Layout, map: &TypeMap<'_>) -> Result<Layout, Error> {
         if names.iter().any(|name| engine.same_column(name, &column.name)) {
             continue;
         }
-        if (map.schema.drop_removed || column.name == ROWID_COLUMN)
+        if ((map.schema.drop_removed && layout.record.created) || column.name == ROWID_COLUMN)
             && layout.record.types.remove(&column.name).is_some()
         {
             layout.dropped.push(column.name.clone());

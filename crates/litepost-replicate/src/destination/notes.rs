@@ -29,7 +29,8 @@ pub(super) fn at_start(layouts: &Layouts, engine: &Engine, schema: &Schema) -> V
 
 /// The notes that still matter at the cutover.
 pub(super) fn lasting(layouts: &Layouts, engine: &Engine, schema: &Schema) -> Vec<String> {
-    const STALE: &str = "the target keeps its old data; drop it there, or replicate with --drop-removed";
+    const STALE: &str =
+        "the target keeps its old data; drop it there, or use --drop-removed if litepost created the table";
     let history = |name| format!("table {name} is not copied, because it lists the migrations of the target's schema");
     let mut notes: Vec<String> = layouts.histories.iter().map(history).collect();
     notes.extend(layouts.obsolete.iter().map(|name| format!("table {name} is no longer in the source, but {STALE}")));

@@ -109,7 +109,8 @@ pub(super) fn judge(tables: &[(String, Holder)], schema: &Schema) -> (Vec<Refusa
         return (refusals, others.into_iter().chain(filled).map(|note| note + "; the rows are replaced").collect());
     }
     let hint = if others.is_some() {
-        "use another database or schema, or leave these tables out; drop them only if nothing uses them any more"
+        "use another database or schema, or leave these tables out; drop them only if nothing uses them any more; \
+         if this file filled them before a --remove, see \"Remove a replica\" in the manual"
     } else {
         "if these are seed rows of a new schema, replace them with --overwrite; otherwise use another database, or leave these tables out"
     };

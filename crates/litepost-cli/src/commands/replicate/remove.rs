@@ -57,7 +57,10 @@ pub(super) fn run(command: &Replicate) -> Result<(), Failure> {
             out.line(format_args!("{database} has no replica {name}"))?;
         }
     }
-    dropped.iter().try_for_each(|file| out.line(format_args!("dropped litepost's tables from {}", file.display())))?;
+    for file in dropped {
+        out.line(format_args!("dropped litepost's tables from {}", file.display()))?;
+        out.line("to replicate again, use an empty database, or replace the target's rows with --overwrite")?;
+    }
     out.flush()
 }
 
