@@ -103,6 +103,7 @@ impl TypeMap<'_> {
             codec.unit.get_or_insert(Unit::Millis);
         }
         codec.ties_to_even = self.schema.is_django();
+        codec.is_django_decimal = codec.ties_to_even && family(&table.columns[at].declared) == Family::Decimal;
         codec
     }
 

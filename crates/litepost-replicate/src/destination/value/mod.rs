@@ -61,6 +61,8 @@ pub(super) struct Codec {
     pub(super) rounds: bool,
     /// Whether decimals are rounded half to even, as Django does when it reads them from SQLite.
     pub(super) ties_to_even: bool,
+    /// Whether the column is a Django `DecimalField`, whose floats Django reads with 15 digits.
+    pub(super) is_django_decimal: bool,
     pub(super) form: Option<KeyForm>,
     /// The labels of an enum.
     labels: Vec<String>,
@@ -92,6 +94,7 @@ impl Codec {
             detects_unit: false,
             rounds: false,
             ties_to_even: false,
+            is_django_decimal: false,
             form: None,
             labels: Vec::new(),
             element,
@@ -189,7 +192,7 @@ impl Codec {
             _ if !number.is_finite() => Err("the value is infinite".into()),
             // MySQL has no negative zero.
             Kind::Double | Kind::Single => Ok(Cell::Real(number + 0.0)),
-            Kind::Decimal(limits) => self.decimal(self.digits(number, limits.map(|(_, scale)| scale)), limits),
+            Kind::Decimal(limits) => self.decimal(self.digits(number, limits.map(|(_, scale)| scale))?, limits),
             Kind::Integer { .. } if self.rounds && self.is_chosen && number.fract() != 0.0 => self.real(number.round()),
             Kind::Integer { .. } | Kind::Boolean => match i64::try_from(number as i128) {
                 Ok(whole) if number.fract() == 0.0 => self.integer(whole),
@@ -200,12 +203,18 @@ impl Codec {
         }
     }
 
-    /// A float that has to be rounded to `scale` places counts with 15 digits, as in PostgreSQL's cast and in Django.
-    fn digits(&self, number: f64, scale: Option<usize>) -> String {
+    /// A float that has to be rounded to `scale` places counts with 15 digits, as in PostgreSQL's cast. A Django decimal always does.
+    fn digits(&self, number: f64, scale: Option<usize>) -> Result<String, Misfit> {
         let exact = (number + 0.0).to_string();
         let places = exact.split_once('.').map_or(0, |(_, fraction)| fraction.len());
-        let is_rounded = self.rounds && scale.is_some_and(|scale| places > scale);
-        is_rounded.then(|| spelling::decimal(&format!("{number:.14e}"))).flatten().unwrap_or(exact)
+        let is_shortened = scale.is_some_and(|scale| {
+            if places > scale { self.rounds } else { self.is_django_decimal && self.is_chosen && !self.is_key }
+        });
+        match is_shortened.then(|| spelling::decimal(&format!("{number:.14e}"))).flatten() {
+            Some(short) if self.rounds => Ok(short),
+            Some(short) if short != exact => Err("the number has more than the 15 digits that Django shows".into()),
+            _ => Ok(exact),
+        }
     }
 
     fn decimal(&self, mut digits: String, limits: Option<(usize, usize)>) -> Result<Cell<'static>, Misfit> {
@@ -407,7 +416,7 @@ impl Codec {
         let stored = self.read(stored);
         let reader = match self.kind {
             Kind::Enum | Kind::Array => Cow::Borrowed(self),
-            _ => Cow::Owned(Self { converts: true, unit: None, ..self.clone() }),
+            _ => Cow::Owned(Self { converts: true, unit: None, is_django_decimal: false, ..self.clone() }),
         };
         match (self.convert(value), reader.convert(&stored)) {
             (Ok(Cell::Real(one)), Ok(Cell::Real(other))) => one.to_bits() == other.to_bits(),
