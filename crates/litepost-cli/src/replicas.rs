@@ -14,6 +14,7 @@ use crate::{hints, store};
 /// The replicas whose triggers write to the log while no relay reads it for them.
 pub(crate) fn unconsumed(database: &Location) -> Vec<Progress> {
     let mut replicas = replica::progress(database.name()).unwrap_or_default();
+    replicas.retain(|replica| !is_cut_over(database, replica));
     if !replicas.is_empty()
         && let Ok(status) = store::status(database)
     {
@@ -23,20 +24,35 @@ pub(crate) fn unconsumed(database: &Location) -> Vec<Progress> {
     replicas
 }
 
+/// Whether a cutover has made the replica's tables read-only, so that its triggers log nothing.
+pub(crate) fn is_cut_over(database: &Location, replica: &Progress) -> bool {
+    litepost_replicate::is_fenced(database.name(), &replica.destination).unwrap_or(false)
+}
+
 /// What to do about a replica that is not running.
 pub(crate) fn restart_or_remove(database: &Path, name: &str) -> String {
+    format!("start it again, or end it with {}", remove_command(database, name))
+}
+
+/// The command that removes a replica, in backticks.
+pub(crate) fn remove_command(database: &Path, name: &str) -> String {
     let (database, name) = (hints::quoted(&database.display().to_string()), hints::quoted(name));
-    harmless(&format!("start it again, or end it with `litepost replicate {database} --name {name} --remove`"))
+    harmless(&format!("`litepost replicate {database} --name {name} --remove`"))
 }
 
 /// Prints a table of the rows that are replicas, if there are any.
 pub(crate) fn table(rows: &[Row], out: &mut Out) -> Result<(), Failure> {
     let mut table = output::table(["REPLICA", "PHASE", "TABLES", "ROWS COPIED", "LAG"]);
-    for replica in rows.iter().filter_map(|row| row.replica.as_ref()) {
+    for (row, replica) in rows.iter().filter_map(|row| Some((row, row.replica.as_ref()?))) {
+        let phase = match (row.cut_over, replica.copying) {
+            (true, _) => "cut over",
+            (false, true) => "copying",
+            (false, false) => "following",
+        };
         let of = |done: String, total: String| if replica.copying { format!("{done} of {total}") } else { total };
         table.add_row([
             harmless(&replica.destination),
-            if replica.copying { "copying" } else { "following" }.to_owned(),
+            phase.to_owned(),
             of(replica.tables_copied.to_string(), replica.tables.to_string()),
             of(replica.rows_copied.to_string(), replica.rows_total.to_string()),
             output::age(replica.lag_ms),

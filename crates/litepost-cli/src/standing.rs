@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use crate::failure::Failure;
 use crate::places::Place;
-use crate::{clock, store};
+use crate::{clock, replicas, store};
 
 /// One destination, all its outbox files together.
 #[derive(Debug, Default, Serialize)]
@@ -69,6 +69,9 @@ pub(crate) struct Row {
     /// The progress of a replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) replica: Option<Progress>,
+    /// Whether it is a replica whose cutover has made the source's tables read-only.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) cut_over: bool,
 }
 
 impl Row {
@@ -130,6 +133,9 @@ pub(crate) struct OutboxRow {
     /// Whether it is a copy, from which nothing is delivered.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) copied: bool,
+    /// Whether a cutover has moved it to PostgreSQL.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) moved: bool,
     #[serde(flatten)]
     pub(crate) growth: status::Growth,
     pub(crate) lanes: Vec<status::LaneStatus>,
@@ -155,15 +161,25 @@ pub(crate) fn look_at_readable(place: &Place) -> (Vec<Row>, Vec<Failure>) {
             Ok(replicas) => {
                 for progress in replicas {
                     if let Some(row) = rows.iter_mut().find(|row| row.full_name() == progress.destination) {
+                        row.cut_over = replicas::is_cut_over(&location, &progress);
                         row.replica = Some(progress);
                     }
                 }
             }
             Err(error) => failures.push(Failure::from(error).about(&location)),
         }
+        if has_moved(&location) {
+            let outboxes = rows.iter_mut().flat_map(|row| &mut row.outboxes);
+            outboxes.filter(|outbox| outbox.location == location).for_each(|outbox| outbox.moved = true);
+        }
     }
     rows.iter_mut().for_each(Row::describe);
     (rows, failures)
+}
+
+fn has_moved(location: &Location) -> bool {
+    let connection = location.file().and_then(|path| connection::open(path, Access::ReadOnly).ok());
+    connection.is_some_and(|connection| litepost::export::is_closed(&connection).unwrap_or(false))
 }
 
 fn bare(location: &Location, rows: &mut Vec<Row>) -> Result<(), Failure> {
@@ -301,6 +317,7 @@ fn add<'a>(
         pending: found.pending,
         head: file.head.0,
         copied: file.copied,
+        moved: false,
         growth: file.growth,
         lanes: found.lanes.clone(),
     });

@@ -74,7 +74,14 @@ type SqliteTx<'a> = SqliteSnapshot<'a, Write<'a>>;
 impl SqliteTx<'_> {
     /// Returns the number of rows changed.
     fn execute(&self, doing: &'static str, sql: &str, params: impl Params) -> Result<usize, StoreError> {
-        self.connection.prepare_cached(sql).and_then(|mut s| s.execute(params)).doing(doing)
+        let changed = self.connection.prepare_cached(sql).and_then(|mut s| s.execute(params));
+        // The triggers of a moved outbox refuse some writes.
+        if let Err(rusqlite::Error::SqliteFailure(error, _)) = &changed
+            && error.extended_code == rusqlite::ffi::SQLITE_CONSTRAINT_TRIGGER
+        {
+            crate::export::require_open(self.connection)?;
+        }
+        changed.doing(doing)
     }
 
     fn run(&self, doing: &'static str, sql: &str, params: impl Params) -> Result<(), StoreError> {

@@ -2,7 +2,7 @@
 
 use litepost_store::breaker::BreakerState;
 use litepost_store::browse::Waiting;
-use litepost_store::health::{Finding, Problem};
+use litepost_store::health::{Finding, Problem, Severity};
 use litepost_store::operations::Hold;
 
 use super::Row;
@@ -16,7 +16,13 @@ pub(super) fn of(row: &Row) -> Vec<Finding> {
     if row.configured == Some(false) && row.replica.is_none() {
         return findings;
     }
-    findings.extend(row.assessed.iter().filter_map(|problem| finding(row, &name, problem)));
+    findings.extend(after_cutover(row, &name));
+    // After a cutover, the remedies of these problems would fail or do nothing.
+    let has_ended = row.cut_over || (!row.outboxes.is_empty() && row.outboxes.iter().all(|outbox| outbox.moved));
+    let problems = row.assessed.iter().filter(|problem| {
+        !has_ended || !matches!(problem, Problem::NoRelay { .. } | Problem::Overdue { .. } | Problem::Paused(_))
+    });
+    findings.extend(problems.filter_map(|problem| finding(row, &name, problem)));
     if row.in_sqloutbox > 0 && BreakerState::of(&row.state) == BreakerState::Closed && findings.is_empty() {
         let summary =
             format!("{} still in the sqloutbox queue", output::agreeing(row.in_sqloutbox, "row is", "rows are"));
@@ -48,6 +54,24 @@ fn finding(row: &Row, name: &str, problem: &Problem) -> Option<Finding> {
         _ => {}
     }
     Some(finding)
+}
+
+/// Reports a replica that was cut over, or an outbox that a cutover has moved.
+fn after_cutover(row: &Row, name: &str) -> Option<Finding> {
+    if row.cut_over {
+        let database = &row.outboxes.first()?.database;
+        let next_step = format!(
+            "if --cutover did not finish, run it again; when nothing uses the file any more, run {}",
+            replicas::remove_command(database.as_ref(), name)
+        );
+        let summary = format!("was cut over, so its tables in {database} are read-only");
+        let mut finding = Finding::warning("cut_over", summary, next_step);
+        finding.severity = Severity::Notice;
+        return Some(finding);
+    }
+    let database = &row.outboxes.iter().find(|outbox| outbox.moved)?.database;
+    let next_step = "set `database` to the URL that the cutover was given; if --cutover did not finish, run it again";
+    Some(Finding::warning("moved", format!("the outbox in {database} has moved to PostgreSQL"), next_step.into()))
 }
 
 /// Reports state that the configuration no longer accounts for. `litepost replicate` needs no configuration.

@@ -135,7 +135,7 @@ fn after_a_cutover_the_applications_writes_are_not_repaired() {
         has(&refusal, &["the application owns the target's tables"]);
         assert!(!refusal.contains("--overwrite") && !refusal.contains("--repair"), "{refusal}");
     }
-    place.good(&with(&["--cutover"]));
+    place.bad(1, &with(&["--cutover"]));
     assert_eq!(query(&place, "copy.db", "SELECT count(*) FROM users"), "3");
 }
 

@@ -5,6 +5,7 @@
 mod change_events;
 mod command;
 mod configured;
+mod cutover;
 #[cfg(feature = "postgres")]
 mod frameworks;
 mod locks;

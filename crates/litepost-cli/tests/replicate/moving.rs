@@ -59,6 +59,45 @@ fn a_dry_run_lists_what_does_not_fit_and_rounding_is_remembered() {
 }
 
 #[test]
+fn a_django_decimal_keeps_the_15_digits_that_django_shows() {
+    let place = site(
+        "CREATE TABLE django_migrations (id integer PRIMARY KEY);
+         CREATE TABLE t (id integer PRIMARY KEY, amount decimal, ratio real, n integer);
+         INSERT INTO t VALUES (1, '1234567.1234567891', 1234567.1234567891, 3000000000)",
+    );
+    let server = postgres();
+    server.psql("CREATE TABLE t (id serial PRIMARY KEY, amount numeric(30,10), ratio numeric(30,10), n integer)");
+    let url = server.url();
+    let command = |flags: &[&'static str]| [&["replicate", "app.db", &url], flags].concat();
+    has(&place.litepost(&command(&["--dry-run"])).stdout, &["t.amount, 1 row: ", "--round permits this"]);
+    has(&place.bad(1, &command(&["--round", "--until-idle"])), &["out of range", "in the target if the application"]);
+    server.psql("ALTER TABLE t ALTER n TYPE bigint");
+    place.good(&command(&["--until-idle"]));
+    place.good(&command(&["--verify"]));
+    assert_eq!(server.psql("SELECT amount, ratio FROM t"), "1234567.1234567900|1234567.1234567892");
+    server.psql("UPDATE t SET amount = ratio");
+    place.bad(1, &command(&["--verify"]));
+}
+
+#[test]
+fn a_moved_outbox_takes_no_snapshot_and_asks_for_no_resume() {
+    let (server, place) = (postgres(), site("CREATE TABLE t (id INTEGER PRIMARY KEY); INSERT INTO t VALUES (1)"));
+    let url = server.url();
+    let config = "[app.shop]\ndatabase = 'app.db'\nchanges = ['t']\nchanges_format = 'debezium'\n\
+        [app.shop.sink.file]\ntype = 'file'\nconnection = { path = 'events.jsonl' }\n";
+    std::fs::write(place.path("litepost.toml"), config).unwrap();
+    place.good(&["migrate"]);
+    place.good(&["replicate", "app.db", &url, "--until-idle"]);
+    place.good(&["run", "--until-idle"]);
+    has(&place.good(&["replicate", "app.db", &url, "--cutover"]), &["moved the outbox"]);
+    let status = place.good(&["status"]);
+    assert!(status.contains("has moved to PostgreSQL") && !status.contains("litepost resume"), "{status}");
+    for command in [&["resume", "shop.file"][..], &["migrate", "--snapshot", "t"]] {
+        has(&place.bad(1, command), &["has moved to PostgreSQL", "set `database`"]);
+    }
+}
+
+#[test]
 fn the_error_for_an_untyped_column_names_its_cure() {
     let (server, place) =
         (postgres(), site("CREATE TABLE t (id INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (1, 'a')"));

@@ -3,9 +3,10 @@
 use litepost_relay::config::Replica;
 use serde::Serialize;
 
-use super::{Replicate, each, operations, statements};
+use super::{Replicate, each, operations, statements, verify};
 use crate::failure::Failure;
 use crate::output::{Out, harmless};
+use crate::report;
 
 const COPY_BY_HAND: &str =
     "copy its rows to an inbox in the target, or a consumer repeats messages that it has handled";
@@ -22,12 +23,34 @@ struct CutOver {
     inboxes: Vec<String>,
     /// Whether the application's outbox moves with the tables.
     moves_outbox: bool,
+    /// The tables that have changed in the target since an earlier cutover. They keep their rows.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    diverged: Vec<String>,
 }
 
 pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failure> {
     let dry_run = command.dry_run;
-    each(command, replicas, |replica| cut_over(replica, dry_run), |out, name, done| show(out, name, done, dry_run))
-        .map(drop)
+    let action = |replica: &Replica| {
+        let is_repeated = litepost_replicate::is_fenced(&replica.database, &replica.name)?;
+        let done = cut_over(replica, dry_run)?;
+        // The cutover itself does not compare the tables that are already the application's.
+        let tables = if is_repeated { verify::diverged(replica)? } else { Vec::new() };
+        let diverged = tables.into_iter().filter(|table| table.is_cut_over).map(|table| table.name).collect();
+        Ok(CutOver { diverged, ..done })
+    };
+    let results = each(command, replicas, action, |out, name, done| show(out, name, done, dry_run))?;
+    let diverged: Vec<&str> = results.iter().flat_map(|named| &named.result.diverged).map(String::as_str).collect();
+    if diverged.is_empty() {
+        return Ok(());
+    }
+    report::error(
+        &format!(
+            "these tables have changed in the target since an earlier cutover: {}",
+            harmless(&diverged.join(", "))
+        ),
+        "they keep their rows, which is right if the application runs on the target; --verify shows the differences",
+    );
+    Err(Failure::Finding)
 }
 
 /// All steps of one cutover, in order. Each can be repeated, so an interrupted cutover is simply run again.
@@ -43,7 +66,7 @@ fn cut_over(replica: &Replica, dry_run: bool) -> Result<CutOver, Failure> {
         for inbox in inboxes.iter().filter(|_| !dry_run) {
             super::inbox::copy(&replica.database, inbox, replication.target())?;
         }
-        Ok(CutOver { statements: done.statements, untranslated, notes: done.notes, inboxes, moves_outbox: false })
+        Ok(CutOver { statements: done.statements, untranslated, notes: done.notes, inboxes, ..CutOver::default() })
     };
     #[cfg(feature = "postgres")]
     if let Some(outbox) = super::outbox::Move::plan(&replica.database, replication.target())? {
@@ -73,6 +96,9 @@ fn show(out: &mut Out, name: &str, done: &CutOver, dry_run: bool) -> Result<(), 
     }
     if dry_run {
         return Ok(());
+    }
+    if !done.diverged.is_empty() {
+        return out.line(format_args!("{name}: finished the cutover's remaining steps"));
     }
     out.line(format_args!(
         "{name}: cut over; start the application on the target; the source's tables are read-only until --remove"

@@ -13,7 +13,7 @@ use litepost_replicate::catalog::Skipped;
 use serde::Serialize;
 
 use super::progress::Reporter;
-use super::{Replicate, each, operations, select};
+use super::{Replicate, each, operations, select, verify};
 use crate::commands::run::{stopped, systemd};
 use crate::commands::run_admin;
 use crate::failure::Failure;
@@ -25,6 +25,12 @@ use crate::{replicas, report};
 #[derive(Serialize)]
 struct Ended {
     up_to_date: bool,
+    /// The tables that have changed in the target since a cutover.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    diverged: Vec<String>,
+    /// Whether `--repair` may write them.
+    #[serde(skip)]
+    is_repairable: bool,
     #[serde(flatten)]
     drained: Drained,
     #[serde(flatten)]
@@ -87,6 +93,11 @@ fn prepare(replica: &Replica, all: &[Replica]) -> Result<Prepared, Failure> {
     if !selection.skipped.is_empty() {
         report::say("  hint: --verify and --cutover fail until such a table is left out with --exclude TABLE");
     }
+    if litepost_replicate::is_fenced(&replica.database, name)? {
+        report::say(&format!(
+            "{name}: note: the replica was cut over; --overwrite copies only the tables whose columns or types change"
+        ));
+    }
     warn_of_locks(&replica.database)?;
     let unconsumed = replicas::unconsumed(&Location::File(replica.database.clone()));
     for other in
@@ -127,7 +138,11 @@ fn conclude(command: &Replicate, replicas: &[Replica], prepared: &[Prepared], do
         let drained = lane.map_or(Drained::Stopped, |lane| lane.drained.clone());
         let own = replicas.iter().zip(prepared).find(|(other, _)| other.name == replica.name);
         let prepared = own.map(|(_, prepared)| prepared.clone()).unwrap_or_default();
-        Ok(Ended { up_to_date: drained == Drained::Everything, drained, prepared })
+        let tables = if drained == Drained::Everything { verify::diverged(replica)? } else { Vec::new() };
+        let up_to_date = drained == Drained::Everything && tables.is_empty();
+        let is_repairable = tables.iter().all(|table| !table.is_cut_over);
+        let diverged = tables.into_iter().map(|table| table.name).collect();
+        Ok(Ended { up_to_date, diverged, is_repairable, drained, prepared })
     };
     let ended = each(command, replicas, ended, show)?;
     if ended.iter().all(|named| named.result.up_to_date) { Ok(()) } else { Err(Failure::Finding) }
@@ -135,7 +150,16 @@ fn conclude(command: &Replicate, replicas: &[Replica], prepared: &[Prepared], do
 
 fn show(out: &mut Out, name: &str, ended: &Ended) -> Result<(), Failure> {
     let (why, hint) = match &ended.drained {
-        Drained::Everything => return out.line(format_args!("{name}: up to date")),
+        Drained::Everything if ended.up_to_date => return out.line(format_args!("{name}: up to date")),
+        Drained::Everything => {
+            let hint = if ended.is_repairable {
+                "to discard those changes, repeat the command with --repair in place of --until-idle"
+            } else {
+                "the application owns them; to move again without those changes, --remove the replica and use an empty database"
+            };
+            let tables = harmless(&ended.diverged.join(", "));
+            (format!("these tables have changed in the target since the cutover: {tables}"), hint.to_owned())
+        }
         Drained::Unavailable { error } | Drained::Failed { error } => (harmless(error), String::new()),
         Drained::Paused => ("it is paused".to_owned(), format!("run `litepost resume {name}`")),
         Drained::HeldElsewhere { by } => {

@@ -1,7 +1,7 @@
 //! `--verify` and `--repair`: compares every row of the target with the source.
 
 use litepost_relay::config::Replica;
-use litepost_replicate::Comparison;
+use litepost_replicate::{Comparison, TableComparison};
 use serde::Serialize;
 
 use super::{Replicate, each, operations};
@@ -18,6 +18,23 @@ struct Compared {
     comparison: Comparison,
 }
 
+/// The tables that differ from a source which a cutover has made read-only. Catching up does not correct them.
+pub(super) fn diverged(replica: &Replica) -> Result<Vec<TableComparison>, Failure> {
+    if !litepost_replicate::is_fenced(&replica.database, &replica.name)? {
+        return Ok(Vec::new());
+    }
+    Ok(operations(replica)?.verify()?.tables.into_iter().filter(|table| !table.is_equal()).collect())
+}
+
+fn differing(table: &TableComparison) -> u64 {
+    table.missing + table.changed + table.extra
+}
+
+/// Whether a row differs, or a table that no copy will correct.
+fn has_differences(comparison: &Comparison) -> bool {
+    comparison.tables.iter().any(|table| differing(table) > 0) || !comparison.is_repairable()
+}
+
 pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failure> {
     let repairs = command.repair && !command.dry_run;
     let compare = |replica: &Replica| {
@@ -25,9 +42,11 @@ pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failu
         Ok(Compared { equal: comparison.is_verified(), repaired: repairs && !comparison.is_equal(), comparison })
     };
     let results = each(command, replicas, compare, show)?;
-    if results.iter().all(|named| named.result.comparison.is_equal() || named.result.repaired) {
-        let hint = if results.iter().any(|named| named.result.comparison.is_stalled) {
-            "the replica is stopped, paused or failing; catch up with --until-idle, or see `litepost status`"
+    if results.iter().all(|named| !has_differences(&named.result.comparison) || named.result.repaired) {
+        let is_behind =
+            |found: &Compared| found.comparison.is_stalled || !(found.comparison.is_equal() || found.repaired);
+        let hint = if results.iter().any(|named| is_behind(&named.result)) {
+            "the replica is copying, stopped, paused or failing; catch up with --until-idle, or see `litepost status`"
         } else if results.iter().any(|named| !named.result.comparison.skipped.is_empty()) {
             "to go on without a table, replicate with --exclude TABLE"
         } else {
@@ -47,14 +66,18 @@ pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failu
 
 fn show(out: &mut Out, name: &str, compared: &Compared) -> Result<(), Failure> {
     let tables = &compared.comparison.tables;
-    let differing = |table: &litepost_replicate::TableComparison| table.missing + table.changed + table.extra;
     for table in tables.iter().filter(|table| differing(table) > 0) {
         let (missing, changed, extra) = (table.missing, table.changed, table.extra);
         out.line(format_args!("{}: {missing} missing, {changed} changed, {extra} extra", harmless(&table.name)))?;
         table.examples.iter().try_for_each(|example| out.line(format_args!("  {}", harmless(example))))?;
     }
     for table in tables.iter().filter(|table| table.needs_copy) {
-        out.line(format_args!("{}: not compared, because it has yet to be copied", harmless(&table.name)))?;
+        let state = match (compared.repaired, table.is_cut_over) {
+            (true, _) => "copied again",
+            (false, true) => "not compared, because its definition has changed since the cutover",
+            (false, false) => "not compared, because it must be copied first, as after a migration or VACUUM",
+        };
+        out.line(format_args!("{}: {state}", harmless(&table.name)))?;
     }
     for table in &compared.comparison.skipped {
         out.line(format_args!("{}: not compared, because {}", harmless(&table.name), table.reason))?;
@@ -64,14 +87,21 @@ fn show(out: &mut Out, name: &str, compared: &Compared) -> Result<(), Failure> {
         let state = if compared.comparison.is_stalled { "are not being applied" } else { "were applied meanwhile" };
         out.line(format_args!("{} not compared, because of changes that {state}", count(pending, "row")))?;
     }
-    let different =
-        count(tables.iter().map(|table| differing(table) + u64::from(table.needs_copy)).sum::<u64>(), "difference");
+    let differences: u64 = tables.iter().map(differing).sum();
+    let different = count(differences, "difference");
     let verdict = match (compared.equal, compared.repaired) {
         (true, _) => "no differences".to_owned(),
-        (false, false) if compared.comparison.is_equal() => "incomplete comparison".to_owned(),
+        (false, false) if differences == 0 => "incomplete comparison".to_owned(),
         (false, true) => format!("repaired {different}"),
         (false, false) => different,
     };
     let rows = count(tables.iter().map(|table| table.rows).sum::<u64>(), "row");
-    out.line(format_args!("{name}: {verdict} in {} with {rows}", count(tables.len(), "table")))
+    let uncopied = tables.iter().filter(|table| table.needs_copy).count();
+    let scope = format!(" in {} with {rows}", count(tables.len() - uncopied, "table"));
+    if uncopied == 0 {
+        return out.line(format_args!("{name}: {verdict}{scope}"));
+    }
+    let scope = if uncopied < tables.len() { &scope } else { "" };
+    let state = if compared.repaired { "copied again" } else { "not compared" };
+    out.line(format_args!("{name}: {verdict}{scope}; {} {state}", count(uncopied, "table")))
 }

@@ -1,0 +1,109 @@
+//! What a cutover refuses, and what the commands say after one.
+
+use crate::site::{SHOP, execute, has, json, query, site};
+use crate::support::Place;
+
+const CAPTURE: &str = "[app.shop]\ndatabase = 'app.db'\nchanges = ['orders', 'later']\nchanges_format = 'debezium'\n\
+    [app.shop.sink.file]\ntype = 'file'\nconnection = { path = 'events.jsonl' }\n\
+    [app.shop.replica.copy]\ntype = 'sqlite'\nconnection = { path = 'copy.db' }\n";
+
+#[track_caller]
+fn replicate(place: &Place, code: i32, flags: &[&str]) -> String {
+    let answer = place.litepost(&[&["replicate", "app.db", "copy.db"], flags].concat());
+    assert_eq!(answer.code, code, "{answer:#?}");
+    answer.stdout + &answer.stderr
+}
+
+#[test]
+fn a_cutover_is_refused_while_change_capture_has_unfinished_work() {
+    let place = site(SHOP);
+    std::fs::write(place.path("litepost.toml"), CAPTURE).unwrap();
+    place.good(&["migrate"]);
+    place.good(&["run", "--until-idle"]);
+    let is_refused_until_a_relay_runs = |work: &str| {
+        has(&place.good(&["status"]), &[work]);
+        for flags in [&["--dry-run"][..], &[]] {
+            has(&place.bad(1, &[&["replicate", "--cutover"], flags].concat()), &[work, "run --until-idle"]);
+        }
+        execute(&place, "app.db", "UPDATE users SET password = 'still writable'");
+        place.good(&["run", "--until-idle"]);
+    };
+    place.good(&["migrate", "--snapshot", "orders"]);
+    is_refused_until_a_relay_runs("the snapshot of the table orders is unfinished");
+    for (migration, table) in [
+        ("DROP TABLE orders; CREATE TABLE orders (id INTEGER PRIMARY KEY, user_id INTEGER, total INTEGER)", "orders"),
+        ("CREATE TABLE later (id INTEGER PRIMARY KEY); INSERT INTO later VALUES (1)", "later"),
+        ("DROP TABLE later", "later"),
+    ] {
+        execute(&place, "app.db", migration);
+        is_refused_until_a_relay_runs(&format!("the capture of the table {table} is interrupted"));
+    }
+    place.good(&["replicate", "--cutover"]);
+}
+
+#[test]
+fn a_target_that_was_written_after_the_cutover_is_not_called_up_to_date() {
+    for (first, remedy) in [(&[][..], "--repair"), (&["--overwrite"], "an empty database")] {
+        let place = site(SHOP);
+        replicate(&place, 0, &[first, &["--until-idle"]].concat());
+        replicate(&place, 0, &["--cutover"]);
+        replicate(&place, 0, &["--until-idle"]);
+        execute(&place, "copy.db", "UPDATE orders SET total = 0");
+        has(&replicate(&place, 1, &["--overwrite", "--until-idle"]), &["not up to date", "orders", remedy]);
+        for flags in [&["--cutover", "--dry-run"][..], &["--cutover"]] {
+            let output = replicate(&place, 1, flags);
+            has(&output, &["since an earlier cutover: orders"]);
+            assert!(!output.contains("start the application"), "{output}");
+        }
+        assert_eq!(query(&place, "copy.db", "SELECT sum(total) FROM orders"), "0");
+        if first.is_empty() {
+            replicate(&place, 0, &["--overwrite", "--repair"]);
+            replicate(&place, 0, &["--cutover"]);
+            assert_eq!(query(&place, "copy.db", "SELECT sum(total) FROM orders"), "5119");
+        }
+    }
+}
+
+#[test]
+fn status_does_not_ask_to_restart_a_replica_that_was_cut_over() {
+    let place = site(SHOP);
+    replicate(&place, 0, &["--until-idle"]);
+    replicate(&place, 0, &["--cutover"]);
+    for command in ["status", "doctor"] {
+        let output = place.litepost(&[command, "--database", "app.db"]).stdout;
+        has(&output, &["was cut over"]);
+        assert!(!output.contains("start it again") && !output.contains("following"), "{output}");
+    }
+    assert_eq!(json(&place.good(&["status", "--database", "app.db", "--json"]))["destinations"][0]["cut_over"], true);
+}
+
+#[test]
+fn a_column_of_the_applications_table_is_never_dropped() {
+    let place = site(SHOP);
+    execute(&place, "copy.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY, user_id INTEGER, total INTEGER)");
+    replicate(&place, 0, &["--until-idle"]);
+    execute(&place, "app.db", "ALTER TABLE orders DROP COLUMN total");
+    replicate(&place, 0, &["--until-idle", "--drop-removed"]);
+    assert_eq!(query(&place, "copy.db", "SELECT total FROM orders"), "4999\n120");
+}
+
+#[test]
+fn a_removal_says_how_to_use_the_target_again() {
+    let place = site(SHOP);
+    replicate(&place, 0, &["--until-idle"]);
+    has(&replicate(&place, 0, &["--remove"]), &["--overwrite"]);
+    has(&replicate(&place, 1, &["--until-idle"]), &["before a --remove"]);
+    replicate(&place, 0, &["--until-idle", "--overwrite"]);
+}
+
+#[test]
+fn a_table_that_must_be_copied_again_is_not_a_difference() {
+    let place = site(&format!("{SHOP} CREATE TABLE log (line TEXT); INSERT INTO log VALUES ('a')"));
+    replicate(&place, 0, &["--until-idle"]);
+    execute(&place, "app.db", "VACUUM");
+    let output = replicate(&place, 1, &["--verify"]);
+    has(&output, &["incomplete comparison in 2 tables with 4 rows", "--until-idle"]);
+    assert!(!output.contains("differ"), "{output}");
+    replicate(&place, 0, &["--until-idle"]);
+    replicate(&place, 0, &["--verify"]);
+}
