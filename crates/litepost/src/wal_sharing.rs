@@ -5,7 +5,7 @@
 //! Another container's mounts cannot be seen; the evidence for those is a process that has a lock on the database while none
 //! has one on our -shm. Linux only; not a stable API.
 //!
-//! Invariant: once a conflict is found, litepost does not checkpoint this WAL.
+//! Invariant: once a conflict is found, litepost does not checkpoint this WAL. Only an operator removes the conflict file.
 
 #[cfg(target_os = "linux")]
 mod mounted;
@@ -55,11 +55,10 @@ const CONFIRM_PAUSE: Duration = Duration::from_millis(1);
 pub(crate) fn check(connection: &Connection, path: &Path) -> rusqlite::Result<()> {
     let Some(database) = Descriptor::of(connection) else { return Ok(()) };
     let (marker, [wal, shm]) = (marker_of(path), wal_files(path));
-    let is_marked = marker.exists();
-    if is_marked && (is_mount(path) || is_outdated(&wal, path)) {
+    if marker.exists() {
         let reason = format!(
             "another process has used it with a different -wal and -shm, so the ones here may corrupt it (recorded in \
-             {}); this happens when a container mounts the file without its directory",
+             {}, which stays until you recover); this happens when a container mounts the file without its directory",
             marker.display()
         );
         return Err(refuse(connection, reason));
@@ -77,10 +76,10 @@ pub(crate) fn check(connection: &Connection, path: &Path) -> rusqlite::Result<()
         }
     };
     if persists(|| database.has_other_reader() && !is_shared()) {
+        if wal.metadata().is_ok_and(|wal| wal.len() > 0) {
+            record_conflict(path);
+        }
         return Err(refuse(connection, CONFLICT.to_owned()));
-    }
-    if is_marked {
-        let _ = std::fs::remove_file(marker);
     }
     Ok(())
 }
@@ -137,10 +136,8 @@ fn marker_of(database: &Path) -> PathBuf {
     name.into()
 }
 
-/// Whether the database was changed after the last write to the WAL.
-fn is_outdated(wal: &Path, database: &Path) -> bool {
-    let modified = |path: &Path| path.metadata().ok().filter(|found| found.len() > 0)?.modified().ok();
-    modified(wal).is_some_and(|wal| modified(database) > Some(wal))
+fn record_conflict(database: &Path) {
+    let _ = std::fs::write(marker_of(database), format!("{}: {CONFLICT}\n{HINT}\n", database.display()));
 }
 
 /// Finds a conflict that begins while a database is open. It must outlive this process's connections to the database.
@@ -184,7 +181,7 @@ impl Watch {
     pub fn check(&mut self) -> bool {
         if !self.has_conflict() && self.finds_conflict() {
             self.last_connection = Some(self.connect_without_checkpoint());
-            let _ = std::fs::write(marker_of(&self.path), format!("{}: {CONFLICT}\n{HINT}\n", self.path.display()));
+            record_conflict(&self.path);
         }
         self.has_conflict()
     }

@@ -163,3 +163,15 @@ fn a_relay_outside_refuses_a_database_that_is_in_use_in_the_container() {
     let refused = place.litepost(&["run", "--until-idle"]);
     assert!(refused.code == 1 && refused.says(HINT), "{refused:#?}");
 }
+
+#[test]
+fn a_recorded_conflict_stays_until_an_operator_removes_it() {
+    let place = shop();
+    let marker = place.write("shop.db-wal-conflict", "");
+    for arguments in [&["status"][..], &["doctor"], &["run", "--until-idle"]] {
+        let answer = place.litepost(arguments);
+        assert!(answer.code == 1 && answer.says("shop.db-wal-conflict"), "{arguments:?}: {answer:#?}");
+    }
+    std::fs::remove_file(marker).unwrap();
+    place.good(&["run", "--until-idle"]);
+}
