@@ -33,7 +33,10 @@ fn filter(default: &str) -> (EnvFilter, Option<String>) {
             if matches!(text.as_str(), "error" | "warn" | "info") { quiet(&text) } else { with_moved_targets(&text) };
         return match EnvFilter::try_new(asked) {
             Ok(filter) => (without_payloads(filter), None),
-            Err(error) => (EnvFilter::new(default), Some(format!("{name} is invalid ({error}); logging at {default}"))),
+            Err(error) => (
+                without_payloads(EnvFilter::new(default)),
+                Some(format!("{name} is invalid ({error}); logging at {default}")),
+            ),
         };
     }
     (without_payloads(EnvFilter::new(quiet(default))), None)
@@ -69,8 +72,18 @@ fn quiet(level: &str) -> String {
 
 /// What is never logged, whatever the environment asks for. The AMQP client logs a returned message whole, payload
 /// included; the relay tells of it without. The AWS SDK logs what it signs, session token included, and whole requests.
-const NEVER: [&str; 4] =
-    ["lapin::returned_messages=off", "aws_sigv4=info", "aws_sigv4::http_request::sign=off", "aws_smithy_runtime=info"];
+/// The SQL parser and the PostgreSQL client log statements and their values. The file watcher logs each write, which never
+/// ends if the log is in a watched directory.
+const NEVER: [&str; 8] = [
+    "lapin::returned_messages=off",
+    "aws_sigv4=info",
+    "aws_sigv4::http_request::sign=off",
+    "aws_smithy_runtime=info",
+    "sqlite3Parser=off",
+    "scanner=off",
+    "tokio_postgres=off",
+    "notify=warn",
+];
 
 fn without_payloads(filter: EnvFilter) -> EnvFilter {
     let directives = NEVER.iter().filter_map(|directive| directive.parse().ok());

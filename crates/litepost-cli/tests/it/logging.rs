@@ -80,3 +80,13 @@ fn people_on_a_terminal_get_lines_for_people() {
     let line = text.lines().find(|line| line.contains("delivering")).unwrap_or_else(|| panic!("{text}"));
     assert!(!line.starts_with('{') && line.contains("\u{1b}[") && line.contains("shop.s"), "{line:?}");
 }
+
+#[test]
+fn the_most_detailed_log_has_no_statement_text_and_no_file_events() {
+    let place = crate::recovery::shop("");
+    let payload = r#"{"sql":"INSERT INTO applied VALUES (1 'ada@example.com')","args":[]}"#;
+    place.good(&["enqueue", "--topic", "applied", "--type", "sql", "--payload", payload]);
+    let output = place.command(&["run", "--until-idle"]).env("LOG_LEVEL", "trace").output().unwrap();
+    let log = String::from_utf8(output.stderr).unwrap();
+    assert!(log.contains("dead letter") && !log.contains("ada@") && !log.contains(r#""target":"notify"#), "{log}");
+}

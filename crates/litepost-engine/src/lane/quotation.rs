@@ -32,6 +32,10 @@ pub(super) fn without_payload(error: &str, payload: &[u8]) -> String {
         starts.extend((!value.is_empty() && member.len() >= LONE_MEMBER_BYTES_MIN).then_some(member));
     }
     let mut lone = values(payload);
+    let literals = statement_literals(payload);
+    // With its quotes, even a short literal does not match by chance.
+    let quoted = literals.iter().filter_map(|literal| error.find(&format!("'{literal}'"))).min();
+    lone.extend(literals);
     lone.extend(encodings(payload));
     let lone = lone.iter().map(|text| start(text.as_bytes(), PREFIX_BYTES));
     starts.extend(lone.filter(|text| text.len() >= LONE_MEMBER_BYTES_MIN));
@@ -39,8 +43,8 @@ pub(super) fn without_payload(error: &str, payload: &[u8]) -> String {
 
     let (offsets, text): (Vec<usize>, Vec<u8>) = content(error.as_bytes()).unzip();
     let is_quotation = |at: &usize| lengths.iter().filter_map(|n| text.get(*at..at + n)).any(|s| starts.contains(s));
-    match (0..text.len()).find(is_quotation) {
-        Some(at) => format!("{}[payload]", String::from_utf8_lossy(&error.as_bytes()[..offsets[at]])),
+    match (0..text.len()).find(is_quotation).map(|at| offsets[at]).into_iter().chain(quoted).min() {
+        Some(at) => format!("{}[payload]", String::from_utf8_lossy(&error.as_bytes()[..at])),
         None => error.to_owned(),
     }
 }
@@ -57,6 +61,14 @@ fn values(payload: &[u8]) -> Vec<String> {
         }
     }
     found
+}
+
+/// The strings and numbers in the text of a statement event.
+fn statement_literals(payload: &[u8]) -> Vec<String> {
+    let statement = serde_json::from_slice(payload).unwrap_or(Value::Null);
+    let sql = statement["sql"].as_str().unwrap_or_default();
+    let (strings, numbers) = (sql.split('\'').skip(1).step_by(2), sql.split(|c: char| !c.is_ascii_digit()));
+    strings.chain(numbers).filter(|literal| !literal.is_empty()).map(str::to_owned).collect()
 }
 
 /// The beginning of the payload in Base64 and in hexadecimal.
@@ -142,6 +154,10 @@ mod tests {
             (r#"{"и":"Аda L"}"#, r#"bad b'{"\xd0\xb8":"\xd0\x90da L"}'"#, "bad b'[payload]"),
             ("{\"a\":\"\u{1f642} hello\"}", r#"bad {"a": "\ud83d\ude42 hello"}"#, "bad [payload]"),
             (r#"{"args":[{"card":4111111111111111}]}"#, "card 4111111111111111 declined", "card [payload]"),
+            (r#"{"sql":"SELECT 1 'Ada'"}"#, r#"near "'Ada'": syntax error"#, r#"near "[payload]"#),
+            (r#"{"sql":"SELECT 'ada@example.com'::int"}"#, r#"invalid: "ada@example.com""#, r#"invalid: "[payload]"#),
+            (r#"{"sql":"SELECT 1 4111111111111111"}"#, r#"near "4111111111111111""#, r#"near "[payload]"#),
+            (r#"{"sql":"SELECT 'Ada' FROM customers"}"#, "no such table: customers", "no such table: customers"),
             ("<p>Dear Ada</p>", "bad &lt;p&gt;Dear Ada&lt;/p&gt;", "bad [payload]"),
             ("Dear Ada,\nyour card", r"bad 'Dear Ada,\nyour card'", "bad '[payload]"),
         ] {
