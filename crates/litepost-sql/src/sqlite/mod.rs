@@ -1,12 +1,15 @@
 //! Another SQLite file.
 
 pub mod errors;
+mod opened;
 
 use std::path::PathBuf;
 
 use litepost::location::{Pattern, database_path};
 use litepost_connect::settings::{self, SinkConfigError, SinkSettings};
 use serde::Deserialize;
+
+pub use self::opened::OpenedFiles;
 
 /// `[app.N.db.D.connection]` of a sqlite destination.
 #[derive(Clone, Debug, Deserialize, schemars::JsonSchema)]

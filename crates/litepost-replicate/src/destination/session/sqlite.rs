@@ -6,7 +6,7 @@ use std::time::Duration;
 use litepost::platform::file_id;
 use litepost_core::UnavailableKind;
 use litepost_sql::dialect::Dialect;
-use litepost_sql::sqlite::errors;
+use litepost_sql::sqlite::{OpenedFiles, errors};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags};
 
@@ -20,6 +20,7 @@ pub(in crate::destination) struct Sqlite {
     path: PathBuf,
     /// `None` until the file exists. It is created by the first write.
     db: Option<Connection>,
+    files: OpenedFiles,
     engine: Engine,
 }
 
@@ -35,7 +36,12 @@ impl Sqlite {
         if ["", "-wal", "-shm", "-journal"].iter().any(is_target) {
             return Err(refused(format!("the target {} is the source itself", path.display()), "choose another file"));
         }
-        Ok(Self { path: path.to_owned(), db: None, engine: Engine::new(Dialect::Sqlite) })
+        Ok(Self {
+            path: path.to_owned(),
+            db: None,
+            files: OpenedFiles::new(path),
+            engine: Engine::new(Dialect::Sqlite),
+        })
     }
 
     fn db(&mut self) -> Result<&Connection, Fault> {
@@ -46,7 +52,9 @@ impl Sqlite {
                 unavailable(failure.kind, format!("cannot use {}: {}", self.path.display(), failure.message))
             })?,
         };
-        Ok(self.db.insert(db))
+        let db = self.db.insert(db);
+        self.files.check(db).map_err(Fault::Unavailable)?;
+        Ok(db)
     }
 }
 
@@ -109,7 +117,11 @@ impl Session for Sqlite {
                 return Err(Fault::Moved);
             }
         }
-        if commit { db.execute_batch("COMMIT").map_err(fault) } else { Ok(()) }
+        if commit {
+            db.execute_batch("COMMIT").map_err(fault)?;
+        }
+        // Checks again that the file has not moved.
+        self.db().map(drop)
     }
 
     fn rollback(&mut self) -> Result<(), Fault> {

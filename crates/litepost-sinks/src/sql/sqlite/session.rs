@@ -18,7 +18,7 @@ use litepost_core::{Applied, EventRef, Line, Outcome, Rejection, Unavailable, Un
 use litepost_sql::Fault;
 use litepost_sql::dialect::Dialect;
 use litepost_sql::ledger::{self, Ledger, Mark, State};
-use litepost_sql::sqlite::errors::{self};
+use litepost_sql::sqlite::{OpenedFiles, errors};
 use litepost_store::failpoint::{self, Point};
 use rusqlite::{Connection, InterruptHandle, OpenFlags};
 
@@ -32,6 +32,7 @@ use crate::sql::shared::{Beginnings, EventsTable, Numbers, Options, Planner, sta
 /// An open target.
 pub(super) struct Target {
     db: Connection,
+    files: OpenedFiles,
     guard: Guard,
     who: SinkContext,
     options: Options,
@@ -68,6 +69,13 @@ pub(super) fn look(path: &Path, who: &LedgerOf) -> Result<Vec<LedgerRow>, Unavai
     statements::look(&db, who).map_err(failed)
 }
 
+impl Drop for Target {
+    fn drop(&mut self) {
+        // Prevents the checkpoint on closing if the files have moved.
+        let _ = self.files.check(&self.db);
+    }
+}
+
 impl Target {
     /// Opens the file, prepares the ledger, claims it with our token.
     pub(super) fn open(settings: &TargetSettings, who: SinkContext) -> Result<Self, Unavailable> {
@@ -89,6 +97,7 @@ impl Target {
                 "the file does not exist; create it with its tables, or set connection.create = true",
             ));
         }
+        let files = OpenedFiles::new(&settings.database.path);
         let mut db = litepost::ownership::open(&settings.database.path, flags).map_err(fail)?;
         db.busy_handler(Some(wait_for_lock)).map_err(fail)?;
         // Of this connection only, nothing that stays in the file. Confirmed means on disk.
@@ -99,6 +108,7 @@ impl Target {
         let guard = Guard::install(&mut db).map_err(fail)?;
         let mut target = Self {
             db,
+            files,
             guard,
             numbers: Numbers::new(&who),
             rows: settings.options.rows(Dialect::Sqlite, &who)?,
@@ -113,6 +123,7 @@ impl Target {
             target.prepare_ledger(settings.options.may_create_ledger())?;
         }
         numbers::prepare_events_table(&target.db, target.rows.as_ref())?;
+        target.files.check(&target.db)?;
         Ok(target)
     }
 
@@ -194,6 +205,7 @@ impl Target {
 
     /// Applies a batch.
     pub(super) fn apply(&mut self, order: DeliveryOrder, events: &[EventRef]) -> Result<Vec<Outcome>, Unavailable> {
+        self.files.check(&self.db)?;
         if order == DeliveryOrder::OutOfOrder {
             // These are retries, perhaps because the table was dropped or altered.
             numbers::prepare_events_table(&self.db, self.rows.as_ref())?;
@@ -296,7 +308,7 @@ impl Target {
     ) -> Result<Run, Unavailable> {
         let mut outcomes = Vec::with_capacity(events.len());
         let mut stopped: HashSet<Line> = HashSet::new();
-        let Self { db, guard, planner, numbers, rows, ledger, who, options, careful, limit } = self;
+        let Self { db, guard, planner, numbers, rows, ledger, who, options, careful, limit, .. } = self;
         let mut speaker = Speaker::new(db, guard, options, planner, numbers, *careful);
         for (at, event) in events.iter().enumerate() {
             let in_order = order == DeliveryOrder::InOrder;
@@ -388,7 +400,7 @@ impl Target {
         if failpoint::hit(Point::LedgerAfterCommit) {
             return Err(failed(Point::LedgerAfterCommit));
         }
-        Ok(())
+        self.files.check(&self.db).map_err(Fault::Unavailable)
     }
 
     /// Rolls back what is open.
