@@ -101,7 +101,8 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
             LOOK_EVERY
         });
     }
-    let stop = stop_of(&files, &command.destination)?;
+    // The cursor of a stopped destination does not show what it has.
+    let stop = problem_of(&files, &command.destination, Condition::Stopped)?;
     let done = stop.is_none() && files.iter().all(|(_, backlog)| backlog.is_done());
     if done {
         files.iter().try_for_each(|(location, _)| require_no_loss(command, location))?;
@@ -120,6 +121,9 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
             harmless(&format!("{}: {}", command.destination, stop.statement())),
             harmless(&stop.next_step),
         ));
+    }
+    if !done && let Some(outage) = problem_of(&files, &command.destination, Condition::Unavailable)? {
+        report::say(&harmless(&format!("{}: {}", command.destination, outage.statement())));
     }
     if done && held == 0 { Ok(()) } else { Err(Failure::Finding) }
 }
@@ -142,12 +146,16 @@ fn wait_for_snapshots(path: &Path, is_late: impl Fn() -> bool) -> Result<(), Fai
     Ok(())
 }
 
-/// Why the destination is stopped, if it is. Its cursor then does not show what it has.
-fn stop_of(files: &[(Location, Backlog)], destination: &str) -> Result<Option<Finding>, Failure> {
+/// Why the destination is in this condition, if it is.
+fn problem_of(
+    files: &[(Location, Backlog)],
+    destination: &str,
+    condition: Condition,
+) -> Result<Option<Finding>, Failure> {
     for (location, _) in files {
         let found = store::status(location)?.destinations.into_iter().filter(|found| found.destination == destination);
         let mut problems = found.flat_map(|found| found.assess(i64::MAX));
-        if let Some(problem) = problems.find(|problem| problem.condition() == Condition::Stopped) {
+        if let Some(problem) = problems.find(|problem| problem.condition() == condition) {
             return Ok(Some(Finding::of(&problem, destination)));
         }
     }
