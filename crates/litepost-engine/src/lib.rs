@@ -19,6 +19,7 @@ mod housekeeping;
 pub mod inspect;
 mod lane;
 mod lease;
+pub mod loss;
 pub mod meter;
 mod orders;
 mod outbox;

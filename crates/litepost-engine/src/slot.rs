@@ -86,7 +86,11 @@ async fn connect(
     if let Some(sink) = connection {
         return Ok(sink);
     }
-    let connecting = AssertUnwindSafe(async { factory.connect(context).await }).catch_unwind();
+    let connecting = AssertUnwindSafe(async {
+        crate::loss::require_none_earlier(factory, context).await?;
+        factory.connect(context).await
+    })
+    .catch_unwind();
     match tokio::time::timeout(deadline, connecting).await {
         Ok(Ok(connected)) => connected,
         Ok(Err(_)) => Err(Unavailable::new(UnavailableKind::Server, PANICKED)),

@@ -6,7 +6,8 @@
 
 use litepost::operate::{Lost, LostLane};
 use litepost::{LedgerProblem, Problem, StoreError};
-use litepost_core::Seq;
+use litepost_core::{Seq, Unavailable};
+use litepost_engine::loss::{EarlierLoss, behind, in_earlier_epoch};
 use litepost_sql::ledger;
 use litepost_store::ledger::LaneHistory;
 use litepost_store::snapshot::Identity;
@@ -21,10 +22,10 @@ pub async fn compare(outbox: &OutboxFile) -> Result<Vec<Problem>, StoreError> {
     let mut reader = outbox.location().store().reader()?;
     let Identity { origin, epoch } = reader.snapshot()?.identity()?;
     for (destination, _) in &outbox.routes {
-        let confirmed = LaneHistory::read(&*reader.snapshot()?, &destination.name)?.confirmed();
+        let history = LaneHistory::read(&*reader.snapshot()?, &destination.name)?;
         let who = LedgerOf { origin: origin.clone(), epoch, destination: destination.name.to_string() };
-        let rows = match destination.factory.ledger(&who).await {
-            Ok(Some(rows)) => rows,
+        let (rows, earlier) = match ask(destination, &who, &history).await {
+            Ok(Some(found)) => found,
             Ok(None) => continue,
             Err(unavailable) => {
                 let error = unavailable.message;
@@ -32,7 +33,9 @@ pub async fn compare(outbox: &OutboxFile) -> Result<Vec<Problem>, StoreError> {
                 continue;
             }
         };
-        for (LostLane { lane, remembered, .. }, confirmed) in behind(&confirmed, &rows) {
+        let confirmed = history.confirmed();
+        let earlier = earlier.iter().flat_map(|loss| behind(&loss.confirmed, &loss.rows));
+        for (LostLane { lane, remembered, .. }, confirmed) in behind(&confirmed, &rows).chain(earlier) {
             let remembered = remembered.unwrap_or_default();
             problems.push(problem(&who, lane, LedgerProblem::TargetBehind { confirmed, remembered }));
         }
@@ -62,17 +65,19 @@ pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Loss
     let read = |snapshot: &dyn Snapshot| Ok((snapshot.identity()?, LaneHistory::read(snapshot, &destination.name)?));
     let (Identity { origin, epoch }, history) = outbox.location().store().read(read)?;
     let who = LedgerOf { origin, epoch, destination: destination.name.to_string() };
-    let (confirmed, splits) = (history.confirmed(), history.splits_that_count());
-    let rows = match destination.factory.ledger(&who).await {
-        Ok(Some(rows)) => rows,
+    let splits = history.splits_that_count();
+    let (confirmed, newest, rows) = match ask(destination, &who, &history).await {
+        Ok(Some((_, Some(loss)))) => (loss.confirmed, loss.generation, loss.rows),
+        Ok(Some((rows, None))) => (history.confirmed(), rows.iter().map(|row| row.generation).max(), rows),
         Ok(None) => return Ok(Loss::NoLedger),
         Err(unavailable) => return Ok(Loss::Unreachable(unavailable.message)),
     };
     let lanes: Vec<LostLane> = behind(&confirmed, &rows).map(|(lost, _)| lost).collect();
-    let newest = rows.iter().map(|row| row.generation).max();
     // Without its own row a lane goes by the rows of before, and the last of those must be known.
     let untold = lanes.iter().any(|lane| lane.remembered.is_none());
-    if untold && newest.is_some_and(|newest| !splits.contains(&newest)) {
+    // An adoption forgets the lane assignments that have no pending events.
+    let is_forgotten = lanes.iter().any(|lane| lane.remembered.is_some() && !splits.contains(&lane.generation));
+    if is_forgotten || (untold && newest.is_some_and(|newest| !splits.contains(&newest))) {
         return Ok(Loss::TooOld);
     }
     let of_newest = rows.iter().filter(|row| Some(row.generation) == newest);
@@ -81,13 +86,14 @@ pub async fn lost(outbox: &OutboxFile, destination: &Destination) -> Result<Loss
     Ok(Loss::Of(Lost { lanes, marks, all_up_to }))
 }
 
-/// The lanes of which a ledger holds less than was confirmed, and what was.
-fn behind(confirmed: &[(u32, i64, Seq)], rows: &[LedgerRow]) -> impl Iterator<Item = (LostLane, Seq)> {
-    confirmed.iter().filter_map(|&(lane, generation, confirmed)| {
-        let row = rows.iter().find(|row| (row.lane, row.generation) == (lane, generation));
-        let remembered = row.map(|row| Seq(row.seq));
-        (remembered.unwrap_or_default() < confirmed).then_some((LostLane { generation, lane, remembered }, confirmed))
-    })
+/// The ledger's rows of the present epoch, and what it has lost of an earlier one; `None` if there is no ledger.
+async fn ask(
+    destination: &Destination,
+    who: &LedgerOf,
+    history: &LaneHistory,
+) -> Result<Option<(Vec<LedgerRow>, Option<EarlierLoss>)>, Unavailable> {
+    let Some(rows) = destination.factory.ledger(who).await? else { return Ok(None) };
+    Ok(Some((rows, in_earlier_epoch(&*destination.factory, who, history.carried_over()).await?)))
 }
 
 fn lane(log: &dyn Snapshot, who: &LedgerOf, row: &LedgerRow, problems: &mut Vec<Problem>) -> Result<(), StoreError> {

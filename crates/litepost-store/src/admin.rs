@@ -15,6 +15,7 @@ use serde_json::Value as Json;
 pub use self::read::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
 use crate::dead::DeadFilter;
 use crate::lanes::FormerSplit;
+use crate::ledger::CarriedOver;
 use crate::operations::{NewBody, Pause, Who};
 use crate::routing::SettledByLanes;
 use crate::routing::undelivered::Undelivered;
@@ -144,6 +145,9 @@ pub trait CursorAdmin {
         why: Undelivered,
         events: RangeInclusive<Seq>,
     ) -> Result<(), StoreError>;
+
+    /// See [`CarriedOver::save`].
+    fn save_carried_over(&self, destination: &str, record: Option<&CarriedOver>) -> Result<(), StoreError>;
 
     /// See [`crate::routing::undelivered::clear`].
     fn clear_undelivered(&self, destination: &str, first: Seq) -> Result<(), StoreError>;

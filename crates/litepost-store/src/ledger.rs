@@ -1,16 +1,63 @@
 //! What an outbox expects to find in the ledger of one destination.
 
 use litepost_core::Seq;
+use serde::{Deserialize, Serialize};
 
 use crate::lanes::FormerSplit;
+use crate::routing::RouteState;
+use crate::routing::undelivered::is_loss;
 use crate::snapshot::Cursor;
 use crate::{Snapshot, StoreError};
+
+/// What a destination had confirmed when an epoch ended. Its ledger must still show that when the next epoch first connects.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct CarriedOver {
+    /// The last epoch in which it confirmed anything.
+    pub epoch: i64,
+    /// Whether it was stopped for lost data, so that an empty ledger is not that of a new database.
+    pub was_stopped: bool,
+    lanes: Vec<(u32, i64, i64)>,
+}
+
+impl CarriedOver {
+    /// Reads the record of the destination with this state name.
+    pub fn read(store: &dyn RouteState, state_name: &str) -> Result<Option<Self>, StoreError> {
+        let found = store.setting(&Self::setting(state_name))?.map(|json| serde_json::from_str(&json));
+        found.transpose().map_err(|_| StoreError::BadState { table: "litepost_meta", column: "value" })
+    }
+
+    /// Replaces or deletes that record.
+    pub fn save(store: &dyn RouteState, state_name: &str, record: Option<&Self>) -> Result<(), StoreError> {
+        match record {
+            Some(record) => store.save_setting(&Self::setting(state_name), &serde_json::json!(record).to_string()),
+            None => store.delete_setting(&Self::setting(state_name)),
+        }
+    }
+
+    fn setting(state_name: &str) -> String {
+        format!("carried_over:{state_name}")
+    }
+
+    /// See [`LaneHistory::confirmed`].
+    pub fn confirmed(&self) -> Vec<(u32, i64, Seq)> {
+        self.lanes.iter().map(|&(lane, generation, reached)| (lane, generation, Seq(reached))).collect()
+    }
+
+    /// Replaces each position with what `lower` returns for its generation, lane and position.
+    pub(crate) fn lower(&mut self, lower: impl Fn(i64, u32, Seq) -> Seq) {
+        for (lane, generation, reached) in &mut self.lanes {
+            *reached = lower(*generation, *lane, Seq(*reached)).0;
+        }
+    }
+}
 
 /// The present and earlier lanes of a destination.
 #[derive(Clone, Debug)]
 pub struct LaneHistory {
     cursors: Vec<Cursor>,
     former: Vec<FormerSplit>,
+    carried_over: Option<CarriedOver>,
 }
 
 impl LaneHistory {
@@ -18,7 +65,27 @@ impl LaneHistory {
     pub fn read(snapshot: &dyn Snapshot, destination: &str) -> Result<Self, StoreError> {
         let mut cursors = snapshot.cursors()?;
         cursors.retain(|cursor| cursor.destination == destination);
-        Ok(Self { cursors, former: snapshot.former_splits(destination)? })
+        Ok(Self {
+            cursors,
+            former: snapshot.former_splits(destination)?,
+            carried_over: snapshot.carried_over(destination)?,
+        })
+    }
+
+    /// What it confirmed in an earlier epoch, unless it has confirmed something in this one.
+    pub fn carried_over(&self) -> Option<&CarriedOver> {
+        self.carried_over.as_ref().filter(|_| self.confirmed().is_empty())
+    }
+
+    /// What to carry over when `epoch` ends.
+    pub(crate) fn carry_over(&self, epoch: i64) -> Option<CarriedOver> {
+        let was_stopped = self.cursors.iter().any(|lane| lane.state_error.as_deref().is_some_and(is_loss));
+        if let Some(earlier) = self.carried_over() {
+            return Some(CarriedOver { was_stopped: was_stopped || earlier.was_stopped, ..earlier.clone() });
+        }
+        let lanes: Vec<_> =
+            self.confirmed().into_iter().map(|(lane, generation, seq)| (lane, generation, seq.0)).collect();
+        (!lanes.is_empty()).then_some(CarriedOver { epoch, was_stopped, lanes })
     }
 
     /// The lane, fencing token and generation of each present lane.

@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::KeyFilter;
+use crate::ledger::CarriedOver;
 use crate::routing::{self, RouteState};
 use crate::snapshot::Snapshot;
 use crate::{StoreError, clock};
@@ -94,6 +95,8 @@ pub struct Lineage {
     /// Where the log ended when the destination's filter last changed. An older copy of the outbox may owe the destination
     /// events up to here that the present filter skips.
     pub filter_changed_at: Seq,
+    /// What the destination confirmed in an earlier epoch.
+    pub carried_over: Option<CarriedOver>,
 }
 
 impl Lineage {
@@ -112,6 +115,7 @@ impl Lineage {
             ends,
             forks: read(store, FORKS)?,
             filter_changed_at: routing::last_change(store, destination)?,
+            carried_over: CarriedOver::read(store, &name)?,
         })
     }
 

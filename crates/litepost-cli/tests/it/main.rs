@@ -44,6 +44,7 @@ mod log_story;
 mod logging;
 #[cfg(feature = "failpoints")]
 mod logrotate;
+mod lost_data;
 mod many_hands;
 mod masking;
 mod migrate;

@@ -4,6 +4,7 @@ use litepost_core::pipeline::{BlockedLine, LaneState};
 use litepost_core::{Line, Millis, Seq, SeqRanges};
 use litepost_store::lanes::CursorRow;
 use litepost_store::operations::Who;
+use litepost_store::routing::undelivered::is_loss;
 use litepost_store::routing::{EnvelopeVisitor, Kinds, LanePosition, RouteState, Transaction};
 use litepost_store::{StoreError, clock};
 use serde_json::Value as Json;
@@ -91,8 +92,8 @@ impl RouteState for Db {
     fn lane_positions(&self) -> Result<Vec<LanePosition>, StoreError> {
         let sql = "SELECT destination, lane, start_after, acked, lanes, ordering, priority, token, ledger <> 0, \
             CASE WHEN owner IS NOT NULL THEN coalesce(holder, '') END, \
-            (SELECT max(name) FROM litepost_pause WHERE destination = c.destination AND kind = 'destination'), unrouted \
-            FROM litepost_cursor c ORDER BY 1, 2";
+            (SELECT max(name) FROM litepost_pause WHERE destination = c.destination AND kind = 'destination'), unrouted, \
+            coalesce(state_error, '') FROM litepost_cursor c ORDER BY 1, 2";
         let read = |row: &Row| {
             Ok(LanePosition {
                 destination: row.column(0)?,
@@ -105,6 +106,7 @@ impl RouteState for Db {
                 holder: row.column(9)?,
                 pause: row.column(10)?,
                 passed_over: row.column(11)?,
+                has_lost_data: is_loss(&row.column::<String>(12)?),
             })
         };
         self.query(READING, sql, &[])?.iter().map(read).collect()

@@ -7,6 +7,7 @@ use litepost_core::{Event, Millis, Seq};
 use litepost_store::admin::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
 use litepost_store::dead::DeadSummary;
 use litepost_store::lanes::{Routing, Wish};
+use litepost_store::ledger::CarriedOver;
 use litepost_store::operations::{AuditEntry, Scope};
 use litepost_store::routing::FilterChange;
 use litepost_store::routing::undelivered::{self, Undelivered};
@@ -128,6 +129,10 @@ impl StateRead for PostgresSnapshot<'_> {
 
     fn undelivered(&self, destination: &str, seq: Seq) -> Result<Option<Undelivered>, StoreError> {
         undelivered::find(&*self.tx, &self.state_name(destination)?, seq)
+    }
+
+    fn carried_over(&self, destination: &str) -> Result<Option<CarriedOver>, StoreError> {
+        CarriedOver::read(&*self.tx, &self.state_name(destination)?)
     }
 
     fn decisions(&self, destination: &str) -> Result<Decisions, StoreError> {

@@ -20,7 +20,6 @@ use std::sync::Arc;
 
 use litepost_core::{EventRef, FormerLanes, Seq, Unavailable, UnavailableKind, Value};
 use litepost_engine::sink::{LedgerOf, SinkContext};
-use litepost_store::routing::undelivered::HAS_LOST_DATA;
 
 pub use self::alarms::{alarm, lost_in_failover, passed_in_failover};
 pub use self::gaps::Gap;
@@ -354,18 +353,7 @@ pub fn nothing_is_lost(who: &SinkContext, remembered: Option<&Mark>, others: &[V
     let Some((remembered, confirmed)) = all.find(|(remembered, confirmed)| remembered.unwrap_or(0) < *confirmed) else {
         return Ok(());
     };
-    let remembers = remembered.map_or("no position".into(), |seq| format!("position {seq}"));
-    Err(Unavailable::stopped(
-        &format!(
-            "the destination {HAS_LOST_DATA}: it acknowledged events up to position {confirmed}, but its ledger records \
-             {remembers}. It may have been restored, replaced, or failed over to a lagging replica"
-        ),
-        &format!(
-            "Restore its data, run `litepost rewind {destination} --lost` to reapply the missing events, or run \
-             `litepost skip {destination} --lost` to continue without them",
-            destination = who.destination,
-        ),
-    ))
+    Err(litepost_engine::loss::stop(&who.destination, Seq(confirmed), remembered.map(Seq)))
 }
 
 /// Refuses a ledger whose rows of this very split have another number of lanes: cursors that were made anew know nothing of

@@ -8,6 +8,7 @@ use litepost_core::{Event, Line, LineKind, Millis, Seq};
 use crate::StoreError;
 use crate::dead::DeadSummary;
 use crate::lanes::{Routing, Wish};
+use crate::ledger::CarriedOver;
 use crate::operations::{AuditEntry, Scope};
 use crate::routing::FilterChange;
 use crate::routing::undelivered::Undelivered;
@@ -76,6 +77,9 @@ pub trait StateRead {
 
     /// See [`crate::routing::undelivered::find`].
     fn undelivered(&self, destination: &str, seq: Seq) -> Result<Option<Undelivered>, StoreError>;
+
+    /// See [`CarriedOver::read`].
+    fn carried_over(&self, destination: &str) -> Result<Option<CarriedOver>, StoreError>;
 
     /// What operators have decided for a destination.
     fn decisions(&self, destination: &str) -> Result<Decisions, StoreError>;

@@ -11,8 +11,9 @@ use serde_json::json;
 
 use super::operator::Tx;
 use super::{Operator, cursors};
-use crate::admin::{Commit, KeyFilter};
+use crate::admin::{AdminTx, Commit, KeyFilter};
 use crate::breaker::BreakerState;
+use crate::ledger::LaneHistory;
 use crate::routing::undelivered::Undelivered;
 use crate::snapshot::Cursor;
 use crate::{StoreError, clock};
@@ -74,6 +75,7 @@ impl Operator {
     ) -> Result<Incarnated, StoreError> {
         let operation = |tx: Tx<'_>| {
             let head = cursors::head(&*tx)?;
+            tx.write(carry_over)?;
             let lanes =
                 targets(cursors::readable(&*tx, None)?, head)?.into_iter().map(|(lane, to)| move_to(tx, lane, to));
             let done = Incarnated { lanes: lanes.collect::<Result<_, _>>()?, epoch: tx.identity()?.epoch + 1 };
@@ -95,6 +97,15 @@ impl Operator {
         }
         self.with_lanes_of(action, None, operation)
     }
+}
+
+/// Records what each destination has confirmed, so that the new epoch does not hide a loss.
+fn carry_over(tx: &dyn AdminTx) -> Result<(), StoreError> {
+    let epoch = tx.identity()?.epoch;
+    let destinations: BTreeSet<String> = tx.cursors()?.into_iter().map(|lane| lane.destination).collect();
+    destinations.iter().try_for_each(|destination| {
+        tx.save_carried_over(destination, LaneHistory::read(tx, destination)?.carry_over(epoch).as_ref())
+    })
 }
 
 /// The lanes that have passed the end of the log, and must move back to it.

@@ -17,6 +17,7 @@ use crate::StoreError;
 use crate::admin::{AdminTx, KeyFilter};
 use crate::breaker::BreakerState;
 use crate::lanes::{CursorRow, FormerSplit};
+use crate::ledger::{CarriedOver, LaneHistory};
 use crate::routing::undelivered::Undelivered;
 use crate::snapshot::{Cursor, Snapshot};
 
@@ -69,7 +70,9 @@ impl Operator {
         self.with_lanes("accept loss", destination, |tx| {
             let former = tx.former_splits(destination)?.into_iter().filter(|former| former.counts);
             let current = cursors::of(&*tx, Some(destination))?.into_iter().map(|lane| lane.reached);
-            let reached = former.flat_map(|former| former.reached).chain(current).fold(Seq::ZERO, Seq::max);
+            let earlier = carried_over(&*tx, destination)?.into_iter().map(|(.., reached)| reached);
+            let reached =
+                former.flat_map(|former| former.reached).chain(current).chain(earlier).fold(Seq::ZERO, Seq::max);
             if reached == Seq::ZERO {
                 return Err(refused(
                     format!("{destination} has not confirmed any events, so it cannot have lost any"),
@@ -126,6 +129,11 @@ impl Operator {
     }
 }
 
+/// What the destination confirmed in an earlier epoch, unless it has confirmed something in this one.
+fn carried_over(state: &dyn Snapshot, destination: &str) -> Result<Vec<(u32, i64, Seq)>, StoreError> {
+    Ok(LaneHistory::read(state, destination)?.carried_over().map(CarriedOver::confirmed).unwrap_or_default())
+}
+
 /// Removes the stop that a loss has caused, so that `status` no longer asks for a decision. The relay checks the ledger again.
 fn without_stop(lane: Cursor) -> Cursor {
     match lane.state_error.as_deref().and_then(litepost_core::Unavailable::split_stop) {
@@ -139,6 +147,7 @@ pub(super) fn clear_confirmed(tx: &dyn AdminTx, destination: &str) -> Result<(),
     for lane in cursors::of(tx, Some(destination))? {
         tx.save_cursor(&Cursor { reached: Seq::ZERO, ..without_stop(lane) })?;
     }
+    tx.save_carried_over(destination, None)?;
     let mut splits = tx.former_splits(destination)?.into_iter();
     splits.try_for_each(|former| tx.save_split(destination, &FormerSplit { reached: Vec::new(), ..former }))
 }
@@ -153,8 +162,12 @@ fn plan(
 ) -> Result<(Rewound, Vec<LaneLoss>), StoreError> {
     let least = from.map(|from| first_event(state, from, search_from)).transpose()?.map_or(Seq::ZERO, Seq::prev);
     let (split, bounds, mut lanes) = (state.split(destination)?, state.bounds()?, Vec::new());
+    let earlier = carried_over(state, destination)?;
     for lane in 0..split.lanes {
-        let (state, row) = state.load(destination, lane)?;
+        let (state, mut row) = state.load(destination, lane)?;
+        if let Some((.., reached)) = earlier.iter().find(|of| (of.0, of.1) == (lane, row.generation)) {
+            row.reached = *reached;
+        }
         let Some(kept) = kept_up_to(&row, lane, lost).map(|kept| kept.max(least)) else { continue };
         if let Some((oldest, _)) = bounds.filter(|(oldest, _)| kept.next() < *oldest) {
             let first = kept.next();
@@ -278,6 +291,10 @@ fn lower_confirmed(tx: &dyn AdminTx, destination: &str, lost: &Lost) -> Result<(
     };
     for lane in cursors::of(tx, Some(destination))? {
         tx.save_cursor(&Cursor { reached: lower(lane.generation, lane.lane, lane.reached), ..without_stop(lane) })?;
+    }
+    if let Some(mut earlier) = tx.carried_over(destination)? {
+        earlier.lower(lower);
+        tx.save_carried_over(destination, Some(&earlier))?;
     }
     for former in tx.former_splits(destination)? {
         let reached =

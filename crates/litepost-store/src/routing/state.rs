@@ -58,6 +58,8 @@ pub struct LanePosition {
     pub pause: Option<String>,
     /// The number of events that it has passed without taking them.
     pub passed_over: i64,
+    /// Whether it is stopped because the destination has lost data.
+    pub has_lost_data: bool,
 }
 
 impl LanePosition {

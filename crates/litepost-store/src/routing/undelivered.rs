@@ -19,6 +19,12 @@ const POSITIONS_PER_SETTING: i64 = 1_024;
 /// Part of the cause with which a destination stops when it lacks events that it had confirmed.
 pub const HAS_LOST_DATA: &str = "has lost data";
 
+/// Whether a lane's error is such a stop.
+#[must_use]
+pub fn is_loss(error: &str) -> bool {
+    Unavailable::split_stop(error).is_some_and(|(cause, _)| cause.contains(HAS_LOST_DATA))
+}
+
 /// Why a settled event does not count as delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Undelivered {
@@ -58,7 +64,6 @@ pub fn find(store: &dyn RouteState, state_name: &str, seq: Seq) -> Result<Option
 
 /// Why the settled event at `seq` does not count as delivered: what is recorded, or a loss that awaits an operator's decision.
 pub(crate) fn reason(snapshot: &dyn Snapshot, destination: &str, seq: Seq) -> Result<Option<Undelivered>, StoreError> {
-    let is_loss = |error: &str| Unavailable::split_stop(error).is_some_and(|(cause, _)| cause.contains(HAS_LOST_DATA));
     let mut lanes = snapshot.cursors()?.into_iter().filter(|lane| lane.destination == destination);
     let has_lost = lanes.any(|lane| lane.state_error.as_deref().is_some_and(is_loss));
     Ok(snapshot.undelivered(destination, seq)?.or(has_lost.then_some(Undelivered::PossiblyLost)))

@@ -239,7 +239,9 @@ fn check_some(store: &dyn RouteState, needed: Seq, mut steps: u32, now: Millis) 
         let (checked, is_changing) = check(store, needed, now)?;
         steps = steps.saturating_sub(1);
         if !checked.more || checked.upto >= needed || steps == 0 {
-            return Ok(if is_changing { Checked { upto: Seq::ZERO, ..checked } } else { checked });
+            // A rewind needs the events that a stopped destination has lost.
+            let keeps_all = is_changing || store.lane_positions()?.iter().any(|lane| lane.has_lost_data);
+            return Ok(if keeps_all { Checked { upto: Seq::ZERO, ..checked } } else { checked });
         }
     }
 }

@@ -6,6 +6,7 @@ use litepost_core::pipeline::BlockedLine;
 use litepost_core::{Line, Millis, Seq, SeqRanges, Split};
 use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter, StateRead as _};
 use litepost_store::lanes::FormerSplit;
+use litepost_store::ledger::CarriedOver;
 use litepost_store::routing;
 use litepost_store::routing::undelivered::{self, Undelivered};
 use litepost_store::snapshot::Cursor;
@@ -174,6 +175,10 @@ impl CursorAdmin for SqliteTx<'_> {
         events: RangeInclusive<Seq>,
     ) -> Result<(), StoreError> {
         undelivered::record(&Routes(self.connection), &self.state_name(destination)?, why, events)
+    }
+
+    fn save_carried_over(&self, destination: &str, record: Option<&CarriedOver>) -> Result<(), StoreError> {
+        CarriedOver::save(&Routes(self.connection), &self.state_name(destination)?, record)
     }
 
     fn clear_undelivered(&self, destination: &str, first: Seq) -> Result<(), StoreError> {

@@ -7,6 +7,7 @@ use litepost_core::{Event, Millis, Seq};
 use litepost_store::admin::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
 use litepost_store::dead::DeadSummary;
 use litepost_store::lanes::{Routing, Wish};
+use litepost_store::ledger::CarriedOver;
 use litepost_store::operations::{AuditEntry, Scope};
 use litepost_store::routing::undelivered::{self, Undelivered};
 use litepost_store::routing::{self, FilterChange, RouteState as _};
@@ -167,6 +168,10 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
 
     fn undelivered(&self, destination: &str, seq: Seq) -> Result<Option<Undelivered>, StoreError> {
         undelivered::find(&Routes(self.connection), &self.state_name(destination)?, seq)
+    }
+
+    fn carried_over(&self, destination: &str) -> Result<Option<CarriedOver>, StoreError> {
+        CarriedOver::read(&Routes(self.connection), &self.state_name(destination)?)
     }
 
     fn decisions(&self, destination: &str) -> Result<Decisions, StoreError> {

@@ -1,0 +1,107 @@
+//! A SQL destination that has lost data stops, whatever happens to the outbox, and can be recovered.
+
+use litepost_testkit::until;
+
+use crate::daemon::{Daemon, log_of};
+use crate::recovery::{applied, run, shop, write};
+use crate::support::{Place, column};
+
+fn copy(place: &Place, from: &str, to: &str) {
+    std::fs::copy(place.path(from), place.path(to)).unwrap();
+}
+
+/// The destination has confirmed 1 to 3, and has only 1. Event 4 is pending.
+fn restored() -> Place {
+    let place = shop("");
+    copy(&place, "copy.db", "empty.db");
+    write(&place, &[("a", 1)]);
+    run(&place);
+    copy(&place, "copy.db", "backup.db");
+    write(&place, &[("a", 2), ("a", 3)]);
+    run(&place);
+    copy(&place, "backup.db", "copy.db");
+    write(&place, &[("a", 4)]);
+    place
+}
+
+fn adopt(place: &Place) {
+    copy(place, "shop.db", "moved.db");
+    std::fs::rename(place.path("moved.db"), place.path("shop.db")).unwrap();
+    place.good(&["adopt"]);
+}
+
+fn assert_stops(place: &Place) {
+    let ended = place.litepost(&["run", "--until-idle"]);
+    assert!(ended.code == 1 && ended.says("has lost data"), "{ended:#?}");
+}
+
+#[test]
+fn adoptions_do_not_hide_a_loss() {
+    for (command, expected) in [("rewind", "1 2 3 4"), ("skip", "1 4")] {
+        let place = restored();
+        adopt(&place);
+        adopt(&place);
+        let verified = place.litepost(&["verify", "--remote"]);
+        assert!(verified.code == 1 && verified.says("confirmed events up to 3"), "{verified:#?}");
+        assert_stops(&place);
+        assert!(place.litepost(&["where", "2"]).says("possibly lost"));
+        place.good(&[command, "shop.copy", "--lost"]);
+        run(&place);
+        assert_eq!(applied(&place), expected);
+        place.good(&["verify", "--remote"]);
+    }
+}
+
+#[test]
+fn an_adopted_outbox_delivers_to_an_empty_database_unless_it_was_stopped() {
+    let place = restored();
+    copy(&place, "empty.db", "copy.db");
+    adopt(&place);
+    run(&place);
+    assert_eq!(applied(&place), "4");
+
+    copy(&place, "empty.db", "copy.db");
+    write(&place, &[("a", 5)]);
+    assert_stops(&place);
+    adopt(&place);
+    assert_stops(&place);
+}
+
+#[test]
+fn nothing_is_pruned_while_the_destination_is_stopped() {
+    let place = restored();
+    assert_stops(&place);
+    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+    place.write("litepost.toml", config.replace("retain = '1h'", ""));
+    let oldest = || {
+        place.good(&["prune"]);
+        column(&place.path("shop.db"), "SELECT min(seq) FROM litepost_outbox")
+    };
+    assert_eq!(oldest(), [1]);
+    place.good(&["rewind", "shop.copy", "--lost"]);
+    run(&place);
+    assert_eq!((applied(&place).as_str(), oldest()), ("1 2 3 4", vec![4]));
+}
+
+#[cfg(unix)]
+#[test]
+fn nothing_is_acknowledged_to_a_file_that_was_replaced() {
+    let place = shop("");
+    crate::recovery::target(&place, "PRAGMA journal_mode = WAL");
+    copy(&place, "copy.db", "backup.db");
+    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    write(&place, &[("a", 1)]);
+    place.good(&["drain", "shop.copy"]);
+    for name in ["copy.db", "copy.db-wal", "copy.db-shm"] {
+        std::fs::remove_file(place.path(name)).unwrap();
+    }
+    write(&place, &[("a", 2)]);
+    let acked = || column(&place.path("shop.db"), "SELECT acked FROM litepost_cursor");
+    let is_failing = || column(&place.path("shop.db"), "SELECT state <> 'closed' FROM litepost_cursor") == [1];
+    until("the event is sent", || is_failing() || acked() == [2]);
+    assert_eq!(acked(), [1]);
+    let timed_out = place.litepost(&["drain", "shop.copy", "--timeout", "0"]);
+    assert!(timed_out.says("copy.db"), "{timed_out:#?}");
+    std::fs::rename(place.path("backup.db"), place.path("copy.db")).unwrap();
+    until("the loss is found", || log_of(&place).contains("has lost data"));
+}

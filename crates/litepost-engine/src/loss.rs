@@ -1,0 +1,90 @@
+//! Finds that a destination's ledger lacks what it has confirmed.
+//!
+//! Invariants: it only reads. No lane writes a ledger row in a new epoch before the earlier epoch has passed this check, so any
+//! such row shows that it has.
+
+use litepost_core::{Seq, Unavailable};
+use litepost_store::ledger::CarriedOver;
+use litepost_store::operations::LostLane;
+use litepost_store::routing::undelivered::HAS_LOST_DATA;
+
+use crate::sink::{LedgerOf, LedgerRow, SinkContext, SinkFactory};
+
+/// The ledger of a destination that lacks what it confirmed in an earlier epoch.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct EarlierLoss {
+    /// What it confirmed, by lane and generation.
+    pub confirmed: Vec<(u32, i64, Seq)>,
+    /// Its rows of that epoch.
+    pub rows: Vec<LedgerRow>,
+    /// The newest lane assignment in it, of that epoch or one before.
+    pub generation: Option<i64>,
+}
+
+/// The lanes of which a ledger holds less than was confirmed, and what was.
+pub fn behind(confirmed: &[(u32, i64, Seq)], rows: &[LedgerRow]) -> impl Iterator<Item = (LostLane, Seq)> {
+    confirmed.iter().filter_map(|&(lane, generation, confirmed)| {
+        let row = rows.iter().find(|row| (row.lane, row.generation) == (lane, generation));
+        let remembered = row.map(|row| Seq(row.seq));
+        (remembered.unwrap_or_default() < confirmed).then_some((LostLane { generation, lane, remembered }, confirmed))
+    })
+}
+
+/// Compares the ledger with what was carried over. A ledger without any row of the outbox is that of a new database, to which a
+/// copy may deliver, unless the destination was stopped already.
+pub async fn in_earlier_epoch(
+    factory: &dyn SinkFactory,
+    who: &LedgerOf,
+    earlier: Option<&CarriedOver>,
+) -> Result<Option<EarlierLoss>, Unavailable> {
+    let Some(earlier) = earlier else { return Ok(None) };
+    let of = |epoch| LedgerOf { epoch, ..who.clone() };
+    let newest = |rows: &[LedgerRow]| rows.iter().map(|row| row.generation).max();
+    let Some(rows) = factory.ledger(&of(earlier.epoch)).await? else { return Ok(None) };
+    let confirmed = earlier.confirmed();
+    if behind(&confirmed, &rows).next().is_none() {
+        return Ok(None);
+    }
+    for epoch in earlier.epoch + 1..=who.epoch {
+        if factory.ledger(&of(epoch)).await?.is_some_and(|rows| !rows.is_empty()) {
+            return Ok(None);
+        }
+    }
+    let (mut generation, mut epoch) = (newest(&rows), earlier.epoch);
+    while generation.is_none() && epoch > 1 {
+        epoch -= 1;
+        generation = newest(&factory.ledger(&of(epoch)).await?.unwrap_or_default());
+    }
+    Ok((generation.is_some() || earlier.was_stopped).then_some(EarlierLoss { confirmed, rows, generation }))
+}
+
+/// Stops a lane that is about to connect to a destination with such a loss.
+pub(crate) async fn require_none_earlier(factory: &dyn SinkFactory, context: &SinkContext) -> Result<(), Unavailable> {
+    let Some(earlier) = context.lineage().carried_over.as_ref().filter(|_| context.confirmed == 0) else {
+        return Ok(());
+    };
+    let (origin, destination) = (context.origin.to_string(), context.destination.to_string());
+    let who = LedgerOf { origin, epoch: context.epoch, destination };
+    let found = in_earlier_epoch(factory, &who, Some(earlier)).await?;
+    match found.and_then(|loss| behind(&loss.confirmed, &loss.rows).min_by_key(|(lost, _)| lost.remembered)) {
+        Some((lost, confirmed)) => Err(stop(&who.destination, confirmed, lost.remembered)),
+        None => Ok(()),
+    }
+}
+
+/// The error with which a destination stops when its ledger is at `remembered`.
+#[must_use]
+pub fn stop(destination: &str, confirmed: Seq, remembered: Option<Seq>) -> Unavailable {
+    let remembers = remembered.map_or("no position".into(), |seq| format!("position {seq}"));
+    Unavailable::stopped(
+        &format!(
+            "the destination {HAS_LOST_DATA}: it acknowledged events up to position {confirmed}, but its ledger records \
+             {remembers}. It may have been restored, replaced, or failed over to a lagging replica"
+        ),
+        &format!(
+            "Restore its data, run `litepost rewind {destination} --lost` to reapply the missing events, or run \
+             `litepost skip {destination} --lost` to continue without them"
+        ),
+    )
+}
