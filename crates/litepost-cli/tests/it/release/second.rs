@@ -81,6 +81,8 @@ fn a_replica_resumes_its_first_copy() {
     assert_eq!(text(&place, "copy.db", "SELECT group_concat(name) FROM pragma_table_info('users')"), "name,visits");
     execute(&place, "copy.db", "UPDATE files SET name = 'f1' WHERE id = 1");
     place.good(&["replicate", "--config", "litepost.toml", "--verify"]);
+    let source = rusqlite::Connection::open(place.path("shop.db")).unwrap();
+    assert_eq!(litepost::schema::version(&source).unwrap(), litepost::schema::SchemaState::Older(2));
 }
 
 /// These definitions are in Rust source, which has no checksum. Like a ledger's, they apply only to new destinations.
