@@ -186,12 +186,13 @@ fn on_a_full_disk_every_waiter_of_a_group_is_told_the_truth() {
 fn what_is_read_only_is_told() {
     // The superuser, whom permissions do not hold, needs a file system that is read-only.
     let (wal, other, rollback) = (file(), file(), file_with("PRAGMA journal_mode = DELETE"));
-    let file_only = "mount --bind \"$F\" \"$F\"; mount -o remount,ro,bind \"$F\"; exec \"$0\" \"$@\"";
+    let file_only = "mount --bind \"$F\" \"$F\"; mount -o remount,ro,bind \"$F\"
+        LITEPOST_ALLOW_FILE_MOUNT=1 exec \"$0\" \"$@\"";
     well(child(&mounted(file_only), "read-only file", &wal.path));
     // The folder is read-only, the file in it is not.
     let folder_only = "way=$(mktemp -d); mount --bind \"$D\" \"$way\"; mount --bind \"$D\" \"$D\"
         mount -o remount,ro,bind \"$D\"; mount --bind \"$way/shop.db\" \"$F\"; umount \"$way\"; rmdir \"$way\"
-        exec \"$0\" \"$@\"";
+        LITEPOST_ALLOW_FILE_MOUNT=1 exec \"$0\" \"$@\"";
     well(child(&mounted(folder_only), "read-only folder", &other.path));
     well(child(&mounted(folder_only), "read-only folder, rollback journal", &rollback.path));
 }
