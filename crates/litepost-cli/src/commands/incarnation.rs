@@ -109,7 +109,7 @@ fn run(place: &Where, how: &How, operation: &Operation) -> Result<(), Failure> {
     let mut printed = Ok(());
     how.hands.run(&location, how.taking, operation, |outcome| match outcome {
         Outcome::Adopted(what) => {
-            printed = tell(&location, how, what, if how.hands.dry_run { "would be" } else { "was" })
+            printed = tell(&location, how, what, if how.hands.dry_run { "would be" } else { "was" });
         }
         Outcome::AlreadyAdopted(what) => printed = tell(&location, how, what, "was already"),
         _ => {}

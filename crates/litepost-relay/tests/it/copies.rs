@@ -212,7 +212,9 @@ async fn a_file_restored_in_place_under_a_running_relay_loses_nothing_that_is_wr
     let path = desk.path("shop.db");
     tokio::task::spawn_blocking(move || adopt(&path, false)).await.unwrap();
     desk.until("those beyond the ledger are applied", |d| d.stock().len() == 6).await;
-    [4, 6, 8].into_iter().for_each(|seq| replay_uncertain(&desk, seq));
+    for seq in [4, 6, 8] {
+        replay_uncertain(&desk, seq);
+    }
     desk.until("the rest is applied", |d| d.stock().len() == 9).await;
     relay.stop().await;
     desk.verify();

@@ -243,6 +243,7 @@ pub(super) mod tests {
                 pending: 130_412,
                 head: 131_012,
                 copied: false,
+                moved: false,
                 growth,
                 lanes: Vec::new(),
             }];

@@ -93,7 +93,7 @@ fn a_snapshot_resumes_among_keys_with_null() {
             ids.extend(events.iter().map(|event| body(event)["after"]["id"].as_i64().unwrap()));
         }
         ids.sort_unstable();
-        assert_eq!(ids, Vec::from_iter(1..=60), "{key}");
+        assert_eq!(ids, (1..=60).collect::<Vec<_>>(), "{key}");
     }
 }
 
