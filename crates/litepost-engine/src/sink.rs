@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, Event, EventRef, Lane, Ordering, Outcome, Seq, SeqRanges, Unavailable};
 use litepost_store::lanes::FormerSplit;
-use litepost_store::lineage::Lineage;
+use litepost_store::lineage::{Lineage, Signature};
 
 use crate::clock;
 use crate::extra::ExtraSettings;
@@ -196,6 +196,15 @@ pub trait SinkFactory: Send + Sync {
         })
     }
 
+    /// The adoptions that the ledger records, from `who`'s epoch on. Changes nothing.
+    #[doc(hidden)]
+    fn signatures<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Vec<Signature>, Unavailable>> {
+        Box::pin(async move {
+            let Some(inner) = self.wrapped_factory() else { return Ok(Vec::new()) };
+            inner.signatures(who).await
+        })
+    }
+
     /// Moves the ledger rows of `from`, in all epochs, to the destination name `to`, in one transaction. Does nothing
     /// if there are none. A destination that answers [`SinkFactory::ledger`] must implement it.
     fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
@@ -286,6 +295,13 @@ pub struct SinkContext {
 }
 
 impl SinkContext {
+    /// Names the lane's destination and epoch in a ledger.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ledger_of(&self) -> LedgerOf {
+        LedgerOf { origin: self.origin.to_string(), epoch: self.epoch, destination: self.destination.to_string() }
+    }
+
     /// The name for state that the destination keeps: [`SinkContext::destination`] as it was before any rename.
     #[must_use]
     pub fn state_name(&self) -> &Arc<str> {

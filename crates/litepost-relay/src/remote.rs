@@ -10,6 +10,7 @@ use litepost_core::{Seq, Unavailable};
 use litepost_engine::loss::{EarlierLoss, behind, in_earlier_epoch};
 use litepost_sql::ledger;
 use litepost_store::ledger::LaneHistory;
+use litepost_store::lineage::{self, Lineage, UnknownEpochs};
 use litepost_store::snapshot::Identity;
 use litepost_store::{Snapshot, operations};
 
@@ -39,12 +40,40 @@ pub async fn compare(outbox: &OutboxFile) -> Result<Vec<Problem>, StoreError> {
             let remembered = remembered.unwrap_or_default();
             problems.push(problem(&who, lane, LedgerProblem::TargetBehind { confirmed, remembered }));
         }
+        match destination.factory.signatures(&who).await {
+            Ok(signatures) if signatures.is_empty() => {}
+            Ok(signatures) => {
+                let history = Lineage::read(&*outbox.location().store().route_state()?, &who.destination)?;
+                if let Some(unknown) = history.unknown_epochs(epoch, &signatures) {
+                    report_unknown(&*reader.snapshot()?, &who, unknown, &mut problems)?;
+                }
+            }
+            Err(Unavailable { message: error, .. }) => {
+                problems.push(problem(&who, 0, LedgerProblem::Unreachable { error }));
+            }
+        }
         let snapshot = reader.snapshot()?;
         for row in rows {
             lane(&*snapshot, &who, &row, &mut problems)?;
         }
     }
     Ok(problems)
+}
+
+/// Reports the slowest lane, if `unknown` keeps it from delivering. A destination without lanes has settled nothing.
+fn report_unknown(
+    log: &dyn Snapshot,
+    who: &LedgerOf,
+    unknown: UnknownEpochs,
+    problems: &mut Vec<Problem>,
+) -> Result<(), StoreError> {
+    let lanes = log.cursors()?.into_iter().filter(|lane| lane.destination == who.destination);
+    let settled = lanes.map(|lane| Ok((lineage::settled(log, &lane)?, lane.lane)));
+    let (settled, lane) = settled.collect::<Result<Vec<_>, StoreError>>()?.into_iter().min().unwrap_or_default();
+    if settled.0 < unknown.shared {
+        problems.push(problem(who, lane, LedgerProblem::UnknownEpoch { epoch: unknown.last }));
+    }
+    Ok(())
 }
 
 /// What a destination has lost of what it had confirmed.

@@ -3,16 +3,20 @@
 //! A term is the time that an outbox spends on one running server. Each has its own range of fencing tokens. Invariant: up to a
 //! fork's `head`, the log holds the same events as the log of that term did.
 
+mod signature;
+
 use std::collections::BTreeMap;
 
 use litepost_core::{Millis, Seq};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::signature::disputed_epoch;
+pub use self::signature::{Signature, UnknownEpochs, name_epoch};
 use crate::admin::KeyFilter;
 use crate::ledger::CarriedOver;
 use crate::routing::{self, RouteState};
-use crate::snapshot::Snapshot;
+use crate::snapshot::{Cursor, Snapshot};
 use crate::{StoreError, clock};
 
 const ADOPTIONS: &str = "adoptions";
@@ -53,6 +57,8 @@ struct Adoption {
     epoch: i64,
     head: i64,
     at: i64,
+    #[serde(default)]
+    branch: i64,
     /// The lane assignment and the lanes of each destination, by its state name.
     destinations: BTreeMap<String, (i64, Vec<LaneEnd>)>,
 }
@@ -75,6 +81,8 @@ pub struct EpochEnd {
     pub head: i64,
     /// When the next one began.
     pub at: Millis,
+    /// Changes when a copy is adopted, whose original may stay in use.
+    pub branch: i64,
     /// The destination's lane assignment; `None` if it was not registered.
     pub generation: Option<i64>,
     /// Its lanes, in order.
@@ -103,9 +111,9 @@ impl Lineage {
     /// Reads it for `destination`.
     pub fn read(store: &dyn RouteState, destination: &str) -> Result<Self, StoreError> {
         let name = state_name(store, destination)?;
-        let end = |Adoption { epoch, head, at, mut destinations }| {
+        let end = |Adoption { epoch, head, at, branch, mut destinations }| {
             let (generation, lanes) = destinations.remove(&name).unzip();
-            EpochEnd { epoch, head, at: Millis(at), generation, lanes: lanes.unwrap_or_default() }
+            EpochEnd { epoch, head, at: Millis(at), branch, generation, lanes: lanes.unwrap_or_default() }
         };
         let ends: Vec<EpochEnd> = read::<Vec<Adoption>>(store, ADOPTIONS)?.into_iter().map(end).collect();
         let dead = ends.last().map(|end| store.dead_positions(Some(destination), Seq::ZERO, Seq(end.head)));
@@ -149,20 +157,27 @@ pub fn term(store: &dyn RouteState) -> Result<i64, StoreError> {
 }
 
 /// Records what the outbox knew at the end of the previous epoch. Called when the next one has begun.
-pub fn record_adoption(store: &dyn RouteState, state: &dyn Snapshot) -> Result<(), StoreError> {
+pub fn record_adoption(store: &dyn RouteState, state: &dyn Snapshot, was_copy: bool) -> Result<(), StoreError> {
     let (mut lanes, mut destinations) = (state.cursors()?, BTreeMap::new());
     lanes.sort_by_key(|lane| lane.lane);
     for lane in lanes {
-        let blocked = state.key_totals(&KeyFilter::of(&lane.destination).in_lane(lane.lane))?.first;
-        let settled = blocked.map_or(lane.acked, |first| first.prev().min(lane.acked));
+        let settled = settled(state, &lane)?;
         let name = state_name(store, &lane.destination)?;
         let (_, ends) = destinations.entry(name).or_insert((lane.generation, Vec::new()));
         ends.push(LaneEnd { settled: settled.0, reached: lane.reached.0 });
     }
     let (epoch, head) = (read::<i64>(store, "epoch")? - 1, store.newest_position()?.0);
     let mut adoptions: Vec<Adoption> = read(store, ADOPTIONS)?;
-    adoptions.push(Adoption { epoch, head, at: clock::wall().0, destinations });
+    let at = clock::wall().0;
+    let branch = if was_copy { at } else { adoptions.last().map_or(epoch, |last| last.branch) };
+    adoptions.push(Adoption { epoch, head, at, branch, destinations });
     save(store, ADOPTIONS, &adoptions)
+}
+
+/// The position up to which no event of `lane` is pending.
+pub fn settled(state: &dyn Snapshot, lane: &Cursor) -> Result<Seq, StoreError> {
+    let blocked = state.key_totals(&KeyFilter::of(&lane.destination).in_lane(lane.lane))?.first;
+    Ok(blocked.map_or(lane.acked, |first| first.prev().min(lane.acked)))
 }
 
 /// Records that the present term has ended with the log at `head`, and returns the first fencing token of the next one. The

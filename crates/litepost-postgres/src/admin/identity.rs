@@ -75,10 +75,11 @@ impl IdentityAdmin for PostgresSnapshot<'_> {
     }
 
     fn begin_epoch(&self, epoch: i64, head: Seq) -> Result<(), StoreError> {
+        let was_copy = identity::is_copy(&self.tx)?;
         identity::adopt(&self.tx)?;
         self.set_meta(NEW_EPOCH, "epoch", &epoch.to_string())?;
         self.set_meta(NEW_EPOCH, "incarnation", &litepost::ids::random_identity()[16..])?;
-        lineage::record_adoption(&*self.tx, self)?;
+        lineage::record_adoption(&*self.tx, self, was_copy)?;
         let splits = "DELETE FROM litepost_split AS s WHERE counts = 0 OR NOT (\
             EXISTS (SELECT 1 FROM litepost_cursor c WHERE c.destination = s.destination AND acked < newest) OR \
             EXISTS (SELECT 1 FROM litepost_blocked b WHERE b.destination = s.destination AND first_seq <= newest))";

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use litepost_connect::mask::{self, HIDDEN, Secrets};
 use litepost_core::{Applied, Outcome, Rejection, Seq, Unavailable};
+use litepost_store::lineage::Signature;
 
 use super::reader::{Entry, Node, Value};
 use super::secrets::{REFERENCES, is_secret};
@@ -116,6 +117,10 @@ impl SinkFactory for Masked<Arc<dyn SinkFactory>> {
 
     fn inherited<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Seq>, Unavailable>> {
         Box::pin(async move { self.inner.inherited(context).await.map_err(|error| self.error(error)) })
+    }
+
+    fn signatures<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Vec<Signature>, Unavailable>> {
+        Box::pin(async move { self.inner.signatures(who).await.map_err(|error| self.error(error)) })
     }
 
     fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {

@@ -2,6 +2,7 @@
 
 use litepost_core::Unavailable;
 use litepost_engine::sink::SinkContext;
+use litepost_store::lineage::name_epoch;
 
 const AFTER_FAILOVER: &str =
     "Bring back a server that has the missing data, or run `litepost adopt` to continue without it";
@@ -11,9 +12,9 @@ pub fn alarm(who: &SinkContext, seq: i64, found: &str) -> Unavailable {
     lost_in_failover(who, seq).unwrap_or_else(|| {
         Unavailable::stopped(
             &format!(
-                "the destination's ledger records position {seq} of this outbox (origin {}, epoch {}) as applied, but \
+                "the destination's ledger records position {seq} of this outbox {} as applied, but \
                  {found}: the outbox was restored from a backup or copied",
-                who.origin, who.epoch
+                name_epoch(&who.origin, who.epoch)
             ),
             "Put the original back, run `litepost adopt` to deliver this copy's pending events (duplicates are possible), \
              or run `litepost fast-forward` to mark them delivered without sending them. Add --in-place if the outbox was \

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use litepost_core::{FormerLanes, Ordering, Seq, SeqRanges, Split, Unavailable, Value};
 use litepost_engine::sink::SinkContext;
-use litepost_store::lineage::{EpochEnd, LaneEnd};
+use litepost_store::lineage::{EpochEnd, LaneEnd, Lineage, Signature};
 
 pub(super) use self::inherited::{Inherited, Span};
 use self::inherited::{Place, Unproven};
@@ -49,7 +49,7 @@ pub fn statements(who: &SinkContext, dialect: Dialect) -> Result<Statements, Una
     let marks = format!("SELECT epoch, generation, lane, seq, last_hash, lanes FROM litepost_ledger WHERE {OTHERS}");
     let events = format!(
         "SELECT epoch, generation, lane, seq, hash, applied_at FROM litepost_ledger_event \
-         WHERE {OTHERS} AND (seq < 0 OR seq > ?4)"
+         WHERE {OTHERS} AND (seq <= 0 OR seq > ?4)"
     );
     Ok(Statements {
         fence: who.lineage().failed_over_in(who.epoch - 1).then_some(fence),
@@ -71,20 +71,35 @@ struct Row {
     events: Vec<(i64, String)>,
     /// Such events were deleted up to here; see [`super::Ledger::forget`].
     forgotten: i64,
+    /// Set if its epoch began with an adoption that the outbox does not know: where the log ended then.
+    unknown_after: Option<i64>,
 }
 
 impl Row {
-    fn new(mark: &[Value], entries: &[&[Value]]) -> Self {
+    fn new(mark: &[Value], entries: &[&[Value]], lineage: &Lineage) -> Self {
         let [epoch, generation, lane] = key(mark);
         let last_hash = text(mark.get(4));
         let seq = if last_hash.is_empty() { 0 } else { integer(mark.get(3)) };
         let mut events: Vec<_> = entries.iter().map(|entry| (integer(entry.get(3)), text(entry.get(4)))).collect();
         let gaps = Gaps::read(&events, seq);
+        let signature = events.iter().find(|(seq, _)| *seq == 0).map(|(_, text)| Signature::read(epoch, text));
+        let unknown_after = signature.filter(|signature| !lineage.knows(signature)).map(|signature| signature.head);
         events.retain(|(seq, _)| *seq > 0);
         events.sort_unstable();
         let kept = entries.iter().filter(|entry| integer(entry.get(5)) == 0);
         let forgotten = kept.map(|entry| integer(entry.get(3))).fold(0, i64::max);
-        Self { epoch, generation, lane, lanes: integer(mark.get(5)), seq, last_hash, gaps, events, forgotten }
+        Self {
+            epoch,
+            generation,
+            lane,
+            lanes: integer(mark.get(5)),
+            seq,
+            last_hash,
+            gaps,
+            events,
+            forgotten,
+            unknown_after,
+        }
     }
 
     /// Whether its lane assignment was made in a history that the outbox has lost.
@@ -100,7 +115,7 @@ impl Row {
 
     /// How much of it the outbox knew when the epoch ended.
     fn known(&self, end: &EpochEnd) -> LaneEnd {
-        if self.is_foreign(end) || self.epoch > end.epoch {
+        if self.is_foreign(end) || self.epoch > end.epoch || self.unknown_after.is_some() {
             return LaneEnd::default();
         }
         let is_last = (self.epoch, Some(self.generation)) == (end.epoch, end.generation);
@@ -124,7 +139,7 @@ pub(super) async fn inherit(who: &SinkContext, answers: &[Rows]) -> Result<Inher
         by_lane.entry(key(entry)).or_default().push(entry);
     }
     for mark in marks {
-        let row = Row::new(mark, &by_lane.remove(&key(mark)).unwrap_or_default());
+        let row = Row::new(mark, &by_lane.remove(&key(mark)).unwrap_or_default(), who.lineage());
         if let Some(end) = who.lineage().end_of(row.epoch).filter(|end| row.counts(who, end)) {
             add(&mut inherited, who, row, end).await?;
         }
@@ -152,6 +167,9 @@ async fn add(inherited: &mut Inherited, who: &SinkContext, mut row: Row, end: &E
     if is_ahead {
         // A file's events keep their positions. Those of a server's intake do not.
         let last = if who.lineage().forks.is_empty() { row.seq.max(row.forgotten) } else { end.head };
+        // Once the shared events are settled, none of them can be waiting at a later position.
+        let settled = end.lanes.iter().map(|lane| lane.settled).min().unwrap_or(0);
+        let last = row.unknown_after.filter(|shared| *shared <= settled).unwrap_or(last);
         let mut positions = SeqRanges::default();
         insert_span(&mut positions, 1, fork.map_or(last, |fork| fork.with_intake).min(end.head));
         inherited.unproven.push(unproven(place.clone().filter(|_| !is_any_lane), positions));

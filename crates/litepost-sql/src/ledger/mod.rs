@@ -14,6 +14,7 @@ pub mod earlier;
 mod gaps;
 pub mod hash;
 pub mod rename;
+pub mod signatures;
 mod state;
 
 use std::sync::Arc;
@@ -152,8 +153,8 @@ impl Mark {
 
 /// The two queries that show what is remembered of an outbox file.
 pub fn look(who: &LedgerOf, dialect: Dialect) -> Result<[(String, Vec<Value>); 2], Unavailable> {
-    let query = |columns: &str, table: &str| {
-        let sql = format!("SELECT {columns} FROM {table} WHERE {WHOSE} AND seq >= 0");
+    let query = |columns: &str, table: &str, first: i64| {
+        let sql = format!("SELECT {columns} FROM {table} WHERE {WHOSE} AND seq >= {first}");
         let values =
             vec![Value::Text(who.origin.clone()), Value::Integer(who.epoch), Value::Text(who.destination.clone())];
         match translate(&sql, &Arguments::Positional(3), dialect) {
@@ -162,8 +163,8 @@ pub fn look(who: &LedgerOf, dialect: Dialect) -> Result<[(String, Vec<Value>); 2
         }
     };
     Ok([
-        query("generation, lane, seq, token, last_hash", "litepost_ledger")?,
-        query("generation, lane, seq, hash", "litepost_ledger_event")?,
+        query("generation, lane, seq, token, last_hash", "litepost_ledger", 0)?,
+        query("generation, lane, seq, hash", "litepost_ledger_event", 1)?,
     ])
 }
 

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, EventRef, FormerLanes, Seq, SeqRanges, Split, Unavailable, Value};
 use litepost_engine::sink::{SinkContext, Uncertain};
-use litepost_store::lineage::term_of;
+use litepost_store::lineage::{Signature, term_of};
 
 use super::alarms::passed_in_failover;
 use super::earlier::{self, Inherited, Rows, Span};
@@ -35,6 +35,10 @@ pub struct State {
     /// The rows of earlier epochs, until they are compared with the log.
     earlier: Vec<Rows>,
     inherited: Arc<Inherited>,
+    /// See [`Remembered::shared`].
+    shared: i64,
+    /// Set if the ledger did not have it.
+    signature: Option<Signature>,
     /// The watermark's position, for whoever has no other way to ask.
     reached: Arc<AtomicI64>,
 }
@@ -50,6 +54,8 @@ pub struct Remembered {
     pub former_events: Vec<Vec<Value>>,
     /// The answers to the queries of [`earlier::statements`].
     pub earlier: Vec<Rows>,
+    /// The result of [`super::signatures::check`].
+    pub shared: i64,
 }
 
 impl State {
@@ -61,11 +67,30 @@ impl State {
         let before = before.map(|row| (integer(row.get(1)), text(row.get(2))));
         let own: Vec<_> = remembered.events.iter().map(|row| (integer(row.first()), text(row.get(1)))).collect();
         let gaps = Gaps::read(&own, mark.seq);
+        let signature = who.lineage().signature(who.epoch).filter(|_| own.iter().all(|(seq, _)| *seq != 0));
         let (former, passed) = (without_passed(former, who, &remembered.former_events), gaps.before_failover(who));
         let events = before.chain(own).filter(|(seq, _)| *seq > 0).collect();
         let reached = Arc::new(AtomicI64::new(mark.seq));
-        let (earlier, inherited) = (remembered.earlier, Arc::default());
-        Ok(Self { ledger, mark, events, former, former_marks, gaps, passed, earlier, inherited, reached })
+        let (earlier, shared, inherited) = (remembered.earlier, remembered.shared, Arc::default());
+        Ok(Self {
+            ledger,
+            mark,
+            events,
+            former,
+            former_marks,
+            gaps,
+            passed,
+            earlier,
+            inherited,
+            shared,
+            signature,
+            reached,
+        })
+    }
+
+    /// The write that ends a claim, unless the lane has signed the ledger already; see [`super::signatures`].
+    pub fn sign(&self, at: i64) -> Option<Guard> {
+        self.signature.map(|signature| self.ledger.remember(0, &signature.to_string(), at))
     }
 
     /// Where the watermark stands after the last transaction that committed ([`State::committed`]).
@@ -95,6 +120,7 @@ impl State {
             return Ok(());
         }
         let mut inherited = earlier::inherit(who, &std::mem::take(&mut self.earlier)).await?;
+        inherited.share_with_copy(self.shared);
         // A standby, or a file that was restored in place, may lack the release of a blocked key or the replay of a dead letter.
         let after = who.lineage().filter_changed_at.0;
         let positions = self.gaps.applied(after.max(who.confirmed), self.mark.seq, i64::MAX);

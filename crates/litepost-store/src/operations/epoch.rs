@@ -16,7 +16,7 @@ use crate::breaker::BreakerState;
 use crate::ledger::LaneHistory;
 use crate::routing::undelivered::Undelivered;
 use crate::snapshot::Cursor;
-use crate::{StoreError, clock};
+use crate::{StoreError, clock, lineage};
 
 /// What [`Operator::adopt`] or [`Operator::fast_forward`] did, or would do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -74,18 +74,22 @@ impl Operator {
         targets: impl Fn(Vec<Cursor>, Seq) -> Result<Vec<(Cursor, Seq)>, StoreError>,
     ) -> Result<Incarnated, StoreError> {
         let operation = |tx: Tx<'_>| {
-            let head = cursors::head(&*tx)?;
+            let (head, former) = (cursors::head(&*tx)?, tx.identity()?.epoch);
+            let epoch = former.max(lineage::disputed_epoch(&tx.cursors()?)) + 1;
             tx.write(carry_over)?;
             let lanes =
                 targets(cursors::readable(&*tx, None)?, head)?.into_iter().map(|(lane, to)| move_to(tx, lane, to));
-            let done = Incarnated { lanes: lanes.collect::<Result<_, _>>()?, epoch: tx.identity()?.epoch + 1 };
+            let done = Incarnated { lanes: lanes.collect::<Result<_, _>>()?, epoch };
             tx.write(|tx| {
-                tx.begin_epoch(done.epoch, head)?;
-                tx.fence(None)?;
-                // Destinations have confirmed nothing of the new epoch.
-                tx.cursors()?
-                    .into_iter()
-                    .try_for_each(|lane| tx.save_cursor(&Cursor { reached: Seq::ZERO, ..lane }))?;
+                // The epochs that a stopped destination has from another history are passed without delivering.
+                for next in former + 1..=epoch {
+                    tx.begin_epoch(next, head)?;
+                    tx.fence(None)?;
+                    // Destinations have confirmed nothing of the new epoch.
+                    tx.cursors()?
+                        .into_iter()
+                        .try_for_each(|lane| tx.save_cursor(&Cursor { reached: Seq::ZERO, ..lane }))?;
+                }
                 let moved: BTreeSet<&str> = done.lanes.iter().map(|lane| lane.destination.as_str()).collect();
                 moved.into_iter().try_for_each(|destination| tx.rebase_tallies(destination))
             })?;

@@ -64,7 +64,9 @@ impl Operator {
 
     /// A failover script may run twice, or on every host.
     fn adopt_once(&mut self, in_place: bool) -> Result<Outcome, OperationError> {
-        match self.require_copy(in_place, true) {
+        let is_disputed =
+            self.read(|state| Ok(crate::lineage::disputed_epoch(&state.cursors()?) >= state.identity()?.epoch))?;
+        match self.require_copy(in_place || is_disputed, true) {
             Ok(()) => Ok(Outcome::Adopted(self.adopt()?)),
             Err(OperationError::NotACopy) if self.read(|state| state.term())? > 0 => {
                 let epoch = self.read(|state| state.identity())?.epoch;

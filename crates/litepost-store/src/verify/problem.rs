@@ -405,6 +405,11 @@ pub enum LedgerProblem {
         /// In this file.
         here: i64,
     },
+    /// The ledger records an adoption that the outbox does not know.
+    UnknownEpoch {
+        /// The latest such epoch.
+        epoch: i64,
+    },
 }
 
 impl fmt::Display for LedgerProblem {
@@ -439,6 +444,11 @@ impl fmt::Display for LedgerProblem {
                      has delivered to it"
                 )
             }
+            Self::UnknownEpoch { epoch } => write!(
+                f,
+                "the destination's ledger records an adoption that this outbox lacks (epoch {epoch}); the database may \
+                 have been restored, failed over or copied"
+            ),
         }
     }
 }
@@ -455,6 +465,10 @@ impl LedgerProblem {
                  them"
             }
             Self::TargetBehind { .. } => Remedy::RecoverLoss.hint(),
+            Self::UnknownEpoch { .. } => {
+                "bring back the database that was adopted, or start the relay and run `litepost adopt` when the destination \
+                 has stopped"
+            }
             Self::NewerLease { .. } => "stop the other copy's relay; to continue with this one, run `litepost adopt`",
         }
     }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use litepost_core::Seq;
 use litepost_store::admin::IdentityAdmin;
-use litepost_store::{lineage, routing};
+use litepost_store::{Snapshot as _, lineage, routing};
 
 use super::SqliteTx;
 use crate::aside::{self, Routes};
@@ -77,6 +77,7 @@ impl IdentityAdmin for SqliteTx<'_> {
     }
 
     fn begin_epoch(&self, epoch: i64, head: Seq) -> Result<(), StoreError> {
+        let was_copy = self.is_copy();
         self.set_meta(NEW_EPOCH, "epoch", &epoch.to_string())?;
         self.run(
             NEW_EPOCH,
@@ -86,7 +87,7 @@ impl IdentityAdmin for SqliteTx<'_> {
         if let Some(mark) = self.connection.path().and_then(|path| mark_of(Path::new(path))) {
             self.set_meta(NEW_EPOCH, "file_mark", &mark)?;
         }
-        lineage::record_adoption(&Routes(self.connection), self)?;
+        lineage::record_adoption(&Routes(self.connection), self, was_copy)?;
         let splits = "DELETE FROM main.litepost_split AS s WHERE counts = 0 OR NOT (\
             EXISTS (SELECT 1 FROM main.litepost_cursor c WHERE c.destination = s.destination AND acked < newest) OR \
             EXISTS (SELECT 1 FROM main.litepost_blocked b WHERE b.destination = s.destination AND first_seq <= newest))";

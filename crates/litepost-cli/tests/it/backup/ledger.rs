@@ -16,7 +16,7 @@ fn restore(place: &Place) {
 }
 
 /// The positions of the open dead letters that the destination may have applied.
-fn uncertain(place: &Place) -> String {
+pub(super) fn uncertain(place: &Place) -> String {
     let sql = "SELECT coalesce(group_concat(seq, ' '), '') FROM litepost_dead \
         WHERE error_code = 'may_be_applied' AND replayed_at IS NULL";
     Connection::open(place.path("shop.db")).unwrap().query_row(sql, [], |row| row.get(0)).unwrap()

@@ -17,6 +17,7 @@ use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, EventRef, Line, Outcome, Rejection, RetryHint, Seq, Unavailable, UnavailableKind, Value};
 use litepost_sql::Fault;
 use litepost_store::failpoint::{self, Point};
+use litepost_store::lineage::Signature;
 
 use self::answer::{Answer, give_up};
 use super::beginning::{Beginnings, GROWN_MAX};
@@ -124,6 +125,25 @@ pub(crate) async fn look<S: Session>(
     looked
 }
 
+/// See [`crate::sink::SinkFactory::signatures`].
+pub(crate) async fn signatures<S: Session>(
+    mut session: S,
+    who: &LedgerOf,
+    deadline: Duration,
+) -> Result<Vec<Signature>, Unavailable> {
+    let found = tokio::time::timeout(deadline, read_signatures(&mut session, who)).await;
+    session.close().await;
+    found.unwrap_or_else(|_| Err(late(deadline)))
+}
+
+async fn read_signatures<S: Session>(session: &mut S, who: &LedgerOf) -> Result<Vec<Signature>, Unavailable> {
+    let query = ledger::signatures::query(who, session.dialect())?;
+    match session.query(&query.sql, &query.values).await {
+        Err(Fault::Rejected(r)) if r.retry == RetryHint::Hold => Ok(Vec::new()),
+        rows => Ok(ledger::signatures::read(&rows.map_err(unavailable)?)),
+    }
+}
+
 pub(super) fn late(deadline: Duration) -> Unavailable {
     Unavailable::new(UnavailableKind::Timeout, format!("no answer within {} ms", deadline.as_millis()))
 }
@@ -144,6 +164,8 @@ impl<S: Session> SqlSink<S> {
     async fn claim(&mut self, auto_schema: bool) -> Result<State, Unavailable> {
         let ledger = Ledger::new(&self.context, self.session.dialect())?;
         self.find_or_create(&ledger, auto_schema).await?;
+        let signatures = read_signatures(&mut self.session, &self.context.ledger_of()).await?;
+        let shared = ledger::signatures::check(&self.context, &signatures)?;
         let (sql, values) = ledger.others();
         let others = self.session.query(sql, &values).await.map_err(unavailable)?;
         ledger::same_split(&self.context, &others)?;
@@ -175,7 +197,12 @@ impl<S: Session> SqlSink<S> {
         }
         let [others, events, former_events] = <[_; 3]>::try_from(answers).unwrap_or_default();
         let earlier = self.read_earlier_epochs().await?;
-        State::new(ledger, mark, &self.context, Remembered { others, events, former_events, earlier })
+        let remembered = Remembered { others, events, former_events, earlier, shared };
+        let state = State::new(ledger, mark, &self.context, remembered)?;
+        if let Some(sign) = state.sign(now) {
+            self.session.execute(&sign.sql, &sign.values).await.map_err(unavailable)?;
+        }
+        Ok(state)
     }
 
     async fn read_earlier_epochs(&mut self) -> Result<Vec<earlier::Rows>, Unavailable> {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use litepost_core::{Unavailable, UnavailableKind};
 use litepost_sql::TimeLimits;
+use litepost_store::lineage::Signature;
 
 use super::{Options, Session, Timeouts, engine, inspect, rename};
 use crate::inspect::Finding;
@@ -62,6 +63,10 @@ impl<S: Server> SinkFactory for Factory<S> {
             self.server.prepare(&mut session, &self.options).await?;
             engine::open(session, context, &self.options, self.timeout, &self.timeouts).await
         })
+    }
+
+    fn signatures<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Vec<Signature>, Unavailable>> {
+        Box::pin(async move { engine::signatures(self.server.session(true).await?, who, self.timeout).await })
     }
 
     fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {

@@ -7,8 +7,9 @@ use std::path::Path;
 
 use litepost_core::{Unavailable, Value};
 use litepost_sql::dialect::Dialect;
-use litepost_sql::ledger::{Guard, Ledger, Mark, Remembered, earlier, rename};
+use litepost_sql::ledger::{Guard, Ledger, Mark, Remembered, earlier, rename, signatures};
 use litepost_sql::sqlite::errors;
+use litepost_store::lineage::Signature;
 use rusqlite::types::{Value as Sqlite, ValueRef};
 use rusqlite::{Connection, TransactionBehavior, named_params, params_from_iter};
 
@@ -64,6 +65,7 @@ pub(super) fn remembered(
     db: &Connection,
     ledger: &Ledger,
     earlier: &earlier::Statements,
+    shared: i64,
 ) -> rusqlite::Result<Remembered> {
     let answers = earlier.queries.iter().map(|one| query(db, (&one.sql, one.values.clone())));
     Ok(Remembered {
@@ -71,7 +73,18 @@ pub(super) fn remembered(
         events: query(db, ledger.read_events())?,
         former_events: query(db, ledger.former_events())?,
         earlier: answers.collect::<Result<_, _>>()?,
+        shared,
     })
+}
+
+/// The signatures from `who`'s epoch on; none when there is no ledger yet.
+pub(super) fn signatures(db: &Connection, who: &LedgerOf) -> Result<Vec<Signature>, Unavailable> {
+    let failed = |e: rusqlite::Error| errors::unavailable(&e);
+    if !db.table_exists(None, "litepost_ledger_event").map_err(failed)? {
+        return Ok(Vec::new());
+    }
+    let Guard { sql, values, .. } = signatures::query(who, Dialect::Sqlite)?;
+    Ok(signatures::read(&query(db, (&sql, values)).map_err(failed)?))
 }
 
 /// What the ledger remembers of an outbox file; nothing when there is no ledger yet.

@@ -21,6 +21,7 @@ use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, EventRef, Outcome, Seq, Unavailable, UnavailableKind};
 use litepost_sql::sqlite::Database;
+use litepost_store::lineage::Signature;
 use rusqlite::InterruptHandle;
 
 use self::session::Target;
@@ -96,6 +97,11 @@ impl SinkFactory for Factory {
 
     fn remembers(&self) -> bool {
         self.settings.options.keeps_ledger()
+    }
+
+    fn signatures<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Vec<Signature>, Unavailable>> {
+        let (path, who) = (self.settings.database.path.clone(), who.clone());
+        Box::pin(blocking(move || if path.exists() { session::signatures(&path, &who) } else { Ok(Vec::new()) }))
     }
 
     fn ledger<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<Option<Vec<LedgerRow>>, Unavailable>> {

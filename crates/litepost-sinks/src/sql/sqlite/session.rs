@@ -20,6 +20,7 @@ use litepost_sql::dialect::Dialect;
 use litepost_sql::ledger::{self, Ledger, Mark, State};
 use litepost_sql::sqlite::{OpenedFiles, errors};
 use litepost_store::failpoint::{self, Point};
+use litepost_store::lineage::Signature;
 use rusqlite::{Connection, InterruptHandle, OpenFlags};
 
 use super::guard::Guard;
@@ -74,6 +75,11 @@ impl Drop for Target {
         // Prevents the checkpoint on closing if the files have moved.
         let _ = self.files.check(&self.db);
     }
+}
+
+/// See [`crate::sink::SinkFactory::signatures`].
+pub(super) fn signatures(path: &Path, who: &LedgerOf) -> Result<Vec<Signature>, Unavailable> {
+    statements::signatures(&open_to_read(path, wait_for_lock).map_err(|e| errors::unavailable(&e))?, who)
 }
 
 impl Target {
@@ -152,6 +158,7 @@ impl Target {
         if !there {
             self.db.execute_batch(ledger::schema(Dialect::Sqlite)).map_err(fail)?;
         }
+        let shared = ledger::signatures::check(&self.who, &statements::signatures(&self.db, &self.who.ledger_of())?)?;
         let ledger = Ledger::new(&self.who, Dialect::Sqlite)?;
         let now = clock::wall().0;
         // From here on no relay with an older token can commit.
@@ -176,8 +183,12 @@ impl Target {
         if let Some(fence) = &earlier.fence {
             statements::guard(&self.db, fence).map_err(fail)?;
         }
-        let remembered = statements::remembered(&self.db, &ledger, &earlier).map_err(fail)?;
-        State::new(ledger, mark, &self.who, remembered)
+        let remembered = statements::remembered(&self.db, &ledger, &earlier, shared).map_err(fail)?;
+        let state = State::new(ledger, mark, &self.who, remembered)?;
+        if let Some(sign) = state.sign(now) {
+            statements::guard(&self.db, &sign).map_err(fail)?;
+        }
+        Ok(state)
     }
 
     /// A ledger must name events that stand in the log, unchanged: otherwise what the log brings next would be taken

@@ -7,7 +7,9 @@ use std::collections::HashSet;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Event, FormerLanes, Millis, Seq, SeqRanges, Split};
 use litepost_engine::sink::Uncertain;
+use litepost_store::clock;
 
+use crate::ledger::gaps::insert_span;
 use crate::ledger::hash;
 
 /// A lane assignment, and the index of a lane in it.
@@ -61,6 +63,19 @@ pub(crate) struct Inherited {
 }
 
 impl Inherited {
+    /// Notes that a copy of the outbox has the events up to `last` too, and may have replayed their dead letters.
+    pub(crate) fn share_with_copy(&mut self, last: i64) {
+        if last > 0 {
+            let mut positions = SeqRanges::default();
+            insert_span(&mut positions, 1, last);
+            self.unproven.push(Unproven {
+                span: Span { place: None, positions },
+                until: clock::wall(),
+                is_ahead: true,
+            });
+        }
+    }
+
     pub(crate) fn has_applied(&self, event: &Event, order: DeliveryOrder) -> bool {
         let is_covered = match order {
             DeliveryOrder::InOrder => self.lanes.iter().any(|lanes| lanes.covers(event)),

@@ -1,0 +1,89 @@
+//! Recognizes the epochs of a ledger that began with an adoption which the outbox does not know.
+//!
+//! An epoch's number does not identify it: a copy of the outbox, or one that went back to an older state, reaches the same numbers.
+//! So each lane signs the ledger with the adoption that began its epoch when it first connects.
+
+use std::fmt;
+
+use super::Lineage;
+use crate::snapshot::Cursor;
+
+/// Identifies an adoption.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Signature {
+    /// The epoch that it began.
+    pub epoch: i64,
+    /// Where the log ended. No other copy of the outbox has the later events.
+    pub head: i64,
+    at: i64,
+    branch: i64,
+}
+
+impl Signature {
+    /// Reads what [`fmt::Display`] has written to the ledger.
+    #[must_use]
+    pub fn read(epoch: i64, text: &str) -> Self {
+        let mut numbers = text.split(' ').map(|number| number.parse().unwrap_or(i64::MAX));
+        let [head, at, branch] = [(); 3].map(|()| numbers.next().unwrap_or(0));
+        Self { epoch, head, at, branch }
+    }
+}
+
+impl fmt::Display for Signature {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} {}", self.head, self.at, self.branch)
+    }
+}
+
+/// The unknown epochs of a ledger, from the outbox's own on.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct UnknownEpochs {
+    /// The latest one.
+    pub last: i64,
+    /// They may have applied the outbox's events up to here. A lane must have settled those to continue. That is impossible if the
+    /// outbox has lost the adoption, or shares its ledger rows with a copy.
+    pub shared: i64,
+}
+
+impl Lineage {
+    /// The adoption that began `epoch`, if it is recorded.
+    #[must_use]
+    pub fn signature(&self, epoch: i64) -> Option<Signature> {
+        let end = self.ends.iter().find(|end| end.epoch == epoch - 1)?;
+        Some(Signature { epoch, head: end.head, at: end.at.0, branch: end.branch })
+    }
+
+    /// Whether the adoption is part of the outbox's history.
+    #[must_use]
+    pub fn knows(&self, signature: &Signature) -> bool {
+        self.signature(signature.epoch) == Some(*signature)
+    }
+
+    /// Judges a ledger's signatures from `epoch` on, which is the outbox's.
+    #[must_use]
+    pub fn unknown_epochs(&self, epoch: i64, signatures: &[Signature]) -> Option<UnknownEpochs> {
+        let branch = self.ends.last().map_or(epoch, |end| end.branch);
+        let unknown = || signatures.iter().filter(|signature| !self.knows(signature));
+        let shared =
+            |other: &Signature| if other.epoch == epoch || other.branch == branch { i64::MAX } else { other.head };
+        Some(UnknownEpochs { last: unknown().map(|other| other.epoch).max()?, shared: unknown().map(shared).max()? })
+    }
+}
+
+/// How a stop names an epoch that the next adoption must pass.
+#[must_use]
+pub fn name_epoch(origin: &str, epoch: i64) -> String {
+    format!("(origin {origin}, epoch {epoch})")
+}
+
+/// The latest epoch that a stopped lane names with [`name_epoch`], or 0.
+pub(crate) fn disputed_epoch(lanes: &[Cursor]) -> i64 {
+    let named = |lane: &Cursor| {
+        let (cause, _) = litepost_core::Unavailable::split_stop(lane.state_error.as_deref()?)?;
+        let (_, rest) = cause.split_once("(origin ")?.1.split_once(", epoch ")?;
+        rest.split_once(')')?.0.parse().ok()
+    };
+    lanes.iter().filter_map(named).max().unwrap_or(0)
+}
