@@ -9,6 +9,7 @@ import socket
 import subprocess
 import tempfile
 import time
+import urllib.error
 import urllib.request
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -68,8 +69,16 @@ def request(url, body=None, headers=None, method=None):
     data = None if body is None else json.dumps(body).encode()
     headers = {"Content-Type": "application/json", **(headers or {})}
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(urllib.request.Request(url, data, headers, method=method), timeout=PATIENCE_S) as response:
-        return json.load(response)
+    deadline = time.monotonic() + PATIENCE_S
+    while True:
+        try:
+            with opener.open(urllib.request.Request(url, data, headers, method=method), timeout=PATIENCE_S) as response:
+                return json.load(response)
+        except urllib.error.HTTPError as error:
+            # A busy server asks its clients to repeat the request.
+            if error.code != 503 or time.monotonic() > deadline:
+                raise
+            time.sleep(0.2)
 
 
 @contextmanager
