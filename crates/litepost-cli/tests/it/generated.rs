@@ -1,4 +1,4 @@
-//! What is generated from the key tables and the help is current, and the examples pass it. `LITEPOST_UPDATE=1` writes it anew.
+//! Checks that the generated references are current and that the examples match them. `LITEPOST_UPDATE=1` regenerates them.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
