@@ -97,26 +97,28 @@ async function knexMigrations(t) {
 
 async function prismaMigrate(t) {
   const { app, client, connection } = await open(t, "with_prisma");
-  Object.assign(app.env, {
-    CHECKPOINT_DISABLE: "1",
-    PRISMA_SCHEMA_ENGINE_BINARY: "/bin/false",
-  });
-  app.write(
-    "prisma/schema.prisma",
-    `generator client {\n provider = "prisma-client-js"\n output = "../client"\n}
-    datasource db {\n provider = "postgresql"\n}\nmodel Order {\n id Int @id\n}\n`,
-  );
+  // No update check and no engine download.
+  app.env.CHECKPOINT_DISABLE = "1";
+  app.env.PRISMA_SCHEMA_ENGINE_BINARY = require.resolve("./prisma-engine.js");
+  const url = `postgres://test@localhost/with_prisma?host=${server.host}`;
+  const model = (fields) => `generator client {\n provider = "prisma-client-js"\n output = "../client"\n}
+    datasource db {\n provider = "postgresql"\n}\nmodel Order {\n id Int @id\n${fields}\n}\n`;
+  app.write("prisma.config.js", `module.exports = ${JSON.stringify({ datasource: { url } })};`);
+  app.write("prisma/schema.prisma", model(""));
+  await app.shell(block("node", "prisma").replace("litepost schema --format", SCHEMA));
+  await app.run("prisma", "migrate", "dev", "--name", "orders");
   await app.run("prisma", "generate");
-  // A stand-in for Prisma's native engine, which is not on npm and sends a migration as one query. A reset runs it again.
-  const migration = await app.shell(`${SCHEMA} prisma`);
-  await client.query(migration);
-  await client.query(migration);
 
   const prisma = new (require(app.file("client")).PrismaClient)({ adapter: new PrismaPg(connection) });
   t.after(() => prisma.$disconnect());
   await checkTransactions(client, (work) =>
     prisma.$transaction((tx) => work(({ strings, args }) => tx.$executeRaw(strings, ...args))),
   );
+  const before = (await client.query(OBJECTS)).rows;
+  app.write("prisma/schema.prisma", model("total Int @default(7)"));
+  await app.run("prisma", "migrate", "dev", "--name", "total");
+  assert.deepEqual((await client.query('INSERT INTO "Order" VALUES (1) RETURNING total')).rows, [{ total: 7 }]);
+  assert.deepEqual((await client.query(OBJECTS)).rows, before);
   assert.deepEqual(await deliveredKeys(app), ["501", "501", "?"]);
 }
 
