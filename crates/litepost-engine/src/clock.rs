@@ -1,7 +1,7 @@
 //! The store's clocks, and timers on them.
 
 use litepost_core::Millis;
-pub use litepost_store::clock::{instant, mono, now, wall};
+pub use litepost_store::clock::{instant, mono, next_tick, now, wall};
 
 /// When [`mono`] reaches `at`.
 pub fn timer(at: Millis) -> tokio::time::Instant {

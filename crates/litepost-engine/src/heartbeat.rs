@@ -40,7 +40,9 @@ impl Heartbeats {
         };
         let Some(held) = self.0.iter_mut().find(|held| is_it(&held.lease)) else { return Ok(None) };
         held.asked = now;
-        if held.renewed.is_some_and(|at| now.since(at) < lease.lease_ms / 4) {
+        // A lane that asks at a tick would ask again at once if it got an earlier time.
+        let is_recent = |at| now.since(at) < lease.lease_ms / 4 && now < clock::next_tick(at, lease.lease_ms / 3);
+        if held.renewed.is_some_and(is_recent) {
             return Ok(held.renewed);
         }
         let is_alive = |held: &Held| now.since(held.asked) <= held.lease.lease_ms / 2;

@@ -50,6 +50,8 @@ pub struct Housekeeping {
     /// Events settled since the last round.
     settled: i64,
     due_at: Millis,
+    /// See [`LaneConnection::idle_rounds_to_skip`].
+    to_skip: u32,
     /// Rounds follow one another no faster.
     rests_until: Millis,
     /// No round is due before then, however many events are settled.
@@ -74,6 +76,7 @@ impl Housekeeping {
             cleanup_every,
             settled: 0,
             due_at: Millis(0),
+            to_skip: 0,
             rests_until: Millis(0),
             postponed_until: Millis(0),
             behind: 0,
@@ -95,7 +98,7 @@ impl Housekeeping {
 
     /// A lane has settled so many events.
     pub(crate) fn settled(&mut self, events: i64) {
-        self.settled += events;
+        (self.settled, self.to_skip) = (self.settled + events, 0);
         self.due_at = self.due_at.min(clock::mono().plus(EVERY_MS));
     }
 
@@ -131,8 +134,15 @@ impl Housekeeping {
             self.complain(&error, "cannot maintain the outbox");
         }
         let now = clock::mono();
+        if self.to_skip > 0 {
+            (self.to_skip, self.due_at) = (self.to_skip - 1, now.plus(IDLE_EVERY_MS));
+            return false;
+        }
         let settled = std::mem::take(&mut self.settled);
         let more = self.round(connection);
+        if !more && settled == 0 {
+            self.to_skip = connection.idle_rounds_to_skip();
+        }
         if !more && connection.writes_rarely() {
             self.postponed_until = now.plus(RARELY_EVERY_MS);
         }

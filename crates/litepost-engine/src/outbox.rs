@@ -75,6 +75,11 @@ pub trait LaneConnection: Any + Send {
         false
     }
 
+    /// How many rounds of receipts and pruning to leave out after one that found nothing to do, unless something is settled.
+    fn idle_rounds_to_skip(&self) -> u32 {
+        0
+    }
+
     /// Called between settlements; `busy` if pruning has more to do. True if it should be called again soon.
     fn maintain(&mut self, busy: bool) -> bool;
 

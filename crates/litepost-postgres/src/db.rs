@@ -4,6 +4,7 @@
 //! mode works; a lost connection is replaced by the next call outside a transaction, and never inside one.
 
 mod access;
+mod batch;
 mod connection;
 mod pool;
 
@@ -67,6 +68,9 @@ params! {
 /// The parameters of one statement.
 pub(crate) type Params<'a> = &'a [&'a dyn Param];
 
+/// The columns of a row as text.
+pub(crate) type TextRow = Vec<Option<String>>;
+
 /// Runs one statement or transaction at a time.
 pub(crate) struct Db {
     name: String,
@@ -75,6 +79,8 @@ pub(crate) struct Db {
     /// The connection of the open transaction, unless it is lost.
     loan: RefCell<Option<Loan>>,
     in_transaction: Cell<bool>,
+    /// Whether [`Db::call`] tries [`Db::call_in_batch`] first.
+    pub(crate) batches_calls: Cell<bool>,
 }
 
 impl fmt::Debug for Db {
@@ -85,20 +91,21 @@ impl fmt::Debug for Db {
 
 impl Drop for Db {
     fn drop(&mut self) {
-        self.access.pool.remove_handle(self.access.login);
+        self.access.pool.remove_handle(self.access.login, self.purpose);
     }
 }
 
 impl Db {
     /// Fails if no connection can be had.
     pub(crate) fn open(access: &Arc<Access>, name: &str, purpose: Purpose) -> Result<Self, StoreError> {
-        access.pool.add_handle(access.login);
+        access.pool.add_handle(access.login, purpose);
         let db = Self {
             name: name.to_owned(),
             access: Arc::clone(access),
             purpose,
             loan: RefCell::new(None),
             in_transaction: Cell::new(false),
+            batches_calls: Cell::new(false),
         };
         drop(db.borrow_connection("connecting")?);
         Ok(db)
@@ -111,6 +118,11 @@ impl Db {
 
     pub(crate) fn access(&self) -> &Access {
         &self.access
+    }
+
+    /// Whether this process sequences several outboxes through this login.
+    pub(crate) fn has_neighbours(&self) -> bool {
+        self.access.pool.sequencers(self.access.login) > 1
     }
 
     /// Makes later transactions use new connections, which may reach a server or get a session that accepts writes.
@@ -187,14 +199,22 @@ impl Db {
 
     /// Runs one statement, and returns its first row as text. Outside a transaction, the server commits without waiting for
     /// this client, so a frozen client keeps no lock.
-    pub(crate) fn call(&self, doing: &'static str, sql: &str) -> Result<Vec<Option<String>>, StoreError> {
+    pub(crate) fn call(&self, doing: &'static str, sql: &str) -> Result<TextRow, StoreError> {
+        let is_batched = self.batches_calls.get() && !self.in_transaction.get();
+        match is_batched.then(|| self.call_in_batch(doing, sql)).flatten() {
+            Some(row) => Ok(row),
+            None => Ok(self.text_rows(doing, sql)?.into_iter().next().unwrap_or_default()),
+        }
+    }
+
+    fn text_rows(&self, doing: &'static str, sql: &str) -> Result<Vec<TextRow>, StoreError> {
         let sql = self.as_transaction(sql);
         let messages = self.run(doing, async |on| on.client.simple_query(&on.tagged(&sql)).await)?;
-        let row = messages.into_iter().find_map(|message| match message {
-            SimpleQueryMessage::Row(row) => Some(row),
+        let rows = messages.into_iter().filter_map(|message| match message {
+            SimpleQueryMessage::Row(row) => Some((0..row.len()).map(|at| row.get(at).map(str::to_owned)).collect()),
             _ => None,
         });
-        Ok(row.map_or_else(Vec::new, |row| (0..row.len()).map(|index| row.get(index).map(str::to_owned)).collect()))
+        Ok(rows.collect())
     }
 
     /// Begins a read-only transaction with one snapshot.

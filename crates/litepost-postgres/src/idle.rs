@@ -2,7 +2,7 @@
 //!
 //! Invariant: a period ends by itself unless the sequencer keeps confirming it.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use litepost_core::Millis;
@@ -10,6 +10,7 @@ use litepost_store::{StoreError, clock};
 
 use crate::PostgresStore;
 use crate::db::Columns as _;
+use crate::lanes::Leases;
 
 /// When the destinations `$1` next have work: 0 for now, NULL for never. A held key waits for a repair, not for a time.
 const NEXT_WORK: &str = "WITH active AS (SELECT destination FROM unnest($1) destination \
@@ -19,19 +20,49 @@ const NEXT_WORK: &str = "WITH active AS (SELECT destination FROM unnest($1) dest
       ELSE (SELECT min(CASE WHEN state = 'releasing' THEN 0 ELSE next_attempt END) FROM litepost_blocked \
         WHERE destination IN (TABLE active) AND state <> 'held') END";
 
-/// The start of the current idle period, and until when it is confirmed.
+/// What the sequencer shares with the other handles.
 #[derive(Debug, Default)]
-pub(crate) struct Idle(Mutex<Option<(Instant, Instant)>>);
+pub(crate) struct Idle(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// The start of the current idle period, and until when it is confirmed.
+    period: Option<(Instant, Instant)>,
+    /// Whether a lane that stands by has asked for the leases since the last poll.
+    wants_leases: bool,
+    /// When the last poll began, and the leases that it read.
+    leases: Option<(Instant, Leases)>,
+}
 
 impl Idle {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(crate) fn set(&self, period: Option<(Instant, Instant)>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = period;
+        self.state().period = period;
     }
 
     /// See [`PostgresStore::idle_since`].
     pub(crate) fn since(&self) -> Option<Instant> {
-        let period = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        period.filter(|(_, until)| clock::instant() < *until).map(|(since, _)| since)
+        self.state().period.filter(|(_, until)| clock::instant() < *until).map(|(since, _)| since)
+    }
+
+    /// While the outbox is idle: the leases, if the last poll read them and began after `after`. The next poll reads them again.
+    pub(crate) fn leases(&self, after: Instant) -> Option<Leases> {
+        self.since()?;
+        let mut state = self.state();
+        state.wants_leases = true;
+        state.leases.clone().filter(|(at, _)| *at > after).map(|(_, leases)| leases)
+    }
+
+    /// Whether this poll should read the leases.
+    pub(crate) fn take_request_for_leases(&self) -> bool {
+        std::mem::take(&mut self.state().wants_leases)
+    }
+
+    pub(crate) fn set_leases(&self, leases: Option<(Instant, Leases)>) {
+        self.state().leases = leases;
     }
 }
 

@@ -17,7 +17,7 @@ pub(crate) mod tally;
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use litepost_core::pipeline::Settlement;
 use litepost_core::{Applied, Millis, Seq, Split};
@@ -30,11 +30,11 @@ use tokio_postgres::Row;
 
 pub(crate) use self::aside::restore;
 pub(crate) use self::events::{each_envelope, envelope, hashes};
-pub(crate) use self::lease::wishes;
+pub(crate) use self::lease::{Leases, decode_leases, leases_sql, wishes};
 pub(crate) use self::load::{count_blocked, decisions, former, load, scheduled, settled, split, state_name};
 pub(crate) use self::settle::block;
 use crate::PostgresStore;
-use crate::db::{Columns as _, Db};
+use crate::db::{Columns as _, Db, Purpose};
 use crate::idle::{Idle, Remembered};
 
 /// A relay's writing handle.
@@ -51,13 +51,13 @@ struct Lanes {
     /// When, and with which settings, pruning last reached the events that retention keeps.
     caught_up: Option<(Millis, Retention)>,
     idle: Arc<Idle>,
-    /// What answers the lanes that stand by.
-    leases: Remembered<Arc<[lease::Stored]>>,
+    /// Leases that were read after this time show this handle's changes. `None` directly after a change.
+    leases_written_by: Option<Instant>,
     newest: Remembered<i64>,
 }
 
 pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn LaneWrite>, StoreError> {
-    let db = store.delivery_db()?;
+    let db = store.delivery_db(Purpose::Delivery)?;
     let is_utf8 = db.value("connecting", "SELECT getdatabaseencoding() = 'UTF8'", &[])? == Some(true);
     let charset = if is_utf8 { Charset::Unicode } else { Charset::Ascii };
     Ok(Box::new(Lanes {
@@ -69,7 +69,7 @@ pub(crate) fn open(store: &PostgresStore) -> Result<Box<dyn LaneWrite>, StoreErr
         inspected_upto: 0,
         caught_up: None,
         idle: Arc::clone(&store.idle),
-        leases: Remembered::NOTHING,
+        leases_written_by: None,
         newest: Remembered::NOTHING,
     }))
 }
@@ -116,7 +116,7 @@ impl LaneWrite for Lanes {
     fn register(&mut self, destination: &str, split: Split, start: Start) -> Result<(), StoreError> {
         litepost_store::lease::check_lanes(&split)?;
         self.registered.insert(destination.to_owned(), split.clone());
-        self.leases = Remembered::NOTHING;
+        self.leases_written_by = None;
         register::register(&self.db, destination, &split, start)
     }
 
@@ -151,11 +151,11 @@ impl LaneWrite for Lanes {
     }
 
     fn renew_all(&mut self, leases: &[&Lease]) -> Result<Vec<bool>, StoreError> {
-        lease::renew_all(&self.db, &mut self.shown, leases)
+        lease::renew_all(self, leases)
     }
 
     fn release(&mut self, lease: &Lease) -> Result<bool, StoreError> {
-        self.leases = Remembered::NOTHING;
+        self.leases_written_by = None;
         lease::release(&self.db, lease)
     }
 

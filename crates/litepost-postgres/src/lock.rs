@@ -7,10 +7,10 @@
 use litepost_store::StoreError;
 use tokio_postgres::Row;
 
-use crate::db::{Db, Params, Tx};
+use crate::db::{Db, Params, TextRow, Tx};
 
-const LOCK: &str = "SET LOCAL lock_timeout = '20s'; \
-    SELECT pg_advisory_xact_lock(1819308917, 'litepost_cursor'::regclass::oid::int)";
+const LOCK: &str = "SELECT pg_advisory_xact_lock(1819308917, 'litepost_cursor'::regclass::oid::int)";
+const LAZY: &str = "SET LOCAL synchronous_commit = off";
 
 /// The state tables are cached, and probed once per event. By default the planner would scan a small one each time.
 pub(crate) const PLANNER: &str = "SET LOCAL jit = off; SET LOCAL seq_page_cost = 1; SET LOCAL random_page_cost = 0.1";
@@ -29,9 +29,9 @@ fn setup(durability: Durability) -> String {
         Durability::Synced => {
             "SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'"
         }
-        Durability::Lazy => "SET LOCAL synchronous_commit = off",
+        Durability::Lazy => LAZY,
     };
-    format!("{commit}; {PLANNER}; {LOCK}")
+    format!("{commit}; {PLANNER}; SET LOCAL lock_timeout = '20s'; {LOCK}")
 }
 
 /// Takes the lock in the open transaction, and makes its commit durable.
@@ -53,4 +53,9 @@ pub(crate) fn run(
     params: Params<'_>,
 ) -> Result<Vec<Row>, StoreError> {
     db.atomically(doing, &setup(durability), sql, params)
+}
+
+/// Runs one statement that returns a row under the lock, with a lazy commit; see [`Db::call_in_batch`].
+pub(crate) fn run_in_batch(db: &Db, doing: &'static str, sql: &str) -> Option<TextRow> {
+    db.call_in_batch(doing, &format!("{LAZY}; {PLANNER}; {LOCK}; {sql}"))
 }

@@ -16,7 +16,7 @@ use litepost_store::lanes::Wish;
 use litepost_store::{LogRead, Store as _, StoreError};
 
 pub(crate) use self::decode::{columns, decode, only_for};
-use crate::db::{Columns as _, Db};
+use crate::db::{Columns as _, Db, Purpose};
 use crate::idle::{Idle, Remembered};
 use crate::{PostgresStore, identity};
 
@@ -59,7 +59,7 @@ impl PostgresStore {
     /// Opens the log. Events without a `source` are read with `default_source`.
     #[doc(hidden)]
     pub fn log_with_source(&self, default_source: Option<&str>) -> Result<Box<dyn LogRead>, StoreError> {
-        let db = self.delivery_db()?;
+        let db = self.delivery_db(Purpose::Delivery)?;
         let history = look(&db, None)?.history;
         Ok(Box::new(Log {
             db,

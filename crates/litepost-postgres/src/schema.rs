@@ -245,7 +245,7 @@ pub(crate) fn require_known(db: &Db) -> Result<(), StoreError> {
 
 /// Fails if the producers of a renamed or copied schema of format 1 would write to this outbox.
 pub(crate) fn require_own_producers(db: &Db) -> Result<(), StoreError> {
-    let Some(other) = db.value::<String>(CHECKING, FOREIGN_PRODUCER, &[])? else { return Ok(()) };
+    let Some(other) = db.call(CHECKING, FOREIGN_PRODUCER)?.pop().flatten() else { return Ok(()) };
     Err(StoreError::Refused {
         message: format!("the schema {other} was renamed or copied, and its producers still write to this one"),
         way_out: "run `litepost migrate` on that schema or drop it, and check this outbox for its events",

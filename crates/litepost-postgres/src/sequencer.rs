@@ -14,9 +14,9 @@ use litepost_store::lanes::HolderInfo;
 use litepost_store::quote::postgres_literal;
 use litepost_store::{Store as _, StoreError, clock};
 
-use crate::db::Db;
+use crate::db::{Db, Purpose};
 use crate::idle::Idle;
-use crate::{PostgresStore, identity, log, schema, upkeep, visibility};
+use crate::{PostgresStore, identity, lanes, log, schema, upkeep, visibility};
 
 const DOING: &str = "sequencing events";
 
@@ -35,6 +35,10 @@ const PAUSE_QUIET: Duration = Duration::from_millis(10);
 /// It is at most this for each outbox of the process, within the bounds of [`PAUSE_IDLE`].
 const PAUSE_PER_OUTBOX: Duration = Duration::from_millis(100);
 const PAUSE_IDLE: (Duration, Duration) = (Duration::from_millis(600), Duration::from_secs(2));
+/// Idle outboxes of one login poll together, at the multiples of the longest of these that is within their pause.
+const TICKS_MS: [u16; 5] = [2_000, 1_000, 500, 250, 125];
+/// Their upkeep follows the first poll after each multiple of this.
+const UPKEEP_TICK_MS: i64 = 14_000;
 /// The pause after an error. It grows with the first few in a row.
 const PAUSE_FAILED: Duration = Duration::from_millis(250);
 /// After this long without a change, the relay's other threads rely on the sequencer's polls.
@@ -63,6 +67,14 @@ pub struct Sequencer {
     thread: JoinHandle<()>,
 }
 
+impl Sequencer {
+    /// How many run in this process.
+    #[doc(hidden)]
+    pub fn running() -> u32 {
+        RUNNING.load(Ordering::Relaxed)
+    }
+}
+
 impl Drop for Sequencer {
     fn drop(&mut self) {
         RUNNING.fetch_sub(1, Ordering::Relaxed);
@@ -84,17 +96,20 @@ impl PostgresStore {
         &self,
         mut on_change: impl FnMut(Result<Seq, &StoreError>) + Send + 'static,
     ) -> Result<Sequencer, StoreError> {
+        // Every version of the head row repeats this, so it has only what `doctor` shows.
+        let HolderInfo { host, pid, .. } = HolderInfo::current();
         let mut worker = Worker {
-            db: self.delivery_db()?,
+            db: self.delivery_db(Purpose::Sequencing)?,
             idle: Arc::clone(&self.idle),
             name: self.id(),
-            holder: postgres_literal(&HolderInfo::current().to_json()),
+            holder: postgres_literal(&serde_json::json!({ "host": host, "pid": pid }).to_string()),
             token: None,
             seen: None,
             reported: None,
             changed_at: clock::instant(),
             failures: 0,
             upkeep_at: clock::instant(),
+            is_reclaiming: false,
             is_shared: false,
         };
         let (stop, stopped) = mpsc::channel();
@@ -169,6 +184,8 @@ struct Worker {
     /// Polls that have failed in a row.
     failures: u32,
     upkeep_at: Instant,
+    /// Whether the last round of upkeep left work.
+    is_reclaiming: bool,
     /// Whether the producers of another schema may be writing to this outbox.
     is_shared: bool,
 }
@@ -189,6 +206,7 @@ impl Worker {
             Ok(found) => found,
             Err(error) => {
                 self.idle.set(None);
+                self.db.batches_calls.set(false);
                 // The check names the cause, and notices policies that were added since the last one.
                 let cause = matches!(error, StoreError::Server { .. }).then(|| schema::require_known(&self.db).err());
                 on_change(Err(&cause.flatten().unwrap_or(error)));
@@ -201,16 +219,21 @@ impl Worker {
             self.changed_at = now;
         }
         let quiet = now.duration_since(self.changed_at);
-        let longest = (PAUSE_PER_OUTBOX * RUNNING.load(Ordering::Relaxed)).clamp(PAUSE_IDLE.0, PAUSE_IDLE.1);
+        let longest = (PAUSE_PER_OUTBOX * Sequencer::running()).clamp(PAUSE_IDLE.0, PAUSE_IDLE.1);
         let pause = (quiet / QUIET_PER_PAUSE).clamp(PAUSE_QUIET, longest);
         self.idle.set((quiet >= IDLE_AFTER).then(|| (self.changed_at, now + pause + POLL_GRACE)));
         if has_changed {
             on_change(Ok(polled.head));
         }
         (self.reported, self.failures) = (Some(polled), 0);
+        let is_batched = quiet >= IDLE_AFTER && !self.is_reclaiming && self.db.has_neighbours();
+        self.db.batches_calls.set(is_batched);
         self.keep_up(pause >= PAUSE_IDLE.0);
+        let tick_ms = TICKS_MS.into_iter().find(|ms| pause.as_millis() >= u128::from(*ms));
         if more {
             Duration::ZERO
+        } else if let Some(tick_ms) = tick_ms.filter(|_| is_batched) {
+            next_tick(tick_ms.into()).saturating_duration_since(clock::instant())
         } else if has_changed && self.token.is_some() {
             PAUSE_BUSY
         } else {
@@ -229,12 +252,14 @@ impl Worker {
             .seen
             .as_ref()
             .map_or_else(String::new, |(head, history)| format!(", {}, {}", head.0, postgres_literal(history)));
+        let began = clock::instant();
+        let leases = if self.idle.take_request_for_leases() { lanes::leases_sql("true") } else { "NULL".to_owned() };
         let sql = format!(
-            "SELECT *, {ALSO} FROM litepost_sequence({token}, {}, {LEASE_MS}, {BATCH_EVENTS}, {BATCH_BYTES}{seen})",
+            "SELECT *, {ALSO}, ({leases}) FROM litepost_sequence({token}, {}, {LEASE_MS}, {BATCH_EVENTS}, {BATCH_BYTES}{seen})",
             self.holder
         );
-        let Ok([Some(head), token, Some(more), Some(history), Some(is_copy), wishes, origin, Some(read_only)]) =
-            <[_; 8]>::try_from(self.db.call(DOING, &sql)?)
+        let Ok([Some(head), token, Some(more), Some(history), Some(is_copy), wishes, origin, Some(read_only), leases]) =
+            <[_; 9]>::try_from(self.db.call(DOING, &sql)?)
         else {
             return Err(log::no_head());
         };
@@ -248,6 +273,7 @@ impl Worker {
             return Err(refusal.unwrap_or(StoreError::Unavailable { doing: DOING, reason }));
         }
         let head = Seq(head.parse().map_err(|_| log::no_head())?);
+        self.idle.set_leases(leases.and_then(|json| Some((began, lanes::decode_leases(&json).ok()?))));
         self.token = token.and_then(|token| token.parse().ok());
         self.seen = Some((head, history.clone()));
         Ok((Polled { head, history, origin, wishes }, more == "t"))
@@ -260,15 +286,19 @@ impl Worker {
         // Policies may have changed, which can make the other threads' statements fail or succeed.
         let _ = visibility::require_all_rows(&self.db);
         self.is_shared = schema::require_own_producers(&self.db).is_err();
-        let more = upkeep::run(&self.db).unwrap_or_else(|error| {
+        self.is_reclaiming = upkeep::run(&self.db).unwrap_or_else(|error| {
             tracing::warn!(outbox = %self.name, %error, hint = error.hint(), "cannot free the space of pruned events");
             false
         });
-        self.upkeep_at = clock::instant()
-            + match (more, is_idle) {
-                (true, _) => UPKEEP_EVERY.0,
-                (false, false) => UPKEEP_EVERY.1,
-                (false, true) => UPKEEP_EVERY.2,
-            };
+        self.upkeep_at = match (self.is_reclaiming, is_idle) {
+            (true, _) => clock::instant() + UPKEEP_EVERY.0,
+            _ if self.db.batches_calls.get() => next_tick(UPKEEP_TICK_MS),
+            (false, false) => clock::instant() + UPKEEP_EVERY.1,
+            (false, true) => clock::instant() + UPKEEP_EVERY.2,
+        };
     }
+}
+
+fn next_tick(every_ms: i64) -> Instant {
+    clock::instant_of(clock::next_tick(clock::mono(), every_ms))
 }

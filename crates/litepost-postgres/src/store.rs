@@ -37,8 +37,8 @@ impl PostgresStore {
     }
 
     /// A handle for one of a relay's threads. Fails unless the schema is complete and supported.
-    pub(crate) fn delivery_db(&self) -> Result<Db, StoreError> {
-        let db = Db::open(&self.access, &self.id, Purpose::Delivery)?;
+    pub(crate) fn delivery_db(&self, purpose: Purpose) -> Result<Db, StoreError> {
+        let db = Db::open(&self.access, &self.id, purpose)?;
         crate::schema::require_known(&db).map(|()| db)
     }
 }

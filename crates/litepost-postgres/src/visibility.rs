@@ -4,7 +4,7 @@
 
 use litepost_store::StoreError;
 
-use crate::db::{Columns as _, Db};
+use crate::db::Db;
 
 const DOING: &str = "checking row-level security";
 
@@ -24,11 +24,13 @@ const SECURED: &str = "SELECT relname::text, rolname::text, EXISTS (SELECT FROM 
 
 /// Fails if row-level security may hide rows of the outbox from this role.
 pub(crate) fn require_all_rows(db: &Db) -> Result<(), StoreError> {
-    let secured = db.first(DOING, SECURED, &[&crate::schema::tables()])?;
-    let hides = secured.as_ref().map_or(Ok(false), |row| row.column(2))?;
-    db.access().refuse_row_security(hides || secured.is_none());
-    let Some(row) = secured.filter(|_| hides) else { return Ok(()) };
-    let (table, role): (&str, &str) = (row.column(0)?, row.column(1)?);
+    let secured = db.call(DOING, &SECURED.replace("$1", &format!("'{{{}}}'", crate::schema::tables().join(","))))?;
+    let hidden = match &secured[..] {
+        [Some(table), Some(role), Some(hides)] if hides == "t" => Some((table, role)),
+        _ => None,
+    };
+    db.access().refuse_row_security(hidden.is_some() || secured.is_empty());
+    let Some((table, role)) = hidden else { return Ok(()) };
     Err(StoreError::Refused {
         message: format!("row-level security can hide rows of {table} from the role {role}"),
         way_out: "give that role a policy `FOR ALL USING (true)` on each litepost table that has row-level security, or \

@@ -35,6 +35,14 @@ pub fn instant_of(at: Millis) -> Instant {
     start().checked_add(after_start).unwrap_or_else(|| instant() + Duration::from_secs(86_400))
 }
 
+/// The first multiple of `every_ms` after `at`. Threads that wait for it wake together.
+#[doc(hidden)]
+#[must_use]
+pub fn next_tick(at: Millis, every_ms: i64) -> Millis {
+    let every_ms = every_ms.max(1);
+    at.plus(every_ms - at.0.rem_euclid(every_ms))
+}
+
 fn start() -> Instant {
     static START: OnceLock<Instant> = OnceLock::new();
     *START.get_or_init(instant)

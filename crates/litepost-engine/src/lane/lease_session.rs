@@ -115,7 +115,7 @@ impl<'a> LeaseSession<'a> {
             deliveries: FuturesUnordered::new(),
             underway: HashMap::new(),
             witness: None,
-            renewal: Renewal::new(task.writer.clone(), lease.clone(), taken),
+            renewal: Renewal::new(task, lease.clone(), taken),
             stop_at: None,
             stopping: CancellationToken::new(),
             failure: None,

@@ -5,6 +5,8 @@ use futures_util::future::BoxFuture;
 use litepost_core::Millis;
 use litepost_store::lanes::Lease;
 
+use super::LaneTask;
+use crate::clock;
 use crate::writer::{WriteError, WriterHandle};
 
 pub(super) struct Renewal {
@@ -14,17 +16,23 @@ pub(super) struct Renewal {
     due_at: Millis,
     /// No other relay can have the lease before this time, by the monotonic clock.
     certain_until: Millis,
+    /// Whether it is renewed together with the leases of other outboxes, so that a server can do that in one transaction.
+    is_aligned: bool,
 }
 
 impl Renewal {
-    pub(super) fn new(writer: WriterHandle, lease: Lease, renewed_at: Millis) -> Self {
-        let mut renewal = Self { writer, lease, request: None, due_at: renewed_at, certain_until: renewed_at };
+    pub(super) fn new(task: &LaneTask, lease: Lease, renewed_at: Millis) -> Self {
+        let (writer, is_aligned) = (task.writer.clone(), !task.outbox.is_local());
+        let mut renewal =
+            Self { writer, lease, request: None, due_at: renewed_at, certain_until: renewed_at, is_aligned };
         renewal.renewed(renewed_at);
         renewal
     }
 
     fn renewed(&mut self, at: Millis) {
-        (self.due_at, self.certain_until) = (at.plus(self.lease.lease_ms / 3), at.plus(self.lease.lease_ms));
+        let every_ms = self.lease.lease_ms / 3;
+        self.due_at = if self.is_aligned { clock::next_tick(at, every_ms) } else { at.plus(every_ms) };
+        self.certain_until = at.plus(self.lease.lease_ms);
     }
 
     pub(super) fn is_in_doubt(&self, now: Millis) -> bool {

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use litepost_store::clock;
 
 use super::Connect;
+use super::batch::Batches;
 use super::connection::{Connection, Driver};
 
 /// One more is opened briefly to ask about a statement that gets no answer.
@@ -41,8 +42,10 @@ thread_local! {
 /// What a handle is used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// A relay's reader, writer or sequencer.
+    /// A relay's reader or writer.
     Delivery,
+    /// Its sequencer.
+    Sequencing,
     /// Anything else.
     Command,
 }
@@ -53,6 +56,7 @@ pub(super) struct Pool {
     returned: Condvar,
     /// Held while the extra connection is open.
     pub(super) probing: tokio::sync::Mutex<()>,
+    pub(super) batches: Batches,
 }
 
 #[derive(Default)]
@@ -73,6 +77,7 @@ struct State {
 #[derive(Default)]
 struct Login {
     handles: usize,
+    sequencers: usize,
     /// Connections of earlier generations are not used again.
     generation: u64,
     /// When the server behind the newest connection was started.
@@ -87,7 +92,7 @@ struct Idle {
 
 impl State {
     fn admits(&self, purpose: Purpose) -> bool {
-        purpose == Purpose::Delivery || self.lent_to_commands < COMMANDS_MAX
+        purpose != Purpose::Command || self.lent_to_commands < COMMANDS_MAX
     }
 
     fn generation(&self, login: u64) -> u64 {
@@ -133,13 +138,23 @@ impl Pool {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn add_handle(&self, login: u64) {
-        self.state().logins.entry(login).or_default().handles += 1;
+    pub(super) fn sequencers(&self, login: u64) -> usize {
+        self.state().logins.get(&login).map_or(0, |login| login.sequencers)
     }
 
-    pub(super) fn remove_handle(&self, login: u64) {
+    pub(super) fn add_handle(&self, login: u64, purpose: Purpose) {
         let mut state = self.state();
-        state.logins.entry(login).and_modify(|login| login.handles -= 1);
+        let login = state.logins.entry(login).or_default();
+        login.handles += 1;
+        login.sequencers += usize::from(purpose == Purpose::Sequencing);
+    }
+
+    pub(super) fn remove_handle(&self, login: u64, purpose: Purpose) {
+        let mut state = self.state();
+        state.logins.entry(login).and_modify(|login| {
+            login.handles -= 1;
+            login.sequencers -= usize::from(purpose == Purpose::Sequencing);
+        });
         if state.logins.get(&login).is_some_and(|login| login.handles == 0) {
             state.retire(login);
             state.logins.remove(&login);

@@ -4,21 +4,20 @@
 //! write has lost the lane, because the server has lost commits. Grants are durable, so that a crash cannot repeat a token.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use litepost_core::Millis;
 use litepost_store::failpoint::{self, Point};
 use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Wish};
 use litepost_store::lease::{Asks, LeaseRow, Shown, is_due};
+use litepost_store::quote::postgres_literal;
 use litepost_store::{StoreError, clock};
 use serde_json::{Value as Json, json};
 use tokio_postgres::Row;
 
-use super::load::split_of;
+use super::load::decode_split;
 use super::{Lanes, small};
 use crate::db::{Columns as _, Db};
 use crate::identity;
-use crate::idle::Remembered;
 use crate::lock::{self, Durability};
 
 /// The columns of [`identify`], for `json_to_recordset`.
@@ -28,12 +27,14 @@ pub(super) const LEASE_COLUMNS: &str =
 /// No lease holds on a promoted standby or a restored backup, where other events may have the positions that were read.
 pub(super) const IS_ORIGINAL: &str = "(SELECT is_copy FROM litepost_identity()) IS NOT TRUE";
 
-/// How often an idle relay reads the leases for all its lanes that stand by.
-const STANDBY_MAX_AGE: Duration = Duration::from_secs(2);
+const UNREADABLE: StoreError = StoreError::BadState { table: "litepost_cursor", column: "lane" };
+
+/// Sorted by lane.
+pub(crate) type Leases = Arc<[Stored]>;
 
 /// The lease of a lane, and what else keeps it from being granted.
 #[derive(Debug)]
-pub(super) struct Stored {
+pub(crate) struct Stored {
     destination: String,
     lane: u32,
     lease: LeaseRow,
@@ -69,12 +70,12 @@ pub(super) fn acquire(
     if let (_, Some(refusal)) = judge(&recent, destination, lane, &asks)? {
         return Ok(refusal);
     }
-    lanes.leases = Remembered::NOTHING;
+    lanes.leases_written_by = None;
     let tx = lock::begin(db, doing)?;
     if identity::is_stopped(db)? {
         return Err(identity::refusal(db, &lanes.name));
     }
-    let (row, refusal) = judge(&read(db, Some(destination), Some(lane))?, destination, lane, &asks)?;
+    let (row, refusal) = judge(&read(db, destination, Some(lane))?, destination, lane, &asks)?;
     if let Some(refusal) = refusal {
         return Ok(refusal);
     }
@@ -112,31 +113,45 @@ fn judge(
 }
 
 /// At least these lanes. In an idle outbox they may be out of date, which can only delay a grant.
-fn recent(lanes: &mut Lanes, destination: &str, lane: Option<u32>) -> Result<Arc<[Stored]>, StoreError> {
-    if lanes.idle.since().is_none() {
-        return read(&lanes.db, Some(destination), lane);
-    }
-    lanes.leases.get(&lanes.idle, STANDBY_MAX_AGE, || read(&lanes.db, None, None))
+fn recent(lanes: &mut Lanes, destination: &str, lane: Option<u32>) -> Result<Leases, StoreError> {
+    let polled = lanes.idle.leases(*lanes.leases_written_by.get_or_insert_with(clock::instant));
+    polled.map_or_else(|| read(&lanes.db, destination, lane), Ok)
 }
 
-fn read(db: &Db, destination: Option<&str>, lane: Option<u32>) -> Result<Arc<[Stored]>, StoreError> {
-    let sql = "SELECT destination, lane, nonce, w.holder, patience_ms, owner, c.holder, token, beat, lease_ms, lanes, ordering, \
-          priority, EXISTS (SELECT FROM litepost_pause p WHERE p.destination = c.destination AND kind = 'destination') \
-        FROM litepost_cursor c LEFT JOIN litepost_wanted w USING (destination, lane) \
-        WHERE destination = coalesce($1, destination) AND lane = coalesce($2, lane) ORDER BY lane";
-    let stored = |row: &Row| {
-        let lease = LeaseRow {
-            owner: row.column(5)?,
-            holder: row.column(6)?,
-            token: row.column(7)?,
-            beat: row.column(8)?,
-            lease_ms: row.column(9)?,
-            split: split_of(row, 10, "litepost_cursor")?,
-        };
-        let wanted = row.column::<Option<&str>>(2)?.map(|_| wish(row)).transpose()?;
-        Ok(Stored { destination: row.column(0)?, lane: row.lane(1)?, lease, wanted, is_paused: row.column(13)? })
+fn read(db: &Db, destination: &str, lane: Option<u32>) -> Result<Leases, StoreError> {
+    let sql = leases_sql("destination = $1 AND lane = coalesce($2, lane)");
+    let json: Option<String> = db.value("reading a lease", &sql, &[&destination, &lane.map(i64::from)])?;
+    decode_leases(&json.unwrap_or_default())
+}
+
+/// Selects the leases that meet `condition` as one value, for [`decode_leases`].
+pub(crate) fn leases_sql(condition: &str) -> String {
+    format!(
+        "SELECT coalesce(json_agg(json_build_array(destination, lane, \
+           CASE WHEN nonce IS NOT NULL THEN json_build_array(nonce, w.holder, patience_ms) END, \
+           json_build_array(owner, c.holder, token, beat, lease_ms), json_build_array(lanes, ordering, priority), \
+           EXISTS (SELECT FROM litepost_pause p WHERE p.destination = c.destination AND kind = 'destination')) ORDER BY lane), '[]')::text \
+         FROM litepost_cursor c LEFT JOIN litepost_wanted w USING (destination, lane) WHERE {condition}"
+    )
+}
+
+pub(crate) fn decode_leases(json: &str) -> Result<Leases, StoreError> {
+    type Holder = (Option<String>, Option<String>, i64, i64, i64);
+    type Selected = (String, u32, Option<(String, String, i64)>, Holder, (u32, String, String), bool);
+    let stored = |(destination, lane, wanted, holder, (lanes, ordering, priority), is_paused): Selected| {
+        let (owner, holder, token, beat, lease_ms) = holder;
+        let split = decode_split(lanes, &ordering, &priority, "litepost_cursor")?;
+        let wanted = wanted.map(|(nonce, holder, patience_ms)| Wish {
+            destination: destination.as_str().into(),
+            lane,
+            nonce,
+            holder,
+            patience_ms,
+        });
+        let lease = LeaseRow { owner, holder, token, beat, lease_ms, split };
+        Ok(Stored { destination, lane, lease, wanted, is_paused })
     };
-    db.query("reading a lease", sql, &[&destination, &lane.map(i64::from)])?.iter().map(stored).collect()
+    serde_json::from_str::<Vec<Selected>>(json).map_err(|_| UNREADABLE)?.into_iter().map(stored).collect()
 }
 
 /// The open requests for lanes.
@@ -173,10 +188,10 @@ pub(super) fn ask_for_share(
     if let Some(asked) = answer(&recent(lanes, destination, None)?) {
         return Ok(asked);
     }
-    lanes.leases = Remembered::NOTHING;
+    lanes.leases_written_by = None;
     let db = &lanes.db;
     let tx = lock::begin(db, doing)?;
-    if let Some(asked) = answer(&read(db, Some(destination), None)?) {
+    if let Some(asked) = answer(&read(db, destination, None)?) {
         return Ok(asked);
     }
     let sql = "INSERT INTO litepost_wanted (destination, lane, nonce, holder, patience_ms) VALUES ($1, $2, $3, $4, $5)";
@@ -191,27 +206,44 @@ pub(super) fn lapse(db: &Db, wish: &Wish) -> Result<bool, StoreError> {
         .is_empty())
 }
 
-pub(super) fn renew_all(db: &Db, shown: &mut Shown, leases: &[&Lease]) -> Result<Vec<bool>, StoreError> {
-    let doing = "renewing a lease";
-    let sql = format!(
-        "UPDATE litepost_cursor c SET beat = beat + 1, renewed_at = $2 FROM json_to_recordset($1::json) AS l({LEASE_COLUMNS}) \
-         WHERE (c.destination, c.lane, c.token, c.owner) = (l.destination, l.lane, l.token, l.owner) \
-         AND beat BETWEEN beat_from AND beat_to AND {IS_ORIGINAL} RETURNING n, beat"
-    );
-    let named: Json = leases.iter().enumerate().map(|(n, lease)| identify(n, lease, shown)).collect();
+pub(super) fn renew_all(lanes: &mut Lanes, leases: &[&Lease]) -> Result<Vec<bool>, StoreError> {
+    let (doing, Lanes { db, shown, idle, .. }) = ("renewing a lease", lanes);
+    let sql = |shown: &Shown| {
+        let named: Json = leases.iter().enumerate().map(|(n, lease)| identify(n, lease, shown)).collect();
+        format!(
+            "WITH renewed AS (UPDATE litepost_cursor c SET beat = beat + 1, renewed_at = {} \
+               FROM json_to_recordset({}) AS l({LEASE_COLUMNS}) \
+               WHERE (c.destination, c.lane, c.token, c.owner) = (l.destination, l.lane, l.token, l.owner) \
+               AND beat BETWEEN beat_from AND beat_to AND {IS_ORIGINAL} RETURNING n, beat) \
+             SELECT coalesce(json_agg(json_build_array(n, beat)), '[]')::text FROM renewed",
+            clock::wall().0,
+            postgres_literal(&named.to_string())
+        )
+    };
+    // A renewal that has failed may have been committed.
+    let doubt = |shown: &mut Shown| {
+        let mut renewed = Shown::default();
+        for lease in leases {
+            renewed.set(lease, shown.of(lease).1.saturating_add(1));
+        }
+        shown.doubt(renewed);
+    };
     failpoint::pass(Point::RenewBeforeCommit, doing)?;
-    let rows =
-        lock::run(db, doing, Durability::Lazy, &sql, &[&named.to_string(), &clock::wall().0]).inspect_err(|_| {
-            let mut renewed = Shown::default();
-            for lease in leases {
-                renewed.set(lease, shown.of(lease).1.saturating_add(1));
-            }
-            shown.doubt(renewed);
-        })?;
+    let mut beats = None;
+    if idle.since().is_some() && db.has_neighbours() {
+        beats = lock::run_in_batch(db, doing, &sql(shown)).and_then(|mut row| row.pop().flatten());
+        if beats.is_none() {
+            doubt(shown);
+        }
+    }
+    if beats.is_none() {
+        let rows = lock::run(db, doing, Durability::Lazy, &sql(shown), &[]).inspect_err(|_| doubt(shown))?;
+        beats = rows.first().map(|row| row.column(0)).transpose()?;
+    }
+    let beats: Vec<(usize, i64)> = serde_json::from_str(&beats.unwrap_or_default()).map_err(|_| UNREADABLE)?;
     let mut kept = vec![false; leases.len()];
-    for row in rows {
-        let n = index_of(&row)?;
-        shown.set(leases[n], row.column(1)?);
+    for (n, beat) in beats {
+        shown.set(leases[n], beat);
         kept[n] = true;
     }
     failpoint::hit(Point::RenewAfterCommit);

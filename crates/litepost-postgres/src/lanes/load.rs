@@ -203,11 +203,20 @@ pub(crate) fn split(db: &Db, destination: &str) -> Result<Split, StoreError> {
 
 /// Reads the columns `lanes, ordering, priority` of `table`, the first of which is at `at`.
 pub(super) fn split_of(row: &Row, at: usize, table: &'static str) -> Result<Split, StoreError> {
+    decode_split(small(row, at, table, "lanes")?, row.column(at + 1)?, row.column(at + 2)?, table)
+}
+
+pub(super) fn decode_split(
+    lanes: u32,
+    ordering: &str,
+    priority: &str,
+    table: &'static str,
+) -> Result<Split, StoreError> {
     let bad = |column| StoreError::BadState { table, column };
     Ok(Split {
-        lanes: small(row, at, table, "lanes")?,
-        ordering: Ordering::parse(row.column(at + 1)?).ok_or_else(|| bad("ordering"))?,
-        priority: TopicFilter::from_text(row.column(at + 2)?).ok_or_else(|| bad("priority"))?,
+        lanes,
+        ordering: Ordering::parse(ordering).ok_or_else(|| bad("ordering"))?,
+        priority: TopicFilter::from_text(priority).ok_or_else(|| bad("priority"))?,
     })
 }
 

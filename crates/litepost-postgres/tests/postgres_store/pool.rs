@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use litepost_core::Seq;
+use litepost_core::{Seq, Split};
 use litepost_postgres::{PostgresStore, schema};
 use litepost_store::Store as _;
+use litepost_store::lanes::{Acquire, LeaseClaim, Start};
 use litepost_testkit::proxy::Proxy;
 use litepost_testkit::servers::Postgres;
 
@@ -41,6 +42,65 @@ fn outboxes_share_few_connections_and_keep_their_own_tables() {
     assert!(sessions() <= 10);
     drop(sequencers);
     eventually(|| sessions() == 0);
+}
+
+#[test]
+fn idle_outboxes_poll_and_renew_in_one_transaction_and_a_locked_one_stops_no_other() {
+    let server = Postgres::start_with(&["fsync=off"]);
+    let db = Session::open(&server.url());
+    let stores = ["a", "b"].map(|name| {
+        db.run(&format!("CREATE SCHEMA {name}; SET search_path = {name}; {}", schema::ddl()));
+        PostgresStore::pooled("test", connect(&server.url()), &server.url(), 0, Some(name))
+    });
+    let _sequencers = stores.each_ref().map(|store| store.start_sequencer(|_| {}).unwrap());
+    let claim = |owner: &str| LeaseClaim { owner: owner.into(), holder_json: "{}".into(), lease_ms: 1_000 };
+    let mut holders = stores.each_ref().map(|store| {
+        let mut lanes = store.lanes().unwrap();
+        lanes.register("out", Split::from(1), Start::Earliest).unwrap();
+        let Acquire::Granted(lease) = lanes.acquire("out", 0, &claim("holder"), None).unwrap() else { panic!("held") };
+        (lanes, lease)
+    });
+    let renew = |(lanes, lease): &mut (Box<dyn litepost_store::LaneWrite>, _)| {
+        assert_eq!(lanes.renew_all(&[lease]).unwrap(), [true]);
+    };
+    let is_one_transaction = |table: &str| {
+        let newest = |schema| format!("(SELECT max(xmin::text::bigint) FROM {schema}.{table})");
+        db.run(&format!("SELECT {} = {}", newest("a"), newest("b"))) == "t"
+    };
+    let await_idle = || eventually(|| stores.iter().all(|store| store.idle_since().is_some()));
+    await_idle();
+    eventually(|| {
+        std::thread::scope(|scope| holders.iter_mut().for_each(|holder| _ = scope.spawn(|| renew(holder))));
+        is_one_transaction("litepost_cursor")
+    });
+
+    db.run("BEGIN; LOCK a.litepost_cursor IN EXCLUSIVE MODE");
+    let [locked, free] = &mut holders;
+    std::thread::scope(|scope| {
+        scope.spawn(|| renew(locked));
+        renew(free);
+        db.run("COMMIT");
+    });
+
+    // A standby learns of a release from the polls.
+    let mut standby = stores[1].lanes().unwrap();
+    let mut is_granted = || matches!(standby.acquire("out", 0, &claim("standby"), None).unwrap(), Acquire::Granted(_));
+    let mut asked = 0..40;
+    eventually(|| !is_granted() && asked.next().is_none());
+    assert!(free.0.release(&free.1).unwrap());
+    eventually(is_granted);
+
+    let mut rounds = 0;
+    eventually(|| {
+        await_idle();
+        db.run(&format!(
+            "SET search_path = a; {INSERT} VALUES ('t', 'a'); SET search_path = b; {INSERT} VALUES ('t', 'b')"
+        ));
+        rounds += 1;
+        eventually(|| stores.iter().all(|store| store.log().unwrap().head().unwrap() == Seq(rounds)));
+        is_one_transaction("litepost_log_data")
+    });
+    assert_eq!(db.run("SELECT DISTINCT encode(payload, 'escape') FROM a.litepost_log"), "a");
 }
 
 #[test]

@@ -108,3 +108,24 @@ fn competing_sequencers_keep_the_log_gapless_and_keys_in_order() {
         FROM (SELECT *, row_number() OVER (PARTITION BY key ORDER BY seq) AS place FROM litepost_log) log";
     assert_eq!(db.run(check), "541|541|t");
 }
+
+#[test]
+fn the_head_is_not_written_while_idle_and_its_space_is_reused_after_an_old_transaction() {
+    let outbox = Outbox::start();
+    let [db, old] = [(); 2].map(|()| Session::open(&outbox.server.url()));
+    let size_after_old_transaction = || {
+        old.run("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1");
+        db.run(&format!("DO $$ BEGIN FOR n IN 1..300 LOOP {INSERT} VALUES ('t', ''); PERFORM litepost_move(9, 9); COMMIT; END LOOP; END $$"));
+        old.run("COMMIT");
+        db.run("VACUUM litepost_head");
+        db.run("SELECT pg_relation_size('litepost_head') / 8192").parse::<i64>().unwrap()
+    };
+    let pages = size_after_old_transaction();
+    assert!(pages > 4, "{pages}");
+    assert!(size_after_old_transaction() <= pages + pages / 2);
+
+    let version = || db.run("SELECT xmin, xmax, ctid FROM litepost_head");
+    let (before, _sequencer) = (version(), outbox.store.start_sequencer(|_| {}).unwrap());
+    eventually(|| outbox.store.idle_since().is_some());
+    assert_eq!(version(), before);
+}

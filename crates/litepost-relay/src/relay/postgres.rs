@@ -171,6 +171,11 @@ impl LaneConnection for PostgresLanes {
         Ok(())
     }
 
+    /// Keeps the relay's load the same for up to 30 idle outboxes.
+    fn idle_rounds_to_skip(&self) -> u32 {
+        Sequencer::running().clamp(1, 30) - 1
+    }
+
     fn maintain(&mut self, _busy: bool) -> bool {
         false
     }

@@ -1,0 +1,66 @@
+//! Runs the periodic calls of a login's idle outboxes in one transaction.
+//!
+//! Invariants: a batch is one message, so a frozen client keeps no lock; it gives way to any lock, and after a failure each caller
+//! runs its call alone, so one outbox cannot stop another.
+
+use std::collections::HashMap;
+use std::fmt::Write as _;
+use std::sync::mpsc::{self, Sender};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::{Db, TextRow};
+
+/// How long the first caller waits for the others. Callers wake at the same tick of the clock.
+const GATHER_FOR: Duration = Duration::from_millis(50);
+/// Bounds the locks that one transaction holds.
+const CALLS_MAX: usize = 32;
+
+/// The calls that wait for a batch, by login and kind. Kinds are not mixed, because they commit with different durability.
+#[derive(Default)]
+pub(super) struct Batches(Mutex<HashMap<(u64, &'static str), Vec<Call>>>);
+
+struct Call {
+    sql: String,
+    answer: Sender<TextRow>,
+}
+
+impl Batches {
+    fn waiting(&self) -> MutexGuard<'_, HashMap<(u64, &'static str), Vec<Call>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Db {
+    /// As [`Db::call`], together with the other outboxes' calls for `doing`. `None` if the batch has failed; it may have committed.
+    pub(crate) fn call_in_batch(&self, doing: &'static str, sql: &str) -> Option<TextRow> {
+        let (batches, key) = (&self.access.pool.batches, (self.access.login, doing));
+        let (answer, answered) = mpsc::channel();
+        let is_first = {
+            let mut waiting = batches.waiting();
+            let calls = waiting.entry(key).or_default();
+            calls.push(Call { sql: format!("{}; {sql}", self.access.settings()), answer });
+            calls.len() == 1
+        };
+        if is_first {
+            std::thread::sleep(GATHER_FOR);
+            let mut calls = batches.waiting().remove(&key).unwrap_or_default();
+            // The text begins with the schema, so all relays take their locks in the same order.
+            calls.sort_by(|a, b| a.sql.cmp(&b.sql));
+            calls.chunks(CALLS_MAX).for_each(|calls| self.run_batch(doing, calls));
+        }
+        answered.recv().ok()
+    }
+
+    fn run_batch(&self, doing: &'static str, calls: &[Call]) {
+        let mut sql = "SET LOCAL lock_timeout = '100ms'".to_owned();
+        for call in calls {
+            // A row without columns ends each answer.
+            let _ = write!(sql, "; {}; SELECT", call.sql);
+        }
+        let Ok(rows) = self.text_rows(doing, &sql) else { return };
+        for (call, rows) in calls.iter().zip(rows.split(Vec::is_empty)) {
+            let _ = call.answer.send(rows.last().cloned().unwrap_or_default());
+        }
+    }
+}
