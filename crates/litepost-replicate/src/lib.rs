@@ -2,6 +2,7 @@
 //!
 //! Programs use the `litepost replicate` command or `litepost-relay`. This crate is outside semantic versioning.
 
+mod audit;
 pub mod catalog;
 pub mod changes;
 pub mod destination;

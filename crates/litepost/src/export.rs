@@ -16,13 +16,14 @@ use crate::value::from_sqlite;
 const DOING: &str = "moving the outbox";
 
 /// The settings that describe this file and not the outbox.
-const FILE_SETTINGS: [&str; 8] = [
+const FILE_SETTINGS: [&str; 9] = [
     "file_mark",
     "min_producer_version_*",
     "wal_begun",
     "literal_upto",
     "bytes:*",
     "replica*",
+    "schema_seen*",
     "changes:*",
     "sqloutbox_*",
 ];
@@ -92,7 +93,7 @@ impl<'a> Export<'a> {
 
     /// Closes the file, durably.
     pub fn close(self) -> Result<(), StoreError> {
-        self.0.execute_batch(CLOSE).doing(DOING)?;
+        crate::schema::change_own(&self.0, CLOSE).doing(DOING)?;
         self.0.commit().doing(DOING)
     }
 }

@@ -11,11 +11,18 @@ mod losses;
 #[cfg(feature = "rusqlite")]
 mod objects;
 #[cfg(feature = "rusqlite")]
+mod own;
+#[cfg(feature = "rusqlite")]
 mod repair;
 #[cfg(feature = "rusqlite")]
 mod state;
 pub(crate) mod text;
 
+#[cfg(feature = "rusqlite")]
+#[doc(hidden)]
+pub use own::SEEN_VERSION;
+#[cfg(feature = "rusqlite")]
+pub(crate) use own::change_own;
 #[cfg(feature = "rusqlite")]
 pub use repair::{Loss, Repair, repair};
 #[cfg(feature = "rusqlite")]

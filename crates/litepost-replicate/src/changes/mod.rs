@@ -12,6 +12,7 @@ use litepost::StoreError;
 use litepost::schema::SchemaState;
 use rusqlite::Connection;
 
+use crate::audit::{self, Audit};
 use crate::{Error, catalog};
 use plan::Plan;
 
@@ -110,11 +111,10 @@ pub fn unfinished(connection: &Connection) -> Result<Vec<String>, Error> {
         return Ok(work);
     }
     let (catalog, triggers) = (catalog::read(connection)?, state::triggers(connection)?);
-    let (schema_rows, snapshots) = (state::schema_rows(connection)?, snapshot::unfinished(connection)?);
+    let (audit, snapshots) = (Audit::read(connection)?, snapshot::unfinished(connection)?);
     for (id, record) in records {
         let fingerprint = catalog.table(&id).map(|table| state::fingerprint(table, &triggers));
-        let is_rebuilt = record.is_rebuilt(&id, &triggers, schema_rows.get(&id).copied());
-        if is_rebuilt || fingerprint != record.fingerprint {
+        if fingerprint != record.fingerprint || (fingerprint.is_some() && record.suspicions != audit.suspicions) {
             work.push(format!("the capture of the table {id} is interrupted"));
         } else if fingerprint.is_some() && snapshots.contains(&id) {
             work.push(format!("the snapshot of the table {id} is unfinished"));
@@ -159,7 +159,7 @@ impl Follower {
 
     /// Costs one PRAGMA unless the schema has changed. After an error, the next poll tries again.
     pub fn poll(&mut self) -> Result<Report, Error> {
-        let version = state::schema_version(&self.connection)?;
+        let version = audit::schema_version(&self.connection)?;
         let report = match self.seen {
             Some(seen) if seen == version => Report::default(),
             Some(_) => carry_out(&mut self.connection, &self.declaration, Goal::Restore)?,

@@ -1,6 +1,6 @@
 //! Decides which triggers to create and drop, and does it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use rusqlite::Connection;
 
@@ -8,12 +8,15 @@ use super::state::{self, Record, Trigger};
 use super::triggers::{self, Capture, Stream};
 use super::{Captured, Declaration, Format, Goal, Report, snapshot};
 use crate::Error;
+use crate::audit::Audit;
 use crate::catalog::{self, Catalog, quote};
 use crate::table::Table;
 
 #[derive(Default)]
 pub(super) struct Plan {
     steps: Vec<Step>,
+    /// Whether the audit must be saved even without a step, so that harmless schema changes do not add up to a suspicion.
+    saves_audit: bool,
     pub(super) report: Report,
 }
 
@@ -35,7 +38,9 @@ struct Facts<'a> {
     goal: Goal,
     catalog: Catalog,
     triggers: Vec<Trigger>,
-    schema_rows: BTreeMap<String, i64>,
+    suspicions: i64,
+    /// The tables whose snapshot is unfinished.
+    snapshots: Vec<String>,
     is_utf16: bool,
 }
 
@@ -45,9 +50,11 @@ impl Plan {
         let mut records = state::records(connection)?;
         if !declaration.tables.is_empty() {
             let (catalog, triggers) = (catalog::read(connection)?, state::triggers(connection)?);
-            let schema_rows = state::schema_rows(connection)?;
-            let facts =
-                Facts { declaration, goal, catalog, triggers, schema_rows, is_utf16: state::is_utf16(connection)? };
+            let (Audit { suspicions, is_saved }, snapshots) =
+                (Audit::read(connection)?, snapshot::unfinished(connection)?);
+            let is_utf16 = state::is_utf16(connection)?;
+            let facts = Facts { declaration, goal, catalog, triggers, suspicions, snapshots, is_utf16 };
+            plan.saves_audit = !is_saved;
             for captured in &declaration.tables {
                 let record = records.remove(&captured.name.to_ascii_lowercase());
                 let mut findings = Report::default();
@@ -84,11 +91,12 @@ impl Plan {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.steps.is_empty()
+        self.steps.is_empty() && !self.saves_audit
     }
 
     /// Needs the write transaction in which the plan was made.
     pub(super) fn execute(mut self, connection: &Connection) -> Result<Report, Error> {
+        let audit = Audit::read(connection)?;
         // All are dropped first: the triggers of a renamed table must not count in the fingerprint under its new name.
         for name in self.steps.iter().flat_map(|step| triggers::names(&step.id)) {
             connection.execute_batch(&format!("DROP TRIGGER IF EXISTS main.{}", quote(&name)))?;
@@ -110,6 +118,7 @@ impl Plan {
                 snapshot::cancel(connection, &step.id)?;
             }
         }
+        audit.save(connection)?;
         Ok(self.report)
     }
 }
@@ -119,17 +128,13 @@ impl Facts<'_> {
     fn step(&self, captured: &Captured, record: Option<Record>, report: &mut Report) -> Option<Step> {
         let (id, app) = (captured.name.to_ascii_lowercase(), self.declaration.app.clone());
         let stream = Stream { declaration: self.declaration, captured };
-        let mut own: Vec<&str> =
+        let own: Vec<&str> =
             (self.triggers.iter().filter(|trigger| triggers::id_of(&trigger.name) == Some(id.as_str())))
                 .map(|trigger| trigger.sql.as_str())
                 .collect();
-        let seal = triggers::seal(&id);
-        own.pop_if(|last| *last == seal);
         let is_new = record.is_none() && own.is_empty() && self.goal == Goal::Apply;
         let is_recorded = record.as_ref().is_some_and(|record| record.app == app || self.goal == Goal::Restore);
-        let (record, present_row) = (record.unwrap_or_default(), self.schema_rows.get(&id).copied());
-        let is_rebuilt = record.is_rebuilt(&id, &self.triggers, present_row);
-        let Record { columns: before, fingerprint, is_sealed, .. } = record;
+        let Record { columns: before, fingerprint, suspicions, .. } = record.unwrap_or_default();
 
         let found = self.table(&captured.name, report);
         let Some((table, columns)) = found.and_then(|table| Some((table, columns(table, captured, &before, report)?)))
@@ -152,28 +157,29 @@ impl Facts<'_> {
             ));
         }
         let mut statements = Capture { stream, table, columns: &columns, is_utf16: self.is_utf16 }.triggers(&id);
-        let is_intact = !is_rebuilt && fingerprint == Some(state::fingerprint(table, &self.triggers));
-        if is_intact && (self.goal == Goal::Restore || (is_recorded && is_sealed && own == statements)) {
+        let is_same = fingerprint == Some(state::fingerprint(table, &self.triggers));
+        let is_intact = is_same && suspicions == self.suspicions;
+        if is_intact && (self.goal == Goal::Restore || (is_recorded && own == statements)) {
             return None;
         }
-        let starts_snapshot = self.declaration.format == Format::Debezium && before.is_empty() && own.is_empty();
+        let mut starts_snapshot = self.declaration.format == Format::Debezium && before.is_empty() && own.is_empty();
         if !is_intact && !is_new && !starts_snapshot {
             let (reason, cause) = match fingerprint {
                 None => ("capture_resumed", "was not captured for a while"),
-                Some(_) if is_rebuilt || own.len() < statements.len() => {
-                    ("triggers_dropped", "was rebuilt or lost its triggers")
-                }
+                Some(_) if own.len() < statements.len() => ("triggers_dropped", "was rebuilt or lost its triggers"),
+                Some(_) if is_same => ("schema_changed", "may have been changed by a migration that left no trace"),
                 Some(_) => ("schema_changed", "has other columns or triggers"),
             };
+            // The rows that an unfinished snapshot has sent may be out of date.
+            starts_snapshot = self.snapshots.contains(&id);
             statements.push(stream.gap(reason));
             report.warnings.push(format!(
                 "the table {0} {cause}; change events may be missing, and `litepost migrate --snapshot {0}` sends its rows again",
                 table.name
             ));
         }
-        statements.push(seal);
         let columns = columns.into_iter().map(str::to_owned).collect();
-        let record = Record { app, columns, fingerprint: None, schema_row: present_row, is_sealed: true };
+        let record = Record { app, columns, fingerprint: None, suspicions: self.suspicions };
         Some(Step { id, statements, record: Some(record), table: Some(table.clone()), starts_snapshot })
     }
 

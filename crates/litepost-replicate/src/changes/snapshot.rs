@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::triggers::{Capture, Stream};
 use super::{Captured, Declaration, state};
 use crate::Error;
+use crate::audit::schema_version;
 use crate::catalog::{self, quote, rows, text};
 use crate::table::Table;
 
@@ -100,7 +101,7 @@ pub fn unfinished(connection: &Connection) -> Result<Vec<String>, Error> {
     Ok(rows(connection, sql, (), |row| text(row, 0))?)
 }
 
-/// Schedules the first snapshot of a table, in the transaction that creates its triggers.
+/// Schedules a snapshot of a table, in the transaction that creates its triggers.
 pub(super) fn start(connection: &Connection, table: &Table, fingerprint: String) -> Result<(), Error> {
     // The table may have been captured before, unless the outbox is new.
     let since = Some(litepost::operate::head(connection)?.0).filter(|head| *head > 0);
@@ -145,7 +146,7 @@ fn step_table(connection: &mut Connection, declaration: &Declaration, captured: 
     if room(&reading)?.is_none() {
         return Ok(waiting);
     }
-    let (version, catalog) = (state::schema_version(&reading)?, catalog::read(&reading)?);
+    let (version, catalog) = (schema_version(&reading)?, catalog::read(&reading)?);
     let (triggers, record) = (state::triggers(&reading)?, state::records(&reading)?.remove(&id).unwrap_or_default());
     let is_utf16 = state::is_utf16(&reading)?;
     drop(reading);
@@ -157,7 +158,7 @@ fn step_table(connection: &mut Connection, declaration: &Declaration, captured: 
 
     let transaction = litepost::write_lock::begin(connection)?;
     let Some(mut position) = load(&transaction, &id)? else { return Ok(Step::Idle) };
-    let is_current = state::schema_version(&transaction)? == version;
+    let is_current = schema_version(&transaction)? == version;
     let Some(room) = room(&transaction)?.filter(|_| is_current) else { return Ok(waiting) };
     if position.fingerprint != fingerprint {
         position = Position { since: position.since, fingerprint, ..Position::default() };

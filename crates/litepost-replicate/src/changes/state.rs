@@ -7,7 +7,6 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::triggers::{id_of, seal};
 use crate::catalog::{rows, text};
 use crate::table::Table;
 
@@ -19,21 +18,9 @@ pub(super) struct Record {
     pub(super) columns: Vec<String>,
     /// Its [`fingerprint`] after the triggers were created; `None` while it cannot be captured.
     pub(super) fingerprint: Option<String>,
-    /// Its entry in [`schema_rows`] then.
+    /// The audit's count of suspicions then.
     #[serde(default)]
-    pub(super) schema_row: Option<i64>,
-    /// Whether its triggers were followed by a seal. Those of the first releases were not.
-    #[serde(default)]
-    pub(super) is_sealed: bool,
-}
-
-impl Record {
-    /// Whether the table `id` was created again since. `schema_row` is its present entry in [`schema_rows`].
-    pub(super) fn is_rebuilt(&self, id: &str, triggers: &[Trigger], schema_row: Option<i64>) -> bool {
-        let last = triggers.iter().rfind(|trigger| id_of(&trigger.name) == Some(id));
-        (self.is_sealed && last.is_none_or(|last| last.sql != seal(id)))
-            || (self.schema_row.is_some() && schema_row > self.schema_row)
-    }
+    pub(super) suspicions: i64,
 }
 
 /// The records by table name in lower case. A damaged one counts as an interruption of capture.
@@ -55,19 +42,8 @@ pub(super) fn put(connection: &Connection, name: &str, value: Option<&impl Seria
     }
 }
 
-pub(super) fn schema_version(connection: &Connection) -> rusqlite::Result<i64> {
-    connection.pragma_query_value(Some("main"), "schema_version", |row| row.get(0))
-}
-
 pub(super) fn is_utf16(connection: &Connection) -> rusqlite::Result<bool> {
     connection.pragma_query_value(None, "encoding", |row| Ok(text(row, 0)? != "UTF-8"))
-}
-
-/// The rowid of each table in `sqlite_schema`, by its name in lower case. A rebuild usually raises it, even if the seal is put
-/// back with the triggers. VACUUM can only lower it.
-pub(super) fn schema_rows(connection: &Connection) -> rusqlite::Result<BTreeMap<String, i64>> {
-    let sql = "SELECT name, rowid FROM main.sqlite_master WHERE type = 'table'";
-    Ok(rows(connection, sql, (), |row| Ok((text(row, 0)?.to_ascii_lowercase(), row.get(1)?)))?.into_iter().collect())
 }
 
 pub(super) struct Trigger {

@@ -42,15 +42,8 @@ fn field(format: Format, hex: usize) -> String {
 }
 
 /// The names of the triggers of the table whose name in lower case is `id`.
-pub(super) fn names(id: &str) -> [String; 5] {
-    ["insert", "update", "rekey", "delete", "seal"].map(|kind| format!("{PREFIX}{kind}_{id}"))
-}
-
-/// A trigger that never runs, and is created after the table's. It outlives the table, so triggers that were dropped and put
-/// back follow it in `sqlite_schema`. VACUUM keeps that order.
-pub(super) fn seal(id: &str) -> String {
-    let [.., name] = names(id);
-    format!("CREATE TRIGGER {} AFTER UPDATE OF name ON litepost_meta BEGIN SELECT 0; END", quote(&name))
+pub(super) fn names(id: &str) -> [String; 4] {
+    ["insert", "update", "rekey", "delete"].map(|kind| format!("{PREFIX}{kind}_{id}"))
 }
 
 /// The reverse of [`names`].

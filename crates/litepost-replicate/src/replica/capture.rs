@@ -16,13 +16,15 @@ use super::key::Encoding;
 use super::quiet::Quiet;
 use super::triggers::{self, FUNNEL, PREFIX, Trigger};
 use super::{log, settings};
+use crate::audit::{self, Audit};
 use crate::catalog::{self, quote};
 use crate::table::{Identity, Table};
 use crate::{Error, Options};
 
 /// A trigger that never runs and is created after all others. One of ours that follows it in `sqlite_schema` was put back
 /// by a tool that rebuilt its table. VACUUM keeps the order of triggers, but closes the gap in the rowids of
-/// `sqlite_schema` that is left before this one. That shows when the rowids of other tables may have changed too.
+/// `sqlite_schema` that is left before this one. That shows when the rowids of other tables may have changed too. A tool that
+/// puts back all triggers also closes the gap.
 const SEAL: &str = "litepost_replica_seal";
 
 /// Raised when the text of the triggers changes, so that those of an earlier release are replaced.
@@ -58,7 +60,10 @@ impl Capture {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Captured {
     pub(super) version: i64,
-    /// The highest rowid in `sqlite_schema`, and the number of objects there.
+    /// The audit's count of suspicions; `None` from a release without one.
+    #[serde(default)]
+    suspicions: Option<i64>,
+    /// Unused, but the first releases cannot read the setting without them.
     newest: i64,
     objects: i64,
     #[serde(default)]
@@ -99,7 +104,7 @@ impl Object {
 }
 
 pub(super) fn schema_version(connection: &Connection) -> Result<i64, Error> {
-    Ok(connection.prepare_cached("PRAGMA main.schema_version")?.query_row([], |row| row.get(0))?)
+    Ok(audit::schema_version(connection)?)
 }
 
 /// Calls [`install`] if the schema has changed since the last call. Returns whether it did.
@@ -153,20 +158,31 @@ fn is_wanted(snapshot: &Connection) -> Result<bool, Error> {
 /// Makes the triggers those that the stored replicas need, and appends a marker. The tables in `again` get a new
 /// generation in any case. Needs a write transaction.
 pub(super) fn install(tx: &Connection, again: &BTreeSet<String>) -> Result<(), Error> {
+    let audit = settings::has_table(tx, "litepost_meta")?.then(|| Audit::read(tx)).transpose()?;
     let found = objects(tx)?;
-    if !is_wanted(tx)? {
+    if is_wanted(tx)? {
+        update(tx, &found, again, audit.as_ref().map_or(0, |audit| audit.suspicions))?;
+    } else {
         settings::delete(tx, settings::CAPTURE)?;
         found.iter().filter(|object| object.is_ours()).try_for_each(|object| drop_trigger(tx, &object.name))?;
-        return Ok(tx.execute_batch(&format!("DROP TABLE IF EXISTS main.{FUNNEL}"))?);
+        tx.execute_batch(&format!("DROP TABLE IF EXISTS main.{FUNNEL}"))?;
     }
+    Ok(audit.map_or(Ok(()), |audit| audit.save(tx))?)
+}
+
+fn update(tx: &Connection, found: &[Object], again: &BTreeSet<String>, suspicions: i64) -> Result<(), Error> {
     let before: Captured = settings::get(tx, settings::CAPTURE)?.unwrap_or_default();
     let (replicas, fenced) = replicas(tx)?;
     let mut tables = identity::catalog(tx, &before, &replicas)?.tables;
     tables.retain(|table| replicas.iter().any(|options| options.takes(&table.name)));
-    let (encoding, mut triggers) = (Encoding::of(tx)?, Replacement::new(&found));
+    let (encoding, mut triggers) = (Encoding::of(tx)?, Replacement::new(found));
     let has_funnel = triggers.want(FUNNEL, &triggers::of_funnel(), true) || before.format == 0;
     let may_be_vacuumed = before.may_be_vacuumed(tx)?;
-    let (mut after, mut changed) = (BTreeMap::new(), 0);
+    let statements = schema_version(tx)? - before.version;
+    let is_suspect = before.suspicions.map_or(statements >= 2, |known| known != suspicions);
+    // Triggers that were put back can precede the seal only if it was put back too.
+    let may_be_put_back = is_suspect && may_be_vacuumed && before.format > 0;
+    let mut after = BTreeMap::new();
     for table in &tables {
         let (known, own) = (before.tables.get(&table.name), triggers.on(&table.name));
         let installed = || own.iter().filter(|object| object.is_ours());
@@ -174,7 +190,6 @@ pub(super) fn install(tx: &Connection, again: &BTreeSet<String>) -> Result<(), E
         let newest_other = own.iter().filter(|object| object.is_theirs()).map(|object| object.rowid).max().unwrap_or(0);
         let is_intact = installed().all(|object| (newest_other..triggers.seal).contains(&object.rowid))
             && known.is_some_and(|known| known.definition == definition(&own, installed().map(|object| &object.sql)));
-        changed += i64::from(known.is_some() && !is_intact);
         let mut wanted = triggers::of(table, encoding);
         if fenced.iter().any(|options| options.takes(&table.name)) {
             wanted.extend(triggers::fence(table));
@@ -183,27 +198,18 @@ pub(super) fn install(tx: &Connection, again: &BTreeSet<String>) -> Result<(), E
         triggers.want(&table.name, &wanted, is_intact);
         let choice = Choice::of(table, known.and_then(|known| known.choice.as_ref()), &replicas);
         let is_renumbered = may_be_vacuumed && matches!(table.identity, Identity::Rowid(_));
-        let is_complete = is_intact && has_funnel && !is_renumbered && !again.contains(&table.name);
+        let is_logged = is_intact && has_funnel && !is_renumbered && !may_be_put_back && !again.contains(&table.name);
+        let is_complete = is_logged && !(is_suspect && may_have_lost_last_column(tx, table)?);
         let generation = match known {
             Some(known) if is_complete && known.choice == choice => known.generation,
             _ => random(tx)?,
         };
         after.insert(table.name.clone(), CapturedTable { definition, generation, choice });
     }
-    if before.has_hidden_changes(&found, schema_version(tx)?, changed) {
-        for table in &tables {
-            if may_have_lost_last_column(tx, table)?
-                && let Some(captured) = after.get_mut(&table.name)
-            {
-                captured.generation = random(tx)?;
-            }
-        }
-    }
     triggers.execute(tx, may_be_vacuumed)?;
-    let now = objects(tx)?;
-    let (newest, seal) = (now.last().map_or(0, |object| object.rowid), Replacement::new(&now).seal);
-    let (version, objects) = (schema_version(tx)?, count(now.iter()));
-    settings::set(tx, settings::CAPTURE, &Captured { version, newest, objects, format: FORMAT, seal, tables: after })?;
+    let (version, seal) = (schema_version(tx)?, Replacement::new(&objects(tx)?).seal);
+    let captured = Captured { version, suspicions: Some(suspicions), format: FORMAT, seal, tables: after, ..before };
+    settings::set(tx, settings::CAPTURE, &captured)?;
     log::append_marker(tx).map(drop)
 }
 
@@ -286,30 +292,30 @@ impl Captured {
             catalog::rows(snapshot, sql, [self.seal], |row| Ok((row.get::<_, i64>(0)?, catalog::text(row, 1)?)))?;
         Ok(found != [(self.seal, SEAL.to_owned())])
     }
-
-    /// Whether at least two schema statements have left no trace. Each raises `schema_version` by one, as VACUUM does.
-    fn has_hidden_changes(&self, objects: &[Object], version: i64, changed_tables: i64) -> bool {
-        let created = count(objects.iter().filter(|object| object.rowid > self.newest));
-        // Dropping a table removes many objects at once, so they are counted only if no table was rebuilt.
-        let dropped = (self.objects + created - count(objects.iter())).max(0);
-        let explained = created + if changed_tables == 0 { dropped } else { changed_tables };
-        !self.tables.is_empty() && version - self.version - explained >= 2
-    }
 }
 
 /// Dropping the last column and adding it again resets its values, and leaves the schema as it was.
 fn may_have_lost_last_column(tx: &Connection, table: &Table) -> Result<bool, Error> {
-    let last = table.columns.len() - 1 - usize::from(matches!(table.identity, Identity::Rowid(_)));
-    let column = &table.columns[last];
-    if (table.has_primary_key() && table.key.contains(&last)) || column.generated.is_some() {
+    /// The write lock is held, so a larger table is not searched.
+    const ROWS_MAX: usize = 1_000;
+    let stored = &table.columns[..table.columns.len() - usize::from(matches!(table.identity, Identity::Rowid(_)))];
+    let Some((last, column)) = stored.iter().enumerate().rfind(|(_, column)| column.generated.is_none()) else {
+        return Ok(false);
+    };
+    let default = column.default.as_deref().map_or_else(|| "NULL".to_owned(), triggers::default_sql);
+    // ADD COLUMN refuses these if the table has rows.
+    let is_refused =
+        (column.not_null && column.default.is_none()) || default.to_ascii_uppercase().starts_with("(CURRENT_");
+    if is_refused || (table.has_primary_key() && table.key.contains(&last)) {
         return Ok(false);
     }
-    let default = column.default.as_deref().map_or_else(|| "NULL".to_owned(), triggers::default_sql);
     let (column, table) = (quote(&column.name), quote(&table.name));
-    let sql =
-        format!("SELECT 1 FROM (SELECT {column} FROM main.{table} NOT INDEXED LIMIT 1000) WHERE {column} IS {default}");
+    let sql = format!(
+        "SELECT count(*) = {ROWS_MAX} OR total({column} IS {default}) > 0 \
+         FROM (SELECT {column} FROM main.{table} NOT INDEXED LIMIT {ROWS_MAX})"
+    );
     // A default that only the application can compute is not one that ADD COLUMN accepts.
-    tx.prepare(&sql).map_or(Ok(false), |mut statement| Ok(statement.exists([])?))
+    tx.prepare(&sql).map_or(Ok(false), |mut statement| Ok(statement.query_row([], |row| row.get(0))?))
 }
 
 fn objects(connection: &Connection) -> Result<Vec<Object>, Error> {
@@ -322,10 +328,6 @@ fn objects(connection: &Connection) -> Result<Vec<Object>, Error> {
         Ok(Object { rowid: row.get(0)?, kind: text(1)?, name: text(2)?, table: text(3)?, sql: text(4)? })
     })?;
     Ok(objects.collect::<Result<_, _>>()?)
-}
-
-fn count<'a>(objects: impl Iterator<Item = &'a Object>) -> i64 {
-    objects.map(|_| 1).sum()
 }
 
 fn drop_trigger(tx: &Connection, name: &str) -> Result<(), Error> {

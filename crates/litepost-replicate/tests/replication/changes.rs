@@ -212,27 +212,44 @@ fn migrations_succeed_and_consumers_hear_of_them() {
 }
 
 #[test]
-fn consumers_hear_of_triggers_that_were_put_back() {
-    const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY);";
-    let rebuilds = [
-        format!("DROP TABLE t; {TABLE} {{triggers}}"),
-        "CREATE TABLE new (id INTEGER PRIMARY KEY); DROP TABLE t; ALTER TABLE new RENAME TO t; {triggers}; VACUUM".into(),
-        "DROP TRIGGER litepost_change_insert_t; DROP TRIGGER litepost_change_update_t; DROP TRIGGER litepost_change_rekey_t; \
-         DROP TRIGGER litepost_change_delete_t; DELETE FROM t; {triggers}"
+fn consumers_hear_of_migrations_that_leave_the_schema_as_it_was() {
+    const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, last);";
+    let migrations = [
+        format!("DROP TABLE t; {TABLE} {{own}}"),
+        "CREATE TABLE new (id INTEGER PRIMARY KEY, last); DROP TABLE t; ALTER TABLE new RENAME TO t; {own}; VACUUM"
             .into(),
+        "{drop all}; DELETE FROM t; {all}".into(),
+        "ALTER TABLE t DROP last; ALTER TABLE t ADD last".into(),
     ];
-    for rebuild in rebuilds {
+    for migration in migrations {
         let mut shop = Shop::new("");
-        shop.changes(&format!("{TABLE} INSERT INTO t VALUES (1)"));
+        shop.changes(&format!("{TABLE} INSERT INTO t VALUES (1, 1)"));
+        shop.follower(&[]).poll().unwrap();
+        let list = |each: &str, table: &str| -> String {
+            let sql = format!(
+                "SELECT group_concat({each}, ';') FROM sqlite_schema WHERE type = 'trigger' AND tbl_name LIKE '{table}'"
+            );
+            shop.app.query_row(&sql, [], |row| row.get(0)).unwrap()
+        };
+        let sql = (migration.replace("{own}", &list("sql", "t")).replace("{all}", &list("sql", "%")))
+            .replace("{drop all}", &list("'DROP TRIGGER ' || name", "%"));
+        assert_eq!(shop.changes(&sql), json!([]));
+        assert_eq!(changes::unfinished(&shop.app).unwrap().len(), 1, "{migration}");
         let mut follower = shop.follower(&[]);
         follower.poll().unwrap();
-        let sql = "SELECT group_concat(sql, ';') FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = 't'";
-        let triggers: String = shop.app.query_row(sql, [], |row| row.get(0)).unwrap();
-        shop.changes(&rebuild.replace("{triggers}", &triggers));
-        follower.poll().unwrap();
-        assert_eq!(shop.changes("VACUUM"), json!(["triggers_dropped"]), "{rebuild}");
+        assert_eq!(shop.changes("VACUUM"), json!(["schema_changed"]), "{migration}");
         assert!(follower.poll().unwrap().is_empty());
     }
+}
+
+#[test]
+fn litepost_does_not_suspect_its_own_schema_changes() {
+    let mut shop = Shop::capturing("CREATE TABLE t (id INTEGER PRIMARY KEY)");
+    for limit in [10_000, 20_000] {
+        litepost::schema::set_max_pending(&mut shop.app, Some(limit)).unwrap();
+        limits::set(&mut shop.app, ByteLimit::Pending, Some(limit * 1_000)).unwrap();
+    }
+    assert!(changes::is_applied(&mut shop.app, &declaration(&[])).unwrap());
 }
 
 #[test]

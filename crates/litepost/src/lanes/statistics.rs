@@ -54,7 +54,7 @@ impl LaneStore {
             }
         }
         // A connection reads statistics with the schema: the others when that has changed, this one when it is told to.
-        tx.execute_batch("CREATE VIEW main.litepost_replan AS SELECT 1; DROP VIEW main.litepost_replan")
+        crate::schema::change_own(&tx, "CREATE VIEW main.litepost_replan AS SELECT 1; DROP VIEW main.litepost_replan")
             .doing(DOING)?;
         tx.commit().doing(DOING)?;
         self.connection.execute_batch("PRAGMA writable_schema = RESET").doing(DOING)?;

@@ -49,7 +49,8 @@ pub(super) fn set(connection: &mut Connection, limit: Option<i64>) -> Result<(),
         .and_then(|mut s| s.execute(total))
         .doing(DOING)?;
     }
-    tx.execute_batch(&format!("DROP TRIGGER IF EXISTS main.{TRIGGER}; CREATE TRIGGER main.{wanted}")).doing(DOING)?;
+    crate::schema::change_own(&tx, &format!("DROP TRIGGER IF EXISTS main.{TRIGGER}; CREATE TRIGGER main.{wanted}"))
+        .doing(DOING)?;
     tx.commit().doing(DOING)
 }
 

@@ -275,7 +275,7 @@ fn run_migrations(connection: &mut Connection, upgrade: bool) -> Result<Migrated
     let changes =
         if from.is_none() { definitions(VERSION) } else { pending().flat_map(|(_, sql)| text::split(sql)).collect() };
     for statement in changes.into_iter().chain(pending().map(|(number, _)| record(*number, APPLIED_BY))) {
-        tx.execute_batch(&statement).doing(doing)?;
+        super::change_own(&tx, &statement).doing(doing)?;
     }
     if from.is_some() {
         if let Some(limit) = stored_limit(&tx)? {
@@ -367,10 +367,10 @@ fn counts_blocked(connection: &Connection) -> Result<bool, StoreError> {
 
 pub(super) fn write_max_pending(tx: &Connection, limit: Option<i64>) -> Result<(), StoreError> {
     let doing = "setting max_pending";
-    tx.execute_batch("DROP TRIGGER IF EXISTS main.litepost_outbox_max_pending").doing(doing)?;
+    super::change_own(tx, "DROP TRIGGER IF EXISTS main.litepost_outbox_max_pending").doing(doing)?;
     tx.execute("DELETE FROM main.litepost_meta WHERE name = 'max_pending'", []).doing(doing)?;
     if let Some(limit) = limit {
-        tx.execute_batch(&format!("CREATE TRIGGER main.{}", max_pending_trigger(tx, limit)?)).doing(doing)?;
+        super::change_own(tx, &format!("CREATE TRIGGER main.{}", max_pending_trigger(tx, limit)?)).doing(doing)?;
         tx.execute("INSERT INTO main.litepost_meta (name, value) VALUES ('max_pending', ?1)", [limit.to_string()])
             .doing(doing)?;
     }

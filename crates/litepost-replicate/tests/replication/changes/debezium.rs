@@ -154,9 +154,23 @@ fn consumers_hear_of_rows_that_vanish_in_a_rebuild_or_while_a_table_is_not_liste
         "CREATE TABLE new (id INTEGER PRIMARY KEY); DROP TABLE t; ALTER TABLE new RENAME TO t; {triggers}"
     ));
     follow(&shop);
-    assert_eq!(shop.changes("VACUUM"), json!(["triggers_dropped"]));
+    assert_eq!(shop.changes("VACUUM"), json!(["schema_changed"]));
     follow(&shop);
     changes::remove(&mut shop.app).unwrap();
     follow(&shop).continue_snapshot().unwrap();
     assert_eq!(shop.events("").iter().map(|event| &*event.kind).collect::<Vec<_>>(), ["snapshot.completed"]);
+}
+
+#[test]
+fn a_gap_starts_an_unfinished_snapshot_again() {
+    let rows = format!("{} INSERT INTO t SELECT i, i FROM n", numbers(501));
+    let mut shop = Shop::new(&format!("CREATE TABLE t (id INTEGER PRIMARY KEY, last); {rows}"));
+    let mut follower = follow(&shop);
+    assert_eq!(follower.continue_snapshot().unwrap(), Step::Appended);
+    shop.events("ALTER TABLE t DROP last; ALTER TABLE t ADD last");
+    follower.poll().unwrap();
+    while follower.continue_snapshot().unwrap() != Step::Idle {}
+    let events: Vec<Value> = shop.events("").iter().map(body).collect();
+    assert_eq!((events.len(), &events[1]["after"]), (503, &json!({"id": 1, "last": null})));
+    assert_eq!(events[502]["message"]["since"], 501);
 }

@@ -79,6 +79,37 @@ fn a_rebuild_that_puts_the_triggers_back_is_detected() {
 }
 
 #[test]
+fn writes_while_all_triggers_were_dropped_are_copied() {
+    let (pair, mut replicator) = Pair::replicated(TABLES);
+    let [drop, create] = ["'DROP TRIGGER ' || name", "sql"].map(|each| -> String {
+        let sql = format!("SELECT group_concat({each}, ';') FROM sqlite_schema WHERE type = 'trigger'");
+        pair.app.query_row(&sql, [], |row| row.get(0)).unwrap()
+    });
+    pair.run(&format!("{drop}; UPDATE t SET n = 9; {create}"));
+    replicator.catch_up().unwrap();
+    pair.assert_equal("t");
+}
+
+#[test]
+fn a_last_column_that_is_added_again_is_copied() {
+    const FILL: &str =
+        "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1001) INSERT INTO t (last) SELECT i FROM n";
+    const AGAIN: &str = "ALTER TABLE t DROP last; ALTER TABLE t ADD last INT";
+    for (more, migration) in [
+        ("", format!("DROP TABLE other; {AGAIN}")),
+        ("", format!("{AGAIN}; UPDATE t SET last = 0 WHERE id <= 1000")),
+        (", g INT AS (id)", format!("ALTER TABLE t DROP g; {AGAIN}; ALTER TABLE t ADD g INT AS (id)")),
+    ] {
+        let (pair, mut replicator) = Pair::replicated(&format!(
+            "CREATE TABLE t (id INTEGER PRIMARY KEY, last INT{more}); CREATE TABLE other (id INTEGER PRIMARY KEY); {FILL}"
+        ));
+        pair.run(&migration);
+        replicator.catch_up().unwrap();
+        assert_eq!(rows(&pair.target(), "SELECT id FROM t WHERE id = 1001 AND last IS NULL"), ["1001"], "{migration}");
+    }
+}
+
+#[test]
 fn harmless_schema_changes_copy_nothing() {
     let (pair, mut replicator) = Pair::replicated(&format!("{TABLES} INSERT INTO t VALUES (3, 'c', NULL)"));
     let harmless =
