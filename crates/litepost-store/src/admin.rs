@@ -9,7 +9,7 @@ use std::fmt::Debug;
 use std::ops::RangeInclusive;
 
 use litepost_core::pipeline::BlockedLine;
-use litepost_core::{Line, Millis, Seq, SeqRanges, Split};
+use litepost_core::{Line, Millis, Seq, Split};
 use serde_json::Value as Json;
 
 pub use self::read::{Blocked, Field, KeyFilter, KeyTotals, StateRead};
@@ -17,7 +17,7 @@ use crate::dead::DeadFilter;
 use crate::lanes::FormerSplit;
 use crate::ledger::CarriedOver;
 use crate::operations::{NewBody, Pause, Who};
-use crate::routing::SettledByLanes;
+use crate::routing::{FinalState, SettledByLanes};
 use crate::routing::undelivered::Undelivered;
 use crate::snapshot::{Cursor, Snapshot};
 use crate::{Cancellation, StoreError};
@@ -129,8 +129,8 @@ pub trait CursorAdmin {
     /// See [`crate::routing::note_interrupted`].
     fn note_interrupted(&self, destination: &str, lane: u32) -> Result<(), StoreError>;
 
-    /// Ends the destination's open routes at what each lane has `settled`, so that this stays accounted for.
-    fn close_routes(&self, destination: &str, settled: &[(u32, SeqRanges)]) -> Result<(), StoreError>;
+    /// Ends the destination's open routes at what each lane has settled, so that this stays accounted for.
+    fn close_routes(&self, destination: &str, lanes: &[FinalState]) -> Result<(), StoreError>;
 
     /// Corrects the blocked keys that start among set-aside events, after the lane's cursor has moved back.
     fn reroute_after_rewind(&self, destination: &str, lane: u32, now: Millis) -> Result<(), StoreError>;

@@ -25,6 +25,7 @@ mod state;
 mod topics;
 pub mod undelivered;
 mod unrouted;
+mod unsettled;
 mod writers;
 
 use std::fmt::Display;
@@ -34,8 +35,8 @@ use litepost_core::{Event, Seq};
 
 pub use self::change::{FilterChange, Routed, check_routing, filter_change, needs_ledger, set_routing, unfinished};
 pub use self::ending::{
-    SettledByLanes, after_reinstating, after_rewind, close, disown, lost_after, note_interrupted, rename, restarts,
-    with_new_lanes,
+    FinalState, SettledByLanes, after_reinstating, after_rewind, close, disown, lost_after, note_interrupted, rename,
+    restarts, with_new_lanes,
 };
 pub use self::lane::blocked_events;
 pub use self::ledger::unsaved;
@@ -46,6 +47,7 @@ pub(crate) use self::routes::last_change;
 pub use self::routes::{Era, filter, first_era, has_taken, routes_version};
 pub use self::state::{Envelope, EnvelopeVisitor, Kinds, LanePosition, RouteState, Transaction};
 pub use self::unrouted::{Checked, check_upto, count_in_log, retention, set_retention, tend};
+pub use self::unsettled::Unsettled;
 use crate::StoreError;
 use crate::lanes::{Routing, Start};
 

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use litepost_core::pipeline::BlockedLine;
-use litepost_core::{Line, Millis, Seq, SeqRanges, Split};
+use litepost_core::{Line, Millis, Seq, Split};
 use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter, StateRead as _};
 use litepost_store::lanes::FormerSplit;
 use litepost_store::ledger::CarriedOver;
@@ -151,8 +151,8 @@ impl CursorAdmin for PostgresSnapshot<'_> {
         routing::note_interrupted(&*self.tx, destination, lane)
     }
 
-    fn close_routes(&self, destination: &str, settled: &[(u32, SeqRanges)]) -> Result<(), StoreError> {
-        routing::close(&*self.tx, destination, settled)
+    fn close_routes(&self, destination: &str, lanes: &[routing::FinalState]) -> Result<(), StoreError> {
+        routing::close(&*self.tx, destination, lanes)
     }
 
     fn reroute_after_rewind(&self, destination: &str, lane: u32, now: Millis) -> Result<(), StoreError> {

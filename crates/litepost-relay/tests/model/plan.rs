@@ -51,6 +51,8 @@ pub(crate) enum Step {
     Kill,
     /// A relay delivers without saving its cursors, and is killed.
     Crash,
+    /// As `Crash`, but only once the destination's receiver has this many events.
+    CrashAfter(usize, usize),
     /// The running relays are frozen while another one takes over.
     Freeze,
     Wait,

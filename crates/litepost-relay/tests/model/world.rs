@@ -112,12 +112,8 @@ impl<'a> World<'a> {
                 self.relays.push(Background::start(self.relay_config(false)));
                 self.take(Step::Wait);
             }
-            Step::Crash if has_destinations => {
-                self.take(Step::Kill);
-                self.relays.push(Background::start(self.relay_config(true)));
-                self.take(Step::Wait);
-                self.take(Step::Kill);
-            }
+            Step::Crash if has_destinations => self.crash(0, 0),
+            Step::CrashAfter(slot, events) => self.crash(slot, events),
             Step::Stop => self.relays.drain(..).for_each(Background::stop),
             Step::Kill if !self.relays.is_empty() => {
                 self.relays.clear();
@@ -146,6 +142,17 @@ impl<'a> World<'a> {
                 operators::operate(self, step);
             }
         }
+    }
+
+    fn crash(&mut self, slot: usize, events: usize) {
+        self.take(Step::Kill);
+        self.relays.push(Background::start(self.relay_config(true)));
+        let has_arrived = (0..1_000).any(|_| {
+            self.take(Step::Wait);
+            self.places.received(place(slot)).len() >= events
+        });
+        assert!(has_arrived, "stuck: fewer than {events} events at {slot}");
+        self.take(Step::Kill);
     }
 
     /// A cancellation may come too late on a slow machine. The model believes its answer.

@@ -18,7 +18,7 @@ use crate::StoreError;
 use crate::admin::{AdminTx, KeyFilter};
 use crate::dead::DeadFilter;
 use crate::remedy::Remedy;
-use crate::routing::settled;
+use crate::routing::{FinalState, Unsettled, settled};
 use crate::snapshot::{Cursor, Snapshot};
 
 /// What a forgotten destination left behind.
@@ -53,7 +53,7 @@ impl Operator {
                         answer.events -= tx.count_events(destination, answer.acked, acked)?;
                         answer.acked = acked;
                     }
-                    tx.close_routes(destination, &lanes.settled)?;
+                    tx.close_routes(destination, &lanes.states)?;
                     deletions = lanes.deletions;
                 }
                 if !delete_letters(tx, destination, &mut chunk, &mut done)?
@@ -80,25 +80,31 @@ impl Operator {
 /// What is read of a destination's lanes before the write lock is taken. They can have millions of scheduled events.
 struct Lanes {
     progress: Vec<Progress>,
-    /// What each lane has settled.
-    settled: Vec<(u32, SeqRanges)>,
+    states: Vec<FinalState>,
     /// The writes that delete their blocked keys.
     deletions: Vec<Write>,
 }
 
 impl Lanes {
     fn read(state: &dyn Snapshot, destination: &str) -> Result<Self, StoreError> {
+        let keys = state.keys(&KeyFilter::of(destination), u32::MAX)?;
+        let (split, former) = (state.split(destination)?, state.former_splits(destination)?);
         let of_lane = |lane: Cursor| {
             let blocked = state.blocked_events(destination, lane.lane)?;
-            Ok((lane.lane, settled(lane.acked, &lane.acked_above.unwrap_or_default(), &blocked)))
+            let own = keys.iter().filter(|key| key.lane == lane.lane).map(|key| (&key.line, &key.row));
+            Ok(FinalState {
+                lane: lane.lane,
+                unsettled: lane.ledger.then(|| Unsettled::new((lane.generation, &split), &former, own)),
+                settled: settled(lane.acked, &lane.acked_above.unwrap_or_default(), &blocked),
+            })
         };
         Ok(Self {
             progress: progress(state, destination)?,
-            settled: cursors::of(state, Some(destination))?
+            states: cursors::of(state, Some(destination))?
                 .into_iter()
                 .map(of_lane)
                 .collect::<Result<_, StoreError>>()?,
-            deletions: batches(state.keys(&KeyFilter::of(destination), u32::MAX)?, Write::Delete),
+            deletions: batches(keys, Write::Delete),
         })
     }
 }

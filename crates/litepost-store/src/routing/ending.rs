@@ -10,7 +10,9 @@ use super::lane::LaneView;
 use super::queue::Plan;
 use super::ranges::{common, gapless_end, top, up_to, without};
 use super::routes::{self, History, Route};
-use super::{BAD_SETTING, RouteState, aside_upto, each_event, envelope, number, oldest_stored, set, unrouted};
+use super::{
+    BAD_SETTING, RouteState, Unsettled, aside_upto, each_event, envelope, number, oldest_stored, set, unrouted,
+};
 use crate::StoreError;
 
 /// Ends the open route of a lane that has settled `through`, and deletes its routes that apply to no stored event.
@@ -37,12 +39,23 @@ fn count_restart(store: &dyn RouteState, destination: &str) -> Result<(), StoreE
     set(store, &format!("restarts:{destination}"), &(restarts(store, destination)? + 1))
 }
 
+/// What is kept of a lane that is forgotten.
+#[derive(Debug)]
+pub struct FinalState {
+    /// The lane.
+    pub lane: u32,
+    /// What it has settled.
+    pub settled: SeqRanges,
+    /// Set if it has a ledger.
+    pub unsettled: Option<Unsettled>,
+}
+
 /// Ends the routes of a destination that is being forgotten. Its pending events are then checked for other destinations.
-pub fn close(store: &dyn RouteState, destination: &str, settled: &[(u32, SeqRanges)]) -> Result<(), StoreError> {
-    for (lane, through) in settled {
+pub fn close(store: &dyn RouteState, destination: &str, lanes: &[FinalState]) -> Result<(), StoreError> {
+    for FinalState { lane, settled, unsettled } in lanes {
         if let Some(route) = routes::open(store, destination, *lane)? {
-            give_up(store, &route, through.clone())?;
-            unrouted::check_again(store, gapless_end(through))?;
+            give_up(store, &Route { unsettled: unsettled.clone(), ..route }, settled.clone())?;
+            unrouted::check_again(store, gapless_end(settled))?;
         }
     }
     count_restart(store, destination)
@@ -61,10 +74,10 @@ pub fn disown(store: &dyn RouteState, destination: &str) -> Result<(), StoreErro
 pub fn rename(store: &dyn RouteState, from: &str, to: &str) -> Result<(), StoreError> {
     let forgotten = routes::take(store, to)?.into_iter().filter(|route| route.forgotten.is_some());
     let (sql, kept): (Vec<Route>, Vec<Route>) = forgotten.partition(|route| route.routing.statements_only);
-    let last = sql.iter().filter_map(|route| route.through.as_ref().map(top)).max().unwrap_or_default();
+    let last = sql.iter().map(Route::last).max().unwrap_or_default();
     each_event(store, Seq::ZERO, last, |envelope| {
         let event = envelope.event();
-        if !sql.iter().any(|route| route.took(&event)) {
+        if !sql.iter().any(|route| route.took(&event) || (route.unsettled.is_some() && route.had(&event))) {
             return Ok(ControlFlow::Continue(()));
         }
         Err(StoreError::Refused {

@@ -3,16 +3,14 @@
 //! No relay ends the routes of a destination that was removed from the configuration, so they are ended here, in memory.
 //! Invariants: nothing is written; an event is attributed to a destination only if its cursor or its ledger shows that.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
 
-use litepost_core::pipeline::BlockedLine;
-use litepost_core::{Event, Line, Seq, Split};
+use litepost_core::{Event, Seq};
 
 use super::lane::LaneView;
-use super::ranges::top;
 use super::routes::{self, Era, History, Route};
-use super::{RouteState, each_event};
+use super::{RouteState, Unsettled, each_event};
 use crate::StoreError;
 use crate::lanes::{Routing, holder_is_gone};
 
@@ -26,11 +24,6 @@ pub struct Predecessor {
     routes: Vec<Route>,
     /// The successor was told to apply everything up to here again.
     reapplied: Seq,
-    /// If it was removed, the last route and the blocked keys of each lane. After a crash, its ledger has some of the events
-    /// that they did not settle.
-    unsettled: Vec<(Route, BTreeMap<Line, BlockedLine>)>,
-    /// The lane assignments whose ledger rows count for those events.
-    splits: Vec<(i64, Split)>,
     /// Which of the ledger rows under its name are its own.
     eras: Range<Era>,
     forgotten: Option<Forgotten>,
@@ -91,15 +84,14 @@ impl Predecessor {
         self.routes.iter().any(|route| route.through.is_none() && route.took(event)) && self.has_moved(event)
     }
 
-    /// For an event that a removed destination took and did not settle, the ledger rows (lane assignment and lane) that may
+    /// For an event that a removed or forgotten destination took and did not settle, the ledger rows (lane assignment and lane) that may
     /// show it as applied, and whether their watermark counts for it.
     #[must_use]
     pub fn unsettled_in(&self, event: &Event) -> Option<(Vec<(i64, u32)>, bool)> {
-        let (route, blocked) = self.unsettled.iter().find(|(route, _)| route.took(event) && self.has_moved(event))?;
-        // A watermark passes scheduled events and those of blocked keys without applying them.
-        let key = blocked.get(&Line::of(event, route.split.ordering));
-        let in_order = event.deliver_after.is_none() && key.is_none_or(|key| event.seq < key.first);
-        Some((self.splits.iter().map(|(generation, split)| (*generation, split.lane_of(event))).collect(), in_order))
+        self.routes.iter().find_map(|route| {
+            let ledger = route.unsettled.as_ref().filter(|_| route.had(event) && self.has_moved(event))?;
+            Some((ledger.rows(event), ledger.is_in_order(event, route.split.ordering)))
+        })
     }
 
     /// Whether the file no longer knows what the destination's database has confirmed.
@@ -112,8 +104,7 @@ impl Predecessor {
     #[doc(hidden)]
     #[must_use]
     pub fn last(&self) -> Seq {
-        let routes = self.routes.iter().chain(self.unsettled.iter().map(|(route, _)| route));
-        routes.map(|route| route.through.as_ref().map_or(Seq(i64::MAX), top)).max().unwrap_or_default()
+        self.routes.iter().map(Route::last).max().unwrap_or_default()
     }
 
     fn has_moved(&self, event: &Event) -> bool {
@@ -131,12 +122,8 @@ impl Predecessor {
             let is_open = |route: &&mut Route| route.through.is_none() && route.lane == at.lane;
             let Some(route) = self.routes.iter_mut().find(is_open) else { continue };
             let (state, row) = store.load_lane(&at.destination, at.lane)?;
-            let (lane, former) = (LaneView { at, state }, row.former.iter().filter(|former| former.counts));
-            self.splits = former.map(|former| (former.generation, former.split.clone())).collect();
-            self.splits.push((row.generation, at.split.clone()));
-            let settled = lane.settled(store)?;
-            self.unsettled.push((route.clone(), lane.state.blocked));
-            route.through = Some(settled);
+            route.unsettled = Some(Unsettled::new((row.generation, &at.split), &row.former, state.blocked.iter()));
+            (route.through, route.ended_at) = (Some(LaneView { at, state }.settled(store)?), store.newest_position()?);
         }
         Ok(())
     }
@@ -174,8 +161,6 @@ pub fn predecessors(
             configured,
             routes,
             reapplied,
-            unsettled: Vec::new(),
-            splits: Vec::new(),
             eras: start.unwrap_or_default()..end,
             forgotten: lane.is_none().then(|| Forgotten { filters, moves: Vec::new() }),
             is_held: lane.is_some() && history.lanes_of(name).any(|at| at.holder.is_some()),

@@ -10,7 +10,7 @@ use litepost_core::{Event, HeaderFilter, Ordering, Seq, SeqRanges, Split, TopicF
 use serde::{Deserialize, Serialize};
 
 use super::ranges::{gapless_end, top, up_to};
-use super::{BAD_SETTING, Configured, LanePosition, RouteState, number, set, topics};
+use super::{BAD_SETTING, Configured, LanePosition, RouteState, Unsettled, number, set, topics};
 use crate::StoreError;
 use crate::lanes::Routing;
 
@@ -39,6 +39,8 @@ pub(super) struct Route {
     pub(super) stopped: Option<i64>,
     /// Set when its destination is forgotten. The ledger rows from here on belong to a later one with the same name.
     pub(super) forgotten: Option<Era>,
+    /// Set if the route ended without its ledger being read.
+    pub(super) unsettled: Option<Unsettled>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -60,6 +62,8 @@ struct Stored {
     stopped: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     forgotten: Option<Era>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unsettled: Option<Unsettled>,
 }
 
 impl Route {
@@ -77,6 +81,7 @@ impl Route {
             is_new: false,
             stopped: None,
             forgotten: None,
+            unsettled: None,
         }
     }
 
@@ -94,6 +99,17 @@ impl Route {
         !self.before.contains(event.seq)
             && self.through.as_ref().is_none_or(|through| through.contains(event.seq))
             && self.accepts(event)
+    }
+
+    /// Whether the lane took the event, or was to take it, before a SQL destination replaced this filter.
+    pub(super) fn had(&self, event: &Event) -> bool {
+        event.seq <= self.ended_at && !self.before.contains(event.seq) && self.accepts(event)
+    }
+
+    /// The lane has applied no event after this position under this filter.
+    pub(super) fn last(&self) -> Seq {
+        let unsettled = if self.unsettled.is_some() { self.ended_at } else { Seq::ZERO };
+        self.through.as_ref().map_or(Seq(i64::MAX), top).max(unsettled)
     }
 
     pub(super) fn has_filter_of(&self, other: &Routing) -> bool {
@@ -132,6 +148,7 @@ impl Route {
             is_new: stored.recheck_at.is_some(),
             stopped: stored.stopped,
             forgotten: stored.forgotten,
+            unsettled: stored.unsettled,
         })
     }
 
@@ -150,6 +167,7 @@ impl Route {
             doubt_upto: self.doubt_upto.0,
             stopped: self.stopped,
             forgotten: self.forgotten,
+            unsettled: self.unsettled.clone(),
         }
     }
 }
@@ -251,6 +269,8 @@ pub(super) fn update(
 pub(super) fn save(store: &dyn RouteState, route: &Route) -> Result<(), StoreError> {
     update(store, (route.destination(), route.lane), |routes| {
         routes.retain(|route| route.through.is_some());
+        // The lane continues after an interrupted `forget`, and reads its own ledger.
+        routes.iter_mut().filter(|route| route.forgotten.is_none()).for_each(|route| route.unsettled = None);
         routes.push(route.clone());
     })
 }
@@ -349,9 +369,8 @@ impl History {
 
     /// Whether a SQL destination gave the statement up while it was pending, and no SQL destination has taken it since.
     pub(super) fn is_abandoned(&self, event: &Event) -> bool {
-        let had_it =
-            |route: &Route| event.seq <= route.ended_at && !route.before.contains(event.seq) && route.accepts(event);
-        self.recorded.iter().any(had_it) && !self.takers(event).any(|route| route.routing.statements_only)
+        self.recorded.iter().any(|route| route.had(event))
+            && !self.takers(event).any(|route| route.routing.statements_only)
     }
 
     /// Whether this destination took the event.

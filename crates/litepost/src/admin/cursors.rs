@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use litepost_core::pipeline::BlockedLine;
-use litepost_core::{Line, Millis, Seq, SeqRanges, Split};
+use litepost_core::{Line, Millis, Seq, Split};
 use litepost_store::admin::{Blocked, CursorAdmin, KeyFilter, StateRead as _};
 use litepost_store::lanes::FormerSplit;
 use litepost_store::ledger::CarriedOver;
@@ -156,8 +156,8 @@ impl CursorAdmin for SqliteTx<'_> {
         routing::note_interrupted(&Routes(self.connection), destination, lane)
     }
 
-    fn close_routes(&self, destination: &str, settled: &[(u32, SeqRanges)]) -> Result<(), StoreError> {
-        routing::close(&Routes(self.connection), destination, settled)
+    fn close_routes(&self, destination: &str, lanes: &[routing::FinalState]) -> Result<(), StoreError> {
+        routing::close(&Routes(self.connection), destination, lanes)
     }
 
     fn reroute_after_rewind(&self, destination: &str, lane: u32, now: Millis) -> Result<(), StoreError> {

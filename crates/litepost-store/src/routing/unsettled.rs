@@ -1,0 +1,72 @@
+//! What is needed to read the ledger of a lane that will not run again.
+//!
+//! After a crash or a lost answer, a ledger has events that the cursor has not settled. Invariant: this is valid only while the
+//! lane delivers nothing, because a later watermark may pass keys that were blocked later.
+
+use std::collections::BTreeMap;
+
+use litepost_core::pipeline::{BlockedLine, BlockedState};
+use litepost_core::{Event, Line, Ordering, Seq, Split, TopicFilter};
+use serde::{Deserialize, Serialize};
+
+use crate::lanes::FormerSplit;
+
+/// The ledger rows that may show a lane's pending events as applied, and the events that their watermarks do not cover.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Unsettled {
+    splits: Vec<Generation>,
+    /// The first pending position of each blocked key, by [`label`].
+    blocked: BTreeMap<String, i64>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Generation(i64, #[serde(with = "StoredSplit")] Split);
+
+/// How a [`Split`] is stored.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Split")]
+struct StoredSplit {
+    lanes: u32,
+    ordering: Ordering,
+    #[serde(serialize_with = "write_filter", deserialize_with = "read_filter")]
+    priority: TopicFilter,
+}
+
+fn write_filter<S: serde::Serializer>(filter: &TopicFilter, to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_str(&filter.to_text())
+}
+
+fn read_filter<'de, D: serde::Deserializer<'de>>(from: D) -> Result<TopicFilter, D::Error> {
+    TopicFilter::from_text(&String::deserialize(from)?).ok_or_else(|| serde::de::Error::custom("invalid topics"))
+}
+
+fn label(line: &Line) -> String {
+    format!("{} {}", line.kind.as_str(), line.name)
+}
+
+impl Unsettled {
+    /// For a lane with the lane assignment `current`, which has the number `generation`.
+    pub(crate) fn new<'a>(
+        (generation, current): (i64, &Split),
+        former: &[FormerSplit],
+        blocked: impl Iterator<Item = (&'a Line, &'a BlockedLine)>,
+    ) -> Self {
+        let former = former.iter().filter(|old| old.counts).map(|old| Generation(old.generation, old.split.clone()));
+        let blocked = blocked.filter(|(_, row)| row.state != BlockedState::Scheduled);
+        Self {
+            splits: former.chain([Generation(generation, current.clone())]).collect(),
+            blocked: blocked.map(|(line, row)| (label(line), row.first.0)).collect(),
+        }
+    }
+
+    /// The lane assignment and lane of each ledger row that could have the event.
+    pub(super) fn rows(&self, event: &Event) -> Vec<(i64, u32)> {
+        self.splits.iter().map(|Generation(number, split)| (*number, split.lane_of(event))).collect()
+    }
+
+    /// False if a watermark passes the event without applying it: it is scheduled, or its key is blocked.
+    pub(super) fn is_in_order(&self, event: &Event, ordering: Ordering) -> bool {
+        let is_blocked = |line: Line| self.blocked.get(&label(&line)).is_some_and(|first| Seq(*first) <= event.seq);
+        event.deliver_after.is_none() && !is_blocked(Line::event(event.seq)) && !is_blocked(Line::of(event, ordering))
+    }
+}
