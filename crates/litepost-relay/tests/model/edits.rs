@@ -77,6 +77,7 @@ fn give_up(world: &mut World<'_>, slot: usize, topic: usize, heir: Option<usize>
         gain(world, heir, topic, false);
     }
     world.oracle.holds.gain(topic, moved);
+    world.oracle.holds.dropped.insert((place(slot), topic));
     world.oracle.give_up(&world.layout, slot, topic, gainer);
 }
 

@@ -1,5 +1,7 @@
 //! What `on_dead = "hold"` promises: no event overtakes a dead letter of its key until an operator allows it.
 
+use std::collections::BTreeSet;
+
 use crate::layout::RESCUE;
 use crate::oracle::Oracle;
 use crate::plan::Kind;
@@ -11,6 +13,10 @@ pub(crate) struct Holds {
     released: [usize; RESCUE + 1],
     /// The old place, the new place and the topic of each move to a place that never had the topic.
     moves: Vec<(usize, usize, usize)>,
+    /// The places and dead letters that are pending again. Like any event, one becomes unrouted if its topic is dropped.
+    pub(crate) put_back: BTreeSet<(usize, usize)>,
+    /// The places and topics that were dropped at some time.
+    pub(crate) dropped: BTreeSet<(usize, usize)>,
 }
 
 impl Holds {
@@ -39,9 +45,12 @@ impl Holds {
                 let before = received[place].iter().copied().take_while(|event| *event != dead);
                 before.filter(|event| *event > dead && is_ordered(*event)).find(|event| follows(*event))
             };
-            let overtaker = first_after(from, &|event| oracle.line(from, event) == Some(line));
-            assert!(overtaker.is_none(), "overtaken: the dead letter {dead} by {overtaker:?} at {from}: {received:?}");
             let own = oracle.events[dead];
+            let is_dropped = self.put_back.contains(&(from, dead)) && self.dropped.contains(&(from, own.topic));
+            let overtaker = first_after(from, &|event| {
+                oracle.line(from, event) == Some(line) && (!is_dropped || oracle.events[event].topic == own.topic)
+            });
+            assert!(overtaker.is_none(), "overtaken: the dead letter {dead} by {overtaker:?} at {from}: {received:?}");
             for &(_, to, topic) in self.moves.iter().filter(|(at, _, topic)| (*at, *topic) == (from, own.topic)) {
                 let is_settled = received[from].contains(&dead) || oracle.ever_dead.contains(&(to, dead));
                 let follows = |event: usize| (oracle.events[event].topic, oracle.events[event].key) == (topic, own.key);

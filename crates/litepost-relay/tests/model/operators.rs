@@ -56,7 +56,11 @@ pub(crate) fn operate(world: &mut World<'_>, step: Step) {
             drop(unless_refused(operator(world).skip_all(&name(slot), &key(k), None)));
         }
         Step::Replay(slot) => drop(unless_refused(operator(world).replay(&open_letters(world, slot)))),
-        Step::ReplayInOrder(slot, k) => drop(unless_refused(operator(world).replay_in_order(&name(slot), &key_of(k)))),
+        Step::ReplayInOrder(slot, k) => {
+            let done = unless_refused(operator(world).replay_in_order(&name(slot), &key_of(k)));
+            let put_back = done.iter().flat_map(|done| &done.replayed).filter(|one| one.replayed_as == one.seq);
+            world.oracle.holds.put_back.extend(put_back.map(|one| (place(slot), number_of(&one.id))));
+        }
         Step::Edit(slot) => {
             let body = NewBody { headers: Some(Some(r#"{"edited":true}"#.into())), ..NewBody::default() };
             if let Some(letter) = world.read(|state| state.dead_letters(&open_letters(world, slot))).first() {

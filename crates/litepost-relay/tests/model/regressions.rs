@@ -136,3 +136,23 @@ fn a_successor_is_not_taken_for_a_rename_after_an_adoption() {
     let both = [Add(4, 0), Add(3, 1), Write(0, 0, Plain), Write(1, 0, Plain), Drain];
     check_steps(&[&both[..], &[Step::Adopt, Replace(4, 3), Write(0, 0, Plain)]].concat());
 }
+
+#[test]
+fn the_ledger_of_a_forgotten_destination_does_not_cover_its_blocked_keys() {
+    let blocked = [Add(4, 0), Add(3, 1), Reject(4, 1), Write(0, 1, Plain), Drain];
+    let crashed = [Write(0, 0, Plain), Write(0, 1, Plain), Write(0, 0, Plain), Step::CrashAfter(4, 2), Repair];
+    check_steps(&[&blocked[..], &crashed, &[Step::Remove(4), Forget(4), Add(3, 0)]].concat());
+}
+
+#[test]
+fn a_statement_that_only_a_forgotten_ledger_records_is_not_repeated() {
+    let crashed = [Add(4, 0), Add(3, 1), Drain, Write(0, 0, Plain), Write(0, 1, Plain), Step::CrashAfter(4, 2)];
+    check_steps(&[&crashed[..], &[Step::Remove(4), Forget(4), Add(3, 0)]].concat());
+}
+
+#[test]
+fn a_held_key_keeps_its_order_when_its_topic_is_dropped_and_returns() {
+    let held = [Add(0, 0), Reject(0, 0), Write(0, 0, Plain), Write(0, 0, Plain), Drain, Repair];
+    let steps = [&held[..], &[Step::Drop(0, 0), Drain, Step::ReplayInOrder(0, 0), Add(0, 0), Drain]].concat();
+    check(&Plan { on_reject: crate::plan::OnReject::Hold, ..Plan::of(&steps) });
+}

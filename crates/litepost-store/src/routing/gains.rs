@@ -122,7 +122,7 @@ pub(super) fn require_movable(
     }
     each_event(store, lane.floor(), Seq(i64::MAX), |envelope| {
         let event = envelope.event();
-        let is_replay = event.only_for.is_some() && route.accepts(&event) && route.routing.topics.matches(&event.topic);
+        let is_replay = event.only_for.is_some() && route.accepts(&event);
         if !is_replay
             || !lane.is_pending(&event)
             || lane.state.decisions.skips.contains(&event.seq)
