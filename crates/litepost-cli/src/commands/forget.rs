@@ -8,9 +8,11 @@ use litepost_core::Seq;
 use litepost_relay::config::{OutboxFile, Purpose};
 use litepost_relay::rename::{former_taker, last_applied};
 use litepost_relay::stores::Location;
+use litepost_store::health::Finding;
 use litepost_store::lanes::Routing;
 use litepost_store::operations::{Operation, Outcome};
 use litepost_store::routing::is_taking_over;
+use litepost_store::status::{self, Condition};
 
 use crate::args::Where;
 use crate::failure::Failure;
@@ -130,15 +132,20 @@ fn check_successors(command: &Forget, outbox: &OutboxFile) -> Result<(), Failure
         if has_yet_to_inherit(old, successor, outbox)? {
             return Err(Failure::user(
                 format!("{new} has not taken over from {old_name} yet, and would repeat its statements"),
-                "run or reload the relay first, and see `litepost status`; to apply the statements again, add --reapply",
+                format!(
+                    "{}; to apply the statements again, add --reapply",
+                    first_step(outbox, new, "run or reload the relay first, and see `litepost status`")?
+                ),
             ));
         }
         match ledger_position(command, outbox, new) {
             Ok(Some(last)) if is_taking_over(&*state, old, successor, last)? => {
                 return Err(Failure::user(
                     format!("{new} has not caught up, and would reapply statements of {old_name} to the same database"),
-                    "let the relay deliver first; for a renamed destination see `litepost rename --help`; to apply the \
-                     statements again, add --reapply",
+                    format!(
+                        "{}; for a renamed destination see `litepost rename --help`; to apply the statements again, add --reapply",
+                        first_step(outbox, new, "let the relay deliver first")?
+                    ),
                 ));
             }
             Ok(_) => {}
@@ -149,6 +156,18 @@ fn check_successors(command: &Forget, outbox: &OutboxFile) -> Result<(), Failure
         }
     }
     Ok(())
+}
+
+/// What makes `successor` deliver: `usual`, unless it is stopped or paused, when a relay alone changes nothing.
+fn first_step(outbox: &OutboxFile, successor: &str, usual: &str) -> Result<String, Failure> {
+    let found =
+        outbox.location().store().read(|state| status::read(state, litepost_core::Millis(crate::clock::wall_ms())))?;
+    let own = found.destinations.iter().filter(|found| found.destination == successor);
+    let obstacle = own.flat_map(|found| &found.problems).find(|problem| problem.condition() >= Condition::Paused);
+    Ok(obstacle.map_or_else(
+        || usual.to_owned(),
+        |problem| harmless(&format!("{successor}: {}", Finding::of(problem, successor))),
+    ))
 }
 
 /// Whether a table moves to or from a destination without a ledger, and the relay has yet to make that change. Only the state
