@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use crate::dead::DeadSummary;
 use crate::lanes::Routing;
+use crate::routing::FilterChange;
 use crate::routing::undelivered::{self, Undelivered};
 use crate::snapshot::event_from;
 use crate::{Snapshot, StoreError};
@@ -295,11 +296,8 @@ fn lane_state(
     let event = if stored { snapshot.event(seq)? } else { None };
     let event = event.as_deref();
     let split = snapshot.split(destination)?;
-    // The configuration decides about a pending event, and the filter of that time about a settled one.
     let is_wanted = rules.zip(event).map(|(rules, event)| rules.takes(event));
-    let is_taken = event.map_or(Ok(None), |event| snapshot.has_taken(destination, event))?;
     let if_wanted = |state| Ok(if is_wanted == Some(false) { State::NotForIt } else { state });
-    let (mut receipt, mut before_start) = (None, false);
     // A pruned event may have been in any lane.
     for lane in (0..split.lanes).filter(|lane| event.is_none_or(|event| split.lane_of(event) == *lane)) {
         let (state, row) = snapshot.load(destination, lane)?;
@@ -322,18 +320,49 @@ fn lane_state(
                 next_attempt: waits.next_attempt,
             });
         }
-        receipt = receipt.or(snapshot.receipt(destination, lane, seq)?);
-        before_start |= seq <= row.start_after;
     }
+    passed_state(snapshot, destination, seq, event, rules)
+}
+
+/// The state of an event that the cursor has passed, and that is neither blocked nor a dead letter. `event` is `None` if it is pruned.
+pub(crate) fn passed_state(
+    snapshot: &dyn Snapshot,
+    destination: &str,
+    seq: Seq,
+    event: Option<&Event>,
+    rules: Option<&Routing>,
+) -> Result<State, StoreError> {
     let undelivered = undelivered::reason(snapshot, destination, seq)?;
-    match is_taken.or(is_wanted) {
-        _ if undelivered == Some(Undelivered::Purged) => Ok(State::Purged),
-        _ if before_start && receipt.is_none() && is_taken != Some(true) => if_wanted(State::BeforeStart),
-        Some(false) => Ok(State::NotForIt),
-        _ if undelivered == Some(Undelivered::PossiblyLost) => Ok(State::PossiblyLost),
-        _ if undelivered.is_some() => Ok(State::FastForwarded),
-        known => Ok(State::Delivered { routed: known.is_some(), receipt }),
+    if undelivered == Some(Undelivered::Purged) {
+        return Ok(State::Purged);
     }
+    // The configuration decides about a pending event, and the filter of that time about a settled one.
+    let is_wanted = rules.zip(event).map(|(rules, event)| rules.takes(event));
+    let is_taken = event.map_or(Ok(None), |event| snapshot.has_taken(destination, event))?;
+    let (split, mut receipt, mut before_start) = (snapshot.split(destination)?, None, false);
+    for lane in snapshot.cursors()?.into_iter().filter(|lane| lane.destination == destination) {
+        if event.is_none_or(|event| split.lane_of(event) == lane.lane) {
+            receipt = receipt.or(snapshot.receipt(destination, lane.lane, seq)?);
+            before_start |= seq <= lane.start_after;
+        }
+    }
+    before_start &= receipt.is_none() && is_taken != Some(true);
+    // A new or changed lane queues the older events that it gains, although they are before its cursor.
+    if (before_start || is_taken == Some(false))
+        && event.is_some()
+        && is_wanted != Some(false)
+        && snapshot.filter_change(destination, rules)? == Some(FilterChange::MayGain)
+    {
+        let error = Some("a relay has yet to apply the destination's filter, and may then queue this event".into());
+        return Ok(State::Pending { before_it: 0, error });
+    }
+    Ok(match is_taken.or(is_wanted) {
+        _ if before_start && is_wanted != Some(false) => State::BeforeStart,
+        Some(false) => State::NotForIt,
+        _ if undelivered == Some(Undelivered::PossiblyLost) => State::PossiblyLost,
+        _ if undelivered.is_some() => State::FastForwarded,
+        known => State::Delivered { routed: known.is_some(), receipt },
+    })
 }
 
 /// Whether the event at `seq` belongs to an ordering group.

@@ -110,7 +110,11 @@ fn forget_waits_until_the_successor_has_caught_up() {
     crate::moved::crash(&place);
     place.good(&["resume", "shop.copy"]);
     route(&place, KEYS, &["a", "b"]);
-    assert!(place.bad(1, &["forget", "shop.second"]).contains("shop.copy has not caught up"));
+    let refusal = || place.bad(1, &["forget", "shop.second"]);
+    assert!(["shop.copy has not caught up", "let the relay deliver"].iter().all(|part| refusal().contains(part)));
+    let stop = "UPDATE litepost_cursor SET state = 'stalled', state_error = 'event 9 is missing'";
+    outbox(&place).execute_batch(stop).unwrap();
+    assert!(refusal().contains("event 9 is missing") && !refusal().contains("let the relay deliver"), "{}", refusal());
     settle(&place);
     place.good(&["forget", "shop.second"]);
     settle(&place);
@@ -328,4 +332,30 @@ fn an_event_found_unrouted_after_the_filter_changed_repeats_nothing() {
     place.good(&["resume", "shop.copy"]);
     settle(&place);
     assert_eq!(applied(&place), "2 1");
+}
+
+#[test]
+#[cfg(feature = "failpoints")]
+fn an_unrouted_event_is_pending_while_a_destination_may_gain_it() {
+    let sink = |name: &str, topics: &str| {
+        format!("[app.shop.sink.{name}]\ntype = 'file'\ntopics = [{topics}]\nconnection.path = '{name}.jsonl'\n")
+    };
+    for (name, sinks) in [("new", sink("old", "'a'") + &sink("new", "'b'")), ("old", sink("old", "'a', 'b'"))] {
+        let place = shop("");
+        let configure =
+            |sinks: &str| place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{sinks}"));
+        configure(&sink("old", "'a'"));
+        write(&place, &[("b", "k", 1), ("a", "k", 2)]);
+        run(&place);
+        place.good(&["prune"]);
+        configure(&sinks);
+        if name == "new" {
+            let mut relay = place.command(&["run", "--until-idle"]);
+            relay.env("LITEPOST_FAILPOINT", "register.after-commit=abort").output().unwrap();
+        }
+        let found = place.good(&["where", "1"]);
+        assert!(found.contains(&format!("shop.{name}: pending")), "{found}");
+        run(&place);
+        assert!(std::fs::read_to_string(place.path(&format!("{name}.jsonl"))).unwrap().contains(r#""topic":"b""#));
+    }
 }

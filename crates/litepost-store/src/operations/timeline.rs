@@ -11,7 +11,7 @@ use super::{Journey, Moment};
 use crate::StoreError;
 use crate::dead::DeadSummary;
 use crate::lanes::Routing;
-use crate::routing::undelivered::{self, Undelivered};
+use crate::locate::{State, passed_state};
 use crate::snapshot::Snapshot;
 
 /// Describes the event at `seq` for every registered destination. A pruned event is settled wherever it is not a dead letter.
@@ -42,7 +42,7 @@ pub fn journeys(state: &dyn Snapshot, seq: Seq, routing: &[Routing]) -> Result<V
         let taken = rules.zip(event.as_ref()).map(|(rules, event)| rules.takes(event));
         let standing = match standing.as_str() {
             "waiting" | "behind" if taken == Some(false) => "not_for_it".to_owned(),
-            "settled" => settled(state, &destination, seq, event.as_ref(), taken, &mut moments)?,
+            "settled" => settled(state, &destination, seq, event.as_ref(), rules, &mut moments)?,
             _ => standing,
         };
         moments.sort_by_key(|moment| moment.at);
@@ -51,47 +51,35 @@ pub fn journeys(state: &dyn Snapshot, seq: Seq, routing: &[Routing]) -> Result<V
     Ok(found)
 }
 
-/// Refines "settled", and adds the time from the receipt. `is_wanted` is the answer of the configured filter.
+/// Refines "settled", and adds the time from the receipt.
 fn settled(
     state: &dyn Snapshot,
     destination: &str,
     seq: Seq,
     event: Option<&Event>,
-    is_wanted: Option<bool>,
+    rules: Option<&Routing>,
     moments: &mut Vec<Moment>,
 ) -> Result<String, StoreError> {
-    let undelivered = undelivered::reason(state, destination, seq)?;
-    if undelivered == Some(Undelivered::Purged) {
-        return Ok("purged".to_owned());
-    }
-    // The filter of that time decides about a settled event.
-    let is_taken = event.map_or(Ok(None), |event| state.has_taken(destination, event))?;
-    let split = state.split(destination)?;
-    let (mut receipt, mut before_start) = (None, false);
-    // A pruned event may have been in any lane.
-    for lane in cursors::of(state, Some(destination))? {
-        if event.is_none_or(|event| split.lane_of(event) == lane.lane) {
-            receipt = receipt.or(state.receipt(destination, lane.lane, seq)?);
-            before_start |= lane.start_after >= seq;
+    let standing = match passed_state(state, destination, seq, event, rules)? {
+        State::Purged => "purged",
+        State::Pending { .. } => "waiting",
+        State::BeforeStart => "before_start",
+        State::NotForIt => "not_for_it",
+        State::PossiblyLost => "possibly_lost",
+        State::FastForwarded => "fast_forwarded",
+        State::Delivered { receipt, .. } if rules.is_some() && event.is_some() => {
+            if let Some(receipt) = receipt {
+                let detail = format!(
+                    "at or before this time, according to the receipt for events {} to {}",
+                    receipt.first, receipt.last
+                );
+                moments.push(Moment { at: receipt.to, what: "delivered".into(), detail });
+            }
+            "delivered"
         }
-    }
-    if before_start && receipt.is_none() && is_taken != Some(true) && is_wanted != Some(false) {
-        return Ok("before_start".to_owned());
-    }
-    let routed = match is_taken.or(is_wanted) {
-        Some(false) => return Ok("not_for_it".to_owned()),
-        _ if undelivered == Some(Undelivered::PossiblyLost) => return Ok("possibly_lost".to_owned()),
-        _ if undelivered.is_some() => return Ok("fast_forwarded".to_owned()),
-        _ => is_wanted.is_some(),
+        _ => "settled",
     };
-    if let (Some(receipt), true) = (receipt, routed) {
-        let detail = format!(
-            "at or before this time, according to the receipt for events {} to {}",
-            receipt.first, receipt.last
-        );
-        moments.push(Moment { at: receipt.to, what: "delivered".into(), detail });
-    }
-    Ok(if routed { "delivered" } else { "settled" }.to_owned())
+    Ok(standing.to_owned())
 }
 
 /// The state of a stored event that is not a dead letter.
