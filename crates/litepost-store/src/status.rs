@@ -14,6 +14,9 @@ use crate::{Snapshot, StoreError};
 /// How many scheduled events are passed over in search of the oldest due one.
 const SCHEDULED_PASSED_MAX: usize = 100;
 
+/// How many events are read to count the backlog of lanes at different positions.
+const SAMPLE_EVENTS: i64 = 1_000;
+
 /// The status of one outbox.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct FileStatus {
@@ -92,7 +95,7 @@ impl Condition {
 pub struct DestinationStatus {
     /// Full name, `app.name`.
     pub destination: String,
-    /// Events that are unread or blocked. With several lanes the unread part is an estimate, which is 0 only if all are read.
+    /// Events that are unread or blocked. For lanes that are far apart the unread part is an estimate. It is 0 only if all are read.
     pub pending: i64,
     /// How long the oldest pending event has waited. A scheduled event, and those after it, wait from its `deliver_after`.
     pub oldest_age_ms: Option<i64>,
@@ -196,7 +199,7 @@ pub fn pending(snapshot: &dyn Snapshot) -> Result<Vec<(String, i64)>, StoreError
     let (intake, _) = total(&snapshot.intake_topics()?);
     let count = |lanes: &[Cursor]| {
         let name = &lanes[0].destination;
-        Ok((name.clone(), unread(lanes, head) + intake + snapshot.blocked_totals(name)?.events))
+        Ok((name.clone(), unread(snapshot, lanes, head)? + intake + snapshot.blocked_totals(name)?.events))
     };
     readable_cursors(snapshot)?.chunk_by(|a, b| a.destination == b.destination).map(count).collect()
 }
@@ -237,12 +240,30 @@ fn readable_cursors(snapshot: &dyn Snapshot) -> Result<Vec<Cursor>, StoreError> 
     Ok(cursors)
 }
 
-/// The events that a destination's lanes have not read yet. Each lane reads the whole log and takes its share.
-fn unread(lanes: &[Cursor], head: Seq) -> i64 {
-    let of_lane = |lane: &Cursor| head.0 - lane.acked.0 - lane.acked_above.as_ref().map_or(0, SeqRanges::count);
-    let unread: i64 = lanes.iter().map(|lane| of_lane(lane).max(0)).sum();
-    let shares = i64::from(lanes[0].lanes.max(1));
-    unread / shares + i64::from(unread % shares > 0)
+/// The events that their lane has not read yet. A lane's cursor also covers the events of other lanes, so the events between
+/// the slowest and the fastest lane are counted one by one, or estimated from the first of them.
+fn unread(snapshot: &dyn Snapshot, lanes: &[Cursor], head: Seq) -> Result<i64, StoreError> {
+    let slowest = lanes.iter().map(|lane| lane.acked).fold(head, Seq::min);
+    let fastest = lanes.iter().map(Cursor::furthest).fold(slowest, Seq::max).min(head);
+    let of_lane = |lane: &Cursor| fastest.0 - lane.acked.0 - lane.acked_above.as_ref().map_or(0, SeqRanges::count);
+    // A position counts once for each lane that has not read it.
+    let mut positions: i64 = lanes.iter().map(|lane| of_lane(lane).max(0)).sum();
+    if lanes.len() == 1 || positions == 0 {
+        return Ok(head.0 - fastest.0 + positions);
+    }
+    let (split, last) = (snapshot.split(&lanes[0].destination)?, fastest.min(Seq(slowest.0 + SAMPLE_EVENTS)));
+    let (mut sampled, mut found) = (0_i64, 0);
+    snapshot.each_envelope(slowest, last, &mut |event| {
+        let (seq, owner) = (event.seq, split.lane_of(&event));
+        let is_above = |lane: &Cursor| lane.acked_above.as_ref().is_some_and(|above| above.contains(seq));
+        for lane in lanes.iter().filter(|lane| seq > lane.acked && !is_above(lane)) {
+            sampled += 1;
+            found += i64::from(lane.lane == owner);
+        }
+    })?;
+    positions -= sampled;
+    let rest = (positions.saturating_mul(found) / sampled.max(1)).max(positions / i64::from(split.lanes.max(1)));
+    Ok((head.0 - fastest.0 + found + rest.min(fastest.0 - last.0)).max(1))
 }
 
 fn destination(
@@ -255,7 +276,7 @@ fn destination(
     let (name, now) = (&lanes[0].destination, evidence.now);
     let blocked = snapshot.blocked_totals(name)?;
     let open = DeadFilter { destination: Some(name.clone()), done: Some(false), ..DeadFilter::default() };
-    let pending = unread(lanes, head) + intake + blocked.events;
+    let pending = unread(snapshot, lanes, head)? + intake + blocked.events;
     let first_unread = lanes.iter().filter(|lane| lane.acked < head).map(|lane| lane.acked.next()).min();
     let written = match [blocked.first, first_unread].into_iter().flatten().min() {
         Some(oldest) if pending > blocked.scheduled => due_since(snapshot, oldest, now)?,
