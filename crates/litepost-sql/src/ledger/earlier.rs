@@ -14,7 +14,7 @@ use litepost_store::lineage::{EpochEnd, LaneEnd, Lineage, Signature};
 pub(super) use self::inherited::{Inherited, Span};
 use self::inherited::{Place, Unproven};
 use super::gaps::{Gaps, insert_span};
-use super::{Guard, Text, event_at, hash, integer, text};
+use super::{Guard, REMEMBER_MS, TOUCH, Text, event_at, hash, integer, text};
 use crate::dialect::Dialect;
 
 /// Another copy of the outbox may have reached a later epoch.
@@ -26,7 +26,8 @@ pub type Rows = Vec<Vec<Value>>;
 /// The statements that read earlier epochs.
 #[derive(Debug, Default)]
 pub struct Statements {
-    /// Runs first. After a failover, it stops the relays that still deliver in an earlier epoch.
+    /// Runs first, after the lane has signed. The relays that still deliver in an earlier epoch must then connect again, and after
+    /// a failover they are stopped.
     pub fence: Option<Guard>,
     /// Their answers belong in [`super::Remembered::earlier`].
     pub queries: Vec<Guard>,
@@ -44,17 +45,18 @@ pub fn statements(who: &SinkContext, dialect: Dialect) -> Result<Statements, Una
         let values: Vec<Value> = whose.into_iter().chain(fourth.map(Value::Integer)).collect();
         Text::new(&sql, values.len(), dialect).map(|text| text.guard(&values, None))
     };
-    let fence = format!("UPDATE litepost_ledger SET token = ?4 WHERE {OTHERS} AND epoch < ?2 AND token < ?4");
-    let fence = statement(fence, Some(who.token))?;
+    let fence = if who.lineage().failed_over_in(who.epoch - 1) {
+        let sql = format!("UPDATE litepost_ledger SET token = ?4 WHERE {OTHERS} AND epoch < ?2 AND token < ?4");
+        statement(sql, Some(who.token))?
+    } else {
+        statement(format!("UPDATE litepost_ledger SET {TOUCH} WHERE {OTHERS} AND epoch < ?2"), None)?
+    };
     let marks = format!("SELECT epoch, generation, lane, seq, last_hash, lanes FROM litepost_ledger WHERE {OTHERS}");
     let events = format!(
         "SELECT epoch, generation, lane, seq, hash, applied_at FROM litepost_ledger_event \
          WHERE {OTHERS} AND (seq <= 0 OR seq > ?4)"
     );
-    Ok(Statements {
-        fence: who.lineage().failed_over_in(who.epoch - 1).then_some(fence),
-        queries: vec![statement(marks, None)?, statement(events, Some(finished))?],
-    })
+    Ok(Statements { fence: Some(fence), queries: vec![statement(marks, None)?, statement(events, Some(finished))?] })
 }
 
 /// What the ledger holds for one lane of another epoch.
@@ -122,7 +124,7 @@ impl Row {
         let lane = usize::try_from(self.lane).ok().and_then(|lane| end.lanes.get(lane)).filter(|_| is_last);
         // Any other row had stopped moving in the outbox's own history.
         let settled = end.lanes.iter().map(|lane| lane.settled).min().unwrap_or(0);
-        lane.copied().unwrap_or(LaneEnd { settled, reached: self.seq })
+        lane.copied().unwrap_or(LaneEnd { settled, reached: self.seq, saved_at: None })
     }
 }
 
@@ -177,6 +179,10 @@ async fn add(inherited: &mut Inherited, who: &SinkContext, mut row: Row, end: &E
         let mut positions = row.gaps.outside(known.reached, row.seq);
         insert_span(&mut positions, known.settled + 1, row.forgotten);
         inherited.unproven.extend((!positions.is_empty()).then(|| unproven(place.clone(), positions)));
+        // Version 0.1.1 deleted its records of retries after a day, and left no sign of that.
+        if known.saved_at.is_some_and(|at| at < end.at.0 - REMEMBER_MS) {
+            inherited.doubt_blocked(place.clone(), row.gaps.unrecorded(known.settled, end.head), end.at);
+        }
     }
 
     let Some((split, index)) = place else { return Ok(()) };

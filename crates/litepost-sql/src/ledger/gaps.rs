@@ -68,6 +68,14 @@ impl Gaps {
         ranges
     }
 
+    /// The positions in `after + 1..=last` before the first gap that was ever written. Version 0.1.1 may have passed events there.
+    pub(super) fn unrecorded(&self, after: i64, last: i64) -> SeqRanges {
+        let end = self.stored.first().map_or(last, |oldest| if oldest.previous == 0 { oldest.first - 1 } else { 0 });
+        let mut ranges = SeqRanges::default();
+        insert_span(&mut ranges, after + 1, end.min(last));
+        ranges
+    }
+
     /// The positions in `after + 1..=last` that are in no stored gap.
     pub(super) fn outside(&self, after: i64, last: i64) -> SeqRanges {
         let (mut ranges, mut first) = (SeqRanges::default(), after + 1);

@@ -54,6 +54,7 @@ const REMEMBER_MS: i64 = 86_400_000;
 
 const WHO: &str = "origin = ?1 AND epoch = ?2 AND destination = ?3 AND generation = ?4 AND lane = ?5";
 const WHOSE: &str = "origin = ?1 AND epoch = ?2 AND destination = ?3";
+const AS_LEFT: &str = "token = ?6 AND seq = ?7 AND updated_at = ?8";
 const FORGET: &str = "DELETE FROM litepost_ledger_event WHERE";
 /// The events of this lane and of earlier splits that are settled and old.
 const OLD: &str = "seq > 0 AND applied_at < ?8 \
@@ -134,7 +135,7 @@ pub struct Mark {
     pub token: i64,
     /// The [`hash`] of the event at `seq`.
     pub last_hash: String,
-    /// Grows with every claim, so that [`Ledger::fence`] fails in a request of an earlier connection that arrives late.
+    /// Changes with every claim, and when a copy of the outbox connects. Each transaction requires it to be as it was left.
     pub updated_at: i64,
 }
 
@@ -143,11 +144,6 @@ impl Mark {
     pub fn read(row: &[Value]) -> Self {
         let number = |at: usize| integer(row.get(at));
         Self { seq: number(0), token: number(1), last_hash: text(row.get(2)), updated_at: number(3) }
-    }
-
-    /// Whether both have the same position, event and token.
-    pub fn is_at(&self, other: &Self) -> bool {
-        (self.seq, self.token, &self.last_hash) == (other.seq, other.token, &other.last_hash)
     }
 }
 
@@ -203,17 +199,17 @@ impl Ledger {
             // `seq` always grows here, so a database that counts changed rows counts this one.
             advance: text(
                 &format!(
-                    "UPDATE litepost_ledger SET seq = ?6, last_hash = ?7, updated_at = ?8 WHERE {WHO} AND token = ?9 AND seq = ?10"
+                    "UPDATE litepost_ledger SET seq = ?9, last_hash = ?10, updated_at = ?11 WHERE {WHO} AND {AS_LEFT}"
                 ),
-                10,
+                11,
             )?,
             // Locks the row against a relay with a newer token until the commit.
-            hold: text(&format!("UPDATE litepost_ledger SET {TOUCH} WHERE {WHO} AND token = ?6 AND seq = ?7"), 7)?,
+            hold: text(&format!("UPDATE litepost_ledger SET {TOUCH} WHERE {WHO} AND {AS_LEFT}"), 8)?,
             // Fails (integer overflow) unless the row is as it was left: for targets that do not count rows.
             fence: text(
                 &format!(
                     "SELECT abs(-9223372036854775807 - (1 - (SELECT count(*) FROM litepost_ledger
-                     WHERE {WHO} AND token = ?6 AND seq = ?7 AND updated_at = ?8)))"
+                     WHERE {WHO} AND {AS_LEFT})))"
                 ),
                 8,
             )?,
@@ -276,24 +272,23 @@ impl Ledger {
 
     /// Moves the watermark from `mark` to `seq`, if the row is still ours and as we left it.
     pub fn advance(&self, mark: &Mark, seq: i64, hash: &str, at: i64) -> Guard {
-        let values = self.with([
-            Value::Integer(seq),
-            Value::Text(hash.to_owned()),
-            Value::Integer(at),
-            Value::Integer(self.token),
-            Value::Integer(mark.seq),
-        ]);
+        let mut values = self.as_left(mark);
+        values.extend([Value::Integer(seq), Value::Text(hash.to_owned()), Value::Integer(at)]);
         self.advance.guard(&values, Some(1))
     }
 
     /// Sees to it that the row is still ours, without moving it.
     pub fn hold(&self, mark: &Mark) -> Guard {
-        self.hold.guard(&self.with([Value::Integer(self.token), Value::Integer(mark.seq)]), Some(1))
+        self.hold.guard(&self.as_left(mark), Some(1))
     }
 
     /// Fails the transaction unless the row is still ours and as we left it.
     pub fn fence(&self, mark: &Mark) -> Guard {
-        self.fence.guard(&self.with([self.token, mark.seq, mark.updated_at].map(Value::Integer)), None)
+        self.fence.guard(&self.as_left(mark), None)
+    }
+
+    fn as_left(&self, mark: &Mark) -> Vec<Value> {
+        self.with([self.token, mark.seq, mark.updated_at].map(Value::Integer))
     }
 
     /// Remembers one event that is applied out of order.
@@ -426,6 +421,12 @@ pub fn text(value: Option<&Value>) -> String {
         Some(Value::Text(text)) => text.clone(),
         _ => String::new(),
     }
+}
+
+/// The lane's row is not as this connection left it.
+#[must_use]
+pub fn changed() -> Unavailable {
+    Unavailable::new(UnavailableKind::Busy, "the ledger changed since it was read; it will be read again")
 }
 
 /// Another relay holds the lane.

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Applied, EventRef, FormerLanes, Seq, SeqRanges, Split, Unavailable, Value};
+use litepost_core::{Applied, EventRef, FormerLanes, Millis, Seq, SeqRanges, Split, Unavailable, Value};
 use litepost_engine::sink::{SinkContext, Uncertain};
-use litepost_store::lineage::{Signature, term_of};
+use litepost_store::lineage::term_of;
 
 use super::alarms::passed_in_failover;
 use super::earlier::{self, Inherited, Rows, Span};
@@ -37,8 +37,6 @@ pub struct State {
     inherited: Arc<Inherited>,
     /// See [`Remembered::shared`].
     shared: i64,
-    /// Set if the ledger did not have it.
-    signature: Option<Signature>,
     /// The watermark's position, for whoever has no other way to ask.
     reached: Arc<AtomicI64>,
 }
@@ -67,30 +65,11 @@ impl State {
         let before = before.map(|row| (integer(row.get(1)), text(row.get(2))));
         let own: Vec<_> = remembered.events.iter().map(|row| (integer(row.first()), text(row.get(1)))).collect();
         let gaps = Gaps::read(&own, mark.seq);
-        let signature = who.lineage().signature(who.epoch).filter(|_| own.iter().all(|(seq, _)| *seq != 0));
         let (former, passed) = (without_passed(former, who, &remembered.former_events), gaps.before_failover(who));
         let events = before.chain(own).filter(|(seq, _)| *seq > 0).collect();
         let reached = Arc::new(AtomicI64::new(mark.seq));
         let (earlier, shared, inherited) = (remembered.earlier, remembered.shared, Arc::default());
-        Ok(Self {
-            ledger,
-            mark,
-            events,
-            former,
-            former_marks,
-            gaps,
-            passed,
-            earlier,
-            inherited,
-            shared,
-            signature,
-            reached,
-        })
-    }
-
-    /// The write that ends a claim, unless the lane has signed the ledger already; see [`super::signatures`].
-    pub fn sign(&self, at: i64) -> Option<Guard> {
-        self.signature.map(|signature| self.ledger.remember(0, &signature.to_string(), at))
+        Ok(Self { ledger, mark, events, former, former_marks, gaps, passed, earlier, inherited, shared, reached })
     }
 
     /// Where the watermark stands after the last transaction that committed ([`State::committed`]).
@@ -129,10 +108,14 @@ impl State {
             let positions = self.gaps.applied(after, self.mark.seq, term_of(who.token));
             inherited.in_order.push(Span { place: None, positions });
             inherited.hashes.extend(self.events.values().cloned());
+            // Version 0.1.1 wrote only in the first term. Its watermark may have passed a blocked key's later events, or applied them.
+            if who.lineage().fork(who.epoch, 0).is_some() {
+                let cursor = who.lineage().cursor_at_first_fork.0;
+                inherited.doubt_blocked(None, self.gaps.unrecorded(after.max(cursor), self.mark.seq), Millis(i64::MIN));
+            }
         }
         self.inherited = Arc::new(inherited);
-        let has_unproven = !self.inherited.unproven.is_empty();
-        who.set_uncertain(has_unproven.then(|| Arc::clone(&self.inherited) as Arc<dyn Uncertain>));
+        who.set_uncertain(self.inherited.has_unproven().then(|| Arc::clone(&self.inherited) as Arc<dyn Uncertain>));
         let newest = self.events.iter().max_by_key(|(seq, _)| **seq).map(|(seq, hash)| (*seq, hash.as_str()));
         let known = (!self.mark.last_hash.is_empty()).then_some((self.mark.seq, self.mark.last_hash.as_str()));
         // Where a lane of before is further than the file knows, its mark decides what is passed over.

@@ -28,6 +28,12 @@ impl Signature {
         let [head, at, branch] = [(); 3].map(|()| numbers.next().unwrap_or(0));
         Self { epoch, head, at, branch }
     }
+
+    /// Stands for an adoption that left no signature, and whose epoch has applied the event at `head`. No outbox knows it.
+    #[must_use]
+    pub const fn unrecorded(epoch: i64, head: i64) -> Self {
+        Self { epoch, head, at: 0, branch: 0 }
+    }
 }
 
 impl fmt::Display for Signature {

@@ -65,6 +65,18 @@ fn an_outbox_that_has_lost_its_adoptions_stops_until_it_is_adopted_once() {
 }
 
 #[test]
+fn an_outbox_that_has_lost_an_adoption_by_version_0_1_1_stops() {
+    let place = backed_up("", &[("a", 2)]);
+    place.good(&["adopt", "--in-place"]);
+    write(&place, &[("a", 3)]);
+    run(&place);
+    target(&place, "DELETE FROM litepost_ledger_event WHERE seq <= 0");
+    restore_in_place(&place);
+    stops_until_adopted(&place, 3);
+    assert_eq!((applied(&place), uncertain(&place)), ("1 2 3".into(), "2".into()));
+}
+
+#[test]
 fn a_backup_that_is_restored_twice_gets_an_epoch_of_its_own() {
     let place = backed_up("", &[("a", 2)]);
     for n in [3, 4] {

@@ -4,6 +4,7 @@ use litepost_testkit::servers::Postgres;
 use litepost_testkit::until;
 
 use super::bank::{Bank, Entry, by_account, without_repeats};
+use super::producers::Session;
 use crate::support::{PASSWORD, Relay, Shop};
 
 #[track_caller]
@@ -164,6 +165,106 @@ fn a_clone_at_another_address_delivers_nothing_until_it_is_adopted() {
     bank.shop.good(&["adopt"]);
     bank.shop.good(&["run", "--until-idle"]);
     bank.check();
+}
+
+#[test]
+fn a_connected_original_stops_before_it_applies_what_its_adopted_clone_has() {
+    let sqlite = "type = 'sqlite'\nconnection = { path = 'copy.db' }".to_owned();
+    let warehouse = Postgres::start_with(&["fsync=off"]);
+    warehouse.psql("CREATE TABLE t (n bigint)");
+    let postgres = format!("type = 'postgres'\nconnection = {{ url = '{}' }}", warehouse.url());
+    let config = format!("[app.shop.db.a]\ntables = ['t']\n{postgres}\n[app.shop.db.b]\ntables = ['u']\n{sqlite}\n");
+    let mut shop = Shop::start(&config);
+    let file = rusqlite::Connection::open(shop.path("copy.db")).unwrap();
+    file.execute_batch("CREATE TABLE u (n)").unwrap();
+    let rows = || {
+        let in_file: i64 = file.query_row("SELECT count(*) FROM u", [], |row| row.get(0)).unwrap();
+        format!("{} {in_file}", warehouse.psql("SELECT count(*) FROM t"))
+    };
+    let enqueue = |n| format!("{}; {}", statement("t", "a", n), statement("u", "a", n));
+    let (clone, original) = (shop.server.start_standby(&["fsync=off"]), shop.relay("original"));
+    shop.sql(&enqueue(1));
+    until("the original is connected", || rows() == "1 1");
+
+    // Its sequencer skips a locked head, so the events stay pending while its lanes keep their connections.
+    let lock = Session::open(&shop.url);
+    lock.run("BEGIN; SELECT FROM litepost_head FOR UPDATE");
+    shop.sql(&enqueue(2));
+    until("the clone has them", || clone.psql("SELECT count(*) FROM shop.litepost_outbox WHERE id LIKE '%2'") == "2");
+    assert_eq!(clone.psql("SELECT pg_promote()"), "t");
+    shop.url = format!("postgres://shop:{PASSWORD}@127.0.0.1:{}/postgres", clone.port());
+    shop.good(&["adopt"]);
+    shop.good(&["run", "--until-idle"]);
+    assert_eq!(rows(), "2 2");
+
+    lock.run("COMMIT");
+    until("the original stops", || original.log().matches("records an adoption").count() >= 2 || rows() != "2 2");
+    assert_eq!(rows(), "2 2");
+}
+
+/// SQL that enqueues a statement which inserts `n` into `table`.
+fn statement(table: &str, key: &str, n: i64) -> String {
+    format!(
+        r#"INSERT INTO litepost_outbox (id, topic, key, type, payload)
+        VALUES ('{table}{n}', '{table}', '{key}', 'sql', '{{"sql":"INSERT INTO {table} VALUES ({n})","args":[]}}')"#
+    )
+}
+
+/// Fails over to a standby on which event 1, of the table `t`, still blocks its key. After `repair`, the primary has released the
+/// key and delivered its event 3 in order. Events 2 and 4 are of the table `u`.
+fn lose_a_release(shop: &mut Shop, repair: impl Fn(), before_resuming: impl Fn()) {
+    let standby = shop.server.start_standby(&["fsync=off"]);
+    let hosts = format!("127.0.0.1:{},127.0.0.1:{}", shop.server.port(), standby.port());
+    shop.url = format!("postgres://shop:{PASSWORD}@{hosts}/postgres?target_session_attrs=read-write");
+    shop.sql(&format!("{}; {}", statement("t", "a", 1), statement("u", "b", 2)));
+    shop.bad(&["run", "--until-idle"]);
+    until("the standby has the blocked key", || {
+        standby.psql("SELECT acked FROM shop.litepost_cursor WHERE owner IS NULL") == "2"
+    });
+    standby.stop_streaming();
+    repair();
+    let later = format!("{}; {}", statement("t", "a", 3), statement("u", "b", 4));
+    shop.good(&["retry", "shop.out"]);
+    shop.good(&["run", "--until-idle"]);
+    shop.sql(&later);
+    shop.good(&["run", "--until-idle"]);
+
+    shop.server.kill();
+    assert_eq!(standby.psql("SELECT pg_promote()"), "t");
+    shop.server = standby;
+    // As if they had been in its backlog.
+    shop.sql(&later);
+    before_resuming();
+    shop.litepost(&["run", "--until-idle"]);
+    shop.litepost(&["retry", "shop.out"]);
+    shop.litepost(&["run", "--until-idle"]);
+    assert_eq!(shop.status("out")["pending"], 0);
+}
+
+const WAITS: &str = "retry = { first = '1h', cap = '1h' }";
+
+#[test]
+#[cfg(feature = "redis")]
+fn redis_does_not_repeat_the_events_of_a_key_whose_release_a_failover_has_lost() {
+    let redis = litepost_testkit::servers::Redis::start();
+    let mut shop =
+        Shop::start(&format!("[app.shop.sink.out]\ntype = 'redis'\n{WAITS}\nconnection.url = '{}'", redis.url()));
+    redis.cli(&["SET", "t", "no stream"]);
+    lose_a_release(&mut shop, || drop(redis.cli(&["DEL", "t"])), || {});
+    assert_eq!(["t", "u"].map(|stream| redis.cli(&["XLEN", stream]).trim().to_owned()), ["2", "2"]);
+}
+
+#[test]
+fn a_ledger_of_version_0_1_1_does_not_repeat_the_events_of_a_key_whose_release_a_failover_has_lost() {
+    let out = format!("[app.shop.db.out]\ntype = 'sqlite'\ntables = ['t', 'u']\n{WAITS}\nconnection.path = 'copy.db'");
+    let mut shop = Shop::start(&out);
+    let copy = rusqlite::Connection::open(shop.path("copy.db")).unwrap();
+    let run = |sql| copy.execute_batch(sql).unwrap();
+    run("CREATE TABLE t (n CHECK (n > 1)); CREATE TABLE u (n)");
+    let repair = || run("DROP TABLE t; CREATE TABLE t (n)");
+    lose_a_release(&mut shop, repair, || run("DELETE FROM litepost_ledger_event WHERE seq < 0"));
+    let applied: String = copy.query_row("SELECT group_concat(n) FROM t", [], |row| row.get(0)).unwrap();
+    assert_eq!((&*applied, &*shop.sql("SELECT seq, error_code FROM litepost_dead")), ("1,3", "3|may_be_applied"));
 }
 
 #[test]

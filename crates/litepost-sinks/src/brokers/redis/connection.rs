@@ -27,18 +27,25 @@ const OPEN: &str = include_str!("open.lua");
 const DELIVER: &str = concat!(include_str!("append.lua"), include_str!("deliver.lua"));
 const FORMER: &str = include_str!("former.lua");
 
-/// What lanes of earlier splits have added.
+/// What was added by lanes of earlier splits, or before a failover.
 #[derive(Default)]
 pub(super) struct Former {
     pub(super) lanes: Vec<FormerLanes>,
     pub(super) alone: BTreeSet<Seq>,
+    /// Added in order, even if the outbox has them in a blocked key: a failover may have lost its release.
+    released: Vec<SeqRanges>,
 }
 
 impl Former {
     /// Whether one of them has added the event.
     pub(super) fn added(&self, event: &Event, order: DeliveryOrder) -> bool {
-        let in_order = order == DeliveryOrder::InOrder && self.lanes.iter().any(|lanes| lanes.covers(event));
-        in_order || self.alone.contains(&event.seq)
+        let is_covered = match order {
+            DeliveryOrder::InOrder => self.lanes.iter().any(|lanes| lanes.covers(event)),
+            DeliveryOrder::OutOfOrder => {
+                event.deliver_after.is_none() && self.released.iter().any(|added| added.contains(event.seq))
+            }
+        };
+        is_covered || self.alone.contains(&event.seq)
     }
 }
 
@@ -161,6 +168,9 @@ pub(super) async fn claim(
     let mut former = former(settings, context, connection).await?;
     inherit(settings, context, connection, &mut former).await?;
     let gaps = super::gaps::read(settings, connection, &state).await?;
+    if context.lineage().failed_over_in(context.epoch) {
+        former.released.push(super::gaps::added(context, &gaps, Seq(reached)));
+    }
     Ok(Claim { state, reached, alone, former, gaps })
 }
 
@@ -186,6 +196,7 @@ async fn inherit(
         match event.filter(|event| *event.id == *pair[1]) {
             Some(_) if at == 0 => {
                 former.lanes.push(FormerLanes::new(Split::from(1), vec![seq]).with_gaps(vec![gaps.clone()]));
+                former.released.push(super::gaps::added(context, &gaps, seq));
             }
             Some(_) => _ = former.alone.insert(seq),
             None => {}

@@ -30,6 +30,20 @@ pub(super) async fn read(
     Ok(text.as_deref().and_then(SeqRanges::parse).unwrap_or_default())
 }
 
+/// The positions up to `watermark` whose events were certainly added in order. Only what follows a gap counts, because version
+/// 0.1.1 records none.
+pub(super) fn added(context: &SinkContext, gaps: &SeqRanges, watermark: Seq) -> SeqRanges {
+    let (gaps, mut added) = (gaps.as_slice(), SeqRanges::default());
+    for (at, (_, end)) in gaps.iter().enumerate() {
+        let first = (*end).max(context.lineage().filter_changed_at).next();
+        let last = gaps.get(at + 1).map_or(watermark, |(next, _)| next.prev().min(watermark));
+        if first <= last {
+            added.insert_range(first, last);
+        }
+    }
+    added
+}
+
 /// Refuses a batch with an event that was passed before a failover, and stores the gaps that the batch leaves.
 pub(super) async fn before_batch(
     settings: &Settings,

@@ -164,8 +164,7 @@ impl<S: Session> SqlSink<S> {
     async fn claim(&mut self, auto_schema: bool) -> Result<State, Unavailable> {
         let ledger = Ledger::new(&self.context, self.session.dialect())?;
         self.find_or_create(&ledger, auto_schema).await?;
-        let signatures = read_signatures(&mut self.session, &self.context.ledger_of()).await?;
-        let shared = ledger::signatures::check(&self.context, &signatures)?;
+        self.check_signatures().await?;
         let (sql, values) = ledger.others();
         let others = self.session.query(sql, &values).await.map_err(unavailable)?;
         ledger::same_split(&self.context, &others)?;
@@ -196,13 +195,17 @@ impl<S: Session> SqlSink<S> {
             answers.push(self.session.query(sql, &values).await.map_err(unavailable)?);
         }
         let [others, events, former_events] = <[_; 3]>::try_from(answers).unwrap_or_default();
-        let earlier = self.read_earlier_epochs().await?;
-        let remembered = Remembered { others, events, former_events, earlier, shared };
-        let state = State::new(ledger, mark, &self.context, remembered)?;
-        if let Some(sign) = state.sign(now) {
+        let shared = self.check_signatures().await?;
+        if let Some(sign) = ledger::signatures::sign(&ledger, &self.context, &events, now) {
             self.session.execute(&sign.sql, &sign.values).await.map_err(unavailable)?;
         }
-        Ok(state)
+        let earlier = self.read_earlier_epochs().await?;
+        State::new(ledger, mark, &self.context, Remembered { others, events, former_events, earlier, shared })
+    }
+
+    async fn check_signatures(&mut self) -> Result<i64, Unavailable> {
+        let signatures = read_signatures(&mut self.session, &self.context.ledger_of()).await?;
+        ledger::signatures::check(&self.context, &signatures)
     }
 
     async fn read_earlier_epochs(&mut self) -> Result<Vec<earlier::Rows>, Unavailable> {
@@ -289,9 +292,7 @@ impl<S: Session> SqlSink<S> {
             Ok(Some(mark)) if mark.token > self.context.token => ledger::fenced(&self.context, mark.token),
             // A transaction that was given up has committed after all, or a copy of the file is at work: the next
             // connection compares the ledger with the log and tells them apart.
-            Ok(Some(_)) => {
-                Unavailable::new(UnavailableKind::Busy, "the ledger changed since it was read; it will be read again")
-            }
+            Ok(Some(_)) => ledger::changed(),
             Ok(None) => Unavailable::new(
                 UnavailableKind::Denied,
                 "the lane's row in litepost_ledger was deleted during delivery; the relay cannot tell which events \

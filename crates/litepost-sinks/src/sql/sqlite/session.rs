@@ -169,11 +169,11 @@ impl Target {
             Some(mark) if mark.token > self.who.token => return Err(ledger::fenced(&self.who, mark.token)),
             Some(mark) => {
                 statements::execute(&self.db, ledger.claim()).map_err(fail)?;
-                Mark { token: self.who.token, ..mark }
+                Mark { token: self.who.token, updated_at: mark.updated_at + 1, ..mark }
             }
             None => {
                 statements::execute(&self.db, ledger.insert(self.who.acked, now)).map_err(fail)?;
-                Mark { seq: self.who.acked, token: self.who.token, ..Mark::default() }
+                Mark { seq: self.who.acked, token: self.who.token, updated_at: now, ..Mark::default() }
             }
         };
         for write in [ledger.fence_former()].into_iter().chain(ledger.forget(self.who.acked, now)) {
@@ -184,11 +184,10 @@ impl Target {
             statements::guard(&self.db, fence).map_err(fail)?;
         }
         let remembered = statements::remembered(&self.db, &ledger, &earlier, shared).map_err(fail)?;
-        let state = State::new(ledger, mark, &self.who, remembered)?;
-        if let Some(sign) = state.sign(now) {
+        if let Some(sign) = ledger::signatures::sign(&ledger, &self.who, &remembered.events, now) {
             statements::guard(&self.db, &sign).map_err(fail)?;
         }
-        Ok(state)
+        State::new(ledger, mark, &self.who, remembered)
     }
 
     /// A ledger must name events that stand in the log, unchanged: otherwise what the log brings next would be taken
@@ -386,13 +385,9 @@ impl Target {
         let found = statements::read(&self.db, &state.ledger).map_err(|e| errors::unavailable(&e))?;
         match found {
             Some(mark) if mark.token > self.who.token => Err(ledger::fenced(&self.who, mark.token)),
-            Some(mark) if mark.is_at(&state.mark) => Ok(()),
+            Some(mark) if mark == state.mark => Ok(()),
             // A copy of the outbox file that delivers beside us, or somebody's hand. Connecting again checks which.
-            found => {
-                let seq = found.map_or(0, |mark| mark.seq);
-                let message = format!("another process moved the ledger from {} to {seq}", state.mark.seq);
-                Err(Unavailable::new(UnavailableKind::Busy, message))
-            }
+            _ => Err(ledger::changed()),
         }
     }
 

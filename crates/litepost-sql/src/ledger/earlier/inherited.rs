@@ -13,7 +13,7 @@ use crate::ledger::gaps::insert_span;
 use crate::ledger::hash;
 
 /// A lane assignment, and the index of a lane in it.
-pub(super) type Place = (Split, usize);
+pub(crate) type Place = (Split, usize);
 
 /// The events of one lane at some positions.
 #[derive(Debug)]
@@ -59,10 +59,23 @@ pub(crate) struct Inherited {
     pub(crate) hashes: HashSet<String>,
     /// Where the log ended. Only a replay can repeat an event after it.
     pub(super) head: Seq,
-    pub(crate) unproven: Vec<Unproven>,
+    pub(super) unproven: Vec<Unproven>,
+    /// These concern only the events that are delivered out of order.
+    unproven_if_blocked: Vec<Unproven>,
 }
 
 impl Inherited {
+    /// Notes that blocked events at `positions`, and scheduled ones that were due by `until`, may have been applied without a record.
+    pub(crate) fn doubt_blocked(&mut self, place: Option<Place>, positions: SeqRanges, until: Millis) {
+        if !positions.is_empty() {
+            self.unproven_if_blocked.push(Unproven { span: Span { place, positions }, until, is_ahead: false });
+        }
+    }
+
+    pub(crate) fn has_unproven(&self) -> bool {
+        !self.unproven.is_empty() || !self.unproven_if_blocked.is_empty()
+    }
+
     /// Notes that a copy of the outbox has the events up to `last` too, and may have replayed their dead letters.
     pub(crate) fn share_with_copy(&mut self, last: i64) {
         if last > 0 {
@@ -94,7 +107,9 @@ impl Inherited {
 
 impl Uncertain for Inherited {
     fn contains(&self, event: &Event, order: DeliveryOrder) -> bool {
-        self.unproven.iter().any(|row| row.contains(event, event.seq)) && !self.has_applied(event, order)
+        let if_blocked = self.unproven_if_blocked.iter().filter(|_| order == DeliveryOrder::OutOfOrder);
+        self.unproven.iter().chain(if_blocked).any(|row| row.contains(event, event.seq))
+            && !self.has_applied(event, order)
     }
 
     fn contains_original(&self, replay: &Event, original: Option<Seq>) -> bool {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use litepost_core::{EventRef, Unavailable, UnavailableKind};
 use litepost_sql::Fault;
+use litepost_sql::ledger::Change;
 use litepost_store::failpoint::{self, Point};
 
 use super::{SqlSink, late, unavailable};
@@ -67,11 +68,14 @@ impl<S: Session> SqlSink<S> {
 
     /// A commit that changes nothing but the time of the ledger's row: what was committed before is durable with it.
     pub(super) async fn make_durable(&mut self) -> Result<(), Unavailable> {
-        let Some(state) = &self.ledger else { return Ok(()) };
+        let Some(state) = &mut self.ledger else { return Ok(()) };
         let guards = [state.ledger.hold(&state.mark)];
         let work = Work { steps: &[], guards: &guards };
         match tokio::time::timeout(self.deadline, self.session.apply(&work)).await {
-            Ok(Ok(())) => Ok(()),
+            Ok(Ok(())) => {
+                state.committed(Change::Events(Vec::new()));
+                Ok(())
+            }
             Ok(Err(Failure::Unavailable(unavailable))) => Err(unavailable),
             Ok(Err(Failure::Guard)) => Err(self.explain_guard().await),
             Ok(Err(Failure::Step(_, refused) | Failure::Whole(refused))) => Err(unavailable(Fault::Rejected(refused))),
