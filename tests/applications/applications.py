@@ -12,6 +12,7 @@ from support import Postgres, background, free_port, request, run
 class Application:
     #: What `litepost replicate` needs for this application.
     flags = ()
+    cutover_flags = ()
 
     def __init__(self, programs, home):
         self.programs, self.home, self.port = Path(programs), Path(home), free_port()
@@ -153,6 +154,8 @@ class Prefect(Application):
 
 class Synapse(Application):
     flags = ("--exclude", "event_search,user_directory_search")
+    # It calls about twenty sequences itself, and accepts gaps in them.
+    cutover_flags = ("--sequence", "*=100000")
     token = None
 
     def command(self, database, module="synapse.app.homeserver"):

@@ -3,16 +3,12 @@
 Usage: move.py LITEPOST APPLICATION PROGRAMS, where PROGRAMS is the directory with the application's programs.
 """
 
-import re
 import sys
 import tempfile
 from pathlib import Path
 
 from applications import APPLICATIONS
 from support import background, postgres, run
-
-#: Above every number that an application hands out in this test.
-LAST_NUMBER = 100_000
 
 
 def move(litepost, app, source, target):
@@ -25,10 +21,8 @@ def move(litepost, app, source, target):
         with app.serve(source):
             app.add("second")
         run(*replicate, "--verify")
-        report = run(*replicate, "--cutover")
+        report = run(*replicate, "--cutover", *app.cutover_flags)
     print(report)
-    for sequence in re.findall(r"SELECT setval\((.+), N\)", report):
-        target.sql(f"SELECT setval({sequence}, {LAST_NUMBER})")
     app.after_cutover(target)
     with app.serve(target):
         assert sorted(app.names()) == ["first", "second"]

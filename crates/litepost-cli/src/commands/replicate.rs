@@ -86,25 +86,25 @@ pub(crate) struct Replicate {
     #[command(flatten)]
     admin: Admin,
     /// Replicate only these tables [default: all, including those created later]
-    #[arg(long, value_name = "TABLE,…", value_delimiter = ',', requires = "database", help_heading = SELECTION)]
+    #[arg(long, value_name = "TABLE,…", value_delimiter = ',', requires = "database", conflicts_with = "config", help_heading = SELECTION)]
     tables: Vec<String>,
     /// Leave out these tables or columns; repeatable
-    #[arg(long, value_name = "TABLE[.COLUMN],…", value_delimiter = ',', requires = "database", help_heading = SELECTION)]
+    #[arg(long, value_name = "TABLE[.COLUMN],…", value_delimiter = ',', requires = "database", conflicts_with = "config", help_heading = SELECTION)]
     exclude: Vec<String>,
     /// Give a column this type in the target; repeatable
-    #[arg(long = "type", value_name = "TABLE.COLUMN=TYPE", value_parser = column_type, requires = "database", help_heading = SELECTION)]
+    #[arg(long = "type", value_name = "TABLE.COLUMN=TYPE", value_parser = column_type, requires = "database", conflicts_with = "config", help_heading = SELECTION)]
     types: Vec<(String, String)>,
     /// Round values as the target would round the application's own writes, such as nanoseconds and decimal places
-    #[arg(long, requires = "database", help_heading = SELECTION)]
+    #[arg(long, requires = "database", conflicts_with = "config", help_heading = SELECTION)]
     round: bool,
     /// Discard the --tables, --exclude, --type and --round of earlier runs, and use only those given now
-    #[arg(long, requires = "database", conflicts_with_all = ["action", "repair"], help_heading = SELECTION)]
+    #[arg(long, requires = "database", conflicts_with_all = ["action", "repair", "config"], help_heading = SELECTION)]
     new_selection: bool,
     /// Replace the rows of target tables that litepost did not create; after a cutover, let --type and --repair do so
-    #[arg(long, requires = "database", help_heading = SELECTION)]
+    #[arg(long, help_heading = SELECTION)]
     overwrite: bool,
     /// Drop the tables and columns that the source has dropped, unless the application created the target's table
-    #[arg(long, requires = "database", help_heading = SELECTION)]
+    #[arg(long, requires = "database", conflicts_with = "config", help_heading = SELECTION)]
     drop_removed: bool,
     /// Compare the target with the source
     #[arg(long, group = "action", help_heading = ACTIONS)]
@@ -115,6 +115,9 @@ pub(crate) struct Replicate {
     /// Make the source's tables read-only, catch up, compare, and add indexes, foreign keys and sequences; stop the application first
     #[arg(long, group = "action", help_heading = ACTIONS)]
     cutover: bool,
+    /// With --cutover: continue a sequence that no column uses after TABLE.COLUMN or a number, or `keep` it; NAME may be * for all others; repeatable
+    #[arg(long, value_name = "NAME=AFTER", value_parser = sequence, requires = "cutover", help_heading = ACTIONS)]
+    sequence: Vec<(String, String)>,
     /// Stop replicating, lift a cutover's fence, and remove what the replica added to the source; the target keeps its tables
     #[arg(long, group = "action", help_heading = ACTIONS)]
     remove: bool,
@@ -146,6 +149,15 @@ fn column_type(text: &str) -> Result<(String, String), String> {
     }
 }
 
+fn sequence(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((name, after)) if after == "keep" || after.contains('.') || after.parse::<i64>().is_ok() => {
+            Ok((name.into(), after.into()))
+        }
+        _ => Err("expected NAME=TABLE.COLUMN, NAME=NUMBER or NAME=keep".into()),
+    }
+}
+
 /// Replicates, or does what a flag asks for.
 pub(crate) fn run(command: &Replicate) -> Result<(), Failure> {
     if !command.surplus.is_empty() {
@@ -155,7 +167,10 @@ pub(crate) fn run(command: &Replicate) -> Result<(), Failure> {
         return remove::run(command);
     }
     let config = select::config(command)?;
-    let replicas = select::replicas(&config);
+    let mut replicas = select::replicas(&config);
+    if command.overwrite && command.source.is_none() {
+        select::overwrite(command, &mut replicas)?;
+    }
     for replica in &replicas {
         select::require_source(&replica.database, command.any_file_system)?;
     }

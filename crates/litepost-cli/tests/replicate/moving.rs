@@ -80,6 +80,23 @@ fn a_django_decimal_keeps_the_15_digits_that_django_shows() {
 }
 
 #[test]
+fn a_cutover_asks_for_the_value_of_a_sequence_that_no_column_uses() {
+    let (server, place) = (postgres(), site("CREATE TABLE t (id INT PRIMARY KEY); INSERT INTO t VALUES (7)"));
+    server.psql("CREATE TABLE t (id int PRIMARY KEY); CREATE SEQUENCE stream");
+    let url = server.url();
+    let command = |flags: &[&'static str]| [&["replicate", "app.db", &url], flags].concat();
+    place.good(&command(&["--until-idle"]));
+    for flags in [&["--cutover", "--dry-run"][..], &["--cutover"]] {
+        let answer = place.litepost(&command(flags));
+        assert_eq!(answer.code, 1, "{answer:#?}");
+        has(&answer.stderr, &["no column uses: stream", "--sequence NAME=TABLE.COLUMN"]);
+    }
+    execute(&place, "app.db", "INSERT INTO t VALUES (8)");
+    place.good(&command(&["--cutover", "--sequence", "stream=t.id"]));
+    assert_eq!(server.psql("SELECT nextval('stream')"), "9");
+}
+
+#[test]
 fn a_moved_outbox_takes_no_snapshot_and_asks_for_no_resume() {
     let (server, place) = (postgres(), site("CREATE TABLE t (id INTEGER PRIMARY KEY); INSERT INTO t VALUES (1)"));
     let url = server.url();

@@ -5,6 +5,7 @@
 
 mod address;
 mod batch;
+mod conditions;
 mod constraints;
 mod cutover;
 mod ddl;
@@ -110,10 +111,26 @@ pub struct Cutover {
     pub untranslated: Vec<String>,
     /// What to check before the application starts on the target.
     pub notes: Vec<String>,
+    /// The sequences for which the user must choose a value. Only a dry run succeeds while there are any.
+    pub unset_sequences: Vec<String>,
     /// The inbox tables that are not replicated, because their names start with `litepost_`.
     pub inboxes: Vec<String>,
     /// Whether `overwrite` was set before, and so cannot undo this cutover.
     pub is_final: bool,
+}
+
+impl Cutover {
+    /// Fails if the application could repeat the numbers of a sequence.
+    pub fn require_sequences(&self) -> Result<(), Error> {
+        if self.unset_sequences.is_empty() {
+            return Ok(());
+        }
+        Err(refused(
+            format!("the cutover needs a value for sequences that no column uses: {}", self.unset_sequences.join(", ")),
+            "add --sequence NAME=TABLE.COLUMN to continue after a column's values, NAME=NUMBER to continue after a number, or \
+             NAME=keep if the application does not need it; '*' as NAME stands for all others",
+        ))
+    }
 }
 
 /// A connection to a target. Every call blocks, so it must not be made on a thread that runs asynchronous tasks.

@@ -1,11 +1,12 @@
 //! Reads every row of the source, and finds what the target would refuse. Changes neither side.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use litepost_sql::dialect::Dialect;
 use rusqlite::{Connection, params};
 
 use super::batch::{explain_misfit, key_text};
+use super::conditions::{self, Condition, Verdict};
 use super::constraints::{self, Columns};
 use super::dialect::Engine;
 use super::held::failed;
@@ -20,11 +21,19 @@ use crate::table::{Row, Value};
 /// check also ends after this many of those.
 const SERVER_CHECKS: usize = 2_000;
 
+const REMEMBER: &str = "INSERT INTO seen VALUES (?1, ?2, ?3, 1) ON CONFLICT DO UPDATE SET copies = copies + 1";
+
 /// The values that some columns have together, kept in a temporary database.
 struct Group<'a> {
     layout: &'a Layout,
     columns: Vec<usize>,
     rule: Rule,
+}
+
+impl Group<'_> {
+    fn names(&self) -> String {
+        self.columns.iter().map(|at| self.layout.source.columns[*at].name.as_str()).collect::<Vec<_>>().join(", ")
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,11 +45,16 @@ enum Rule {
     ChildOf(usize),
     /// The server must be able to read each, and must write it back unchanged.
     RoundTrip,
+    /// The server evaluates this one of the conditions. The values are those that fail it, or the keys of its index.
+    Condition(usize),
 }
 
 struct Scan<'a> {
     engine: Engine,
     groups: Vec<Group<'a>>,
+    conditions: Vec<Condition<'a>>,
+    /// The conditions whose expression has failed for a row.
+    failed: BTreeSet<usize>,
     values: Connection,
     problems: Vec<Problem>,
 }
@@ -56,10 +70,14 @@ pub(super) fn run(session: &mut dyn Session, layouts: &Layouts, next: NextRows<'
         stops_replication: true,
         ..Problem::default()
     });
-    let (engine, groups) = (session.engine().clone(), groups(session, layouts)?);
-    let mut scan = Scan { engine, groups, values, problems: refusals.collect() };
+    let (engine, mut groups) = (session.engine().clone(), groups(session, layouts)?);
+    let conditions = conditions::read(session, layouts)?;
+    for (at, Condition { layout, columns, .. }) in conditions.iter().enumerate() {
+        groups.push(Group { layout, columns: columns.clone(), rule: Rule::Condition(at) });
+    }
+    let mut scan = Scan { engine, groups, conditions, failed: BTreeSet::new(), values, problems: refusals.collect() };
     for layout in layouts.tables.values() {
-        scan.table(layout, next)?;
+        scan.table(session, layout, next)?;
     }
     for at in 0..scan.groups.len() {
         scan.group(session, at)?;
@@ -111,7 +129,7 @@ fn groups<'a>(session: &mut dyn Session, layouts: &'a Layouts) -> Result<Vec<Gro
 }
 
 impl Scan<'_> {
-    fn table(&mut self, layout: &Layout, next: NextRows<'_>) -> Result<(), Error> {
+    fn table(&mut self, session: &mut dyn Session, layout: &Layout, next: NextRows<'_>) -> Result<(), Error> {
         let table = &layout.source;
         let is_required = |name: &str| {
             let present = layout.existing.as_ref().and_then(|existing| existing.column(&self.engine, name));
@@ -146,6 +164,7 @@ impl Scan<'_> {
                 }
             }
             self.remember(layout, &rows).map_err(failed)?;
+            self.evaluate(session, layout, &rows)?;
         }
         self.problems.extend(found.into_values());
         for column in layout.kept.iter().filter(|column| total > 0 && column.not_null && !column.generated) {
@@ -159,9 +178,9 @@ impl Scan<'_> {
 
     /// Adds the values of `rows` to the table's groups. No constraint applies to NULL.
     fn remember(&self, layout: &Layout, rows: &[Row]) -> rusqlite::Result<()> {
-        let sql = "INSERT INTO seen VALUES (?1, ?2, ?3, 1) ON CONFLICT DO UPDATE SET copies = copies + 1";
-        let mut insert = self.values.prepare_cached(sql)?;
-        for (id, group) in (0_i64..).zip(&self.groups).filter(|(_, group)| group.layout.name == layout.name) {
+        let mut insert = self.values.prepare_cached(REMEMBER)?;
+        let is_own = |group: &Group<'_>| group.layout.name == layout.name && !matches!(group.rule, Rule::Condition(_));
+        for (id, group) in (0_i64..).zip(&self.groups).filter(|(_, group)| is_own(group)) {
             for row in rows {
                 let literal = |at: &usize| {
                     let cell = layout.fields[*at].codec.encode(&row[*at]).ok().filter(|_| row[*at] != Value::Null)?;
@@ -173,6 +192,46 @@ impl Scan<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Adds what the server finds in `rows` to the groups of the table's conditions.
+    fn evaluate(&mut self, session: &mut dyn Session, layout: &Layout, rows: &[Row]) -> Result<(), Error> {
+        for (id, group) in (0_i64..).zip(&self.groups).filter(|(_, group)| group.layout.name == layout.name) {
+            let Rule::Condition(at) = group.rule else { continue };
+            if self.failed.contains(&at) {
+                continue;
+            }
+            match self.conditions[at].evaluate(session, rows)? {
+                Verdict::Rows(found) => {
+                    let mut insert = self.values.prepare_cached(REMEMBER).map_err(failed)?;
+                    for (key, value) in found {
+                        insert.execute(params![id, value, key]).map_err(failed)?;
+                    }
+                }
+                Verdict::Failed(key, error) => {
+                    let name = &self.conditions[at].name;
+                    let reason = format!("the target cannot evaluate {name}: {error}; it was not checked for all rows");
+                    self.problems.push(problem(layout, group.names(), 1, reason, Some(format!("key {key}"))));
+                    self.failed.insert(at);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn condition(&mut self, at: usize, condition: usize) -> Result<(), Error> {
+        let (group, condition) = (&self.groups[at], &self.conditions[condition]);
+        let name = &condition.name;
+        if !condition.can_be_evaluated() {
+            let reason = format!("{name} was not checked, because it uses a value that the target assigns");
+            self.problems
+                .push(Problem { stops_replication: false, ..problem(group.layout, group.names(), 0, reason, None) });
+            Ok(())
+        } else if condition.is_index {
+            self.report(at, "copies > 1", format!("the values are not unique, which the index {name} requires"), true)
+        } else {
+            self.report(at, "true", format!("the target's CHECK constraint {name} refuses the values"), true)
+        }
     }
 
     fn group(&mut self, session: &mut dyn Session, at: usize) -> Result<(), Error> {
@@ -187,6 +246,7 @@ impl Scan<'_> {
                 self.report(at, &format!("value NOT IN (SELECT value FROM seen WHERE grp = {parent})"), reason, false)
             }
             Rule::RoundTrip => self.round_trip(session, at),
+            Rule::Condition(condition) => self.condition(at, condition),
         }
     }
 
@@ -224,14 +284,13 @@ impl Scan<'_> {
 
     /// Adds a problem if some of the group's values pass `filter`.
     fn report(&mut self, at: usize, filter: &str, reason: String, stops_replication: bool) -> Result<(), Error> {
-        let Group { layout, columns, .. } = &self.groups[at];
+        let group = &self.groups[at];
         let sql = format!("SELECT sum(copies), min(value), key FROM seen WHERE grp = {at} AND {filter}");
         let (rows, value, key): (Option<i64>, Option<String>, Option<String>) =
             self.values.query_row(&sql, [], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?))).map_err(failed)?;
         if let Some(((rows, value), key)) = rows.zip(value).zip(key) {
-            let names: Vec<&str> = columns.iter().map(|at| layout.source.columns[*at].name.as_str()).collect();
             let example = Some(format!("key {key}: {}", super::dialect::cut(&value, 100)));
-            let found = problem(layout, names.join(", "), rows.unsigned_abs(), reason, example);
+            let found = problem(group.layout, group.names(), rows.unsigned_abs(), reason, example);
             self.problems.push(Problem { stops_replication, ..found });
         }
         Ok(())

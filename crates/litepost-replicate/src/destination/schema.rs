@@ -16,6 +16,8 @@ pub struct Schema {
     pub(super) tables: Vec<Table>,
     pub(super) overwrite: bool,
     pub(super) drop_removed: bool,
+    /// See [`crate::Replication::with_sequences`].
+    pub(crate) chosen_sequences: Vec<(String, String)>,
     /// All tables, views and triggers of the application, replicated or not.
     pub(super) objects: Vec<Object>,
     /// Some values of each column whose values decide its target type or their conversion, by table and column.
@@ -54,7 +56,8 @@ impl Schema {
                 samples.insert((table.name.clone(), column.name.clone()), sample(source, &table.name, &column.name)?);
             }
         }
-        Ok(Self { tables, overwrite: options.overwrite, drop_removed: options.drop_removed, objects, samples })
+        let Options { overwrite, drop_removed, .. } = *options;
+        Ok(Self { tables, overwrite, drop_removed, chosen_sequences: Vec::new(), objects, samples })
     }
 
     /// The replicated tables.
@@ -62,7 +65,8 @@ impl Schema {
         &self.tables
     }
 
-    /// For each table whose key SQLite assigns, the highest key that is in use or that `AUTOINCREMENT` has used.
+    /// For each table whose key SQLite assigns, the highest key that is in use or that `AUTOINCREMENT` has used. For each
+    /// table that is left out and consists of a single integer, that integer.
     pub fn sequences(&self, source: &Connection) -> Result<BTreeMap<String, i64>, Error> {
         let mut sequences = BTreeMap::new();
         for table in self.tables.iter().filter(|table| table.key_is_rowid) {
@@ -74,6 +78,19 @@ impl Schema {
                 last = last.max(source.query_row(used, [&table.name], |row| row.get(0))?);
             }
             sequences.insert(table.name.clone(), last);
+        }
+        for object in self.objects.iter().filter(|object| object.kind == "table" && self.table(&object.name).is_none())
+        {
+            // A virtual table may need a module that is not loaded.
+            let Ok(mut select) = source.prepare(&format!("SELECT * FROM main.{} LIMIT 2", quote(&object.name))) else {
+                continue;
+            };
+            if select.column_count() == 1
+                && let [Value::Integer(last)] =
+                    select.query_map([], |row| row.get_ref(0).map(stored))?.collect::<Result<Vec<_>, _>>()?[..]
+            {
+                sequences.insert(object.name.clone(), last);
+            }
         }
         Ok(sequences)
     }

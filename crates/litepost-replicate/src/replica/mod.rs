@@ -71,6 +71,7 @@ pub struct Replication {
     target: Address,
     options: Options,
     rounds: bool,
+    sequences: Vec<(String, String)>,
     /// How far the target's timeout is extended for the current transaction. It outlives a connection.
     timeout_factor: Arc<AtomicU32>,
 }
@@ -122,8 +123,23 @@ impl Replication {
             target,
             options,
             rounds: false,
+            sequences: Vec::new(),
             timeout_factor,
         }
+    }
+
+    /// Chooses where PostgreSQL sequences that no column uses continue after the cutover. Each pair has a sequence's name,
+    /// or `*` for all others, and `TABLE.COLUMN`, a number or `keep`. Of several choices for one sequence, the furthest counts.
+    #[must_use]
+    pub fn with_sequences(self, sequences: Vec<(String, String)>) -> Self {
+        Self { sequences, ..self }
+    }
+
+    /// Sets [`Options::overwrite`].
+    #[must_use]
+    pub fn overwriting(mut self) -> Self {
+        self.options.overwrite = true;
+        self
     }
 
     /// The target.
@@ -245,6 +261,9 @@ impl Replication {
         let source = self.open_started(if dry_run { Access::ReadOnly } else { Access::ReadWrite })?;
         fence::require_followed(&self.stored_shape(&source)?.skipped)?;
         changes::require_finished(&source)?;
+        if !dry_run && self.target.kind() == "postgres" {
+            self.hand_over(true)?.require_sequences()?;
+        }
         if dry_run { self.hand_over(true) } else { fence::around(self, &source, || self.hand_over(false)) }
     }
 
@@ -259,7 +278,8 @@ impl Replication {
         let mut target = self.connect(&source)?;
         let position = if dry_run { None } else { target.join()? };
         let state = State::from_ledger(position.as_ref());
-        let shape = self.stored_shape(&source)?;
+        let mut shape = self.stored_shape(&source)?;
+        shape.schema.chosen_sequences.clone_from(&self.sequences);
         target.plan(&shape.schema)?;
         if !dry_run {
             self.require_unchanged(&source, &state, "stop the application, and run the cutover again")?;

@@ -1,6 +1,7 @@
 //! `--cutover`: makes the target ready for the application, which must have stopped writing to the source.
 
 use litepost_relay::config::Replica;
+use litepost_replicate::destination::Cutover;
 use serde::Serialize;
 
 use super::{Replicate, each, operations, statements, verify};
@@ -19,6 +20,9 @@ struct CutOver {
     untranslated: Vec<String>,
     /// What to check before the application starts on the target.
     notes: Vec<String>,
+    /// The sequences that need `--sequence`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unset_sequences: Vec<String>,
     /// The inboxes whose markers are copied.
     inboxes: Vec<String>,
     /// Whether the application's outbox moves with the tables.
@@ -32,13 +36,15 @@ pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failu
     let dry_run = command.dry_run;
     let action = |replica: &Replica| {
         let is_repeated = litepost_replicate::is_fenced(&replica.database, &replica.name)?;
-        let done = cut_over(replica, dry_run)?;
+        let done = cut_over(command, replica)?;
         // The cutover itself does not compare the tables that are already the application's.
         let tables = if is_repeated { verify::diverged(replica)? } else { Vec::new() };
         let diverged = tables.into_iter().filter(|table| table.is_cut_over).map(|table| table.name).collect();
         Ok(CutOver { diverged, ..done })
     };
     let results = each(command, replicas, action, |out, name, done| show(out, name, done, dry_run))?;
+    let unset_sequences = results.iter().flat_map(|named| named.result.unset_sequences.clone()).collect();
+    Cutover { unset_sequences, ..Cutover::default() }.require_sequences()?;
     let diverged: Vec<&str> = results.iter().flat_map(|named| &named.result.diverged).map(String::as_str).collect();
     if diverged.is_empty() {
         return Ok(());
@@ -54,8 +60,9 @@ pub(super) fn run(command: &Replicate, replicas: &[Replica]) -> Result<(), Failu
 }
 
 /// All steps of one cutover, in order. Each can be repeated, so an interrupted cutover is simply run again.
-fn cut_over(replica: &Replica, dry_run: bool) -> Result<CutOver, Failure> {
-    let replication = operations(replica)?;
+fn cut_over(command: &Replicate, replica: &Replica) -> Result<CutOver, Failure> {
+    let (replication, dry_run) =
+        (operations(replica)?.clone().with_sequences(command.sequence.clone()), command.dry_run);
     let tables = || -> Result<CutOver, Failure> {
         let done = replication.cutover(dry_run)?;
         let (mut untranslated, mut inboxes) = (done.untranslated, done.inboxes);
@@ -66,7 +73,8 @@ fn cut_over(replica: &Replica, dry_run: bool) -> Result<CutOver, Failure> {
         for inbox in inboxes.iter().filter(|_| !dry_run) {
             super::inbox::copy(&replica.database, inbox, replication.target())?;
         }
-        Ok(CutOver { statements: done.statements, untranslated, notes: done.notes, inboxes, ..CutOver::default() })
+        let Cutover { statements, notes, unset_sequences, .. } = done;
+        Ok(CutOver { statements, untranslated, notes, unset_sequences, inboxes, ..CutOver::default() })
     };
     #[cfg(feature = "postgres")]
     if let Some(outbox) = super::outbox::Move::plan(&replica.database, replication.target())? {

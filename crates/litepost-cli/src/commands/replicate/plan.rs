@@ -49,8 +49,11 @@ fn show(out: &mut Out, name: &str, found: &DryRun) -> Result<(), Failure> {
     }
     for Problem { table, column, rows, reason, example, stops_replication, .. } in &found.problems {
         let label = if *stops_replication { "problem" } else { "warning" };
-        let place =
-            if table.is_empty() { String::new() } else { format!("{table}.{column}, {}: ", count(*rows, "row")) };
+        let place = match (table.is_empty(), *rows) {
+            (true, _) => String::new(),
+            (false, 0) => format!("{table}: "),
+            (false, _) => format!("{table}.{column}, {}: ", count(*rows, "row")),
+        };
         out.line(format_args!("  {label}: {}", harmless(&format!("{place}{reason}"))))?;
         example.iter().try_for_each(|example| out.line(format_args!("    for example {}", harmless(example))))?;
     }

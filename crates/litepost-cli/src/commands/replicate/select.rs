@@ -38,6 +38,21 @@ pub(super) fn replicas(config: &Config) -> Vec<Replica> {
         .collect()
 }
 
+/// Applies `--overwrite` to a declared replica, for this command only.
+pub(super) fn overwrite(command: &Replicate, replicas: &mut [Replica]) -> Result<(), Failure> {
+    if !(command.repair || command.cutover) {
+        return Err(Failure::user(
+            "with a configuration, --overwrite works only with --repair or --cutover",
+            "set `overwrite = true` for the replica in the configuration",
+        ));
+    }
+    let [replica] = replicas else {
+        return Err(Failure::user("--overwrite would apply to several replicas", "select one with --name"));
+    };
+    replica.replication = replica.replication.take().map(replica::Replication::overwriting);
+    Ok(())
+}
+
 /// Whether `--name` selects a replica; without the flag, all are selected.
 fn matches_name(command: &Replicate, full: &str) -> bool {
     command.name.as_deref().is_none_or(|name| name == full || full.split_once('.').is_some_and(|(_, own)| own == name))

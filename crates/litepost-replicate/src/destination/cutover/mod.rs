@@ -33,6 +33,7 @@ pub(super) struct Work {
     actions: Vec<Action>,
     untranslated: Vec<String>,
     notes: Vec<String>,
+    unset_sequences: Vec<String>,
 }
 
 /// A foreign key that a cutover has added. It is dropped when `overwrite` undoes the cutover, because a column's type may
@@ -101,7 +102,7 @@ pub(super) fn plan(
         server::finish(context, layouts, &mut work);
     }
     if engine.dialect == Dialect::Postgres {
-        sequences::name_standalone(session, &mut work)?;
+        sequences::standalone(session, schema, &contexts, sequences, &mut work)?;
         validate_own_keys(session, layouts, &mut work)?;
     }
     let existing = contexts.iter().filter(|context| !context.layout.record.created).count();
@@ -156,7 +157,8 @@ impl Work {
     pub(super) fn describe(mut self) -> Cutover {
         self.untranslated.dedup();
         let statements = self.actions.into_iter().flat_map(|action| action.statements).collect();
-        Cutover { statements, untranslated: self.untranslated, notes: self.notes, ..Cutover::default() }
+        let Self { untranslated, notes, unset_sequences, .. } = self;
+        Cutover { statements, untranslated, notes, unset_sequences, ..Cutover::default() }
     }
 
     /// Runs `first`, each action that the server accepts, and `last`; in one transaction where the server can.

@@ -1,12 +1,16 @@
 //! Sets the sequences of a PostgreSQL target, so that the application's next rows get new numbers.
 
+use std::collections::BTreeMap;
+
 use super::{Context, Work};
+use crate::destination::Schema;
+use crate::destination::dialect::Engine;
 use crate::destination::existing::Present;
 use crate::destination::session::{Fault, Session, text};
 use crate::destination::value::Kind;
 
 /// The sequences that no column owns or uses.
-const STANDALONE: &str = "SELECT c.oid::regclass
+const STANDALONE: &str = "SELECT c.oid::regclass, relname
     FROM pg_sequence JOIN pg_class c ON c.oid = seqrelid JOIN pg_namespace n ON n.oid = c.relnamespace
     WHERE nspname = current_schema() AND NOT starts_with(relname, 'litepost_')
       AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype IN ('a', 'i', 'e'))
@@ -19,13 +23,16 @@ pub(super) fn of_columns(context: &Context<'_>, work: &mut Work) {
     let columns = layout.existing.iter().flat_map(|existing| &existing.columns);
     for column in columns.filter(|column| !column.sequence.is_empty()) {
         let used = context.sequence.filter(|_| layout.key_names() == [column.name.as_str()]);
-        work.require(&format!("the sequence of {}.{}", layout.name, column.name), set(context, column, used));
+        work.require(
+            &format!("the sequence of {}.{}", layout.name, column.name),
+            set(context, column, &column.sequence, used),
+        );
     }
 }
 
 /// `used` is the highest number that the source has assigned, which may have been deleted since.
-fn set(context: &Context<'_>, column: &Present, used: Option<i64>) -> String {
-    let (engine, sequence) = (context.engine, &column.sequence);
+fn set(context: &Context<'_>, column: &Present, sequence: &str, used: Option<i64>) -> String {
+    let engine = context.engine;
     let number = match Kind::of(&column.sql_type, engine) {
         Kind::Integer { .. } | Kind::Decimal(_) | Kind::Double => engine.quote(&column.name),
         // Such as 'INV-' || nextval(…).
@@ -41,16 +48,94 @@ fn set(context: &Context<'_>, column: &Present, used: Option<i64>) -> String {
     )
 }
 
-/// An application that calls `nextval` itself may store the number anywhere and in any form, so only the user can set these.
-pub(super) fn name_standalone(session: &mut dyn Session, work: &mut Work) -> Result<(), Fault> {
-    for row in session.query(STANDALONE)? {
-        let name = text(&row, 0);
-        let why = format!(
-            "no column uses it, so it is not set and may repeat numbers; before you start the application, run \
-             SELECT setval({}, N) with the last number that it has used",
-            session.engine().text(&name)
-        );
-        work.skip(&format!("the sequence {name}"), &why);
+/// The statement that makes `sequence` continue after `last`, unless it is further already.
+fn advance(engine: &Engine, sequence: &str, last: i64) -> String {
+    format!(
+        "SELECT setval(seqrelid, {last}) FROM {sequence} JOIN pg_sequence ON seqrelid = {}::regclass \
+         WHERE sign({last}::numeric - last_value) <> -sign(seqincrement)",
+        engine.text(sequence)
+    )
+}
+
+/// The sequences that the application calls itself. It may store their numbers anywhere and in any form, so each is set
+/// from the user's choice or from a counter of the source that has its name, and never from an estimate.
+pub(super) fn standalone(
+    session: &mut dyn Session,
+    schema: &Schema,
+    contexts: &[Context<'_>],
+    counters: &BTreeMap<String, i64>,
+    work: &mut Work,
+) -> Result<(), Fault> {
+    let (engine, found) = (session.engine().clone(), session.query(STANDALONE)?);
+    let chosen = |name: &str| -> Vec<&str> {
+        let own = schema.chosen_sequences.iter().filter(|(other, _)| other.eq_ignore_ascii_case(name));
+        own.map(|(_, choice)| choice.as_str()).collect()
+    };
+    for (name, _) in &schema.chosen_sequences {
+        if name != "*" && !found.iter().any(|row| text(row, 1).eq_ignore_ascii_case(name)) {
+            work.unset_sequences.push(format!("{name} (there is no such sequence, or a column uses it)"));
+        }
+    }
+    for row in &found {
+        let (sequence, name) = (text(row, 0), text(row, 1));
+        let (what, mut choices) = (format!("the sequence {name}"), chosen(&name));
+        if choices.is_empty() {
+            if let Some((origin, statement)) = by_name(&engine, contexts, counters, &sequence, &name) {
+                work.notes.push(format!("{what} continues after the numbers in {origin}"));
+                work.untranslated.retain(|part| !part.starts_with(&format!("the sequence of {origin}:")));
+                work.require(&what, statement);
+                continue;
+            }
+            choices = chosen("*");
+        }
+        // A repeated cutover has settled them, and tables that litepost created belong to no schema with sequences.
+        let mut loaded =
+            contexts.iter().map(|context| context.layout).filter(|layout| !layout.record.created).peekable();
+        if choices.is_empty() && loaded.peek().is_none() {
+            work.skip(&what, "no column uses it; if the application does, set it with --sequence");
+        } else if choices.is_empty() && loaded.all(|layout| !layout.is_frozen) {
+            work.unset_sequences.push(name.clone());
+        }
+        for choice in choices.into_iter().filter(|choice| *choice != "keep") {
+            let number = choice.parse().ok().map(|last| advance(&engine, &sequence, last));
+            let column = || contexts.iter().find_map(|context| after_column(context, choice, &sequence));
+            match number.or_else(column) {
+                Some(statement) => work.require(&what, statement),
+                None => work.unset_sequences.push(format!("{name} ({choice} is not a replicated column)")),
+            }
+        }
     }
     Ok(())
+}
+
+/// The source's table that counts for the sequence `name`, and the statement that sets it. Doctrine and SQLAlchemy let SQLite
+/// assign a key that they take from `TABLE_KEY_seq` in PostgreSQL. Hibernate keeps a table with the sequence's name.
+fn by_name<'a>(
+    engine: &Engine,
+    contexts: &[Context<'_>],
+    counters: &'a BTreeMap<String, i64>,
+    sequence: &str,
+    name: &str,
+) -> Option<(&'a str, String)> {
+    counters.iter().find_map(|(table, last)| {
+        let Some(context) = contexts.iter().find(|context| context.layout.source.name == *table) else {
+            return table.eq_ignore_ascii_case(name).then(|| (table.as_str(), advance(engine, sequence, *last)));
+        };
+        let key = *context.layout.key_names().first()?;
+        let column =
+            context.layout.existing.as_ref()?.column(engine, key).filter(|column| column.sequence.is_empty())?;
+        let is_named = name.eq_ignore_ascii_case(&format!("{}_{key}_seq", context.layout.name));
+        is_named.then(|| (table.as_str(), set(context, column, sequence, Some(*last))))
+    })
+}
+
+/// The statement that makes `sequence` continue after the values of `path`, if that is `TABLE.COLUMN` for this table.
+fn after_column(context: &Context<'_>, path: &str, sequence: &str) -> Option<String> {
+    let (layout, source) = (context.layout, &context.layout.source);
+    let at = source
+        .columns
+        .iter()
+        .position(|column| path.eq_ignore_ascii_case(&format!("{}.{}", source.name, column.name)))?;
+    let column = layout.existing.as_ref()?.column(context.engine, &layout.fields[at].name)?;
+    Some(set(context, column, sequence, context.sequence.filter(|_| source.key == [at])))
 }

@@ -27,9 +27,7 @@ pub(in crate::destination) struct Sqlite {
 impl Sqlite {
     pub(in crate::destination) fn open(path: &Path, source: &Path) -> Result<Self, Error> {
         let is_target = |suffix: &&str| {
-            let mut name = source.as_os_str().to_owned();
-            name.push(suffix);
-            let other = PathBuf::from(name);
+            let other = litepost::location::beside(source, suffix);
             matches!((file_id(path), file_id(&other)), (Ok(one), Ok(other)) if one == other)
                 || std::path::absolute(&other).is_ok_and(|other| other == path)
         };

@@ -10,11 +10,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     foreign_keys_and_triggers_rest_until_each_commit,
     rows_without_a_parent_leave_the_key_not_valid,
     every_sequence_continues_after_the_rows,
+    a_sequence_that_no_column_uses_needs_evidence_or_a_choice,
     values_take_the_types_of_the_application,
     keys_take_the_types_of_the_application,
     rounding_agrees_with_the_server,
     seed_rows_are_replaced_and_the_migration_history_is_kept,
     the_scan_finds_every_problem,
+    the_scan_evaluates_checks_and_partial_indexes,
     tables_that_divert_writes_are_refused,
     nothing_is_reported_as_exact_that_the_target_changes,
     a_value_of_an_unknown_type_must_come_back_unchanged,
@@ -106,7 +108,7 @@ fn rows_without_a_parent_leave_the_key_not_valid(server: &Server) {
 fn every_sequence_continues_after_the_rows(server: &Server) {
     let app = app(
         server,
-        "CREATE SEQUENCE shared; CREATE SEQUENCE down INCREMENT -1; CREATE SEQUENCE codes; CREATE SEQUENCE alone;
+        "CREATE SEQUENCE shared; CREATE SEQUENCE down INCREMENT -1; CREATE SEQUENCE codes;
          CREATE SEQUENCE typed; CREATE DOMAIN ident AS int DEFAULT nextval('typed'); CREATE TABLE d (id ident PRIMARY KEY);
          CREATE TABLE a (id int PRIMARY KEY DEFAULT nextval('shared'), n serial, late int GENERATED ALWAYS AS IDENTITY (START 500),
            below int DEFAULT nextval('down'), code text DEFAULT 'A-' || nextval('codes'), at bigint);
@@ -120,13 +122,48 @@ fn every_sequence_continues_after_the_rows(server: &Server) {
     );
     app.sync("");
     let done = app.replication().cutover(false).unwrap();
-    assert!(matches!(&done.untranslated[..], [only] if only.contains("setval('alone', N)")), "{done:?}");
+    assert!(done.untranslated.is_empty(), "{done:?}");
     assert_eq!(server.sql("INSERT INTO a DEFAULT VALUES RETURNING *"), "21|2|500|-71|A-42|");
     assert_eq!(server.sql("INSERT INTO d DEFAULT VALUES RETURNING id"), "7");
-    let next = "SELECT nextval('shared'), nextval('c_id_seq'), nextval('empty_id_seq'), nextval('alone')";
-    assert_eq!(server.sql(next), "22|31|1|1");
+    let next = "SELECT nextval('shared'), nextval('c_id_seq'), nextval('empty_id_seq')";
+    assert_eq!(server.sql(next), "22|31|1");
     assert_eq!(app.replication().cutover(false).unwrap().untranslated, done.untranslated);
-    assert_eq!(server.sql(next), "23|32|2|2");
+    assert_eq!(server.sql(next), "23|32|2");
+}
+
+fn a_sequence_that_no_column_uses_needs_evidence_or_a_choice(server: &Server) {
+    const NAMES: [&str; 7] = ["t_id_seq", "counter", "t_n_seq", "\"Two\"", "rest", "kept", "down"];
+    let create = NAMES.map(|name| format!("CREATE SEQUENCE {name};")).concat().replace("down", "down INCREMENT -1");
+    let mut app = app(
+        server,
+        &format!("{create} CREATE TABLE t (id int PRIMARY KEY, n int, code text)"),
+        "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, n INT, code TEXT);
+         INSERT INTO t VALUES (3, 40, 'A-70'), (8, 0, ''); DELETE FROM t WHERE id = 8;
+         CREATE TABLE counter (next_val INT); INSERT INTO counter VALUES (51)",
+    );
+    app.options.exclude.insert("counter".into());
+    app.sync("");
+    let cutover = |choices: &str| {
+        let pairs = choices.split(' ').filter_map(|choice| choice.split_once('='));
+        app.replication()
+            .with_sequences(pairs.map(|(name, after)| (name.into(), after.into())).collect())
+            .cutover(false)
+    };
+    for (choices, ending) in [
+        ("", ": Two, down, kept, rest, t_n_seq"),
+        ("*=keep rset=5", ": rset (there is no such sequence, or a column uses it)"),
+        ("*=keep rest=t.m", ": rest (t.m is not a replicated column)"),
+    ] {
+        let refusal = cutover(choices).unwrap_err().to_string();
+        assert!(refusal.ends_with(ending), "{refusal}");
+    }
+    app.sync("UPDATE t SET n = 41");
+    let done = cutover("t_n_seq=t.n two=t.code two=t.n *=1000 kept=keep down=-9").unwrap();
+    assert!(!done.untranslated.concat().contains("sequence"), "{done:?}");
+    let next = format!("SELECT {}", NAMES.map(|name| format!("nextval('{name}')")).join(", "));
+    assert_eq!(server.sql(&next), "9|52|42|71|1001|1|-10");
+    cutover("rest=5").unwrap();
+    assert_eq!(server.sql(&next), "10|53|43|72|1002|2|-11");
 }
 
 fn values_take_the_types_of_the_application(server: &Server) {
@@ -305,6 +342,27 @@ fn the_scan_finds_every_problem(server: &Server) {
             "parent 1 key 5999: '1' false"
         ]
     );
+}
+
+fn the_scan_evaluates_checks_and_partial_indexes(server: &Server) {
+    let app = app(
+        server,
+        "CREATE DOMAIN small AS int CHECK (VALUE < 10);
+         CREATE TABLE t (id int PRIMARY KEY, n int CHECK (n >= 0), s small, mail text, live boolean, d int CHECK (6 / d > 0),
+           extra int, at timestamp DEFAULT now(), CHECK (extra IS NOT NULL OR n <> 5), CHECK (n < 99 OR at IS NULL));
+         CREATE UNIQUE INDEX live_mail ON t (mail) WHERE live; CREATE UNIQUE INDEX any_case ON t (lower(mail), n)",
+        "CREATE TABLE t (id INTEGER PRIMARY KEY, n INT, s INT, mail TEXT, live BOOLEAN, d INT);
+         INSERT INTO t VALUES (1, 1, 1, 'a', 1, 1), (2, 2, NULL, 'a', 0, 1), (3, NULL, 1, 'A', 0, 1), (4, NULL, 1, 'a', 0, 1),
+           (5, 1, 1, NULL, 1, 1), (6, 1, 1, NULL, 1, 1)",
+    );
+    assert_eq!(problems(&app.replication()), ["n 0 false"]);
+    let rows = "(7, -1, 1, 'b', 1, 1), (8, -2, 10, 'b', 1, 1), (9, 1, 1, 'A', 0, 0), (10, 5, 1, 'c', 0, 1)";
+    app.db.execute_batch(&format!("INSERT INTO t VALUES {rows}")).unwrap();
+    let mut found = problems(&app.replication());
+    found.sort();
+    let expected = ["d 1 true", "mail, live 2 true", "n 0 false", "n 1 true", "n 2 true", "n, mail 2 true", "s 1 true"];
+    assert_eq!(found, expected);
+    app.sync("DELETE FROM t WHERE id > 6");
 }
 
 fn tables_that_divert_writes_are_refused(server: &Server) {
