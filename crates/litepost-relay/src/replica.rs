@@ -8,7 +8,7 @@ use litepost::StoreError;
 use litepost::connection::{self, Access};
 use litepost::schema::{self, SchemaState};
 use litepost_replicate::destination::Address;
-pub use litepost_replicate::{Error, Options, Progress, Replication};
+pub use litepost_replicate::{Error, Options, Progress, Replication, is_fenced};
 
 use crate::relay::SourceConfig;
 

@@ -123,7 +123,7 @@ pub async fn measure(shown: &Shown) {
     let (mut totals, mut dead) = (BTreeMap::<String, Total>::new(), BTreeMap::new());
     for (index, file) in state::look_indexed(shown).await {
         set_file(&file);
-        file.replicas.iter().for_each(set_replica);
+        file.replicas.iter().map(|replica| &replica.progress).for_each(set_replica);
         let readers = pinned.iter().filter(|path| path.display().to_string() == file.database).count();
         gauge!("litepost_pinned_readers", "database" => file.database.clone()).set(count(readers));
         for found in file.destinations() {

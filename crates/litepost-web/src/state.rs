@@ -62,6 +62,16 @@ pub struct Admin {
     pub recorder: Recorder,
 }
 
+/// One replica of a file.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Replica {
+    #[serde(flatten)]
+    pub(crate) progress: Progress,
+    /// Whether a cutover has ended it; absent otherwise.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) cut_over: bool,
+}
+
 /// The status of one file, or why there is none.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Looked {
@@ -75,7 +85,7 @@ pub(crate) struct Looked {
     pub(crate) set_aside: Option<Summary>,
     /// The progress of this relay's replicas; absent when there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) replicas: Vec<Progress>,
+    pub(crate) replicas: Vec<Replica>,
     /// Bytes of the -wal file.
     pub(crate) wal_bytes: u64,
     /// Bytes of the database file.
@@ -216,13 +226,14 @@ fn file_sizes(path: &Path) -> (u64, u64, Option<u64>) {
 }
 
 /// A file that cannot be read is reported with its status.
-fn replicas(source: &Source) -> Vec<Progress> {
+fn replicas(source: &Source) -> Vec<Replica> {
     if !source.routing.iter().any(|routing| routing.topics.is_internal()) {
         return Vec::new();
     }
     let mut found = replica::progress(&source.path).unwrap_or_default();
     found.retain(|replica| source.destinations.iter().any(|ours| **ours == replica.destination));
-    found
+    let is_cut_over = |name: &str| replica::is_fenced(&source.path, name).unwrap_or(false);
+    found.into_iter().map(|progress| Replica { cut_over: is_cut_over(&progress.destination), progress }).collect()
 }
 
 /// The wall clock.

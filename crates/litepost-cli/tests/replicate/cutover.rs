@@ -1,6 +1,6 @@
 //! What a cutover refuses, and what the commands say after one.
 
-use crate::site::{SHOP, execute, has, json, query, site};
+use crate::site::{Running, SHOP, execute, has, json, query, site};
 use crate::support::Place;
 
 const CAPTURE: &str = "[app.shop]\ndatabase = 'app.db'\nchanges = ['orders', 'later']\nchanges_format = 'debezium'\n\
@@ -75,6 +75,33 @@ fn status_does_not_ask_to_restart_a_replica_that_was_cut_over() {
         assert!(!output.contains("start it again") && !output.contains("following"), "{output}");
     }
     assert_eq!(json(&place.good(&["status", "--database", "app.db", "--json"]))["destinations"][0]["cut_over"], true);
+}
+
+#[test]
+fn a_declared_replica_is_shown_as_cut_over_and_can_be_overwritten() {
+    let place = site(SHOP);
+    let config =
+        "[app.shop]\ndatabase = 'app.db'\n[app.shop.replica.copy]\ntype = 'sqlite'\nconnection.path = 'copy.db'\n";
+    place.write("litepost.toml", config);
+    let command = |flags: &[&'static str]| [&["replicate", "--config", "litepost.toml"], flags].concat();
+    for flag in ["--exclude=users.password", "--tables=users", "--type=users.id=text", "--round", "--drop-removed"] {
+        has(&place.litepost(&command(&["--until-idle", flag])).stderr, &["cannot be used with"]);
+    }
+    place.good(&command(&["--until-idle"]));
+    place.good(&command(&["--cutover"]));
+    let mut running = place.command(&command(&["--admin", "127.0.0.1:0"]));
+    running.env("LOG_LEVEL", "info");
+    let mut running = Running::of(running);
+    let page = running.get("/");
+    assert!(page.contains(">cut over<") && !page.contains(">following<"), "{page}");
+    drop(running);
+
+    execute(&place, "copy.db", "UPDATE orders SET total = 0");
+    has(&place.bad(1, &command(&["--repair"])), &["the application owns"]);
+    has(&place.bad(1, &command(&["--until-idle", "--overwrite"])), &["only with --repair or --cutover"]);
+    place.good(&command(&["--repair", "--overwrite"]));
+    place.good(&command(&["--cutover"]));
+    assert_eq!(query(&place, "copy.db", "SELECT sum(total) FROM orders"), "5119");
 }
 
 #[test]

@@ -56,7 +56,7 @@ async fn destination(
             @for pause in status.pauses.iter().filter(|pause| pause.destination == name) { (paused(&this, pause)) }
             (totals(file, found))
         }
-        (replicas::section(looked.replicas.iter().filter(|found| found.destination == name).map(|found| (file, found))))
+        (replicas::section(looked.replicas.iter().filter(|found| found.progress.destination == name).map(|found| (file, found))))
         div id="blocked" data-live {
             @if !blocked.rows.is_empty() { h2 { "Oldest blocked keys" } (blocked_table(&query, &blocked.rows)) }
         }

@@ -1,10 +1,10 @@
 //! The table of replicas: how far the copy is, and how far each lags.
 
-use litepost_relay::replica::Progress;
 use maud::{Markup, html};
 
 use super::age;
 use super::parts::{Table, badge, destination_link, number};
+use crate::state::Replica;
 
 const REPLICAS: Table<6> = Table(
     "Replicas",
@@ -19,7 +19,7 @@ const REPLICAS: Table<6> = Table(
 );
 
 /// A section for these replicas, each with the index of its outbox file; empty if there are none.
-pub(super) fn section<'a>(replicas: impl Iterator<Item = (usize, &'a Progress)>) -> Markup {
+pub(super) fn section<'a>(replicas: impl Iterator<Item = (usize, &'a Replica)>) -> Markup {
     let rows: Vec<Markup> = replicas.map(|(file, replica)| row(file, replica)).collect();
     html! {
         div id="replicas" data-live {
@@ -28,12 +28,17 @@ pub(super) fn section<'a>(replicas: impl Iterator<Item = (usize, &'a Progress)>)
     }
 }
 
-fn row(file: usize, replica: &Progress) -> Markup {
+fn row(file: usize, Replica { progress: replica, cut_over }: &Replica) -> Markup {
+    let phase = match (cut_over, replica.copying) {
+        (true, _) => "cut over",
+        (false, true) => "copying",
+        (false, false) => "following",
+    };
     let count = |value: u64| number(i64::try_from(value).unwrap_or(i64::MAX));
     let of = |done: u64, total: u64| html! { @if replica.copying { (count(done)) " of " } (count(total)) };
     let cells = [
         html! { a href=(destination_link(file, &replica.destination)) { (replica.destination) } },
-        badge("", if replica.copying { "copying" } else { "following" }),
+        badge("", phase),
         of(replica.tables_copied as u64, replica.tables as u64),
         of(replica.rows_copied, replica.rows_total),
         html! { (count(replica.pending_changes)) },
