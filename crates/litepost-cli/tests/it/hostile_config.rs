@@ -37,6 +37,14 @@ fn a_byte_order_mark_and_line_ends_of_windows_are_no_mistake() {
 }
 
 #[test]
+fn invisible_causes_of_an_error_are_named() {
+    let stderr = refused(GOOD.replace("database = ", "database =\u{a0}"));
+    assert!(stderr.contains("the invisible character U+00A0"), "{stderr}");
+    let stderr = refused(format!("\u{feff}{GOOD}").encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>());
+    assert!(stderr.contains("save the file as UTF-8"), "{stderr}");
+}
+
+#[test]
 fn a_dotenv_with_a_mark_and_line_ends_of_windows_is_read() {
     let place = Place::new();
     place.write("litepost.toml", GOOD.replace("shop.db", "${DB}"));

@@ -147,7 +147,7 @@ fn read_file(path: &Path, variables: &Variables) -> Result<String, ConfigError> 
     String::from_utf8(bytes).map_err(|error| {
         let valid = error.utf8_error().valid_up_to();
         let line = error.as_bytes()[..valid].split(|byte| *byte == b'\n').count();
-        fault(std::io::Error::other(format!("line {line} is not valid UTF-8")))
+        fault(std::io::Error::new(std::io::ErrorKind::InvalidData, format!("line {line} is not valid UTF-8")))
     })
 }
 

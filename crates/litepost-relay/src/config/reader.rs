@@ -115,7 +115,13 @@ pub(crate) fn parse(text: &str, resolver: &mut Resolver<'_>, problems: &mut Vec<
             continue;
         }
         last_line = line;
-        problems.push(Problem::error("", message).at(span).label("not valid TOML"));
+        let is_odd_space = |c: &char| !c.is_ascii() && (c.is_whitespace() || *c == '\u{200b}');
+        let space = line.and_then(|line| text.lines().nth(line)?.chars().find(is_odd_space));
+        let problem = Problem::error("", message).at(span).label("not valid TOML");
+        problems.push(match space.map(u32::from) {
+            Some(code) => problem.hint(format!("the line has the invisible character U+{code:04X}; use a plain space")),
+            None => problem,
+        });
     }
     let mut convert = Convert { resolver, problems };
     let entries = convert.table(table.get_ref(), "", false);

@@ -79,6 +79,10 @@ fn text(bytes: Vec<u8>) -> Result<String, &'static str> {
         return Err("is larger than 1 MiB");
     }
     let mut text = String::from_utf8(bytes).map_err(|_| "is not valid UTF-8")?;
+    // Some Windows editors start a file with a byte order mark.
+    if text.starts_with('\u{feff}') {
+        text.remove(0);
+    }
     if text.ends_with('\n') {
         text.pop();
         if text.ends_with('\r') {
@@ -102,10 +106,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_loses_one_line_break_and_nothing_else() {
+    fn a_file_loses_only_a_byte_order_mark_and_one_line_break() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("token");
-        for (content, want) in [("s3cret\n", "s3cret"), ("s3cret\r\n", "s3cret"), ("a\n\n", "a\n"), (" a ", " a ")] {
+        for (content, want) in
+            [("s3cret\n", "s3cret"), ("\u{feff}s3cret\r\n", "s3cret"), ("a\n\n", "a\n"), (" a ", " a ")]
+        {
             std::fs::write(&path, content).unwrap();
             assert_eq!(from_file(&path).unwrap(), want);
         }
