@@ -68,7 +68,7 @@ pub struct SourceError {
 }
 
 impl SourceError {
-    #[cfg(feature = "nats")]
+    #[cfg(any(feature = "nats", feature = "amqp"))]
     pub(super) fn permanent(self) -> Self {
         Self { is_permanent: true, ..self }
     }

@@ -1,8 +1,8 @@
 //! RabbitMQ: a queue, consumed with explicit acknowledgements.
 //!
-//! Called by the loop. Invariant: nothing is consumed with `no_ack`. A dead letter is rejected without requeue, which
-//! drops it unless the queue has a dead-letter exchange. AMQP does not show that setting, so a copy is stored first.
-//! Without a copy, the message stays unacknowledged.
+//! RabbitMQ drops a rejected message, and a quorum queue one that was delivered too often, unless the queue has a dead-letter
+//! exchange. AMQP does not show that setting. Invariants: a message that was not handled leaves its queue only after a copy is
+//! confirmed; nothing is received without the permission to store copies; a retry is not a delivery.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use std::time::Duration;
 use futures_util::{FutureExt as _, StreamExt as _};
 use lapin::message::Delivery;
 use lapin::options::{
-    BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicNackOptions, BasicPublishOptions, BasicQosOptions,
-    BasicRejectOptions, ConfirmSelectOptions, QueueDeclareOptions,
+    BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicPublishOptions, BasicQosOptions, BasicRejectOptions,
+    ConfirmSelectOptions, QueueDeclareOptions,
 };
 use lapin::types::{AMQPValue, FieldTable, ShortString};
-use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties};
+use lapin::{BasicProperties, Channel, Confirmation, Connection, ConnectionProperties, ErrorKind};
 use tokio::time::{sleep, timeout};
 
 use super::failure::SourceError;
@@ -30,6 +30,19 @@ const ANSWER_MAX: Duration = Duration::from_secs(10);
 /// lost; a subscription that is never told of it would wait for ever.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 const CLOSING: &str = "closing the connection to RabbitMQ";
+const COPYING: &str = "copying a message in RabbitMQ";
+
+/// A message that its queue has delivered this often is published again. RabbitMQ 4 drops it after 20 deliveries by default.
+const DELIVERIES_MAX: u32 = 16;
+/// Slows down a dead letter that circles in its own queue.
+const CIRCLE_PAUSE: Duration = Duration::from_secs(1);
+
+/// The deliveries before this one; only quorum queues count them.
+const QUEUE_COUNT: &str = "x-delivery-count";
+/// What a copy keeps of its original.
+const EARLIER_COUNT: &str = "litepost-delivery-count";
+const ROUTING_KEY: &str = "litepost-routing-key";
+const REASON: &str = "litepost-dead-letter-reason";
 
 /// A queue as a source, over a connection of its own that is made anew when it is lost.
 pub struct RabbitMq {
@@ -56,9 +69,17 @@ struct Session {
     consumer: lapin::Consumer,
     /// Replaces `consumer`, which was cancelled, after its prefetched messages.
     successor: Option<lapin::Consumer>,
+    /// A failed message, which stays unacknowledged for its next attempt.
+    failed: Option<Delivery>,
+    /// How often the last message was retried.
+    retries: u32,
 }
 
 impl Session {
+    fn is_connected(&self) -> bool {
+        self.connection.status().connected() && self.channel.status().connected()
+    }
+
     /// Subscribes again on the same channel, so that the unacknowledged messages no longer count against the prefetch.
     async fn resubscribe(&mut self, queue: &str) -> lapin::Result<bool> {
         if self.successor.is_none() {
@@ -78,7 +99,8 @@ async fn subscribe(channel: &Channel, queue: &str) -> lapin::Result<lapin::Consu
 
 impl RabbitMq {
     /// Consumes a queue that exists: `amqp://user:password@host:5672/vhost`. A dead letter is copied to the durable queue
-    /// `QUEUE.litepost-dead`, and then rejected. If it cannot be copied, it stays unacknowledged and later messages continue.
+    /// `QUEUE.litepost-dead`, and then rejected. If that queue refuses it, it moves to the end of its own queue. The user must be
+    /// allowed to write to the default exchange, or [`super::Consumer::run`] returns an error.
     ///
     /// A quorum queue counts deliveries in its header `x-delivery-count`, across consumers; for another one the loop
     /// counts failures for as long as it runs, or in the database: [`super::Attempts`].
@@ -93,53 +115,87 @@ impl RabbitMq {
         self
     }
 
-    /// How many messages may be unacknowledged, 1 unless set. With more, later messages overtake a failed one, and each restart
-    /// counts against a quorum queue's delivery limit for all of them.
+    /// How many messages may be unacknowledged, 1 unless set. A quorum queue counts each restart as a delivery of all of them.
     #[must_use]
     pub fn prefetch(mut self, messages: u16) -> Self {
         self.prefetch = messages.max(1);
         self
     }
 
-    async fn connect(&self) -> Result<Session, lapin::Error> {
-        let connection = Connection::connect(&self.url, ConnectionProperties::default()).await?;
-        let channel = connection.create_channel().await?;
-        channel.basic_qos(self.prefetch, BasicQosOptions::default()).await?;
-        let consumer = subscribe(&channel, &self.queue).await?;
-        Ok(Session { connection, channel, consumer, successor: None })
+    async fn connect(&self) -> Result<Session, SourceError> {
+        let doing = "consuming from RabbitMQ";
+        let failed = |error| SourceError::new(doing, error);
+        let connection = Connection::connect(&self.url, ConnectionProperties::default()).await.map_err(failed)?;
+        if !self.has_dead_letter_exchange {
+            // No queue has an empty name, so this only tests the permission.
+            match publish(&connection, "", &[], BasicProperties::default()).await {
+                Err(error) if matches!(error.kind(), ErrorKind::ProtocolError(e) if e.get_id() == 403) => {
+                    let problem = format!(
+                        "{error}; let the user write to the default exchange, or call with_dead_letter_exchange if the queue has one"
+                    );
+                    return Err(SourceError::new("dead letters cannot be stored in RabbitMQ", problem).permanent());
+                }
+                tested => _ = tested.map_err(failed)?,
+            }
+        }
+        let channel = connection.create_channel().await.map_err(failed)?;
+        channel.basic_qos(self.prefetch, BasicQosOptions::default()).await.map_err(failed)?;
+        let consumer = subscribe(&channel, &self.queue).await.map_err(failed)?;
+        Ok(Session { connection, channel, consumer, successor: None, failed: None, retries: 0 })
     }
 
-    /// Stores a copy of a dead letter. It takes a channel of its own, because a refusal closes the channel.
-    async fn copy(&self, delivery: &Delivery, message: &Message, reason: &str) -> Result<(), SourceError> {
-        let doing = "copying a dead letter in RabbitMQ";
-        let session = self.session.as_ref().ok_or_else(|| SourceError::new(doing, "the connection is closed"))?;
-        let queue = ShortString::try_new(format!("{}.litepost-dead", self.queue));
-        let queue = queue.map_err(|e| SourceError::new(doing, e))?;
-        let copying = async {
-            let channel = session.connection.create_channel().await?;
-            channel.confirm_select(ConfirmSelectOptions::default()).await?;
-            let publish = || async {
-                let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
-                let properties = of_dead_letter(&delivery.properties, reason);
-                channel
-                    .basic_publish(ShortString::default(), queue.clone(), options, &message.payload, properties)
-                    .await?
-                    .await
-            };
-            let mut confirmation = publish().await?;
-            // Only a missing queue is declared, because the user may lack that permission.
-            if matches!(confirmation, Confirmation::Ack(Some(_))) {
-                let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
-                channel.queue_declare(queue.clone(), durable, FieldTable::default()).await?;
-                confirmation = publish().await?;
-            }
-            channel.close(200, "dead letter copied".into()).await?;
-            Ok::<_, lapin::Error>(confirmation)
+    async fn receive(&mut self) -> Result<Delivery, SourceError> {
+        let session = if let Some(session) = &mut self.session {
+            session
+        } else {
+            let connected = timeout(CONNECT_MAX, self.connect()).await;
+            self.session.insert(connected.map_err(|e| SourceError::new("consuming from RabbitMQ", e))??)
         };
-        match timeout(ANSWER_MAX, copying).await.map_err(|late| SourceError::new(doing, late))? {
+        session.retries = 0;
+        let next = loop {
+            match timeout(LOOK_EVERY, session.consumer.next()).await {
+                Ok(None) => match session.successor.take() {
+                    Some(successor) => session.consumer = successor,
+                    None => break None,
+                },
+                Ok(next) => break next,
+                Err(_) if session.is_connected() => {}
+                Err(_) => break None,
+            }
+        };
+        let doing = "receiving from RabbitMQ";
+        let error = match next {
+            Some(Ok(delivery)) => return Ok(delivery),
+            Some(Err(error)) => SourceError::new(doing, error),
+            None => SourceError::new(doing, "the subscription has ended"),
+        };
+        self.session = None;
+        Err(error)
+    }
+
+    /// Stores a copy: in the dead letters' queue if there is a `reason`, otherwise at the end of the message's own queue.
+    async fn copy(&self, delivery: &Delivery, message: &Message, reason: Option<&str>) -> Result<(), SourceError> {
+        let session = self.session.as_ref().ok_or_else(|| SourceError::new(COPYING, "the connection is closed"))?;
+        let queue = format!("{}{}", self.queue, reason.map_or("", |_| ".litepost-dead"));
+        let queue = ShortString::try_new(queue).map_err(|e| SourceError::new(COPYING, e))?;
+        let properties = of_copy(&delivery.properties, message, reason);
+        let copying = async {
+            let send = || publish(&session.connection, queue.as_str(), &message.payload, properties.clone());
+            let confirmation = send().await?;
+            // Only a missing queue is declared, because the user may lack that permission.
+            if reason.is_none() || !matches!(confirmation, Confirmation::Ack(Some(_))) {
+                return Ok(confirmation);
+            }
+            let channel = session.connection.create_channel().await?;
+            let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+            channel.queue_declare(queue.clone(), durable, FieldTable::default()).await?;
+            channel.close(200, "declared".into()).await?;
+            send().await
+        };
+        match timeout(ANSWER_MAX, copying).await.map_err(|late| SourceError::new(COPYING, late))? {
             Ok(Confirmation::Ack(None)) => Ok(()),
-            Ok(_) => Err(SourceError::new(doing, "the broker did not store it")),
-            Err(error) => Err(SourceError::new(doing, error)),
+            Ok(_) => Err(SourceError::new(COPYING, "the broker did not store it")),
+            Err(error) => Err(SourceError::new(COPYING, error)),
         }
     }
 
@@ -171,14 +227,34 @@ impl RabbitMq {
     }
 }
 
-/// The properties of a dead letter's copy. It is persistent, does not expire, and goes to no other queue.
-fn of_dead_letter(original: &BasicProperties, reason: &str) -> BasicProperties {
+/// Publishes to a queue and waits for the broker's answer. It takes a channel of its own, because a refusal closes the channel.
+async fn publish(
+    connection: &Connection,
+    queue: &str,
+    payload: &[u8],
+    properties: BasicProperties,
+) -> lapin::Result<Confirmation> {
+    let channel = connection.create_channel().await?;
+    channel.confirm_select(ConfirmSelectOptions::default()).await?;
+    let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
+    let confirmation =
+        channel.basic_publish(ShortString::default(), queue.into(), options, payload, properties).await?.await?;
+    channel.close(200, "published".into()).await?;
+    Ok(confirmation)
+}
+
+/// The properties of a copy. It is persistent, does not expire, and goes to no other queue.
+fn of_copy(original: &BasicProperties, message: &Message, reason: Option<&str>) -> BasicProperties {
     type Setter = fn(BasicProperties, ShortString) -> BasicProperties;
     let headers = original.headers().iter().flat_map(FieldTable::inner);
-    let headers = headers.filter(|(name, _)| !["CC", "BCC"].contains(&name.as_str()));
+    let headers = headers.filter(|(name, _)| !["CC", "BCC", QUEUE_COUNT].contains(&name.as_str()));
     let mut kept =
         FieldTable::from(headers.map(|(name, value)| (name.clone(), value.clone())).collect::<BTreeMap<_, _>>());
-    kept.insert("litepost-dead-letter-reason".into(), AMQPValue::LongString(reason.into()));
+    kept.insert(ROUTING_KEY.into(), AMQPValue::LongString(message.channel.as_str().into()));
+    match reason {
+        Some(reason) => kept.insert(REASON.into(), AMQPValue::LongString(reason.into())),
+        None => kept.insert(EARLIER_COUNT.into(), AMQPValue::LongLongInt(message.attempt.saturating_sub(1).into())),
+    };
     let mut copy = BasicProperties::default().with_delivery_mode(2).with_headers(kept);
     let texts: [(_, Setter); 7] = [
         (original.message_id(), BasicProperties::with_message_id),
@@ -212,19 +288,28 @@ fn bytes(value: &AMQPValue) -> Option<Vec<u8>> {
     })
 }
 
-fn message(delivery: &mut Delivery) -> Message {
+fn count(message: &Message, header: &str) -> Option<u32> {
+    message.header(header)?.parse().ok()
+}
+
+fn message(delivery: &Delivery, retries: u32) -> Message {
     let headers = delivery.properties.headers().as_ref();
     let headers = headers.into_iter().flat_map(|table| table.inner().iter());
     let headers: Vec<(String, Vec<u8>)> =
         headers.filter_map(|(name, value)| Some((name.to_string(), bytes(value)?))).collect();
     let property = delivery.properties.message_id().as_ref().map(ToString::to_string);
-    let payload = std::mem::take(&mut delivery.data).into();
+    let payload = delivery.data.clone().into();
     let channel = delivery.routing_key.to_string();
     let mut message = Message { channel, payload, headers, attempt: 1, ..Message::default() }.identified();
     message.id = message.id.or(property);
-    // Redeliveries before this one; only quorum queues know.
-    let before = message.header("x-delivery-count").and_then(|count| count.parse::<u32>().ok());
-    message.attempt = before.unwrap_or_default().saturating_add(1);
+    if let Some(key) = message.header(ROUTING_KEY).filter(|_| delivery.exchange.as_str().is_empty()) {
+        message.channel = key.to_owned();
+    }
+    let before = count(&message, QUEUE_COUNT);
+    message.attempt = [before, count(&message, EARLIER_COUNT)]
+        .into_iter()
+        .flatten()
+        .fold(retries.saturating_add(1), u32::saturating_add);
     message.suspect = delivery.redelivered && before.is_none();
     message
 }
@@ -233,35 +318,21 @@ impl Source for RabbitMq {
     type Token = Delivery;
 
     async fn next(&mut self) -> Result<(Message, Delivery), SourceError> {
-        let session = if let Some(session) = &mut self.session {
-            session
-        } else {
-            let doing = "consuming from RabbitMQ";
-            let connected = timeout(CONNECT_MAX, self.connect()).await.map_err(|e| SourceError::new(doing, e))?;
-            let session = connected.map_err(|e| SourceError::new(doing, e))?;
-            self.session.insert(session)
-        };
-        let next = loop {
-            match timeout(LOOK_EVERY, session.consumer.next()).await {
-                Ok(None) => match session.successor.take() {
-                    Some(successor) => session.consumer = successor,
-                    None => break None,
-                },
-                Ok(next) => break next,
-                Err(_) if session.connection.status().connected() && session.channel.status().connected() => {}
-                Err(_) => break None,
+        // The broker has requeued the messages of a closed channel.
+        if let Some(session) = &mut self.session
+            && let Some(delivery) = session.failed.take().filter(|_| session.is_connected())
+        {
+            session.retries = session.retries.saturating_add(1);
+            return Ok((message(&delivery, session.retries), delivery));
+        }
+        loop {
+            let delivery = self.receive().await?;
+            let message = message(&delivery, 0);
+            let is_at_risk = !self.has_dead_letter_exchange && count(&message, QUEUE_COUNT) >= Some(DELIVERIES_MAX);
+            if !is_at_risk || self.copy(&delivery, &message, None).await.is_err() {
+                return Ok((message, delivery));
             }
-        };
-        match next {
-            Some(Ok(mut delivery)) => Ok((message(&mut delivery), delivery)),
-            Some(Err(error)) => {
-                self.session = None;
-                Err(SourceError::new("receiving from RabbitMQ", error))
-            }
-            None => {
-                self.session = None;
-                Err(SourceError::new("receiving from RabbitMQ", "the subscription has ended"))
-            }
+            self.ack(delivery).await?;
         }
     }
 
@@ -270,23 +341,30 @@ impl Source for RabbitMq {
     }
 
     async fn nack(&mut self, token: Delivery, delay: Duration) -> Result<(), SourceError> {
-        // RabbitMQ has no delay of its own: the message waits here, unacknowledged, and holds up those behind it.
+        // Requeueing would use up a quorum queue's delivery limit.
+        if let Some(session) = &mut self.session {
+            session.failed = Some(token);
+        }
         sleep(delay).await;
-        let options = BasicNackOptions { requeue: true, ..BasicNackOptions::default() };
-        self.told("requeueing a message in RabbitMQ", token.nack(options)).await
+        Ok(())
     }
 
     async fn dead_letter(&mut self, token: Delivery, message: &Message, reason: &str) -> Result<(), SourceError> {
         if !self.has_dead_letter_exchange
-            && let Err(error) = self.copy(&token, message, reason).await
+            && let Err(error) = self.copy(&token, message, Some(reason)).await
         {
             tracing::error!(
                 queue = self.queue,
                 %error,
-                "the dead letter stays unacknowledged; let the user write to QUEUE.litepost-dead through the default exchange, \
-                 or call with_dead_letter_exchange if the queue has one"
+                "the dead letter stays in its queue; create QUEUE.litepost-dead or make room in it, or call \
+                 with_dead_letter_exchange if the queue has one"
             );
-            self.hold().await?;
+            if self.copy(&token, message, None).await.is_ok() {
+                self.ack(token).await?;
+                sleep(CIRCLE_PAUSE).await;
+            } else {
+                self.hold().await?;
+            }
             return Err(error);
         }
         self.told("rejecting a message in RabbitMQ", token.reject(BasicRejectOptions { requeue: false })).await

@@ -1,12 +1,16 @@
 //! RabbitMQ.
 
 use std::sync::OnceLock;
+use std::time::Duration;
 
-use lapin::options::{BasicGetOptions, BasicPublishOptions, ConfirmSelectOptions, QueueDeclareOptions};
+use lapin::options::{
+    BasicGetOptions, BasicPublishOptions, ConfirmSelectOptions, QueueBindOptions, QueueDeclareOptions,
+};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{BasicProperties, Channel, Connection, ConnectionProperties};
-use litepost_inbox::consume::{HandlerError, Message, RabbitMq};
+use litepost_inbox::consume::{ConsumeError, HandlerError, Message, RabbitMq, Source as _};
 use litepost_testkit::servers::RabbitMq as Server;
+use tokio::time::timeout;
 use tokio_postgres::Transaction;
 
 use super::{Broker, effects, random, suite};
@@ -25,6 +29,32 @@ async fn url() -> String {
 
 async fn new() -> Queue {
     Queue::at(&url().await, &format!("t{}", random())).await
+}
+
+impl Queue {
+    /// Continues with a new queue that has no dead-letter exchange.
+    async fn declare(&mut self, name: &str, settings: &[(&str, AMQPValue)]) {
+        let mut arguments = FieldTable::default();
+        for (key, value) in settings {
+            arguments.insert((*key).into(), value.clone());
+        }
+        let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+        self.channel.queue_declare(name.into(), durable, arguments).await.unwrap();
+        name.clone_into(&mut self.name);
+    }
+
+    async fn until_it_has(&self, payload: &str) {
+        crate::eventually("the queue has it", || async {
+            let got = self.channel.basic_get(self.name.as_str().into(), BasicGetOptions::default()).await.unwrap();
+            got.is_some_and(|got| got.delivery.data == payload.as_bytes())
+        })
+        .await;
+    }
+}
+
+/// A quorum queue that drops a message after so many returns. The default of RabbitMQ 4 is 20.
+fn quorum(limit: i32) -> [(&'static str, AMQPValue); 2] {
+    [("x-queue-type", text("quorum")), ("x-delivery-limit", AMQPValue::LongInt(limit))]
 }
 
 fn text(value: &str) -> AMQPValue {
@@ -140,22 +170,78 @@ async fn a_dead_letter_that_cannot_be_copied_stays_in_its_queue_and_stalls_nothi
     reject_one(&queue, RabbitMq::new(&queue.url, &queue.name).with_dead_letter_exchange()).await;
     crate::eventually("the exchange has it", || async { queue.dead_letters().await == ["bad"] }).await;
 
-    for (name, kind, prefetch) in [("work-a", "classic", 1), ("work-b", "classic", 4), ("work-c", "quorum", 1)] {
-        let mut arguments = FieldTable::default();
-        arguments.insert("x-queue-type".into(), text(kind));
-        let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
-        queue.channel.queue_declare(name.into(), durable, arguments).await.unwrap();
-        name.clone_into(&mut queue.name);
+    for (name, settings, prefetch) in [("work-a", &[][..], 4), ("work-b", &quorum(1), 1)] {
+        queue.declare(name, settings).await;
         queue.publish(Some("bad"), "its payload").await;
-        let dead_letters = reject_one(&queue, RabbitMq::new(&queue.url, name).prefetch(prefetch)).await;
-        assert_eq!(dead_letters, 0, "{name}");
-        for _ in 0..2 {
-            crate::eventually("the queue has it", || async {
-                let got = queue.channel.basic_get(name.into(), BasicGetOptions::default()).await.unwrap();
-                got.is_some_and(|got| got.delivery.data == b"its payload")
-            })
-            .await;
+        for _restart in 0..2 {
+            let mut source = RabbitMq::new(&queue.url, name).prefetch(prefetch);
+            let (message, token) = source.next().await.unwrap();
+            source.dead_letter(token, &message, "not for us").await.unwrap_err();
+            source.close().await.unwrap();
         }
+        queue.until_it_has("its payload").await;
+    }
+
+    // Its own queue is full, too.
+    let full = [("x-max-length-bytes", AMQPValue::LongInt(15)), ("x-overflow", text("reject-publish"))];
+    queue.declare("work-c", &full).await;
+    queue.publish(Some("bad"), "its payload").await;
+    let mut source = RabbitMq::new(&queue.url, &queue.name);
+    let (message, token) = source.next().await.unwrap();
+    queue.publish(Some("good"), "the next one").await;
+    source.dead_letter(token, &message, "not for us").await.unwrap_err();
+    let (next, token) = source.next().await.unwrap();
+    assert_eq!(next.id.as_deref(), Some("good"));
+    source.ack(token).await.unwrap();
+    source.close().await.unwrap();
+    queue.until_it_has("its payload").await;
+}
+
+#[tokio::test]
+async fn a_user_who_cannot_store_dead_letters_receives_nothing() {
+    // Both the same, because RabbitMQ swaps these two settings.
+    let permissions = "default_permissions.configure = .*\ndefault_permissions.read = ^(amq[.]direct|work)$\n\
+        default_permissions.write = ^(amq[.]direct|work)$";
+    let server = tokio::task::spawn_blocking(|| Server::start_with(permissions)).await.unwrap();
+    let connection = Connection::connect(&server.url(), ConnectionProperties::default()).await.unwrap();
+    let channel = connection.create_channel().await.unwrap();
+    let mut queue = Queue { url: server.url(), name: String::new(), channel, _connection: connection };
+    queue.declare("work", &quorum(0)).await;
+    let (channel, exchange) = (&queue.channel, || ShortString::from("amq.direct"));
+    channel
+        .queue_bind("work".into(), exchange(), "k".into(), QueueBindOptions::default(), FieldTable::default())
+        .await
+        .unwrap();
+    channel
+        .basic_publish(exchange(), "k".into(), BasicPublishOptions::default(), b"x", BasicProperties::default())
+        .await
+        .unwrap();
+
+    let (_client, table) = effects().await;
+    let mut consumer = suite::consumer(&table, RabbitMq::new(&queue.url, "work"));
+    let handle = async |_: &mut Transaction<'_>, _: &Message| Ok::<(), HandlerError>(());
+    let error = Box::pin(consumer.run(tokio::time::sleep(Duration::from_secs(20)), handle)).await.unwrap_err();
+    assert!(
+        matches!(error, ConsumeError::Subscription(_)) && error.to_string().contains("default exchange"),
+        "{error}"
+    );
+    let (message, _) = RabbitMq::new(&queue.url, "work").with_dead_letter_exchange().next().await.unwrap();
+    assert_eq!((&message.payload[..], message.attempt), (&b"x"[..], 1));
+}
+
+#[tokio::test]
+async fn retries_and_restarts_do_not_use_up_the_delivery_limit() {
+    let mut queue = new().await;
+    queue.declare(&format!("{}-quorum", queue.name), &quorum(20)).await;
+    queue.publish(Some("a"), "x").await;
+    for restarts in 0..25 {
+        let mut source = RabbitMq::new(&queue.url, &queue.name);
+        for retries in 0..if restarts == 0 { 25 } else { 1 } {
+            let (message, token) = timeout(Duration::from_secs(20), source.next()).await.expect("it is kept").unwrap();
+            assert_eq!((message.id.as_deref(), message.attempt), (Some("a"), 1 + restarts + retries));
+            source.nack(token, Duration::ZERO).await.unwrap();
+        }
+        source.close().await.unwrap();
     }
 }
 
