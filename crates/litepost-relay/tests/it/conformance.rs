@@ -53,7 +53,7 @@ mod mqtt_3_1_1 {
     // Neither `topic_missing` (no broker says that a message had no subscriber) nor `compresses_large_bodies` (nothing could
     // tell of it).
     litepost_testkit::conformance!(@cases crate::brokers::mqtt::version_3_1_1;
-        delivers keeps_key_order_with_64_in_flight keeps_bytes_exactly keeps_headers_exactly
+        delivers acknowledged_means_readable keeps_key_order_with_64_in_flight keeps_bytes_exactly keeps_headers_exactly
         hostile_values_arrive_or_are_refused encrypts_payloads_and_puts_large_ones_into_a_store server_restarted
         connection_cut_mid_batch server_paused_and_resumed slow_server credentials_wrong message_too_large
         acknowledgement_lost shutdown_mid_batch);

@@ -34,6 +34,8 @@ pub(crate) mod redis;
 #[cfg(feature = "redis")]
 mod redis_cluster;
 #[cfg(feature = "redis")]
+mod redis_defaults;
+#[cfg(feature = "redis")]
 mod redis_direct;
 #[cfg(feature = "redis")]
 mod redis_limits;

@@ -37,7 +37,7 @@ pub(crate) fn broken(desk: &Desk) -> String {
 }
 
 /// Every warning of `check --connect`, one per line.
-#[cfg(any(feature = "nats", feature = "mqtt"))]
+#[cfg(any(feature = "nats", feature = "mqtt", feature = "redis"))]
 pub(crate) fn weaker(desk: &Desk) -> String {
     let weaker = inspect(desk).unwrap().into_iter().filter(|finding| finding.kind == FindingKind::Weaker);
     weaker.map(|finding| finding.message).collect::<Vec<_>>().join("\n")
