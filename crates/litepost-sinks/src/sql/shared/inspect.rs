@@ -122,11 +122,12 @@ async fn durability(target: &mut impl Speak, found: &mut Vec<Finding>) -> Result
         Dialect::Sqlite => return Ok(()),
     };
     // Not every server shows its settings to everybody.
-    if let Ok(rows) = target.ask(sql, &[]).await
-        && let Some(Value::Text(value)) = rows.first().and_then(|row| row.first())
-        && weak.contains(&value.as_str())
-    {
-        found.push(Finding::weaker(what, hint));
+    match target.ask(sql, &[]).await.ok().as_ref().and_then(|rows| rows.first()?.first()) {
+        Some(Value::Text(value)) if weak.contains(&value.as_str()) => found.push(Finding::weaker(what, hint)),
+        Some(Value::Text(_)) => {}
+        _ => found.push(Finding::found(
+            "whether the server syncs its commits was not checked: it does not show that setting",
+        )),
     }
     Ok(())
 }
