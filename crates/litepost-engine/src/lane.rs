@@ -444,6 +444,7 @@ impl LaneTask {
                 async move { Ok(reader.fetch(vec![seq]).await?.into_iter().next()) }.boxed()
             })
             .with_restarts(standing.restarts)
+            .with_saved(slot::saved(lease, &self.writer, self.reader.of(identity)))
             .with_history(Arc::clone(&standing.lineage), Arc::clone(&standing.passed))
             .with_bases(move |table, base| writer.record_base(table, base))
             .with_head(move || {

@@ -29,6 +29,8 @@ mod rate;
 mod reader;
 mod report;
 pub mod rng;
+#[doc(hidden)]
+pub mod saved;
 mod share;
 pub mod sink;
 mod slot;

@@ -17,6 +17,7 @@ use litepost_store::lineage::{Lineage, Signature};
 use crate::clock;
 use crate::extra::ExtraSettings;
 use crate::inspect::Finding;
+use crate::saved::Saved;
 
 /// Events to deliver, and what a destination may need to know about them.
 #[derive(Debug)]
@@ -149,6 +150,16 @@ pub trait SinkFactory: Send + Sync {
     /// [`UnavailableKind::Fenced`]: litepost_core::UnavailableKind::Fenced
     fn is_exclusive(&self) -> bool {
         self.wrapped_factory().is_some_and(|inner| inner.is_exclusive())
+    }
+
+    /// Called now and then while a lane of an exclusive destination is idle. An error says that it has lost events, and makes
+    /// the lane connect again.
+    #[doc(hidden)]
+    fn recheck<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<(), Unavailable>> {
+        Box::pin(async move {
+            let Some(inner) = self.wrapped_factory() else { return Ok(()) };
+            inner.recheck(who).await
+        })
     }
 
     /// Whether a delivery may take any length of time and can be abandoned at any moment, like the copy of a table. The sink
@@ -355,6 +366,7 @@ impl SinkContext {
 pub struct LogPeek {
     read: Option<Arc<PeekFn>>,
     head: Option<Arc<HeadFn>>,
+    saved: Option<Arc<SavedFn>>,
     record_base: Option<Arc<BaseFn>>,
     /// These belong to [`SinkContext`], which cannot get another field without breaking its literals.
     state_name: Option<Arc<str>>,
@@ -370,6 +382,8 @@ pub(crate) type Passed = Arc<Mutex<Arc<SeqRanges>>>;
 type BaseFn = dyn Fn(&str, i64) + Send + Sync;
 
 type HeadFn = dyn Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync;
+
+type SavedFn = dyn Fn() -> BoxFuture<'static, Option<Saved>> + Send + Sync;
 
 type PeekFn = dyn Fn(Seq) -> BoxFuture<'static, Result<Option<EventRef>, String>> + Send + Sync;
 
@@ -387,6 +401,19 @@ impl LogPeek {
         head: impl Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync + 'static,
     ) -> Self {
         Self { head: Some(Arc::new(head)), ..self }
+    }
+
+    pub(crate) fn with_saved(
+        self,
+        saved: impl Fn() -> BoxFuture<'static, Option<Saved>> + Send + Sync + 'static,
+    ) -> Self {
+        Self { saved: Some(Arc::new(saved)), ..self }
+    }
+
+    /// Reads the lane's progress and syncs it. `None` if the outbox cannot be read.
+    #[doc(hidden)]
+    pub async fn saved(&self) -> Option<Saved> {
+        self.saved.as_ref()?().await
     }
 
     pub(crate) fn with_restarts(self, restarts: i64) -> Self {

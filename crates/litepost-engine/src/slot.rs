@@ -8,13 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use litepost_core::pipeline::{Delivery, DeliveryId, DeliveryOrder};
-use litepost_core::{Applied, EventRef, Millis, Outcome, Rejection, Seq, Unavailable, UnavailableKind};
+use litepost_core::{Applied, EventRef, Millis, Outcome, Pipeline, Rejection, Seq, Unavailable, UnavailableKind};
 use litepost_store::failpoint::{self, Point};
+use litepost_store::lanes::Lease;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock;
 use crate::reader::ReaderHandle;
+use crate::saved::Saved;
 use crate::sink::{Batch, Sink, SinkContext, SinkFactory};
 use crate::trace;
 use crate::writer::WriterHandle;
@@ -73,6 +76,23 @@ pub(crate) async fn look_up_settled(context: &mut SinkContext, writer: &WriterHa
         context.acked = context.acked.max(loaded.settled().0);
         context.settled_by_all = context.settled_by_all.max(loaded.row.settled_by_all.0);
         context.confirmed = context.confirmed.max(loaded.row.reached.0);
+    }
+}
+
+/// Answers [`crate::sink::LogPeek::saved`].
+pub(crate) fn saved(
+    lease: &Lease,
+    writer: &WriterHandle,
+    reader: ReaderHandle,
+) -> impl Fn() -> BoxFuture<'static, Option<Saved>> + use<> {
+    let (destination, lane, writer) = (Arc::clone(&lease.destination), lease.lane, writer.clone());
+    move || {
+        let (destination, writer, reader) = (Arc::clone(&destination), writer.clone(), reader.clone());
+        Box::pin(async move {
+            let loaded = writer.load(&destination, lane, Pipeline::horizon_at(clock::wall())).await.ok()?;
+            reader.sync().await.ok()?;
+            Some(Saved::new(&loaded.state, loaded.row.settled_by_all))
+        })
     }
 }
 

@@ -1,4 +1,4 @@
-//! logrotate runs between a crash inside a batch and the restart.
+//! logrotate runs beside a relay, or between a crash inside a batch and the restart.
 
 use std::process::Command;
 
@@ -6,12 +6,12 @@ use crate::support::Place;
 
 const EVENTS: usize = 6;
 
-/// A relay has crashed at `failpoint`, in a batch of two events.
-fn crashed(failpoint: &str) -> Place {
+/// The events are pending, and are sent in batches of two.
+fn pending() -> Place {
     let place = Place::new();
     place.write(
         "litepost.toml",
-        "[app.shop]\ndatabase = 'shop.db'\nlease = '1s'\nbatch_size = 2\n\
+        "[app.shop]\ndatabase = 'shop.db'\nlease = '1s'\nretain = '1h'\nbatch_size = 2\n\
          [app.shop.sink.out]\ntype = 'file'\nconnection.path = 'out.jsonl'\n",
     );
     place.good(&["migrate", "--database", "shop.db"]);
@@ -19,6 +19,13 @@ fn crashed(failpoint: &str) -> Place {
     for n in 0..EVENTS {
         outbox.execute("INSERT INTO litepost_outbox (topic, payload) VALUES ('t', ?)", [n.to_string()]).unwrap();
     }
+    place
+}
+
+/// A relay has crashed at `failpoint`.
+fn crashed(failpoint: &str) -> Place {
+    let place = pending();
+    let outbox = rusqlite::Connection::open(place.path("shop.db")).unwrap();
     let mut relay = place.command(&["run", "--until-idle"]);
     let status = relay.env("LITEPOST_FAILPOINT", format!("{failpoint}=abort")).output().unwrap().status;
     assert_eq!(status.code(), None, "{failpoint} was not reached");
@@ -69,11 +76,50 @@ fn a_crash_between_batches_needs_no_rotated_file() {
 }
 
 #[test]
-fn delivery_stops_until_the_file_of_an_interrupted_batch_is_supplied() {
+fn a_copy_shows_what_an_interrupted_batch_wrote() {
     for (failpoint, options, rotated) in [
         ("file.after-sync:2", "compress", "out.jsonl.1.gz"),
-        ("file.before-write:2", "olddir old\ncreateolddir", "old/out.jsonl.1"),
+        ("file.before-write:2", "compress", "out.jsonl.1.gz"),
         ("file.after-sync", "copytruncate", "out.jsonl.1"),
+        ("file.after-sync:2", "copytruncate\ncompress", "out.jsonl.1.gz"),
+    ] {
+        let place = crashed(failpoint);
+        rotate(&place, options);
+        place.good(&["run", "--until-idle"]);
+        assert_each_event_once(&place, rotated);
+    }
+}
+
+#[test]
+fn lines_that_a_compressor_has_missed_are_written_again() {
+    let place = crashed("file.after-sync:2");
+    // gzip reached the end of the file before the second batch, and has not deleted it yet.
+    shell(&place, "mv out.jsonl out.jsonl.1 && head -n 2 out.jsonl.1 | gzip > out.jsonl.1.gz");
+    place.good(&["run", "--until-idle"]);
+    assert_each_event_once(&place, "out.jsonl.1.gz");
+}
+
+#[test]
+fn lines_that_copytruncate_has_missed_stop_delivery_until_a_rewind() {
+    let place = pending();
+    place.good(&["run", "--until-idle"]);
+    // The last batch arrived between the copy and the truncation.
+    rotate(&place, "copytruncate\npostrotate\ncd $(dirname $1) && sed -i '5,$d' out.jsonl.1\nendscript");
+    let answer = place.litepost(&["run", "--until-idle"]);
+    assert!(answer.code == 1 && answer.says("has lost data"), "{answer:?}");
+    assert!(place.litepost(&["status"]).says("has lost data"));
+    place.good(&["rewind", "shop.out", "--to", "5"]);
+    shell(&place, "rm .litepost-file-*");
+    place.good(&["run", "--until-idle"]);
+    assert_each_event_once(&place, "out.jsonl.1");
+}
+
+#[test]
+fn delivery_stops_until_the_file_of_an_interrupted_batch_is_supplied() {
+    for (failpoint, options, rotated) in [
+        ("file.after-sync:2", "compress\nolddir old\ncreateolddir", "old/out.jsonl.1.gz"),
+        ("file.before-write:2", "olddir old\ncreateolddir", "old/out.jsonl.1"),
+        ("file.after-sync", "copytruncate\nolddir old\ncreateolddir", "old/out.jsonl.1"),
     ] {
         let place = crashed(failpoint);
         rotate(&place, options);

@@ -1,6 +1,6 @@
-//! Reads an idle lane's ledger now and then, to notice a destination that was restored to an older state.
+//! Checks an idle lane's destination now and then, to notice that it was restored to an older state, or truncated.
 //!
-//! Invariant: it only reads. The next connection decides whether the lane stops.
+//! Invariant: it delivers nothing. The next connection decides whether the lane stops.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub(super) struct Recheck {
     /// What the destination had confirmed when `due_at` was set.
     confirmed: Seq,
     due_at: Millis,
-    request: Option<BoxFuture<'static, bool>>,
+    request: Option<BoxFuture<'static, Option<String>>>,
 }
 
 impl Recheck {
@@ -41,9 +41,9 @@ impl Recheck {
         }
     }
 
-    /// Returns the error to report once the ledger is behind `confirmed`. Dropping the future loses nothing.
+    /// Returns the error to report once the destination has lost events. Dropping the future loses nothing.
     pub(super) async fn loss(&mut self, confirmed: Seq) -> String {
-        if confirmed == Seq::ZERO {
+        if confirmed == Seq::ZERO && !self.factory.is_exclusive() {
             return std::future::pending().await;
         }
         if std::mem::replace(&mut self.confirmed, confirmed) != confirmed {
@@ -52,12 +52,12 @@ impl Recheck {
         loop {
             if self.request.is_none() {
                 tokio::time::sleep_until(clock::timer(self.due_at)).await;
-                self.request = Some(self.is_behind());
+                self.request = Some(self.check());
             }
-            let is_behind = super::pending(&mut self.request).await;
+            let loss = super::pending(&mut self.request).await;
             self.postpone();
-            if is_behind {
-                return "the destination's ledger is behind the events that it has confirmed".to_owned();
+            if let Some(error) = loss {
+                return error;
             }
         }
     }
@@ -66,12 +66,16 @@ impl Recheck {
         (self.due_at, self.request) = (clock::mono().plus(self.every_ms), None);
     }
 
-    /// False if the destination cannot be reached, which the next delivery reports.
-    fn is_behind(&self) -> BoxFuture<'static, bool> {
+    /// `None` if the destination cannot be reached, which the next delivery reports.
+    fn check(&self) -> BoxFuture<'static, Option<String>> {
         let (factory, who, own, confirmed) = (Arc::clone(&self.factory), self.who.clone(), self.row, self.confirmed);
         async move {
-            let Ok(Some(rows)) = factory.ledger(&who).await else { return false };
-            !rows.iter().any(|row| (row.generation, row.lane) == own && row.seq >= confirmed.0)
+            if confirmed == Seq::ZERO {
+                return factory.recheck(&who).await.err().map(|loss| loss.message);
+            }
+            let rows = factory.ledger(&who).await.ok()??;
+            let is_behind = !rows.iter().any(|row| (row.generation, row.lane) == own && row.seq >= confirmed.0);
+            is_behind.then(|| "the destination's ledger is behind the events that it has confirmed".to_owned())
         }
         .boxed()
     }

@@ -70,6 +70,26 @@ fn a_rewind_fills_a_new_file_also_after_a_crash() {
 }
 
 #[test]
+fn a_running_relay_stops_at_a_truncation_unless_a_copy_has_every_line() {
+    let mut desk = Desk::new("file", "", "{ path = 'out.jsonl' }");
+    let relay = desk.start();
+    let truncate = |desk: &Desk| std::fs::write(desk.path("out.jsonl"), "").unwrap();
+    desk.write_many(3, 1);
+    desk.until_settled();
+    std::fs::copy(desk.path("out.jsonl"), desk.path("out.jsonl.1")).unwrap();
+    truncate(&desk);
+    desk.write_many(2, 1);
+    desk.until_settled();
+    assert_eq!(lines(&desk, "out.jsonl"), 2);
+    truncate(&desk);
+    desk.write_many(1, 1);
+    let stops = "SELECT count(*) FROM litepost_cursor WHERE state_error LIKE '%has lost data%'";
+    desk.until("it stops", |desk| desk.number(stops) == 1);
+    relay.stop();
+    assert_eq!((desk.delivered(), lines(&desk, "out.jsonl")), (5, 0));
+}
+
+#[test]
 fn outboxes_with_equal_events_each_get_their_line() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("shared.jsonl");

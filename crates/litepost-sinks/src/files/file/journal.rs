@@ -1,7 +1,8 @@
-//! Records who wrote the newest lines, in a hidden file beside the events that is not rotated with them.
+//! Records who wrote which lines and where the file ends, in a hidden file beside the events that is not rotated with them.
 //!
-//! A batch is recorded as an intent before it is appended, and as done after it is stored. Invariant: only the last batch can
-//! lack its result, and nothing is appended until the file that it went to has shown how much of it was written.
+//! A batch is recorded as an intent before it is appended, and as done after it is stored. Invariants: only the last batch can
+//! lack its result, and nothing is appended until the file that it went to has shown how much of it was written. A line is
+//! forgotten only after its outbox has durably settled it.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -9,16 +10,16 @@ use std::io::{self, BufReader, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 
 use litepost::platform::sync_directory;
-use litepost_core::Unavailable;
+use litepost_core::{Seq, Unavailable};
+use litepost_engine::saved::Saved;
 
 use super::place::Place;
-use super::recent::{Identity, LINES_MAX, Recent, Writer, digest};
+use super::recent::{Identity, LINES_MAX, Writer, digest};
 use super::writer::{directory, unavailable};
 use crate::platform::open_event_file;
 
-const RECORD_BYTES: u64 = 32;
-/// A longer journal is shortened to its newest [`LINES_MAX`] lines.
-const BYTES_MAX: u64 = 2 * LINES_MAX as u64 * RECORD_BYTES;
+/// Divides a disk's sector, so that a power cut loses whole records.
+const RECORD_BYTES: u64 = 64;
 
 /// The first word of a record that is not a line. A power cut can leave zeros.
 const BLANK: u64 = 0;
@@ -28,12 +29,19 @@ const DONE: u64 = 2;
 pub(super) struct Journal {
     path: PathBuf,
     file: File,
-    sync: bool,
+    pub(super) sync: bool,
     /// The length before the last intent.
     settled_bytes: u64,
-    /// The lines of earlier relays. Newer ones do not displace them, because a paused topic is resent late.
-    inherited: HashSet<u128>,
-    written: Recent,
+    /// Oldest first.
+    lines: Vec<Identity>,
+    keys: HashSet<u128>,
+    /// Where the last stored line ends.
+    pub(super) end: Place,
+    /// So many of the newest lines are kept although they are settled, to tell whose lines the file has.
+    window: usize,
+    /// The lanes that have reported their progress, and the lines that were recorded since the first of them did.
+    reported: HashSet<u64>,
+    lines_since_report: usize,
 }
 
 /// A batch without a result.
@@ -44,16 +52,16 @@ struct Intent {
     lines: Vec<Identity>,
 }
 
+/// The journal of the file at `path`.
+pub(super) fn path_of(path: &Path) -> PathBuf {
+    let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+    path.with_file_name(format!(".litepost-file-{:032x}", digest(name)))
+}
+
 impl Journal {
-    /// Opens the journal of the locked file `events` at `path`, and returns its lines too. `None` if this user may not write it.
-    pub(super) fn open(
-        path: &Path,
-        events: &mut File,
-        sync: bool,
-        previous: Option<Self>,
-    ) -> Result<Option<(Self, Vec<Identity>)>, Unavailable> {
-        let name = path.file_name().unwrap_or_default().as_encoded_bytes();
-        let own = path.with_file_name(format!(".litepost-{:032x}", digest(name)));
+    /// Opens the journal of the locked file `events` at `path`, and resolves an interrupted batch. `None` if this user may not write it.
+    pub(super) fn open(path: &Path, events: &mut File, sync: bool) -> Result<Option<Self>, Unavailable> {
+        let own = path_of(path);
         let failed = |e: io::Error| unavailable(&own, "cannot be used as the file's journal", &e);
         let is_new = !own.exists();
         let mut file = match open_event_file(&own) {
@@ -67,41 +75,55 @@ impl Journal {
         if is_new && sync {
             sync_directory(directory(path)).map_err(failed)?;
         }
-        let (mut lines, intent) = read(&mut file).map_err(failed)?;
+        let (mut lines, mut end, intent) = read(&mut file).map_err(failed)?;
         if let Some(intent) = intent {
-            let count = intent.place.count_written(&intent.lines, path, events, &own)?;
+            let count = intent.place.count_written(&intent.lines, path, events)?;
             file.set_len(intent.start + count as u64 * RECORD_BYTES).map_err(failed)?;
-            append(&mut file, &marker([DONE, 0, 0, 0])).map_err(failed)?;
+            end = Place::default();
+            append(&mut file, &marker(DONE, end)).map_err(failed)?;
             lines.extend(&intent.lines[..count]);
         }
-        lines.drain(..lines.len().saturating_sub(LINES_MAX));
-        let keys = lines.iter().map(|line| line.key_in_run());
-        let (inherited, written) = match previous {
-            Some(previous) => (previous.inherited, keys.collect()),
-            None => (keys.collect(), Recent::default()),
-        };
-        Ok(Some((Self { path: own, file, sync, settled_bytes: 0, inherited, written }, lines)))
+        let keys = lines.iter().map(|line| line.key_in_run()).collect();
+        let (window, reported) = (LINES_MAX, HashSet::new());
+        Ok(Some(Self {
+            path: own,
+            file,
+            sync,
+            settled_bytes: 0,
+            lines,
+            keys,
+            end,
+            window,
+            reported,
+            lines_since_report: 0,
+        }))
     }
 
-    /// Whether the event was written, to whichever file.
+    /// The lines that were written, to whichever file.
+    pub(super) fn lines(&self) -> &[Identity] {
+        &self.lines
+    }
+
     pub(super) fn has(&self, event: Identity) -> bool {
-        self.inherited.contains(&event.key_in_run()) || self.written.has(event.key_in_run())
+        self.keys.contains(&event.key_in_run())
     }
 
-    /// Records lines that the file already has.
-    pub(super) fn found(&mut self, events: &[Identity]) -> io::Result<()> {
+    /// Records lines that the file already has, and where it ends.
+    pub(super) fn found(&mut self, events: &[Identity], end: Place) -> io::Result<()> {
+        if events.is_empty() && end == self.end {
+            return Ok(());
+        }
         append(&mut self.file, &records(events))?;
-        self.remember(events);
-        Ok(())
+        self.done(events, end)
     }
 
     /// Records that these lines are about to be appended at `place`.
     pub(super) fn intend(&mut self, place: Place, events: &[Identity]) -> io::Result<()> {
-        if self.file.metadata()?.len() > BYTES_MAX {
+        if self.file.metadata()?.len() / RECORD_BYTES > (self.lines.len() + self.window) as u64 {
             self.shorten()?;
         }
         self.settled_bytes = self.file.metadata()?.len();
-        let intent = [marker([INTENT, place.offset, place.file, place.anchor]), records(events)].concat();
+        let intent = [marker(INTENT, place), records(events)].concat();
         let recorded =
             append(&mut self.file, &intent).and_then(|()| if self.sync { self.file.sync_data() } else { Ok(()) });
         if recorded.is_err() {
@@ -116,29 +138,44 @@ impl Journal {
     }
 
     /// Records that the intended lines are stored. The next intent syncs this.
-    pub(super) fn done(&mut self, events: &[Identity]) -> io::Result<()> {
-        append(&mut self.file, &marker([DONE, 0, 0, 0]))?;
-        self.remember(events);
+    pub(super) fn done(&mut self, events: &[Identity], end: Place) -> io::Result<()> {
+        append(&mut self.file, &marker(DONE, end))?;
+        self.end = end;
+        self.lines.extend(events);
+        self.keys.extend(events.iter().map(|event| event.key_in_run()));
+        self.lines_since_report += events.len();
+        if self.lines_since_report > self.window / 2 {
+            self.reported.clear();
+            self.lines_since_report = 0;
+        }
         Ok(())
     }
 
-    /// Syncs each intent from now on.
-    pub(super) fn sync_intents(&mut self) {
-        self.sync = true;
+    /// Whether it is time to call [`Journal::forget`] for this lane.
+    pub(super) fn asks(&self, writer: Writer) -> bool {
+        self.lines.len() > self.window && !self.reported.contains(&writer.lane)
     }
 
-    fn remember(&mut self, events: &[Identity]) {
-        for event in events {
-            self.written.push(event.key_in_run());
+    /// Forgets the older lines that the writer's outbox will not send again.
+    pub(super) fn forget(&mut self, writer: Writer, saved: &Saved) {
+        self.reported.insert(writer.lane);
+        let is_settled = |line: &Identity| match line.writer {
+            of if of.lane == writer.lane => saved.is_settled(line.seq, line.group),
+            of if of.run == writer.run => saved.is_settled_by_all(line.seq),
+            of => of.outbox == writer.outbox,
+        };
+        let older = self.lines.len().saturating_sub(self.window);
+        for line in self.lines.extract_if(..older, |line| is_settled(line)) {
+            self.keys.remove(&line.key_in_run());
         }
     }
 
     fn shorten(&mut self) -> io::Result<()> {
-        let (lines, _) = read(&mut self.file)?;
         let next = self.path.with_extension("new");
         let mut file = open_event_file(&next)?;
         file.set_len(0)?;
-        append(&mut file, &records(&lines[lines.len().saturating_sub(LINES_MAX)..]))?;
+        append(&mut file, &records(&self.lines))?;
+        append(&mut file, &marker(DONE, self.end))?;
         file.sync_data()?;
         std::fs::rename(&next, &self.path)?;
         self.file = file;
@@ -151,72 +188,120 @@ fn append(file: &mut File, records: &[u8]) -> io::Result<()> {
     file.write_all(records)
 }
 
-fn marker(words: [u64; 4]) -> Vec<u8> {
-    words.map(u64::to_le_bytes).concat()
+fn marker(kind: u64, Place { offset, file, anchor, modified }: Place) -> Vec<u8> {
+    [kind, offset, file, anchor, modified, 0, 0, 0].map(u64::to_le_bytes).concat()
 }
 
 fn records(events: &[Identity]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    for event in events {
-        bytes.extend_from_slice(&event.writer.outbox.to_le_bytes());
-        bytes.extend_from_slice(&event.writer.run.to_le_bytes());
-        bytes.extend_from_slice(&event.line.to_le_bytes());
+    for &Identity { line, writer: Writer { outbox, run, lane }, seq, group } in events {
+        let words = [outbox, run, lane, seq.0.cast_unsigned(), group, 0];
+        bytes.extend_from_slice(words.map(u64::to_le_bytes).as_flattened());
+        bytes.extend_from_slice(&line.to_le_bytes());
     }
     bytes
 }
 
-/// The lines that were written, and the last batch if it has no result. An incomplete record is removed.
-fn read(file: &mut File) -> io::Result<(Vec<Identity>, Option<Intent>)> {
+/// The lines that were written, where they end, and the last batch if it has no result. An incomplete record is removed.
+fn read(file: &mut File) -> io::Result<(Vec<Identity>, Place, Option<Intent>)> {
     let length = file.metadata()?.len();
     if !length.is_multiple_of(RECORD_BYTES) {
         file.set_len(length - length % RECORD_BYTES)?;
     }
     file.rewind()?;
     let mut reader = BufReader::with_capacity(1 << 16, file);
-    let (mut lines, mut intent) = (Vec::new(), None::<Intent>);
+    let (mut lines, mut end, mut intent) = (Vec::new(), Place::default(), None::<Intent>);
     for number in 1..=length / RECORD_BYTES {
-        let mut words = [[0; 8]; 4];
+        let mut words = [[0; 8]; 8];
         reader.read_exact(words.as_flattened_mut())?;
         match words.map(u64::from_le_bytes) {
             [BLANK, ..] => {}
-            [INTENT, offset, file, anchor] => {
-                let place = Place { offset, file, anchor };
-                let earlier = intent.replace(Intent { place, start: number * RECORD_BYTES, lines: Vec::new() });
-                lines.extend(earlier.into_iter().flat_map(|earlier| earlier.lines));
+            [kind @ (INTENT | DONE), offset, file, anchor, modified, ..] => {
+                lines.extend(intent.take().into_iter().flat_map(|earlier| earlier.lines));
+                end = Place { offset, file, anchor, modified };
+                intent =
+                    (kind == INTENT).then(|| Intent { place: end, start: number * RECORD_BYTES, lines: Vec::new() });
             }
-            [DONE, ..] => lines.extend(intent.take().into_iter().flat_map(|intent| intent.lines)),
-            [outbox, run, low, high] => {
+            [outbox, run, lane, seq, group, _, low, high] => {
                 let line = (u128::from(high) << 64) | u128::from(low);
-                let event = Identity { line, writer: Writer { outbox, run } };
+                let event = Identity { line, writer: Writer { outbox, run, lane }, seq: Seq(seq.cast_signed()), group };
                 intent.as_mut().map_or(&mut lines, |intent| &mut intent.lines).push(event);
             }
         }
     }
-    Ok((lines, intent))
+    Ok((lines, end, intent))
 }
 
 #[cfg(test)]
 mod tests {
+    use litepost_core::pipeline::{BlockedLine, BlockedState, LaneState};
+    use litepost_core::{Line, LineKind, Millis};
+
     use super::*;
 
+    fn open(path: &Path) -> Journal {
+        Journal { window: 4, ..Journal::open(path, &mut open_event_file(path).unwrap(), false).unwrap().unwrap() }
+    }
+
+    fn write(journal: &mut Journal, event: Identity) {
+        journal.intend(Place::default(), &[event]).unwrap();
+        journal.done(&[event], Place::default()).unwrap();
+    }
+
+    fn topic(name: &str) -> Line {
+        Line { kind: LineKind::Topic, name: name.into() }
+    }
+
+    fn event(writer: Writer, seq: i64, name: &str) -> Identity {
+        Identity::new(&seq.to_le_bytes(), writer, Seq(seq), topic(name).hash())
+    }
+
     #[test]
-    fn a_long_or_torn_journal_keeps_its_newest_lines() {
-        let [old, new] = [b"old", b"new"].map(|line| Identity::new(line, Writer::of("north", "")));
-        for (blank, torn) in [(BYTES_MAX, 0), (0, 3)] {
-            let folder = tempfile::tempdir().unwrap();
-            let path = folder.path().join("events");
-            let mut events = open_event_file(&path).unwrap();
-            let place = Place::end_of(&mut events).unwrap();
-            let mut open = || Journal::open(&path, &mut events, false, None).unwrap().unwrap().0;
-            let mut file = open().file;
-            file.set_len(blank).unwrap();
-            append(&mut file, &[records(&[old]), vec![7; torn]].concat()).unwrap();
-            let mut journal = open();
-            journal.intend(place, &[new]).unwrap();
-            journal.done(&[new]).unwrap();
-            let journal = open();
-            assert!(journal.has(old) && journal.has(new));
-            assert_eq!(journal.file.metadata().unwrap().len(), 4 * RECORD_BYTES);
+    fn a_line_is_kept_until_it_is_settled_however_many_follow() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("events");
+        let (north, south) = (Writer::of("north", "", "0"), Writer::of("south", "", "0"));
+        let other_lane = Writer::of("north", "", "1");
+        let settled =
+            [event(Writer::of("north", "rewound", "0"), 9, "a"), event(other_lane, 1, "a"), event(north, 2, "paused")];
+        let unsettled =
+            [event(north, 3, "paused"), event(other_lane, 4, "a"), event(south, 1, "a"), event(north, 999, "a")];
+        let paused = BlockedLine {
+            first: Seq(3),
+            waiting: 1,
+            state: BlockedState::Held,
+            attempts: 0,
+            error_code: None,
+            error: None,
+            blocked_at: Millis(0),
+            next_attempt: Millis(0),
+        };
+        let mut state = LaneState { blocked: [(topic("paused"), paused)].into(), ..LaneState::default() };
+        for event in settled.into_iter().chain(unsettled) {
+            write(&mut open(&path), event);
         }
+        let mut journal = open(&path);
+        for seq in 5..100 {
+            if journal.asks(north) {
+                journal.forget(north, &Saved::new(&state, Seq(2)));
+            }
+            write(&mut journal, event(north, seq, "a"));
+            state.acked = Seq(seq);
+        }
+        let journal = open(&path);
+        assert_eq!(unsettled.map(|event| journal.has(event)), [true; 4]);
+        assert_eq!(settled.map(|event| journal.has(event)), [false; 3]);
+        assert!(journal.file.metadata().unwrap().len() < 20 * RECORD_BYTES);
+    }
+
+    #[test]
+    fn a_torn_record_is_removed() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("events");
+        let [old, new] = [1, 2].map(|seq| event(Writer::of("north", "", ""), seq, "a"));
+        append(&mut open(&path).file, &[vec![0; 64], records(&[old]), vec![7; 3]].concat()).unwrap();
+        write(&mut open(&path), new);
+        let journal = open(&path);
+        assert!(journal.has(old) && journal.has(new));
     }
 }

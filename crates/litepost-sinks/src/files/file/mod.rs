@@ -3,7 +3,8 @@
 //! After a kill -9 or a power cut the file holds no torn line (one is cut off when the file is opened again) and no
 //! event is lost (a batch is confirmed only after `fdatasync`). What is sent again after a crash is recognised
 //! by the file's journal or among its last lines, so as long as one relay writes it, and nobody else does, no event is there twice.
-//! An exclusive `flock` keeps a second relay out. To rotate, rename the file: the next batch starts a new one.
+//! An exclusive `flock` keeps a second relay out. To rotate, rename the file: the next batch starts a new one. A
+//! truncation stops delivery, unless a copy has every line.
 
 mod journal;
 mod place;
@@ -16,14 +17,14 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use futures_util::future::BoxFuture;
 use litepost::platform::check_writable;
 use litepost_connect::settings;
-use litepost_core::{EventRef, Outcome, Unavailable, UnavailableKind};
+use litepost_core::{EventRef, Ordering, Outcome, Unavailable, UnavailableKind, line_hash};
 use serde::Deserialize;
 
 use self::recent::{Identity, Writer};
 use self::writer::{EventFile, directory};
 use crate::inspect::Finding;
 use crate::shared::encode::{self, Format};
-use crate::sink::{Batch, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{Batch, LedgerOf, LogPeek, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
     name: "file",
@@ -97,15 +98,22 @@ impl SinkFactory for Factory {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let run = format!("{} {} {}", context.epoch, context.restarts(), context.state_name());
+            let lane = format!("{} {} {}", context.generation, context.lane.index, context.ordering.as_str());
+            let writer = Writer::of(&context.origin, &run, &lane);
+            let open = shared(&self.path, &context.destination);
+            let (path, sync) = (self.path.clone(), self.sync);
+            let is_asked = blocking(&open, move |open| Ok(EventFile::current(open, &path, sync)?.asks(writer))).await?;
             let sink = FileSink {
                 path: self.path.clone(),
                 format: self.format,
                 sync: self.sync,
                 origin: Arc::clone(&context.origin),
-                open: shared(&self.path, &context.destination),
-                writer: Writer::of(&context.origin, &run),
+                ordering: context.ordering,
+                log: context.log.clone(),
+                open,
+                writer,
+                is_asked,
             };
-            sink.blocking(|open, path, sync| EventFile::current(open, path, sync).map(drop)).await?;
             Ok(Box::new(sink) as Box<dyn Sink>)
         })
     }
@@ -113,6 +121,20 @@ impl SinkFactory for Factory {
     /// Looks at the file and its folder; taking the file would cut a torn line off.
     fn inspect<'a>(&'a self, _: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
         Box::pin(std::future::ready(Ok(look(&self.path, self.sync))))
+    }
+
+    /// `copytruncate` may remove the last lines after they were acknowledged.
+    fn recheck<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<(), Unavailable>> {
+        let (open, path, sync) = (shared(&self.path, &who.destination.as_str().into()), self.path.clone(), self.sync);
+        Box::pin(async move {
+            let check = move |open: &mut Option<EventFile>| {
+                if open.as_mut().is_some_and(EventFile::is_truncated) {
+                    EventFile::current(open, &path, sync)?;
+                }
+                Ok(())
+            };
+            blocking(&open, check).await
+        })
     }
 
     /// A file has one end: batches side by side would only wait for one another.
@@ -158,45 +180,57 @@ struct FileSink {
     format: Format,
     sync: bool,
     origin: Arc<str>,
+    ordering: Ordering,
+    log: LogPeek,
     open: Arc<Shared>,
     writer: Writer,
+    /// Whether the journal asks for this lane's progress.
+    is_asked: bool,
 }
 
-impl FileSink {
-    /// Runs `work` on a thread that may block. When the caller is dropped half-way, the work still ends, under the
-    /// lock: what it wrote is known to the next attempt, which does not write it again.
-    async fn blocking<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&mut Option<EventFile>, &Path, bool) -> Result<T, Unavailable> + Send + 'static,
-    ) -> Result<T, Unavailable> {
-        let (open, path, sync) = (Arc::clone(&self.open), self.path.clone(), self.sync);
-        let task = tokio::task::spawn_blocking(move || {
-            let mut open = open.lock().unwrap_or_else(PoisonError::into_inner);
-            let done = work(&mut open, &path, sync);
-            if done.is_err() {
-                // Whatever is wrong with the file, the next attempt looks at it afresh.
-                *open = None;
-            }
-            done
-        });
-        let broken = |e| Unavailable::new(UnavailableKind::Server, format!("writing the file failed: {e}"));
-        task.await.unwrap_or_else(|e| Err(broken(e)))
-    }
+/// Runs `work` on a thread that may block. When the caller is dropped half-way, the work still ends, under the
+/// lock: what it wrote is known to the next attempt, which does not write it again.
+async fn blocking<T: Send + 'static>(
+    open: &Arc<Shared>,
+    work: impl FnOnce(&mut Option<EventFile>) -> Result<T, Unavailable> + Send + 'static,
+) -> Result<T, Unavailable> {
+    let open = Arc::clone(open);
+    let task = tokio::task::spawn_blocking(move || {
+        let mut open = open.lock().unwrap_or_else(PoisonError::into_inner);
+        let done = work(&mut open);
+        if done.is_err() {
+            // Whatever is wrong with the file, the next attempt looks at it afresh.
+            *open = None;
+        }
+        done
+    });
+    let broken = |e| Unavailable::new(UnavailableKind::Server, format!("writing the file failed: {e}"));
+    task.await.unwrap_or_else(|e| Err(broken(e)))
 }
 
 impl Sink for FileSink {
     fn deliver<'a>(&'a mut self, batch: &'a Batch) -> BoxFuture<'a, Vec<Outcome>> {
         Box::pin(async move {
-            let (events, format, origin) = (batch.events.clone(), self.format, Arc::clone(&self.origin));
-            let writer = self.writer;
-            let written = self.blocking(move |open, path, sync| {
+            let (events, path, origin) = (batch.events.clone(), self.path.clone(), Arc::clone(&self.origin));
+            let Self { format, sync, ordering, writer, .. } = *self;
+            let saved = if self.is_asked { self.log.saved().await } else { None };
+            let written = blocking(&self.open, move |open| {
+                if let (Some(file), Some(saved)) = (open.as_mut(), saved) {
+                    file.forget(writer, &saved);
+                }
                 let (text, ends) = encode_lines(&events, format, &origin);
                 let starts = std::iter::once(&0).chain(&ends);
-                let lines = starts.zip(&ends).map(|(&start, &end)| &text[start..end]);
-                append(open, path, sync, &lines.map(|line| (Identity::new(line, writer), line)).collect::<Vec<_>>())
+                let lines = starts.zip(&ends).map(|(&start, &end)| &text[start..end]).zip(&events);
+                let lines = lines
+                    .map(|(line, event)| (Identity::new(line, writer, event.seq, line_hash(event, ordering)), line));
+                append(open, &path, sync, &lines.collect::<Vec<_>>())?;
+                Ok(open.as_ref().is_some_and(|file| file.asks(writer)))
             });
             let outcome = match written.await {
-                Ok(()) => Outcome::Delivered,
+                Ok(is_asked) => {
+                    self.is_asked = is_asked;
+                    Outcome::Delivered
+                }
                 Err(unavailable) => Outcome::Unavailable(unavailable),
             };
             vec![outcome; batch.events.len()]

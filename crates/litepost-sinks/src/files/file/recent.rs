@@ -7,6 +7,7 @@ use std::collections::{HashSet, VecDeque};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Seek, SeekFrom};
 
+use litepost_core::Seq;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
@@ -28,11 +29,15 @@ pub(super) struct Writer {
     pub(super) outbox: u64,
     /// Changes when the outbox's events are meant to be written again.
     pub(super) run: u64,
+    /// The lane, within the run.
+    pub(super) lane: u64,
 }
 
 impl Writer {
-    pub(super) fn of(origin: &str, run: &str) -> Self {
-        Self { outbox: short_digest(origin.as_bytes()), run: short_digest(format!("{origin} {run}").as_bytes()) }
+    pub(super) fn of(origin: &str, run: &str, lane: &str) -> Self {
+        let [outbox, run, lane] = [origin, &format!("{origin} {run}"), &format!("{origin} {run} {lane}")]
+            .map(|name| short_digest(name.as_bytes()));
+        Self { outbox, run, lane }
     }
 }
 
@@ -41,11 +46,14 @@ impl Writer {
 pub(super) struct Identity {
     pub(super) line: u128,
     pub(super) writer: Writer,
+    /// The event's position and [`litepost_core::line_hash`], which only decide when it is forgotten.
+    pub(super) seq: Seq,
+    pub(super) group: u64,
 }
 
 impl Identity {
-    pub(super) fn new(line: &[u8], writer: Writer) -> Self {
-        Self { line: line_digest(line), writer }
+    pub(super) fn new(line: &[u8], writer: Writer, seq: Seq, group: u64) -> Self {
+        Self { line: line_digest(line), writer, seq, group }
     }
 
     fn key(self) -> u128 {
@@ -78,16 +86,12 @@ impl Recent {
     }
 
     /// Assigns the lines that were found to the outboxes that wrote them.
-    pub(super) fn assign(&mut self, mut written: Vec<Identity>) {
-        written.retain(|event| self.set.contains(&event.line));
-        for event in written {
+    pub(super) fn assign(&mut self, written: &[Identity]) {
+        let found: Vec<_> = written.iter().filter(|event| self.set.contains(&event.line)).collect();
+        for event in found {
             self.set.remove(&event.line);
             self.set.insert(event.key());
         }
-    }
-
-    pub(super) fn has(&self, key: u128) -> bool {
-        self.set.contains(&key)
     }
 
     /// Whether the file holds the event. One line counts for one outbox only.
@@ -103,7 +107,7 @@ impl Recent {
         self.push(event.key());
     }
 
-    pub(super) fn push(&mut self, key: u128) {
+    fn push(&mut self, key: u128) {
         if self.set.insert(key) {
             self.queue.push_back(key);
         }
@@ -112,16 +116,6 @@ impl Recent {
         {
             self.set.remove(&oldest);
         }
-    }
-}
-
-impl FromIterator<u128> for Recent {
-    fn from_iter<I: IntoIterator<Item = u128>>(keys: I) -> Self {
-        let mut recent = Self::default();
-        for key in keys {
-            recent.push(key);
-        }
-        recent
     }
 }
 
@@ -165,8 +159,9 @@ mod tests {
         let mut file = tempfile::tempfile().unwrap();
         write!(file, "{plain}{}", sealed("x", 1)).unwrap();
         let mut recent = Recent::read(&mut file).unwrap();
-        let mut claims =
-            |line: &str, outbox: &str| recent.claims(Identity::new(line.as_bytes(), Writer::of(outbox, "")));
+        let mut claims = |line: &str, outbox: &str| {
+            recent.claims(Identity::new(line.as_bytes(), Writer::of(outbox, "", ""), Seq(1), 0))
+        };
         assert!(!claims(&plain.replace('1', "2"), "south"));
         assert_eq!([claims(plain, "north"), claims(plain, "north"), claims(plain, "south")], [true, true, false]);
         assert_eq!([claims(&sealed("x", 2), "north"), claims(&sealed("y", 1), "north")], [false, true]);

@@ -9,11 +9,13 @@ use std::path::{Path, PathBuf};
 
 use litepost::platform::{file_id, open_file_id, sync_directory, try_lock};
 use litepost_core::{Unavailable, UnavailableKind};
+use litepost_engine::saved::Saved;
 use litepost_store::failpoint::{self, Point};
 
 use super::journal::Journal;
 use super::place::Place;
-use super::recent::{Identity, Recent};
+use super::recent::{Identity, Recent, Writer};
+use crate::platform::open_event_file;
 
 /// What every line begins with, by format. A torn end that begins otherwise is none of ours and is left alone.
 const LINE_STARTS: [&[u8]; 2] = [b"{\"id\":\"", b"{\"specversion\":\""];
@@ -26,20 +28,23 @@ pub(super) struct EventFile {
     recent: Recent,
     /// `None` if this user may not write it.
     journal: Option<Journal>,
-    /// The length after the last batch.
-    length: u64,
-    /// Whether it was rotated during a batch, and has to be opened again.
+    /// Where the last batch ended.
+    end: Place,
+    /// Whether it was rotated or truncated during a batch, and has to be opened again.
     is_rotated: bool,
 }
 
 impl EventFile {
-    /// The file that stands at `path` now: the open one, or a new one when there is none or it was renamed.
+    /// The file that stands at `path` now: the open one, or a new one when there is none or it was renamed or truncated.
     pub(super) fn current<'a>(
         open: &'a mut Option<Self>,
         path: &Path,
         sync: bool,
     ) -> Result<&'a mut Self, Unavailable> {
-        let journal = open.take_if(|file| file.is_rotated || !file.still_at(path)).and_then(|file| file.journal);
+        if let Some(file) = open.as_mut().filter(|file| file.journal.is_none()) {
+            file.end.require_kept(path, &mut file.file)?;
+        }
+        open.take_if(|file| file.is_rotated || !file.still_at(path) || file.is_truncated());
         match open {
             Some(file) => {
                 // Opened under a configuration that asked for less. The other way round it stays: whoever asks for it gets it.
@@ -47,16 +52,16 @@ impl EventFile {
                     file.file.sync_data().map_err(|e| unavailable(path, "cannot be synced", &e))?;
                     file.sync = true;
                     if let Some(journal) = &mut file.journal {
-                        journal.sync_intents();
+                        journal.sync = true;
                     }
                 }
                 Ok(file)
             }
-            None => Ok(open.insert(Self::open(path, sync, journal)?)),
+            None => Ok(open.insert(Self::open(path, sync)?)),
         }
     }
 
-    fn open(path: &Path, sync: bool, previous: Option<Journal>) -> Result<Self, Unavailable> {
+    fn open(path: &Path, sync: bool) -> Result<Self, Unavailable> {
         let fail = |e: &io::Error| unavailable(path, "cannot be opened", e);
         let fresh = match std::fs::metadata(path) {
             Ok(meta) if !meta.is_file() => {
@@ -66,19 +71,39 @@ impl EventFile {
             Err(e) if e.kind() == io::ErrorKind::NotFound => true,
             Err(e) => return Err(fail(&e)),
         };
-        let mut file = crate::platform::open_event_file(path).map_err(|e| fail(&e))?;
+        let mut file = open_event_file(path).map_err(|e| fail(&e))?;
         try_lock(&file).map_err(|e| locked(path, &e.into()))?;
-        let (journal, written) = Journal::open(path, &mut file, sync, previous)?.unzip();
+        let journal = Journal::open(path, &mut file, sync)?;
         cut_torn_line(&mut file, path)?;
+        let end = Place::end_of(&mut file).map_err(|e| unavailable(path, "cannot be read", &e))?;
+        // After `end` is taken, so that no truncation falls between the two.
+        journal.as_ref().map_or(Ok(()), |journal| journal.end.require_kept(path, &mut file))?;
         let mut recent = Recent::read(&mut file).map_err(|e| unavailable(path, "cannot be read", &e))?;
-        recent.assign(written.unwrap_or_default());
+        recent.assign(journal.as_ref().map_or(&[], Journal::lines));
         if sync {
             // What a killed relay wrote may not be on disk yet, and what is found here counts as delivered.
             file.sync_data()
                 .and_then(|()| if fresh { sync_directory(directory(path)) } else { Ok(()) })
                 .map_err(|e| unavailable(path, "cannot be synced", &e))?;
         }
-        Ok(Self { path: path.to_owned(), file, sync, recent, journal, length: 0, is_rotated: false })
+        let mut opened = Self { path: path.to_owned(), file, sync, recent, journal, end, is_rotated: false };
+        opened.record(|journal| journal.found(&[], end))?;
+        Ok(opened)
+    }
+
+    pub(super) fn is_truncated(&mut self) -> bool {
+        !self.end.is_in(&mut self.file)
+    }
+
+    /// Whether it is time to call [`EventFile::forget`] for this lane.
+    pub(super) fn asks(&self, writer: Writer) -> bool {
+        self.journal.as_ref().is_some_and(|journal| journal.asks(writer))
+    }
+
+    pub(super) fn forget(&mut self, writer: Writer, saved: &Saved) {
+        if let Some(journal) = &mut self.journal {
+            journal.forget(writer, saved);
+        }
     }
 
     /// Whether `path` still names the open file (and not a renamed or deleted one).
@@ -101,33 +126,40 @@ impl EventFile {
                 text.extend_from_slice(line);
             }
         }
-        self.record(|journal| journal.found(&found))?;
+        let end = self.end;
+        self.record(|journal| journal.found(&found, end))?;
         if fresh.is_empty() {
             return Ok(true);
         }
         let place = Place::end_of(&mut self.file).map_err(|e| unavailable(&self.path, "cannot be read", &e))?;
-        if place.offset < self.length {
-            let path = self.path.display();
-            tracing::warn!(%path, "the file was truncated; copytruncate can lose delivered lines, so rotate by renaming");
+        // Checked before the intent replaces the journal's record of the end.
+        if place != self.end && self.is_truncated() {
+            return Ok(false);
         }
         self.record(|journal| journal.intend(place, &fresh))?;
         // The journal's sync takes long enough for a rotation to start compressing the file.
         self.is_rotated = !self.still_at(&self.path);
-        if self.is_rotated {
+        let is_written =
+            !self.is_rotated && self.write(&text, place.offset).map_err(|error| self.undo(place.offset, &error))?;
+        if !is_written {
             return self.record(Journal::retract).map(|()| false);
         }
-        if let Err(error) = self.write(&text) {
-            return Err(self.undo(place.offset, &error));
-        }
-        if self.is_rotated && self.journal.is_some() {
-            // The lines may have missed the rotated file. As after a crash, that file decides.
-            return Ok(false);
-        }
-        self.length = place.offset + text.len() as u64;
+        let end = place.after(&text, &mut self.file).map_err(|e| unavailable(&self.path, "cannot be read", &e))?;
+        let Some(end) = end.filter(|_| !self.is_rotated) else {
+            // The lines may have missed the rotated file or its copy. As after a crash, that file decides.
+            self.is_rotated = true;
+            if self.journal.is_some() {
+                return Ok(false);
+            }
+            let mut current =
+                open_event_file(&self.path).map_err(|e| unavailable(&self.path, "cannot be opened", &e))?;
+            return Ok(place.count_written(&fresh, &self.path, &mut current)? == fresh.len());
+        };
+        self.end = end;
         for event in &fresh {
             self.recent.remember(*event);
         }
-        self.record(|journal| journal.done(&fresh)).map(|()| true)
+        self.record(|journal| journal.done(&fresh, end)).map(|()| true)
     }
 
     fn record(&mut self, step: impl FnOnce(&mut Journal) -> io::Result<()>) -> Result<(), Unavailable> {
@@ -137,7 +169,7 @@ impl EventFile {
 
     /// Takes back half a batch, or one that may not be on disk: after a failed sync the page cache lies.
     fn undo(&mut self, end: u64, error: &io::Error) -> Unavailable {
-        if let Err(again) = self.file.set_len(end) {
+        if let Err(again) = self.file.metadata().and_then(|now| self.file.set_len(end.min(now.len()))) {
             let problem = format!("cannot be written ({error}) or truncated to its previous size");
             return unavailable(&self.path, &problem, &again);
         }
@@ -146,16 +178,21 @@ impl EventFile {
         unavailable(&self.path, "cannot be written", error)
     }
 
-    fn write(&mut self, lines: &[u8]) -> io::Result<()> {
+    /// `false` if the file was truncated first. The lines are then taken back, because they are not at the `offset` that is recorded.
+    fn write(&mut self, lines: &[u8], offset: u64) -> io::Result<bool> {
         self.file.seek(SeekFrom::End(0))?;
         pass(Point::FileBeforeWrite)?;
         self.file.write_all(lines)?;
+        let start = self.file.stream_position()?.saturating_sub(lines.len() as u64);
+        if start < offset {
+            return self.file.set_len(start).map(|()| false);
+        }
         self.is_rotated = !self.still_at(&self.path);
         pass(Point::FileBeforeSync)?;
         if self.sync {
             self.file.sync_data()?;
         }
-        pass(Point::FileAfterSync)
+        pass(Point::FileAfterSync).map(|()| true)
     }
 }
 
@@ -227,7 +264,8 @@ pub(super) fn unavailable(path: &Path, problem: &str, e: &io::Error) -> Unavaila
 
 #[cfg(test)]
 mod tests {
-    use super::super::recent::Writer;
+    use litepost_core::Seq;
+
     use super::*;
 
     fn line(id: &str) -> String {
@@ -235,7 +273,7 @@ mod tests {
     }
 
     fn event(id: &str) -> Identity {
-        Identity::new(line(id).as_bytes(), Writer::of("north", ""))
+        Identity::new(line(id).as_bytes(), Writer::of("north", "", ""), Seq(1), 0)
     }
 
     fn append(file: &mut EventFile, id: &str) -> Result<bool, Unavailable> {
@@ -243,7 +281,7 @@ mod tests {
     }
 
     fn open(path: &Path) -> Result<EventFile, Unavailable> {
-        EventFile::open(path, true, None)
+        EventFile::open(path, true)
     }
 
     #[test]
@@ -305,6 +343,17 @@ mod tests {
         assert!(append(EventFile::current(&mut slot, &path, true).unwrap(), "b").unwrap());
         assert_eq!(std::fs::read_to_string(&path).unwrap(), line("b"));
         assert_eq!(std::fs::read_to_string(dir.path().join("events.1")).unwrap(), line("a"));
+    }
+
+    #[test]
+    fn a_write_that_follows_a_truncation_is_taken_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("events.jsonl");
+        let mut file = open(&path).unwrap();
+        append(&mut file, "a").unwrap();
+        std::fs::write(&path, "").unwrap();
+        assert!(!file.write(line("b").as_bytes(), file.end.offset).unwrap());
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "");
     }
 
     #[test]
