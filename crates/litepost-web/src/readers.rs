@@ -35,11 +35,7 @@ pub fn long(files: &[PathBuf], watch: Duration) -> Vec<(PathBuf, Reader)> {
         .iter()
         .enumerate()
         .filter(|(_, path)| !litepost::location::is_postgres(path))
-        .filter_map(|(at, path)| {
-            let mut shm = path.as_os_str().to_owned();
-            shm.push("-shm");
-            Some((at, file_id(shm.as_ref()).ok()?))
-        })
+        .filter_map(|(at, path)| Some((at, file_id(&litepost::location::beside(path, "-shm")).ok()?)))
         .collect();
     if shms.is_empty() {
         return Vec::new();

@@ -15,6 +15,7 @@ use crate::connection::{self, Access};
 use crate::error::{Doing as _, StoreError};
 use crate::incarnation;
 use crate::integrity::{self, Check};
+use crate::location::{beside, directory};
 use crate::log::meta;
 use crate::operate::{Incarnated, Operator, Who};
 use crate::{platform, schema};
@@ -192,12 +193,6 @@ fn part_of(to: &Path) -> PathBuf {
     beside(to, &format!(".{}.part", crate::ids::random_identity()))
 }
 
-fn beside(path: &Path, suffix: &str) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(suffix);
-    name.into()
-}
-
 fn io(path: &Path, error: &std::io::Error) -> StoreError {
     StoreError::CannotOpen { path: path.to_owned(), reason: error.to_string() }
 }
@@ -242,7 +237,7 @@ fn publish(part: &Path, to: &Path) -> Result<(), StoreError> {
     }
     let synced = platform::sync_file(part);
     synced.and_then(|()| std::fs::rename(part, to)).map_err(|error| io(to, &error))?;
-    let folder = to.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let folder = directory(to);
     platform::sync_directory(folder).map_err(|error| io(folder, &error))
 }
 

@@ -4,6 +4,8 @@
 
 mod pattern;
 
+use std::path::{Path, PathBuf};
+
 pub use pattern::{Pattern, is_pattern, real};
 
 const FORMS: &str = "use a file path, sqlite:///relative.db or sqlite:////absolute.db";
@@ -12,8 +14,24 @@ const IN_MEMORY: &str = "an in-memory database (:memory:) cannot be shared betwe
 /// Whether `name` stands for an outbox in PostgreSQL. Such a name comes from a relay's configuration, and is not a path.
 #[doc(hidden)]
 #[must_use]
-pub fn is_postgres(name: &std::path::Path) -> bool {
+pub fn is_postgres(name: &Path) -> bool {
     name.as_os_str().as_encoded_bytes().starts_with(b"postgres://")
+}
+
+/// The directory that holds `path`: `.` for a bare file name.
+#[doc(hidden)]
+#[must_use]
+pub fn directory(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// `path` with `suffix` appended, as SQLite names its `-wal` and `-shm` files.
+#[doc(hidden)]
+#[must_use]
+pub fn beside(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
 }
 
 /// The path that `name` stands for: itself, or that of a `sqlite:`, `sqlite+driver:` or `file:` URL.

@@ -44,11 +44,7 @@ pub fn open(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
 #[must_use]
 pub fn wal_files(database: &Path) -> [PathBuf; 2] {
     let real = database.canonicalize().unwrap_or_else(|_| database.to_owned());
-    ["-wal", "-shm"].map(|suffix| {
-        let mut name = real.clone().into_os_string();
-        name.push(suffix);
-        name.into()
-    })
+    ["-wal", "-shm"].map(|suffix| crate::location::beside(&real, suffix))
 }
 
 /// Creates a directory and its parents. Those that root creates belong to the owner of the directory above.

@@ -131,9 +131,7 @@ fn persists(mut evidence: impl FnMut() -> bool) -> bool {
 
 /// The file that records a conflict. The other process may leave, but the WAL beside this file remains unsafe.
 fn marker_of(database: &Path) -> PathBuf {
-    let mut name = wal_files(database)[0].clone().into_os_string();
-    name.push("-conflict");
-    name.into()
+    crate::location::beside(&wal_files(database)[0], "-conflict")
 }
 
 fn record_conflict(database: &Path) {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use litepost::connection::{self, Access};
 use litepost::lanes::LaneStore;
+use litepost::location::directory;
 use litepost::sqloutbox::{Bridge, DrainLock, FindingKind, Route, Step, is_present};
 use litepost::{StoreError, schema};
 use litepost_engine::{Coverage, IDLE_POLL, WriterHandle};
@@ -45,14 +46,14 @@ impl OldQueue {
     pub(super) fn open(path: &Path, in_db_dir: bool, coverage: Coverage) -> Result<(Self, LaneStore), StoreError> {
         let (store, lock) = match LaneStore::open(path) {
             Ok(store) => {
-                let lock = if store.has_sqloutbox()? { Some(DrainLock::shared(folder(path))?) } else { None };
+                let lock = if store.has_sqloutbox()? { Some(DrainLock::shared(directory(path))?) } else { None };
                 (store, lock)
             }
             Err(error @ StoreError::NotMigrated) => {
                 if !is_present(&connection::open(path, Access::ReadOnly)?)? {
                     return Err(error);
                 }
-                let lock = DrainLock::shared(folder(path))?;
+                let lock = DrainLock::shared(directory(path))?;
                 schema::install(&mut connection::open(path, Access::ReadWrite)?)?;
                 (LaneStore::open(path)?, Some(lock))
             }
@@ -81,14 +82,10 @@ impl OldQueue {
             if !store.has_sqloutbox()? {
                 return Ok(None);
             }
-            self.lock = Some(DrainLock::shared(folder(&self.path))?);
+            self.lock = Some(DrainLock::shared(directory(&self.path))?);
         }
         store.bridge(&mut self.bridge, ROWS).map(Some)
     }
-}
-
-fn folder(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// What a round came to.

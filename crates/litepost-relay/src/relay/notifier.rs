@@ -5,7 +5,7 @@
 //! only a hint; subscribers also poll, so a file system without notifications is slow but never stuck.
 
 use std::collections::HashMap;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
@@ -124,13 +124,10 @@ fn place(path: &Path) -> Option<(PathBuf, [OsString; 3])> {
     // Symbolic links: SQLite writes beside the file they lead to.
     let real = std::fs::canonicalize(&absolute).unwrap_or(absolute);
     let name = real.file_name()?;
-    Some((real.parent()?.to_owned(), ["", "-wal", "-journal"].map(|suffix| with_suffix(name, suffix))))
-}
-
-fn with_suffix(name: &OsStr, suffix: &str) -> OsString {
-    let mut name = name.to_owned();
-    name.push(suffix);
-    name
+    Some((
+        real.parent()?.to_owned(),
+        ["", "-wal", "-journal"].map(|suffix| litepost::location::beside(name.as_ref(), suffix).into()),
+    ))
 }
 
 #[cfg(test)]

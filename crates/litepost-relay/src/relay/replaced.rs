@@ -121,12 +121,11 @@ impl OpenFile {
             return;
         }
         // If the old database still exists under another name, its newest commits may be in here.
-        let mut kept = self.path.clone().into_os_string();
-        kept.push(".replaced-wal");
+        let kept = litepost::location::beside(&self.path, ".replaced-wal");
         let cleared = if self.is_deleted() { std::fs::remove_file(wal) } else { std::fs::rename(wal, &kept) };
         match cleared {
             Ok(()) if !self.is_deleted() => {
-                tracing::warn!(file = %Path::new(&kept).display(), "kept the -wal of the replaced database");
+                tracing::warn!(file = %kept.display(), "kept the -wal of the replaced database");
             }
             Err(error) if error.kind() != ErrorKind::NotFound => {
                 tracing::error!(file = %wal.display(), %error, "cannot remove the -wal of the replaced database");

@@ -35,9 +35,8 @@ pub(super) struct Wal {
 
 impl Wal {
     pub(super) fn of(database: &Path) -> Self {
-        let mut path = database.as_os_str().to_owned();
-        path.push("-wal");
-        Self { path: PathBuf::from(path), seen: None, left: false, shrink_at: Millis(0), pinned_at: None }
+        let path = litepost::location::beside(database, "-wal");
+        Self { path, seen: None, left: false, shrink_at: Millis(0), pinned_at: None }
     }
 
     /// Moves what is worth it. Whether the WAL has changed since the last look, so that the next should come soon.

@@ -89,8 +89,7 @@ pub(crate) fn copy_group(from: &Path, to: &Path) {
 
 /// Gives a file or directory that root has just created to the owner of its directory.
 pub(crate) fn inherit_owner(path: &Path) {
-    let directory = path.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    if let Ok(above) = fs::metadata(directory)
+    if let Ok(above) = fs::metadata(crate::location::directory(path))
         && geteuid().is_root()
         && above.uid() != 0
     {
