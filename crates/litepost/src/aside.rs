@@ -15,6 +15,7 @@ pub use litepost_store::routing::{DEFAULT_RETAIN_UNROUTED_MS, Predecessor};
 use rusqlite::Connection;
 
 pub(crate) use self::state::Routes;
+use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 use crate::locate::Routing;
 
@@ -42,10 +43,7 @@ pub fn all_events(connection: &Connection) -> Result<&'static str, StoreError> {
 
 /// Whether the file's format can set events aside. Not cached, because `migrate` may run at any time.
 pub(crate) fn is_available(connection: &Connection) -> Result<bool, StoreError> {
-    connection
-        .prepare_cached("SELECT 1 FROM main.litepost_schema WHERE version = 2")
-        .and_then(|mut s| s.exists([]))
-        .doing(DOING)
+    connection.exists(DOING, "SELECT 1 FROM main.litepost_schema WHERE version = 2", [])
 }
 
 /// Up to this position, an event that is neither in the log nor set aside was pruned, not lost.

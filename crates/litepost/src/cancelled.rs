@@ -6,6 +6,7 @@
 use litepost_core::Seq;
 use rusqlite::{Connection, params};
 
+use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 
 pub(crate) const DOING: &str = "checking for cancelled events";
@@ -13,7 +14,7 @@ pub(crate) const DOING: &str = "checking for cancelled events";
 /// Whether the file's format can cancel events. Not cached, because `migrate` may run at any time.
 pub(crate) fn is_available(connection: &Connection) -> Result<bool, StoreError> {
     let sql = "SELECT 1 FROM main.litepost_schema WHERE version = 3";
-    connection.prepare_cached(sql).and_then(|mut s| s.exists([])).doing(DOING)
+    connection.exists(DOING, sql, [])
 }
 
 /// A condition that the position in `column` is not that of a cancelled event.
@@ -27,10 +28,8 @@ pub(crate) fn after(connection: &Connection, after: Seq, limit: u16) -> Result<V
     if !is_available(connection)? {
         return Ok(Vec::new());
     }
-    connection
-        .prepare_cached("SELECT seq FROM main.litepost_relay_cancelled WHERE seq > ?1 ORDER BY seq LIMIT ?2")
-        .and_then(|mut s| s.query_map(params![after.0, limit], |row| row.get(0).map(Seq))?.collect())
-        .doing(DOING)
+    let sql = "SELECT seq FROM main.litepost_relay_cancelled WHERE seq > ?1 ORDER BY seq LIMIT ?2";
+    connection.rows(DOING, sql, params![after.0, limit], |row| row.get(0).map(Seq))
 }
 
 /// See [`litepost_store::LaneWrite::claim_scheduled`].
@@ -44,10 +43,10 @@ pub(crate) fn claim(connection: &Connection, destination: &str, seqs: &[Seq]) ->
         WHERE NOT EXISTS (SELECT 1 FROM main.litepost_skip WHERE destination = ?2 AND seq = ?1)";
     let mut cancelled = Vec::new();
     for &seq in seqs {
-        if tx.prepare_cached(find).and_then(|mut s| s.exists([seq.0])).doing(DOING)? {
+        if tx.exists(DOING, find, [seq.0])? {
             cancelled.push(seq);
         } else {
-            tx.prepare_cached(insert).and_then(|mut s| s.execute(params![seq.0, destination])).doing(DOING)?;
+            tx.run(DOING, insert, params![seq.0, destination])?;
         }
     }
     tx.commit().doing(DOING)?;
@@ -64,7 +63,7 @@ pub(crate) fn claim_replayed(tx: &Connection, dead_id: i64) -> Result<(), StoreE
           OR EXISTS (SELECT 1 FROM main.litepost_aside a WHERE a.seq = d.seq)) \
         UNION ALL SELECT o.seq FROM main.litepost_dead d JOIN main.litepost_outbox o ON o.seq = d.replayed_as \
         WHERE dead_id = ?1 AND o.deliver_after > 0";
-    tx.prepare_cached(sql).and_then(|mut s| s.execute([dead_id])).map(drop).doing(DOING)
+    tx.run(DOING, sql, [dead_id]).map(drop)
 }
 
 /// Deletes the records of those events of `first..=last` that are no longer stored. The range must be pruned from the log.
@@ -77,7 +76,7 @@ pub(crate) fn forget(tx: &Connection, first: i64, last: i64) -> Result<(), Store
             "DELETE FROM main.{table} AS r WHERE seq BETWEEN ?1 AND ?2 \
              AND NOT EXISTS (SELECT 1 FROM main.litepost_aside a WHERE a.seq = r.seq)"
         );
-        tx.prepare_cached(&sql).and_then(|mut s| s.execute([first, last])).doing(DOING)
+        tx.run(DOING, &sql, [first, last])
     };
     delete("litepost_relay_claimed")?;
     let cancellations = delete("litepost_relay_cancelled")?;

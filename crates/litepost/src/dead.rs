@@ -35,27 +35,16 @@ pub struct DeadEvent {
 
 impl DeadEvent {
     fn of(stored: litepost_store::dead::DeadEvent) -> Self {
-        let litepost_store::dead::DeadEvent {
-            summary,
-            payload,
-            headers,
-            version,
-            source,
-            created_at,
-            dedup_key,
-            deliver_after,
-            expires_at,
-        } = stored;
         Self {
-            summary,
-            payload: to_sqlite(payload),
-            headers,
-            version,
-            source,
-            created_at,
-            dedup_key,
-            deliver_after,
-            expires_at,
+            summary: stored.summary,
+            payload: to_sqlite(stored.payload),
+            headers: stored.headers,
+            version: stored.version,
+            source: stored.source,
+            created_at: stored.created_at,
+            dedup_key: stored.dedup_key,
+            deliver_after: stored.deliver_after,
+            expires_at: stored.expires_at,
         }
     }
 }

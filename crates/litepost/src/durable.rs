@@ -12,7 +12,8 @@ use std::ptr;
 
 use rusqlite::{Connection, ffi};
 
-use crate::error::{Doing as _, StoreError};
+use crate::cached::Cached as _;
+use crate::error::StoreError;
 use crate::platform;
 
 const DOING: &str = "making the log durable";
@@ -33,14 +34,9 @@ impl Durable {
     /// kept and its truncation, or the end of its header, is the commit.
     pub(crate) fn sync(&mut self, connection: &Connection) -> Result<(), StoreError> {
         // The WAL is open only after a first read; and a file can change its mode under an idle connection.
-        let wal: bool = connection
-            .prepare_cached("PRAGMA main.journal_mode")
-            .and_then(|mut s| s.query_row([], |row| Ok(row.get_ref(0)?.as_str()? == "wal")))
-            .doing(DOING)?;
-        connection
-            .prepare_cached("SELECT 1 FROM main.sqlite_schema LIMIT 1")
-            .and_then(|mut s| s.query_row([], |_| Ok(())))
-            .doing(DOING)?;
+        let wal =
+            connection.one(DOING, "PRAGMA main.journal_mode", [], |row| Ok(row.get_ref(0)?.as_str()? == "wal"))?;
+        connection.one(DOING, "SELECT 1 FROM main.sqlite_schema LIMIT 1", [], |_| Ok(()))?;
         let handle = if wal { ffi::SQLITE_FCNTL_JOURNAL_POINTER } else { ffi::SQLITE_FCNTL_FILE_POINTER };
         sync_handle(connection, handle)?;
         if !wal {

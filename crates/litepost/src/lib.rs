@@ -27,6 +27,8 @@ pub mod backup;
 #[cfg(feature = "rusqlite")]
 mod busy;
 #[cfg(feature = "rusqlite")]
+mod cached;
+#[cfg(feature = "rusqlite")]
 mod cancelled;
 #[cfg(feature = "rusqlite")]
 pub mod connection;

@@ -4,11 +4,12 @@
 
 mod pending;
 
-use rusqlite::{Connection, OptionalExtension as _};
+use rusqlite::Connection;
 
 pub(crate) use self::pending::free_bytes;
 #[doc(hidden)]
 pub use self::pending::room_below_half;
+use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 
 const DOING: &str = "setting a size limit";
@@ -63,8 +64,6 @@ pub fn max_header_bytes(connection: &Connection) -> Result<i64, StoreError> {
 }
 
 fn stored(connection: &Connection, name: &str) -> Result<Option<i64>, StoreError> {
-    connection
-        .prepare_cached("SELECT CAST(value AS INTEGER) AS bytes FROM main.litepost_meta WHERE name = ?1")
-        .and_then(|mut s| s.query_row([name], |row| row.get(0)).optional())
-        .doing("reading a size limit")
+    let sql = "SELECT CAST(value AS INTEGER) AS bytes FROM main.litepost_meta WHERE name = ?1";
+    connection.row("reading a size limit", sql, [name], |row| row.get(0))
 }

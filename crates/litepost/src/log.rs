@@ -15,6 +15,7 @@ use litepost_store::ledger::LaneHistory;
 use rusqlite::{Connection, OptionalExtension as _};
 
 use crate::aside;
+use crate::cached::Cached as _;
 use crate::connection::{self, Access};
 use crate::durable::Durable;
 use crate::error::{Doing as _, StoreError};
@@ -197,11 +198,7 @@ impl LogReader {
     fn stands(&self, seq: Seq, id: &[u8]) -> Result<Option<bool>, StoreError> {
         // Compared here: within SQLite a text has the bytes of the database's encoding, which may be UTF-16.
         self.connection
-            .prepare_cached(crate::statements::READ_EVENT_ID)
-            .and_then(|mut statement| {
-                statement.query_row([seq.0], |row| Ok(row.get_ref(0)?.as_bytes()? == id)).optional()
-            })
-            .doing(DOING)
+            .row(DOING, crate::statements::READ_EVENT_ID, [seq.0], |row| Ok(row.get_ref(0)?.as_bytes()? == id))
     }
 
     /// These rows, ascending, in one snapshot. A row that is gone is left out.
@@ -228,10 +225,8 @@ impl LogReader {
     /// The `dedup_key` of the event at `seq`, which delivery does not read.
     pub fn dedup_key(&self, seq: Seq) -> Result<Option<String>, StoreError> {
         let text = |row: &rusqlite::Row<'_>| Ok(String::from_utf8_lossy(row.get_ref(0)?.as_bytes()?).into_owned());
-        self.connection
-            .prepare_cached("SELECT dedup_key FROM main.litepost_outbox WHERE seq = ?1 AND dedup_key <> ''")
-            .and_then(|mut statement| statement.query_row([seq.0], text).optional())
-            .doing(DOING)
+        let sql = "SELECT dedup_key FROM main.litepost_outbox WHERE seq = ?1 AND dedup_key <> ''";
+        self.connection.row(DOING, sql, [seq.0], text)
     }
 
     /// The newest position; [`Seq::ZERO`] when the log is empty.
@@ -245,15 +240,12 @@ impl LogReader {
     }
 
     fn position(&self, sql: &str) -> Result<Option<Seq>, StoreError> {
-        let mut statement = self.connection.prepare_cached(sql).doing(DOING)?;
-        let found: Option<i64> = statement.query_row([], |row| row.get(0)).doing(DOING)?;
-        Ok(found.map(Seq))
+        Ok(self.connection.value::<Option<i64>>(DOING, sql, [])?.map(Seq))
     }
 
     /// Changes whenever another connection has committed to the file: cheap to ask.
     pub fn data_version(&self) -> Result<i64, StoreError> {
-        let mut statement = self.connection.prepare_cached("PRAGMA main.data_version").doing(DOING)?;
-        statement.query_row([], |row| row.get(0)).doing(DOING)
+        self.connection.value(DOING, "PRAGMA main.data_version", [])
     }
 
     /// The lanes operators ask for; none as a rule.
@@ -278,14 +270,9 @@ impl LogReader {
     /// Makes everything read so far survive a power cut, whatever table it is in.
     pub fn make_durable(&mut self) -> Result<(), StoreError> {
         // Looked up before: what is committed while the file is being synced may not be in it.
-        let newest = self
-            .connection
-            .prepare_cached("SELECT seq, id FROM main.litepost_outbox ORDER BY seq DESC LIMIT 1")
-            .and_then(|mut statement| {
-                let newest = |row: &rusqlite::Row<'_>| Ok((Seq(row.get(0)?), row.get_ref(1)?.as_bytes()?.to_vec()));
-                statement.query_row([], newest).optional()
-            })
-            .doing(DOING)?;
+        let sql = "SELECT seq, id FROM main.litepost_outbox ORDER BY seq DESC LIMIT 1";
+        let newest =
+            self.connection.row(DOING, sql, [], |row| Ok((Seq(row.get(0)?), row.get_ref(1)?.as_bytes()?.to_vec())))?;
         failpoint::pass(Point::ReadBeforeSync, DOING)?;
         self.durable.sync(&self.connection)?;
         failpoint::pass(Point::ReadAfterSync, DOING)?;
@@ -336,10 +323,8 @@ pub(crate) fn newest(connection: &Connection) -> Result<Seq, StoreError> {
 
 /// Up to where every lane of a destination has settled everything.
 pub(crate) fn acked(connection: &Connection, destination: &str) -> Result<Option<Seq>, StoreError> {
-    let acked: Option<i64> = connection
-        .prepare_cached("SELECT min(acked) FROM main.litepost_cursor WHERE destination = ?1")
-        .and_then(|mut statement| statement.query_row([destination], |row| row.get(0)))
-        .doing("reading a destination's position")?;
+    let sql = "SELECT min(acked) FROM main.litepost_cursor WHERE destination = ?1";
+    let acked: Option<i64> = connection.value("reading a destination's position", sql, [destination])?;
     Ok(acked.map(Seq))
 }
 

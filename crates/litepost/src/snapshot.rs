@@ -16,9 +16,10 @@ use litepost_core::Millis;
 use litepost_store::snapshot::{Direction, Identity, Inspect};
 use litepost_store::status::Growth;
 use litepost_store::{Reader, Snapshot};
-use rusqlite::{Connection, DropBehavior, OptionalExtension as _, Params, Row, Transaction};
+use rusqlite::{Connection, DropBehavior, Row, Transaction};
 
 pub(crate) use self::state::key_conditions;
+use crate::cached::Cached as _;
 use crate::connection::{self, Access};
 use crate::error::{Doing as _, StoreError};
 use crate::incarnation::{Marked, marked};
@@ -73,32 +74,6 @@ impl<'a> SqliteSnapshot<'a> {
     }
 }
 
-impl<Tx> SqliteSnapshot<'_, Tx> {
-    fn rows<T>(
-        &self,
-        doing: &'static str,
-        sql: &str,
-        params: impl Params,
-        read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
-    ) -> Result<Vec<T>, StoreError> {
-        self.connection.prepare_cached(sql).and_then(|mut s| s.query_map(params, read)?.collect()).doing(doing)
-    }
-
-    pub(crate) fn row<T>(
-        &self,
-        doing: &'static str,
-        sql: &str,
-        params: impl Params,
-        read: impl FnOnce(&Row<'_>) -> rusqlite::Result<T>,
-    ) -> Result<Option<T>, StoreError> {
-        self.connection.prepare_cached(sql).and_then(|mut s| s.query_row(params, read).optional()).doing(doing)
-    }
-
-    fn number(&self, doing: &'static str, sql: &str, params: impl Params) -> Result<i64, StoreError> {
-        self.connection.prepare_cached(sql).and_then(|mut s| s.query_row(params, |row| row.get(0))).doing(doing)
-    }
-}
-
 impl<Tx> Snapshot for SqliteSnapshot<'_, Tx> {
     fn identity(&self) -> Result<Identity, StoreError> {
         let epoch = meta(self.connection, "epoch")?.parse();
@@ -121,8 +96,8 @@ impl<Tx> Snapshot for SqliteSnapshot<'_, Tx> {
         let wal = self.connection.path().and_then(|path| std::fs::metadata(format!("{path}-wal")).ok());
         Ok(Growth {
             log_rows: 0,
-            file_bytes: self.number(DOING, "PRAGMA main.page_count", [])?.saturating_mul(page),
-            free_bytes: self.number(DOING, "PRAGMA main.freelist_count", [])?.saturating_mul(page),
+            file_bytes: self.connection.value::<i64>(DOING, "PRAGMA main.page_count", [])?.saturating_mul(page),
+            free_bytes: self.connection.value::<i64>(DOING, "PRAGMA main.freelist_count", [])?.saturating_mul(page),
             wal_bytes: wal.map_or(0, |wal| i64::try_from(wal.len()).unwrap_or(i64::MAX)),
         })
     }
@@ -137,7 +112,7 @@ impl<Tx> Snapshot for SqliteSnapshot<'_, Tx> {
 
     fn schema_authors(&self) -> Result<Vec<String>, StoreError> {
         let sql = "SELECT DISTINCT applied_by FROM main.litepost_schema WHERE applied_by IS NOT NULL ORDER BY 1";
-        self.rows(DOING, sql, [], |row| text(row, 0))
+        self.connection.rows(DOING, sql, [], |row| text(row, 0))
     }
 }
 

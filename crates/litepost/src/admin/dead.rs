@@ -7,6 +7,7 @@ use rusqlite::{Params, params};
 
 use super::SqliteTx;
 use crate::aside;
+use crate::cached::Cached as _;
 use crate::error::StoreError;
 use crate::lanes::tally;
 use crate::value::to_sqlite;
@@ -74,7 +75,7 @@ impl DeadAdmin for SqliteTx<'_> {
     fn resolve_from(&self, destination: &str, first: Seq, limit: u16, now: Millis) -> Result<Option<Seq>, StoreError> {
         let sql =
             "SELECT seq FROM main.litepost_dead WHERE destination = ?1 AND seq > ?2 ORDER BY seq LIMIT 1 OFFSET ?3";
-        let next = self.row(DOING, sql, params![destination, first.0, limit], |row| row.get(0))?;
+        let next = self.connection.row(DOING, sql, params![destination, first.0, limit], |row| row.get(0))?;
         let sql = "UPDATE main.litepost_dead SET replayed_at = ?4, replayed_as = seq, discarded_at = NULL \
             WHERE destination = ?1 AND seq >= ?2 AND seq < ?3 AND replayed_at IS NULL";
         self.run(DOING, sql, params![destination, first.0, next.unwrap_or(i64::MAX), now.0])?;

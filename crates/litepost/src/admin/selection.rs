@@ -8,6 +8,7 @@ use litepost_core::Seq;
 use litepost_store::admin::Selection;
 use rusqlite::Connection;
 
+use crate::cached::Cached as _;
 use crate::dead::{self, DeadFilter};
 use crate::error::{Doing as _, StoreError};
 
@@ -55,12 +56,8 @@ impl Iterator for Selected {
     fn next(&mut self) -> Option<Self::Item> {
         if self.page.is_empty() {
             let sql = "SELECT * FROM selected WHERE (rank, dead_id) > (?1, ?2) ORDER BY rank, dead_id LIMIT 1000";
-            let page = self
-                .database
-                .prepare_cached(sql)
-                .and_then(|mut s| s.query_map(self.after, |row| row.try_into())?.collect());
-            match page.doing(DOING) {
-                Ok(page) => self.page = page,
+            match self.database.rows(DOING, sql, self.after, |row| row.try_into()) {
+                Ok(page) => self.page = page.into(),
                 Err(error) => return Some(Err(error)),
             }
         }

@@ -10,6 +10,7 @@ use rusqlite::{Connection, params};
 
 use super::released::Released;
 use super::{Routes, event_columns, is_available, text, upto};
+use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 
 const DOING: &str = "setting events aside";
@@ -22,36 +23,25 @@ pub(crate) fn limit(connection: &Connection, first: i64, last: i64) -> Result<i6
     }
     // Pruning past a gap would make lost events of a blocked line look like pruned ones.
     let from = blocked.max(upto(connection)?.0 + 1);
-    let found: i64 = connection
-        .prepare_cached(
-            "SELECT (SELECT count(*) FROM main.litepost_outbox NOT INDEXED WHERE seq BETWEEN ?1 AND ?2) + \
-             (SELECT coalesce(sum(min(last_seq, ?2) - max(first_seq, ?1) + 1), 0) FROM main.litepost_hole \
-              WHERE first_seq <= ?2 AND last_seq >= ?1)",
-        )
-        .and_then(|mut s| s.query_row([from, last], |row| row.get(0)))
-        .doing(DOING)?;
+    let sql = "SELECT (SELECT count(*) FROM main.litepost_outbox NOT INDEXED WHERE seq BETWEEN ?1 AND ?2) + \
+         (SELECT coalesce(sum(min(last_seq, ?2) - max(first_seq, ?1) + 1), 0) FROM main.litepost_hole \
+          WHERE first_seq <= ?2 AND last_seq >= ?1)";
+    let found: i64 = connection.value(DOING, sql, [from, last])?;
     Ok(if found > last - from { last } else { from - 1 })
 }
 
 fn first_blocked(connection: &Connection) -> Result<Option<i64>, StoreError> {
-    connection
-        .prepare_cached("SELECT min(first_seq) FROM main.litepost_blocked")
-        .and_then(|mut s| s.query_row([], |row| row.get(0)))
-        .doing(DOING)
+    connection.value(DOING, "SELECT min(first_seq) FROM main.litepost_blocked", [])
 }
 
 /// The first open dead letter in the range whose line is held. Format 1 can replay it in order only from the log.
 fn first_held_letter(connection: &Connection, first: i64, last: i64) -> Result<Option<i64>, StoreError> {
-    connection
-        .prepare_cached(
-            "SELECT min(d.seq) FROM main.litepost_cursor c CROSS JOIN main.litepost_dead d \
-               ON d.destination = c.destination AND d.seq BETWEEN ?1 AND ?2 \
-             WHERE d.replayed_at IS NULL AND d.discarded_at IS NULL AND EXISTS (SELECT 1 FROM main.litepost_blocked b \
-               WHERE b.destination = c.destination AND b.lane = c.lane AND b.line_kind IN ('key', 'topic') \
-               AND b.line IN (d.key, d.topic) AND b.state = 'held')",
-        )
-        .and_then(|mut s| s.query_row([first, last], |row| row.get(0)))
-        .doing(DOING)
+    let sql = "SELECT min(d.seq) FROM main.litepost_cursor c CROSS JOIN main.litepost_dead d \
+           ON d.destination = c.destination AND d.seq BETWEEN ?1 AND ?2 \
+         WHERE d.replayed_at IS NULL AND d.discarded_at IS NULL AND EXISTS (SELECT 1 FROM main.litepost_blocked b \
+           WHERE b.destination = c.destination AND b.lane = c.lane AND b.line_kind IN ('key', 'topic') \
+           AND b.line IN (d.key, d.topic) AND b.state = 'held')";
+    connection.value(DOING, sql, [first, last])
 }
 
 /// Copies the needed events of `first..=last` aside. The caller deletes the range from the log.
@@ -60,10 +50,8 @@ pub(crate) fn set_aside(tx: &Connection, first: i64, last: i64) -> Result<(), St
         return Ok(());
     }
     let blocked = first_blocked(tx)?.is_some_and(|blocked| blocked <= last);
-    let unrouted = tx
-        .prepare_cached("SELECT 1 FROM main.litepost_unrouted WHERE seq BETWEEN ?1 AND ?2")
-        .and_then(|mut s| s.exists([first, last]))
-        .doing(DOING)?;
+    let sql = "SELECT 1 FROM main.litepost_unrouted WHERE seq BETWEEN ?1 AND ?2";
+    let unrouted = tx.exists(DOING, sql, [first, last])?;
     if !blocked && !unrouted && Released::load(tx)?.is_empty() {
         return Ok(());
     }
@@ -113,7 +101,7 @@ pub(crate) fn forget_marks(tx: &Connection, first: i64, last: i64) -> Result<(),
             "DELETE FROM main.{table} AS m WHERE destination IN (SELECT destination FROM main.litepost_cursor) \
              AND seq BETWEEN ?1 AND ?2 {unless}"
         );
-        tx.prepare_cached(&sql).and_then(|mut s| s.execute([first, last])).map(drop).doing(DOING)
+        tx.run(DOING, &sql, [first, last]).map(drop)
     };
     if !is_available(tx)? {
         return forget("litepost_skip", -last, last, "");
@@ -181,10 +169,8 @@ impl<'a> LineStarts<'a> {
     const FEW: u8 = 64;
 
     fn new(connection: &'a Connection) -> Result<Self, StoreError> {
-        let mut names: Vec<String> = connection
-            .prepare_cached("SELECT line FROM main.litepost_blocked WHERE line_kind IN ('key', 'topic') LIMIT ?1")
-            .and_then(|mut s| s.query_map([Self::FEW], |row| row.get(0))?.collect())
-            .doing(DOING)?;
+        let sql = "SELECT line FROM main.litepost_blocked WHERE line_kind IN ('key', 'topic') LIMIT ?1";
+        let mut names: Vec<String> = connection.rows(DOING, sql, [Self::FEW], |row| row.get(0))?;
         names.sort_unstable();
         Ok(Self { connection, few: (names.len() < usize::from(Self::FEW)).then_some(names), known: HashMap::new() })
     }
@@ -199,14 +185,10 @@ impl<'a> LineStarts<'a> {
         if let Some(&start) = self.known.get(&line) {
             return Ok(start);
         }
-        let start: Option<i64> = self
-            .connection
-            .prepare_cached(
-                "SELECT min(first_seq) FROM main.litepost_blocked b WHERE line = ?2 AND line_kind = ?1 AND (NOT ?3 OR \
-                 EXISTS (SELECT 1 FROM main.litepost_cursor c WHERE c.destination = b.destination AND ordering = 'strict'))",
-            )
-            .and_then(|mut s| s.query_row(params![kind, name, strict], |row| row.get(0)))
-            .doing(DOING)?;
+        let sql = "SELECT min(first_seq) FROM main.litepost_blocked b WHERE line = ?2 AND line_kind = ?1 AND (NOT ?3 \
+             OR EXISTS (SELECT 1 FROM main.litepost_cursor c WHERE c.destination = b.destination AND ordering = \
+             'strict'))";
+        let start: Option<i64> = self.connection.value(DOING, sql, params![kind, name, strict])?;
         Ok(*self.known.entry(line).or_insert(start.unwrap_or(i64::MAX)))
     }
 }

@@ -6,10 +6,11 @@ use litepost_core::pipeline::{BlockedLine, LaneState};
 use litepost_core::{Event, Line, Millis, Seq, SeqRanges};
 use litepost_store::operations::Who;
 use litepost_store::routing::{Envelope, EnvelopeVisitor, LanePosition, RouteState, Transaction};
-use rusqlite::{Connection, OptionalExtension as _, Params, Row, TransactionBehavior, params};
+use rusqlite::{Connection, Params, Row, TransactionBehavior, params};
 use serde_json::Value as Json;
 
 use super::{DOING, all_events, is_available, text};
+use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 use crate::lanes::{self, CursorRow};
 
@@ -34,11 +35,11 @@ impl<C: Borrow<Connection>> Routes<C> {
     }
 
     fn exists(&self, sql: &str, params: impl Params) -> Result<bool, StoreError> {
-        self.connection().prepare_cached(sql).and_then(|mut s| s.exists(params)).doing(DOING)
+        self.connection().exists(DOING, sql, params)
     }
 
     fn execute(&self, sql: &str, params: impl Params) -> Result<usize, StoreError> {
-        self.connection().prepare_cached(sql).and_then(|mut s| s.execute(params)).doing(WRITING)
+        self.connection().run(WRITING, sql, params)
     }
 
     fn rows<T>(
@@ -47,7 +48,7 @@ impl<C: Borrow<Connection>> Routes<C> {
         params: impl Params,
         read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
     ) -> Result<Vec<T>, StoreError> {
-        self.connection().prepare_cached(sql).and_then(|mut s| s.query_map(params, read)?.collect()).doing(DOING)
+        self.connection().rows(DOING, sql, params, read)
     }
 }
 
@@ -66,10 +67,8 @@ impl<C: Borrow<Connection>> RouteState for Routes<C> {
     }
 
     fn setting(&self, name: &str) -> Result<Option<String>, StoreError> {
-        self.connection()
-            .prepare_cached("SELECT value FROM main.litepost_meta WHERE name = ?1 LIMIT 1")
-            .and_then(|mut s| s.query_row([name], |row| row.get(0)).optional())
-            .doing(DOING)
+        let sql = "SELECT value FROM main.litepost_meta WHERE name = ?1 LIMIT 1";
+        self.connection().row(DOING, sql, [name], |row| row.get(0))
     }
 
     fn save_setting(&self, name: &str, value: &str) -> Result<(), StoreError> {

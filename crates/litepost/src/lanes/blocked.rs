@@ -8,6 +8,7 @@ use litepost_core::pipeline::{BlockedLine, BlockedState, ScheduledRows};
 use litepost_core::{Line, LineKind, Millis, Seq};
 use rusqlite::{Connection, Params, Row, params};
 
+use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 
 const DOING: &str = "loading blocked keys";
@@ -67,9 +68,7 @@ pub(super) fn first_if_distant(
             " AND +lane = ?2"
         )
     );
-    let mut statement = connection.prepare_cached(sql).doing(DOING)?;
-    let first: Option<i64> =
-        statement.query_row(params![destination, lane, horizon.0], |row| row.get(0)).doing(DOING)?;
+    let first: Option<i64> = connection.value(DOING, sql, params![destination, lane, horizon.0])?;
     Ok(first.map(Seq))
 }
 
@@ -103,7 +102,7 @@ pub(crate) fn count(
 ) -> Result<usize, StoreError> {
     let sql = "SELECT count(*) FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?2 \
         AND (state <> 'scheduled' OR next_attempt <= ?3)";
-    let count: i64 = connection.query_row(sql, params![destination, lane, due_by.0], |row| row.get(0)).doing(DOING)?;
+    let count: i64 = connection.value(DOING, sql, params![destination, lane, due_by.0])?;
     Ok(usize::try_from(count).unwrap_or(usize::MAX))
 }
 

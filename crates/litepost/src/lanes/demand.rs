@@ -6,6 +6,7 @@ use litepost_core::{Millis, Seq};
 use rusqlite::params;
 
 use super::{Demand, LaneStore};
+use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 use crate::log;
 
@@ -14,23 +15,16 @@ impl LaneStore {
     pub fn demand(&self, destinations: &[String], owner: &str, now_wall: Millis) -> Result<Demand, StoreError> {
         let doing = "checking for pending events";
         let head = self.head()?;
-        let mut lanes = self
-            .connection
-            .prepare_cached(
-                "SELECT acked, acked + delivered + dead, state = 'closed' OR coalesce(owner, ?2) <> ?2, \
+        let sql = "SELECT acked, acked + delivered + dead, state = 'closed' OR coalesce(owner, ?2) <> ?2, \
                  state = 'stalled' OR EXISTS (SELECT 1 FROM main.litepost_pause \
                      WHERE destination = ?1 AND kind = 'destination'), \
                  (SELECT min(iif(b.state = 'releasing', 0, next_attempt)) FROM main.litepost_blocked AS b \
                      WHERE b.destination = ?1 AND b.lane = c.lane AND b.state <> 'held') \
-                 FROM main.litepost_cursor AS c WHERE destination = ?1",
-            )
-            .doing(doing)?;
+                 FROM main.litepost_cursor AS c WHERE destination = ?1";
         let mut demand = Demand::default();
         for destination in destinations {
-            let rows: Vec<(i64, i64, bool, bool, Option<i64>)> = lanes
-                .query_map(params![destination, owner], |row| row.try_into())
-                .and_then(Iterator::collect)
-                .doing(doing)?;
+            let rows: Vec<(i64, i64, bool, bool, Option<i64>)> =
+                self.connection.rows(doing, sql, params![destination, owner], |row| row.try_into())?;
             demand.ready |= rows.is_empty();
             for (acked, progress, usable, stopped, due) in rows {
                 demand.progress = demand.progress.wrapping_add(progress);

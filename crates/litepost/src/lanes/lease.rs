@@ -20,10 +20,11 @@ use std::sync::Arc;
 
 pub(super) use litepost_store::lease::Shown;
 use litepost_store::lease::{Asks, LeaseRow, is_due};
-use rusqlite::{Connection, OptionalExtension as _, params};
+use rusqlite::{Connection, params};
 
 use super::register::split_of;
 use super::{Acquire, Beat, LaneStore, Lease, LeaseClaim, Wish};
+use crate::cached::Cached as _;
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
 use crate::failpoint::{self, Point};
@@ -54,15 +55,10 @@ impl LaneStore {
         }
         let row = read(&tx, destination, lane)?;
         let token = row.token + 1;
-        let changed = tx
-            .prepare_cached(
-                "UPDATE main.litepost_cursor SET owner = ?3, holder = ?4, token = ?5, beat = beat + 1, lease_ms = ?6, \
-                 renewed_at = ?7 WHERE destination = ?1 AND lane = ?2 AND token = ?5 - 1",
-            )
-            .and_then(|mut s| {
-                s.execute(params![destination, lane, claim.owner, claim.holder_json, token, claim.lease_ms, now.0])
-            })
-            .doing(doing)?;
+        let sql = "UPDATE main.litepost_cursor SET owner = ?3, holder = ?4, token = ?5, beat = beat + 1, lease_ms = \
+             ?6, renewed_at = ?7 WHERE destination = ?1 AND lane = ?2 AND token = ?5 - 1";
+        let values = params![destination, lane, claim.owner, claim.holder_json, token, claim.lease_ms, now.0];
+        let changed = tx.run(doing, sql, values)?;
         if changed != 1 {
             return Err(StoreError::UnknownLane { destination: destination.into(), lane });
         }
@@ -101,11 +97,9 @@ impl LaneStore {
         if !is_due(&owners(&tx, destination)?, &claim.owner, lane) {
             return Ok(false);
         }
-        tx.prepare_cached(
-            "INSERT INTO main.litepost_wanted (destination, lane, nonce, holder, patience_ms) VALUES (?1, ?2, ?3, ?4, ?5)",
-        )
-        .and_then(|mut s| s.execute(params![destination, lane, claim.owner, claim.holder_json, claim.lease_ms]))
-        .doing(doing)?;
+        let sql = "INSERT INTO main.litepost_wanted (destination, lane, nonce, holder, patience_ms) VALUES (?1, ?2, \
+             ?3, ?4, ?5)";
+        tx.run(doing, sql, params![destination, lane, claim.owner, claim.holder_json, claim.lease_ms])?;
         tx.commit().doing(doing)?;
         Ok(true)
     }
@@ -162,10 +156,7 @@ impl LaneStore {
         let mut found = Vec::with_capacity(leases.len());
         for (lease, shown) in leases {
             let whose = params![&*lease.destination, lease.lane, lease.token, &*lease.owner, now.0, shown.0, shown.1];
-            let beat: Option<i64> = tx
-                .prepare_cached(sql)
-                .and_then(|mut s| s.query_row(whose, |row| row.get(0)).optional())
-                .doing(doing)?;
+            let beat: Option<i64> = tx.row(doing, sql, whose, |row| row.get(0))?;
             if let Some(beat) = beat {
                 after_this.set(lease, beat);
             }
@@ -184,9 +175,8 @@ impl LaneStore {
 
 /// Forgets a wish; returns how many there were, one or none.
 fn forget_wish(tx: &Connection, destination: &str, lane: u32, nonce: &str) -> Result<usize, StoreError> {
-    tx.prepare_cached("DELETE FROM main.litepost_wanted WHERE destination = ?1 AND lane = ?2 AND nonce = ?3")
-        .and_then(|mut s| s.execute(params![destination, lane, nonce]))
-        .doing("clearing a handover request")
+    let sql = "DELETE FROM main.litepost_wanted WHERE destination = ?1 AND lane = ?2 AND nonce = ?3";
+    tx.run("clearing a handover request", sql, params![destination, lane, nonce])
 }
 
 /// Why a lane cannot be had now; `None` when it can.
@@ -198,53 +188,38 @@ fn refusal(
 ) -> Result<Option<Acquire>, StoreError> {
     let row = read(connection, destination, lane)?;
     let wish = wishes(connection, Some((destination, lane)))?.pop();
-    let paused: bool = connection
-        .prepare_cached(
-            "SELECT EXISTS (SELECT 1 FROM main.litepost_pause WHERE destination = ?1 AND kind = 'destination')",
-        )
-        .and_then(|mut s| s.query_row([destination], |row| row.get(0)))
-        .doing("reading a lease")?;
+    let sql = "SELECT EXISTS (SELECT 1 FROM main.litepost_pause WHERE destination = ?1 AND kind = 'destination')";
+    let paused: bool = connection.value("reading a lease", sql, [destination])?;
     asks.refusal(destination, &row, wish, paused)
 }
 
 /// The lanes operators ask for: one, or all there are.
 pub(crate) fn wishes(connection: &Connection, lane: Option<(&str, u32)>) -> Result<Vec<Wish>, StoreError> {
-    let doing = "reading operator requests";
-    let mut statement = connection
-        .prepare_cached(
-            "SELECT destination, lane, nonce, holder, patience_ms FROM main.litepost_wanted \
-             WHERE ?1 IS NULL OR (destination = ?1 AND lane = ?2)",
-        )
-        .doing(doing)?;
-    let rows = statement
-        .query_map(params![lane.map(|l| l.0), lane.map(|l| l.1)], |row| {
-            Ok(Wish {
-                destination: row.get::<_, String>(0)?.into(),
-                lane: row.get(1)?,
-                nonce: row.get(2)?,
-                holder: row.get(3)?,
-                patience_ms: row.get(4)?,
-            })
+    let sql = "SELECT destination, lane, nonce, holder, patience_ms FROM main.litepost_wanted \
+             WHERE ?1 IS NULL OR (destination = ?1 AND lane = ?2)";
+    connection.rows("reading operator requests", sql, params![lane.map(|l| l.0), lane.map(|l| l.1)], |row| {
+        Ok(Wish {
+            destination: row.get::<_, String>(0)?.into(),
+            lane: row.get(1)?,
+            nonce: row.get(2)?,
+            holder: row.get(3)?,
+            patience_ms: row.get(4)?,
         })
-        .doing(doing)?;
-    rows.collect::<Result<_, _>>().doing(doing)
+    })
 }
 
 /// Whether a destination's lanes are being asked for: `Some(true)` when `lane` is, by us. One at a time is enough.
 fn asked_for(connection: &Connection, destination: &str, lane: u32, owner: &str) -> Result<Option<bool>, StoreError> {
-    let wishes: Vec<(u32, String)> = connection
-        .prepare_cached("SELECT lane, nonce FROM main.litepost_wanted WHERE destination = ?1")
-        .and_then(|mut s| s.query_map([destination], |row| Ok((row.get(0)?, row.get(1)?)))?.collect())
-        .doing("reading handover requests")?;
+    let sql = "SELECT lane, nonce FROM main.litepost_wanted WHERE destination = ?1";
+    let wishes: Vec<(u32, String)> =
+        connection.rows("reading handover requests", sql, [destination], |row| Ok((row.get(0)?, row.get(1)?)))?;
     Ok((!wishes.is_empty()).then(|| wishes.iter().any(|(of, nonce)| *of == lane && nonce == owner)))
 }
 
 /// Who has each lane of a destination.
 fn owners(connection: &Connection, destination: &str) -> Result<Vec<Option<String>>, StoreError> {
-    connection
-        .prepare_cached("SELECT owner FROM main.litepost_cursor WHERE destination = ?1 ORDER BY lane")
-        .and_then(|mut s| s.query_map([destination], |row| row.get(0))?.collect())
-        .doing("reading the lease holders")
+    let sql = "SELECT owner FROM main.litepost_cursor WHERE destination = ?1 ORDER BY lane";
+    connection.rows("reading the lease holders", sql, [destination], |row| row.get(0))
 }
 
 fn read(connection: &Connection, destination: &str, lane: u32) -> Result<LeaseRow, StoreError> {

@@ -13,6 +13,7 @@ use rusqlite::{Row, Transaction, TransactionBehavior, params};
 use super::pace::ROWS_MAX;
 use super::{LaneStore, Pruned, Retention, sweep, tally};
 use crate::aside::{self, Routes};
+use crate::cached::Cached as _;
 use crate::clock;
 use crate::connection::set_patience;
 use crate::durable::sync_database;
@@ -23,7 +24,7 @@ use crate::log;
 /// Fails if positions have started again at 1, because a tool emptied the log. The cursors would pass over the new events.
 pub(super) fn require_continuous(connection: &rusqlite::Connection) -> Result<(), StoreError> {
     let sql = "SELECT 1 FROM main.litepost_outbox, main.litepost_pruned WHERE seq = 1 AND events > 0";
-    if connection.prepare_cached(sql).and_then(|mut s| s.exists([])).doing("checking the log")? {
+    if connection.exists("checking the log", sql, [])? {
         return Err(StoreError::SchemaDamaged { missing: "the earlier content of litepost_outbox".into() });
     }
     Ok(())
@@ -126,10 +127,7 @@ impl LaneStore {
         let topics = if (first, last) == (found_first, found_last) { topics } else { tally::topics_up_to(&tx, last)? };
         tally::pruned(&tx, &topics)?;
         aside::keep::set_aside(&tx, first, last)?;
-        let deleted = tx
-            .prepare_cached("DELETE FROM main.litepost_outbox WHERE seq <= ?1")
-            .and_then(|mut s| s.execute([last]))
-            .doing(doing)?;
+        let deleted = tx.run(doing, "DELETE FROM main.litepost_outbox WHERE seq <= ?1", [last])?;
         let counted: i64 = topics.iter().map(|(_, events)| events).sum();
         if i64::try_from(deleted) != Ok(counted) {
             return Err(StoreError::BadState { table: "litepost_outbox", column: "seq" });
@@ -169,12 +167,9 @@ impl LaneStore {
         self.connection.busy_handler(None::<fn(i32) -> bool>).doing(doing)?;
         let begun =
             self.connection.transaction_with_behavior(TransactionBehavior::Immediate).doing(doing).and_then(|tx| {
-                tx.prepare_cached(
-                    "INSERT INTO main.litepost_meta (name, value) VALUES ('wal_begun', '1') \
-                 ON CONFLICT (name) DO UPDATE SET value = value + 1",
-                )
-                .and_then(|mut s| s.execute([]))
-                .doing(doing)?;
+                let sql = "INSERT INTO main.litepost_meta (name, value) VALUES ('wal_begun', '1') \
+                 ON CONFLICT (name) DO UPDATE SET value = value + 1";
+                tx.run(doing, sql, [])?;
                 tx.commit().doing(doing)
             });
         set_patience(&mut self.connection, self.busy_timeout_ms).doing(doing)?;
@@ -261,22 +256,15 @@ impl CheckpointResult {
 /// What the guards allow: the oldest event, and the last position that is passed by all cursors, in a
 /// receipt where those are kept, and not the newest. No cursor: nothing is settled.
 fn allowed(tx: &Transaction<'_>, keep: Retention) -> Result<Option<(i64, i64)>, StoreError> {
-    let found: (Option<i64>, Option<i64>) = tx
-        .prepare_cached(
-            "SELECT (SELECT min(seq) FROM main.litepost_outbox), \
+    let sql = "SELECT (SELECT min(seq) FROM main.litepost_outbox), \
              (SELECT min(bound) FROM ( \
                 SELECT coalesce(min(acked), 0) AS bound FROM main.litepost_cursor \
                 UNION ALL SELECT max(seq) - max(1, ?1) FROM main.litepost_outbox \
                 UNION ALL SELECT min(coalesce((SELECT last_seq FROM main.litepost_receipt r \
                    WHERE r.destination = c.destination AND r.lane = c.lane ORDER BY first_seq DESC LIMIT 1), \
-                   c.start_after)) FROM main.litepost_cursor c WHERE ?2))",
-        )
-        .and_then(|mut s| {
-            s.query_row(params![keep.retain_rows.unwrap_or(1), keep.retain_receipts_ms.is_some()], |row| {
-                Ok((row.get(0)?, row.get(1)?))
-            })
-        })
-        .doing("pruning the log")?;
+                   c.start_after)) FROM main.litepost_cursor c WHERE ?2))";
+    let values = params![keep.retain_rows.unwrap_or(1), keep.retain_receipts_ms.is_some()];
+    let found: (Option<i64>, Option<i64>) = tx.one("pruning the log", sql, values, |row| row.try_into())?;
     Ok(found.0.zip(found.1))
 }
 

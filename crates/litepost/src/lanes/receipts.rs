@@ -6,9 +6,10 @@
 
 use litepost_core::Millis;
 use litepost_store::receipts::{self, Change, LaneReceipts, Range};
-use rusqlite::{Connection, OptionalExtension as _, params};
+use rusqlite::{Connection, params};
 
 use super::LaneStore;
+use crate::cached::Cached as _;
 use crate::digest::{self, RangeDigest};
 use crate::error::{Doing as _, StoreError};
 use crate::sqloutbox::retention;
@@ -41,12 +42,9 @@ impl LaneStore {
             save(&tx, change, now_wall.0)?;
         }
         for (destination, lane, first_seq) in &old {
-            tx.prepare_cached(
-                "DELETE FROM main.litepost_receipt WHERE destination = ?1 AND lane = ?2 AND first_seq = ?3 AND first_seq < \
-                 (SELECT max(first_seq) FROM main.litepost_receipt WHERE destination = ?1 AND lane = ?2)",
-            )
-            .and_then(|mut s| s.execute(params![destination, lane, first_seq]))
-            .doing(DOING)?;
+            let sql = "DELETE FROM main.litepost_receipt WHERE destination = ?1 AND lane = ?2 AND first_seq = ?3 AND \
+                 first_seq < (SELECT max(first_seq) FROM main.litepost_receipt WHERE destination = ?1 AND lane = ?2)";
+            tx.run(DOING, sql, params![destination, lane, first_seq])?;
         }
         let forgotten = if old_of_sqloutbox { retention::forget(&tx, before)? } else { 0 };
         tx.commit().doing(DOING)?;
@@ -55,18 +53,12 @@ impl LaneStore {
 }
 
 fn lanes(connection: &Connection) -> Result<Vec<LaneReceipts>, StoreError> {
-    let mut statement = connection
-        .prepare_cached(
-            "SELECT c.destination, c.lane, c.acked, c.delivered, c.start_after, \
-               (SELECT coalesce(min(seq), 1) - 1 FROM main.litepost_outbox) FROM main.litepost_cursor c",
-        )
-        .doing(DOING)?;
-    let mut rows = statement.query([]).doing(DOING)?;
+    let sql = "SELECT c.destination, c.lane, c.acked, c.delivered, c.start_after, \
+               (SELECT coalesce(min(seq), 1) - 1 FROM main.litepost_outbox) FROM main.litepost_cursor c";
+    let found: Vec<(String, i64, i64, i64, i64, i64)> = connection.rows(DOING, sql, [], |row| row.try_into())?;
     let mut lanes = Vec::new();
-    while let Some(row) = rows.next().doing(DOING)? {
-        let (destination, lane): (String, i64) = (row.get(0).doing(DOING)?, row.get(1).doing(DOING)?);
-        let (acked, delivered): (i64, i64) = (row.get(2).doing(DOING)?, row.get(3).doing(DOING)?);
-        let begin: i64 = row.get::<_, i64>(4).doing(DOING)?.max(row.get(5).doing(DOING)?);
+    for (destination, lane, acked, delivered, start_after, pruned) in found {
+        let begin = start_after.max(pruned);
         let last = last_of(connection, &destination, lane)?;
         lanes.push(LaneReceipts { destination, lane, begin, acked, delivered, last });
     }
@@ -74,28 +66,23 @@ fn lanes(connection: &Connection) -> Result<Vec<LaneReceipts>, StoreError> {
 }
 
 fn last_of(connection: &Connection, destination: &str, lane: i64) -> Result<Option<Range>, StoreError> {
-    let found = connection
-        .prepare_cached(
-            "SELECT first_seq, last_seq, events, delivered, delivered_total, digest, first_at FROM main.litepost_receipt \
-             WHERE destination = ?1 AND lane = ?2 ORDER BY first_seq DESC LIMIT 1",
-        )
-        .and_then(|mut s| {
-            s.query_row(params![destination, lane], |row| {
-                let (events, digest): (i64, String) = (row.get(2)?, row.get(5)?);
-                let last = |digest| -> rusqlite::Result<_> {
-                    Ok(Range {
- first_seq: row.get(0)?, last_seq: row.get(1)?,
-                        digest,
-                        delivered: row.get(3)?,
-                        delivered_total: row.get(4)?,
-                        first_at: row.get(6)?,
-})
-                };
-                RangeDigest::parse(&digest, events).map(last).transpose()
+    let sql = "SELECT first_seq, last_seq, events, delivered, delivered_total, digest, first_at FROM \
+         main.litepost_receipt WHERE destination = ?1 AND lane = ?2 ORDER BY first_seq DESC LIMIT 1";
+    let values = params![destination, lane];
+    let found = connection.row(DOING, sql, values, |row| {
+        let (events, digest): (i64, String) = (row.get(2)?, row.get(5)?);
+        let last = |digest| -> rusqlite::Result<_> {
+            Ok(Range {
+                first_seq: row.get(0)?,
+                last_seq: row.get(1)?,
+                digest,
+                delivered: row.get(3)?,
+                delivered_total: row.get(4)?,
+                first_at: row.get(6)?,
             })
-            .optional()
-        })
-        .doing(DOING)?;
+        };
+        RangeDigest::parse(&digest, events).map(last).transpose()
+    })?;
     match found {
         Some(None) => Err(StoreError::BadState { table: "litepost_receipt", column: "digest" }),
         Some(found) => Ok(found),
@@ -153,5 +140,5 @@ fn save(connection: &Connection, change: &Change, now: i64) -> Result<(), StoreE
         now,
         change.extends.unwrap_or(range.first_seq - 1),
     ];
-    connection.prepare_cached(sql).and_then(|mut s| s.execute(values)).map(drop).doing(DOING)
+    connection.run(DOING, sql, values).map(drop)
 }

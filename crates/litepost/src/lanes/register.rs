@@ -5,10 +5,11 @@ use litepost_core::{Lane, Millis, Ordering, Seq, SeqRanges, TopicFilter};
 use litepost_store::Loaded;
 use litepost_store::lease::{check_lanes, must_be};
 use litepost_store::routing::RouteState as _;
-use rusqlite::{Connection, OptionalExtension as _, Row, params};
+use rusqlite::{Connection, Row, params};
 
 use super::blocked::{self, settled_by_all};
 use super::{Beat, CursorRow, FormerSplit, LaneStore, Split, Start};
+use crate::cached::Cached as _;
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
 use crate::failpoint::{self, Point};
@@ -51,10 +52,8 @@ impl LaneStore {
         let tx = self.write(doing)?;
         let found = rows_of(&tx, destination, &split)?;
         // Counters without a cursor mean that the cursor was lost. Starting later would skip its pending events.
-        let was_known = tx
-            .prepare_cached("SELECT 1 FROM main.litepost_tally WHERE destination = ?1 LIMIT 1")
-            .and_then(|mut s| s.exists([destination]))
-            .doing(doing)?;
+        let sql = "SELECT 1 FROM main.litepost_tally WHERE destination = ?1 LIMIT 1";
+        let was_known = tx.exists(doing, sql, [destination])?;
         let start = if was_known { Start::Earliest } else { start };
         let begin = match (found.iter().map(|&(_, start_after)| start_after).min(), start) {
             // A row of a known destination is gone: from its beginning on, rather than past anything.
@@ -93,7 +92,7 @@ impl LaneStore {
     /// Stores the position after which empty values mean absent, once per file.
     fn fix_literal_upto(&mut self, doing: &'static str) -> Result<(), StoreError> {
         let find = "SELECT 1 FROM main.litepost_meta WHERE name = 'literal_upto'";
-        if self.connection.prepare_cached(find).and_then(|mut statement| statement.exists([])).doing(doing)? {
+        if self.connection.exists(doing, find, [])? {
             return Ok(());
         }
         let tx = self.write(doing)?;
@@ -104,14 +103,8 @@ impl LaneStore {
     /// Notes whether a destination keeps a ledger of what it has applied: an operator must know before its cursor moves.
     pub fn note_ledger(&mut self, destination: &str, ledger: bool) -> Result<(), StoreError> {
         let doing = "registering a destination";
-        let differs: bool = self
-            .connection
-            .query_row(
-                "SELECT EXISTS (SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND ledger <> ?2)",
-                params![destination, ledger],
-                |row| row.get(0),
-            )
-            .doing(doing)?;
+        let sql = "SELECT EXISTS (SELECT 1 FROM main.litepost_cursor WHERE destination = ?1 AND ledger <> ?2)";
+        let differs: bool = self.connection.value(doing, sql, params![destination, ledger])?;
         if !differs {
             return Ok(());
         }
@@ -158,15 +151,13 @@ pub(super) fn load_until(
     horizon: Option<Millis>,
 ) -> Result<Loaded, StoreError> {
     let doing = "loading a lane";
-    let found = connection
-            .prepare_cached(concat!(
-                "SELECT c.lanes, start_after, acked, acked_above, delivered, dead, expired, skipped, unrouted, owner, holder, \
-                 token, beat, lease_ms, state, state_error, state_since, updated_at, reached, generation, ",
-                settled_by_all!(),
-                " FROM main.litepost_cursor c WHERE destination = ?1 AND lane = ?2",
-            ))
-            .and_then(|mut s| s.query_row(params![destination, lane], |row| cursor(row, lane)).optional())
-            .doing(doing)?;
+    let sql = concat!(
+        "SELECT c.lanes, start_after, acked, acked_above, delivered, dead, expired, skipped, unrouted, owner, holder, \
+             token, beat, lease_ms, state, state_error, state_since, updated_at, reached, generation, ",
+        settled_by_all!(),
+        " FROM main.litepost_cursor c WHERE destination = ?1 AND lane = ?2",
+    );
+    let found = connection.row(doing, sql, params![destination, lane], |row| cursor(row, lane))?;
     let Some((acked, above, mut row)) = found else {
         return Err(StoreError::UnknownLane { destination: destination.into(), lane });
     };
@@ -218,16 +209,11 @@ fn forget_confirmed(tx: &Connection, destination: &str) -> Result<(), StoreError
 /// The lanes a destination has: number and where delivery began.
 fn rows_of(connection: &Connection, destination: &str, asked: &Split) -> Result<Vec<(u32, i64)>, StoreError> {
     let doing = "registering a destination";
-    let mut statement = connection
-        .prepare_cached(
-            "SELECT lane, start_after, lanes, ordering, priority FROM main.litepost_cursor WHERE destination = ?1",
-        )
-        .doing(doing)?;
-    let mut rows = statement.query([destination]).doing(doing)?;
+    let sql = "SELECT lane, start_after, lanes, ordering, priority FROM main.litepost_cursor WHERE destination = ?1";
+    let read = |row: &Row<'_>| Ok((row.get(0)?, row.get(1)?, split_of(row, 2, "litepost_cursor")));
     let mut found = Vec::new();
-    while let Some(row) = rows.next().doing(doing)? {
-        let (lane, start_after) = (row.get(0).doing(doing)?, row.get(1).doing(doing)?);
-        must_be(destination, &split_of(row, 2, "litepost_cursor")?, asked)?;
+    for (lane, start_after, split) in connection.rows(doing, sql, [destination], read)? {
+        must_be(destination, &split?, asked)?;
         found.push((lane, start_after));
     }
     Ok(found)
@@ -247,14 +233,9 @@ pub(crate) fn split_of(row: &Row<'_>, at: usize, table: &'static str) -> Result<
 /// How a destination is split into lanes.
 pub(crate) fn split(connection: &Connection, destination: &str) -> Result<Split, StoreError> {
     let doing = "reading the lane assignment";
-    let mut statement = connection
-        .prepare_cached("SELECT lanes, ordering, priority FROM main.litepost_cursor WHERE destination = ?1 LIMIT 1")
-        .doing(doing)?;
-    let mut rows = statement.query([destination]).doing(doing)?;
-    match rows.next().doing(doing)? {
-        Some(row) => split_of(row, 0, "litepost_cursor"),
-        None => Err(StoreError::UnknownDestination { destination: destination.into() }),
-    }
+    let sql = "SELECT lanes, ordering, priority FROM main.litepost_cursor WHERE destination = ?1 LIMIT 1";
+    let found = connection.row(doing, sql, [destination], |row| Ok(split_of(row, 0, "litepost_cursor")))?;
+    found.ok_or_else(|| StoreError::UnknownDestination { destination: destination.into() })?
 }
 
 fn cursor(row: &Row<'_>, lane: u32) -> rusqlite::Result<(Seq, String, CursorRow)> {
@@ -292,50 +273,41 @@ fn cursor(row: &Row<'_>, lane: u32) -> rusqlite::Result<(Seq, String, CursorRow)
 pub(crate) fn decisions(connection: &Connection, destination: &str) -> Result<Decisions, StoreError> {
     let doing = "loading operator decisions";
     let mut decisions = Decisions::default();
-    let mut skips =
-        connection.prepare_cached("SELECT seq FROM main.litepost_skip WHERE destination = ?1").doing(doing)?;
-    for seq in skips.query_map([destination], |row| row.get(0)).doing(doing)? {
-        match seq.doing(doing)? {
+    let skips = "SELECT seq FROM main.litepost_skip WHERE destination = ?1";
+    for seq in connection.rows(doing, skips, [destination], |row| row.get(0))? {
+        match seq {
             // A replay stands for it, whose letter was purged.
             replayed @ ..0 => decisions.replayed.insert(Seq(-replayed)),
             seq => decisions.skips.insert(Seq(seq)),
         };
     }
     // Only of those that may be read again.
-    let mut letters = connection
-        .prepare_cached(concat!(
-            "SELECT seq, replayed_as > seq FROM main.litepost_dead WHERE destination = ?1 AND coalesce(replayed_as, 0) <> seq \
+    let letters = concat!(
+        "SELECT seq, replayed_as > seq FROM main.litepost_dead WHERE destination = ?1 AND coalesce(replayed_as, 0) <> seq \
              AND seq > (SELECT ",
-            settled_by_all!(),
-            ")"
-        ))
-        .doing(doing)?;
-    let mut rows = letters.query([destination]).doing(doing)?;
-    while let Some(row) = rows.next().doing(doing)? {
-        let seq = Seq(row.get(0).doing(doing)?);
+        settled_by_all!(),
+        ")"
+    );
+    for (seq, replayed) in
+        connection.rows(doing, letters, [destination], |row| Ok((Seq(row.get(0)?), row.get::<_, Option<bool>>(1)?)))?
+    {
         decisions.buried.insert(seq);
-        if row.get::<_, Option<bool>>(1).doing(doing)? == Some(true) {
+        if replayed == Some(true) {
             decisions.replayed.insert(seq);
         }
     }
     decisions.buried.extend(crate::aside::Routes(connection).settled_in_lines(destination)?);
-    let mut pauses =
-        connection.prepare_cached("SELECT kind, name FROM main.litepost_pause WHERE destination = ?1").doing(doing)?;
-    let mut rows = pauses.query([destination]).doing(doing)?;
-    while let Some(row) = rows.next().doing(doing)? {
-        let (kind, name): (String, String) = (row.get(0).doing(doing)?, row.get(1).doing(doing)?);
+    let pauses = "SELECT kind, name FROM main.litepost_pause WHERE destination = ?1";
+    for (kind, name) in connection.rows(doing, pauses, [destination], |row| <(String, String)>::try_from(row))? {
         match kind.as_str() {
             "topic" => decisions.paused_topics.insert(name.into()),
             "key" => decisions.paused_keys.insert(name.into()),
             _ => false,
         };
     }
-    let mut holes = connection
-        .prepare_cached("SELECT first_seq, last_seq FROM main.litepost_hole ORDER BY first_seq")
-        .doing(doing)?;
-    let mut rows = holes.query([]).doing(doing)?;
-    while let Some(row) = rows.next().doing(doing)? {
-        decisions.holes.insert_range(Seq(row.get(0).doing(doing)?), Seq(row.get(1).doing(doing)?));
+    let holes = "SELECT first_seq, last_seq FROM main.litepost_hole ORDER BY first_seq";
+    for (first, last) in connection.rows(doing, holes, [], |row| row.try_into())? {
+        decisions.holes.insert_range(Seq(first), Seq(last));
     }
     Ok(decisions)
 }

@@ -6,11 +6,12 @@
 
 use litepost_core::pipeline::{BlockedLine, DeadLetter, Settlement};
 use litepost_core::{DeadReason, Line, Millis, Seq};
-use rusqlite::{Connection, OptionalExtension as _, Transaction, params};
+use rusqlite::{Connection, Transaction, params};
 
 use super::lease::Shown;
 use super::{LaneStore, Lease, Settled, tally};
 use crate::aside::{all_events, released};
+use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 use crate::failpoint::{self, Point};
 
@@ -60,15 +61,11 @@ impl LaneStore {
     ) -> Result<bool, StoreError> {
         let doing = "writing the state of a destination";
         let tx = self.write(doing)?;
-        let changed = tx
-            .prepare_cached(
-                "UPDATE main.litepost_cursor SET state_since = CASE WHEN state = ?5 THEN coalesce(state_since, ?7) ELSE ?7 END, \
-                 state = ?5, state_error = ?6 WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner = ?4",
-            )
-            .and_then(|mut s| {
-                s.execute(params![&*lease.destination, lease.lane, lease.token, &*lease.owner, state, error, now_wall.0])
-            })
-            .doing(doing)?;
+        let sql = "UPDATE main.litepost_cursor SET state_since = CASE WHEN state = ?5 THEN coalesce(state_since, ?7) \
+             ELSE ?7 END, state = ?5, state_error = ?6 WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner \
+             = ?4";
+        let values = params![&*lease.destination, lease.lane, lease.token, &*lease.owner, state, error, now_wall.0];
+        let changed = tx.run(doing, sql, values)?;
         tx.commit().doing(doing)?;
         Ok(changed == 1)
     }
@@ -106,12 +103,8 @@ fn settle_one(
 
 /// A line waits no more.
 pub(crate) fn forget_line(tx: &Connection, destination: &str, lane: u32, line: &Line) -> Result<(), StoreError> {
-    tx.prepare_cached(
-        "DELETE FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?2 AND line_kind = ?3 AND line = ?4",
-    )
-    .and_then(|mut s| s.execute(params![destination, lane, line.kind.as_str(), &*line.name]))
-    .map(|_| ())
-    .doing(DOING)
+    let sql = "DELETE FROM main.litepost_blocked WHERE destination = ?1 AND lane = ?2 AND line_kind = ?3 AND line = ?4";
+    tx.run(DOING, sql, params![destination, lane, line.kind.as_str(), &*line.name]).map(drop)
 }
 
 /// The compare-and-set that everything else hangs on. It shows a pulse as well.
@@ -126,56 +119,47 @@ fn move_cursor(
     let (from, to) = shown.of(lease);
     let (seen_at, seen) = settlement.witness.as_ref().map(|event| (event.seq.0, &*event.id)).unzip();
     let events = all_events(tx)?;
-    let beat: Option<i64> = tx
-        .prepare_cached(&format!(
-            "UPDATE main.litepost_cursor SET acked = ?5, acked_above = ?6, delivered = delivered + ?7, dead = dead + ?8, \
+    let sql = format!(
+        "UPDATE main.litepost_cursor SET acked = ?5, acked_above = ?6, delivered = delivered + ?7, dead = dead + ?8, \
              expired = expired + ?9, skipped = skipped + ?10, unrouted = unrouted + ?11, updated_at = ?12, \
              reached = max(reached, ?13), beat = beat + 1 \
              WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner = ?4 AND acked <= ?5 AND beat BETWEEN ?14 AND ?15 \
              AND (?16 IS NULL OR EXISTS (SELECT 1 FROM {events} WHERE seq = ?16 AND id = ?17)) \
              RETURNING beat",
-        ))
-        .and_then(|mut s| {
-            let values = params![
-                &*lease.destination,
-                lease.lane,
-                lease.token,
-                &*lease.owner,
-                settlement.acked.0,
-                settlement.acked_above.to_text(MAX_RANGES),
-                added.delivered,
-                added.dead,
-                added.expired,
-                added.skipped,
-                added.unrouted,
-                now.0,
-                settlement.reached.0,
-                from,
-                to,
-                seen_at,
-                seen,
-            ];
-            s.query_row(values, |row| row.get(0)).optional()
-        })
-        .doing(DOING)?;
+    );
+    let values = params![
+        &*lease.destination,
+        lease.lane,
+        lease.token,
+        &*lease.owner,
+        settlement.acked.0,
+        settlement.acked_above.to_text(MAX_RANGES),
+        added.delivered,
+        added.dead,
+        added.expired,
+        added.skipped,
+        added.unrouted,
+        now.0,
+        settlement.reached.0,
+        from,
+        to,
+        seen_at,
+        seen,
+    ];
+    let beat: Option<i64> = tx.row(DOING, &sql, values, |row| row.get(0))?;
     if let Some(beat) = beat {
         shown.set(lease, beat);
         return Ok(true);
     }
     // Either the lease is gone, which happens (with another pulse, or another event where one was delivered: an older copy was
     // written over the file), or the cursor stands further on, which must not.
-    let found: Option<i64> = tx
-        .prepare_cached(&format!(
-            "SELECT acked FROM main.litepost_cursor WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner = ?4 \
+    let sql = format!(
+        "SELECT acked FROM main.litepost_cursor WHERE destination = ?1 AND lane = ?2 AND token = ?3 AND owner = ?4 \
              AND beat BETWEEN ?5 AND ?6 \
              AND (?7 IS NULL OR EXISTS (SELECT 1 FROM {events} WHERE seq = ?7 AND id = ?8))",
-        ))
-        .and_then(|mut s| {
-            let whose = params![&*lease.destination, lease.lane, lease.token, &*lease.owner, from, to, seen_at, seen];
-            s.query_row(whose, |row| row.get(0)).optional()
-        })
-        .doing(DOING)?;
-    match found {
+    );
+    let whose = params![&*lease.destination, lease.lane, lease.token, &*lease.owner, from, to, seen_at, seen];
+    match tx.row(DOING, &sql, whose, |row| row.get(0))? {
         None => Ok(false),
         Some(found) => Err(StoreError::CursorBack {
             destination: lease.destination.to_string(),
@@ -193,62 +177,55 @@ pub(crate) fn block(
     line: &Line,
     waits: &BlockedLine,
 ) -> Result<(), StoreError> {
-    tx.prepare_cached(
-        "INSERT OR REPLACE INTO main.litepost_blocked (destination, lane, line_kind, line, first_seq, waiting, state, \
-         attempts, error_code, error, blocked_at, next_attempt) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12)",
-    )
-    .and_then(|mut s| {
-        s.execute(params![
-            destination,
-            lane,
-            line.kind.as_str(),
-            &*line.name,
-            waits.first.0,
-            waits.waiting,
-            waits.state.as_str(),
-            waits.attempts,
-            waits.error_code,
-            waits.error,
-            waits.blocked_at.0,
-            waits.next_attempt.0,
-        ])
-    })
-    .doing(DOING)?;
+    let sql = "INSERT OR REPLACE INTO main.litepost_blocked (destination, lane, line_kind, line, first_seq, waiting, \
+         state, attempts, error_code, error, blocked_at, next_attempt) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, \
+         ?10, ?11, ?12)";
+    let values = params![
+        destination,
+        lane,
+        line.kind.as_str(),
+        &*line.name,
+        waits.first.0,
+        waits.waiting,
+        waits.state.as_str(),
+        waits.attempts,
+        waits.error_code,
+        waits.error,
+        waits.blocked_at.0,
+        waits.next_attempt.0,
+    ];
+    tx.run(DOING, sql, values)?;
     Ok(())
 }
 
 /// Copies the event as it stands in the log. The copy is made inside SQLite, so no byte of it can change on the way.
 fn bury(tx: &Transaction<'_>, lease: &Lease, letter: &DeadLetter, now: Millis) -> Result<(), StoreError> {
     let events = all_events(tx)?;
-    let copied = tx
-        .prepare_cached(&format!(
-            "INSERT INTO main.litepost_dead (destination, lane, reason, attempts, error_code, error, dead_at, seq, id, topic, \
-             key, type, payload, headers, version, dedup_key, source, created_at, deliver_after, expires_at) \
-             SELECT ?1, ?2, ?3, ?4, ?5, ?6, ?7, seq, id, topic, {}, type, payload, nullif(headers, ''), version, \
-             nullif(dedup_key, ''), nullif(source, ''), created_at, {}, expires_at FROM {events} WHERE seq = ?8",
-            crate::stored::key!(),
-            crate::stored::deliver_after!()
-        ))
-        .and_then(|mut s| {
-            s.execute(params![
-                &*lease.destination,
-                lease.lane,
-                letter.reason.as_str(),
-                letter.attempts,
-                letter.error_code,
-                letter.error,
-                now.0,
-                letter.seq.0,
-            ])
-        })
-        .doing(DOING)?;
+    let sql = format!(
+        "INSERT INTO main.litepost_dead (destination, lane, reason, attempts, error_code, error, dead_at, seq, id, topic, \
+         key, type, payload, headers, version, dedup_key, source, created_at, deliver_after, expires_at) \
+         SELECT ?1, ?2, ?3, ?4, ?5, ?6, ?7, seq, id, topic, {}, type, payload, nullif(headers, ''), version, \
+         nullif(dedup_key, ''), nullif(source, ''), created_at, {}, expires_at FROM {events} WHERE seq = ?8",
+        crate::stored::key!(),
+        crate::stored::deliver_after!()
+    );
+    let values = params![
+        &*lease.destination,
+        lease.lane,
+        letter.reason.as_str(),
+        letter.attempts,
+        letter.error_code,
+        letter.error,
+        now.0,
+        letter.seq.0,
+    ];
+    let copied = tx.run(DOING, &sql, values)?;
     if copied != 1 {
         return Err(StoreError::EventMissing { seq: letter.seq });
     }
     if letter.reason == DeadReason::Skipped {
-        tx.prepare_cached("DELETE FROM main.litepost_skip WHERE destination = ?1 AND seq = ?2")
-            .and_then(|mut s| s.execute(params![&*lease.destination, letter.seq.0]))
-            .doing(DOING)?;
+        let sql = "DELETE FROM main.litepost_skip WHERE destination = ?1 AND seq = ?2";
+        tx.run(DOING, sql, params![&*lease.destination, letter.seq.0])?;
     }
     Ok(())
 }

@@ -4,10 +4,11 @@
 //! Used by pruning alone. Invariants: it deletes a range only in the transaction that has found the range allowed, and
 //! counts the rows; where somebody else has a trigger on the log, that trigger fires, and with it the guard.
 
+use rusqlite::Connection;
 use rusqlite::config::DbConfig;
-use rusqlite::{Connection, OptionalExtension as _};
 
 use super::LaneStore;
+use crate::cached::Cached as _;
 use crate::connection::{self, Access};
 use crate::error::{Doing as _, StoreError};
 
@@ -53,27 +54,17 @@ impl Sweeper {
         {
             return Ok(seen);
         }
-        let foreign: Option<i64> = self
-            .bare
-            .query_row(
-                "SELECT 1 FROM main.sqlite_schema WHERE type = 'trigger' AND lower(tbl_name) = 'litepost_outbox' \
-                 AND lower(name) NOT IN ('litepost_outbox_insert', 'litepost_outbox_update', 'litepost_outbox_delete', \
-                   'litepost_outbox_max_pending', 'litepost_outbox_max_pending_bytes') LIMIT 1",
-                [],
-                |row| row.get(0),
-            )
-            .optional()
-            .doing(DOING)?;
+        let sql = "SELECT 1 FROM main.sqlite_schema WHERE type = 'trigger' AND lower(tbl_name) = 'litepost_outbox' \
+             AND lower(name) NOT IN ('litepost_outbox_insert', 'litepost_outbox_update', 'litepost_outbox_delete', \
+               'litepost_outbox_max_pending', 'litepost_outbox_max_pending_bytes') LIMIT 1";
+        let foreign: Option<i64> = self.bare.row(DOING, sql, [], |row| row.get(0))?;
         Ok(*self.seen.insert((version, foreign.is_none())))
     }
 }
 
 /// Changes with every trigger that is made or dropped.
 pub(super) fn schema_version(connection: &Connection) -> Result<i64, StoreError> {
-    connection
-        .prepare_cached("PRAGMA main.schema_version")
-        .and_then(|mut s| s.query_row([], |row| row.get(0)))
-        .doing(DOING)
+    connection.value(DOING, "PRAGMA main.schema_version", [])
 }
 
 impl LaneStore {

@@ -7,6 +7,7 @@ use rusqlite::{Connection, params};
 
 use super::{SqliteSnapshot, optional_millis, text};
 use crate::aside::{Routes, is_available};
+use crate::cached::Cached as _;
 use crate::cancelled::excluding;
 use crate::error::StoreError;
 
@@ -14,7 +15,7 @@ const DOING: &str = "reading set-aside events";
 
 impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
     fn count_aside(&self) -> Result<Option<i64>, StoreError> {
-        let count = || self.number(DOING, "SELECT count(*) FROM main.litepost_aside", []);
+        let count = || self.connection.value(DOING, "SELECT count(*) FROM main.litepost_aside", []);
         is_available(self.connection)?.then(count).transpose()
     }
 
@@ -28,7 +29,7 @@ impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
         }
         let unrouted = matching(self.connection, None)?;
         let sql = format!("SELECT topic, count(*), min(since) {unrouted} GROUP BY topic ORDER BY topic");
-        self.rows(DOING, &sql, [None::<&str>], |row| {
+        self.connection.rows(DOING, &sql, [None::<&str>], |row| {
             Ok(TopicCount { topic: text(row, 0)?, events: row.get(1)?, since: optional_millis(row, 2)? })
         })
     }
@@ -37,7 +38,7 @@ impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
         if !is_available(self.connection)? {
             return Ok(0);
         }
-        self.number(DOING, &format!("SELECT count(*) {}", matching(self.connection, topic)?), [topic])
+        self.connection.value(DOING, &format!("SELECT count(*) {}", matching(self.connection, topic)?), [topic])
     }
 
     fn unrouted_after(&self, topic: Option<&str>, after: Seq, limit: i64) -> Result<Vec<UnroutedEvent>, StoreError> {
@@ -48,7 +49,7 @@ impl<Tx> AsideRead for SqliteSnapshot<'_, Tx> {
             "SELECT seq, topic, since {} AND seq > ?2 ORDER BY seq LIMIT ?3",
             matching(self.connection, topic)?
         );
-        self.rows(DOING, &sql, params![topic, after.0, limit], |row| {
+        self.connection.rows(DOING, &sql, params![topic, after.0, limit], |row| {
             Ok(UnroutedEvent { seq: Seq(row.get(0)?), topic: text(row, 1)?, since: Millis(row.get(2)?) })
         })
     }

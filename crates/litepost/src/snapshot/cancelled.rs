@@ -4,6 +4,7 @@ use litepost_core::{Millis, Seq};
 use litepost_store::snapshot::CancelledRead;
 
 use super::SqliteSnapshot;
+use crate::cached::Cached as _;
 use crate::cancelled::{DOING, is_available};
 use crate::error::StoreError;
 
@@ -13,7 +14,7 @@ impl<Tx> CancelledRead for SqliteSnapshot<'_, Tx> {
             return Ok(None);
         }
         let sql = "SELECT cancelled_at FROM main.litepost_relay_cancelled WHERE seq = ?1";
-        self.row(DOING, sql, [seq.0], |row| row.get(0).map(Millis))
+        self.connection.row(DOING, sql, [seq.0], |row| row.get(0).map(Millis))
     }
 
     fn count_cancelled(&self) -> Result<i64, StoreError> {
@@ -22,6 +23,6 @@ impl<Tx> CancelledRead for SqliteSnapshot<'_, Tx> {
         }
         let sql = "SELECT (SELECT count(*) FROM main.litepost_relay_cancelled) + \
             coalesce((SELECT CAST(value AS INTEGER) FROM main.litepost_meta WHERE name = 'cancelled_pruned'), 0)";
-        self.number(DOING, sql, [])
+        self.connection.value(DOING, sql, [])
     }
 }

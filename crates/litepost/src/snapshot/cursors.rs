@@ -10,7 +10,8 @@ use litepost_store::snapshot::{BlockedKey, BlockedTotals, Cursor, CursorRead};
 use rusqlite::{Connection, Row, params};
 
 use super::{DOING, SqliteSnapshot, optional_millis, optional_text, text};
-use crate::error::{Doing as _, StoreError};
+use crate::cached::Cached as _;
+use crate::error::StoreError;
 use crate::{cancelled, lanes};
 
 const LISTING: &str = "listing undelivered events";
@@ -24,7 +25,7 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
         let sql = "SELECT destination, lane, lanes, generation, start_after, acked, acked_above, reached, delivered, dead, \
             expired, skipped, unrouted, adjusted, purged, owner, holder, token, lease_ms, renewed_at, updated_at, state, \
             state_error, state_since, beat, ledger FROM main.litepost_cursor ORDER BY destination, lane";
-        self.rows(DOING, sql, [], cursor)
+        self.connection.rows(DOING, sql, [], cursor)
     }
 
     fn load(&self, destination: &str, lane: u32) -> Result<(LaneState, CursorRow), StoreError> {
@@ -41,7 +42,7 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
 
     fn pauses(&self) -> Result<Vec<Pause>, StoreError> {
         let sql = "SELECT destination, kind, name, paused_at, actor, reason FROM main.litepost_pause ORDER BY 1, 2, 3";
-        self.rows("reading pauses", sql, [], |row| {
+        self.connection.rows("reading pauses", sql, [], |row| {
             let (destination, kind, name, paused_at, actor, reason) = row.try_into()?;
             Ok(Pause { destination, kind, name, paused_at: Millis(paused_at), actor, reason })
         })
@@ -50,7 +51,7 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
     fn receipt(&self, destination: &str, lane: u32, seq: Seq) -> Result<Option<Receipt>, StoreError> {
         let sql = "SELECT first_seq, last_seq, first_at, last_at FROM main.litepost_receipt \
             WHERE destination = ?1 AND lane = ?2 AND first_seq <= ?3 ORDER BY first_seq DESC LIMIT 1";
-        let nearest = self.row("reading a receipt", sql, params![destination, lane, seq.0], |row| {
+        let nearest = self.connection.row("reading a receipt", sql, params![destination, lane, seq.0], |row| {
             let (first, last) = (Seq(row.get(0)?), Seq(row.get(1)?));
             Ok(Receipt { first, last, from: Millis(row.get(2)?), to: Millis(row.get(3)?) })
         })?;
@@ -81,13 +82,13 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
                 catching_up: row.get(8)?,
             })
         };
-        self.connection.prepare_cached(&sql).and_then(|mut s| s.query_row([destination], read)).doing(DOING)
+        self.connection.one(DOING, &sql, [destination], read)
     }
 
     fn oldest_retry_error(&self, destination: &str) -> Result<Option<String>, StoreError> {
         let sql = "SELECT error FROM main.litepost_blocked WHERE destination = ?1 AND state = 'backoff' \
             AND error IS NOT NULL ORDER BY blocked_at LIMIT 1";
-        self.row(DOING, sql, [destination], |row| text(row, 0))
+        self.connection.row(DOING, sql, [destination], |row| text(row, 0))
     }
 
     fn count_blocked(&self, wait: Wait, destination: Option<&str>) -> Result<i64, StoreError> {
@@ -95,7 +96,7 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
             "SELECT count(*) FROM main.litepost_blocked WHERE {}",
             matching(self.connection, wait, destination)?
         );
-        self.number(LISTING, &sql, [destination])
+        self.connection.value(LISTING, &sql, [destination])
     }
 
     fn blocked_after(
@@ -114,7 +115,12 @@ impl<Tx> CursorRead for SqliteSnapshot<'_, Tx> {
             "{BLOCKED_KEYS} WHERE {} AND ({due}, +first_seq, destination) > (?2, ?3, ?4) ORDER BY {order} LIMIT ?5",
             matching(self.connection, wait, destination)?
         );
-        self.rows(LISTING, &sql, params![destination, after.due, after.seq, after.destination, limit], blocked_key)
+        self.connection.rows(
+            LISTING,
+            &sql,
+            params![destination, after.due, after.seq, after.destination, limit],
+            blocked_key,
+        )
     }
 }
 

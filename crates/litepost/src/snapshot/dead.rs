@@ -10,6 +10,7 @@ use rusqlite::types::Value as Bound;
 use rusqlite::{Row, params, params_from_iter};
 
 use super::{SqliteSnapshot, optional_millis, optional_text, order, text};
+use crate::cached::Cached as _;
 use crate::contract::millis;
 use crate::error::{Doing as _, StoreError};
 use crate::stored::optional_time;
@@ -26,12 +27,12 @@ impl<Tx> DeadRead for SqliteSnapshot<'_, Tx> {
         let order = if filter.in_log_order { "seq, dead_id" } else { "dead_id" };
         values.push(filter.limit.into());
         let sql = format!("SELECT {SUMMARY} FROM main.litepost_dead WHERE {conditions} ORDER BY {order} LIMIT ?");
-        self.rows(DOING, &sql, params_from_iter(values), summary)
+        self.connection.rows(DOING, &sql, params_from_iter(values), summary)
     }
 
     fn count_dead(&self, filter: &DeadFilter) -> Result<i64, StoreError> {
         let (conditions, values) = conditions(filter, false);
-        self.number(
+        self.connection.value(
             DOING,
             &format!("SELECT count(*) FROM main.litepost_dead WHERE {conditions}"),
             params_from_iter(values),
@@ -67,7 +68,9 @@ impl<Tx> DeadRead for SqliteSnapshot<'_, Tx> {
             "SELECT {SUMMARY}, headers, version, source, created_at, dedup_key, deliver_after, expires_at \
              FROM main.litepost_dead WHERE dead_id = ?1"
         );
-        let Some(letter) = self.row(DOING, &sql, [dead_id], letter_without_payload)? else { return Ok(None) };
+        let Some(letter) = self.connection.row(DOING, &sql, [dead_id], letter_without_payload)? else {
+            return Ok(None);
+        };
         let (payload, size) = self.payload("litepost_dead", dead_id, bytes_max)?;
         Ok(Some((DeadEvent { payload, ..letter }, size)))
     }
@@ -75,7 +78,7 @@ impl<Tx> DeadRead for SqliteSnapshot<'_, Tx> {
     fn dead_letters_at(&self, destination: &str, seq: Seq) -> Result<Vec<DeadSummary>, StoreError> {
         let sql =
             format!("SELECT {SUMMARY} FROM main.litepost_dead WHERE destination = ?1 AND seq = ?2 ORDER BY dead_id");
-        self.rows(DOING, &sql, params![destination, seq.0], summary)
+        self.connection.rows(DOING, &sql, params![destination, seq.0], summary)
     }
 
     fn dead_letters_replayed_as(
@@ -88,18 +91,18 @@ impl<Tx> DeadRead for SqliteSnapshot<'_, Tx> {
             "SELECT {SUMMARY} FROM main.litepost_dead \
              WHERE destination = ?1 AND replayed_as BETWEEN ?2 AND ?3 AND replayed_as <> seq"
         );
-        self.rows(DOING, &sql, params![destination, first.0, last.0], summary)
+        self.connection.rows(DOING, &sql, params![destination, first.0, last.0], summary)
     }
 
     fn newest_dead_of(&self, event_id: &str) -> Result<Option<i64>, StoreError> {
         let sql = "SELECT dead_id FROM main.litepost_dead WHERE id = ?1 ORDER BY dead_id DESC LIMIT 1";
-        self.row(DOING, sql, [event_id], |row| row.get(0))
+        self.connection.row(DOING, sql, [event_id], |row| row.get(0))
     }
 
     fn dead_by_reason(&self) -> Result<Vec<DeadCount>, StoreError> {
         let sql = "SELECT destination, reason, count(*) FROM main.litepost_dead WHERE replayed_at IS NULL \
             GROUP BY destination, reason ORDER BY destination, reason";
-        self.rows(DOING, sql, [], |row| {
+        self.connection.rows(DOING, sql, [], |row| {
             Ok(DeadCount { destination: row.get(0)?, reason: row.get(1)?, count: row.get(2)? })
         })
     }

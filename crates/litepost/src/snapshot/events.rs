@@ -10,6 +10,7 @@ use rusqlite::{Row, params};
 
 use super::{SqliteSnapshot, optional_text, order, text};
 use crate::aside::{self, all_events};
+use crate::cached::Cached as _;
 use crate::contract::millis;
 use crate::error::{Doing as _, StoreError};
 use crate::log::{self, LogReader};
@@ -46,7 +47,7 @@ impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
     fn position_of(&self, id: &str, range: RangeInclusive<Seq>) -> Result<Option<Seq>, StoreError> {
         let events = all_events(self.connection)?;
         let sql = format!("SELECT seq FROM {events} WHERE seq BETWEEN ?1 AND ?2 AND id = ?3 ORDER BY seq LIMIT 1");
-        self.row(DOING, &sql, params![range.start().0, range.end().0, id], |row| row.get(0).map(Seq))
+        self.connection.row(DOING, &sql, params![range.start().0, range.end().0, id], |row| row.get(0).map(Seq))
     }
 
     fn event(&self, seq: Seq) -> Result<Option<EventRef>, StoreError> {
@@ -63,7 +64,7 @@ impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
             let sql = format!(
                 "SELECT {FOUND}, headers, version, source, deliver_after, expires_at FROM main.{table} WHERE seq = ?1"
             );
-            if let Some(body) = self.row(DOING, &sql, [seq.0], body_without_payload)? {
+            if let Some(body) = self.connection.row(DOING, &sql, [seq.0], body_without_payload)? {
                 let (payload, size) = self.payload(table, seq.0, bytes_max)?;
                 let event = Found { payload_bytes: i64::try_from(size).unwrap_or(i64::MAX), ..body.event };
                 return Ok(Some(Body { event, payload, ..body }));
@@ -74,7 +75,7 @@ impl<Tx> EventRead for SqliteSnapshot<'_, Tx> {
 
     fn log_topics(&self, last: Seq) -> Result<Vec<TopicCount>, StoreError> {
         let sql = "SELECT topic, count(*), min(created_at) FROM main.litepost_outbox WHERE seq <= ?1 GROUP BY topic";
-        self.rows(DOING, sql, [last.0], |row| {
+        self.connection.rows(DOING, sql, [last.0], |row| {
             Ok(TopicCount { topic: text(row, 0)?, events: row.get(1)?, since: Some(millis(row.get(2)?)) })
         })
     }

@@ -10,6 +10,7 @@ use rusqlite::Row;
 
 use super::cursors::{BLOCKED_KEYS, blocked_key};
 use super::{SqliteSnapshot, text, triggers};
+use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 use crate::integrity::{self, Check};
 use crate::schema::{self, SchemaState};
@@ -36,7 +37,7 @@ impl Inspect for SqliteSnapshot<'_> {
     }
 
     fn count_log(&self) -> Result<i64, StoreError> {
-        self.number(DOING, "SELECT count(*) FROM main.litepost_outbox", [])
+        self.connection.value(DOING, "SELECT count(*) FROM main.litepost_outbox", [])
     }
 
     fn unaccepted_gaps(&self, limit: i64) -> Result<Vec<(Seq, Seq)>, StoreError> {
@@ -44,7 +45,7 @@ impl Inspect for SqliteSnapshot<'_> {
             (SELECT seq, lag(seq) OVER (ORDER BY seq) AS before FROM main.litepost_outbox) \
             WHERE seq <> before + 1 AND NOT EXISTS (SELECT 1 FROM main.litepost_hole h \
               WHERE h.first_seq <= before + 1 AND h.last_seq >= seq - 1) LIMIT ?1";
-        self.rows(DOING, sql, [limit], |row| Ok((Seq(row.get(0)?), Seq(row.get(1)?))))
+        self.connection.rows(DOING, sql, [limit], |row| Ok((Seq(row.get(0)?), Seq(row.get(1)?))))
     }
 
     fn each_blocked(&self, visit: &mut dyn FnMut(BlockedKey)) -> Result<(), StoreError> {
@@ -57,7 +58,7 @@ impl Inspect for SqliteSnapshot<'_> {
 
     fn tallies(&self) -> Result<Vec<Tally>, StoreError> {
         let sql = "SELECT destination, topic, delivered, buried, purged, again FROM main.litepost_tally";
-        self.rows(DOING, sql, [], |row| {
+        self.connection.rows(DOING, sql, [], |row| {
             Ok(Tally {
                 destination: text(row, 0)?,
                 topic: text(row, 1)?,
@@ -70,12 +71,12 @@ impl Inspect for SqliteSnapshot<'_> {
     }
 
     fn pruned_topics(&self) -> Result<Vec<TopicCount>, StoreError> {
-        self.rows(DOING, "SELECT topic, events FROM main.litepost_pruned", [], topic_count)
+        self.connection.rows(DOING, "SELECT topic, events FROM main.litepost_pruned", [], topic_count)
     }
 
     fn dead_topics(&self) -> Result<Vec<(String, TopicCount)>, StoreError> {
         let sql = "SELECT topic, count(*), destination FROM main.litepost_dead GROUP BY destination, topic";
-        self.rows(DOING, sql, [], |row| Ok((text(row, 2)?, topic_count(row)?)))
+        self.connection.rows(DOING, sql, [], |row| Ok((text(row, 2)?, topic_count(row)?)))
     }
 
     fn missing_unrouted(&self, limit: i64) -> Result<Vec<Seq>, StoreError> {
@@ -84,13 +85,13 @@ impl Inspect for SqliteSnapshot<'_> {
         }
         let sql = "SELECT seq FROM main.litepost_unrouted u WHERE NOT EXISTS (SELECT 1 FROM main.litepost_aside WHERE seq = u.seq) \
             AND NOT EXISTS (SELECT 1 FROM main.litepost_outbox WHERE seq = u.seq) ORDER BY seq LIMIT ?1";
-        self.rows(DOING, sql, [limit], |row| row.get(0).map(Seq))
+        self.connection.rows(DOING, sql, [limit], |row| row.get(0).map(Seq))
     }
 
     fn stray_dead_letters(&self, limit: i64) -> Result<Vec<(i64, Seq)>, StoreError> {
         let sql = "SELECT d.dead_id, d.seq FROM main.litepost_dead d CROSS JOIN main.litepost_outbox o ON o.seq = d.seq \
             WHERE o.id <> d.id ORDER BY d.dead_id LIMIT ?1";
-        self.rows(DOING, sql, [limit], |row| Ok((row.get(0)?, Seq(row.get(1)?))))
+        self.connection.rows(DOING, sql, [limit], |row| Ok((row.get(0)?, Seq(row.get(1)?))))
     }
 
     fn repeated_versions(&self, limit: i64) -> Result<Vec<VersionedEvent>, StoreError> {
@@ -98,7 +99,7 @@ impl Inspect for SqliteSnapshot<'_> {
               SELECT topic, key, version, seq, lag(version) OVER (PARTITION BY topic, key ORDER BY seq) AS before \
               FROM main.litepost_outbox WHERE version IS NOT NULL AND coalesce(only_for, '') = '') \
             WHERE before >= version ORDER BY seq LIMIT ?1";
-        self.rows(DOING, sql, [limit], versioned_event)
+        self.connection.rows(DOING, sql, [limit], versioned_event)
     }
 
     fn unrecorded_versions(&self, limit: i64) -> Result<Vec<VersionedEvent>, StoreError> {
@@ -106,7 +107,7 @@ impl Inspect for SqliteSnapshot<'_> {
             WHERE version IS NOT NULL AND coalesce(only_for, '') = '' AND NOT EXISTS (SELECT 1 FROM main.litepost_version v \
               WHERE v.topic = o.topic AND v.key = o.key AND v.version >= o.version) \
             ORDER BY seq LIMIT ?1";
-        self.rows(DOING, sql, [limit], versioned_event)
+        self.connection.rows(DOING, sql, [limit], versioned_event)
     }
 
     fn receipts_from(&self, from: Seq) -> Result<Vec<StoredReceipt>, StoreError> {
@@ -115,7 +116,7 @@ impl Inspect for SqliteSnapshot<'_> {
               WHERE h.first_seq <= r.last_seq AND h.last_seq >= r.first_seq AND r.events > \
                 (SELECT count(*) FROM main.litepost_outbox WHERE seq BETWEEN r.first_seq AND r.last_seq)) \
             ORDER BY destination, lane, first_seq";
-        self.rows(DOING, sql, [from.0], |row| {
+        self.connection.rows(DOING, sql, [from.0], |row| {
             Ok(StoredReceipt {
                 destination: text(row, 0)?,
                 lane: row.get(1)?,

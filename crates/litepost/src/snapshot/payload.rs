@@ -5,6 +5,7 @@ use litepost_store::Value;
 use rusqlite::types::ValueRef;
 
 use super::SqliteSnapshot;
+use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 
 const DOING: &str = "reading a payload";
@@ -16,7 +17,7 @@ impl<Tx> SqliteSnapshot<'_, Tx> {
             return Ok(start);
         }
         let sql = format!("SELECT payload FROM main.{table} WHERE rowid = ?1");
-        let whole = self.row(DOING, &sql, [rowid], |row| {
+        let whole = self.connection.row(DOING, &sql, [rowid], |row| {
             let value = row.get_ref(0)?;
             let rendered = value.as_blob().ok().and_then(change::render);
             let value = rendered.as_deref().map_or(value, ValueRef::from);
@@ -36,7 +37,9 @@ impl<Tx> SqliteSnapshot<'_, Tx> {
             "SELECT typeof(payload) = 'text' FROM main.{table} WHERE rowid = ?1 AND octet_length(payload) > ?2 \
              AND (typeof(payload) = 'blob' OR typeof(payload) = 'text' AND octet_length('a') = 1)"
         );
-        let Some(is_text) = self.row(DOING, &sql, [rowid, limit], |row| row.get(0))? else { return Ok(None) };
+        let Some(is_text) = self.connection.row(DOING, &sql, [rowid, limit], |row| row.get(0))? else {
+            return Ok(None);
+        };
         // SQLite refuses some tables, such as one to which the application added a generated column.
         let Ok(blob) = self.connection.blob_open("main", table, "payload", rowid, true) else { return Ok(None) };
         let mut magic = [0; change::MAGIC_BYTES_MAX];

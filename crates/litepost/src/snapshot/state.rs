@@ -19,6 +19,7 @@ use super::SqliteSnapshot;
 use super::cursors::{BLOCKED_KEYS, blocked_key};
 use super::dead::{SUMMARY, summary};
 use crate::aside::{self, Routes, all_events};
+use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 use crate::lanes;
 use crate::log::only_for;
@@ -34,7 +35,7 @@ impl<Tx> SqliteSnapshot<'_, Tx> {
         let sql = "SELECT printf('main.\"%w\"', name) FROM main.sqlite_master t WHERE type = 'table' AND name GLOB 'litepost_*' \
             AND name <> 'litepost_audit' AND name NOT GLOB 'litepost_ledger*' \
             AND EXISTS (SELECT 1 FROM pragma_table_info(t.name) c WHERE c.name = ?1)";
-        self.rows(STATE, sql, [column], |row| row.get(0))
+        self.connection.rows(STATE, sql, [column], |row| row.get(0))
     }
 
     fn each_row(
@@ -81,19 +82,26 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
             "SELECT seq {} AND (?4 <> 'topic' OR topic = ?5) AND (?4 <> 'key' OR key = ?5) ORDER BY seq LIMIT ?6",
             self.addressed()?
         );
-        self.rows(EVENTS, &sql, params![destination, after.0, last.0, scope.kind(), scope.name(), limit], |row| {
-            row.get(0).map(Seq)
-        })
+        self.connection.rows(
+            EVENTS,
+            &sql,
+            params![destination, after.0, last.0, scope.kind(), scope.name(), limit],
+            |row| row.get(0).map(Seq),
+        )
     }
 
     fn count_events(&self, destination: &str, after: Seq, last: Seq) -> Result<i64, StoreError> {
-        self.number(EVENTS, &format!("SELECT count(*) {}", self.addressed()?), params![destination, after.0, last.0])
+        self.connection.value(
+            EVENTS,
+            &format!("SELECT count(*) {}", self.addressed()?),
+            params![destination, after.0, last.0],
+        )
     }
 
     fn count_topics(&self, after: Seq, last: Seq) -> Result<Vec<(Vec<u8>, i64)>, StoreError> {
         let sql =
             "SELECT topic, count(*) FROM main.litepost_outbox NOT INDEXED WHERE seq > ?1 AND seq <= ?2 GROUP BY topic";
-        self.rows(EVENTS, sql, [after.0, last.0], |row| {
+        self.connection.rows(EVENTS, sql, [after.0, last.0], |row| {
             Ok((row.get_ref(0)?.as_bytes().unwrap_or_default().to_vec(), row.get(1)?))
         })
     }
@@ -104,14 +112,14 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
             crate::stored::millis!("created_at"),
             " >= ?1 ORDER BY seq LIMIT 1"
         );
-        self.row(EVENTS, sql, [time.0, from.0], |row| row.get(0).map(Seq))
+        self.connection.row(EVENTS, sql, [time.0, from.0], |row| row.get(0).map(Seq))
     }
 
     fn gaps(&self, after: Seq) -> Result<Vec<(Seq, Seq)>, StoreError> {
         let sql = "SELECT before + 1, seq - 1 FROM \
             (SELECT seq, lag(seq, 1, ?1) OVER (ORDER BY seq) AS before FROM main.litepost_outbox WHERE seq > ?1) \
             WHERE seq <> before + 1";
-        self.rows("checking for gaps", sql, [after.0], |row| Ok((Seq(row.get(0)?), Seq(row.get(1)?))))
+        self.connection.rows("checking for gaps", sql, [after.0], |row| Ok((Seq(row.get(0)?), Seq(row.get(1)?))))
     }
 
     fn aside_upto(&self) -> Result<Seq, StoreError> {
@@ -129,7 +137,11 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
     fn keys(&self, filter: &KeyFilter<'_>, limit: u32) -> Result<Vec<Blocked>, StoreError> {
         let (conditions, values) = key_conditions(filter);
         let sql = format!("{BLOCKED_KEYS} WHERE {conditions} ORDER BY +first_seq LIMIT {limit}");
-        self.rows(STATE, &sql, params_from_iter(values), blocked_key)?.into_iter().map(Blocked::try_from).collect()
+        self.connection
+            .rows(STATE, &sql, params_from_iter(values), blocked_key)?
+            .into_iter()
+            .map(Blocked::try_from)
+            .collect()
     }
 
     fn key_totals(&self, filter: &KeyFilter<'_>) -> Result<KeyTotals, StoreError> {
@@ -137,7 +149,9 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
         let sql = format!(
             "SELECT count(*), coalesce(sum(waiting), 0), min(first_seq) FROM main.litepost_blocked WHERE {conditions}"
         );
-        let totals = self.row(STATE, &sql, params_from_iter(values), |row| <(u32, i64, Option<i64>)>::try_from(row))?;
+        let totals = self
+            .connection
+            .row(STATE, &sql, params_from_iter(values), |row| <(u32, i64, Option<i64>)>::try_from(row))?;
         let (keys, events, first) = totals.unwrap_or_default();
         Ok(KeyTotals { keys: keys as usize, events, first: first.map(Seq) })
     }
@@ -180,7 +194,7 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
 
     fn is_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError> {
         let sql = "SELECT count(*) FROM main.litepost_skip WHERE destination = ?1 AND seq = ?2";
-        Ok(self.number(STATE, sql, params![destination, seq.0])? > 0)
+        Ok(self.connection.value::<i64>(STATE, sql, params![destination, seq.0])? > 0)
     }
 
     fn lane_requests(&self) -> Result<Vec<Wish>, StoreError> {
@@ -191,7 +205,7 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
         let sql = format!(
             "SELECT {SUMMARY}, octet_length(payload) + coalesce(octet_length(headers), 0) FROM main.litepost_dead WHERE dead_id = ?1"
         );
-        self.row(DEAD, &sql, [dead_id], |row| Ok((summary(row)?, row.get(15)?)))
+        self.connection.row(DEAD, &sql, [dead_id], |row| Ok((summary(row)?, row.get(15)?)))
     }
 
     fn each_dead_before(
@@ -217,7 +231,7 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
     ) -> Result<Vec<AuditEntry>, StoreError> {
         let sql = "SELECT * FROM (SELECT audit_id, at, actor, action, destination, reason, detail FROM main.litepost_audit \
             WHERE (?1 IS NULL OR destination = ?1) AND (?2 IS NULL OR action = ?2) ORDER BY audit_id DESC LIMIT ?3) ORDER BY audit_id";
-        self.rows("reading the audit trail", sql, params![destination, action, limit], |row| {
+        self.connection.rows("reading the audit trail", sql, params![destination, action, limit], |row| {
             let (audit_id, at, actor, action, destination, reason, detail): (_, _, _, _, _, _, String) =
                 row.try_into()?;
             let detail = serde_json::from_str(&detail).unwrap_or(Json::String(detail));
@@ -227,23 +241,29 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
 
     fn unfinished_renames(&self) -> Result<Vec<(String, String)>, StoreError> {
         let sql = "SELECT substr(name, 10), value FROM main.litepost_meta WHERE name GLOB 'renaming:*'";
-        self.rows(STATE, sql, [], |row| row.try_into())
+        self.connection.rows(STATE, sql, [], |row| row.try_into())
     }
 
     fn relays(&self) -> Result<Vec<(String, String)>, StoreError> {
         let sql = "SELECT substr(name, 7), value FROM main.litepost_meta WHERE name > 'relay:' AND name < 'relay;' ORDER BY name";
-        self.rows(STATE, sql, [], |row| row.try_into())
+        self.connection.rows(STATE, sql, [], |row| row.try_into())
     }
 
     fn state_name(&self, destination: &str) -> Result<String, StoreError> {
         let sql = "SELECT value FROM main.litepost_meta WHERE name = 'state_name:' || ?1";
-        let name = self.row("reading a destination's original name", sql, [destination], |row| row.get(0))?;
+        let name =
+            self.connection.row("reading a destination's original name", sql, [destination], |row| row.get(0))?;
         Ok(name.unwrap_or_else(|| destination.to_owned()))
     }
 
     fn count_state(&self, destination: &str) -> Result<usize, StoreError> {
-        let count =
-            |table| self.number(STATE, &format!("SELECT count(*) FROM {table} WHERE destination = ?1"), [destination]);
+        let count = |table| {
+            self.connection.value::<i64>(
+                STATE,
+                &format!("SELECT count(*) FROM {table} WHERE destination = ?1"),
+                [destination],
+            )
+        };
         let rows = self.tables_with("destination")?.into_iter().map(count).sum::<Result<i64, _>>()?;
         Ok(usize::try_from(rows).unwrap_or(usize::MAX))
     }

@@ -10,7 +10,8 @@ use serde::Serialize;
 
 use super::layout::Layout;
 use super::receipts::{self, Imported};
-use crate::error::{Doing as _, StoreError};
+use crate::cached::Cached as _;
+use crate::error::StoreError;
 
 const DOING: &str = "checking the sqloutbox chain";
 
@@ -66,12 +67,9 @@ impl std::fmt::Display for Finding {
 /// Records that every row of the namespace after `seq` must be accounted for. The rows that show this leave the queue when
 /// they are moved, and a gap after them would then look like a pruned receipt.
 pub(super) fn note_reached(tx: &Connection, namespace: &str, seq: i64) -> Result<(), StoreError> {
-    tx.prepare_cached(
-        "INSERT INTO main.litepost_meta (name, value) VALUES ('sqloutbox_reached:' || ?1, ?2) \
-         ON CONFLICT (name) DO UPDATE SET value = excluded.value WHERE value <> excluded.value",
-    )
-    .and_then(|mut s| s.execute(params![namespace, seq.to_string()]))
-    .doing(DOING)?;
+    let sql = "INSERT INTO main.litepost_meta (name, value) VALUES ('sqloutbox_reached:' || ?1, ?2) \
+         ON CONFLICT (name) DO UPDATE SET value = excluded.value WHERE value <> excluded.value";
+    tx.run(DOING, sql, params![namespace, seq.to_string()])?;
     Ok(())
 }
 
@@ -150,6 +148,6 @@ impl<'a> Chain<'a> {
     }
 
     fn ask(&self, sql: &str, params: impl rusqlite::Params) -> Result<bool, StoreError> {
-        self.connection.prepare_cached(sql).and_then(|mut s| s.query_row(params, |row| row.get(0))).doing(DOING)
+        self.connection.value(DOING, sql, params)
     }
 }

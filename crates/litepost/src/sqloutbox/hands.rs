@@ -10,6 +10,7 @@ use serde_json::json;
 use super::layout::Layout;
 use super::rows::{DELETE_LETTER, DELETE_WAITING};
 use crate::admin::audit;
+use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 use crate::operate::Who;
 use crate::schema::{self, SchemaState};
@@ -52,8 +53,7 @@ pub fn skip_waiting(connection: &mut Connection, namespace: &str, seq: i64, deed
     if copied == 0 {
         return Ok(false);
     }
-    let before: Option<i64> =
-        tx.query_row("SELECT prev_seq FROM main.outbox_queue WHERE seq = ?1", [seq], |row| row.get(0)).doing(doing)?;
+    let before: Option<i64> = tx.value(doing, "SELECT prev_seq FROM main.outbox_queue WHERE seq = ?1", [seq])?;
     let deleted = tx.execute(DELETE_WAITING, [seq]).doing(doing)?;
     if (copied, deleted) != (1, 1) {
         return Err(StoreError::BadState { table: "outbox_queue", column: "seq" });
@@ -84,7 +84,7 @@ pub fn replay_dead(
         let sql = "SELECT 1 + max((SELECT coalesce(max(seq), 0) FROM main.outbox_queue), \
                    (SELECT coalesce(max(seq), 0) FROM main.sqlite_sequence WHERE name = 'outbox_queue')) \
                    FROM main.outbox_dead_log WHERE namespace = ?1 AND seq = ?2";
-        return tx.query_row(sql, params![namespace, seq], |row| row.get(0)).optional().doing(doing);
+        return tx.row(doing, sql, params![namespace, seq], |row| row.get(0));
     }
     let (column, value) = if layout.source { ("source, ", "coalesce(source, ''), ") } else { ("", "") };
     let new = tx

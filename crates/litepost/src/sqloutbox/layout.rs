@@ -5,7 +5,8 @@
 
 use rusqlite::Connection;
 
-use crate::error::{Doing as _, StoreError};
+use crate::cached::Cached as _;
+use crate::error::StoreError;
 
 const DOING: &str = "checking for sqloutbox tables";
 
@@ -28,18 +29,12 @@ pub(super) struct Layout {
 impl Layout {
     /// `None` when the file has no queue of sqloutbox.
     pub(super) fn read(connection: &Connection) -> Result<Option<Self>, StoreError> {
-        let mut statement = connection
-            .prepare_cached(
-                "SELECT name, (SELECT group_concat(c.name) FROM pragma_table_info(t.name, 'main') AS c) \
+        let sql = "SELECT name, (SELECT group_concat(c.name) FROM pragma_table_info(t.name, 'main') AS c) \
                  FROM main.sqlite_schema AS t WHERE type = 'table' \
                  AND name IN ('outbox_queue', 'outbox_sync_log', 'outbox_dead_log', 'outbox_hwm', \
-                 'litepost_receipt_imported')",
-            )
-            .doing(DOING)?;
-        let found: Vec<(String, String)> = statement
-            .query_map([], |row| Ok((row.get(0)?, row.get::<_, Option<String>>(1)?.unwrap_or_default())))
-            .and_then(Iterator::collect)
-            .doing(DOING)?;
+                 'litepost_receipt_imported')";
+        let found: Vec<(String, String)> = connection
+            .rows(DOING, sql, [], |row| Ok((row.get(0)?, row.get::<_, Option<String>>(1)?.unwrap_or_default())))?;
         let columns = |table: &str| found.iter().find(|(name, _)| name == table).map(|(_, columns)| columns.as_str());
         let has = |table: &str, wanted: &[&str]| {
             columns(table).is_some_and(|found| wanted.iter().all(|name| found.split(',').any(|column| column == *name)))

@@ -4,11 +4,12 @@
 //! sqloutbox itself has delivered is told by its receipt, in the sync log or brought over from there.
 
 use litepost_core::Seq;
-use rusqlite::{Connection, OptionalExtension as _, Row, params};
+use rusqlite::{Connection, Row, params};
 use serde::Serialize;
 
 use super::layout::Layout;
 use super::receipts::{self, Imported};
+use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 use crate::schema::{self, SchemaState};
 
@@ -28,7 +29,7 @@ pub fn position_of(connection: &Connection, namespace: &str, number: i64) -> Res
            WHERE name = 'sqloutbox_hwm:' || ?1), 0) THEN seq END)) FROM {} WHERE topic = ?1",
         crate::aside::all_events(connection)?
     );
-    let found: Option<i64> = connection.query_row(&sql, params![namespace, number], |row| row.get(0)).doing(DOING)?;
+    let found: Option<i64> = connection.value(DOING, &sql, params![namespace, number])?;
     Ok(found.map(Seq))
 }
 
@@ -89,23 +90,10 @@ fn of_sqloutbox(
     seq: i64,
 ) -> Result<Vec<Sighting>, StoreError> {
     let mut found = Vec::new();
-    let synced: Option<i64> = connection
-        .query_row(
-            "SELECT synced FROM main.outbox_queue WHERE seq = ?1 AND namespace = ?2",
-            params![seq, namespace],
-            |row| row.get(0),
-        )
-        .optional()
-        .doing(DOING)?;
-    let receipt: Option<String> = connection
-        .query_row(
-            "SELECT CAST(synced_at AS TEXT) FROM main.outbox_sync_log WHERE seq = ?1 AND namespace = ?2",
-            params![seq, namespace],
-            |row| row.get(0),
-        )
-        .optional()
-        .doing(DOING)?
-        .flatten();
+    let sql = "SELECT synced FROM main.outbox_queue WHERE seq = ?1 AND namespace = ?2";
+    let synced: Option<i64> = connection.row(DOING, sql, params![seq, namespace], |row| row.get(0))?;
+    let sql = "SELECT CAST(synced_at AS TEXT) FROM main.outbox_sync_log WHERE seq = ?1 AND namespace = ?2";
+    let receipt: Option<String> = connection.row(DOING, sql, params![seq, namespace], |row| row.get(0))?.flatten();
     // A row that was moved has a line in the sync log while a waiting one names it: that is no delivery.
     let receipt = if layout.taken && receipts::is_kept(connection, seq)? { None } else { receipt };
     match (synced, receipt) {
@@ -116,7 +104,7 @@ fn of_sqloutbox(
     }
     if layout.dead {
         let sql = "SELECT EXISTS (SELECT 1 FROM main.outbox_dead_log WHERE namespace = ?2 AND seq = ?1)";
-        if connection.query_row(sql, params![seq, namespace], |row| row.get(0)).doing(DOING)? {
+        if connection.value(DOING, sql, params![seq, namespace])? {
             found.push(Sighting::DeadAtSqloutbox);
         }
     }

@@ -5,10 +5,11 @@
 //! lines that a waiting row needs to show that nothing is missing before it stay, and so do those that tell of no delivery.
 
 use litepost_core::Seq;
-use rusqlite::{Connection, OptionalExtension as _, params};
+use rusqlite::{Connection, params};
 use serde::Serialize;
 
 use super::layout::Layout;
+use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 use crate::verify::Problem;
 
@@ -58,10 +59,7 @@ pub(super) struct Carried {
 
 /// Whether [`carry`] has something to do.
 pub(super) fn anything(connection: &Connection, namespace: &str) -> Result<bool, StoreError> {
-    connection
-        .prepare_cached(&format!("SELECT EXISTS (SELECT 1 {FREE})"))
-        .and_then(|mut s| s.query_row([namespace], |row| row.get(0)))
-        .doing(DOING)
+    connection.value(DOING, &format!("SELECT EXISTS (SELECT 1 {FREE})"), [namespace])
 }
 
 /// Makes receipts of the oldest lines, at most `limit`. A line without a readable time is of `now` at the latest.
@@ -72,24 +70,18 @@ pub(super) fn carry(
     limit: u32,
     now: i64,
 ) -> Result<Carried, StoreError> {
-    let lines: Vec<(i64, i64)> = tx
-        .prepare_cached(&format!(
-            "SELECT l.seq, coalesce(CAST((julianday(l.synced_at) - 2440587.5) * 86400000.0 + 0.5 AS INTEGER), ?2) {FREE} \
-             ORDER BY l.seq LIMIT ?3"
-        ))
-        .and_then(|mut s| {
-            s.query_map(params![namespace, now, limit], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
-        })
-        .doing(DOING)?;
+    let sql = format!(
+        "SELECT l.seq, coalesce(CAST((julianday(l.synced_at) - 2440587.5) * 86400000.0 + 0.5 AS INTEGER), ?2) {FREE} \
+         ORDER BY l.seq LIMIT ?3"
+    );
+    let values = params![namespace, now, limit];
+    let lines: Vec<(i64, i64)> = tx.rows(DOING, &sql, values, |row| Ok((row.get(0)?, row.get(1)?)))?;
     let mut carried = Carried { receipts: 0, more: lines.len() >= limit as usize };
     for (seq, at) in lines {
         if !forget_kept(tx, seq)? {
             carried.receipts += u64::from(add(tx, namespace, destination, seq, at)?);
         }
-        let deleted = tx
-            .prepare_cached("DELETE FROM main.outbox_sync_log WHERE seq = ?1")
-            .and_then(|mut s| s.execute([seq]))
-            .doing(DOING)?;
+        let deleted = tx.run(DOING, "DELETE FROM main.outbox_sync_log WHERE seq = ?1", [seq])?;
         if deleted != 1 {
             return Err(StoreError::BadState { table: "outbox_sync_log", column: "seq" });
         }
@@ -111,21 +103,15 @@ fn add(tx: &Connection, namespace: &str, destination: &str, seq: i64, at: i64) -
             && (at - range.from).abs() < RANGE_AGE_MS
             && (at - range.to).abs() < RANGE_AGE_MS
     });
+    let extend = "UPDATE main.litepost_receipt_imported SET last_seq = ?2, events = events + 1, \
+                 first_at = min(first_at, ?3), last_at = max(last_at, ?3) WHERE first_seq = ?1 AND last_seq = ?2 - 1";
+    let begin = "INSERT INTO main.litepost_receipt_imported (first_seq, last_seq, namespace, destination, events, \
+                 first_at, last_at) VALUES (?1, ?1, ?2, ?3, 1, ?4, ?4)";
     let changed = match open {
-        Some(range) => tx
-            .prepare_cached(
-                "UPDATE main.litepost_receipt_imported SET last_seq = ?2, events = events + 1, \
-                 first_at = min(first_at, ?3), last_at = max(last_at, ?3) WHERE first_seq = ?1 AND last_seq = ?2 - 1",
-            )
-            .and_then(|mut s| s.execute([range.first, seq, at])),
-        None => tx
-            .prepare_cached(
-                "INSERT INTO main.litepost_receipt_imported (first_seq, last_seq, namespace, destination, events, \
-                 first_at, last_at) VALUES (?1, ?1, ?2, ?3, 1, ?4, ?4)",
-            )
-            .and_then(|mut s| s.execute(params![seq, namespace, destination, at])),
+        Some(range) => tx.run(DOING, extend, [range.first, seq, at])?,
+        None => tx.run(DOING, begin, params![seq, namespace, destination, at])?,
     };
-    if changed.doing(DOING)? == 1 {
+    if changed == 1 {
         return Ok(true);
     }
     Err(StoreError::BadState { table: "litepost_receipt_imported", column: "last_seq" })
@@ -133,26 +119,19 @@ fn add(tx: &Connection, namespace: &str, destination: &str, seq: i64, at: i64) -
 
 /// The last range that begins at `seq` or before.
 fn nearest(connection: &Connection, seq: i64) -> Result<Option<Imported>, StoreError> {
-    connection
-        .prepare_cached(
-            "SELECT namespace, destination, first_seq, last_seq, events, first_at, last_at \
-             FROM main.litepost_receipt_imported WHERE first_seq <= ?1 ORDER BY first_seq DESC LIMIT 1",
-        )
-        .and_then(|mut s| {
-            s.query_row([seq], |row| {
-                Ok(Imported {
-                    namespace: row.get(0)?,
-                    destination: row.get(1)?,
-                    first: row.get(2)?,
-                    last: row.get(3)?,
-                    events: row.get(4)?,
-                    from: row.get(5)?,
-                    to: row.get(6)?,
-                })
-            })
-            .optional()
+    let sql = "SELECT namespace, destination, first_seq, last_seq, events, first_at, last_at \
+         FROM main.litepost_receipt_imported WHERE first_seq <= ?1 ORDER BY first_seq DESC LIMIT 1";
+    connection.row(DOING, sql, [seq], |row| {
+        Ok(Imported {
+            namespace: row.get(0)?,
+            destination: row.get(1)?,
+            first: row.get(2)?,
+            last: row.get(3)?,
+            events: row.get(4)?,
+            from: row.get(5)?,
+            to: row.get(6)?,
         })
-        .doing(DOING)
+    })
 }
 
 /// The receipt that covers `seq`.
@@ -162,38 +141,27 @@ pub(super) fn covering(connection: &Connection, seq: i64) -> Result<Option<Impor
 
 /// How many numbers of each namespace are in receipts.
 pub(super) fn totals(connection: &Connection) -> Result<Vec<(String, i64)>, StoreError> {
-    connection
-        .prepare_cached(
-            "SELECT namespace, CAST(total(events) AS INTEGER) FROM main.litepost_receipt_imported GROUP BY namespace",
-        )
-        .and_then(|mut s| s.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?.collect())
-        .doing(DOING)
+    let sql = "SELECT namespace, CAST(total(events) AS INTEGER) FROM main.litepost_receipt_imported GROUP BY namespace";
+    connection.rows(DOING, sql, [], |row| Ok((row.get(0)?, row.get(1)?)))
 }
 
 /// Notes that a line of the sync log stands for a row that was moved, and not for one that sqloutbox has delivered.
 pub(super) fn note_kept(tx: &Connection, seq: i64, namespace: &str) -> Result<(), StoreError> {
-    tx.prepare_cached(
-        "INSERT INTO main.litepost_meta (name, value) VALUES ('sqloutbox_kept:' || ?1, ?2) \
-         ON CONFLICT (name) DO UPDATE SET value = excluded.value",
-    )
-    .and_then(|mut s| s.execute(params![seq, namespace]))
-    .doing(DOING)?;
+    let sql = "INSERT INTO main.litepost_meta (name, value) VALUES ('sqloutbox_kept:' || ?1, ?2) \
+         ON CONFLICT (name) DO UPDATE SET value = excluded.value";
+    tx.run(DOING, sql, params![seq, namespace])?;
     Ok(())
 }
 
 fn forget_kept(tx: &Connection, seq: i64) -> Result<bool, StoreError> {
-    tx.prepare_cached("DELETE FROM main.litepost_meta WHERE name = 'sqloutbox_kept:' || ?1")
-        .and_then(|mut s| s.execute([seq]))
-        .map(|deleted| deleted > 0)
-        .doing(DOING)
+    let sql = "DELETE FROM main.litepost_meta WHERE name = 'sqloutbox_kept:' || ?1";
+    tx.run(DOING, sql, [seq]).map(|deleted| deleted > 0)
 }
 
 /// Whether the line of the sync log stands for a row that was moved.
 pub(super) fn is_kept(connection: &Connection, seq: i64) -> Result<bool, StoreError> {
-    connection
-        .prepare_cached("SELECT EXISTS (SELECT 1 FROM main.litepost_meta WHERE name = 'sqloutbox_kept:' || ?1)")
-        .and_then(|mut s| s.query_row([seq], |row| row.get(0)))
-        .doing(DOING)
+    let sql = "SELECT EXISTS (SELECT 1 FROM main.litepost_meta WHERE name = 'sqloutbox_kept:' || ?1)";
+    connection.value(DOING, sql, [seq])
 }
 
 const OLD: &str = "SELECT first_seq FROM (SELECT first_seq, last_at FROM main.litepost_receipt_imported \
@@ -201,17 +169,13 @@ const OLD: &str = "SELECT first_seq FROM (SELECT first_seq, last_at FROM main.li
 
 /// Whether [`forget`] has something to do.
 pub(super) fn has_old(connection: &Connection, before_ms: i64) -> Result<bool, StoreError> {
-    connection
-        .prepare_cached(&format!("SELECT EXISTS ({OLD})"))
-        .and_then(|mut s| s.query_row(params![before_ms, LOOK_ROWS], |row| row.get(0)))
-        .doing(DOING)
+    connection.value(DOING, &format!("SELECT EXISTS ({OLD})"), params![before_ms, LOOK_ROWS])
 }
 
 /// Deletes receipts that are older than that; returns how many.
 pub(super) fn forget(tx: &Connection, before_ms: i64) -> Result<usize, StoreError> {
-    tx.prepare_cached(&format!("DELETE FROM main.litepost_receipt_imported WHERE first_seq IN ({OLD})"))
-        .and_then(|mut s| s.execute(params![before_ms, LOOK_ROWS]))
-        .doing(DOING)
+    let sql = format!("DELETE FROM main.litepost_receipt_imported WHERE first_seq IN ({OLD})");
+    tx.run(DOING, &sql, params![before_ms, LOOK_ROWS])
 }
 
 /// Looks for receipts that were not brought over so: ranges that overlap or do not count what they hold, and rows that
@@ -235,8 +199,6 @@ pub(crate) fn check(connection: &Connection, problems: &mut Vec<Problem>) -> Res
             |namespace, seq, _| Problem::DeliveredWaits { namespace, seq: Seq(seq) },
         )?);
     }
-    let count: i64 = connection
-        .query_row("SELECT count(*) FROM main.litepost_receipt_imported", [], |row| row.get(0))
-        .doing(DOING)?;
+    let count: i64 = connection.value(DOING, "SELECT count(*) FROM main.litepost_receipt_imported", [])?;
     Ok(usize::try_from(count).unwrap_or(0))
 }

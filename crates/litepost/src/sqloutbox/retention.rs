@@ -8,7 +8,8 @@ use rusqlite::{Connection, params};
 
 use super::layout::Layout;
 use super::receipts;
-use crate::error::{Doing as _, StoreError};
+use crate::cached::Cached as _;
+use crate::error::StoreError;
 
 const DOING: &str = "pruning sqloutbox receipts";
 /// The oldest receipts that one round looks at.
@@ -22,14 +23,10 @@ pub(crate) fn has_old(connection: &Connection, before_ms: i64) -> Result<bool, S
     if Layout::read(connection)?.is_none() {
         return Ok(false);
     }
-    connection
-        .prepare_cached(
-            "SELECT EXISTS (SELECT 1 FROM (SELECT seq, synced_at FROM main.outbox_sync_log ORDER BY seq LIMIT ?2) AS l \
-             WHERE CAST((julianday(l.synced_at) - 2440587.5) * 86400000.0 + 0.5 AS INTEGER) < ?1 \
-             AND NOT EXISTS (SELECT 1 FROM main.outbox_queue WHERE prev_seq = l.seq OR seq = l.seq + 1))",
-        )
-        .and_then(|mut s| s.query_row(params![before_ms, LOOK_ROWS], |row| row.get(0)))
-        .doing(DOING)
+    let sql = "SELECT EXISTS (SELECT 1 FROM (SELECT seq, synced_at FROM main.outbox_sync_log ORDER BY seq LIMIT ?2) \
+         AS l WHERE CAST((julianday(l.synced_at) - 2440587.5) * 86400000.0 + 0.5 AS INTEGER) < ?1 \
+         AND NOT EXISTS (SELECT 1 FROM main.outbox_queue WHERE prev_seq = l.seq OR seq = l.seq + 1))";
+    connection.value(DOING, sql, params![before_ms, LOOK_ROWS])
 }
 
 /// Deletes receipts that are older than that; returns how many.
@@ -38,22 +35,15 @@ pub(crate) fn forget(tx: &Connection, before_ms: i64) -> Result<usize, StoreErro
     if Layout::read(tx)?.is_none() {
         return Ok(brought);
     }
-    let lines = tx
-        .prepare_cached(
-            "DELETE FROM main.outbox_sync_log WHERE seq IN \
+    let sql = "DELETE FROM main.outbox_sync_log WHERE seq IN \
          (SELECT l.seq FROM (SELECT seq, synced_at FROM main.outbox_sync_log ORDER BY seq LIMIT ?2) AS l \
          WHERE CAST((julianday(l.synced_at) - 2440587.5) * 86400000.0 + 0.5 AS INTEGER) < ?1 \
-         AND NOT EXISTS (SELECT 1 FROM main.outbox_queue WHERE prev_seq = l.seq OR seq = l.seq + 1))",
-        )
-        .and_then(|mut s| s.execute(params![before_ms, LOOK_ROWS]))
-        .doing(DOING)?;
+         AND NOT EXISTS (SELECT 1 FROM main.outbox_queue WHERE prev_seq = l.seq OR seq = l.seq + 1))";
+    let lines = tx.run(DOING, sql, params![before_ms, LOOK_ROWS])?;
     // What was noted of a line that is gone. Names that begin so, by the order of characters.
-    tx.prepare_cached(
-        "DELETE FROM main.litepost_meta WHERE name > 'sqloutbox_kept:' AND name < 'sqloutbox_kept;' AND NOT EXISTS \
-         (SELECT 1 FROM main.outbox_sync_log WHERE seq = CAST(substr(name, 16) AS INTEGER))",
-    )
-    .and_then(|mut s| s.execute([]))
-    .doing(DOING)?;
+    let sql = "DELETE FROM main.litepost_meta WHERE name > 'sqloutbox_kept:' AND name < 'sqloutbox_kept;' AND NOT \
+         EXISTS (SELECT 1 FROM main.outbox_sync_log WHERE seq = CAST(substr(name, 16) AS INTEGER))";
+    tx.run(DOING, sql, [])?;
     Ok(brought + lines)
 }
 

@@ -6,12 +6,13 @@
 use std::collections::HashMap;
 
 use rusqlite::types::{Value, ValueRef};
-use rusqlite::{Connection, OptionalExtension as _, Row, params};
+use rusqlite::{Connection, Row, params};
 
 use super::chain::{Chain, FindingKind, note_reached};
 use super::layout::Layout;
 use super::unconfirmed::{UNCONFIRMED_HEADER, Unconfirmed};
 use super::{DOING, Route, SEQ_HEADER, Step, payload, receipts};
+use crate::cached::Cached as _;
 use crate::clock;
 use crate::error::{Doing as _, StoreError};
 use crate::ids;
@@ -35,9 +36,7 @@ pub(super) fn anything(
     namespace: &str,
     route: &Route,
 ) -> Result<bool, StoreError> {
-    let ask = |sql: &str| -> Result<bool, StoreError> {
-        connection.prepare_cached(sql).and_then(|mut s| s.query_row([namespace], |row| row.get(0))).doing(DOING)
-    };
+    let ask = |sql: &str| -> Result<bool, StoreError> { connection.value(DOING, sql, [namespace]) };
     Ok(ask("SELECT EXISTS (SELECT 1 FROM main.outbox_queue WHERE namespace = ?1 AND synced IN (0, 1))")?
         || (layout.dead
             && !route.dead_to.is_empty()
@@ -123,23 +122,13 @@ impl<'a> Mover<'a> {
 
     /// Delivered, but the process died before it could delete them: what sqloutbox would have done next.
     fn leftovers(&mut self, namespace: &str) -> Result<(), StoreError> {
-        let receipts = self
-            .tx
-            .prepare_cached(
-                "INSERT OR IGNORE INTO main.outbox_sync_log (seq, namespace, synced_at) \
+        let receipts = "INSERT OR IGNORE INTO main.outbox_sync_log (seq, namespace, synced_at) \
                  SELECT seq, namespace, strftime('%Y-%m-%dT%H:%M:%f+00:00', 'now') FROM main.outbox_queue \
-                 WHERE namespace = ?1 AND synced = 1 ORDER BY seq LIMIT ?2",
-            )
-            .and_then(|mut s| s.execute(params![namespace, self.limit]));
-        receipts.doing(DOING)?;
-        let deleted = self
-            .tx
-            .prepare_cached(
-                "DELETE FROM main.outbox_queue WHERE seq IN (SELECT seq FROM main.outbox_queue \
-                 WHERE namespace = ?1 AND synced = 1 ORDER BY seq LIMIT ?2)",
-            )
-            .and_then(|mut s| s.execute(params![namespace, self.limit]))
-            .doing(DOING)?;
+                 WHERE namespace = ?1 AND synced = 1 ORDER BY seq LIMIT ?2";
+        self.tx.run(DOING, receipts, params![namespace, self.limit])?;
+        let sql = "DELETE FROM main.outbox_queue WHERE seq IN (SELECT seq FROM main.outbox_queue \
+             WHERE namespace = ?1 AND synced = 1 ORDER BY seq LIMIT ?2)";
+        let deleted = self.tx.run(DOING, sql, params![namespace, self.limit])?;
         self.step.leftovers += deleted as u64;
         self.step.more |= deleted >= self.limit as usize;
         Ok(())
@@ -219,14 +208,11 @@ impl<'a> Mover<'a> {
             None => (Value::Text(as_text(&row.tag).unwrap_or_default()), row.payload.clone()),
         };
         let headers = headers.to_string();
-        let written = self.tx.prepare_cached(
-            "INSERT INTO main.litepost_outbox (topic, type, payload, headers, source, created_at) \
-             VALUES (?1, ?2, ?3, ?4, ?5, coalesce(?6, CAST((julianday('now') - 2440587.5) * 86400000.0 + 0.5 AS INTEGER)))",
-        );
-        let written = written
-            .and_then(|mut s| s.execute(params![row.namespace, kind, body, headers, row.source, row.created_at]))
-            .doing(DOING)?;
-        let deleted = self.tx.prepare_cached(DELETE_WAITING).and_then(|mut s| s.execute([row.seq])).doing(DOING)?;
+        let sql = "INSERT INTO main.litepost_outbox (topic, type, payload, headers, source, created_at) \
+             VALUES (?1, ?2, ?3, ?4, ?5, coalesce(?6, CAST((julianday('now') - 2440587.5) * 86400000.0 + 0.5 AS INTEGER)))";
+        let written =
+            self.tx.run(DOING, sql, params![row.namespace, kind, body, headers, row.source, row.created_at])?;
+        let deleted = self.tx.run(DOING, DELETE_WAITING, [row.seq])?;
         one_each(written, deleted)?;
         self.step.moved += 1;
         Ok(())
@@ -242,22 +228,15 @@ impl<'a> Mover<'a> {
                 return Ok(());
             }
         }
-        let seqs: Vec<i64> = self
-            .tx
-            .prepare_cached("SELECT seq FROM main.outbox_dead_log WHERE namespace = ?1 ORDER BY seq LIMIT ?2")
-            .and_then(|mut s| s.query_map(params![namespace, self.limit], |row| row.get(0))?.collect())
-            .doing(DOING)?;
+        let sql = "SELECT seq FROM main.outbox_dead_log WHERE namespace = ?1 ORDER BY seq LIMIT ?2";
+        let seqs: Vec<i64> = self.tx.rows(DOING, sql, params![namespace, self.limit], |row| row.get(0))?;
         self.step.more |= seqs.len() >= self.limit as usize;
         for seq in seqs {
             for destination in &route.dead_to {
                 self.dead_letter(namespace, seq, destination, route.statements)?;
             }
             self.keep_accounted(namespace, seq)?;
-            let deleted = self
-                .tx
-                .prepare_cached(DELETE_LETTER)
-                .and_then(|mut s| s.execute(params![namespace, seq]))
-                .doing(DOING)?;
+            let deleted = self.tx.run(DOING, DELETE_LETTER, params![namespace, seq])?;
             one_each(1, deleted)?;
             self.step.dead += 1;
         }
@@ -265,49 +244,40 @@ impl<'a> Mover<'a> {
     }
 
     fn dead_letter(&self, namespace: &str, seq: i64, destination: &str, statements: bool) -> Result<(), StoreError> {
-        let (tag, text): (String, String) = self
-            .tx
-            .prepare_cached("SELECT CAST(tag AS TEXT), CAST(payload AS TEXT) FROM main.outbox_dead_log WHERE namespace = ?1 AND seq = ?2")
-            .and_then(|mut s| {
-                let lossy = |value: ValueRef<'_>| String::from_utf8_lossy(value.as_bytes_or_null().ok().flatten().unwrap_or_default()).into_owned();
-                s.query_row(params![namespace, seq], |row| Ok((lossy(row.get_ref(0)?), lossy(row.get_ref(1)?))))
-            })
-            .doing(DOING)?;
+        let sql = "SELECT CAST(tag AS TEXT), CAST(payload AS TEXT) FROM main.outbox_dead_log WHERE namespace = ?1 AND seq = ?2";
+        let lossy = |value: ValueRef<'_>| {
+            String::from_utf8_lossy(value.as_bytes_or_null().ok().flatten().unwrap_or_default()).into_owned()
+        };
+        let read = |row: &Row<'_>| Ok((lossy(row.get_ref(0)?), lossy(row.get_ref(1)?)));
+        let (tag, text) = self.tx.one(DOING, sql, params![namespace, seq], read)?;
         let (kind, body) = if statements || payload::is_array(&text) {
             (litepost_core::statement::STATEMENT_KIND.to_owned(), payload::statement(&tag, &text))
         } else {
             (tag, text)
         };
         // seq 0: it never stood in this log.
-        let written = self.tx.prepare_cached(
-            "INSERT INTO main.litepost_dead (destination, lane, reason, attempts, error_code, error, dead_at, seq, id, \
+        let sql = "INSERT INTO main.litepost_dead (destination, lane, reason, attempts, error_code, error, dead_at, seq, id, \
              topic, type, payload, headers, source, created_at) \
              SELECT ?3, 0, CASE reason WHEN 'manual_skip' THEN 'skipped' WHEN 'undecodable' THEN 'malformed' \
              WHEN 'unsupported_stmt' THEN 'permanent' ELSE 'max_attempts' END, attempts, last_error_class, last_error, \
              coalesce(CAST((julianday(dead_lettered_at) - 2440587.5) * 86400000.0 + 0.5 AS INTEGER), ?4), 0, ?5, \
              namespace, ?6, ?7, json_object('sqloutbox-seq', seq, 'sqloutbox-reason', reason), source, \
              coalesce(CAST((julianday(dead_lettered_at) - 2440587.5) * 86400000.0 + 0.5 AS INTEGER), ?4) \
-             FROM main.outbox_dead_log WHERE namespace = ?1 AND seq = ?2",
-        );
+             FROM main.outbox_dead_log WHERE namespace = ?1 AND seq = ?2";
         let now = clock::wall();
-        let written = written
-            .and_then(|mut s| s.execute(params![namespace, seq, destination, now.0, ids::event_id(now), kind, body]))
-            .doing(DOING)?;
+        let written =
+            self.tx.run(DOING, sql, params![namespace, seq, destination, now.0, ids::event_id(now), kind, body])?;
         one_each(written, 1)?;
         tally::letter(self.tx, self.tx.last_insert_rowid(), 0, -1)?;
         // The books balance: this letter is there, and no event of the log became it.
-        let counted = self.tx.prepare_cached(
-            "UPDATE main.litepost_cursor SET purged = purged - 1 WHERE destination = ?1 \
-             AND lane = (SELECT min(lane) FROM main.litepost_cursor WHERE destination = ?1)",
-        );
-        one_each(counted.and_then(|mut s| s.execute([destination])).doing(DOING)?, 1)
+        let sql = "UPDATE main.litepost_cursor SET purged = purged - 1 WHERE destination = ?1 \
+             AND lane = (SELECT min(lane) FROM main.litepost_cursor WHERE destination = ?1)";
+        one_each(self.tx.run(DOING, sql, [destination])?, 1)
     }
 
     fn is_registered(&self, destination: &str) -> Result<bool, StoreError> {
-        self.tx
-            .prepare_cached("SELECT EXISTS (SELECT 1 FROM main.litepost_cursor WHERE destination = ?1)")
-            .and_then(|mut s| s.query_row([destination], |row| row.get(0)))
-            .doing(DOING)
+        let sql = "SELECT EXISTS (SELECT 1 FROM main.litepost_cursor WHERE destination = ?1)";
+        self.tx.value(DOING, sql, [destination])
     }
 
     /// A row that is still in the queue must find its predecessor: in the sync log, as after a delivery.
@@ -325,11 +295,8 @@ impl<'a> Mover<'a> {
     /// The highest number sqloutbox has given to a row of the namespace, for destinations that carry `outbox_seq`.
     fn note_high_water(&self, namespace: &str, moved: i64) -> Result<(), StoreError> {
         let theirs: Option<i64> = if self.layout.hwm {
-            self.tx
-                .prepare_cached("SELECT CAST(hwm AS INTEGER) FROM main.outbox_hwm WHERE namespace = ?1")
-                .and_then(|mut s| s.query_row([namespace], |row| row.get(0)).optional())
-                .doing(DOING)?
-                .flatten()
+            let sql = "SELECT CAST(hwm AS INTEGER) FROM main.outbox_hwm WHERE namespace = ?1";
+            self.tx.row(DOING, sql, [namespace], |row| row.get(0))?.flatten()
         } else {
             None
         };

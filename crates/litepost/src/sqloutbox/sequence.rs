@@ -7,6 +7,7 @@
 use rusqlite::{Connection, params};
 
 use super::layout::Layout;
+use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 
 const DOING: &str = "advancing sqloutbox's sequence";
@@ -26,10 +27,7 @@ pub(crate) fn record_base(connection: &Connection, table: &str, base: i64) -> Re
 
 /// Advances the queue's sequence. A file of a `db_dir` that has no queue gets the table from which sqloutbox seeds a new one.
 pub(crate) fn advance(connection: &mut Connection, in_db_dir: bool) -> Result<(), StoreError> {
-    let bounds: Vec<(String, i64)> = connection
-        .prepare_cached(BOUNDS)
-        .and_then(|mut s| s.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?.collect())
-        .doing(DOING)?;
+    let bounds: Vec<(String, i64)> = connection.rows(DOING, BOUNDS, [], |row| Ok((row.get(0)?, row.get(1)?)))?;
     for (table, bound) in bounds {
         if Layout::read(connection)?.is_some() {
             advance_queue(connection, bound).doing(DOING)?;

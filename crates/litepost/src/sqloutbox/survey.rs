@@ -8,6 +8,7 @@ use serde::Serialize;
 use super::chain::{Chain, Finding};
 use super::layout::Layout;
 use super::receipts;
+use crate::cached::Cached as _;
 use crate::error::{Doing as _, StoreError};
 
 const DOING: &str = "inspecting sqloutbox rows";
@@ -42,9 +43,7 @@ pub struct NamespaceSurvey {
 
 /// The namespaces of the queue, of the sync log and of the dead letters. Hops from name to name: a backlog of any length costs nothing.
 pub(super) fn namespaces(connection: &Connection, layout: Layout) -> Result<Vec<String>, StoreError> {
-    let read = |sql: &str| -> Result<Vec<String>, StoreError> {
-        connection.prepare_cached(sql).and_then(|mut s| s.query_map([], |row| row.get(0))?.collect()).doing(DOING)
-    };
+    let read = |sql: &str| -> Result<Vec<String>, StoreError> { connection.rows(DOING, sql, [], |row| row.get(0)) };
     let mut found = read(
         "WITH RECURSIVE names(n) AS (SELECT min(namespace) FROM main.outbox_queue UNION ALL \
          SELECT (SELECT min(namespace) FROM main.outbox_queue WHERE namespace > n) FROM names WHERE n IS NOT NULL) \
@@ -74,9 +73,7 @@ pub fn newest_waiting(connection: &Connection) -> Result<i64, StoreError> {
     if Layout::read(connection)?.is_none() {
         return Ok(0);
     }
-    connection
-        .query_row("SELECT coalesce(max(seq), 0) FROM main.outbox_queue WHERE synced = 0", [], |row| row.get(0))
-        .doing(DOING)
+    connection.value(DOING, "SELECT coalesce(max(seq), 0) FROM main.outbox_queue WHERE synced = 0", [])
 }
 
 /// How many rows wait in each namespace of sqloutbox's queue; only those that have any.
@@ -90,7 +87,7 @@ pub fn waiting_up_to(connection: &Connection, last: i64) -> Result<Vec<(String, 
     let mut all = Vec::new();
     for namespace in namespaces(connection, layout)? {
         let pending = "SELECT count(*) FROM main.outbox_queue WHERE namespace = ?1 AND synced = 0 AND seq <= ?2";
-        let count: i64 = connection.query_row(pending, params![namespace, last], |row| row.get(0)).doing(DOING)?;
+        let count: i64 = connection.value(DOING, pending, params![namespace, last])?;
         if count > 0 {
             all.push((namespace, count));
         }
@@ -101,7 +98,7 @@ pub fn waiting_up_to(connection: &Connection, last: i64) -> Result<Vec<(String, 
 const PENDING: &str = "SELECT count(*) FROM main.outbox_queue WHERE namespace = ?1 AND synced = 0";
 
 fn count(connection: &Connection, sql: &str, namespace: &str) -> Result<u64, StoreError> {
-    let number: i64 = connection.query_row(sql, [namespace], |row| row.get(0)).doing(DOING)?;
+    let number: i64 = connection.value(DOING, sql, [namespace])?;
     Ok(u64::try_from(number).unwrap_or(0))
 }
 
