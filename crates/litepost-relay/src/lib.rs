@@ -14,6 +14,8 @@ mod wiring;
 
 use litepost_engine::clock;
 pub use litepost_engine::inspect;
+#[doc(hidden)]
+pub use litepost_sinks::forward_sink;
 pub use litepost_sinks::{dialect, seal, sink};
 
 pub mod sinks {

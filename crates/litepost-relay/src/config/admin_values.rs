@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 
 use secrecy::{ExposeSecret as _, SecretString};
-use serde_json::json;
 
 use super::reader::{Node, Value};
 use super::values::{Kind, expected};
@@ -21,9 +20,6 @@ impl Kind for Address {
             Value::Text(text) => text.parse().map(Self).or_else(|_| expected(&Self::describe(), node)),
             _ => expected(&Self::describe(), node),
         }
-    }
-    fn schema() -> serde_json::Value {
-        json!({"type": "string", "minLength": 1})
     }
     fn describe() -> String {
         "an address and a port, such as \"127.0.0.1:8765\" or \"[::1]:8765\"".into()
@@ -63,9 +59,6 @@ impl Kind for Token {
             _ => Err("expected a string".into()),
         }
     }
-    fn schema() -> serde_json::Value {
-        json!({"type": "string", "minLength": 1})
-    }
     fn describe() -> String {
         format!("a string of at least {TOKEN_CHARACTERS_MIN} characters")
     }
@@ -96,9 +89,6 @@ impl Kind for HeartbeatUrl {
             Value::Text(text) if is_http(text) => Ok(Self(text.clone().into())),
             _ => Err(format!("expected {}", Self::describe())),
         }
-    }
-    fn schema() -> serde_json::Value {
-        json!({"type": "string", "minLength": 1})
     }
     fn describe() -> String {
         "an http:// or https:// URL".into()

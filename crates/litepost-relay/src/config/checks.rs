@@ -189,14 +189,11 @@ pub(crate) fn shared_files(specs: &[AppSpec], folder: &Path, problems: &mut Vec<
             };
             if let Some((first, other)) = same {
                 problems.push(
-                    Problem::error(
-                        &given.key,
-                        format!("{} and {} use the same outbox location", first.path, spec.path),
-                    )
-                    .at(given.span.clone())
-                    .label("same location")
-                    .also(other.span.clone(), "this")
-                    .hint("merge them into one app with several destinations"),
+                    given
+                        .error(format!("{} and {} use the same outbox location", first.path, spec.path))
+                        .label("same location")
+                        .also(other.span.clone(), "this")
+                        .hint("merge them into one app with several destinations"),
                 );
             }
             if is_folder {
@@ -225,13 +222,10 @@ pub(crate) fn patterns_apart(specs: &[AppSpec], folder: &Path, problems: &mut Ve
             let files = Pattern::new(folder, &path).map(|theirs| theirs.files()).unwrap_or_default();
             if files.iter().chain([&folder.join(path)]).any(|file| pattern.covers(file)) {
                 problems.push(
-                    Problem::error(
-                        &given.key,
-                        format!("the pattern of {} matches a file of {}", spec.path, other.path),
-                    )
-                    .at(given.span.clone())
-                    .label("also matched by that pattern")
-                    .hint("narrow the pattern, or move the files to another directory"),
+                    given
+                        .error(format!("the pattern of {} matches a file of {}", spec.path, other.path))
+                        .label("also matched by that pattern")
+                        .hint("narrow the pattern, or move the files to another directory"),
                 );
             }
         }
@@ -299,13 +293,14 @@ pub(crate) fn unlisted_tables(specs: &[AppSpec], folder: &Path, problems: &mut V
                     |near| format!("`tables` lists {near}; check the spelling"),
                 );
                 problems.push(
-                    Problem::warning(
-                        &given.key,
-                        format!("the table {} has a file in {} but no destination", quoted(&name), given.value),
-                    )
-                    .at(given.span.clone())
-                    .label(format!("contains {name}.db"))
-                    .hint(hint),
+                    given
+                        .warning(format!(
+                            "the table {} has a file in {} but no destination",
+                            quoted(&name),
+                            given.value
+                        ))
+                        .label(format!("contains {name}.db"))
+                        .hint(hint),
                 );
             }
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use litepost_connect::mask::{self, HIDDEN, Secrets};
-use litepost_core::{Applied, Outcome, Rejection, Seq, Unavailable};
+use litepost_core::{Outcome, Rejection, Seq, Unavailable};
 use litepost_store::lineage::Signature;
 
 use super::reader::{Entry, Node, Value};
@@ -147,23 +147,5 @@ impl Sink for Masked<Box<dyn Sink>> {
         })
     }
 
-    fn applied(&self) -> Option<Applied> {
-        self.inner.applied()
-    }
-
-    fn confirmed(&self) -> Option<Seq> {
-        self.inner.confirmed()
-    }
-
-    fn prepare_call(&mut self, attempt: u32) -> BoxFuture<'_, ()> {
-        self.inner.prepare_call(attempt)
-    }
-
-    fn is_closed(&mut self) -> bool {
-        self.inner.is_closed()
-    }
-
-    fn close(&mut self) -> BoxFuture<'_, ()> {
-        self.inner.close()
-    }
+    litepost_sinks::forward_sink!(inner);
 }

@@ -33,23 +33,20 @@ pub(crate) fn kind(target: &TargetSpec, problems: &mut Vec<Problem>) -> Option<&
         }
         return None;
     };
-    let at = |problem: Problem| problem.at(given.span.clone());
     if let Some(feature) = sinks::missing_feature(&given.value) {
         let message =
             format!("{}: this type needs the Cargo feature {feature:?}, which this build does not have", given.key);
-        problems.push(at(Problem::error(&given.key, message)
-            .label("not in this build")
-            .hint(sinks::rebuild_hint(feature))));
+        problems.push(given.error(message).label("not in this build").hint(sinks::rebuild_hint(feature)));
         return None;
     }
     let Some(kind) = sinks::find(&given.value) else {
         let near = nearest(&given.value, sinks::registry().iter().map(|kind| kind.name));
-        problems.push(at(Problem::error(
-            &given.key,
-            format!("{}: unknown destination type {}", given.key, quoted(&given.value)),
-        )
-        .label(near.map_or_else(|| "unknown type".into(), |near| format!("did you mean {near:?}?")))
-        .hint(format!("set type to one of: {}", names(target.statements).join(", ")))));
+        problems.push(
+            given
+                .error(format!("{}: unknown destination type {}", given.key, quoted(&given.value)))
+                .label(near.map_or_else(|| "unknown type".into(), |near| format!("did you mean {near:?}?")))
+                .hint(format!("set type to one of: {}", names(target.statements).join(", "))),
+        );
         return None;
     };
     if kind.statements != target.statements {
@@ -58,9 +55,12 @@ pub(crate) fn kind(target: &TargetSpec, problems: &mut Vec<Problem>) -> Option<&
         } else {
             ("delivers events", "[app.NAME.sink.S] with topics")
         };
-        problems.push(at(Problem::error(&given.key, format!("{}: {:?} {is}", given.key, kind.name))
-            .label("not allowed here")
-            .hint(format!("write {form}"))));
+        problems.push(
+            given
+                .error(format!("{}: {:?} {is}", given.key, kind.name))
+                .label("not allowed here")
+                .hint(format!("write {form}")),
+        );
         return None;
     }
     Some(kind)
@@ -189,11 +189,7 @@ fn without_outbox_seq(
     if let Some(given) = levels().filter_map(|keys| keys.dedupe.as_ref()).find(|given| given.value == Dedupe::OutboxSeq)
     {
         problems.push(
-            Problem::error(
-                &given.key,
-                format!("{}: outbox_seq is not supported for {:?} destinations", given.key, kind.name),
-            )
-            .at(given.span.clone())
+            given.error(format!("{}: outbox_seq is not supported for {:?} destinations", given.key, kind.name))
             .label("this database cannot limit conflict handling to one index")
             .hint(
                 "remove this setting: the ledger already applies every statement exactly once, and ON DUPLICATE KEY \
@@ -204,13 +200,10 @@ fn without_outbox_seq(
     }
     if let Some(given) = levels().find_map(|keys| keys.inject_outbox_seq.as_ref()) {
         problems.push(
-            Problem::warning(
-                &given.key,
-                format!("{}: outbox_seq is not supported for {:?} destinations", given.key, kind.name),
-            )
-            .at(given.span.clone())
-            .label("a ledger is used instead")
-            .hint("remove this setting; statements are still applied exactly once, but the column is not filled"),
+            given
+                .warning(format!("{}: outbox_seq is not supported for {:?} destinations", given.key, kind.name))
+                .label("a ledger is used instead")
+                .hint("remove this setting; statements are still applied exactly once, but the column is not filled"),
         );
     }
     *settings = with_ledger;

@@ -82,9 +82,7 @@ async fn ask(request: &Request, host: &str) -> Result<Vec<u8>, String> {
     url.query_pairs_mut().extend_pairs(query);
     let mut response = successful(|| client.get(url.clone()).bearer_auth(request.token.expose_secret())).await?;
     let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(|error| {
-        if error.is_timeout() { no_answer() } else { litepost_connect::one_line(&error.without_url()) }
-    })? {
+    while let Some(chunk) = response.chunk().await.map_err(describe)? {
         body.extend_from_slice(&chunk);
         if body.len() > BYTES_MAX {
             return Err("the response is larger than 8 MiB".into());
@@ -98,9 +96,7 @@ async fn successful(request: impl Fn() -> reqwest::RequestBuilder) -> Result<req
     let (mut attempt, mut paused) = (1, Duration::ZERO);
     loop {
         let sent = request().send().await;
-        let response = sent.map_err(|error| {
-            if error.is_timeout() { no_answer() } else { litepost_connect::one_line(&error.without_url()) }
-        })?;
+        let response = sent.map_err(describe)?;
         let status = response.status();
         match status.as_u16() {
             200..=299 => return Ok(response),
@@ -124,8 +120,11 @@ async fn successful(request: impl Fn() -> reqwest::RequestBuilder) -> Result<req
     }
 }
 
-fn no_answer() -> String {
-    format!("no response within {SECONDS_MAX} s")
+fn describe(error: reqwest::Error) -> String {
+    if error.is_timeout() {
+        return format!("no response within {SECONDS_MAX} s");
+    }
+    litepost_connect::one_line(&error.without_url())
 }
 
 /// Reads the answer. The text of a JSON error could repeat a secret, so only its place is told.

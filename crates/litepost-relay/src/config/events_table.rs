@@ -11,8 +11,8 @@ pub(super) fn check(target: &TargetSpec, problems: &mut Vec<Problem>) {
     let Some(table) = &target.events.events_table else { return };
     let mut conflict = |key: &str, span: Option<Span>, hint: &str| {
         problems.push(
-            Problem::error(&table.key, format!("{} cannot have both events_table and {key}", target.path))
-                .at(table.span.clone())
+            table
+                .error(format!("{} cannot have both events_table and {key}", target.path))
                 .label("stores events as rows")
                 .also(span, "conflicts with this")
                 .hint(hint),
@@ -33,6 +33,6 @@ pub(super) fn check(target: &TargetSpec, problems: &mut Vec<Problem>) {
     }
     if table.value.split('.').count() > 2 || table.value.split('.').any(str::is_empty) {
         let message = format!("{}: expected \"table\" or \"schema.table\"", table.key);
-        problems.push(Problem::error(&table.key, message).at(table.span.clone()).label("this name"));
+        problems.push(table.error(message).label("this name"));
     }
 }

@@ -22,7 +22,7 @@ pub(super) fn apply(
     };
     if target.statements {
         let message = format!("{}: \"keyed\" applies only to sinks, and {} is a database", given.key, target.path);
-        let problem = Problem::error(&given.key, message).at(given.span.clone()).label("this value");
+        let problem = given.error(message).label("this value");
         problems.push(problem.hint("set it in the sink's own section, or give the database ordering = \"key\""));
     }
     (ExtraSettings::attach(factory, |extra| extra.is_keyed = true), !fingerprint)

@@ -27,6 +27,18 @@ pub struct Given<T> {
     pub span: Option<Span>,
 }
 
+impl<T> Given<T> {
+    /// An error at this value.
+    pub(crate) fn error(&self, message: impl Into<String>) -> Problem {
+        Problem::error(&self.key, message).at(self.span.clone())
+    }
+
+    /// A warning at this value.
+    pub(crate) fn warning(&self, message: impl Into<String>) -> Problem {
+        Problem::warning(&self.key, message).at(self.span.clone())
+    }
+}
+
 /// What a key belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
@@ -63,6 +75,16 @@ pub trait SetKey: Sized {
     fn set_key(self, key: &str, value: impl Into<toml::Value>) -> Self;
 }
 
+/// The scope of a key: its own table, unless it says otherwise.
+macro_rules! scope {
+    () => {
+        Scope::Own
+    };
+    ($scope:ident) => {
+        Scope::$scope
+    };
+}
+
 macro_rules! keys {
     (
         $(#[doc = $about:literal])+
@@ -70,7 +92,7 @@ macro_rules! keys {
             $(
                 $(#[doc = $doc:literal])+
                 #[default = $default:literal]
-                #[scope = $scope:ident]
+                $(#[scope = $scope:ident])?
                 $key:ident: $kind:ty,
             )+
         }
@@ -90,7 +112,7 @@ macro_rules! keys {
                 name: stringify!($key),
                 doc: concat!($($doc, "\n"),+),
                 default: $default,
-                scope: Scope::$scope,
+                scope: scope!($($scope)?),
                 values: <$kind as Kind>::describe,
                 schema: <$kind as Kind>::schema,
             }),+];
@@ -122,7 +144,7 @@ macro_rules! keys {
             pub(crate) fn given(&self) -> Vec<(&'static str, Scope, &str, Option<Span>)> {
                 let mut list = Vec::new();
                 $(if let Some(given) = &self.$key {
-                    list.push((stringify!($key), Scope::$scope, given.key.as_str(), given.span.clone()));
+                    list.push((stringify!($key), scope!($($scope)?), given.key.as_str(), given.span.clone()));
                 })+
                 list
             }
@@ -141,7 +163,7 @@ macro_rules! keys {
     };
 }
 
-fn read_key<T: Kind>(entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> Option<Given<T>> {
+pub(super) fn read_key<T: Kind>(entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> Option<Given<T>> {
     let key = join(path, &entry.key);
     let node = entry.node.as_ref()?;
     match T::read(node) {
@@ -159,17 +181,14 @@ keys! {
         /// Address on which `litepost run` serves the dashboard, the API, `/metrics`, `/live` and `/ready`. An address
         /// reachable from other machines requires `token`. `--admin` overrides this key.
         #[default = "none (no admin server)"]
-        #[scope = Own]
         listen: Address,
         /// Token that requests must present. Also accepts `"file:PATH"`, `"cmd:COMMAND"` or `"credential:NAME"`.
         /// `--admin-token-file` and `LITEPOST_ADMIN_TOKEN` override this key.
         #[default = "none (any local user has access)"]
-        #[scope = Own]
         token: Token,
         /// Maximum time an event may be pending before `/ready` fails, for destinations that do not set `freshness`.
         /// `--freshness` overrides this key.
         #[default = "\"5m\""]
-        #[scope = Own]
         freshness: Time<1>,
     }
 }
@@ -180,11 +199,9 @@ keys! {
         /// URL that `litepost run` requests regularly while it is ready, for a dead man's switch. Needs no `listen`. It
         /// is a secret, and also accepts `"file:PATH"`, `"cmd:COMMAND"` or `"credential:NAME"`.
         #[default = "none"]
-        #[scope = Own]
         heartbeat_url: HeartbeatUrl,
         /// Time between two requests to `heartbeat_url`.
         #[default = "\"30s\""]
-        #[scope = Own]
         heartbeat_interval: Time<100>,
     }
 }
@@ -194,12 +211,10 @@ keys! {
     pub struct AdminLimitKeys / AdminLimitOptions {
         /// Maximum size of a request body. A larger request gets status 413.
         #[default = "\"1MiB\""]
-        #[scope = Own]
         max_request_bytes: Bytes,
         /// Wrong tokens that one address may send per minute. Further ones get status 429, and the relay logs a
         /// warning. The right token is always accepted.
         #[default = "10"]
-        #[scope = Own]
         max_failed_logins: Count<1, 1_000_000>,
     }
 }
@@ -210,16 +225,13 @@ keys! {
         /// The application's database, which contains the outbox: a path, a `sqlite:///` or `file:` URL, a pattern such as
         /// `tenants/*.db`, or a `postgres://` URL (see postgres.md). Relative paths start at the configuration file's directory. Set either `database` or `db_dir`.
         #[default = "none"]
-        #[scope = Own]
         database: String,
         /// Directory with one outbox file per table, named `{db_dir}/{table}.db`. Set either `database` or `db_dir`.
         #[default = "none"]
-        #[scope = Own]
         db_dir: String,
         /// Lets a serverless PostgreSQL database suspend itself. When the outbox is idle, the relay disconnects for up to this
         /// long, which delays new events by as much. See [PostgreSQL](postgres.md#idle-outboxes).
         #[default = "\"never\""]
-        #[scope = Own]
         sleep: TimeOrNever,
     }
 }
@@ -230,7 +242,6 @@ keys! {
         /// How long to keep events that match no destination. If a destination starts to match them within this time,
         /// it receives them in order. `"0s"` drops them; `"never"` keeps them indefinitely.
         #[default = "\"7d\""]
-        #[scope = Own]
         retain_unrouted: KeepFor,
     }
 }
@@ -241,11 +252,9 @@ keys! {
         /// Tables whose inserts, updates and deletes become events on the topic `NAME.table`. An entry may set another
         /// `topic` and `exclude` columns. The relay and `litepost migrate` install and remove the triggers.
         #[default = "none"]
-        #[scope = Own]
         changes: Changes,
         /// The form of change events. `"debezium"` is what Debezium's readers accept, and starts with a snapshot.
         #[default = "\"sqlite\""]
-        #[scope = Own]
         changes_format: litepost_replicate::changes::Format,
     }
 }
@@ -255,16 +264,13 @@ keys! {
     pub struct LimitKeys / LimitOptions {
         /// Maximum size of an event's payload. A larger one fails the producer's INSERT.
         #[default = "\"64MiB\""]
-        #[scope = Own]
         max_payload_bytes: BytesOrNever,
         /// Maximum size of an event's headers, as JSON. Larger ones fail the producer's INSERT.
         #[default = "\"1MiB\""]
-        #[scope = Own]
         max_header_bytes: BytesOrNever,
         /// Maximum size of the payloads and headers of all pending events in an outbox file. At the limit, the
         /// producer's INSERT fails.
         #[default = "\"never\""]
-        #[scope = Own]
         max_pending_bytes: BytesOrNever,
     }
 }
@@ -274,12 +280,10 @@ keys! {
     pub struct SinkKeys / SinkOptions {
         /// Topics to deliver: exact names, or patterns in which `*` matches any characters.
         #[default = "[\"*\"]"]
-        #[scope = Own]
         topics: Topics,
         /// Delivers only events that have all of these headers with matching values. In a pattern, `*` matches any
         /// characters. Non-string values are compared in their JSON form.
         #[default = "none (no header filter)"]
-        #[scope = Own]
         headers: Headers,
     }
 }
@@ -290,7 +294,6 @@ keys! {
         /// [Stores events as rows](how-to/events-table.md) in this table, instead of executing statements. The
         /// destination then takes `topics` and `headers` like a sink, and no `tables`.
         #[default = "none (statements are executed)"]
-        #[scope = Own]
         events_table: String,
     }
 }
@@ -300,28 +303,22 @@ keys! {
     pub struct ReplicaKeys / ReplicaOptions {
         /// Tables to replicate.
         #[default = "every table, including those created later"]
-        #[scope = Own]
         tables: TableNames,
         /// Tables to leave out, and columns as `table.column`. A column of the primary key cannot be excluded.
         #[default = "none"]
-        #[scope = Own]
         exclude: Columns,
         /// Column types in the target that replace those of the [type map](replication.md#types).
         #[default = "none"]
-        #[scope = Own]
         types: ColumnTypes,
         /// Allows [rounding](move-to-postgres.md#values-that-do-not-fit) values as the target would round the
         /// application's own writes.
         #[default = "false"]
-        #[scope = Own]
         round: bool,
         /// Allows replacing the rows of target tables that litepost did not create, or that were cut over.
         #[default = "false"]
-        #[scope = Own]
         overwrite: bool,
         /// Drops a table that litepost created, or a column of one, when the source drops it.
         #[default = "false"]
-        #[scope = Own]
         drop_removed: bool,
     }
 }

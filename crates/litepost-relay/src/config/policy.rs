@@ -240,8 +240,8 @@ pub(crate) fn normalise(level: &mut Level, problems: &mut Vec<Problem>) {
 
 fn twice(short: &Given<Limit>, long: &Given<Limit>, problems: &mut Vec<Problem>) {
     problems.push(
-        Problem::error(&short.key, format!("{} and {} are the same setting", short.key, long.key))
-            .at(short.span.clone())
+        short
+            .error(format!("{} and {} are the same setting", short.key, long.key))
             .label("this one")
             .also(long.span.clone(), "and this one")
             .hint("remove one of them"),
@@ -254,8 +254,8 @@ fn contradiction(keys: &Delivery, problems: &mut Vec<Problem>) {
     let agree = wants_column == (dedupe.value == Dedupe::OutboxSeq);
     if !agree {
         problems.push(
-            Problem::error(&inject.key, format!("{} and {} contradict each other", inject.key, dedupe.key))
-                .at(inject.span.clone())
+            inject
+                .error(format!("{} and {} contradict each other", inject.key, dedupe.key))
                 .label("this one")
                 .also(dedupe.span.clone(), "and this one")
                 .hint("keep dedupe and remove inject_outbox_seq"),
@@ -285,8 +285,8 @@ pub(crate) fn impossible(keys: &Delivery, retry: &RetryKeys, minutes: bool, prob
     }
     if let Some(given) = keys.priority.as_ref().filter(|given| given.value.0.iter().any(|pattern| pattern == "*")) {
         problems.push(
-            Problem::warning(&given.key, format!("{}: matching every topic gives no topic priority", given.key))
-                .at(given.span.clone())
+            given
+                .warning(format!("{}: matching every topic gives no topic priority", given.key))
                 .label("every event goes into the same lane")
                 .hint("list only the topics that must not wait for other events"),
         );
@@ -295,18 +295,15 @@ pub(crate) fn impossible(keys: &Delivery, retry: &RetryKeys, minutes: bool, prob
         && let Some(given) = keys.max_in_flight_bytes.as_ref().or(keys.max_batch_bytes.as_ref())
     {
         problems.push(
-            Problem::error(
-                &given.key,
-                format!(
+            given
+                .error(format!(
                     "{}: the batch size limit ({}) exceeds the in-flight limit ({})",
                     given.key,
                     show_bytes(policy.max_batch_bytes),
                     show_bytes(policy.max_in_flight_bytes)
-                ),
-            )
-            .at(given.span.clone())
-            .label("this value")
-            .hint("set max_in_flight_bytes to at least max_batch_bytes"),
+                ))
+                .label("this value")
+                .hint("set max_in_flight_bytes to at least max_batch_bytes"),
         );
     }
 }

@@ -23,11 +23,8 @@ pub(super) fn take_url(spec: &mut AppSpec, folder: &Path, problems: &mut Vec<Pro
     let Some(sleep) = spec.keys.sleep.as_ref().filter(|sleep| sleep.value.0.is_some()) else { return };
     match &mut spec.postgres {
         Some(url) => url.sleep_ms = sleep.value.0,
-        None => problems.push(
-            Problem::error(&sleep.key, format!("{} applies only to an outbox in PostgreSQL", sleep.key))
-                .at(sleep.span.clone())
-                .hint("remove it"),
-        ),
+        None => problems
+            .push(sleep.error(format!("{} applies only to an outbox in PostgreSQL", sleep.key)).hint("remove it")),
     }
 }
 

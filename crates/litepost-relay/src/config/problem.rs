@@ -131,22 +131,26 @@ impl Source {
 }
 
 /// Why a configuration was refused.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
     /// The file cannot be read.
+    #[error("cannot read {}: {error}", path.display())]
     Read {
         /// The file.
         path: PathBuf,
         /// What the operating system said.
+        #[source]
         error: std::io::Error,
     },
     /// Neither `litepost.toml` nor `outbox.toml` is there.
+    #[error("no litepost.toml or outbox.toml in {}", folder.display())]
     NotFound {
         /// Where was looked.
         folder: PathBuf,
     },
     /// A source of variables failed (`.env`, Doppler): starting without it would start with wrong secrets.
+    #[error("{message}")]
     Variables {
         /// What failed, secrets masked.
         message: String,
@@ -154,6 +158,7 @@ pub enum ConfigError {
         hint: String,
     },
     /// The file says things that cannot be.
+    #[error("{}", listed(source_file, problems))]
     Invalid {
         /// The file and its text.
         source_file: Source,
@@ -167,6 +172,9 @@ impl ConfigError {
     #[must_use]
     pub fn hint(&self) -> Option<String> {
         match self {
+            Self::Read { error, .. } if error.kind() == std::io::ErrorKind::InvalidData => {
+                Some("save the file as UTF-8".into())
+            }
             Self::Read { .. } => Some("check the path and permissions, or pass another file with --config".into()),
             Self::NotFound { .. } => Some("create one with `litepost init`, or pass its path with --config".into()),
             Self::Variables { hint, .. } => Some(hint.clone()),
@@ -175,33 +183,11 @@ impl ConfigError {
     }
 }
 
-impl fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Read { path, error } => write!(f, "cannot read {}: {error}", path.display()),
-            Self::NotFound { folder } => {
-                write!(f, "no litepost.toml or outbox.toml in {}", folder.display())
-            }
-            Self::Variables { message, .. } => f.write_str(message),
-            Self::Invalid { source_file, problems } => {
-                let errors = problems.iter().filter(|p| p.severity == Severity::Error).count();
-                write!(f, "{}: {errors} error{}", source_file.name(), if errors == 1 { "" } else { "s" })?;
-                for problem in problems {
-                    write!(f, "\n{}", one_line(source_file, problem))?;
-                }
-                Ok(())
-            }
-        }
-    }
-}
-
-impl std::error::Error for ConfigError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            Self::Read { error, .. } => Some(error),
-            _ => None,
-        }
-    }
+/// The number of errors, and a line for each finding.
+fn listed(source: &Source, problems: &[Problem]) -> String {
+    let errors = problems.iter().filter(|p| p.severity == Severity::Error).count();
+    let head = format!("{}: {}", source.name(), litepost_store::text::agreeing(errors, "error", "errors"));
+    problems.iter().fold(head, |text, problem| text + "\n" + &one_line(source, problem))
 }
 
 /// A finding as one line: `litepost.toml:4:1: error: app.shop: …`.

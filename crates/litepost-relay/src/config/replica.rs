@@ -13,7 +13,7 @@ pub(super) use self::kinds::{KINDS, is_kind};
 pub(super) use self::values::{ColumnTypes, Columns, TableNames};
 use super::build_context::BuildContext;
 use super::connection;
-use super::keys::{Delivery, Given, ReplicaKeys, RetryKeys};
+use super::keys::{Delivery, Given, ReplicaKeys, RetryKeys, read_key};
 use super::policy::Policy;
 use super::problem::{Problem, quoted};
 use super::reader::{Entry, join, table_of};
@@ -55,7 +55,7 @@ pub(super) fn read(name: String, entry: &Entry, path: String, problems: &mut Vec
     for entry in spec::table_entries(entry, &path, FORM, problems) {
         let key = entry.key.as_str();
         if key == "type" {
-            spec.kind = spec::text(entry, &path, problems);
+            spec.kind = read_key(entry, &path, problems);
         } else if key == "connection" {
             spec.take_connection(entry, &path, problems);
         } else if DELIVERY_KEYS.contains(&key) {
@@ -172,7 +172,7 @@ fn kind(target: &TargetSpec, problems: &mut Vec<Problem>) -> Option<&'static Sin
     if found.is_none() {
         let message = format!("{}: this build cannot replicate to {}", given.key, quoted(&given.value));
         let feature = sinks::missing_feature(&given.value).filter(|feature| matches!(*feature, "postgres" | "mysql"));
-        let problem = Problem::error(&given.key, message).at(given.span.clone()).label("not a type of replica");
+        let problem = given.error(message).label("not a type of replica");
         problems.push(problem.hint(feature.map_or(hint, sinks::rebuild_hint)));
     }
     found

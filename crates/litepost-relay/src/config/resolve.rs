@@ -158,8 +158,8 @@ fn app(
         (None, Some(folder)) => Some(Outbox::Folder(context.folder.join(&folder.value))),
         (Some(database), Some(folder)) => {
             problems.push(
-                Problem::error(&folder.key, format!("{} has both database and db_dir", spec.path))
-                    .at(folder.span.clone())
+                folder
+                    .error(format!("{} has both database and db_dir", spec.path))
                     .label("this one")
                     .also(database.span.clone(), "and this one")
                     .hint(
@@ -259,13 +259,10 @@ fn destination(
         && let Some(given) = &delivery.concurrency
     {
         problems.push(
-            Problem::error(
-                &given.key,
-                format!("{}: {} destinations allow only one delivery at a time per lane", given.key, kind.name),
-            )
-            .at(given.span.clone())
-            .label("must be 1")
-            .hint("raise `lanes` instead to deliver to a SQL destination in parallel"),
+            given
+                .error(format!("{}: {} destinations allow only one delivery at a time per lane", given.key, kind.name))
+                .label("must be 1")
+                .hint("raise `lanes` instead to deliver to a SQL destination in parallel"),
         );
     }
     let headers = target.keys.headers.as_ref().map_or_else(Vec::new, |given| given.value.0.clone());

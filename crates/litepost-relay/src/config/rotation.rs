@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::future::BoxFuture;
 use litepost_connect::mask;
-use litepost_core::{Applied, Millis, Outcome, Seq, Unavailable, UnavailableKind};
+use litepost_core::{Millis, Outcome, Unavailable, UnavailableKind};
 
 use super::reader::{Entry, Node, Value, table_of};
 use super::secret_source::Reference;
@@ -194,23 +194,5 @@ impl Sink for Watched {
         })
     }
 
-    fn applied(&self) -> Option<Applied> {
-        self.sink.applied()
-    }
-
-    fn confirmed(&self) -> Option<Seq> {
-        self.sink.confirmed()
-    }
-
-    fn prepare_call(&mut self, attempt: u32) -> BoxFuture<'_, ()> {
-        self.sink.prepare_call(attempt)
-    }
-
-    fn is_closed(&mut self) -> bool {
-        self.sink.is_closed()
-    }
-
-    fn close(&mut self) -> BoxFuture<'_, ()> {
-        self.sink.close()
-    }
+    litepost_sinks::forward_sink!(sink);
 }

@@ -6,12 +6,12 @@ use std::collections::HashMap;
 
 use super::keys::{
     AppKeys, ChangeKeys, Delivery, EventsTableKeys, Given, KeySpec, LimitKeys, ReplicaKeys, RetryKeys, SinkKeys,
-    UnroutedKeys,
+    UnroutedKeys, read_key,
 };
 use super::problem::{FINDINGS_MAX, Problem, Span, quoted};
 use super::reader::{Entry, Node, Value, join, nearest};
 use super::replica;
-use super::values::{self, Kind as _};
+use super::values;
 
 /// `[app.NAME]`.
 #[derive(Clone, Debug, Default)]
@@ -73,7 +73,7 @@ impl TargetSpec {
 
     pub(super) fn take_connection(&mut self, entry: &Entry, path: &str, problems: &mut Vec<Problem>) {
         self.connection = table_entries(entry, &join(path, "connection"), "[….connection]", problems).to_vec();
-        self.connection_span = place(entry);
+        self.connection_span = entry.key_span.clone();
         self.connection_broken = entry.node.as_ref().is_none_or(|node| node.entries().is_none());
     }
 }
@@ -168,7 +168,7 @@ pub(crate) fn table_entries<'a>(entry: &'a Entry, path: &str, form: &str, proble
 }
 
 fn app(name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -> AppSpec {
-    let mut spec = AppSpec { span: place(entry), name, ..AppSpec::default() };
+    let mut spec = AppSpec { span: entry.key_span.clone(), name, ..AppSpec::default() };
     let in_db_dir = has_db_dir(entry);
     for entry in table_entries(entry, &path, "[app.NAME]", problems) {
         match entry.key.as_str() {
@@ -211,14 +211,14 @@ fn app(name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -
 }
 
 fn target(statements: bool, name: String, entry: &Entry, path: String, problems: &mut Vec<Problem>) -> TargetSpec {
-    let mut spec = TargetSpec { statements, span: place(entry), name, ..TargetSpec::default() };
+    let mut spec = TargetSpec { statements, span: entry.key_span.clone(), name, ..TargetSpec::default() };
     let found_before = problems.len();
     let form = if statements { "[app.NAME.db.D]" } else { "[app.NAME.sink.S]" };
     let entries = table_entries(entry, &path, form, problems);
     let has_topics = !statements || entries.iter().any(|entry| entry.key == "events_table");
     for entry in entries {
         match entry.key.as_str() {
-            "type" => spec.kind = text(entry, &path, problems),
+            "type" => spec.kind = read_key(entry, &path, problems),
             "connection" => spec.take_connection(entry, &path, problems),
             "tables" if statements => spec.tables = tables(entry, &path, problems),
             "tables" => {
@@ -228,7 +228,7 @@ fn target(statements: bool, name: String, entry: &Entry, path: String, problems:
                 let hint = "use tables to execute statements, or add events_table = \"events\" to store events as rows";
                 wrong_list(entry, &path, "topics", hint, problems);
             }
-            "writer_class" if statements => spec.writer_class = text(entry, &path, problems),
+            "writer_class" if statements => spec.writer_class = read_key(entry, &path, problems),
             _ => {
                 let taken = (has_topics && spec.keys.take(entry, &path, problems))
                     || (statements && spec.events.take(entry, &path, problems))
@@ -284,18 +284,6 @@ fn wrong_list(entry: &Entry, path: &str, key: &str, hint: &str, problems: &mut V
     );
 }
 
-pub(super) fn text(entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> Option<Given<String>> {
-    let key = join(path, &entry.key);
-    let node = entry.node.as_ref()?;
-    match String::read(node) {
-        Ok(value) => Some(Given { value, key, span: node.span.clone() }),
-        Err(why) => {
-            problems.push(Problem::error(&key, format!("{key}: {why}")).at(node.span.clone()).label("this value"));
-            None
-        }
-    }
-}
-
 fn tables(entry: &Entry, path: &str, problems: &mut Vec<Problem>) -> Vec<TableSpec> {
     let path = join(path, "tables");
     let Some(node) = &entry.node else { return Vec::new() };
@@ -335,7 +323,7 @@ fn table(item: &Node, path: &str, problems: &mut Vec<Problem>) -> Option<TableSp
         Value::Table(entries) => {
             for entry in entries {
                 if entry.key == "name" {
-                    let given = text(entry, path, problems)?;
+                    let given = read_key::<String>(entry, path, problems)?;
                     name = Some((given.value, given.span));
                 } else if !spec.level.take(entry, path, problems) {
                     unknown(entry, path, &[Delivery::KEYS], &["name", "retry"], problems);
@@ -427,11 +415,6 @@ pub(crate) fn unknown(entry: &Entry, path: &str, specs: &[&[KeySpec]], others: &
         problem = problem.hint(format!("valid keys: {}", list.join(", ")));
     }
     problems.push(problem);
-}
-
-/// Where a table is, for findings about the whole of it.
-fn place(entry: &Entry) -> Option<Span> {
-    entry.key_span.clone()
 }
 
 #[cfg(test)]

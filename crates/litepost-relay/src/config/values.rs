@@ -13,8 +13,10 @@ use crate::parse;
 pub(crate) trait Kind: Sized {
     /// Reads it; the error says what was expected and found.
     fn read(node: &Node) -> Result<Self, String>;
-    /// Its JSON Schema.
-    fn schema() -> serde_json::Value;
+    /// Its JSON Schema; by default that of a non-empty string.
+    fn schema() -> serde_json::Value {
+        json!({"type": "string", "minLength": 1})
+    }
     /// What the reference calls it.
     fn describe() -> String;
 }
@@ -272,9 +274,6 @@ impl Kind for String {
             Value::Text(text) => Ok(text.clone()),
             _ => expected("a string", node),
         }
-    }
-    fn schema() -> serde_json::Value {
-        json!({"type": "string", "minLength": 1})
     }
     fn describe() -> String {
         "a string".into()

@@ -24,8 +24,8 @@ pub(super) fn complete(
     let mut dedupes = levels.iter().filter_map(|keys| keys.dedupe.as_ref());
     if let Some(given) = dedupes.find(|given| given.value == Dedupe::Ledger) {
         problems.push(
-            Problem::error(&given.key, format!("{}: a writer_class does not support the ledger", given.key))
-                .at(given.span.clone())
+            given
+                .error(format!("{}: a writer_class does not support the ledger", given.key))
                 .label("must be \"outbox_seq\" or \"none\"")
                 .hint("change dedupe, or use a built-in type such as \"sqlite\" or \"postgres\""),
         );
@@ -42,12 +42,9 @@ pub(super) fn complete(
         && settings.tables.values().any(is_numbered)
     {
         problems.push(
-            Problem::error(
-                &class.key,
-                format!("{}: outbox_seq with a writer_class needs an outbox in SQLite", class.key),
-            )
-            .at(class.span.clone())
-            .hint("use a built-in type such as \"postgres\", or set dedupe = \"none\""),
+            class
+                .error(format!("{}: outbox_seq with a writer_class needs an outbox in SQLite", class.key))
+                .hint("use a built-in type such as \"postgres\", or set dedupe = \"none\""),
         );
         return None;
     }

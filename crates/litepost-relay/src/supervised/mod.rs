@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 use litepost::StoreError;
 
 use litepost::locate::Routing;
-use litepost_core::{Applied, Event, Line, Outcome, Rejection, RetryHint, Seq, Unavailable};
+use litepost_core::{Event, Line, Outcome, Rejection, RetryHint, Seq, Unavailable};
 use litepost_store::earlier;
 
 use self::moved::Moved;
@@ -147,21 +147,7 @@ impl Sink for SupervisedSink {
         })
     }
 
-    fn applied(&self) -> Option<Applied> {
-        self.inner.applied()
-    }
-
-    fn confirmed(&self) -> Option<Seq> {
-        self.inner.confirmed()
-    }
-
-    fn is_closed(&mut self) -> bool {
-        self.inner.is_closed()
-    }
-
-    fn close(&mut self) -> BoxFuture<'_, ()> {
-        self.inner.close()
-    }
+    litepost_sinks::forward_sink!(inner);
 }
 
 /// For each event, whether it may depend on an earlier one that is not delivered yet.
