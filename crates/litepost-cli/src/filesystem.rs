@@ -90,7 +90,7 @@ impl Mounted {
 /// The file system of a path; `None` where the system does not tell.
 pub(crate) fn of(path: &Path) -> Option<Mounted> {
     // A file that does not exist yet lies where its folder is.
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let folder = litepost::location::directory(path);
     let real = path.canonicalize().or_else(|_| folder.canonicalize()).ok()?;
     crate::platform::mount_of(&real)
 }

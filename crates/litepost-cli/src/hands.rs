@@ -9,6 +9,7 @@ use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
 use litepost_store::StoreError;
 use litepost_store::operations::{self, Operation, OperationError, Operator, Outcome, Scope, Selector, Who};
+use tokio::runtime::{Builder, Runtime};
 
 use crate::args::Where;
 use crate::failure::Failure;
@@ -199,12 +200,15 @@ pub(crate) fn files_of(place: &Where, destination: &str) -> Result<Vec<Location>
     Ok(known)
 }
 
+/// Starts the async runtime that `builder` describes. `hint` is the advice if that fails.
+pub(crate) fn runtime(mut builder: Builder, hint: &'static str) -> Result<Runtime, Failure> {
+    let built = builder.enable_all().build();
+    built.map_err(|error| Failure::unexpected(format!("cannot start the async runtime: {error}"), hint))
+}
+
 /// Asks a destination something, and does not wait for what its client still has to tidy.
 pub(crate) fn asking<T>(question: impl Future<Output = T>) -> Result<T, Failure> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| {
-        Failure::unexpected(format!("cannot start the async runtime: {error}"), "restart the relay")
-    })?;
+    let runtime = runtime(Builder::new_multi_thread(), "restart the relay")?;
     let answer = runtime.block_on(question);
     runtime.shutdown_background();
     Ok(answer)

@@ -68,8 +68,6 @@ impl JsonList {
         }
         std::mem::replace(&mut self.printed, Ok(()))?;
         self.print(&items)?;
-        let mut out = Out::new();
-        out.line(rest.to_string().replacen('{', "],", 1))?;
-        out.flush()
+        output::line(rest.to_string().replacen('{', "],", 1))
     }
 }

@@ -7,7 +7,7 @@ use std::io::{self, BufWriter, IsTerminal as _, Write};
 
 use comfy_table::{ContentArrangement, Table, presets};
 use litepost_relay::sinks::terminal;
-pub(crate) use litepost_store::text::{age, agreeing};
+pub(crate) use litepost_store::text::{age, agreeing, size};
 use serde::Serialize;
 
 use crate::failure::Failure;
@@ -77,6 +77,20 @@ pub(crate) fn json(document: &impl Serialize) -> Result<(), Failure> {
     out.flush()
 }
 
+/// Prints one line and nothing else.
+pub(crate) fn line(text: impl std::fmt::Display) -> Result<(), Failure> {
+    let mut out = Out::new();
+    out.line(text)?;
+    out.flush()
+}
+
+/// Prints bytes and nothing else.
+pub(crate) fn bytes(bytes: &[u8]) -> Result<(), Failure> {
+    let mut out = Out::new();
+    out.bytes(bytes)?;
+    out.flush()
+}
+
 fn fault(error: &io::Error) -> Failure {
     if error.kind() == io::ErrorKind::BrokenPipe {
         Failure::BrokenPipe
@@ -123,16 +137,6 @@ pub(crate) fn harmless(text: &str) -> String {
 /// `1 event`, `2 events`.
 pub(crate) fn count(number: impl std::fmt::Display, noun: &str) -> String {
     agreeing(number, noun, &format!("{noun}s"))
-}
-
-/// A number of bytes for people: `512 B`, `12 KiB`, `3 MiB`, `2 GiB`.
-pub(crate) fn size(bytes: i64) -> String {
-    match bytes {
-        ..10_240 => format!("{} B", bytes.max(0)),
-        10_240..10_485_760 => format!("{} KiB", bytes >> 10),
-        10_485_760..10_737_418_240 => format!("{} MiB", bytes >> 20),
-        _ => format!("{} GiB", bytes >> 30),
-    }
 }
 
 #[cfg(test)]

@@ -17,6 +17,16 @@ pub fn age(ms: i64) -> String {
     }
 }
 
+/// A number of bytes for people: `512 B`, `12 KiB`, `3 MiB`, `2 GiB`.
+pub fn size(bytes: impl Into<i128>) -> String {
+    match bytes.into().max(0) {
+        bytes @ ..10_240 => format!("{bytes} B"),
+        bytes @ 10_240..10_485_760 => format!("{} KiB", bytes >> 10),
+        bytes @ 10_485_760..10_737_418_240 => format!("{} MiB", bytes >> 20),
+        bytes => format!("{} GiB", bytes >> 30),
+    }
+}
+
 /// Quotes `text` for a POSIX shell, if it needs it.
 pub fn quoted(text: &str) -> String {
     if !text.is_empty() && text.chars().all(|c| c.is_alphanumeric() || "/._-+:@".contains(c)) {

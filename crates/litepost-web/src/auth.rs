@@ -34,7 +34,7 @@ pub struct Token(Arc<str>);
 impl Token {
     /// Takes a token of at least 16 characters.
     pub fn new(text: &str) -> Result<Self, &'static str> {
-        let text = text.trim();
+        let text = text.trim_start_matches('\u{feff}').trim();
         if text.len() < TOKEN_CHARACTERS_MIN {
             return Err("the admin token is shorter than 16 characters");
         }
@@ -184,7 +184,7 @@ mod tests {
         for (name, value) in headers {
             map.insert(header::HeaderName::from_bytes(name.as_bytes()).unwrap(), value.parse().unwrap());
         }
-        guard.refuses([127, 0, 0, 1].into(), &map, None).map(|refusal| refusal.status())
+        guard.refuses([127, 0, 0, 1].into(), &map, None).map(|refusal| refusal.status)
     }
 
     fn loopback() -> Guard {
@@ -210,7 +210,8 @@ mod tests {
 
     #[test]
     fn a_token_is_asked_for_in_both_shapes() {
-        let guard = Guard::new("0.0.0.0:8765".parse().unwrap(), Some(Token::new("0123456789abcdef").unwrap()), 10);
+        let guard =
+            Guard::new("0.0.0.0:8765".parse().unwrap(), Some(Token::new("\u{feff}0123456789abcdef\r\n").unwrap()), 10);
         let basic = format!("Basic {}", BASE64.encode("operator:0123456789abcdef"));
         for good in ["Bearer 0123456789abcdef", "bearer 0123456789abcdef", &basic] {
             assert_eq!(asked(&guard, &[("host", "relay.example"), ("authorization", good)]), None, "{good}");

@@ -56,9 +56,9 @@ impl WebError {
 /// Why a request was not answered as asked.
 #[derive(Debug)]
 pub(crate) struct Refusal {
-    status: StatusCode,
-    message: String,
-    hint: String,
+    pub(crate) status: StatusCode,
+    pub(crate) message: String,
+    pub(crate) hint: String,
 }
 
 impl Refusal {
@@ -68,18 +68,6 @@ impl Refusal {
 
     pub(crate) fn not_found(message: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, message, "")
-    }
-
-    pub(crate) fn text(&self) -> &str {
-        &self.message
-    }
-
-    pub(crate) fn hint(&self) -> &str {
-        &self.hint
-    }
-
-    pub(crate) fn status(&self) -> StatusCode {
-        self.status
     }
 }
 
@@ -179,7 +167,7 @@ mod tests {
             (StoreError::Busy { doing: "asking" }, StatusCode::SERVICE_UNAVAILABLE),
             (StoreError::Corrupt { doing: "asking", code: 11 }, StatusCode::INTERNAL_SERVER_ERROR),
         ] {
-            assert_eq!(Refusal::from(error).status(), status);
+            assert_eq!(Refusal::from(error).status, status);
         }
     }
 }

@@ -26,22 +26,16 @@ const INDENT_LEVELS_MAX: usize = 12;
 
 /// The query of a search. Empty texts are as if they were not there: forms send them.
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub(crate) struct Query {
-    #[serde(default)]
     pub(crate) file: usize,
-    #[serde(default)]
     pub(crate) id: String,
-    #[serde(default)]
     pub(crate) key: String,
-    #[serde(default)]
     pub(crate) topic: String,
-    #[serde(default, rename = "type")]
+    #[serde(rename = "type")]
     pub(crate) kind: String,
     /// RFC 3339, or milliseconds since the Unix epoch.
-    #[serde(default)]
     pub(crate) since: String,
-    #[serde(default)]
     pub(crate) until: String,
     pub(crate) before: Option<i64>,
     pub(crate) limit: Option<usize>,
@@ -106,7 +100,8 @@ pub(crate) fn document(body: &Body) -> serde_json::Value {
 }
 
 /// A dead letter with its payload, and without its headers.
-pub(crate) fn dead_document(letter: &litepost_store::dead::DeadEvent) -> serde_json::Value {
+#[must_use]
+pub fn dead_document(letter: &litepost_store::dead::DeadEvent) -> serde_json::Value {
     let mut document = serde_json::json!(letter.summary);
     set_payload(&mut document, &letter.payload);
     document["version"] = letter.version.into();

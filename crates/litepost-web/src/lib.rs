@@ -40,6 +40,8 @@ use tower_http::timeout::TimeoutLayer;
 
 pub use auth::Token;
 pub use error::WebError;
+#[doc(hidden)]
+pub use events::dead_document;
 pub use heartbeat::Heartbeat;
 pub use metrics::{Recorder, measure};
 pub use shown::Shown;

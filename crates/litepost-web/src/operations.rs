@@ -356,7 +356,7 @@ mod tests {
             (json!({ "destination": 7 }), "invalid type"),
         ] {
             let refusal = pause.read(body).unwrap_err();
-            assert!(refusal.text().contains(says), "{}", refusal.text());
+            assert!(refusal.message.contains(says), "{}", refusal.message);
         }
     }
 }

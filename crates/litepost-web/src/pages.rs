@@ -25,6 +25,7 @@ use axum::http::{HeaderName, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
 use litepost_store::text::age;
+use litepost_store::text::size;
 use maud::{DOCTYPE, Markup, html};
 
 use crate::auth::csrf;
@@ -81,17 +82,17 @@ impl From<Refusal> for Trouble {
 
 impl IntoResponse for Trouble {
     fn into_response(self) -> axum::response::Response {
-        let found = self.0.status() != axum::http::StatusCode::NOT_FOUND;
+        let found = self.0.status != axum::http::StatusCode::NOT_FOUND;
         let title = if found { "Request failed" } else { "Not found" };
         let body = page(
             "",
             title,
             &html! {
-                p role="alert" class="notice bad" { (self.0.text()) }
-                @if !self.0.hint().is_empty() { p { (self.0.hint()) } }
+                p role="alert" class="notice bad" { (self.0.message) }
+                @if !self.0.hint.is_empty() { p { (self.0.hint) } }
             },
         );
-        (self.0.status(), body).into_response()
+        (self.0.status, body).into_response()
     }
 }
 
@@ -227,13 +228,4 @@ fn facts(rows: &[(&str, String)]) -> Markup {
 
 fn when(ms: i64) -> String {
     jiff::Timestamp::from_millisecond(ms).map_or_else(|_| ms.to_string(), |at| at.strftime("%F %T%.3fZ").to_string())
-}
-
-fn size(bytes: u64) -> String {
-    match bytes {
-        0..10_240 => format!("{bytes} B"),
-        10_240..10_485_760 => format!("{} KiB", bytes >> 10),
-        10_485_760..10_737_418_240 => format!("{} MiB", bytes >> 20),
-        _ => format!("{} GiB", bytes >> 30),
-    }
 }

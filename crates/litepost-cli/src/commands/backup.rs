@@ -75,10 +75,8 @@ pub(crate) fn backup(command: &Backup) -> Result<(), Failure> {
     if command.json {
         return output::json(&saved);
     }
-    let mut out = Out::new();
     let (file, bytes) = (shown(&saved.file), saved.bytes);
-    out.line(format_args!("{file}: {bytes} bytes, epoch {}, events up to {}", saved.epoch, saved.head))?;
-    out.flush()
+    output::line(format_args!("{file}: {bytes} bytes, epoch {}, events up to {}", saved.epoch, saved.head))
 }
 
 /// Goes back.

@@ -4,7 +4,7 @@ use clap::Args;
 use clap_complete::Shell;
 
 use crate::failure::Failure;
-use crate::output::Out;
+use crate::output;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -23,7 +23,5 @@ pub(crate) struct Completions {
 pub(crate) fn run(command: &Completions, mut root: clap::Command) -> Result<(), Failure> {
     let mut text = Vec::new();
     clap_complete::generate(command.shell, &mut root, "litepost", &mut text);
-    let mut out = Out::new();
-    out.bytes(&text)?;
-    out.flush()
+    output::bytes(&text)
 }

@@ -15,6 +15,7 @@ use litepost_store::dead::{self, DeadEvent, DeadFilter, DeadSummary};
 use litepost_store::operations::OperationError;
 use litepost_store::search::with_headers;
 
+use super::locate::time;
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::hands::files;
@@ -168,7 +169,7 @@ fn show_one(show: &Show) -> Result<(), Failure> {
     let (location, letter) = find(&show.place, &show.dead_id)?;
     let traceback = store::read(&location, |snapshot| dead::traceback(snapshot, letter.summary.dead_id))?;
     if show.json {
-        let mut document = document(&letter);
+        let mut document = litepost_web::dead_document(&letter);
         if let Some(traceback) = traceback {
             document["traceback"] = traceback.into();
         }
@@ -212,28 +213,7 @@ fn only_of_event(place: &Where, id: &str) -> Result<(Vec<Location>, i64), Failur
     }
 }
 
-/// A dead letter with its payload, and without its headers.
-fn document(letter: &DeadEvent) -> serde_json::Value {
-    let mut document = serde_json::json!(letter.summary);
-    match &letter.payload {
-        Value::Text(text) => document["payload"] = text.as_str().into(),
-        Value::Blob(bytes) => document["payload_base64"] = BASE64.encode(bytes).into(),
-        _ => {}
-    }
-    document["version"] = letter.version.into();
-    document["source"] = letter.source.clone().into();
-    document["created_at"] = letter.created_at.0.into();
-    document["dedup_key"] = letter.dedup_key.clone().into();
-    document["deliver_after"] = letter.deliver_after.map(|at| at.0).into();
-    document["expires_at"] = letter.expires_at.map(|at| at.0).into();
-    document
-}
-
 fn tell(letter: &DeadEvent) -> Result<(), Failure> {
-    let time = |ms: i64| {
-        jiff::Timestamp::from_millisecond(ms)
-            .map_or_else(|_| ms.to_string(), |at| at.strftime("%F %T%.3fZ").to_string())
-    };
     let summary = &letter.summary;
     let mut lines = vec![
         ("dead letter", summary.dead_id.to_string()),

@@ -8,7 +8,7 @@ use clap::Args;
 use litepost_relay::seal::{self, Key};
 
 use crate::failure::Failure;
-use crate::output::{self, Out};
+use crate::output;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -45,7 +45,7 @@ pub(crate) fn run(command: &Decrypt) -> Result<(), Failure> {
         let text = std::fs::read_to_string(file).map_err(|error| {
             Failure::user(format!("{} cannot be read: {error}", file.display()), "check the path after the =")
         })?;
-        let key = Key::parse(&text.into()).map_err(|error| {
+        let key = Key::parse(&text.trim_start_matches('\u{feff}').into()).map_err(|error| {
             Failure::user(format!("{}: {error}", file.display()), "check the contents of the key file")
         })?;
         keys.insert(id.clone(), key);
@@ -64,7 +64,5 @@ pub(crate) fn run(command: &Decrypt) -> Result<(), Failure> {
     if command.header {
         return output::json(&header);
     }
-    let mut out = Out::new();
-    out.bytes(&payload)?;
-    out.flush()
+    output::bytes(&payload)
 }

@@ -257,7 +257,7 @@ fn file_system(chart: &mut Chart, path: &Path) {
         }
         None => chart.add("file system", Level::Fine, "unknown here", ""),
     }
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let folder = litepost::location::directory(path);
     if let Some(free) = litepost::platform::free_bytes(folder) {
         let level = if free < FREE_BYTES_MIN { Level::Warning } else { Level::Fine };
         chart.add(
@@ -280,8 +280,7 @@ fn permissions(chart: &mut Chart, path: &Path, file: &std::fs::Metadata) {
         return;
     }
     for suffix in ["-wal", "-shm"] {
-        let mut beside = path.as_os_str().to_owned();
-        beside.push(suffix);
+        let beside = litepost::location::beside(path, suffix);
         let Some((_, other)) = std::fs::metadata(&beside).ok().as_ref().and_then(platform::mode_and_owner) else {
             continue;
         };
@@ -295,9 +294,7 @@ fn permissions(chart: &mut Chart, path: &Path, file: &std::fs::Metadata) {
 }
 
 fn wal(chart: &mut Chart, path: &Path, database_bytes: u64) {
-    let mut wal = path.as_os_str().to_owned();
-    wal.push("-wal");
-    let bytes = std::fs::metadata(&wal).map_or(0, |found| found.len());
+    let bytes = std::fs::metadata(litepost::location::beside(path, "-wal")).map_or(0, |found| found.len());
     let level = if bytes > WAL_BYTES_MAX.max(database_bytes / 2) { Level::Warning } else { Level::Fine };
     let found = format!("{} MiB, the database {} MiB", bytes >> 20, database_bytes >> 20);
     chart.add("WAL", level, found, "checkpoints are not completing: end long read transactions, and run a relay");

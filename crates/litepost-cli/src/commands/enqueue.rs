@@ -17,7 +17,7 @@ use self::producer::{Enqueued, Producer};
 use crate::args::Where;
 use crate::events::Version;
 use crate::failure::Failure;
-use crate::output::{self, Out};
+use crate::output;
 use crate::places::Place;
 use crate::telemetry::Telemetry;
 
@@ -153,7 +153,7 @@ pub(crate) fn run(command: &Enqueue) -> Result<(), Failure> {
         if command.json {
             return output::json(&serde_json::json!({ "duplicate": true }));
         }
-        return say(format_args!("not written: an event with this dedup_key already exists"));
+        return output::line(format_args!("not written: an event with this dedup_key already exists"));
     };
     match version {
         None if command.json => output::json(&serde_json::json!({ "seq": seq, "id": id })),
@@ -161,7 +161,7 @@ pub(crate) fn run(command: &Enqueue) -> Result<(), Failure> {
         _ => {
             let seq = seq.map_or_else(String::new, |seq| format!("seq {seq}, "));
             let version = version.map_or_else(String::new, |version| format!(", version {version}"));
-            say(format_args!("written: {seq}id {id}{version}"))
+            output::line(format_args!("written: {seq}id {id}{version}"))
         }
     }
 }
@@ -170,12 +170,6 @@ fn written(command: &Enqueue, place: &Place, event: &NewEvent) -> Result<Enqueue
     let location = place.outbox_for(command.app.as_deref(), event.topic())?;
     let mut producer = open::writer(&location, place.makes_files())?;
     one(&mut *producer, event).map_err(|failure| failure.about(&location))
-}
-
-fn say(text: std::fmt::Arguments<'_>) -> Result<(), Failure> {
-    let mut out = Out::new();
-    out.line(text)?;
-    out.flush()
 }
 
 fn one(producer: &mut dyn Producer, event: &NewEvent) -> Result<Enqueued, Failure> {

@@ -153,7 +153,7 @@ fn is_for_table(command: &Import) -> Result<bool, Failure> {
 /// The folder, and its databases.
 fn files(from: &Path) -> Result<(PathBuf, Vec<PathBuf>), Failure> {
     if from.is_file() {
-        let folder = from.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let folder = litepost::location::directory(from);
         return Ok((folder.to_path_buf(), vec![from.to_path_buf()]));
     }
     let listed = std::fs::read_dir(from).map_err(|error| {

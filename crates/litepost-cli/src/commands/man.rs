@@ -3,7 +3,7 @@
 use clap::Args;
 
 use crate::failure::Failure;
-use crate::output::Out;
+use crate::output;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -37,7 +37,5 @@ pub(crate) fn run(command: &Man, mut root: clap::Command) -> Result<(), Failure>
     clap_mangen::Man::new(page).render(&mut text).map_err(|error| {
         Failure::unexpected(format!("cannot render the manual page: {error}"), "report this as a bug")
     })?;
-    let mut out = Out::new();
-    out.bytes(&text)?;
-    out.flush()
+    output::bytes(&text)
 }

@@ -8,7 +8,7 @@ use litepost_store::operations::{Operation, Outcome, Scope};
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::hands::{self, Hands, Of, Taking};
-use crate::output::{self, Out};
+use crate::output;
 
 const PAUSE: &str = "\
 Examples:
@@ -26,25 +26,20 @@ Examples:
 #[derive(Debug, Args)]
 #[command(after_help = PAUSE)]
 pub(crate) struct Pause {
-    /// The destination, as APP.NAME
-    destination: String,
     #[command(flatten)]
-    of: Of,
-    #[command(flatten)]
-    place: Where,
-    #[command(flatten)]
-    taking: Taking,
-    #[command(flatten)]
-    hands: Hands,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
+    flow: Flow,
 }
 
 /// Deliver again what was paused, or is held behind a dead letter.
 #[derive(Debug, Args)]
 #[command(after_help = RESUME)]
 pub(crate) struct Resume {
+    #[command(flatten)]
+    flow: Flow,
+}
+
+#[derive(Debug, Args)]
+struct Flow {
     /// The destination, as APP.NAME
     destination: String,
     #[command(flatten)]
@@ -61,20 +56,18 @@ pub(crate) struct Resume {
 }
 
 /// Pauses.
-pub(crate) fn pause(command: &Pause) -> Result<(), Failure> {
+pub(crate) fn pause(Pause { flow: command }: &Pause) -> Result<(), Failure> {
     let (place, scope) = (&command.place, command.of.scope());
     let new = pause_everywhere(place, &command.destination, &scope, &command.hands, command.taking)?;
     if command.json {
         return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "paused": true, "new": new }));
     }
     let what = command.of.words(&command.destination);
-    let mut out = Out::new();
     if new {
-        out.line(format_args!("{} {what}", command.hands.would("paused", "would pause")))?;
+        output::line(format_args!("{} {what}", command.hands.would("paused", "would pause")))
     } else {
-        out.line(format_args!("{what} was already paused"))?;
+        output::line(format_args!("{what} was already paused"))
     }
-    out.flush()
 }
 
 /// Pauses in every outbox file that knows the destination; whether anything was not paused before.
@@ -95,19 +88,17 @@ pub(crate) fn pause_everywhere(
 }
 
 /// Resumes.
-pub(crate) fn resume(command: &Resume) -> Result<(), Failure> {
+pub(crate) fn resume(Resume { flow: command }: &Resume) -> Result<(), Failure> {
     let (place, scope) = (&command.place, command.of.scope());
     let lines = resume_everywhere(place, &command.destination, &scope, &command.hands, command.taking)?;
     if command.json {
         return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "resumed": true, "lines": lines }));
     }
-    let mut out = Out::new();
     let what = command.of.words(&command.destination);
-    out.line(format_args!(
+    output::line(format_args!(
         "{} {what}; keys or topics released: {lines}",
         command.hands.would("resumed", "would resume")
-    ))?;
-    out.flush()
+    ))
 }
 
 /// Resumes in every outbox file where it is paused; it is an error when it is in none. Answers how many lines flow again.

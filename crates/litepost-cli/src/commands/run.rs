@@ -129,10 +129,7 @@ fn deliver(command: &Run, others: Others) -> Result<(), Failure> {
     warn_of_format_1(&relay);
     let writers = if others == Others::End { writers::of(&config) } else { Vec::new() };
     let telemetry = Telemetry::start();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| {
-        Failure::unexpected(format!("cannot start the async runtime: {error}"), "restart the relay")
-    })?;
+    let runtime = crate::hands::runtime(tokio::runtime::Builder::new_multi_thread(), "restart the relay")?;
     let files = Files::default();
     files.set(&relay);
     let reloads = match config.source.path.clone().filter(|_| !command.until_idle) {
@@ -248,7 +245,7 @@ fn ready(path: &Path, may_be_missing: bool, waits: bool) -> Result<(), Failure> 
     }
     let looked = connection::open(path, Access::ReadOnly).and_then(|found| {
         if litepost::sqloutbox::is_present(&found)? {
-            let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+            let folder = litepost::location::directory(path);
             DrainLock::shared(folder)?;
             // The relay makes the tables beside sqloutbox's.
             if litepost::schema::version(&found)? == SchemaState::Absent {

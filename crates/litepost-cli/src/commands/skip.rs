@@ -250,13 +250,11 @@ fn at_sqloutbox(command: &Skip, stuck: &[StuckRow]) -> Result<bool, Failure> {
             output::json(&answer)?;
             return Ok(true);
         }
-        let mut out = Out::new();
-        out.line(format_args!(
+        output::line(format_args!(
             "{} namespace='{}' seq={seq} → dead_log",
             command.hands.would("skipped", "would skip"),
             harmless(namespace)
         ))?;
-        out.flush()?;
         return Ok(true);
     }
     Ok(false)

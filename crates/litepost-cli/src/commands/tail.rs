@@ -225,8 +225,7 @@ fn line(reader: &dyn Log, event: &Event, json: bool, out: &mut Out) -> Result<()
             .map_err(|error| Failure::unexpected(format!("event {}: {error}", event.seq), "report this as a bug"))?;
         return out.exact_line(&text);
     }
-    let time = jiff::Timestamp::from_millisecond(event.created_at.0)
-        .map_or_else(|_| event.created_at.0.to_string(), |time| time.strftime("%F %T%.3fZ").to_string());
+    let time = super::locate::time(event.created_at.0);
     let key = event.key.as_deref().map_or_else(String::new, |key| format!(" key={}", output::harmless(key)));
     out.line(format_args!(
         "{:>6}  {time}  {}{key}  {}  {}",

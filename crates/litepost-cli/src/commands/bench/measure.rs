@@ -53,7 +53,7 @@ pub(crate) struct Scratch {
 
 impl Scratch {
     pub(crate) fn beside(database: &Path, page_bytes: u32, payload: String, kind: String) -> Result<Self, Failure> {
-        let parent = database.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let parent = litepost::location::directory(database);
         let folder = tempfile::Builder::new().prefix(".litepost-bench-").tempdir_in(parent).map_err(|error| {
             Failure::user(
                 format!("cannot write to the directory of {}: {error}", database.display()),
@@ -168,9 +168,7 @@ impl Scratch {
 }
 
 pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    runtime
-        .map_err(|error| Failure::unexpected(format!("cannot start the async runtime: {error}"), "restart the relay"))
+    crate::hands::runtime(tokio::runtime::Builder::new_multi_thread(), "restart the relay")
 }
 
 fn for_a_while(time: Duration, mut work: impl FnMut(u32) -> Result<(), Failure>) -> Result<Commits, Failure> {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use litepost::{Durability, enqueue};
-use litepost_core::{Applied, HeaderFilter, Outcome, Seq, TopicFilter, Unavailable};
+use litepost_core::{HeaderFilter, Outcome, Seq, TopicFilter, Unavailable};
 use litepost_relay::config::Purpose;
 use litepost_relay::relay::{DestinationConfig, Relay, RelayConfig, SourceConfig, Start};
 use litepost_relay::sink::{Batch, Sink, SinkContext, SinkFactory};
@@ -184,23 +184,5 @@ impl Sink for WatchedSink {
         })
     }
 
-    fn applied(&self) -> Option<Applied> {
-        self.sink.applied()
-    }
-
-    fn confirmed(&self) -> Option<Seq> {
-        self.sink.confirmed()
-    }
-
-    fn prepare_call(&mut self, attempt: u32) -> BoxFuture<'_, ()> {
-        self.sink.prepare_call(attempt)
-    }
-
-    fn is_closed(&mut self) -> bool {
-        self.sink.is_closed()
-    }
-
-    fn close(&mut self) -> BoxFuture<'_, ()> {
-        self.sink.close()
-    }
+    litepost_relay::forward_sink!(sink);
 }

@@ -62,10 +62,7 @@ pub(super) fn look(config: &Config, any_file_system: bool) -> Result<Vec<Looked>
             findings: vec![Finding::broken("there is no destination", "add [app.NAME.sink.S] or [app.NAME.db.D]")],
         });
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| {
-        Failure::unexpected(format!("cannot start the async runtime: {error}"), "restart the relay")
-    })?;
+    let runtime = crate::hands::runtime(tokio::runtime::Builder::new_current_thread(), "restart the relay")?;
     let found = runtime.block_on(async {
         let mut looks = JoinSet::new();
         for (at, destination) in config.apps.iter().flat_map(|app| &app.destinations).enumerate() {

@@ -2,10 +2,11 @@
 //!
 //! Called by `check --connect`. Invariant: nothing is written, and no lock file is created.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use litepost::connection::{self, Access};
+use litepost::location::{beside, directory};
 use litepost::schema::{self, SchemaState};
 use litepost::sqloutbox::{self, DrainLock, LOCK_FILE};
 use litepost::{LedgerProblem, Problem, StoreError, lanes, wal_sharing};
@@ -51,7 +52,7 @@ pub(super) fn of_file(file: &OutboxFile, any_file_system: bool) -> Vec<Finding> 
 fn stored(file: &OutboxFile) -> Result<Vec<Finding>, StoreError> {
     let connection = connection::open(&file.path, Access::ReadOnly)?;
     if sqloutbox::is_present(&connection)? {
-        let folder = folder_of(&file.path);
+        let folder = directory(&file.path);
         if folder.join(LOCK_FILE).exists() {
             DrainLock::shared(folder)?;
         }
@@ -96,19 +97,11 @@ pub(super) fn outlook(location: &Location, destination: &Destination, policy: &P
     location.store().read(|snapshot| operations::outlook(snapshot, &destination.name, &policy.split(), start))
 }
 
-fn folder_of(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
 /// Asks the operating system: opening the database for writing could checkpoint it.
 fn unwritable(database: &Path) -> Option<Finding> {
     let database = database.canonicalize().ok()?;
-    let [wal, shm] = ["-wal", "-shm"].map(|suffix| {
-        let mut name = database.clone().into_os_string();
-        name.push(suffix);
-        PathBuf::from(name)
-    });
-    let folder = folder_of(&database);
+    let [wal, shm] = ["-wal", "-shm"].map(|suffix| beside(&database, suffix));
+    let folder = directory(&database);
     // SQLite creates its journal or WAL in the directory.
     let needed = [&*database, if wal.exists() { &wal } else { folder }, &shm];
     let denied = needed.into_iter().filter(|path| path.exists()).find_map(|path| {

@@ -8,9 +8,9 @@ use litepost_store::dead::{DeadEvent, DeadFilter, ReplayPreview};
 use litepost_store::operations::{Operation, Outcome, Replayed, Scope, has_dead_letters};
 use litepost_store::search::with_headers;
 use litepost_store::{Reader, StoreError};
+use litepost_web::dead_document;
 use serde_json::json;
 
-use super::document;
 use super::select::{By, Select};
 use crate::args::Where;
 use crate::failure::Failure;
@@ -255,13 +255,11 @@ pub(super) fn discard(command: &Discard) -> Result<(), Failure> {
     if command.json {
         return ids.finish(json!({ "dry_run": command.hands.dry_run }));
     }
-    let mut out = Out::new();
-    out.line(format_args!(
+    output::line(format_args!(
         "{} {}; they are kept until you run `litepost dead purge --older-than AGE`",
         command.hands.would("discarded", "would discard"),
         output::count(count, "dead letter")
-    ))?;
-    out.flush()
+    ))
 }
 
 pub(super) fn purge(command: &Purge) -> Result<(), Failure> {
@@ -278,13 +276,11 @@ pub(super) fn purge(command: &Purge) -> Result<(), Failure> {
     if command.json {
         return output::json(&json!({ "dry_run": command.hands.dry_run, "purged": purged }));
     }
-    let mut out = Out::new();
-    out.line(format_args!(
+    output::line(format_args!(
         "{} {}",
         command.hands.would("purged", "would purge"),
         output::count(purged, "dead letter")
-    ))?;
-    out.flush()
+    ))
 }
 
 pub(super) fn export(command: &Export) -> Result<(), Failure> {
@@ -301,7 +297,7 @@ pub(super) fn export(command: &Export) -> Result<(), Failure> {
             let Some(last) = letters.last() else { break };
             filter.after = last.summary.dead_id;
             for letter in &letters {
-                let line = serde_json::to_string(&with_headers(&document(letter), letter.headers.as_deref()));
+                let line = serde_json::to_string(&with_headers(&dead_document(letter), letter.headers.as_deref()));
                 out.exact_line(&line.map_err(|error| Failure::unexpected(error.to_string(), Failure::OURS))?)?;
             }
         }

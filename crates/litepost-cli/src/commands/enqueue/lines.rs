@@ -79,7 +79,7 @@ pub(super) fn run(command: &Enqueue, place: &Place, file: &Path) -> Result<(), F
         if totals.bad > 0 {
             let _ = write!(text, ", {} skipped", output::count(totals.bad, "bad line"));
         }
-        super::say(format_args!("{text}"))?;
+        output::line(format_args!("{text}"))?;
     }
     if totals.bad > 0 { Err(Failure::Finding) } else { Ok(()) }
 }
@@ -228,9 +228,7 @@ impl Writer<'_> {
         let fault = |error: std::io::Error| {
             Failure::unexpected(format!("cannot write a temporary file: {error}; nothing was written"), SPOOL_HINT)
         };
-        let directory = database
-            .file()
-            .map(|path| path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")));
+        let directory = database.file().map(litepost::location::directory);
         let file = directory.map_or_else(tempfile::tempfile, tempfile::tempfile_in);
         let mut file = file.map_err(fault)?;
         self.spool = Some(BufWriter::new(file.try_clone().map_err(fault)?));

@@ -97,9 +97,7 @@ pub(super) async fn run(claim: &Claim) -> Result<(), Failure> {
         let code = if let Work::Failed(status) = &work { status.code() } else { None };
         output::json(&serde_json::json!({ "claim": word, "scope": claim.scope, "id": claim.id, "exit_code": code }))?;
     } else if claim.command.is_empty() || !matches!(work, Work::Done) {
-        let mut out = output::Out::new();
-        out.line(word)?;
-        out.flush()?;
+        output::line(word)?;
     }
     match work {
         Work::Failed(status) => Err(Failure::user(

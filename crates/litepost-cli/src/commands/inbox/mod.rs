@@ -81,12 +81,7 @@ pub(crate) fn run(command: &Inbox) -> Result<(), Failure> {
 
 /// Runs to the end on one thread: these commands do one thing after the other.
 fn wait_for(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| {
-            Failure::unexpected(format!("cannot start the async runtime: {error}"), "check the limits of this process")
-        })?
+    crate::hands::runtime(tokio::runtime::Builder::new_current_thread(), "check the limits of this process")?
         .block_on(work)
 }
 

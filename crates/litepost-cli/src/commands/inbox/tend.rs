@@ -127,9 +127,7 @@ pub(super) fn schema(schema: &Schema) -> Result<(), Failure> {
     };
     let options = InboxOptions { results: schema.results, digests: schema.digests, ..InboxOptions::default() };
     let text = Inbox::with_options(&schema.table, options)?.schema(dialect);
-    let mut out = Out::new();
-    out.line(text.trim_end())?;
-    out.flush()
+    output::line(text.trim_end())
 }
 
 pub(super) async fn status(status: &Status) -> Result<(), Failure> {
@@ -195,9 +193,7 @@ pub(super) async fn forget(forget: &Forget) -> Result<(), Failure> {
     if forget.json {
         output::json(&serde_json::json!({ "forgotten": forgotten }))?;
     } else {
-        let mut out = Out::new();
-        out.line(format_args!("{forgotten} forgotten"))?;
-        out.flush()?;
+        output::line(format_args!("{forgotten} forgotten"))?;
     }
     if forgotten == 0 && id.is_some() {
         return Err(Failure::user(
@@ -253,9 +249,7 @@ fn tell_result(result: &CleanupResult, json: bool) -> Result<(), Failure> {
             &serde_json::json!({ "deleted": result.deleted, "cutoff_ms": epoch_ms(Some(result.cutoff)) }),
         );
     }
-    let mut out = Out::new();
-    out.line(format_args!("deleted {} markers from before {}", result.deleted, when(result.cutoff)))?;
-    out.flush()
+    output::line(format_args!("deleted {} markers from before {}", result.deleted, when(result.cutoff)))
 }
 
 /// A count that moves, on a terminal.

@@ -45,9 +45,7 @@ struct Prepared {
 
 pub(super) fn run(command: &Replicate, config: &Config, replicas: &[Replica]) -> Result<(), Failure> {
     let telemetry = Telemetry::start();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime
-        .map_err(|error| Failure::unexpected(format!("cannot start the async runtime: {error}"), "try again"))?;
+    let runtime = crate::hands::runtime(tokio::runtime::Builder::new_multi_thread(), "try again")?;
     let sources = config.relay();
     let listening = runtime.block_on(run_admin::start(&command.admin, config, &sources, telemetry.meter()))?;
     let prepared: Vec<Prepared> =
