@@ -208,9 +208,10 @@ impl Run<'_> {
         }
     }
 
-    /// Runs a command of the binary to its end; what it said when it did not succeed.
-    fn operate(&self, arguments: &[&str]) -> Result<(), String> {
-        let output = Command::new(&self.setup.program)
+    /// A command of the binary that no fault reaches.
+    pub(crate) fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(&self.setup.program);
+        command
             .args(arguments)
             .current_dir(&self.stage.folder)
             .env("LOG_LEVEL", "warn")
@@ -218,9 +219,13 @@ impl Run<'_> {
             .env_remove("LITEPOST_FAILPOINT")
             .env_remove("LITEPOST_DISK")
             .env("LITEPOST_CLOCK", self.stage.clock())
-            .stdin(Stdio::null())
-            .output()
-            .map_err(|error| error.to_string())?;
+            .stdin(Stdio::null());
+        command
+    }
+
+    /// Runs a command of the binary to its end; what it said when it did not succeed.
+    fn operate(&self, arguments: &[&str]) -> Result<(), String> {
+        let output = self.command(arguments).output().map_err(|error| error.to_string())?;
         if output.status.success() {
             return Ok(());
         }

@@ -23,7 +23,7 @@ pub(crate) struct Proxy {
     state: Arc<State>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     target: (String, u16),
     open: Mutex<BTreeMap<u64, [TcpStream; 2]>>,
@@ -35,37 +35,33 @@ struct State {
     lost: AtomicU64,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Listens on a free port of 127.0.0.1 until `closed` is set. Each connection gets a thread, because serving it may block.
+pub(crate) fn listen<S: Send + Sync + 'static>(
+    state: &Arc<S>,
+    closed: fn(&S) -> &AtomicBool,
+    serve: fn(&Arc<S>, TcpStream),
+) -> std::io::Result<u16> {
+    let listener = TcpListener::bind(("127.0.0.1", 0))?;
+    let (port, state) = (listener.local_addr()?.port(), Arc::clone(state));
+    std::thread::spawn(move || {
+        for stream in listener.incoming().flatten().take_while(|_| !closed(&state).load(Ordering::SeqCst)) {
+            let state = Arc::clone(&state);
+            std::thread::spawn(move || serve(&state, stream));
+        }
+    });
+    Ok(port)
 }
 
 impl Proxy {
     /// Stands in front of `target`, a host and a port.
     pub(crate) fn start(target: (String, u16)) -> Result<Self, TortureError> {
-        let failed = |error| TortureError::io("opening a port for the proxy")(error);
-        let listener = TcpListener::bind(("127.0.0.1", 0)).map_err(failed)?;
-        let port = listener.local_addr().map_err(failed)?.port();
-        let state = Arc::new(State {
-            target,
-            open: Mutex::default(),
-            next: AtomicU64::new(0),
-            closed: AtomicBool::new(false),
-            away: AtomicBool::new(false),
-            lose: AtomicBool::new(false),
-            late_ms: AtomicU64::new(0),
-            lost: AtomicU64::new(0),
-        });
-        let accepting = Arc::clone(&state);
-        std::thread::spawn(move || {
-            for client in listener.incoming().flatten() {
-                if accepting.closed.load(Ordering::SeqCst) {
-                    return;
-                }
-                let serving = Arc::clone(&accepting);
-                // Connecting may take as long as the server is frozen.
-                std::thread::spawn(move || serving.serve(client));
-            }
-        });
+        let state = Arc::new(State { target, ..State::default() });
+        let port = listen(&state, |state| &state.closed, State::serve)
+            .map_err(TortureError::io("opening a port for the proxy"))?;
         Ok(Self { port, state })
     }
 

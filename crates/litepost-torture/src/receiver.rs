@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{Shutdown, TcpListener, TcpStream};
+use std::net::{Shutdown, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use serde_json::Value as Json;
@@ -15,6 +15,7 @@ use serde_json::Value as Json;
 use crate::TortureError;
 use crate::check::{Name, Receipt};
 use crate::producer::is_poison;
+use crate::proxy::{listen, lock};
 use crate::stage::name_in;
 
 /// No request of a run is longer.
@@ -56,16 +57,9 @@ pub(crate) struct Counts {
     pub(crate) refused: u64,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Receiver {
     /// Listens; times are counted from `began`.
     pub(crate) fn start(began: Instant) -> Result<Self, TortureError> {
-        let failed = |error| TortureError::io("opening a port for the webhook receiver")(error);
-        let listener = TcpListener::bind(("127.0.0.1", 0)).map_err(failed)?;
-        let port = listener.local_addr().map_err(failed)?.port();
         let shared = Arc::new(Shared {
             began,
             receipts: Mutex::default(),
@@ -79,17 +73,8 @@ impl Receiver {
             late_ms: AtomicU64::new(0),
             counts: Mutex::default(),
         });
-        let accepting = Arc::clone(&shared);
-        std::thread::spawn(move || {
-            for stream in listener.incoming().flatten() {
-                if accepting.closed.load(Ordering::SeqCst) {
-                    return;
-                }
-                let serving = Arc::clone(&accepting);
-                std::thread::spawn(move || serving.serve(&stream));
-            }
-        });
-        Ok(Self { port, shared })
+        let port = listen(&shared, |shared| &shared.closed, |shared, stream| shared.serve(&stream));
+        Ok(Self { port: port.map_err(TortureError::io("opening a port for the webhook receiver"))?, shared })
     }
 
     pub(crate) fn port(&self) -> u16 {

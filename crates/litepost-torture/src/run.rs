@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
@@ -351,17 +350,7 @@ impl<'a> Run<'a> {
         let mut said = String::new();
         for _ in 0..DRAINS {
             let (began, before) = (self.now(), self.lease_steps());
-            let output = Command::new(&self.setup.program)
-                .args(arguments)
-                .current_dir(&self.stage.folder)
-                .env("LOG_LEVEL", "warn")
-                .env_remove("RUST_LOG")
-                .env_remove("LITEPOST_FAILPOINT")
-                .env_remove("LITEPOST_DISK")
-                .env("LITEPOST_CLOCK", self.stage.clock())
-                .stdin(Stdio::null())
-                .output()
-                .map_err(TortureError::io("running the final drain"))?;
+            let output = self.command(&arguments).output().map_err(TortureError::io("running the final drain"))?;
             // On a slow machine, a lease can also expire while the relays stop, or during the drain.
             if before.iter().zip(self.lease_steps()).any(|(before, after)| after - before > 1) {
                 self.disturbed.push((began, self.now()));

@@ -160,9 +160,7 @@ impl Stage {
         }
         let outbox = Connection::open(self.outbox())?;
         outbox.busy_timeout(std::time::Duration::from_secs(5))?;
-        let mut statement = outbox.prepare(READ_ROWS)?;
-        let rows = statement.query_map([], |row| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?)))?;
-        Ok(rows.map(|row| row.map(|(p, n)| (p.unsigned_abs(), n.unsigned_abs()))).collect::<Result<_, _>>()?)
+        Ok(names(&outbox, READ_ROWS)?.into_iter().collect())
     }
 
     /// Everything that is not as it was promised.
@@ -195,7 +193,7 @@ impl Stage {
     pub(crate) fn deliveries(&self) -> Result<Vec<Delivery>, TortureError> {
         let mut all = vec![
             ("file", Takes::Everything, lines(&self.folder.join("events.jsonl"))?),
-            ("sqlite", Takes::WhatIsGood, rows(&Connection::open(self.target())?)?),
+            ("sqlite", Takes::WhatIsGood, names(&Connection::open(self.target())?, READ)?),
         ];
         if let Some((url, _)) = &self.postgres {
             all.push(("postgres", Takes::WhatIsGood, Session::open(url)?.names(READ)?));
@@ -204,8 +202,8 @@ impl Stage {
     }
 }
 
-fn rows(connection: &Connection) -> Result<Vec<Name>, TortureError> {
-    let mut statement = connection.prepare(READ)?;
+fn names(connection: &Connection, sql: &str) -> Result<Vec<Name>, TortureError> {
+    let mut statement = connection.prepare(sql)?;
     let rows = statement.query_map([], |row| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?)))?;
     Ok(rows.map(|row| row.map(|(p, n)| (p.unsigned_abs(), n.unsigned_abs()))).collect::<Result<_, _>>()?)
 }
