@@ -195,24 +195,8 @@ impl Statement {
     }
 }
 
-/// A JSON object in the order written, duplicates kept (a later name wins nowhere: drivers see both and refuse).
+/// A JSON object in the order written. A name may stand only once.
 struct NamedArgs<'a>(Vec<(String, &'a RawValue)>);
-
-impl<'de: 'a, 'a> Deserialize<'de> for NamedArgs<'a> {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Visitor<'a>(std::marker::PhantomData<&'a ()>);
-        impl<'de: 'a, 'a> serde::de::Visitor<'de> for Visitor<'a> {
-            type Value = NamedArgs<'a>;
-            fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str("an object of named arguments")
-            }
-            fn visit_map<M: serde::de::MapAccess<'de>>(self, map: M) -> Result<Self::Value, M::Error> {
-                named(map)
-            }
-        }
-        deserializer.deserialize_map(Visitor(std::marker::PhantomData))
-    }
-}
 
 fn named<'de: 'a, 'a, M: serde::de::MapAccess<'de>>(mut map: M) -> Result<NamedArgs<'a>, M::Error> {
     let mut entries: Vec<(String, &'a RawValue)> = Vec::new();
@@ -257,7 +241,10 @@ fn parse_value(position: usize, raw: &str) -> Result<Value, StatementError> {
 
 fn parse_tagged(position: usize, raw: &str) -> Result<Value, StatementError> {
     let problem = |problem: String| StatementError::Argument { position, problem };
-    let NamedArgs(mut entries) = serde_json::from_str(raw)?;
+    let mut entries = match serde_json::from_str(raw)? {
+        WireArgs::Named(NamedArgs(entries)) => entries,
+        WireArgs::Positional(_) => Vec::new(),
+    };
     let (Some((tag, body)), true) = (entries.pop(), entries.is_empty()) else {
         return Err(problem("an object must have exactly one of the documented $ keys".into()));
     };

@@ -69,11 +69,7 @@ impl From<Outcome> for Answer {
 ///
 /// It looks after the insert, which waits for its locks as every other claim's does: a look before it would begin a snapshot
 /// that the insert may then be refused for.
-pub(crate) async fn claim<D: ClaimDriver>(
-    driver: &mut D,
-    inbox: &Inbox,
-    marker: &Marker<'_>,
-) -> Result<Outcome, InboxError> {
+pub async fn claim<D: ClaimDriver>(driver: &mut D, inbox: &Inbox, marker: &Marker<'_>) -> Result<Outcome, InboxError> {
     let outcome = take(driver, inbox, marker).await;
     // A marker that is refused again and again and never there: the table may drop what comes in.
     let vanishes = matches!(outcome, Err(InboxError::Contended { .. }));
@@ -119,7 +115,7 @@ async fn take<D: ClaimDriver>(driver: &mut D, inbox: &Inbox, marker: &Marker<'_>
 }
 
 /// Records what a duplicate is to be answered.
-pub(crate) async fn record<D: ClaimDriver>(
+pub async fn record<D: ClaimDriver>(
     driver: &mut D,
     inbox: &Inbox,
     marker: &Marker<'_>,

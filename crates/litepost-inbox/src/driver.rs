@@ -14,7 +14,7 @@ use crate::ident::{MessageId, Scope};
 use crate::inbox::Inbox;
 use crate::moment::Moment;
 
-pub use crate::claim::Outcome as ClaimOutcome;
+pub use crate::claim::{Outcome as ClaimOutcome, claim, record};
 pub use crate::sql::{Dialect, Filter, FilteredSql, Sql};
 
 /// What a claim is about.
@@ -165,19 +165,4 @@ pub trait InboxTransaction: Sized {
     fn record_result<'a>(self, inbox: &'a Inbox, marker: Marker<'a>, result: &'a [u8]) -> Self::Reply<'a, ()>
     where
         Self: 'a;
-}
-
-/// Claims a marker with an adapter's driver.
-pub async fn claim<D: ClaimDriver>(driver: &mut D, inbox: &Inbox, marker: &Marker<'_>) -> Result<Outcome, InboxError> {
-    crate::claim::claim(driver, inbox, marker).await
-}
-
-/// Records a marker's result with an adapter's driver.
-pub async fn record<D: ClaimDriver>(
-    driver: &mut D,
-    inbox: &Inbox,
-    marker: &Marker<'_>,
-    result: &[u8],
-) -> Result<(), InboxError> {
-    crate::claim::record(driver, inbox, marker, result).await
 }
