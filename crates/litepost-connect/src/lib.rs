@@ -2,6 +2,7 @@
 //!
 //! This crate is internal and outside semantic versioning, except for what `litepost-sinks` re-exports.
 
+pub mod defaults;
 pub mod hidden;
 pub mod http;
 pub mod mask;

@@ -21,7 +21,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use litepost_connect::hidden::{Hidden, SecretUrl, hidden_parts, without_secrets};
 use litepost_connect::mask::{HIDDEN, Secrets};
-use litepost_connect::settings;
+use litepost_connect::{defaults, settings};
 use litepost_core::{Unavailable, UnavailableKind};
 use litepost_engine::sink::PerEvent;
 use reqwest::header::{HeaderName, HeaderValue};
@@ -70,7 +70,6 @@ struct Connection {
     signing_secrets: Vec<SecretString>,
     /// Body format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
     #[serde(default = "default_format")]
-    #[schemars(extend("default" = "json"))]
     format: Body,
     /// `Content-Type` template for the formats `raw` and `cloudevents_binary`, such as `application/xml`. If unset,
     /// the event's `content-type` header, or else detected from the payload: JSON, text or binary.
@@ -91,7 +90,7 @@ struct Connection {
     #[serde(default)]
     tls_root_cert: Option<PathBuf>,
     /// Maximum concurrent requests, for each lane and unit of `concurrency`. Order per key is preserved.
-    #[serde(default = "default_parallel")]
+    #[serde(default = "defaults::size::<8>")]
     parallel: usize,
     /// Maximum concurrent requests to this host, shared by all destinations in the process that have the same limits.
     /// If unset, unlimited.
@@ -102,10 +101,10 @@ struct Connection {
     #[serde(default)]
     host_per_second: Option<u32>,
     /// Connection timeout in milliseconds.
-    #[serde(default = "default_connect_ms")]
+    #[serde(default = "defaults::number::<3_000>")]
     connect_timeout_ms: u64,
     /// Request timeout in milliseconds, including connecting. The destination's `timeout` also applies.
-    #[serde(default = "default_request_ms")]
+    #[serde(default = "defaults::number::<10_000>")]
     timeout_ms: u64,
 }
 
@@ -121,18 +120,6 @@ enum BatchForm {
 
 fn default_format() -> Body {
     Body::Json
-}
-
-fn default_parallel() -> usize {
-    8
-}
-
-fn default_connect_ms() -> u64 {
-    3_000
-}
-
-fn default_request_ms() -> u64 {
-    10_000
 }
 
 /// The checked settings, shared by all connections of the destination.

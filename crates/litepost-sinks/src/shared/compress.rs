@@ -6,6 +6,7 @@
 use std::io::Write as _;
 
 use bytes::Bytes;
+use litepost_connect::defaults;
 use serde::Deserialize;
 
 /// Bodies up to this size are sent as they are, unless the configuration says otherwise.
@@ -18,12 +19,8 @@ pub(crate) struct Compression {
     /// Algorithm: `zstd` or `gzip`. Sent in the `content-encoding` header.
     algorithm: Algorithm,
     /// Compress bodies larger than this many bytes. A body that does not shrink is sent uncompressed.
-    #[serde(default = "default_above")]
+    #[serde(default = "defaults::size::<ABOVE_BYTES>")]
     above_bytes: usize,
-}
-
-fn default_above() -> usize {
-    ABOVE_BYTES
 }
 
 /// A compression algorithm.

@@ -22,7 +22,7 @@ use super::template::{Otherwise, Rules, Template};
 use crate::sink::SinkConfigError;
 
 /// Message format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, serde::Serialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Body {
     /// The unchanged payload, with the topic, key and other columns in headers.
@@ -65,6 +65,31 @@ pub(crate) struct Mapping {
     pub(crate) rules: &'static HeaderRules,
     /// Whether large bodies are compressed.
     pub(crate) compression: Option<Compression>,
+}
+
+/// The keys `format`, `headers` and `compression` of a broker, checked.
+pub(crate) struct MessageSettings {
+    body: Body,
+    headers: HeaderTemplates,
+    rules: &'static HeaderRules,
+    compression: Option<Compression>,
+}
+
+impl MessageSettings {
+    pub(crate) fn new(
+        body: Body,
+        headers: &BTreeMap<String, String>,
+        rules: &'static HeaderRules,
+        compression: Option<Compression>,
+    ) -> Result<Self, SinkConfigError> {
+        Ok(Self { body, headers: HeaderTemplates::compile(headers, rules)?, rules, compression })
+    }
+
+    /// The mapping for the events of one outbox.
+    pub(crate) fn mapping(&self, origin: &Arc<str>) -> Mapping {
+        let Self { body, rules, compression, .. } = *self;
+        Mapping { body, origin: Arc::clone(origin), headers: self.headers.clone(), rules, compression }
+    }
 }
 
 /// Headers that the configuration adds to every message: names, and templates of their values.

@@ -2,6 +2,7 @@
 
 pub(crate) mod compress;
 pub(crate) mod encode;
+mod forward;
 pub(crate) mod lines;
 pub(crate) mod media_type;
 #[allow(dead_code, reason = "parts are used only by brokers, each behind its feature")]

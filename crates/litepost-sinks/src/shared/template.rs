@@ -123,7 +123,7 @@ impl Template {
             parts.push(Part::Text(plain));
         }
         let template = Self { parts, rules };
-        let sample = template.sample();
+        let sample = template.with_every_value("x");
         (rules.check)(&sample).map_err(|why| fail(0, format!("{sample:?} is not a valid {}: {why}", rules.what)))?;
         let bytes = template.with_every_value("").len();
         if bytes > rules.bytes_max {
@@ -188,10 +188,6 @@ impl Template {
             all.push_str(if let Part::Text(text) = part { text } else { value });
             all
         })
-    }
-
-    fn sample(&self) -> String {
-        self.with_every_value("x")
     }
 
     fn push(&self, out: &mut String, event: &Event, field: &Field, fallback: Option<&str>) -> Result<(), Rejection> {

@@ -6,6 +6,7 @@ mod url;
 use std::fmt;
 use std::path::PathBuf;
 
+use litepost_connect::defaults;
 use litepost_connect::hidden::SecretUrl;
 use litepost_connect::settings::{self, SinkConfigError, SinkSettings};
 use serde::Deserialize;
@@ -34,12 +35,8 @@ pub struct Connection {
     batch_timeout_ms: u64,
     /// Merge identical INSERTs and, on MariaDB, send other statements as one compound statement. If false, each is sent
     /// separately with bound parameters.
-    #[serde(default = "combines")]
+    #[serde(default = "defaults::yes")]
     combine_statements: bool,
-}
-
-fn combines() -> bool {
-    true
 }
 
 /// A MySQL or MariaDB database. It is displayed without secrets.

@@ -11,6 +11,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Once};
 
+use litepost_connect::defaults;
 use litepost_connect::hidden::SecretUrl;
 use litepost_connect::settings::{self, SinkConfigError, SinkSettings};
 use litepost_core::Unavailable;
@@ -45,12 +46,8 @@ pub struct Connection {
     #[serde(default = "default_batch_ms")]
     batch_timeout_ms: u64,
     /// Run consecutive small statements in one `DO` block. If false, each is sent separately with bound parameters.
-    #[serde(default = "combines")]
+    #[serde(default = "defaults::yes")]
     combine_statements: bool,
-}
-
-fn combines() -> bool {
-    true
 }
 
 /// A PostgreSQL database. It is displayed without secrets.

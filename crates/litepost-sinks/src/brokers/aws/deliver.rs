@@ -13,7 +13,7 @@ use tokio::sync::OnceCell;
 
 use super::credentials::Chain;
 use super::errors::Failure;
-use super::keys::{ENTRIES_MAX, HEADERS, Settings, keeps_order};
+use super::keys::{ENTRIES_MAX, Settings, keeps_order};
 use super::message::Entry;
 use crate::inspect::Finding;
 use crate::shared::message::Mapping;
@@ -138,13 +138,7 @@ struct Request {
 
 impl BatchSink {
     fn new(settings: Arc<Settings>, client: Arc<Client>, context: &SinkContext) -> Self {
-        let mapping = Mapping {
-            body: settings.body,
-            origin: Arc::clone(&context.origin),
-            headers: settings.headers.clone(),
-            rules: &HEADERS,
-            compression: settings.compression,
-        };
+        let mapping = settings.messages.mapping(&context.origin);
         let (ordering, destination) = (context.ordering, crate::shared::message::sender(context).into());
         Self { settings, client, mapping, ordering, destination }
     }

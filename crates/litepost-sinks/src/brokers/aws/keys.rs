@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use litepost_connect::settings;
+use litepost_connect::{defaults, settings};
 use reqwest::Url;
 use schemars::Schema;
 use secrecy::SecretString;
@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use super::access::{self, AccessKey};
 use crate::shared::compress::Compression;
-use crate::shared::message::{Body, HeaderRules, HeaderTemplates};
+use crate::shared::message::{Body, HeaderRules, MessageSettings};
 use crate::shared::template::{Rules, Template};
 use crate::sink::{SinkConfigError, SinkSettings};
 
@@ -53,7 +53,6 @@ struct Keys {
     /// on). Bodies that AWS cannot carry as text are base64-encoded; the attribute `litepost-encoding` is then
     /// `base64`, or `empty` for an empty body.
     #[serde(default)]
-    #[schemars(extend("default" = "raw"))]
     format: Body,
     /// Additional message attributes. Values are templates.
     #[serde(default)]
@@ -63,34 +62,18 @@ struct Keys {
     #[serde(default)]
     compression: Option<Compression>,
     /// Maximum concurrent requests, 1 to 64. Each carries up to ten events.
-    #[serde(default = "default_parallel")]
+    #[serde(default = "defaults::size::<8>")]
     parallel: usize,
     /// Maximum request size in bytes, including attributes. A larger event is sent alone, and dead-lettered if the
     /// service rejects it.
-    #[serde(default = "default_request_bytes")]
+    #[serde(default = "defaults::size::<{ 256 << 10 }>")]
     request_bytes_max: usize,
     /// Connection timeout in milliseconds.
-    #[serde(default = "default_connect_ms")]
+    #[serde(default = "defaults::number::<5_000>")]
     connect_timeout_ms: u64,
     /// Request timeout in milliseconds.
-    #[serde(default = "default_timeout_ms")]
+    #[serde(default = "defaults::number::<10_000>")]
     timeout_ms: u64,
-}
-
-fn default_parallel() -> usize {
-    8
-}
-
-fn default_request_bytes() -> usize {
-    256 << 10
-}
-
-fn default_connect_ms() -> u64 {
-    5_000
-}
-
-fn default_timeout_ms() -> u64 {
-    10_000
 }
 
 /// The checked settings, shared by all connections of the destination.
@@ -102,9 +85,7 @@ pub(super) struct Settings {
     pub(super) profile: Option<String>,
     pub(super) endpoint: Option<Url>,
     pub(super) access_key: Option<AccessKey>,
-    pub(super) body: Body,
-    pub(super) headers: HeaderTemplates,
-    pub(super) compression: Option<Compression>,
+    pub(super) messages: MessageSettings,
     pub(super) parallel: usize,
     pub(super) request_bytes_max: usize,
     pub(super) connect_timeout: Duration,
@@ -189,9 +170,7 @@ pub(super) fn read(settings: &SinkSettings, kind: &Kind) -> Result<Settings, Sin
         profile: keys.profile,
         endpoint,
         access_key,
-        body: keys.format,
-        headers: HeaderTemplates::compile(&keys.headers, &HEADERS)?,
-        compression: keys.compression,
+        messages: MessageSettings::new(keys.format, &keys.headers, &HEADERS, keys.compression)?,
         parallel: keys.parallel,
         request_bytes_max: keys.request_bytes_max,
         connect_timeout: Duration::from_millis(keys.connect_timeout_ms),

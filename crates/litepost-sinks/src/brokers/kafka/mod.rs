@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use litepost_connect::settings;
+use litepost_connect::{defaults, settings};
 use litepost_core::Unavailable;
 use rdkafka::ClientConfig;
 use secrecy::{ExposeSecret as _, SecretString};
@@ -24,7 +24,7 @@ use serde::Deserialize;
 
 use self::security::Brokers;
 use crate::inspect::Finding;
-use crate::shared::message::{Body, HeaderRules, HeaderTemplates, Mapping};
+use crate::shared::message::{Body, HeaderRules, MessageSettings};
 use crate::shared::template::{Otherwise, Rules, Template};
 use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
@@ -48,18 +48,16 @@ struct Connection {
     brokers: String,
     /// Topic template, such as `shop.{topic}`: letters, digits, `.`, `_` and `-`. The topic must exist, unless
     /// `settings` has `"allow.auto.create.topics" = "true"` and the broker creates topics automatically.
-    #[serde(default = "default_topic")]
+    #[serde(default = "defaults::topic")]
     topic: String,
     /// Message format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
     #[serde(default)]
-    #[schemars(extend("default" = "raw"))]
     format: Body,
     /// Additional headers. Values are templates.
     #[serde(default)]
     headers: BTreeMap<String, String>,
     /// Partitioning of events without a key: `one_partition` (partition 0, in order) or `any` (unordered).
     #[serde(default)]
-    #[schemars(extend("default" = "one_partition"))]
     keyless: Keyless,
     /// SASL user name; requires `password`. The mechanism is PLAIN unless `settings` sets another.
     #[serde(default)]
@@ -70,17 +68,16 @@ struct Connection {
     password: Option<SecretString>,
     /// Batch compression, transparent to consumers: `none`, `gzip`, `snappy`, `lz4` or `zstd`.
     #[serde(default)]
-    #[schemars(extend("default" = "none"))]
     compression: Compression,
     /// Maximum record size in bytes; match the topic's `max.message.bytes`. Larger events are dead-lettered.
     #[serde(default = "default_record_bytes")]
     record_bytes_max: u32,
     /// Connection timeout in milliseconds.
-    #[serde(default = "default_connect_ms")]
+    #[serde(default = "defaults::number::<10_000>")]
     connect_timeout_ms: u64,
     /// Timeout for one batch in milliseconds, including librdkafka's retries. Keep it below the destination's
     /// `timeout`.
-    #[serde(default = "default_delivery_ms")]
+    #[serde(default = "defaults::number::<20_000>")]
     delivery_timeout_ms: u64,
     /// Additional librdkafka settings, such as `{ "sasl.mechanism" = "SCRAM-SHA-512" }`. Settings that affect ordering
     /// or acknowledgement are rejected. Values are never logged. TLS trusts the system's certificates (or
@@ -92,7 +89,7 @@ struct Connection {
 
 /// Partitioning of events without a key. Events with a key are partitioned by its murmur2 hash, as in Kafka's Java
 /// client.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, serde::Serialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 enum Keyless {
     /// Partition 0, in order.
@@ -102,7 +99,7 @@ enum Keyless {
     Any,
 }
 
-#[derive(Clone, Copy, Debug, Default, Deserialize, schemars::JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, serde::Serialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 enum Compression {
     #[default]
@@ -113,21 +110,9 @@ enum Compression {
     Zstd,
 }
 
-fn default_topic() -> String {
-    "{topic}".into()
-}
-
 /// Kafka's own default for topics.
 fn default_record_bytes() -> u32 {
     1_048_588
-}
-
-fn default_connect_ms() -> u64 {
-    10_000
-}
-
-fn default_delivery_ms() -> u64 {
-    20_000
 }
 
 /// What the promises rest on, or what has a key of its own.
@@ -184,8 +169,7 @@ struct Settings {
     /// The brokers, for messages.
     shown: String,
     topic: Template,
-    body: Body,
-    headers: HeaderTemplates,
+    messages: MessageSettings,
     keyless: Keyless,
     config: ClientConfig,
     connect_timeout: Duration,
@@ -205,14 +189,14 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
         ("delivery_timeout_ms", given.delivery_timeout_ms, Some(600_000)),
     ])?;
     let topic = Template::compile(&given.topic, &TOPIC).map_err(|e| error("topic", e.to_string()))?;
-    let headers = HeaderTemplates::compile(&given.headers, &HEADERS)?;
+    // Kafka compresses whole batches, and its consumers know of it.
+    let messages = MessageSettings::new(given.format, &given.headers, &HEADERS, None)?;
     let config = config(&given, &brokers, &settings.destination)?;
     Ok(Arc::new(Factory {
         settings: Arc::new(Settings {
             shown: format!("kafka {}", brokers.addresses),
             topic,
-            body: given.format,
-            headers,
+            messages,
             keyless: given.keyless,
             config,
             connect_timeout: Duration::from_millis(given.connect_timeout_ms),
@@ -319,14 +303,7 @@ impl SinkFactory for Factory {
         Box::pin(async move {
             let settings = Arc::clone(&self.settings);
             let producer = connection::Producer::connect(Arc::clone(&settings)).await?;
-            let mapping = Mapping {
-                body: settings.body,
-                origin: Arc::clone(&context.origin),
-                headers: settings.headers.clone(),
-                rules: &HEADERS,
-                // Kafka compresses whole batches, and its consumers know of it.
-                compression: None,
-            };
+            let mapping = settings.messages.mapping(&context.origin);
             let sink = deliver::KafkaSink::new(settings, producer, mapping, context.ordering);
             Ok(Box::new(sink) as Box<dyn Sink>)
         })

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use litepost_core::{Event, Line, Outcome, Rejection, Unavailable, UnavailableKind};
 use rumqttc::mqttbytes::v5::{PubAckReason, PubCompReason, PubRecReason, PublishProperties};
 use rumqttc::{PublishNotice, PublishNoticeError, PublishOptions, PublishResult, QoS};
+use tokio::sync::watch;
 
 use super::connection::{self, Connected, shown};
 use super::{NoSubscriber, Settings, Version};
@@ -20,7 +21,7 @@ use crate::sink::{Batch, Sink, SinkContext};
 /// How long a stop waits for the good-bye to leave.
 pub(super) const GOODBYE_MAX: Duration = Duration::from_secs(1);
 /// How long the cause of a broken connection may take to be told.
-pub(super) const CAUSE_MAX: Duration = Duration::from_secs(1);
+const CAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// One connection.
 pub(super) struct MqttSink {
@@ -95,7 +96,7 @@ impl MqttSink {
         let options = PublishOptions::new(qos).retain(self.settings.retain).properties(message.properties);
         match self.connected.client.publish_tracked(message.topic, message.body, options).await {
             Ok(notice) => Ok(notice),
-            Err(_) => Err(Outcome::Unavailable(self.broken().await)),
+            Err(_) => Err(Outcome::Unavailable(broken(&self.connected.trouble, &self.settings).await)),
         }
     }
 
@@ -131,19 +132,19 @@ impl MqttSink {
             Err(PublishNoticeError::V5PubAck(reason)) => reason as u8,
             Err(PublishNoticeError::V5PubRec(reason)) => reason as u8,
             // The broker has forgotten the packet between the two steps, or nothing was confirmed: unknown.
-            Ok(_) | Err(_) => return Outcome::Unavailable(self.broken().await),
+            Ok(_) | Err(_) => return Outcome::Unavailable(broken(&self.connected.trouble, &self.settings).await),
         };
         classify(reason, self.settings.no_subscriber, &shown(&self.settings))
     }
+}
 
-    /// Why the connection has ended.
-    async fn broken(&self) -> Unavailable {
-        let mut trouble = self.connected.trouble.clone();
-        let known = tokio::time::timeout(CAUSE_MAX, trouble.wait_for(Option::is_some)).await;
-        known.ok().and_then(Result::ok).and_then(|trouble| trouble.clone()).unwrap_or_else(|| {
-            Unavailable::new(UnavailableKind::Connect, format!("{}: the connection was closed", shown(&self.settings)))
-        })
-    }
+/// Why the connection has ended.
+pub(super) async fn broken(trouble: &watch::Receiver<Option<Unavailable>>, settings: &Settings) -> Unavailable {
+    let mut trouble = trouble.clone();
+    let known = tokio::time::timeout(CAUSE_MAX, trouble.wait_for(Option::is_some)).await;
+    known.ok().and_then(Result::ok).and_then(|trouble| trouble.clone()).unwrap_or_else(|| {
+        Unavailable::new(UnavailableKind::Connect, format!("{}: the connection was closed", shown(settings)))
+    })
 }
 
 impl Sink for MqttSink {

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_connect::hidden::SecretUrl;
-use litepost_connect::settings;
+use litepost_connect::{defaults, settings};
 use litepost_core::Unavailable;
 use secrecy::SecretString;
 use serde::Deserialize;
@@ -26,7 +26,7 @@ use self::address::Address;
 use crate::inspect::Finding;
 use crate::shared::compress::Compression;
 use crate::shared::lines::Width;
-use crate::shared::message::{Body, HeaderRules, HeaderTemplates, Mapping};
+use crate::shared::message::{Body, HeaderRules, MessageSettings};
 use crate::shared::template::{Otherwise, Rules, Template};
 use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
@@ -57,10 +57,9 @@ struct Connection {
     /// Protocol version: `"5"` or `"3.1.1"`. Version 3.1.1 requires the format `json` or `cloudevents`, or `raw` with
     /// `{id}` in the topic. It does not support `headers`, `compression` or `no_subscriber = "hold"`.
     #[serde(default)]
-    #[schemars(extend("default" = "5"))]
     version: Version,
     /// Topic template, such as `orders/{key}`. In substituted values, `/`, `+`, `#` and `%` are escaped as `%XX`.
-    #[serde(default = "default_topic")]
+    #[serde(default = "defaults::topic")]
     topic: String,
     /// Quality of service: 1 (at least once) or 2 (exactly once per connection).
     #[serde(default = "default_qos")]
@@ -71,11 +70,9 @@ struct Connection {
     /// Handling of events with no subscriber: `accept` marks them delivered; `hold` retries until there is one (with
     /// Mosquitto, only at QoS 1).
     #[serde(default)]
-    #[schemars(extend("default" = "accept"))]
     no_subscriber: NoSubscriber,
     /// Message format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
     #[serde(default)]
-    #[schemars(extend("default" = "raw"))]
     format: Body,
     /// Additional user properties. Values are templates.
     #[serde(default)]
@@ -104,13 +101,13 @@ struct Connection {
     #[serde(default)]
     tls_client_key: Option<PathBuf>,
     /// Maximum unacknowledged messages, 1 to 10,000. The broker's limit also applies.
-    #[serde(default = "default_window")]
+    #[serde(default = "defaults::size::<1_000>")]
     window: usize,
     /// Maximum unacknowledged messages per ordering key. Above 1, a rejected message can be overtaken by later ones.
-    #[serde(default = "default_per_key")]
+    #[serde(default = "defaults::size::<1>")]
     per_key_in_flight: usize,
     /// Connection timeout in milliseconds.
-    #[serde(default = "default_connect_ms")]
+    #[serde(default = "defaults::number::<5_000>")]
     connect_timeout_ms: u64,
     /// Maximum packet size in bytes; larger events are dead-lettered. The broker's limit also applies. If unset with
     /// version 3.1.1, which cannot report an oversized message, the relay connects with MQTT 5 where it can.
@@ -122,7 +119,7 @@ struct Connection {
 }
 
 /// MQTT protocol version.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, serde::Serialize, schemars::JsonSchema)]
 enum Version {
     /// MQTT 3.1.1.
     #[serde(rename = "3.1.1")]
@@ -134,7 +131,7 @@ enum Version {
 }
 
 /// Handling of reason code 0x10, "no matching subscribers".
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, serde::Serialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 enum NoSubscriber {
     /// Mark the event as delivered.
@@ -145,24 +142,8 @@ enum NoSubscriber {
     Hold,
 }
 
-fn default_topic() -> String {
-    "{topic}".into()
-}
-
 fn default_qos() -> u8 {
     1
-}
-
-fn default_window() -> usize {
-    1_000
-}
-
-fn default_per_key() -> usize {
-    1
-}
-
-fn default_connect_ms() -> u64 {
-    5_000
 }
 
 fn default_keep_alive() -> u16 {
@@ -180,9 +161,7 @@ struct Settings {
     exactly_once: bool,
     retain: bool,
     no_subscriber: NoSubscriber,
-    body: Body,
-    headers: HeaderTemplates,
-    compression: Option<Compression>,
+    messages: MessageSettings,
     packet_bytes_max: usize,
     user: Option<(String, SecretString)>,
     client_id: Option<String>,
@@ -271,9 +250,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
             exactly_once: given.qos == 2,
             retain: given.retain,
             no_subscriber: given.no_subscriber,
-            body: given.format,
-            headers: HeaderTemplates::compile(&given.headers, &HEADERS)?,
-            compression: given.compression,
+            messages: MessageSettings::new(given.format, &given.headers, &HEADERS, given.compression)?,
             packet_bytes_max: given.packet_bytes_max.unwrap_or(PACKET_MAX),
             user,
             client_id: given.client_id,
@@ -329,13 +306,7 @@ impl SinkFactory for Factory {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let settings = Arc::clone(&self.settings);
-            let mapping = Mapping {
-                body: settings.body,
-                origin: Arc::clone(&context.origin),
-                headers: settings.headers.clone(),
-                rules: &HEADERS,
-                compression: settings.compression,
-            };
+            let mapping = settings.messages.mapping(&context.origin);
             let Some(connected) = connection::negotiate(&settings, context).await? else {
                 return Ok(Box::new(v3::connect(settings, mapping, context).await?) as Box<dyn Sink>);
             };

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::connection::{self, client_id, shown, tls};
-use super::deliver::{CAUSE_MAX, GOODBYE_MAX, varint};
+use super::deliver::{GOODBYE_MAX, broken, varint};
 use super::{PACKET_MAX, Settings};
 use crate::shared::lines::side_by_side;
 use crate::shared::message::Mapping;
@@ -141,24 +141,17 @@ impl Mqtt3Sink {
         let options = PublishOptions::new(qos).retain(self.settings.retain);
         match self.link.client.publish_tracked(topic, body, options).await {
             Ok(notice) => Ok(notice),
-            Err(_) => Err(Outcome::Unavailable(self.broken().await)),
+            Err(_) => Err(Outcome::Unavailable(broken(&self.link.trouble, &self.settings).await)),
         }
     }
 
     async fn acknowledged(&self, notice: PublishNotice) -> Outcome {
         match notice.wait_async().await {
             Ok(PublishResult::Qos1(_) | PublishResult::Qos2Completed(_)) => Outcome::Delivered,
-            Ok(PublishResult::Qos0Flushed) | Err(_) => Outcome::Unavailable(self.broken().await),
+            Ok(PublishResult::Qos0Flushed) | Err(_) => {
+                Outcome::Unavailable(broken(&self.link.trouble, &self.settings).await)
+            }
         }
-    }
-
-    /// Why the connection has ended.
-    async fn broken(&self) -> Unavailable {
-        let mut trouble = self.link.trouble.clone();
-        let known = tokio::time::timeout(CAUSE_MAX, trouble.wait_for(Option::is_some)).await;
-        known.ok().and_then(Result::ok).and_then(|trouble| trouble.clone()).unwrap_or_else(|| {
-            Unavailable::new(UnavailableKind::Connect, format!("{}: the connection was closed", shown(&self.settings)))
-        })
     }
 }
 

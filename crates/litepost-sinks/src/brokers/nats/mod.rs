@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_connect::hidden::SecretUrl;
-use litepost_connect::settings;
 use litepost_connect::uri::decoded;
+use litepost_connect::{defaults, settings};
 use litepost_core::Unavailable;
 use secrecy::SecretString;
 use serde::Deserialize;
@@ -27,7 +27,7 @@ use self::deliver::NatsSink;
 use crate::inspect::Finding;
 use crate::shared::compress::Compression;
 use crate::shared::lines::Width;
-use crate::shared::message::{self, Body, HeaderRules, HeaderTemplates, Mapping};
+use crate::shared::message::{self, Body, HeaderRules, MessageSettings};
 use crate::shared::template::{Otherwise, Rules, Template};
 use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
@@ -56,7 +56,7 @@ struct Connection {
     stream: String,
     /// Subject template, such as `orders.{key}`. In substituted values, spaces, `.`, `*`, `>` and `%` are escaped as
     /// `%XX`.
-    #[serde(default = "default_subject")]
+    #[serde(default = "defaults::topic")]
     subject: String,
     /// Create a missing stream, with file storage and subjects that match `subject`. A `subject` of several tokens must
     /// begin with fixed text, and the server must have no JetStream domain.
@@ -64,7 +64,6 @@ struct Connection {
     create_stream: bool,
     /// Message format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
     #[serde(default)]
-    #[schemars(extend("default" = "raw"))]
     format: Body,
     /// Additional headers. Values are templates.
     #[serde(default)]
@@ -104,37 +103,17 @@ struct Connection {
     #[serde(default)]
     tls_required: bool,
     /// Maximum unacknowledged messages, 1 to 1,000.
-    #[serde(default = "default_window")]
+    #[serde(default = "defaults::size::<WINDOW_MAX>")]
     window: usize,
     /// Maximum unacknowledged messages per ordering key. Above 1, a rejected message can be overtaken by later ones.
-    #[serde(default = "default_per_key")]
+    #[serde(default = "defaults::size::<1>")]
     per_key_in_flight: usize,
     /// Connection timeout in milliseconds.
-    #[serde(default = "default_connect_ms")]
+    #[serde(default = "defaults::number::<5_000>")]
     connect_timeout_ms: u64,
     /// Acknowledgement timeout in milliseconds.
-    #[serde(default = "default_ack_ms")]
+    #[serde(default = "defaults::number::<10_000>")]
     ack_timeout_ms: u64,
-}
-
-fn default_subject() -> String {
-    "{topic}".into()
-}
-
-fn default_window() -> usize {
-    WINDOW_MAX
-}
-
-fn default_per_key() -> usize {
-    1
-}
-
-fn default_connect_ms() -> u64 {
-    5_000
-}
-
-fn default_ack_ms() -> u64 {
-    10_000
 }
 
 /// How a client proves who it is.
@@ -155,9 +134,7 @@ struct Settings {
     stream: String,
     subject: Template,
     create_stream: bool,
-    body: Body,
-    headers: HeaderTemplates,
-    compression: Option<Compression>,
+    messages: MessageSettings,
     credentials: Credentials,
     tls_root_cert: Option<PathBuf>,
     tls_client: Option<(PathBuf, PathBuf)>,
@@ -220,8 +197,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
             destination: Arc::clone(&settings.destination),
             shown: shown(&servers),
             subject: Template::compile(&given.subject, &SUBJECT).map_err(|e| error("subject", e.to_string()))?,
-            headers: HeaderTemplates::compile(&given.headers, &HEADERS)?,
-            compression: given.compression,
+            messages: MessageSettings::new(given.format, &given.headers, &HEADERS, given.compression)?,
             credentials: credentials(
                 &given,
                 &servers,
@@ -230,7 +206,6 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
             servers: servers.into_iter().map(without_user).collect(),
             stream: given.stream,
             create_stream: given.create_stream,
-            body: given.format,
             tls_root_cert: settings::file(settings, given.tls_root_cert.as_deref(), "tls_root_cert")?,
             tls_client: settings::tls_client(
                 settings,
@@ -299,13 +274,7 @@ fn credentials(
 impl SinkFactory for Factory {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            let mapping = Mapping {
-                body: self.settings.body,
-                origin: Arc::clone(&context.origin),
-                headers: self.settings.headers.clone(),
-                rules: &HEADERS,
-                compression: self.settings.compression,
-            };
+            let mapping = self.settings.messages.mapping(&context.origin);
             let connected = connection::connect(&self.settings).await?;
             let stream = stream::prepare(&self.settings, &connected).await?;
             let sink = NatsSink::new(Arc::clone(&self.settings), connected, stream, mapping, context);

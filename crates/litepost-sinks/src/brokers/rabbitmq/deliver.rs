@@ -12,7 +12,7 @@ use lapin::{Channel, Confirmation, ErrorKind};
 use litepost_core::{Ordering, Outcome, Rejection, Unavailable, UnavailableKind};
 
 use super::outgoing::{Outgoing, outgoing};
-use super::{HEADERS, Settings, Unroutable};
+use super::{Settings, Unroutable};
 use crate::shared::message::Mapping;
 use crate::shared::windows::Windows;
 use crate::sink::{Batch, Sink, SinkContext};
@@ -47,13 +47,7 @@ impl Publisher {
         context: &SinkContext,
     ) -> Result<Self, Unavailable> {
         let channel = channel(&connection).await.map_err(|e| settings.unavailable(&e))?;
-        let mapping = Mapping {
-            body: settings.body,
-            origin: Arc::clone(&context.origin),
-            headers: settings.headers.clone(),
-            rules: &HEADERS,
-            compression: settings.compression,
-        };
+        let mapping = settings.messages.mapping(&context.origin);
         Ok(Self { settings, connection, channel, mapping, ordering: context.ordering })
     }
 

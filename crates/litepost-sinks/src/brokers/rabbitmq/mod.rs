@@ -17,14 +17,14 @@ use lapin::tcp::{OwnedIdentity, OwnedTLSConfig};
 use lapin::uri::{AMQPScheme, AMQPUri};
 use lapin::{ConnectionProperties, ErrorKind, runtime};
 use litepost_connect::hidden::{Hidden, SecretUrl};
-use litepost_connect::settings;
+use litepost_connect::{defaults, settings};
 use litepost_core::{Unavailable, UnavailableKind};
 use secrecy::{ExposeSecret as _, SecretString};
 use serde::Deserialize;
 
 use crate::inspect::Finding;
 use crate::shared::compress::Compression;
-use crate::shared::message::{Body, HeaderRules, HeaderTemplates};
+use crate::shared::message::{Body, HeaderRules, MessageSettings};
 use crate::shared::template::{Otherwise, Rules, Template};
 use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
@@ -50,11 +50,10 @@ struct Connection {
     #[serde(default)]
     exchange: String,
     /// Routing key template.
-    #[serde(default = "topic")]
+    #[serde(default = "defaults::topic")]
     routing_key: String,
     /// Message format: `raw`, `json`, `cloudevents` or `cloudevents_binary`.
     #[serde(default)]
-    #[schemars(extend("default" = "raw"))]
     format: Body,
     /// Additional headers. Values are templates.
     #[serde(default)]
@@ -66,14 +65,13 @@ struct Connection {
     /// Handling of events that reach no queue: `hold` waits for a binding; `retry` follows the retry policy, then
     /// dead-letters them.
     #[serde(default)]
-    #[schemars(extend("default" = "hold"))]
     unroutable: Unroutable,
     /// Publish persistent messages (delivery mode 2), which survive a broker restart.
-    #[serde(default = "yes")]
+    #[serde(default = "defaults::yes")]
     persistent: bool,
     /// Maximum unacknowledged messages per ordering key. Above 1, later messages can arrive before a rejected one, and
     /// again after it.
-    #[serde(default = "one")]
+    #[serde(default = "defaults::size::<1>")]
     per_key_in_flight: usize,
     /// PEM file of CA certificates to trust in addition to the system's.
     #[serde(default)]
@@ -87,7 +85,7 @@ struct Connection {
 }
 
 /// Handling of events that reach no queue. They are never marked as delivered.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, serde::Serialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 enum Unroutable {
     /// Wait indefinitely for a binding, blocking the event's key.
@@ -95,18 +93,6 @@ enum Unroutable {
     Hold,
     /// Follow the retry policy, then dead-letter the event.
     Retry,
-}
-
-fn topic() -> String {
-    "{topic}".into()
-}
-
-fn yes() -> bool {
-    true
-}
-
-fn one() -> usize {
-    1
 }
 
 /// AMQP's short strings have 255 bytes. In a topic exchange `.` separates words; `*` and `#` mean something in bindings
@@ -152,9 +138,7 @@ struct Settings {
     /// `None` is the default exchange.
     exchange: Option<Template>,
     routing_key: Template,
-    body: Body,
-    headers: HeaderTemplates,
-    compression: Option<Compression>,
+    messages: MessageSettings,
     unroutable: Unroutable,
     persistent: bool,
     per_key_in_flight: usize,
@@ -193,9 +177,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
             uri: Hidden::new(uri),
             exchange,
             routing_key,
-            body: connection.format,
-            headers: HeaderTemplates::compile(&connection.headers, &HEADERS)?,
-            compression: connection.compression,
+            messages: MessageSettings::new(connection.format, &connection.headers, &HEADERS, connection.compression)?,
             unroutable: connection.unroutable,
             persistent: connection.persistent,
             per_key_in_flight: connection.per_key_in_flight,

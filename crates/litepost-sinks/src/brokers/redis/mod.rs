@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use litepost_connect::hidden::{Hidden, SecretUrl};
-use litepost_connect::settings;
+use litepost_connect::{defaults, settings};
 use litepost_core::Unavailable;
 use redis::{Client, IntoConnectionInfo as _, TlsCertificates};
 use secrecy::{ExposeSecret as _, SecretString};
@@ -32,7 +32,7 @@ use self::deliver::RedisSink;
 use self::topology::{Connected, Servers};
 use crate::inspect::Finding;
 use crate::shared::compress::Compression;
-use crate::shared::message::{Body, HeaderRules, HeaderTemplates, Mapping};
+use crate::shared::message::{Body, HeaderRules, MessageSettings};
 use crate::shared::template::{Otherwise, Rules, Template};
 use crate::sink::{Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
@@ -63,10 +63,10 @@ struct Connection {
     #[schemars(with = "Option<String>")]
     password: Option<SecretString>,
     /// Stream key template, such as `orders:{type}`.
-    #[serde(default = "default_stream")]
+    #[serde(default = "defaults::topic")]
     stream: String,
     /// Create missing streams.
-    #[serde(default = "yes")]
+    #[serde(default = "defaults::yes")]
     create_stream: bool,
     /// Approximate maximum entries per stream (`MAXLEN ~`); older entries are trimmed. If unset, unlimited.
     #[serde(default)]
@@ -74,7 +74,6 @@ struct Connection {
     /// Format of the entry's `payload` field: `raw`, `json`, `cloudevents` or `cloudevents_binary`. Headers become the
     /// other fields.
     #[serde(default)]
-    #[schemars(extend("default" = "raw"))]
     format: Body,
     /// Additional entry fields. Values are templates.
     #[serde(default)]
@@ -88,21 +87,20 @@ struct Connection {
     replicas: u32,
     /// Action when the server has lost acknowledged entries: `stop` delivery, or `continue` without them.
     #[serde(default)]
-    #[schemars(extend("default" = "stop"))]
     on_loss: OnLoss,
     /// PEM file of CA certificates to trust instead of the system's.
     #[serde(default)]
     tls_root_cert: Option<PathBuf>,
     /// Connection timeout in milliseconds.
-    #[serde(default = "default_connect_ms")]
+    #[serde(default = "defaults::number::<5_000>")]
     connect_timeout_ms: u64,
     /// Response timeout in milliseconds.
-    #[serde(default = "default_timeout_ms")]
+    #[serde(default = "defaults::number::<10_000>")]
     timeout_ms: u64,
 }
 
 /// Action when the server has lost acknowledged entries, for example after a failover, a restore or a flush.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, schemars::JsonSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, serde::Serialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 enum OnLoss {
     /// Stop delivery until an operator intervenes.
@@ -110,22 +108,6 @@ enum OnLoss {
     Stop,
     /// Log a warning and resume after the last acknowledged event.
     Continue,
-}
-
-fn default_stream() -> String {
-    "{topic}".into()
-}
-
-fn yes() -> bool {
-    true
-}
-
-fn default_connect_ms() -> u64 {
-    5_000
-}
-
-fn default_timeout_ms() -> u64 {
-    10_000
 }
 
 /// The checked settings, shared by all connections of the destination.
@@ -136,9 +118,7 @@ struct Settings {
     stream: Template,
     create_stream: bool,
     max_len: Option<u64>,
-    body: Body,
-    headers: HeaderTemplates,
-    compression: Option<Compression>,
+    messages: MessageSettings,
     replicas: u32,
     on_loss: OnLoss,
     connect_timeout: Duration,
@@ -193,9 +173,7 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
                 .map_err(|e| SinkConfigError::new("connection.stream", e.to_string()))?,
             create_stream: given.create_stream,
             max_len: given.max_len,
-            body: given.format,
-            headers: HeaderTemplates::compile(&given.headers, &HEADERS)?,
-            compression: given.compression,
+            messages: MessageSettings::new(given.format, &given.headers, &HEADERS, given.compression)?,
             replicas: given.replicas,
             on_loss: given.on_loss,
             connect_timeout: Duration::from_millis(given.connect_timeout_ms),
@@ -241,13 +219,7 @@ fn servers(settings: &SinkSettings, given: &Connection) -> Result<Servers, SinkC
 impl SinkFactory for Factory {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
-            let mapping = Mapping {
-                body: self.settings.body,
-                origin: Arc::clone(&context.origin),
-                headers: self.settings.headers.clone(),
-                rules: &HEADERS,
-                compression: self.settings.compression,
-            };
+            let mapping = self.settings.messages.mapping(&context.origin);
             let settings = Arc::clone(&self.settings);
             let Connected { mut server, cluster } = topology::connect(&settings).await?;
             let limit = limit::Limit::ask(&mut server).await;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use litepost_connect::settings;
-use litepost_core::{Applied, Chunk, Event, EventRef, Outcome, Seq, Unavailable};
+use litepost_core::{Chunk, Event, EventRef, Outcome, Unavailable};
 use serde::Deserialize;
 
 use self::claim::{ClaimCheck, Store};
@@ -131,25 +131,7 @@ impl Sink for Wrapped {
         })
     }
 
-    fn applied(&self) -> Option<Applied> {
-        self.inner.applied()
-    }
-
-    fn confirmed(&self) -> Option<Seq> {
-        self.inner.confirmed()
-    }
-
-    fn prepare_call(&mut self, attempt: u32) -> BoxFuture<'_, ()> {
-        self.inner.prepare_call(attempt)
-    }
-
-    fn is_closed(&mut self) -> bool {
-        self.inner.is_closed()
-    }
-
-    fn close(&mut self) -> BoxFuture<'_, ()> {
-        self.inner.close()
-    }
+    crate::forward_sink!(inner);
 }
 
 impl Stages {

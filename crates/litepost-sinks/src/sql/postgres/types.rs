@@ -52,8 +52,7 @@ pub(super) fn typed(values: &[Encoded]) -> Vec<(&(dyn ToSql + Sync), Type)> {
 }
 
 fn hex(prefix: &str, bytes: &[u8]) -> String {
-    let digit = |half: u8| char::from_digit(u32::from(half), 16).unwrap_or_default();
-    prefix.chars().chain(bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)])).collect()
+    prefix.to_owned() + &hex::encode(bytes)
 }
 
 impl ToSql for Encoded {

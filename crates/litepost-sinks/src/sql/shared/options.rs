@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use litepost_connect::settings;
+use litepost_connect::{defaults, settings};
 use litepost_core::{Unavailable, UnavailableKind};
 use litepost_sql::dialect::Dialect;
 use serde::Deserialize;
@@ -18,7 +18,7 @@ pub(crate) struct Options {
     #[serde(default)]
     pub(crate) dedupe: Dedupe,
     /// Whether what is missing in the target (the ledger, the column `outbox_seq`) is created.
-    #[serde(default = "yes")]
+    #[serde(default = "defaults::yes")]
     pub(crate) auto_schema: bool,
     /// The table that stores events as rows. If set, no statement event is executed.
     #[serde(default)]
@@ -54,10 +54,6 @@ pub(crate) enum Dedupe {
     OutboxSeq,
     /// Not at all.
     None,
-}
-
-fn yes() -> bool {
-    true
 }
 
 impl Options {

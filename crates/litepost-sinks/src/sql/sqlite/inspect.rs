@@ -4,13 +4,13 @@
 
 use std::path::Path;
 
-use futures_util::FutureExt as _;
 use litepost::connection::open_to_read;
-use litepost_core::{Unavailable, UnavailableKind};
+use litepost::location::directory;
+use litepost_core::Unavailable;
 use litepost_sql::dialect::Dialect;
 use litepost_sql::sqlite::errors;
 
-use super::numbers::Direct;
+use super::numbers::{Direct, finish};
 use super::{TargetSettings, session};
 use crate::inspect::Finding;
 use crate::sink::SinkContext;
@@ -38,9 +38,7 @@ pub(super) fn inspect(settings: &TargetSettings, context: &SinkContext) -> Resul
     let db = open_to_read(&settings.database.path, session::wait_for_lock).map_err(fail)?;
     let mode: String = db.pragma_query_value(None, "journal_mode", |row| row.get(0)).map_err(fail)?;
     // Nothing here waits: the connection answers at once.
-    let looked = shared::findings(&mut Direct(&db), context, &settings.options).now_or_never();
-    let unfinished = || Unavailable::new(UnavailableKind::Server, "a SQLite query did not end");
-    let mut found = looked.unwrap_or_else(|| Err(unfinished()))?;
+    let mut found = finish(shared::findings(&mut Direct(&db), context, &settings.options))??;
     // The journal and the WAL are created in the file's directory.
     found.extend(unwritable(&settings.database.path).or_else(|| unwritable(directory(&settings.database.path))));
     if mode == "off" || mode == "memory" {
@@ -50,10 +48,6 @@ pub(super) fn inspect(settings: &TargetSettings, context: &SinkContext) -> Resul
         ));
     }
     Ok(found)
-}
-
-fn directory(file: &Path) -> &Path {
-    file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// The finding for a path that this process cannot write.

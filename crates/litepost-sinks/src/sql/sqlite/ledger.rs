@@ -11,7 +11,7 @@ use litepost_sql::ledger::{Guard, Ledger, Mark, Remembered, earlier, rename, sig
 use litepost_sql::sqlite::errors;
 use litepost_store::lineage::Signature;
 use rusqlite::types::{Value as Sqlite, ValueRef};
-use rusqlite::{Connection, TransactionBehavior, named_params, params_from_iter};
+use rusqlite::{Connection, Row, TransactionBehavior, named_params, params_from_iter};
 
 use super::session::wait_for_lock;
 use crate::sink::{LedgerOf, LedgerRow};
@@ -27,20 +27,17 @@ fn bound(values: &[Value]) -> impl Iterator<Item = Sqlite> + '_ {
 
 /// All rows of a query.
 pub(super) fn query(db: &Connection, (sql, values): (&str, Vec<Value>)) -> rusqlite::Result<Vec<Vec<Value>>> {
-    let mut statement = db.prepare_cached(sql)?;
-    let columns = statement.column_count();
-    let rows = statement.query_map(params_from_iter(bound(&values)), |row| {
-        (0..columns)
-            .map(|at| {
-                Ok(match row.get_ref(at)? {
-                    ValueRef::Integer(i) => Value::Integer(i),
-                    ValueRef::Text(text) => Value::Text(String::from_utf8_lossy(text).into_owned()),
-                    _ => Value::Null,
-                })
-            })
-            .collect()
-    })?;
-    rows.collect()
+    db.prepare_cached(sql)?.query_map(params_from_iter(bound(&values)), self::values)?.collect()
+}
+
+/// The integers and texts of a row; other values are read as NULL.
+pub(super) fn values(row: &Row<'_>) -> rusqlite::Result<Vec<Value>> {
+    let value = |stored| match stored {
+        ValueRef::Integer(i) => Value::Integer(i),
+        ValueRef::Text(text) => Value::Text(String::from_utf8_lossy(text).into_owned()),
+        _ => Value::Null,
+    };
+    (0..row.as_ref().column_count()).map(|at| row.get_ref(at).map(value)).collect()
 }
 
 /// Runs a statement; how many rows it changed.

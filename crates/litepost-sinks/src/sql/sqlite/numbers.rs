@@ -12,9 +12,8 @@ use litepost_sql::Fault;
 use litepost_sql::dialect::Dialect;
 use litepost_sql::sqlite::errors::{self};
 use rusqlite::Connection;
-use rusqlite::types::ValueRef;
 
-use super::bind;
+use super::{bind, ledger};
 use crate::sql::shared::{EventsTable, Numbers, Planned, Speak, Unconfirmed, Verdict};
 
 /// A connection whose answers are there at once.
@@ -29,24 +28,9 @@ impl Direct<'_> {
                     statement.raw_bind_parameter(at + 1, value)?;
                 }
             }
-            let width = statement.column_count();
-            let (mut found, mut rows) = (statement.raw_query(), Vec::new());
-            while let Some(row) = found.next()? {
-                let value = |at: usize| {
-                    Ok(match row.get_ref(at)? {
-                        ValueRef::Integer(i) => Value::Integer(i),
-                        ValueRef::Text(text) => Value::Text(String::from_utf8_lossy(text).into_owned()),
-                        _ => Value::Null,
-                    })
-                };
-                rows.push((0..width).map(value).collect::<rusqlite::Result<_>>()?);
-            }
-            Ok(rows)
+            statement.raw_query().mapped(ledger::values).collect()
         };
-        run().map_err(|e| match errors::classify(&e) {
-            Fault::Rejected(r) => Fault::Rejected(r),
-            Fault::Unavailable(u) => Fault::Unavailable(u),
-        })
+        run().map_err(|e| errors::classify(&e))
     }
 }
 
@@ -69,14 +53,13 @@ pub(super) fn prepare(db: &Connection, numbers: &mut Numbers, table: &str, auto_
     if numbers.is_ready(table) {
         return Ok(());
     }
-    finish(numbers.prepare(&mut Direct(db), table, auto_schema))
+    finish(numbers.prepare(&mut Direct(db), table, auto_schema)).map_err(Fault::Unavailable)?
 }
 
 /// Creates or checks the events table, if there is one.
 pub(super) fn prepare_events_table(db: &Connection, table: Option<&EventsTable>) -> Result<(), Unavailable> {
     let Some(table) = table else { return Ok(()) };
-    let unfinished = || Err(Unavailable::new(UnavailableKind::Server, "a SQLite query did not end"));
-    table.prepare(&mut Direct(db)).now_or_never().unwrap_or_else(unfinished)
+    finish(table.prepare(&mut Direct(db)))?
 }
 
 /// Whether sqloutbox has already applied the statement.
@@ -86,18 +69,14 @@ pub(super) fn was_applied(
     event: &Unconfirmed,
     planned: &Planned,
 ) -> Result<bool, Fault> {
-    match finish(numbers.takeover.check(&mut Direct(db), event, planned))? {
+    match finish(numbers.takeover.check(&mut Direct(db), event, planned)).map_err(Fault::Unavailable)?? {
         Verdict::Pending => Ok(false),
         Verdict::Applied => Ok(true),
         Verdict::Ambiguous(rejection) => Err(Fault::Rejected(rejection)),
     }
 }
 
-fn finish<T>(queries: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
-    match queries.now_or_never() {
-        Some(Ok(result)) => Ok(result),
-        Some(Err(Fault::Rejected(r))) => Err(Fault::Rejected(r)),
-        Some(Err(Fault::Unavailable(u))) => Err(Fault::Unavailable(u)),
-        None => Err(Fault::Unavailable(Unavailable::new(UnavailableKind::Server, "a SQLite query did not end"))),
-    }
+/// The result of queries over [`Direct`].
+pub(super) fn finish<T>(queries: impl Future<Output = T>) -> Result<T, Unavailable> {
+    queries.now_or_never().ok_or_else(|| Unavailable::new(UnavailableKind::Server, "a SQLite query did not end"))
 }

@@ -9,6 +9,7 @@ mod s3;
 
 use std::path::PathBuf;
 
+use litepost_connect::defaults;
 use litepost_core::{Event, Payload, Unavailable};
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
@@ -40,12 +41,8 @@ pub(super) struct ClaimCheck {
     #[serde(default)]
     base_url: Option<String>,
     /// Store payloads larger than this many bytes.
-    #[serde(default = "default_above")]
+    #[serde(default = "defaults::size::<ABOVE_BYTES>")]
     above_bytes: usize,
-}
-
-fn default_above() -> usize {
-    ABOVE_BYTES
 }
 
 /// Where payloads go.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use litepost_connect::defaults;
 use litepost_core::{Unavailable, UnavailableKind};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential};
 use object_store::path::Path;
@@ -59,12 +60,8 @@ pub(super) struct S3 {
     #[serde(default)]
     profile: Option<String>,
     /// Upload timeout in milliseconds.
-    #[serde(default = "default_timeout_ms")]
+    #[serde(default = "defaults::number::<20_000>")]
     timeout_ms: u64,
-}
-
-fn default_timeout_ms() -> u64 {
-    20_000
 }
 
 /// A bucket, and where in it.

@@ -1,0 +1,28 @@
+//! For sinks that wrap another sink.
+
+/// Implements every method of `Sink` except `deliver` by calling the sink in the field `$inner`.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! forward_sink {
+    ($inner:ident) => {
+        fn applied(&self) -> Option<litepost_core::Applied> {
+            self.$inner.applied()
+        }
+
+        fn confirmed(&self) -> Option<litepost_core::Seq> {
+            self.$inner.confirmed()
+        }
+
+        fn is_closed(&mut self) -> bool {
+            self.$inner.is_closed()
+        }
+
+        fn prepare_call(&mut self, attempt: u32) -> futures_util::future::BoxFuture<'_, ()> {
+            self.$inner.prepare_call(attempt)
+        }
+
+        fn close(&mut self) -> futures_util::future::BoxFuture<'_, ()> {
+            self.$inner.close()
+        }
+    };
+}
