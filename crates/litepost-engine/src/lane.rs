@@ -446,7 +446,7 @@ impl LaneTask {
             .with_restarts(standing.restarts)
             .with_saved(slot::saved(lease, &self.writer, self.reader.of(identity)))
             .with_history(Arc::clone(&standing.lineage), Arc::clone(&standing.passed))
-            .with_bases(move |table, base| writer.record_base(table, base))
+            .with_writer(writer)
             .with_head(move || {
                 let reader = heads.clone();
                 async move { reader.head().await }.boxed()

@@ -18,6 +18,7 @@ use crate::clock;
 use crate::extra::ExtraSettings;
 use crate::inspect::Finding;
 use crate::saved::Saved;
+use crate::writer::WriterHandle;
 
 /// Events to deliver, and what a destination may need to know about them.
 #[derive(Debug)]
@@ -367,7 +368,8 @@ pub struct LogPeek {
     read: Option<Arc<PeekFn>>,
     head: Option<Arc<HeadFn>>,
     saved: Option<Arc<SavedFn>>,
-    record_base: Option<Arc<BaseFn>>,
+    /// Receives what the destination reports to the outbox.
+    writer: Option<WriterHandle>,
     /// These belong to [`SinkContext`], which cannot get another field without breaking its literals.
     state_name: Option<Arc<str>>,
     restarts: i64,
@@ -378,8 +380,6 @@ pub struct LogPeek {
 
 /// See [`SinkContext::passed`]. The lane replaces it before each delivery.
 pub(crate) type Passed = Arc<Mutex<Arc<SeqRanges>>>;
-
-type BaseFn = dyn Fn(&str, i64) + Send + Sync;
 
 type HeadFn = dyn Fn() -> BoxFuture<'static, Result<Seq, String>> + Send + Sync;
 
@@ -424,16 +424,23 @@ impl LogPeek {
         Self { lineage, passed, ..self }
     }
 
-    /// Adds the receiver of [`LogPeek::record_base`].
-    pub(crate) fn with_bases(self, record: impl Fn(&str, i64) + Send + Sync + 'static) -> Self {
-        Self { record_base: Some(Arc::new(record)), ..self }
+    pub(crate) fn with_writer(self, writer: WriterHandle) -> Self {
+        Self { writer: Some(writer), ..self }
+    }
+
+    /// Reports to the outbox that the destination's records of `epoch` contradict it.
+    #[doc(hidden)]
+    pub fn record_dispute(&self, epoch: i64) {
+        if let Some(writer) = &self.writer {
+            writer.record_dispute(epoch);
+        }
     }
 
     /// Reports to the outbox the `outbox_seq` from which the destination numbers a table.
     #[doc(hidden)]
     pub fn record_base(&self, table: &str, base: i64) {
-        if let Some(record) = &self.record_base {
-            record(table, base);
+        if let Some(writer) = &self.writer {
+            writer.record_base(table, base);
         }
     }
 

@@ -146,6 +146,15 @@ impl WriterHandle {
         });
     }
 
+    /// Records an epoch that the next adoption must pass. Does not wait; each refused connection reports it again.
+    pub(crate) fn record_dispute(&self, epoch: i64) {
+        self.send(move |worker| {
+            if let Err(error) = worker.connection.lanes().record_dispute(epoch) {
+                tracing::warn!(error = %explain(&error), "cannot record the disputed epoch");
+            }
+        });
+    }
+
     /// Reports the `outbox_seq` from which a destination numbers a table. Does not wait.
     pub(crate) fn record_base(&self, table: &str, base: i64) {
         let table = table.to_owned();

@@ -56,6 +56,10 @@ impl Admin for PostgresAdmin {
         Ok((Box::new(letters.into_iter().map(Ok)), count))
     }
 
+    fn disputed_epoch(&self) -> Result<i64, StoreError> {
+        litepost_store::lineage::disputed_epoch(&self.0)
+    }
+
     fn random_id(&self) -> String {
         litepost::ids::random_identity()
     }

@@ -172,6 +172,10 @@ impl LaneWrite for Lanes {
         routing::restarts(&self.db, destination)
     }
 
+    fn record_dispute(&mut self, epoch: i64) -> Result<(), StoreError> {
+        litepost_store::lineage::record_dispute(&self.db, epoch)
+    }
+
     fn lineage(&self, destination: &str) -> Result<Lineage, StoreError> {
         Lineage::read(&self.db, destination)
     }

@@ -17,8 +17,8 @@ use crate::dead::DeadFilter;
 use crate::lanes::FormerSplit;
 use crate::ledger::CarriedOver;
 use crate::operations::{NewBody, Pause, Who};
-use crate::routing::{FinalState, SettledByLanes};
 use crate::routing::undelivered::Undelivered;
+use crate::routing::{FinalState, SettledByLanes};
 use crate::snapshot::{Cursor, Snapshot};
 use crate::{Cancellation, StoreError};
 
@@ -44,6 +44,9 @@ pub trait Admin: Any + Debug + Send {
 
     /// Lists the dead letters that `filter` selects now, and counts them. Takes linear time, constant memory and no lock.
     fn select_dead(&self, filter: &DeadFilter) -> Result<(Selection, i64), StoreError>;
+
+    /// See [`crate::lineage::disputed_epoch`].
+    fn disputed_epoch(&self) -> Result<i64, StoreError>;
 
     /// 32 hexadecimal digits that no other call returns. The last eight are random.
     fn random_id(&self) -> String;

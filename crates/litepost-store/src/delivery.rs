@@ -130,6 +130,9 @@ pub trait LaneWrite: Send {
     /// See [`crate::routing::restarts`].
     fn restarts(&self, destination: &str) -> Result<i64, StoreError>;
 
+    /// See [`crate::lineage::record_dispute`].
+    fn record_dispute(&mut self, epoch: i64) -> Result<(), StoreError>;
+
     /// See [`Lineage::read`].
     fn lineage(&self, destination: &str) -> Result<Lineage, StoreError>;
 

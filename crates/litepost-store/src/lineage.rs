@@ -11,8 +11,7 @@ use litepost_core::{Millis, Seq};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::signature::disputed_epoch;
-pub use self::signature::{Signature, UnknownEpochs, name_epoch};
+pub use self::signature::{Signature, UnknownEpochs};
 use crate::admin::KeyFilter;
 use crate::ledger::CarriedOver;
 use crate::routing::{self, RouteState};
@@ -20,6 +19,7 @@ use crate::snapshot::{Cursor, Snapshot};
 use crate::{StoreError, clock};
 
 const ADOPTIONS: &str = "adoptions";
+const DISPUTED_EPOCH: &str = "disputed_epoch";
 const FORKS: &str = "forks";
 const FIRST_FORK_CURSORS: &str = "first_fork_cursors";
 
@@ -161,6 +161,21 @@ pub fn has_failed_over(store: &dyn RouteState) -> Result<bool, StoreError> {
 /// The present term.
 pub fn term(store: &dyn RouteState) -> Result<i64, StoreError> {
     read(store, "first_token").map(term_of)
+}
+
+/// The latest epoch in which a destination's records have contradicted the outbox, or 0. The next adoption must pass it.
+pub fn disputed_epoch(store: &dyn RouteState) -> Result<i64, StoreError> {
+    read(store, DISPUTED_EPOCH)
+}
+
+/// Raises [`disputed_epoch`] to `epoch`.
+pub fn record_dispute(store: &dyn RouteState, epoch: i64) -> Result<(), StoreError> {
+    if disputed_epoch(store)? >= epoch {
+        return Ok(());
+    }
+    let tx = store.begin_write("recording a disputed epoch")?;
+    save(store, DISPUTED_EPOCH, &disputed_epoch(store)?.max(epoch))?;
+    tx.commit()
 }
 
 /// Records what the outbox knew at the end of the previous epoch. Called when the next one has begun.

@@ -56,6 +56,10 @@ impl Admin for SqliteAdmin {
         selection::select(&self.0, filter)
     }
 
+    fn disputed_epoch(&self) -> Result<i64, StoreError> {
+        litepost_store::lineage::disputed_epoch(&crate::aside::Routes(&self.0))
+    }
+
     fn random_id(&self) -> String {
         crate::ids::random_identity()
     }

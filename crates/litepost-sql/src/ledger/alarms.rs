@@ -2,10 +2,16 @@
 
 use litepost_core::Unavailable;
 use litepost_engine::sink::SinkContext;
-use litepost_store::lineage::name_epoch;
 
 const AFTER_FAILOVER: &str =
     "Bring back a server that has the missing data, or run `litepost adopt` to continue without it";
+
+/// Records in the outbox that the next adoption must pass `epoch`, and returns how the stop names it.
+#[must_use]
+pub fn dispute(who: &SinkContext, epoch: i64) -> String {
+    who.log.record_dispute(epoch);
+    format!("(origin {}, epoch {epoch})", who.origin)
+}
 
 /// The position `seq` held another event when it was applied: the log is not the one the ledger knows.
 pub fn alarm(who: &SinkContext, seq: i64, found: &str) -> Unavailable {
@@ -14,7 +20,7 @@ pub fn alarm(who: &SinkContext, seq: i64, found: &str) -> Unavailable {
             &format!(
                 "the destination's ledger records position {seq} of this outbox {} as applied, but \
                  {found}: the outbox was restored from a backup or copied",
-                name_epoch(&who.origin, who.epoch)
+                dispute(who, who.epoch)
             ),
             "Put the original back, run `litepost adopt` to deliver this copy's pending events (duplicates are possible), \
              or run `litepost fast-forward` to mark them delivered without sending them. Add --in-place if the outbox was \

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use litepost_core::{EventRef, FormerLanes, Seq, Unavailable, UnavailableKind, Value};
 use litepost_engine::sink::{LedgerOf, SinkContext};
 
-pub use self::alarms::{alarm, lost_in_failover, passed_in_failover};
+pub use self::alarms::{alarm, dispute, lost_in_failover, passed_in_failover};
 pub use self::gaps::Gap;
 pub use self::hash::hash;
 use crate::dialect::{Arguments, Dialect, translate};

@@ -8,9 +8,9 @@
 
 use litepost_core::{Unavailable, Value};
 use litepost_engine::sink::{LedgerOf, SinkContext};
-use litepost_store::lineage::{Signature, name_epoch};
+use litepost_store::lineage::Signature;
 
-use super::{Guard, Ledger, Text, integer, text};
+use super::{Guard, Ledger, Text, dispute, integer, text};
 use crate::dialect::Dialect;
 
 /// Selects the signatures from `who`'s epoch on, and the positions that later epochs have applied.
@@ -49,7 +49,7 @@ pub fn check(who: &SinkContext, signatures: &[Signature]) -> Result<i64, Unavail
             &format!(
                 "the destination's ledger records an adoption {} that is missing from the outbox, which was failed \
                  over, restored or copied",
-                name_epoch(&who.origin, unknown.last)
+                dispute(who, unknown.last)
             ),
             "Bring back the database that was adopted, or run `litepost adopt` to continue with this one; events that may \
              have been applied then become dead letters",

@@ -6,7 +6,6 @@
 use std::fmt;
 
 use super::Lineage;
-use crate::snapshot::Cursor;
 
 /// Identifies an adoption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,20 +75,4 @@ impl Lineage {
             |other: &Signature| if other.epoch == epoch || other.branch == branch { i64::MAX } else { other.head };
         Some(UnknownEpochs { last: unknown().map(|other| other.epoch).max()?, shared: unknown().map(shared).max()? })
     }
-}
-
-/// How a stop names an epoch that the next adoption must pass.
-#[must_use]
-pub fn name_epoch(origin: &str, epoch: i64) -> String {
-    format!("(origin {origin}, epoch {epoch})")
-}
-
-/// The latest epoch that a stopped lane names with [`name_epoch`], or 0.
-pub(crate) fn disputed_epoch(lanes: &[Cursor]) -> i64 {
-    let named = |lane: &Cursor| {
-        let (cause, _) = litepost_core::Unavailable::split_stop(lane.state_error.as_deref()?)?;
-        let (_, rest) = cause.split_once("(origin ")?.1.split_once(", epoch ")?;
-        rest.split_once(')')?.0.parse().ok()
-    };
-    lanes.iter().filter_map(named).max().unwrap_or(0)
 }

@@ -16,7 +16,7 @@ use crate::breaker::BreakerState;
 use crate::ledger::LaneHistory;
 use crate::routing::undelivered::Undelivered;
 use crate::snapshot::Cursor;
-use crate::{StoreError, clock, lineage};
+use crate::{StoreError, clock};
 
 /// What [`Operator::adopt`] or [`Operator::fast_forward`] did, or would do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -75,7 +75,7 @@ impl Operator {
     ) -> Result<Incarnated, StoreError> {
         let operation = |tx: Tx<'_>| {
             let (head, former) = (cursors::head(&*tx)?, tx.identity()?.epoch);
-            let epoch = former.max(lineage::disputed_epoch(&tx.cursors()?)) + 1;
+            let epoch = former.max(self.admin.disputed_epoch()?) + 1;
             tx.write(carry_over)?;
             let lanes =
                 targets(cursors::readable(&*tx, None)?, head)?.into_iter().map(|(lane, to)| move_to(tx, lane, to));

@@ -64,8 +64,10 @@ impl Operator {
 
     /// A failover script may run twice, or on every host.
     fn adopt_once(&mut self, in_place: bool) -> Result<Outcome, OperationError> {
-        let is_disputed =
-            self.read(|state| Ok(crate::lineage::disputed_epoch(&state.cursors()?) >= state.identity()?.epoch))?;
+        let is_disputed = self.read(|state| {
+            let is_failing = state.cursors()?.iter().any(|lane| lane.state_error.is_some());
+            Ok(is_failing && self.admin.disputed_epoch()? >= state.identity()?.epoch)
+        })?;
         match self.require_copy(in_place || is_disputed, true) {
             Ok(()) => Ok(Outcome::Adopted(self.adopt()?)),
             Err(OperationError::NotACopy) if self.read(|state| state.term())? > 0 => {

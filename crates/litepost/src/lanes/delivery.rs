@@ -127,6 +127,10 @@ impl LaneWrite for LaneStore {
         routing::restarts(&Routes(&self.connection), destination)
     }
 
+    fn record_dispute(&mut self, epoch: i64) -> Result<(), StoreError> {
+        litepost_store::lineage::record_dispute(&Routes(&self.connection), epoch)
+    }
+
     fn lineage(&self, destination: &str) -> Result<Lineage, StoreError> {
         Lineage::read(&Routes(&self.connection), destination)
     }

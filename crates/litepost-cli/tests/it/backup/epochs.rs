@@ -43,6 +43,9 @@ fn stops_until_adopted(place: &Place, epoch: i64) {
     assert!(verified.says("an adoption that this outbox lacks"), "{verified:?}");
     assert!(place.litepost(&["run", "--until-idle"]).says("run `litepost adopt`"));
     assert_eq!(applied(place), before);
+    // The adoption does not depend on the wording of the stop.
+    let reworded = "UPDATE litepost_cursor SET state_error = 'stopped'";
+    Connection::open(place.path("shop.db")).unwrap().execute_batch(reworded).unwrap();
     assert!(place.good(&["adopt"]).contains(&format!("was adopted as epoch {epoch}")));
     run(place);
     place.good(&["verify", "--remote"]);

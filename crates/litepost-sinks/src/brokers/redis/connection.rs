@@ -321,9 +321,10 @@ async fn is_the_log_s(settings: &Settings, context: &SinkContext, seq: i64, id: 
     }
     Err(Unavailable::stopped(
         &format!(
-            "{}: the server records position {seq} of this outbox (origin {}, epoch {}) as added, but {found}: the \
+            "{}: the server records position {seq} of this outbox {} as added, but {found}: the \
              outbox was restored from a backup or copied",
-            settings.shown, context.origin, context.epoch
+            settings.shown,
+            litepost_sql::ledger::dispute(context, context.epoch)
         ),
         "Put the original back, or run `litepost adopt` to deliver this copy's pending events (duplicates are \
          possible). Add --in-place if the outbox was restored in place",
