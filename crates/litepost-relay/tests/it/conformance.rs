@@ -35,6 +35,13 @@ mod redis_from_postgres {
         keeps_key_order_with_64_in_flight keeps_bytes_exactly keeps_headers_exactly hostile_values_arrive_or_are_refused
         message_too_large acknowledgement_lost shutdown_mid_batch);
 }
+#[cfg(feature = "postgres")]
+mod http_from_postgres {
+    // A destination without a ledger, which gets its events one by one.
+    litepost_testkit::conformance!(@cases litepost_testkit::conformance::from_postgres(crate::brokers::http::harness);
+        keeps_key_order_with_64_in_flight encrypts_payloads_and_puts_large_ones_into_a_store connection_cut_mid_batch
+        credentials_wrong topic_missing shutdown_mid_batch);
+}
 #[cfg(feature = "amqp")]
 conformance!(rabbitmq, crate::brokers::rabbitmq::harness);
 #[cfg(feature = "mqtt")]
