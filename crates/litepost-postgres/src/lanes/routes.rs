@@ -149,7 +149,7 @@ impl RouteState for Db {
     }
 
     fn dead_positions(&self, destination: Option<&str>, after: Seq, last: Seq) -> Result<Vec<Seq>, StoreError> {
-        let sql = "SELECT seq FROM litepost_dead WHERE seq > $1 AND seq <= $2 \
+        let sql = "SELECT seq FROM litepost_dead WHERE seq > $1 AND seq <= $2 AND replayed_as IS DISTINCT FROM seq \
             AND destination = ANY(ARRAY(SELECT destination FROM litepost_cursor WHERE lane = 0 AND $3 IN (destination, '')))";
         let destination = destination.unwrap_or_default();
         self.query(READING, sql, &[&after.0, &last.0, &destination])?.iter().map(|row| row.column(0).map(Seq)).collect()

@@ -156,3 +156,10 @@ fn a_held_key_keeps_its_order_when_its_topic_is_dropped_and_returns() {
     let steps = [&held[..], &[Step::Drop(0, 0), Drain, Step::ReplayInOrder(0, 0), Add(0, 0), Drain]].concat();
     check(&Plan { on_reject: crate::plan::OnReject::Hold, ..Plan::of(&steps) });
 }
+
+#[test]
+fn a_dead_letter_that_was_put_back_becomes_unrouted_when_its_topic_is_dropped() {
+    let held = [Add(0, 0), Add(0, 1), Reject(0, 0), Write(0, 0, Plain), Write(1, 0, Plain), Drain, Repair];
+    let steps = [&held[..], &[Step::ReplayInOrder(0, 0), Step::Drop(0, 0)]].concat();
+    check(&Plan { on_reject: crate::plan::OnReject::Hold, ..Plan::of(&steps) });
+}

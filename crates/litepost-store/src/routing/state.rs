@@ -140,7 +140,8 @@ pub trait RouteState {
         Ok(None)
     }
 
-    /// The events of a range of which this destination, or any that is registered, has a dead letter.
+    /// The events of a range of which this destination, or any that is registered, has a dead letter. One that was put
+    /// back at its own position does not count, because its event is pending again.
     fn dead_positions(&self, destination: Option<&str>, after: Seq, last: Seq) -> Result<Vec<Seq>, StoreError>;
 
     /// Visits the first `limit` recorded unrouted events after `after` in order: position, topic, and whether it is taken.

@@ -98,15 +98,8 @@ pub fn inherit(store: &dyn Store, from: &str, to: &str, skipped: &[Seq]) -> Resu
         found.extend(settings[&setting].contains(seq).then_some((seq, why)));
     }
     let dead: BTreeSet<Seq> = routes.dead_positions(Some(from), first.prev(), *last)?.into_iter().collect();
+    found.extend(skipped.iter().filter(|seq| dead.contains(seq)).map(|seq| (*seq, Undelivered::Purged)));
     drop(routes);
-    store.read(|state| {
-        for &seq in skipped.iter().filter(|seq| dead.contains(seq)) {
-            let is_dead =
-                state.dead_letters_at(from, seq)?.last().is_some_and(|letter| letter.replayed_as != Some(seq));
-            found.extend(is_dead.then_some((seq, Undelivered::Purged)));
-        }
-        Ok(())
-    })?;
     if found.is_empty() {
         return Ok(());
     }

@@ -180,7 +180,7 @@ impl<C: Borrow<Connection>> RouteState for Routes<C> {
     fn dead_positions(&self, destination: Option<&str>, after: Seq, last: Seq) -> Result<Vec<Seq>, StoreError> {
         let sql = "SELECT d.seq FROM main.litepost_cursor c CROSS JOIN main.litepost_dead d \
             ON d.destination = c.destination AND d.seq > ?1 AND d.seq <= ?2 WHERE c.lane = 0 \
-            AND c.destination = coalesce(?3, c.destination)";
+            AND c.destination = coalesce(?3, c.destination) AND d.replayed_as IS NOT d.seq";
         self.rows(sql, params![after.0, last.0, destination], |row| row.get(0).map(Seq))
     }
 
