@@ -1027,6 +1027,9 @@ END $$;
 -- An old transaction makes litepost_head grow, and vacuum does not shorten it, because that would cancel queries on standbys.
 -- So the row is updated once per batch, and `WHERE one` finds it through its index.
 
+-- Readers remove the row's old versions, which then no longer count as dead. Only a vacuum makes their pages available again.
+ALTER TABLE litepost_head SET (autovacuum_vacuum_threshold = 5);
+
 CREATE OR REPLACE VIEW litepost_log AS SELECT * FROM litepost_log_data WHERE seq > (SELECT pruned FROM litepost_head WHERE one);
 
 -- As in migration 1.
