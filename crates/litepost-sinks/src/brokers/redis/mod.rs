@@ -42,7 +42,7 @@ pub(crate) const TYPE: SinkType = SinkType {
     acknowledged: "the server, and `replicas` replicas, have stored the entry and its position. To survive power \
         cuts, set `appendfsync always` on the server",
     duplicates: "none while the server keeps its data, because it records the last position. If it loses acknowledged \
-        entries, `on_loss` applies",
+        entries, `on_loss` applies. After `adopt` or `restore`, pending events may be added again, with the same id",
     statements: false,
     connection_schema: || schemars::schema_for!(Connection),
     build,
