@@ -2,11 +2,12 @@
 //!
 //! That happens when a container mounts the file without its directory. Neither side sees the other's commits, and a
 //! checkpoint corrupts the database. In such a container litepost only joins a -wal and -shm that are known to be shared.
-//! Another container's mounts cannot be seen; the evidence for those is a process that has a lock on the database while none
-//! has one on our -shm. Linux only; not a stable API.
+//! The evidence for another container is its mount, if that is visible, or a process that has a lock on the database while
+//! none has one on our -shm. Linux only; not a stable API.
 //!
 //! Invariant: once a conflict is found, litepost does not checkpoint this WAL. Only an operator removes the conflict file.
 
+mod elsewhere;
 #[cfg(target_os = "linux")]
 mod mounted;
 #[cfg(not(target_os = "linux"))]
@@ -21,7 +22,7 @@ mod mounted {
 }
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, ffi};
@@ -68,6 +69,11 @@ pub(crate) fn check(connection: &Connection, path: &Path) -> rusqlite::Result<()
             -wal and -shm, and writing could corrupt it";
         return Err(refuse(connection, reason.to_owned()));
     }
+    if is_mounted_elsewhere(path) {
+        let reason = "a container mounts the file without its directory, so its programs have a different -wal and -shm, \
+            and writing could corrupt it";
+        return Err(refuse(connection, reason.to_owned()));
+    }
     let is_shared = || {
         // The read opens the -shm. If that fails, the caller's own read reports why.
         shm.exists() && {
@@ -95,6 +101,10 @@ fn has_shared_files(connection: &Connection, database: Descriptor, [wal, shm]: [
             let _ = read();
             are_mounted()
         })
+}
+
+fn is_mounted_elsewhere(path: &Path) -> bool {
+    !is_allowed() && !is_mount(path) && elsewhere::is_mounted_elsewhere(path)
 }
 
 fn is_allowed() -> bool {
@@ -146,6 +156,7 @@ pub struct Watch {
     is_mounted_alone: bool,
     database: Option<Descriptor>,
     shm: Option<Descriptor>,
+    mounts_due_at: Instant,
     /// Set by a conflict. SQLite checkpoints when the last connection closes; this one is the last, and does not.
     last_connection: Option<rusqlite::Result<Connection>>,
 }
@@ -158,6 +169,7 @@ impl Watch {
             is_mounted_alone: is_mounted_alone(connection, path),
             database: Descriptor::of(connection),
             shm: None,
+            mounts_due_at: clock::mono(),
             shm_path,
             last_connection: None,
         }
@@ -192,6 +204,12 @@ impl Watch {
         // A mounted database has switched to WAL mode, and nothing shows that the application uses this -shm.
         if std::mem::take(&mut self.is_mounted_alone) && !shm.has_other_user() {
             return true;
+        }
+        if clock::mono() >= self.mounts_due_at {
+            self.mounts_due_at = clock::mono() + elsewhere::READ_EVERY;
+            if is_mounted_elsewhere(&self.path) {
+                return true;
+            }
         }
         persists(|| database.has_other_reader() && !shm.has_other_user())
     }

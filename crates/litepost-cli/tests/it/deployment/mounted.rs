@@ -1,6 +1,7 @@
 //! A container that mounts only the database file, and so has a -wal and -shm of its own.
 
-use std::process::Command;
+use std::io::Read as _;
+use std::process::{Command, Stdio};
 
 use litepost_testkit::until;
 use rusqlite::Connection;
@@ -174,4 +175,23 @@ fn a_recorded_conflict_stays_until_an_operator_removes_it() {
     }
     std::fs::remove_file(marker).unwrap();
     place.good(&["run", "--until-idle"]);
+}
+
+#[test]
+fn a_relay_outside_refuses_a_database_that_an_idle_container_can_write_without_its_wal() {
+    for (mounts, code) in [
+        ("mount --bind ../shop.db shop.db", 1),
+        ("mount --bind -o ro ../shop.db shop.db", 0),
+        ("mount --bind .. .", 0),
+        ("mount --bind ../shop.db ../shop.db", 0),
+    ] {
+        let place = shop();
+        let mut container = in_namespace(&place, &format!("{mounts}; echo mounted; exec cat"));
+        let mut container = container.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        container.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        let ended = place.litepost(&["run", "--until-idle"]);
+        assert!(ended.code == code && ended.says(HINT) == (code == 1), "{mounts}: {ended:#?}");
+        container.wait().unwrap();
+        place.good(&["run", "--until-idle"]);
+    }
 }
