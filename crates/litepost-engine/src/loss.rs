@@ -1,14 +1,39 @@
-//! Finds that a destination's ledger lacks what it has confirmed.
+//! Finds that a destination lacks what it has confirmed, and tells the outbox.
 //!
-//! Invariants: it only reads. No lane writes a ledger row in a new epoch before the earlier epoch has passed this check, so any
+//! Invariants: ledgers are only read. No lane writes a ledger row in a new epoch before the earlier epoch has passed this check, so any
 //! such row shows that it has.
 
-use litepost_core::{Seq, Unavailable};
+use litepost_core::{Seq, Unavailable, UnavailableKind};
 use litepost_store::ledger::CarriedOver;
+use litepost_store::loss::LossReport;
 use litepost_store::operations::LostLane;
-use litepost_store::routing::undelivered::HAS_LOST_DATA;
 
 use crate::sink::{LedgerOf, LedgerRow, SinkContext, SinkFactory};
+
+/// Does not wait. The next attempt to connect repeats a report that could not be written.
+pub(crate) fn report(context: &SinkContext, report: LossReport) {
+    if let (Some(writer), Some(lease)) = (&context.log.writer, &context.log.lease) {
+        drop(writer.report_loss(lease.clone(), context.generation, report));
+    }
+}
+
+/// Records for good that the events up to `last` may be lost. Delivery must not continue without them unless this succeeds.
+#[doc(hidden)]
+pub async fn record(context: &SinkContext, last: Seq) -> Result<(), Unavailable> {
+    let (Some(writer), Some(lease)) = (&context.log.writer, &context.log.lease) else { return Ok(()) };
+    let written = writer.report_loss(lease.clone(), context.generation, LossReport::Lost(last)).await;
+    written.unwrap_or_else(|gone| Err(gone.to_string())).map_err(|error| {
+        Unavailable::new(UnavailableKind::Busy, format!("the destination's loss of data cannot be recorded: {error}"))
+    })
+}
+
+/// Records that the lane stops for lost data, and returns the error to stop with.
+#[doc(hidden)]
+#[must_use]
+pub fn stopped(context: &SinkContext, cause: &str, remedy: &str) -> Unavailable {
+    report(context, LossReport::Stopped);
+    Unavailable::stopped(cause, remedy)
+}
 
 /// The ledger of a destination that lacks what it confirmed in an earlier epoch.
 #[derive(Clone, Debug)]
@@ -68,18 +93,20 @@ pub(crate) async fn require_none_earlier(factory: &dyn SinkFactory, context: &Si
     let who = LedgerOf { origin, epoch: context.epoch, destination };
     let found = in_earlier_epoch(factory, &who, Some(earlier)).await?;
     match found.and_then(|loss| behind(&loss.confirmed, &loss.rows).min_by_key(|(lost, _)| lost.remembered)) {
-        Some((lost, confirmed)) => Err(stop(&who.destination, confirmed, lost.remembered)),
+        Some((lost, confirmed)) => Err(stop(context, confirmed, lost.remembered)),
         None => Ok(()),
     }
 }
 
-/// The error with which a destination stops when its ledger is at `remembered`.
+/// As [`stopped`], for a ledger that is at `remembered`.
 #[must_use]
-pub fn stop(destination: &str, confirmed: Seq, remembered: Option<Seq>) -> Unavailable {
+pub fn stop(context: &SinkContext, confirmed: Seq, remembered: Option<Seq>) -> Unavailable {
+    let destination = &context.destination;
     let remembers = remembered.map_or("no position".into(), |seq| format!("position {seq}"));
-    Unavailable::stopped(
+    stopped(
+        context,
         &format!(
-            "the destination {HAS_LOST_DATA}: it acknowledged events up to position {confirmed}, but its ledger records \
+            "the destination has lost data: it acknowledged events up to position {confirmed}, but its ledger records \
              {remembers}. It may have been restored, replaced, or failed over to a lagging replica"
         ),
         &format!(

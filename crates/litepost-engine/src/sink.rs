@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, Event, EventRef, Lane, Ordering, Outcome, Seq, SeqRanges, Unavailable};
-use litepost_store::lanes::FormerSplit;
+use litepost_store::lanes::{FormerSplit, Lease};
 use litepost_store::lineage::{Lineage, Signature};
 
 use crate::clock;
@@ -120,6 +120,13 @@ pub trait SinkFactory: Send + Sync {
             self.connect(context).await?.close().await;
             Ok(Vec::new())
         })
+    }
+
+    /// The part of an outage's message that cannot quote an event, because no receiver wrote it. Only that part is logged when
+    /// events were sent. Without one, the log names the kind of outage.
+    #[doc(hidden)]
+    fn own_text<'m>(&self, message: &'m str) -> Option<&'m str> {
+        self.wrapped_factory()?.own_text(message)
     }
 
     /// Whether the destination keeps a watermark per lane and so needs its batches one after the other
@@ -369,7 +376,8 @@ pub struct LogPeek {
     head: Option<Arc<HeadFn>>,
     saved: Option<Arc<SavedFn>>,
     /// Receives what the destination reports to the outbox.
-    writer: Option<WriterHandle>,
+    pub(crate) writer: Option<WriterHandle>,
+    pub(crate) lease: Option<Lease>,
     /// These belong to [`SinkContext`], which cannot get another field without breaking its literals.
     state_name: Option<Arc<str>>,
     restarts: i64,
@@ -424,8 +432,8 @@ impl LogPeek {
         Self { lineage, passed, ..self }
     }
 
-    pub(crate) fn with_writer(self, writer: WriterHandle) -> Self {
-        Self { writer: Some(writer), ..self }
+    pub(crate) fn with_writer(self, writer: WriterHandle, lease: Lease) -> Self {
+        Self { writer: Some(writer), lease: Some(lease), ..self }
     }
 
     /// Reports to the outbox that the destination's records of `epoch` contradict it.

@@ -13,6 +13,7 @@ use litepost_core::pipeline::{Delivery, DeliveryId, DeliveryOrder};
 use litepost_core::{Applied, EventRef, Millis, Outcome, Pipeline, Rejection, Seq, Unavailable, UnavailableKind};
 use litepost_store::failpoint::{self, Point};
 use litepost_store::lanes::Lease;
+use litepost_store::loss::LossReport;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock;
@@ -108,7 +109,11 @@ async fn connect(
     }
     let connecting = AssertUnwindSafe(async {
         crate::loss::require_none_earlier(factory, context).await?;
-        factory.connect(context).await
+        let sink = factory.connect(context).await?;
+        if context.slot == 0 {
+            crate::loss::report(context, LossReport::Connected);
+        }
+        Ok(sink)
     })
     .catch_unwind();
     match tokio::time::timeout(deadline, connecting).await {

@@ -13,6 +13,7 @@ use litepost_core::Millis;
 use litepost_core::pipeline::Settlement;
 use litepost_store::breaker::BreakerState;
 use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Settled};
+use litepost_store::loss::LossReport;
 use litepost_store::{LaneWrite, Loaded, StoreError};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -153,6 +154,21 @@ impl WriterHandle {
                 tracing::warn!(error = %explain(&error), "cannot record the disputed epoch");
             }
         });
+    }
+
+    /// See [`LaneWrite::report_loss`]. The request is made even if the answer is not awaited.
+    pub(crate) fn report_loss(
+        &self,
+        lease: Lease,
+        generation: i64,
+        report: LossReport,
+    ) -> oneshot::Receiver<Result<(), WriteError>> {
+        let (reply, answer) = oneshot::channel();
+        self.send(move |worker| {
+            let written = worker.connection.lanes().report_loss(&lease, generation, report);
+            drop(reply.send(written.map_err(|error| explain(&error))));
+        });
+        answer
     }
 
     /// Reports the `outbox_seq` from which a destination numbers a table. Does not wait.

@@ -24,6 +24,7 @@ use litepost_core::{Applied, Millis, Seq, Split};
 use litepost_store::lanes::{Acquire, Beat, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
 use litepost_store::lease::Shown;
 use litepost_store::lineage::Lineage;
+use litepost_store::loss::{self, LossReport};
 use litepost_store::routing::{self, Configured, RouteState as _, Routed};
 use litepost_store::{LaneWrite, Loaded, Store as _, StoreError};
 use tokio_postgres::Row;
@@ -211,6 +212,10 @@ impl LaneWrite for Lanes {
         now_wall: Millis,
     ) -> Result<bool, StoreError> {
         lease::set_health(&self.db, lease, state, error.map(|error| self.charset.fit(error)).as_deref(), now_wall)
+    }
+
+    fn report_loss(&mut self, lease: &Lease, generation: i64, report: LossReport) -> Result<(), StoreError> {
+        loss::report(&self.db, lease, generation, report)
     }
 
     fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError> {

@@ -152,6 +152,9 @@ pub trait CursorAdmin {
     /// See [`CarriedOver::save`].
     fn save_carried_over(&self, destination: &str, record: Option<&CarriedOver>) -> Result<(), StoreError>;
 
+    /// See [`crate::loss::clear`].
+    fn clear_loss(&self, destination: &str) -> Result<(), StoreError>;
+
     /// See [`crate::routing::undelivered::clear`].
     fn clear_undelivered(&self, destination: &str, first: Seq) -> Result<(), StoreError>;
 

@@ -11,6 +11,7 @@ use litepost_core::{Applied, Chunk, EventRef, Millis, Seq, Split};
 use crate::StoreError;
 use crate::lanes::{Acquire, Beat, CursorRow, Lease, LeaseClaim, Pruned, Retention, Settled, Start, Tended, Wish};
 use crate::lineage::Lineage;
+use crate::loss::LossReport;
 use crate::routing::{Configured, LanePosition, Routed};
 
 /// The answer to [`LaneWrite::load_until`].
@@ -165,6 +166,9 @@ pub trait LaneWrite: Send {
         error: Option<&str>,
         now_wall: Millis,
     ) -> Result<bool, StoreError>;
+
+    /// Records what a lane of this generation has found out about lost data.
+    fn report_loss(&mut self, lease: &Lease, generation: i64, report: LossReport) -> Result<(), StoreError>;
 
     /// Adds up to `limit` settled events to each lane's receipts. Returns how many lanes have more.
     fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError>;

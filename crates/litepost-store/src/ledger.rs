@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::lanes::FormerSplit;
 use crate::routing::RouteState;
-use crate::routing::undelivered::is_loss;
 use crate::snapshot::Cursor;
 use crate::{Snapshot, StoreError};
 
@@ -78,8 +77,7 @@ impl LaneHistory {
     }
 
     /// What to carry over when `epoch` ends.
-    pub(crate) fn carry_over(&self, epoch: i64) -> Option<CarriedOver> {
-        let was_stopped = self.cursors.iter().any(|lane| lane.state_error.as_deref().is_some_and(is_loss));
+    pub(crate) fn carry_over(&self, epoch: i64, was_stopped: bool) -> Option<CarriedOver> {
         if let Some(earlier) = self.carried_over() {
             return Some(CarriedOver { was_stopped: was_stopped || earlier.was_stopped, ..earlier.clone() });
         }

@@ -24,6 +24,8 @@ pub mod lease;
 pub mod ledger;
 pub mod lineage;
 pub mod locate;
+#[doc(hidden)]
+pub mod loss;
 pub mod operations;
 #[doc(hidden)]
 pub mod platform;

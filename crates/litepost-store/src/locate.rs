@@ -332,7 +332,8 @@ pub(crate) fn passed_state(
     event: Option<&Event>,
     rules: Option<&Routing>,
 ) -> Result<State, StoreError> {
-    let undelivered = undelivered::reason(snapshot, destination, seq)?;
+    let has_lost = snapshot.has_lost_data(destination)?.then_some(Undelivered::PossiblyLost);
+    let undelivered = undelivered::reason(snapshot, destination, seq)?.or(has_lost);
     if undelivered == Some(Undelivered::Purged) {
         return Ok(State::Purged);
     }

@@ -3,7 +3,7 @@
 use litepost_testkit::until;
 
 use crate::daemon::{Daemon, log_of};
-use crate::recovery::{applied, run, shop, write};
+use crate::recovery::{applied, configure, run, shop, write};
 use crate::support::{Place, column};
 
 fn copy(place: &Place, from: &str, to: &str) {
@@ -81,6 +81,73 @@ fn nothing_is_pruned_while_the_destination_is_stopped() {
     place.good(&["rewind", "shop.copy", "--lost"]);
     run(&place);
     assert_eq!((applied(&place).as_str(), oldest()), ("1 2 3 4", vec![4]));
+}
+
+fn is_possibly_lost(place: &Place, event: &str) -> bool {
+    place.good(&["where", event]).contains("possibly lost")
+}
+
+#[test]
+fn a_loss_outlasts_an_outage_and_a_change_of_lanes_until_the_data_is_back() {
+    let place = shop("");
+    write(&place, &[("a", 1)]);
+    run(&place);
+    copy(&place, "copy.db", "backup.db");
+    write(&place, &[("a", 2), ("a", 3)]);
+    run(&place);
+    copy(&place, "copy.db", "complete.db");
+    copy(&place, "backup.db", "copy.db");
+    assert_stops(&place);
+
+    std::fs::remove_file(place.path("copy.db")).unwrap();
+    for keys in ["", "lanes = 2"] {
+        configure(&place, keys);
+        assert!(place.litepost(&["run", "--until-idle"]).says("does not exist"));
+        assert!(is_possibly_lost(&place, "2"), "{keys}");
+    }
+    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+    place.write("litepost.toml", config.replace("retain = '1h'", ""));
+    place.good(&["prune"]);
+    assert!(is_possibly_lost(&place, "2"), "it is still in the log");
+
+    configure(&place, "lanes = 2");
+    copy(&place, "complete.db", "copy.db");
+    run(&place);
+    assert!(place.good(&["where", "2"]).contains("shop.copy: delivered"));
+}
+
+#[test]
+fn only_the_events_that_a_rewind_applies_again_are_delivered() {
+    for (flags, expected) in [(&["--lost"][..], [false, false]), (&["--to", "3", "--reapply"], [true, false])] {
+        let place = restored();
+        assert_stops(&place);
+        place.good(&[&["rewind", "shop.copy"], flags].concat());
+        run(&place);
+        assert_eq!(["2", "3"].map(|event| is_possibly_lost(&place, event)), expected, "{flags:?}");
+    }
+}
+
+#[test]
+fn pending_counts_the_lost_events_under_any_number_of_lanes() {
+    let place = shop("lanes = 4");
+    let keys = ["a", "b", "c", "d", "e", "f"];
+    write(&place, &keys.map(|key| (key, 1)));
+    run(&place);
+    copy(&place, "copy.db", "backup.db");
+    write(&place, &[("a", 2), ("a", 3), ("a", 4), ("a", 5)]);
+    run(&place);
+    std::fs::remove_file(place.path("copy.db")).unwrap();
+    copy(&place, "backup.db", "copy.db");
+    place.good(&["rewind", "shop.copy", "--lost"]);
+    std::fs::remove_file(place.path("copy.db")).unwrap();
+    let pending = ["lanes = 4", "lanes = 8", "lanes = 2"].map(|lanes| {
+        configure(&place, lanes);
+        place.litepost(&["run", "--until-idle"]);
+        let status = place.litepost(&["status", "--json"]).stdout;
+        let status: serde_json::Value = serde_json::from_str(&status).unwrap();
+        status["destinations"][0]["pending"].clone()
+    });
+    assert_eq!(pending, [4, 4, 4]);
 }
 
 #[cfg(unix)]

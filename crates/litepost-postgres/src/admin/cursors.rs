@@ -176,6 +176,10 @@ impl CursorAdmin for PostgresSnapshot<'_> {
         CarriedOver::save(&*self.tx, &self.state_name(destination)?, record)
     }
 
+    fn clear_loss(&self, destination: &str) -> Result<(), StoreError> {
+        litepost_store::loss::clear(&*self.tx, &self.state_name(destination)?)
+    }
+
     fn clear_undelivered(&self, destination: &str, first: Seq) -> Result<(), StoreError> {
         undelivered::clear(&*self.tx, &self.state_name(destination)?, first)
     }

@@ -131,6 +131,10 @@ impl StateRead for PostgresSnapshot<'_> {
         undelivered::find(&*self.tx, &self.state_name(destination)?, seq)
     }
 
+    fn has_lost_data(&self, destination: &str) -> Result<bool, StoreError> {
+        litepost_store::loss::is_stopped(&*self.tx, &self.state_name(destination)?)
+    }
+
     fn carried_over(&self, destination: &str) -> Result<Option<CarriedOver>, StoreError> {
         CarriedOver::read(&*self.tx, &self.state_name(destination)?)
     }

@@ -349,7 +349,7 @@ pub fn nothing_is_lost(who: &SinkContext, remembered: Option<&Mark>, others: &[V
     let Some((remembered, confirmed)) = all.find(|(remembered, confirmed)| remembered.unwrap_or(0) < *confirmed) else {
         return Ok(());
     };
-    Err(litepost_engine::loss::stop(&who.destination, Seq(confirmed), remembered.map(Seq)))
+    Err(litepost_engine::loss::stop(who, Seq(confirmed), remembered.map(Seq)))
 }
 
 /// Refuses a ledger whose rows of this very split have another number of lanes: cursors that were made anew know nothing of

@@ -78,6 +78,9 @@ pub trait StateRead {
     /// See [`crate::routing::undelivered::find`].
     fn undelivered(&self, destination: &str, seq: Seq) -> Result<Option<Undelivered>, StoreError>;
 
+    /// See [`crate::loss::is_stopped`].
+    fn has_lost_data(&self, destination: &str) -> Result<bool, StoreError>;
+
     /// See [`CarriedOver::read`].
     fn carried_over(&self, destination: &str) -> Result<Option<CarriedOver>, StoreError>;
 

@@ -108,7 +108,8 @@ fn carry_over(tx: &dyn AdminTx) -> Result<(), StoreError> {
     let epoch = tx.identity()?.epoch;
     let destinations: BTreeSet<String> = tx.cursors()?.into_iter().map(|lane| lane.destination).collect();
     destinations.iter().try_for_each(|destination| {
-        tx.save_carried_over(destination, LaneHistory::read(tx, destination)?.carry_over(epoch).as_ref())
+        let record = LaneHistory::read(tx, destination)?.carry_over(epoch, tx.has_lost_data(destination)?);
+        tx.save_carried_over(destination, record.as_ref())
     })
 }
 

@@ -174,6 +174,7 @@ pub(super) fn require_unblocked(state: &dyn Snapshot, destination: &str) -> Resu
 
 /// Starts a new lane assignment for a destination with a ledger, so that nothing in the ledger counts any more.
 pub(super) fn forget_applied(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
+    super::lost::give_up_lost(tx, destination)?;
     tx.save_carried_over(destination, None)?;
     let old = OldLanes::read(tx, destination)?;
     if !old.has_ledger() {

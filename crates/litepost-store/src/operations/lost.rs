@@ -142,8 +142,19 @@ fn without_stop(lane: Cursor) -> Cursor {
     }
 }
 
+/// Ends a stop for lost data without recovering the events, which remain possibly lost.
+pub(super) fn give_up_lost(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
+    if !tx.has_lost_data(destination)? {
+        return Ok(());
+    }
+    let last = cursors::of(tx, Some(destination))?.iter().map(Cursor::furthest).max().unwrap_or_default();
+    tx.record_undelivered(destination, Undelivered::PossiblyLost, Seq(1)..=last)?;
+    tx.clear_loss(destination)
+}
+
 /// Stops expecting the destination to have what it has confirmed.
 pub(super) fn clear_confirmed(tx: &dyn AdminTx, destination: &str) -> Result<(), StoreError> {
+    give_up_lost(tx, destination)?;
     for lane in cursors::of(tx, Some(destination))? {
         tx.save_cursor(&Cursor { reached: Seq::ZERO, ..without_stop(lane) })?;
     }
@@ -292,6 +303,7 @@ fn lower_confirmed(tx: &dyn AdminTx, destination: &str, lost: &Lost) -> Result<(
     for lane in cursors::of(tx, Some(destination))? {
         tx.save_cursor(&Cursor { reached: lower(lane.generation, lane.lane, lane.reached), ..without_stop(lane) })?;
     }
+    tx.clear_loss(destination)?;
     if let Some(mut earlier) = tx.carried_over(destination)? {
         earlier.lower(lower);
         tx.save_carried_over(destination, Some(&earlier))?;

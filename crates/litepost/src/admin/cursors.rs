@@ -181,6 +181,10 @@ impl CursorAdmin for SqliteTx<'_> {
         CarriedOver::save(&Routes(self.connection), &self.state_name(destination)?, record)
     }
 
+    fn clear_loss(&self, destination: &str) -> Result<(), StoreError> {
+        litepost_store::loss::clear(&Routes(self.connection), &self.state_name(destination)?)
+    }
+
     fn clear_undelivered(&self, destination: &str, first: Seq) -> Result<(), StoreError> {
         undelivered::clear(&Routes(self.connection), &self.state_name(destination)?, first)
     }

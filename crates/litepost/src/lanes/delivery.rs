@@ -5,6 +5,7 @@ use std::sync::Arc;
 use litepost_core::pipeline::{BlockedLine, ScheduledRows, Settlement};
 use litepost_core::{Applied, Chunk, EventRef, Millis, Seq, Split};
 use litepost_store::lineage::Lineage;
+use litepost_store::loss::{self, LossReport};
 use litepost_store::routing::{self, Configured, Routed};
 use litepost_store::{LaneWrite, Loaded, LogRead, StoreError};
 
@@ -166,6 +167,10 @@ impl LaneWrite for LaneStore {
         now_wall: Millis,
     ) -> Result<bool, StoreError> {
         Self::set_health(self, lease, state, error, now_wall)
+    }
+
+    fn report_loss(&mut self, lease: &Lease, generation: i64, report: LossReport) -> Result<(), StoreError> {
+        loss::report(&Routes(&self.connection), lease, generation, report)
     }
 
     fn write_receipts(&mut self, keep_ms: i64, now_wall: Millis, limit: u32) -> Result<usize, StoreError> {

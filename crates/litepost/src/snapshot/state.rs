@@ -184,6 +184,10 @@ impl<Tx> StateRead for SqliteSnapshot<'_, Tx> {
         undelivered::find(&Routes(self.connection), &self.state_name(destination)?, seq)
     }
 
+    fn has_lost_data(&self, destination: &str) -> Result<bool, StoreError> {
+        litepost_store::loss::is_stopped(&Routes(self.connection), &self.state_name(destination)?)
+    }
+
     fn carried_over(&self, destination: &str) -> Result<Option<CarriedOver>, StoreError> {
         CarriedOver::read(&Routes(self.connection), &self.state_name(destination)?)
     }

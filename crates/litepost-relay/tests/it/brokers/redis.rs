@@ -26,6 +26,12 @@ impl RedisHarness {
     }
 }
 
+/// Whether `litepost where` reports the event at `seq` as possibly lost.
+pub(crate) fn is_possibly_lost(desk: &Desk, seq: usize) -> bool {
+    let found = litepost::locate::locate(desk.outbox(), &desk.sent()[seq - 1].id, &[], |_, _| {}).unwrap();
+    found.destinations[0].state == litepost::locate::State::PossiblyLost
+}
+
 /// Runs one command with redis-py; what it answers is not looked at.
 fn command(url: &str, words: &[&str]) {
     const RUN: &str = "import sys, redis; redis.Redis.from_url(sys.argv[1]).execute_command(*sys.argv[2:])";
@@ -185,6 +191,22 @@ fn a_loss_is_noticed_by_a_relay_that_starts_after_it_and_as_often_as_it_looks() 
         desk.write_many(10, 5);
         desk.drain_everything();
         assert_eq!(desk.delivered(), 70);
+    }
+}
+
+#[test]
+fn a_loss_is_recorded_although_delivery_continues() {
+    let harness = harness();
+    let connection = harness.connection(harness.port(), Target::Ready).replace(" }", ", on_loss = \"continue\" }");
+    for (lost, keys) in [(vec!["EVAL", BEHIND, "0"], ""), (vec!["FLUSHALL"], ""), (vec!["FLUSHALL"], "lanes = 2")] {
+        let mut desk = Desk::new("redis", "", &connection);
+        desk.write_many(50, 5);
+        desk.drain_everything();
+        command(&harness.server.url(), &lost);
+        desk.configure("redis", keys, &connection);
+        desk.write_many(10, 5);
+        desk.drain_everything();
+        assert_eq!([50, 51].map(|seq| is_possibly_lost(&desk, seq)), [true, false], "{lost:?} {keys}");
     }
 }
 

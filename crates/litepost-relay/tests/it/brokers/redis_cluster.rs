@@ -119,6 +119,7 @@ fn a_node_that_fails_between_the_two_steps_repeats_nothing_and_lost_entries_are_
     desk.configure("redis", "lanes = 2", &connection(&cluster, ", on_loss = \"continue\""));
     desk.drain_everything();
     assert_eq!(length(&cluster, stream), 1);
+    assert!(super::redis::is_possibly_lost(&desk, 1));
 }
 
 #[test]

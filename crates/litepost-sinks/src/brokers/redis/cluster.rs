@@ -17,15 +17,14 @@ use std::sync::{Arc, LazyLock};
 use futures_util::future::{BoxFuture, join_all};
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, Event, Line, Outcome, Seq, Unavailable};
-use litepost_store::routing::undelivered::HAS_LOST_DATA;
 use redis::cluster_async::ClusterConnection;
 use redis::cluster_routing::{Route, SingleNodeRoutingInfo, Slot, SlotAddr};
 use redis::{Cmd, Pipeline, RedisError, cmd};
 
+use super::Settings;
 use super::connection::{self, Claim, REMEMBER_MS, STATE};
 use super::deliver::{self, Entry, RUN_BYTES, RUN_EVENTS};
 use super::limit::Limit;
-use super::{OnLoss, Settings};
 use crate::clock;
 use crate::shared::message::Mapping;
 use crate::sink::{Batch, Sink, SinkContext};
@@ -180,7 +179,7 @@ impl ClusterSink {
 
     /// Runs slot.lua; returns the slot's number of runs and one word per entry.
     async fn run(&self, batch: &Batch, tag: Tag, entries: &[Entry<'_>]) -> Result<(i64, Vec<String>), Unavailable> {
-        let SinkContext { destination, origin, epoch, .. } = &self.context;
+        let SinkContext { origin, epoch, .. } = &self.context;
         let state = format!("{STATE}{{{tag}}}:{}:{origin}:{epoch}", self.context.state_name());
         let mut expected = self.slots.get(&tag).map_or(0, |slot| slot.runs);
         loop {
@@ -191,15 +190,11 @@ impl ClusterSink {
                 }
                 [word, _] if word == "LOST" && expected > 0 => {
                     let message = format!(
-                        "{}: a cluster node {HAS_LOST_DATA}: acknowledged entries in the slot of the stream {} are \
+                        "{}: a cluster node has lost data: acknowledged entries in the slot of the stream {} are \
                          missing ({state})",
                         self.settings.shown, entries[0].stream
                     );
-                    if self.settings.on_loss == OnLoss::Stop {
-                        let remedy = "Restore its data, or set on_loss = \"continue\" to resume without them";
-                        return Err(Unavailable::stopped(&message, remedy));
-                    }
-                    tracing::warn!(%destination, "resuming without the lost entries: {message}");
+                    connection::on_loss(&self.settings, &self.context, self.claim.reached, &message).await?;
                     expected = 0;
                 }
                 _ => return Err(connection::strange(&self.settings, &answer)),

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{Applied, Event, FormerLanes, Seq, SeqRanges, Split, Unavailable, UnavailableKind};
-use litepost_store::routing::undelivered::HAS_LOST_DATA;
+use litepost_engine::loss;
 use redis::aio::{ConnectionLike, MultiplexedConnection};
 use redis::{ErrorKind, Pipeline, RedisError, ServerErrorKind, Value, cmd};
 
@@ -22,6 +22,8 @@ pub(super) const STATE: &str = "litepost:";
 /// An event added out of order is forgotten when it is settled and this old: its settlement in the outbox file takes a
 /// moment, and the server cannot tell whether it is through.
 pub(super) const REMEMBER_MS: i64 = 86_400_000;
+
+const AFTER_LOSS: &str = "Restore its data, or set on_loss = \"continue\" to resume without the lost entries";
 
 const OPEN: &str = include_str!("open.lua");
 const DELIVER: &str = concat!(include_str!("append.lua"), include_str!("deliver.lua"));
@@ -105,7 +107,7 @@ pub(super) async fn compare(
     let answer = cmd("HMGET").arg(&state).arg("seq").arg("id").query_async(connection).await;
     let (reached, id): (Option<i64>, Option<String>) = answer.map_err(|e| unavailable(&settings.shown, &e))?;
     if reached.unwrap_or(0) < context.confirmed && settings.on_loss == OnLoss::Stop {
-        return Err(lost(settings, &state, context.confirmed, reached));
+        return Err(Unavailable::stopped(&lost(settings, &state, context.confirmed, reached), AFTER_LOSS));
     }
     if let Some((reached, id)) = reached.zip(id).filter(|(_, id)| !id.is_empty()) {
         is_the_log_s(settings, context, reached, &id).await?;
@@ -121,35 +123,28 @@ pub(super) async fn claim(
 ) -> Result<Claim, Unavailable> {
     let failed = |e: RedisError| unavailable(&settings.shown, &e);
     let state = state_of(context, context.generation, context.lane.index);
-    let answer: Vec<String> = cmd("EVAL")
-        .arg(OPEN)
-        .arg(1)
-        .arg(&state)
-        .arg(context.token)
-        .arg(context.acked)
-        .arg(clock::wall().0)
-        .arg(REMEMBER_MS)
-        .arg(u8::from(context.confirmed > 0 && settings.on_loss == OnLoss::Stop))
-        .query_async(connection)
-        .await
-        .map_err(failed)?;
+    let open = |must_exist: bool| {
+        let mut command = cmd("EVAL");
+        command.arg(OPEN).arg(1).arg(&state).arg(context.token).arg(context.acked);
+        command.arg(clock::wall().0).arg(REMEMBER_MS).arg(u8::from(must_exist));
+        command
+    };
+    let mut answer: Vec<String> = open(context.confirmed > 0).query_async(connection).await.map_err(failed)?;
+    if answer.first().is_some_and(|word| word == "LOST") {
+        on_loss(settings, context, context.confirmed, &lost(settings, &state, context.confirmed, None)).await?;
+        answer = open(false).query_async(connection).await.map_err(failed)?;
+    }
     let [word, first, rest @ ..] = &answer[..] else { return Err(strange(settings, &answer)) };
     if word == "FENCED" {
         return Err(fenced(context, first));
-    }
-    if word == "LOST" {
-        return Err(lost(settings, &state, context.confirmed, None));
     }
     let [id, events @ ..] = rest else { return Err(strange(settings, &answer)) };
     let reached: i64 = first.parse().map_err(|_| strange(settings, &answer))?;
     let events: HashMap<i64, &str> =
         events.chunks_exact(2).filter_map(|pair| Some((pair[0].parse().ok()?, pair[1].as_str()))).collect();
     if reached < context.confirmed {
-        let trouble = lost(settings, &state, context.confirmed, Some(reached));
-        if settings.on_loss == OnLoss::Stop {
-            return Err(trouble);
-        }
-        tracing::warn!(destination = %context.destination, "resuming without the lost entries: {}", trouble.message);
+        on_loss(settings, context, context.confirmed, &lost(settings, &state, context.confirmed, Some(reached)))
+            .await?;
     }
     let newest = events.iter().max_by_key(|(seq, _)| **seq).map(|(seq, id)| (*seq, *id));
     let known = (!id.is_empty()).then_some((reached, id.as_str()));
@@ -280,26 +275,33 @@ async fn go_on_without(
     state: &str,
     (reached, confirmed): (i64, i64),
 ) -> Result<(), Unavailable> {
-    let trouble = lost(settings, state, confirmed, Some(reached));
-    if settings.on_loss == OnLoss::Stop {
-        return Err(trouble);
-    }
-    tracing::warn!(destination = %context.destination, "resuming without the lost entries: {}", trouble.message);
+    on_loss(settings, context, confirmed, &lost(settings, state, confirmed, Some(reached))).await?;
     let written = cmd("HSET").arg(state).arg("seq").arg(confirmed).arg("id").arg("").exec_async(connection).await;
     written.map_err(|e| unavailable(&settings.shown, &e))
 }
 
-/// A server that remembers less than it has confirmed has lost events: a failover to a replica that was behind, a
-/// restored snapshot, a flush.
-fn lost(settings: &Settings, state: &str, confirmed: i64, remembered: Option<i64>) -> Unavailable {
+/// Records that the events up to `confirmed` may be lost, and fails unless the configuration accepts that.
+pub(super) async fn on_loss(
+    settings: &Settings,
+    context: &SinkContext,
+    confirmed: i64,
+    cause: &str,
+) -> Result<(), Unavailable> {
+    loss::record(context, Seq(confirmed)).await?;
+    if settings.on_loss == OnLoss::Stop {
+        return Err(loss::stopped(context, cause, AFTER_LOSS));
+    }
+    tracing::warn!(destination = %context.destination, "resuming without the lost entries: {cause}");
+    Ok(())
+}
+
+/// Describes a server that remembers less than it has confirmed.
+fn lost(settings: &Settings, state: &str, confirmed: i64, remembered: Option<i64>) -> String {
     let remembers = remembered.map_or("no position".into(), |reached| format!("position {reached}"));
-    Unavailable::stopped(
-        &format!(
-            "{}: the server {HAS_LOST_DATA}: it acknowledged events up to position {confirmed}, but now records \
-             {remembers} ({state}). It may have been failed over, restored, flushed or replaced",
-            settings.shown
-        ),
-        "Restore its data, or set on_loss = \"continue\" to resume without the lost entries",
+    format!(
+        "{}: the server has lost data: it acknowledged events up to position {confirmed}, but now records \
+         {remembers} ({state}). It may have been failed over, restored, flushed or replaced",
+        settings.shown
     )
 }
 

@@ -1,0 +1,72 @@
+//! Records that a destination lacks events that it had confirmed.
+//!
+//! Invariant: a stop for lost data stays recorded, whatever error follows, until the lane's check passes or an operator decides.
+
+use std::collections::BTreeSet;
+
+use litepost_core::Seq;
+
+use crate::StoreError;
+use crate::lanes::Lease;
+use crate::lineage::state_name;
+use crate::routing::RouteState;
+use crate::routing::undelivered::{self, Undelivered};
+
+/// What a lane has found at its destination.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum LossReport {
+    /// It has connected, so no loss stops it.
+    Connected,
+    /// It has stopped, because confirmed events are missing.
+    Stopped,
+    /// Events up to here may be missing, and litepost cannot send just those again.
+    Lost(Seq),
+}
+
+/// The generation and the number of each stopped lane.
+type Stops = BTreeSet<(i64, u32)>;
+
+/// Both stores' `lane_positions` queries use this name too.
+fn setting(state_name: &str) -> String {
+    format!("lost_data:{state_name}")
+}
+
+/// Whether a lane of the destination with this state name is stopped for lost data.
+pub fn is_stopped(store: &dyn RouteState, state_name: &str) -> Result<bool, StoreError> {
+    Ok(store.setting(&setting(state_name))?.is_some())
+}
+
+/// Ends the stop, after an operator's decision.
+pub fn clear(store: &dyn RouteState, state_name: &str) -> Result<(), StoreError> {
+    store.delete_setting(&setting(state_name))
+}
+
+/// See [`crate::LaneWrite::report_loss`].
+pub fn report(store: &dyn RouteState, lease: &Lease, generation: i64, report: LossReport) -> Result<(), StoreError> {
+    let (name, own) = (state_name(store, &lease.destination)?, (generation, lease.lane));
+    let changed = || {
+        let stored = store.setting(&setting(&name))?.map(|json| serde_json::from_str::<Stops>(&json));
+        let bad = |_| StoreError::BadState { table: "litepost_meta", column: "value" };
+        let before = stored.transpose().map_err(bad)?.unwrap_or_default();
+        // Every lane also checks what the lanes of earlier generations confirmed.
+        let others = before.iter().copied().filter(|stop| stop.0 == generation && *stop != own);
+        let after: Stops = others.chain((report == LossReport::Stopped).then_some(own)).collect();
+        Ok::<_, StoreError>((after != before).then_some(after))
+    };
+    if !matches!(report, LossReport::Lost(_)) && changed()?.is_none() {
+        return Ok(());
+    }
+    let tx = store.begin_write("recording a destination's loss")?;
+    let held = (&*lease.destination, lease.lane, lease.token);
+    if let LossReport::Lost(last) = report {
+        undelivered::record(store, &name, Undelivered::PossiblyLost, Seq(1)..=last)?;
+    } else if store.lane_positions()?.iter().any(|at| (&*at.destination, at.lane, at.token) == held) {
+        match changed()? {
+            Some(stops) if stops.is_empty() => clear(store, &name)?,
+            Some(stops) => store.save_setting(&setting(&name), &serde_json::json!(stops).to_string())?,
+            None => {}
+        }
+    }
+    tx.commit()
+}
