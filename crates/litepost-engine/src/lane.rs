@@ -10,7 +10,6 @@ mod draining;
 mod failures;
 mod lease_session;
 mod notices;
-mod quotation;
 mod recheck;
 mod renewal;
 mod routing;
@@ -167,7 +166,7 @@ impl LaneTask {
         let mut watch = Watch::default();
         // Whether something may have been delivered and not settled when the lane was given up.
         let mut doubt = false;
-        let mut notices = Notices::new(Arc::clone(&self.destination), self.lane.index, self.writer.clone());
+        let mut notices = Notices::new(&self);
         let mut last_token = None;
         loop {
             let lease = match self.take_lease(&mut watch).await {
@@ -446,7 +445,7 @@ impl LaneTask {
             .with_restarts(standing.restarts)
             .with_saved(slot::saved(lease, &self.writer, self.reader.of(identity)))
             .with_history(Arc::clone(&standing.lineage), Arc::clone(&standing.passed))
-            .with_writer(writer)
+            .with_writer(writer, lease.clone())
             .with_head(move || {
                 let reader = heads.clone();
                 async move { reader.head().await }.boxed()
