@@ -10,6 +10,7 @@ mod draining;
 mod failures;
 mod lease_session;
 mod notices;
+mod quotation;
 mod recheck;
 mod renewal;
 mod routing;
@@ -166,7 +167,7 @@ impl LaneTask {
         let mut watch = Watch::default();
         // Whether something may have been delivered and not settled when the lane was given up.
         let mut doubt = false;
-        let mut notices = Notices::new(&self);
+        let mut notices = Notices::new(Arc::clone(&self.destination), self.lane.index, self.writer.clone());
         let mut last_token = None;
         loop {
             let lease = match self.take_lease(&mut watch).await {

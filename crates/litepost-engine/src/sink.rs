@@ -122,13 +122,6 @@ pub trait SinkFactory: Send + Sync {
         })
     }
 
-    /// The part of an outage's message that cannot quote an event, because no receiver wrote it. Only that part is logged when
-    /// events were sent. Without one, the log names the kind of outage.
-    #[doc(hidden)]
-    fn own_text<'m>(&self, message: &'m str) -> Option<&'m str> {
-        self.wrapped_factory()?.own_text(message)
-    }
-
     /// Whether the destination keeps a watermark per lane and so needs its batches one after the other
     /// (`concurrency = 1`; lanes are its parallelism).
     fn needs_watermark(&self) -> bool {

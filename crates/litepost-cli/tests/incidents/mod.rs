@@ -68,7 +68,7 @@ pub(crate) const INCIDENTS: [Incident; 7] = [
             condition: "retrying",
             problems: &["rejected"],
             cause: "no such table",
-            logged: Some(("WARN", "missing at the destination")),
+            logged: Some(("WARN", "no such table")),
             ..HEALTHY
         },
     },
@@ -90,7 +90,7 @@ pub(crate) const INCIDENTS: [Incident; 7] = [
             problems: &["dead_letters"],
             cause: "1 dead letter",
             alerts: &["LitepostDeadLetters"],
-            logged: Some(("ERROR", "SQLITE_CONSTRAINT_CHECK")),
+            logged: Some(("ERROR", "CHECK constraint failed")),
             ..HEALTHY
         },
     },

@@ -63,7 +63,7 @@ fn what_an_event_waits_for_is_told_where_one_looks() {
     write(&place, &[("k", 1)]);
     let said = place.litepost(&["run", "--until-idle"]).stderr;
     assert!(
-        said.contains("requires something that is missing at the destination") && said.contains("SQLITE_ERROR"),
+        said.contains("requires something that is missing at the destination") && said.contains("no such table"),
         "{said}"
     );
     assert!(place.litepost(&["status"]).stdout.contains("no such table"));

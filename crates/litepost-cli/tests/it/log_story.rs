@@ -2,17 +2,16 @@
 
 use std::fmt::Write as _;
 
-use litepost_testkit::http::{HttpServer, Reply};
 use litepost_testkit::until;
 use serde_json::Value;
 
 use crate::daemon::{Daemon, log_of, terminate};
 use crate::support::{Place, column};
 
-/// A handler that raises an error with a transformed payload.
+/// A handler that raises an error which quotes the payload.
 const PROGRAM: &str = "\
 def refuse(event):
-    raise ValueError(f'cannot mail {event.payload[::-1]}')
+    raise ValueError(f'cannot mail {event.payload}')
 ";
 
 fn shop(destination: &str, events: usize) -> Place {
@@ -55,47 +54,14 @@ fn each_failure_is_logged_or_counted_once() {
         for line in &each {
             assert_eq!([&line["level"], &line["destination"]], [level, "shop.out"], "{line}");
             assert_eq!(line["event_id"], format!("id-{}", line["seq"].as_i64().unwrap() - 1), "{line}");
-            assert_eq!(line["error"], "ValueError", "{line}");
+            assert!(line["error"].as_str().unwrap().contains("cannot mail"), "{line}");
+            assert!(line["traceback"].as_str().unwrap().contains("in refuse"), "{line}");
         }
         let counted: u64 = rest.iter().map(|line| line["count"].as_u64().unwrap()).sum();
         assert!(!each.is_empty() && each.len() + usize::try_from(counted).unwrap() <= EVENTS, "{}", log_of(&place));
         assert!(level == "WARN" || each.len() + usize::try_from(counted).unwrap() == EVENTS, "{}", log_of(&place));
     }
-    assert!(!log_of(&place).contains("etavirp"), "{}", log_of(&place));
-    assert!(place.good(&["where", "1"]).contains("cannot mail"));
-}
-
-#[test]
-fn a_response_body_is_stored_and_only_its_status_is_logged() {
-    let server = HttpServer::start();
-    for (status, error) in [(422, "422"), (503, "answered 503 Service Unavailable")] {
-        let place = shop(
-            &format!(
-                "type = 'http'\nmax_attempts = 1\nconnection = {{ url = '{}', allow_private_addresses = true }}",
-                server.url("/hook")
-            ),
-            1,
-        );
-        let reply = Reply { body: "no user: ada".into(), ..Reply::status(status) };
-        server.answer_next(vec![reply; if status == 422 { 1 } else { 20 }]);
-        let printed = place.litepost(&["run", "--until-idle"]).stderr;
-        let log: Vec<Value> = printed.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
-        assert!(log.iter().any(|line| line["error"].as_str().is_some_and(|text| text.ends_with(error))), "{printed}");
-        assert!(log.iter().all(|line| !line.to_string().contains("no user")), "{printed}");
-        assert!(place.good(&["where", "1"]).contains("no user: ada"));
-    }
-}
-
-#[test]
-fn a_program_s_reason_for_an_outage_is_not_logged() {
-    let place = shop("type = 'handler'\nconnection.python = 'mails:refuse'", 1);
-    let program = "from litepost.handler import Unavailable\ndef refuse(event): raise Unavailable(event.payload[::-1])";
-    place.write("mails.py", program);
-    let client = concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients/python/src");
-    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[("PYTHONPATH", client)], None);
-    until("the outage is logged", || !lines(&place, "destination unavailable").is_empty());
-    until("the reason is stored", || place.litepost(&["status"]).says("etavirp"));
-    assert!(!log_of(&place).contains("etavirp"), "{}", log_of(&place));
+    assert!(!log_of(&place).contains("private-"), "{}", log_of(&place));
 }
 
 #[test]

@@ -1,16 +1,16 @@
 //! Logs the first rejection of each key, and each dead letter, once they are saved.
 //!
-//! Invariant: a flood produces a bounded number of lines, and a summary counts the rest. An error's message may quote the
-//! payload, so only its code is logged.
+//! Invariant: a flood produces a bounded number of lines, and a summary counts the rest. No payload is logged.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use litepost_core::pipeline::{BlockedState, Settlement};
-use litepost_core::{DeadReason, Event, Line, Millis, Seq};
+use litepost_core::{DeadReason, Event, Line, Millis, Seq, split_traceback};
 use litepost_store::lanes::{Lease, Settled};
 
+use super::quotation::without_payload;
 use crate::clock;
 use crate::reader::ReaderHandle;
 use crate::writer::{WriteError, WriterHandle};
@@ -32,7 +32,8 @@ pub(super) struct Failure {
     kind: Kind,
     pub(super) seq: Seq,
     attempts: u32,
-    code: Option<String>,
+    error: Option<String>,
+    traceback: Option<String>,
     /// The event's id and topic.
     event: Option<(String, Arc<str>)>,
 }
@@ -126,14 +127,22 @@ impl FailureLog {
                     kind,
                     seq: row.first,
                     attempts: row.attempts,
-                    code: row.error_code.clone(),
+                    error: row.error.clone(),
+                    traceback: None,
                     event: None,
                 });
             }
         }
         for letter in settlement.dead.iter().filter(|_| self.dead_letters.admits(self.lines_max)) {
-            let (kind, code) = (Kind::Dead(letter.reason), letter.error_code.clone());
-            failures.push(Failure { kind, seq: letter.seq, attempts: letter.attempts, code, event: None });
+            let (kind, error) = (Kind::Dead(letter.reason), letter.error.clone());
+            failures.push(Failure {
+                kind,
+                seq: letter.seq,
+                attempts: letter.attempts,
+                error,
+                traceback: None,
+                event: None,
+            });
         }
         failures
     }
@@ -158,16 +167,20 @@ impl FailureLog {
 impl Failure {
     /// Completes it with the failed event, if that could be read.
     pub(super) fn about(self, event: Option<&Event>) -> Self {
-        Self { event: event.map(|event| (event.id.to_string(), Arc::clone(&event.topic))), ..self }
+        let error = self.error.as_deref().map(|error| loggable(error, event));
+        let payload = event.map_or(&[][..], |event| event.payload.bytes());
+        let traceback =
+            self.error.as_deref().and_then(|error| Some(without_payload(split_traceback(error).1?, payload)));
+        Self { error, traceback, event: event.map(|event| (event.id.to_string(), Arc::clone(&event.topic))), ..self }
     }
 
     pub(super) fn log(&self, destination: &str) {
         let (event_id, topic) = self.event.as_ref().map(|(id, topic)| (&**id, &**topic)).unzip();
-        let (seq, attempts, error) = (self.seq.0, self.attempts, self.code.as_deref());
-        let hint = format!("`litepost where --seq {seq}` shows the message");
+        let (seq, attempts, error) = (self.seq.0, self.attempts, self.error.as_deref());
+        let traceback = self.traceback.as_deref();
         match self.kind {
             Kind::Rejected => {
-                tracing::warn!(destination, event_id, seq, topic, error, hint, "event rejected; retrying");
+                tracing::warn!(destination, event_id, seq, topic, error, traceback, "event rejected; retrying");
             }
             Kind::Missing => tracing::warn!(
                 destination,
@@ -175,7 +188,6 @@ impl Failure {
                 seq,
                 topic,
                 error,
-                hint,
                 "an event requires something that is missing at the destination; retrying until it exists"
             ),
             Kind::Dead(DeadReason::Expired) => {
@@ -191,10 +203,15 @@ impl Failure {
                     reason,
                     attempts,
                     error,
-                    hint,
+                    traceback,
                     "event became a dead letter"
                 );
             }
         }
     }
+}
+
+/// A destination's error without its traceback, and without quotations of the event's payload.
+pub(super) fn loggable(error: &str, event: Option<&Event>) -> String {
+    without_payload(split_traceback(error).0, event.map_or(&[], |event| event.payload.bytes()))
 }

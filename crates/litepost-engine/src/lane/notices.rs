@@ -1,19 +1,17 @@
 //! Reports a lane's outages and stops, in the log and in the outbox.
 //!
-//! Kept across leases. Invariant: an outage is logged when it begins, at long intervals while it lasts, and when it ends. What a
-//! receiver answered to an event may quote the payload, so it is stored and not logged.
+//! Kept across leases. Invariant: an outage is logged when it begins, at long intervals while it lasts, and when it ends.
 
 use std::sync::Arc;
 
 use litepost_core::pipeline::Health;
-use litepost_core::{EventRef, Millis, Outcome, Unavailable, UnavailableKind};
+use litepost_core::{EventRef, Millis, Outcome, Unavailable};
 use litepost_store::breaker::BreakerState;
 use litepost_store::lanes::Lease;
 use litepost_store::text::age;
 
-use super::LaneTask;
+use super::failures::loggable;
 use crate::clock;
-use crate::sink::SinkFactory;
 use crate::writer::WriterHandle;
 
 /// Between two reminders of an outage.
@@ -44,7 +42,6 @@ pub(crate) struct Notices {
     destination: Arc<str>,
     lane: u32,
     writer: WriterHandle,
-    factory: Arc<dyn SinkFactory>,
     outage: Option<Outage>,
     /// The error in the outbox, once this lease has written its state.
     stored: Option<Result<(), String>>,
@@ -52,23 +49,11 @@ pub(crate) struct Notices {
     trusted_from: Millis,
     /// The event that last met an unavailable destination.
     failed: Option<EventRef>,
-    /// The errors of events that were sent, for as long as the breaker may report them.
-    replies: Vec<Unavailable>,
 }
 
 impl Notices {
-    pub(super) fn new(task: &LaneTask) -> Self {
-        Self {
-            destination: Arc::clone(&task.destination),
-            lane: task.lane.index,
-            writer: task.writer.clone(),
-            factory: Arc::clone(&task.factory),
-            outage: None,
-            stored: None,
-            trusted_from: Millis(0),
-            failed: None,
-            replies: Vec::new(),
-        }
+    pub(super) fn new(destination: Arc<str>, lane: u32, writer: WriterHandle) -> Self {
+        Self { destination, lane, writer, outage: None, stored: None, trusted_from: Millis(0), failed: None }
     }
 
     /// A session begins. Its breaker is closed, which proves nothing yet.
@@ -87,14 +72,6 @@ impl Notices {
     }
 
     pub(super) fn answered<'e>(&mut self, outcomes: &[Outcome], events: impl FnOnce() -> &'e [EventRef]) {
-        for outcome in outcomes {
-            match outcome {
-                Outcome::Unavailable(trouble) if !trouble.unsent && !self.replies.contains(trouble) => {
-                    self.replies.push(trouble.clone())
-                }
-                _ => {}
-            }
-        }
         match outcomes.iter().position(|outcome| matches!(outcome, Outcome::Unavailable(_))) {
             Some(at) => self.failed = events().get(at).cloned(),
             None if outcomes.iter().all(|outcome| *outcome == Outcome::Deferred) => {}
@@ -103,7 +80,6 @@ impl Notices {
     }
 
     pub(super) fn health(&mut self, lease: &Lease, health: &Health, is_connecting: bool) {
-        self.replies.retain(|reply| matches!(health, Health::Open { error, .. } | Health::HalfOpen { error } if *error == reply.message));
         match health {
             // A stop or an outage from before this lease stays in the outbox until the destination has answered.
             Health::Closed if is_connecting => {}
@@ -165,7 +141,7 @@ impl Notices {
             Some(Outage { cause, began: began.unwrap_or(now), logged_at: now, logged_error: error.to_owned() });
         let (destination, lane, event) = (&self.destination, self.lane, self.failed.as_deref());
         let (event_id, since) = (event.map(|event| &*event.id), began.map(|began| age(now.since(began))));
-        let error = self.loggable(error);
+        let error = loggable(error, event);
         let message = match cause {
             Cause::Destination => {
                 return tracing::warn!(%destination, lane, event_id, error, since, "destination unavailable; retrying");
@@ -175,20 +151,5 @@ impl Notices {
             Cause::Outbox => "delivery stopped; retrying",
         };
         tracing::error!(%destination, lane, error, since, "{message}");
-    }
-
-    /// The error without any text that a receiver sent in reply to an event.
-    fn loggable<'e>(&self, error: &'e str) -> &'e str {
-        let Some(reply) = self.replies.iter().find(|reply| reply.message == error) else { return error };
-        self.factory.own_text(error).unwrap_or(match reply.kind {
-            UnavailableKind::Denied if Unavailable::split_stop(error).is_some() => error,
-            UnavailableKind::Denied => "access was denied; see `litepost status`",
-            UnavailableKind::Connect => "the connection was lost; see `litepost status`",
-            UnavailableKind::Timeout => "no answer within the timeout; see `litepost status`",
-            UnavailableKind::Throttled => "the destination is throttling; see `litepost status`",
-            UnavailableKind::Busy => "the destination is busy; see `litepost status`",
-            UnavailableKind::Server => "the delivery failed; see `litepost status`",
-            UnavailableKind::Fenced => "another relay has the destination; see `litepost status`",
-        })
     }
 }

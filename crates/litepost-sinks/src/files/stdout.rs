@@ -44,10 +44,6 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 }
 
 impl SinkFactory for Factory {
-    fn own_text<'m>(&self, message: &'m str) -> Option<&'m str> {
-        Some(message)
-    }
-
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         let sink = Stdout { format: self.format, origin: Arc::clone(&context.origin) };
         Box::pin(async { Ok(Box::new(sink) as Box<dyn Sink>) })

@@ -26,9 +26,6 @@ const GONE_PAUSE_MS: i64 = 3_600_000;
 /// minutes, and the request takes some time itself.
 const SKEW_MAX_MS: i64 = 290_000;
 
-/// Separates the URL from the status in a message. The first colon after it introduces the body.
-const ANSWERED: &str = " answered ";
-
 /// Sorts a response.
 pub(super) async fn outcome(endpoint: &Endpoint, mut response: Response) -> Outcome {
     let status = response.status();
@@ -86,7 +83,7 @@ fn classify(status: StatusCode, message: String, retry_after_ms: Option<i64>) ->
 }
 
 fn describe(endpoint: &Endpoint, status: StatusCode, body: &[u8]) -> String {
-    let mut message = format!("{}{ANSWERED}{status}", endpoint.shown);
+    let mut message = format!("{} answered {status}", endpoint.shown);
     if status.is_redirection() {
         message.push_str(" (redirects are not followed; set url to the new address)");
     }
@@ -98,12 +95,6 @@ fn describe(endpoint: &Endpoint, status: StatusCode, body: &[u8]) -> String {
         message.push_str(&text);
     }
     message
-}
-
-/// A message up to the response body that [`describe`] has put in it.
-pub(super) fn without_body(message: &str) -> &str {
-    let body = message.find(ANSWERED).and_then(|status| Some(status + message[status..].find(':')?));
-    &message[..body.unwrap_or(message.len())]
 }
 
 /// Reads up to `max` bytes; an error half-way ends it, the status has already decided.

@@ -327,10 +327,6 @@ fn headers(given: &Connection) -> Result<Headers, SinkConfigError> {
 }
 
 impl SinkFactory for Factory {
-    fn own_text<'m>(&self, message: &'m str) -> Option<&'m str> {
-        Some(answer::without_body(message))
-    }
-
     fn inspect<'a>(&'a self, _: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
         Box::pin(async move { inspect::inspect(&self.endpoint).await.map(|()| Vec::new()) })
     }

@@ -95,10 +95,6 @@ fn shared(path: &Path, destination: &Arc<str>) -> Arc<Shared> {
 }
 
 impl SinkFactory for Factory {
-    fn own_text<'m>(&self, message: &'m str) -> Option<&'m str> {
-        Some(message)
-    }
-
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let run = format!("{} {} {}", context.epoch, context.restarts(), context.state_name());

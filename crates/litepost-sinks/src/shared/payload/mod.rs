@@ -86,15 +86,6 @@ struct Factory {
 }
 
 impl SinkFactory for Factory {
-    fn own_text<'m>(&self, message: &'m str) -> Option<&'m str> {
-        // The object store's reply follows.
-        if message.starts_with("claim check: ") {
-            Some("the claim check failed; see `litepost status`")
-        } else {
-            self.inner.own_text(message)
-        }
-    }
-
     fn wrapped_factory(&self) -> Option<Arc<dyn SinkFactory>> {
         Some(Arc::clone(&self.inner))
     }

@@ -61,11 +61,6 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
 }
 
 impl SinkFactory for Factory {
-    // Only a rejection quotes a statement or its values.
-    fn own_text<'m>(&self, message: &'m str) -> Option<&'m str> {
-        Some(message)
-    }
-
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let (settings, context) = (self.settings.clone(), context.clone());
