@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::aside::{outbox, route, routed_format_1, settle, write};
+use crate::moved::{before, move_b};
 use crate::recovery::{HOLD, applied, run, shop, target};
 use crate::support::Place;
 
@@ -137,4 +138,37 @@ fn too_many_held_events_refuse_an_edit_in_order_but_not_a_replay() {
     run(&place);
     assert!(place.bad(1, &["dead", "edit", "1", "--in-order", "--payload", "1"]).contains("over 10000 events"));
     assert!(place.good(&REPLAY).contains("as event 1\n"));
+}
+
+#[test]
+fn a_gained_table_waits_for_an_edit_in_order_of_the_same_key() {
+    let place = holding();
+    write(&place, &[("a", "k", 1), ("a", "k", 3), ("b", "k", 4), ("a", "k", 5)]);
+    settle(&place);
+    place.good(&["dead", "edit", "1", "--in-order", "--payload", &statement(7)]);
+    route(&place, HOLD, &["a", "b"]);
+    let ended = place.litepost(&["run", "--until-idle"]);
+    assert!(format!("{ended:?}").contains("event 5 is a replay") && applied(&place).is_empty(), "{ended:?}");
+    for tables in [&["a"][..], &["a", "b"]] {
+        route(&place, HOLD, tables);
+        settle(&place);
+    }
+    assert_eq!(applied(&place), "7 3 5 4");
+}
+
+#[test]
+fn a_successor_has_not_delivered_a_held_event_that_became_a_dead_letter() {
+    let keys = format!("{HOLD}\nretain = '1h'");
+    let place = before(&keys);
+    target(&place, "INSERT INTO bad VALUES (1), (2)");
+    write(&place, &[("b", "k", 1), ("b", "k", 2)]);
+    run(&place);
+    place.good(&["dead", "edit", "1", "--in-order", "--payload", &statement(7)]);
+    run(&place);
+    place.good(&["resume", "shop.copy", "--key", "k"]);
+    move_b(&place, &keys, "copy.db");
+    settle(&place);
+    let found = place.good(&["where", "2", "--json"]);
+    assert!(!found.contains("\"delivered\"") && found.contains("\"purged\""), "{found}");
+    assert_eq!(applied(&place), "7");
 }

@@ -409,3 +409,32 @@ fn a_destination_that_is_ahead_takes_a_backlog_that_a_sink_also_received() {
         assert_eq!(applied(&place), "1 3 2 4 5", "{last} last");
     }
 }
+
+#[test]
+fn a_skipped_statement_stays_skipped() {
+    let place = before(KEYS);
+    target(&place, "INSERT INTO bad VALUES (1)");
+    write(&place, &[("b", "j", 1), ("b", "j", 2)]);
+    settle(&place);
+    write(&place, &[("b", "k", 3), ("b", "k", 4)]);
+    place.good(&["skip", "shop.copy", "1", "3"]);
+    repair(&place);
+    move_b(&place, KEYS, "copy.db");
+    settle(&place);
+    assert_eq!(numbers(&place, "copy.db"), [2, 4]);
+    let dead = "SELECT seq FROM litepost_dead WHERE reason = 'skipped' AND destination = 'shop.second' ORDER BY seq";
+    assert_eq!(column(&place.path("shop.db"), dead), [1, 3]);
+}
+
+#[test]
+fn a_paused_table_leaves_no_blocked_key_behind() {
+    let place = before(KEYS);
+    settle(&place);
+    place.good(&["pause", "shop.copy", "--topic", "b"]);
+    write(&place, &[("b", "k", 1), ("b", "j", 2), ("a", "j", 3)]);
+    run(&place);
+    move_b(&place, KEYS, "copy.db");
+    settle(&place);
+    assert_eq!(numbers(&place, "copy.db"), [1, 2, 3]);
+    place.good(&["run", "--until-idle"]);
+}

@@ -23,8 +23,7 @@ impl DecisionAdmin for PostgresSnapshot<'_> {
     }
 
     fn mark_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError> {
-        let sql = "INSERT INTO litepost_skip (destination, seq) VALUES ($1, $2) ON CONFLICT DO NOTHING";
-        Ok(self.execute(MARKING, sql, &[&destination, &seq.0])? == 1)
+        litepost_store::routing::RouteState::mark_skipped(&*self.tx, destination, seq)
     }
 
     fn mark_replaced(&self, destination: &str, seq: Seq) -> Result<(), StoreError> {

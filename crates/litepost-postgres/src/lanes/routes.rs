@@ -209,6 +209,11 @@ impl RouteState for Db {
         self.execute(WRITING, sql, &[&destination, &positions]).map(drop)
     }
 
+    fn mark_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError> {
+        let sql = "INSERT INTO litepost_skip (destination, seq) VALUES ($1, $2) ON CONFLICT DO NOTHING";
+        Ok(self.execute(WRITING, sql, &[&destination, &seq.0])? == 1)
+    }
+
     fn save_lines(
         &self,
         destination: &str,

@@ -15,6 +15,8 @@ pub(crate) struct Holds {
     moves: Vec<(usize, usize, usize)>,
     /// The places and dead letters that are pending again. Like any event, one becomes unrouted if its topic is dropped.
     pub(crate) put_back: BTreeSet<(usize, usize)>,
+    /// The places and dead letters that were skipped. They hold nothing.
+    pub(crate) skipped: BTreeSet<(usize, usize)>,
     /// The places and topics that were dropped at some time.
     pub(crate) dropped: BTreeSet<(usize, usize)>,
 }
@@ -37,7 +39,7 @@ impl Holds {
 
     pub(crate) fn check(&self, oracle: &Oracle, received: &[Vec<usize>]) {
         let is_ordered = |event: usize| !matches!(oracle.events[event].kind, Kind::Soon | Kind::Later | Kind::Expiring);
-        for &(from, dead) in oracle.ever_dead.iter().filter(|_| self.is_enabled) {
+        for &(from, dead) in oracle.ever_dead.difference(&self.skipped).filter(|_| self.is_enabled) {
             let Some(line) = oracle.line(from, dead).filter(|_| is_ordered(dead) && dead >= self.released[from]) else {
                 continue;
             };

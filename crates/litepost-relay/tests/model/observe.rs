@@ -34,6 +34,7 @@ pub(crate) fn note_dead_letters(world: &mut World<'_>) -> Vec<(usize, usize)> {
     let letters = world.read(|state| state.dead_letters(&DeadFilter::default()));
     let at = |letter: &DeadSummary| (place(world.layout.slot_of(&letter.destination)), number_of(&letter.id));
     world.oracle.ever_dead.extend(letters.iter().map(at));
+    world.oracle.holds.skipped.extend(letters.iter().filter(|letter| letter.reason == "skipped").map(at));
     letters.iter().filter(|letter| letter.replayed_at.is_none()).map(at).collect()
 }
 

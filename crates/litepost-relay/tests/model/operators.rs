@@ -8,7 +8,7 @@ use litepost_relay::remote::{self, Loss};
 use litepost_relay::rename::rename;
 use litepost_store::dead::DeadFilter;
 use litepost_store::lanes::Routing;
-use litepost_store::operations::{NewBody, Operator, RewindTo, Scope};
+use litepost_store::operations::{NewBody, Operation, OperationError, Operator, RewindTo, Scope};
 use litepost_store::routing::is_taking_over;
 use litepost_store::{StoreError, clock};
 
@@ -56,6 +56,7 @@ pub(crate) fn operate(world: &mut World<'_>, step: Step) {
             drop(unless_refused(operator(world).skip_all(&name(slot), &key(k), None)));
         }
         Step::Replay(slot) => drop(unless_refused(operator(world).replay(&open_letters(world, slot)))),
+        Step::ReplayInOrder(slot, 1) => edit_in_order(world, slot, 1),
         Step::ReplayInOrder(slot, k) => {
             let done = unless_refused(operator(world).replay_in_order(&name(slot), &key_of(k)));
             let put_back = done.iter().flat_map(|done| &done.replayed).filter(|one| one.replayed_as == one.seq);
@@ -94,6 +95,19 @@ pub(crate) fn operate(world: &mut World<'_>, step: Step) {
         Step::Rename(slot) if layout.0[slot].presence == Presence::Configured => give_new_name(world, slot),
         Step::Forget(slot) if layout.0[slot].presence == Presence::Removed => drop(forget(world, slot)),
         _ => {}
+    }
+}
+
+fn edit_in_order(world: &World<'_>, slot: usize, key: usize) {
+    let letters = DeadFilter { key: Some(key_of(key)), ..open_letters(world, slot) };
+    let Some(dead_id) = world.read(|state| state.dead_letters(&letters)).first().map(|letter| letter.dead_id) else {
+        return;
+    };
+    let body = NewBody { headers: Some(Some(format!(r#"{{"edit":{dead_id}}}"#))), ..NewBody::default() };
+    if let Err(OperationError::Store(error)) =
+        operator(world).run(&Operation::Edit { dead_id, body, in_order: true }, drop)
+    {
+        unless_refused::<()>(Err(error));
     }
 }
 

@@ -74,6 +74,7 @@ pub(crate) enum Step {
     Retry(usize),
     Skip(usize, usize),
     Replay(usize),
+    /// For the key 1, the first dead letter also gets other headers, so that the held events are appended again.
     ReplayInOrder(usize, usize),
     /// Replays one dead letter with other headers.
     Edit(usize),

@@ -150,8 +150,8 @@ fn require_no_replays(state: &dyn Snapshot, destination: &str, settled: Seq) -> 
         if pending.contains(state, &replay)? && !state.is_skipped(destination, replay.seq)? {
             return Err(refused(
                 format!("event {} is a replayed dead letter that {destination} has not received", replay.seq),
-                "configure the destination again, with other topics or tables, until it has delivered its replays; or give them up \
-                 with `litepost skip`",
+                "configure the destination again, with other topics or tables, until it has delivered its replays; or mark them \
+                 with `litepost skip`, after which `forget` deletes them without a dead letter",
             ));
         }
     }

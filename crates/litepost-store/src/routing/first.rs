@@ -56,7 +56,7 @@ pub(super) fn routes(
     Ok(found)
 }
 
-/// The topics that destinations of the same kind as `heir` give up, and that cannot move yet.
+/// The topics that destinations of the same kind as `heir` give up, and that cannot move yet or may have skip marks to hand over.
 fn held_topics(
     store: &dyn RouteState,
     history: &History,
@@ -67,8 +67,10 @@ fn held_topics(
     for (at, route) in history.open().filter(|(_, route)| route.routing.statements_only == heir.statements_only) {
         let lost = history.lost(&at.destination, wanted);
         if topics::overlap(&lost, &topics::patterns(&heir.topics)) {
-            match gains::require_movable(store, (&LaneView::load(store, at)?, route), (history, wanted)) {
+            let lane = LaneView::load(store, at)?;
+            match gains::require_movable(store, (&lane, route), (history, wanted)) {
                 Err(StoreError::Refused { .. }) => found.extend(lost),
+                Ok(()) if !lane.state.decisions.skips.is_empty() => found.extend(lost),
                 other => other?,
             }
         }

@@ -12,7 +12,7 @@ use super::lane::LaneView;
 use super::queue::Plan;
 use super::routes::{History, Route};
 use super::writers::Former;
-use super::{Configured, RouteState, each_event, topics, unrouted};
+use super::{Configured, RouteState, each_event, envelope, topics, unrouted};
 use crate::StoreError;
 use crate::lanes::{Routing, Start};
 
@@ -22,6 +22,17 @@ struct Other<'a> {
     lane: LaneView<'a>,
     /// Its configured filter, unless it was removed.
     next: Option<&'a Routing>,
+}
+
+impl Other<'_> {
+    fn is_owed(&self, event: &Event) -> bool {
+        self.route.accepts(event) && self.lane.is_pending(event)
+    }
+
+    /// A backlog passes from a SQL destination to a SQL destination, and between any two others.
+    fn gives_up(&self, event: &Event, to: &Routing) -> bool {
+        self.route.routing.statements_only == to.statements_only && self.next.is_none_or(|next| !next.takes(event))
+    }
 }
 
 struct Sources<'a> {
@@ -70,19 +81,25 @@ impl<'a> Sources<'a> {
         self.others.iter().map(|other| other.lane.floor()).chain(unrouted).fold(self.unchecked_after, Seq::min)
     }
 
-    /// A backlog passes from a SQL destination to a SQL destination, and between any two others.
+    /// The events that move to `to` although an operator has skipped them.
+    fn skipped(&self, store: &dyn RouteState, to: &Routing) -> Result<Vec<Event>, StoreError> {
+        let mut found = Vec::new();
+        for other in &self.others {
+            for &seq in &other.lane.state.decisions.skips {
+                found.extend(envelope(store, seq)?.filter(|event| other.is_owed(event) && other.gives_up(event, to)));
+            }
+        }
+        Ok(found)
+    }
+
     fn offers(&self, event: &Event, to: &Routing) -> bool {
-        let pending = || self.others.iter().filter(|other| other.route.accepts(event) && other.lane.is_pending(event));
-        let gives_up = |other: &Other<'_>| {
-            other.route.routing.statements_only == to.statements_only
-                && other.next.is_none_or(|next| !next.takes(event))
-        };
+        let pending = || self.others.iter().filter(|other| other.is_owed(event));
         let is_received =
             || self.history.takers(event).any(|route| !pending().any(|other| std::ptr::eq(other.route, route)));
         let is_unrouted = || self.history.takers(event).next().is_none() || self.history.is_abandoned(event);
         self.unrouted.contains(event.seq)
             || (event.seq > self.unchecked_after && is_unrouted())
-            || pending().any(gives_up)
+            || pending().any(|other| other.gives_up(event, to))
             || (pending().next().is_some() && !is_received())
     }
 }
@@ -120,20 +137,33 @@ pub(super) fn require_movable(
                 `litepost resume D --key KEY` (for a topic, `--topic TOPIC`)",
         });
     }
-    each_event(store, lane.floor(), Seq(i64::MAX), |envelope| {
+    require_no_replay(store, (lane, route), lane.floor(), "its table or topic moves", |event| is_moving(&event.topic))
+}
+
+/// Fails at the first pending replay for which `is_overtaken` holds. That is asked in order, for all of the lane's events after
+/// `after`.
+fn require_no_replay(
+    store: &dyn RouteState,
+    (lane, route): (&LaneView<'_>, &Route),
+    after: Seq,
+    change: &str,
+    mut is_overtaken: impl FnMut(&Event) -> bool,
+) -> Result<(), StoreError> {
+    each_event(store, after, Seq(i64::MAX), |envelope| {
         let event = envelope.event();
-        let is_replay = event.only_for.is_some() && route.accepts(&event);
-        if !is_replay
+        if !(lane.owns(&event) && is_overtaken(&event))
+            || event.only_for.is_none()
+            || !route.accepts(&event)
             || !lane.is_pending(&event)
             || lane.state.decisions.skips.contains(&event.seq)
-            || !is_moving(&event.topic)
         {
             return Ok(ControlFlow::Continue(()));
         }
         Err(StoreError::Refused {
             message: format!(
-                "event {} is a replay that {name} must receive before its table or topic moves",
-                event.seq
+                "event {} is a replay that {} must receive before {change}",
+                event.seq,
+                route.destination()
             ),
             way_out: "run the relay with the previous configuration until it is delivered, or give it up with `litepost skip`",
         })
@@ -164,7 +194,7 @@ pub(super) fn plan(
     let dead: BTreeSet<Seq> = dead.into_iter().collect();
     let after = if is_new { Seq::ZERO } else { sources.floor() };
     let after = if next.start == Start::Now { after.max(start_after) } else { after };
-    let plan = Plan::read(store, lane, routing, (after, now), |event, is_blocked| {
+    let mut plan = Plan::read(store, lane, routing, (after, now), |event, is_blocked| {
         let has_started = match next.start {
             Start::Earliest => true,
             Start::Now => event.seq > start_after,
@@ -180,6 +210,20 @@ pub(super) fn plan(
         };
         (is_blocked && route.accepts(event)) || is_gained()
     })?;
+    let is_gained = |event: &Event| {
+        let is_owed = !lane.has_passed(event.seq) || plan.blocked.binary_search(&event.seq).is_ok();
+        is_owed && lane.owns(event) && routing.takes(event) && (is_new || !route.accepts(event))
+    };
+    // A replay in order may have been appended, and an older event of its key would go before it.
+    let (first, mut lines) = (plan.blocked.first().map_or(Seq(i64::MAX), |first| first.prev()), BTreeSet::new());
+    require_no_replay(store, (lane, route), first.min(lane.floor()), "it gains older events of that key", |event| {
+        if event.only_for.is_some() {
+            return lines.contains(&lane.line_of(event));
+        }
+        lines.extend(is_gained(event).then(|| lane.line_of(event)).filter(|line| line.kind != LineKind::Event));
+        false
+    })?;
+    plan.skipped = sources.skipped(store, routing)?.into_iter().filter(is_gained).map(|event| event.seq).collect();
     if can_queue || (plan.queued.is_empty() && plan.settled.is_empty()) {
         return Ok(plan);
     }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use litepost_core::pipeline::{BlockedLine, BlockedState};
+use litepost_core::pipeline::{BlockedLine, BlockedState, Decisions};
 use litepost_core::{Event, Line, Millis, Seq};
 
 use super::lane::LaneView;
@@ -44,6 +44,8 @@ pub(super) struct Plan {
     pub(super) blocked: Vec<Seq>,
     /// Settled events that follow a pending one of their key. They are marked, or they would count as blocked behind it.
     pub(super) settled: Vec<Seq>,
+    /// Gained events that an operator has skipped at their previous destination.
+    pub(super) skipped: Vec<Seq>,
     /// Queued events that were marked as such.
     unsettled: Vec<Seq>,
     /// The keys that change.
@@ -118,7 +120,11 @@ impl Plan {
                 if self.queued.is_empty() { Ok(()) } else { cover_pruned(store) }
             })
         };
-        mark(&self.settled, true).chain(mark(&self.unsettled, false)).chain(self.keys.chunks(STEP_ROWS).map(save))
+        let skip = move |some: &'a [Seq]| -> Step<'a> {
+            Box::new(move |store| some.iter().try_for_each(|seq| store.mark_skipped(destination, *seq).map(drop)))
+        };
+        let marks = mark(&self.settled, true).chain(mark(&self.unsettled, false));
+        marks.chain(self.skipped.chunks(STEP_ROWS).map(skip)).chain(self.keys.chunks(STEP_ROWS).map(save))
     }
 
     /// Leaves out the keys that lose all their events. They show what was pending until the new filter is stored.
@@ -137,14 +143,17 @@ pub(super) fn deletions<'a>(at: &'a LanePosition, keys: &'a [Changed]) -> impl I
 }
 
 impl Key {
-    /// Attempts belong to the first event, so they are reset when another one is first.
+    /// Attempts and a pause belong to the first event, so they are reset when another one is first.
     fn row(&self, old: Option<&BlockedLine>, now: Millis) -> BlockedLine {
         let due = self.opened.and_then(|(_, due)| due);
         let first =
             old.map(|old| old.first).into_iter().chain(self.opened.map(|(seq, _)| seq)).min().unwrap_or_default();
         let waiting = self.taken.map_or(0, |(_, count)| count);
+        let is_about_first = |old: &BlockedLine| {
+            old.state == BlockedState::Backoff || old.error_code.as_deref() == Some(Decisions::PAUSED)
+        };
         match old {
-            Some(old) if old.state != BlockedState::Backoff || self.taken.is_some_and(|(seq, _)| seq == old.first) => {
+            Some(old) if !is_about_first(old) || self.taken.is_some_and(|(seq, _)| seq == old.first) => {
                 BlockedLine { first, waiting, ..old.clone() }
             }
             _ => BlockedLine {

@@ -165,6 +165,9 @@ pub trait RouteState {
     /// Adds to [`RouteState::settled_in_lines`], or removes from it.
     fn mark_settled(&self, destination: &str, events: &[Seq], settled: bool) -> Result<(), StoreError>;
 
+    /// See [`crate::admin::DecisionAdmin::mark_skipped`].
+    fn mark_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError>;
+
     /// Saves some blocked keys and deletes others, so that the keys contain `added` more events. Those are taken off the lane's
     /// count of events for others, and what that count lacks is added to `adjusted`.
     fn save_lines(

@@ -97,9 +97,11 @@ pub fn inherit(store: &dyn Store, from: &str, to: &str, skipped: &[Seq]) -> Resu
         }
         found.extend(settings[&setting].contains(seq).then_some((seq, why)));
     }
-    let dead: BTreeSet<Seq> = routes.dead_positions(Some(from), first.prev(), *last)?.into_iter().collect();
-    found.extend(skipped.iter().filter(|seq| dead.contains(seq)).map(|seq| (*seq, Undelivered::Purged)));
+    let mut dead: BTreeSet<Seq> = routes.dead_positions(Some(from), first.prev(), *last)?.into_iter().collect();
     drop(routes);
+    // A held event that was appended again belongs to `from`, like a replay.
+    dead.extend(store.read(|state| state.decisions(from))?.replayed);
+    found.extend(skipped.iter().filter(|seq| dead.contains(seq)).map(|seq| (*seq, Undelivered::Purged)));
     if found.is_empty() {
         return Ok(());
     }

@@ -4,10 +4,11 @@ use litepost_core::{Millis, Seq};
 use litepost_store::Cancellation;
 use litepost_store::admin::DecisionAdmin;
 use litepost_store::operations::{Pause, Who};
+use litepost_store::routing::RouteState as _;
 use rusqlite::params;
 
 use super::SqliteTx;
-use crate::aside::all_events;
+use crate::aside::{Routes, all_events};
 use crate::error::StoreError;
 
 const MARKING: &str = "skipping events";
@@ -29,8 +30,7 @@ impl DecisionAdmin for SqliteTx<'_> {
     }
 
     fn mark_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError> {
-        let sql = "INSERT OR IGNORE INTO main.litepost_skip (destination, seq) VALUES (?1, ?2)";
-        Ok(self.execute(MARKING, sql, params![destination, seq.0])? == 1)
+        Routes(self.connection).mark_skipped(destination, seq)
     }
 
     fn mark_replaced(&self, destination: &str, seq: Seq) -> Result<(), StoreError> {

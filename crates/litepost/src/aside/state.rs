@@ -231,6 +231,11 @@ impl<C: Borrow<Connection>> RouteState for Routes<C> {
         events.iter().try_for_each(|seq| self.execute(sql, params![destination, seq.0]).map(drop))
     }
 
+    fn mark_skipped(&self, destination: &str, seq: Seq) -> Result<bool, StoreError> {
+        let sql = "INSERT OR IGNORE INTO main.litepost_skip (destination, seq) VALUES (?1, ?2)";
+        Ok(self.execute(sql, params![destination, seq.0])? == 1)
+    }
+
     fn save_lines(
         &self,
         destination: &str,
