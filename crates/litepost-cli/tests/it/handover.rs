@@ -282,7 +282,8 @@ fn a_topic_with_a_held_key_waits_before_it_moves_between_sinks() {
         let lines = || std::fs::read_to_string(place.path("new.jsonl")).unwrap_or_default().lines().count();
         assert_eq!((place.litepost(&["run", "--until-idle"]).code, lines()), (1, 0), "{before}");
         assert!(place.litepost(&["status"]).says("behind a dead letter, and moving"), "{before}");
-        place.good(&["resume", "shop.old", "--key", "k"]);
+        assert!(place.litepost(&["status"]).says("litepost resume shop.old --key=k"), "{before}");
+        place.good(&["resume", "shop.old", "--key=k"]);
         litepost_testkit::until("the topic has moved", || place.litepost(&["run", "--until-idle"]).code == 0);
         assert_eq!(lines(), 1, "{before}");
     }

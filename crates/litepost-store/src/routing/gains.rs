@@ -15,6 +15,7 @@ use super::writers::Former;
 use super::{Configured, RouteState, each_event, envelope, topics, unrouted};
 use crate::StoreError;
 use crate::lanes::{Routing, Start};
+use crate::text::quoted;
 
 /// A lane of another destination that takes one of the gained topics.
 struct Other<'a> {
@@ -129,12 +130,14 @@ pub(super) fn require_movable(
     let is_moving = |topic: &str| [&lost, &gained].iter().all(|all| all.iter().any(|one| topics::matches(one, topic)));
     let is_affected = |line: &&Line| line.kind == LineKind::Key || is_moving(&line.name);
     if let Some(line) = lane.holds().find(is_affected) {
+        let (destination, scope) = (quoted(name), format!("--{}={}", line.kind.as_str(), quoted(&line.name)));
         return Err(StoreError::Refused {
             message: format!(
-                "{name} holds {line} behind a dead letter, and moving its table or topic would release it"
+                "{name} holds {line} behind a dead letter, and moving its table or topic would release it; run \
+                 `litepost dead replay --destination {destination} {scope} --in-order`, or release it with \
+                 `litepost resume {destination} {scope}`"
             ),
-            way_out: "run `litepost dead replay --destination D --key KEY --in-order`, or release it with \
-                `litepost resume D --key KEY` (for a topic, `--topic TOPIC`)",
+            way_out: "the move then continues",
         });
     }
     require_no_replay(store, (lane, route), lane.floor(), "its table or topic moves", |event| is_moving(&event.topic))
