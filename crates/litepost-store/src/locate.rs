@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::dead::DeadSummary;
 use crate::lanes::Routing;
 use crate::routing::FilterChange;
-use crate::routing::undelivered::{self, Undelivered};
+use crate::routing::undelivered::Undelivered;
 use crate::snapshot::event_from;
 use crate::{Snapshot, StoreError};
 
@@ -333,7 +333,7 @@ pub(crate) fn passed_state(
     rules: Option<&Routing>,
 ) -> Result<State, StoreError> {
     let has_lost = snapshot.has_lost_data(destination)?.then_some(Undelivered::PossiblyLost);
-    let undelivered = undelivered::reason(snapshot, destination, seq)?.or(has_lost);
+    let undelivered = snapshot.undelivered(destination, seq)?.or(has_lost);
     if undelivered == Some(Undelivered::Purged) {
         return Ok(State::Purged);
     }

@@ -108,6 +108,7 @@ fn lines_that_copytruncate_has_missed_stop_delivery_until_a_rewind() {
     let answer = place.litepost(&["run", "--until-idle"]);
     assert!(answer.code == 1 && answer.says("has lost data"), "{answer:?}");
     assert!(place.litepost(&["status"]).says("has lost data"));
+    assert!(place.good(&["where", "5", "--json"]).contains("possibly_lost"));
     place.good(&["rewind", "shop.out", "--to", "5"]);
     shell(&place, "rm .litepost-file-*");
     place.good(&["run", "--until-idle"]);

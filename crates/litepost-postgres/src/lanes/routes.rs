@@ -4,7 +4,6 @@ use litepost_core::pipeline::{BlockedLine, LaneState};
 use litepost_core::{Line, Millis, Seq, SeqRanges};
 use litepost_store::lanes::CursorRow;
 use litepost_store::operations::Who;
-use litepost_store::routing::undelivered::is_loss;
 use litepost_store::routing::{EnvelopeVisitor, Kinds, LanePosition, RouteState, Transaction};
 use litepost_store::{StoreError, clock};
 use serde_json::Value as Json;
@@ -93,7 +92,9 @@ impl RouteState for Db {
         let sql = "SELECT destination, lane, start_after, acked, lanes, ordering, priority, token, ledger <> 0, \
             CASE WHEN owner IS NOT NULL THEN coalesce(holder, '') END, \
             (SELECT max(name) FROM litepost_pause WHERE destination = c.destination AND kind = 'destination'), unrouted, \
-            coalesce(state_error, '') FROM litepost_cursor c ORDER BY 1, 2";
+            EXISTS (SELECT FROM litepost_meta WHERE name = 'lost_data:' || coalesce( \
+            (SELECT value FROM litepost_meta WHERE name = 'state_name:' || c.destination), c.destination)) \
+            FROM litepost_cursor c ORDER BY 1, 2";
         let read = |row: &Row| {
             Ok(LanePosition {
                 destination: row.column(0)?,
@@ -106,7 +107,7 @@ impl RouteState for Db {
                 holder: row.column(9)?,
                 pause: row.column(10)?,
                 passed_over: row.column(11)?,
-                has_lost_data: is_loss(&row.column::<String>(12)?),
+                has_lost_data: row.column(12)?,
             })
         };
         self.query(READING, sql, &[])?.iter().map(read).collect()

@@ -6,24 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use litepost_core::{Seq, SeqRanges, Unavailable};
+use litepost_core::{Seq, SeqRanges};
 
 use super::ranges::{common, up_to};
 use super::{BAD_SETTING, RouteState};
 use crate::lineage::state_name;
-use crate::{Snapshot, Store, StoreError};
+use crate::{Store, StoreError};
 
 /// The positions that share one setting for purged events, which bounds its size.
 const POSITIONS_PER_SETTING: i64 = 1_024;
-
-/// Part of the cause with which a destination stops when it lacks events that it had confirmed.
-pub const HAS_LOST_DATA: &str = "has lost data";
-
-/// Whether a lane's error is such a stop.
-#[must_use]
-pub fn is_loss(error: &str) -> bool {
-    Unavailable::split_stop(error).is_some_and(|(cause, _)| cause.contains(HAS_LOST_DATA))
-}
 
 /// Why a settled event does not count as delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,13 +51,6 @@ pub fn find(store: &dyn RouteState, state_name: &str, seq: Seq) -> Result<Option
         }
     }
     Ok(None)
-}
-
-/// Why the settled event at `seq` does not count as delivered: what is recorded, or a loss that awaits an operator's decision.
-pub(crate) fn reason(snapshot: &dyn Snapshot, destination: &str, seq: Seq) -> Result<Option<Undelivered>, StoreError> {
-    let mut lanes = snapshot.cursors()?.into_iter().filter(|lane| lane.destination == destination);
-    let has_lost = lanes.any(|lane| lane.state_error.as_deref().is_some_and(is_loss));
-    Ok(snapshot.undelivered(destination, seq)?.or(has_lost.then_some(Undelivered::PossiblyLost)))
 }
 
 /// Records `events`.

@@ -105,13 +105,14 @@ impl<C: Borrow<Connection>> RouteState for Routes<C> {
         let sql = "SELECT destination, lane, start_after, acked, lanes, ordering, priority, token, ledger, \
             CASE WHEN owner IS NOT NULL THEN coalesce(holder, '') END, \
             (SELECT max(name) FROM main.litepost_pause WHERE destination = c.destination AND kind = 'destination'), unrouted, \
-            state_error FROM main.litepost_cursor c ORDER BY destination, lane";
+            EXISTS (SELECT 1 FROM main.litepost_meta WHERE name = 'lost_data:' || coalesce( \
+            (SELECT value FROM main.litepost_meta WHERE name = 'state_name:' || c.destination), c.destination)) \
+            FROM main.litepost_cursor c ORDER BY destination, lane";
         let lanes = self.rows(sql, [], |row| {
             let (destination, lane, start_after, acked) =
                 (row.get(0)?, row.get(1)?, Seq(row.get(2)?), Seq(row.get(3)?));
             let (token, has_ledger, holder, pause) = (row.get(7)?, row.get(8)?, row.get(9)?, row.get(10)?);
-            let passed_over = row.get(11)?;
-            let has_lost_data = row.get_ref(12)?.as_str().is_ok_and(litepost_store::routing::undelivered::is_loss);
+            let (passed_over, has_lost_data) = (row.get(11)?, row.get(12)?);
             let at = |split| LanePosition {
                 destination,
                 lane,

@@ -102,7 +102,12 @@ impl SinkFactory for Factory {
             let writer = Writer::of(&context.origin, &run, &lane);
             let open = shared(&self.path, &context.destination);
             let (path, sync) = (self.path.clone(), self.sync);
-            let is_asked = blocking(&open, move |open| Ok(EventFile::current(open, &path, sync)?.asks(writer))).await?;
+            let opened = blocking(&open, move |open| Ok(EventFile::current(open, &path, sync)?.asks(writer))).await;
+            // A file stops only when lines may be missing from it.
+            let is_asked = opened.map_err(|error| match Unavailable::split_stop(&error.message) {
+                Some((cause, remedy)) => litepost_engine::loss::stopped(context, cause, remedy),
+                None => error,
+            })?;
             let sink = FileSink {
                 path: self.path.clone(),
                 format: self.format,

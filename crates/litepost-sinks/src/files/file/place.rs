@@ -10,7 +10,6 @@ use std::time::UNIX_EPOCH;
 use flate2::read::MultiGzDecoder;
 use litepost::platform::{FileId, file_id, open_file_id};
 use litepost_core::{Unavailable, UnavailableKind};
-use litepost_store::routing::undelivered::HAS_LOST_DATA;
 
 use super::journal;
 use super::recent::{Identity, line_digest, short_digest};
@@ -123,7 +122,7 @@ impl Place {
         if is_truncated && offset > 0 {
             return Unavailable::stopped(
                 &format!(
-                    "{path} {HAS_LOST_DATA}: it was truncated, and no copy beside it has all {offset} bytes that were delivered"
+                    "{path} has lost data: it was truncated, and no copy beside it has all {offset} bytes that were delivered"
                 ),
                 &format!(
                     "Rotate by renaming, not with copytruncate. Move a complete, uncompressed copy to {supplied}. Without one, \
