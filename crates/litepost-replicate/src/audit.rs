@@ -2,7 +2,10 @@
 //!
 //! Each schema statement raises `schema_version` by one. Triggers that are dropped and put back, or a column that is dropped
 //! and added again, take at least two statements that the schema does not show. Invariant: the statements that it does show
-//! are never overestimated, so such a pair is always noticed. Harmless statements can look the same.
+//! are never overestimated, so such a pair is always noticed. Harmless statements can look the same, so a table is suspected
+//! only with evidence of its own.
+
+mod evidence;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +14,8 @@ use litepost::statements::{READ_SETTING, SAVE_SETTING};
 use rusqlite::{Connection, OptionalExtension as _};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::evidence::{renew_seal, replaceable_column};
+use crate::Error;
 use crate::catalog::{rows, text};
 
 /// The setting with the [`Seen`] schema.
@@ -18,15 +23,20 @@ const SEEN: &str = "schema_seen_objects";
 
 /// The application's schema, compared with the one that was seen last. Change capture and replicas share it.
 pub(crate) struct Audit {
-    /// How often statements were unexplained, including now. Capture that has stored another number may have a gap.
+    /// How often statements were unexplained, including now. A replica that has stored another number may have a gap.
     pub(crate) suspicions: i64,
-    /// Whether [`Audit::save`] has nothing new to store.
+    /// See [`Audit::gaps`].
+    gaps: BTreeMap<String, i64>,
+    /// Whether [`renew_seal`] and [`Audit::save`] have nothing to do.
     pub(crate) is_saved: bool,
 }
 
 #[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
 struct Seen {
     suspicions: i64,
+    gaps: BTreeMap<String, i64>,
+    marks: evidence::Marks,
     /// The highest rowid in `sqlite_schema`.
     newest: i64,
     /// The number of columns of each table; 0 for a virtual one.
@@ -40,24 +50,39 @@ struct Seen {
 
 impl Audit {
     /// Only reads. Needs a transaction.
-    pub(crate) fn read(snapshot: &Connection) -> rusqlite::Result<Self> {
+    pub(crate) fn read(snapshot: &Connection) -> Result<Self, Error> {
         let setting = |name: &str| snapshot.query_row(READ_SETTING, [name], |row| text(row, 0)).optional();
         let Some((version, seen)) = setting(SEEN_VERSION)?.zip(setting(SEEN)?) else {
-            return Ok(Self { suspicions: 0, is_saved: false });
+            return Ok(Self { suspicions: 0, gaps: BTreeMap::new(), is_saved: false });
         };
         let seen: Seen = serde_json::from_str(&seen).unwrap_or_default();
         let statements = schema_version(snapshot)?.saturating_sub(version.parse().unwrap_or(0));
-        // VACUUM and a rename take one statement. A restore can lower the version.
-        let is_explained =
-            statements == 0 || matches!(statements - seen.fewest_statements_to(&Seen::read(snapshot)?), 0 | 1);
-        Ok(Self { suspicions: seen.suspicions + i64::from(!is_explained), is_saved: statements == 0 })
+        if statements == 0 {
+            return Ok(Self { suspicions: seen.suspicions, gaps: seen.gaps, is_saved: evidence::is_sealed(snapshot)? });
+        }
+        // A restore can lower the version.
+        let unexplained = u64::try_from(statements - seen.fewest_statements_to(&Seen::read(snapshot)?)).ok();
+        let mut gaps = seen.gaps;
+        for id in evidence::suspects(snapshot, &seen.marks, unexplained)? {
+            *gaps.entry(id).or_default() += 1;
+        }
+        // VACUUM and a rename take one statement.
+        let suspicions = seen.suspicions + i64::from(!matches!(unexplained, Some(0 | 1)));
+        Ok(Self { suspicions, gaps, is_saved: false })
+    }
+
+    /// How often the change events of the table `id` may have had a gap, including now.
+    pub(crate) fn gaps(&self, id: &str) -> i64 {
+        self.gaps.get(id).copied().unwrap_or(0)
     }
 
     /// Stores the present schema. The caller's own changes since [`Audit::read`], in the same transaction, raise no suspicion.
-    pub(crate) fn save(&self, tx: &Connection) -> rusqlite::Result<()> {
-        let seen = Seen { suspicions: self.suspicions, ..Seen::read(tx)? };
+    pub(crate) fn save(self, tx: &Connection) -> Result<(), Error> {
+        let Self { suspicions, gaps, .. } = self;
+        let seen = Seen { suspicions, gaps, marks: evidence::Marks::read(tx)?, ..Seen::read(tx)? };
         tx.execute(SAVE_SETTING, (SEEN, serde_json::json!(seen).to_string()))?;
-        tx.execute(SAVE_SETTING, (SEEN_VERSION, schema_version(tx)?.to_string())).map(drop)
+        tx.execute(SAVE_SETTING, (SEEN_VERSION, schema_version(tx)?.to_string()))?;
+        Ok(())
     }
 }
 

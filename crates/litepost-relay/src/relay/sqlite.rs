@@ -164,6 +164,8 @@ impl LaneConnection for SqliteLanes {
     }
 
     fn before_housekeeping(&mut self) -> Result<(), StoreError> {
+        // Capture needs the events of a migration to judge it.
+        self.changes.poll();
         let dropped = self.store.drop_stale_statistics();
         self.unrouted.apply(&self.path, &mut self.store)?;
         if dropped? {

@@ -101,6 +101,15 @@ pub(crate) fn sole_name(expression: &str) -> Option<String> {
     }
 }
 
+/// A column's default as an expression. In a column definition, a bare or quoted name is a string.
+pub(crate) fn default_sql(default: &str) -> String {
+    const KEYWORDS: [&str; 6] = ["NULL", "TRUE", "FALSE", "CURRENT_TIME", "CURRENT_DATE", "CURRENT_TIMESTAMP"];
+    match sole_name(default) {
+        Some(name) if !KEYWORDS.iter().any(|word| word.eq_ignore_ascii_case(default)) => literal(&name),
+        _ => format!("({default})"),
+    }
+}
+
 fn collect_names(tokens: &[Token<'_>], names: &mut Vec<String>) {
     for (at, token) in tokens.iter().enumerate() {
         let previous = at.checked_sub(1).map(|at| &tokens[at]);

@@ -15,6 +15,7 @@ use rusqlite::Connection;
 use crate::audit::{self, Audit};
 use crate::{Error, catalog};
 use plan::Plan;
+pub(crate) use triggers::id_of;
 
 /// The tables that one app captures in a database.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -114,7 +115,7 @@ pub fn unfinished(connection: &Connection) -> Result<Vec<String>, Error> {
     let (audit, snapshots) = (Audit::read(connection)?, snapshot::unfinished(connection)?);
     for (id, record) in records {
         let fingerprint = catalog.table(&id).map(|table| state::fingerprint(table, &triggers));
-        if fingerprint != record.fingerprint || (fingerprint.is_some() && record.suspicions != audit.suspicions) {
+        if fingerprint != record.fingerprint || (fingerprint.is_some() && record.gaps != audit.gaps(&id)) {
             work.push(format!("the capture of the table {id} is interrupted"));
         } else if fingerprint.is_some() && snapshots.contains(&id) {
             work.push(format!("the snapshot of the table {id} is unfinished"));

@@ -8,7 +8,7 @@ use super::state::{self, Record, Trigger};
 use super::triggers::{self, Capture, Stream};
 use super::{Captured, Declaration, Format, Goal, Report, snapshot};
 use crate::Error;
-use crate::audit::Audit;
+use crate::audit::{self, Audit};
 use crate::catalog::{self, Catalog, quote};
 use crate::table::Table;
 
@@ -38,7 +38,7 @@ struct Facts<'a> {
     goal: Goal,
     catalog: Catalog,
     triggers: Vec<Trigger>,
-    suspicions: i64,
+    audit: Audit,
     /// The tables whose snapshot is unfinished.
     snapshots: Vec<String>,
     is_utf16: bool,
@@ -50,11 +50,10 @@ impl Plan {
         let mut records = state::records(connection)?;
         if !declaration.tables.is_empty() {
             let (catalog, triggers) = (catalog::read(connection)?, state::triggers(connection)?);
-            let (Audit { suspicions, is_saved }, snapshots) =
-                (Audit::read(connection)?, snapshot::unfinished(connection)?);
+            let (audit, snapshots) = (Audit::read(connection)?, snapshot::unfinished(connection)?);
             let is_utf16 = state::is_utf16(connection)?;
-            let facts = Facts { declaration, goal, catalog, triggers, suspicions, snapshots, is_utf16 };
-            plan.saves_audit = !is_saved;
+            let facts = Facts { declaration, goal, catalog, triggers, audit, snapshots, is_utf16 };
+            plan.saves_audit = !facts.audit.is_saved;
             for captured in &declaration.tables {
                 let record = records.remove(&captured.name.to_ascii_lowercase());
                 let mut findings = Report::default();
@@ -118,6 +117,7 @@ impl Plan {
                 snapshot::cancel(connection, &step.id)?;
             }
         }
+        audit::renew_seal(connection)?;
         audit.save(connection)?;
         Ok(self.report)
     }
@@ -134,7 +134,7 @@ impl Facts<'_> {
                 .collect();
         let is_new = record.is_none() && own.is_empty() && self.goal == Goal::Apply;
         let is_recorded = record.as_ref().is_some_and(|record| record.app == app || self.goal == Goal::Restore);
-        let Record { columns: before, fingerprint, suspicions, .. } = record.unwrap_or_default();
+        let Record { columns: before, fingerprint, gaps, .. } = record.unwrap_or_default();
 
         let found = self.table(&captured.name, report);
         let Some((table, columns)) = found.and_then(|table| Some((table, columns(table, captured, &before, report)?)))
@@ -158,7 +158,7 @@ impl Facts<'_> {
         }
         let mut statements = Capture { stream, table, columns: &columns, is_utf16: self.is_utf16 }.triggers(&id);
         let is_same = fingerprint == Some(state::fingerprint(table, &self.triggers));
-        let is_intact = is_same && suspicions == self.suspicions;
+        let is_intact = is_same && gaps == self.audit.gaps(&id);
         if is_intact && (self.goal == Goal::Restore || (is_recorded && own == statements)) {
             return None;
         }
@@ -179,7 +179,7 @@ impl Facts<'_> {
             ));
         }
         let columns = columns.into_iter().map(str::to_owned).collect();
-        let record = Record { app, columns, fingerprint: None, suspicions: self.suspicions };
+        let record = Record { app, columns, fingerprint: None, gaps: self.audit.gaps(&id) };
         Some(Step { id, statements, record: Some(record), table: Some(table.clone()), starts_snapshot })
     }
 

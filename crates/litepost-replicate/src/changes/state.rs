@@ -18,9 +18,9 @@ pub(super) struct Record {
     pub(super) columns: Vec<String>,
     /// Its [`fingerprint`] after the triggers were created; `None` while it cannot be captured.
     pub(super) fingerprint: Option<String>,
-    /// The audit's count of suspicions then.
+    /// The audit's count of its gaps then.
     #[serde(default)]
-    pub(super) suspicions: i64,
+    pub(super) gaps: i64,
 }
 
 /// The records by table name in lower case. A damaged one counts as an interruption of capture.

@@ -47,7 +47,7 @@ pub(super) fn names(id: &str) -> [String; 4] {
 }
 
 /// The reverse of [`names`].
-pub(super) fn id_of(trigger: &str) -> Option<&str> {
+pub(crate) fn id_of(trigger: &str) -> Option<&str> {
     Some(trigger.strip_prefix(PREFIX)?.split_once('_')?.1)
 }
 

@@ -79,6 +79,9 @@ pub(super) struct CapturedTable {
     /// The digest of the table's definition and of the triggers that matter.
     definition: String,
     pub(super) generation: i64,
+    /// Changes only when its definition or its triggers have visibly changed. The generation also changes on suspicion.
+    #[serde(default)]
+    pub(super) installation: i64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) choice: Option<Choice>,
 }
@@ -167,7 +170,7 @@ pub(super) fn install(tx: &Connection, again: &BTreeSet<String>) -> Result<(), E
         found.iter().filter(|object| object.is_ours()).try_for_each(|object| drop_trigger(tx, &object.name))?;
         tx.execute_batch(&format!("DROP TABLE IF EXISTS main.{FUNNEL}"))?;
     }
-    Ok(audit.map_or(Ok(()), |audit| audit.save(tx))?)
+    audit.map_or(Ok(()), |audit| audit.save(tx))
 }
 
 fn update(tx: &Connection, found: &[Object], again: &BTreeSet<String>, suspicions: i64) -> Result<(), Error> {
@@ -204,7 +207,8 @@ fn update(tx: &Connection, found: &[Object], again: &BTreeSet<String>, suspicion
             Some(known) if is_complete && known.choice == choice => known.generation,
             _ => random(tx)?,
         };
-        after.insert(table.name.clone(), CapturedTable { definition, generation, choice });
+        let installation = known.filter(|_| is_intact).map_or(generation, |known| known.installation);
+        after.insert(table.name.clone(), CapturedTable { definition, generation, installation, choice });
     }
     triggers.execute(tx, may_be_vacuumed)?;
     let (version, seal) = (schema_version(tx)?, Replacement::new(&objects(tx)?).seal);
@@ -298,18 +302,8 @@ impl Captured {
 fn may_have_lost_last_column(tx: &Connection, table: &Table) -> Result<bool, Error> {
     /// The write lock is held, so a larger table is not searched.
     const ROWS_MAX: usize = 1_000;
-    let stored = &table.columns[..table.columns.len() - usize::from(matches!(table.identity, Identity::Rowid(_)))];
-    let Some((last, column)) = stored.iter().enumerate().rfind(|(_, column)| column.generated.is_none()) else {
-        return Ok(false);
-    };
-    let default = column.default.as_deref().map_or_else(|| "NULL".to_owned(), triggers::default_sql);
-    // ADD COLUMN refuses these if the table has rows.
-    let is_refused =
-        (column.not_null && column.default.is_none()) || default.to_ascii_uppercase().starts_with("(CURRENT_");
-    if is_refused || (table.has_primary_key() && table.key.contains(&last)) {
-        return Ok(false);
-    }
-    let (column, table) = (quote(&column.name), quote(&table.name));
+    let Some((last, default)) = audit::replaceable_column(table) else { return Ok(false) };
+    let (column, table) = (quote(&table.columns[last].name), quote(&table.name));
     let sql = format!(
         "SELECT count(*) = {ROWS_MAX} OR total({column} IS {default}) > 0 \
          FROM (SELECT {column} FROM main.{table} NOT INDEXED LIMIT {ROWS_MAX})"

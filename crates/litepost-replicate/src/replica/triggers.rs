@@ -223,17 +223,8 @@ fn new_value(table: &Table, column: usize) -> String {
     let column = &table.columns[column];
     let value = format!("NEW.{}", quote(&column.name));
     match column.default.as_ref().filter(|_| column.not_null) {
-        Some(default) => format!("coalesce({value}, {})", default_sql(default)),
+        Some(default) => format!("coalesce({value}, {})", catalog::default_sql(default)),
         None => value,
-    }
-}
-
-/// A column's default as an expression. In a column definition, a bare or quoted name is a string.
-pub(super) fn default_sql(default: &str) -> String {
-    const KEYWORDS: [&str; 6] = ["NULL", "TRUE", "FALSE", "CURRENT_TIME", "CURRENT_DATE", "CURRENT_TIMESTAMP"];
-    match catalog::sole_name(default) {
-        Some(name) if !KEYWORDS.iter().any(|word| word.eq_ignore_ascii_case(default)) => literal(&name),
-        _ => format!("({default})"),
     }
 }
 

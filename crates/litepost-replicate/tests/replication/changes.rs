@@ -219,7 +219,9 @@ fn consumers_hear_of_migrations_that_leave_the_schema_as_it_was() {
         "CREATE TABLE new (id INTEGER PRIMARY KEY, last); DROP TABLE t; ALTER TABLE new RENAME TO t; {own}; VACUUM"
             .into(),
         "{drop all}; DELETE FROM t; {all}".into(),
+        "{drop all}; DELETE FROM t; {all}; VACUUM".into(),
         "ALTER TABLE t DROP last; ALTER TABLE t ADD last".into(),
+        "ALTER TABLE t DROP last; ALTER TABLE t ADD last; CREATE INDEX i ON t (last)".into(),
     ];
     for migration in migrations {
         let mut shop = Shop::new("");
@@ -239,6 +241,45 @@ fn consumers_hear_of_migrations_that_leave_the_schema_as_it_was() {
         follower.poll().unwrap();
         assert_eq!(shop.changes("VACUUM"), json!(["schema_changed"]), "{migration}");
         assert!(follower.poll().unwrap().is_empty());
+    }
+}
+
+#[test]
+fn consumers_hear_of_a_column_that_was_filled_under_another_name() {
+    let mut shop = Shop::capturing("CREATE TABLE t (id INTEGER PRIMARY KEY,last); INSERT INTO t VALUES (1, 1)");
+    shop.changes("ALTER TABLE t ADD n; UPDATE t SET n = 2; ALTER TABLE t DROP last; ALTER TABLE t RENAME n TO last");
+    shop.follower(&[]).poll().unwrap();
+    assert_eq!(shop.changes(""), json!(["schema_changed"]));
+}
+
+#[test]
+fn a_table_gets_no_notice_for_migrations_that_cannot_have_touched_it() {
+    let rebuilds = "CREATE TABLE n (x); DROP TABLE o; ALTER TABLE n RENAME TO o;".repeat(5);
+    let migrations = [
+        "CREATE TABLE scratch (x); DROP TABLE scratch",
+        "ALTER TABLE o ADD a; ALTER TABLE o ADD b; ALTER TABLE o ADD c",
+        &rebuilds,
+        "VACUUM; VACUUM; VACUUM",
+    ];
+    // The last number is how many of the migrations the table's own evidence rules out.
+    for (columns, value, count) in [
+        (", last)", "1", 4),
+        (", last UNIQUE)", "NULL", 4),
+        (", last NOT NULL)", "0", 4),
+        (", last); CREATE INDEX i ON t (last)", "NULL", 3),
+        (",\n last)", "NULL", 1),
+    ] {
+        let mut shop = Shop::capturing(&format!(
+            "CREATE TABLE o (x); CREATE TABLE t (id INTEGER PRIMARY KEY{columns}; INSERT INTO t VALUES (1, {value})"
+        ));
+        let mut follower = shop.follower(&[]);
+        for migration in &migrations[..count] {
+            shop.events(&format!(
+                "INSERT INTO litepost_outbox (topic, type, payload) VALUES ('o', 'row.created', '1'); {migration}"
+            ));
+            follower.poll().unwrap();
+            assert_eq!(shop.changes(""), json!([]), "{columns}; {migration}");
+        }
     }
 }
 
