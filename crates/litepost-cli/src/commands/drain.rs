@@ -11,7 +11,7 @@ use litepost_core::{Millis, Seq};
 use litepost_relay::config::Purpose;
 use litepost_relay::remote::{self, Loss};
 use litepost_relay::stores::Location;
-use litepost_replicate::changes::snapshot;
+use litepost_replicate::changes;
 use litepost_store::health::Finding;
 use litepost_store::operations::{self, Backlog, Operation, Progress, Scope};
 use litepost_store::status::Condition;
@@ -35,7 +35,7 @@ gains topics or tables, the command also waits until the relay has applied that 
 /// Time between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// The same if each look opens a connection to a server.
+/// The same if each look opens a connection to a server, or reads a schema.
 const CONNECT_EVERY: Duration = Duration::from_millis(250);
 
 /// Wait until what is there now is delivered.
@@ -77,7 +77,7 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     for location in hands::files_of(&command.place, &command.destination)? {
         store::sequence(&location)?;
         if let Some(path) = location.file().filter(|_| !command.hands.dry_run) {
-            wait_for_snapshots(path, || began.elapsed() >= command.timeout)?;
+            wait_for_capture(path, || began.elapsed() >= command.timeout)?;
         }
         let backlog = read(&location, None)?;
         files.push((location, backlog));
@@ -128,20 +128,20 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     if done && held == 0 { Ok(()) } else { Err(Failure::Finding) }
 }
 
-/// Waits until the rows of every requested snapshot are in the log, so that they count as pending.
-fn wait_for_snapshots(path: &Path, is_late: impl Fn() -> bool) -> Result<(), Failure> {
+/// Waits until snapshots and the notices of migrations are in the log, so that they count as pending.
+fn wait_for_capture(path: &Path, is_late: impl Fn() -> bool) -> Result<(), Failure> {
     let connection = connection::open(path, Access::ReadOnly)?;
     let unfinished =
-        || snapshot::unfinished(&connection).map_err(|error| Failure::user(error.to_string(), error.hint()));
-    if let Some(table) = unfinished()?.first() {
-        report::say(&format!("waiting for a relay to write the snapshot of the table {}", harmless(table)));
+        || changes::unfinished(&connection).map_err(|error| Failure::user(error.to_string(), error.hint()));
+    if let Some(work) = unfinished()?.first() {
+        report::say(&format!("waiting for a relay: {}", harmless(work)));
     }
-    while let Some(table) = unfinished()?.first() {
+    while let Some(work) = unfinished()?.first() {
         if is_late() {
-            let message = format!("the snapshot of the table {} is unfinished", harmless(table));
-            return Err(Failure::user(message, "check that a relay runs, and that the outbox is less than half full"));
+            let hint = "check that a relay runs and logs no error, and that the outbox is less than half full";
+            return Err(Failure::user(harmless(work), hint));
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(CONNECT_EVERY);
     }
     Ok(())
 }

@@ -119,6 +119,20 @@ fn a_replica_and_change_events_share_a_table() {
 }
 
 #[test]
+fn drain_waits_for_the_notice_of_a_migration() {
+    let (place, server) = (site(SHOP), HttpServer::start());
+    configure(&place, &server, "database = 'app.db'\nchanges = ['users']");
+    place.good(&["migrate"]);
+    place.good(&["run", "--until-idle"]);
+    execute(&place, "app.db", "ALTER TABLE users ADD age");
+    let mut drain = Running::start(&place, &["drain", "shop.hook"]);
+    drain.until_printed("the capture of the table users is interrupted");
+    let _relay = Running::start(&place, &["run"]);
+    assert_eq!(drain.wait(), Some(0));
+    assert_eq!(bodies(&server)[0]["message"]["reason"], "schema_changed");
+}
+
+#[test]
 fn a_snapshot_passes_a_small_outbox_and_commands_wait_for_it() {
     let (place, server) = (site(SHOP), HttpServer::start());
     let more = "WITH RECURSIVE n (i) AS (SELECT 3 UNION ALL SELECT i + 1 FROM n WHERE i < 25) \
