@@ -64,6 +64,52 @@ fn a_target_that_was_written_after_the_cutover_is_not_called_up_to_date() {
     }
 }
 
+const KEYLESS: &str = "CREATE TABLE log (line TEXT); CREATE TABLE tags (name TEXT UNIQUE);
+    INSERT INTO log VALUES ('old'); INSERT INTO tags VALUES ('old');";
+
+#[test]
+fn after_a_cutover_overwrite_replaces_only_the_rows_that_were_asked_for() {
+    let place = site(&format!("{SHOP} {KEYLESS} UPDATE users SET password = NULL"));
+    replicate(&place, 0, &["--until-idle"]);
+    replicate(&place, 0, &["--cutover"]);
+    let writes =
+        "INSERT INTO log VALUES ('new'); INSERT INTO tags VALUES ('new'); INSERT INTO users VALUES (3, 'new', '')";
+    execute(&place, "copy.db", writes);
+    let counts = || {
+        query(&place, "copy.db", "SELECT (SELECT count(*) FROM log), (SELECT count(*) FROM tags), count(*) FROM users")
+    };
+    for (sql, flags) in [
+        ("", &["--until-idle"][..]),
+        ("VACUUM; VACUUM", &["--until-idle"]),
+        ("CREATE TABLE scratch (x); DROP TABLE scratch", &["--until-idle", "--type", "orders.total=numeric"]),
+    ] {
+        execute(&place, "app.db", sql);
+        has(&replicate(&place, 1, &[flags, &["--overwrite"]].concat()), &["since the cutover: log, tags, users"]);
+        assert_eq!(counts(), "2|2|3", "{sql} {flags:?}");
+    }
+    let total = "SELECT lower(type) FROM pragma_table_info('orders') WHERE name = 'total'";
+    assert_eq!(query(&place, "copy.db", total), "numeric");
+    replicate(&place, 0, &["--repair", "--overwrite"]);
+    assert_eq!(counts(), "1|1|2");
+}
+
+#[test]
+fn a_vacuum_after_the_cutover_is_not_a_change_but_a_rebuild_is() {
+    let place = site(KEYLESS);
+    replicate(&place, 0, &["--until-idle"]);
+    replicate(&place, 0, &["--cutover"]);
+    for flag in ["--cutover", "--until-idle"] {
+        execute(&place, "app.db", "VACUUM");
+        replicate(&place, 0, &[flag]);
+    }
+    execute(&place, "app.db", "DROP TABLE log; CREATE TABLE log (line TEXT)");
+    has(
+        &replicate(&place, 1, &["--cutover", "--overwrite"]),
+        &["log has changed in the source", "--repair --overwrite"],
+    );
+    assert_eq!(query(&place, "copy.db", "SELECT line FROM log"), "old");
+}
+
 #[test]
 fn status_does_not_ask_to_restart_a_replica_that_was_cut_over() {
     let place = site(SHOP);

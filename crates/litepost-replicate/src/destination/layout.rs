@@ -155,7 +155,19 @@ impl Layouts {
     }
 }
 
-pub(super) fn read(session: &mut dyn Session, origin: &str, schema: &Schema, rounds: bool) -> Result<Layouts, Error> {
+/// See [`super::Target::allow_rounding`] and [`super::Target::allow_discarding`].
+#[derive(Clone, Copy, Default)]
+pub(super) struct Allowed {
+    pub(super) rounding: bool,
+    pub(super) discarding: bool,
+}
+
+pub(super) fn read(
+    session: &mut dyn Session,
+    origin: &str,
+    schema: &Schema,
+    allowed: Allowed,
+) -> Result<Layouts, Error> {
     let engine = session.engine().clone();
     let records = Record::read_all(session)?;
     let gone = records.iter().filter(|(name, record)| {
@@ -194,9 +206,10 @@ pub(super) fn read(session: &mut dyn Session, origin: &str, schema: &Schema, rou
             continue;
         }
         let mut layout = complete(start(&map, table, name, origin, found, record), &map)?;
+        freeze(&mut layout, schema.overwrite, allowed);
         layout.may_clear |= schema.overwrite && holder != Holder::Free;
         for (at, field) in layout.fields.iter_mut().enumerate() {
-            if rounds {
+            if allowed.rounding {
                 field.codec.allow_rounding();
             }
             let present = layout.existing.as_ref().and_then(|existing| existing.column(&engine, &field.name));
@@ -262,7 +275,7 @@ fn start(
         dropped: Vec::new(),
         is_stale: false,
         was_reset: false,
-        is_frozen: own.is_some_and(|own| own.cut_over && (own.overwrote || !schema.overwrite)),
+        is_frozen: false,
         may_clear: own.is_some(),
     }
 }
@@ -296,9 +309,17 @@ fn complete(mut layout: Layout, map: &TypeMap<'_>) -> Result<Layout, Error> {
             .recorded
             .as_ref()
             .is_none_or(|recorded| recorded.shape != layout.record.shape || recorded.forms != layout.record.forms);
-    // The cutover has removed the key that litepost gave the table.
-    layout.is_stale &= !layout.is_frozen || layout.source.has_primary_key();
     Ok(layout)
+}
+
+/// Leaves a table that was cut over to the application, unless the user has asked to replace its rows.
+fn freeze(layout: &mut Layout, overwrite: bool, allowed: Allowed) {
+    let Some(recorded) = layout.recorded.as_ref().filter(|recorded| recorded.cut_over) else { return };
+    let mut names = layout.fields.iter().map(|field| &field.name).filter(|name| *name != ROWID_COLUMN);
+    let is_retyped = names.any(|name| recorded.types.get(name) != layout.record.types.get(name));
+    layout.is_frozen = !overwrite || recorded.overwrote || !(is_retyped || allowed.discarding);
+    // The cutover has removed the key that litepost gave the table.
+    layout.is_stale &= !layout.is_frozen || is_retyped || layout.source.has_primary_key();
 }
 
 fn field(layout: &mut Layout, at: usize, map: &TypeMap<'_>) -> Result<Field, Error> {

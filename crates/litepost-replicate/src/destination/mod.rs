@@ -155,6 +155,9 @@ pub trait Target: Send {
     /// From the next plan on, rounds the values that the server would round if the application wrote them.
     fn allow_rounding(&mut self);
 
+    /// From the next plan on, `overwrite` takes back every table that was cut over, and not only those with a new column or type.
+    fn allow_discarding(&mut self) {}
+
     /// Checks every row of `schema`'s tables against the target. Changes nothing. Not allowed inside a transaction.
     fn scan(&mut self, schema: &Schema, next: NextRows<'_>) -> Result<Vec<Problem>, Error>;
 

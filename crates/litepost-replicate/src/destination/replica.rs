@@ -9,7 +9,7 @@ use super::batch::{Template, encode_row, key_batches, key_literals, key_text};
 use super::dialect::Engine;
 use super::failure::{Stop, blamed_columns};
 use super::held::Held;
-use super::layout::{self, Change, Layout, Layouts};
+use super::layout::{self, Allowed, Change, Layout, Layouts};
 use super::ledger::{Ledger, Mark, Record, fenced};
 use super::session::{Fault, Session, Step, integer};
 use super::writer::{Failed, Writer};
@@ -29,7 +29,7 @@ pub(super) struct Replica {
     /// `None` until the replica has been claimed or joined.
     mark: Option<Mark>,
     schema: Schema,
-    rounds: bool,
+    allowed: Allowed,
     layouts: Layouts,
     transaction: Option<Transaction>,
 }
@@ -57,7 +57,7 @@ impl Replica {
             writer: Writer::new(session),
             mark: None,
             schema: Schema::default(),
-            rounds: false,
+            allowed: Allowed::default(),
             layouts: Layouts::default(),
             transaction: None,
         }
@@ -69,7 +69,7 @@ impl Replica {
     }
 
     fn read_layouts(&mut self) -> Result<(), Error> {
-        let layouts = layout::read(self.writer.session()?, &self.origin, &self.schema, self.rounds)?;
+        let layouts = layout::read(self.writer.session()?, &self.origin, &self.schema, self.allowed)?;
         if let Some(refusal) = layouts.refusals.first() {
             return Err(refused(&refusal.message, refusal.hint));
         }
@@ -337,12 +337,16 @@ impl Target for Replica {
     }
 
     fn allow_rounding(&mut self) {
-        self.rounds = true;
+        self.allowed.rounding = true;
+    }
+
+    fn allow_discarding(&mut self) {
+        self.allowed.discarding = true;
     }
 
     fn scan(&mut self, schema: &Schema, next: NextRows<'_>) -> Result<Vec<Problem>, Error> {
         let session = self.writer.session()?;
-        let layouts = layout::read(session, &self.origin, schema, self.rounds)?;
+        let layouts = layout::read(session, &self.origin, schema, self.allowed)?;
         scan::run(session, &layouts, next)
     }
 
@@ -398,6 +402,7 @@ impl Target for Replica {
         self.guarded(|replica| {
             replica.read_layouts()?;
             let work = cutover::plan(replica.writer.session()?, &replica.schema, &replica.layouts, sequences)?;
+            work.require_in_range()?;
             if dry_run {
                 return Ok(replica.with_notes(work.describe()));
             }
@@ -449,11 +454,13 @@ fn usable<'a>(layouts: &'a Layouts, table: &str) -> Result<&'a Layout, Error> {
     let again = match &layout.recorded {
         Some(record) if record.overwrote && !record.created => "use a new database or schema",
         Some(record) if record.overwrote => "drop the target's tables",
-        _ => "use --overwrite",
+        _ => "use --repair --overwrite",
     };
     Err(refused(
         message,
-        format!("end replication with --remove; to replicate again and lose the application's writes, {again}"),
+        format!(
+            "end replication with --remove; to replicate again and lose the application's writes to all tables, {again}"
+        ),
     ))
 }
 

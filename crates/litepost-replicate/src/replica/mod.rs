@@ -71,6 +71,7 @@ pub struct Replication {
     target: Address,
     options: Options,
     rounds: bool,
+    is_repairing: bool,
     sequences: Vec<(String, String)>,
     /// How far the target's timeout is extended for the current transaction. It outlives a connection.
     timeout_factor: Arc<AtomicU32>,
@@ -123,6 +124,7 @@ impl Replication {
             target,
             options,
             rounds: false,
+            is_repairing: false,
             sequences: Vec::new(),
             timeout_factor,
         }
@@ -158,7 +160,8 @@ impl Replication {
         let shape = Shape::read(&snapshot, &captured.unwrap_or_default(), &self.options)?;
         drop(snapshot);
         let mut target = self.connect(&source)?;
-        let (plan, state) = (target.plan(&shape.schema)?, State::from_ledger(target.position()?.as_ref()));
+        let (plan, mut state) = (target.plan(&shape.schema)?, State::from_ledger(target.position()?.as_ref()));
+        state.keep_cut_over(&shape, &plan);
         let (mut tables, encoding) = (Vec::new(), Encoding::of(&source)?);
         for table in shape.tables.iter().filter(|table| !plan.histories.iter().any(|name| name == table.name())) {
             let (name, unselected) =
@@ -240,8 +243,9 @@ impl Replication {
     pub fn repair(&self) -> Result<Comparison, Error> {
         let source = self.open_started(Access::ReadWrite)?;
         capture::refresh(&source)?;
-        let comparison = verify::schedule_repair(self, &source)?;
-        lease::catch_up(self, &source)?;
+        let repairing = Self { is_repairing: true, ..self.clone() };
+        let comparison = verify::schedule_repair(&repairing, &source)?;
+        lease::catch_up(&repairing, &source)?;
         if !comparison.is_equal()
             && let Some(table) = self.verify()?.tables.iter().find(|table| !table.is_equal())
         {
@@ -307,7 +311,7 @@ impl Replication {
             let again = if cutover.is_final {
                 "drop the target's tables, replicate, and run the cutover again"
             } else {
-                "and run the cutover again with --overwrite"
+                "run --repair --overwrite, and run the cutover again"
             };
             let hint = format!("the target lacks these changes; stop the application, {again}");
             self.require_unchanged(&source, &state, &hint)?;
@@ -375,6 +379,10 @@ impl Replication {
         let mut target = self.target.connect(&self.database, owner)?;
         if self.rounds {
             target.allow_rounding();
+        }
+        // Without a fence the replica is a new one, and `overwrite` asks for all of its tables.
+        if self.is_repairing || !fence::is_raised(source, &self.destination)? {
+            target.allow_discarding();
         }
         Ok(target)
     }

@@ -189,6 +189,7 @@ impl Replicator {
             // Without a ledger entry, tables that exist already may have readers.
             session.state.is_live |= session.state.tables.is_empty() && plan.copy.len() < shape.tables.len();
             session.has_work |= !plan.statements.is_empty() || !session.state.fits(&shape);
+            session.state.keep_cut_over(&shape, &plan);
             session.reset.retain(|name| shape.find(name).is_some());
             session.reset.extend(session.state.align(&shape, options, |name| plan.copy.iter().any(|n| n == name))?);
         }

@@ -27,6 +27,8 @@ pub(super) struct ShapedTable {
     pub(super) reader: TableReader,
     /// A copy of the table stays valid as long as this is the same. Empty if the table has no triggers.
     pub(super) stamp: String,
+    /// See [`super::capture::CapturedTable::installation`].
+    pub(super) installation: i64,
 }
 
 impl ShapedTable {
@@ -47,6 +49,7 @@ impl Shape {
         };
         let shaped = |table: &Table| ShapedTable {
             stamp: captured.tables.get(&table.name).map(|known| stamp(table, known.generation)).unwrap_or_default(),
+            installation: captured.tables.get(&table.name).map_or(0, |known| known.installation),
             reader: TableReader::new(table.clone()),
         };
         Ok(Self {

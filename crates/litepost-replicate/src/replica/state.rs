@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::log::Place;
 use super::shape::{Shape, ShapedTable};
-use crate::destination::Position;
+use crate::destination::{Plan, Position};
 use crate::{Error, Options};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +30,8 @@ pub(super) struct State {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct TableState {
     stamp: String,
+    #[serde(default)]
+    installation: i64,
     pub(super) copy: Copied,
     /// The rows that its current or last copy has written.
     #[serde(default)]
@@ -88,6 +90,18 @@ impl State {
         self.tables.get(table.name()).is_some_and(|known| known.stamp == table.stamp)
     }
 
+    /// Keeps the copies that a cutover has handed over, unless their tables have visibly changed. The fence has kept the
+    /// source's rows as they were, so a VACUUM or a suspicion is no reason to copy them.
+    pub(super) fn keep_cut_over(&mut self, shape: &Shape, plan: &Plan) {
+        for table in plan.cut_over.iter().filter_map(|name| Some(&shape.tables[shape.find(name)?])) {
+            if let Some(known) =
+                self.tables.get_mut(table.name()).filter(|known| known.installation == table.installation)
+            {
+                known.stamp.clone_from(&table.stamp);
+            }
+        }
+    }
+
     /// Adopts `shape`. Returns the tables whose copy starts again: those that have changed, and those that `again` selects.
     pub(super) fn align(
         &mut self,
@@ -107,7 +121,13 @@ impl State {
             let columns: Vec<String> = table.reader.table.columns.iter().map(|column| column.name.clone()).collect();
             self.require_exclusions(shape, table.name(), &columns)?;
             let columns = if options.exclude.is_empty() { Vec::new() } else { columns };
-            let state = TableState { stamp: table.stamp.clone(), copy: Copied::Nothing, rows: 0, columns };
+            let state = TableState {
+                stamp: table.stamp.clone(),
+                installation: table.installation,
+                copy: Copied::Nothing,
+                rows: 0,
+                columns,
+            };
             self.tables.insert(table.name().to_owned(), state);
             reset.insert(table.name().to_owned());
         }

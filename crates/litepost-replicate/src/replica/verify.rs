@@ -186,7 +186,8 @@ impl<'a> Verifier<'a> {
         drop(snapshot);
         let mut target = replication.connect(source)?;
         let plan = target.plan(&shape.schema)?;
-        let state = State::from_ledger(target.position()?.as_ref());
+        let mut state = State::from_ledger(target.position()?.as_ref());
+        state.keep_cut_over(&shape, &plan);
         state.place.require_same_log(source)?;
         let logged = Connection::open("")?;
         logged.execute_batch(

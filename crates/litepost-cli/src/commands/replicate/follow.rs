@@ -28,9 +28,6 @@ struct Ended {
     /// The tables that have changed in the target since a cutover.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     diverged: Vec<String>,
-    /// Whether `--repair` may write them.
-    #[serde(skip)]
-    is_repairable: bool,
     #[serde(flatten)]
     drained: Drained,
     #[serde(flatten)]
@@ -93,7 +90,7 @@ fn prepare(replica: &Replica, all: &[Replica]) -> Result<Prepared, Failure> {
     }
     if litepost_replicate::is_fenced(&replica.database, name)? {
         report::say(&format!(
-            "{name}: note: the replica was cut over; --overwrite copies only the tables whose columns or types change"
+            "{name}: note: the replica was cut over; --overwrite copies only the tables with a new column or type"
         ));
     }
     warn_of_locks(&replica.database)?;
@@ -138,9 +135,8 @@ fn conclude(command: &Replicate, replicas: &[Replica], prepared: &[Prepared], do
         let prepared = own.map(|(_, prepared)| prepared.clone()).unwrap_or_default();
         let tables = if drained == Drained::Everything { verify::diverged(replica)? } else { Vec::new() };
         let up_to_date = drained == Drained::Everything && tables.is_empty();
-        let is_repairable = tables.iter().all(|table| !table.is_cut_over);
         let diverged = tables.into_iter().map(|table| table.name).collect();
-        Ok(Ended { up_to_date, diverged, is_repairable, drained, prepared })
+        Ok(Ended { up_to_date, diverged, drained, prepared })
     };
     let ended = each(command, replicas, ended, show)?;
     if ended.iter().all(|named| named.result.up_to_date) { Ok(()) } else { Err(Failure::Finding) }
@@ -150,11 +146,8 @@ fn show(out: &mut Out, name: &str, ended: &Ended) -> Result<(), Failure> {
     let (why, hint) = match &ended.drained {
         Drained::Everything if ended.up_to_date => return out.line(format_args!("{name}: up to date")),
         Drained::Everything => {
-            let hint = if ended.is_repairable {
-                "to discard those changes, repeat the command with --repair in place of --until-idle"
-            } else {
-                "the application owns them; to move again without those changes, --remove the replica and use an empty database"
-            };
+            let hint = "they keep their rows, which is right if the application runs on the target; to discard its writes, use \
+                --repair --overwrite, or after an earlier --overwrite, --remove the replica and use an empty database";
             let tables = harmless(&ended.diverged.join(", "));
             (format!("these tables have changed in the target since the cutover: {tables}"), hint.to_owned())
         }

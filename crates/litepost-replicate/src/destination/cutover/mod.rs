@@ -17,7 +17,8 @@ use super::dialect::Engine;
 use super::layout::{Layout, Layouts};
 use super::session::{Fault, Session, Step};
 use super::tokens::{self, Token};
-use super::{Cutover, Schema, constraints};
+use super::{Cutover, Schema, constraints, refused};
+use crate::Error;
 use crate::table::Index;
 
 /// Statements that succeed or fail together, and what they add.
@@ -34,6 +35,8 @@ pub(super) struct Work {
     untranslated: Vec<String>,
     notes: Vec<String>,
     unset_sequences: Vec<String>,
+    /// Why sequences cannot take their values.
+    out_of_range: Vec<String>,
 }
 
 /// A foreign key that a cutover has added. It is dropped when `overwrite` undoes the cutover, because a column's type may
@@ -152,6 +155,14 @@ impl Work {
 
     fn skip(&mut self, what: &str, why: &str) {
         self.untranslated.push(format!("{what}: {why}"));
+    }
+
+    pub(super) fn require_in_range(&self) -> Result<(), Error> {
+        if self.out_of_range.is_empty() {
+            return Ok(());
+        }
+        let hint = "widen the range with ALTER SEQUENCE, or correct the value if --sequence has given it";
+        Err(refused(self.out_of_range.join("; "), hint))
     }
 
     pub(super) fn describe(mut self) -> Cutover {

@@ -6,7 +6,7 @@ use super::{Context, Work};
 use crate::destination::Schema;
 use crate::destination::dialect::Engine;
 use crate::destination::existing::Present;
-use crate::destination::session::{Fault, Session, text};
+use crate::destination::session::{Fault, Session, integer, text};
 use crate::destination::value::Kind;
 
 /// The sequences that no column owns or uses.
@@ -17,21 +17,46 @@ const STANDALONE: &str = "SELECT c.oid::regclass, relname
       AND NOT EXISTS (SELECT FROM pg_depend WHERE classid IN ('pg_attrdef'::regclass, 'pg_type'::regclass) AND refobjid = c.oid)
     ORDER BY relname";
 
+/// The parts of a statement that sets a sequence.
+struct Setting {
+    value: String,
+    /// The FROM and WHERE clauses. They give the sequence's row in `pg_sequence`, unless it is further already.
+    from: String,
+}
+
+impl Setting {
+    /// Adds the statement to `work`, and notes a value that the server would refuse.
+    fn plan(self, session: &mut dyn Session, what: &str, work: &mut Work) -> Result<(), Fault> {
+        let Self { value, from } = self;
+        work.require(what, format!("SELECT setval(seqrelid, {value}) {from}"));
+        match session.query(&format!("SELECT {value}, seqmin, seqmax {from} AND {value} NOT BETWEEN seqmin AND seqmax"))
+        {
+            Ok(rows) => work.out_of_range.extend(rows.iter().map(|row| {
+                let [value, min, max] = [0, 1, 2].map(|at| integer(row, at));
+                format!("{what} cannot continue after {value}, because its range is {min} to {max}")
+            })),
+            // The statement itself reports that.
+            Err(Fault::Rejected { .. }) => {}
+            Err(fault) => return Err(fault),
+        }
+        Ok(())
+    }
+}
+
 /// The sequences that the table's columns own or use. Several columns may share one.
-pub(super) fn of_columns(context: &Context<'_>, work: &mut Work) {
+pub(super) fn of_columns(session: &mut dyn Session, context: &Context<'_>, work: &mut Work) -> Result<(), Fault> {
     let layout = context.layout;
     let columns = layout.existing.iter().flat_map(|existing| &existing.columns);
     for column in columns.filter(|column| !column.sequence.is_empty()) {
         let used = context.sequence.filter(|_| layout.key_names() == [column.name.as_str()]);
-        work.require(
-            &format!("the sequence of {}.{}", layout.name, column.name),
-            set(context, column, &column.sequence, used),
-        );
+        let what = format!("the sequence of {}.{}", layout.name, column.name);
+        set(context, column, &column.sequence, used).plan(session, &what, work)?;
     }
+    Ok(())
 }
 
 /// `used` is the highest number that the source has assigned, which may have been deleted since.
-fn set(context: &Context<'_>, column: &Present, sequence: &str, used: Option<i64>) -> String {
+fn set(context: &Context<'_>, column: &Present, sequence: &str, used: Option<i64>) -> Setting {
     let engine = context.engine;
     let number = match Kind::of(&column.sql_type, engine) {
         Kind::Integer { .. } | Kind::Decimal(_) | Kind::Double => engine.quote(&column.name),
@@ -39,22 +64,24 @@ fn set(context: &Context<'_>, column: &Present, sequence: &str, used: Option<i64
         _ => format!("substring({}::text FROM '([0-9]{{1,18}})[^0-9]*$')::bigint", engine.quote(&column.name)),
     };
     let highest = used.map_or(format!("max({number})"), |used| format!("greatest(max({number}), {used})"));
-    format!(
-        "SELECT setval(seqrelid, last::bigint) FROM {sequence} JOIN pg_sequence ON seqrelid = {}::regclass, LATERAL \
+    let from = format!(
+        "FROM {sequence} JOIN pg_sequence ON seqrelid = {}::regclass, LATERAL \
          (SELECT CASE WHEN seqincrement > 0 THEN high ELSE low END AS last FROM (SELECT {highest} AS high, min({number}) AS low FROM {}) AS bounds) AS loaded \
          WHERE sign(last::numeric - last_value) <> -sign(seqincrement)",
         engine.text(sequence),
         context.layout.written
-    )
+    );
+    Setting { value: "last::bigint".to_owned(), from }
 }
 
 /// The statement that makes `sequence` continue after `last`, unless it is further already.
-fn advance(engine: &Engine, sequence: &str, last: i64) -> String {
-    format!(
-        "SELECT setval(seqrelid, {last}) FROM {sequence} JOIN pg_sequence ON seqrelid = {}::regclass \
+fn advance(engine: &Engine, sequence: &str, last: i64) -> Setting {
+    let from = format!(
+        "FROM {sequence} JOIN pg_sequence ON seqrelid = {}::regclass \
          WHERE sign({last}::numeric - last_value) <> -sign(seqincrement)",
         engine.text(sequence)
-    )
+    );
+    Setting { value: last.to_string(), from }
 }
 
 /// The sequences that the application calls itself. It may store their numbers anywhere and in any form, so each is set
@@ -81,9 +108,13 @@ pub(super) fn standalone(
         let (what, mut choices) = (format!("the sequence {name}"), chosen(&name));
         if choices.is_empty() {
             if let Some((origin, statement)) = by_name(&engine, contexts, counters, &sequence, &name) {
-                work.notes.push(format!("{what} continues after the numbers in {origin}"));
+                let warning = match schema.table(origin) {
+                    Some(_) => "",
+                    None => "; that table stays writable in the source, so stop everything that takes numbers from it",
+                };
+                work.notes.push(format!("{what} continues after the numbers in {origin}{warning}"));
                 work.untranslated.retain(|part| !part.starts_with(&format!("the sequence of {origin}:")));
-                work.require(&what, statement);
+                statement.plan(session, &what, work)?;
                 continue;
             }
             choices = chosen("*");
@@ -100,7 +131,7 @@ pub(super) fn standalone(
             let number = choice.parse().ok().map(|last| advance(&engine, &sequence, last));
             let column = || contexts.iter().find_map(|context| after_column(context, choice, &sequence));
             match number.or_else(column) {
-                Some(statement) => work.require(&what, statement),
+                Some(statement) => statement.plan(session, &what, work)?,
                 None => work.unset_sequences.push(format!("{name} ({choice} is not a replicated column)")),
             }
         }
@@ -116,7 +147,7 @@ fn by_name<'a>(
     counters: &'a BTreeMap<String, i64>,
     sequence: &str,
     name: &str,
-) -> Option<(&'a str, String)> {
+) -> Option<(&'a str, Setting)> {
     counters.iter().find_map(|(table, last)| {
         let Some(context) = contexts.iter().find(|context| context.layout.source.name == *table) else {
             return table.eq_ignore_ascii_case(name).then(|| (table.as_str(), advance(engine, sequence, *last)));
@@ -130,7 +161,7 @@ fn by_name<'a>(
 }
 
 /// The statement that makes `sequence` continue after the values of `path`, if that is `TABLE.COLUMN` for this table.
-fn after_column(context: &Context<'_>, path: &str, sequence: &str) -> Option<String> {
+fn after_column(context: &Context<'_>, path: &str, sequence: &str) -> Option<Setting> {
     let (layout, source) = (context.layout, &context.layout.source);
     let at = source
         .columns

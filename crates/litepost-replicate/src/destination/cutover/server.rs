@@ -43,7 +43,7 @@ impl Context<'_> {
 /// Everything except foreign keys and statistics.
 pub(super) fn table(session: &mut dyn Session, context: &Context<'_>, work: &mut Work) -> Result<(), Fault> {
     let source = &context.layout.source;
-    sequences::of_columns(context, work);
+    sequences::of_columns(session, context, work)?;
     sequence(context, work);
     if !context.layout.record.created {
         return Ok(());

@@ -157,9 +157,18 @@ fn a_sequence_that_no_column_uses_needs_evidence_or_a_choice(server: &Server) {
         let refusal = cutover(choices).unwrap_err().to_string();
         assert!(refusal.ends_with(ending), "{refusal}");
     }
+    server.sql("ALTER SEQUENCE rest MAXVALUE 39");
+    for (choice, dry_run) in [("40", true), ("t.n", true), ("40", false)] {
+        let choices = vec![("rest".into(), choice.into()), ("*".into(), "keep".into())];
+        let refusal = app.replication().with_sequences(choices).cutover(dry_run).unwrap_err();
+        assert_eq!(refusal.to_string(), "the sequence rest cannot continue after 40, because its range is 1 to 39");
+        assert!(refusal.hint().contains("ALTER SEQUENCE"), "{refusal:?}");
+    }
+    server.sql("ALTER SEQUENCE rest NO MAXVALUE");
     app.sync("UPDATE t SET n = 41");
     let done = cutover("t_n_seq=t.n two=t.code two=t.n *=1000 kept=keep down=-9").unwrap();
     assert!(!done.untranslated.concat().contains("sequence"), "{done:?}");
+    assert!(done.notes.concat().contains("in counter; that table stays writable in the source"), "{done:?}");
     let next = format!("SELECT {}", NAMES.map(|name| format!("nextval('{name}')")).join(", "));
     assert_eq!(server.sql(&next), "9|52|42|71|1001|1|-10");
     cutover("rest=5").unwrap();
