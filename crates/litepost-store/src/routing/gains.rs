@@ -154,12 +154,8 @@ fn require_no_replay(
 ) -> Result<(), StoreError> {
     each_event(store, after, Seq(i64::MAX), |envelope| {
         let event = envelope.event();
-        if !(lane.owns(&event) && is_overtaken(&event))
-            || event.only_for.is_none()
-            || !route.accepts(&event)
-            || !lane.is_pending(&event)
-            || lane.state.decisions.skips.contains(&event.seq)
-        {
+        let is_replay = lane.owns(&event) && is_overtaken(&event) && event.only_for.is_some() && route.accepts(&event);
+        if !is_replay || !lane.is_pending(&event) || lane.state.decisions.skips.contains(&event.seq) {
             return Ok(ControlFlow::Continue(()));
         }
         Err(StoreError::Refused {
