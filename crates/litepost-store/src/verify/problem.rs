@@ -460,9 +460,10 @@ impl LedgerProblem {
                 "check the destination and its connection settings, or omit --remote to skip this check"
             }
             Self::LogBehind { .. } | Self::AnotherEvent { .. } => {
-                "put the original database back, run `litepost adopt` to deliver this copy's pending events \
-                 (duplicates are possible), or run `litepost fast-forward` to mark them delivered without sending \
-                 them"
+                "put the original database back, run `litepost adopt` to deliver this copy's pending events (those \
+                 that a SQL destination may have applied become dead letters with the code may_be_applied; other \
+                 destinations may get duplicates), or run `litepost fast-forward` to mark them delivered without \
+                 sending them"
             }
             Self::TargetBehind { .. } => Remedy::RecoverLoss.hint(),
             Self::UnknownEpoch { .. } => {
