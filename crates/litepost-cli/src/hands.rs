@@ -2,6 +2,8 @@
 //!
 //! Used by the operator's commands. Invariant: the library runs the operations; nothing here writes to a file.
 
+use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
@@ -176,11 +178,19 @@ pub(crate) fn check_operation(place: &Where, operation: &Operation) -> Result<()
     operation.with_selector(|selector| check(place, selector)).unwrap_or(Ok(()))
 }
 
-/// The outbox files that know a destination; it is an error when none does.
+/// The outbox files that know a destination; it is an error when none does. For a configured destination, only those of its app
+/// are opened.
 pub(crate) fn files_of(place: &Where, destination: &str) -> Result<Vec<Location>, Failure> {
+    let outboxes = place.load(Purpose::Look)?.outboxes();
+    let own = outboxes.iter().find(|outbox| outbox.routes.iter().any(|(route, _)| *route.name == *destination));
+    let others: BTreeSet<&Path> = outboxes
+        .iter()
+        .filter(|outbox| own.is_some_and(|own| own.app != outbox.app))
+        .map(|outbox| &*outbox.path)
+        .collect();
     let mut known = Vec::new();
     let mut names = Vec::new();
-    for location in files(place)? {
+    for location in files(place)?.into_iter().filter(|location| !others.contains(location.name())) {
         let mut found = store::read(&location, operations::destinations)?;
         if found.iter().any(|name| name == destination) {
             known.push(location);

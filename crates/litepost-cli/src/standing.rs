@@ -107,14 +107,13 @@ pub(crate) struct Unserved {
 }
 
 /// The files named without a configuration that hold events and know no destination.
-pub(crate) fn unserved_files(place: &Place) -> Result<Vec<Unserved>, Failure> {
+pub(crate) fn unserved_files(place: &Place, files: &[Location]) -> Result<Vec<Unserved>, Failure> {
     let mut found = Vec::new();
-    let files = if matches!(place, Place::Config(_)) { Vec::new() } else { place.files() };
     for location in files {
-        if old_queue(&location)?.alone {
+        if matches!(place, Place::Config(_)) || old_queue(location)?.alone {
             continue;
         }
-        let status = store::status(&location)?;
+        let status = store::status(location)?;
         if status.destinations.is_empty() && status.growth.log_rows > 0 {
             found.push(Unserved { database: location.to_string(), events: status.growth.log_rows });
         }
@@ -144,17 +143,21 @@ pub(crate) struct OutboxRow {
 /// Looks at every outbox file of `place`.
 pub(crate) fn look(place: &Place) -> Result<Vec<Row>, Failure> {
     let (rows, failures) = look_at_readable(place);
-    failures.into_iter().next().map_or(Ok(rows), Err)
+    failures.into_iter().next().map_or(Ok(rows), |(_, failure)| Err(failure))
 }
 
 /// The destinations of the outbox files that can be read, and why the others cannot.
-pub(crate) fn look_at_readable(place: &Place) -> (Vec<Row>, Vec<Failure>) {
+pub(crate) fn look_at_readable(place: &Place) -> (Vec<Row>, Vec<(Location, Failure)>) {
     let mut rows = Vec::new();
-    let mut failures: Vec<Failure> = if let Place::Config(config) = place {
+    let mut failures: Vec<(Location, Failure)> = if let Place::Config(config) = place {
         let freshness_ms = config.admin.freshness_ms.unwrap_or(DEFAULT_FRESHNESS_MS);
-        config.files().iter().filter_map(|outbox| configured(outbox, freshness_ms, &mut rows).err()).collect()
+        config
+            .files()
+            .iter()
+            .filter_map(|outbox| Some((outbox.location(), configured(outbox, freshness_ms, &mut rows).err()?)))
+            .collect()
     } else {
-        place.files().iter().filter_map(|location| bare(location, &mut rows).err()).collect()
+        place.files().iter().filter_map(|location| Some((location.clone(), bare(location, &mut rows).err()?))).collect()
     };
     for location in place.files() {
         match replica::progress(location.name()) {
@@ -166,7 +169,8 @@ pub(crate) fn look_at_readable(place: &Place) -> (Vec<Row>, Vec<Failure>) {
                     }
                 }
             }
-            Err(error) => failures.push(Failure::from(error).about(&location)),
+            Err(_) if failures.iter().any(|(failed, _)| *failed == location) => {}
+            Err(error) => failures.push((location.clone(), Failure::from(error).about(&location))),
         }
         if has_moved(&location) {
             let outboxes = rows.iter_mut().flat_map(|row| &mut row.outboxes);

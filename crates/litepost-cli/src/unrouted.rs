@@ -8,7 +8,6 @@ use litepost_store::aside::{self, Summary};
 use serde::Serialize;
 
 use crate::failure::Failure;
-use crate::places::Place;
 use crate::{clock, output};
 
 /// Topics named in one sentence.
@@ -22,13 +21,13 @@ pub(crate) struct SetAside {
     pub(crate) summary: Summary,
 }
 
-/// The files of `place` that have events set aside, unrouted or cancelled.
-pub(crate) fn look(place: &Place) -> Result<Vec<SetAside>, Failure> {
+/// Those of `files` that have events set aside, unrouted or cancelled.
+pub(crate) fn look(files: &[Location]) -> Result<Vec<SetAside>, Failure> {
     let mut found = Vec::new();
-    for location in place.files().into_iter().filter(Location::exists) {
+    for location in files.iter().filter(|location| location.exists()) {
         let summary = match location.store().read(aside::summary) {
             Err(StoreError::NotMigrated) => continue,
-            read => read.map_err(|error| Failure::from(error).about(&location))?,
+            read => read.map_err(|error| Failure::from(error).about(location))?,
         };
         if !summary.is_empty() {
             found.push(SetAside { database: location.to_string(), summary });

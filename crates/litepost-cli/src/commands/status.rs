@@ -4,6 +4,8 @@
 
 pub(super) mod stuck;
 
+use std::path::Path;
+
 use clap::Args;
 use litepost::connection::{self, Access};
 use litepost::sqloutbox::StuckReason;
@@ -64,11 +66,19 @@ fn unfinished_capture(location: &Location) -> Vec<UnfinishedCapture> {
 pub(crate) fn run(command: &Status) -> Result<(), Failure> {
     let mut place = command.place.load_as_sqloutbox(Purpose::Look)?;
     let skipped = place.skip_unusable();
-    let (mut rows, unserved) = (standing::look(&place)?, standing::unserved_files(&place)?);
-    let aside = unrouted::look(&place)?;
-    let stuck = stuck::find(&place, |_| true)?;
+    let (mut rows, failures) = standing::look_at_readable(&place);
+    let has_failed = |path: &Path| failures.iter().any(|(failed, _)| failed.name() == path);
     let mut files = place.files();
-    files.dedup();
+    files.retain(|location| !has_failed(location.name()));
+    if files.is_empty() && !failures.is_empty() {
+        return report_all(failures);
+    }
+    // Their zeros would be untrue.
+    for outbox in place.outboxes().iter().filter(|outbox| has_failed(&outbox.path)) {
+        rows.retain(|row| row.app != outbox.app || !row.outboxes.is_empty());
+    }
+    let (unserved, aside) = (standing::unserved_files(&place, &files)?, unrouted::look(&files)?);
+    let stuck = stuck::find(&place, |path| !has_failed(path))?;
     let unimported: Vec<Unimported> = files.iter().flat_map(unimported::find).collect();
     let capture: Vec<UnfinishedCapture> = files.iter().flat_map(unfinished_capture).collect();
     for lost in stuck.iter().filter(|stuck| stuck.row.reason == StuckReason::Lost) {
@@ -102,7 +112,17 @@ pub(crate) fn run(command: &Status) -> Result<(), Failure> {
     for path in place.unreadable() {
         report::error(&format!("{} cannot be read", path.display()), "see `litepost verify`");
     }
+    report_all(failures)?;
     if place.unreadable().is_empty() && !skipped { Ok(()) } else { Err(Failure::Finding) }
+}
+
+/// Returns the last failure, and shows the others.
+fn report_all(mut failures: Vec<(Location, Failure)>) -> Result<(), Failure> {
+    let last = failures.pop();
+    for (_, failure) in &failures {
+        report::failure(failure);
+    }
+    last.map_or(Ok(()), |(_, failure)| Err(failure))
 }
 
 fn tell(
