@@ -109,6 +109,7 @@ impl From<StoreError> for Failure {
             | StoreError::DiskFull { .. }
             | StoreError::Corrupt { .. }
             | StoreError::Unavailable { .. }
+            | StoreError::Locked { .. }
             | StoreError::ReadOnly { .. } => Self::User { message, hint },
             _ => Self::Unexpected { message, hint },
         }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, join3};
 use litepost_core::{Millis, Seq};
-use litepost_store::StoreError;
+use litepost_store::{StoreError, clock};
 use tokio_postgres::error::{Severity, SqlState};
 use tokio_postgres::types::{FromSql, ToSql, Type};
 use tokio_postgres::{Client, Error, Row, SimpleQueryMessage};
@@ -291,12 +291,15 @@ impl Db {
         let mut loan = self.borrow_connection(doing)?;
         loan.is_reusable = false;
         let connection = loan.connection.as_ref().ok_or_else(|| unavailable(doing, CLOSED))?;
+        let sent_at = clock::instant();
         let Some(answer) = connection.wait(&self.access.pool, &self.access.connect, send(connection)) else {
             return Err(unavailable(doing, SILENT));
         };
         let error = answer.as_ref().err();
-        if error.and_then(Error::code) == Some(&SqlState::READ_ONLY_SQL_TRANSACTION) {
-            self.reconnect();
+        match error.and_then(Error::code) {
+            Some(&SqlState::READ_ONLY_SQL_TRANSACTION) => self.reconnect(),
+            Some(&SqlState::LOCK_NOT_AVAILABLE) => self.access.note_lock_timeout(sent_at),
+            _ => {}
         }
         if self.in_transaction.get() {
             self.loan.replace(Some(loan));
@@ -391,6 +394,8 @@ pub(crate) fn store_error(doing: &'static str, error: &Error) -> StoreError {
     let Some(refusal) = error.as_db_error() else { return unavailable(doing, describe(error)) };
     match refusal.code() {
         &SqlState::UNDEFINED_TABLE => StoreError::NotMigrated,
+        // A migration says itself what it has waited for.
+        &SqlState::LOCK_NOT_AVAILABLE if !refusal.message().starts_with("litepost:") => StoreError::Locked { doing },
         &SqlState::IDLE_IN_TRANSACTION_SESSION_TIMEOUT | &SqlState::READ_ONLY_SQL_TRANSACTION => {
             unavailable(doing, refusal.message())
         }

@@ -24,7 +24,8 @@ pub(crate) enum Durability {
     Lazy,
 }
 
-fn setup(durability: Durability) -> String {
+/// Waits longer than for other locks, because an operator's transaction may have this one.
+fn acquire(durability: Durability) -> String {
     let commit = match durability {
         Durability::Synced => {
             "SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'"
@@ -34,14 +35,18 @@ fn setup(durability: Durability) -> String {
     format!("{commit}; {PLANNER}; SET LOCAL lock_timeout = '20s'; {LOCK}")
 }
 
-/// Takes the lock in the open transaction, and makes its commit durable.
+fn setup(db: &Db, durability: Durability) -> String {
+    format!("{}; {}", acquire(durability), db.access().lock_timeout())
+}
+
+/// Takes the lock in an operator's open transaction, which keeps the longer timeout, and makes its commit durable.
 pub(crate) fn state(tx: &Db) -> Result<(), StoreError> {
-    tx.batch("locking the delivery state", &setup(Durability::Synced))
+    tx.batch("locking the delivery state", &acquire(Durability::Synced))
 }
 
 /// Begins a durable transaction that has the lock.
 pub(crate) fn begin<'a>(db: &'a Db, doing: &'static str) -> Result<Tx<'a>, StoreError> {
-    db.write_with(doing, &setup(Durability::Synced))
+    db.write_with(doing, &setup(db, Durability::Synced))
 }
 
 /// Runs one statement under the lock, see [`Db::atomically`].
@@ -52,7 +57,7 @@ pub(crate) fn run(
     sql: &str,
     params: Params<'_>,
 ) -> Result<Vec<Row>, StoreError> {
-    db.atomically(doing, &setup(durability), sql, params)
+    db.atomically(doing, &setup(db, durability), sql, params)
 }
 
 /// Runs one statement that returns a row under the lock, with a lazy commit; see [`Db::call_in_batch`].

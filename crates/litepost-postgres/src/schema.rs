@@ -149,7 +149,7 @@ impl PostgresStore {
     /// stays as it is, and is refused only if the producer's contract has changed.
     pub fn migrate(&self) -> Result<Migrated, StoreError> {
         let db = self.db()?;
-        let tx = db.write(MIGRATING)?;
+        let tx = db.write_with(MIGRATING, "SET LOCAL lock_timeout TO DEFAULT")?;
         // The client libraries take the same lock.
         tx.batch(MIGRATING, "SELECT pg_advisory_xact_lock(1819308916, 0)")?;
         let from = match state(&tx)? {
@@ -240,7 +240,7 @@ pub(crate) fn require_known(db: &Db) -> Result<(), StoreError> {
     crate::visibility::require_all_rows(db)?;
     let tx = db.write(CHECKING)?;
     let checked = known(state(&tx)?).and_then(|()| require_own_producers(&tx));
-    tx.commit().and(checked)
+    checked.and(tx.commit())
 }
 
 /// Fails if the producers of a renamed or copied schema of format 1 would write to this outbox.

@@ -41,10 +41,11 @@ impl Reader for PostgresReader {
 
     fn inspect(&mut self) -> Result<Box<dyn Inspect + '_>, StoreError> {
         crate::visibility::require_all_rows(&self.0)?;
-        if schema::require_known(&self.0).is_err() {
-            return Ok(Box::new(PostgresSnapshot { tx: self.0.read(DOING)? }));
+        match schema::require_known(&self.0) {
+            Ok(()) => Ok(Box::new(PostgresSnapshot::begin(&self.0)?)),
+            Err(error) if error.is_transient() => Err(error),
+            Err(_) => Ok(Box::new(PostgresSnapshot { tx: self.0.read(DOING)? })),
         }
-        Ok(Box::new(PostgresSnapshot::begin(&self.0)?))
     }
 }
 

@@ -254,6 +254,12 @@ pub enum StoreError {
         /// What the driver or the server said.
         reason: String,
     },
+    /// Another session on the database server has kept a lock for too long.
+    #[error("{doing}: the outbox is locked by another session")]
+    Locked {
+        /// What was being done.
+        doing: &'static str,
+    },
     /// Anything else that the database server reports.
     #[error("{doing}: {message}")]
     Server {
@@ -325,6 +331,9 @@ impl StoreError {
             }
             Self::Sqlite { .. } => "see https://sqlite.org/rescode.html for the code",
             Self::Unavailable { .. } => "check the database URL, and that the server is running and accepts writes",
+            Self::Locked { .. } => {
+                "wait for that session, such as a migration or VACUUM FULL, or find it in pg_locks and end it"
+            }
             Self::Server { .. } => "check the role's privileges and the server's log",
         }
     }
@@ -342,6 +351,7 @@ impl StoreError {
                 | Self::DiskFull { .. }
                 | Self::Io { .. }
                 | Self::Unavailable { .. }
+                | Self::Locked { .. }
                 | Self::ServerChanged
         )
     }

@@ -9,13 +9,14 @@ use clap::Args;
 use litepost::connection::{self, Access};
 use litepost_core::{Millis, Seq};
 use litepost_relay::config::Purpose;
-use litepost_relay::remote::{self, Loss};
 use litepost_relay::stores::Location;
 use litepost_replicate::changes;
 use litepost_store::health::Finding;
 use litepost_store::operations::{self, Backlog, Operation, Progress, Scope};
 use litepost_store::status::Condition;
+use litepost_store::{Snapshot, StoreError};
 
+use super::lost::{self, Answer};
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::hands::{self, Hands, Taking};
@@ -68,10 +69,14 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     let read = |location: &Location, until: Option<Seq>| {
         let configured: Vec<_> =
             outboxes.iter().filter(|outbox| outbox.path == location.name()).flat_map(super::locate::routing).collect();
-        store::read(location, |snapshot| {
-            let until = until.map_or_else(|| operations::head(snapshot), Ok)?;
-            operations::backlog(snapshot, &command.destination, (until, due_by), &configured)
-        })
+        read_when_unlocked(
+            location,
+            || began.elapsed() >= command.timeout,
+            |snapshot| {
+                let until = until.map_or_else(|| operations::head(snapshot), Ok)?;
+                operations::backlog(snapshot, &command.destination, (until, due_by), &configured)
+            },
+        )
     };
     let mut files: Vec<(Location, Backlog)> = Vec::new();
     for location in hands::files_of(&command.place, &command.destination)? {
@@ -105,7 +110,9 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     let stop = problem_of(&files, &command.destination, Condition::Stopped)?;
     let done = stop.is_none() && files.iter().all(|(_, backlog)| backlog.is_done());
     if done {
-        files.iter().try_for_each(|(location, _)| require_no_loss(command, location))?;
+        let mut routes = outboxes.iter().flat_map(|outbox| &outbox.routes);
+        let is_file = routes.any(|(route, _)| *route.name == *command.destination && route.kind.name == "file");
+        files.iter().try_for_each(|(location, _)| require_no_loss(command, location, is_file))?;
     }
     let held: i64 = files.iter().map(|(_, backlog)| backlog.held).sum();
     let pauses = command.then_pause && done;
@@ -126,6 +133,20 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
         report::say(&harmless(&format!("{}: {}", command.destination, outage.statement())));
     }
     if done && held == 0 { Ok(()) } else { Err(Failure::Finding) }
+}
+
+/// As [`store::read`], but outlasts a lock such as a migration's.
+fn read_when_unlocked<T>(
+    location: &Location,
+    is_late: impl Fn() -> bool,
+    read: impl Fn(&dyn Snapshot) -> Result<T, StoreError>,
+) -> Result<T, Failure> {
+    loop {
+        match location.store().read(&read) {
+            Err(StoreError::Locked { .. }) if !is_late() => {}
+            read => return read.map_err(|error| Failure::from(error).about(location)),
+        }
+    }
 }
 
 /// Waits until snapshots and the notices of migrations are in the log, so that they count as pending.
@@ -162,29 +183,12 @@ fn problem_of(
     Ok(None)
 }
 
-/// Fails if the destination's ledger lacks what it has confirmed, which an idle relay may not have noticed yet. A destination that
-/// cannot be asked from here is left to the relay.
-fn require_no_loss(command: &Drain, location: &Location) -> Result<(), Failure> {
-    let (lanes, name) = (store::read(location, |snapshot| snapshot.cursors())?, harmless(&command.destination));
-    let has_ledger = lanes.iter().any(|lane| lane.destination == command.destination && lane.ledger);
-    let Some(Ok(loaded)) = has_ledger.then(|| command.place.load(Purpose::Deliver)) else { return Ok(()) };
-    for outbox in loaded.outboxes().iter().filter(|outbox| outbox.path == location.name()) {
-        for (route, _) in outbox.routes.iter().filter(|(route, _)| *route.name == *command.destination) {
-            match hands::asking(remote::lost(outbox, route))?? {
-                Loss::NoLedger | Loss::Unreachable(_) => {}
-                Loss::Of(lost) if lost.lanes.is_empty() => {}
-                Loss::Of(_) | Loss::TooOld => {
-                    return Err(Failure::user(
-                        format!(
-                            "{name} has lost events that it had confirmed; it may have been restored from a backup"
-                        ),
-                        format!(
-                            "restore its data, or run `litepost rewind {name} --lost` or `litepost skip {name} --lost`"
-                        ),
-                    ));
-                }
-            }
-        }
+/// Fails if the destination lacks what it has confirmed. One that cannot be asked from here is left to the relay.
+fn require_no_loss(command: &Drain, location: &Location, is_file: bool) -> Result<(), Failure> {
+    if (is_file || lost::has_ledger(location, &command.destination)?)
+        && let Answer::Lost(failure) = lost::ask(&command.place, location, &command.destination)?
+    {
+        return Err(failure);
     }
     Ok(())
 }

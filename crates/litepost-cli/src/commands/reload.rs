@@ -73,7 +73,7 @@ pub(crate) fn run(command: &Reload) -> Result<(), Failure> {
         config.files().into_iter().map(|file| file.location()).filter(Location::exists).collect();
     files.dedup();
     let pids = find_relays(command.pid, &files, command.timeout)?;
-    let before: BTreeMap<&Location, i64> = files.iter().map(|file| (file, newest(file))).collect();
+    let before: BTreeMap<&Location, i64> = files.iter().filter_map(|file| Some((file, newest(file)?))).collect();
     for &pid in &pids {
         signal(pid)?;
     }
@@ -252,8 +252,12 @@ fn audit_entries(file: &Location) -> Vec<AuditEntry> {
     store::read(file, |snapshot| snapshot.audit_entries(None, None, DEEDS)).unwrap_or_default()
 }
 
-fn newest(file: &Location) -> i64 {
-    audit_entries(file).last().map_or(0, |entry| entry.audit_id)
+/// `None` if the outbox cannot be read for now: an earlier reload in its audit trail would later pass for this one.
+fn newest(file: &Location) -> Option<i64> {
+    match file.store().read(|snapshot| snapshot.audit_entries(None, None, DEEDS)) {
+        Err(error) if error.is_transient() => None,
+        entries => Some(entries.unwrap_or_default().last().map_or(0, |entry| entry.audit_id)),
+    }
 }
 
 fn signal(pid: u32) -> Result<(), Failure> {

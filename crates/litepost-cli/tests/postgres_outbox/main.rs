@@ -10,6 +10,7 @@ mod health;
 mod in_order;
 #[path = "../incidents/mod.rs"]
 mod incidents;
+mod locked;
 mod moving;
 mod outcomes;
 mod relay;

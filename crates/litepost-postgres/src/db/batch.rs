@@ -39,7 +39,10 @@ impl Db {
         let is_first = {
             let mut waiting = batches.waiting();
             let calls = waiting.entry(key).or_default();
-            calls.push(Call { sql: format!("{}; {sql}", self.access.settings()), answer });
+            calls.push(Call {
+                sql: format!("{}; SET LOCAL lock_timeout = '100ms'; {sql}", self.access.settings()),
+                answer,
+            });
             calls.len() == 1
         };
         if is_first {
@@ -53,10 +56,10 @@ impl Db {
     }
 
     fn run_batch(&self, doing: &'static str, calls: &[Call]) {
-        let mut sql = "SET LOCAL lock_timeout = '100ms'".to_owned();
+        let mut sql = String::new();
         for call in calls {
             // A row without columns ends each answer.
-            let _ = write!(sql, "; {}; SELECT", call.sql);
+            let _ = write!(sql, "{}; SELECT; ", call.sql);
         }
         let Ok(rows) = self.text_rows(doing, &sql) else { return };
         for (call, rows) in calls.iter().zip(rows.split(Vec::is_empty)) {

@@ -112,14 +112,15 @@ fn a_silent_connection_is_replaced_and_a_slow_statement_is_not() {
     let first_is_proxied =
         Arc::new(move || if has_connected.swap(true, Ordering::SeqCst) { direct() } else { proxied() });
     let (silent, slow) = (PostgresStore::new("silent", first_is_proxied).log().unwrap(), outbox.store.log().unwrap());
+    db.run("ALTER FUNCTION litepost_look SET lock_timeout = 0");
     db.run("BEGIN; LOCK litepost_wanted");
     std::thread::scope(|scope| {
-        let waiting = scope.spawn(move || slow.wishes());
+        let waiting = scope.spawn(move || slow.data_version());
         db.await_waiter();
         proxy.lose();
         assert!(silent.head().unwrap_err().to_string().contains("does not answer"));
         assert_eq!(silent.head().unwrap(), Seq::ZERO);
         db.run("SELECT pg_sleep(1); COMMIT");
-        assert_eq!(waiting.join().unwrap().unwrap(), []);
+        waiting.join().unwrap().unwrap();
     });
 }
