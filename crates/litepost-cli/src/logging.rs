@@ -67,7 +67,9 @@ fn with_moved_targets(directives: &str) -> String {
 
 /// The log of the libraries below is of interest to nobody at this level.
 fn quiet(level: &str) -> String {
-    format!("{level},hyper=warn,reqwest=warn,rustls=warn,lapin=off,rumqttc=error,opentelemetry=warn")
+    format!(
+        "{level},hyper=warn,reqwest=warn,rustls=warn,lapin=off,rumqttc=error,async_nats::connector=off,opentelemetry=warn"
+    )
 }
 
 /// What is never logged, whatever the environment asks for. The AMQP client logs a returned message whole, payload

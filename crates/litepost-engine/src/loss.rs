@@ -20,8 +20,18 @@ pub(crate) fn report(context: &SinkContext, report: LossReport) {
 /// Records for good that the events up to `last` may be lost. Delivery must not continue without them unless this succeeds.
 #[doc(hidden)]
 pub async fn record(context: &SinkContext, last: Seq) -> Result<(), Unavailable> {
+    write(context, LossReport::Lost(last)).await
+}
+
+/// As [`record`], for every event that the outbox has settled.
+#[doc(hidden)]
+pub async fn record_settled(context: &SinkContext) -> Result<(), Unavailable> {
+    write(context, LossReport::LostSettled).await
+}
+
+async fn write(context: &SinkContext, report: LossReport) -> Result<(), Unavailable> {
     let (Some(writer), Some(lease)) = (&context.log.writer, &context.log.lease) else { return Ok(()) };
-    let written = writer.report_loss(lease.clone(), context.generation, LossReport::Lost(last)).await;
+    let written = writer.report_loss(lease.clone(), context.generation, report).await;
     written.unwrap_or_else(|gone| Err(gone.to_string())).map_err(|error| {
         Unavailable::new(UnavailableKind::Busy, format!("the destination's loss of data cannot be recorded: {error}"))
     })

@@ -153,13 +153,13 @@ pub trait SinkFactory: Send + Sync {
         self.wrapped_factory().is_some_and(|inner| inner.is_exclusive())
     }
 
-    /// Called now and then while a lane of an exclusive destination is idle. An error says that it has lost events, and makes
-    /// the lane connect again.
+    /// Asks a destination without a [`SinkFactory::ledger`] whether it has lost events, and returns the error that says so. That
+    /// makes an idle lane connect again, and `drain` fail if it is a stop. `Err`: the destination cannot be asked.
     #[doc(hidden)]
-    fn recheck<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<(), Unavailable>> {
+    fn recheck<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Option<Unavailable>, Unavailable>> {
         Box::pin(async move {
-            let Some(inner) = self.wrapped_factory() else { return Ok(()) };
-            inner.recheck(who).await
+            let Some(inner) = self.wrapped_factory() else { return Ok(None) };
+            inner.recheck(context).await
         })
     }
 

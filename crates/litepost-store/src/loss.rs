@@ -22,6 +22,8 @@ pub enum LossReport {
     Stopped,
     /// Events up to here may be missing, and litepost cannot send just those again.
     Lost(Seq),
+    /// The same for every event that a cursor has passed, at a destination that confirms no position.
+    LostSettled,
 }
 
 /// The generation and the number of each stopped lane.
@@ -54,14 +56,22 @@ pub fn report(store: &dyn RouteState, lease: &Lease, generation: i64, report: Lo
         let after: Stops = others.chain((report == LossReport::Stopped).then_some(own)).collect();
         Ok::<_, StoreError>((after != before).then_some(after))
     };
-    if !matches!(report, LossReport::Lost(_)) && changed()?.is_none() {
+    if matches!(report, LossReport::Connected | LossReport::Stopped) && changed()?.is_none() {
         return Ok(());
     }
     let tx = store.begin_write("recording a destination's loss")?;
     let held = (&*lease.destination, lease.lane, lease.token);
-    if let LossReport::Lost(last) = report {
+    let lanes = store.lane_positions()?;
+    let lost = match report {
+        LossReport::Lost(last) => Some(last),
+        LossReport::LostSettled => {
+            lanes.iter().filter(|at| *at.destination == *lease.destination).map(|at| at.acked).max()
+        }
+        LossReport::Connected | LossReport::Stopped => None,
+    };
+    if let Some(last) = lost {
         undelivered::record(store, &name, Undelivered::PossiblyLost, Seq(1)..=last)?;
-    } else if store.lane_positions()?.iter().any(|at| (&*at.destination, at.lane, at.token) == held) {
+    } else if lanes.iter().any(|at| (&*at.destination, at.lane, at.token) == held) {
         match changed()? {
             Some(stops) if stops.is_empty() => clear(store, &name)?,
             Some(stops) => store.save_setting(&setting(&name), &serde_json::json!(stops).to_string())?,

@@ -150,8 +150,14 @@ impl DestinationStatus {
         !self.problems.iter().any(absent)
     }
 
-    fn with_problems(mut self, lanes: &[Cursor], blocked: &BlockedTotals, evidence: &Evidence) -> Self {
-        self.problems = health::problems(&self, lanes, blocked, evidence);
+    fn with_problems(
+        mut self,
+        lanes: &[Cursor],
+        blocked: &BlockedTotals,
+        has_lost_data: bool,
+        evidence: &Evidence,
+    ) -> Self {
+        self.problems = health::problems(&self, lanes, blocked, has_lost_data, evidence);
         self.condition = self.problems.iter().map(Problem::condition).max().unwrap_or(Condition::Delivering);
         self
     }
@@ -224,7 +230,7 @@ pub fn unregistered(
     let oldest_age_ms = oldest.map(|at| now_wall.since(at).max(0));
     let (destination, state) = (name.to_owned(), BreakerState::New.name().to_owned());
     let found = DestinationStatus { destination, pending, oldest_age_ms, state, ..DestinationStatus::default() };
-    Ok(found.with_problems(&[], &BlockedTotals::default(), &Evidence::read(snapshot, now_wall)?))
+    Ok(found.with_problems(&[], &BlockedTotals::default(), false, &Evidence::read(snapshot, now_wall)?))
 }
 
 /// The number of events, and when the oldest was written.
@@ -308,7 +314,7 @@ fn destination(
         lanes: lanes.iter().cloned().map(lane_status).collect(),
         ..DestinationStatus::default()
     };
-    Ok(found.with_problems(lanes, &blocked, evidence))
+    Ok(found.with_problems(lanes, &blocked, snapshot.has_lost_data(name)?, evidence))
 }
 
 /// When the first event at or after `from` that is not scheduled for later became due.

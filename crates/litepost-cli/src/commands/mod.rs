@@ -21,6 +21,7 @@ pub(crate) mod inbox;
 pub(crate) mod incarnation;
 pub(crate) mod init;
 pub(crate) mod locate;
+mod lost;
 pub(crate) mod man;
 pub(crate) mod migrate;
 pub(crate) mod pause;

@@ -154,7 +154,7 @@ fn lost(command: &Rewind, location: &Location) -> Result<Lost, Failure> {
             format!("{} was restored from a backup older than its current lane assignment", harmless(destination)),
             by_number,
         )),
-        Loss::Unreachable(why) => Err(Failure::unexpected(
+        Loss::Unreachable(why) => Err(Failure::user(
             format!("cannot query {}: {}", harmless(destination), harmless(&why)),
             "run `litepost check --connect` to test the destinations",
         )),

@@ -15,6 +15,7 @@ use litepost_relay::config::Purpose;
 use litepost_relay::stores::Location;
 use litepost_store::operations::{Operation, Outcome};
 
+use super::lost::{self, Answer};
 use super::status::stuck::{self, StuckRow};
 use crate::args::Where;
 use crate::event_name;
@@ -132,6 +133,12 @@ fn accept_loss(command: &Skip) -> Result<(), Failure> {
     let mut out = Out::new();
     let mut all = Vec::new();
     for location in hands::files_of(&command.place, destination)? {
+        if is_intact(command, &location, destination)? {
+            if !command.json {
+                out.line(format_args!("nothing to accept: {} has lost no confirmed events", harmless(destination)))?;
+            }
+            continue;
+        }
         command.hands.run(&location, command.taking, &operation, |outcome| {
             if let Outcome::LossAccepted(confirmed) = outcome {
                 all.push(confirmed);
@@ -149,6 +156,13 @@ fn accept_loss(command: &Skip) -> Result<(), Failure> {
         return output::json(&serde_json::json!({ "dry_run": command.hands.dry_run, "lost": all }));
     }
     out.flush()
+}
+
+/// Whether no loss is stored, and the destination shows none. If it cannot be asked, the operator is believed.
+fn is_intact(command: &Skip, location: &Location, destination: &str) -> Result<bool, Failure> {
+    Ok(lost::has_ledger(location, destination)?
+        && !crate::store::read(location, |snapshot| snapshot.has_lost_data(destination))?
+        && matches!(lost::ask(&command.place, location, destination)?, Answer::Intact))
 }
 
 /// The operation for each file; `named` is the one that the arguments give.

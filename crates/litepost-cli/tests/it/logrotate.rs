@@ -113,6 +113,32 @@ fn lines_that_copytruncate_has_missed_stop_delivery_until_a_rewind() {
     shell(&place, "rm .litepost-file-*");
     place.good(&["run", "--until-idle"]);
     assert_each_event_once(&place, "out.jsonl.1");
+    assert!(!place.good(&["where", "5", "--json"]).contains("possibly_lost"));
+}
+
+#[test]
+fn drain_asks_whether_a_truncation_has_lost_lines() {
+    let place = pending();
+    place.good(&["run", "--until-idle"]);
+    rotate(&place, "copytruncate");
+    place.good(&["drain", "shop.out"]);
+    shell(&place, "sed -i '5,$d' out.jsonl.1");
+    assert!(place.bad(1, &["drain", "shop.out"]).contains("has lost data"));
+}
+
+#[test]
+fn deleting_the_journal_does_not_hide_lost_lines() {
+    let place = pending();
+    place.good(&["run", "--until-idle"]);
+    place.write("out.jsonl", "");
+    assert!(place.litepost(&["run", "--until-idle"]).says("has lost data"));
+    shell(&place, "rm .litepost-file-*");
+    place.good(&["enqueue", "--topic", "t", "--payload", "{}"]);
+    place.good(&["run", "--until-idle"]);
+    assert_eq!(
+        ["6", "7"].map(|event| place.good(&["where", event, "--json"]).contains("possibly_lost")),
+        [true, false]
+    );
 }
 
 #[test]

@@ -104,6 +104,9 @@ fn a_loss_outlasts_an_outage_and_a_change_of_lanes_until_the_data_is_back() {
         configure(&place, keys);
         assert!(place.litepost(&["run", "--until-idle"]).says("does not exist"));
         assert!(is_possibly_lost(&place, "2"), "{keys}");
+        let status = place.litepost(&["status"]);
+        assert!(status.says("has lost data, and is now unavailable") && status.says("does not exist"), "{status:#?}");
+        assert!(place.litepost(&["status", "--json"]).says("\"stopped\""));
     }
     let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
     place.write("litepost.toml", config.replace("retain = '1h'", ""));
@@ -171,4 +174,58 @@ fn nothing_is_acknowledged_to_a_file_that_was_replaced() {
     assert!(timed_out.says("copy.db"), "{timed_out:#?}");
     std::fs::rename(place.path("backup.db"), place.path("copy.db")).unwrap();
     until("the loss is found", || log_of(&place).contains("has lost data"));
+}
+
+#[test]
+fn a_rewind_that_cannot_ask_the_destination_is_refused() {
+    let place = restored();
+    std::fs::remove_file(place.path("copy.db")).unwrap();
+    assert!(place.bad(1, &["rewind", "shop.copy", "--lost"]).contains("cannot query"));
+}
+
+#[test]
+fn a_skip_records_only_a_loss_that_has_happened() {
+    let place = restored();
+    place.good(&["skip", "shop.copy", "--lost"]);
+    run(&place);
+    assert!(place.good(&["skip", "shop.copy", "--lost"]).contains("nothing to accept"));
+    assert_eq!(["2", "4"].map(|event| is_possibly_lost(&place, event)), [true, false]);
+}
+
+/// A Redis destination that has confirmed one event.
+fn redis() -> (Place, litepost_testkit::servers::Redis) {
+    let (place, server) = (Place::new(), litepost_testkit::servers::Redis::start());
+    let sink = format!("type = 'redis'\nconnection.url = '{}'", server.url());
+    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n[app.shop.sink.bus]\n{sink}\n"));
+    place.good(&["migrate"]);
+    place.good(&ENQUEUE);
+    place.good(&["run", "--until-idle"]);
+    (place, server)
+}
+
+const ENQUEUE: [&str; 5] = ["enqueue", "--topic", "orders", "--payload", "{}"];
+
+#[test]
+fn drain_and_skip_ask_redis() {
+    let (place, server) = redis();
+    place.good(&["drain", "shop.bus"]);
+    assert!(place.good(&["skip", "shop.bus", "--lost"]).contains("nothing to accept"));
+    server.cli(&["FLUSHALL"]);
+    let said = place.bad(1, &["drain", "shop.bus"]);
+    assert!(said.contains("has lost data") && said.contains("--to SEQ --reapply"), "{said}");
+    place.good(&["skip", "shop.bus", "--lost"]);
+    assert!(is_possibly_lost(&place, "1"));
+}
+
+#[cfg(unix)]
+#[test]
+fn a_flush_is_not_blamed_on_the_outbox() {
+    let (place, server) = redis();
+    let _relay = Daemon::start(&place, &["--admin", "127.0.0.1:0"], &[], None);
+    place.good(&ENQUEUE);
+    place.good(&["drain", "shop.bus"]);
+    server.cli(&["FLUSHALL"]);
+    place.good(&ENQUEUE);
+    until("the loss is found", || log_of(&place).contains("has lost data"));
+    assert!(!log_of(&place).contains("fencing token"), "{}", log_of(&place));
 }

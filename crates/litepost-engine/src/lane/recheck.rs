@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use litepost_core::{Millis, Seq};
 
 use crate::clock;
-use crate::sink::{LedgerOf, SinkContext, SinkFactory};
+use crate::sink::{SinkContext, SinkFactory};
 
 /// Between two checks. Each opens a connection, so many lanes check less often.
 const EVERY_MS: i64 = 20_000;
@@ -17,9 +17,7 @@ const LANES_PER_INTERVAL: u32 = 8;
 
 pub(super) struct Recheck {
     factory: Arc<dyn SinkFactory>,
-    who: LedgerOf,
-    /// The generation and the lane of the ledger's row.
-    row: (i64, u32),
+    context: SinkContext,
     every_ms: i64,
     /// What the destination had confirmed when `due_at` was set.
     confirmed: Seq,
@@ -29,11 +27,9 @@ pub(super) struct Recheck {
 
 impl Recheck {
     pub(super) fn new(factory: &Arc<dyn SinkFactory>, context: &SinkContext) -> Self {
-        let (origin, destination) = (context.origin.to_string(), context.destination.to_string());
         Self {
             factory: Arc::clone(factory),
-            who: LedgerOf { origin, epoch: context.epoch, destination },
-            row: (context.generation, context.lane.index),
+            context: context.clone(),
             every_ms: EVERY_MS * i64::from(context.lane.count.div_ceil(LANES_PER_INTERVAL)),
             confirmed: Seq::ZERO,
             due_at: Millis(0),
@@ -68,12 +64,12 @@ impl Recheck {
 
     /// `None` if the destination cannot be reached, which the next delivery reports.
     fn check(&self) -> BoxFuture<'static, Option<String>> {
-        let (factory, who, own, confirmed) = (Arc::clone(&self.factory), self.who.clone(), self.row, self.confirmed);
+        let (factory, confirmed) = (Arc::clone(&self.factory), self.confirmed);
+        let context = SinkContext { confirmed: confirmed.0, ..self.context.clone() };
         async move {
-            if confirmed == Seq::ZERO {
-                return factory.recheck(&who).await.err().map(|loss| loss.message);
-            }
-            let rows = factory.ledger(&who).await.ok()??;
+            let (who, own) = (context.ledger_of(), (context.generation, context.lane.index));
+            let rows = if confirmed == Seq::ZERO { None } else { factory.ledger(&who).await.ok()? };
+            let Some(rows) = rows else { return Some(factory.recheck(&context).await.ok()??.message) };
             let is_behind = !rows.iter().any(|row| (row.generation, row.lane) == own && row.seq >= confirmed.0);
             is_behind.then(|| "the destination's ledger is behind the events that it has confirmed".to_owned())
         }

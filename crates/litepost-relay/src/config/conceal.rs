@@ -127,6 +127,13 @@ impl SinkFactory for Masked<Arc<dyn SinkFactory>> {
         Box::pin(async move { self.inner.ledger(who).await.map_err(|error| self.error(error)) })
     }
 
+    fn recheck<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Option<Unavailable>, Unavailable>> {
+        Box::pin(async move {
+            let loss = self.inner.recheck(context).await.map_err(|error| self.error(error))?;
+            Ok(loss.map(|error| self.error(error)))
+        })
+    }
+
     fn rename_ledger<'a>(&'a self, from: &'a LedgerOf, to: &'a str) -> BoxFuture<'a, Result<(), Unavailable>> {
         Box::pin(async move { self.inner.rename_ledger(from, to).await.map_err(|error| self.error(error)) })
     }

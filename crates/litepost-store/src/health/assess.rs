@@ -80,6 +80,7 @@ pub(crate) fn problems(
     found: &DestinationStatus,
     lanes: &[Cursor],
     blocked: &BlockedTotals,
+    has_lost_data: bool,
     evidence: &Evidence,
 ) -> Vec<Problem> {
     let error = found.error.clone().unwrap_or_default();
@@ -95,6 +96,12 @@ pub(crate) fn problems(
     if evidence.copied {
         problems.push(Problem::Copied);
     } else if is_stopped {
+        problems.push(Problem::Stopped { error });
+    } else if has_lost_data {
+        // A later error has replaced the message of the stop.
+        let outage = if is_outage { format!(", and is now unavailable: {error}") } else { String::new() };
+        let remedy = "Let a relay reach the destination; `litepost status` then shows how to recover";
+        let error = Unavailable::stopped(&format!("the destination has lost data{outage}"), remedy).message;
         problems.push(Problem::Stopped { error });
     } else if !is_paused {
         problems.extend((!is_served).then(|| evidence.absence(found, lanes)));

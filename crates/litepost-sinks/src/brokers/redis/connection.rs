@@ -23,8 +23,6 @@ pub(super) const STATE: &str = "litepost:";
 /// moment, and the server cannot tell whether it is through.
 pub(super) const REMEMBER_MS: i64 = 86_400_000;
 
-const AFTER_LOSS: &str = "Restore its data, or set on_loss = \"continue\" to resume without the lost entries";
-
 const OPEN: &str = include_str!("open.lua");
 const DELIVER: &str = concat!(include_str!("append.lua"), include_str!("deliver.lua"));
 const FORMER: &str = include_str!("former.lua");
@@ -106,13 +104,34 @@ pub(super) async fn compare(
     let state = state_of(context, context.generation, context.lane.index);
     let answer = cmd("HMGET").arg(&state).arg("seq").arg("id").query_async(connection).await;
     let (reached, id): (Option<i64>, Option<String>) = answer.map_err(|e| unavailable(&settings.shown, &e))?;
-    if reached.unwrap_or(0) < context.confirmed && settings.on_loss == OnLoss::Stop {
-        return Err(Unavailable::stopped(&lost(settings, &state, context.confirmed, reached), AFTER_LOSS));
+    if let Some(stop) = stop_for_loss(settings, context, &state, reached) {
+        return Err(stop);
     }
     if let Some((reached, id)) = reached.zip(id).filter(|(_, id)| !id.is_empty()) {
         is_the_log_s(settings, context, reached, &id).await?;
     }
     Ok(state)
+}
+
+/// The stop that a lane's state at `reached` calls for.
+fn stop_for_loss(settings: &Settings, context: &SinkContext, state: &str, reached: Option<i64>) -> Option<Unavailable> {
+    let stops = reached.unwrap_or(0) < context.confirmed && settings.on_loss == OnLoss::Stop;
+    stops.then(|| Unavailable::stopped(&lost(settings, state, context.confirmed, reached), &after_loss(context)))
+}
+
+/// See [`crate::sink::SinkFactory::recheck`]. Writes nothing.
+pub(super) async fn recheck(
+    settings: &Settings,
+    context: &SinkContext,
+    connection: &mut (impl ConnectionLike + Send),
+) -> Result<Option<Unavailable>, Unavailable> {
+    let state = state_of(context, context.generation, context.lane.index);
+    let answer = cmd("HGET").arg(&state).arg("seq").query_async(connection).await;
+    let reached: Option<i64> = answer.map_err(|e| unavailable(&settings.shown, &e))?;
+    // A state that is only behind stays so after its loss was accepted, until the next event.
+    let is_gone = reached.is_none() && context.confirmed > 0;
+    let gone = || Unavailable::new(UnavailableKind::Server, lost(settings, &state, context.confirmed, None));
+    Ok(stop_for_loss(settings, context, &state, reached).or_else(|| is_gone.then(gone)))
 }
 
 /// Claims the lane.
@@ -289,10 +308,18 @@ pub(super) async fn on_loss(
 ) -> Result<(), Unavailable> {
     loss::record(context, Seq(confirmed)).await?;
     if settings.on_loss == OnLoss::Stop {
-        return Err(loss::stopped(context, cause, AFTER_LOSS));
+        return Err(loss::stopped(context, cause, &after_loss(context)));
     }
     tracing::warn!(destination = %context.destination, "resuming without the lost entries: {cause}");
     Ok(())
+}
+
+fn after_loss(context: &SinkContext) -> String {
+    format!(
+        "Restore its data, run `litepost rewind {} --to SEQ --reapply` with the first missing event, or set \
+         on_loss = \"continue\" to resume without the lost entries",
+        context.destination
+    )
 }
 
 /// Describes a server that remembers less than it has confirmed.
@@ -356,9 +383,13 @@ pub(super) fn take_wait(settings: &Settings, replies: &mut Vec<Value>) -> Result
     Err(Unavailable::new(UnavailableKind::Server, message))
 }
 
-/// Another relay holds the lane.
+/// Another relay holds the lane, or the scripts' token 0 says that its state is gone.
 pub(super) fn fenced(context: &SinkContext, token: &str) -> Unavailable {
     let (lane, ours) = (context.lane.index, context.token);
+    if token == "0" {
+        let message = format!("the server no longer has the state of lane {lane}; it may have been flushed");
+        return Unavailable::new(UnavailableKind::Server, message);
+    }
     let message =
         format!("another relay has taken over lane {lane} (its fencing token is {token}, this relay's is {ours})");
     Unavailable::new(UnavailableKind::Fenced, message)

@@ -236,6 +236,17 @@ impl SinkFactory for Factory {
         Box::pin(inspect::inspect(&self.settings, context))
     }
 
+    fn recheck<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Option<Unavailable>, Unavailable>> {
+        Box::pin(async move {
+            match topology::connect(&self.settings).await? {
+                Connected { cluster: Some(mut cluster), .. } => {
+                    connection::recheck(&self.settings, context, &mut cluster).await
+                }
+                Connected { mut server, .. } => connection::recheck(&self.settings, context, &mut server).await,
+            }
+        })
+    }
+
     /// The position remembered by the server is one per lane.
     fn needs_watermark(&self) -> bool {
         true

@@ -58,6 +58,20 @@ pub(super) fn path_of(path: &Path) -> PathBuf {
     path.with_file_name(format!(".litepost-file-{:032x}", digest(name)))
 }
 
+/// As [`Place::require_kept`] for the last finished batch, without the file's lock. Passes if there is nothing to compare.
+pub(super) fn require_kept(path: &Path) -> Result<(), Unavailable> {
+    let last_record = || -> io::Result<[u64; 8]> {
+        let (mut journal, mut words) = (File::open(path_of(path))?, [[0; 8]; 8]);
+        let records = journal.metadata()?.len() / RECORD_BYTES;
+        journal.seek(SeekFrom::Start(records.saturating_sub(1) * RECORD_BYTES))?;
+        journal.read_exact(words.as_flattened_mut())?;
+        Ok(words.map(u64::from_le_bytes))
+    };
+    let Ok([DONE, offset, file, anchor, modified, ..]) = last_record() else { return Ok(()) };
+    let Ok(mut events) = File::open(path) else { return Ok(()) };
+    Place { offset, file, anchor, modified }.require_kept(path, &mut events)
+}
+
 impl Journal {
     /// Opens the journal of the locked file `events` at `path`, and resolves an interrupted batch. `None` if this user may not write it.
     pub(super) fn open(path: &Path, events: &mut File, sync: bool) -> Result<Option<Self>, Unavailable> {

@@ -24,7 +24,7 @@ use self::recent::{Identity, Writer};
 use self::writer::{EventFile, directory};
 use crate::inspect::Finding;
 use crate::shared::encode::{self, Format};
-use crate::sink::{Batch, LedgerOf, LogPeek, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
+use crate::sink::{Batch, LogPeek, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
 pub(crate) const TYPE: SinkType = SinkType {
     name: "file",
@@ -103,6 +103,10 @@ impl SinkFactory for Factory {
             let open = shared(&self.path, &context.destination);
             let (path, sync) = (self.path.clone(), self.sync);
             let opened = blocking(&open, move |open| Ok(EventFile::current(open, &path, sync)?.asks(writer))).await;
+            // Deleting the journal ends the stop, and does not bring the lines back.
+            if opened.as_ref().is_err_and(|error| error.message.contains(place::TRUNCATED)) {
+                litepost_engine::loss::record_settled(context).await?;
+            }
             // A file stops only when lines may be missing from it.
             let is_asked = opened.map_err(|error| match Unavailable::split_stop(&error.message) {
                 Some((cause, remedy)) => litepost_engine::loss::stopped(context, cause, remedy),
@@ -129,16 +133,15 @@ impl SinkFactory for Factory {
     }
 
     /// `copytruncate` may remove the last lines after they were acknowledged.
-    fn recheck<'a>(&'a self, who: &'a LedgerOf) -> BoxFuture<'a, Result<(), Unavailable>> {
-        let (open, path, sync) = (shared(&self.path, &who.destination.as_str().into()), self.path.clone(), self.sync);
+    fn recheck<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Option<Unavailable>, Unavailable>> {
+        let (open, path, sync) = (shared(&self.path, &context.destination), self.path.clone(), self.sync);
         Box::pin(async move {
-            let check = move |open: &mut Option<EventFile>| {
-                if open.as_mut().is_some_and(EventFile::is_truncated) {
-                    EventFile::current(open, &path, sync)?;
-                }
-                Ok(())
+            let check = move |open: &mut Option<EventFile>| match open.as_mut().map(EventFile::is_truncated) {
+                Some(true) => EventFile::current(open, &path, sync).map(drop),
+                Some(false) => Ok(()),
+                None => journal::require_kept(&path),
             };
-            blocking(&open, check).await
+            Ok(blocking(&open, check).await.err())
         })
     }
 

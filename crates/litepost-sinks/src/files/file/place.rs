@@ -21,6 +21,9 @@ const ANCHOR_BYTES: u64 = 256;
 /// What compressors add to a file's name. They create their output before they read, and delete their input at the end.
 const COMPRESSED: [&str; 7] = ["gz", "xz", "zst", "bz2", "lz4", "lz", "zip"];
 
+/// In the error for a truncation that has removed delivered lines.
+pub(super) const TRUNCATED: &str = "has lost data: it was truncated";
+
 /// A position in a file.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Place {
@@ -121,9 +124,7 @@ impl Place {
         let (path, supplied, journal) = (path.display(), supplied.display(), journal.display());
         if is_truncated && offset > 0 {
             return Unavailable::stopped(
-                &format!(
-                    "{path} has lost data: it was truncated, and no copy beside it has all {offset} bytes that were delivered"
-                ),
+                &format!("{path} {TRUNCATED}, and no copy beside it has all {offset} bytes that were delivered"),
                 &format!(
                     "Rotate by renaming, not with copytruncate. Move a complete, uncompressed copy to {supplied}. Without one, \
                      `litepost rewind` to the first missing event that the outbox still has, and delete {journal}"
