@@ -73,7 +73,7 @@ impl TargetSpec {
 
     pub(super) fn take_connection(&mut self, entry: &Entry, path: &str, problems: &mut Vec<Problem>) {
         self.connection = table_entries(entry, &join(path, "connection"), "[….connection]", problems).to_vec();
-        self.connection_span = entry.key_span.clone();
+        self.connection_span.clone_from(&entry.key_span);
         self.connection_broken = entry.node.as_ref().is_none_or(|node| node.entries().is_none());
     }
 }
