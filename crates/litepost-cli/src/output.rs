@@ -152,7 +152,7 @@ mod tests {
     #[test]
     fn sizes_have_one_unit() {
         assert_eq!(
-            [-1, 4_096, 10_240, 10_485_760, 1 << 40].map(size),
+            [-1, 4_096, 10_240, 10_485_760, 1_i64 << 40].map(size),
             ["0 B", "4096 B", "10 KiB", "10 MiB", "1024 GiB"]
         );
     }
