@@ -163,3 +163,10 @@ fn a_dead_letter_that_was_put_back_becomes_unrouted_when_its_topic_is_dropped() 
     let steps = [&held[..], &[Step::ReplayInOrder(0, 0), Step::Drop(0, 0)]].concat();
     check(&Plan { on_reject: crate::plan::OnReject::Hold, ..Plan::of(&steps) });
 }
+
+#[test]
+fn an_unread_event_that_was_appended_again_does_not_move_with_its_table() {
+    let held = [Add(3, 0), Add(3, 1), Add(4, 2), Drain, Reject(3, 1), Write(0, 1, Plain), Drain, Repair];
+    let steps = [&held[..], &[Write(0, 1, Plain), Step::ReplayInOrder(3, 1), Move(3, 4, 0)]].concat();
+    check(&Plan { on_reject: crate::plan::OnReject::Hold, ..Plan::of(&steps) });
+}

@@ -63,16 +63,21 @@ impl<'a> LaneView<'a> {
 
     /// Whether the lane has yet to settle one of its events.
     pub(super) fn is_pending(&self, event: &Event) -> bool {
-        !self.has_passed(event.seq) || self.key_of(event).is_some()
+        !self.state.decisions.replayed.contains(&event.seq)
+            && (!self.has_passed(event.seq) || self.key_of(event).is_some())
     }
 
     pub(super) fn passed(&self) -> SeqRanges {
         settled(self.state.acked, &self.state.acked_above, &[])
     }
 
-    /// What the cursor has passed, without the events in blocked keys.
+    /// What the cursor has passed, without the events in blocked keys, and with those that a replay in order has appended again.
     pub(super) fn settled(&self, store: &dyn RouteState) -> Result<SeqRanges, StoreError> {
-        Ok(without(&self.passed(), &self.blocked(store)?))
+        let mut settled = without(&self.passed(), &self.blocked(store)?);
+        for &seq in self.state.decisions.replayed.iter().filter(|seq| !self.has_passed(**seq)) {
+            settled.insert(seq);
+        }
+        Ok(settled)
     }
 
     /// The events in blocked keys, in order. Scheduled events are not read.
