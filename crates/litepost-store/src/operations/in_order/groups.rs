@@ -128,13 +128,6 @@ fn check(state: &dyn Snapshot, request: Request<'_>, held: &Blocked, letter: &De
     if letter.reason == DeadReason::Malformed.as_str() && request.body_of(letter).is_none() {
         return Err(malformed(dead_id, letter.error.as_deref().unwrap_or_default()));
     }
-    // The later events of that topic are unrouted or at another destination, so nothing would keep them behind the replay.
-    if state.routing(request.destination, held.lane)?.is_some_and(|routing| !routing.topics.matches(&letter.topic)) {
-        return Err(refused(
-            format!("{} no longer takes {}, the topic of dead letter {dead_id}", request.destination, letter.topic),
-            "configure that topic or table again and reload; or replay it without --in-order, and resume its key",
-        ));
-    }
     // A scheduled event has no place in the order of its key.
     if letter.seq > held.row.first
         && held.row.waiting > 0
