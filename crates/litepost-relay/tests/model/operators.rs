@@ -184,12 +184,17 @@ pub(crate) fn free_removed_ledgers(world: &World<'_>) {
     }
 }
 
-/// Skips the replays that keep a table from moving, as the error suggests.
-pub(crate) fn skip_refused_replays(world: &World<'_>, report: &RunReport) {
+/// Skips the replays that keep a table from moving, as the error suggests. A removed destination makes no dead letter of them.
+pub(crate) fn skip_refused_replays(world: &mut World<'_>, report: &RunReport) {
     for lane in &report.lanes {
         let Drained::Unavailable { error } = &lane.drained else { continue };
         if let ["event", seq, "is", "a", "replay", "that", name, ..] = error.split(' ').collect::<Vec<_>>()[..] {
-            unless_refused(operator(world).skip(name, &[Seq(seq.parse().unwrap())]));
+            let (seq, slot) = (Seq(seq.parse().unwrap()), world.layout.slot_of(name));
+            let is_skipped = unless_refused(operator(world).skip(name, &[seq])).is_some();
+            if is_skipped && world.layout.0[slot].presence == Presence::Removed {
+                let number = number_of(&world.read(|state| state.event(seq)).unwrap().id);
+                world.oracle.given_up.insert((place(slot), number));
+            }
         }
     }
 }
