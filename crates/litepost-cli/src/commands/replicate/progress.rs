@@ -112,9 +112,11 @@ impl Watched {
         }
         match style {
             Style::Bars(bars) if progress.copying => {
-                let bar = self.bar.get_or_insert_with(|| bars.add(bar(&self.name)));
-                bar.set_message(tables);
+                // Each setter may draw, so the first frame must be complete already.
+                let first = || bars.add(bar(&self.name, progress.rows_total).with_message(tables.clone()));
+                let bar = self.bar.get_or_insert_with(first);
                 bar.set_length(progress.rows_total);
+                bar.set_message(tables);
                 bar.set_position(progress.rows_copied);
             }
             _ if !is_due => {}
@@ -144,7 +146,7 @@ impl Drop for Watched {
     }
 }
 
-fn bar(name: &str) -> ProgressBar {
+fn bar(name: &str, rows: u64) -> ProgressBar {
     let style = ProgressStyle::with_template(BAR).unwrap_or_else(|_| ProgressStyle::default_bar());
-    ProgressBar::no_length().with_style(style.progress_chars("=> ")).with_prefix(name.to_owned())
+    ProgressBar::new(rows).with_style(style.progress_chars("=> ")).with_prefix(name.to_owned())
 }
