@@ -107,8 +107,7 @@ fn a_configuration_that_is_no_configuration() {
     place.write("litepost.toml", [0xff, 0xfe, b'\n', 0]);
     assert_eq!(
         place.bad(1, &["check"]),
-        "error: cannot read litepost.toml: line 1 is not valid UTF-8\n  hint: check the path and permissions, or \
-         pass another file with --config\n"
+        "error: cannot read litepost.toml: line 1 is not valid UTF-8\n  hint: save the file as UTF-8\n"
     );
     std::fs::remove_file(place.path("litepost.toml")).unwrap();
     std::fs::create_dir(place.path("litepost.toml")).unwrap();

@@ -130,12 +130,12 @@ pub(super) fn require_movable(
     let is_moving = |topic: &str| [&lost, &gained].iter().all(|all| all.iter().any(|one| topics::matches(one, topic)));
     let is_affected = |line: &&Line| line.kind == LineKind::Key || is_moving(&line.name);
     if let Some(line) = lane.holds().find(is_affected) {
-        let (destination, scope) = (quoted(name), format!("--{}={}", line.kind.as_str(), quoted(&line.name)));
+        let scope = format!("{} --{}={}", quoted(name), line.kind.as_str(), quoted(&line.name));
         return Err(StoreError::Refused {
             message: format!(
                 "{name} holds {line} behind a dead letter, and moving its table or topic would release it; run \
-                 `litepost dead replay --destination {destination} {scope} --in-order`, or release it with \
-                 `litepost resume {destination} {scope}`"
+                 `litepost dead replay --in-order --destination {scope}`, or release it with \
+                 `litepost resume {scope}`"
             ),
             way_out: "the move then continues",
         });

@@ -127,7 +127,7 @@ impl Place {
                 &format!("{path} {TRUNCATED}, and no copy beside it has all {offset} bytes that were delivered"),
                 &format!(
                     "Rotate by renaming, not with copytruncate. Move a complete, uncompressed copy to {supplied}. Without one, \
-                     `litepost rewind` to the first missing event that the outbox still has, and delete {journal}"
+                     run `litepost rewind DESTINATION --to N` with the first missing event that is still stored, and delete {journal}"
                 ),
             );
         }
