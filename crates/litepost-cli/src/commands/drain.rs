@@ -66,23 +66,20 @@ pub(crate) struct Drain {
 pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     let began = clock::start();
     let (due_by, outboxes) = (Millis(clock::wall_ms()), command.place.load(Purpose::Look)?.outboxes());
+    let is_late = || began.elapsed() >= command.timeout;
     let read = |location: &Location, until: Option<Seq>| {
         let configured: Vec<_> =
             outboxes.iter().filter(|outbox| outbox.path == location.name()).flat_map(super::locate::routing).collect();
-        read_when_unlocked(
-            location,
-            || began.elapsed() >= command.timeout,
-            |snapshot| {
-                let until = until.map_or_else(|| operations::head(snapshot), Ok)?;
-                operations::backlog(snapshot, &command.destination, (until, due_by), &configured)
-            },
-        )
+        read_when_unlocked(location, is_late, |snapshot| {
+            let until = until.map_or_else(|| operations::head(snapshot), Ok)?;
+            operations::backlog(snapshot, &command.destination, (until, due_by), &configured)
+        })
     };
     let mut files: Vec<(Location, Backlog)> = Vec::new();
     for location in hands::files_of(&command.place, &command.destination)? {
         store::sequence(&location)?;
         if let Some(path) = location.file().filter(|_| !command.hands.dry_run) {
-            wait_for_capture(path, || began.elapsed() >= command.timeout)?;
+            wait_for_capture(path, is_late)?;
         }
         let backlog = read(&location, None)?;
         files.push((location, backlog));
@@ -96,8 +93,7 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
         for (location, backlog) in files.iter_mut().filter(|(_, backlog)| !backlog.is_done()) {
             *backlog = read(location, Some(backlog.progress.until))?;
         }
-        let late = began.elapsed() >= command.timeout;
-        if late || command.hands.dry_run || files.iter().all(|(_, backlog)| backlog.is_done()) {
+        if is_late() || command.hands.dry_run || files.iter().all(|(_, backlog)| backlog.is_done()) {
             break;
         }
         std::thread::sleep(if files.iter().any(|(location, _)| location.file().is_none()) {
