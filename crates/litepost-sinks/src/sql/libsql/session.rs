@@ -25,6 +25,11 @@ const WRITE_NOTHING: &str = "UPDATE litepost_ledger SET token = token WHERE 0";
 const RAISED: &str =
     "SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND instr(sql, replace(?1, char(39), char(39, 39))) > 0";
 
+/// A server may put one prefix before SQLite's message.
+fn is_about_missing_table(message: &str) -> bool {
+    message.split(": ").take(2).any(|part| part == "no such table")
+}
+
 pub(crate) struct HranaSession {
     client: Client,
     stream: Stream,
@@ -117,6 +122,9 @@ impl HranaSession {
             if may_compile_later(sql, &rejection.message) { RetryHint::Hold } else { RetryHint::Never }
         } else if rejection.code == proxied::CODE && !self.is_raised(proxied::message(&rejection.message)).await? {
             // The primary may have a fault of its own.
+            RetryHint::Hold
+        } else if rejection.code != proxied::CODE && is_about_missing_table(&rejection.message) {
+            // The table was created between the statement and the question.
             RetryHint::Hold
         } else {
             RetryHint::Policy
