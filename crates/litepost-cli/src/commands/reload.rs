@@ -30,8 +30,8 @@ Reloads every `litepost run` on this machine that uses these outboxes, standbys 
 destinations keep running. Exits with status 1 if the configuration is invalid (nothing is changed),
 if a handler cannot be loaded, if a destination is stopped, or if a change is not in effect yet.";
 
-/// Deeds of the audit trail that are looked at: a reload is among the newest.
-const DEEDS: u32 = 200;
+/// How many of the newest audit entries are searched for a reload.
+const AUDIT_ROWS: u32 = 200;
 /// Time between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How long a relay that was just started gets to register.
@@ -249,12 +249,12 @@ fn find_relays(pid: Option<u32>, files: &[Location], timeout: Duration) -> Resul
 
 fn audit_entries(file: &Location) -> Vec<AuditEntry> {
     // A file that is locked or being made is looked at again.
-    store::read(file, |snapshot| snapshot.audit_entries(None, None, DEEDS)).unwrap_or_default()
+    store::read(file, |snapshot| snapshot.audit_entries(None, None, AUDIT_ROWS)).unwrap_or_default()
 }
 
 /// `None` if the outbox cannot be read for now: an earlier reload in its audit trail would later pass for this one.
 fn newest(file: &Location) -> Option<i64> {
-    match file.store().read(|snapshot| snapshot.audit_entries(None, None, DEEDS)) {
+    match file.store().read(|snapshot| snapshot.audit_entries(None, None, AUDIT_ROWS)) {
         Err(error) if error.is_transient() => None,
         entries => Some(entries.unwrap_or_default().last().map_or(0, |entry| entry.audit_id)),
     }
