@@ -28,6 +28,12 @@ impl Saved {
         Self { by_all_lanes, cursor: state.acked, blocked }
     }
 
+    /// The lane's cursor. Events before it may still be blocked.
+    #[must_use]
+    pub fn cursor(&self) -> Seq {
+        self.cursor
+    }
+
     /// Whether the lane's event with this position and [`litepost_core::line_hash`] is settled.
     #[must_use]
     pub fn is_settled(&self, seq: Seq, line_hash: u64) -> bool {

@@ -21,7 +21,6 @@ use crate::{StoreError, clock};
 const ADOPTIONS: &str = "adoptions";
 const DISPUTED_EPOCH: &str = "disputed_epoch";
 const FORKS: &str = "forks";
-const FIRST_FORK_CURSORS: &str = "first_fork_cursors";
 
 /// Older forks are forgotten.
 const FORKS_MAX: usize = 16;
@@ -73,6 +72,8 @@ pub struct LaneEnd {
     pub reached: i64,
     /// When its cursor was last saved.
     pub saved_at: Option<i64>,
+    /// Its newest fencing token.
+    pub token: Option<i64>,
 }
 
 /// The end of an epoch, as far as one destination is concerned.
@@ -103,8 +104,6 @@ pub struct Lineage {
     pub first_dead: Option<Seq>,
     /// Oldest first.
     pub forks: Vec<Fork>,
-    /// The destination's lowest cursor when the first term ended.
-    pub cursor_at_first_fork: Seq,
     /// Where the log ended when the destination's filter last changed. An older copy of the outbox may owe the destination
     /// events up to here that the present filter skips.
     pub filter_changed_at: Seq,
@@ -122,9 +121,7 @@ impl Lineage {
         };
         let ends: Vec<EpochEnd> = read::<Vec<Adoption>>(store, ADOPTIONS)?.into_iter().map(end).collect();
         let dead = ends.last().map(|end| store.dead_positions(Some(destination), Seq::ZERO, Seq(end.head)));
-        let cursors: BTreeMap<String, i64> = read(store, FIRST_FORK_CURSORS)?;
         Ok(Self {
-            cursor_at_first_fork: Seq(cursors.get(&name).copied().unwrap_or(0)),
             adopted: ends.last().and_then(|end| Some((end.generation?, Seq(end.head)))),
             first_dead: dead.transpose()?.into_iter().flatten().min(),
             ends,
@@ -186,7 +183,8 @@ pub fn record_adoption(store: &dyn RouteState, state: &dyn Snapshot, was_copy: b
         let settled = settled(state, &lane)?;
         let name = state_name(store, &lane.destination)?;
         let (_, ends) = destinations.entry(name).or_insert((lane.generation, Vec::new()));
-        ends.push(LaneEnd { settled: settled.0, reached: lane.reached.0, saved_at: Some(lane.updated_at.0) });
+        let (saved_at, token) = (Some(lane.updated_at.0), Some(lane.token));
+        ends.push(LaneEnd { settled: settled.0, reached: lane.reached.0, saved_at, token });
     }
     let (epoch, head) = (read::<i64>(store, "epoch")? - 1, store.newest_position()?.0);
     let mut adoptions: Vec<Adoption> = read(store, ADOPTIONS)?;
@@ -209,14 +207,6 @@ pub fn settled(state: &dyn Snapshot, lane: &Cursor) -> Result<Seq, StoreError> {
 pub fn end_term(store: &dyn RouteState, head: Seq, is_failover: bool) -> Result<i64, StoreError> {
     let lanes = store.lane_positions()?;
     let term = lanes.iter().map(|at| term_of(at.token)).fold(term(store)?, i64::max);
-    if term == 0 {
-        let mut cursors = BTreeMap::new();
-        for lane in &lanes {
-            let lowest = cursors.entry(state_name(store, &lane.destination)?).or_insert(lane.acked.0);
-            *lowest = lane.acked.0.min(*lowest);
-        }
-        save(store, FIRST_FORK_CURSORS, &cursors)?;
-    }
     let mut forks: Vec<Fork> = read(store, FORKS)?;
     let with_intake = store.newest_position()?.0;
     forks.push(Fork { epoch: read(store, "epoch")?, term, head: head.0, with_intake, is_failover });

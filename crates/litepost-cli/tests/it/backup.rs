@@ -1,6 +1,7 @@
 //! `litepost backup` beside a writer, and `litepost restore`: what is delivered afterwards, and what is refused.
 
 mod epochs;
+mod gaps;
 mod ledger;
 
 use std::sync::atomic::{AtomicBool, Ordering};

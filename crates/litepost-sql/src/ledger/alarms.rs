@@ -5,6 +5,7 @@ use litepost_engine::sink::SinkContext;
 
 const AFTER_FAILOVER: &str =
     "Bring back a server that has the missing data, or run `litepost adopt` to continue without it";
+const AFTER_LOST_PROGRESS: &str = "Bring back the newer outbox, or run `litepost adopt` to continue with this one";
 
 /// Records in the outbox that the next adoption must pass `epoch`, and returns how the stop names it.
 #[must_use]
@@ -48,5 +49,16 @@ pub fn passed_in_failover(seq: i64) -> Unavailable {
         "the destination has applied later events than {seq}, which was dead-lettered, blocked or paused; that record is \
          missing from the outbox, which was failed over or restored"
     );
-    Unavailable::stopped(&cause, &format!("{AFTER_FAILOVER} and deliver the event"))
+    Unavailable::stopped(&cause, &format!("{AFTER_LOST_PROGRESS} and deliver the event"))
+}
+
+/// The watermark is at `seq`, beyond the outbox's cursor, and the ledger cannot show which of the events between them it applied.
+pub fn unknown_progress(who: &SinkContext, seq: i64) -> Unavailable {
+    let cause = format!(
+        "the destination's ledger {} has reached position {seq} without a record of which events it applied, and that \
+         progress is missing from the outbox, which was failed over or restored",
+        dispute(who, who.epoch)
+    );
+    let hint = format!("{AFTER_LOST_PROGRESS}; events that may have been applied then become dead letters");
+    Unavailable::stopped(&cause, &hint)
 }

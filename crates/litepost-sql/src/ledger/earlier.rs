@@ -1,20 +1,21 @@
 //! Finds the events that were or may have been applied in other epochs, before the outbox was adopted or restored.
 //!
 //! Invariant: an event counts as applied only where the ledger's history is proven to be the log's: up to an event with the
-//! same hash, or up to the fork that ended the ledger's term.
+//! same hash, or up to the fork that ended the ledger's term. Even there, the watermark proves only what its gaps show.
 
 mod inherited;
 
 use std::collections::BTreeMap;
 
+use litepost_core::pipeline::DeliveryOrder;
 use litepost_core::{FormerLanes, Ordering, Seq, SeqRanges, Split, Unavailable, Value};
 use litepost_engine::sink::SinkContext;
 use litepost_store::lineage::{EpochEnd, LaneEnd, Lineage, Signature};
 
 pub(super) use self::inherited::{Inherited, Span};
 use self::inherited::{Place, Unproven};
-use super::gaps::{Gaps, insert_span};
-use super::{Guard, REMEMBER_MS, TOUCH, Text, event_at, hash, integer, text};
+use super::gaps::{Gaps, complement, insert_span};
+use super::{Guard, Mark, REMEMBER_MS, TOUCH, Text, event_at, hash, integer, text};
 use crate::dialect::Dialect;
 
 /// Another copy of the outbox may have reached a later epoch.
@@ -51,7 +52,9 @@ pub fn statements(who: &SinkContext, dialect: Dialect) -> Result<Statements, Una
     } else {
         statement(format!("UPDATE litepost_ledger SET {TOUCH} WHERE {OTHERS} AND epoch < ?2"), None)?
     };
-    let marks = format!("SELECT epoch, generation, lane, seq, last_hash, lanes FROM litepost_ledger WHERE {OTHERS}");
+    let marks = format!(
+        "SELECT epoch, generation, lane, lanes, seq, token, last_hash, updated_at FROM litepost_ledger WHERE {OTHERS}"
+    );
     let events = format!(
         "SELECT epoch, generation, lane, seq, hash, applied_at FROM litepost_ledger_event \
          WHERE {OTHERS} AND (seq <= 0 OR seq > ?4)"
@@ -67,6 +70,7 @@ struct Row {
     lanes: i64,
     /// The watermark; 0 if nothing was applied in order.
     seq: i64,
+    token: i64,
     last_hash: String,
     gaps: Gaps,
     /// Applied out of order, ascending, with their hashes.
@@ -80,10 +84,9 @@ struct Row {
 impl Row {
     fn new(mark: &[Value], entries: &[&[Value]], lineage: &Lineage) -> Self {
         let [epoch, generation, lane] = key(mark);
-        let last_hash = text(mark.get(4));
-        let seq = if last_hash.is_empty() { 0 } else { integer(mark.get(3)) };
+        let (lanes, mark) = (integer(mark.get(3)), Mark::read(mark.get(4..).unwrap_or_default()));
         let mut events: Vec<_> = entries.iter().map(|entry| (integer(entry.get(3)), text(entry.get(4)))).collect();
-        let gaps = Gaps::read(&events, seq);
+        let gaps = Gaps::read(&events, &mark);
         let signature = events.iter().find(|(seq, _)| *seq == 0).map(|(_, text)| Signature::read(epoch, text));
         let unknown_after = signature.filter(|signature| !lineage.knows(signature)).map(|signature| signature.head);
         events.retain(|(seq, _)| *seq > 0);
@@ -94,9 +97,10 @@ impl Row {
             epoch,
             generation,
             lane,
-            lanes: integer(mark.get(5)),
-            seq,
-            last_hash,
+            lanes,
+            seq: mark.watermark(),
+            token: mark.token,
+            last_hash: mark.last_hash,
             gaps,
             events,
             forgotten,
@@ -124,7 +128,7 @@ impl Row {
         let lane = usize::try_from(self.lane).ok().and_then(|lane| end.lanes.get(lane)).filter(|_| is_last);
         // Any other row had stopped moving in the outbox's own history.
         let settled = end.lanes.iter().map(|lane| lane.settled).min().unwrap_or(0);
-        lane.copied().unwrap_or(LaneEnd { settled, reached: self.seq, saved_at: None })
+        lane.copied().unwrap_or(LaneEnd { settled, reached: self.seq, ..LaneEnd::default() })
     }
 }
 
@@ -165,7 +169,9 @@ async fn add(inherited: &mut Inherited, who: &SinkContext, mut row: Row, end: &E
     let is_pruned = logged.is_none() && (row.seq <= known.reached || fork.is_some_and(|fork| row.seq <= fork.head));
     let is_ours = !row.is_foreign(end) && (logged == Some(true) || is_pruned);
     let is_ahead = (row.seq > known.reached && !is_ours) || row.forgotten > end.head;
-    let unproven = |place, positions| Unproven { span: Span { place, positions }, until: end.at, is_ahead };
+    let mut doubt = |place, positions, order| {
+        inherited.doubt(Unproven { span: Span { place, positions }, order, until: end.at, is_ahead });
+    };
     if is_ahead {
         // A file's events keep their positions. Those of a server's intake do not.
         let last = if who.lineage().forks.is_empty() { row.seq.max(row.forgotten) } else { end.head };
@@ -174,25 +180,26 @@ async fn add(inherited: &mut Inherited, who: &SinkContext, mut row: Row, end: &E
         let last = row.unknown_after.filter(|shared| *shared <= settled).unwrap_or(last);
         let mut positions = SeqRanges::default();
         insert_span(&mut positions, 1, fork.map_or(last, |fork| fork.with_intake).min(end.head));
-        inherited.unproven.push(unproven(place.clone().filter(|_| !is_any_lane), positions));
+        doubt(place.clone().filter(|_| !is_any_lane), positions, None);
     } else if place.is_some() || row.is_foreign(end) {
-        let mut positions = row.gaps.outside(known.reached, row.seq);
+        let mut positions = row.gaps.not_passed(known.reached, row.seq);
         insert_span(&mut positions, known.settled + 1, row.forgotten);
-        inherited.unproven.extend((!positions.is_empty()).then(|| unproven(place.clone(), positions)));
-        // Version 0.1.1 deleted its records of retries after a day, and left no sign of that.
-        if known.saved_at.is_some_and(|at| at < end.at.0 - REMEMBER_MS) {
-            inherited.doubt_blocked(place.clone(), row.gaps.unrecorded(known.settled, end.head), end.at);
+        doubt(place.clone(), positions, None);
+        if let Some((positions, order)) = forgotten_by_0_1_1(who, &row, known, end) {
+            doubt(place.clone(), positions, order);
         }
     }
 
     let Some((split, index)) = place else { return Ok(()) };
     let proven = if is_ours { row.seq } else { fork.map(|fork| fork.head).filter(|head| *head < row.seq).unwrap_or(0) };
-    let positions = row.gaps.applied(who.lineage().filter_changed_at.0, proven, i64::MAX);
+    // The outbox may have learned of the watermark after it had lost its record of the events that were passed.
+    doubt(Some((split.clone(), index)), row.gaps.unknown(known.settled, proven), Some(DeliveryOrder::InOrder));
+    let positions = row.gaps.applied(who.lineage().filter_changed_at.0, proven);
     inherited.in_order.push(Span { place: Some((split.clone(), index)), positions });
     if !is_pruned {
         let (mut marks, mut holes) = (vec![Seq::ZERO; index], vec![SeqRanges::default(); index]);
         marks.push(Seq(proven));
-        holes.push(row.gaps.unproven());
+        holes.push(complement(&row.gaps.applied(0, proven), 0, row.seq - 1));
         inherited.lanes.push(FormerLanes::new(split, marks).with_gaps(holes));
     }
     row.events.retain(|(seq, _)| (who.acked + 1..=end.head).contains(seq));
@@ -204,6 +211,22 @@ async fn add(inherited: &mut Inherited, who: &SinkContext, mut row: Row, end: &E
     }
     inherited.events.extend(row.events.iter().map(|(seq, _)| Seq(*seq)));
     Ok(())
+}
+
+/// The events whose retries version 0.1.1 may have forgotten: it deletes their records after a day, and leaves no sign of that.
+/// A pending event must have been blocked first, so it counts only if the ledger has seen a lease that the outbox lacks. A
+/// failover changes the tokens of both.
+fn forgotten_by_0_1_1(
+    who: &SinkContext,
+    row: &Row,
+    known: LaneEnd,
+    end: &EpochEnd,
+) -> Option<(SeqRanges, Option<DeliveryOrder>)> {
+    known.saved_at.filter(|at| *at < end.at.0 - REMEMBER_MS)?;
+    let mut positions = SeqRanges::default();
+    insert_span(&mut positions, known.settled + 1, row.gaps.end_of_0_1_1(row.seq).min(end.head));
+    let has_lost_lease = who.lineage().forks.is_empty() && known.token.is_some_and(|token| token < row.token);
+    Some((positions, (!has_lost_lease).then_some(DeliveryOrder::OutOfOrder)))
 }
 
 /// How to find the events of a ledger row, if it is of this lane or of a former lane assignment that still counts.

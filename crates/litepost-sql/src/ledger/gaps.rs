@@ -3,6 +3,9 @@
 //! The outbox knows those events as dead, blocked or scheduled, but a copy of it may not. A gap is a row of
 //! `litepost_ledger_event` whose `seq` is negative. Invariants: a gap commits with the watermark that passes it; the newest one is
 //! never deleted, and names the term in which the watermark last moved.
+//!
+//! Each position up to the watermark is applied, passed or unknown. It is unknown if version 0.1.1, which records no gaps, moved the
+//! watermark there, or if the gaps around it were deleted.
 
 use litepost_core::{EventRef, Seq, SeqRanges, Value};
 use litepost_engine::sink::SinkContext;
@@ -10,12 +13,23 @@ use litepost_store::lineage::term_of;
 
 use super::{Guard, Ledger, Mark, REMEMBER_MS};
 
-/// The positions from `first` to just before `next`, the next event that was applied. It is empty if it only names a new term.
+/// The least `updated_at` in microseconds. See [`stamp`].
+const STAMP_MIN: i64 = 100_000_000_000_000;
+
+/// The `updated_at` of a watermark that moves at `at` (milliseconds). Version 0.1.1 stores milliseconds and this one microseconds,
+/// which shows whether that version has moved the watermark since the newest gap, for example in a rolling upgrade.
+pub(super) const fn stamp(at: i64) -> i64 {
+    at.saturating_mul(1_000)
+}
+
+/// The positions from `first` to just before `next`, the next event that was applied. It is empty if it only names a new term, or
+/// begins the record.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Gap {
     first: i64,
     next: i64,
-    /// The `next` of the gap before it, or 0. It shows whether older gaps were deleted.
+    /// The lane's events from here to just before `first` were applied: the `next` of the gap before it, or 1. It is 0 if they
+    /// are unknown.
     previous: i64,
     term: i64,
 }
@@ -25,13 +39,16 @@ pub struct Gap {
 pub(super) struct Gaps {
     /// Those that were in the ledger when it was read, ascending.
     stored: Vec<Gap>,
+    /// The newest gap was followed only by applied events up to here, when it was read.
+    recorded: i64,
     newest: Gap,
     has_written: bool,
 }
 
 impl Gaps {
     /// Finds the gaps among the `seq` and `hash` of a lane's rows.
-    pub(super) fn read(rows: &[(i64, String)], watermark: i64) -> Self {
+    pub(super) fn read(rows: &[(i64, String)], mark: &Mark) -> Self {
+        let watermark = mark.watermark();
         let gap = |(seq, text): &(i64, String)| {
             let mut numbers = text.split(' ').map(|number| number.parse().unwrap_or(0));
             let [first, previous, term] = [(); 3].map(|()| numbers.next().unwrap_or(0));
@@ -39,7 +56,9 @@ impl Gaps {
         };
         let mut stored: Vec<Gap> = rows.iter().filter(|(seq, _)| (-watermark..0).contains(seq)).map(gap).collect();
         stored.sort_unstable_by_key(|gap| gap.next);
-        Self { newest: stored.last().copied().unwrap_or_default(), stored, has_written: false }
+        let newest = stored.last().copied().unwrap_or_default();
+        let recorded = if newest.next > 0 && mark.updated_at >= STAMP_MIN { watermark } else { newest.next };
+        Self { stored, recorded, newest, has_written: false }
     }
 
     /// The term in which the watermark last moved.
@@ -47,53 +66,51 @@ impl Gaps {
         self.newest.term
     }
 
-    /// The positions that the watermark does not prove to be applied. Deleted gaps could have been anywhere before the others.
-    pub(super) fn unproven(&self) -> SeqRanges {
-        let deleted = self.stored.first().map(|oldest| Gap { first: 1, next: oldest.previous, ..*oldest });
-        positions(deleted.iter().chain(&self.stored))
+    /// Where the record ends. Only version 0.1.1 can have moved the watermark further.
+    pub(super) fn recorded(&self) -> i64 {
+        self.recorded
     }
 
-    /// The positions in `after + 1..=last` whose events were certainly applied in order, in a term before `term`. Only what
-    /// follows a gap counts, because a ledger of version 0.1.1 records none.
-    pub(super) fn applied(&self, after: i64, last: i64, term: i64) -> SeqRanges {
+    /// The positions in `after + 1..=last` whose events were certainly applied in order.
+    pub(super) fn applied(&self, after: i64, last: i64) -> SeqRanges {
         let mut ranges = SeqRanges::default();
-        for (at, gap) in self.stored.iter().enumerate().filter(|(_, gap)| gap.term < term) {
-            let end = match self.stored.get(at + 1) {
-                Some(later) if later.previous == gap.next => later.first - 1,
-                Some(_) => gap.next,
-                None => last,
-            };
-            insert_span(&mut ranges, gap.next.max(after + 1), end.min(last));
-        }
-        ranges
-    }
-
-    /// The positions in `after + 1..=last` before the first gap that was ever written. Version 0.1.1 may have passed events there.
-    pub(super) fn unrecorded(&self, after: i64, last: i64) -> SeqRanges {
-        let end = self.stored.first().map_or(last, |oldest| if oldest.previous == 0 { oldest.first - 1 } else { 0 });
-        let mut ranges = SeqRanges::default();
-        insert_span(&mut ranges, after + 1, end.min(last));
-        ranges
-    }
-
-    /// The positions in `after + 1..=last` that are in no stored gap.
-    pub(super) fn outside(&self, after: i64, last: i64) -> SeqRanges {
-        let (mut ranges, mut first) = (SeqRanges::default(), after + 1);
+        let mut add = |first: i64, end: i64| insert_span(&mut ranges, first.max(after + 1), end.min(last));
         for gap in &self.stored {
-            insert_span(&mut ranges, first, last.min(gap.first - 1));
-            first = first.max(gap.next);
+            if gap.previous > 0 {
+                add(gap.previous, gap.first - 1);
+            }
+            add(gap.next, gap.next);
         }
-        insert_span(&mut ranges, first, last);
+        add(self.stored.last().map_or(1, |newest| newest.next), self.recorded);
         ranges
     }
 
-    /// The positions that were passed before a failover, which may have lost the outbox's record of their events.
-    pub(super) fn before_failover(&self, who: &SinkContext) -> SeqRanges {
-        let has_failed_over = who.lineage().failed_over_in(who.epoch);
+    /// The positions in `after + 1..=last` whose events were applied in order or are unknown.
+    pub(super) fn not_passed(&self, after: i64, last: i64) -> SeqRanges {
+        complement(&positions(self.stored.iter()), after, last)
+    }
+
+    /// The positions in `after + 1..=last` whose events may have been applied in order, or passed.
+    pub(super) fn unknown(&self, after: i64, last: i64) -> SeqRanges {
+        let mut known = self.applied(after, last);
+        self.stored.iter().for_each(|gap| insert_span(&mut known, gap.first, gap.next - 1));
+        complement(&known, after, last)
+    }
+
+    /// The last position at which version 0.1.1 may have applied an event out of order, if the watermark is at `watermark`.
+    pub(super) fn end_of_0_1_1(&self, watermark: i64) -> i64 {
+        if self.stored.is_empty() || self.recorded < watermark {
+            return i64::MAX;
+        }
+        self.stored.iter().rfind(|gap| gap.previous == 0).map_or(0, |gap| gap.next - 1)
+    }
+
+    /// The passed positions whose events the outbox may have lost its record of: those after `confirmed`, and those from before
+    /// a failover.
+    pub(super) fn passed(&self, who: &SinkContext, confirmed: i64) -> SeqRanges {
+        let term = if who.lineage().failed_over_in(who.epoch) { term_of(who.token) } else { 0 };
         positions(
-            self.stored
-                .iter()
-                .filter(|gap| has_failed_over && gap.term < term_of(who.token) && gap.next > who.acked + 1),
+            self.stored.iter().filter(|gap| gap.next > who.acked + 1 && (gap.next > confirmed || gap.term < term)),
         )
     }
 
@@ -101,11 +118,15 @@ impl Gaps {
     pub(super) fn before(&self, events: &[&EventRef], mark: &Mark, who: &SinkContext) -> Vec<Gap> {
         let (passed, term, mut newest) = (who.passed(), term_of(who.token), self.newest);
         // A new row starts at the cursor, and has applied nothing before it.
-        let mut first = if mark.last_hash.is_empty() { 1 } else { mark.seq + 1 };
+        let mut first = mark.watermark() + 1;
+        let begins_record = mark.watermark() == 0 || mark.updated_at < STAMP_MIN || newest.next == 0;
+        if begins_record {
+            newest.next = i64::from(mark.watermark() == 0);
+        }
         let mut gaps = Vec::new();
         for next in events.iter().map(|event| event.seq.0) {
             let has_passed = first <= mark.seq || passed.overlaps(Seq(first), Seq(next - 1));
-            if has_passed || newest.term != term {
+            if has_passed || newest.term != term || (begins_record && gaps.is_empty()) {
                 newest = Gap { first: if has_passed { first } else { next }, next, previous: newest.next, term };
                 gaps.push(newest);
             }
@@ -135,6 +156,17 @@ fn positions<'a>(gaps: impl Iterator<Item = &'a Gap>) -> SeqRanges {
     let mut ranges = SeqRanges::default();
     gaps.for_each(|gap| insert_span(&mut ranges, gap.first, gap.next - 1));
     ranges
+}
+
+/// The positions in `after + 1..=last` that `ranges` lacks.
+pub(super) fn complement(ranges: &SeqRanges, after: i64, last: i64) -> SeqRanges {
+    let (mut others, mut first) = (SeqRanges::default(), after + 1);
+    for (from, to) in ranges.as_slice() {
+        insert_span(&mut others, first, last.min(from.0 - 1));
+        first = first.max(to.0 + 1);
+    }
+    insert_span(&mut others, first, last);
+    others
 }
 
 /// Adds `first..=last`, which may be empty.

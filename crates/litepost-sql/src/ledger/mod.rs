@@ -145,6 +145,11 @@ impl Mark {
         let number = |at: usize| integer(row.get(at));
         Self { seq: number(0), token: number(1), last_hash: text(row.get(2)), updated_at: number(3) }
     }
+
+    /// `seq`, or 0 if the row has applied nothing in order.
+    fn watermark(&self) -> i64 {
+        if self.last_hash.is_empty() { 0 } else { self.seq }
+    }
 }
 
 /// The two queries that show what is remembered of an outbox file.
@@ -188,7 +193,7 @@ impl Ledger {
             )?,
             others: text(
                 &format!(
-                    "SELECT generation, lane, seq, last_hash, lanes FROM litepost_ledger
+                    "SELECT generation, lane, seq, last_hash, lanes, updated_at FROM litepost_ledger
                      WHERE {WHOSE} AND (generation <> ?4 OR lanes <> ?5)"
                 ),
                 5,
@@ -237,7 +242,7 @@ impl Ledger {
         self.of_split(&self.fence_former, [Value::Integer(self.token)])
     }
 
-    /// `generation, lane, seq, hash` of the lanes of other splits.
+    /// `generation, lane, seq, hash, lanes, updated_at` of the lanes of other splits.
     pub fn others(&self) -> (&str, Vec<Value>) {
         self.of_split(&self.others, [Value::Integer(self.lanes)])
     }
@@ -372,16 +377,8 @@ pub fn same_split(who: &SinkContext, others: &[Vec<Value>]) -> Result<(), Unavai
 /// How far the lanes of earlier splits are. `others` is what [`Ledger::others`] found.
 pub fn former(who: &SinkContext, others: &[Vec<Value>]) -> Result<(Vec<FormerLanes>, Vec<Mark>), Unavailable> {
     same_split(who, others)?;
-    let rows: Vec<(i64, i64, Mark)> = others
-        .iter()
-        .map(|row| {
-            (
-                integer(row.first()),
-                integer(row.get(1)),
-                Mark { seq: integer(row.get(2)), last_hash: text(row.get(3)), ..Mark::default() },
-            )
-        })
-        .collect();
+    let rows: Vec<(i64, i64, Mark)> =
+        others.iter().map(|row| (integer(row.first()), integer(row.get(1)), other_mark(row))).collect();
     if let Some((generation, ..)) = rows.iter().find(|(generation, ..)| *generation > who.generation) {
         return Err(Unavailable::stopped(
             &format!(
@@ -405,6 +402,11 @@ pub fn former(who: &SinkContext, others: &[Vec<Value>]) -> Result<(Vec<FormerLan
         lanes.push(FormerLanes::new(former.split.clone(), of_lane));
     }
     Ok((lanes, marks))
+}
+
+/// Reads a row of [`Ledger::others`].
+fn other_mark(row: &[Value]) -> Mark {
+    Mark { seq: integer(row.get(2)), token: 0, last_hash: text(row.get(3)), updated_at: integer(row.get(5)) }
 }
 
 /// An integer of the ledger.

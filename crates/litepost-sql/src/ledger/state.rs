@@ -8,14 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use litepost_core::pipeline::DeliveryOrder;
-use litepost_core::{Applied, EventRef, FormerLanes, Millis, Seq, SeqRanges, Split, Unavailable, Value};
+use litepost_core::{Applied, EventRef, FormerLanes, Seq, SeqRanges, Split, Unavailable, Value};
 use litepost_engine::sink::{SinkContext, Uncertain};
-use litepost_store::lineage::term_of;
 
-use super::alarms::passed_in_failover;
+use super::alarms::{passed_in_failover, unknown_progress};
 use super::earlier::{self, Inherited, Rows, Span};
-use super::gaps::{Gap, Gaps};
-use super::{Guard, Ledger, Mark, alarm, event_at, former, hash, integer, text};
+use super::gaps::{Gap, Gaps, stamp};
+use super::{Guard, Ledger, Mark, alarm, event_at, former, hash, integer, other_mark, text};
 
 /// What the target remembers of a lane.
 #[derive(Clone, Debug)]
@@ -29,8 +28,10 @@ pub struct State {
     /// How far the lanes of earlier splits are.
     former: Vec<FormerLanes>,
     former_marks: Vec<Mark>,
+    /// The lanes of earlier splits, until they are compared with the outbox.
+    former_rows: Vec<FormerRow>,
     gaps: Gaps,
-    /// See [`Gaps::before_failover`].
+    /// See [`Gaps::passed`].
     passed: SeqRanges,
     /// The rows of earlier epochs, until they are compared with the log.
     earlier: Vec<Rows>,
@@ -39,6 +40,17 @@ pub struct State {
     shared: i64,
     /// The watermark's position, for whoever has no other way to ask.
     reached: Arc<AtomicI64>,
+}
+
+/// The row of a lane of an earlier split.
+#[derive(Clone, Debug)]
+struct FormerRow {
+    generation: i64,
+    lane: i64,
+    watermark: i64,
+    gaps: Gaps,
+    /// The watermark that the outbox knows.
+    confirmed: i64,
 }
 
 /// What was read from the ledger beside the lane's own row.
@@ -64,12 +76,25 @@ impl State {
         let before = remembered.former_events.iter().filter(|row| counts(integer(row.first())));
         let before = before.map(|row| (integer(row.get(1)), text(row.get(2))));
         let own: Vec<_> = remembered.events.iter().map(|row| (integer(row.first()), text(row.get(1)))).collect();
-        let gaps = Gaps::read(&own, mark.seq);
-        let (former, passed) = (without_passed(former, who, &remembered.former_events), gaps.before_failover(who));
+        let (gaps, former_rows) = (Gaps::read(&own, &mark), former_rows(who, &remembered));
+        let (former, passed) = (without_passed(former, who, &former_rows), gaps.passed(who, 0));
         let events = before.chain(own).filter(|(seq, _)| *seq > 0).collect();
         let reached = Arc::new(AtomicI64::new(mark.seq));
         let (earlier, shared, inherited) = (remembered.earlier, remembered.shared, Arc::default());
-        Ok(Self { ledger, mark, events, former, former_marks, gaps, passed, earlier, inherited, shared, reached })
+        Ok(Self {
+            ledger,
+            mark,
+            events,
+            former,
+            former_marks,
+            former_rows,
+            gaps,
+            passed,
+            earlier,
+            inherited,
+            shared,
+            reached,
+        })
     }
 
     /// Where the watermark stands after the last transaction that committed ([`State::committed`]).
@@ -101,18 +126,10 @@ impl State {
         let mut inherited = earlier::inherit(who, &std::mem::take(&mut self.earlier)).await?;
         inherited.share_with_copy(self.shared);
         // A standby, or a file that was restored in place, may lack the release of a blocked key or the replay of a dead letter.
-        let after = who.lineage().filter_changed_at.0;
-        let positions = self.gaps.applied(after.max(who.confirmed), self.mark.seq, i64::MAX);
+        let positions = self.gaps.applied(who.lineage().filter_changed_at.0, self.mark.seq);
         inherited.in_order.push(Span { place: None, positions });
         if who.lineage().failed_over_in(who.epoch) {
-            let positions = self.gaps.applied(after, self.mark.seq, term_of(who.token));
-            inherited.in_order.push(Span { place: None, positions });
             inherited.hashes.extend(self.events.values().cloned());
-            // Version 0.1.1 wrote only in the first term. Its watermark may have passed a blocked key's later events, or applied them.
-            if who.lineage().fork(who.epoch, 0).is_some() {
-                let cursor = who.lineage().cursor_at_first_fork.0;
-                inherited.doubt_blocked(None, self.gaps.unrecorded(after.max(cursor), self.mark.seq), Millis(i64::MIN));
-            }
         }
         self.inherited = Arc::new(inherited);
         who.set_uncertain(self.inherited.has_unproven().then(|| Arc::clone(&self.inherited) as Arc<dyn Uncertain>));
@@ -135,6 +152,26 @@ impl State {
                 None => return Err(alarm(who, seq, "the log ends before that position")),
             }
         }
+        self.require_known_progress(who).await
+    }
+
+    /// Refuses a watermark that is beyond the outbox's if the events between them are unknown. `adopt` makes them dead letters.
+    ///
+    /// A relay of version 0.1.1 that was killed leaves such a watermark too. Its outbox has saved every event that it passed, so
+    /// the others were applied. Only a failover tells that case from a loss of those records.
+    async fn require_known_progress(&mut self, who: &SinkContext) -> Result<(), Unavailable> {
+        let (former, has_failed_over) =
+            (std::mem::take(&mut self.former_rows), who.lineage().failed_over_in(who.epoch));
+        let former = former.iter().map(|row| (&row.gaps, row.watermark, row.confirmed, true));
+        // An accepted loss resets `confirmed`. Otherwise the cursor must not count: it passes blocked events during the stop.
+        let own = (&self.gaps, self.mark.watermark(), who.confirmed, who.confirmed == 0);
+        for (gaps, watermark, confirmed, trusts_cursor) in former.chain([own]) {
+            let last = if has_failed_over { watermark } else { gaps.recorded() };
+            let Some(&(_, unknown)) = gaps.unknown(confirmed.max(who.acked), last).as_slice().last() else { continue };
+            if !trusts_cursor || who.log.saved().await.is_none_or(|saved| saved.cursor() < unknown) {
+                return Err(unknown_progress(who, watermark));
+            }
+        }
         Ok(())
     }
 
@@ -153,7 +190,10 @@ impl State {
             None if self.inherited.has_applied(event, order) => Ok(true),
             None if !in_order => Ok(false),
             None if self.former.iter().any(|lanes| lanes.covers(event)) => Ok(true),
-            None if self.passed.contains(event.seq) => Err(passed_in_failover(seq)),
+            None if self.passed.contains(event.seq) => {
+                who.log.record_dispute(who.epoch);
+                Err(passed_in_failover(seq))
+            }
             // Below the watermark everything else that is in order was applied: the log was compared at connect.
             None => Ok(seq <= self.mark.seq),
         }
@@ -186,9 +226,9 @@ impl State {
 
     /// Moves the watermark to `last`, when it stands at `from` by then.
     pub fn advance(&self, from: &Mark, last: &EventRef, at: i64) -> (Guard, Mark) {
-        let last_hash = hash(last);
-        let guard = self.ledger.advance(from, last.seq.0, &last_hash, at);
-        (guard, Mark { seq: last.seq.0, token: from.token, last_hash, updated_at: at })
+        let (last_hash, updated_at) = (hash(last), stamp(at));
+        let guard = self.ledger.advance(from, last.seq.0, &last_hash, updated_at);
+        (guard, Mark { seq: last.seq.0, token: from.token, last_hash, updated_at })
     }
 
     /// The transaction is committed.
@@ -209,15 +249,29 @@ impl State {
     }
 }
 
-/// Excludes from each former lane assignment what its lanes passed before a failover. `rows` answers [`Ledger::former_events`].
-fn without_passed(former: Vec<FormerLanes>, who: &SinkContext, rows: &[Vec<Value>]) -> Vec<FormerLanes> {
-    let mut gaps = HashMap::<_, Vec<_>>::new();
-    for row in rows.iter().filter(|row| integer(row.get(1)) < 0) {
-        gaps.entry((integer(row.first()), integer(row.get(3))))
-            .or_default()
-            .push((integer(row.get(1)), text(row.get(2))));
+/// The rows of the earlier splits that still count.
+fn former_rows(who: &SinkContext, remembered: &Remembered) -> Vec<FormerRow> {
+    let mut entries = HashMap::<_, Vec<_>>::new();
+    for row in remembered.former_events.iter().filter(|row| integer(row.get(1)) < 0) {
+        let of_lane = entries.entry((integer(row.first()), integer(row.get(3)))).or_default();
+        of_lane.push((integer(row.get(1)), text(row.get(2))));
     }
-    let passed = |lane| gaps.get(&lane).map(|rows| Gaps::read(rows, i64::MAX).before_failover(who)).unwrap_or_default();
+    let read = |row: &Vec<Value>| {
+        let (generation, lane, mark) = (integer(row.first()), integer(row.get(1)), other_mark(row));
+        let split = who.former.iter().find(|split| split.counts && split.generation == generation)?;
+        let confirmed = split.reached.get(usize::try_from(lane).ok()?).map_or(0, |seq| seq.0);
+        let gaps = Gaps::read(&entries.remove(&(generation, lane)).unwrap_or_default(), &mark);
+        Some(FormerRow { generation, lane, watermark: mark.watermark(), gaps, confirmed })
+    };
+    remembered.others.iter().filter_map(read).collect()
+}
+
+/// Excludes from each former lane assignment what its lanes have [passed](Gaps::passed).
+fn without_passed(former: Vec<FormerLanes>, who: &SinkContext, rows: &[FormerRow]) -> Vec<FormerLanes> {
+    let passed = |of: (i64, i64)| {
+        let row = rows.iter().find(|row| (row.generation, row.lane) == of);
+        row.map(|row| row.gaps.passed(who, row.confirmed)).unwrap_or_default()
+    };
     let splits = who.former.iter().filter(|split| split.counts);
     let of_lanes = splits.map(|of| (0..of.split.lanes).map(|lane| passed((of.generation, i64::from(lane)))).collect());
     former.into_iter().zip(of_lanes).map(|(lanes, gaps)| lanes.with_gaps(gaps)).collect()

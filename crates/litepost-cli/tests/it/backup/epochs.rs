@@ -16,7 +16,7 @@ fn backed_up(keys: &str, pending: &[(&str, i64)]) -> Place {
     place
 }
 
-fn restore_in_place(place: &Place) {
+pub(super) fn restore_in_place(place: &Place) {
     let mut outbox = Connection::open(place.path("shop.db")).unwrap();
     outbox.restore("main", place.path("backup.db"), None::<fn(rusqlite::backup::Progress)>).unwrap();
 }

@@ -5,13 +5,13 @@ use rusqlite::Connection;
 use crate::recovery::{HOLD, applied, run, shop, target, write};
 use crate::support::Place;
 
-const WAITS: &str = "retry = { first = '1h', cap = '1h' }";
+pub(super) const WAITS: &str = "retry = { first = '1h', cap = '1h' }";
 
-fn back_up(place: &Place) {
+pub(super) fn back_up(place: &Place) {
     place.good(&["backup", "--database", "shop.db", "backup.db"]);
 }
 
-fn restore(place: &Place) {
+pub(super) fn restore(place: &Place) {
     place.good(&["restore", "backup.db", "--database", "shop.db", "--replace"]);
 }
 
@@ -22,7 +22,7 @@ pub(super) fn uncertain(place: &Place) -> String {
     Connection::open(place.path("shop.db")).unwrap().query_row(sql, [], |row| row.get(0)).unwrap()
 }
 
-fn replay_all(place: &Place) {
+pub(super) fn replay_all(place: &Place) {
     place.good(&["dead", "replay", "--destination", "shop.copy"]);
     run(place);
 }
@@ -39,7 +39,7 @@ fn released_after_the_backup() -> Place {
     place
 }
 
-fn retry(place: &Place) {
+pub(super) fn retry(place: &Place) {
     place.good(&["retry", "shop.copy"]);
     run(place);
 }

@@ -212,7 +212,7 @@ fn statement(table: &str, key: &str, n: i64) -> String {
 
 /// Fails over to a standby on which event 1, of the table `t`, still blocks its key. After `repair`, the primary has released the
 /// key and delivered its event 3 in order. Events 2 and 4 are of the table `u`.
-fn lose_a_release(shop: &mut Shop, repair: impl Fn(), before_resuming: impl Fn()) {
+fn lose_a_release(shop: &mut Shop, repair: impl Fn(), before_resuming: impl Fn(&Shop)) {
     let standby = shop.server.start_standby(&["fsync=off"]);
     let hosts = format!("127.0.0.1:{},127.0.0.1:{}", shop.server.port(), standby.port());
     shop.url = format!("postgres://shop:{PASSWORD}@{hosts}/postgres?target_session_attrs=read-write");
@@ -234,12 +234,16 @@ fn lose_a_release(shop: &mut Shop, repair: impl Fn(), before_resuming: impl Fn()
     shop.server = standby;
     // As if they had been in its backlog.
     shop.sql(&later);
-    before_resuming();
+    before_resuming(shop);
     shop.litepost(&["run", "--until-idle"]);
     shop.litepost(&["retry", "shop.out"]);
     shop.litepost(&["run", "--until-idle"]);
     assert_eq!(shop.status("out")["pending"], 0);
 }
+
+/// Makes a ledger look as if version 0.1.1 had written it.
+const AS_OF_0_1_1: &str =
+    "DELETE FROM litepost_ledger_event WHERE seq < 0; UPDATE litepost_ledger SET updated_at = 1700000000000";
 
 const WAITS: &str = "retry = { first = '1h', cap = '1h' }";
 
@@ -250,7 +254,7 @@ fn redis_does_not_repeat_the_events_of_a_key_whose_release_a_failover_has_lost()
     let mut shop =
         Shop::start(&format!("[app.shop.sink.out]\ntype = 'redis'\n{WAITS}\nconnection.url = '{}'", redis.url()));
     redis.cli(&["SET", "t", "no stream"]);
-    lose_a_release(&mut shop, || drop(redis.cli(&["DEL", "t"])), || {});
+    lose_a_release(&mut shop, || drop(redis.cli(&["DEL", "t"])), |_| {});
     assert_eq!(["t", "u"].map(|stream| redis.cli(&["XLEN", stream]).trim().to_owned()), ["2", "2"]);
 }
 
@@ -262,9 +266,42 @@ fn a_ledger_of_version_0_1_1_does_not_repeat_the_events_of_a_key_whose_release_a
     let run = |sql| copy.execute_batch(sql).unwrap();
     run("CREATE TABLE t (n CHECK (n > 1)); CREATE TABLE u (n)");
     let repair = || run("DROP TABLE t; CREATE TABLE t (n)");
-    lose_a_release(&mut shop, repair, || run("DELETE FROM litepost_ledger_event WHERE seq < 0"));
+    lose_a_release(&mut shop, repair, |shop| {
+        run(AS_OF_0_1_1);
+        shop.litepost(&["run", "--until-idle"]);
+        shop.good(&["adopt"]);
+    });
     let applied: String = copy.query_row("SELECT group_concat(n) FROM t", [], |row| row.get(0)).unwrap();
     assert_eq!((&*applied, &*shop.sql("SELECT seq, error_code FROM litepost_dead")), ("1,3", "3|may_be_applied"));
+}
+
+#[test]
+fn a_ledger_of_version_0_1_1_stops_if_a_failover_has_lost_its_progress() {
+    let out = "[app.shop.db.out]\ntype = 'sqlite'\ntables = ['t']\nmax_attempts = 1\nconnection.path = 'copy.db'";
+    let mut shop = Shop::start(out);
+    let copy = rusqlite::Connection::open(shop.path("copy.db")).unwrap();
+    copy.execute_batch("CREATE TABLE t (n CHECK (n <> 1))").unwrap();
+    let standby = shop.server.start_standby(&["fsync=off"]);
+    let hosts = format!("127.0.0.1:{},127.0.0.1:{}", shop.server.port(), standby.port());
+    shop.url = format!("postgres://shop:{PASSWORD}@{hosts}/postgres?target_session_attrs=read-write");
+    shop.good(&["run", "--until-idle"]);
+    shop.sql(&format!("{}; {}", statement("t", "a", 1), statement("t", "b", 2)));
+    shop.sql("SELECT litepost_move(1000, 1000000)");
+    until("the standby has them", || standby.psql("SELECT seq FROM shop.litepost_head") == "2");
+    standby.stop_streaming();
+    shop.litepost(&["run", "--until-idle"]);
+    copy.execute_batch(AS_OF_0_1_1).unwrap();
+
+    shop.server.kill();
+    assert_eq!(standby.psql("SELECT pg_promote()"), "t");
+    shop.server = standby;
+    for _ in 0..2 {
+        assert!(shop.bad(&["run", "--until-idle"]).contains("run `litepost adopt`"));
+    }
+    shop.good(&["adopt"]);
+    shop.litepost(&["run", "--until-idle"]);
+    let applied: String = copy.query_row("SELECT group_concat(n) FROM t", [], |row| row.get(0)).unwrap();
+    assert_eq!((&*applied, &*shop.sql("SELECT seq, error_code FROM litepost_dead")), ("2", "1|may_be_applied"));
 }
 
 #[test]

@@ -34,6 +34,8 @@ impl Span {
 #[derive(Debug)]
 pub(crate) struct Unproven {
     pub(super) span: Span,
+    /// Limits it to the events that are delivered in this order. It then says nothing about dead letters.
+    pub(super) order: Option<DeliveryOrder>,
     /// When its epoch ended.
     pub(super) until: Millis,
     /// Whether it has applied events that the log lacks. Those may have been replays.
@@ -59,21 +61,19 @@ pub(crate) struct Inherited {
     pub(crate) hashes: HashSet<String>,
     /// Where the log ended. Only a replay can repeat an event after it.
     pub(super) head: Seq,
-    pub(super) unproven: Vec<Unproven>,
-    /// These concern only the events that are delivered out of order.
-    unproven_if_blocked: Vec<Unproven>,
+    unproven: Vec<Unproven>,
 }
 
 impl Inherited {
-    /// Notes that blocked events at `positions`, and scheduled ones that were due by `until`, may have been applied without a record.
-    pub(crate) fn doubt_blocked(&mut self, place: Option<Place>, positions: SeqRanges, until: Millis) {
-        if !positions.is_empty() {
-            self.unproven_if_blocked.push(Unproven { span: Span { place, positions }, until, is_ahead: false });
+    /// Notes events that may have been applied.
+    pub(super) fn doubt(&mut self, events: Unproven) {
+        if events.is_ahead || !events.span.positions.is_empty() {
+            self.unproven.push(events);
         }
     }
 
     pub(crate) fn has_unproven(&self) -> bool {
-        !self.unproven.is_empty() || !self.unproven_if_blocked.is_empty()
+        !self.unproven.is_empty()
     }
 
     /// Notes that a copy of the outbox has the events up to `last` too, and may have replayed their dead letters.
@@ -83,6 +83,7 @@ impl Inherited {
             insert_span(&mut positions, 1, last);
             self.unproven.push(Unproven {
                 span: Span { place: None, positions },
+                order: None,
                 until: clock::wall(),
                 is_ahead: true,
             });
@@ -107,9 +108,8 @@ impl Inherited {
 
 impl Uncertain for Inherited {
     fn contains(&self, event: &Event, order: DeliveryOrder) -> bool {
-        let if_blocked = self.unproven_if_blocked.iter().filter(|_| order == DeliveryOrder::OutOfOrder);
-        self.unproven.iter().chain(if_blocked).any(|row| row.contains(event, event.seq))
-            && !self.has_applied(event, order)
+        let contains = |row: &Unproven| row.order.is_none_or(|only| only == order) && row.contains(event, event.seq);
+        self.unproven.iter().any(contains) && !self.has_applied(event, order)
     }
 
     fn contains_original(&self, replay: &Event, original: Option<Seq>) -> bool {
@@ -117,6 +117,6 @@ impl Uncertain for Inherited {
             Some(seq) => row.contains(replay, seq),
             None => row.is_ahead && replay.created_at <= row.until,
         };
-        self.unproven.iter().any(contains) && !self.has_hash_of(replay)
+        self.unproven.iter().filter(|row| row.order.is_none()).any(contains) && !self.has_hash_of(replay)
     }
 }
