@@ -112,8 +112,11 @@ impl<'a> World<'a> {
                 self.relays.push(Background::start(self.relay_config(false)));
                 self.take(Step::Wait);
             }
-            Step::Crash if has_destinations => self.crash(0, 0),
-            Step::CrashAfter(slot, events) => self.crash(slot, events),
+            Step::Crash if has_destinations => self.crash_after_progress(),
+            Step::CrashAfter(slot, events) => {
+                let has_arrived = self.crash(1_000, |world| world.places.received(place(slot)).len() >= events);
+                assert!(has_arrived, "stuck: fewer than {events} events at {slot}");
+            }
             Step::Stop => self.relays.drain(..).for_each(Background::stop),
             Step::Kill if !self.relays.is_empty() => {
                 self.relays.clear();
@@ -144,15 +147,25 @@ impl<'a> World<'a> {
         }
     }
 
-    fn crash(&mut self, slot: usize, events: usize) {
+    /// Starts a relay that saves late, and kills it once `is_ready`, or after so many `waits`. Returns which it was.
+    fn crash(&mut self, waits: usize, is_ready: impl Fn(&Self) -> bool) -> bool {
         self.take(Step::Kill);
         self.relays.push(Background::start(self.relay_config(true)));
-        let has_arrived = (0..1_000).any(|_| {
+        let is_ready = (0..waits).any(|_| {
             self.take(Step::Wait);
-            self.places.received(place(slot)).len() >= events
+            is_ready(self)
         });
-        assert!(has_arrived, "stuck: fewer than {events} events at {slot}");
         self.take(Step::Kill);
+        is_ready
+    }
+
+    /// Pending events may be paused or rejected, so the wait for a delivery is bounded.
+    fn crash_after_progress(&mut self) {
+        self.take(Step::Kill);
+        let arrivals = |world: &Self| (0..=RESCUE).map(|at| world.places.received(at).len()).sum::<usize>();
+        let is_idle = |world: &Self| observe::status(world).iter().all(|status| status.pending == status.scheduled);
+        let before = arrivals(self);
+        self.crash(12, |world| arrivals(world) > before || is_idle(world));
     }
 
     /// A cancellation may come too late on a slow machine. The model believes its answer.
