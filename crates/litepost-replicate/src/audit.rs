@@ -9,8 +9,8 @@ mod evidence;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use litepost::schema::SEEN_VERSION;
-use litepost::statements::{READ_SETTING, SAVE_SETTING};
+use litepost::schema::{PRUNED_UNSEEN, SEEN_VERSION};
+use litepost::statements::{DELETE_SETTING, READ_SETTING, SAVE_SETTING};
 use rusqlite::{Connection, OptionalExtension as _};
 use serde::{Deserialize, Serialize};
 
@@ -82,6 +82,7 @@ impl Audit {
         let seen = Seen { suspicions, gaps, marks: evidence::Marks::read(tx)?, ..Seen::read(tx)? };
         tx.execute(SAVE_SETTING, (SEEN, serde_json::json!(seen).to_string()))?;
         tx.execute(SAVE_SETTING, (SEEN_VERSION, schema_version(tx)?.to_string()))?;
+        tx.execute(DELETE_SETTING, [PRUNED_UNSEEN])?;
         Ok(())
     }
 }

@@ -20,9 +20,9 @@ pub(crate) mod text;
 
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
-pub use own::SEEN_VERSION;
+pub use own::{PRUNED_UNSEEN, SEEN_VERSION};
 #[cfg(feature = "rusqlite")]
-pub(crate) use own::change_own;
+pub(crate) use own::{change_own, record_pruning};
 #[cfg(feature = "rusqlite")]
 pub use repair::{Loss, Repair, repair};
 #[cfg(feature = "rusqlite")]

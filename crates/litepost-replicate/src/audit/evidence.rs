@@ -4,6 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use litepost::schema::PRUNED_UNSEEN;
+use litepost::statements::READ_SETTING;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
@@ -184,12 +186,15 @@ fn may_be_reset(
     Ok(may_lack_event && filled <= writes)
 }
 
-/// The number of row writes after the position `after`, by topic. A relay audits before it prunes, so the log has those of
-/// a migration. `None` if it is too long to count them.
+/// The number of row writes after the position `after`, by topic. `None` if the log is too long to count them, or was pruned
+/// since the migration.
 struct Writes(Option<Vec<(String, i64)>>);
 
 impl Writes {
     fn read(snapshot: &Connection, after: i64) -> rusqlite::Result<Self> {
+        if snapshot.prepare(READ_SETTING)?.exists([PRUNED_UNSEEN])? {
+            return Ok(Self(None));
+        }
         let sql = "SELECT topic, count(*) FILTER (WHERE type IN ('row.created', 'row.updated')), count(*) \
             FROM (SELECT topic, type FROM main.litepost_outbox WHERE seq > ?1 LIMIT ?2) GROUP BY topic";
         let topics: Vec<(String, i64, i64)> =

@@ -2,9 +2,10 @@
 
 mod debezium;
 
+use litepost::lanes::{LaneStore, Retention, Start};
 use litepost::limits::{self, ByteLimit};
 use litepost::log::LogReader;
-use litepost_core::{Event, Seq};
+use litepost_core::{Event, Millis, Seq};
 use litepost_replicate::changes::{self, Captured, Declaration, Follower};
 use rusqlite::Connection;
 use serde_json::{Value, json};
@@ -250,6 +251,30 @@ fn consumers_hear_of_a_column_that_was_filled_under_another_name() {
     shop.changes("ALTER TABLE t ADD n; UPDATE t SET n = 2; ALTER TABLE t DROP last; ALTER TABLE t RENAME n TO last");
     shop.follower(&[]).poll().unwrap();
     assert_eq!(shop.changes(""), json!(["schema_changed"]));
+}
+
+#[test]
+fn pruning_does_not_hide_a_replaced_column() {
+    let mut shop =
+        Shop::capturing("CREATE TABLE t (id INTEGER PRIMARY KEY, last); INSERT INTO t VALUES (1, 1), (2, 2)");
+    let mut lanes = LaneStore::open(shop.folder.path().join("shop.db")).unwrap();
+    lanes.register("shop.sink", 1, Start::Earliest).unwrap();
+    let mut notices_after = |migration: &str| {
+        shop.events(&format!(
+            "{migration}; UPDATE t SET last = 3 WHERE id = 1;
+            INSERT INTO litepost_outbox (topic, payload) VALUES ('other', '1');
+            UPDATE litepost_cursor SET acked = (SELECT max(seq) FROM litepost_outbox)"
+        ));
+        assert!(lanes.prune(Retention::default(), Millis(0), 500).unwrap() > 0);
+        shop.follower(&[]).poll().unwrap();
+        shop.changes("")
+    };
+    assert_eq!(notices_after("ALTER TABLE t DROP last; ALTER TABLE t ADD last"), json!(["schema_changed"]));
+    assert_eq!(notices_after(""), json!([]));
+
+    shop.events("CREATE TABLE scratch (x); DROP TABLE scratch");
+    shop.follower(&[]).poll().unwrap();
+    assert_eq!(shop.changes(""), json!([]), "the next audit has the log again");
 }
 
 #[test]

@@ -126,6 +126,7 @@ impl LaneStore {
         // Another program may have pruned meanwhile, too.
         let topics = if (first, last) == (found_first, found_last) { topics } else { tally::topics_up_to(&tx, last)? };
         tally::pruned(&tx, &topics)?;
+        crate::schema::record_pruning(&tx, version).doing(doing)?;
         aside::keep::set_aside(&tx, first, last)?;
         let deleted = tx.run(doing, "DELETE FROM main.litepost_outbox WHERE seq <= ?1", [last])?;
         let counted: i64 = topics.iter().map(|(_, events)| events).sum();

@@ -5,6 +5,16 @@ use rusqlite::Connection;
 /// The setting with the `schema_version` up to which capture has examined the application's schema changes.
 pub const SEEN_VERSION: &str = "schema_seen";
 
+/// The setting that exists if events were pruned after a schema change that capture has yet to examine.
+pub const PRUNED_UNSEEN: &str = "schema_unseen_pruned";
+
+/// Sets [`PRUNED_UNSEEN`] if capture has not examined `version`. Needs the transaction that prunes.
+pub(crate) fn record_pruning(tx: &Connection, version: i64) -> rusqlite::Result<()> {
+    let sql = "INSERT OR IGNORE INTO main.litepost_meta (name, value) \
+        SELECT ?1, '' FROM main.litepost_meta WHERE name = ?2 AND CAST(value AS INTEGER) <> ?3";
+    tx.prepare_cached(sql)?.execute((PRUNED_UNSEEN, SEEN_VERSION, version)).map(drop)
+}
+
 /// Runs statements that change only litepost's objects, and moves [`SEEN_VERSION`] past them. Needs a write transaction.
 pub(crate) fn change_own(tx: &Connection, sql: &str) -> rusqlite::Result<()> {
     let version = || tx.pragma_query_value(Some("main"), "schema_version", |row| row.get::<_, i64>(0));
