@@ -147,7 +147,8 @@ pub async fn measure(shown: &Shown) {
 
 /// The file of each reader that stays.
 async fn pinned(shown: &Shown) -> Vec<PathBuf> {
-    let files: Vec<PathBuf> = shown.sources().iter().map(|source| source.path.clone()).collect();
+    let files: Vec<PathBuf> =
+        shown.sources().iter().filter_map(|source| Some(source.location().file()?.to_owned())).collect();
     let look = move || readers::long(&files, READERS_WATCHED).into_iter().map(|(path, _)| path).collect();
     tokio::task::spawn_blocking(look).await.unwrap_or_default()
 }

@@ -34,7 +34,6 @@ pub fn long(files: &[PathBuf], watch: Duration) -> Vec<(PathBuf, Reader)> {
     let shms: Vec<(usize, FileId)> = files
         .iter()
         .enumerate()
-        .filter(|(_, path)| !litepost::location::is_postgres(path))
         .filter_map(|(at, path)| Some((at, file_id(&litepost::location::beside(path, "-shm")).ok()?)))
         .collect();
     if shms.is_empty() {

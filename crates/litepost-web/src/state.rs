@@ -36,14 +36,18 @@ pub struct Source {
 }
 
 impl Source {
-    /// The only place in this crate that chooses a store.
+    /// Converts the released field `path`, which may name an outbox in PostgreSQL.
+    pub(crate) fn location(&self) -> stores::Location {
+        stores::Location::of(&self.path)
+    }
+
     pub(crate) fn store(&self) -> Box<dyn Store> {
-        stores::Location::of(&self.path).store()
+        self.location().store()
     }
 
     /// Whether periodic checks must leave the database alone. It had no pending event when it fell asleep.
     pub(crate) fn is_asleep(&self) -> bool {
-        stores::Location::of(&self.path).is_asleep()
+        self.location().is_asleep()
     }
 }
 
@@ -192,13 +196,13 @@ fn looked(source: &Source, now: Millis) -> Looked {
     let (status, error) = match read.unwrap_or_else(|| Err(StoreError::Missing { path: source.path.clone() })) {
         Ok(mut status) => {
             status.destinations.retain(|found| source.destinations.iter().any(|ours| **ours == found.destination));
-            (Some(status), stores::Location::of(&source.path).trouble())
+            (Some(status), source.location().trouble())
         }
         // A file that its first event will make is no trouble.
         Err(StoreError::Missing { .. }) => (None, None),
         Err(error) => (None, Some(error.to_string())),
     };
-    let (database_bytes, wal_bytes, free_bytes) = match stores::Location::of(&source.path).file() {
+    let (database_bytes, wal_bytes, free_bytes) = match source.location().file() {
         Some(path) => file_sizes(path),
         None => (status.as_ref().map_or(0, |status| status.growth.file_bytes.unsigned_abs()), 0, None),
     };
@@ -218,11 +222,9 @@ fn looked(source: &Source, now: Millis) -> Looked {
 
 /// The bytes of a database file, of its -wal, and that are free beside them.
 fn file_sizes(path: &Path) -> (u64, u64, Option<u64>) {
-    let mut wal = path.as_os_str().to_owned();
-    wal.push("-wal");
     let bytes = |path: &Path| std::fs::metadata(path).map_or(0, |metadata| metadata.len());
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    (bytes(path), bytes(Path::new(&wal)), litepost::platform::free_bytes(folder.unwrap_or_else(|| Path::new("."))))
+    let (wal, directory) = (litepost::location::beside(path, "-wal"), litepost::location::directory(path));
+    (bytes(path), bytes(&wal), litepost::platform::free_bytes(directory))
 }
 
 /// A file that cannot be read is reported with its status.
