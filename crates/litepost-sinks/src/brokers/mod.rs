@@ -1,7 +1,7 @@
 //! Message brokers.
 //!
 //! A broker has `mod.rs` (its type, settings and factory) and `deliver.rs` (a batch and its acknowledgements). Where a job needs a
-//! file of its own, that is `connection.rs`, `errors.rs` or `inspect.rs` (`check --connect`).
+//! file of its own, that is `connection.rs`, `message.rs`, `errors.rs` or `inspect.rs` (`check --connect`).
 
 pub(crate) mod aws;
 #[cfg(feature = "kafka")]

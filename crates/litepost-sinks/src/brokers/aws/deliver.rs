@@ -74,34 +74,7 @@ impl SinkFactory for Factory {
     }
 
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
-        Box::pin(async move {
-            let Settings { what, shown, .. } = *self.settings;
-            let service = &self.client().await?.service;
-            let targets = self.settings.target.names(&context.topics);
-            // Only events name the targets. Asking for a made-up one still checks the endpoint and the login.
-            if targets.is_empty()
-                && let Err(failure) = service.look(&self.settings.target.with_every_value("litepost-check")).await
-                && !failure.is_missing_permission()
-                && let Outcome::Unavailable(trouble) = failure.outcome(shown)
-            {
-                return Err(trouble);
-            }
-            let mut all = Vec::new();
-            for target in targets {
-                match service.look(&target).await {
-                    Ok(found) => all.extend(found),
-                    Err(failure) => match failure.outcome(shown) {
-                        Outcome::Unavailable(trouble) => return Err(trouble),
-                        Outcome::Rejected(why) => all.push(Finding::broken(
-                            format!("the {what} {target}: {}", why.message),
-                            "create it; its events stay pending until it exists",
-                        )),
-                        Outcome::Delivered | Outcome::Deferred => {}
-                    },
-                }
-            }
-            Ok(all)
-        })
+        Box::pin(async move { super::inspect::look(&self.settings, &*self.client().await?.service, context).await })
     }
 }
 

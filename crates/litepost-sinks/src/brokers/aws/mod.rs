@@ -15,6 +15,8 @@ pub(crate) mod credentials;
 mod deliver;
 #[cfg(feature = "aws")]
 mod errors;
+#[cfg(feature = "aws")]
+mod inspect;
 #[cfg_attr(not(feature = "aws"), allow(dead_code, reason = "read by the client, which the feature brings"))]
 mod keys;
 #[cfg(feature = "aws")]

@@ -11,7 +11,8 @@ use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::{Channel, Confirmation, ErrorKind};
 use litepost_core::{Ordering, Outcome, Rejection, Unavailable, UnavailableKind};
 
-use super::outgoing::{Outgoing, outgoing};
+use super::errors::{self, code};
+use super::message::{Outgoing, outgoing};
 use super::{Settings, Unroutable};
 use crate::shared::message::Mapping;
 use crate::shared::windows::Windows;
@@ -46,7 +47,7 @@ impl Publisher {
         connection: lapin::Connection,
         context: &SinkContext,
     ) -> Result<Self, Unavailable> {
-        let channel = channel(&connection).await.map_err(|e| settings.unavailable(&e))?;
+        let channel = channel(&connection).await.map_err(|e| errors::unavailable(&settings, &e))?;
         let mapping = settings.messages.mapping(&context.origin);
         Ok(Self { settings, connection, channel, mapping, ordering: context.ordering })
     }
@@ -83,7 +84,7 @@ impl Publisher {
                     match channel(&self.connection).await {
                         Ok(channel) => self.channel = channel,
                         Err(error) => {
-                            let trouble = Outcome::Unavailable(self.settings.unavailable(&error));
+                            let trouble = Outcome::Unavailable(errors::unavailable(&self.settings, &error));
                             lines.window(1).into_iter().for_each(|at| lines.settle(at, trouble.clone()));
                             return lines.outcomes();
                         }
@@ -153,7 +154,7 @@ impl Publisher {
         match failed {
             None => Ok(()),
             Some(error) if self.connection.status().connected() => Err(Broken::Channel(error)),
-            Some(error) => Err(Broken::Connection(self.settings.unavailable(&error))),
+            Some(error) => Err(Broken::Connection(errors::unavailable(&self.settings, &error))),
         }
     }
 
@@ -185,7 +186,7 @@ impl Publisher {
 
     /// The broker has closed the channel, and this event alone was under way.
     fn closed_for(&self, error: &lapin::Error) -> Outcome {
-        let (code, text) = (code(error), self.settings.tell(error));
+        let (code, text) = (code(error), errors::describe(&self.settings, error));
         match code {
             403 => Outcome::Unavailable(Unavailable::new(UnavailableKind::Denied, text)),
             404 => Outcome::Rejected(Rejection::hold("404", text)),
@@ -193,7 +194,7 @@ impl Publisher {
             311 => Outcome::Rejected(Rejection::never("311", text)),
             406 => Outcome::Rejected(Rejection::new("406", text)),
             // A locked or exhausted resource, a shutdown, an internal error.
-            _ => Outcome::Unavailable(self.settings.unavailable(error)),
+            _ => Outcome::Unavailable(errors::unavailable(&self.settings, error)),
         }
     }
 }
@@ -224,12 +225,4 @@ fn taken(confirmation: Confirmation) -> Option<(String, Returned)> {
     let message = confirmation.take_message()?;
     let id = message.delivery.properties.message_id().as_ref()?.to_string();
     Some((id, (message.reply_code, message.reply_text.to_string())))
-}
-
-/// The broker's code; 0 when the error is the client's own.
-fn code(error: &lapin::Error) -> u16 {
-    match error.kind() {
-        ErrorKind::ProtocolError(e) => e.get_id(),
-        _ => 0,
-    }
 }

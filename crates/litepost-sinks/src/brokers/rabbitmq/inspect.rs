@@ -8,7 +8,7 @@ use lapin::types::FieldTable;
 use lapin::{BasicProperties, Channel, Connection, ErrorKind, ExchangeKind};
 use litepost_core::Unavailable;
 
-use super::{Settings, Unroutable};
+use super::{Settings, Unroutable, errors};
 use crate::inspect::Finding;
 
 /// Looks.
@@ -17,7 +17,7 @@ pub(super) async fn look(
     connection: &Connection,
     topics: &[String],
 ) -> Result<Vec<Finding>, Unavailable> {
-    let failed = |error: lapin::Error| settings.unavailable(&error);
+    let failed = |error: lapin::Error| errors::unavailable(settings, &error);
     let channel = connection.create_channel().await.map_err(failed)?;
     channel.confirm_select(ConfirmSelectOptions::default()).await.map_err(failed)?;
     let mut found = vec![Finding::found("publisher confirms")];
@@ -68,7 +68,7 @@ async fn queues(
         found.push(Finding::found("queue names depend on the event and were not checked"));
     }
     for name in names {
-        let channel = connection.create_channel().await.map_err(|e| settings.unavailable(&e))?;
+        let channel = connection.create_channel().await.map_err(|e| errors::unavailable(settings, &e))?;
         let options = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
         match channel.queue_declare(name.as_str().into(), options, FieldTable::default()).await {
             Ok(queue) => {
@@ -88,7 +88,7 @@ async fn exchange(
     name: &str,
     found: &mut Vec<Finding>,
 ) -> Result<(), Unavailable> {
-    let channel = connection.create_channel().await.map_err(|e| settings.unavailable(&e))?;
+    let channel = connection.create_channel().await.map_err(|e| errors::unavailable(settings, &e))?;
     let options = ExchangeDeclareOptions { passive: true, ..ExchangeDeclareOptions::default() };
     // The broker looks at the name alone.
     match channel.exchange_declare(name.into(), ExchangeKind::Direct, options, FieldTable::default()).await {
@@ -112,7 +112,7 @@ async fn write_refusal(settings: &Settings, connection: &Connection, exchange: &
         if matches!(error.kind(), ErrorKind::InvalidChannelState(..)) {
             continue;
         }
-        let text = settings.tell(&error);
+        let text = errors::describe(settings, &error);
         // Topic permissions depend on the routing key, and this one is not an event's.
         let refused =
             matches!(error.kind(), ErrorKind::ProtocolError(e) if e.get_id() == 403) && !text.contains("to topic");
@@ -152,7 +152,9 @@ fn absent(settings: &Settings, error: &lapin::Error, what: &str, name: &str) -> 
             };
             Ok(Finding::broken(format!("there is no {what} {name}: {fate}"), format!("declare the {what}")))
         }
-        403 => Ok(Finding::broken(settings.tell(error), "give the user permission to configure or write it")),
-        _ => Err(settings.unavailable(error)),
+        403 => {
+            Ok(Finding::broken(errors::describe(settings, error), "give the user permission to configure or write it"))
+        }
+        _ => Err(errors::unavailable(settings, error)),
     }
 }

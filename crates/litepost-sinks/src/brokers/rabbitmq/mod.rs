@@ -4,22 +4,21 @@
 //! queue that is full refuses one message and takes the next. Own reconnecting is off: the first break ends the sink and
 //! the relay makes a new one.
 
+mod connection;
 mod deliver;
+mod errors;
 mod inspect;
-mod outgoing;
+mod message;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use lapin::tcp::{OwnedIdentity, OwnedTLSConfig};
 use lapin::uri::{AMQPScheme, AMQPUri};
-use lapin::{ConnectionProperties, ErrorKind, runtime};
 use litepost_connect::hidden::{Hidden, SecretUrl};
 use litepost_connect::{defaults, settings};
-use litepost_core::{Unavailable, UnavailableKind};
-use secrecy::{ExposeSecret as _, SecretString};
+use litepost_core::Unavailable;
 use serde::Deserialize;
 
 use crate::inspect::Finding;
@@ -133,8 +132,6 @@ struct Settings {
     uri: Hidden<AMQPUri>,
     /// Host and port, for messages.
     shown: String,
-    /// What must never appear in a message.
-    secret: SecretString,
     /// `None` is the default exchange.
     exchange: Option<Template>,
     routing_key: Template,
@@ -173,7 +170,6 @@ fn build(settings: &SinkSettings) -> Result<Arc<dyn SinkFactory>, SinkConfigErro
     Ok(Arc::new(Factory {
         settings: Arc::new(Settings {
             shown: format!("rabbitmq {}:{}", uri.authority.host, uri.authority.port),
-            secret: uri.authority.userinfo.password.clone().into(),
             uri: Hidden::new(uri),
             exchange,
             routing_key,
@@ -205,7 +201,7 @@ fn uri(url: &str) -> Option<AMQPUri> {
 impl SinkFactory for Factory {
     fn inspect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
         Box::pin(async move {
-            let connection = self.settings.connection().await?;
+            let connection = connection::open(&self.settings).await?;
             let found = inspect::look(&self.settings, &connection, &context.topics).await;
             // What was asked is answered; a good-bye that fails changes nothing.
             let _ = connection.close(200, "OK".into()).await;
@@ -216,67 +212,10 @@ impl SinkFactory for Factory {
     fn connect<'a>(&'a self, context: &'a SinkContext) -> BoxFuture<'a, Result<Box<dyn Sink>, Unavailable>> {
         Box::pin(async move {
             let settings = Arc::clone(&self.settings);
-            let connection = settings.connection().await?;
+            let connection = connection::open(&settings).await?;
             let publisher = deliver::Publisher::open(settings, connection, context).await?;
             Ok(Box::new(publisher) as Box<dyn Sink>)
         })
-    }
-}
-
-impl Settings {
-    async fn connection(&self) -> Result<lapin::Connection, Unavailable> {
-        let name = format!("litepost {}", self.destination);
-        let properties = ConnectionProperties::default().with_connection_name(name.into());
-        let runtime = runtime::default_runtime().map_err(|e| self.unavailable(&e))?;
-        let (uri, tls) = (self.uri.expose().clone(), self.tls().await?);
-        let connecting = lapin::Connection::connect_uri_with_config(uri, properties, tls, runtime);
-        connecting.await.map_err(|e| self.unavailable(&e))
-    }
-
-    async fn tls(&self) -> Result<OwnedTLSConfig, Unavailable> {
-        if self.uri.expose().scheme == AMQPScheme::AMQPS {
-            litepost_connect::tls::ensure_provider();
-        }
-        let read = |path: &PathBuf| {
-            let path = path.clone();
-            async move {
-                tokio::fs::read(&path).await.map_err(|e| {
-                    Unavailable::new(UnavailableKind::Connect, format!("{} cannot be read: {e}", path.display()))
-                })
-            }
-        };
-        let cert_chain = match &self.tls_root_cert {
-            Some(path) => Some(String::from_utf8_lossy(&read(path).await?).into_owned()),
-            None => None,
-        };
-        let identity = match &self.tls_client {
-            Some((cert, key)) => Some(OwnedIdentity::PKCS8 { pem: read(cert).await?, key: read(key).await? }),
-            None => None,
-        };
-        Ok(OwnedTLSConfig { identity, cert_chain })
-    }
-
-    /// An error of the connection as a whole.
-    fn unavailable(&self, error: &lapin::Error) -> Unavailable {
-        let kind = match error.kind() {
-            // ACCESS_REFUSED and NOT_ALLOWED: user, password, virtual host or permissions.
-            ErrorKind::ProtocolError(e) if matches!(e.get_id(), 403 | 530) => UnavailableKind::Denied,
-            ErrorKind::ProtocolError(_) => UnavailableKind::Server,
-            ErrorKind::MissingHeartbeatError => UnavailableKind::Timeout,
-            _ => UnavailableKind::Connect,
-        };
-        Unavailable::new(kind, self.tell(error))
-    }
-
-    /// The error for people, without the password.
-    fn tell(&self, error: &lapin::Error) -> String {
-        let text = match error.kind() {
-            ErrorKind::ProtocolError(e) => format!("{} {}", e.get_id(), e.get_message()),
-            _ => error.to_string(),
-        };
-        let secret = self.secret.expose_secret();
-        let text = if secret.len() >= 4 { text.replace(secret, "***") } else { text };
-        format!("{}: {text}", self.shown)
     }
 }
 

@@ -9,13 +9,14 @@ use std::fs::File;
 use std::io::{self, BufReader, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 
+use litepost::location::directory;
 use litepost::platform::sync_directory;
 use litepost_core::{Seq, Unavailable};
 use litepost_engine::saved::Saved;
 
 use super::place::Place;
 use super::recent::{Identity, LINES_MAX, Writer, digest};
-use super::writer::{directory, unavailable};
+use super::writer::unavailable;
 use crate::platform::open_event_file;
 
 /// Divides a disk's sector, so that a power cut loses whole records.

@@ -6,6 +6,7 @@
 //! An exclusive `flock` keeps a second relay out. To rotate, rename the file: the next batch starts a new one. A
 //! truncation stops delivery, unless a copy has every line.
 
+mod inspect;
 mod journal;
 mod place;
 mod recent;
@@ -15,13 +16,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use futures_util::future::BoxFuture;
-use litepost::platform::check_writable;
 use litepost_connect::settings;
 use litepost_core::{EventRef, Ordering, Outcome, Unavailable, UnavailableKind, line_hash};
 use serde::Deserialize;
 
 use self::recent::{Identity, Writer};
-use self::writer::{EventFile, directory};
+use self::writer::EventFile;
 use crate::inspect::Finding;
 use crate::shared::encode::{self, Format};
 use crate::sink::{Batch, LogPeek, Sink, SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
@@ -129,7 +129,7 @@ impl SinkFactory for Factory {
 
     /// Looks at the file and its folder; taking the file would cut a torn line off.
     fn inspect<'a>(&'a self, _: &'a SinkContext) -> BoxFuture<'a, Result<Vec<Finding>, Unavailable>> {
-        Box::pin(std::future::ready(Ok(look(&self.path, self.sync))))
+        Box::pin(std::future::ready(Ok(inspect::look(&self.path, self.sync))))
     }
 
     /// `copytruncate` may remove the last lines after they were acknowledged.
@@ -153,34 +153,6 @@ impl SinkFactory for Factory {
     fn is_exclusive(&self) -> bool {
         true
     }
-}
-
-fn look(path: &Path, sync: bool) -> Vec<Finding> {
-    let shown = path.display();
-    let mut found = Vec::new();
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    if !path.exists() {
-        found.push(match folder {
-            Some(folder) if !folder.is_dir() => Finding::broken(
-                format!("{shown}: the directory {} does not exist", folder.display()),
-                "create the directory",
-            ),
-            _ => Finding::creates(format!("the file {shown}")),
-        });
-    } else if let Err(error) = std::fs::OpenOptions::new().append(true).open(path) {
-        found.push(Finding::broken(format!("{shown} cannot be written: {error}"), "check its permissions"));
-    } else if let Err(error) = check_writable(directory(path)) {
-        let message = format!(
-            "{shown} can have no journal, because its directory cannot be written ({error}): a crash around a rotation may \
-             repeat lines, and equal lines of two outboxes count as one"
-        );
-        found.push(Finding::weaker(message, "let the relay's user write to the directory"));
-    }
-    if !sync {
-        let message = "sync = false: a power cut may lose acknowledged events";
-        found.push(Finding::weaker(message, "set sync = true"));
-    }
-    found
 }
 
 struct FileSink {

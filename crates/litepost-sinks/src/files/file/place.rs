@@ -8,12 +8,13 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use flate2::read::MultiGzDecoder;
+use litepost::location::directory;
 use litepost::platform::{FileId, file_id, open_file_id};
 use litepost_core::{Unavailable, UnavailableKind};
 
 use super::journal;
 use super::recent::{Identity, line_digest, short_digest};
-use super::writer::{cut_torn_line, directory, unavailable};
+use super::writer::{cut_torn_line, unavailable};
 
 /// How many bytes before a position recognise its file.
 const ANCHOR_BYTES: u64 = 256;

@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
+use litepost::location::directory;
 use litepost::platform::{file_id, open_file_id, sync_directory, try_lock};
 use litepost_core::{Unavailable, UnavailableKind};
 use litepost_engine::saved::Saved;
@@ -194,10 +195,6 @@ impl EventFile {
         }
         pass(Point::FileAfterSync).map(|()| true)
     }
-}
-
-pub(super) fn directory(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Fails as a full disk does, when a test asks for it.

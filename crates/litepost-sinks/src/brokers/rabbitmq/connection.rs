@@ -1,0 +1,43 @@
+//! Connects to RabbitMQ.
+
+use std::path::PathBuf;
+
+use lapin::tcp::{OwnedIdentity, OwnedTLSConfig};
+use lapin::uri::AMQPScheme;
+use lapin::{ConnectionProperties, runtime};
+use litepost_core::{Unavailable, UnavailableKind};
+
+use super::Settings;
+use super::errors::unavailable;
+
+pub(super) async fn open(settings: &Settings) -> Result<lapin::Connection, Unavailable> {
+    let name = format!("litepost {}", settings.destination);
+    let properties = ConnectionProperties::default().with_connection_name(name.into());
+    let runtime = runtime::default_runtime().map_err(|e| unavailable(settings, &e))?;
+    let (uri, tls) = (settings.uri.expose().clone(), tls(settings).await?);
+    let connecting = lapin::Connection::connect_uri_with_config(uri, properties, tls, runtime);
+    connecting.await.map_err(|e| unavailable(settings, &e))
+}
+
+async fn tls(settings: &Settings) -> Result<OwnedTLSConfig, Unavailable> {
+    if settings.uri.expose().scheme == AMQPScheme::AMQPS {
+        litepost_connect::tls::ensure_provider();
+    }
+    let read = |path: &PathBuf| {
+        let path = path.clone();
+        async move {
+            tokio::fs::read(&path).await.map_err(|e| {
+                Unavailable::new(UnavailableKind::Connect, format!("{} cannot be read: {e}", path.display()))
+            })
+        }
+    };
+    let cert_chain = match &settings.tls_root_cert {
+        Some(path) => Some(String::from_utf8_lossy(&read(path).await?).into_owned()),
+        None => None,
+    };
+    let identity = match &settings.tls_client {
+        Some((cert, key)) => Some(OwnedIdentity::PKCS8 { pem: read(cert).await?, key: read(key).await? }),
+        None => None,
+    };
+    Ok(OwnedTLSConfig { identity, cert_chain })
+}
