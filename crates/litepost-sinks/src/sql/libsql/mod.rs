@@ -6,7 +6,7 @@
 
 mod request;
 mod session;
-mod trial;
+mod time_limit;
 
 use std::sync::Arc;
 

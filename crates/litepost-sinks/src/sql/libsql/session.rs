@@ -15,7 +15,7 @@ use litepost_sql::libsql::wire::{self, BatchResult, Error, Outcome, Request, Res
 use litepost_sql::libsql::{errors, proxied};
 
 use super::request::{self, Item, pipeline, returning, unstored};
-use super::trial;
+use super::time_limit;
 use crate::sql::shared::affinity::{self, Affinities};
 use crate::sql::shared::{Failure, Session, Work};
 
@@ -355,7 +355,7 @@ impl Session for HranaSession {
         Box::pin(async move {
             // Without streams, the write lock cannot be taken before the statement is sent.
             if let ([step], true) = (work.steps, self.client.is_whole()) {
-                trial::dry_run(&self.client, step, limit).await?;
+                time_limit::dry_run(&self.client, step, limit).await?;
             }
             self.apply(work).await
         })

@@ -9,10 +9,10 @@ mod compound;
 mod floats;
 mod ignore;
 mod inspect;
-mod limit;
 mod prepared;
 mod session;
 mod tables;
+mod time_limit;
 mod types;
 
 use std::sync::Arc;

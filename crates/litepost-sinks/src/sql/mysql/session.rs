@@ -16,9 +16,9 @@ use mysql_async::{Conn, Params, Value as My};
 
 use super::brackets::{Brackets, Server};
 use super::compound::Compound;
-use super::limit::{Ended, Limit};
 use super::prepared::Prepared;
 use super::tables::{self, Tables};
+use super::time_limit::{Ended, Limit};
 use super::{ignore, types};
 use crate::sql::shared::{Failure, Planned, Session, Work, timeouts};
 
