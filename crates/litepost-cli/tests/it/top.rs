@@ -108,3 +108,13 @@ fn without_a_terminal_it_says_what_to_use() {
     assert_eq!((code, restored), (1, true));
     assert!(!drawn.contains(ENTER), "{drawn:?}");
 }
+
+/// A progress bar is drawn in this way.
+#[test]
+fn the_test_terminal_shows_a_line_that_is_overwritten() {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/top/drive.py");
+    let steps = json!([{ "see": "second" }, { "type": "\n" }]).to_string();
+    let program = r"printf '%80s\rsecond' first; read -r line";
+    let answer = Answer::of(Command::new("python3").args([script, &steps, "/bin/sh", "-c", program]).output().unwrap());
+    assert_eq!(answer.code, 0, "{answer:#?}");
+}

@@ -52,7 +52,9 @@ def screen():
             lines = [[" "] * 80 for _ in range(24)]
         elif text == "\n":
             row, column = min(row + 1, 23), 0
-        elif text and text != "\r" and row < 24 and column < 80:
+        elif text == "\r":
+            column = 0
+        elif text and row < 24 and column < 80:
             lines[row][column] = text
             column += 1
     return "\n".join("".join(line) for line in lines)
