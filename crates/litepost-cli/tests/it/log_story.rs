@@ -2,8 +2,10 @@
 
 use std::fmt::Write as _;
 
+use litepost_testkit::http::{HttpServer, Reply};
+use litepost_testkit::servers::{MariaDb, Postgres};
 use litepost_testkit::until;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::daemon::{Daemon, log_of, terminate};
 use crate::support::{Place, column};
@@ -77,4 +79,65 @@ fn an_outage_is_logged_when_it_begins_and_when_it_ends() {
     let [began, ended] = ["destination unavailable", "available again"].map(|message| lines(&place, message));
     assert_eq!([began.len(), ended.len()], [1, 1], "{}", log_of(&place));
     assert!(began[0]["error"].as_str().unwrap().contains("events.jsonl") && ended[0]["destination"] == "shop.out");
+}
+
+const VALUES: [&str; 4] = ["Zoe", "73914", "zoe@example.org", "0482"];
+
+/// Delivers `payloads`, whose errors contain `message`. No value may be logged at any level, but each is stored.
+fn assert_values_are_not_logged(place: &Place, destination: &str, payloads: [Value; 4], message: &str) {
+    place.write("litepost.toml", format!("[app.shop]\ndatabase = 'shop.db'\n{destination}\nmax_attempts = 1"));
+    place.good(&["migrate", "--create", "--database", "shop.db"]);
+    for payload in payloads {
+        let kind = if payload["sql"].is_string() { "sql" } else { "Registered" };
+        place.good(&["enqueue", "--topic", "t", "--type", kind, "--payload", &payload.to_string()]);
+    }
+    let client = concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients/python/src");
+    let variables = [("PYTHONPATH", client), ("LOG_LEVEL", "trace")];
+    let _relay = Daemon::start(place, &["--admin", "127.0.0.1:0"], &variables, None);
+    until("all are dead letters", || lines(place, "became a dead letter").len() == VALUES.len());
+    for line in lines(place, "became a dead letter") {
+        assert!(line["error"].as_str().unwrap().contains(message), "{line}");
+    }
+    let stored = place.good(&["dead", "list", "--json"]);
+    assert!(VALUES.iter().all(|value| stored.contains(&format!("<{value}>"))), "{stored}");
+    let log = log_of(place);
+    // A number may also be part of a time or an id.
+    let leaks = |line: &&str| VALUES.iter().any(|value| line.contains(&format!("<{value}>")));
+    assert_eq!(log.lines().filter(leaks).collect::<Vec<_>>(), [""; 0]);
+}
+
+#[test]
+fn values_that_a_database_quotes_are_not_logged() {
+    let (postgres, maria, place) = (Postgres::start(), MariaDb::start(), Place::new());
+    postgres.psql("CREATE TABLE t (n integer)");
+    maria.sql("CREATE TABLE t (n integer)");
+    rusqlite::Connection::open(place.path("copy.db")).unwrap().execute_batch("CREATE TABLE t (n)").unwrap();
+    let sqlite = format!("path = '{}'", place.path("copy.db").display());
+    for (kind, connection, value, message) in [
+        ("postgres", format!("url = '{}'", postgres.url()), "CAST(CAST(? AS text) AS integer)", "invalid input syntax"),
+        ("mysql", format!("url = '{}'", maria.url()), "?", "Incorrect integer value"),
+        ("sqlite", sqlite, "json_extract('{}', ?)", "JSON path"),
+    ] {
+        let destination = format!("[app.shop.db.out]\ntype = '{kind}'\ntables = ['t']\nconnection.{connection}");
+        let sql = format!("INSERT INTO t VALUES ({value})");
+        let payloads = VALUES.map(|value| json!({ "sql": sql, "args": [format!("<{value}>")] }));
+        assert_values_are_not_logged(&Place::new(), &destination, payloads, message);
+    }
+}
+
+#[test]
+fn values_that_a_webhook_or_a_handler_quotes_are_not_logged() {
+    let payloads = VALUES.map(|value| json!({ "v": value.parse().unwrap_or_else(|_| Value::from(value)) }));
+    let server = HttpServer::start();
+    let body = format!("refused <{}>", VALUES.join("> <"));
+    server.answer_next(vec![Reply { body, ..Reply::status(422) }; VALUES.len()]);
+    let connection = format!("{{ url = '{}', allow_private_addresses = true }}", server.url("/hook"));
+    let all = VALUES.map(|_| json!({ "all": payloads }));
+    let webhook = format!("[app.shop.sink.out]\ntype = 'http'\nconnection = {connection}");
+    assert_values_are_not_logged(&Place::new(), &webhook, all, "answered 422");
+
+    let place = Place::new();
+    place.write("mails.py", "def refuse(event):\n    raise ValueError('refused <%s>' % event.payload['v'])");
+    let handler = "[app.shop.sink.out]\ntype = 'handler'\nconnection.python = 'mails:refuse'";
+    assert_values_are_not_logged(&place, handler, payloads, "refused");
 }

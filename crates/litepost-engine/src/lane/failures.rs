@@ -10,7 +10,7 @@ use litepost_core::pipeline::{BlockedState, Settlement};
 use litepost_core::{DeadReason, Event, Line, Millis, Seq, split_traceback};
 use litepost_store::lanes::{Lease, Settled};
 
-use super::quotation::without_payload;
+use super::quotation::PayloadWords;
 use crate::clock;
 use crate::reader::ReaderHandle;
 use crate::writer::{WriteError, WriterHandle};
@@ -165,13 +165,16 @@ impl FailureLog {
 }
 
 impl Failure {
-    /// Completes it with the failed event, if that could be read.
+    /// Completes it with the failed event. If that could not be read, the error cannot be masked and is left out.
     pub(super) fn about(self, event: Option<&Event>) -> Self {
-        let error = self.error.as_deref().map(|error| loggable(error, event));
-        let payload = event.map_or(&[][..], |event| event.payload.bytes());
-        let traceback =
-            self.error.as_deref().and_then(|error| Some(without_payload(split_traceback(error).1?, payload)));
-        Self { error, traceback, event: event.map(|event| (event.id.to_string(), Arc::clone(&event.topic))), ..self }
+        let words = event.map(|event| PayloadWords::of(event.payload.bytes()));
+        let masked = self.error.as_deref().zip(words).map(|(error, words)| {
+            let (message, traceback) = split_traceback(error);
+            (words.mask(message), traceback.map(|traceback| words.mask(traceback)))
+        });
+        let (error, traceback) = masked.unzip();
+        let event = event.map(|event| (event.id.to_string(), Arc::clone(&event.topic)));
+        Self { error, traceback: traceback.flatten(), event, ..self }
     }
 
     pub(super) fn log(&self, destination: &str) {
@@ -209,9 +212,4 @@ impl Failure {
             }
         }
     }
-}
-
-/// A destination's error without its traceback, and without quotations of the event's payload.
-pub(super) fn loggable(error: &str, event: Option<&Event>) -> String {
-    without_payload(split_traceback(error).0, event.map_or(&[], |event| event.payload.bytes()))
 }

@@ -10,7 +10,7 @@ use litepost_store::breaker::BreakerState;
 use litepost_store::lanes::Lease;
 use litepost_store::text::age;
 
-use super::failures::loggable;
+use super::quotation::PayloadWords;
 use crate::clock;
 use crate::writer::WriterHandle;
 
@@ -141,9 +141,10 @@ impl Notices {
             Some(Outage { cause, began: began.unwrap_or(now), logged_at: now, logged_error: error.to_owned() });
         let (destination, lane, event) = (&self.destination, self.lane, self.failed.as_deref());
         let (event_id, since) = (event.map(|event| &*event.id), began.map(|began| age(now.since(began))));
-        let error = loggable(error, event);
         let message = match cause {
             Cause::Destination => {
+                let words = PayloadWords::of(event.map_or(&[], |event| event.payload.bytes()));
+                let error = words.mask(litepost_core::split_traceback(error).0);
                 return tracing::warn!(%destination, lane, event_id, error, since, "destination unavailable; retrying");
             }
             Cause::Conflict => "delivery stopped: an operator must decide",
