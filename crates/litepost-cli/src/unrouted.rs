@@ -3,11 +3,15 @@
 //! Called by `litepost status` and `litepost doctor`. Invariant: opens files read-only.
 
 use litepost_relay::stores::Location;
-use litepost_store::StoreError;
-use litepost_store::aside::{self, Summary};
+use litepost_store::aside::{self, Summary, UnroutedTopic};
+use litepost_store::lanes::Routing;
+use litepost_store::routing::FilterChange;
+use litepost_store::{Snapshot, StoreError};
 use serde::Serialize;
 
+use crate::commands::locate::routing_at;
 use crate::failure::Failure;
+use crate::places::Place;
 use crate::{clock, output};
 
 /// Topics named in one sentence.
@@ -19,48 +23,76 @@ pub(crate) struct SetAside {
     pub(crate) database: String,
     #[serde(flatten)]
     pub(crate) summary: Summary,
+    /// See [`describe`].
+    #[serde(skip)]
+    pub(crate) unrouted: Vec<(String, &'static str)>,
 }
 
 /// Those of `files` that have events set aside, unrouted or cancelled.
-pub(crate) fn look(files: &[Location]) -> Result<Vec<SetAside>, Failure> {
-    let mut found = Vec::new();
+pub(crate) fn look(place: &Place, files: &[Location]) -> Result<Vec<SetAside>, Failure> {
+    let (outboxes, mut found) = (place.outboxes(), Vec::new());
     for location in files.iter().filter(|location| location.exists()) {
-        let summary = match location.store().read(aside::summary) {
+        let read = location.store().read(|snapshot| {
+            let summary = aside::summary(snapshot)?;
+            let unrouted = describe(snapshot, &summary, &routing_at(&outboxes, location))?;
+            Ok(SetAside { database: location.to_string(), summary, unrouted })
+        });
+        let aside = match read {
             Err(StoreError::NotMigrated) => continue,
             read => read.map_err(|error| Failure::from(error).about(location))?,
         };
-        if !summary.is_empty() {
-            found.push(SetAside { database: location.to_string(), summary });
+        if !aside.summary.is_empty() {
+            found.push(aside);
         }
     }
     Ok(found)
 }
 
-/// Describes the unrouted events and what to do about them; `None` if there are none.
-pub(crate) fn describe(summary: &Summary) -> Option<(String, &'static str)> {
-    let named = summary.unrouted.iter().take(TOPICS_MAX);
+/// Describes the unrouted events, each group with its next step. Those that `configured` will route come first.
+pub(crate) fn describe(
+    snapshot: &dyn Snapshot,
+    summary: &Summary,
+    configured: &[Routing],
+) -> Result<Vec<(String, &'static str)>, StoreError> {
+    if summary.unrouted.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (cursors, mut changing) = (snapshot.cursors()?, Vec::new());
+    for routing in configured {
+        let is_new = cursors.iter().all(|lane| lane.destination != routing.destination);
+        if is_new || snapshot.filter_change(&routing.destination, Some(routing))? == Some(FilterChange::MayGain) {
+            changing.push(&routing.topics);
+        }
+    }
+    let (waiting, others): (Vec<_>, Vec<_>) =
+        summary.unrouted.iter().partition(|found| changing.iter().any(|topics| topics.matches(&found.topic)));
+    let steps = if summary.needs_migration {
+        [
+            "the configuration has these topics; run `litepost migrate`, then start the relay or run `litepost reload`",
+            "run `litepost migrate` and add the topics to a destination, or set retain_unrouted = \"0s\" to drop them",
+        ]
+    } else {
+        [
+            "the configuration has these topics, but the change is not applied yet; resolve any problem of their destination, and start the relay or run `litepost reload`",
+            "add the topics to a destination to deliver them (a SQL destination takes only statements unless it sets events_table), or set retain_unrouted = \"0s\" to drop them",
+        ]
+    };
+    let groups = [waiting, others].into_iter().zip(steps).filter(|(topics, _)| !topics.is_empty());
+    Ok(groups.map(|(topics, step)| (sentence(&topics, summary.needs_migration), step)).collect())
+}
+
+fn sentence(unrouted: &[&UnroutedTopic], needs_migration: bool) -> String {
+    let named = unrouted.iter().take(TOPICS_MAX);
     let mut topics: Vec<String> =
         named.map(|topic| format!("{} ({})", output::harmless(&topic.topic), topic.events)).collect();
-    if summary.unrouted.len() > TOPICS_MAX {
-        topics.push(format!("and {} more", summary.unrouted.len() - TOPICS_MAX));
+    if unrouted.len() > TOPICS_MAX {
+        topics.push(format!("and {} more", unrouted.len() - TOPICS_MAX));
     }
-    let kept = match summary.unrouted.iter().filter_map(|topic| topic.expires_at).min() {
-        _ if topics.is_empty() => return None,
-        _ if summary.needs_migration => "they stop pruning in a format 1 file".to_owned(),
+    let kept = match unrouted.iter().filter_map(|topic| topic.expires_at).min() {
+        _ if needs_migration => "they stop pruning in a format 1 file".to_owned(),
         Some(at) => format!("the first is deleted in {}", output::age(at.0.saturating_sub(clock::wall_ms()).max(0))),
         None => "they are kept without a time limit".to_owned(),
     };
-    let hint = if summary.needs_migration {
-        "run `litepost migrate` and add the topics to a destination, or set retain_unrouted = \"0s\" to drop them"
-    } else {
-        "add the topics to a destination to deliver them (a SQL destination takes only statements unless it sets events_table), or set retain_unrouted = \"0s\" to drop them"
-    };
-    Some((
-        format!(
-            "no destination takes {}: {}; {kept}",
-            output::count(summary.unrouted_events(), "event"),
-            topics.join(", ")
-        ),
-        hint,
-    ))
+    let events: i64 = unrouted.iter().map(|topic| topic.events).sum();
+    format!("no destination takes {}: {}; {kept}", output::count(events, "event"), topics.join(", "))
 }

@@ -15,6 +15,7 @@ use litepost::schema;
 use litepost_relay::config::{App, Purpose};
 use litepost_relay::stores::Location;
 use litepost_store::health::Severity;
+use litepost_store::lanes::Routing;
 use litepost_store::search::{Search, search};
 use litepost_store::{Snapshot, aside};
 use litepost_web::readers;
@@ -82,6 +83,8 @@ struct Check {
 struct Chart {
     about: String,
     checks: Vec<Check>,
+    /// The configured filters of the outbox that is being examined.
+    configured: Vec<Routing>,
 }
 
 impl Chart {
@@ -93,7 +96,7 @@ impl Chart {
 
 /// Examines everything.
 pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
-    let mut chart = Chart { about: "this machine".into(), checks: Vec::new() };
+    let mut chart = Chart { about: "this machine".into(), checks: Vec::new(), configured: Vec::new() };
     clock_of(&mut chart);
     if !platform::has_procfs() {
         let found = "long readers and duplicate SQLite libraries are not checked: that needs Linux's /proc";
@@ -113,8 +116,10 @@ pub(crate) fn run(command: &Doctor) -> Result<(), Failure> {
     }
     let mut files = place.files();
     files.dedup();
+    let outboxes = place.outboxes();
     for location in &files {
         chart.about = location.to_string();
+        chart.configured = super::locate::routing_at(&outboxes, location);
         examine(&mut chart, location);
         replicas(&mut chart, location, &place);
         for table in unimported::find(location) {
@@ -341,7 +346,7 @@ fn inside(chart: &mut Chart, path: &Path) -> Result<(), litepost::StoreError> {
 
 /// The checks that apply to every store.
 fn delivery(chart: &mut Chart, snapshot: &dyn Snapshot) -> Result<(), litepost::StoreError> {
-    if let Some((found, hint)) = crate::unrouted::describe(&aside::summary(snapshot)?) {
+    for (found, hint) in crate::unrouted::describe(snapshot, &aside::summary(snapshot)?, &chart.configured)? {
         chart.add("unrouted", Level::Warning, found, hint);
     }
     if snapshot.is_copy() {

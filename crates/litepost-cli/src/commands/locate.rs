@@ -200,6 +200,11 @@ pub(super) fn routing(outbox: &OutboxFile) -> Vec<Routing> {
     outbox.routes.iter().map(one).collect()
 }
 
+/// The configured filters of the outbox at `location`.
+pub(crate) fn routing_at(outboxes: &[OutboxFile], location: &Location) -> Vec<Routing> {
+    outboxes.iter().filter(|outbox| outbox.path == location.name()).flat_map(routing).collect()
+}
+
 pub(super) fn time(ms: i64) -> String {
     jiff::Timestamp::from_millisecond(ms).map_or_else(|_| ms.to_string(), |at| at.strftime("%F %T%.3fZ").to_string())
 }

@@ -77,7 +77,7 @@ pub(crate) fn run(command: &Status) -> Result<(), Failure> {
     for outbox in place.outboxes().iter().filter(|outbox| has_failed(&outbox.path)) {
         rows.retain(|row| row.app != outbox.app || !row.outboxes.is_empty());
     }
-    let (unserved, aside) = (standing::unserved_files(&place, &files)?, unrouted::look(&files)?);
+    let (unserved, aside) = (standing::unserved_files(&place, &files)?, unrouted::look(&place, &files)?);
     let stuck = stuck::find(&place, |path| !has_failed(path))?;
     let unimported: Vec<Unimported> = files.iter().flat_map(unimported::find).collect();
     let capture: Vec<UnfinishedCapture> = files.iter().flat_map(unfinished_capture).collect();
@@ -146,14 +146,14 @@ fn tell(
             output::agreeing(events, "event has", "events have")
         ))?;
     }
-    for SetAside { database, summary } in aside {
+    for SetAside { database, summary, unrouted } in aside {
         if summary.cancelled > 0 {
             out.line(format_args!(
                 "\n{database}: {} cancelled so far",
                 output::count(summary.cancelled, "scheduled event")
             ))?;
         }
-        if let Some((found, hint)) = unrouted::describe(summary) {
+        for (found, hint) in unrouted {
             out.line(format_args!("\n{database}: {found}; {}", crate::hints::complete(hint)))?;
         }
     }

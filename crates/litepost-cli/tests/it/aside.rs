@@ -79,6 +79,24 @@ fn unrouted(place: &Place) -> Vec<(String, i64)> {
 }
 
 #[test]
+fn a_topic_that_is_configured_already_needs_a_reload() {
+    let place = routed("", &["a"]);
+    write(&place, &[("a", "k", 1), ("b", "k", 2), ("c", "k", 3)]);
+    settle(&place);
+    let config = std::fs::read_to_string(place.path("litepost.toml")).unwrap();
+    let added = "[app.shop.sink.new]\ntype = 'stdout'\ntopics = ['b']";
+    for changed in [config.replace("[\"a\"]", "['a', 'b']"), config + added] {
+        place.write("litepost.toml", changed);
+        for command in ["status", "doctor"] {
+            let said = place.litepost(&[command]).stdout;
+            let (waiting, other) = said.split_once("1 event: c (1)").expect(&said);
+            assert!(waiting.contains("b (1)") && waiting.contains("litepost reload"), "{said}");
+            assert!(!waiting.contains("add the topics") && other.contains("add the topics"), "{said}");
+        }
+    }
+}
+
+#[test]
 fn scheduled_and_blocked_events_do_not_stop_pruning() {
     let place = routed(WAITS, &["a"]);
     target(&place, "INSERT INTO bad VALUES (2)");
