@@ -26,18 +26,69 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 pub(crate) const FORBIDDEN: &str = "FORBIDDEN";
 
 /// The code of an error that sqld answers with HTTP 500 for the whole pipeline.
-pub(crate) const NOT_UTF8: &str = "NOT_UTF8";
+pub(crate) const UNENCODABLE: &str = "UNENCODABLE";
 
 /// Ends a batch at once and leaves its transaction open.
 const TOO_LARGE: &str = "RESPONSE_TOO_LARGE";
+
+/// The largest value that a replica accepts from its primary, in bytes.
+const FORWARDED_MAX: usize = 4 << 20;
+
+/// The size of the response to one request. sqld returns rows even when they are not wanted.
+struct Size {
+    max: usize,
+    /// Whether a primary executes the request. It has no limit, so its replica fails only afterwards.
+    proxied: bool,
+    total: usize,
+    largest: usize,
+}
+
+impl Size {
+    /// Counts a value as sqld does: a blob by its bytes, anything else by its JSON.
+    fn add(&mut self, value: ValueRef<'_>) -> Result<(), Error> {
+        let bytes = match value {
+            ValueRef::Null => 15,
+            ValueRef::Integer(i) => 29 + i.to_string().len(),
+            ValueRef::Real(r) => 26 + r.to_string().len(),
+            ValueRef::Text(text) => match std::str::from_utf8(text) {
+                Ok(text) => 26 + text.len(),
+                Err(_) if self.proxied => return Err(broken()),
+                Err(e) => return Err(Error::new(UNENCODABLE, e.to_string())),
+            },
+            ValueRef::Blob(bytes) => bytes.len(),
+        };
+        self.total += bytes;
+        self.largest = self.largest.max(bytes);
+        if self.proxied { Ok(()) } else { self.check() }
+    }
+
+    fn check(&self) -> Result<(), Error> {
+        if self.proxied && self.largest > FORWARDED_MAX {
+            return Err(broken());
+        }
+        if self.total > self.max { Err(Error::new(TOO_LARGE, "Response is too large")) } else { Ok(()) }
+    }
+}
+
+fn broken() -> Error {
+    Error::new(UNENCODABLE, "Connection with primary broken")
+}
+
+fn ends_batch(error: &Error) -> bool {
+    [TOO_LARGE, UNENCODABLE].contains(&&*error.code)
+}
 
 /// One request.
 pub(crate) fn run(shared: &Shared, stream: &mut Stream, request: Request) -> Result<Response, Error> {
     Ok(match request {
         Request::Close => Response::Close,
         Request::Execute { stmt } => {
-            let proxied = admit(shared, stream, [&stmt].into_iter())?;
-            Response::Execute { result: step(shared, stream, &stmt, proxied)? }
+            let mut size = admit(shared, stream, [&stmt].into_iter())?;
+            let is_local = stream.db.is_autocommit() && text_of(stream, &stmt.text)?.starts_with("SELECT");
+            let stale = shared.stale().filter(|_| is_local);
+            let result = step(shared, stale.as_ref().unwrap_or(stream), &stmt, &mut size)?;
+            size.check()?;
+            Response::Execute { result }
         }
         Request::Batch { batch } => Response::Batch { result: self::batch(shared, stream, &batch)? },
         Request::Sequence(text) => {
@@ -90,8 +141,8 @@ fn single<'a>(stream: &'a Stream, sql: &'a str) -> Result<Statement<'a>, Error> 
     Ok(first)
 }
 
-/// Parses and authorises every statement before any runs. Returns whether a replica sends them to its primary.
-fn admit<'a>(shared: &Shared, stream: &Stream, stmts: impl Iterator<Item = &'a Stmt>) -> Result<bool, Error> {
+/// Parses and authorises every statement before any runs.
+fn admit<'a>(shared: &Shared, stream: &Stream, stmts: impl Iterator<Item = &'a Stmt>) -> Result<Size, Error> {
     let mut writes = false;
     for stmt in stmts {
         let sql = text_of(stream, &stmt.text)?;
@@ -101,44 +152,36 @@ fn admit<'a>(shared: &Shared, stream: &Stream, stmts: impl Iterator<Item = &'a S
     if writes && shared.options.read_only {
         return Err(Error::new(FORBIDDEN, "the token does not allow writes"));
     }
-    Ok(writes && shared.options.replica)
+    let proxied = shared.options.replica && (writes || !stream.db.is_autocommit());
+    Ok(Size { max: shared.options.response_max, proxied, total: 0, largest: 0 })
 }
 
-fn step(shared: &Shared, stream: &Stream, stmt: &Stmt, proxied: bool) -> Result<StmtResult, Error> {
+fn step(shared: &Shared, stream: &Stream, stmt: &Stmt, size: &mut Size) -> Result<StmtResult, Error> {
     let injected = rules::writes(&text_of(stream, &stmt.text)?).then(|| shared.write_error()).flatten();
     let result = match injected {
         Some((code, message)) => Err(Error::new(&code, message)),
-        None => execute(stream, stmt, shared.options.response_max),
+        None => execute(stream, stmt, size),
     };
-    result.map_err(|error| if proxied && error.code != TOO_LARGE { rules::proxied(&error) } else { error })
+    result.map_err(|error| if size.proxied && !ends_batch(&error) { rules::proxied(&error) } else { error })
 }
 
-fn execute(stream: &Stream, stmt: &Stmt, response_max: usize) -> Result<StmtResult, Error> {
+fn execute(stream: &Stream, stmt: &Stmt, size: &mut Size) -> Result<StmtResult, Error> {
     let sql = text_of(stream, &stmt.text)?;
     let mut statement = single(stream, &sql)?;
     bind(&mut statement, stmt)?;
     let before = stream.db.total_changes();
     let cols = columns(&statement);
-    let (width, want) = (cols.len(), stmt.want_rows.unwrap_or(true));
     let readonly = statement.readonly();
-    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let mut rows = Vec::new();
     let mut found = statement.raw_query();
     while let Some(row) = found.next().map_err(|e| error(&e))? {
-        // sqld collects the rows even when they are not wanted.
-        let size = |at: usize| row.get_ref(at).ok().and_then(|value| value.as_bytes().ok()).map_or(8, <[u8]>::len);
-        bytes += (0..width).map(size).sum::<usize>();
-        if bytes > response_max {
-            return Err(Error::new(TOO_LARGE, "Response is too large"));
+        let mut values = Vec::with_capacity(cols.len());
+        for at in 0..cols.len() {
+            let field = row.get_ref(at).map_err(|e| error(&e))?;
+            size.add(field)?;
+            values.push(value(field));
         }
-        for at in 0..width {
-            if let Ok(ValueRef::Text(text)) = row.get_ref(at) {
-                std::str::from_utf8(text).map_err(|e| Error::new(NOT_UTF8, e.to_string()))?;
-            }
-        }
-        if want {
-            let values: rusqlite::Result<Vec<Value>> = (0..width).map(|at| Ok(value(row.get_ref(at)?))).collect();
-            rows.push(values.map_err(|e| error(&e))?);
-        }
+        rows.push(values);
     }
     drop(found);
     let changed = stream.db.total_changes() - before;
@@ -202,7 +245,7 @@ fn bind(statement: &mut Statement<'_>, stmt: &Stmt) -> Result<(), Error> {
 }
 
 fn batch(shared: &Shared, stream: &Stream, batch: &Batch) -> Result<BatchResult, Error> {
-    let proxied = admit(shared, stream, batch.steps.iter().map(|step| &step.stmt))?;
+    let mut size = admit(shared, stream, batch.steps.iter().map(|step| &step.stmt))?;
     if batch.steps.len() > shared.options.steps_max {
         return Err(Error::new("TRANSACTION_TIMEOUT", "Transaction timed out"));
     }
@@ -212,8 +255,8 @@ fn batch(shared: &Shared, stream: &Stream, batch: &Batch) -> Result<BatchResult,
             Some(condition) if shared.options.conditions => holds(stream, condition, &result)?,
             _ => true,
         };
-        let (done, failed) = match runs.then(|| self::step(shared, stream, &step.stmt, proxied)) {
-            Some(Err(error)) if [TOO_LARGE, NOT_UTF8].contains(&&*error.code) => return Err(error),
+        let (done, failed) = match runs.then(|| self::step(shared, stream, &step.stmt, &mut size)) {
+            Some(Err(error)) if ends_batch(&error) => return Err(error),
             Some(Ok(done)) => (Some(done), None),
             Some(Err(error)) => (None, Some(error)),
             None => (None, None),
@@ -221,6 +264,7 @@ fn batch(shared: &Shared, stream: &Stream, batch: &Batch) -> Result<BatchResult,
         result.step_results.push(done);
         result.step_errors.push(failed);
     }
+    size.check()?;
     Ok(result)
 }
 
@@ -256,7 +300,9 @@ fn describe(stream: &Stream, text: &Text) -> Result<DescribeResult, Error> {
 
 fn error(e: &rusqlite::Error) -> Error {
     let (code, message) = match e {
-        rusqlite::Error::SqlInputError { msg, .. } => ("SQL_INPUT_ERROR", msg.clone()),
+        rusqlite::Error::SqlInputError { msg, offset, .. } => {
+            return Error::new("SQL_INPUT_ERROR", format!("SQL input error: {msg} (at offset {offset})"));
+        }
         rusqlite::Error::SqliteFailure(failure, message) => {
             let code = match failure.code {
                 ErrorCode::ConstraintViolation => "SQLITE_CONSTRAINT",

@@ -190,8 +190,9 @@ pub(super) fn run(
             Err(error) if error.code == rules::PROTOCOL => {
                 return Err(Box::new((StatusCode::BAD_REQUEST, error.message).into_response()));
             }
-            Err(error) if error.code == engine::NOT_UTF8 => {
-                return Err(Box::new((StatusCode::INTERNAL_SERVER_ERROR, error.message).into_response()));
+            Err(error) if error.code == engine::UNENCODABLE => {
+                let body = serde_json::json!({ "error": error.message }).to_string();
+                return Err(Box::new((StatusCode::INTERNAL_SERVER_ERROR, body).into_response()));
             }
             Err(error) if error.code == engine::FORBIDDEN => {
                 return Err(Box::new(refuse(StatusCode::FORBIDDEN, &error.code, &error.message)));

@@ -37,7 +37,7 @@ pub struct HranaOptions {
     pub body_max: usize,
     /// Whether conditions of batch steps are looked at. Only a broken server ignores them.
     pub conditions: bool,
-    /// Whether it is a replica, which reports the errors of writes as `PROXY_ERROR`.
+    /// Whether it is a replica, which reports the errors of writes as `PROXY_ERROR`, and can fail after a commit.
     pub replica: bool,
     /// Whether the token may only read: a pipeline that writes is answered with 403.
     pub read_only: bool,
@@ -45,7 +45,7 @@ pub struct HranaOptions {
     pub stored_max: usize,
     /// A batch with more steps is rolled back with `TRANSACTION_TIMEOUT`; stands for sqld's limit of 5 seconds.
     pub steps_max: usize,
-    /// The most bytes of values in one result; more is `RESPONSE_TOO_LARGE`.
+    /// The most bytes of values in the response to one request; more is `RESPONSE_TOO_LARGE`.
     pub response_max: usize,
 }
 
@@ -113,6 +113,8 @@ pub(crate) struct Shared {
     /// The error that every write gets.
     write_error: Mutex<Option<(String, String)>>,
     failed_writes: AtomicUsize,
+    /// The file of a replica that has fallen behind.
+    stale: Mutex<Option<PathBuf>>,
 }
 
 /// A stream between two requests.
@@ -146,6 +148,7 @@ impl HranaServer {
             moved_to: Mutex::new(None),
             write_error: Mutex::new(None),
             failed_writes: AtomicUsize::new(0),
+            stale: Mutex::new(None),
         });
         let mut server = Self { shared, ports: (0, 0), running: None };
         server.start_again();
@@ -208,6 +211,18 @@ impl HranaServer {
     /// Streams that are open.
     pub fn streams(&self) -> usize {
         lock(&self.shared.streams).len()
+    }
+
+    /// From here on, queries outside a transaction see the database as it is now. A replica of sqld answers those from its own
+    /// copy, which can lack even the writes of the same stream.
+    ///
+    /// # Panics
+    /// When the database cannot be copied.
+    pub fn stop_replicating(&self) {
+        let copy = self.shared.path.with_extension("replica");
+        let db = Connection::open(&self.shared.path).expect("the database");
+        db.execute("VACUUM INTO ?1", [copy.to_string_lossy()]).expect("a copy of the database");
+        *lock(&self.shared.stale) = Some(copy);
     }
 
     /// Ends every stream, as a server does that is moved or runs out of memory.
@@ -282,9 +297,16 @@ impl Shared {
     pub(crate) fn open(&self) -> rusqlite::Result<Stream> {
         let db = Connection::open(&self.path)?;
         db.busy_timeout(Duration::from_secs(2))?;
-        // sqld's default `max_row_size`.
+        // sqld's defaults for `durability_mode` and `max_row_size`.
+        db.pragma_update(None, "synchronous", "normal")?;
         db.set_limit(rusqlite::limits::Limit::SQLITE_LIMIT_LENGTH, 5_000_000)?;
         Ok(Stream { db, stored: HashMap::new(), seen: clock::now() })
+    }
+
+    /// A stream on the replica's own copy, if that has fallen behind.
+    pub(crate) fn stale(&self) -> Option<Stream> {
+        let db = Connection::open(lock(&self.stale).as_ref()?).expect("the replica's copy");
+        Some(Stream { db, stored: HashMap::new(), seen: clock::now() })
     }
 
     /// Takes the stream of a baton out; `None` when there is none, or it has expired.

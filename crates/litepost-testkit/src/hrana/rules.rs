@@ -51,6 +51,7 @@ fn words(sql: &str) -> Vec<String> {
 
 /// A replica keeps only the message of its primary's error.
 pub(crate) fn proxied(error: &Error) -> Error {
-    let message = error.message.strip_prefix("SQLite error: ").unwrap_or(&error.message);
+    let message = ["SQLite error: ", "SQL input error: "].iter().find_map(|prefix| error.message.strip_prefix(prefix));
+    let message = message.unwrap_or(&error.message);
     Error::new("PROXY_ERROR", format!("error executing a request on the primary: {message}"))
 }

@@ -39,8 +39,6 @@ pub(crate) struct Stmt {
     pub(crate) args: Vec<Value>,
     #[serde(default)]
     pub(crate) named_args: Vec<NamedArg>,
-    #[serde(default)]
-    pub(crate) want_rows: Option<bool>,
 }
 
 #[derive(Debug, Deserialize)]

@@ -142,11 +142,18 @@ impl Session for Libsql {
 
     fn query(&mut self, sql: &str) -> Result<Vec<Row>, Fault> {
         let invalid = || unavailable(UnavailableKind::Server, "the target sent an invalid Hrana response");
-        let requests = self.closing(Request::Execute { stmt: Stmt { want_rows: true, ..Stmt::plain(sql) } });
+        let mut requests = self.closing(Request::Execute { stmt: Stmt { want_rows: true, ..Stmt::plain(sql) } });
+        // A replica of the server answers from its own, older copy unless a transaction is open. Closing the stream ends it.
+        let begins = self.client.is_whole();
+        if begins {
+            requests.insert(0, Request::Execute { stmt: Stmt::plain("BEGIN") });
+        }
         let sent = async { self.client.unparsed(&requests).await.map_err(|no| Fault::Unavailable(no.why)) };
         let body = self.runtime.wait(self.timeout, sent)?;
         let answer: Answer<'_> = serde_json::from_slice(&body).map_err(|_| invalid())?;
-        match answer.results.into_iter().next() {
+        let mut outcomes = answer.results.into_iter();
+        let failed_begin = begins.then(|| outcomes.next()).flatten().filter(|begin| begin.error.is_some());
+        match failed_begin.or_else(|| outcomes.next()) {
             Some(Outcome { error: Some(error), .. }) => Err(self.fault(error)),
             Some(Outcome { response: Some(Response { result: Some(Rows { rows }) }), .. }) => {
                 let row = |fields: &Vec<Field<'_>>| fields.iter().map(Field::value).collect::<Option<Row>>();

@@ -237,6 +237,15 @@ fn libsql_holds_an_exact_replica() {
 }
 
 #[test]
+fn libsql_is_never_read_from_a_server_replica_that_is_behind() {
+    let server = Server::libsql();
+    if let Server::Libsql(hrana, _) = &server {
+        hrana.stop_replicating();
+    }
+    server.run(&[protocol::verification_finds_every_kind_of_difference]);
+}
+
+#[test]
 fn random_histories_end_equal_in_postgres() {
     Server::postgres().run(RANDOM);
 }
