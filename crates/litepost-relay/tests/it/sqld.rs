@@ -1,7 +1,11 @@
 //! The libSQL destination against sqld's rules: whole batches parsed first, limits, and a replica's errors.
 
-use litepost_core::Value;
-use litepost_testkit::hrana::{HranaOptions, HranaServer};
+use std::time::Duration;
+
+use litepost_core::{Lane, Value};
+use litepost_relay::config::{Config, Purpose};
+use litepost_relay::inspect::FindingKind;
+use litepost_testkit::hrana::{HranaFault, HranaOptions, HranaServer};
 
 use crate::desk::Desk;
 
@@ -17,6 +21,12 @@ fn start(options: HranaOptions) -> (Desk, HranaServer) {
     );
     std::fs::write(desk.path("litepost.toml"), config).unwrap();
     (desk, server)
+}
+
+/// Adds a key to the destination.
+fn set(desk: &Desk, key: &str) {
+    let config = std::fs::read_to_string(desk.path("litepost.toml")).unwrap();
+    std::fs::write(desk.path("litepost.toml"), format!("{config}{key}\n")).unwrap();
 }
 
 fn dead(desk: &Desk) -> String {
@@ -49,6 +59,81 @@ async fn statements_that_can_never_run_become_dead_letters_and_the_others_arrive
     );
 }
 
+/// Delivers `bad` between two good events, until its key is held or it is a dead letter. It must not be applied.
+async fn only_its_key_waits(mut desk: Desk, bad: &str) {
+    desk.statement("good", "INSERT INTO stock VALUES (1, 1)", &[]);
+    desk.statement("bad", bad, &[]);
+    desk.statement("good", "INSERT INTO stock VALUES (2, 1)", &[]);
+    let relay = desk.start();
+    let failed = "SELECT (SELECT count(*) FROM litepost_dead) + (SELECT count(*) FROM litepost_blocked)";
+    desk.until("the other key has passed", |d| d.stock().len() > 1 && d.number(failed) > 0).await;
+    relay.stop().await;
+    assert_eq!(desk.stock(), [(1, 1), (2, 1)], "{bad}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_statement_whose_result_a_replica_cannot_pass_on_is_not_applied() {
+    for result in ["zeroblob(2000)", "zeroblob(4500000)", "CAST(x'ff' AS TEXT)"] {
+        for dedupe in ["ledger", "none"] {
+            let (desk, _server) = start(HranaOptions { replica: true, response_max: 1_000, ..HranaOptions::default() });
+            set(&desk, &format!("dedupe = '{dedupe}'"));
+            only_its_key_waits(desk, &format!("UPDATE stock SET n = n + 1 RETURNING {result}")).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_statement_whose_result_is_too_large_to_read_is_not_applied() {
+    let options = HranaOptions { response_max: usize::MAX, expiry: Duration::from_secs(1), ..HranaOptions::default() };
+    let (desk, _server) = start(options);
+    set(&desk, "batch_size = 1");
+    let config = std::fs::read_to_string(desk.path("litepost.toml")).unwrap();
+    std::fs::write(desk.path("litepost.toml"), config.replace("'5ms', cap = '20ms'", "'1h', cap = '1h'")).unwrap();
+    let rows = ["(9, 1)"; 13].join(", ");
+    only_its_key_waits(desk, &format!("REPLACE INTO stock VALUES {rows} RETURNING zeroblob(4000000)")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_result_without_select_or_returning_holds_only_its_key() {
+    let (desk, _server) = start(HranaOptions::default());
+    only_its_key_waits(desk, "VALUES (CAST(x'ff' AS TEXT))").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_result_that_is_not_utf8_holds_only_its_key_after_a_timeout() {
+    let (desk, server) = start(HranaOptions::default());
+    set(&desk, "batch_size = 1\nconnection.batch_timeout_ms = 2000");
+    server.inject("RETURNING", HranaFault::Delay);
+    only_its_key_waits(desk, "UPDATE stock SET n = n + 1 RETURNING CAST(x'ff' AS TEXT)").await;
+    assert_eq!(server.faults_left(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_statement_with_a_result_is_applied_once_whatever_happens_to_its_commit() {
+    // The transaction of a forgotten stream ends when the stream expires.
+    let (mut desk, server) = start(HranaOptions { expiry: Duration::from_secs(1), ..HranaOptions::default() });
+    let relay = desk.start();
+    desk.statement("k", "INSERT INTO stock VALUES (1, 1)", &[]);
+    desk.until("the row has arrived", |d| d.stock().len() == 1).await;
+    for (n, fault) in (2..).zip([HranaFault::LoseReply, HranaFault::Status(400, None), HranaFault::Status(500, None)]) {
+        server.inject("COMMIT", fault);
+        desk.statement("k", "UPDATE stock SET n = n + 1 RETURNING 9e999", &[]);
+        desk.until("it is settled", |d| d.number("SELECT acked FROM litepost_cursor") == n).await;
+        assert_eq!((desk.stock(), server.faults_left()), (vec![(1, n)], 0));
+    }
+    relay.stop().await;
+    assert_eq!(dead(&desk), "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn inspection_finds_a_server_that_does_not_sync_its_commits() {
+    let (desk, _server) = start(HranaOptions::default());
+    let config = Config::load(&desk.path("litepost.toml"), Purpose::Deliver).unwrap();
+    let context = crate::lanes::context(0, Lane::ONLY, 0, &[]);
+    let found = config.apps[0].destinations[0].factory.inspect(&context).await.unwrap();
+    assert!(found.iter().any(|f| f.kind == FindingKind::Weaker && f.hint.contains("durability_mode")), "{found:?}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_trigger_is_one_statement() {
     let (mut desk, _server) = start(HranaOptions::default());
@@ -60,6 +145,16 @@ async fn a_trigger_is_one_statement() {
     desk.drain_everything().await;
     assert_eq!(desk.stock(), [(1, 7)]);
     assert!(desk.text("SELECT group_concat(error) FROM litepost_dead").contains("more than one statement"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_object_in_the_temp_schema_is_refused() {
+    let (mut desk, _server) = start(HranaOptions::default());
+    desk.statement("k", "CREATE TRIGGER temp.lost AFTER INSERT ON stock BEGIN SELECT 1; END", &[]);
+    desk.statement("k", "CREATE VIEW IF NOT EXISTS \"Temp\" . lost AS SELECT 1", &[]);
+    desk.statement("k", "CREATE TABLE main.temp (a)", &[]);
+    desk.drain_everything().await;
+    assert_eq!(dead(&desk), "1 permanent unsupported_stmt, 2 permanent unsupported_stmt");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -106,13 +201,26 @@ async fn behind_a_replica_only_the_events_own_errors_cost_attempts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_ledger_is_read_from_the_primary_of_a_replica_that_is_behind() {
+    let (mut desk, server) = start(HranaOptions { replica: true, ..HranaOptions::default() });
+    desk.statement("k", "INSERT INTO stock VALUES (1, 1)", &[]);
+    desk.drain_everything().await;
+    server.stop_replicating();
+    for _ in 0..2 {
+        desk.statement("k", "UPDATE stock SET n = n + 1", &[]);
+        desk.drain_everything().await;
+    }
+    assert_eq!(desk.stock(), [(1, 3)]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_server_without_room_for_responses_costs_no_attempt() {
     let (mut desk, server) = start(HranaOptions::default());
     let relay = desk.start();
     desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[1]);
     desk.until("the first has arrived", |d| d.stock().len() == 1).await;
     server.fail_writes("RESPONSE_TOO_LARGE", "Response is too large");
-    desk.statement("k", "INSERT INTO stock VALUES (?, 1)", &[2]);
+    desk.statement("k", "INSERT INTO stock SELECT ?, 1", &[2]);
     desk.until("a write has failed", |_| server.failed_writes() > 0).await;
     server.heal();
     desk.until("the second has arrived", |d| d.stock().len() == 2).await;

@@ -25,7 +25,7 @@ pub(super) fn single<'t, 'a>(tokens: &'t [Token<'a>], dialect: Dialect) -> Resul
     }
     let verb = statement.iter().find(|t| t.text != "(").ok_or(DialectError::Empty)?;
     let word = verb.text.to_ascii_uppercase();
-    let temporary = !matches!(dialect, Dialect::MySql(_)) && word == "CREATE" && is_temporary(&statement);
+    let temporary = !matches!(dialect, Dialect::MySql(_)) && word == "CREATE" && is_temporary(&statement, dialect);
     match refusal(&word, dialect).or(temporary.then_some(TEMPORARY)) {
         Some(why) => Err(DialectError::Refused { verb: word, dialect: dialect.name(), why }),
         None => Ok(statement),
@@ -60,10 +60,19 @@ pub fn own_table(sql: &str, dialect: Dialect) -> Option<&'static str> {
 }
 
 /// Whether a CREATE makes something temporary. (MySQL takes no CREATE.)
-fn is_temporary(statement: &[&Token<'_>]) -> bool {
+fn is_temporary(statement: &[&Token<'_>], dialect: Dialect) -> bool {
     let before = ["OR", "REPLACE", "GLOBAL", "LOCAL"];
     let mut words = statement.iter().skip(1).skip_while(|t| before.iter().any(|word| t.is(word)));
     words.next().is_some_and(|t| t.is("TEMP") || t.is("TEMPORARY"))
+        || (dialect == Dialect::Sqlite && is_in_temp_schema(statement))
+}
+
+/// Whether a CREATE names its object `temp.name`.
+fn is_in_temp_schema(statement: &[&Token<'_>]) -> bool {
+    let before = ["CREATE", "UNIQUE", "VIRTUAL", "TABLE", "VIEW", "INDEX", "TRIGGER", "IF", "NOT", "EXISTS"];
+    let mut name = statement.iter().skip_while(|t| before.iter().any(|word| t.is(word)));
+    name.next().is_some_and(|t| t.text.trim_matches(['"', '`', '\'', '[', ']']).eq_ignore_ascii_case("temp"))
+        && name.next().is_some_and(|t| t.text == ".")
 }
 
 fn refusal(verb: &str, dialect: Dialect) -> Option<&'static str> {

@@ -16,7 +16,7 @@ use reqwest::{Response, Url};
 use super::wire::{Answer, Batch, Condition, Outcome, Pipeline, Request, Response as Reply, Step, Stmt};
 use super::{Database, address, errors};
 
-/// Largest answer that is read, bytes: rows are asked for only from the ledger.
+/// Largest answer that is read, bytes.
 const ANSWER_MAX: usize = 64 << 20;
 /// Largest error body that is read, bytes.
 const ERROR_MAX: usize = 4 << 10;
@@ -68,9 +68,10 @@ impl Refusal {
         matches!(self.status, Some(400 | 404 | 405 | 422 | 500 | 501))
     }
 
-    /// Whether a result had text that is not UTF-8. sqld then abandons the whole request, even if the rows were not wanted.
-    pub fn is_unencodable_result(&self) -> bool {
-        self.status == Some(500) && self.why.message.contains("utf-8")
+    /// Whether a statement's result may be the cause: sqld answers 500 if it cannot encode one, and an answer can be too large
+    /// to read.
+    pub fn may_be_due_to_result(&self) -> bool {
+        matches!(self.status, Some(200 | 500))
     }
 
     /// Whether this status means that the stream of our baton is gone, and its transaction with it.
@@ -248,7 +249,8 @@ impl Client {
         while let Some(chunk) = response.chunk().await.map_err(|e| self.failed(e))? {
             if body.len() + chunk.len() > max {
                 let message = format!("{} sent a response larger than {max} bytes", self.shown);
-                return Err(Refusal::new(UnavailableKind::Server, message));
+                let status = Some(response.status().as_u16());
+                return Err(Refusal { status, ..Refusal::new(UnavailableKind::Server, message) });
             }
             body.extend_from_slice(&chunk);
         }

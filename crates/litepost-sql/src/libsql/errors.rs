@@ -18,11 +18,11 @@ fn code_of(error: &Error) -> &str {
 }
 
 /// The rejection of a batch of `events` that exceeds one of the server's limits, so that a smaller one is tried. A
-/// single event is at fault only if it `returns_rows`: the server also limits the total size of all responses.
+/// response is the batch's fault only if it `returns_rows`: the server also limits the total size of all responses.
 pub fn too_much(error: &Error, events: usize, returns_rows: bool) -> Option<Rejection> {
     match (code_of(error), events) {
-        (code @ ("TRANSACTION_TIMEOUT" | "RESPONSE_TOO_LARGE"), 2..) => Some(Rejection::hold(code, &*error.message)),
-        (code @ "RESPONSE_TOO_LARGE", 1) if returns_rows => Some(Rejection::new(code, &*error.message)),
+        (code @ "TRANSACTION_TIMEOUT", 2..) => Some(Rejection::hold(code, &*error.message)),
+        (code @ "RESPONSE_TOO_LARGE", 1..) if returns_rows => Some(Rejection::new(code, &*error.message)),
         _ => None,
     }
 }

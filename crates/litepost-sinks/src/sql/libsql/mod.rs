@@ -3,6 +3,7 @@
 //!
 //! A delivery is one request: BEGIN, each statement on the success of the one before, the ledger's row, COMMIT, and
 //! ROLLBACK when that did not succeed. A request whose answer is lost is found in the ledger or is not there at all.
+//! If a statement may return rows, COMMIT is a second request.
 
 mod request;
 mod session;
@@ -10,13 +11,13 @@ mod time_limit;
 
 use std::sync::Arc;
 
-use litepost_core::Unavailable;
+use litepost_core::{Unavailable, Value};
 use litepost_sql::TimeLimits;
 use litepost_sql::libsql::client::Client;
 use litepost_sql::libsql::{Connection, Database};
 
 use self::session::HranaSession;
-use super::shared::{self, Options, Server, within};
+use super::shared::{self, Options, Server, Session as _, within};
 use crate::inspect::Finding;
 use crate::sink::{SinkConfigError, SinkContext, SinkFactory, SinkSettings, SinkType};
 
@@ -54,6 +55,21 @@ impl Server for Database {
         let hint = "use a token with write access, and check that the database is not blocked or over its quota";
         let refusal = session.refuses_writes().await;
         let found = refusal.map(|why| Finding::broken(format!("the server refuses writes: {}", why.message), hint));
-        Ok((session, Vec::from_iter(found)))
+        let found = found.into_iter().chain(durability(&mut session).await).collect();
+        Ok((session, found))
+    }
+}
+
+/// Reports a server that acknowledges commits before it syncs them. sqld does by default, and does not let a client change that.
+async fn durability(session: &mut HranaSession) -> Option<Finding> {
+    match session.query("PRAGMA synchronous", &[]).await.ok().as_ref().and_then(|rows| rows.first()?.first()) {
+        Some(Value::Integer(2..)) => None,
+        Some(Value::Integer(_)) => Some(Finding::weaker(
+            "the server runs with synchronous below FULL: a host crash may lose acknowledged statements",
+            "set durability_mode to \"strong\" through sqld's admin API, after every start of sqld",
+        )),
+        _ => {
+            Some(Finding::found("whether the server syncs its commits was not checked: it does not show that setting"))
+        }
     }
 }

@@ -11,6 +11,28 @@ const STORED_MAX: usize = 50;
 /// The longest SQL text that sqld stores, in bytes.
 const STORED_BYTES_MAX: usize = 5_000;
 
+/// The part of a transaction that one request holds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Part {
+    /// All of it.
+    Whole,
+    /// BEGIN and the statements. The transaction stays open if they succeed.
+    Statements,
+    /// The COMMIT of the open transaction.
+    Commit,
+}
+
+impl Part {
+    /// The steps before and after the statements. A query stands in for the missing one, so every part has the same shape.
+    fn ends(self) -> [&'static str; 2] {
+        match self {
+            Self::Whole => ["BEGIN IMMEDIATE", "COMMIT"],
+            Self::Statements => ["BEGIN IMMEDIATE", "SELECT 1"],
+            Self::Commit => ["SELECT 1", "COMMIT"],
+        }
+    }
+}
+
 /// A statement of a batch.
 pub(super) struct Item<'a> {
     pub(super) sql: &'a str,
@@ -42,8 +64,9 @@ pub(super) fn unstored<'a>(texts: &[&'a str], stored: &HashMap<String, i32>) -> 
 
 /// Whether an event among `items` may return rows.
 pub(super) fn may_return_rows(items: &[Item<'_>]) -> bool {
-    let mut texts = items.iter().filter(|item| !item.returns).map(|item| item.sql.to_ascii_uppercase());
-    texts.any(|sql| sql.contains("RETURNING") || sql.contains("SELECT"))
+    let writes = ["INSERT", "REPLACE", "UPDATE", "DELETE", "CREATE", "ALTER", "DROP"];
+    let mut texts = items.iter().filter(|item| !item.returns).map(|item| item.sql.trim_start().to_ascii_uppercase());
+    texts.any(|sql| sql.contains("RETURNING") || !writes.iter().any(|verb| sql.starts_with(verb)))
 }
 
 /// A batch in which the server parses `sql` and does not execute it.
@@ -59,8 +82,9 @@ pub(super) fn parse_only(sql: &str) -> Request<'_> {
     Request::Batch { batch: Batch { steps } }
 }
 
-/// The requests of a transaction.
+/// The requests for `part` of a transaction.
 pub(super) fn pipeline<'a>(
+    part: Part,
     items: &[Item<'a>],
     returning: &[&'a str],
     stored: &HashMap<String, i32>,
@@ -71,14 +95,15 @@ pub(super) fn pipeline<'a>(
     requests.extend(fresh.iter().map(|&(sql, sql_id)| Request::StoreSql { sql_id, sql }));
     let mut steps = Vec::with_capacity(items.len() + 3);
     let after = |steps: &Vec<Step<'a>>| Condition::Ok { step: steps.len() - 1 };
-    steps.push(Step { condition: None, stmt: Stmt::plain("BEGIN IMMEDIATE") });
+    let [first, last] = part.ends();
+    steps.push(Step { condition: None, stmt: Stmt::plain(first) });
     for item in items {
         let sql_id = stored.get(item.sql).or_else(|| new.get(item.sql)).copied();
         let sql = if sql_id.is_some() { None } else { Some(item.sql) };
         let stmt = Stmt { sql, sql_id, args: item.args.clone(), want_rows: false };
         steps.push(Step { condition: Some(after(&steps)), stmt });
     }
-    steps.push(Step { condition: Some(after(&steps)), stmt: Stmt::plain("COMMIT") });
+    steps.push(Step { condition: Some(after(&steps)), stmt: Stmt::plain(last) });
     let undone = Condition::And { conds: vec![Condition::Ok { step: 0 }, after(&steps).negated()] };
     steps.push(Step { condition: Some(undone), stmt: Stmt::plain("ROLLBACK") });
     requests.push(Request::Batch { batch: Batch { steps } });
@@ -99,17 +124,17 @@ mod tests {
         let texts = returning(&items);
         assert_eq!(texts, ["a"]);
         let stored: HashMap<String, i32> = [("z".to_owned(), 1)].into();
-        let json = serde_json::to_string(&pipeline(&items, &texts, &stored)).unwrap();
+        let json = serde_json::to_string(&pipeline(Part::Whole, &items, &texts, &stored)).unwrap();
         assert!(json.starts_with(r#"[{"type":"store_sql","sql_id":2,"sql":"a"},"#), "{json}");
         assert_eq!(json.matches(r#""sql_id":2,"args""#).count(), 2, "{json}");
         let stored: HashMap<String, i32> = [("a".to_owned(), 1)].into();
-        let json = serde_json::to_string(&pipeline(&items, &texts, &stored)).unwrap();
+        let json = serde_json::to_string(&pipeline(Part::Whole, &items, &texts, &stored)).unwrap();
         assert!(!json.contains("store_sql") && json.contains(r#""sql":"b""#), "{json}");
     }
 
     #[test]
     fn commit_depends_on_everything_and_rollback_on_a_begin_that_was_not_committed() {
-        let json = serde_json::to_string(&pipeline(&[item("a")], &[], &HashMap::new())).unwrap();
+        let json = serde_json::to_string(&pipeline(Part::Whole, &[item("a")], &[], &HashMap::new())).unwrap();
         let parsed: serde_json::Value = serde_json::from_str(&json).unwrap();
         let steps = parsed[0]["batch"]["steps"].as_array().unwrap();
         let sql: Vec<&str> = steps.iter().map(|s| s["stmt"]["sql"].as_str().unwrap()).collect();

@@ -1,7 +1,7 @@
-//! A session over Hrana: one request per transaction, on a stream that is kept as long as the server keeps it.
+//! A session over Hrana, on a stream that is kept as long as the server keeps it.
 //!
-//! Made by the factory, driven by `sinks::sql`. Invariants: between two pipelines no transaction is open, so a stream
-//! that expires loses nothing; COMMIT runs only when every statement and the ledger's fence before it have succeeded.
+//! Made by the factory, driven by `sinks::sql`. Invariants: a transaction's statements are all in the request that begins it, so
+//! none runs outside it if the stream is lost; COMMIT runs only when every statement and the ledger's fence have succeeded.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use litepost_sql::libsql::client::{Client, Refusal, Stream};
 use litepost_sql::libsql::wire::{self, BatchResult, Error, Outcome, Request, Response, Stmt, StmtResult};
 use litepost_sql::libsql::{errors, proxied};
 
-use super::request::{self, Item, pipeline, returning, unstored};
+use super::request::{self, Item, Part, pipeline, returning, unstored};
 use super::time_limit;
 use crate::sql::shared::affinity::{self, Affinities};
 use crate::sql::shared::{Failure, Session, Work};
@@ -45,6 +45,13 @@ enum Stop {
     Other(Failure),
 }
 
+impl Stop {
+    /// Asks for a batch of fewer `events`, or rejects the only one.
+    fn fewer(rejection: Rejection, events: usize) -> Self {
+        Self::Other(if events == 1 { Failure::Step(0, rejection) } else { Failure::Whole(rejection) })
+    }
+}
+
 impl From<Unavailable> for Stop {
     fn from(why: Unavailable) -> Self {
         Self::Other(Failure::Unavailable(why))
@@ -64,8 +71,8 @@ impl HranaSession {
         }
     }
 
-    /// One pipeline on the kept stream. A stream that the server no longer knows had no transaction open, so the same
-    /// requests go out once more on a new one. `build` is told which texts the stream has stored.
+    /// One pipeline on the kept stream. If the server no longer knows the stream, the same requests go out once more on a
+    /// new one, where a lone COMMIT fails. `build` is told which texts the stream has stored.
     async fn send<'a, F>(&mut self, build: F) -> Result<Vec<Outcome>, Refusal>
     where
         F: Fn(&HashMap<String, i32>) -> Vec<Request<'a>>,
@@ -96,10 +103,18 @@ impl HranaSession {
 
     async fn run(&mut self, sql: &str, values: &[Value], want_rows: bool) -> Result<StmtResult, Fault> {
         let args = wire::encode_all(values).map_err(Fault::Rejected)?;
+        // A replica answers from its own copy, which can lack the stream's own writes, unless a transaction is open.
+        let on_primary = want_rows && self.client.is_whole();
+        let plain = |sql| Request::Execute { stmt: Stmt::plain(sql) };
         let sent = self.send(|_| {
-            vec![Request::Execute { stmt: Stmt { sql: Some(sql), sql_id: None, args: args.clone(), want_rows } }]
+            let request = Request::Execute { stmt: Stmt { args: args.clone(), want_rows, ..Stmt::plain(sql) } };
+            if on_primary { vec![plain("BEGIN"), request, plain("ROLLBACK")] } else { vec![request] }
         });
-        match sent.await.map_err(|refusal| Fault::Unavailable(refusal.why))?.into_iter().next() {
+        let mut outcomes = sent.await.map_err(|refusal| Fault::Unavailable(refusal.why))?.into_iter();
+        if on_primary && let Some(Outcome::Error { error }) = outcomes.next() {
+            return Err(Fault::Unavailable(errors::unavailable(&self.clean(&error))));
+        }
+        match outcomes.next() {
             Some(Outcome::Ok { response: Response::Execute { result } }) => Ok(result),
             Some(Outcome::Error { error }) => Err(self.blame(&error, sql).await),
             _ => Err(Fault::Unavailable(unfitting())),
@@ -164,13 +179,25 @@ impl HranaSession {
         }
     }
 
-    /// BEGIN, the items, COMMIT, ROLLBACK: each on the success of the one before. `events` of the items are events.
+    /// Commits `items`, of which `events` are events.
+    ///
+    /// sqld returns rows even if they are not wanted, and a result can fail on its way after the primary has run the whole
+    /// request. So if there may be rows, COMMIT is sent only once they have arrived.
     async fn transaction(&mut self, items: &[Item<'_>], events: usize) -> Result<(), Stop> {
+        if events > 0 && self.client.is_whole() && request::may_return_rows(items) {
+            self.batch(Part::Statements, items, events).await?;
+            return self.batch(Part::Commit, &[], 0).await;
+        }
+        self.batch(Part::Whole, items, events).await
+    }
+
+    /// Sends one part of a transaction: each step on the success of the one before, and ROLLBACK after a failure.
+    async fn batch(&mut self, part: Part, items: &[Item<'_>], events: usize) -> Result<(), Stop> {
         let texts = if self.stores { returning(items) } else { Vec::new() };
         if !request::has_room(&texts, &self.stream.stored) {
             self.end_stream().await;
         }
-        let sent = self.send(|stored| pipeline(items, &texts, stored)).await;
+        let sent = self.send(|stored| pipeline(part, items, &texts, stored)).await;
         let last = match sent {
             // A server with lower limits has not stored a text, and refuses the batch that refers to it.
             Err(refusal) if refusal.status == Some(400) && !texts.is_empty() => None,
@@ -179,8 +206,8 @@ impl HranaSession {
             Err(refusal) if refusal.status == Some(413) => {
                 return Err(Stop::Other(Failure::Whole(Rejection::never("413", refusal.why.message))));
             }
-            Err(refusal) if refusal.is_unencodable_result() && events > 0 && request::may_return_rows(items) => {
-                return Err(Stop::Other(Failure::Whole(Rejection::new("500", refusal.why.message))));
+            Err(refusal) if part == Part::Statements && refusal.may_be_due_to_result() => {
+                return Err(self.without_result(refusal, events).await);
             }
             Err(refusal) => return Err(refusal.why.into()),
             Ok(mut answer) => answer.pop(),
@@ -188,7 +215,7 @@ impl HranaSession {
         let Some(last) = last else {
             self.end_stream().await;
             self.stores = false;
-            return Box::pin(self.transaction(items, events)).await;
+            return Box::pin(self.batch(part, items, events)).await;
         };
         if self.stream.baton.is_some() {
             for (sql, id) in unstored(&texts, &self.stream.stored) {
@@ -200,22 +227,32 @@ impl HranaSession {
             Outcome::Ok { response: Response::Batch { result } }
                 if result.step_results.len() == steps && result.step_errors.len() == steps =>
             {
-                self.judge(&result, items, events).await
+                self.judge(&result, part, items, events).await
             }
             Outcome::Ok { .. } => Err(unfitting().into()),
             Outcome::Error { error } => {
                 // The batch may have left its transaction open.
                 self.end_stream().await;
-                Err(self.refused_whole(&error, items, events).await)
+                Err(self.refused_whole(&error, part, items, events).await)
             }
         }
     }
 
+    /// Decides whether the results of uncommitted statements, or the server, caused `refusal`.
+    async fn without_result(&mut self, refusal: Refusal, events: usize) -> Stop {
+        let (code, message) = (refusal.status.unwrap_or_default().to_string(), refusal.why.message);
+        if message.contains("utf-8") {
+            return Stop::fewer(Rejection::new(code, message), events);
+        }
+        // A replica reports a result that it cannot pass on like the loss of its primary. Neither costs an attempt.
+        self.refuses_writes().await.map_or_else(|| Stop::fewer(Rejection::hold(code, message), events), Stop::from)
+    }
+
     /// Explains an error that the server reports for the whole batch.
-    async fn refused_whole(&mut self, error: &Error, items: &[Item<'_>], events: usize) -> Stop {
+    async fn refused_whole(&mut self, error: &Error, part: Part, items: &[Item<'_>], events: usize) -> Stop {
         let error = &self.clean(error);
-        if let Some(smaller) = errors::too_much(error, events, request::may_return_rows(items)) {
-            return Stop::Other(Failure::Whole(smaller));
+        if let Some(rejection) = errors::too_much(error, events, part == Part::Statements) {
+            return Stop::fewer(rejection, events);
         }
         match errors::by_code(error) {
             Some(Fault::Rejected(_)) => {
@@ -244,7 +281,7 @@ impl HranaSession {
         Error { message: self.client.clean_text(&error.message), code: error.code.clone() }
     }
 
-    async fn judge(&mut self, result: &BatchResult, items: &[Item<'_>], events: usize) -> Result<(), Stop> {
+    async fn judge(&mut self, result: &BatchResult, part: Part, items: &[Item<'_>], events: usize) -> Result<(), Stop> {
         let failed = |at: usize| result.step_errors.get(at).and_then(Option::as_ref);
         let ran = |at: usize| result.step_results.get(at).is_some_and(Option::is_some);
         let (commit, rollback) = (items.len() + 1, items.len() + 2);
@@ -261,8 +298,8 @@ impl HranaSession {
         if at == 0 {
             return Err(errors::unavailable(&error).into());
         }
-        if let Some(smaller) = errors::too_much(&error, events, request::may_return_rows(items)) {
-            return Err(Stop::Other(Failure::Whole(smaller)));
+        if let Some(rejection) = errors::too_much(&error, events, part == Part::Statements) {
+            return Err(Stop::fewer(rejection, events));
         }
         if let Some(item) = items.get(at - 1) {
             return Err(match self.blame(&error, item.sql).await {

@@ -33,7 +33,10 @@ pub(super) async fn dry_run(client: &Client, step: &Planned, limit: Duration) ->
     let Ok(answer) = timeout(limit.saturating_sub(elapsed()), client.pipeline(&mut stream, &requests)).await else {
         return Err(Failure::Step(0, timeouts::stopped(limit, "the server did not answer")));
     };
-    if answer.map_err(|refusal| Failure::Unavailable(refusal.why))?.first().is_some_and(has_timed_out) {
+    // A failure that may be the result's is classified when the statement is applied.
+    let answer =
+        answer.or_else(|refusal| if refusal.may_be_due_to_result() { Ok(Vec::new()) } else { Err(refusal.why) });
+    if answer.map_err(Failure::Unavailable)?.first().is_some_and(has_timed_out) {
         return Err(Failure::Step(0, timeouts::stopped(elapsed(), "the server's transaction timeout was reached")));
     }
     if elapsed() > limit / 2 { Err(busy("a slow statement finished its trial and will be sent again")) } else { Ok(()) }
