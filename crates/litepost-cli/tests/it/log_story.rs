@@ -141,3 +141,12 @@ fn values_that_a_webhook_or_a_handler_quotes_are_not_logged() {
     let handler = "[app.shop.sink.out]\ntype = 'handler'\nconnection.python = 'mails:refuse'";
     assert_values_are_not_logged(&place, handler, payloads, "refused");
 }
+
+#[test]
+fn the_summary_of_a_run_has_no_payload() {
+    let server = HttpServer::start();
+    server.answer_next(vec![Reply { body: "no user private-0@example.com".into(), ..Reply::status(500) }; 100]);
+    let connection = format!("{{ url = '{}', allow_private_addresses = true }}", server.url("/hook"));
+    let said = shop(&format!("type = 'http'\nconnection = {connection}"), 1).bad(1, &["run", "--until-idle"]);
+    assert!(said.contains("0 dead; unavailable") && said.contains("no user") && !said.contains("example"), "{said}");
+}

@@ -15,10 +15,15 @@ pub(super) fn tries(suspects_an_event: bool, concurrency: usize) -> u32 {
     if suspects_an_event { TRIES_FOR_OTHERS.saturating_mul(connections) } else { TRIES }
 }
 
-pub(super) fn result(health: &Health, blocked_lines: usize, has_caught_up: bool) -> Drained {
+pub(super) fn result(
+    health: &Health,
+    blocked_lines: usize,
+    has_caught_up: bool,
+    mask: impl Fn(&str) -> String,
+) -> Drained {
     match health {
         Health::Stalled { expected, found } => Drained::Stalled { expected: *expected, found: *found },
-        Health::Open { error, .. } | Health::HalfOpen { error } => Drained::Unavailable { error: error.clone() },
+        Health::Open { error, .. } | Health::HalfOpen { error } => Drained::Unavailable { error: mask(error) },
         Health::Closed if blocked_lines > 0 => Drained::Blocked { lines: blocked_lines },
         Health::Closed if has_caught_up => Drained::Everything,
         Health::Closed => Drained::Stopped,

@@ -476,7 +476,7 @@ impl<'a> LeaseSession<'a> {
 
     fn drained(&self, lines: usize) -> Drained {
         let has_caught_up = self.has_caught_up || (self.pipeline.is_idle() && self.task.until_idle);
-        draining::result(self.pipeline.health(), lines, has_caught_up)
+        draining::result(self.pipeline.health(), lines, has_caught_up, |error| self.notices.masked(error))
     }
 
     /// Whether something may have been delivered that is not settled, now that the session has come to its `end`.

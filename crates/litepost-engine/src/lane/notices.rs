@@ -120,6 +120,14 @@ impl Notices {
         }
     }
 
+    /// An outage's error without the payload of the event that met it. A stop is litepost's own text.
+    pub(super) fn masked(&self, error: &str) -> String {
+        match self.failed.as_deref().filter(|_| Unavailable::split_stop(error).is_none()) {
+            Some(event) => PayloadWords::of(event.payload.bytes()).mask(error),
+            None => error.to_owned(),
+        }
+    }
+
     fn failing(&mut self, lease: &Lease, cause: Cause, error: &str) {
         // Probing an unavailable destination is not worth a write each time.
         if !matches!(&self.stored, Some(Err(stored)) if stored == error) {
@@ -143,8 +151,7 @@ impl Notices {
         let (event_id, since) = (event.map(|event| &*event.id), began.map(|began| age(now.since(began))));
         let message = match cause {
             Cause::Destination => {
-                let words = PayloadWords::of(event.map_or(&[], |event| event.payload.bytes()));
-                let error = words.mask(litepost_core::split_traceback(error).0);
+                let error = self.masked(litepost_core::split_traceback(error).0);
                 return tracing::warn!(%destination, lane, event_id, error, since, "destination unavailable; retrying");
             }
             Cause::Conflict => "delivery stopped: an operator must decide",
