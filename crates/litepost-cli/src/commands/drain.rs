@@ -68,8 +68,7 @@ pub(crate) fn run(command: &Drain) -> Result<(), Failure> {
     let (due_by, outboxes) = (Millis(clock::wall_ms()), command.place.load(Purpose::Look)?.outboxes());
     let is_late = || began.elapsed() >= command.timeout;
     let read = |location: &Location, until: Option<Seq>| {
-        let configured: Vec<_> =
-            outboxes.iter().filter(|outbox| outbox.path == location.name()).flat_map(super::locate::routing).collect();
+        let configured = super::locate::routing_at(&outboxes, location);
         read_when_unlocked(location, is_late, |snapshot| {
             let until = until.map_or_else(|| operations::head(snapshot), Ok)?;
             operations::backlog(snapshot, &command.destination, (until, due_by), &configured)
@@ -179,14 +178,17 @@ fn problem_of(
     Ok(None)
 }
 
-/// Fails if the destination lacks what it has confirmed. One that cannot be asked from here is left to the relay.
+/// Fails if the destination lacks what it has confirmed, and warns if that was accepted. One that cannot be asked from here is left
+/// to the relay.
 fn require_no_loss(command: &Drain, location: &Location, is_file: bool) -> Result<(), Failure> {
-    if (is_file || lost::has_ledger(location, &command.destination)?)
-        && let Answer::Lost(failure) = lost::ask(&command.place, location, &command.destination)?
-    {
-        return Err(failure);
+    if is_file || lost::has_ledger(location, &command.destination)? {
+        match lost::ask(&command.place, location, &command.destination)? {
+            Answer::Lost(failure) => return Err(failure),
+            Answer::Accepted(loss) => report::say(&format!("warning: {loss}")),
+            Answer::Intact | Answer::Unknown => {}
+        }
     }
-    Ok(())
+    lost::warn_of_earlier_loss(location, &command.destination)
 }
 
 /// Why it may take for ever.

@@ -2,16 +2,18 @@
 //!
 //! Invariant: nothing is changed, in the outbox or at the destination.
 
+use litepost::{LedgerProblem, Problem};
 use litepost_core::Unavailable;
 use litepost_relay::config::{Destination, OutboxFile, Purpose};
 use litepost_relay::remote::{self, Loss};
 use litepost_relay::stores::Location;
 use litepost_store::ledger::LaneHistory;
+use litepost_store::routing::undelivered;
 
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::output::harmless;
-use crate::{hands, store};
+use crate::{hands, report, store};
 
 /// What a destination has answered.
 pub(super) enum Answer {
@@ -21,6 +23,8 @@ pub(super) enum Answer {
     Unknown,
     /// It has lost events.
     Lost(Failure),
+    /// It has lost events, and its configuration lets delivery continue.
+    Accepted(String),
 }
 
 /// Whether the destination keeps a ledger for this outbox.
@@ -40,7 +44,16 @@ pub(super) fn ask(place: &Where, location: &Location, destination: &str) -> Resu
         return Ok(Answer::Unknown);
     };
     Ok(match hands::asking(remote::lost(outbox, route))?? {
-        Loss::NoLedger => recheck(outbox, route)?,
+        Loss::NoLedger => match recheck(outbox, route)? {
+            Rechecked::Intact => Answer::Intact,
+            Rechecked::Unknown | Rechecked::Failed(..) => Answer::Unknown,
+            Rechecked::Lost(_, loss) => match Unavailable::split_stop(&loss) {
+                Some((cause, remedy)) => {
+                    Answer::Lost(Failure::user(harmless(&format!("{name}: {cause}")), harmless(remedy)))
+                }
+                None => Answer::Accepted(harmless(&format!("{name}: {loss}"))),
+            },
+        },
         Loss::Unreachable(_) => Answer::Unknown,
         Loss::Of(lost) if lost.lanes.is_empty() => Answer::Intact,
         Loss::Of(_) | Loss::TooOld => Answer::Lost(Failure::user(
@@ -50,8 +63,48 @@ pub(super) fn ask(place: &Where, location: &Location, destination: &str) -> Resu
     })
 }
 
+/// Warns if the outbox records that `destination` has continued without some events.
+pub(super) fn warn_of_earlier_loss(location: &Location, destination: &str) -> Result<(), Failure> {
+    let last = location.store().route_state().and_then(|state| undelivered::last_possibly_lost(&*state, destination));
+    if let Some(last) = last.map_err(|error| Failure::from(error).about(location))? {
+        let name = harmless(destination);
+        report::say(&format!(
+            "warning: {location}: {name} lost data earlier, so events up to {last} may be missing there"
+        ));
+    }
+    Ok(())
+}
+
+/// The answer of a destination that is not a SQL database.
+pub(super) enum Rechecked {
+    Intact,
+    /// It was not asked.
+    Unknown,
+    /// The lane, and why the destination has not answered.
+    Failed(u32, String),
+    /// The lane, and the error that describes its loss.
+    Lost(u32, String),
+}
+
+impl Rechecked {
+    /// The finding for `verify`.
+    pub(super) fn problem(self, destination: &str) -> Option<Problem> {
+        let (lane, found) = match self {
+            Self::Intact | Self::Unknown => return None,
+            Self::Failed(lane, error) => (lane, LedgerProblem::Unreachable { error }),
+            Self::Lost(lane, loss) => {
+                let rewind =
+                    format!("run `litepost rewind {destination} --to SEQ --reapply` with the first missing event");
+                let (cause, remedy) = Unavailable::split_stop(&loss).unwrap_or((&loss, &rewind));
+                (lane, LedgerProblem::DataLost { cause: cause.to_owned(), remedy: remedy.to_owned() })
+            }
+        };
+        Some(Problem::Ledger { destination: destination.to_owned(), lane, found })
+    }
+}
+
 /// Asks a destination that is not a SQL database, as each of its idle lanes would.
-fn recheck(outbox: &OutboxFile, route: &Destination) -> Result<Answer, Failure> {
+pub(super) fn recheck(outbox: &OutboxFile, route: &Destination) -> Result<Rechecked, Failure> {
     let mut lanes = store::read(&outbox.location(), |snapshot| LaneHistory::read(snapshot, &route.name))?.confirmed();
     if lanes.is_empty() {
         lanes.push(Default::default());
@@ -59,23 +112,19 @@ fn recheck(outbox: &OutboxFile, route: &Destination) -> Result<Answer, Failure> 
     let mut context = super::check::context(route, std::slice::from_ref(outbox));
     // The outbox could not be read just now, so the context names another one.
     if context.epoch == 0 {
-        return Ok(Answer::Unknown);
+        return Ok(Rechecked::Unknown);
     }
     hands::asking(async {
         for (lane, generation, confirmed) in lanes {
             (context.lane.index, context.generation, context.confirmed) = (lane, generation, confirmed.0);
             match route.factory.recheck(&context).await {
                 Ok(None) => {}
-                Ok(Some(loss)) => {
-                    let Some((cause, remedy)) = Unavailable::split_stop(&loss.message) else { return Answer::Unknown };
-                    return Answer::Lost(Failure::user(
-                        harmless(&format!("{}: {cause}", route.name)),
-                        harmless(remedy),
-                    ));
+                Ok(Some(loss)) if route.factory.remembers() || Unavailable::split_stop(&loss.message).is_some() => {
+                    return Rechecked::Lost(lane, loss.message);
                 }
-                Err(_) => return Answer::Unknown,
+                Ok(Some(error)) | Err(error) => return Rechecked::Failed(lane, error.message),
             }
         }
-        Answer::Intact
+        Rechecked::Intact
     })
 }

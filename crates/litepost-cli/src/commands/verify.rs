@@ -1,4 +1,4 @@
-//! `litepost verify`: whether the files keep their promises, and whether the SQL targets agree with them.
+//! `litepost verify`: whether the files keep their promises, and whether the destinations agree with them.
 //!
 //! Invariant: opens read-only, works on a file in use, changes nothing; what is found is an answer on stdout and exit
 //! code 1.
@@ -15,6 +15,7 @@ use litepost_store::verify::verify;
 use serde::Serialize;
 
 use super::import::unimported::{self, Unimported};
+use super::lost::{self, Rechecked};
 use crate::args::Where;
 use crate::failure::Failure;
 use crate::hands;
@@ -26,7 +27,7 @@ const EXAMPLES: &str = "\
 Examples:
   litepost verify --database shop.db
   litepost verify --config litepost.toml --json
-  litepost verify --config litepost.toml --remote     compare with the ledgers of the SQL destinations, too
+  litepost verify --config litepost.toml --remote     also ask SQL and Redis destinations what they have
 
 Checks SQLite integrity, triggers, gaps in the log, each destination's delivery counters, blocked
 keys, dead letters and receipt digests. In sqloutbox tables it checks the row chain for lost events.
@@ -39,7 +40,7 @@ running.";
 pub(crate) struct Verify {
     #[command(flatten)]
     place: Where,
-    /// Also compare with the ledgers of SQL destinations
+    /// Also compare with the records of SQL and Redis destinations
     #[arg(long, conflicts_with = "database")]
     remote: bool,
     /// Print JSON
@@ -60,6 +61,9 @@ struct Row {
     sqloutbox: Vec<NamespaceSurvey>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     unimported: Vec<Unimported>,
+    /// The destinations that `--remote` cannot compare.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unchecked: Vec<String>,
     hints: Vec<&'static str>,
 }
 
@@ -93,17 +97,18 @@ fn look(command: &Verify, place: &Place, location: &Location) -> Result<Row, Fai
     let about = |error: litepost::StoreError| Failure::from(error).about(location);
     let (old, alone) = old(location).map_err(about)?;
     let mut found = if alone { None } else { Some(verify(&*location.store()).map_err(about)?) };
+    let mut unchecked = Vec::new();
     if let Some(found) = &mut found
         // A file that cannot be read to its end has nothing to compare.
         && command.remote
         && !found.problems.iter().any(|problem| matches!(problem, Problem::Damaged { .. }))
     {
-        found.problems.extend(compare(place, location)?);
+        unchecked = compare(place, location, &mut found.problems)?;
     }
     let hints = found.iter().flat_map(|found| &found.problems).map(Problem::hint).collect();
     let unimported = unimported::find(location);
     let ok = unimported.is_empty() && found.as_ref().is_none_or(Verified::is_healthy) && !old.iter().any(is_broken);
-    Ok(Row { database: location.to_string(), ok, found, sqloutbox: old, unimported, hints })
+    Ok(Row { database: location.to_string(), ok, found, sqloutbox: old, unimported, unchecked, hints })
 }
 
 /// What sqloutbox has left in a file, and whether litepost has nothing in it yet.
@@ -134,13 +139,24 @@ fn files(place: &Place) -> Vec<Location> {
     place.files().into_iter().filter(|location| location.exists() || !may_be_missing(location)).collect()
 }
 
-fn compare(place: &Place, location: &Location) -> Result<Vec<Problem>, Failure> {
-    let mut problems = Vec::new();
+/// Adds the disagreements with the destinations to `problems`, and returns the destinations that cannot be compared.
+fn compare(place: &Place, location: &Location, problems: &mut Vec<Problem>) -> Result<Vec<String>, Failure> {
+    let mut unchecked = Vec::new();
     for outbox in place.outboxes().iter().filter(|outbox| outbox.path == location.name()) {
         let found = hands::asking(remote::compare(outbox))?;
         problems.extend(found.map_err(|error| Failure::from(error).about(location))?);
+        for (route, _) in &outbox.routes {
+            let answer = lost::recheck(outbox, route)?;
+            if matches!(answer, Rechecked::Unknown)
+                || (matches!(answer, Rechecked::Intact) && !route.factory.remembers())
+            {
+                unchecked.push(route.name.to_string());
+            }
+            problems.extend(answer.problem(&route.name));
+            lost::warn_of_earlier_loss(location, &route.name)?;
+        }
     }
-    Ok(problems)
+    Ok(unchecked)
 }
 
 fn tell(rows: &[Row]) -> Result<(), Failure> {
@@ -148,9 +164,14 @@ fn tell(rows: &[Row]) -> Result<(), Failure> {
     if rows.is_empty() {
         out.line("there is no outbox file yet")?;
     }
-    for Row { database, found, sqloutbox, unimported, .. } in rows {
+    for Row { database, found, sqloutbox, unimported, unchecked, .. } in rows {
         tell_old(&mut out, database, sqloutbox)?;
         unimported.iter().try_for_each(|table| out.line(table.line()))?;
+        for name in unchecked {
+            out.line(format_args!(
+                "{database}: {name} was not checked, because it cannot be asked which events it has"
+            ))?;
+        }
         let Some(found) = found else { continue };
         if found.copy {
             out.line(format_args!(

@@ -31,7 +31,9 @@ fn a_healthy_file_is_good_and_untouched() {
     let before = std::fs::read(place.path("shop.db")).unwrap();
     let told = place.good(&["verify"]);
     assert_eq!(told, "shop.db: good: 3 events (1 to 3), 2 lanes, 2 receipts\n");
-    assert_eq!(place.good(&["verify", "--remote"]), told);
+    let unchecked = "shop.db: shop.audit was not checked, because it cannot be asked which events it has\n";
+    assert_eq!(place.good(&["verify", "--remote"]), format!("{unchecked}{told}"));
+    assert_eq!(json(&place.good(&["verify", "--remote", "--json"]))["databases"][0]["unchecked"][0], "shop.audit");
     let found = json(&place.good(&["verify", "--database", "shop.db", "--json"]));
     assert_eq!((found["ok"].as_bool(), found["databases"][0]["events"].as_i64()), (Some(true), Some(3)));
     assert_eq!(std::fs::read(place.path("shop.db")).unwrap(), before);

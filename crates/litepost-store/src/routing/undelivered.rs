@@ -53,6 +53,12 @@ pub fn find(store: &dyn RouteState, state_name: &str, seq: Seq) -> Result<Option
     Ok(None)
 }
 
+/// The last event of `destination` that is recorded as possibly lost.
+pub fn last_possibly_lost(store: &dyn RouteState, destination: &str) -> Result<Option<Seq>, StoreError> {
+    let setting = Undelivered::PossiblyLost.setting(&state_name(store, destination)?, Seq::ZERO);
+    Ok(read(store, &setting)?.as_slice().last().map(|range| range.1))
+}
+
 /// Records `events`.
 pub fn record(
     store: &dyn RouteState,

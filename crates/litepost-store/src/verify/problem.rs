@@ -286,6 +286,7 @@ impl Problem {
             Self::Ledger { destination, found: LedgerProblem::TargetBehind { .. }, .. } => {
                 Remedy::RecoverLoss.text(destination)
             }
+            Self::Ledger { found: LedgerProblem::DataLost { remedy, .. }, .. } => remedy.clone(),
             _ => self.hint().to_owned(),
         }
     }
@@ -369,7 +370,7 @@ impl fmt::Display for Book {
     }
 }
 
-/// How a SQL destination's ledger and an outbox file can disagree.
+/// How a destination's records and an outbox file can disagree.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "ledger", rename_all = "snake_case")]
 #[non_exhaustive]
@@ -410,12 +411,20 @@ pub enum LedgerProblem {
         /// The latest such epoch.
         epoch: i64,
     },
+    /// A destination that is not a SQL database lacks events that it has confirmed.
+    DataLost {
+        /// What is missing.
+        cause: String,
+        /// How to recover it.
+        remedy: String,
+    },
 }
 
 impl fmt::Display for LedgerProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unreachable { error } => write!(f, "the ledger cannot be read: {error}"),
+            Self::DataLost { cause, .. } => f.write_str(cause),
             Self::LogBehind { applied, newest } => {
                 write!(
                     f,
@@ -466,6 +475,7 @@ impl LedgerProblem {
                  sending them"
             }
             Self::TargetBehind { .. } => Remedy::RecoverLoss.hint(),
+            Self::DataLost { .. } => "restore the destination's data, or see `litepost rewind --help`",
             Self::UnknownEpoch { .. } => {
                 "bring back the database that was adopted, or start the relay and run `litepost adopt` when the destination \
                  has stopped"

@@ -62,6 +62,64 @@ struct SlotState {
     swept: bool,
 }
 
+/// The key of a slot's state.
+fn slot_key(context: &SinkContext, tag: Tag) -> String {
+    format!("{STATE}{{{tag}}}:{}:{}:{}", context.state_name(), context.origin, context.epoch)
+}
+
+fn lost(settings: &Settings, context: &SinkContext, tag: Tag) -> String {
+    let (shown, state) = (&settings.shown, slot_key(context, tag));
+    format!("{shown}: a cluster node has lost data: acknowledged entries in the hash slot of {state} are missing")
+}
+
+/// The slots whose runs the lane's state `state` counts.
+async fn recorded_slots(
+    settings: &Settings,
+    connection: &mut ClusterConnection,
+    state: &str,
+) -> Result<HashMap<Tag, SlotState>, Unavailable> {
+    let fields: Result<HashMap<String, String>, _> = cmd("HGETALL").arg(state).query_async(connection).await;
+    let slot = |(field, runs): (String, String)| {
+        Some((field.strip_prefix(RUNS)?.parse().ok()?, SlotState { runs: runs.parse().ok()?, ..SlotState::default() }))
+    };
+    Ok(fields.map_err(|e| connection::unavailable(&settings.shown, &e))?.into_iter().filter_map(slot).collect())
+}
+
+/// Those of `slots` that remember fewer runs, with that number, and the errors of those that do not answer.
+async fn slots_behind(
+    context: &SinkContext,
+    connection: &ClusterConnection,
+    slots: &HashMap<Tag, SlotState>,
+) -> Vec<Result<(Tag, i64), RedisError>> {
+    let field = format!("runs:{}:{}", context.generation, context.lane.index);
+    let mut requests = Vec::new();
+    for (&tag, slot) in slots {
+        let (mut command, mut connection, expected) = (cmd("HGET"), connection.clone(), slot.runs);
+        command.arg(slot_key(context, tag)).arg(&field);
+        requests.push(async move {
+            let runs = command.query_async::<Option<i64>>(&mut connection).await?.unwrap_or(0);
+            Ok::<_, RedisError>((runs < expected).then_some((tag, runs)))
+        });
+    }
+    join_all(requests).await.into_iter().filter_map(Result::transpose).collect()
+}
+
+/// As [`connection::recheck`], and also for each slot that the lane has used.
+pub(super) async fn recheck(
+    settings: &Settings,
+    context: &SinkContext,
+    connection: &mut ClusterConnection,
+) -> Result<Option<Unavailable>, Unavailable> {
+    if let Some(loss) = connection::recheck(settings, context, connection).await? {
+        return Ok(Some(loss));
+    }
+    let state = connection::state_of(context, context.generation, context.lane.index);
+    let slots = recorded_slots(settings, connection, &state).await?;
+    let first = slots_behind(context, connection, &slots).await.into_iter().next().transpose();
+    let first = first.map_err(|e| connection::unavailable(&settings.shown, &e))?;
+    Ok(first.map(|(tag, _)| connection::loss_error(settings, context, lost(settings, context, tag))))
+}
+
 /// One connection to a cluster.
 pub(super) struct ClusterSink {
     settings: Arc<Settings>,
@@ -90,16 +148,15 @@ impl ClusterSink {
         context: &SinkContext,
     ) -> Result<Self, Unavailable> {
         let claim = connection::claim(&settings, context, &mut connection).await?;
-        let fields: Result<HashMap<String, String>, _> =
-            cmd("HGETALL").arg(&claim.state).query_async(&mut connection).await;
-        let slot = |(field, runs): (String, String)| {
-            Some((
-                field.strip_prefix(RUNS)?.parse().ok()?,
-                SlotState { runs: runs.parse().ok()?, ..SlotState::default() },
-            ))
-        };
-        let slots =
-            fields.map_err(|e| connection::unavailable(&settings.shown, &e))?.into_iter().filter_map(slot).collect();
+        let mut slots = recorded_slots(&settings, &mut connection, &claim.state).await?;
+        // A node that does not answer is checked when it gets an event.
+        for (tag, runs) in slots_behind(context, &connection, &slots).await.into_iter().flatten() {
+            connection::on_loss(&settings, context, claim.reached, &lost(&settings, context, tag)).await?;
+            let mut accept = cmd("HSET");
+            accept.arg(&claim.state).arg(format!("{RUNS}{tag}")).arg(runs);
+            accept.exec_async(&mut connection).await.map_err(|e| connection::unavailable(&settings.shown, &e))?;
+            slots.entry(tag).or_default().runs = runs;
+        }
         Ok(Self { settings, connection, claim, limit, slots, mapping, context: context.clone() })
     }
 
@@ -179,8 +236,7 @@ impl ClusterSink {
 
     /// Runs slot.lua; returns the slot's number of runs and one word per entry.
     async fn run(&self, batch: &Batch, tag: Tag, entries: &[Entry<'_>]) -> Result<(i64, Vec<String>), Unavailable> {
-        let SinkContext { origin, epoch, .. } = &self.context;
-        let state = format!("{STATE}{{{tag}}}:{}:{origin}:{epoch}", self.context.state_name());
+        let state = slot_key(&self.context, tag);
         let mut expected = self.slots.get(&tag).map_or(0, |slot| slot.runs);
         loop {
             let answer = self.send(&state, self.command(batch, tag, &state, expected, entries)).await?;
@@ -189,11 +245,7 @@ impl ClusterSink {
                     return Ok((runs.parse().unwrap_or(expected), words.to_vec()));
                 }
                 [word, _] if word == "LOST" && expected > 0 => {
-                    let message = format!(
-                        "{}: a cluster node has lost data: acknowledged entries in the slot of the stream {} are \
-                         missing ({state})",
-                        self.settings.shown, entries[0].stream
-                    );
+                    let message = lost(&self.settings, &self.context, tag);
                     connection::on_loss(&self.settings, &self.context, self.claim.reached, &message).await?;
                     expected = 0;
                 }

@@ -119,6 +119,14 @@ fn stop_for_loss(settings: &Settings, context: &SinkContext, state: &str, reache
     stops.then(|| Unavailable::stopped(&lost(settings, state, context.confirmed, reached), &after_loss(context)))
 }
 
+/// The error for a loss: a stop, unless the configuration accepts it.
+pub(super) fn loss_error(settings: &Settings, context: &SinkContext, cause: String) -> Unavailable {
+    match settings.on_loss {
+        OnLoss::Stop => Unavailable::stopped(&cause, &after_loss(context)),
+        OnLoss::Continue => Unavailable::new(UnavailableKind::Server, cause),
+    }
+}
+
 /// See [`crate::sink::SinkFactory::recheck`]. Writes nothing.
 pub(super) async fn recheck(
     settings: &Settings,
@@ -128,10 +136,8 @@ pub(super) async fn recheck(
     let state = state_of(context, context.generation, context.lane.index);
     let answer = cmd("HGET").arg(&state).arg("seq").query_async(connection).await;
     let reached: Option<i64> = answer.map_err(|e| unavailable(&settings.shown, &e))?;
-    // A state that is only behind stays so after its loss was accepted, until the next event.
-    let is_gone = reached.is_none() && context.confirmed > 0;
-    let gone = || Unavailable::new(UnavailableKind::Server, lost(settings, &state, context.confirmed, None));
-    Ok(stop_for_loss(settings, context, &state, reached).or_else(|| is_gone.then(gone)))
+    let error = || loss_error(settings, context, lost(settings, &state, context.confirmed, reached));
+    Ok((reached.unwrap_or(0) < context.confirmed).then(error))
 }
 
 /// Claims the lane.
@@ -142,16 +148,18 @@ pub(super) async fn claim(
 ) -> Result<Claim, Unavailable> {
     let failed = |e: RedisError| unavailable(&settings.shown, &e);
     let state = state_of(context, context.generation, context.lane.index);
-    let open = |must_exist: bool| {
+    let open = |must_exist: bool, least: i64| {
         let mut command = cmd("EVAL");
         command.arg(OPEN).arg(1).arg(&state).arg(context.token).arg(context.acked);
-        command.arg(clock::wall().0).arg(REMEMBER_MS).arg(u8::from(must_exist));
+        command.arg(clock::wall().0).arg(REMEMBER_MS).arg(u8::from(must_exist)).arg(least);
         command
     };
-    let mut answer: Vec<String> = open(context.confirmed > 0).query_async(connection).await.map_err(failed)?;
-    if answer.first().is_some_and(|word| word == "LOST") {
-        on_loss(settings, context, context.confirmed, &lost(settings, &state, context.confirmed, None)).await?;
-        answer = open(false).query_async(connection).await.map_err(failed)?;
+    let mut answer: Vec<String> = open(context.confirmed > 0, 0).query_async(connection).await.map_err(failed)?;
+    let remembered: Option<i64> = answer.get(1).and_then(|seq| seq.parse().ok());
+    let is_behind = remembered.is_some_and(|seq| seq < context.confirmed);
+    if answer.first().is_some_and(|word| word == "LOST" || (word == "KNOWN" && is_behind)) {
+        on_loss(settings, context, context.confirmed, &lost(settings, &state, context.confirmed, remembered)).await?;
+        answer = open(false, context.confirmed.min(context.acked)).query_async(connection).await.map_err(failed)?;
     }
     let [word, first, rest @ ..] = &answer[..] else { return Err(strange(settings, &answer)) };
     if word == "FENCED" {
@@ -161,10 +169,6 @@ pub(super) async fn claim(
     let reached: i64 = first.parse().map_err(|_| strange(settings, &answer))?;
     let events: HashMap<i64, &str> =
         events.chunks_exact(2).filter_map(|pair| Some((pair[0].parse().ok()?, pair[1].as_str()))).collect();
-    if reached < context.confirmed {
-        on_loss(settings, context, context.confirmed, &lost(settings, &state, context.confirmed, Some(reached)))
-            .await?;
-    }
     let newest = events.iter().max_by_key(|(seq, _)| **seq).map(|(seq, id)| (*seq, *id));
     let known = (!id.is_empty()).then_some((reached, id.as_str()));
     for (seq, id) in known.into_iter().chain(newest) {
@@ -245,7 +249,7 @@ fn unreadable(error: &str) -> Unavailable {
 }
 
 /// Key of a lane's state.
-fn state_of(context: &SinkContext, generation: i64, lane: u32) -> String {
+pub(super) fn state_of(context: &SinkContext, generation: i64, lane: u32) -> String {
     format!("{STATE}{}:{}:{}:{generation}:{lane}", context.state_name(), context.origin, context.epoch)
 }
 

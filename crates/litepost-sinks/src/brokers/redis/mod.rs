@@ -240,7 +240,7 @@ impl SinkFactory for Factory {
         Box::pin(async move {
             match topology::connect(&self.settings).await? {
                 Connected { cluster: Some(mut cluster), .. } => {
-                    connection::recheck(&self.settings, context, &mut cluster).await
+                    cluster::recheck(&self.settings, context, &mut cluster).await
                 }
                 Connected { mut server, .. } => connection::recheck(&self.settings, context, &mut server).await,
             }

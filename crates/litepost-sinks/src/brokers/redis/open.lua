@@ -3,7 +3,7 @@
 -- KEYS[1] the lane's state, a hash: token, seq and id of the last event added in order, `gaps` (see gaps.rs), and
 --         `e:SEQ` = `TIME ID` for each that was added out of order
 -- ARGV    token, acked (what a new state begins behind), time (ms), how long out-of-order events are remembered (ms),
---         1 when there must be a state
+--         1 when there must be a state, the position to raise the state to after an accepted loss (or 0)
 --
 -- Answers {'FENCED', token}, {'LOST', ''}, or {'NEW' or 'KNOWN', seq, id, SEQ, ID, SEQ, ID ...}.
 local state, token, acked = KEYS[1], tonumber(ARGV[1]), tonumber(ARGV[2])
@@ -20,6 +20,9 @@ if not known then
   return {'NEW', ARGV[2], ''}
 end
 redis.call('HSET', state, 'token', ARGV[1])
+if ARGV[6] ~= '0' and tonumber(redis.call('HGET', state, 'seq')) < tonumber(ARGV[6]) then
+  redis.call('HSET', state, 'seq', ARGV[6], 'id', '')
+end
 local answer = {'KNOWN', redis.call('HGET', state, 'seq'), redis.call('HGET', state, 'id')}
 local all = redis.call('HGETALL', state)
 for i = 1, #all, 2 do
