@@ -45,8 +45,8 @@ impl Harness for KafkaHarness {
             kind: "kafka",
             in_flight: "batch_size = 200\nconcurrency = 4",
             duplicates: Duplicates::Allowed,
-            large: MIB,
-            // This broker has no limit of its own: the sink's holds, as it stands in the connection.
+            // With its headers, just below the default limit of Kafka and of the sink.
+            large: MIB - 1024,
             too_large: 3 << 20,
             headers: true,
         }
@@ -70,9 +70,7 @@ impl Harness for KafkaHarness {
             }
             _ => String::new(),
         };
-        format!(
-            "{{ brokers = \"127.0.0.1:{port}\", topic = \"{topic}\", format = \"raw\", record_bytes_max = 2097152{user} }}"
-        )
+        format!("{{ brokers = \"127.0.0.1:{port}\", topic = \"{topic}\", format = \"raw\"{user} }}")
     }
 
     fn make_missing(&mut self) {
@@ -197,14 +195,29 @@ fn mock(topics: &[&str]) -> (MockCluster<'static, DefaultProducerContext>, Strin
     (cluster, connection)
 }
 
-/// The first set of records is refused while others stand behind it in the client: none of them may pass it.
+/// Kafka accepts any sequence number from a producer that has stored nothing in the partition, and so does the mock.
+#[test]
+fn a_key_keeps_its_order_when_a_new_producers_first_request_is_refused() {
+    let (cluster, _) = mock(&["orders"]);
+    let brokers = cluster.bootstrap_servers();
+    let connection = format!("{{ brokers = '{brokers}', settings = {{ 'batch.num.messages' = '1' }} }}");
+    let mut desk = Desk::new("kafka", "", &connection);
+    desk.write_many(4, 1);
+    // The next requests are sent before the refusal arrives.
+    cluster.broker_round_trip_time(1, std::time::Duration::from_millis(100)).unwrap();
+    cluster.request_errors(RDKafkaApiKey::Produce, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE]);
+    desk.drain_everything();
+    judge(desk.sent(), &script(&brokers, "consume", "orders"), Duplicates::Never).unwrap();
+}
+
+/// A set of records is refused while others stand behind it in the client: none of them may pass it.
 #[test]
 fn a_partition_keeps_its_order_when_a_set_of_records_is_refused() {
     let (cluster, connection) = mock(&["orders"]);
     let mut desk = Desk::new("kafka", "batch_size = 100", &connection);
     desk.write_many(100, 3);
     let refused = RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE;
-    cluster.request_errors(RDKafkaApiKey::Produce, &[refused]);
+    cluster.request_errors(RDKafkaApiKey::Produce, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR, refused]);
     desk.drain_everything();
     let received = script(&cluster.bootstrap_servers(), "consume", "orders");
     judge(desk.sent(), &received, Duplicates::Never).unwrap();

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use futures_util::future::{BoxFuture, join_all};
-use litepost_core::{Event, Ordering, Outcome, Rejection, UnavailableKind};
+use litepost_core::{Event, Line, Ordering, Outcome, Rejection, UnavailableKind};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::FutureRecord;
@@ -28,6 +28,9 @@ pub(super) struct KafkaSink {
     ordering: Ordering,
 }
 
+/// The first event that the current producer sent for each Kafka topic and ordering group of a batch.
+type FirstEvents = HashMap<(String, Line), usize>;
+
 /// What became of what was produced together.
 enum Report {
     Delivered,
@@ -42,15 +45,14 @@ impl KafkaSink {
     }
 
     async fn all(&mut self, batch: &Batch) -> Vec<Outcome> {
-        // Order within a partition is the protocol's: a whole line may be under way.
         let mut windows = Windows::new(&batch.events, self.ordering, usize::MAX);
-        let mut one_by_one = false;
+        let (mut one_by_one, mut firsts) = (false, FirstEvents::new());
         loop {
             let window = windows.next(if one_by_one { 1 } else { usize::MAX }, batch);
             if window.is_empty() {
                 return windows.outcomes();
             }
-            let (sent, ended) = self.produce(batch, &window, &mut windows).await;
+            let (sent, ended) = self.produce(batch, &window, &mut windows, &mut firsts).await;
             let reports = self.reports(sent).await;
             let mut unclear = false;
             let mut outage = ended;
@@ -86,6 +88,7 @@ impl KafkaSink {
                 self.producer.forget_topics();
             }
             if self.producer.is_fatal() {
+                firsts.clear();
                 match Producer::connect(Arc::clone(&self.settings)).await {
                     Ok(producer) => self.producer = producer,
                     Err(trouble) => {
@@ -105,6 +108,7 @@ impl KafkaSink {
         batch: &Batch,
         window: &[usize],
         windows: &mut Windows,
+        firsts: &mut FirstEvents,
     ) -> (Vec<(usize, DeliveryFuture)>, Option<(UnavailableKind, String)>) {
         let mut sent = Vec::with_capacity(window.len());
         // Topics that are not there, with what the broker says.
@@ -130,6 +134,12 @@ impl KafkaSink {
             }
             if let Some(rejection) = missing.get(&topic) {
                 windows.settle(at, Outcome::Rejected(rejection.clone()));
+                continue;
+            }
+            // A partition checks sequence numbers only while it remembers a record of this producer. Until then, it
+            // would store a later request after refusing the first.
+            let first = *firsts.entry((topic.clone(), Line::of(event, self.ordering))).or_insert(at);
+            if first != at && !windows.is_delivered(first) {
                 continue;
             }
             match self.hand_over(event, &topic) {

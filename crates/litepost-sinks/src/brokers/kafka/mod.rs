@@ -1,9 +1,9 @@
 //! `kafka`: produces events to a Kafka-protocol broker with librdkafka's idempotent producer and `acks=all`.
 //!
-//! A batch is handed over whole. Order within a partition is the protocol's own: a broker takes no batch behind a gap in
-//! the sequence numbers, and `enable.gapless.guarantee` stops the producer at the first batch that fails, instead of
-//! renumbering what stands behind it. A stopped producer is replaced and the rest is produced event by event, until the
-//! one at fault is known.
+//! The first event of each key in a batch is sent, and once that is stored, all the others. The broker then knows the
+//! producer and refuses a request after a gap in its sequence numbers, and `enable.gapless.guarantee` stops the producer at
+//! the first request that fails, instead of renumbering the later ones. A stopped producer is replaced and the rest is
+//! produced event by event, until the one at fault is known.
 
 mod connection;
 mod deliver;
