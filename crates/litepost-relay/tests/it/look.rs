@@ -54,7 +54,7 @@ fn kafka_says_which_topics_are_there_and_how_well_they_are_kept() {
     let found = look("kafka", &["orders", "refunds"], &brokers);
     assert!(found[0].starts_with("Found: the topic shop.orders: partitions 3, replicas 1"), "{found:#?}");
     assert!(found[1].starts_with("Weaker: the topic shop.orders has one replica"), "{found:#?}");
-    let missing = "Broken: there is no topic shop.refunds: its events stay pending until it exists";
+    let missing = "Broken: there is no topic shop.refunds that this user can see: its events stay pending";
     assert_eq!(found.last().unwrap(), missing, "{found:#?}");
     // Once more: asking for it has not made it.
     let found = look("kafka", &["refunds"], &format!("{brokers}, keyless = 'any'"));
@@ -71,6 +71,16 @@ fn kafka_says_which_topics_are_there_and_how_well_they_are_kept() {
     }
     let found = look("kafka", &["*"], &format!("brokers = '{}', topic = 'x.{{key}}'", broker.bootstrap()));
     assert!(found[0].starts_with("Broken: no topic matches x.*"), "{found:#?}");
+}
+
+/// The mock shows no settings, like Kafka to a user who may only write.
+#[test]
+fn kafka_names_the_permission_that_checking_a_topic_needs() {
+    let cluster = rdkafka::mocking::MockCluster::new(1).unwrap();
+    cluster.create_topic("orders", 1, 1).unwrap();
+    let connection = format!("brokers = '{}', connect_timeout_ms = 5000", cluster.bootstrap_servers());
+    let found = look("kafka", &["orders"], &connection);
+    assert!(found.last().unwrap().contains("DescribeConfigs"), "{found:#?}");
 }
 
 #[test]

@@ -99,9 +99,10 @@ fn missing(settings: &Settings, name: &str, found: &mut Vec<Finding>) {
             "the topic {name}, with the broker's defaults, if the broker has auto.create.topics.enable set"
         ))
     } else {
+        // Kafka omits the topics that a user may not describe.
         Finding::broken(
-            format!("there is no topic {name}: its events stay pending until it exists"),
-            "create the topic",
+            format!("there is no topic {name} that this user can see: its events stay pending"),
+            "create the topic, or allow the user to write to it",
         )
     });
 }
@@ -150,7 +151,7 @@ fn losses(topic: &Topic, config: Option<&ConfigResource>, found: &mut Vec<Findin
     }
     if config.is_none_or(|config| config.entries.is_empty()) {
         found.push(Finding::found(format!(
-            "the settings of the topic {name} were not checked: the broker did not show them"
+            "the topic {name}, whose settings were not checked: the broker must allow DescribeConfigs on it"
         )));
     }
 }
