@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rdkafka::consumer::{CommitMode, Consumer as _, ConsumerContext, StreamConsumer};
-use rdkafka::error::KafkaError;
+use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::message::{Header, Headers as _, Message as _, OwnedHeaders};
 use rdkafka::producer::{FutureProducer, FutureRecord};
 use rdkafka::topic_partition_list::TopicPartitionListElem;
@@ -32,6 +32,8 @@ const ANSWER_MAX: Duration = Duration::from_secs(10);
 /// How long a returned message waits to hear what its group has committed. Without an answer it is sought back to all the
 /// same.
 const LOOK_MAX: Duration = Duration::from_secs(2);
+/// How long a partition waits after a dead letter could not be sent.
+const DEAD_LETTER_PAUSE: Duration = Duration::from_secs(1);
 
 /// A message's place.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -139,6 +141,27 @@ impl<C: ConsumerContext + 'static> Kafka<C> {
         }
     }
 
+    /// Assigns the partitions again if `error` can mean that their committed offsets were not read. librdkafka would not
+    /// ask again, and would not consume them before the next rebalance.
+    fn recover(&self, error: &KafkaError) -> Result<(), KafkaError> {
+        let Some(
+            Code::NotCoordinator
+            | Code::CoordinatorNotAvailable
+            | Code::CoordinatorLoadInProgress
+            | Code::GroupAuthorizationFailed,
+        ) = error.rdkafka_error_code()
+        else {
+            return Ok(());
+        };
+        let subscription = self.consumer.subscription()?;
+        if subscription.count() == 0 {
+            return self.consumer.assign(&self.consumer.assignment()?);
+        }
+        let topics = subscription.elements();
+        self.consumer.unsubscribe();
+        self.consumer.subscribe(&topics.iter().map(TopicPartitionListElem::topic).collect::<Vec<_>>())
+    }
+
     fn is_held(&self, topic: &str, partition: i32) -> bool {
         self.held.iter().any(|(_, held)| held.partition == partition && held.topic == topic)
     }
@@ -171,6 +194,9 @@ impl<C: ConsumerContext + 'static> Source for Kafka<C> {
                 received = self.consumer.recv() => received,
                 () = until(due) => continue,
             };
+            if let Err(error) = &received {
+                self.recover(error).map_err(|e| SourceError::new("assigning Kafka partitions again", e))?;
+            }
             let received = received.map_err(|e| SourceError::new("receiving from Kafka", e))?;
             // What was fetched before the pause, or after a rebalance that has undone it, is read again after the seek.
             if !self.is_held(received.topic(), received.partition()) {
@@ -223,7 +249,7 @@ impl<C: ConsumerContext + 'static> Source for Kafka<C> {
         self.in_hand = None;
         if let Err((error, _)) = sent {
             // The next message's offset would step over this one.
-            self.held.push((Instant::now(), token));
+            self.nack(token, DEAD_LETTER_PAUSE).await?;
             return Err(SourceError::new(doing, error));
         }
         self.commit(token).map_err(|e| SourceError::new(doing, e))

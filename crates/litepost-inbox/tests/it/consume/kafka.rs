@@ -3,13 +3,15 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use litepost_inbox::consume::{Kafka, Source as _, kafka_config};
+use litepost_inbox::consume::{Kafka, Message, Source, kafka_config};
 use litepost_testkit::servers::Kafka as Server;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::consumer::{BaseConsumer, Consumer as _, StreamConsumer};
 use rdkafka::message::{Header, Headers as _, Message as _, OwnedHeaders};
+use rdkafka::mocking::MockCluster;
 use rdkafka::producer::{FutureProducer, FutureRecord};
+use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
 use super::{Broker, random, suite};
@@ -27,6 +29,17 @@ pub(super) async fn url() -> String {
 
 async fn new() -> Topic {
     Topic::at(&url().await, &format!("t{}", random())).await
+}
+
+/// The next message. Errors are retried, as in the loop: a new broker has no group coordinator yet.
+async fn received(source: &mut Kafka) -> (Message, <Kafka as Source>::Token) {
+    loop {
+        let next = tokio::time::timeout(Duration::from_secs(60), source.next()).await.expect("the consumer is stalled");
+        match next {
+            Ok(received) => return received,
+            Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
+        }
+    }
 }
 
 impl Topic {
@@ -137,7 +150,7 @@ async fn the_last_commit_moves_no_offset_back() {
         topic.publish(None, &number.to_string()).await;
     }
     let mut ours = topic.source().await;
-    let (_, place) = ours.next().await.unwrap();
+    let (_, place) = received(&mut ours).await;
     ours.ack(place).await.unwrap();
     let mut config = topic.config();
     config.set("group.id", format!("{}.effects", topic.name)).set("enable.auto.commit", "false");
@@ -152,4 +165,46 @@ async fn the_last_commit_moves_no_offset_back() {
     other.commit(&all, rdkafka::consumer::CommitMode::Sync).unwrap();
     ours.close().await.unwrap();
     assert_eq!(committed(), Offset::Offset(3));
+}
+
+/// The relay and Kafka accept larger records than a producer with default settings does.
+#[tokio::test]
+async fn a_dead_letter_that_cannot_be_sent_holds_its_partition_and_is_retried_after_a_pause() {
+    let topic = new().await;
+    topic.publish(Some("first"), "x").await;
+    topic.publish(Some("second"), "x").await;
+    let mut source = topic.source().await;
+    let (mut message, place) = received(&mut source).await;
+    message.payload = vec![b'x'; 1_020_000].into();
+    let failed_at = tokio::time::Instant::now();
+    source.dead_letter(place, &message, "rejected").await.unwrap_err();
+    assert_eq!(source.next().await.unwrap().0.id.as_deref(), Some("first"));
+    assert!(failed_at.elapsed() >= Duration::from_secs(1), "the message returned without a pause");
+}
+
+/// Kafka answers so while the group's coordinator starts or moves.
+async fn consumes_after_a_failed_offset_lookup(start: impl FnOnce(&StreamConsumer)) {
+    let cluster = MockCluster::new(1).unwrap();
+    cluster.create_topic("orders", 1, 1).unwrap();
+    let mut config = ClientConfig::new();
+    config.set("bootstrap.servers", cluster.bootstrap_servers());
+    let topic = Topic { url: cluster.bootstrap_servers(), name: "orders".into(), producer: config.create().unwrap() };
+    topic.publish(Some("first"), "x").await;
+    cluster.request_errors(RDKafkaApiKey::OffsetFetch, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_COORDINATOR]);
+    config.set("group.id", "billing").set("session.timeout.ms", "6000");
+    let consumer = kafka_config(config).create().unwrap();
+    start(&consumer);
+    let mut source = Kafka::new(consumer, topic.producer.clone(), "dead");
+    assert_eq!(received(&mut source).await.0.id.as_deref(), Some("first"));
+}
+
+#[tokio::test]
+async fn an_assigned_partition_is_consumed_after_a_failed_offset_lookup() {
+    let assignment = Topic::assignment("orders", Offset::Stored);
+    consumes_after_a_failed_offset_lookup(|consumer| consumer.assign(&assignment).unwrap()).await;
+}
+
+#[tokio::test]
+async fn a_subscribed_topic_is_consumed_after_a_failed_offset_lookup() {
+    consumes_after_a_failed_offset_lookup(|consumer| consumer.subscribe(&["orders"]).unwrap()).await;
 }

@@ -72,7 +72,11 @@ impl Stage {
         for made in admin.create_topics(&new, &AdminOptions::new()).await.unwrap() {
             made.unwrap();
         }
-        let observer = member_config(&url, topic).create().unwrap();
+        let observer: BaseConsumer = member_config(&url, topic).create().unwrap();
+        let mut first = TopicPartitionList::new();
+        first.add_partition(topic, 0);
+        let answers = || block_in_place(|| observer.committed_offsets(first.clone(), Duration::from_secs(30)).is_ok());
+        crate::eventually("the group has a coordinator", || async { answers() }).await;
         Self { topic: topic.into(), producer: config.create().unwrap(), observer, url }
     }
 
