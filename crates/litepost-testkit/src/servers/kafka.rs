@@ -1,12 +1,16 @@
-//! A broker that speaks Kafka's protocol (tansu), from a package of PyPI.
+//! A broker that speaks Kafka's protocol (tansu), from a package of PyPI; or Apache Kafka, from the distribution in the
+//! folder that `LITEPOST_TEST_KAFKA_HOME` names.
 //!
 //! Called by tests that need a real broker. Invariant: it listens on loopback only. Its data is in memory:
 //! after a stop or a kill the topics are gone and a test makes them anew (what librdkafka does with a broker that forgets
 //! is then tested as well); or, for tests of a broker that comes back as it was, in a bucket of a server of their own; or,
 //! for one that knows users, in a file, by a build of it that `cargo xtask kafka-users` makes.
 
+mod apache;
+
 use std::path::PathBuf;
 
+use self::apache::Apache;
 use super::{Moto, Supervised, new_folder, on_free_port, package, run, wait_until};
 
 /// A running broker; it stops when this is dropped or the process ends.
@@ -14,8 +18,8 @@ use super::{Moto, Supervised, new_folder, on_free_port, package, run, wait_until
 pub struct Kafka {
     port: u16,
     server: Supervised,
-    // Where its data is; dropped after it.
-    _store: Store,
+    // Where tansu's data is; dropped after it.
+    _store: Option<Store>,
 }
 
 /// Where a broker keeps its data.
@@ -50,6 +54,9 @@ impl Kafka {
     /// As [`Kafka::start`].
     pub fn start_durable() -> Self {
         on_free_port(|port| {
+            if let Some(apache) = Apache::installed() {
+                return Self::try_start_apache(port, port, &Apache { durable: true, ..apache });
+            }
             let store = Moto::start();
             store.make_bucket(BUCKET);
             Self::try_start_at(port, port, Store::Bucket(store))
@@ -63,6 +70,9 @@ impl Kafka {
     /// As [`Kafka::start`].
     pub fn start_with_user(user: &str, password: &str) -> Self {
         on_free_port(|port| {
+            if let Some(apache) = Apache::installed() {
+                return Self::try_start_apache(port, port, &Apache { user: Some((user, password)), ..apache });
+            }
             let folder = new_folder("litepost-kafka-users-");
             let open = Self::try_start_at(port, port, Store::File { folder: folder.clone(), asks: false })?;
             for mechanism in ["scram256", "scram512"] {
@@ -90,7 +100,15 @@ impl Kafka {
         *self = again.unwrap_or_else(|| panic!("the port was taken meanwhile: {}", self.server.log()));
     }
 
+    fn try_start_apache(port: u16, advertised: u16, apache: &Apache<'_>) -> Option<Self> {
+        let started = Self { port, server: apache.start(port, advertised), _store: None };
+        started.is_up().then_some(started)
+    }
+
     fn try_start_at(port: u16, advertised: u16, store: Store) -> Option<Self> {
+        if let Some(apache) = Apache::installed() {
+            return Self::try_start_apache(port, advertised, &apache);
+        }
         let folder = new_folder("litepost-kafka-");
         let (engine, endpoint) = match &store {
             Store::Memory => ("memory://tansu/".to_owned(), String::new()),
@@ -121,7 +139,7 @@ impl Kafka {
             command.push("--authentication".into());
         }
         let server = Supervised::start("TERM", &folder, &command);
-        let started = Self { port, server, _store: store };
+        let started = Self { port, server, _store: Some(store) };
         started.is_up().then_some(started)
     }
 
