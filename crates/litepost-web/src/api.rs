@@ -199,7 +199,8 @@ async fn progress(State(admin): State<Arc<Admin>>, Asked(query): Asked<ProgressQ
     let routing = admin.shown.sources().get(query.file).map(|source| Arc::clone(&source.routing)).unwrap_or_default();
     let look = move |snapshot: &dyn Snapshot| {
         let until = query.until_seq.map_or_else(|| operations::head(snapshot), |seq| Ok(Seq(seq)))?;
-        let found = operations::backlog(snapshot, &query.destination, (until, crate::state::wall()), &routing)?;
+        let found =
+            operations::backlog(snapshot, &query.destination, (until, litepost_store::clock::wall()), &routing)?;
         Ok(json!({ "progress": found.progress, "done": found.is_done() }))
     };
     Ok(Json(admin.read(query.file, look).await?))

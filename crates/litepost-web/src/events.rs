@@ -83,7 +83,7 @@ pub(crate) fn time(text: &str) -> Result<Option<Millis>, String> {
     if text.is_empty() {
         return Ok(None);
     }
-    let time = litepost_relay::parse::time_or_age(text, crate::state::wall());
+    let time = litepost_relay::parse::time_or_age(text, litepost_store::clock::wall());
     // In the API, every other integer is milliseconds, such as `since=0`.
     time.or_else(|why| text.parse().map(Millis).map_err(|_| why)).map(Some)
 }

@@ -24,13 +24,14 @@ use axum::extract::State;
 use axum::http::{HeaderName, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
+use litepost_store::clock::wall;
 use litepost_store::text::age;
 use litepost_store::text::size;
 use maud::{DOCTYPE, Markup, html};
 
 use crate::auth::csrf;
 use crate::error::Refusal;
-use crate::state::{Admin, wall};
+use crate::state::Admin;
 
 const STYLE: &str = include_str!("assets/style.css");
 const SCRIPT: &str = include_str!("assets/app.js");

@@ -11,6 +11,7 @@ use litepost_core::Millis;
 use litepost_relay::replica::{self, Progress};
 use litepost_relay::stores;
 use litepost_store::aside::{self, Summary};
+use litepost_store::clock::wall;
 use litepost_store::health::{Finding, Severity};
 use litepost_store::lanes::Routing;
 use litepost_store::status::{self, DestinationStatus, FileStatus};
@@ -236,11 +237,4 @@ fn replicas(source: &Source) -> Vec<Replica> {
     found.retain(|replica| source.destinations.iter().any(|ours| **ours == replica.destination));
     let is_cut_over = |name: &str| replica::is_fenced(&source.path, name).unwrap_or(false);
     found.into_iter().map(|progress| Replica { cut_over: is_cut_over(&progress.destination), progress }).collect()
-}
-
-/// The wall clock.
-#[allow(clippy::disallowed_methods, reason = "the one place of this crate that reads the wall clock")]
-pub(crate) fn wall() -> Millis {
-    let past = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    Millis(i64::try_from(past.as_millis()).unwrap_or(i64::MAX))
 }

@@ -4,12 +4,12 @@
 
 use std::borrow::Cow;
 
+use litepost_store::clock::wall;
 use litepost_store::health::Severity;
 use litepost_store::status::{Condition, DestinationStatus};
 use maud::{Markup, html};
 
 use super::{age, when};
-use crate::state::wall;
 
 /// Characters of a key, topic or error that a list shows.
 const CELL_CHARACTERS_MAX: usize = 300;
