@@ -61,7 +61,9 @@ impl Coverage {
             if known.takers.iter().any(takes) || known.told.len() >= TOLD_MAX || known.told.contains(&left) {
                 continue;
             }
-            let events = if left.statement { "statements" } else { "events" };
+            // An event without a type is a statement only to a SQL destination.
+            let is_statement = left.statement && known.takers.iter().any(|taker| taker.statements);
+            let events = if is_statement { "statements" } else { "events" };
             let advice = match known.takers.iter().find(|taker| taker.topics.matches(&left.topic)) {
                 Some(taker) => format!(
                     "{} takes only statements (type \"sql\"); to store other events as rows, add a SQL destination \
