@@ -136,15 +136,19 @@ pub fn topic_missing(mut harness: impl Harness) {
     desk.verify();
 }
 
-/// An event that the server will never take is a dead letter; its neighbours arrive.
+/// An event that the server will never take is a dead letter. Other keys continue, and no event of its own key overtakes it.
 pub fn message_too_large(mut harness: impl Harness) {
-    let mut desk = direct(&harness, "max_batch_bytes = \"16MiB\"", Target::Ready);
+    let mut desk = direct(&harness, "max_batch_bytes = '16MiB'\non_dead = 'hold'", Target::Ready);
     desk.write_many(20, 4);
     let body = vec![b'x'; harness.traits().too_large];
     let id = desk.write(NewEvent::new("orders", &body[..]), Some("k1"), &body);
-    desk.write_many(20, 4);
+    let held = desk.write(NewEvent::new("orders", "held"), Some("k1"), b"held");
+    for key in ["k0", "k2", "k3"].repeat(5) {
+        desk.write(NewEvent::new("orders", key), Some(key), key.as_bytes());
+    }
+    desk.unsend(&held);
     let relay = desk.start();
-    desk.until_settled();
+    desk.until("the other keys are delivered", |desk| desk.delivered() >= 35 && desk.dead() > 0);
     relay.stop();
     assert_eq!(desk.text("SELECT string_agg(id || ' ' || reason, ',') FROM litepost_dead"), format!("{id} permanent"));
     desk.unsend(&id);
