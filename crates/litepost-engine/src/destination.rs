@@ -7,6 +7,7 @@ use litepost_core::{Lane, PipelineConfig, Split};
 use litepost_store::lanes::Start;
 
 use crate::pace::Pace;
+use crate::extra::ExtraSettings;
 use crate::sink::SinkFactory;
 
 /// One destination of one file.
@@ -14,7 +15,7 @@ use crate::sink::SinkFactory;
 pub struct DestinationConfig {
     /// Full name, `app.name`.
     pub name: Arc<str>,
-    /// Makes its connections.
+    /// Makes its connections. Replace it with [`Self::set_factory`].
     pub factory: Arc<dyn SinkFactory>,
     /// How delivery is planned. `lane` and `watermark` are filled in by the relay.
     pub pipeline: PipelineConfig,
@@ -36,6 +37,14 @@ pub struct DestinationConfig {
 }
 
 impl DestinationConfig {
+    /// Delivers through `factory` instead of the configured type, and keeps all other settings. A reload then restarts the
+    /// destination, because nothing shows whether the factory has changed.
+    pub fn set_factory(&mut self, factory: Arc<dyn SinkFactory>) {
+        self.pipeline.names_upcoming = factory.reads_ahead();
+        self.factory = ExtraSettings::attach(factory, |extra| *extra = self.factory.extra_settings());
+        self.settings = None;
+    }
+
     /// Whether the two deliver the same way. `start` only matters where a destination is new.
     #[doc(hidden)]
     #[must_use]

@@ -21,7 +21,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     // A destination of your own takes the place of the blackhole, and keeps its name and delivery settings.
     let list = config.sources[0].destinations.iter_mut().find(|destination| &*destination.name == "shop.list");
-    list.ok_or("shop.list is not configured")?.factory = embedded::factory(&std::env::var("REDIS_URL")?)?;
+    list.ok_or("shop.list is not configured")?.set_factory(embedded::factory(&std::env::var("REDIS_URL")?)?);
 
     let shutdown = async { tokio::signal::ctrl_c().await.unwrap_or_default() };
     let report = Relay::new(config).run_until_idle(shutdown).await;

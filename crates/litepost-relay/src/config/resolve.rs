@@ -34,8 +34,7 @@ pub struct App {
     pub(crate) pattern: Option<Pattern>,
     /// Set if `database` is a PostgreSQL URL.
     pub(crate) postgres: Option<crate::stores::PostgresUrl>,
-    /// How long unrouted events are kept, in milliseconds; `None` for ever.
-    pub(crate) retain_unrouted_ms: Option<i64>,
+    pub(crate) unrouted: super::keys::UnroutedKeys,
     pub(crate) limits: super::keys::LimitKeys,
     pub(crate) replicas: Vec<Replica>,
 }
@@ -184,11 +183,6 @@ fn app(
     let minutes = spec.keys.db_dir.is_some();
     policy::impossible(&spec.level.delivery, &spec.level.retry, minutes, problems);
     let (destinations, replicas) = destinations(spec, minutes, context, problems);
-    let retain_unrouted_ms = spec
-        .unrouted
-        .retain_unrouted
-        .as_ref()
-        .map_or(Some(litepost::aside::DEFAULT_RETAIN_UNROUTED_MS), |given| given.value.0);
     let pattern = spec.database_file().and_then(|given| Pattern::new(context.folder, Path::new(&given.value)));
     Some(App {
         name: spec.name.clone(),
@@ -198,7 +192,7 @@ fn app(
         outbox: outbox?,
         destinations,
         level: spec.level.clone(),
-        retain_unrouted_ms,
+        unrouted: spec.unrouted.clone(),
         limits: spec.limits.clone(),
         replicas,
     })

@@ -32,6 +32,7 @@ pub use config::{RelayConfig, SourceConfig};
 use reload::{Fleet, Inbox};
 pub use reload::{Reloaded, Reloader};
 pub use unrouted::UnroutedRetention;
+pub(crate) use unrouted::{OutboxSettings, Stored};
 
 /// A relay that is ready to run.
 pub struct Relay {
@@ -65,8 +66,8 @@ impl Relay {
         self.pulse.clone()
     }
 
-    /// Sets how long each file keeps unrouted events, before or while the relay runs. By default a file keeps the value
-    /// stored in it, or seven days.
+    /// Sets how long each file keeps unrouted events, before or while the relay runs. By default a file gets the value
+    /// that its configuration sets; without one it keeps the value stored in it, or seven days.
     #[must_use]
     pub fn unrouted_retention(&self) -> UnroutedRetention {
         self.unrouted.clone()

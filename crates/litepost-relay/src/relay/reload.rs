@@ -134,6 +134,7 @@ impl Fleet {
     /// Starts all; the future ends when they are under way.
     pub(super) fn start(&mut self, sources: Vec<SourceConfig>) -> impl Future<Output = ()> + Send + 'static {
         self.turns.count(&sources);
+        self.unrouted.configure(&sources);
         let mut started = Vec::with_capacity(sources.len());
         for source in sources {
             let (sender, receiver) = oneshot::channel();
@@ -219,6 +220,7 @@ impl Fleet {
         // What waited for its turn waits in vain: the new configuration decides.
         self.waiting.clear();
         self.turns.count(&config.sources);
+        self.unrouted.configure(&config.sources);
         let wanted = by_path(config.sources.iter());
         for running in &mut self.running {
             let kept = wanted.get(&*running.config.path).copied().filter(|source| source.is_same_file(&running.config));

@@ -1,54 +1,82 @@
-//! How long each outbox file keeps the events that no destination takes, its size limits, and its captured tables.
+//! How long each outbox keeps the events that no destination takes, its size limits, and its captured tables.
 //!
-//! Set by whoever owns the configuration, read by each file's housekeeping. Invariant: a file without an entry keeps the
-//! retention that is stored in it.
+//! They come with the relay's configuration, unless its owner sets them. Invariant: an outbox keeps what it has stored for a
+//! setting that neither of them names.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use litepost::StoreError;
 use litepost::lanes::LaneStore;
 use litepost::limits::ByteLimit;
+use litepost_engine::extra::ExtraSettings;
 use litepost_replicate::changes::Declaration;
+
+use super::{DestinationConfig, SourceConfig};
 
 /// The retention of unrouted events by file. Clones share their values, so a running relay follows changes.
 #[derive(Clone, Debug, Default)]
-pub struct UnroutedRetention(Arc<Mutex<HashMap<PathBuf, Option<i64>>>>, Arc<Mutex<ByteLimits>>, Arc<Mutex<Changes>>);
+pub struct UnroutedRetention(Arc<Mutex<Values>>);
 
-type Changes = HashMap<PathBuf, Declaration>;
-type ByteLimits = Vec<(PathBuf, ByteLimit, Option<i64>)>;
+/// Once a setter has been called, its field replaces that part of `configured`.
+#[derive(Debug, Default)]
+struct Values {
+    configured: HashMap<PathBuf, OutboxSettings>,
+    keep_ms: Option<HashMap<PathBuf, Option<i64>>>,
+    limits: Option<Vec<(PathBuf, ByteLimit, Option<i64>)>>,
+    changes: Option<HashMap<PathBuf, Declaration>>,
+}
 
 impl UnroutedRetention {
     /// Replaces all values, which are milliseconds: 0 drops unrouted events, `None` keeps them for ever.
     /// [`crate::config::Config::retain_unrouted`] returns those of a configuration.
     pub fn set(&self, by_file: HashMap<PathBuf, Option<i64>>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = by_file;
+        self.values().keep_ms = Some(by_file);
     }
 
     /// Replaces the size limits, which are stored in the files together with the retention.
     /// [`crate::config::Config::byte_limits`] returns those of a configuration.
     pub fn set_byte_limits(&self, limits: Vec<(PathBuf, ByteLimit, Option<i64>)>) {
-        *self.1.lock().unwrap_or_else(PoisonError::into_inner) = limits;
+        self.values().limits = Some(limits);
     }
 
     /// Replaces the tables whose changes become events. A file without an entry keeps the triggers that it has.
     /// [`crate::config::Config::changes`] returns those of a configuration.
     pub fn set_changes(&self, by_file: HashMap<PathBuf, Declaration>) {
-        *self.2.lock().unwrap_or_else(PoisonError::into_inner) = by_file;
+        self.values().changes = Some(by_file);
+    }
+
+    fn values(&self) -> MutexGuard<'_, Values> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes the settings that come with `sources`.
+    pub(super) fn configure(&self, sources: &[SourceConfig]) {
+        let entry = |source: &SourceConfig| Some((source.path.clone(), OutboxSettings::of(&source.destinations)?));
+        self.values().configured = sources.iter().filter_map(entry).collect();
     }
 
     pub(super) fn changes(&self, path: &Path) -> Option<Declaration> {
-        self.2.lock().unwrap_or_else(PoisonError::into_inner).get(path).cloned()
+        let values = self.values();
+        match &values.changes {
+            Some(by_file) => by_file.get(path).cloned(),
+            None => values.configured.get(path)?.changes.clone(),
+        }
     }
 
     /// The values for the outbox `name`.
     pub(super) fn of(&self, name: &Path) -> Stored {
-        let limits = self.1.lock().unwrap_or_else(PoisonError::into_inner);
-        Stored {
-            keep_ms: self.0.lock().unwrap_or_else(PoisonError::into_inner).get(name).copied(),
-            limits: limits.iter().filter(|limit| limit.0 == name).map(|(_, limit, bytes)| (*limit, *bytes)).collect(),
+        let values = self.values();
+        let mut stored = values.configured.get(name).map(|settings| settings.stored.clone()).unwrap_or_default();
+        if let Some(by_file) = &values.keep_ms {
+            stored.keep_ms = by_file.get(name).copied();
         }
+        if let Some(limits) = &values.limits {
+            stored.limits =
+                limits.iter().filter(|limit| limit.0 == name).map(|(_, limit, bytes)| (*limit, *bytes)).collect();
+        }
+        stored
     }
 
     /// Stores the values for `path` in that file.
@@ -60,9 +88,32 @@ impl UnroutedRetention {
 }
 
 /// The settings that a relay stores in an outbox. What is absent is left as it is.
-#[derive(Default, PartialEq, Eq)]
-pub(super) struct Stored {
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Stored {
     #[allow(clippy::option_option, reason = "absent, unlimited or a time")]
-    pub(super) keep_ms: Option<Option<i64>>,
-    pub(super) limits: Vec<(ByteLimit, Option<i64>)>,
+    pub(crate) keep_ms: Option<Option<i64>>,
+    pub(crate) limits: Vec<(ByteLimit, Option<i64>)>,
+}
+
+/// What a configuration sets for an outbox. The released [`SourceConfig`] has no field for it, so its destinations carry it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct OutboxSettings {
+    pub(crate) stored: Stored,
+    pub(crate) changes: Option<Declaration>,
+}
+
+impl OutboxSettings {
+    pub(crate) fn attach(self, destinations: &mut [DestinationConfig]) {
+        if self == Self::default() {
+            return;
+        }
+        let settings = Arc::new(self);
+        for DestinationConfig { factory, .. } in destinations {
+            *factory = ExtraSettings::attach(Arc::clone(factory), |extra| extra.outbox = Some(settings.clone()));
+        }
+    }
+
+    fn of(destinations: &[DestinationConfig]) -> Option<Self> {
+        destinations.iter().find_map(|destination| destination.factory.extra_settings().outbox?.downcast_ref().cloned())
+    }
 }

@@ -12,9 +12,10 @@ use litepost::limits::ByteLimit;
 use litepost::locate::Routing;
 use litepost_core::{PipelineConfig, Split, TopicFilter};
 use litepost_engine::extra::ExtraSettings;
+use litepost_replicate::changes::Declaration;
 
 use crate::config::{self, Config, Destination, OutboxFile, Policy, Start};
-use crate::relay::{self, DestinationConfig, RelayConfig, SourceConfig};
+use crate::relay::{self, DestinationConfig, OutboxSettings, RelayConfig, SourceConfig, Stored};
 use crate::rename::Detector;
 use crate::sink::SinkFactory;
 use crate::supervised::Supervised;
@@ -26,17 +27,16 @@ impl Config {
         let (mut files, mut seen) = (self.files(), std::collections::HashSet::new());
         // A new file may match the patterns of two apps.
         files.retain(|file| !file.routes.is_empty() && seen.insert(file.path.clone()));
-        let sources = files.iter().map(|file| source(self, file)).collect();
+        let mut changes = self.changes();
+        let sources = files.iter().map(|file| source(self, file, changes.remove(&file.path))).collect();
         RelayConfig { sources }
     }
 
     /// `retain_unrouted` of every outbox file, for [`relay::Relay::unrouted_retention`].
     #[must_use]
     pub fn retain_unrouted(&self) -> HashMap<PathBuf, Option<i64>> {
-        self.apps
-            .iter()
-            .flat_map(|app| app.files().into_iter().map(|file| (file.path, app.retain_unrouted_ms)))
-            .collect()
+        let keep_ms = |app| stored(app).keep_ms.unwrap_or(Some(litepost::aside::DEFAULT_RETAIN_UNROUTED_MS));
+        self.apps.iter().flat_map(|app| app.files().into_iter().map(move |file| (file.path, keep_ms(app)))).collect()
     }
 
     /// The size limits that this configuration sets, with their outbox files. `None` removes a limit.
@@ -44,16 +44,24 @@ impl Config {
     pub fn byte_limits(&self) -> Vec<(PathBuf, ByteLimit, Option<i64>)> {
         let mut all = Vec::new();
         for app in &self.apps {
-            for (limit, given) in [
-                (ByteLimit::Payload, &app.limits.max_payload_bytes),
-                (ByteLimit::Headers, &app.limits.max_header_bytes),
-                (ByteLimit::Pending, &app.limits.max_pending_bytes),
-            ] {
-                let Some(given) = given else { continue };
-                all.extend(app.files().into_iter().map(|file| (file.path, limit, given.value.0)));
+            for (limit, bytes) in stored(app).limits {
+                all.extend(app.files().into_iter().map(|file| (file.path, limit, bytes)));
             }
         }
         all
+    }
+}
+
+/// The values that `app` sets explicitly.
+fn stored(app: &config::App) -> Stored {
+    let limits = [
+        (ByteLimit::Payload, &app.limits.max_payload_bytes),
+        (ByteLimit::Headers, &app.limits.max_header_bytes),
+        (ByteLimit::Pending, &app.limits.max_pending_bytes),
+    ];
+    Stored {
+        keep_ms: app.unrouted.retain_unrouted.as_ref().map(|given| given.value.0),
+        limits: limits.into_iter().filter_map(|(limit, given)| Some((limit, given.as_ref()?.value.0))).collect(),
     }
 }
 
@@ -77,7 +85,7 @@ fn needs_prompt_saves(config: &Config, file: &OutboxFile) -> bool {
         || config.apps.iter().any(|app| app.name == file.app && waits(app))
 }
 
-fn source(config: &Config, file: &OutboxFile) -> SourceConfig {
+fn source(config: &Config, file: &OutboxFile, changes: Option<Declaration>) -> SourceConfig {
     let mut destinations: Vec<_> =
         file.routes.iter().map(|(destination, policy)| one(config, file, destination, policy)).collect();
     if file.location().file().is_some() && !needs_prompt_saves(config, file) {
@@ -92,6 +100,11 @@ fn source(config: &Config, file: &OutboxFile) -> SourceConfig {
             pipeline.save_idle_ms = REPLICAS_SAVE_MS / 2;
         }
     }
+    let settings = OutboxSettings {
+        stored: config.apps.iter().find(|app| app.name == file.app).map(stored).unwrap_or_default(),
+        changes: changes.filter(|declared| !declared.tables.is_empty()),
+    };
+    settings.attach(&mut destinations);
     SourceConfig {
         path: file.path.clone(),
         may_be_missing: file.table.is_some(),

@@ -13,6 +13,7 @@ mod deferred;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
 mod dependent;
 mod desk;
+mod embedded;
 mod endless;
 #[cfg(all(feature = "mysql", feature = "postgres"))]
 mod exact;

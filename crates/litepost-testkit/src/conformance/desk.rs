@@ -245,7 +245,7 @@ impl Desk {
         let mut relay = config.relay();
         let (kind, connection) = self.configured.lock().expect("no test has panicked here").clone();
         if let Some(factory) = custom_factory(&kind, &connection, self.folder.path()) {
-            relay.sources[0].destinations[0].factory = factory;
+            relay.sources[0].destinations[0].set_factory(factory);
         }
         Relay::new(relay)
     }

@@ -47,8 +47,10 @@ pub(super) fn run(command: &Replicate, config: &Config, replicas: &[Replica]) ->
     let listening = runtime.block_on(run_admin::start(&command.admin, config, &sources, telemetry.meter()))?;
     let prepared: Vec<Prepared> =
         replicas.iter().map(|replica| prepare(replica, replicas)).collect::<Result<_, _>>()?;
-    // Without a configuration file, the retention and size limits stored in the source stay as they are.
     let relay = Relay::new(sources).when_ready(systemd::ready);
+    // Change events are left to `litepost run`.
+    relay.unrouted_retention().set_changes(std::collections::HashMap::new());
+    // Without a configuration file, the retention and size limits stored in the source stay as they are.
     if command.source.is_none() {
         relay.unrouted_retention().set(config.retain_unrouted());
         relay.unrouted_retention().set_byte_limits(config.byte_limits());
