@@ -5,7 +5,8 @@ use litepost_testkit::servers::Redis;
 
 litepost_testkit::conformance!(@cases harness;
     delivers acknowledged_means_readable keeps_key_order_with_64_in_flight keeps_bytes_exactly
-    server_restarted server_paused_and_resumed credentials_wrong acknowledgement_lost shutdown_mid_batch);
+    hostile_values_arrive_or_are_refused server_restarted server_paused_and_resumed connection_cut_mid_batch
+    credentials_wrong acknowledgement_lost shutdown_mid_batch);
 
 struct List(Redis);
 
@@ -42,7 +43,11 @@ impl Harness for List {
         let mut client = redis::Client::open(self.0.url()).expect("a valid URL");
         let stored: Vec<(String, Vec<u8>, Vec<u8>)> =
             redis::cmd("LRANGE").arg("events").arg(0).arg(-1).query(&mut client).expect("the list can be read");
-        stored.into_iter().map(|(id, key, body)| Received { id, key: Some(key), body, headers: Vec::new() }).collect()
+        let present = |key: Vec<u8>| (!key.is_empty()).then_some(key);
+        stored
+            .into_iter()
+            .map(|(id, key, body)| Received { id, key: present(key), body, headers: Vec::new() })
+            .collect()
     }
 
     fn kill(&mut self) {
