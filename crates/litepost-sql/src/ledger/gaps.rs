@@ -32,6 +32,8 @@ pub struct Gap {
     /// are unknown.
     previous: i64,
     term: i64,
+    /// If it begins the record: the position after the outbox's cursor when the unknown events before it were accepted, or 0.
+    accepted_from: i64,
 }
 
 /// The gaps of one lane.
@@ -43,6 +45,8 @@ pub(super) struct Gaps {
     recorded: i64,
     newest: Gap,
     has_written: bool,
+    /// For the gap that begins the record; see [`Gaps::accept`].
+    accepted_from: i64,
 }
 
 impl Gaps {
@@ -51,14 +55,14 @@ impl Gaps {
         let watermark = mark.watermark();
         let gap = |(seq, text): &(i64, String)| {
             let mut numbers = text.split(' ').map(|number| number.parse().unwrap_or(0));
-            let [first, previous, term] = [(); 3].map(|()| numbers.next().unwrap_or(0));
-            Gap { first, next: -seq, previous, term }
+            let [first, previous, term, accepted_from] = [(); 4].map(|()| numbers.next().unwrap_or(0));
+            Gap { first, next: -seq, previous, term, accepted_from }
         };
         let mut stored: Vec<Gap> = rows.iter().filter(|(seq, _)| (-watermark..0).contains(seq)).map(gap).collect();
         stored.sort_unstable_by_key(|gap| gap.next);
         let newest = stored.last().copied().unwrap_or_default();
         let recorded = if newest.next > 0 && mark.updated_at >= STAMP_MIN { watermark } else { newest.next };
-        Self { stored, recorded, newest, has_written: false }
+        Self { stored, recorded, newest, has_written: false, accepted_from: 0 }
     }
 
     /// The term in which the watermark last moved.
@@ -97,6 +101,17 @@ impl Gaps {
         complement(&known, after, last)
     }
 
+    /// Notes that an outbox with this `cursor` has taken the unknown events for applied. The next write records that, because the
+    /// relay may be killed before it saves a later cursor.
+    pub(super) fn accept(&mut self, cursor: Seq) {
+        self.accepted_from = cursor.0 + 1;
+    }
+
+    /// The position up to which an outbox with this `cursor` has accepted the unknown events.
+    pub(super) fn accepted(&self, cursor: Seq) -> i64 {
+        self.stored.iter().rfind(|gap| (1..=cursor.0 + 1).contains(&gap.accepted_from)).map_or(0, |gap| gap.next)
+    }
+
     /// The last position at which version 0.1.1 may have applied an event out of order, if the watermark is at `watermark`.
     pub(super) fn end_of_0_1_1(&self, watermark: i64) -> i64 {
         if self.stored.is_empty() || self.recorded < watermark {
@@ -126,8 +141,16 @@ impl Gaps {
         let mut gaps = Vec::new();
         for next in events.iter().map(|event| event.seq.0) {
             let has_passed = first <= mark.seq || passed.overlaps(Seq(first), Seq(next - 1));
-            if has_passed || newest.term != term || (begins_record && gaps.is_empty()) {
-                newest = Gap { first: if has_passed { first } else { next }, next, previous: newest.next, term };
+            let is_first = begins_record && gaps.is_empty();
+            if has_passed || newest.term != term || is_first {
+                let accepted_from = if is_first { self.accepted_from } else { 0 };
+                newest = Gap {
+                    first: if has_passed { first } else { next },
+                    next,
+                    previous: newest.next,
+                    term,
+                    accepted_from,
+                };
                 gaps.push(newest);
             }
             first = next + 1;
@@ -141,8 +164,9 @@ impl Gaps {
             let values = ledger.with([at.saturating_sub(REMEMBER_MS), -mark.seq].map(Value::Integer));
             ledger.forget_gaps.guard(&values, None)
         });
-        let insert =
-            |gap: &Gap| ledger.remember(-gap.next, &format!("{} {} {}", gap.first, gap.previous, gap.term), at);
+        let insert = |&Gap { first, next, previous, term, accepted_from }: &Gap| {
+            ledger.remember(-next, &format!("{first} {previous} {term} {accepted_from}"), at)
+        };
         delete.into_iter().chain(gaps.iter().map(insert)).collect()
     }
 

@@ -165,13 +165,23 @@ impl State {
         let former = former.iter().map(|row| (&row.gaps, row.watermark, row.confirmed, true));
         // An accepted loss resets `confirmed`. Otherwise the cursor must not count: it passes blocked events during the stop.
         let own = (&self.gaps, self.mark.watermark(), who.confirmed, who.confirmed == 0);
-        for (gaps, watermark, confirmed, trusts_cursor) in former.chain([own]) {
-            let last = if has_failed_over { watermark } else { gaps.recorded() };
-            let Some(&(_, unknown)) = gaps.unknown(confirmed.max(who.acked), last).as_slice().last() else { continue };
-            if !trusts_cursor || who.log.saved().await.is_none_or(|saved| saved.cursor() < unknown) {
+        let has_unknown = |&(gaps, watermark, confirmed, _): &(&Gaps, i64, i64, bool)| {
+            !gaps.unknown(confirmed.max(who.acked), watermark).is_empty()
+        };
+        let rows: Vec<_> = former.chain([own]).filter(has_unknown).collect();
+        if rows.is_empty() {
+            return Ok(());
+        }
+        let cursor = who.log.saved().await.map_or(Seq::ZERO, |saved| saved.cursor());
+        for (gaps, watermark, confirmed, trusts_cursor) in rows {
+            let (accepted, last) =
+                if has_failed_over { (0, watermark) } else { (gaps.accepted(cursor), gaps.recorded()) };
+            let unknown = gaps.unknown(confirmed.max(who.acked).max(accepted), last);
+            if unknown.as_slice().last().is_some_and(|(_, unknown)| !trusts_cursor || cursor < *unknown) {
                 return Err(unknown_progress(who, watermark));
             }
         }
+        self.gaps.accept(cursor);
         Ok(())
     }
 

@@ -102,6 +102,28 @@ fn a_restore_in_place_to_before_the_upgrade_stops_the_destination() {
     assert_state(&place, ("1 3 4", "2 3"));
 }
 
+#[test]
+fn an_upgrade_continues_if_both_versions_are_killed_before_they_save() {
+    let place = shop(ONCE);
+    write(&place, &[("a", 1)]);
+    run(&place);
+    for (event, is_old) in [(2, true), (4, false)] {
+        write(&place, &[("b", event), ("c", event + 1)]);
+        back_up(&place);
+        run(&place);
+        if is_old {
+            applied_by_0_1_1(&place, 1);
+        }
+        // The outbox is as if the relay had saved nothing.
+        under_one_lease(&place);
+        restore_in_place(&place);
+        std::fs::remove_file(place.path("backup.db")).unwrap();
+    }
+    write(&place, &[("a", 6)]);
+    run(&place);
+    assert_state(&place, ("1 2 3 4 5 6", ""));
+}
+
 /// Restores in place a backup in which event 1 blocks its key. Since then, the key was released and its event 3 applied in order.
 fn lose_a_release() -> Place {
     let place = shop(WAITS);
