@@ -318,6 +318,16 @@ fn drain_fails_if_the_destination_was_restored_while_the_relay_was_idle() {
 #[test]
 #[cfg(feature = "redis")]
 fn redis_does_not_skip_a_blocked_event_that_a_failover_has_forgotten() {
+    forget_a_blocked_event(false);
+}
+
+#[test]
+fn redis_does_not_skip_a_forgotten_event_that_version_0_1_1_has_passed() {
+    forget_a_blocked_event(true);
+}
+
+/// Version 0.1.1 records no gaps. Its events are therefore sent again after the adoption.
+fn forget_a_blocked_event(is_old: bool) {
     let redis = litepost_testkit::servers::Redis::start();
     let connection = format!("connection = {{ url = '{}', stream = '{{topic}}' }}", redis.url());
     let mut shop = Shop::start(&format!("[app.shop.sink.out]\ntype = 'redis'\n{connection}\n"));
@@ -332,14 +342,18 @@ fn redis_does_not_skip_a_blocked_event_that_a_failover_has_forgotten() {
     redis.cli(&["SET", "b", "no stream"]);
     assert!(shop.bad(&["run", "--until-idle"]).contains("2 delivered, 0 dead; 1 key is blocked"));
     redis.cli(&["DEL", "b"]);
+    for state in redis.cli(&["KEYS", "*litepost*"]).lines().filter(|_| is_old) {
+        redis.cli(&["HDEL", state, "gaps"]);
+    }
 
     shop.server.kill();
     assert_eq!(standby.psql("SELECT pg_promote()"), "t");
     shop.server = standby;
-    assert!(shop.bad(&["run", "--until-idle"]).contains("later events than 2"));
+    assert!(shop.bad(&["run", "--until-idle"]).contains("run `litepost adopt`"));
     shop.good(&["adopt"]);
     shop.good(&["run", "--until-idle"]);
-    assert_eq!(["a", "b"].map(|stream| redis.cli(&["XLEN", stream]).trim().to_owned()), ["2", "1"]);
+    let lengths = ["a", "b"].map(|stream| redis.cli(&["XLEN", stream]).trim().to_owned());
+    assert_eq!(lengths, [if is_old { "4" } else { "2" }, "1"]);
 }
 
 #[test]

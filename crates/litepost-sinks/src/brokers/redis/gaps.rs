@@ -19,7 +19,7 @@ const RANGES_MAX: usize = 1_024;
 const STORE: &str = "local token = redis.call('HGET', KEYS[1], 'token') \
     if token == ARGV[1] then redis.call('HSET', KEYS[1], 'gaps', ARGV[2]) end return token or '0'";
 
-/// The gaps in the lane's state `state`.
+/// The gaps in the lane's state `state`. Without a record, which version 0.1.1 does not keep, every position counts as one.
 pub(super) async fn read(
     settings: &Settings,
     connection: &mut (impl ConnectionLike + Send),
@@ -27,7 +27,7 @@ pub(super) async fn read(
 ) -> Result<SeqRanges, Unavailable> {
     let text = cmd("HGET").arg(state).arg("gaps").query_async(connection).await;
     let text: Option<String> = text.map_err(|error| unavailable(&settings.shown, &error))?;
-    Ok(text.as_deref().and_then(SeqRanges::parse).unwrap_or_default())
+    Ok(SeqRanges::parse(&text.unwrap_or_else(|| format!("1-{}", i64::MAX - 1))).unwrap_or_default())
 }
 
 /// The positions up to `watermark` whose events were certainly added in order. Only what follows a gap counts, because version

@@ -16,11 +16,16 @@ if not known and ARGV[5] == '1' then
   return {'LOST', ''}
 end
 if not known then
-  redis.call('HSET', state, 'token', ARGV[1], 'seq', ARGV[2], 'id', '')
+  redis.call('HSET', state, 'token', ARGV[1], 'seq', ARGV[2], 'id', '', 'gaps', '')
   return {'NEW', ARGV[2], ''}
 end
 redis.call('HSET', state, 'token', ARGV[1])
-if ARGV[6] ~= '0' and tonumber(redis.call('HGET', state, 'seq')) < tonumber(ARGV[6]) then
+-- Version 0.1.1 records no gaps, so it may have passed any event.
+local reached = redis.call('HGET', state, 'seq')
+if not redis.call('HGET', state, 'gaps') then
+  redis.call('HSET', state, 'gaps', reached == '0' and '' or '1-' .. reached)
+end
+if ARGV[6] ~= '0' and tonumber(reached) < tonumber(ARGV[6]) then
   redis.call('HSET', state, 'seq', ARGV[6], 'id', '')
 end
 local answer = {'KNOWN', redis.call('HGET', state, 'seq'), redis.call('HGET', state, 'id')}
