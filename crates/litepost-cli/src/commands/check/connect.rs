@@ -258,7 +258,7 @@ pub(super) fn tell(out: &mut Out, looked: &[Looked]) -> Result<(), Failure> {
                 FindingKind::Creates => "creates ",
                 FindingKind::Changes => "changes ",
                 FindingKind::Weaker => "weaker: ",
-                FindingKind::Found => "has ",
+                FindingKind::Found => "note: ",
                 _ => "broken: ",
             };
             out.line(format_args!("  {word}{}", output::harmless(&finding.message)))?;
